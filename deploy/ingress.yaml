@@ -131,11 +131,15 @@ rules:
     verbs: [patch]
   # Gateways, where the cluster has them.
   - apiGroups: [gateway.networking.k8s.io]
-    resources: [gatewayclasses, gateways, httproutes, grpcroutes, tlsroutes, tcproutes, referencegrants]
+    resources: [gatewayclasses, gateways, listenersets, httproutes, grpcroutes, tlsroutes, tcproutes, udproutes, backendtlspolicies, referencegrants]
     verbs: [get, list, watch]
   - apiGroups: [gateway.networking.k8s.io]
-    resources: [gatewayclasses/status, gateways/status, httproutes/status, grpcroutes/status, tlsroutes/status, tcproutes/status]
+    resources: [gatewayclasses/status, gateways/status, listenersets/status, httproutes/status, grpcroutes/status, tlsroutes/status, tcproutes/status, udproutes/status, backendtlspolicies/status]
     verbs: [patch]
+  # Certificates of authorities that vouch for services (BackendTLSPolicy).
+  - apiGroups: [""]
+    resources: [configmaps]
+    verbs: [list, watch]
   # Certificates. It asks for Secrets of type kubernetes.io/tls only, but may read all: Kubernetes has no smaller right.
   - apiGroups: [""]
     resources: [secrets]

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use anyhow::Context;
 use viaduct_config::Config;
 use viaduct_control::OwnAddresses;
-use viaduct_control::gossip::{Announcement, GossipHandle};
+use viaduct_control::gossip::{Announcement, GossipHandle, PodGroup};
 
 use crate::peers;
 
@@ -21,6 +21,8 @@ pub(crate) struct Announcer {
     heard: Option<IpAddr>,
     /// What was said last, if anything was since the start.
     said: Option<Announcement>,
+    /// Which pods were told last, if any were since the start.
+    pods: Option<Vec<PodGroup>>,
 }
 
 impl Announcer {
@@ -31,6 +33,7 @@ impl Announcer {
             heard: own.iter().next(),
             own,
             said: None,
+            pods: None,
         }
     }
 
@@ -58,6 +61,21 @@ impl Announcer {
             self.said = Some(said);
         }
         Ok(())
+    }
+
+    /// Says which pods this node has, unless that was said last. None: API servers tell.
+    pub(crate) async fn tell_pods(&mut self, pods: Option<Vec<PodGroup>>) {
+        let (Some(handle), true) = (&self.gossip, self.pods != pods) else {
+            return;
+        };
+        match handle.tell_pods(pods.clone()).await {
+            Some(Ok(())) => self.pods = pods,
+            Some(Err(error)) => {
+                tracing::error!("cannot tell the other nodes which pods this one has: {error}");
+            }
+            // Without gossip the daemon ends.
+            None => {}
+        }
     }
 
     /// Says what was accepted before once more, after something else was said that did not come about.

@@ -11,6 +11,7 @@ use viaduct_kubernetes::{KnownPolicies, KnownServices, ObjectName, Objects, Pod,
 use crate::allocation::with_addresses;
 use crate::cluster_dns::{self, OtherServers};
 use crate::desired::Desired;
+use crate::own_pods::labelled;
 use crate::policies::{Containers, Former};
 
 /// What has been found so far.
@@ -24,17 +25,21 @@ pub(crate) struct Compiled {
 }
 
 impl Compiled {
-    /// This node's pods, as the cluster says.
+    /// This node's pods, as the cluster says, or who has labelled them.
     pub(crate) fn pods(
         &mut self,
-        config: &Config,
+        desired: &Desired,
         said: Option<&State>,
     ) -> Objects<ObjectName, Pod> {
+        let config = desired.config();
         if let Some(said) = said {
             let is_here = |pod: &Pod| pod.is_on(&config.node.name);
             self.here.update(&said.cluster.pods, is_here);
         }
-        self.here.wanted().clone()
+        let mut pods = self.here.wanted().clone();
+        let labelled = labelled(desired).into_iter();
+        pods.extend(labelled.map(|(name, pod)| (name, Arc::new(pod))));
+        pods
     }
 
     /// The services, if this node carries connections to them; the cluster's DNS is this node's own where that answers.

@@ -29,6 +29,7 @@ use crate::containers::{Containers, tidy};
 use crate::desired::Desired;
 use crate::dns;
 use crate::dsr::DirectReturns;
+use crate::elsewhere::Elsewhere;
 use crate::flows;
 use crate::health_checks;
 use crate::host::Finding;
@@ -40,6 +41,7 @@ use crate::metrics;
 use crate::options::{agent_options, here, in_tc, router_options, vni};
 use crate::orchestrator::{Orchestrator, OrchestratorHandle};
 use crate::out::say;
+use crate::own_pods;
 use crate::peers;
 use crate::plane::{Plane, SharedRouter};
 use crate::preflight;
@@ -153,8 +155,7 @@ async fn serve(
     let addresses = preview(&kernel, &options).await?.addresses;
     note_hooks(config)?;
     let said = cluster.as_ref().map(|it| it.said.borrow().clone());
-    let known = said.as_ref().map(|it| &*it.cluster);
-    let gossip = peers::start(desired.config(), addresses, known)?;
+    let gossip = gossip_at_start(&desired, addresses, said.as_ref())?;
 
     let sockets = Sockets::new(config);
     let direct = DirectReturns::new(config);
@@ -164,7 +165,9 @@ async fn serve(
 
     let router = SharedRouter::new(router);
     let heard = (gossip.as_ref(), said.as_ref());
-    let merged = merged_at_start(&mut options, &desired, addresses, heard);
+    let merged = Arc::new(merged_at_start(&mut options, &desired, addresses, heard));
+    let elsewhere = elsewhere_at_start(config, gossip.as_ref(), &merged);
+    let said = said.map(|it| elsewhere.join(it));
     let said_of_names = cluster.as_ref().map(|it| it.said.clone());
     let dns = dns::start(config, &kernel, said_of_names, sockets.clone()).await?;
     let answering = dns::answering(dns.as_deref());
@@ -185,7 +188,7 @@ async fn serve(
     let said = cluster.as_ref().map(|it| it.said.clone());
     let others = (handle.clone(), said.clone(), answering);
     let told = agent.handle();
-    let found = (merged, compiled);
+    let found = (merged, compiled, elsewhere);
     let (mut orchestrator, changes) =
         Orchestrator::new(desired, asked, others, addresses, found, hang_up);
     let (report, balancing) = watch::channel(Arc::new(Balancing::default()));
@@ -270,6 +273,27 @@ fn merged_at_start(
     options.ports.clone_from(&merged.wanted.ports);
     options.routes = Arc::new(merged.wanted.routes.clone());
     merged
+}
+
+/// Gossip, if the configuration has it, with what this node says of itself and its pods.
+fn gossip_at_start(
+    desired: &Desired,
+    addresses: OwnAddresses,
+    said: Option<&State>,
+) -> anyhow::Result<Option<Gossip>> {
+    let here = Compiled::default().pods(desired, said);
+    let known = said.map(|it| &*it.cluster);
+    let pods = own_pods::told(desired, &here);
+    peers::start(desired.config(), addresses, known, pods)
+}
+
+/// The pods of other nodes, as these told of them before this start.
+fn elsewhere_at_start(config: &Config, gossip: Option<&Gossip>, merged: &Arc<Merged>) -> Elsewhere {
+    let mut elsewhere = Elsewhere::default();
+    if let Some(gossip) = gossip.filter(|_| !config.has_api_servers()) {
+        elsewhere.update(&gossip.handle().pods().borrow(), merged);
+    }
+    elsewhere
 }
 
 /// What services and policies come to, which the kernel is to know from the beginning.

@@ -78,7 +78,10 @@ fn options_of(config: &Config, asked: &IngressConfig) -> Options {
         https: asked.https,
         redirect: asked.redirect,
         trusted: asked.trusted.clone(),
+        telling: asked.proxy_protocol.clone(),
+        forwarded: asked.forwarded,
         connections: asked.connections.try_into().unwrap_or(usize::MAX),
+        client_timeout: asked.client_timeout,
         log: asked.access_log,
     }
 }
@@ -167,7 +170,19 @@ fn said(asked: &str, ingress: &Ingress, cluster: &watch::Receiver<State>) -> Val
                 "source": state.problems,
             })
         }
-        _ => json!({ "error": format!("{asked:?} is nothing that can be asked here") }),
+        _ => match asked.strip_prefix("explain ") {
+            Some(question) => explained(question, ingress),
+            None => json!({ "error": format!("{asked:?} is nothing that can be asked here") }),
+        },
+    }
+}
+
+/// What would become of a request, given as JSON.
+fn explained(question: &str, ingress: &Ingress) -> Value {
+    let question = serde_json::from_str(question).map_err(|error| error.to_string());
+    match question.and_then(|it| ingress.explain(&it)) {
+        Ok(outcomes) => json!({ "outcomes": outcomes }),
+        Err(error) => json!({ "error": error }),
     }
 }
 

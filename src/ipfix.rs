@@ -82,14 +82,8 @@ impl Exporter {
         }
     }
 
-    /// Notes what a flow has had in one direction: packets and bytes.
-    pub(crate) fn note(
-        &mut self,
-        key: &FlowKey,
-        (packets, bytes): (u64, u64),
-        counts: &FlowCounts,
-        vni: u32,
-    ) {
+    /// Notes what a flow has had in one direction.
+    pub(crate) fn note(&mut self, key: &FlowKey, counts: &FlowCounts, vni: u32) {
         let part = self.parts.entry(*key).or_insert(Part {
             packets: 0,
             bytes: 0,
@@ -98,8 +92,10 @@ impl Exporter {
             flags: 0,
             vni,
         });
-        part.packets += packets;
-        part.bytes += bytes;
+        // A new pod's network may not have been known at first.
+        part.vni = vni;
+        part.packets += counts.packets;
+        part.bytes += counts.bytes;
         part.last = counts.last;
         part.flags |= counts.flags;
     }

@@ -3,6 +3,11 @@
 // `println` panics when its reader has gone; `out::say` does not.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+/// Requests over HTTP take a fifth less time with it than with glibc's (`./dev bench ingress`).
+#[cfg(target_arch = "x86_64")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 mod allocation;
 mod announcer;
 mod answers;
@@ -21,6 +26,7 @@ mod desired;
 mod dns;
 mod doctor;
 mod dsr;
+mod elsewhere;
 mod explain;
 mod exposition;
 mod files;
@@ -42,6 +48,7 @@ mod options;
 mod orchestrator;
 mod origins;
 mod out;
+mod own_pods;
 mod pcapng;
 mod peers;
 mod plane;

@@ -123,7 +123,10 @@ fn sources(desired: &Desired, own: OwnAddresses, heard: Heard<'_>) -> Sources {
         command,
         announced: announced.map(|node| Announced::from(&**node)).collect(),
         rules: config.gossip.as_ref().map(rules).unwrap_or_default(),
-        cluster: (heard.cluster).map(|it| cluster::nodes(it, &config.node.name)),
+        // Files without nodes leave it to these what they announce.
+        cluster: (heard.cluster)
+            .filter(|it| config.has_api_servers() || !it.nodes.is_empty())
+            .map(|it| cluster::nodes(it, &config.node.name)),
     }
 }
 

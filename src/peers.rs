@@ -8,7 +8,8 @@ use ipnet::IpNet;
 use viaduct_config::{Config, DetectionConfig, GossipConfig, NetworkConfig};
 use viaduct_control::OwnAddresses;
 use viaduct_control::gossip::{
-    Announcement, Claim, Delegation, Detection, Gossip, GossipOptions, NetworkPart, first_claimed,
+    Announcement, Claim, Delegation, Detection, Gossip, GossipOptions, NetworkPart, PodGroup,
+    first_claimed,
 };
 use viaduct_kubernetes::Cluster;
 
@@ -17,11 +18,12 @@ use crate::trust::{certificate, trust};
 /// How many nodes of a cluster are asked for all others.
 const PEERS_OF_CLUSTER: usize = 16;
 
-/// Starts gossip, if the configuration has it, for a node with these underlay addresses.
+/// Starts gossip, if the configuration has it, for a node with these underlay addresses, and with pods that others are to know.
 pub(crate) fn start(
     config: &Config,
     own: OwnAddresses,
     cluster: Option<&Cluster>,
+    pods: Option<Vec<PodGroup>>,
 ) -> anyhow::Result<Option<Gossip>> {
     let Some(gossip) = &config.gossip else {
         return Ok(None);
@@ -38,6 +40,7 @@ pub(crate) fn start(
         certificate: certificate(config, gossip)?,
         trust: trust(gossip)?,
         announcement,
+        pods,
     });
     Ok(Some(started?))
 }

@@ -165,6 +165,11 @@ impl DataPlane for Plane {
         set.map_err(DataPlaneError::new)
     }
 
+    fn set_interlocked(&mut self, interfaces: &BTreeSet<u32>) -> Result<(), DataPlaneError> {
+        let set = self.router.lock().set_interlocked(interfaces);
+        set.map_err(DataPlaneError::new)
+    }
+
     fn set_own_xdp(&mut self, id: PortId, has: bool) -> Result<(), DataPlaneError> {
         let set = self.router.lock().set_own_xdp(id, has);
         set.map_err(DataPlaneError::new)

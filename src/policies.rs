@@ -12,6 +12,7 @@ use viaduct_kubernetes::{Cluster, ObjectName, Pod, SomePods, State};
 
 use crate::cluster_dns::{self, OtherServers};
 use crate::desired::Desired;
+use crate::own_pods::{self, object};
 
 /// The containers of this node that are pods: their runtime has said first which addresses these have.
 #[derive(Debug)]
@@ -22,6 +23,8 @@ pub(crate) struct Containers {
     pub(crate) unknown: Vec<IpAddr>,
     /// The addresses of all.
     pub(crate) addresses: BTreeSet<IpAddr>,
+    /// Pods that others than the cluster have labelled.
+    labelled: BTreeMap<ObjectName, Pod>,
     node: Arc<str>,
 }
 
@@ -36,7 +39,9 @@ impl Containers {
                 all.extend(addresses.map(|(address, _)| *address));
             }
         }
-        let taken = here.values().flatten().copied().collect();
+        let labelled = own_pods::labelled(desired);
+        let taken = labelled.values().flat_map(|pod| &pod.addresses);
+        let taken = here.values().flatten().chain(taken).copied().collect();
         let (mut known, mut unknown) = (BTreeMap::new(), Vec::new());
         for (name, addresses) in here {
             if is_known(config, said, name) {
@@ -49,6 +54,7 @@ impl Containers {
             known,
             unknown,
             addresses: taken,
+            labelled,
             node: config.node.name.as_str().into(),
         }
     }
@@ -73,6 +79,9 @@ impl Containers {
                 pod.addresses.clone_from(addresses);
                 pod.node = Some(self.node.clone());
             }
+        }
+        for (name, pod) in &self.labelled {
+            cluster.pods.insert(name.clone(), Arc::new(pod.clone()));
         }
         cluster
     }
@@ -177,14 +186,6 @@ fn is_known(config: &Config, cluster: &Cluster, name: &PodName) -> bool {
     // Policies select namespaces by labels, too.
     let in_known = has_files(config) || cluster.namespaces.contains_key(&name.namespace);
     in_known && cluster.pods.get(&object(name)).is_some_and(is_it)
-}
-
-/// A pod that a runtime names, as the cluster does.
-pub(crate) fn object(name: &PodName) -> ObjectName {
-    ObjectName {
-        namespace: name.namespace.as_str().into(),
-        name: name.name.as_str().into(),
-    }
 }
 
 #[cfg(test)]

@@ -218,6 +218,30 @@ fn what_a_runtime_asks_for_by_capability_it_gets() {
 }
 
 #[test]
+fn a_runtime_says_what_policies_know_a_container_by() {
+    let mut bed = Testbed::new();
+    let (node, router) = one_router(&mut bed);
+    let container = Container {
+        arguments: "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web-1".into(),
+        ..Container::new(&bed.namespace("c"))
+    };
+    let labelled = |labels: Value| {
+        Runtime::new(&router).with(json!({ "args": { "cni": { "labels": labels }, "other": 7 } }))
+    };
+    let wrong = labelled(json!({ "app": "web" }));
+    let (_, refused) = wrong.call("ADD", &container).failed();
+    assert!(refused.contains("args.cni.labels"), "{refused}");
+    let runtime = labelled(json!([{ "key": "app", "value": "web" }]));
+    runtime.add(&container);
+    let ports = router.ask("ports");
+    let mut ports = ports["ports"].as_array().expect("ports").iter();
+    let port = ports.find(|it| it["pod"] == "shop/web-1");
+    assert_eq!(port.expect("its port")["labels"], json!({ "app": "web" }));
+    runtime.del(&container);
+    assert_no_traces(&node);
+}
+
+#[test]
 fn a_node_is_given_to_runtimes_when_its_router_is_ready() {
     let mut bed = Testbed::new();
     let (node, router) = one_router(&mut bed);

@@ -8,9 +8,10 @@ keep=0
 prefix=vddemo
 run=/run/viaduct-demo
 pins=/sys/fs/bpf/viaduct-demo
-viaduct=${VIADUCT_BIN:-target/release/viaduct}
-plugin=${VIADUCT_CNI_BIN:-target/release/viaduct-cni}
+viaduct=${VIADUCT_BIN:-target/debug/viaduct}
+plugin=${VIADUCT_CNI_BIN:-target/debug/viaduct-cni}
 nodes=(a b c)
+site=shop.example
 declare -A number=([a]=1 [b]=2 [c]=3)
 pids=()
 
@@ -190,6 +191,34 @@ spec: {type: LoadBalancer, clusterIP: 10.96.0.10, selector: {app: web}, ports: [
 EOF
 }
 
+site_objects() { # An Ingress that leads to the pods `web`, with its certificate
+    cat <<EOF
+apiVersion: networking.k8s.io/v1
+kind: IngressClass
+metadata: {name: viaduct}
+spec: {controller: viaduct/ingress}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: pages, namespace: demo}
+spec: {clusterIP: 10.96.0.11, selector: {app: web}, ports: [{port: 80, targetPort: 8081}]}
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: site, namespace: demo}
+type: kubernetes.io/tls
+data: {tls.crt: $(base64 -w0 "$run/site.crt"), tls.key: $(base64 -w0 "$run/site.key")}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: site, namespace: demo}
+spec:
+  ingressClassName: viaduct
+  tls: [{hosts: [$site], secretName: site}]
+  rules: [{host: $site, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: pages, port: {number: 80}}}}]}}]
+EOF
+}
+
 manifest() { # FILE: the cluster has the objects of standard input
     cat >"$run/$1.new"
     mv "$run/$1.new" "$run/manifests/$1"
@@ -312,6 +341,50 @@ has_pods a-web c-web {a,b,c}-dns
 knows_backends 2
 show "from demo/a-dns, when demo/b-web has gone" a-dns "$address" 80
 
+echo
+echo "demo: the same pods over HTTPS, by an Ingress on node a"
+page='import http.server, sys
+class Page(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        body = (sys.argv[1] + "\n").encode()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+http.server.ThreadingHTTPServer(("", 8081), Page).serve_forever()'
+for node in a c; do
+    nsenter --net="/run/netns/$prefix-$node-web" -- python3 -c "$page" "demo/$node-web" >/dev/null 2>&1 &
+    pids+=($!)
+    for _ in $(seq 100); do
+        inside "$node-web" ss -Hltn "sport = :8081" | grep -q . && continue 2
+        sleep 0.1
+    done
+    fail "the page of $node-web has no server after 10 s"
+done
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=demo \
+    -addext "subjectAltName=DNS:$site" -keyout "$run/site.key" -out "$run/site.crt" 2>/dev/null
+(umask 077 && site_objects | manifest site.yaml)
+{
+    cat examples/three-nodes/node-a.toml
+    echo "[ingress]"
+} >"$run/ingress.toml"
+nsenter --net="/run/netns/$prefix-a" -- "$viaduct" ingress run --config "$run/ingress.toml" --directory "$run" >"$run/requests.log" 2>"$run/ingress.log" &
+pids+=($!)
+get() { # The page, as a browser outside gets it
+    inside switch curl --fail --silent --show-error --noproxy '*' --max-time 5 --cacert "$run/site.crt" --resolve "$site:443:192.0.2.1" "https://$site/"
+}
+for _ in $(seq 100); do
+    get >/dev/null 2>&1 && break
+    sleep 0.1
+done
+for _ in $(seq 12); do get || echo nobody; done | sort | uniq -c >"$run/pages"
+if [ "$(wc -l <"$run/pages")" != 2 ] || grep -q nobody "$run/pages"; then
+    fail "https://$site/ does not show the pages of both pods: $(cat "$run/pages")"
+fi
+printf '%-56s %s\n' "from outside, https://$site/" "$(awk '{ printf "%s%s %d", (NR > 1 ? ", " : ""), $2, $1 }' "$run/pages")"
+"$viaduct" explain --url "https://$site/" --directory "$run" --node demo-a
+
+echo
 [ "$bad" = 0 ] || fail "not every pod reached every other through hooks and workers"
 echo "demo: every pod reached every other through hooks and workers"
 if [ "$keep" = 1 ]; then

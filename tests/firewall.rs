@@ -237,6 +237,8 @@ fn elements_that_somebody_changes_are_put_right() {
             String::from_utf8_lossy(&listing.stdout) == whole
         });
     }
+    // A table that is gone is written at once, not compared first.
+    assert!(router.log().contains("table was removed by somebody else"));
     // Others' tables are no reason to look at ours.
     let before = fake.asked("list table");
     for n in 0..20 {
@@ -277,6 +279,27 @@ fn tunnels_are_no_connections_of_the_hosts() {
             assert!(!tracked.contains("dport=8472"), "{tracked}");
         }
     }
+}
+
+/// Hooks mark tunnel packets for the firewall. What comes out of the tunnel has no mark: others' rules may use all of them.
+#[test]
+fn marks_end_with_the_tunnel() {
+    let pair = common::Pair::new(&Setup::default());
+    let host = &pair.nodes[0].namespace;
+    let mut nft = host.command("nft");
+    common::must(nft.arg(
+        "add table inet seen; add chain inet seen in { type filter hook prerouting priority -400; }; \
+         add rule inet seen in iifname \"viaduct*\" meta mark 0 counter accept; \
+         add rule inet seen in iifname \"viaduct*\" counter accept",
+    ));
+    for to in [pair.pods[1].v4(), pair.pods[1].v6()] {
+        assert_eq!(host.ping(&to, 3, 56), 3);
+    }
+    let rules = host.run("nft list chain inet seen in");
+    let counters = rules.split("counter packets ").skip(1);
+    let packets = counters.map(|it| it.split(' ').next().and_then(|it| it.parse().ok()));
+    let packets: Vec<Option<u32>> = packets.collect();
+    assert!(packets[0] >= Some(6) && packets[1] == Some(0), "{rules}");
 }
 
 /// Rules of the host's in the way of either path are named while the workers still carry all, and

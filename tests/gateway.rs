@@ -6,11 +6,9 @@ mod common;
 use std::collections::BTreeMap;
 use std::fs;
 
+use common::edge::{gateway, route, service};
 use common::{Process, Site, wait_for};
 use serde_json::{Value, json};
-
-const CLASS: &str = "{apiVersion: gateway.networking.k8s.io/v1, kind: GatewayClass, metadata: {name: ours}, \
-    spec: {controllerName: viaduct/gateway}}\n---\n";
 
 /// What the route `shop` says.
 const RULES: &str = "
@@ -39,31 +37,6 @@ const RULES: &str = "
     timeouts: {request: 100ms}
     backendRefs: [{name: web, port: 80}]
 ";
-
-/// A service at port 80, with one who answers for it.
-fn service(namespace: &str, name: &str, endpoint: &str, port: u16) -> String {
-    format!(
-        "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, namespace: {namespace}}}, spec: {{ports: [{{port: 80}}]}}}}\n---\n\
-         {{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {{name: {name}-x, namespace: {namespace}, \
-         labels: {{kubernetes.io/service-name: {name}}}}}, ports: [{{port: {port}}}], endpoints: [{{addresses: [{endpoint}]}}]}}\n---\n"
-    )
-}
-
-/// A Gateway `shop/edge` with these listeners.
-fn gateway(listeners: &str) -> String {
-    format!(
-        "{CLASS}{{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {{name: edge, namespace: shop}}, \
-         spec: {{gatewayClassName: ours, listeners: [{listeners}]}}}}\n---\n"
-    )
-}
-
-/// A route `shop/NAME` to that Gateway with these rules, and more of its spec.
-fn route(kind: &str, name: &str, more: &str, rules: &str) -> String {
-    format!(
-        "apiVersion: gateway.networking.k8s.io/v1\nkind: {kind}\nmetadata: {{name: {name}, namespace: shop}}\n\
-         spec:\n  parentRefs: [{{name: edge}}]\n  {more}\n  rules:\n{rules}---\n"
-    )
-}
 
 /// What the server has seen of a request for `shop.example`; the status, if no server has seen it.
 fn seen(site: &Site, url: &str, headers: &[&str]) -> Value {

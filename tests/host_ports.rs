@@ -136,8 +136,9 @@ fn a_mapping_is_of_its_address_and_protocol() {
         let sctp = script("sctp.py");
         let mut listener = inside.spawn(&format!("{PYTHON} {sctp} {pod}"));
         assert_eq!(listener.line(), "ready");
-        outside.run(&format!("{PYTHON} {sctp} {source} {host} 7 right"));
-        assert_eq!(listener.line(), "5001", "{source} to {host}");
+        let answered = outside.run(&format!("{PYTHON} {sctp} {source} {host}"));
+        assert!(listener.line().starts_with("5001 "), "{source} to {host}");
+        assert_eq!(answered.trim(), host);
     }
     runtime.del(&Container::new(&inside));
     assert_no_traces(&node);

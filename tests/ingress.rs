@@ -5,6 +5,7 @@ mod common;
 
 use std::fmt::Write as _;
 use std::fs;
+use std::process::Command;
 
 use common::{HTTP, PYTHON, Process, Site, must, script, wait_for};
 use serde_json::{Value, json};
@@ -57,21 +58,16 @@ fn server(site: &Site, host: &str, path: &str) -> Value {
     site.server(host, &format!("{HTTP}{path}"), &[])
 }
 
-/// What comes back for each of these requests.
-fn raw(site: &Site, requests: &[&str]) -> Vec<String> {
-    let mut command = site.namespace.command(PYTHON);
-    command.arg(script("raw.py")).args(["127.0.0.1", "7080"]);
-    let mut client = Process::start_with_input(command);
-    let ask = |request| {
-        client.write(&format!("{}\n", json!(request)));
-        serde_json::from_str(&client.line()).expect("a string")
-    };
-    requests.iter().map(ask).collect()
-}
-
 fn routes(site: &Site) -> Value {
     let mut command = site.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
     command.args(["ingress", "routes", "--json", "--directory"]);
+    serde_json::from_str(&must(command.arg(site.folder().join("run")))).expect("JSON")
+}
+
+/// What `viaduct explain` says of a request.
+fn explained(site: &Site, url: &str) -> Value {
+    let mut command = site.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
+    command.args(["explain", "--json", "--url", url, "--directory"]);
     serde_json::from_str(&must(command.arg(site.folder().join("run")))).expect("JSON")
 }
 
@@ -121,6 +117,18 @@ fn requests_go_where_rules_lead() {
         ("loose.example", "/b", json!(api)),
     ] {
         assert_eq!(server(&site, host, path), wanted, "{host} {path}");
+        let host = host.trim_end_matches(":7080");
+        let said = &explained(&site, &format!("http://{host}:7080{path}"))["outcomes"][0];
+        match wanted.as_str() {
+            Some(server) => {
+                let endpoints = said["route"]["endpoints"].to_string();
+                assert!(
+                    endpoints.contains(server) && said["status"].is_null(),
+                    "{said}"
+                );
+            }
+            None => assert_eq!(said["status"], wanted, "{said}"),
+        }
     }
     // The server gets the request as it was, and learns whose it is. What a client says of that counts for nothing.
     let lies = [
@@ -258,6 +266,23 @@ fn certificates_are_chosen_by_host_and_may_change() {
     ];
     let (status, to) = site.curl(&redirected).expect("an answer");
     assert_eq!((status, to.trim()), (308, "https://shop.example/a?b"));
+    for (url, wanted) in [
+        ("https://shop.example/a", Value::Null),
+        ("https://shop.example:7443/a", Value::Null),
+        ("http://shop.example/a", json!(308)),
+        ("http://plain.example/a", Value::Null),
+    ] {
+        let said = &explained(&site, url)["outcomes"][0];
+        assert!(said["route"].is_object(), "{url}: {said}");
+        assert_eq!(said["status"], wanted, "{url}: {said}");
+    }
+    let said = &explained(&site, "https://plain.example/")["outcomes"][0];
+    assert!(
+        said["text"]
+            .as_str()
+            .is_some_and(|it| it.contains("no certificate")),
+        "{said}"
+    );
     // A Secret without a key that fits is said, and the others go on.
     let broken = "apiVersion: v1\nkind: Secret\ntype: kubernetes.io/tls\nmetadata: {name: broken, namespace: shop}\nstringData: {tls.crt: x, tls.key: y}\n";
     site.bed.manifest(
@@ -281,6 +306,42 @@ fn certificates_are_chosen_by_host_and_may_change() {
     wait_for("the other certificate", || {
         ask(&["--cacert", &second, at]).is_some()
     });
+}
+
+#[test]
+fn a_browser_asks_over_https() {
+    let tls = "tls: [{hosts: [shop.example], secretName: one}]";
+    let objects =
+        service("web", &["127.0.0.2"]) + &ingress("shop", &[("shop.example", "/", "web")], tls);
+    let mut site = site(&["127.0.0.2"], &objects, "");
+    let [certificate, _] = site.certificate("one", "shop.example");
+    // It trusts this certificate alone, by the hash of its key.
+    let hash = "openssl x509 -in \"$0\" -pubkey -noout | openssl pkey -pubin -outform der | openssl dgst -sha256 -binary | base64";
+    let hash = must(Command::new("sh").args(["-c", hash, &certificate]));
+    let trusted = format!("--ignore-certificate-errors-spki-list={}", hash.trim());
+    let options = [
+        "--dump-dom",
+        "--host-resolver-rules=MAP shop.example:443 127.0.0.1:7443",
+        &trusted,
+    ];
+    let home = site.folder().join("home");
+    let mut page = String::new();
+    wait_for("the page", || {
+        let url = "https://shop.example/page";
+        page = site.namespace.browser(&home, &options, url);
+        page.contains("\"path\"")
+    });
+    assert!(
+        page.contains("\"x-forwarded-proto\": \"https\"") && page.contains("Chrome"),
+        "{page}"
+    );
+    let logged = loop {
+        let line: Value = serde_json::from_str(&site.ingress.line()).expect("JSON");
+        if line["path"] == "/page" {
+            break line;
+        }
+    };
+    assert_eq!(logged["protocol"], "HTTP/2.0", "{logged}");
 }
 
 #[test]
@@ -367,7 +428,7 @@ fn unclear_requests_are_refused_or_are_one_request() {
         ),
     ];
     let refused: Vec<_> = refused.iter().map(|it| &it[..]).collect();
-    for (request, answer) in refused.iter().zip(raw(&site, &refused)) {
+    for (request, answer) in refused.iter().zip(site.raw("127.0.0.1", &refused)) {
         let request = &request[..request.len().min(200)];
         assert!(
             answer.starts_with("HTTP/1.1 4") || answer.is_empty(),
@@ -380,9 +441,27 @@ fn unclear_requests_are_refused_or_are_one_request() {
         "Content-Length: 6\r\nTransfer-Encoding: chunked",
         &format!("0\r\n\r\n{next}"),
     );
-    let answer = raw(&site, &[&both]).remove(0);
+    let answer = site.raw("127.0.0.1", &[&both]).remove(0);
     assert_eq!(answer.matches("HTTP/1.1 ").count(), 1, "{answer}");
     assert!(!answer.contains("/smuggled"), "{answer}");
+}
+
+/// Clients that connect and say nothing, as many as there are places.
+#[test]
+fn clients_wait_for_a_place_when_all_are_taken() {
+    let objects =
+        service("web", &["127.0.0.2"]) + &ingress("shop", &[("a.example", "/", "web")], "");
+    let site = site(&["127.0.0.2"], &objects, "max_connections = 100");
+    let ask =
+        |seconds: &str| site.curl(&["--max-time", seconds, "--header", "Host: a.example", HTTP]);
+    wait_for("an answer", || ask("5").is_some_and(|it| it.0 == 200));
+    let mut silent = site.namespace.command(PYTHON);
+    silent.args(["-c", "import socket, sys\nall = [socket.create_connection(('127.0.0.1', 7080)) for _ in range(100)]\nprint('ready', flush=True)\nsys.stdin.read()"]);
+    let mut silent = Process::start_with_input(silent);
+    assert_eq!(silent.line(), "ready");
+    assert_eq!(ask("3"), None, "there is no place");
+    drop(silent);
+    wait_for("a place", || ask("5").is_some_and(|it| it.0 == 200));
 }
 
 #[test]
@@ -392,7 +471,7 @@ fn long_bodies_and_streams_pass_and_an_end_waits_for_answers() {
     let mut site = site(&["127.0.0.2"], &objects, "");
     let socket = "GET /chat HTTP/1.1\r\nHost: a.example\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
                   Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\nhello, there";
-    let answer = raw(&site, &[socket]).remove(0);
+    let answer = site.raw("127.0.0.1", &[socket]).remove(0);
     assert!(
         answer.starts_with("HTTP/1.1 101 ") && answer.ends_with("hello, there"),
         "{answer}"

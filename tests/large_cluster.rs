@@ -11,6 +11,8 @@ use common::{
 use serde_json::Value;
 
 const NODES: usize = 5_000;
+/// What 100,000 pods need, where only services are of interest.
+const FEW_NODES: usize = 500;
 const PODS: usize = 100_000;
 const SERVICES: usize = 10_000;
 const POLICIES: usize = 2_000;
@@ -23,28 +25,8 @@ fn seconds(ticks: u64) -> f64 {
     Duration::from_millis(ticks * 10).as_secs_f64()
 }
 
-fn measure(keys: &str, has_services: bool) {
-    let mut bed = Testbed::new();
-    let (node, _gateway) = (bed.node(1, 1), bed.node(2, 1));
-    node.namespace
-        .run("ip route add 10.128.0.0/9 via 192.0.2.2");
-    let setup = Setup {
-        // As deploy/daemonset.yaml has it.
-        environment: &[("MALLOC_ARENA_MAX", "1")],
-        ..Setup::default()
-    };
-    let mut router = bed.router_with(&node, &[], &[], &setup);
-    router.stop();
-    let words = format!(
-        "{PYTHON} {} --port {PORT} --own {} --nodes {NODES} --pods {PODS} --services {SERVICES} --policies {POLICIES}",
-        script("api.py"),
-        router.name
-    );
-    let mut words = words.split(' ');
-    let mut command = node.namespace.command(words.next().expect("a program"));
-    command.args(words);
-    let mut api = Process::start_with_input(command);
-    assert_eq!(api.line(), "ready");
+/// Has a router ask the API server, with further keys in `[kubernetes]`.
+fn follow_server(bed: &Testbed, router: &Daemon, keys: &str) {
     let folder = bed.directory.path();
     let kubeconfig = folder.join("kubeconfig");
     let text = format!(
@@ -65,15 +47,46 @@ fn measure(keys: &str, has_services: bool) {
         folder.display()
     );
     fs::write(router.file(), config + &kubernetes).expect("written");
+}
+
+fn measure(keys: &str, nodes: usize, has_services: bool) {
+    let mut bed = Testbed::new();
+    let (node, _gateway) = (bed.node(1, 1), bed.node(2, 1));
+    node.namespace
+        .run("ip route add 10.128.0.0/9 via 192.0.2.2");
+    let setup = Setup {
+        // As deploy/daemonset.yaml has it.
+        environment: &[
+            ("MALLOC_ARENA_MAX", "1"),
+            (
+                "_RJEM_MALLOC_CONF",
+                "narenas:1,dirty_decay_ms:1000,muzzy_decay_ms:0",
+            ),
+        ],
+        ..Setup::default()
+    };
+    let mut router = bed.router_with(&node, &[], &[], &setup);
+    router.stop();
+    let words = format!(
+        "{PYTHON} {} --port {PORT} --own {} --nodes {nodes} --pods {PODS} --services {SERVICES} --policies {POLICIES}",
+        script("api.py"),
+        router.name
+    );
+    let mut words = words.split(' ');
+    let mut command = node.namespace.command(words.next().expect("a program"));
+    command.args(words);
+    let mut api = Process::start_with_input(command);
+    assert_eq!(api.line(), "ready");
+    follow_server(&bed, &router, keys);
 
     let begin = Instant::now();
     router.start();
     println!(
-        "{keys}: answers after {:.1} s",
+        "{keys}, {nodes} nodes: answers after {:.1} s",
         begin.elapsed().as_secs_f64()
     );
     wait_for("all nodes", || {
-        router.ask("status")["routes"].as_u64() >= Some(NODES as u64 - 1)
+        router.ask("status")["routes"].as_u64() >= Some(nodes as u64 - 1)
     });
     println!("all nodes after {:.1} s", begin.elapsed().as_secs_f64());
     if has_services {
@@ -120,14 +133,18 @@ fn measure(keys: &str, has_services: bool) {
     report(&format!("{CHURN} pods come and go in a minute"), ticks);
     if has_services {
         change_endpoints(&node, &mut api, &router, idle);
-        change_policy(&node, &mut api);
+        if !keys.contains("policies = false") {
+            change_policy(&node, &mut api);
+        }
         transfer_beside_changes(&mut bed, &router, &mut api, idle);
     }
 }
 
-/// What 1,000 changes of endpoints a second take from TCP between two pods of the node.
+/// What 1,000 changes of endpoints a second take from TCP between two pods of the node. The API server's part runs on the same machine, so it
+/// does its work also where the router is not told.
 fn transfer_beside_changes(bed: &mut Testbed, router: &Daemon, api: &mut Process, idle: f64) {
     const SECONDS: u32 = 10;
+    const CHANGES: u32 = 1_000;
     let runtime = Runtime::new(router);
     let [(from, _), (to, at)] = ["from", "to"].map(|name| {
         let inside = bed.namespace(name);
@@ -138,16 +155,21 @@ fn transfer_beside_changes(bed: &mut Testbed, router: &Daemon, api: &mut Process
     std::thread::sleep(Duration::from_secs(1));
     let mut medians = [Vec::new(), Vec::new()];
     for _ in 0..3 {
-        for (changes, rates) in [0, 1_000].into_iter().zip(&mut medians) {
+        for (path, rates) in [" /nobody", ""].into_iter().zip(&mut medians) {
             let ticks = router.cpu_ticks();
-            api.write(&format!("storm {} {SECONDS}\n", changes * SECONDS));
+            api.write(&format!("storm {} {SECONDS}{path}\n", CHANGES * SECONDS));
             let said = from.run(&format!("iperf3 -J -t {SECONDS} -c {at}"));
             assert_eq!(api.line(), "done");
             let said: Value = serde_json::from_str(&said).expect("JSON");
             let bits = said["end"]["sum_received"]["bits_per_second"].as_f64();
             rates.push(bits.expect("a rate") / 1e9);
             println!(
-                "{changes} endpoints change in a second: {:.2} Gbit/s between pods, {:.2} processors for the router",
+                "{CHANGES} endpoints change in a second, {}: {:.2} Gbit/s between pods, {:.2} processors for the router",
+                if path.is_empty() {
+                    "and the router is told"
+                } else {
+                    "which it is not told"
+                },
                 rates.last().expect("one"),
                 seconds(router.cpu_ticks() - ticks) / f64::from(SECONDS) - idle,
             );
@@ -226,11 +248,17 @@ fn change_endpoints(node: &Node, api: &mut Process, router: &Daemon, idle: f64) 
 #[test]
 #[ignore = "a measurement: ./dev bench objects"]
 fn nodes_alone() {
-    measure("", false);
+    measure("", NODES, false);
 }
 
 #[test]
 #[ignore = "a measurement: ./dev bench objects"]
 fn services_and_policies() {
-    measure("services = true", true);
+    measure("services = true", NODES, true);
+}
+
+#[test]
+#[ignore = "a measurement: ./dev bench objects"]
+fn services_alone() {
+    measure("services = true\npolicies = false", FEW_NODES, true);
 }

@@ -99,6 +99,7 @@ fn the_liar() {
         detection: Detection::default(),
         trust: Trust::FirstSight,
         certificate: certificate.map(|text| Certificate::from_text(text).expect("a certificate")),
+        pods: None,
         announcement: Some(lie(said["since"].as_u64().expect("seconds"))),
     });
     let gossip = gossip.expect("it starts");

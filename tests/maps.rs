@@ -4,24 +4,22 @@ mod common;
 
 use std::process::Command;
 
-use common::{Pair, Setup, must, wait_for};
+use common::{Pair, Setup, bpftool, must, wait_for};
 use serde_json::Value;
-
-fn bpftool(words: &[&str]) -> Value {
-    let mut command = Command::new("bpftool");
-    command.arg("-j").args(words);
-    let said = must(&mut command);
-    serde_json::from_str(&said).unwrap_or(Value::Null)
-}
 
 /// The number of a map of the first node's router, which has the programs in its pins.
 fn map(pair: &Pair, name: &str) -> String {
     for path in pair.bed.pinned_links(&pair.routers[0].name) {
         let link = bpftool(&["link", "show", "pinned", path.to_str().expect("a path")]);
-        let program = bpftool(&["prog", "show", "id", &link["prog_id"].to_string()]);
-        for id in program["map_ids"].as_array().expect("maps") {
-            if bpftool(&["map", "show", "id", &id.to_string()])["name"] == name {
-                return id.to_string();
+        let program =
+            link.and_then(|it| bpftool(&["prog", "show", "id", &it["prog_id"].to_string()]));
+        for id in program
+            .iter()
+            .flat_map(|it| it["map_ids"].as_array().expect("maps"))
+        {
+            let id = id.to_string();
+            if bpftool(&["map", "show", "id", &id]).is_some_and(|it| it["name"] == name) {
+                return id;
             }
         }
     }
@@ -30,7 +28,7 @@ fn map(pair: &Pair, name: &str) -> String {
 
 /// Keys of all entries, as bpftool takes them.
 fn keys(map: &str) -> Vec<Vec<String>> {
-    let dump = bpftool(&["map", "dump", "id", map]);
+    let dump = bpftool(&["map", "dump", "id", map]).expect("the map");
     let key = |entry: &Value| {
         let bytes = entry["key"].as_array().expect("bytes").iter();
         bytes

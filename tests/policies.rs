@@ -8,8 +8,8 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use common::{
-    Daemon, Hooks, Namespace, Node, PYTHON, Pod, Process, Says, Testbed, asked, mirror, script,
-    wait_for,
+    Daemon, Hooks, Namespace, Node, PYTHON, Pod, Process, Says, Testbed, asked, mirror, reaches,
+    script, wait_for,
 };
 use serde_json::{Value, json};
 
@@ -99,18 +99,6 @@ fn label(bed: &Testbed, pods: &[Pod], apps: [&str; 4]) {
     let objects = pods.iter().zip(apps);
     let text: String = objects.map(|(pod, app)| bed.pod_object(pod, app)).collect();
     bed.manifest("pods.yaml", &text);
-}
-
-/// Whether a pod answers, which it has to do by both families or by none. What changes meanwhile is asked again.
-fn reaches(from: &Namespace, to: &Pod) -> bool {
-    let ask = || [to.v4(), to.v6()].map(|it| asked(from, &it, 8080).is_some());
-    for _ in 0..3 {
-        let [v4, v6] = ask();
-        if v4 == v6 {
-            return v4;
-        }
-    }
-    panic!("{} to {}: one family only", from.name, to.interface);
 }
 
 #[test]
@@ -206,6 +194,25 @@ fn pods_go_out_to_blocks_without_exceptions() {
         asked(&web.namespace, "192.0.2.1", 8080).is_none(),
         "the host is in no block"
     );
+}
+
+/// What a node sends to other nodes' pods comes from another address than the one by which people know it.
+#[test]
+fn a_node_comes_in_by_its_own_address() {
+    let cluster = Cluster::new();
+    let [web, db, _, _] = &cluster.pods;
+    let b = &cluster.nodes[1].namespace;
+    let from = |block: &str| format!("ingress: [{{from: [{{ipBlock: {{cidr: {block}}}}}]}}]");
+    cluster.policy("db", &from("192.0.2.1/32"));
+    assert!(asked(b, &db.v4(), 8080).is_none(), "it is the other node's");
+    cluster.policy("db", &from("192.0.2.2/32"));
+    wait_for("the node", || asked(b, &db.v4(), 8080).is_some());
+    assert!(asked(&web.namespace, &db.v4(), 8080).is_none());
+    let ask = format!("policy why 10.244.2.0 shop/{} 8080", db.interface);
+    for router in &cluster.routers {
+        let (_, said) = router.command(&ask);
+        assert!(said.starts_with("allowed: "), "{said}");
+    }
 }
 
 /// A `ClusterNetworkPolicy` of a tier about the pods with the label `app: db`, with these rules for connections to them.

@@ -30,15 +30,7 @@ fn a_pretended_answer_does_not_leave_the_cluster() {
     let shop = Shop::new(Hooks::Settled, "");
     let [_, db, _] = &shop.pods;
     let [node, _] = &shop.nodes;
-    shop.bed.manifest(
-        "policy.yaml",
-        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: closed, namespace: shop}\n\
-         spec: {podSelector: {matchLabels: {app: db}}, policyTypes: [Egress]}\n",
-    );
-    wait_for("the policy", || {
-        let ports = shop.routers[0].ask("ports")["ports"].to_string();
-        ports.contains("\"state\":\"kernel\"")
-    });
+    shop.isolate_db("", "policyTypes: [Egress]");
     let refused = || {
         let chain = node
             .namespace

@@ -7,20 +7,13 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use common::{
-    Container, Daemon, Hooks, Namespace, PYTHON, Pod, Process, Runtime, Says, Setup, Shop, Testbed,
-    plugin, script, wait_for,
+    Container, Daemon, Hooks, Pod, Runtime, Says, Setup, Shop, Testbed, crowd, plugin, wait_for,
 };
 use serde_json::{Value, json};
 
 /// As many pods as a node has at most, unless it is told otherwise.
 const PODS: usize = 110;
 const AT_ONCE: usize = 10;
-
-fn crowd(at: &Namespace, words: &[&str]) -> Process {
-    let mut command = at.command(PYTHON);
-    command.arg(script("crowd.py")).args(words);
-    Process::start_with_input(command)
-}
 
 /// Two others send to the pods' addresses from before these are there.
 #[test]
@@ -125,17 +118,7 @@ fn connections_are_what_they_are_whoever_carries_them() {
     let mut shop = Shop::new(Hooks::Settled, "");
     let [web, db, far] = &shop.pods;
     let [open, closed] = PORTS;
-    shop.bed.manifest(
-        "policy.yaml",
-        &format!(
-            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: one, namespace: shop}}\n\
-             spec: {{podSelector: {{matchLabels: {{app: db}}}}, ingress: [{{ports: [{{port: {open}}}]}}]}}\n"
-        ),
-    );
-    wait_for("the policy", || {
-        let ports = shop.routers[0].ask("ports")["ports"].to_string();
-        ports.contains("\"state\":\"kernel\"")
-    });
+    shop.isolate_db("", &format!("ingress: [{{ports: [{{port: {open}}}]}}]"));
     let mut server = db.namespace.talker(&PORTS);
     let clients = [web, far].map(|it| &it.namespace);
     let (mut friends, mut foes) = (
@@ -212,16 +195,8 @@ fn connections_are_what_they_are_whoever_carries_them() {
 fn a_forbidden_stream_never_arrives() {
     let mut shop = Shop::new(Hooks::usual(), "");
     let [web, db, far] = &shop.pods;
-    shop.bed.manifest(
-        "policy.yaml",
-        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: closed, namespace: shop}\n\
-         spec: {podSelector: {matchLabels: {app: db}}, policyTypes: [Ingress]}\n",
-    );
+    shop.isolate_db("", "policyTypes: [Ingress]");
     let router = &mut shop.routers[0];
-    wait_for("the policy", || {
-        let ports = router.ask("ports")["ports"].to_string();
-        ports.contains("\"state\":\"kernel\"")
-    });
     let host = &shop.nodes[0].namespace;
     let mut ears = crowd(host, &["hear", "9000", &db.namespace.name]);
     assert_eq!(ears.line(), "ready");

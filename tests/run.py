@@ -8,6 +8,8 @@ The last line is "P passed, F failed". The exit code is 0 when nothing failed.
 """
 
 import collections
+import concurrent.futures
+import contextlib
 import json
 import os
 import pathlib
@@ -30,8 +32,12 @@ HOOKS = {
     "xdp-underlay": ["forgery", "exceptions", "failover"],
     "clsact": ["hooks", "failover", "slow_path"],
 }
-# Seconds after which a test binary that is repeated is ended.
+# Seconds after which a test binary is ended.
 PATIENCE = 1800
+# Test binaries that run at once when all tests do.
+AT_ONCE = 2
+# Their processes.
+RUNNING = set()
 
 TEST = re.compile(r"^test (\S+)(?: - .*)? \.\.\. (ok|FAILED)\b")
 RESULT = re.compile(r"^test result: \w+\. (\d+) passed; (\d+) failed;")
@@ -54,7 +60,6 @@ class Once:
         self.names = []
         self.listing = False
         self.counted = True
-        self.built = True
 
     def line(self, line):
         """Takes one line."""
@@ -104,35 +109,55 @@ def run_cargo(arguments):
             once.line(line.rstrip("\n"))
     if running.returncode != 0 and not once.failures:
         once.failed += 1
-        once.built = False
         once.failures.append(("cargo test: it did not build, or did not begin", "./dev test " + " ".join(arguments)))
     return once
 
 
-def run_with_hooks(once, hooks, picked):
-    """Runs binaries with other hooks than usual, and adds what comes of it. They are there: cargo would compile some crates
-    again if it was asked for this package alone."""
-    for binary in picked:
-        said, results, well = run_binary(binary, None, {"VIADUCT_TEST_HOOKS": hooks})
-        print(said, flush=True)
-        bad = [test for test, good in results.items() if not good]
-        once.passed += len(results) - len(bad)
-        once.failed += len(bad) or (not well)
-        again = f"VIADUCT_TEST_HOOKS={hooks} ./dev test {binary.arguments}"
-        once.failures += [(f"{test}, hooks: {hooks}", f"{again} -- --exact {test}") for test in bad]
-        if not well and not bad:
-            once.failures.append((f"{binary.name} ended without a result, hooks: {hooks}", again))
+def run_job(binary, hooks):
+    """Runs a binary as part of all tests; `hooks`: with others than usual."""
+    return binary, hooks, run_binary(binary, None, {"VIADUCT_TEST_HOOKS": hooks} if hooks else None)
+
+
+def count_job(once, binary, hooks, done):
+    """Says what a binary has said, and adds what comes of it."""
+    said, results, well = done
+    others, setting = (f", hooks: {hooks}", f"VIADUCT_TEST_HOOKS={hooks} ") if hooks else ("", "")
+    print(f"\n     Running {binary.name} ({binary.arguments}{others})\n{said}", end="", flush=True)
+    bad = [test for test, good in results.items() if not good]
+    once.passed += len(results) - len(bad)
+    once.failed += len(bad) or (not well)
+    again = f"{setting}./dev test {binary.arguments}"
+    once.failures += [(f"{test}{others}", f"{again} -- --exact {test}") for test in bad]
+    if not well and not bad:
+        once.failures.append((f"{binary.name} ended without a result{others}", again))
+
+
+def run_all():
+    """All tests of the workspace, and some with other hooks. Most wait for others most of the time, so several binaries run at once."""
+    everything = binaries([])
+    once = run_cargo(["--doc"])
+    # Only the root package's tests have routers.
+    routers = {binary.name: binary for binary in everything if binary.directory == ROOT}
+    jobs = [(binary, None) for binary in everything if binary.tests]
+    jobs += [(routers[name], hooks) for hooks, names in HOOKS.items() for name in names]
+    with concurrent.futures.ThreadPoolExecutor(AT_ONCE) as lanes:
+        try:
+            for job in concurrent.futures.as_completed([lanes.submit(run_job, *job) for job in jobs]):
+                count_job(once, *job.result())
+        except BaseException:
+            lanes.shutdown(wait=False, cancel_futures=True)
+            for process in list(RUNNING):
+                # It may have ended just now.
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGTERM)
+            raise
+    return once
 
 
 def run_once(arguments):
     """All tests; without arguments also the fuzzers for some seconds, and instruction counts."""
-    once = run_cargo(arguments)
-    if not arguments and once.built:
-        # Only the root package's tests have routers.
-        routers = {binary.name: binary for binary in binaries([]) if binary.directory == ROOT}
-        for hooks, names in HOOKS.items():
-            print(f"\nOnce more with other hooks ({hooks})", flush=True)
-            run_with_hooks(once, hooks, [routers[name] for name in names])
+    once = run_cargo(arguments) if arguments else run_all()
+    if not arguments:
         for command in (["./dev", "fuzz", "8"], ["cargo", "bench", "--locked", "--package=viaduct-benches", "--bench=counts"]):
             said = " ".join(command)
             print(f"\n{said}", flush=True)
@@ -160,7 +185,8 @@ def binaries(names):
     command = CARGO + only + ["--no-run", "--message-format", "json-render-diagnostics"]
     built = subprocess.run(command, cwd=ROOT, text=True, stdout=subprocess.PIPE, check=False)
     if built.returncode != 0:
-        sys.exit("the tests do not build")
+        print("the tests do not build")
+        sys.exit(summary(0, 1))
     found = []
     for line in built.stdout.splitlines():
         message = json.loads(line)
@@ -231,6 +257,7 @@ def run_binary(binary, tests, environment=None):
         stderr=subprocess.STDOUT,
         start_new_session=True,
     )
+    RUNNING.add(process)
     try:
         said, _ = process.communicate(timeout=PATIENCE)
     except subprocess.TimeoutExpired:
@@ -241,6 +268,8 @@ def run_binary(binary, tests, environment=None):
         os.killpg(process.pid, signal.SIGTERM)
         process.wait()
         raise
+    finally:
+        RUNNING.discard(process)
     results = {found[1]: found[2] == "ok" for line in said.splitlines() if (found := TEST.match(line))}
     return said, results, process.returncode == 0
 
@@ -291,6 +320,8 @@ def run_repeat(arguments):
 
 def main():
     """The command line."""
+    # What it has started ends with it.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))
     what, *arguments = sys.argv[1:] or ["help"]
     if what == "once":
         return run_once(arguments)

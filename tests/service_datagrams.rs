@@ -2,7 +2,7 @@
 
 mod common;
 
-use common::{Backed, Namespace, PYTHON, Process, SERVICE, script, wait_for};
+use common::{Backed, Namespace, PYTHON, Process, SERVICE, client, script, wait_for};
 
 /// The server that answers a datagram from port 5555, which says its name.
 fn datagram(from: &Namespace, to: &str) -> String {
@@ -85,14 +85,22 @@ fn sctp_reaches_a_backend() {
         said.contains(&far.v4())
     });
     let sctp = script("sctp.py");
-    for (from, source, to, backend) in [
-        (&app.namespace, app.v4(), "10.96.0.30", far.v4()),
-        (&app.namespace, app.v6(), "fd00:96::30", far.v6()),
-        (&cluster.outside, "192.0.2.50".into(), "192.0.2.1", far.v4()),
+    let [v4, v6, node] = ["10.96.0.30", "fd00:96::30", "192.0.2.1"];
+    for (from, source, to, backend, seen) in [
+        (&app.namespace, app.v4(), v4, far.v4(), client(app, v4)),
+        (&app.namespace, app.v6(), v6, far.v6(), client(app, v6)),
+        (
+            &cluster.outside,
+            "192.0.2.50".into(),
+            node,
+            far.v4(),
+            "10.244.1.0".into(),
+        ),
     ] {
-        let mut listener = far.namespace.spawn(&format!("{PYTHON} {sctp} {backend}"));
-        assert_eq!(listener.line(), "ready");
-        from.run(&format!("{PYTHON} {sctp} {source} {to} 7 right"));
-        assert_eq!(listener.line(), "5001", "{source} to {to}");
+        let mut server = far.namespace.spawn(&format!("{PYTHON} {sctp} {backend}"));
+        assert_eq!(server.line(), "ready");
+        let answered = from.run(&format!("{PYTHON} {sctp} {source} {to}"));
+        assert_eq!(server.line(), format!("5001 {seen}"), "{source} to {to}");
+        assert_eq!(answered.trim(), to, "{source}");
     }
 }

@@ -6,8 +6,8 @@ mod common;
 use std::fmt::Write as _;
 
 use common::{
-    Daemon, Hooks, Namespace, Node, PYTHON, Pod, Process, Setup, Testbed, mirror, script, seen,
-    vtep_mac,
+    Daemon, Hooks, Namespace, Node, PYTHON, Pod, Process, Setup, Testbed, client, mirror, script,
+    seen, vtep_mac,
 };
 
 struct Cluster {
@@ -75,17 +75,6 @@ fn translate(node: &Node, rules: &[(&str, String, String)]) {
     std::fs::write(&file, text).expect("rules are written");
     node.namespace.run(&format!("nft -f {}", file.display()));
     let _ = std::fs::remove_file(&file);
-}
-
-/// Whom a backend sees when a pod of the first node asks a service: itself, if there are hooks in tc that follow this.
-fn client(pod: &Pod, service: &str) -> String {
-    let follows = Hooks::usual() != Hooks::Xdp;
-    match (service.contains(':'), follows) {
-        (false, true) => pod.v4(),
-        (true, true) => pod.v6(),
-        (false, false) => "10.244.1.0".to_owned(),
-        (true, false) => "fd00:10:244:1::".to_owned(),
-    }
 }
 
 #[test]

@@ -55,32 +55,11 @@ impl Cluster {
         said.trim().parse().expect("a number")
     }
 
-    /// Runs a browser at the node, which has these options and is gone with all that it has started when this returns.
+    /// What a browser at the node writes of the page.
     fn browser(&self, options: &[&str]) -> String {
         let home = self.bed.directory.path().join("home");
-        fs::create_dir_all(&home).expect("a folder");
-        let mut command = self.node.namespace.command("unshare");
-        command.args(["--pid", "--fork", "--kill-child", "--mount-proc"]);
-        // The first process ends all others, and the browser starts some that would stay.
-        command.args([
-            "sh",
-            "-c",
-            "timeout -k 5 120 chromium \"$@\"; exit $?",
-            "sh",
-        ]);
-        command.args([
-            "--headless",
-            "--no-sandbox",
-            "--disable-gpu",
-            "--disable-dev-shm-usage",
-            "--no-proxy-server",
-        ]);
-        command.arg(format!(
-            "--user-data-dir={}",
-            home.join("profile").display()
-        ));
-        command.args(options).arg("http://127.0.0.1:7952/");
-        must(command.env("HOME", &home))
+        let url = "http://127.0.0.1:7952/";
+        self.node.namespace.browser(&home, options, url)
     }
 }
 

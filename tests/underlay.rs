@@ -6,9 +6,8 @@ use common::{Hooks, Pair, Setup, wait_for};
 
 /// The kernel's VXLAN device on the first node, as `ip` shows it.
 fn vxlan(pair: &Pair) -> String {
-    pair.nodes[0]
-        .namespace
-        .run("ip -d -o link show dev viaduct.1")
+    let host = &pair.nodes[0].namespace;
+    host.interface(&["-d", "-o"], "viaduct.1")
 }
 
 #[test]

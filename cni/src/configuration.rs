@@ -72,6 +72,12 @@ struct Ipam {
 }
 
 #[derive(Debug, Deserialize)]
+struct Label {
+    key: String,
+    value: String,
+}
+
+#[derive(Debug, Deserialize)]
 struct Attachment {
     #[serde(rename = "containerID")]
     container: String,
@@ -157,6 +163,19 @@ impl Runtime {
     pub(crate) fn addresses(&self) -> Result<Vec<IpAddr>, Refusal> {
         self.ips.iter().map(|text| address(text)).collect()
     }
+}
+
+/// The container's labels (CNI conventions, `args`). What else is there is for others.
+pub(crate) fn labels(input: &Value) -> Result<BTreeMap<String, String>, Refusal> {
+    let Some(said) = input.pointer("/args/cni/labels") else {
+        return Ok(BTreeMap::new());
+    };
+    let labels = Option::<Vec<Label>>::deserialize(said).map_err(|error| {
+        let text = format!("`args.cni.labels` is no list of keys and values: {error}");
+        Refusal::new(code::INVALID_CONFIGURATION, text)
+    })?;
+    let labels = labels.unwrap_or_default().into_iter();
+    Ok(labels.map(|it| (it.key, it.value)).collect())
 }
 
 /// A list that is there: libcni, written in Go, has `null` for an empty one.

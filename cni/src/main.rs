@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use serde_json::{Value, json};
 use viaduct_cni::protocol::{Attached, Collected, Refusal, Request, Wanted, code};
 
-use crate::configuration::Configuration;
+use crate::configuration::{Configuration, labels};
 use crate::environment::{Environment, Verb};
 use crate::output::result;
 use crate::words::Version;
@@ -89,6 +89,7 @@ fn add(
 ) -> Result<Value, Refusal> {
     chain::check(&configuration.name)?;
     configuration.runtime.check()?;
+    let labels = labels(input)?;
     let namespace = environment.namespace()?;
     let given = delegate::add(configuration, input)?;
     let mut asked = configuration.runtime.addresses()?;
@@ -112,6 +113,7 @@ fn add(
         mtu: configuration.mtu,
         bandwidth: configuration.runtime.bandwidth,
         port_mappings: configuration.runtime.port_mappings.clone(),
+        labels,
     };
     let answer = router::ask(
         configuration,

@@ -1,6 +1,7 @@
 //! What the plugin asks of a node's router over its control socket: one line of JSON, with the
 //! container's network namespace as a file descriptor beside it, and one line as the answer.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -85,6 +86,8 @@ pub struct Wanted {
     pub bandwidth: Option<Bandwidth>,
     /// Ports of the host that lead to it.
     pub port_mappings: Vec<PortMapping>,
+    /// What network policies know it by, if the runtime says so.
+    pub labels: BTreeMap<String, String>,
 }
 
 /// A Kubernetes pod.

@@ -1,6 +1,7 @@
 //! A pod or a route that is given by command: the keys of `[[pods]]` or `[[routes]]`, under the rules
 //! of the file.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
@@ -31,6 +32,11 @@ pub struct PodEntry {
     pub ingress_rate: Option<i64>,
     pub ingress_burst: Option<i64>,
     pub attach: Option<String>,
+    // Earlier releases read the rest of what a daemon has written down.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub labels: Option<BTreeMap<String, String>>,
 }
 
 /// A route, as `[[routes]]` has it.
@@ -108,6 +114,8 @@ impl PodEntry {
             ingress_rate: number(self.ingress_rate),
             ingress_burst: number(self.ingress_burst),
             attach: text(self.attach.as_ref()),
+            namespace: text(self.namespace.as_ref()),
+            labels: (self.labels.as_ref()).map(|it| Spanned::new(0..0, it.clone())),
         }
     }
 }

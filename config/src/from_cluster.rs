@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 
 use crate::mac::{Mac, derive_vtep_mac};
-use crate::model::Config;
+use crate::model::{Config, KubernetesConfig};
 
 /// Why a cluster's prefixes cannot be a node's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,6 +19,11 @@ impl Config {
     /// Whether this node has to know the cluster's services: names are theirs, and so are load balancers' addresses.
     pub fn follows_services(&self) -> bool {
         self.services || self.dns.is_some() || self.load_balancer.is_some()
+    }
+
+    /// Whether API servers say which pods there are, and not files or the nodes themselves.
+    pub const fn has_api_servers(&self) -> bool {
+        matches!(self.kubernetes, Some(KubernetesConfig::Servers { .. }))
     }
 
     /// Whether the first network has no pod prefixes yet.

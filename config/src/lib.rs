@@ -29,9 +29,9 @@ pub use model::{
     BackendChoice, Config, ContainersConfig, DEFAULT_GOSSIP_PORT, DEFAULT_IPFIX_PORT,
     DEFAULT_METRICS_PORT, DEFAULT_STATUS_PAGE_PORT, DEFAULT_UDP_PORT, DelegationConfig,
     DetectionConfig, DnsConfig, DnsStub, FlowsConfig, Forwarding, GossipConfig, GossipNode, Hook,
-    HooksConfig, InTc, IngressConfig, IpfixConfig, KubernetesConfig, LoadBalancerConfig,
-    MetricsConfig, NetworkConfig, NodeConfig, OnExit, PodConfig, Polling, PoolConfig, RateConfig,
-    RouteConfig, RuntimeConfig, SlowPathConfig, StatusPageConfig, Trust, UnderlayConfig,
-    UnknownPods, WorkersConfig, XdpMode,
+    HooksConfig, IdentityConfig, InTc, IngressConfig, IpfixConfig, KubernetesConfig,
+    LoadBalancerConfig, MetricsConfig, NetworkConfig, NodeConfig, OnExit, PodConfig, Polling,
+    PoolConfig, RateConfig, RouteConfig, RuntimeConfig, SlowPathConfig, StatusPageConfig, Trust,
+    UnderlayConfig, UnknownPods, WorkersConfig, XdpMode,
 };
 pub use validate::is_node_name;

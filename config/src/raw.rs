@@ -213,7 +213,10 @@ pub(crate) struct Ingress {
     pub(crate) https: Option<Number>,
     pub(crate) redirect: Option<bool>,
     pub(crate) trusted_proxies: Option<List<String>>,
+    pub(crate) proxy_protocol: Option<List<String>>,
+    pub(crate) forwarded: Option<bool>,
     pub(crate) max_connections: Option<Number>,
+    pub(crate) client_timeout_s: Option<Number>,
     pub(crate) access_log: Option<bool>,
 }
 
@@ -267,6 +270,8 @@ pub(crate) struct Pod {
     pub(crate) ingress_rate: Option<Number>,
     pub(crate) ingress_burst: Option<Number>,
     pub(crate) attach: Option<Text>,
+    pub(crate) namespace: Option<Text>,
+    pub(crate) labels: Option<Spanned<BTreeMap<String, String>>>,
 }
 
 #[derive(Debug, Deserialize)]

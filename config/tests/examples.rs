@@ -88,6 +88,7 @@ fn the_reference_states_the_defaults() {
         "#queues",
         "#cpus",
         "#mac",
+        "#namespace = ",
         "#egress_",
         "#ingress_",
         "#prefixes",
@@ -128,7 +129,10 @@ fn the_reference_states_the_defaults() {
         "#http",
         "#redirect",
         "#trusted_proxies",
+        "#proxy_protocol",
+        "#forwarded",
         "#max_connections",
+        "#client_timeout_s",
         "#access_log",
         // Of [metrics].
         "#per_pod",
@@ -179,7 +183,13 @@ fn the_reference_knows_every_key() {
             _ => line,
         })
         .filter(|line| {
-            let instead = ["vtep_mac = \"02:00", "manifests", "authority_key"];
+            let instead = [
+                "vtep_mac = \"02:00",
+                "manifests",
+                "authority_key",
+                "namespace = ",
+                "labels = { app = \"web\" }",
+            ];
             !instead.iter().any(|key| line.starts_with(key))
         })
         .collect();

@@ -125,6 +125,15 @@ pub trait DataPlane: Send {
         Ok(())
     }
 
+    /// Keeps the pods at these interfaces closed whenever the firewall table is missing, and no others. They need not be attached.
+    ///
+    /// # Errors
+    ///
+    /// If that is not possible for some of them.
+    fn set_interlocked(&mut self, _interfaces: &BTreeSet<u32>) -> Result<(), DataPlaneError> {
+        Ok(())
+    }
+
     /// Has pods send no tunnel packets to these nodes, here and elsewhere, and no longer to those
     /// of an earlier call.
     ///

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# build.sh VIADUCT PLUGIN ARCHIVE NAME: makes a container image of these two programs, of nft, and of the libraries that they
-# need. The plugin runs on hosts, which may have other libraries: it has to be static. The image is called NAME. ARCHIVE is
+# build.sh VIADUCT PLUGIN ARCHIVE NAME: makes a container image of these two programs, of nft, and of the libraries and
+# certificates that they need. The plugin runs on hosts, which may have other libraries: it has to be static. The image is called NAME. ARCHIVE is
 # what `docker save` writes, which all runtimes import.
 set -euo pipefail
 viaduct=$1 plugin=$2 archive=$3 name=$4
@@ -17,6 +17,8 @@ cp "$(command -v nft)" "$files/usr/sbin/nft"
 for program in "$files"/usr/*/*; do
     ldd "$program" 2>/dev/null | grep -o '/[^ ]*' || true
 done | sort -u | xargs -r cp --parents --dereference --target-directory="$files"
+# The authorities that vouch for servers everywhere.
+cp --parents --dereference /etc/ssl/certs/ca-certificates.crt "$files"
 
 storage=(--root "$work/storage" --runroot "$work/run" --storage-driver vfs)
 buildah "${storage[@]}" build --quiet --isolation chroot --tag "$name" --file "$here/Containerfile" "$files" >/dev/null

@@ -30,6 +30,9 @@ pub const MAX_TUNNELS: u32 = 65_536;
 /// kernel's VXLAN device to take apart. Firewall rules need not check it again.
 pub const CHECKED_MARK: u32 = 0x7664_7578;
 
+/// The mark of a tunnel packet for this node itself, likewise: a hook has checked who has sent it. It ends where the packet leaves the tunnel.
+pub const KNOWN_MARK: u32 = 0x7664_0007;
+
 /// The mark of a pod's packet that the kernel has translated, on its way to a backend in the cluster: a hook notes its flow.
 /// This mark and the next ones are without the bits by which kube-proxy has a packet be masqueraded (14) or dropped (15).
 pub const TRANSLATED_MARK: u32 = 0x7664_0001;
@@ -48,6 +51,9 @@ pub const RETURNED_MARK: u32 = 0x7664_0006;
 pub const PERMITTED_MARK: u32 = 0x7665_0000;
 /// Numbers of policies begin anew after so many.
 pub const POLICY_NUMBERS: u32 = 1 << 12;
+/// The priority (`skb->priority`) of a forwarded packet to an isolated pod that the firewall table has judged. A hook drops the
+/// others (`router/bpf/interlock.h`). As a class of tc it is `7665:0`.
+pub const JUDGED_PRIORITY: u32 = 0x7665_0000;
 
 /// The mark of a client's packet for a service that one of this node's backends is to answer directly.
 pub const DSR_MARK: u32 = 0x7664_0004;

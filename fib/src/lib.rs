@@ -23,9 +23,9 @@ mod update;
 pub use entry::{Limits, Network, NextHop, NextHopState, Port, Rate, slot};
 pub use fib::{Counts, Fib};
 pub use ids::{
-    ANSWER_MARK, CHECKED_MARK, DSR_MAC, DSR_MARK, DSR_VNI, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS,
-    MAYBE_ANSWER_MARK, NetworkId, PERMITTED_MARK, POLICY_NUMBERS, PortId, RETURNED_MARK,
-    SERVED_MARK, TRANSLATED_MARK, TunnelId,
+    ANSWER_MARK, CHECKED_MARK, DSR_MAC, DSR_MARK, DSR_VNI, JUDGED_PRIORITY, KNOWN_MARK,
+    MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, MAYBE_ANSWER_MARK, NetworkId, PERMITTED_MARK,
+    POLICY_NUMBERS, PortId, RETURNED_MARK, SERVED_MARK, TRANSLATED_MARK, TunnelId,
 };
 pub use policies::{Action, Connections, Isolation, Peers, PodSets, Policies, Ports, Rules};
 pub use publisher::{Publisher, ReaderStuck};

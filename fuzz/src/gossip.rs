@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use ring::signature::Ed25519KeyPair;
 use viaduct_control::gossip::{
-    Announcement, Content, Detection, Engine, Event, KeyRing, MAX_DATAGRAM, Member, Message,
-    NameHash, Offer, Options, Record, Seal, Signed, Store, Trust, public,
+    Announcement, Content, Detection, Engine, Event, KeyRing, MAX_DATAGRAM, MAX_PARTS, Member,
+    Message, NameHash, Offer, Options, PodGroup, PodIdentity, Record, Seal, Signed, Store,
+    TableKind, Trust, public,
 };
 
 const CLUSTER: &str = "fuzz";
@@ -41,6 +42,16 @@ fn announcement() -> Announcement {
     }
 }
 
+fn pods() -> PodGroup {
+    PodGroup {
+        identity: PodIdentity {
+            namespace: "shop".to_owned(),
+            ..PodIdentity::default()
+        },
+        addresses: vec![[10, 244, 1, 2].into()],
+    }
+}
+
 /// A node that knows nobody and has said what it is.
 fn engine() -> Engine {
     let options = Options {
@@ -60,6 +71,8 @@ fn engine() -> Engine {
         seed: [2; 32],
     };
     let mut engine = Engine::new(options, signing_key(OWN), Duration::ZERO);
+    let told = engine.set_pods(Some(&[pods()]), Duration::ZERO);
+    assert_eq!(told, Ok(0));
     engine
         .announce(announcement(), Duration::ZERO)
         .expect("short");
@@ -164,8 +177,17 @@ pub fn check_opened(data: &[u8]) {
             assert!(matches!(offered, Offer::Taken { .. }), "{offered:?}");
         }
     }
-    assert_eq!(other.digest(), store.digest());
+    for held in store.table(TableKind::Pods).iter() {
+        let offered = other.offer(&held.signed, |_| false, 0, Duration::ZERO);
+        assert!(matches!(offered, Offer::Taken { .. }), "{offered:?}");
+    }
+    for kind in [TableKind::Nodes, TableKind::Pods] {
+        assert_eq!(other.table(kind).digest(), store.table(kind).digest());
+    }
     assert_eq!(other.nodes().count(), store.nodes().count());
+    for (node, _) in store.nodes() {
+        assert_eq!(other.pods(&node.name), store.pods(&node.name));
+    }
 }
 
 /// What a member may well send, as inputs for [`check_opened`] to begin with.
@@ -187,9 +209,16 @@ pub fn examples() -> Vec<Vec<u8>> {
             Content::More {
                 networks: Vec::new(),
             },
+            Content::Pods {
+                groups: vec![pods()],
+            },
         ] {
             name.clone_into(&mut record.name);
-            record.part = u16::from(matches!(content, Content::More { .. }));
+            record.part = match content {
+                Content::More { .. } => 1,
+                Content::Pods { .. } => MAX_PARTS,
+                _ => 0,
+            };
             record.content = content;
             add(1, &postcard::to_stdvec(&record).expect("encoded"));
         }
@@ -199,8 +228,11 @@ pub fn examples() -> Vec<Vec<u8>> {
             .map_or(Content::Gone, |own| own.record.content.clone());
     }
     let member = engine.member().clone();
-    let hashes = engine.store().short_digest();
-    let ranges = engine.store().differing(0, &[1; 128]);
+    let hashes = engine.store().table(TableKind::Nodes).short_digest();
+    let ranges = engine
+        .store()
+        .table(TableKind::Nodes)
+        .differing(0, &[1; 128]);
     for message in [
         Message::Hello(member.clone()),
         Message::Welcome(Member {
@@ -209,7 +241,12 @@ pub fn examples() -> Vec<Vec<u8>> {
             ..member
         }),
         Message::Request(vec![NameHash::of(NAME)]),
+        Message::PodDigest {
+            first: 64,
+            hashes: hashes.clone(),
+        },
         Message::Digest { first: 0, hashes },
+        Message::PodRanges(ranges.iter().take(20).cloned().collect()),
         Message::Ranges(ranges.into_iter().take(20).collect()),
         Message::Swim(vec![0; 40]),
     ] {

@@ -126,6 +126,12 @@ impl Split {
         self.choices.iter().filter_map(|it| it.backend.as_ref())
     }
 
+    /// Those that get requests, each with its weight and that of all.
+    pub(crate) fn shares(&self) -> impl Iterator<Item = (Option<&Arc<Backend>>, u32, u64)> {
+        let choices = self.choices.iter().filter(|it| it.weight > 0);
+        choices.map(|it| (it.backend.as_ref(), it.weight, self.sum))
+    }
+
     /// The place of the one that gets the next request, by chance; none, if nobody gets any.
     pub(crate) fn choose(&self) -> Option<usize> {
         let mut place = (self.sum > 0).then(|| rand::rng().random_range(0..self.sum))?;
@@ -151,7 +157,7 @@ impl Mirror {
 }
 
 impl Scheme {
-    fn port(self) -> u16 {
+    pub(crate) fn port(self) -> u16 {
         match self {
             Self::Http => 80,
             Self::Https => 443,

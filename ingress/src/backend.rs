@@ -1,6 +1,7 @@
 //! Who answers requests, and who of them gets the next one.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -8,6 +9,12 @@ use std::time::{Duration, Instant};
 
 use pingora_core::upstreams::peer::HttpPeer;
 use rand::RngExt;
+use tokio::net::TcpStream;
+use viaduct_kubernetes::ProxyProtocol;
+
+use crate::backend_tls::BackendTls;
+use crate::connection::Connection;
+use crate::proxy_header::{self, Ends, Telling};
 
 /// How long an endpoint may take until a connection is there.
 pub(crate) const CONNECT: Duration = Duration::from_secs(3);
@@ -15,6 +22,8 @@ pub(crate) const CONNECT: Duration = Duration::from_secs(3);
 pub(crate) const SILENCE: Duration = Duration::from_secs(60);
 /// How long a connection to an endpoint is kept for the next request.
 pub(crate) const IDLE: Duration = Duration::from_secs(60);
+/// The same where it is for the requests of one client only.
+const IDLE_FOR_ONE: Duration = Duration::from_secs(10);
 /// How long an endpoint that could not be reached is left alone, while there are others.
 const REST: Duration = Duration::from_secs(10);
 
@@ -26,7 +35,7 @@ pub(crate) enum Protocol {
     Http1,
     /// HTTP/2 without TLS, as gRPC servers do.
     Http2,
-    /// HTTP over TLS, whose certificate is not verified: nobody says which it should be.
+    /// HTTP over TLS, whose certificate is not verified unless a policy says which it should be.
     Https,
 }
 
@@ -41,15 +50,21 @@ impl Protocol {
     }
 }
 
-/// An endpoint, as the library asks it.
-pub(crate) fn peer(at: SocketAddr, protocol: Protocol) -> HttpPeer {
-    let mut peer = HttpPeer::new(at, protocol == Protocol::Https, String::new());
+/// An endpoint of a backend, as the library asks it for a client.
+pub(crate) fn peer(at: SocketAddr, of: &Backend, client: Option<&Connection>) -> HttpPeer {
+    let protocol = of.protocol;
+    let tls = of.tls.as_deref();
+    let is_tls = tls.is_some() || protocol == Protocol::Https;
+    let host = tls.map_or("", BackendTls::host);
+    let mut peer = HttpPeer::new(at, is_tls, host.to_owned());
     let options = &mut peer.options;
     options.connection_timeout = Some(CONNECT);
     options.total_connection_timeout = Some(CONNECT);
     options.idle_timeout = Some(IDLE);
     options.read_timeout = Some(SILENCE);
     match protocol {
+        // They say whether they speak HTTP/2.
+        _ if tls.is_some() && protocol != Protocol::Http2 => options.set_http_version(2, 1),
         Protocol::Http1 => options.set_http_version(1, 1),
         Protocol::Http2 => options.set_http_version(2, 2),
         Protocol::Https => {
@@ -59,6 +74,16 @@ pub(crate) fn peer(at: SocketAddr, protocol: Protocol) -> HttpPeer {
         }
     }
     options.max_h2_streams = 100;
+    if let Some((version, client)) = of.proxy_protocol.zip(client) {
+        let ends = client.ends;
+        options.custom_l4 = Some(Arc::new(Telling { version, ends }));
+        options.idle_timeout = Some(IDLE_FOR_ONE);
+        // No other client's requests go there.
+        peer.group_key = client.number;
+    }
+    if let Some(tls) = tls {
+        tls.prepare(&mut peer);
+    }
     peer
 }
 
@@ -144,10 +169,26 @@ pub(crate) struct Backend {
     /// `namespace/name:port`.
     pub(crate) name: String,
     pub(crate) protocol: Protocol,
+    /// How endpoints are told of clients when a connection begins; none: not at all.
+    pub(crate) proxy_protocol: Option<ProxyProtocol>,
+    /// TLS whose certificates count, in the place of what the protocol says of it.
+    pub(crate) tls: Option<Arc<BackendTls>>,
     pub(crate) endpoints: Vec<Arc<Endpoint>>,
 }
 
 impl Backend {
+    /// Connects to one of the endpoints for a client.
+    ///
+    /// # Errors
+    /// When it cannot be reached.
+    pub(crate) async fn connect(
+        &self,
+        to: SocketAddr,
+        ends: Option<&Ends>,
+    ) -> io::Result<TcpStream> {
+        proxy_header::connect(to, self.proxy_protocol.zip(ends)).await
+    }
+
     /// Who gets the next request: of two by chance, the one with fewer that it has not answered. `tried` have failed it already.
     pub(crate) fn choose(&self, tried: &[SocketAddr]) -> Option<Turn> {
         let fresh = |it: &&Arc<Endpoint>| !tried.contains(&it.at);

@@ -7,7 +7,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue, Method};
 use pingora_core::Result;
-use pingora_http::{RequestHeader, ResponseHeader};
+use pingora_http::ResponseHeader;
 
 /// What pages may do.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -38,10 +38,10 @@ impl Default for Listed {
 }
 
 /// Whether a browser only asks what a page may do.
-pub(crate) fn is_question(request: &RequestHeader) -> bool {
-    request.method == Method::OPTIONS
-        && request.headers.contains_key(ORIGIN)
-        && request.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
+pub(crate) fn is_question(method: &Method, headers: &HeaderMap) -> bool {
+    method == Method::OPTIONS
+        && headers.contains_key(ORIGIN)
+        && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
 }
 
 /// Whether an origin is one that is allowed.

@@ -29,25 +29,57 @@ pub(crate) struct Client<'a> {
     pub(crate) host: &'a str,
 }
 
-/// Has a request say whose it is.
-pub(crate) fn tell(request: &mut RequestHeader, client: &Client<'_>) -> Result<()> {
+/// What a header says that names each proxy on the way, with this one; what came before counts if the client is trusted.
+fn path(request: &RequestHeader, client: &Client<'_>, name: &str, last: &str) -> String {
     let mut path = String::new();
+    let unknown = if name == "forwarded" {
+        "for=unknown"
+    } else {
+        "unknown"
+    };
     if client.is_trusted {
-        for before in request.headers.get_all("x-forwarded-for") {
+        for before in request.headers.get_all(name) {
             // Writing into a String does not fail.
-            let _ = write!(path, "{}, ", before.to_str().unwrap_or("unknown"));
+            let _ = write!(path, "{}, ", before.to_str().unwrap_or(unknown));
         }
     }
-    if let Some(address) = client.address {
-        let _ = write!(path, "{address}");
-    }
-    request.insert_header("x-forwarded-for", path)?;
+    path + last
+}
+
+/// What this proxy says in `Forwarded` (RFC 7239, section 4).
+fn element(client: &Client<'_>) -> String {
+    let from = match client.address {
+        Some(IpAddr::V4(it)) => it.to_string(),
+        // With colons it is no token.
+        Some(IpAddr::V6(it)) => format!("\"[{it}]\""),
+        None => "unknown".to_owned(),
+    };
+    let host = client.host.replace('\\', r"\\").replace('"', "\\\"");
+    format!("for={from};host=\"{host}\";proto={}", client.scheme)
+}
+
+/// Has a request say whose it is, by the header `Forwarded` only if that is wanted.
+pub(crate) fn tell(
+    request: &mut RequestHeader,
+    client: &Client<'_>,
+    forwarded: bool,
+) -> Result<()> {
     let address = client.address.map(|it| it.to_string());
+    let address = address.unwrap_or_default();
+    let from = path(request, client, "x-forwarded-for", &address);
+    request.insert_header("x-forwarded-for", from)?;
+    if forwarded {
+        let path = path(request, client, "forwarded", &element(client));
+        request.insert_header("forwarded", path)?;
+    } else if !client.is_trusted {
+        // Others could say by it what they like.
+        request.remove_header("forwarded");
+    }
     let says = [
         ("x-forwarded-proto", client.scheme.to_owned()),
         ("x-forwarded-port", client.port.to_string()),
         ("x-forwarded-host", client.host.to_owned()),
-        ("x-real-ip", address.unwrap_or_default()),
+        ("x-real-ip", address),
     ];
     // Many servers take these for the same names.
     let alike = |it: &&HeaderName| {
@@ -62,10 +94,6 @@ pub(crate) fn tell(request: &mut RequestHeader, client: &Client<'_>) -> Result<(
         if !client.is_trusted || !request.headers.contains_key(name) {
             request.insert_header(name, value)?;
         }
-    }
-    if !client.is_trusted {
-        // Others could say by it what they like.
-        request.remove_header("forwarded");
     }
     Ok(())
 }

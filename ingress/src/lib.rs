@@ -8,16 +8,22 @@
 mod access;
 mod action;
 mod backend;
+mod backend_tls;
 mod compile;
 mod connection;
+mod cores;
 mod cors;
+mod datagrams;
+mod explain;
 mod forwarded;
 mod hosts;
+mod idle;
 mod listeners;
 mod metrics;
 mod mirror;
 mod passing;
 mod proxy;
+mod proxy_header;
 mod request;
 mod statuses;
 mod table;
@@ -42,6 +48,7 @@ use viaduct_kubernetes::{Cluster, Lacking, ObjectName, State};
 use self::access::AccessLog;
 use self::compile::Compiler;
 pub use self::compile::{CONTROLLER, GATEWAY_CONTROLLER, Problem};
+pub use self::explain::{Outcome, Question};
 use self::listeners::{Ports, Serving, bind, listen};
 use self::metrics::Metrics;
 pub use self::statuses::statuses;
@@ -70,8 +77,14 @@ pub struct Options {
     pub redirect: bool,
     /// Proxies whose word on who the client is counts.
     pub trusted: Vec<IpNet>,
+    /// Load balancers whose connections begin with a PROXY header.
+    pub telling: Vec<IpNet>,
+    /// Whether services learn who the client is by the header `Forwarded`, too.
+    pub forwarded: bool,
     /// Connections at once.
     pub connections: usize,
+    /// How long a client may take for the header of its next request, stall in a body, or be silent over UDP.
+    pub client_timeout: Duration,
     /// Whether there is a line on standard output for each request.
     pub log: bool,
 }
@@ -79,6 +92,10 @@ pub struct Options {
 impl Options {
     fn trusts(&self, client: IpAddr) -> bool {
         self.trusted.iter().any(|it| it.contains(&client))
+    }
+
+    fn is_told_by(&self, client: IpAddr) -> bool {
+        self.telling.iter().any(|it| it.contains(&client))
     }
 }
 
@@ -91,6 +108,9 @@ pub enum IngressError {
     /// The access log needs a thread.
     #[error("cannot start a thread for the access log")]
     Log(#[source] io::Error),
+    /// Connections need threads.
+    #[error("cannot start threads for connections")]
+    Threads(#[source] io::Error),
     /// The library lacks something.
     #[error("cannot use TLS")]
     Tls(#[from] rustls::Error),
@@ -186,6 +206,14 @@ impl Ingress {
     /// All rules, by host and path.
     pub fn routes(&self) -> Vec<Route> {
         self.shared.table.load().shown()
+    }
+
+    /// What would become of a request, at each address where its host is served.
+    ///
+    /// # Errors
+    /// When it is no request, or nobody serves its host; in words for people.
+    pub fn explain(&self, question: &Question) -> Result<Vec<Outcome>, String> {
+        explain::explain(&self.shared.table.load(), question)
     }
 
     /// From now on, requests go where these objects say.

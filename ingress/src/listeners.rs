@@ -6,35 +6,33 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pingora_core::apps::{HttpServerOptions, ServerApp};
+use pingora_core::apps::ServerApp;
 use pingora_core::listeners::tls::Acceptor;
+use pingora_core::protocols::IO;
 use pingora_core::protocols::l4::stream::Stream;
-use pingora_core::server::configuration::ServerConf;
-use pingora_proxy::{HttpProxy, http_proxy};
 use rustls::ServerConfig;
 use rustls::server::{ClientHello, ResolvesServerCert, ServerSessionMemoryCache};
 use rustls::sign::CertifiedKey;
-use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use crate::Shared;
-use crate::connection::{remember_name, watched};
-use crate::mirror::Copier;
+use crate::connection::{activity_of, configure, remember_name, watched};
+use crate::cores::{Core, Cores};
+use crate::datagrams;
 use crate::passing::{self, Goal, LONGEST_PAUSE, PIECES};
-use crate::proxy::Proxy;
+use crate::proxy_header::{self, Ends};
 use crate::table::{Speaks, Table};
+use crate::{IngressError, Shared};
 
 /// How long a TLS handshake may take.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// After how long a client that says nothing is asked whether it is there.
-const SILENCE: Duration = Duration::from_secs(60);
+/// An idle connection of HTTP/2 has this much longer, in which pingora ends it by itself.
+const GRACE: Duration = Duration::from_secs(1);
 /// How long to wait when no connection can be accepted: no file descriptor is left, for example.
 const BACK_OFF: Duration = Duration::from_millis(100);
-/// Connections to endpoints that are kept for the next requests.
-const KEPT: usize = 1024;
 /// Connections that may wait until they are accepted.
 const BACKLOG: i32 = 4096;
 /// Clients at a port whose TLS sessions are remembered.
@@ -114,12 +112,19 @@ fn encryption(shared: &Arc<Shared>) -> Result<ServerConfig, rustls::Error> {
     Ok(config)
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Transport {
+    Tcp,
+    Udp,
+}
+
 /// The ports at which clients are let in.
 pub(crate) struct Ports {
     serving: Arc<Serving>,
-    open: HashMap<u16, AbortHandle>,
+    /// By what is spoken there, too: UDP has ports of its own.
+    open: HashMap<(Transport, u16), AbortHandle>,
     /// Those that somebody else has.
-    taken: Vec<u16>,
+    taken: Vec<(Transport, u16)>,
     tasks: JoinSet<()>,
 }
 
@@ -137,32 +142,53 @@ impl Ports {
     pub(crate) fn add(&mut self, port: u16, listener: TcpListener) {
         let door = Arc::new(self.serving.door(port));
         let serving = Arc::clone(&self.serving).serve(listener, door);
-        self.open.insert(port, self.tasks.spawn(serving));
+        let task = self.tasks.spawn(serving);
+        self.open.insert((Transport::Tcp, port), task);
+    }
+
+    fn open(&mut self, (transport, port): (Transport, u16)) -> io::Result<()> {
+        if transport == Transport::Tcp {
+            self.add(port, bind(port).and_then(listen)?);
+            return Ok(());
+        }
+        let socket = datagrams::bind(port)?;
+        let shared = Arc::clone(&self.serving.shared);
+        let most = shared.options.connections / 2;
+        let places = (Arc::clone(&self.serving.talking), most);
+        let serving = datagrams::serve(shared, places, port, socket);
+        let task = self.tasks.spawn(serving);
+        self.open.insert((transport, port), task);
+        Ok(())
     }
 
     /// Opens and closes ports, so that they are those of a table. Connections stay.
     pub(crate) fn follow(&mut self, table: &Table) {
+        let wanted = |(transport, port): &(Transport, u16)| match transport {
+            Transport::Tcp => table.ports.contains_key(port),
+            Transport::Udp => table.datagrams.contains_key(port),
+        };
         self.open.retain(|port, task| {
-            let stays = table.ports.contains_key(port);
+            let stays = wanted(port);
             if !stays {
                 task.abort();
             }
             stays
         });
-        for port in table.ports.keys() {
-            if self.open.contains_key(port) {
+        let streams = table.ports.keys().map(|it| (Transport::Tcp, *it));
+        let datagrams = table.datagrams.keys().map(|it| (Transport::Udp, *it));
+        for port in streams.chain(datagrams) {
+            if self.open.contains_key(&port) {
                 continue;
             }
-            match bind(*port).and_then(listen) {
-                Ok(listener) => self.add(*port, listener),
-                Err(error) if !self.taken.contains(port) => {
-                    tracing::error!(port, "cannot listen: {error}");
-                    self.taken.push(*port);
+            match self.open(port) {
+                Err(error) if !self.taken.contains(&port) => {
+                    tracing::error!(port = port.1, "cannot listen: {error}");
+                    self.taken.push(port);
                 }
-                Err(_) => {}
+                Ok(()) | Err(_) => {}
             }
         }
-        (self.taken).retain(|port| table.ports.contains_key(port) && !self.open.contains_key(port));
+        (self.taken).retain(|port| wanted(port) && !self.open.contains_key(port));
         // Those that were closed.
         while self.tasks.try_join_next().is_some() {}
     }
@@ -191,50 +217,32 @@ pub(crate) struct Door {
 pub(crate) struct Serving {
     shared: Arc<Shared>,
     encryption: ServerConfig,
-    /// For clients that speak HTTP/1.1, or TLS first.
-    app: Arc<HttpProxy<Proxy>>,
-    /// For clients that speak HTTP/2 at once.
-    http2: Arc<HttpProxy<Proxy>>,
+    cores: Cores,
     /// For connections: who finds no place waits.
     places: Arc<Semaphore>,
     /// For those among them that are passed on, and may last for ever: requests keep half of the places.
     lasting: Semaphore,
+    /// For clients over UDP, who take no other places.
+    talking: Arc<Semaphore>,
     /// Whether connections are to end after what is asked now.
     ending: watch::Receiver<bool>,
     /// Whether those are to end that have asked nothing yet.
     silent: watch::Sender<bool>,
 }
 
-fn app(shared: &Arc<Shared>, copying: &Arc<Copier>, speaks_http2: bool) -> Arc<HttpProxy<Proxy>> {
-    let conf = ServerConf {
-        upstream_keepalive_pool_size: KEPT,
-        ..ServerConf::default()
-    };
-    let mut app = http_proxy(
-        &Arc::new(conf),
-        Proxy::new(Arc::clone(shared), Arc::clone(copying)),
-    );
-    let mut options = HttpServerOptions::default();
-    options.h2_idle_timeout = Some(SILENCE);
-    options.h2c = speaks_http2;
-    app.server_options = Some(options);
-    Arc::new(app)
-}
-
 impl Serving {
     /// # Errors
-    /// When the library lacks something for TLS.
+    /// When the library lacks something for TLS, or there are no threads.
     pub(crate) fn new(
         shared: Arc<Shared>,
         ending: watch::Receiver<bool>,
-    ) -> Result<Self, rustls::Error> {
-        let copying = Arc::new(Copier::new());
+    ) -> Result<Self, IngressError> {
         Ok(Self {
             encryption: encryption(&shared)?,
-            app: app(&shared, &copying, false),
-            http2: app(&shared, &copying, true),
+            cores: Cores::start(&shared).map_err(IngressError::Threads)?,
             places: Arc::new(Semaphore::new(shared.options.connections)),
             lasting: Semaphore::new(shared.options.connections / 2),
+            talking: Arc::new(Semaphore::new(shared.options.connections / 2)),
             ending,
             silent: watch::Sender::new(false),
             shared,
@@ -262,8 +270,7 @@ impl Serving {
     /// Waits until all clients have their answers; who takes longer than this is cut off.
     pub(crate) async fn end(&self, patience: Duration) {
         self.silent.send_replace(true);
-        self.app.cleanup().await;
-        self.http2.cleanup().await;
+        self.cores.clean_up().await;
         let all = u32::try_from(self.shared.options.connections).unwrap_or(u32::MAX);
         let _ = timeout(patience, self.places.acquire_many(all)).await;
     }
@@ -284,15 +291,39 @@ impl Serving {
                 return;
             };
             self.shared.metrics.connected();
+            let Ok(stream) = stream.into_std() else {
+                continue;
+            };
             let (this, door) = (Arc::clone(&self), Arc::clone(&door));
-            tokio::spawn(async move {
-                this.attend(stream, from, &door).await;
+            self.cores.serve(stream, move |core, stream| async move {
+                this.attend(stream, from, &core, &door).await;
                 drop(place);
             });
         }
     }
 
-    async fn attend(&self, stream: TcpStream, from: SocketAddr, door: &Door) {
+    /// Both ends of a connection: as the load balancer says that has made it, if it is one that does.
+    ///
+    /// # Errors
+    /// When such a load balancer says nothing that makes sense.
+    async fn ends(&self, stream: &mut TcpStream, from: SocketAddr) -> io::Result<Ends> {
+        let own = Ends::of(stream, from)?;
+        if !self.shared.options.is_told_by(own.client.ip()) {
+            return Ok(own);
+        }
+        let said = timeout(HANDSHAKE, proxy_header::read(stream)).await;
+        let said = said.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let said = said.inspect_err(|why| {
+            self.shared.metrics.without_header.inc();
+            tracing::debug!(%from, "a connection of a load balancer is refused: {why}");
+        });
+        Ok(said?.unwrap_or(own))
+    }
+
+    async fn attend(&self, mut stream: TcpStream, from: SocketAddr, core: &Core, door: &Door) {
+        let Ok(ends) = self.ends(&mut stream, from).await else {
+            return;
+        };
         let port = {
             let table = self.shared.table.load();
             let port = table.ports.get(&door.port);
@@ -302,10 +333,15 @@ impl Serving {
             // The Gateway has gone since.
             return;
         };
-        // A client that has gone already is found out by the next step, and one that goes without a word by these probes.
-        let _ = stream.set_nodelay(true);
-        let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(SILENCE));
+        let is_http = matches!(speaks, Speaks::Http | Speaks::Https);
+        // A client that has gone already is found out by the next step.
+        let _ = configure(
+            &stream,
+            is_http.then_some(self.shared.options.client_timeout),
+        );
         match speaks {
+            // Its ports are others.
+            Speaks::Udp => {}
             Speaks::Tls | Speaks::Tcp => {
                 let Ok(_place) = self.lasting.try_acquire() else {
                     self.shared.metrics.refused.inc();
@@ -318,36 +354,51 @@ impl Serving {
                 let goal = name.and_then(|it| Goal::of(&self.shared, (door.port, &gateway), &it));
                 let answered = match goal {
                     // Requests need less room.
-                    Some(goal) => Box::pin(pass(goal, door, stream, (from, gateway))).await,
+                    Some(goal) => Box::pin(pass(goal, door, stream, (ends, gateway))).await,
                     None => false,
                 };
                 if !answered {
                     self.shared.metrics.refused.inc();
                 }
             }
-            Speaks::Https => self.encrypt(watched(stream, from, gateway), door).await,
+            Speaks::Https => {
+                self.encrypt(watched(stream, ends, gateway), core, door)
+                    .await;
+            }
             Speaks::Http => {
                 let mut ending = self.silent.subscribe();
                 let http2 = tokio::select! {
-                    speaks = timeout(SILENCE, speaks_http2(&stream)) => speaks,
+                    speaks = timeout(self.shared.options.client_timeout, speaks_http2(&stream)) => speaks,
                     _ = ending.wait_for(|it| *it) => return,
                 };
                 let app = match http2 {
-                    Ok(true) => &self.http2,
-                    Ok(false) => &self.app,
+                    Ok(true) => &core.http2,
+                    Ok(false) => &core.app,
                     Err(_) => return,
                 };
-                let stream = watched(stream, from, gateway);
-                app.process_new(Box::new(stream), &self.ending).await;
+                self.answer(app, Box::new(watched(stream, ends, gateway)))
+                    .await;
             }
         }
     }
 
-    async fn encrypt(&self, stream: Stream, door: &Door) {
+    /// Answers the requests of a connection until it ends, or has had none for too long.
+    async fn answer(&self, app: &Arc<impl ServerApp>, stream: Box<impl IO + 'static>) {
+        let Some(activity) = activity_of(&*stream) else {
+            return;
+        };
+        tokio::select! {
+            biased;
+            _ = app.process_new(stream, &self.ending) => {}
+            () = activity.idle_for(self.shared.options.client_timeout + GRACE) => {}
+        }
+    }
+
+    async fn encrypt(&self, stream: Stream, core: &Core, door: &Door) {
         match timeout(HANDSHAKE, door.tls.tls_handshake(stream)).await {
             Ok(Ok(stream)) => {
                 remember_name(&stream);
-                self.app.process_new(Box::new(stream), &self.ending).await;
+                self.answer(&core.app, Box::new(stream)).await;
             }
             Ok(Err(_)) | Err(_) => {
                 self.shared.metrics.refused.inc();
@@ -361,14 +412,14 @@ async fn pass(
     goal: Goal,
     door: &Door,
     stream: TcpStream,
-    (from, gateway): (SocketAddr, Arc<str>),
+    (ends, gateway): (Ends, Arc<str>),
 ) -> bool {
     if !goal.ends_tls {
-        return goal.answer(stream).await;
+        return goal.answer(stream, &ends).await;
     }
-    let stream = door.plain_tls.tls_handshake(watched(stream, from, gateway));
+    let stream = door.plain_tls.tls_handshake(watched(stream, ends, gateway));
     match timeout(HANDSHAKE, stream).await {
-        Ok(Ok(stream)) => goal.answer(stream).await,
+        Ok(Ok(stream)) => goal.answer(stream, &ends).await,
         Ok(Err(_)) | Err(_) => false,
     }
 }

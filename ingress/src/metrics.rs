@@ -56,6 +56,10 @@ pub(crate) struct Metrics {
     open: Gauge,
     /// Those that were refused or ended before there was a request.
     pub(crate) refused: Counter,
+    /// Datagrams that came to nothing.
+    pub(crate) lost_datagrams: Counter,
+    /// Those of load balancers that began with no PROXY header, or with one that makes no sense.
+    pub(crate) without_header: Counter,
 }
 
 impl Default for Metrics {
@@ -66,6 +70,8 @@ impl Default for Metrics {
             connections: Counter::default(),
             open: Gauge::default(),
             refused: Counter::default(),
+            without_header: Counter::default(),
+            lost_datagrams: Counter::default(),
         }
     }
 }
@@ -98,6 +104,16 @@ impl Metrics {
             "viaduct_ingress_refused_connections",
             "Connections that ended before there was a request: the TLS handshake failed, or nobody answers for the name",
             self.refused.clone(),
+        );
+        registry.register(
+            "viaduct_ingress_refused_proxy_headers",
+            "Connections that were refused because a load balancer said nothing of the client by the PROXY protocol, or nothing that makes sense",
+            self.without_header.clone(),
+        );
+        registry.register(
+            "viaduct_ingress_lost_datagrams",
+            "Datagrams between clients and services that were not passed on: there was no place or no endpoint, or nobody took them",
+            self.lost_datagrams.clone(),
         );
         registry.register(
             "viaduct_ingress_lost_log_lines",

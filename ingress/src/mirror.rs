@@ -7,13 +7,15 @@ use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::{Uri, Version};
 use pingora_core::connectors::http::Connector;
-use pingora_core::upstreams::peer::HttpPeer;
+use pingora_core::upstreams::peer::{HttpPeer, Peer};
 use pingora_core::{Error, ErrorType, OrErr, Result};
 use pingora_http::RequestHeader;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-use crate::backend::{Backend, IDLE, Protocol, peer};
+use crate::backend::{Backend, Protocol, peer};
+use crate::connection::Connection;
+use crate::proxy_header::Ends;
 
 /// Parts of a body that may wait. Who takes more time than the real answer's server does not get the request as a whole.
 const WAITING: usize = 16;
@@ -52,7 +54,7 @@ impl Copies {
     pub(crate) fn add(
         &mut self,
         copier: &Arc<Copier>,
-        to: &Backend,
+        (to, client): (&Arc<Backend>, Option<&Connection>),
         request: &RequestHeader,
         has_body: bool,
     ) -> Result<()> {
@@ -63,11 +65,13 @@ impl Copies {
             return Ok(());
         };
         let request = prepared(request, to.protocol, has_body)?;
-        let peer = peer(turn.0.at, to.protocol);
+        let peer = peer(turn.0.at, to, client);
+        let (to, ends) = (Arc::clone(to), client.map(|it| it.ends));
         let copier = Arc::clone(copier);
         let (sender, body) = mpsc::channel(WAITING);
         tokio::spawn(async move {
-            let exchanged = exchange(&copier.connector, &peer, request, body);
+            let asked = (&*to, ends.as_ref());
+            let exchanged = exchange(&copier.connector, &peer, asked, request, body);
             if let Ok(Err(error)) = timeout(LONGEST, exchanged).await {
                 tracing::debug!("a copy of a request was not answered: {error}");
             }
@@ -122,10 +126,14 @@ fn prepared(from: &RequestHeader, protocol: Protocol, has_body: bool) -> Result<
 async fn exchange(
     connector: &Connector,
     peer: &HttpPeer,
+    (to, ends): (&Backend, Option<&Ends>),
     request: RequestHeader,
     mut body: mpsc::Receiver<Part>,
 ) -> Result<()> {
     let (mut session, _) = connector.get_http_session(peer).await?;
+    if let Some((tls, at)) = to.tls.as_ref().zip(peer.address().as_inet()) {
+        tls.check(session.digest(), to.connect(*at, ends)).await?;
+    }
     session.write_request_header(Box::new(request)).await?;
     loop {
         match body.recv().await {
@@ -137,6 +145,6 @@ async fn exchange(
     session.finish_request_body().await?;
     session.read_response_header().await?;
     while session.read_response_body().await?.is_some() {}
-    (connector.release_http_session(session, peer, Some(IDLE))).await;
+    (connector.release_http_session(session, peer, peer.options.idle_timeout)).await;
     Ok(())
 }

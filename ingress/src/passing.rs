@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, Method};
 use rustls::server::Acceptor;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
@@ -12,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::Shared;
 use crate::backend::{Backend, CONNECT, Turn};
-use crate::table::Asked;
+use crate::proxy_header::Ends;
 
 /// How long a client may take to say whom it wants.
 const HELLO: Duration = Duration::from_secs(10);
@@ -42,13 +41,7 @@ impl Goal {
             .ports
             .get(&port)
             .filter(|it| &*it.gateway == gateway)?;
-        let rule = port.find(&Asked {
-            host: name,
-            path: "/",
-            query: b"",
-            method: &Method::CONNECT,
-            headers: &HeaderMap::new(),
-        })?;
+        let rule = port.find_for_name(name)?;
         let backends = &rule.action.backends;
         Some(Self {
             backend: backends.at(backends.choose()?)?.backend.clone(),
@@ -57,25 +50,40 @@ impl Goal {
     }
 
     /// Has an endpoint answer a client until one of them ends; false if there is none.
-    pub(crate) async fn answer(&self, mut client: impl AsyncRead + AsyncWrite + Unpin) -> bool {
+    pub(crate) async fn answer(
+        &self,
+        mut client: impl AsyncRead + AsyncWrite + Unpin,
+        ends: &Ends,
+    ) -> bool {
         let connected = match &self.backend {
-            Some(backend) => connect(backend).await,
+            Some(backend) => connect(backend, ends).await,
             None => None,
         };
         let Some((_turn, mut endpoint)) = connected else {
             return false;
         };
+        // Who has not ended a client's TLS leaves the service's to it, too.
+        let tls = self.backend.as_ref().and_then(|it| it.tls.as_ref());
+        if let Some(tls) = tls.filter(|_| self.ends_tls) {
+            let secured = timeout(CONNECT, tls.secure(endpoint)).await;
+            let Ok(Ok(mut endpoint)) = secured else {
+                return false;
+            };
+            let _ = copy_bidirectional(&mut client, &mut endpoint).await;
+            return true;
+        }
         // Either may go without a word.
         let _ = copy_bidirectional(&mut client, &mut endpoint).await;
         true
     }
 }
 
-async fn connect(backend: &Backend) -> Option<(Turn, TcpStream)> {
+async fn connect(backend: &Backend, ends: &Ends) -> Option<(Turn, TcpStream)> {
     let mut tried = Vec::new();
     while tried.len() < ENDPOINTS {
         let turn = backend.choose(&tried)?;
-        if let Ok(Ok(stream)) = timeout(CONNECT, TcpStream::connect(turn.0.at)).await {
+        let connected = backend.connect(turn.0.at, Some(ends));
+        if let Ok(Ok(stream)) = timeout(CONNECT, connected).await {
             let _ = stream.set_nodelay(true);
             let alive = TcpKeepalive::new().with_time(SILENCE);
             let _ = SockRef::from(&stream).set_tcp_keepalive(&alive);

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
+use std::os::fd::RawFd;
 use std::ptr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,6 +10,8 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
+use http::{HeaderMap, StatusCode};
+use pingora_core::protocols::Digest;
 use pingora_core::upstreams::peer::HttpPeer;
 use pingora_core::{Error, ErrorSource, ErrorType, Result};
 use pingora_http::{RequestHeader, ResponseHeader};
@@ -18,9 +21,10 @@ use crate::Shared;
 use crate::access::Line;
 use crate::action::{Choice, Scheme, query};
 use crate::backend::{SILENCE, Turn, peer};
-use crate::connection::{is_for, name_asked_for};
+use crate::connection::{Connection, is_for, name_asked_for};
 use crate::cors::is_question;
 use crate::forwarded::{Client, tell};
+use crate::idle::Busy;
 use crate::metrics::Open;
 use crate::mirror::{Copier, Copies};
 use crate::request::{self, Unclear};
@@ -32,7 +36,7 @@ const STREAM_SILENCE: Duration = Duration::from_secs(3600);
 const ENDPOINTS: usize = 3;
 
 /// Where ACME has a host show that it is who it says (RFC 8555, section 8.3).
-const CHALLENGES: &str = "/.well-known/acme-challenge/";
+pub(crate) const CHALLENGES: &str = "/.well-known/acme-challenge/";
 
 /// Answers requests by the table that holds when they come.
 pub(crate) struct Proxy {
@@ -53,6 +57,7 @@ pub(crate) struct Context {
     /// When the answer has to be there.
     until: Option<Instant>,
     copies: Option<Copies>,
+    busy: Option<Busy>,
     _open: Open,
 }
 
@@ -105,6 +110,10 @@ fn client(session: &Session) -> Option<SocketAddr> {
     Some(SocketAddr::new(at.ip().to_canonical(), at.port()))
 }
 
+fn connection(session: &Session) -> Option<&Connection> {
+    Connection::behind(session.digest()?)
+}
+
 fn is_secure(session: &Session) -> bool {
     let digest = session.digest();
     digest.is_some_and(|it| it.ssl_digest.is_some())
@@ -132,7 +141,10 @@ impl Proxy {
         let Some(port) = at.and_then(|at| table.ports.get(&at.port())) else {
             return Ok(Found::Nothing);
         };
-        if session.digest().is_some_and(|it| !is_for(it, port)) {
+        if session
+            .digest()
+            .is_some_and(|it| !is_for(it, &port.gateway))
+        {
             return Ok(Found::Misdirected);
         }
         if let Some(name) = session.digest().and_then(name_asked_for) {
@@ -206,9 +218,26 @@ impl Proxy {
 }
 
 /// Whether a request calls something by gRPC.
-fn is_grpc(request: &RequestHeader) -> bool {
-    let kind = request.headers.get(CONTENT_TYPE);
+fn is_grpc(headers: &HeaderMap) -> bool {
+    let kind = headers.get(CONTENT_TYPE);
     kind.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Whether both sides of a request may pause for long: it is for a WebSocket, or for gRPC.
+fn is_stream(session: &Session) -> bool {
+    is_grpc(&session.req_header().headers) || session.is_upgrade_req()
+}
+
+/// Limits how long a client may send nothing of its request's body, and read nothing of the answer.
+fn limit_stalls(session: &mut Session, limit: Duration) {
+    session.set_read_timeout(Some(limit));
+    session.set_write_timeout(Some(limit));
+}
+
+/// What a client is told whose rule leads to no service.
+pub(crate) fn status_without_service(headers: &HeaderMap) -> u16 {
+    // The Gateway API wants UNAVAILABLE for gRPC, which is what its clients read in this status.
+    if is_grpc(headers) { 503 } else { 500 }
 }
 
 async fn answer(session: &mut Session, status: u16, text: &str) -> Result<bool> {
@@ -236,11 +265,14 @@ impl ProxyHttp for Proxy {
             tried: Vec::new(),
             until: None,
             copies: None,
+            busy: None,
             _open: self.shared.metrics.open(),
         }
     }
 
     async fn request_filter(&self, session: &mut Session, ctx: &mut Context) -> Result<bool> {
+        ctx.busy = connection(session).map(|it| it.activity.begin());
+        limit_stalls(session, self.shared.options.client_timeout);
         let found = self.find(session);
         let matched = match found {
             Ok(Found::Rule(matched)) => matched,
@@ -264,14 +296,12 @@ impl ProxyHttp for Proxy {
                 return answer(session, 400, text).await;
             }
         };
-        if session.is_upgrade_req() {
-            session.set_read_timeout(Some(STREAM_SILENCE));
-        }
         let redirection = self.redirection(session, &matched);
         let action = Arc::clone(&matched.rule.action);
         ctx.matched = Some(matched);
         let request = session.req_header();
-        if let Some(cors) = action.cors.as_ref().filter(|_| is_question(request)) {
+        let is_question = is_question(&request.method, &request.headers);
+        if let Some(cors) = action.cors.as_ref().filter(|_| is_question) {
             let header = Box::new(cors.answer(&request.headers)?);
             session.write_response_header(header, true).await?;
             return Ok(true);
@@ -289,12 +319,7 @@ impl ProxyHttp for Proxy {
         let backend = ctx.choice().and_then(|it| it.backend.as_ref());
         match backend.map(|it| it.endpoints.is_empty()) {
             None => {
-                // The Gateway API wants UNAVAILABLE for gRPC, which is what its clients read in this status.
-                let status = if is_grpc(session.req_header()) {
-                    503
-                } else {
-                    500
-                };
+                let status = status_without_service(&session.req_header().headers);
                 answer(session, status, "the rule leads to no service\n").await
             }
             Some(true) => answer(session, 503, "nobody answers for this service now\n").await,
@@ -308,21 +333,23 @@ impl ProxyHttp for Proxy {
         ctx: &mut Context,
     ) -> Result<Box<HttpPeer>> {
         let backend = ctx.choice().and_then(|it| it.backend.as_ref());
-        let turn = backend.and_then(|it| Some((it.protocol, it.choose(&ctx.tried)?)));
-        let (Some((protocol, turn)), Some(matched)) = (turn, &ctx.matched) else {
+        let turn = backend.and_then(|it| Some((it, it.choose(&ctx.tried)?)));
+        let (Some((backend, turn)), Some(matched)) = (turn, &ctx.matched) else {
             return Err(Error::new(ErrorType::HTTPStatus(502)));
         };
-        let mut peer = peer(turn.0.at, protocol);
-        let request = session.req_header();
-        let may_pause = is_grpc(request) || session.is_upgrade_req();
+        let mut peer = peer(turn.0.at, backend, connection(session));
         let timeouts = matched.rule.action.timeouts;
         let now = Instant::now();
         let whole = timeouts.whole.and_then(|it| ctx.began.checked_add(it));
         let endpoint = timeouts.endpoint.and_then(|it| now.checked_add(it));
+        if session.is_upgrade_req() && peer.is_tls() {
+            // HTTP/2 has no upgrades.
+            peer.options.set_http_version(1, 1);
+        }
         ctx.until = whole.into_iter().chain(endpoint).min();
         peer.options.read_timeout = Some(match ctx.until {
             Some(until) => until.saturating_duration_since(now),
-            None if may_pause => STREAM_SILENCE,
+            None if is_stream(session) => STREAM_SILENCE,
             None => SILENCE,
         });
         ctx.turn = Some(turn);
@@ -347,6 +374,24 @@ impl ProxyHttp for Proxy {
         error
     }
 
+    async fn connected_to_upstream(
+        &self,
+        session: &mut Session,
+        _: bool,
+        _: &HttpPeer,
+        _: RawFd,
+        digest: Option<&Digest>,
+        ctx: &mut Context,
+    ) -> Result<()> {
+        let backend = ctx.choice().and_then(|it| it.backend.as_ref());
+        let tls = backend.and_then(|it| Some((it, it.tls.as_ref()?)));
+        let Some(((backend, tls), turn)) = tls.zip(ctx.turn.as_ref()) else {
+            return Ok(());
+        };
+        let ends = connection(session).map(|it| &it.ends);
+        tls.check(digest, backend.connect(turn.0.at, ends)).await
+    }
+
     async fn upstream_request_filter(
         &self,
         session: &mut Session,
@@ -363,7 +408,7 @@ impl ProxyHttp for Proxy {
             port: matched.port,
             host: authority(session.req_header()).unwrap_or_default(),
         };
-        tell(request, &client)?;
+        tell(request, &client, self.shared.options.forwarded)?;
         let rule = &matched.rule;
         let of_backend = ctx.choice().map(|it| &it.changes);
         for changes in [&rule.action.changes].into_iter().chain(of_backend) {
@@ -374,7 +419,8 @@ impl ProxyHttp for Proxy {
             let has_body = !session.is_body_empty();
             let mut copies = Copies::default();
             for mirror in rule.action.mirrors.iter().filter(|it| it.wants()) {
-                copies.add(&self.copying, &mirror.to, request, has_body)?;
+                let to = (&mirror.to, connection(session));
+                copies.add(&self.copying, to, request, has_body)?;
             }
             if !has_body {
                 copies.send(None, true);
@@ -403,6 +449,10 @@ impl ProxyHttp for Proxy {
         response: &mut ResponseHeader,
         ctx: &mut Context,
     ) -> Result<()> {
+        // By the answer, since any client can ask for a stream.
+        if response.status == StatusCode::SWITCHING_PROTOCOLS || is_grpc(&response.headers) {
+            limit_stalls(session, STREAM_SILENCE);
+        }
         if let Some(matched) = &ctx.matched {
             let action = &matched.rule.action;
             if let Some(cors) = &action.cors {
@@ -439,9 +489,13 @@ impl ProxyHttp for Proxy {
             (ErrorType::HTTPStatus(status), _) => *status,
             (ErrorType::ReadTimedout, ErrorSource::Upstream) => 504,
             (_, ErrorSource::Upstream) => 502,
-            // It has gone.
+            (ErrorType::ReadTimedout, ErrorSource::Downstream) => 408,
+            // It has gone, or reads nothing.
             (
-                ErrorType::WriteError | ErrorType::ReadError | ErrorType::ConnectionClosed,
+                ErrorType::WriteError
+                | ErrorType::WriteTimedout
+                | ErrorType::ReadError
+                | ErrorType::ConnectionClosed,
                 ErrorSource::Downstream,
             ) => 0,
             (_, ErrorSource::Downstream) => 400,
@@ -459,6 +513,8 @@ impl ProxyHttp for Proxy {
     }
 
     async fn logging(&self, session: &mut Session, error: Option<&Error>, ctx: &mut Context) {
+        // pingora goes on to read the rest of a body that nobody wanted. That time counts as idle.
+        ctx.busy = None;
         let status = session
             .response_written()
             .map_or(0, |it| it.status.as_u16());

@@ -13,10 +13,12 @@ use crate::action::Action;
 use crate::hosts::Hosts;
 use crate::request;
 
-/// What requests are compared with, by the ports at which this process listens.
+/// What requests are compared with, by the TCP ports at which this process listens.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     pub(crate) ports: HashMap<u16, Arc<Port>>,
+    /// The same for UDP.
+    pub(crate) datagrams: HashMap<u16, Arc<Port>>,
 }
 
 /// A port at which this process listens.
@@ -35,7 +37,7 @@ pub(crate) struct Port {
 }
 
 /// What clients speak first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Speaks {
     #[default]
     Http,
@@ -45,6 +47,8 @@ pub(crate) enum Speaks {
     Tls,
     /// Anything else over TCP.
     Tcp,
+    /// Anything over UDP.
+    Udp,
 }
 
 /// A certificate, ready to be used. Its key is not shown.
@@ -116,7 +120,7 @@ pub(crate) struct Asked<'a> {
 impl Table {
     /// All rules, as they are shown.
     pub(crate) fn shown(&self) -> Vec<Route> {
-        let ports = self.ports.values();
+        let ports = self.ports.values().chain(self.datagrams.values());
         let listeners = ports.flat_map(|port| port.listeners.all());
         let rules = listeners.flat_map(|listener| {
             let sites = listener.sites.all();
@@ -145,10 +149,26 @@ impl Listener {
 impl Port {
     /// The rule for a request.
     pub(crate) fn find(&self, asked: &Asked<'_>) -> Option<&Arc<Rule>> {
+        self.find_with_host(asked).map(|(_, rule)| rule)
+    }
+
+    /// The same, with the host as the rule names it; none: it is for all.
+    pub(crate) fn find_with_host(&self, asked: &Asked<'_>) -> Option<(Option<&str>, &Arc<Rule>)> {
         let listener = self.listeners.of(asked.host).next()?;
         let mut sites = listener.sites.of(asked.host);
-        let found = sites.find_map(|site| site.find(asked));
-        found.or(listener.default.as_ref())
+        let found = sites.find_map(|site| Some((site.host.as_deref(), site.find(asked)?)));
+        found.or(listener.default.as_ref().map(|rule| (None, rule)))
+    }
+
+    /// The rule for a connection whose client has asked for this name, or for none.
+    pub(crate) fn find_for_name(&self, name: &str) -> Option<&Arc<Rule>> {
+        self.find(&Asked {
+            host: name,
+            path: "/",
+            query: b"",
+            method: &Method::CONNECT,
+            headers: &HeaderMap::new(),
+        })
     }
 
     /// The certificate for a host, if there is one.
@@ -158,7 +178,7 @@ impl Port {
 }
 
 impl Rule {
-    fn shown(&self, listener: Option<&str>, host: Option<&str>) -> Route {
+    pub(crate) fn shown(&self, listener: Option<&str>, host: Option<&str>) -> Route {
         let backends = self.action.backends.all();
         let backends: Vec<_> = backends.collect();
         let names: Vec<_> = backends.iter().map(|it| &it.name[..]).collect();

@@ -60,7 +60,7 @@ static __always_inline int deliver(struct __sk_buff *skb, struct inner *in, __u3
 	count(to->id, SENT, in);
 	// From the underlay with another node's VTEP MAC, it was nobody's.
 	bpf_skb_change_type(skb, PACKET_HOST);
-	return to_pod(to->port);
+	return to_pod(skb, to->port);
 }
 
 // Has the kernel's VXLAN device put the outer header in front, with a checksum over the whole packet:

@@ -3,7 +3,7 @@
 // Which flows there are, and who watches their packets. Each packet is looked at once, where it comes to this node's part of
 // the overlay: from a pod, from another node, or from the host itself. So it is counted once, whoever carries it.
 //
-// The control side reads the flows each second (router/src/bpf/flows.rs). Who watches gets the packets themselves through a ring
+// The control side takes the flows out each second (router/src/bpf/flows.rs). Who watches gets the packets themselves through a ring
 // buffer (router/src/bpf/watch.rs); while nobody does, that is a look at one cell of an array.
 #ifndef VIADUCT_FLOWS_H
 #define VIADUCT_FLOWS_H
@@ -133,8 +133,15 @@ static __always_inline void count_flow(struct sight *it)
 	struct flow_counts *flow = bpf_map_lookup_elem(&flows, &it->flow);
 
 	if (!flow) {
-		it->new = (struct flow_counts){ .first = bpf_ktime_get_ns() };
-		bpf_map_update_elem(&flows, &it->flow, &it->new, BPF_NOEXIST);
+		__u64 now = bpf_ktime_get_ns();
+
+		it->new = (struct flow_counts){
+			.packets = it->packets, .bytes = it->bytes, .first = now, .last = now,
+			.opened = it->flags & TCP_SYN ? now : 0, .flags = it->flags, .tier = it->tier,
+		};
+		if (!bpf_map_update_elem(&flows, &it->flow, &it->new, BPF_NOEXIST))
+			return;
+		// Another processor has had one of its packets just now.
 		flow = bpf_map_lookup_elem(&flows, &it->flow);
 		if (!flow)
 			return;

@@ -143,6 +143,12 @@ static __always_inline __u8 tos_v6(const struct ipv6hdr *ip)
 	return bpf_ntohs(*(const __be16 *)ip) >> 4;
 }
 
+// Whether a packet has the ports of its flow, unless it is a later fragment.
+static __always_inline bool is_of_ports(const struct inner *in)
+{
+	return in->protocol == IPPROTO_TCP || in->protocol == IPPROTO_UDP || in->protocol == IPPROTO_SCTP;
+}
+
 // What behind the IP header tells of which flow a packet is.
 static __always_inline bool read_transport(void *l4, void *end, struct inner *in)
 {
@@ -151,7 +157,7 @@ static __always_inline bool read_transport(void *l4, void *end, struct inner *in
 
 	if ((void *)(ports + 2) > end)
 		return false;
-	if (in->protocol == IPPROTO_TCP || in->protocol == IPPROTO_UDP) {
+	if (is_of_ports(in)) {
 		in->ports[0] = bpf_ntohs(ports[0]);
 		in->ports[1] = bpf_ntohs(ports[1]);
 		if (in->protocol == IPPROTO_TCP && l4 + TCP_LEN <= end)
@@ -171,7 +177,7 @@ static __always_inline bool read_ports(void *l4, void *end, struct inner *in)
 {
 	__u32 left = in->length - in->header;
 
-	if (in->protocol == IPPROTO_TCP ? left < TCP_LEN : left < UDP_LEN)
+	if (in->protocol == IPPROTO_SCTP || (in->protocol == IPPROTO_TCP ? left < TCP_LEN : left < UDP_LEN))
 		return false;
 	return read_transport(l4, end, in);
 }

@@ -153,6 +153,7 @@ enum outcome {
 	MALFORMED,
 	FOREIGN_MAC,
 	PORT_GONE,
+	UNJUDGED,
 	OUTCOMES
 };
 

@@ -3,8 +3,12 @@
 // Hooks in tc. The first tier: what is settled is checked, rewritten and sent on where it arrives. It
 // drops nothing but what it has begun to rewrite and cannot end. Everything else is handed over
 // untouched, and the rules of the pinholes say to whom: to a worker by the trunk, or to the kernel.
+//
+// The large steps are global functions, which the verifier checks once. Inlined, they are checked for
+// each state of their caller: Linux 7.3 then needs twelve seconds for these programs.
 #include "carry.h"
 #include "flows.h"
+#include "interlock.h"
 #include "nat.h"
 #include "pull.h"
 #include "rules.h"
@@ -28,6 +32,8 @@ struct {
 #define TRANSLATED_BY_OVERLAY (-3)
 // The mark of such a packet (fib/src/ids.rs), which our firewall rules know, too.
 volatile const __u32 checked_mark;
+// The mark of one for this node itself, whose sender was checked: likewise.
+volatile const __u32 known_mark;
 // The marks of what the kernel has translated on its way to a backend, of answers to that, and of what may be one.
 volatile const __u32 translated_mark;
 volatile const __u32 answer_mark;
@@ -133,7 +139,7 @@ static __always_inline __u32 headers_of_tunnel(const void *data, const void *end
 }
 
 // Says whose a pod's packet is that hooks do not carry.
-static __always_inline enum verdict hand_over(struct __sk_buff *skb, __u32 ifindex)
+__noinline int hand_over(struct __sk_buff *skb, __u32 ifindex)
 {
 	struct device *dev = bpf_map_lookup_elem(&devices, &ifindex);
 	enum verdict verdict;
@@ -148,6 +154,8 @@ static __always_inline enum verdict hand_over(struct __sk_buff *skb, __u32 ifind
 	verdict = from_pod(&packet, dev, to_trunk);
 	if (verdict == ANSWERS || verdict == MAY_ANSWER)
 		skb->mark = verdict == ANSWERS ? answer_mark : maybe_mark;
+	if (dev->policed)
+		require_judgement(skb);
 	return verdict;
 }
 
@@ -198,6 +206,21 @@ int viaduct_tc_passed(struct __sk_buff *skb)
 	return HAND_OVER;
 }
 
+// Host end of the veth of an isolated pod that the kernel alone carries: what the pod sends.
+SEC("classifier")
+int viaduct_tc_from_isolated(struct __sk_buff *skb)
+{
+	require_judgement(skb);
+	return HAND_OVER;
+}
+
+// The same for what the kernel sends to that pod.
+SEC("classifier")
+int viaduct_tc_to_isolated(struct __sk_buff *skb)
+{
+	return is_unjudged(skb) ? in_tc(drop(UNJUDGED)) : HAND_OVER;
+}
+
 // Counts what the host itself sends, or somebody outside the cluster: no other hook sees it.
 static __always_inline void see_hosts(struct __sk_buff *skb)
 {
@@ -226,6 +249,8 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 	struct ethhdr *eth;
 	void *end;
 
+	if (is_unjudged(skb))
+		return in_tc(drop(UNJUDGED));
 	see_hosts(skb);
 	if (marked != translated_mark && marked != served_mark && marked != returned_mark && !permits)
 		return HAND_OVER;
@@ -285,12 +310,18 @@ static __always_inline bool needs_overlay(struct __sk_buff *skb, const struct in
 	return now - *last < ON_THE_WAY_NS;
 }
 
-// Leaves a packet that may be delivered to the kernel's VXLAN device, if there is one with a hook.
-static __always_inline int by_overlay(struct __sk_buff *skb, const struct outer *outer, __u32 network)
+// Whether the kernel's VXLAN device for such packets has a hook.
+static __always_inline bool has_overlay(const struct outer *outer, __u32 network)
 {
 	__u32 family = outer->v6;
 
-	if (network != DEFAULT_NETWORK || !bpf_map_lookup_elem(&overlays, &family))
+	return network == DEFAULT_NETWORK && bpf_map_lookup_elem(&overlays, &family);
+}
+
+// Leaves a packet that may be delivered to the kernel's VXLAN device, if there is one with a hook.
+static __always_inline int by_overlay(struct __sk_buff *skb, const struct outer *outer, __u32 network)
+{
+	if (!has_overlay(outer, network))
 		return HAND_OVER;
 	skb->mark = checked_mark;
 	return BY_OVERLAY;
@@ -317,21 +348,27 @@ static __always_inline int decapsulate(struct __sk_buff *skb, struct arrived *it
 	return deliver(skb, in, 0, &it->to);
 }
 
-// Leaves an answer to the hook at the kernel's VXLAN device, if hooks may translate it: to a pod, or to a client outside.
+// Leaves an answer to the hook at the kernel's VXLAN device, if hooks may translate it: to a pod, or to a client outside. Others are the
+// kernel's, whose firewall rules need not look again for who has sent them.
 static __always_inline int leave_answer(struct __sk_buff *skb, const struct arrived *it)
 {
-	struct desk *desk = it->kernels && hooks_translate() ? own_desk() : 0;
+	struct desk *desk;
 
+	if (!it->kernels || !has_overlay(&it->outer, DEFAULT_NETWORK))
+		return HAND_OVER;
+	skb->mark = known_mark;
+	desk = hooks_translate() ? own_desk() : 0;
 	if (!desk)
 		return HAND_OVER;
 	desk->in = it->in;
-	if (!is_translated(skb) || by_overlay(skb, &it->outer, DEFAULT_NETWORK) == HAND_OVER)
+	if (!is_translated(skb))
 		return HAND_OVER;
+	skb->mark = checked_mark;
 	return TRANSLATED_BY_OVERLAY;
 }
 
 // Carries what another node has sent, if that is settled.
-static __always_inline int carry_from_underlay(struct __sk_buff *skb, enum carrying how)
+__noinline int carry_from_underlay(struct __sk_buff *skb, enum carrying how)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct arrived it = {};
@@ -379,13 +416,25 @@ static __always_inline int carry_to_service(struct __sk_buff *skb, enum carrying
 	return carried;
 }
 
+// Says whose a packet from the underlay is that hooks do not carry.
+__noinline int hand_over_from_underlay(struct __sk_buff *skb)
+{
+	enum verdict verdict;
+	struct view packet;
+
+	see(skb, OUTSIDE);
+	packet = view_of_skb(skb, skb->ifindex);
+	verdict = from_underlay(&packet, to_trunk);
+	tell_verdict(verdict);
+	return in_tc(verdict);
+}
+
 // Carries what has come from the underlay, or says whose it is.
 static __always_inline int from_outside(struct __sk_buff *skb, enum carrying how)
 {
 	__u32 ifindex = skb->ifindex;
 	struct device *dev = bpf_map_lookup_elem(&devices, &ifindex);
 	int carried = HAND_OVER;
-	enum verdict verdict;
 	struct view packet;
 
 	// A VLAN of this interface is another network, which the kernel has a device for, or nobody.
@@ -415,13 +464,7 @@ static __always_inline int from_outside(struct __sk_buff *skb, enum carrying how
 	carried = carry_to_service(skb, how);
 	if (carried != HAND_OVER)
 		return carried;
-	if (!dev)
-		return HAND_OVER;
-	see(skb, OUTSIDE);
-	packet = view_of_skb(skb, ifindex);
-	verdict = from_underlay(&packet, to_trunk);
-	tell_verdict(verdict);
-	return in_tc(verdict);
+	return dev ? hand_over_from_underlay(skb) : HAND_OVER;
 }
 
 // The underlay.
@@ -460,7 +503,7 @@ static __always_inline int deliver_pulled(struct __sk_buff *skb)
 	// What a NIC has found right is the outer packet's sum, for all that is known.
 	bpf_csum_level(skb, BPF_CSUM_LEVEL_RESET);
 	bpf_skb_change_type(skb, PACKET_HOST);
-	return to_pod(to.port);
+	return to_pod(skb, to.port);
 }
 
 // The underlay behind XDP, which passes all when the daemon is gone.
@@ -510,6 +553,8 @@ static __always_inline int carry_from_overlay(struct __sk_buff *skb)
 	__u32 *id;
 
 	if (skb->mark != checked_mark) {
+		if (skb->mark == known_mark)
+			skb->mark = 0;
 		mark_answer(skb);
 		return HAND_OVER;
 	}
@@ -535,8 +580,11 @@ static __always_inline int carry_from_overlay(struct __sk_buff *skb)
 SEC("classifier")
 int viaduct_tc_overlay(struct __sk_buff *skb)
 {
-	int carried = carry_from_overlay(skb);
+	int carried;
 
+	if (skb->priority == UNSEEN_PRIORITY)
+		return in_tc(drop(TUNNEL_FROM_POD));
+	carried = carry_from_overlay(skb);
 	if (carried == HAND_OVER)
 		add(0, LEFT, skb->gso_segs ? skb->gso_segs : 1, skb->len - ETH_HLEN);
 	return carried;
@@ -575,5 +623,5 @@ int viaduct_tc_trunk(struct __sk_buff *skb)
 	}
 	// A frame for another station, as far as the trunk could see.
 	bpf_skb_change_type(skb, PACKET_HOST);
-	return to_pod(port);
+	return to_pod(skb, port);
 }

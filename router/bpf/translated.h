@@ -49,7 +49,7 @@ struct translated {
 		__type(value, struct translated); \
 	} name SEC(".maps")
 
-// Apart, so that many short questions leave connections their room.
+// Apart, so that many short questions leave connections their room. The second has those over SCTP, too.
 TRANSLATED(translated_tcp);
 TRANSLATED(translated_udp);
 
@@ -236,21 +236,21 @@ static __always_inline void note_translated(struct desk *desk)
 	struct translated *known, *new = &desk->new;
 	struct flow *flow = flow_of(desk, false);
 	const struct inner *in = &desk->in;
-	bool udp = in->protocol == IPPROTO_UDP;
+	bool tcp = in->protocol == IPPROTO_TCP;
 
 	new->walk = begun_walk();
 	new->cells[0] = cell_of(in);
 	new->cells[1] = cell_of_client(&in->source);
 	use(new->cells[0], new->walk);
 	use(new->cells[1], new->walk);
-	known = udp ? bpf_map_lookup_elem(&translated_udp, flow) :
-		      bpf_map_lookup_elem(&translated_tcp, flow);
+	known = tcp ? bpf_map_lookup_elem(&translated_tcp, flow) :
+		      bpf_map_lookup_elem(&translated_udp, flow);
 	if (!known) {
 		new->seen = seen_in(in, 0);
-		if (udp)
-			bpf_map_update_elem(&translated_udp, flow, new, BPF_ANY);
-		else
+		if (tcp)
 			bpf_map_update_elem(&translated_tcp, flow, new, BPF_ANY);
+		else
+			bpf_map_update_elem(&translated_udp, flow, new, BPF_ANY);
 	} else {
 		known->walk = new->walk;
 		known->seen = seen_in(in, known->seen);
@@ -260,7 +260,7 @@ static __always_inline void note_translated(struct desk *desk)
 // Whether it has no ports of its own: a fragment, or an ICMP error (RFC 792; RFC 4443, section 2.1).
 static __always_inline bool is_partial(const struct inner *in)
 {
-	if (in->fragment || in->protocol == IPPROTO_TCP || in->protocol == IPPROTO_UDP)
+	if (in->fragment || is_of_ports(in))
 		return in->fragment;
 	return in->v6 ? in->type < 128 : in->type == 3 || in->type == 11 || in->type == 12;
 }
@@ -302,7 +302,7 @@ __noinline int translation_on_desk(__u32 walk, __u32 sent)
 	in = &desk->in;
 	if (is_partial(in))
 		return is_in_use(cell_of_client(&in->destination), walk) ? MAY_BE_ONE : NONE;
-	if (in->protocol == IPPROTO_UDP) {
+	if (in->protocol != IPPROTO_TCP) {
 		if (sent)
 			bpf_map_delete_elem(&translated_udp, flow_of(desk, false));
 		return answered(bpf_map_lookup_elem(&translated_udp, flow_of(desk, true)), 0, walk);
@@ -315,7 +315,7 @@ __noinline int translation_on_desk(__u32 walk, __u32 sent)
 // Whether a packet can be of a translated flow, as far as can be said at first sight.
 static __always_inline bool may_be_translated(const struct inner *in, __u32 walk)
 {
-	if (in->fragment || (in->protocol != IPPROTO_TCP && in->protocol != IPPROTO_UDP))
+	if (in->fragment || !is_of_ports(in))
 		return true;
 	return is_in_use(cell_of(in), walk);
 }

@@ -12,6 +12,7 @@
 #ifndef VIADUCT_TRUNK_H
 #define VIADUCT_TRUNK_H
 
+#include "interlock.h"
 #include "settled.h"
 
 // The longest frame that fits a worker's.
@@ -91,9 +92,13 @@ static __always_inline void follow_round(struct all_used *all, __u32 round)
 }
 
 // Sends a frame to a pod: straight into its end of the veth pair, which passes by XDP there, or over it.
-static __always_inline int to_pod(const struct port *port)
+static __always_inline int to_pod(struct __sk_buff *skb, const struct port *port)
 {
-	return port->by_veth ? bpf_redirect(port->ifindex, 0) : bpf_redirect_peer(port->ifindex, 0);
+	if (!port->by_veth)
+		return bpf_redirect_peer(port->ifindex, 0);
+	// This way leads through the interlock, and hooks carry only flows that the kernel has judged.
+	skb->priority = judged_priority;
+	return bpf_redirect(port->ifindex, 0);
 }
 
 static __always_inline __u32 segments(const struct __sk_buff *skb)

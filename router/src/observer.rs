@@ -83,17 +83,12 @@ impl Observer {
             .wait(i32::try_from(time.as_millis()).unwrap_or(i32::MAX));
     }
 
-    /// Reads all flows that hooks count: what each has had since it began.
+    /// Takes all flows that hooks count: what each has had since it was taken last.
     ///
     /// # Errors
-    /// The kernel's; some flows may have been read.
+    /// The kernel's; some flows may have been taken.
     pub fn flows(&mut self, each: impl FnMut(&FlowKey, &FlowCounts)) -> io::Result<()> {
-        self.flows.read(each)
-    }
-
-    /// Has hooks forget a flow that has ended: if it goes on, it begins anew.
-    pub fn forget(&mut self, key: &FlowKey) {
-        self.flows.forget(key);
+        self.flows.take(each)
     }
 
     /// Has hooks copy these packets from now on; none: nobody watches any more.

@@ -1,11 +1,14 @@
 //! `viaduct port` and `viaduct route`: changes of a running router.
 
+use std::collections::BTreeMap;
+
 use clap::Subcommand;
 use serde_json::json;
 
 use super::client;
 
 #[derive(Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "a process has one of them")]
 pub(super) enum PortCommand {
     /// Until it is removed, also after a restart of the router; the keys are those of [[pods]]
     Add {
@@ -42,6 +45,12 @@ pub(super) enum PortCommand {
         /// Where its packets are looked at first: tc or xsk; as hooks.pods says if not given
         #[arg(long)]
         attach: Option<String>,
+        /// Its namespace, as network policies know it; `default` if only labels are given
+        #[arg(long)]
+        namespace: Option<String>,
+        /// A label, as network policies know it; may be given several times
+        #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
+        labels: Vec<(String, String)>,
         #[command(flatten)]
         ask: client::Ask,
     },
@@ -52,6 +61,14 @@ pub(super) enum PortCommand {
         #[command(flatten)]
         ask: client::Ask,
     },
+}
+
+/// A label as it is given on the command line.
+fn label(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text
+        .split_once('=')
+        .ok_or("a label is KEY=VALUE, like app=web")?;
+    Ok((key.to_owned(), value.to_owned()))
 }
 
 impl PortCommand {
@@ -69,14 +86,18 @@ impl PortCommand {
                 ingress_rate,
                 ingress_burst,
                 attach,
+                namespace,
+                labels,
                 ask,
             } => {
+                let labels: BTreeMap<_, _> = labels.into_iter().collect();
+                let labels = Some(labels).filter(|it| !it.is_empty());
                 let entry = json!({
                     "interface": interface, "addresses": addresses, "name": name, "network": network,
                     "mac": mac, "moved": moved,
                     "egress_rate": egress_rate, "egress_burst": egress_burst,
                     "ingress_rate": ingress_rate, "ingress_burst": ingress_burst,
-                    "attach": attach,
+                    "attach": attach, "namespace": namespace, "labels": labels,
                 });
                 client::change(&json!({ "add": "port", "entry": entry }), &ask)
             }

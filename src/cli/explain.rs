@@ -8,18 +8,18 @@ use viaduct_control::gossip::in_hexadecimal;
 
 use super::client::{self, Ask};
 use crate::explain::{Question, Spoken, parse_hex};
-use crate::report;
+use crate::{ingress, report};
 
 #[derive(clap::Args)]
 pub(super) struct ExplainArgs {
     /// Who sends it: a pod (NAMESPACE/NAME), a port of `viaduct ports`, or an address
-    #[arg(long, value_name = "POD", required_unless_present = "frame")]
+    #[arg(long, value_name = "POD", required_unless_present_any = ["frame", "url"])]
     from: Option<String>,
     /// Whom it is for: an address, a service or a pod
     #[arg(
         long,
         value_name = "ADDRESS|SERVICE|POD",
-        required_unless_present = "frame"
+        required_unless_present_any = ["frame", "url"]
     )]
     to: Option<String>,
     /// What it carries
@@ -46,6 +46,15 @@ pub(super) struct ExplainArgs {
     /// Where the frame arrives: a pod or its port, or `underlay`
     #[arg(long, requires = "frame")]
     port: Option<String>,
+    /// Instead of a packet: a request over HTTP, as `viaduct ingress` of this node would answer it
+    #[arg(long, conflicts_with_all = ["from", "to", "spoken", "source_port", "destination_port", "size", "frame", "port"])]
+    url: Option<String>,
+    /// How the URL is asked for
+    #[arg(long, requires = "url", default_value = "GET")]
+    method: String,
+    /// A header of the request, any number of times
+    #[arg(long = "header", value_name = "NAME: VALUE", requires = "url")]
+    headers: Vec<String>,
     #[command(flatten)]
     pub(super) ask: Ask,
 }
@@ -54,7 +63,7 @@ impl ExplainArgs {
     /// Who sends the packet; and the same question as options, for another node's `viaduct explain`.
     pub(super) fn passed_on(&self) -> anyhow::Result<(String, Vec<String>)> {
         let (Some(from), Some(to)) = (&self.from, &self.to) else {
-            bail!("a frame arrives at one node: call `viaduct explain` there");
+            bail!("frames and URLs are one node's matter: call `viaduct explain` there");
         };
         let spoken = self.spoken.to_possible_value();
         let spoken = spoken.context("this protocol has no name")?;
@@ -71,6 +80,17 @@ impl ExplainArgs {
 
     /// Asks the router, and prints what it says.
     pub(super) fn run(self) -> anyhow::Result<()> {
+        if let Some(url) = self.url {
+            let headers = self.headers.iter().map(|it| header(it));
+            let question = viaduct_ingress::Question {
+                url,
+                method: self.method,
+                headers: headers.collect::<anyhow::Result<_>>()?,
+            };
+            let ask = self.ask.below(ingress::FOLDER);
+            let request = format!("explain {}", json!(question));
+            return client::show(&request, &ask, report::explained_url_text);
+        }
         let question = match (self.frame, self.port) {
             (Some(frame), Some(port)) => Question::Frame {
                 // A dump is longer than what it says.
@@ -89,4 +109,12 @@ impl ExplainArgs {
         let request = format!("explain {}", json!(question));
         client::show(&request, &self.ask, report::explain_text)
     }
+}
+
+/// The name and the value of a header.
+fn header(text: &str) -> anyhow::Result<(String, String)> {
+    let (name, value) = text
+        .split_once(':')
+        .with_context(|| format!("{text:?} is no header: write NAME: VALUE"))?;
+    Ok((name.trim().to_owned(), value.trim().to_owned()))
 }

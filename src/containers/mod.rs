@@ -194,12 +194,7 @@ impl Containers {
         };
         let state = self.orchestrator.state();
         let config = state.desired.config();
-        let pod = pod_entry(
-            config,
-            network,
-            interface,
-            wanted.bandwidth.unwrap_or_default(),
-        );
+        let pod = pod_entry(config, network, interface, wanted);
         let container = Container {
             id: id.clone(),
             configuration: wanted.configuration.clone(),

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use viaduct_cni::protocol::{Bandwidth, Id, Refusal, Wanted, code};
+use viaduct_cni::protocol::{Id, Refusal, Wanted, code};
 use viaduct_config::{Config, PodEntry};
 use viaduct_control::container::ContainerInterface;
 use viaduct_encap::MacAddr;
@@ -31,8 +31,12 @@ pub(super) fn pod_entry(
     config: &Config,
     network: usize,
     interface: &ContainerInterface,
-    bandwidth: Bandwidth,
+    wanted: &Wanted,
 ) -> PodEntry {
+    let bandwidth = wanted.bandwidth.unwrap_or_default();
+    // API servers know better.
+    let labels = Some(&wanted.labels).filter(|it| !it.is_empty() && !config.has_api_servers());
+    let pod = wanted.pod.as_ref().filter(|_| labels.is_some());
     let network = &config.networks[network];
     // Whoever asks for an address of another node's brings the container that had it.
     let own = |address: &IpAddr| network.pod_prefixes.iter().any(|it| it.contains(address));
@@ -59,6 +63,8 @@ pub(super) fn pod_entry(
         ingress_rate: rate(bandwidth.ingress_rate),
         ingress_burst: burst(bandwidth.ingress_rate, bandwidth.ingress_burst),
         attach: None,
+        namespace: pod.map(|it| it.namespace.clone()),
+        labels: labels.cloned(),
     }
 }
 

@@ -80,6 +80,66 @@ impl Identity {
     }
 }
 
+/// Where something was sent, by where it was seen; what the packet says of itself counts only if it is true.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Origin {
+    pub(super) network: usize,
+    sender: Sender,
+    /// Whoever has sent it does not have its source address.
+    pub(super) forged: bool,
+}
+
+impl Origin {
+    /// `None`: the place is not known yet.
+    pub(super) fn of(ends: &Ends, sender: Sender, names: &Names) -> Option<Self> {
+        let (network, forged) = match sender {
+            Sender::Pod(interface) => {
+                let local = names.at_interface(interface)?;
+                (local.network, !local.addresses.contains(&ends.source))
+            }
+            Sender::Node { node, vni } => {
+                let network = names.network_by_vni(vni)?;
+                let place = names.place(network, ends.source);
+                let is_its =
+                    matches!(&place, Place::There(route) if node_number(route.vtep) == node);
+                (network, !is_its)
+            }
+            Sender::Host => (0, false),
+        };
+        Some(Self {
+            network,
+            sender,
+            forged,
+        })
+    }
+
+    /// Where that cannot be known any more.
+    pub(super) const fn unknown() -> Self {
+        Self {
+            network: 0,
+            sender: Sender::Host,
+            forged: false,
+        }
+    }
+
+    /// By what the flow of these ends is known, and which of both ends, in its order, has sent.
+    pub(super) fn identity(&self, ends: &Ends) -> (Identity, usize) {
+        Identity::of(ends, self.network, self.forged.then_some(self.sender))
+    }
+
+    /// Who has sent it, unless that is whoever has its source address.
+    fn who(&self, names: &Names) -> Option<Who> {
+        match self.sender {
+            Sender::Pod(interface) => names.at_interface(interface).map(|it| names.local(it)),
+            Sender::Node { node, .. } if self.forged => Some(Who {
+                node: names.node_by_number(node).cloned(),
+                ..Who::default()
+            }),
+            Sender::Node { .. } | Sender::Host => None,
+        }
+    }
+}
+
 /// Both ends of what somebody has sent.
 #[derive(Clone, Debug)]
 pub(super) struct Named {
@@ -91,38 +151,8 @@ pub(super) struct Named {
 }
 
 impl Named {
-    /// Who sends is known by where that was seen; what the packet says of itself counts only if it is true. `None`: the place is not
-    /// known yet.
-    pub(super) fn of(ends: &Ends, sender: Sender, names: &Names) -> Option<Self> {
-        let (network, who, forged) = match sender {
-            Sender::Pod(interface) => {
-                let local = names.at_interface(interface)?;
-                let forged = !local.addresses.contains(&ends.source);
-                (local.network, Some(names.local(local)), forged)
-            }
-            Sender::Node { node, vni } => {
-                let network = names.network_by_vni(vni)?;
-                let place = names.place(network, ends.source);
-                let is_its =
-                    matches!(&place, Place::There(route) if node_number(route.vtep) == node);
-                let who = (!is_its).then(|| Who {
-                    node: names.node_by_number(node).cloned(),
-                    ..Who::default()
-                });
-                (network, who, !is_its)
-            }
-            Sender::Host => (0, None, false),
-        };
-        Some(Self::in_network(ends, network, (who, forged), names))
-    }
-
-    /// The same where `who` has sent it, or whoever has its source address.
-    pub(super) fn in_network(
-        ends: &Ends,
-        network: usize,
-        (who, forged): (Option<Who>, bool),
-        names: &Names,
-    ) -> Self {
+    pub(super) fn of(ends: &Ends, origin: Origin, names: &Names) -> Self {
+        let network = origin.network;
         let mut policed = false;
         let mut end = |address: IpAddr, port: u16| {
             let place = names.place(network, address);
@@ -140,8 +170,8 @@ impl Named {
         let mut destination = end(ends.destination, ends.ports.1);
         let behind = names.backend(ends.destination, ends.ports.1, ends.protocol);
         destination.behind = behind.map(|it| Box::new(end(it.ip(), it.port())));
-        source.who = who.unwrap_or(source.who);
-        source.forged = forged;
+        source.who = origin.who(names).unwrap_or(source.who);
+        source.forged = origin.forged;
         Self {
             network,
             source,

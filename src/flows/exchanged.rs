@@ -1,9 +1,9 @@
 //! What this node exchanges with each other one: the sums of its flows.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use ahash::HashMap;
 use serde::Serialize;
 
 use super::end::End;

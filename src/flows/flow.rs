@@ -28,6 +28,8 @@ pub(super) struct Way {
     pub(super) first: u64,
     pub(super) last: u64,
     flags: u8,
+    /// When a SYN was sent behind which nothing has come yet.
+    opened: Option<u64>,
     round_trip: Option<Duration>,
     carrier: Carrier,
     /// Packets that were dropped, as far as is known.
@@ -36,15 +38,20 @@ pub(super) struct Way {
 }
 
 impl Way {
-    pub(super) fn add(&mut self, (packets, bytes): (u64, u64), counts: &FlowCounts) {
+    /// Takes what it has had since it was read last.
+    pub(super) fn add(&mut self, counts: &FlowCounts) {
         if self.packets == 0 || counts.first < self.first {
             self.first = counts.first;
         }
-        self.packets += packets;
-        self.bytes += bytes;
+        self.packets += counts.packets;
+        self.bytes += counts.bytes;
         self.last = self.last.max(counts.last);
         self.flags |= counts.flags;
-        self.round_trip = counts.round_trip.or(self.round_trip);
+        // Where the flow was read between a SYN and what follows, hooks do not know the SYN any more.
+        let since = self.opened.take().filter(|_| counts.flags & SYN == 0);
+        let across = since.map(|it| Duration::from_nanos(counts.first.saturating_sub(it)));
+        self.round_trip = counts.round_trip.or(across).or(self.round_trip);
+        self.opened = counts.opened;
         self.carrier = counts.carrier;
     }
 
@@ -208,5 +215,33 @@ pub(super) fn protocol_name(number: u8) -> String {
         58 => "icmpv6".to_owned(),
         132 => "sctp".to_owned(),
         other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_trip_is_known_though_it_was_read_in_between() {
+        let counts = |flags, first, opened| FlowCounts {
+            packets: 1,
+            flags,
+            first,
+            opened,
+            ..FlowCounts::default()
+        };
+        let mut way = Way::default();
+        way.add(&counts(SYN, 1_000, Some(1_000)));
+        assert_eq!(way.round_trip, None);
+        way.add(&counts(FIN, 251_000, None));
+        assert_eq!(way.round_trip, Some(Duration::from_micros(250)));
+        way.add(&counts(FIN, 900_000, None));
+        assert_eq!(way.round_trip, Some(Duration::from_micros(250)));
+        // A SYN that is sent again begins anew.
+        way.add(&counts(SYN, 1_000_000, Some(1_000_000)));
+        way.add(&counts(SYN, 2_000_000, Some(2_000_000)));
+        way.add(&counts(FIN, 2_100_000, None));
+        assert_eq!(way.round_trip, Some(Duration::from_micros(100)));
     }
 }

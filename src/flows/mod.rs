@@ -11,19 +11,19 @@ mod table;
 mod talks;
 mod watching;
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use ahash::HashMap;
 use anyhow::Context;
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::watch;
 use viaduct_control::StatusHandle;
 use viaduct_router::{Carrier, Clock, Dropped, FlowKey, Observer, Sender, Waker};
 
-use self::end::Named;
+use self::end::{Named, Origin};
 pub(crate) use self::exchanged::Exchanged;
 pub(crate) use self::filter::{Filter, Watch};
 pub(crate) use self::flow::Flow;
@@ -205,10 +205,11 @@ impl Looking {
         let mut table = lock(&self.shared.table);
         table.reading += 1;
         let (names, exporter) = (&self.names, &mut self.exporter);
+        table.take_nameless(names);
         let read = self.observer.flows(|key, counts| {
-            let more = table.take(key, counts, names);
-            if let (Some(more), Some(exporter)) = (more, exporter.as_mut()) {
-                exporter.note(key, more, counts, vni_of(key, names));
+            table.take(key, counts, names);
+            if let Some(exporter) = exporter.as_mut() {
+                exporter.note(key, counts, vni_of(key, names));
             }
         });
         if let Err(error) = read {
@@ -241,11 +242,8 @@ impl Looking {
             talks.take(flow, is_new, cluster);
         }
         talks.tidy();
-        let ended = table.end_reading();
+        table.end_reading();
         drop((table, talks));
-        for key in &ended {
-            self.observer.forget(key);
-        }
         if let Some(exporter) = &mut self.exporter {
             exporter.report(Clock::now(), stops);
         }
@@ -283,9 +281,8 @@ impl Looking {
         } = self;
         let clock = Clock::now();
         watching.tell(|packet, tell| {
-            let named = Named::of(&packet.ends, packet.sender, names);
-            let unknown = || Named::in_network(&packet.ends, 0, (None, false), names);
-            let named = named.unwrap_or_else(unknown);
+            let origin = Origin::of(&packet.ends, packet.sender, names);
+            let named = Named::of(&packet.ends, origin.unwrap_or(Origin::unknown()), names);
             let refused = if packet.carrier == Carrier::Kernel && named.policed {
                 refused(
                     packet,

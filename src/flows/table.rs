@@ -1,12 +1,12 @@
 //! The flows of the last minutes, made of what hooks count in each direction and what workers say of drops.
 
-use std::collections::HashMap;
 use std::hash::Hash;
 
+use ahash::HashMap;
 use viaduct_fib::PortId;
 use viaduct_router::{Clock, DropReason, Dropped, Ends, FlowCounts, FlowKey, Sender};
 
-use super::end::{Identity, Named};
+use super::end::{Identity, Named, Origin};
 use super::exchanged::Nodes;
 use super::flow::{Flow, Way};
 use crate::names::Names;
@@ -20,18 +20,6 @@ const SOME: usize = MOST / 8;
 /// For how long a pod may send before it is known whose interface that is, in nanoseconds.
 const UNKNOWN: u64 = 5_000_000_000;
 
-/// What was read of a flow's direction last.
-#[derive(Clone, Copy, Debug)]
-struct Known {
-    flow: u64,
-    /// Which end has sent.
-    way: usize,
-    first: u64,
-    packets: u64,
-    bytes: u64,
-    reading: u64,
-}
-
 /// All flows that are kept.
 #[derive(Default)]
 pub(crate) struct Table {
@@ -39,9 +27,8 @@ pub(crate) struct Table {
     by_ends: HashMap<Identity, u64>,
     /// Forged flows, by the ends that they claim.
     forged: HashMap<Identity, u64>,
-    known: HashMap<FlowKey, Known>,
-    /// What hooks need not count any more, of flows that have made room for others in this reading.
-    ended: Vec<FlowKey>,
+    /// What was read of pods whose interfaces nobody knows yet.
+    nameless: Vec<(FlowKey, FlowCounts)>,
     pub(super) nodes: Nodes,
     /// The number of the next flow.
     next: u64,
@@ -52,75 +39,57 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Takes what a flow has had in one direction, as hooks have it now; what of it is new: packets and bytes.
-    pub(super) fn take(
-        &mut self,
-        key: &FlowKey,
-        counts: &FlowCounts,
-        names: &Names,
-    ) -> Option<(u64, u64)> {
-        let known = self.known.get(key).copied();
-        // Hooks may have forgotten it, and begun anew.
-        let known = known.filter(|it| it.first == counts.first);
-        let (packets, bytes) = known.map_or((0, 0), |it| (it.packets, it.bytes));
-        let more = (
-            counts.packets.saturating_sub(packets),
-            counts.bytes.saturating_sub(bytes),
-        );
-        if more.0 == 0 {
-            if let Some(known) = self.known.get_mut(key) {
-                known.reading = self.reading;
-            }
-            return None;
-        }
-        let (flow, way) = self.flow_of(key, counts, known, names)?;
-        let taken = Known {
-            flow,
-            way,
-            first: counts.first,
-            packets: counts.packets,
-            bytes: counts.bytes,
-            reading: self.reading,
-        };
-        self.known.insert(*key, taken);
-        let flow = self.flows.get_mut(&flow)?;
-        flow.reading = self.reading;
-        flow.ways[way].add(more, counts);
-        let ends = [&flow.ends[way], &flow.ends[1 - way]];
-        self.nodes.count(ends, names.node(), more);
-        if let Some(reason) = key.dropped() {
-            self.nodes.drop(ends, names.node(), more.0);
-            flow.ways[way].drop(more.0, reason);
-        }
-        Some(more)
-    }
-
-    /// The flow of a direction, and which end of it has sent.
-    fn flow_of(
-        &mut self,
-        key: &FlowKey,
-        counts: &FlowCounts,
-        known: Option<Known>,
-        names: &Names,
-    ) -> Option<(u64, usize)> {
-        if let Some(known) = known
-            && let Some(flow) = self.flows.get(&known.flow)
-            && flow.version == names.version
-        {
-            return Some((known.flow, known.way));
-        }
+    /// Takes what a flow has had in one direction since it was read last.
+    pub(super) fn take(&mut self, key: &FlowKey, counts: &FlowCounts, names: &Names) {
         let (ends, sender) = (key.ends(), key.sender());
-        let both = Named::of(&ends, sender, names).or_else(|| {
+        let origin = Origin::of(&ends, sender, names).or_else(|| {
             // The pod has gone before anybody knew its interface.
             let is_old = Clock::monotonic().saturating_sub(counts.first) > UNKNOWN;
-            is_old.then(|| Named::in_network(&ends, 0, (None, false), names))
-        })?;
-        Some(self.named(&ends, sender, both, names.version))
+            is_old.then_some(Origin::unknown())
+        });
+        let Some(origin) = origin else {
+            if self.nameless.len() < MOST {
+                self.nameless.push((*key, *counts));
+            }
+            return;
+        };
+        let (identity, way) = origin.identity(&ends);
+        let number = match self.by_ends.get(&identity) {
+            Some(number) if self.is_named(*number, names) => *number,
+            _ => self.named(
+                (identity, way),
+                Named::of(&ends, origin, names),
+                names.version,
+            ),
+        };
+        let Some(flow) = self.flows.get_mut(&number) else {
+            return;
+        };
+        flow.reading = self.reading;
+        flow.ways[way].add(counts);
+        let ends = [&flow.ends[way], &flow.ends[1 - way]];
+        self.nodes
+            .count(ends, names.node(), (counts.packets, counts.bytes));
+        if let Some(reason) = key.dropped() {
+            self.nodes.drop(ends, names.node(), counts.packets);
+            flow.ways[way].drop(counts.packets, reason);
+        }
     }
 
-    fn named(&mut self, ends: &Ends, sender: Sender, named: Named, version: u64) -> (u64, usize) {
-        let forger = named.source.forged.then_some(sender);
-        let (identity, way) = Identity::of(ends, named.network, forger);
+    /// Takes again what had no names at the last reading.
+    pub(super) fn take_nameless(&mut self, names: &Names) {
+        for (key, counts) in std::mem::take(&mut self.nameless) {
+            self.take(&key, &counts, names);
+        }
+    }
+
+    /// Whether a flow has the names that its ends have now.
+    fn is_named(&self, flow: u64, names: &Names) -> bool {
+        (self.flows.get(&flow)).is_some_and(|it| it.version == names.version)
+    }
+
+    /// The flow of a direction, with newer names, or a new one.
+    fn named(&mut self, (identity, way): (Identity, usize), named: Named, version: u64) -> u64 {
         let number = self.by_ends.get(&identity).copied();
         if let Some(number) = number
             && let Some(flow) = self.flows.get_mut(&number)
@@ -133,7 +102,7 @@ impl Table {
                 flow.ends[way].rename(named.source);
                 flow.ends[1 - way].rename(named.destination);
             }
-            return (number, way);
+            return number;
         }
         if self.flows.len() >= MOST + SOME {
             self.make_room();
@@ -157,10 +126,10 @@ impl Table {
         };
         self.flows.insert(number, Box::new(flow));
         self.by_ends.insert(identity, number);
-        if forger.is_some() {
+        if identity.forger.is_some() {
             self.forged.insert(plain(identity), number);
         }
-        (number, way)
+        number
     }
 
     /// Takes what a worker says of a packet that it has not carried.
@@ -226,12 +195,6 @@ impl Table {
             self.flows.remove(number);
         }
         self.forget_ends();
-        // In a flood most of what is known is of flows that were forgotten at once. What this reading has not
-        // come to yet may still have packets to count.
-        let (reading, flows) = (self.reading, &self.flows);
-        let ended =
-            (self.known).extract_if(|_, it| it.reading == reading && !flows.contains_key(&it.flow));
-        self.ended.extend(ended.map(|(key, _)| key));
     }
 
     /// Forgets the ends of flows that are forgotten.
@@ -241,8 +204,8 @@ impl Table {
         self.forged.retain(|_, it| flows.contains_key(it));
     }
 
-    /// Ends a reading: flows that are old, or too many, are forgotten. Returned are those that hooks need not count any more.
-    pub(super) fn end_reading(&mut self) -> Vec<FlowKey> {
+    /// Ends a reading: flows that are old, or too many, are forgotten.
+    pub(super) fn end_reading(&mut self) {
         self.nodes.end_reading();
         let oldest = Clock::monotonic().saturating_sub(KEPT);
         let before = self.flows.len();
@@ -253,21 +216,9 @@ impl Table {
         if self.flows.len() > MOST {
             self.make_room();
         }
-        let (reading, flows) = (self.reading, &self.flows);
-        let mut ended = std::mem::take(&mut self.ended);
-        self.known.retain(|key, known| {
-            // Otherwise hooks have forgotten it themselves.
-            let is_there = known.reading == reading;
-            if is_there && !flows.contains_key(&known.flow) {
-                ended.push(*key);
-            }
-            is_there
-        });
         fit(&mut self.flows);
         fit(&mut self.by_ends);
         fit(&mut self.forged);
-        fit(&mut self.known);
-        ended
     }
 
     pub(crate) fn flows(&self) -> impl Iterator<Item = &Flow> {

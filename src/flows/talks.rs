@@ -1,10 +1,10 @@
 //! Who has talked to whom in the last hours, for policies that do not hold yet. It is less than flows are: connections from all ports of
 //! a client are one talk.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ahash::HashMap;
 use serde_json::{Value, json};
 use viaduct_fib::Protocol;
 use viaduct_kubernetes::{Cluster, Connection, End, ObjectName, Pod};

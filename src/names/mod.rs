@@ -4,10 +4,10 @@ mod pods;
 mod routes;
 mod services;
 
-use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use ahash::{HashMap, HashSet};
 use serde_json::{Value, json};
 use viaduct_control::{AgentStatus, PortState};
 use viaduct_fib::changes;
@@ -184,7 +184,7 @@ impl Names {
         let networks = networks.map(|it| Network {
             name: it.name.clone(),
             vni: it.vni,
-            locals: HashMap::new(),
+            locals: HashMap::default(),
         });
         self.networks = networks.collect();
         self.by_interface.clear();

@@ -1,12 +1,11 @@
 //! Which pod is behind a port, as Kubernetes names it.
 
-use std::collections::HashMap;
-
+use ahash::HashMap;
 use viaduct_control::PortStatus;
 use viaduct_kubernetes::{Labels, ObjectName};
 
 use crate::orchestrator::State;
-use crate::policies::object;
+use crate::own_pods::object;
 
 /// The pods of this node.
 pub(crate) struct Pods<'a> {

@@ -1,9 +1,10 @@
 //! Behind which node an address is.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ahash::HashMap;
 use ipnet::IpNet;
 use viaduct_router::node_number;
 

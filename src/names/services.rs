@@ -1,9 +1,9 @@
 //! What services are called, and who answers for them.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use ahash::HashMap;
 use viaduct_fib::{Frontend, Protocol, Service, Services, changes};
 use viaduct_kubernetes::ObjectName;
 
@@ -45,7 +45,9 @@ impl Answering {
                 }
             }
             for (backend, service) in answers(at, new) {
-                let names = self.0.entry(backend).or_default();
+                let names = self.0.entry(backend);
+                // Hardly any has more than one, and there may be 100,000.
+                let names = names.or_insert_with(|| Vec::with_capacity(1));
                 names.push(Arc::clone(&service.name));
             }
         }

@@ -15,7 +15,7 @@ use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, oneshot, watch};
 use viaduct_cni::protocol::Id;
 use viaduct_config::Trust;
-use viaduct_control::gossip::{GossipHandle, KeyChange, Nodes};
+use viaduct_control::gossip::{GossipHandle, KeyChange, Nodes, Pods};
 use viaduct_control::{AgentHandle, OwnAddresses, StatusHandle};
 use viaduct_fib::{Policies, Services};
 use viaduct_kubernetes::{self as kubernetes, ObjectName, Objects, Pod};
@@ -24,7 +24,9 @@ pub(crate) use self::containers::{ContainerWish, since_boot};
 use crate::announcer::{Announcer, ENDED};
 use crate::compiled::Compiled;
 use crate::desired::{Change, Desired, Kind};
+use crate::elsewhere::Elsewhere;
 use crate::merged::{Heard, Merged};
+use crate::own_pods;
 use crate::peers;
 use crate::trust::certificate;
 
@@ -108,6 +110,9 @@ pub(crate) struct Orchestrator {
     gossip: Option<(GossipHandle, watch::Receiver<Nodes>)>,
     cluster: Option<watch::Receiver<kubernetes::State>>,
     compiled: Compiled,
+    /// The pods that other nodes tell of, where no API server does.
+    pods: Option<watch::Receiver<Pods>>,
+    elsewhere: Elsewhere,
     /// Where this node's own DNS server answers.
     dns: watch::Receiver<Vec<IpAddr>>,
     /// What the cluster said when that was merged last.
@@ -134,15 +139,20 @@ impl Orchestrator {
             watch::Receiver<Vec<IpAddr>>,
         ),
         own: OwnAddresses,
-        (merged, mut compiled): (Merged, Compiled),
+        (merged, mut compiled, elsewhere): (Arc<Merged>, Compiled, Elsewhere),
         hang_up: Signal,
     ) -> (Self, OrchestratorHandle) {
         let said = cluster.as_ref().map(|it| it.borrow().clone());
+        let said = said.map(|it| elsewhere.join(it));
+        let told = gossip
+            .as_ref()
+            .filter(|_| !desired.config().has_api_servers());
+        let pods = told.map(GossipHandle::pods);
         let state = State {
             services: compiled.services(desired.config(), said.as_ref(), &dns.borrow()),
-            pods: compiled.pods(desired.config(), said.as_ref()),
+            pods: compiled.pods(&desired, said.as_ref()),
             desired: Arc::new(desired),
-            merged: Arc::new(merged),
+            merged,
             cluster: said,
             problem: None,
             unsaved: None,
@@ -162,6 +172,8 @@ impl Orchestrator {
             }),
             cluster,
             compiled,
+            pods,
+            elsewhere,
             dns,
             learned: None,
             peers: Vec::new(),
@@ -185,17 +197,19 @@ impl Orchestrator {
         }
         loop {
             tokio::select! {
-                Some(request) = self.requests.recv() => self.grant_all(request).await,
+                Some(request) = self.requests.recv() => Box::pin(self.grant_all(request)).await,
                 () = news(self.gossip.as_mut().map(|(_, nodes)| nodes)) => {
                     // A cluster that starts has many.
                     tokio::time::sleep(GATHER).await;
                     self.learn().await;
                 }
                 () = news(self.cluster.as_mut()) => self.follow_cluster().await,
+                () = news(self.pods.as_mut()) => tokio::time::sleep(GATHER).await,
                 () = news(Some(&mut self.dns)) => self.follow_services().await,
-                _ = status.tick() => self.follow_status().await,
+                _ = status.tick() => Box::pin(self.follow_status()).await,
                 _ = self.hang_up.recv() => self.reload().await,
             }
+            self.follow_pods().await;
         }
     }
 
@@ -304,16 +318,36 @@ impl Orchestrator {
     async fn carry_out(&mut self, change: Change) -> anyhow::Result<()> {
         // First, what may be too much for others to take: then nothing has changed here.
         self.announcer.announce(change.config()).await?;
+        // Others hear of a pod before it is there, and of its end before its address is free.
+        let pods = self.tell_pods(change.desired()).await;
         let merged = self.merged_with(change.desired());
         if let Err(error) = self.reconfigure(change.desired(), &merged).await {
-            self.announcer
-                .announce_again(self.state.desired.config())
-                .await;
+            let before = Arc::clone(&self.state.desired);
+            self.announcer.announce_again(before.config()).await;
+            self.tell_pods(&before).await;
             return Err(error);
         }
         self.state.desired = Arc::new(change.into_desired());
+        self.state.pods = pods;
         self.take(merged);
         self.tell_peers().await
+    }
+
+    /// Tells other nodes which pods this one has, were this what is wanted here. Returns these pods.
+    async fn tell_pods(&mut self, desired: &Desired) -> Objects<ObjectName, Pod> {
+        let here = self.compiled.pods(desired, self.state.cluster.as_ref());
+        let told = own_pods::told(desired, &here);
+        self.announcer.tell_pods(told).await;
+        here
+    }
+
+    /// Takes what other nodes say of their pods, as far as routes lead to them there.
+    async fn follow_pods(&mut self) {
+        let merged = &self.state.merged;
+        let said = self.pods.as_ref();
+        if said.is_some_and(|it| self.elsewhere.update(&it.borrow(), merged)) {
+            self.follow_cluster().await;
+        }
     }
 
     /// Has gossip look for other nodes where they may be found now.
@@ -364,13 +398,12 @@ impl Orchestrator {
                 tracing::warn!("{problem}");
             }
         }
-        let config = self.state.desired.config();
-        self.state.pods = self.compiled.pods(config, cluster.as_ref());
-        self.state.cluster = cluster;
+        self.state.cluster = cluster.map(|it| self.elsewhere.join(it));
+        let desired = Arc::clone(&self.state.desired);
+        self.state.pods = self.tell_pods(&desired).await;
         // Without gossip the daemon ends.
         let _ = self.tell_peers().await;
         self.follow_services().await;
-        let desired = Arc::clone(&self.state.desired);
         let policies = self.policies_with(&desired);
         self.set_policies(policies).await;
         self.published.send_replace(self.state.clone());

@@ -11,6 +11,7 @@ use viaduct_kubernetes::{Direction, ObjectName, policies_about};
 use viaduct_router::{DropReason, Outcomes, SocketTotals};
 
 use super::View;
+use super::conntrack::{self, CONNTRACK};
 use super::ports::without_repeated_pods;
 use super::table::table;
 use crate::names::Pods;
@@ -31,7 +32,7 @@ const ALL: &str = "(all)";
 
 /// Rows of `port`, `pod`, `fate`, `reason`, `packets` and `meaning`. Fates: a worker dropped the packets
 /// (`dropped`) or left them to the kernel (`punted`); the kernel dropped them in front of a worker's
-/// socket (`kernel`), mostly for the reason that is counted as `cause`; a hook dropped them (`xdp`, whether it is in XDP
+/// socket or in its connection tracking (`kernel`), mostly for the reason that is counted as `cause`; a hook dropped them (`xdp`, whether it is in XDP
 /// or in tc; `hook`, of a single port); the kernel refused them by network policies (`policy`), or would have, had these
 /// not only been audited (`audit`).
 pub(crate) fn drops(view: &View<'_>, refused: &[Refusals]) -> Value {
@@ -79,6 +80,9 @@ fn drops_of(view: &View<'_>) -> Vec<Value> {
     let outcomes = outcomes.filter(|(_, packets, _)| *packets > 0);
     let all = Port::named(ALL);
     list.extend(outcomes.map(|(reason, packets, text)| row(&all, "xdp", reason, packets, text)));
+    let (reason, meaning) = CONNTRACK;
+    let untracked = Some(conntrack::dropped()).filter(|packets| *packets > 0);
+    list.extend(untracked.map(|packets| row(&all, "kernel", reason, packets, meaning)));
     list
 }
 
@@ -296,7 +300,7 @@ pub(crate) fn hook_meaning(reason: &str) -> String {
 }
 
 /// What the XDP programs dropped; what they pass to the kernel is no drop.
-pub(super) fn of_xdp(outcomes: Outcomes) -> [(&'static str, u64, &'static str); 9] {
+pub(super) fn of_xdp(outcomes: Outcomes) -> [(&'static str, u64, &'static str); 10] {
     // A new outcome has to be named here or said to be no drop.
     let Outcomes {
         redirected: _,
@@ -313,6 +317,7 @@ pub(super) fn of_xdp(outcomes: Outcomes) -> [(&'static str, u64, &'static str); 
         // The kernel drops it, and counts it at the interface.
         foreign_mac: _,
         port_gone,
+        unjudged,
     } = outcomes;
     [
         (
@@ -350,6 +355,11 @@ pub(super) fn of_xdp(outcomes: Outcomes) -> [(&'static str, u64, &'static str); 
             "port-gone",
             port_gone,
             "A worker sent the packet to a port that had gone in the meantime.",
+        ),
+        (
+            "no-policy-rules",
+            unjudged,
+            "A network policy isolates the pod, and no rule had judged the packet: somebody has removed Viaduct's nftables table, or bypasses its forward chain.",
         ),
         (
             "malformed",

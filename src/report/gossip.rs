@@ -31,7 +31,7 @@ pub(crate) fn peers(status: &GossipStatus, merged: &Merged, named: bool) -> Valu
                     prefixes.map(ToString::to_string).collect(),
                 )
             }
-            Content::More { .. } | Content::Gone | Content::Forgotten => (None, Vec::new()),
+            _ => (None, Vec::new()),
         };
         let used = merged.uses(&record.name);
         json!({

@@ -56,3 +56,32 @@ pub(crate) fn routes_of_ingresses_text(reply: &Value) -> String {
     }
     text
 }
+
+/// What would become of a request, at each address where its host is served.
+pub(crate) fn explained_url_text(reply: &Value) -> String {
+    let outcomes = reply["outcomes"].as_array().cloned().unwrap_or_default();
+    let mut text = String::new();
+    for it in outcomes {
+        let route = &it["route"];
+        let said = |key: &str| route[key].as_str().filter(|it| !it.is_empty());
+        if let Some(rule) = said("ingress") {
+            let kind = if rule.contains(' ') { "" } else { "Ingress " };
+            let (host, path) = (said("host").unwrap_or("any"), said("path").unwrap_or("/"));
+            let _ = write!(text, "{kind}{rule}: host {host}, path {path}");
+            if let Some(conditions) = said("conditions") {
+                let _ = write!(text, ", if {conditions}");
+            }
+            if let Some(listener) = said("listener") {
+                let _ = write!(text, "; Gateway {listener}");
+            }
+            text.push('\n');
+        }
+        let status = it["status"].as_u64();
+        let status = status.map_or_else(String::new, |it| format!("{it}: "));
+        let sentence = format!("{status}{}", it["text"].as_str().unwrap_or_default());
+        for line in wrapped(&sentence, WIDTH) {
+            let _ = writeln!(text, "{line}");
+        }
+    }
+    text
+}

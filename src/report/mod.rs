@@ -2,6 +2,7 @@
 //! fields are documented in docs/operations.md.
 
 mod connectivity;
+mod conntrack;
 mod dns;
 mod doctor;
 mod drops;
@@ -51,7 +52,7 @@ pub(crate) use flows::{
     AskedFlows, end, fate, flow_line, flows, flows_text, packet_line, unknown_text,
 };
 pub(crate) use gossip::peers;
-pub(crate) use ingress::routes_of_ingresses_text;
+pub(crate) use ingress::{explained_url_text, routes_of_ingresses_text};
 pub(crate) use keys::keys_text;
 pub(crate) use matrix::matrix;
 pub(crate) use metrics::{Beside, metrics};

@@ -1,11 +1,12 @@
 //! The other nodes and whether this one reaches them, for screens: of many, those with a problem come first, and then those with most traffic.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use ahash::HashMap;
 use serde::Serialize;
 use serde_json::{Value, json};
 use viaduct_control::RouteState;

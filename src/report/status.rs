@@ -62,7 +62,8 @@ pub(crate) fn status(view: &View<'_>) -> Value {
             "spoofed": outcomes.spoofed, "unknown_vtep": outcomes.unknown_vtep,
             "tunnel_from_pod": outcomes.tunnel_from_pod, "no_slow_path": outcomes.no_slow_path,
             "multicast": outcomes.multicast, "vlan_tagged": outcomes.vlan_tagged,
-            "malformed": outcomes.malformed, "foreign_mac": outcomes.foreign_mac, "port_gone": outcomes.port_gone },
+            "malformed": outcomes.malformed, "foreign_mac": outcomes.foreign_mac, "port_gone": outcomes.port_gone,
+            "no_policy_rules": outcomes.unjudged },
         "carried": router.carried(PortId::UNDERLAY).rx_packets + router.carried_of_pods().rx_packets,
         "recent": recent.as_ref().map(|(time, counts)| json!({
             "seconds": time.as_secs(), "hooks": counts.hooks, "workers": counts.workers, "kernel": counts.kernel,

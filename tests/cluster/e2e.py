@@ -71,6 +71,8 @@ def run(cluster, group, focus="", procs=4):
         *(f"--focus={begin}.*({focus}).*{end}", f"--skip={'|'.join(filter(None, [but, *CANNOT]))}"),
         *(f"--output-dir={results}", f"--json-report={group}.json"),
         *(paths["e2e.test"], "--", "--provider=skeleton", f"--kubeconfig={kubeconfig}"),
+        # Only the first of the processes would count them, and specs in others leave themselves out.
+        f"--num-nodes={len(cluster.control.kubectl('get', 'nodes', '--output=name').split())}",
     ]
     # The report says what failed.
     subprocess.run(cluster.control.command(*command), stdin=subprocess.DEVNULL, check=False)

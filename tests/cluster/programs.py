@@ -89,7 +89,8 @@ class Module:
 
     def source(self, named=None):
         """Where the module that gives the version has its files, or another module that it needs."""
-        return Path(self.go("list", "-m", "-f", "{{.Dir}}", named or self.named).strip())
+        # Its programs may have been built long ago, and the module's files removed since.
+        return Path(json.loads(self.go("mod", "download", "-json", named or self.named))["Dir"])
 
     def build(self, program, package):
         """Builds a program if it is not there yet; returns its path."""

@@ -2,6 +2,7 @@
 with Viaduct alone, and with flannel's VXLAN and kube-proxy. The clusters run beside each other, and are measured in turn."""
 
 import json
+import os
 import statistics
 import subprocess
 import sys
@@ -47,7 +48,10 @@ metadata: {name: server}
 spec:
   type: NodePort
   selector: {app: server}
-  ports: [{name: short, port: 80, targetPort: 7100, nodePort: 30100}, {name: bulk, port: 5201, nodePort: 30201}]
+  ports:
+  - {name: short, port: 80, targetPort: 7100, nodePort: 30100}
+  - {name: bulk, port: 5201, nodePort: 30201}
+  - {name: small, protocol: UDP, port: 5201, nodePort: 30201}
 """
 
 
@@ -100,12 +104,28 @@ class Pair:
                 raise
             return print(failure, file=sys.stderr) if "No such file" in str(failure) else None
 
-
     def bulk(self, place, seconds, *options):
         """What the receiving end of one TCP connection gets, in bits a second."""
         machine, enter, _, (address, port) = self.places[place]
         command = ["iperf3", "--json", "--client", address, "--port", port, "--time", seconds, *options]
         return json.loads(machine.run(*enter, *command))["end"]["sum_received"]["bits_per_second"]
+
+    def small(self, place, seconds):
+        """Packets of 64 bytes that arrive a second, all of one UDP flow, and how long all processors are busy for each, in microseconds."""
+        machine, enter, _, (address, port) = self.places[place]
+        command = ["iperf3", "--json", "--client", address, "--port", port, "--time", seconds]
+        # 64 bytes are 14 of Ethernet, 20 of IPv4, 8 of UDP and the rest.
+        command += ["--udp", "--bitrate", 0, "--length", 22]
+        before = busy()
+        end = json.loads(machine.run(*enter, *command))["end"]["sum"]
+        arrived = end["packets"] - end["lost_packets"]
+        return arrived / end["seconds"], (busy() - before) * 1e6 / arrived
+
+
+def busy():
+    """How long the machine's processors have been busy, in seconds: all but the time that they were idle or waited for disks."""
+    user, nice, system, _, _, *interrupts = map(int, Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:8])
+    return sum((user, nice, system, *interrupts)) / os.sysconf("SC_CLK_TCK")
 
 
 def measure(name, nodes, services, rounds):
@@ -127,11 +147,14 @@ def measure(name, nodes, services, rounds):
             for (system, place), all_rounds in found.items():
                 pair = pairs[system]
                 bulk = (pair.bulk(place, 2, *options) / 1e9 for options in ((), ("--reverse",)))
-                all_rounds.append([*pair.measure(place, 2), *bulk])
-        print("connections a second, median and 99th percentile of one in microseconds; bulk to and from the server in Gbit/s:")
+                all_rounds.append([*pair.measure(place, 2), *bulk, *pair.small(place, 2)])
+        print("connections a second, median and 99th percentile of one in microseconds; bulk to and from the server in Gbit/s;")
+        print("packets of 64 bytes a second, and microseconds of processor time for each:")
         for (system, place), all_rounds in found.items():
-            rate, half, most, to, back = (statistics.median(column) for column in zip(*all_rounds, strict=True))
-            print(f"{system:>22}, to a {place:9}  {rate:7.0f} {half:6.0f} {most:6.0f}  {to:6.2f} {back:6.2f}")
+            rate, half, most, to, back, small, cost = (statistics.median(column) for column in zip(*all_rounds, strict=True))
+            print(
+                f"{system:>22}, to a {place:9}  {rate:7.0f} {half:6.0f} {most:6.0f}  {to:6.2f} {back:6.2f}  {small:7.0f} {cost:6.2f}"
+            )
     finally:
         for cluster in clusters.values():
             cluster.down()

@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # What the suite of the Gateway API writes of a whole run, in the form in which implementations publish it.
 REPORT = ROOT / "target" / "gateway-api-report.yaml"
 # The suite's profiles, by the feature that an implementation has to have.
-PROFILES = {"HTTPRoute": "GATEWAY-HTTP", "GRPCRoute": "GATEWAY-GRPC", "TLSRoute": "GATEWAY-TLS", "TCPRoute": "GATEWAY-TCP"}
+PROFILES = {"HTTPRoute": "GATEWAY-HTTP", "GRPCRoute": "GATEWAY-GRPC", "TLSRoute": "GATEWAY-TLS", "TCPRoute": "GATEWAY-TCP", "UDPRoute": "GATEWAY-UDP"}
 # An address that a Gateway may ask for, and one that nobody can give it.
 USABLE, UNUSABLE = str(ipaddress.ip_network(POOL[0])[-2]), "192.0.2.1"
 

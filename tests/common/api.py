@@ -1,9 +1,9 @@
 """An API server of a cluster as large as one likes. What it says of each object is as long as what real servers say.
 
 Standard input has commands, a line each; each is answered by a line when it is done:
-  churn PODS SECONDS    so many pods come and as many go, with the endpoints of their services
-  storm COUNT SECONDS      so many endpoints change in this time, each of another service
-  endpoint SERVICE POD  this pod answers for the service instead of the last of its endpoints; the answer has both addresses
+  churn PODS SECONDS          so many pods come and as many go, with the endpoints of their services
+  storm COUNT SECONDS [PATH]  so many endpoints change in this time, each of another service; those are told who watch the path
+  endpoint SERVICE POD        this pod answers for the service instead of the last of its endpoints; the answer has both addresses
 """
 
 import argparse
@@ -202,7 +202,8 @@ KINDS = {
     "/apis/discovery.k8s.io/v1/endpointslices": (slices, SERVICES + 1),
     "/apis/networking.k8s.io/v1/networkpolicies": (policy, POLICIES),
 }
-watches = {path: [] for path in KINDS}
+# Nobody watches "/nobody".
+watches = {path: [] for path in [*KINDS, "/nobody"]}
 # What happened before its start a server does not know.
 FIRST = version = time.time_ns() // 1000
 
@@ -292,13 +293,13 @@ class Handler(BaseHTTPRequestHandler):
     do_POST = do_PATCH = taken
 
 
-def storm(count, seconds):
-    """So many endpoints change."""
+def storm(count, seconds, path="/apis/discovery.k8s.io/v1/endpointslices"):
+    """So many endpoints change, and those who watch the path are told."""
     began = time.monotonic()
     for n in range(count):
         app, other = n * 17 % SERVICES, (n * 170 + PODS // 2) % PODS
         now = endpoint_slice(app, [*range(app * ENDPOINTS, (app + 1) * ENDPOINTS - 1), other])
-        tell("/apis/discovery.k8s.io/v1/endpointslices", "MODIFIED", now)
+        tell(path, "MODIFIED", now)
         time.sleep(max(0.0, began + seconds * (n + 1) / count - time.monotonic()))
 
 
@@ -335,8 +336,8 @@ for command in sys.stdin:
     match command.split():
         case ["churn", pods, seconds]:
             churn(int(pods), float(seconds))
-        case ["storm", count, seconds]:
-            storm(int(count), float(seconds))
+        case ["storm", count, seconds, *path]:
+            storm(int(count), float(seconds), *path)
         case ["endpoint", app, other]:
             first = int(app) * ENDPOINTS
             now = endpoint_slice(int(app), [*range(first, first + ENDPOINTS - 1), int(other)])

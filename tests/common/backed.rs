@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::{Daemon, Namespace, Node, Pod, Process, Says, Testbed, mirror};
+use super::{Daemon, Hooks, Namespace, Node, Pod, Process, Says, Testbed, mirror};
 
 /// The addresses of the service `shop/web`.
 pub const SERVICE: [&str; 2] = ["10.96.0.10", "fd00:96::10"];
@@ -97,4 +97,15 @@ fn slices(bed: &Testbed, backends: &[([String; 2], u8)]) {
         );
     }
     bed.manifest("slices.yaml", &text);
+}
+
+/// Whom a backend sees when a pod of the first node asks a service: itself, if there are hooks in tc that follow this.
+pub fn client(pod: &Pod, service: &str) -> String {
+    let follows = Hooks::usual() != Hooks::Xdp;
+    match (service.contains(':'), follows) {
+        (false, true) => pod.v4(),
+        (true, true) => pod.v6(),
+        (false, false) => "10.244.1.0".to_owned(),
+        (true, false) => "fd00:10:244:1::".to_owned(),
+    }
 }

@@ -1,6 +1,7 @@
 """Datagrams to many pods.
 
-crowd.py hear PORT NAMESPACE...   prints "ready", then for each line of its input how many of these network namespaces have heard one
+crowd.py hear PORT NAMESPACE...   prints "ready", then for each line of its input how many of these network namespaces have heard one;
+                                  each family counts
 crowd.py say PORT ADDRESS...      sends one to each address, again and again
 """
 
@@ -22,15 +23,15 @@ def hear(port, *namespaces):
         if libc.setns(inside, CLONE_NEWNET):
             sys.exit(f"{name}: {os.strerror(ctypes.get_errno())}")
         os.close(inside)
-        it = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        it = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
         it.bind(("", int(port)))
         sockets.append(it)
     print("ready", flush=True)
     while True:
         for it in select.select([*sockets, sys.stdin], [], [])[0]:
             if it is not sys.stdin:
-                it.recv(64)
-                heard.add(it)
+                _, (sender, *_) = it.recvfrom(64)
+                heard.add((it, "." in sender))
             elif sys.stdin.readline():
                 print(len(heard), flush=True)
             else:
@@ -38,11 +39,11 @@ def hear(port, *namespaces):
 
 
 def say(port, *addresses):
-    it = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    it = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
     while True:
         for address in addresses:
             try:
-                it.sendto(b"x", (address, int(port)))
+                it.sendto(b"x", (address if ":" in address else f"::ffff:{address}", int(port)))
             except OSError:
                 pass  # Nobody has the address yet.
         time.sleep(0.02)

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::os::unix::net::UnixStream;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -71,7 +72,9 @@ impl Daemon {
         self.child = Some(command.spawn().expect("the router starts"));
         // Its XDP programs are verified meanwhile, which takes seconds on a busy machine.
         let until = Instant::now() + Duration::from_secs(60);
-        while self.try_ask("status").is_none() {
+        // A command is a large process: one each 20 ms would take half of the router's processor.
+        let socket = self.directory.join(format!("{}.sock", self.name));
+        while UnixStream::connect(&socket).is_err() || self.try_ask("status").is_none() {
             let ended = self
                 .child
                 .as_mut()

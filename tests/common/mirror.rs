@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::{Namespace, Node, Process};
+use super::{Namespace, Node, Pod, Process};
 
 /// A server at port 8080 that tells everybody its own address and the one that it sees them with.
 pub fn mirror(at: &Namespace) -> [Process; 2] {
@@ -37,6 +37,18 @@ pub fn asked(from: &Namespace, to: &str, port: u16) -> Option<(String, String)> 
     let said = String::from_utf8_lossy(&output.stdout);
     let (server, client) = said.trim().split_once(' ')?;
     Some((plain(server), plain(client)))
+}
+
+/// Whether a pod answers, which it has to do by both families or by none. What changes meanwhile is asked again.
+pub fn reaches(from: &Namespace, to: &Pod) -> bool {
+    let ask = || [to.v4(), to.v6()].map(|it| asked(from, &it, 8080).is_some());
+    for _ in 0..3 {
+        let [v4, v6] = ask();
+        if v4 == v6 {
+            return v4;
+        }
+    }
+    panic!("{} to {}: one family only", from.name, to.interface);
 }
 
 /// Connects and says what the server saw.

@@ -12,9 +12,11 @@
 )]
 
 mod backed;
+mod browser;
 mod cluster;
 mod cni;
 mod daemon;
+pub mod edge;
 mod forge;
 mod gossip;
 mod http;
@@ -42,7 +44,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-pub use backed::{Backed, SERVICE};
+pub use backed::{Backed, SERVICE, client};
 pub use cluster::{Says, pod_prefixes};
 pub use cni::{
     Container, PLUGINS, Runtime, Said, addresses, assert_no_traces, one_router, one_router_with,
@@ -51,18 +53,18 @@ pub use cni::{
 pub use daemon::Daemon;
 pub use forge::Ears;
 pub use gossip::{CLUSTER, write_key};
-pub use mirror::{asked, mirror, seen};
+pub use mirror::{asked, mirror, reaches, seen};
 pub use namespace::{Namespace, Process};
 pub use ovs::OpenVswitch;
 pub use page::{Page, Shown};
-pub use pair::Pair;
+pub use pair::{Pair, bpftool};
 pub use peer::Vxlan;
 pub use pod::{Node, Pod};
 pub use shop::Shop;
 pub use site::{HTTP, Site};
 pub use stream::Stream;
 pub use talk::Talker;
-pub use traffic::{Answers, OneWay, PYTHON, capture, captured, captured_lengths, script};
+pub use traffic::{Answers, OneWay, PYTHON, capture, captured, captured_lengths, crowd, script};
 pub use trust::{Authority, Signee};
 pub use watchdog::prefix_of;
 

@@ -36,6 +36,20 @@ impl Namespace {
         must(self.command(words.next().expect("a program")).args(words))
     }
 
+    /// What `ip`, with these options, says of an interface; nothing if it is not there: routers replace their devices.
+    pub fn interface(&self, options: &[&str], name: &str) -> String {
+        let mut ip = self.command("ip");
+        let output = ip
+            .args(options)
+            .args(["link", "show", "dev", name])
+            .output();
+        let output = output.expect("ip");
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let gone = errors.contains("does not exist");
+        assert!(output.status.success() || gone, "{ip:?}: {errors}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
     /// Starts words inside; what they print is kept for [`Process`].
     pub fn spawn(&self, words: &str) -> Process {
         let mut words = words.split_whitespace();

@@ -57,7 +57,12 @@ impl Pair {
 
     /// Packets that the first node's kernel has put into its VXLAN device.
     pub fn by_kernel(&self) -> u64 {
-        let out = self.nodes[0].namespace.run("ip -j -s link show viaduct.1");
+        let host = &self.nodes[0].namespace;
+        let out = host.interface(&["-j", "-s"], "viaduct.1");
+        if out.is_empty() {
+            // The next one begins to count anew.
+            return 0;
+        }
         let all: serde_json::Value = serde_json::from_str(&out).expect("JSON");
         all[0]["stats64"]["tx"]["packets"]
             .as_u64()
@@ -105,12 +110,9 @@ impl Pair {
     /// numbers, and filters of clsact, by their interfaces.
     pub fn hooks_of(&self, node: usize) -> Vec<(String, String)> {
         let pins = self.bed.pinned_links(&self.routers[node].name).into_iter();
-        let links = pins.map(|pin| {
-            let mut bpftool = Command::new("bpftool");
-            bpftool.args(["-j", "link", "show", "pinned"]);
-            let link = must(bpftool.arg(pin));
-            let link: Value = serde_json::from_str(&link).expect("JSON");
-            (link["id"].to_string(), link["prog_id"].to_string())
+        let links = pins.filter_map(|pin| {
+            let link = bpftool(&["link", "show", "pinned", &pin.to_string_lossy()])?;
+            Some((link["id"].to_string(), link["prog_id"].to_string()))
         });
         let mut all: Vec<_> = links.collect();
         all.extend(self.nodes[node].hooked_by_filters());
@@ -120,22 +122,21 @@ impl Pair {
 
     /// A count of the map `carried` of the first node's hooks, of all processors.
     fn carried_at(&self, key: u32) -> u64 {
-        let bpftool = |words: &[&str]| -> Value {
-            let mut bpftool = Command::new("bpftool");
-            serde_json::from_str(&must(bpftool.arg("-j").args(words))).expect("JSON")
-        };
         let hooks = self.hooks_of(0).into_iter();
         let program = hooks
-            .map(|(_, id)| bpftool(&["prog", "show", "id", &id]))
+            .filter_map(|(_, id)| bpftool(&["prog", "show", "id", &id]))
             .find(|program| program["name"] == "viaduct_tc_pod")
             .expect("a pod's hook");
         let maps = program["map_ids"].as_array().expect("maps").iter();
         let carried = maps
             .map(ToString::to_string)
-            .find(|id| bpftool(&["map", "show", "id", id])["name"] == "carried")
+            .find(|id| {
+                bpftool(&["map", "show", "id", id]).is_some_and(|it| it["name"] == "carried")
+            })
             .expect("the map");
         let [a, b, c, d] = key.to_le_bytes().map(|byte| byte.to_string());
         let found = bpftool(&["map", "lookup", "id", &carried, "key", &a, &b, &c, &d]);
+        let found = found.expect("its count");
         let processors = found["values"].as_array().expect("values").iter();
         let packets = processors.map(|it| {
             let bytes = it["value"].as_array().expect("bytes").iter().take(8);
@@ -159,4 +160,15 @@ impl Pair {
             self.by_worker() > worker + 20 && self.by_kernel() == kernel
         });
     }
+}
+
+/// What bpftool says of something; `None` if there is no such thing any more: a router replaces its hooks while it runs, and the kernel
+/// removes a killed router's.
+pub fn bpftool(words: &[&str]) -> Option<Value> {
+    let mut command = Command::new("bpftool");
+    let output = command.arg("-j").args(words).output().expect("bpftool");
+    let said = String::from_utf8_lossy(&output.stdout);
+    let gone = said.contains("No such file or directory");
+    assert!(output.status.success() || gone, "{command:?}: {said}");
+    (!gone).then(|| serde_json::from_str(&said).expect("JSON"))
 }

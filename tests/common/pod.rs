@@ -26,10 +26,16 @@ impl Node {
         host.run("ip link set eth0 up");
     }
 
-    /// Filters of clsact where packets come from an interface.
+    /// Filters of clsact where packets come from an interface; none if there is no such interface. The kernel removes the
+    /// trunk of a killed router some time after the router's end, so an interface that was just listed can be gone.
     pub fn filters(&self, interface: &str) -> String {
-        let show = format!("tc -s filter show dev {interface} ingress");
-        self.namespace.run(&show)
+        let mut tc = self.namespace.command("tc");
+        tc.args(["-s", "filter", "show", "dev", interface, "ingress"]);
+        let output = tc.output().expect("tc");
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let gone = errors.contains("Cannot find device");
+        assert!(output.status.success() || gone, "{tc:?}: {errors}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Interfaces with a filter of Viaduct's, each with the number of the program in it.

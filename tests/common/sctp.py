@@ -1,7 +1,8 @@
 """SCTP by raw sockets, where the kernel has none.
 
 sctp.py SOURCE DESTINATION TAG CRC   sends an INIT; prints the CRC32c that has to arrive. CRC is zero, right or wrong
-sctp.py ADDRESS                      prints the port that the next packet to this address is for
+sctp.py SOURCE DESTINATION           sends an INIT; prints who answers it, or nothing after five seconds
+sctp.py ADDRESS                      answers the next INIT to this address; prints the port that it was for, and who has sent it
 """
 
 import socket
@@ -9,6 +10,7 @@ import struct
 import sys
 
 IPPROTO_SCTP = 132
+INIT, INIT_ACK = 1, 2
 
 
 def crc32c(data):
@@ -20,28 +22,53 @@ def crc32c(data):
     return crc ^ 0xFFFFFFFF
 
 
-def main(source, destination, tag, kind):
-    # RFC 9260, 3.3.2: one INIT chunk, verification tag zero.
-    init = struct.pack("!BBHIIHHI", 1, 0, 20, int(tag), 65536, 1, 1, 7)
-    header = struct.pack("!HHI", 40000, 5000, 0)
-    crc = crc32c(header + bytes(4) + init)
-    field = struct.pack("<I", {"zero": 0, "right": crc, "wrong": crc ^ 0x01020304}[kind])
-    family = socket.AF_INET6 if ":" in destination else socket.AF_INET
-    s = socket.socket(family, socket.SOCK_RAW, IPPROTO_SCTP)
-    s.bind((source, 0))
-    s.sendto(header + field + init, (destination, 0))
-    print(crc.to_bytes(4, "little").hex() if kind == "zero" else field.hex())
+def packet(ports, tag, kind, own_tag):
+    """A packet of one chunk, and its CRC32c (RFC 9260, 3.3.2 and 3.3.3)."""
+    chunk = struct.pack("!BBHIIHHI", kind, 0, 20, own_tag, 65536, 1, 1, 7)
+    header = struct.pack("!HHI", *ports, tag)
+    crc = crc32c(header + bytes(4) + chunk)
+    return header, crc, chunk
 
 
-def listen(address):
-    six = ":" in address
-    with socket.socket(socket.AF_INET6 if six else socket.AF_INET, socket.SOCK_RAW, IPPROTO_SCTP) as s:
-        s.bind((address, 0))
+def raw(address):
+    s = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_RAW, IPPROTO_SCTP)
+    s.bind((address, 0))
+    return s
+
+
+def receive(s):
+    """The next packet, and who has sent it. Only IPv4 comes with its header."""
+    data, sender = s.recvfrom(999)
+    return data[0 if s.family == socket.AF_INET6 else 20 :], sender[0]
+
+
+def send(source, destination, tag, how):
+    header, crc, chunk = packet((40000, 5000), 0, INIT, int(tag))
+    field = struct.pack("<I", {"zero": 0, "right": crc, "wrong": crc ^ 0x01020304}[how])
+    raw(source).sendto(header + field + chunk, (destination, 0))
+    print(crc.to_bytes(4, "little").hex() if how == "zero" else field.hex())
+
+
+def ask(source, destination):
+    with raw(source) as s:
+        s.settimeout(5)
+        header, crc, chunk = packet((40000, 5000), 0, INIT, 7)
+        s.sendto(header + struct.pack("<I", crc) + chunk, (destination, 0))
+        try:
+            print(receive(s)[1])
+        except TimeoutError:
+            print("nobody")
+
+
+def answer(address):
+    with raw(address) as s:
         print("ready", flush=True)
-        # Only IPv4 comes with its header.
-        packet = s.recv(999)[0 if six else 20 :]
-        print(int.from_bytes(packet[2:4], "big"))
+        data, sender = receive(s)
+        client, port = struct.unpack("!HH", data[:4])
+        header, crc, chunk = packet((port, client), struct.unpack("!I", data[16:20])[0], INIT_ACK, 9)
+        s.sendto(header + struct.pack("<I", crc) + chunk, (sender, 0))
+        print(port, sender)
 
 
 if __name__ == "__main__":
-    (listen if len(sys.argv) == 2 else main)(*sys.argv[1:])
+    {4: send, 2: ask, 1: answer}[len(sys.argv) - 1](*sys.argv[1:])

@@ -62,6 +62,20 @@ impl Shop {
             bed,
         }
     }
+
+    /// Writes `policy.yaml`, the first policy of `veth-db`, with these annotations and more of its spec. Waits until it holds.
+    pub fn isolate_db(&self, annotations: &str, spec: &str) {
+        let policy = format!(
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\n\
+             metadata: {{name: one, namespace: shop, annotations: {{{annotations}}}}}\n\
+             spec: {{podSelector: {{matchLabels: {{app: db}}}}, {spec}}}\n"
+        );
+        self.bed.manifest("policy.yaml", &policy);
+        wait_for("the policy", || {
+            let ports = self.routers[0].ask("ports")["ports"].to_string();
+            ports.contains("\"state\":\"kernel\"")
+        });
+    }
 }
 
 impl Daemon {

@@ -25,7 +25,8 @@ impl Site {
     pub fn new(servers: &[&str], objects: &str, keys: &str) -> Self {
         let mut bed = Testbed::new();
         let namespace = bed.namespace("web");
-        let servers = servers.iter().map(|at| serve(&namespace, at)).collect();
+        let servers = servers.iter().map(|at| serve(&namespace, at, None));
+        let servers = servers.collect();
         bed.manifest("objects.yaml", objects);
         let file = bed.directory.path().join("ingress.toml");
         let (manifests, run) = (bed.manifests(), bed.directory.path().join("run"));
@@ -93,6 +94,25 @@ impl Site {
         }
     }
 
+    /// What comes back for each of these messages, whose characters are bytes, from an address to [`HTTP`].
+    pub fn raw(&self, from: &str, messages: &[&str]) -> Vec<String> {
+        let mut command = self.namespace.command(PYTHON);
+        command.arg(script("raw.py"));
+        command.args(["127.0.0.1", "7080", from]);
+        let mut client = Process::start_with_input(command);
+        let ask = |message| {
+            client.write(&format!("{}\n", json!(message)));
+            serde_json::from_str(&client.line()).expect("a string")
+        };
+        messages.iter().map(ask).collect()
+    }
+
+    /// Has a server answer HTTPS at port 9443 of an address.
+    pub fn serve_securely(&mut self, address: &str, certificate: &[String; 2]) {
+        let server = serve(&self.namespace, address, Some(certificate));
+        self.servers.push(server);
+    }
+
     pub fn metrics(&self) -> String {
         let metrics = self.namespace.http("http://127.0.0.1:7953/metrics", &[]);
         metrics.expect("it answers").1
@@ -119,9 +139,12 @@ impl Site {
     }
 }
 
-fn serve(at: &Namespace, address: &str) -> Process {
+/// A server at port 9000; at port 9443, if it has a certificate and its key.
+fn serve(at: &Namespace, address: &str, certificate: Option<&[String; 2]>) -> Process {
     let mut command = at.command(PYTHON);
-    command.arg(script("web.py")).args([address, "9000"]);
+    let port = certificate.map_or("9000", |_| "9443");
+    command.arg(script("web.py")).args([address, port]);
+    command.args(certificate.into_iter().flatten());
     let mut server = Process::start(command);
     assert_eq!(server.line(), "ready");
     server

@@ -14,7 +14,8 @@ import struct
 import sys
 import time
 
-END = time.monotonic() + 120
+# Tests end their streams. This bound has to outlast the longest test on a busy machine.
+END = time.monotonic() + 900
 BLOCK = 4096
 
 

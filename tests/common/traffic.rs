@@ -272,3 +272,10 @@ pub fn capture(
     assert!(said.contains("\n0 packets dropped by kernel"), "{said}");
     capture
 }
+
+/// Runs `crowd.py`, which sends datagrams to many pods or listens in them.
+pub fn crowd(at: &Namespace, words: &[&str]) -> Process {
+    let mut command = at.command(PYTHON);
+    command.arg(script("crowd.py")).args(words);
+    Process::start_with_input(command)
+}

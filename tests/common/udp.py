@@ -89,7 +89,8 @@ def send(address, port, flows, each):
     for s in sockets:
         s.connect((address, int(port)))
     for number in range(int(each)):
-        data = number.to_bytes(FLOW, "big") + pattern(64 + number, number)
+        # Sizes stay below the MTU, or a long flood would end after some seconds.
+        data = number.to_bytes(FLOW, "big") + pattern(64 + number % 1024, number)
         for at, s in enumerate(sockets):
             try:
                 s.send(data)

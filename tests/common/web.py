@@ -1,8 +1,9 @@
-"""web.py ADDRESS PORT: answers each request over HTTP/1.1 with what it was, as JSON. `/slow` takes a second. A client that wants a
-WebSocket gets back all that it sends."""
+"""web.py ADDRESS PORT [CERTIFICATE KEY]: answers each request over HTTP/1.1, or over HTTPS with a certificate, with what it was, as JSON.
+`/slow` takes a second, and `/large` has 64 MB. A client that wants a WebSocket gets back all that it sends."""
 
 import http.server
 import json
+import ssl
 import sys
 import time
 
@@ -18,7 +19,8 @@ class Echo(http.server.BaseHTTPRequestHandler):
         if self.path == "/slow":
             time.sleep(1)
         said = {"server": sys.argv[1], "method": self.command, "path": self.path, "headers": headers, "bytes": length}
-        said = json.dumps(said).encode()
+        said["asked"] = getattr(self.connection, "asked", None)
+        said = json.dumps(said).encode() + b" " * (64 << 20 if self.path == "/large" else 0)
         self.send_response(200)
         self.send_header("content-length", str(len(said)))
         self.end_headers()
@@ -28,9 +30,9 @@ class Echo(http.server.BaseHTTPRequestHandler):
         """The length of the request's body, which is read."""
         if self.headers.get("transfer-encoding") != "chunked":
             left = length = int(self.headers.get("content-length") or 0)
-            while left:
-                left -= len(self.rfile.read(min(left, 1 << 20)))
-            return length
+            while left and (part := self.rfile.read(min(left, 1 << 20))):
+                left -= len(part)
+            return length - left
         length = 0
         while size := int(self.rfile.readline().split(b";")[0], 16):
             length += len(self.rfile.read(size))
@@ -58,7 +60,20 @@ class Server(http.server.ThreadingHTTPServer):
     daemon_threads = True
     request_queue_size = 128
 
+    def handle_error(self, *arguments):
+        if not isinstance(sys.exc_info()[1], ConnectionError):
+            super().handle_error(*arguments)
+
+
+def note(connection, name, _):
+    connection.asked = name
+
 
 server = Server((sys.argv[1], int(sys.argv[2])), Echo)
+if len(sys.argv) > 3:
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*sys.argv[3:])
+    tls.sni_callback = note
+    server.socket = tls.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
 print("ready", flush=True)
 server.serve_forever()

@@ -1,4 +1,5 @@
-"""Drops all that an interface receives, by XDP in its driver, until it is ended: xdp.py INTERFACE; prints "ready"."""
+"""Drops all that an interface receives, by XDP in its driver, until it is ended: xdp.py INTERFACE [pass]; prints "ready".
+With `pass` it drops nothing."""
 
 import ctypes
 import platform
@@ -10,6 +11,7 @@ import sys
 # linux/bpf.h, linux/if_link.h
 PROG_LOAD, LINK_CREATE = 5, 28
 PROG_TYPE_XDP, ATTACH_XDP = 6, 37
+XDP_DROP, XDP_PASS = 1, 2
 DRV_MODE = 1 << 2
 NUMBERS = {"x86_64": 321, "aarch64": 280}
 
@@ -23,8 +25,9 @@ def bpf(command, attributes):
     return fd
 
 
-# r0 = XDP_DROP; exit
-program = ctypes.create_string_buffer(struct.pack("=BBhi", 0xB7, 0, 0, 1) + struct.pack("=BBhi", 0x95, 0, 0, 0))
+verdict = XDP_PASS if sys.argv[2:] == ["pass"] else XDP_DROP
+# r0 = verdict; exit
+program = ctypes.create_string_buffer(struct.pack("=BBhi", 0xB7, 0, 0, verdict) + struct.pack("=BBhi", 0x95, 0, 0, 0))
 licence = ctypes.create_string_buffer(b"GPL")
 load = struct.pack("=IIQQ", PROG_TYPE_XDP, 2, ctypes.addressof(program), ctypes.addressof(licence))
 fd = bpf(PROG_LOAD, load)

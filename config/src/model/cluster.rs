@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use ipnet::IpNet;
 
@@ -103,8 +104,14 @@ pub struct IngressConfig {
     pub redirect: bool,
     /// Proxies that say truly who their clients are.
     pub trusted: Vec<IpNet>,
+    /// Load balancers whose connections begin with a PROXY header.
+    pub proxy_protocol: Vec<IpNet>,
+    /// Whether services learn of clients by the header `Forwarded`, too.
+    pub forwarded: bool,
     /// Connections at once.
     pub connections: u32,
+    /// How long a client may keep the ingress waiting.
+    pub client_timeout: Duration,
     /// Whether each request has a line in the log.
     pub access_log: bool,
 }

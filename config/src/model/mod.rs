@@ -3,6 +3,7 @@
 mod cluster;
 mod gossip;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -422,8 +423,19 @@ pub struct PodConfig {
     pub ingress: Option<RateConfig>,
     /// Where its packets are looked at first; none: as [`HooksConfig::pods`] says. One whose rate is limited has [`Hook::Xdp`].
     pub attach: Option<Hook>,
+    /// What network policies know it by; none: what a `Pod` object says, if there is one.
+    pub identity: Option<IdentityConfig>,
     /// The line that names the interface, from 1; 0 when a command gave the pod.
     pub line: usize,
+}
+
+/// What network policies know a pod by, where no API server says it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IdentityConfig {
+    /// Its namespace, `default` when not given.
+    pub namespace: String,
+    /// Its labels: together they fit a datagram of gossip.
+    pub labels: BTreeMap<String, String>,
 }
 
 /// A static route to pods on another node.

@@ -1,15 +1,19 @@
 //! `[ingress]`.
 
+use std::time::Duration;
+
 use toml::Spanned;
 
 use super::prefix;
 use super::values::number;
 use crate::model::IngressConfig;
-use crate::raw::Ingress;
+use crate::raw::{Ingress, List};
 use crate::source::Problems;
 
 /// Connections of clients at once, at most, where nothing is said.
 const CONNECTIONS: u32 = 20_000;
+/// The default of `client_timeout_s`.
+const CLIENT_TIMEOUT: u32 = 60;
 
 pub(super) fn ingress(
     raw: Option<&Spanned<Ingress>>,
@@ -33,18 +37,27 @@ pub(super) fn ingress(
         let at = other.map_or(at, Spanned::span);
         problems.report(&at, "`http` and `https` need ports of their own".to_owned());
     }
-    let trusted = raw.trusted_proxies.iter().flat_map(toml::Spanned::get_ref);
-    let trusted = trusted.filter_map(|it| prefix::parse_any(it.get_ref(), &it.span(), problems));
-    let trusted = trusted.collect();
+    let mut prefixes = |all: Option<&List<String>>| -> Vec<_> {
+        let all = all.into_iter().flat_map(Spanned::get_ref);
+        let all = all.filter_map(|it| prefix::parse_any(it.get_ref(), &it.span(), problems));
+        all.collect()
+    };
+    let trusted = prefixes(raw.trusted_proxies.as_ref());
+    let proxy_protocol = prefixes(raw.proxy_protocol.as_ref());
     let range = 100..=1_000_000;
     let connections = raw.max_connections.as_ref();
     let connections = number(connections, "max_connections", &range, problems);
+    let seconds = raw.client_timeout_s.as_ref();
+    let seconds = number(seconds, "client_timeout_s", &(1..=3600), problems);
     Some(IngressConfig {
         http,
         https,
         redirect: raw.redirect.unwrap_or(true),
         trusted,
+        proxy_protocol,
+        forwarded: raw.forwarded.unwrap_or(false),
         connections: connections.unwrap_or(CONNECTIONS),
+        client_timeout: Duration::from_secs(seconds.unwrap_or(CLIENT_TIMEOUT).into()),
         access_log: raw.access_log.unwrap_or(true),
     })
 }

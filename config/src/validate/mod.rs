@@ -7,6 +7,7 @@ mod dns;
 mod flows;
 mod gossip;
 mod host;
+mod identity;
 mod ingress;
 mod kubernetes;
 mod load_balancer;
@@ -49,6 +50,7 @@ pub(crate) fn config(root: &Root, file: &Path, problems: &mut Problems<'_>) -> C
     let host = pods::Host {
         underlay: &underlay,
         hooks: &hooks,
+        kubernetes: kubernetes.as_ref(),
     };
     let pods = pods::pods(&root.pods, &networks, host, workers.max_ports, problems);
     let routes = routes::routes(&root.routes, &networks, &node.name, &underlay, problems);

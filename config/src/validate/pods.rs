@@ -8,10 +8,13 @@ use ipnet::IpNet;
 use toml::Spanned;
 
 use super::host::ATTACH;
+use super::identity::identity;
 use super::networks::{Checked, PodPrefix, resolve};
 use super::prefix::{PrefixTable, special_use};
 use super::values::{Once, choice, interface, label, mac, number, required, required_list};
-use crate::model::{Config, Hook, HooksConfig, PodConfig, RateConfig, UnderlayConfig};
+use crate::model::{
+    Config, Hook, HooksConfig, KubernetesConfig, PodConfig, RateConfig, UnderlayConfig,
+};
 use crate::raw::{Number, Pod};
 use crate::source::{Place, Problems};
 
@@ -20,6 +23,7 @@ use crate::source::{Place, Problems};
 pub(super) struct Host<'a> {
     pub(super) underlay: &'a UnderlayConfig,
     pub(super) hooks: &'a HooksConfig,
+    pub(super) kubernetes: Option<&'a KubernetesConfig>,
 }
 
 /// Who has an address: network and address to the place.
@@ -58,6 +62,7 @@ pub(super) fn one(
     let host = Host {
         underlay: &config.underlay,
         hooks: &config.hooks,
+        kubernetes: config.kubernetes.as_ref(),
     };
     self::pod(raw, networks, host, &mut seen, problems)
 }
@@ -147,6 +152,7 @@ fn pod<'a>(
             problems,
         ),
         attach,
+        identity: identity(raw, host.kubernetes, problems),
         line: problems.line(&device.map_or(at, |(_, at)| at)),
     }
 }

@@ -13,6 +13,7 @@ mod identity;
 mod kept;
 mod keys;
 mod node;
+mod pods;
 mod record;
 mod refusal;
 mod seal;
@@ -38,13 +39,14 @@ pub use keys::{
     KeyChange, KeyError, KeyFile, KeyUse, MAX_KEYS, hexadecimal, in_hexadecimal, key_id, spoken,
 };
 pub use node::{Ages, Node, Nodes, TAKE_OVER};
+pub use pods::{NodePods, PodGroup, PodIdentity, PodPort, Pods};
 pub use record::{
     Claim, Content, Delegation, MAX_JUMP, MAX_PARTS, MAX_RECORD, MAX_SECONDS, NameHash,
     NetworkPart, Record, RecordError, Signed, Version,
 };
 pub use refusal::Refusal;
 pub use seal::{KeyId, KeyRing, MAX_DATAGRAM, SMALL_DATAGRAM, Seal};
-pub use store::{GONE_FOR, Held, New, Offer, Range, Store, StoreError, Summary};
+pub use store::{GONE_FOR, Held, New, Offer, Range, Store, StoreError, Summary, Table, TableKind};
 pub use transport::{
     Gossip, GossipError, GossipHandle, GossipOptions, GossipStatus, OneWayStatus, PeerStatus,
     RefusedStatus,

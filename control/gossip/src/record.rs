@@ -4,6 +4,9 @@
 //! change makes a new version, which replaces the old one of its part as a whole. What is in one
 //! part stays there, so that parts may come in any order and nothing is missing meanwhile. The head
 //! says how many parts there are; others than these count for nothing.
+//!
+//! Which pods a node has is in parts of their own, from [`MAX_PARTS`] on. Releases that do not know them take
+//! a head all the same: how many there are stands in it as the port of a network that nobody has.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,12 +15,16 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
 use crate::certificate::{Certificate, PublicKey, is_name};
+use crate::pods::PodGroup;
 
 /// Bytes of a record at most, signature included: one fits a datagram with its message.
 pub const MAX_RECORD: usize = 1100;
 
 /// Parts of a node's record at most: about 14,000 IPv4 prefixes.
 pub const MAX_PARTS: u16 = 256;
+
+/// The VNI under which a head says how many parts have pods. No network has it, and none ever had.
+const PODS_VNI: u32 = 0;
 
 /// The highest incarnation with which a node can become known, and the latest second since 1970 of a
 /// claim: it is thousands of years away, and far enough from the highest number to count on from there.
@@ -77,6 +84,11 @@ pub enum Content {
     Gone,
     /// An operator had another node say that this one has gone; its key is nobody's any more.
     Forgotten,
+    /// Some of its pods.
+    Pods {
+        /// Who they are.
+        groups: Vec<PodGroup>,
+    },
 }
 
 /// A node's part of a network.
@@ -166,8 +178,8 @@ pub enum RecordError {
     #[error("its node's name is empty, too long, or has other signs than a-z, 0-9, '.', '-', '_'")]
     BadName,
     /// A prefix with host bits, a claim of the far future, a VNI of more than 24 bits, an address that
-    /// no node can have.
-    #[error("it has a prefix, a time, a VNI or an address that no record can have")]
+    /// no node can have, a label that no pod can have.
+    #[error("it has a prefix, a time, a VNI, an address or a label that no record can have")]
     Impossible,
     /// Signature and key do not fit.
     #[error("its signature is wrong")]
@@ -267,7 +279,31 @@ impl Record {
     pub fn parts(&self) -> u16 {
         match self.content {
             Content::Here { parts, .. } => parts,
-            Content::More { .. } | Content::Gone | Content::Forgotten => 0,
+            _ => 0,
+        }
+    }
+
+    /// How many parts have pods, as a head says; none: its node does not speak of them, and takes no such parts.
+    pub(super) fn pod_parts(&self) -> Option<u16> {
+        let Content::Here { networks, .. } = &self.content else {
+            return None;
+        };
+        let said = networks.iter().find(|it| it.vni == PODS_VNI)?;
+        Some(said.port.min(MAX_PARTS))
+    }
+
+    /// Has a head say that so many parts have pods.
+    pub(super) fn speak_of_pods(&mut self, parts: u16) {
+        if let Content::Here { networks, .. } = &mut self.content {
+            networks.push(NetworkPart {
+                vni: PODS_VNI,
+                port: parts,
+                mac: [0; 6],
+                mac6: [0; 6],
+                prefixes: Vec::new(),
+                moved: Vec::new(),
+                delegated: Vec::new(),
+            });
         }
     }
 
@@ -275,7 +311,7 @@ impl Record {
     pub fn networks(&self) -> &[NetworkPart] {
         match &self.content {
             Content::Here { networks, .. } | Content::More { networks } => networks,
-            Content::Gone | Content::Forgotten => &[],
+            Content::Gone | Content::Forgotten | Content::Pods { .. } => &[],
         }
     }
 
@@ -313,6 +349,10 @@ impl Record {
             }
             Content::More { .. } => (1..MAX_PARTS).contains(&self.part),
             Content::Gone | Content::Forgotten => self.part == 0,
+            Content::Pods { groups } => {
+                (MAX_PARTS..2 * MAX_PARTS).contains(&self.part)
+                    && groups.iter().all(PodGroup::is_sound)
+            }
         };
         let sound = |part: &NetworkPart| {
             part.vni < 1 << 24
@@ -412,6 +452,53 @@ pub(super) mod tests {
             let mut changed = signed.clone();
             change(&mut changed);
             assert!(changed.verify("test").is_err(), "{changed:?}");
+        }
+    }
+
+    /// What a release knows that has no pods in records.
+    #[derive(Debug, PartialEq, Deserialize)]
+    enum Earlier {
+        Here {
+            gossip: SocketAddr,
+            vteps: Vec<IpAddr>,
+            parts: u16,
+            networks: Vec<NetworkPart>,
+        },
+        More {
+            networks: Vec<NetworkPart>,
+        },
+        Gone,
+        Forgotten,
+    }
+
+    /// A whole record of theirs.
+    type Whole = (String, u16, Version, u64, u64, Option<Certificate>, Earlier);
+
+    #[test]
+    fn earlier_releases_take_a_head_that_speaks_of_pods() {
+        let mut head = record("node-a", 3, 4);
+        assert_eq!(head.pod_parts(), None);
+        head.speak_of_pods(7);
+        assert_eq!(head.pod_parts(), Some(7));
+        let signed = Signed::new(&head, "test", &key(1)).expect("short");
+        let (whole, rest): (Whole, _) =
+            postcard::take_from_bytes(&signed.bytes).expect("as it was");
+        let Earlier::Here { networks, .. } = whole.6 else {
+            panic!("{whole:?}")
+        };
+        assert!(rest.is_empty());
+        let known = |it: &&NetworkPart| (1..1 << 24).contains(&it.vni);
+        assert_eq!(networks.iter().filter(known).count(), 1);
+        for (content, known) in [
+            (Content::Gone, Earlier::Gone),
+            (Content::Forgotten, Earlier::Forgotten),
+            (
+                Content::More { networks: vec![] },
+                Earlier::More { networks: vec![] },
+            ),
+        ] {
+            let bytes = postcard::to_stdvec(&content).expect("encoded");
+            assert_eq!(postcard::from_bytes(&bytes), Ok(known));
         }
     }
 

@@ -111,6 +111,15 @@ pub enum Message {
     WasAway(String),
     /// Answers [`WasAway`](Self::WasAway).
     Missed(Missed),
+    /// As [`Digest`](Self::Digest), of the records that have pods. Only for nodes that speak of theirs.
+    PodDigest {
+        /// The first bucket of these.
+        first: u8,
+        /// Half of each one's hash.
+        hashes: Vec<u32>,
+    },
+    /// As [`Ranges`](Self::Ranges), of these records.
+    PodRanges(Vec<Range>),
 }
 
 impl Message {

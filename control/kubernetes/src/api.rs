@@ -17,8 +17,8 @@ use crate::cluster::{Cluster, Node};
 use crate::contact::Contact;
 use crate::events::Events;
 use crate::gateways::{
-    GatewayClassObject, GatewayObject, GrantObject, GrpcRouteObject, HttpRouteObject,
-    TcpRouteObject, TlsRouteObject,
+    BackendTlsPolicyObject, GatewayClassObject, GatewayObject, GrantObject, GrpcRouteObject,
+    HttpRouteObject, ListenerSetObject, TcpRouteObject, TlsRouteObject, UdpRouteObject,
 };
 use crate::health::Health;
 use crate::hosts;
@@ -30,7 +30,7 @@ use crate::saved::{Saved, now};
 use crate::servers::Servers;
 use crate::services::{ServiceObject, SliceObject};
 use crate::watch::State;
-use crate::web::{ClassObject, IngressObject, SecretObject};
+use crate::web::{ClassObject, ConfigMapObject, IngressObject, SecretObject};
 use crate::writing;
 
 /// How long changes are gathered: a single one is told at once, and of many all that come in this time together.
@@ -214,11 +214,12 @@ async fn follow_from_here(
     };
     let of_web = async {
         let (ingresses, classes) = (Api::all(client.clone()), Api::all(client.clone()));
-        let certificates = Api::all(client.clone());
+        let (certificates, authorities) = (Api::all(client.clone()), Api::all(client.clone()));
         tokio::join!(
             kind::follow::<IngressObject>(ingresses, None, &known, &health),
             kind::follow::<ClassObject>(classes, None, &known, &health),
             kind::follow::<SecretObject>(certificates, Some(CERTIFICATES), &known, &health),
+            kind::follow::<ConfigMapObject>(authorities, None, &known, &health),
             balanced::tell::<IngressObject>(&client, &known, own.clone()),
             follow_gateways(&client, &known, &health),
             writing::tell(&client, &known, own.clone()),
@@ -235,12 +236,16 @@ async fn follow_from_here(
         ("Ingress", web),
         ("IngressClass", web),
         ("Secret", web),
+        ("ConfigMap", web),
         ("GatewayClass", web),
         ("Gateway", web),
         ("HTTPRoute", web),
         ("GRPCRoute", web),
         ("TLSRoute", web),
         ("TCPRoute", web),
+        ("ListenerSet", web),
+        ("UDPRoute", web),
+        ("BackendTLSPolicy", web),
         ("ReferenceGrant", web),
     ];
     let followed = kinds.iter().filter(|(_, wanted)| *wanted);
@@ -273,6 +278,9 @@ async fn follow_gateways(client: &Client, known: &Known, health: &Health) {
         kind::follow::<GrpcRouteObject>(Api::all(all()), None, known, health),
         kind::follow::<TlsRouteObject>(Api::all(all()), None, known, health),
         kind::follow::<TcpRouteObject>(Api::all(all()), None, known, health),
+        kind::follow::<ListenerSetObject>(Api::all(all()), None, known, health),
+        kind::follow::<UdpRouteObject>(Api::all(all()), None, known, health),
+        kind::follow::<BackendTlsPolicyObject>(Api::all(all()), None, known, health),
         kind::follow::<GrantObject>(Api::all(all()), None, known, health),
     );
 }

@@ -42,13 +42,15 @@ pub use check::{Examined, Expected, Finding, examine};
 pub use cluster::{Cluster, Mistake, Namespace, Node, ObjectName, Objects, Pod, Vtep};
 pub use contact::Contact;
 pub use gateways::{
-    AllowedRoutes, BackendReference, ClassSpec, ClassStatus, Condition, Cors, Declared, Filter,
-    Fraction, GATEWAY_API, GATEWAY_CONTROLLER, Gateway, GatewayClass, GatewaySpec, GatewayStatus,
-    GatewayTls, Gateways, GrantFrom, GrantSpec, GrantTo, GrpcMatch, GrpcMethod, GrpcRoute,
-    GrpcRule, HeaderChange, HeaderModifier, HttpMatch, HttpRoute, HttpRule, Infrastructure,
-    Listener, ListenerStatus, ListenerTls, Mirror, ParentReference, ParentStatus, PathMatch,
-    PathModifier, Redirect, Reference, ReferenceGrant, Rewrite, RouteKind, RouteNamespaces,
-    RouteSpec, RouteStatus, StatusAddress, StreamRule, TcpRoute, Timeouts, TlsRoute, ValueMatch,
+    AllowedListeners, AllowedRoutes, AncestorStatus, BackendReference, BackendTlsPolicy, ClassSpec,
+    ClassStatus, Condition, Cors, Declared, Filter, Fraction, GATEWAY_API, GATEWAY_CONTROLLER,
+    Gateway, GatewayClass, GatewaySpec, GatewayStatus, GatewayTls, Gateways, GrantFrom, GrantSpec,
+    GrantTo, GrpcMatch, GrpcMethod, GrpcRoute, GrpcRule, HeaderChange, HeaderModifier, HttpMatch,
+    HttpRoute, HttpRule, Infrastructure, Listener, ListenerSet, ListenerSetSpec, ListenerSetStatus,
+    ListenerStatus, ListenerTls, LocalReference, Mirror, Namespaces, ParentReference, ParentStatus,
+    PathMatch, PathModifier, PolicyStatus, PolicyTarget, Redirect, Reference, ReferenceGrant,
+    Rewrite, RouteKind, RouteSpec, RouteStatus, StatusAddress, StreamRule, SubjectAltName,
+    TcpRoute, Timeouts, TlsPolicySpec, TlsRoute, TlsValidation, UdpRoute, ValueMatch,
     WantedAddress,
 };
 pub use own::{About, Kind, Own, Trouble};
@@ -61,14 +63,15 @@ pub use policies::{
 pub use servers::Servers;
 pub use services::{
     Backend, Balancing, Endpoint, EndpointPort, EndpointSlice, GATEWAY_NAME, HealthCheck,
-    KnownServices, OF_GATEWAY, POOL, Service, ServicePort, Target, backends, health_checks,
-    services,
+    KnownServices, OF_GATEWAY, POOL, ProxyProtocol, Service, ServicePort, Target, backends,
+    health_checks, services,
 };
 pub use some_pods::SomePods;
+pub use viaduct_fib::Protocol;
 pub use vtep::{FLANNEL, VTEP};
 pub use watch::{Options, Origin, State, WatchError, watch};
 pub use web::{
-    Answerers, Answering, Certificate, CertificateUse, HostRule, Ingress, IngressClass, PathRule,
-    Target as WebTarget, TargetPort, Web,
+    Answerers, Answering, Authorities, Certificate, CertificateUse, HostRule, Ingress,
+    IngressClass, PathRule, Target as WebTarget, TargetPort, Web,
 };
 pub use writing::{Lacking, Written};

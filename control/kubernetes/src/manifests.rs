@@ -16,14 +16,15 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, ObjectName};
 use crate::gateways::{
-    GatewayClassObject, GatewayObject, Gateways, GrantObject, GrpcRouteObject, HttpRouteObject,
-    TcpRouteObject, TlsRouteObject,
+    BackendTlsPolicyObject, GatewayClassObject, GatewayObject, Gateways, GrantObject,
+    GrpcRouteObject, HttpRouteObject, ListenerSetObject, TcpRouteObject, TlsRouteObject,
+    UdpRouteObject,
 };
 use crate::objects::{Kept, NamespaceObject, NodeObject, PodObject};
 use crate::policies::{ClusterPolicyObject, PolicyObject};
 use crate::services::selecting::{Selecting, complete};
 use crate::services::{ServiceObject, SliceObject};
-use crate::web::{ClassObject, IngressObject, SecretObject, Web};
+use crate::web::{ClassObject, ConfigMapObject, IngressObject, SecretObject, Web};
 
 /// A larger file is hardly a manifest.
 const MAX_FILE_BYTES: u64 = 256 << 20;
@@ -149,6 +150,7 @@ impl Manifests {
                 ingresses,
                 classes,
                 certificates,
+                authorities,
                 gateways,
             } = web;
             join("Ingress", &mut all.web.ingresses, ingresses, &mut twice);
@@ -157,6 +159,12 @@ impl Manifests {
                 "Secret",
                 &mut all.web.certificates,
                 certificates,
+                &mut twice,
+            );
+            join(
+                "ConfigMap",
+                &mut all.web.authorities,
+                authorities,
                 &mut twice,
             );
             join_gateways(&mut all.web.gateways, gateways, &mut twice);
@@ -175,18 +183,24 @@ fn join_gateways(all: &mut Gateways, more: &Gateways, twice: &mut Vec<String>) {
     let Gateways {
         classes,
         gateways,
+        sets,
         http,
         grpc,
         tls,
         tcp,
+        udp,
+        policies,
         grants,
     } = more;
     join("GatewayClass", &mut all.classes, classes, twice);
     join("Gateway", &mut all.gateways, gateways, twice);
+    join("ListenerSet", &mut all.sets, sets, twice);
+    join("UDPRoute", &mut all.udp, udp, twice);
     join("HTTPRoute", &mut all.http, http, twice);
     join("GRPCRoute", &mut all.grpc, grpc, twice);
     join("TLSRoute", &mut all.tls, tls, twice);
     join("TCPRoute", &mut all.tcp, tcp, twice);
+    join("BackendTLSPolicy", &mut all.policies, policies, twice);
     join("ReferenceGrant", &mut all.grants, grants, twice);
 }
 
@@ -320,6 +334,12 @@ fn add(
         ("gateway.networking.k8s.io/v1", "GRPCRoute") => it.keep::<GrpcRouteObject>(cluster),
         ("gateway.networking.k8s.io/v1", "TLSRoute") => it.keep::<TlsRouteObject>(cluster),
         ("gateway.networking.k8s.io/v1", "TCPRoute") => it.keep::<TcpRouteObject>(cluster),
+        ("gateway.networking.k8s.io/v1", "ListenerSet") => it.keep::<ListenerSetObject>(cluster),
+        ("gateway.networking.k8s.io/v1", "UDPRoute") => it.keep::<UdpRouteObject>(cluster),
+        ("gateway.networking.k8s.io/v1", "BackendTLSPolicy") => {
+            it.keep::<BackendTlsPolicyObject>(cluster)
+        }
+        ("v1", "ConfigMap") => it.keep::<ConfigMapObject>(cluster),
         (
             "gateway.networking.k8s.io/v1" | "gateway.networking.k8s.io/v1beta1",
             "ReferenceGrant",

@@ -14,15 +14,15 @@ use serde::Deserialize;
 
 use crate::cluster::{Cluster, Mistake, Namespace, Node, ObjectName, Objects, Pod, Vtep};
 use crate::gateways::{
-    GatewayClassObject, GatewayObject, GrantObject, GrpcRouteObject, HttpRouteObject,
-    TcpRouteObject, TlsRouteObject,
+    BackendTlsPolicyObject, GatewayClassObject, GatewayObject, GrantObject, GrpcRouteObject,
+    HttpRouteObject, ListenerSetObject, TcpRouteObject, TlsRouteObject, UdpRouteObject,
 };
 use crate::metadata;
 use crate::own::CONDITION;
 use crate::policies::{ClusterPolicyObject, NamedPort, PolicyObject};
 use crate::pool::shared;
 use crate::services::{ServiceObject, SliceObject, protocol};
-use crate::web::{ClassObject, IngressObject, SecretObject};
+use crate::web::{ClassObject, ConfigMapObject, IngressObject, SecretObject};
 
 /// The taint of a node that the cluster autoscaler is about to remove.
 const REMOVED: &str = "ToBeDeletedByClusterAutoscaler";
@@ -294,6 +294,8 @@ impl Kept for PodObject {
                 addresses.push(address);
             }
         }
+        // There may be 100,000 pods.
+        addresses.shrink_to_fit();
         let spec = self.spec.unwrap_or_default();
         let annotations = self.metadata.annotations.as_ref();
         let mirrored = annotations.and_then(|it| it.get(MIRROR).cloned());
@@ -445,6 +447,21 @@ resource!(
     NamespaceResourceScope
 );
 resource!(
+    ConfigMapObject,
+    "",
+    "ConfigMap",
+    "configmaps",
+    NamespaceResourceScope
+);
+resource!(
+    BackendTlsPolicyObject,
+    "gateway.networking.k8s.io",
+    "v1",
+    "BackendTLSPolicy",
+    "backendtlspolicies",
+    NamespaceResourceScope
+);
+resource!(
     GatewayClassObject,
     "gateway.networking.k8s.io",
     "v1",
@@ -458,6 +475,22 @@ resource!(
     "v1",
     "Gateway",
     "gateways",
+    NamespaceResourceScope
+);
+resource!(
+    ListenerSetObject,
+    "gateway.networking.k8s.io",
+    "v1",
+    "ListenerSet",
+    "listenersets",
+    NamespaceResourceScope
+);
+resource!(
+    UdpRouteObject,
+    "gateway.networking.k8s.io",
+    "v1",
+    "UDPRoute",
+    "udproutes",
     NamespaceResourceScope
 );
 resource!(

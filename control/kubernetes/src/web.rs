@@ -7,12 +7,13 @@ use std::net::{IpAddr, SocketAddr};
 use k8s_openapi::ByteString;
 use kube::core::ObjectMeta;
 use serde::Deserialize;
+use viaduct_fib::Protocol;
 
 use crate::cluster::{Cluster, ObjectName, Objects};
 use crate::gateways::Gateways;
 use crate::metadata;
 use crate::objects::{Kept, named, of_cluster};
-use crate::services::{Endpoint, EndpointSlice};
+use crate::services::{Endpoint, EndpointSlice, ProxyProtocol};
 
 /// Says the class of an Ingress from before there were objects for classes.
 const CLASS: &str = "kubernetes.io/ingress.class";
@@ -107,6 +108,13 @@ impl fmt::Debug for Certificate {
     }
 }
 
+/// Certificates of those who vouch for others, as a `ConfigMap` has them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Authorities {
+    /// In PEM; empty: it has none.
+    pub pem: String,
+}
+
 /// All objects of these kinds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Web {
@@ -116,6 +124,8 @@ pub struct Web {
     pub classes: Objects<String, IngressClass>,
     /// The certificates that they may use.
     pub certificates: Objects<ObjectName, Certificate>,
+    /// Those who may vouch for certificates of services.
+    pub authorities: Objects<ObjectName, Authorities>,
     /// All that the Gateway API has.
     pub gateways: Gateways,
 }
@@ -228,6 +238,22 @@ pub(crate) struct SecretObject {
     pub(crate) metadata: ObjectMeta,
     data: Option<BTreeMap<String, ByteString>>,
     string_data: Option<BTreeMap<String, String>>,
+}
+
+/// A `ConfigMap`. Nothing else of it is kept.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ConfigMapObject {
+    #[serde(deserialize_with = "metadata::read")]
+    pub(crate) metadata: ObjectMeta,
+    data: Option<ConfigMapData>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct ConfigMapData {
+    #[serde(rename = "ca.crt")]
+    authorities: Option<String>,
 }
 
 impl BackendSpec {
@@ -352,6 +378,28 @@ impl Kept for SecretObject {
     }
 }
 
+impl Kept for ConfigMapObject {
+    type Name = ObjectName;
+    type Plain = Authorities;
+    // Permissions of earlier releases have none for it.
+    const OPTIONAL: bool = true;
+
+    fn all(cluster: &mut Cluster) -> &mut Objects<ObjectName, Authorities> {
+        &mut cluster.web.authorities
+    }
+
+    fn name(&self) -> Option<ObjectName> {
+        named(&self.metadata)
+    }
+
+    fn pruned(self) -> Authorities {
+        let pem = self.data.and_then(|it| it.authorities);
+        Authorities {
+            pem: pem.unwrap_or_default(),
+        }
+    }
+}
+
 /// Who answers for services, found by service.
 #[derive(Debug)]
 pub struct Answerers<'a> {
@@ -362,10 +410,14 @@ pub struct Answerers<'a> {
 /// Who answers at a port of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answering {
+    /// The port's name.
+    pub port: String,
     /// Where: in order, each once.
     pub endpoints: Vec<SocketAddr>,
     /// What they speak, if the service says so (`appProtocol`).
     pub protocol: Option<Box<str>>,
+    /// How they are told of clients, if the service wants that.
+    pub proxy_protocol: Option<ProxyProtocol>,
 }
 
 impl<'a> Answerers<'a> {
@@ -380,12 +432,18 @@ impl<'a> Answerers<'a> {
         Self { cluster, slices }
     }
 
-    /// Where a port of a service answers now: endpoints that are ready or, when there are none, those that end but still serve.
+    /// Where a port of a service answers by this protocol now: endpoints that are ready or, when there are none, those that end but still serve.
     /// None, if there is no such port.
     #[must_use]
-    pub fn at(&self, service: &ObjectName, port: &TargetPort) -> Option<Answering> {
-        let ports = &self.cluster.services.get(service)?.ports;
-        let port = ports.iter().find(|it| match port {
+    pub fn at(
+        &self,
+        service: &ObjectName,
+        port: &TargetPort,
+        protocol: Protocol,
+    ) -> Option<Answering> {
+        let of = self.cluster.services.get(service)?;
+        let mut ports = of.ports.iter().filter(|it| it.protocol == protocol);
+        let port = ports.find(|it| match port {
             TargetPort::Name(name) => it.name == *name,
             TargetPort::Number(number) => it.port == *number,
         })?;
@@ -393,7 +451,8 @@ impl<'a> Answerers<'a> {
         let those = |wanted: fn(&Endpoint) -> bool| {
             let mut found = Vec::new();
             for slice in slices.into_iter().flatten() {
-                let number = slice.ports.iter().find(|it| it.name == port.name);
+                let mut ports = slice.ports.iter().filter(|it| it.protocol == protocol);
+                let number = ports.find(|it| it.name == port.name);
                 let endpoints = slice.endpoints.iter().filter(|it| wanted(it));
                 found.extend(
                     endpoints.filter_map(|it| Some(SocketAddr::new(it.address, number?.port))),
@@ -408,8 +467,10 @@ impl<'a> Answerers<'a> {
             endpoints = those(|it| it.ending);
         }
         Some(Answering {
+            port: port.name.clone(),
             endpoints,
             protocol: port.application.clone(),
+            proxy_protocol: of.proxy_protocol,
         })
     }
 }

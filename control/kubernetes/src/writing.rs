@@ -19,8 +19,8 @@ use crate::api::Known;
 use crate::cluster::ObjectName;
 use crate::due::{Due, LOOK};
 use crate::gateways::{
-    GATEWAY_CONTROLLER, GatewayClassObject, GatewayObject, GrpcRouteObject, HttpRouteObject,
-    TcpRouteObject, TlsRouteObject,
+    BackendTlsPolicyObject, GATEWAY_CONTROLLER, GatewayClassObject, GatewayObject, GrpcRouteObject,
+    HttpRouteObject, ListenerSetObject, TcpRouteObject, TlsRouteObject, UdpRouteObject,
 };
 use crate::objects::Kept;
 use crate::own::Own;
@@ -44,6 +44,12 @@ pub enum Written {
     TlsRoute,
     /// The status of a route for TCP.
     TcpRoute,
+    /// The status of a route for UDP.
+    UdpRoute,
+    /// The status of a set of further listeners.
+    ListenerSet,
+    /// The status of a policy for TLS towards services.
+    BackendTlsPolicy,
     /// A service, as a whole.
     Service,
 }
@@ -117,6 +123,18 @@ async fn write(
         }
         Written::TcpRoute => {
             let api = Api::<TcpRouteObject>::namespaced(client, namespace);
+            status(&api, known, &name.name, wanted).await
+        }
+        Written::UdpRoute => {
+            let api = Api::<UdpRouteObject>::namespaced(client, namespace);
+            status(&api, known, &name.name, wanted).await
+        }
+        Written::ListenerSet => {
+            let api = Api::<ListenerSetObject>::namespaced(client, namespace);
+            status(&api, known, &name.name, wanted).await
+        }
+        Written::BackendTlsPolicy => {
+            let api = Api::<BackendTlsPolicyObject>::namespaced(client, namespace);
             status(&api, known, &name.name, wanted).await
         }
         Written::Service if wanted.is_null() => remove(client, name).await,

@@ -329,9 +329,25 @@ fn plain(cluster: &Cluster) -> Cluster {
         namespace.labels.remove("kubernetes.io/metadata.name");
         name == "shop"
     });
-    // The server has a service of its own.
+    // The server has a service and ConfigMaps of its own.
+    plain.web.authorities = each(&plain.web.authorities, |name, _| &*name.namespace == "shop");
     plain.services = each(&plain.services, |name, _| &*name.namespace == "shop");
     plain
+}
+
+/// Waits until a daemon has listed all kinds, and shows the difference if it knows something else than this.
+fn assert_lists(state: &watch::Receiver<State>, expected: &Cluster) {
+    wait_for("all kinds to be listed", || {
+        let state = state.borrow();
+        state.known && state.problems.is_empty()
+    });
+    // A server may answer a list from a cache that is behind.
+    let until = Instant::now() + Duration::from_secs(60);
+    let known = || plain(&state.borrow().cluster);
+    while known() != *expected && Instant::now() < until {
+        sleep(Duration::from_millis(50));
+    }
+    assert_eq!(known(), *expected);
 }
 
 #[test]
@@ -359,10 +375,7 @@ fn an_api_server_says_what_manifests_say() {
     assert_eq!((expected.nodes.len(), expected.pods.len()), (2, 1));
 
     let (state, own) = control.watched(false);
-    wait_for("what manifests say", || {
-        let state = state.borrow();
-        state.known && state.problems.is_empty() && plain(&state.cluster) == expected
-    });
+    assert_lists(&state, &expected);
 
     // This node says what it is.
     let vtep = Vtep {
@@ -470,6 +483,7 @@ const SERVICE: &str = "apiVersion: v1\nkind: Service\nmetadata: {name: web, name
 const SLICE: &str = "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
     metadata: {name: web-1, namespace: shop, labels: {kubernetes.io/service-name: web}}\naddressType: IPv4\n\
     ports: [{name: http, port: 8080}]\nendpoints: [{addresses: [10.244.1.2], nodeName: node-a, conditions: {ready: true}}]\n";
+const AUTHORITIES: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: web, namespace: shop}\ndata: {ca.crt: some}\n";
 const POLICY: &str = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: web, namespace: shop}\n\
     spec:\n  podSelector: {matchLabels: {app: web}}\n  policyTypes: [Ingress]\n  ingress:\n  \
     - {from: [{namespaceSelector: {}}], ports: [{port: 8080}]}\n";
@@ -481,6 +495,7 @@ fn services_and_policies_are_the_same_from_both() {
     control.create("/api/v1/namespaces", NAMESPACE);
     for (path, object) in [
         ("/api/v1/namespaces/shop/services", SERVICE),
+        ("/api/v1/namespaces/shop/configmaps", AUTHORITIES),
         (
             "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices",
             SLICE,
@@ -493,7 +508,7 @@ fn services_and_policies_are_the_same_from_both() {
         control.create(path, object);
     }
     let manifests = tempfile::tempdir().expect("a folder");
-    let all = [NAMESPACE, SERVICE, SLICE, POLICY].join("---\n");
+    let all = [NAMESPACE, SERVICE, SLICE, POLICY, AUTHORITIES].join("---\n");
     fs::write(manifests.path().join("all.yaml"), all).expect("written");
     let (files, _own) = watched(Origin::Manifests(manifests.path().to_owned()), true);
     let expected = plain(&files.borrow().cluster);
@@ -501,13 +516,11 @@ fn services_and_policies_are_the_same_from_both() {
         [
             expected.services.len(),
             expected.slices.len(),
-            expected.policies.len()
+            expected.policies.len(),
+            expected.web.authorities.len()
         ],
-        [1; 3]
+        [1; 4]
     );
     let (state, _own) = control.watched(true);
-    wait_for("what manifests say", || {
-        let state = state.borrow();
-        state.known && state.problems.is_empty() && plain(&state.cluster) == expected
-    });
+    assert_lists(&state, &expected);
 }

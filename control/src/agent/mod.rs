@@ -318,8 +318,9 @@ impl<D: DataPlane> Agent<D> {
         }
     }
 
-    /// Tells the kernel's path the pods' MACs, and where connections are followed that it translates.
+    /// Tells the kernel's path the pods' MACs, and where connections are followed that it translates. Interlocks isolated pods.
     fn note_pods(&mut self) {
+        self.reconciler.interlock();
         let (macs, followed) = (self.reconciler.pod_macs(), self.reconciler.followed());
         let slow_path = self.slow_path.as_mut();
         if slow_path.is_some_and(|it| it.set_macs(macs) | it.set_followed(followed)) {

@@ -4,6 +4,7 @@
 //! Order of change: the rules stand before a pod leaves the workers. One that is under no policy any more comes back
 //! at once, whether its rules have gone or not.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,7 +14,7 @@ use viaduct_fib::{Policies, PortId};
 
 use super::Reconciler;
 use super::backoff::Backoff;
-use super::port::{DownReason, State, can_carry};
+use super::port::{DownReason, Port, State, can_carry};
 use crate::data_plane::DataPlane;
 use crate::observe::ObservedPort;
 use crate::options::PortOptions;
@@ -26,6 +27,8 @@ pub(super) struct Isolated {
     pub(super) stand: bool,
     /// The number of the policies that the data plane knows.
     told: Option<u32>,
+    /// Whether the last attempt to interlock their interfaces failed.
+    interlock_fails: bool,
 }
 
 impl Isolated {
@@ -41,6 +44,12 @@ impl Isolated {
             }
         };
         pod.network == 0 && addresses.any(judged)
+    }
+
+    /// Whether policies that are no audits judge all addresses of a pod.
+    fn isolates(&self, pod: &PortOptions) -> bool {
+        let mut addresses = pod.addresses.iter();
+        addresses.all(|it| self.policies.isolated.contains_key(it))
     }
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
@@ -69,6 +78,8 @@ impl<D: DataPlane> Reconciler<D> {
         self.policies.stand = stand;
         if before.isolated != policies.isolated || before.audited != policies.audited {
             self.set_kernels_addresses();
+            // The interlock goes before the rules do: without them it would close the pod.
+            self.interlock();
         }
         let ports = self.ports.iter().filter(|(_, port)| {
             let isolated = self.policies.is_about(&port.options);
@@ -81,6 +92,19 @@ impl<D: DataPlane> Reconciler<D> {
             }
         });
         ports.map(|(&id, _)| id).collect()
+    }
+
+    /// Has the data plane keep isolated pods closed whenever the firewall table is missing (`router/bpf/interlock.h`).
+    pub(crate) fn interlock(&mut self) {
+        let ports = self.ports.values();
+        let isolated = ports.filter(|port| self.policies.isolates(&port.options));
+        let interfaces: BTreeSet<u32> = isolated.filter_map(Port::judged_interface).collect();
+        let done = self.data_plane.set_interlocked(&interfaces);
+        // It is tried again at each look.
+        let failed = std::mem::replace(&mut self.policies.interlock_fails, done.is_err());
+        if let (Err(error), false) = (done, failed) {
+            warn!(%error, "an isolated pod would be open if the firewall table were removed");
+        }
     }
 
     /// Has a pod come back with a policy, or without, where that is new. True if the kernel alone carries it, and there is nothing

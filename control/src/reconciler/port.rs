@@ -168,6 +168,15 @@ impl Port {
         matches!(&self.state, State::Up { port, .. } if port.policed)
     }
 
+    /// The index of its interface, if the kernel judges its connections.
+    pub(super) fn judged_interface(&self) -> Option<u32> {
+        match self.state {
+            State::Isolated { .. } => Some(self.link.index()).filter(|index| *index != 0),
+            State::Up { index, port } if port.policed => Some(index),
+            State::Up { .. } | State::Down(_) => None,
+        }
+    }
+
     /// The interface that is attached, by number.
     pub(super) fn attached(&self) -> Option<u32> {
         match self.state {

@@ -125,11 +125,7 @@ impl<D: DataPlane> Reconciler<D> {
     /// Numbers of the interfaces whose answers find back to the kernel, where it has translated what they answer: because the
     /// data plane follows such connections there, or because the kernel carries all that the pod sends.
     pub(crate) fn followed(&self) -> BTreeSet<u32> {
-        let isolated = self.ports.values().filter_map(|port| match port.state {
-            State::Isolated { .. } => Some(port.link.index()),
-            State::Up { index, port } if port.policed => Some(index),
-            State::Up { .. } | State::Down(_) => None,
-        });
+        let isolated = self.ports.values().filter_map(Port::judged_interface);
         let mut followed = self.data_plane.followed();
         followed.extend(isolated);
         followed

@@ -12,7 +12,10 @@ use tracing::debug;
 
 use super::table::TABLE;
 
-/// Ends each transaction (`NFT_MSG_NEWGEN`, `linux/netfilter/nf_tables.h`).
+/// A table went, and one came (`NFT_MSG_DELTABLE`, `NFT_MSG_NEWTABLE`, `linux/netfilter/nf_tables.h`).
+const REMOVED_TABLE: u8 = 2;
+const NEW_TABLE: u8 = 0;
+/// Ends each transaction (`NFT_MSG_NEWGEN`).
 const NEW_GENERATION: u8 = 15;
 /// The subsystem in the upper byte of a message's type (`NFNL_SUBSYS_NFTABLES`).
 const NFTABLES: u8 = 10;
@@ -31,6 +34,8 @@ const WAITING: usize = 64 << 20;
 pub(super) struct Change {
     /// Whether our table may have changed, too.
     pub(super) ours: bool,
+    /// Whether our table has gone.
+    pub(super) removed: bool,
     /// The netlink socket by which that was done; none if it is not known.
     pub(super) by: Option<u32>,
 }
@@ -40,6 +45,8 @@ pub(super) struct Changes {
     socket: TokioSocket,
     /// Whether what has come of a transaction so far is about our table.
     ours: bool,
+    /// Whether it has removed our table.
+    removed: bool,
 }
 
 impl Changes {
@@ -54,6 +61,7 @@ impl Changes {
         Ok(Self {
             socket,
             ours: false,
+            removed: false,
         })
     }
 
@@ -71,9 +79,10 @@ impl Changes {
                     debug!(%error, "messages of the firewall were lost");
                     // Whatever is wrong with the socket, it must not keep the agent busy.
                     tokio::time::sleep(Duration::from_millis(100)).await;
-                    self.ours = false;
+                    (self.ours, self.removed) = (false, false);
                     return Change {
                         ours: true,
+                        removed: false,
                         by: None,
                     };
                 }
@@ -88,13 +97,21 @@ impl Changes {
                 let before = end.map(|end| end.by);
                 end = Some(Change {
                     ours: std::mem::take(&mut self.ours) || end.is_some_and(|end| end.ours),
+                    removed: std::mem::take(&mut self.removed)
+                        || end.is_some_and(|end| end.removed),
                     // Two transactions in one datagram are one of nobody's.
                     by: Some(message.by).filter(|by| before.is_none_or(|it| it == Some(*by))),
                 });
             } else {
                 let name = message.attribute(TABLE_NAME);
-                self.ours |=
+                let ours =
                     name.is_some_and(|name| name.strip_suffix(&[0]) == Some(TABLE.as_bytes()));
+                self.ours |= ours;
+                match message.kind {
+                    REMOVED_TABLE if ours => self.removed = true,
+                    NEW_TABLE if ours => self.removed = false,
+                    _ => {}
+                }
             }
         }
         end
@@ -167,6 +184,24 @@ mod tests {
         all.extend(BY.to_ne_bytes());
         all.extend(body);
         all
+    }
+
+    #[tokio::test]
+    async fn a_table_that_goes_for_good_is_told_from_one_that_is_replaced() {
+        let mut changes = Changes::subscribe().unwrap();
+        let of_table = |kind, name: &[u8]| message(kind, &[(TABLE_NAME, name)]);
+        let end = message(NEW_GENERATION, &[]);
+        let gone = of_table(REMOVED_TABLE, b"viaduct\0");
+        let new = of_table(NEW_TABLE, b"viaduct\0");
+        let others = of_table(REMOVED_TABLE, b"filter\0");
+        let mut found = |parts: &[&[u8]]| {
+            let change = changes.take(&parts.concat()).unwrap();
+            (change.ours, change.removed)
+        };
+        assert_eq!(found(&[&gone, &others, &end]), (true, true));
+        assert_eq!(found(&[&gone, &new, &end]), (true, false));
+        assert_eq!(found(&[&others, &end]), (false, false));
+        assert_eq!(found(&[&gone, &end, &others, &end]), (true, true));
     }
 
     fn table(datagram: &[u8]) -> Vec<(u8, bool)> {

@@ -147,13 +147,14 @@ impl DirectRules {
             rules(v6, cluster, room, &mut look_up, &mut forged, &mut sizes);
         }
         let (look_up, forged, sizes): (String, String, String) = (look_up, forged, sizes);
-        let devices = devices();
+        // The other one's name begins with it.
+        let [device, _] = DEVICES;
         table.chains(&format!(
             "  chain direct {{\n{look_up}  }}\n  \
              chain direct_end {{\n    type filter hook prerouting priority {BEHIND}; policy accept;\n    \
-             meta mark {DSR_MARK:#x} meta mark set 0\n{forged}    \
-             iifname {devices} ct status dnat accept\n    \
-             iifname {devices} counter drop\n  }}\n  \
+             meta mark {DSR_MARK:#x} meta mark set 0\n    \
+             iifname \"{device}*\" goto direct_arrived\n  }}\n  \
+             chain direct_arrived {{\n{forged}    ct status dnat accept\n    counter drop\n  }}\n  \
              chain direct_sizes {{\n    type filter hook postrouting priority mangle; policy accept;\n{sizes}  }}\n"
         ));
     }
@@ -194,7 +195,7 @@ fn rules(
     forged: &mut String,
     sizes: &mut String,
 ) {
-    let ((ip, _), devices) = (family(v6), devices());
+    let (ip, _) = family(v6);
     let (kind, headers) = if v6 { ("ipv6", 60) } else { ("ipv4", 40) };
     for reached in [Reached::ByAddress, Reached::ByPort] {
         let services = Name(reached, Content::Services, v6).text();
@@ -208,15 +209,9 @@ fn rules(
         .collect();
     let inside = format!("{{ {} }}", inside.join(", "));
     let mut outside = String::new();
-    let _ = writeln!(
-        forged,
-        "    iifname {devices} {ip} saddr {nodes} counter drop"
-    );
+    let _ = writeln!(forged, "    {ip} saddr {nodes} counter drop");
     if inside != "{  }" {
-        let _ = writeln!(
-            forged,
-            "    iifname {devices} {ip} saddr {inside} counter drop"
-        );
+        let _ = writeln!(forged, "    {ip} saddr {inside} counter drop");
         outside = format!("{ip} daddr != {inside} ");
     }
     // A backend on the host itself may take longer segments than the way to it does. This never raises a size
@@ -224,7 +219,7 @@ fn rules(
     let size = room.saturating_sub(headers);
     let _ = writeln!(
         sizes,
-        "    meta nfproto {kind} {outside}ct direction reply ct status dnat tcp flags & (syn | ack) == syn | ack \
+        "    tcp flags & (syn | ack) == syn | ack meta nfproto {kind} {outside}ct direction reply ct status dnat \
          tcp option maxseg size set {size}"
     );
 }

@@ -160,6 +160,12 @@ impl Firewall {
             self.touched = true;
         }
         self.look = true;
+        if change.removed && self.installed.is_some() {
+            // Policies do not hold without it: there is nothing to compare first.
+            info!("the firewall table was removed by somebody else");
+            self.rewrite();
+            return Some(Soon::Now);
+        }
         Some(Soon::Later)
     }
 

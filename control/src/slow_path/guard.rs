@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use viaduct_encap::MacAddr;
-use viaduct_fib::{CHECKED_MARK, DSR_VNI};
+use viaduct_fib::{CHECKED_MARK, DSR_VNI, KNOWN_MARK};
 
 use super::nodes::{Nodes, node_set};
 use super::table::Table;
@@ -40,17 +40,21 @@ pub(super) fn fill(
     table.chains(&format!(
         "  chain guard {{\n    type filter hook prerouting priority raw - 10; policy accept;\n    \
          {} accept\n    \
-         meta iifkind {{ \"vxlan\", \"tun\" }} jump lengths\n    \
-         iifname vmap @ports\n    \
+         meta l4proto icmp meta iifkind {{ \"vxlan\", \"tun\" }} jump lengths\n    \
+         meta l4proto icmpv6 meta iifkind {{ \"vxlan\", \"tun\" }} jump lengths\n    \
+         iifname != \"{}\" iifname vmap @ports\n    \
          udp dport {} fib daddr type local jump tunnels\n  }}\n",
         checked(network),
+        options.underlay.name,
         network.udp_port
     ));
 }
 
 /// Matches tunnel packets that a hook has checked.
 pub(super) fn checked(network: &NetworkOptions) -> String {
-    format!("meta mark {CHECKED_MARK:#x} udp dport {}", network.udp_port)
+    let marks = format!("{{ {KNOWN_MARK:#x}, {CHECKED_MARK:#x} }}");
+    // Of most packets the first comparison is enough.
+    format!("udp dport {} meta mark {marks}", network.udp_port)
 }
 
 /// Whether a table has the rules for a pod's interface.
@@ -138,7 +142,7 @@ fn pods(table: &mut Table, options: &AgentOptions, macs: &PodMacs, nodes: &Nodes
          chain othersip6 {{\n    ip6 saddr != {{ ::, fe80::/10 }} counter drop\n    \
          jump discovery\n    \
          ip6 saddr fe80::/10 ip6 daddr fe80::/10 meta l4proto icmpv6 return\n    counter drop\n  }}\n  \
-         chain pods {{\n    jump lengths\n{tunnels}{OWN_MACS}{NO_ROUTERS}    \
+         chain pods {{\n{UNLOCK}    meta l4proto icmp jump lengths\n    meta l4proto icmpv6 jump lengths\n{tunnels}{OWN_MACS}{NO_ROUTERS}    \
          meta nfproto ipv4 iifname . ip saddr != @pods_ip goto othersip\n    \
          meta nfproto ipv6 iifname . ip6 saddr != @pods_ip6 goto othersip6\n    \
          ip daddr {{ 127.0.0.0/8, 224.0.0.0/4, 255.255.255.255 }} counter drop\n    \
@@ -184,6 +188,9 @@ const DISCOVERY: &str = "  chain discovery {
     ip6 daddr ff02::1 icmpv6 type nd-neighbor-advert accept
   }
 ";
+
+/// Undoes what the interlock does to an isolated pod's packets, so that the kernel forwards them (`router/bpf/interlock.h`).
+const UNLOCK: &str = "    meta pkttype broadcast ether daddr != ff:ff:ff:ff:ff:ff meta pkttype set host meta priority set 0:0\n";
 
 /// No pod is a router of its link.
 const NO_ROUTERS: &str = "    icmpv6 type { nd-router-advert, nd-redirect } counter drop\n";

@@ -17,7 +17,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use imbl::OrdSet;
 use imbl::ordset::DiffItem;
 use ipnet::IpNet;
-use viaduct_fib::{Action, PERMITTED_MARK, POLICY_NUMBERS, Peers, Policies, Rules};
+use viaduct_fib::{
+    Action, JUDGED_PRIORITY, PERMITTED_MARK, POLICY_NUMBERS, Peers, Policies, Rules,
+};
 
 use super::policy_blocks::BlockSets;
 use super::policy_lines::{AUDITED, FAMILIES, HELD, Numbered, Peer, Sets, TURNED, family, pod_set};
@@ -240,8 +242,23 @@ impl PolicyRules {
             }
         }
         table.chains(CHAINS);
+        table.chains(&forward());
         table.chains(&middle(cluster));
     }
+}
+
+/// The chain that has forwarded packets judged. Those to a pod get the priority that the interlock asks for.
+fn forward() -> String {
+    let mut chain = "  chain policies_forward {\n    type filter hook forward priority filter; policy accept;\n".to_owned();
+    let class = format!("{:x}:{:x}", JUDGED_PRIORITY >> 16, JUDGED_PRIORITY & 0xffff);
+    for (ip, six, _) in FAMILIES {
+        let _ = writeln!(
+            chain,
+            "    {ip} daddr @policed{six} meta priority set {class} goto policies_forwarded\n    \
+             {ip} saddr @policed{six} goto policies_forwarded"
+        );
+    }
+    chain + "  }\n"
 }
 
 /// The chain for connections whose middle is seen first: between pods, `policies_begun` finds out who has begun them.
@@ -336,13 +353,6 @@ const CHAINS: &str = "  chain policies_refused {
     ct state new jump policies_audited
     oifname @followed meta mark 0 ct state established ct status & (snat | dnat) == 0 \
         meta mark set meta l4proto map @permitted
-  }
-  chain policies_forward {
-    type filter hook forward priority filter; policy accept;
-    ip saddr @policed goto policies_forwarded
-    ip daddr @policed goto policies_forwarded
-    ip6 saddr @policed6 goto policies_forwarded
-    ip6 daddr @policed6 goto policies_forwarded
   }
   chain policies_to_host {
     icmpv6 type { nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert } accept

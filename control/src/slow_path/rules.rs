@@ -16,7 +16,7 @@ use crate::options::{AgentOptions, NetworkOptions};
 
 /// Connections that hooks can follow ([`InterfaceNames::followed`]), of a pod that is here.
 const FOLLOWED: &str =
-    "ct status dnat ct direction original meta l4proto { tcp, udp } oifname @followed iifname";
+    "ct status dnat ct direction original meta l4proto { tcp, udp, sctp } oifname @followed";
 /// The bit of a mark by which kube-proxy says that a packet is to have a node's address (`--iptables-masquerade-bit`).
 const KUBE_PROXYS: u32 = 1 << 14;
 
@@ -72,19 +72,15 @@ pub(super) fn table(
         .collect();
     let device = format!("{{ {} }}", quoted.join(", "));
     let mut untracked = String::new();
-    if of_cluster.policies.is_some() {
-        for (ip, six) in [("ip", ""), ("ip6", "6")] {
-            for end in ["saddr", "daddr"] {
-                let _ = writeln!(untracked, "    {ip} {end} @policed{six} accept");
-            }
-        }
-    }
+    let between_pods = between_pods(of_cluster.policies.is_some());
     let mut translated = String::new();
     let mut followed = String::new();
     let mut outside = String::new();
+    // Both marks, in one comparison.
+    const { assert!(MAYBE_ANSWER_MARK == ANSWER_MARK | 1 && ANSWER_MARK & 1 == 0) };
     let _ = writeln!(
         untracked,
-        "    meta mark {{ {ANSWER_MARK:#x}, {MAYBE_ANSWER_MARK:#x} }} accept"
+        "    meta mark & 0xfffffffe == {ANSWER_MARK:#x} accept"
     );
     // kube-proxy's bit says nothing where services are carried here: marks are theirs then.
     let unmarked = match of_cluster.services {
@@ -98,20 +94,20 @@ pub(super) fn table(
         let pods = set(&network.pod_prefixes, v4);
         let _ = writeln!(
             untracked,
-            "    {family} saddr {cluster} {family} daddr {cluster} fib daddr type != local notrack"
+            "    {family} saddr {cluster} {family} daddr {cluster} goto between_pods"
         );
         let _ = writeln!(
             translated,
             "    oifname {device} {family} saddr != {cluster} snat {family} to {own}"
         );
         let own_pods = if v4 { "@pods_ip" } else { "@pods_ip6" };
-        let kept = format!("{FOLLOWED} . {family} saddr {own_pods} {family} daddr {cluster}");
+        let asked = format!("iifname . {family} saddr {own_pods} {family} daddr {cluster}");
         // Not one to itself, nor one that kube-proxy wants to come from this node.
         let _ = writeln!(
             translated,
-            "    {kept} oifname . {family} saddr != {own_pods} {unmarked}accept"
+            "    {FOLLOWED} {asked} oifname . {family} saddr != {own_pods} {unmarked}accept"
         );
-        let _ = writeln!(followed, "    {kept} meta mark set {TRANSLATED_MARK:#x}");
+        let _ = writeln!(followed, "    {asked} meta mark set {TRANSLATED_MARK:#x}");
         let _ = writeln!(
             translated,
             "    ct status dnat {family} saddr {cluster} {family} daddr {cluster} snat {family} to {own}"
@@ -153,7 +149,7 @@ pub(super) fn table(
         policies.fill(&mut whole, &network.cluster_prefixes);
     }
     whole.chains(&format!(
-        "  chain untracked {{\n    type filter hook prerouting priority raw; policy accept;\n    \
+        "{between_pods}  chain untracked {{\n    type filter hook prerouting priority raw; policy accept;\n    \
          {} notrack accept\n{untracked}    \
          udp dport {port} fib daddr type local notrack\n  }}\n  \
          chain untracked_out {{\n    type filter hook output priority raw; policy accept;\n    \
@@ -162,36 +158,56 @@ pub(super) fn table(
          chain outside {{\n    type nat hook postrouting priority srcnat; policy accept;\n{outside}  }}\n",
         guard::checked(network)
     ));
+    let mut answers = String::new();
     if of_cluster.services.is_some() {
-        followed += &lasting(&options.underlay.name);
+        lasting(&options.underlay.name, &mut followed, &mut answers);
     }
-    follow(&mut whole, devices.followed, &followed);
+    follow(&mut whole, devices.followed, &followed, &answers);
     whole
+}
+
+/// The chain for packets between pods: they are not tracked, except those of pods under a policy.
+fn between_pods(has_policies: bool) -> String {
+    let mut chain = "  chain between_pods {\n".to_owned();
+    if has_policies {
+        for (ip, six) in [("ip", ""), ("ip6", "6")] {
+            for end in ["saddr", "daddr"] {
+                let _ = writeln!(chain, "    {ip} {end} @policed{six} accept");
+            }
+        }
+    }
+    chain + "    fib daddr type != local notrack\n  }\n"
 }
 
 /// Has hooks see all that is translated here on its way to pods, other nodes, and, of answers, clients outside: they do the same with connections
 /// that last (`router/bpf/nat.h`). Packets that others have marked are left alone.
-fn lasting(underlay: &str) -> String {
-    let translated = "ct status dnat meta l4proto { tcp, udp }";
-    let returned = format!(
-        "meta mark {{ 0, {ANSWER_MARK:#x} }} {translated} ct direction reply meta mark set {RETURNED_MARK:#x}"
-    );
-    format!(
-        "    oifname @followed meta mark 0 {translated} ct direction original meta mark set {SERVED_MARK:#x}\n    \
-         oifname @followed {returned}\n    oifname \"{underlay}\" {returned}\n"
-    )
+fn lasting(underlay: &str, asked: &mut String, answers: &mut String) {
+    let _ = writeln!(asked, "    meta mark 0 meta mark set {SERVED_MARK:#x}");
+    for out in ["@followed", &format!("\"{underlay}\"")] {
+        let _ = writeln!(
+            answers,
+            "    oifname {out} meta mark {{ 0, {ANSWER_MARK:#x} }} meta mark set {RETURNED_MARK:#x}"
+        );
+    }
 }
 
-/// Has hooks follow what `rules` mark, and undoes translations of the answers that hooks leave to the kernel.
-fn follow(whole: &mut Table, interfaces: &[&str], rules: &str) {
+/// Has hooks follow what rules mark of translated connections, `asked` of what clients send and `answers` of the rest, and undoes
+/// translations of the answers that hooks leave to the kernel.
+fn follow(whole: &mut Table, interfaces: &[&str], asked: &str, answers: &str) {
     whole.set("followed", "type ifname");
     for name in interfaces {
         whole.put("followed", &format!("\"{name}\""));
     }
+    // `ct status` matches no packet that is not tracked, whatever it is compared with: so translated ones are looked for, and others not
+    // sorted out.
     // The kernel has forgotten the connection of an answer that it calls invalid, and its client would refuse it. Fragments and
     // errors may belong to others, which it never knew.
     whole.chains(&format!(
-        "  chain translated_by_pods {{\n    type filter hook postrouting priority srcnat + 10; policy accept;\n{rules}  }}\n  \
+        "  chain translated_by_pods {{\n    type filter hook postrouting priority srcnat + 10; policy accept;\n    \
+         ct status dnat meta l4proto {{ tcp, udp, sctp }} goto translated_both_ways\n  }}\n  \
+         chain translated_both_ways {{\n    \
+         ct direction reply goto translated_answers\n    oifname != @followed accept\n{asked}  }}\n  \
+         chain translated_answers {{\n{answers}  }}\n  \
          chain unknown {{\n    type filter hook prerouting priority mangle; policy accept;\n    \
          meta mark {ANSWER_MARK:#x} ct state invalid counter drop\n    \
          meta mark {MAYBE_ANSWER_MARK:#x} ct state invalid notrack\n  }}\n"
@@ -229,7 +245,7 @@ mod tests {
         )
         .script();
         for part in [
-            "ip saddr { 10.42.0.0/16 } ip daddr { 10.42.0.0/16 } fib daddr type != local notrack",
+            "ip saddr { 10.42.0.0/16 } ip daddr { 10.42.0.0/16 } goto between_pods",
             "snat ip to 10.42.1.0",
             "snat ip6 to fd00:42:1::",
             "ip saddr { 10.42.1.0/24 } ip daddr != { 10.42.0.0/16, 172.16.0.0/12 } oifname != { \"viaduct.1\" } masquerade",

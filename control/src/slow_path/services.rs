@@ -23,6 +23,9 @@ use crate::kernel::TrackedFlow;
 const PRIORITY: i32 = -100;
 /// Before that.
 const BEFORE: i32 = -101;
+/// Connections that have begun go on, whatever becomes of their service: as with kube-proxy, only how one begins is looked up. What is not
+/// tracked is no service's.
+const BEGUN: &str = "ct state established,related,untracked accept";
 /// How many clients are remembered that stay with a backend, for each family.
 const STICKY_CLIENTS: u32 = 65_536;
 
@@ -247,14 +250,14 @@ impl ServiceRules {
         table.chains(&format!(
             "  chain refuse {{\n    meta l4proto tcp reject with tcp reset\n    reject\n  }}\n  \
              chain services {{\n{translate}  }}\n  \
-             chain services_limits {{\n    type filter hook prerouting priority {BEFORE}; policy accept;\n{limit}  }}\n  \
+             chain services_limits {{\n    type filter hook prerouting priority {BEFORE}; policy accept;\n    {BEGUN}\n{limit}  }}\n  \
              chain services_in {{\n    type nat hook prerouting priority {PRIORITY}; policy accept;\n{first}    jump services\n  }}\n  \
              chain services_out {{\n    type nat hook output priority {PRIORITY}; policy accept;\n    jump services\n  }}\n  \
              chain services_refuse {{\n{refuse}  }}\n  \
              chain services_refuse_in {{\n    type filter hook forward priority filter; policy accept;\n    \
-             jump services_refuse\n  }}\n  \
+             {BEGUN}\n    jump services_refuse\n  }}\n  \
              chain services_refuse_out {{\n    type filter hook output priority filter; policy accept;\n    \
-             jump services_refuse\n  }}\n"
+             {BEGUN}\n    jump services_refuse\n  }}\n"
         ));
     }
 
@@ -301,9 +304,13 @@ fn rules(
         "    {outside}fib saddr type != local {frontend} vmap @services_outside{six}\n    \
          {frontend} vmap @services{six}\n"
     );
+    // No `meta l4proto` in a key of intervals: nft 1.0.6 has the kernel swap the bytes of that one byte, which Linux 7.3 refuses.
+    // Invalid packets have no `ct protocol`.
+    let client = format!("{ip} daddr . ct protocol . th dport . {ip} saddr");
     let _ = writeln!(
         limit,
-        "    {frontend} @services_limited{six} {frontend} . {ip} saddr != @services_clients{six} drop"
+        "    ct state invalid {frontend} @services_limited{six} drop\n    \
+         {frontend} @services_limited{six} {client} != @services_clients{six} drop"
     );
     let _ = write!(
         refuse,

@@ -104,6 +104,11 @@ pub(super) fn needs(of: &Interfaces<'_>, read: impl Fn(&str) -> Option<String>) 
         // Answers for others are otherwise held back for up to 0.8 s.
         wanted.insert(format!("ipv4/neigh/{pod}/proxy_delay"), "0");
         wanted.insert(format!("ipv6/neigh/{pod}/proxy_delay"), "0");
+        // The interlock gives an isolated pod's packets the type broadcast, and IPv6 checks this before the firewall undoes it.
+        let strict = format!("ipv6/conf/{pod}/drop_unicast_in_l2_multicast");
+        if of.policies && read(&strict).is_some_and(|it| it != "0") {
+            wanted.insert(strict, "0");
+        }
         // A pod must not tell the host where the world is (CVE-2020-13401 is of this kind).
         wanted.insert(format!("ipv6/conf/{pod}/accept_ra"), "0");
     }

@@ -1,15 +1,15 @@
 //! Which routes use which listeners.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use serde_json::json;
 use viaduct_kubernetes::{
-    Cluster, GATEWAY_API, GrpcRule, HttpRule, ObjectName, ParentReference, ParentStatus,
-    RouteStatus, StreamRule,
+    Cluster, GATEWAY_API, GrpcRule, HttpRule, Namespaces, ObjectName, ParentReference,
+    ParentStatus, RouteStatus, StreamRule,
 };
 
-use super::listeners::{Kind, Listener, Served};
+use super::listeners::{Kind, Listener, Owner, Served};
 use super::references::{Grants, Refusal};
 use super::rules::{CompiledRule, Rules};
 use super::told::{Conditions, is_ours};
@@ -40,6 +40,7 @@ enum Said<'a> {
     Grpc(&'a [GrpcRule]),
     Tls(&'a [StreamRule]),
     Tcp(&'a [StreamRule]),
+    Udp(&'a [StreamRule]),
 }
 
 /// All routes, the oldest first: of two that say something of the same requests, it counts.
@@ -61,20 +62,21 @@ pub(super) fn routes(cluster: &Cluster) -> Vec<Route<'_>> {
     }
     let (http, grpc) = (of!(all.http, Http), of!(all.grpc, Grpc));
     let streams = of!(all.tls, Tls).chain(of!(all.tcp, Tcp));
+    let streams = streams.chain(of!(all.udp, Udp));
     let mut routes: Vec<_> = http.chain(grpc).chain(streams).collect();
     routes.sort_by_key(|it| (it.created, it.name, it.kind));
     routes
 }
 
 impl Route<'_> {
-    /// The Gateway that it names; none, if it names something else.
-    fn parent(&self, parent: &ParentReference) -> Option<ObjectName> {
-        let is = |it: &Option<String>, usual| it.as_deref().is_none_or(|it| it == usual);
-        let namespace = parent.namespace.as_deref();
-        (is(&parent.group, GATEWAY_API) && is(&parent.kind, "Gateway")).then(|| ObjectName {
-            namespace: namespace.map_or_else(|| Arc::clone(&self.name.namespace), Into::into),
-            name: parent.name.as_str().into(),
-        })
+    /// What it names; none, if that has no listeners.
+    fn parent(&self, parent: &ParentReference) -> Option<(Owner, ObjectName)> {
+        let owner = match parent.kind.as_deref() {
+            None | Some("Gateway") => Owner::Gateway,
+            Some("ListenerSet") => Owner::ListenerSet,
+            Some(_) => return None,
+        };
+        Some((owner, named(parent, &self.name.namespace)?))
     }
 
     /// The hosts of a listener that it is for, as names; none: all.
@@ -95,12 +97,24 @@ impl Route<'_> {
     }
 }
 
+/// The object of the Gateway API that something of a namespace names; none, if it is of another group.
+pub(super) fn named(parent: &ParentReference, from: &Arc<str>) -> Option<ObjectName> {
+    let group = parent.group.as_deref();
+    let namespace = parent.namespace.as_deref();
+    (group.is_none_or(|it| it == GATEWAY_API)).then(|| ObjectName {
+        namespace: namespace.map_or_else(|| Arc::clone(from), Into::into),
+        name: parent.name.as_str().into(),
+    })
+}
+
 impl Said<'_> {
     fn compile(&self, rules: &mut Rules<'_, '_>) -> Vec<CompiledRule> {
         match self {
             Self::Http(all) => all.iter().map(|it| rules.http(it)).collect(),
             Self::Grpc(all) => all.iter().map(|it| rules.grpc(it)).collect(),
-            Self::Tls(all) | Self::Tcp(all) => all.iter().map(|it| rules.stream(it)).collect(),
+            Self::Tls(all) | Self::Tcp(all) | Self::Udp(all) => {
+                all.iter().map(|it| rules.stream(it)).collect()
+            }
         }
     }
 }
@@ -111,12 +125,13 @@ impl<'a> Making<'a> {
         &mut self,
         route: &Route<'a>,
         all: &mut [Served<'a>],
-        by_name: &HashMap<&ObjectName, usize>,
+        by_name: &HashMap<(Owner, &ObjectName), usize>,
         grants: &Grants<'_>,
     ) {
         let parents = route.parents.iter().filter_map(|parent| {
-            let place = by_name.get(&route.parent(parent)?)?;
-            Some((parent, *place))
+            let (owner, name) = route.parent(parent)?;
+            let place = *by_name.get(&(owner, &name))?;
+            Some((parent, (place, name)))
         });
         let parents: Vec<_> = parents.collect();
         let told = &route.status.parents;
@@ -128,22 +143,29 @@ impl<'a> Making<'a> {
             route: route.name,
             grants,
             backends: &mut self.backends,
+            services: BTreeSet::new(),
             unsupported: Vec::new(),
             unresolved: None,
         };
         let compiled = route.rules.compile(&mut rules);
         let (unsupported, unresolved) = (rules.unsupported, rules.unresolved);
+        let services = rules.services;
         let source: Arc<str> = format!("{} {}", route.kind.name(), route.name).into();
         let ready = ready(&source, &compiled);
         let none = (unsupported.first()).filter(|_| unsupported.len() == compiled.len());
         let mut ours = Vec::new();
-        for (parent, place) in parents {
+        for (parent, (place, owner)) in parents {
             // Its requests are refused then, and not left to the rules of others.
-            let used = self.use_listeners(route, parent, &mut all[place], &ready);
+            let used = self.use_listeners(route, (parent, &owner), &mut all[place], &ready);
             let accepted = match none {
                 Some(why) => Err(Refusal::new("UnsupportedValue", why)),
                 None => used,
             };
+            if accepted.is_ok() {
+                for service in &services {
+                    self.backends.policies.note(service, all[place].name);
+                }
+            }
             let known = told
                 .iter()
                 .find(|it| is_ours(it) && it.parent_ref == *parent);
@@ -174,24 +196,26 @@ impl<'a> Making<'a> {
         }
     }
 
-    /// Has a route use the listeners of a Gateway that it means.
+    /// Has a route use the listeners of a Gateway, or of a set, that it means.
     fn use_listeners(
         &mut self,
         route: &Route<'a>,
-        parent: &ParentReference,
+        (parent, owner): (&ParentReference, &ObjectName),
         served: &mut Served<'a>,
         rules: &[Arc<Rule>],
     ) -> Result<(), Refusal> {
-        let gateway = served.name;
+        let is_set = parent.kind.as_deref() == Some("ListenerSet");
         let is_meant = |it: &&mut Listener<'_>| {
             let name = parent.section_name.as_deref();
-            name.is_none_or(|name| name == it.asked.name)
+            (it.owner == Owner::ListenerSet) == is_set
+                && it.of == owner
+                && name.is_none_or(|name| name == it.asked.name)
                 && parent.port.is_none_or(|port| port == it.asked.port)
         };
-        let mut refusal = Refusal::new("NoMatchingParent", "the Gateway has no such listener");
+        let mut refusal = Refusal::new("NoMatchingParent", "it has no such listener");
         let mut used = Vec::new();
         for listener in served.listeners.iter_mut().filter(is_meant) {
-            if !listener.kinds.contains(&route.kind) || !self.lets(listener, gateway, route.name) {
+            if !listener.kinds.contains(&route.kind) || !self.lets(listener, route.name) {
                 if refusal.reason == "NoMatchingParent" {
                     let text = "no listener lets this kind of route of this namespace use it";
                     refusal = Refusal::new("NotAllowedByListeners", text);
@@ -260,19 +284,29 @@ impl<'a> Making<'a> {
     }
 
     /// Whether routes of a namespace may use a listener.
-    fn lets(&self, listener: &Listener<'_>, gateway: &ObjectName, route: &ObjectName) -> bool {
+    fn lets(&self, listener: &Listener<'_>, route: &ObjectName) -> bool {
         let allowed = listener.asked.allowed_routes.as_ref();
         let allowed = allowed.and_then(|it| it.namespaces.as_ref());
-        match allowed.and_then(|it| it.from.as_deref()) {
-            None | Some("Same") => gateway.namespace == route.namespace,
-            Some("All") => true,
-            Some("Selector") => {
+        self.allows(allowed, "Same", (&listener.of.namespace, &route.namespace))
+    }
+
+    /// Whether objects of another namespace may use something of this one. `usual` holds where nothing is said.
+    pub(super) fn allows(
+        &self,
+        allowed: Option<&Namespaces>,
+        usual: &str,
+        (own, other): (&str, &str),
+    ) -> bool {
+        match allowed.and_then(|it| it.from.as_deref()).unwrap_or(usual) {
+            "Same" => own == other,
+            "All" => true,
+            "Selector" => {
                 let selector = allowed.and_then(|it| it.selector.as_ref());
-                let namespace = self.cluster.namespaces.get(&*route.namespace);
+                let namespace = self.cluster.namespaces.get(other);
                 let both = selector.zip(namespace);
                 both.is_some_and(|(selector, it)| selector.selects(&it.labels, false))
             }
-            Some(_) => false,
+            _ => false,
         }
     }
 }

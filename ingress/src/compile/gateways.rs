@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::attaching::routes;
-use super::listeners::Served;
+use super::attaching::{named, routes};
+use super::listeners::{Owner, Served};
 use super::references::{Grants, PENDING};
 use super::{GATEWAY_CONTROLLER, Making};
 use crate::hosts::Hosts;
@@ -28,18 +28,37 @@ impl Making<'_> {
             .collect();
         gateways.sort_by_key(|(name, it)| (it.created, *name));
         let grants = Grants::of(cluster);
+        let mut sets = HashMap::<_, Vec<_>>::new();
+        for (name, set) in &all.sets {
+            let parent = &set.spec.parent_ref;
+            let is_gateway = parent.kind.as_deref().is_none_or(|it| it == "Gateway");
+            if let Some(gateway) = named(parent, &name.namespace).filter(|_| is_gateway) {
+                sets.entry(gateway).or_default().push((name, &**set));
+            }
+        }
         let mut served: Vec<_> = gateways
             .into_iter()
-            .map(|(name, it)| self.examine(name, it, &grants))
+            .map(|(name, it)| {
+                let sets = sets.remove(name).unwrap_or_default();
+                self.examine((name, it), sets, &grants)
+            })
             .collect();
         self.assign(&mut served);
-        let places = served.iter().enumerate();
-        let by_name: HashMap<_, _> = places.map(|(place, it)| (it.name, place)).collect();
+        let mut by_name = HashMap::new();
+        for (place, it) in served.iter().enumerate() {
+            by_name.insert((Owner::Gateway, it.name), place);
+            by_name.extend(
+                it.sets
+                    .iter()
+                    .map(|it| ((Owner::ListenerSet, it.name), place)),
+            );
+        }
         for route in &routes(cluster) {
             self.attach(route, &mut served, &by_name, &grants);
         }
         for it in served {
             self.tell_gateway(&it);
+            self.tell_sets(&it);
             self.open(it);
         }
     }
@@ -51,27 +70,27 @@ impl Making<'_> {
             return;
         }
         let gateway: Arc<str> = format!("{} {}", served.name, served.gateway.uid).into();
-        let mut ports = BTreeMap::<u16, (u16, Speaks, Hosts<_>, Hosts<_>)>::new();
+        let mut ports = BTreeMap::<_, (u16, Speaks, Hosts<_>, Hosts<_>)>::new();
         for listener in served.listeners {
             let (name, host) = (&listener.asked.name, listener.host());
             let problems = listener.refused.iter().chain(&listener.unresolved);
             let closed = listener.at.as_ref().err();
             for problem in problems.chain(closed.filter(|it| it.reason != PENDING)) {
                 let text = format!("listener {name:?}: {}", problem.text);
-                self.complain("Gateway", served.name, text);
+                self.complain(listener.owner.name(), listener.of, text);
             }
             let (Ok(at), None) = (listener.at, &listener.refused) else {
                 continue;
             };
             let port = (listener.asked.port, listener.speaks);
             let (_, _, listeners, certificates) = ports
-                .entry(at)
+                .entry((at, listener.speaks == Speaks::Udp))
                 .or_insert_with(|| (port.0, port.1, Hosts::deep(), Hosts::deep()));
             let host = host.as_deref();
             *listeners.entry(host) = listener.content;
             *certificates.entry(host) = listener.certificate;
         }
-        for (at, (number, speaks, listeners, certificates)) in ports {
+        for ((at, is_udp), (number, speaks, listeners, certificates)) in ports {
             let port = Port {
                 gateway: Arc::clone(&gateway),
                 number,
@@ -80,7 +99,13 @@ impl Making<'_> {
                 listeners: Arc::new(listeners),
                 certificates: Arc::new(certificates),
             };
-            self.made.table.ports.insert(at, Arc::new(port));
+            let table = &mut self.made.table;
+            let ports = if is_udp {
+                &mut table.datagrams
+            } else {
+                &mut table.ports
+            };
+            ports.insert(at, Arc::new(port));
         }
     }
 }

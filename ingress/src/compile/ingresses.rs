@@ -158,7 +158,7 @@ impl Making<'_> {
             namespace: Arc::clone(&ingress.namespace),
             name: to.service.as_str().into(),
         };
-        let (backend, problem) = self.backends.at(&service, &to.port);
+        let (backend, problem) = self.backends.at(&service, &to.port, false);
         if let Some(problem) = problem {
             self.complain("Ingress", ingress, problem);
         }

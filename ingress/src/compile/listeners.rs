@@ -1,8 +1,10 @@
 //! What of a Gateway's listeners can be served.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use viaduct_kubernetes::{GATEWAY_API, Gateway, ListenerTls, ObjectName, Reference, Written};
+use viaduct_kubernetes::{
+    GATEWAY_API, Gateway, ListenerSet, ListenerTls, ObjectName, Reference, Written,
+};
 
 use super::Making;
 use super::references::{Grants, PENDING, Refusal};
@@ -16,6 +18,7 @@ pub(super) enum Kind {
     Grpc,
     Tls,
     Tcp,
+    Udp,
 }
 
 impl Kind {
@@ -25,6 +28,7 @@ impl Kind {
             Self::Grpc => "GRPCRoute",
             Self::Tls => "TLSRoute",
             Self::Tcp => "TCPRoute",
+            Self::Udp => "UDPRoute",
         }
     }
 
@@ -34,6 +38,7 @@ impl Kind {
             Self::Grpc => Written::GrpcRoute,
             Self::Tls => Written::TlsRoute,
             Self::Tcp => Written::TcpRoute,
+            Self::Udp => Written::UdpRoute,
         }
     }
 }
@@ -44,11 +49,40 @@ pub(super) struct Served<'a> {
     pub(super) gateway: &'a Gateway,
     /// Why none of it is served.
     pub(super) refused: Option<Refusal>,
+    /// Those that add listeners, the oldest first.
+    pub(super) sets: Vec<Set<'a>>,
     pub(super) listeners: Vec<Listener<'a>>,
+}
+
+/// A `ListenerSet` of a Gateway.
+pub(super) struct Set<'a> {
+    pub(super) name: &'a ObjectName,
+    pub(super) object: &'a ListenerSet,
+    /// Why none of its listeners is served.
+    pub(super) refused: Option<Refusal>,
+}
+
+/// What has listeners.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Owner {
+    Gateway,
+    ListenerSet,
+}
+
+impl Owner {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Gateway => "Gateway",
+            Self::ListenerSet => "ListenerSet",
+        }
+    }
 }
 
 /// One of its listeners.
 pub(super) struct Listener<'a> {
+    pub(super) owner: Owner,
+    /// The owner's name.
+    pub(super) of: &'a ObjectName,
     pub(super) asked: &'a viaduct_kubernetes::Listener,
     pub(super) speaks: Speaks,
     /// The kinds of routes that may use it.
@@ -70,10 +104,18 @@ pub(super) struct Listener<'a> {
 }
 
 impl Listener<'_> {
+    /// Whether no client can be served there.
+    pub(super) fn is_useless(&self) -> bool {
+        self.refused.is_some()
+            || self.kinds.is_empty()
+            || self.speaks == Speaks::Https && self.certificate.is_none()
+    }
+
     /// The hosts that it is for, in lower case; none: all, as where clients name none.
     pub(super) fn host(&self) -> Option<String> {
         let host = self.asked.hostname.as_ref();
-        let host = host.filter(|it| !it.is_empty() && self.speaks != Speaks::Tcp);
+        let host =
+            host.filter(|it| !it.is_empty() && !matches!(self.speaks, Speaks::Tcp | Speaks::Udp));
         host.map(|it| it.to_ascii_lowercase())
     }
 }
@@ -111,6 +153,7 @@ fn protocol(
         ("TLS", None | Some("Terminate")) => Ok((Speaks::Tls, &[Kind::Tls, Kind::Tcp], true)),
         ("TLS", Some("Passthrough")) => Ok((Speaks::Tls, &[Kind::Tls], false)),
         ("TCP", _) => Ok((Speaks::Tcp, &[Kind::Tcp], false)),
+        ("UDP", _) => Ok((Speaks::Udp, &[Kind::Udp], false)),
         ("HTTPS" | "TLS", mode) => {
             let mode = mode.unwrap_or("Terminate");
             let text = format!("{} is not served with the mode {mode}", listener.protocol);
@@ -127,31 +170,58 @@ impl Making<'_> {
     /// Finds out what of a Gateway can be served.
     pub(super) fn examine<'a>(
         &mut self,
-        name: &'a ObjectName,
-        gateway: &'a Gateway,
+        (name, gateway): (&'a ObjectName, &'a Gateway),
+        mut sets: Vec<(&'a ObjectName, &'a ListenerSet)>,
         grants: &Grants<'_>,
     ) -> Served<'a> {
         let listeners = gateway.spec.listeners.iter();
         let mut listeners: Vec<_> = listeners
-            .map(|it| self.examine_listener(name, it, grants))
+            .map(|it| self.examine_listener((Owner::Gateway, name), it, grants))
             .collect();
-        find_conflicts(&mut listeners);
+        let mut places = Places::new();
+        find_conflicts(&mut listeners, &mut places);
         let all_refused = listeners.iter().all(|it| it.refused.is_some());
         let refused = refused(gateway).or_else(|| {
             let text = "none of its listeners can be served";
             all_refused.then(|| Refusal::new("ListenersNotValid", text))
         });
+        sets.sort_by_key(|(name, it)| (it.created, *name));
+        let allowed = gateway.spec.allowed_listeners.as_ref();
+        let allowed = allowed.and_then(|it| it.namespaces.as_ref());
+        let sets = sets.into_iter().map(|(of, set)| {
+            let namespaces = (&*name.namespace, &*of.namespace);
+            let refused = if self.allows(allowed, "None", namespaces) {
+                let more = set.spec.listeners.iter();
+                let more =
+                    more.map(|it| self.examine_listener((Owner::ListenerSet, of), it, grants));
+                let mut more: Vec<_> = more.collect();
+                find_conflicts(&mut more, &mut places);
+                let text = "none of its listeners can be served";
+                let none = more.iter().all(Listener::is_useless);
+                listeners.extend(more);
+                none.then(|| Refusal::new("ListenersNotValid", text))
+            } else {
+                let text = "the Gateway lets nobody of this namespace add listeners";
+                Some(Refusal::new("NotAllowed", text))
+            };
+            Set {
+                name: of,
+                object: set,
+                refused,
+            }
+        });
         Served {
             name,
             gateway,
             refused,
+            sets: sets.collect(),
             listeners,
         }
     }
 
     fn examine_listener<'a>(
         &mut self,
-        gateway: &ObjectName,
+        (owner, of): (Owner, &'a ObjectName),
         asked: &'a viaduct_kubernetes::Listener,
         grants: &Grants<'_>,
     ) -> Listener<'a> {
@@ -180,11 +250,13 @@ impl Making<'_> {
         });
         let mut certificate = None;
         if ends_tls {
-            let (found, missing) = self.certificate(gateway, asked.tls.as_ref(), grants);
+            let (found, missing) = self.certificate((owner, of), asked.tls.as_ref(), grants);
             certificate = found;
             unresolved = missing.or(unresolved);
         }
         Listener {
+            owner,
+            of,
             asked,
             speaks,
             kinds: allowed_kinds,
@@ -196,7 +268,7 @@ impl Making<'_> {
             routes: BTreeSet::new(),
             hosts: BTreeMap::new(),
             content: table::Listener {
-                name: Some(format!("{gateway}/{}", asked.name).into()),
+                name: Some(format!("{of}/{}", asked.name).into()),
                 sites: Hosts::deep(),
                 default: None,
                 ends_tls,
@@ -207,7 +279,7 @@ impl Making<'_> {
     /// The first certificate of a listener that can be used, and what is wrong with the first that cannot.
     fn certificate(
         &mut self,
-        gateway: &ObjectName,
+        (owner, name): (Owner, &ObjectName),
         tls: Option<&ListenerTls>,
         grants: &Grants<'_>,
     ) -> (Option<Certified>, Option<Refusal>) {
@@ -217,7 +289,7 @@ impl Making<'_> {
             return (None, Some(Refusal::new("InvalidCertificateRef", text)));
         }
         let mut read = |it: &Reference| {
-            let of = ("Gateway", &gateway.namespace);
+            let of = (owner.name(), &name.namespace);
             let parts = (
                 it.group.as_deref(),
                 it.kind.as_deref(),
@@ -242,30 +314,51 @@ impl Making<'_> {
     }
 }
 
-/// Of listeners at one port that cannot be told apart, none is served: nobody knows which is meant.
-fn find_conflicts(listeners: &mut [Listener<'_>]) {
-    let served = listeners
-        .iter()
-        .map(|it| (it.refused.is_none()).then(|| (it.asked.port, it.speaks, it.host())));
-    let served: Vec<_> = served.collect();
-    for (place, listener) in listeners.iter_mut().enumerate() {
-        let Some((port, speaks, host)) = &served[place] else {
-            continue;
-        };
-        let others = served.iter().enumerate().filter(|(it, _)| *it != place);
-        let others = others.filter_map(|(_, it)| it.as_ref());
-        for (_, other_speaks, other_host) in others.filter(|it| it.0 == *port) {
-            let refusal = if speaks != other_speaks {
-                let text = format!("another listener has another protocol at port {port}");
-                Refusal::new("ProtocolConflict", text)
-            } else if host == other_host {
-                let text = format!("another listener is for the same hosts at port {port}");
-                Refusal::new("HostnameConflict", text)
-            } else {
-                continue;
-            };
-            listener.conflicts = true;
-            listener.refused.get_or_insert(refusal);
+/// What there is at a port: what is spoken there, and for which hosts, each with how many listeners.
+#[derive(Default)]
+struct Place {
+    speaks: HashMap<Speaks, usize>,
+    hosts: HashMap<Option<String>, usize>,
+}
+
+/// By number, and whether it is a port of UDP.
+type Places = HashMap<(u16, bool), Place>;
+
+/// Those of earlier objects go before these. Of the others that cannot be told apart none is served: nobody knows which is meant.
+fn find_conflicts(listeners: &mut [Listener<'_>], earlier: &mut Places) {
+    let refuse = |listeners: &mut [Listener<'_>], places: &Places, itself| {
+        for listener in listeners.iter_mut().filter(|it| it.refused.is_none()) {
+            listener.refused = conflict(listener, places, itself);
+            listener.conflicts = listener.refused.is_some();
         }
+    };
+    refuse(listeners, earlier, 0);
+    let mut own = Places::new();
+    note(listeners, &mut own);
+    refuse(listeners, &own, 1);
+    note(listeners, earlier);
+}
+
+fn place(listener: &Listener<'_>) -> (u16, bool) {
+    (listener.asked.port, listener.speaks == Speaks::Udp)
+}
+
+fn note(listeners: &[Listener<'_>], places: &mut Places) {
+    for it in listeners.iter().filter(|it| it.refused.is_none()) {
+        let place = places.entry(place(it)).or_default();
+        *place.speaks.entry(it.speaks).or_default() += 1;
+        *place.hosts.entry(it.host()).or_default() += 1;
     }
+}
+
+/// Why a listener cannot be told from these, among which it is `itself` times.
+fn conflict(listener: &Listener<'_>, places: &Places, itself: usize) -> Option<Refusal> {
+    let (place, port) = (places.get(&place(listener))?, listener.asked.port);
+    if place.speaks.keys().any(|it| *it != listener.speaks) {
+        let text = format!("another listener has another protocol at port {port}");
+        return Some(Refusal::new("ProtocolConflict", text));
+    }
+    let alike = place.hosts.get(&listener.host()).copied();
+    let text = format!("another listener is for the same hosts at port {port}");
+    (alike.unwrap_or(0) > itself).then(|| Refusal::new("HostnameConflict", text))
 }

@@ -6,6 +6,7 @@ mod filters;
 mod gateways;
 mod ingresses;
 mod listeners;
+mod policies;
 mod ports;
 mod references;
 mod rules;
@@ -16,14 +17,15 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::Value;
-use viaduct_kubernetes::{Answerers, Cluster, ObjectName, TargetPort, Written};
+use viaduct_kubernetes::{Answerers, Cluster, ObjectName, Protocol, TargetPort, Written};
 
 use self::certificates::Certificates;
 pub(crate) use self::ingresses::is_ours;
+use self::policies::{Policies, Ways};
 pub use viaduct_kubernetes::GATEWAY_CONTROLLER;
 
 use crate::Options;
-use crate::backend::{Backend, Endpoints, Protocol};
+use crate::backend::{self, Backend, Endpoints};
 use crate::table::Table;
 
 /// What an `IngressClass` names as its controller to have its Ingresses served here.
@@ -55,6 +57,7 @@ pub(crate) struct Compiled {
 #[derive(Debug, Default)]
 pub(crate) struct Compiler {
     endpoints: Endpoints,
+    ways: Ways,
     certificates: Certificates,
 }
 
@@ -71,13 +74,17 @@ struct Making<'a> {
     made: Compiled,
 }
 
+/// A service, the name or number of its port, and whether that is one of UDP.
+type PortKey = (ObjectName, String, bool);
+
 /// Ports of services, each made once.
 struct Backends<'a> {
     cluster: &'a Cluster,
+    policies: Policies<'a>,
     answerers: Answerers<'a>,
     endpoints: &'a Endpoints,
     /// With what is wrong with each.
-    known: HashMap<(ObjectName, String), (Arc<Backend>, Option<String>)>,
+    known: HashMap<PortKey, (Arc<Backend>, Option<String>)>,
 }
 
 impl Compiler {
@@ -90,6 +97,7 @@ impl Compiler {
             options,
             backends: Backends {
                 cluster,
+                policies: Policies::of(cluster, &mut self.ways),
                 answerers: Answerers::new(cluster),
                 endpoints: &self.endpoints,
                 known: HashMap::new(),
@@ -104,8 +112,10 @@ impl Compiler {
         };
         making.ingresses();
         making.gateways();
+        making.tell_policies();
         let made = making.made;
         self.endpoints.tidy();
+        self.ways.tidy();
         made
     }
 }
@@ -131,30 +141,41 @@ impl Making<'_> {
 }
 
 impl Backends<'_> {
-    /// Who answers at a port of a service, and what is wrong if nobody can.
-    fn at(&mut self, service: &ObjectName, port: &TargetPort) -> (Arc<Backend>, Option<String>) {
+    /// Who answers at a port of a service, for UDP or for TCP, and what is wrong if nobody can.
+    fn at(
+        &mut self,
+        service: &ObjectName,
+        port: &TargetPort,
+        udp: bool,
+    ) -> (Arc<Backend>, Option<String>) {
         let name = match port {
             TargetPort::Name(name) => name.clone(),
             TargetPort::Number(number) => number.to_string(),
         };
-        let key = (service.clone(), name);
+        let key = (service.clone(), name, udp);
         if let Some(known) = self.known.get(&key) {
             return known.clone();
         }
-        let answering = self.answerers.at(service, port);
+        let protocol = if udp { Protocol::Udp } else { Protocol::Tcp };
+        let answering = self.answerers.at(service, port, protocol);
         let problem = answering.is_none().then(|| {
             if self.cluster.services.contains_key(service) {
-                format!("service {:?} has no port {}", service.name, key.1)
+                let kind = if udp { "UDP port" } else { "port" };
+                format!("service {:?} has no {kind} {}", service.name, key.1)
             } else {
                 format!("there is no service {:?}", service.name)
             }
         });
         let answering = answering.unwrap_or_default();
-        let endpoints = answering.endpoints.into_iter();
+        let tls = self.policies.at(service, &answering.port).transpose();
+        // Who wants TLS does not want to be asked without it.
+        let endpoints = answering.endpoints.into_iter().filter(|_| tls.is_ok());
         let backend = Arc::new(Backend {
             name: format!("{service}:{}", key.1),
-            protocol: Protocol::named(answering.protocol.as_deref()),
+            protocol: backend::Protocol::named(answering.protocol.as_deref()),
+            proxy_protocol: answering.proxy_protocol,
             endpoints: endpoints.map(|at| self.endpoints.at(at)).collect(),
+            tls: tls.ok().flatten(),
         });
         let made = (backend, problem);
         self.known.insert(key, made.clone());

@@ -8,11 +8,14 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use viaduct_kubernetes::{GATEWAY_NAME, Gateway, OF_GATEWAY, ObjectName, POOL, Service, Written};
+use viaduct_kubernetes::{
+    GATEWAY_NAME, Gateway, OF_GATEWAY, ObjectName, POOL, Protocol, Service, Written,
+};
 
 use super::Making;
 use super::listeners::Served;
 use super::references::Refusal;
+use crate::table::Speaks;
 
 /// Where it may be listened for Gateways.
 const TARGETS: RangeInclusive<u16> = 20_000..=20_999;
@@ -50,11 +53,17 @@ pub(super) fn wanted_addresses(gateway: &Gateway) -> Vec<&str> {
     addresses.filter(|it| !it.is_empty()).collect()
 }
 
-/// The ports of a Gateway that clients are to reach.
-fn ports(served: &Served<'_>) -> BTreeSet<u16> {
+/// The ports of a Gateway that clients are to reach, each with whether it is one of UDP.
+fn reached(served: &Served<'_>) -> BTreeSet<(u16, bool)> {
     let listeners = served.listeners.iter();
     let listeners = listeners.filter(|it| it.refused.is_none() && served.refused.is_none());
-    listeners.map(|it| it.asked.port).collect()
+    let ports = listeners.map(|it| (it.asked.port, it.speaks == Speaks::Udp));
+    ports.collect()
+}
+
+/// The numbers of these. TCP and UDP lead to the same place.
+fn ports(served: &Served<'_>) -> BTreeSet<u16> {
+    reached(served).into_iter().map(|(port, _)| port).collect()
 }
 
 impl Making<'_> {
@@ -121,7 +130,8 @@ impl Making<'_> {
             let name = self.service_name(served);
             if served.refused.is_none()
                 && self.service(served).is_none_or(|it| {
-                    it.gateway != Some(served.gateway.generation) || targets_differ(&it, &targets)
+                    it.gateway != Some(served.gateway.generation)
+                        || targets_differ(&it, &reached(served), &targets)
                 })
             {
                 let program = &*self.options.service.name;
@@ -185,8 +195,15 @@ fn targets(service: &Service) -> BTreeMap<u16, u16> {
     targets.filter(|(_, at)| TARGETS.contains(at)).collect()
 }
 
-fn targets_differ(service: &Service, wanted: &BTreeMap<u16, u16>) -> bool {
-    service.ports.len() != wanted.len() || targets(service) != *wanted
+fn targets_differ(
+    service: &Service,
+    reached: &BTreeSet<(u16, bool)>,
+    wanted: &BTreeMap<u16, u16>,
+) -> bool {
+    let ports = service.ports.iter();
+    let ports = ports.map(|it| (it.port, it.protocol == Protocol::Udp));
+    let reached = reached.iter().filter(|(port, _)| wanted.contains_key(port));
+    !reached.copied().eq(ports.collect::<BTreeSet<_>>()) || targets(service) != *wanted
 }
 
 /// A service for a Gateway, which leads to the pods of a program.
@@ -211,8 +228,15 @@ fn service(
     if !addresses.is_empty() {
         annotations.insert(ADDRESSES.to_owned(), addresses.join(","));
     }
-    let ports = targets.iter().map(|(port, target)| {
-        json!({ "name": format!("port-{port}"), "protocol": "TCP", "port": port, "targetPort": target })
+    let ports = reached(served);
+    let ports = ports.iter().filter_map(|(port, is_udp)| {
+        let (ending, protocol) = if *is_udp {
+            ("-udp", "UDP")
+        } else {
+            ("", "TCP")
+        };
+        let (name, target) = (format!("port-{port}{ending}"), targets.get(port)?);
+        Some(json!({ "name": name, "protocol": protocol, "port": port, "targetPort": target }))
     });
     // Who wants certain addresses is to be reached at no others.
     let family = |it: &&str| if it.contains(':') { "IPv6" } else { "IPv4" };

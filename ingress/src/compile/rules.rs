@@ -1,5 +1,6 @@
 //! What rules of routes say, as the table has it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +41,8 @@ pub(super) struct Rules<'a, 'b> {
     pub(super) route: &'a ObjectName,
     pub(super) grants: &'a Grants<'a>,
     pub(super) backends: &'a mut Backends<'b>,
+    /// All services that it names and may use.
+    pub(super) services: BTreeSet<ObjectName>,
     /// What is not served, of each rule the first.
     pub(super) unsupported: Vec<String>,
     /// The first thing that it refers to in vain.
@@ -179,8 +182,11 @@ impl Rules<'_, '_> {
         let service = self.grants.resolve(of, "Service", parts, "InvalidKind");
         let found = service.and_then(|service| {
             let port = TargetPort::Number(asked.port.unwrap_or_default());
-            match self.backends.at(&service, &port) {
-                (backend, None) => Ok(backend),
+            match self.backends.at(&service, &port, self.kind == Kind::Udp) {
+                (backend, None) => {
+                    self.services.insert(service);
+                    Ok(backend)
+                }
                 (_, Some(why)) => Err(Refusal::new("BackendNotFound", why)),
             }
         });

@@ -23,7 +23,10 @@ fn options() -> Options {
         https: 443,
         redirect: true,
         trusted: Vec::new(),
+        telling: Vec::new(),
+        forwarded: false,
         connections: 1,
+        client_timeout: std::time::Duration::ZERO,
         log: false,
     }
 }
@@ -501,4 +504,171 @@ fn a_gateway_with_certain_addresses_is_reached_at_no_others() {
         let spec = &with(any)["spec"];
         assert_eq!(spec["ipFamilyPolicy"], "PreferDualStack", "{any}");
     }
+}
+
+/// A certificate of an authority, which nobody has the key of.
+const AUTHORITY: &str = include_str!("authority.pem");
+
+#[test]
+fn policies_for_services_learn_what_has_become_of_them() {
+    let policy = |name: &str, target: &str, authorities: &str| {
+        format!(
+            "{{apiVersion: gateway.networking.k8s.io/v1, kind: BackendTLSPolicy, metadata: {{name: {name}, namespace: shop, generation: 4}}, \
+             spec: {{targetRefs: [{{group: '', kind: Service, {target}}}], validation: {{hostname: web.example, {authorities}}}}}}}\n---\n"
+        )
+    };
+    let by = |kind: &str, name: &str| {
+        format!("caCertificateRefs: [{{group: '', kind: {kind}, name: {name}}}]")
+    };
+    let known = by("ConfigMap", "known");
+    let service = |name: &str| {
+        format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, namespace: shop}}, spec: {{ports: [{{name: a, port: 1}}, {{name: b, port: 2}}]}}}}\n---\n"
+        )
+    };
+    let config_map = json!({
+        "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "known", "namespace": "shop" }, "data": { "ca.crt": AUTHORITY },
+    });
+    let services = ["one", "two", "three", "four", "five"];
+    let backends = services.map(|it| format!("{{name: {it}, port: 1}}, {{name: {it}, port: 2}}"));
+    let rule = format!(
+        "parentRefs: [{{name: edge}}], rules: [{{backendRefs: [{}]}}]",
+        backends.join(", ")
+    );
+    let objects = [
+        format!("{config_map}\n---\n"),
+        gateway("edge", "{name: http, port: 80, protocol: HTTP}"),
+        route("all", &rule),
+        services.map(service).concat(),
+        policy("a-first", "name: one", &known),
+        policy("b-second", "name: one", &known),
+        policy("c-port", "name: one, sectionName: a", &known),
+        policy("lost", "name: two", &by("ConfigMap", "unknown")),
+        policy("kind", "name: three", &by("Secret", "known")),
+        policy(
+            "named",
+            "name: four",
+            "wellKnownCACertificates: example/own",
+        ),
+        policy("unused", "name: web", &known),
+    ];
+    let compiled = compile(&objects.concat());
+    for (name, accepted, resolved) in [
+        ("a-first", "True Accepted", "True ResolvedRefs"),
+        ("b-second", "False Conflicted", "True ResolvedRefs"),
+        ("c-port", "True Accepted", "True ResolvedRefs"),
+        (
+            "lost",
+            "False NoValidCACertificate",
+            "False InvalidCACertificateRef",
+        ),
+        ("kind", "False NoValidCACertificate", "False InvalidKind"),
+        ("named", "False Invalid", "True ResolvedRefs"),
+    ] {
+        let told = told(&compiled, Written::BackendTlsPolicy, name);
+        let ancestor = &told["ancestors"][0];
+        assert_eq!(ancestor["ancestorRef"]["name"], "edge", "{name}: {told}");
+        let said = (says(ancestor, "Accepted"), says(ancestor, "ResolvedRefs"));
+        assert_eq!(said, (accepted.to_owned(), resolved.to_owned()), "{name}");
+    }
+    let unused = (Written::BackendTlsPolicy, name("shop", "unused"));
+    assert!(!compiled.lacking.contains_key(&unused));
+}
+
+#[test]
+fn sets_of_listeners_learn_what_has_become_of_them() {
+    let set = |name: &str, namespace: &str, listeners: &str| {
+        format!(
+            "{{apiVersion: gateway.networking.k8s.io/v1, kind: ListenerSet, metadata: {{name: {name}, namespace: {namespace}, generation: 5}}, \
+             spec: {{parentRef: {{name: edge, namespace: shop}}, listeners: [{listeners}]}}}}\n---\n"
+        )
+    };
+    let http = |name: &str, port: u16, host: &str| {
+        format!("{{name: {name}, port: {port}, protocol: HTTP, hostname: {host}}}")
+    };
+    let (a, b, c, d) = (
+        http("a", 80, "a.example"),
+        http("b", 80, "b.example"),
+        http("c", 8080, "c.example"),
+        http("d", 8080, "d.example"),
+    );
+    let tcp = "{name: tcp, port: 80, protocol: TCP}";
+    let secret = "{name: tls, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: x, namespace: bank}]}}";
+    let edge = gateway("edge", &a).replace(
+        "listeners:",
+        "allowedListeners: {namespaces: {from: Same}}, listeners:",
+    );
+    let to_set = "parentRefs: [{kind: ListenerSet, name: one}], rules: [{backendRefs: [{name: web, port: 80}]}]";
+    let to_both = "parentRefs: [{name: edge}], rules: [{backendRefs: [{name: web, port: 80}]}]";
+    let service = "{apiVersion: v1, kind: Service, metadata: {name: edge-uid-of-edge, namespace: viaduct, \
+        annotations: {viaduct/gateway-generation: '3'}}, spec: {ports: [{port: 80, targetPort: 20000}, {port: 8080, targetPort: 20001}]}, \
+        status: {loadBalancer: {ingress: [{ip: 192.0.2.1}]}}}\n---\n";
+    let objects = [
+        edge,
+        service.to_owned(),
+        set("one", "shop", &[&*a, &*b, &*c].join(", ")),
+        set("two", "shop", &[&*b, tcp].join(", ")),
+        set("with-tcp", "shop", &[tcp, &*d].join(", ")),
+        set("unknown-secret", "shop", secret),
+        set("elsewhere", "bank", &c),
+        route("set", to_set),
+        route("gateway", to_both),
+    ];
+    let compiled = compile(&objects.concat());
+    let told_to =
+        |namespace: &str, of: &str| &compiled.lacking[&(Written::ListenerSet, name(namespace, of))];
+    for (namespace, of, accepted, programmed) in [
+        ("shop", "one", "True ListenersNotValid", "True Programmed"),
+        (
+            "shop",
+            "two",
+            "False ListenersNotValid",
+            "False ListenersNotValid",
+        ),
+        (
+            "shop",
+            "with-tcp",
+            "True ListenersNotValid",
+            "True Programmed",
+        ),
+        (
+            "shop",
+            "unknown-secret",
+            "False ListenersNotValid",
+            "False ListenersNotValid",
+        ),
+        ("bank", "elsewhere", "False NotAllowed", "False NotAllowed"),
+    ] {
+        let told = told_to(namespace, of);
+        let said = [says(told, "Accepted"), says(told, "Programmed")];
+        assert_eq!(said, [accepted, programmed], "{of}");
+    }
+    let listener =
+        |of: &str, place: usize, what: &str| says(&told_to("shop", of)["listeners"][place], what);
+    for what in ["Accepted", "Programmed"] {
+        assert_eq!(listener("one", 0, what), "False HostnameConflict");
+        assert_eq!(listener("two", 1, what), "False ProtocolConflict");
+    }
+    assert_eq!(listener("one", 1, "Programmed"), "True Programmed");
+    assert_eq!(
+        listener("unknown-secret", 0, "ResolvedRefs"),
+        "False RefNotPermitted"
+    );
+    assert_eq!(
+        told(&compiled, Written::Gateway, "edge")["attachedListenerSets"],
+        2
+    );
+    let source = |port, host| find(&compiled, port, host, "/").map(|it| it.source.to_string());
+    assert_eq!(
+        source(20_000, "a.example").as_deref(),
+        Some("HTTPRoute shop/gateway")
+    );
+    assert_eq!(
+        source(20_000, "b.example").as_deref(),
+        Some("HTTPRoute shop/set")
+    );
+    assert_eq!(
+        source(20_001, "c.example").as_deref(),
+        Some("HTTPRoute shop/set")
+    );
 }

@@ -4,18 +4,19 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 use viaduct_kubernetes::{
-    ClassStatus, Condition, GATEWAY_API, GatewayClass, GatewayStatus, ListenerStatus, ObjectName,
-    ParentStatus, RouteKind, StatusAddress, Written,
+    ClassStatus, Condition, GATEWAY_API, GatewayClass, GatewayStatus, ListenerSetStatus,
+    ListenerStatus, ObjectName, ParentStatus, RouteKind, StatusAddress, Written,
 };
 
-use super::listeners::{Listener, Served};
+use super::listeners::{Listener, Owner, Served};
 use super::ports::wanted_addresses;
 use super::references::Refusal;
 use super::{GATEWAY_CONTROLLER, Making};
-use crate::table::Speaks;
 
 /// What Gateways can do beside what all have to, as the API names it, in order.
-const FEATURES: [&str; 37] = [
+const FEATURES: [&str; 41] = [
+    "BackendTLSPolicy",
+    "BackendTLSPolicySANValidation",
     "GRPCRoute",
     "GRPCRouteNamedRouteRule",
     "Gateway",
@@ -48,11 +49,13 @@ const FEATURES: [&str; 37] = [
     "HTTPRouteRequestTimeout",
     "HTTPRouteResponseHeaderModification",
     "HTTPRouteSchemeRedirect",
+    "ListenerSet",
     "ReferenceGrant",
     "TCPRoute",
     "TLSRoute",
     "TLSRouteModeMixed",
     "TLSRouteModeTerminate",
+    "UDPRoute",
 ];
 
 /// The conditions that are said here; others are somebody else's.
@@ -148,32 +151,47 @@ impl Making<'_> {
         }
     }
 
-    pub(super) fn tell_gateway(&mut self, served: &Served<'_>) {
+    /// Why clients cannot reach a Gateway, if that is so.
+    fn unreached(&self, served: &Served<'_>) -> Option<Refusal> {
         let gateway = served.gateway;
-        let service = self.service(served);
-        let balanced = service.map_or_else(Vec::new, |it| it.balanced.clone());
-        let addresses: Vec<_> = balanced.iter().map(ToString::to_string).collect();
+        let balanced = self.addresses(served);
         // An address of IPv6 can be written in several ways.
         let is_there = |it: &&str| it.parse().is_ok_and(|it: IpAddr| balanced.contains(&it));
         let wanted = wanted_addresses(gateway).into_iter();
         let missing: Vec<_> = wanted.filter(|it| !is_there(it)).collect();
-        let unreached = if served.refused.is_some() {
+        if served.refused.is_some() {
             Some(Refusal::new("Invalid", "the Gateway is not accepted"))
         } else if !missing.is_empty() {
             let text = format!("its service does not get {}", missing.join(" and "));
             Some(Refusal::new("AddressNotUsable", text))
-        } else if addresses.is_empty() {
+        } else if balanced.is_empty() {
             let text = "its service has no address yet; see `kubectl describe service`";
             Some(Refusal::new("AddressNotAssigned", text))
         } else {
             None
-        };
+        }
+    }
+
+    fn addresses(&self, served: &Served<'_>) -> Vec<IpAddr> {
+        let service = self.service(served);
+        service.map_or_else(Vec::new, |it| it.balanced.clone())
+    }
+
+    pub(super) fn tell_gateway(&mut self, served: &Served<'_>) {
+        let gateway = served.gateway;
+        let unreached = self.unreached(served);
         let conditions = Conditions::new(
             &gateway.status.conditions,
             gateway.generation,
             self.corrects,
         );
-        let some_refused = served.listeners.iter().any(|it| it.refused.is_some());
+        let own = || (served.listeners.iter()).filter(|it| it.owner == Owner::Gateway);
+        let some_refused = own().any(|it| it.refused.is_some());
+        let sets = served.sets.iter().filter(|it| it.refused.is_none()).count();
+        let sets = if served.refused.is_some() { 0 } else { sets };
+        // Earlier releases of the API have no such field.
+        let has_sets = gateway.spec.allowed_listeners.is_some()
+            || gateway.status.attached_listener_sets.is_some();
         let conditions = match &served.refused {
             None if some_refused => {
                 let text = "some of its listeners are not served";
@@ -182,33 +200,82 @@ impl Making<'_> {
             refused => conditions.unless("Accepted", refused.as_ref()),
         };
         let status = GatewayStatus {
-            addresses: (addresses.into_iter())
-                .map(|value| StatusAddress {
+            addresses: (self.addresses(served).iter())
+                .map(|it| StatusAddress {
                     r#type: "IPAddress".to_owned(),
-                    value,
+                    value: it.to_string(),
                 })
                 .collect(),
             conditions: conditions.unless("Programmed", unreached.as_ref()).done(),
-            listeners: (served.listeners.iter())
-                .map(|it| status_of(served, it, self.corrects))
+            listeners: own()
+                .map(|it| {
+                    let known = (&gateway.status.listeners[..], gateway.generation);
+                    status_of(served, it, known, self.corrects)
+                })
                 .collect(),
+            attached_listener_sets: has_sets.then_some(sets),
         };
         if status != gateway.status {
             self.tell(Written::Gateway, served.name, json!(status));
         }
     }
+
+    /// Tells those who add listeners to a Gateway what has become of these.
+    pub(super) fn tell_sets(&mut self, served: &Served<'_>) {
+        let unreached = self.unreached(served).map(|it| {
+            let text = format!("the Gateway is not reached: {}", it.text);
+            Refusal::new("ParentNotProgrammed", text)
+        });
+        let parent = served.refused.as_ref();
+        let parent =
+            parent.map(|_| Refusal::new("ParentNotAccepted", "the Gateway is not accepted"));
+        for set in &served.sets {
+            let (known, generation) = (&set.object.status, set.object.generation);
+            let own = served.listeners.iter();
+            let own = own.filter(|it| it.owner == Owner::ListenerSet && it.of == set.name);
+            let own: Vec<_> = own.collect();
+            let refused = parent.as_ref().or(set.refused.as_ref());
+            let conditions = Conditions::new(&known.conditions, generation, self.corrects);
+            let conditions = if refused.is_none() && own.iter().any(|it| it.is_useless()) {
+                let text = "some of its listeners are not served";
+                conditions.say("Accepted", true, "ListenersNotValid", text)
+            } else {
+                conditions.unless("Accepted", refused)
+            };
+            let mut open = own.iter().filter(|it| it.refused.is_none());
+            let closed = open.find_map(|it| it.at.as_ref().err());
+            let unready = refused.or(unreached.as_ref()).or(closed);
+            let listeners = own.iter().map(|it| {
+                let known = (&known.listeners[..], generation);
+                status_of(served, it, known, self.corrects)
+            });
+            let status = ListenerSetStatus {
+                conditions: conditions.unless("Programmed", unready).done(),
+                listeners: listeners.collect(),
+            };
+            if status != *known {
+                self.tell(Written::ListenerSet, set.name, json!(status));
+            }
+        }
+    }
 }
 
-fn status_of(served: &Served<'_>, listener: &Listener<'_>, corrects: bool) -> ListenerStatus {
+/// `known` is what the listener's owner has been told, and its generation.
+fn status_of(
+    served: &Served<'_>,
+    listener: &Listener<'_>,
+    (known, generation): (&[ListenerStatus], i64),
+    corrects: bool,
+) -> ListenerStatus {
     let name = &listener.asked.name;
-    let mut known = served.gateway.status.listeners.iter();
-    let known = known.find(|it| it.name == *name);
+    let known = known.iter().find(|it| it.name == *name);
     let known = known.map_or(&[][..], |it| &it.conditions);
-    let is_useless = listener.kinds.is_empty()
-        || listener.speaks == Speaks::Https && listener.certificate.is_none();
+    let is_set = listener.owner == Owner::ListenerSet;
     let invalid = Refusal::new("Invalid", "it is not served");
     let unready = match &listener.at {
-        _ if listener.refused.is_some() || served.refused.is_some() || is_useless => Some(&invalid),
+        // The API wants the reason here, too, where others have gone before.
+        _ if listener.conflicts && is_set => listener.refused.as_ref(),
+        _ if served.refused.is_some() || listener.is_useless() => Some(&invalid),
         Ok(_) => None,
         Err(refusal) => Some(refusal),
     };
@@ -216,7 +283,7 @@ fn status_of(served: &Served<'_>, listener: &Listener<'_>, corrects: bool) -> Li
         Some(refusal) if listener.conflicts => refusal.reason,
         _ => "NoConflicts",
     };
-    let conditions = Conditions::new(known, served.gateway.generation, corrects)
+    let conditions = Conditions::new(known, generation, corrects)
         .unless("Accepted", listener.refused.as_ref())
         .unless("Programmed", unready)
         .unless("ResolvedRefs", listener.unresolved.as_ref())

@@ -105,6 +105,11 @@ pub(crate) fn attach(
     qdisc: bool,
 ) -> io::Result<Filter> {
     let made = qdisc && make_qdisc(ifindex)?;
+    if !has_side(ifindex, side)? {
+        return Err(io::Error::other(
+            "it has an ingress qdisc; replace that with clsact, which has an egress side, too",
+        ));
+    }
     let mut there = on(ifindex).into_iter();
     // Whichever of them goes last takes the qdisc along.
     let with = made || there.any(|it| it.owner() == owner && it.name.ends_with(WITH_QDISC));
@@ -142,6 +147,18 @@ fn make_qdisc(ifindex: u32) -> io::Result<bool> {
         Err(e) if e.raw_os_error() == Some(libc::EEXIST) => Ok(false),
         done => done.map(|()| true),
     }
+}
+
+/// False for the egress side of a device with the older qdisc `ingress` in the place of clsact. The kernel takes either side for
+/// ingress there (`ingress_tcf_block`, Linux `net/sched/sch_ingress.c`).
+fn has_side(ifindex: u32, side: Side) -> io::Result<bool> {
+    if side == Side::Ingress {
+        return Ok(true);
+    }
+    let ask = Message::new(libc::RTM_GETQDISC, ACKED, &qdisc(ifindex))
+        .attribute(libc::TCA_KIND, &text("clsact"));
+    let answer = ask.send(&mut rtnetlink()?);
+    Ok(!answer.is_err_and(|e| e.raw_os_error() == Some(libc::EINVAL)))
 }
 
 /// Every Viaduct's on a side of a device.
@@ -203,7 +220,11 @@ fn remove_unused_qdisc(ifindex: u32) -> io::Result<()> {
 /// Messages about all filters on one side of a device; each priority has one of its own, without options.
 fn filters(ifindex: u32, side: Side) -> io::Result<Vec<Vec<u8>>> {
     let place = tcmsg(ifindex, 0, side.parent(), 0);
-    Message::dump(libc::RTM_GETTFILTER, &place, &mut rtnetlink()?)
+    let mut all = Message::dump(libc::RTM_GETTFILTER, &place, &mut rtnetlink()?)?;
+    if !all.is_empty() && !has_side(ifindex, side)? {
+        all.clear();
+    }
+    Ok(all)
 }
 
 fn read(message: &[u8], side: Side) -> Option<Filter> {

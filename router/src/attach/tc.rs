@@ -21,6 +21,9 @@ use crate::pins::{owner, pinned_programs};
 
 /// The program where the kernel sends to pods and other nodes.
 const SENT: &str = "viaduct_tc_sent";
+/// The programs at an isolated pod that the kernel alone carries.
+const FROM_ISOLATED: &str = "viaduct_tc_from_isolated";
+const TO_ISOLATED: &str = "viaduct_tc_to_isolated";
 /// How many filters are looked at in a second.
 const FILTERS_AT_ONCE: usize = 16;
 
@@ -96,30 +99,56 @@ impl Pinholes {
 
     /// Has the connections be followed that the kernel translates and sends to a device. Without clsact they are not.
     pub(crate) fn follow_translated(&mut self, ifindex: u32) {
-        self.follow(SENT, ifindex);
+        let _ = self.attach_egress(SENT, ifindex);
     }
 
     /// Has answers be seen that the kernel translates back and sends to the underlay.
     pub(crate) fn follow_returned(&mut self, underlay: u32) {
-        self.follow("viaduct_tc_left", underlay);
+        let _ = self.attach_egress("viaduct_tc_left", underlay);
     }
 
-    fn follow(&mut self, program: &str, ifindex: u32) {
+    /// Attaches a program where the kernel sends to a device, unless one is there.
+    fn attach_egress(&mut self, program: &str, ifindex: u32) -> Result<(), AttachError> {
         let place = (At::Sent, ifindex);
         if self.links.contains_key(&place) || self.inherit_filter(program, place) {
-            return;
+            return Ok(());
         }
-        if let Ok(filter) = self.attach_filter(program, place, true) {
-            let attachment = Attachment {
-                held: Held::Filter(filter),
-                program: program.to_owned(),
-                origin: Origin::New,
-            };
-            self.links.insert(place, attachment);
-        }
+        let attachment = Attachment {
+            held: Held::Filter(self.attach_filter(program, place, true)?),
+            program: program.to_owned(),
+            origin: Origin::New,
+        };
+        self.links.insert(place, attachment);
+        Ok(())
     }
 
-    /// The devices where they are. While a predecessor's programs still see the answers, those that it followed count.
+    /// Gives these devices a hook on both sides, and detaches the interlock's own programs from all others. Returns the first error.
+    pub(crate) fn hook_interlocked(&mut self, wanted: &BTreeSet<u32>) -> Result<(), RouterError> {
+        let hooks = self.links.iter();
+        let hooked = hooks.filter(|(_, hook)| hook.program == FROM_ISOLATED);
+        let hooked: BTreeSet<u32> = hooked.map(|(&(_, ifindex), _)| ifindex).collect();
+        for &ifindex in hooked.difference(wanted) {
+            self.detach(ifindex);
+        }
+        let mut done = Ok(());
+        for &ifindex in wanted {
+            done = done.and(self.hook_isolated(ifindex));
+        }
+        done
+    }
+
+    /// The hooks of an attached port have the interlock in them, and stay.
+    fn hook_isolated(&mut self, ifindex: u32) -> Result<(), RouterError> {
+        if !self.links.contains_key(&(At::Tc, ifindex)) {
+            self.attach_tc(FROM_ISOLATED, &name_of(ifindex), ifindex, true)?;
+        }
+        self.attach_egress(TO_ISOLATED, ifindex).map_err(|e| {
+            let doing = format!("cannot attach a tc program to {}", name_of(ifindex));
+            RouterError::new(doing, e.text())
+        })
+    }
+
+    /// The devices where translated connections are followed. While a predecessor's programs still see the answers, those that it followed count.
     pub(crate) fn followed(&self) -> BTreeSet<u32> {
         let waits = self.links.values().any(|it| it.origin == Origin::Waiting);
         let counts =

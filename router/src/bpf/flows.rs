@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use aya::{Ebpf, Pod};
 
-use super::maps::Entries;
-use super::mirror::Table;
+use super::maps::{Entries, Then};
 use crate::ends::{Ends, unmapped};
 use crate::error::RouterError;
 
@@ -18,7 +17,7 @@ const AT_ONCE: usize = 4096;
 
 /// Why hooks have dropped a packet, by the number of their outcome (`enum outcome` of `rules.h`, and `TRUNK_FULL` of `trunk.h`), as
 /// `viaduct drops` names it.
-const OUTCOMES: [&str; 14] = [
+const OUTCOMES: [&str; 15] = [
     "redirected",
     "passed",
     "stale",
@@ -32,6 +31,7 @@ const OUTCOMES: [&str; 14] = [
     "malformed",
     "foreign-mac",
     "port-gone",
+    "no-policy-rules",
     "trunk-full",
 ];
 
@@ -186,7 +186,7 @@ impl FlowKey {
     }
 }
 
-/// What a flow has had so far, in one direction.
+/// What a flow has had since it was read last, in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlowCounts {
     /// Packets as they are on the wire: of what is merged, its segments.
@@ -197,6 +197,8 @@ pub struct FlowCounts {
     pub first: u64,
     /// The same of the last, some milliseconds early.
     pub last: u64,
+    /// When a SYN was sent behind which nothing has come yet, like `first`.
+    pub opened: Option<u64>,
     /// From the last SYN to what was sent next: of the end that begins a connection, the round trip.
     pub round_trip: Option<Duration>,
     /// All flags that TCP has had.
@@ -213,6 +215,7 @@ impl From<&Counts> for FlowCounts {
             bytes: counts.bytes,
             first: counts.first,
             last: counts.last.max(counts.first),
+            opened: (counts.opened != 0).then_some(counts.opened),
             round_trip: (!round_trip.is_zero()).then_some(round_trip),
             flags: counts.flags,
             carrier: Carrier::of(counts.tier),
@@ -236,15 +239,17 @@ impl FlowTable {
         })
     }
 
-    /// Reads all flows: what each has had since it began.
+    /// Takes all flows: what each has had since it was taken last. A packet that a hook is counting at that moment may be lost.
     ///
     /// # Errors
-    /// The kernel's; some flows may have been read.
-    pub(crate) fn read(&mut self, mut each: impl FnMut(&FlowKey, &FlowCounts)) -> io::Result<()> {
+    /// The kernel's; some flows may have been taken.
+    pub(crate) fn take(&mut self, mut each: impl FnMut(&FlowKey, &FlowCounts)) -> io::Result<()> {
         let (keys, counts) = (&mut self.keys, &mut self.counts);
         let mut at = None;
         loop {
-            let more = self.entries.batch(&mut at, AT_ONCE, keys, counts)?;
+            let more = self
+                .entries
+                .batch(Then::Leave, &mut at, AT_ONCE, keys, counts)?;
             for (key, counts) in keys.iter().zip(counts.iter()) {
                 each(key, &counts.into());
             }
@@ -252,12 +257,6 @@ impl FlowTable {
                 return Ok(());
             }
         }
-    }
-
-    /// Makes room where a flow has ended.
-    pub(crate) fn forget(&mut self, key: &FlowKey) {
-        // It may have made room itself.
-        let _ = self.entries.delete(key);
     }
 }
 

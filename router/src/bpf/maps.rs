@@ -58,6 +58,14 @@ enum Call {
     Delete = 3,
     NextKey = 4,
     LookupBatch = 24,
+    LookupAndDeleteBatch = 25,
+}
+
+/// What becomes of entries that are read.
+#[derive(Clone, Copy)]
+pub(super) enum Then {
+    Stay,
+    Leave,
 }
 
 fn address<T>(of: Option<*const T>) -> u64 {
@@ -249,18 +257,23 @@ impl<K: Pod, V: Pod> Entries<K, V> {
         Ok(none_if_missing(found)?.map(|()| unsafe { value.assume_init() }))
     }
 
-    /// Reads the next entries of a hash into both lists, up to so many; whether there are more. `at` says where, and is none at the
-    /// beginning.
+    /// Reads the next entries of a hash into both lists, up to so many, and may take them out of it; whether there are more. `at` says
+    /// where, and is none at the beginning.
     ///
     /// # Errors
     /// The kernel's.
     pub(super) fn batch(
         &self,
+        then: Then,
         at: &mut Option<u32>,
         most: usize,
         keys: &mut Vec<K>,
         values: &mut Vec<V>,
     ) -> io::Result<bool> {
+        let call = match then {
+            Then::Stay => Call::LookupBatch,
+            Then::Leave => Call::LookupAndDeleteBatch,
+        };
         keys.clear();
         values.clear();
         keys.reserve(most);
@@ -281,7 +294,7 @@ impl<K: Pod, V: Pod> Entries<K, V> {
         let result = unsafe {
             libc::syscall(
                 libc::SYS_bpf,
-                Call::LookupBatch as libc::c_long,
+                call as libc::c_long,
                 &raw mut batch,
                 size_of::<Batch>(),
             )
@@ -393,6 +406,8 @@ pub(super) struct Maps {
     pub(super) trunk_slots: Mapped<u32, u32>,
     /// The kernel's VXLAN devices, by the family of their underlay.
     pub(super) overlays: Mapped<u32, u32>,
+    /// The interfaces of isolated pods, by index.
+    pub(super) interlocked: Mapped<u32, u32>,
 }
 
 impl Maps {
@@ -410,10 +425,11 @@ impl Maps {
             trunks: Mirrored::new("trunks", Entries::of(ebpf, "trunks")?),
             trunk_slots: Mirrored::new("trunk_slots", Entries::of(ebpf, "trunk_slots")?),
             overlays: Mirrored::new("overlays", Entries::of(ebpf, "overlays")?),
+            interlocked: Mirrored::new("interlocked", Entries::of(ebpf, "interlocked")?),
         })
     }
 
-    fn all(&self) -> [&dyn Repair; 12] {
+    fn all(&self) -> [&dyn Repair; 13] {
         [
             &self.sockets,
             &self.devices,
@@ -427,12 +443,13 @@ impl Maps {
             &self.trunks,
             &self.trunk_slots,
             &self.overlays,
+            &self.interlocked,
         ]
     }
 
     /// Does what could not be done so far, and repairs what somebody else has changed: how many entries.
     pub(super) fn repair(&mut self) -> usize {
-        let all: [&mut dyn Repair; 12] = [
+        let all: [&mut dyn Repair; 13] = [
             &mut self.sockets,
             &mut self.devices,
             &mut self.sources,
@@ -445,6 +462,7 @@ impl Maps {
             &mut self.trunks,
             &mut self.trunk_slots,
             &mut self.overlays,
+            &mut self.interlocked,
         ];
         all.into_iter().map(Repair::repair).sum()
     }

@@ -31,8 +31,8 @@ use aya::util::KernelVersion;
 use aya::{Btf, Ebpf, EbpfLoader};
 use viaduct_encap::Vni;
 use viaduct_fib::{
-    ANSWER_MARK, CHECKED_MARK, MAYBE_ANSWER_MARK, PERMITTED_MARK, RETURNED_MARK, SERVED_MARK,
-    TRANSLATED_MARK,
+    ANSWER_MARK, CHECKED_MARK, JUDGED_PRIORITY, KNOWN_MARK, MAYBE_ANSWER_MARK, PERMITTED_MARK,
+    RETURNED_MARK, SERVED_MARK, TRANSLATED_MARK,
 };
 
 pub(crate) use self::dsr::{DsrProgram, PART, Part, TableOf};
@@ -133,9 +133,11 @@ impl Load<'_> {
             .override_global("reads_kernel", &u32::from(self.reads_kernel), true)
             .override_global("has_5_13", &u32::from(is_since(5, 13)), true)
             .override_global("checked_mark", &CHECKED_MARK, true)
+            .override_global("known_mark", &KNOWN_MARK, true)
             .override_global("translated_mark", &TRANSLATED_MARK, true)
             .override_global("answer_mark", &ANSWER_MARK, true)
             .override_global("permitted_mark", &PERMITTED_MARK, true)
+            .override_global("judged_priority", &JUDGED_PRIORITY, true)
             .override_global("maybe_mark", &MAYBE_ANSWER_MARK, true)
             .override_global("served_mark", &SERVED_MARK, true)
             .override_global("returned_mark", &RETURNED_MARK, true)
@@ -205,11 +207,11 @@ pub(crate) fn chain(e: &dyn std::error::Error) -> String {
 impl Pinholes {
     /// Loads the programs. `slots` is the size of the socket map; `pins` a
     /// folder in a BPF filesystem, made if missing. Without `settled`, hooks carry nothing themselves; without `flows`, they count
-    /// none.
+    /// none. The programs named in `unused` are left out, which saves the verifier's time.
     pub(crate) fn load(
         pins: &Path,
-        slots: u32,
-        workers: u32,
+        unused: &[&str],
+        (slots, workers): (u32, u32),
         heartbeat_timeout: Duration,
         fail_closed: bool,
         settled: bool,
@@ -234,7 +236,7 @@ impl Pinholes {
                 },
                 reads_kernel,
             };
-            Self::load_into(pins, &load)
+            Self::load_into(pins, &load, unused)
         };
         let mut loaded = load(reads_kernel);
         if loaded.is_err() && reads_kernel {
@@ -246,7 +248,7 @@ impl Pinholes {
         loaded
     }
 
-    fn load_into(pins: &Path, load: &Load<'_>) -> Result<Self, RouterError> {
+    fn load_into(pins: &Path, load: &Load<'_>, unused: &[&str]) -> Result<Self, RouterError> {
         fs::create_dir_all(pins).map_err(|e| {
             RouterError::new(
                 format!("cannot make {}", pins.display()),
@@ -280,6 +282,7 @@ impl Pinholes {
         };
         for (name, program) in pinholes.ebpf.programs_mut() {
             let loaded = match program {
+                _ if unused.contains(&name) => Ok(()),
                 Program::Xdp(program) => program.load(),
                 Program::SchedClassifier(program) => program.load(),
                 _ => Ok(()),
@@ -334,6 +337,16 @@ impl Pinholes {
     pub(crate) fn set_policies(&mut self, number: u32) -> Result<(), RouterError> {
         let set = self.policies.put(&0, &number);
         set.map_err(|e| failed("cannot tell hooks of other network policies")(e.to_string()))
+    }
+
+    /// Tells the programs which interfaces are interlocked.
+    pub(crate) fn set_interlocked(
+        &mut self,
+        interfaces: &BTreeSet<u32>,
+    ) -> Result<(), RouterError> {
+        let wanted = interfaces.iter().map(|&it| (it, 1)).collect();
+        let doing = "cannot tell hooks which pods are isolated";
+        self.maps.interlocked.replace(wanted, doing)
     }
 
     /// What is wrong with the programs' maps.

@@ -35,6 +35,8 @@ pub struct Outcomes {
     pub foreign_mac: u64,
     /// Dropped: a worker's packet to a port that had gone.
     pub port_gone: u64,
+    /// Dropped: a packet to an isolated pod that the firewall table has not judged.
+    pub unjudged: u64,
 }
 
 impl Pinholes {
@@ -58,6 +60,7 @@ impl Pinholes {
             malformed: n(10),
             foreign_mac: n(11),
             port_gone: n(12),
+            unjudged: n(13),
         }
     }
 }

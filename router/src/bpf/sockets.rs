@@ -14,7 +14,7 @@ use viaduct_fib::Protocol;
 
 use super::keys::mapped;
 use super::link::replace_program;
-use super::maps::{Entries, Mapped, Mirrored, Repair};
+use super::maps::{Entries, Mapped, Mirrored, Repair, Then};
 use super::mirror::Table;
 use super::{chain, failed};
 use crate::error::RouterError;
@@ -233,7 +233,7 @@ impl SocketPrograms {
         let (mut backends, mut counts) = (Vec::new(), Vec::new());
         loop {
             let map = &self.connections;
-            let more = map.batch(&mut place, AT_ONCE, &mut backends, &mut counts)?;
+            let more = map.batch(Then::Stay, &mut place, AT_ONCE, &mut backends, &mut counts)?;
             all.extend(backends.iter().copied().zip(counts.iter().copied()));
             if !more {
                 return Ok(all);

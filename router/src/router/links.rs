@@ -24,6 +24,14 @@ pub(super) const QUEUES_PER_PORT: u32 = 64;
 pub(super) const UNDERLAY_RING: u32 = 2048;
 const POD_RING: u32 = 512;
 
+/// The programs that are never attached where the underlay has this hook.
+pub(super) const fn unused_programs(underlay: Hook) -> &'static [&'static str] {
+    match underlay {
+        Hook::Tc => &["viaduct_underlay", "viaduct_tc_behind"],
+        Hook::Xdp => &["viaduct_tc_underlay"],
+    }
+}
+
 impl Router {
     /// Binds sockets to every queue of a device, gives them to the workers and attaches XDP. The
     /// underlay has no `pod`. While there is no underlay, the pods' packets are the kernel's.

@@ -2,6 +2,7 @@
 
 mod attached;
 mod counts;
+mod interlock;
 mod links;
 mod probe;
 mod tier;
@@ -23,7 +24,7 @@ use viaduct_encap::Vni;
 use viaduct_fib::{PortId, ReaderFactory, Update};
 
 pub use self::attached::{Attached, Hook, PodSide};
-use self::links::QUEUES_PER_PORT;
+use self::links::{QUEUES_PER_PORT, unused_programs};
 pub use self::tier::{Left, Tier};
 use self::workers::{Handle, MESSAGES, PATIENCE};
 pub use self::workers::{Liveness, WorkerHealth};
@@ -176,8 +177,8 @@ impl Router {
             .saturating_mul(QUEUES_PER_PORT);
         let mut pinholes = Pinholes::load(
             &options.pins,
-            slots,
-            u32::try_from(options.workers).unwrap_or(u32::MAX),
+            unused_programs(options.underlay),
+            (slots, u32::try_from(options.workers).unwrap_or(u32::MAX)),
             options.heartbeat_timeout,
             options.fail_closed,
             options.tc == InTc::Settled,

@@ -8,6 +8,7 @@ use super::View;
 use crate::exposition::{Family, Kept, Metrics};
 use crate::names::Pods;
 use crate::process::Traffic;
+use crate::report::conntrack::{self, CONNTRACK};
 use crate::report::drops::{Refused, SEVERAL, TRUNK_FULL, of_sockets, of_xdp};
 use crate::report::health;
 
@@ -166,6 +167,10 @@ pub(super) fn drops(
     for (reason, count, _) in of_xdp(outcomes) {
         family.set([("by", "hook"), ("reason", reason)], count);
     }
+    family.set(
+        [("by", "kernel"), ("reason", CONNTRACK.0)],
+        conntrack::dropped(),
+    );
     // The kernel counts from zero at each new socket.
     for (name, totals) in sockets {
         for (fate, reason, count, _) in of_sockets(totals) {

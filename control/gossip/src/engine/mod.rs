@@ -11,6 +11,8 @@ mod claiming;
 mod liveness;
 mod own;
 mod parts;
+mod pod_parts;
+mod pods;
 mod silence;
 mod small;
 mod spread;
@@ -18,7 +20,7 @@ mod swim;
 mod taking;
 mod trouble;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -35,6 +37,7 @@ use self::liveness::Liveness;
 pub use self::own::ForgetError;
 use self::own::{Claim, Own, Rival};
 pub use self::parts::Announcement;
+use self::pod_parts::PodParts;
 use self::small::Small;
 use self::spread::{News, PUSH_INTERVAL};
 use self::swim::sized;
@@ -45,7 +48,7 @@ use crate::claims::{Moment, Seen};
 use crate::record::{NameHash, Signed};
 use crate::refusal::Refusal;
 use crate::seal::{KeyId, KeyRing, MAX_MESSAGE, Seal};
-use crate::store::{BUCKETS, Held, Store};
+use crate::store::{Held, Store, TableKind};
 use crate::wire::{Member, Message};
 
 /// How often a digest goes to some member, on average.
@@ -120,6 +123,10 @@ pub struct Engine {
     seeds: Vec<SocketAddr>,
     /// What this node says.
     own: Option<Own>,
+    /// Its pods; none: it does not speak of them, and hears nothing of others'.
+    pods: Option<PodParts>,
+    /// Of whose pods something has changed.
+    pods_changed: BTreeSet<String>,
     /// When peers of the list that are no members were looked for last.
     sought: Option<Duration>,
     claim: Claim,
@@ -171,6 +178,8 @@ impl Engine {
             postponed: HashMap::new(),
             seeds: Vec::new(),
             own: None,
+            pods: None,
+            pods_changed: BTreeSet::new(),
             sought: None,
             claim: Claim::Held,
             rival: None,
@@ -336,13 +345,13 @@ impl Engine {
                 }
             }
             Message::Digest { first, hashes } => {
-                let first = usize::from(first);
-                if first + hashes.len() > BUCKETS {
-                    return Err(Refusal::Malformed);
-                }
-                self.send_ranges(from, first, &hashes);
+                self.answer_digest(from, TableKind::Nodes, first, &hashes)?;
             }
-            Message::Ranges(ranges) => self.compare(from, &ranges, now),
+            Message::PodDigest { first, hashes } => {
+                self.answer_digest(from, TableKind::Pods, first, &hashes)?;
+            }
+            Message::Ranges(ranges) => self.compare(from, TableKind::Nodes, &ranges, now),
+            Message::PodRanges(ranges) => self.compare(from, TableKind::Pods, &ranges, now),
             Message::Piece {
                 record,
                 number,

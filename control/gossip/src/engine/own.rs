@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::parts::{Announcement, Parts};
+use super::pod_parts::PodParts;
 use super::{Due, Engine, Event};
 use crate::certificate::Certificate;
 use crate::record::{Content, MAX_JUMP, NameHash, Record, RecordError, Signed, Version};
@@ -77,7 +78,7 @@ impl Engine {
         }
         let opened = self.claiming.adjust(&mut content, start, self.clock);
         let (version, address) = (self.next_version(), content.gossip);
-        self.say(Some(content), version, now)?;
+        self.say(Some(content), version, true, now)?;
         if opened {
             self.compare_later(now);
         }
@@ -114,14 +115,14 @@ impl Engine {
         let Some(said) = said.filter(|_| former != self.certificate) else {
             return Ok(());
         };
-        let told = self.say(said, self.next_version(), now);
+        let told = self.say(said, self.next_version(), true, now);
         if told.is_err() {
             self.certificate = former;
         }
         Ok(told?)
     }
 
-    fn next_version(&self) -> Version {
+    pub(super) fn next_version(&self) -> Version {
         let incarnation = self.foca.identity().incarnation;
         let first = Version {
             incarnation,
@@ -133,10 +134,12 @@ impl Engine {
         })
     }
 
-    fn say(
+    /// Says this from now on. Parts that say the same already stay as they are; so does the head, unless it `is_new`.
+    pub(super) fn say(
         &mut self,
         said: Option<Announcement>,
         version: Version,
+        is_new: bool,
         now: Duration,
     ) -> Result<(), RecordError> {
         let me = self.foca.identity();
@@ -157,14 +160,18 @@ impl Engine {
             Some(said) => parts.split(said, &head)?,
             None => vec![Content::Gone],
         };
+        let pods = self.pods.as_ref().filter(|_| said.is_some());
+        let pod_contents = pods.into_iter().flat_map(PodParts::contents);
         let mut signed = Vec::new();
-        for (part, content) in (0..).zip(contents) {
+        for (part, content) in (0..).zip(contents).chain(pod_contents) {
             let mut record = head.clone();
             (record.part, record.content) = (part, content);
             if part > 0 {
                 record.certificate = None;
+            } else if let Some(pods) = pods {
+                record.speak_of_pods(pods.count());
             }
-            if part == 0 || !self.is_said(&record) {
+            if part == 0 && is_new || !self.is_said(&record) {
                 signed.push(Signed::new(&record, &self.cluster, &self.key)?);
             }
         }
@@ -239,7 +246,7 @@ impl Engine {
 
     /// Tells the others that this node and its pods have gone.
     pub fn leave(&mut self, now: Duration) {
-        if self.own.is_some() && self.say(None, self.next_version(), now).is_ok() {
+        if self.own.is_some() && self.say(None, self.next_version(), true, now).is_ok() {
             for _ in 0..2 {
                 self.push(now);
             }
@@ -270,7 +277,7 @@ impl Engine {
             incarnation: held.incarnation.saturating_add(1),
             change: 1,
         };
-        if let Err(error) = self.say(own.said, version, now) {
+        if let Err(error) = self.say(own.said, version, true, now) {
             self.events.push(Event::Unannounced(error));
         }
     }
@@ -297,7 +304,7 @@ impl Engine {
                 incarnation: rival.version.incarnation.saturating_add(1),
                 change: 1,
             };
-            if let Err(error) = self.say(own.said, version, now) {
+            if let Err(error) = self.say(own.said, version, true, now) {
                 self.events.push(Event::Unannounced(error));
             }
         }

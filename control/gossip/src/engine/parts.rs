@@ -33,7 +33,7 @@ type Placed = (usize, Item);
 #[derive(Clone, Debug, Default)]
 pub(super) struct Parts(Vec<Vec<Placed>>);
 
-fn encoded<T: serde::Serialize>(what: &T) -> usize {
+pub(super) fn encoded<T: serde::Serialize>(what: &T) -> usize {
     postcard::to_stdvec(what).map_or(usize::MAX / 2, |bytes| bytes.len())
 }
 
@@ -152,6 +152,8 @@ fn room(announcement: &Announcement, like: &Record) -> Result<[usize; 2], Record
         parts: MAX_PARTS,
         networks: networks(announcement, &[], true),
     };
+    // It may have to say how many parts have pods.
+    head.speak_of_pods(MAX_PARTS);
     let mut more = like.clone();
     (more.part, more.certificate) = (MAX_PARTS, None);
     more.content = Content::More {

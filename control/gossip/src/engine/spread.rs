@@ -8,8 +8,9 @@ use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::{Due, Engine, Event};
 use crate::kept::Kept;
-use crate::record::{NameHash, Signed};
-use crate::store::{Offer, Range};
+use crate::record::{Content, NameHash, Signed};
+use crate::refusal::Refusal;
+use crate::store::{BUCKETS, Offer, Range, TableKind};
 use crate::wire::{BUCKETS_A_MESSAGE, Message, ROOM, SMALL_ROOM};
 
 /// How often news are pushed, while there are any.
@@ -77,20 +78,24 @@ impl Engine {
 
     fn records_to_keep(&self) -> impl Iterator<Item = &Signed> {
         let me = &self.foca.identity().name;
-        let others = || {
-            self.store
-                .iter()
-                .filter(move |held| held.record.name != *me)
-        };
-        let heads = others().filter(|held| held.record.part == 0);
-        let parts = others().filter(|held| held.record.part > 0);
-        heads.chain(parts).map(|held| &held.signed)
+        let heads = self.store.iter().filter(|held| held.record.part == 0);
+        let parts = self.store.iter().filter(|held| held.record.part > 0);
+        let all = heads
+            .chain(parts)
+            .chain(self.store.table(TableKind::Pods).iter());
+        all.filter(move |held| held.record.name != *me)
+            .map(|held| &held.signed)
     }
 
     /// A record is another one now.
     fn has_changed(&mut self, name: NameHash, now: Duration) {
-        let node = self.store.get(name).map(|held| held.record.name.clone());
-        if let Some(head) = node.as_deref().and_then(|node| self.head(node)) {
+        let held = self.store.get(name).map(|held| &held.record);
+        let has_pods = held.is_some_and(|it| matches!(it.content, Content::Pods { .. }));
+        let node = held.map(|it| it.name.clone());
+        self.pods_changed.extend(node.clone());
+        if has_pods {
+            // What it says of itself is the same.
+        } else if let Some(head) = node.as_deref().and_then(|node| self.head(node)) {
             let whole = self.store.whole(head);
             self.liveness.note(&whole.name);
             if whole.name != self.foca.identity().name
@@ -131,18 +136,25 @@ impl Engine {
             .collect();
         let store = &self.store;
         let records = self.news.iter().filter_map(|news| store.get(news.name));
-        let records: Vec<_> = records
-            .map(|held| held.signed.clone())
-            .take(PUSHED)
-            .collect();
+        let held: Vec<_> = records.take(PUSHED).collect();
+        let mut records: Vec<_> = held.iter().map(|held| held.signed.clone()).collect();
         let (messages, packed) = pack(records.iter(), PUSH_MESSAGES);
+        records.truncate(packed);
+        // Not all nodes take the others.
+        let of_nodes = held.iter().take(packed);
+        let of_nodes = of_nodes.filter(|it| !matches!(it.record.content, Content::Pods { .. }));
+        let of_nodes: Vec<_> = of_nodes.map(|held| held.signed.clone()).collect();
         if packed == 0 {
             // Of parts that went with their head.
             self.news.clear();
         }
         let messages: Vec<_> = messages.iter().map(Message::to_bytes).collect();
         for target in &targets {
-            if self.send_in_pieces(*target, &records[..packed.min(records.len())], now) {
+            if of_nodes.len() < records.len() && !self.takes_pods(*target) {
+                self.send_records(*target, &of_nodes, now);
+                continue;
+            }
+            if self.send_in_pieces(*target, &records, now) {
                 continue;
             }
             for message in &messages {
@@ -163,23 +175,58 @@ impl Engine {
     }
 
     pub(super) fn send_digest(&mut self, to: SocketAddr) {
-        let digest = self.store.short_digest();
-        for (number, hashes) in digest.chunks(BUCKETS_A_MESSAGE).enumerate() {
-            let first = u8::try_from(number * BUCKETS_A_MESSAGE).unwrap_or(u8::MAX);
-            let hashes = hashes.to_vec();
-            self.send(to, &Message::Digest { first, hashes });
+        self.send_digest_of(to, TableKind::Nodes);
+        // Who has some where this node has none sends its own.
+        if !self.store.table(TableKind::Pods).is_empty() && self.takes_pods(to) {
+            self.send_digest_of(to, TableKind::Pods);
         }
     }
 
-    pub(super) fn send_ranges(&mut self, to: SocketAddr, first: usize, digest: &[u32]) {
-        let mut ranges = self.store.differing(first, digest);
+    fn send_digest_of(&mut self, to: SocketAddr, kind: TableKind) {
+        let digest = self.store.table(kind).short_digest();
+        for (number, hashes) in digest.chunks(BUCKETS_A_MESSAGE).enumerate() {
+            let first = u8::try_from(number * BUCKETS_A_MESSAGE).unwrap_or(u8::MAX);
+            let hashes = hashes.to_vec();
+            let message = match kind {
+                TableKind::Nodes => Message::Digest { first, hashes },
+                TableKind::Pods => Message::PodDigest { first, hashes },
+            };
+            self.send(to, &message);
+        }
+    }
+
+    /// Says what this node has where a digest, which begins with the bucket `first`, differs.
+    ///
+    /// # Errors
+    /// If there are no such buckets.
+    pub(super) fn answer_digest(
+        &mut self,
+        to: SocketAddr,
+        kind: TableKind,
+        first: u8,
+        hashes: &[u32],
+    ) -> Result<(), Refusal> {
+        let first = usize::from(first);
+        if first + hashes.len() > BUCKETS {
+            return Err(Refusal::Malformed);
+        }
+        self.send_ranges(to, kind, first, hashes);
+        Ok(())
+    }
+
+    fn send_ranges(&mut self, to: SocketAddr, kind: TableKind, first: usize, digest: &[u32]) {
+        let said = match kind {
+            TableKind::Nodes => Message::Ranges,
+            TableKind::Pods => Message::PodRanges,
+        };
+        let mut ranges = self.store.table(kind).differing(first, digest);
         // Other ones each time, when they are more than an answer holds.
         ranges.shuffle(&mut self.rng);
         let (mut message, mut len, mut sent) = (Vec::new(), 0, 0);
         for range in ranges {
             let bytes = postcard::to_stdvec(&range).map_or(0, |bytes| bytes.len());
             if len + bytes > SMALL_ROOM {
-                self.send(to, &Message::Ranges(mem::take(&mut message)));
+                self.send(to, &said(mem::take(&mut message)));
                 (len, sent) = (0, sent + 1);
                 if sent == MAX_ANSWERS {
                     return;
@@ -189,14 +236,20 @@ impl Engine {
             len += bytes;
         }
         if !message.is_empty() {
-            self.send(to, &Message::Ranges(message));
+            self.send(to, &said(message));
         }
     }
 
-    pub(super) fn compare(&mut self, from: SocketAddr, ranges: &[Range], now: Duration) {
+    pub(super) fn compare(
+        &mut self,
+        from: SocketAddr,
+        kind: TableKind,
+        ranges: &[Range],
+        now: Duration,
+    ) {
         let (mut wanted, mut lacked) = (Vec::new(), Vec::new());
         for range in ranges {
-            let (names, records) = self.store.compare(range);
+            let (names, records) = self.store.table(kind).compare(range);
             wanted.extend(names);
             lacked.extend(records.into_iter().cloned());
         }

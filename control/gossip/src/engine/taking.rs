@@ -29,7 +29,8 @@ impl Engine {
         };
         let (record, me) = (new.record(), self.foca.identity());
         let ours = record.name == me.name && record.instance != me.instance;
-        let member = (record.part == 0).then(|| member_of(record)).flatten();
+        let is_head = record.part == 0;
+        let member = is_head.then(|| member_of(record)).flatten();
         if ours && self.claim != Claim::Yielded {
             // Words about this node are answered, and change nothing here.
             if record.content == Content::Forgotten {
@@ -44,6 +45,9 @@ impl Engine {
                 return;
             };
             self.is_news(name, replaced, now);
+            if is_head {
+                self.ask_for_pods(from, &node, now);
+            }
         }
         self.meet(member, now);
     }

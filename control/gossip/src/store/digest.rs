@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Held, Store};
+use super::{Held, Table};
 use crate::record::{NameHash, Signed, Version};
 
 /// How many buckets a digest has: names fall into them by the first bits of their hash.
@@ -51,21 +51,16 @@ pub(super) fn mark(name: NameHash, held: &Held) -> u64 {
     name.0 ^ held.content.rotate_left(29)
 }
 
-impl Store {
-    /// A hash for each bucket: stores that hold the same have the same.
-    pub fn digest(&self) -> &[u64; BUCKETS] {
-        &self.buckets
-    }
-
+impl Table {
     /// As much of each bucket's hash as a digest has.
     pub fn short_digest(&self) -> Vec<u32> {
-        self.buckets.iter().map(|hash| short(*hash)).collect()
+        self.digest().iter().map(|hash| short(*hash)).collect()
     }
 
     /// What is held in the buckets that somebody's digest, which begins with the bucket `first`, has other
     /// hashes for.
     pub fn differing(&self, first: usize, digest: &[u32]) -> Vec<Range> {
-        let buckets = self.buckets.iter().enumerate().skip(first);
+        let buckets = self.digest().iter().enumerate().skip(first);
         buckets
             .zip(digest)
             .map(|((number, own), other)| (number, (short(*own), *other)))
@@ -106,13 +101,6 @@ impl Store {
             records: rest.to_vec(),
         });
         all
-    }
-
-    fn between(&self, first: NameHash, last: NameHash) -> impl Iterator<Item = (NameHash, &Held)> {
-        // A range the wrong way round holds nothing, and would panic.
-        let last = last.max(first);
-        let range = self.records.range(first..=last);
-        range.map(|(name, held)| (*name, held))
     }
 
     /// Compares with what somebody has in a range: the names to ask for, and the records that the

@@ -3,10 +3,10 @@
 //! Two stores that have seen the same records, in whatever order and however often, hold the same.
 
 mod digest;
+mod table;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +15,10 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::digest::BUCKETS;
 pub use self::digest::{Range, Summary};
-use self::digest::{bucket, mark};
+pub use self::table::Table;
+use crate::pods::NodePods;
 use crate::record::{
-    Content, MAX_JUMP, MAX_SECONDS, NameHash, Record, RecordError, Signed, Version,
+    Content, MAX_JUMP, MAX_PARTS, MAX_SECONDS, NameHash, Record, RecordError, Signed, Version,
 };
 use crate::trust::{Trust, TrustError};
 use crate::verified::{Checked, Verified, fingerprint};
@@ -113,6 +114,15 @@ impl New {
     }
 }
 
+/// Which records are compared with another node's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TableKind {
+    /// What nodes say of themselves.
+    Nodes,
+    /// Which pods they have. Earlier releases do not take such records.
+    Pods,
+}
+
 /// The latest record of each node.
 #[derive(Debug)]
 pub struct Store {
@@ -120,8 +130,8 @@ pub struct Store {
     trust: Trust,
     /// Shared with other nodes of this process, if there are any.
     verified: Option<Verified>,
-    records: BTreeMap<NameHash, Held>,
-    buckets: [u64; BUCKETS],
+    records: Table,
+    pods: Table,
 }
 
 impl Store {
@@ -131,8 +141,8 @@ impl Store {
             cluster: cluster.into(),
             trust,
             verified: None,
-            records: BTreeMap::new(),
-            buckets: [0; BUCKETS],
+            records: Table::default(),
+            pods: Table::default(),
         }
     }
 
@@ -184,7 +194,7 @@ impl Store {
         }
         let (checked, verified) = self.open(signed)?;
         let (record, content) = (&checked.record, checked.content);
-        let held = self.records.get(&record.id());
+        let held = self.get(record.id());
         let later = |held: &Held| (held.record.version, held.content) < (record.version, content);
         if record.part > 0 {
             // It may have come before its head: then it comes again.
@@ -223,7 +233,7 @@ impl Store {
         let Some((name, part, version)) = signed.peek() else {
             return false;
         };
-        let held = self.records.get(&NameHash::of_part(name, part));
+        let held = self.get(NameHash::of_part(name, part));
         held.is_some_and(|held| {
             let later = version < held.record.version && signed.key == held.signed.key;
             later || *signed == held.signed
@@ -255,27 +265,41 @@ impl Store {
 
     /// Whether the head that is held says that there is such a part, of its own key.
     fn speaks_of(&self, part: &Record, signed: &Signed) -> bool {
-        let head = self.records.get(&NameHash::of(&part.name));
-        head.is_some_and(|head| part.part < head.record.parts() && head.signed.key == signed.key)
+        let head = self.get(NameHash::of(&part.name));
+        head.is_some_and(|head| {
+            let there = match part.part.checked_sub(MAX_PARTS) {
+                None => part.part < head.record.parts(),
+                Some(place) => head.record.pod_parts().is_some_and(|parts| place < parts),
+            };
+            there && head.signed.key == signed.key
+        })
     }
 
     fn insert(&mut self, name: NameHash, held: Held) {
+        if matches!(held.record.content, Content::Pods { .. }) {
+            self.pods.insert(name, held);
+            return;
+        }
         let (parts, key) = (held.record.parts(), held.signed.key);
-        self.buckets[bucket(name)] ^= mark(name, &held);
+        let pod_parts = held.record.pod_parts().unwrap_or(0);
         let is_head = held.record.part == 0;
         let Some(old) = self.records.insert(name, held) else {
             return;
         };
-        self.buckets[bucket(name)] ^= mark(name, &old);
         // Parts that the new head does not speak of go with the old one.
         if is_head {
-            let first = if old.signed.key == key {
-                parts.max(1)
+            let (first, first_pods) = if old.signed.key == key {
+                (parts.max(1), pod_parts)
             } else {
-                1
+                (1, 0)
             };
             for part in first..old.record.parts() {
-                self.remove(NameHash::of_part(&old.record.name, part));
+                self.records
+                    .remove(NameHash::of_part(&old.record.name, part));
+            }
+            for part in first_pods..old.record.pod_parts().unwrap_or(0) {
+                let part = NameHash::of_part(&old.record.name, MAX_PARTS + part);
+                self.pods.remove(part);
             }
         }
     }
@@ -286,20 +310,14 @@ impl Store {
             let gone = matches!(held.record.content, Content::Gone | Content::Forgotten);
             gone && now.saturating_sub(held.since) >= GONE_FOR
         };
-        let over: Vec<_> = (self.records.values())
+        let over: Vec<_> = (self.iter())
             .filter(|held| over(held))
             .map(|held| held.record.name.clone())
             .collect();
         for name in &over {
-            self.remove(NameHash::of(name));
+            self.records.remove(NameHash::of(name));
         }
         over
-    }
-
-    fn remove(&mut self, name: NameHash) {
-        if let Some(held) = self.records.remove(&name) {
-            self.buckets[bucket(name)] ^= mark(name, &held);
-        }
     }
 
     /// What a node says, all its parts together. Shares the head's when that is all.
@@ -322,24 +340,48 @@ impl Store {
         heads.map(|held| (self.whole(held), held.since))
     }
 
+    /// The pods of the node of this name, by address. Of two parts that speak of one address the later one counts:
+    /// a part that the pod has left may still be on its way.
+    pub fn pods(&self, name: &str) -> NodePods {
+        let mut parts: Vec<_> = self.pod_parts(name).filter_map(|it| self.get(it)).collect();
+        parts.sort_by_key(|held| held.rank());
+        let mut all = NodePods::new();
+        for part in parts {
+            let Content::Pods { groups } = &part.record.content else {
+                continue;
+            };
+            for group in groups {
+                let identity = Arc::new(group.identity.clone());
+                let addresses = group.addresses.iter();
+                all.extend(addresses.map(|it| (*it, Arc::clone(&identity))));
+            }
+        }
+        all
+    }
+
+    /// The parts that a node says have its pods.
+    pub(super) fn pod_parts(&self, name: &str) -> impl Iterator<Item = NameHash> {
+        let head = self.get(NameHash::of(name));
+        let parts = head.and_then(|it| it.record.pod_parts()).unwrap_or(0);
+        (0..parts).map(move |part| NameHash::of_part(name, MAX_PARTS + part))
+    }
+
     /// A record by its name's hash.
     pub fn get(&self, name: NameHash) -> Option<&Held> {
-        self.records.get(&name)
+        self.records.get(name).or_else(|| self.pods.get(name))
     }
 
-    /// All, by hash of their names.
+    /// What nodes say of themselves, by hash of their names.
     pub fn iter(&self) -> impl Iterator<Item = &Held> {
-        self.records.values()
+        self.records.iter()
     }
 
-    /// How many there are.
-    pub fn len(&self) -> usize {
-        self.records.len()
-    }
-
-    /// Whether there is none.
-    pub fn is_empty(&self) -> bool {
-        self.records.is_empty()
+    /// The records of a kind, to compare them with another store's.
+    pub const fn table(&self, kind: TableKind) -> &Table {
+        match kind {
+            TableKind::Nodes => &self.records,
+            TableKind::Pods => &self.pods,
+        }
     }
 }
 

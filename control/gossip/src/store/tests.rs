@@ -1,6 +1,10 @@
 //! What a store holds after which records.
 
+use std::collections::BTreeMap;
+
 use super::*;
+use crate::pods::PodGroup;
+use crate::pods::tests::group;
 use crate::record::tests::{key, record};
 use proptest::prelude::*;
 
@@ -33,7 +37,7 @@ fn the_latest_is_held() {
         Offer::Taken { .. }
     ));
     assert_eq!(store.offer(&old, dead, CLOCK, NOW), Offer::Known);
-    assert_eq!(store.len(), 1);
+    assert_eq!(store.table(TableKind::Nodes).len(), 1);
     let forged = Signed::new(&record("a", 9, 9), "test", &key(99)).expect("short");
     let refused = Offer::Refused(TrustError::NotTheFirst.into());
     assert_eq!(store.offer(&forged, dead, CLOCK, NOW), refused);
@@ -91,11 +95,60 @@ fn parts_come_and_go_with_their_head() {
         store.offer(&gone, dead, CLOCK, NOW),
         Offer::Taken { .. }
     ));
-    assert_eq!(store.len(), 1);
+    assert_eq!(store.table(TableKind::Nodes).len(), 1);
     // As one that has never heard of any part.
     let mut other = Store::new("test", Trust::FirstSight);
     other.offer(&gone, dead, CLOCK, NOW);
-    assert_eq!(store.digest(), other.digest());
+    assert_eq!(
+        store.table(TableKind::Nodes).digest(),
+        other.table(TableKind::Nodes).digest()
+    );
+}
+
+/// A part that has pods, at this change of its node.
+fn pods(number: u16, change: u64, groups: &[PodGroup]) -> Signed {
+    let mut part = record("a", 1, change);
+    part.part = MAX_PARTS + number;
+    part.content = Content::Pods {
+        groups: groups.to_vec(),
+    };
+    Signed::new(&part, "test", &key(1)).expect("short")
+}
+
+#[test]
+fn an_address_is_what_was_said_last() {
+    let head = |change, parts| {
+        let mut head = record("a", 1, change);
+        head.speak_of_pods(parts);
+        Signed::new(&head, "test", &key(1)).expect("short")
+    };
+    let (web, db) = (
+        [group("web", &["10.244.1.2"])],
+        [group("db", &["10.244.1.2", "10.244.1.3"])],
+    );
+    // The pod has left the other part, which has not come yet.
+    for [old, new] in [[0, 1], [1, 0]] {
+        let mut store = Store::new("test", Trust::FirstSight);
+        let mut take = |signed: &Signed| {
+            let offered = store.offer(signed, dead, CLOCK, NOW);
+            let known = store.pods("a").into_iter();
+            let known = known.map(|(address, it)| format!("{address} {}", it.labels["app"]));
+            (offered, known.collect::<Vec<_>>().join(", "))
+        };
+        assert_eq!(take(&pods(old, 2, &[])).0, Offer::Known, "before its head");
+        take(&head(1, 2));
+        assert_eq!(take(&pods(old, 2, &web)).1, "10.244.1.2 web");
+        let both = "10.244.1.2 db, 10.244.1.3 db";
+        assert_eq!(take(&pods(new, 3, &db)).1, both);
+        assert_eq!(take(&pods(2, 4, &web)).0, Offer::Known);
+        let left = if old == 0 { "10.244.1.2 web" } else { both };
+        assert_eq!(take(&head(5, 1)).1, left, "the second part has gone");
+        let mut gone = record("a", 3, 1);
+        gone.content = Content::Gone;
+        let gone = Signed::new(&gone, "test", &key(1)).expect("short");
+        assert_eq!(take(&gone).1, "");
+        assert!(store.table(TableKind::Pods).is_empty());
+    }
 }
 
 #[test]
@@ -113,7 +166,7 @@ fn a_new_key_ends_the_old_ones_parts() {
         store.offer(&in_parts(2, 1, 2, 2), dead, CLOCK, NOW),
         Offer::Taken { .. }
     ));
-    assert_eq!(store.len(), 1);
+    assert_eq!(store.table(TableKind::Nodes).len(), 1);
 }
 
 #[test]
@@ -135,12 +188,15 @@ fn who_has_gone_is_forgotten_in_the_end() {
         Offer::Known
     );
     store.expire(GONE_FOR.mul_f64(0.99));
-    assert_eq!(store.len(), 2);
+    assert_eq!(store.table(TableKind::Nodes).len(), 2);
     store.expire(GONE_FOR);
-    assert_eq!(store.len(), 1);
+    assert_eq!(store.table(TableKind::Nodes).len(), 1);
     let mut other = Store::new("test", Trust::FirstSight);
     other.offer(&signed("b", 1, 1, 1), dead, CLOCK, NOW);
-    assert_eq!(store.digest(), other.digest());
+    assert_eq!(
+        store.table(TableKind::Nodes).digest(),
+        other.table(TableKind::Nodes).digest()
+    );
 }
 
 #[test]
@@ -214,8 +270,11 @@ fn nobody_is_brought_near_the_highest_number() {
 
 /// Copies everything that they differ in, one way and back.
 fn repair(a: &mut Store, b: &mut Store) {
-    for range in &b.differing(0, &a.short_digest()) {
-        let (wanted, lacked) = a.compare(range);
+    for range in &b
+        .table(TableKind::Nodes)
+        .differing(0, &a.table(TableKind::Nodes).short_digest())
+    {
+        let (wanted, lacked) = a.table(TableKind::Nodes).compare(range);
         let lacked: Vec<_> = lacked.into_iter().cloned().collect();
         let wanted: Vec<_> = wanted
             .into_iter()
@@ -256,7 +315,7 @@ proptest! {
             *highest = entry.max(*highest);
         }
         repair(&mut a, &mut b);
-        prop_assert_eq!(a.digest(), b.digest());
+        prop_assert_eq!(a.table(TableKind::Nodes).digest(), b.table(TableKind::Nodes).digest());
         for store in [&a, &b] {
             let held: BTreeMap<_, _> = store
                 .iter()
@@ -266,6 +325,6 @@ proptest! {
         }
         let mut c = Store::new("test", Trust::FirstSight);
         for record in all.iter().rev() { c.offer(record, dead, CLOCK, NOW); }
-        prop_assert_eq!(a.digest(), c.digest());
+        prop_assert_eq!(a.table(TableKind::Nodes).digest(), c.table(TableKind::Nodes).digest());
     }
 }

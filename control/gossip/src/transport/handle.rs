@@ -11,6 +11,7 @@ use crate::certificate::Certificate;
 use crate::engine::{Announcement, ForgetError};
 use crate::keys::{KeyChange, KeyError, KeyUse};
 use crate::node::Nodes;
+use crate::pods::{PodGroup, Pods};
 use crate::record::RecordError;
 use crate::refusal::Refusal;
 use crate::store::StoreError;
@@ -74,6 +75,10 @@ pub(super) enum Request {
     Status(oneshot::Sender<GossipStatus>),
     Leave(oneshot::Sender<()>),
     Announce(Announcement, oneshot::Sender<Result<(), RecordError>>),
+    TellPods(
+        Option<Vec<PodGroup>>,
+        oneshot::Sender<Result<(), RecordError>>,
+    ),
     Certificate(Option<Certificate>, oneshot::Sender<Result<(), StoreError>>),
     Keys(KeyChange, oneshot::Sender<Result<Vec<KeyUse>, KeyError>>),
     Peers(Vec<(String, u16)>, oneshot::Sender<()>),
@@ -85,6 +90,7 @@ pub(super) enum Request {
 pub struct GossipHandle {
     pub(super) requests: mpsc::Sender<Request>,
     pub(super) nodes: watch::Receiver<Nodes>,
+    pub(super) pods: watch::Receiver<Pods>,
 }
 
 impl GossipHandle {
@@ -92,6 +98,11 @@ impl GossipHandle {
     /// answers again, and when its silence has lasted for [`TAKE_OVER`](crate::TAKE_OVER).
     pub fn nodes(&self) -> watch::Receiver<Nodes> {
         self.nodes.clone()
+    }
+
+    /// The pods that nodes say they have, this one among them. Whether a node may have their addresses is not looked at here.
+    pub fn pods(&self) -> watch::Receiver<Pods> {
+        self.pods.clone()
     }
 
     /// What it is doing; none when it has ended.
@@ -147,6 +158,17 @@ impl GossipHandle {
     pub async fn announce(&self, announcement: Announcement) -> Option<Result<(), RecordError>> {
         let (reply, answer) = oneshot::channel();
         let request = Request::Announce(announcement, reply);
+        self.requests.send(request).await.ok()?;
+        answer.await.ok()
+    }
+
+    /// Says from now on that the node has these pods, or does not speak of pods any more; none when gossip has ended.
+    ///
+    /// # Errors
+    /// When nobody would take it: what was said before stands.
+    pub async fn tell_pods(&self, pods: Option<Vec<PodGroup>>) -> Option<Result<(), RecordError>> {
+        let (reply, answer) = oneshot::channel();
+        let request = Request::TellPods(pods, reply);
         self.requests.send(request).await.ok()?;
         answer.await.ok()
     }

@@ -30,6 +30,7 @@ use crate::identity::{Identity, IdentityError, claimed_younger, random, replace,
 use crate::kept;
 use crate::keys::{KeyChange, KeyError, KeyFile, KeyUse};
 use crate::node::{Node, Nodes};
+use crate::pods::{PodGroup, Pods};
 use crate::record::RecordError;
 use crate::refusal::Refusal;
 use crate::seal::MAX_DATAGRAM;
@@ -71,6 +72,8 @@ pub struct GossipOptions {
     pub certificate: Option<Certificate>,
     /// What this node says of itself; none, while its underlay has no address.
     pub announcement: Option<Announcement>,
+    /// Which pods it has; none: it does not speak of pods, and hears nothing of others'.
+    pub pods: Option<Vec<PodGroup>>,
 }
 
 /// Why gossip cannot start.
@@ -104,6 +107,7 @@ pub struct Gossip {
     requests: mpsc::Receiver<Request>,
     handle: GossipHandle,
     nodes: watch::Sender<Nodes>,
+    pods: watch::Sender<Pods>,
     log: Log,
     refused: BTreeMap<Refusal, u64>,
     records_refused: BTreeMap<StoreError, u64>,
@@ -141,12 +145,15 @@ impl Gossip {
         let mut engine = Engine::new(engine, key, Duration::ZERO);
         engine.set_clock(seconds());
         restore(&mut engine, &kept);
+        let untold = engine.set_pods(options.pods.as_deref(), Duration::ZERO)?;
+        warn_of_untold(untold);
         if let Some(announcement) = options.announcement {
             engine.announce(announcement, Duration::ZERO)?;
         }
         let (send_request, requests) = mpsc::channel(16);
         let (nodes, watched) = watch::channel(Nodes::new());
-        Ok(Self {
+        let (pods, watched_pods) = watch::channel(Pods::new());
+        let mut gossip = Self {
             engine,
             cluster,
             key_file,
@@ -162,13 +169,18 @@ impl Gossip {
             handle: GossipHandle {
                 requests: send_request,
                 nodes: watched,
+                pods: watched_pods,
             },
             nodes,
+            pods,
             log: Log::default(),
             refused: BTreeMap::new(),
             records_refused: BTreeMap::new(),
             yielded: None,
-        })
+        };
+        // What was kept is known from the beginning.
+        gossip.publish();
+        Ok(gossip)
     }
 
     /// To ask it while it runs.
@@ -287,6 +299,11 @@ impl Gossip {
                 let now = self.now();
                 let _ = reply.send(self.engine.announce(announcement, now));
             }
+            Request::TellPods(pods, reply) => {
+                let now = self.now();
+                let told = self.engine.set_pods(pods.as_deref(), now);
+                let _ = reply.send(told.map(warn_of_untold));
+            }
             Request::Certificate(certificate, reply) => {
                 let now = self.now();
                 let _ = reply.send(self.engine.set_certificate(certificate, now));
@@ -380,6 +397,7 @@ impl Gossip {
 
     /// Tells of the nodes that have changed, at the cost of these.
     fn publish(&mut self) {
+        self.publish_pods();
         let now = self.now();
         let changed = self.engine.take_changed(now);
         if changed.is_empty() {
@@ -412,6 +430,28 @@ impl Gossip {
         if overdue_changed {
             self.keep_at = self.keep_at.min(Instant::now() + KEEP_AFTER);
         }
+    }
+
+    /// The same of their pods.
+    fn publish_pods(&mut self) {
+        let changed = self.engine.take_changed_pods();
+        if changed.is_empty() {
+            return;
+        }
+        let engine = &self.engine;
+        self.pods.send_if_modified(|all| {
+            let mut modified = false;
+            for name in changed {
+                let pods = engine.pods(&name);
+                if pods.is_empty() {
+                    modified |= all.remove(&name).is_some();
+                } else if all.get(&name).is_none_or(|known| **known != pods) {
+                    all.insert(name, Arc::new(pods));
+                    modified = true;
+                }
+            }
+            modified
+        });
     }
 
     /// What the engine knows of a node, in this process's time.
@@ -469,6 +509,16 @@ impl Gossip {
                 tracing::error!("cannot announce this node: {error}");
             }
         }
+    }
+}
+
+/// Says that other nodes do not know all pods.
+fn warn_of_untold(addresses: usize) {
+    if addresses > 0 {
+        warn!(
+            addresses,
+            "other nodes are not told of some pods, whose labels are too long or too many: their network policies do not know these pods"
+        );
     }
 }
 

@@ -6,13 +6,14 @@ mod cost;
 mod hostile;
 mod net;
 mod noise;
+mod pods;
 
 use std::time::Duration;
 
 use net::{Faults, Net};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use viaduct_gossip::{Detection, MAX_DATAGRAM, SMALL_DATAGRAM, TAKE_OVER};
+use viaduct_gossip::{Detection, MAX_DATAGRAM, SMALL_DATAGRAM, TAKE_OVER, TableKind};
 
 const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
@@ -115,7 +116,7 @@ fn who_leaves_is_gone_and_who_dies_is_not() {
         .filter(|held| held.record.content == viaduct_gossip::Content::Gone);
     let gone: Vec<_> = gone.map(|held| held.record.name.clone()).collect();
     assert_eq!(gone, ["node-3"], "and node-4's record stays");
-    assert_eq!(store.len(), 5);
+    assert_eq!(store.table(TableKind::Nodes).len(), 5);
 }
 
 /// Whoever makes routes is told of silence, of its end, and of when others may take over.
@@ -250,11 +251,11 @@ fn of_two_with_one_name_one_yields() {
             net.show();
         }
         assert!(net.agree(), "seed {seed}");
-        let digest = *net.engine(0).store().digest();
+        let digest = *net.engine(0).store().table(TableKind::Nodes).digest();
         net.run(secs(120));
         assert_eq!(
             digest,
-            *net.engine(0).store().digest(),
+            *net.engine(0).store().table(TableKind::Nodes).digest(),
             "seed {seed}: and no flap"
         );
     }

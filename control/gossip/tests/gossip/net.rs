@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -12,7 +13,8 @@ use rand::{RngExt, SeedableRng};
 use ring::signature::Ed25519KeyPair;
 use viaduct_gossip::{
     Announcement, Claim, Content, Detection, Engine, Event, Kept, KeyRing, Known, MAX_DATAGRAM,
-    Member, Message, NameHash, NetworkPart, Options, Seal, Trust, Verified,
+    Member, Message, NameHash, NetworkPart, NodePods, Options, PodGroup, Seal, TableKind, Trust,
+    Verified,
 };
 
 /// When simulations begin, in seconds since 1970.
@@ -48,6 +50,8 @@ struct Node {
     ahead: Duration,
     /// Of which nodes it said that something has changed.
     told: BTreeSet<String>,
+    /// Its pods; none: it does not speak of them, like a node of an earlier release.
+    pods: Option<Vec<PodGroup>>,
 }
 
 pub struct Net {
@@ -117,6 +121,7 @@ impl Net {
                 moves: 0,
                 ahead: Duration::ZERO,
                 told: BTreeSet::new(),
+                pods: None,
             })
             .collect();
         Self {
@@ -189,9 +194,44 @@ impl Net {
             engine.restore(kept, self.now);
         }
         engine.set_seeds(vec![seed]);
+        let untold = engine.set_pods(it.pods.as_deref(), self.now);
+        assert_eq!(untold, Ok(0));
         engine.announce(said, self.now).expect("short");
         it.engine = Some(engine);
         self.after(node);
+    }
+
+    /// A node has these pods from now on.
+    pub fn set_pods(&mut self, node: usize, pods: &[PodGroup]) {
+        self.nodes[node].pods = Some(pods.to_vec());
+        let now = self.clock(node);
+        if let Some(engine) = &mut self.nodes[node].engine {
+            assert_eq!(engine.set_pods(Some(pods), now), Ok(0));
+            self.after(node);
+        }
+    }
+
+    /// What one node knows of another's pods.
+    pub fn pods(&self, by: usize, of: usize) -> NodePods {
+        let engine = self.nodes[by].engine.as_ref().expect("it runs");
+        engine.pods(&self.nodes[of].name)
+    }
+
+    /// Whether all nodes that speak of pods know those of all others that run, and the rest know of none.
+    pub fn know_pods(&self) -> bool {
+        let said = |node: usize| -> NodePods {
+            let groups = self.nodes[node].pods.iter().flatten();
+            let each = groups.flat_map(|it| it.addresses.iter().map(move |at| (*at, it)));
+            each.map(|(at, it)| (at, Arc::new(it.identity.clone())))
+                .collect()
+        };
+        let all: Vec<_> = self.live().map(|(node, _)| (node, said(node))).collect();
+        self.live().all(|(by, engine)| {
+            if self.nodes[by].pods.is_none() {
+                return engine.store().table(TableKind::Pods).is_empty();
+            }
+            all.iter().all(|(of, pods)| self.pods(by, *of) == *pods)
+        })
     }
 
     /// Has every node know all others and their records.
@@ -481,7 +521,9 @@ impl Net {
 
     /// Whether all that run have the same records.
     pub fn agree(&self) -> bool {
-        let mut digests = self.live().map(|(_, engine)| engine.store().digest());
+        let mut digests = self
+            .live()
+            .map(|(_, engine)| engine.store().table(TableKind::Nodes).digest());
         let first = digests.next();
         digests.all(|digest| Some(digest) == first)
     }
@@ -532,7 +574,11 @@ impl Net {
                     "{what}: not all know what node {node} said last"
                 );
                 let own = engine.store().get(NameHash::of(&self.nodes[node].name));
-                let own = &own.expect("its own").record.content;
+                let mut own = own.expect("its own").record.content.clone();
+                if let Content::Here { networks, .. } = &mut own {
+                    // Under this number it says how many parts have pods.
+                    networks.retain(|it| it.vni != 0);
+                }
                 let said = content(node, self.address_of(node), self.nodes[node].changes);
                 let expected = Content::Here {
                     gossip: said.gossip,
@@ -540,7 +586,7 @@ impl Net {
                     parts: 1,
                     networks: said.networks,
                 };
-                assert!(*own == expected || *own == Content::Gone, "{what}: {own:?}");
+                assert!(own == expected || own == Content::Gone, "{what}: {own:?}");
             }
         }
         assert!(self.agree(), "{what}: nodes hold different records");

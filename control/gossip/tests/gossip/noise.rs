@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use ring::signature::Ed25519KeyPair;
 use viaduct_gossip::{
     Announcement, Detection, Engine, KeyRing, MAX_DATAGRAM, Member, Message, Missed, NameHash,
-    Options, Seal, Signed, StoreError, Trust, Version,
+    Options, Seal, Signed, StoreError, TableKind, Trust, Version,
 };
 
 use crate::net::address;
@@ -63,7 +63,11 @@ fn hear(messages: &[Vec<u8>]) {
             assert!(datagram.len() <= MAX_DATAGRAM, "{} bytes", datagram.len());
         }
     }
-    assert_eq!(engine.store().len(), 1, "only its own");
+    assert_eq!(
+        engine.store().table(TableKind::Nodes).len(),
+        1,
+        "only its own"
+    );
 }
 
 fn message() -> impl Strategy<Value = Message> {

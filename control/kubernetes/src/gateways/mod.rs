@@ -2,6 +2,7 @@
 //!
 //! Specs are kept as the API has them, as far as they are served or have to be refused. Names of fields are the API's.
 
+mod policies;
 mod routes;
 mod status;
 
@@ -11,14 +12,18 @@ use kube::core::ObjectMeta;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
+pub use self::policies::{
+    AncestorStatus, LocalReference, PolicyStatus, PolicyTarget, SubjectAltName, TlsPolicySpec,
+    TlsValidation,
+};
 pub use self::routes::{
     BackendReference, Cors, Filter, Fraction, GrpcMatch, GrpcMethod, GrpcRule, HeaderChange,
     HeaderModifier, HttpMatch, HttpRule, Mirror, PathMatch, PathModifier, Redirect, Rewrite,
     RouteSpec, StreamRule, Timeouts, ValueMatch,
 };
 pub use self::status::{
-    ClassStatus, Condition, GatewayStatus, ListenerStatus, ParentReference, ParentStatus,
-    RouteKind, RouteStatus, StatusAddress,
+    ClassStatus, Condition, GatewayStatus, ListenerSetStatus, ListenerStatus, ParentReference,
+    ParentStatus, RouteKind, RouteStatus, StatusAddress,
 };
 use crate::cluster::{Cluster, ObjectName, Objects};
 use crate::metadata;
@@ -50,6 +55,8 @@ pub struct Declared<Spec, Status> {
 pub type GatewayClass = Declared<ClassSpec, ClassStatus>;
 /// Where requests come in.
 pub type Gateway = Declared<GatewaySpec, GatewayStatus>;
+/// Further listeners of a Gateway.
+pub type ListenerSet = Declared<ListenerSetSpec, ListenerSetStatus>;
 /// Leads requests over HTTP to services.
 pub type HttpRoute = Declared<RouteSpec<HttpRule>, RouteStatus>;
 /// Leads calls of gRPC to services.
@@ -58,6 +65,10 @@ pub type GrpcRoute = Declared<RouteSpec<GrpcRule>, RouteStatus>;
 pub type TlsRoute = Declared<RouteSpec<StreamRule>, RouteStatus>;
 /// Leads connections over TCP to services.
 pub type TcpRoute = Declared<RouteSpec<StreamRule>, RouteStatus>;
+/// Leads datagrams to services.
+pub type UdpRoute = Declared<RouteSpec<StreamRule>, RouteStatus>;
+/// Says what is wanted of TLS towards services.
+pub type BackendTlsPolicy = Declared<TlsPolicySpec, PolicyStatus>;
 /// Says who in other namespaces may refer to objects of its own.
 pub type ReferenceGrant = Declared<GrantSpec, ()>;
 
@@ -68,6 +79,8 @@ pub struct Gateways {
     pub classes: Objects<String, GatewayClass>,
     /// All Gateways.
     pub gateways: Objects<ObjectName, Gateway>,
+    /// All sets of further listeners.
+    pub sets: Objects<ObjectName, ListenerSet>,
     /// All routes for HTTP.
     pub http: Objects<ObjectName, HttpRoute>,
     /// All routes for gRPC.
@@ -76,6 +89,10 @@ pub struct Gateways {
     pub tls: Objects<ObjectName, TlsRoute>,
     /// All routes for TCP.
     pub tcp: Objects<ObjectName, TcpRoute>,
+    /// All routes for UDP.
+    pub udp: Objects<ObjectName, UdpRoute>,
+    /// All policies for TLS towards services.
+    pub policies: Objects<ObjectName, BackendTlsPolicy>,
     /// All grants.
     pub grants: Objects<ObjectName, ReferenceGrant>,
 }
@@ -98,12 +115,32 @@ pub struct GatewaySpec {
     pub gateway_class_name: String,
     /// Where it listens, and to whom.
     pub listeners: Vec<Listener>,
+    /// Who may add listeners to it; none: nobody.
+    pub allowed_listeners: Option<AllowedListeners>,
     /// The addresses that it wants; none: whichever it gets.
     pub addresses: Vec<WantedAddress>,
     /// What is to be said of objects that are made for it.
     pub infrastructure: Option<Infrastructure>,
     /// What is wanted of TLS beside certificates.
     pub tls: Option<GatewayTls>,
+}
+
+/// Who may add listeners to a Gateway.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct AllowedListeners {
+    /// The namespaces of `ListenerSet` objects; none: no namespace.
+    pub namespaces: Option<Namespaces>,
+}
+
+/// What a set of further listeners says.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ListenerSetSpec {
+    /// The Gateway that gets them.
+    pub parent_ref: ParentReference,
+    /// The listeners.
+    pub listeners: Vec<Listener>,
 }
 
 /// A port of a Gateway, for one name of hosts or all.
@@ -139,15 +176,15 @@ pub struct ListenerTls {
 #[serde(default)]
 pub struct AllowedRoutes {
     /// Their namespaces; none: the Gateway's own.
-    pub namespaces: Option<RouteNamespaces>,
+    pub namespaces: Option<Namespaces>,
     /// Their kinds; none: all that the protocol has.
     pub kinds: Vec<RouteKind>,
 }
 
-/// The namespaces of routes.
+/// Namespaces whose objects may use something.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct RouteNamespaces {
+pub struct Namespaces {
     /// `All`, `Same`, `Selector` or `None`.
     pub from: Option<String>,
     /// The namespaces' labels.
@@ -305,6 +342,15 @@ declared!(
     named
 );
 declared!(
+    ListenerSetObject,
+    ListenerSet,
+    ListenerSetSpec,
+    ListenerSetStatus,
+    ObjectName,
+    sets,
+    named
+);
+declared!(
     HttpRouteObject,
     HttpRoute,
     RouteSpec<HttpRule>,
@@ -338,6 +384,24 @@ declared!(
     RouteStatus,
     ObjectName,
     tcp,
+    named
+);
+declared!(
+    UdpRouteObject,
+    UdpRoute,
+    RouteSpec<StreamRule>,
+    RouteStatus,
+    ObjectName,
+    udp,
+    named
+);
+declared!(
+    BackendTlsPolicyObject,
+    BackendTlsPolicy,
+    TlsPolicySpec,
+    PolicyStatus,
+    ObjectName,
+    policies,
     named
 );
 declared!(

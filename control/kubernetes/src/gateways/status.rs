@@ -34,10 +34,23 @@ pub struct ClassStatus {
 
 /// What a Gateway is told.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub struct GatewayStatus {
     /// Where it is reached.
     pub addresses: Vec<StatusAddress>,
+    /// What is true of it.
+    pub conditions: Vec<Condition>,
+    /// What is true of its listeners.
+    pub listeners: Vec<ListenerStatus>,
+    /// How many sets of further listeners it has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attached_listener_sets: Option<usize>,
+}
+
+/// What a set of further listeners is told.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ListenerSetStatus {
     /// What is true of it.
     pub conditions: Vec<Condition>,
     /// What is true of its listeners.

@@ -250,7 +250,14 @@ impl Compiler<'_> {
             })
         });
         let ports = ports.map(Iterator::collect);
-        self.allowed(rule.peers.as_deref(), own, ports)
+        let peers = rule.peers.as_ref().map(|peers| {
+            let nodes = self.0.nodes_in(peers).map(|address| Peer::Block {
+                prefix: address.into(),
+                except: Vec::new(),
+            });
+            peers.iter().cloned().chain(nodes).collect::<Vec<_>>()
+        });
+        self.allowed(peers.as_deref(), own, ports)
     }
 
     /// To whom a rule allows to connect.

@@ -62,11 +62,16 @@ impl Who {
 
     /// Whether an address is in the block that they are; all are, if they are none.
     fn has_address(&self, address: IpAddr) -> bool {
-        match &self.peer {
-            Peer::Pods { .. } | Peer::Nodes(_) => true,
-            Peer::Block { prefix, except } => {
-                prefix.contains(&address) && !except.iter().any(|it| it.contains(&address))
-            }
+        is_in_block(&self.peer, address).unwrap_or(true)
+    }
+}
+
+/// Whether an address is in the block that a peer is; none, if it is no block.
+fn is_in_block(peer: &Peer, address: IpAddr) -> Option<bool> {
+    match peer {
+        Peer::Pods { .. } | Peer::Nodes(_) => None,
+        Peer::Block { prefix, except } => {
+            Some(prefix.contains(&address) && !except.iter().any(|it| it.contains(&address)))
         }
     }
 }
@@ -137,6 +142,29 @@ impl Asked {
     }
 }
 
+/// A node's own address, and the one that pods of other nodes see in its place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Sender {
+    own: IpAddr,
+    seen: IpAddr,
+}
+
+/// The first address of the first prefix of a family is the node's (`AgentOptions`).
+fn senders(nodes: &Objects<String, Node>) -> Vec<Sender> {
+    let of = |node: &Node| {
+        let own = node.addresses.iter().filter_map(|own| {
+            let mut prefixes = node.prefixes.iter();
+            let prefix = prefixes.find(|it| it.addr().is_ipv4() == own.is_ipv4())?;
+            Some(Sender {
+                own: *own,
+                seen: prefix.network(),
+            })
+        });
+        own.collect::<Vec<_>>()
+    };
+    nodes.values().flat_map(|node| of(node)).collect()
+}
+
 /// All pods of a cluster, and those that rules name.
 #[derive(Debug, Default)]
 pub(super) struct Pods {
@@ -148,6 +176,8 @@ pub(super) struct Pods {
     found: PodSets,
     asked: BTreeMap<String, Asked>,
     nodes: Objects<String, Node>,
+    /// What nodes send to others' pods comes from addresses of their own pods' prefixes.
+    senders: Vec<Sender>,
     name_servers: Arc<[IpAddr]>,
     /// Nodes that rules name, and whether they do still.
     node_sets: BTreeMap<Arc<str>, (Selector, bool)>,
@@ -189,6 +219,20 @@ impl Pods {
         }
     }
 
+    /// The addresses by which pods see nodes whose own address is in one of these blocks, as far as none has these, too.
+    pub(super) fn nodes_in(&self, peers: &[Peer]) -> impl Iterator<Item = IpAddr> {
+        let has = |address: IpAddr| {
+            let mut peers = peers.iter();
+            peers.any(|it| is_in_block(it, address) == Some(true))
+        };
+        let has_blocks = peers.iter().any(|it| matches!(it, Peer::Block { .. }));
+        let senders = if has_blocks { &self.senders[..] } else { &[] };
+        senders
+            .iter()
+            .filter(move |it| has(it.own) && !has(it.seen))
+            .map(|it| it.seen)
+    }
+
     /// The addresses of each set.
     pub(super) const fn sets(&self) -> &PodSets {
         &self.found
@@ -199,7 +243,11 @@ impl Pods {
         let other_servers = self.name_servers != cluster.name_servers;
         self.name_servers.clone_from(&cluster.name_servers);
         let nodes = std::mem::replace(&mut self.nodes, cluster.nodes.clone());
+        let mut other_senders = false;
         if nodes != self.nodes {
+            let senders = senders(&self.nodes);
+            other_senders = senders != self.senders;
+            self.senders = senders;
             for (key, (selector, _)) in &self.node_sets {
                 self.found
                     .insert(Arc::clone(key), addresses(&self.nodes, selector));
@@ -211,6 +259,7 @@ impl Pods {
             *self = Self {
                 all: cluster.pods.clone(),
                 nodes: cluster.nodes.clone(),
+                senders: take(&mut self.senders),
                 name_servers: cluster.name_servers.clone(),
                 namespaces,
                 labels,
@@ -227,7 +276,7 @@ impl Pods {
                 other_ports |= self.follow(&name.namespace, pods);
             }
         }
-        other_ports || other_servers
+        other_ports || other_servers || other_senders
     }
 
     /// Takes the namespaces as they are now. Returns whether one with pods has other labels.

@@ -34,6 +34,8 @@ const HEADLESS: &str = "service.kubernetes.io/headless";
 pub const OF_GATEWAY: &str = "viaduct/gateway-generation";
 /// The annotation of such a service with the Gateway's namespace and name, and a slash between them.
 pub const GATEWAY_NAME: &str = "viaduct/gateway";
+/// The annotation of a service whose endpoints are told of clients by the PROXY protocol: in which version.
+const PROXY_PROTOCOL: &str = "viaduct/proxy-protocol";
 /// The label that says whose endpoints a slice has.
 const SERVICE: &str = "kubernetes.io/service-name";
 
@@ -57,7 +59,7 @@ pub struct Service {
     #[serde(default)]
     pub balancing: Option<Balancing>,
     /// Its ports.
-    pub ports: Vec<ServicePort>,
+    pub ports: Box<[ServicePort]>,
     /// How long a client stays with a backend (`sessionAffinity: ClientIP`).
     pub affinity: Option<Duration>,
     /// Clients in the cluster are sent to backends on their own node only (`internalTrafficPolicy: Local`).
@@ -71,8 +73,20 @@ pub struct Service {
     /// The generation of the Gateway that it was made for; `None`: it was made for none.
     #[serde(default)]
     pub gateway: Option<i64>,
+    /// How its endpoints are told of clients whose connections a proxy makes anew; `None`: not at all.
+    #[serde(default)]
+    pub proxy_protocol: Option<ProxyProtocol>,
     /// What of it makes no sense.
     pub mistakes: Vec<Mistake>,
+}
+
+/// The version of a PROXY protocol header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum ProxyProtocol {
+    /// A line of text.
+    V1,
+    /// Binary.
+    V2,
 }
 
 /// Where a service's name leads.
@@ -117,9 +131,9 @@ pub struct EndpointSlice {
     #[serde(default)]
     pub headless: bool,
     /// The ports that all of them have.
-    pub ports: Vec<EndpointPort>,
-    /// Who they are.
-    pub endpoints: Vec<Endpoint>,
+    pub ports: Box<[EndpointPort]>,
+    /// Who they are. A `Vec` that is collected from what the API says would keep the room of that, which is three times as large.
+    pub endpoints: Box<[Endpoint]>,
 }
 
 /// A port of endpoints.
@@ -363,7 +377,23 @@ impl Kept for ServiceObject {
             clients: clients(spec.load_balancer_source_ranges, &mut mistakes),
             gateway: (self.metadata.annotations.as_ref())
                 .and_then(|it| it.get(OF_GATEWAY)?.parse().ok()),
+            proxy_protocol: proxy_protocol(&self.metadata, &mut mistakes),
             mistakes,
+        }
+    }
+}
+
+fn proxy_protocol(metadata: &ObjectMeta, mistakes: &mut Vec<Mistake>) -> Option<ProxyProtocol> {
+    let asked = metadata.annotations.as_ref()?.get(PROXY_PROTOCOL)?;
+    match &asked[..] {
+        "v1" => Some(ProxyProtocol::V1),
+        "v2" => Some(ProxyProtocol::V2),
+        _ => {
+            mistakes.push(Mistake {
+                what: format!("{PROXY_PROTOCOL} {asked:?}"),
+                why: "it is neither v1 nor v2".to_owned(),
+            });
+            None
         }
     }
 }

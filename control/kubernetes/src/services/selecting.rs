@@ -108,7 +108,7 @@ pub(crate) fn complete(cluster: &mut Cluster, services: &BTreeMap<ObjectName, Se
                 service: service.name.clone(),
                 headless: selecting.headless,
                 ports: ports.collect(),
-                endpoints,
+                endpoints: endpoints.into(),
             };
             cluster.slices.insert(name, Arc::new(slice));
         }

@@ -46,7 +46,9 @@ const PODS: [Known; 6] = [
     end("10.244.2.2", "b", "bank", &[("app", "db")], Some(80)),
     end("10.244.2.3", "b", "bank", &[], Some(8080)),
 ];
-const OUTSIDE: [&str; 2] = ["192.0.2.9", "10.244.9.9"];
+const OUTSIDE: [&str; 4] = ["192.0.2.9", "10.244.9.9", NODE[0], NODE[1]];
+/// The address of a node, and the one from which it sends to other nodes' pods.
+const NODE: [&str; 2] = ["192.0.2.2", "10.244.2.0"];
 
 const fn end(
     address: &'static str,
@@ -74,6 +76,10 @@ fn cluster(specs: &[(&str, Value)]) -> Cluster {
     let mut items: Vec<Value> = Vec::new();
     items.push(json!({
         "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "bank", "labels": { "team": "money" } },
+    }));
+    items.push(json!({
+        "apiVersion": "v1", "kind": "Node", "metadata": { "name": "b" }, "spec": { "podCIDRs": ["10.244.2.0/24"] },
+        "status": { "addresses": [{ "type": "InternalIP", "address": NODE[0] }] },
     }));
     items.extend(PODS.iter().enumerate().map(|(number, pod)| {
         let ports = pod.web.map(|port| json!({ "name": "web", "containerPort": port }));
@@ -287,7 +293,10 @@ fn documented(
     let enters = ingress.iter().any(|(own, spec)| {
         let mut rules = spec.ingress.iter().flatten();
         rules.any(|rule| {
-            is_peer(rule.from.as_deref(), own, client) && has_port(rule.ports.as_deref(), to, port)
+            // Whoever sees a node by its other address is to judge it by its own.
+            let is_node = client == NODE[1] && is_peer(rule.from.as_deref(), own, NODE[0]);
+            (is_node || is_peer(rule.from.as_deref(), own, client))
+                && has_port(rule.ports.as_deref(), to, port)
         })
     });
     let leaves = egress.iter().any(|(own, spec)| {
@@ -405,7 +414,7 @@ fn random_peer(rng: &mut StdRng) -> Value {
             let except = some(rng, 1, |rng| {
                 one_of(rng, &["10.244.1.0/24", "10.244.2.2/32"])
             });
-            json!({ "ipBlock": { "cidr": one_of(rng, &["0.0.0.0/0", "10.244.0.0/16"]), "except": except } })
+            json!({ "ipBlock": { "cidr": one_of(rng, &["0.0.0.0/0", "10.244.0.0/16", "192.0.2.0/29"]), "except": except } })
         }
         1 => json!({ "podSelector": random_selector(rng) }),
         2 => json!({ "namespaceSelector": random_selector(rng) }),

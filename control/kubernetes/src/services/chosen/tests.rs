@@ -232,8 +232,8 @@ fn random_cluster(rng: &mut StdRng, now: &Cluster) -> Cluster {
         let slice = EndpointSlice {
             service: format!("web-{}", number(rng, 4)).into(),
             headless: number(rng, 10) == 0,
-            ports: vec![port],
-            endpoints: vec![endpoint],
+            ports: [port].into(),
+            endpoints: [endpoint].into(),
         };
         match number(rng, 4) {
             0 => next.slices.remove(&name),

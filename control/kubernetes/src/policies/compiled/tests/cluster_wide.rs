@@ -21,7 +21,7 @@ fn with_cluster_wide(specs: &[(&str, Value)], cluster_wide: &[Value]) -> Cluster
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
     let more = Cluster::of_file(&list.to_string()).expect("sound");
     let mut all = cluster(specs);
-    all.nodes = more.nodes;
+    all.nodes = all.nodes.union(more.nodes);
     all.cluster_policies = more.cluster_policies;
     all
 }
@@ -52,7 +52,8 @@ fn is(end: &Value, address: &str) -> bool {
     }
     if end["nodes"].is_object() {
         let labels = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
-        return address == NODE.1 && selected(&end["nodes"], &labels);
+        let other = address == super::NODE[0] && selected(&end["nodes"], &BTreeMap::new());
+        return other || address == NODE.1 && selected(&end["nodes"], &labels);
     }
     pod.is_some_and(|pod| {
         if end["namespaces"].is_object() {

@@ -1,0 +1,125 @@
+//! `namespace` and `labels` of `[[pods]]`.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use toml::Spanned;
+
+use crate::model::{IdentityConfig, KubernetesConfig};
+use crate::raw::Pod;
+use crate::source::Problems;
+
+/// Bytes of a pod's labels at most: gossip tells of them in one datagram.
+const MAX_LABELS: usize = 700;
+
+/// What network policies are to know a pod by, if the pod says it.
+pub(super) fn identity(
+    raw: &Pod,
+    kubernetes: Option<&KubernetesConfig>,
+    problems: &mut Problems<'_>,
+) -> Option<IdentityConfig> {
+    let namespace = raw.namespace.as_ref();
+    let labels = raw.labels.as_ref();
+    let at = namespace.map(Spanned::span).or(labels.map(Spanned::span))?;
+    if matches!(kubernetes, Some(KubernetesConfig::Servers { .. })) {
+        let message = "the API servers say which namespace and labels pods have; remove `namespace` and `labels`";
+        problems.report(&at, message.to_owned());
+    }
+    if let Some(name) = namespace.filter(|it| !is_part(it.get_ref(), false)) {
+        let message = format!(
+            "{:?} is no namespace: 1 to 63 lower-case letters, digits and hyphens, like shop",
+            name.get_ref()
+        );
+        problems.report(&name.span(), message);
+    }
+    if let Some(labels) = labels {
+        check(labels, &labels.span(), problems);
+    }
+    Some(IdentityConfig {
+        namespace: namespace.map_or("default", |it| it.get_ref()).to_owned(),
+        labels: labels.map(|it| it.get_ref().clone()).unwrap_or_default(),
+    })
+}
+
+fn check(
+    labels: &Spanned<BTreeMap<String, String>>,
+    at: &Range<usize>,
+    problems: &mut Problems<'_>,
+) {
+    let labels = labels.get_ref();
+    for (key, value) in labels {
+        let (prefix, name) = key.split_once('/').unwrap_or(("any", key));
+        let prefixed = prefix.len() <= 253 && prefix.split('.').all(|it| is_part(it, false));
+        if !prefixed || !is_part(name, true) || !(value.is_empty() || is_part(value, true)) {
+            let message = format!(
+                "{key:?} = {value:?} is no label of Kubernetes: up to 63 letters, digits, `-`, `_` and `.`, which begin and \
+                 end with a letter or digit, like app = \"web\""
+            );
+            problems.report(at, message);
+        }
+    }
+    let bytes: usize = labels
+        .iter()
+        .map(|(key, value)| key.len() + value.len())
+        .sum();
+    if bytes > MAX_LABELS {
+        let message = format!(
+            "these labels have {bytes} bytes, and {MAX_LABELS} fit a datagram to the other nodes; give the pod fewer"
+        );
+        problems.report(at, message);
+    }
+}
+
+/// Whether a text is a part of a name or a label (Kubernetes, "Object Names and IDs", "Labels and Selectors").
+fn is_part(text: &str, label: bool) -> bool {
+    let plain =
+        |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || label && c.is_ascii_uppercase();
+    let sign = |c: u8| plain(c) || c == b'-' || label && (c == b'_' || c == b'.');
+    let ends = [text.bytes().next(), text.bytes().last()];
+    text.len() <= 63 && text.bytes().all(sign) && ends.iter().all(|c| c.is_some_and(plain))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::Config;
+
+    /// What is wrong with a pod that has these keys, on a node with this `[kubernetes]`.
+    fn wrong(kubernetes: &str, keys: &str) -> String {
+        let text = format!(
+            "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n[kubernetes]\n{kubernetes}\n\
+             [[networks]]\nname = 'default'\nvni = 1\npod_prefixes = ['10.244.1.0/24']\ncluster_prefixes = ['10.244.0.0/16']\n\
+             [[pods]]\ninterface = 'veth-web'\naddresses = ['10.244.1.2']\n{keys}\n"
+        );
+        Config::parse(&text, "test").map_or_else(|errors| errors.to_string(), |_| String::new())
+    }
+
+    #[test]
+    fn a_pod_says_what_policies_know_it_by() {
+        let files = "manifests = '/etc/manifests'";
+        for keys in [
+            "namespace = 'shop'",
+            "labels = { app = 'web', 'app.kubernetes.io/part-of' = 'Shop_1', empty = '' }",
+        ] {
+            assert_eq!(wrong(files, keys), "");
+            let why = wrong("servers = ['https://192.0.2.1:6443']", keys);
+            assert!(why.contains("the API servers say"), "{why}");
+        }
+        let long = format!(
+            "labels = {{ {} }}",
+            ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"]
+                .map(|it| format!("{it} = '{}'", "x".repeat(63)))
+                .join(", ")
+        );
+        for (keys, expected) in [
+            ("namespace = 'Shop'", "is no namespace"),
+            ("namespace = ''", "is no namespace"),
+            ("labels = { app = '-web' }", "is no label"),
+            ("labels = { 'Example/app' = 'web' }", "is no label"),
+            ("labels = { '' = 'web' }", "is no label"),
+            (&long, "these labels have 768 bytes"),
+        ] {
+            let why = wrong(files, keys);
+            assert!(why.contains(expected), "{keys}: {why}");
+        }
+    }
+}

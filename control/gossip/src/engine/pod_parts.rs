@@ -1,0 +1,198 @@
+//! A node's pods in parts that fit datagrams. What is in a part stays there, so that a pod that comes or goes changes one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::parts::encoded;
+use crate::pods::{PodGroup, PodIdentity};
+use crate::record::{Content, MAX_PARTS, MAX_RECORD, Record, Version};
+
+/// Where each pod is told of.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct PodParts(Vec<Vec<PodGroup>>);
+
+impl PodParts {
+    /// Holds these pods from now on, in records of the node of this name. How many addresses there is no room for.
+    pub(super) fn hold(&mut self, pods: &[PodGroup], node: &str) -> usize {
+        let room = room(node);
+        let mut wanted = BTreeMap::<&PodIdentity, BTreeSet<IpAddr>>::new();
+        for group in pods.iter().filter(|it| it.is_sound()) {
+            let all = wanted.entry(&group.identity).or_default();
+            all.extend(&group.addresses);
+        }
+        for part in &mut self.0 {
+            for group in part.iter_mut() {
+                let mut there = wanted.get_mut(&group.identity);
+                let mut stays = |it: &IpAddr| there.as_mut().is_some_and(|all| all.remove(it));
+                group.addresses.retain(&mut stays);
+            }
+            part.retain(|group| !group.addresses.is_empty());
+        }
+        let mut used: Vec<usize> = self.0.iter().map(|part| bytes(part)).collect();
+        let mut left_out = 0;
+        for (identity, addresses) in wanted {
+            for address in addresses {
+                left_out += usize::from(!self.add(identity, address, &mut used, room));
+            }
+        }
+        while self.0.last().is_some_and(Vec::is_empty) {
+            self.0.pop();
+        }
+        left_out
+    }
+
+    /// Adds a pod's address where its like are, or else where there is room. Whether there was any.
+    fn add(
+        &mut self,
+        identity: &PodIdentity,
+        address: IpAddr,
+        used: &mut Vec<usize>,
+        room: usize,
+    ) -> bool {
+        let more = encoded(&address);
+        let group = PodGroup {
+            identity: identity.clone(),
+            addresses: vec![address],
+        };
+        let alone = encoded(&group);
+        for (part, used) in self.0.iter_mut().zip(used.iter_mut()) {
+            let alike = part.iter_mut().find(|it| it.identity == *identity);
+            if let Some(alike) = alike.filter(|_| *used + more <= room) {
+                alike.addresses.push(address);
+                *used += more;
+                return true;
+            }
+        }
+        let place = used.iter().position(|used| used + alone <= room);
+        let place = place.unwrap_or(used.len());
+        if alone > room || place >= usize::from(MAX_PARTS) {
+            return false;
+        }
+        if place == used.len() {
+            used.push(0);
+            self.0.push(Vec::new());
+        }
+        used[place] += alone;
+        self.0[place].push(group);
+        true
+    }
+
+    /// How many parts there are.
+    pub(super) fn count(&self) -> u16 {
+        u16::try_from(self.0.len()).unwrap_or(MAX_PARTS)
+    }
+
+    /// What each part says, with its number.
+    pub(super) fn contents(&self) -> impl Iterator<Item = (u16, Content)> {
+        let contents = self.0.iter().map(|groups| Content::Pods {
+            groups: groups.clone(),
+        });
+        (MAX_PARTS..).zip(contents)
+    }
+}
+
+/// Bytes of groups, each of which may need a longer length for one more address.
+fn bytes(groups: &[PodGroup]) -> usize {
+    groups.iter().map(encoded).sum()
+}
+
+/// Bytes for groups in each part.
+fn room(node: &str) -> usize {
+    let highest = Version {
+        incarnation: u64::MAX,
+        change: u64::MAX,
+    };
+    let record = Record {
+        name: node.to_owned(),
+        part: 2 * MAX_PARTS,
+        version: highest,
+        instance: u64::MAX,
+        started: u64::MAX,
+        certificate: None,
+        content: Content::Pods { groups: Vec::new() },
+    };
+    // Key, signature and lengths; and the lengths of up to 30 lists that have grown.
+    MAX_RECORD.saturating_sub(encoded(&record) + 130)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::pods::tests::group;
+    use crate::record::Signed;
+    use crate::record::tests::{key, record};
+
+    /// Pod `n` with one of a few sets of labels.
+    fn pod(n: u16, labels: u16) -> PodGroup {
+        let [high, low] = n.to_be_bytes();
+        let v6 = format!("fd00:10:244::{n:x}");
+        group(
+            &format!("app-{labels}"),
+            &[&format!("10.244.{high}.{low}"), &v6],
+        )
+    }
+
+    /// All addresses in records that can be signed.
+    fn told(parts: &PodParts) -> Vec<(IpAddr, PodIdentity)> {
+        let mut all = Vec::new();
+        for (part, content) in parts.contents() {
+            let mut it = record("a", u64::MAX, u64::MAX);
+            (it.part, it.content) = (part, content.clone());
+            Signed::new(&it, "test", &key(1)).expect("it fits");
+            let Content::Pods { groups } = content else {
+                panic!("{content:?}")
+            };
+            for group in groups {
+                let addresses = group.addresses.into_iter();
+                all.extend(addresses.map(|it| (it, group.identity.clone())));
+            }
+        }
+        all.sort();
+        all
+    }
+
+    #[test]
+    fn a_full_node_takes_few_parts_and_too_much_is_left_out() {
+        let mut parts = PodParts::default();
+        let pods: Vec<_> = (2..252).map(|n| pod(n, n % 40)).collect();
+        assert_eq!(parts.hold(&pods, "a"), 0);
+        assert_eq!(told(&parts).len(), 500);
+        assert!(parts.count() <= 10, "{}", parts.count());
+        // One pod's labels fit no datagram.
+        let mut long = pod(1, 1);
+        let labels = (0..20).map(|n| (format!("key-{n}"), "v".repeat(60)));
+        long.identity.labels = labels.collect();
+        assert_eq!(parts.hold(&[long, pod(2, 2)], "a"), 2);
+        assert_eq!(told(&parts).len(), 2);
+        assert_eq!(parts.hold(&[], "a"), 0);
+        assert_eq!(parts.count(), 0);
+    }
+
+    proptest! {
+        /// Nothing is lost or told twice, and what stays costs nothing.
+        #[test]
+        fn a_change_is_one_of_few_parts(
+            sets in prop::collection::vec(prop::collection::btree_map(2u16..400, 0u16..30, 0..200), 1..5),
+        ) {
+            let mut parts = PodParts::default();
+            for set in sets {
+                let pods: Vec<_> = set.iter().map(|(n, labels)| pod(*n, *labels)).collect();
+                prop_assert_eq!(parts.hold(&pods, "a"), 0);
+                let each = pods.iter().flat_map(|it| it.addresses.iter().map(|a| (*a, it.identity.clone())));
+                let mut expected: Vec<_> = each.collect();
+                expected.sort();
+                prop_assert_eq!(told(&parts), expected);
+                let before = parts.clone();
+                parts.hold(&pods, "a");
+                prop_assert_eq!(&parts, &before);
+                parts.hold(&[&pods[..], &[pod(1, 3)]].concat(), "a");
+                let differ = parts.0.iter().zip(&before.0).filter(|(a, b)| a != b).count();
+                prop_assert!(differ + parts.0.len() - before.0.len() <= 2);
+                parts.hold(&pods, "a");
+                prop_assert_eq!(told(&parts).len(), 2 * pods.len());
+            }
+        }
+    }
+}

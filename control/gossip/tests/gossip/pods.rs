@@ -1,0 +1,190 @@
+//! Which pods nodes have, as others hear of it.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use viaduct_gossip::{PodGroup, PodIdentity, SMALL_DATAGRAM};
+
+use super::net::{Faults, Net};
+use super::{cluster, secs};
+
+/// Pods of a node with the label `app`, by the last parts of their addresses.
+fn group(node: usize, app: &str, pods: impl IntoIterator<Item = u8>) -> PodGroup {
+    let node = u8::try_from(node).expect("few");
+    let addresses = pods.into_iter().flat_map(|n| {
+        let v6 = format!("fd00:10:244:{node:x}::{n:x}");
+        [IpAddr::from([10, 244, node, n]), v6.parse().expect("one")]
+    });
+    PodGroup {
+        identity: PodIdentity {
+            namespace: "shop".to_owned(),
+            labels: BTreeMap::from([("app".to_owned(), app.to_owned())]),
+            ports: Vec::new(),
+        },
+        addresses: addresses.collect(),
+    }
+}
+
+/// The label of a pod of node 1, as node 0 knows it.
+fn app(net: &Net, pod: u8) -> Option<String> {
+    let known = net.pods(0, 1);
+    let identity = known.get(&IpAddr::from([10, 244, 1, pod]))?;
+    Some(identity.labels["app"].clone())
+}
+
+#[test]
+fn an_address_is_whose_it_is_now() {
+    let mut net = cluster(10, 1, Faults::default());
+    for node in 0..10 {
+        net.set_pods(
+            node,
+            &[group(node, "web", 2..100), group(node, "db", 100..250)],
+        );
+    }
+    let end = net.now + secs(20);
+    assert!(net.run_until(end, Net::know_pods));
+    assert_eq!(app(&net, 7).as_deref(), Some("web"));
+    // What all begin with is pushed for some time.
+    net.run(secs(20));
+    // The pod is another one, then none.
+    for (groups, expected) in [
+        (vec![group(1, "db", 7..20)], Some("db")),
+        (vec![group(1, "db", 8..20)], None),
+        (vec![group(1, "web", 7..9)], Some("web")),
+    ] {
+        net.set_pods(1, &groups);
+        let end = net.now + secs(1);
+        assert!(net.run_until(end, Net::know_pods), "{expected:?}");
+        assert_eq!(app(&net, 7).as_deref(), expected);
+    }
+    net.leave(1);
+    net.run(secs(1));
+    assert!(net.pods(0, 1).is_empty(), "its node has gone");
+}
+
+/// One pod more is one record more, and no other node has to look at its routes again.
+#[test]
+fn a_change_costs_what_it_changes() {
+    let mut net = cluster(5, 2, Faults::default());
+    let many = |more: u8| {
+        let apps = (0..40).map(|n| group(1, &format!("app-{n}"), (n..200).step_by(40)));
+        apps.chain([group(1, "new", 200..200 + more)])
+            .collect::<Vec<_>>()
+    };
+    for node in 0..5 {
+        net.set_pods(node, &[]);
+    }
+    net.set_pods(1, &many(0));
+    let end = net.now + secs(20);
+    assert!(net.run_until(end, Net::know_pods));
+    net.run(secs(20));
+    let head = net.known(0, 1).record.version;
+    let before = net.bytes;
+    net.run(secs(5));
+    let idle = net.bytes - before;
+    let before = net.bytes;
+    net.set_pods(1, &many(1));
+    net.run(secs(5));
+    let (more, pushes) = (net.bytes - before, 5 * 4 * 4);
+    assert!(net.know_pods());
+    assert!(
+        more < idle * 2 + pushes * 1_300,
+        "{more} bytes, {idle} when idle"
+    );
+    assert_eq!(net.known(0, 1).record.version, head);
+}
+
+/// What a node has said stays known while it is down, and is what it says now when it is back.
+#[test]
+fn a_node_that_is_started_again_says_what_it_has_now() {
+    let mut net = cluster(5, 3, Faults::default());
+    for node in 0..5 {
+        let apps = (0..60).map(|n| group(node, &format!("app-{n}"), [n + 2]));
+        net.set_pods(node, &apps.collect::<Vec<_>>());
+    }
+    let end = net.now + secs(20);
+    assert!(net.run_until(end, Net::know_pods));
+    net.kill(1);
+    net.run(secs(30));
+    assert_eq!(app(&net, 2).as_deref(), Some("app-0"));
+    net.set_pods(1, &[group(1, "web", [2])]);
+    net.start(1, 0);
+    let end = net.now + secs(20);
+    assert!(net.run_until(end, Net::know_pods));
+    assert_eq!(app(&net, 3), None);
+}
+
+/// Nodes that do not speak of pods, as those of earlier releases, are sent nothing that they do not know, and the others
+/// hear of each other by way of themselves.
+#[test]
+fn earlier_releases_are_left_alone() {
+    let mut net = cluster(9, 4, Faults::default());
+    for node in [1, 4, 8] {
+        net.set_pods(node, &[group(node, "web", 2..9)]);
+    }
+    let end = net.now + secs(60);
+    assert!(net.run_until(end, Net::know_pods));
+    let before = net.bytes;
+    net.run(secs(60));
+    let idle = (net.bytes - before) / 60 / 9;
+    assert!(idle < 1_000, "{idle} bytes a second and node");
+    assert!(net.know_pods());
+    net.check("mixed");
+}
+
+#[test]
+fn pods_are_known_on_small_paths() {
+    let mut net = Net::new(4, 5, Faults::default());
+    net.path = SMALL_DATAGRAM;
+    for node in 0..4 {
+        let apps = (0..60).map(|n| group(node, &format!("app-{n}"), [n + 2]));
+        net.set_pods(node, &apps.collect::<Vec<_>>());
+        net.start(node, 0);
+    }
+    let end = net.now + secs(90);
+    assert!(net.run_until(end, Net::know_pods));
+}
+
+/// Pods come and go while datagrams are lost, nodes die and sides part; in the end all know the same.
+#[test]
+fn whatever_happens_all_know_the_same_pods() {
+    for seed in 0..100 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut net = cluster(10, seed, Faults::default());
+        net.faults = Faults {
+            loss: rng.random_range(0..=200),
+            twice: rng.random_range(0..=100),
+        };
+        let mut running = [true; 10];
+        for _ in 0..10 {
+            let node = rng.random_range(0..10);
+            match rng.random_range(0..6) {
+                0 if running[node] && node != 0 => {
+                    net.kill(node);
+                    running[node] = false;
+                }
+                1 if !running[node] => {
+                    net.start(node, 0);
+                    running[node] = true;
+                }
+                2 => net.sides[node] = 1,
+                3 => net.sides.fill(0),
+                // Every third node is of an earlier release.
+                _ if node % 3 > 0 => {
+                    let apps = rng.random_range(1..80);
+                    let groups =
+                        (0..apps).map(|n| group(node, &format!("app-{n}"), (n..240).step_by(80)));
+                    net.set_pods(node, &groups.collect::<Vec<_>>());
+                }
+                _ => {}
+            }
+            net.run(Duration::from_millis(rng.random_range(0..5000)));
+        }
+        net.sides.fill(0);
+        let end = net.now + secs(200);
+        assert!(net.run_until(end, Net::know_pods), "seed {seed}");
+    }
+}

@@ -1,0 +1,258 @@
+//! TLS towards endpoints whose certificates count, as a `BackendTLSPolicy` says it.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use pingora_core::protocols::Digest;
+use pingora_core::protocols::tls::CaType;
+use pingora_core::upstreams::peer::HttpPeer;
+use pingora_core::utils::tls::WrappedX509;
+use pingora_core::{Error, ErrorType, Result};
+use pingora_rustls::{
+    ClientTlsStream, TlsConnector, hash_certificate, load_platform_certs_incl_env_into_store,
+};
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use webpki::EndEntityCert;
+use x509_parser::nom;
+use x509_parser::prelude::{FromDer, X509Certificate, X509Error};
+
+/// How long an endpoint may take to show its certificate.
+const HANDSHAKE: Duration = Duration::from_secs(3);
+/// Certificates that are remembered. Endpoints that have a new one each time are asked for them more often.
+const KNOWN: usize = 1024;
+
+/// What endpoints have to show.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Wanted {
+    /// The host that they are asked for.
+    pub(crate) host: String,
+    /// Certificates of those who may vouch for theirs; none: the system's.
+    pub(crate) authorities: Option<Vec<CertificateDer<'static>>>,
+    /// The names of which their certificates need one; none at all: the host.
+    pub(crate) names: Vec<SubjectName>,
+}
+
+/// A name in a certificate (RFC 5280, section 4.2.1.6).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum SubjectName {
+    Host(String),
+    Uri(String),
+}
+
+/// How endpoints are asked for it.
+pub(crate) struct BackendTls {
+    wanted: Wanted,
+    /// The same for the library.
+    authorities: Option<Arc<CaType>>,
+    name: ServerName<'static>,
+    config: Arc<ClientConfig>,
+    /// No other one of this process has the same.
+    number: u64,
+    /// Hashes of certificates with one of the names.
+    known: Mutex<HashSet<Vec<u8>>>,
+}
+
+impl fmt::Debug for BackendTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.wanted.host.fmt(f)
+    }
+}
+
+impl BackendTls {
+    /// # Errors
+    /// When the host or the authorities are of no use, in words for people.
+    pub(crate) fn new(wanted: Wanted) -> Result<Self, String> {
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        let name = ServerName::try_from(wanted.host.clone());
+        let name = name.map_err(|_| format!("{:?} is no host", wanted.host))?;
+        let mut roots = RootCertStore::empty();
+        let authorities = if let Some(all) = &wanted.authorities {
+            roots.add_parsable_certificates(all.iter().cloned());
+            let all = all.iter();
+            let all = all.map(|it| WrappedX509::try_new(it.to_vec(), parsed));
+            let all: Result<Vec<_>, _> = all.collect();
+            let all = all.map_err(|error| format!("a certificate cannot be read: {error}"))?;
+            Some(all.into())
+        } else {
+            let loaded = load_platform_certs_incl_env_into_store(&mut roots);
+            loaded.map_err(|error| format!("the system's authorities cannot be read: {error}"))?;
+            None
+        };
+        Ok(Self {
+            config: Arc::new(config(roots, &wanted.names)?),
+            authorities,
+            name,
+            number: NEXT.fetch_add(1, Ordering::Relaxed),
+            known: Mutex::default(),
+            wanted,
+        })
+    }
+
+    /// The host that an endpoint is asked for.
+    pub(crate) fn host(&self) -> &str {
+        &self.wanted.host
+    }
+
+    /// Has the library verify who answers, and use no connection again that was verified in another way.
+    pub(crate) fn prepare(&self, peer: &mut HttpPeer) {
+        peer.options.ca.clone_from(&self.authorities);
+        // Other names than the host it does not know.
+        peer.options.verify_hostname = self.wanted.names.is_empty();
+        // The numbers of connections stay far below that.
+        peer.group_key |= self.number << 40;
+    }
+
+    /// Begins TLS at an endpoint.
+    ///
+    /// # Errors
+    /// When its certificate is not what is wanted, or the connection ends.
+    pub(crate) async fn secure(&self, stream: TcpStream) -> io::Result<ClientTlsStream<TcpStream>> {
+        let connector = TlsConnector::from(Arc::clone(&self.config));
+        connector.connect(self.name.clone(), stream).await
+    }
+
+    /// Finds out whether the certificate of a connection has one of the names. The library has verified all else, and shows a hash of it
+    /// only: one that is not known is asked for once more, by a connection that `connect` makes.
+    ///
+    /// # Errors
+    /// When it has none.
+    pub(crate) async fn check(
+        &self,
+        connection: Option<&Digest>,
+        connect: impl Future<Output = io::Result<TcpStream>>,
+    ) -> Result<()> {
+        if self.wanted.names.is_empty() {
+            return Ok(());
+        }
+        let shown = connection.and_then(|it| it.ssl_digest.as_ref());
+        let shown = shown.map(|it| &it.cert_digest);
+        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_known = || shown.is_some_and(|it| known().contains(it));
+        if is_known() {
+            return Ok(());
+        }
+        let asked = async { self.secure(connect.await?).await };
+        if let Ok(Ok(stream)) = timeout(HANDSHAKE, asked).await {
+            let certificates = stream.get_ref().1.peer_certificates();
+            let leaf = certificates.and_then(<[_]>::first).map(hash_certificate);
+            let mut known = known();
+            if known.len() >= KNOWN {
+                known.clear();
+            }
+            known.extend(leaf);
+        }
+        if is_known() {
+            return Ok(());
+        }
+        let why = "the certificate has none of the names that the policy wants";
+        Err(Error::explain(ErrorType::InvalidCert, why).into_up())
+    }
+}
+
+fn parsed<C: AsRef<[u8]>>(der: &C) -> Result<X509Certificate<'_>, nom::Err<X509Error>> {
+    X509Certificate::from_der(der.as_ref()).map(|(_, it)| it)
+}
+
+#[expect(
+    deprecated,
+    reason = "the other provider, which has post-quantum algorithms, needs cmake and minutes to build"
+)]
+fn config(roots: RootCertStore, names: &[SubjectName]) -> Result<ClientConfig, String> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let chain = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+    let chain = chain.build();
+    let verifier = Verifier {
+        chain: chain.map_err(|_| "there is no certificate of an authority".to_owned())?,
+        names: names.to_vec(),
+    };
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12]);
+    let config = config.map_err(|error| error.to_string())?;
+    let config = config.dangerous();
+    Ok(config
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth())
+}
+
+/// Verifies a certificate as usual, and then its names, if certain ones are wanted.
+#[derive(Debug)]
+struct Verifier {
+    chain: Arc<WebPkiServerVerifier>,
+    names: Vec<SubjectName>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let verified = (self.chain).verify_server_cert(leaf, others, host, ocsp, now);
+        if self.names.is_empty() {
+            return verified;
+        }
+        match verified {
+            // The host is looked at last, and counts for nothing beside certain names.
+            Ok(_)
+            | Err(rustls::Error::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+            )) => {}
+            Err(error) => return Err(error),
+        }
+        if has_one(leaf, &self.names) {
+            Ok(ServerCertVerified::assertion())
+        } else {
+            Err(CertificateError::NotValidForName.into())
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chain.verify_tls12_signature(message, leaf, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chain.verify_tls13_signature(message, leaf, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.chain.supported_verify_schemes()
+    }
+}
+
+fn has_one(leaf: &CertificateDer<'_>, names: &[SubjectName]) -> bool {
+    let Ok(leaf) = EndEntityCert::try_from(leaf) else {
+        return false;
+    };
+    names.iter().any(|name| match name {
+        SubjectName::Uri(uri) => leaf.valid_uri_names().any(|it| it == uri),
+        SubjectName::Host(host) if host.starts_with("*.") => leaf
+            .valid_dns_names()
+            .any(|it| it.eq_ignore_ascii_case(host)),
+        SubjectName::Host(host) => ServerName::try_from(&host[..])
+            .is_ok_and(|host| leaf.verify_is_valid_for_subject_name(&host).is_ok()),
+    })
+}

@@ -1,0 +1,165 @@
+//! TLS towards services as BackendTLSPolicies want it. openssl makes the certificates, a program in Python is the service. All of it is on
+//! the loopback interface of a namespace.
+
+mod common;
+
+use std::fs;
+use std::process::{Command, Stdio};
+
+use common::edge::{gateway, route, service};
+use common::{Site, must, wait_for};
+use serde_json::{Value, json};
+
+/// Who answers by HTTPS.
+const SERVER: &str = "127.0.0.3";
+
+/// Makes an authority, and a certificate with these names that it vouches for; gives that with its key, and the authority's certificate.
+fn vouched(site: &Site, name: &str, names: &str) -> ([String; 2], String) {
+    let file = |ending: &str| site.folder().join(format!("{name}.{ending}"));
+    let make = |more: &[&str], [certificate, key]: [&str; 2]| {
+        let mut command = Command::new("openssl");
+        command.args(["req", "-x509", "-newkey", "ec", "-nodes", "-days", "2"]);
+        command.args([
+            "-pkeyopt",
+            "ec_paramgen_curve:prime256v1",
+            "-subj",
+            "/CN=test",
+        ]);
+        command
+            .args(more)
+            .arg("-keyout")
+            .arg(file(key))
+            .arg("-out")
+            .arg(file(certificate));
+        must(command.stderr(Stdio::null()));
+        [certificate, key].map(|it| file(it).to_string_lossy().into_owned())
+    };
+    let [authority, key] = make(&[], ["ca", "ca.key"]);
+    let names = format!("subjectAltName={names}");
+    let by = [
+        "-CA",
+        &authority,
+        "-CAkey",
+        &key,
+        "-addext",
+        "basicConstraints=CA:FALSE",
+        "-addext",
+        &names,
+    ];
+    let certificate = make(&by, ["crt", "key"]);
+    let authority = fs::read_to_string(authority).expect("a file");
+    (certificate, authority)
+}
+
+/// A ConfigMap with the certificate of an authority.
+fn config_map(name: &str, authority: &str) -> String {
+    let metadata = json!({ "name": name, "namespace": "shop" });
+    json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": { "ca.crt": authority } }).to_string()
+}
+
+/// A policy for the service of its name.
+fn policy(name: &str, authority: &str, host: &str, names: &Value) -> String {
+    let policy = json!({
+        "apiVersion": "gateway.networking.k8s.io/v1", "kind": "BackendTLSPolicy", "metadata": { "name": name, "namespace": "shop" },
+        "spec": {
+            "targetRefs": [{ "group": "", "kind": "Service", "name": name }],
+            "validation": {
+                "caCertificateRefs": [{ "group": "", "kind": "ConfigMap", "name": authority }],
+                "hostname": host, "subjectAltNames": names,
+            },
+        },
+    });
+    format!("{policy}\n---\n")
+}
+
+#[test]
+fn services_show_the_certificates_that_policies_want() {
+    let uri = |it: &str| json!([{ "type": "URI", "uri": it }]);
+    let host = |it: &str| json!([{ "type": "Hostname", "hostname": it }]);
+    let none = json!([]);
+    let cases = [
+        ("good", "ours", "web.example", &none, 200),
+        ("other-host", "ours", "other.example", &none, 502),
+        ("other-authority", "others", "web.example", &none, 502),
+        ("no-authority", "missing", "web.example", &none, 503),
+        // The host is only asked for then.
+        ("uri", "ours", "any.example", &uri("spiffe://shop/web"), 200),
+        (
+            "other-uri",
+            "ours",
+            "web.example",
+            &uri("spiffe://shop/api"),
+            502,
+        ),
+        ("name", "ours", "any.example", &host("web.example"), 200),
+        (
+            "other-name",
+            "ours",
+            "web.example",
+            &host("other.example"),
+            502,
+        ),
+        (
+            "name-by-others",
+            "others",
+            "any.example",
+            &host("web.example"),
+            502,
+        ),
+    ];
+    let to = |name: &str| format!("  - backendRefs: [{{name: {name}, port: 80}}]\n");
+    let rules = cases.map(|(name, ..)| {
+        let path = format!("- matches: [{{path: {{type: Exact, value: /{name}}}}}]\n    ");
+        to(name).replacen("- ", &path, 1)
+    });
+    let listeners = "{name: http, port: 80, protocol: HTTP}, {name: tcp, port: 9100, protocol: TCP}, \
+        {name: tls, port: 8443, protocol: TLS, tls: {certificateRefs: [{name: edge}]}}";
+    let mut objects = [
+        gateway(listeners),
+        route("HTTPRoute", "all", "", &rules.concat()),
+        route("TCPRoute", "ended", "", &to("good")).replace("edge}", "edge, sectionName: tls}"),
+        route("TCPRoute", "passed", "", &to("good")).replace("edge}", "edge, sectionName: tcp}"),
+    ]
+    .concat();
+    for (name, authority, host, names, _) in cases {
+        objects += &service("shop", name, SERVER, 9443);
+        objects += &policy(name, authority, host, names);
+    }
+    let mut site = Site::new(&[], &objects, "");
+    site.certificate("edge", "edge.example");
+    let (certificate, ours) = vouched(&site, "one", "DNS:web.example,URI:spiffe://shop/web");
+    let (_, others) = vouched(&site, "two", "DNS:web.example");
+    site.serve_securely(SERVER, &certificate);
+    site.bed.manifest("ours.json", &config_map("ours", &ours));
+    site.bed
+        .manifest("others.json", &config_map("others", &others));
+    let ask = |name: &str| site.curl(&[&format!("http://127.0.0.1/{name}")]);
+    wait_for("the service", || {
+        ask("good").is_some_and(|(status, _)| status == 200)
+    });
+    // Connections that are kept for one service are not used for another with other wishes.
+    for _ in 0..3 {
+        for (name, _, host, _, wanted) in cases {
+            let (status, answer) = ask(name).expect("an answer");
+            assert_eq!(status, wanted, "{name}: {answer}");
+            if status == 200 {
+                let seen: Value = serde_json::from_str(&answer).expect("JSON");
+                assert_eq!(seen["asked"], host, "{name}");
+            }
+        }
+    }
+    // Where a client's TLS ends, the service's begins. What is passed on as it is is the client's own matter.
+    let ended = site.curl(&["--insecure", "https://127.0.0.1:8443/"]);
+    assert_eq!(ended.map(|(status, _)| status), Some(200));
+    let passed = site.curl(&["--insecure", "https://127.0.0.1:9100/"]);
+    assert_eq!(passed.map(|(status, _)| status), Some(200));
+    // Another authority counts at once, also for connections that are there.
+    site.bed.manifest("ours.json", &config_map("ours", &others));
+    wait_for("the other authority", || {
+        ask("good").is_some_and(|(status, _)| status == 502)
+    });
+    site.bed.manifest("ours.json", &config_map("ours", ""));
+    wait_for("no authority", || {
+        ask("good").is_some_and(|(status, _)| status == 503)
+    });
+}

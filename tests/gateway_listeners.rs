@@ -1,0 +1,161 @@
+//! Listeners that others add to a Gateway, and those for UDP. All of it is on the loopback interface of a namespace.
+
+mod common;
+
+use std::process::Stdio;
+
+use common::edge::{gateway, route, service};
+use common::{PYTHON, Process, Site, must, script, wait_for};
+use serde_json::{Value, json};
+
+#[test]
+fn others_add_listeners_to_a_gateway() {
+    let set = "{apiVersion: gateway.networking.k8s.io/v1, kind: ListenerSet, metadata: {name: more, namespace: shop}, \
+        spec: {parentRef: {name: edge}, listeners: [{name: http, port: 8081, protocol: HTTP}, {name: taken, port: 80, protocol: HTTP}]}}\n---\n";
+    let to = |name: &str| format!("  - backendRefs: [{{name: {name}, port: 80}}]\n");
+    let objects = [
+        gateway("{name: http, port: 80, protocol: HTTP}").replace(
+            "listeners:",
+            "allowedListeners: {namespaces: {from: Same}}, listeners:",
+        ),
+        set.to_owned(),
+        service("shop", "web", "127.0.0.2", 9000),
+        service("shop", "api", "127.0.0.3", 9000),
+        route("HTTPRoute", "web", "", &to("web")),
+        route("HTTPRoute", "api", "", &to("api"))
+            .replace("name: edge", "kind: ListenerSet, name: more"),
+    ];
+    let site = Site::new(&["127.0.0.2", "127.0.0.3"], &objects.concat(), "");
+    let server = |port: u16| site.server("any.example", &format!("http://127.0.0.1:{port}/"), &[]);
+    wait_for("the Gateway", || {
+        site.curl(&["http://127.0.0.1:8081"]).is_some()
+    });
+    // The Gateway's own listener at a port goes before others.
+    assert_eq!(
+        [server(80), server(8081)],
+        [json!("127.0.0.2"), json!("127.0.0.3")]
+    );
+}
+
+/// The same for UDP.
+fn datagram_service(name: &str, endpoint: &str) -> String {
+    let service = service("shop", name, endpoint, 9000);
+    let service = service.replace("{port: 80}", "{port: 80, protocol: UDP}");
+    service.replace("{port: 9000}", "{port: 9000, protocol: UDP}")
+}
+
+/// A server that answers each datagram with its name.
+fn named(site: &Site, name: &str, address: &str) -> Process {
+    let mut command = site.namespace.command("socat");
+    command.arg(format!("UDP-RECVFROM:9000,bind={address},fork"));
+    command.arg(format!("SYSTEM:echo {name}"));
+    Process::start(command)
+}
+
+/// Who answers a new client at a port.
+fn answering(site: &Site, port: u16) -> String {
+    let mut command = site.namespace.command("bash");
+    let ask = format!("echo x | socat -T2 -t2 - UDP4:127.0.0.1:{port} | head -n 1");
+    command.args(["-c", &ask]).stderr(Stdio::null());
+    must(&mut command).trim().to_owned()
+}
+
+#[test]
+fn datagrams_reach_services() {
+    let at = |kind: &str, listener: &str, rules: &str| {
+        let route = route(kind, listener, "", &format!("  - backendRefs: [{rules}]\n"));
+        route.replace(
+            "name: edge",
+            &format!("name: edge, sectionName: {listener}"),
+        )
+    };
+    // TCP has ports of its own.
+    let listeners = "{name: echo, port: 5300, protocol: UDP}, {name: web, port: 5300, protocol: TCP}, {name: split, port: 5301, protocol: UDP}";
+    let split = "{name: one, port: 80}, {name: two, port: 80, weight: 2}, {name: three, port: 80, weight: 0}";
+    let objects = [
+        gateway(listeners),
+        service("shop", "web", "127.0.0.2", 9000),
+        datagram_service("one", "127.0.0.4"),
+        datagram_service("two", "127.0.0.5"),
+        datagram_service("three", "127.0.0.6"),
+        at("UDPRoute", "echo", "{name: echo, port: 80}"),
+        at("TCPRoute", "web", "{name: web, port: 80}"),
+        at("UDPRoute", "split", split),
+    ];
+    // Half of the places are for UDP, and a quarter of these for each port.
+    let site = Site::new(&["127.0.0.2"], &objects.concat(), "max_connections = 1000");
+    site.bed
+        .manifest("echo.yaml", &datagram_service("echo", "127.0.0.3"));
+    let udp = |arguments: &[&str]| {
+        let mut command = site.namespace.command(PYTHON);
+        command.arg(script("udp.py")).args(arguments);
+        command
+    };
+    let mut echo = Process::start(udp(&["echo", "127.0.0.3", "9000"]));
+    assert_eq!(echo.line(), "ready");
+    let _named = [
+        ("one", "127.0.0.4"),
+        ("two", "127.0.0.5"),
+        ("three", "127.0.0.6"),
+    ]
+    .map(|(name, address)| named(&site, name, address));
+    let mut counts = [0; 2];
+    wait_for("both services", || {
+        match &answering(&site, 5301)[..] {
+            "one" => counts[0] += 1,
+            "two" => counts[1] += 1,
+            "" => {}
+            other => panic!("{other} answers"),
+        }
+        counts.iter().all(|it| *it > 0)
+    });
+    // Answers come from the address that was asked; these clients take no others.
+    for address in ["127.0.0.77", "::1"] {
+        let said = must(&mut udp(&[
+            "ask", address, "5300", "0", "1", "1400", "9000", "65000",
+        ]));
+        let said: Value = serde_json::from_str(&said).expect("JSON");
+        assert_eq!(said["answered"], 5, "{address}: {said}");
+    }
+    let web = site.server("any.example", "http://127.0.0.1:5300/", &[]);
+    assert_eq!(web, "127.0.0.2");
+    // Who fills a port takes nothing from others.
+    let none = "viaduct_ingress_lost_datagrams_total 0\n";
+    wait_for("a port without places", || {
+        must(&mut udp(&["send", "127.0.0.1", "5300", "50", "1"]));
+        !site.metrics().contains(none)
+    });
+    assert_eq!(answering(&site, 5300), "");
+    wait_for("the other port", || {
+        ["one", "two"].contains(&&*answering(&site, 5301))
+    });
+    // Clients of an endpoint that has gone lose it, and their places.
+    site.bed
+        .manifest("echo.yaml", &datagram_service("echo", "127.0.0.6"));
+    wait_for("places", || answering(&site, 5300) == "three");
+}
+
+#[test]
+fn a_silent_client_over_udp_loses_its_place() {
+    let objects = [
+        gateway("{name: one, port: 5300, protocol: UDP}"),
+        datagram_service("one", "127.0.0.4"),
+        route(
+            "UDPRoute",
+            "one",
+            "",
+            "  - backendRefs: [{name: one, port: 80}]\n",
+        ),
+    ];
+    let site = Site::new(&[], &objects.concat(), "client_timeout_s = 5");
+    let _server = named(&site, "one", "127.0.0.4");
+    let has_session = || {
+        site.namespace
+            .run("ss -Hun dst 127.0.0.4")
+            .contains(":9000")
+    };
+    wait_for("a session", || {
+        answering(&site, 5300) == "one" && has_session()
+    });
+    wait_for("its end", || !has_session());
+}

@@ -1,0 +1,182 @@
+//! Network policies without Kubernetes: files have them, and nodes tell each other which pods have which labels.
+
+mod common;
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use common::{CLUSTER, Daemon, Node, Pod, Process, Setup, Testbed, mirror, reaches, wait_for};
+
+/// Two nodes that gossip and have files of their own, with no object in them but policies.
+struct Cluster {
+    // Dropped in this order: a router's log is in the testbed's folder.
+    routers: [Daemon; 2],
+    /// `web` and `other` on the first node, `db` on the second.
+    pods: [Pod; 3],
+    _servers: [Process; 2],
+    _nodes: [Node; 2],
+    bed: Testbed,
+}
+
+/// Who may connect to `db`.
+fn policy(peer: &str) -> String {
+    format!(
+        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: one, namespace: shop}}\n\
+         spec: {{podSelector: {{matchLabels: {{app: db}}}}, ingress: [{{from: [{{{peer}}}]}}]}}\n"
+    )
+}
+
+/// The directory of a node's files.
+fn files(bed: &Testbed, node: u8) -> PathBuf {
+    bed.directory.path().join(format!("files-{node}"))
+}
+
+const FROM_WEB: &str = "podSelector: {matchLabels: {app: web}}";
+
+impl Cluster {
+    fn new() -> Self {
+        let mut bed = Testbed::new();
+        let nodes = [bed.node(1, 1), bed.node(2, 1)];
+        let [a, b] = &nodes;
+        let pods = [
+            bed.pod(a, "web", 2),
+            bed.pod(a, "other", 3),
+            bed.pod(b, "db", 2),
+        ];
+        for node in &nodes {
+            fs::create_dir(files(&bed, node.n)).expect("a folder");
+            fs::write(files(&bed, node.n).join("policy.yaml"), policy(FROM_WEB)).expect("a file");
+        }
+        let router = |node: &Node, peer: u8| {
+            let more = format!(
+                "{}[kubernetes]\nmanifests = \"{}\"\npolicies = true\n",
+                bed.gossip(peer, CLUSTER),
+                files(&bed, node.n).display()
+            );
+            let setup = Setup {
+                more: &more,
+                ..Setup::default()
+            };
+            bed.router_with(node, &[], &[], &setup)
+        };
+        let routers = [router(a, 2), router(b, 1)];
+        routers[0].knows(&[2]);
+        routers[1].knows(&[1]);
+        Self {
+            routers,
+            _servers: mirror(&pods[2].namespace),
+            pods,
+            _nodes: nodes,
+            bed,
+        }
+    }
+
+    /// Writes a file of a node.
+    fn write(&self, node: u8, name: &str, text: &str) {
+        let file = files(&self.bed, node).join(name);
+        let new = file.with_extension("new");
+        fs::write(&new, text).expect("a file");
+        fs::rename(new, file).expect("a file");
+    }
+
+    /// Adds a pod with these further words of the command.
+    fn add(&self, pod: &Pod, words: &str) {
+        let (interface, v4, v6) = (&pod.interface, pod.v4(), pod.v6());
+        let add = format!("port add --interface {interface} --address {v4} --address {v6} {words}");
+        let (done, said) = self.router_of(pod).command(&add);
+        assert!(done, "{said}");
+    }
+
+    fn remove(&self, pod: &Pod) {
+        let del = format!("port del {}", pod.interface);
+        let (done, said) = self.router_of(pod).command(&del);
+        assert!(done, "{said}");
+    }
+
+    fn router_of(&self, pod: &Pod) -> &Daemon {
+        &self.routers[usize::from(pod.n) - 1]
+    }
+
+    /// Waits until `web` and `other` reach `db`, or do not.
+    fn becomes(&self, what: &str, wanted: [bool; 2]) {
+        let [web, other, db] = &self.pods;
+        wait_for(what, || {
+            [web, other].map(|it| reaches(&it.namespace, db)) == wanted
+        });
+    }
+}
+
+#[test]
+fn a_pod_is_known_elsewhere_by_its_labels() {
+    let mut cluster = Cluster::new();
+    let [web, other, db] = &cluster.pods;
+    cluster.add(db, "--namespace shop --label app=db");
+    cluster.add(web, "--namespace shop --label app=web --label tier=front");
+    cluster.add(other, "--namespace shop --label app=other");
+    cluster.becomes("the policy to hold", [true, false]);
+    // The other node says why, and knows whom it refuses.
+    let ask = format!("policy why {} {} 8080", other.v4(), db.v4());
+    let (_, said) = cluster.routers[1].command(&ask);
+    assert!(said.starts_with("refused: shop/10.244.1.3"), "{said}");
+    assert!(said.contains("app: \"other\""), "{said}");
+    // Another pod gets the address.
+    cluster.remove(web);
+    cluster.add(web, "--namespace shop --label app=other");
+    cluster.becomes("the address to be another pod's", [false, false]);
+    cluster.remove(web);
+    cluster.add(web, "");
+    cluster.remove(other);
+    cluster.add(other, "--namespace shop --label app=web");
+    cluster.becomes("a pod without labels to be nobody", [false, true]);
+    // Whole namespaces.
+    let namespace = "namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: bank}}";
+    cluster.write(2, "policy.yaml", &policy(namespace));
+    cluster.remove(web);
+    cluster.add(web, "--namespace bank");
+    cluster.becomes("the namespace to count", [true, false]);
+    // What was said stays known while its node is silent, and after a start.
+    cluster.routers[0].kill();
+    cluster.routers[1].kill();
+    cluster.routers[1].start();
+    cluster.becomes("the pods to be known again", [true, false]);
+    cluster.routers[0].start();
+    let until = Instant::now() + Duration::from_secs(3);
+    while Instant::now() < until {
+        let [web, _, db] = &cluster.pods;
+        assert!(reaches(&web.namespace, db), "its node's start cuts it off");
+    }
+}
+
+/// A node may not say whose another node's address is.
+#[test]
+fn labels_count_for_a_nodes_own_addresses() {
+    let cluster = Cluster::new();
+    let [web, other, db] = &cluster.pods;
+    cluster.add(db, "--namespace shop --label app=db");
+    cluster.add(web, "--namespace shop --label app=web");
+    // Its address is of no prefix of the node, and nobody has let the node have it.
+    let (done, said) = cluster.routers[0].command(
+        "port add --interface veth-other --address 10.244.2.9 --moved --namespace shop --label app=web",
+    );
+    assert!(done, "{said}");
+    cluster.becomes("the policy to hold", [true, false]);
+    let (_, said) = cluster.routers[1].command(&format!("policy why 10.244.2.9 {} 8080", db.v4()));
+    assert!(said.starts_with("refused: 10.244.2.9 "), "{said}");
+    cluster.remove(other);
+    // The first node's files say who this is.
+    let object = |app: &str| {
+        format!(
+            "apiVersion: v1\nkind: Pod\nmetadata: {{name: some, namespace: shop, labels: {{app: {app}}}}}\n\
+             spec: {{nodeName: nobody}}\nstatus: {{podIP: 10.244.1.3, podIPs: [{{ip: 10.244.1.3}}, {{ip: 'fd00:10:244:1::3'}}]}}\n"
+        )
+    };
+    let of_node = object("web").replace("nobody", &cluster.routers[0].name);
+    cluster.write(1, "pod.yaml", &of_node);
+    cluster.add(other, "");
+    cluster.becomes("what its files say", [true, true]);
+    // What other nodes' files say of it is older.
+    cluster.write(2, "pod.yaml", &object("web"));
+    cluster.write(1, "pod.yaml", &of_node.replace("app: web", "app: other"));
+    cluster.becomes("the node to know better", [true, false]);
+}

@@ -1,0 +1,177 @@
+//! Isolated pods stay closed while the firewall table is missing (`router/bpf/interlock.h`).
+
+mod common;
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use common::{Hooks, Namespace, PYTHON, Shop, crowd, must, script, vtep_mac, wait_for};
+
+/// Three pods and a host outside the cluster.
+fn shop(hooks: Hooks) -> (Shop, Namespace) {
+    let mut shop = Shop::new(hooks, "");
+    let outside = shop.bed.node(50, 1).namespace;
+    outside.run("ip route add 10.244.1.0/24 via 192.0.2.1");
+    (shop, outside)
+}
+
+/// Everybody sends to `db`, and `db` to everybody, though its policy allows nothing.
+fn nothing_passes_without_the_table(hooks: Hooks) {
+    let (mut shop, outside) = shop(hooks);
+    shop.isolate_db("", "policyTypes: [Ingress, Egress]");
+    let [web, db, far] = &shop.pods;
+    let (host, router) = (&shop.nodes[0].namespace, &mut shop.routers[0]);
+    let others = [&web.namespace, &far.namespace, &outside];
+    let mut words = vec!["hear", "9000", &db.namespace.name];
+    words.extend(others.map(|it| &*it.name));
+    let mut ears = crowd(host, &words);
+    assert_eq!(ears.line(), "ready");
+    let _to_db = others.map(|it| crowd(it, &["say", "9000", &db.v4(), &db.v6()]));
+    let _from_db = crowd(
+        &db.namespace,
+        &[
+            "say",
+            "9000",
+            &web.v4(),
+            &web.v6(),
+            &far.v4(),
+            &far.v6(),
+            "192.0.2.50",
+        ],
+    );
+    let mut heard = || {
+        ears.write("how many?\n");
+        ears.line()
+    };
+    let mut stays_closed = |harm: &str, when: &str| {
+        host.run(harm);
+        sleep(Duration::from_secs(1));
+        assert_eq!(heard(), "0", "{harm}, {when}");
+    };
+    let has_table = || host.run("nft list tables").contains("viaduct");
+
+    stays_closed("nft flush ruleset", "with a router");
+    wait_for("the table", has_table);
+    router.signal("-STOP");
+    stays_closed("nft flush table inet viaduct", "while the router hangs");
+    router.signal("-CONT");
+    let (_, drops) = router.command("drops");
+    assert!(drops.contains("no-policy-rules"), "{drops}");
+    router.kill();
+    stays_closed("nft flush ruleset", "after the router's death");
+    wait_for("other pods", || web.namespace.ping(&far.v4(), 1, 56) == 1);
+    router.start();
+    router.stop();
+    stays_closed("nft flush ruleset", "after a successor's stop");
+    router.start();
+    assert_eq!(heard(), "0", "during a start");
+
+    shop.bed.remove_manifest("policy.yaml");
+    // Three pods over both families, and the host outside over IPv4.
+    wait_for("everybody to hear something", || heard() == "7");
+}
+
+#[test]
+fn a_pod_that_hooks_carry_stays_closed() {
+    nothing_passes_without_the_table(Hooks::Settled);
+}
+
+#[test]
+fn a_pod_that_the_kernel_alone_carries_stays_closed() {
+    nothing_passes_without_the_table(Hooks::Tc);
+}
+
+#[test]
+fn a_pod_on_a_node_with_hooks_in_xdp_stays_closed() {
+    nothing_passes_without_the_table(Hooks::Xdp);
+}
+
+#[test]
+fn an_audited_pod_stays_open() {
+    let mut shop = Shop::new(Hooks::Settled, "");
+    shop.isolate_db("viaduct/audit: 'true'", "policyTypes: [Ingress, Egress]");
+    shop.routers[0].kill();
+    shop.nodes[0].namespace.run("nft flush ruleset");
+    let [web, db, _] = &shop.pods;
+    wait_for("an answer", || web.namespace.ping(&db.v4(), 1, 56) == 1);
+}
+
+/// Hooks send to a pod with an XDP program of its own by the way that the kernel takes, which the interlock guards.
+#[test]
+fn allowed_packets_pass_the_interlock() {
+    let shop = Shop::new(Hooks::Settled, "");
+    let [web, db, far] = &shop.pods;
+    let mut program = db
+        .namespace
+        .spawn(&format!("{PYTHON} {} eth0 pass", script("xdp.py")));
+    assert_eq!(program.line(), "ready");
+    // A hardened host has this.
+    let host = &shop.nodes[0].namespace;
+    host.run("sysctl -qw net.ipv6.conf.veth-db.drop_unicast_in_l2_multicast=1");
+    shop.isolate_db("", "ingress: [{}]");
+    let router = &shop.routers[0];
+    wait_for("its program", || router.log().contains("XDP of its own"));
+    wait_for("IPv6", || far.namespace.ping(&db.v6(), 1, 56) == 1);
+    let carried = || router.ask("status")["carried"].as_u64().expect("a count");
+    let before = carried();
+    let streams = [
+        web.tcp_stream(db, &db.v4(), 9001),
+        far.tcp_stream(db, &db.v6(), 9002),
+    ];
+    wait_for("hooks to carry them", || carried() > before + 200);
+    for stream in &streams {
+        stream.goes_on();
+    }
+    let (_, drops) = router.command("drops");
+    assert!(!drops.contains("no-policy-rules"), "{drops}");
+}
+
+/// Sends a datagram from 10.244.2.2 to port 9000 of 10.244.1.2, in VXLAN for a MAC, to the node's overlay address.
+const TUNNEL: &str = "import socket, sys
+inner = '08000000 00000100' + sys.argv[1].replace(':', '') + '020000000102 0800'
+inner += '4500001d 00000000 401161e5 0af40202 0af40102' + '23282328 00090000 78'
+socket.socket(type=socket.SOCK_DGRAM).sendto(bytes.fromhex(inner), ('10.244.1.0', 8472))
+";
+
+#[test]
+fn no_tunnel_leads_around_the_interlock() {
+    for hooks in [Hooks::Settled, Hooks::Tc] {
+        let shop = Shop::new(hooks, "");
+        shop.isolate_db("", "policyTypes: [Egress]");
+        let [web, db, _] = &shop.pods;
+        let (host, router) = (&shop.nodes[0].namespace, &shop.routers[0]);
+        let mut ears = crowd(host, &["hear", "9000", &web.namespace.name]);
+        assert_eq!(ears.line(), "ready");
+        let mut arrives = |from: &Namespace| {
+            must(from.command(PYTHON).args(["-c", TUNNEL, &vtep_mac(1)]));
+            sleep(Duration::from_millis(500));
+            ears.write("how many?\n");
+            ears.line() != "0"
+        };
+        router.signal("-STOP");
+        host.run("nft flush ruleset");
+        assert!(!arrives(&db.namespace), "{hooks:?}");
+        wait_for("the same packet from the host", || {
+            host.run("nft flush ruleset");
+            arrives(host)
+        });
+        router.signal("-CONT");
+    }
+}
+
+/// The kernel would put a filter for the egress side of such an interface on its ingress side.
+#[test]
+fn an_ingress_qdisc_is_reported_and_closes_no_pod() {
+    let mut shop = Shop::new(Hooks::Settled, "");
+    let host = &shop.nodes[0].namespace;
+    shop.routers[0].stop();
+    host.run("tc qdisc delete dev veth-db clsact");
+    host.run("tc qdisc add dev veth-db ingress");
+    shop.routers[0].start();
+    shop.isolate_db("", "ingress: [{}]");
+    wait_for("a warning", || {
+        shop.routers[0].log().contains("it has an ingress qdisc")
+    });
+    let [web, db, _] = &shop.pods;
+    wait_for("an answer", || web.namespace.ping(&db.v4(), 1, 56) == 1);
+}

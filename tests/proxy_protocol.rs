@@ -1,0 +1,207 @@
+//! Who a client is behind load balancers, and how services learn of it. haproxy, whose protocol this is, is the load balancer and the
+//! service that wants to know. All of it is on the loopback interface of a namespace.
+
+mod common;
+
+use std::fs;
+
+use common::edge::{gateway, route, service};
+use common::{HTTP, Process, Site, wait_for};
+use serde_json::Value;
+
+/// The load balancer's address towards the ingress.
+const BALANCER: &str = "127.0.0.9";
+
+const HAPROXY: &str = "defaults
+  mode tcp
+  timeout client 60s
+  timeout server 60s
+  timeout connect 3s
+listen first
+  bind 127.0.0.1:8001
+  server ingress 127.0.0.1:80 source 127.0.0.9 send-proxy
+listen second
+  bind 127.0.0.1:8002
+  server ingress 127.0.0.1:80 source 127.0.0.9 send-proxy-v2
+listen secure
+  bind 127.0.0.1:8003
+  server ingress 127.0.0.1:443 source 127.0.0.9 send-proxy-v2
+listen plain
+  bind 127.0.0.1:8004
+  server ingress 127.0.0.1:9100 source 127.0.0.9 send-proxy-v2
+frontend told
+  mode http
+  bind 127.0.0.3:9000 accept-proxy
+  http-request set-header x-told \"%[src] %[dst] %[dst_port]\"
+  default_backend web
+backend web
+  mode http
+  server web 127.0.0.2:9000
+";
+
+/// A service whose endpoint is told of clients in this version.
+fn told(version: &str) -> String {
+    let metadata = format!("annotations: {{viaduct/proxy-protocol: {version}}}, name: {version}");
+    let service = service("shop", version, "127.0.0.3", 9000);
+    service.replacen(&format!("name: {version}"), &metadata, 1)
+}
+
+fn site(keys: &str) -> (Site, Process) {
+    let to = |name: &str| format!("  - backendRefs: [{{name: {name}, port: 80}}]\n");
+    let at = |path: &str| {
+        to(path).replacen(
+            "- ",
+            &format!("- matches: [{{path: {{value: /{path}}}}}]\n    "),
+            1,
+        )
+    };
+    let listeners = "{name: http, port: 80, protocol: HTTP}, {name: plain, port: 9100, protocol: TCP}, \
+        {name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: one}]}}";
+    let objects = [
+        gateway(listeners),
+        service("shop", "web", "127.0.0.2", 9000),
+        told("v1"),
+        told("v2"),
+        route("HTTPRoute", "all", "", &(to("web") + &at("v1") + &at("v2"))),
+        route("TCPRoute", "plain", "", &to("v2")),
+    ];
+    let keys = format!("proxy_protocol = [\"{BALANCER}/32\"]\n{keys}");
+    let site = Site::new(&["127.0.0.2"], &objects.concat(), &keys);
+    site.certificate("one", "a.example");
+    let file = site.folder().join("haproxy");
+    fs::write(&file, HAPROXY).expect("a file");
+    let mut command = site.namespace.command("haproxy");
+    command.arg("-db").arg("-f").arg(file);
+    let haproxy = Process::start(command);
+    for port in [8001, 8003, 8004] {
+        let scheme = if port == 8003 { "https" } else { "http" };
+        let url = format!("{scheme}://127.0.0.1:{port}/");
+        wait_for("all answer", || {
+            site.curl(&["--insecure", &url])
+                .is_some_and(|(status, _)| status == 200)
+        });
+    }
+    (site, haproxy)
+}
+
+/// What the server sees of a request from an address.
+fn seen(site: &Site, from: &str, url: &str, more: &[&str]) -> Value {
+    let arguments = [&["--insecure", "--interface", from, url], more].concat();
+    let (status, answer) = site.curl(&arguments).expect("an answer");
+    serde_json::from_str(&answer).unwrap_or_else(|_| panic!("{status}: {answer}"))
+}
+
+#[test]
+fn load_balancers_say_whose_connections_they_are() {
+    let (mut site, _haproxy) = site("");
+    for (url, client) in [
+        ("http://127.0.0.1:8001/", "127.0.0.21"),
+        ("http://127.0.0.1:8002/", "127.0.0.22"),
+        ("https://127.0.0.1:8003/", "127.0.0.23"),
+        // Who comes without a load balancer is who it is.
+        ("http://127.0.0.1/", "127.0.0.24"),
+    ] {
+        let forged = ["--header", "X-Forwarded-For: 192.0.2.9"];
+        let seen = seen(&site, client, &format!("{url}{client}"), &forged);
+        let headers = &seen["headers"];
+        assert_eq!(headers["x-forwarded-for"], client, "{url}: {headers}");
+        assert_eq!(headers["x-real-ip"], client, "{url}: {headers}");
+        let logged = loop {
+            let line: Value = serde_json::from_str(&site.ingress.line()).expect("JSON");
+            if line["path"] == format!("/{client}") {
+                break line;
+            }
+        };
+        assert_eq!(logged["client"], client, "{url}: {logged}");
+    }
+}
+
+#[test]
+fn connections_without_a_sound_header_are_refused() {
+    let (site, _haproxy) = site("");
+    let request = "GET / HTTP/1.1\r\nHost: a.example\r\n\r\n";
+    let binary = "\r\n\r\n\0\r\nQUIT\n";
+    let client = "\u{c0}\0\x02\x01\u{c0}\0\x02\x02\0\x01\0\x50";
+    let refused = [
+        String::new(),
+        "PROXY TCP4 192.0.2.1 192.0.2.2 1\r\n".to_owned(),
+        "PROXY TCP4 192.0.2.1\r\nX: 192.0.2.2 1 80\r\n".to_owned(),
+        format!("PROXY UNKNOWN {}", " ".repeat(200)),
+        // The length is that of IPv6.
+        format!("{binary}\x21\x21\0\x0c{client}"),
+        format!("{binary}\x21\x12\0\x0c{client}"),
+        format!("{binary}\x31\x11\0\x0c{client}"),
+        format!("{}\x21\x11\0\x0c{client}", binary.replace("QUIT", "quit")),
+    ];
+    let refused = refused.map(|it| it + request);
+    let asked: Vec<_> = refused.iter().map(|it| &it[..]).collect();
+    let answers = site.raw(BALANCER, &asked);
+    assert_eq!(answers, [""; 8]);
+    let counted = "viaduct_ingress_refused_proxy_headers_total 8";
+    let metrics = site.metrics();
+    assert!(metrics.contains(counted), "{metrics}");
+    // The load balancer asks for itself, or does not know for whom. What follows is the request.
+    let sound = [
+        format!("{binary}\x20\0\0\0{request}"),
+        format!("{binary}\x21\x11\0\x0f{client}\x04\0\0{request}"),
+        format!("PROXY UNKNOWN\r\n{request}"),
+    ];
+    let sound: Vec<_> = sound.iter().map(|it| &it[..]).collect();
+    for answer in site.raw(BALANCER, &sound) {
+        assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
+    }
+    // Nobody else is believed.
+    let lie = format!("PROXY TCP4 192.0.2.1 192.0.2.2 1 80\r\n{request}");
+    let answer = &site.raw("127.0.0.1", &[&lie])[0];
+    assert!(
+        answer.starts_with("HTTP/1.1 400") || answer.is_empty(),
+        "{answer}"
+    );
+    assert!(site.metrics().contains(counted));
+    assert!(site.curl(&[HTTP]).is_some());
+}
+
+#[test]
+fn services_that_want_it_are_told_of_each_client() {
+    let (site, _haproxy) = site("");
+    // Connections stay open, and are used for no other client.
+    for last in 21..=40 {
+        let client = format!("127.0.0.{last}");
+        for (url, reached) in [
+            ("http://127.0.0.1/v1", "127.0.0.1 80"),
+            ("http://127.0.0.1/v2", "127.0.0.1 80"),
+            ("http://127.0.0.1:8001/v2", "127.0.0.1 8001"),
+            ("http://127.0.0.1:8004/", "127.0.0.1 8004"),
+        ] {
+            let seen = seen(&site, &client, url, &[]);
+            let told = &seen["headers"]["x-told"];
+            assert_eq!(*told, format!("{client} {reached}"), "{url}: {seen}");
+        }
+    }
+}
+
+/// RFC 7239.
+#[test]
+fn the_header_forwarded_names_clients() {
+    let (site, _haproxy) = site("forwarded = true\ntrusted_proxies = [\"127.0.0.30/32\"]");
+    let said = [
+        "--header",
+        "Host: a\"b.example",
+        "--header",
+        "Forwarded: for=192.0.2.9",
+    ];
+    let own = |client: &str| format!("for={client};host=\"a\\\"b.example\";proto=http");
+    for (client, url, expected) in [
+        ("127.0.0.21", "http://127.0.0.1:8001/", own("127.0.0.21")),
+        // A proxy that is trusted has said it.
+        (
+            "127.0.0.30",
+            "http://127.0.0.1:8001/",
+            format!("for=192.0.2.9, {}", own("127.0.0.30")),
+        ),
+        ("::1", "http://[::1]/", own("\"[::1]\"")),
+    ] {
+        let headers = &seen(&site, client, url, &said)["headers"];
+        assert_eq!(headers["forwarded"], expected, "{headers}");
+    }
+}

@@ -1,0 +1,124 @@
+//! Connections to services that are unusual, not admitted, or more than a node can translate.
+
+mod common;
+
+use common::{Backed, PYTHON, Pod, Process, SERVICE, asked, script, wait_for};
+
+/// Clients outside reach a backend on another node from this node's address, which has 64,512 ports for them.
+#[test]
+fn clients_without_a_free_source_port_are_counted() {
+    let cluster = Backed::new("");
+    let [app, _, far] = &cluster.pods;
+    let node = &cluster.nodes[0].namespace;
+    only_backend(&cluster, far);
+    let refused = || {
+        let drops = cluster.routers[0].ask("drops");
+        let mut rows = drops["drops"].as_array().expect("drops").iter();
+        rows.find(|it| it["reason"] == "conntrack")?["packets"].as_u64()
+    };
+    assert_eq!(refused(), None);
+    // Half-open connections keep their ports, however slow the machine is.
+    node.run("sysctl -qw net.netfilter.nf_conntrack_tcp_timeout_syn_sent=900");
+    drop_incoming(far, "ip saddr 10.244.1.0");
+    let (flood, mac) = (script("flood.py"), node.mac("eth0"));
+    cluster.outside.run(&format!(
+        "{PYTHON} {flood} eth0 {mac} 192.0.2.1 30080 70000"
+    ));
+    assert!(refused() > Some(1000), "{:?}", refused());
+    // Pods keep their own addresses, and need no such port.
+    wait_for("an answer to a pod", || {
+        asked(&app.namespace, SERVICE[0], 80).is_some()
+    });
+}
+
+/// Connects from a port to an address and a port, sends its own port, and prints what the other end says.
+const OPEN: &str = "import select, socket, sys
+own, address, port = sys.argv[1:]
+s = socket.socket()
+s.bind(('', int(own)))
+s.setblocking(False)
+s.connect_ex((address, int(port)))
+print('sent', flush=True)
+select.select([], [s], [], 60)
+s.settimeout(60)
+s.sendall(own.encode())
+print(s.recv(9).decode(), flush=True)
+sys.stdin.read()
+";
+
+/// Both ends send a SYN, and nobody listens (RFC 9293, section 3.5; RFC 5382, REQ-2).
+#[test]
+fn a_simultaneous_open_is_translated() {
+    let cluster = Backed::new("");
+    let [app, _, far] = &cluster.pods;
+    only_backend(&cluster, far);
+    let slices = cluster.bed.manifests().join("slices.yaml");
+    let slices = std::fs::read_to_string(slices).expect("the endpoints");
+    cluster
+        .bed
+        .manifest("slices.yaml", &slices.replace("8080", "8081"));
+    let node = &cluster.nodes[0].namespace;
+    let backend = format!("{} . 8081", far.v4());
+    wait_for("the port", || {
+        node.run("nft list table inet viaduct").contains(&backend)
+    });
+    // The backend would refuse the client's SYN before it has sent its own.
+    drop_incoming(far, "tcp flags == syn");
+    let open = |pod: &Pod, words: [&str; 3]| {
+        let mut command = pod.namespace.command(PYTHON);
+        command.args(["-c", OPEN]).args(words);
+        let mut process = Process::start_with_input(command);
+        assert_eq!(process.line(), "sent");
+        process
+    };
+    let mut client = open(app, ["5555", SERVICE[0], "80"]);
+    wait_for("the client's SYN", || {
+        !far.namespace.run("nft list ruleset").contains("packets 0 ")
+    });
+    let mut backend = open(far, ["8081", &app.v4(), "5555"]);
+    assert_eq!([client.line(), backend.line()], ["8081", "5555"]);
+}
+
+/// Makes a pod the service's one backend, and waits until it is.
+fn only_backend(cluster: &Backed, pod: &Pod) {
+    cluster.backends(&[pod]);
+    let client = &cluster.pods[0];
+    let ends = Some((pod.v4(), client.v4()));
+    wait_for("the backend", || {
+        (0..20).all(|_| asked(&client.namespace, SERVICE[0], 80) == ends)
+    });
+}
+
+/// Has a pod drop and count the packets that match.
+fn drop_incoming(pod: &Pod, matches: &str) {
+    for command in [
+        "add table ip test",
+        "add chain ip test in { type filter hook input priority 0 ; }",
+        &format!("add rule ip test in {matches} counter drop"),
+    ] {
+        pod.namespace.run(&format!("nft {command}"));
+    }
+}
+
+#[test]
+fn a_load_balancer_admits_only_its_source_ranges() {
+    let mut cluster = Backed::new("");
+    let stranger = cluster.bed.node(51, 1).namespace;
+    cluster.bed.manifest(
+        "service.yaml",
+        "apiVersion: v1\nkind: Service\nmetadata: {name: web, namespace: shop}\n\
+         spec: {type: LoadBalancer, clusterIP: 10.96.0.10, loadBalancerSourceRanges: [192.0.2.48/31, 192.0.2.50/32], \
+         ports: [{name: web, port: 80, nodePort: 30080}]}\nstatus: {loadBalancer: {ingress: [{ip: 198.51.100.7}]}}\n",
+    );
+    for client in [&cluster.outside, &stranger] {
+        client.run("ip route add 198.51.100.7 via 192.0.2.1");
+    }
+    wait_for("an answer", || {
+        asked(&cluster.outside, "198.51.100.7", 80).is_some()
+    });
+    assert_eq!(asked(&stranger, "198.51.100.7", 80), None);
+    // As with kube-proxy, the ranges are not about the node port.
+    wait_for("the node port", || {
+        asked(&stranger, "192.0.2.1", 30080).is_some()
+    });
+}
