@@ -349,13 +349,14 @@ fn forged_answers_are_not_believed() {
         tell(&site.gateway, &format!("192.0.2.1 1300 {ends} 8472 1"));
     }
     let ends = "198.51.100.2 192.0.2.1";
-    let say = |who: &Namespace, to: &str| tell(who, &format!("{to} 1300 {ends} 8472 1"));
-    // Pods, of this node and of another, by all of the node's addresses: the kernel, too, does not
-    // believe them.
+    // Pods, of this node and of another, by all of the node's addresses, whatever they quote: the
+    // kernel, too, does not believe them.
     let [web, far] = &site.pods;
     for pod in [web, far] {
         for to in ["192.0.2.1", "10.244.1.0"] {
-            say(&pod.namespace, to);
+            for quoted in ["8472 1", "4789 1", "echo-reply"] {
+                tell(&pod.namespace, &format!("{to} 1300 {ends} {quoted}"));
+            }
         }
     }
     assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3);
@@ -372,6 +373,6 @@ fn forged_answers_are_not_believed() {
         site.wait_for_mtu(1500, "interface");
     }
     // A router of the underlay.
-    say(&site.gateway, "192.0.2.1");
+    tell(&site.gateway, &format!("192.0.2.1 1300 {ends} 8472 1"));
     site.wait_for_mtu(1300, "path");
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
-use super::table::Counted;
+use super::table::{Counted, raw};
 use crate::difference::{Difference, difference};
 use crate::options::RouteOptions;
 
@@ -177,14 +177,7 @@ fn inner_field(source: IpNet) -> Option<String> {
 /// the network's address. The whole address is masked: a part that is no number of bytes would be
 /// shifted, and not in every version of the kernel in the same way.
 fn inner_source(source: IpNet) -> (Option<String>, Option<u128>) {
-    let mask = match source.netmask() {
-        IpAddr::V4(mask) => u128::from(mask.to_bits()),
-        IpAddr::V6(mask) => mask.to_bits(),
-    };
-    let value = match source.network() {
-        IpAddr::V4(network) => u128::from(network.to_bits()),
-        IpAddr::V6(network) => network.to_bits(),
-    };
+    let (mask, value) = (raw(source.netmask()), raw(source.network()));
     let Some(field) = inner_field(source) else {
         return (None, None);
     };

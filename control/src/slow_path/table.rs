@@ -426,6 +426,14 @@ pub(super) fn listed(prefix: &IpNet) -> String {
     }
 }
 
+/// An address as the number that a raw expression (`@th,OFFSET,LENGTH`) is compared with.
+pub(super) fn raw(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(it) => it.to_bits().into(),
+        IpAddr::V6(it) => it.to_bits(),
+    }
+}
+
 /// An element as both sides would write it: addresses in one form, one space between words.
 pub(super) fn canonical(element: &str) -> String {
     let words = element.split_whitespace().map(|word| {
