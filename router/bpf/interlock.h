@@ -4,12 +4,12 @@
 // ruleset`. Hooks cannot see the table, so each packet on the kernel's path needs something that only
 // the table does to it. Neither direction uses the packet's mark, which other programs share.
 //
-// To the pod: the table gives the packets that it judges a priority (policies.rs of
+// To the pod: the table gives the packets that it has allowed a priority (interlock.rs of
 // control/src/slow_path), and the hook drops forwarded packets without it. No sender can set that
 // priority: it is not on the wire, and a veth clears it (____dev_forward_skb, include/linux/netdevice.h).
 //
 // From the pod: a packet may leave by an interface without hooks, so the kernel has to drop it. The hook
-// sets its type to broadcast, which ip_forward and ip6_forward drop, and the table sets it back (guard.rs).
+// sets its type to broadcast, which ip_forward and ip6_forward drop, and the table sets it back if it is allowed.
 // UDP to the host itself arrives whatever its type, and a VXLAN device resets the type. So the packet gets
 // another priority, too, which the table clears, and the hook at that device drops what still has it.
 #ifndef VIADUCT_INTERLOCK_H

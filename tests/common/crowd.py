@@ -3,6 +3,9 @@
 crowd.py hear PORT NAMESPACE...   prints "ready", then for each line of its input how many of these network namespaces have heard one;
                                   each family counts
 crowd.py say PORT ADDRESS...      sends one to each address, again and again
+crowd.py flood PORT ADDRESS...    the same without a pause; prints "ready" first
+
+Senders end after ten minutes.
 """
 
 import ctypes
@@ -13,6 +16,7 @@ import sys
 import time
 
 CLONE_NEWNET = 0x40000000
+LONGEST_S = 600
 
 
 def hear(port, *namespaces):
@@ -38,15 +42,27 @@ def hear(port, *namespaces):
                 return
 
 
-def say(port, *addresses):
+def send(port, addresses, pause):
     it = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
-    while True:
-        for address in addresses:
+    ends = [(address if ":" in address else f"::ffff:{address}", int(port)) for address in addresses]
+    until = time.monotonic() + LONGEST_S
+    while time.monotonic() < until:
+        for end in ends:
             try:
-                it.sendto(b"x", (address if ":" in address else f"::ffff:{address}", int(port)))
+                it.sendto(b"x", end)
             except OSError:
                 pass  # Nobody has the address yet.
-        time.sleep(0.02)
+        if pause:
+            time.sleep(pause)
 
 
-{"hear": hear, "say": say}[sys.argv[1]](*sys.argv[2:])
+def say(port, *addresses):
+    send(port, addresses, 0.02)
+
+
+def flood(port, *addresses):
+    print("ready", flush=True)
+    send(port, addresses, 0)
+
+
+{"hear": hear, "say": say, "flood": flood}[sys.argv[1]](*sys.argv[2:])

@@ -14,10 +14,10 @@ use tracing::{debug, info, warn};
 use super::batch::Batches;
 use super::changes::{Change, Changes};
 use super::comparison::{Comparison, Part};
-use super::elements;
 use super::host_firewall::{self, HostFirewall, Listings, Probes};
 use super::nft::{Nft, NftError};
 use super::table::{self, Listing, Table};
+use super::transaction::Transaction;
 
 /// How often others' tables are looked at, at most. A look that takes long is taken more seldom
 /// still: at most a twentieth of the time.
@@ -201,15 +201,10 @@ impl Firewall {
         let there = there.filter(|there| self.wanted.same_shape(there));
         let whole = there.is_none();
         let reshaped = there.is_none_or(|there| !self.wanted.is_listed_like(there));
-        let messages =
-            there.and_then(|there| elements::messages(&self.wanted.elements_from(there)?));
-        let task = if let Some((batches, messages)) = self.batches.clone().zip(messages) {
-            self.spawn(|_| async move { Event::Applied(batches.apply(messages).await) })
-        } else {
-            let part = there.and_then(|there| self.wanted.script_from(there));
-            let script = part.unwrap_or_else(|| self.wanted.script());
-            self.spawn(|nft| async move { Event::Applied(nft.apply(&script).await) })
-        };
+        let transactions = Transaction::all(&self.wanted, there, self.batches.as_ref());
+        let task = self.spawn(|nft| async move {
+            Event::Applied(Transaction::commit_all(transactions, &nft).await)
+        });
         self.writes += 1;
         self.touched &= !whole;
         self.applying = Some(Box::new(Applying {

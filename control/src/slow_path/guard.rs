@@ -15,6 +15,7 @@ use ipnet::IpNet;
 use viaduct_encap::MacAddr;
 use viaduct_fib::{CHECKED_MARK, DSR_VNI, KNOWN_MARK};
 
+use super::interlock::SEEN;
 use super::nodes::{Nodes, node_set};
 use super::table::{Table, raw};
 use crate::options::{AgentOptions, NetworkOptions};
@@ -149,7 +150,7 @@ fn pods(table: &mut Table, options: &AgentOptions, macs: &PodMacs, nodes: &Nodes
          chain othersip6 {{\n    ip6 saddr != {{ ::, fe80::/10 }} counter drop\n    \
          jump discovery\n    \
          ip6 saddr fe80::/10 ip6 daddr fe80::/10 meta l4proto icmpv6 return\n    counter drop\n  }}\n  \
-         chain pods {{\n{UNLOCK}    {TOO_BIG} jump lengths\n    {TOO_BIG6} jump lengths\n{tunnels}{OWN_MACS}{NO_ROUTERS}    \
+         chain pods {{\n{SEEN}    {TOO_BIG} jump lengths\n    {TOO_BIG6} jump lengths\n{tunnels}{OWN_MACS}{NO_ROUTERS}    \
          meta nfproto ipv4 iifname . ip saddr != @pods_ip goto othersip\n    \
          meta nfproto ipv6 iifname . ip6 saddr != @pods_ip6 goto othersip6\n    \
          ip daddr {{ 127.0.0.0/8, 224.0.0.0/4, 255.255.255.255 }} counter drop\n    \
@@ -195,9 +196,6 @@ const DISCOVERY: &str = "  chain discovery {
     ip6 daddr ff02::1 icmpv6 type nd-neighbor-advert accept
   }
 ";
-
-/// Undoes what the interlock does to an isolated pod's packets, so that the kernel forwards them (`router/bpf/interlock.h`).
-const UNLOCK: &str = "    meta pkttype broadcast ether daddr != ff:ff:ff:ff:ff:ff meta pkttype set host meta priority set 0:0\n";
 
 /// No pod is a router of its link.
 const NO_ROUTERS: &str = "    icmpv6 type { nd-router-advert, nd-redirect } counter drop\n";

@@ -19,6 +19,7 @@ pub(crate) mod guard;
 mod host_firewall;
 mod host_ports;
 mod inputs;
+mod interlock;
 mod leftovers;
 mod looked;
 mod mirror;
@@ -38,6 +39,7 @@ mod services;
 mod settings;
 mod sysctls;
 mod table;
+mod transaction;
 mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};

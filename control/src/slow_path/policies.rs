@@ -17,10 +17,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use imbl::OrdSet;
 use imbl::ordset::DiffItem;
 use ipnet::IpNet;
-use viaduct_fib::{
-    Action, JUDGED_PRIORITY, PERMITTED_MARK, POLICY_NUMBERS, Peers, Policies, Rules,
-};
+use viaduct_fib::{Action, PERMITTED_MARK, POLICY_NUMBERS, Peers, Policies, Rules};
 
+use super::interlock;
 use super::policy_blocks::BlockSets;
 use super::policy_lines::{AUDITED, FAMILIES, HELD, Numbered, Peer, Sets, TURNED, family, pod_set};
 use super::table::{Elements, Table, canonical};
@@ -242,23 +241,18 @@ impl PolicyRules {
             }
         }
         table.chains(CHAINS);
-        table.chains(&forward());
+        table.chains(&to_pod());
         table.chains(&middle(cluster));
     }
 }
 
-/// The chain that has forwarded packets judged. Those to a pod get the priority that the interlock asks for.
-fn forward() -> String {
-    let mut chain = "  chain policies_forward {\n    type filter hook forward priority filter; policy accept;\n".to_owned();
-    let class = format!("{:x}:{:x}", JUDGED_PRIORITY >> 16, JUDGED_PRIORITY & 0xffff);
-    for (ip, six, _) in FAMILIES {
-        let _ = writeln!(
-            chain,
-            "    {ip} daddr @policed{six} meta priority set {class} goto policies_forwarded\n    \
-             {ip} saddr @policed{six} goto policies_forwarded"
-        );
-    }
-    chain + "  }\n"
+/// The chain that judges an isolated pod's packet before it is routed, and returns if the packet is allowed.
+pub(super) const FROM_POD: &str = "policies_from_pod";
+
+/// The chain for packets that the kernel forwards to a pod under a policy.
+fn to_pod() -> String {
+    let release = interlock::release_to_pod();
+    format!("  chain policies_to_pod {{\n    jump policies_forwarded\n    {release}\n  }}\n")
 }
 
 /// The chain for connections whose middle is seen first: between pods, `policies_begun` finds out who has begun them.
@@ -295,7 +289,13 @@ fn middle(cluster: &[IpNet]) -> String {
 ///
 /// FIN does not begin to be tracked, but is invalid, and dropped. Neighbour discovery is not tracked.
 ///
-/// Audits count how connections begin which the policies allow that hold.
+/// Audits count the first packets of connections that the enforced policies allow.
+///
+/// The chains that judge return if a packet is allowed, and never accept it: the [`interlock`] has the last word. It has a pod's packets judged
+/// before routing. The hooks `forward` and `input` judge them again, since not every pod is interlocked.
+///
+/// A packet gets the mark with the policies' number before it is judged. If policies change in between, hooks see a number that is no
+/// longer valid. The other order would show them a valid number for a judgement that is not.
 const CHAINS: &str = "  chain policies_refused {
     ct state new tcp flags & (fin|syn|rst|ack) != syn reject with tcp reset
     drop
@@ -320,7 +320,6 @@ const CHAINS: &str = "  chain policies_refused {
   }
   chain policies_known {
     ct state invalid,untracked goto policies_unknown
-    meta l4proto { icmp, icmpv6 } ct state related accept
     tcp flags & (fin|syn|rst|ack) == syn ct mark & 0x88000000 != 0 ct mark set ct mark & 0x77ffffff
     ct state new tcp flags & (fin|syn|rst|ack) != syn jump policies_middle
   }
@@ -338,33 +337,55 @@ const CHAINS: &str = "  chain policies_refused {
   }
   chain policies_audited {
     tcp flags & (fin|syn|rst|ack) != syn return
+    ct original ip saddr . ct reply ip saddr @policed_itself return
+    ct original ip6 saddr . ct reply ip6 saddr @policed_itself6 return
     ct reply ip saddr vmap @audits_in
     ct reply ip6 saddr vmap @audits_in6
     ct original ip saddr vmap @audits_out
     ct original ip6 saddr vmap @audits_out6
   }
-  chain policies_forwarded {
+  chain policies_between {
+    meta l4proto { icmp, icmpv6 } ct state related return
     jump policies_known
-    ct original ip saddr . ct reply ip saddr @policed_itself accept
-    ct original ip6 saddr . ct reply ip6 saddr @policed_itself6 accept
+    ct original ip saddr . ct reply ip saddr @policed_itself return
+    ct original ip6 saddr . ct reply ip6 saddr @policed_itself6 return
     meta l4proto tcp ct mark & 0x80000000 != 0 jump policies_turned
     meta l4proto tcp ct mark & 0x80000000 == 0 jump policies_straight
     meta l4proto != tcp jump policies_straight
-    ct state new jump policies_audited
-    oifname @followed meta mark 0 ct state established ct status & (snat | dnat) == 0 \
-        meta mark set meta l4proto map @permitted
   }
   chain policies_to_host {
-    icmpv6 type { nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert } accept
+    meta l4proto { icmp, icmpv6 } ct state related return
     jump policies_known
     ct original ip saddr vmap @policies_out
     ct original ip6 saddr vmap @policies_out6
+  }
+  chain policies_from_pod {
+    icmpv6 type { nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert } return
+    fib daddr type local goto policies_to_host
+    goto policies_between
+  }
+  chain policies_forwarded {
+    oifname @followed meta mark 0 ct state established ct status & (snat | dnat) == 0 \
+        meta mark set meta l4proto map @permitted
+    jump policies_between
+    ct state new jump policies_audited
+  }
+  chain policies_forward {
+    type filter hook forward priority filter; policy accept;
+    ip daddr @policed goto policies_to_pod
+    ip6 daddr @policed6 goto policies_to_pod
+    ip saddr @policed goto policies_forwarded
+    ip6 saddr @policed6 goto policies_forwarded
+  }
+  chain policies_delivered {
+    icmpv6 type { nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert } accept
+    jump policies_to_host
     ct state new jump policies_audited
   }
   chain policies_input {
     type filter hook input priority filter; policy accept;
-    ip saddr @policed goto policies_to_host
-    ip6 saddr @policed6 goto policies_to_host
+    ip saddr @policed goto policies_delivered
+    ip6 saddr @policed6 goto policies_delivered
   }
 ";
 

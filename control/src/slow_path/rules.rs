@@ -7,9 +7,10 @@ use viaduct_fib::{ANSWER_MARK, MAYBE_ANSWER_MARK, RETURNED_MARK, SERVED_MARK, TR
 
 use super::guard::{self, PodMacs};
 use super::host_ports;
+use super::interlock;
 use super::nodes::Nodes;
 use super::plan;
-use super::policies::PolicyRules;
+use super::policies::{self, PolicyRules};
 use super::services::ServiceRules;
 use super::table::{self, Table};
 use crate::options::{AgentOptions, NetworkOptions};
@@ -55,7 +56,7 @@ pub(super) struct OfCluster<'a> {
 ///   address on the underlay would come back without the tunnel.
 /// - Pods' packets to the outside get the node's address, if asked for: `masquerade` says where they do not.
 /// - Ports of the host lead to pods ([`host_ports`]), and services to their backends ([`services`](super::services)).
-/// - Forged packets ([`guard`]).
+/// - Forged packets are dropped ([`guard`]), and isolated pods' packets are released ([`interlock`]).
 pub(super) fn table(
     options: &AgentOptions,
     macs: &PodMacs,
@@ -148,6 +149,8 @@ pub(super) fn table(
     if let Some(policies) = of_cluster.policies {
         policies.fill(&mut whole, &network.cluster_prefixes);
     }
+    let judge = of_cluster.policies.map(|_| policies::FROM_POD);
+    whole.chains(&interlock::chains(judge));
     whole.chains(&format!(
         "{between_pods}  chain untracked {{\n    type filter hook prerouting priority raw; policy accept;\n    \
          {} notrack accept\n{untracked}    \

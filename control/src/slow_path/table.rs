@@ -164,6 +164,22 @@ impl Table {
         text
     }
 
+    /// The table that is there, with the chains and sets added that only this one has; none if this one has no new chain.
+    ///
+    /// It has to stand before elements lead to the new chains. A packet keeps the rules of the moment when it entered a base chain, but
+    /// looks elements up as they are now (`nft_do_chain`, `net/netfilter/nf_tables_core.c`). With one transaction for both, a packet
+    /// that is on its way would find a new chain empty: it would pass a policy, or miss its service.
+    pub(super) fn prepared(&self, there: &Self) -> Option<Self> {
+        let mut chains = self.passing.keys();
+        if chains.all(|name| there.passing.contains_key(name)) {
+            return None;
+        }
+        let mut both = self.clone();
+        both.passing.extend(there.passing.clone());
+        both.sets.extend(there.sets.clone());
+        Some(both)
+    }
+
     /// What `nft` is to be told to turn a table that is there into this one; none if that takes
     /// the [whole](Self::script).
     pub(super) fn script_from(&self, there: &Self) -> Option<String> {
@@ -498,6 +514,13 @@ mod tests {
              add element inet viaduct ports { \"a\" : jump policy_2, }\n\
              flush chain inet viaduct policy_1\ndelete chain inet viaduct policy_1\ndelete set inet viaduct pods_1\n"
         );
+        let prepared = two.prepared(&one).expect("a new chain");
+        assert!(prepared.has("ports", "\"a\" : jump policy_1"));
+        let steps = [prepared.script_from(&one), two.script_from(&prepared)];
+        let [first, second] = steps.map(Option::unwrap);
+        assert!(first.contains("chain policy_2") && !first.contains("ports"));
+        assert_eq!(Some(first + &second), two.script_from(&one));
+        assert_eq!(two.prepared(&prepared), None);
     }
 
     #[test]
