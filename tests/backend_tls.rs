@@ -4,6 +4,7 @@
 mod common;
 
 use std::fs;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use common::edge::{gateway, route, service};
@@ -14,8 +15,8 @@ use serde_json::{Value, json};
 const SERVER: &str = "127.0.0.3";
 
 /// Makes an authority, and a certificate with these names that it vouches for; gives that with its key, and the authority's certificate.
-fn vouched(site: &Site, name: &str, names: &str) -> ([String; 2], String) {
-    let file = |ending: &str| site.folder().join(format!("{name}.{ending}"));
+fn vouched(folder: &Path, name: &str, names: &str) -> ([String; 2], String) {
+    let file = |ending: &str| folder.join(format!("{name}.{ending}"));
     let make = |more: &[&str], [certificate, key]: [&str; 2]| {
         let mut command = Command::new("openssl");
         command.args(["req", "-x509", "-newkey", "ec", "-nodes", "-days", "2"]);
@@ -58,15 +59,12 @@ fn config_map(name: &str, authority: &str) -> String {
 }
 
 /// A policy for the service of its name.
-fn policy(name: &str, authority: &str, host: &str, names: &Value) -> String {
+fn policy(name: &str, validation: &Value) -> String {
     let policy = json!({
         "apiVersion": "gateway.networking.k8s.io/v1", "kind": "BackendTLSPolicy", "metadata": { "name": name, "namespace": "shop" },
         "spec": {
             "targetRefs": [{ "group": "", "kind": "Service", "name": name }],
-            "validation": {
-                "caCertificateRefs": [{ "group": "", "kind": "ConfigMap", "name": authority }],
-                "hostname": host, "subjectAltNames": names,
-            },
+            "validation": validation,
         },
     });
     format!("{policy}\n---\n")
@@ -123,12 +121,20 @@ fn services_show_the_certificates_that_policies_want() {
     .concat();
     for (name, authority, host, names, _) in cases {
         objects += &service("shop", name, SERVER, 9443);
-        objects += &policy(name, authority, host, names);
+        let validation = json!({
+            "caCertificateRefs": [{ "group": "", "kind": "ConfigMap", "name": authority }],
+            "hostname": host, "subjectAltNames": names,
+        });
+        objects += &policy(name, &validation);
     }
     let mut site = Site::new(&[], &objects, "");
     site.certificate("edge", "edge.example");
-    let (certificate, ours) = vouched(&site, "one", "DNS:web.example,URI:spiffe://shop/web");
-    let (_, others) = vouched(&site, "two", "DNS:web.example");
+    let (certificate, ours) = vouched(
+        &site.folder(),
+        "one",
+        "DNS:web.example,URI:spiffe://shop/web",
+    );
+    let (_, others) = vouched(&site.folder(), "two", "DNS:web.example");
     site.serve_securely(SERVER, &certificate);
     site.bed.manifest("ours.json", &config_map("ours", &ours));
     site.bed
@@ -162,4 +168,33 @@ fn services_show_the_certificates_that_policies_want() {
     wait_for("no authority", || {
         ask("good").is_some_and(|(status, _)| status == 503)
     });
+}
+
+/// `SSL_CERT_FILE` names the system's authorities, as it does for OpenSSL.
+#[test]
+fn a_policy_may_trust_the_systems_authorities() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let cases = [("trusted", SERVER, 200), ("unknown", "127.0.0.4", 502)];
+    let mut objects = gateway("{name: http, port: 80, protocol: HTTP}");
+    for (name, address, _) in cases {
+        let rule = format!(
+            "  - matches: [{{path: {{value: /{name}}}}}]\n    backendRefs: [{{name: {name}, port: 80}}]\n"
+        );
+        objects += &route("HTTPRoute", name, "", &rule);
+        objects += &service("shop", name, address, 9443);
+        let validation = json!({ "wellKnownCACertificates": "System", "hostname": "web.example" });
+        objects += &policy(name, &validation);
+    }
+    let certificates = cases.map(|(name, ..)| vouched(folder.path(), name, "DNS:web.example").0);
+    let system = folder.path().join("trusted.ca");
+    let mut site = Site::with_environment(&[], &objects, "", &[("SSL_CERT_FILE", &system)]);
+    for ((_, address, _), certificate) in cases.iter().zip(&certificates) {
+        site.serve_securely(address, certificate);
+    }
+    for (name, _, wanted) in cases {
+        wait_for(name, || {
+            let answer = site.curl(&[&format!("http://127.0.0.1/{name}")]);
+            answer.is_some_and(|(status, _)| status == wanted)
+        });
+    }
 }

@@ -2,7 +2,7 @@
 //! interface of a namespace.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
@@ -23,6 +23,16 @@ pub struct Site {
 impl Site {
     /// With servers at these addresses, and the objects of one file. `keys` are of `[ingress]`.
     pub fn new(servers: &[&str], objects: &str, keys: &str) -> Self {
+        Self::with_environment(servers, objects, keys, &[])
+    }
+
+    /// The same, with more variables in the environment of the ingress.
+    pub fn with_environment(
+        servers: &[&str],
+        objects: &str,
+        keys: &str,
+        variables: &[(&str, &Path)],
+    ) -> Self {
         let mut bed = Testbed::new();
         let namespace = bed.namespace("web");
         let servers = servers.iter().map(|at| serve(&namespace, at, None));
@@ -40,6 +50,7 @@ impl Site {
         fs::write(&file, config).expect("a configuration");
         let mut command = namespace.command(env!("CARGO_BIN_EXE_viaduct"));
         command.args(["ingress", "run", "--config"]).arg(file);
+        command.envs(variables.iter().copied());
         let site = Self {
             ingress: Process::start(command),
             servers,
