@@ -335,15 +335,52 @@ fn rules_choose_the_way_of_outer_packets_as_for_the_kernels() {
     }
 }
 
+/// Has somebody send an error: the words are those of `too_big.py`.
+fn tell(who: &Namespace, words: &str) {
+    who.run(&format!("python3 {} {words}", common::script("too_big.py")));
+}
+
+/// The error quotes the pod's own address, which its node's NAT turns into the node's.
+#[test]
+fn a_masqueraded_pod_does_not_lower_another_nodes_mtu() {
+    let setup = Setup {
+        slow_path: "masquerade = true",
+        ..Setup::default()
+    };
+    let site = Site::new(false, &setup);
+    let (web, other) = (&site.pods[0], "198.51.100.2");
+    let ping = || web.namespace.ping_with(&["-e", "0"], other, 1, 56) == 1;
+    wait_for("a tracked connection", ping);
+    let error = format!("{other} 1300 {} {other} echo-reply", web.v4());
+    tell(&web.namespace, &error);
+    wait_for("a packet behind the error", ping);
+    let known = site.nodes[1].namespace.run("ip route get 192.0.2.1");
+    assert!(!known.contains("mtu"), "{known}");
+}
+
+#[test]
+fn errors_in_other_tunnels_of_the_host_are_believed() {
+    let site = Site::new(false, &Setup::default());
+    let host = &site.nodes[0].namespace;
+    for (at, own, other) in [(host, 1, 254), (&site.gateway, 254, 1)] {
+        at.run(&format!(
+            "ip link add vpn up type vxlan id 9 dstport 4789 remote 192.0.2.{other}"
+        ));
+        at.run(&format!("ip address add 203.0.113.{own}/24 dev vpn"));
+    }
+    wait_for("the host to learn an MTU", || {
+        let error = "203.0.113.1 1300 203.0.113.9 203.0.113.1 echo-reply";
+        tell(&site.gateway, error);
+        host.run("ip route get 203.0.113.9").contains("mtu 1300")
+    });
+}
+
 /// What somebody else sends about packets that were never sent is not believed.
 #[test]
 fn forged_answers_are_not_believed() {
     let site = Site::new(false, &Setup::default());
     let before = site.nodes[0].namespace.run("ip route get 198.51.100.2");
     assert!(!before.contains("mtu"), "{before}");
-    let tell = |who: &Namespace, words: &str| {
-        who.run(&format!("python3 {} {words}", common::script("too_big.py")));
-    };
     // From the underlay, about another VTEP or source.
     for ends in ["198.51.100.9 192.0.2.1", "198.51.100.2 192.0.2.9"] {
         tell(&site.gateway, &format!("192.0.2.1 1300 {ends} 8472 1"));

@@ -4,20 +4,21 @@
 //!   node's. The kernel's VXLAN device checks neither.
 //! - What a pod sends has one of its own addresses, and is no tunnel packet to a node.
 //! - No pod reaches what listens at the host's 127.0.0.1 (CVE-2020-8558).
-//! - No pod, here or elsewhere, says how long tunnels' packets may be: routers of the underlay do.
+//! - No pod, here or elsewhere, says how long tunnels' packets may be: routers of the underlay do
+//!   ([`too_big`](super::too_big)).
 //! - Pods of networks that the kernel does not carry send it nothing but neighbour discovery, and
 //!   neighbour discovery stays on its link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use ipnet::IpNet;
 use viaduct_encap::MacAddr;
 use viaduct_fib::{CHECKED_MARK, DSR_VNI, KNOWN_MARK};
 
 use super::interlock::SEEN;
 use super::nodes::{Nodes, node_set};
-use super::table::{Table, raw};
+use super::table::Table;
+use super::too_big::{TOO_BIG, TOO_BIG6};
 use crate::options::{AgentOptions, NetworkOptions};
 
 /// The MACs of pods, by interface, as far as they are known.
@@ -26,12 +27,6 @@ pub(crate) type PodMacs = BTreeMap<String, MacAddr>;
 /// Where things are behind the outer UDP header's first bit: UDP 8 bytes, VXLAN 8 (the VNI in its
 /// fifth to seventh), Ethernet 14, then IP (RFC 7348, section 5).
 const VNI_BIT: u32 = 96;
-
-/// Errors from which the kernel learns a path MTU (RFC 1191, RFC 8201).
-const TOO_BIG: &str = "icmp type destination-unreachable icmp code 4";
-const TOO_BIG6: &str = "icmpv6 type packet-too-big";
-/// Matches what pods of other nodes, or workers, send to this host itself.
-const FROM_OVERLAY: &str = "meta iifkind { \"vxlan\", \"tun\" } fib daddr type local";
 
 /// Puts the rules, and what they look up, into the table. What changes with nodes and pods is in
 /// sets; only another network, port or length of prefix is another chain.
@@ -43,13 +38,12 @@ pub(super) fn fill(
     nodes: &Nodes,
 ) {
     tunnels(table, network, nodes);
-    lengths(table, network);
     pods(table, options, macs, nodes);
     table.chains(&format!(
         "  chain guard {{\n    type filter hook prerouting priority raw - 10; policy accept;\n    \
          {} accept\n    \
-         {TOO_BIG} {FROM_OVERLAY} jump lengths\n    \
-         {TOO_BIG6} {FROM_OVERLAY} jump lengths\n    \
+         {TOO_BIG} jump too_big_arrived\n    \
+         {TOO_BIG6} jump too_big_arrived\n    \
          iifname != \"{}\" iifname vmap @ports\n    \
          udp dport {} fib daddr type local jump tunnels\n  }}\n",
         checked(network),
@@ -97,28 +91,6 @@ fn tunnels(table: &mut Table, network: &NetworkOptions, nodes: &Nodes) {
     ));
 }
 
-/// The chain for "packet too big" errors of pods. It drops those that quote a destination outside the
-/// cluster: a pod gets no packet for such an address. The kernel would learn a path MTU from them,
-/// whatever protocol or port they quote, and workers follow the kernel.
-fn lengths(table: &mut Table, network: &NetworkOptions) {
-    let mut rules = String::new();
-    for &prefix in &network.cluster_prefixes {
-        // The quoted IP header stands behind 8 bytes of ICMP. Its destination is in byte 16, or 24.
-        let (family, field) = match prefix {
-            IpNet::V4(_) => ("ipv4", "@th,192,32"),
-            IpNet::V6(_) => ("ipv6", "@th,256,128"),
-        };
-        let (mask, value) = (raw(prefix.netmask()), raw(prefix.network()));
-        let _ = writeln!(
-            rules,
-            "    meta nfproto {family} {field} & {mask:#x} == {value:#x} return"
-        );
-    }
-    table.chains(&format!(
-        "  chain lengths {{\n{rules}    counter drop\n  }}\n"
-    ));
-}
-
 /// What belongs to which pod, and the chains that look it up.
 fn pods(table: &mut Table, options: &AgentOptions, macs: &PodMacs, nodes: &Nodes) {
     table.map("ports", "type ifname : verdict");
@@ -150,7 +122,7 @@ fn pods(table: &mut Table, options: &AgentOptions, macs: &PodMacs, nodes: &Nodes
          chain othersip6 {{\n    ip6 saddr != {{ ::, fe80::/10 }} counter drop\n    \
          jump discovery\n    \
          ip6 saddr fe80::/10 ip6 daddr fe80::/10 meta l4proto icmpv6 return\n    counter drop\n  }}\n  \
-         chain pods {{\n{SEEN}    {TOO_BIG} jump lengths\n    {TOO_BIG6} jump lengths\n{tunnels}{OWN_MACS}{NO_ROUTERS}    \
+         chain pods {{\n{SEEN}    {TOO_BIG} jump too_big\n    {TOO_BIG6} jump too_big\n{tunnels}{OWN_MACS}{NO_ROUTERS}    \
          meta nfproto ipv4 iifname . ip saddr != @pods_ip goto othersip\n    \
          meta nfproto ipv6 iifname . ip6 saddr != @pods_ip6 goto othersip6\n    \
          ip daddr {{ 127.0.0.0/8, 224.0.0.0/4, 255.255.255.255 }} counter drop\n    \

@@ -39,6 +39,7 @@ mod services;
 mod settings;
 mod sysctls;
 mod table;
+mod too_big;
 mod transaction;
 mod wanted;
 

@@ -287,7 +287,8 @@ fn middle(cluster: &[IpNet]) -> String {
 ///
 /// Connections with any other end are always tracked: what is in the middle of one and not known is refused (`policies_outside`).
 ///
-/// FIN does not begin to be tracked, but is invalid, and dropped. Neighbour discovery is not tracked.
+/// FIN does not begin to be tracked, but is invalid, and dropped. Neighbour discovery is not tracked: it passes to the host's own addresses and
+/// to groups. A probe for an address that the host only proxies is dropped, and the pod asks the group again.
 ///
 /// Audits count the first packets of connections that the enforced policies allow.
 ///
@@ -354,13 +355,13 @@ const CHAINS: &str = "  chain policies_refused {
     meta l4proto != tcp jump policies_straight
   }
   chain policies_to_host {
+    icmpv6 type { nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert } return
     meta l4proto { icmp, icmpv6 } ct state related return
     jump policies_known
     ct original ip saddr vmap @policies_out
     ct original ip6 saddr vmap @policies_out6
   }
   chain policies_from_pod {
-    icmpv6 type { nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert } return
     fib daddr type local goto policies_to_host
     goto policies_between
   }
@@ -378,7 +379,6 @@ const CHAINS: &str = "  chain policies_refused {
     ip6 saddr @policed6 goto policies_forwarded
   }
   chain policies_delivered {
-    icmpv6 type { nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert } accept
     jump policies_to_host
     ct state new jump policies_audited
   }

@@ -13,6 +13,7 @@ use super::plan;
 use super::policies::{self, PolicyRules};
 use super::services::ServiceRules;
 use super::table::{self, Table};
+use super::too_big;
 use crate::options::{AgentOptions, NetworkOptions};
 
 /// Connections that hooks can follow ([`InterfaceNames::followed`]), of a pod that is here.
@@ -142,6 +143,12 @@ pub(super) fn table(
     let node = options.slow_path.as_ref().map_or("", |path| &*path.node);
     let mut whole = Table::new(table::owner_comment(node));
     guard::fill(&mut whole, options, network, macs, nodes);
+    too_big::fill(
+        &mut whole,
+        &network.cluster_prefixes,
+        &device,
+        &options.underlay.name,
+    );
     host_ports::fill(&mut whole, options);
     if let Some(services) = of_cluster.services {
         services.fill(&mut whole, &network.cluster_prefixes, devices.room);
