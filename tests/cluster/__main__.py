@@ -15,6 +15,7 @@ import everywhere
 import flannel
 import joining
 import migration
+import policy_suites
 import scale
 import services
 import suites
@@ -36,6 +37,9 @@ def arguments():
     start = commands.add_parser("up", help="start a cluster, which stays; the first time, its programs are built")
     short = commands.add_parser("test-cluster", help="what ./dev test cluster does")
     whole = commands.add_parser("test-conformance", help="what ./dev test conformance does")
+    judged = commands.add_parser("test-policy-suites", help="what ./dev test policy-suites does")
+    judged.add_argument("--times", type=int, default=3, help="how often each suite runs in each mode (%(default)s)")
+    judged.add_argument("--mode", action="append", choices=policy_suites.MODES, help="only this mode; may be repeated")
     large = commands.add_parser("bench-scale", help="what ./dev bench cluster does")
     large.add_argument("--many", type=int, default=5000, help="how many nodes it has beside the real ones (%(default)s)")
     large.add_argument("--pods", type=int, default=0, help="how many pods these run, as far as the API server knows (%(default)s)")
@@ -166,6 +170,20 @@ def test_conformance(cluster, said):
     return e2e.summary([spec for groups in results.values() for specs in groups.values() for spec in specs])
 
 
+def test_policy_suites(cluster, said):
+    """Runs the suites of network policies again and again, on a new cluster for each mode; returns the exit code."""
+    said.network, said.nodes, said.proxy, said.dns, said.gossip = "viaduct", 2, "viaduct", "viaduct", False
+    runs = []
+    for mode in said.mode or policy_suites.MODES:
+        said.set = policy_suites.MODES[mode]
+        up(cluster, said)
+        try:
+            runs += policy_suites.run(cluster, mode, said.times)
+        finally:
+            cluster.down()
+    return policy_suites.summary(runs)
+
+
 def main():
     """Does what is asked; returns the exit code."""
     said = arguments()
@@ -205,6 +223,8 @@ def main():
             services.measure(said.name, said.nodes, said.many, said.rounds)
         case "test-conformance":
             return test_conformance(cluster, said)
+        case "test-policy-suites":
+            return test_policy_suites(cluster, said)
         case "e2e":
             return e2e.summary(e2e.run(cluster, said.group, said.focus, said.procs))
     return 0
