@@ -73,17 +73,9 @@ pub(super) fn table(
         .map(|name| format!("\"{name}\""))
         .collect();
     let device = format!("{{ {} }}", quoted.join(", "));
-    let mut untracked = String::new();
-    let between_pods = between_pods(of_cluster.policies.is_some());
     let mut translated = String::new();
     let mut followed = String::new();
     let mut outside = String::new();
-    // Both marks, in one comparison.
-    const { assert!(MAYBE_ANSWER_MARK == ANSWER_MARK | 1 && ANSWER_MARK & 1 == 0) };
-    let _ = writeln!(
-        untracked,
-        "    meta mark & 0xfffffffe == {ANSWER_MARK:#x} accept"
-    );
     // kube-proxy's bit says nothing where services are carried here: marks are theirs then.
     let unmarked = match of_cluster.services {
         Some(_) => String::new(),
@@ -94,10 +86,6 @@ pub(super) fn table(
         let family = if v4 { "ip" } else { "ip6" };
         let cluster = set(&network.cluster_prefixes, v4);
         let pods = set(&network.pod_prefixes, v4);
-        let _ = writeln!(
-            untracked,
-            "    {family} saddr {cluster} {family} daddr {cluster} goto between_pods"
-        );
         let _ = writeln!(
             translated,
             "    oifname {device} {family} saddr != {cluster} snat {family} to {own}"
@@ -139,7 +127,6 @@ pub(super) fn table(
             );
         }
     }
-    let port = network.udp_port;
     let node = options.slow_path.as_ref().map_or("", |path| &*path.node);
     let mut whole = Table::new(table::owner_comment(node));
     guard::fill(&mut whole, options, network, macs, nodes);
@@ -158,15 +145,10 @@ pub(super) fn table(
     }
     let judge = of_cluster.policies.map(|_| policies::FROM_POD);
     whole.chains(&interlock::chains(judge));
+    whole.chains(&untracked(network, of_cluster.policies.is_some()));
     whole.chains(&format!(
-        "{between_pods}  chain untracked {{\n    type filter hook prerouting priority raw; policy accept;\n    \
-         {} notrack accept\n{untracked}    \
-         udp dport {port} fib daddr type local notrack\n  }}\n  \
-         chain untracked_out {{\n    type filter hook output priority raw; policy accept;\n    \
-         udp dport {port} notrack\n  }}\n  \
-         chain translated {{\n    type nat hook postrouting priority srcnat - 5; policy accept;\n{translated}  }}\n  \
-         chain outside {{\n    type nat hook postrouting priority srcnat; policy accept;\n{outside}  }}\n",
-        guard::checked(network)
+        "  chain translated {{\n    type nat hook postrouting priority srcnat - 5; policy accept;\n{translated}  }}\n  \
+         chain outside {{\n    type nat hook postrouting priority srcnat; policy accept;\n{outside}  }}\n"
     ));
     let mut answers = String::new();
     if of_cluster.services.is_some() {
@@ -174,6 +156,30 @@ pub(super) fn table(
     }
     follow(&mut whole, devices.followed, &followed, &answers);
     whole
+}
+
+/// The chains that exempt tunnel packets, and packets between pods, from connection tracking.
+fn untracked(network: &NetworkOptions, has_policies: bool) -> String {
+    // Both marks, in one comparison.
+    const { assert!(MAYBE_ANSWER_MARK == ANSWER_MARK | 1 && ANSWER_MARK & 1 == 0) };
+    let mut rules = format!("    meta mark & 0xfffffffe == {ANSWER_MARK:#x} accept\n");
+    for own in plan::own_addresses(network) {
+        let family = if own.is_ipv4() { "ip" } else { "ip6" };
+        let cluster = set(&network.cluster_prefixes, own.is_ipv4());
+        let _ = writeln!(
+            rules,
+            "    {family} saddr {cluster} {family} daddr {cluster} goto between_pods"
+        );
+    }
+    let (port, checked) = (network.udp_port, guard::checked(network));
+    let between_pods = between_pods(has_policies);
+    format!(
+        "{between_pods}  chain untracked {{\n    type filter hook prerouting priority raw; policy accept;\n    \
+         {checked} notrack accept\n{rules}    \
+         udp dport {port} fib daddr type local notrack\n  }}\n  \
+         chain untracked_out {{\n    type filter hook output priority raw; policy accept;\n    \
+         udp dport {port} notrack\n  }}\n"
+    )
 }
 
 /// The chain for packets between pods: they are not tracked, except those of pods under a policy.
