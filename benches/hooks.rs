@@ -4,12 +4,12 @@
 #[allow(dead_code, reason = "hooks need no pipeline")]
 mod lane;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use lane::{Case, scattered, updates};
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::PortId;
+use viaduct_fib::{PortId, Update};
 use viaduct_router::{ClusterPrefix, HookProgram, Looks, Pretended, Trial};
 
 const ROUTES: [u32; 3] = [10, 10_000, 1_000_000];
@@ -88,6 +88,62 @@ fn main() {
     }
     beside_kube_proxy();
     of_flows();
+    under_a_policy();
+}
+
+/// Where a frame has its inner UDP header.
+fn udp_header(case: Case) -> usize {
+    if case == Case::Encapsulate { 34 } else { 84 }
+}
+
+/// One frame of each of so many flows, which differ in their source ports.
+fn frames_of(case: Case, flows: u32) -> Vec<Vec<u8>> {
+    let frame = |n: u32| {
+        let mut frame = case.packet(64, scattered(n, ROUTES[0]));
+        frame[udp_header(case)..][..2].copy_from_slice(&n.to_be_bytes()[2..]);
+        frame
+    };
+    (0..flows).map(frame).collect()
+}
+
+/// The source and the destination of a frame's inner packet.
+fn ends(case: Case, frame: &[u8]) -> [SocketAddr; 2] {
+    let udp = udp_header(case);
+    [0, 1].map(|end| {
+        let address: &[u8; 4] = frame[udp - 8 + 4 * end..].first_chunk().expect("IPv4");
+        let port = frame[udp + 2 * end..].first_chunk().expect("UDP");
+        (*address, u16::from_be_bytes(*port)).into()
+    })
+}
+
+/// What a network policy costs a settled packet: one lookup of its flow, whatever the rules are.
+fn under_a_policy() {
+    println!("\nns a packet in the hook, {ROUNDS} medians in turn");
+    let [mut open, mut policed] = [(); 2].map(|()| node(ROUTES[0], Looks::Packets));
+    for mut update in updates(ROUTES[0]) {
+        if let Update::PutPort { port, .. } = &mut update {
+            port.policed = true;
+            policed.settled.apply(&update).expect("written");
+        }
+    }
+    for flows in [FLOWS[0], FLOWS[1]] {
+        for (case, program) in DIRECTIONS {
+            let frames = frames_of(case, flows);
+            let refused = policed.time(program, &frames_of(case, flows + 1)[frames.len()]);
+            assert!(refused.is_err(), "it carries a flow that nobody allowed");
+            let (mut without, mut with) = (Vec::new(), Vec::new());
+            for _ in 0..ROUNDS {
+                without.push(median(&mut open, program, &frames, 10_000));
+                for [from, to] in frames.iter().map(|frame| ends(case, frame)) {
+                    policed.permit(from, to).expect("written");
+                }
+                with.push(median(&mut policed, program, &frames, 10_000));
+            }
+            let [without, with] = [without, with].map(middle);
+            let name = format!("{case:?}").to_lowercase();
+            println!("{name:12} {flows:>6} flows: {without} without a policy, {with} with one");
+        }
+    }
 }
 
 /// What it costs that hooks count flows, and that somebody could watch their packets.
@@ -97,15 +153,7 @@ fn of_flows() {
     let mut trials = looks.map(|looks| node(ROUTES[0], looks));
     for flows in [FLOWS[0], FLOWS[2]] {
         for (case, program) in DIRECTIONS {
-            // They differ in their source ports.
-            let ports = if case == Case::Encapsulate { 34 } else { 84 };
-            let frames: Vec<_> = (0..flows)
-                .map(|n| {
-                    let mut frame = case.packet(64, scattered(n, ROUTES[0]));
-                    frame[ports..ports + 2].copy_from_slice(&n.to_be_bytes()[2..]);
-                    frame
-                })
-                .collect();
+            let frames = frames_of(case, flows);
             let mut all = [const { Vec::new() }; 3];
             for _ in 0..ROUNDS {
                 for (trial, times) in trials.iter_mut().zip(&mut all) {

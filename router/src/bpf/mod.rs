@@ -9,6 +9,7 @@ mod link;
 mod maps;
 mod mirror;
 mod outcomes;
+mod permitted;
 mod settled;
 mod sockets;
 mod translated;

@@ -123,7 +123,12 @@ impl Lasting {
     }
 }
 
-fn flow(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Flow {
+/// A moment that has just passed for hooks, in nanoseconds. Their clock is some milliseconds late.
+pub(super) fn just_now() -> u64 {
+    now().0.saturating_sub(20_000_000)
+}
+
+pub(super) fn flow(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Flow {
     Flow {
         client: mapped(from.ip()),
         backend: mapped(to.ip()),
@@ -176,8 +181,7 @@ impl Translations {
     /// Has hooks translate a connection at once, as if the kernel had just sent packets of both directions so.
     pub(super) fn pretend(&mut self, lasting: &Lasting, asked: Arrival) -> io::Result<()> {
         self.settle(lasting, asked)?;
-        // Hooks have a clock that is some milliseconds late.
-        let since = now().0.saturating_sub(20_000_000);
+        let since = just_now();
         let turn = since;
         for (flow, nat) in lasting.directions(asked) {
             let nat = Nat { since, turn, ..nat };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use aya::Ebpf;
@@ -11,6 +11,7 @@ use viaduct_fib::PortId;
 
 use super::keys::{Device, PrefixKey, Vtep};
 use super::maps::{Entries, Mapped, Mirrored};
+use super::permitted::Permitted;
 use super::translated::{Pretended, Walker};
 use super::translations::{Arrival, Lasting, Translations};
 use super::{ClusterPrefix, Load, Looks, Pinholes, Settled, chain, classifier, failed, places};
@@ -69,6 +70,7 @@ pub struct Trial {
     devices: Mapped<u32, Device>,
     translated: Walker,
     translations: Translations,
+    permitted: Permitted,
     /// What they find settled.
     pub settled: Settled,
 }
@@ -105,6 +107,7 @@ impl Trial {
             settled: Settled::of(&mut ebpf)?,
             translated: Walker::of(&mut ebpf)?,
             translations: Translations::of(&mut ebpf)?,
+            permitted: Permitted::of(&mut ebpf)?,
             ebpf,
         })
     }
@@ -123,6 +126,14 @@ impl Trial {
     /// When an entry cannot be written.
     pub fn translate_connection(&mut self, lasting: &Lasting, asked: Arrival) -> io::Result<()> {
         self.translations.pretend(lasting, asked)
+    }
+
+    /// Has hooks carry one direction of a UDP flow of a pod under a network policy for two seconds, as if the kernel had just allowed it.
+    ///
+    /// # Errors
+    /// When the entry cannot be written.
+    pub fn permit(&mut self, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
+        self.permitted.pretend(from, to)
     }
 
     /// Says where tunnels end here: address and UDP port.

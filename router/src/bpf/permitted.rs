@@ -1,0 +1,47 @@
+//! Flows that the kernel has allowed by network policies (`router/bpf/policed.h`). Hooks alone write them, except in trials.
+
+use std::io;
+use std::net::SocketAddr;
+
+use aya::{Ebpf, Pod};
+use viaduct_fib::Protocol;
+
+use super::maps::Entries;
+use super::mirror::Table;
+use super::translated::Flow;
+use super::translations::{flow, just_now};
+use crate::error::RouterError;
+
+/// `struct permitted`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Permit {
+    since: u64,
+    turn: u64,
+    policies: u32,
+    over: u32,
+}
+
+// SAFETY: it is plain data without padding (24 bytes).
+unsafe impl Pod for Permit {}
+
+/// The map of permitted flows.
+pub(super) struct Permitted(Entries<Flow, Permit>);
+
+impl Permitted {
+    pub(super) fn of(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
+        Entries::of(ebpf, "permitted").map(Self)
+    }
+
+    /// Notes one direction of a UDP flow, as if the kernel had just allowed it by the policies with the number 0.
+    pub(super) fn pretend(&mut self, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
+        let since = just_now();
+        let permit = Permit {
+            since,
+            turn: since,
+            policies: 0,
+            over: 0,
+        };
+        self.0.put(&flow(Protocol::Udp, from, to), &permit)
+    }
+}
