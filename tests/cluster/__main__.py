@@ -40,6 +40,7 @@ def arguments():
     judged = commands.add_parser("test-policy-suites", help="what ./dev test policy-suites does")
     judged.add_argument("--times", type=int, default=3, help="how often each suite runs in each mode (%(default)s)")
     judged.add_argument("--mode", action="append", choices=policy_suites.MODES, help="only this mode; may be repeated")
+    judged.add_argument("--suite", action="append", choices=policy_suites.GROUPS, help="only this suite")
     large = commands.add_parser("bench-scale", help="what ./dev bench cluster does")
     large.add_argument("--many", type=int, default=5000, help="how many nodes it has beside the real ones (%(default)s)")
     large.add_argument("--pods", type=int, default=0, help="how many pods these run, as far as the API server knows (%(default)s)")
@@ -178,7 +179,7 @@ def test_policy_suites(cluster, said):
         said.set = policy_suites.MODES[mode]
         up(cluster, said)
         try:
-            runs += policy_suites.run(cluster, mode, said.times)
+            runs += policy_suites.run(cluster, mode, said.suite or policy_suites.GROUPS, said.times)
         finally:
             cluster.down()
     return policy_suites.summary(runs)

@@ -16,9 +16,9 @@ GROUPS = ("policy", "cluster-policy")
 Run = collections.namedtuple("Run", "mode group specs seconds")
 
 
-def run(cluster, mode, times):
-    """Runs each suite so many times in a cluster that has a mode's settings; gives the runs."""
-    for group in GROUPS:
+def run(cluster, mode, groups, times):
+    """Runs each of these suites so many times in a cluster that has a mode's settings; gives the runs."""
+    for group in groups:
         for _ in range(times):
             began = time.monotonic()
             specs = e2e.run(cluster, group)
