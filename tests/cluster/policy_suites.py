@@ -5,13 +5,12 @@ import time
 
 import e2e
 
-# Who carries packets, and where services are translated: the settings of each mode.
+# The settings of each mode. By default hooks carry settled flows and sockets translate services; the other mode has neither.
 MODES = {
     "default": [],
-    "unsettled": ["hooks.settled=false"],
-    "in-packets": ["kubernetes.services_at_connect=false"],
+    "kernel": ["hooks.settled=false", "kubernetes.services_at_connect=false"],
 }
-GROUPS = ("policy", "cluster-policy")
+GROUPS = ("cluster-policy", "policy")
 
 Run = collections.namedtuple("Run", "mode group specs seconds")
 
