@@ -49,21 +49,25 @@ fn only(port: u16) -> String {
     format!("policyTypes: [Ingress, Egress], ingress: {rules}, egress: {rules}")
 }
 
+/// How many sockets hear of changes of firewall tables: those of `NETLINK_NETFILTER` in the group `NFNLGRP_NFTABLES`.
+fn listeners(host: &Namespace) -> usize {
+    let listens = |line: &&str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, "12", _, groups, ..] => u32::from_str_radix(groups, 16).is_ok_and(|it| it & 0x40 != 0),
+        _ => false,
+    };
+    let sockets = host.run("cat /proc/net/netlink");
+    sockets.lines().filter(listens).count()
+}
+
 /// Otherwise a packet can find the new chain empty, and pass. A flood shows that once in some hundred changes, so this looks at the order.
 #[test]
 fn a_chain_stands_before_an_element_leads_to_it() {
     let shop = Shop::new(Hooks::Settled, "");
     shop.isolate_db("", &only(20_000));
     let host = &shop.nodes[0].namespace;
-    // Sockets in the group NFNLGRP_NFTABLES; the router has one.
-    let listeners = || {
-        host.run("cat /proc/net/netlink")
-            .matches(" 00000040 ")
-            .count()
-    };
-    let before = listeners();
+    let before = listeners(host);
     let mut monitor = host.spawn("timeout 120 stdbuf -oL nft monitor");
-    wait_for("the monitor to listen", || listeners() > before);
+    wait_for("the monitor to listen", || listeners(host) > before);
     shop.isolate_db("", &only(20_001));
     // What each transaction has done.
     let mut transactions = vec![String::new()];
