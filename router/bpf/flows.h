@@ -87,6 +87,16 @@ static __always_inline __u32 more_wanted(struct sight *it)
 	return bytes > it->copied && bytes <= LONGEST_SAMPLE ? bytes : 0;
 }
 
+// Returns `length`, which is 1 to LONGEST_SAMPLE, in a form whose bounds every verifier sees. That of Linux 6.1 does not
+// apply a comparison to another copy of the value, which the compiler may pass on.
+static __always_inline __u64 bounded(__u32 length)
+{
+	__u64 last = length - 1;
+
+	asm volatile("" : "+r"(last));
+	return (last & (LONGEST_SAMPLE - 1)) + 1;
+}
+
 // A function of its own, as the next ones: the verifier looks at it once, and not wherever it is called.
 __noinline int see_skb(struct __sk_buff *skb, __u32 where)
 {
@@ -96,7 +106,7 @@ __noinline int see_skb(struct __sk_buff *skb, __u32 where)
 	if (!it)
 		return 0;
 	it->told = true;
-	if (length < ETH_HLEN || bpf_skb_load_bytes(skb, 0, it->frame, length))
+	if (length < ETH_HLEN || bpf_skb_load_bytes(skb, 0, it->frame, bounded(length)))
 		return 0;
 	begin_sight(it, skb->len, length);
 	if (!sees_frame(it, where, skb->gso_size))
@@ -104,7 +114,7 @@ __noinline int see_skb(struct __sk_buff *skb, __u32 where)
 	if (where == AT_POD)
 		it->flow.sender = skb->ifindex;
 	length = more_wanted(it);
-	if (length && length <= LONGEST_SAMPLE && !bpf_skb_load_bytes(skb, 0, it->frame, length))
+	if (length && length <= LONGEST_SAMPLE && !bpf_skb_load_bytes(skb, 0, it->frame, bounded(length)))
 		it->copied = length;
 	return 0;
 }
@@ -248,7 +258,7 @@ __noinline int see_again(struct __sk_buff *skb)
 	it->length = length;
 	if (length > watch_->bytes)
 		length = watch_->bytes;
-	if (length && length <= LONGEST_SAMPLE && !bpf_skb_load_bytes(skb, 0, it->frame, length))
+	if (length && length <= LONGEST_SAMPLE && !bpf_skb_load_bytes(skb, 0, it->frame, bounded(length)))
 		it->copied = length;
 	return 0;
 }

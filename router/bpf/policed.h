@@ -99,12 +99,18 @@ static __always_inline bool is_empty(const struct inner *in, const __u8 *l4)
 static __always_inline bool is_permitted(const struct inner *in, void *l4, void *end)
 {
 	struct desk *desk = own_desk();
-	bool tcp = in->protocol == IPPROTO_TCP;
+	bool empty = false;
 
-	if (!desk || !has_ports(in) || (tcp && l4 + TCP_LEN > end))
+	if (!desk || !has_ports(in))
 		return false;
+	// One branch checks and reads: the verifier of Linux 6.1 does not connect two tests of the protocol.
+	if (in->protocol == IPPROTO_TCP) {
+		if (l4 + TCP_LEN > end)
+			return false;
+		empty = is_empty(in, l4);
+	}
 	desk->in = *in;
-	return is_permitted_on_desk(tcp && is_empty(in, l4));
+	return is_permitted_on_desk(empty);
 }
 
 // Notes the flow of the packet on the desk, in one direction.
