@@ -245,22 +245,24 @@ impl Collector {
 
     /// Ends it; the records that it has.
     fn records(&mut self) -> Vec<Value> {
-        // A signal ends it at once, whatever it has not read yet.
+        // A signal makes nfcapd discard what is queued, and also the datagram that it has just received. So its queue has to
+        // be empty, and after that it has to be asleep in the next receive call.
         let own = format!(":{:04X} ", self.port);
-        wait_for("the collector to read all", || {
+        wait_for("the collector to empty its queue", || {
             let sockets = self.at.run("cat /proc/net/udp");
             let socket = sockets.lines().find(|it| it.contains(&own));
             socket.is_some_and(|it| it.contains(":00000000 00:"))
         });
+        let status = format!("/proc/{}/status", self.process.id());
+        wait_for("the collector to process the last datagram", || {
+            fs::read_to_string(&status).is_ok_and(|it| it.contains("State:\tS"))
+        });
         self.process.signal("-TERM");
-        let (said, _) = self.process.finish();
-        assert!(
-            said.contains("Sequence Errors: 0, Bad Packets: 0"),
-            "{said}"
-        );
+        let (log, _) = self.process.finish();
+        assert!(log.contains("Sequence Errors: 0, Bad Packets: 0"), "{log}");
         let mut nfdump = Command::new("nfdump");
         let said = must(nfdump.arg("-R").arg(&self.folder).args(["-o", "json"]));
-        serde_json::from_str(&said).expect("JSON")
+        serde_json::from_str(&said).unwrap_or_else(|_| panic!("nfcapd: {log}\nnfdump: {said}"))
     }
 }
 
