@@ -42,6 +42,7 @@ use crate::options::{agent_options, here, in_tc, router_options, vni};
 use crate::orchestrator::{Orchestrator, OrchestratorHandle};
 use crate::out::say;
 use crate::own_pods;
+use crate::panics;
 use crate::peers;
 use crate::plane::{Plane, SharedRouter};
 use crate::preflight;
@@ -144,7 +145,7 @@ async fn serve(
     stop: &mut Stop,
     hang_up: Signal,
 ) -> anyhow::Result<()> {
-    log_panics();
+    panics::watch();
     let _namespace = NamespaceLock::take(&config.node.name)?;
     let kernel = Kernel::open()?;
     let desired = Desired::at_start(config);
@@ -224,7 +225,7 @@ async fn serve(
     let stop = async {
         tokio::select! {
             () = stop.wait() => {}
-            why = failed_worker(&router) => failure = Some(why),
+            why = failed_thread(&router) => failure = Some(why),
             why = attended => failure = Some(why),
         }
         supervisor.tell("STOPPING=1");
@@ -422,10 +423,13 @@ fn replace_hooks(router: &SharedRouter) {
     }
 }
 
-/// Waits until a worker's thread has ended, which it does only when it has panicked.
-async fn failed_worker(router: &SharedRouter) -> String {
+/// Waits until a panic has ended a worker, or another thread that the router needs.
+async fn failed_thread(router: &SharedRouter) -> String {
     loop {
         tokio::time::sleep(LOOK_AT_WORKERS).await;
+        if let Some(why) = panics::lost_thread() {
+            return why;
+        }
         let health = router.lock().health();
         let mut workers = health.iter().enumerate();
         if let Some((worker, it)) = workers.find(|(_, it)| it.state == Liveness::Ended) {
@@ -433,14 +437,6 @@ async fn failed_worker(router: &SharedRouter) -> String {
             return format!("worker {worker} has panicked: {text}");
         }
     }
-}
-
-/// Has a panic of any thread in the log, with its message and its place.
-fn log_panics() {
-    std::panic::set_hook(Box::new(|panic| {
-        let thread = std::thread::current();
-        tracing::error!(thread = thread.name().unwrap_or("?"), "{panic}");
-    }));
 }
 
 /// Ends a start that was told to stop: the host is as it was, or as a predecessor had left it.

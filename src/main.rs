@@ -49,6 +49,7 @@ mod orchestrator;
 mod origins;
 mod out;
 mod own_pods;
+mod panics;
 mod pcapng;
 mod peers;
 mod plane;

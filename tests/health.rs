@@ -52,6 +52,18 @@ fn a_router_whose_worker_hangs_is_not_ready_and_says_so() {
 #[cfg(debug_assertions)]
 #[test]
 fn a_worker_that_panics_ends_the_process_and_connections_outlive_it() {
+    panic_and_restart("0", "worker 0");
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn another_thread_that_panics_ends_the_process_too() {
+    panic_and_restart("flows", "the thread flows");
+}
+
+/// Provokes a panic in `thread`, which the log has to call `name`, while connections are open.
+#[cfg(debug_assertions)]
+fn panic_and_restart(thread: &str, name: &str) {
     let folder = tempfile::tempdir().expect("a folder");
     let mut pair = Pair::new(&Setup {
         environment: &[(
@@ -63,15 +75,16 @@ fn a_worker_that_panics_ends_the_process_and_connections_outlive_it() {
     let streams = pair.streams();
     pair.goes_on_by_worker(&streams);
     let file = folder.path().join(&pair.routers[0].name);
-    std::fs::write(file, "0").expect("the file");
+    std::fs::write(&file, thread).expect("the file");
     assert_eq!(pair.routers[0].ended(), Some(1));
     let log = pair.routers[0].log();
     assert!(log.contains("provoked by a test"), "with its place: {log}");
     assert!(
-        log.contains("worker 0 has panicked: provoked by a test"),
+        log.contains(&format!("{name} has panicked: provoked by a test")),
         "{log}"
     );
     pair.goes_on_alone(&streams);
+    let _ = std::fs::remove_file(file);
     pair.routers[0].start();
     pair.goes_on_by_worker(&streams);
 }

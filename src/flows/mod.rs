@@ -187,6 +187,8 @@ impl Looking {
                 read = Some(Instant::now());
                 let state = self.states.borrow().clone();
                 self.names.follow(&state, &self.agent.get());
+                #[cfg(debug_assertions)]
+                crate::panics::provoke(&state.desired.config().node.name);
                 self.read(&state, stops);
             }
             if self.watching.watches() {

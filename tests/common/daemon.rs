@@ -33,6 +33,8 @@ pub struct Daemon {
 
 impl Daemon {
     pub fn start(&mut self) {
+        // The new log replaces that of the last run.
+        self.assert_no_panic();
         let log =
             fs::File::create(self.directory.join(format!("{}.log", self.name))).expect("a log");
         let program = env!("CARGO_BIN_EXE_viaduct");
@@ -90,6 +92,13 @@ impl Daemon {
 
     pub fn log(&self) -> String {
         fs::read_to_string(self.directory.join(format!("{}.log", self.name))).unwrap_or_default()
+    }
+
+    /// A panic that the router survives, such as that of one task, still fails the test.
+    fn assert_no_panic(&self) {
+        let log = self.log();
+        let provoked = log.matches("\nprovoked by a test").count();
+        assert!(log.matches("panicked at ").count() <= provoked, "{log}");
     }
 
     fn try_ask(&self, what: &str) -> Option<Value> {
@@ -336,16 +345,20 @@ impl Drop for Stuck {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        if self.child.is_none() {
-            return;
-        }
+        let runs = self.child.is_some();
         // Ended in any case, also when this fails.
         let counted = if std::thread::panicking() {
             Ok(())
         } else {
-            catch_unwind(AssertUnwindSafe(|| self.assert_balanced()))
+            catch_unwind(AssertUnwindSafe(|| {
+                self.assert_no_panic();
+                if runs {
+                    self.assert_balanced();
+                }
+            }))
         };
-        if counted.is_err() || std::thread::panicking() {
+        let failed = counted.is_err() || std::thread::panicking();
+        if failed && runs {
             // What was lost, and who lost it, is mostly told by one of these.
             for what in ["status", "ports", "drops"] {
                 let answer = self.try_ask(what).map(|a| a.to_string());
@@ -360,7 +373,7 @@ impl Drop for Daemon {
             let _ = child.kill();
             let _ = child.wait();
         }
-        if counted.is_err() || std::thread::panicking() {
+        if failed {
             eprintln!("--- log of {}\n{}", self.name, self.log());
         }
         if let Err(failure) = counted {
