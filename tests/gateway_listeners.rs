@@ -37,7 +37,55 @@ fn others_add_listeners_to_a_gateway() {
     );
 }
 
-/// The same for UDP.
+/// Whoever may add listeners may not use the Gateway's certificates for that.
+#[test]
+fn a_listener_without_a_certificate_does_not_get_that_of_another() {
+    let https = |host: &str, secret: &str| {
+        format!(
+            "{{name: https, port: 443, protocol: HTTPS, hostname: '{host}', tls: {{certificateRefs: [{{name: {secret}}}]}}}}"
+        )
+    };
+    let set = |name: &str, more: &str| {
+        let listener = https(&format!("{name}.shop.example"), "missing");
+        let rules = "  - backendRefs: [{name: api, port: 80}]\n";
+        let route = route("HTTPRoute", name, "", rules);
+        format!(
+            "{{apiVersion: gateway.networking.k8s.io/v1, kind: ListenerSet, metadata: {{name: {name}, namespace: shop}}, \
+             spec: {{parentRef: {{name: edge}}, listeners: [{listener}, {more}]}}}}\n---\n{}",
+            route.replace("name: edge", &format!("kind: ListenerSet, name: {name}"))
+        )
+    };
+    let objects = [
+        gateway(&https("*.shop.example", "own")).replace(
+            "listeners:",
+            "allowedListeners: {namespaces: {from: Same}}, listeners:",
+        ),
+        set("refused", ""),
+        set("accepted", "{name: http, port: 8081, protocol: HTTP}"),
+        service("shop", "web", "127.0.0.2", 9000),
+        service("shop", "api", "127.0.0.3", 9000),
+        route(
+            "HTTPRoute",
+            "web",
+            "",
+            "  - backendRefs: [{name: web, port: 80}]\n",
+        ),
+    ];
+    let site = Site::new(&["127.0.0.2", "127.0.0.3"], &objects.concat(), "");
+    site.certificate("own", "*.shop.example");
+    let server = |name: &str| {
+        let resolve = format!("{name}.shop.example:443:127.0.0.1");
+        let url = format!("https://{name}.shop.example");
+        let (_, seen) = site.curl(&["--insecure", "--resolve", &resolve, &url])?;
+        Some(serde_json::from_str::<Value>(&seen).ok()?["server"].take())
+    };
+    wait_for("the certificate", || server("www").is_some());
+    // A set that is refused has no effect at all.
+    assert_eq!(server("refused"), Some(json!("127.0.0.2")));
+    assert_eq!(server("accepted"), None);
+}
+
+/// The same as [`service`] for UDP.
 fn datagram_service(name: &str, endpoint: &str) -> String {
     let service = service("shop", name, endpoint, 9000);
     let service = service.replace("{port: 80}", "{port: 80, protocol: UDP}");
@@ -119,12 +167,23 @@ fn datagrams_reach_services() {
     }
     let web = site.server("any.example", "http://127.0.0.1:5300/", &[]);
     assert_eq!(web, "127.0.0.2");
-    // Who fills a port takes nothing from others.
-    let none = "viaduct_ingress_lost_datagrams_total 0\n";
-    wait_for("a port without places", || {
-        must(&mut udp(&["send", "127.0.0.1", "5300", "50", "1"]));
-        !site.metrics().contains(none)
-    });
+    // Clients that ask once, as those of DNS do, make room for the next ones: the port has 125 places.
+    let clients = |count: &str, questions: &str| {
+        must(&mut udp(&[
+            "clients",
+            "127.0.0.1",
+            "5300",
+            count,
+            questions,
+        ]))
+        .trim()
+            == count
+    };
+    assert!(clients("400", "1"));
+    // Clients that go on after an answer keep their places. Who fills a port takes nothing from other ports.
+    assert!(!clients("400", "2"));
+    let metrics = site.metrics();
+    assert!(!metrics.contains("viaduct_ingress_lost_datagrams_total 0\n"));
     assert_eq!(answering(&site, 5300), "");
     wait_for("the other port", || {
         ["one", "two"].contains(&&*answering(&site, 5301))
@@ -133,6 +192,36 @@ fn datagrams_reach_services() {
     site.bed
         .manifest("echo.yaml", &datagram_service("echo", "127.0.0.6"));
     wait_for("places", || answering(&site, 5300) == "three");
+}
+
+#[test]
+fn a_client_over_udp_leaves_an_endpoint_where_nobody_listens() {
+    let objects = [
+        gateway("{name: one, port: 5300, protocol: UDP}"),
+        // Nine of ten endpoints are dead.
+        datagram_service("one", "127.0.0.4").replace("endpoints: [", &dead_endpoints()),
+        route(
+            "UDPRoute",
+            "one",
+            "",
+            "  - backendRefs: [{name: one, port: 80}]\n",
+        ),
+    ];
+    let site = Site::new(&[], &objects.concat(), "client_timeout_s = 600");
+    let _server = named(&site, "one", "127.0.0.4");
+    // Always from one port.
+    let ask = "echo x | socat -T1 -t1 - UDP4:127.0.0.1:5300,sourceport=5999 | head -n 1";
+    wait_for("the living endpoint", || {
+        let mut command = site.namespace.command("bash");
+        must(command.args(["-c", ask]).stderr(Stdio::null())) == "one\n"
+    });
+}
+
+fn dead_endpoints() -> String {
+    let dead: Vec<_> = (11..20)
+        .map(|it| format!("{{addresses: [127.0.0.{it}]}}"))
+        .collect();
+    format!("endpoints: [{}, ", dead.join(", "))
 }
 
 #[test]

@@ -1,13 +1,17 @@
-//! Clients that keep a place of the ingress without using it lose it after `client_timeout_s`.
+//! Clients that keep a place of the ingress without using it lose it after `client_timeout_s`, and slow clients harm nobody.
 
 mod common;
 
+use std::fs;
+
 use common::edge::{gateway, route, service};
-use common::{PYTHON, Site, must, script, wait_for};
+use common::{PYTHON, Process, Site, must, script, wait_for};
 use serde_json::{Map, Value};
 
 /// `client_timeout_s`.
 const LIMIT: &str = "6";
+/// The Gateway's port for HTTP.
+const WEB: &str = "http://127.0.0.1";
 
 #[test]
 fn stalled_connections_are_closed_and_working_ones_are_kept() {
@@ -43,4 +47,64 @@ fn stalled_connections_are_closed_and_working_ones_are_kept() {
     assert_eq!(kept, ["long upload", "many requests", "quiet WebSocket"]);
     let metrics = site.metrics();
     assert!(metrics.contains("code=\"408\""), "{metrics}");
+}
+
+/// A site whose service is haproxy, which speaks HTTP/2 as `bind` says and tells the server behind it which version it was asked in.
+fn behind_haproxy(protocol: &str, bind: &str) -> (Site, Process) {
+    let port = format!("{{port: 80, appProtocol: {protocol}}}");
+    let objects = [
+        gateway("{name: http, port: 80, protocol: HTTP}"),
+        service("shop", "web", "127.0.0.3", 9000).replace("{port: 80}", &port),
+        route(
+            "HTTPRoute",
+            "web",
+            "",
+            "  - backendRefs: [{name: web, port: 80}]\n",
+        ),
+    ];
+    let site = Site::new(&["127.0.0.2"], &objects.concat(), "client_timeout_s = 600");
+    let [both, config] = ["both.pem", "haproxy.cfg"].map(|it| site.folder().join(it));
+    let files = site.certificate("own", "a.example");
+    let pem = files.map(|it| fs::read_to_string(it).expect("a file"));
+    fs::write(&both, pem.concat()).expect("a file");
+    let bind = bind.replace("CERTIFICATE", &both.to_string_lossy());
+    let text = format!(
+        "global\n maxconn 500\nlisten web\n mode http\n timeout connect 10m\n timeout client 10m\n timeout server 10m\n \
+         bind 127.0.0.3:9000 {bind}\n http-request set-header x-version %HV\n server web 127.0.0.2:9000\n"
+    );
+    fs::write(&config, text).expect("a file");
+    let mut haproxy = site.namespace.command("haproxy");
+    haproxy.arg("-f").arg(config);
+    let haproxy = Process::start(haproxy);
+    wait_for("haproxy", || {
+        site.curl(&[WEB]).is_some_and(|it| it.0 == 200)
+    });
+    (site, haproxy)
+}
+
+/// Clients share connections to such a server, and HTTP/2 has a flow control window for the whole connection.
+#[test]
+fn stalled_readers_do_not_stop_other_clients_of_a_server_of_http2() {
+    let (site, _haproxy) = behind_haproxy("kubernetes.io/h2c", "proto h2");
+    let mut clients = site.namespace.command(PYTHON);
+    clients.arg(script("slow.py")).args([LIMIT, "hold"]);
+    let mut clients = Process::start_with_input(clients);
+    assert_eq!(clients.line(), "ready");
+    let large = site.curl(&["--output", "/dev/null", &format!("{WEB}/large")]);
+    assert_eq!(large.map(|it| it.0), Some(200));
+}
+
+/// Over HTTP/2, the time for a server's answer would run out during a long upload.
+#[test]
+fn uploads_to_a_server_that_offers_both_versions_use_http1() {
+    let (site, _haproxy) = behind_haproxy("https", "ssl crt CERTIFICATE alpn h2,http/1.1");
+    let version = |arguments: &[&str]| {
+        let (_, seen) = site.curl(arguments).expect("an answer");
+        let mut seen: Value = serde_json::from_str(&seen).expect("JSON");
+        seen["headers"]["x-version"].take()
+    };
+    assert_eq!(version(&[WEB]), "HTTP/2.0");
+    assert_eq!(version(&["--data", "x", WEB]), "HTTP/1.1");
+    let grpc = "Content-Type: application/grpc";
+    assert_eq!(version(&["--data", "x", "--header", grpc, WEB]), "HTTP/2.0");
 }

@@ -26,6 +26,10 @@ pub(crate) const IDLE: Duration = Duration::from_secs(60);
 const IDLE_FOR_ONE: Duration = Duration::from_secs(10);
 /// How long an endpoint that could not be reached is left alone, while there are others.
 const REST: Duration = Duration::from_secs(10);
+/// How many requests share one HTTP/2 connection to an endpoint.
+const STREAMS: u32 = 100;
+/// How many bytes of an answer an endpoint may send over HTTP/2 before the client has taken them (RFC 9113, section 6.9).
+const STREAM_WINDOW: u32 = 512 << 10;
 
 /// What endpoints speak.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,8 +59,13 @@ pub(crate) fn peer(at: SocketAddr, of: &Backend, client: Option<&Connection>) ->
     let protocol = of.protocol;
     let tls = of.tls.as_deref();
     let is_tls = tls.is_some() || protocol == Protocol::Https;
-    let host = tls.map_or("", BackendTls::host);
-    let mut peer = HttpPeer::new(at, is_tls, host.to_owned());
+    let host = match tls {
+        Some(tls) => tls.host().to_owned(),
+        // rustls needs a name, even where it verifies none. It sends no SNI for an address.
+        None if is_tls => at.ip().to_string(),
+        None => String::new(),
+    };
+    let mut peer = HttpPeer::new(at, is_tls, host);
     let options = &mut peer.options;
     options.connection_timeout = Some(CONNECT);
     options.total_connection_timeout = Some(CONNECT);
@@ -73,7 +82,10 @@ pub(crate) fn peer(at: SocketAddr, of: &Backend, client: Option<&Connection>) ->
             options.set_http_version(2, 1);
         }
     }
-    options.max_h2_streams = 100;
+    options.max_h2_streams = STREAMS as usize;
+    options.h2_stream_window_size = Some(STREAM_WINDOW);
+    // Otherwise a few clients that read nothing would use up the connection's window, and stop all others.
+    options.h2_connection_window_size = Some(2 * STREAMS * STREAM_WINDOW);
     if let Some((version, client)) = of.proxy_protocol.zip(client) {
         let ends = client.ends;
         options.custom_l4 = Some(Arc::new(Telling { version, ends }));

@@ -4,13 +4,11 @@
 //! this process has no right to change it.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::libc::in6_pktinfo;
 use nix::sys::socket::sockopt::Ipv6RecvPacketInfo;
@@ -18,14 +16,14 @@ use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
 };
 use socket2::{Domain, Socket, Type};
-use tokio::io::Interest;
+use tokio::io::{Interest, Ready};
 use tokio::net::UdpSocket;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::Shared;
-use crate::backend::Turn;
+use crate::sessions::{Pair, Session, Sessions};
 
 /// How often a session checks whether it is idle, and whether its endpoint is still there.
 const LOOK: Duration = Duration::from_secs(2);
@@ -71,27 +69,11 @@ pub(crate) fn bind(port: u16) -> io::Result<UdpSocket> {
     }
 }
 
-/// A client's address, and the one that it has asked, if the kernel says it.
-type Pair = (SocketAddr, Option<[u8; 16]>);
-
 /// A port, and who may use it.
 struct Door {
     shared: Arc<Shared>,
     port: u16,
     socket: UdpSocket,
-}
-
-/// A client and its endpoint.
-struct Session {
-    pair: Pair,
-    /// How the kernel is told where answers come from.
-    from: Option<in6_pktinfo>,
-    endpoint: UdpSocket,
-    turn: Turn,
-    began: Instant,
-    /// When one of them has said something last, in milliseconds after the beginning.
-    heard: AtomicU64,
-    _place: OwnedSemaphorePermit,
 }
 
 /// Serves the clients of a port for as long as this is polled. `places` are those of all ports, `most` of which there are.
@@ -106,16 +88,16 @@ pub(crate) async fn serve(
         port,
         socket,
     });
-    let mut sessions = HashMap::<Pair, Arc<Session>>::new();
+    let mut sessions = Sessions::new(places, most.div_ceil(PART));
     let mut answering = JoinSet::new();
     let mut datagram = vec![0; LONGEST];
     loop {
         let received = tokio::select! {
             // First, so that nobody is passed on to an endpoint that has gone.
             biased;
-            Some(ended) = answering.join_next(), if !answering.is_empty() => {
-                if let Ok(pair) = ended {
-                    sessions.remove(&pair);
+            Some(ended) = answering.join_next_with_id(), if !answering.is_empty() => {
+                if let Ok((task, pair)) = ended {
+                    sessions.ended(&pair, task);
                 }
                 continue;
             }
@@ -125,42 +107,17 @@ pub(crate) async fn serve(
             sleep(BACK_OFF).await;
             continue;
         };
-        if !sessions.contains_key(&pair) && sessions.len() < most.div_ceil(PART) {
-            let place = Arc::clone(&places).try_acquire_owned().ok();
-            let session = match place {
-                Some(place) => door.welcome(pair, from, place).await,
-                None => None,
-            };
-            if let Some(session) = session {
-                let session = Arc::new(session);
-                sessions.insert(pair, Arc::clone(&session));
-                answering.spawn(Arc::clone(&door).answer(session));
-            }
+        if !sessions.has(&pair)
+            && let Some(place) = sessions.place()
+            && let Some(session) = door.welcome(pair, from).await
+        {
+            let session = Arc::new(session);
+            let task = answering.spawn(Arc::clone(&door).answer(Arc::clone(&session)));
+            sessions.add(session, task, place);
         }
-        let sent = sessions.get(&pair).is_some_and(|session| {
-            session.note();
-            session.endpoint.try_send(&datagram[..length]).is_ok()
-        });
-        if !sent {
+        if !sessions.send(&pair, &datagram[..length]) {
             door.shared.metrics.lost_datagrams.inc();
         }
-    }
-}
-
-impl Session {
-    fn clock(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    fn note(&self) {
-        self.heard.store(self.clock(), Ordering::Relaxed);
-    }
-
-    fn is_idle(&self, limit: Duration) -> bool {
-        let silent = self
-            .clock()
-            .saturating_sub(self.heard.load(Ordering::Relaxed));
-        u128::from(silent) >= limit.as_millis()
     }
 }
 
@@ -185,12 +142,7 @@ impl Door {
     }
 
     /// Gives a new client an endpoint, if there is one.
-    async fn welcome(
-        &self,
-        pair: Pair,
-        mut from: Option<in6_pktinfo>,
-        place: OwnedSemaphorePermit,
-    ) -> Option<Session> {
+    async fn welcome(&self, pair: Pair, mut from: Option<in6_pktinfo>) -> Option<Session> {
         let turn = {
             let table = self.shared.table.load();
             let rule = table.datagrams.get(&self.port)?.find_for_name("")?;
@@ -211,15 +163,7 @@ impl Door {
             // The route decides on the interface.
             from.ipi6_ifindex = 0;
         }
-        Some(Session {
-            pair,
-            from,
-            endpoint,
-            turn,
-            began: Instant::now(),
-            heard: AtomicU64::new(0),
-            _place: place,
-        })
+        Some(Session::new(pair, from, endpoint, turn))
     }
 
     /// Passes on what an endpoint says, until both are silent or it has gone.
@@ -228,8 +172,10 @@ impl Door {
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                ready = session.endpoint.readable() => {
-                    if ready.and_then(|()| self.relay(&session)).is_err() {
+                // An ICMP error does not make a socket readable.
+                ready = session.endpoint.ready(Interest::READABLE | Interest::ERROR) => {
+                    let relayed = ready.and_then(|it| self.relay(&session).map(|()| it));
+                    if relayed.map_or(true, Ready::is_error) {
                         // Nobody listens there.
                         session.turn.0.failed();
                         break;
@@ -255,7 +201,7 @@ impl Door {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                     Err(error) => return Err(error),
                 };
-                session.note();
+                session.note_answer();
                 if self.send(session, &said[..length]).is_err() {
                     self.shared.metrics.lost_datagrams.inc();
                 }

@@ -38,6 +38,11 @@ impl Activity {
         Busy(Arc::clone(self))
     }
 
+    /// Notes progress of a request that no longer counts as open.
+    pub(crate) fn touch(&self) {
+        self.requests().last = Instant::now();
+    }
+
     /// Returns when no request has been open for so long. It sets one timer for each such period, not one for each request.
     pub(crate) async fn idle_for(&self, limit: Duration) {
         loop {

@@ -25,6 +25,7 @@ mod passing;
 mod proxy;
 mod proxy_header;
 mod request;
+mod sessions;
 mod statuses;
 mod table;
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::{Uri, Version};
 use pingora_core::connectors::http::Connector;
+use pingora_core::protocols::http::client::HttpSession;
 use pingora_core::upstreams::peer::{HttpPeer, Peer};
 use pingora_core::{Error, ErrorType, OrErr, Result};
 use pingora_http::RequestHeader;
@@ -72,7 +73,7 @@ impl Copies {
         tokio::spawn(async move {
             let asked = (&*to, ends.as_ref());
             let exchanged = exchange(&copier.connector, &peer, asked, request, body);
-            if let Ok(Err(error)) = timeout(LONGEST, exchanged).await {
+            if let Err(error) = exchanged.await {
                 tracing::debug!("a copy of a request was not answered: {error}");
             }
             drop((turn, place));
@@ -128,12 +129,30 @@ async fn exchange(
     peer: &HttpPeer,
     (to, ends): (&Backend, Option<&Ends>),
     request: RequestHeader,
-    mut body: mpsc::Receiver<Part>,
+    body: mpsc::Receiver<Part>,
 ) -> Result<()> {
     let (mut session, _) = connector.get_http_session(peer).await?;
-    if let Some((tls, at)) = to.tls.as_ref().zip(peer.address().as_inet()) {
-        tls.check(session.digest(), to.connect(*at, ends)).await?;
+    let asked = timeout(LONGEST, async {
+        if let Some((tls, at)) = to.tls.as_ref().zip(peer.address().as_inet()) {
+            tls.check(session.digest(), to.connect(*at, ends)).await?;
+        }
+        ask(&mut session, request, body).await
+    });
+    let late = |_| Error::e_explain(ErrorType::ReadTimedout, "it takes too long");
+    let asked = asked.await.unwrap_or_else(late);
+    // The pool holds a connection of HTTP/2 until its streams are released, whatever has become of them.
+    if asked.is_ok() || session.as_http2().is_some() {
+        (connector.release_http_session(session, peer, peer.options.idle_timeout)).await;
     }
+    asked
+}
+
+/// Sends a request and discards the answer.
+async fn ask(
+    session: &mut HttpSession,
+    request: RequestHeader,
+    mut body: mpsc::Receiver<Part>,
+) -> Result<()> {
     session.write_request_header(Box::new(request)).await?;
     loop {
         match body.recv().await {
@@ -145,6 +164,5 @@ async fn exchange(
     session.finish_request_body().await?;
     session.read_response_header().await?;
     while session.read_response_body().await?.is_some() {}
-    (connector.release_http_session(session, peer, peer.options.idle_timeout)).await;
     Ok(())
 }

@@ -20,7 +20,7 @@ use pingora_proxy::{FailToProxy, ProxyHttp, Session};
 use crate::Shared;
 use crate::access::Line;
 use crate::action::{Choice, Scheme, query};
-use crate::backend::{SILENCE, Turn, peer};
+use crate::backend::{Protocol, SILENCE, Turn, peer};
 use crate::connection::{Connection, is_for, name_asked_for};
 use crate::cors::is_question;
 use crate::forwarded::{Client, tell};
@@ -124,6 +124,30 @@ impl Context {
         let matched = self.matched.as_ref()?;
         matched.rule.action.backends.at(self.choice?)
     }
+
+    /// To be called when the endpoint has answered. pingora then waits for the rest of the request's body, and over HTTP/2 without a time
+    /// limit. So from here on, such a request keeps its connection open only by [`note_progress`](Self::note_progress).
+    fn limit_rest_of_body(&mut self, session: &mut Session) {
+        if session.is_http2() && !session.is_body_done() {
+            self.busy = None;
+        }
+    }
+
+    /// Notes that a part of either body has passed.
+    fn note_progress(&mut self, session: &mut Session) {
+        if self.busy.is_some() {
+            return;
+        }
+        let is_whole = session.is_body_done();
+        let Some(connection) = connection(session) else {
+            return;
+        };
+        if is_whole {
+            self.busy = Some(connection.activity.begin());
+        } else {
+            connection.activity.touch();
+        }
+    }
 }
 
 impl Proxy {
@@ -226,6 +250,13 @@ fn is_grpc(headers: &HeaderMap) -> bool {
 /// Whether both sides of a request may pause for long: it is for a WebSocket, or for gRPC.
 fn is_stream(session: &Session) -> bool {
     is_grpc(&session.req_header().headers) || session.is_upgrade_req()
+}
+
+/// Whether a request is to use HTTP/1 where an endpoint may offer both versions. HTTP/2 has no upgrades. And over HTTP/2, pingora's timer
+/// for the answer runs from the request's beginning, so it would end a long upload.
+fn prefers_http1(session: &mut Session, protocol: Protocol) -> bool {
+    let is_upload = !session.is_body_empty() && !is_grpc(&session.req_header().headers);
+    session.is_upgrade_req() || is_upload && protocol != Protocol::Http2
 }
 
 /// Limits how long a client may send nothing of its request's body, and read nothing of the answer.
@@ -342,8 +373,7 @@ impl ProxyHttp for Proxy {
         let now = Instant::now();
         let whole = timeouts.whole.and_then(|it| ctx.began.checked_add(it));
         let endpoint = timeouts.endpoint.and_then(|it| now.checked_add(it));
-        if session.is_upgrade_req() && peer.is_tls() {
-            // HTTP/2 has no upgrades.
+        if peer.is_tls() && prefers_http1(session, backend.protocol) {
             peer.options.set_http_version(1, 1);
         }
         ctx.until = whole.into_iter().chain(endpoint).min();
@@ -432,11 +462,12 @@ impl ProxyHttp for Proxy {
 
     async fn request_body_filter(
         &self,
-        _: &mut Session,
+        session: &mut Session,
         body: &mut Option<Bytes>,
         is_end: bool,
         ctx: &mut Context,
     ) -> Result<()> {
+        ctx.note_progress(session);
         if let Some(copies) = &mut ctx.copies {
             copies.send(body.as_ref(), is_end);
         }
@@ -450,8 +481,12 @@ impl ProxyHttp for Proxy {
         ctx: &mut Context,
     ) -> Result<()> {
         // By the answer, since any client can ask for a stream.
-        if response.status == StatusCode::SWITCHING_PROTOCOLS || is_grpc(&response.headers) {
+        // A call of gRPC whose status stands in the header is over.
+        let is_call = is_grpc(&response.headers) && !response.headers.contains_key("grpc-status");
+        if response.status == StatusCode::SWITCHING_PROTOCOLS || is_call {
             limit_stalls(session, STREAM_SILENCE);
+        } else if !response.status.is_informational() {
+            ctx.limit_rest_of_body(session);
         }
         if let Some(matched) = &ctx.matched {
             let action = &matched.rule.action;
@@ -468,14 +503,28 @@ impl ProxyHttp for Proxy {
 
     fn response_body_filter(
         &self,
-        _: &mut Session,
+        session: &mut Session,
         _: &mut Option<Bytes>,
         is_end: bool,
         ctx: &mut Context,
     ) -> Result<Option<Duration>> {
+        ctx.note_progress(session);
+        if is_end {
+            ctx.limit_rest_of_body(session);
+        }
         if !is_end && ctx.until.is_some_and(|it| Instant::now() > it) {
             return Err(Error::explain(ErrorType::ReadTimedout, "the rule's timeout").into_up());
         }
+        Ok(None)
+    }
+
+    async fn response_trailer_filter(
+        &self,
+        session: &mut Session,
+        _: &mut HeaderMap,
+        ctx: &mut Context,
+    ) -> Result<Option<Bytes>> {
+        ctx.limit_rest_of_body(session);
         Ok(None)
     }
 

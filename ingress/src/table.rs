@@ -171,9 +171,10 @@ impl Port {
         })
     }
 
-    /// The certificate for a host, if there is one.
+    /// The certificate for a host, if there is one. A listener that has none does not get that of a wider one, which may be another
+    /// namespace's.
     pub(crate) fn certificate(&self, host: &str) -> Option<&Certified> {
-        self.certificates.of(host).flatten().next()
+        self.certificates.of(host).next()?.as_ref()
     }
 }
 

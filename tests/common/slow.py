@@ -1,10 +1,13 @@
 """slow.py SECONDS: clients of the ingress at ports 80 and 443 of 127.0.0.1, whose `client_timeout_s` is SECONDS.
 
 All run at once. It prints as JSON whether each one's connection was "closed" or "kept". The attacks are those of slowhttptest: slow
-headers, a stalled body and a stalled reader."""
+headers, a stalled body and a stalled reader.
+
+slow.py SECONDS hold: clients of HTTP/2 begin large downloads and take no more of them, until the standard input ends."""
 
 import concurrent.futures
 import json
+import os
 import socket
 import ssl
 import sys
@@ -17,6 +20,13 @@ ESTABLISHED = "01"
 HOST = b" HTTP/1.1\r\nHost: a.example\r\n"
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000")
 PING = bytes.fromhex("000008060000000000") + bytes(8)
+
+
+def request(method, path):
+    """The beginning of a connection of HTTP/2 with one request, whose body stays open unless it is a GET (RFC 9113, RFC 7541)."""
+    fields = bytes([{"GET": 0x82, "POST": 0x83}[method], 0x86, 4, len(path)]) + path + b"\x01\x09a.example"
+    flags = 0x05 if method == "GET" else 0x04
+    return PREFACE + len(fields).to_bytes(3, "big") + bytes([1, flags, 0, 0, 0, 1]) + fields
 
 
 def connect(first=b"", alpn=None):
@@ -99,6 +109,7 @@ CLIENTS = {
     "slow header over TLS": lambda: stall(b"GET /" + HOST + b"X: ", b"x", "http/1.1"),
     "pings of HTTP/2": lambda: stall(PREFACE, PING),
     "stalled body": lambda: stall(b"POST /" + HOST + b"Content-Length: 9999\r\n\r\nx"),
+    "stalled body of HTTP/2 after the answer": lambda: stall(request("POST", b"/early")),
     "slow body after a 404": lambda: stall(b"POST / HTTP/1.1\r\nHost: none\r\nContent-Length: 9999\r\n\r\n", b"x"),
     "stalled reader": lambda: stall(b"GET /large" + HOST + b"\r\n"),
     "stalled reader that pretends gRPC": lambda: stall(b"GET /large" + HOST + b"Content-Type: application/grpc\r\n\r\n"),
@@ -106,5 +117,13 @@ CLIENTS = {
     "long upload": long_upload,
     "quiet WebSocket": quiet_websocket,
 }
+if sys.argv[2:] == ["hold"]:
+    # More than the ingress has threads, each of which has its own connections to a server.
+    held = []
+    for _ in range(4 * os.cpu_count()):
+        held.append(connect(request("GET", b"/large")))
+        read_until(held[-1], b"  ")
+    print("ready", flush=True)
+    sys.exit(sys.stdin.read())
 with concurrent.futures.ThreadPoolExecutor(len(CLIENTS)) as threads:
     print(json.dumps(dict(zip(CLIENTS, threads.map(lambda client: client(), CLIENTS.values())))))

@@ -4,6 +4,7 @@ udp.py echo ADDRESS PORT            answers each datagram with its complement
 udp.py ask ADDRESS PORT SIZE...     sends these sizes and compares the answers
 udp.py count ADDRESS PORT DATAGRAMS receives datagrams of `send`
 udp.py send ADDRESS PORT FLOWS EACH sends from as many ports, so many each
+udp.py clients ADDRESS PORT N EACH  N clients, one after another, ask so often each; prints how many were served before one was not
 echo-cut and ask-cut let the network cut datagrams into fragments.
 """
 
@@ -66,6 +67,23 @@ def ask(address, port, *sizes):
     print(json.dumps(result))
 
 
+def clients(address, port, many, each):
+    served = []
+    for _ in range(int(many)):
+        s = udp(address)
+        s.connect((address, int(port)))
+        s.settimeout(10)
+        try:
+            for _ in range(int(each)):
+                s.send(b"x")
+                s.recv(1)
+        except TimeoutError:
+            break
+        # It stays open, so that no other client gets its port.
+        served.append(s)
+    print(len(served))
+
+
 def count(address, port, datagrams):
     s = udp(address)
     s.bind((address, int(port)))
@@ -112,4 +130,4 @@ def flood(address):
 
 
 if __name__ == "__main__":
-    {"echo": echo, "ask": ask, "count": count, "send": send, "flood": flood}[sys.argv[1].removesuffix("-cut")](*sys.argv[2:])
+    {"echo": echo, "ask": ask, "clients": clients, "count": count, "send": send, "flood": flood}[sys.argv[1].removesuffix("-cut")](*sys.argv[2:])

@@ -1,5 +1,5 @@
 """web.py ADDRESS PORT [CERTIFICATE KEY]: answers each request over HTTP/1.1, or over HTTPS with a certificate, with what it was, as JSON.
-`/slow` takes a second, and `/large` has 64 MB. A client that wants a WebSocket gets back all that it sends."""
+`/slow` takes a second, `/large` has 64 MB, and `/early` does not wait for the body. A client that wants a WebSocket gets back all that it sends."""
 
 import http.server
 import json
@@ -15,7 +15,7 @@ class Echo(http.server.BaseHTTPRequestHandler):
         headers = {name.lower(): value for name, value in self.headers.items()}
         if headers.get("upgrade", "").lower() == "websocket":
             return self.echo()
-        length = self.read()
+        length = 0 if self.path == "/early" else self.read()
         if self.path == "/slow":
             time.sleep(1)
         said = {"server": sys.argv[1], "method": self.command, "path": self.path, "headers": headers, "bytes": length}

@@ -1,6 +1,6 @@
 //! What Gateways and their routes say.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::attaching::{named, routes};
@@ -71,6 +71,10 @@ impl Making<'_> {
         }
         let gateway: Arc<str> = format!("{} {}", served.name, served.gateway.uid).into();
         let mut ports = BTreeMap::<_, (u16, Speaks, Hosts<_>, Hosts<_>)>::new();
+        let refused_sets = served.sets.iter().filter(|it| it.refused.is_some());
+        let refused_sets: HashSet<_> = refused_sets
+            .map(|it| (Owner::ListenerSet, it.name))
+            .collect();
         for listener in served.listeners {
             let (name, host) = (&listener.asked.name, listener.host());
             let problems = listener.refused.iter().chain(&listener.unresolved);
@@ -82,6 +86,9 @@ impl Making<'_> {
             let (Ok(at), None) = (listener.at, &listener.refused) else {
                 continue;
             };
+            if refused_sets.contains(&(listener.owner, listener.of)) {
+                continue;
+            }
             let port = (listener.asked.port, listener.speaks);
             let (_, _, listeners, certificates) = ports
                 .entry((at, listener.speaks == Speaks::Udp))
