@@ -529,3 +529,6 @@ impl Drop for Pinholes {
         remove_unused(&self.pins);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,52 @@
+//! Whether the running kernel's verifier accepts every program. `./dev test verifiers` runs these tests on old kernels, too.
+//!
+//! They attach nothing and have no time limit, so they also suit an emulated machine.
+
+use super::*;
+
+/// The verifier gives up after 1,000,000 instructions (`BPF_COMPLEXITY_LIMIT_INSNS`), and a router's start waits for it. Half of
+/// that leaves room for other kernels and compilers.
+const MOST_VERIFIED: u32 = 500_000;
+
+/// A folder in the BPF filesystem, which is removed with what is pinned there.
+fn pins() -> tempfile::TempDir {
+    let mut folder = tempfile::Builder::new();
+    // That filesystem allows no dots in names.
+    let folder = folder.prefix("viaduct-verifier-").tempdir_in("/sys/fs/bpf");
+    folder.expect("root, and a BPF filesystem")
+}
+
+#[test]
+fn the_verifier_accepts_the_hooks() {
+    // The verifier skips code that a setting turns off, so each setting has other paths.
+    for (fail_closed, settled, flows) in [(false, true, true), (true, false, false)] {
+        let (pins, timeout) = (pins(), Duration::from_secs(1));
+        let loaded = Pinholes::load(
+            pins.path(),
+            &[],
+            (1, 1),
+            timeout,
+            fail_closed,
+            settled,
+            flows,
+        );
+        let hooks = loaded.unwrap_or_else(|error| panic!("{}", chain(&error)));
+        for (name, program) in hooks.ebpf.programs() {
+            let info = program.info().expect("a loaded program");
+            // Linux says that from 5.16 on.
+            let verified = info.verified_instruction_count().unwrap_or(0);
+            println!("{name}: {verified} instructions verified");
+            assert!(verified <= MOST_VERIFIED, "{name}: {verified}");
+        }
+    }
+}
+
+#[test]
+fn the_verifier_accepts_the_programs_of_services() {
+    let pins = pins();
+    for balance in [false, true] {
+        let loaded = SocketPrograms::load(pins.path(), 16, 16, balance);
+        loaded.unwrap_or_else(|error| panic!("{}", chain(&error)));
+    }
+    DsrProgram::load(pins.path(), 8472).unwrap_or_else(|error| panic!("{}", chain(&error)));
+}
