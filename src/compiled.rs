@@ -37,7 +37,7 @@ impl Compiled {
             self.here.update(&said.cluster.pods, is_here);
         }
         let mut pods = self.here.wanted().clone();
-        let labelled = labelled(desired).into_iter();
+        let labelled = labelled(desired, said.map(|it| &*it.cluster)).into_iter();
         pods.extend(labelled.map(|(name, pod)| (name, Arc::new(pod))));
         pods
     }

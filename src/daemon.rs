@@ -284,7 +284,7 @@ fn gossip_at_start(
 ) -> anyhow::Result<Option<Gossip>> {
     let here = Compiled::default().pods(desired, said);
     let known = said.map(|it| &*it.cluster);
-    let pods = own_pods::told(desired, &here);
+    let pods = own_pods::told(desired, known, &here);
     peers::start(desired.config(), addresses, known, pods)
 }
 

@@ -5,8 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use viaduct_cni::protocol::PodName;
+use viaduct_config::{Config, KubernetesConfig};
 use viaduct_control::gossip::{PodGroup, PodIdentity, PodPort};
-use viaduct_kubernetes::{ObjectName, Objects, Pod};
+use viaduct_kubernetes::{Cluster, ObjectName, Objects, Pod};
 
 use crate::desired::Desired;
 
@@ -18,6 +19,23 @@ pub(crate) fn object(name: &PodName) -> ObjectName {
     }
 }
 
+/// Whether the cluster's objects are files: what they do not have is not there.
+pub(crate) fn has_files(config: &Config) -> bool {
+    matches!(config.kubernetes, Some(KubernetesConfig::Manifests(_)))
+}
+
+/// Whether the cluster has told of this very pod, and not only of one that had its name before.
+pub(crate) fn is_known(config: &Config, cluster: &Cluster, name: &PodName) -> bool {
+    let is_it = |pod: &Arc<Pod>| {
+        let here = pod.node.as_deref().is_none_or(|it| it == config.node.name);
+        let same = name.uid.as_ref().zip(pod.uid.as_ref());
+        here && same.is_none_or(|(one, other)| one == other)
+    };
+    // Policies select namespaces by labels, too.
+    let in_known = has_files(config) || cluster.namespaces.contains_key(&name.namespace);
+    in_known && cluster.pods.get(&object(name)).is_some_and(is_it)
+}
+
 /// The pods that a runtime has named, by their ports.
 fn containers(desired: &Desired) -> HashMap<&str, &PodName> {
     let all = desired.containers();
@@ -25,24 +43,40 @@ fn containers(desired: &Desired) -> HashMap<&str, &PodName> {
         .collect()
 }
 
-/// The pods whose namespace and labels stand in the configuration, or were given by a command or a runtime.
-pub(crate) fn labelled(desired: &Desired) -> BTreeMap<ObjectName, Pod> {
+/// The pods whose namespace and labels stand in the configuration, or were given by a command or a runtime. Without API servers, a
+/// container that has no object in `said` is among them, too: policies for its whole namespace have to hold for it.
+///
+/// A pod has the name `NAME@PORT` if its own name is another pod's, so that neither gets the other's policies.
+pub(crate) fn labelled(desired: &Desired, said: Option<&Cluster>) -> BTreeMap<ObjectName, Pod> {
     let config = desired.config();
     let containers = containers(desired);
     let mut all = BTreeMap::<ObjectName, Pod>::new();
     for port in config.pods.iter().filter(|port| port.network == 0) {
-        let Some(identity) = &port.identity else {
-            continue;
+        let container = containers.get(&*port.name);
+        let has_object = (said.zip(container)).is_some_and(|(said, it)| is_known(config, said, it));
+        let (namespace, labels) = match (&port.identity, container) {
+            (Some(identity), _) => (&identity.namespace, identity.labels.clone()),
+            (None, Some(it)) if !has_object && !config.has_api_servers() => {
+                (&it.namespace, BTreeMap::new())
+            }
+            (None, _) => continue,
         };
-        let name = containers
-            .get(&*port.name)
-            .map_or(&port.name, |it| &it.name);
-        let name = ObjectName {
-            namespace: identity.namespace.as_str().into(),
-            name: name.as_str().into(),
+        let mut name = ObjectName {
+            namespace: namespace.as_str().into(),
+            name: container.map_or(&port.name, |it| &it.name).as_str().into(),
         };
+        let is_this = |pod: &Arc<Pod>| match container {
+            Some(_) => has_object,
+            None => pod.addresses.iter().all(|it| port.addresses.contains(it)),
+        };
+        let object = said.and_then(|it| it.pods.get(&name));
+        if object.is_some_and(|it| !is_this(it))
+            || all.get(&name).is_some_and(|it| *it.labels != labels)
+        {
+            name.name = format!("{}@{}", name.name, port.name).into();
+        }
         let pod = all.entry(name).or_insert_with(|| Pod {
-            labels: Arc::new(identity.labels.clone()),
+            labels: Arc::new(labels),
             node: Some(config.node.name.as_str().into()),
             ..Pod::default()
         });
@@ -53,13 +87,17 @@ pub(crate) fn labelled(desired: &Desired) -> BTreeMap<ObjectName, Pod> {
 
 /// What the other nodes are to know of this node's pods; none: API servers tell them. `here`: this node's pods, as files have
 /// them.
-pub(crate) fn told(desired: &Desired, here: &Objects<ObjectName, Pod>) -> Option<Vec<PodGroup>> {
+pub(crate) fn told(
+    desired: &Desired,
+    said: Option<&Cluster>,
+    here: &Objects<ObjectName, Pod>,
+) -> Option<Vec<PodGroup>> {
     let config = desired.config();
     if config.has_api_servers() {
         return None;
     }
     let containers = containers(desired);
-    let labelled = labelled(desired);
+    let labelled = labelled(desired, said);
     let of_files = here.iter().map(|(name, pod)| (name, &**pod));
     let mut by_address = HashMap::new();
     for (name, pod) in of_files
@@ -70,9 +108,9 @@ pub(crate) fn told(desired: &Desired, here: &Objects<ObjectName, Pod>) -> Option
     }
     let mut groups = BTreeMap::<PodIdentity, Vec<IpAddr>>::new();
     for port in config.pods.iter().filter(|port| port.network == 0) {
-        let named = containers
-            .get(&*port.name)
-            .filter(|_| port.identity.is_none());
+        let named = containers.get(&*port.name).filter(|name| {
+            port.identity.is_none() && said.is_some_and(|it| is_known(config, it, name))
+        });
         let named = named.and_then(|name| here.get_key_value(&object(name)));
         let named = named.map(|(name, pod)| (name, &**pod));
         let mut addresses = port.addresses.iter();

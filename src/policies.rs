@@ -7,12 +7,12 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use ipnet::IpNet;
 use viaduct_cni::protocol::PodName;
-use viaduct_config::{Config, KubernetesConfig, UnknownPods};
+use viaduct_config::{Config, UnknownPods};
 use viaduct_kubernetes::{Cluster, ObjectName, Pod, SomePods, State};
 
 use crate::cluster_dns::{self, OtherServers};
 use crate::desired::Desired;
-use crate::own_pods::{self, object};
+use crate::own_pods::{self, has_files, is_known, object};
 
 /// The containers of this node that are pods: their runtime has said first which addresses these have.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl Containers {
                 all.extend(addresses.map(|(address, _)| *address));
             }
         }
-        let labelled = own_pods::labelled(desired);
+        let labelled = own_pods::labelled(desired, Some(said));
         let taken = labelled.values().flat_map(|pod| &pod.addresses);
         let taken = here.values().flatten().chain(taken).copied().collect();
         let (mut known, mut unknown) = (BTreeMap::new(), Vec::new());
@@ -169,23 +169,6 @@ pub(crate) fn judged_by(desired: &Desired, said: Option<&State>) -> anyhow::Resu
 pub(crate) fn knows(config: &Config, said: Option<&State>, pod: &PodName) -> bool {
     let said = said.filter(|_| config.policies && !has_files(config));
     said.is_none_or(|it| it.known && is_known(config, &it.cluster, pod))
-}
-
-/// Whether the cluster's objects are files: what they do not have is not there.
-fn has_files(config: &Config) -> bool {
-    matches!(config.kubernetes, Some(KubernetesConfig::Manifests(_)))
-}
-
-/// Whether the cluster has told of this very pod, and not only of one that had its name before.
-fn is_known(config: &Config, cluster: &Cluster, name: &PodName) -> bool {
-    let is_it = |pod: &Arc<Pod>| {
-        let here = pod.node.as_deref().is_none_or(|it| it == config.node.name);
-        let same = name.uid.as_ref().zip(pod.uid.as_ref());
-        here && same.is_none_or(|(one, other)| one == other)
-    };
-    // Policies select namespaces by labels, too.
-    let in_known = has_files(config) || cluster.namespaces.contains_key(&name.namespace);
-    in_known && cluster.pods.get(&object(name)).is_some_and(is_it)
 }
 
 #[cfg(test)]

@@ -6,7 +6,11 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use common::{CLUSTER, Daemon, Node, Pod, Process, Setup, Testbed, mirror, reaches, wait_for};
+use common::{
+    CLUSTER, Container, Daemon, Node, Pod, Process, Runtime, Setup, Testbed, mirror, reaches,
+    wait_for,
+};
+use serde_json::json;
 
 /// Two nodes that gossip and have files of their own, with no object in them but policies.
 struct Cluster {
@@ -179,4 +183,44 @@ fn labels_count_for_a_nodes_own_addresses() {
     cluster.write(2, "pod.yaml", &object("web"));
     cluster.write(1, "pod.yaml", &of_node.replace("app: web", "app: other"));
     cluster.becomes("the node to know better", [true, false]);
+}
+
+/// A container is never taken for another pod, and never for nobody: its namespace's policies hold for it.
+#[test]
+fn a_container_without_an_object_is_known_by_its_namespace() {
+    let mut cluster = Cluster::new();
+    let insides = cluster.bed.namespaces("c", 2);
+    let [web, _, db] = &cluster.pods;
+    cluster.add(db, "--namespace shop --label app=db");
+    cluster.add(web, "--namespace shop --label app=web");
+    let closed = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: closed, namespace: bank}\n\
+        spec: {podSelector: {}, policyTypes: [Ingress]}\n";
+    // A pod that had the first container's address before.
+    let former = "apiVersion: v1\nkind: Pod\nmetadata: {name: old, namespace: shop, labels: {app: web}}\n\
+        status: {podIP: 10.244.1.20}\n";
+    cluster.write(1, "more.yaml", &format!("{closed}---\n{former}"));
+    // The second has the name of a pod that is there, and other labels.
+    let containers = [
+        ("10.244.1.20", "bank", "job"),
+        ("10.244.1.21", "shop", &*web.interface),
+    ];
+    for (inside, (address, namespace, name)) in insides.iter().zip(containers) {
+        let runtime = Runtime::new(&cluster.routers[0]).with(json!({
+            "capabilities": { "ips": true }, "runtimeConfig": { "ips": [address] },
+        }));
+        runtime.add(&Container {
+            arguments: format!("K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name}"),
+            ..Container::new(inside)
+        });
+        let ask = format!("policy why {address} {} 8080", db.v4());
+        let refused = format!("refused: {namespace}/{address}");
+        wait_for("the other node to know the container", || {
+            cluster.routers[1].command(&ask).1.starts_with(&refused)
+        });
+    }
+    cluster.becomes("the pod of that name to keep its labels", [true, false]);
+    wait_for("the namespace's policy to hold", || {
+        web.namespace.ping("10.244.1.20", 1, 56) == 0
+    });
+    assert!(web.namespace.ping("10.244.1.21", 3, 56) > 0);
 }

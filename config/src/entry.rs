@@ -32,7 +32,7 @@ pub struct PodEntry {
     pub ingress_rate: Option<i64>,
     pub ingress_burst: Option<i64>,
     pub attach: Option<String>,
-    // Earlier releases read the rest of what a daemon has written down.
+    // Earlier releases refuse these keys. They can read what a daemon has written down as long as no pod has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -92,13 +92,17 @@ impl PortCommand {
             } => {
                 let labels: BTreeMap<_, _> = labels.into_iter().collect();
                 let labels = Some(labels).filter(|it| !it.is_empty());
-                let entry = json!({
+                let mut entry = json!({
                     "interface": interface, "addresses": addresses, "name": name, "network": network,
                     "mac": mac, "moved": moved,
                     "egress_rate": egress_rate, "egress_burst": egress_burst,
                     "ingress_rate": ingress_rate, "ingress_burst": ingress_burst,
                     "attach": attach, "namespace": namespace, "labels": labels,
                 });
+                // A router of an earlier release refuses keys that it does not know, even empty ones.
+                if let Some(keys) = entry.as_object_mut() {
+                    keys.retain(|_, value| !value.is_null());
+                }
                 client::change(&json!({ "add": "port", "entry": entry }), &ask)
             }
             Self::Del { name, ask } => client::change(&json!({ "del": "port", "key": name }), &ask),

@@ -336,7 +336,8 @@ impl Orchestrator {
     /// Tells other nodes which pods this one has, were this what is wanted here. Returns these pods.
     async fn tell_pods(&mut self, desired: &Desired) -> Objects<ObjectName, Pod> {
         let here = self.compiled.pods(desired, self.state.cluster.as_ref());
-        let told = own_pods::told(desired, &here);
+        let said = self.state.cluster.as_ref().map(|it| &*it.cluster);
+        let told = own_pods::told(desired, said, &here);
         self.announcer.tell_pods(told).await;
         here
     }

@@ -9,7 +9,7 @@ use crate::model::{IdentityConfig, KubernetesConfig};
 use crate::raw::Pod;
 use crate::source::Problems;
 
-/// Bytes of a pod's labels at most: gossip tells of them in one datagram.
+/// Bytes of a pod's labels at most, with a byte for the length of each key and value: gossip tells of them in one datagram.
 const MAX_LABELS: usize = 700;
 
 /// What network policies are to know a pod by, if the pod says it.
@@ -60,7 +60,7 @@ fn check(
     }
     let bytes: usize = labels
         .iter()
-        .map(|(key, value)| key.len() + value.len())
+        .map(|(key, value)| key.len() + value.len() + 2)
         .sum();
     if bytes > MAX_LABELS {
         let message = format!(

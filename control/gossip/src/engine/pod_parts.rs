@@ -12,11 +12,12 @@ use crate::record::{Content, MAX_PARTS, MAX_RECORD, Record, Version};
 pub(super) struct PodParts(Vec<Vec<PodGroup>>);
 
 impl PodParts {
-    /// Holds these pods from now on, in records of the node of this name. How many addresses there is no room for.
+    /// Holds these pods from now on, in records of the node of this name. How many addresses are left out, as malformed or for lack of room.
     pub(super) fn hold(&mut self, pods: &[PodGroup], node: &str) -> usize {
         let room = room(node);
         let mut wanted = BTreeMap::<&PodIdentity, BTreeSet<IpAddr>>::new();
-        for group in pods.iter().filter(|it| it.is_sound()) {
+        let (sound, malformed): (Vec<_>, Vec<_>) = pods.iter().partition(|it| it.is_sound());
+        for group in sound {
             let all = wanted.entry(&group.identity).or_default();
             all.extend(&group.addresses);
         }
@@ -29,7 +30,7 @@ impl PodParts {
             part.retain(|group| !group.addresses.is_empty());
         }
         let mut used: Vec<usize> = self.0.iter().map(|part| bytes(part)).collect();
-        let mut left_out = 0;
+        let mut left_out = malformed.iter().map(|it| it.addresses.len()).sum();
         for (identity, addresses) in wanted {
             for address in addresses {
                 left_out += usize::from(!self.add(identity, address, &mut used, room));
@@ -166,6 +167,7 @@ mod tests {
         long.identity.labels = labels.collect();
         assert_eq!(parts.hold(&[long, pod(2, 2)], "a"), 2);
         assert_eq!(told(&parts).len(), 2);
+        assert_eq!(parts.hold(&[group("1+2", &["10.244.1.2"])], "a"), 1);
         assert_eq!(parts.hold(&[], "a"), 0);
         assert_eq!(parts.count(), 0);
     }

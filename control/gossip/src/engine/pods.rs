@@ -2,16 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Engine;
 use crate::pods::{NodePods, PodGroup};
-use crate::record::{NameHash, RecordError};
-use crate::store::TableKind;
+use crate::record::RecordError;
+
+/// The most addresses that [`Engine::pods_after`] keeps, so that a node that withholds a part for ever cannot fill the memory.
+const MOST_KEPT: usize = 16_384;
 
 impl Engine {
     /// Says from now on that this node has these pods. None: it does not speak of pods, and hears nothing of others'. How
-    /// many addresses are not told, because their labels fit no record or there are too many.
+    /// many addresses are not told, because their labels are malformed or fit no record, or there are too many.
     ///
     /// # Errors
     /// When nobody would take it.
@@ -50,6 +53,18 @@ impl Engine {
         self.store.pods(name)
     }
 
+    /// The same for one who knew the pods `before`. These stay known until all parts of the node's present incarnation are here: a node
+    /// that restarts packs its parts anew, and they arrive one by one.
+    pub fn pods_after(&self, name: &str, before: &NodePods) -> NodePods {
+        let mut pods = self.pods(name);
+        if before.len() <= MOST_KEPT && self.store.missing_pod_parts(name).next().is_some() {
+            for (address, identity) in before {
+                pods.entry(*address).or_insert_with(|| Arc::clone(identity));
+            }
+        }
+        pods
+    }
+
     /// Whether the node at an address takes records that have pods: those of earlier releases do not.
     pub(super) fn takes_pods(&self, at: SocketAddr) -> bool {
         let member = self.members().find(|member| member.address == at);
@@ -57,14 +72,12 @@ impl Engine {
         head.is_some_and(|held| held.record.pod_parts().is_some())
     }
 
-    /// Asks whoever has brought a node's head for the pods that it speaks of, if none are known.
+    /// Asks whoever has brought a node's head for the parts with pods that are missing.
     pub(super) fn ask_for_pods(&mut self, from: SocketAddr, node: &str, now: Duration) {
         if self.pods.is_none() {
             return;
         }
-        let pods = self.store.table(TableKind::Pods);
-        let missing = |part: &NameHash| pods.get(*part).is_none();
-        let missing: Vec<_> = self.store.pod_parts(node).filter(missing).collect();
+        let missing: Vec<_> = self.store.missing_pod_parts(node).collect();
         if !missing.is_empty() {
             self.ask(from, &missing, now);
         }

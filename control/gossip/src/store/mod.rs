@@ -359,8 +359,16 @@ impl Store {
         all
     }
 
+    /// The parts with a node's pods that have not arrived yet, or are of another incarnation than its head.
+    pub(super) fn missing_pod_parts(&self, name: &str) -> impl Iterator<Item = NameHash> {
+        let incarnation = |name| self.get(name).map(|it| it.record.version.incarnation);
+        let of_head = incarnation(NameHash::of(name));
+        self.pod_parts(name)
+            .filter(move |it| incarnation(*it) != of_head)
+    }
+
     /// The parts that a node says have its pods.
-    pub(super) fn pod_parts(&self, name: &str) -> impl Iterator<Item = NameHash> {
+    fn pod_parts(&self, name: &str) -> impl Iterator<Item = NameHash> {
         let head = self.get(NameHash::of(name));
         let parts = head.and_then(|it| it.record.pod_parts()).unwrap_or(0);
         (0..parts).map(move |part| NameHash::of_part(name, MAX_PARTS + part))

@@ -442,7 +442,10 @@ impl Gossip {
         self.pods.send_if_modified(|all| {
             let mut modified = false;
             for name in changed {
-                let pods = engine.pods(&name);
+                let pods = match all.get(&name) {
+                    Some(before) => engine.pods_after(&name, before),
+                    None => engine.pods(&name),
+                };
                 if pods.is_empty() {
                     modified |= all.remove(&name).is_some();
                 } else if all.get(&name).is_none_or(|known| **known != pods) {
@@ -517,7 +520,7 @@ fn warn_of_untold(addresses: usize) {
     if addresses > 0 {
         warn!(
             addresses,
-            "other nodes are not told of some pods, whose labels are too long or too many: their network policies do not know these pods"
+            "other nodes are not told of some pods, whose labels are malformed, too long or too many: their network policies do not know these pods"
         );
     }
 }

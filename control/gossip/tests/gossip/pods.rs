@@ -117,6 +117,31 @@ fn a_node_that_is_started_again_says_what_it_has_now() {
     assert_eq!(app(&net, 3), None);
 }
 
+/// A restart packs the parts anew, which moves pods from one to another.
+#[test]
+fn pods_stay_known_while_their_node_restarts() {
+    for seed in 0..4 {
+        let mut net = cluster(5, seed, Faults::default());
+        let apps = |from: u8| (from..200).map(|n| group(1, &format!("app-{n}"), [n + 2]));
+        (0..5).for_each(|node| net.set_pods(node, &[]));
+        for from in [0, 100] {
+            net.set_pods(1, &apps(from).collect::<Vec<_>>());
+            let end = net.now + secs(20);
+            assert!(net.run_until(end, Net::know_pods));
+        }
+        let (all, name) = (net.pods(0, 1), net.known(0, 1).record.name.clone());
+        net.kill(1);
+        net.start(1, 0);
+        net.faults.loss = 200;
+        let mut known = all.clone();
+        for _ in 0..1000 {
+            net.run(Duration::from_millis(5));
+            known = net.engine(0).pods_after(&name, &known);
+            assert_eq!(known.len(), all.len(), "seed {seed}");
+        }
+    }
+}
+
 /// Nodes that do not speak of pods, as those of earlier releases, are sent nothing that they do not know, and the others
 /// hear of each other by way of themselves.
 #[test]
