@@ -10,6 +10,7 @@ mod counters;
 mod exchange;
 mod names;
 mod places;
+mod resolver;
 mod server;
 mod upstream;
 

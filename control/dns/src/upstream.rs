@@ -5,27 +5,13 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::time::Duration;
 
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{Name, Record, RecordType};
-use hickory_resolver::TokioResolver;
-use hickory_resolver::config::{
-    ConnectionConfig, NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts,
-};
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 
 use crate::counters::Outcome;
-
-/// How long a server is waited for. Then it is asked once more, or another one is: most clients wait for five seconds.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// How many answers of each set of servers are kept. One has 64 kB at most, and mostly some hundred bytes.
-const KEPT: u64 = 4096;
-/// How many questions may be open at one server; how many there are in all is decided before.
-const OPEN: usize = 4096;
-/// How long answers are kept at most; those that there is nothing only shortly, since names are asked for before they are made.
-const LONGEST: [Duration; 2] = [Duration::from_secs(3600), Duration::from_secs(30)];
+use crate::resolver::Resolver;
 
 /// Whom to ask for names that are not the cluster's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +45,7 @@ pub(crate) struct Said {
 pub(crate) struct Others {
     /// Where this server itself is: what is asked there would come back for ever.
     own: Vec<SocketAddr>,
-    stubs: Vec<(Name, TokioResolver)>,
+    stubs: Vec<(Name, Resolver)>,
     general: RwLock<General>,
 }
 
@@ -67,7 +53,7 @@ pub(crate) struct Others {
 #[derive(Default)]
 struct General {
     servers: Vec<SocketAddr>,
-    resolver: Option<TokioResolver>,
+    resolver: Option<Resolver>,
     /// Why there are none, or not those of now.
     problem: Option<String>,
     way: Way,
@@ -89,7 +75,7 @@ impl Others {
     pub(crate) fn new(own: Vec<SocketAddr>, upstreams: &Upstreams, stubs: &[Stub]) -> Self {
         let stubs = stubs.iter().filter_map(|stub| {
             let servers = stub.servers.iter().filter(|it| !own.contains(it));
-            Some((stub.zone.clone(), resolver(servers.copied())?))
+            Some((stub.zone.clone(), Resolver::new(servers.copied())?))
         });
         let mut stubs: Vec<_> = stubs.collect();
         // The longest suffix decides.
@@ -132,7 +118,7 @@ impl Others {
             (None, false) => None,
         };
         if general.servers != servers {
-            general.resolver = resolver(servers.iter().copied());
+            general.resolver = Resolver::new(servers.iter().copied());
             general.way = Way::Unknown;
             general.servers = servers;
         }
@@ -154,7 +140,7 @@ impl Others {
             general.probe = Some(name.clone());
             resolver
         };
-        let said = resolver.lookup(name.clone(), RecordType::A).await;
+        let said = resolver.lookup(&name, RecordType::A).await;
         let heard = matches!(said, Ok(_) | Err(NetError::Dns(_)));
         let mut general = self.write();
         // It is taken away when it comes back.
@@ -190,7 +176,7 @@ impl Others {
         let Some(resolver) = resolver else {
             return Said::failed(Outcome::NoUpstream, ResponseCode::ServFail);
         };
-        let said = resolver.lookup(question.name().clone(), question.query_type());
+        let said = resolver.lookup(question.name(), question.query_type());
         match said.await {
             Ok(found) => Said {
                 outcome: Outcome::Forwarded,
@@ -245,32 +231,4 @@ impl Said {
             additionals: Vec::new(),
         }
     }
-}
-
-/// One who asks these servers, and keeps what they say.
-fn resolver(servers: impl Iterator<Item = SocketAddr>) -> Option<TokioResolver> {
-    let servers = servers.map(|server| {
-        let mut ways = vec![ConnectionConfig::udp(), ConnectionConfig::tcp()];
-        for way in &mut ways {
-            way.port = server.port();
-        }
-        NameServerConfig::new(server.ip(), true, ways)
-    });
-    let servers: Vec<_> = servers.collect();
-    if servers.is_empty() {
-        return None;
-    }
-    let mut options = ResolverOpts::default();
-    options.timeout = PATIENCE;
-    options.attempts = 1;
-    options.cache_size = KEPT;
-    options.max_active_requests = OPEN;
-    // One question is one question: the next server is asked when the first does not answer.
-    options.num_concurrent_reqs = 1;
-    options.use_hosts_file = ResolveHosts::Never;
-    [options.positive_max_ttl, options.negative_max_ttl] = LONGEST.map(Some);
-    let config = ResolverConfig::from_name_servers(servers);
-    let mut builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-    *builder.options_mut() = options;
-    builder.build().ok()
 }

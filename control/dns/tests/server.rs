@@ -6,6 +6,7 @@ mod common;
 #[path = "common/upstream.rs"]
 mod upstream;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
@@ -15,7 +16,7 @@ use client::{PATIENCE, address, by_datagram, name, request, serve, until};
 use common::SHOP;
 use hickory_proto::op::{Edns, Message, ResponseCode};
 use rand::{RngExt, SeedableRng};
-use upstream::upstream;
+use upstream::{refusing, upstream};
 use viaduct_dns::{Outcome, RecordType, Server, Stub, Upstreams};
 
 fn by_stream(stream: &mut TcpStream, request: &Message) -> Message {
@@ -228,6 +229,28 @@ fn clients_that_mean_harm_leave_the_others_their_answers() {
     drop(held);
     assert_eq!(data(&by_stream(&mut connect(), &web)), ["10.96.0.10"]);
     assert!(count(&server, Outcome::Malformed) > 0);
+}
+
+#[test]
+fn servers_that_refuse_or_are_silent_do_not_hide_one_that_answers() {
+    let [at, refuses, silent, answers] = [(); 4].map(|()| address());
+    refusing(refuses);
+    let ears = UdpSocket::bind(silent).expect("a socket");
+    upstream(answers);
+    let servers = Upstreams::Servers(vec![refuses, silent, answers]);
+    let _server = serve(at, SHOP, servers, Vec::new());
+    for n in 0..20 {
+        let answer = by_datagram(at, &request(&format!("www.n{n}.example."), RecordType::A));
+        assert_eq!(data(&answer), ["192.0.2.80"]);
+    }
+    // The silent one is not waited for each time.
+    ears.set_nonblocking(true).expect("a socket");
+    let (mut packet, mut names) = ([0; 512], BTreeSet::new());
+    while let Ok(length) = ears.recv(&mut packet) {
+        let question = Message::from_vec(&packet[..length]).expect("a question");
+        names.insert(question.queries[0].name().clone());
+    }
+    assert!(names.len() < 10, "{names:?}");
 }
 
 #[test]

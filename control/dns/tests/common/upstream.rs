@@ -48,6 +48,20 @@ pub fn upstream(at: SocketAddr) -> Asked {
     asked
 }
 
+/// Refuses all questions until the test's process ends.
+pub fn refusing(at: SocketAddr) {
+    let socket = UdpSocket::bind(at).expect("a socket");
+    thread::spawn(move || {
+        let mut packet = [0; 4096];
+        while let Ok((length, client)) = socket.recv_from(&mut packet) {
+            // The question comes back as a response with the code 5 (RFC 1035, section 4.1.1).
+            packet[2] |= 0x80;
+            packet[3] = 5;
+            let _ = socket.send_to(&packet[..length], client);
+        }
+    });
+}
+
 fn answer(packet: &[u8], asked: &Asked, room: usize) -> Vec<u8> {
     let request = Message::from_vec(packet).expect("a question");
     let question = request.queries[0].clone();
