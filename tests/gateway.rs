@@ -122,16 +122,24 @@ fn requests_go_where_routes_lead() {
     assert!((110..190).contains(&most), "{counts:?}");
     copies_go_to_others(&site);
     browsers_learn_who_may_ask(&site);
-    // Clients may speak HTTP/2 at once.
-    let (_, seen) = site
-        .curl(&[
-            "--http2-prior-knowledge",
-            "--header",
-            "Host: shop.example",
-            "http://127.0.0.1/x",
-        ])
-        .expect("an answer");
+    clients_may_speak_http2_at_once(&site);
+}
+
+fn clients_may_speak_http2_at_once(site: &Site) {
+    let ask = |more: &[&str]| {
+        let usual = ["--http2-prior-knowledge", "--header", "Host: shop.example"];
+        site.curl(&[&usual[..], more].concat()).expect("an answer")
+    };
+    let (_, seen) = ask(&[
+        "-H",
+        "Cookie: a=1",
+        "-H",
+        "Cookie: b=2",
+        "http://127.0.0.1/x",
+    ]);
     assert!(seen.contains("\"path\": \"/x\""), "{seen}");
+    assert!(seen.contains("\"cookie\": \"a=1; b=2\""), "{seen}");
+    assert_eq!(ask(&["--head", "http://127.0.0.1/lost"]).0, 500);
 }
 
 fn copies_go_to_others(site: &Site) {

@@ -49,14 +49,14 @@ fn stalled_connections_are_closed_and_working_ones_are_kept() {
     assert!(metrics.contains("code=\"408\""), "{metrics}");
 }
 
-/// A site whose service is haproxy, which speaks HTTP/2 as `bind` says and tells the server behind it which version it was asked in.
-fn behind_haproxy(protocol: &str, bind: &str) -> (Site, Process) {
+/// A site with a route of this `kind`, whose service has this `appProtocol`. The service is haproxy, which speaks HTTP/2 as `bind` says and tells the server behind it which version it was asked in.
+fn behind_haproxy(kind: &str, protocol: &str, bind: &str) -> (Site, Process) {
     let port = format!("{{port: 80, appProtocol: {protocol}}}");
     let objects = [
         gateway("{name: http, port: 80, protocol: HTTP}"),
         service("shop", "web", "127.0.0.3", 9000).replace("{port: 80}", &port),
         route(
-            "HTTPRoute",
+            kind,
             "web",
             "",
             "  - backendRefs: [{name: web, port: 80}]\n",
@@ -85,7 +85,7 @@ fn behind_haproxy(protocol: &str, bind: &str) -> (Site, Process) {
 /// Clients share connections to such a server, and HTTP/2 has a flow control window for the whole connection.
 #[test]
 fn stalled_readers_do_not_stop_other_clients_of_a_server_of_http2() {
-    let (site, _haproxy) = behind_haproxy("kubernetes.io/h2c", "proto h2");
+    let (site, _haproxy) = behind_haproxy("HTTPRoute", "kubernetes.io/h2c", "proto h2");
     let mut clients = site.namespace.command(PYTHON);
     clients.arg(script("slow.py")).args([LIMIT, "hold"]);
     let mut clients = Process::start_with_input(clients);
@@ -94,10 +94,18 @@ fn stalled_readers_do_not_stop_other_clients_of_a_server_of_http2() {
     assert_eq!(large.map(|it| it.0), Some(200));
 }
 
+#[test]
+fn a_route_for_grpc_uses_http2_whatever_its_service_says() {
+    let (site, _haproxy) = behind_haproxy("GRPCRoute", "null", "proto h2");
+    let seen = site.seen("a.example", WEB, &[]);
+    assert_eq!(seen["headers"]["x-version"], "HTTP/2.0");
+}
+
 /// Over HTTP/2, the time for a server's answer would run out during a long upload.
 #[test]
 fn uploads_to_a_server_that_offers_both_versions_use_http1() {
-    let (site, _haproxy) = behind_haproxy("https", "ssl crt CERTIFICATE alpn h2,http/1.1");
+    let (site, _haproxy) =
+        behind_haproxy("HTTPRoute", "https", "ssl crt CERTIFICATE alpn h2,http/1.1");
     let version = |arguments: &[&str]| {
         let (_, seen) = site.curl(arguments).expect("an answer");
         let mut seen: Value = serde_json::from_str(&seen).expect("JSON");

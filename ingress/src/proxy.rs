@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
-use http::{HeaderMap, StatusCode};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, LOCATION, USER_AGENT};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use pingora_core::protocols::Digest;
 use pingora_core::upstreams::peer::HttpPeer;
 use pingora_core::{Error, ErrorSource, ErrorType, Result};
@@ -123,6 +123,14 @@ impl Context {
     fn choice(&self) -> Option<&Choice> {
         let matched = self.matched.as_ref()?;
         matched.rule.action.backends.at(self.choice?)
+    }
+
+    /// Fails when the rule's time is over. pingora's own timer begins anew with each part of a body.
+    fn check_deadline(&self) -> Result<()> {
+        if self.until.is_some_and(|it| Instant::now() > it) {
+            return Err(Error::explain(ErrorType::ReadTimedout, "the rule's timeout").into_up());
+        }
+        Ok(())
     }
 
     /// To be called when the endpoint has answered. pingora then waits for the rest of the request's body, and over HTTP/2 without a time
@@ -275,12 +283,27 @@ async fn answer(session: &mut Session, status: u16, text: &str) -> Result<bool> 
     let mut header = ResponseHeader::build(status, Some(2))?;
     header.insert_header(CONTENT_TYPE, "text/plain; charset=utf-8")?;
     header.insert_header(CONTENT_LENGTH, text.len())?;
+    // pingora leaves the body out over HTTP/1 only.
+    let is_head = session.req_header().method == Method::HEAD;
     session
-        .write_response_header(Box::new(header), false)
+        .write_response_header(Box::new(header), is_head)
         .await?;
-    let body = Bytes::copy_from_slice(text.as_bytes());
-    session.write_response_body(Some(body), true).await?;
+    if !is_head {
+        let body = Bytes::copy_from_slice(text.as_bytes());
+        session.write_response_body(Some(body), true).await?;
+    }
     Ok(true)
+}
+
+/// Browsers send each cookie in a field of its own over HTTP/2, and servers of HTTP/1 expect one field (RFC 9113, section 8.2.3).
+fn join_cookies(request: &mut RequestHeader) -> Result<()> {
+    let cookies = request.headers.get_all(COOKIE);
+    if cookies.iter().nth(1).is_none() {
+        return Ok(());
+    }
+    let cookies: Vec<_> = cookies.iter().map(HeaderValue::as_bytes).collect();
+    let joined = cookies.join(&b"; "[..]);
+    request.insert_header(COOKIE, joined)
 }
 
 #[async_trait]
@@ -439,6 +462,7 @@ impl ProxyHttp for Proxy {
             host: authority(session.req_header()).unwrap_or_default(),
         };
         tell(request, &client, self.shared.options.forwarded)?;
+        join_cookies(request)?;
         let rule = &matched.rule;
         let of_backend = ctx.choice().map(|it| &it.changes);
         for changes in [&rule.action.changes].into_iter().chain(of_backend) {
@@ -467,6 +491,7 @@ impl ProxyHttp for Proxy {
         is_end: bool,
         ctx: &mut Context,
     ) -> Result<()> {
+        ctx.check_deadline()?;
         ctx.note_progress(session);
         if let Some(copies) = &mut ctx.copies {
             copies.send(body.as_ref(), is_end);
@@ -511,9 +536,8 @@ impl ProxyHttp for Proxy {
         ctx.note_progress(session);
         if is_end {
             ctx.limit_rest_of_body(session);
-        }
-        if !is_end && ctx.until.is_some_and(|it| Instant::now() > it) {
-            return Err(Error::explain(ErrorType::ReadTimedout, "the rule's timeout").into_up());
+        } else {
+            ctx.check_deadline()?;
         }
         Ok(None)
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use viaduct_kubernetes::{Cluster, Ingress, ObjectName, WebTarget};
 
-use super::{CONTROLLER, Making};
+use super::{CONTROLLER, Making, Wanted};
 use crate::action::{Action, Split};
 use crate::hosts::Hosts;
 use crate::request;
@@ -158,7 +158,7 @@ impl Making<'_> {
             namespace: Arc::clone(&ingress.namespace),
             name: to.service.as_str().into(),
         };
-        let (backend, problem) = self.backends.at(&service, &to.port, false);
+        let (backend, problem) = self.backends.at(&service, &to.port, Wanted::Tcp);
         if let Some(problem) = problem {
             self.complain("Ingress", ingress, problem);
         }

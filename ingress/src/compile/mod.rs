@@ -74,8 +74,17 @@ struct Making<'a> {
     made: Compiled,
 }
 
-/// A service, the name or number of its port, and whether that is one of UDP.
-type PortKey = (ObjectName, String, bool);
+/// What a route wants of a service's port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Wanted {
+    Tcp,
+    /// HTTP/2 over TCP, whether or not the port's `appProtocol` says so.
+    Grpc,
+    Udp,
+}
+
+/// A service, the name or number of its port, and what is wanted of that.
+type PortKey = (ObjectName, String, Wanted);
 
 /// Ports of services, each made once.
 struct Backends<'a> {
@@ -141,21 +150,22 @@ impl Making<'_> {
 }
 
 impl Backends<'_> {
-    /// Who answers at a port of a service, for UDP or for TCP, and what is wrong if nobody can.
+    /// Who answers at a port of a service, and what is wrong if nobody can.
     fn at(
         &mut self,
         service: &ObjectName,
         port: &TargetPort,
-        udp: bool,
+        wanted: Wanted,
     ) -> (Arc<Backend>, Option<String>) {
         let name = match port {
             TargetPort::Name(name) => name.clone(),
             TargetPort::Number(number) => number.to_string(),
         };
-        let key = (service.clone(), name, udp);
+        let key = (service.clone(), name, wanted);
         if let Some(known) = self.known.get(&key) {
             return known.clone();
         }
+        let udp = wanted == Wanted::Udp;
         let protocol = if udp { Protocol::Udp } else { Protocol::Tcp };
         let answering = self.answerers.at(service, port, protocol);
         let problem = answering.is_none().then(|| {
@@ -172,7 +182,10 @@ impl Backends<'_> {
         let endpoints = answering.endpoints.into_iter().filter(|_| tls.is_ok());
         let backend = Arc::new(Backend {
             name: format!("{service}:{}", key.1),
-            protocol: backend::Protocol::named(answering.protocol.as_deref()),
+            protocol: match backend::Protocol::named(answering.protocol.as_deref()) {
+                backend::Protocol::Http1 if wanted == Wanted::Grpc => backend::Protocol::Http2,
+                named => named,
+            },
             proxy_protocol: answering.proxy_protocol,
             endpoints: endpoints.map(|at| self.endpoints.at(at)).collect(),
             tls: tls.ok().flatten(),

@@ -10,10 +10,10 @@ use viaduct_kubernetes::{
     StreamRule, TargetPort, Timeouts, ValueMatch,
 };
 
-use super::Backends;
 use super::filters::{cors, header_name, host, modify, new_path, redirect, unsupported};
 use super::listeners::Kind;
 use super::references::{Grants, Refusal};
+use super::{Backends, Wanted};
 use crate::action::{self, Action, Changes, Choice, Mirror, Split};
 use crate::request;
 use crate::table::Conditions;
@@ -182,7 +182,12 @@ impl Rules<'_, '_> {
         let service = self.grants.resolve(of, "Service", parts, "InvalidKind");
         let found = service.and_then(|service| {
             let port = TargetPort::Number(asked.port.unwrap_or_default());
-            match self.backends.at(&service, &port, self.kind == Kind::Udp) {
+            let wanted = match self.kind {
+                Kind::Grpc => Wanted::Grpc,
+                Kind::Udp => Wanted::Udp,
+                Kind::Http | Kind::Tls | Kind::Tcp => Wanted::Tcp,
+            };
+            match self.backends.at(&service, &port, wanted) {
                 (backend, None) => {
                     self.services.insert(service);
                     Ok(backend)
