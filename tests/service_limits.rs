@@ -122,3 +122,62 @@ fn a_load_balancer_admits_only_its_source_ranges() {
         asked(&stranger, "192.0.2.1", 30080).is_some()
     });
 }
+
+/// The kernel takes a change of the firewall table whole or not at all. So one service that it refused would stop all others, and policies.
+#[test]
+fn odd_services_do_not_stop_the_others() {
+    let ranges = |all: &str| format!("loadBalancerSourceRanges: [{all}]");
+    let sticky = |seconds: i32| {
+        format!(
+            "sessionAffinity: ClientIP, sessionAffinityConfig: {{clientIP: {{timeoutSeconds: {seconds}}}}}"
+        )
+    };
+    let odd = [
+        ranges("10.0.0.0/8, 10.1.0.0/16"),
+        ranges("10.1.2.3/16, 10.1.0.0/16, 10.0.0.0/8, 11.0.0.0/8"),
+        ranges("0.0.0.0/0, 192.0.2.7/32, '::/0', 'fd00::/8', '::ffff:192.0.2.0/120'"),
+        ranges("255.255.255.255/32, 0.0.0.0/32, nonsense"),
+        sticky(0),
+        sticky(i32::MAX),
+        format!("externalTrafficPolicy: Local, {}", sticky(86_400)),
+        "externalIPs: [10.96.0.10, 0.0.0.0, 127.0.0.1, 224.0.0.1]".to_owned(),
+    ];
+    let cluster = Backed::new("");
+    let [app, near, far] = &cluster.pods;
+    let endpoints = [
+        near.v4(),
+        near.v4(),
+        far.v4(),
+        near.v6(),
+        "0.0.0.0".to_owned(),
+    ];
+    let endpoints = endpoints.map(|it| {
+        format!(
+            "{{addresses: ['{it}'], nodeName: {}}}",
+            cluster.routers[0].name
+        )
+    });
+    let service = |n: usize, spec: &str| {
+        format!(
+            "apiVersion: v1\nkind: Service\nmetadata: {{name: odd-{n}, namespace: shop}}\n\
+             spec: {{type: LoadBalancer, clusterIP: 10.96.1.{n}, ports: [{{name: a, port: 80}}, {{name: b, port: 65535, protocol: SCTP}}], {spec}}}\n\
+             status: {{loadBalancer: {{ingress: [{{ip: 198.51.100.{n}}}, {{ip: 198.51.100.200}}, {{ip: '2001:db8::{n}'}}]}}}}\n---\n\
+             apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
+             metadata: {{name: odd-{n}, namespace: shop, labels: {{kubernetes.io/service-name: odd-{n}}}}}\n\
+             ports: [{{name: a, port: 8080}}, {{name: b, port: 1, protocol: SCTP}}, {{port: 70000}}, {{name: c, port: -1}}]\nendpoints: [{}]\n---\n",
+            endpoints.join(", ")
+        )
+    };
+    // In the second round each service takes the next one's settings, so that elements replace others that they overlap.
+    for round in 0..2 {
+        let specs = odd.iter().cycle().skip(round).take(odd.len());
+        let mut all: Vec<_> = (1..).zip(specs).map(|(n, it)| service(n, it)).collect();
+        all.push(service(100 + round, "sessionAffinity: None"));
+        cluster.bed.manifest("odd.yaml", &all.concat());
+        wait_for("the ordinary service", || {
+            asked(&app.namespace, &format!("10.96.1.{}", 100 + round), 80).is_some()
+        });
+    }
+    let log = cluster.routers[0].log();
+    assert!(!log.contains("Error:"), "nft has refused something: {log}");
+}

@@ -284,6 +284,31 @@ fn a_client_stays_with_its_backend() {
 }
 
 #[test]
+fn a_client_from_outside_stays_with_one_of_the_nodes_own_backends() {
+    let cluster = Backed::new("sessionAffinity: ClientIP, externalTrafficPolicy: Local, ");
+    let [app, near, far] = &cluster.pods;
+    let _server = mirror(&app.namespace);
+    let ask = || asked(&cluster.outside, "192.0.2.1", 30080);
+    cluster.backends(&[app, far]);
+    wait_for("the only backend there", || {
+        ask().is_some_and(|it| it.0 == app.v4())
+    });
+    cluster.backends(&[app, near, far]);
+    let near = format!("{} . 8080", near.v4());
+    wait_for("the second one", || {
+        cluster.nodes[0]
+            .namespace
+            .run("nft list ruleset")
+            .contains(&near)
+    });
+    assert_eq!(
+        servers(&cluster.outside, "192.0.2.1", 30080),
+        [app.v4()].into()
+    );
+    assert_eq!(ask().map(|it| it.1).as_deref(), Some("192.0.2.50"));
+}
+
+#[test]
 fn a_policy_keeps_clients_of_the_outside_on_their_node() {
     let cluster = Backed::new("externalTrafficPolicy: Local, healthCheckNodePort: 30999, ");
     let [app, near, far] = &cluster.pods;

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
@@ -29,6 +30,8 @@ pub struct Daemon {
     /// In place of `/etc/hosts`.
     pub hosts: Option<PathBuf>,
     pub(super) child: Option<Child>,
+    /// It is kept open, since the testbed may remove its folder before a failed test prints the log.
+    pub(super) log: Option<fs::File>,
 }
 
 impl Daemon {
@@ -37,6 +40,7 @@ impl Daemon {
         self.assert_no_panic();
         let log =
             fs::File::create(self.directory.join(format!("{}.log", self.name))).expect("a log");
+        self.log = Some(log.try_clone().expect("a descriptor"));
         let program = env!("CARGO_BIN_EXE_viaduct");
         let mut command = match &self.hosts {
             None => self.namespace.command(program),
@@ -91,7 +95,9 @@ impl Daemon {
     }
 
     pub fn log(&self) -> String {
-        fs::read_to_string(self.directory.join(format!("{}.log", self.name))).unwrap_or_default()
+        let path = |log: &fs::File| format!("/proc/self/fd/{}", log.as_raw_fd());
+        let text = self.log.as_ref().map(|it| fs::read_to_string(path(it)));
+        text.and_then(Result::ok).unwrap_or_default()
     }
 
     /// A panic that the router survives, such as that of one task, still fails the test.

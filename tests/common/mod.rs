@@ -312,6 +312,7 @@ impl Testbed {
             files: None,
             hosts: None,
             child: None,
+            log: None,
         };
         daemon.start();
         daemon

@@ -1,6 +1,6 @@
 //! The sets and maps of our table that have the [services](super::services).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 
@@ -22,6 +22,8 @@ pub(super) enum Kind {
     /// Of services whose clients stay with a backend: marks of backends by number, and backends by mark.
     Marks,
     Marked,
+    OutsideMarks,
+    OutsideMarked,
     /// Services that not everybody may use, and who may.
     Limited,
     Clients,
@@ -34,13 +36,15 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    pub(super) const ALL: [Self; 11] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::Services,
         Self::Outside,
         Self::Backends,
         Self::OutsideBackends,
         Self::Marks,
         Self::Marked,
+        Self::OutsideMarks,
+        Self::OutsideMarked,
         Self::Limited,
         Self::Clients,
         Self::Unanswered,
@@ -58,6 +62,8 @@ impl Name {
             Kind::OutsideBackends => "backends_outside",
             Kind::Marks => "sticky_marks",
             Kind::Marked => "sticky_backends",
+            Kind::OutsideMarks => "sticky_marks_outside",
+            Kind::OutsideMarked => "sticky_backends_outside",
             Kind::Limited => "services_limited",
             Kind::Clients => "services_clients",
             Kind::Unanswered => "services_unanswered",
@@ -80,8 +86,12 @@ impl Name {
             Kind::Backends | Kind::OutsideBackends => {
                 table.map(name, &format!("typeof {numbered} : {ip} daddr . th dport"));
             }
-            Kind::Marks => table.map(name, &format!("typeof {numbered} : meta mark")),
-            Kind::Marked => table.map(name, &format!("type {frontend} . mark : {backend}")),
+            Kind::Marks | Kind::OutsideMarks => {
+                table.map(name, &format!("typeof {numbered} : meta mark"))
+            }
+            Kind::Marked | Kind::OutsideMarked => {
+                table.map(name, &format!("type {frontend} . mark : {backend}"))
+            }
             Kind::Limited => table.set(name, &format!("type {frontend}")),
             Kind::Clients => {
                 table.set(
@@ -109,7 +119,8 @@ pub(super) const fn family(v6: bool) -> (&'static str, &'static str) {
 /// with them all else that changes.
 pub(super) fn marks(backends: &[SocketAddr]) -> HashMap<SocketAddr, u32> {
     let mut taken = HashSet::new();
-    let own = backends.iter().map(|backend| {
+    // Whatever order they are given in.
+    let own = BTreeSet::from_iter(backends).into_iter().map(|backend| {
         let mut mark = mark(*backend);
         while !taken.insert(mark) {
             mark = mark.wrapping_add(1) | 1 << 31;

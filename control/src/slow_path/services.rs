@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use ipnet::IpNet;
 use viaduct_fib::{Frontend, Outside, Protocol, Service, Services, Unanswered, changes};
@@ -15,7 +14,7 @@ use viaduct_fib::{Frontend, Outside, Protocol, Service, Services, Unanswered, ch
 use super::dsr::DirectRules;
 use super::numbers::{differing, numbered};
 use super::picks::Pick;
-use super::service_sets::{Kind, Name, family, marks};
+use super::service_sets::{Kind, Name, family};
 use super::table::{Counted, Table, listed};
 use crate::kernel::TrackedFlow;
 
@@ -145,21 +144,13 @@ impl ServiceRules {
         put(addresses, &at.address.to_string());
         if let Some(clients) = &service.clients {
             put(Kind::Limited, &frontend);
+            // The kernel refuses intervals that overlap, and with them the whole transaction.
+            let clients = IpNet::aggregate(&clients.to_vec());
             for client in clients.iter().filter(|it| it.addr().is_ipv6() == v6) {
                 put(Kind::Clients, &format!("{frontend} . {}", listed(client)));
             }
         }
         let mut picks = Vec::new();
-        let mut pick = |backends: &[SocketAddr], outside: bool, sticky: Option<Duration>| {
-            let pick = Pick {
-                v6,
-                outside,
-                backends: backends.len(),
-                sticky: sticky.map(|it| it.as_secs().max(1)),
-            };
-            picks.push(pick);
-            format!("{frontend} : goto {}", pick.chain())
-        };
         if service.backends.is_empty() {
             let verdict = match service.unanswered {
                 Unanswered::Refused => "goto refuse",
@@ -167,45 +158,23 @@ impl ServiceRules {
             };
             put(Kind::Unanswered, &format!("{frontend} : {verdict}"));
         } else {
-            put(
-                Kind::Services,
-                &pick(&service.backends, false, service.affinity),
-            );
-            let marks = service.affinity.map(|_| marks(&service.backends));
-            for (number, backend) in backends.iter().enumerate() {
-                let backend_text = format!("{} . {}", backend.ip(), backend.port());
-                if let Some(mark) = marks.as_ref().and_then(|marks| marks.get(backend)) {
-                    put(
-                        Kind::Marks,
-                        &format!("{frontend} . {number} : {mark:#010x}"),
-                    );
-                    put(
-                        Kind::Marked,
-                        &format!("{frontend} . {mark:#010x} : {backend_text}"),
-                    );
-                } else {
-                    put(
-                        Kind::Backends,
-                        &format!("{frontend} . {number} : {backend_text}"),
-                    );
-                }
-            }
+            picks.push((false, backends));
         }
-        if let Outside::Only(backends) = &service.outside {
-            if backends.is_empty() {
+        match &service.outside {
+            Outside::Only(backends) if backends.is_empty() => {
                 put(Kind::Outside, &format!("{frontend} : drop"));
-            } else {
-                put(Kind::Outside, &pick(backends, true, None));
             }
-            for (number, backend) in backends.iter().enumerate() {
-                let (address, port) = (backend.ip(), backend.port());
-                put(
-                    Kind::OutsideBackends,
-                    &format!("{frontend} . {number} : {address} . {port}"),
-                );
-            }
+            Outside::Only(backends) => picks.push((true, backends)),
+            _ => {}
         }
-        for pick in picks {
+        for (outside, backends) in picks {
+            let pick = Pick {
+                v6,
+                outside,
+                backends: backends.len(),
+                sticky: service.affinity.map(|it| it.as_secs().max(1)),
+            };
+            pick.elements(&frontend, backends, &mut put);
             self.picks
                 .entry(pick)
                 .or_insert_with(|| pick.rules().into());
@@ -322,6 +291,7 @@ fn rules(
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::time::Duration;
 
     use super::*;
 

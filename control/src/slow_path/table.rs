@@ -450,11 +450,12 @@ pub(super) fn raw(address: IpAddr) -> u128 {
     }
 }
 
-/// An element as both sides would write it: addresses in one form, one space between words.
+/// An element as both sides would write it: addresses and prefixes in one form, one space between words.
 pub(super) fn canonical(element: &str) -> String {
     let words = element.split_whitespace().map(|word| {
-        let address = word.parse::<IpAddr>();
-        address.map_or_else(|_| word.to_owned(), |address| address.to_string())
+        let address = word.parse::<IpAddr>().map(|it| it.to_string()).ok();
+        let prefix = || word.parse::<IpNet>().map(|it| it.to_string()).ok();
+        address.or_else(prefix).unwrap_or_else(|| word.to_owned())
     });
     words.collect::<Vec<_>>().join(" ")
 }
@@ -462,6 +463,12 @@ pub(super) fn canonical(element: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn prefixes_have_one_form() {
+        // As nft lists it, and as Rust writes it.
+        assert_eq!(canonical("::10.0.0.0/104  . 80"), "::a00:0/104 . 80");
+    }
 
     fn table(chains: &str, elements: &[&str]) -> Table {
         let mut table = Table::new("node x".into());

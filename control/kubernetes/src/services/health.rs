@@ -17,7 +17,7 @@ pub struct HealthCheck {
 /// All of them on this node, by port. If two services have one port, the first by name has it.
 #[must_use]
 pub fn health_checks(cluster: &Cluster, node: &str) -> BTreeMap<u16, HealthCheck> {
-    let asked = cluster.services.iter();
+    let asked = cluster.services.iter().filter(|(_, it)| !it.other_proxy);
     let asked = asked.filter_map(|(name, service)| Some((service.health_port?, name)));
     let mut checks = BTreeMap::new();
     for (port, service) in asked {

@@ -213,10 +213,18 @@ struct ServiceSpec {
 struct PortSpec {
     name: Option<String>,
     protocol: Option<String>,
-    port: Option<u16>,
+    /// The API server checks the range of this in Services, but not in slices.
+    port: Option<i32>,
     node_port: Option<u16>,
     app_protocol: Option<Box<str>>,
     target_port: Option<IntOrString>,
+}
+
+impl PortSpec {
+    /// Its number; 0 if it has none that a port can have.
+    fn number(&self) -> u16 {
+        self.port.and_then(|it| it.try_into().ok()).unwrap_or(0)
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -304,6 +312,8 @@ struct Hint {
 
 /// Without a timeout, a client stays for three hours (the API's default).
 const AFFINITY: u32 = 10_800;
+/// API servers allow a day at most. Files may say more, which nftables could refuse.
+const LONGEST_AFFINITY: u32 = 86_400;
 
 impl Kept for ServiceObject {
     type Name = ObjectName;
@@ -338,6 +348,7 @@ impl Kept for ServiceObject {
         };
         let (client, config) = (spec.session_affinity, spec.session_affinity_config);
         let seconds = config.and_then(|it| it.client_ip?.timeout_seconds);
+        let seconds = seconds.unwrap_or(AFFINITY).min(LONGEST_AFFINITY);
         let local = |policy: Option<String>| policy.as_deref() == Some("Local");
         Service {
             addresses: addresses.iter().filter_map(|it| it.parse().ok()).collect(),
@@ -360,7 +371,7 @@ impl Kept for ServiceObject {
                 .map(|(name, protocol, it)| ServicePort {
                     name,
                     protocol,
-                    port: it.port.unwrap_or(0),
+                    port: it.number(),
                     node_port: it.node_port.filter(|port| *port != 0),
                     target: match it.target_port {
                         Some(IntOrString::Int(port)) => u16::try_from(port).ok(),
@@ -370,7 +381,7 @@ impl Kept for ServiceObject {
                 })
                 .collect(),
             affinity: (client.as_deref() == Some("ClientIP"))
-                .then(|| Duration::from_secs(seconds.unwrap_or(AFFINITY).into())),
+                .then(|| Duration::from_secs(seconds.into())),
             local_inside: local(spec.internal_traffic_policy),
             local_outside: local(spec.external_traffic_policy),
             health_port: spec.health_check_node_port.filter(|port| *port != 0),
@@ -406,6 +417,13 @@ fn ports(
     let all = all.unwrap_or_default().into_iter();
     all.filter(|it| it.port.is_some_and(|port| port != 0))
         .filter_map(|it| {
+            if it.number() == 0 {
+                mistakes.push(Mistake {
+                    what: format!("port {}", it.port.unwrap_or_default()),
+                    why: "it is not between 1 and 65535".to_owned(),
+                });
+                return None;
+            }
             let Some(protocol) = protocol::named(it.protocol.as_deref()) else {
                 mistakes.push(Mistake {
                     what: format!("protocol {:?}", it.protocol.unwrap_or_default()),
@@ -463,7 +481,7 @@ impl Kept for SliceObject {
                 .map(|(name, protocol, it)| EndpointPort {
                     name,
                     protocol,
-                    port: it.port.unwrap_or(0),
+                    port: it.number(),
                 })
                 .collect(),
             endpoints: endpoints.filter_map(|it| it.pruned(&own)).collect(),
