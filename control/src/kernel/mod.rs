@@ -48,8 +48,9 @@ pub use translation::{Translated, Untranslatable, translated};
 pub use vxlan::{LinkState, VxlanDevice, VxlanSettings};
 
 /// How long the kernel may take to answer. It answers within the system call, so a missing
-/// answer means that it was lost or could not be understood.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// answer means that it was lost or could not be understood. But that call waits for the lock of
+/// all namespaces (RTNL), which others hold for seconds on a busy node while they remove interfaces.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a list is asked for again when it changed while the kernel was giving it out.
 const DUMP_ATTEMPTS: usize = 4;
@@ -204,5 +205,19 @@ struct AbortOnDrop(AbortHandle);
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_answer_counts_after_the_thread_was_blocked() {
+        let kernel = Kernel::open().expect("a socket");
+        // As a system call does that waits for RTNL.
+        let block = async { std::thread::sleep(Duration::from_secs(3)) };
+        let (links, ()) = tokio::join!(biased; kernel.links(), block);
+        links.expect("the kernel's answer");
     }
 }
