@@ -67,10 +67,13 @@ pub(crate) fn labelled(desired: &Desired, said: Option<&Cluster>) -> BTreeMap<Ob
         };
         let is_this = |pod: &Arc<Pod>| match container {
             Some(_) => has_object,
-            None => pod.addresses.iter().all(|it| port.addresses.contains(it)),
+            None => {
+                pod.addresses.iter().all(|it| port.addresses.contains(it))
+                    && !containers.values().any(|it| object(it) == name)
+            }
         };
-        let object = said.and_then(|it| it.pods.get(&name));
-        if object.is_some_and(|it| !is_this(it))
+        let namesake = said.and_then(|it| it.pods.get(&name));
+        if namesake.is_some_and(|it| !is_this(it))
             || all.get(&name).is_some_and(|it| *it.labels != labels)
         {
             name.name = format!("{}@{}", name.name, port.name).into();

@@ -77,7 +77,9 @@ fn behind_haproxy(kind: &str, protocol: &str, bind: &str) -> (Site, Process) {
     haproxy.arg("-f").arg(config);
     let haproxy = Process::start(haproxy);
     wait_for("haproxy", || {
-        site.curl(&[WEB]).is_some_and(|it| it.0 == 200)
+        // With a body, so that a connection of HTTP/1 is in the pool where the server offers that.
+        site.curl(&["--data", "x", WEB])
+            .is_some_and(|it| it.0 == 200)
     });
     (site, haproxy)
 }

@@ -398,6 +398,8 @@ impl ProxyHttp for Proxy {
         let endpoint = timeouts.endpoint.and_then(|it| now.checked_add(it));
         if peer.is_tls() && prefers_http1(session, backend.protocol) {
             peer.options.set_http_version(1, 1);
+            // pingora's pool does not tell versions apart, and would give such a connection to a call of gRPC.
+            peer.group_key = !peer.group_key;
         }
         ctx.until = whole.into_iter().chain(endpoint).min();
         peer.options.read_timeout = Some(match ctx.until {

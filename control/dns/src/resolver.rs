@@ -32,7 +32,8 @@ pub(crate) struct Resolver(Arc<[Server]>);
 
 struct Server {
     resolver: TokioResolver,
-    rests_until: Mutex<Instant>,
+    /// None: it was not silent when it was last asked.
+    rests_until: Mutex<Option<Instant>>,
 }
 
 impl Resolver {
@@ -51,15 +52,15 @@ impl Resolver {
     /// # Errors
     /// That there is no such record; or else a server's error code, if one gave any; or else why the last one was not heard.
     pub(crate) async fn lookup(&self, name: &Name, kind: RecordType) -> Result<Lookup, NetError> {
-        let now = Instant::now();
         let mut servers: Vec<_> = self.0.iter().collect();
-        servers.sort_by_cached_key(|it| *it.rests_until() > now);
+        servers.sort_by_cached_key(|it| it.is_resting());
         let (mut silent, mut failure) = (Vec::<&Server>::new(), NetError::NoConnections);
         for server in servers {
             match server.resolver.lookup(name.clone(), kind).await {
                 answer @ (Ok(_) | Err(NetError::Dns(DnsError::NoRecordsFound(_)))) => {
+                    *server.rests_until() = None;
                     for server in silent {
-                        *server.rests_until() = Instant::now() + REST;
+                        *server.rests_until() = Some(Instant::now() + REST);
                     }
                     return answer;
                 }
@@ -96,11 +97,23 @@ impl Server {
         *builder.options_mut() = options;
         Some(Self {
             resolver: builder.build().ok()?,
-            rests_until: Mutex::new(Instant::now()),
+            rests_until: Mutex::new(None),
         })
     }
 
-    fn rests_until(&self) -> MutexGuard<'_, Instant> {
+    /// Whether it is to be asked last. When its rest is over, only one question tries it, so that not all wait for it.
+    fn is_resting(&self) -> bool {
+        let now = Instant::now();
+        match &mut *self.rests_until() {
+            Some(until) if *until <= now => {
+                *until = now + REST;
+                false
+            }
+            until => until.is_some(),
+        }
+    }
+
+    fn rests_until(&self) -> MutexGuard<'_, Option<Instant>> {
         self.rests_until
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

@@ -87,10 +87,10 @@ impl Name {
                 table.map(name, &format!("typeof {numbered} : {ip} daddr . th dport"));
             }
             Kind::Marks | Kind::OutsideMarks => {
-                table.map(name, &format!("typeof {numbered} : meta mark"))
+                table.map(name, &format!("typeof {numbered} : meta mark"));
             }
             Kind::Marked | Kind::OutsideMarked => {
-                table.map(name, &format!("type {frontend} . mark : {backend}"))
+                table.map(name, &format!("type {frontend} . mark : {backend}"));
             }
             Kind::Limited => table.set(name, &format!("type {frontend}")),
             Kind::Clients => {

@@ -165,7 +165,7 @@ impl ServiceRules {
                 put(Kind::Outside, &format!("{frontend} : drop"));
             }
             Outside::Only(backends) => picks.push((true, backends)),
-            _ => {}
+            Outside::Same => {}
         }
         for (outside, backends) in picks {
             let pick = Pick {

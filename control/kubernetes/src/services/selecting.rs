@@ -42,8 +42,7 @@ impl Selecting {
                 .map(|(name, protocol, it)| Leading {
                     name,
                     protocol,
-                    to: (it.target_port)
-                        .unwrap_or_else(|| IntOrString::Int(it.port.unwrap_or(0).into())),
+                    to: (it.target_port).unwrap_or_else(|| IntOrString::Int(it.port.unwrap_or(0))),
                 })
                 .collect(),
         })
