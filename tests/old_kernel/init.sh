@@ -19,9 +19,15 @@ mount -t sysfs none /root/sys
 mount -t devtmpfs none /root/dev
 mkdir -p /root/dev/pts /root/dev/shm /root/lib/modules
 mount -t devpts none /root/dev/pts
+# The checkout may be below one of these.
+checkout=/root$(cat /checkout)
+mkdir /kept
+mount -o bind "$checkout" /kept
 for folder in dev/shm run tmp; do
     mount -t tmpfs none /root/$folder
 done
+mkdir -p "$checkout"
+mount -o bind /kept "$checkout"
 mount -t bpf none /root/sys/fs/bpf
 mount -o bind "/root$(cat /where)" /root/lib/modules
 ip link set lo up

@@ -12,9 +12,13 @@ store=$root/target/old-kernel/$release
 mkdir -p "$store"/apt/{lists,cache,parts}
 
 # The mirror is this machine's.
-# shellcheck disable=SC2016 # apt-get fills that in.
-mirrors=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' 'Origin: Debian' | sort -u)
-for mirror in $mirrors; do
+mirrors() {
+    # shellcheck disable=SC2016 # apt-get fills that in.
+    apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' 'Origin: Debian' | sort -u
+}
+# Images often come without lists of packages.
+[ -n "$(mirrors)" ] || apt-get update -qq
+for mirror in $(mirrors); do
     suite=$release
     [[ $mirror != *security* ]] || suite=$release-security
     echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main"
@@ -50,6 +54,7 @@ while read -r kind module _; do
     number=$((number + 1))
 done < <(modprobe -d "$store/$version" -S "$version" -a --show-depends virtio_pci 9pnet_virtio 9p overlay)
 printf '%s\n' "$store/$version/lib/modules" >"$first/where"
+printf '%s\n' "$root" >"$first/checkout"
 {
     # What udev does on a real machine.
     printf 'modprobe tun\ncd %q\n%s\n' "$root" "$(printf '%q ' "$@")"
