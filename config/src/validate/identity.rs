@@ -116,7 +116,7 @@ mod tests {
             ("labels = { app = '-web' }", "is no label"),
             ("labels = { 'Example/app' = 'web' }", "is no label"),
             ("labels = { '' = 'web' }", "is no label"),
-            (&long, "these labels have 768 bytes"),
+            (&long, "these labels have 792 bytes"),
         ] {
             let why = wrong(files, keys);
             assert!(why.contains(expected), "{keys}: {why}");
