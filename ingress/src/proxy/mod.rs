@@ -1,36 +1,40 @@
 //! The pingora hooks that handle an HTTP request: rule matching, endpoint selection, header
 //! rewriting and logging.
 
-use std::borrow::Cow;
+mod lookup;
+mod session;
+
 use std::net::SocketAddr;
 use std::os::fd::RawFd;
-use std::ptr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, LOCATION, USER_AGENT};
-use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use http::header::{CONTENT_LENGTH, LOCATION, USER_AGENT};
+use http::{HeaderMap, StatusCode};
 use pingora_core::protocols::Digest;
 use pingora_core::upstreams::peer::HttpPeer;
 use pingora_core::{Error, ErrorSource, ErrorType, Result};
 use pingora_http::{RequestHeader, ResponseHeader};
 use pingora_proxy::{FailToProxy, ProxyHttp, Session};
 
+use self::lookup::{MatchedRule, RuleLookup};
+use self::session::{
+    authority, client, connection, is_grpc, is_secure, is_stream, join_cookies, limit_stalls,
+    prefers_http1, respond_with_text,
+};
 use crate::ProxyShared;
 use crate::access::AccessLogRecord;
-use crate::action::{Scheme, WeightedBackend, query};
-use crate::backend::{BackendProtocol, EndpointLease, READ_TIMEOUT, peer};
-use crate::connection::{ClientConnection, belongs_to_gateway, client_sni};
+use crate::action::WeightedBackend;
+use crate::backend::{EndpointLease, READ_TIMEOUT, peer};
 use crate::cors::is_preflight;
 use crate::forwarded::{ClientInfo, set_forwarding_headers};
 use crate::idle::BusyGuard;
 use crate::metrics::OpenRequestGuard;
 use crate::mirror::{MirrorClient, MirroredRequests};
-use crate::request::{self, InvalidTarget};
-use crate::restrictions::{RequestOrigin, RequestVerdict};
-use crate::table::{RequestView, RoutingRule};
+use crate::request::InvalidTarget;
+use crate::restrictions::RequestVerdict;
 
 /// The idle timeout for WebSockets and gRPC streams, on which both sides might pause for a long
 /// time.
@@ -59,69 +63,6 @@ pub(crate) struct RequestContext {
     copies: Option<MirroredRequests>,
     busy: Option<BusyGuard>,
     _open: OpenRequestGuard,
-}
-
-/// The rule that a request matched, with the details of the match.
-struct MatchedRule {
-    /// The port number that the client connected to. Only the number is stored, because a reference
-    /// to the `ListenPort` would keep an old routing table alive for the whole request.
-    port: u16,
-    rule: Arc<RoutingRule>,
-    /// The normalized request path.
-    path: String,
-    verdict: RequestVerdict,
-}
-
-/// The result of looking up a request in the routing table.
-enum RuleLookup {
-    Rule(MatchedRule),
-    NoMatch,
-    /// The request arrived on the wrong connection. Either its host and the connection's SNI select
-    /// different listeners, or the port has been reassigned to another Gateway since the client
-    /// connected.
-    Misdirected,
-}
-
-/// Returns the authority (host and optional port) of a request, exactly as the client sent it (RFC
-/// 9110, section 7.2; RFC 9113, section 8.3.1).
-fn authority(request: &RequestHeader) -> Result<&str, InvalidTarget> {
-    let mut host_headers = request.headers.get_all(HOST).iter();
-    let first = host_headers
-        .next()
-        .map(|it| it.to_str().map_err(|_| InvalidTarget::Host));
-    if host_headers.next().is_some() {
-        return Err(InvalidTarget::Host);
-    }
-    match (request.uri.authority(), first.transpose()?) {
-        (Some(meant), Some(said)) if !meant.as_str().eq_ignore_ascii_case(said) => {
-            Err(InvalidTarget::Host)
-        }
-        (Some(meant), _) => Ok(meant.as_str()),
-        (None, Some(said)) => Ok(said),
-        (None, None) => Err(InvalidTarget::Host),
-    }
-}
-
-/// Returns the host of a request, without its port.
-fn host_without_port(request: &RequestHeader) -> &str {
-    let authority = authority(request).unwrap_or_default();
-    let port = authority.rsplit_once(':');
-    let port = port.filter(|(_, port)| port.bytes().all(|it| it.is_ascii_digit()));
-    port.map_or(authority, |(name, _)| name)
-}
-
-fn client(session: &Session) -> Option<SocketAddr> {
-    let at = session.client_addr()?.as_inet()?;
-    Some(SocketAddr::new(at.ip().to_canonical(), at.port()))
-}
-
-fn connection(session: &Session) -> Option<&ClientConnection> {
-    ClientConnection::from_digest(session.digest()?)
-}
-
-fn is_secure(session: &Session) -> bool {
-    let digest = session.digest();
-    digest.is_some_and(|it| it.ssl_digest.is_some())
 }
 
 impl RequestContext {
@@ -174,172 +115,12 @@ impl HttpHandler {
             mirror_client,
         }
     }
-
-    /// Looks up the rule for a request in the current routing table.
-    fn find(&self, session: &Session) -> Result<RuleLookup, InvalidTarget> {
-        let request = session.req_header();
-        let host = request::normalize_host(authority(request)?)?;
-        let path = request::normalize_path(request.raw_path())?;
-        let at = session.server_addr().and_then(|it| it.as_inet());
-        let table = self.shared.table.load();
-        let Some(port) = at.and_then(|at| table.ports.get(&at.port())) else {
-            return Ok(RuleLookup::NoMatch);
-        };
-        if session
-            .digest()
-            .is_some_and(|it| !belongs_to_gateway(it, &port.gateway))
-        {
-            return Ok(RuleLookup::Misdirected);
-        }
-        if let Some(name) = session.digest().and_then(client_sni) {
-            let [here, there] = [name, &host].map(|host| port.listeners.matching(host).next());
-            if there.is_some_and(|there| here.is_none_or(|here| !ptr::eq(here, there))) {
-                return Ok(RuleLookup::Misdirected);
-            }
-        }
-        let request_view = RequestView {
-            host: &host,
-            path: &path,
-            query: query(request.raw_path()).get(1..).unwrap_or_default(),
-            method: &request.method,
-            headers: &request.headers,
-        };
-        let Some(rule) = port.find(&request_view) else {
-            return Ok(RuleLookup::NoMatch);
-        };
-        let origin = RequestOrigin {
-            is_secure: self.is_secure(session),
-            is_ipv6: self.is_ipv6(session),
-        };
-        Ok(RuleLookup::Rule(MatchedRule {
-            verdict: port.verdict(rule, &request_view, origin),
-            port: port.number,
-            rule: Arc::clone(rule),
-            path: path.into_owned(),
-        }))
-    }
-
-    fn trusts(&self, session: &Session) -> bool {
-        client(session).is_some_and(|it| self.shared.options.trusts(it.ip()))
-    }
-
-    /// Returns whether the client used HTTPS, either to connect to this proxy or to connect to a
-    /// trusted proxy in front of this one.
-    fn is_secure(&self, session: &Session) -> bool {
-        let forwarded_proto = session.get_header("x-forwarded-proto");
-        is_secure(session)
-            || forwarded_proto.is_some_and(|it| it == "https") && self.trusts(session)
-    }
-
-    /// Returns whether the client has an IPv6 address, or a trusted proxy reports an IPv6 address
-    /// for the original client.
-    fn is_ipv6(&self, session: &Session) -> bool {
-        let reported = session.req_header().headers.get_all("x-forwarded-for");
-        let mut hops = reported
-            .iter()
-            .flat_map(|it| it.as_bytes().split(|byte| *byte == b','));
-        // An IPv4 address with a port has only one colon.
-        let is_ipv6 = |hop: &[u8]| hop.split(|byte| *byte == b':').nth(2).is_some();
-        client(session).is_none_or(|it| it.is_ipv6()) || hops.any(is_ipv6) && self.trusts(session)
-    }
-
-    /// Returns the HTTPS URL to redirect a request to.
-    fn https_location(&self, request: &RequestHeader) -> Result<String, InvalidTarget> {
-        let authority = authority(request)?;
-        let mut host = Cow::Borrowed(authority);
-        let own = authority.rsplit_once(':');
-        let own = own.filter(|(_, port)| port.bytes().all(|it| it.is_ascii_digit()));
-        if let Some((name, _)) = own {
-            // An explicit port means that the client connected directly to the proxy, not through
-            // its Service.
-            host = format!("{name}:{}", self.shared.options.https).into();
-        }
-        let target = String::from_utf8_lossy(request.raw_path());
-        Ok(format!("https://{host}{target}"))
-    }
-
-    /// Returns the status and `Location` if the request is to be redirected.
-    fn redirection(&self, session: &Session, matched: &MatchedRule) -> Option<(u16, String)> {
-        let request = session.req_header();
-        if matched.verdict == RequestVerdict::RedirectToHttps {
-            return Some((308, self.https_location(request).ok()?));
-        }
-        let redirect = matched.rule.action.redirect.as_ref()?;
-        let scheme = if is_secure(session) {
-            Scheme::Https
-        } else {
-            Scheme::Http
-        };
-        let query = String::from_utf8_lossy(query(request.raw_path()));
-        let from = (scheme, matched.port);
-        let target = (&matched.path[..], &query[..]);
-        let location =
-            redirect.location(from, host_without_port(request), target, &matched.rule.path);
-        Some((redirect.status, location))
-    }
-}
-
-/// Returns whether the `Content-Type` is gRPC.
-fn is_grpc(headers: &HeaderMap) -> bool {
-    let kind = headers.get(CONTENT_TYPE);
-    kind.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
-}
-
-/// Returns whether the request is a protocol upgrade (WebSocket) or a gRPC call. On such requests,
-/// both sides might pause for a long time.
-fn is_stream(session: &Session) -> bool {
-    is_grpc(&session.req_header().headers) || session.is_upgrade_req()
-}
-
-/// Returns whether the request must be sent to the endpoint over HTTP/1.1, even if the endpoint
-/// also offers HTTP/2.
-///
-/// HTTP/2 has no upgrades. Also, pingora's HTTP/2 response timer runs from the start of the
-/// request, so it would abort a long upload.
-fn prefers_http1(session: &mut Session, protocol: BackendProtocol) -> bool {
-    let is_upload = !session.is_body_empty() && !is_grpc(&session.req_header().headers);
-    session.is_upgrade_req() || is_upload && protocol != BackendProtocol::Http2
-}
-
-/// Sets the timeouts for reading the request body from the client and for writing the response to
-/// the client.
-fn limit_stalls(session: &mut Session, limit: Duration) {
-    session.set_read_timeout(Some(limit));
-    session.set_write_timeout(Some(limit));
 }
 
 /// Returns the response status for a rule that has no valid backend.
 pub(crate) fn status_without_service(headers: &HeaderMap) -> u16 {
     // The Gateway API requires UNAVAILABLE for gRPC, and gRPC clients map 503 to it.
     if is_grpc(headers) { 503 } else { 500 }
-}
-
-async fn respond_with_text(session: &mut Session, status: u16, text: &str) -> Result<bool> {
-    let mut header = ResponseHeader::build(status, Some(2))?;
-    header.insert_header(CONTENT_TYPE, "text/plain; charset=utf-8")?;
-    header.insert_header(CONTENT_LENGTH, text.len())?;
-    // pingora omits the body of a HEAD response only over HTTP/1.
-    let is_head = session.req_header().method == Method::HEAD;
-    session
-        .write_response_header(Box::new(header), is_head)
-        .await?;
-    if !is_head {
-        let body = Bytes::copy_from_slice(text.as_bytes());
-        session.write_response_body(Some(body), true).await?;
-    }
-    Ok(true)
-}
-
-/// Merges all `Cookie` headers into one. Over HTTP/2, browsers split cookies into several headers,
-/// but HTTP/1 servers expect a single header (RFC 9113, section 8.2.3).
-fn join_cookies(request: &mut RequestHeader) -> Result<()> {
-    let cookies = request.headers.get_all(COOKIE);
-    if cookies.iter().nth(1).is_none() {
-        return Ok(());
-    }
-    let cookies: Vec<_> = cookies.iter().map(HeaderValue::as_bytes).collect();
-    let joined = cookies.join(&b"; "[..]);
-    request.insert_header(COOKIE, joined)
 }
 
 #[async_trait]
@@ -371,19 +152,19 @@ impl ProxyHttp for HttpHandler {
         let matched = match found {
             Ok(RuleLookup::Rule(matched)) => matched,
             Ok(RuleLookup::NoMatch) => {
-                let text = "there is no rule for this host and path\n";
+                let text = "no rule matches this host and path\n";
                 return respond_with_text(session, 404, text).await;
             }
             Ok(RuleLookup::Misdirected) => {
-                let text = "this connection is for another host\n";
+                let text = "this connection does not serve the requested host\n";
                 session.set_keepalive(None);
                 return respond_with_text(session, 421, text).await;
             }
             Err(invalid) => {
                 let text = match invalid {
-                    InvalidTarget::Host => "the request has to name one host\n",
+                    InvalidTarget::Host => "the request must have exactly one valid host\n",
                     InvalidTarget::Path => {
-                        "the path is not clear: leave out `.`, `..` and what is not UTF-8\n"
+                        "invalid path: use UTF-8, without `.` or `..` segments\n"
                     }
                 };
                 session.set_keepalive(None);
@@ -395,7 +176,8 @@ impl ProxyHttp for HttpHandler {
         let is_denied = matches!(matched.verdict, RequestVerdict::Deny(_));
         ctx.matched = Some(matched);
         if is_denied {
-            let text = "the Ingress asks for a protection that this proxy cannot enforce\n";
+            let text =
+                "the Ingress requires an access restriction that this proxy cannot enforce\n";
             return respond_with_text(session, 503, text).await;
         }
         let request = session.req_header();
@@ -419,10 +201,10 @@ impl ProxyHttp for HttpHandler {
         match backend.map(|it| it.endpoints.is_empty()) {
             None => {
                 let status = status_without_service(&session.req_header().headers);
-                respond_with_text(session, status, "the rule leads to no service\n").await
+                respond_with_text(session, status, "the rule has no valid backend\n").await
             }
             Some(true) => {
-                respond_with_text(session, 503, "nobody answers for this service now\n").await
+                respond_with_text(session, 503, "the service has no usable endpoints\n").await
             }
             Some(false) => Ok(false),
         }
