@@ -71,7 +71,7 @@ impl WorkerHeartbeat {
         self.timestamp().store(tick.0, Ordering::Relaxed);
     }
 
-    /// Resets each interface's quota of packets on the upcall veth, which carries packets to this
+    /// Resets each interface's quota of packets on the upcall veth, which passes packets to this
     /// worker. The quota applies per accounting round, and this call starts a new round.
     #[inline]
     pub(crate) fn begin_upcall_round(&self) {

@@ -35,7 +35,7 @@ pub(crate) struct DeviceEntry {
     pub(crate) policed: u8,
 }
 
-/// A map entry that describes a worker's upcall veth, which carries packets between the tc programs
+/// A map entry that describes a worker's upcall veth, which passes packets between the tc programs
 /// and that worker (`struct trunk`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

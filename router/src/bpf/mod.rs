@@ -396,7 +396,7 @@ impl BpfDatapath {
         let _ = self.maps.sockets.unset(&slot, "");
     }
 
-    /// Registers the upcall veth, which is the veth pair that carries packets between the tc
+    /// Registers the upcall veth, which is the veth pair that passes packets between the tc
     /// programs and a worker. `worker_ifindex` identifies the worker's end of the pair, and is
     /// valid in that end's network namespace.
     pub(crate) fn set_upcall(

@@ -1,28 +1,18 @@
 //! Attaches and detaches interfaces: their eBPF programs, and their AF_XDP sockets.
 
-use std::collections::BTreeSet;
-use std::io;
-use std::thread;
-use std::time::Duration;
-
 use viaduct_encap::MacAddr;
 use viaduct_fib::PortId;
 
 use super::attached::{AttachHook, AttachedInterface, PodAttachment};
+use super::xsk_binding::first_xsk_slot;
 use super::{Router, TcRole, WorkerHandle};
 use crate::bpf::attach::AttachPoint;
-use crate::bpf::{DeviceEntry, NatOffload, XdpMode};
-use crate::error::{RouterError, describe_os_error};
+use crate::bpf::{DeviceEntry, XdpMode};
+use crate::error::RouterError;
 use crate::fd_limit;
-use crate::sys::{self, Channels, Offload};
+use crate::sys::{self, Offload};
 use crate::worker::PortQueues;
-use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk, XskOptions, pod_share};
-
-/// Number of XSKMAP slots reserved for each port.
-pub(super) const QUEUES_PER_PORT: u32 = 64;
-/// TX ring sizes for the underlay and for a pod.
-pub(super) const UNDERLAY_RING: u32 = 2048;
-const POD_RING: u32 = 512;
+use crate::xsk::{Xsk, XskOptions};
 
 /// Returns the names of the eBPF programs that are not needed when the underlay interface is
 /// attached at the given hook.
@@ -131,55 +121,6 @@ impl Router {
         Ok(())
     }
 
-    /// Starts tracking the connections that the kernel NATs and forwards to a pod. If the pod uses
-    /// AF_XDP, this also attaches a tc ingress program, which is needed to handle the pod's
-    /// replies. Does nothing for a pod outside the default network, because other networks have no
-    /// NAT.
-    fn track_nat_connections(&mut self, attached: &AttachedInterface) {
-        let pod = attached.pod.as_ref().filter(|pod| pod.kernel_fallback);
-        let Some(pod) = pod.filter(|_| self.options.tc != TcRole::Disabled) else {
-            return;
-        };
-        let program = "viaduct_tc_passed";
-        let (name, ifindex) = (&attached.interface, attached.ifindex);
-        let marked = !pod.af_xdp
-            || self
-                .programs
-                .attach_tc(program, name, ifindex, pod.container)
-                .is_ok();
-        if marked {
-            self.programs.track_kernel_nat(ifindex);
-        }
-    }
-
-    /// Returns the ifindexes of the pod interfaces on which the eBPF programs track connections
-    /// that the kernel NATs. The programs pass these pods' replies back to the kernel even if the
-    /// connection has no SNAT. SNAT is therefore unnecessary, and the pods can see the client's
-    /// real address.
-    pub fn nat_tracked_interfaces(&self) -> BTreeSet<u32> {
-        self.programs.nat_tracked_devices()
-    }
-
-    /// Takes the handle that offloads NATed connections to the fast path. Returns `None` if the
-    /// handle was already taken, or if
-    /// [`Router::can_offload_connections`](super::Router::can_offload_connections) is false.
-    pub fn take_nat_offload(&mut self) -> Option<NatOffload> {
-        let translations = self.programs.translations.take();
-        translations.filter(|_| self.can_offload_connections())
-    }
-
-    /// If `ifindex` is the underlay interface, starts tracking the replies that the kernel
-    /// reverse-NATs and sends to external clients through that interface. Returns whether `ifindex`
-    /// is the underlay interface.
-    pub fn track_external_replies(&mut self, ifindex: u32) -> bool {
-        let underlay = self.attached(PortId::UNDERLAY).map(|it| it.ifindex);
-        if underlay != Some(ifindex) {
-            return false;
-        }
-        self.programs.track_nat_replies(ifindex);
-        true
-    }
-
     /// Returns whether the XDP program is allowed to decapsulate VXLAN packets on this interface.
     /// This requires that the interface's tc ingress program belongs to this agent, because another
     /// agent's program might not understand the decapsulated packets. It also requires native XDP,
@@ -228,8 +169,8 @@ impl Router {
                 Some(pod) => ("viaduct_tc_pod", pod.container),
                 None => ("viaduct_tc_underlay", false),
             };
-            let pinholes = &mut self.programs;
-            pinholes.attach_tc(program, interface, ifindex, container)
+            self.programs
+                .attach_tc(program, interface, ifindex, container)
         });
         if let Err(e) = result {
             self.unregister(port, &attached);
@@ -412,94 +353,6 @@ impl Router {
         self.programs.fast_path.set_by_veth(port, has_xdp)
     }
 
-    /// Returns whether the interface `port` is attached to the datapath, and its number of queues
-    /// has not changed since attachment.
-    pub fn queues_unchanged(&self, port: PortId) -> bool {
-        let attached = self.attached(port);
-        attached.is_some_and(|it| match sys::channels(&it.interface) {
-            _ if it.mode.is_none() => true,
-            Ok(now) => (now.rx, now.tx) == (it.queues, it.tx_queues),
-            // The interface is gone or does not report its queues. Neither is a queue change.
-            Err(_) => true,
-        })
-    }
-
-    /// Returns the interface's queue counts. Fails if the interface has more RX queues than the
-    /// workers are allowed to serve.
-    fn checked_channels(&self, interface: &str, underlay: bool) -> Result<Channels, RouterError> {
-        let doing = || format!("cannot bind to the queues of {interface}");
-        let channels =
-            sys::channels(interface).map_err(|e| RouterError::new(doing(), e.to_string()))?;
-        let queues = channels.rx;
-        let max_queues = self
-            .options
-            .max_queues
-            .filter(|_| underlay)
-            .unwrap_or(QUEUES_PER_PORT)
-            .min(QUEUES_PER_PORT);
-        if queues > max_queues {
-            let why = format!(
-                "it has {queues} receive queues but workers would serve at most {max_queues}; the \
-                 rest would silently use the kernel fallback. Reduce them (ethtool -L \
-                 {interface}) or raise underlay.queues"
-            );
-            return Err(RouterError::new(doing(), why));
-        }
-        Ok(channels)
-    }
-
-    /// Binds an AF_XDP socket to each RX queue of an interface, and returns the sockets grouped by
-    /// the worker that owns them. Each worker that has no TX queue on the interface is assigned one
-    /// other worker to transmit on its behalf. The assignment is fixed, which keeps each flow's
-    /// packets in order.
-    fn bind(
-        &self,
-        port: PortId,
-        interface: &str,
-        channels: Channels,
-        underlay: bool,
-    ) -> Result<Vec<Box<PortQueues>>, RouterError> {
-        let sizes = RingSizes {
-            fill_and_completion: MAX_DEPTH,
-            receive: MAX_DEPTH,
-            transmit: if underlay { UNDERLAY_RING } else { POD_RING },
-        };
-        let mut links = Vec::new();
-        let sending = channels.rx.min(channels.tx).max(1) as usize;
-        for (index, worker) in self.workers.iter().enumerate() {
-            let own = (0..channels.rx).filter(|q| *q as usize % self.workers.len() == index);
-            // A socket on an RX-only queue cannot transmit.
-            let senders = own.clone().filter(|q| *q < channels.tx).count();
-            let sockets = own.map(|queue| {
-                bind_with_retry(&worker.umem, interface, queue, sizes, self.busy_timeout).map_err(
-                    |e| {
-                        RouterError::new(
-                            format!("cannot bind AF_XDP to queue {queue} of {interface}"),
-                            describe_os_error(&e, 0),
-                        )
-                    },
-                )
-            });
-            let queues = sockets.collect::<Result<Vec<_>, _>>()?;
-            links.push(Box::new(PortQueues {
-                port,
-                depths: vec![
-                    FillDepth::new(
-                        underlay,
-                        pod_share(self.options.max_ports),
-                        queues.len()
-                    );
-                    queues.len()
-                ],
-                queues,
-                senders,
-                tx_delegate: index % sending,
-                uses_upcall: false,
-            }));
-        }
-        Ok(links)
-    }
-
     /// Adds an interface's AF_XDP sockets, addresses and device entry to the BPF maps. Then hands
     /// each socket to the worker that will serve it.
     fn register(
@@ -579,30 +432,4 @@ impl Router {
             worker.remove_port(port, &attached.interface, attached.ifindex);
         }
     }
-}
-
-/// Binds a socket, retrying on `EBUSY` with exponential backoff. A queue stays busy for a few
-/// milliseconds after its previous socket closes.
-fn bind_with_retry(
-    umem: &Umem,
-    interface: &str,
-    queue: u32,
-    sizes: RingSizes,
-    timeout: Duration,
-) -> io::Result<Xsk> {
-    let mut wait = Duration::from_millis(16);
-    loop {
-        match Xsk::bind(umem, interface, queue, sizes) {
-            Err(e) if e.raw_os_error() == Some(libc::EBUSY) && wait < timeout => {
-                thread::sleep(wait);
-                wait *= 2;
-            }
-            result => return result,
-        }
-    }
-}
-
-/// Returns a port's first slot in the XSKMAP.
-pub(super) fn first_xsk_slot(port: PortId) -> u32 {
-    u32::from(port.0).saturating_mul(QUEUES_PER_PORT)
 }

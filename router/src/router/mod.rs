@@ -4,10 +4,12 @@ mod attached;
 mod datapath_choice;
 mod interfaces;
 mod interlock;
+mod nat_tracking;
 mod probe;
 mod stats;
 mod upcall_setup;
 mod workers;
+mod xsk_binding;
 
 use std::io;
 use std::net::IpAddr;
@@ -25,9 +27,10 @@ use viaduct_fib::{FibReaderFactory, FibUpdate, PortId};
 
 pub use self::attached::{AttachHook, AttachedInterface, PodAttachment};
 pub use self::datapath_choice::{DatapathChoice, FallbackReason};
-use self::interfaces::{QUEUES_PER_PORT, unused_programs};
+use self::interfaces::unused_programs;
 use self::workers::{INBOX_CAPACITY, REPLY_TIMEOUT, WorkerHandle};
 pub use self::workers::{WorkerHealth, WorkerLiveness};
+use self::xsk_binding::QUEUES_PER_PORT;
 use crate::bpf::attach::has_tcx;
 use crate::bpf::{
     BpfDatapath, ClusterPrefix, FastPathCounters, MAX_WORKERS, XdpMode, kernel_at_least,
@@ -172,7 +175,7 @@ pub struct Router {
     /// The ifindexes of the kernel's IPv4 and IPv6 VXLAN devices.
     vxlan_devices: [Option<u32>; 2],
     /// For each worker, the BPF links on both ends of its upcall veth, and the host end of that
-    /// veth. The upcall veth carries packets between the tc programs and the worker.
+    /// veth. The upcall veth passes packets between the tc programs and the worker.
     upcall_veths: Vec<(Vec<FdLink>, UpcallHostEnd)>,
 }
 

@@ -29,7 +29,7 @@ impl Router {
 
     /// Prepares `frame` for injection into a worker by tagging the frame as coming from the
     /// interface `port`, as the tc program would. The worker's index is `which` modulo the number
-    /// of workers. Returns the ifindex of the veth that carries frames to that worker (its upcall
+    /// of workers. Returns the ifindex of the veth that passes frames to that worker (its upcall
     /// veth), or `None` if there is no such veth.
     pub fn prepare_upcall(&self, which: usize, port: PortId, frame: &mut [u8]) -> Option<u32> {
         let (_, end) = self

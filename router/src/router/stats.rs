@@ -157,10 +157,10 @@ impl Router {
 
     /// Returns the fast-path counters of all pods since the agent started, including removed pods.
     pub fn pod_fast_path_totals(&self) -> FastPathCounters {
-        let carried = self
+        let per_pod = self
             .pod_port_ids()
             .map(|port| self.raw_fast_path_totals(port));
-        carried.fold(FastPathCounters::default(), FastPathCounters::plus)
+        per_pod.fold(FastPathCounters::default(), FastPathCounters::plus)
     }
 
     /// Returns the number of packets and bytes that arrived through the kernel's VXLAN devices and
@@ -176,8 +176,8 @@ impl Router {
     /// Returns the fast-path counters, summed over all ports that have been removed.
     pub fn retired_fast_path_totals(&self) -> FastPathCounters {
         let mut sum = FastPathCounters::default();
-        for carried in &self.retired_fast_path {
-            sum = sum.plus(*carried);
+        for retired in &self.retired_fast_path {
+            sum = sum.plus(*retired);
         }
         sum
     }

@@ -6,14 +6,14 @@ use std::thread;
 use aya::programs::links::FdLink;
 
 use super::Router;
-use super::interfaces::{UNDERLAY_RING, first_xsk_slot};
+use super::xsk_binding::{UNDERLAY_RING, first_xsk_slot};
 use crate::bpf::{BpfDatapath, UpcallEntry, XdpMode};
 use crate::error::{RouterError, describe_os_error};
 use crate::upcall::{UpcallNamespace, UpcallPair, bring_up, create_pair};
 use crate::worker::{PortQueues, upcall_port_id};
 use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk, pod_share};
 
-/// A newly created upcall veth, which carries packets between the tc programs and a worker. The
+/// A newly created upcall veth, which passes packets between the tc programs and a worker. The
 /// struct also holds the veth's AF_XDP socket and the BPF links of the programs attached to the
 /// veth.
 struct NewUpcallVeth {

@@ -12,7 +12,7 @@ use crate::rtnetlink::{
     ACKED, GET, NEW, RawNetlinkRequest, attribute, nul_terminated, read_u32, rtnetlink,
 };
 
-/// The MTU of the upcall veth, which carries packets to a worker. A packet of this size, plus its
+/// The MTU of the upcall veth, which passes packets to a worker. A packet of this size, plus its
 /// Ethernet header, fits in one of the worker's UMEM frames.
 const MTU: u32 = 1650;
 const IFINFO_LEN: usize = 16;

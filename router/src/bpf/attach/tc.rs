@@ -92,7 +92,7 @@ impl BpfDatapath {
     }
 
     /// Attaches the tc program to the host end of an upcall veth, which is the veth pair that
-    /// carries packets between the tc programs and a worker thread. Returns the tcx link, which the
+    /// passes packets between the tc programs and a worker thread. Returns the tcx link, which the
     /// caller must keep open, or `None` if a clsact filter is used instead. Deleting the device
     /// also removes the link or filter.
     pub(crate) fn attach_to_upcall(

@@ -142,10 +142,10 @@ impl FastPathFib {
     /// Takes the empty fast-path maps from the loaded programs.
     pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
         let doing = "cannot use the fast path's BPF maps";
-        let carried = ebpf.take_map("carried");
-        let carried = carried.ok_or_else(|| RouterError::new(doing, "it is missing"))?;
-        let carried =
-            PerCpuArray::try_from(carried).map_err(|e| failed(doing)(format_error_chain(&e)))?;
+        let counters = ebpf.take_map("carried");
+        let counters = counters.ok_or_else(|| RouterError::new(doing, "it is missing"))?;
+        let counters =
+            PerCpuArray::try_from(counters).map_err(|e| failed(doing)(format_error_chain(&e)))?;
         let generation = ebpf.take_map("generation");
         let generation = generation.ok_or_else(|| RouterError::new(doing, "it is missing"))?;
         let generation =
@@ -155,7 +155,7 @@ impl FastPathFib {
             generation,
             generation_number: 0,
             generation_write_failed: false,
-            counters: carried,
+            counters,
             vnis: BTreeMap::new(),
             links: BTreeMap::new(),
             by_veth: BTreeSet::new(),

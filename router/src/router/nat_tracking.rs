@@ -1,0 +1,60 @@
+//! Selects the interfaces on which the eBPF programs track connections that the kernel NATs.
+
+use std::collections::BTreeSet;
+
+use viaduct_fib::PortId;
+
+use super::attached::AttachedInterface;
+use super::{Router, TcRole};
+use crate::bpf::NatOffload;
+
+impl Router {
+    /// Starts tracking the connections that the kernel NATs and forwards to a pod. If the pod uses
+    /// AF_XDP, this also attaches a tc ingress program, which is needed to handle the pod's
+    /// replies. Does nothing for a pod outside the default network, because other networks have no
+    /// NAT.
+    pub(super) fn track_nat_connections(&mut self, attached: &AttachedInterface) {
+        let pod = attached.pod.as_ref().filter(|pod| pod.kernel_fallback);
+        let Some(pod) = pod.filter(|_| self.options.tc != TcRole::Disabled) else {
+            return;
+        };
+        let program = "viaduct_tc_passed";
+        let (name, ifindex) = (&attached.interface, attached.ifindex);
+        let marked = !pod.af_xdp
+            || self
+                .programs
+                .attach_tc(program, name, ifindex, pod.container)
+                .is_ok();
+        if marked {
+            self.programs.track_kernel_nat(ifindex);
+        }
+    }
+
+    /// Returns the ifindexes of the pod interfaces on which the eBPF programs track connections
+    /// that the kernel NATs. The programs pass these pods' replies back to the kernel even if the
+    /// connection has no SNAT. SNAT is therefore unnecessary, and the pods can see the client's
+    /// real address.
+    pub fn nat_tracked_interfaces(&self) -> BTreeSet<u32> {
+        self.programs.nat_tracked_devices()
+    }
+
+    /// Takes the handle that offloads NATed connections to the fast path. Returns `None` if the
+    /// handle was already taken, or if
+    /// [`Router::can_offload_connections`] is false.
+    pub fn take_nat_offload(&mut self) -> Option<NatOffload> {
+        let translations = self.programs.translations.take();
+        translations.filter(|_| self.can_offload_connections())
+    }
+
+    /// If `ifindex` is the underlay interface, starts tracking the replies that the kernel
+    /// reverse-NATs and sends to external clients through that interface. Returns whether `ifindex`
+    /// is the underlay interface.
+    pub fn track_external_replies(&mut self, ifindex: u32) -> bool {
+        let underlay = self.attached(PortId::UNDERLAY).map(|it| it.ifindex);
+        if underlay != Some(ifindex) {
+            return false;
+        }
+        self.programs.track_nat_replies(ifindex);
+        true
+    }
+}
