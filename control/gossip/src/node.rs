@@ -41,13 +41,5 @@ pub struct GossipNodeState {
     pub ages: Arc<ClaimAges>,
 }
 
-impl GossipNodeState {
-    /// Returns the Unix timestamp that is used to resolve conflicts over the node's claim to
-    /// `prefix`. Returns `None` if the node has no such claim.
-    pub fn claimed_since(&self, vni: u32, prefix: IpNet) -> Option<u64> {
-        self.ages.get(&(vni, prefix)).copied()
-    }
-}
-
 /// All nodes that have a record, including the local node, by name.
 pub type GossipNodes = BTreeMap<String, Arc<GossipNodeState>>;

@@ -71,10 +71,13 @@ impl PodIdentity {
 impl PodGroup {
     /// Returns whether the identity is valid, and no IP is multicast, unspecified or loopback.
     pub(super) fn is_valid(&self) -> bool {
-        let possible =
-            |it: &IpAddr| !it.is_multicast() && !it.is_unspecified() && !it.is_loopback();
-        self.identity.is_valid() && self.addresses.iter().all(possible)
+        self.identity.is_valid() && self.addresses.iter().copied().all(is_usable_address)
     }
+}
+
+/// Returns whether a node may advertise `address` for itself or for a pod.
+pub(super) fn is_usable_address(address: IpAddr) -> bool {
+    !address.is_multicast() && !address.is_unspecified() && !address.is_loopback()
 }
 
 #[cfg(test)]

@@ -8,14 +8,16 @@
 //! Pods are advertised in separate parts, numbered from [`MAX_PARTS`]. The head encodes their
 //! number as the port of a network with VNI 0, so releases without pod records still accept it.
 
+mod signed;
+
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
-use crate::certificate::{Certificate, PublicKey, is_valid_node_name};
-use crate::pods::PodGroup;
+pub use self::signed::SignedRecord;
+use crate::certificate::{Certificate, is_valid_node_name};
+use crate::pods::{PodGroup, is_usable_address};
 
 /// The maximum size of a signed record in bytes. A message that contains one record of this size
 /// fits in a datagram.
@@ -162,19 +164,6 @@ impl NetworkPart {
     }
 }
 
-/// An encoded record with its signature.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SignedRecord {
-    /// The record in postcard's encoding.
-    #[serde(with = "crate::bytes")]
-    pub bytes: Vec<u8>,
-    /// The signer's public key.
-    pub key: PublicKey,
-    /// The Ed25519 signature, 64 bytes.
-    #[serde(with = "crate::bytes")]
-    pub signature: Vec<u8>,
-}
-
 /// The reason why a record is invalid.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
@@ -210,82 +199,6 @@ impl RecordError {
             Self::Impossible => "impossible",
             Self::BadSignature => "bad-signature",
         }
-    }
-}
-
-/// Returns the bytes that a record's signature covers. They include the cluster name, so the
-/// signature is invalid in any other cluster.
-fn signed_bytes(cluster: &str, bytes: &[u8]) -> Vec<u8> {
-    [b"viaduct record\0", cluster.as_bytes(), b"\0", bytes].concat()
-}
-
-impl SignedRecord {
-    /// Signs a record for a cluster.
-    ///
-    /// # Errors
-    /// Fails if the record is invalid or exceeds [`MAX_RECORD`] bytes.
-    pub fn new(
-        record: &NodeRecord,
-        cluster: &str,
-        key: &Ed25519KeyPair,
-    ) -> Result<Self, RecordError> {
-        record.validate()?;
-        let bytes = postcard::to_stdvec(record).map_err(|_| RecordError::Malformed)?;
-        let signature = key.sign(&signed_bytes(cluster, &bytes));
-        let public = key.public_key().as_ref();
-        let signed = Self {
-            bytes,
-            key: public.try_into().map_err(|_| RecordError::BadSignature)?,
-            signature: signature.as_ref().to_vec(),
-        };
-        if signed.len() > MAX_RECORD {
-            return Err(RecordError::TooLong);
-        }
-        Ok(signed)
-    }
-
-    /// Returns the approximate number of bytes that the record takes up in a message. The estimate
-    /// can be a few bytes too low.
-    pub fn len(&self) -> usize {
-        self.bytes.len() + self.key.len() + self.signature.len() + 4
-    }
-
-    /// Always returns `false`, because a signed record includes a key.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    /// Decodes and validates the record. Use [`verify`](Self::verify) to check the signature.
-    ///
-    /// # Errors
-    /// Fails if the record is too large or malformed, or has an invalid field.
-    pub fn decode(&self) -> Result<NodeRecord, RecordError> {
-        if self.len() > MAX_RECORD {
-            return Err(RecordError::TooLong);
-        }
-        let (record, rest): (NodeRecord, _) =
-            postcard::take_from_bytes(&self.bytes).map_err(|_| RecordError::Malformed)?;
-        if !rest.is_empty() {
-            return Err(RecordError::Malformed);
-        }
-        record.validate()?;
-        Ok(record)
-    }
-
-    /// Decodes only the leading node name, part number and version, without validating them.
-    pub(super) fn peek(&self) -> Option<(&str, u16, RecordVersion)> {
-        let peeked = postcard::take_from_bytes(&self.bytes);
-        peeked.ok().map(|(peeked, _)| peeked)
-    }
-
-    /// Verifies the signature against the embedded key and the cluster name.
-    ///
-    /// # Errors
-    /// Returns [`RecordError::BadSignature`] if verification fails.
-    pub fn verify(&self, cluster: &str) -> Result<(), RecordError> {
-        UnparsedPublicKey::new(&ED25519, &self.key)
-            .verify(&signed_bytes(cluster, &self.bytes), &self.signature)
-            .map_err(|_| RecordError::BadSignature)
     }
 }
 
@@ -357,9 +270,6 @@ impl NodeRecord {
         if !is_valid_node_name(&self.name) {
             return Err(RecordError::BadName);
         }
-        let reachable = |address: &IpAddr| {
-            !address.is_multicast() && !address.is_unspecified() && !address.is_loopback()
-        };
         let content_valid = match &self.content {
             RecordContent::Here {
                 gossip,
@@ -369,8 +279,8 @@ impl NodeRecord {
             } => {
                 self.part == 0
                     && (1..=MAX_PARTS).contains(parts)
-                    && reachable(&gossip.ip())
-                    && vteps.iter().all(reachable)
+                    && is_usable_address(gossip.ip())
+                    && vteps.iter().copied().all(is_usable_address)
             }
             RecordContent::More { .. } => (1..MAX_PARTS).contains(&self.part),
             RecordContent::Gone | RecordContent::Forgotten => self.part == 0,
@@ -423,183 +333,4 @@ impl NameHash {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use super::*;
-    pub(crate) use crate::certificate::tests::key;
-
-    pub(crate) fn claim(prefix: &str, since: u64) -> PrefixClaim {
-        let prefix = prefix.parse().expect("a prefix");
-        PrefixClaim { prefix, since }
-    }
-
-    pub(crate) fn record(name: &str, incarnation: u64, change: u64) -> NodeRecord {
-        NodeRecord {
-            name: name.to_owned(),
-            part: 0,
-            version: RecordVersion {
-                incarnation,
-                change,
-            },
-            instance: 1,
-            started: incarnation,
-            certificate: None,
-            content: RecordContent::Here {
-                gossip: "192.0.2.1:7950".parse().expect("an address"),
-                vteps: vec!["192.0.2.1".parse().expect("an address")],
-                parts: 1,
-                networks: vec![NetworkPart {
-                    vni: 1,
-                    port: 8472,
-                    mac: [2, 0, 0, 0, 1, 1],
-                    mac6: [2, 0, 0, 0, 1, 6],
-                    prefixes: vec![claim("10.244.1.0/24", 7)],
-                    moved: Vec::new(),
-                    delegated: Vec::new(),
-                }],
-            },
-        }
-    }
-
-    #[test]
-    fn signature_verifies_only_for_the_unmodified_record() {
-        let record = record("node-a", 3, 4);
-        let signed = SignedRecord::new(&record, "test", &key(1)).expect("short");
-        let version = record.version;
-        assert_eq!(signed.decode(), Ok(record));
-        assert_eq!(signed.peek(), Some(("node-a", 0, version)));
-        assert_eq!(signed.verify("test"), Ok(()));
-        assert_eq!(signed.verify("other"), Err(RecordError::BadSignature));
-        for change in [
-            |s: &mut SignedRecord| s.bytes[1] ^= 1,
-            |s: &mut SignedRecord| s.signature[5] ^= 1,
-            |s: &mut SignedRecord| s.key[5] ^= 1,
-            |s: &mut SignedRecord| s.bytes.push(0),
-            |s: &mut SignedRecord| s.signature.clear(),
-        ] {
-            let mut changed = signed.clone();
-            change(&mut changed);
-            assert!(changed.verify("test").is_err(), "{changed:?}");
-        }
-    }
-
-    /// The record payload as it is defined in older releases, which do not support pod records.
-    #[derive(Debug, PartialEq, Deserialize)]
-    enum ContentWithoutPods {
-        Here {
-            gossip: SocketAddr,
-            vteps: Vec<IpAddr>,
-            parts: u16,
-            networks: Vec<NetworkPart>,
-        },
-        More {
-            networks: Vec<NetworkPart>,
-        },
-        Gone,
-        Forgotten,
-    }
-
-    /// A complete record as it is defined in older releases, which do not support pod records.
-    type RecordWithoutPods = (
-        String,
-        u16,
-        RecordVersion,
-        u64,
-        u64,
-        Option<Certificate>,
-        ContentWithoutPods,
-    );
-
-    #[test]
-    fn older_releases_decode_a_head_that_declares_pod_parts() {
-        let mut head = record("node-a", 3, 4);
-        assert_eq!(head.pod_parts(), None);
-        head.declare_pod_parts(7);
-        assert_eq!(head.pod_parts(), Some(7));
-        let signed = SignedRecord::new(&head, "test", &key(1)).expect("short");
-        let (whole, rest): (RecordWithoutPods, _) =
-            postcard::take_from_bytes(&signed.bytes).expect("as it was");
-        let ContentWithoutPods::Here { networks, .. } = whole.6 else {
-            panic!("{whole:?}")
-        };
-        assert!(rest.is_empty());
-        let known = |it: &&NetworkPart| (1..1 << 24).contains(&it.vni);
-        assert_eq!(networks.iter().filter(known).count(), 1);
-        for (content, known) in [
-            (RecordContent::Gone, ContentWithoutPods::Gone),
-            (RecordContent::Forgotten, ContentWithoutPods::Forgotten),
-            (
-                RecordContent::More { networks: vec![] },
-                ContentWithoutPods::More { networks: vec![] },
-            ),
-        ] {
-            let bytes = postcard::to_stdvec(&content).expect("encoded");
-            assert_eq!(postcard::from_bytes(&bytes), Ok(known));
-        }
-    }
-
-    #[test]
-    fn invalid_records_are_rejected() {
-        let with = |change: fn(&mut NodeRecord)| {
-            let mut record = record("node-a", 1, 1);
-            change(&mut record);
-            SignedRecord::new(&record, "test", &key(1)).map(|_| ())
-        };
-        assert_eq!(with(|_| ()), Ok(()));
-        for name in ["", "Node", "a/b", "n\u{f6}de", &"a".repeat(64)] {
-            let mut record = record("x", 1, 1);
-            record.name = name.to_owned();
-            let signed = SignedRecord::new(&record, "test", &key(1));
-            assert_eq!(signed, Err(RecordError::BadName), "{name}");
-        }
-        let part = |record: &mut NodeRecord, change: fn(&mut NetworkPart)| {
-            if let RecordContent::Here { networks, .. } = &mut record.content {
-                change(&mut networks[0]);
-            }
-        };
-        let impossible = Err(RecordError::Impossible);
-        let mut bad = record("x", 1, 1);
-        part(&mut bad, |p| p.vni = 1 << 24);
-        assert_eq!(
-            SignedRecord::new(&bad, "test", &key(1)).map(|_| ()),
-            impossible
-        );
-        let mut bad = record("x", 1, 1);
-        part(&mut bad, |p| {
-            p.prefixes = vec![claim("10.244.1.1/24", 1)];
-        });
-        assert_eq!(
-            SignedRecord::new(&bad, "test", &key(1)).map(|_| ()),
-            impossible
-        );
-        for family in [
-            |p: &mut NetworkPart| p.mac = [1; 6],
-            |p: &mut NetworkPart| p.mac6 = [1; 6],
-        ] {
-            let mut bad = record("x", 1, 1);
-            part(&mut bad, family);
-            assert_eq!(
-                SignedRecord::new(&bad, "test", &key(1)).map(|_| ()),
-                impossible
-            );
-        }
-        for (part, parts) in [(1, 1), (0, 0), (0, 257)] {
-            let mut bad = record("x", 1, 1);
-            bad.part = part;
-            if let RecordContent::Here { parts: said, .. } = &mut bad.content {
-                *said = parts;
-            }
-            assert_eq!(
-                SignedRecord::new(&bad, "test", &key(1)).map(|_| ()),
-                impossible
-            );
-        }
-        let mut long = record("x", 1, 1);
-        part(&mut long, |p| {
-            p.prefixes = vec![claim("fd00::/64", 1); 70];
-        });
-        assert_eq!(
-            SignedRecord::new(&long, "test", &key(1)).map(|_| ()),
-            Err(RecordError::TooLong)
-        );
-    }
-}
+pub(super) mod tests;

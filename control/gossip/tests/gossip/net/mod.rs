@@ -2,9 +2,10 @@
 //! restarts. It is deterministic for a given seed.
 #![allow(unreachable_pub, reason = "a part of the test beside it")]
 
+mod inspect;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -13,8 +14,8 @@ use rand::{RngExt, SeedableRng};
 use ring::signature::Ed25519KeyPair;
 use viaduct_gossip::{
     Announcement, DatagramCipher, Engine, EngineOptions, GossipEvent, GossipMessage, KeyRing,
-    MAX_DATAGRAM, Member, NameHash, NetworkPart, NodePods, NodeSnapshot, PodGroup, PrefixClaim,
-    RecordCache, RecordContent, SignatureCache, SwimTimings, TableKind, TrustPolicy,
+    Member, NameHash, NetworkPart, PodGroup, PrefixClaim, RecordCache, SignatureCache, SwimTimings,
+    TrustPolicy,
 };
 
 /// The Unix time at which simulations start.
@@ -195,8 +196,8 @@ impl SimNetwork {
             engine.restore(kept, self.now);
         }
         engine.set_seeds(vec![seed]);
-        let untold = engine.set_pods(it.pods.as_deref(), self.now);
-        assert_eq!(untold, Ok(0));
+        let omitted = engine.set_pods(it.pods.as_deref(), self.now);
+        assert_eq!(omitted, Ok(0));
         engine.announce(announcement, self.now).expect("short");
         it.engine = Some(engine);
         self.flush(node);
@@ -210,33 +211,6 @@ impl SimNetwork {
             assert_eq!(engine.set_pods(Some(pods), now), Ok(0));
             self.flush(node);
         }
-    }
-
-    /// Returns the pods of node `of`, as known to node `by`.
-    pub fn pods(&self, by: usize, of: usize) -> NodePods {
-        let engine = self.nodes[by].engine.as_ref().expect("it runs");
-        engine.pods(&self.nodes[of].name)
-    }
-
-    /// Returns whether pod records have converged. Each node that advertises pods must know the
-    /// pods of all running nodes, and each node that does not advertise pods must know no pods.
-    pub fn pods_converged(&self) -> bool {
-        let advertised = |node: usize| -> NodePods {
-            let groups = self.nodes[node].pods.iter().flatten();
-            let each = groups.flat_map(|it| it.addresses.iter().map(move |at| (*at, it)));
-            each.map(|(at, it)| (at, Arc::new(it.identity.clone())))
-                .collect()
-        };
-        let all: Vec<_> = self
-            .live()
-            .map(|(node, _)| (node, advertised(node)))
-            .collect();
-        self.live().all(|(by, engine)| {
-            if self.nodes[by].pods.is_none() {
-                return engine.store().table(TableKind::Pods).is_empty();
-            }
-            all.iter().all(|(of, pods)| self.pods(by, *of) == *pods)
-        })
     }
 
     /// Gives every node the records and membership of all others.
@@ -319,19 +293,6 @@ impl SimNetwork {
         }
     }
 
-    /// Returns the node that `observer` sees as the winner among the competing prefix `claims`.
-    /// Nodes that are not stale take precedence over stale ones. Otherwise the oldest claim wins.
-    pub fn owner(&self, observer: usize, claims: &[(usize, &str)]) -> Option<usize> {
-        let engine = self.nodes[observer].engine.as_ref().expect("it runs");
-        let rank = |(node, prefix): &(usize, &str)| {
-            let name = &self.nodes[*node].name;
-            let known = engine.node(name, self.clock(observer))?;
-            let age = known.ages.get(&(1, prefix.parse().expect("a prefix")))?;
-            Some((known.overdue, *age, name.clone(), *node))
-        };
-        claims.iter().filter_map(rank).min().map(|(.., node)| node)
-    }
-
     fn announce(&mut self, node: usize) {
         let (now, content) = (self.clock(node), self.announcement_of(node));
         self.engine(node).announce(content, now).expect("short");
@@ -375,21 +336,6 @@ impl SimNetwork {
         std::mem::take(&mut self.nodes[node].changed_nodes)
     }
 
-    /// Returns the number of prefixes of node `of`, as known to node `by`.
-    pub fn prefixes(&self, by: usize, of: usize) -> usize {
-        let engine = self.nodes[by].engine.as_ref().expect("it runs");
-        let known = engine.node(&self.nodes[of].name, self.clock(by));
-        let networks = known.iter().flat_map(|known| known.record.networks());
-        networks.map(|network| network.prefixes.len()).sum()
-    }
-
-    /// Returns the state of node `of`, as known to node `by`.
-    pub fn snapshot(&self, by: usize, of: usize) -> NodeSnapshot {
-        let engine = self.nodes[by].engine.as_ref().expect("it runs");
-        let known = engine.node(&self.nodes[of].name, self.clock(by));
-        known.expect("it has said something")
-    }
-
     /// Injects a message that is encrypted with the cluster key and has the source address of node
     /// `from`.
     pub fn inject(&mut self, from: usize, to: usize, message: &GossipMessage) {
@@ -428,17 +374,12 @@ impl SimNetwork {
         DAY_ZERO + self.now.as_secs()
     }
 
-    fn live(&self) -> impl Iterator<Item = (usize, &Engine)> {
-        let engines = self.nodes.iter().enumerate();
-        engines.filter_map(|(n, node)| Some((n, node.engine.as_ref()?)))
-    }
-
     /// Collects a node's events, sends its datagrams and schedules its next timer.
     fn flush(&mut self, node: usize) {
         let now = self.clock(node);
         let SimNode {
             engine,
-            changed_nodes: told,
+            changed_nodes,
             claims,
             ..
         } = &mut self.nodes[node];
@@ -450,7 +391,7 @@ impl SimNetwork {
                 claims.extend(younger);
             }
         }
-        told.extend(engine.take_changed(now));
+        changed_nodes.extend(engine.take_changed(now));
         let (sent, next) = (engine.take_datagrams(), engine.next_deadline());
         for (to, bytes) in sent {
             self.bytes += bytes.len() as u64 + 28;
@@ -528,81 +469,5 @@ impl SimNetwork {
                 self.flush(to);
             }
         }
-    }
-
-    /// Returns whether all running nodes have the same node records.
-    pub fn agree(&self) -> bool {
-        let mut digests = self
-            .live()
-            .map(|(_, engine)| engine.store().table(TableKind::Nodes).digest());
-        let first = digests.next();
-        digests.all(|digest| Some(digest) == first)
-    }
-
-    /// Returns the number of running nodes that lack the latest record of `node`.
-    pub fn count_lagging(&self, node: usize) -> usize {
-        let name = NameHash::of(&self.nodes[node].name);
-        let version = |engine: &Engine| engine.store().get(name).map(|held| held.record.version);
-        let latest = version(self.nodes[node].engine.as_ref().expect("it runs"));
-        let lacks = |engine: &Engine| version(engine) < latest;
-        self.live().filter(|(_, engine)| lacks(engine)).count()
-    }
-
-    pub fn show(&self) {
-        for (n, engine) in self.live() {
-            let all: Vec<_> = engine
-                .store()
-                .iter()
-                .map(|h| (h.record.name.clone(), h.record.version, h.record.instance))
-                .collect();
-            println!(
-                "{n}: me {:?} members {} {all:?}",
-                engine.member(),
-                engine.members().count()
-            );
-        }
-    }
-
-    /// Returns the number of other live members that each running node sees.
-    pub fn members(&self) -> Vec<usize> {
-        self.live()
-            .map(|(_, engine)| engine.members_count())
-            .collect()
-    }
-
-    /// Asserts the invariants of a converged cluster. `what` labels the failure message.
-    pub fn check(&self, what: &str) {
-        assert!(
-            self.longest <= MAX_DATAGRAM,
-            "{what}: {} bytes",
-            self.longest
-        );
-        let names: BTreeSet<_> = self.live().map(|(n, _)| &self.nodes[n].name).collect();
-        if names.len() == self.live().count() {
-            for (node, engine) in self.live() {
-                assert!(
-                    self.count_lagging(node) == 0,
-                    "{what}: not all know what node {node} said last"
-                );
-                let own = engine.store().get(NameHash::of(&self.nodes[node].name));
-                let mut own = own.expect("its own").record.content.clone();
-                if let RecordContent::Here { networks, .. } = &mut own {
-                    // VNI 0 only carries the number of pod parts.
-                    networks.retain(|it| it.vni != 0);
-                }
-                let announcement = content(node, self.address_of(node), self.nodes[node].changes);
-                let expected = RecordContent::Here {
-                    gossip: announcement.gossip,
-                    vteps: announcement.vteps,
-                    parts: 1,
-                    networks: announcement.networks,
-                };
-                assert!(
-                    own == expected || own == RecordContent::Gone,
-                    "{what}: {own:?}"
-                );
-            }
-        }
-        assert!(self.agree(), "{what}: nodes hold different records");
     }
 }
