@@ -254,7 +254,7 @@ mod tests {
             Some(KernelEvent::RouteChanged { destination, ours })
         };
         let mut message = RouteMessage::default();
-        assert_eq!(changed(&message), None, "of no family that carries tunnels");
+        assert_eq!(changed(&message), None, "neither IPv4 nor IPv6");
         message.header.address_family = AddressFamily::Inet6;
         assert_eq!(changed(&message), of("::/0", false));
         message.header.address_family = AddressFamily::Inet;

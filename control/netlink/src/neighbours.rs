@@ -4,13 +4,14 @@
 use std::net::IpAddr;
 
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_CREATE};
+use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState as Nud,
 };
-use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use viaduct_encap::MacAddr;
 
 use crate::links::mac;
+use crate::routes::family;
 use crate::{Kernel, KernelError};
 
 /// An entry of the kernel's neighbour (ARP or NDP) table.
@@ -108,10 +109,7 @@ impl Kernel {
 fn message(interface: u32, address: IpAddr) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.ifindex = interface;
-    message.header.family = match address {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
-    };
+    message.header.family = family(address);
     let destination = NeighbourAttribute::Destination(address.into());
     message.attributes.push(destination);
     message

@@ -6,6 +6,7 @@ use std::os::fd::RawFd;
 
 use ipnet::IpNet;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
+use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressMessage, AddressScope,
 };
@@ -16,10 +17,9 @@ use rtnetlink::packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteType,
 };
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
-use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use viaduct_encap::MacAddr;
 
-use crate::routes::ip;
+use crate::routes::{family, ip};
 use crate::{Kernel, KernelError, LinkInfo};
 
 /// The parameters of a veth pair to create.
@@ -227,12 +227,5 @@ impl Kernel {
                 && (destination.prefix_len() == 0
                     || has(&|it| matches!(it, RouteAttribute::Destination(to) if ip(to) == Some(destination.addr()))))
         }))
-    }
-}
-
-const fn family(address: IpAddr) -> AddressFamily {
-    match address {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
     }
 }

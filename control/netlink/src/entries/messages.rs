@@ -17,7 +17,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::{EntryChange, KernelEntry, KernelEntryKey, KernelRouteTarget, PROTOCOL};
 use crate::links::mac;
-use crate::routes::ip;
+use crate::routes::{family, ip};
 
 /// The metric of unreachable routes. It is very high, so any other route to the prefix wins.
 const UNREACHABLE_METRIC: u32 = u32::MAX - 1;
@@ -63,13 +63,6 @@ fn neighbour_key(message: &NeighbourMessage) -> Option<KernelEntryKey> {
     } else {
         KernelEntryKey::Neighbour(header.ifindex, address)
     })
-}
-
-fn family(address: IpAddr) -> AddressFamily {
-    match address {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
-    }
 }
 
 pub(super) fn address_message(interface: u32, address: IpNet) -> AddressMessage {
