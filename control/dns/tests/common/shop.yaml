@@ -30,7 +30,7 @@ spec:
   clusterIP: 10.96.0.11
   ports: [{port: 443}]
 ---
-# Another proxy carries connections to it, and its name is served all the same.
+# Another proxy forwards connections to it, but its name is still served.
 apiVersion: v1
 kind: Service
 metadata: {name: proxied, namespace: shop, labels: {service.kubernetes.io/service-proxy-name: other}}
