@@ -8,8 +8,10 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::Value;
+use viaduct_api::flows::{Datapath, FlowVerdict, Flows, PacketRecord, WatchEvent};
 
 use crate::common::{Namespace, Pod, Process, ShopTopology, TestAttachMode, run_ok, wait_for};
+use crate::flows::one_flow;
 
 /// Returns tshark's `fields` for every packet in a capture. Panics if the file is truncated.
 fn read(file: &Path, fields: &[&str]) -> Vec<String> {
@@ -24,11 +26,11 @@ fn read(file: &Path, fields: &[&str]) -> Vec<String> {
 
 #[test]
 fn trace_shows_each_packet_with_its_verdict() {
-    for (hooks, tier) in [
-        (TestAttachMode::FastPath, "hooks"),
-        (TestAttachMode::Tc, "workers"),
+    for (mode, datapath) in [
+        (TestAttachMode::FastPath, Datapath::FastPath),
+        (TestAttachMode::Tc, Datapath::Workers),
     ] {
-        let shop = ShopTopology::new(hooks, "");
+        let shop = ShopTopology::new(mode, "");
         let [web, db, far] = &shop.pods;
         let [router, _] = &shop.agents;
         let mut trace =
@@ -38,21 +40,21 @@ fn trace_shows_each_packet_with_its_verdict() {
         for to in [far, db] {
             assert_eq!(web.namespace.ping(&to.v4(), 1, 56), 1);
         }
-        let (said, status) = trace.finish();
-        assert!(status.success(), "{said}");
-        let packets: Vec<Value> = said
+        let (output, status) = trace.finish();
+        assert!(status.success(), "{output}");
+        let packets: Vec<PacketRecord> = output
             .lines()
             .map(|it| serde_json::from_str(it).expect("JSON"))
             .collect();
-        let [ask, answer] = &packets[..] else {
-            panic!("{said}");
+        let [request, reply] = &packets[..] else {
+            panic!("{output}");
         };
-        assert_eq!((&ask["from"], &ask["to"]), (&answer["to"], &answer["from"]));
-        assert_eq!(ask["from"]["pod"], "shop/veth-web");
-        for packet in [ask, answer] {
-            assert_eq!(packet["verdict"], "carried");
-            assert_eq!(packet["tier"], tier, "{said}");
-            assert_eq!(packet["bytes"], 84);
+        assert_eq!((&request.from, &request.to), (&reply.to, &reply.from));
+        assert_eq!(request.from.pod.as_deref(), Some("shop/veth-web"));
+        for packet in [request, reply] {
+            assert_eq!(packet.verdict, FlowVerdict::Forwarded);
+            assert_eq!(packet.datapath, datapath, "{output}");
+            assert_eq!(packet.bytes, 84);
         }
         let (own, gateway) = (
             web.namespace.mac("eth0"),
@@ -63,12 +65,12 @@ fn trace_shows_each_packet_with_its_verdict() {
             db.v4(),
             far.v4()
         ));
-        let (said, _) = drops.finish();
+        let (output, _) = drops.finish();
         let who = format!(
             "shop/veth-web as {}:4321 > shop/veth-far:7777 udp, 29 bytes: dropped by ",
             db.v4()
         );
-        assert!(said.contains(&who), "{said}");
+        assert!(output.contains(&who), "{output}");
     }
 }
 
@@ -90,19 +92,17 @@ fn stalled_trace_reports_lost_packets() {
     let process = trace.id().to_string();
     trace.signal("-STOP");
     let flood = web.flood(&far.v4());
-    let packets = |flow: &Value| flow["packets"].as_u64().expect("a number");
-    router.one_flow("udp", filters, |flow| packets(flow) > ENOUGH);
+    one_flow(router, "udp", filters, |flow| flow.packets > ENOUGH);
     drop(flood);
     // `idle_s` also grows while the agent is late in reading the flow counters.
-    let reading = || {
-        let (_, said) = router.command(&format!("flows --json {filters}"));
-        let reply: Value = serde_json::from_str(&said).expect("JSON");
-        reply["reading"].as_u64().expect("a number")
+    let poll_number = || {
+        let (_, output) = router.command(&format!("flows --json {filters}"));
+        let reply: Flows = serde_json::from_str(&output).expect("JSON");
+        reply.poll_number
     };
-    let stale = reading();
-    wait_for("the flood's final counters", || reading() > stale);
-    let sent = router.one_flow("udp", filters, |flow| flow["idle_s"].as_u64() > Some(2));
-    let sent = packets(&sent);
+    let stale = poll_number();
+    wait_for("the flood's final counters", || poll_number() > stale);
+    let sent = one_flow(router, "udp", filters, |flow| flow.idle_s > 2).packets;
     trace.signal("-CONT");
     let (lines, received) = mpsc::channel();
     let reader = thread::spawn(move || {
@@ -116,11 +116,10 @@ fn stalled_trace_reports_lost_packets() {
     while shown + lost < sent {
         let line = received.recv_timeout(Duration::from_secs(60));
         let line = line.unwrap_or_else(|_| panic!("{shown} shown and {lost} lost of {sent}"));
-        let said: Value = serde_json::from_str(&line).unwrap_or_else(|_| panic!("{line}"));
-        match said["lost"].as_u64() {
-            Some(more) => lost += more,
-            None if said["protocol"] == "udp" => shown += packets(&said),
-            None => {}
+        match serde_json::from_str::<WatchEvent>(&line).expect(&line) {
+            WatchEvent::Lost { lost: more } => lost += more,
+            WatchEvent::Packet(packet) if packet.protocol == "udp" => shown += packet.packets,
+            _ => {}
         }
     }
     assert_eq!(shown + lost, sent, "{shown} shown, {lost} lost");
@@ -147,8 +146,8 @@ fn capture_records_drop_reason() {
         db.v4(),
         far.v4()
     ));
-    let (said, status) = capture.finish();
-    assert!(status.success(), "{said}");
+    let (output, status) = capture.finish();
+    assert!(status.success(), "{output}");
     let comment = format!(
         "shop/veth-web as {}:4321 > shop/veth-far:7777: dropped by workers (spoofed-source)",
         db.v4()
@@ -173,8 +172,8 @@ fn capture_streams_to_standard_output() {
 
     // `head` closes the pipe after the first packet. Only standard error reaches the test.
     let script = "exec 3>&1; { \"$@\" 2>&3; echo \"exit $?\" >&3; } | head -c 100 >/dev/null";
-    let (said, _) = router.spawn_command(script, words).finish();
-    assert_eq!(said, "watching\nexit 0\n");
+    let (output, _) = router.spawn_command(script, words).finish();
+    assert_eq!(output, "watching\nexit 0\n");
 }
 
 /// Exchanges 20 UDP echoes between two pods. Returns an upper bound on the total number of packets
@@ -205,10 +204,10 @@ fn tshark_reads_captures_with_verdicts() {
         wait_for("all packets", || read(&file(name), &fields).len() >= 40);
         let packets = read(&file(name), &fields);
         assert!(packets.len() <= most);
-        let (asks, answers): (Vec<_>, Vec<_>) = packets
+        let (requests, replies): (Vec<_>, Vec<_>) = packets
             .iter()
             .partition(|it| it.starts_with("shop/veth-web:"));
-        assert!(asks.len() >= 20 && answers.len() >= 20, "{packets:#?}");
+        assert!(requests.len() >= 20 && replies.len() >= 20, "{packets:#?}");
         let is_whole = |it: &String| is_outer || it.ends_with("\t100\t");
         assert!(packets.iter().all(is_whole), "{packets:#?}");
         assert!(
@@ -223,10 +222,10 @@ fn tshark_reads_captures_with_verdicts() {
         );
     }
     inner.signal("-INT");
-    let (said, status) = inner.finish();
+    let (output, status) = inner.finish();
     assert!(
-        status.success() && said.contains(" packets, 0 lost: "),
-        "{said}"
+        status.success() && output.contains(" packets, 0 lost: "),
+        "{output}"
     );
     drop(outer);
 
@@ -295,8 +294,8 @@ impl IpfixCollector {
         let (log, _) = self.process.finish();
         assert!(log.contains("Sequence Errors: 0, Bad Packets: 0"), "{log}");
         let mut nfdump = Command::new("nfdump");
-        let said = run_ok(nfdump.arg("-R").arg(&self.directory).args(["-o", "json"]));
-        serde_json::from_str(&said).unwrap_or_else(|_| panic!("nfcapd: {log}\nnfdump: {said}"))
+        let output = run_ok(nfdump.arg("-R").arg(&self.directory).args(["-o", "json"]));
+        serde_json::from_str(&output).unwrap_or_else(|_| panic!("nfcapd: {log}\nnfdump: {output}"))
     }
 }
 

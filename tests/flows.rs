@@ -7,7 +7,11 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
+use serde::Deserialize;
 use serde_json::Value;
+use viaduct_api::flows::{Datapath, FlowRecord, FlowVerdict};
+use viaduct_api::nodes::Nodes;
+use viaduct_api::policy::{RecordedConnection, TrafficCheck};
 
 use crate::common::{
     Pod, ShopTopology, TestAgent, TestAttachMode, address_echo_server, probe_addresses, run_ok,
@@ -20,15 +24,28 @@ const UDP4_HEADERS_LEN: u64 = 28;
 const UDP6_HEADERS_LEN: u64 = 48;
 const TCP_HEADERS_LEN: u64 = 40;
 
-fn number(object: &Value, name: &str) -> u64 {
-    object[name]
-        .as_u64()
-        .unwrap_or_else(|| panic!("{name}: {object}"))
+fn decode(flow: &Value) -> FlowRecord {
+    FlowRecord::deserialize(flow).expect("a flow")
+}
+
+/// Returns the decoded result of [`TestAgent::flows`].
+fn list_flows(router: &TestAgent, filters: &str) -> Vec<FlowRecord> {
+    router.flows(filters).iter().map(decode).collect()
+}
+
+/// Returns the decoded result of [`TestAgent::one_flow`].
+pub(crate) fn one_flow(
+    router: &TestAgent,
+    protocol: &str,
+    filters: &str,
+    accept: impl Fn(&FlowRecord) -> bool,
+) -> FlowRecord {
+    decode(&router.one_flow(protocol, filters, |flow| accept(&decode(flow))))
 }
 
 /// Sends UDP datagrams to an echo server, and waits until the agent has counted all of them. Then
 /// checks their flow entry and returns it.
-fn exchange_datagrams(router: &TestAgent, from: &Pod, to: &Pod, v6: bool) -> Value {
+fn exchange_datagrams(router: &TestAgent, from: &Pod, to: &Pod, v6: bool) -> FlowRecord {
     const COUNT: usize = 40;
     let (address, headers) = if v6 {
         (to.v6(), UDP6_HEADERS_LEN)
@@ -38,24 +55,24 @@ fn exchange_datagrams(router: &TestAgent, from: &Pod, to: &Pod, v6: bool) -> Val
     let sent = from.udp(to, &address, &[100; COUNT]);
     let packets = COUNT as u64 + sent.lost;
     let filters = format!("--pod shop/{} --peer {address}", from.interface);
-    let flow = router.one_flow("udp", &filters, |flow| {
-        number(flow, "packets") >= packets && number(flow, "answer_packets") >= sent.answered
+    let flow = one_flow(router, "udp", &filters, |flow| {
+        flow.packets >= packets && flow.reply_packets >= sent.answered
     });
-    assert_eq!(number(&flow, "packets"), packets, "{flow}");
-    assert_eq!(number(&flow, "bytes"), packets * (100 + headers));
-    let answers = number(&flow, "answer_packets");
-    assert!((sent.answered..=packets).contains(&answers), "{flow}");
-    assert_eq!(number(&flow, "answer_bytes"), answers * (100 + headers));
-    assert_eq!(flow["from"]["pod"], format!("shop/{}", from.interface));
-    assert_eq!(flow["to"]["pod"], format!("shop/{}", to.interface));
-    assert_eq!(flow["to"]["port"], 5001);
-    assert_eq!(flow["protocol"], "udp");
-    assert_eq!(flow["verdict"], "carried");
+    assert_eq!(flow.packets, packets, "{flow:?}");
+    assert_eq!(flow.bytes, packets * (100 + headers));
+    let replies = flow.reply_packets;
+    assert!((sent.answered..=packets).contains(&replies), "{flow:?}");
+    assert_eq!(flow.reply_bytes, replies * (100 + headers));
+    assert_eq!(flow.from.pod, Some(format!("shop/{}", from.interface)));
+    assert_eq!(flow.to.pod, Some(format!("shop/{}", to.interface)));
+    assert_eq!(flow.to.port, Some(5001));
+    assert_eq!(flow.protocol, "udp");
+    assert_eq!(flow.verdict, FlowVerdict::Forwarded);
     flow
 }
 
 /// Returns the agent's reply to the `nodes` request, which has no CLI command of its own.
-fn nodes(router: &TestAgent) -> Value {
+fn nodes(router: &TestAgent) -> Nodes {
     let socket = router.directory.join(format!("{}.sock", router.name));
     let mut socket = UnixStream::connect(socket).expect("it listens");
     socket.write_all(b"nodes\n").expect("asked");
@@ -70,43 +87,44 @@ fn nodes(router: &TestAgent) -> Value {
 fn await_node_totals(router: &TestAgent, other: &str) {
     wait_for("the other node's traffic", || {
         let (mut rx, mut tx) = (0, 0);
-        for flow in router.flows(&format!("--peer {other}")) {
-            let requests = number(&flow, "packets");
-            let replies = number(&flow, "answer_packets");
-            let is_inbound = flow["from"]["node"] == other;
+        for flow in list_flows(router, &format!("--peer {other}")) {
+            let requests = flow.packets;
+            let replies = flow.reply_packets;
+            let is_inbound = flow.from.node.as_deref() == Some(other);
             rx += if is_inbound { requests } else { replies };
             tx += if is_inbound { replies } else { requests };
         }
         let reply = nodes(router);
-        let mut nodes = reply["nodes"].as_array().expect("a list").iter();
-        let node = nodes.find(|it| it["node"] == other).expect("the node");
-        rx > 0 && tx > 0 && node["rx_packets"] == rx && node["tx_packets"] == tx
+        let mut nodes = reply.nodes.iter();
+        let node = nodes.find(|it| it.node.as_deref() == Some(other));
+        let total = node.expect("the node").traffic.expect("counters").total;
+        rx > 0 && tx > 0 && total.rx_packets == rx && total.tx_packets == tx
     });
 }
 
 #[test]
 fn each_packet_is_counted_once_on_every_datapath() {
-    for (hooks, datapath) in [
-        (TestAttachMode::FastPath, "hooks"),
-        (TestAttachMode::Tc, "workers"),
+    for (mode, datapath) in [
+        (TestAttachMode::FastPath, Datapath::FastPath),
+        (TestAttachMode::Tc, Datapath::Workers),
     ] {
-        let shop = ShopTopology::new(hooks, "");
+        let shop = ShopTopology::new(mode, "");
         let [web, db, far] = &shop.pods;
         let [a, b] = &shop.agents;
         for v6 in [false, true] {
             // First within a node, where both ends have an eBPF program, then between nodes.
             exchange_datagrams(a, web, db, v6);
             let flow = exchange_datagrams(a, web, far, v6);
-            assert_eq!(flow["tier"], datapath, "{flow}");
-            assert_eq!(flow["to"]["node"], b.name.as_str());
+            assert_eq!(flow.datapath, datapath, "{flow:?}");
+            assert_eq!(flow.to.node.as_ref(), Some(&b.name));
             let peer = if v6 { web.v6() } else { web.v4() };
-            let packets = number(&flow, "packets");
-            let same = b.one_flow("udp", &format!("--pod veth-far --peer {peer}"), |flow| {
-                number(flow, "packets") == packets
+            let packets = flow.packets;
+            let same = one_flow(b, "udp", &format!("--pod veth-far --peer {peer}"), |flow| {
+                flow.packets == packets
             });
-            for name in ["pod", "node", "address", "port"] {
-                assert_eq!(same["from"][name], flow["from"][name], "{same}");
-            }
+            let [here, there] =
+                [flow.from, same.from].map(|it| (it.pod, it.node, it.address, it.port));
+            assert_eq!(here, there);
         }
         await_node_totals(a, &b.name);
         await_node_totals(b, &a.name);
@@ -123,20 +141,17 @@ fn gso_packets_are_counted_by_segment() {
     let mut found = Vec::new();
     wait_for("the whole connection", || {
         // Earlier attempts may have failed before the server was listening.
-        found = shop.agents[0].flows("--pod veth-web --peer veth-far");
-        found.retain(|flow| flow["closed"] == true && number(flow, "bytes") > all);
+        found = list_flows(&shop.agents[0], "--pod veth-web --peer veth-far");
+        found.retain(|flow| flow.closed && flow.bytes > all);
         !found.is_empty()
     });
     let [flow] = &found[..] else {
         panic!("{found:#?}");
     };
-    let packets = number(flow, "packets");
-    assert!(packets > all / 1400, "{flow}");
-    assert!(
-        number(flow, "bytes") >= all + packets * TCP_HEADERS_LEN,
-        "{flow}"
-    );
-    assert!(number(flow, "round_trip_us") > 0);
+    let packets = flow.packets;
+    assert!(packets > all / 1400, "{flow:?}");
+    assert!(flow.bytes >= all + packets * TCP_HEADERS_LEN, "{flow:?}");
+    assert!(flow.round_trip_us > Some(0));
 }
 
 fn policy(name: &str, app: &str, from: &str) -> String {
@@ -159,26 +174,27 @@ fn denying_policies_are_named_and_changes_checked_against_traffic() {
     shop.bed
         .manifest("policy.yaml", &policy("one", "db", "far"));
     wait_for("the policy to hold", || {
-        let (_, said) = router.command("ports");
-        said.contains("a network policy selects")
+        let (_, output) = router.command("ports");
+        output.contains("a network policy selects")
     });
     wait_for("the other pod to be let in", || {
         probe_addresses(&far.namespace, &db.v4(), 8080).is_some()
     });
     assert!(probe_addresses(&web.namespace, &db.v4(), 8080).is_none());
     assert!(probe_addresses(&web.namespace, &far.v4(), 8080).is_some());
-    let refused = router.one_flow("tcp", "--verdict refused --namespace shop", |_| true);
-    assert_eq!(refused["from"]["pod"], "shop/veth-web");
-    assert_eq!(refused["to"]["pod"], "shop/veth-db");
-    assert_eq!(refused["policies"], serde_json::json!(["shop/one"]));
-    assert_eq!(refused["tier"], "kernel");
-    router.one_flow("tcp", "--pod veth-web --peer veth-far", |_| true);
+    let filters = "--verdict refused --namespace shop";
+    let denied = one_flow(router, "tcp", filters, |_| true);
+    assert_eq!(denied.from.pod.as_deref(), Some("shop/veth-web"));
+    assert_eq!(denied.to.pod.as_deref(), Some("shop/veth-db"));
+    assert_eq!(denied.policies, ["shop/one"]);
+    assert_eq!(denied.datapath, Datapath::Kernel);
+    one_flow(router, "tcp", "--pod veth-web --peer veth-far", |_| true);
     let filters = "--pod shop/veth-db --peer veth-far --verdict carried";
-    wait_for("what the kernel carries", || {
-        let flows = router.flows(filters);
-        flows
-            .iter()
-            .any(|it| it["tier"] == "kernel" && it["from"]["pod"] == "shop/veth-far")
+    wait_for("a flow that the kernel forwards", || {
+        let flows = list_flows(router, filters);
+        flows.iter().any(|it| {
+            it.datapath == Datapath::Kernel && it.from.pod.as_deref() == Some("shop/veth-far")
+        })
     });
     // The new policies would allow only `web` to reach `db`, and no pod to reach `far`.
     let file = shop.bed.directory.path().join("new.yaml");
@@ -187,23 +203,25 @@ fn denying_policies_are_named_and_changes_checked_against_traffic() {
     let check = format!("policy check {} --against-traffic --json", file.display());
     let (ok, output) = router.command(&check);
     assert!(ok, "{output}");
-    let reply: Value = serde_json::from_str(&output).expect("JSON");
-    let connections = |which: &str| {
-        let talks = reply[which].as_array().expect("a list").iter();
-        let tcp = talks.filter(|it| it["protocol"] == "tcp");
+    let reply: TrafficCheck = serde_json::from_str(&output).expect("JSON");
+    let connections = |all: &[RecordedConnection]| {
+        let tcp = all
+            .iter()
+            .filter(|it| it.protocol.as_deref() == Some("tcp"));
         let ends = tcp.map(|it| {
-            format!(
-                "{} {} {}",
-                it["from"]["pod"], it["to"]["pod"], it["to"]["port"]
-            )
+            let [from, to] = [&it.from, &it.to].map(|end| end.pod.as_deref().unwrap_or("-"));
+            format!("{from} {to} {}", it.to.port.unwrap_or(0))
         });
-        let mut ends: Vec<String> = ends.map(|it| it.replace('"', "")).collect();
+        let mut ends: Vec<String> = ends.collect();
         ends.sort_unstable();
         ends
     };
-    assert_eq!(connections("allowed"), ["shop/veth-web shop/veth-db 8080"]);
     assert_eq!(
-        connections("refused"),
+        connections(&reply.allowed),
+        ["shop/veth-web shop/veth-db 8080"]
+    );
+    assert_eq!(
+        connections(&reply.denied),
         [
             "shop/veth-far shop/veth-db 8080",
             "shop/veth-web shop/veth-far 8080"
@@ -266,12 +284,15 @@ fn spoofed_packets_are_attributed_to_real_sender() {
     for _ in 0..3 {
         web.namespace.forge(&args);
     }
-    let spoofed = router.one_flow("udp", "--verdict dropped --pod shop/veth-web", |flow| {
-        number(flow, "packets") == 3 && number(flow, "dropped") == 3
-    });
-    assert_eq!(spoofed["from"]["address"], db.v4());
-    assert_eq!(spoofed["from"]["forged"], true);
-    let reason = spoofed["reason"].as_str().expect("a reason");
+    let spoofed = one_flow(
+        router,
+        "udp",
+        "--verdict dropped --pod shop/veth-web",
+        |flow| flow.packets == 3 && flow.dropped == 3,
+    );
+    assert_eq!(spoofed.from.address, db.v4());
+    assert!(spoofed.from.spoofed);
+    let reason = spoofed.reason.as_deref().expect("a reason");
     let (_, drops) = router.command("drops");
     assert!(drops.contains(reason), "{reason}: {drops}");
     assert!(
@@ -307,10 +328,10 @@ fn follow_prints_only_updated_flows() {
         let mut has_ended = false;
         while !has_ended {
             let line = follower.line();
-            let flow: Value = serde_json::from_str(&line).unwrap_or_else(|_| panic!("{line}"));
-            has_ended = flow["from"]["port"] == port && flow["closed"] == true;
+            let flow: FlowRecord = serde_json::from_str(&line).expect(&line);
+            has_ended = flow.from.port == Some(port) && flow.closed;
             // A flow is printed again only if it has new packets.
-            lines.push(["from", "packets", "answer_packets"].map(|it| flow[it].to_string()));
+            lines.push((format!("{:?}", flow.from), flow.packets, flow.reply_packets));
         }
     }
     let count = lines.len();
@@ -353,10 +374,10 @@ fn flows_name_services_and_killed_tracers_are_removed() {
         probe_addresses(&web.namespace, "10.96.0.9", 80).is_some()
     });
     wait_for("the service's flow", || {
-        let flows = router.flows("--pod veth-web --service shop/api");
+        let flows = list_flows(router, "--pod veth-web --service shop/api");
         flows
             .iter()
-            .any(|it| it["verdict"] == "carried" && number(it, "answer_packets") > 2)
+            .any(|it| it.verdict == FlowVerdict::Forwarded && it.reply_packets > 2)
     });
     assert!(router.flows("--service other").is_empty());
     let mut tracers = [(); 2].map(|()| router.start_watch("trace --json --pod shop/veth-web"));

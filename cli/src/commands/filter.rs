@@ -1,25 +1,27 @@
 //! The flags that select flows and packets.
 
 use clap::{Args, ValueEnum};
-use viaduct_daemon::flows::{FlowFilter, FlowVerdict};
+use viaduct_api::flows::{FlowFilter, FlowVerdict};
 
 /// The verdict on a packet or flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum VerdictArg {
     /// Forwarded
-    Carried,
+    #[value(name = "carried")]
+    Forwarded,
     /// Dropped by the datapath
     Dropped,
     /// Denied by a network policy
-    Refused,
+    #[value(name = "refused")]
+    Denied,
 }
 
 impl From<VerdictArg> for FlowVerdict {
     fn from(verdict: VerdictArg) -> Self {
         match verdict {
-            VerdictArg::Carried => Self::Carried,
+            VerdictArg::Forwarded => Self::Forwarded,
             VerdictArg::Dropped => Self::Dropped,
-            VerdictArg::Refused => Self::Refused,
+            VerdictArg::Denied => Self::Denied,
         }
     }
 }
@@ -63,9 +65,8 @@ impl From<FilterArgs> for FlowFilter {
 impl FilterArgs {
     /// Converts the filter back into command-line options for `viaduct flows`.
     pub(super) fn to_args(&self) -> Vec<String> {
-        let verdict = self
-            .verdict
-            .map(|it| FlowVerdict::from(it).name().to_owned());
+        let verdict = self.verdict.and_then(|it| it.to_possible_value());
+        let verdict = verdict.map(|it| it.get_name().to_owned());
         let all = [
             ("pod", &self.pod),
             ("namespace", &self.namespace),
@@ -88,7 +89,7 @@ mod tests {
     fn filters_are_passed_on_as_options() {
         let filter = FilterArgs {
             namespace: Some("shop".into()),
-            verdict: Some(VerdictArg::Refused),
+            verdict: Some(VerdictArg::Denied),
             ..FilterArgs::default()
         };
         assert_eq!(filter.to_args(), ["--namespace=shop", "--verdict=refused"]);

@@ -10,14 +10,16 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::value_parser;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
+use viaduct_api::flows::{FlowQuery, Flows, PacketRecord, PacketSubscription, WatchEvent};
+use viaduct_api::request::Request;
+use viaduct_api::socket::to_json;
 use viaduct_daemon::explain::parse_hex;
-use viaduct_daemon::flows::PacketSubscription;
 use viaduct_daemon::process::runtime;
-use viaduct_daemon::report::FlowQuery;
 use viaduct_router::MAX_SAMPLE_LEN;
 
 use super::UsageError;
@@ -29,6 +31,25 @@ use crate::pcapng::{CapturedPacket, PcapngWriter, Rotation, file_header};
 
 /// Poll interval of `viaduct flows --follow`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const INVALID_REPLY: &str = "the agent sent invalid JSON";
+
+/// The undecoded entries of a [`Flows`] reply, so that `--json` also prints the fields that this
+/// version of the CLI does not know.
+#[derive(Deserialize)]
+struct RawFlows {
+    flows: Vec<Value>,
+}
+
+/// The result that `viaduct capture` prints when it ends.
+#[derive(Default, Serialize, Deserialize)]
+struct CaptureSummary {
+    /// The number of packets written.
+    packets: u64,
+    /// The number of packets omitted because the capture could not keep up.
+    lost: u64,
+    /// The paths of the retained files. Empty for a capture to standard output.
+    files: Vec<String>,
+}
 
 #[derive(clap::Args)]
 pub(super) struct FlowsArgs {
@@ -47,27 +68,32 @@ impl FlowsArgs {
             filter: self.filter.into(),
             after: 0,
         };
-        let request = |query: &FlowQuery| format!("flows {}", json!(query));
         if !self.follow {
-            return client::show(&request(&query), &self.ask, output::flows_text);
+            return client::show(&Request::Flows(query), &self.ask, output::flows_text);
         }
         loop {
-            let reply = self.ask.exchange(&request(&query))?;
-            let flows = reply["flows"].as_array().into_iter().flatten();
-            let lines = flows.map(|flow| {
-                if self.ask.json() {
-                    format!("{flow}\n")
-                } else {
-                    output::flow_line(flow)
-                }
-            });
-            if !stream_stdout(&lines.collect::<String>())? {
+            let raw = self.ask.exchange(&Request::Flows(query.clone()))?;
+            let reply = Flows::deserialize(&raw).context(INVALID_REPLY)?;
+            let lines: String = if self.ask.json() {
+                let RawFlows { flows } = RawFlows::deserialize(&raw).context(INVALID_REPLY)?;
+                flows.iter().map(|it| it.to_string() + "\n").collect()
+            } else {
+                reply.flows.iter().map(output::flow_line).collect()
+            };
+            if !stream_stdout(&lines)? {
                 return Ok(());
             }
-            query.after = reply["reading"].as_u64().unwrap_or(0);
+            query.after = reply.poll_number;
             sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// An item of the agent's packet stream.
+enum Sample<'a> {
+    Packet(&'a PacketRecord),
+    /// The number of packets omitted at this point of the stream.
+    Lost(u64),
 }
 
 /// The flags that select packets and limit their number.
@@ -94,13 +120,14 @@ pub(super) struct TraceArgs {
 impl TraceArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let json = self.ask.json();
-        self.wanted.watch(&self.ask, (0, false), |event| {
-            let line = match event["lost"].as_u64() {
-                _ if json => format!("{event}\n"),
-                Some(lost) => format!("{lost} packets omitted: the trace could not keep up\n"),
-                None => output::packet_line(event),
-            };
-            stream_stdout(&line)
+        self.wanted.watch(&self.ask, (0, false), |sample, raw| {
+            stream_stdout(&match sample {
+                _ if json => format!("{raw}\n"),
+                Sample::Lost(lost) => {
+                    format!("{lost} packets omitted: the trace could not keep up\n")
+                }
+                Sample::Packet(packet) => output::packet_line(packet),
+            })
         })
     }
 }
@@ -145,20 +172,14 @@ impl CaptureArgs {
         self.ask.ensure_running()?;
         let mut capture = PcapngWriter::create(self.file, rotation)?;
         let outer = self.outer && !self.inner;
-        let ((packets, lost), ended) = self.wanted.capture(&self.ask, outer, |packet| {
+        let (mut summary, ended) = self.wanted.capture(&self.ask, outer, |packet| {
             capture.write_packet(packet).map(|()| true)
         });
         let files = capture.files.iter().map(|it| it.display().to_string());
-        let said = json!({ "packets": packets, "lost": lost, "files": files.collect::<Vec<_>>() });
-        client::print(&said, &self.ask, |said| {
-            let files = said["files"].as_array().into_iter().flatten();
-            let files: Vec<_> = files.filter_map(Value::as_str).collect();
-            format!(
-                "{} packets, {} lost: {}\n",
-                said["packets"],
-                said["lost"],
-                files.join(", ")
-            )
+        summary.files = files.collect();
+        client::print(&summary, &self.ask, |it: &CaptureSummary| {
+            let files = it.files.join(", ");
+            format!("{} packets, {} lost: {files}\n", it.packets, it.lost)
         })?;
         ended
     }
@@ -176,14 +197,17 @@ impl CaptureArgs {
             return Ok(());
         }
         let outer = self.outer && !self.inner;
-        let ((packets, lost), ended) = self.wanted.capture(&self.ask, outer, |packet| {
+        let (summary, ended) = self.wanted.capture(&self.ask, outer, |packet| {
             is_open = stream_stdout_bytes(&packet.block())?;
             Ok(is_open)
         });
         if is_open && self.ask.json() {
-            write_stderr(&json!({ "packets": packets, "lost": lost, "files": [] }).to_string());
+            write_stderr(&to_json(&summary).to_string());
         } else if is_open {
-            write_stderr(&format!("{packets} packets, {lost} lost"));
+            write_stderr(&format!(
+                "{} packets, {} lost",
+                summary.packets, summary.lost
+            ));
         }
         ended
     }
@@ -193,19 +217,18 @@ impl CaptureArgs {
 /// is stored as the packet's comment in the capture.
 fn write_event(
     write: impl FnOnce(&CapturedPacket<'_>) -> anyhow::Result<bool>,
-    event: &Value,
+    event: &PacketRecord,
     lost: u64,
 ) -> anyhow::Result<bool> {
     let (from, to) = (
-        output::endpoint_text(&event["from"]),
-        output::endpoint_text(&event["to"]),
+        output::endpoint_text(&event.from),
+        output::endpoint_text(&event.to),
     );
-    let frame = parse_hex(event["frame"].as_str().unwrap_or_default())?;
-    let length = event["frame_length"].as_u64().unwrap_or(0);
+    let frame = parse_hex(event.frame.as_deref().unwrap_or_default())?;
     write(&CapturedPacket {
-        timestamp_us: event["at_us"].as_u64().unwrap_or(0),
+        timestamp_us: event.at_us,
         frame: &frame,
-        length: u32::try_from(length).unwrap_or(u32::MAX),
+        length: event.frame_length.unwrap_or(0),
         comment: &format!("{from} > {to}: {}", output::verdict_text(event)),
         lost,
     })
@@ -219,52 +242,61 @@ impl PacketSelectionArgs {
         agent: &AgentClient,
         outer: bool,
         mut write: impl FnMut(&CapturedPacket<'_>) -> anyhow::Result<bool>,
-    ) -> ((u64, u64), anyhow::Result<()>) {
-        let (mut packets, mut lost, mut all_lost) = (0_u64, 0_u64, 0_u64);
-        let ended = self.watch(agent, (MAX_SAMPLE_LEN, outer), |event| {
-            if let Some(more) = event["lost"].as_u64() {
-                lost += more;
-                all_lost += more;
-                return Ok(true);
+    ) -> (CaptureSummary, anyhow::Result<()>) {
+        let mut summary = CaptureSummary::default();
+        let mut lost_since_packet = 0_u64;
+        let ended = self.watch(agent, (MAX_SAMPLE_LEN, outer), |sample, _| match sample {
+            Sample::Lost(lost) => {
+                lost_since_packet += lost;
+                summary.lost += lost;
+                Ok(true)
             }
-            let goes_on = write_event(&mut write, event, std::mem::take(&mut lost))?;
-            packets += 1;
-            Ok(goes_on)
+            Sample::Packet(packet) => {
+                let lost = std::mem::take(&mut lost_since_packet);
+                let goes_on = write_event(&mut write, packet, lost)?;
+                summary.packets += 1;
+                Ok(goes_on)
+            }
         });
-        ((packets, all_lost), ended)
+        (summary, ended)
     }
 
-    /// Streams the packets that match the filter, and reports of lost packets, to `on_event`. Stops
-    /// when `on_event` returns `false`, `--count` is reached or a signal arrives. `bytes` is the
-    /// maximum number of bytes to capture per packet. If `outer` is set, packets include their
-    /// tunnel headers.
+    /// Streams the packets that match the filter, and reports of lost packets, to `on_sample`,
+    /// together with their line of JSON. Stops when `on_sample` returns `false`, `--count` is
+    /// reached or a signal arrives. `bytes` is the maximum number of bytes to capture per packet.
+    /// If `outer` is set, packets include their tunnel headers.
     fn watch(
         self,
         agent: &AgentClient,
         (bytes, outer): (u32, bool),
-        mut on_event: impl FnMut(&Value) -> anyhow::Result<bool>,
+        mut on_sample: impl FnMut(Sample<'_>, &str) -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
-        let watch = PacketSubscription {
+        let subscription = PacketSubscription {
             filter: self.filter.into(),
             drops: self.drops_only,
             bytes,
             outer,
         };
         let mut remaining = self.count;
-        stream_events(agent, &format!("watch {}", json!(watch)), |event| {
-            if event["watching"] == true {
-                write_stderr("watching");
-                if let Some(unknown) = output::unknown_text(&event["unknown"]) {
-                    write_stderr(&format!(
-                        "{unknown}; matching packets are shown if that changes"
-                    ));
+        stream_lines(agent, &Request::Watch(subscription), |line| {
+            let event: WatchEvent = serde_json::from_str(line).context(INVALID_REPLY)?;
+            let goes_on = match event {
+                WatchEvent::Error { error } => bail!("{error}"),
+                WatchEvent::Started { unknown, .. } => {
+                    write_stderr("watching");
+                    if let Some(unknown) = output::unknown_text(&unknown) {
+                        write_stderr(&format!(
+                            "{unknown}; matching packets are shown if that changes"
+                        ));
+                    }
+                    true
                 }
-                return Ok(ControlFlow::Continue(()));
-            }
-            let goes_on = on_event(event)?;
-            if event["lost"].is_null() {
-                remaining = remaining.map(|it| it - 1);
-            }
+                WatchEvent::Lost { lost } => on_sample(Sample::Lost(lost), line)?,
+                WatchEvent::Packet(packet) => {
+                    remaining = remaining.map(|it| it - 1);
+                    on_sample(Sample::Packet(&packet), line)?
+                }
+            };
             Ok(if goes_on && remaining != Some(0) {
                 ControlFlow::Continue(())
             } else {
@@ -274,12 +306,12 @@ impl PacketSelectionArgs {
     }
 }
 
-/// Sends a streaming request and passes each JSON line of the reply to `on_event`. SIGINT and
-/// SIGTERM end the stream cleanly between two lines.
-fn stream_events(
+/// Sends a streaming request and passes each line of the reply to `on_line`. SIGINT and SIGTERM end
+/// the stream cleanly between two lines.
+fn stream_lines(
     agent: &AgentClient,
-    request: &str,
-    mut on_event: impl FnMut(&Value) -> anyhow::Result<ControlFlow<()>>,
+    request: &Request,
+    mut on_line: impl FnMut(&str) -> anyhow::Result<ControlFlow<()>>,
 ) -> anyhow::Result<()> {
     runtime()?.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).context("cannot catch SIGINT")?;
@@ -296,12 +328,7 @@ fn stream_events(
                 line = lines.next_line() => line.context(doing)?,
             };
             let line = line.context("the agent closed the connection; is it stopping?")?;
-            let event: Value =
-                serde_json::from_str(&line).context("the agent sent invalid JSON")?;
-            if let Some(error) = event["error"].as_str() {
-                bail!("{error}");
-            }
-            if on_event(&event)?.is_break() {
+            if on_line(&line)?.is_break() {
                 return Ok(());
             }
         }

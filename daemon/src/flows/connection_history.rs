@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ahash::HashMap;
-use serde_json::{Value, json};
+use viaduct_api::policy::{RecordedConnection, RecordedPeer};
 use viaduct_fib::Protocol;
 use viaduct_model::{Cluster, ObjectName, Pod};
 use viaduct_policy::{Connection, ConnectionEnd};
@@ -60,19 +60,22 @@ pub(crate) struct ConnectionRecord {
 }
 
 impl ConnectionRecord {
-    pub(crate) fn to_json(&self) -> Value {
-        let end = |it: &HistoryPeer, port| {
-            let pod = it.pod.as_ref().map(|(name, _)| name.to_string());
-            json!({ "address": it.address, "pod": pod, "port": port })
+    /// Converts the record to its form in a reply, with an empty list of policies.
+    pub(crate) fn to_reply(&self) -> RecordedConnection {
+        let end = |it: &HistoryPeer, port| RecordedPeer {
+            address: it.address.to_string(),
+            pod: it.pod.as_ref().map(|(name, _)| name.to_string()),
+            port,
         };
         let (protocol, port) = self.port.unzip();
-        json!({
-            "from": end(&self.from, None),
-            "to": end(&self.to, port),
-            "protocol": protocol.map(|it| it.to_string()),
-            "connections": self.connections,
-            "idle_s": WallClock::monotonic().saturating_sub(self.last) / 1_000_000_000,
-        })
+        RecordedConnection {
+            from: end(&self.from, None),
+            to: end(&self.to, port),
+            protocol: protocol.map(|it| it.to_string()),
+            connections: self.connections,
+            idle_s: WallClock::monotonic().saturating_sub(self.last) / 1_000_000_000,
+            policies: Vec::new(),
+        }
     }
 
     /// Converts this history record to a connection for policy evaluation. One of the `clusters`
@@ -106,19 +109,19 @@ impl ConnectionRecord {
 pub(super) struct ConnectionHistory(HashMap<HistoryKey, ConnectionRecord>);
 
 impl ConnectionHistory {
-    /// Adds a flow that has carried packets to the connection history. If `is_new` is set, the flow
-    /// is counted as a new connection.
+    /// Adds a flow that has new packets to the connection history. If `is_new` is set, the flow is
+    /// counted as a new connection.
     pub(super) fn record(&mut self, flow: &Flow, is_new: bool, cluster: Option<&Cluster>) {
         let [from, to] = flow.ends();
         if from.spoofed {
             return;
         }
         let to = to.policy_target();
-        let party = |end: &endpoint::FlowEndpoint| match &end.owner.pod {
+        let peer_id = |end: &endpoint::FlowEndpoint| match &end.owner.pod {
             Some(pod) => HistoryPeerId::Pod(pod.clone()),
             None => HistoryPeerId::Address(end.address),
         };
-        let speaker = |end: &endpoint::FlowEndpoint| HistoryPeer {
+        let peer = |end: &endpoint::FlowEndpoint| HistoryPeer {
             address: end.address,
             pod: end.owner.pod.as_ref().and_then(|name| {
                 let pod = cluster?.pods.get(name)?;
@@ -127,8 +130,8 @@ impl ConnectionHistory {
         };
         let port = policy_port(flow.protocol(), to.port);
         let key = HistoryKey {
-            from: party(from),
-            to: party(to),
+            from: peer_id(from),
+            to: peer_id(to),
             port,
         };
         if self.0.len() >= MAX_RECORDS + MAX_RECORDS / 8 && !self.0.contains_key(&key) {
@@ -136,8 +139,8 @@ impl ConnectionHistory {
             return;
         }
         let record = self.0.entry(key).or_insert_with(|| ConnectionRecord {
-            from: speaker(from),
-            to: speaker(to),
+            from: peer(from),
+            to: peer(to),
             port,
             connections: 0,
             last: 0,
@@ -161,8 +164,8 @@ impl ConnectionHistory {
 
     pub(super) fn all(&self) -> Vec<ConnectionRecord> {
         let now = WallClock::monotonic();
-        let talks = self.0.values();
-        let recent = talks.filter(|it| now.saturating_sub(it.last) < RETENTION_NS);
+        let records = self.0.values();
+        let recent = records.filter(|it| now.saturating_sub(it.last) < RETENTION_NS);
         recent.cloned().collect()
     }
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use viaduct_api::flows::FlowEnd;
 use viaduct_router::{FiveTuple, FlowOrigin, node_number};
 
 use crate::ipcache::{AddressLocation, AddressOwner, IpCache};
@@ -39,18 +39,19 @@ impl FlowEndpoint {
         self.backend.as_deref().unwrap_or(self)
     }
 
-    pub(crate) fn to_json(&self) -> Value {
+    /// Converts the endpoint to its form in a reply.
+    pub(super) fn to_reply(&self) -> FlowEnd {
         let AddressOwner { pod, port, node } = &self.owner;
-        json!({
-            "address": self.address,
-            "port": (self.port != 0).then_some(self.port),
-            "pod": pod.as_ref().map(ToString::to_string),
-            "namespace": pod.as_ref().map(|it| &*it.namespace),
-            "name": port.as_deref(),
-            "node": node.as_deref(),
-            "services": self.services.iter().map(|it| &**it).collect::<Vec<_>>(),
-            "forged": self.spoofed,
-        })
+        FlowEnd {
+            address: self.address.to_string(),
+            port: (self.port != 0).then_some(self.port),
+            pod: pod.as_ref().map(ToString::to_string),
+            namespace: pod.as_ref().map(|it| it.namespace.to_string()),
+            interface: port.as_deref().map(str::to_owned),
+            node: node.as_deref().map(str::to_owned),
+            services: self.services.iter().map(ToString::to_string).collect(),
+            spoofed: self.spoofed,
+        }
     }
 }
 

@@ -1,156 +1,74 @@
-//! Filters for flow queries and packet subscriptions.
+//! Matches flows and packets against a client's filter.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
+use viaduct_api::flows::{FilterField, FlowFilter, FlowVerdict, UnknownFilterName};
 
 use super::endpoint::FlowEndpoint;
 use crate::ipcache::{IpCache, pod_matches, service_matches};
 
-/// The verdict on a packet or flow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum FlowVerdict {
-    /// Forwarded
-    Carried,
-    /// Dropped by the datapath
-    Dropped,
-    /// Denied by a network policy
-    Refused,
+/// Returns whether a flow or packet matches the filter. The filter's `pod` and `namespace` must
+/// match one of the two `ends`, and its `peer` must match the other end.
+pub(crate) fn filter_matches(
+    filter: &FlowFilter,
+    ends: [&FlowEndpoint; 2],
+    verdict: FlowVerdict,
+    reason: Option<&str>,
+) -> bool {
+    let [one, other] = ends;
+    let ends_match = (matches_pod(filter, one) && matches_peer(filter, other))
+        || (matches_pod(filter, other) && matches_peer(filter, one));
+    let has_service = filter.service.as_deref().is_none_or(|name| {
+        let mut services = one.services.iter().chain(&other.services);
+        services.any(|it| service_matches(it, name))
+    });
+    ends_match
+        && has_service
+        && filter.verdict.is_none_or(|it| it == verdict)
+        && filter.reason.as_deref().is_none_or(|it| Some(it) == reason)
 }
 
-impl FlowVerdict {
-    /// Returns the name used in JSON and on the command line.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Carried => "carried",
-            Self::Dropped => "dropped",
-            Self::Refused => "refused",
-        }
-    }
-}
-
-/// Selects the flows or packets that match all given conditions.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct FlowFilter {
-    /// Only traffic from or to this pod: NAMESPACE/NAME, NAME, or a name from `viaduct ports`
-    pub pod: Option<String>,
-    /// Only traffic from or to pods in this namespace
-    pub namespace: Option<String>,
-    /// Only traffic to this Service or its backends: NAMESPACE/NAME or NAME
-    pub service: Option<String>,
-    /// Only traffic whose other end is this address, prefix, pod or node
-    pub peer: Option<String>,
-    /// Only traffic with this verdict
-    pub verdict: Option<FlowVerdict>,
-    /// Only traffic dropped for this reason, as named by `viaduct drops`
-    pub reason: Option<String>,
-}
-
-/// A name that appears in a filter but matches no pod, namespace, Service or node known to this
-/// node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct UnknownFilterName {
-    /// The filter field that contains the unknown name: `pod`, `namespace`, `service` or `peer`.
-    kind: &'static str,
-    name: String,
-}
-
-/// A client's request for a live stream of packets.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct PacketSubscription {
-    /// The conditions that a packet must match.
-    pub filter: FlowFilter,
-    /// Whether to send only dropped and denied packets.
-    pub drops: bool,
-    /// The number of bytes to capture from each packet.
-    pub bytes: u32,
-    /// Whether captured bytes include the outer headers.
-    pub outer: bool,
-}
-
-impl PacketSubscription {
-    /// Returns whether the subscription excludes forwarded packets.
-    pub(super) fn wants_only_drops(&self) -> bool {
-        let verdict = self.filter.verdict;
-        self.drops || verdict.is_some_and(|it| it != FlowVerdict::Carried)
-    }
-}
-
-impl FlowFilter {
-    /// Returns whether a flow or packet matches the filter. The filter's `pod` and `namespace` must
-    /// match one of the two `ends`, and its `peer` must match the other end.
-    pub(crate) fn matches(
-        &self,
-        ends: [&FlowEndpoint; 2],
-        verdict: FlowVerdict,
-        reason: Option<&str>,
-    ) -> bool {
-        let [one, other] = ends;
-        let between = (self.matches_pod(one) && self.matches_peer(other))
-            || (self.matches_pod(other) && self.matches_peer(one));
-        let service = self.service.as_deref();
-        let served = service.is_none_or(|name| {
-            let mut services = one.services.iter().chain(&other.services);
-            services.any(|it| service_matches(it, name))
-        });
-        between
-            && served
-            && self.verdict.is_none_or(|it| it == verdict)
-            && self.reason.as_deref().is_none_or(|it| Some(it) == reason)
-    }
-
-    fn matches_pod(&self, end: &FlowEndpoint) -> bool {
-        let namespace = self.namespace.as_deref();
-        self.pod.as_deref().is_none_or(|it| end.has_name(it))
-            && namespace.is_none_or(|it| {
-                let pod = end.owner.pod.as_ref();
-                pod.is_some_and(|pod| *pod.namespace == *it)
-            })
-    }
-
-    fn matches_peer(&self, end: &FlowEndpoint) -> bool {
-        self.peer.as_deref().is_none_or(|it| {
-            let prefix = it.parse::<IpNet>().ok();
-            let prefix = prefix.or_else(|| it.parse::<IpAddr>().ok().map(IpNet::from));
-            match prefix {
-                Some(prefix) => prefix.contains(&end.address),
-                None => end.owner.node.as_deref() == Some(it) || end.has_name(it),
-            }
+fn matches_pod(filter: &FlowFilter, end: &FlowEndpoint) -> bool {
+    let namespace = filter.namespace.as_deref();
+    filter.pod.as_deref().is_none_or(|it| end.has_name(it))
+        && namespace.is_none_or(|it| {
+            let pod = end.owner.pod.as_ref();
+            pod.is_some_and(|pod| *pod.namespace == *it)
         })
-    }
+}
 
-    /// Returns `peer` if it is a single IP address.
-    pub(crate) fn peer_address(&self) -> Option<IpAddr> {
-        self.peer.as_deref()?.parse().ok()
-    }
+fn matches_peer(filter: &FlowFilter, end: &FlowEndpoint) -> bool {
+    let peer = filter.peer.as_deref();
+    peer.is_none_or(|it| match parse_prefix(it) {
+        Some(prefix) => prefix.contains(&end.address),
+        None => end.owner.node.as_deref() == Some(it) || end.has_name(it),
+    })
+}
 
-    /// Returns the names in the filter that match nothing known to this node, and so might be
-    /// mistyped.
-    pub(crate) fn unknown_names(&self, ipcache: &IpCache) -> Vec<UnknownFilterName> {
-        let is_pod = |it: &str| !ipcache.addresses(it).is_empty();
-        let is_peer = |it: &str| {
-            it.parse::<IpNet>().is_ok()
-                || it.parse::<IpAddr>().is_ok()
-                || is_pod(it)
-                || ipcache.has_node(it)
-        };
-        let unknown = |kind, name: &Option<String>, is_known: &dyn Fn(&str) -> bool| {
-            let name = name.clone().filter(|it| !is_known(it))?;
-            Some(UnknownFilterName { kind, name })
-        };
-        let all = [
-            unknown("pod", &self.pod, &is_pod),
-            unknown("namespace", &self.namespace, &|it| {
-                ipcache.has_namespace(it)
-            }),
-            unknown("service", &self.service, &|it| ipcache.has_service(it)),
-            unknown("peer", &self.peer, &is_peer),
-        ];
-        all.into_iter().flatten().collect()
-    }
+/// Parses a prefix, or a single address as a host prefix.
+fn parse_prefix(text: &str) -> Option<IpNet> {
+    let prefix = text.parse::<IpNet>().ok();
+    prefix.or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+}
+
+/// Returns the names in the filter that match nothing known to this node, and so might be mistyped.
+pub(crate) fn unknown_names(filter: &FlowFilter, ipcache: &IpCache) -> Vec<UnknownFilterName> {
+    let is_pod = |it: &str| !ipcache.addresses(it).is_empty();
+    let is_namespace = |it: &str| ipcache.has_namespace(it);
+    let is_service = |it: &str| ipcache.has_service(it);
+    let is_peer = |it: &str| parse_prefix(it).is_some() || is_pod(it) || ipcache.has_node(it);
+    let unknown = |kind, name: &Option<String>, is_known: &dyn Fn(&str) -> bool| {
+        let name = name.clone().filter(|it| !is_known(it))?;
+        Some(UnknownFilterName { kind, name })
+    };
+    let all = [
+        unknown(FilterField::Pod, &filter.pod, &is_pod),
+        unknown(FilterField::Namespace, &filter.namespace, &is_namespace),
+        unknown(FilterField::Service, &filter.service, &is_service),
+        unknown(FilterField::Peer, &filter.peer, &is_peer),
+    ];
+    all.into_iter().flatten().collect()
 }
 
 impl FlowEndpoint {
@@ -194,8 +112,9 @@ mod tests {
         let web = end("web", "a", [10, 0, 1, 2], &[]);
         let db = end("db", "b", [10, 0, 2, 2], &["shop/sql:tcp"]);
         let admits = |filter: FlowFilter| {
-            let admits = filter.matches([&web, &db], FlowVerdict::Dropped, Some("too-big"));
-            let other = filter.matches([&db, &web], FlowVerdict::Dropped, Some("too-big"));
+            let admits =
+                filter_matches(&filter, [&web, &db], FlowVerdict::Dropped, Some("too-big"));
+            let other = filter_matches(&filter, [&db, &web], FlowVerdict::Dropped, Some("too-big"));
             assert_eq!(admits, other);
             admits
         };
@@ -224,7 +143,7 @@ mod tests {
         };
         assert!(admits(service("sql")) && !admits(service("web")));
         assert!(!admits(FlowFilter {
-            verdict: Some(FlowVerdict::Carried),
+            verdict: Some(FlowVerdict::Forwarded),
             ..FlowFilter::default()
         }));
     }

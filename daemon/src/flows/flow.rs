@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use viaduct_api::flows::{Datapath, FlowRecord, FlowVerdict};
 use viaduct_router::{FlowCounts, PacketHandler, WallClock};
 
 use super::endpoint::{BiflowKey, FlowEndpoint, ResolvedEndpoints};
-use super::filter::FlowVerdict;
 use super::policy_verdict::FlowPolicyVerdict;
 
 const TCP: u8 = 6;
@@ -125,13 +124,13 @@ impl Flow {
 
     /// Returns the initiator and the responder, in that order.
     pub(crate) fn ends(&self) -> [&FlowEndpoint; 2] {
-        let beginner = self.initiator();
-        [&self.ends[beginner], &self.ends[1 - beginner]]
+        let initiator = self.initiator();
+        [&self.ends[initiator], &self.ends[1 - initiator]]
     }
 
     fn request_and_reply(&self) -> [&FlowDirection; 2] {
-        let beginner = self.initiator();
-        [&self.directions[beginner], &self.directions[1 - beginner]]
+        let initiator = self.initiator();
+        [&self.directions[initiator], &self.directions[1 - initiator]]
     }
 
     pub(crate) fn protocol(&self) -> u8 {
@@ -162,16 +161,16 @@ impl Flow {
     }
 
     pub(crate) fn verdict(&self) -> FlowVerdict {
-        let refused = self.policy_verdict.as_ref().is_some_and(|it| it.denied);
-        if refused && !self.is_answered() {
-            return FlowVerdict::Refused;
+        let denied = self.policy_verdict.as_ref().is_some_and(|it| it.denied);
+        if denied && !self.is_answered() {
+            return FlowVerdict::Denied;
         }
         let sum = |count: fn(&FlowDirection) -> u64| self.directions.iter().map(count).sum::<u64>();
         let (dropped, packets) = (sum(|it| it.dropped), sum(|it| it.packets));
         if dropped > 0 && 2 * dropped >= packets {
             FlowVerdict::Dropped
         } else {
-            FlowVerdict::Carried
+            FlowVerdict::Forwarded
         }
     }
 
@@ -182,41 +181,52 @@ impl Flow {
         request.reason.or(reply.reason)
     }
 
-    /// Returns the flow as JSON. `network` is the name of its network.
-    pub(crate) fn to_json(&self, network: &str, clock: WallClock) -> Value {
+    /// Converts the flow to its form in a reply. `network` is the name of its network.
+    pub(crate) fn to_reply(&self, network: &str, clock: WallClock) -> FlowRecord {
         let [from, to] = self.ends();
         let [request, reply] = self.request_and_reply();
         let now = WallClock::monotonic();
         let first = self.directions.iter().filter(|it| it.packets > 0);
         let first = first.map(|it| it.first).min().unwrap_or(0);
-        let refuses = self.verdict() == FlowVerdict::Refused;
-        let judged = self
+        let denied = self.verdict() == FlowVerdict::Denied;
+        let policy_verdict = self
             .policy_verdict
             .as_ref()
-            .filter(|it| it.denied == refuses);
+            .filter(|it| it.denied == denied);
         let last = if request.packets > 0 { request } else { reply };
         let is_closed = [request, reply].iter().all(|it| it.flags & FIN != 0)
             || (request.flags | reply.flags) & RST != 0;
-        json!({
-            "from": from.to_json(),
-            "to": to.to_json(),
-            "network": network,
-            "protocol": protocol_name(self.key.protocol),
-            "packets": request.packets,
-            "bytes": request.bytes,
-            "answer_packets": reply.packets,
-            "answer_bytes": reply.bytes,
-            "round_trip_us": request.round_trip.map(|it| it.as_micros()),
-            "verdict": self.verdict().name(),
-            "reason": self.reason(),
-            "dropped": request.dropped + reply.dropped,
-            "policies": judged.map_or(&[][..], |it| &it.policies),
-            "tier": last.datapath.name(),
-            "began_ms": clock.to_unix_nanos(first) / 1_000_000,
-            "last_ms": clock.to_unix_nanos(self.last_seen()) / 1_000_000,
-            "idle_s": now.saturating_sub(self.last_seen()) / 1_000_000_000,
-            "closed": is_closed,
-        })
+        let round_trip_us = request.round_trip.map(|it| it.as_micros());
+        FlowRecord {
+            node: None,
+            from: from.to_reply(),
+            to: to.to_reply(),
+            network: network.to_owned(),
+            protocol: protocol_name(self.key.protocol),
+            packets: request.packets,
+            bytes: request.bytes,
+            reply_packets: reply.packets,
+            reply_bytes: reply.bytes,
+            round_trip_us: round_trip_us.and_then(|it| it.try_into().ok()),
+            verdict: self.verdict(),
+            reason: self.reason().map(str::to_owned),
+            dropped: request.dropped + reply.dropped,
+            policies: policy_verdict.map_or_else(Vec::new, |it| it.policies.clone()),
+            datapath: datapath_of(last.datapath),
+            first_ms: clock.to_unix_nanos(first) / 1_000_000,
+            last_ms: clock.to_unix_nanos(self.last_seen()) / 1_000_000,
+            idle_s: now.saturating_sub(self.last_seen()) / 1_000_000_000,
+            closed: is_closed,
+        }
+    }
+}
+
+/// Converts the datapath that handled a packet to its form in a reply.
+pub(super) const fn datapath_of(handler: PacketHandler) -> Datapath {
+    match handler {
+        PacketHandler::FastPath => Datapath::FastPath,
+        PacketHandler::Workers => Datapath::Workers,
+        PacketHandler::Kernel => Datapath::Kernel,
     }
 }
 

@@ -25,6 +25,8 @@ use anyhow::Context;
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::watch;
 use viaduct_agent::StatusHandle;
+use viaduct_api::flows::PacketSubscription;
+use viaduct_api::nodes::NodeTraffic;
 use viaduct_router::{
     DropSample, FlowKey, FlowOrigin, Observer, ObserverWaker, PacketHandler, WallClock,
 };
@@ -32,10 +34,9 @@ use viaduct_router::{
 use self::connection_history::ConnectionHistory;
 pub(crate) use self::connection_history::ConnectionRecord;
 use self::endpoint::{ResolvedEndpoints, VerifiedOrigin};
-pub use self::filter::{FlowFilter, FlowVerdict, PacketSubscription};
+pub(crate) use self::filter::{filter_matches, unknown_names};
 pub(crate) use self::flow::Flow;
 use self::ipfix::IpfixExporter;
-pub(crate) use self::node_totals::NodeTraffic;
 use self::packet::{PacketEvent, TracedPacket};
 pub(crate) use self::policy_verdict::combined_verdict;
 use self::policy_verdict::{FlowPolicyEvaluator, FlowPolicyVerdict};

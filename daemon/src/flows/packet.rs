@@ -1,15 +1,15 @@
-//! Sampled packets, and their JSON encoding for subscribers.
+//! Sampled packets, and the records that subscribers receive for them.
 
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use viaduct_api::flows::{FlowVerdict, PacketRecord, PacketSubscription};
 use viaduct_encap::ethernet;
 use viaduct_gossip::encode_hex;
 use viaduct_router::{DropSample, FiveTuple, FlowOrigin, PacketHandler, PacketSample, WallClock};
 
 use super::endpoint::ResolvedEndpoints;
-use super::filter::{FlowVerdict, PacketSubscription};
-use super::flow::protocol_name;
+use super::filter::filter_matches;
+use super::flow::{datapath_of, protocol_name};
 use super::policy_verdict::FlowPolicyVerdict;
 
 /// TCP's flags (RFC 9293, section 3.1), as tcpdump writes them.
@@ -169,6 +169,17 @@ impl TracedPacket {
         self.frame = sample.frame;
         self.ip_offset = sample.ip;
     }
+
+    /// Returns the bytes of the frame that `subscription` requests, and the frame's length before
+    /// truncation. Both exclude the outer headers unless the subscription requests those.
+    fn captured_frame(&self, subscription: &PacketSubscription) -> (&[u8], u32) {
+        let inner_start = self.ip_offset.saturating_sub(ethernet::HEADER_LEN);
+        let start = if subscription.outer { 0 } else { inner_start };
+        let frame = self.frame.get(start..).unwrap_or_default();
+        let captured = frame.len().min(subscription.bytes as usize);
+        let skipped = u32::try_from(start).unwrap_or(u32::MAX);
+        (&frame[..captured], self.frame_len.saturating_sub(skipped))
+    }
 }
 
 /// A sampled packet with its resolved endpoints and policy verdict, ready for subscribers.
@@ -186,8 +197,8 @@ impl PacketEvent<'_> {
     fn verdict(&self) -> FlowVerdict {
         match (&self.denial, self.packet.dropped) {
             (_, Some(_)) => FlowVerdict::Dropped,
-            (Some(_), None) => FlowVerdict::Refused,
-            (None, None) => FlowVerdict::Carried,
+            (Some(_), None) => FlowVerdict::Denied,
+            (None, None) => FlowVerdict::Forwarded,
         }
     }
 
@@ -200,43 +211,33 @@ impl PacketEvent<'_> {
             [&self.endpoints.source, &self.endpoints.destination],
             self.verdict(),
         );
-        (!subscription.drops || verdict != FlowVerdict::Carried)
-            && subscription.filter.matches(ends, verdict, self.reason())
+        (!subscription.drops || verdict != FlowVerdict::Forwarded)
+            && filter_matches(&subscription.filter, ends, verdict, self.reason())
     }
 
-    /// Formats the event as a line of JSON that contains up to `bytes` bytes of the frame. If
-    /// `outer` is set, those bytes include the outer headers.
-    pub(super) fn to_json_line(&self, bytes: u32, outer: bool) -> String {
-        let packet = self.packet;
-        let mut event = self.to_json();
-        if bytes > 0 {
-            let inner = packet.ip_offset.saturating_sub(ethernet::HEADER_LEN);
-            let front = if outer { 0 } else { inner };
-            let frame = packet.frame.get(front..).unwrap_or_default();
-            let known = frame.len().min(bytes as usize);
-            event["frame"] = encode_hex(&frame[..known]).into();
-            event["frame_length"] = (packet.frame_len as usize).saturating_sub(front).into();
-        }
-        format!("{event}\n")
-    }
-
-    fn to_json(&self) -> Value {
+    /// Converts the event to its form in a reply, with as much of the frame as `subscription`
+    /// requests.
+    pub(super) fn to_reply(&self, subscription: &PacketSubscription) -> PacketRecord {
         let packet = self.packet;
         let flags = FLAGS.iter().filter(|(bit, _)| packet.flags & bit != 0);
-        let policies = self.denial.as_ref().map_or(&[][..], |it| &it.policies);
-        json!({
-            "at_us": self.clock.to_unix_nanos(packet.at) / 1000,
-            "from": self.endpoints.source.to_json(),
-            "to": self.endpoints.destination.to_json(),
-            "network": self.network,
-            "protocol": protocol_name(packet.tuple.protocol),
-            "flags": (packet.tuple.protocol == TCP).then(|| flags.map(|(_, it)| it).collect::<String>()),
-            "packets": packet.packets,
-            "bytes": packet.bytes,
-            "verdict": self.verdict().name(),
-            "reason": self.reason(),
-            "policies": policies,
-            "tier": packet.datapath.name(),
-        })
+        let denial = self.denial.as_ref();
+        let captured = (subscription.bytes > 0).then(|| packet.captured_frame(subscription));
+        let (frame, frame_length) = captured.unzip();
+        PacketRecord {
+            at_us: self.clock.to_unix_nanos(packet.at) / 1000,
+            from: self.endpoints.source.to_reply(),
+            to: self.endpoints.destination.to_reply(),
+            network: self.network.to_owned(),
+            protocol: protocol_name(packet.tuple.protocol),
+            flags: (packet.tuple.protocol == TCP).then(|| flags.map(|(_, it)| it).collect()),
+            packets: packet.packets.into(),
+            bytes: packet.bytes.into(),
+            verdict: self.verdict(),
+            reason: self.reason().map(str::to_owned),
+            policies: denial.map_or_else(Vec::new, |it| it.policies.clone()),
+            datapath: datapath_of(packet.datapath),
+            frame: frame.map(encode_hex),
+            frame_length,
+        }
     }
 }

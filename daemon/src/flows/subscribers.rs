@@ -6,14 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use serde_json::json;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
+use viaduct_api::flows::{FlowVerdict, PacketSubscription, UnknownFilterName, WatchEvent};
+use viaduct_api::socket::to_json;
 use viaduct_fib::PortId;
 use viaduct_router::{
     self as router, DropSample, MAX_SAMPLE_LEN, Observer, PacketSample, SampleFilter,
 };
 
-use super::filter::{PacketSubscription, UnknownFilterName};
+use super::filter::unknown_names;
 use super::packet::{PacketEvent, TracedPacket};
 use crate::ipcache::IpCache;
 
@@ -46,20 +47,30 @@ struct PacketSubscriber {
 }
 
 impl PacketSubscriber {
+    /// Queues an event as one line of JSON. Returns `false` if the subscriber's queue is full or
+    /// the subscriber has disconnected.
+    fn try_send(&self, event: &WatchEvent) -> bool {
+        self.lines.try_send(format!("{}\n", to_json(event))).is_ok()
+    }
+
+    /// Returns whether the subscription excludes forwarded packets.
+    fn wants_only_drops(&self) -> bool {
+        let verdict = self.subscription.filter.verdict;
+        self.subscription.drops || verdict.is_some_and(|it| it != FlowVerdict::Forwarded)
+    }
+
     /// Sends the subscriber two kinds of notice: that packet sampling has started, and how many
     /// packets were lost. Each notice is sent only if it is due and the subscriber's queue has
     /// room.
     fn send_notices(&mut self) {
         if self.in_filter && !self.start_sent {
-            let line = json!({ "watching": true, "unknown": self.unknown });
-            let line = format!("{line}\n");
-            self.start_sent = self.lines.try_send(line).is_ok();
+            self.start_sent = self.try_send(&WatchEvent::Started {
+                watching: true,
+                unknown: self.unknown.clone(),
+            });
         }
-        if self.lost > 0 {
-            let line = format!("{}\n", json!({ "lost": self.lost }));
-            if self.lines.try_send(line).is_ok() {
-                self.lost = 0;
-            }
+        if self.lost > 0 && self.try_send(&WatchEvent::Lost { lost: self.lost }) {
+            self.lost = 0;
         }
     }
 
@@ -68,9 +79,9 @@ impl PacketSubscriber {
             return;
         }
         self.send_notices();
-        let line = event.to_json_line(self.subscription.bytes, self.subscription.outer);
+        let packet = Box::new(event.to_reply(&self.subscription));
         // A disconnected subscriber is removed on the next filter update.
-        if self.lines.try_send(line).is_err() {
+        if !self.try_send(&WatchEvent::Packet(packet)) {
             self.lost += 1;
         }
     }
@@ -79,25 +90,25 @@ impl PacketSubscriber {
     fn refresh(&mut self, ipcache: &IpCache) {
         if self.addresses.0 != Some(ipcache.version) {
             self.addresses = (Some(ipcache.version), self.filter_addresses(ipcache));
-            self.unknown = self.subscription.filter.unknown_names(ipcache);
+            self.unknown = unknown_names(&self.subscription.filter, ipcache);
         }
     }
 
     fn filter_addresses(&self, ipcache: &IpCache) -> Vec<IpAddr> {
-        match (
-            &self.subscription.filter.pod,
-            self.subscription.filter.peer_address(),
-        ) {
-            (Some(pod), _) => {
-                let mut addresses = ipcache.addresses(pod);
-                if addresses.is_empty() {
-                    // The pod may appear later. Until then, match nothing.
-                    addresses.push(NO_MATCH_ADDRESS);
-                }
-                addresses
-            }
-            (None, address) => address.into_iter().collect(),
+        let filter = &self.subscription.filter;
+        let Some(pod) = &filter.pod else {
+            let peer = filter
+                .peer
+                .as_deref()
+                .and_then(|it| it.parse::<IpAddr>().ok());
+            return peer.into_iter().collect();
+        };
+        let mut addresses = ipcache.addresses(pod);
+        if addresses.is_empty() {
+            // The pod may appear later. Until then, match nothing.
+            addresses.push(NO_MATCH_ADDRESS);
         }
+        addresses
     }
 }
 
@@ -159,9 +170,7 @@ impl PacketSubscribers {
         };
         addresses.sort_unstable();
         addresses.dedup();
-        let of_drops = |it: &PacketSubscriber| {
-            it.subscription.bytes == 0 && it.subscription.wants_only_drops()
-        };
+        let of_drops = |it: &PacketSubscriber| it.subscription.bytes == 0 && it.wants_only_drops();
         let bytes = clients.iter().map(|it| it.subscription.bytes).max();
         Some(SampleFilter {
             addresses,
@@ -285,9 +294,9 @@ impl PacketTracer {
         while self.held.front().is_some_and(is_due)
             && let Some((_, packet)) = self.held.pop_front()
         {
-            to_event(&packet, &mut |told| {
+            to_event(&packet, &mut |event| {
                 for client in self.subscribers.lock().iter_mut() {
-                    client.send_event(told);
+                    client.send_event(event);
                 }
             });
         }

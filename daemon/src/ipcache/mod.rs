@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ahash::{HashMap, HashSet};
-use serde_json::{Value, json};
 use viaduct_agent::{AgentStatus, PortState};
 use viaduct_fib::changes;
 use viaduct_model::{Cluster, ObjectName};
@@ -62,14 +61,6 @@ pub(crate) struct AddressOwner {
     /// The name of the pod's port, if the pod is local.
     pub(crate) port: Option<Arc<str>>,
     pub(crate) node: Option<Arc<str>>,
-}
-
-impl AddressOwner {
-    /// Returns the owner and `address` as JSON.
-    pub(crate) fn to_json(&self, address: IpAddr) -> Value {
-        let pod = self.pod.as_ref().map(ToString::to_string);
-        json!({ "address": address, "pod": pod, "port": self.port.as_deref(), "node": self.node.as_deref() })
-    }
 }
 
 /// Returns whether `named`, given as `NAME` or `NAMESPACE/NAME`, matches the pod.

@@ -1,0 +1,366 @@
+//! The requests and replies of `viaduct flows`, `viaduct trace` and `viaduct capture`.
+
+use std::fmt;
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// The verdict on a packet or flow. `Display` gives the term shown to users.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FlowVerdict {
+    /// Forwarded.
+    #[serde(rename = "carried")]
+    Forwarded,
+    /// Dropped by the datapath.
+    Dropped,
+    /// Denied by a network policy.
+    #[serde(rename = "refused")]
+    Denied,
+    /// A verdict that this version does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl fmt::Display for FlowVerdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Forwarded => "forwarded",
+            Self::Dropped => "dropped",
+            Self::Denied => "denied",
+            Self::Unknown => "unknown",
+        })
+    }
+}
+
+/// The datapath that handled a packet. `Display` gives the term shown to users.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Datapath {
+    /// The eBPF programs.
+    #[serde(rename = "hooks")]
+    FastPath,
+    /// The userspace workers.
+    Workers,
+    /// The kernel's network stack.
+    Kernel,
+    /// A datapath that this version does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl fmt::Display for Datapath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::FastPath => "fast path",
+            Self::Workers => "workers",
+            Self::Kernel => "kernel",
+            Self::Unknown => "unknown",
+        })
+    }
+}
+
+/// Selects the flows or packets that match all given conditions. `None` matches everything.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FlowFilter {
+    /// The pod at one end: `NAMESPACE/NAME`, `NAME`, or a name from `viaduct ports`.
+    pub pod: Option<String>,
+    /// The namespace of the pod at one end.
+    pub namespace: Option<String>,
+    /// A Service that has either end as a frontend or backend: `NAMESPACE/NAME` or `NAME`.
+    pub service: Option<String>,
+    /// The address, prefix, pod or node at the end opposite to `pod` and `namespace`.
+    pub peer: Option<String>,
+    /// The verdict. A request with an unknown verdict is rejected.
+    #[serde(deserialize_with = "known_verdict")]
+    pub verdict: Option<FlowVerdict>,
+    /// The drop reason, as named by `viaduct drops`.
+    pub reason: Option<String>,
+}
+
+fn known_verdict<'de, D: Deserializer<'de>>(input: D) -> Result<Option<FlowVerdict>, D::Error> {
+    match Option::<FlowVerdict>::deserialize(input)? {
+        Some(FlowVerdict::Unknown) => Err(D::Error::custom(
+            "unknown verdict, expected one of `carried`, `dropped`, `refused`",
+        )),
+        verdict => Ok(verdict),
+    }
+}
+
+/// A field of [`FlowFilter`] that holds a name. `Display` gives the kind of object that it names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FilterField {
+    /// [`FlowFilter::pod`].
+    Pod,
+    /// [`FlowFilter::namespace`].
+    Namespace,
+    /// [`FlowFilter::service`].
+    Service,
+    /// [`FlowFilter::peer`].
+    Peer,
+    /// A field that this version does not know.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+impl fmt::Display for FilterField {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Pod => "pod",
+            Self::Namespace => "namespace",
+            Self::Service => "service",
+            Self::Peer => "pod or node",
+            Self::Other => "name",
+        })
+    }
+}
+
+/// A name in a filter that matches no pod, namespace, Service or node known to the agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UnknownFilterName {
+    /// The filter field that contains the name.
+    pub kind: FilterField,
+    /// The name as the client gave it.
+    pub name: String,
+}
+
+/// A `viaduct flows` request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FlowQuery {
+    /// The conditions that a flow must match.
+    pub filter: FlowFilter,
+    /// The [`Flows::poll_number`] of an earlier reply, to select only the flows that have had
+    /// packets since. 0 selects all flows.
+    pub after: u64,
+}
+
+/// The reply to `viaduct flows`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Flows {
+    /// The matching flows of the last five minutes, ordered by the time of their last packet.
+    pub flows: Vec<FlowRecord>,
+    /// The sequence number of the agent's latest poll of the eBPF flow counters.
+    #[serde(rename = "reading")]
+    pub poll_number: u64,
+    /// The number of flows evicted from the full flow table since the agent started.
+    #[serde(rename = "forgotten")]
+    pub evicted: u64,
+    /// The number of clients, such as `viaduct trace`, that are subscribed to packets.
+    #[serde(rename = "watching")]
+    pub subscribers: usize,
+    /// The filter's unknown names. Reported only if no flow matches and [`FlowQuery::after`] is 0.
+    pub unknown: Vec<UnknownFilterName>,
+}
+
+/// The traffic between two endpoints, in both directions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FlowRecord {
+    /// The node that saw the flow. Set only in the cluster-wide list of `kubectl viaduct flows`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// The initiator.
+    pub from: FlowEnd,
+    /// The responder.
+    pub to: FlowEnd,
+    /// The name of the overlay network.
+    pub network: String,
+    /// The name of the IP protocol, such as `tcp`, or its number if it is not a common one.
+    pub protocol: String,
+    /// The number of packets that the initiator sent. A GRO or GSO packet counts once per segment.
+    pub packets: u64,
+    /// The total IP length of the initiator's packets, in bytes.
+    pub bytes: u64,
+    /// The number of packets that the responder sent.
+    #[serde(rename = "answer_packets")]
+    pub reply_packets: u64,
+    /// The total IP length of the responder's packets, in bytes.
+    #[serde(rename = "answer_bytes")]
+    pub reply_bytes: u64,
+    /// The round-trip time of the TCP handshake in microseconds, or `None` if none was seen.
+    pub round_trip_us: Option<u64>,
+    /// The verdict on the flow as a whole.
+    pub verdict: FlowVerdict,
+    /// The reason why packets were dropped or passed to the kernel, if there is one.
+    pub reason: Option<String>,
+    /// The number of packets known to have been dropped, in both directions.
+    pub dropped: u64,
+    /// The names of the network policies that decided the verdict.
+    pub policies: Vec<String>,
+    /// The datapath that handled the initiator's last packet, or else the responder's.
+    #[serde(rename = "tier")]
+    pub datapath: Datapath,
+    /// The time of the first packet, in milliseconds since the Unix epoch.
+    #[serde(rename = "began_ms")]
+    pub first_ms: u64,
+    /// The time of the last packet, in milliseconds since the Unix epoch.
+    pub last_ms: u64,
+    /// The time since the last packet, in seconds.
+    pub idle_s: u64,
+    /// Whether both ends sent a TCP FIN, or either end sent a RST.
+    pub closed: bool,
+}
+
+/// One end of a flow or packet, with the objects that its address resolves to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FlowEnd {
+    /// The IP address.
+    pub address: String,
+    /// The transport port, or `None` if the protocol has none.
+    pub port: Option<u16>,
+    /// The pod as `NAMESPACE/NAME`, or `None` if the end is not a known pod.
+    pub pod: Option<String>,
+    /// The namespace of `pod`.
+    pub namespace: Option<String>,
+    /// The name of the pod interface in `viaduct ports`, or `None` if the end is not a local pod.
+    #[serde(rename = "name")]
+    pub interface: Option<String>,
+    /// The node that the end is on, or `None` if it is on no known node.
+    pub node: Option<String>,
+    /// The Service ports that have this address and port as a frontend or backend.
+    pub services: Vec<String>,
+    /// Whether the sender does not own `address`. The pod, interface and node then name the real
+    /// sender.
+    #[serde(rename = "forged")]
+    pub spoofed: bool,
+}
+
+/// A request for a live stream of packets. The agent replies with one [`WatchEvent`] per line.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PacketSubscription {
+    /// The conditions that a packet must match.
+    pub filter: FlowFilter,
+    /// Whether to send only dropped and denied packets.
+    pub drops: bool,
+    /// The number of bytes to capture from each packet.
+    pub bytes: u32,
+    /// Whether captured bytes include the outer headers.
+    pub outer: bool,
+}
+
+/// One line of the reply to a [`PacketSubscription`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum WatchEvent {
+    /// The agent rejected the request.
+    Error {
+        /// The reason.
+        error: String,
+    },
+    /// Packet sampling has started.
+    Started {
+        /// Always `true`. The field identifies this kind of line.
+        watching: bool,
+        /// The filter's unknown names.
+        #[serde(default)]
+        unknown: Vec<UnknownFilterName>,
+    },
+    /// Packets were omitted, because the agent or the client could not keep up.
+    Lost {
+        /// The number of packets omitted since the last such line.
+        lost: u64,
+    },
+    /// A packet matched the filter.
+    // Any object decodes as a packet, so this variant has to be the last.
+    Packet(Box<PacketRecord>),
+}
+
+/// A sampled packet and its verdict.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PacketRecord {
+    /// The time of the sample, in microseconds since the Unix epoch.
+    pub at_us: u64,
+    /// The source.
+    pub from: FlowEnd,
+    /// The destination.
+    pub to: FlowEnd,
+    /// The name of the overlay network.
+    pub network: String,
+    /// The name of the IP protocol, such as `tcp`, or its number if it is not a common one.
+    pub protocol: String,
+    /// The TCP flags as tcpdump writes them, or `None` if the packet is not TCP.
+    pub flags: Option<String>,
+    /// The number of packets on the wire. It is more than 1 for a GRO or GSO packet.
+    pub packets: u64,
+    /// The total IP length of those packets, in bytes.
+    pub bytes: u64,
+    /// The verdict on the packet.
+    pub verdict: FlowVerdict,
+    /// The reason why the packet was dropped or passed to the kernel, if there is one.
+    pub reason: Option<String>,
+    /// The names of the network policies that denied the packet.
+    pub policies: Vec<String>,
+    /// The datapath that decided the verdict.
+    #[serde(rename = "tier")]
+    pub datapath: Datapath,
+    /// The captured bytes in hexadecimal, starting at the Ethernet header. `None` if
+    /// [`PacketSubscription::bytes`] is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub frame: Option<String>,
+    /// The length of the frame before truncation, in bytes. `None` if `frame` is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub frame_length: Option<u32>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_str, to_string};
+
+    use super::*;
+
+    #[test]
+    fn only_replies_may_hold_an_unknown_verdict() {
+        let text = r#"{"verdict":"audited"}"#;
+        assert!(from_str::<FlowFilter>(text).is_err());
+        let flow: FlowRecord = from_str(text).expect("a flow");
+        assert_eq!(flow.verdict, FlowVerdict::Unknown);
+        for (text, verdict) in [
+            ("{}", None),
+            (r#"{"verdict":null}"#, None),
+            (r#"{"verdict":"refused"}"#, Some(FlowVerdict::Denied)),
+        ] {
+            let filter: FlowFilter = from_str(text).expect("a filter");
+            assert_eq!(filter.verdict, verdict, "{text}");
+        }
+    }
+
+    #[test]
+    fn verdicts_and_datapaths_keep_their_json_names() {
+        let verdicts = [
+            FlowVerdict::Forwarded,
+            FlowVerdict::Dropped,
+            FlowVerdict::Denied,
+        ];
+        let datapaths = [Datapath::FastPath, Datapath::Workers, Datapath::Kernel];
+        assert_eq!(
+            to_string(&(verdicts, datapaths)).expect("JSON"),
+            r#"[["carried","dropped","refused"],["hooks","workers","kernel"]]"#
+        );
+    }
+
+    #[test]
+    fn each_kind_of_line_decodes_as_itself() {
+        for event in [
+            WatchEvent::Error { error: "no".into() },
+            WatchEvent::Started {
+                watching: true,
+                unknown: Vec::new(),
+            },
+            WatchEvent::Lost { lost: 3 },
+            WatchEvent::Packet(Box::default()),
+        ] {
+            let line = to_string(&event).expect("JSON");
+            assert_eq!(from_str::<WatchEvent>(&line).expect("an event"), event);
+        }
+    }
+}
