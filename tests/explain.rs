@@ -10,7 +10,11 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use viaduct_api::drops::{DropVerdict, Drops};
+use viaduct_api::explain::{ExplainedDatapath, Explanation, LbMechanism, PacketVerdict, StepKind};
+use viaduct_api::ports::{PortState, Ports};
+use viaduct_api::status::Status;
 use viaduct_encap::checksum;
 
 use crate::common::{
@@ -108,10 +112,15 @@ fn deny_all_ingress(app: &str) -> String {
 }
 
 /// Runs `explain --json` with these arguments, and returns its report.
-fn explain(agent: &TestAgent, args: &str) -> Value {
-    let (done, said) = agent.command(&format!("explain --json {args}"));
-    assert!(done, "{args}: {said}");
-    serde_json::from_str(&said).expect("JSON")
+pub(crate) fn explain(agent: &TestAgent, args: &str) -> Explanation {
+    let (done, output) = agent.command(&format!("explain --json {args}"));
+    assert!(done, "{args}: {output}");
+    serde_json::from_str(&output).expect("JSON")
+}
+
+/// Sends a request line to the agent, and decodes the reply.
+fn query<T: DeserializeOwned>(agent: &TestAgent, request: &str) -> T {
+    serde_json::from_value(agent.query(request)).expect(request)
 }
 
 /// Returns the output of `tcpdump -xx` for a frame.
@@ -132,15 +141,14 @@ fn dump(frame: &[u8]) -> String {
 }
 
 /// Runs an `explain` command that must fail, and returns its error.
-fn explain_error(agent: &TestAgent, args: &str) -> String {
-    let (done, said) = agent.command(&format!("explain {args}"));
-    assert!(!done, "{args}: {said}");
-    said
+pub(crate) fn explain_error(agent: &TestAgent, args: &str) -> String {
+    let (done, output) = agent.command(&format!("explain {args}"));
+    assert!(!done, "{args}: {output}");
+    output
 }
 
 /// Decodes a hex frame from an `explain` report.
-fn bytes(hex: &Value) -> Vec<u8> {
-    let hex = hex.as_str().expect("a frame");
+fn bytes(hex: &str) -> Vec<u8> {
     let pairs = (0..hex.len()).step_by(2);
     let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("two digits");
     pairs.map(byte).collect()
@@ -164,30 +172,26 @@ fn patch_ip_header(frame: &[u8], at: usize, to: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Sends a frame from a pod.
-fn send(from: &Namespace, frame: &Value) {
+/// Sends the frame that `report` explains from a pod.
+fn send(from: &Namespace, report: &Explanation) {
     let script = "import socket, sys; s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW); \
                   s.bind(('eth0', 0)); s.send(bytes.fromhex(sys.argv[1]))";
-    let frame = frame.as_str().expect("a frame");
+    let frame = report.frame.as_deref().expect("a frame");
     run_ok(from.command(PYTHON).args(["-c", script, frame]));
 }
 
 /// Returns a port's counters: the packets received by the fast path and by the workers, and the
 /// packets that the workers dropped or punted, by reason.
 fn counts(agent: &TestAgent, port: &str) -> BTreeMap<String, u64> {
-    let ports = agent.query("ports");
-    let mut ports = ports["ports"].as_array().expect("ports").iter();
-    let it = ports.find(|it| it["name"] == port).expect("the port");
-    let number = |value: &Value| value.as_u64().expect("a number");
+    let Ports { ports } = query(agent, "ports");
+    let it = ports.iter().find(|it| it.name == port).expect("the port");
     let mut counts = BTreeMap::from([
-        ("hooks".to_owned(), number(&it["hooks"]["rx_packets"])),
-        ("worker".to_owned(), number(&it["rx_packets"])),
+        ("fast path".to_owned(), it.fast_path.forwarded.rx_packets),
+        ("worker".to_owned(), it.workers.rx_packets),
     ]);
-    let drops = agent.query("drops");
-    for row in drops["drops"].as_array().expect("drops") {
-        if row["port"] == port && (row["fate"] == "dropped" || row["fate"] == "punted") {
-            let reason = row["reason"].as_str().expect("a reason");
-            counts.insert(reason.to_owned(), number(&row["packets"]));
+    for row in query::<Drops>(agent, "drops").drops {
+        if row.port == port && matches!(row.verdict, DropVerdict::Dropped | DropVerdict::Punted) {
+            counts.insert(row.reason, row.packets);
         }
     }
     counts
@@ -207,22 +211,23 @@ fn stable_counts(agent: &TestAgent, port: &str) -> BTreeMap<String, u64> {
 
 /// Sends the frame that the `viaduct explain` result `report` describes from a pod. Asserts that
 /// the predicted datapath handles the frame, and counts the frame under the predicted reason.
-fn assert_prediction(agent: &TestAgent, pod: &Pod, report: &Value) {
-    let passed = || agent.query("status")["xdp"]["passed"].as_u64();
+fn assert_prediction(agent: &TestAgent, pod: &Pod, report: &Explanation) {
+    let passed = || query::<Status>(agent, "status").bpf_verdicts.passed;
     let (mut expected, before) = (counts(agent, &pod.interface), passed());
-    let tier = report["tier"].as_str().expect("a tier");
-    if tier != "kernel" {
-        *expected.entry(tier.to_owned()).or_default() += 1;
+    let counters = match report.datapath {
+        ExplainedDatapath::FastPath => [Some("fast path"), None],
+        ExplainedDatapath::Worker => [Some("worker"), report.reason.as_deref()],
+        ExplainedDatapath::Kernel => [None, None],
+    };
+    for counter in counters.into_iter().flatten() {
+        *expected.entry(counter.to_owned()).or_default() += 1;
     }
-    if let (Some(reason), "worker") = (report["reason"].as_str(), tier) {
-        *expected.entry(reason.to_owned()).or_default() += 1;
-    }
-    send(&pod.namespace, &report["frame"]);
-    if tier == "kernel" {
+    send(&pod.namespace, report);
+    if report.datapath == ExplainedDatapath::Kernel {
         wait_for("the kernel to get it", || passed() > before);
     }
     let mut now = BTreeMap::new();
-    wait_for(&format!("{expected:?} after {report:#}"), || {
+    wait_for(&format!("{expected:?} after {report:#?}"), || {
         now = counts(agent, &pod.interface);
         now == expected
     });
@@ -234,10 +239,10 @@ fn is_captured(
     bed: &Testbed,
     at: (&Namespace, &str),
     other: (&Namespace, &str),
-    report: &Value,
+    report: &Explanation,
     work: impl FnOnce(),
 ) -> bool {
-    let sent = bytes(&report["sent"][0]);
+    let sent = bytes(&report.sent[0]);
     let has_frame = |file: &Path| {
         let file = fs::read(file).expect("a capture");
         file.windows(sent.len()).any(|part| part == sent)
@@ -246,14 +251,14 @@ fn is_captured(
         work();
         // A worker may forward the frame after `work` has returned.
         let running = bed.directory.path().join("capture.pcap");
-        wait_for(&format!("the frame of {report:#}"), || has_frame(&running));
+        wait_for(&format!("the frame of {report:#?}"), || has_frame(&running));
     }))
 }
 
-fn assert_verdict(report: &Value, verdict: &str, reason: Option<&str>) {
-    assert_eq!(report["verdict"], verdict, "{report:#}");
-    assert_eq!(report["reason"], json!(reason), "{report:#}");
-    assert_eq!(report["advice"].is_string(), reason.is_some(), "{report:#}");
+fn assert_verdict(report: &Explanation, verdict: PacketVerdict, reason: Option<&str>) {
+    assert_eq!(report.verdict, verdict, "{report:#?}");
+    assert_eq!(report.reason.as_deref(), reason, "{report:#?}");
+    assert_eq!(report.advice.is_some(), reason.is_some(), "{report:#?}");
 }
 
 #[test]
@@ -267,48 +272,50 @@ fn explain_predicts_actual_forwarding() {
     let to = |to: &str| format!("--from shop/web --to {to} --proto udp --dport 7777");
 
     let there = explain(router, &to("shop/far"));
-    assert_verdict(&there, "sent", None);
-    assert_eq!(there["to"]["node"], cluster.bed.node_name(2), "{there:#}");
-    assert_eq!(there["route"]["prefix"], "10.244.2.0/24", "{there:#}");
+    assert_verdict(&there, PacketVerdict::Sent, None);
+    let to_node = there.to.clone().and_then(|it| it.node);
+    assert_eq!(to_node, Some(cluster.bed.node_name(2)), "{there:#?}");
+    let prefix = there.route.as_ref().map(|it| it.prefix.as_str());
+    assert_eq!(prefix, Some("10.244.2.0/24"), "{there:#?}");
     let here = explain(router, &to(&db.v4()));
-    assert_verdict(&here, "delivered", None);
+    assert_verdict(&here, PacketVerdict::Delivered, None);
     let nowhere = explain(router, &to("10.244.77.2"));
-    assert_verdict(&nowhere, "kernel", Some("no-route"));
+    assert_verdict(&nowhere, PacketVerdict::Kernel, Some("no-route"));
     let outside = explain(router, &to("198.51.100.1"));
-    assert_verdict(&outside, "kernel", None);
-    assert_eq!(outside["tier"], "kernel", "{outside:#}");
+    assert_verdict(&outside, PacketVerdict::Kernel, None);
+    assert_eq!(outside.datapath, ExplainedDatapath::Kernel, "{outside:#?}");
 
-    let frame = bytes(&there["frame"]);
+    let frame = bytes(there.frame.as_deref().expect("a frame"));
     let of_frame =
         |frame: &[u8]| explain(router, &format!("--port shop/web --frame {}", hex(frame)));
-    assert_eq!(of_frame(&frame)["sent"], there["sent"]);
-    let forged = of_frame(&patch_ip_header(&frame, SOURCE, &[10, 244, 1, 99]));
-    assert_verdict(&forged, "dropped", Some("spoofed-source"));
+    assert_eq!(of_frame(&frame).sent, there.sent);
+    let spoofed = of_frame(&patch_ip_header(&frame, SOURCE, &[10, 244, 1, 99]));
+    assert_verdict(&spoofed, PacketVerdict::Dropped, Some("spoofed-source"));
     let last_hop = of_frame(&patch_ip_header(&frame, TTL, &[1]));
-    assert_verdict(&last_hop, "dropped", Some("hop-limit-exceeded"));
-    assert!(last_hop["answer"].is_string(), "{last_hop:#}");
-    let long = explain(router, &format!("{} --size 1460", to("shop/far")));
-    assert_verdict(&long, "dropped", Some("too-big"));
-    let steps = long["steps"].as_array().expect("steps");
-    let last = steps.last().expect("one");
-    assert_eq!(
-        (&last["step"], &last["ok"]),
-        (&json!("size"), &json!(false))
+    assert_verdict(
+        &last_hop,
+        PacketVerdict::Dropped,
+        Some("hop-limit-exceeded"),
     );
+    assert!(last_hop.icmp_error.is_some(), "{last_hop:#?}");
+    let long = explain(router, &format!("{} --size 1460", to("shop/far")));
+    assert_verdict(&long, PacketVerdict::Dropped, Some("too-big"));
+    let last = long.steps.last().expect("a step");
+    assert_eq!((last.kind, last.ok), (StepKind::Size, false));
 
     // Pass the frame as a user would paste it from tcpdump.
     let mut command = Command::new(env!("CARGO_BIN_EXE_viaduct"));
     command.args(["explain", "--json", "--port", "shop/web", "--frame"]);
     command.arg(dump(&frame)).args(["--node", &router.name]);
     let pasted = run_ok(command.arg("--directory").arg(&router.directory));
-    let pasted: Value = serde_json::from_str(&pasted).expect("JSON");
-    assert_eq!(pasted["sent"], there["sent"]);
+    let pasted: Explanation = serde_json::from_str(&pasted).expect("JSON");
+    assert_eq!(pasted.sent, there.sent);
 
     // Explaining neither sends nor counts any packet.
     assert_eq!(counts(router, "veth-web"), before);
 
-    for said in [&there, &here, &nowhere, &outside, &forged, &last_hop] {
-        assert_prediction(router, web, said);
+    for report in [&there, &here, &nowhere, &outside, &spoofed, &last_hop] {
+        assert_prediction(router, web, report);
     }
     // The fast path leaves a pod's packets to the workers while the FIB picks up the new MTU.
     node.namespace.run("ip link set veth-web mtu 1500");
@@ -322,10 +329,10 @@ fn explain_predicts_actual_forwarding() {
             (&node.namespace, "eth0"),
             &there,
             || {
-                send(&web.namespace, &there["frame"]);
+                send(&web.namespace, &there);
             }
         ),
-        "{there:#}"
+        "{there:#?}"
     );
     let at_db = (&db.namespace, "eth0");
     assert!(
@@ -335,19 +342,20 @@ fn explain_predicts_actual_forwarding() {
             (&node.namespace, "veth-db"),
             &here,
             || {
-                send(&web.namespace, &here["frame"]);
+                send(&web.namespace, &here);
             }
         ),
-        "{here:#}"
+        "{here:#?}"
     );
 
     // The other node explains the packet's arrival, and rejects a query about traffic that does not
     // pass through it.
     let other = &cluster.agents[1];
     let arrives = explain(other, &format!("--from {} --to shop/far", web.v4()));
-    assert_verdict(&arrives, "delivered", None);
-    assert_eq!(arrives["from"]["pod"], "shop/web", "{arrives:#}");
-    assert_eq!(arrives["tier"], there["tier"], "{arrives:#}");
+    assert_verdict(&arrives, PacketVerdict::Delivered, None);
+    let sender = arrives.from.as_ref().and_then(|it| it.pod.as_deref());
+    assert_eq!(sender, Some("shop/web"), "{arrives:#?}");
+    assert_eq!(arrives.datapath, there.datapath, "{arrives:#?}");
     let why = explain_error(other, "--from shop/web --to shop/db");
     let first = cluster.bed.node_name(1);
     assert!(why.contains(&format!("run this on node {first}")), "{why}");
@@ -363,14 +371,15 @@ fn policies_and_services_are_explained() {
 
     // No container runtime added this pod, so it has no socket load balancing.
     let service = explain(router, "--from shop/web --to shop/front");
-    assert_verdict(&service, "sent", None);
+    assert_verdict(&service, PacketVerdict::Sent, None);
     let backend = format!("{}:8080", far.v4());
-    assert_eq!(service["service"]["backend"], backend, "{service:#}");
-    assert_eq!(service["service"]["translated_by"], "kernel", "{service:#}");
-    assert_eq!(service["tier"], "kernel", "{service:#}");
+    let decision = service.service.clone().expect("a Service");
+    assert_eq!(decision.backend, Some(backend), "{service:#?}");
+    assert_eq!(decision.mechanism, LbMechanism::Dnat, "{service:#?}");
+    assert_eq!(service.datapath, ExplainedDatapath::Kernel, "{service:#?}");
     for name in ["front.shop", "front.shop.svc.cluster.local."] {
         let by_dns = explain(router, &format!("--from shop/web --to {name}"));
-        assert_eq!(by_dns["service"], service["service"], "{name}");
+        assert_eq!(by_dns.service, service.service, "{name}");
     }
     let before = stable_counts(router, "veth-web");
     assert!(probe_addresses(&web.namespace, "10.96.0.10", 80).is_some());
@@ -386,48 +395,48 @@ fn policies_and_services_are_explained() {
         ),
         ("--to front --proto icmp", "only on its ports"),
     ] {
-        let said = explain_error(router, &format!("--from web {words}"));
-        assert!(said.contains(why), "{said}");
+        let output = explain_error(router, &format!("--from web {words}"));
+        assert!(output.contains(why), "{output}");
     }
 
     // A container uses socket load balancing, and connects straight to the backend.
     let runtime = Runtime::new(router);
     let added = runtime.add(&container);
     let address = addresses(&added).remove(0);
-    let mut by_socket = Value::Null;
+    let mut by_socket = Explanation::default();
     wait_for("the container's sockets to be served", || {
         by_socket = explain(router, &format!("--from {address} --to 10.96.0.10"));
-        by_socket["service"]["translated_by"] == "socket"
+        by_socket.service.as_ref().map(|it| it.mechanism) == Some(LbMechanism::Socket)
     });
     let direct = explain(
         router,
         &format!("--from {address} --to {} --dport 8080", far.v4()),
     );
-    assert_eq!(by_socket["sent"], direct["sent"]);
-    assert_eq!(by_socket["tier"], direct["tier"]);
+    assert_eq!(by_socket.sent, direct.sent);
+    assert_eq!(by_socket.datapath, direct.datapath);
     runtime.del(&container);
 
     cluster.bed.manifest("policy.yaml", &deny_all_ingress("db"));
     wait_for("the policy to hold", || {
-        let ports = router.query("ports");
-        let mut ports = ports["ports"].as_array().expect("ports").iter();
-        ports.any(|it| it["name"] == "veth-db" && it["state"] == "kernel")
+        let Ports { ports } = query(router, "ports");
+        ports
+            .iter()
+            .any(|it| it.name == "veth-db" && it.state == PortState::Kernel)
     });
     let closed = explain(router, "--from web --to db --dport 8080");
-    assert_verdict(&closed, "refused", None);
-    assert_eq!(closed["tier"], "kernel", "{closed:#}");
+    assert_verdict(&closed, PacketVerdict::Refused, None);
+    assert_eq!(closed.datapath, ExplainedDatapath::Kernel, "{closed:#?}");
     let refusals = || {
-        let drops = router.query("drops");
-        let rows = drops["drops"].as_array().expect("drops").iter();
-        let rows = rows.filter(|it| it["fate"] == "policy" && it["port"] == "veth-db");
-        rows.filter_map(|it| it["packets"].as_u64()).sum::<u64>()
+        let rows = query::<Drops>(router, "drops").drops.into_iter();
+        let rows = rows.filter(|it| it.verdict == DropVerdict::Policy && it.port == "veth-db");
+        rows.map(|it| it.packets).sum::<u64>()
     };
     let before = refusals();
     assert_prediction(router, web, &closed);
     wait_for("the refusal to be counted", || refusals() > before);
     let (_, text) = router.command("explain --from web --to db --dport 8080");
     let by_port = explain(router, "--from web --to db --port 5432");
-    assert_eq!(by_port["port"], 5432, "{by_port:#}");
+    assert_eq!(by_port.port, Some(5432), "{by_port:#?}");
     assert!(text.starts_with("denied: shop/web ("), "{text}");
     assert!(text.contains("shop/closed does not allow it"), "{text}");
 
@@ -436,22 +445,26 @@ fn policies_and_services_are_explained() {
         .bed
         .manifest("policy.yaml", &deny_all_ingress("far"));
     let words = "--from web --to far --dport 8080";
-    let mut arriving = Value::Null;
+    let mut arriving = Explanation::default();
     wait_for("the other node to refuse it", || {
         arriving = explain(other, words);
-        arriving["verdict"] == "refused"
+        arriving.verdict == PacketVerdict::Refused
     });
-    let mut leaving = Value::Null;
+    let mut leaving = Explanation::default();
     wait_for("this node to know", || {
         leaving = explain(router, words);
-        leaving["refused_by"].is_string()
+        leaving.denied_by.is_some()
     });
-    assert_verdict(&leaving, "sent", None);
-    assert_eq!(leaving["refused_by"], other.name, "{leaving:#}");
+    assert_verdict(&leaving, PacketVerdict::Sent, None);
+    assert_eq!(
+        leaving.denied_by.as_ref(),
+        Some(&other.name),
+        "{leaving:#?}"
+    );
 
     let host = &cluster.nodes[0].namespace;
     host.run("ip link set veth-web down");
     wait_for("the pod's port to be down", || {
-        explain(router, words)["verdict"] == "kernel"
+        explain(router, words).verdict == PacketVerdict::Kernel
     });
 }

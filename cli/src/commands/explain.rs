@@ -2,9 +2,10 @@
 
 use anyhow::{Context as _, bail};
 use clap::ValueEnum as _;
-use serde_json::json;
-use viaduct_api::ingress::{HttpRequest, SOCKET_DIRECTORY};
-use viaduct_daemon::explain::{ExplainRequest, ProbeProtocol, parse_hex};
+use viaduct_api::explain::{ExplainRequest, ProbeProtocol};
+use viaduct_api::ingress::{HttpRequest, IngressRequest, SOCKET_DIRECTORY};
+use viaduct_api::request::Request;
+use viaduct_daemon::explain::parse_hex;
 use viaduct_gossip::encode_hex;
 
 use super::UsageError;
@@ -83,12 +84,12 @@ impl ExplainArgs {
         let (Some(from), Some(to)) = (&self.from, &self.to) else {
             bail!("--frame and --url work on one node only: run `viaduct explain` there");
         };
-        let spoken = self.spoken.to_possible_value();
-        let spoken = spoken.context("this protocol has no name")?;
+        let protocol = self.spoken.to_possible_value();
+        let protocol = protocol.context("this protocol has no name")?;
         let mut args = vec![
             format!("--from={from}"),
             format!("--to={to}"),
-            format!("--proto={}", spoken.get_name()),
+            format!("--proto={}", protocol.get_name()),
         ];
         if self.spoken != ProtocolArg::Icmp {
             args.push(format!("--sport={}", self.source_port));
@@ -102,16 +103,15 @@ impl ExplainArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
         if let Some(url) = self.url {
             let headers = self.headers.iter().map(|it| parse_header(it));
-            let question = HttpRequest {
+            let request = IngressRequest::Explain(HttpRequest {
                 url,
                 method: self.method,
                 headers: headers.collect::<anyhow::Result<_>>()?,
-            };
-            let ask = self.ask.in_subdirectory(SOCKET_DIRECTORY);
-            let request = format!("explain {}", json!(question));
-            return client::show(&request, &ask, output::explained_url_text);
+            });
+            let proxy = self.ask.in_subdirectory(SOCKET_DIRECTORY);
+            return client::show(&request, &proxy, output::explained_url_text);
         }
-        let question = match (&self.frame, &self.port) {
+        let request = match (&self.frame, &self.port) {
             (Some(frame), Some(port)) => ExplainRequest::Frame {
                 // Re-encode as plain hex, which is shorter than `tcpdump` output.
                 frame: encode_hex(&parse_hex(frame)?),
@@ -121,14 +121,14 @@ impl ExplainArgs {
                 port: self.destination_port()?,
                 from: self.from.unwrap_or_default(),
                 to: self.to.unwrap_or_default(),
-                spoken: self.spoken.into(),
+                protocol: self.spoken.into(),
                 source_port: self.source_port,
                 size: self.size,
             },
         };
-        let request = format!("explain {}", json!(question));
-        let reply = self.ask.exchange(&request)?;
-        client::print(&reply, &self.ask, |it| output::explain_text(it, self.hex))
+        client::show(&Request::Explain(request), &self.ask, |it| {
+            output::explain_text(it, self.hex)
+        })
     }
 }
 

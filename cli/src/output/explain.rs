@@ -2,191 +2,221 @@
 
 use std::fmt::Write as _;
 
-use serde_json::Value;
+use viaduct_api::explain::{
+    ArrivalReply, ExplainedDatapath, Explanation, PacketEnd, PacketVerdict, PathExplanation,
+    StepKind, TunnelHeaders,
+};
 
 use super::policy_why::policy_why_text;
-use super::table::{WIDTH, field, wrapped, write_labeled};
+use super::table::{WIDTH, wrapped, write_labeled};
 
 /// Number of hex digits per group in the dump of the outer header.
 const HEX_GROUP_LEN: usize = 8;
 
 /// Renders a packet's verdict in one line, followed by each forwarding step. If `hex` is set, the
 /// text also includes a hex dump of the outer tunnel headers.
-pub(crate) fn explain_text(reply: &Value, hex: bool) -> String {
+pub(crate) fn explain_text(reply: &Explanation, hex: bool) -> String {
     let mut out = format!("{}: {}\n\n", outcome(reply), packet_summary(reply));
-    for step in reply["steps"].as_array().into_iter().flatten() {
-        let name = match field(step, "step").as_str() {
-            "rate" => "bandwidth".to_owned(),
-            "hop_limit" => "TTL".to_owned(),
-            other => other.replace('_', " "),
-        };
-        let no = if step["ok"] == false { "NO: " } else { "" };
-        write_labeled(&mut out, &name, &format!("{no}{}", field(step, "text")));
+    for step in &reply.steps {
+        let no = if step.ok { "" } else { "NO: " };
+        write_labeled(
+            &mut out,
+            step_title(step.kind),
+            &format!("{no}{}", step.text),
+        );
     }
-    if let Some(answer) = reply["answer"].as_str() {
-        write_labeled(&mut out, "reply", &format!("the sender receives {answer}"));
+    if let Some(error) = &reply.icmp_error {
+        write_labeled(&mut out, "reply", &format!("the sender receives {error}"));
     }
     write_datapath(reply, &mut out);
-    write_outer_header(&reply["outer"], &mut out);
-    if hex {
-        write_labeled(&mut out, "hex", &outer_bytes(&reply["outer"]));
+    if let Some(outer) = &reply.outer {
+        write_labeled(&mut out, "outer", &outer_summary(outer));
     }
-    if let Some(advice) = reply["advice"].as_str() {
+    if hex {
+        write_labeled(&mut out, "hex", &outer_bytes(reply.outer.as_ref()));
+    }
+    if let Some(advice) = &reply.advice {
         out += "\n";
         for line in wrapped(advice, WIDTH) {
             let _ = writeln!(out, "{line}");
         }
     }
-    let refused = reply["verdict"] == "refused" || reply["refused_by"].is_string();
-    if refused && reply["policy"]["allowed"] == false {
+    let stopped = reply.verdict == PacketVerdict::Refused || reply.denied_by.is_some();
+    if let Some(policy) = reply.policy.as_ref().filter(|it| stopped && !it.allowed) {
         // Skip the first line, which repeats the connection.
-        let text = policy_why_text(&reply["policy"]);
+        let text = policy_why_text(policy);
         out += text.split_once('\n').map_or("", |(_, rest)| rest);
     }
     out
 }
 
 /// Renders the explanations from a packet's source node and, if present, its destination node.
-pub(crate) fn explain_both_text(reply: &Value, hex: bool) -> String {
-    let on = |node: &Value, what: &str, text: &str| {
-        format!("On node {}, {what}:\n\n{text}", field(node, "node"))
-    };
-    let mut out = on(reply, "the source", &explain_text(&reply["sent"], hex));
-    let arrives = &reply["arrives"];
-    if arrives.is_object() {
-        let explanation = &arrives["explained"];
-        let text = if explanation["error"].is_string() {
-            format!("no response: {}\n", field(explanation, "error"))
-        } else {
-            explain_text(explanation, hex)
+pub(crate) fn explain_both_text(reply: &PathExplanation, hex: bool) -> String {
+    let sent = explain_text(&reply.sent, hex);
+    let mut out = format!("On node {}, the source:\n\n{sent}", reply.node);
+    if let Some(arrival) = &reply.arrives {
+        let text = match &arrival.explained {
+            ArrivalReply::Failed { error } => format!("no response: {error}\n"),
+            ArrivalReply::Explained(explanation) => explain_text(explanation, hex),
         };
-        out.push('\n');
-        out += &on(arrives, "the destination", &text);
+        let node = &arrival.node;
+        let _ = write!(out, "\nOn node {node}, the destination:\n\n{text}");
     }
     out
 }
 
-/// Returns the verdict to display, which is "denied" if a network policy denied the packet. The
-/// JSON verdict is ambiguous, because it is `refused` both for a policy denial and for a Service
-/// without endpoints.
-fn verdict(reply: &Value) -> &str {
-    let mut steps = reply["steps"].as_array().into_iter().flatten();
-    if steps.any(|it| it["step"] == "policy" && it["ok"] == false) {
-        return "denied";
+const fn step_title(kind: StepKind) -> &'static str {
+    match kind {
+        StepKind::Service => "service",
+        StepKind::Frame => "frame",
+        StepKind::Source => "source",
+        StepKind::Rate => "bandwidth",
+        StepKind::Policy => "policy",
+        StepKind::Route => "route",
+        StepKind::NextHop => "next hop",
+        StepKind::HopLimit => "TTL",
+        StepKind::Size => "size",
+        StepKind::Other => "other",
     }
-    reply["verdict"].as_str().unwrap_or_default()
 }
 
-fn outcome(reply: &Value) -> String {
-    let done = match verdict(reply) {
-        "fragmented" => "sent in fragments",
-        "kernel" => "passed to the kernel",
-        other => other,
+/// Returns whether a network policy on the replying node denies the packet. The verdict alone is
+/// ambiguous, because it is `Refused` both for a policy denial and for a Service without endpoints.
+fn is_denied(reply: &Explanation) -> bool {
+    let mut steps = reply.steps.iter();
+    steps.any(|it| it.kind == StepKind::Policy && !it.ok)
+}
+
+fn outcome(reply: &Explanation) -> String {
+    let verdict = match reply.verdict {
+        _ if is_denied(reply) => "denied",
+        PacketVerdict::Delivered => "delivered",
+        PacketVerdict::Sent => "sent",
+        PacketVerdict::Fragmented => "sent in fragments",
+        PacketVerdict::Kernel => "passed to the kernel",
+        PacketVerdict::Dropped => "dropped",
+        PacketVerdict::Refused => "refused",
+        PacketVerdict::Unknown => "unknown verdict",
     };
-    let reason = reply["reason"].as_str().map(|it| format!(", {it}"));
-    let refused = reply["refused_by"].as_str();
-    let refused = refused.map(|node| format!(", then denied by node {node}"));
-    format!(
-        "{done}{}{}",
-        reason.unwrap_or_default(),
-        refused.unwrap_or_default()
-    )
+    let mut text = verdict.to_owned();
+    if let Some(reason) = &reply.reason {
+        let _ = write!(text, ", {reason}");
+    }
+    if let Some(node) = &reply.denied_by {
+        let _ = write!(text, ", then denied by node {node}");
+    }
+    text
 }
 
 /// Describes the packet's source, destination, protocol and size.
-fn packet_summary(reply: &Value) -> String {
-    let end = |end: &Value| {
-        let address = field(end, "address");
-        let named = ["pod", "port"].iter().find_map(|name| end[*name].as_str());
-        match (named, end["node"].as_str()) {
-            (Some(name), _) => format!("{name} ({address})"),
-            (None, Some(node)) => format!("{address} on node {node}"),
-            (None, None) => address,
-        }
-    };
-    if reply["from"].is_null() {
+fn packet_summary(reply: &Explanation) -> String {
+    let (Some(from), Some(to)) = (&reply.from, &reply.to) else {
         return "a frame with no parsable packet".to_owned();
+    };
+    let mut text = format!("{} to {}", end_text(from), end_text(to));
+    match reply.protocol {
+        Some(protocol) => {
+            let _ = write!(text, ", {protocol}");
+        }
+        None => text += ", another protocol",
     }
-    let mut text = format!("{} to {}", end(&reply["from"]), end(&reply["to"]));
-    let protocol = reply["protocol"].as_str().unwrap_or("another protocol");
-    let _ = write!(text, ", {protocol}");
-    if let Some(port) = reply["port"].as_u64() {
+    if let Some(port) = reply.port {
         let _ = write!(text, " port {port}");
     }
-    let _ = write!(text, ", {} bytes", reply["size"]);
+    if let Some(size) = reply.size {
+        let _ = write!(text, ", {size} bytes");
+    }
     text
+}
+
+fn end_text(end: &PacketEnd) -> String {
+    let address = &end.address;
+    match (end.pod.as_ref().or(end.endpoint.as_ref()), &end.node) {
+        (Some(name), _) => format!("{name} ({address})"),
+        (None, Some(node)) => format!("{address} on node {node}"),
+        (None, None) => address.clone(),
+    }
 }
 
 /// Appends to `out` which datapath handles the packet: the eBPF fast path, a userspace worker or
 /// the kernel. Also appends the reason why the packet cannot take a faster datapath.
-fn write_datapath(reply: &Value, out: &mut String) {
-    let who = match reply["tier"].as_str().unwrap_or_default() {
-        "hooks" => "the fast path (eBPF at tc)",
-        "worker" => "a worker",
-        _ => "the kernel",
+fn write_datapath(reply: &Explanation, out: &mut String) {
+    let datapath = match reply.datapath {
+        ExplainedDatapath::FastPath => "the fast path (eBPF at tc)",
+        ExplainedDatapath::Worker => "a worker",
+        ExplainedDatapath::Kernel => "the kernel",
     };
-    let title = match verdict(reply) {
-        "denied" => "denied by",
-        "dropped" => "dropped by",
-        "refused" => "refused by",
+    let title = match reply.verdict {
+        _ if is_denied(reply) => "denied by",
+        PacketVerdict::Dropped => "dropped by",
+        PacketVerdict::Refused => "refused by",
         _ => "handled by",
     };
-    let why = reply["why"]
-        .as_str()
-        .filter(|_| reply["verdict"] != "refused");
+    let why = (reply.datapath_reason.as_ref()).filter(|_| reply.verdict != PacketVerdict::Refused);
     let why = why.map(|why| format!(", because {why}"));
-    write_labeled(out, title, &format!("{who}{}", why.unwrap_or_default()));
-}
-
-/// Appends the outer VXLAN header, if the packet is encapsulated.
-fn write_outer_header(outer: &Value, out: &mut String) {
-    if !outer.is_object() {
-        return;
-    }
-    let text = |name: &str| field(outer, name);
-    let ends = format!(
-        "{} port {} to {} port {}, VXLAN, VNI {}",
-        text("source"),
-        text("source_port"),
-        text("destination"),
-        text("port"),
-        text("vni"),
+    write_labeled(
+        out,
+        title,
+        &format!("{datapath}{}", why.unwrap_or_default()),
     );
-    write_labeled(out, "outer", &ends);
 }
 
-/// Returns the outer headers as groups of hex digits. If the header bytes are not available,
-/// returns the reason instead.
-fn outer_bytes(outer: &Value) -> String {
-    let Some(digits) = outer["bytes"].as_str() else {
+/// Describes the outer IP, UDP and VXLAN headers in one line.
+fn outer_summary(outer: &TunnelHeaders) -> String {
+    format!(
+        "{} port {} to {} port {}, VXLAN, VNI {}",
+        outer.source, outer.source_port, outer.destination, outer.port, outer.vni,
+    )
+}
+
+/// Returns the outer headers as groups of hex digits. If there are no outer headers, returns the
+/// reason instead.
+fn outer_bytes(outer: Option<&TunnelHeaders>) -> String {
+    let Some(outer) = outer else {
         return "no outer headers: neither the fast path nor a worker encapsulates it".to_owned();
     };
-    let groups = digits
-        .as_bytes()
-        .chunks(HEX_GROUP_LEN)
-        .map(String::from_utf8_lossy);
+    let groups = outer.bytes.as_bytes().chunks(HEX_GROUP_LEN);
+    let groups = groups.map(String::from_utf8_lossy);
     groups.collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use viaduct_api::explain::Step;
 
     use super::*;
 
     #[test]
     fn bytes_are_printed_only_on_request() {
-        let sent = json!({ "verdict": "sent", "outer": { "bytes": "0200000008004500" } });
+        let sent = Explanation {
+            verdict: PacketVerdict::Sent,
+            outer: Some(TunnelHeaders {
+                bytes: "0200000008004500".to_owned(),
+                ..TunnelHeaders::default()
+            }),
+            ..Explanation::default()
+        };
         assert!(!explain_text(&sent, false).contains("02000000"));
         assert!(explain_text(&sent, true).contains("02000000 08004500"));
-        let local = json!({ "verdict": "delivered" });
+        let local = Explanation {
+            verdict: PacketVerdict::Delivered,
+            ..Explanation::default()
+        };
         assert!(explain_text(&local, true).contains("no outer headers"));
     }
 
     #[test]
     fn a_policy_denies_and_a_service_refuses() {
-        for (step, word) in [("policy", "denied"), ("service", "refused")] {
-            let reply = json!({ "verdict": "refused", "steps": [{ "step": step, "ok": false }] });
+        for (kind, word) in [(StepKind::Policy, "denied"), (StepKind::Service, "refused")] {
+            let reply = Explanation {
+                verdict: PacketVerdict::Refused,
+                steps: vec![Step {
+                    kind,
+                    ok: false,
+                    text: String::new(),
+                }],
+                ..Explanation::default()
+            };
             let text = explain_text(&reply, false);
             assert!(text.starts_with(word), "{text}");
             assert!(text.contains(&format!("{word} by")), "{text}");

@@ -2,94 +2,89 @@
 
 use std::fmt::Write as _;
 
-use serde_json::{Value, json};
+use viaduct_api::policy::{PodGroup, PolicyCheck, RecordedPeer, TrafficCheck};
 use viaduct_daemon::report::age;
 
-use super::flows::endpoint_text;
-use super::table::table;
+use super::table::{cell, lines, optional, table};
 
 /// Maximum number of pod groups named on one line.
 const MAX_LISTED_GROUPS: usize = 5;
 
 /// Renders `policy check --against-traffic`: the recent connections whose verdict would change.
-pub(crate) fn traffic_check_text(reply: &Value) -> String {
+pub(crate) fn traffic_check_text(reply: &TrafficCheck) -> String {
     let mut out = format!(
         "Of {} distinct connections seen on this node in the last 24 hours:\n",
-        reply["talks"]
+        reply.evaluated
     );
-    for (which, says) in [("refused", "denied"), ("allowed", "newly allowed")] {
-        let connections = reply[which].as_array().map_or(&[][..], Vec::as_slice);
-        let _ = writeln!(out, "\n{} would be {says}", connections.len());
+    for (connections, change) in [(&reply.denied, "denied"), (&reply.allowed, "newly allowed")] {
+        let _ = writeln!(out, "\n{} would be {change}", connections.len());
         if connections.is_empty() {
             continue;
         }
-        let rows = connections.iter().map(|talk| {
-            json!({
-                "from": endpoint_text(&talk["from"]),
-                "to": endpoint_text(&talk["to"]),
-                "protocol": talk["protocol"],
-                "connections": talk["connections"],
-                "idle": talk["idle_s"].as_u64().map(age),
-                "policies": talk["policies"],
-            })
-        });
         out += &table(
-            &rows.collect(),
+            connections,
             &[
-                ("FROM", "from"),
-                ("TO", "to"),
-                ("PROTO", "protocol"),
-                ("CONNECTIONS", "connections"),
-                ("IDLE", "idle"),
-                ("POLICIES", "policies"),
+                ("FROM", |it| cell(peer_text(&it.from))),
+                ("TO", |it| cell(peer_text(&it.to))),
+                ("PROTO", |it| optional(it.protocol.as_ref())),
+                ("CONNECTIONS", |it| cell(it.connections)),
+                ("IDLE", |it| cell(age(it.idle_s))),
+                ("POLICIES", |it| lines(&it.policies)),
             ],
         );
     }
     out
 }
 
+/// Formats one end of a connection as its pod or else its address, followed by any port.
+fn peer_text(peer: &RecordedPeer) -> String {
+    let name = peer.pod.as_ref().unwrap_or(&peer.address);
+    match peer.port {
+        Some(port) if peer.pod.is_none() && name.contains(':') => format!("[{name}]:{port}"),
+        Some(port) => format!("{name}:{port}"),
+        None => name.clone(),
+    }
+}
+
+/// Returns the display name of a group of pods.
+fn group_text(group: &PodGroup) -> String {
+    if let Some(name) = &group.name {
+        return name.clone();
+    }
+    // An older agent sends only a representative pod.
+    let pod = &group.pod;
+    match group.pods {
+        0 | 1 => pod.clone(),
+        2 => format!("{pod} and 1 similar pod"),
+        count => format!("{pod} and {} similar pods", count - 1),
+    }
+}
+
 /// Renders `policy check`: the pairs of pods whose connectivity the policies would change.
-pub(crate) fn policy_check_text(reply: &Value) -> String {
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let kind = |it: &Value| {
-        if let Some(name) = it["name"].as_str() {
-            return name.to_owned();
-        }
-        // An older agent sends only a representative pod.
-        let (pod, count) = (
-            it["pod"].as_str().unwrap_or_default(),
-            it["pods"].as_u64().unwrap_or(1),
-        );
-        match count {
-            0 | 1 => pod.to_owned(),
-            2 => format!("{pod} and 1 similar pod"),
-            _ => format!("{pod} and {} similar pods", count - 1),
-        }
-    };
-    let differences = list(&reply["differences"]);
-    if differences.is_empty() {
+pub(crate) fn policy_check_text(reply: &PolicyCheck) -> String {
+    if reply.differences.is_empty() {
         return "Nothing would change between existing pods.\n".to_owned();
     }
     let mut out = "If these policies were applied:\n".to_owned();
-    for it in &differences {
-        let protocol = it["protocol"].as_str().unwrap_or_default();
-        let _ = writeln!(out, "\n{}, {protocol} port {}", kind(&it["to"]), it["port"]);
-        for (which, says) in [
-            ("refused", "newly denied from"),
-            ("allowed", "newly allowed from"),
+    for it in &reply.differences {
+        let servers = group_text(&it.to);
+        let _ = writeln!(out, "\n{servers}, {} port {}", it.protocol, it.port);
+        for (all, change) in [
+            (&it.denied, "newly denied from"),
+            (&it.allowed, "newly allowed from"),
         ] {
-            let all = list(&it[which]);
             if all.is_empty() {
                 continue;
             }
-            let mut names: Vec<String> = all.iter().take(MAX_LISTED_GROUPS).map(kind).collect();
+            let listed = all.iter().take(MAX_LISTED_GROUPS);
+            let mut names: Vec<String> = listed.map(group_text).collect();
             if all.len() > MAX_LISTED_GROUPS {
                 names.push(format!(
                     "{} more groups of pods",
                     all.len() - MAX_LISTED_GROUPS
                 ));
             }
-            let _ = writeln!(out, "  {says}: {}", names.join("; "));
+            let _ = writeln!(out, "  {change}: {}", names.join("; "));
         }
     }
     out += "\nOnly Service target ports and named ports were checked. External clients were not.\n";

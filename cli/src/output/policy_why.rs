@@ -2,94 +2,84 @@
 
 use std::fmt::Write as _;
 
-use serde_json::Value;
+use viaduct_api::policy::{EndVerdict, PolicyPeer, PolicyWhy, TierAction, TierRule};
 
 /// Renders the network policy verdict for a connection. The text includes the policies that decide
 /// the verdict at each end, and a rule that would allow the connection.
-pub(crate) fn policy_why_text(reply: &Value) -> String {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let end = |end: &Value| {
-        let address = text(&end["address"]);
-        match (end["pod"].as_str(), end["node"].as_str()) {
-            (Some(pod), _) if end["host_network"] == true => {
-                format!("{pod} ({address}, hostNetwork)")
-            }
-            (Some(pod), _) => format!("{pod} ({address})"),
-            (None, Some(node)) => format!("node {node} ({address})"),
-            (None, None) => address,
-        }
-    };
-    let allowed = |it: &Value| it["allowed"] == true;
+pub(crate) fn policy_why_text(reply: &PolicyWhy) -> String {
     let mut out = format!(
         "{}: {} to {}, {}",
-        if allowed(reply) { "allowed" } else { "denied" },
-        end(&reply["from"]),
-        end(&reply["to"]),
-        text(&reply["protocol"]),
+        if reply.allowed { "allowed" } else { "denied" },
+        peer_text(&reply.from),
+        peer_text(&reply.to),
+        reply.protocol,
     );
-    if let Some(port) = reply["port"].as_u64() {
+    if let Some(port) = reply.port {
         let _ = write!(out, " port {port}");
     }
     out += "\n";
-    let ends = reply["ends"].as_array().map_or(&[][..], Vec::as_slice);
-    if reply["from"]["address"] == reply["to"]["address"] {
+    if reply.from.address == reply.to.address {
         out += "Traffic from an address to itself is always allowed.\n";
-    } else if ends.is_empty() {
+    } else if reply.ends.is_empty() {
         out += "Neither end is a pod that a policy could select.\n";
     }
-    for end in ends {
-        let (pod, egress) = (text(&end["pod"]), end["direction"] == "egress");
-        let what = if egress { "egress" } else { "ingress" };
-        let policies = end["policies"].as_array().map_or(&[][..], Vec::as_slice);
-        if end["own_node"] == true {
-            let _ = writeln!(
-                out,
-                "\nA node can always reach its own pods, including {pod}."
-            );
-            continue;
-        }
-        let decided = |tier: &str| {
-            let it = end[tier].as_object()?;
-            let (policy, rule) = (text(&it["policy"]), &it["rule"]);
-            let says = match it["action"].as_str() {
-                Some("accept") => "accepts it",
-                Some("deny") => "denies it",
-                _ => "passes it to the next tier",
-            };
-            let direction = text(&end["direction"]);
-            Some(format!(
-                "  ClusterNetworkPolicy {policy} {says} by {direction} rule {rule}\n"
-            ))
-        };
-        let (admin, baseline) = (decided("admin"), decided("baseline"));
-        let none = policies.is_empty() && admin.is_none() && baseline.is_none();
-        let _ = match (none, allowed(end)) {
-            (true, _) => writeln!(out, "\nNo policy selects {pod} for {what}."),
-            (_, true) => writeln!(out, "\nAllowed at {what} of {pod}:"),
-            (_, false) => writeln!(out, "\nDenied at {what} of {pod}:"),
-        };
-        out += &admin.unwrap_or_default();
-        // An accept or deny in the Admin tier is final, so the lower tiers are not shown.
-        let is_undecided = end["admin"].is_null() || end["admin"]["action"] == "pass";
-        for policy in policies.iter().filter(|_| is_undecided) {
-            let rule = &policy["allowed_by_rule"];
-            let says = if rule.is_null() {
-                "does not allow it".to_owned()
-            } else {
-                format!("allows it by {} rule {rule}", text(&end["direction"]))
-            };
-            let _ = writeln!(out, "  {} {says}", text(&policy["policy"]));
-        }
-        out += &baseline.filter(|_| is_undecided).unwrap_or_default();
-        if let Some(rule) = end["missing_rule"].as_str() {
-            let _ = write!(
-                out,
-                "Adding this rule to any of these policies would allow it:\n\n{rule}"
-            );
-        }
+    for end in &reply.ends {
+        out += &end_verdict_text(end);
     }
-    if allowed(reply) && reply["allowed_by_audit"] == false {
+    if reply.allowed && reply.allowed_by_audit == Some(false) {
         out += "\nIt would be denied if the policies in audit mode were enforced.\n";
+    }
+    out
+}
+
+fn peer_text(peer: &PolicyPeer) -> String {
+    let address = &peer.address;
+    match (&peer.pod, &peer.node) {
+        (Some(pod), _) if peer.host_network => format!("{pod} ({address}, hostNetwork)"),
+        (Some(pod), _) => format!("{pod} ({address})"),
+        (None, Some(node)) => format!("node {node} ({address})"),
+        (None, None) => address.clone(),
+    }
+}
+
+/// Renders the verdict at one end of a connection, with the policies that decide it.
+fn end_verdict_text(end: &EndVerdict) -> String {
+    let (pod, direction) = (&end.pod, end.direction);
+    if end.own_node {
+        return format!("\nA node can always reach its own pods, including {pod}.\n");
+    }
+    let tier_line = |it: &TierRule| {
+        let (policy, rule) = (&it.policy, it.rule);
+        let action = match it.action {
+            TierAction::Accept => "accepts it",
+            TierAction::Deny => "denies it",
+            TierAction::Pass => "passes it to the next tier",
+        };
+        format!("  ClusterNetworkPolicy {policy} {action} by {direction} rule {rule}\n")
+    };
+    let unselected = end.policies.is_empty() && end.admin.is_none() && end.baseline.is_none();
+    let mut out = match (unselected, end.allowed) {
+        (true, _) => format!("\nNo policy selects {pod} for {direction}.\n"),
+        (_, true) => format!("\nAllowed at {direction} of {pod}:\n"),
+        (_, false) => format!("\nDenied at {direction} of {pod}:\n"),
+    };
+    out.extend(end.admin.as_ref().map(tier_line));
+    // An accept or deny in the Admin tier is final, so the lower tiers are not shown.
+    if (end.admin.as_ref()).is_none_or(|it| it.action == TierAction::Pass) {
+        for verdict in &end.policies {
+            let result = match verdict.allowed_by_rule {
+                Some(rule) => format!("allows it by {direction} rule {rule}"),
+                None => "does not allow it".to_owned(),
+            };
+            let _ = writeln!(out, "  {} {result}", verdict.policy);
+        }
+        out.extend(end.baseline.as_ref().map(tier_line));
+    }
+    if let Some(rule) = &end.missing_rule {
+        let _ = write!(
+            out,
+            "Adding this rule to any of these policies would allow it:\n\n{rule}"
+        );
     }
     out
 }
@@ -147,9 +137,9 @@ spec:
     ports: [{port: sql}]
 "#;
 
-    fn render(asked: &str) -> anyhow::Result<String> {
+    fn render(query: &str) -> anyhow::Result<String> {
         let cluster = viaduct_kubernetes::decode_manifest(OBJECTS).expect("sound");
-        explain_policy(&cluster.into(), asked).map(|reply| policy_why_text(&reply))
+        explain_policy(&cluster.into(), query).map(|reply| policy_why_text(&reply))
     }
 
     #[test]
@@ -194,7 +184,7 @@ spec:
 
     #[test]
     fn invalid_queries_return_errors() {
-        for (asked, why) in [
+        for (query, why) in [
             ("web-1 db", "specify a source"),
             ("web-1 db 80 tcp", "specify a source"),
             ("nobody db 80", "neither an address nor a pod"),
@@ -203,8 +193,8 @@ spec:
             ("web-1 db ping", "invalid port"),
             ("web-1 db 99999", "invalid port"),
         ] {
-            let error = render(asked).expect_err(asked).to_string();
-            assert!(error.contains(why), "{asked}: {error}");
+            let error = render(query).expect_err(query).to_string();
+            assert!(error.contains(why), "{query}: {error}");
         }
     }
 }

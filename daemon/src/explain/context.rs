@@ -2,13 +2,14 @@
 
 use std::net::IpAddr;
 
-use serde_json::Value;
+use viaduct_api::explain::ProbeProtocol;
+use viaduct_api::policy::PolicyWhy;
 use viaduct_fib::PortId;
 use viaduct_router::{DatapathChoice, ForwardingPrediction};
 
 use super::ExplainInputs;
 use super::directory::{EndpointDirectory, EndpointLocation};
-use super::packet::{ProbeProtocol, SyntheticPacket};
+use super::packet::{SyntheticPacket, transport_protocol};
 use super::service::{ServiceMatch, ServiceTranslation};
 
 /// The packet to explain, its ingress interface, and the node's state.
@@ -33,15 +34,15 @@ pub(super) struct PacketSummary {
 
 /// An [`ExplainCase`], extended with the locations of the packet's source and destination, and with
 /// the verdicts of the FIB and of the network policies.
-pub(super) struct Explanation<'a> {
+pub(super) struct EvaluatedCase<'a> {
     pub(super) case: &'a ExplainCase<'a>,
     pub(super) packet: Option<PacketSummary>,
     pub(super) from: Option<EndpointLocation<'a>>,
     pub(super) to: Option<EndpointLocation<'a>>,
     pub(super) explained: Option<&'a ForwardingPrediction>,
     pub(super) datapath: DatapathChoice,
-    /// The policy verdict, in the format of `viaduct policy why`.
-    pub(super) policy: Option<Value>,
+    /// The policy verdict, or `None` if policies were not evaluated.
+    pub(super) policy: Option<PolicyWhy>,
 }
 
 impl<'a> ExplainCase<'a> {
@@ -66,7 +67,7 @@ impl<'a> ExplainCase<'a> {
             from: packet.from,
             to: packet.to,
             protocol: Some(packet.protocol),
-            ports: (packet.protocol.transport()).map(|_| (packet.source_port, packet.port)),
+            ports: transport_protocol(packet.protocol).map(|_| (packet.source_port, packet.port)),
             size,
         });
         self
@@ -81,12 +82,12 @@ impl<'a> ExplainCase<'a> {
     }
 }
 
-impl Explanation<'_> {
+impl EvaluatedCase<'_> {
     /// Returns the MTU of the packet's path, if known.
     pub(super) fn path_mtu(&self) -> Option<u64> {
-        let room = self.explained.and_then(|it| it.mtu).map(u64::from);
-        room.or_else(|| match self.to {
-            Some(EndpointLocation::Remote(route)) => route["pod_mtu"].as_u64(),
+        let mtu = self.explained.and_then(|it| it.mtu).map(u64::from);
+        mtu.or_else(|| match self.to {
+            Some(EndpointLocation::Remote(route)) => route.pod_mtu.map(u64::from),
             _ => None,
         })
     }
@@ -97,9 +98,4 @@ impl Explanation<'_> {
         let frame = sent.find(|sent| sent.port == PortId::UNDERLAY)?;
         Some(&frame.frame)
     }
-}
-
-/// Returns a JSON string's contents, or `-` for any other value.
-pub(super) fn text(value: &Value) -> String {
-    value.as_str().unwrap_or("-").to_owned()
 }

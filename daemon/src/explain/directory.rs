@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::{bail, ensure};
-use serde_json::Value;
 use viaduct_agent::PortStatus;
+use viaduct_api::explain::PacketEnd;
+use viaduct_api::routes::{Route, Routes};
 use viaduct_model::Cluster;
 
 use crate::ipcache::{self, IpCache, PodLookup, pod_matches};
@@ -16,8 +17,8 @@ use crate::report::{ReportView, pods_named};
 pub(super) enum EndpointLocation<'a> {
     /// A local pod has the address.
     LocalPod(&'a PortStatus),
-    /// The address is routed to another node. Holds the route, in the format of `viaduct routes`.
-    Remote(&'a Value),
+    /// The address is routed to another node.
+    Remote(&'a Route),
     /// The address is one of this node's own.
     Host,
     /// No pod or route matches the address.
@@ -31,8 +32,7 @@ impl EndpointLocation<'_> {
         let Self::Remote(route) = self else {
             return None;
         };
-        let node = route["node"].as_str().or(route["vtep"].as_str());
-        node.map(str::to_owned)
+        Some(route.node.as_ref().unwrap_or(&route.vtep).clone())
     }
 }
 
@@ -42,22 +42,21 @@ pub(super) struct EndpointDirectory<'a> {
     pods: PodLookup<'a>,
     ipcache: IpCache,
     cluster: Option<&'a Cluster>,
-    /// The routes, in the format of `viaduct routes`.
-    routes: &'a [Value],
+    routes: &'a [Route],
 }
 
 impl<'a> EndpointDirectory<'a> {
     pub(super) fn new(
         view: &'a ReportView<'a>,
         cluster: Option<&'a Cluster>,
-        routes: &'a Value,
+        routes: &'a Routes,
     ) -> Self {
         Self {
             view,
             pods: PodLookup::new(view.state),
             ipcache: IpCache::from_state(view.state, &view.agent),
             cluster,
-            routes: routes["routes"].as_array().map_or(&[], Vec::as_slice),
+            routes: &routes.routes,
         }
     }
 
@@ -131,7 +130,7 @@ impl<'a> EndpointDirectory<'a> {
     pub(super) fn locate(&self, network: &str, address: IpAddr) -> EndpointLocation<'a> {
         let known = self.ipcache.network(network);
         let found = known.map(|it| self.ipcache.locate(it, address));
-        let place = match found {
+        let location = match found {
             Some(ipcache::AddressLocation::LocalPod(local)) => {
                 let mut ports = self.view.agent.ports.iter();
                 ports
@@ -140,19 +139,25 @@ impl<'a> EndpointDirectory<'a> {
             }
             Some(ipcache::AddressLocation::Remote(route)) => {
                 let prefix = route.prefix.to_string();
-                let is_it = |it: &&Value| it["network"] == network && it["prefix"] == *prefix;
+                let is_it = |it: &&Route| it.network == network && it.prefix == prefix;
                 self.routes.iter().find(is_it).map(EndpointLocation::Remote)
             }
             Some(ipcache::AddressLocation::Host) => Some(EndpointLocation::Host),
             Some(ipcache::AddressLocation::Outside) | None => None,
         };
-        place.unwrap_or(EndpointLocation::Outside)
+        location.unwrap_or(EndpointLocation::Outside)
     }
 
-    /// Returns the pod, port and node that own an address, as JSON.
-    pub(super) fn owner_json(&self, network: &str, address: IpAddr) -> Value {
+    /// Returns an address together with the pod, pod interface and node that own it.
+    pub(super) fn packet_end(&self, network: &str, address: IpAddr) -> PacketEnd {
         let network = self.ipcache.network(network).unwrap_or(0);
-        let place = self.ipcache.locate(network, address);
-        self.ipcache.owner(&place, address).to_json(address)
+        let location = self.ipcache.locate(network, address);
+        let owner = self.ipcache.owner(&location, address);
+        PacketEnd {
+            address: address.to_string(),
+            pod: owner.pod.as_ref().map(ToString::to_string),
+            endpoint: owner.port.as_deref().map(str::to_owned),
+            node: owner.node.as_deref().map(str::to_owned),
+        }
     }
 }

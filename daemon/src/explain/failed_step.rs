@@ -1,88 +1,48 @@
 //! Finds the step at which a packet stops, and the reason.
 
 use viaduct_agent::PortState;
+use viaduct_api::explain::{PacketVerdict, StepKind};
+use viaduct_api::policy::Direction;
 use viaduct_fib::PortId;
 use viaduct_router::{DatapathChoice, DropReason, Exception, FallbackReason, Verdict};
 
-use super::context::{Explanation, text};
+use super::context::EvaluatedCase;
 use super::directory::EndpointLocation;
 use crate::report::describe_bpf_drop;
 
-/// A step of packet processing, in processing order.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ExplainStep {
-    Service,
-    Frame,
-    Source,
-    Rate,
-    Policy,
-    Route,
-    NextHop,
-    HopLimit,
-    Size,
+/// Returns the step at which a worker drops packets for this reason.
+const fn step_of_worker_drop(reason: DropReason) -> StepKind {
+    match reason {
+        DropReason::SpoofedSource | DropReason::SpoofedMac | DropReason::UnknownVtep => {
+            StepKind::Source
+        }
+        DropReason::NoRoute | DropReason::NotLocal => StepKind::Route,
+        DropReason::NextHopUnresolved => StepKind::NextHop,
+        DropReason::HopLimitExceeded => StepKind::HopLimit,
+        DropReason::TooBig | DropReason::NoHeadroom => StepKind::Size,
+        _ => StepKind::Frame,
+    }
 }
 
-pub(super) const STEPS: [ExplainStep; 9] = [
-    ExplainStep::Service,
-    ExplainStep::Frame,
-    ExplainStep::Source,
-    ExplainStep::Rate,
-    ExplainStep::Policy,
-    ExplainStep::Route,
-    ExplainStep::NextHop,
-    ExplainStep::HopLimit,
-    ExplainStep::Size,
-];
-
-impl ExplainStep {
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Service => "service",
-            Self::Frame => "frame",
-            Self::Source => "source",
-            Self::Rate => "rate",
-            Self::Policy => "policy",
-            Self::Route => "route",
-            Self::NextHop => "next_hop",
-            Self::HopLimit => "hop_limit",
-            Self::Size => "size",
-        }
-    }
-
-    /// Returns the step at which a worker drops packets for this reason.
-    const fn from_drop_reason(reason: DropReason) -> Self {
-        match reason {
-            DropReason::SpoofedSource | DropReason::SpoofedMac | DropReason::UnknownVtep => {
-                Self::Source
-            }
-            DropReason::NoRoute | DropReason::NotLocal => Self::Route,
-            DropReason::NextHopUnresolved => Self::NextHop,
-            DropReason::HopLimitExceeded => Self::HopLimit,
-            DropReason::TooBig | DropReason::NoHeadroom => Self::Size,
-            _ => Self::Frame,
-        }
-    }
-
-    /// Returns the step at which an eBPF program drops packets for this reason.
-    fn from_bpf_reason(reason: &str) -> Self {
-        match reason {
-            "spoofed" | "unknown-vtep" => Self::Source,
-            "multicast" | "tunnel-from-pod" | "no-slow-path" => Self::Route,
-            _ => Self::Frame,
-        }
+/// Returns the step at which an eBPF program drops packets for this reason.
+fn step_of_bpf_drop(reason: &str) -> StepKind {
+    match reason {
+        "spoofed" | "unknown-vtep" => StepKind::Source,
+        "multicast" | "tunnel-from-pod" | "no-slow-path" => StepKind::Route,
+        _ => StepKind::Frame,
     }
 }
 
 /// The step at which a packet stops, with the verdict and its explanation.
 pub(super) struct StepFailure {
-    pub(super) step: ExplainStep,
-    pub(super) verdict: &'static str,
+    pub(super) step: StepKind,
+    pub(super) verdict: PacketVerdict,
     /// The drop reason, as `viaduct drops` names it.
     pub(super) reason: Option<&'static str>,
     pub(super) text: String,
 }
 
-impl Explanation<'_> {
+impl EvaluatedCase<'_> {
     /// Returns the step at which the packet stops on this node, and the reason. Returns `None` if
     /// the packet is forwarded.
     pub(super) fn failure(&self) -> Option<StepFailure> {
@@ -94,11 +54,8 @@ impl Explanation<'_> {
             let decided = self.fib_drop_reason();
             let decided = decided.filter(|it| reason == "spoofed" || it.label() == reason);
             return Some(StepFailure {
-                step: decided.map_or_else(
-                    || ExplainStep::from_bpf_reason(reason),
-                    ExplainStep::from_drop_reason,
-                ),
-                verdict: "dropped",
+                step: decided.map_or_else(|| step_of_bpf_drop(reason), step_of_worker_drop),
+                verdict: PacketVerdict::Dropped,
                 reason: Some(reason),
                 text: decided
                     .map_or_else(|| describe_bpf_drop(reason), |it| self.describe_drop(it)),
@@ -119,16 +76,16 @@ impl Explanation<'_> {
         let decided = self.fib_drop_reason().filter(|_| by_table);
         if let Some(reason) = decided {
             return Some(StepFailure {
-                step: ExplainStep::from_drop_reason(reason),
-                verdict: "dropped",
+                step: step_of_worker_drop(reason),
+                verdict: PacketVerdict::Dropped,
                 reason: Some(reason.label()),
                 text: self.describe_drop(reason),
             });
         }
         if self.is_denied_locally() {
             return Some(StepFailure {
-                step: ExplainStep::Policy,
-                verdict: "refused",
+                step: StepKind::Policy,
+                verdict: PacketVerdict::Refused,
                 reason: None,
                 text: "denied by network policies".to_owned(),
             });
@@ -136,8 +93,8 @@ impl Explanation<'_> {
         let (facts, to) = self.packet.zip(self.to)?;
         if self.datapath == DatapathChoice::Kernel(FallbackReason::NoPod) {
             return Some(StepFailure {
-                step: ExplainStep::Route,
-                verdict: "kernel",
+                step: StepKind::Route,
+                verdict: PacketVerdict::Kernel,
                 reason: Some(DropReason::NotLocal.label()),
                 text: format!("{} is not a pod on this node", facts.to),
             });
@@ -150,8 +107,8 @@ impl Explanation<'_> {
         let is_clusters =
             networks.any(|it| it.cluster_prefixes.iter().any(|it| it.contains(&facts.to)));
         is_clusters.then(|| StepFailure {
-            step: ExplainStep::Route,
-            verdict: "kernel",
+            step: StepKind::Route,
+            verdict: PacketVerdict::Kernel,
             reason: Some(DropReason::NoRoute.label()),
             text: format!(
                 "no known node owns {}; the kernel returns an ICMP error, unless it has its own \
@@ -164,12 +121,9 @@ impl Explanation<'_> {
     /// Returns a failure if the source or the destination is a local pod whose interface the agent
     /// reports as down. Only the kernel can handle the packets of such a pod.
     fn port_down_failure(&self) -> Option<StepFailure> {
-        let ends = [
-            (ExplainStep::Source, self.from),
-            (ExplainStep::Route, self.to),
-        ];
-        ends.into_iter().find_map(|(at, place)| {
-            let Some(EndpointLocation::LocalPod(port)) = place else {
+        let ends = [(StepKind::Source, self.from), (StepKind::Route, self.to)];
+        ends.into_iter().find_map(|(at, location)| {
+            let Some(EndpointLocation::LocalPod(port)) = location else {
                 return None;
             };
             let PortState::Down { reason, .. } = &port.state else {
@@ -177,7 +131,7 @@ impl Explanation<'_> {
             };
             Some(StepFailure {
                 step: at,
-                verdict: "kernel",
+                verdict: PacketVerdict::Kernel,
                 reason: None,
                 text: format!("the port {} is down: {reason}", port.name),
             })
@@ -191,22 +145,22 @@ impl Explanation<'_> {
         let name = &found.service.name;
         let (verdict, text) = if !found.admits(facts.from) {
             let text = format!("{name} does not allow this client (loadBalancerSourceRanges)");
-            ("dropped", text)
+            (PacketVerdict::Dropped, text)
         } else if found.backend().is_some() {
             return None;
         } else if found.rejects_without_backends() {
             (
-                "refused",
+                PacketVerdict::Refused,
                 format!("{name} has no endpoints: connections are refused"),
             )
         } else {
             (
-                "dropped",
+                PacketVerdict::Dropped,
                 format!("{name} has no endpoints, and packets are dropped"),
             )
         };
         Some(StepFailure {
-            step: ExplainStep::Service,
+            step: StepKind::Service,
             verdict,
             reason: None,
             text,
@@ -228,14 +182,14 @@ impl Explanation<'_> {
         let sentence = reason.sentence().trim_end_matches('.').to_owned();
         match (reason, self.to, self.packet) {
             (DropReason::NextHopUnresolved, Some(EndpointLocation::Remote(route)), _) => {
-                let vtep = text(&route["vtep"]);
-                let why = route["reason"].as_str().unwrap_or("it is not resolved yet");
+                let vtep = &route.vtep;
+                let why = route.reason.as_deref().unwrap_or("it is not resolved yet");
                 format!("{vtep} is unreachable: {why}")
             }
             (DropReason::TooBig, _, Some(facts)) => {
-                let room = self.path_mtu().unwrap_or_default();
+                let mtu = self.path_mtu().unwrap_or_default();
                 format!(
-                    "{} bytes, but the path MTU is {room}, and the packet may not be fragmented",
+                    "{} bytes, but the path MTU is {mtu}, and the packet may not be fragmented",
                     facts.size
                 )
             }
@@ -251,7 +205,7 @@ impl Explanation<'_> {
 
     /// Returns whether a policy that selects a local pod denies the packet.
     fn is_denied_locally(&self) -> bool {
-        let here = |place| matches!(place, Some(EndpointLocation::LocalPod(_)));
+        let here = |location| matches!(location, Some(EndpointLocation::LocalPod(_)));
         self.denied_directions()
             .any(|ingress| here(if ingress { self.to } else { self.from }))
     }
@@ -259,23 +213,20 @@ impl Explanation<'_> {
     /// Returns the remote node whose network policies would deny the packet. Returns `None` if
     /// there is no such node, or if this node's own policies deny the packet.
     pub(super) fn denying_remote_node(&self) -> Option<String> {
-        let mut refusing = self
+        let mut denied = self
             .denied_directions()
             .filter(|_| !self.is_denied_locally());
-        refusing.find_map(|ingress| {
-            let place = if ingress { self.to } else { self.from };
-            place?.node()
+        denied.find_map(|ingress| {
+            let location = if ingress { self.to } else { self.from };
+            location?.node()
         })
     }
 
     /// Yields an item for each direction in which policies deny the packet: `true` for ingress,
     /// `false` for egress.
     fn denied_directions(&self) -> impl Iterator<Item = bool> {
-        let ends = self.policy.as_ref().and_then(|it| it["ends"].as_array());
-        let refusing = ends
-            .into_iter()
-            .flatten()
-            .filter(|it| it["allowed"] == false);
-        refusing.map(|it| it["direction"] == "ingress")
+        let ends = self.policy.iter().flat_map(|it| &it.ends);
+        ends.filter(|it| !it.allowed)
+            .map(|it| it.direction == Direction::Ingress)
     }
 }

@@ -15,17 +15,18 @@ mod service;
 use std::net::IpAddr;
 
 use anyhow::{Context as _, bail, ensure};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use viaduct_agent::PortStatus;
+pub(crate) use viaduct_api::explain::ProbeProtocol;
+use viaduct_api::explain::{ExplainRequest, Explanation};
+use viaduct_api::routes::{Route, Routes};
 use viaduct_encap::{IpPacket, MacAddr, OuterHeaders, Tunnel, TunnelParams, flow};
 use viaduct_fib::{Fib, FibReaderFactory, NetworkId, PortId};
 use viaduct_router::{DatapathChoice, FallbackReason, ForwardingPrediction, Router, explain};
 
 use self::context::ExplainCase;
 use self::directory::{EndpointDirectory, EndpointLocation};
-use self::packet::{DSCP, ether_type};
-pub use self::packet::{ProbeProtocol, parse_hex};
+pub use self::packet::parse_hex;
+use self::packet::{DSCP, ether_type, transport_protocol};
 pub(crate) use self::packet::{SyntheticPacket, frame};
 use self::service::ServiceMatch;
 use crate::policy::PolicyView;
@@ -36,55 +37,27 @@ const INITIAL_TTL: u8 = 64;
 /// The name of the underlay port.
 const UNDERLAY: &str = "underlay";
 
-/// A `viaduct explain` request.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ExplainRequest {
-    /// Explains a synthetic packet between two endpoints.
-    Packet {
-        /// The source, by name or address.
-        from: String,
-        /// The destination, by name or address.
-        to: String,
-        /// The IP protocol.
-        spoken: ProbeProtocol,
-        /// The source port.
-        source_port: u16,
-        /// The destination port. Defaults to the Service's only port, or else 80.
-        port: Option<u16>,
-        /// The size of the IP packet, in bytes.
-        size: Option<u16>,
-    },
-    /// Explains a given frame that arrives on an interface.
-    Frame {
-        /// The Ethernet frame, in hexadecimal.
-        frame: String,
-        /// The name of the ingress interface, as `viaduct ports` lists it.
-        port: String,
-    },
-}
-
 /// The node state from which an explanation is computed.
 pub(crate) struct ExplainInputs<'a> {
     pub(crate) view: &'a ReportView<'a>,
     /// Creates readers of the FIB.
     pub(crate) tables: &'a FibReaderFactory,
-    /// The routes, in the format of `viaduct routes`.
-    pub(crate) routes: &'a Value,
+    /// The routes to other nodes.
+    pub(crate) routes: &'a Routes,
     /// The cluster state for policy evaluation, or `None` if policies are not enforced.
     pub(crate) policy_view: Option<&'a PolicyView>,
     /// Whether the socket load balancing programs are loaded.
     pub(crate) socket_lb: bool,
 }
 
-/// Explains how this node would handle a packet, and returns the JSON reply.
+/// Explains how this node would handle a packet.
 ///
 /// # Errors
 /// Fails if the request is invalid or ambiguous, or if only another node can answer it.
 pub(crate) fn explain_request(
     inputs: &ExplainInputs<'_>,
     request: &ExplainRequest,
-) -> anyhow::Result<Value> {
+) -> anyhow::Result<Explanation> {
     let cluster = inputs.view.state.cluster.as_ref().map(|it| &*it.cluster);
     let policy_cluster = inputs.policy_view.map(|it| &it.cluster);
     let directory = EndpointDirectory::new(inputs.view, policy_cluster.or(cluster), inputs.routes);
@@ -92,13 +65,13 @@ pub(crate) fn explain_request(
         ExplainRequest::Packet {
             from,
             to,
-            spoken,
+            protocol,
             source_port,
             port,
             size,
         } => {
             let template = PacketTemplate {
-                protocol: *spoken,
+                protocol: *protocol,
                 source_port: *source_port,
                 port: *port,
                 size: *size,
@@ -129,7 +102,7 @@ impl PacketTemplate {
         directory: &EndpointDirectory<'_>,
         from: &str,
         to: &str,
-    ) -> anyhow::Result<Value> {
+    ) -> anyhow::Result<Explanation> {
         let (source, target) = self.resolve_endpoints(inputs, directory, from, to)?;
         let network = network_of(directory, inputs.view, source, target.address());
         let location = directory.locate(&network, source);
@@ -174,7 +147,7 @@ impl PacketTemplate {
     ) -> anyhow::Result<(IpAddr, ExplainTarget)> {
         let sources = directory.addresses(from)?;
         let services = service::known_services(inputs.view);
-        let protocol = self.protocol.transport();
+        let protocol = transport_protocol(self.protocol);
         let dns = inputs.view.state.desired.config().dns.as_ref();
         // Pod and interface names may contain dots, and take precedence over DNS names.
         let by_dns = service::from_dns_name(to, dns.map(|it| it.zone.as_str()))
@@ -225,7 +198,7 @@ impl PacketTemplate {
         directory: &EndpointDirectory<'_>,
         (source, port): (IpAddr, &PortStatus),
         target: ExplainTarget,
-    ) -> anyhow::Result<Value> {
+    ) -> anyhow::Result<Explanation> {
         let mut to = (target.address(), self.port.unwrap_or(DEFAULT_PORT));
         let mut service = None;
         if let ExplainTarget::Service(found) = target {
@@ -239,7 +212,7 @@ impl PacketTemplate {
         let packet = self.packet(source, to.0, to.1, INITIAL_TTL);
         let ip = packet.to_bytes()?;
         let ingress = PortId(port.id);
-        let tried = inputs.simulate(ingress, |fib, _| {
+        let simulation = inputs.simulate(ingress, |fib, _| {
             let Some(pod) = fib.port(ingress) else {
                 return Ok(None);
             };
@@ -247,7 +220,7 @@ impl PacketTemplate {
         })?;
         let case = ExplainCase::new(inputs, directory, &port.network, ingress);
         let case = case.with_packet(packet, ip.len()).with_service(service);
-        Ok(case.finish(&tried))
+        Ok(case.finish(&simulation))
     }
 
     /// Explains a packet that another node sends to a local pod.
@@ -255,9 +228,9 @@ impl PacketTemplate {
         &self,
         inputs: &ExplainInputs<'_>,
         directory: &EndpointDirectory<'_>,
-        (source, route): (IpAddr, &Value),
+        (source, route): (IpAddr, &Route),
         (address, port): (IpAddr, &PortStatus),
-    ) -> anyhow::Result<Value> {
+    ) -> anyhow::Result<Explanation> {
         let packet = self.packet(
             source,
             address,
@@ -265,20 +238,19 @@ impl PacketTemplate {
             INITIAL_TTL - 1,
         );
         let ip = packet.to_bytes()?;
-        let vtep = route["vtep"].as_str().and_then(|it| it.parse().ok());
-        let vtep: IpAddr = vtep.context("the route has no VTEP")?;
+        let vtep: IpAddr = route.vtep.parse().context("the route has no VTEP")?;
         let own = inputs.view.agent.underlay_addresses.iter();
         let own = own.copied().find(|it| it.is_ipv4() == vtep.is_ipv4());
         let own = own.with_context(|| {
             format!("this node has no underlay address in the same family as {vtep}")
         })?;
         let network = inputs.network(&port.network)?;
-        let tried = inputs.simulate(PortId::UNDERLAY, |fib, router| {
+        let simulation = inputs.simulate(PortId::UNDERLAY, |fib, router| {
             let mac = router.attached(PortId::UNDERLAY).and_then(|it| it.own_mac);
             Ok(encapsulate(fib, network, (vtep, own), mac, &ip))
         })?;
         let case = ExplainCase::new(inputs, directory, &port.network, PortId::UNDERLAY);
-        Ok(case.with_packet(packet, ip.len()).finish(&tried))
+        Ok(case.with_packet(packet, ip.len()).finish(&simulation))
     }
 }
 
@@ -376,17 +348,17 @@ impl ExplainInputs<'_> {
         let router = self.view.router.lock();
         let table = reader.load();
         let Some(frame) = make(&table, &router)? else {
-            let tier = DatapathChoice::Kernel(FallbackReason::NotAttached);
+            let datapath = DatapathChoice::Kernel(FallbackReason::NotAttached);
             return Ok(FrameSimulation {
                 frame: None,
-                datapath: tier,
+                datapath,
             });
         };
         let explained = explain(&table, ingress, &frame);
-        let tier = router.predict_datapath(&table, ingress, &frame, &explained);
+        let datapath = router.predict_datapath(&table, ingress, &frame, &explained);
         Ok(FrameSimulation {
             frame: Some((frame, explained)),
-            datapath: tier,
+            datapath,
         })
     }
 
@@ -404,7 +376,7 @@ fn explain_frame(
     directory: &EndpointDirectory<'_>,
     frame: &[u8],
     port: &str,
-) -> anyhow::Result<Value> {
+) -> anyhow::Result<Explanation> {
     let (ingress, network) = if port == UNDERLAY {
         let vni = OuterHeaders::parse(frame).map_or(0, |outer| outer.vni.get());
         let networks = &inputs.view.state.desired.config().networks;
@@ -415,6 +387,6 @@ fn explain_frame(
         let port = directory.port(port)?;
         (PortId(port.id), port.network.clone())
     };
-    let tried = inputs.simulate(ingress, |_, _| Ok(Some(frame.to_vec())))?;
-    Ok(ExplainCase::new(inputs, directory, &network, ingress).finish(&tried))
+    let simulation = inputs.simulate(ingress, |_, _| Ok(Some(frame.to_vec())))?;
+    Ok(ExplainCase::new(inputs, directory, &network, ingress).finish(&simulation))
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, ensure};
-use serde::{Deserialize, Serialize};
+use viaduct_api::explain::ProbeProtocol;
 use viaduct_encap::ethernet::{self, Ethernet};
 use viaduct_encap::layout::{ipv4, ipv6, tcp, udp};
 use viaduct_encap::{MacAddr, checksum, ecn};
@@ -23,68 +23,43 @@ const SYN: u8 = 2;
 const ECHO: u8 = 8;
 const ECHO_V6: u8 = 128;
 
-/// The packet to explain: a TCP SYN, a UDP datagram, an echo request, or SCTP without chunks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ProbeProtocol {
-    /// A TCP SYN.
-    Tcp,
-    /// A UDP datagram.
-    Udp,
-    /// An ICMP or ICMPv6 echo request.
-    Icmp,
-    /// An SCTP common header.
-    Sctp,
+/// Returns the transport protocol, or `None` for ICMP, which has no ports.
+pub(super) const fn transport_protocol(protocol: ProbeProtocol) -> Option<Protocol> {
+    match protocol {
+        ProbeProtocol::Tcp => Some(Protocol::Tcp),
+        ProbeProtocol::Udp => Some(Protocol::Udp),
+        ProbeProtocol::Icmp => None,
+        ProbeProtocol::Sctp => Some(Protocol::Sctp),
+    }
 }
 
-impl ProbeProtocol {
-    /// Returns the transport protocol, or `None` for ICMP, which has no ports.
-    pub(super) const fn transport(self) -> Option<Protocol> {
-        match self {
-            Self::Tcp => Some(Protocol::Tcp),
-            Self::Udp => Some(Protocol::Udp),
-            Self::Icmp => None,
-            Self::Sctp => Some(Protocol::Sctp),
-        }
+/// Converts an IP protocol number. Returns `None` unless it is TCP, UDP, ICMP, ICMPv6 or SCTP.
+pub(super) const fn protocol_from_number(number: u8) -> Option<ProbeProtocol> {
+    match number {
+        6 => Some(ProbeProtocol::Tcp),
+        17 => Some(ProbeProtocol::Udp),
+        1 | 58 => Some(ProbeProtocol::Icmp),
+        132 => Some(ProbeProtocol::Sctp),
+        _ => None,
     }
+}
 
-    /// Converts an IP protocol number.
-    pub(super) const fn from_number(number: u8) -> Option<Self> {
-        match number {
-            6 => Some(Self::Tcp),
-            17 => Some(Self::Udp),
-            1 | 58 => Some(Self::Icmp),
-            132 => Some(Self::Sctp),
-            _ => None,
-        }
+const fn protocol_number(protocol: ProbeProtocol, v4: bool) -> u8 {
+    match protocol {
+        ProbeProtocol::Tcp => 6,
+        ProbeProtocol::Udp => 17,
+        ProbeProtocol::Icmp if v4 => 1,
+        ProbeProtocol::Icmp => 58,
+        ProbeProtocol::Sctp => 132,
     }
+}
 
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-            Self::Icmp => "icmp",
-            Self::Sctp => "sctp",
-        }
-    }
-
-    const fn number(self, v4: bool) -> u8 {
-        match self {
-            Self::Tcp => 6,
-            Self::Udp => 17,
-            Self::Icmp if v4 => 1,
-            Self::Icmp => 58,
-            Self::Sctp => 132,
-        }
-    }
-
-    const fn header_len(self) -> usize {
-        match self {
-            Self::Tcp => TCP_HEADER_LEN,
-            Self::Udp => UDP_HEADER_LEN,
-            Self::Icmp => ICMP_HEADER_LEN,
-            Self::Sctp => SCTP_HEADER_LEN,
-        }
+const fn transport_header_len(protocol: ProbeProtocol) -> usize {
+    match protocol {
+        ProbeProtocol::Tcp => TCP_HEADER_LEN,
+        ProbeProtocol::Udp => UDP_HEADER_LEN,
+        ProbeProtocol::Icmp => ICMP_HEADER_LEN,
+        ProbeProtocol::Sctp => SCTP_HEADER_LEN,
     }
 }
 
@@ -123,7 +98,7 @@ impl SyntheticPacket {
         } else {
             ipv6::HEADER_LEN
         };
-        let least = header + self.protocol.header_len();
+        let least = header + transport_header_len(self.protocol);
         let size = self.size.map_or(least, usize::from);
         ensure!(
             size >= least,
@@ -132,7 +107,7 @@ impl SyntheticPacket {
         let transport = self.transport(size - header)?;
         let length = u16::try_from(if v4 { size } else { size - header });
         let length = length.context("the packet is too large")?.to_be_bytes();
-        let number = self.protocol.number(v4);
+        let number = protocol_number(self.protocol, v4);
         let mut ip = if v4 {
             let mut ip = vec![0; header];
             ip[0] = ipv4::VERSION_IHL;
@@ -186,7 +161,12 @@ impl SyntheticPacket {
         };
         let pseudo = match self.protocol {
             ProbeProtocol::Icmp if v4 => 0,
-            _ => checksum::pseudo_header(self.from, self.to, self.protocol.number(v4), length),
+            _ => checksum::pseudo_header(
+                self.from,
+                self.to,
+                protocol_number(self.protocol, v4),
+                length,
+            ),
         };
         bytes[field..][..2].copy_from_slice(&checksum::fold(pseudo).to_be_bytes());
         checksum::finish(&mut bytes, field);
@@ -286,7 +266,7 @@ mod tests {
     fn synthetic_packets_are_valid() {
         let ends = [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")];
         for (from, to) in ends {
-            for spoken in [
+            for protocol in [
                 ProbeProtocol::Tcp,
                 ProbeProtocol::Udp,
                 ProbeProtocol::Icmp,
@@ -295,7 +275,7 @@ mod tests {
                 let packet = SyntheticPacket {
                     from: from.parse().expect("an address"),
                     to: to.parse().expect("an address"),
-                    protocol: spoken,
+                    protocol,
                     source_port: 40000,
                     port: 80,
                     size: Some(101),
@@ -305,20 +285,20 @@ mod tests {
                 assert_eq!(bytes.len(), 101);
                 let read = IpPacket::parse(&bytes, ether_type(&bytes)).expect("sound");
                 assert_eq!((read.src, read.dst), (packet.from, packet.to));
-                assert_eq!(ProbeProtocol::from_number(read.protocol), Some(spoken));
-                let ports = (spoken != ProbeProtocol::Icmp).then_some((40000, 80));
+                assert_eq!(protocol_from_number(read.protocol), Some(protocol));
+                let ports = (protocol != ProbeProtocol::Icmp).then_some((40000, 80));
                 assert_eq!(read.ports, ports);
                 assert!(read.dont_fragment);
-                if spoken != ProbeProtocol::Sctp {
+                if protocol != ProbeProtocol::Sctp {
                     let finish = finish_partial(&mut bytes, &read);
-                    assert_ne!(finish, ChecksumOutcome::Finished, "{spoken:?}");
+                    assert_ne!(finish, ChecksumOutcome::Finished, "{protocol:?}");
                 }
-                if matches!(spoken, ProbeProtocol::Tcp | ProbeProtocol::Udp) {
+                if matches!(protocol, ProbeProtocol::Tcp | ProbeProtocol::Udp) {
                     let transport = &bytes[read.l4_offset..];
                     let pseudo =
                         checksum::pseudo_header(read.src, read.dst, read.protocol, transport.len());
                     let sum = checksum::fold(pseudo + checksum::sum(transport));
-                    assert_eq!(sum, 0xffff, "{spoken:?}");
+                    assert_eq!(sum, 0xffff, "{protocol:?}");
                 }
                 let small = SyntheticPacket {
                     size: Some(27),

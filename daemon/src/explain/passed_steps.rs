@@ -2,30 +2,30 @@
 
 use std::net::SocketAddr;
 
-use serde_json::Value;
+use viaduct_api::explain::StepKind;
+use viaduct_api::policy::{PolicyWhy, TierAction};
 use viaduct_encap::ethernet;
 use viaduct_router::{Exception, Verdict};
 
-use super::context::{Explanation, text};
+use super::context::EvaluatedCase;
 use super::directory::EndpointLocation;
-use super::failed_step::ExplainStep;
 use super::service::{self, ServiceTranslation};
 
-impl Explanation<'_> {
+impl EvaluatedCase<'_> {
     /// Describes a step that the packet passes. Returns `None` if the step has nothing to report.
-    pub(super) fn describe_step(&self, step: ExplainStep) -> Option<String> {
+    pub(super) fn describe_step(&self, step: StepKind) -> Option<String> {
         match step {
-            ExplainStep::Service => self.service(),
-            ExplainStep::Frame | ExplainStep::HopLimit => None,
-            ExplainStep::Source => self.source(),
-            ExplainStep::Rate => self.rate(),
-            ExplainStep::Policy => match self.denying_remote_node() {
+            StepKind::Service => self.service(),
+            StepKind::Frame | StepKind::HopLimit | StepKind::Other => None,
+            StepKind::Source => self.source(),
+            StepKind::Rate => self.rate(),
+            StepKind::Policy => match self.denying_remote_node() {
                 Some(node) => Some(format!("node {node} denies it")),
                 None => self.policy.as_ref().map(describe_allowed),
             },
-            ExplainStep::Route => self.route(),
-            ExplainStep::NextHop => self.next_hop(),
-            ExplainStep::Size => self.size(),
+            StepKind::Route => self.route(),
+            StepKind::NextHop => self.next_hop(),
+            StepKind::Size => self.size(),
         }
     }
 
@@ -62,7 +62,7 @@ impl Explanation<'_> {
                 "{} is behind node {}, which sent it from {}",
                 facts.from,
                 from.node()?,
-                text(&route["vtep"])
+                route.vtep
             ),
             EndpointLocation::Host | EndpointLocation::Outside => return None,
         })
@@ -71,8 +71,8 @@ impl Explanation<'_> {
     /// Describes the bandwidth limits of the local pods at either end.
     fn rate(&self) -> Option<String> {
         let pods = &self.case.inputs.view.state.desired.config().pods;
-        let pod = |place| {
-            let Some(EndpointLocation::LocalPod(port)) = place else {
+        let pod = |location| {
+            let Some(EndpointLocation::LocalPod(port)) = location else {
                 return None;
             };
             pods.iter().find(|pod| pod.name == port.name)
@@ -101,9 +101,9 @@ impl Explanation<'_> {
             ),
             EndpointLocation::Remote(route) => format!(
                 "{} is behind node {} (source: {})",
-                text(&route["prefix"]),
+                route.prefix,
                 to.node()?,
-                text(&route["source"])
+                route.source.map_or("-".to_owned(), |it| it.to_string())
             ),
             EndpointLocation::Host => format!("{} is this node's own address", facts.to),
             EndpointLocation::Outside => {
@@ -127,26 +127,20 @@ impl Explanation<'_> {
         let Some(EndpointLocation::Remote(route)) = self.to else {
             return None;
         };
-        let hops = route["next_hops"].as_array()?;
+        let hops = route.next_hops.as_ref()?;
         let outer = self.underlay_frame().and_then(ethernet::Ethernet::parse);
         let mac = outer.map(|header| header.destination.to_string());
-        let taken = hops
-            .iter()
-            .find(|hop| hop["mac"].as_str() == mac.as_deref());
+        let taken = hops.iter().find(|hop| mac.as_ref() == Some(&hop.mac));
         let hop = taken.or(hops.first())?;
         let among = match hops.len() {
             1 => String::new(),
             many => format!("; one of {many} ECMP next hops"),
         };
-        Some(format!(
-            "{} has MAC {}{among}",
-            text(&hop["address"]),
-            text(&hop["mac"])
-        ))
+        Some(format!("{} has MAC {}{among}", hop.address, hop.mac))
     }
 
     fn size(&self) -> Option<String> {
-        let (facts, room) = (self.packet?, self.path_mtu()?);
+        let (facts, mtu) = (self.packet?, self.path_mtu()?);
         if !matches!(
             self.to?,
             EndpointLocation::LocalPod(_) | EndpointLocation::Remote(_)
@@ -156,32 +150,27 @@ impl Explanation<'_> {
         let explained = self.explained.map(|it| (it.verdict, it.sent.len()));
         if let Some((Verdict::Exception(Exception::Fragment { .. }), pieces)) = explained {
             return Some(format!(
-                "{} bytes, path MTU {room}: split into {pieces} fragments",
+                "{} bytes, path MTU {mtu}: split into {pieces} fragments",
                 facts.size
             ));
         }
-        Some(format!("{} bytes, path MTU {room}", facts.size))
+        Some(format!("{} bytes, path MTU {mtu}", facts.size))
     }
 }
 
-/// Summarizes in one line which policies allow a connection. `why` is the reply of
-/// `viaduct policy why`.
-fn describe_allowed(why: &Value) -> String {
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let by = list(&why["ends"]).into_iter().filter_map(|end| {
-        let admin = &end["admin"];
-        if admin["action"] == "accept" {
-            return Some(format!("{} accepts it", text(&admin["policy"])));
+/// Summarizes in one line which policies allow a connection.
+fn describe_allowed(why: &PolicyWhy) -> String {
+    let by = why.ends.iter().filter_map(|end| {
+        if let Some(admin) = &end.admin
+            && admin.action == TierAction::Accept
+        {
+            return Some(format!("{} accepts it", admin.policy));
         }
-        let policies = list(&end["policies"]);
-        let policy = policies
-            .iter()
-            .find(|it| !it["allowed_by_rule"].is_null())?;
+        let mut policies = end.policies.iter();
+        let (policy, rule) = policies.find_map(|it| Some((&it.policy, it.allowed_by_rule?)))?;
         Some(format!(
-            "{} allows it by its {} rule {}",
-            text(&policy["policy"]),
-            text(&end["direction"]),
-            policy["allowed_by_rule"]
+            "{policy} allows it by its {} rule {rule}",
+            end.direction
         ))
     });
     let by: Vec<String> = by.collect();

@@ -2,8 +2,11 @@
 
 use std::net::IpAddr;
 
-use serde_json::{Value, json};
 use viaduct_agent::PortState;
+use viaduct_api::explain::{
+    ExplainedDatapath, Explanation, PacketVerdict, Step, StepKind, TunnelHeaders,
+};
+use viaduct_api::policy::PolicyWhy;
 use viaduct_encap::icmp::IcmpError;
 use viaduct_encap::{OuterHeaders, ethernet};
 use viaduct_fib::PortId;
@@ -12,45 +15,57 @@ use viaduct_router::{DatapathChoice, Exception, FallbackReason, FastPathMode, Ve
 
 use super::FrameSimulation;
 use super::advice::advice;
-use super::context::{ExplainCase, Explanation, PacketSummary};
+use super::context::{EvaluatedCase, ExplainCase, PacketSummary};
 use super::directory::EndpointLocation;
-use super::failed_step::STEPS;
-use super::packet::ProbeProtocol;
+use super::packet::{protocol_from_number, transport_protocol};
 use super::service::ServiceTranslation;
 use crate::report::explain_policy;
 
+/// The steps of packet processing, in order.
+const STEPS: [StepKind; 9] = [
+    StepKind::Service,
+    StepKind::Frame,
+    StepKind::Source,
+    StepKind::Rate,
+    StepKind::Policy,
+    StepKind::Route,
+    StepKind::NextHop,
+    StepKind::HopLimit,
+    StepKind::Size,
+];
+
 impl ExplainCase<'_> {
-    /// Evaluates the policies and builds the JSON reply from the simulation's result.
-    pub(super) fn finish(self, simulation: &FrameSimulation) -> Value {
+    /// Evaluates the policies and builds the reply from the simulation's result.
+    pub(super) fn finish(self, simulation: &FrameSimulation) -> Explanation {
         let explained = simulation.frame.as_ref().map(|(_, explained)| explained);
         let facts = self.packet.or_else(|| {
             let packet = explained?.packet.as_ref()?;
             Some(PacketSummary {
                 from: packet.src,
                 to: packet.dst,
-                protocol: ProbeProtocol::from_number(packet.protocol),
+                protocol: protocol_from_number(packet.protocol),
                 ports: packet.ports,
                 size: packet.len,
             })
         });
-        let place = |address| self.directory.locate(self.network, address);
-        let explanation = Explanation {
+        let locate = |address| self.directory.locate(self.network, address);
+        let evaluated = EvaluatedCase {
             case: &self,
             packet: facts,
-            from: facts.map(|it| place(it.from)),
-            to: facts.map(|it| place(it.to)),
+            from: facts.map(|it| locate(it.from)),
+            to: facts.map(|it| locate(it.to)),
             explained,
             datapath: simulation.datapath,
             policy: facts.and_then(|it| self.policy(it)),
         };
-        explanation.to_json(simulation)
+        evaluated.to_reply(simulation)
     }
 
     /// Evaluates network policies for the packet. Returns `None` if policies are not enforced, or
     /// if the packet's protocol or ports are unknown.
-    fn policy(&self, facts: PacketSummary) -> Option<Value> {
+    fn policy(&self, facts: PacketSummary) -> Option<PolicyWhy> {
         let cluster = self.inputs.policy_view?;
-        let port = match (facts.protocol?.transport(), facts.ports) {
+        let port = match (transport_protocol(facts.protocol?), facts.ports) {
             (Some(protocol), Some((_, port))) => format!("{port}/{protocol}"),
             (None, _) => "icmp".to_owned(),
             (Some(_), None) => return None,
@@ -59,21 +74,25 @@ impl ExplainCase<'_> {
     }
 }
 
-impl Explanation<'_> {
-    fn to_json(&self, simulation: &FrameSimulation) -> Value {
+impl EvaluatedCase<'_> {
+    fn to_reply(&self, simulation: &FrameSimulation) -> Explanation {
         let failure = self.failure();
         let mut steps = Vec::new();
         for step in STEPS {
             let ended = failure.as_ref().filter(|end| end.step == step);
             let text = ended.map_or_else(|| self.describe_step(step), |end| Some(end.text.clone()));
             if let Some(text) = text {
-                steps.push(json!({ "step": step.name(), "ok": ended.is_none(), "text": text }));
+                steps.push(Step {
+                    kind: step,
+                    ok: ended.is_none(),
+                    text,
+                });
             }
             if ended.is_some() {
                 break;
             }
         }
-        let (tier, why) = self.describe_datapath();
+        let (datapath, datapath_reason) = self.describe_datapath();
         let verdict = failure
             .as_ref()
             .map_or_else(|| self.verdict(), |end| end.verdict);
@@ -82,48 +101,53 @@ impl Explanation<'_> {
         let of = |address: fn(&PacketSummary) -> IpAddr| {
             let facts = self.packet.as_ref()?;
             let directory = self.case.directory;
-            Some(directory.owner_json(self.case.network, address(facts)))
+            Some(directory.packet_end(self.case.network, address(facts)))
         };
         let service = self.case.service.as_ref();
         // The kernel builds its own outer headers.
-        let leaves = failure.is_none() && tier != Some("kernel");
+        let leaves = failure.is_none() && datapath != ExplainedDatapath::Kernel;
         let explained = self.explained.filter(|_| leaves);
         let sent = explained.into_iter().flat_map(|it| &it.sent);
-        json!({
-            "node": config.node.name,
-            "from": of(|it| it.from),
-            "to": of(|it| it.to),
-            "protocol": self.packet.and_then(|it| it.protocol).map(ProbeProtocol::name),
-            "source_port": self.packet.and_then(|it| it.ports).map(|it| it.0),
-            "port": self.packet.and_then(|it| it.ports).map(|it| it.1),
-            "size": self.packet.map(|it| it.size),
-            "verdict": verdict,
-            "reason": reason,
-            "advice": reason.and_then(advice),
-            "refused_by": self.denying_remote_node().filter(|_| failure.is_none()),
-            "tier": tier,
-            "why": why,
-            "steps": steps,
-            "service": service.map(|(found, by)| found.to_json(by)),
-            "policy": self.policy,
-            "route": match self.to {
-                Some(EndpointLocation::Remote(route)) => Some(route),
+        Explanation {
+            node: config.node.name.clone(),
+            from: of(|it| it.from),
+            to: of(|it| it.to),
+            protocol: self.packet.and_then(|it| it.protocol),
+            source_port: self.packet.and_then(|it| it.ports).map(|it| it.0),
+            port: self.packet.and_then(|it| it.ports).map(|it| it.1),
+            size: self.packet.map(|it| it.size),
+            verdict,
+            reason: reason.map(str::to_owned),
+            advice: reason.and_then(advice).map(str::to_owned),
+            denied_by: self.denying_remote_node().filter(|_| failure.is_none()),
+            datapath,
+            datapath_reason,
+            steps,
+            service: service.map(|(found, by)| found.decision(by)),
+            policy: self.policy.clone(),
+            route: match self.to {
+                Some(EndpointLocation::Remote(route)) => Some(route.clone()),
                 _ => None,
             },
-            "mtu": self.path_mtu(),
-            "answer": self.icmp_error(),
-            "outer": self.outer().filter(|_| leaves),
-            "frame": simulation.frame.as_ref().map(|(frame, _)| encode_hex(frame)),
-            "sent": sent.map(|it| encode_hex(&it.frame)).collect::<Vec<_>>(),
-        })
+            mtu: self.path_mtu(),
+            icmp_error: self.icmp_error(),
+            outer: self.outer().filter(|_| leaves),
+            frame: simulation
+                .frame
+                .as_ref()
+                .map(|(frame, _)| encode_hex(frame)),
+            sent: sent.map(|it| encode_hex(&it.frame)).collect(),
+        }
     }
 
     /// Returns the verdict for a packet that passes every step.
-    fn verdict(&self) -> &'static str {
-        let by_place = match self.to {
-            Some(EndpointLocation::LocalPod(_)) => "delivered",
-            Some(EndpointLocation::Remote(_)) => "sent",
-            Some(EndpointLocation::Host | EndpointLocation::Outside) | None => "kernel",
+    fn verdict(&self) -> PacketVerdict {
+        let by_location = match self.to {
+            Some(EndpointLocation::LocalPod(_)) => PacketVerdict::Delivered,
+            Some(EndpointLocation::Remote(_)) => PacketVerdict::Sent,
+            Some(EndpointLocation::Host | EndpointLocation::Outside) | None => {
+                PacketVerdict::Kernel
+            }
         };
         match (self.datapath, self.explained.map(|it| it.verdict)) {
             (
@@ -135,37 +159,37 @@ impl Explanation<'_> {
                     | FallbackReason::NoPod,
                 ),
                 _,
-            ) => "kernel",
-            (_, Some(Verdict::Send(PortId::UNDERLAY))) => "sent",
-            (_, Some(Verdict::Send(_))) => "delivered",
-            (_, Some(Verdict::Exception(Exception::Fragment { .. }))) => "fragmented",
-            _ => by_place,
+            ) => PacketVerdict::Kernel,
+            (_, Some(Verdict::Send(PortId::UNDERLAY))) => PacketVerdict::Sent,
+            (_, Some(Verdict::Send(_))) => PacketVerdict::Delivered,
+            (_, Some(Verdict::Exception(Exception::Fragment { .. }))) => PacketVerdict::Fragmented,
+            _ => by_location,
         }
     }
 
-    /// Returns the name of the datapath that handles the packet. Also returns the reason why no
+    /// Returns the datapath that handles the packet. Also returns the reason why no
     /// faster datapath handles the packet.
-    fn describe_datapath(&self) -> (Option<&'static str>, Option<String>) {
+    fn describe_datapath(&self) -> (ExplainedDatapath, Option<String>) {
         if let Some((_, ServiceTranslation::Kernel(_))) = &self.case.service {
             return (
-                Some("kernel"),
+                ExplainedDatapath::Kernel,
                 Some("the Service address needs DNAT".to_owned()),
             );
         }
         match self.datapath {
             DatapathChoice::FastPath(FastPathMode::Direct) | DatapathChoice::Dropped(_) => {
-                (Some("hooks"), None)
+                (ExplainedDatapath::FastPath, None)
             }
             DatapathChoice::FastPath(FastPathMode::ViaVxlanDevice) => {
                 let why = "the route is resolved; the kernel's VXLAN device computes the outer UDP \
                      checksum";
-                (Some("hooks"), Some(why.to_owned()))
+                (ExplainedDatapath::FastPath, Some(why.to_owned()))
             }
-            DatapathChoice::Worker(why) => (Some("worker"), Some(why.to_string())),
+            DatapathChoice::Worker(why) => (ExplainedDatapath::Worker, Some(why.to_string())),
             DatapathChoice::Kernel(FallbackReason::NotAttached) => {
-                (Some("kernel"), self.not_attached())
+                (ExplainedDatapath::Kernel, self.not_attached())
             }
-            DatapathChoice::Kernel(why) => (Some("kernel"), Some(why.to_string())),
+            DatapathChoice::Kernel(why) => (ExplainedDatapath::Kernel, Some(why.to_string())),
         }
     }
 
@@ -201,24 +225,24 @@ impl Explanation<'_> {
         })
     }
 
-    /// Returns the packet's outer headers as JSON, if it is encapsulated.
-    fn outer(&self) -> Option<Value> {
+    /// Returns the packet's outer headers, if it is encapsulated.
+    fn outer(&self) -> Option<TunnelHeaders> {
         let frame = self.underlay_frame()?;
         let (header, outer) = (
             ethernet::Ethernet::parse(frame)?,
             OuterHeaders::parse(frame).ok()?,
         );
         let end = outer.inner_offset + ethernet::HEADER_LEN;
-        Some(json!({
-            "source_mac": header.source.to_string(),
-            "destination_mac": header.destination.to_string(),
-            "source": outer.src,
-            "destination": outer.dst,
-            "source_port": outer.udp_source,
-            "port": outer.udp_destination,
-            "vni": outer.vni.get(),
-            "tos": outer.tos,
-            "bytes": encode_hex(frame.get(..end)?),
-        }))
+        Some(TunnelHeaders {
+            source_mac: header.source.to_string(),
+            destination_mac: header.destination.to_string(),
+            source: outer.src.to_string(),
+            destination: outer.dst.to_string(),
+            source_port: outer.udp_source,
+            port: outer.udp_destination,
+            vni: outer.vni.get(),
+            tos: outer.tos,
+            bytes: encode_hex(frame.get(..end)?),
+        })
     }
 }

@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use serde_json::{Value, json};
 use viaduct_agent::PortStatus;
+use viaduct_api::explain::{LbMechanism, ServiceDecision};
 use viaduct_fib::{Frontend, NoBackendAction, Protocol, Service, Services};
 use viaduct_router::uses_socket_lb;
 
@@ -130,7 +130,7 @@ fn at_port<'a>(
         let ports: BTreeSet<_> = all.clone().map(|(at, _)| (at.port, at.protocol)).collect();
         let ports = ports
             .iter()
-            .map(|(port, spoken)| format!("{port}/{spoken}"));
+            .map(|(port, protocol)| format!("{port}/{protocol}"));
         ports.collect::<Vec<_>>().join(", ")
     };
     match (ports.len(), port) {
@@ -193,22 +193,23 @@ impl ServiceMatch {
         self.service.backends.first().copied()
     }
 
-    pub(super) fn to_json(&self, by: &ServiceTranslation) -> Value {
-        let at = SocketAddr::new(self.frontend.address, self.frontend.port);
+    /// Describes the load balancing for the reply.
+    pub(super) fn decision(&self, translation: &ServiceTranslation) -> ServiceDecision {
+        let frontend = SocketAddr::new(self.frontend.address, self.frontend.port);
         let backends = self.service.backends.iter().map(ToString::to_string);
-        let (by, why) = match by {
-            ServiceTranslation::Socket => ("socket", None),
-            ServiceTranslation::Kernel(why) => ("kernel", Some(why)),
+        let (mechanism, dnat_reason) = match translation {
+            ServiceTranslation::Socket => (LbMechanism::Socket, None),
+            ServiceTranslation::Kernel(why) => (LbMechanism::Dnat, Some(why.clone())),
         };
-        json!({
-            "service": *self.service.name,
-            "at": at.to_string(),
-            "protocol": self.frontend.protocol.to_string(),
-            "backends": backends.collect::<Vec<_>>(),
-            "backend": self.backend().map(|it| it.to_string()),
-            "translated_by": by,
-            "why": why,
-        })
+        ServiceDecision {
+            service: self.service.name.to_string(),
+            frontend: frontend.to_string(),
+            protocol: self.frontend.protocol.to_string(),
+            backends: backends.collect(),
+            backend: self.backend().map(|it| it.to_string()),
+            mechanism,
+            dnat_reason,
+        }
     }
 
     /// Returns whether packets to the Service are rejected, rather than dropped, while the Service

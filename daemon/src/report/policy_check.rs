@@ -3,7 +3,9 @@
 //! connections.
 
 use anyhow::ensure;
-use serde_json::{Value, json};
+use viaduct_api::policy::{
+    PodGroup, PolicyCheck, PortDifference, RecordedConnection, TrafficCheck,
+};
 use viaduct_model::Cluster;
 use viaduct_policy::{EquivalentPods, differences};
 
@@ -15,24 +17,28 @@ use crate::policy::PolicyView;
 ///
 /// # Errors
 /// Fails if the text cannot be parsed or contains no policy.
-pub fn check_policies(cluster: &Cluster, text: &str) -> anyhow::Result<Value> {
+pub fn check_policies(cluster: &Cluster, text: &str) -> anyhow::Result<PolicyCheck> {
     let (then, count) = with_policies(cluster, text)?;
-    let found = differences(cluster, &then)?;
-    let kinds = |all: &[EquivalentPods]| -> Vec<Value> { all.iter().map(group_json).collect() };
-    let found = found.iter().map(|it| {
-        json!({
-            "to": group_json(&it.to),
-            "protocol": it.protocol.to_string(),
-            "port": it.port,
-            "refused": kinds(&it.denied),
-            "allowed": kinds(&it.allowed),
-        })
+    let changes = differences(cluster, &then)?;
+    let changes = changes.iter().map(|it| PortDifference {
+        to: pod_group(&it.to),
+        protocol: it.protocol.to_string(),
+        port: it.port,
+        denied: it.denied.iter().map(pod_group).collect(),
+        allowed: it.allowed.iter().map(pod_group).collect(),
     });
-    Ok(json!({ "policies": count, "differences": found.collect::<Vec<_>>() }))
+    Ok(PolicyCheck {
+        policies: count,
+        differences: changes.collect(),
+    })
 }
 
-fn group_json(group: &EquivalentPods) -> Value {
-    json!({ "name": &*group.name, "pod": group.pod.to_string(), "pods": group.count })
+fn pod_group(group: &EquivalentPods) -> PodGroup {
+    PodGroup {
+        name: Some(group.name.to_string()),
+        pod: group.pod.to_string(),
+        pods: group.count,
+    }
 }
 
 /// Returns the cluster with the policies in `text` applied, and the number of those policies.
@@ -58,28 +64,32 @@ pub(crate) fn check_policies_against_history(
     view: &PolicyView,
     text: &str,
     history: &[ConnectionRecord],
-) -> anyhow::Result<Value> {
+) -> anyhow::Result<TrafficCheck> {
     let PolicyView { cluster, nodes } = view;
     let (then, count) = with_policies(cluster, text)?;
     let (mut now, mut then) = (
         cluster.with_enforced_policies(),
         then.with_enforced_policies(),
     );
-    let (mut refused, mut allowed) = (Vec::new(), Vec::new());
+    let (mut denied, mut allowed) = (Vec::new(), Vec::new());
     for record in history {
         let connection = record.connection([&mut now, &mut then]);
         let [before, after] =
             [&now, &then].map(|it| combined_verdict(&nodes.evaluate(it, &connection)));
-        let to_row = || {
-            let mut row = record.to_json();
-            row["policies"] = json!(after.policies);
-            row
+        let to_row = || RecordedConnection {
+            policies: after.policies.clone(),
+            ..record.to_reply()
         };
         match (before.denied, after.denied) {
-            (false, true) => refused.push(to_row()),
+            (false, true) => denied.push(to_row()),
             (true, false) => allowed.push(to_row()),
             _ => {}
         }
     }
-    Ok(json!({ "policies": count, "talks": history.len(), "refused": refused, "allowed": allowed }))
+    Ok(TrafficCheck {
+        policies: count,
+        evaluated: history.len(),
+        denied,
+        allowed,
+    })
 }

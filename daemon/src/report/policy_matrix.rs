@@ -1,37 +1,33 @@
 //! Builds the status page's matrix that shows which pods are allowed to connect to which other
 //! pods.
 
-use serde_json::{Value, json};
+use viaduct_api::policy::{self as api, MatrixGroup, PolicyMatrix};
 use viaduct_model::Cluster;
 use viaduct_policy::{Reachability, matrix as of_cluster};
 
 /// The maximum number of rows, to keep the matrix readable.
 const MAX_ROWS: usize = 24;
 
-/// Builds the connectivity matrix between groups of pods, as JSON. The field `names` lists the
-/// groups, each with its pod count in `pods`. The field `rows` has one row per client group, and
-/// each row has one cell per server group. A cell says whether `all`, `some` or `none` of the
-/// connections are allowed.
+/// Builds the connectivity matrix between groups of pods.
 ///
 /// # Errors
 /// Fails if the cluster has too many distinct kinds of pods.
-pub(crate) fn matrix(cluster: &Cluster) -> anyhow::Result<Value> {
+pub(crate) fn matrix(cluster: &Cluster) -> anyhow::Result<PolicyMatrix> {
     let found = of_cluster(cluster, MAX_ROWS)?;
-    let names = found.names.iter();
-    let names = names.map(|(name, pods)| json!({ "name": name, "pods": pods }));
+    let names = found.names.into_iter();
+    let groups = names.map(|(name, pods)| MatrixGroup { name, pods });
     let cell = |reach: &Reachability| match reach {
-        Reachability::All => "all",
-        Reachability::Some => "some",
-        Reachability::None => "none",
+        Reachability::All => api::Reachability::All,
+        Reachability::Some => api::Reachability::Some,
+        Reachability::None => api::Reachability::None,
     };
-    let rows = found.rows.iter();
-    let rows = rows.map(|row| row.iter().map(cell).collect::<Vec<_>>());
-    Ok(json!({
-        "names": names.collect::<Vec<_>>(),
-        "rows": rows.collect::<Vec<_>>(),
-        "by_namespace": found.by_namespace,
-        "left_out": found.omitted,
-    }))
+    let rows = found.rows.iter().map(|row| row.iter().map(cell).collect());
+    Ok(PolicyMatrix {
+        groups: groups.collect(),
+        rows: rows.collect(),
+        by_namespace: found.by_namespace,
+        omitted: found.omitted,
+    })
 }
 
 #[cfg(test)]
@@ -63,16 +59,25 @@ spec:
     fn matrix_groups_by_namespace_when_pods_do_not_fit() {
         let cluster = viaduct_kubernetes::decode_manifest(OBJECTS).expect("sound");
         let table = matrix(&cluster).expect("few pods");
-        let names = json!([
-            { "name": "other/job", "pods": 1 }, { "name": "shop/db", "pods": 1 }, { "name": "shop: app=web (2 pods)", "pods": 2 },
-        ]);
-        assert_eq!(table["names"], names);
-        let rows = json!([
-            ["all", "none", "all"],
-            ["all", "all", "all"],
-            ["all", "some", "all"]
-        ]);
-        assert_eq!(table["rows"], rows);
+        let groups = [
+            ("other/job", 1),
+            ("shop/db", 1),
+            ("shop: app=web (2 pods)", 2),
+        ];
+        let groups = groups.map(|(name, pods)| MatrixGroup {
+            name: name.to_owned(),
+            pods,
+        });
+        assert_eq!(table.groups, groups);
+        let (all, some, none) = (
+            api::Reachability::All,
+            api::Reachability::Some,
+            api::Reachability::None,
+        );
+        assert_eq!(
+            table.rows,
+            [[all, none, all], [all, all, all], [all, some, all]]
+        );
         let (all, some) = (Reachability::All, Reachability::Some);
         let found = of_cluster(&cluster, 2).expect("few pods");
         assert!(found.by_namespace && found.omitted == 0);

@@ -4,7 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
-use serde_json::{Value, json};
+use serde_json::Value;
+use viaduct_api::policy::{
+    self as api, EndVerdict, PolicyPeer, PolicyVerdict, PolicyWhy, TierAction, TierRule,
+};
 use viaduct_fib::{PolicyAction, Protocol};
 use viaduct_model::{Cluster, Labels, ObjectName, Pod};
 use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, TierDecision};
@@ -23,11 +26,11 @@ const EPHEMERAL_LABELS: [&str; 5] = [
 ];
 
 /// Evaluates network policies for the connection in `query`, given as `FROM TO PORT`, and explains
-/// the verdict as JSON.
+/// the verdict.
 ///
 /// # Errors
 /// Fails if the query is malformed, or names an unknown or ambiguous pod.
-pub fn explain_policy(view: &PolicyView, query: &str) -> anyhow::Result<Value> {
+pub fn explain_policy(view: &PolicyView, query: &str) -> anyhow::Result<PolicyWhy> {
     let PolicyView { cluster, nodes } = view;
     let mut words = query.split_whitespace();
     let (Some(from), Some(to), Some(port), None) =
@@ -45,48 +48,51 @@ pub fn explain_policy(view: &PolicyView, query: &str) -> anyhow::Result<Value> {
         from.address = overlay;
     }
     let connection = Connection { from, to, port };
-    let judgements = nodes.evaluate(&cluster.with_enforced_policies(), &connection);
-    let allowed = |judgements: &[PolicyEvaluation]| judgements.iter().all(PolicyEvaluation::allows);
+    let evaluations = nodes.evaluate(&cluster.with_enforced_policies(), &connection);
+    let allowed = |ends: &[PolicyEvaluation]| ends.iter().all(PolicyEvaluation::allows);
     let audit = (cluster.has_audit_policies()).then(|| nodes.evaluate(cluster, &connection));
-    let ends = judgements.iter().map(|it| {
-        let policies = it
-            .verdicts
-            .iter()
-            .map(|it| json!({ "policy": it.policy.to_string(), "allowed_by_rule": it.allowed_by }));
-        json!({
-            "pod": it.pod.to_string(),
-            "direction": match it.direction {
-                Direction::Egress => "egress",
-                Direction::Ingress => "ingress",
+    let ends = evaluations.iter().map(|it| {
+        let policies = it.verdicts.iter().map(|it| PolicyVerdict {
+            policy: it.policy.to_string(),
+            allowed_by_rule: it.allowed_by,
+        });
+        let baseline = it.baseline.as_ref().filter(|_| it.verdicts.is_empty());
+        EndVerdict {
+            pod: it.pod.to_string(),
+            direction: match it.direction {
+                Direction::Egress => api::Direction::Egress,
+                Direction::Ingress => api::Direction::Ingress,
             },
-            "allowed": it.allows(),
-            "own_node": it.own_node,
-            "admin": it.admin.as_ref().map(decision),
-            "policies": policies.collect::<Vec<_>>(),
-            "baseline": it.baseline.as_ref().filter(|_| it.verdicts.is_empty()).map(decision),
-            "missing_rule": lacks_rule(it).then(|| suggested_rule(cluster, &connection, it)),
-        })
+            allowed: it.allows(),
+            own_node: it.own_node,
+            admin: it.admin.as_ref().map(tier_rule),
+            policies: policies.collect(),
+            baseline: baseline.map(tier_rule),
+            missing_rule: lacks_rule(it).then(|| suggested_rule(cluster, &connection, it)),
+        }
     });
-    Ok(json!({
-        "from": endpoint_json(view, &connection.from, on_host[0].map(|(name, _)| name)),
-        "to": endpoint_json(view, &connection.to, on_host[1].map(|(name, _)| name)),
-        "protocol": port.map_or("icmp".to_owned(), |(protocol, _)| protocol.to_string()),
-        "port": port.map(|(_, port)| port),
-        "allowed": allowed(&judgements),
-        // The verdict if audit-mode policies were enforced too, or null if there are none.
-        "allowed_by_audit": audit.map(|it| allowed(&it)),
-        "ends": ends.collect::<Vec<_>>(),
-    }))
+    Ok(PolicyWhy {
+        from: policy_peer(view, &connection.from, on_host[0].map(|(name, _)| name)),
+        to: policy_peer(view, &connection.to, on_host[1].map(|(name, _)| name)),
+        protocol: port.map_or("icmp".to_owned(), |(protocol, _)| protocol.to_string()),
+        port: port.map(|(_, port)| port),
+        allowed: allowed(&evaluations),
+        allowed_by_audit: audit.map(|it| allowed(&it)),
+        ends: ends.collect(),
+    })
 }
 
-/// Returns a ClusterNetworkPolicy's decision as JSON.
-fn decision(it: &TierDecision) -> Value {
-    let action = match it.action {
-        PolicyAction::Accept => "accept",
-        PolicyAction::Deny => "deny",
-        PolicyAction::Pass => "pass",
-    };
-    json!({ "policy": it.policy, "rule": it.rule, "action": action })
+/// Converts a ClusterNetworkPolicy's decision for the reply.
+fn tier_rule(decision: &TierDecision) -> TierRule {
+    TierRule {
+        policy: decision.policy.clone(),
+        rule: decision.rule,
+        action: match decision.action {
+            PolicyAction::Accept => TierAction::Accept,
+            PolicyAction::Deny => TierAction::Deny,
+            PolicyAction::Pass => TierAction::Pass,
+        },
+    }
 }
 
 /// Returns whether an additional NetworkPolicy rule in the pod's namespace would allow the
@@ -96,16 +102,16 @@ fn lacks_rule(it: &PolicyEvaluation) -> bool {
     !it.allows() && !denied && !it.verdicts.is_empty()
 }
 
-/// Describes one end of a connection as JSON. `on_host` is set if the user named a `hostNetwork`
-/// pod for this end.
-fn endpoint_json(view: &PolicyView, end: &ConnectionEnd, on_host: Option<&ObjectName>) -> Value {
+/// Describes one end of a connection. `on_host` is set if the user named a `hostNetwork` pod for
+/// this end.
+fn policy_peer(view: &PolicyView, end: &ConnectionEnd, on_host: Option<&ObjectName>) -> PolicyPeer {
     let pod = end.pod.as_ref().or(on_host);
-    json!({
-        "address": end.address,
-        "pod": pod.map(ToString::to_string),
-        "host_network": on_host.is_some(),
-        "node": view.nodes.owner(end),
-    })
+    PolicyPeer {
+        address: end.address.to_string(),
+        pod: pod.map(ToString::to_string),
+        host_network: on_host.is_some(),
+        node: view.nodes.owner(end).map(str::to_owned),
+    }
 }
 
 /// Parses `PORT` or `PORT/PROTOCOL`, with TCP as the default. Returns `None` for `icmp`.
@@ -192,7 +198,7 @@ fn suggested_rule(cluster: &Cluster, connection: &Connection, at: &PolicyEvaluat
         } else {
             let namespace = format!(
                 "{{matchLabels: {{kubernetes.io/metadata.name: {}}}}}",
-                json!(pod.namespace)
+                quoted(&pod.namespace)
             );
             format!("namespaceSelector: {namespace}\n      {pods}")
         }
@@ -215,10 +221,15 @@ fn selector(labels: &Labels) -> String {
         .iter()
         .filter(|(key, _)| !EPHEMERAL_LABELS.contains(&key.as_str()));
     let all: Vec<String> = lasting
-        .map(|(key, value)| format!("{}: {}", escape::line(key), json!(value)))
+        .map(|(key, value)| format!("{}: {}", escape::line(key), quoted(value)))
         .collect();
     if all.is_empty() {
         return "{}".to_owned();
     }
     format!("{{matchLabels: {{{}}}}}", all.join(", "))
+}
+
+/// Returns `text` as a double-quoted YAML scalar, which has the syntax of a JSON string.
+fn quoted(text: &str) -> String {
+    Value::from(text).to_string()
 }

@@ -1,0 +1,315 @@
+//! The request and the reply of `viaduct explain`, which predicts how a node would handle a packet.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::policy::PolicyWhy;
+use crate::routes::Route;
+
+/// A `viaduct explain` request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ExplainRequest {
+    /// Explains a synthetic packet between two endpoints.
+    Packet {
+        /// The source, by name or address.
+        from: String,
+        /// The destination, by name or address.
+        to: String,
+        /// The IP protocol.
+        #[serde(rename = "spoken")]
+        protocol: ProbeProtocol,
+        /// The source port.
+        source_port: u16,
+        /// The destination port. `None` selects the Service's only port, or else 80.
+        port: Option<u16>,
+        /// The size of the IP packet in bytes, or `None` for headers only.
+        size: Option<u16>,
+    },
+    /// Explains a given frame that arrives on an interface.
+    Frame {
+        /// The Ethernet frame, in hexadecimal.
+        frame: String,
+        /// The name of the ingress interface, as `viaduct ports` lists it.
+        port: String,
+    },
+}
+
+/// The protocol of a synthetic packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ProbeProtocol {
+    /// A TCP SYN.
+    Tcp,
+    /// A UDP datagram.
+    Udp,
+    /// An ICMP or ICMPv6 echo request.
+    Icmp,
+    /// An SCTP common header.
+    Sctp,
+}
+
+impl fmt::Display for ProbeProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+            Self::Icmp => "icmp",
+            Self::Sctp => "sctp",
+        })
+    }
+}
+
+/// The reply of `viaduct explain`: how one node would handle one packet, and why.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Explanation {
+    /// The name of the node that replies.
+    pub node: String,
+    /// The packet's source, or `None` if the frame holds no parsable IP packet.
+    pub from: Option<PacketEnd>,
+    /// The packet's destination, which for a Service is the example backend. `None` if the frame
+    /// holds no parsable IP packet.
+    pub to: Option<PacketEnd>,
+    /// The IP protocol, or `None` if it is not TCP, UDP, ICMP or SCTP.
+    pub protocol: Option<ProbeProtocol>,
+    /// The source port, or `None` if the packet has no ports.
+    pub source_port: Option<u16>,
+    /// The destination port after any DNAT, or `None` if the packet has no ports.
+    pub port: Option<u16>,
+    /// The size of the IP packet in bytes, or `None` if there is no parsable packet.
+    pub size: Option<usize>,
+    /// The outcome on this node.
+    pub verdict: PacketVerdict,
+    /// The drop reason as `viaduct drops` names it, if one applies.
+    pub reason: Option<String>,
+    /// Advice for operators on `reason`, if there is any.
+    pub advice: Option<String>,
+    /// The other node whose network policies deny a packet that this node forwards, if any.
+    #[serde(rename = "refused_by")]
+    pub denied_by: Option<String>,
+    /// The datapath that handles the packet.
+    #[serde(rename = "tier")]
+    pub datapath: ExplainedDatapath,
+    /// The reason why no faster datapath handles the packet. `None` if there is none to give.
+    #[serde(rename = "why")]
+    pub datapath_reason: Option<String>,
+    /// The processing steps in order, up to the one that stops the packet.
+    pub steps: Vec<Step>,
+    /// The load balancing decision, or `None` if the destination is not a Service.
+    pub service: Option<ServiceDecision>,
+    /// The network policy verdict, or `None` if policies were not evaluated.
+    pub policy: Option<PolicyWhy>,
+    /// The route to the destination, or `None` unless the destination is behind another node.
+    pub route: Option<Route>,
+    /// The path MTU in bytes, if known.
+    pub mtu: Option<u64>,
+    /// A description of the ICMP error that the sender would receive, if any.
+    #[serde(rename = "answer")]
+    pub icmp_error: Option<String>,
+    /// The tunnel headers, or `None` unless the fast path or a worker encapsulates the packet.
+    pub outer: Option<TunnelHeaders>,
+    /// The simulated ingress frame in hexadecimal, or `None` if no frame was simulated.
+    pub frame: Option<String>,
+    /// The frames that the fast path or a worker would transmit, in hexadecimal.
+    pub sent: Vec<String>,
+}
+
+/// The source or the destination address of a packet, and the owner of that address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PacketEnd {
+    /// The IP address.
+    pub address: String,
+    /// The pod as `NAMESPACE/NAME`, if known.
+    pub pod: Option<String>,
+    /// The name that `viaduct ports` lists, or `None` unless the address is a local pod's.
+    #[serde(rename = "port")]
+    pub endpoint: Option<String>,
+    /// The node that has the address or hosts the pod, if known.
+    pub node: Option<String>,
+}
+
+/// The outcome of a packet on one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PacketVerdict {
+    /// Delivered to a local pod.
+    Delivered,
+    /// Sent to another node.
+    Sent,
+    /// Forwarded in IP fragments.
+    Fragmented,
+    /// Passed to the kernel, whose routes decide.
+    Kernel,
+    /// Dropped.
+    Dropped,
+    /// Denied by a network policy, or rejected because a Service has no endpoints.
+    Refused,
+    /// A verdict that this version does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// The datapath that would handle an explained packet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ExplainedDatapath {
+    /// The eBPF programs.
+    #[serde(rename = "hooks")]
+    FastPath,
+    /// A userspace worker.
+    Worker,
+    /// The kernel's routes and nftables. A datapath that this version does not know decodes as
+    /// this variant too.
+    #[default]
+    #[serde(other)]
+    Kernel,
+}
+
+/// One step in the processing of a packet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Step {
+    /// The check or lookup that this step performs.
+    #[serde(rename = "step")]
+    pub kind: StepKind,
+    /// Whether the packet passes the step.
+    pub ok: bool,
+    /// The result, as a sentence for operators.
+    pub text: String,
+}
+
+/// A check or lookup that a node performs on a packet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StepKind {
+    /// Service load balancing.
+    Service,
+    /// Validation of the frame's headers.
+    Frame,
+    /// Validation of the source address.
+    Source,
+    /// The pods' bandwidth limits.
+    Rate,
+    /// Network policy evaluation.
+    Policy,
+    /// The route lookup.
+    Route,
+    /// Resolution of the underlay next hop.
+    NextHop,
+    /// The TTL or hop limit check.
+    HopLimit,
+    /// The MTU check.
+    Size,
+    /// A step that this version does not know.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+/// The load balancing of a packet to a Service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceDecision {
+    /// The Service, as `NAMESPACE/NAME`.
+    pub service: String,
+    /// The address and port that the client connects to.
+    #[serde(rename = "at")]
+    pub frontend: String,
+    /// `tcp`, `udp` or `sctp`.
+    pub protocol: String,
+    /// The address and port of each backend that this client can get.
+    pub backends: Vec<String>,
+    /// The backend that the explanation uses as its example, or `None` if there is no backend.
+    pub backend: Option<String>,
+    /// The mechanism that replaces the frontend with a backend.
+    #[serde(rename = "translated_by")]
+    pub mechanism: LbMechanism,
+    /// The reason why socket load balancing does not apply, or `None` if it does.
+    #[serde(rename = "why")]
+    pub dnat_reason: Option<String>,
+}
+
+/// The mechanism that replaces a Service's address with a backend's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LbMechanism {
+    /// Socket load balancing, when the client connects or sends.
+    #[serde(rename = "socket")]
+    Socket,
+    /// Per-packet DNAT in the kernel.
+    #[serde(rename = "kernel")]
+    Dnat,
+    /// A mechanism that this version does not know.
+    #[default]
+    #[serde(other, rename = "unknown")]
+    Unknown,
+}
+
+/// The outer Ethernet, IP, UDP and VXLAN headers of an encapsulated packet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TunnelHeaders {
+    /// The MAC address of this node's underlay interface.
+    pub source_mac: String,
+    /// The MAC address of the next hop.
+    pub destination_mac: String,
+    /// The address of this node's VTEP.
+    pub source: String,
+    /// The address of the remote VTEP.
+    pub destination: String,
+    /// The UDP source port, which is a hash of the inner flow.
+    pub source_port: u16,
+    /// The UDP destination port.
+    pub port: u16,
+    /// The VXLAN network identifier.
+    pub vni: u32,
+    /// The outer TOS or traffic class byte.
+    pub tos: u8,
+    /// All headers in front of the inner IP packet, in hexadecimal.
+    pub bytes: String,
+}
+
+/// The reply of `kubectl viaduct explain`: a packet's handling on its source node and on its
+/// destination node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PathExplanation {
+    /// The name of the source node.
+    pub node: String,
+    /// The source node's explanation.
+    pub sent: Explanation,
+    /// The destination node's reply, or `None` if the packet is not sent to another agent's node.
+    pub arrives: Option<Arrival>,
+}
+
+/// The destination node's part of a [`PathExplanation`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Arrival {
+    /// The name of the destination node.
+    pub node: String,
+    /// The node's explanation, or the reason why it gave none.
+    pub explained: ArrivalReply,
+}
+
+/// The result of querying a packet's destination node.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum ArrivalReply {
+    /// The query failed. This variant is first, because any object decodes as an [`Explanation`].
+    Failed {
+        /// The error message.
+        error: String,
+    },
+    /// The node's explanation.
+    Explained(Box<Explanation>),
+}
+
+impl Default for ArrivalReply {
+    fn default() -> Self {
+        Self::Explained(Box::default())
+    }
+}

@@ -1,0 +1,246 @@
+//! The replies of `viaduct policy why` and `viaduct policy check`, and the status page's
+//! connectivity matrix.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The reply of `viaduct policy why`: the network policy verdict on one connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PolicyWhy {
+    /// The client.
+    pub from: PolicyPeer,
+    /// The server.
+    pub to: PolicyPeer,
+    /// `tcp`, `udp`, `sctp` or `icmp`.
+    pub protocol: String,
+    /// The destination port, or `None` for ICMP.
+    pub port: Option<u16>,
+    /// Whether the enforced policies allow the connection at both ends.
+    pub allowed: bool,
+    /// The verdict if policies in audit mode were enforced too, or `None` if there are none.
+    pub allowed_by_audit: Option<bool>,
+    /// The verdict at each end that is a pod, the client first.
+    pub ends: Vec<EndVerdict>,
+}
+
+/// The client or the server of an evaluated connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PolicyPeer {
+    /// The IP address that policies are matched against.
+    pub address: String,
+    /// The pod as `NAMESPACE/NAME`, or `None` if the address is not a pod's.
+    pub pod: Option<String>,
+    /// Whether the query named a `hostNetwork` pod, which has its node's address.
+    pub host_network: bool,
+    /// The node that has the address as one of its own, if any.
+    pub node: Option<String>,
+}
+
+/// The network policy verdict at one end of a connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EndVerdict {
+    /// The pod at this end, as `NAMESPACE/NAME`.
+    pub pod: String,
+    /// Egress at the client, ingress at the server.
+    pub direction: Direction,
+    /// Whether the policies that select the pod allow the connection.
+    pub allowed: bool,
+    /// Whether the client is the pod's own node, which is always allowed.
+    pub own_node: bool,
+    /// The first matching `ClusterNetworkPolicy` rule of the Admin tier, if any.
+    pub admin: Option<TierRule>,
+    /// The verdict of each `NetworkPolicy` that selects the pod.
+    pub policies: Vec<PolicyVerdict>,
+    /// The first matching `ClusterNetworkPolicy` rule of the Baseline tier. `None` if no rule
+    /// matches, or if a `NetworkPolicy` selects the pod.
+    pub baseline: Option<TierRule>,
+    /// The YAML of a `NetworkPolicy` rule that would allow the connection. `None` if the connection
+    /// is allowed, or if a `ClusterNetworkPolicy` denies it.
+    pub missing_rule: Option<String>,
+}
+
+/// The direction of a connection, relative to the pod that a policy selects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Direction {
+    /// A connection to the pod.
+    #[default]
+    Ingress,
+    /// A connection from the pod.
+    Egress,
+}
+
+impl fmt::Display for Direction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Ingress => "ingress",
+            Self::Egress => "egress",
+        })
+    }
+}
+
+/// The `ClusterNetworkPolicy` rule that matches a connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TierRule {
+    /// The policy's name.
+    pub policy: String,
+    /// The rule's number, starting at 1.
+    pub rule: usize,
+    /// The rule's action.
+    pub action: TierAction,
+}
+
+/// The action of a `ClusterNetworkPolicy` rule.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TierAction {
+    /// Allows the connection, whatever the lower tiers say.
+    Accept,
+    /// Denies the connection, whatever the lower tiers say.
+    Deny,
+    /// Leaves the decision to the next tier.
+    #[default]
+    Pass,
+}
+
+/// The verdict of one `NetworkPolicy` on a connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PolicyVerdict {
+    /// The policy, as `NAMESPACE/NAME`.
+    pub policy: String,
+    /// The number of the first rule that allows the connection, starting at 1. `None` if no rule
+    /// does.
+    pub allowed_by_rule: Option<usize>,
+}
+
+/// The reply of `viaduct policy check`: how a file's policies would change connectivity between
+/// existing pods.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PolicyCheck {
+    /// The number of policies in the file.
+    pub policies: usize,
+    /// The server ports whose set of allowed clients would change.
+    pub differences: Vec<PortDifference>,
+}
+
+/// The clients that would lose or gain access to one port of a group of pods.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PortDifference {
+    /// The servers.
+    pub to: PodGroup,
+    /// `tcp`, `udp` or `sctp`.
+    pub protocol: String,
+    /// The destination port.
+    pub port: u16,
+    /// The clients that would be newly denied.
+    #[serde(rename = "refused")]
+    pub denied: Vec<PodGroup>,
+    /// The clients that would be newly allowed.
+    pub allowed: Vec<PodGroup>,
+}
+
+/// A group of pods that network policies treat identically.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PodGroup {
+    /// The display name, such as `demo: app=dns (3 pods)`. `None` in an older agent's reply.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// One pod of the group, as `NAMESPACE/NAME`.
+    pub pod: String,
+    /// The number of pods in the group.
+    pub pods: usize,
+}
+
+/// The reply of `viaduct policy check --against-traffic`: the connections seen on a node whose
+/// verdict a file's policies would change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrafficCheck {
+    /// The number of policies in the file.
+    pub policies: usize,
+    /// The number of distinct combinations of client, server and port that were evaluated.
+    #[serde(rename = "talks")]
+    pub evaluated: usize,
+    /// The connections that would be newly denied.
+    #[serde(rename = "refused")]
+    pub denied: Vec<RecordedConnection>,
+    /// The connections that would be newly allowed.
+    pub allowed: Vec<RecordedConnection>,
+}
+
+/// The connections that a node has seen from one client to one port of a server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecordedConnection {
+    /// The client.
+    pub from: RecordedPeer,
+    /// The server.
+    pub to: RecordedPeer,
+    /// `tcp`, `udp` or `sctp`. `None` for a protocol without ports.
+    pub protocol: Option<String>,
+    /// The number of connections seen.
+    pub connections: u64,
+    /// The seconds since the connection was last seen.
+    pub idle_s: u64,
+    /// The policies that would decide the verdict.
+    pub policies: Vec<String>,
+}
+
+/// The client or the server of a recorded connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecordedPeer {
+    /// The IP address.
+    pub address: String,
+    /// The pod as `NAMESPACE/NAME`, or `None` if the address was not a pod's.
+    pub pod: Option<String>,
+    /// The server's port. `None` for the client, and for a protocol without ports.
+    pub port: Option<u16>,
+}
+
+/// The status page's matrix of which groups of pods may connect to which.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PolicyMatrix {
+    /// The groups, in the order of both the rows and the columns.
+    #[serde(rename = "names")]
+    pub groups: Vec<MatrixGroup>,
+    /// One row per client group, each with one cell per server group.
+    pub rows: Vec<Vec<Reachability>>,
+    /// Whether each group is a whole namespace, because there are too many groups of pods.
+    pub by_namespace: bool,
+    /// The number of namespaces omitted because of the row limit.
+    #[serde(rename = "left_out")]
+    pub omitted: usize,
+}
+
+/// The heading of a row and column of a [`PolicyMatrix`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MatrixGroup {
+    /// The display name of a group of pods, or the name of a namespace.
+    pub name: String,
+    /// The number of pods in the group.
+    pub pods: usize,
+}
+
+/// The share of a server group's pods and known ports that a client group may connect to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Reachability {
+    /// Every connection is allowed.
+    All,
+    /// Only some pods or some ports are reachable.
+    Some,
+    /// Every connection is denied.
+    None,
+}
