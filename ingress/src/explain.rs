@@ -3,10 +3,8 @@
 use std::fmt::Write;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
-use serde::Serialize;
-use viaduct_api::ingress::HttpRequest;
+use viaduct_api::ingress::{HttpRequest, RequestOutcome};
 
-use crate::RouteReport;
 use crate::action::{Scheme, query};
 use crate::cors::is_preflight;
 use crate::proxy::status_without_service;
@@ -14,25 +12,12 @@ use crate::request::{self, InvalidTarget};
 use crate::restrictions::{RequestOrigin, RequestVerdict};
 use crate::table::{ListenPort, ListenerProtocol, RequestView, RoutingRule, RoutingTable};
 
-/// A prediction of how the proxy would handle a request that is sent to one of its addresses. The
-/// proxy has one address that all Ingresses share, and a separate address for each Gateway.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct RequestOutcome {
-    /// The matching rule, if any.
-    pub route: Option<RouteReport>,
-    /// The HTTP response status, if the proxy responds itself without contacting an endpoint.
-    pub status: Option<u16>,
-    /// A description of the outcome for the user.
-    pub text: String,
-}
-
-impl RequestOutcome {
-    fn without_rule(status: Option<u16>, text: &str) -> Self {
-        Self {
-            route: None,
-            status,
-            text: text.to_owned(),
-        }
+/// Returns the outcome of a request that reaches no routing rule.
+fn without_rule(status: Option<u16>, text: &str) -> RequestOutcome {
+    RequestOutcome {
+        route: None,
+        status,
+        text: text.to_owned(),
     }
 }
 
@@ -63,7 +48,7 @@ pub(crate) fn explain(
         Err(InvalidTarget::Host) => return Err(format!("{url:?} has no valid host")),
         Err(InvalidTarget::Path) => {
             let text = "The path is ambiguous, so the request is rejected.";
-            return Ok(vec![RequestOutcome::without_rule(Some(400), text)]);
+            return Ok(vec![without_rule(Some(400), text)]);
         }
     };
     let method: Method = (http_request.method.parse())
@@ -128,12 +113,12 @@ fn outcome(
         port.protocol == ListenerProtocol::Https || listener.is_some_and(|it| it.terminates_tls);
     if scheme == Scheme::Https && ends_tls && !certificate {
         let text = "There is no certificate for this host, so no client can connect.";
-        return RequestOutcome::without_rule(None, text);
+        return without_rule(None, text);
     }
     let is_http = port.protocol != ListenerProtocol::Tls;
     let Some((of, rule)) = port.find_with_host(request_view) else {
         let text = "There is no rule for this host and path.";
-        return RequestOutcome::without_rule(is_http.then_some(404), text);
+        return without_rule(is_http.then_some(404), text);
     };
     let route = rule.to_report(listener.and_then(|it| it.name.as_deref()), of);
     let origin = RequestOrigin {

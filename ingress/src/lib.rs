@@ -46,17 +46,15 @@ use ipnet::IpNet;
 use jiff::Timestamp;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
-use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use viaduct_api::ingress::HttpRequest;
+use viaduct_api::ingress::{HttpRequest, ProblemReport, RequestOutcome, RouteReport};
 use viaduct_kubernetes::{ClusterState, EventProblem, GatewayUpdates};
 use viaduct_model::{Cluster, ObjectName, Problem};
 
 use self::access::AccessLog;
 use self::compile::TableCompiler;
 pub use self::compile::{CONTROLLER, GATEWAY_CONTROLLER};
-pub use self::explain::RequestOutcome;
 use self::listeners::{ListenerContext, OpenPorts, bind, listen};
 use self::metrics::ProxyMetrics;
 pub use self::statuses::statuses;
@@ -163,56 +161,14 @@ struct CompileSummary {
     served: BTreeSet<String>,
 }
 
-/// A routing rule, as `viaduct ingress routes` lists it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct RouteReport {
-    /// The host to match, or `None` for any host.
-    pub host: Option<String>,
-    /// The path to match.
-    pub path: String,
-    /// Whether `path` is an exact match rather than a prefix.
-    pub exact: bool,
-    /// The method, header and query parameter matches, formatted for display.
-    pub conditions: String,
-    /// The object that defines the rule: `namespace/name` for an Ingress, `Kind namespace/name` for
-    /// a route.
-    pub ingress: String,
-    /// The Gateway listener that the rule is attached to, as `namespace/name/listener`. `None` for
-    /// an Ingress rule.
-    pub listener: Option<String>,
-    /// The backends, as comma-separated `namespace/name:port`.
-    pub service: String,
-    /// The endpoint addresses of all backends.
-    pub endpoints: Vec<std::net::SocketAddr>,
-    /// The annotation, if any, that causes this rule to respond to every request with status 503.
-    /// Such an annotation asks for an access restriction that Viaduct does not enforce.
-    pub denied_by: Option<String>,
-}
-
-/// A problem with an object, as `ingress routes --json` shows it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct ProblemReport {
-    /// `Kind namespace/name`.
-    pub object: String,
-    /// The full problem message, except for the object's name and the suggested fix.
-    pub text: String,
-    /// The path of the field at fault.
-    pub field: String,
-    /// A description of how the proxy behaves as a result of the problem.
-    pub effect: String,
-    /// The change that resolves the problem.
-    pub fix: String,
-}
-
-impl From<&Problem> for ProblemReport {
-    fn from(problem: &Problem) -> Self {
-        Self {
-            object: problem.object.to_string(),
-            text: format!("{}: {}; {}", problem.field, problem.cause, problem.effect),
-            field: problem.field.clone(),
-            effect: problem.effect.clone(),
-            fix: problem.fix.clone(),
-        }
+/// Converts a problem to its form in control socket replies.
+fn problem_report(problem: &Problem) -> ProblemReport {
+    ProblemReport {
+        object: problem.object.to_string(),
+        text: format!("{}: {}; {}", problem.field, problem.cause, problem.effect),
+        field: problem.field.clone(),
+        effect: problem.effect.clone(),
+        fix: problem.fix.clone(),
     }
 }
 
@@ -253,7 +209,7 @@ impl IngressProxy {
     pub fn problems(&self) -> Vec<ProblemReport> {
         let known = self.summary.lock();
         let known = known.unwrap_or_else(PoisonError::into_inner);
-        known.problems.iter().map(ProblemReport::from).collect()
+        known.problems.iter().map(problem_report).collect()
     }
 
     /// Returns the problems that this process writes as Kubernetes Events. The proxies write to the

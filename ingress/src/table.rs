@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, Method};
 use rustls::sign::CertifiedKey;
+use viaduct_api::ingress::RouteReport;
 
-use crate::RouteReport;
 use crate::action::RuleAction;
 use crate::hosts::HostMap;
 use crate::leaf::LeafCertificate;

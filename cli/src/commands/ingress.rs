@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Subcommand;
-use serde_json::{Value, json};
-use viaduct_api::ingress::SOCKET_DIRECTORY;
+use viaduct_api::ingress::{IngressProblems, IngressRequest, SOCKET_DIRECTORY};
+use viaduct_api::problem::Problem;
+use viaduct_api::status::Status;
 use viaduct_process::config::ConfigArgs;
 use viaduct_process::log::LogFormat;
 
@@ -41,9 +42,9 @@ impl IngressCommand {
     pub(super) fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Run { .. } => exec_proxy(),
-            Self::Routes(ask) => {
-                let ask = ask.in_subdirectory(SOCKET_DIRECTORY);
-                client::show("routes", &ask, output::ingress_routes_text)
+            Self::Routes(agent) => {
+                let proxy = agent.in_subdirectory(SOCKET_DIRECTORY);
+                client::show(&IngressRequest::Routes, &proxy, output::ingress_routes_text)
             }
         }
     }
@@ -51,36 +52,40 @@ impl IngressCommand {
 
 /// Adds the ingress proxy's problems to the agent's `status`, if the proxy and the agent use the
 /// same runtime directory.
-pub(super) fn add_problems(status: &mut Value, agent: &AgentClient) {
-    let socket = format!("{}.sock", status["node"].as_str().unwrap_or_default());
+pub(super) fn add_problems(status: &mut Status, agent: &AgentClient) {
+    let socket = format!("{}.sock", status.node);
     let socket = agent.directory().join(SOCKET_DIRECTORY).join(socket);
-    let problems = status.get_mut("problems").and_then(Value::as_array_mut);
-    let (Some(problems), Ok(stream)) = (problems, UnixStream::connect(socket)) else {
+    let Ok(stream) = UnixStream::connect(socket) else {
         return;
     };
-    let entry = |text: &str, fix: Option<&str>, details: &Value| {
-        json!({
-            "subject": "object", "text": text, "mend": fix, "not_ready": false,
-            "object": details["object"], "field": details["field"], "effect": details["effect"],
-        })
+    let summary = |text: String| Problem {
+        subject: "object".to_owned(),
+        text,
+        fix: Some("run `viaduct ingress routes`".to_owned()),
+        ..Problem::default()
     };
-    let summary = |text: &str| entry(text, Some("run `viaduct ingress routes`"), &Value::Null);
-    let reply = client::exchange(stream, "problems", STATUS_TIMEOUT).ok();
-    let reply = reply.and_then(|line| serde_json::from_str::<Value>(&line).ok());
-    let Some(all) = reply.as_ref().and_then(|it| it["problems"].as_array()) else {
-        problems.push(summary("the ingress proxy does not report its problems"));
+    let reply = client::exchange(stream, &IngressRequest::Problems, STATUS_TIMEOUT).ok();
+    let reply = reply.and_then(|line| serde_json::from_str::<IngressProblems>(&line).ok());
+    let Some(IngressProblems { problems }) = reply else {
+        let text = "the ingress proxy does not report its problems";
+        status.problems.push(summary(text.to_owned()));
         return;
     };
-    for problem in all.iter().take(MAX_LISTED_PROBLEMS) {
-        let [object, text] = ["object", "text"].map(|key| problem[key].as_str().unwrap_or("-"));
-        let text = format!("{object}: {text}");
-        problems.push(entry(&text, problem["fix"].as_str(), problem));
+    let more = problems.len().saturating_sub(MAX_LISTED_PROBLEMS);
+    for problem in problems.into_iter().take(MAX_LISTED_PROBLEMS) {
+        status.problems.push(Problem {
+            subject: "object".to_owned(),
+            text: format!("{}: {}", problem.object, problem.text),
+            fix: Some(problem.fix),
+            not_ready: false,
+            object: Some(problem.object),
+            field: Some(problem.field),
+            effect: Some(problem.effect),
+        });
     }
-    if all.len() > MAX_LISTED_PROBLEMS {
-        let more = all.len() - MAX_LISTED_PROBLEMS;
-        problems.push(summary(&format!(
-            "the ingress proxy has {more} more problems"
-        )));
+    if more > 0 {
+        let text = format!("the ingress proxy has {more} more problems");
+        status.problems.push(summary(text));
     }
 }
 

@@ -2,79 +2,80 @@
 
 use std::fmt::Write;
 
-use serde_json::{Value, json};
+use viaduct_api::peers::{Peer, PeerSource, Peers};
+use viaduct_api::routes::Rejection;
 use viaduct_daemon::report::age;
 
-use super::table::{fixes_text, table, write_labeled};
+use super::table::{cell, fixes_text, lines, optional, table, write_labeled};
 
-pub(crate) fn peers_text(reply: &Value) -> String {
-    let mut peers = reply.get("peers").cloned().unwrap_or_default();
-    for peer in peers.as_array_mut().into_iter().flatten() {
-        peer["age"] = peer["known_for_s"].as_u64().map(age).into();
-    }
+pub(crate) fn peers_text(reply: &Peers) -> String {
     let mut text = table(
-        &peers,
+        &reply.peers,
         &[
-            ("NODE", "node"),
-            ("STATE", "state"),
-            ("ADDRESS", "address"),
-            ("AGE", "age"),
-            ("PREFIXES", "prefixes"),
-            ("REASON", "reason"),
+            ("NODE", |peer| cell(&peer.node)),
+            ("STATE", |peer| cell(peer.state)),
+            ("ADDRESS", |peer| optional(peer.address.as_ref())),
+            ("AGE", |peer| optional(peer.age_s.map(age))),
+            ("PREFIXES", |peer| lines(&peer.prefixes)),
+            ("REASON", |peer| optional(peer.reason())),
         ],
     );
-    text += &fixes_text(&peers);
-    if reply["source"] == "routes" {
+    text += &fixes_text(reply.peers.iter().filter_map(Peer::fix));
+    if reply.source == PeerSource::Routes {
         text += "\nThis node's configuration has no [gossip], so these nodes are taken from its \
              routes.\n`viaduct doctor` tests whether they respond.\n";
     }
-    for problem in reply["problems"].as_array().into_iter().flatten() {
-        let _ = writeln!(text, "\n{}", problem["text"].as_str().unwrap_or_default());
-        if let Some(mend) = problem["mend"].as_str() {
-            write_labeled(&mut text, "to fix it:", mend);
+    for problem in &reply.problems {
+        let _ = writeln!(text, "\n{}", problem.text);
+        if let Some(fix) = &problem.fix {
+            write_labeled(&mut text, "to fix it:", fix);
         }
     }
-    let unused = reply["unused"].as_array().map_or(0, Vec::len);
-    if unused > 0 {
+    if !reply.rejected.is_empty() {
         text += "\nRejected routes and pods:\n";
-        text += &rejected_text(&reply["unused"]);
+        text += &rejected_text(&reply.rejected);
     }
-    if let Some(address) = reply["yielded_to"].as_str() {
+    if let Some(address) = &reply.yielded_to {
         let _ = writeln!(
             text,
             "\nThis node announces nothing, because the node at {address} has the same name."
         );
     }
-    for (what, counts) in [
-        ("Datagrams", &reply["refused"]),
-        ("Records", &reply["records_refused"]),
+    for (kind, counts) in [
+        ("Datagrams", &reply.rejected_datagrams),
+        ("Records", &reply.rejected_records),
     ] {
-        let rows = counts.as_object().into_iter().flatten();
-        let rows: Vec<_> = rows
-            .map(|(why, n)| json!({ "reason": why, "count": n, "meaning": reply["meanings"][why] }))
-            .collect();
-        if rows.is_empty() {
+        if counts.is_empty() {
             continue;
         }
-        let _ = writeln!(text, "\n{what} rejected since the agent started:");
-        let columns = [
-            ("COUNT", "count"),
-            ("REASON", "reason"),
-            ("MEANING", "meaning"),
-        ];
-        text += &table(&Value::Array(rows), &columns);
+        let rows: Vec<_> = (counts.iter())
+            .map(|(reason, count)| (*count, reason, reply.meanings.get(reason)))
+            .collect();
+        let _ = writeln!(text, "\n{kind} rejected since the agent started:");
+        text += &table(
+            &rows,
+            &[
+                ("COUNT", |(count, _, _)| cell(count)),
+                ("REASON", |(_, reason, _)| cell(reason)),
+                ("MEANING", |(_, _, meaning)| optional(*meaning)),
+            ],
+        );
     }
     text
 }
 
 /// Renders the routes and pods that other nodes announced but this node rejected. The text includes
 /// the reason for each rejection and the suggested fixes.
-pub(super) fn rejected_text(rejected: &Value) -> String {
+pub(super) fn rejected_text(rejected: &[Rejection]) -> String {
     let mut text = table(
         rejected,
-        &[("NODE", "node"), ("ENTRY", "what"), ("REASON", "why")],
+        &[
+            ("NODE", |it| cell(&it.node)),
+            ("ENTRY", |it| cell(&it.entry)),
+            ("REASON", |it| cell(&it.reason)),
+        ],
     );
-    text += &fixes_text(rejected);
+    text += &fixes_text(rejected.iter().filter_map(|it| it.fix.as_deref()));
     text
 }
 
@@ -84,11 +85,18 @@ mod tests {
 
     #[test]
     fn rejected_datagrams_and_records_are_listed_by_reason() {
-        let reply = json!({
-            "peers": [{ "node": "a", "state": "this node", "address": "192.0.2.1:7950", "prefixes": [], "known_for_s": 3 }],
-            "refused": { "forged": 2 }, "records_refused": { "no-certificate": 41 },
-            "meanings": { "forged": "It was changed on its way.", "no-certificate": "It has no certificate." },
-        });
+        let meanings = [
+            ("forged", "It was changed on its way."),
+            ("no-certificate", "It has no certificate."),
+        ];
+        let reply = Peers {
+            rejected_datagrams: [("forged".to_owned(), 2)].into(),
+            rejected_records: [("no-certificate".to_owned(), 41)].into(),
+            meanings: meanings
+                .map(|(reason, text)| (reason.to_owned(), text.to_owned()))
+                .into(),
+            ..Peers::default()
+        };
         let text = peers_text(&reply);
         let lines: Vec<Vec<_>> = text
             .lines()
@@ -98,7 +106,6 @@ mod tests {
         assert!(has("Datagrams rejected since the agent started:"), "{text}");
         assert!(has("2 forged It was changed on its way."), "{text}");
         assert!(has("41 no-certificate It has no certificate."), "{text}");
-        let nothing = json!({ "peers": [], "refused": {}, "records_refused": {} });
-        assert!(!peers_text(&nothing).contains("rejected"));
+        assert!(!peers_text(&Peers::default()).contains("rejected"));
     }
 }

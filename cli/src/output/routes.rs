@@ -3,79 +3,63 @@
 use std::fmt::Write;
 
 use ipnet::IpNet;
-use serde_json::Value;
+use viaduct_api::routes::{NextHop, Route, Routes};
 use viaduct_daemon::report::age;
 
 use super::peers::rejected_text;
-use super::table::{field, fixes_text, table};
+use super::table::{Column, cell, fixes_text, lines, optional, table};
 
-pub(crate) fn routes_text(reply: &Value) -> String {
-    let mut routes = reply.get("routes").cloned().unwrap_or_default();
-    for route in routes.as_array_mut().into_iter().flatten() {
-        let hops = route["next_hops"].as_array().map_or(&[][..], Vec::as_slice);
-        let several = hops.len() > 1;
-        let hop = |hop: &Value| {
-            let weight = format!(" x{}", field(hop, "weight"));
-            field(hop, "address") + if several { &weight } else { "" }
-        };
-        route["next_hop"] = hops.iter().map(hop).collect();
-        if route["reason"].is_null() {
-            route["reason"] = route["warning"].take();
-        }
-        route["age"] = route["known_for_s"].as_u64().map(age).into();
-    }
-    if reply["own"].is_null()
-        && let Some(all) = routes.as_array_mut()
-    {
-        let prefix = |route: &Value| route["prefix"].as_str()?.parse::<IpNet>().ok();
-        all.sort_by_cached_key(|route| (field(route, "network"), prefix(route)));
+const COLUMNS: [Column<'static, Route>; 10] = [
+    ("NETWORK", |route| cell(&route.network)),
+    ("PREFIX", |route| cell(&route.prefix)),
+    ("VTEP", |route| cell(&route.vtep)),
+    ("STATE", |route| cell(route.state)),
+    ("MTU", |route| optional(route.mtu)),
+    ("SOURCE", |route| optional(route.source)),
+    ("NODE", |route| optional(route.node.as_ref())),
+    ("AGE", |route| optional(route.age_s.map(age))),
+    ("NEXT HOP", |route| lines(next_hops(route))),
+    ("REASON", |route| {
+        optional(route.reason.as_ref().or(route.warning.as_ref()))
+    }),
+];
+
+pub(crate) fn routes_text(reply: &Routes) -> String {
+    let mut routes: Vec<&Route> = reply.routes.iter().collect();
+    // The reply to a query for one prefix is already sorted, most specific route first.
+    if reply.local.is_none() {
+        routes.sort_by_cached_key(|it| (it.network.clone(), it.prefix.parse::<IpNet>().ok()));
     }
     let mut text = String::new();
-    for own in reply["own"].as_array().into_iter().flatten() {
+    for local in reply.local.iter().flatten() {
         let _ = writeln!(
             text,
             "{} in network {} belongs to this node.",
-            field(own, "prefix"),
-            field(own, "network")
+            local.prefix, local.network
         );
     }
-    let mut columns = vec![
-        ("NETWORK", "network"),
-        ("PREFIX", "prefix"),
-        ("VTEP", "vtep"),
-        ("STATE", "state"),
-        ("MTU", "mtu"),
-        ("SOURCE", "source"),
-        ("NODE", "node"),
-        ("AGE", "age"),
-        ("NEXT HOP", "next_hop"),
-        ("REASON", "reason"),
-    ];
-    if is_single_network(&routes) {
-        columns.remove(0);
-    }
-    if text.is_empty() && routes.as_array().is_some_and(Vec::is_empty) {
+    if text.is_empty() && routes.is_empty() {
         text += "no matching routes\n";
     } else {
-        text += &table(&routes, &columns);
-        text += &fixes_text(&routes);
+        // The NETWORK column is redundant if all routes are in the same network.
+        let is_single_network = routes.iter().all(|it| it.network == routes[0].network);
+        let columns = &COLUMNS[usize::from(is_single_network)..];
+        text += &table(routes.iter().copied(), columns);
+        text += &fixes_text(routes.iter().filter_map(|it| it.fix.as_deref()));
     }
-    let unused = reply["not_used"].as_array().map_or(0, Vec::len);
-    if unused > 0 {
+    let rejected = reply.rejected.as_deref().unwrap_or_default();
+    if !rejected.is_empty() {
         text += "\nRejected:\n";
-        text += &rejected_text(&reply["not_used"]);
+        text += &rejected_text(rejected);
     }
     text
 }
 
-/// Returns whether all routes are in the same network, which makes the NETWORK column redundant.
-fn is_single_network(routes: &Value) -> bool {
-    let mut names: Vec<_> = routes
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|route| field(route, "network"))
-        .collect();
-    names.dedup();
-    names.len() <= 1
+/// Formats each next hop of a route, with its ECMP weight if there are several.
+fn next_hops(route: &Route) -> Vec<String> {
+    let with_weight = |hop: &NextHop| format!("{} x{}", hop.address, hop.weight);
+    match route.next_hops.as_deref().unwrap_or_default() {
+        [only] => vec![only.address.clone()],
+        hops => hops.iter().map(with_weight).collect(),
+    }
 }

@@ -1,80 +1,95 @@
 //! Renders `viaduct services`.
 
-use serde_json::{Value, json};
+use viaduct_api::services::{BackendPod, Frontend, Services};
 
-use super::table::{field, table};
+use super::table::{cell, lines, optional, table};
 
 /// Maximum number of backends shown for a frontend.
 const MAX_SHOWN_BACKENDS: usize = 20;
 
 /// Renders Services as a table. Each frontend has its own row, which lists its backends.
-pub(crate) fn services_text(reply: &Value) -> String {
-    let services = reply["services"].as_array().map_or(&[][..], Vec::as_slice);
-    if services.is_empty() {
+pub(crate) fn services_text(reply: &Services) -> String {
+    if reply.frontends.is_empty() {
         return "no matching Services\n".to_owned();
     }
-    let mut frontends: Vec<&Value> = services.iter().collect();
-    frontends.sort_by_cached_key(|it| (field(it, "service"), field(it, "type")));
+    let mut frontends: Vec<&Frontend> = reply.frontends.iter().collect();
+    frontends.sort_by(|a, b| (&a.service, &a.kind).cmp(&(&b.service, &b.kind)));
     let mut rows = Vec::new();
     for frontend in frontends {
-        let none = format!("none: {}", field(frontend, "unanswered"));
+        let none = format!("none: {}", frontend.no_backend);
         // With `externalTrafficPolicy: Local`, external clients have backends of their own.
-        let is_split = frontend["backends_outside"].is_array();
-        let clients = is_split.then_some("internal");
-        rows.push(row(frontend, clients, "backends", &none));
-        if is_split {
-            rows.push(row(frontend, Some("external"), "backends_outside", "none"));
+        let clients = frontend.external_backends.is_some().then_some("internal");
+        rows.push(Row::new(frontend, clients, &frontend.backends, &none));
+        if let Some(backends) = &frontend.external_backends {
+            rows.push(Row::new(frontend, Some("external"), backends, "none"));
         }
     }
     table(
-        &Value::Array(rows),
+        &rows,
         &[
-            ("SERVICE", "service"),
-            ("TYPE", "type"),
-            ("PROTOCOL", "protocol"),
-            ("FRONTEND", "at"),
-            ("CLIENTS", "clients"),
-            ("BACKENDS", "backends"),
-            ("POD", "pods"),
-            ("NODE", "nodes"),
+            ("SERVICE", |row| cell(&row.frontend.service)),
+            ("TYPE", |row| cell(&row.frontend.kind)),
+            ("PROTOCOL", |row| cell(&row.frontend.protocol)),
+            ("FRONTEND", |row| cell(&row.frontend.address)),
+            ("CLIENTS", |row| optional(row.clients)),
+            ("BACKENDS", |row| lines(&row.backends)),
+            ("POD", |row| lines(row.pods.iter().copied().map(pod))),
+            ("NODE", |row| lines(row.pods.iter().copied().map(node))),
         ],
     )
 }
 
-/// Builds the table row for a Service frontend, with one line for each backend. `list` is the key
-/// of the JSON field that holds the backends. If there are no backends, the row shows the string
-/// passed as `none`.
-fn row(frontend: &Value, clients: Option<&str>, list: &str, none: &str) -> Value {
-    let all = frontend[list].as_array().map_or(&[][..], Vec::as_slice);
-    let shown = all.iter().take(MAX_SHOWN_BACKENDS);
-    let mut backends: Vec<Value> = shown.clone().cloned().collect();
-    if all.is_empty() {
-        backends.push(none.into());
-    } else if all.len() > MAX_SHOWN_BACKENDS {
-        backends.push(format!("and {} more", all.len() - MAX_SHOWN_BACKENDS).into());
-    }
-    let pods = shown.map(|at| &frontend["pods"][at.as_str().unwrap_or_default()]);
-    json!({
-        "service": frontend["service"],
-        "type": frontend["type"],
-        "protocol": frontend["protocol"],
-        "at": frontend["at"],
-        "clients": clients,
-        "backends": backends,
-        "pods": pods.clone().map(pod).collect::<Vec<_>>(),
-        "nodes": pods.map(|it| &it["node"]).collect::<Vec<_>>(),
-    })
+/// The table row for a Service frontend, with one line for each backend.
+struct Row<'a> {
+    frontend: &'a Frontend,
+    /// `internal` or `external`, if the two kinds of clients have different backends.
+    clients: Option<&'static str>,
+    /// The lines of the BACKENDS column.
+    backends: Vec<String>,
+    /// The pod of each backend that is shown, or `None` if the agent's reply omits pod details.
+    pods: Vec<Option<&'a BackendPod>>,
 }
 
-/// Returns the text of the table's POD column for a Service backend, or `None` if the agent's reply
-/// omits pod details.
-fn pod(backend: &Value) -> Option<String> {
-    let pod = backend["pod"].as_str();
-    match pod {
-        Some(pod) if backend["host_network"] == true => Some(format!("{pod} (hostNetwork)")),
-        Some(pod) => Some(pod.to_owned()),
-        None => backend.is_object().then(|| "no pod".to_owned()),
+impl<'a> Row<'a> {
+    /// Builds a row that lists the backends in `all`, or shows the text `none` if there are none.
+    fn new(
+        frontend: &'a Frontend,
+        clients: Option<&'static str>,
+        all: &[String],
+        none: &str,
+    ) -> Self {
+        let shown = all.iter().take(MAX_SHOWN_BACKENDS);
+        let mut backends: Vec<String> = shown.clone().cloned().collect();
+        if all.is_empty() {
+            backends.push(none.to_owned());
+        } else if all.len() > MAX_SHOWN_BACKENDS {
+            backends.push(format!("and {} more", all.len() - MAX_SHOWN_BACKENDS));
+        }
+        let pods = shown.map(|at| frontend.pods.as_ref()?.get(at)).collect();
+        Self {
+            frontend,
+            clients,
+            backends,
+            pods,
+        }
     }
+}
+
+/// Returns a backend's line in the POD column.
+fn pod(backend: Option<&BackendPod>) -> String {
+    let Some(backend) = backend else {
+        return "-".to_owned();
+    };
+    match &backend.pod {
+        Some(pod) if backend.host_network => format!("{pod} (hostNetwork)"),
+        Some(pod) => pod.clone(),
+        None => "no pod".to_owned(),
+    }
+}
+
+/// Returns a backend's line in the NODE column.
+fn node(backend: Option<&BackendPod>) -> &str {
+    backend.and_then(|it| it.node.as_deref()).unwrap_or("-")
 }
 
 #[cfg(test)]
@@ -117,7 +132,7 @@ endpoints: [{addresses: [192.0.2.1]}]
 {apiVersion: v1, kind: Service, metadata: {name: none, namespace: shop}, spec: {clusterIPs: [10.96.0.11], ports: [{port: 80}]}}
 ";
 
-    fn services_reply(objects: &str, name: Option<&str>) -> Value {
+    fn services_reply(objects: &str, name: Option<&str>) -> Services {
         let cluster = viaduct_kubernetes::decode_manifest(objects).expect("sound");
         let all = viaduct_services::services(&cluster, "a", false);
         services(&all, &cluster, name)
@@ -137,11 +152,15 @@ endpoints: [{addresses: [192.0.2.1]}]
         ];
         assert_eq!(text, lines.join("\n") + "\n");
         let reply = services_reply(OBJECTS, Some("web"));
-        let service = &reply["services"][0];
-        // Scripts rely on backends being plain strings.
-        assert_eq!(service["backends"][0], "10.244.1.2:8080");
-        let pod = json!({ "pod": "shop/web-1", "host_network": false, "node": "a" });
-        assert_eq!(service["pods"]["10.244.1.2:8080"], pod);
+        let frontend = &reply.frontends[0];
+        assert_eq!(frontend.backends[0], "10.244.1.2:8080");
+        let pod = BackendPod {
+            pod: Some("shop/web-1".to_owned()),
+            host_network: false,
+            node: Some("a".to_owned()),
+        };
+        let pods = frontend.pods.as_ref().expect("pod details");
+        assert_eq!(pods["10.244.1.2:8080"], pod);
     }
 
     #[test]
@@ -161,13 +180,7 @@ endpoints: [{addresses: [192.0.2.1]}]
             );
         }
         let all = services_reply(&objects, None);
-        assert!(
-            all["services"]
-                .as_array()
-                .expect("all")
-                .iter()
-                .all(|it| it["pods"].is_null())
-        );
+        assert!(all.frontends.iter().all(|it| it.pods.is_none()));
         let text = services_text(&all);
         assert!(!text.contains("POD"), "{text}");
         let text = services_text(&services_reply(&objects, Some("shop/web")));

@@ -9,8 +9,8 @@ use std::io::{self, Read, Write};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
 use socket2::Socket;
+use viaduct_api::ports::{Hook, Port, PortState};
 use viaduct_encap::{IpPacket, OuterHeaders, ethernet};
 use viaduct_fib::{FibReaderFactory, PortId};
 
@@ -68,33 +68,36 @@ pub(super) fn probe_all(
     tables: &FibReaderFactory,
     paths: &[OverlayPath],
 ) -> Result<DatapathProbeResults, String> {
-    let device = &reports.status["underlay"]["device"];
-    let index = device["ifindex"]
-        .as_u64()
-        .filter(|_| device["hook"] == "tc");
-    let index = index.and_then(|it| u32::try_from(it).ok());
-    let index = index.ok_or("the underlay has no eBPF program at tc")?;
-    let pod = reports.ports["ports"].as_array().into_iter().flatten();
-    let mut pod = pod.filter(|it| it["state"] == "up" && it["device"]["hook"] == "tc");
-    let pod = pod.find(|it| it["network"] == reports.status["networks"][0]["name"]);
+    let underlay = reports.status.underlay.device.as_ref();
+    let underlay = underlay.filter(|it| it.hook == Hook::Tc);
+    let underlay = underlay.ok_or("the underlay has no eBPF program at tc")?;
+    let default_network = reports.status.networks.first().map(|it| &it.name);
+    let pod = (reports.ports.ports.iter())
+        .filter(|it| it.state == PortState::Up && it.network.as_ref() == default_network)
+        .find(|it| it.device.as_ref().is_some_and(|it| it.hook == Hook::Tc));
     let pod = pod.ok_or("no pod interface is up with an eBPF program at tc")?;
-    let name = pod["pod"].as_str().or(pod["name"].as_str());
     let identifier = next_identifier();
     let mut requests = build_probes(pod, tables, paths, identifier);
-    exchange(&mut requests, port(pod), router, index, identifier)
-        .map_err(|error| error.to_string())?;
-    let mut tried = vec![DatapathReachability::default(); paths.len()];
+    exchange(
+        &mut requests,
+        port(pod),
+        router,
+        underlay.ifindex,
+        identifier,
+    )
+    .map_err(|error| error.to_string())?;
+    let mut results = vec![DatapathReachability::default(); paths.len()];
     for request in requests.iter().filter(|it| it.sent) {
-        let tiers = &mut tried[request.path_index];
-        let tier = match request.datapath {
-            ProbedDatapath::FastPath => &mut tiers.fast_path,
-            ProbedDatapath::Workers => &mut tiers.workers,
+        let reachability = &mut results[request.path_index];
+        let replied = match request.datapath {
+            ProbedDatapath::FastPath => &mut reachability.fast_path,
+            ProbedDatapath::Workers => &mut reachability.workers,
         };
-        *tier = Some(request.answered);
+        *replied = Some(request.answered);
     }
     Ok(DatapathProbeResults {
-        pod: name.unwrap_or_default().to_owned(),
-        paths: tried,
+        pod: pod.pod.as_ref().unwrap_or(&pod.name).clone(),
+        paths: results,
     })
 }
 
@@ -118,23 +121,20 @@ fn exchange(
     Ok(())
 }
 
-fn port(pod: &Value) -> PortId {
-    let id = pod["id"].as_u64().and_then(|it| u16::try_from(it).ok());
-    PortId(id.unwrap_or_default())
+fn port(pod: &Port) -> PortId {
+    PortId(pod.id.unwrap_or_default())
 }
 
 /// Builds two echo requests from the local `pod` for each path to a remote node. One tests the eBPF
 /// fast path, and the other tests the userspace workers. A path is skipped if the pod has no
 /// address in the path's address family.
 fn build_probes(
-    pod: &Value,
+    pod: &Port,
     tables: &FibReaderFactory,
     paths: &[OverlayPath],
     identifier: u16,
 ) -> Vec<DatapathProbe> {
-    let addresses = pod["addresses"].as_array().into_iter().flatten();
-    let addresses = addresses.filter_map(|it| it.as_str()?.parse::<IpAddr>().ok());
-    let addresses: Vec<IpAddr> = addresses.collect();
+    let addresses = pod.addresses.as_deref().unwrap_or_default();
     let reader = tables.reader();
     let table = reader.load();
     let Some(ends) = table.port(port(pod)) else {

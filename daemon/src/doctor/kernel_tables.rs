@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use serde_json::{Value, json};
+use viaduct_api::problem::Problem;
 
 use crate::report::ConntrackUsage;
 
@@ -28,32 +28,33 @@ impl NeighbourOverflows {
 
 /// Reports a nearly full conntrack table, and each neighbour table that has overflowed since the
 /// counts in `before` were read.
-pub(super) fn findings(before: &NeighbourOverflows) -> Vec<Value> {
+pub(super) fn findings(before: &NeighbourOverflows) -> Vec<Problem> {
     let now = NeighbourOverflows::read();
     let full = NEIGHBOURS.into_iter().zip(before.0.into_iter().zip(now.0));
     let full = full.filter(|(_, (before, now))| now > before);
-    let full = full.map(|((_, family), _)| {
-        let limit = format!("net.{family}.neigh.default.gc_thresh3");
-        json!({
-            "subject": "kernel",
-            "text": format!("the kernel's neighbour table is full ({family}): packets to new neighbours are lost"),
-            "mend": format!("raise {limit}"),
-        })
+    let full = full.map(|((_, family), _)| Problem {
+        subject: "kernel".to_owned(),
+        text: format!(
+            "the kernel's neighbour table is full ({family}): packets to new neighbours are lost"
+        ),
+        fix: Some(format!("raise net.{family}.neigh.default.gc_thresh3")),
+        ..Problem::default()
     });
     conntrack_finding().into_iter().chain(full).collect()
 }
 
-fn conntrack_finding() -> Option<Value> {
+fn conntrack_finding() -> Option<Problem> {
     // The status reports a full table.
     let usage = ConntrackUsage::read().filter(|it| !it.is_full())?;
     let ConntrackUsage { count, max } = usage;
-    (count * 100 >= max * WARN_PERCENT).then(|| {
-        json!({
-            "subject": "kernel",
-            "text": format!("the conntrack table has {count} of {max} entries: new connections are dropped \
-                 when it is full"),
-            "mend": usage.fix(),
-        })
+    (count * 100 >= max * WARN_PERCENT).then(|| Problem {
+        subject: "kernel".to_owned(),
+        text: format!(
+            "the conntrack table has {count} of {max} entries: new connections are dropped when \
+             it is full"
+        ),
+        fix: Some(usage.fix()),
+        ..Problem::default()
     })
 }
 

@@ -18,7 +18,12 @@ mod tunnel;
 
 use std::thread;
 
-use serde_json::{Value, json};
+use viaduct_api::doctor::{Diagnosis, PathReport, PathState};
+use viaduct_api::peers::{PeerState, Peers};
+use viaduct_api::ports::Ports;
+use viaduct_api::problem::Problem;
+use viaduct_api::routes::Routes;
+use viaduct_api::status::Status;
 use viaduct_encap::Vni;
 use viaduct_fib::FibReaderFactory;
 use viaduct_model::NotEnforced;
@@ -45,105 +50,104 @@ const MAX_NAMED: usize = 5;
 
 /// This node's replies to the `status`, `ports`, `routes` and `peers` commands.
 pub(crate) struct NodeReports {
-    pub(crate) status: Value,
-    pub(crate) ports: Value,
-    pub(crate) routes: Value,
-    /// The reply to the `peers` command, or JSON null if this node does not use gossip.
-    pub(crate) peers: Value,
+    pub(crate) status: Status,
+    pub(crate) ports: Ports,
+    pub(crate) routes: Routes,
+    /// The reply to the `peers` command. It is empty if this node does not use gossip.
+    pub(crate) peers: Peers,
 }
 
-/// Diagnoses a node whose agent is running, and returns the JSON report. `findings` are the results
-/// of the host's preflight checks. Probes at most `max_nodes` other nodes.
+/// Diagnoses a node whose agent is running. `findings` are the results of the host's preflight
+/// checks. Probes at most `max_nodes` other nodes.
 pub(crate) fn diagnose(
     reports: &NodeReports,
     router: &SharedRouter,
     tables: &FibReaderFactory,
     findings: &[Finding],
     max_nodes: usize,
-) -> Value {
+) -> Diagnosis {
     let before = NeighbourOverflows::read();
     let status = &reports.status;
-    let (mut paths, unused) = overlay_paths(&reports.routes);
+    let (mut paths, unresolved_routes) = overlay_paths(&reports.routes);
     // Without the kernel fallback, the host's packets would not go through the tunnel.
-    if status["slow_path"]["device"].is_null() {
+    let fallback = status.kernel_fallback.as_ref();
+    if fallback.is_none_or(|it| it.device.is_none()) {
         paths.clear();
     }
-    let count = paths.len();
+    let known_paths = paths.len();
     let sampled: Vec<OverlayPath> = sample_evenly(paths, max_nodes.min(MAX_PROBED_NODES));
     let local_vtep = local_vtep_from_status(status);
-    let (answers, tried) = thread::scope(|scope| {
-        let asking: Vec<_> = sampled
+    let (results, datapath_results) = thread::scope(|scope| {
+        let probes: Vec<_> = sampled
             .iter()
-            .map(|way| scope.spawn(|| probe_node(way, &local_vtep)))
+            .map(|path| scope.spawn(|| probe_node(path, &local_vtep)))
             .collect();
-        let tried = datapaths::probe_all(reports, router, tables, &sampled);
-        let answers = asking.into_iter().map(thread::ScopedJoinHandle::join);
-        (answers.collect::<Vec<_>>(), tried)
+        let datapath_results = datapaths::probe_all(reports, router, tables, &sampled);
+        let results = probes.into_iter().map(thread::ScopedJoinHandle::join);
+        (results.collect::<Vec<_>>(), datapath_results)
     });
-    let pod = tried.as_ref().map_or("", |it| &*it.pod);
-    let tiers = |index: usize| {
-        let tried = tried.as_ref().ok();
-        tried.map_or(DatapathReachability::default(), |it| it.paths[index])
-    };
-    let nodes = sampled.iter().zip(answers).enumerate();
-    let nodes = nodes.map(|(index, (path, answer))| {
-        let answer = answer.unwrap_or_else(|_| NodeProbeResult::failed());
-        path_report(path, &answer, tiers(index), pod, &local_vtep)
+    let probed = datapath_results.as_ref().ok();
+    let pod = probed.map_or("", |it| &*it.pod);
+    let paths = sampled.iter().zip(results).enumerate();
+    let paths = paths.map(|(index, (path, result))| {
+        let result = result.unwrap_or_else(|_| NodeProbeResult::failed());
+        let datapaths = probed.map_or(DatapathReachability::default(), |it| it.paths[index]);
+        path_report(path, &result, datapaths, pod, &local_vtep)
     });
-    let nodes: Vec<Value> = nodes.collect();
-    let mut problems = status["problems"].as_array().cloned().unwrap_or_default();
+    let paths: Vec<PathReport> = paths.collect();
+    let mut problems = status.problems.clone();
     problems.extend(findings.iter().map(host_problem));
-    problems.extend(clock_skew_problem(&nodes));
-    problems.extend(gossip_blocked_problem(&nodes, &reports.peers));
+    problems.extend(clock_skew_problem(&paths));
+    problems.extend(gossip_blocked_problem(&paths, &reports.peers));
     problems.extend(kernel_tables::findings(&before));
     // Policies may be off on purpose, so an unenforced one is only a warning.
-    let healthy = problems
+    let only_warnings = problems
         .iter()
-        .all(|it| it["effect"] == NotEnforced::EFFECT);
-    let good = nodes.iter().filter(|it| it["state"] == "ok").count();
-    json!({
-        "node": status["node"], "ready": status["ready"],
-        "well": status["ready"] == true && healthy && good == nodes.len() && unused == 0,
-        "problems": problems, "notes": notes(status, router), "nodes": nodes, "known": count, "without_way": unused,
-        "tried_as": tried.as_ref().map(|it| &it.pod).ok(), "untried": tried.as_ref().err(),
-    })
+        .all(|it| it.effect.as_deref() == Some(NotEnforced::EFFECT));
+    let paths_work = paths.iter().all(|it| it.state == PathState::Ok);
+    Diagnosis {
+        node: status.node.clone(),
+        ready: Some(status.ready),
+        healthy: status.ready && only_warnings && paths_work && unresolved_routes == 0,
+        problems,
+        notes: notes(status, router),
+        paths,
+        known_paths,
+        unresolved_routes,
+        source_pod: probed.map(|it| it.pod.clone()),
+        skip_reason: datapath_results.err(),
+    }
 }
 
-/// Converts a preflight finding, as `viaduct check` reports it, to a JSON problem.
-fn host_problem(finding: &Finding) -> Value {
-    json!({ "subject": "host", "text": finding.text, "mend": null, "not_ready": finding.fatal })
+/// Converts a preflight finding, as `viaduct check` reports it, to a problem.
+fn host_problem(finding: &Finding) -> Problem {
+    Problem {
+        subject: "host".to_owned(),
+        text: finding.text.clone(),
+        not_ready: finding.fatal,
+        ..Problem::default()
+    }
 }
 
-fn local_vtep_from_status(status: &Value) -> LocalVtep {
-    let network = &status["networks"][0];
-    let number = |name: &str| network[name].as_u64().unwrap_or_default();
-    let addresses = status["underlay"]["addresses"].as_array().into_iter();
-    let vni = u32::try_from(number("vni")).ok().and_then(Vni::new);
+fn local_vtep_from_status(status: &Status) -> LocalVtep {
+    let network = status.networks.first();
+    let vni = network.and_then(|it| Vni::new(it.vni));
     LocalVtep {
         vni: vni.unwrap_or(Vni::from_bytes([0; 3])),
-        port: u16::try_from(number("port")).unwrap_or_default(),
-        interface: status["underlay"]["interface"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned(),
-        addresses: addresses
-            .flatten()
-            .filter_map(|it| it.as_str()?.parse().ok())
-            .collect(),
+        port: network.map_or(0, |it| it.port),
+        interface: status.underlay.interface.clone(),
+        addresses: status.underlay.addresses.clone(),
     }
 }
 
 /// Collects informational notes that are not problems.
-fn notes(status: &Value, router: &SharedRouter) -> Vec<String> {
-    let notes = status["slow_path"]["notes"].as_array().into_iter();
-    let notes = notes.flatten().filter_map(|it| it.as_str());
-    let mut notes: Vec<String> = notes.map(str::to_owned).collect();
+fn notes(status: &Status, router: &SharedRouter) -> Vec<String> {
+    let fallback = status.kernel_fallback.as_ref();
+    let mut notes = fallback.map(|it| it.notes.clone()).unwrap_or_default();
     notes.extend(device::describe_attached(router));
-    let device = &status["underlay"]["device"];
-    let index = device["ifindex"].as_u64();
-    let index = index.and_then(|it| u32::try_from(it).ok());
-    if let Some((name, index)) = device["interface"].as_str().zip(index) {
-        let others = router.lock().foreign_ingress_programs(name, index);
+    if let Some(device) = &status.underlay.device {
+        let name = &device.interface;
+        let others = router.lock().foreign_ingress_programs(name, device.ifindex);
         if !others.is_empty() {
             notes.push(format!(
                 "other programs see packets on {name} before Viaduct, and may drop or redirect \
@@ -156,41 +160,46 @@ fn notes(status: &Value, router: &SharedRouter) -> Vec<String> {
 }
 
 /// Reports the nodes whose clock skew exceeds [`MAX_CLOCK_SKEW_MS`].
-fn clock_skew_problem(nodes: &[Value]) -> Option<Value> {
-    let apart = nodes.iter().filter_map(|it| {
-        let ahead = it["clock_ahead_ms"].as_i64()?;
-        let (seconds, way) = (
-            ahead.unsigned_abs() / 1000,
-            if ahead > 0 { "ahead" } else { "behind" },
-        );
-        let node = it["node"].as_str().unwrap_or_default();
-        (ahead.unsigned_abs() > MAX_CLOCK_SKEW_MS).then(|| format!("{node} is {seconds} s {way}"))
-    });
-    Some(json!({
-        "subject": "kernel", "text": format!("other nodes' clocks differ from this one's: {}", abbreviated_list(apart)?),
-        "mend": "synchronize all nodes with the same NTP servers (timedatectl shows whether a node is \
-             synchronized)",
-        "not_ready": false,
-    }))
+fn clock_skew_problem(paths: &[PathReport]) -> Option<Problem> {
+    let skewed = abbreviated_list(paths.iter().filter_map(|path| {
+        let ahead = path.tunnel?.clock_ahead_ms?;
+        let seconds = ahead.unsigned_abs() / 1000;
+        let direction = if ahead > 0 { "ahead" } else { "behind" };
+        (ahead.unsigned_abs() > MAX_CLOCK_SKEW_MS)
+            .then(|| format!("{} is {seconds} s {direction}", path.node))
+    }))?;
+    let fix = "synchronize all nodes with the same NTP servers (timedatectl shows whether a node \
+               is synchronized)";
+    Some(Problem {
+        subject: "kernel".to_owned(),
+        text: format!("other nodes' clocks differ from this one's: {skewed}"),
+        fix: Some(fix.to_owned()),
+        ..Problem::default()
+    })
 }
 
 /// Reports the nodes that are reachable through the tunnel but do not respond to gossip.
-fn gossip_blocked_problem(nodes: &[Value], peers: &Value) -> Option<Value> {
-    let peers = peers["peers"].as_array()?.iter();
-    let silent: Vec<_> = peers.filter(|it| it["state"] == "silent").collect();
-    let port = silent.first().and_then(|it| it["address"].as_str());
-    let port = port.and_then(|it| it.rsplit(':').next()).unwrap_or("7950");
-    let answers = |peer: &&&Value| {
-        let mut nodes = nodes.iter().filter(|it| !it["bytes"].is_null());
-        nodes.any(|it| it["node"] == peer["node"])
+fn gossip_blocked_problem(paths: &[PathReport], peers: &Peers) -> Option<Problem> {
+    let unresponsive: Vec<_> = (peers.peers.iter())
+        .filter(|it| it.state == PeerState::Unresponsive)
+        .collect();
+    let address = unresponsive.first()?.address.as_deref();
+    let port = address.and_then(|it| it.rsplit(':').next());
+    let port = port.unwrap_or("7950");
+    let has_tunnel = |node: &str| {
+        let mut paths = paths.iter().filter(|it| it.node == node);
+        paths.any(|path| path.tunnel.is_some_and(|it| it.bytes.is_some()))
     };
-    let both = silent.iter().filter(answers);
-    let both = both.filter_map(|it| it["node"].as_str().map(str::to_owned));
-    Some(json!({
-        "subject": "gossip", "text": format!("these nodes respond through the tunnel, but not to gossip: {}", abbreviated_list(both)?),
-        "mend": format!("allow UDP port {port} between the nodes, in both directions"),
-        "not_ready": false,
-    }))
+    let blocked = unresponsive.iter().filter(|it| has_tunnel(&it.node));
+    let blocked = abbreviated_list(blocked.map(|it| it.node.clone()))?;
+    Some(Problem {
+        subject: "gossip".to_owned(),
+        text: format!("these nodes respond through the tunnel, but not to gossip: {blocked}"),
+        fix: Some(format!(
+            "allow UDP port {port} between the nodes, in both directions"
+        )),
+        ..Problem::default()
+    })
 }
 
 /// Joins the first [`MAX_NAMED`] items and counts the rest. Returns `None` if there are no items.

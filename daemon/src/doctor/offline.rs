@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::thread;
+use std::time::Duration;
 
-use serde_json::{Value, json};
+use viaduct_api::doctor::{Diagnosis, PathReport, PathState};
+use viaduct_api::problem::Problem;
 use viaduct_config::Config;
 use viaduct_model::NotEnforced;
 
@@ -16,23 +18,22 @@ use super::{MAX_PROBED_NODES, device, host_problem, sample_evenly};
 use crate::kubernetes::policy_conflicts::unenforced_policies;
 use crate::preflight::Finding;
 
-/// Diagnoses a host without a running agent, and returns the JSON report. `findings` are the
-/// results of the preflight checks, and `remarks` are informational notes. Pings at most
-/// `max_nodes` other nodes.
+/// Diagnoses a host without a running agent. `findings` are the results of the preflight checks,
+/// and `notes` are informational messages. Pings at most `max_nodes` other nodes.
 pub fn diagnose_offline(
     config: &Config,
     findings: &[Finding],
-    mut remarks: Vec<String>,
+    mut notes: Vec<String>,
     max_nodes: usize,
-) -> Value {
+) -> Diagnosis {
     let overflows = NeighbourOverflows::read();
     let (others, mut problems) = configured_nodes(config);
-    let count = others.len();
+    let known_paths = others.len();
     let others = sample_evenly(
         others.into_iter().collect(),
         max_nodes.min(MAX_PROBED_NODES),
     );
-    let nodes: Vec<Value> = thread::scope(|scope| {
+    let paths: Vec<PathReport> = thread::scope(|scope| {
         let probes: Vec<_> = others
             .iter()
             .map(|(address, name)| {
@@ -45,43 +46,59 @@ pub fn diagnose_offline(
             .collect();
         probes
             .into_iter()
-            .map(|(address, name, answer)| {
-                let time = answer.join().ok().and_then(Result::ok).flatten();
-                let (state, text, mend) = match time {
-                    Some(_) => ("ok", "responds on the underlay".to_owned(), None),
-                    None => (
-                        "silent",
-                        format!("no response from {address}"),
-                        Some("check that the node is running and reachable from this one"),
-                    ),
-                };
-                let time = time.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX));
-                json!({
-                    "node": name, "vtep": address, "state": state, "round_trip_us": time, "text": text, "mend": mend,
-                })
+            .map(|(address, name, probe)| {
+                let round_trip = probe.join().ok().and_then(Result::ok).flatten();
+                underlay_report(name, *address, round_trip)
             })
             .collect()
     });
     problems.extend(findings.iter().map(host_problem));
     problems.extend(kernel_tables::findings(&overflows));
-    remarks.extend(device::describe(&config.underlay.interface));
-    let well = problems.is_empty() && nodes.iter().all(|it| it["state"] == "ok");
+    notes.extend(device::describe(&config.underlay.interface));
+    let healthy = problems.is_empty() && paths.iter().all(|it| it.state == PathState::Ok);
     let warnings = unenforced_policies(config).unwrap_or_else(|error| vec![format!("{error:#}")]);
-    problems.extend(warnings.iter().map(|text| {
-        json!({
-            "subject": "object", "text": text, "mend": null, "not_ready": false,
-            "effect": NotEnforced::EFFECT,
-        })
+    problems.extend(warnings.into_iter().map(|text| Problem {
+        subject: "object".to_owned(),
+        text,
+        effect: Some(NotEnforced::EFFECT.to_owned()),
+        ..Problem::default()
     }));
-    json!({
-        "node": config.node.name, "ready": null, "well": well, "problems": problems, "notes": remarks,
-        "nodes": nodes, "known": count, "without_way": 0, "tried_as": null, "untried": null,
-    })
+    Diagnosis {
+        node: config.node.name.clone(),
+        healthy,
+        problems,
+        notes,
+        paths,
+        known_paths,
+        ..Diagnosis::default()
+    }
+}
+
+/// Reports the result of pinging a node's underlay address. `round_trip` is `None` if there was no
+/// reply.
+fn underlay_report(node: &str, address: IpAddr, round_trip: Option<Duration>) -> PathReport {
+    let (state, text, fix) = match round_trip {
+        Some(_) => (PathState::Ok, "responds on the underlay".to_owned(), None),
+        None => (
+            PathState::Unreachable,
+            format!("no response from {address}"),
+            Some("check that the node is running and reachable from this one".to_owned()),
+        ),
+    };
+    PathReport {
+        node: node.to_owned(),
+        vtep: address.to_string(),
+        state,
+        round_trip_us: round_trip.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX)),
+        text,
+        fix,
+        tunnel: None,
+    }
 }
 
 /// Returns the configured VTEPs and gossip peers, keyed by address. Also returns a problem for each
 /// host name that does not resolve.
-fn configured_nodes(config: &Config) -> (BTreeMap<IpAddr, String>, Vec<Value>) {
+fn configured_nodes(config: &Config) -> (BTreeMap<IpAddr, String>, Vec<Problem>) {
     let (mut others, mut unknown) = (BTreeMap::new(), Vec::new());
     for route in &config.routes {
         let name = route.node.clone();
@@ -94,10 +111,12 @@ fn configured_nodes(config: &Config) -> (BTreeMap<IpAddr, String>, Vec<Value>) {
                     others.entry(address.ip()).or_insert_with(|| host.clone());
                 }
             }
-            Err(error) => unknown.push(json!({
-                "subject": "gossip", "text": format!("cannot resolve the peer {host}: {error}"),
-                "mend": "correct `peers` in [gossip], or the host's resolver", "not_ready": false,
-            })),
+            Err(error) => unknown.push(Problem {
+                subject: "gossip".to_owned(),
+                text: format!("cannot resolve the peer {host}: {error}"),
+                fix: Some("correct `peers` in [gossip], or the host's resolver".to_owned()),
+                ..Problem::default()
+            }),
         }
     }
     (others, unknown)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use serde_json::Value;
+use viaduct_api::routes::Routes;
 use viaduct_encap::MacAddr;
 
 /// A packet size that fits any path's MTU.
@@ -23,41 +23,40 @@ pub(super) struct OverlayPath {
     pub(super) pod_mtu: u16,
 }
 
-/// Extracts the overlay paths to probe from a JSON list of routes, one path for each remote node
-/// and address family. Also returns the number of unresolved routes.
-pub(super) fn overlay_paths(routes: &Value) -> (Vec<OverlayPath>, usize) {
-    let routes = routes["routes"].as_array().map_or(&[][..], Vec::as_slice);
-    let Some(first) = routes.first().map(|it| &it["network"]) else {
+/// Selects the overlay paths to probe, one for each remote node and address family. Also returns
+/// the number of unresolved routes.
+pub(super) fn overlay_paths(routes: &Routes) -> (Vec<OverlayPath>, usize) {
+    let Some(first) = routes.routes.first().map(|it| &it.network) else {
         return (Vec::new(), 0);
     };
-    let (mut found, mut unused) = (BTreeMap::new(), 0);
-    for route in routes.iter().filter(|it| it["network"] == *first) {
-        let text = |name: &str| route[name].as_str();
-        let prefix = text("prefix").and_then(|it| it.parse::<IpNet>().ok());
-        let vtep = text("vtep").and_then(|it| it.parse::<IpAddr>().ok());
-        let mac = text("vtep_mac").and_then(|it| it.parse::<MacAddr>().ok());
-        let (Some(prefix), Some(vtep), Some(vtep_mac)) = (prefix, vtep, mac) else {
+    let (mut found, mut unresolved) = (BTreeMap::new(), 0);
+    for route in routes.routes.iter().filter(|it| it.network == *first) {
+        let (Ok(prefix), Ok(vtep), Ok(vtep_mac)) = (
+            route.prefix.parse::<IpNet>(),
+            route.vtep.parse::<IpAddr>(),
+            route.vtep_mac.parse::<MacAddr>(),
+        ) else {
             continue;
         };
-        let Some(longest) = route["pod_mtu"].as_u64() else {
-            unused += 1;
+        let Some(pod_mtu) = route.pod_mtu else {
+            unresolved += 1;
             continue;
         };
         // A host route is for a pod that has moved, or for the node's underlay address.
         if prefix.prefix_len() == prefix.max_prefix_len() {
             continue;
         }
-        let node = text("node").map_or_else(|| vtep.to_string(), str::to_owned);
+        let node = route.node.as_ref().unwrap_or(&route.vtep).clone();
         let path = OverlayPath {
             node: node.clone(),
             overlay_address: prefix.network(),
             vtep,
             vtep_mac,
-            pod_mtu: u16::try_from(longest).unwrap_or(SMALL_PACKET_LEN),
+            pod_mtu,
         };
         found.entry((prefix.addr().is_ipv6(), node)).or_insert(path);
     }
-    (found.into_values().collect(), unused)
+    (found.into_values().collect(), unresolved)
 }
 
 /// Returns at most `limit` items, evenly spaced over the list.
@@ -72,33 +71,42 @@ pub fn sample_evenly<T>(all: Vec<T>, limit: usize) -> Vec<T> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use viaduct_api::routes::Route;
 
     use super::*;
 
     #[test]
     fn one_path_per_node_and_family() {
-        let route = |node: &str, prefix: &str, mtu: Value| {
-            json!({
-                "network": "default", "prefix": prefix, "vtep": "192.0.2.2", "vtep_mac": "02:00:00:00:00:01",
-                "node": node, "pod_mtu": mtu,
-            })
+        let route = |node: &str, prefix: &str, pod_mtu: Option<u16>| Route {
+            network: "default".into(),
+            prefix: prefix.into(),
+            vtep: "192.0.2.2".into(),
+            vtep_mac: "02:00:00:00:00:01".into(),
+            node: Some(node.into()),
+            pod_mtu,
+            ..Route::default()
         };
-        let routes = json!({ "routes": [
-            route("b", "10.244.2.0/24", 1450.into()),
-            route("b", "10.244.3.0/24", 1450.into()),
-            route("b", "fd00:2::/64", 1450.into()),
-            route("b", "192.0.2.2/32", 1450.into()),
-            route("c", "10.244.4.0/24", Value::Null),
-            { "network": "other", "prefix": "10.9.0.0/24", "vtep": "192.0.2.2", "pod_mtu": 1450 },
-        ]});
-        let (ways, unused) = overlay_paths(&routes);
-        let inner: Vec<_> = ways
+        let routes = Routes {
+            routes: vec![
+                route("b", "10.244.2.0/24", Some(1450)),
+                route("b", "10.244.3.0/24", Some(1450)),
+                route("b", "fd00:2::/64", Some(1450)),
+                route("b", "192.0.2.2/32", Some(1450)),
+                route("c", "10.244.4.0/24", None),
+                Route {
+                    network: "other".into(),
+                    ..route("d", "10.9.0.0/24", Some(1450))
+                },
+            ],
+            ..Routes::default()
+        };
+        let (paths, unresolved) = overlay_paths(&routes);
+        let inner: Vec<_> = paths
             .iter()
             .map(|it| it.overlay_address.to_string())
             .collect();
         assert_eq!(
-            (inner, unused),
+            (inner, unresolved),
             (vec!["10.244.2.0".into(), "fd00:2::".into()], 1)
         );
         assert_eq!(sample_evenly((0..10).collect(), 3), [3, 6, 9]);

@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use viaduct_api::doctor::{LostPackets, PathReport, PathState, TunnelProbe};
 
 use super::bisect::largest_delivered;
 use super::checksum_offload;
@@ -106,7 +106,7 @@ fn probe_reachability(path: &OverlayPath, local_vtep: &LocalVtep) -> io::Result<
 
 /// The diagnosis of one path, with a suggested fix.
 struct PathDiagnosis {
-    state: &'static str,
+    state: PathState,
     bytes: Option<u16>,
     time: Option<Duration>,
     text: String,
@@ -114,7 +114,7 @@ struct PathDiagnosis {
 }
 
 impl PathDiagnosis {
-    fn new(state: &'static str, text: impl Into<String>, fix: impl Into<String>) -> Self {
+    fn new(state: PathState, text: impl Into<String>, fix: impl Into<String>) -> Self {
         Self {
             state,
             bytes: None,
@@ -142,52 +142,75 @@ pub(super) fn path_report(
     datapaths: DatapathReachability,
     pod: &str,
     local_vtep: &LocalVtep,
-) -> Value {
-    let longest = path.pod_mtu;
+) -> PathReport {
+    let pod_mtu = path.pod_mtu;
     let diagnosis = match &result.reachability {
-        NodeReachability::Reachable(time) => diagnose_datapaths(datapaths, pod).with_reply(longest, *time),
+        NodeReachability::Reachable(time) => {
+            diagnose_datapaths(datapaths, pod).with_reply(pod_mtu, *time)
+        }
         NodeReachability::BadChecksumOffload(time) => PathDiagnosis::new(
-            "checksum",
+            PathState::BadChecksumOffload,
             "it drops TCP packets whose checksums this node offloads to its NIC",
             format!(
                 "turn off TX checksum offload (ethtool -K {} tx off), and look for a newer driver",
                 local_vtep.interface
             ),
         )
-        .with_reply(longest, *time),
+        .with_reply(pod_mtu, *time),
         NodeReachability::MtuTooSmall(bytes, time) => PathDiagnosis::new(
-            "short",
-            format!("larger packets are lost, but pods send up to {longest} bytes"),
+            PathState::MtuTooSmall,
+            format!("larger packets are lost, but pods send up to {pod_mtu} bytes"),
             format!(
-                "the MTU of the network between the nodes is {} bytes too small: raise it, or lower the MTU of this node's underlay",
-                longest - bytes
+                "the MTU of the network between the nodes is {} bytes too small: raise it, or \
+                 lower the MTU of this node's underlay",
+                pod_mtu - bytes
             ),
         )
         .with_reply(*bytes, *time),
-        NodeReachability::UnderlayOnly(sent) => diagnose_blocked_tunnel(path.vtep, *sent, local_vtep.port),
+        NodeReachability::UnderlayOnly(sent) => {
+            diagnose_blocked_tunnel(path.vtep, *sent, local_vtep.port)
+        }
         NodeReachability::Unreachable => PathDiagnosis::new(
-            "silent",
+            PathState::Unreachable,
             format!("no response through the tunnel or at {}", path.vtep),
             "check that the node is running and reachable from this one",
         ),
         NodeReachability::ProbeFailed(error) => PathDiagnosis {
             fix: None,
-            ..PathDiagnosis::new("unasked", format!("cannot probe it: {error}"), "")
+            ..PathDiagnosis::new(
+                PathState::ProbeFailed,
+                format!("cannot probe it: {error}"),
+                "",
+            )
         },
     };
     let lost = match result.reachability {
-        NodeReachability::UnderlayOnly(Some(OutboundTunnelState::Arrive)) => Some("answers"),
+        NodeReachability::UnderlayOnly(Some(OutboundTunnelState::Arrive)) => {
+            Some(LostPackets::Replies)
+        }
         NodeReachability::UnderlayOnly(Some(
             OutboundTunnelState::Lost | OutboundTunnelState::Refused,
-        )) => Some("requests"),
+        )) => Some(LostPackets::Requests),
         _ => None,
     };
-    json!({
-        "node": path.node, "address": path.overlay_address, "vtep": path.vtep, "state": diagnosis.state, "bytes": diagnosis.bytes,
-        "round_trip_us": diagnosis.time.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX)),
-        "lost": lost, "hooks": datapaths.fast_path, "workers": datapaths.workers, "clock_ahead_ms": result.clock_ahead_ms,
-        "text": diagnosis.text, "mend": diagnosis.fix,
-    })
+    PathReport {
+        node: path.node.clone(),
+        vtep: path.vtep.to_string(),
+        state: diagnosis.state,
+        round_trip_us: diagnosis
+            .time
+            .map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX)),
+        text: diagnosis.text,
+        fix: diagnosis.fix,
+        tunnel: Some(TunnelProbe {
+            address: path.overlay_address,
+            bytes: diagnosis.bytes,
+            lost,
+            fast_path: datapaths.fast_path,
+            workers: datapaths.workers,
+            clock_ahead_ms: result.clock_ahead_ms,
+        }),
+    }
 }
 
 /// Diagnoses the path to a remote node from the results of pinging it through the eBPF fast path
@@ -201,12 +224,12 @@ fn diagnose_datapaths(datapaths: DatapathReachability, pod: &str) -> PathDiagnos
         _ => {
             return PathDiagnosis {
                 fix: None,
-                ..PathDiagnosis::new("ok", "responds", "")
+                ..PathDiagnosis::new(PathState::Ok, "responds", "")
             };
         }
     };
     PathDiagnosis::new(
-        "tier",
+        PathState::DatapathFailed,
         format!("this node reaches it, but packets sent as pod {pod} through {lost} get no reply"),
         "look at `viaduct drops` on both nodes, and for a firewall between them that filters pods' addresses",
     )
@@ -217,7 +240,7 @@ fn diagnose_blocked_tunnel(
     sent: Option<OutboundTunnelState>,
     port: u16,
 ) -> PathDiagnosis {
-    let (text, ways) = match sent {
+    let (text, direction) = match sent {
         Some(OutboundTunnelState::Arrive) => (
             format!(
                 "it responds at {vtep}, but not through the tunnel: its tunnel packets do not \
@@ -234,7 +257,7 @@ fn diagnose_blocked_tunnel(
         ),
         Some(OutboundTunnelState::Refused) => {
             return PathDiagnosis::new(
-                "tunnel",
+                PathState::TunnelBlocked,
                 format!("it responds at {vtep}, but nothing there listens for tunnel packets"),
                 format!("check that Viaduct is running there, with UDP port {port}"),
             );
@@ -244,6 +267,6 @@ fn diagnose_blocked_tunnel(
             "between the nodes, in both directions",
         ),
     };
-    let mend = format!("allow UDP port {port} {ways}, and check that Viaduct is running there");
-    PathDiagnosis::new("tunnel", text, mend)
+    let fix = format!("allow UDP port {port} {direction}, and check that Viaduct is running there");
+    PathDiagnosis::new(PathState::TunnelBlocked, text, fix)
 }

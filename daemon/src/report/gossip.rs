@@ -1,15 +1,18 @@
 //! Reports the nodes known through gossip, and the problems between them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use serde_json::{Map, Value, json};
+use viaduct_api::peers::{
+    ConfiguredPeer, OutdatedPeer, Peer, PeerDetails, PeerSource, PeerState, Peers,
+};
 use viaduct_gossip::{
     GossipNodeState, GossipStatus, OutdatedNode, PeerStatus, RecordContent, RejectedRecordStatus,
     StoreError, TrustError,
 };
 
 use super::problem::NodeProblem;
+use super::routes::rejection;
 use crate::state::merge::MergeResult;
 
 /// How long a configured gossip peer can go without responding before a problem is reported.
@@ -26,15 +29,18 @@ pub(crate) fn peers(
     status: &GossipStatus,
     merged: &MergeResult,
     has_configured_peers: bool,
-) -> Value {
+) -> Peers {
     let now = Instant::now();
     let outdated = status.outdated.iter();
     let old_names: BTreeSet<_> = outdated.clone().filter_map(|it| it.node.as_ref()).collect();
     let outdated: Vec<_> = outdated
-        .map(|it| json!({ "node": it.node, "address": it.address }))
+        .map(|it| OutdatedPeer {
+            node: it.node.clone(),
+            address: it.address.to_string(),
+        })
         .collect();
-    let node = |known: &GossipNodeState| {
-        let record = &known.record;
+    let peer = |node: &GossipNodeState| {
+        let record = &node.record;
         let (address, prefixes) = match &record.content {
             RecordContent::Here {
                 gossip, networks, ..
@@ -50,82 +56,75 @@ pub(crate) fn peers(
             }
             _ => (None, Vec::new()),
         };
-        let used = merged.has_route_from(&record.name);
-        json!({
-            "node": record.name, "state": state(status, known), "address": address, "prefixes": prefixes,
-            "incarnation": record.version.incarnation, "change": record.version.change,
-            "known_for_s": now.saturating_duration_since(known.since).as_secs(), "used": used,
-            "reason": old_names.contains(&record.name).then_some(OLD_VERSION),
-        })
+        Peer {
+            node: record.name.clone(),
+            state: state(status, node),
+            address,
+            prefixes,
+            age_s: Some(now.saturating_duration_since(node.since).as_secs()),
+            used: merged.has_route_from(&record.name),
+            details: Some(PeerDetails::Gossip {
+                incarnation: record.version.incarnation,
+                change: record.version.change,
+                reason: old_names
+                    .contains(&record.name)
+                    .then(|| OLD_VERSION.to_owned()),
+            }),
+        }
     };
-    let mut peers: Vec<Value> = status.nodes.values().map(|known| node(known)).collect();
-    peers.sort_by_key(|peer| peer["node"].to_string());
-    let GossipRejections {
-        datagrams,
-        records,
+    let mut peers: Vec<Peer> = status.nodes.values().map(|node| peer(node)).collect();
+    peers.sort_by(|a, b| a.node.cmp(&b.node));
+    let problems = problems(status, has_configured_peers);
+    let mut meanings = BTreeMap::new();
+    let mut count_entry = |label: &str, reason: String, count: u64| {
+        meanings.insert(label.to_owned(), sentence(&reason));
+        (label.to_owned(), count)
+    };
+    let rejected_datagrams = (status.refused.iter())
+        .map(|(why, count)| count_entry(why.label(), why.to_string(), *count))
+        .collect();
+    let rejected_records = (status.records_refused.iter())
+        .map(|(why, count)| count_entry(why.label(), why.to_string(), *count))
+        .collect();
+    Peers {
+        source: PeerSource::Gossip,
+        peers,
+        problems: problems.into_iter().map(Into::into).collect(),
+        configured: configured(status),
+        rejected: merged.refused.iter().map(rejection).collect(),
+        rejected_datagrams,
+        rejected_records,
         meanings,
-    } = rejections_by_reason(status);
-    json!({
-        "source": "gossip", "peers": peers, "problems": problems(status, has_configured_peers),
-        "configured": configured(status), "unused": merged.refused, "refused": datagrams,
-        "records_refused": records, "meanings": meanings, "outdated": outdated,
-        "yielded_to": status.yielded.as_ref().map(|member| member.address.to_string()),
-    })
-}
-
-/// All values that [`state`] can return.
-pub(super) const STATES: [&str; 6] = [
-    "answers",
-    "forgotten",
-    "gone",
-    "key changed",
-    "silent",
-    "this node",
-];
-
-/// Returns the label of a node's gossip state, one of [`STATES`].
-pub(super) fn state(status: &GossipStatus, known: &GossipNodeState) -> &'static str {
-    let record = &known.record;
-    if record.content == RecordContent::Gone {
-        "gone"
-    } else if record.content == RecordContent::Forgotten {
-        "forgotten"
-    } else if record.name == status.me.name {
-        "this node"
-    } else if key_changed(status, &record.name) {
-        "key changed"
-    } else if known.answers {
-        "answers"
-    } else {
-        "silent"
+        outdated: Some(outdated),
+        yielded_to: status.yielded.as_ref().map(|it| it.address.to_string()),
     }
 }
 
-/// The counts of rejected datagrams and records by reason, and a description of each reason.
-struct GossipRejections {
-    datagrams: Map<String, Value>,
-    records: Map<String, Value>,
-    meanings: Map<String, Value>,
-}
+/// All values that [`state`] can return.
+pub(super) const STATES: [PeerState; 6] = [
+    PeerState::Responding,
+    PeerState::Forgotten,
+    PeerState::Gone,
+    PeerState::KeyChanged,
+    PeerState::Unresponsive,
+    PeerState::ThisNode,
+];
 
-fn rejections_by_reason(status: &GossipStatus) -> GossipRejections {
-    let datagrams = status.refused.iter();
-    let datagrams = datagrams.map(|(why, n)| (why.label(), why.to_string(), *n));
-    let records = status.records_refused.iter();
-    let records = records.map(|(why, n)| (why.label(), why.to_string(), *n));
-    let mut meanings = Map::new();
-    let mut counts = |rows: &mut dyn Iterator<Item = (&str, String, u64)>| {
-        let mut counts = Map::new();
-        for (label, why, count) in rows {
-            counts.insert(label.to_owned(), count.into());
-            meanings.insert(label.to_owned(), sentence(&why).into());
-        }
-        counts
-    };
-    GossipRejections {
-        datagrams: counts(&mut { datagrams }),
-        records: counts(&mut { records }),
-        meanings,
+/// Returns a node's gossip state, one of [`STATES`].
+pub(super) fn state(status: &GossipStatus, node: &GossipNodeState) -> PeerState {
+    let record = &node.record;
+    if record.content == RecordContent::Gone {
+        PeerState::Gone
+    } else if record.content == RecordContent::Forgotten {
+        PeerState::Forgotten
+    } else if record.name == status.me.name {
+        PeerState::ThisNode
+    } else if key_changed(status, &record.name) {
+        PeerState::KeyChanged
+    } else if node.answers {
+        PeerState::Responding
+    } else {
+        PeerState::Unresponsive
     }
 }
 
@@ -137,14 +136,15 @@ fn sentence(why: &str) -> String {
 }
 
 /// Lists the configured peers, and when each last responded.
-fn configured(status: &GossipStatus) -> Vec<Value> {
+fn configured(status: &GossipStatus) -> Vec<ConfiguredPeer> {
     let now = Instant::now();
     let ago = |at: Instant| now.saturating_duration_since(at).as_secs();
-    let peer = |peer: &PeerStatus| {
-        json!({
-            "peer": host_and_port(peer), "addresses": peer.addresses,
-            "heard_s": peer.heard.map(ago), "asked_for_s": ago(peer.since), "error": peer.error,
-        })
+    let peer = |peer: &PeerStatus| ConfiguredPeer {
+        peer: host_and_port(peer),
+        addresses: peer.addresses.iter().map(ToString::to_string).collect(),
+        last_received_s: peer.heard.map(ago),
+        probed_for_s: ago(peer.since),
+        error: peer.error.clone(),
     };
     status.configured.iter().map(peer).collect()
 }
@@ -176,8 +176,8 @@ pub(super) fn problems(status: &GossipStatus, has_configured_peers: bool) -> Vec
     let port = status.problem.iter();
     let mut all: Vec<_> = port
         .map(|why| {
-            let mend = "free the UDP port (ss -ulpn), or set gossip.port on all nodes; Viaduct tries again by itself";
-            NodeProblem::serious("gossip", why.clone(), Some(mend.to_owned()))
+            let fix = "free the UDP port (ss -ulpn), or set gossip.port on all nodes; Viaduct tries again by itself";
+            NodeProblem::serious("gossip", why.clone(), Some(fix.to_owned()))
         })
         .collect();
     all.extend(own_record_problem(status));
@@ -189,20 +189,20 @@ pub(super) fn problems(status: &GossipStatus, has_configured_peers: bool) -> Vec
             "this node receives gossip messages from {} ({}), but {} does not receive this node's",
             one_way_peer.node, one_way_peer.from, one_way_peer.node
         );
-        let mend = format!(
+        let fix = format!(
             "allow UDP port {} from {} to {}, in the firewalls of both nodes and between them",
             one_way_peer.from.port(),
             status.me.address.ip(),
             one_way_peer.node
         );
-        all.push(NodeProblem::minor("gossip", text, Some(mend)));
+        all.push(NodeProblem::minor("gossip", text, Some(fix)));
     }
     for (node, _) in &status.unrecorded {
         let text = format!(
             "{node} responds, but its routes do not arrive; large UDP packets may be dropped"
         );
-        let mend = "look for a firewall between the nodes that drops fragments, or a link with a smaller MTU";
-        all.push(NodeProblem::minor("gossip", text, Some(mend.to_owned())));
+        let fix = "look for a firewall between the nodes that drops fragments, or a link with a smaller MTU";
+        all.push(NodeProblem::minor("gossip", text, Some(fix.to_owned())));
     }
     let me = &status.me.name;
     let others = status.refused_records.iter();
@@ -259,11 +259,11 @@ fn own_record_problem(status: &GossipStatus) -> Option<NodeProblem> {
         let text = format!(
             "this node's record is rejected by {who}: it has a different key for the name {me}"
         );
-        let mend = format!(
+        let fix = format!(
             "if this node was reinstalled, run `viaduct forget {me}` on {who}, or on any other \
              node"
         );
-        return Some(NodeProblem::serious("gossip", text, Some(mend)));
+        return Some(NodeProblem::serious("gossip", text, Some(fix)));
     }
     let text = format!("this node's record is rejected by {who}: {why}");
     Some(NodeProblem::serious("gossip", text, own_record_fix(why)))
@@ -308,11 +308,11 @@ fn never_answered(status: &GossipStatus, peer: &PeerStatus) -> Option<NodeProble
         waited.as_secs(),
         error.unwrap_or_default()
     );
-    let mend = format!(
+    let fix = format!(
         "check that a node of this cluster is running there, and that UDP port {} is allowed in both directions; or correct `peers` in [gossip]",
         peer.port
     );
-    let problem = NodeProblem::minor("gossip", text, Some(mend));
+    let problem = NodeProblem::minor("gossip", text, Some(fix));
     Some(problem.with_key(host_and_port(peer)))
 }
 
@@ -324,6 +324,6 @@ fn rejected_record_problem(refused: &RejectedRecordStatus) -> NodeProblem {
     let text = format!("the record of {node} received from {from} is rejected: {why}");
     let forget =
         || format!("if that node was reinstalled, run `viaduct forget {node}` on any node");
-    let mend = (*why == StoreError::Trust(TrustError::NotTheFirst)).then(forget);
-    NodeProblem::minor("gossip", text, mend)
+    let fix = (*why == StoreError::Trust(TrustError::NotTheFirst)).then(forget);
+    NodeProblem::minor("gossip", text, fix)
 }

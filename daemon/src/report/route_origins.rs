@@ -7,10 +7,11 @@ use std::time::Instant;
 
 use anyhow::Context;
 use ipnet::IpNet;
-use serde_json::{Value, json};
+use viaduct_api::routes::{LocalPrefix, Route, Routes};
 use viaduct_config::Config;
 use viaduct_gossip::GossipStatus;
 
+use super::routes::{rejection, source};
 use crate::state::merge::MergeResult;
 
 /// Parses a prefix, or an address as a host prefix.
@@ -26,17 +27,17 @@ pub(crate) fn parse_prefix(text: &str) -> anyhow::Result<IpNet> {
 /// Adds three details to each route in `routes`: where the route was learned from, which node it
 /// points to, and how long that node has been known.
 pub(crate) fn annotate(
-    routes: &mut Value,
+    routes: &mut Routes,
     config: &Config,
     merged: &MergeResult,
     status: Option<&GossipStatus>,
 ) {
     let now = Instant::now();
-    let known: HashMap<&str, u64> = (status.into_iter())
+    let ages: HashMap<&str, u64> = (status.into_iter())
         .flat_map(|status| status.nodes.values())
-        .map(|known| {
-            let age = now.saturating_duration_since(known.since).as_secs();
-            (&known.record.name[..], age)
+        .map(|node| {
+            let age = now.saturating_duration_since(node.since).as_secs();
+            (&node.record.name[..], age)
         })
         .collect();
     let mut origins = HashMap::new();
@@ -48,40 +49,42 @@ pub(crate) fn annotate(
             origins.insert((&network.name[..], prefix.to_string()), origin);
         }
     }
-    for route in routes["routes"].as_array_mut().into_iter().flatten() {
-        let text = |name: &str| route[name].as_str().unwrap_or_default().to_owned();
-        let (network, prefix) = (text("network"), text("prefix"));
-        let origin = origins.get(&(&network[..], prefix)).copied();
+    for route in &mut routes.routes {
+        let origin = origins
+            .get(&(&route.network[..], route.prefix.clone()))
+            .copied();
         let node = origin.and_then(|origin| origin.node.as_deref());
-        route["source"] = json!(origin.map(|origin| origin.source));
-        route["node"] = node.into();
-        route["known_for_s"] = node.and_then(|node| known.get(node)).copied().into();
+        route.source = origin.map(|origin| source(origin.source));
+        route.node = node.map(str::to_owned);
+        route.age_s = node.and_then(|node| ages.get(node)).copied();
     }
 }
 
 /// Filters `routes` down to those that overlap the prefix `query`, and puts the most specific route
 /// first. Also adds two other kinds of prefixes if they overlap `query`: prefixes whose claims were
 /// rejected, and this node's own prefixes.
-pub(crate) fn select(routes: &mut Value, query: IpNet, config: &Config, merged: &MergeResult) {
+pub(crate) fn select(routes: &mut Routes, query: IpNet, config: &Config, merged: &MergeResult) {
     let overlaps = |prefix: &IpNet| prefix.contains(&query) || query.contains(prefix);
-    let prefix_of = |route: &Value| route["prefix"].as_str()?.parse::<IpNet>().ok();
-    if let Some(all) = routes["routes"].as_array_mut() {
-        all.retain(|route| prefix_of(route).as_ref().is_some_and(overlaps));
-        all.sort_by_key(|route| prefix_of(route).map(|p| u8::MAX - p.prefix_len()));
-    }
-    let unused = merged.refused.iter().filter(|refused| {
-        let prefix = self::parse_prefix(&refused.what).ok();
+    let prefix_of = |route: &Route| route.prefix.parse::<IpNet>().ok();
+    let all = &mut routes.routes;
+    all.retain(|route| prefix_of(route).as_ref().is_some_and(overlaps));
+    all.sort_by_key(|route| prefix_of(route).map(|p| u8::MAX - p.prefix_len()));
+    let rejected = merged.refused.iter().filter(|entry| {
+        let prefix = parse_prefix(&entry.what).ok();
         prefix.as_ref().is_some_and(overlaps)
     });
-    routes["not_used"] = json!(unused.collect::<Vec<_>>());
+    routes.rejected = Some(rejected.map(rejection).collect());
     let own = config.networks.iter().flat_map(|network| {
         let prefixes = network
             .pod_prefixes
             .iter()
             .filter(|prefix| overlaps(prefix));
-        prefixes.map(|prefix| json!({ "network": network.name, "prefix": prefix.to_string() }))
+        prefixes.map(|prefix| LocalPrefix {
+            network: network.name.clone(),
+            prefix: prefix.to_string(),
+        })
     });
-    routes["own"] = own.collect();
+    routes.local = Some(own.collect());
 }
 
 #[cfg(test)]
@@ -121,24 +124,33 @@ mod tests {
             ..MergeResult::default()
         };
         let all = ["10.244.1.0/24", "10.244.1.7/32", "10.244.3.0/24"];
-        let ask = |what: &str| {
-            let routes: Vec<_> = all.iter().map(|p| json!({ "prefix": p })).collect();
-            let mut reply = json!({ "routes": routes });
+        let query = |prefix: &str| {
+            let routes = all.map(|prefix| Route {
+                prefix: prefix.to_owned(),
+                ..Route::default()
+            });
+            let mut reply = Routes {
+                routes: routes.to_vec(),
+                ..Routes::default()
+            };
             select(
                 &mut reply,
-                parse_prefix(what).expect("one"),
+                parse_prefix(prefix).expect("one"),
                 &config,
                 &merged,
             );
-            let prefixes = reply["routes"].as_array().expect("routes").iter();
-            let prefixes: Vec<_> = prefixes.map(|r| r["prefix"].to_string()).collect();
-            let count = |name: &str| reply[name].as_array().expect("a list").len();
-            (prefixes.join(" "), count("not_used"), count("own"))
+            let prefixes: Vec<_> = reply.routes.into_iter().map(|it| it.prefix).collect();
+            let rejected = reply.rejected.expect("a list").len();
+            (
+                prefixes.join(" "),
+                rejected,
+                reply.local.expect("a list").len(),
+            )
         };
-        let both = "\"10.244.1.7/32\" \"10.244.1.0/24\"".to_owned();
-        assert_eq!(ask("10.244.1.7"), (both, 1, 0));
-        assert_eq!(ask("10.244.1.200"), ("\"10.244.1.0/24\"".to_owned(), 0, 0));
-        assert_eq!(ask("10.244.2.7"), (String::new(), 0, 1));
-        assert_eq!(ask("10.244.0.0/16").1, 1);
+        let both = "10.244.1.7/32 10.244.1.0/24".to_owned();
+        assert_eq!(query("10.244.1.7"), (both, 1, 0));
+        assert_eq!(query("10.244.1.200"), ("10.244.1.0/24".to_owned(), 0, 0));
+        assert_eq!(query("10.244.2.7"), (String::new(), 0, 1));
+        assert_eq!(query("10.244.0.0/16").1, 1);
     }
 }

@@ -12,10 +12,12 @@ use anyhow::Context;
 use http::StatusCode;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::registry::Registry;
-use serde_json::{Value, json};
 use tokio::sync::watch;
-use viaduct_api::ingress::SOCKET_DIRECTORY;
-use viaduct_api::socket::{ControlRequest, ControlSocket};
+use viaduct_api::change::ErrorReply;
+use viaduct_api::ingress::{
+    IngressProblems, IngressRequest, IngressRoutes, SOCKET_DIRECTORY, UrlExplanation,
+};
+use viaduct_api::socket::{ControlReply, ControlRequest, ControlSocket};
 use viaduct_config::{Config, IngressConfig, KubernetesConfig};
 use viaduct_ingress::{IngressProxy, ProxyOptions, statuses};
 use viaduct_kubernetes::{ApiServerConfig, ClusterState, DesiredStatus, ObjectSource};
@@ -129,8 +131,9 @@ async fn serve(
     let _metrics = metrics(config, &ingress);
     let (shown, state) = (Arc::clone(&ingress), cluster.clone());
     let control = commands.serve(move |request: ControlRequest| {
-        let answer = handle_command(&request.line, &shown, &state);
-        async move { answer }
+        let reply = handle_request(&request.line, &shown, &state)
+            .unwrap_or_else(|error| ControlReply::one(&ErrorReply { error }));
+        async move { reply }
     });
     let status_rx = cluster.clone();
     let end = async { stop.wait().await };
@@ -188,38 +191,29 @@ async fn publish_gateway_statuses(
     }
 }
 
-/// Returns the JSON response to a control socket command.
-fn handle_command(
-    command: &str,
+/// Returns the reply to a request line from the control socket, or an error message for the user.
+fn handle_request(
+    line: &str,
     ingress: &IngressProxy,
     cluster: &watch::Receiver<ClusterState>,
-) -> Value {
-    match command {
-        "routes" => {
+) -> Result<ControlReply, String> {
+    Ok(match line.parse::<IngressRequest>()? {
+        IngressRequest::Routes => {
             let state = cluster.borrow().clone();
             let of_objects = state.object_problems.iter().map(ToString::to_string);
-            let source: Vec<_> = state.problems.iter().cloned().chain(of_objects).collect();
-            json!({
-                "routes": ingress.routes(),
-                "problems": ingress.problems(),
-                "source": source,
+            ControlReply::one(&IngressRoutes {
+                routes: ingress.routes(),
+                problems: ingress.problems(),
+                source_problems: state.problems.iter().cloned().chain(of_objects).collect(),
             })
         }
-        "problems" => json!({ "problems": ingress.problems() }),
-        _ => match command.strip_prefix("explain ") {
-            Some(question) => handle_explain(question, ingress),
-            None => json!({ "error": format!("unknown command {command:?}") }),
-        },
-    }
-}
-
-/// Handles the `explain` command for a request encoded as JSON.
-fn handle_explain(request: &str, ingress: &IngressProxy) -> Value {
-    let request = serde_json::from_str(request).map_err(|error| error.to_string());
-    match request.and_then(|it| ingress.explain(&it)) {
-        Ok(outcomes) => json!({ "outcomes": outcomes }),
-        Err(error) => json!({ "error": error }),
-    }
+        IngressRequest::Problems => ControlReply::one(&IngressProblems {
+            problems: ingress.problems(),
+        }),
+        IngressRequest::Explain(request) => ControlReply::one(&UrlExplanation {
+            outcomes: ingress.explain(&request)?,
+        }),
+    })
 }
 
 /// Starts the proxy's metrics servers. They listen on the same IP addresses as the agent's metrics

@@ -1,0 +1,127 @@
+//! The report of `viaduct doctor`: a node's problems, and the results of probing other nodes.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::problem::Problem;
+
+/// The diagnosis of one node, made by its agent or, if no agent runs, by the CLI.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Diagnosis {
+    /// The name of the diagnosed node.
+    pub node: String,
+    /// Whether the node is ready. `None` if no agent was queried.
+    pub ready: Option<bool>,
+    /// Whether every check passed. Warnings about unenforced policies do not count as failures.
+    #[serde(rename = "well")]
+    pub healthy: bool,
+    /// The problems from the node's status, and those that the checks found.
+    pub problems: Vec<Problem>,
+    /// Informational messages that need no action.
+    pub notes: Vec<String>,
+    /// The probed paths to other nodes, one for each node and address family.
+    #[serde(rename = "nodes")]
+    pub paths: Vec<PathReport>,
+    /// The number of paths that could be probed. `paths` is a sample if this number is larger.
+    #[serde(rename = "known")]
+    pub known_paths: usize,
+    /// The number of routes in the default network whose next hop is unresolved.
+    #[serde(rename = "without_way")]
+    pub unresolved_routes: usize,
+    /// The local pod whose address was the source of the probes through the eBPF fast path and the
+    /// userspace workers. `None` if those datapaths were not probed.
+    #[serde(rename = "tried_as")]
+    pub source_pod: Option<String>,
+    /// The reason why the agent could not probe the fast path and the workers, if it could not.
+    #[serde(rename = "untried")]
+    pub skip_reason: Option<String>,
+}
+
+/// The result of probing the path to one other node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PathReport {
+    /// The other node's name, or its address if the name is not known.
+    pub node: String,
+    /// The other node's underlay IP address.
+    pub vtep: String,
+    /// Whether the path works, or how it fails.
+    pub state: PathState,
+    /// The round-trip time of a ping, in microseconds. `None` if there was no reply.
+    pub round_trip_us: Option<u64>,
+    /// A description of the result for the user.
+    pub text: String,
+    /// The suggested fix, if the path fails and one is known.
+    #[serde(rename = "mend")]
+    pub fix: Option<String>,
+    /// The results of probing through the tunnel. `None` if no agent was queried, in which case
+    /// only the underlay is probed.
+    #[serde(flatten)]
+    pub tunnel: Option<TunnelProbe>,
+}
+
+/// The results of pinging another node through the VXLAN tunnel.
+// No `serde(default)`: a flattened `Option` decodes as `None` only if a required field is missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TunnelProbe {
+    /// The other node's overlay address, which the pings were sent to.
+    pub address: IpAddr,
+    /// The size of the largest IP packet that got a reply, in bytes. `None` if none did.
+    pub bytes: Option<u16>,
+    /// The direction in which the tunnel is blocked, if it is and the direction is known.
+    pub lost: Option<LostPackets>,
+    /// Whether a ping through the eBPF fast path got a reply. `None` if none was sent.
+    #[serde(rename = "hooks")]
+    pub fast_path: Option<bool>,
+    /// Whether a ping through the userspace workers got a reply. `None` if none was sent.
+    pub workers: Option<bool>,
+    /// How many milliseconds the other node's clock is ahead of this node's. `None` if that node
+    /// did not reply to an ICMP timestamp request.
+    pub clock_ahead_ms: Option<i64>,
+}
+
+/// Whether the path to another node works, or how it fails.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PathState {
+    /// Every probe got a reply.
+    Ok,
+    /// Pings pass, but TCP packets with offloaded checksums do not.
+    #[serde(rename = "checksum")]
+    BadChecksumOffload,
+    /// Small packets pass, but packets of the pods' MTU do not.
+    #[serde(rename = "short")]
+    MtuTooSmall,
+    /// The host's pings pass, but those through the eBPF fast path or the workers do not.
+    #[serde(rename = "tier")]
+    DatapathFailed,
+    /// The node replies on the underlay, but not through the tunnel.
+    #[serde(rename = "tunnel")]
+    TunnelBlocked,
+    /// The node does not reply at all.
+    #[serde(rename = "silent")]
+    Unreachable,
+    /// The probe could not be sent.
+    #[serde(rename = "unasked")]
+    ProbeFailed,
+    /// A state that only another version of Viaduct knows.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// The packets that a blocked tunnel loses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LostPackets {
+    /// The packets from this node to the other one.
+    Requests,
+    /// The packets from the other node to this one.
+    #[serde(rename = "answers")]
+    Replies,
+    /// A value that only another version of Viaduct knows.
+    #[serde(other)]
+    Unknown,
+}
