@@ -1,27 +1,23 @@
 //! The DNS line of `viaduct status`.
 
-use serde_json::{Value, json};
+use viaduct_api::status::DnsServer;
 
-use super::table::field;
-
-/// Renders the DNS server's addresses and query counts. Returns `None` if this node does not serve
-/// DNS.
-pub(super) fn dns_text(dns: &Value) -> Option<String> {
-    let queries = dns["questions"].as_object()?;
+/// Renders the DNS server's addresses and query counts.
+pub(super) fn dns_text(dns: &DnsServer) -> String {
     let own = ["cluster", "forwarded"];
-    let others = queries
-        .iter()
-        .filter(|(label, _)| !own.contains(&&label[..]));
-    let others = others.filter(|(_, count)| **count != json!(0));
+    let [cluster, forwarded] = own.map(|label| dns.queries.get(label).copied().unwrap_or(0));
+    let others = dns.queries.iter();
+    let others = others.filter(|(label, count)| !own.contains(&label.as_str()) && **count != 0);
     let others: Vec<_> = others
         .map(|(label, count)| format!(", {label} {count}"))
         .collect();
-    let others = others.concat();
-    Some(format!(
-        "listening on {}; {} queries for cluster names, {} forwarded to {}{others}",
-        field(dns, "listening"),
-        field(dns, "questions.cluster"),
-        field(dns, "questions.forwarded"),
-        field(dns, "upstreams"),
-    ))
+    let [listening, upstreams] = [&dns.listening, &dns.upstreams].map(|all| match &all[..] {
+        [] => "-".to_owned(),
+        all => all.join(" "),
+    });
+    format!(
+        "listening on {listening}; {cluster} queries for cluster names, {forwarded} forwarded to \
+         {upstreams}{}",
+        others.concat()
+    )
 }

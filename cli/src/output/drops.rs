@@ -1,24 +1,23 @@
 //! Renders `viaduct drops`.
 
-use serde_json::Value;
+use viaduct_api::drops::Drops;
 
-use super::ports::without_repeated_pods;
-use super::table::table;
+use super::ports::pod_cell;
+use super::table::{cell, table};
 
-pub(crate) fn drops_text(reply: &Value) -> String {
-    let drops = reply.get("drops").unwrap_or(&Value::Null);
-    if drops.as_array().is_none_or(Vec::is_empty) {
+pub(crate) fn drops_text(reply: &Drops) -> String {
+    if reply.drops.is_empty() {
         return "nothing was dropped\n".to_owned();
     }
     table(
-        &without_repeated_pods(drops, "port"),
+        &reply.drops,
         &[
-            ("NAME", "port"),
-            ("POD", "pod"),
-            ("PACKETS", "packets"),
-            ("VERDICT", "fate"),
-            ("REASON", "reason"),
-            ("MEANING", "meaning"),
+            ("NAME", |row| cell(&row.port)),
+            ("POD", |row| pod_cell(row.pod.as_deref(), &row.port)),
+            ("PACKETS", |row| cell(row.packets)),
+            ("VERDICT", |row| cell(row.verdict)),
+            ("REASON", |row| cell(&row.reason)),
+            ("MEANING", |row| cell(&row.meaning)),
         ],
     )
 }

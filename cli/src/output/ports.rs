@@ -1,40 +1,33 @@
 //! Renders `viaduct ports`.
 
-use serde_json::Value;
+use viaduct_api::ports::Ports;
 
-use super::table::{fixes_text, table};
+use super::table::{Cell, cell, fixes_text, lines, optional, table};
 
-/// Returns a copy of `rows` in which a row's pod name is cleared if it equals the row's interface
-/// name. The two names are often equal, because under Kubernetes most interfaces are listed by
-/// their pod's name. `port` is the key of the JSON field that holds the interface name.
-pub(super) fn without_repeated_pods(rows: &Value, port: &str) -> Value {
-    let mut rows = rows.clone();
-    for row in rows.as_array_mut().into_iter().flatten() {
-        if row["pod"] == row[port] {
-            row["pod"] = Value::Null;
-        }
-    }
-    rows
+/// Returns the table cell for a pod's Kubernetes name, which is empty if it would repeat the name
+/// of the pod's `port`. Under Kubernetes, most ports are named after their pod.
+pub(super) fn pod_cell(pod: Option<&str>, port: &str) -> Cell {
+    optional(pod.filter(|pod| *pod != port))
 }
 
-pub(crate) fn ports_text(reply: &Value) -> String {
+pub(crate) fn ports_text(reply: &Ports) -> String {
     let ports = table(
-        &without_repeated_pods(&reply["ports"], "name"),
+        &reply.ports,
         &[
-            ("NAME", "name"),
-            ("POD", "pod"),
-            ("INTERFACE", "interface"),
-            ("STATE", "state"),
-            ("EBPF IN", "hooks.rx_packets"),
-            ("EBPF OUT", "hooks.tx_packets"),
-            ("WORKERS IN", "rx_packets"),
-            ("WORKERS OUT", "tx_packets"),
-            ("PUNTED", "punts"),
-            ("DROPPED", "drops"),
-            ("KERNEL", "kernel_drops"),
-            ("ADDRESSES", "addresses"),
-            ("REASON", "reason"),
+            ("NAME", |it| cell(&it.name)),
+            ("POD", |it| pod_cell(it.pod.as_deref(), &it.name)),
+            ("INTERFACE", |it| optional(it.interface.as_ref())),
+            ("STATE", |it| cell(it.state)),
+            ("EBPF IN", |it| cell(it.fast_path.forwarded.rx_packets)),
+            ("EBPF OUT", |it| cell(it.fast_path.forwarded.tx_packets)),
+            ("WORKERS IN", |it| cell(it.workers.rx_packets)),
+            ("WORKERS OUT", |it| cell(it.workers.tx_packets)),
+            ("PUNTED", |it| cell(it.punts)),
+            ("DROPPED", |it| cell(it.drops)),
+            ("KERNEL", |it| optional(it.kernel_drops)),
+            ("ADDRESSES", |it| lines(it.addresses.iter().flatten())),
+            ("REASON", |it| optional(it.reason.as_ref())),
         ],
     );
-    ports + &fixes_text(&reply["ports"])
+    ports + &fixes_text(reply.ports.iter().filter_map(|it| it.fix.as_deref()))
 }

@@ -3,70 +3,67 @@
 use std::cmp::Reverse;
 use std::fmt::Write;
 
-use serde_json::Value;
+use viaduct_api::ports::Hook;
+use viaduct_api::problem::Problem;
+use viaduct_api::status::{KernelFallback, Network, RecentTraffic, Status, Underlay, Worker};
+use viaduct_process::escape;
 
 use super::dns::dns_text;
-use super::table::{WIDTH, display_term, field, table, wrapped, write_labeled};
+use super::table::{WIDTH, cell, optional, table, wrapped, write_labeled};
 
-pub(crate) fn status_text(reply: &Value) -> String {
+pub(crate) fn status_text(reply: &Status) -> String {
     let mut out = readiness_text(reply);
-    write_labeled(
-        &mut out,
-        "node",
-        &format!(
-            "{}, viaduct {}",
-            field(reply, "node"),
-            field(reply, "version")
-        ),
-    );
-    write_labeled(&mut out, "underlay", &underlay_text(reply));
+    let node = format!("{}, viaduct {}", reply.node, reply.version);
+    write_labeled(&mut out, "node", &node);
+    write_labeled(&mut out, "underlay", &underlay_text(&reply.underlay));
     for (title, text) in cluster_text(reply) {
         write_labeled(&mut out, title, &text);
     }
-    if let Some(text) = addresses_text(reply) {
+    if let Some(text) = addresses_text(&reply.networks) {
         write_labeled(&mut out, "addresses", &text);
     }
-    if let Some((traffic, drops)) = recent_text(&reply["recent"]) {
+    if let Some(recent) = &reply.recent {
+        let (traffic, drops) = recent_text(recent);
         write_labeled(&mut out, "traffic", &traffic);
         write_labeled(&mut out, "drops", &drops);
     }
     write_labeled(&mut out, "fast path", &fast_path_text(reply));
-    write_labeled(&mut out, "kernel", &fallback_text(reply));
-    if let Some(text) = dns_text(&reply["dns"]) {
-        write_labeled(&mut out, "dns", &text);
+    let fallback = fallback_text(reply.kernel_fallback.as_ref());
+    write_labeled(&mut out, "kernel", &fallback);
+    if let Some(dns) = &reply.dns {
+        write_labeled(&mut out, "dns", &dns_text(dns));
     }
-    if let Some(here) = reply["load_balancer"]["answers_for"].as_array() {
+    if let Some(balancer) = &reply.load_balancer {
         let text = format!(
             "{} Services have addresses; this node announces {}",
-            field(reply, "load_balancer.services"),
-            here.len(),
+            balancer.services,
+            balancer.announced.len(),
         );
         write_labeled(&mut out, "balancer", &text);
     }
     out += &not_enforced_text(reply);
     out.push('\n');
-    let networks = reply.get("networks").unwrap_or(&Value::Null);
     out += &table(
-        networks,
+        &reply.networks,
         &[
-            ("NETWORK", "name"),
-            ("VNI", "vni"),
-            ("PORT", "port"),
-            ("VTEP MAC", "vtep_mac"),
-            ("IPV6 MAC", "vtep_mac6"),
+            ("NETWORK", |it| cell(&it.name)),
+            ("VNI", |it| cell(it.vni)),
+            ("PORT", |it| cell(it.port)),
+            ("VTEP MAC", |it| cell(&it.vtep_mac)),
+            ("IPV6 MAC", |it| cell(&it.vtep_mac6)),
         ],
     );
     out.push('\n');
-    out + &workers_text(reply.get("workers").unwrap_or(&Value::Null))
+    out + &workers_text(&reply.workers)
 }
 
 /// Returns a warning paragraph if the node does not enforce network policies, or else an empty
 /// string.
-fn not_enforced_text(reply: &Value) -> String {
-    if !reply["policies"].is_null() {
+fn not_enforced_text(reply: &Status) -> String {
+    if reply.policies.is_some() {
         return String::new();
     }
-    let cause = reply["policies_not_enforced"].as_str();
+    let cause = reply.policies_not_enforced.as_ref();
     let cause = cause.map_or_else(String::new, |it| format!(" ({it})"));
     let lines = wrapped(&format!("policies: not enforced{cause}"), WIDTH);
     format!("\n{}\n", lines.join("\n"))
@@ -74,39 +71,40 @@ fn not_enforced_text(reply: &Value) -> String {
 
 /// Returns the status lines for peers, pods, routes, Services and policies, each as a pair of title
 /// and text.
-fn cluster_text(reply: &Value) -> Vec<(&'static str, String)> {
-    let count = |name: &str| reply.pointer(name).and_then(Value::as_u64);
-    // Formats a counter with `text`, or returns an empty string if it is zero or missing.
-    let if_nonzero = |name: &str, text: &dyn Fn(u64) -> String| match count(name) {
-        None | Some(0) => String::new(),
-        Some(count) => text(count),
+fn cluster_text(reply: &Status) -> Vec<(&'static str, String)> {
+    // Formats a count with `text`, or returns an empty string if it is zero.
+    let if_nonzero = |count: usize, text: fn(usize) -> String| match count {
+        0 => String::new(),
+        _ => text(count),
     };
     let mut lines = Vec::new();
-    let peers = match count("/known_peers") {
-        None | Some(0) => "no other nodes are known".to_owned(),
-        Some(1) => "1 other node".to_owned(),
-        Some(count) => format!("{count} other nodes"),
+    let peers = match reply.known_peers {
+        0 => "no other nodes are known".to_owned(),
+        1 => "1 other node".to_owned(),
+        count => format!("{count} other nodes"),
     };
-    let bad = if_nonzero("/bad_peers", &|it| {
+    let bad = if_nonzero(reply.bad_peers, |it| {
         format!(", {it} with a problem (viaduct peers)")
     });
     lines.push(("peers", peers + &bad));
-    let isolated = if_nonzero("/isolated", &|it| {
+    let isolated = if_nonzero(reply.isolated, |it| {
         format!(", {it} isolated by network policies (the kernel evaluates new connections)")
     });
-    lines.push(("pods", field(reply, "ports") + &isolated));
-    let mtu = if_nonzero("/pod_mtu", &|it| format!(", MTU {it}"));
-    let rejected = if_nonzero("/not_used", &|it| {
+    lines.push(("pods", format!("{}{isolated}", reply.pods)));
+    let mtu = if_nonzero(reply.pod_mtu.map_or(0, usize::from), |it| {
+        format!(", MTU {it}")
+    });
+    let rejected = if_nonzero(reply.rejected, |it| {
         format!("; {it} routes or pods were rejected (viaduct peers shows why)")
     });
-    lines.push(("routes", field(reply, "routes") + &mtu + &rejected));
-    if let Some(services) = count("/services/count") {
-        let without = if_nonzero("/services/without_endpoints", &|it| {
+    lines.push(("routes", format!("{}{mtu}{rejected}", reply.routes)));
+    if let Some(services) = reply.services {
+        let without = if_nonzero(services.without_endpoints, |it| {
             format!(", {it} without endpoints (viaduct services)")
         });
-        lines.push(("services", format!("{services}{without}")));
+        lines.push(("services", format!("{}{without}", services.count)));
     }
-    if let Some(policies) = count("/policies") {
+    if let Some(policies) = reply.policies {
         lines.push(("policies", policies.to_string()));
     }
     lines
@@ -115,20 +113,20 @@ fn cluster_text(reply: &Value) -> Vec<(&'static str, String)> {
 /// Renders a line that shows whether the agent is ready and, if it is not, the first problem that
 /// blocks readiness. The agent's remaining problems and its informational notes follow on further
 /// lines.
-fn readiness_text(reply: &Value) -> String {
+fn readiness_text(reply: &Status) -> String {
     let mut out = String::new();
-    let write_fix = |out: &mut String, problem: &Value| {
-        if problem["mend"].is_string() {
-            write_labeled(out, "", &format!("To fix it: {}", field(problem, "mend")));
+    let write_fix = |out: &mut String, problem: &Problem| {
+        if let Some(fix) = &problem.fix {
+            write_labeled(out, "", &format!("To fix it: {fix}"));
         }
     };
-    let problems = reply["problems"].as_array().map_or(&[][..], Vec::as_slice);
-    let first = problems.iter().position(|p| p["not_ready"] == true);
+    let problems = &reply.problems;
+    let first = problems.iter().position(|it| it.not_ready);
     match first.map(|first| &problems[first]) {
-        _ if reply["ready"] == true => out += "ready\n",
+        _ if reply.ready => out += "ready\n",
         None => out += "NOT READY\n",
         Some(first) => {
-            for line in wrapped(&format!("NOT READY: {}", field(first, "text")), WIDTH) {
+            for line in wrapped(&format!("NOT READY: {}", escape::line(&first.text)), WIDTH) {
                 let _ = writeln!(out, "{line}");
             }
             write_fix(&mut out, first);
@@ -136,64 +134,61 @@ fn readiness_text(reply: &Value) -> String {
     }
     for (index, problem) in problems.iter().enumerate() {
         if Some(index) != first {
-            write_labeled(&mut out, "problem", &field(problem, "text"));
+            write_labeled(&mut out, "problem", &problem.text);
             write_fix(&mut out, problem);
         }
     }
-    for note in reply["slow_path"]["notes"].as_array().into_iter().flatten() {
-        write_labeled(&mut out, "note", note.as_str().unwrap_or_default());
+    for note in reply.kernel_fallback.iter().flat_map(|it| &it.notes) {
+        write_labeled(&mut out, "note", note);
     }
     out.push('\n');
     out
 }
 
-fn underlay_text(reply: &Value) -> String {
-    let interface = field(reply, "underlay.interface");
-    if reply["underlay"]["device"].is_null() {
+fn underlay_text(underlay: &Underlay) -> String {
+    let interface = &underlay.interface;
+    let Some(device) = &underlay.device else {
         return format!("{interface}, not attached");
-    }
-    if reply["underlay"]["device"]["hook"] == "tc" {
-        let addresses = field(reply, "underlay.addresses");
+    };
+    let addresses: Vec<_> = underlay.addresses.iter().map(ToString::to_string).collect();
+    let addresses = match &addresses[..] {
+        [] => "-".to_owned(),
+        all => all.join(" "),
+    };
+    if device.hook == Hook::Tc {
         return format!("{interface} {addresses}, eBPF at tc");
     }
-    let copy = match reply["underlay"]["device"]["zero_copy"].as_bool() {
-        Some(true) => "zero-copy",
-        _ => "copy mode",
+    let copy = if device.zero_copy {
+        "zero-copy"
+    } else {
+        "copy mode"
     };
-    format!(
-        "{interface} {}, XDP {}, {} queue(s), {copy}",
-        field(reply, "underlay.addresses"),
-        field(reply, "underlay.device.xdp"),
-        field(reply, "underlay.device.queues"),
-    )
+    let (mode, queues) = (device.xdp_mode.unwrap_or_default(), device.queues);
+    format!("{interface} {addresses}, XDP {mode}, {queues} queue(s), {copy}")
 }
 
 /// Renders the number of free pod addresses in each prefix. Omits prefixes that are so large that
 /// they never run out of addresses.
-fn addresses_text(reply: &Value) -> Option<String> {
+fn addresses_text(networks: &[Network]) -> Option<String> {
     const NEVER_FULL: u64 = 1 << 20;
-    let networks = reply["networks"].as_array().into_iter().flatten();
-    let prefixes = networks.flat_map(|it| it["pod_prefixes"].as_array().into_iter().flatten());
-    let small = prefixes.filter(|it| it["addresses"].as_u64().is_some_and(|all| all < NEVER_FULL));
-    let text = |it: &Value| {
-        let (free, all, prefix) = (
-            field(it, "free"),
-            field(it, "addresses"),
-            field(it, "prefix"),
-        );
-        format!("{free} of {all} are free in {prefix}")
-    };
-    let all: Vec<_> = small.map(text).collect();
+    let prefixes = networks.iter().flat_map(|it| &it.pod_prefixes);
+    let small = prefixes.filter(|it| it.addresses < NEVER_FULL);
+    let all: Vec<_> = small
+        .map(|it| format!("{} of {} are free in {}", it.free, it.addresses, it.prefix))
+        .collect();
     (!all.is_empty()).then(|| all.join("; "))
 }
 
 /// Returns two status lines about the last minute of traffic. The first line shows the packet rate,
 /// and the share of packets that each datapath (eBPF fast path, userspace workers or kernel)
 /// handled. The second line shows the drop rate for each drop reason.
-fn recent_text(recent: &Value) -> Option<(String, String)> {
-    let count = |name: &str| recent[name].as_u64();
-    let seconds = count("seconds")?.max(1);
-    let datapaths = ["hooks", "workers", "kernel"].map(|name| (name, count(name).unwrap_or(0)));
+fn recent_text(recent: &RecentTraffic) -> (String, String) {
+    let seconds = recent.seconds.max(1);
+    let datapaths = [
+        ("fast path", recent.fast_path),
+        ("workers", recent.workers),
+        ("kernel", recent.kernel),
+    ];
     let all: u64 = datapaths.iter().map(|(_, packets)| packets).sum();
     let share = |packets: u64| {
         let tenths = (packets * 1000).div_ceil(all.max(1));
@@ -201,7 +196,7 @@ fn recent_text(recent: &Value) -> Option<(String, String)> {
     };
     let datapaths = datapaths.iter().filter(|(_, packets)| *packets > 0);
     let datapaths: Vec<_> = datapaths
-        .map(|(name, packets)| format!("{} by {}", share(*packets), display_term(name)))
+        .map(|(name, packets)| format!("{} by {name}", share(*packets)))
         .collect();
     let traffic = match all {
         0 => format!("none in the last {seconds} s"),
@@ -211,8 +206,10 @@ fn recent_text(recent: &Value) -> Option<(String, String)> {
             datapaths.join(", ")
         ),
     };
-    let drops = recent["drops"].as_object().into_iter().flatten();
-    let drops = drops.map(|(reason, packets)| (packets.as_u64().unwrap_or(0), reason));
+    let drops = recent
+        .drops
+        .iter()
+        .map(|(reason, packets)| (*packets, reason));
     let mut drops: Vec<_> = drops.collect();
     drops.sort_unstable_by_key(|(packets, _)| Reverse(*packets));
     let drops = drops.iter();
@@ -226,7 +223,7 @@ fn recent_text(recent: &Value) -> Option<(String, String)> {
         "{drops} in the last {seconds} s, excluding packets denied by network policies (viaduct \
          drops)"
     );
-    Some((traffic, drops))
+    (traffic, drops)
 }
 
 /// Formats a rate in packets per second. Rates below 10 have one decimal place. The rate is rounded
@@ -241,74 +238,92 @@ fn rate(packets: u64, seconds: u64) -> String {
 }
 
 /// Renders the verdict counters of the eBPF programs.
-fn fast_path_text(reply: &Value) -> String {
-    let outcomes = reply["xdp"].as_object().into_iter().flatten();
-    let dropped: u64 = outcomes
-        .filter(|(name, _)| !["redirected", "passed", "stale"].contains(&&name[..]))
-        .filter_map(|(_, count)| count.as_u64())
-        .sum();
+fn fast_path_text(reply: &Status) -> String {
+    let verdicts = &reply.bpf_verdicts;
+    let dropped = verdicts.dropped();
     format!(
         "{} packets forwarded, {} to workers, {} to the kernel, {} to the kernel because no \
          worker was running, {dropped} dropped{}",
-        field(reply, "carried"),
-        field(reply, "xdp.redirected"),
-        field(reply, "xdp.passed"),
-        field(reply, "xdp.stale"),
+        reply.fast_path_packets,
+        verdicts.redirected,
+        verdicts.passed,
+        verdicts.stale,
         if dropped == 0 { "" } else { " (viaduct drops)" },
     )
 }
 
 /// Renders the state of the kernel fallback and its VXLAN device.
-fn fallback_text(reply: &Value) -> String {
-    let path = &reply["slow_path"];
-    let Some(device) = path["device"].as_str() else {
+fn fallback_text(fallback: Option<&KernelFallback>) -> String {
+    let Some(KernelFallback {
+        device: Some(device),
+        adopted,
+        problems,
+        ..
+    }) = fallback
+    else {
         return "fallback disabled: does not forward pod traffic (slow_path.enabled = false)"
             .to_owned();
     };
-    let whose = if path["adopted"] == true {
+    let origin = if *adopted {
         "pre-existing"
     } else {
         "created by Viaduct"
     };
-    let state = match path["problems"].as_array().map_or(0, Vec::len) {
+    let state = match problems.len() {
         0 => "ready".to_owned(),
         1 => "1 problem".to_owned(),
         n => format!("{n} problems"),
     };
-    format!("VXLAN device {device}, {whose}; {state}")
+    format!("VXLAN device {device}, {origin}; {state}")
 }
 
-fn workers_text(workers: &Value) -> String {
+fn workers_text(workers: &[Worker]) -> String {
     table(
         workers,
         &[
-            ("WORKER", "worker"),
-            ("STATE", "state"),
-            ("LOAD %", "load"),
-            ("CPU", "processor"),
-            ("HEARTBEAT MS", "heartbeat_age_ms"),
-            ("PACKETS/POLL", "packets_per_turn"),
-            ("RECEIVED", "rx_packets"),
-            ("SENT", "tx_packets"),
-            ("FREE FRAMES", "free_frames"),
+            ("WORKER", |it| cell(it.index)),
+            ("STATE", |it| cell(it.state)),
+            ("LOAD %", |it| optional(it.load)),
+            ("CPU", |it| optional(it.cpu)),
+            ("HEARTBEAT MS", |it| optional(it.heartbeat_age_ms)),
+            ("PACKETS/POLL", |it| optional(it.packets_per_iteration)),
+            ("RECEIVED", |it| cell(it.rx_packets)),
+            ("SENT", |it| cell(it.tx_packets)),
+            ("FREE FRAMES", |it| cell(it.free_frames)),
         ],
     )
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use viaduct_api::status::BpfVerdicts;
 
     use super::*;
 
-    fn reply(ready: bool, problems: &Value) -> Value {
-        json!({
-            "node": "a", "version": "1", "ready": ready, "problems": problems,
-            "underlay": { "interface": "eth0", "addresses": ["192.0.2.1"] }, "not_used": 0,
-            "xdp": { "redirected": 1, "passed": 2, "stale": 3, "spoofed": 4, "malformed": 5 },
-            "slow_path": { "device": "viaduct.1", "adopted": false, "problems": [] },
-            "workers": [{ "worker": 0, "turns": u64::MAX / 2 }],
-        })
+    fn reply(ready: bool, problems: Vec<Problem>) -> Status {
+        Status {
+            node: "a".into(),
+            version: "1".into(),
+            ready,
+            problems,
+            bpf_verdicts: BpfVerdicts {
+                redirected: 1,
+                passed: 2,
+                stale: 3,
+                spoofed: 4,
+                malformed: 5,
+                ..BpfVerdicts::default()
+            },
+            kernel_fallback: Some(KernelFallback {
+                device: Some("viaduct.1".into()),
+                ..KernelFallback::default()
+            }),
+            workers: vec![Worker {
+                iterations: u64::MAX / 2,
+                ..Worker::default()
+            }],
+            ..Status::default()
+        }
     }
 
     #[test]
@@ -321,16 +336,24 @@ mod tests {
 
     #[test]
     fn first_line_shows_readiness_and_the_blocking_problem() {
-        let text = status_text(&reply(true, &json!([])));
+        let text = status_text(&reply(true, Vec::new()));
         assert!(
             text.starts_with("ready\n\nnode       a, viaduct 1\n"),
             "{text}"
         );
-        let problems = json!([
-            { "subject": "underlay", "text": "the underlay eth0 cannot be used: it is down", "mend": null, "not_ready": true },
-            { "subject": "kernel", "text": "a rule ".repeat(40), "mend": "remove it", "not_ready": false },
-        ]);
-        let text = status_text(&reply(false, &problems));
+        let problems = vec![
+            Problem {
+                text: "the underlay eth0 cannot be used: it is down".into(),
+                not_ready: true,
+                ..Problem::default()
+            },
+            Problem {
+                text: "a rule ".repeat(40),
+                fix: Some("remove it".into()),
+                ..Problem::default()
+            },
+        ];
+        let text = status_text(&reply(false, problems));
         let first = text.lines().next();
         assert_eq!(
             first,

@@ -22,7 +22,7 @@ enum UiEvent {
     /// The terminal was resized.
     Resized,
     /// The result of polling the agent.
-    Sample(anyhow::Result<AgentSnapshot>),
+    Sample(Box<anyhow::Result<AgentSnapshot>>),
     Quit,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn run(agent: AgentClient, first: AgentSnapshot) -> anyhow::Result<()
                 return Ok(());
             }
             Ok(UiEvent::Key(key)) => screen.handle_key(key),
-            Ok(UiEvent::Sample(sample)) => screen.update(sample),
+            Ok(UiEvent::Sample(sample)) => screen.update(*sample),
             Ok(UiEvent::Resized) | Err(RecvTimeoutError::Timeout) => {}
         }
     }
@@ -93,7 +93,8 @@ fn poll_agent(agent: &AgentClient, sender: &Sender<UiEvent>) {
     loop {
         thread::sleep(delay);
         let since = Instant::now();
-        if sender.send(UiEvent::Sample(take_sample(agent))).is_err() {
+        let sample = Box::new(take_sample(agent));
+        if sender.send(UiEvent::Sample(sample)).is_err() {
             return;
         }
         delay = POLL_INTERVAL.max(since.elapsed() * BACKOFF_FACTOR);

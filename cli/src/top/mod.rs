@@ -9,7 +9,7 @@ use std::io::{IsTerminal, stdout};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use viaduct_api::socket::to_json;
 use viaduct_daemon::report::{AgentSnapshot, NodeRates};
 
 use crate::client::AgentClient;
@@ -50,11 +50,11 @@ impl TopArgs {
             let since = Instant::now();
             match take_sample(&self.ask) {
                 Ok(now) => {
-                    let moment = NodeRates::between(&previous, &now);
+                    let rates = NodeRates::between(&previous, &now);
                     let text = if self.ask.json() {
-                        json!(moment).to_string()
+                        to_json(&rates).to_string()
                     } else {
-                        moment.text()
+                        rates.text()
                     };
                     if !stream_stdout(&format!("{text}\n"))? {
                         break;

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use viaduct_api::ports::PortState;
 use viaduct_daemon::report::{NodeRates, PeerRates, PodRates, TrafficRates};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,9 +39,9 @@ impl<'a> TrafficRow<'a> {
     fn from_pod(pod: &'a PodRates) -> Self {
         Self {
             name: &pod.name,
-            state: &pod.state,
+            state: pod.state.as_str(),
             detail: &pod.interface,
-            is_unhealthy: pod.state == "down",
+            is_unhealthy: pod.state == PortState::Down,
             traffic: Some(pod.traffic),
         }
     }

@@ -9,6 +9,7 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Modifier, Style, Stylize};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Paragraph, Row, Table, Wrap};
+use viaduct_api::status::WorkerState;
 use viaduct_daemon::report::{AgentSnapshot, DirectionRate, NodeRates, TrafficRates};
 
 use super::POLL_INTERVAL;
@@ -202,8 +203,8 @@ impl Screen {
 
     fn workers(&self) -> String {
         let workers = self.moment.workers.iter().enumerate();
-        let worker = workers.map(|(number, it)| match &it.state[..] {
-            "alive" => format!(
+        let worker = workers.map(|(number, it)| match it.state {
+            WorkerState::Alive => format!(
                 "{number}: {} % {} packets/s",
                 it.load,
                 format_si(it.packets)

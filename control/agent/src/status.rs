@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use viaduct_encap::MacAddr;
 
 /// A snapshot of the agent's pods, routes, underlay and kernel fallback.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentStatus {
     /// This node's pods, ordered by ID.
     pub ports: Vec<PortStatus>,
@@ -34,7 +34,7 @@ pub struct AgentStatus {
 }
 
 /// The status of a usable underlay interface.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnderlayStatus {
     /// The ifindex.
     pub index: u32,
@@ -43,12 +43,11 @@ pub struct UnderlayStatus {
 }
 
 /// The status of the kernel fallback.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FallbackStatus {
     /// The names of the VXLAN devices, joined into one string.
     pub device: Option<String>,
     /// The names of the VXLAN devices.
-    #[serde(skip)]
     pub devices: Vec<String>,
     /// Whether the agent adopted an existing VXLAN device.
     pub adopted: bool,
@@ -56,11 +55,9 @@ pub struct FallbackStatus {
     pub problems: Vec<String>,
     /// The message in `problems` that causes the node to be reported as not ready, if any. Such a
     /// message means that the nftables table is missing or out of date.
-    #[serde(skip)]
     pub not_ready: Option<String>,
     /// Whether the previously installed nftables rules still forward traffic, even though
     /// `not_ready` is set.
-    #[serde(skip)]
     pub only_stale: bool,
     /// Informational messages that need no action.
     pub notes: Vec<String>,
@@ -71,7 +68,7 @@ pub struct FallbackStatus {
 }
 
 /// The status of a local pod.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortStatus {
     /// The pod's `PortId`.
     pub id: u16,
@@ -80,25 +77,21 @@ pub struct PortStatus {
     /// The host end of the pod's veth pair.
     pub interface: String,
     /// The configured name of the interface, if it has been renamed.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub renamed_from: Option<String>,
     /// The name of the pod's network.
     pub network: String,
     /// The pod's IP addresses.
     pub addresses: Vec<IpAddr>,
     /// The pod's MAC, if known.
-    #[serde(serialize_with = "optional_text")]
     pub mac: Option<MacAddr>,
     /// Whether the datapath forwards the pod's packets.
-    #[serde(flatten)]
     pub state: PortState,
     /// The ifindex that the datapath is attached to, if any.
     pub attached_index: Option<u32>,
 }
 
 /// Whether the datapath forwards a pod's packets.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(tag = "state", rename_all = "lowercase")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PortState {
     /// The datapath is attached and forwards the pod's packets.
     Up,
@@ -289,42 +282,12 @@ fn text<S: Serializer>(value: &impl Display, serializer: S) -> Result<S::Ok, S::
     serializer.collect_str(value)
 }
 
-#[expect(clippy::ref_option, reason = "the signature is serde's")]
-fn optional_text<S: Serializer>(
-    value: &Option<impl Display>,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    match value {
-        Some(value) => serializer.collect_str(value),
-        None => serializer.serialize_none(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn status_serializes_to_flat_json() {
-        let port = PortStatus {
-            id: 1,
-            name: "a".into(),
-            interface: "pod-a".into(),
-            renamed_from: None,
-            network: "default".into(),
-            addresses: vec!["10.42.1.10".parse().unwrap()],
-            mac: Some(MacAddr([2, 0, 0, 0, 0, 1])),
-            state: PortState::Down {
-                reason: "gone".into(),
-                mend: "wait".into(),
-            },
-            attached_index: None,
-        };
-        let json = serde_json::to_value(&port).unwrap();
-        assert_eq!(json["state"], "down");
-        assert_eq!(json["reason"], "gone");
-        assert_eq!(json["mend"], "wait");
-        assert_eq!(json["mac"], "02:00:00:00:00:01");
         let route = RouteStatus {
             network: "default".into(),
             prefix: "10.42.2.0/24".parse().unwrap(),

@@ -1,8 +1,5 @@
 //! Reports the health of the workers and the eBPF maps.
 
-use std::time::Duration;
-
-use serde_json::{Value, json};
 use viaduct_fib::PortId;
 use viaduct_router::{Router, WorkerHealth, WorkerLiveness};
 
@@ -17,21 +14,21 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let workers = router.health();
     let maps = router.problems();
     drop(router);
-    let silent = (0..)
+    let unhealthy = (0..)
         .zip(&workers)
         .filter_map(|(index, worker)| Some((index, worker_problem(index, worker)?)));
-    let mut all: Vec<_> = silent
+    let mut all: Vec<_> = unhealthy
         .map(|(index, text)| {
-            let mend = "restart the agent if it does not recover by itself (open connections survive), \
+            let fix = "restart the agent if it does not recover by itself (open connections survive), \
                  and send a bug report (viaduct bugreport)";
-            NodeProblem::serious("worker", text, Some(mend.to_owned()))
+            NodeProblem::serious("worker", text, Some(fix.to_owned()))
                 .with_key(format!("worker {index}"))
         })
         .collect();
     if view.learning {
         let text = "the agent has just started, and no other node has responded yet".to_owned();
-        let mend = "wait 10 seconds; `viaduct peers` shows which nodes respond";
-        all.push(NodeProblem::serious("gossip", text, Some(mend.to_owned())));
+        let fix = "wait 10 seconds; `viaduct peers` shows which nodes respond";
+        all.push(NodeProblem::serious("gossip", text, Some(fix.to_owned())));
     }
     let maps = maps.into_iter();
     all.extend(maps.map(|text| NodeProblem::minor("worker", text, None)));
@@ -72,19 +69,4 @@ fn worker_problem(index: usize, worker: &WorkerHealth) -> Option<String> {
             age.as_secs_f64()
         )),
     }
-}
-
-/// Returns a worker's health as JSON.
-pub(super) fn worker(worker: &WorkerHealth) -> Value {
-    let state = match worker.state {
-        WorkerLiveness::Alive => "alive",
-        WorkerLiveness::Unresponsive => "silent",
-        WorkerLiveness::Exited => "ended",
-    };
-    let age = worker.heartbeat_age.as_ref().map(Duration::as_millis);
-    json!({
-        "state": state,
-        "heartbeat_age_ms": age.and_then(|ms| u64::try_from(ms).ok()),
-        "panic": worker.panic,
-    })
 }

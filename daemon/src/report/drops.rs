@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
-use serde_json::{Value, json};
 use viaduct_agent::{DenyCounter, PortStatus};
+use viaduct_api::drops::{DeniedBy, DropRow, DropVerdict, Drops};
 use viaduct_fib::PortId;
 use viaduct_model::ObjectName;
 use viaduct_policy::{Direction, selecting_policies};
@@ -31,29 +31,18 @@ pub(super) const SEVERAL: &str = "(several)";
 /// The placeholder that `viaduct drops` shows as the port name in a row that covers all interfaces.
 const ALL: &str = "(all)";
 
-/// Builds the reply to `viaduct drops`: rows of `port`, `pod`, `fate`, `reason`, `packets` and
-/// `meaning`.
-///
-/// `fate` is one of:
-/// - `dropped`: a worker dropped the packets.
-/// - `punted`: a worker passed them to the kernel.
-/// - `kernel`: the kernel dropped them at an AF_XDP socket or in conntrack.
-/// - `cause`: not a drop, but the usual cause of `kernel` drops at a socket.
-/// - `xdp`: an XDP or tc program dropped them, counted over all ports.
-/// - `hook`: an eBPF program dropped them, counted per port.
-/// - `policy`: network policies denied them.
-/// - `audit`: policies in audit mode would have denied them.
-pub(crate) fn drops(view: &ReportView<'_>, denials: &[DenyCounter]) -> Value {
+/// Builds the reply to `viaduct drops`.
+pub(crate) fn drops(view: &ReportView<'_>, denials: &[DenyCounter]) -> Drops {
     let mut list = datapath_rows(view);
     let pods = PodLookup::new(view.state);
-    let refused = PolicyDenials::all(view, &pods, denials);
-    list.extend(refused.iter().map(policy_row));
-    json!({ "drops": list })
+    let denied = PolicyDenials::all(view, &pods, denials);
+    list.extend(denied.iter().map(policy_row));
+    Drops { drops: list }
 }
 
 /// Returns the `viaduct drops` rows for the packets that the workers, the eBPF programs and the
 /// kernel have dropped.
-fn datapath_rows(view: &ReportView<'_>) -> Vec<Value> {
+fn datapath_rows(view: &ReportView<'_>) -> Vec<DropRow> {
     let router = view.router.lock();
     let pods = PodLookup::new(view.state);
     let mut ports = vec![(PortId::UNDERLAY, DropRowPort::named("underlay"))];
@@ -69,9 +58,12 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<Value> {
     let present = present.map(|(id, port)| (port, router.port_totals(*id)));
     let gone = (&DropRowPort::named("(gone)"), router.retired_totals());
     for (port, totals) in present.chain([gone]) {
-        for (fate, counts) in [("dropped", totals.drops), ("punted", totals.punts)] {
+        for (verdict, counts) in [
+            (DropVerdict::Dropped, totals.drops),
+            (DropVerdict::Punted, totals.punts),
+        ] {
             list.extend(counts.into_iter().map(|(reason, packets)| {
-                row(port, fate, reason.label(), packets, reason.sentence())
+                row(port, verdict, reason.label(), packets, reason.sentence())
             }));
         }
     }
@@ -79,19 +71,23 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<Value> {
         let refused = router.fast_path_totals(*id).refused;
         if refused > 0 {
             let (reason, meaning) = TRUNK_FULL;
-            list.push(row(port, "hook", reason, refused, meaning));
+            list.push(row(port, DropVerdict::Hook, reason, refused, meaning));
         }
         let counts = socket_drops(router.socket_totals(*id)).into_iter();
         let counts = counts.filter(|(_, _, packets, _)| *packets > 0);
-        list.extend(counts.map(|(fate, reason, n, meaning)| row(port, fate, reason, n, meaning)));
+        list.extend(
+            counts.map(|(verdict, reason, n, meaning)| row(port, verdict, reason, n, meaning)),
+        );
     }
     let outcomes = bpf_drops(router.outcomes()).into_iter();
     let outcomes = outcomes.filter(|(_, packets, _)| *packets > 0);
     let all = DropRowPort::named(ALL);
-    list.extend(outcomes.map(|(reason, packets, text)| row(&all, "xdp", reason, packets, text)));
+    list.extend(
+        outcomes.map(|(reason, packets, text)| row(&all, DropVerdict::Xdp, reason, packets, text)),
+    );
     let (reason, meaning) = CONNTRACK;
     let untracked = Some(conntrack::dropped()).filter(|packets| *packets > 0);
-    list.extend(untracked.map(|packets| row(&all, "kernel", reason, packets, meaning)));
+    list.extend(untracked.map(|packets| row(&all, DropVerdict::Kernel, reason, packets, meaning)));
     list
 }
 
@@ -100,14 +96,8 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<Value> {
 pub(crate) fn counts(view: &ReportView<'_>) -> CounterSample {
     let mut drops = BTreeMap::<String, u64>::new();
     let all = datapath_rows(view);
-    // Punts and causes are not drops.
-    let dropped = all.iter().filter(|row| {
-        let fate = row["fate"].as_str().unwrap_or_default();
-        ["dropped", "kernel", "xdp", "hook"].contains(&fate)
-    });
-    for row in dropped {
-        let reason = row["reason"].as_str().unwrap_or_default();
-        *drops.entry(reason.to_owned()).or_default() += row["packets"].as_u64().unwrap_or(0);
+    for row in all.into_iter().filter(|it| it.verdict.is_datapath_drop()) {
+        *drops.entry(row.reason).or_default() += row.packets;
     }
     let threads = procfs::worker_stats();
     let router = view.router.lock();
@@ -186,7 +176,7 @@ impl<'a> PolicyDenials<'a> {
     }
 }
 
-fn policy_row(denials: &PolicyDenials<'_>) -> Value {
+fn policy_row(denials: &PolicyDenials<'_>) -> DropRow {
     let texts: Vec<String> = denials.pods.iter().map(ToString::to_string).collect();
     let whose = if denials.count.ingress {
         "connections to the pod"
@@ -202,33 +192,36 @@ fn policy_row(denials: &PolicyDenials<'_>) -> Value {
     };
     let about = &denials.policies;
     let (packets, reason) = (denials.count.packets, denials.direction().1);
-    let (fate, meaning) = match (denials.count.audited, &denials.count.rule) {
+    let (verdict, meaning) = match (denials.count.audited, &denials.count.rule) {
         (true, None) => (
-            "audit",
+            DropVerdict::Audit,
             format!(
                 "Not dropped: network policies in audit mode ({about}) would deny these {whose}."
             ),
         ),
         (true, Some(rule)) => (
-            "audit",
+            DropVerdict::Audit,
             format!(
                 "Not dropped: {rule} would deny these connections, but policies are in audit mode \
                  ({about})."
             ),
         ),
         (false, None) => (
-            "policy",
+            DropVerdict::Policy,
             format!("Network policies ({about}) deny these {whose}; see `viaduct policy why`."),
         ),
         (false, Some(rule)) => (
-            "policy",
+            DropVerdict::Policy,
             format!("Denied by a ClusterNetworkPolicy: {rule}."),
         ),
     };
-    let mut row = row(&port, fate, reason, packets, &meaning);
-    row["policies"] = denials.policies.clone().into();
-    row["rule"] = denials.count.rule.clone().into();
-    row
+    DropRow {
+        denied_by: Some(DeniedBy {
+            policies: denials.policies.clone(),
+            rule: denials.count.rule.clone(),
+        }),
+        ..row(&port, verdict, reason, packets, &meaning)
+    }
 }
 
 /// The port (interface) to which a row of `viaduct drops` is attributed.
@@ -245,17 +238,29 @@ impl<'a> DropRowPort<'a> {
     }
 }
 
-fn row(port: &DropRowPort<'_>, fate: &str, reason: &str, packets: u64, meaning: &str) -> Value {
-    json!({
-        "port": port.name, "pod": port.pod, "fate": fate, "reason": reason, "packets": packets, "meaning": meaning,
-    })
+fn row(
+    port: &DropRowPort<'_>,
+    verdict: DropVerdict,
+    reason: &str,
+    packets: u64,
+    meaning: &str,
+) -> DropRow {
+    DropRow {
+        port: port.name.to_owned(),
+        pod: port.pod.clone(),
+        verdict,
+        reason: reason.to_owned(),
+        packets,
+        meaning: meaning.to_owned(),
+        denied_by: None,
+    }
 }
 
 /// Returns one entry for each drop counter of the AF_XDP sockets. An entry holds the verdict on the
 /// packets, the drop reason, the packet count and a description.
 pub(super) fn socket_drops(
     totals: SocketTotals,
-) -> [(&'static str, &'static str, u64, &'static str); 4] {
+) -> [(DropVerdict, &'static str, u64, &'static str); 4] {
     let SocketTotals {
         rx_dropped,
         rx_ring_full,
@@ -264,25 +269,25 @@ pub(super) fn socket_drops(
     } = totals;
     [
         (
-            "kernel",
+            DropVerdict::Kernel,
             "rx-dropped",
             rx_dropped,
             "The kernel had no free frame for the packet, or the packet was larger than a frame.",
         ),
         (
-            "kernel",
+            DropVerdict::Kernel,
             "rx-ring-full",
             rx_ring_full,
             "The receive ring was full: the worker had not read the earlier packets yet.",
         ),
         (
-            "cause",
+            DropVerdict::Cause,
             "fill-ring-empty",
             fill_ring_empty,
             "Times that the kernel found the fill ring empty: a cause of rx-dropped.",
         ),
         (
-            "kernel",
+            DropVerdict::Kernel,
             "invalid-descriptors",
             invalid_descriptors,
             "The kernel rejected an AF_XDP descriptor from the agent: please report it.",

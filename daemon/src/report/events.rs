@@ -20,9 +20,9 @@ pub(crate) fn event_problems(view: &ReportView<'_>) -> Vec<EventProblem> {
         } else {
             EventReason::Problem
         },
-        text: with_fix(&problem.text, problem.mend.as_deref()),
+        text: with_fix(&problem.text, problem.fix.as_deref()),
         object: None,
-        key: problem.known_by.unwrap_or(problem.text),
+        key: problem.key.unwrap_or(problem.text),
     });
     let cluster = view.state.cluster.as_ref().map(|it| &*it.cluster);
     let me = &view.config().node.name;
@@ -72,8 +72,8 @@ fn entry(refused: &RejectedEntry) -> EventProblem {
     }
 }
 
-fn with_fix(text: &str, mend: Option<&str>) -> String {
-    mend.map_or(text.to_owned(), |mend| format!("{text}. To fix it: {mend}"))
+fn with_fix(text: &str, fix: Option<&str>) -> String {
+    fix.map_or(text.to_owned(), |fix| format!("{text}. To fix it: {fix}"))
 }
 
 /// Returns whether this node, whose name is `me`, is responsible for reporting the problems in the

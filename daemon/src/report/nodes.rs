@@ -8,39 +8,19 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use ahash::HashMap;
-use serde::Serialize;
-use serde_json::{Value, json};
 use viaduct_agent::RouteState;
+use viaduct_api::nodes::{NodeTraffic, Nodes, RemoteNode};
+use viaduct_api::peers::PeerState;
 use viaduct_gossip::{GossipStatus, RecordContent};
 
 use super::ReportView;
 use super::age::age;
 use super::gossip::state;
-use crate::flows::NodeTraffic;
 
 /// The maximum number of nodes to list.
 const MAX_NODES: usize = 100;
 /// The maximum number of prefixes to list per node.
 const MAX_PREFIXES: usize = 4;
-
-/// A remote node's row in the list of nodes.
-#[derive(Debug, PartialEq, Eq, Serialize)]
-struct NodeRow {
-    /// The node's name, if known.
-    node: Option<String>,
-    /// The node's underlay address.
-    address: Option<IpAddr>,
-    /// Up to [`MAX_PREFIXES`] of the node's prefixes.
-    prefixes: Vec<String>,
-    /// The smallest pod MTU among the routes to the node, or `None` if none of those routes has a
-    /// resolved next hop.
-    pod_mtu: Option<u16>,
-    /// The reason why the node's pods are unreachable or might be unreachable, if there is one.
-    problem: Option<String>,
-    /// The traffic exchanged with the node, or `None` if flow monitoring is off.
-    #[serde(flatten)]
-    exchanged: Option<NodeTraffic>,
-}
 
 /// Returns the number of known remote nodes, and how many of those nodes have a problem.
 pub(super) fn counts(view: &ReportView<'_>) -> (usize, usize) {
@@ -49,7 +29,7 @@ pub(super) fn counts(view: &ReportView<'_>) -> (usize, usize) {
     (all.len(), bad.count())
 }
 
-fn all(view: &ReportView<'_>) -> BTreeMap<String, NodeRow> {
+fn all(view: &ReportView<'_>) -> BTreeMap<String, RemoteNode> {
     let mut all = by_routes(view);
     if let Some(gossip) = &view.gossip {
         add_gossip(&mut all, gossip);
@@ -57,31 +37,34 @@ fn all(view: &ReportView<'_>) -> BTreeMap<String, NodeRow> {
     all
 }
 
-/// Builds a JSON object that describes the remote nodes. The field `nodes` lists the nodes, `known`
-/// counts the known nodes, and `well` counts the healthy ones. If flows are monitored, the
-/// parameter `traffic` holds each node's traffic by node name.
+/// Builds the reply to `nodes`. `traffic` holds each node's traffic by node name, or is `None` if
+/// flow monitoring is off.
 pub(crate) fn nodes(
     view: &ReportView<'_>,
     traffic: Option<&HashMap<Arc<str>, NodeTraffic>>,
-) -> Value {
+) -> Nodes {
     let mut all = all(view);
-    if let Some(exchanged) = traffic {
+    if let Some(traffic) = traffic {
         for (name, other) in &mut all {
-            other.exchanged = Some(exchanged.get(&**name).copied().unwrap_or_default());
+            other.traffic = Some(traffic.get(&**name).copied().unwrap_or_default());
         }
     }
     let known = all.len();
     let mut listed: Vec<_> = all.into_values().collect();
-    let well = listed.iter().filter(|it| it.problem.is_none()).count();
-    let bytes = |it: &NodeRow| it.exchanged.map(|it| it.bytes());
+    let healthy = listed.iter().filter(|it| it.problem.is_none()).count();
+    let bytes = |it: &RemoteNode| it.traffic.map(|it| it.bytes());
     listed.sort_by_key(|it| (it.problem.is_none(), Reverse(bytes(it))));
     listed.truncate(MAX_NODES);
-    json!({ "known": known, "well": well, "nodes": listed })
+    Nodes {
+        known,
+        healthy,
+        nodes: listed,
+    }
 }
 
 /// Returns the remote nodes that this node has routes to. Each node is keyed by its name, or by its
 /// VTEP address if its name is unknown.
-fn by_routes(view: &ReportView<'_>) -> BTreeMap<String, NodeRow> {
+fn by_routes(view: &ReportView<'_>) -> BTreeMap<String, RemoteNode> {
     let wanted = &view.state.merged.wanted;
     let names = wanted.routes.iter().zip(&wanted.origins);
     let names = names.filter_map(|(route, origin)| Some((route.vtep, origin.node.as_ref()?)));
@@ -90,13 +73,13 @@ fn by_routes(view: &ReportView<'_>) -> BTreeMap<String, NodeRow> {
     for route in view.agent.routes.iter() {
         let name = names.get(&route.vtep).copied();
         let key = name.map_or_else(|| route.vtep.to_string(), Clone::clone);
-        let other = all.entry(key).or_insert_with(|| NodeRow {
+        let other = all.entry(key).or_insert_with(|| RemoteNode {
             node: name.cloned(),
             address: Some(route.vtep),
             prefixes: Vec::new(),
             pod_mtu: None,
             problem: None,
-            exchanged: None,
+            traffic: None,
         });
         if other.prefixes.len() < MAX_PREFIXES {
             other.prefixes.push(route.prefix.to_string());
@@ -113,7 +96,7 @@ fn by_routes(view: &ReportView<'_>) -> BTreeMap<String, NodeRow> {
 
 /// Marks the nodes in `all` that do not respond to gossip. Also adds the nodes that gossip knows
 /// but that no route points to.
-fn add_gossip(all: &mut BTreeMap<String, NodeRow>, gossip: &GossipStatus) {
+fn add_gossip(all: &mut BTreeMap<String, RemoteNode>, gossip: &GossipStatus) {
     let now = Instant::now();
     for known in gossip.nodes.values() {
         let name = &known.record.name;
@@ -121,22 +104,22 @@ fn add_gossip(all: &mut BTreeMap<String, NodeRow>, gossip: &GossipStatus) {
             continue;
         };
         let problem = match state(gossip, known) {
-            "this node" => continue,
-            "answers" => None,
-            "silent" => {
+            PeerState::ThisNode => continue,
+            PeerState::Responding => None,
+            PeerState::Unresponsive => {
                 let since = known.silent_since.unwrap_or(now);
                 let seconds = now.saturating_duration_since(since).as_secs();
                 Some(format!("no response for {}", age(seconds)))
             }
-            other => Some(other.to_owned()),
+            other => Some(other.to_string()),
         };
-        let other = all.entry(name.clone()).or_insert_with(|| NodeRow {
+        let other = all.entry(name.clone()).or_insert_with(|| RemoteNode {
             node: Some(name.clone()),
             address: Some(at.ip()),
             prefixes: Vec::new(),
             pod_mtu: None,
             problem: Some("no route to this node".to_owned()),
-            exchanged: None,
+            traffic: None,
         });
         other.problem = problem.or(other.problem.take());
     }

@@ -2,49 +2,83 @@
 
 use std::collections::HashMap;
 
-use serde_json::{Value, json};
+use viaduct_agent::{PortState as AgentPortState, PortStatus};
+use viaduct_api::ports::{
+    Device, FastPathTraffic, Hook, Port, PortState, Ports, SocketCounters, TrafficCounters, XdpMode,
+};
 use viaduct_fib::PortId;
 use viaduct_router::{
     AttachedInterface, DropReason, FastPathCounters, PortTotals, Router, WorkerHealth,
+    XdpMode as RouterXdpMode,
 };
 
 use super::{ReportView, datapath_health};
 use crate::ipcache::PodLookup;
 use crate::process::procfs::{self, NetDevCounters};
 
-pub(super) fn device(a: &AttachedInterface) -> Value {
-    json!({
-        "interface": a.interface, "ifindex": a.ifindex, "hook": if a.mode.is_some() { "xdp" } else { "tc" },
-        "xdp": a.mode.map(|mode| format!("{mode:?}").to_lowercase()),
-        "zero_copy": a.zero_copy, "queues": a.queues,
-    })
+pub(super) fn device(attached: &AttachedInterface) -> Device {
+    Device {
+        interface: attached.interface.clone(),
+        ifindex: attached.ifindex,
+        hook: attached.mode.map_or(Hook::Tc, |_| Hook::Xdp),
+        xdp_mode: attached.mode.map(|mode| match mode {
+            RouterXdpMode::Native => XdpMode::Native,
+            RouterXdpMode::Generic => XdpMode::Generic,
+        }),
+        zero_copy: attached.zero_copy,
+        queues: attached.queues,
+    }
 }
 
-fn port(router: &Router, health: &[WorkerHealth], id: PortId, mut report: Value) -> Value {
+/// Returns a pod's row with the fields that the control plane knows.
+fn pod_port(status: &PortStatus) -> Port {
+    let (state, reason, fix) = match status.state.clone() {
+        AgentPortState::Up => (PortState::Up, None, None),
+        AgentPortState::Kernel { reason } => (PortState::Kernel, Some(reason), None),
+        AgentPortState::Down { reason, mend: fix } => (PortState::Down, Some(reason), Some(fix)),
+    };
+    Port {
+        id: Some(status.id),
+        name: status.name.clone(),
+        interface: Some(status.interface.clone()),
+        renamed_from: status.renamed_from.clone(),
+        state,
+        reason,
+        fix,
+        network: Some(status.network.clone()),
+        addresses: Some(status.addresses.clone()),
+        mac: status.mac.as_ref().map(ToString::to_string),
+        attached_index: status.attached_index,
+        ..Port::default()
+    }
+}
+
+/// Completes the row of the interface `id` with the datapath's health, attachment and counters.
+fn with_datapath(router: &Router, health: &[WorkerHealth], id: PortId, mut port: Port) -> Port {
     // A fully configured port is still down if one of its workers is unresponsive.
-    if report["state"] == "up"
+    if port.state == PortState::Up
         && let Some(problem) = datapath_health::port_problem(router, health, id)
     {
-        report["state"] = "down".into();
-        report["reason"] = problem.into();
+        port.state = PortState::Down;
+        port.reason = Some(problem);
     }
-    let hooks = router.fast_path_totals(id);
-    add_counters(&mut report, router.port_totals(id), hooks);
+    let fast_path = router.fast_path_totals(id);
     let sockets = router.socket_totals(id);
-    let kernel = json!({
-        "kernel_drops": sockets.rx_dropped + sockets.rx_ring_full + hooks.refused,
-        "kernel": {
-            "rx_dropped": sockets.rx_dropped, "rx_ring_full": sockets.rx_ring_full,
-            "fill_ring_empty": sockets.fill_ring_empty, "invalid_descriptors": sockets.invalid_descriptors,
-        },
-        "device": router.attached(id).map(device),
-    });
-    extend(&mut report, kernel);
-    report
+    Port {
+        kernel_drops: Some(sockets.rx_dropped + sockets.rx_ring_full + fast_path.refused),
+        sockets: Some(SocketCounters {
+            rx_dropped: sockets.rx_dropped,
+            rx_ring_full: sockets.rx_ring_full,
+            fill_ring_empty: sockets.fill_ring_empty,
+            invalid_descriptors: sockets.invalid_descriptors,
+        }),
+        device: router.attached(id).map(device),
+        ..with_counters(port, router.port_totals(id), fast_path)
+    }
 }
 
-/// Adds the workers' and the fast path's counters to a port's report.
-fn add_counters(report: &mut Value, totals: PortTotals, fast_path: FastPathCounters) {
+/// Adds the workers' and the fast path's counters to a row.
+fn with_counters(port: Port, totals: PortTotals, fast_path: FastPathCounters) -> Port {
     let PortTotals {
         rx_packets,
         rx_bytes,
@@ -56,15 +90,28 @@ fn add_counters(report: &mut Value, totals: PortTotals, fast_path: FastPathCount
         drops,
     } = totals;
     let sum = |of: &[(DropReason, u64)]| of.iter().map(|(_, n)| n).sum::<u64>();
-    let counts = json!({
-        "rx_packets": rx_packets, "rx_bytes": rx_bytes, "tx_packets": tx_packets, "tx_bytes": tx_bytes,
-        "hooks": {
-            "rx_packets": fast_path.rx_packets, "rx_bytes": fast_path.rx_bytes,
-            "tx_packets": fast_path.tx_packets, "tx_bytes": fast_path.tx_bytes, "refused": fast_path.refused,
+    Port {
+        workers: TrafficCounters {
+            rx_packets,
+            rx_bytes,
+            tx_packets,
+            tx_bytes,
         },
-        "originated": originated, "receive_frames": receive_frames, "punts": sum(&punts), "drops": sum(&drops),
-    });
-    extend(report, counts);
+        fast_path: FastPathTraffic {
+            forwarded: TrafficCounters {
+                rx_packets: fast_path.rx_packets,
+                rx_bytes: fast_path.rx_bytes,
+                tx_packets: fast_path.tx_packets,
+                tx_bytes: fast_path.tx_bytes,
+            },
+            over_quota: fast_path.refused,
+        },
+        originated,
+        receive_frames,
+        punts: sum(&punts),
+        drops: sum(&drops),
+        ..port
+    }
 }
 
 const fn add([packets, bytes]: [u64; 2], more: [u64; 2]) -> [u64; 2] {
@@ -113,20 +160,16 @@ fn pod_total(router: &Router, id: PortId, veth: Option<&NetDevCounters>) -> NetD
     }
 }
 
-fn total_json(NetDevCounters { received, sent }: NetDevCounters) -> Value {
-    json!({
-        "rx_packets": received[0], "rx_bytes": received[1],
-        "tx_packets": sent[0], "tx_bytes": sent[1],
-    })
-}
-
-pub(super) fn extend(report: &mut Value, more: Value) {
-    if let (Some(report), Value::Object(more)) = (report.as_object_mut(), more) {
-        report.extend(more);
+const fn traffic(NetDevCounters { received, sent }: NetDevCounters) -> TrafficCounters {
+    TrafficCounters {
+        rx_packets: received[0],
+        rx_bytes: received[1],
+        tx_packets: sent[0],
+        tx_bytes: sent[1],
     }
 }
 
-pub(crate) fn ports(view: &ReportView<'_>) -> Value {
+pub(crate) fn ports(view: &ReportView<'_>) -> Ports {
     let fallback = view.agent.slow_path.as_ref();
     let devices = fallback.map_or_else(Vec::new, |it| procfs::interface_counters(&it.devices));
     let veths = view.agent.ports.iter().map(|it| it.interface.clone());
@@ -134,31 +177,74 @@ pub(crate) fn ports(view: &ReportView<'_>) -> Value {
     let veths: HashMap<_, _> = procfs::interface_counters(&veths).into_iter().collect();
     let router = view.router.lock();
     let problem = &view.agent.underlay_problem;
-    let underlay = json!({
-        "id": 0, "name": "underlay", "interface": view.config().underlay.interface,
-        "state": if problem.is_none() { "up" } else { "down" }, "reason": problem, "mend": view.agent.underlay_mend,
-        "total": total_json(underlay_total(&router, &devices)),
-    });
+    let underlay = Port {
+        id: Some(Port::UNDERLAY_ID),
+        name: "underlay".to_owned(),
+        interface: Some(view.config().underlay.interface.clone()),
+        state: match problem {
+            None => PortState::Up,
+            Some(_) => PortState::Down,
+        },
+        reason: problem.clone(),
+        fix: view.agent.underlay_mend.clone(),
+        total: traffic(underlay_total(&router, &devices)),
+        ..Port::default()
+    };
     let health = router.health();
-    let mut list = vec![port(&router, &health, PortId::UNDERLAY, underlay)];
+    let mut ports = vec![with_datapath(&router, &health, PortId::UNDERLAY, underlay)];
     let pods = PodLookup::new(view.state);
     for it in &view.agent.ports {
-        let mut report = json!(it);
         let pod = pods.by_port(it);
-        report["labels"] = json!(pod.and_then(|pod| pods.labels(pod)));
-        report["pod"] = pod.map(ToString::to_string).into();
         let (id, veth) = (PortId(it.id), veths.get(it.interface.as_str()));
-        report["total"] = total_json(pod_total(&router, id, veth));
-        list.push(port(&router, &health, id, report));
+        let port = Port {
+            pod: pod.map(ToString::to_string),
+            labels: pod.and_then(|pod| pods.labels(pod)).cloned(),
+            total: traffic(pod_total(&router, id, veth)),
+            ..pod_port(it)
+        };
+        ports.push(with_datapath(&router, &health, id, port));
     }
     // One row sums all removed ports, so that the totals still cover every packet.
     let retired = router.retired_totals();
-    let carried = router.retired_fast_path_totals();
-    if retired != PortTotals::default() || carried != FastPathCounters::default() {
-        let mut gone = json!({ "name": "(gone)", "state": "gone" });
-        gone["total"] = total_json(without_kernel(&retired, carried));
-        add_counters(&mut gone, retired, carried);
-        list.push(gone);
+    let fast_path = router.retired_fast_path_totals();
+    if retired != PortTotals::default() || fast_path != FastPathCounters::default() {
+        let gone = Port {
+            name: "(gone)".to_owned(),
+            state: PortState::Gone,
+            total: traffic(without_kernel(&retired, fast_path)),
+            ..Port::default()
+        };
+        ports.push(with_counters(gone, retired, fast_path));
     }
-    json!({ "ports": list })
+    Ports { ports }
+}
+
+#[cfg(test)]
+mod tests {
+    use viaduct_encap::MacAddr;
+
+    use super::*;
+
+    #[test]
+    fn pod_state_serializes_to_flat_json() {
+        let status = PortStatus {
+            id: 1,
+            name: "a".into(),
+            interface: "pod-a".into(),
+            renamed_from: None,
+            network: "default".into(),
+            addresses: vec!["10.42.1.10".parse().unwrap()],
+            mac: Some(MacAddr([2, 0, 0, 0, 0, 1])),
+            state: AgentPortState::Down {
+                reason: "gone".into(),
+                mend: "wait".into(),
+            },
+            attached_index: None,
+        };
+        let json = serde_json::to_value(pod_port(&status)).unwrap();
+        assert_eq!(json["state"], "down");
+        assert_eq!(json["reason"], "gone");
+        assert_eq!(json["mend"], "wait");
+        assert_eq!(json["mac"], "02:00:00:00:00:01");
+    }
 }

@@ -1,31 +1,28 @@
 //! One problem of this node, with its remedy.
 
-use serde::Serialize;
+use viaduct_api::problem::Problem;
 
-/// A problem on this node, as `viaduct status` reports it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+/// A problem on this node: the [`Problem`] that `viaduct status` reports, and a key that identifies
+/// it in Kubernetes Events.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeProblem {
     /// The affected component, one of [`SUBJECTS`].
     pub(crate) subject: &'static str,
     /// A one-sentence description of the problem.
     pub(crate) text: String,
     /// The suggested fix: a command, or a change to make.
-    pub(crate) mend: Option<String>,
+    pub(crate) fix: Option<String>,
     /// Whether the problem makes the node not ready.
     pub(crate) not_ready: bool,
     /// The Kubernetes object at fault, as `Kind namespace/name`.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) object: Option<String>,
     /// The path of the object's field at fault.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) field: Option<String>,
     /// The effect on the object.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) effect: Option<String>,
     /// A stable key that identifies the problem even when its text changes. If `None`, the text
     /// itself identifies the problem.
-    #[serde(skip)]
-    pub(crate) known_by: Option<String>,
+    pub(crate) key: Option<String>,
 }
 
 impl NodeProblem {
@@ -34,12 +31,12 @@ impl NodeProblem {
         Self {
             subject,
             text,
-            mend: fix,
+            fix,
             not_ready: true,
             object: None,
             field: None,
             effect: None,
-            known_by: None,
+            key: None,
         }
     }
 
@@ -55,7 +52,7 @@ impl NodeProblem {
     /// numbers that change.
     pub(crate) fn with_key(self, key: String) -> Self {
         Self {
-            known_by: Some(key),
+            key: Some(key),
             ..self
         }
     }
@@ -69,6 +66,20 @@ impl From<viaduct_model::Problem> for NodeProblem {
             field: Some(problem.field).filter(|it| !it.is_empty()),
             effect: Some(problem.effect),
             ..Self::minor("object", text, Some(problem.fix))
+        }
+    }
+}
+
+impl From<NodeProblem> for Problem {
+    fn from(problem: NodeProblem) -> Self {
+        Self {
+            subject: problem.subject.to_owned(),
+            text: problem.text,
+            fix: problem.fix,
+            not_ready: problem.not_ready,
+            object: problem.object,
+            field: problem.field,
+            effect: problem.effect,
         }
     }
 }

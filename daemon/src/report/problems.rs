@@ -58,8 +58,8 @@ fn underlay(view: &ReportView<'_>) -> Option<NodeProblem> {
     let name = &view.config().underlay.interface;
     let why = view.agent.underlay_problem.as_ref()?;
     let text = format!("the underlay {name} cannot be used: {why}");
-    let mend = view.agent.underlay_mend.clone();
-    Some(NodeProblem::serious("underlay", text, mend))
+    let fix = view.agent.underlay_mend.clone();
+    Some(NodeProblem::serious("underlay", text, fix))
 }
 
 fn kernel_fallback(view: &ReportView<'_>) -> Vec<NodeProblem> {
@@ -88,12 +88,12 @@ fn state_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let mut all: Vec<_> = own
         .map(|refused| {
             let (what, why) = (&refused.what, &refused.why);
-            let mend = refused.mend.clone();
+            let fix = refused.mend.clone();
             match refused.source {
-                Source::Gossip => NodeProblem::serious("prefix", format!("{what}: {why}"), mend),
+                Source::Gossip => NodeProblem::serious("prefix", format!("{what}: {why}"), fix),
                 source => {
                     let text = format!("{what}, requested by {source}, is not used: {why}");
-                    NodeProblem::minor("entry", text, mend)
+                    NodeProblem::minor("entry", text, fix)
                 }
             }
         })
@@ -102,14 +102,14 @@ fn state_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
         let text = format!(
             "pods and routes added by command could not be saved and will be lost at the next restart: {why}"
         );
-        let mend = "free disk space, and make the directory writable; Viaduct retries every second";
-        NodeProblem::minor("entry", text, Some(mend.to_owned()))
+        let fix = "free disk space, and make the directory writable; Viaduct retries every second";
+        NodeProblem::minor("entry", text, Some(fix.to_owned()))
     }));
     all.extend(state.problem.iter().map(|why| {
         let text = format!("updates from other nodes are not being applied: {why}");
-        let mend = "Viaduct tries again by itself; if this lasts, restart it (open connections survive), and send a \
+        let fix = "Viaduct tries again by itself; if this lasts, restart it (open connections survive), and send a \
                     bug report (viaduct bugreport)";
-        NodeProblem::serious("gossip", text, Some(mend.to_owned()))
+        NodeProblem::serious("gossip", text, Some(fix.to_owned()))
     }));
     all
 }
@@ -121,26 +121,26 @@ const API_SERVERS: &str = "check that an API server is running and reachable fro
 
 /// Reports failures to read the cluster's objects, and rejected entries of Node objects.
 fn cluster(view: &ReportView<'_>) -> Vec<NodeProblem> {
-    let mend = match &view.config().kubernetes {
+    let fix = match &view.config().kubernetes {
         Some(KubernetesConfig::Manifests(directory)) => format!(
             "correct the files in {}: they are read again when they change",
             directory.display()
         ),
         _ => API_SERVERS.to_owned(),
     };
-    let silent = view.state.cluster.as_ref().and_then(|it| it.stale_since);
-    let silent = silent.map(|since| {
+    let stale = view.state.cluster.as_ref().and_then(|it| it.stale_since);
+    let stale = stale.map(|since| {
         let ago = viaduct_gossip::unix_seconds().saturating_sub(since);
         let text = format!(
             "no Kubernetes API server has responded for {ago} s; Viaduct continues with the last \
              known state"
         );
-        NodeProblem::minor("kubernetes", text, Some(mend.clone())).with_key("silent".to_owned())
+        NodeProblem::minor("kubernetes", text, Some(fix.clone())).with_key("silent".to_owned())
     });
     let source = view.state.cluster.iter().flat_map(|it| &it.problems);
     let mut all: Vec<_> = source
-        .map(|text| NodeProblem::minor("kubernetes", text.clone(), Some(mend.clone())))
-        .chain(silent)
+        .map(|text| NodeProblem::minor("kubernetes", text.clone(), Some(fix.clone())))
+        .chain(stale)
         .collect();
     let refused = view.state.merged.refused.iter();
     let objects = refused.filter(|it| is_of_node_object(view, it));
@@ -151,12 +151,8 @@ fn cluster(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all.extend(objects.into_iter().take(MAX_NAMED));
     if more > 0 {
         let text = format!("{more} more entries of Node objects are not used");
-        let mend = "`viaduct peers` lists them, with fixes";
-        all.push(NodeProblem::minor(
-            "kubernetes",
-            text,
-            Some(mend.to_owned()),
-        ));
+        let fix = "`viaduct peers` lists them, with fixes";
+        all.push(NodeProblem::minor("kubernetes", text, Some(fix.to_owned())));
     }
     all
 }
@@ -179,10 +175,10 @@ fn objects(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let more = all.len().saturating_sub(LISTED_OBJECTS);
     let rest = (more > 0).then(|| {
         let text = format!("{more} more problems with Kubernetes objects");
-        let mend = "the agent's log lists all of them";
+        let fix = "the agent's log lists all of them";
         NodeProblem {
             effect: is_warning(&all[LISTED_OBJECTS]).then(|| NotEnforced::EFFECT.to_owned()),
-            ..NodeProblem::minor("object", text, Some(mend.to_owned()))
+            ..NodeProblem::minor("object", text, Some(fix.to_owned()))
         }
     });
     let listed = all.into_iter().take(LISTED_OBJECTS);
@@ -215,8 +211,8 @@ fn duplicate_name(gossip: &GossipStatus) -> Option<NodeProblem> {
         "the node at {} has the same name as this one, which therefore announces nothing to other nodes",
         other.address
     );
-    let mend = "give one of them another name (`name` in [node]), and restart it";
-    Some(NodeProblem::serious("gossip", text, Some(mend.to_owned())))
+    let fix = "give one of them another name (`name` in [node]), and restart it";
+    Some(NodeProblem::serious("gossip", text, Some(fix.to_owned())))
 }
 
 fn pods(view: &ReportView<'_>) -> Option<NodeProblem> {
@@ -224,11 +220,11 @@ fn pods(view: &ReportView<'_>) -> Option<NodeProblem> {
     let pods = PodLookup::new(view.state);
     let down = ports.iter().filter_map(|pod| match &pod.state {
         PortState::Up | PortState::Kernel { .. } => None,
-        PortState::Down { reason, mend } => {
+        PortState::Down { reason, mend: fix } => {
             let known = pods.by_port(pod);
             let name = known.map_or_else(|| pod.name.clone(), ToString::to_string);
             let text = format!("{name} ({}): {reason}", pod.interface);
-            Some((text, mend.clone()))
+            Some((text, fix.clone()))
         }
     });
     summarize(
@@ -253,8 +249,8 @@ fn full_networks(view: &ReportView<'_>) -> Vec<NodeProblem> {
             "no more containers can be connected to the network {}: {why}",
             network.name
         );
-        let mend = "stop containers, or raise this node's limits (`pod_prefixes`, `workers.max_ports`); the kubelet's `maxPods` must not be higher";
-        Some(NodeProblem::minor("pod", text, Some(mend.to_owned())).with_key(format!("full {index}")))
+        let fix = "stop containers, or raise this node's limits (`pod_prefixes`, `workers.max_ports`); the kubelet's `maxPods` must not be higher";
+        Some(NodeProblem::minor("pod", text, Some(fix.to_owned())).with_key(format!("full {index}")))
     });
     full.collect()
 }
@@ -267,9 +263,9 @@ fn routes(view: &ReportView<'_>) -> Option<NodeProblem> {
     let routes = &view.agent.routes;
     let down = routes.iter().filter_map(|route| match &route.state {
         RouteState::Resolved { .. } => None,
-        RouteState::Unresolved { reason, mend } => {
+        RouteState::Unresolved { reason, mend: fix } => {
             let text = format!("{} via {}: {reason}", route.prefix, route.vtep);
-            Some((text, mend.clone()))
+            Some((text, fix.clone()))
         }
     });
     summarize("route", "routes cannot be used", routes.len(), down)
@@ -283,8 +279,8 @@ fn route_warnings(view: &ReportView<'_>) -> Option<NodeProblem> {
         RouteState::Resolved { warning, .. } => {
             let warning = warning.as_ref()?;
             let text = format!("{} via {}: {warning}", route.prefix, route.vtep);
-            let mend = "raise the MTU of the network between the nodes";
-            Some((text, mend.to_owned()))
+            let fix = "raise the MTU of the network between the nodes";
+            Some((text, fix.to_owned()))
         }
         RouteState::Unresolved { .. } => None,
     });
@@ -296,10 +292,10 @@ fn route_warnings(view: &ReportView<'_>) -> Option<NodeProblem> {
 fn services(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let balancing = &view.balancing;
     let lacking = balancing.lacking.iter();
-    let mend = "add addresses to a pool in [load_balancer], or change what the Service requests";
+    let fix = "add addresses to a pool in [load_balancer], or change what the Service requests";
     let lacking = lacking.map(|(service, why)| {
         let text = format!("{} {why}", service.name);
-        (text, mend.to_owned())
+        (text, fix.to_owned())
     });
     let all = balancing.services + balancing.lacking.len();
     let what = "LoadBalancer Services lack an address";
@@ -317,7 +313,7 @@ fn summarize(
     total: usize,
     failures: impl Iterator<Item = (String, String)>,
 ) -> Option<NodeProblem> {
-    let (texts, mends): (Vec<_>, Vec<_>) = failures.unzip();
+    let (texts, fixes): (Vec<_>, Vec<_>) = failures.unzip();
     if texts.is_empty() {
         return None;
     }
@@ -330,13 +326,13 @@ fn summarize(
     );
     // List each distinct fix once.
     let mut different: Vec<String> = Vec::new();
-    for mend in mends.into_iter().take(MAX_NAMED) {
-        if !different.contains(&mend) {
-            different.push(mend);
+    for fix in fixes.into_iter().take(MAX_NAMED) {
+        if !different.contains(&fix) {
+            different.push(fix);
         }
     }
-    let mend = Some(different.join("; "));
-    Some(NodeProblem::minor(subject, text, mend).with_key(what.to_owned()))
+    let fix = Some(different.join("; "));
+    Some(NodeProblem::minor(subject, text, fix).with_key(what.to_owned()))
 }
 
 #[cfg(test)]
@@ -345,7 +341,7 @@ mod tests {
 
     #[test]
     fn similar_failures_merge_into_one_problem_with_all_fixes() {
-        let pod = |name: &str, mend: &str| (format!("{name}: it is down"), mend.to_owned());
+        let pod = |name: &str, fix: &str| (format!("{name}: it is down"), fix.to_owned());
         let none = std::iter::empty();
         assert_eq!(summarize("pod", "pods are down", 3, none), None);
         let down = [
@@ -358,10 +354,10 @@ mod tests {
             problem.text,
             "3 of 5 pods are down: a: it is down; b: it is down; c: it is down"
         );
-        assert_eq!(problem.mend.as_deref(), Some("set it up; wait"));
+        assert_eq!(problem.fix.as_deref(), Some("set it up; wait"));
         let many = (0..=MAX_NAMED).map(|it| pod(&it.to_string(), "wait"));
         let problem = summarize("pod", "pods are down", 9, many).expect("one");
         assert!(problem.text.ends_with("4: it is down; ..."), "{problem:?}");
-        assert_eq!(problem.mend.as_deref(), Some("wait"));
+        assert_eq!(problem.fix.as_deref(), Some("wait"));
     }
 }

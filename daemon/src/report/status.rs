@@ -1,98 +1,178 @@
 //! Builds the reply to `viaduct status`: readiness, problems and counters.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-use viaduct_agent::{AgentStatus, PortState, RouteState};
+use viaduct_agent::{AgentStatus, FallbackStatus, PortState, RouteState};
+use viaduct_api::problem::Problem;
+use viaduct_api::status::{
+    BpfVerdicts, KernelFallback, LoadBalancer, Network, PodPrefix, RecentTraffic, ServiceCounts,
+    Status, Underlay, Worker, WorkerState,
+};
 use viaduct_fib::PortId;
+use viaduct_router::{BpfVerdictCounts, Router, WorkerLiveness};
 
 use super::dns::dns;
 use super::drops::counts;
-use super::ports::{device, extend};
+use super::ports::device;
 use super::problems::problems;
-use super::{ReportView, datapath_health, nodes};
+use super::{ReportView, nodes};
 use crate::cni::prefix_usage;
+use crate::datapath::counter_history::CounterSample;
 use crate::kubernetes::policy_conflicts::not_enforced;
 use crate::process::procfs::worker_stats;
 
-pub(crate) fn status(view: &ReportView<'_>) -> Value {
+pub(crate) fn status(view: &ReportView<'_>) -> Status {
     let problems = problems(view);
     let recent = view.recent.delta(Instant::now(), counts(view));
     let (known_peers, bad_peers) = nodes::counts(view);
     let router = view.router.lock();
     let agent = &view.agent;
     let config = view.config();
-    let (totals, threads) = (router.worker_totals(), worker_stats());
-    let health = router.health();
-    let workers = totals.iter().zip(&health).enumerate().map(|(index, (w, health))| {
-        let thread = threads.get(&index);
-        let work = recent.as_ref().and_then(|(time, counts)| Some((time, counts.work.get(index)?)));
-        let mut counts = json!({
-            "worker": index, "turns": w.turns, "waits": w.waits, "rx_packets": w.rx_packets,
-            "tx_packets": w.tx_packets, "handed_over": w.handed_over, "taken_over": w.taken_over,
-            "frames": w.frames, "free_frames": w.free_frames, "ring_frames": w.ring_frames,
-            "checksums_finished": w.checksums_finished, "staged": w.staged, "short_fills": w.short_fills,
-            "icmp_errors": w.icmp_errors, "icmp_errors_withheld": w.icmp_errors_withheld,
-            "cpu_ms": thread.map(|it| it.cpu.as_millis()), "processor": thread.map(|it| it.last_cpu),
-            "load": work.map(|(time, work)| (work.cpu.as_millis() * 100).div_ceil(time.as_millis().max(1))),
-            "packets_per_turn": work.map(|(_, work)| work.packets.div_ceil(work.iterations.max(1))),
-        });
-        extend(&mut counts, datapath_health::worker(health));
-        counts
-    });
-    let outcomes = router.outcomes();
     let policies_off = not_enforced(config, view.state.cluster.as_ref());
-    json!({
-        "node": config.node.name,
-        "configuration": config.file,
-        "version": env!("CARGO_PKG_VERSION"),
-        "ready": !problems.iter().any(|problem| problem.not_ready),
-        "problems": problems,
-        "underlay": {
-            "interface": config.underlay.interface, "problem": agent.underlay_problem,
-            "addresses": agent.underlay_addresses,
-            "device": router.attached(PortId::UNDERLAY).map(device),
+    let pods = agent.ports.iter();
+    let isolated = pods.filter(|port| matches!(port.state, PortState::Kernel { .. }));
+    Status {
+        node: config.node.name.clone(),
+        configuration: config.file.display().to_string(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        ready: !problems.iter().any(|problem| problem.not_ready),
+        problems: problems.into_iter().map(Problem::from).collect(),
+        underlay: Underlay {
+            interface: config.underlay.interface.clone(),
+            problem: agent.underlay_problem.clone(),
+            addresses: agent.underlay_addresses.clone(),
+            device: router.attached(PortId::UNDERLAY).map(device),
         },
-        "networks": config.networks.iter().enumerate().map(|(index, n)| json!({
-            "name": n.name, "vni": n.vni, "port": n.port, "vtep_mac": n.vtep_mac.to_string(),
-            "vtep_mac6": n.vtep_mac6.to_string(), "pod_prefixes": prefix_usage(view.state, index),
-        })).collect::<Vec<_>>(),
-        "workers": workers.collect::<Vec<_>>(),
-        "xdp": { "redirected": outcomes.redirected, "passed": outcomes.passed, "stale": outcomes.stale, "closed": outcomes.closed,
-            "spoofed": outcomes.spoofed, "unknown_vtep": outcomes.unknown_vtep,
-            "tunnel_from_pod": outcomes.tunnel_from_pod, "no_slow_path": outcomes.no_slow_path,
-            "multicast": outcomes.multicast, "vlan_tagged": outcomes.vlan_tagged,
-            "malformed": outcomes.malformed, "foreign_mac": outcomes.foreign_mac, "port_gone": outcomes.port_gone,
-            "no_policy_rules": outcomes.unjudged },
-        "carried": router.fast_path_totals(PortId::UNDERLAY).rx_packets + router.pod_fast_path_totals().rx_packets,
-        "recent": recent.as_ref().map(|(time, counts)| json!({
-            "seconds": time.as_secs(), "hooks": counts.fast_path, "workers": counts.workers, "kernel": counts.kernel,
-            "drops": counts.drops,
-        })),
-        "epoch": agent.epoch,
-        "ports": agent.ports.len(),
-        "isolated": agent.ports.iter().filter(|port| matches!(port.state, PortState::Kernel { .. })).count(),
-        "routes": agent.routes.len(),
-        "peers": peers(agent),
-        "known_peers": known_peers,
-        "bad_peers": bad_peers,
-        "services": services(view),
-        "policies": policies(view).filter(|_| policies_off.is_none()),
-        "policies_not_enforced": policies_off.map(|it| it.cause),
-        "pod_mtu": pod_mtu(agent),
-        "not_used": view.state.merged.rejected_count(),
-        "slow_path": agent.slow_path,
-        "dns": view.dns.as_ref().map(dns),
-        "load_balancer": config.load_balancer.is_some().then(|| json!({
-            "services": view.balancing.services, "answers_for": view.balancing.announced,
-        })),
-    })
+        networks: networks(view),
+        workers: workers(&router, recent.as_ref()),
+        bpf_verdicts: bpf_verdicts(router.outcomes()),
+        fast_path_packets: router.fast_path_totals(PortId::UNDERLAY).rx_packets
+            + router.pod_fast_path_totals().rx_packets,
+        recent: recent.map(|(time, counts)| RecentTraffic {
+            seconds: time.as_secs(),
+            fast_path: counts.fast_path,
+            workers: counts.workers,
+            kernel: counts.kernel,
+            drops: counts.drops,
+        }),
+        epoch: agent.epoch,
+        pods: agent.ports.len(),
+        isolated: isolated.count(),
+        routes: agent.routes.len(),
+        peers: peers(agent),
+        known_peers,
+        bad_peers,
+        services: services(view),
+        policies: policies(view).filter(|_| policies_off.is_none()),
+        policies_not_enforced: policies_off.map(|it| it.cause),
+        pod_mtu: pod_mtu(agent),
+        rejected: view.state.merged.rejected_count(),
+        kernel_fallback: agent.slow_path.as_ref().map(kernel_fallback),
+        dns: view.dns.as_ref().map(dns),
+        load_balancer: config.load_balancer.is_some().then(|| LoadBalancer {
+            services: view.balancing.services,
+            announced: view.balancing.announced.iter().copied().collect(),
+        }),
+    }
+}
+
+fn networks(view: &ReportView<'_>) -> Vec<Network> {
+    let networks = view.config().networks.iter().enumerate();
+    let networks = networks.map(|(index, network)| {
+        let usage = prefix_usage(view.state, index).into_iter();
+        let prefixes = usage.map(|it| PodPrefix {
+            prefix: it.prefix.to_string(),
+            addresses: it.addresses,
+            free: it.free,
+            cooling_down: it.cooling_down,
+        });
+        Network {
+            name: network.name.clone(),
+            vni: network.vni,
+            port: network.port,
+            vtep_mac: network.vtep_mac.to_string(),
+            vtep_mac6: network.vtep_mac6.to_string(),
+            pod_prefixes: prefixes.collect(),
+        }
+    });
+    networks.collect()
+}
+
+/// Returns each worker's health and counters. `recent` holds the length of a recent interval, and
+/// the counters' increase during it.
+fn workers(router: &Router, recent: Option<&(Duration, CounterSample)>) -> Vec<Worker> {
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let threads = worker_stats();
+    let workers = router.worker_totals().into_iter().zip(router.health());
+    let workers = workers.enumerate().map(|(index, (totals, health))| {
+        let thread = threads.get(&index);
+        let work = recent.and_then(|(time, counts)| Some((*time, counts.work.get(index)?)));
+        Worker {
+            index,
+            state: match health.state {
+                WorkerLiveness::Alive => WorkerState::Alive,
+                WorkerLiveness::Unresponsive => WorkerState::Unresponsive,
+                WorkerLiveness::Exited => WorkerState::Exited,
+            },
+            heartbeat_age_ms: health.heartbeat_age.map(millis),
+            panic: health.panic,
+            cpu_ms: thread.map(|it| millis(it.cpu)),
+            cpu: thread.map(|it| it.last_cpu),
+            load: work.map(|(time, work)| (millis(work.cpu) * 100).div_ceil(millis(time).max(1))),
+            packets_per_iteration: work
+                .map(|(_, work)| work.packets.div_ceil(work.iterations.max(1))),
+            iterations: totals.turns,
+            sleeps: totals.waits,
+            rx_packets: totals.rx_packets,
+            tx_packets: totals.tx_packets,
+            handed_over: totals.handed_over,
+            taken_over: totals.taken_over,
+            frames: totals.frames,
+            free_frames: totals.free_frames,
+            ring_frames: totals.ring_frames,
+            checksums_finished: totals.checksums_finished,
+            cache_misses: totals.staged,
+            short_fills: totals.short_fills,
+            icmp_errors: totals.icmp_errors,
+            icmp_errors_withheld: totals.icmp_errors_withheld,
+        }
+    });
+    workers.collect()
+}
+
+const fn bpf_verdicts(counts: BpfVerdictCounts) -> BpfVerdicts {
+    BpfVerdicts {
+        redirected: counts.redirected,
+        passed: counts.passed,
+        stale: counts.stale,
+        closed: counts.closed,
+        spoofed: counts.spoofed,
+        unknown_vtep: counts.unknown_vtep,
+        tunnel_from_pod: counts.tunnel_from_pod,
+        no_kernel_fallback: counts.no_slow_path,
+        multicast: counts.multicast,
+        vlan_tagged: counts.vlan_tagged,
+        malformed: counts.malformed,
+        foreign_mac: counts.foreign_mac,
+        port_gone: counts.port_gone,
+        no_policy_rules: counts.unjudged,
+    }
+}
+
+fn kernel_fallback(status: &FallbackStatus) -> KernelFallback {
+    KernelFallback {
+        device: status.device.clone(),
+        adopted: status.adopted,
+        problems: status.problems.clone(),
+        notes: status.notes.clone(),
+        added: status.added,
+    }
 }
 
 /// Returns two counts: the number of Services that this node load-balances, and the number of those
 /// Services that have a port without endpoints.
-fn services(view: &ReportView<'_>) -> Option<Value> {
+fn services(view: &ReportView<'_>) -> Option<ServiceCounts> {
     let services = view.state.services.as_ref()?;
     // Take the maximum, because some of a port's frontends use only local backends.
     let mut ports = BTreeMap::<&str, usize>::new();
@@ -100,13 +180,15 @@ fn services(view: &ReportView<'_>) -> Option<Value> {
         let most = ports.entry(&service.name).or_default();
         *most = (*most).max(service.backends.len());
     }
-    let mut unanswered = BTreeMap::<&str, bool>::new();
+    let mut lacks_endpoints = BTreeMap::<&str, bool>::new();
     for (port, backends) in ports {
         let name = port.split(':').next().unwrap_or(port);
-        *unanswered.entry(name).or_default() |= backends == 0;
+        *lacks_endpoints.entry(name).or_default() |= backends == 0;
     }
-    let without = unanswered.values().filter(|it| **it).count();
-    Some(json!({ "count": unanswered.len(), "without_endpoints": without }))
+    Some(ServiceCounts {
+        count: lacks_endpoints.len(),
+        without_endpoints: lacks_endpoints.values().filter(|it| **it).count(),
+    })
 }
 
 /// Counts the cluster's network policies.

@@ -5,14 +5,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use serde::Serialize;
 
 use crate::kubernetes::cluster::pod_addresses;
 use crate::orchestrator::{StateSnapshot, since_boot};
 use crate::state::desired::DesiredState;
 
 /// The address usage of one of this node's pod prefixes.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(crate) struct PrefixUsage {
     /// The pod prefix.
     pub(crate) prefix: IpNet,

@@ -32,7 +32,7 @@ pub(super) fn routes(all: &mut Metrics, view: &ReportView<'_>) {
     );
     for state in STATES {
         let count = nodes.iter().filter(|it| **it == state).count();
-        family.set([("state", state)], count);
+        family.set([("state", state.as_str())], count);
     }
     all.gauge(
         "viaduct_gossip_members",

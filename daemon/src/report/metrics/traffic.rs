@@ -1,6 +1,7 @@
 //! Metrics of forwarded and dropped packets, by datapath.
 
 use viaduct_agent::{DenyCounter, PortState};
+use viaduct_api::drops::DropVerdict;
 use viaduct_fib::PortId;
 use viaduct_router::{DropReason, FastPathCounters, PortTotals};
 
@@ -185,10 +186,10 @@ pub(super) fn drops(
     );
     // The kernel's counters restart at zero with each new socket.
     for (name, totals) in sockets {
-        for (fate, reason, count, _) in socket_drops(totals) {
+        for (verdict, reason, count, _) in socket_drops(totals) {
             // The other counter is a cause of drops, not a drop.
-            if fate == "kernel" {
-                let labels = [("by", fate), ("reason", reason)];
+            if verdict == DropVerdict::Kernel {
+                let labels = [("by", "kernel"), ("reason", reason)];
                 counters.add(family, labels, (name, count));
             }
         }

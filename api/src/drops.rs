@@ -1,0 +1,115 @@
+//! The reply to `drops`: counts of dropped packets, by interface and reason.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The reply to `drops`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Drops {
+    /// One row for each interface and reason.
+    pub drops: Vec<DropRow>,
+}
+
+/// The number of packets that one interface lost for one reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DropRow {
+    /// The interface's name in the reply to `ports`, or `(all)` or `(several)`.
+    pub port: String,
+    /// The Kubernetes names of the affected pods, separated by commas. `None` if none is known.
+    pub pod: Option<String>,
+    /// What happened to the packets, and where.
+    #[serde(rename = "fate")]
+    pub verdict: DropVerdict,
+    /// The drop reason, such as `spoofed`. For network policies it is `ingress` or `egress`.
+    pub reason: String,
+    /// The number of packets.
+    pub packets: u64,
+    /// A one-sentence description of the reason.
+    pub meaning: String,
+    /// The network policies that deny the packets. `None` unless the verdict is `policy` or
+    /// `audit`.
+    #[serde(flatten)]
+    pub denied_by: Option<DeniedBy>,
+}
+
+/// The network policies behind a row of denied packets.
+// No `serde(default)`: a row without `policies` must decode as `None`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeniedBy {
+    /// The names of the policies that select the pods, separated by commas.
+    pub policies: String,
+    /// The `ClusterNetworkPolicy` rule that denied the packets, or `None` if they were denied
+    /// because no rule allowed them.
+    pub rule: Option<String>,
+}
+
+/// What happened to the packets of a [`DropRow`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DropVerdict {
+    /// Not a drop: network policies in audit mode would have denied them.
+    Audit,
+    /// Not a drop, but the usual cause of drops at an AF_XDP socket.
+    Cause,
+    /// A worker dropped them.
+    Dropped,
+    /// An eBPF program dropped them, counted per interface.
+    Hook,
+    /// The kernel dropped them at an AF_XDP socket or in conntrack.
+    Kernel,
+    /// Network policies denied them.
+    Policy,
+    /// Not a drop: a worker passed them to the kernel.
+    Punted,
+    /// An XDP or tc program dropped them, counted over all interfaces.
+    Xdp,
+    /// A verdict that this version does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl DropVerdict {
+    /// Returns whether a worker, an eBPF program or the kernel dropped the packets. Denials by
+    /// network policies do not count.
+    pub const fn is_datapath_drop(self) -> bool {
+        matches!(self, Self::Dropped | Self::Hook | Self::Kernel | Self::Xdp)
+    }
+}
+
+impl fmt::Display for DropVerdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Audit => "audit",
+            Self::Cause => "cause",
+            Self::Dropped => "dropped",
+            Self::Hook => "hook",
+            Self::Kernel => "kernel",
+            Self::Policy => "policy",
+            Self::Punted => "punted",
+            Self::Xdp => "xdp",
+            Self::Unknown => "unknown",
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_policy_rows_have_policy_fields() {
+        for denied_by in [None, Some(DeniedBy::default())] {
+            let row = DropRow {
+                denied_by,
+                ..DropRow::default()
+            };
+            let json = serde_json::to_value(&row).unwrap();
+            assert_eq!(json.get("rule").is_some(), row.denied_by.is_some());
+            assert_eq!(serde_json::from_value::<DropRow>(json).unwrap(), row);
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! The reply to `ports`: the state and traffic counters of the underlay interface and of each pod
+//! interface. "Received" and "sent" are from the node's point of view.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize, Serializer};
+
+/// The reply to `ports`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ports {
+    /// The underlay interface, then the pod interfaces. A last row in the state
+    /// [`PortState::Gone`] sums the removed interfaces, if they had any traffic.
+    #[serde(serialize_with = "with_nulls")]
+    pub ports: Vec<Port>,
+}
+
+/// The underlay interface, a pod interface, or the sum of all removed interfaces.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Port {
+    /// The datapath's ID of the interface: [`Self::UNDERLAY_ID`] for the underlay, and `None` for
+    /// the sum of removed interfaces.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<u16>,
+    /// The name under which the pod was added, or `underlay`, or `(gone)`.
+    pub name: String,
+    /// The interface's name on the host. `None` for the sum of removed interfaces.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub interface: Option<String>,
+    /// The configured name of the interface, if it has been renamed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub renamed_from: Option<String>,
+    /// Whether the datapath forwards the interface's packets.
+    pub state: PortState,
+    /// The reason why the state is `down` or `kernel`. `None` in other states.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The suggested fix for an interface that is down, if there is one.
+    #[serde(rename = "mend", skip_serializing_if = "Option::is_none")]
+    pub fix: Option<String>,
+    /// The name of the pod's network. `None` unless this is a pod interface.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
+    /// The pod's IP addresses. `None` unless this is a pod interface.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<Vec<IpAddr>>,
+    /// The pod's MAC address, if known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mac: Option<String>,
+    /// The pod's Kubernetes name as `namespace/name`, if known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod: Option<String>,
+    /// The pod's Kubernetes labels, if known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub labels: Option<BTreeMap<String, String>>,
+    /// The ifindex of the pod interface, if the datapath is attached to it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attached_index: Option<u32>,
+    /// How the datapath is attached to the interface, or `None` if it is not attached.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub device: Option<Device>,
+    /// The traffic of all datapaths together, including the kernel fallback.
+    pub total: TrafficCounters,
+    /// The traffic of the eBPF fast path.
+    #[serde(rename = "hooks")]
+    pub fast_path: FastPathTraffic,
+    /// The traffic of the userspace workers.
+    #[serde(flatten)]
+    pub workers: TrafficCounters,
+    /// ICMP errors and additional fragments that workers generated for packets from the interface.
+    pub originated: u64,
+    /// The number of UMEM frames that are assigned to the interface's RX queues.
+    pub receive_frames: u64,
+    /// Packets from the interface that workers passed to the kernel.
+    pub punts: u64,
+    /// Packets from the interface that workers dropped.
+    pub drops: u64,
+    /// Packets from the interface that were dropped on the way to a worker. `None` for the sum of
+    /// removed interfaces.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kernel_drops: Option<u64>,
+    /// The statistics of the interface's AF_XDP sockets. `None` for the sum of removed interfaces.
+    #[serde(rename = "kernel", skip_serializing_if = "Option::is_none")]
+    pub sockets: Option<SocketCounters>,
+}
+
+impl Port {
+    /// The `id` of the underlay interface.
+    pub const UNDERLAY_ID: u16 = 0;
+
+    /// Returns whether this is the underlay interface.
+    pub fn is_underlay(&self) -> bool {
+        self.id == Some(Self::UNDERLAY_ID)
+    }
+
+    /// Returns whether this is a pod interface.
+    pub fn is_pod(&self) -> bool {
+        self.id.is_some_and(|id| id != Self::UNDERLAY_ID)
+    }
+
+    /// Returns the unset fields that this kind of row reports as null instead of omitting them.
+    fn nulls(&self) -> BTreeMap<&'static str, Option<()>> {
+        let (underlay, pod) = (self.is_underlay(), self.is_pod());
+        let fields = [
+            ("reason", underlay && self.reason.is_none()),
+            ("mend", underlay && self.fix.is_none()),
+            ("mac", pod && self.mac.is_none()),
+            ("pod", pod && self.pod.is_none()),
+            ("labels", pod && self.labels.is_none()),
+            ("attached_index", pod && self.attached_index.is_none()),
+            ("device", (underlay || pod) && self.device.is_none()),
+        ];
+        let nulls = fields.into_iter().filter(|(_, is_null)| *is_null);
+        nulls.map(|(name, _)| (name, None)).collect()
+    }
+}
+
+/// Serializes each port together with its [null fields](Port::nulls).
+fn with_nulls<S: Serializer>(ports: &[Port], serializer: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct Row<'a> {
+        #[serde(flatten)]
+        port: &'a Port,
+        #[serde(flatten)]
+        nulls: BTreeMap<&'static str, Option<()>>,
+    }
+    serializer.collect_seq(ports.iter().map(|port| Row {
+        port,
+        nulls: port.nulls(),
+    }))
+}
+
+/// Whether the datapath forwards an interface's packets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PortState {
+    /// The datapath is attached and forwards the packets.
+    Up,
+    /// The kernel handles the pod by design, because a network policy selects it.
+    Kernel,
+    /// The datapath is not attached, or a worker that serves the interface is unresponsive.
+    Down,
+    /// The interfaces have been removed.
+    Gone,
+    /// A state that this version does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl PortState {
+    /// Returns the state's name, as in JSON.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Kernel => "kernel",
+            Self::Down => "down",
+            Self::Gone => "gone",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+impl fmt::Display for PortState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+/// The datapath's attachment to an interface.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Device {
+    /// The interface's name.
+    pub interface: String,
+    /// The interface's index.
+    pub ifindex: u32,
+    /// The attachment point of the eBPF program.
+    pub hook: Hook,
+    /// The XDP mode, or `None` if the program is attached at tc.
+    #[serde(rename = "xdp")]
+    pub xdp_mode: Option<XdpMode>,
+    /// Whether all of the interface's AF_XDP sockets are zero-copy.
+    pub zero_copy: bool,
+    /// The number of RX queues with an AF_XDP socket. Zero if the program is attached at tc.
+    pub queues: u32,
+}
+
+/// The attachment point of an eBPF program.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Hook {
+    /// XDP.
+    Xdp,
+    /// tc.
+    Tc,
+    /// An attachment point that this version does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// The mode of an XDP program.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum XdpMode {
+    /// The program runs in the driver.
+    Native,
+    /// The program runs after the kernel has allocated an `sk_buff`.
+    Generic,
+    /// A mode that this version does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl fmt::Display for XdpMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Native => "native",
+            Self::Generic => "generic",
+            Self::Unknown => "unknown",
+        })
+    }
+}
+
+/// The packet and byte counters of an interface.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrafficCounters {
+    /// Packets received from the interface.
+    pub rx_packets: u64,
+    /// Bytes received from the interface.
+    pub rx_bytes: u64,
+    /// Packets sent to the interface.
+    pub tx_packets: u64,
+    /// Bytes sent to the interface.
+    pub tx_bytes: u64,
+}
+
+/// The eBPF fast path's counters for an interface.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FastPathTraffic {
+    /// The forwarded traffic.
+    #[serde(flatten)]
+    pub forwarded: TrafficCounters,
+    /// Packets that were dropped because the interface had used up its share of the queue to the
+    /// workers.
+    #[serde(rename = "refused")]
+    pub over_quota: u64,
+}
+
+/// The kernel's statistics of AF_XDP sockets (`XDP_STATISTICS`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SocketCounters {
+    /// Packets dropped because no frame was free, or because they were larger than a frame.
+    pub rx_dropped: u64,
+    /// Packets dropped because the RX ring was full.
+    pub rx_ring_full: u64,
+    /// The number of times that the kernel found the fill ring empty.
+    pub fill_ring_empty: u64,
+    /// Descriptors that the kernel rejected as invalid.
+    pub invalid_descriptors: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn null_fields_depend_on_the_kind_of_row() {
+        let pod_nulls = ["attached_index", "device", "labels", "mac", "pod"];
+        for (id, expected) in [
+            (Some(0), &["device", "mend", "reason"][..]),
+            (Some(1), &pod_nulls[..]),
+            (None, &[][..]),
+        ] {
+            let port = Port {
+                id,
+                ..Port::default()
+            };
+            let reply = Ports { ports: vec![port] };
+            let json = serde_json::to_value(&reply).unwrap();
+            let row = json["ports"][0].as_object().unwrap();
+            let nulls: Vec<_> = row.keys().filter(|key| row[*key].is_null()).collect();
+            assert_eq!(nulls, expected, "{id:?}");
+            assert_eq!(serde_json::from_value::<Ports>(json).unwrap(), reply);
+        }
+    }
+}

@@ -1,0 +1,326 @@
+//! The reply to `status`: an agent's readiness, problems and counters.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ports::Device;
+use crate::problem::Problem;
+
+/// The reply to `status`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    /// The node's name.
+    pub node: String,
+    /// The path of the agent's configuration file.
+    pub configuration: String,
+    /// The agent's version.
+    pub version: String,
+    /// Whether the node is ready, which means that no problem has `not_ready` set.
+    pub ready: bool,
+    /// The node's problems, starting with those that make it not ready.
+    pub problems: Vec<Problem>,
+    /// The underlay interface.
+    pub underlay: Underlay,
+    /// The overlay networks, starting with the default network.
+    pub networks: Vec<Network>,
+    /// The userspace workers.
+    pub workers: Vec<Worker>,
+    /// The eBPF programs' verdicts on the packets that they did not forward themselves.
+    #[serde(rename = "xdp")]
+    pub bpf_verdicts: BpfVerdicts,
+    /// Packets that the eBPF fast path has forwarded.
+    #[serde(rename = "carried")]
+    pub fast_path_packets: u64,
+    /// The traffic of about the last minute, or `None` if the agent has no earlier sample yet.
+    pub recent: Option<RecentTraffic>,
+    /// The version number of the forwarding table that the datapath uses.
+    pub epoch: u64,
+    /// The number of local pods.
+    #[serde(rename = "ports")]
+    pub pods: usize,
+    /// The number of local pods that network policies isolate.
+    pub isolated: usize,
+    /// The number of routes to other nodes' prefixes.
+    pub routes: usize,
+    /// The number of remote VTEPs that have a resolved route.
+    pub peers: usize,
+    /// The number of known remote nodes.
+    pub known_peers: usize,
+    /// The number of remote nodes that have a problem.
+    pub bad_peers: usize,
+    /// The Services that this node load-balances, or `None` if its Service proxy is off.
+    pub services: Option<ServiceCounts>,
+    /// The number of network policies in the cluster, or `None` if this node does not enforce them.
+    pub policies: Option<usize>,
+    /// The reason why this node does not enforce network policies, or `None` if it does.
+    pub policies_not_enforced: Option<String>,
+    /// The smallest pod MTU of all resolved routes, or `None` if there are none.
+    pub pod_mtu: Option<u16>,
+    /// The number of routes and pods that the agent has rejected.
+    #[serde(rename = "not_used")]
+    pub rejected: usize,
+    /// The kernel fallback, or `None` if it is disabled.
+    #[serde(rename = "slow_path")]
+    pub kernel_fallback: Option<KernelFallback>,
+    /// The node's DNS server, or `None` if it is off.
+    pub dns: Option<DnsServer>,
+    /// The addresses of `LoadBalancer` Services, or `None` if `[load_balancer]` is not configured.
+    pub load_balancer: Option<LoadBalancer>,
+}
+
+/// The interface that connects this node to other nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Underlay {
+    /// The configured name of the interface.
+    pub interface: String,
+    /// The reason why the interface is unusable, or `None` if it is usable.
+    pub problem: Option<String>,
+    /// This node's addresses on the interface.
+    pub addresses: Vec<IpAddr>,
+    /// How the datapath is attached to the interface, or `None` if it is not attached.
+    pub device: Option<Device>,
+}
+
+/// An overlay network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Network {
+    /// The network's name.
+    pub name: String,
+    /// The VXLAN network identifier.
+    pub vni: u32,
+    /// The VXLAN UDP port.
+    pub port: u16,
+    /// This node's VTEP MAC on an IPv4 underlay.
+    pub vtep_mac: String,
+    /// This node's VTEP MAC on an IPv6 underlay.
+    pub vtep_mac6: String,
+    /// This node's pod prefixes in the network.
+    pub pod_prefixes: Vec<PodPrefix>,
+}
+
+/// The address usage of one of this node's pod prefixes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PodPrefix {
+    /// The prefix, in CIDR notation.
+    pub prefix: String,
+    /// The number of allocatable addresses in the prefix, at most `u64::MAX`.
+    pub addresses: u64,
+    /// The number of addresses that can be allocated right away, at most `u64::MAX`.
+    pub free: u64,
+    /// The number of addresses that were released too recently to be allocated again.
+    pub cooling_down: usize,
+}
+
+/// The health and counters of a userspace worker thread.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Worker {
+    /// The worker's number, starting at 0.
+    #[serde(rename = "worker")]
+    pub index: usize,
+    /// Whether the worker is running and responsive.
+    pub state: WorkerState,
+    /// Milliseconds since the worker's last heartbeat. `None` before the first heartbeat, and while
+    /// the worker waits for another worker that is unresponsive.
+    pub heartbeat_age_ms: Option<u64>,
+    /// The panic message, if the worker has panicked.
+    pub panic: Option<String>,
+    /// The thread's CPU time in milliseconds, or `None` if procfs does not list the thread.
+    pub cpu_ms: Option<u64>,
+    /// The CPU on which the thread last ran, or `None` if procfs does not list the thread.
+    #[serde(rename = "processor")]
+    pub cpu: Option<u64>,
+    /// The recent CPU usage in percent of one core, or `None` without an earlier sample.
+    pub load: Option<u64>,
+    /// The recent mean of packets received per iteration, or `None` without an earlier sample.
+    #[serde(rename = "packets_per_turn")]
+    pub packets_per_iteration: Option<u64>,
+    /// Iterations of the polling loop. Each iteration visits every queue.
+    #[serde(rename = "turns")]
+    pub iterations: u64,
+    /// The number of times that the worker slept because it was idle.
+    #[serde(rename = "waits")]
+    pub sleeps: u64,
+    /// Packets received, from all interfaces.
+    pub rx_packets: u64,
+    /// Packets sent, on all interfaces.
+    pub tx_packets: u64,
+    /// Packets handed to other workers for transmission.
+    pub handed_over: u64,
+    /// Packets that other workers handed to this worker for transmission.
+    pub taken_over: u64,
+    /// The number of frames in the worker's UMEM.
+    pub frames: u64,
+    /// The number of UMEM frames in the free pool.
+    pub free_frames: u64,
+    /// The number of UMEM frames that are in fill rings or are being transmitted.
+    pub ring_frames: u64,
+    /// Partial transport checksums that the worker completed.
+    pub checksums_finished: u64,
+    /// Packets that missed the worker's flow cache.
+    #[serde(rename = "staged")]
+    pub cache_misses: u64,
+    /// The number of times that a fill ring was not fully refilled because no frame was free.
+    pub short_fills: u64,
+    /// ICMP errors generated.
+    pub icmp_errors: u64,
+    /// ICMP errors that were not sent, because of the rate limit or because the packet must not
+    /// trigger one.
+    pub icmp_errors_withheld: u64,
+}
+
+/// Whether a worker thread is running and responsive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WorkerState {
+    /// The worker's heartbeat is recent.
+    #[serde(rename = "alive")]
+    Alive,
+    /// The worker's heartbeat has stopped.
+    #[serde(rename = "silent")]
+    Unresponsive,
+    /// The worker has panicked.
+    #[serde(rename = "ended")]
+    Exited,
+    /// A state that this version does not know.
+    #[default]
+    #[serde(rename = "unknown", other)]
+    Unknown,
+}
+
+impl fmt::Display for WorkerState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Alive => "alive",
+            Self::Unresponsive => "silent",
+            Self::Exited => "ended",
+            Self::Unknown => "unknown",
+        })
+    }
+}
+
+/// Packet counts by verdict of the XDP and tc programs. All but the first three count drops.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BpfVerdicts {
+    /// Redirected to a worker.
+    pub redirected: u64,
+    /// Passed to the kernel, because they are not overlay traffic.
+    pub passed: u64,
+    /// Passed to the kernel, because no worker was running.
+    pub stale: u64,
+    /// No worker was running, and the agent is configured to fail closed.
+    pub closed: u64,
+    /// A pod used a spoofed source MAC or IP address.
+    pub spoofed: u64,
+    /// The node that sent a VXLAN packet does not own the inner source address.
+    pub unknown_vtep: u64,
+    /// A pod sent a packet to a node's VXLAN port.
+    pub tunnel_from_pod: u64,
+    /// The packet needed the kernel fallback, but its network has none.
+    #[serde(rename = "no_slow_path")]
+    pub no_kernel_fallback: u64,
+    /// A pod sent a multicast or broadcast packet that is not neighbour discovery.
+    pub multicast: u64,
+    /// The frame had a VLAN tag.
+    pub vlan_tagged: u64,
+    /// A VXLAN packet's payload was not IP, or had a truncated header.
+    pub malformed: u64,
+    /// A VXLAN packet's outer destination MAC was not the underlay interface's.
+    pub foreign_mac: u64,
+    /// A worker sent the packet to an interface that had been removed.
+    pub port_gone: u64,
+    /// A network policy isolates the pod, but no nftables rule evaluated the packet.
+    pub no_policy_rules: u64,
+}
+
+impl BpfVerdicts {
+    /// Returns the sum of the drop counters.
+    pub const fn dropped(&self) -> u64 {
+        self.closed
+            + self.spoofed
+            + self.unknown_vtep
+            + self.tunnel_from_pod
+            + self.no_kernel_fallback
+            + self.multicast
+            + self.vlan_tagged
+            + self.malformed
+            + self.foreign_mac
+            + self.port_gone
+            + self.no_policy_rules
+    }
+}
+
+/// The packets of a recent interval, by datapath.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecentTraffic {
+    /// The length of the interval, in seconds.
+    pub seconds: u64,
+    /// Packets that the eBPF fast path forwarded.
+    #[serde(rename = "hooks")]
+    pub fast_path: u64,
+    /// Packets that were redirected to workers.
+    pub workers: u64,
+    /// Packets that were passed to the kernel because no worker was running.
+    pub kernel: u64,
+    /// Dropped packets by reason, excluding those that network policies denied.
+    pub drops: BTreeMap<String, u64>,
+}
+
+/// The number of Services that a node load-balances.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceCounts {
+    /// The number of Services.
+    pub count: usize,
+    /// The number of Services that have a port without endpoints.
+    pub without_endpoints: usize,
+}
+
+/// The routes, VXLAN devices and nftables rules with which the kernel forwards pod traffic.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KernelFallback {
+    /// The names of the VXLAN devices, joined into one string. `None` if there is no device.
+    pub device: Option<String>,
+    /// Whether the agent adopted an existing VXLAN device.
+    pub adopted: bool,
+    /// Descriptions of the current problems.
+    pub problems: Vec<String>,
+    /// Informational messages that need no action.
+    pub notes: Vec<String>,
+    /// The number of kernel objects that the agent has added or restored since its first complete
+    /// sync.
+    pub added: u64,
+}
+
+/// A node's DNS server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DnsServer {
+    /// The addresses and ports on which the server listens.
+    pub listening: Vec<String>,
+    /// The addresses and ports of the default upstream servers.
+    pub upstreams: Vec<String>,
+    /// The number of queries by outcome, such as `cluster` or `forwarded`.
+    #[serde(rename = "questions")]
+    pub queries: BTreeMap<String, u64>,
+}
+
+/// The addresses of `LoadBalancer` Services.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LoadBalancer {
+    /// The number of Services that have a load-balancer IP.
+    pub services: usize,
+    /// The IPs that this node announces with ARP and NDP.
+    #[serde(rename = "answers_for")]
+    pub announced: Vec<IpAddr>,
+}

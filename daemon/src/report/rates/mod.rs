@@ -1,0 +1,335 @@
+//! Computes traffic rates from two snapshots of an agent's counters, for `viaduct top` and the
+//! status page.
+
+#[cfg(test)]
+mod tests;
+mod text;
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+use serde_json::{Value, from_value};
+use viaduct_api::drops::{DropVerdict, Drops};
+use viaduct_api::nodes::{Nodes, RemoteNode};
+use viaduct_api::ports::{Port, PortState, Ports, TrafficCounters};
+use viaduct_api::request::Request;
+use viaduct_api::status::{Status, Worker, WorkerState};
+use viaduct_process::escape;
+
+/// An agent's replies to the commands `status`, `ports`, `drops` and `nodes` at one point in time.
+pub struct AgentSnapshot {
+    at: Instant,
+    /// The reply to `status`.
+    pub status: Status,
+    ports: Ports,
+    drops: Drops,
+    /// The reply to `nodes`.
+    pub nodes: Nodes,
+}
+
+impl AgentSnapshot {
+    /// Takes a snapshot by sending each request through `exchange`.
+    ///
+    /// # Errors
+    /// Fails if a request fails, or if its reply cannot be decoded.
+    pub fn take(exchange: impl Fn(&Request) -> anyhow::Result<Value>) -> anyhow::Result<Self> {
+        Ok(Self::new(
+            from_value(exchange(&Request::Status)?)?,
+            from_value(exchange(&Request::Ports)?)?,
+            from_value(exchange(&Request::Drops)?)?,
+            from_value(exchange(&Request::Nodes)?)?,
+        ))
+    }
+
+    /// Creates a snapshot from replies that have just been received.
+    pub fn new(status: Status, ports: Ports, drops: Drops, nodes: Nodes) -> Self {
+        Self {
+            at: Instant::now(),
+            status,
+            ports,
+            drops,
+            nodes,
+        }
+    }
+
+    /// Returns the time since the snapshot was taken.
+    pub fn age(&self) -> Duration {
+        self.at.elapsed()
+    }
+}
+
+/// The traffic rate in one direction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct DirectionRate {
+    /// Packets per second.
+    pub packets: u64,
+    /// Bits per second.
+    pub bits: u64,
+}
+
+impl DirectionRate {
+    const fn new(packets: u64, bytes: u64) -> Self {
+        let bits = 8 * bytes;
+        Self { packets, bits }
+    }
+}
+
+/// The traffic rates of a port, or between this node and another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct TrafficRates {
+    /// The rate of traffic received from the pod or remote node. For the underlay interface, this
+    /// is the traffic from all nodes.
+    pub from: DirectionRate,
+    /// The rate of traffic sent to the pod or remote node. For the underlay interface, this is the
+    /// traffic to all nodes.
+    pub to: DirectionRate,
+    /// Dropped packets per second. For an interface, this counts the dropped packets that arrived
+    /// on it. For a remote node, it counts drops in both directions.
+    pub drops: u64,
+}
+
+/// A local pod's state and traffic rates.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct PodRates {
+    /// The pod's Kubernetes name, or else its port's name.
+    pub name: String,
+    /// The name of the pod's interface on the host.
+    pub interface: String,
+    /// The state of the pod's interface.
+    pub state: PortState,
+    /// The pod's rates.
+    #[serde(flatten)]
+    pub traffic: TrafficRates,
+}
+
+/// A worker's state and load.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct WorkerRates {
+    /// The worker's state.
+    pub state: WorkerState,
+    /// The worker's CPU usage, in percent of one core.
+    pub load: u64,
+    /// Received packets per second.
+    pub packets: u64,
+}
+
+/// The rate and total of drops for one reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct DropRate {
+    /// The drop reason, as `viaduct drops` names it.
+    pub reason: String,
+    /// A one-sentence description of the reason.
+    pub meaning: String,
+    /// Dropped packets per second.
+    pub rate: u64,
+    /// The total number of dropped packets.
+    pub packets: u64,
+    /// The pod or interface that had the most drops for this drop reason between the two snapshots.
+    /// If several are tied, the one with the highest total drop count is chosen.
+    pub most_at: String,
+}
+
+/// A remote node's health and traffic rates.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct PeerRates {
+    /// The node's name, or else its address.
+    pub name: String,
+    /// The node's underlay address.
+    pub address: String,
+    /// Why the node is unhealthy or unreachable, if it is.
+    pub problem: Option<String>,
+    /// The traffic rates, or `None` if flow monitoring is off.
+    #[serde(flatten)]
+    pub traffic: Option<TrafficRates>,
+}
+
+/// A node's health and traffic rates over one interval.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct NodeRates {
+    /// This node's name.
+    pub node: String,
+    /// The agent's version.
+    pub version: String,
+    /// Whether the node is ready.
+    pub ready: bool,
+    /// The node's problems, starting with those that make it not ready.
+    pub problems: Vec<String>,
+    /// The rates on the underlay interface.
+    pub underlay: TrafficRates,
+    /// The load of each worker.
+    pub workers: Vec<WorkerRates>,
+    /// The rates of each local pod.
+    pub pods: Vec<PodRates>,
+    /// The drops by reason, highest rate first.
+    pub drops: Vec<DropRate>,
+    /// The number of known remote nodes.
+    pub peers: usize,
+    /// The number of other nodes that have a problem.
+    pub bad_peers: usize,
+    /// The remote nodes. In a large cluster the list is truncated. Nodes with problems come first,
+    /// followed by the nodes with the most total traffic.
+    pub nodes: Vec<PeerRates>,
+}
+
+/// The time between two snapshots, which is used to convert counter increases to rates.
+#[derive(Clone, Copy)]
+struct RateInterval {
+    ms: u64,
+}
+
+impl RateInterval {
+    /// Returns a counter's increase per second, rounded up. Returns 0 if the counter has decreased,
+    /// as after a reset.
+    fn rate(self, before: u64, now: u64) -> u64 {
+        let more = now.saturating_sub(before);
+        more.saturating_mul(1000).div_ceil(self.ms)
+    }
+
+    /// Returns an interface's rates on the fast path and in the workers together.
+    fn traffic(self, before: &Port, now: &Port) -> TrafficRates {
+        let rate = |counter: fn(&TrafficCounters) -> u64| {
+            let sum = |port: &Port| counter(&port.workers) + counter(&port.fast_path.forwarded);
+            self.rate(sum(before), sum(now))
+        };
+        let drops = |port: &Port| port.drops + port.kernel_drops.unwrap_or(0);
+        TrafficRates {
+            from: DirectionRate::new(rate(|it| it.rx_packets), rate(|it| it.rx_bytes)),
+            to: DirectionRate::new(rate(|it| it.tx_packets), rate(|it| it.tx_bytes)),
+            drops: self.rate(drops(before), drops(now)),
+        }
+    }
+}
+
+impl NodeRates {
+    /// Computes the rates between two snapshots.
+    pub fn between(before: &AgentSnapshot, now: &AgentSnapshot) -> Self {
+        let time = now.at.saturating_duration_since(before.at);
+        let span = RateInterval {
+            ms: u64::try_from(time.max(Duration::from_millis(1)).as_millis()).unwrap_or(u64::MAX),
+        };
+        let status = &now.status;
+        let problems = status.problems.iter();
+        let (underlay, pods) = ports(span, &before.ports, &now.ports);
+        Self {
+            node: escape::line(&status.node),
+            version: escape::line(&status.version),
+            ready: status.ready,
+            problems: problems.map(|it| escape::line(&it.text)).collect(),
+            underlay,
+            workers: workers(span, &before.status.workers, &status.workers),
+            pods,
+            drops: drops(span, &before.drops, &now.drops),
+            peers: now.nodes.known,
+            bad_peers: now.nodes.known.saturating_sub(now.nodes.healthy),
+            nodes: now.nodes.nodes.iter().map(peer).collect(),
+        }
+    }
+}
+
+/// Computes the rates of the underlay and of each pod. A new interface has zero rates.
+fn ports(span: RateInterval, before: &Ports, now: &Ports) -> (TrafficRates, Vec<PodRates>) {
+    // Match by name too, because another pod may have reused the ID.
+    let earlier = before.ports.iter().map(|it| ((it.id, &it.name), it));
+    let earlier: HashMap<_, _> = earlier.collect();
+    let mut underlay = TrafficRates::default();
+    let mut pods = Vec::new();
+    for port in &now.ports {
+        let before = earlier.get(&(port.id, &port.name)).copied();
+        let traffic = span.traffic(before.unwrap_or(port), port);
+        if port.is_underlay() {
+            underlay = traffic;
+        } else if port.is_pod() {
+            pods.push(PodRates {
+                name: escape::line(port.pod.as_deref().unwrap_or(&port.name)),
+                interface: escape::line(port.interface.as_deref().unwrap_or_default()),
+                state: port.state,
+                traffic,
+            });
+        }
+    }
+    (underlay, pods)
+}
+
+/// Returns a remote node's rates, which the agent has already computed.
+fn peer(node: &RemoteNode) -> PeerRates {
+    let address = node.address.map_or_else(String::new, |it| it.to_string());
+    PeerRates {
+        name: escape::line(node.node.as_deref().unwrap_or(&address)),
+        address,
+        problem: node.problem.as_deref().map(escape::line),
+        traffic: node.traffic.map(|it| TrafficRates {
+            from: DirectionRate::new(it.rate.rx_packets, it.rate.rx_bytes),
+            to: DirectionRate::new(it.rate.tx_packets, it.rate.tx_bytes),
+            drops: it.rate.drops,
+        }),
+    }
+}
+
+fn workers(span: RateInterval, before: &[Worker], now: &[Worker]) -> Vec<WorkerRates> {
+    let all = now.iter().enumerate().map(|(index, now)| {
+        let before = before.get(index).unwrap_or(now);
+        let cpu_ms = span.rate(before.cpu_ms.unwrap_or(0), now.cpu_ms.unwrap_or(0));
+        WorkerRates {
+            state: now.state,
+            // Convert milliseconds per second to percent.
+            load: cpu_ms.div_ceil(10),
+            packets: span.rate(before.rx_packets, now.rx_packets),
+        }
+    });
+    all.collect()
+}
+
+/// The drop counters of one reason.
+#[derive(Default)]
+struct DropTotals {
+    meaning: String,
+    /// Packets by port.
+    ports: BTreeMap<String, u64>,
+}
+
+impl DropTotals {
+    fn packets(&self) -> u64 {
+        self.ports.values().sum()
+    }
+}
+
+fn dropped(reply: &Drops) -> BTreeMap<String, DropTotals> {
+    let mut all = BTreeMap::<_, DropTotals>::new();
+    for row in &reply.drops {
+        let reason = escape::line(&row.reason);
+        let reason = match row.verdict {
+            DropVerdict::Policy => format!("policy ({reason})"),
+            verdict if verdict.is_datapath_drop() => reason,
+            _ => continue,
+        };
+        let totals = all.entry(reason).or_default();
+        totals.meaning = escape::line(&row.meaning);
+        let name = escape::line(row.pod.as_deref().unwrap_or(&row.port));
+        *totals.ports.entry(name).or_default() += row.packets;
+    }
+    all
+}
+
+fn drops(span: RateInterval, before: &Drops, now: &Drops) -> Vec<DropRate> {
+    let before = dropped(before);
+    let all = dropped(now).into_iter().map(|(reason, it)| {
+        let packets = it.packets();
+        let earlier = before.get(&reason);
+        let new = |(port, packets): &(String, u64)| {
+            let before = earlier.and_then(|it| it.ports.get(port));
+            let before = before.copied().unwrap_or(0);
+            (packets.saturating_sub(before), *packets)
+        };
+        DropRate {
+            meaning: it.meaning,
+            rate: span.rate(earlier.map_or(0, DropTotals::packets), packets),
+            packets,
+            most_at: it.ports.into_iter().max_by_key(new).unwrap_or_default().0,
+            reason,
+        }
+    });
+    let mut all: Vec<_> = all.collect();
+    all.sort_by_key(|it| std::cmp::Reverse((it.rate, it.packets)));
+    all
+}
