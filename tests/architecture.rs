@@ -23,7 +23,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("ingress", "api config kubernetes model process"),
     (
         "agent",
-        "gossip netlink nftables policy services fib encap mounts",
+        "config gossip netlink nftables policy services fib encap mounts",
     ),
     ("dns", "kubernetes model fib"),
     ("kubernetes", "model fib"),

@@ -1,5 +1,6 @@
 //! Pods and routes that a CLI command adds to a running agent. They have the same keys as the
-//! `[[pods]]` and `[[routes]]` tables, and are validated like the configuration file.
+//! `[[pods]]` and `[[routes]]` tables, and are validated like the configuration file. CNI adds a
+//! typed [`Endpoint`] instead, which passes the same checks.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,12 +9,13 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use crate::model::Config;
+use crate::model::{Config, Endpoint, Hook, RateConfig};
 use crate::raw::{self, List, Number, Text};
 use crate::source::{ErrorCollector, SourceFile};
 use crate::validate;
 
-/// An unvalidated pod, with the keys of a `[[pods]]` table.
+/// An unvalidated pod as a command sends it and the checkpoint stores it, with the keys of a
+/// `[[pods]]` table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[allow(
@@ -104,6 +106,33 @@ fn spanned_list(values: Option<&Vec<String>>) -> Option<List<String>> {
 }
 
 impl PodEntry {
+    /// Converts an endpoint to its stored form. `network` is the name of the endpoint's network, or
+    /// `None` if the network is unknown.
+    pub fn from_endpoint(endpoint: &Endpoint, network: Option<&str>) -> Self {
+        let number = |bits: u64| i64::try_from(bits).unwrap_or(i64::MAX);
+        let rate = |limit: RateConfig| number(limit.bits_per_second);
+        let burst = |limit: RateConfig| limit.custom_burst().map(number);
+        let identity = endpoint.identity.as_ref();
+        Self {
+            name: Some(endpoint.name.clone()),
+            interface: Some(endpoint.interface.clone()),
+            network: network.map(str::to_owned),
+            addresses: Some(endpoint.addresses.iter().map(ToString::to_string).collect()),
+            mac: endpoint.mac.map(|mac| mac.to_string()),
+            moved: endpoint.moved,
+            egress_rate: endpoint.egress.map(rate),
+            egress_burst: endpoint.egress.and_then(burst),
+            ingress_rate: endpoint.ingress.map(rate),
+            ingress_burst: endpoint.ingress.and_then(burst),
+            attach: endpoint.attach.map(|hook| match hook {
+                Hook::Tc => "tc".to_owned(),
+                Hook::Xdp => "xsk".to_owned(),
+            }),
+            namespace: identity.map(|it| it.namespace.clone()),
+            labels: identity.map(|it| it.labels.clone()),
+        }
+    }
+
     fn to_raw(&self) -> raw::Pod {
         raw::Pod {
             name: spanned_text(self.name.as_ref()),
@@ -161,11 +190,26 @@ impl Config {
         }
         Ok(())
     }
+
+    /// Validates a pod's endpoint against this configuration, and appends it. The checks and
+    /// messages are those of [`add`](Self::add).
+    ///
+    /// # Errors
+    /// Returns all validation errors of the endpoint, and leaves the configuration unchanged.
+    pub fn add_endpoint(&mut self, endpoint: Endpoint) -> Result<(), EntryError> {
+        let source = SourceFile::new(Path::new(""), b"");
+        let mut problems = ErrorCollector::for_command(&source, &self.file);
+        validate::added_endpoint(&endpoint, self, &mut problems);
+        problems.into_messages().map_err(EntryError)?;
+        self.pods.push(endpoint);
+        Ok(())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Mac, PodIdentityConfig};
 
     fn config() -> Config {
         let text = "[node]\nname = 'node-a'\n[underlay]\ninterface = 'eth0'\n[workers]\nmax_ports = 3\n\
@@ -191,6 +235,53 @@ mod tests {
             vtep_mac: Some(mac.to_owned()),
             ..RouteEntry::default()
         })
+    }
+
+    fn identity(namespace: &str, app: &str) -> PodIdentityConfig {
+        PodIdentityConfig {
+            namespace: namespace.to_owned(),
+            labels: BTreeMap::from([("app".to_owned(), app.to_owned())]),
+        }
+    }
+
+    #[test]
+    fn an_endpoint_and_its_stored_form_validate_alike() {
+        let addresses = |all: &[&str]| all.iter().map(|it| it.parse().expect("an IP")).collect();
+        let valid = Endpoint {
+            name: "shop/api".to_owned(),
+            interface: "veth-api".to_owned(),
+            addresses: addresses(&["10.244.1.3"]),
+            mac: Some(Mac([2, 0, 0, 0, 0, 1])),
+            egress: Some(RateConfig::new(10_000_000, None)),
+            ingress: Some(RateConfig::new(10_000_000, Some(1_000_000))),
+            identity: Some(identity("shop", "api")),
+            ..Endpoint::default()
+        };
+        let invalid = Endpoint {
+            name: "veth-web".to_owned(),
+            interface: "eth0".to_owned(),
+            addresses: addresses(&["10.244.1.2", "10.244.1.0", "10.9.0.1", "224.0.0.1"]),
+            mac: Some(Mac([1, 0, 0, 0, 0, 1])),
+            egress: Some(RateConfig::new(1, None)),
+            ingress: Some(RateConfig::new(1, Some(1))),
+            attach: Some(Hook::Tc),
+            identity: Some(identity("Shop", "-api")),
+            ..Endpoint::default()
+        };
+        let not_moved = Endpoint {
+            moved: true,
+            ..valid.clone()
+        };
+        let empty = Endpoint::default();
+        for (endpoint, errors) in [(valid, 0), (invalid, 13), (not_moved, 1), (empty, 3)] {
+            let stored = ConfigEntry::Port(PodEntry::from_endpoint(&endpoint, Some("default")));
+            let (mut typed, mut parsed) = (config(), config());
+            let result = typed.add_endpoint(endpoint);
+            assert_eq!(result, parsed.add(&stored));
+            assert_eq!(typed, parsed);
+            let messages = result.err().map(|it| it.0).unwrap_or_default();
+            assert_eq!(messages.len(), errors, "{messages:?}");
+        }
     }
 
     #[test]

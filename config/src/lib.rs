@@ -2,7 +2,7 @@
 //!
 //! Start at [`Config::load`]. It returns a validated [`Config`] with defaults filled in, or all
 //! errors at once as `file:line:column: message`. The crate does not inspect the host. Callers
-//! check whether an interface exists, and cite fields such as [`PodConfig::line`] in their errors.
+//! check whether an interface exists, and cite fields such as [`Endpoint::line`] in their errors.
 //!
 //! `raw` is the file as written, with a span for each value. `validate` turns it into the types in
 //! `model`. `source` converts spans to lines and columns, and `hint` rewrites the parser's
@@ -31,11 +31,10 @@ pub use mac::{Mac, ParseMacError, derive_vtep_mac};
 pub use model::{
     BalancingAlgorithm, Config, ContainersConfig, DEFAULT_GOSSIP_PORT, DEFAULT_IPFIX_PORT,
     DEFAULT_METRICS_PORT, DEFAULT_STATUS_PAGE_PORT, DEFAULT_UDP_PORT, DelegationConfig, DnsConfig,
-    DnsStub, FailureDetectionConfig, FlowsConfig, ForwardingMode, GossipConfig, GossipNode,
-    GossipTrust, Hook, HooksConfig, IngressConfig, IpfixConfig, KubernetesConfig,
-    LoadBalancerConfig, MetricsConfig, NetworkConfig, NodeConfig, OnExit, PodConfig,
-    PodIdentityConfig, PollingMode, PoolConfig, RateConfig, RouteConfig, RuntimeConfig,
-    SlowPathConfig, StatusPageConfig, TcAttachMode, UnderlayConfig, UnknownPodPolicy,
-    WorkersConfig, XdpMode,
+    DnsStub, Endpoint, FailureDetectionConfig, FlowsConfig, ForwardingMode, GossipConfig,
+    GossipNode, GossipTrust, Hook, HooksConfig, IngressConfig, IpfixConfig, KubernetesConfig,
+    LoadBalancerConfig, MetricsConfig, NetworkConfig, NodeConfig, OnExit, PodIdentityConfig,
+    PollingMode, PoolConfig, RateConfig, RouteConfig, RuntimeConfig, SlowPathConfig,
+    StatusPageConfig, TcAttachMode, UnderlayConfig, UnknownPodPolicy, WorkersConfig, XdpMode,
 };
 pub use validate::is_node_name;

@@ -10,11 +10,11 @@ use viaduct_agent::sources::{
     StaticEntries, StaticRoute, merge,
 };
 use viaduct_agent::{
-    AgentOptions, NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses, UnderlayOptions,
+    AgentOptions, Endpoint, NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses,
+    UnderlayOptions,
 };
 use viaduct_encap::ecn::Dscp;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
-use viaduct_fib::BandwidthLimits;
 use viaduct_gossip::{
     Certificate, CertificateBody, Delegation, NetworkPart, NodeRecord, PrefixClaim, RecordContent,
     RecordVersion,
@@ -169,12 +169,13 @@ impl ValueGenerator<'_> {
     fn port(&mut self, number: u8) -> PortOptions {
         let name = format!("pod-{}", number.min(self.below(8)));
         PortOptions {
-            interface: format!("veth-{}", self.below(8)),
-            name,
-            network: usize::from(self.below(3)),
-            addresses: vec![IpAddr::from([10, 244, self.below(4), self.byte()])],
-            mac: None,
-            limits: BandwidthLimits::default(),
+            endpoint: Endpoint {
+                interface: format!("veth-{}", self.below(8)),
+                name,
+                network: usize::from(self.below(3)),
+                addresses: vec![IpAddr::from([10, 244, self.below(4), self.byte()])],
+                ..Endpoint::default()
+            },
             sockets: true,
             container: false,
             host_ports: Vec::new(),

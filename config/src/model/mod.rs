@@ -1,9 +1,9 @@
 //! The validated configuration, with defaults filled in and network names resolved to indices.
 
 mod cluster;
+mod endpoint;
 mod gossip;
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use crate::Mac;
 
 pub use self::cluster::*;
+pub use self::endpoint::*;
 pub use self::gossip::*;
 
 /// The default VXLAN UDP port. Linux and flannel use this port, which predates the standard port
@@ -78,7 +79,7 @@ pub struct Config {
     pub networks: Vec<NetworkConfig>,
     /// The statically configured pods. There are at most [`WorkersConfig::max_ports`] of them, and
     /// their names and interfaces are unique.
-    pub pods: Vec<PodConfig>,
+    pub pods: Vec<Endpoint>,
     /// The static routes. Each prefix is unique within its network.
     pub routes: Vec<RouteConfig>,
     /// The parts of this node's pod prefixes that are delegated to other nodes. Each delegated
@@ -423,59 +424,6 @@ pub struct NetworkConfig {
     pub cluster_prefixes: Vec<IpNet>,
     /// The line number of the `name` key, starting at 1.
     pub line: usize,
-}
-
-/// A pod's bandwidth limit in one direction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RateConfig {
-    /// The rate in bits per second, at least 1,000.
-    pub bits_per_second: u64,
-    /// The burst size in bits. The default is the amount of data sent in 50 ms at the configured
-    /// rate, but no less than eight 1,514-byte frames.
-    pub burst_bits: u64,
-}
-
-/// A pod on this node, defined by a `[[pods]]` table or added by a CLI command.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PodConfig {
-    /// The pod's unique name: 1 to 253 bytes without white space. Defaults to the interface name.
-    pub name: String,
-    /// The name of the host end of the pod's veth pair. The name is unique among the pods, and is 1
-    /// to 15 bytes long.
-    pub interface: String,
-    /// Index into [`Config::networks`].
-    pub network: usize,
-    /// The pod's IP addresses. There is at least one, and no other pod in the network has the same
-    /// address. The addresses lie inside this node's pod prefixes, unless the pod has
-    /// [`moved`](Self::moved) here from another node. In that case they lie elsewhere in the
-    /// cluster prefixes.
-    pub addresses: Vec<IpAddr>,
-    /// Whether the pod moved here from another node and kept its addresses.
-    pub moved: bool,
-    /// The pod's unicast MAC, or `None` to learn it from the veth pair.
-    pub mac: Option<Mac>,
-    /// The limit on traffic from the pod, or `None` if unlimited.
-    pub egress: Option<RateConfig>,
-    /// The limit on traffic to the pod, or `None` if unlimited.
-    pub ingress: Option<RateConfig>,
-    /// Where the eBPF program attaches to the pod's interface, at XDP or at tc. If `None`,
-    /// [`HooksConfig::pods`] applies. A pod with a rate limit always uses [`Hook::Xdp`].
-    pub attach: Option<Hook>,
-    /// The pod's namespace and labels, by which network policies select the pod. If `None`, the
-    /// namespace and labels come from the Kubernetes Pod object, if one exists.
-    pub identity: Option<PodIdentityConfig>,
-    /// The line number of the `interface` key in the configuration file, starting at 1. It is 0 for
-    /// a pod that a CLI command added.
-    pub line: usize,
-}
-
-/// The namespace and labels by which network policies select a pod when there is no API server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PodIdentityConfig {
-    /// The pod's namespace. Defaults to `default`.
-    pub namespace: String,
-    /// The pod's labels. They are small enough to fit in one gossip datagram.
-    pub labels: BTreeMap<String, String>,
 }
 
 /// A static route to pods on another node.

@@ -6,7 +6,7 @@ use std::ops::Range;
 use toml::Spanned;
 
 use crate::model::{KubernetesConfig, PodIdentityConfig};
-use crate::raw::Pod;
+use crate::raw::Text;
 use crate::source::ErrorCollector;
 
 /// The maximum total size of a pod's labels in bytes, including a length byte for each key and
@@ -15,12 +15,11 @@ const MAX_LABEL_BYTES: usize = 700;
 
 /// Validates a pod's namespace and labels. Returns `None` if the pod's configuration sets neither.
 pub(super) fn identity(
-    raw: &Pod,
+    namespace: Option<&Text>,
+    labels: Option<&Spanned<BTreeMap<String, String>>>,
     kubernetes: Option<&KubernetesConfig>,
     problems: &mut ErrorCollector<'_>,
 ) -> Option<PodIdentityConfig> {
-    let namespace = raw.namespace.as_ref();
-    let labels = raw.labels.as_ref();
     let at = namespace.map(Spanned::span).or(labels.map(Spanned::span))?;
     if matches!(kubernetes, Some(KubernetesConfig::Servers { .. })) {
         let message =

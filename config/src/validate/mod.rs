@@ -28,7 +28,7 @@ use std::path::Path;
 use networks::CheckedNetwork;
 use toml::Spanned;
 
-use crate::model::{Config, PodConfig, RouteConfig};
+use crate::model::{Config, Endpoint, RouteConfig};
 use crate::raw::{Pod, Root, Route};
 use crate::source::ErrorCollector;
 
@@ -143,8 +143,13 @@ pub(crate) fn added_pod(
     raw: &Spanned<Pod>,
     existing: &Config,
     problems: &mut ErrorCollector<'_>,
-) -> PodConfig {
+) -> Endpoint {
     pods::validate_added(raw, existing, &checked_networks(existing), problems)
+}
+
+/// Validates a typed endpoint against the configuration `existing`, by the rules of [`added_pod`].
+pub(crate) fn added_endpoint(pod: &Endpoint, existing: &Config, problems: &mut ErrorCollector<'_>) {
+    pods::check_endpoint(pod, existing, &checked_networks(existing), problems);
 }
 
 /// Validates a route that a CLI command adds to the configuration `existing`. The result is valid

@@ -1,8 +1,8 @@
-//! Validates the `[[pods]]` tables.
+//! Validates the `[[pods]]` tables, and the pods that commands and CNI add.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
 use ipnet::IpNet;
 use toml::Spanned;
@@ -12,13 +12,16 @@ use super::identity::identity;
 use super::networks::{CheckedNetwork, PodPrefix, resolve};
 use super::prefix::{PrefixTable, special_use};
 use super::values::{
-    UniqueValues, check_interface_name, check_name, choice, mac, number, required, required_list,
+    UniqueValues, check_interface_name, check_name, check_unicast, choice, mac, number,
+    report_empty, required, required_list,
 };
 use crate::model::{
-    Config, Hook, HooksConfig, KubernetesConfig, PodConfig, RateConfig, UnderlayConfig,
+    Config, Endpoint, Hook, HooksConfig, KubernetesConfig, RateConfig, UnderlayConfig,
 };
 use crate::raw::{Number, Pod};
 use crate::source::{ErrorCollector, ValueOrigin};
+
+const ADDRESSES_EXAMPLE: &str = "addresses = [\"10.244.1.2\"]";
 
 /// The node-wide settings that pods are validated against.
 #[derive(Clone, Copy)]
@@ -26,6 +29,16 @@ pub(super) struct NodeSettings<'a> {
     pub(super) underlay: &'a UnderlayConfig,
     pub(super) hooks: &'a HooksConfig,
     pub(super) kubernetes: Option<&'a KubernetesConfig>,
+}
+
+impl<'a> NodeSettings<'a> {
+    fn of(config: &'a Config) -> Self {
+        Self {
+            underlay: &config.underlay,
+            hooks: &config.hooks,
+            kubernetes: config.kubernetes.as_ref(),
+        }
+    }
 }
 
 /// Maps a network index and a pod address to the configuration line or CLI command that assigned
@@ -46,14 +59,85 @@ pub(super) fn validate_added(
     config: &Config,
     networks: &[CheckedNetwork],
     problems: &mut ErrorCollector<'_>,
-) -> PodConfig {
+) -> Endpoint {
+    let mut seen = existing_pods(config, &raw.span(), problems);
+    pod(raw, networks, NodeSettings::of(config), &mut seen, problems)
+}
+
+/// Validates a typed endpoint against the pods already in `config`. It runs the checks of [`pod`]
+/// in the same order, so both report the same messages.
+pub(super) fn check_endpoint(
+    endpoint: &Endpoint,
+    config: &Config,
+    networks: &[CheckedNetwork],
+    problems: &mut ErrorCollector<'_>,
+) {
+    // The endpoint has no position in a file.
+    let at = 0..0;
+    let host = NodeSettings::of(config);
+    let mut seen = existing_pods(config, &at, problems);
+    let interface = (endpoint.interface.as_str(), at.clone());
+    let name = (endpoint.name.as_str(), at.clone());
+    check_names(Some(&interface), Some(&name), host, &mut seen, problems);
+    let index = endpoint.network;
+    let network = networks.get(index).map(|checked| (index, checked));
+    if network.is_none() {
+        problems.report(&at, format!("there is no network number {index}"));
+    }
+    if endpoint.addresses.is_empty() {
+        report_empty(&at, ADDRESSES_EXAMPLE, problems);
+    }
+    for &address in &endpoint.addresses {
+        check_address(
+            address,
+            &at,
+            endpoint.moved,
+            network,
+            &mut seen.owners,
+            problems,
+        );
+    }
+    if endpoint.attach == Some(Hook::Tc) {
+        let limited = endpoint.egress.is_some() || endpoint.ingress.is_some();
+        check_tc(limited, &at, host, problems);
+    }
+    if let Some(mac) = endpoint.mac {
+        check_unicast(mac, &at, problems);
+    }
+    let spanned = |bits: u64| Spanned::new(at.clone(), i64::try_from(bits).unwrap_or(i64::MAX));
+    for (limit, rate_key, burst_key) in [
+        (endpoint.egress, "egress_rate", "egress_burst"),
+        (endpoint.ingress, "ingress_rate", "ingress_burst"),
+    ] {
+        let bits = limit.map(|it| spanned(it.bits_per_second));
+        let burst = limit.map(|it| spanned(it.burst_bits));
+        rate(
+            (bits.as_ref(), rate_key),
+            (burst.as_ref(), burst_key),
+            problems,
+        );
+    }
+    if let Some(given) = &endpoint.identity {
+        let namespace = Spanned::new(at.clone(), given.namespace.clone());
+        let labels = Spanned::new(at.clone(), given.labels.clone());
+        identity(Some(&namespace), Some(&labels), host.kubernetes, problems);
+    }
+}
+
+/// Collects the names, interfaces and addresses of the pods in `config`. Reports an error at `at`
+/// if there is no room for another pod.
+fn existing_pods<'a>(
+    config: &'a Config,
+    at: &Range<usize>,
+    problems: &mut ErrorCollector<'_>,
+) -> SeenPods<'a> {
     let max_pods = config.workers.max_ports;
     if config.pods.len() >= max_pods {
         let message = format!(
             "the workers.max_ports limit of {max_pods} pods is reached; raise max_ports, or \
              remove a pod"
         );
-        problems.report(&raw.span(), message);
+        problems.report(at, message);
     }
     let mut seen = SeenPods::default();
     for pod in &config.pods {
@@ -63,12 +147,7 @@ pub(super) fn validate_added(
         let addresses = pod.addresses.iter().map(|a| ((pod.network, *a), origin));
         seen.owners.extend(addresses);
     }
-    let host = NodeSettings {
-        underlay: &config.underlay,
-        hooks: &config.hooks,
-        kubernetes: config.kubernetes.as_ref(),
-    };
-    self::pod(raw, networks, host, &mut seen, problems)
+    seen
 }
 
 pub(super) fn pods(
@@ -77,7 +156,7 @@ pub(super) fn pods(
     host: NodeSettings<'_>,
     max_ports: usize,
     problems: &mut ErrorCollector<'_>,
-) -> Vec<PodConfig> {
+) -> Vec<Endpoint> {
     if let Some(first_too_many) = raw.get(max_ports) {
         let message = format!(
             "{} pods where workers.max_ports allows {max_ports}; raise max_ports, or remove pods from here on",
@@ -97,7 +176,7 @@ fn pod<'a>(
     host: NodeSettings<'_>,
     seen: &mut SeenPods<'a>,
     problems: &mut ErrorCollector<'_>,
-) -> PodConfig {
+) -> Endpoint {
     let at = entry.span();
     let raw = entry.get_ref();
     let device = required(
@@ -106,42 +185,14 @@ fn pod<'a>(
         "interface = \"veth-web\"",
         problems,
     );
-    let mut new_interface = false;
-    if let Some((device, at)) = &device {
-        check_interface_name(device, at, problems);
-        new_interface = seen.interfaces.insert_or_report(
-            *device,
-            &format_args!("interface {device:?}"),
-            at,
-            problems,
-        );
-        if *device == host.underlay.interface {
-            let message = format!(
-                "{device:?} is the underlay's interface; give the host's end of the pod's veth"
-            );
-            problems.report(at, message);
-        }
-    }
-    let own_name = raw
-        .name
-        .as_ref()
-        .map(|text| (text.get_ref().as_str(), text.span()));
-    if let Some((name, at)) = &own_name {
-        check_name(name, at, problems);
-    }
-    let name = own_name.clone().or_else(|| device.clone());
-    // Two unnamed pods on one interface get one error, not a second one for the default name.
-    if let Some((name, at)) = name
-        .as_ref()
-        .filter(|_| own_name.is_some() || new_interface)
-    {
-        seen.names
-            .insert_or_report(*name, &format_args!("pod {name:?}"), at, problems);
-    }
+    let own_name = raw.name.as_ref();
+    let own_name = own_name.map(|text| (text.get_ref().as_str(), text.span()));
+    check_names(device.as_ref(), own_name.as_ref(), host, seen, problems);
+    let name = own_name.or_else(|| device.clone());
     let network = resolve(raw.network.as_ref(), networks, &at, problems);
     let addresses = addresses(raw, &at, network, &mut seen.owners, problems);
     let attach = attach(raw, host, problems);
-    PodConfig {
+    Endpoint {
         name: name.map_or("", |(name, _)| name).to_owned(),
         interface: device.as_ref().map_or("", |(device, _)| device).to_string(),
         network: network.map_or(0, |(index, _)| index),
@@ -159,29 +210,79 @@ fn pod<'a>(
             problems,
         ),
         attach,
-        identity: identity(raw, host.kubernetes, problems),
+        identity: identity(
+            raw.namespace.as_ref(),
+            raw.labels.as_ref(),
+            host.kubernetes,
+            problems,
+        ),
         line: problems.line(&device.map_or(at, |(_, at)| at)),
+    }
+}
+
+/// Validates a pod's interface name and its own name, each with its span. The pod's name defaults
+/// to the interface name.
+fn check_names<'a>(
+    device: Option<&(&'a str, Range<usize>)>,
+    own_name: Option<&(&'a str, Range<usize>)>,
+    host: NodeSettings<'_>,
+    seen: &mut SeenPods<'a>,
+    problems: &mut ErrorCollector<'_>,
+) {
+    let mut new_interface = false;
+    if let Some((device, at)) = device {
+        check_interface_name(device, at, problems);
+        new_interface = seen.interfaces.insert_or_report(
+            *device,
+            &format_args!("interface {device:?}"),
+            at,
+            problems,
+        );
+        if *device == host.underlay.interface {
+            let message = format!(
+                "{device:?} is the underlay's interface; give the host's end of the pod's veth"
+            );
+            problems.report(at, message);
+        }
+    }
+    if let Some((name, at)) = own_name {
+        check_name(name, at, problems);
+    }
+    // Two unnamed pods on one interface get one error, not a second one for the default name.
+    if let Some((name, at)) = own_name.or(device.filter(|_| new_interface)) {
+        seen.names
+            .insert_or_report(*name, &format_args!("pod {name:?}"), at, problems);
     }
 }
 
 /// Validates a pod's `attach` key. Returns `None` if it is omitted.
 fn attach(raw: &Pod, host: NodeSettings<'_>, problems: &mut ErrorCollector<'_>) -> Option<Hook> {
     let configured = choice(raw.attach.as_ref(), "attach", &ATTACH, problems);
-    let (Some(Hook::Tc), Some(text)) = (configured, &raw.attach) else {
-        return configured;
-    };
-    if raw.egress_rate.is_some() || raw.ingress_rate.is_some() {
+    if let (Some(Hook::Tc), Some(text)) = (configured, &raw.attach) {
+        let limited = raw.egress_rate.is_some() || raw.ingress_rate.is_some();
+        check_tc(limited, &text.span(), host, problems);
+    }
+    configured
+}
+
+/// Checks that a pod can attach at tc. `limited` is set if the pod has a bandwidth limit.
+fn check_tc(
+    limited: bool,
+    at: &Range<usize>,
+    host: NodeSettings<'_>,
+    problems: &mut ErrorCollector<'_>,
+) {
+    if limited {
         let message = "a pod with a bandwidth limit needs its own AF_XDP sockets; remove `attach` or the \
              rate";
-        problems.report(&text.span(), message.into());
+        problems.report(at, message.into());
     }
     let xdp = Some(Hook::Xdp);
     if host.hooks.pods == xdp && host.underlay.hook == xdp {
         let message = "neither hooks.pods nor underlay.hook is \"tc\", so the workers have no upcall veths \
              for tc programs; set hooks.pods = \"tc\", and attach = \"xsk\" for the other pods";
-        problems.report(&text.span(), message.into());
+        problems.report(at, message.into());
     }
-    configured
 }
 
 /// Validates a rate limit and its burst size. Each value is paired with the name of its
@@ -191,21 +292,13 @@ fn rate(
     (burst, burst_key): (Option<&Number>, &str),
     problems: &mut ErrorCollector<'_>,
 ) -> Option<RateConfig> {
-    // The maximum rate is 1 Tbit/s. A 16 Gbit burst is the most whose duration at 1 kbit/s fits in
-    // 64 bits.
-    const RATES: RangeInclusive<u64> = 1_000..=1_000_000_000_000;
-    const BURSTS: RangeInclusive<u64> = 12_112..=16_000_000_000;
-    let burst_bits = number(burst, burst_key, &BURSTS, problems);
+    let burst_bits = number(burst, burst_key, &RateConfig::BURSTS, problems);
     if let (None, Some(burst)) = (rate, burst) {
         let message = format!("`{burst_key}` without `{rate_key}` limits nothing; give both");
         problems.report(&burst.span(), message);
     }
-    let bits_per_second = number(rate, rate_key, &RATES, problems)?;
-    let default_burst = (bits_per_second / 20).clamp(8 * *BURSTS.start(), *BURSTS.end());
-    Some(RateConfig {
-        bits_per_second,
-        burst_bits: burst_bits.unwrap_or(default_burst),
-    })
+    let bits_per_second = number(rate, rate_key, &RateConfig::RATES, problems)?;
+    Some(RateConfig::new(bits_per_second, burst_bits))
 }
 
 fn addresses(
@@ -215,12 +308,7 @@ fn addresses(
     owners: &mut AddressOrigins,
     problems: &mut ErrorCollector<'_>,
 ) -> Vec<IpAddr> {
-    let texts = required_list(
-        raw.addresses.as_ref(),
-        at,
-        "addresses = [\"10.244.1.2\"]",
-        problems,
-    );
+    let texts = required_list(raw.addresses.as_ref(), at, ADDRESSES_EXAMPLE, problems);
     let mut addresses = Vec::with_capacity(texts.len());
     for (text, at) in texts {
         let Ok(address) = text.parse::<IpAddr>() else {
@@ -231,43 +319,55 @@ fn addresses(
             continue;
         };
         addresses.push(address);
-        if let Some(kind) = special_use(IpNet::from(address)) {
-            problems.report(
-                &at,
-                format!("{address} is {kind}; give a unicast address inside the pod prefixes"),
-            );
-            continue;
-        }
-        let Some((index, checked)) = network else {
-            continue;
-        };
-        let origin = problems.origin_of(&at);
-        if let Some(before) = owners.insert((index, address), origin) {
-            let before = problems.describe(before);
-            let message =
-                format!("{address} is already used {before}; give each pod its own address");
-            problems.report(&at, message);
-        }
-        let own = checked.pod_prefixes.as_ref();
-        let message = if raw.moved {
-            let net = IpNet::from(address);
-            let cluster = checked.cluster_prefixes.as_ref();
-            let inside = own.is_some_and(|own| own.covering(net).is_some());
-            let outside = cluster.is_some_and(|cluster| cluster.covering(net).is_none());
-            (inside || outside).then(|| {
-                format!(
-                    "with `moved = true`, {address} must be inside cluster_prefixes and outside \
-                     this node's pod_prefixes"
-                )
-            })
-        } else {
-            own.and_then(|table| unassignable(address, table))
-        };
-        if let Some(message) = message {
-            problems.report(&at, message);
-        }
+        check_address(address, &at, raw.moved, network, owners, problems);
     }
     addresses
+}
+
+/// Checks that a pod can have `address` in `network`, and records the address in `owners`. `moved`
+/// is set if the pod moved here from another node.
+fn check_address(
+    address: IpAddr,
+    at: &Range<usize>,
+    moved: bool,
+    network: Option<(usize, &CheckedNetwork)>,
+    owners: &mut AddressOrigins,
+    problems: &mut ErrorCollector<'_>,
+) {
+    if let Some(kind) = special_use(IpNet::from(address)) {
+        problems.report(
+            at,
+            format!("{address} is {kind}; give a unicast address inside the pod prefixes"),
+        );
+        return;
+    }
+    let Some((index, checked)) = network else {
+        return;
+    };
+    let origin = problems.origin_of(at);
+    if let Some(before) = owners.insert((index, address), origin) {
+        let before = problems.describe(before);
+        let message = format!("{address} is already used {before}; give each pod its own address");
+        problems.report(at, message);
+    }
+    let own = checked.pod_prefixes.as_ref();
+    let message = if moved {
+        let net = IpNet::from(address);
+        let cluster = checked.cluster_prefixes.as_ref();
+        let inside = own.is_some_and(|own| own.covering(net).is_some());
+        let outside = cluster.is_some_and(|cluster| cluster.covering(net).is_none());
+        (inside || outside).then(|| {
+            format!(
+                "with `moved = true`, {address} must be inside cluster_prefixes and outside this \
+                 node's pod_prefixes"
+            )
+        })
+    } else {
+        own.and_then(|table| unassignable(address, table))
+    };
+    if let Some(message) = message {
+        problems.report(at, message);
+    }
 }
 
 /// Returns the reason why `address` cannot be assigned to a pod, given this node's pod prefixes in

@@ -41,15 +41,18 @@ pub(super) fn required_list<'a>(
         return Vec::new();
     };
     if list.get_ref().is_empty() {
-        problems.report(
-            &list.span(),
-            format!("this list is empty; give at least one, like {example}"),
-        );
+        report_empty(&list.span(), example, problems);
     }
     list.get_ref()
         .iter()
         .map(|text| (text.get_ref().as_str(), text.span()))
         .collect()
+}
+
+/// Reports that a required list is empty. The error message suggests `example`.
+pub(super) fn report_empty(at: &Range<usize>, example: &str, problems: &mut ErrorCollector<'_>) {
+    let message = format!("this list is empty; give at least one, like {example}");
+    problems.report(at, message);
 }
 
 /// Reports that a required key is missing. The key's name is taken from the first word of
@@ -121,17 +124,27 @@ pub(super) fn mac(value: Option<&Text>, problems: &mut ErrorCollector<'_>) -> Op
     let value = value?;
     let given = value.get_ref();
     match given.parse::<Mac>() {
-        Ok(mac) if mac.is_unicast() => return Some(mac),
-        Ok(mac) => problems.report(
-            &value.span(),
-            format!(
-                "{mac} is not a unicast MAC; use a non-zero MAC with an even first octet, like \
-                 02:..."
-            ),
-        ),
-        Err(error) => problems.report(&value.span(), format!("{given:?} is {error}")),
+        Ok(mac) => check_unicast(mac, &value.span(), problems).then_some(mac),
+        Err(error) => {
+            problems.report(&value.span(), format!("{given:?} is {error}"));
+            None
+        }
     }
-    None
+}
+
+/// Returns whether `mac` is a unicast MAC, and reports an error if not.
+pub(super) fn check_unicast(
+    mac: Mac,
+    at: &Range<usize>,
+    problems: &mut ErrorCollector<'_>,
+) -> bool {
+    if !mac.is_unicast() {
+        let message = format!(
+            "{mac} is not a unicast MAC; use a non-zero MAC with an even first octet, like 02:..."
+        );
+        problems.report(at, message);
+    }
+    mac.is_unicast()
 }
 
 /// Parses a node's underlay address, which must be unicast.

@@ -53,3 +53,4 @@ pub use status::{
     AgentStatus, FallbackStatus, MtuSource, NextHopStatus, PortState, PortStatus, RouteList,
     RouteState, RouteStatus, StatusHandle,
 };
+pub use viaduct_config::Endpoint;

@@ -95,7 +95,8 @@ pub(crate) async fn port(
     });
     let own_xdp = peer.as_ref().and_then(|peer| peer.xdp);
     let own_xdp = own_xdp.is_some_and(|xdp| xdp.mode == XdpMode::Native);
-    let mac = match options.mac.or_else(|| peer.and_then(|peer| peer.mac)) {
+    let configured = options.configured_mac();
+    let mac = match configured.or_else(|| peer.and_then(|peer| peer.mac)) {
         Some(known) => Some(known),
         None => pod_mac(kernel, options, &link).await?,
     };

@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use viaduct_config::{Endpoint, RateConfig};
 use viaduct_encap::ecn::Dscp;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
 use viaduct_fib::{
-    BandwidthLimits, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, Policies, Protocol, Services,
+    BandwidthLimits, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, Policies, Protocol, RateLimit, Services,
 };
 
 /// The maximum number of routes to other nodes. The limit is half the number of tunnels that the
@@ -120,21 +122,12 @@ pub struct NetworkOptions {
     pub cluster_prefixes: Vec<IpNet>,
 }
 
-/// A pod on this node.
+/// A pod's [`Endpoint`], with the options for attaching it on this node. This type dereferences to
+/// the endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortOptions {
-    /// The pod's name, as shown in the status and in error messages.
-    pub name: String,
-    /// The host end of the pod's veth pair.
-    pub interface: String,
-    /// The pod's network, as an index into [`AgentOptions::networks`].
-    pub network: usize,
-    /// The pod's addresses.
-    pub addresses: Vec<IpAddr>,
-    /// The pod's MAC, or `None` to get it from the kernel.
-    pub mac: Option<MacAddr>,
-    /// The pod's bandwidth limits.
-    pub limits: BandwidthLimits,
+    /// The pod's interface. Its `network` is an index into [`AgentOptions::networks`].
+    pub endpoint: Endpoint,
     /// Whether the datapath's worker threads bind `AF_XDP` sockets directly to the queues of the
     /// pod's interface. If not, the interface's eBPF program is attached at tc.
     pub sockets: bool,
@@ -160,27 +153,45 @@ pub struct HostPort {
     pub to: u16,
 }
 
+impl Deref for PortOptions {
+    type Target = Endpoint;
+
+    fn deref(&self) -> &Endpoint {
+        &self.endpoint
+    }
+}
+
 impl PortOptions {
-    /// Returns whether the two pods have equal options, ignoring `binding`.
+    /// Returns the pod's configured MAC, or `None` if it must be read from the kernel.
+    pub(crate) fn configured_mac(&self) -> Option<MacAddr> {
+        self.endpoint.mac.map(|mac| MacAddr(mac.0))
+    }
+
+    /// Returns the pod's bandwidth limits, in the units of the FIB.
+    pub(crate) fn limits(&self) -> BandwidthLimits {
+        let limit = |rate: RateConfig| RateLimit::new(rate.bits_per_second, rate.burst_bits);
+        BandwidthLimits {
+            from_pod: self.endpoint.egress.map(limit),
+            to_pod: self.endpoint.ingress.map(limit),
+        }
+    }
+
+    /// Returns whether the two pods are attached in the same way. It ignores `binding`, and the
+    /// endpoint's fields that the agent does not use, so a new label does not reattach a pod.
     pub(crate) fn is_same_pod(&self, other: &Self) -> bool {
         let Self {
-            name,
-            interface,
-            network,
-            addresses,
-            mac,
-            limits,
+            endpoint,
             sockets,
             container,
             host_ports,
             binding: _,
         } = self;
-        *name == other.name
-            && *interface == other.interface
-            && *network == other.network
-            && *addresses == other.addresses
-            && *mac == other.mac
-            && *limits == other.limits
+        endpoint.name == other.name
+            && endpoint.interface == other.interface
+            && endpoint.network == other.network
+            && endpoint.addresses == other.addresses
+            && endpoint.mac == other.mac
+            && self.limits() == other.limits()
             && *sockets == other.sockets
             && *container == other.container
             && *host_ports == other.host_ports
@@ -501,12 +512,12 @@ mod tests {
     #[test]
     fn inconsistent_options_are_rejected() {
         let mut options = testing::options();
-        options.ports[1].network = 7;
+        options.ports[1].endpoint.network = 7;
         let error = options.check().unwrap_err().to_string();
         assert!(error.contains("pod b") && error.contains('7'), "{error}");
 
         let mut options = testing::options();
-        options.ports[1].interface = options.ports[0].interface.clone();
+        options.ports[1].endpoint.interface = options.ports[0].interface.clone();
         let error = options.check().unwrap_err();
         assert!(matches!(error, OptionsError::DuplicateInterface { .. }));
 

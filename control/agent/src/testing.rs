@@ -32,12 +32,12 @@ pub(crate) fn options() -> AgentOptions {
     let port = |name: &str, addresses: &[&str]| PortOptions {
         container: false,
         host_ports: Vec::new(),
-        name: name.into(),
-        interface: format!("pod-{name}"),
-        network: 0,
-        addresses: addresses.iter().map(|a| a.parse().unwrap()).collect(),
-        mac: None,
-        limits: viaduct_fib::BandwidthLimits::default(),
+        endpoint: viaduct_config::Endpoint {
+            name: name.into(),
+            interface: format!("pod-{name}"),
+            addresses: addresses.iter().map(|a| a.parse().unwrap()).collect(),
+            ..viaduct_config::Endpoint::default()
+        },
         sockets: true,
         binding: crate::binding::InterfaceBinding::Name,
     };

@@ -11,8 +11,8 @@ use common::{Namespace, eventually};
 use plane::RecordingDataPlane;
 use tokio::sync::oneshot;
 use viaduct_agent::{
-    Agent, AgentOptions, PortOptions, PortState, PortStatus, RouteOptions, RouteState, RouteStatus,
-    StatusHandle, UnderlayAddresses,
+    Agent, AgentOptions, Endpoint, PortOptions, PortState, PortStatus, RouteOptions, RouteState,
+    RouteStatus, StatusHandle, UnderlayAddresses,
 };
 use viaduct_encap::MacAddr;
 use viaduct_fib::{FibPublisher, FibReaderFactory, NextHopState, TunnelId};
@@ -64,12 +64,12 @@ fn options() -> AgentOptions {
         ports: vec![PortOptions {
             container: false,
             host_ports: Vec::new(),
-            name: "a".into(),
-            interface: "pod-a".into(),
-            network: 0,
-            addresses: vec!["10.42.1.10".parse().unwrap()],
-            mac: None,
-            limits: viaduct_fib::BandwidthLimits::default(),
+            endpoint: Endpoint {
+                name: "a".into(),
+                interface: "pod-a".into(),
+                addresses: vec!["10.42.1.10".parse().unwrap()],
+                ..Endpoint::default()
+            },
             sockets: true,
             binding: viaduct_agent::InterfaceBinding::Name,
         }],
@@ -295,9 +295,9 @@ fn startup_reports_missing_interfaces_and_recovers() {
     site.node.run(|| async {
         let mut without = options();
         let mut missing = without.ports[0].clone();
-        missing.name = "b".into();
-        missing.interface = "pod-b".into();
-        missing.addresses = vec!["10.42.1.11".parse().unwrap()];
+        missing.endpoint.name = "b".into();
+        missing.endpoint.interface = "pod-b".into();
+        missing.endpoint.addresses = vec!["10.42.1.11".parse().unwrap()];
         without.ports.insert(0, missing);
         let (_, status, calls) = start(without).await;
         assert!(matches!(&status.ports[0].state, PortState::Down { reason, .. } if reason.contains("does not exist")));

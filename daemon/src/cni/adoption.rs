@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use viaduct_agent::container::gateway;
 use viaduct_cni::protocol::{AddResult, AttachmentId};
-use viaduct_config::{Config, NetworkConfig, PodEntry};
+use viaduct_config::{Config, Endpoint, Mac, NetworkConfig};
 use viaduct_netlink::{
     Kernel, KernelEntries, KernelEntry, KernelError, KernelRouteTarget, LinkInfo,
 };
@@ -85,7 +85,7 @@ async fn adopt(
         let network = network_of(config, &addresses);
         (addresses, network)
     } else {
-        (routed, config.networks.first())
+        (routed, Some(0))
     };
     if addresses.is_empty() {
         tracing::info!(
@@ -94,13 +94,12 @@ async fn adopt(
         );
         return kernel.remove_link(link).await;
     }
-    let entry = PodEntry {
-        interface: Some(link.name.clone()),
-        network: network.map(|it| it.name.clone()),
-        addresses: Some(addresses.iter().map(ToString::to_string).collect()),
-        mac: peer.mac.map(|mac| mac.to_string()),
-        moved: network.is_some_and(|it| !owns_any(it, &addresses)),
-        ..PodEntry::default()
+    let endpoint = Endpoint {
+        interface: link.name.clone(),
+        addresses: addresses.clone(),
+        mac: peer.mac.map(|mac| Mac(mac.0)),
+        moved: network.is_some_and(|it| !owns_any(&config.networks[it], &addresses)),
+        ..Endpoint::default()
     };
     let alias = parse_alias(&kernel.alias(link).await?);
     // DEL finds the record by its host interface, so a truncated alias does no harm.
@@ -118,23 +117,23 @@ async fn adopt(
         attached: AddResult {
             host_interface: link.name.clone(),
             host_mac: link.mac.map(|mac| mac.to_string()).unwrap_or_default(),
-            mac: entry.mac.clone().unwrap_or_default(),
+            mac: peer.mac.map(|mac| mac.to_string()).unwrap_or_default(),
             mtu: link.mtu,
             addresses: addresses.iter().map(|&it| (it, gateway(it))).collect(),
             routes: Vec::new(),
         },
         adopted: true,
     };
-    desired.adopt(entry, container, link);
+    desired.adopt(endpoint, network, container, link);
     Ok(())
 }
 
-/// Finds the network of a container that has no host routes, based on the container's `addresses`.
+/// Finds the network index of a container that has no host routes, based on its `addresses`.
 /// Returns `None` unless exactly one network matches, because a guess could connect the container
 /// to another tenant's network.
-fn network_of<'a>(config: &'a Config, addresses: &[IpAddr]) -> Option<&'a NetworkConfig> {
-    let networks = config.networks.iter();
-    let mut matches = networks.filter(|network| owns_any(network, addresses));
+fn network_of(config: &Config, addresses: &[IpAddr]) -> Option<usize> {
+    let indexes = 0..config.networks.len();
+    let mut matches = indexes.filter(|&it| owns_any(&config.networks[it], addresses));
     matches.next().filter(|_| matches.next().is_none())
 }
 

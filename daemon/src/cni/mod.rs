@@ -1,6 +1,6 @@
 //! Handles the ADD, DEL, CHECK, GC and STATUS requests that the CNI plugin forwards.
 //!
-//! A container's interface is added to the desired state in the same way as one from
+//! ADD converts the request to an [`Endpoint`], which is validated and stored like a pod from
 //! `viaduct port add`.
 
 mod adoption;
@@ -17,22 +17,22 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use viaduct_agent::container::{
-    ContainerError, ContainerInterface, ContainerRoute, check, connect, gateway, remove,
+    ContainerError, ContainerRoute, VethOptions, check, connect, gateway, remove,
 };
 use viaduct_agent::{PortState, StatusHandle, overlay_mtu};
 use viaduct_cni::protocol::{
     AddRequest, AddResult, AttachmentId, CniError, CniRequest, GcResult, PodName, PortMapping,
     PortMappingProtocol, code,
 };
-use viaduct_config::{Config, EntryError, UnknownPodPolicy};
+use viaduct_config::{Config, Endpoint, EntryError, UnknownPodPolicy};
 use viaduct_netlink::{ConntrackFlow, Kernel, delete_conntrack_entries};
 use viaduct_router::netns_cookie_of;
 
 pub(crate) use self::adoption::reconcile;
 pub(crate) use self::ipam::capacity::{capacity_error, prefix_usage};
-use self::ipam::pool::{IpReservation, IpamPool};
+use self::ipam::pool::IpamPool;
 use self::keyed_lock::KeyedLock;
-use self::naming::{alias, derive_mac, network_index, parse_mac, pod_entry};
+use self::naming::{alias, container_endpoint, derive_mac, network_index};
 use crate::datapath::options::needs_xdp_sockets;
 use crate::orchestrator::{
     ChangeRequest, ContainerRequest, OrchestratorHandle, is_interface_gone, since_boot,
@@ -113,17 +113,12 @@ impl CniHandler {
         } else {
             self.pool.reserve(network, &request.addresses)?
         };
-        let interface = ContainerInterface {
-            host: id.host_interface(),
+        let endpoint = container_endpoint(config, request, &id, network, &reserved.addresses)?;
+        let veth = VethOptions {
             alias: alias(config, request, &id),
             host_mac: derive_mac(&id, "host"),
             name: id.interface.clone(),
-            mac: match &request.mac {
-                Some(mac) => parse_mac(mac)?,
-                None => derive_mac(&id, "container"),
-            },
             mtu: self.mtu(config, request).await?,
-            addresses: reserved.addresses.clone(),
             prefixes: config.networks[network].cluster_prefixes.clone(),
         };
         // Kernels before 5.14 have no netns cookies. `connect` reports any other error.
@@ -132,22 +127,16 @@ impl CniHandler {
             cookie,
             path: request.namespace.clone(),
         });
-        let routes = connect(interface.clone(), namespace)
+        let routes = connect(endpoint.clone(), veth.clone(), namespace)
             .await
             .map_err(to_cni_error)?;
-        let added = self
-            .add_port(
-                request,
-                &id,
-                network,
-                (&interface, inside),
-                &routes,
-                &reserved,
-            )
-            .await;
+        let attached = add_result(&endpoint, &veth, &routes);
+        let added = self.attach(request, &id, endpoint, inside, attached).await;
         if added.is_err() {
-            disconnect(&interface.host).await?;
+            disconnect(&id.host_interface()).await?;
         }
+        // The addresses stay reserved until the desired state has them, or the veth is gone.
+        drop(reserved);
         added
     }
 
@@ -183,34 +172,15 @@ impl CniHandler {
         Ok(())
     }
 
-    /// Adds a container's existing veth to the desired state, and returns the result of the ADD.
-    async fn add_port(
+    /// Adds a container whose veth exists to the desired state. Returns `attached` on success.
+    async fn attach(
         &self,
         request: &AddRequest,
         id: &AttachmentId,
-        network: usize,
-        (interface, namespace): (&ContainerInterface, Option<NetworkNamespace>),
-        routes: &[ContainerRoute],
-        reserved: &IpReservation,
+        endpoint: Endpoint,
+        namespace: Option<NetworkNamespace>,
+        attached: AddResult,
     ) -> Result<AddResult, CniError> {
-        let attached = AddResult {
-            host_interface: interface.host.clone(),
-            host_mac: interface.host_mac.to_string(),
-            mac: interface.mac.to_string(),
-            mtu: interface.mtu,
-            addresses: reserved
-                .addresses
-                .iter()
-                .map(|&it| (it, gateway(it)))
-                .collect(),
-            routes: routes
-                .iter()
-                .map(|it| (it.destination, it.gateway))
-                .collect(),
-        };
-        let state = self.orchestrator.state();
-        let config = state.desired.config();
-        let pod = pod_entry(config, network, interface, request);
         let container = ContainerRecord {
             id: id.clone(),
             configuration: request.configuration.clone(),
@@ -221,8 +191,9 @@ impl CniHandler {
             attached: attached.clone(),
             adopted: false,
         };
-        let attach = ChangeRequest::Container(ContainerRequest::Attach(Arc::new((pod, container))));
-        let done = self.orchestrator.change(attach).await;
+        let attach = ContainerRequest::Attach(Arc::new((endpoint, container)));
+        let change = ChangeRequest::Container(attach);
+        let done = self.orchestrator.change(change).await;
         done.map_err(|error| {
             let code = match error.downcast_ref::<CniError>() {
                 Some(refusal) => refusal.code,
@@ -301,20 +272,7 @@ impl CniHandler {
             let text = format!("the packets of {id} are not forwarded: {reason}");
             return Err(CniError::new(code::CHECK_MISMATCH, text));
         }
-        let made = ContainerInterface {
-            host: attached.host_interface.clone(),
-            alias: String::new(),
-            host_mac: parse_mac(&attached.host_mac)?,
-            name: id.interface.clone(),
-            mac: parse_mac(&attached.mac)?,
-            mtu: attached.mtu,
-            addresses: attached
-                .addresses
-                .iter()
-                .map(|(address, _)| *address)
-                .collect(),
-            prefixes: Vec::new(),
-        };
+        let addresses = attached.addresses.iter().map(|(it, _)| *it).collect();
         let routes = attached
             .routes
             .iter()
@@ -322,7 +280,7 @@ impl CniHandler {
                 destination,
                 gateway,
             });
-        check(made, routes.collect(), namespace)
+        check(id.interface.clone(), addresses, routes.collect(), namespace)
             .await
             .map_err(to_cni_error)?;
         Ok(attached)
@@ -362,6 +320,20 @@ impl CniHandler {
         // An adopted record may lack the container's ID.
         all.find(|it| it.id == *id || (it.adopted && it.attached.host_interface == host))
             .cloned()
+    }
+}
+
+/// Builds the reply to ADD for a container whose veth has been created.
+fn add_result(endpoint: &Endpoint, veth: &VethOptions, routes: &[ContainerRoute]) -> AddResult {
+    let addresses = endpoint.addresses.iter().map(|&it| (it, gateway(it)));
+    let routes = routes.iter().map(|it| (it.destination, it.gateway));
+    AddResult {
+        host_interface: endpoint.interface.clone(),
+        host_mac: veth.host_mac.to_string(),
+        mac: endpoint.mac.map(|mac| mac.to_string()).unwrap_or_default(),
+        mtu: veth.mtu,
+        addresses: addresses.collect(),
+        routes: routes.collect(),
     }
 }
 

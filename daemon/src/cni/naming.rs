@@ -1,12 +1,10 @@
-//! Derives a container's interface alias, MAC addresses and `[[pods]]` configuration entry from a
-//! CNI request.
+//! Derives a container's interface alias, MAC addresses and [`Endpoint`] from a CNI request.
 
 use std::net::IpAddr;
 
-use viaduct_agent::container::ContainerInterface;
 use viaduct_cni::hash::fnv1a;
 use viaduct_cni::protocol::{AddRequest, AttachmentId, CniError, HOST_PREFIX, PodName, code};
-use viaduct_config::{Config, PodEntry};
+use viaduct_config::{Config, Endpoint, Mac, PodIdentityConfig, RateConfig};
 use viaduct_encap::MacAddr;
 
 /// The maximum length of an interface alias, in bytes. The kernel accepts `IFALIASZ - 1` bytes, and
@@ -25,48 +23,49 @@ pub(super) fn network_index(config: &Config, name: Option<&str>) -> Result<usize
     })
 }
 
-/// Builds a container's `[[pods]]` configuration entry, like the entry that `viaduct port add`
-/// would create.
-pub(super) fn pod_entry(
+/// Builds a container's unvalidated endpoint in the network with the index `network`. The endpoint
+/// gets its name when it is added to the desired state, where the name must be unique.
+pub(super) fn container_endpoint(
     config: &Config,
-    network: usize,
-    interface: &ContainerInterface,
     request: &AddRequest,
-) -> PodEntry {
+    id: &AttachmentId,
+    network: usize,
+    addresses: &[IpAddr],
+) -> Result<Endpoint, CniError> {
+    let mac = match &request.mac {
+        Some(mac) => parse_mac(mac)?,
+        None => derive_mac(id, "container"),
+    };
     let bandwidth = request.bandwidth.unwrap_or_default();
     // Labels from the API server take precedence over those in the request.
     let labels = Some(&request.labels).filter(|it| !it.is_empty() && !config.has_api_servers());
-    let pod = request.pod.as_ref().filter(|_| labels.is_some());
-    let network = &config.networks[network];
+    let namespace = request.pod.as_ref().map_or("default", |it| &it.namespace);
     // An address outside this node's prefixes means that the container has moved from another node.
-    let own = |address: &IpAddr| network.pod_prefixes.iter().any(|it| it.contains(address));
-    let rate = |rate: i64| (rate > 0).then_some(rate);
+    let prefixes = &config.networks[network].pod_prefixes;
+    let own = |address: &IpAddr| prefixes.iter().any(|it| it.contains(address));
+    Ok(Endpoint {
+        interface: id.host_interface(),
+        network,
+        addresses: addresses.to_vec(),
+        moved: !addresses.iter().any(own),
+        mac: Some(Mac(mac.0)),
+        egress: rate_limit(bandwidth.egress_rate, bandwidth.egress_burst),
+        ingress: rate_limit(bandwidth.ingress_rate, bandwidth.ingress_burst),
+        identity: labels.map(|labels| PodIdentityConfig {
+            namespace: namespace.to_owned(),
+            labels: labels.clone(),
+        }),
+        ..Endpoint::default()
+    })
+}
+
+/// Converts one direction of the CNI `bandwidth` capability. Returns `None` if it is unlimited.
+fn rate_limit(bits_per_second: i64, burst_bits: i64) -> Option<RateConfig> {
     // Kubernetes passes a burst of `i32::MAX` or more for "unset". Using it would disable the limit
     // for minutes.
-    let burst = |of: i64, burst: i64| {
-        (of > 0 && (1..i64::from(i32::MAX)).contains(&burst)).then_some(burst)
-    };
-    PodEntry {
-        name: None,
-        interface: Some(interface.host.clone()),
-        network: Some(network.name.clone()),
-        addresses: Some(
-            interface
-                .addresses
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-        ),
-        mac: Some(interface.mac.to_string()),
-        moved: !interface.addresses.iter().any(own),
-        egress_rate: rate(bandwidth.egress_rate),
-        egress_burst: burst(bandwidth.egress_rate, bandwidth.egress_burst),
-        ingress_rate: rate(bandwidth.ingress_rate),
-        ingress_burst: burst(bandwidth.ingress_rate, bandwidth.ingress_burst),
-        attach: None,
-        namespace: pod.map(|it| it.namespace.clone()),
-        labels: labels.cloned(),
-    }
+    let is_set = (1..i64::from(i32::MAX)).contains(&burst_bits);
+    let burst = is_set.then_some(burst_bits.unsigned_abs());
+    (bits_per_second > 0).then(|| RateConfig::new(bits_per_second.unsigned_abs(), burst))
 }
 
 /// Checks whether a name has the form of [`AttachmentId::host_interface`].
@@ -128,7 +127,7 @@ pub(super) fn derive_mac(id: &AttachmentId, end: &str) -> MacAddr {
     MacAddr([a & 0xfc | 0x02, b, c, d, e, f])
 }
 
-pub(super) fn parse_mac(text: &str) -> Result<MacAddr, CniError> {
+fn parse_mac(text: &str) -> Result<MacAddr, CniError> {
     text.parse().map_err(|_| {
         let text = format!("{text:?} is not a MAC address, such as 02:00:00:00:00:07");
         CniError::new(code::INVALID_CONFIGURATION, text)

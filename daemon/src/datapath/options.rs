@@ -7,12 +7,10 @@ use viaduct_agent::{
     AgentOptions, FallbackOptions, InterfaceBinding, NetnsId, NetworkOptions, PortOptions,
     RouteOptions, UnderlayAddresses, UnderlayOptions,
 };
-use viaduct_config::{
-    Config, Mac, OnExit, PodConfig, PollingMode, RateConfig, RouteConfig, XdpMode,
-};
+use viaduct_config::{Config, Endpoint, Mac, OnExit, PollingMode, RouteConfig, XdpMode};
 use viaduct_encap::ecn::Dscp;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
-use viaduct_fib::{BandwidthLimits, DSR_VNI, RateLimit};
+use viaduct_fib::DSR_VNI;
 use viaduct_router::{AttachHook, RouterOptions, TcRole};
 
 /// Identifies this thread's network namespace and the current boot. Before Linux 5.14 there are no
@@ -24,10 +22,6 @@ pub(crate) fn current_netns() -> NetnsId {
 /// Converts a configured VNI, which validation has already limited to 24 bits.
 pub(crate) fn vni(number: u32) -> Vni {
     Vni::new(number & 0xff_ffff).expect("masked to 24 bits")
-}
-
-fn rate(rate: RateConfig) -> RateLimit {
-    RateLimit::new(rate.bits_per_second, rate.burst_bits)
 }
 
 fn mac(mac: Mac) -> MacAddr {
@@ -87,23 +81,15 @@ pub(crate) fn needs_xdp_sockets(config: &Config, limited: bool) -> bool {
     limited || hook(config.hooks.pods) == AttachHook::Xdp
 }
 
-/// Converts a configured pod to the reconciler's options. `default_hook` applies if the pod
-/// specifies no attachment point.
+/// Adds the attachment options to a pod's endpoint. `default_hook` applies if the pod specifies no
+/// attachment point.
 pub(crate) fn port_options(
-    pod: &PodConfig,
+    pod: &Endpoint,
     default_hook: Option<viaduct_config::Hook>,
 ) -> PortOptions {
     let limited = pod.egress.is_some() || pod.ingress.is_some();
     PortOptions {
-        name: pod.name.clone(),
-        interface: pod.interface.clone(),
-        network: pod.network,
-        addresses: pod.addresses.clone(),
-        mac: pod.mac.map(mac),
-        limits: BandwidthLimits {
-            from_pod: pod.egress.map(rate),
-            to_pod: pod.ingress.map(rate),
-        },
+        endpoint: pod.clone(),
         // Workers enforce a bandwidth limit on the queues of the pod's own interface.
         sockets: limited || hook(pod.attach.or(default_hook)) == AttachHook::Xdp,
         container: false,

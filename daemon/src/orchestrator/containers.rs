@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use tokio::sync::oneshot;
 use viaduct_agent::PortState;
 use viaduct_cni::protocol::AttachmentId;
-use viaduct_config::PodEntry;
+use viaduct_config::Endpoint;
 use viaduct_netlink::{Kernel, KernelError};
 
 use super::Orchestrator;
@@ -19,7 +19,7 @@ use crate::state::desired::PendingChange;
 /// A container that is waiting to be attached to the network, and the channel on which the result
 /// of attaching it is sent.
 struct PendingAttach {
-    container: Arc<(PodEntry, ContainerRecord)>,
+    container: Arc<(Endpoint, ContainerRecord)>,
     reply: ChangeReplySender,
 }
 
@@ -75,8 +75,8 @@ impl Orchestrator {
         let mut change = self.state.desired.without_containers(&ids, since_boot());
         let mut accepted = Vec::new();
         for PendingAttach { container, reply } in attaching {
-            let (pod, record) = container.as_ref().clone();
-            match change.desired().with_container(pod, record).await {
+            let (endpoint, record) = container.as_ref().clone();
+            match change.desired().with_container(endpoint, record).await {
                 Ok(next) => {
                     change = next;
                     accepted.push(PendingAttach { container, reply });
@@ -125,9 +125,9 @@ impl Orchestrator {
         let mut failed = Vec::new();
         let mut done = Vec::new();
         for PendingAttach { container, reply } in attaching {
-            let (pod, ContainerRecord { id, .. }) = &*container;
+            let (endpoint, ContainerRecord { id, .. }) = &*container;
             let mut ports = status.ports.iter();
-            let port = ports.find(|port| Some(&port.interface) == pod.interface.as_ref());
+            let port = ports.find(|port| port.interface == endpoint.interface);
             let problem = match port.map(|port| &port.state) {
                 Some(PortState::Up | PortState::Kernel { .. }) => unsaved.clone(),
                 Some(PortState::Down { reason, .. }) => Some(reason.clone()),

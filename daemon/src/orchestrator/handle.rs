@@ -6,7 +6,7 @@ use anyhow::Context;
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 use viaduct_cni::protocol::AttachmentId;
-use viaduct_config::PodEntry;
+use viaduct_config::Endpoint;
 use viaduct_fib::Services;
 use viaduct_model::{ObjectName, Objects, Pod};
 
@@ -49,7 +49,7 @@ pub(crate) enum ChangeRequest {
 #[derive(Clone)]
 pub(crate) enum ContainerRequest {
     /// Adds a container. The container's veth pair must already exist.
-    Attach(Arc<(PodEntry, ContainerRecord)>),
+    Attach(Arc<(Endpoint, ContainerRecord)>),
     /// Removes the attachment with this ID.
     Detach(AttachmentId),
 }

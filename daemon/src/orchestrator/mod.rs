@@ -226,7 +226,7 @@ impl Orchestrator {
                 RepeatedAdd::NewInterface => {
                     // The reconciler rebinds a port only after its removal.
                     let removal = desired.without(kind, key)?;
-                    let addition = removal.desired().with_entry(entry, None).await?;
+                    let addition = removal.desired().with_entry(entry).await?;
                     self.apply_change(removal).await?;
                     if let Err(error) = self.validate_and_apply(addition).await {
                         self.apply_change(desired.unchanged()).await?;
@@ -236,7 +236,7 @@ impl Orchestrator {
                 }
             }
         }
-        self.state.desired.with_entry(entry, None).await
+        self.state.desired.with_entry(entry).await
     }
 
     async fn apply_and_reply(

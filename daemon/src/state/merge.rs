@@ -8,7 +8,7 @@ use viaduct_agent::sources::{
     AnnouncementRules, DelegatedPrefix, MergedState, NodeAnnouncement, NodeGrant, RejectedEntry,
     Source, Sources, StaticEntries, StaticRoute, merge,
 };
-use viaduct_config::{Config, GossipConfig, GossipTrust, PodConfig, RouteConfig};
+use viaduct_config::{Config, Endpoint, GossipConfig, GossipTrust, RouteConfig};
 use viaduct_gossip::GossipNodes;
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::Cluster;
@@ -186,8 +186,8 @@ fn sources(desired: &DesiredState, own: UnderlayAddresses, remote: RemoteSources
     let mut bindings = desired.bindings();
     let mut host_ports = desired.host_ports();
     for port in &mut command.ports {
-        port.binding = bindings.remove(&*port.name).unwrap_or_default();
-        if let Some(ports) = host_ports.remove(&*port.name) {
+        port.binding = bindings.remove(&*port.endpoint.name).unwrap_or_default();
+        if let Some(ports) = host_ports.remove(&*port.endpoint.name) {
             // Only containers have an entry in `host_ports`.
             port.container = true;
             port.host_ports = ports;
@@ -215,7 +215,7 @@ fn sources(desired: &DesiredState, own: UnderlayAddresses, remote: RemoteSources
     }
 }
 
-fn entries(config: &Config, pods: &[PodConfig], routes: &[RouteConfig]) -> StaticEntries {
+fn entries(config: &Config, pods: &[Endpoint], routes: &[RouteConfig]) -> StaticEntries {
     let routes = routes.iter().map(|route| StaticRoute {
         node: route.node.clone(),
         route: route_options(route),

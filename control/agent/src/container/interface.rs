@@ -5,50 +5,54 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 
 use ipnet::IpNet;
+use viaduct_config::Endpoint;
+use viaduct_encap::MacAddr;
 use viaduct_mounts::sysctl;
 use viaduct_netlink::{Kernel, KernelError, LinkInfo, VethPair};
 
-use super::{ContainerError, ContainerInterface, ContainerRoute, VethNamespaces};
+use super::{ContainerError, ContainerRoute, VethNamespaces, VethOptions};
 use crate::fallback::{GATEWAY_V4, GATEWAY_V6};
 
 /// Creates the veth pair and configures the container's end. Removes the pair if configuration
 /// fails.
 pub(super) async fn create(
     namespaces: &VethNamespaces,
-    spec: &ContainerInterface,
+    endpoint: &Endpoint,
+    veth: &VethOptions,
 ) -> Result<Vec<ContainerRoute>, ContainerError> {
     let kernel = &namespaces.container;
     let name_taken = |error: &KernelError| error.exists();
     let pair = VethPair {
-        name: &spec.name,
-        mac: spec.mac,
-        other: &spec.host,
-        other_mac: spec.host_mac,
+        name: &veth.name,
+        // The kernel rejects the all-zeros MAC.
+        mac: endpoint.mac.map_or(MacAddr::ZERO, |mac| MacAddr(mac.0)),
+        other: &endpoint.interface,
+        other_mac: veth.host_mac,
         other_namespace: namespaces.host_netns.as_raw_fd(),
-        mtu: spec.mtu,
+        mtu: veth.mtu,
     };
     if let Err(error) = kernel.add_veth_pair(&pair).await {
         // The kernel does not report which of the two names is taken.
-        return Err(match kernel.link_by_name(&spec.name).await {
-            Ok(_) if name_taken(&error) => ContainerError::Exists(spec.name.clone()),
-            _ if name_taken(&error) => ContainerError::HostExists(spec.host.clone()),
+        return Err(match kernel.link_by_name(&veth.name).await {
+            Ok(_) if name_taken(&error) => ContainerError::Exists(veth.name.clone()),
+            _ if name_taken(&error) => ContainerError::HostExists(endpoint.interface.clone()),
             _ => error.into(),
         });
     }
-    let link = kernel.link_by_name(&spec.name).await?;
+    let link = kernel.link_by_name(&veth.name).await?;
     let done = async {
         // Bring the host end up first, so that the container's end has carrier when it comes up and
         // gets its link-local address at once.
         let host = &namespaces.host;
-        let end = host.link_by_name(&spec.host).await?;
+        let end = host.link_by_name(&endpoint.interface).await?;
         if let Err(error) = host.add_clsact(&end).await {
             // The datapath can attach without clsact, but more slowly.
             tracing::debug!(%error, "cannot add the clsact qdisc; attaching the container's eBPF program will be \
                  slower");
         }
-        host.bring_up_with_alias(&spec.host, spec.alias.clone())
+        host.bring_up_with_alias(&endpoint.interface, veth.alias.clone())
             .await?;
-        configure(kernel, &link, spec).await
+        configure(kernel, &link, endpoint, veth).await
     };
     match done.await {
         Ok(routes) => Ok(routes),
@@ -63,23 +67,24 @@ pub(super) async fn create(
 async fn configure(
     kernel: &Kernel,
     link: &LinkInfo,
-    spec: &ContainerInterface,
+    endpoint: &Endpoint,
+    veth: &VethOptions,
 ) -> Result<Vec<ContainerRoute>, KernelError> {
-    let six = spec.addresses.iter().any(IpAddr::is_ipv6);
+    let six = endpoint.addresses.iter().any(IpAddr::is_ipv6);
     if six {
         // If IPv6 is unavailable, adding the addresses fails with the kernel's error.
-        set_ipv6_sysctl(&spec.name, "disable_ipv6", "0");
+        set_ipv6_sysctl(&veth.name, "disable_ipv6", "0");
         // Skip DAD so that the link-local address is usable at once, and ignore router
         // advertisements.
-        set_ipv6_sysctl(&spec.name, "accept_dad", "0");
-        set_ipv6_sysctl(&spec.name, "accept_ra", "0");
+        set_ipv6_sysctl(&veth.name, "accept_dad", "0");
+        set_ipv6_sysctl(&veth.name, "accept_ra", "0");
     }
     kernel.bring_up(link).await?;
-    for &address in &spec.addresses {
+    for &address in &endpoint.addresses {
         kernel.add_global_address(link, address).await?;
     }
     let mut routes = Vec::new();
-    let families: BTreeSet<bool> = spec.addresses.iter().map(IpAddr::is_ipv4).collect();
+    let families: BTreeSet<bool> = endpoint.addresses.iter().map(IpAddr::is_ipv4).collect();
     for v4 in families {
         let (everything, gateway) = default_route(v4);
         match kernel.add_onlink_route(link, everything, gateway).await {
@@ -89,7 +94,7 @@ async fn configure(
             }),
             // Another interface has the default route.
             Err(error) if error.exists() => {
-                let prefixes = spec.prefixes.iter();
+                let prefixes = veth.prefixes.iter();
                 for &destination in prefixes.filter(|it| it.addr().is_ipv4() == v4) {
                     kernel.add_onlink_route(link, destination, gateway).await?;
                     routes.push(ContainerRoute {
@@ -136,11 +141,11 @@ fn set_ipv6_sysctl(interface: &str, name: &str, value: &str) {
 /// Checks that the container's interface is up and has its addresses and routes.
 pub(super) async fn check(
     kernel: &Kernel,
-    spec: &ContainerInterface,
+    name: &str,
+    addresses: &[IpAddr],
     routes: &[ContainerRoute],
 ) -> Result<(), ContainerError> {
     let differs = |what: String| Err(ContainerError::Mismatch(what));
-    let name = &spec.name;
     let link = match kernel.link_by_name(name).await {
         Err(KernelError::NoSuchInterface { .. }) => {
             return differs(format!("the container has no interface {name} any more"));
@@ -150,9 +155,9 @@ pub(super) async fn check(
     if !link.up {
         return differs(format!("{name} is down in the container"));
     }
-    let addresses = kernel.addresses(link.index).await?;
-    for &address in &spec.addresses {
-        if !addresses.iter().any(|it| it.address.addr() == address) {
+    let assigned = kernel.addresses(link.index).await?;
+    for &address in addresses {
+        if !assigned.iter().any(|it| it.address.addr() == address) {
             return differs(format!("{name} has no address {address} any more"));
         }
     }

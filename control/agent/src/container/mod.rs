@@ -14,28 +14,23 @@ use ipnet::IpNet;
 use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
+use viaduct_config::Endpoint;
 use viaduct_encap::MacAddr;
 use viaduct_netlink::{Kernel, KernelError};
 
 pub use interface::{gateway, remove};
 
-/// The desired configuration of a container's veth pair.
+/// The settings of a container's veth pair that are not part of its [`Endpoint`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ContainerInterface {
-    /// The name of the host end.
-    pub host: String,
+pub struct VethOptions {
     /// The `ifalias` of the host end.
     pub alias: String,
     /// The MAC of the host end.
     pub host_mac: MacAddr,
     /// The interface name inside the container.
     pub name: String,
-    /// The MAC of the container's end.
-    pub mac: MacAddr,
     /// The MTU, in bytes.
     pub mtu: u32,
-    /// The container's IP addresses, each assigned as a /32 or /128.
-    pub addresses: Vec<IpAddr>,
     /// The prefixes to route through this interface if the container's default route uses another
     /// interface.
     pub prefixes: Vec<IpNet>,
@@ -73,35 +68,38 @@ pub enum ContainerError {
     Mismatch(String),
 }
 
-/// Creates a container's veth pair and brings it up. Adds the container's addresses and routes,
-/// which are usable immediately. Returns the routes that were added.
+/// Creates a container's veth pair and brings it up. The container's end gets the endpoint's MAC,
+/// which must be set, and its addresses, each as a /32 or /128. Returns the routes that were added.
+/// The addresses and routes are usable immediately.
 ///
 /// # Errors
 ///
 /// Fails if the namespace cannot be entered, a name is taken or a netlink request fails. A partly
 /// configured pair is removed.
 pub async fn connect(
-    spec: ContainerInterface,
+    endpoint: Endpoint,
+    veth: VethOptions,
     namespace: OwnedFd,
 ) -> Result<Vec<ContainerRoute>, ContainerError> {
     run_in_netns(namespace, async move |ends| {
-        interface::create(&ends, &spec).await
+        interface::create(&ends, &endpoint, &veth).await
     })
     .await
 }
 
-/// Checks that a container's interface is up and still has its addresses and routes.
+/// Checks that the container's interface `name` is up and still has its addresses and routes.
 ///
 /// # Errors
 ///
 /// Returns the first mismatch, or the error that prevented the check.
 pub async fn check(
-    spec: ContainerInterface,
+    name: String,
+    addresses: Vec<IpAddr>,
     routes: Vec<ContainerRoute>,
     namespace: OwnedFd,
 ) -> Result<(), ContainerError> {
     run_in_netns(namespace, async move |ends| {
-        interface::check(&ends.container, &spec, &routes).await
+        interface::check(&ends.container, &name, &addresses, &routes).await
     })
     .await
 }

@@ -129,7 +129,7 @@ impl<D: DataPlane> Reconciler<D> {
             let mac = match port.state {
                 EndpointState::Up { port: up, .. } => Some(up.mac),
                 EndpointState::Isolated { mac } => mac,
-                EndpointState::Down(_) => port.options.mac,
+                EndpointState::Down(_) => port.options.configured_mac(),
             };
             Some((port.interface().to_owned(), mac?))
         });
@@ -277,7 +277,7 @@ impl<D: DataPlane> Reconciler<D> {
             policy_enforced: self.policies.selects(&wanted.options),
             ..fib_port(
                 wanted.network,
-                wanted.options.limits,
+                wanted.options.limits(),
                 mac,
                 gateway_mac,
                 link,

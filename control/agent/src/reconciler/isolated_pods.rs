@@ -157,7 +157,7 @@ impl<D: DataPlane> Reconciler<D> {
         let known = match &port.state {
             EndpointState::Up { port, .. } => Some(port.mac),
             EndpointState::Isolated { mac } => *mac,
-            EndpointState::Down(_) => port.options.mac,
+            EndpointState::Down(_) => port.options.configured_mac(),
         };
         let link = observed.link.as_ref().ok_or(DownReason::NoInterface);
         let carries = link.and_then(|link| check_link(link, u32::MAX));

@@ -285,7 +285,7 @@ impl<D: DataPlane> Reconciler<D> {
             let mut ports = options.to_mut().ports.iter_mut();
             if let Some(wanted) = ports.find(|wanted| wanted.is_same_pod(&port.options)) {
                 wanted.binding.clone_from(&port.options.binding);
-                port.interface().clone_into(&mut wanted.interface);
+                port.interface().clone_into(&mut wanted.endpoint.interface);
             }
         }
         options

@@ -174,7 +174,7 @@ fn port_status(id: PortId, port: &Port, all: &AgentOptions) -> PortStatus {
         EndpointState::Down(reason) => {
             let mend = reason.remedy(port.interface());
             let reason = reason.to_string();
-            (options.mac, PortState::Down { reason, mend })
+            (options.configured_mac(), PortState::Down { reason, mend })
         }
     };
     PortStatus {

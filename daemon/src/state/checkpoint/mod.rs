@@ -13,11 +13,12 @@ use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use viaduct_agent::{InterfaceId, NetnsId};
 use viaduct_cni::hash::fnv1a;
 use viaduct_cni::protocol::{AddResult, AttachmentId, PodName, PortMapping};
-use viaduct_config::{ConfigEntry, RuntimeConfig};
+use viaduct_config::{ConfigEntry, Endpoint, PodEntry, RuntimeConfig};
+use viaduct_encap::MacAddr;
 use viaduct_netlink::{Kernel, LinkInfo};
 
 use self::mirror::Mirror;
@@ -27,6 +28,10 @@ use crate::util::files::{self, with_suffix};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CheckpointEntry {
     pub(crate) entry: ConfigEntry,
+    /// A container's typed endpoint, of which `entry` is the stored form. `None` for other entries,
+    /// and for a restored container until its `entry` has passed validation.
+    #[serde(skip)]
+    pub(crate) endpoint: Option<Endpoint>,
     /// The interface that the pod is bound to, or `None` if that interface has not appeared yet.
     #[serde(default)]
     pub(crate) device: Option<StoredInterface>,
@@ -91,11 +96,28 @@ pub(crate) struct CheckpointData {
 pub(crate) struct StoredInterface {
     /// The ifindex, which is unique in the network namespace until reboot.
     index: u32,
-    mac: Option<String>,
+    mac: Option<StoredMac>,
     /// The network namespace and the system boot in which the ifindex is valid. This field is
     /// missing from checkpoints that an earlier Viaduct release wrote.
     #[serde(default)]
     place: NetnsId,
+}
+
+/// A MAC address that is stored as text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct StoredMac(MacAddr);
+
+impl Serialize for StoredMac {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for StoredMac {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        text.parse().map(Self).map_err(serde::de::Error::custom)
+    }
 }
 
 /// The JSON format of the checkpoint file.
@@ -127,7 +149,7 @@ impl StoredInterface {
     pub(crate) fn from_link(link: &LinkInfo, netns: &NetnsId) -> Self {
         Self {
             index: link.index,
-            mac: link.mac.map(|mac| mac.to_string()),
+            mac: link.mac.map(StoredMac),
             place: netns.clone(),
         }
     }
@@ -136,15 +158,33 @@ impl StoredInterface {
     /// boot. If the interface was recorded in a different namespace or during a different boot, the
     /// returned ifindex is 0.
     pub(crate) fn id_in(&self, netns: &NetnsId) -> InterfaceId {
-        let mac = self.mac.as_ref().and_then(|mac| mac.parse().ok());
         InterfaceId {
             index: if self.place == *netns { self.index } else { 0 },
-            mac,
+            mac: self.mac.map(|mac| mac.0),
         }
     }
 }
 
 impl CheckpointEntry {
+    /// Creates a container's entry. `network` is the name of the endpoint's network. If it is
+    /// `None`, the endpoint's network index is meaningless, so only the stored form is kept.
+    pub(crate) fn for_container(
+        endpoint: Endpoint,
+        network: Option<&str>,
+        container: ContainerRecord,
+        device: Option<StoredInterface>,
+    ) -> Self {
+        let mut pod = PodEntry::from_endpoint(&endpoint, network);
+        // A container outside a Kubernetes pod has the default namespace, which is not stored.
+        pod.namespace = pod.namespace.filter(|_| container.pod.is_some());
+        Self {
+            entry: ConfigEntry::Port(pod),
+            endpoint: network.is_some().then_some(endpoint),
+            device,
+            container: Some(container),
+        }
+    }
+
     pub(crate) fn is_pod(&self) -> bool {
         matches!(self.entry, ConfigEntry::Port(_))
     }
@@ -301,8 +341,7 @@ fn parse(text: &[u8]) -> Result<CheckpointFile, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use viaduct_config::{PodEntry, RouteEntry};
-    use viaduct_encap::MacAddr;
+    use viaduct_config::RouteEntry;
 
     fn sample_data() -> CheckpointData {
         let pod = PodEntry {
@@ -316,17 +355,19 @@ mod tests {
         };
         let device = StoredInterface {
             index: 7,
-            mac: Some("02:00:00:00:00:01".to_owned()),
+            mac: Some(StoredMac(MacAddr([2, 0, 0, 0, 0, 1]))),
             place: NetnsId::default(),
         };
         let commands = vec![
             CheckpointEntry {
                 entry: ConfigEntry::Port(pod),
+                endpoint: None,
                 device: Some(device),
                 container: None,
             },
             CheckpointEntry {
                 entry: ConfigEntry::Route(route),
+                endpoint: None,
                 device: None,
                 container: None,
             },
@@ -412,7 +453,7 @@ mod tests {
     fn an_ifindex_is_valid_only_in_its_namespace_and_boot() {
         let device = |place| StoredInterface {
             index: 7,
-            mac: Some("02:00:00:00:00:01".to_owned()),
+            mac: Some(StoredMac(MacAddr([2, 0, 0, 0, 0, 1]))),
             place,
         };
         let here = NetnsId {

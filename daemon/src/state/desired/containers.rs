@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use viaduct_agent::HostPort;
 use viaduct_cni::protocol::{AttachmentId, CniError, PortMapping, PortMappingProtocol, code};
-use viaduct_config::{ConfigEntry, PodEntry};
-use viaduct_netlink::LinkInfo;
+use viaduct_config::{ConfigEntry, Endpoint, PodEntry};
+use viaduct_netlink::{Kernel, LinkInfo};
 
 use super::{DesiredState, PendingChange};
-use crate::state::checkpoint::{CheckpointEntry, ContainerRecord, ReleasedAddress};
+use crate::state::checkpoint::{
+    CheckpointEntry, ContainerRecord, ReleasedAddress, StoredInterface,
+};
 
 /// The maximum number of characters that the name of a pod entry takes from the container's name.
 /// The limit leaves room for a suffix that makes the entry's name unique.
@@ -16,16 +18,22 @@ const MAX_NAME_LEN: usize = 220;
 
 impl DesiredState {
     /// Returns the change that adds a container, whose veth pair must already exist. Fails if one
-    /// of the container's hostPorts is taken, or if the entry `pod` is invalid.
+    /// of the container's hostPorts is taken, or if the endpoint is invalid.
     pub(crate) async fn with_container(
         &self,
-        mut pod: PodEntry,
+        mut endpoint: Endpoint,
         container: ContainerRecord,
     ) -> anyhow::Result<PendingChange> {
         self.check_host_ports(&container)?;
-        pod.name = Some(self.unique_name(&container));
-        self.with_entry(ConfigEntry::Port(pod), Some(container))
-            .await
+        endpoint.name = self.unique_name(&container);
+        let mut desired = self.clone();
+        desired.config.add_endpoint(endpoint.clone())?;
+        let kernel = Kernel::open()?;
+        let device = StoredInterface::lookup(&kernel, &endpoint.interface, &self.netns).await;
+        let network = self.config.networks[endpoint.network].name.as_str();
+        let command = CheckpointEntry::for_container(endpoint, Some(network), container, device);
+        desired.commands.push(command);
+        Ok(PendingChange(desired))
     }
 
     /// Returns a unique, readable name for a container's pod entry. The name is based on the
@@ -51,7 +59,8 @@ impl DesiredState {
         name
     }
 
-    /// Iterates over all containers with their pod entries.
+    /// Iterates over all containers with their stored pod entries, including the containers that
+    /// the configuration rejects.
     pub(crate) fn containers(&self) -> impl Iterator<Item = (&PodEntry, &ContainerRecord)> {
         self.commands.iter().filter_map(|command| match command {
             CheckpointEntry {

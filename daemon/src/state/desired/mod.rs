@@ -20,7 +20,7 @@ use viaduct_config::{Config, ConfigEntry, HostDefaults};
 use viaduct_netlink::Kernel;
 
 use super::checkpoint::{
-    Checkpoint, CheckpointData, CheckpointEntry, ContainerRecord, ReleasedAddress, StoredInterface,
+    Checkpoint, CheckpointData, CheckpointEntry, ReleasedAddress, StoredInterface,
 };
 use crate::datapath::options::current_netns;
 
@@ -254,11 +254,7 @@ impl DesiredState {
     }
 
     /// Returns the change that adds a pod or a route.
-    pub(crate) async fn with_entry(
-        &self,
-        entry: ConfigEntry,
-        container: Option<ContainerRecord>,
-    ) -> anyhow::Result<PendingChange> {
+    pub(crate) async fn with_entry(&self, entry: ConfigEntry) -> anyhow::Result<PendingChange> {
         let mut desired = self.clone();
         desired.config.add(&entry)?;
         let device = match &entry {
@@ -271,8 +267,9 @@ impl DesiredState {
         };
         desired.commands.push(CheckpointEntry {
             entry,
+            endpoint: None,
             device,
-            container,
+            container: None,
         });
         Ok(PendingChange(desired))
     }
@@ -318,14 +315,25 @@ impl DesiredState {
     fn rebuild_config(&mut self) {
         self.config = self.file.clone();
         self.refused.clear();
-        for command in self.commands.clone() {
-            self.add(&command.entry);
+        let mut commands = std::mem::take(&mut self.commands);
+        for command in &mut commands {
+            self.add(command);
         }
+        self.commands = commands;
     }
 
-    fn add(&mut self, entry: &ConfigEntry) {
-        if let Err(error) = self.config.add(entry) {
-            self.refuse(entry, error.to_string().replace('\n', "; "));
+    /// Adds an entry to the combined configuration, or records why it is rejected. A restored
+    /// container keeps its parsed endpoint. The endpoint's network index stays valid, because a
+    /// reload cannot change the networks.
+    fn add(&mut self, command: &mut CheckpointEntry) {
+        let added = match &command.endpoint {
+            Some(endpoint) => self.config.add_endpoint(endpoint.clone()),
+            None => self.config.add(&command.entry),
+        };
+        if let Err(error) = added {
+            self.refuse(&command.entry, error.to_string().replace('\n', "; "));
+        } else if command.endpoint.is_none() && command.is_pod() && command.container.is_some() {
+            command.endpoint = self.config.pods.last().cloned();
         }
     }
 

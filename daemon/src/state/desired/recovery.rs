@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::path::PathBuf;
 
 use viaduct_agent::RouteOptions;
-use viaduct_config::{Config, ConfigEntry, KubernetesConfig, PodEntry};
+use viaduct_config::{Config, Endpoint, KubernetesConfig};
 use viaduct_netlink::{Kernel, KernelError, KernelRouteTarget, LinkInfo};
 
 use super::DesiredState;
@@ -43,18 +43,24 @@ pub(super) fn clear_obstacles(config: &Config) -> Vec<String> {
 impl DesiredState {
     /// Adds a container whose record was reconstructed from its interface. The record is kept even
     /// if it is invalid under the configuration, so that the container's addresses stay reserved
-    /// and a CNI DEL can find the container.
-    pub(crate) fn adopt(&mut self, mut pod: PodEntry, container: ContainerRecord, link: &LinkInfo) {
+    /// and a CNI DEL can find the container. `network` is the index of the container's network, or
+    /// `None` if it is unknown. This function fills in the endpoint's name and network.
+    pub(crate) fn adopt(
+        &mut self,
+        mut endpoint: Endpoint,
+        network: Option<usize>,
+        container: ContainerRecord,
+        link: &LinkInfo,
+    ) {
         let name = self.unique_name(&container);
         tracing::warn!(pod = name, interface = link.name, "adopted from the kernel");
-        pod.name = Some(name);
-        let entry = ConfigEntry::Port(pod);
-        self.add(&entry);
-        self.commands.push(CheckpointEntry {
-            entry,
-            device: Some(StoredInterface::from_link(link, &self.netns)),
-            container: Some(container),
-        });
+        endpoint.name = name;
+        endpoint.network = network.unwrap_or_default();
+        let network = network.map(|index| self.config.networks[index].name.as_str());
+        let device = Some(StoredInterface::from_link(link, &self.netns));
+        let mut command = CheckpointEntry::for_container(endpoint, network, container, device);
+        self.add(&mut command);
+        self.commands.push(command);
     }
 
     /// Reports a container's interface that has no record and could not be examined.

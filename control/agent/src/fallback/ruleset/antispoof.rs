@@ -260,7 +260,7 @@ mod tests {
     fn other_networks_get_only_on_link_neighbour_discovery() {
         let mut options = testing::options();
         options.networks.push(options.networks[0].clone());
-        options.ports[1].network = 1;
+        options.ports[1].endpoint.network = 1;
         let text = filled(&options, &PodMacs::new());
         assert!(text.contains("\"pod-b\" : jump isolated"), "{text}");
         assert!(!text.contains("\"pod-b\" . "), "{text}");

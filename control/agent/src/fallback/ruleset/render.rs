@@ -21,7 +21,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<String> {
     let interfaces = pods.clone().map(|pod| &*pod.interface);
     let followed: Vec<&str> = interfaces.chain(overlay).collect();
     let macs: PodMacs = pods
-        .filter_map(|pod| Some((pod.interface.clone(), pod.mac?)))
+        .filter_map(|pod| Some((pod.interface.clone(), pod.configured_mac()?)))
         .collect();
     let mut nodes = NodeSets::default();
     nodes.update(&options.routes);

@@ -86,7 +86,7 @@ fn a_refused_request_changes_nothing() {
     }
     // Invalid pods leave the routes unchanged, and invalid routes leave the pods unchanged.
     let mut doubled = options().ports;
-    doubled[1].interface = doubled[0].interface.clone();
+    doubled[1].endpoint.interface = doubled[0].interface.clone();
     let now = node.now;
     let routes = vec![route(9, &["10.42.9.0/24"])];
     let refused = node.reconciler.reconfigure(doubled, routes, now);

@@ -27,21 +27,23 @@ fn entries_of_commands_are_refused_one_by_one() {
     let mut all = sources();
     let port = testing::options().ports.remove(0);
     let with = |name: &str, interface: &str, address: &str| PortOptions {
-        name: name.to_owned(),
-        interface: interface.to_owned(),
-        addresses: vec![ip(address)],
+        endpoint: viaduct_config::Endpoint {
+            name: name.to_owned(),
+            interface: interface.to_owned(),
+            addresses: vec![ip(address)],
+            ..viaduct_config::Endpoint::default()
+        },
         ..port.clone()
     };
+    let mut far = with("far", "veth-far", "10.244.2.9");
+    far.endpoint.network = 4;
     all.file.ports = vec![with("web", "veth-web", "10.244.2.2")];
     all.command.ports = vec![
         with("api", "veth-api", "10.244.2.3"),
         with("two", "veth-web", "10.244.2.4"),
         with("web", "veth-x", "10.244.2.5"),
         with("x", "veth-x", "10.244.2.2"),
-        PortOptions {
-            network: 4,
-            ..with("far", "veth-far", "10.244.2.9")
-        },
+        far,
     ];
     all.command.routes = vec![
         static_route("10.244.7.0/24", "192.0.2.7", 7, None),
@@ -85,7 +87,7 @@ fn entries_of_commands_are_refused_one_by_one() {
 fn local_pod_overrides_announcements() {
     let mut all = sources();
     let mut port = testing::options().ports.remove(0);
-    port.addresses = vec![ip("10.244.1.7")];
+    port.endpoint.addresses = vec![ip("10.244.1.7")];
     all.file.ports = vec![port];
     let mut a = node("a", &["192.0.2.1"], &["10.244.1.0/24", "10.244.1.7/32"]);
     let mut c = node("c", &["192.0.2.3"], &[]);
