@@ -24,6 +24,7 @@ mod options;
 mod preview;
 mod reconciler;
 mod route_diff;
+mod rules_first;
 mod server_interface;
 pub mod sources;
 mod status;

@@ -326,13 +326,12 @@ impl<D: DataPlane> Agent<D> {
     /// Passes the current network policies to the reconciler. If the policies change how a pod is
     /// handled, marks that pod as dirty.
     fn sync_policies(&mut self) {
-        let fallback = self.fallback.as_ref();
-        if let Some((path, (policies, number))) = fallback.and_then(|it| Some((it, it.policies()?)))
-        {
-            let rules_installed = path.policies_installed();
-            let changed = self
-                .reconciler
-                .update_policies(policies, number, rules_installed);
+        let Some(fallback) = &mut self.fallback else {
+            return;
+        };
+        let state = fallback.refresh_ruleset_state();
+        if let Some((policies, generation)) = fallback.policies() {
+            let changed = self.reconciler.update_policies(policies, generation, state);
             self.dirty.ports.extend(changed);
         }
     }

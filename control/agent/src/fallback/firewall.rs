@@ -2,8 +2,8 @@
 //! background tasks and its results arrive as events, so the agent never blocks on it.
 //!
 //! A pod's kernel routes and forwarding do wait for the table: they are set up only once its
-//! anti-spoofing rules are installed ([`Firewall::covers`]). A deleted pod loses its routes before
-//! its rules.
+//! anti-spoofing rules are installed ([`Firewall::pod_rules`]). A deleted pod loses its routes
+//! before its rules.
 
 use std::time::Instant;
 
@@ -13,6 +13,7 @@ use viaduct_nftables::{
 
 use super::host_firewall::{FirewallFindings, FirewallProbes, HostScan};
 use super::ruleset::antispoof;
+use crate::rules_first::PodRules;
 
 /// The result of a background `nft` task, or an nftables notification from the kernel.
 pub(crate) struct FirewallEvent(FirewallEventKind);
@@ -82,13 +83,15 @@ impl Firewall {
     }
 
     /// Returns whether the anti-spoofing rules for a pod interface are installed.
-    ///
-    /// If `nft` is failing, no pod has rules and a problem is reported. This then returns `true`
-    /// anyway, except for a pod that a network policy isolates.
-    pub(super) fn covers(&self, interface: &str, isolated: bool) -> bool {
+    pub(super) fn pod_rules(&self, interface: &str) -> PodRules {
         let installed = self.table.installed();
-        (self.table.has_failed() && !isolated)
-            || installed.is_some_and(|it| antispoof::covers(it, interface))
+        if installed.is_some_and(|it| antispoof::covers(it, interface)) {
+            PodRules::Installed
+        } else if self.table.has_failed() {
+            PodRules::WriteFailed
+        } else {
+            PodRules::Pending
+        }
     }
 
     /// Returns a message that explains why the node is not ready, if writing or updating the

@@ -60,6 +60,7 @@ use self::sysctl_store::SysctlStore;
 pub use self::sysctl_store::record_netns;
 use crate::cidr_overlaps::CidrOverlaps;
 use crate::options::{AgentOptions, FallbackOptions};
+use crate::rules_first::{PodGate, RulesetEvent, RulesetState};
 use crate::status::FallbackStatus;
 
 /// Maintains the VXLAN devices, routes, sysctls and nftables table that the kernel needs to forward
@@ -85,15 +86,14 @@ pub(crate) struct Fallback {
     services: Option<ServiceRules>,
     /// The network policy rules, if policies are enforced.
     policies: Option<PolicyRules>,
-    /// Whether the current policies have been passed to the table writer.
-    policies_submitted: bool,
+    /// The progress of the nftables table towards enforcing the current policies.
+    state: RulesetState,
     /// Tracks the host's routes and addresses that overlap the cluster prefixes.
     overlaps: OverlapWatch,
     firewall: Box<Firewall>,
-    /// The ifindexes of pod interfaces whose anti-spoofing rules have been installed at least once.
-    /// The routes and other kernel entries of such an interface are kept while the nftables table
-    /// is being recreated. They are also kept when the interface is renamed.
-    covered: BTreeSet<u32>,
+    /// Whether each pod interface may have kernel routes. The key is the ifindex, so a renamed
+    /// interface keeps its routes.
+    gates: BTreeMap<u32, PodGate>,
     /// The pods' MACs, for the anti-spoofing rules.
     macs: PodMacs,
     /// The ifindexes of interfaces whose eBPF programs track connections that the kernel NATs.
@@ -105,17 +105,12 @@ pub(crate) struct Fallback {
     /// The start of the current series of sync passes that have failed without updating the
     /// nftables table. `None` if the last pass succeeded.
     failing_since: Option<Instant>,
-    /// Whether a full sync has completed. Kernel objects that are added after the first full sync
-    /// are logged and counted.
-    synced_once: bool,
-    /// Whether the agent is still starting. During startup, a sync is allowed to wait for `nft`.
-    starting: bool,
 }
 
 impl Fallback {
     /// Creates the state for managing the kernel's forwarding of pod traffic, and loads the
     /// original sysctl values that a previous agent saved. This function changes nothing in the
-    /// kernel.
+    /// kernel. Call [`start`](Self::start) next.
     pub(crate) fn new(options: &FallbackOptions, overlaps: CidrOverlaps) -> Self {
         Self {
             node: options.node.clone(),
@@ -129,17 +124,15 @@ impl Fallback {
             services: (options.services.as_deref())
                 .map(|services| ServiceRules::new(services, options.dsr)),
             policies: options.policies.as_ref().map(PolicyRules::new),
-            policies_submitted: false,
+            state: RulesetState::Starting,
             overlaps: OverlapWatch::new(overlaps),
             firewall: Box::new(Firewall::new()),
-            covered: BTreeSet::new(),
+            gates: BTreeMap::new(),
             macs: PodMacs::new(),
             nat_tracked: BTreeSet::new(),
             failed_entries: BTreeMap::new(),
             status: FallbackStatus::default(),
             failing_since: None,
-            synced_once: false,
-            starting: false,
         }
     }
 
@@ -206,18 +199,20 @@ impl Fallback {
         if !rules.update(services) {
             return false;
         }
-        if self.synced_once {
+        if self.state.has_synced() {
             let put = |table: &mut Table| rules.put_services(table);
             self.firewall.table.amend(put, Instant::now());
         }
-        !self.synced_once
+        !self.state.has_synced()
     }
 
     /// Updates the network policies, and returns whether they changed.
     pub(crate) fn set_policies(&mut self, policies: &Arc<Policies>) -> bool {
         let rules = self.policies.as_mut();
         let new = rules.is_some_and(|rules| rules.update(policies));
-        self.policies_submitted &= !new;
+        if new {
+            self.state = self.state.next(RulesetEvent::PoliciesChanged);
+        }
         new
     }
 
@@ -228,9 +223,14 @@ impl Fallback {
         rules.map(|rules| (rules.policies(), rules.generation()))
     }
 
-    /// Returns whether the nftables rules for all current policies are installed.
-    pub(crate) fn policies_installed(&self) -> bool {
-        self.policies_submitted && self.firewall.table.is_in_sync()
+    /// Updates the ruleset's state from the table writer, and returns that state.
+    pub(crate) fn refresh_ruleset_state(&mut self) -> RulesetState {
+        self.state = self.state.next(if self.firewall.table.is_in_sync() {
+            RulesetEvent::TableInSync
+        } else {
+            RulesetEvent::TableOutOfSync
+        });
+        self.state
     }
 
     /// Returns the ifindexes of the VXLAN devices for the IPv4 and the IPv6 underlay.
@@ -261,9 +261,8 @@ impl Fallback {
         kernel: &Kernel,
         options: &AgentOptions,
     ) -> Result<(), FallbackError> {
-        self.starting = true;
         let result = self.reconcile(kernel, options).await;
-        self.starting = false;
+        self.state = self.state.next(RulesetEvent::StartEnded);
         result
     }
 
@@ -295,7 +294,7 @@ impl Fallback {
             Err(error) => {
                 // Until one pass succeeds, the table is written before anything else.
                 let since = *self.failing_since.get_or_insert(now);
-                if self.synced_once && now - since >= UPDATE_TIMEOUT {
+                if self.state.has_synced() && now - since >= UPDATE_TIMEOUT {
                     overdue = Some(format!("updates of the nftables table are stuck: {error}"));
                 }
                 vec![error.to_string()]
@@ -370,10 +369,10 @@ impl Fallback {
     /// if the first sync has completed. `routine` is `true` if the object was added for a new pod
     /// or route, because new pods and routes have their own log messages.
     fn record_added(&mut self, what: &str, routine: bool) {
-        if self.synced_once {
+        if self.state.has_synced() {
             self.status.added += 1;
         }
-        if self.synced_once && !routine {
+        if self.state.has_synced() && !routine {
             info!(what, "added");
         } else {
             debug!(what, "added");

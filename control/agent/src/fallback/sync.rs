@@ -23,6 +23,7 @@ use super::sysctls::{self, SysctlInputs};
 use super::{Fallback, FallbackError, ruleset};
 use crate::next_hop::IPV6_MIN_MTU;
 use crate::options::{AgentOptions, FallbackOptions, NetworkOptions, PortOptions};
+use crate::rules_first::{PodGate, RulesetEvent};
 
 impl Fallback {
     /// Runs one sync pass, and returns the non-fatal problems.
@@ -57,7 +58,7 @@ impl Fallback {
         } = DevicePlan::new(options, fallback, network, &links, &devices, underlay);
         // At runtime, one family's device is useful without the other's. At startup, any conflict
         // with the configuration is fatal.
-        if (self.starting || planned.is_empty())
+        if (self.state.is_starting() || planned.is_empty())
             && let Some(error) = unfit.pop()
         {
             return Err(error);
@@ -74,11 +75,11 @@ impl Fallback {
         self.nodes.update(&options.routes);
         let table = self.desired_table(options, fallback, network, &links, &planned);
         let probes = self.probes(options, network, &names);
-        if !self.synced_once {
+        if !self.state.has_synced() {
             // Install the table before the kernel can forward any packet.
             self.firewall
                 .set_desired(table.clone(), probes.clone(), Instant::now());
-            if self.starting {
+            if self.state.is_starting() {
                 self.firewall.wait_until_settled().await;
             }
             if !self.firewall.table.is_installed_or_failed() {
@@ -129,12 +130,11 @@ impl Fallback {
         problems.extend(self.failed_entries.values().cloned());
         // Rules may be removed only after the routes that they guard.
         self.firewall.set_desired(table, probes, Instant::now());
-        self.policies_submitted = true;
+        self.state = self.state.next(RulesetEvent::PassCompleted);
         problems.extend(self.firewall.problems());
         if self.firewall.table.is_settled() {
             self.flush_stale_conntrack();
         }
-        self.synced_once = true;
         Ok(problems)
     }
 
@@ -209,7 +209,7 @@ impl Fallback {
     ) -> FirewallProbes {
         // Check whether eBPF programs track the kernel-NATed connections to other nodes. At startup
         // they are not attached yet.
-        let lacks_hooks = !self.starting && !self.devices.is_empty();
+        let lacks_hooks = !self.state.is_starting() && !self.devices.is_empty();
         let mut probes = FirewallProbes::new(options, network, names);
         probes.hides_clients =
             self.policies.is_some() && lacks_hooks && self.devices.is_disjoint(&self.nat_tracked);
@@ -228,7 +228,7 @@ impl Fallback {
     }
 
     /// Returns the pods for which kernel routes can be installed. A pod qualifies if its interface
-    /// is up and its anti-spoofing rules are installed.
+    /// is up and its [`PodGate`] is open.
     fn routable_pods<'a>(
         &mut self,
         options: &'a AgentOptions,
@@ -243,16 +243,15 @@ impl Fallback {
             };
             let mut addresses = pod.addresses.iter();
             let policies = self.policies().filter(|_| pod.network == 0);
-            let isolated =
+            let selected =
                 policies.is_some_and(|(it, _)| addresses.any(|address| it.selects(address)));
-            if self.firewall.covers(&pod.interface, isolated) {
-                self.covered.insert(link.index);
-            }
+            let gate = self.gates.entry(link.index).or_default();
+            *gate = gate.next(self.firewall.pod_rules(&pod.interface), selected);
             pods.push((link, pod));
         }
         let there: BTreeSet<u32> = pods.iter().map(|(link, _)| link.index).collect();
-        self.covered.retain(|index| there.contains(index));
-        pods.retain(|(link, _)| link.up && self.covered.contains(&link.index));
+        self.gates.retain(|index, _| there.contains(index));
+        pods.retain(|(link, _)| link.up && self.gates.get(&link.index) == Some(&PodGate::Open));
         let of = |(link, pod): (&LinkInfo, &'a _)| PodLink {
             index: link.index,
             pod,

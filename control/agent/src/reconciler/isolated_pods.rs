@@ -19,13 +19,14 @@ use super::endpoint::{DownReason, EndpointState, Port, check_link};
 use crate::data_plane::DataPlane;
 use crate::observe::ObservedPort;
 use crate::options::PortOptions;
+use crate::rules_first::RulesetState;
 
 /// The current network policies and the progress of their enforcement.
 #[derive(Debug, Default)]
 pub(super) struct PolicyEnforcement {
     policies: Arc<Policies>,
-    /// Whether the nftables rules for all policies are installed.
-    pub(super) rules_installed: bool,
+    /// The state of the nftables rules for `policies`.
+    ruleset: RulesetState,
     /// The policy generation that the datapath last accepted.
     datapath_generation: Option<u32>,
     /// Whether the last update of the datapath's list of blocked pods failed. The datapath blocks
@@ -62,13 +63,13 @@ impl PolicyEnforcement {
 }
 
 impl<D: DataPlane> Reconciler<D> {
-    /// Records the network policies, their generation number, and whether their nftables rules are
-    /// installed. Returns the pods that must be reconciled because of this update.
+    /// Records the network policies, their generation number, and the state of their nftables
+    /// rules. Returns the pods that must be reconciled because of this update.
     pub(crate) fn update_policies(
         &mut self,
         policies: &Arc<Policies>,
         generation: u32,
-        rules_installed: bool,
+        ruleset: RulesetState,
     ) -> Vec<PortId> {
         if self.policies.datapath_generation != Some(generation) {
             match self.data_plane.set_policy_generation(generation) {
@@ -81,7 +82,7 @@ impl<D: DataPlane> Reconciler<D> {
             }
         }
         let before = std::mem::replace(&mut self.policies.policies, Arc::clone(policies));
-        self.policies.rules_installed = rules_installed;
+        self.policies.ruleset = ruleset;
         if before.isolated != policies.isolated || before.audited != policies.audited {
             self.sync_kernel_addresses();
             // Lift the interlock before the rules are removed, or it would block the pod's traffic.
@@ -91,7 +92,7 @@ impl<D: DataPlane> Reconciler<D> {
             let isolated = self.policies.selects(&port.options);
             match port.state {
                 EndpointState::Up { .. } if port.is_policy_enforced() => !isolated,
-                EndpointState::Up { .. } => isolated && rules_installed,
+                EndpointState::Up { .. } => isolated && ruleset.is_installed(),
                 EndpointState::Isolated { .. } => !isolated,
                 // A pod that is down is checked again anyway.
                 EndpointState::Down(_) => false,
@@ -133,7 +134,7 @@ impl<D: DataPlane> Reconciler<D> {
             port.is_policy_enforced(),
         );
         let attached = port.attached().is_some();
-        if policed == was || (policed && attached && !self.policies.rules_installed) {
+        if policed == was || (policed && attached && !self.policies.ruleset.is_installed()) {
             return false;
         }
         // Only tc programs can offload accepted flows, and pods with sockets use the workers for
