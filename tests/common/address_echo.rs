@@ -43,8 +43,8 @@ pub fn probe_addresses(from: &Namespace, to: &str, port: u16) -> Option<(String,
         .stderr(Stdio::null())
         .output()
         .expect("socat runs");
-    let said = String::from_utf8_lossy(&output.stdout);
-    let (server, client) = said.trim().split_once(' ')?;
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let (server, client) = stdout.trim().split_once(' ')?;
     Some((canonical_address(server), canonical_address(client)))
 }
 
@@ -52,9 +52,9 @@ pub fn probe_addresses(from: &Namespace, to: &str, port: u16) -> Option<(String,
 /// differ, this function retries, because a change may be in progress. It panics if they still
 /// differ after three attempts.
 pub fn reaches(from: &Namespace, to: &Pod) -> bool {
-    let ask = || [to.v4(), to.v6()].map(|it| probe_addresses(from, &it, 8080).is_some());
+    let probe = || [to.v4(), to.v6()].map(|it| probe_addresses(from, &it, 8080).is_some());
     for _ in 0..3 {
-        let [v4, v6] = ask();
+        let [v4, v6] = probe();
         if v4 == v6 {
             return v4;
         }

@@ -9,7 +9,7 @@ impl Namespace {
     /// Loads `url` in Chromium, with its profile under `home`, and returns its stdout. All browser
     /// processes have exited when this returns.
     pub fn browser(&self, home: &Path, options: &[&str], url: &str) -> String {
-        fs::create_dir_all(home).expect("a folder");
+        fs::create_dir_all(home).expect("a directory");
         let mut command = self.command("unshare");
         command.args(["--pid", "--fork", "--kill-child", "--mount-proc"]);
         // The browser leaves processes behind. They die with PID 1 of the PID namespace.

@@ -17,7 +17,7 @@ impl Testbed {
     /// The directory of the cluster's manifests.
     pub fn manifests(&self) -> PathBuf {
         let directory = self.directory.path().join("manifests");
-        fs::create_dir_all(&directory).expect("a folder");
+        fs::create_dir_all(&directory).expect("a directory");
         directory
     }
 

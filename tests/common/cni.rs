@@ -137,13 +137,11 @@ pub fn two_agents(bed: &mut Testbed) -> [(Node, TestAgent); 2] {
     let nodes = [1, 2].map(|n| bed.node(n, 1));
     let both = nodes.map(|node| {
         let other = 3 - node.n;
-        let router = bed.agent(&node, &[], &[(other, &vtep_mac(other))], "count = 1");
-        (node, router)
+        let agent = bed.agent(&node, &[], &[(other, &vtep_mac(other))], "count = 1");
+        (node, agent)
     });
-    for (_, router) in &both {
-        wait_for("the route to the other node", || {
-            router.query("routes")["routes"][0]["state"] == "resolved"
-        });
+    for (_, agent) in &both {
+        agent.await_first_route();
     }
     both
 }
@@ -162,8 +160,8 @@ pub fn one_agent_with(bed: &mut Testbed, setup: &AgentSetup<'_>) -> (Node, TestA
         },
         ..*setup
     };
-    let router = bed.agent_with(&node, &[], &[], &setup);
-    (node, router)
+    let agent = bed.agent_with(&node, &[], &[], &setup);
+    (node, agent)
 }
 
 /// Lists a node's container state: interfaces, routes, proxy neighbours and nftables set elements.

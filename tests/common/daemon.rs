@@ -79,7 +79,7 @@ impl TestAgent {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
-        self.child = Some(command.spawn().expect("the router starts"));
+        self.child = Some(command.spawn().expect("the agent starts"));
         // The kernel verifies the eBPF programs meanwhile, which takes seconds on a busy machine.
         let until = Instant::now() + Duration::from_secs(60);
         while self.try_query("status").is_none() {
@@ -89,7 +89,7 @@ impl TestAgent {
                 .and_then(|c| c.try_wait().ok().flatten());
             assert!(
                 ended.is_none() && Instant::now() < until,
-                "the router did not start: {}",
+                "the agent did not start: {}",
                 self.log()
             );
             sleep(Duration::from_millis(20));
@@ -111,7 +111,7 @@ impl TestAgent {
     }
 
     /// Sends a request to the control socket. Returns `None` if the agent does not reply.
-    fn try_query(&self, request: &str) -> Option<Value> {
+    pub(super) fn try_query(&self, request: &str) -> Option<Value> {
         let socket = self.directory.join(format!("{}.sock", self.name));
         let mut stream = UnixStream::connect(socket).ok()?;
         stream.set_read_timeout(Some(REPLY_TIMEOUT)).ok()?;
@@ -122,88 +122,15 @@ impl TestAgent {
         reply.get("error").is_none().then_some(reply)
     }
 
-    /// Returns the reply to a control socket request, such as `status` or `routes`.
+    /// Returns the JSON reply to a control socket request. Panics on an error reply.
     pub fn query(&self, request: &str) -> Value {
         self.try_query(request)
-            .unwrap_or_else(|| panic!("no answer to {request}: {}", self.log()))
-    }
-
-    /// Returns the counter `counter` of the port `name`, summed over the workers and the fast path.
-    /// `name` is either `underlay` or the name of a pod interface.
-    pub fn port_counter(&self, name: &str, counter: &str) -> u64 {
-        let ports = self.query("ports");
-        let ports = ports["ports"].as_array().expect("ports");
-        let port = ports
-            .iter()
-            .find(|p| p["name"] == name)
-            .unwrap_or_else(|| panic!("no port {name}"));
-        let workers = port[counter].as_u64();
-        let workers = workers.unwrap_or_else(|| panic!("no {counter} at {name}"));
-        workers + port["hooks"][counter].as_u64().unwrap_or(0)
-    }
-
-    /// Returns two totals over all workers: the packets that they received or originated, and the
-    /// packets that they sent, punted to the kernel or dropped.
-    fn balance(&self) -> Option<(u64, u64)> {
-        let ports = self.try_query("ports")?;
-        let ports = ports["ports"].as_array().expect("ports");
-        let sum = |counters: &[&str]| -> u64 {
-            let all = ports.iter().flat_map(|p| counters.iter().map(|c| &p[*c]));
-            all.filter_map(Value::as_u64).sum()
-        };
-        Some((
-            sum(&["rx_packets", "originated"]),
-            sum(&["tx_packets", "punts", "drops"]),
-        ))
-    }
-
-    /// Waits for packets in flight, then asserts that every packet got exactly one verdict. This
-    /// check also runs when the `TestAgent` is dropped.
-    pub fn assert_balanced(&self) {
-        wait_for("received + originated = sent + punted + dropped", || {
-            self.balance().is_none_or(|(came, went)| came == went)
-        });
-    }
-
-    /// Asserts that no worker has leaked a UMEM frame: each frame is either free or in a ring. Also
-    /// asserts that every packet that one worker handed to another has arrived there.
-    pub fn assert_no_frame_leaks(&self) {
-        wait_for("all frames to be accounted for", || {
-            let status = self.query("status");
-            let workers = status["workers"].as_array().expect("workers");
-            let sum = |name: &str| -> u64 { workers.iter().filter_map(|w| w[name].as_u64()).sum() };
-            sum("handed_over") == sum("taken_over")
-                && workers.iter().all(|worker| {
-                    let frames = |name: &str| worker[name].as_u64().expect("a number");
-                    frames("free_frames") + frames("ring_frames") == frames("frames")
-                })
-        });
-    }
-
-    /// Asserts that the workers neither dropped a packet nor punted one to the kernel. Packets that
-    /// never reach a worker do not count, such as those that the kernel drops before the AF_XDP
-    /// sockets, or a pod's multicast that an XDP program drops.
-    pub fn assert_no_worker_drops(&self) {
-        let drops = self.query("drops");
-        let rows = drops["drops"].as_array().expect("drops").iter();
-        let of_workers = |row: &&Value| row["fate"] == "dropped" || row["fate"] == "punted";
-        let of_workers: Vec<_> = rows.filter(of_workers).collect();
-        assert!(of_workers.is_empty(), "{of_workers:?}");
-    }
-
-    /// Returns the number of packets dropped for `reason`, over all interfaces.
-    pub fn dropped(&self, reason: &str) -> u64 {
-        let drops = self.query("drops");
-        let rows = drops["drops"].as_array().expect("drops");
-        let of = rows
-            .iter()
-            .filter(|d| d["fate"] == "dropped" && d["reason"] == reason);
-        of.filter_map(|d| d["packets"].as_u64()).sum()
+            .unwrap_or_else(|| panic!("no reply to {request}: {}", self.log()))
     }
 
     /// Returns the agent's user and system CPU time, in clock ticks (proc(5), `stat`).
     pub fn cpu_ticks(&self) -> u64 {
-        let pid = self.child.as_ref().expect("a running router").id();
+        let pid = self.child.as_ref().expect("a running agent").id();
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("its stat");
         let fields = stat.rsplit(')').next().expect("fields").split_whitespace();
         fields
@@ -222,10 +149,10 @@ impl TestAgent {
             .args(["--node", &self.name, "--directory"])
             .arg(&self.directory);
         let output = command.output().expect("viaduct runs");
-        let said = [output.stdout, output.stderr].concat();
+        let printed = [output.stdout, output.stderr].concat();
         (
             output.status.success(),
-            String::from_utf8_lossy(&said).into_owned(),
+            String::from_utf8_lossy(&printed).into_owned(),
         )
     }
 
@@ -242,7 +169,7 @@ impl TestAgent {
         fs::write(&self.file, change(text)).expect("its configuration");
         let reloads = self.log().matches("reload").count();
         self.signal("-HUP");
-        wait_for("an answer to SIGHUP", || {
+        wait_for("a response to SIGHUP", || {
             self.log().matches("reload").count() > reloads
         });
     }
@@ -251,7 +178,7 @@ impl TestAgent {
         let pid = self
             .child
             .as_ref()
-            .expect("a running router")
+            .expect("a running agent")
             .id()
             .to_string();
         run_ok(Command::new("kill").args([signal, &pid]));
@@ -289,14 +216,14 @@ impl TestAgent {
 
     /// Returns the number of open file descriptors.
     pub fn open_files(&self) -> u32 {
-        let files = fs::read_dir(format!("/proc/{}/fd", self.pid())).expect("a running router");
+        let files = fs::read_dir(format!("/proc/{}/fd", self.pid())).expect("a running agent");
         u32::try_from(files.count()).expect("few")
     }
 
     /// Returns a field of `/proc/PID/status`, such as `VmRSS`, in kB.
     pub fn memory(&self, kind: &str) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid()));
-        let status = status.expect("a running router");
+        let status = status.expect("a running agent");
         let mut lines = status.lines();
         let line = lines.find_map(|line| line.strip_prefix(kind)?.strip_prefix(':'));
         let number = line.and_then(|it| it.split_whitespace().next());
@@ -304,7 +231,7 @@ impl TestAgent {
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("a running router").id()
+        self.child.as_ref().expect("a running agent").id()
     }
 
     /// Suspends the named thread of the agent until the returned guard is dropped.
@@ -319,10 +246,10 @@ impl TestAgent {
             .stdout(Stdio::piped())
             .spawn()
             .expect("python3 runs");
-        let mut said = String::new();
+        let mut printed = String::new();
         let out = child.stdout.take().expect("piped");
-        BufReader::new(out).read_line(&mut said).expect("a line");
-        assert_eq!(said.trim(), "stuck");
+        BufReader::new(out).read_line(&mut printed).expect("a line");
+        assert_eq!(printed.trim(), "stuck");
         StalledThread(child)
     }
 
@@ -335,8 +262,8 @@ impl TestAgent {
     /// Sends SIGTERM, and asserts that the agent exits successfully.
     pub fn stop(&mut self) {
         self.signal("-TERM");
-        let mut child = self.child.take().expect("a running router");
-        wait_for("the router to stop", || {
+        let mut child = self.child.take().expect("a running agent");
+        wait_for("the agent to stop", || {
             child.try_wait().expect("a child").is_some()
         });
         let code = child.wait().expect("a child");
@@ -345,8 +272,8 @@ impl TestAgent {
 
     /// Waits for the agent to exit, and returns its exit code.
     pub fn wait_exit(&mut self) -> Option<i32> {
-        let mut child = self.child.take().expect("a running router");
-        wait_for("the router to end", || {
+        let mut child = self.child.take().expect("a running agent");
+        wait_for("the agent to end", || {
             child.try_wait().expect("a child").is_some()
         });
         child.wait().expect("a child").code()
@@ -390,12 +317,12 @@ impl Drop for TestAgent {
         let failed = counted.is_err() || std::thread::panicking();
         if failed && runs {
             // These replies usually show which packets were lost, and where.
-            for what in ["status", "ports", "drops"] {
-                let answer = self.try_query(what).map(|a| a.to_string());
+            for request in ["status", "ports", "drops"] {
+                let reply = self.try_query(request).map(|a| a.to_string());
                 eprintln!(
-                    "--- {what} of {}\n{}",
+                    "--- {request} of {}\n{}",
                     self.name,
-                    answer.unwrap_or_default()
+                    reply.unwrap_or_default()
                 );
             }
         }

@@ -5,6 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use viaduct_api::routes::RouteState;
+
 use super::{AgentSetup, Node, Pod, TestAgent, Testbed, wait_for};
 
 /// The default cluster name, and the byte (in hex) that is repeated to form that cluster's gossip
@@ -48,11 +50,9 @@ pub fn write_key(path: &Path, text: &str) {
 impl TestAgent {
     /// Returns the prefixes that have a resolved route.
     pub fn resolved_prefixes(&self) -> Vec<String> {
-        let routes = self.query("routes");
-        let routes = routes["routes"].as_array().expect("routes").iter();
-        let resolved = routes.filter(|route| route["state"] == "resolved");
-        let prefix = resolved.map(|route| route["prefix"].as_str().expect("a prefix").to_owned());
-        prefix.collect()
+        let routes = self.routes().routes.into_iter();
+        let resolved = routes.filter(|route| route.state == RouteState::Resolved);
+        resolved.map(|route| route.prefix).collect()
     }
 
     /// Waits until the agent has resolved routes to the podCIDRs of exactly these nodes.
@@ -70,10 +70,8 @@ impl TestAgent {
 
     /// Returns the named peer's membership state, or an empty string if the peer is unknown.
     pub fn peer_state(&self, name: &str) -> String {
-        let peers = self.query("peers");
-        let peers = peers["peers"].as_array().expect("peers");
-        let peer = peers.iter().find(|peer| peer["node"] == name);
-        peer.map_or("", |peer| peer["state"].as_str().expect("a state"))
-            .to_owned()
+        let peers = self.peers().peers;
+        let peer = peers.iter().find(|peer| peer.node == name);
+        peer.map_or("", |peer| peer.state.as_str()).to_owned()
     }
 }

@@ -12,16 +12,16 @@ pub fn viaduct(args: &[&str]) -> (bool, String) {
         .args(args)
         .output()
         .expect("viaduct runs");
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said).trim().to_owned();
-    (output.status.success(), said)
+    let printed = [output.stdout, output.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed).trim().to_owned();
+    (output.status.success(), printed)
 }
 
 /// Runs a CLI command that must succeed, and returns its output.
 pub fn viaduct_ok(args: &[&str]) -> String {
-    let (did, said) = viaduct(args);
-    assert!(did, "{args:?}: {said}");
-    said
+    let (succeeded, printed) = viaduct(args);
+    assert!(succeeded, "{args:?}: {printed}");
+    printed
 }
 
 /// A CA for the test cluster.
@@ -41,8 +41,8 @@ impl TestCa {
     pub fn new(bed: &Testbed, name: &str) -> Self {
         let key = bed.directory.path().join(name).display().to_string();
         let public = viaduct_ok(&["authority", "new", &key]);
-        let (did, _) = viaduct(&["authority", "new", &key]);
-        assert!(!did, "a key never replaces another");
+        let (succeeded, _) = viaduct(&["authority", "new", &key]);
+        assert!(!succeeded, "a key never replaces another");
         Self { key, public }
     }
 
@@ -103,8 +103,8 @@ impl Testbed {
             self.gossip(1, CLUSTER),
         );
         fs::write(&file, text).expect("written");
-        let said = viaduct_ok(&["identity", "--config", &file.display().to_string()]);
-        let (name, key) = said.split_once(' ').expect("two words");
+        let printed = viaduct_ok(&["identity", "--config", &file.display().to_string()]);
+        let (name, key) = printed.split_once(' ').expect("two words");
         let (name, key) = (name.to_owned(), key.to_owned());
         CertSubject { name, key }
     }

@@ -10,8 +10,8 @@ impl Namespace {
         command.arg(script("get.py")).arg(url).args(query);
         let output = command.output().expect("python3 runs");
         eprint!("{}", text(&output.stderr));
-        let said = text(&output.stdout);
-        let (status, answer) = said.split_once('\n')?;
-        Some((status.parse().ok()?, answer.to_owned()))
+        let stdout = text(&output.stdout);
+        let (status, body) = stdout.split_once('\n')?;
+        Some((status.parse().ok()?, body.to_owned()))
     }
 }

@@ -61,7 +61,7 @@ impl IngressSite {
             namespace,
             bed,
         };
-        wait_for("it answers", || site.curl(&[HTTP]).is_some());
+        wait_for("the proxy to respond", || site.curl(&[HTTP]).is_some());
         site
     }
 
@@ -84,10 +84,10 @@ impl IngressSite {
             .args(["--write-out", "\n%{http_code}"])
             .args(arguments);
         let output = command.output().expect("curl runs");
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let (answer, status) = said.rsplit_once('\n')?;
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        let (body, status) = stdout.rsplit_once('\n')?;
         let status = status.parse().ok().filter(|_| output.status.success());
-        Some((status?, answer.to_owned()))
+        Some((status?, body.to_owned()))
     }
 
     /// Sends a request for `host`. Returns the request as the backend received it, or the HTTP
@@ -97,8 +97,8 @@ impl IngressSite {
         let mut arguments = vec!["--path-as-is", "--header", &host];
         arguments.extend(headers.iter().flat_map(|it| ["--header", it]));
         arguments.push(url);
-        let (status, answer) = self.curl(&arguments).expect("an answer");
-        serde_json::from_str(&answer).unwrap_or_else(|_| json!(status))
+        let (status, body) = self.curl(&arguments).expect("a response");
+        serde_json::from_str(&body).unwrap_or_else(|_| json!(status))
     }
 
     /// Sends a request for `host`. Returns which backend received the request, or the HTTP status
@@ -118,11 +118,11 @@ impl IngressSite {
         command.arg(script("raw.py"));
         command.args(["127.0.0.1", "7080", from]);
         let mut client = Process::start_with_input(command);
-        let ask = |message| {
+        let exchange = |message| {
             client.write(&format!("{}\n", json!(message)));
             serde_json::from_str(&client.line()).expect("a string")
         };
-        messages.iter().map(ask).collect()
+        messages.iter().map(exchange).collect()
     }
 
     /// Starts an HTTPS backend on port 9443 of `address`.
@@ -133,7 +133,7 @@ impl IngressSite {
 
     pub fn metrics(&self) -> String {
         let metrics = self.namespace.http("http://127.0.0.1:7953/metrics", &[]);
-        metrics.expect("it answers").1
+        metrics.expect("a response").1
     }
 
     /// Creates a self-signed certificate for `host`, and the Secret `shop/NAME` that holds it.

@@ -111,12 +111,12 @@ impl Namespace {
     /// Returns whether a UDP datagram from this namespace is refused at once. A refusal is an ICMP
     /// error or, for a process on the host, an error from the send call.
     pub fn is_refused(&self, to: &str, port: u16) -> bool {
-        let ask = format!(
+        let code = format!(
             "import socket\nf = socket.AF_INET6 if ':' in '{to}' else socket.AF_INET\ns = socket.socket(f, socket.SOCK_DGRAM)\n\
              s.settimeout(1.5)\ntry:\n s.connect(('{to}', {port}))\n s.send(b'who')\n print(s.recv(99))\n\
              except (ConnectionRefusedError, PermissionError): print('refused')"
         );
-        let output = self.command(PYTHON).args(["-c", &ask]).output();
+        let output = self.command(PYTHON).args(["-c", &code]).output();
         output.expect("python3 runs").stdout == b"refused\n"
     }
 
@@ -128,7 +128,11 @@ impl Namespace {
     fn device_counts(&self, device: &str, what: &str) -> [u64; 2] {
         let out = self.run(&format!("ip -j -s link show {device}"));
         let all: serde_json::Value = serde_json::from_str(&out).expect("JSON");
-        ["tx", "rx"].map(|way| all[0]["stats64"][way][what].as_u64().expect("a count"))
+        ["tx", "rx"].map(|direction| {
+            all[0]["stats64"][direction][what]
+                .as_u64()
+                .expect("a count")
+        })
     }
 
     /// The MAC of a device.

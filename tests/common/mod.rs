@@ -26,6 +26,7 @@ mod ovs;
 mod pair;
 mod pod;
 mod programs;
+mod replies;
 mod service_topology;
 mod shop_topology;
 mod spoofing;
@@ -60,6 +61,7 @@ pub use ovs::OpenVswitch;
 pub use pair::{NodePair, bpftool};
 pub use pod::{Node, Pod};
 pub use programs::{ingress, plugin};
+pub use replies::decode;
 pub use service_topology::{SERVICE, ServiceTopology, expected_source};
 pub use shop_topology::ShopTopology;
 pub use spoofing::PayloadListener;
@@ -149,7 +151,7 @@ impl Testbed {
         let directory = tempfile::Builder::new().prefix(&format!("{id}-")).tempdir();
         let mut testbed = Self {
             id,
-            directory: directory.expect("a temporary folder"),
+            directory: directory.expect("a temporary directory"),
             namespaces: Vec::new(),
         };
         let switch = testbed.namespace("sw");

@@ -25,7 +25,7 @@ impl OpenVswitch {
     /// Open vSwitch interface type of `eth0`: "system" (packet sockets) or "afxdp".
     pub fn start(bed: &Testbed, node: &Node, pod: &Pod, peers: &[u8], underlay: &str) -> Self {
         let directory = bed.directory.path().join(format!("ovs-{}", node.n));
-        std::fs::create_dir(&directory).expect("a folder");
+        std::fs::create_dir(&directory).expect("a directory");
         let database = directory.join("conf.db");
         run_ok(
             Command::new("ovsdb-tool")

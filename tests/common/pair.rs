@@ -40,11 +40,8 @@ impl NodePair {
         );
         let ra = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], setup);
         let rb = bed.agent_with(&b, &[&far], &[(1, &vtep_mac(1))], setup);
-        for router in [&ra, &rb] {
-            wait_for("the way to the other node", || {
-                router.query("routes")["routes"][0]["state"] == "resolved"
-            });
-        }
+        ra.await_first_route();
+        rb.await_first_route();
         Self {
             bed,
             nodes: [a, b],
@@ -78,14 +75,14 @@ impl NodePair {
     }
 
     pub fn pod_rx_packets(&self) -> u64 {
-        self.agents[0].port_counter("veth-web", "rx_packets")
+        self.agents[0].traffic("veth-web").rx_packets
     }
 
     /// Waits until the kernel fallback has forwarded more than 20 packets of the streams. The
     /// threshold is low because, with GSO, a few packets can hold many bytes.
     pub fn await_kernel_forwarding(&self, streams: &[Stream]) {
         let before = self.kernel_packets();
-        wait_for("the kernel to carry them", || {
+        wait_for("the kernel to forward the streams", || {
             for stream in streams {
                 stream.await_progress();
             }
@@ -99,12 +96,12 @@ impl NodePair {
         if !TestAttachMode::from_env().has_fast_path() {
             return self.await_kernel_forwarding(streams);
         }
-        wait_for("hooks to carry them", || {
-            let (kernel, hooks) = (self.kernel_packets(), self.fast_path_packets());
+        wait_for("the fast path to forward the streams", || {
+            let (kernel, fast_path) = (self.kernel_packets(), self.fast_path_packets());
             for stream in streams {
                 stream.await_progress();
             }
-            self.fast_path_packets() > hooks + 20 && self.kernel_packets() == kernel
+            self.fast_path_packets() > fast_path + 20 && self.kernel_packets() == kernel
         });
     }
 
@@ -132,20 +129,20 @@ impl NodePair {
     /// Returns the counter `key` of the first node's fast path, summed over all CPUs. The counters
     /// are in the BPF map named `carried`.
     fn fast_path_counter(&self, key: u32) -> u64 {
-        let hooks = self.attachments(0).into_iter();
-        let program = hooks
+        let attachments = self.attachments(0).into_iter();
+        let program = attachments
             .filter_map(|(_, id)| bpftool(&["prog", "show", "id", &id]))
             .find(|program| program["name"] == "viaduct_tc_pod")
-            .expect("a pod's hook");
+            .expect("a pod's tc program");
         let maps = program["map_ids"].as_array().expect("maps").iter();
-        let carried = maps
+        let map = maps
             .map(ToString::to_string)
             .find(|id| {
                 bpftool(&["map", "show", "id", id]).is_some_and(|it| it["name"] == "carried")
             })
             .expect("the map");
         let [a, b, c, d] = key.to_le_bytes().map(|byte| byte.to_string());
-        let found = bpftool(&["map", "lookup", "id", &carried, "key", &a, &b, &c, &d]);
+        let found = bpftool(&["map", "lookup", "id", &map, "key", &a, &b, &c, &d]);
         let found = found.expect("its count");
         let per_cpu = found["values"].as_array().expect("values").iter();
         let packets = per_cpu.map(|it| {
@@ -162,7 +159,7 @@ impl NodePair {
 
     pub fn await_agent_forwarding(&self, streams: &[Stream]) {
         // Retransmissions may still pass through the kernel for a while.
-        wait_for("the workers to have them again", || {
+        wait_for("the agent to forward the streams again", || {
             let (kernel, worker) = (self.kernel_packets(), self.pod_rx_packets());
             for stream in streams {
                 stream.await_progress();

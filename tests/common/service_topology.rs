@@ -50,18 +50,18 @@ impl ServiceTopology {
             address_echo_server(&pods[2].namespace),
         ];
         write_pod_slices(&bed, &[&pods[1], &pods[2]]);
-        let routers = [
+        let agents = [
             bed.service_agent(a, &[&pods[0], &pods[1]]),
             bed.service_agent(b, &[&pods[2]]),
         ];
-        routers[0].await_routes(&[2]);
-        routers[1].await_routes(&[1]);
+        agents[0].await_routes(&[2]);
+        agents[1].await_routes(&[1]);
         nodes.iter().for_each(Node::add_default_routes);
         Self {
             bed,
             nodes,
             pods,
-            agents: routers,
+            agents,
             outside,
             _servers: servers,
         }

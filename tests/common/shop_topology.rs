@@ -4,10 +4,12 @@ use std::process::Stdio;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use viaduct_api::flows::{FlowRecord, Flows};
+use viaduct_api::ports::PortState;
 
 use super::{
-    AgentSetup, Node, Pod, Process, TestAgent, TestAttachMode, Testbed, VtepAnnotation, wait_for,
+    AgentSetup, Node, Pod, Process, TestAgent, TestAttachMode, Testbed, VtepAnnotation, decode,
+    wait_for,
 };
 
 /// Two nodes with pods in the namespace `shop`. Each pod is named after its interface.
@@ -38,7 +40,7 @@ impl ShopTopology {
         let objects = pods.iter().zip(apps);
         let objects: String = objects.map(|(pod, app)| bed.pod_object(pod, app)).collect();
         bed.manifest("pods.yaml", &objects);
-        let router = |node: &Node, pods: &[&Pod], more: &str| {
+        let start_agent = |node: &Node, pods: &[&Pod], more: &str| {
             let manifests = bed.manifests();
             let more = format!(
                 "{more}[kubernetes]\nmanifests = \"{}\"\nservices = true\npolicies = true\n",
@@ -52,14 +54,14 @@ impl ShopTopology {
             bed.agent_with(node, pods, &[], &setup)
         };
         let [web, db, far] = &pods;
-        let routers = [router(a, &[web, db], more), router(b, &[far], "")];
-        routers[0].await_routes(&[2]);
-        routers[1].await_routes(&[1]);
+        let agents = [start_agent(a, &[web, db], more), start_agent(b, &[far], "")];
+        agents[0].await_routes(&[2]);
+        agents[1].await_routes(&[1]);
         wait_for("the pods' network", || {
             web.namespace.ping(&far.v4(), 1, 56) == 1 && web.namespace.ping(&db.v4(), 1, 56) == 1
         });
         Self {
-            agents: routers,
+            agents,
             nodes,
             pods,
             bed,
@@ -77,19 +79,18 @@ impl ShopTopology {
         );
         self.bed.manifest("policy.yaml", &policy);
         wait_for("the policy", || {
-            let ports = self.agents[0].query("ports")["ports"].to_string();
-            ports.contains("\"state\":\"kernel\"")
+            let ports = self.agents[0].ports().ports;
+            ports.iter().any(|port| port.state == PortState::Kernel)
         });
     }
 }
 
 impl TestAgent {
     /// Returns the flows that `viaduct flows` lists with these filters.
-    pub fn flows(&self, filters: &str) -> Vec<Value> {
-        let (done, said) = self.command(&format!("flows --json {filters}"));
-        assert!(done, "{said}");
-        let reply: Value = serde_json::from_str(&said).expect("JSON");
-        reply["flows"].as_array().expect("flows").clone()
+    pub fn flows(&self, filters: &str) -> Vec<FlowRecord> {
+        let (succeeded, output) = self.command(&format!("flows --json {filters}"));
+        assert!(succeeded, "{output}");
+        decode::<Flows>(&output).flows
     }
 
     /// Waits until exactly one flow matches `protocol` and `filters`, and that flow satisfies
@@ -98,15 +99,15 @@ impl TestAgent {
         &self,
         protocol: &str,
         filters: &str,
-        accept: impl Fn(&Value) -> bool,
-    ) -> Value {
+        accept: impl Fn(&FlowRecord) -> bool,
+    ) -> FlowRecord {
         let mut found = Vec::new();
         let until = Instant::now() + Duration::from_secs(30);
         while !matches!(&found[..], [one] if accept(one)) {
             assert!(Instant::now() < until, "{filters}: {found:#?}");
             sleep(Duration::from_millis(100));
             found = self.flows(filters);
-            found.retain(|flow| flow["protocol"] == protocol);
+            found.retain(|flow| flow.protocol == protocol);
         }
         found.remove(0)
     }
@@ -131,9 +132,8 @@ impl TestAgent {
 
     /// Returns the number of clients, such as `viaduct trace`, that are watching this agent's
     /// packets.
-    pub fn watcher_count(&self) -> u64 {
-        let (_, said) = self.command("flows --json --pod nobody");
-        let reply: Value = serde_json::from_str(&said).expect("JSON");
-        reply["watching"].as_u64().expect("a number")
+    pub fn watcher_count(&self) -> usize {
+        let (_, output) = self.command("flows --json --pod nobody");
+        decode::<Flows>(&output).subscribers
     }
 }

@@ -74,12 +74,12 @@ impl PayloadListener {
     /// Waits until all these payloads have arrived, and returns any others that arrived.
     pub fn await_payloads(&self, words: &[String]) -> Vec<String> {
         let has = || {
-            let heard = self.payloads.lock().expect("no panic");
-            words.iter().all(|word| heard.contains(word))
+            let received = self.payloads.lock().expect("no panic");
+            words.iter().all(|word| received.contains(word))
         };
-        wait_for(&format!("{words:?} to be heard"), has);
+        wait_for(&format!("{words:?} to be received"), has);
         let mut all = self.take();
-        all.retain(|heard| !words.contains(heard));
+        all.retain(|received| !words.contains(received));
         all
     }
 }

@@ -122,9 +122,9 @@ impl Pod {
     fn udp_echo(&self, to: &Pod, address: &str, sizes: &[usize], how: &str) -> UdpEchoStats {
         let _server = to.udp_server(&format!("echo{how} {address} {PORT}"));
         let sizes: Vec<String> = sizes.iter().map(ToString::to_string).collect();
-        let said = self.udp_client(&format!("ask{how} {address} {PORT} {}", sizes.join(" ")));
-        let said: Value = serde_json::from_str(&said).expect("JSON");
-        let number = |name: &str| said[name].as_u64().expect("a number");
+        let report = self.udp_client(&format!("ask{how} {address} {PORT} {}", sizes.join(" ")));
+        let report: Value = serde_json::from_str(&report).expect("JSON");
+        let number = |name: &str| report[name].as_u64().expect("a number");
         UdpEchoStats {
             answered: number("answered"),
             lost: number("lost"),
@@ -136,10 +136,10 @@ impl Pod {
     pub fn udp_flows(&self, to: &Pod, address: &str, flows: u32, each: u32) -> UdpFlowStats {
         let mut server = to.udp_server(&format!("count {address} {PORT} {}", flows * each));
         self.udp_client(&format!("send {address} {PORT} {flows} {each}"));
-        let (said, status) = server.finish();
+        let (report, status) = server.finish();
         assert!(status.success(), "udp.py count: {status}");
-        let said: Value = serde_json::from_str(&said).expect("JSON");
-        let number = |name: &str| said[name].as_u64().expect("a number");
+        let report: Value = serde_json::from_str(&report).expect("JSON");
+        let number = |name: &str| report[name].as_u64().expect("a number");
         UdpFlowStats {
             received: number("received"),
             flows: number("flows"),
@@ -275,9 +275,9 @@ pub fn capture(
         file.windows(18).any(|part| part == b"end of the capture")
     });
     run_ok(Command::new("kill").arg(tcpdump.id().to_string()));
-    let said = tcpdump.wait_with_output().expect("tcpdump ends").stderr;
-    let said = String::from_utf8_lossy(&said);
-    assert!(said.contains("\n0 packets dropped by kernel"), "{said}");
+    let report = tcpdump.wait_with_output().expect("tcpdump ends").stderr;
+    let report = String::from_utf8_lossy(&report);
+    assert!(report.contains("\n0 packets dropped by kernel"), "{report}");
     capture
 }
 
