@@ -32,6 +32,7 @@ mod doctor;
 mod dual_stack;
 mod exceptions;
 mod explain;
+mod explain_external;
 mod failover;
 mod fairness;
 mod firewall;

@@ -67,7 +67,8 @@ impl fmt::Display for ProbeProtocol {
 pub struct Explanation {
     /// The name of the node that replies.
     pub node: String,
-    /// The packet's source, or `None` if the frame holds no parsable IP packet.
+    /// The packet's source, which for an external client is the address after any SNAT. `None` if
+    /// the frame holds no parsable IP packet.
     pub from: Option<PacketEnd>,
     /// The packet's destination, which for a Service is the example backend. `None` if the frame
     /// holds no parsable IP packet.

@@ -6,6 +6,7 @@
 mod advice;
 mod context;
 mod directory;
+mod external;
 mod failed_step;
 mod packet;
 mod passed_steps;
@@ -129,11 +130,9 @@ impl PacketTemplate {
             EndpointLocation::Host => bail!(
                 "{from} is this node itself: the kernel routes its packets (see `ip route get`)"
             ),
-            EndpointLocation::Outside => bail!(
-                "{from} is not a pod, and not behind any node that this one has a route to: the \
-                 kernel handles its packets. For an external client, see `viaduct services` and \
-                 `viaduct policy why`"
-            ),
+            EndpointLocation::Outside => {
+                external::explain_from_external_client(inputs, directory, self, source, target)
+            }
         }
     }
 

@@ -167,8 +167,8 @@ impl EvaluatedCase<'_> {
         }
     }
 
-    /// Returns the datapath that handles the packet. Also returns the reason why no
-    /// faster datapath handles the packet.
+    /// Returns the datapath that handles the packet. Also returns the reason why no faster
+    /// datapath handles it.
     fn describe_datapath(&self) -> (ExplainedDatapath, Option<String>) {
         if let Some((_, ServiceTranslation::Kernel(_))) = &self.case.service {
             return (
