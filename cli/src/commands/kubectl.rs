@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, Subcommand};
-use serde_json::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::explain::ExplainArgs;
@@ -15,6 +16,7 @@ use super::filter::FilterArgs;
 use super::{DoctorArgs, EXIT_FAILURE, WhyArgs};
 use crate::client::{self, AgentClient};
 use crate::kubectl::connectivity::ConnectivityTest;
+use crate::kubectl::report::ClusterReport;
 use crate::kubectl::{
     AgentSelector, ClusterAgents, ClusterQuery, DOCTOR, DROPS, FLOWS, Kubectl, PEERS, STATUS,
 };
@@ -136,9 +138,18 @@ impl KubectlArgs {
 impl ClusterAccessArgs {
     async fn run(&self, command: ClusterCommand) -> anyhow::Result<ExitCode> {
         match command {
-            ClusterCommand::Status(ask) => self.run_on_all_nodes(&ask, &STATUS, &[]).await,
-            ClusterCommand::Peers(ask) => self.run_on_all_nodes(&ask, &PEERS, &[]).await,
-            ClusterCommand::Drops(ask) => self.run_on_all_nodes(&ask, &DROPS, &[]).await,
+            ClusterCommand::Status(ask) => {
+                self.run_on_all_nodes(&ask, &STATUS, &[], output::cluster_status_text)
+                    .await
+            }
+            ClusterCommand::Peers(ask) => {
+                self.run_on_all_nodes(&ask, &PEERS, &[], output::cluster_peers_text)
+                    .await
+            }
+            ClusterCommand::Drops(ask) => {
+                self.run_on_all_nodes(&ask, &DROPS, &[], output::cluster_drops_text)
+                    .await
+            }
             ClusterCommand::Flows {
                 filter,
                 follow,
@@ -152,23 +163,26 @@ impl ClusterAccessArgs {
                 );
                 let words = filter.to_args();
                 let words: Vec<_> = words.iter().map(String::as_str).collect();
-                self.run_on_all_nodes(&ask, &FLOWS, &words).await
+                self.run_on_all_nodes(&ask, &FLOWS, &words, output::cluster_flows_text)
+                    .await
             }
             ClusterCommand::Doctor(DoctorArgs { nodes, ask }) => {
                 let words = ["--nodes", &nodes.to_string()];
-                self.run_on_all_nodes(&ask, &DOCTOR, &words).await
+                self.run_on_all_nodes(&ask, &DOCTOR, &words, output::cluster_doctor_text)
+                    .await
             }
             ClusterCommand::Explain(args) => {
                 let (from, words) = args.to_remote_args()?;
-                let asked = async {
+                let work = async {
                     self.find_agents(&args.ask)
                         .await?
                         .explain(&from, &words)
                         .await
                 };
-                let reply = unless_interrupted(asked).await?;
-                let render = |it: &Value| output::explain_both_text(it, args.hex);
-                client::print(&reply, &args.ask, render)?;
+                let reply = unless_interrupted(work).await?;
+                client::print(&reply, &args.ask, |it| {
+                    output::explain_both_text(it, args.hex)
+                })?;
                 Ok(ExitCode::SUCCESS)
             }
             ClusterCommand::Policy(ClusterPolicy::Why(args)) => {
@@ -178,14 +192,14 @@ impl ClusterAccessArgs {
                     port,
                     ask,
                 } = args;
-                let asked = async {
+                let work = async {
                     self.find_agents(&ask)
                         .await?
                         .policy_why(&from, &to, &port)
                         .await
                 };
-                let reply = unless_interrupted(asked).await?;
-                client::print(&reply, &ask, output::policy_why_text)?;
+                let reply = unless_interrupted(work).await?;
+                client::print(&reply, &ask, |it| output::policy_why_text(it))?;
                 Ok(ExitCode::SUCCESS)
             }
             ClusterCommand::Connectivity { nodes, ask } => self.connectivity(&ask, nodes).await,
@@ -210,21 +224,22 @@ impl ClusterAccessArgs {
     }
 
     /// Runs a query on all nodes and prints the merged report.
-    async fn run_on_all_nodes(
+    async fn run_on_all_nodes<S, M: Serialize + DeserializeOwned>(
         &self,
         client_args: &AgentClient,
-        query: &ClusterQuery,
+        query: &ClusterQuery<S, M>,
         args: &[&str],
+        render: fn(&ClusterReport<M>) -> String,
     ) -> anyhow::Result<ExitCode> {
-        let asked = async {
+        let work = async {
             Ok(self
                 .find_agents(client_args)
                 .await?
                 .query_all(query, args)
                 .await)
         };
-        let joined = unless_interrupted(asked).await?;
-        print_report(&joined, client_args, query.render)
+        let report = unless_interrupted(work).await?;
+        print_report(&report, client_args, render)
     }
 
     /// Runs the connectivity test. Deletes the test's Kubernetes objects afterwards, even if the
@@ -236,7 +251,7 @@ impl ClusterAccessArgs {
     ) -> anyhow::Result<ExitCode> {
         let nodes = unless_interrupted(self.find_agents(client_args)).await?;
         let test = ConnectivityTest::new(nodes, max_nodes.map(usize::from));
-        let verdict = unless_interrupted(test.run()).await;
+        let verdict = unless_interrupted(test.run(write_stderr)).await;
         if let Err(error) = test.remove().await {
             write_stderr(&format!("viaduct: {error:#}"));
         }
@@ -246,16 +261,16 @@ impl ClusterAccessArgs {
 
 /// Prints a report that was merged from the replies of all nodes. With or without `--json`, the
 /// exit code is 0 only if all nodes replied and are healthy.
-fn print_report(
-    report: &Value,
+fn print_report<M: Serialize + DeserializeOwned>(
+    report: &ClusterReport<M>,
     client_args: &AgentClient,
-    render: fn(&Value) -> String,
+    render: fn(&ClusterReport<M>) -> String,
 ) -> anyhow::Result<ExitCode> {
     client::print(report, client_args, |it| {
-        render(it) + &output::unresponsive_nodes_text(it)
+        render(it) + &output::unresponsive_nodes_text(&it.unresponsive)
     })?;
-    let well = report["well"] == true;
-    Ok(ExitCode::from(if well { 0 } else { EXIT_FAILURE }))
+    let code = if report.healthy { 0 } else { EXIT_FAILURE };
+    Ok(ExitCode::from(code))
 }
 
 /// Runs `work` to completion, or fails on SIGINT, SIGTERM or SIGHUP.

@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail};
 use futures::{StreamExt as _, stream};
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::aggregate::ClusterQuery;
+use super::objects::{Pod, is_object_name};
+use super::report::{ClusterReport, UnresponsiveNode};
 use super::subprocess::{Kubectl, KubectlError, KubectlErrorKind};
 
 /// Maximum number of concurrent `kubectl exec` calls.
 pub(super) const MAX_CONCURRENCY: usize = 16;
 /// The label selector and container name of the agent pods. Both must match
-/// `deploy/daemonset.yaml`.
+/// `deploy/agentset.yaml`.
 const SELECTOR: &str = "--selector=app.kubernetes.io/name=viaduct";
 const CONTAINER: &str = "viaduct";
 
@@ -46,15 +48,6 @@ pub(crate) struct ClusterAgents {
     pub(super) agents: Vec<AgentPod>,
 }
 
-/// A node whose query failed, with the error.
-#[derive(Clone, Debug, Serialize)]
-pub(super) struct UnresponsiveNode {
-    node: String,
-    pod: String,
-    #[serde(flatten)]
-    failure: KubectlError,
-}
-
 impl ClusterAgents {
     /// Finds the agent pods that match `selector`.
     ///
@@ -62,10 +55,10 @@ impl ClusterAgents {
     /// Fails if the pods cannot be listed, or none match.
     pub(crate) async fn find(kubectl: Kubectl, selector: AgentSelector) -> anyhow::Result<Self> {
         let words = ["pods", SELECTOR, "--namespace", &selector.namespace];
-        let pods = kubectl.get(&words).await;
-        let pods = pods.context("cannot list the agent pods")?;
-        let mut daemons = agent_pods(&pods);
-        if daemons.is_empty() {
+        let pods = kubectl.list(&words).await;
+        let pods: Vec<Pod> = pods.context("cannot list the agent pods")?;
+        let mut agents = agent_pods(&pods);
+        if agents.is_empty() {
             bail!(
                 "no Viaduct pods in namespace {}: if it is installed in another, pass that with \
                  --viaduct-namespace",
@@ -73,15 +66,15 @@ impl ClusterAgents {
             );
         }
         if let Some(node) = &selector.node {
-            daemons.retain(|it| it.node == *node);
-            if daemons.is_empty() {
+            agents.retain(|it| it.node == *node);
+            if agents.is_empty() {
                 bail!("no Viaduct pod on node {node}");
             }
         }
         Ok(Self {
             kubectl,
             selector,
-            agents: daemons,
+            agents,
         })
     }
 
@@ -95,18 +88,19 @@ impl ClusterAgents {
         self.selector.node.is_some()
     }
 
-    /// Runs a `viaduct` subcommand with `--json` on one agent, and returns the reply.
-    pub(super) async fn query(
+    /// Runs a `viaduct` subcommand with `--json` on one agent, and decodes the reply.
+    pub(super) async fn query<T: DeserializeOwned>(
         &self,
         agent: &AgentPod,
         args: &[&str],
-    ) -> Result<Value, KubectlError> {
+    ) -> Result<T, KubectlError> {
         let mut command = args.to_vec();
         command.push("--json");
         if let Some(directory) = &self.selector.directory {
             command.extend(["--directory", directory]);
         }
-        self.run(agent, &command, "").await
+        let reply = self.run(agent, &command, "").await?;
+        serde_json::from_value(reply).map_err(|error| KubectlError::undecodable(&error))
     }
 
     /// Runs `viaduct` in an agent's container, and parses its JSON output.
@@ -126,41 +120,59 @@ impl ClusterAgents {
         exec_viaduct(&self.kubectl, at, args, input).await
     }
 
-    /// Runs a query on all agents and merges the replies. Nodes on which the query fails are listed
-    /// in the result's `unanswered` field.
-    pub(crate) async fn query_all(&self, view: &ClusterQuery, args: &[&str]) -> Value {
+    /// Runs a query on all agents and merges the replies. A node is listed as unresponsive if the
+    /// query fails there or its reply cannot be decoded.
+    pub(crate) async fn query_all<S, M>(
+        &self,
+        query: &ClusterQuery<S, M>,
+        args: &[&str],
+    ) -> ClusterReport<M> {
         let names: BTreeSet<String> = self.agents.iter().map(|it| it.node.clone()).collect();
-        let asked = self.agents.iter().map(|daemon| {
+        let results = self.agents.iter().map(|agent| {
             let names = &names;
             async move {
-                let mut answer = Err(KubectlError::new(KubectlErrorKind::Failed, "it was not queried"));
-                for command in view.commands {
-                    let command = [&[*command][..], args].concat();
-                    answer = self.query(daemon, &command).await;
-                    // Try the fallback command only if the agent rejected this one.
-                    if !matches!(&answer, Err(failure) if failure.reason == KubectlErrorKind::Refused) {
-                        break;
-                    }
-                }
-                (daemon, answer.map(|it| (view.summarize)(it, names)))
+                let reply = self.query_with_fallback(agent, query.commands, args).await;
+                let summary = reply.and_then(|reply| {
+                    (query.summarize)(&agent.node, reply, names)
+                        .map_err(|error| KubectlError::undecodable(&error))
+                });
+                (agent, summary)
             }
         });
-        let answers: Vec<_> = stream::iter(asked)
+        let results: Vec<_> = stream::iter(results)
             .buffered(MAX_CONCURRENCY)
             .collect()
             .await;
-        let (mut replies, mut unanswered) = (Vec::new(), Vec::new());
-        for (daemon, answer) in answers {
-            let (node, pod) = (daemon.node.clone(), daemon.pod.clone());
-            match answer {
-                Ok(answer) => replies.push((node, answer)),
-                Err(failure) => unanswered.push(UnresponsiveNode { node, pod, failure }),
+        let (mut summaries, mut unresponsive) = (Vec::new(), Vec::new());
+        for (agent, result) in results {
+            let (node, pod) = (agent.node.clone(), agent.pod.clone());
+            match result {
+                Ok(summary) => summaries.push((node, summary)),
+                Err(failure) => unresponsive.push(UnresponsiveNode { node, pod, failure }),
             }
         }
-        let mut joined = (view.merge)(replies);
-        joined["well"] = (joined["well"] != false && unanswered.is_empty()).into();
-        joined["unanswered"] = json!(unanswered);
-        joined
+        (query.merge)(summaries).with_unresponsive(unresponsive)
+    }
+
+    /// Tries each subcommand in turn, until the agent does not reject one.
+    async fn query_with_fallback(
+        &self,
+        agent: &AgentPod,
+        commands: &[&str],
+        args: &[&str],
+    ) -> Result<Value, KubectlError> {
+        let mut reply = Err(KubectlError::new(
+            KubectlErrorKind::Failed,
+            "it was not queried",
+        ));
+        for command in commands {
+            let command = [&[*command][..], args].concat();
+            reply = self.query(agent, &command).await;
+            if !matches!(&reply, Err(failure) if failure.reason == KubectlErrorKind::Refused) {
+                break;
+            }
+        }
+        reply
     }
 }
 
@@ -207,68 +219,32 @@ fn parse_reply(text: &[u8]) -> Option<Value> {
 
 /// Picks one agent pod per node from a pod list, preferring a running one. The result is sorted by
 /// node name.
-fn agent_pods(pods: &Value) -> Vec<AgentPod> {
+fn agent_pods(pods: &[Pod]) -> Vec<AgentPod> {
     let mut found = BTreeMap::<String, AgentPod>::new();
-    for pod in pods["items"].as_array().into_iter().flatten() {
-        let text = |path: &str| pod.pointer(path).and_then(Value::as_str);
-        // Skip invalid names, which `kubectl` could mistake for options.
-        let Some(name) = text("/metadata/name").filter(|it| is_object_name(it)) else {
-            continue;
-        };
-        let containers = pod["spec"]["containers"].as_array().into_iter().flatten();
-        let mut containers = containers.filter(|it| it["name"] == CONTAINER);
-        let image = containers.next().and_then(|it| it["image"].as_str());
-        let daemon = AgentPod {
+    // Skip invalid names, which `kubectl` could mistake for options.
+    for pod in pods.iter().filter(|it| is_object_name(&it.metadata.name)) {
+        let name = &pod.metadata.name;
+        let agent = AgentPod {
             // An unscheduled pod is listed under its own name.
-            node: text("/spec/nodeName").unwrap_or(name).to_owned(),
-            pod: name.to_owned(),
-            image: image.unwrap_or_default().to_owned(),
-            not_running: not_running_reason(pod, CONTAINER),
+            node: pod.spec.node_name.as_ref().unwrap_or(name).clone(),
+            pod: name.clone(),
+            image: pod.image(CONTAINER).unwrap_or_default().to_owned(),
+            not_running: pod.not_running_reason(CONTAINER),
         };
-        let other = found.get(&daemon.node);
+        let other = found.get(&agent.node);
         if other.is_none_or(|it| it.not_running.is_some()) {
-            found.insert(daemon.node.clone(), daemon);
+            found.insert(agent.node.clone(), agent);
         }
     }
     found.into_values().collect()
 }
 
-/// Returns whether `text` has the characters and length of a Kubernetes object name.
-pub(super) fn is_object_name(text: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    text.len() <= 253
-        && text.bytes().next().is_some_and(plain)
-        && text.bytes().all(|it| plain(it) || it == b'-' || it == b'.')
-}
-
-/// Returns the reason that a pod's container is not running, or `None` if it is running.
-pub(super) fn not_running_reason(pod: &Value, container: &str) -> Option<String> {
-    let statuses = pod["status"]["containerStatuses"].as_array();
-    let mut statuses = statuses.into_iter().flatten();
-    let state = statuses.find(|it| it["name"] == container);
-    let state = state.map_or(&Value::Null, |it| &it["state"]);
-    if state["running"].is_object() {
-        return None;
-    }
-    let inactive = ["waiting", "terminated"].map(|it| &state[it]);
-    let describe = |it: &Value| {
-        let parts = ["reason", "message"].map(|name| it[name].as_str());
-        let parts: Vec<_> = parts.into_iter().flatten().collect();
-        (!parts.is_empty()).then(|| parts.join(": "))
-    };
-    let status = &pod["status"];
-    let why = inactive
-        .into_iter()
-        .find_map(describe)
-        .or_else(|| describe(status));
-    let why = why.or_else(|| status["phase"].as_str().map(str::to_owned));
-    let why = why.unwrap_or_else(|| "reason unknown".to_owned());
-    Some(format!("its pod is not running ({why})"))
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::kubectl::subprocess::decode_items;
 
     fn pod(name: &str, node: &str, state: &Value) -> Value {
         json!({
@@ -293,7 +269,8 @@ mod tests {
             { "metadata": 7, "spec": [] },
             "text", null,
         ]});
-        let found = agent_pods(&pods);
+        let decode = |list: &Value| decode_items::<Pod>(list.to_string().as_bytes());
+        let found = agent_pods(&decode(&pods).expect("a list"));
         let names: Vec<_> = found.iter().map(|it| (&*it.node, &*it.pod)).collect();
         assert_eq!(
             names,
@@ -310,7 +287,7 @@ mod tests {
         );
         assert_eq!(why(2), "its pod is not running (Pending)");
         for other in [json!(null), json!([]), json!({ "items": {} })] {
-            assert!(agent_pods(&other).is_empty());
+            assert!(decode(&other).unwrap_or_default().is_empty());
         }
     }
 

@@ -4,8 +4,11 @@
 mod agents;
 mod aggregate;
 pub(crate) mod connectivity;
+mod objects;
+pub(crate) mod report;
 mod source_node;
 mod subprocess;
+mod verbatim;
 
 pub(crate) use self::agents::{AgentSelector, ClusterAgents};
 pub(crate) use self::aggregate::{ClusterQuery, DOCTOR, DROPS, FLOWS, PEERS, STATUS};

@@ -3,13 +3,37 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, bail, ensure};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use viaduct_api::change::ErrorReply;
+use viaduct_api::explain::{Explanation, PacketVerdict, PathExplanation};
+use viaduct_api::policy::PolicyWhy;
+use viaduct_api::routes::Routes;
+use viaduct_api::socket::to_json;
 
-use super::agents::{AgentPod, ClusterAgents, is_object_name};
+use super::agents::{AgentPod, ClusterAgents};
+use super::objects::{Pod, is_object_name};
 use super::subprocess::KubectlError;
+use super::verbatim::Verbatim;
 
 /// Maximum number of agents to query when looking up which node owns an IP address.
 const MAX_LOOKUP_ATTEMPTS: usize = 3;
+
+/// The JSON of a [`PathExplanation`], with each node's reply kept verbatim.
+#[derive(Serialize)]
+struct VerbatimPath<'a> {
+    node: &'a str,
+    sent: Verbatim<Explanation>,
+    arrives: Option<VerbatimArrival<'a>>,
+}
+
+#[derive(Serialize)]
+struct VerbatimArrival<'a> {
+    node: &'a str,
+    /// The destination node's reply, or an [`ErrorReply`].
+    explained: Value,
+}
 
 impl ClusterAgents {
     /// Runs `viaduct explain` for a packet on the packet's source node. If the packet would be sent
@@ -18,27 +42,44 @@ impl ClusterAgents {
     ///
     /// # Errors
     /// Fails if the source cannot be located, or the query to its node fails.
-    pub(crate) async fn explain(&self, from: &str, args: &[String]) -> anyhow::Result<Value> {
+    pub(crate) async fn explain(
+        &self,
+        from: &str,
+        args: &[String],
+    ) -> anyhow::Result<Verbatim<PathExplanation>> {
         let agent = self.source_agent(from).await?;
         let mut command = vec!["explain"];
         command.extend(args.iter().map(String::as_str));
-        let sent = self.query_with_context(agent, &command).await?;
-        let other = sent["to"]["node"]
-            .as_str()
-            .filter(|_| sent["verdict"] == "sent");
-        let other = other.and_then(|node| self.agent_on(node));
-        let arrives = match other {
-            None => Value::Null,
-            Some(other) => {
-                // Use the packet as it was sent, after any Service DNAT.
-                let words = destination_explain_args(&sent);
-                let words: Vec<_> = words.iter().map(String::as_str).collect();
-                let answer = self.query(other, &words).await;
-                let answer = answer.unwrap_or_else(|failure| json!({ "error": failure.text }));
-                json!({ "node": other.node, "explained": answer })
-            }
+        let sent: Verbatim<Explanation> = self.query_with_context(agent, &command).await?;
+        let path = VerbatimPath {
+            node: &agent.node,
+            arrives: self.explain_arrival(&sent).await,
+            sent,
         };
-        Ok(json!({ "node": agent.node, "sent": sent, "arrives": arrives }))
+        Ok(serde_json::from_value(to_json(&path))?)
+    }
+
+    /// Explains a packet on the node that it is sent to. Returns `None` if the packet is not sent
+    /// to the node of a selected agent.
+    async fn explain_arrival(&self, sent: &Explanation) -> Option<VerbatimArrival<'_>> {
+        let to = sent
+            .to
+            .as_ref()
+            .filter(|_| sent.verdict == PacketVerdict::Sent)?;
+        let agent = self.agent_on(to.node.as_deref()?)?;
+        // Use the packet as it was sent, after any Service DNAT.
+        let args = destination_explain_args(sent);
+        let args: Vec<_> = args.iter().map(String::as_str).collect();
+        let explained = match self.query::<Verbatim<Explanation>>(agent, &args).await {
+            Ok(reply) => to_json(&reply),
+            Err(failure) => to_json(&ErrorReply {
+                error: failure.text,
+            }),
+        };
+        Some(VerbatimArrival {
+            node: &agent.node,
+            explained,
+        })
     }
 
     /// Runs `viaduct policy why` for a connection on the source's node.
@@ -50,9 +91,9 @@ impl ClusterAgents {
         from: &str,
         to: &str,
         port: &str,
-    ) -> anyhow::Result<Value> {
+    ) -> anyhow::Result<Verbatim<PolicyWhy>> {
         let agent = match self.source_agent(from).await {
-            Ok(daemon) => daemon,
+            Ok(agent) => agent,
             // Any node can evaluate a source outside the cluster.
             Err(_) if from.parse::<IpAddr>().is_ok() => self.first_agent()?,
             Err(error) => return Err(error),
@@ -61,9 +102,13 @@ impl ClusterAgents {
             .await
     }
 
-    async fn query_with_context(&self, agent: &AgentPod, args: &[&str]) -> anyhow::Result<Value> {
-        let answer = self.query(agent, args).await;
-        answer.with_context(|| format!("node {}", agent.node))
+    async fn query_with_context<T: DeserializeOwned>(
+        &self,
+        agent: &AgentPod,
+        args: &[&str],
+    ) -> anyhow::Result<T> {
+        let reply = self.query(agent, args).await;
+        reply.with_context(|| format!("node {}", agent.node))
     }
 
     fn first_agent(&self) -> anyhow::Result<&AgentPod> {
@@ -100,12 +145,11 @@ impl ClusterAgents {
             Some(namespace) => words.extend(["--namespace", namespace]),
             None => words.push("--all-namespaces"),
         }
-        let found = self.kubectl.get(&words).await?;
-        let pods = found["items"].as_array().map_or(&[][..], Vec::as_slice);
-        match pods {
+        let pods: Vec<Pod> = self.kubectl.list(&words).await?;
+        match pods.as_slice() {
             [] => bail!("there is no pod {named}"),
             [pod] => {
-                let node = pod["spec"]["nodeName"].as_str().map(str::to_owned);
+                let node = pod.spec.node_name.clone();
                 node.with_context(|| format!("pod {named} is not scheduled yet"))
             }
             _ => bail!("{} pods are named {named}: use NAMESPACE/NAME", pods.len()),
@@ -118,20 +162,18 @@ impl ClusterAgents {
         let address = address.to_string();
         let mut last: Option<KubectlError> = None;
         for agent in self.agents.iter().take(MAX_LOOKUP_ATTEMPTS) {
-            let routes = match self.query(agent, &["routes", &address]).await {
+            let routes: Routes = match self.query(agent, &["routes", &address]).await {
                 Ok(routes) => routes,
                 Err(failure) => {
                     last = Some(failure);
                     continue;
                 }
             };
-            if routes["own"][0].is_object() {
+            if routes.local.is_some_and(|prefixes| !prefixes.is_empty()) {
                 return Ok(agent.node.clone());
             }
-            let node = routes["routes"][0]["node"].as_str();
-            return node
-                .map(str::to_owned)
-                .with_context(|| format!("no node has a pod with the address {address}"));
+            let node = routes.routes.first().and_then(|it| it.node.clone());
+            return node.with_context(|| format!("no node has a pod with the address {address}"));
         }
         match last {
             Some(failure) => Err(failure).context("cannot find the node that has this address"),
@@ -141,35 +183,40 @@ impl ClusterAgents {
 }
 
 /// Builds the destination node's `explain` arguments from the source node's reply.
-fn destination_explain_args(sent: &Value) -> Vec<String> {
-    let text = |value: &Value| match value {
-        Value::Null => None,
-        Value::String(text) => Some(text.clone()),
-        other => Some(other.to_string()),
-    };
+fn destination_explain_args(sent: &Explanation) -> Vec<String> {
     let options = [
-        ("from", &sent["from"]["address"]),
-        ("to", &sent["to"]["address"]),
-        ("proto", &sent["protocol"]),
-        ("sport", &sent["source_port"]),
-        ("dport", &sent["port"]),
-        ("size", &sent["size"]),
+        ("from", sent.from.as_ref().map(|it| it.address.clone())),
+        ("to", sent.to.as_ref().map(|it| it.address.clone())),
+        ("proto", sent.protocol.map(|it| it.to_string())),
+        ("sport", sent.source_port.map(|it| it.to_string())),
+        ("dport", sent.port.map(|it| it.to_string())),
+        ("size", sent.size.map(|it| it.to_string())),
     ];
     let options = options.into_iter();
     // The `--name=value` form keeps a value from a node from being parsed as an option.
-    let options = options.filter_map(|(name, it)| Some(format!("--{name}={}", text(it)?)));
+    let options = options.filter_map(|(name, it)| Some(format!("--{name}={}", it?)));
     ["explain".to_owned()].into_iter().chain(options).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use viaduct_api::explain::{PacketEnd, ProbeProtocol};
+
     use super::*;
 
     #[test]
     fn destination_node_explains_the_same_packet() {
-        let sent = json!({
-            "from": { "address": "10.0.1.2" }, "to": { "address": "--json" }, "protocol": "icmp", "port": null, "size": 84,
-        });
+        let end = |address: &str| PacketEnd {
+            address: address.into(),
+            ..PacketEnd::default()
+        };
+        let sent = Explanation {
+            from: Some(end("10.0.1.2")),
+            to: Some(end("--json")),
+            protocol: Some(ProbeProtocol::Icmp),
+            size: Some(84),
+            ..Explanation::default()
+        };
         assert_eq!(
             destination_explain_args(&sent),
             [

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
@@ -38,14 +40,14 @@ pub(crate) struct Kubectl {
 }
 
 /// The error of a failed `kubectl` call.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KubectlError {
     pub(crate) reason: KubectlErrorKind,
     pub(crate) text: String,
 }
 
 /// The category of a [`KubectlError`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum KubectlErrorKind {
     /// The agent's container is not running.
@@ -62,6 +64,14 @@ impl KubectlError {
     pub(crate) fn new(reason: KubectlErrorKind, text: impl Into<String>) -> Self {
         let text = text.into();
         Self { reason, text }
+    }
+
+    /// Returns the error for a reply that is valid JSON, but not of the expected type.
+    pub(super) fn undecodable(error: &serde_json::Error) -> Self {
+        // The error can quote a string from the reply.
+        let error = escape::line(&error.to_string());
+        let text = format!("cannot decode its response ({error}): does it run another version?");
+        Self::new(KubectlErrorKind::Failed, text)
     }
 
     /// Classifies a failed call by its standard error.
@@ -138,17 +148,20 @@ impl Kubectl {
         self.call_with_limit(args, input, MAX_REPLY_BYTES).await
     }
 
-    /// Runs `kubectl get` with `args` and parses its JSON output.
+    /// Runs `kubectl get` with `args`, and returns the listed objects that decode as `T`.
     ///
     /// # Errors
-    /// Fails if `kubectl` fails or its output is not JSON.
-    pub(crate) async fn get(&self, args: &[&str]) -> Result<serde_json::Value, KubectlError> {
+    /// Fails if `kubectl` fails or its output is not a JSON list of objects.
+    pub(crate) async fn list<T: DeserializeOwned>(
+        &self,
+        args: &[&str],
+    ) -> Result<Vec<T>, KubectlError> {
         let args = [&["get"][..], args, &["--output=json"]].concat();
         let stdout = self
             .call_with_limit(&args, "", MAX_LIST_BYTES)
             .await?
             .into_result()?;
-        serde_json::from_slice(&stdout).map_err(|error| {
+        decode_items(&stdout).map_err(|error| {
             KubectlError::new(
                 KubectlErrorKind::Failed,
                 format!("kubectl printed invalid JSON: {error}"),
@@ -180,6 +193,21 @@ impl Kubectl {
             Err(KubectlError::new(KubectlErrorKind::Timeout, text))
         })
     }
+}
+
+/// Decodes the items of a Kubernetes `List`. A malformed item is skipped, so that it cannot hide
+/// the others.
+pub(super) fn decode_items<T: DeserializeOwned>(list: &[u8]) -> serde_json::Result<Vec<T>> {
+    #[derive(Deserialize)]
+    struct List {
+        #[serde(default)]
+        items: Vec<Value>,
+    }
+    let List { items } = serde_json::from_slice(list)?;
+    Ok(items
+        .into_iter()
+        .flat_map(serde_json::from_value::<T>)
+        .collect())
 }
 
 fn spawn_error(error: &io::Error) -> KubectlError {

@@ -3,209 +3,235 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use serde_json::Value;
+use viaduct_api::flows::{FlowRecord, Flows};
 
-use super::table::{field, table, write_labeled};
+use super::flows::flows_text;
+use super::table::{Column, cell, optional, table, write_labeled};
+use crate::kubectl::report::{
+    ClusterDiagnosis, ClusterDrops, ClusterFlows, ClusterPeers, ClusterProblem, ClusterReport,
+    ClusterStatus, NodeStatus, UnresponsiveNode,
+};
 
 /// Maximum number of node names in a list. The rest are only counted.
 const MAX_LISTED_NODES: usize = 5;
 /// Maximum number of unresponsive nodes to list with their errors.
 const MAX_LISTED_UNRESPONSIVE: usize = 20;
 
-fn array_field<'a>(object: &'a Value, name: &str) -> &'a [Value] {
-    object[name].as_array().map_or(&[], Vec::as_slice)
-}
-
 /// Joins node names with commas, abbreviating a long list with "and N more".
-pub(super) fn node_list(nodes: &[Value]) -> String {
-    let names = nodes
-        .iter()
-        .take(MAX_LISTED_NODES)
-        .filter_map(Value::as_str);
-    let names = names.collect::<Vec<_>>().join(", ");
+fn node_list(nodes: &[String]) -> String {
+    let names = nodes[..nodes.len().min(MAX_LISTED_NODES)].join(", ");
     match nodes.len().saturating_sub(MAX_LISTED_NODES) {
         0 => names,
         more => format!("{names} and {more} more"),
     }
 }
 
-/// Returns the summary line of a cluster-wide report. If all nodes are healthy, the line is the
-/// string passed as `good`. Otherwise the line consists of the string passed as `bad` and the
-/// numbers of unhealthy and unresponsive nodes.
-fn summary_line(merged: &Value, good: &str, bad: &str, unhealthy: usize) -> String {
-    let silent = array_field(merged, "unanswered").len();
-    let total = array_field(merged, "nodes").len() + silent;
-    let parts = [
-        (unhealthy > 0).then(|| format!("{unhealthy} of {total} nodes")),
-        (silent > 0).then(|| format!("no response from {silent} of {total} nodes")),
-    ];
-    let parts: Vec<_> = parts.into_iter().flatten().collect();
-    if parts.is_empty() {
-        format!("{good}: all {total} nodes\n")
-    } else {
-        format!("{bad}: {}\n", parts.join("; "))
+/// The numbers of nodes in a cluster-wide report.
+struct NodeCounts {
+    replied: usize,
+    unhealthy: usize,
+    unresponsive: usize,
+}
+
+impl NodeCounts {
+    /// Returns the report's summary line. It starts with `good` if all nodes are healthy.
+    /// Otherwise it starts with `bad`, and gives the numbers of unhealthy and unresponsive nodes.
+    fn summary_line(&self, good: &str, bad: &str) -> String {
+        let Self {
+            replied,
+            unhealthy,
+            unresponsive,
+        } = *self;
+        let total = replied + unresponsive;
+        let parts = [
+            (unhealthy > 0).then(|| format!("{unhealthy} of {total} nodes")),
+            (unresponsive > 0).then(|| format!("no response from {unresponsive} of {total} nodes")),
+        ];
+        let parts: Vec<_> = parts.into_iter().flatten().collect();
+        if parts.is_empty() {
+            format!("{good}: all {total} nodes\n")
+        } else {
+            format!("{bad}: {}\n", parts.join("; "))
+        }
     }
 }
 
 /// Appends each problem with the affected nodes and the suggested fix.
-fn write_problems(merged: &Value, out: &mut String) {
-    for problem in array_field(merged, "problems") {
+fn write_problems(problems: &[ClusterProblem], out: &mut String) {
+    for ClusterProblem { problem, nodes } in problems {
         out.push('\n');
-        write_labeled(out, "problem", &field(problem, "text"));
-        write_labeled(out, "on", &node_list(array_field(problem, "nodes")));
-        if problem["mend"].is_string() {
-            write_labeled(out, "to fix it", &field(problem, "mend"));
+        write_labeled(out, "problem", &problem.text);
+        write_labeled(out, "on", &node_list(nodes));
+        if let Some(fix) = &problem.fix {
+            write_labeled(out, "to fix it", fix);
         }
     }
 }
 
 /// Renders the nodes that did not respond, each with its error.
-pub(crate) fn unresponsive_nodes_text(merged: &Value) -> String {
-    let all = array_field(merged, "unanswered");
+pub(crate) fn unresponsive_nodes_text(nodes: &[UnresponsiveNode]) -> String {
     let mut out = String::new();
-    if !all.is_empty() {
+    if !nodes.is_empty() {
         out.push('\n');
     }
-    for it in all.iter().take(MAX_LISTED_UNRESPONSIVE) {
-        let text = format!("from {}: {}", field(it, "node"), field(it, "text"));
+    for it in nodes.iter().take(MAX_LISTED_UNRESPONSIVE) {
+        let text = format!("from {}: {}", it.node, it.failure);
         write_labeled(&mut out, "no reply", &text);
     }
-    if all.len() > MAX_LISTED_UNRESPONSIVE {
-        let more = all.len() - MAX_LISTED_UNRESPONSIVE;
+    if nodes.len() > MAX_LISTED_UNRESPONSIVE {
+        let more = nodes.len() - MAX_LISTED_UNRESPONSIVE;
         write_labeled(&mut out, "", &format!("and from {more} more nodes"));
     }
     out
 }
 
-pub(crate) fn cluster_status_text(merged: &Value) -> String {
-    let mut rows = merged["nodes"].clone();
-    let mut versions = BTreeSet::new();
-    let mut bad = 0;
-    for row in rows.as_array_mut().into_iter().flatten() {
-        let ready = row["ready"] == true;
-        bad += usize::from(!ready);
-        row["ready"] = if ready { "yes" } else { "NO" }.into();
-        versions.insert(field(row, "version"));
-    }
-    let mut columns = vec![
-        ("NODE", "node"),
-        ("READY", "ready"),
-        ("VERSION", "version"),
-        ("PODS", "pods"),
-        ("PEERS", "peers"),
-        ("PACKETS/S", "packets_per_s"),
-        ("DROPS", "drops"),
-        ("PROBLEM", "problem"),
+pub(crate) fn cluster_status_text(report: &ClusterReport<ClusterStatus>) -> String {
+    let ClusterStatus { nodes, problems } = &report.merged;
+    let columns: [Column<'_, NodeStatus>; 8] = [
+        ("NODE", |row| cell(&row.node)),
+        ("READY", |row| cell(if row.ready { "yes" } else { "NO" })),
+        ("VERSION", |row| cell(&row.version)),
+        ("PODS", |row| cell(row.pods)),
+        ("PEERS", |row| cell(row.peers)),
+        ("PACKETS/S", |row| optional(row.packets_per_s)),
+        ("DROPS", |row| optional(row.drops)),
+        ("PROBLEM", |row| optional(row.problem.as_ref())),
     ];
-    if versions.len() < 2 {
-        columns.retain(|(_, name)| *name != "version");
+    let mut columns = Vec::from(columns);
+    if nodes.iter().all(|it| it.version == nodes[0].version) {
+        columns.retain(|(title, _)| *title != "VERSION");
     }
-    let mut out = summary_line(merged, "ready", "NOT READY", bad);
+    let counts = NodeCounts {
+        replied: nodes.len(),
+        unhealthy: nodes.iter().filter(|it| !it.ready).count(),
+        unresponsive: report.unresponsive.len(),
+    };
+    let mut out = counts.summary_line("ready", "NOT READY");
     out.push('\n');
-    out += &table(&rows, &columns);
-    write_problems(merged, &mut out);
+    out += &table(nodes, &columns);
+    write_problems(problems, &mut out);
     out
 }
 
-pub(crate) fn cluster_drops_text(merged: &Value) -> String {
-    let mut rows = merged["drops"].clone();
-    if rows.as_array().is_none_or(Vec::is_empty) {
+pub(crate) fn cluster_drops_text(report: &ClusterReport<ClusterDrops>) -> String {
+    if report.merged.drops.is_empty() {
         return "nothing was dropped\n".to_owned();
     }
-    for row in rows.as_array_mut().into_iter().flatten() {
-        row["nodes"] = node_list(array_field(row, "nodes")).into();
-        if row["pod"].is_null() {
-            row["pod"] = row["port"].take();
-        }
-    }
     table(
-        &rows,
+        &report.merged.drops,
         &[
-            ("POD", "pod"),
-            ("NODE", "nodes"),
-            ("PACKETS", "packets"),
-            ("VERDICT", "fate"),
-            ("REASON", "reason"),
-            ("MEANING", "meaning"),
+            ("POD", |row| {
+                cell(row.first.pod.as_ref().unwrap_or(&row.first.port))
+            }),
+            ("NODE", |row| cell(node_list(&row.nodes))),
+            ("PACKETS", |row| cell(row.packets)),
+            ("VERDICT", |row| cell(row.first.verdict)),
+            ("REASON", |row| cell(&row.first.reason)),
+            ("MEANING", |row| cell(&row.first.meaning)),
         ],
     )
 }
 
-pub(crate) fn cluster_peers_text(merged: &Value) -> String {
-    let unseen = array_field(merged, "unseen");
-    let mut out = summary_line(
-        merged,
-        "all see each other",
-        "NOT SEEN BY ALL",
-        unseen.len(),
-    );
-    let mut rows = merged["nodes"].clone();
-    for row in rows.as_array_mut().into_iter().flatten() {
-        row["sees"] = format!("{} of {}", field(row, "sees"), field(row, "others")).into();
-    }
+pub(crate) fn cluster_flows_text(report: &ClusterReport<ClusterFlows>) -> String {
+    let flows = report.merged.flows.iter().map(|it| FlowRecord {
+        node: Some(it.node.clone()),
+        ..FlowRecord::clone(&it.flow)
+    });
+    flows_text(&Flows {
+        flows: flows.collect(),
+        unknown: report.merged.unknown.clone(),
+        ..Flows::default()
+    })
+}
+
+pub(crate) fn cluster_peers_text(report: &ClusterReport<ClusterPeers>) -> String {
+    let ClusterPeers { nodes, unseen } = &report.merged;
+    let counts = NodeCounts {
+        replied: nodes.len(),
+        unhealthy: unseen.len(),
+        unresponsive: report.unresponsive.len(),
+    };
+    let mut out = counts.summary_line("all see each other", "NOT SEEN BY ALL");
     out.push('\n');
-    let columns = [("NODE", "node"), ("SEES", "sees"), ("SEEN BY", "seen_by")];
-    out += &table(&rows, &columns);
+    out += &table(
+        nodes,
+        &[
+            ("NODE", |row| cell(&row.node)),
+            ("SEES", |row| {
+                cell(format!("{} of {}", row.sees, row.others))
+            }),
+            ("SEEN BY", |row| cell(row.seen_by)),
+        ],
+    );
     if !unseen.is_empty() {
         out.push('\n');
     }
     for it in unseen {
-        let who = array_field(it, "who").iter().take(MAX_LISTED_NODES);
-        let who = who.map(|by| format!("{} ({})", field(by, "node"), field(by, "why")));
-        let mut text = format!("{} is not seen by ", field(it, "node"));
-        text += &who.collect::<Vec<_>>().join(", ");
-        let missing = it["not_seen_by"].as_u64().unwrap_or(0);
-        let more = missing.saturating_sub(u64::try_from(MAX_LISTED_NODES).unwrap_or(0));
+        let observers = it.observers.iter().take(MAX_LISTED_NODES);
+        let observers = observers.map(|by| format!("{} ({})", by.node, by.reason));
+        let mut text = format!("{} is not seen by ", it.node);
+        text += &observers.collect::<Vec<_>>().join(", ");
+        let more = it.not_seen_by.saturating_sub(MAX_LISTED_NODES);
         if more > 0 {
             let _ = write!(text, " and {more} more");
         }
-        let others = match it["seen_by"].as_u64() {
-            None | Some(0) => "no node sees it".to_owned(),
-            Some(1) => "1 other sees it".to_owned(),
-            Some(others) => format!("{others} others see it"),
+        let others = match it.seen_by {
+            0 => "no node sees it".to_owned(),
+            1 => "1 other sees it".to_owned(),
+            others => format!("{others} others see it"),
         };
         let _ = writeln!(out, "{text}; {others}");
     }
     out
 }
 
-pub(crate) fn cluster_doctor_text(merged: &Value) -> String {
-    let nodes = array_field(merged, "nodes");
-    let bad = nodes.iter().filter(|it| it["well"] != true).count();
-    let mut out = summary_line(merged, "healthy", "UNHEALTHY", bad);
-    let failed_paths = array_field(merged, "bad_ways");
-    let good = merged["good_ways"].as_u64().unwrap_or(0);
-    let all = good + u64::try_from(failed_paths.len()).unwrap_or(0);
-    let _ = writeln!(out, "{good} of {all} paths between nodes work.");
+pub(crate) fn cluster_doctor_text(report: &ClusterReport<ClusterDiagnosis>) -> String {
+    let ClusterDiagnosis {
+        nodes,
+        working_paths,
+        failed_paths,
+        problems,
+    } = &report.merged;
+    let counts = NodeCounts {
+        replied: nodes.len(),
+        unhealthy: nodes.iter().filter(|it| !it.healthy).count(),
+        unresponsive: report.unresponsive.len(),
+    };
+    let mut out = counts.summary_line("healthy", "UNHEALTHY");
+    let all = working_paths + failed_paths.len();
+    let _ = writeln!(out, "{working_paths} of {all} paths between nodes work.");
     if !failed_paths.is_empty() {
         out.push('\n');
-        let columns = [
-            ("FROM", "from"),
-            ("TO", "node"),
-            ("ADDRESS", "address"),
-            ("BYTES", "bytes"),
-            ("", "text"),
-        ];
-        out += &table(&merged["bad_ways"], &columns);
+        out += &table(
+            failed_paths,
+            &[
+                ("FROM", |row| cell(&row.from)),
+                ("TO", |row| cell(&row.path.node)),
+                ("ADDRESS", |row| {
+                    optional(row.path.tunnel.map(|it| it.address))
+                }),
+                ("BYTES", |row| {
+                    optional(row.path.tunnel.and_then(|it| it.bytes))
+                }),
+                ("", |row| cell(&row.path.text)),
+            ],
+        );
     }
-    let fixes = failed_paths.iter().filter_map(|it| it["mend"].as_str());
+    let fixes = failed_paths.iter().filter_map(|it| it.path.fix.as_deref());
     let fixes: BTreeSet<_> = fixes.collect();
     if !fixes.is_empty() {
         out.push('\n');
     }
-    for mend in fixes {
-        write_labeled(&mut out, "to fix it", mend);
+    for fix in fixes {
+        write_labeled(&mut out, "to fix it", fix);
     }
-    for node in nodes {
-        if node["without_way"].as_u64() > Some(0) {
-            let (count, node) = (field(node, "without_way"), field(node, "node"));
-            let text = format!(
-                "{count} routes on {node} are unusable: run `viaduct routes` there for the \
-                     reason"
-            );
-            write_labeled(&mut out, "problem", &text);
-        }
+    for it in nodes.iter().filter(|it| it.unresolved_routes > 0) {
+        let text = format!(
+            "{} routes on {} are unusable: run `viaduct routes` there for the reason",
+            it.unresolved_routes, it.node
+        );
+        write_labeled(&mut out, "problem", &text);
     }
-    write_problems(merged, &mut out);
+    write_problems(problems, &mut out);
     out
 }

@@ -2,72 +2,78 @@
 
 use std::fmt::Write;
 
-use serde_json::Value;
-
-use super::table::{field, table, write_labeled};
+use super::table::{cell, optional, table, write_labeled};
+use crate::kubectl::connectivity::report::ConnectivityReport;
+use crate::kubectl::report::ClusterReport;
 
 /// Maximum number of failures shown for each kind of check.
 const MAX_SHOWN_FAILURES: usize = 10;
 
 /// Renders a connectivity report: the overall result, then the failures with their nodes and likely
 /// cause.
-pub(crate) fn connectivity_text(report: &Value) -> String {
-    let list = |name: &str| report[name].as_array().map_or(&[][..], Vec::as_slice);
-    let checks = list("checks");
-    let sum = |name: &str| {
-        checks
-            .iter()
-            .filter_map(|it| it[name].as_u64())
-            .sum::<u64>()
-    };
-    let (asked, failed) = (sum("asked"), sum("failed"));
+pub(crate) fn connectivity_text(report: &ClusterReport<ConnectivityReport>) -> String {
+    let ConnectivityReport {
+        nodes,
+        checks,
+        not_started,
+        ..
+    } = &report.merged;
+    let tried: usize = checks.iter().map(|it| it.tried).sum();
+    let failed: usize = checks.iter().map(|it| it.failed).sum();
     let mut out = String::new();
-    let nodes = list("nodes").len();
-    let _ = if report["well"] == true {
+    let nodes = nodes.len();
+    let _ = if report.healthy {
         writeln!(
             out,
-            "healthy: all {asked} connections on {nodes} nodes behave as expected"
+            "healthy: all {tried} connections on {nodes} nodes behave as expected"
         )
     } else {
         writeln!(
             out,
-            "UNHEALTHY: {failed} of {asked} connections on {nodes} nodes do not behave as expected"
+            "UNHEALTHY: {failed} of {tried} connections on {nodes} nodes do not behave as expected"
         )
     };
     out.push('\n');
-    let columns = [
-        ("CONNECTIONS", "what"),
-        ("TRIED", "asked"),
-        ("FAILED", "failed"),
-    ];
-    out += &table(&report["checks"], &columns);
-    for check in checks.iter().filter(|it| it["failed"].as_u64() > Some(0)) {
-        let _ = writeln!(out, "\nFailed: {}", field(check, "what"));
-        let failures = check["failures"].as_array().map_or(&[][..], Vec::as_slice);
-        for it in failures.iter().take(MAX_SHOWN_FAILURES) {
-            let to = it["to"]
-                .as_str()
-                .map(|_| format!(" to {}", field(it, "to")));
+    out += &table(
+        checks,
+        &[
+            ("CONNECTIONS", |check| cell(&check.description)),
+            ("TRIED", |check| cell(check.tried)),
+            ("FAILED", |check| cell(check.failed)),
+        ],
+    );
+    for check in checks.iter().filter(|it| it.failed > 0) {
+        let _ = writeln!(out, "\nFailed: {}", check.description);
+        for it in check.failures.iter().take(MAX_SHOWN_FAILURES) {
+            let to = it.to.as_ref().map(|node| format!(" to {node}"));
             let text = format!(
                 "{}{}, {} {} port {}: {}",
-                field(it, "from"),
+                it.from,
                 to.unwrap_or_default(),
-                field(it, "protocol"),
-                field(it, "address"),
-                field(it, "port"),
-                field(it, "text"),
+                it.protocol,
+                it.address,
+                it.port,
+                it.text,
             );
             write_labeled(&mut out, "from", &text);
         }
-        if failures.len() > MAX_SHOWN_FAILURES {
+        if check.failures.len() > MAX_SHOWN_FAILURES {
             write_labeled(&mut out, "", "... (--json has more)");
         }
-        write_labeled(&mut out, "probably", &field(check, "means"));
+        if let Some(cause) = &check.likely_cause {
+            write_labeled(&mut out, "probably", cause);
+        }
     }
-    if !list("not_started").is_empty() {
+    if !not_started.is_empty() {
         out += "\nThese test pods have not started:\n";
-        let columns = [("NODE", "node"), ("POD", "pod"), ("REASON", "text")];
-        out += &table(&report["not_started"], &columns);
+        out += &table(
+            not_started,
+            &[
+                ("NODE", |it| optional(it.node.as_ref())),
+                ("POD", |it| cell(&it.pod)),
+                ("REASON", |it| cell(&it.text)),
+            ],
+        );
     }
     out
 }

@@ -1,4 +1,4 @@
-//! Renders the agent's JSON replies as text, with one module per subject.
+//! Renders the agent's replies as text, with one module per subject.
 //!
 //! `table` lays out columns, and `print` writes to standard output and standard error.
 
@@ -22,8 +22,8 @@ mod status;
 mod table;
 
 pub(crate) use self::cluster::{
-    cluster_doctor_text, cluster_drops_text, cluster_peers_text, cluster_status_text,
-    unresponsive_nodes_text,
+    cluster_doctor_text, cluster_drops_text, cluster_flows_text, cluster_peers_text,
+    cluster_status_text, unresponsive_nodes_text,
 };
 pub(crate) use self::connectivity::connectivity_text;
 pub(crate) use self::doctor::doctor_text;

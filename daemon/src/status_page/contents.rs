@@ -6,10 +6,19 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use viaduct_api::socket::ControlRequest;
+use viaduct_api::change::ErrorReply;
+use viaduct_api::nodes::Nodes;
+use viaduct_api::ports::PortState;
+use viaduct_api::problem::Problem;
+use viaduct_api::request::Request;
+use viaduct_api::services::Frontend;
+use viaduct_api::socket::{ControlRequest, to_json};
+use viaduct_api::status::Underlay;
 use viaduct_fib::{Service, Services};
 
 use crate::control_socket::handlers::ControlHandler;
@@ -33,6 +42,35 @@ const MAX_ROWS: usize = 100;
 /// The number of backends to show for each Service.
 const MAX_BACKENDS: usize = 12;
 
+/// The body of `/state.json`, which `page.js` reads.
+#[derive(Serialize)]
+struct PageState<'a> {
+    #[serde(rename = "now")]
+    rates: NodeRates,
+    /// The number of local pods. `rates` may list fewer.
+    pods: usize,
+    problems: &'a [Problem],
+    underlay: &'a Underlay,
+    nodes: &'a Nodes,
+    services: Option<PageServices>,
+}
+
+#[derive(Serialize)]
+struct PageServices {
+    /// The number of Services. `shown` may cover fewer.
+    known: usize,
+    shown: Vec<PageFrontend>,
+}
+
+#[derive(Serialize)]
+struct PageFrontend {
+    #[serde(flatten)]
+    frontend: Frontend,
+    /// The number of backends. `frontend` may list fewer.
+    #[serde(rename = "count")]
+    backend_count: usize,
+}
+
 pub(super) struct PageContents {
     handlers: ControlHandler,
     state: TtlCache<(Arc<AgentSnapshot>, Arc<Value>)>,
@@ -52,83 +90,93 @@ impl PageContents {
     pub(super) async fn state(&self) -> Arc<Value> {
         // The requests below would block on the unresponsive control plane.
         if let Some(problem) = self.handlers.heartbeat.problem() {
-            return Arc::new(json!({ "error": problem }));
+            return Arc::new(error_json(problem));
         }
         let found = self.state.get(STATE_TTL, async |before| {
-            let before = before.filter(|(look, _)| look.age() < MAX_BASELINE_AGE);
-            let before = if let Some((look, _)) = before {
-                look
+            let before = before.filter(|(snapshot, _)| snapshot.age() < MAX_BASELINE_AGE);
+            let before = if let Some((snapshot, _)) = before {
+                snapshot
             } else {
-                let look = self.snapshot().await;
+                let snapshot = self.snapshot().await;
                 sleep(SAMPLE_INTERVAL).await;
-                Arc::new(look)
+                Arc::new(snapshot)
             };
-            let look = self.snapshot().await;
-            let shown = self.state_json(&before, &look);
-            (Arc::new(look), Arc::new(shown))
+            let snapshot = self.snapshot().await;
+            let json = self.state_json(&before, &snapshot);
+            (Arc::new(snapshot), Arc::new(json))
         });
         found.await.1
     }
 
     async fn snapshot(&self) -> AgentSnapshot {
-        let ask = async |what: &str| {
-            let request = ControlRequest {
-                line: what.to_owned(),
-                file: None,
-            };
-            self.handlers.clone().handle_unary(request).await
+        AgentSnapshot::new(
+            self.query(&Request::Status).await,
+            self.query(&Request::Ports).await,
+            self.query(&Request::Drops).await,
+            self.query(&Request::Nodes).await,
+        )
+    }
+
+    /// Returns the agent's reply to a control socket request, or an empty reply if it fails.
+    async fn query<T: DeserializeOwned + Default>(&self, request: &Request) -> T {
+        let request = ControlRequest {
+            line: request.to_string(),
+            file: None,
         };
-        let (status, ports) = (ask("status").await, ask("ports").await);
-        AgentSnapshot::new(status, ports, ask("drops").await, ask("nodes").await)
+        let reply = self.handlers.clone().handle_unary(request).await;
+        serde_json::from_value(reply).unwrap_or_default()
     }
 
     fn state_json(&self, before: &AgentSnapshot, now: &AgentSnapshot) -> Value {
-        let mut moment = NodeRates::between(before, now);
-        let pods = moment.pods.len();
-        let passing = |pod: &PodRates| {
+        let mut rates = NodeRates::between(before, now);
+        let pods = rates.pods.len();
+        let priority = |pod: &PodRates| {
             let it = pod.traffic;
             (
-                pod.state == "down",
+                pod.state == PortState::Down,
                 it.drops,
                 it.from.packets + it.to.packets,
             )
         };
-        moment.pods.sort_by_key(|pod| Reverse(passing(pod)));
-        moment.pods.truncate(MAX_ROWS);
-        json!({
-            "now": moment,
-            "pods": pods,
-            "problems": now.status["problems"],
-            "underlay": now.status["underlay"],
-            "nodes": now.nodes,
-            "services": services(&self.handlers.orchestrator.state()),
+        rates.pods.sort_by_key(|pod| Reverse(priority(pod)));
+        rates.pods.truncate(MAX_ROWS);
+        to_json(&PageState {
+            rates,
+            pods,
+            problems: &now.status.problems,
+            underlay: &now.status.underlay,
+            nodes: &now.nodes,
+            services: services(&self.handlers.orchestrator.state()),
         })
     }
 
     /// Returns the policy matrix for `/policies.json`, or an error that explains why it is
     /// unavailable.
     pub(super) async fn policies(&self) -> Arc<Value> {
-        let look = async |_| {
+        let compute = async |_| {
             let state = self.handlers.orchestrator.state();
             // This can take a second in a large cluster.
             let found = spawn_blocking(move || {
                 let cluster = policy_view(&state.desired, &state.merged, state.cluster.as_ref())?;
-                report::matrix(&cluster)
+                report::matrix(&cluster).map(|matrix| to_json(&matrix))
             });
             let found = found.await.map_err(Into::into).flatten();
-            Arc::new(found.unwrap_or_else(|error| json!({ "error": format!("{error:#}") })))
+            Arc::new(found.unwrap_or_else(|error| error_json(format!("{error:#}"))))
         };
-        self.policies.get(POLICIES_TTL, look).await
+        self.policies.get(POLICIES_TTL, compute).await
     }
 }
 
+/// Returns the body that the page receives in place of its data.
+pub(super) fn error_json(error: String) -> Value {
+    to_json(&ErrorReply { error })
+}
+
 /// Lists up to [`MAX_ROWS`] Services, each with its first few backends. If not all Services fit,
-/// those without backends take priority. Returns null if a proxy other than Viaduct implements
+/// those without backends take priority. Returns `None` if a proxy other than Viaduct implements
 /// Services.
-fn services(state: &StateSnapshot) -> Value {
-    let Some((all, cluster_state)) = state.services.as_ref().zip(state.cluster.as_ref()) else {
-        return Value::Null;
-    };
+fn services(state: &StateSnapshot) -> Option<PageServices> {
+    let (all, cluster_state) = state.services.as_ref().zip(state.cluster.as_ref())?;
     let names = all.values().map(|it| (!it.backends.is_empty(), &*it.name));
     let names: BTreeSet<_> = names.collect();
     let shown: HashSet<_> = names.iter().take(MAX_ROWS).map(|(_, name)| *name).collect();
@@ -143,9 +191,16 @@ fn services(state: &StateSnapshot) -> Value {
             (*at, Arc::new(service))
         })
         .collect();
-    let mut rows = report::services(&shown, &cluster_state.cluster, None)["services"].take();
-    for (row, at) in rows.as_array_mut().into_iter().flatten().zip(shown.keys()) {
-        row["count"] = all.get(at).map_or(0, |it| it.backends.len()).into();
-    }
-    json!({ "known": names.len(), "shown": rows })
+    let frontends = report::services(&shown, &cluster_state.cluster, None).frontends;
+    let rows = frontends
+        .into_iter()
+        .zip(shown.keys())
+        .map(|(frontend, at)| PageFrontend {
+            frontend,
+            backend_count: all.get(at).map_or(0, |it| it.backends.len()),
+        });
+    Some(PageServices {
+        known: names.len(),
+        shown: rows.collect(),
+    })
 }

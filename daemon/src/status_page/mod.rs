@@ -16,11 +16,11 @@ use std::time::Duration;
 use hyper::body::Incoming;
 use hyper::header::{self, HOST, HeaderName, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::sleep;
 use viaduct_process::http::{HttpServer, text_response};
 
-use self::contents::PageContents;
+use self::contents::{PageContents, error_json};
 use self::document::PageDocument;
 use crate::control_socket::handlers::ControlHandler;
 use crate::preflight::status_page_bind_error;
@@ -109,7 +109,7 @@ impl StatusPageService {
             }
         };
         let body = task.await.map(|it: Arc<Value>| it.to_string());
-        let body = body.unwrap_or_else(|error| json!({ "error": error.to_string() }).to_string());
+        let body = body.unwrap_or_else(|error| error_json(error.to_string()).to_string());
         text_response(StatusCode::OK, "application/json", body)
     }
 }

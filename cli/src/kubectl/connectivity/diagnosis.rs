@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
-
 use super::plan::{CheckKind, ConnectivityCheck, NodeUnderTest};
+use super::report::{CheckSummary, ConnectivityReport, FailedCheck};
+use crate::kubectl::report::ClusterReport;
 use crate::probe::{ProbeMode, ProbeOutcome};
 
 /// Maximum number of failures listed for each kind of check.
@@ -137,41 +137,61 @@ impl CheckKind {
     }
 }
 
-/// Builds the JSON report, with the results grouped by kind of check.
-pub(super) fn diagnose(results: &[CheckResult], sites: &[NodeUnderTest]) -> Value {
+/// Builds the report, with the results grouped by kind of check.
+pub(super) fn diagnose(
+    results: &[CheckResult],
+    sites: &[NodeUnderTest],
+) -> ClusterReport<ConnectivityReport> {
     let mut by_kind = BTreeMap::<CheckKind, (usize, Vec<(&CheckResult, String)>)>::new();
     let lost = failed_udp_paths(results);
     for it in results {
-        let (asked, failures) = by_kind.entry(it.check.kind).or_default();
-        *asked += 1;
+        let (tried, failures) = by_kind.entry(it.check.kind).or_default();
+        *tried += 1;
         // Do not report the loss of full-size packets on a path that also loses small ones.
-        let known = it.check.kind == CheckKind::FullSize && lost.contains(&probe_path(&it.check));
-        failures.extend(it.failure().filter(|_| !known).map(|text| (it, text)));
+        let redundant =
+            it.check.kind == CheckKind::FullSize && lost.contains(&probe_path(&it.check));
+        failures.extend(it.failure().filter(|_| !redundant).map(|text| (it, text)));
     }
     let failed = by_kind
         .iter()
         .filter(|(_, (_, failures))| !failures.is_empty());
     let failed: BTreeSet<CheckKind> = failed.map(|(kind, _)| *kind).collect();
     let checks = CheckKind::ALL.into_iter().filter_map(|kind| {
-        let (asked, failures) = by_kind.get(&kind)?;
-        let (name, what) = kind.names();
+        let (tried, failures) = by_kind.get(&kind)?;
+        let (name, description) = kind.names();
         let missing = failures.iter().map(|(it, _)| match it.outcome {
             ProbeOutcome::Short { bytes, wanted } => wanted.saturating_sub(bytes),
             _ => 0,
         });
         let missing = missing.max().unwrap_or(0);
-        let listed = failures.iter().take(MAX_LISTED_FAILURES).map(|(it, text)| json!({
-            "from": it.check.from, "to": it.check.to, "protocol": protocol(it.check.probe.how),
-            "address": it.check.probe.to, "port": it.check.probe.port, "text": text,
-        }));
-        Some(json!({
-            "check": name, "what": what, "asked": asked, "failed": failures.len(), "failures": listed.collect::<Vec<_>>(),
-            "means": (!failures.is_empty()).then(|| kind.likely_cause(&failed, missing)),
-        }))
+        let listed = failures
+            .iter()
+            .take(MAX_LISTED_FAILURES)
+            .map(|(it, text)| FailedCheck {
+                from: it.check.from.clone(),
+                to: it.check.to.clone(),
+                protocol: protocol(it.check.probe.how).to_owned(),
+                address: it.check.probe.to.clone(),
+                port: it.check.probe.port,
+                text: text.clone(),
+            });
+        Some(CheckSummary {
+            check: name.to_owned(),
+            description: description.to_owned(),
+            tried: *tried,
+            failed: failures.len(),
+            failures: listed.collect(),
+            likely_cause: (!failures.is_empty()).then(|| kind.likely_cause(&failed, missing)),
+        })
     });
+    let report = ConnectivityReport {
+        nodes: sites.iter().map(|it| it.node.clone()).collect(),
+        checks: checks.collect(),
+        ..ConnectivityReport::default()
+    };
     // A test that ran no probes does not pass.
-    let well = failed.is_empty() && !results.is_empty() && !sites.is_empty();
-    json!({ "well": well, "checks": checks.collect::<Vec<_>>() })
+    let healthy = failed.is_empty() && !results.is_empty() && !sites.is_empty();
+    ClusterReport::new(healthy, report)
 }
 
 fn protocol(how: ProbeMode) -> &'static str {
@@ -230,7 +250,7 @@ mod tests {
         }
     }
 
-    fn report_for(results: &[CheckResult]) -> Value {
+    fn report_for(results: &[CheckResult]) -> ClusterReport<ConnectivityReport> {
         let site = NodeUnderTest {
             node: "a".into(),
             host: Vec::new(),
@@ -246,8 +266,8 @@ mod tests {
             check_result(CheckKind::BetweenNodes, ProbeMode::Tcp, from("one-2")),
             check_result(CheckKind::Denied, ProbeMode::Tcp, ProbeOutcome::Silent),
         ];
-        assert_eq!(report_for(&good)["well"], true);
-        assert_eq!(report_for(&[])["well"], false, "nothing was tried");
+        assert!(report_for(&good).healthy);
+        assert!(!report_for(&[]).healthy, "nothing was tried");
         for bad in [
             check_result(CheckKind::BetweenNodes, ProbeMode::Tcp, from("one-3")),
             check_result(
@@ -257,7 +277,7 @@ mod tests {
             ),
             check_result(CheckKind::Denied, ProbeMode::Tcp, from("closed-1")),
         ] {
-            assert_eq!(report_for(&[bad])["well"], false);
+            assert!(!report_for(&[bad]).healthy);
         }
     }
 
@@ -282,10 +302,8 @@ mod tests {
             check_result(CheckKind::FullSize, ProbeMode::Whole, ProbeOutcome::Silent),
             check_result(CheckKind::ClusterIp, ProbeMode::Tcp, ProbeOutcome::Silent),
         ]);
-        let failed: Vec<_> = (0..3)
-            .map(|it| broken["checks"][it]["failed"].as_u64())
-            .collect();
-        assert_eq!(failed, [Some(1), Some(0), Some(1)], "{broken}");
+        let failed: Vec<_> = broken.merged.checks.iter().map(|it| it.failed).collect();
+        assert_eq!(failed, [1, 0, 1], "{broken:?}");
         let text = connectivity_text(&broken);
         assert!(
             text.contains("tunnel between these nodes is broken"),

@@ -5,24 +5,26 @@
 mod diagnosis;
 mod manifest;
 mod plan;
+pub(crate) mod report;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use futures::{StreamExt as _, stream};
-use serde_json::{Value, json};
 use tokio::time::sleep;
+use viaduct_api::socket::to_json;
 use viaduct_daemon::doctor::sample_evenly;
 
 use self::diagnosis::{CheckResult, diagnose};
 use self::manifest::{CONTAINER, manifest, pod_name};
 use self::plan::{CheckBatch, NodeUnderTest, ProbeSource, ReadyPod, ServiceUnderTest};
+use self::report::{ConnectivityReport, UnreadyPod};
 use super::agents::{self, ClusterAgents, MAX_CONCURRENCY};
+use super::objects::Pod;
+use super::report::{ClusterReport, UnresponsiveNode};
 use super::subprocess::{Kubectl, KubectlError, KubectlErrorKind, KubectlOutput};
-use crate::output::print::write_stderr;
 use crate::probe::ProbeOutcome;
 
 /// Timeout for all test pods to become ready.
@@ -57,15 +59,19 @@ impl ConnectivityTest {
         }
     }
 
-    /// Creates the test pods, runs the probes and returns the JSON report.
+    /// Creates the test pods, runs the probes and returns the report. Calls `progress` with a
+    /// message before each slow step.
     ///
     /// # Errors
     /// Fails if no node is selected, or the test's objects cannot be created or listed.
-    pub(crate) async fn run(&self) -> anyhow::Result<Value> {
+    pub(crate) async fn run(
+        &self,
+        progress: fn(&str),
+    ) -> anyhow::Result<ClusterReport<ConnectivityReport>> {
         let agents = &self.nodes.agents;
         ensure!(!agents.is_empty(), "no node was selected");
         let objects = manifest(&self.namespace, agents, self.host_port).to_string();
-        write_stderr(&format!(
+        progress(&format!(
             "creating pods on {} nodes in namespace {}",
             agents.len(),
             self.namespace
@@ -76,40 +82,34 @@ impl ConnectivityTest {
         made.context("cannot create the test objects")?;
         let (pods, not_started) = self.wait_for_pods().await?;
         let words = ["services", "--namespace", &self.namespace];
-        let services = kubectl.get(&words).await?;
+        let services = kubectl.list(&words).await?;
+        let service = services.first().map(ServiceUnderTest::new);
         let sites: Vec<NodeUnderTest> = (1..)
             .zip(agents)
             .map(|(n, it)| test_node(n, &it.node, &pods))
             .collect();
+        let isolated = pods.get(&pod_name("closed", 1));
         let batches = plan::plan(
             &sites,
-            &addresses(pods.get(&pod_name("closed", 1)), "/status/podIPs"),
-            &ServiceUnderTest::from_json(&services["items"][0]),
+            &isolated.map(Pod::pod_ips).unwrap_or_default(),
+            &service.unwrap_or_default(),
             self.host_port,
         );
         let count: usize = batches.iter().map(|it| it.checks.len()).sum();
-        write_stderr(&format!("trying {count} connections"));
-        let asked = batches.into_iter().map(|asker| self.run_batch(asker));
-        let asked: Vec<_> = stream::iter(asked)
-            .buffered(MAX_CONCURRENCY)
-            .collect()
-            .await;
-        let (mut results, mut unanswered) = (Vec::new(), Vec::new());
-        for asked in asked {
-            match asked {
-                Ok(answers) => results.extend(answers),
-                Err((node, pod, failure)) => unanswered.push(json!({
-                    "node": node, "pod": pod, "reason": failure.reason, "text": failure.text,
-                })),
+        progress(&format!("trying {count} connections"));
+        let runs = batches.into_iter().map(|batch| self.run_batch(batch));
+        let runs: Vec<_> = stream::iter(runs).buffered(MAX_CONCURRENCY).collect().await;
+        let (mut results, mut unresponsive) = (Vec::new(), Vec::new());
+        for run in runs {
+            match run {
+                Ok(batch_results) => results.extend(batch_results),
+                Err(node) => unresponsive.push(node),
             }
         }
-        let mut report = diagnose(&results, &sites);
-        let well = report["well"] == true && not_started.is_empty() && unanswered.is_empty();
-        report["well"] = well.into();
-        report["namespace"] = json!(self.namespace);
-        report["nodes"] = sites.iter().map(|it| &*it.node).collect();
-        report["not_started"] = not_started.into();
-        report["unanswered"] = unanswered.into();
+        let mut report = diagnose(&results, &sites).with_unresponsive(unresponsive);
+        report.healthy &= not_started.is_empty();
+        report.merged.namespace.clone_from(&self.namespace);
+        report.merged.not_started = not_started;
         Ok(report)
     }
 
@@ -144,21 +144,23 @@ impl ConnectivityTest {
 
     /// Waits until all test pods are ready or [`STARTUP_TIMEOUT`] expires. Returns a map of the
     /// ready pods, keyed by name, and the status of each pod that is not ready.
-    async fn wait_for_pods(&self) -> anyhow::Result<(BTreeMap<String, Value>, Vec<Value>)> {
+    async fn wait_for_pods(&self) -> anyhow::Result<(BTreeMap<String, Pod>, Vec<UnreadyPod>)> {
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         loop {
             let words = ["pods", "--namespace", &self.namespace];
-            let pods = self.nodes.kubectl.get(&words).await?;
+            let pods: Vec<Pod> = self.nodes.kubectl.list(&words).await?;
             let (mut ready, mut others) = (BTreeMap::new(), Vec::new());
-            for pod in pods["items"].as_array().into_iter().flatten() {
-                let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-                if is_ready(pod) {
-                    ready.insert(name.to_owned(), pod.clone());
+            for pod in pods {
+                if pod.is_ready() {
+                    ready.insert(pod.metadata.name.clone(), pod);
                     continue;
                 }
-                let why = agents::not_running_reason(pod, CONTAINER);
-                let why = why.unwrap_or_else(|| "it is not ready".to_owned());
-                others.push(json!({ "node": pod["spec"]["nodeName"], "pod": name, "text": why }));
+                let reason = pod.not_running_reason(CONTAINER);
+                others.push(UnreadyPod {
+                    node: pod.spec.node_name,
+                    pod: pod.metadata.name,
+                    text: reason.unwrap_or_else(|| "it is not ready".to_owned()),
+                });
             }
             if (others.is_empty() && !ready.is_empty()) || Instant::now() > deadline {
                 return Ok((ready, others));
@@ -168,41 +170,36 @@ impl ConnectivityTest {
     }
 
     /// Runs a batch of connectivity checks from one source, which is a pod or a node. Retries
-    /// checks that might have failed because an API server update has not reached a node yet. If
-    /// the batch cannot be run, the error holds the node's name, the source's name and the
-    /// `kubectl` error.
-    async fn run_batch(
-        &self,
-        batch: CheckBatch,
-    ) -> Result<Vec<CheckResult>, (String, String, KubectlError)> {
+    /// checks that might have failed because an API server update has not reached a node yet.
+    async fn run_batch(&self, batch: CheckBatch) -> Result<Vec<CheckResult>, UnresponsiveNode> {
         let CheckBatch {
-            source: who,
+            source,
             node,
             checks,
         } = batch;
         let mut results: Vec<CheckResult> = Vec::new();
         let mut pending = checks;
         for round in 0..=PROPAGATION_RETRIES.0 {
-            let questions: Vec<_> = pending.iter().map(|it| &it.probe).collect();
-            let questions = json!(questions).to_string();
-            let answers = self.exec_probes(&who, &node, &questions);
-            let answers = answers.await.and_then(|answers| {
-                let all = answers.len() == pending.len();
-                let some = || {
+            let probes: Vec<_> = pending.iter().map(|it| &it.probe).collect();
+            let probes = to_json(&probes).to_string();
+            let outcomes = self.exec_probes(&source, &node, &probes);
+            let outcomes = outcomes.await.and_then(|outcomes| {
+                let complete = outcomes.len() == pending.len();
+                complete.then_some(outcomes).ok_or_else(|| {
                     KubectlError::new(
                         KubectlErrorKind::Failed,
                         "it did not return a result for every probe",
                     )
-                };
-                all.then_some(answers).ok_or_else(some)
+                })
             });
-            let answers = answers.map_err(|failure| (node.clone(), who.to_string(), failure))?;
+            let outcomes = outcomes.map_err(|failure| UnresponsiveNode {
+                node: node.clone(),
+                pod: source.to_string(),
+                failure,
+            })?;
             let mut again = Vec::new();
-            for (check, answer) in pending.into_iter().zip(answers) {
-                let it = CheckResult {
-                    check,
-                    outcome: answer,
-                };
+            for (check, outcome) in pending.into_iter().zip(outcomes) {
+                let it = CheckResult { check, outcome };
                 if round < PROPAGATION_RETRIES.0
                     && it.check.kind.needs_propagation()
                     && it.failure().is_some()
@@ -248,34 +245,17 @@ impl ConnectivityTest {
     }
 }
 
-fn is_ready(pod: &Value) -> bool {
-    let conditions = pod["status"]["conditions"].as_array();
-    let mut conditions = conditions.into_iter().flatten();
-    conditions.any(|it| it["type"] == "Ready" && it["status"] == "True")
-}
-
 /// Collects the addresses of node number `n` and of its ready test pods.
-fn test_node(n: usize, node: &str, pods: &BTreeMap<String, Value>) -> NodeUnderTest {
+fn test_node(n: usize, node: &str, pods: &BTreeMap<String, Pod>) -> NodeUnderTest {
     let [one, two] = ["one", "two"].map(|role| pods.get(&pod_name(role, n)));
-    let test_pod = |pod: Option<&Value>, name: String| {
-        let addresses = addresses(pod, "/status/podIPs");
+    let test_pod = |pod: &Pod| {
+        let (name, addresses) = (pod.metadata.name.clone(), pod.pod_ips());
         (!addresses.is_empty()).then_some(ReadyPod { name, addresses })
     };
     NodeUnderTest {
         node: node.to_owned(),
-        host: addresses(one.or(two), "/status/hostIPs"),
-        one: test_pod(one, pod_name("one", n)),
-        two: test_pod(two, pod_name("two", n)),
+        host: one.or(two).map(Pod::host_ips).unwrap_or_default(),
+        one: one.and_then(test_pod),
+        two: two.and_then(test_pod),
     }
-}
-
-/// Parses the IP addresses in the list that the JSON pointer `list` selects from the pod's status.
-/// That list is either `podIPs` or `hostIPs`.
-fn addresses(pod: Option<&Value>, list: &str) -> Vec<IpAddr> {
-    let list = pod.and_then(|it| it.pointer(list)?.as_array());
-    let texts = list
-        .into_iter()
-        .flatten()
-        .filter_map(|it| it["ip"].as_str());
-    texts.filter_map(|it| it.parse().ok()).collect()
 }

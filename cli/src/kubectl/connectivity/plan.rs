@@ -3,9 +3,8 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use serde_json::Value;
-
 use super::manifest::{PORT, SERVICE, SERVICE_PORT, pod_name};
+use crate::kubectl::objects::Service;
 use crate::probe::{ProbeMode, ProbeSpec};
 
 /// Maximum number of remote nodes that each node's pod probes.
@@ -67,16 +66,10 @@ pub(super) struct ServiceUnderTest {
 }
 
 impl ServiceUnderTest {
-    pub(super) fn from_json(object: &Value) -> Self {
-        let spec = &object["spec"];
-        let several = spec["clusterIPs"].as_array().into_iter().flatten();
-        let texts = several.filter_map(Value::as_str);
-        let ports = spec["ports"].as_array().into_iter().flatten();
-        let mut tcp = ports.filter(|it| it["name"] == "tcp");
-        let port = tcp.next().and_then(|it| it["nodePort"].as_u64());
+    pub(super) fn new(service: &Service) -> Self {
         Self {
-            addresses: texts.filter_map(|it| it.parse().ok()).collect(),
-            node_port: port.and_then(|it| it.try_into().ok()),
+            addresses: service.cluster_ips(),
+            node_port: service.node_port("tcp"),
         }
     }
 }
@@ -363,7 +356,7 @@ mod tests {
         let askers = plan(
             &[site(1), site(2)],
             &closed,
-            &ServiceUnderTest::from_json(&service),
+            &ServiceUnderTest::new(&serde_json::from_value(service).expect("a Service")),
             20_000,
         );
         let asked = |kind: CheckKind| {
@@ -394,12 +387,7 @@ mod tests {
     fn a_node_whose_pods_do_not_start_is_left_out() {
         let mut lame = site(2);
         (lame.one, lame.two) = (None, None);
-        let askers = plan(
-            &[site(1), lame],
-            &[],
-            &ServiceUnderTest::from_json(&Value::Null),
-            20_000,
-        );
+        let askers = plan(&[site(1), lame], &[], &ServiceUnderTest::default(), 20_000);
         let to = askers
             .iter()
             .flat_map(|it| &it.checks)

@@ -1,0 +1,107 @@
+//! Merges the replies to `peers`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize as _;
+use serde_json::Value;
+use viaduct_api::peers::{PeerState, Peers};
+use viaduct_api::routes::{RouteState, Routes};
+
+use super::{ClusterQuery, PerNode};
+use crate::kubectl::report::{ClusterPeers, ClusterReport, NodeReach, Observer, UnseenNode};
+
+/// The query that runs the `peers` subcommand on every node. Older agents that lack gossip support
+/// reject `peers`, so the query falls back to the `routes` subcommand on their nodes.
+pub(crate) const PEERS: ClusterQuery<Summary, ClusterPeers> = ClusterQuery {
+    commands: &["peers", "routes"],
+    summarize: |node, reply, nodes| summarize(node, &reply, nodes),
+    merge,
+};
+
+/// The maximum number of nodes that the report names as unable to reach one particular node. Any
+/// further such nodes are only counted.
+const MAX_LISTED_NODES: usize = 20;
+
+/// One node's view of the other nodes.
+pub(crate) struct Summary {
+    /// The number of other nodes that were queried.
+    others: usize,
+    /// The nodes that it cannot reach, each with the reason.
+    unreachable: Vec<(String, String)>,
+}
+
+/// Finds the nodes that `sender` cannot reach. Reachability comes from the peer states in its
+/// reply, or else from the routes in its reply.
+fn summarize(sender: &str, reply: &Value, nodes: &BTreeSet<String>) -> serde_json::Result<Summary> {
+    let (peers, routes) = (Peers::deserialize(reply)?, Routes::deserialize(reply)?);
+    // Maps each known node to the reason that it is unreachable, if it is.
+    let mut reasons = BTreeMap::<&str, Option<&str>>::new();
+    for peer in &peers.peers {
+        let reason = match peer.state {
+            PeerState::Responding | PeerState::Routed | PeerState::ThisNode => None,
+            state => Some(peer.reason().unwrap_or(state.as_str())),
+        };
+        reasons.insert(&peer.node, reason);
+    }
+    for route in &routes.routes {
+        let Some(node) = &route.node else {
+            continue;
+        };
+        let reason = reasons.entry(node).or_default();
+        if route.state != RouteState::Resolved {
+            *reason = Some(route.reason.as_deref().unwrap_or_default());
+        }
+    }
+    // A node has no route to itself.
+    let others = nodes.iter().filter(|node| *node != sender);
+    let unreachable = others.filter_map(|node| {
+        let reason = reasons
+            .get(node.as_str())
+            .copied()
+            .unwrap_or(Some("not known"))?;
+        Some((node.clone(), reason.to_owned()))
+    });
+    Ok(Summary {
+        others: nodes.len().saturating_sub(1),
+        unreachable: unreachable.collect(),
+    })
+}
+
+fn merge(summaries: PerNode<Summary>) -> ClusterReport<ClusterPeers> {
+    let replied = summaries.len();
+    let mut missed_by = BTreeMap::<String, Vec<Observer>>::new();
+    let mut nodes = Vec::new();
+    for (node, summary) in summaries {
+        nodes.push(NodeReach {
+            node: node.clone(),
+            sees: summary.others.saturating_sub(summary.unreachable.len()),
+            others: summary.others,
+            seen_by: 0,
+        });
+        for (other, reason) in summary.unreachable {
+            let observer = Observer {
+                node: node.clone(),
+                reason,
+            };
+            missed_by.entry(other).or_default().push(observer);
+        }
+    }
+    for row in &mut nodes {
+        let missed = missed_by.get(&row.node).map_or(0, Vec::len);
+        row.seen_by = replied.saturating_sub(1 + missed);
+    }
+    let unseen = missed_by.into_iter().map(|(node, mut observers)| {
+        // Count the nodes that replied, excluding this one.
+        let others = replied - usize::from(nodes.iter().any(|it| it.node == node));
+        let not_seen_by = observers.len();
+        observers.truncate(MAX_LISTED_NODES);
+        UnseenNode {
+            node,
+            seen_by: others.saturating_sub(not_seen_by),
+            not_seen_by,
+            observers,
+        }
+    });
+    let unseen: Vec<_> = unseen.collect();
+    ClusterReport::new(unseen.is_empty(), ClusterPeers { nodes, unseen })
+}

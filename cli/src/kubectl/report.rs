@@ -1,0 +1,185 @@
+//! The reports that the plugin merges from the replies of all nodes, as `--json` prints them.
+
+use serde::{Deserialize, Serialize};
+use viaduct_api::doctor::PathReport;
+use viaduct_api::drops::DropRow;
+use viaduct_api::flows::{FlowRecord, UnknownFilterName};
+use viaduct_api::problem::Problem;
+
+use super::subprocess::KubectlError;
+use super::verbatim::Verbatim;
+
+/// The result of a cluster-wide command.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ClusterReport<T> {
+    /// Whether all nodes replied and passed the command's checks.
+    #[serde(rename = "well")]
+    pub(crate) healthy: bool,
+    #[serde(rename = "unanswered")]
+    pub(crate) unresponsive: Vec<UnresponsiveNode>,
+    /// The results from the nodes that replied.
+    #[serde(flatten)]
+    pub(crate) merged: T,
+}
+
+impl<T> ClusterReport<T> {
+    pub(super) fn new(healthy: bool, merged: T) -> Self {
+        Self {
+            healthy,
+            unresponsive: Vec::new(),
+            merged,
+        }
+    }
+
+    /// Adds the nodes whose query failed. Any such node makes the report unhealthy.
+    pub(super) fn with_unresponsive(mut self, nodes: Vec<UnresponsiveNode>) -> Self {
+        self.healthy &= nodes.is_empty();
+        self.unresponsive.extend(nodes);
+        self
+    }
+}
+
+/// A node whose query failed or whose reply cannot be decoded, with the error.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct UnresponsiveNode {
+    pub(crate) node: String,
+    pub(crate) pod: String,
+    #[serde(flatten)]
+    pub(crate) failure: KubectlError,
+}
+
+/// A problem, and the nodes that report it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ClusterProblem {
+    #[serde(flatten)]
+    pub(crate) problem: Verbatim<Problem>,
+    pub(crate) nodes: Vec<String>,
+}
+
+/// The merged replies to `status`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ClusterStatus {
+    pub(crate) nodes: Vec<NodeStatus>,
+    pub(crate) problems: Vec<ClusterProblem>,
+}
+
+/// One node's readiness and traffic.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct NodeStatus {
+    pub(crate) node: String,
+    pub(crate) ready: bool,
+    pub(crate) version: String,
+    pub(crate) pods: usize,
+    pub(crate) peers: usize,
+    /// The recent packet rate of all datapaths, or `None` if the agent has no sample yet.
+    pub(crate) packets_per_s: Option<u64>,
+    /// The number of recently dropped packets, or `None` if the agent has no sample yet.
+    pub(crate) drops: Option<u64>,
+    /// The text of the node's first problem, if it has any.
+    pub(crate) problem: Option<String>,
+}
+
+/// The merged replies to `drops`, with the largest counts first.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ClusterDrops {
+    pub(crate) drops: Vec<DropTotal>,
+}
+
+/// The sum of the drop counters that have the same pod, verdict and reason.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DropTotal {
+    /// The first of the counters.
+    #[serde(flatten)]
+    pub(crate) first: Verbatim<DropRow>,
+    /// The sum. It must follow `first`, whose `packets` it overwrites in the JSON value.
+    pub(crate) packets: u64,
+    pub(crate) nodes: Vec<String>,
+}
+
+/// The merged replies to `peers`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ClusterPeers {
+    pub(crate) nodes: Vec<NodeReach>,
+    /// The nodes that at least one other node cannot reach.
+    pub(crate) unseen: Vec<UnseenNode>,
+}
+
+/// One node's reachability, in both directions.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeReach {
+    pub(crate) node: String,
+    /// The number of other nodes that this node reaches.
+    pub(crate) sees: usize,
+    /// The number of other nodes that were queried.
+    pub(crate) others: usize,
+    /// The number of other nodes that reach this node.
+    pub(crate) seen_by: usize,
+}
+
+/// A node that some other nodes cannot reach.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UnseenNode {
+    pub(crate) node: String,
+    /// The number of other nodes that reach this node.
+    pub(crate) seen_by: usize,
+    /// The number of other nodes that do not. `observers` may list fewer.
+    pub(crate) not_seen_by: usize,
+    #[serde(rename = "who")]
+    pub(crate) observers: Vec<Observer>,
+}
+
+/// A node that cannot reach an [`UnseenNode`], with the reason.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Observer {
+    pub(crate) node: String,
+    #[serde(rename = "why")]
+    pub(crate) reason: String,
+}
+
+/// The merged replies to `doctor`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ClusterDiagnosis {
+    pub(crate) nodes: Vec<NodeHealth>,
+    /// The number of paths between nodes that work.
+    #[serde(rename = "good_ways")]
+    pub(crate) working_paths: usize,
+    #[serde(rename = "bad_ways")]
+    pub(crate) failed_paths: Vec<FailedPath>,
+    pub(crate) problems: Vec<ClusterProblem>,
+}
+
+/// The summary of one node's [`viaduct_api::doctor::Diagnosis`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct NodeHealth {
+    pub(crate) node: String,
+    #[serde(rename = "well")]
+    pub(crate) healthy: bool,
+    pub(crate) ready: Option<bool>,
+    #[serde(rename = "without_way")]
+    pub(crate) unresolved_routes: usize,
+}
+
+/// A path between two nodes that does not work.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FailedPath {
+    #[serde(flatten)]
+    pub(crate) path: Verbatim<PathReport>,
+    /// The node that probed the path.
+    pub(crate) from: String,
+}
+
+/// The merged replies to `flows`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ClusterFlows {
+    pub(crate) flows: Vec<NodeFlow>,
+    /// The names in the filter that no node knows.
+    pub(crate) unknown: Vec<UnknownFilterName>,
+}
+
+/// A flow, and the node that saw it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct NodeFlow {
+    #[serde(flatten)]
+    pub(crate) flow: Verbatim<FlowRecord>,
+    pub(crate) node: String,
+}
