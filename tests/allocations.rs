@@ -13,7 +13,7 @@ use viaduct_router::{
     AttachHook, ClusterPrefix, PodAttachment, Router, RouterOptions, TcRole, WorkerTotals,
 };
 
-use crate::common::{Namespace, Testbed, wait_for};
+use crate::common::{Testbed, wait_for};
 
 /// Counts the allocator calls of all threads. The test's own thread sleeps during the measurement.
 static CALLS: AtomicU64 = AtomicU64::new(0);
@@ -44,12 +44,6 @@ const WORKERS: &str = "VIADUCT_TEST_WORKERS";
 /// The environment variable that selects tc instead of XDP.
 const TC: &str = "VIADUCT_TEST_TC";
 const PODS: [&str; 2] = ["veth-web", "veth-dns"];
-
-fn mac(namespace: &Namespace) -> String {
-    let link = namespace.run("ip -j link show eth0");
-    let link: serde_json::Value = serde_json::from_str(&link).expect("JSON");
-    link[0]["address"].as_str().expect("a MAC").to_owned()
-}
 
 #[test]
 fn xdp_worker_loop_does_not_allocate() {
@@ -97,7 +91,11 @@ fn assert_no_allocations(workers: u8, hook: AttachHook) {
         .env(WORKERS, workers.to_string())
         .env(
             MACS,
-            format!("{} {}", mac(&web.namespace), mac(&dns.namespace)),
+            format!(
+                "{} {}",
+                web.namespace.mac("eth0"),
+                dns.namespace.mac("eth0")
+            ),
         )
         .stdin(Stdio::null());
     if hook == AttachHook::Tc {

@@ -25,12 +25,12 @@ const TERMINATIONS: [(&str, Terminate); 2] = [("stop", TestAgent::stop), ("kill"
 /// the packets sent by the fast path, and the packets sent by the kernel's VXLAN device.
 fn ping_counts(pair: &NodePair) -> (u32, u64, u64) {
     let [web, far] = &pair.pods;
-    let (hooks, kernel) = (pair.fast_path_packets(), pair.kernel_packets());
-    let answered = [far.v4(), far.v6()].map(|to| web.namespace.ping(&to, 3, 1000));
-    let answered: u32 = answered.iter().sum();
+    let (fast_path, kernel) = (pair.fast_path_packets(), pair.kernel_packets());
+    let replies = [far.v4(), far.v6()].map(|to| web.namespace.ping(&to, 3, 1000));
+    let replies: u32 = replies.iter().sum();
     (
-        answered,
-        pair.fast_path_packets() - hooks,
+        replies,
+        pair.fast_path_packets() - fast_path,
         pair.kernel_packets() - kernel,
     )
 }
@@ -62,7 +62,7 @@ fn change_peer_mac(setup: &AgentSetup<'_>) {
         other.run("ip link set eth0 address 02:00:5e:00:53:77");
         near.run("ip neighbour flush dev eth0");
         other.run("ip neighbour flush dev eth0");
-        wait_for("the other router to follow", || {
+        wait_for("traffic to reach the new MAC", || {
             pair.pods[0].namespace.ping(&pair.pods[1].v4(), 1, 56) == 1
         });
         assert_eq!(ping_counts(&pair), (6, 6, 0), "after a {what}");
@@ -77,14 +77,14 @@ fn fast_path_obeys_kernel_route_and_mtu() {
     sleep(STALE);
     let host = &pair.nodes[0].namespace;
     host.run("ip route add unreachable 192.0.2.2/32");
-    let (answered, hooks, kernel) = ping_counts(&pair);
-    assert_eq!((answered, hooks, kernel), (0, 0, 0));
+    let (replies, fast_path, kernel) = ping_counts(&pair);
+    assert_eq!((replies, fast_path, kernel), (0, 0, 0));
     host.run("ip route delete unreachable 192.0.2.2/32");
     assert_eq!(ping_counts(&pair), (6, 6, 0), "as before");
     // Lower the path MTU.
     host.run("ip route add 192.0.2.2/32 dev eth0 mtu lock 900");
-    let (answered, hooks, kernel) = ping_counts(&pair);
-    assert_eq!((answered, hooks), (6, 0), "too long for it");
+    let (replies, fast_path, kernel) = ping_counts(&pair);
+    assert_eq!((replies, fast_path), (6, 0), "too large for the fast path");
     assert!(kernel >= 6, "the kernel fragments: {kernel}");
 }
 
@@ -100,17 +100,17 @@ fn deleted_pod_is_unreachable() {
     let mut bed = common::Testbed::new();
     let node = bed.node(1, 1);
     let (web, app) = (bed.pod(&node, "web", 2), bed.pod(&node, "app", 3));
-    let mut router = bed.agent_with(&node, &[&web, &app], &[], &fast_path_setup());
+    let mut agent = bed.agent_with(&node, &[&web, &app], &[], &fast_path_setup());
     assert_eq!(web.namespace.ping(&app.v4(), 3, 56), 3);
-    router.stop();
+    agent.stop();
     sleep(STALE);
     assert_eq!(web.namespace.ping(&app.v4(), 3, 56), 3);
     node.namespace.run("ip link delete veth-app");
     for address in [app.v4(), app.v6()] {
-        let said = ping_output(&web.namespace, &address);
+        let output = ping_output(&web.namespace, &address);
         assert!(
-            said.contains("nreachable") || said.contains("No route"),
-            "{said}"
+            output.contains("nreachable") || output.contains("No route"),
+            "{output}"
         );
     }
 }
@@ -153,5 +153,8 @@ fn restarts_lose_no_fast_path_packets() {
     // Some retransmits occur without any restart, even on the kernel fallback: a sender that
     // migrates between CPUs reorders its own packets.
     let retransmits = retransmits() - before;
-    assert!(retransmits < 30, "{retransmits} segments were sent again");
+    assert!(
+        retransmits < 30,
+        "{retransmits} segments were retransmitted"
+    );
 }

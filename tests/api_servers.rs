@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::json;
+use viaduct_api::problem::Problem;
 
 use crate::common::{
     AgentSetup, Container, Namespace, PYTHON, Process, Runtime, TestAgent, Testbed,
@@ -41,13 +42,10 @@ fn certificates(directory: &Path) {
     .expect("written");
 }
 
-/// Starts a mock API server at 192.0.2.2 with `nodes` Node objects.
-fn server(host: &Namespace, own: &str, nodes: usize, directory: &Path) -> Process {
-    let words = format!(
-        "{} --listen 192.0.2.2 --first 10.244.1.0 --certificate {} --own {own} --nodes {nodes}",
-        script("api.py"),
-        directory.join("server.pem").display()
-    );
+/// Starts a mock API server that has a Node named `own`. `more` holds further arguments, each after
+/// a space. By default, the server listens on localhost.
+fn api_server(host: &Namespace, own: &str, more: &str) -> Process {
+    let words = format!("{} --first 10.244.1.0 --own {own}{more}", script("api.py"));
     let mut command = host.command(PYTHON);
     command.args(words.split(' '));
     let mut server = Process::start_with_input(command);
@@ -55,16 +53,22 @@ fn server(host: &Namespace, own: &str, nodes: usize, directory: &Path) -> Proces
     server
 }
 
+/// Starts a mock API server with TLS at 192.0.2.2, with `nodes` Node objects.
+fn server(host: &Namespace, own: &str, nodes: usize, directory: &Path) -> Process {
+    let more = format!(
+        " --listen 192.0.2.2 --certificate {} --nodes {nodes}",
+        directory.join("server.pem").display()
+    );
+    api_server(host, own, &more)
+}
+
 /// Waits until the agent knows `nodes` nodes, including its own, and reports no API server problem.
 fn await_nodes(agent: &TestAgent, nodes: usize) {
     wait_for("all nodes of the cluster", || {
-        let status = agent.query("status");
-        let problems = status["problems"].as_array().expect("problems");
-        let silent = |it: &serde_json::Value| {
-            let text = it["text"].as_str().expect("a text");
-            text.contains("API server") || text.contains(" is unreachable: ")
-        };
-        status["routes"] == nodes - 1 && !problems.iter().any(silent)
+        let status = agent.status();
+        let is_about_api_server =
+            |it: &Problem| it.text.contains("API server") || it.text.contains(" is unreachable: ");
+        status.routes == nodes - 1 && !status.problems.iter().any(is_about_api_server)
     });
 }
 
@@ -83,16 +87,16 @@ fn agent_connects_directly_to_discovered_api_servers() {
         ],
         ..AgentSetup::default()
     };
-    let mut router = bed.agent_with(&node, &[], &[], &setup);
+    let mut agent = bed.agent_with(&node, &[], &[], &setup);
     // The service account of a pod.
     fs::write(directory.join("token"), "secret").expect("written");
     fs::write(directory.join("namespace"), "viaduct").expect("written");
-    router.mount(&format!(
+    agent.mount(&format!(
         "a=/var/run/secrets/kubernetes.io/serviceaccount\nmount -t tmpfs none /run\nmkdir -p $a\n\
          cp {0}/ca.crt {0}/token {0}/namespace $a",
         directory.display()
     ));
-    router.stop();
+    agent.stop();
 
     // Stand in for kube-proxy.
     let proxy = "table ip proxy {\n chain out {\n  type nat hook output priority -100;\n  \
@@ -101,30 +105,28 @@ fn agent_connects_directly_to_discovered_api_servers() {
     fs::write(&rules, proxy).expect("written");
     node.namespace.run("ip route add 10.96.0.1 via 192.0.2.2");
     node.namespace.run(&format!("nft -f {}", rules.display()));
-    let first = server(&host.namespace, &router.name, 3, &directory);
-    router.start();
-    await_nodes(&router, 3);
+    let first = server(&host.namespace, &agent.name, 3, &directory);
+    agent.start();
+    await_nodes(&agent, 3);
     wait_for("the node to know where its server is", || {
-        router
-            .log()
-            .contains("using the API servers' own addresses")
+        agent.log().contains("using the API servers' own addresses")
     });
-    let saved = directory.join(format!("{}.cluster", router.name));
-    wait_for("that to be written down", || {
+    let saved = directory.join(format!("{}.cluster", agent.name));
+    wait_for("the cluster state to be persisted", || {
         fs::read_to_string(&saved).is_ok_and(|text| text.contains("192.0.2.2"))
     });
 
     // Remove the proxy, and close the existing connections.
     node.namespace.run("nft delete table ip proxy");
     drop(first);
-    let second = server(&host.namespace, &router.name, 4, &directory);
-    await_nodes(&router, 4);
+    let second = server(&host.namespace, &agent.name, 4, &directory);
+    await_nodes(&agent, 4);
     // After a restart, the persisted cluster state provides the server's address.
-    router.stop();
+    agent.stop();
     drop(second);
-    let _third = server(&host.namespace, &router.name, 5, &directory);
-    router.start();
-    await_nodes(&router, 5);
+    let _third = server(&host.namespace, &agent.name, 5, &directory);
+    agent.start();
+    await_nodes(&agent, 5);
 }
 
 /// Writes a kubeconfig for an API server on localhost. Returns a `[kubernetes]` configuration table
@@ -141,16 +143,6 @@ fn local_api_config(directory: &Path) -> String {
     )
 }
 
-/// Starts a mock API server on the node's localhost.
-fn local_api_server(host: &Namespace, own: &str, more: &str) -> Process {
-    let words = format!("{} --first 10.244.1.0 --own {own}{more}", script("api.py"));
-    let mut command = host.command(PYTHON);
-    command.args(words.split(' '));
-    let mut server = Process::start_with_input(command);
-    assert_eq!(server.line(), "ready");
-    server
-}
-
 /// The last known cluster state stays in effect during an outage, even across an agent restart.
 #[test]
 fn dns_and_services_survive_api_server_outage() {
@@ -161,19 +153,19 @@ fn dns_and_services_survive_api_server_outage() {
     let directory = bed.directory.path().to_owned();
     let kubernetes =
         local_api_config(&directory) + "services = true\n[dns]\nupstreams = [\"192.0.2.250\"]\n";
-    let api = local_api_server(&node.namespace, &bed.node_name(1), " --policies 0");
+    let api = api_server(&node.namespace, &bed.node_name(1), " --policies 0");
     let setup = AgentSetup {
         more: &kubernetes,
         ..AgentSetup::default()
     };
-    let mut router = bed.agent_with(&node, &[&web, &app], &[], &setup);
+    let mut agent = bed.agent_with(&node, &[&web, &app], &[], &setup);
     node.add_default_routes();
-    let answer = |when: &str| {
+    let await_dns_and_service = |when: &str| {
         for from in [&app.namespace, &node.namespace] {
             wait_for(&format!("a name {when}"), || {
-                let question =
+                let query =
                     "+short +timeout=1 +tries=1 @169.254.20.10 app-0.team-0.svc.cluster.local";
-                let output = from.command("dig").args(question.split(' ')).output();
+                let output = from.command("dig").args(query.split(' ')).output();
                 output.expect("dig runs").stdout == b"10.96.0.1\n"
             });
             wait_for(&format!("a service {when}"), || {
@@ -182,23 +174,23 @@ fn dns_and_services_survive_api_server_outage() {
             });
         }
     };
-    answer("with its API server");
-    let saved = directory.join(format!("{}.cluster", router.name));
-    wait_for("that to be written down", || {
+    await_dns_and_service("with its API server");
+    let saved = directory.join(format!("{}.cluster", agent.name));
+    wait_for("the cluster state to be persisted", || {
         fs::read_to_string(&saved).is_ok_and(|text| text.contains("app-0"))
     });
     drop(api);
-    wait_for("the router to say so", || {
-        let (_, said) = router.command("status");
-        said.contains("API server") || said.contains(" is unreachable:")
+    wait_for("the agent to report the outage", || {
+        let (_, output) = agent.command("status");
+        output.contains("API server") || output.contains(" is unreachable:")
     });
-    answer("without it");
-    router.kill();
-    router.start();
-    answer("after a restart");
+    await_dns_and_service("without it");
+    agent.kill();
+    agent.start();
+    await_dns_and_service("after a restart");
 
     // Without its cache, the agent leaves the kernel's state alone until a server responds.
-    router.kill();
+    agent.kill();
     fs::write(&saved, "garbage\n").expect("written");
     let mut command = node.namespace.command("sh");
     command.args([
@@ -207,11 +199,11 @@ fn dns_and_services_survive_api_server_outage() {
         "sh",
         env!("CARGO_BIN_EXE_viaduct"),
     ]);
-    command.args(["run", "--config"]).arg(router.file());
-    let mut agent = Process::start(command);
+    command.args(["run", "--config"]).arg(agent.file());
+    let mut process = Process::start(command);
     let mut await_line = |is_it: fn(&str) -> bool| {
-        while !is_it(&agent.line()) {
-            assert!(!agent.has_exited(), "the agent has exited");
+        while !is_it(&process.line()) {
+            assert!(!process.has_exited(), "the agent has exited");
         }
     };
     await_line(|line| {
@@ -221,9 +213,9 @@ fn dns_and_services_survive_api_server_outage() {
     wait_for("the Service", || {
         probe_addresses(&app.namespace, "10.96.0.1", 80).is_some()
     });
-    let _api = local_api_server(&node.namespace, &bed.node_name(1), " --policies 0");
+    let _api = api_server(&node.namespace, &bed.node_name(1), " --policies 0");
     await_line(|line| line == "ready");
-    answer("after the cache was lost");
+    await_dns_and_service("after the cache was lost");
 }
 
 /// Checks that pods stay isolated until the agent has received the list of network policies. The
@@ -237,15 +229,15 @@ fn pods_stay_isolated_until_policies_are_listed() {
     let directory = bed.directory.path().to_owned();
     let kubernetes = local_api_config(&directory) + "policies = true\n";
     let own = bed.node_name(1);
-    let mut server = local_api_server(&node.namespace, &own, "");
+    let mut server = api_server(&node.namespace, &own, "");
     let setup = AgentSetup {
         more: &kubernetes,
         ..AgentSetup::default()
     };
-    let mut router = bed.agent_with(&node, &[&web], &[], &setup);
+    let mut agent = bed.agent_with(&node, &[&web], &[], &setup);
     // The mock server's policy selects this pod, and allows none of the test's clients.
     let address = "10.244.1.77";
-    let runtime = Runtime::new(&router).with(json!({
+    let runtime = Runtime::new(&agent).with(json!({
         "capabilities": { "ips": true }, "runtimeConfig": { "ips": [address] },
     }));
     let mut container = Container::new(&inside);
@@ -263,18 +255,18 @@ fn pods_stay_isolated_until_policies_are_listed() {
     let mut sender = Process::start(sender);
     assert_eq!(sender.line(), "ready");
     for late in [2, 8] {
-        let saved = directory.join(format!("{}.cluster", router.name));
-        wait_for("the policies to be written down", || saved.exists());
-        router.stop();
-        fs::remove_file(&saved).expect("what it knew");
+        let saved = directory.join(format!("{}.cluster", agent.name));
+        wait_for("the policies to be persisted", || saved.exists());
+        agent.stop();
+        fs::remove_file(&saved).expect("the cached state");
         drop(server);
         let late = format!(" --late networkpolicies:{late}");
-        server = local_api_server(&node.namespace, &own, &late);
-        router.start();
-        wait_for("the policies to be written down", || saved.exists());
+        server = api_server(&node.namespace, &own, &late);
+        agent.start();
+        wait_for("the policies to be persisted", || saved.exists());
     }
-    let heard = listener.take();
-    assert!(heard.is_empty(), "{heard:?}");
+    let received = listener.take();
+    assert!(received.is_empty(), "{received:?}");
     assert_eq!(
         node.namespace.ping(address, 1, 56),
         1,
@@ -292,34 +284,34 @@ fn unknown_pods_setting_governs_unreported_pods() {
     let directory = bed.directory.path().to_owned();
     let more = local_api_config(&directory)
         + "policies = true\n[containers]\npod_timeout_s = 0\nunknown_pods = \"closed\"\n";
-    let _server = local_api_server(&node.namespace, &bed.node_name(1), "");
+    let _server = api_server(&node.namespace, &bed.node_name(1), "");
     let setup = AgentSetup {
         more: &more,
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&node, &[&web], &[], &setup);
-    let saved = directory.join(format!("{}.cluster", router.name));
-    wait_for("the policies to be written down", || saved.exists());
-    let runtime = Runtime::new(&router);
+    let agent = bed.agent_with(&node, &[&web], &[], &setup);
+    let saved = directory.join(format!("{}.cluster", agent.name));
+    wait_for("the policies to be persisted", || saved.exists());
+    let runtime = Runtime::new(&agent);
     let mut start = |name: &str| {
         let mut container = Container::new(&bed.namespace(name));
         container.arguments = format!("K8S_POD_NAMESPACE=team-0;K8S_POD_NAME={name}");
         runtime.call("ADD", &container)
     };
     let closed = addresses(&start("closed").ok());
-    router.reload(|text| text.replace("\"closed\"", "\"open\""));
+    agent.reload(|text| text.replace("\"closed\"", "\"open\""));
     let open = addresses(&start("open").ok());
     wait_for("a pod without policies", || {
         web.namespace.ping(&open[0], 1, 56) == 1
     });
-    router.reload(|text| text.replace("\"open\"", "\"refused\""));
-    let (code, said) = start("refused").failed();
+    agent.reload(|text| text.replace("\"open\"", "\"refused\""));
+    let (code, message) = start("refused").failed();
     assert!(
-        code == 11 && said.contains("have not reported"),
-        "{code}: {said}"
+        code == 11 && message.contains("have not reported"),
+        "{code}: {message}"
     );
     for address in [&closed[0], &open[0]] {
-        wait_for("both to be closed again", || {
+        wait_for("both to be isolated again", || {
             web.namespace.ping(address, 1, 56) == 0
         });
     }

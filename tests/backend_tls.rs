@@ -35,11 +35,11 @@ fn signed_certificate(directory: &Path, name: &str, names: &str) -> ([String; 2]
         run_ok(command.stderr(Stdio::null()));
         [certificate, key].map(|it| file(it).to_string_lossy().into_owned())
     };
-    let [authority, key] = make(&[], ["ca", "ca.key"]);
+    let [ca, key] = make(&[], ["ca", "ca.key"]);
     let names = format!("subjectAltName={names}");
     let by = [
         "-CA",
-        &authority,
+        &ca,
         "-CAkey",
         &key,
         "-addext",
@@ -48,14 +48,14 @@ fn signed_certificate(directory: &Path, name: &str, names: &str) -> ([String; 2]
         &names,
     ];
     let certificate = make(&by, ["crt", "key"]);
-    let authority = fs::read_to_string(authority).expect("a file");
-    (certificate, authority)
+    let ca = fs::read_to_string(ca).expect("a file");
+    (certificate, ca)
 }
 
 /// Returns a ConfigMap that holds a CA certificate.
-fn config_map(name: &str, authority: &str) -> String {
+fn config_map(name: &str, ca: &str) -> String {
     let metadata = json!({ "name": name, "namespace": "shop" });
-    json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": { "ca.crt": authority } }).to_string()
+    json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": { "ca.crt": ca } }).to_string()
 }
 
 /// Returns a BackendTLSPolicy that targets the Service of the same name.
@@ -119,10 +119,10 @@ fn backend_certificates_are_validated_by_policy() {
         route("TCPRoute", "passed", "", &to("good")).replace("edge}", "edge, sectionName: tcp}"),
     ]
     .concat();
-    for (name, authority, host, names, _) in cases {
+    for (name, ca, host, names, _) in cases {
         objects += &service("shop", name, SERVER, 9443);
         let validation = json!({
-            "caCertificateRefs": [{ "group": "", "kind": "ConfigMap", "name": authority }],
+            "caCertificateRefs": [{ "group": "", "kind": "ConfigMap", "name": ca }],
             "hostname": host, "subjectAltNames": names,
         });
         objects += &policy(name, &validation);
@@ -140,17 +140,17 @@ fn backend_certificates_are_validated_by_policy() {
         .manifest("others.json", &config_map("others", &others));
     // Written last, so the first 200 shows that the ingress has read every manifest.
     site.bed.manifest("ours.json", &config_map("ours", &ours));
-    let ask = |name: &str| site.curl(&[&format!("http://127.0.0.1/{name}")]);
+    let get = |name: &str| site.curl(&[&format!("http://127.0.0.1/{name}")]);
     wait_for("the service", || {
-        ask("good").is_some_and(|(status, _)| status == 200)
+        get("good").is_some_and(|(status, _)| status == 200)
     });
     // A pooled connection must not be reused for a Service with a different policy.
     for _ in 0..3 {
-        for (name, _, host, _, wanted) in cases {
-            let (status, answer) = ask(name).expect("an answer");
-            assert_eq!(status, wanted, "{name}: {answer}");
+        for (name, _, host, _, expected) in cases {
+            let (status, response) = get(name).expect("a response");
+            assert_eq!(status, expected, "{name}: {response}");
             if status == 200 {
-                let seen: Value = serde_json::from_str(&answer).expect("JSON");
+                let seen: Value = serde_json::from_str(&response).expect("JSON");
                 assert_eq!(seen["asked"], host, "{name}");
             }
         }
@@ -163,19 +163,19 @@ fn backend_certificates_are_validated_by_policy() {
     assert_eq!(passed.map(|(status, _)| status), Some(200));
     // A changed CA takes effect at once, even with pooled connections.
     site.bed.manifest("ours.json", &config_map("ours", &others));
-    wait_for("the other authority", || {
-        ask("good").is_some_and(|(status, _)| status == 502)
+    wait_for("the other CA", || {
+        get("good").is_some_and(|(status, _)| status == 502)
     });
     site.bed.manifest("ours.json", &config_map("ours", ""));
-    wait_for("no authority", || {
-        ask("good").is_some_and(|(status, _)| status == 503)
+    wait_for("no CA", || {
+        get("good").is_some_and(|(status, _)| status == 503)
     });
 }
 
 /// `SSL_CERT_FILE` selects the system's CAs, as it does for OpenSSL.
 #[test]
 fn policy_can_trust_system_cas() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let cases = [("trusted", SERVER, 200), ("unknown", "127.0.0.4", 502)];
     let mut objects = gateway("{name: http, port: 80, protocol: HTTP}");
     for (name, address, _) in cases {
@@ -194,10 +194,10 @@ fn policy_can_trust_system_cas() {
     for ((_, address, _), certificate) in cases.iter().zip(&certificates) {
         site.serve_https(address, certificate);
     }
-    for (name, _, wanted) in cases {
+    for (name, _, expected) in cases {
         wait_for(name, || {
-            let answer = site.curl(&[&format!("http://127.0.0.1/{name}")]);
-            answer.is_some_and(|(status, _)| status == wanted)
+            let response = site.curl(&[&format!("http://127.0.0.1/{name}")]);
+            response.is_some_and(|(status, _)| status == expected)
         });
     }
 }

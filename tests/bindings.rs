@@ -4,9 +4,9 @@
 
 use std::fs;
 
-use serde_json::Value;
+use viaduct_api::ports::{Port, PortState};
 
-use crate::common::{Namespace, Node, Pod, TestAgent, Testbed, wait_for};
+use crate::common::{Node, Pod, TestAgent, Testbed, wait_for};
 
 /// A node with two pods. The pod `app` uses the interface `veth-app`, and was added to the agent
 /// with a CLI command. The agent does not know the pod `oth`.
@@ -22,11 +22,11 @@ impl BindingRig {
     fn new() -> Self {
         let mut bed = Testbed::new();
         let node = bed.node(1, 1);
-        let router = bed.agent(&node, &[], &[], "count = 1");
+        let agent = bed.agent(&node, &[], &[], "count = 1");
         let (app, other) = (bed.pod(&node, "app", 3), bed.pod(&node, "oth", 5));
         let rig = Self {
             node,
-            agent: router,
+            agent,
             app,
             other,
             _bed: bed,
@@ -38,8 +38,7 @@ impl BindingRig {
     fn add(&self, pod: &Pod) {
         let (v4, v6) = (pod.v4(), pod.v6());
         let words = format!("port add --interface veth-app --address {v4} --address {v6}");
-        let (did, said) = self.agent.command(&words);
-        assert!(did, "{said}");
+        self.agent.assert_command(&words);
     }
 
     fn run(&self, words: &str) -> String {
@@ -56,14 +55,8 @@ impl BindingRig {
         }
     }
 
-    /// Returns the pod's state and its current interface name.
-    fn port(&self) -> (String, String) {
-        let ports = self.agent.query("ports");
-        let ports = ports["ports"].as_array().expect("ports");
-        let port = ports.iter().find(|port| port["name"] == "veth-app");
-        let port = port.expect("the pod");
-        let text = |key: &str| port[key].as_str().unwrap_or_default().to_owned();
-        (text("state"), text("interface"))
+    fn port(&self) -> Port {
+        self.agent.port("veth-app")
     }
 
     fn host_reaches(&self, pod: &Pod) -> bool {
@@ -79,20 +72,24 @@ impl BindingRig {
     }
 
     fn assert_up_on(&self, interface: &str) {
-        let up = ("up".to_owned(), interface.to_owned());
-        wait_for("the pod to be up on its interface", || self.port() == up);
-        wait_for("the kernel's path to it", || self.host_reaches(&self.app));
+        wait_for("the pod to be up on its interface", || {
+            let port = self.port();
+            port.state == PortState::Up && port.interface.as_deref() == Some(interface)
+        });
+        wait_for("the kernel's route to the pod", || {
+            self.host_reaches(&self.app)
+        });
     }
 
     /// Asserts that the agent reports that another interface has taken the name `veth-app`, and
     /// suggests a fix. Also asserts that the agent configures nothing on that interface.
     fn assert_rejected(&self, when: &str) {
         wait_for(when, || {
-            let problems = self.agent.query("status")["problems"].to_string();
+            let problems = self.agent.problems_text();
             problems.contains("the name veth-app has moved to another interface")
                 && problems.contains("viaduct port del veth-app")
         });
-        assert_eq!(self.port().0, "down", "{when}");
+        assert_eq!(self.port().state, PortState::Down, "{when}");
         wait_for("the kernel to have nothing on it", || {
             let on = |words: &str| self.run(&format!("ip {words}"));
             let routes = [
@@ -111,23 +108,16 @@ impl BindingRig {
     }
 }
 
-fn mac(at: &Namespace, interface: &str) -> String {
-    let links = at.run(&format!("ip -json link show {interface}"));
-    let links: Value = serde_json::from_str(&links).expect("JSON");
-    links[0]["address"].as_str().expect("a MAC").to_owned()
-}
-
 #[test]
 fn other_interface_with_same_name_is_rejected() {
     let mut rig = BindingRig::new();
     rig.assert_up_on("veth-app");
     rig.run("ip link del veth-app");
-    wait_for("the pod to be down", || rig.port().0 == "down");
+    wait_for("the pod to be down", || rig.port().state == PortState::Down);
     rig.rename("veth-oth", "veth-app");
-    rig.assert_rejected("while the router runs");
+    rig.assert_rejected("while the agent runs");
     let route = "route add 10.244.78.0/24 --vtep 192.0.2.78 --vtep-mac 02:00:00:00:00:78";
-    let (did, said) = rig.agent.command(route);
-    assert!(did, "{said}");
+    rig.agent.assert_command(route);
     rig.assert_rejected("after another change");
     rig.agent.reload(|text| text);
     rig.assert_rejected("after the file was read again");
@@ -138,17 +128,16 @@ fn other_interface_with_same_name_is_rejected() {
     rig.rename("veth-app", "veth-oth");
     rig.agent.start();
     wait_for("a pod without an interface", || {
-        let problems = rig.agent.query("status")["problems"].to_string();
+        let problems = rig.agent.problems_text();
         problems.contains("does not exist")
     });
     rig.rename("veth-oth", "veth-app");
     rig.assert_rejected("after a start without the interface");
     // Apply the fix that `status` suggests.
-    let (did, said) = rig.agent.command("port del veth-app");
-    assert!(did, "{said}");
+    rig.agent.assert_command("port del veth-app");
     rig.add(&rig.other);
-    wait_for("the other pod", || rig.port().0 == "up");
-    wait_for("the other pod's way", || rig.host_reaches(&rig.other));
+    wait_for("the other pod", || rig.port().state == PortState::Up);
+    wait_for("the other pod's route", || rig.host_reaches(&rig.other));
 }
 
 #[test]
@@ -167,29 +156,30 @@ fn renamed_or_recreated_interface_is_found_again() {
     rig.agent.start();
     rig.assert_up_on("veth-app");
     // Recreate the interface with the same MAC, as a script might.
-    let own = mac(&rig.node.namespace, "veth-app");
+    let own = rig.node.namespace.mac("veth-app");
     rig.run("ip link del veth-app");
-    wait_for("the pod to be down", || rig.port().0 == "down");
+    wait_for("the pod to be down", || rig.port().state == PortState::Down);
     rig.rename("veth-oth", "veth-app");
     rig.assert_rejected("with another MAC");
     rig.run(&format!("ip link set veth-app address {own}"));
-    wait_for("the pod to be up again", || rig.port().0 == "up");
+    wait_for("the pod to be up again", || {
+        rig.port().state == PortState::Up
+    });
 }
 
 #[test]
 fn pod_binds_to_first_interface_that_appears() {
     let mut rig = BindingRig::new();
-    let (did, said) = rig.agent.command("port del veth-app");
-    assert!(did, "{said}");
+    rig.agent.assert_command("port del veth-app");
     rig.rename("veth-app", "veth-own");
     rig.add(&rig.app);
-    assert_eq!(rig.port().0, "down");
+    assert_eq!(rig.port().state, PortState::Down);
     rig.rename("veth-own", "veth-app");
     rig.assert_up_on("veth-app");
     let file = format!("{}.commands", rig.agent.name);
     let file = rig.agent.directory.join(file);
-    let own = mac(&rig.node.namespace, "veth-app");
-    wait_for("its interface to be written down", || {
+    let own = rig.node.namespace.mac("veth-app");
+    wait_for("its interface to be persisted", || {
         fs::read_to_string(&file).is_ok_and(|text| text.contains(&own))
     });
     rig.agent.stop();

@@ -19,11 +19,11 @@ fn archive_has_diagnostics_and_no_secrets() {
         more: &bed.gossip(2, CLUSTER),
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&node, &[&pod], &[], &setup);
+    let agent = bed.agent_with(&node, &[&pod], &[], &setup);
     // Plant secrets: the gossip key in the configuration, and two keys in sysctls.
     let key = CLUSTER.1.repeat(32);
-    let text = fs::read_to_string(&router.file).expect("its configuration");
-    fs::write(&router.file, format!("{text}# the key is {key}\n")).expect("written");
+    let text = fs::read_to_string(&agent.file).expect("its configuration");
+    fs::write(&agent.file, format!("{text}# the key is {key}\n")).expect("written");
     let host = &node.namespace;
     host.run(&format!("sysctl -qw net.ipv4.tcp_fastopen_key={FAST_OPEN}"));
     host.run(&format!(
@@ -31,7 +31,7 @@ fn archive_has_diagnostics_and_no_secrets() {
     ));
     // Mock journalctl, since the real journal belongs to the host.
     let bin = bed.directory.path().join("bin");
-    fs::create_dir(&bin).expect("a folder");
+    fs::create_dir(&bin).expect("a directory");
     let journal = bin.join("journalctl");
     fs::write(&journal, "#!/bin/sh\necho the journal of \"$@\"\n").expect("a script");
     fs::set_permissions(&journal, fs::Permissions::from_mode(0o755)).expect("a program");
@@ -39,13 +39,13 @@ fn archive_has_diagnostics_and_no_secrets() {
     let file = file.to_str().expect("a path");
     let path = std::env::var("PATH").expect("a PATH");
     let mut command = host.command(env!("CARGO_BIN_EXE_viaduct"));
-    command.args(["bugreport", "--output", file, "--node", &router.name]);
-    command.arg("--directory").arg(&router.directory);
-    let said = run_ok(command.env("PATH", format!("{}:{path}", bin.display())));
-    assert!(said.contains(file), "{said}");
+    command.args(["bugreport", "--output", file, "--node", &agent.name]);
+    command.arg("--directory").arg(&agent.directory);
+    let output = run_ok(command.env("PATH", format!("{}:{path}", bin.display())));
+    assert!(output.contains(file), "{output}");
     let tar = |options: &[&str]| run_ok(Command::new("tar").args(["-xzOf", file]).args(options));
     let status = tar(&["--wildcards", "*/router/status.json"]);
-    assert!(status.contains(&router.name), "{status}");
+    assert!(status.contains(&agent.name), "{status}");
     let configuration = tar(&["--wildcards", "*/router/configuration.toml"]);
     assert!(
         configuration.contains("[gossip]") && configuration.contains("the key is (removed)"),
@@ -63,10 +63,10 @@ fn archive_has_diagnostics_and_no_secrets() {
         journal.starts_with("the journal of --unit viaduct "),
         "{journal}"
     );
-    let settings = tar(&["--wildcards", "*/host/commands/sysctl*"]);
+    let sysctls = tar(&["--wildcards", "*/host/commands/sysctl*"]);
     for name in ["ipv4.tcp_fastopen_key", "ipv6.conf.lo.stable_secret"] {
         let line = format!("net.{name} = (removed)\n");
-        assert!(settings.contains(&line), "{name}: {settings}");
+        assert!(sysctls.contains(&line), "{name}: {sysctls}");
     }
     let all = tar(&[]);
     assert!(all.len() > 10_000);
@@ -74,11 +74,11 @@ fn archive_has_diagnostics_and_no_secrets() {
         assert!(!all.contains(secret), "{secret}");
     }
     // The report is best effort, so it is still written when the agent is down.
-    let mut router = router;
-    router.stop();
-    let (done, said) = router.command(&format!("bugreport --json --output {file}"));
-    assert!(done, "{said}");
-    let said: serde_json::Value = serde_json::from_str(&said).expect("JSON");
-    assert_eq!(said["file"], file);
+    let mut agent = agent;
+    agent.stop();
+    let (succeeded, output) = agent.command(&format!("bugreport --json --output {file}"));
+    assert!(succeeded, "{output}");
+    let output: serde_json::Value = serde_json::from_str(&output).expect("JSON");
+    assert_eq!(output["file"], file);
     assert!(tar(&["--wildcards", "*/router/status.json"]).contains("no agent is running"));
 }

@@ -22,7 +22,7 @@ fn adding_and_removing_100k_routes_loses_no_packets() {
     let mut bed = Testbed::new();
     let nodes = [1, 2].map(|n| bed.node(n, 1));
     let pods = [0, 1].map(|n: usize| bed.pod(&nodes[n], "web", 2));
-    let routers = [(0, 2), (1, 1)].map(|(n, peer): (usize, u8)| {
+    let agents = [(0, 2), (1, 1)].map(|(n, peer): (usize, u8)| {
         bed.agent_with(&nodes[n], &[&pods[n]], &[(peer, &vtep_mac(peer))], &setup)
     });
     let stream = pods[0].udp_stream(&pods[1], &pods[1].v4(), 5005, RATE);
@@ -40,15 +40,15 @@ fn adding_and_removing_100k_routes_loses_no_packets() {
     let mut last = stream.arrived()[0];
     for (what, add, count) in [("come", true, CHANGES + 2), ("gone", false, 2)] {
         let begin = Instant::now();
-        routers[0].reload(|before| {
+        agents[0].reload(|before| {
             if add {
                 before + &text
             } else {
                 before.replace(&text, "")
             }
         });
-        wait_for("all of them", || {
-            routers[0].query("status")["routes"] == count
+        wait_for("the new route count", || {
+            u32::try_from(agents[0].status().routes) == Ok(count)
         });
         println!(
             "{CHANGES} routes have {what} after {} ms; lost so far: {}",

@@ -10,8 +10,9 @@ use std::time::Duration;
 use serde_json::Value;
 use viaduct_api::flows::{Datapath, FlowVerdict, Flows, PacketRecord, WatchEvent};
 
-use crate::common::{Namespace, Pod, Process, ShopTopology, TestAttachMode, run_ok, wait_for};
-use crate::flows::one_flow;
+use crate::common::{
+    Namespace, Pod, Process, ShopTopology, TestAttachMode, decode, run_ok, wait_for,
+};
 
 /// Returns tshark's `fields` for every packet in a capture. Panics if the file is truncated.
 fn read(file: &Path, fields: &[&str]) -> Vec<String> {
@@ -32,10 +33,10 @@ fn trace_shows_each_packet_with_its_verdict() {
     ] {
         let shop = ShopTopology::new(mode, "");
         let [web, db, far] = &shop.pods;
-        let [router, _] = &shop.agents;
+        let [agent, _] = &shop.agents;
         let mut trace =
-            router.start_watch("trace --json --count 2 --pod shop/veth-web --peer shop/veth-far");
-        let mut drops = router.start_watch("trace --drops-only --count 1");
+            agent.start_watch("trace --json --count 2 --pod shop/veth-web --peer shop/veth-far");
+        let mut drops = agent.start_watch("trace --drops-only --count 1");
         // The second ping matches neither trace's filter.
         for to in [far, db] {
             assert_eq!(web.namespace.ping(&to.v4(), 1, 56), 1);
@@ -81,28 +82,29 @@ fn stalled_trace_reports_lost_packets() {
     const ENOUGH: u64 = 20_000;
     let shop = ShopTopology::new(TestAttachMode::FastPath, "");
     let [web, _, far] = &shop.pods;
-    let [router, _] = &shop.agents;
+    let [agent, _] = &shop.agents;
     // The sink receives the datagrams, so nothing is sent back.
     let _sink = far.namespace.spawn("socat -u UDP4-RECV:9 OPEN:/dev/null");
     wait_for("the port", || {
         !far.namespace.run("ss -Hlun sport = 9").is_empty()
     });
     let filters = "--pod shop/veth-web --peer shop/veth-far";
-    let mut trace = router.start_watch(&format!("trace --json {filters}"));
+    let mut trace = agent.start_watch(&format!("trace --json {filters}"));
     let process = trace.id().to_string();
     trace.signal("-STOP");
     let flood = web.flood(&far.v4());
-    one_flow(router, "udp", filters, |flow| flow.packets > ENOUGH);
+    agent.one_flow("udp", filters, |flow| flow.packets > ENOUGH);
     drop(flood);
     // `idle_s` also grows while the agent is late in reading the flow counters.
     let poll_number = || {
-        let (_, output) = router.command(&format!("flows --json {filters}"));
-        let reply: Flows = serde_json::from_str(&output).expect("JSON");
-        reply.poll_number
+        let (_, output) = agent.command(&format!("flows --json {filters}"));
+        decode::<Flows>(&output).poll_number
     };
     let stale = poll_number();
     wait_for("the flood's final counters", || poll_number() > stale);
-    let sent = one_flow(router, "udp", filters, |flow| flow.idle_s > 2).packets;
+    let sent = agent
+        .one_flow("udp", filters, |flow| flow.idle_s > 2)
+        .packets;
     trace.signal("-CONT");
     let (lines, received) = mpsc::channel();
     let reader = thread::spawn(move || {
@@ -133,10 +135,10 @@ fn capture_records_drop_reason() {
     // In this mode the workers drop the packet.
     let shop = ShopTopology::new(TestAttachMode::Tc, "");
     let [web, db, far] = &shop.pods;
-    let [router, _] = &shop.agents;
+    let [agent, _] = &shop.agents;
     let file = shop.bed.directory.path().join("dropped.pcapng");
     let words = format!("capture -w {} --drops-only --count 1", file.display());
-    let mut capture = router.start_watch(&words);
+    let mut capture = agent.start_watch(&words);
     let (own, gateway) = (
         web.namespace.mac("eth0"),
         shop.nodes[0].namespace.mac(&web.interface),
@@ -159,20 +161,20 @@ fn capture_records_drop_reason() {
 fn capture_streams_to_standard_output() {
     let shop = ShopTopology::new(TestAttachMode::FastPath, "");
     let [web, _, far] = &shop.pods;
-    let [router, _] = &shop.agents;
+    let [agent, _] = &shop.agents;
     let ping = format!("ping -q -i 0.1 {}", far.v4());
     let _traffic = web.namespace.spawn(&ping);
     let words = "capture -w - --pod shop/veth-web --peer shop/veth-far";
 
     let script = "\"$@\" | tshark -r - -T fields -e frame.comment";
-    let mut counted = router.spawn_command(script, &format!("{words} --count 2"));
+    let mut counted = agent.spawn_command(script, &format!("{words} --count 2"));
     let (comments, status) = counted.finish();
     assert!(status.success(), "{comments}");
     assert_eq!(comments.matches(": forwarded by ").count(), 2, "{comments}");
 
     // `head` closes the pipe after the first packet. Only standard error reaches the test.
     let script = "exec 3>&1; { \"$@\" 2>&3; echo \"exit $?\" >&3; } | head -c 100 >/dev/null";
-    let (output, _) = router.spawn_command(script, words).finish();
+    let (output, _) = agent.spawn_command(script, words).finish();
     assert_eq!(output, "watching\nexit 0\n");
 }
 
@@ -187,11 +189,11 @@ fn exchange_datagrams(from: &Pod, to: &Pod) -> usize {
 fn tshark_reads_captures_with_verdicts() {
     let shop = ShopTopology::new(TestAttachMode::FastPath, "");
     let [web, _, far] = &shop.pods;
-    let [router, _] = &shop.agents;
+    let [agent, _] = &shop.agents;
     let file = |name: &str| shop.bed.directory.path().join(name);
     let capture = |name: &str, more: &str| {
         let words = "--pod shop/veth-web --peer shop/veth-far";
-        router.start_watch(&format!(
+        agent.start_watch(&format!(
             "capture -w {} {words} {more}",
             file(name).display()
         ))

@@ -4,6 +4,8 @@ use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
 
+use viaduct_api::peers::PeerDetails;
+use viaduct_api::problem::Problem;
 use viaduct_gossip::{Certificate, CertificateBody, load_key, parse_hex_key};
 
 use crate::common::{AgentSetup, CertSubject, Node, Pod, TestAgent, TestCa, Testbed, wait_for};
@@ -18,7 +20,7 @@ struct CertificateRig {
     second: TestAgent,
     pods: [Pod; 2],
     ids: [CertSubject; 2],
-    authority: TestCa,
+    ca: TestCa,
     bed: Testbed,
 }
 
@@ -28,13 +30,13 @@ impl CertificateRig {
         let mut bed = Testbed::new();
         let nodes: [Node; 2] = [1, 2].map(|n| bed.node(n, 1));
         let pods = [0, 1].map(|n: usize| bed.pod(&nodes[n], "web", 2));
-        let authority = TestCa::new(&bed, "authority.key");
+        let ca = TestCa::new(&bed, "authority.key");
         let ids = [0, 1].map(|n: usize| bed.identity(&nodes[n]));
-        let first = authority.sign(&ids[0], &[]);
+        let first = ca.sign(&ids[0], &[]);
         fs::write(bed.certificate(&ids[0].name), first).expect("written");
-        let second = sign(&bed, &authority, &ids[1]);
+        let second = sign(&bed, &ca, &ids[1]);
         fs::write(bed.certificate(&ids[1].name), second).expect("written");
-        let table = authority.gossip_table(&bed, 1);
+        let table = ca.gossip_table(&bed, 1);
         let setup = AgentSetup {
             more: &table,
             ..AgentSetup::default()
@@ -48,7 +50,7 @@ impl CertificateRig {
             second,
             pods,
             ids,
-            authority,
+            ca,
             bed,
         }
     }
@@ -72,7 +74,7 @@ impl CertificateRig {
 /// Returns a certificate for both podCIDRs, backdated to the Unix time `seconds`.
 fn backdated(bed: &Testbed, node: &CertSubject, seconds: u64) -> String {
     let file = bed.directory.path().join("authority.key");
-    let key = load_key(&file, false).expect("the authority's key");
+    let key = load_key(&file, false).expect("the CA's key");
     let claim = CertificateBody {
         name: node.name.clone(),
         key: parse_hex_key(&node.key).expect("a key"),
@@ -88,14 +90,9 @@ fn backdated(bed: &Testbed, node: &CertSubject, seconds: u64) -> String {
     certificate.to_text()
 }
 
-/// Returns whether the reply to `request` lists a problem that contains all of `words`.
-fn has_problem(agent: &TestAgent, request: &str, words: &[&str]) -> bool {
-    let problems = agent.query(request)["problems"].clone();
-    let mut problems = problems
-        .as_array()
-        .expect("a list")
-        .iter()
-        .map(ToString::to_string);
+/// Returns whether the fields of one of `problems` contain all of `words`.
+fn has_problem(problems: &[Problem], words: &[&str]) -> bool {
+    let mut problems = problems.iter().map(|problem| format!("{problem:?}"));
     problems.any(|problem| words.iter().all(|word| problem.contains(word)))
 }
 
@@ -106,23 +103,25 @@ fn certificate_is_valid_until_superseded() {
     let site = CertificateRig::new(|bed, _, node| backdated(bed, node, 1));
     site.await_connectivity();
     let old = fs::read_to_string(site.bed.certificate(&site.ids[1].name)).expect("there");
-    let later = site.authority.sign(&site.ids[1], &["--prefix", V4]);
+    let later = site.ca.sign(&site.ids[1], &["--prefix", V4]);
     site.renew(&later);
     wait_for("what the later one allows", || {
         site.first.resolved_prefixes() == [V4]
     });
     site.renew(&old);
-    wait_for("the earlier one to be refused at home", || {
+    wait_for("the earlier one to be rejected by its own node", || {
         let log = site.second.log();
         log.contains("cannot reload the node's certificate") && log.contains(REPLACED)
     });
     // The node's other changes still propagate.
     let name = &site.ids[1].name;
     let change = || {
-        let peers = site.first.query("peers")["peers"].clone();
-        let mut peers = peers.as_array().expect("peers").clone().into_iter();
-        let peer = peers.find(|peer| peer["node"] == **name).expect("known");
-        peer["change"].as_u64().expect("a number")
+        let peers = site.first.peers().peers;
+        let peer = peers.iter().find(|peer| peer.node == *name);
+        let Some(PeerDetails::Gossip { change, .. }) = peer.expect("the peer").details else {
+            panic!("no gossip record: {peer:?}");
+        };
+        change
     };
     let before = change();
     let delegation = format!(
@@ -130,13 +129,13 @@ fn certificate_is_valid_until_superseded() {
         site.ids[0].name
     );
     site.second.reload(|text| text + &delegation);
-    wait_for("another change to be heard", || change() > before);
+    wait_for("another change to be received", || change() > before);
     assert_eq!(site.first.resolved_prefixes(), [V4]);
     assert_eq!(site.first.peer_state(name), "answers");
-    assert!(!has_problem(&site.first, "peers", &[REPLACED]));
+    assert!(!has_problem(&site.first.peers().problems, &[REPLACED]));
     sleep(Duration::from_millis(1100));
     let both = site
-        .authority
+        .ca
         .sign(&site.ids[1], &["--prefix", V4, "--prefix", V6]);
     site.renew(&both);
     site.first.await_routes(&[2]);
@@ -148,38 +147,37 @@ fn certificate_is_valid_until_superseded() {
 /// node then gets a new certificate, that certificate takes effect without a restart.
 #[test]
 fn older_certificate_removes_no_routes() {
-    let mut site = CertificateRig::new(|_, authority, node| {
-        authority.sign(node, &["--prefix", V4, "--prefix", V6])
-    });
+    let mut site =
+        CertificateRig::new(|_, ca, node| ca.sign(node, &["--prefix", V4, "--prefix", V6]));
     site.second.kill();
     let backup = backdated(&site.bed, &site.ids[1], 1);
     fs::write(site.bed.certificate(&site.ids[1].name), backup).expect("written");
     site.second.start();
     let name = site.ids[1].name.clone();
-    wait_for("the others to say so", || {
-        has_problem(&site.first, "peers", &[&name, REPLACED])
+    wait_for("the peer to report the old certificate", || {
+        has_problem(&site.first.peers().problems, &[&name, REPLACED])
     });
     let own = [
         "this node's record is rejected by",
         REPLACED,
         "authority sign",
     ];
-    wait_for("the node to say so itself", || {
-        has_problem(&site.second, "status", &own)
+    wait_for("the node to report the rejection", || {
+        has_problem(&site.second.status().problems, &own)
     });
-    assert_eq!(site.second.query("status")["ready"], false);
-    let count = site.first.query("peers")["records_refused"]["old-certificate"].clone();
-    assert!(count.as_u64() > Some(0), "{count}");
+    assert!(!site.second.status().ready);
+    let rejected = site.first.peers().rejected_records;
+    assert!(rejected["old-certificate"] > 0, "{rejected:?}");
     site.first.await_routes(&[2]);
     site.await_connectivity();
     sleep(Duration::from_millis(1100));
     let renewed = site
-        .authority
+        .ca
         .sign(&site.ids[1], &["--prefix", V4, "--prefix", V6]);
     site.renew(&renewed);
-    wait_for("nothing to be wrong", || {
-        let ready = site.second.query("status")["ready"] == true;
-        ready && !has_problem(&site.first, "peers", &[REPLACED])
+    wait_for("the problems to end", || {
+        let ready = site.second.status().ready;
+        ready && !has_problem(&site.first.peers().problems, &[REPLACED])
     });
     assert_eq!(site.first.peer_state(&name), "answers");
     site.first.await_routes(&[2]);

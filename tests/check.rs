@@ -49,17 +49,17 @@ fn combined_output(output: &Output) -> String {
 }
 
 /// Runs `viaduct check` and returns its output. Asserts that the command fails if and only if
-/// `refused` is true, and that it creates no files.
+/// `fails` is true, and that it creates no files.
 fn run_check(
     bed: &Testbed,
     namespace: &Namespace,
     wrapper: &str,
     text: &str,
-    refused: bool,
+    fails: bool,
 ) -> String {
     let output = viaduct(bed, namespace, wrapper, "check", text);
     let report = combined_output(&output);
-    assert_eq!(output.status.code(), Some(i32::from(refused)), "{report}");
+    assert_eq!(output.status.code(), Some(i32::from(fails)), "{report}");
     assert!(!bed.directory.path().join("run").exists(), "touched");
     assert!(!bed.pins().exists(), "touched");
     report
@@ -81,9 +81,9 @@ fn assert_both_fail(
         "{}",
         combined_output(&output)
     );
-    for says in [from_check, combined_output(&output)] {
+    for report in [from_check, combined_output(&output)] {
         for word in words {
-            assert!(says.contains(word), "{word}: {says}");
+            assert!(report.contains(word), "{word}: {report}");
         }
     }
     let _ = fs::remove_dir(bed.directory.path().join("run"));
@@ -99,9 +99,9 @@ fn node(bed: &mut Testbed) -> Node {
 fn healthy_host_passes() {
     let mut bed = Testbed::new();
     let a = node(&mut bed);
-    let says = run_check(&bed, &a.namespace, "env", &config(&bed, "good", ""), false);
-    assert!(says.contains("good; underlay eth0 192.0.2.1"), "{says}");
-    assert!(!says.contains("warning"), "{says}");
+    let report = run_check(&bed, &a.namespace, "env", &config(&bed, "good", ""), false);
+    assert!(report.contains("good; underlay eth0 192.0.2.1"), "{report}");
+    assert!(!report.contains("warning"), "{report}");
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn findings_are_available_as_json() {
     let a = node(&mut bed);
     a.namespace.run("ip link set veth-web down");
     let text = config(&bed, "json", "");
-    for (text, refused) in [
+    for (text, fails) in [
         (text.clone(), false),
         (
             text.replace("[runtime]", "[workers]\ncpus = [1000]\n[runtime]"),
@@ -118,14 +118,14 @@ fn findings_are_available_as_json() {
         ),
     ] {
         let output = viaduct(&bed, &a.namespace, "env", "check --json", &text);
-        assert_eq!(output.status.code(), Some(i32::from(refused)));
+        assert_eq!(output.status.code(), Some(i32::from(fails)));
         let found: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-        assert_eq!(found["good"], !refused, "{found}");
+        assert_eq!(found["good"], !fails, "{found}");
         let findings = found["findings"].as_array().expect("findings");
-        assert_eq!(findings.len(), 1 + usize::from(refused), "{found}");
+        assert_eq!(findings.len(), 1 + usize::from(fails), "{found}");
         assert_eq!(
             findings[0]["severity"],
-            if refused { "error" } else { "warning" }
+            if fails { "error" } else { "warning" }
         );
         let last = findings.last().expect("one")["text"]
             .as_str()
@@ -160,7 +160,7 @@ fn all_problems_are_reported_at_once() {
     );
     let own = "interface = \"eth0\"";
     let text = config(&bed, "bad", &more).replacen(own, &format!("{own}\nhook = \"xdp\""), 1);
-    let says = run_check(&bed, &a.namespace, "env", &text, false);
+    let report = run_check(&bed, &a.namespace, "env", &text, false);
     for word in [
         "checked.toml:4: underlay eth0: its MTU is 9000",
         "pod veth-web on veth-web: its interface is down",
@@ -170,7 +170,7 @@ fn all_problems_are_reported_at_once() {
         "cannot serve metrics at 192.0.2.77:7951: Cannot assign requested address",
         "the agent would start; warnings above: 6",
     ] {
-        assert!(says.contains(word), "{word}: {says}");
+        assert!(report.contains(word), "{word}: {report}");
     }
     drop(socat);
     // Errors come before warnings.
@@ -180,19 +180,19 @@ fn all_problems_are_reported_at_once() {
         .expect("a key");
     write_key(Path::new(key.trim_matches('"')), "abc");
     let text = text.replace("[runtime]", "[workers]\ncpus = [1000]\n[runtime]");
-    let says = run_check(&bed, &a.namespace, "env", &text, true);
-    let lines: Vec<&str> = says.lines().collect();
+    let report = run_check(&bed, &a.namespace, "env", &text, true);
+    let lines: Vec<&str> = report.lines().collect();
     assert!(
         lines[0].contains("error: cannot pin a worker to CPU 1000"),
-        "{says}"
+        "{report}"
     );
     assert!(
         lines[1].contains("error: ") && lines[1].contains("64 hexadecimal digits"),
-        "{says}"
+        "{report}"
     );
     assert!(
-        says.contains("warning: ") && says.contains("errors above: 2"),
-        "{says}"
+        report.contains("warning: ") && report.contains("errors above: 2"),
+        "{report}"
     );
 }
 
@@ -233,14 +233,14 @@ fn conflicting_devices_and_addresses_are_reported() {
     assert_both_fail(&bed, &a.namespace, "env", &route, &wrong);
     let own = "vni = 1\nvtep_mac6 = \"02:00:00:00:06:01\"";
     let fixed = route.replace("vni = 1", own);
-    let says = run_check(&bed, &a.namespace, "env", &fixed, false);
-    assert!(!says.contains("flannel-v6.1"), "{says}");
+    let report = run_check(&bed, &a.namespace, "env", &fixed, false);
+    assert!(!report.contains("flannel-v6.1"), "{report}");
     a.namespace.run("ip link delete flannel-v6.1");
     let text = text.replace("10.244.1.2", "10.244.1.1");
-    let says = run_check(&bed, &a.namespace, "env", &text, false);
+    let report = run_check(&bed, &a.namespace, "env", &text, false);
     assert!(
-        says.contains("pod veth-web has the gateway address 10.244.1.1"),
-        "{says}"
+        report.contains("pod veth-web has the gateway address 10.244.1.1"),
+        "{report}"
     );
 }
 
@@ -324,10 +324,10 @@ fn missing_container_mounts_are_reported() {
         &["is not in a BPF filesystem", "mount -t bpf"],
     );
     let nft = without("nft", "mount --bind /dev/null \"$(command -v nft)\"");
-    let says = run_check(&bed, &a.namespace, &nft, &text, false);
+    let report = run_check(&bed, &a.namespace, &nft, &text, false);
     assert!(
-        says.contains("nft is not in PATH") && says.contains("spoofed packets"),
-        "{says}"
+        report.contains("nft is not in PATH") && report.contains("spoofed packets"),
+        "{report}"
     );
 }
 
@@ -346,9 +346,9 @@ fn blocking_sysctls_and_firewall_rules_are_reported() {
     );
     let assert_reported = |fault: &str, repair: &str, words: &[&str]| {
         a.namespace.run(fault);
-        let says = run_check(&bed, &a.namespace, "env", &text, false);
+        let report = run_check(&bed, &a.namespace, "env", &text, false);
         for word in words {
-            assert!(says.contains(word), "{fault}: {word}: {says}");
+            assert!(report.contains(word), "{fault}: {word}: {report}");
         }
         a.namespace.run(repair);
     };
@@ -362,8 +362,8 @@ fn blocking_sysctls_and_firewall_rules_are_reported() {
         "nft delete table inet fw",
         &["firewall chain inet fw input drops other nodes' tunnel packets (UDP port 8472 on eth0)"],
     );
-    let says = run_check(&bed, &a.namespace, "env", &text, false);
-    assert!(says.contains(": good; "), "{says}");
+    let report = run_check(&bed, &a.namespace, "env", &text, false);
+    assert!(report.contains(": good; "), "{report}");
 }
 
 #[test]
@@ -371,8 +371,8 @@ fn soft_rlimits_are_raised_to_hard_limits() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
-    let router = bed.agent(&a, &[&web], &[], "count = 1");
-    let limits = fs::read_to_string(format!("/proc/{}/limits", router.pid())).expect("its limits");
+    let agent = bed.agent(&a, &[&web], &[], "count = 1");
+    let limits = fs::read_to_string(format!("/proc/{}/limits", agent.pid())).expect("its limits");
     for name in ["Max locked memory", "Max open files"] {
         let limit = limits
             .lines()
@@ -395,16 +395,16 @@ fn second_agent_in_namespace_is_rejected() {
     let run = bed.directory.path().join("run");
     for command in ["check", "run"] {
         let output = viaduct(&bed, &a.namespace, "env", command, &text);
-        let says = combined_output(&output);
-        assert_eq!(output.status.code(), Some(1), "{says}");
+        let report = combined_output(&output);
+        assert_eq!(output.status.code(), Some(1), "{report}");
         let named = format!(
             "node {}'s agent is running in this network namespace",
             owner.name
         );
-        assert!(says.contains(&named), "{says}");
+        assert!(report.contains(&named), "{report}");
         assert!(!run.join("second.sock").exists() && !run.join("second.lock").exists());
     }
-    assert_eq!(owner.query("status")["ready"], true);
+    assert!(owner.status().ready);
     // With the running agent's own configuration, `check` reports no conflict.
     let own = a
         .namespace

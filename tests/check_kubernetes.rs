@@ -74,13 +74,13 @@ fn run_check(directory: &Path, node: &str, kubernetes: &str) -> (Option<i32>, St
         stdout,
         stderr,
     } = output.expect("viaduct runs");
-    let said = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
-    (status.code(), said)
+    let report = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+    (status.code(), report)
 }
 
 #[test]
 fn check_queries_the_api_server() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let kubeconfig = directory.path().join("kubeconfig");
     let server = serve();
     let text = format!(
@@ -89,30 +89,33 @@ fn check_queries_the_api_server() {
     );
     fs::write(&kubeconfig, text).expect("written");
     let kubernetes = format!("[kubernetes]\nkubeconfig = \"{}\"", kubeconfig.display());
-    let (code, said) = run_check(directory.path(), "node-a", &kubernetes);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, report) = run_check(directory.path(), "node-a", &kubernetes);
+    assert_eq!(code, Some(0), "{report}");
     assert!(
-        said.contains("2 nodes; API servers: http://127.0.0.1"),
-        "{said}"
+        report.contains("2 nodes; API servers: http://127.0.0.1"),
+        "{report}"
     );
-    assert!(!said.contains("error"), "{said}");
+    assert!(!report.contains("error"), "{report}");
 
-    let (code, said) = run_check(directory.path(), "elsewhere", &kubernetes);
-    assert_eq!(code, Some(1), "{said}");
+    let (code, report) = run_check(directory.path(), "elsewhere", &kubernetes);
+    assert_eq!(code, Some(1), "{report}");
     assert!(
-        said.starts_with("error: there is no Node object elsewhere"),
-        "{said}"
+        report.starts_with("error: there is no Node object elsewhere"),
+        "{report}"
     );
     assert!(
-        said.contains("pods would have no network: errors above: 1"),
-        "{said}"
+        report.contains("pods would have no network: errors above: 1"),
+        "{report}"
     );
 
-    let (code, said) = run_check(
+    let (code, report) = run_check(
         directory.path(),
         "node-a",
         "[kubernetes]\nmanifests = \"/etc\"",
     );
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("there is no API server to query"), "{said}");
+    assert_eq!(code, Some(1), "{report}");
+    assert!(
+        report.contains("there is no API server to query"),
+        "{report}"
+    );
 }

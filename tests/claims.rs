@@ -23,17 +23,9 @@ fn many_prefixes_are_announced_in_parts() {
     wait_for("all of its prefixes", || {
         first.resolved_prefixes().len() == 402
     });
-    let said = first.query("peers");
-    let known = said["peers"]
-        .as_array()
-        .expect("peers")
-        .iter()
-        .find(|p| p["node"] == second.name);
-    let prefixes = known.expect("known")["prefixes"]
-        .as_array()
-        .expect("a list")
-        .len();
-    assert_eq!(prefixes, 402);
+    let peers = first.peers().peers;
+    let peer = peers.iter().find(|peer| peer.node == second.name);
+    assert_eq!(peer.expect("the peer").prefixes.len(), 402);
     // The node restarts with its original prefixes, which replace the long list.
     second.kill();
     fs::write(&file, text).expect("written");
@@ -57,8 +49,8 @@ fn moved_pod_is_reachable_on_its_new_node() {
             for address in [mover.v4(), mover.v6()] {
                 // Each node applies a move in its own time.
                 pod.namespace.await_ping(&address);
-                let came = pod.namespace.ping(&address, 5, 56);
-                assert_eq!(came, 5, "{by}: {address} from {}", pod.v4());
+                let replies = pod.namespace.ping(&address, 5, 56);
+                assert_eq!(replies, 5, "{by}: {address} from {}", pod.v4());
             }
             assert_eq!(
                 mover.namespace.ping(&pod.v4(), 5, 56),
@@ -77,14 +69,13 @@ fn moved_pod_is_reachable_on_its_new_node() {
         mover.v4(),
         mover.v6()
     );
-    let (did, said) = others[0].command(&add.replace("--moved ", ""));
-    assert!(!did && said.contains("`moved = true`"), "{said}");
-    let (did, said) = others[0].command(&add);
-    assert!(did, "{said}");
-    let asked = format!("routes {}", mover.v4());
-    wait_for("its claim to be heard", || {
+    let (succeeded, output) = others[0].command(&add.replace("--moved ", ""));
+    assert!(!succeeded && output.contains("`moved = true`"), "{output}");
+    others[0].assert_command(&add);
+    let query = format!("routes {}", mover.v4());
+    wait_for("its claim to be received", || {
         others[1]
-            .command(&asked)
+            .command(&query)
             .1
             .contains("which has not delegated")
     });
@@ -105,19 +96,18 @@ fn moved_pod_is_reachable_on_its_new_node() {
         assert!(text.contains(&pod), "{text}");
         text.replace(&pod, "") + &delegations
     });
-    for router in [&first, &others[1]] {
-        wait_for("the way to the pod's new place", || {
+    for agent in [&first, &others[1]] {
+        wait_for("the routes to the pod's new node", || {
             singles
                 .iter()
-                .all(|prefix| router.resolved_prefixes().contains(prefix))
+                .all(|prefix| agent.resolved_prefixes().contains(prefix))
         });
     }
     reached("moved");
 
     // Move the pod back.
     nodes[1].namespace.run("ip link del veth-mov");
-    let (did, said) = others[0].command("port del veth-mov");
-    assert!(did, "{said}");
+    others[0].assert_command("port del veth-mov");
     mover.plug(&nodes[0]);
     first.reload(|text| text.replace(&delegations, &pod));
     others[1].await_routes(&[1, 2]);
@@ -142,16 +132,16 @@ fn earlier_claim_wins_prefix_conflict() {
             more: &gossip,
             ..AgentSetup::default()
         };
-        let mut router = bed.agent_with(&nodes[n], &[], &[], &setup);
+        let mut agent = bed.agent_with(&nodes[n], &[], &[], &setup);
         if !network.is_empty() {
-            router.stop();
-            let file = router.file.clone();
+            agent.stop();
+            let file = agent.file.clone();
             let text = fs::read_to_string(&file).expect("its configuration");
             let text = text.replace("pod_prefixes = [", &format!("pod_prefixes = [{network}, "));
             fs::write(&file, text).expect("written");
-            router.start();
+            agent.start();
         }
-        router
+        agent
     };
     // The node whose name sorts first makes the later claim.
     let second = start(1, "\"10.244.77.0/24\"");
@@ -169,29 +159,28 @@ fn earlier_claim_wins_prefix_conflict() {
             .resolved_prefixes()
             .contains(&"10.244.77.0/25".to_owned())
     );
-    wait_for("the later one to be told", || {
+    wait_for("the later node to log the conflict", || {
         first
             .log()
             .contains("other nodes send its packets there, not here")
     });
-    wait_for("the earlier one to be told", || {
+    wait_for("the earlier node to log the conflict", || {
         second.log().contains("overlaps it and takes precedence")
     });
-    for (router, count) in [(&first, 2), (&second, 1), (&third, 1)] {
-        let said = router.query("status")["not_used"].clone();
-        assert_eq!(said, count, "{}", router.name);
+    for (agent, count) in [(&first, 2), (&second, 1), (&third, 1)] {
+        assert_eq!(agent.status().rejected, count, "{}", agent.name);
     }
     // The outcome is stable: routes do not flap, and log messages do not repeat.
     let all = [&first, &second, &third];
     // The snapshot needs every node's routes to both of its peers.
-    for (router, peers) in all.into_iter().zip([[2, 3], [1, 3], [1, 2]]) {
+    for (agent, peers) in all.into_iter().zip([[2, 3], [1, 3], [1, 2]]) {
         let prefixes = peers.map(pod_prefixes).concat();
         wait_for("routes to both peers", || {
-            let routes = router.resolved_prefixes();
+            let routes = agent.resolved_prefixes();
             prefixes.iter().all(|prefix| routes.contains(prefix))
         });
     }
-    let log_counts = || all.map(|router| router.log().matches("10.244.77.0").count());
+    let log_counts = || all.map(|agent| agent.log().matches("10.244.77.0").count());
     std::thread::sleep(Duration::from_secs(2));
     let (snapshot, before) = (all.map(TestAgent::resolved_prefixes), log_counts());
     for _ in 0..25 {

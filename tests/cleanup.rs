@@ -25,8 +25,8 @@ fn kernel_state(at: &Namespace) -> String {
 
 /// Lists the entries of the testbed's directory and of its bpffs directory.
 fn files(bed: &Testbed) -> Vec<String> {
-    let of = |folder: &Path| -> Vec<String> {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let of = |directory: &Path| -> Vec<String> {
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
         entries
             .map(|entry| entry.path().display().to_string())
             .collect()
@@ -53,9 +53,9 @@ fn assert_rejected(pair: &NodePair, at: &Namespace, node: &str, directory: &Path
     let before = [kernel_state(&a.namespace), kernel_state(&b.namespace)];
     let there = files(&pair.bed);
     let output = cleanup(at, &pair.bed, node, directory);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains(message), "{message}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains(message), "{message}: {stderr}");
     assert!(output.stdout.is_empty(), "nothing was done");
     assert_eq!(kernel_state(&a.namespace), before[0], "{node}");
     assert_eq!(kernel_state(&b.namespace), before[1], "{node}");
@@ -70,12 +70,12 @@ fn wrong_node_name_or_namespace_changes_nothing() {
     let [a, b] = [0, 1].map(|n: usize| pair.nodes[n].namespace.clone());
     let [name, other] = [0, 1].map(|n: usize| pair.agents[n].name.clone());
     // An agent still updates its nftables table after it starts. A reload waits for that.
-    for router in &pair.agents {
-        router.reload(|text| text);
+    for agent in &pair.agents {
+        agent.reload(|text| text);
     }
 
     assert_rejected(&pair, &a, &name, &here, "is running");
-    let empty = tempfile::tempdir().expect("a folder");
+    let empty = tempfile::tempdir().expect("a directory");
     assert_rejected(&pair, &a, &name, empty.path(), "is running");
 
     // Kill one agent and stop the other. Both leave the kernel fallback in place.
@@ -116,7 +116,7 @@ fn wrong_node_name_or_namespace_changes_nothing() {
     let missing = empty.path().join("missing");
     let output = cleanup(&a, &pair.bed, &name, &missing);
     assert!(output.status.success(), "{output:?}");
-    assert!(!missing.exists(), "a cleanup makes no folder");
+    assert!(!missing.exists(), "a cleanup creates no directory");
     assert_eq!(a.run("ip route show proto 118"), "");
     assert_eq!(a.run("nft list tables"), "");
     assert_eq!(a.run("ip -j link show type vxlan").trim(), "[]");
@@ -132,20 +132,20 @@ fn sysctls_from_earlier_boot_are_not_restored() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
     let web = bed.pod(&node, "web", 2);
-    let mut router = bed.agent(&node, &[&web], &[(2, &vtep_mac(2))], "count = 1");
-    router.kill();
+    let mut agent = bed.agent(&node, &[&web], &[(2, &vtep_mac(2))], "count = 1");
+    agent.kill();
     let file = bed
         .directory
         .path()
-        .join(format!("{}.settings", router.name));
-    let text = fs::read_to_string(&file).expect("the settings");
+        .join(format!("{}.settings", agent.name));
+    let text = fs::read_to_string(&file).expect("the saved sysctls");
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("a boot");
     assert!(text.contains(boot.trim()), "{text}");
     fs::write(&file, text.replace(boot.trim(), "another")).expect("written");
-    router.cleanup();
+    agent.cleanup();
     assert!(!file.exists());
     let forwarding = node
         .namespace
         .run("sysctl -n net.ipv4.conf.veth-web.forwarding");
-    assert_eq!(forwarding.trim(), "1", "this boot's are somebody else's");
+    assert_eq!(forwarding.trim(), "1", "this boot's sysctls are left alone");
 }

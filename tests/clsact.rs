@@ -35,7 +35,7 @@ fn assert_fast_path(pair: &NodePair) {
     let [web, far] = &pair.pods;
     let before = (pair.fast_path_packets(), pair.kernel_packets());
     assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3);
-    assert!(pair.fast_path_packets() >= before.0 + 3, "by hooks");
+    assert!(pair.fast_path_packets() >= before.0 + 3, "by the fast path");
     assert_eq!(pair.kernel_packets(), before.1, "by the kernel");
 }
 
@@ -71,15 +71,17 @@ fn removed_filters_are_restored() {
         let remove = format!("tc qdisc del dev {interface} clsact");
         pair.nodes[0].namespace.run(&remove);
     }
-    wait_for("the hooks", || has_filters(&pair.nodes[0]) == [true, true]);
+    wait_for("the filters", || {
+        has_filters(&pair.nodes[0]) == [true, true]
+    });
     assert_fast_path(&pair);
 }
 
 #[test]
 fn restart_replaces_programs_in_filters() {
     let mut pair = NodePair::new(&clsact());
-    let interfaces = |hooks: &[(String, String)]| -> Vec<String> {
-        hooks.iter().map(|(place, _)| place.clone()).collect()
+    let interfaces = |attachments: &[(String, String)]| -> Vec<String> {
+        attachments.iter().map(|(name, _)| name.clone()).collect()
     };
     let before = pair.attachments(0);
     assert_eq!(interfaces(&before), ["eth0", "veth-web", "viaduct.1"]);
@@ -124,12 +126,12 @@ fn containers_start_with_filters_then_get_tcx_links() {
         hooks: Some(TestAttachMode::FastPath),
         ..AgentSetup::default()
     };
-    let (node, router) = one_agent_with(&mut bed, &setup);
-    let runtime = Runtime::new(&router);
+    let (node, agent) = one_agent_with(&mut bed, &setup);
+    let runtime = Runtime::new(&agent);
     // Enough that some still have a filter when the slowest ADD returns.
     let insides: Vec<_> = (0..12).map(|n| bed.namespace(&format!("c{n}"))).collect();
     let containers: Vec<_> = insides.iter().map(Container::new).collect();
-    let pins = bed.pins().join(&router.name);
+    let pins = bed.pins().join(&agent.name);
     let links = || {
         let pins = fs::read_dir(&pins).expect("pins").flatten();
         let names = pins.map(|pin| pin.file_name().to_string_lossy().into_owned());
@@ -158,23 +160,22 @@ fn containers_start_with_filters_then_get_tcx_links() {
     // link.
     let to = &addresses(&results[0])[0];
     let last = interfaces.last().expect("twelve");
-    let by_hook = || {
-        let ports = router.query("ports");
-        let mut ports = ports["ports"].as_array().expect("ports").iter();
-        let port = ports.find(|port| port["interface"] == last.as_str());
-        port.expect("it has a port")["hooks"]["rx_packets"].as_u64()
+    let fast_path_packets = || {
+        let ports = agent.ports().ports;
+        let port = ports.iter().find(|it| it.interface.as_ref() == Some(last));
+        port.expect("its row").fast_path.forwarded.rx_packets
     };
-    let carries = || {
-        let before = by_hook();
+    let assert_forwarded = || {
+        let before = fast_path_packets();
         assert_eq!(insides[11].ping(to, 3, 56), 3);
-        assert_eq!(by_hook(), before.map(|count| count + 3));
+        assert_eq!(fast_path_packets(), before + 3);
     };
     assert!(filters() > 0, "some are filters still");
-    carries();
-    wait_for("links in all filters' places", || {
+    assert_forwarded();
+    wait_for("links to replace all filters", || {
         filters() == 0 && links() == before + interfaces.len()
     });
-    carries();
+    assert_forwarded();
     for container in &containers {
         runtime.del(container);
     }

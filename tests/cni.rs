@@ -1,9 +1,11 @@
 //! Tests of the CNI plugin against real agents and the real kernel.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use viaduct_api::ports::{Hook, PortState};
 
 use crate::common::{
     Container, Runtime, Testbed, addresses, assert_no_container_state, container_state, one_agent,
@@ -15,16 +17,14 @@ fn add_and_del_take_effect_before_returning() {
     let mut bed = Testbed::new();
     let nodes = two_agents(&mut bed);
     let mut connected = Vec::new();
-    for (node, router) in &nodes {
+    for (node, agent) in &nodes {
         let inside = bed.namespace(&format!("c{}", node.n));
         let mut container = Container::new(&inside);
         container.arguments = "IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web-0".into();
-        let runtime = Runtime::new(router);
+        let runtime = Runtime::new(agent);
         let result = runtime.add(&container);
         connected.push((inside, container, runtime, addresses(&result)));
-        let ports = router.query("ports");
-        let mut ports = ports["ports"].as_array().expect("ports").iter();
-        assert!(ports.any(|port| port["name"] == "shop/web-0" && port["state"] == "up"));
+        assert_eq!(agent.port("shop/web-0").state, PortState::Up);
     }
     let [(first, ..), (.., there)] = &connected[..] else {
         panic!("two")
@@ -34,7 +34,7 @@ fn add_and_del_take_effect_before_returning() {
         assert_eq!(first.ping(address, 1, 56), 1, "{address}");
     }
     assert!(
-        nodes[0].1.port_counter("underlay", "tx_packets") >= 2,
+        nodes[0].1.traffic("underlay").tx_packets >= 2,
         "not by the kernel"
     );
     let (_, container, runtime, there) = &connected[0];
@@ -57,12 +57,12 @@ fn add_and_del_take_effect_before_returning() {
 #[test]
 fn result_format_matches_each_cni_version() {
     let mut bed = Testbed::new();
-    let (_node, router) = one_agent(&mut bed);
+    let (_node, agent) = one_agent(&mut bed);
     let inside = bed.namespace("c");
     let container = Container::new(&inside);
     for version in ["0.3.1", "0.4.0", "1.0.0", "1.1.0"] {
         let runtime =
-            Runtime::new(&router).with(json!({ "cniVersion": version, "dns": { "domain": "x" } }));
+            Runtime::new(&agent).with(json!({ "cniVersion": version, "dns": { "domain": "x" } }));
         let result = runtime.add(&container);
         assert_eq!(result["cniVersion"], version);
         assert_eq!(result["dns"]["domain"], "x");
@@ -110,13 +110,13 @@ fn result_format_matches_each_cni_version() {
 #[test]
 fn failed_add_leaves_nothing() {
     let mut bed = Testbed::new();
-    let (node, router) = one_agent(&mut bed);
-    let runtime = Runtime::new(&router);
+    let (node, agent) = one_agent(&mut bed);
+    let runtime = Runtime::new(&agent);
     let inside = bed.namespace("c");
     let container = Container::new(&inside);
     let fails = |runtime: &Runtime, container: &Container, code: u64, why: &str| {
-        let (said, text) = runtime.call("ADD", container).failed();
-        assert!(text.contains(why) && said == code, "{said} {text}");
+        let (actual, text) = runtime.call("ADD", container).failed();
+        assert!(text.contains(why) && actual == code, "{actual} {text}");
         assert_eq!(container_state(&node), [""; 0]);
     };
     inside.run("ip link add eth0 type veth peer name other");
@@ -187,14 +187,14 @@ fn failed_add_leaves_nothing() {
 #[test]
 fn ips_mac_and_bandwidth_capabilities_are_applied() {
     let mut bed = Testbed::new();
-    let (node, router) = one_agent(&mut bed);
+    let (node, agent) = one_agent(&mut bed);
     let inside = bed.namespace("c");
     let container = Container::new(&inside);
     let capabilities = json!({
         "ips": ["10.244.1.77/24", "fd00:10:244:1::77"], "mac": "02:00:00:00:07:07",
         "bandwidth": { "ingressRate": 8_000_000, "ingressBurst": i32::MAX, "egressRate": 4_000_000, "egressBurst": 0 },
     });
-    let runtime = Runtime::new(&router).with(json!({ "runtimeConfig": capabilities, "mtu": 1400 }));
+    let runtime = Runtime::new(&agent).with(json!({ "runtimeConfig": capabilities, "mtu": 1400 }));
     let result = runtime.add(&container);
     assert_eq!(addresses(&result), ["10.244.1.77", "fd00:10:244:1::77"]);
     let link = inside.run("ip link show eth0");
@@ -203,20 +203,16 @@ fn ips_mac_and_bandwidth_capabilities_are_applied() {
         "{link}"
     );
     // A rate-limited pod is attached with XDP. tests/limits.rs tests the limit itself.
-    let ports = router.query("ports");
-    let ports = ports["ports"].as_array().expect("ports");
-    assert!(
-        ports
-            .iter()
-            .any(|port| port["device"]["hook"] == "xdp" && port["name"] != "underlay"),
-        "{ports:?}"
-    );
+    let ports = agent.ports().ports;
+    let pods = ports.iter().filter(|port| port.name != "underlay");
+    let mut devices = pods.filter_map(|port| port.device.as_ref());
+    assert!(devices.any(|device| device.hook == Hook::Xdp), "{ports:?}");
     runtime.del(&container);
     let by_arguments = Container {
         arguments: "IgnoreUnknown=1;IP=10.244.1.78".into(),
         ..container
     };
-    let result = Runtime::new(&router).add(&by_arguments);
+    let result = Runtime::new(&agent).add(&by_arguments);
     assert_eq!(addresses(&result), ["10.244.1.78"]);
     runtime.del(&by_arguments);
     assert_no_container_state(&node);
@@ -225,23 +221,23 @@ fn ips_mac_and_bandwidth_capabilities_are_applied() {
 #[test]
 fn pod_labels_come_from_cni_args() {
     let mut bed = Testbed::new();
-    let (node, router) = one_agent(&mut bed);
+    let (node, agent) = one_agent(&mut bed);
     let container = Container {
         arguments: "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web-1".into(),
         ..Container::new(&bed.namespace("c"))
     };
     let labelled = |labels: Value| {
-        Runtime::new(&router).with(json!({ "args": { "cni": { "labels": labels }, "other": 7 } }))
+        Runtime::new(&agent).with(json!({ "args": { "cni": { "labels": labels }, "other": 7 } }))
     };
     let wrong = labelled(json!({ "app": "web" }));
     let (_, refused) = wrong.call("ADD", &container).failed();
     assert!(refused.contains("args.cni.labels"), "{refused}");
     let runtime = labelled(json!([{ "key": "app", "value": "web" }]));
     runtime.add(&container);
-    let ports = router.query("ports");
-    let mut ports = ports["ports"].as_array().expect("ports").iter();
-    let port = ports.find(|it| it["pod"] == "shop/web-1");
-    assert_eq!(port.expect("its port")["labels"], json!({ "app": "web" }));
+    let mut ports = agent.ports().ports.into_iter();
+    let port = ports.find(|it| it.pod.as_deref() == Some("shop/web-1"));
+    let labels = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
+    assert_eq!(port.expect("its row").labels, Some(labels));
     runtime.del(&container);
     assert_no_container_state(&node);
 }
@@ -249,9 +245,9 @@ fn pod_labels_come_from_cni_args() {
 #[test]
 fn install_cni_requires_a_ready_agent() {
     let mut bed = Testbed::new();
-    let (node, router) = one_agent(&mut bed);
-    let place = |name: &str| bed.directory.path().join(name);
-    let (programs, networks) = (place("bin"), place("net.d"));
+    let (node, agent) = one_agent(&mut bed);
+    let path = |name: &str| bed.directory.path().join(name);
+    let (programs, networks) = (path("bin"), path("net.d"));
     let directory_flags = format!(
         "--bin-dir {} --conf-dir {}",
         programs.display(),
@@ -262,27 +258,25 @@ fn install_cni_requires_a_ready_agent() {
         plugin().display()
     );
     node.namespace.run("ip link set eth0 down");
-    wait_for("the underlay to be missed", || {
-        router.query("status")["ready"] == false
-    });
-    let (done, said) = router.command(&install);
+    wait_for("the underlay to be down", || !agent.status().ready);
+    let (succeeded, output) = agent.command(&install);
     assert!(
-        !done && said.contains("not ready") && !networks.exists(),
-        "{said}"
+        !succeeded && output.contains("not ready") && !networks.exists(),
+        "{output}"
     );
     node.namespace.run("ip link set eth0 up");
-    wait_for("the underlay", || router.query("status")["ready"] == true);
-    let (done, said) = router.command(&format!("{install} --json"));
-    assert!(done, "{said}");
-    let said: Value = serde_json::from_str(&said).expect("JSON");
+    wait_for("the underlay", || agent.status().ready);
+    let (succeeded, output) = agent.command(&format!("{install} --json"));
+    assert!(succeeded, "{output}");
+    let output: Value = serde_json::from_str(&output).expect("JSON");
     let conflist = networks.join("05-viaduct.conflist");
-    assert_eq!(said["configuration"].as_str(), conflist.to_str());
+    assert_eq!(output["configuration"].as_str(), conflist.to_str());
     let list = fs::read(conflist).expect("a configuration");
     let list: Value = serde_json::from_slice(&list).expect("JSON");
     let inside = bed.namespace("c");
     let container = Container::new(&inside);
     // Derive the plugin's configuration from the conflist, as a runtime does.
-    let mut runtime = Runtime::new(&router);
+    let mut runtime = Runtime::new(&agent);
     runtime.config = list["plugins"][0].clone();
     let runtime = runtime.with(json!({ "cniVersion": list["cniVersion"], "name": list["name"] }));
     let installed = programs.join("viaduct-cni");
@@ -293,6 +287,6 @@ fn install_cni_requires_a_ready_agent() {
         .args(directory_flags.split(' '))
         .status();
     assert!(uninstall.expect("it runs").success());
-    let left = |folder: &Path| fs::read_dir(folder).expect("a folder").count();
+    let left = |directory: &Path| fs::read_dir(directory).expect("a directory").count();
     assert_eq!((left(&programs), left(&networks)), (0, 0));
 }

@@ -1,6 +1,7 @@
 //! Tests of IPAM: single-family networks, address exhaustion and addresses moved between nodes.
 
 use serde_json::json;
+use viaduct_api::status::PodPrefix;
 
 use crate::common::{
     self, AgentSetup, Container, Runtime, Testbed, addresses, assert_no_container_state,
@@ -28,9 +29,9 @@ fn with_network(
         more: &more,
         ..AgentSetup::default()
     };
-    let (node, router) = one_agent_with(bed, &setup);
-    let runtime = Runtime::new(&router).with(json!({ "network": "blue" }));
-    (node, router, runtime)
+    let (node, agent) = one_agent_with(bed, &setup);
+    let runtime = Runtime::new(&agent).with(json!({ "network": "blue" }));
+    (node, agent, runtime)
 }
 
 #[test]
@@ -40,14 +41,14 @@ fn network_may_be_single_family() {
         ("\"fd00:99:1:1::/64\"", "fd00:99:1:1::2", "-4"),
     ] {
         let mut bed = Testbed::new();
-        let (node, _router, runtime) = with_network(&mut bed, prefix, 0);
+        let (node, _agent, runtime) = with_network(&mut bed, prefix, 0);
         let [one, two] = ["a", "b"].map(|name| bed.namespace(name));
         let result = runtime.add(&Container::new(&one));
         assert_eq!(addresses(&result), [address]);
         let there = addresses(&runtime.add(&Container::new(&two)));
         assert_eq!(one.ping(&there[0], 1, 56), 1, "the first packet arrives");
         let routes = one.run(&format!("ip {other} route show default"));
-        assert_eq!(routes, "", "nothing leads where there is no address");
+        assert_eq!(routes, "", "no default route without an address");
         // The underlay's MTU minus the tunnel overhead.
         let link = one.run("ip link show eth0");
         assert!(link.contains("mtu 1450"), "{link}");
@@ -62,40 +63,40 @@ fn network_may_be_single_family() {
 fn address_exhaustion_is_reported() {
     let mut bed = Testbed::new();
     // From 10.99.1.2 to 10.99.1.6.
-    let (_node, router, runtime) = with_network(&mut bed, "\"10.99.1.0/29\"", 3600);
+    let (_node, agent, runtime) = with_network(&mut bed, "\"10.99.1.0/29\"", 3600);
     let insides: Vec<_> = (0..6).map(|n| bed.namespace(&format!("c{n}"))).collect();
     let containers: Vec<_> = insides.iter().map(Container::new).collect();
-    let nobody = Container {
-        id: String::new(),
-        namespace: String::new(),
-        interface: String::new(),
-        arguments: String::new(),
-    };
+    let no_container = Container::none();
     let (last, first) = containers.split_last().expect("six");
     for container in first {
-        runtime.call("STATUS", &nobody).ok();
+        runtime.call("STATUS", &no_container).ok();
         runtime.add(container);
     }
-    let space = || router.query("status")["networks"][1]["pod_prefixes"].clone();
-    let prefix =
-        json!([{ "prefix": "10.99.1.0/29", "addresses": 5, "free": 0, "cooling_down": 0 }]);
-    assert_eq!(space(), prefix);
+    let pod_prefixes = || agent.status().networks[1].pod_prefixes.clone();
+    let exhausted = PodPrefix {
+        prefix: "10.99.1.0/29".to_owned(),
+        addresses: 5,
+        free: 0,
+        cooling_down: 0,
+    };
+    assert_eq!(pod_prefixes(), [exhausted]);
     for cooling in [0, 1] {
         let why =
             format!("all 5 pod addresses in this node's 10.99.1.0/29 are taken, {cooling} of them");
-        for (verb, about, code) in [("ADD", last, 11), ("STATUS", &nobody, 50)] {
-            let (said, text) = runtime.call(verb, about).failed();
-            assert!(said == code && text.contains(&why), "{verb}: {said} {text}");
+        for (verb, about, code) in [("ADD", last, 11), ("STATUS", &no_container, 50)] {
+            let (actual, text) = runtime.call(verb, about).failed();
+            assert!(
+                actual == code && text.contains(&why),
+                "{verb}: {actual} {text}"
+            );
         }
-        let status = router.query("status");
-        let problems = status["problems"].to_string();
-        assert!(
-            problems.contains(&why) && status["ready"] == true,
-            "{problems}"
-        );
+        let status = agent.status();
+        let problems = status.problems;
+        let is_reported = problems.iter().any(|it| it.text.contains(&why));
+        assert!(is_reported && status.ready, "{problems:?}");
         runtime.del(&first[0]);
     }
-    assert_eq!(space()[0]["cooling_down"], 1);
+    assert_eq!(pod_prefixes()[0].cooling_down, 1);
 }
 
 /// A container keeps its address when it moves to another node. The node that owns the address
@@ -112,7 +113,7 @@ fn moved_container_keeps_its_address() {
     new.await_routes(&[1, 3]);
     let names = ["mover", "there", "client", "home"];
     let [mover, there, client, stays] = names.map(|name| bed.namespace(name));
-    let at = |router| Runtime::new(router);
+    let at = |agent| Runtime::new(agent);
     at(&third).add(&Container::new(&client));
     at(&home).add(&Container::new(&stays));
     let moving = addresses(&at(&home).add(&Container::new(&mover)));
@@ -134,11 +135,11 @@ fn moved_container_keeps_its_address() {
     let brings = at(&new).with(json!({ "runtimeConfig": { "ips": moving } }));
     let result = brings.add(&Container::new(&there));
     assert_eq!(addresses(&result), moving);
-    for router in [&home, &third] {
-        wait_for("the way to the container's new place", || {
+    for agent in [&home, &third] {
+        wait_for("the routes to the container's new node", || {
             singles
                 .iter()
-                .all(|prefix| router.resolved_prefixes().contains(prefix))
+                .all(|prefix| agent.resolved_prefixes().contains(prefix))
         });
     }
     // Each node applies the move in its own time.

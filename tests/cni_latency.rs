@@ -44,11 +44,11 @@ fn add_latency() {
         workers: "count = 1\nmax_ports = 110\n[containers]\ncool_down_s = 0",
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&node, &[], &[(2, &vtep_mac(2))], &setup);
+    let agent = bed.agent_with(&node, &[], &[(2, &vtep_mac(2))], &setup);
     let containers: Vec<_> = (0..PODS)
         .map(|n| Container::new(&bed.namespace(&format!("c{n}"))))
         .collect();
-    let ours = Runtime::new(&router);
+    let ours = Runtime::new(&agent);
     let bridge = |name: &str, subnets: &[&str]| {
         let ranges: Vec<_> = subnets.iter().map(|it| json!([{ "subnet": it }])).collect();
         let state = bed.directory.path().join(name);

@@ -4,6 +4,7 @@
 use std::fs;
 
 use serde_json::json;
+use viaduct_api::ports::PortState;
 
 use crate::common::{
     AgentSetup, Container, Runtime, Testbed, addresses, assert_no_container_state, one_agent,
@@ -13,8 +14,8 @@ use crate::common::{
 #[test]
 fn restarted_agent_restores_its_containers() {
     let mut bed = Testbed::new();
-    let [(node, mut router), (_, other)] = two_agents(&mut bed);
-    let runtime = Runtime::new(&router);
+    let [(node, mut agent), (_, other)] = two_agents(&mut bed);
+    let runtime = Runtime::new(&agent);
     let insides: Vec<_> = (0..3).map(|n| bed.namespace(&format!("c{n}"))).collect();
     let containers: Vec<_> = insides.iter().map(Container::new).collect();
     let results: Vec<_> = containers.iter().map(|it| runtime.add(it)).collect();
@@ -22,9 +23,9 @@ fn restarted_agent_restores_its_containers() {
     let there = addresses(&Runtime::new(&other).add(&Container::new(&far)));
     for kill in [true, false] {
         if kill {
-            router.kill();
+            agent.kill();
         } else {
-            router.stop();
+            agent.stop();
         }
         let (code, why) = runtime
             .call(
@@ -36,7 +37,7 @@ fn restarted_agent_restores_its_containers() {
             )
             .failed();
         assert!(code == 11 && why.contains("is not running"), "{code} {why}");
-        router.start();
+        agent.start();
         for ((inside, container), result) in insides.iter().zip(&containers).zip(&results) {
             runtime
                 .with(json!({ "prevResult": result }))
@@ -46,15 +47,15 @@ fn restarted_agent_restores_its_containers() {
         }
     }
     // Simulate a reboot, after which no containers exist.
-    router.stop();
+    agent.stop();
     for inside in &insides {
         inside.run("ip link del eth0");
     }
     let file = bed
         .directory
         .path()
-        .join(format!("{}.commands", router.name));
-    let text = fs::read_to_string(&file).expect("written down");
+        .join(format!("{}.commands", agent.name));
+    let text = fs::read_to_string(&file).expect("the checkpoint");
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("a boot");
     let other_boot = text
         .lines()
@@ -66,7 +67,7 @@ fn restarted_agent_restores_its_containers() {
         format!("{other_boot}\n{:016x}\n", fnv(other_boot.as_bytes())),
     )
     .expect("written");
-    router.start();
+    agent.start();
     assert_no_container_state(&node);
     runtime.add(&containers[0]);
     runtime.del(&containers[0]);
@@ -81,8 +82,8 @@ fn fnv(bytes: &[u8]) -> u64 {
 #[test]
 fn agent_killed_during_add_or_del_leaks_nothing() {
     let mut bed = Testbed::new();
-    let (node, mut router) = one_agent(&mut bed);
-    let runtime = Runtime::new(&router);
+    let (node, mut agent) = one_agent(&mut bed);
+    let runtime = Runtime::new(&agent);
     let insides: Vec<_> = (0..6).map(|n| bed.namespace(&format!("c{n}"))).collect();
     let containers: Vec<_> = insides.iter().map(Container::new).collect();
     for round in 0..6 {
@@ -92,12 +93,12 @@ fn agent_killed_during_add_or_del_leaks_nothing() {
             .map(|it| runtime.start(plugin(), verb, it))
             .collect();
         std::thread::sleep(std::time::Duration::from_millis(round * 15));
-        router.kill();
+        agent.kill();
         let done: Vec<_> = calls
             .into_iter()
             .map(|call| Runtime::finish(call).success)
             .collect();
-        router.start();
+        agent.start();
         for (inside, done) in insides.iter().zip(done) {
             // A call that reported success must have taken effect.
             if done {
@@ -125,8 +126,8 @@ fn gc_keeps_valid_attachments_and_status_reports_readiness() {
         workers: "count = 1\nmax_ports = 16\n[containers]\ncool_down_s = 3600",
         ..AgentSetup::default()
     };
-    let (node, router) = one_agent_with(&mut bed, &setup);
-    let runtime = Runtime::new(&router);
+    let (node, agent) = one_agent_with(&mut bed, &setup);
+    let runtime = Runtime::new(&agent);
     let insides: Vec<_> = (0..3).map(|n| bed.namespace(&format!("c{n}"))).collect();
     let containers: Vec<_> = insides.iter().map(Container::new).collect();
     let mut given: Vec<_> = containers
@@ -135,20 +136,15 @@ fn gc_keeps_valid_attachments_and_status_reports_readiness() {
         .collect();
     let others = runtime.with(json!({ "name": "others" }));
     let valid = json!([{ "containerID": containers[1].id, "ifname": "eth0" }]);
-    let nobody = Container {
-        id: String::new(),
-        namespace: String::new(),
-        interface: String::new(),
-        arguments: String::new(),
-    };
+    let no_container = Container::none();
     assert_eq!(
-        runtime.call("GC", &nobody).failed().0,
+        runtime.call("GC", &no_container).failed().0,
         7,
         "without a list everything would go"
     );
     others
         .with(json!({ "cni.dev/valid-attachments": [] }))
-        .call("GC", &nobody)
+        .call("GC", &no_container)
         .ok();
     assert_eq!(
         insides[0].ping("169.254.1.1", 1, 56),
@@ -157,13 +153,13 @@ fn gc_keeps_valid_attachments_and_status_reports_readiness() {
     );
     runtime
         .with(json!({ "cni.dev/valid-attachments": valid }))
-        .call("GC", &nobody)
+        .call("GC", &no_container)
         .ok();
     let connected = insides
         .iter()
         .map(|it| it.run("ip -o link").contains("eth0"));
     assert_eq!(connected.collect::<Vec<_>>(), [false, true, false]);
-    runtime.call("STATUS", &nobody).ok();
+    runtime.call("STATUS", &no_container).ok();
     // No address is reused during the one-hour cool-down.
     for _ in 0..3 {
         given.extend(addresses(&runtime.add(&containers[0])));
@@ -174,8 +170,8 @@ fn gc_keeps_valid_attachments_and_status_reports_readiness() {
     given.dedup();
     assert_eq!(given.len(), all);
     node.namespace.run("ip link set eth0 down");
-    wait_for("the underlay to be missed", || {
-        runtime.call("STATUS", &nobody).json["code"] == 51
+    wait_for("the underlay to be down", || {
+        runtime.call("STATUS", &no_container).json["code"] == 51
     });
 }
 
@@ -186,8 +182,8 @@ fn fifty_concurrent_adds_and_dels_succeed() {
         workers: "count = 1\nmax_ports = 64",
         ..AgentSetup::default()
     };
-    let (node, mut router) = one_agent_with(&mut bed, &setup);
-    let runtime = Runtime::new(&router);
+    let (node, mut agent) = one_agent_with(&mut bed, &setup);
+    let runtime = Runtime::new(&agent);
     let insides: Vec<_> = (0..50).map(|n| bed.namespace(&format!("c{n}"))).collect();
     let containers: Vec<_> = insides.iter().map(Container::new).collect();
     let at_once = |verb| {
@@ -206,11 +202,10 @@ fn fifty_concurrent_adds_and_dels_succeed() {
     all.sort();
     all.dedup();
     assert_eq!(all.len(), 100, "each has its own");
-    router.kill();
-    router.start();
-    let ports = router.query("ports");
-    let ports = ports["ports"].as_array().expect("ports").iter();
-    let down: Vec<_> = ports.filter(|port| port["state"] != "up").collect();
+    agent.kill();
+    agent.start();
+    let mut down = agent.ports().ports;
+    down.retain(|port| port.state != PortState::Up);
     assert!(down.is_empty(), "{down:?}");
     for ((inside, container), result) in insides.iter().zip(&containers).zip(&results) {
         let checking = runtime.with(json!({ "prevResult": result }));
@@ -225,25 +220,25 @@ fn fifty_concurrent_adds_and_dels_succeed() {
 #[test]
 fn checkpoint_write_failure_fails_add_but_not_del() {
     let mut bed = Testbed::new();
-    let (node, router) = one_agent(&mut bed);
-    let runtime = Runtime::new(&router);
-    let [known, new] = ["a", "b"].map(|name| bed.namespace(name));
-    let [known, new] = [&known, &new].map(Container::new);
-    let result = runtime.add(&known);
+    let (node, agent) = one_agent(&mut bed);
+    let runtime = Runtime::new(&agent);
+    let [existing, new] = ["a", "b"].map(|name| bed.namespace(name));
+    let [existing, new] = [&existing, &new].map(Container::new);
+    let result = runtime.add(&existing);
     // A directory at its path keeps the temporary file from being created.
-    let file = format!("{}.commands", router.name);
-    let blocker = router.directory.join(format!("{file}.new"));
-    fs::create_dir(&blocker).expect("a folder");
+    let file = format!("{}.commands", agent.name);
+    let blocker = agent.directory.join(format!("{file}.new"));
+    fs::create_dir(&blocker).expect("a directory");
     let (code, why) = runtime.call("ADD", &new).failed();
     assert!(code == 11 && why.contains("cannot write"), "{code} {why}");
     let checking = runtime.with(json!({ "prevResult": result }));
-    checking.call("CHECK", &known).ok();
-    runtime.del(&known);
+    checking.call("CHECK", &existing).ok();
+    runtime.del(&existing);
     assert_no_container_state(&node);
     fs::remove_dir(&blocker).expect("empty");
-    wait_for("what was removed to be written down", || {
-        let text = fs::read_to_string(router.directory.join(&file));
-        !text.unwrap_or_default().contains(&known.id)
+    wait_for("the removal to be persisted", || {
+        let text = fs::read_to_string(agent.directory.join(&file));
+        !text.unwrap_or_default().contains(&existing.id)
     });
     runtime.add(&new);
     runtime.del(&new);
@@ -257,8 +252,8 @@ fn container_churn_leaks_nothing() {
         workers: "count = 1\nmax_ports = 16\n[containers]\ncool_down_s = 0",
         ..AgentSetup::default()
     };
-    let (node, router) = one_agent_with(&mut bed, &setup);
-    let runtime = Runtime::new(&router);
+    let (node, agent) = one_agent_with(&mut bed, &setup);
+    let runtime = Runtime::new(&agent);
     let inside = bed.namespace("c");
     let container = Container::new(&inside);
     let cycles =
@@ -268,7 +263,7 @@ fn container_churn_leaks_nothing() {
         runtime.del(&container);
     };
     let files = || {
-        fs::read_dir(format!("/proc/{}/fd", router.pid()))
+        fs::read_dir(format!("/proc/{}/fd", agent.pid()))
             .expect("it runs")
             .count()
     };
@@ -278,14 +273,8 @@ fn container_churn_leaks_nothing() {
     (0..cycles).for_each(|_| cycle());
     assert_no_container_state(&node);
     wait_for("no file to stay open", || files() <= before);
-    assert_eq!(
-        router.query("ports")["ports"]
-            .as_array()
-            .expect("ports")
-            .iter()
-            .filter(|it| it["state"] == "up")
-            .count(),
-        1
-    );
-    router.assert_no_frame_leaks();
+    let ports = agent.ports().ports;
+    let up = ports.iter().filter(|port| port.state == PortState::Up);
+    assert_eq!(up.count(), 1);
+    agent.assert_no_frame_leaks();
 }

@@ -20,8 +20,8 @@ fn networks_are_isolated_and_container_can_join_several() {
         more,
         ..AgentSetup::default()
     };
-    let (node, router) = one_agent_with(&mut bed, &setup);
-    let runtime = Runtime::new(&router);
+    let (node, agent) = one_agent_with(&mut bed, &setup);
+    let runtime = Runtime::new(&agent);
     let blue = runtime.with(json!({ "name": "blue", "network": "blue" }));
     let green = runtime.with(json!({ "name": "green", "network": "green" }));
     let [a, b, c, d] = ["a", "b", "c", "d"].map(|name| bed.namespace(name));
@@ -61,12 +61,12 @@ fn networks_are_isolated_and_container_can_join_several() {
 #[test]
 fn chains_with_reference_plugins_and_delegates_ipam() {
     let mut bed = Testbed::new();
-    let (node, router) = one_agent(&mut bed);
+    let (node, agent) = one_agent(&mut bed);
     let inside = bed.namespace("c");
     let container = Container::new(&inside);
     let state = bed.directory.path().join("addresses");
     let ranges = json!([[{ "subnet": "10.244.1.0/24", "rangeStart": "10.244.1.50" }]]);
-    let runtime = Runtime::new(&router).with(json!({
+    let runtime = Runtime::new(&agent).with(json!({
         "cniVersion": "1.0.0", "ipam": { "type": "host-local", "dataDir": state, "ranges": ranges },
     }));
     let result = runtime.add(&container);
@@ -81,7 +81,7 @@ fn chains_with_reference_plugins_and_delegates_ipam() {
     let checking = runtime.with(json!({ "prevResult": tuned }));
     checking.call("CHECK", &container).ok();
     let reserved = || {
-        let all = fs::read_dir(state.join("pods")).expect("its folder");
+        let all = fs::read_dir(state.join("pods")).expect("its directory");
         let names = all.flatten().map(|it| it.file_name());
         names
             .filter(|it| it.to_string_lossy().starts_with("10."))

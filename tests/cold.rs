@@ -4,12 +4,12 @@ use crate::common::{self, Pod, Process, TestAgent, Testbed, run_ok, vtep_mac};
 
 /// Asserts that no AF_XDP socket lacked a frame or ring space, and that no worker dropped a packet.
 fn assert_nothing_lost(agent: &TestAgent, what: &str) {
-    for port in agent.query("ports")["ports"].as_array().expect("ports") {
-        let kernel = &port["kernel"];
-        for count in ["rx_dropped", "rx_ring_full", "fill_ring_empty"] {
-            assert_eq!(kernel[count], 0, "{what}: {port}");
-        }
-        assert_eq!(port["drops"], 0, "{what}: {port}");
+    for port in agent.ports().ports {
+        let sockets = port.sockets.expect("socket statistics");
+        assert_eq!(sockets.rx_dropped, 0, "{what}: {port:?}");
+        assert_eq!(sockets.rx_ring_full, 0, "{what}: {port:?}");
+        assert_eq!(sockets.fill_ring_empty, 0, "{what}: {port:?}");
+        assert_eq!(port.drops, 0, "{what}: {port:?}");
     }
 }
 
@@ -38,7 +38,7 @@ impl ColdPods {
         let rb = bed.agent(&b, &remote, &[(1, &vtep_mac(1))], workers);
         for (from, to) in here.iter().zip(&there) {
             // Resolve ARP and the next hop. One packet in each direction is not a burst.
-            common::wait_for("the way to the other node", || {
+            common::wait_for("the route to the other node", || {
                 from.namespace.ping(&to.v4(), 1, 56) == 1
             });
         }
@@ -51,8 +51,8 @@ impl ColdPods {
     }
 
     fn assert_nothing_lost(&self, what: &str) {
-        for router in &self.agents {
-            assert_nothing_lost(router, what);
+        for agent in &self.agents {
+            assert_nothing_lost(agent, what);
         }
     }
 }
@@ -100,8 +100,8 @@ fn transfer(from: &Pod, to: &Pod, bytes: usize) -> (f64, u64, u64) {
     assert_eq!(receiver.line().trim(), "ready");
     let mut sender = from.namespace.command("python3");
     sender.args([PROGRAM, "send", &address, &bytes.to_string()]);
-    let said = run_ok(&mut sender);
-    let (took, again) = said.trim().split_once(' ').expect("two numbers");
+    let output = run_ok(&mut sender);
+    let (took, again) = output.trim().split_once(' ').expect("two numbers");
     let (twice, _) = receiver.finish();
     let number = |text: &str| text.trim().parse().expect("a number");
     (
@@ -146,9 +146,7 @@ fn cold_transfers() {
                 let half = usize::from(pods).div_ceil(2);
                 measure(&cold, "workers", 0..half, bytes);
                 if pods > 1 {
-                    for router in &cold.agents {
-                        assert_nothing_lost(router, "by workers");
-                    }
+                    cold.assert_nothing_lost("by workers");
                     cold.agents.iter_mut().for_each(TestAgent::stop);
                     measure(&cold, "kernel", half..usize::from(pods), bytes);
                 }

@@ -6,6 +6,9 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use viaduct_api::drops::DropVerdict;
+use viaduct_api::peers::{PeerSource, PeerState};
+
 use crate::common::{self, AgentSetup, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for};
 
 const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
@@ -28,8 +31,11 @@ fn run_cli(mut command: Command) -> (Option<i32>, String) {
         stdout,
         stderr,
     } = command.output().expect("viaduct runs");
-    let said = [stdout, stderr].concat();
-    (status.code(), String::from_utf8_lossy(&said).into_owned())
+    let printed = [stdout, stderr].concat();
+    (
+        status.code(),
+        String::from_utf8_lossy(&printed).into_owned(),
+    )
 }
 
 /// Returns a pipe whose read end is closed.
@@ -51,7 +57,7 @@ fn start_agent(bed: &mut Testbed) -> TestAgent {
 #[test]
 fn status_starts_with_readiness_and_its_reason() {
     let mut bed = Testbed::new();
-    let router = start_agent(&mut bed);
+    let agent = start_agent(&mut bed);
     let directory = bed.directory.path().to_owned();
     let status = || run_cli(cli("status", &directory));
     let (code, text) = status();
@@ -65,9 +71,7 @@ fn status_starts_with_readiness_and_its_reason() {
         name: format!("{}-n1", bed.id),
     };
     node.run("ip link set eth0 down");
-    wait_for("the underlay to be down", || {
-        router.query("status")["ready"] == false
-    });
+    wait_for("the underlay to be down", || !agent.status().ready);
     let (code, text) = status();
     assert_eq!(code, Some(1), "{text}");
     let first = text.lines().next().unwrap_or_default();
@@ -77,11 +81,11 @@ fn status_starts_with_readiness_and_its_reason() {
     // responds.
     assert_eq!(run_cli(cli("status --json", &directory)).0, Some(1));
     assert_eq!(run_cli(cli("status --alive", &directory)).0, Some(0));
-    let problems = router.query("status")["problems"].clone();
-    assert_eq!(problems[0]["subject"], "underlay", "{problems}");
-    assert_eq!(problems[0]["not_ready"], true, "{problems}");
+    let problems = agent.status().problems;
+    assert_eq!(problems[0].subject, "underlay", "{problems:?}");
+    assert!(problems[0].not_ready, "{problems:?}");
     node.run("ip link set eth0 up");
-    wait_for("the router to be ready", || status().0 == Some(0));
+    wait_for("the agent to be ready", || status().0 == Some(0));
     // A problem that does not affect readiness is shown too.
     node.run("ip link set veth-web down");
     wait_for("the pod to be down", || {
@@ -111,14 +115,12 @@ fn problems_include_a_remedy() {
         more: &more,
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&node, &[&pod], &[(2, &vtep_mac(2))], &setup);
+    let agent = bed.agent_with(&node, &[&pod], &[(2, &vtep_mac(2))], &setup);
     let await_remedy = |subject: &str, remedy: &str| {
         wait_for(&format!("a problem of {subject} with {remedy:?}"), || {
-            let status = router.query("status");
-            let mut problems = status["problems"].as_array().expect("problems").iter();
-            problems.any(|it| {
-                let mend = it["mend"].as_str().unwrap_or_default();
-                it["subject"] == subject && mend.contains(remedy)
+            agent.status().problems.iter().any(|it| {
+                let fix = it.fix.as_deref().unwrap_or_default();
+                it.subject == subject && fix.contains(remedy)
             })
         });
     };
@@ -126,21 +128,21 @@ fn problems_include_a_remedy() {
     await_remedy("kubernetes", "check that an API server is running");
     // The neighbour alternates between FAILED and INCOMPLETE, and only FAILED has this remedy.
     wait_for("`peers` to show the remedy", || {
-        let (done, text) = router.command("peers");
-        assert!(done && text.contains("has no [gossip]"), "{text}");
+        let (succeeded, text) = agent.command("peers");
+        assert!(succeeded && text.contains("has no [gossip]"), "{text}");
         text.contains("unreachable") && text.contains("ping 192.0.2.2")
     });
-    let peers = router.query("peers");
-    assert_eq!(peers["source"], "routes");
-    assert_eq!(peers["peers"][0]["state"], "this node");
-    assert_eq!(peers["peers"][1]["address"], "192.0.2.2");
+    let peers = agent.peers();
+    assert_eq!(peers.source, PeerSource::Routes);
+    assert_eq!(peers.peers[0].state, PeerState::ThisNode);
+    assert_eq!(peers.peers[1].address.as_deref(), Some("192.0.2.2"));
     let host = &node.namespace;
     host.run("ip link set veth-web down");
     await_remedy("pod", "ip link set veth-web up");
     host.run("ip link set eth0 down");
     await_remedy("underlay", "ip link set eth0 up");
     for command in ["ports", "routes"] {
-        let (_, text) = router.command(command);
+        let (_, text) = agent.command(command);
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(
             text.contains("to fix it: bring it up (ip link set "),
@@ -154,14 +156,14 @@ fn missing_agent_error_lists_available_agents() {
     let mut bed = Testbed::new();
     let directory = bed.directory.path().to_owned();
     let none = directory.join("none");
-    let refused = |words: &str, directory: &Path, wanted: &[&str]| {
+    let assert_no_agent = |words: &str, directory: &Path, expected: &[&str]| {
         let (code, text) = run_cli(cli(words, directory));
         assert_eq!(code, Some(3), "{words}: {text}");
-        for wanted in wanted {
-            assert!(text.contains(wanted), "{words}: {wanted}: {text}");
+        for expected in expected {
+            assert!(text.contains(expected), "{words}: {expected}: {text}");
         }
     };
-    refused(
+    assert_no_agent(
         "status",
         &none,
         &[
@@ -170,14 +172,14 @@ fn missing_agent_error_lists_available_agents() {
             "Start it: systemctl start viaduct",
         ],
     );
-    refused("routes --node a", &none, &["no such directory"]);
-    refused(
+    assert_no_agent("routes --node a", &none, &["no such directory"]);
+    assert_no_agent(
         "ports",
         &directory,
         &["no control socket found", "--directory"],
     );
-    let mut router = start_agent(&mut bed);
-    let name = router.name.clone();
+    let mut agent = start_agent(&mut bed);
+    let name = agent.name.clone();
     // Leave a stale socket, as a killed agent does.
     drop(UnixListener::bind(directory.join("dead.sock")).expect("a socket"));
     for words in [
@@ -189,9 +191,9 @@ fn missing_agent_error_lists_available_agents() {
         "port del x",
     ] {
         let words = format!("{words} --node typo");
-        refused(&words, &directory, &["typo.sock", &name, "dead"]);
+        assert_no_agent(&words, &directory, &["typo.sock", &name, "dead"]);
     }
-    refused("status --node dead", &directory, &["cleanup --node dead"]);
+    assert_no_agent("status --node dead", &directory, &["cleanup --node dead"]);
     let (code, text) = run_cli(cli("status", &directory));
     assert_eq!(code, Some(0), "the one that lives needs no --node: {text}");
     // The agent waits for a pod whose interface does not exist yet, and the command reports that.
@@ -214,9 +216,9 @@ fn missing_agent_error_lists_available_agents() {
     assert_eq!(run_cli(cli("port del nobody", &directory)).0, Some(1));
     assert_eq!(run_cli(cli("status --node a/b", &directory)).0, Some(1));
     assert_eq!(run_cli(cli("stats", &directory)).0, Some(2));
-    router.kill();
-    refused("status", &directory, &["has stopped and left"]);
-    refused(
+    agent.kill();
+    assert_no_agent("status", &directory, &["has stopped and left"]);
+    assert_no_agent(
         &format!("drops --node {name}"),
         &directory,
         &[&format!("cleanup --node {name}")],
@@ -226,26 +228,30 @@ fn missing_agent_error_lists_available_agents() {
 #[test]
 fn closed_stdout_is_not_an_error() {
     let mut bed = Testbed::new();
-    let router = start_agent(&mut bed);
+    let agent = start_agent(&mut bed);
     let directory = bed.directory.path().to_owned();
-    let without_reader = |mut command: Command, wanted: i32| {
+    let without_reader = |mut command: Command, expected: i32| {
         let output = command
             .stdout(closed_pipe())
             .output()
             .expect("viaduct runs");
-        let says = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(wanted), "{command:?}: {says}");
-        assert_eq!(says, "", "{command:?}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(
+            output.status.code(),
+            Some(expected),
+            "{command:?}: {stderr}"
+        );
+        assert_eq!(stderr, "", "{command:?}");
         // A closed stderr is not an error either.
         let status = command.stdout(closed_pipe()).stderr(closed_pipe()).status();
         assert_eq!(
             status.expect("viaduct runs").code(),
-            Some(wanted),
+            Some(expected),
             "{command:?}"
         );
     };
-    let asked = ["status", "ports", "routes", "drops", "routes 10.244.2.1"];
-    for words in asked {
+    let queries = ["status", "ports", "routes", "drops", "routes 10.244.2.1"];
+    for words in queries {
         without_reader(cli(words, &directory), 0);
         without_reader(cli(&format!("{words} --json"), &directory), 0);
     }
@@ -265,43 +271,43 @@ fn closed_stdout_is_not_an_error() {
     generate.args(words.split_whitespace());
     without_reader(generate, 0);
     // Failing commands keep their exit codes.
-    let failing = |mut command: Command, wanted: i32| {
+    let failing = |mut command: Command, expected: i32| {
         let status = command.stdout(closed_pipe()).stderr(closed_pipe()).status();
         assert_eq!(
             status.expect("viaduct runs").code(),
-            Some(wanted),
+            Some(expected),
             "{command:?}"
         );
     };
     failing(cli("status --node typo", &directory), 3);
     failing(plain("no-such-command"), 2);
     failing(plain("check --config /no/such/file"), 1);
-    drop(router);
+    drop(agent);
 }
 
 #[test]
 fn agent_survives_closed_log_pipe() {
     let mut bed = Testbed::new();
-    let mut router = start_agent(&mut bed);
+    let mut agent = start_agent(&mut bed);
     let directory = bed.directory.path().to_owned();
-    router.stop();
+    agent.stop();
     let node = common::Namespace {
         name: format!("{}-n1", bed.id),
     };
     let mut command = node.command(VIADUCT);
     command
         .args(["run", "--config"])
-        .arg(&router.file)
+        .arg(&agent.file)
         .env("RUST_LOG", "debug")
         .stdin(Stdio::null())
         .stdout(closed_pipe())
         .stderr(closed_pipe());
     let mut child = command.spawn().expect("viaduct runs");
-    wait_for("the router to be ready", || {
+    wait_for("the agent to be ready", || {
         run_cli(cli("status", &directory)).0 == Some(0)
     });
     common::run_ok(Command::new("kill").args(["-TERM", &child.id().to_string()]));
-    wait_for("the router to stop", || {
+    wait_for("the agent to stop", || {
         child.try_wait().expect("a child").is_some()
     });
     assert!(child.wait().expect("a child").success());
@@ -309,16 +315,14 @@ fn agent_survives_closed_log_pipe() {
 
 /// Starts an agent that gossips with node 1 and also claims `prefix`.
 fn agent_claiming(bed: &Testbed, node: &common::Node, prefix: &str) -> TestAgent {
-    let mut router = bed.gossiping_agent(node, &[], 1);
-    router.stop();
-    let text = fs::read_to_string(&router.file).expect("its configuration");
-    let text = text.replace(
+    let mut agent = bed.gossiping_agent(node, &[], 1);
+    agent.stop();
+    agent.edit_config(
         "pod_prefixes = [",
         &format!("pod_prefixes = [\"{prefix}\", "),
     );
-    fs::write(&router.file, text).expect("written");
-    router.start();
-    router
+    agent.start();
+    agent
 }
 
 /// If other nodes route one of this node's prefixes to a different node that also claims the
@@ -338,25 +342,22 @@ fn losing_prefix_conflict_makes_node_not_ready() {
     let newer = agent_claiming(&bed, &nodes[1], "10.244.77.0/25");
     let directory = bed.directory.path();
     let status = || run_cli(cli(&format!("status --node {}", newer.name), directory));
-    wait_for("the later claim to be no use", || {
+    wait_for("the later claim to be rejected", || {
         let (code, text) = status();
         let unwrapped = text.split_whitespace().collect::<Vec<_>>().join(" ");
         code == Some(1) && text.starts_with("NOT READY: ") && unwrapped.contains(older_claim)
     });
-    let problems = newer.query("status")["problems"].clone();
-    assert_eq!(problems[0]["subject"], "prefix", "{problems}");
-    assert_eq!(newer.query("status")["ready"], false);
+    let problems = newer.status().problems;
+    assert_eq!(problems[0].subject, "prefix", "{problems:?}");
+    assert!(!newer.status().ready);
     // Kill the other node. Its claim stands until it is forgotten or has been unreachable for long
     // enough.
     older.kill();
     let forget = format!("viaduct forget {}", older.name);
-    wait_for(
-        "the command that mends it, or time to have mended it",
-        || {
-            let (code, text) = status();
-            code == Some(0) || text.contains(&format!("To fix it: {forget}"))
-        },
-    );
+    wait_for("the suggested fix, or the claim to expire", || {
+        let (code, text) = status();
+        code == Some(0) || text.contains(&format!("To fix it: {forget}"))
+    });
     let words = forget.replacen("viaduct ", "", 1);
     let (_, text) = run_cli(cli(&format!("{words} --node {}", newer.name), directory));
     wait_for("the node to be ready", || status().0 == Some(0));
@@ -367,13 +368,12 @@ fn losing_prefix_conflict_makes_node_not_ready() {
 /// reach a worker's AF_XDP socket, and packets that eBPF programs drop.
 #[test]
 fn drops_lists_socket_and_ebpf_drops() {
-    overflow_stalled_worker(TestAttachMode::Xdp, "kernel");
-    overflow_stalled_worker(TestAttachMode::FastPath, "hook");
+    overflow_stalled_worker(TestAttachMode::Xdp, DropVerdict::Kernel);
+    overflow_stalled_worker(TestAttachMode::FastPath, DropVerdict::Hook);
 }
 
-/// Overflows the queue of a stalled worker. `verdict` is the value that the JSON field `fate` must
-/// have for the overflowing packets.
-fn overflow_stalled_worker(hooks: TestAttachMode, verdict: &str) {
+/// Overflows the queue of a stalled worker. The overflowing packets must get `verdict`.
+fn overflow_stalled_worker(hooks: TestAttachMode, verdict: DropVerdict) {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
     let pod = bed.pod(&node, "web", 2);
@@ -382,16 +382,19 @@ fn overflow_stalled_worker(hooks: TestAttachMode, verdict: &str) {
         hooks: Some(hooks),
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&node, &[&pod], &[(2, &vtep_mac(2))], &setup);
-    let rows = |fate: &str| {
-        let drops = router.query("drops");
-        let rows = drops["drops"].as_array().expect("rows").iter();
-        let rows = rows.filter(|row| row["fate"] == fate && row["packets"].as_u64() > Some(0));
-        rows.cloned().collect::<Vec<_>>()
+    let agent = bed.agent_with(&node, &[&pod], &[(2, &vtep_mac(2))], &setup);
+    let rows = |verdict: DropVerdict| {
+        let mut rows = agent.drops().drops;
+        rows.retain(|row| row.verdict == verdict && row.packets > 0);
+        rows
     };
-    let spoofed = || rows("xdp").iter().any(|row| row["reason"] == "spoofed");
+    let spoofed = || {
+        rows(DropVerdict::Xdp)
+            .iter()
+            .any(|row| row.reason == "spoofed")
+    };
     assert!(rows(verdict).is_empty() && !spoofed());
-    let stuck = router.stall_thread("worker-0");
+    let stuck = agent.stall_thread("worker-0");
     let gateway = node.namespace.run("ip -brief link show veth-web");
     let gateway = gateway.split_whitespace().nth(2).expect("its MAC");
     let mut generate = pod.namespace.command(VIADUCT);
@@ -407,8 +410,8 @@ fn overflow_stalled_worker(hooks: TestAttachMode, verdict: &str) {
     drop(stuck);
     wait_for("drops in front of the worker", || !rows(verdict).is_empty());
     let row = &rows(verdict)[0];
-    assert_eq!(row["port"], "veth-web", "{row}");
-    wait_for("what the pod's hook dropped", spoofed);
+    assert_eq!(row.port, "veth-web", "{row:?}");
+    wait_for("the drop by the pod's eBPF program", spoofed);
     let (code, text) = run_cli(cli("drops", bed.directory.path()));
     assert_eq!(code, Some(0));
     assert!(
@@ -421,26 +424,24 @@ fn overflow_stalled_worker(hooks: TestAttachMode, verdict: &str) {
 #[test]
 fn unpersisted_command_is_a_problem_until_written() {
     let mut bed = Testbed::new();
-    let router = start_agent(&mut bed);
+    let agent = start_agent(&mut bed);
     let directory = bed.directory.path();
     // A directory at its path keeps the temporary file from being created.
-    let blocker = directory.join(format!("{}.commands.new", router.name));
-    fs::create_dir(&blocker).expect("a folder");
-    let (done, said) = router.command(&format!(
+    let blocker = directory.join(format!("{}.commands.new", agent.name));
+    fs::create_dir(&blocker).expect("a directory");
+    agent.assert_command(&format!(
         "route add 10.244.9.0/24 --vtep 192.0.2.9 --vtep-mac {}",
         vtep_mac(9)
     ));
-    assert!(done, "{said}");
-    let status = router.query("status");
-    let text = status["problems"].to_string();
+    let status = agent.status();
+    let text = format!("{:?}", status.problems);
     assert!(text.contains("lost at the next restart"), "{text}");
-    assert_eq!(status["ready"], true, "it works all the same");
+    assert!(status.ready, "the node stays ready");
     fs::remove_dir(&blocker).expect("empty");
-    wait_for("it to be written down", || {
-        let text = router.query("status")["problems"].to_string();
-        !text.contains("lost at the next restart")
+    wait_for("the route to be persisted", || {
+        !agent.problems_text().contains("lost at the next restart")
     });
-    let file = directory.join(format!("{}.commands", router.name));
+    let file = directory.join(format!("{}.commands", agent.name));
     let text = fs::read_to_string(file).expect("it is there");
     assert!(text.contains("10.244.9.0/24"), "{text}");
 }

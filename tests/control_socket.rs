@@ -18,8 +18,8 @@ impl SocketRig {
         let mut bed = Testbed::new();
         let node = bed.node(1, 1);
         let pod = bed.pod(&node, "web", 2);
-        let router = bed.agent(&node, &[&pod], &[(2, &vtep_mac(2))], "count = 1");
-        Self { agent: router, bed }
+        let agent = bed.agent(&node, &[&pod], &[(2, &vtep_mac(2))], "count = 1");
+        Self { agent, bed }
     }
 
     /// Connects a client that sends `bytes` and then stays idle.
@@ -29,11 +29,6 @@ impl SocketRig {
         let mut client = UnixStream::connect(socket).expect("it listens");
         client.write_all(bytes.as_bytes()).expect("it is open");
         client
-    }
-
-    fn command(&self, words: &str) {
-        let (did, said) = self.agent.command(words);
-        assert!(did, "{words}: {said}");
     }
 }
 
@@ -46,23 +41,22 @@ fn idle_clients_delay_neither_queries_nor_changes() {
         clients.push(site.client(["", "half a requ", "status\n"][n % 3]));
     }
     for round in 0..5 {
-        for what in ["status", "ports", "routes", "drops"] {
-            site.agent.query(what);
+        for request in ["status", "ports", "routes", "drops"] {
+            site.agent.query(request);
         }
-        site.command(&format!(
+        site.agent.assert_command(&format!(
             "route add 10.244.{}.0/24 --vtep 192.0.2.9 --vtep-mac 02:00:00:00:00:09",
             50 + round
         ));
-        site.command(&format!("route del 10.244.{}.0/24", 50 + round));
+        site.agent
+            .assert_command(&format!("route del 10.244.{}.0/24", 50 + round));
     }
     // A configuration reload is a change too.
     site.agent
         .reload(|text| text.replace("10.244.2.0/24", "10.244.3.0/24"));
     wait_for("the file's route", || {
-        site.agent
-            .query("routes")
-            .to_string()
-            .contains("10.244.3.0/24")
+        let routes = site.agent.routes().routes;
+        routes.iter().any(|route| route.prefix == "10.244.3.0/24")
     });
     drop(clients);
     site.agent.query("status");
@@ -76,15 +70,15 @@ fn concurrent_clients_all_get_replies() {
             let site = &site;
             scope.spawn(move || {
                 let prefix = format!("10.244.{}.0/24", 50 + n);
-                site.command(&format!(
+                site.agent.assert_command(&format!(
                     "route add {prefix} --vtep 192.0.2.9 --vtep-mac 02:00:00:00:00:09"
                 ));
                 site.agent.query("routes");
-                site.command(&format!("route del {prefix}"));
+                site.agent.assert_command(&format!("route del {prefix}"));
             });
         }
     });
-    assert_eq!(site.agent.query("status")["routes"], 2);
+    assert_eq!(site.agent.status().routes, 2);
 }
 
 /// Lowers `RLIMIT_NOFILE` until the agent cannot open another file.
@@ -114,8 +108,10 @@ fn commands_work_without_free_file_descriptors() {
     for _ in 0..5 {
         site.agent.query("status");
         site.agent.query("ports");
-        site.command("route add 10.244.9.0/24 --vtep 192.0.2.9 --vtep-mac 02:00:00:00:00:09");
-        site.command("route del 10.244.9.0/24");
+        site.agent.assert_command(
+            "route add 10.244.9.0/24 --vtep 192.0.2.9 --vtep-mac 02:00:00:00:00:09",
+        );
+        site.agent.assert_command("route del 10.244.9.0/24");
     }
     // A slow client keeps its descriptor while no other waits.
     let mut slow = site.client("");
@@ -126,11 +122,11 @@ fn commands_work_without_free_file_descriptors() {
     assert!(reply.contains("\"ready\""), "{reply}");
     drop(slow);
     // Idle clients are evicted to make room.
-    let silent: Vec<_> = (0..10).map(|_| site.client("")).collect();
+    let idle: Vec<_> = (0..10).map(|_| site.client("")).collect();
     for _ in 0..3 {
         site.agent.query("status");
     }
-    drop(silent);
+    drop(idle);
     limit(&before);
     site.agent.query("status");
 }

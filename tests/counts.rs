@@ -41,20 +41,22 @@ fn threshold_is_five_percent() {
 #[test]
 fn regression_fails_and_shows_both_counts() {
     let before = counts(&[("drop 64 b", 100.0), ("local 64 b", 100.0)]);
-    let judged = counts(&[("drop 64 b", 110.0), ("local 64 b", 90.0)]).compare_with(&before, true);
-    assert!(judged.failed);
-    for wanted in [
+    let comparison =
+        counts(&[("drop 64 b", 110.0), ("local 64 b", 90.0)]).compare_with(&before, true);
+    assert!(comparison.failed);
+    for expected in [
         "drop 64 b: 110.0 instructions a packet, in the baseline 100.0: +10.0 %",
         "./dev bench counts --accept",
         "Cases that take over 5 % less than the baseline says: 1.",
     ] {
-        assert!(judged.text.contains(wanted), "{}", judged.text);
+        assert!(comparison.text.contains(expected), "{}", comparison.text);
     }
-    let judged = counts(&[("drop 64 b", 50.0), ("local 64 b", 104.0)]).compare_with(&before, true);
+    let comparison =
+        counts(&[("drop 64 b", 50.0), ("local 64 b", 104.0)]).compare_with(&before, true);
     assert!(
-        !judged.failed && judged.text.contains("Renew it"),
+        !comparison.failed && comparison.text.contains("Renew it"),
         "{}",
-        judged.text
+        comparison.text
     );
 }
 
@@ -63,10 +65,10 @@ fn added_or_missing_cases_fail_unless_filtered() {
     let before = counts(&[("drop 64 b", 100.0), ("local 64 b", 100.0)]);
     let some = counts(&[("drop 64 b", 100.0)]);
     assert!(!some.compare_with(&before, false).failed);
-    let judged = some.compare_with(&before, true);
-    assert!(judged.failed && judged.text.contains("local 64 b: only in the baseline"));
-    let judged = before.compare_with(&some, true);
-    assert!(judged.failed && judged.text.contains("not in the baseline"));
+    let comparison = some.compare_with(&before, true);
+    assert!(comparison.failed && comparison.text.contains("local 64 b: only in the baseline"));
+    let comparison = before.compare_with(&some, true);
+    assert!(comparison.failed && comparison.text.contains("not in the baseline"));
 }
 
 #[test]
@@ -74,16 +76,16 @@ fn different_compiler_is_reported_without_failing() {
     let before = counts(&[("drop 64 b", 100.0)]);
     let mut now = counts(&[("drop 64 b", 200.0)]);
     now.build.rustc = "1.99.0".to_owned();
-    let judged = now.compare_with(&before, true);
-    assert!(!judged.failed);
+    let comparison = now.compare_with(&before, true);
+    assert!(!comparison.failed);
     assert!(
-        judged
+        comparison
             .text
             .contains("rustc: 1.99.0, in the baseline 1.95.0"),
         "{}",
-        judged.text
+        comparison.text
     );
-    assert!(judged.text.contains("+100.0 %"), "{}", judged.text);
+    assert!(comparison.text.contains("+100.0 %"), "{}", comparison.text);
 }
 
 #[test]

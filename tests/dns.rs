@@ -31,9 +31,14 @@ fn start_agent(bed: &mut Testbed, node: &Node, pods: &[&Pod], slow_path: &str) -
         more: &more,
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(node, pods, &[], &setup);
+    let agent = bed.agent_with(node, pods, &[], &setup);
     node.add_default_routes();
-    router
+    agent
+}
+
+/// Returns the number of DNS queries that had this outcome.
+fn query_count(agent: &TestAgent, outcome: &str) -> u64 {
+    agent.status().dns.expect("a DNS server").queries[outcome]
 }
 
 impl DnsRig {
@@ -63,12 +68,12 @@ impl DnsRig {
         );
         prepare(&node);
         let server = address_echo_server(&dns_pod.namespace);
-        let router = start_agent(&mut bed, &node, &[&app, &dns_pod], slow_path);
+        let agent = start_agent(&mut bed, &node, &[&app, &dns_pod], slow_path);
         Self {
             bed,
             node,
             app,
-            agent: router,
+            agent,
             dns_pod,
             _server: server,
         }
@@ -130,9 +135,9 @@ fn pods_and_hosts_resolve_names_at_kube_dns_address() {
         }
     }
     assert!(!cluster.reaches_dns_pod());
-    let dns = &cluster.agent.query("status")["dns"];
-    assert!(dns["questions"]["cluster"].as_u64() > Some(0), "{dns}");
-    assert_eq!(dns["upstreams"][0], "192.0.2.250:53");
+    assert!(query_count(&cluster.agent, "cluster") > 0);
+    let dns = cluster.agent.status().dns.expect("a DNS server");
+    assert_eq!(dns.upstreams[0], "192.0.2.250:53");
     let (_, text) = cluster.agent.command("status");
     assert!(text.contains("listening on 169.254.20.10:53"), "{text}");
 }
@@ -157,12 +162,12 @@ fn external_clients_are_refused() {
     outside.run("ip route add default via 192.0.2.1");
     outside.run("ip -6 route add default via fd00:99::1");
     let name = "web.shop.svc.cluster.local";
-    let refused = || cluster.agent.query("status")["dns"]["questions"]["stranger"].as_u64();
-    wait_for("an answer at any address of the host", || {
+    let refused = || query_count(&cluster.agent, "stranger");
+    wait_for("a response at any address of the host", || {
         let host = &cluster.node.namespace;
         response_code(host, "-b 198.51.100.7", KUBE_DNS[0], name) == "NOERROR"
     });
-    assert_eq!(refused(), Some(0));
+    assert_eq!(refused(), 0);
     for server in [NODE_LOCAL_DNS, KUBE_DNS[0], KUBE_DNS[1], "10.244.1.0"] {
         for (transport, name) in [("+notcp", "example.com"), ("+tcp", name)] {
             wait_for(&format!("REFUSED at {server} {transport}"), || {
@@ -170,7 +175,7 @@ fn external_clients_are_refused() {
             });
         }
     }
-    assert!(refused() >= Some(8));
+    assert!(refused() >= 8);
 
     // Forwarded to another node, the query would have this node's overlay address as its source.
     let object = cluster.bed.dual_stack_node(2, VtepAnnotation::Viaduct);
@@ -184,7 +189,7 @@ fn external_clients_are_refused() {
     // A node's address is the source of its pods' masqueraded queries.
     let object = cluster.bed.dual_stack_node(9, VtepAnnotation::Viaduct);
     cluster.bed.manifest("other.yaml", &object);
-    wait_for("an answer to the new node", || {
+    wait_for("a response to the new node", || {
         response_code(&outside, "", NODE_LOCAL_DNS, name) == "NOERROR"
     });
 }
@@ -196,18 +201,18 @@ fn dns_addresses_are_restored_until_cleanup() {
         cluster.interface().contains(NODE_LOCAL_DNS)
     });
     cluster.node.namespace.run("ip link delete viaduct-dns");
-    wait_for("they come back", || {
+    wait_for("the addresses to be restored", || {
         cluster.interface().contains(NODE_LOCAL_DNS)
     });
     let app = &cluster.app.namespace;
-    wait_for("so do answers", || {
+    wait_for("responses to resume", || {
         cluster.resolve(app, NODE_LOCAL_DNS, "", "web").is_some()
     });
     // While the agent is down, the `kube-dns` pods take over.
     cluster.agent.stop();
     assert!(cluster.reaches_dns_pod());
     cluster.agent.start();
-    wait_for("this node answers again", || !cluster.reaches_dns_pod());
+    wait_for("this node to respond again", || !cluster.reaches_dns_pod());
     cluster.agent.kill();
     assert!(
         cluster.interface().contains(NODE_LOCAL_DNS),
@@ -235,17 +240,17 @@ fn address_on_another_interface_is_not_taken() {
             "ip address add {NODE_LOCAL_DNS}/32 dev nodelocaldns"
         ));
     });
-    let problems = || cluster.agent.query("status")["problems"].to_string();
-    wait_for("it is said", || {
+    let problems = || cluster.agent.problems_text();
+    wait_for("the conflict to be reported", || {
         problems().contains("is already on interface nodelocaldns")
     });
     assert_eq!(cluster.interface(), "");
-    wait_for("the cluster's pods answer", || cluster.reaches_dns_pod());
+    wait_for("the kube-dns pod to respond", || cluster.reaches_dns_pod());
     cluster.node.namespace.run("ip link delete nodelocaldns");
     wait_for("the problem to end", || {
         !problems().contains("nodelocaldns")
     });
-    wait_for("this node answers", || !cluster.reaches_dns_pod());
+    wait_for("this node to respond", || !cluster.reaches_dns_pod());
 }
 
 #[test]
@@ -258,10 +263,6 @@ fn dns_fails_over_to_another_node() {
     let container = cluster.bed.namespace("container");
     Runtime::new(&cluster.agent).add(&Container::new(&container));
 
-    let query_count = |router: &TestAgent| {
-        let questions = &router.query("status")["dns"]["questions"];
-        questions["cluster"].as_u64().expect("a count")
-    };
     let web = Some("10.96.0.80".to_owned());
     // Query over UDP, which the `kube-dns` pod does not serve.
     let resolves = |cluster: &DnsRig| {
@@ -272,25 +273,29 @@ fn dns_fails_over_to_another_node() {
         }
     };
     resolves(&cluster);
-    assert_eq!(query_count(&second), 0, "each node asks itself");
+    assert_eq!(
+        query_count(&second, "cluster"),
+        0,
+        "each node queries itself"
+    );
     cluster.agent.kill();
     resolves(&cluster);
-    assert!(query_count(&second) > 0);
+    assert!(query_count(&second, "cluster") > 0);
     wait_for("by TCP its own pod", || {
         let server = probe_addresses(&container, KUBE_DNS[0], 53);
         server.is_some_and(|(server, _)| server == cluster.dns_pod.v4())
     });
 
     cluster.agent.start();
-    wait_for("this node answers again", || {
-        let before = query_count(&cluster.agent);
+    wait_for("this node to respond again", || {
+        let before = query_count(&cluster.agent, "cluster");
         resolves(&cluster);
-        query_count(&cluster.agent) > before
+        query_count(&cluster.agent, "cluster") > before
     });
     cluster.agent.stop();
-    let before = query_count(&second);
+    let before = query_count(&second, "cluster");
     resolves(&cluster);
-    assert!(query_count(&second) > before);
+    assert!(query_count(&second, "cluster") > before);
 }
 
 #[test]

@@ -75,12 +75,8 @@ fn await_both_families(near: &Pod, far: &Pod) {
 }
 
 fn counts(agent: &TestAgent) -> [u64; 3] {
-    let of = |port, what| agent.port_counter(port, what);
-    [
-        of("veth-web", "rx_packets"),
-        of("veth-web", "tx_packets"),
-        of("underlay", "drops"),
-    ]
+    let pod = agent.traffic("veth-web");
+    [pod.rx_packets, pod.tx_packets, agent.port("underlay").drops]
 }
 
 #[test]
@@ -105,12 +101,15 @@ fn adopts_both_flannel_devices_and_reaches_flannel_peer() {
         ..AgentSetup::default()
     };
     let mut agent = bed.agent_with(&a, &[&web], &[], &setup);
-    let status = agent.query("status");
-    assert_eq!(status["networks"][0]["vtep_mac6"], vtep_mac6(1).as_str());
-    let path = &status["slow_path"];
-    assert_eq!(path["device"], "flannel.1 and flannel-v6.1");
-    assert_eq!(path["adopted"], true);
-    assert_eq!(path["problems"], serde_json::json!([]), "flannel's do");
+    let status = agent.status();
+    assert_eq!(status.networks[0].vtep_mac6, vtep_mac6(1));
+    let fallback = status.kernel_fallback.expect("a kernel fallback");
+    assert_eq!(
+        fallback.device.as_deref(),
+        Some("flannel.1 and flannel-v6.1")
+    );
+    assert!(fallback.adopted);
+    assert!(fallback.problems.is_empty(), "{fallback:?}");
     let device = |name: &str| a.namespace.device_packets(name);
     await_both_families(&web, &far);
     let before = (counts(&agent), device("flannel.1"), device("flannel-v6.1"));
@@ -121,7 +120,7 @@ fn adopts_both_flannel_devices_and_reaches_flannel_peer() {
     assert_eq!(after[2], before.0[2], "nothing was dropped");
     agent.kill();
     // The kernel fallback takes over once the heartbeat expires.
-    common::wait_for("the kernel's devices to carry", || {
+    common::wait_for("the kernel's devices to forward", || {
         let replies = [far.v4(), far.v6()].map(|it| web.namespace.ping(&it, 1, 1));
         replies == [1, 1]
             && device("flannel.1")[0] > before.1[0]
@@ -169,18 +168,18 @@ fn nodes_use_one_vtep_mac_per_family() {
     assert_eq!(a.namespace.mac("viaduct.1"), vtep_mac(1));
     assert_eq!(a.namespace.mac("viaduct6.1"), vtep_mac6(1));
     await_both_families(&web, &far);
-    let before = (counts(&ra), rb.port_counter("underlay", "drops"));
+    let before = (counts(&ra), rb.port("underlay").drops);
     assert_connectivity(&web, &far);
     let after = counts(&ra);
     assert!(after[0] > before.0[0] + 24, "{before:?}, {after:?}");
     assert_eq!(
-        (after[2], rb.port_counter("underlay", "drops")),
+        (after[2], rb.port("underlay").drops),
         (before.0[2], before.1)
     );
     ra.kill();
     let sent = || a.namespace.device_packets("viaduct6.1")[0];
     let before = sent();
-    common::wait_for("the kernel's device to carry", || {
+    common::wait_for("the kernel's device to forward", || {
         web.namespace.ping(&far.v6(), 1, 1) == 1 && sent() > before
     });
     assert_connectivity(&web, &far);
@@ -195,9 +194,10 @@ fn unusable_device_does_not_affect_other_family() {
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
     flannel(&a.namespace, 1, 9);
-    let router = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &AgentSetup::default());
+    let agent = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &AgentSetup::default());
+    let fallback = || agent.status().kernel_fallback.expect("a kernel fallback");
     // No IPv6 device is needed until a route uses one.
-    assert_eq!(router.query("status")["slow_path"]["device"], "flannel.1");
+    assert_eq!(fallback().device.as_deref(), Some("flannel.1"));
     let mac = vtep_mac6(9);
     for words in [
         format!("route add fd00:10:244:7::/64 --vtep fd00:99::7 --vtep-mac {mac}"),
@@ -206,17 +206,17 @@ fn unusable_device_does_not_affect_other_family() {
             vtep_mac(8)
         ),
     ] {
-        let (done, said) = router.command(&words);
-        assert!(done, "{said}");
+        agent.assert_command(&words);
     }
     let of_kernel = || a.namespace.run("ip route show proto 118");
-    common::wait_for("the way over IPv4", || {
+    common::wait_for("the route over IPv4", || {
         of_kernel().contains("10.244.8.0/24")
     });
-    let problems = router.query("status")["slow_path"]["problems"].to_string();
+    let problems = fallback().problems.join("\n");
     assert!(problems.contains("flannel-v6.1"), "{problems}");
     assert!(problems.contains("vtep_mac6"), "{problems}");
-    let (done, said) = router.command("route del 10.244.8.0/24");
-    assert!(done, "{said}");
-    common::wait_for("it to go", || !of_kernel().contains("10.244.8.0/24"));
+    agent.assert_command("route del 10.244.8.0/24");
+    common::wait_for("the route to be removed", || {
+        !of_kernel().contains("10.244.8.0/24")
+    });
 }

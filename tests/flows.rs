@@ -2,20 +2,15 @@
 //! verdicts of flows on every datapath.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
-use serde::Deserialize;
-use serde_json::Value;
 use viaduct_api::flows::{Datapath, FlowRecord, FlowVerdict};
-use viaduct_api::nodes::Nodes;
 use viaduct_api::policy::{RecordedConnection, TrafficCheck};
 
 use crate::common::{
-    Pod, ShopTopology, TestAgent, TestAttachMode, address_echo_server, probe_addresses, run_ok,
-    wait_for,
+    Pod, ShopTopology, TestAgent, TestAttachMode, address_echo_server, decode, probe_addresses,
+    run_ok, wait_for,
 };
 
 /// The combined length in bytes of the IPv4 and UDP headers. The next two constants are the length
@@ -24,28 +19,9 @@ const UDP4_HEADERS_LEN: u64 = 28;
 const UDP6_HEADERS_LEN: u64 = 48;
 const TCP_HEADERS_LEN: u64 = 40;
 
-fn decode(flow: &Value) -> FlowRecord {
-    FlowRecord::deserialize(flow).expect("a flow")
-}
-
-/// Returns the decoded result of [`TestAgent::flows`].
-fn list_flows(router: &TestAgent, filters: &str) -> Vec<FlowRecord> {
-    router.flows(filters).iter().map(decode).collect()
-}
-
-/// Returns the decoded result of [`TestAgent::one_flow`].
-pub(crate) fn one_flow(
-    router: &TestAgent,
-    protocol: &str,
-    filters: &str,
-    accept: impl Fn(&FlowRecord) -> bool,
-) -> FlowRecord {
-    decode(&router.one_flow(protocol, filters, |flow| accept(&decode(flow))))
-}
-
 /// Sends UDP datagrams to an echo server, and waits until the agent has counted all of them. Then
 /// checks their flow entry and returns it.
-fn exchange_datagrams(router: &TestAgent, from: &Pod, to: &Pod, v6: bool) -> FlowRecord {
+fn exchange_datagrams(agent: &TestAgent, from: &Pod, to: &Pod, v6: bool) -> FlowRecord {
     const COUNT: usize = 40;
     let (address, headers) = if v6 {
         (to.v6(), UDP6_HEADERS_LEN)
@@ -55,7 +31,7 @@ fn exchange_datagrams(router: &TestAgent, from: &Pod, to: &Pod, v6: bool) -> Flo
     let sent = from.udp(to, &address, &[100; COUNT]);
     let packets = COUNT as u64 + sent.lost;
     let filters = format!("--pod shop/{} --peer {address}", from.interface);
-    let flow = one_flow(router, "udp", &filters, |flow| {
+    let flow = agent.one_flow("udp", &filters, |flow| {
         flow.packets >= packets && flow.reply_packets >= sent.answered
     });
     assert_eq!(flow.packets, packets, "{flow:?}");
@@ -71,30 +47,19 @@ fn exchange_datagrams(router: &TestAgent, from: &Pod, to: &Pod, v6: bool) -> Flo
     flow
 }
 
-/// Returns the agent's reply to the `nodes` request, which has no CLI command of its own.
-fn nodes(router: &TestAgent) -> Nodes {
-    let socket = router.directory.join(format!("{}.sock", router.name));
-    let mut socket = UnixStream::connect(socket).expect("it listens");
-    socket.write_all(b"nodes\n").expect("asked");
-    let mut reply = String::new();
-    let read = BufReader::new(socket).read_line(&mut reply);
-    read.expect("an answer");
-    serde_json::from_str(&reply).expect("JSON")
-}
-
 /// Waits until the agent's packet totals for the node `other` equal the sum of the counters of all
 /// flows to and from that node.
-fn await_node_totals(router: &TestAgent, other: &str) {
+fn await_node_totals(agent: &TestAgent, other: &str) {
     wait_for("the other node's traffic", || {
         let (mut rx, mut tx) = (0, 0);
-        for flow in list_flows(router, &format!("--peer {other}")) {
+        for flow in agent.flows(&format!("--peer {other}")) {
             let requests = flow.packets;
             let replies = flow.reply_packets;
             let is_inbound = flow.from.node.as_deref() == Some(other);
             rx += if is_inbound { requests } else { replies };
             tx += if is_inbound { replies } else { requests };
         }
-        let reply = nodes(router);
+        let reply = agent.nodes();
         let mut nodes = reply.nodes.iter();
         let node = nodes.find(|it| it.node.as_deref() == Some(other));
         let total = node.expect("the node").traffic.expect("counters").total;
@@ -119,7 +84,7 @@ fn each_packet_is_counted_once_on_every_datapath() {
             assert_eq!(flow.to.node.as_ref(), Some(&b.name));
             let peer = if v6 { web.v6() } else { web.v4() };
             let packets = flow.packets;
-            let same = one_flow(b, "udp", &format!("--pod veth-far --peer {peer}"), |flow| {
+            let same = b.one_flow("udp", &format!("--pod veth-far --peer {peer}"), |flow| {
                 flow.packets == packets
             });
             let [here, there] =
@@ -141,7 +106,7 @@ fn gso_packets_are_counted_by_segment() {
     let mut found = Vec::new();
     wait_for("the whole connection", || {
         // Earlier attempts may have failed before the server was listening.
-        found = list_flows(&shop.agents[0], "--pod veth-web --peer veth-far");
+        found = shop.agents[0].flows("--pod veth-web --peer veth-far");
         found.retain(|flow| flow.closed && flow.bytes > all);
         !found.is_empty()
     });
@@ -166,32 +131,32 @@ fn policy(name: &str, app: &str, from: &str) -> String {
 fn denying_policies_are_named_and_changes_checked_against_traffic() {
     let shop = ShopTopology::new(TestAttachMode::FastPath, "");
     let [web, db, far] = &shop.pods;
-    let [router, _] = &shop.agents;
+    let [agent, _] = &shop.agents;
     let _servers = [
         address_echo_server(&db.namespace),
         address_echo_server(&far.namespace),
     ];
     shop.bed
         .manifest("policy.yaml", &policy("one", "db", "far"));
-    wait_for("the policy to hold", || {
-        let (_, output) = router.command("ports");
+    wait_for("the policy to be enforced", || {
+        let (_, output) = agent.command("ports");
         output.contains("a network policy selects")
     });
-    wait_for("the other pod to be let in", || {
+    wait_for("the other pod to be allowed", || {
         probe_addresses(&far.namespace, &db.v4(), 8080).is_some()
     });
     assert!(probe_addresses(&web.namespace, &db.v4(), 8080).is_none());
     assert!(probe_addresses(&web.namespace, &far.v4(), 8080).is_some());
     let filters = "--verdict refused --namespace shop";
-    let denied = one_flow(router, "tcp", filters, |_| true);
+    let denied = agent.one_flow("tcp", filters, |_| true);
     assert_eq!(denied.from.pod.as_deref(), Some("shop/veth-web"));
     assert_eq!(denied.to.pod.as_deref(), Some("shop/veth-db"));
     assert_eq!(denied.policies, ["shop/one"]);
     assert_eq!(denied.datapath, Datapath::Kernel);
-    one_flow(router, "tcp", "--pod veth-web --peer veth-far", |_| true);
+    agent.one_flow("tcp", "--pod veth-web --peer veth-far", |_| true);
     let filters = "--pod shop/veth-db --peer veth-far --verdict carried";
     wait_for("a flow that the kernel forwards", || {
-        let flows = list_flows(router, filters);
+        let flows = agent.flows(filters);
         flows.iter().any(|it| {
             it.datapath == Datapath::Kernel && it.from.pod.as_deref() == Some("shop/veth-far")
         })
@@ -201,9 +166,9 @@ fn denying_policies_are_named_and_changes_checked_against_traffic() {
     let new = [policy("one", "db", "web"), policy("two", "far", "nobody")].join("---\n");
     fs::write(&file, new).expect("a file");
     let check = format!("policy check {} --against-traffic --json", file.display());
-    let (ok, output) = router.command(&check);
+    let (ok, output) = agent.command(&check);
     assert!(ok, "{output}");
-    let reply: TrafficCheck = serde_json::from_str(&output).expect("JSON");
+    let reply: TrafficCheck = decode(&output);
     let connections = |all: &[RecordedConnection]| {
         let tcp = all
             .iter()
@@ -232,8 +197,8 @@ fn denying_policies_are_named_and_changes_checked_against_traffic() {
 #[test]
 fn unknown_filter_names_are_reported() {
     let shop = ShopTopology::new(TestAttachMode::FastPath, "");
-    let [router, _] = &shop.agents;
-    for (filter, wanted) in [
+    let [agent, _] = &shop.agents;
+    for (filter, expected) in [
         ("--pod shop/wbe", "unknown pod shop/wbe"),
         ("--namespace shpo", "unknown namespace shpo"),
         ("--service shop/api", "unknown service shop/api"),
@@ -243,14 +208,14 @@ fn unknown_filter_names_are_reported() {
             "unknown pod wbe, pod or node nowhere",
         ),
     ] {
-        let (ok, output) = router.command(&format!("flows {filter}"));
-        assert!(ok && output.contains(wanted), "{filter}: {output}");
+        let (ok, output) = agent.command(&format!("flows {filter}"));
+        assert!(ok && output.contains(expected), "{filter}: {output}");
         // `trace` prints the same warning and keeps watching.
         let script = "exec timeout -s INT 20 \"$@\" 2>&1";
-        let mut trace = router.spawn_command(script, &format!("trace {filter}"));
+        let mut trace = agent.spawn_command(script, &format!("trace {filter}"));
         assert_eq!(trace.line(), "watching");
         let line = trace.line();
-        assert!(line.starts_with(wanted), "{filter}: {line}");
+        assert!(line.starts_with(expected), "{filter}: {line}");
     }
     let other = &shop.agents[1].name;
     for known in [
@@ -260,11 +225,11 @@ fn unknown_filter_names_are_reported() {
         &format!("--peer {other}"),
     ] {
         // No flow has this verdict.
-        let (ok, output) = router.command(&format!("flows {known} --verdict refused"));
+        let (ok, output) = agent.command(&format!("flows {known} --verdict refused"));
         assert!(ok && output.ends_with("5 minutes\n"), "{known}: {output}");
     }
     for command in ["flows", "trace"] {
-        let (ok, output) = router.command(&format!("{command} --reason spofed-source"));
+        let (ok, output) = agent.command(&format!("{command} --reason spofed-source"));
         assert!(!ok && output.contains(" spoofed-source,"), "{output}");
     }
 }
@@ -274,7 +239,7 @@ fn spoofed_packets_are_attributed_to_real_sender() {
     // In this mode the workers drop the packets.
     let shop = ShopTopology::new(TestAttachMode::Tc, "");
     let [web, db, far] = &shop.pods;
-    let [router, _] = &shop.agents;
+    let [agent, _] = &shop.agents;
     // Spoof the address of the other pod on this node.
     let (own, gateway) = (
         web.namespace.mac("eth0"),
@@ -284,19 +249,16 @@ fn spoofed_packets_are_attributed_to_real_sender() {
     for _ in 0..3 {
         web.namespace.forge(&args);
     }
-    let spoofed = one_flow(
-        router,
-        "udp",
-        "--verdict dropped --pod shop/veth-web",
-        |flow| flow.packets == 3 && flow.dropped == 3,
-    );
+    let spoofed = agent.one_flow("udp", "--verdict dropped --pod shop/veth-web", |flow| {
+        flow.packets == 3 && flow.dropped == 3
+    });
     assert_eq!(spoofed.from.address, db.v4());
     assert!(spoofed.from.spoofed);
     let reason = spoofed.reason.as_deref().expect("a reason");
-    let (_, drops) = router.command("drops");
+    let (_, drops) = agent.command("drops");
     assert!(drops.contains(reason), "{reason}: {drops}");
     assert!(
-        router
+        agent
             .flows("--pod shop/veth-db --verdict dropped")
             .is_empty()
     );
@@ -306,7 +268,7 @@ fn spoofed_packets_are_attributed_to_real_sender() {
 fn follow_prints_only_updated_flows() {
     let shop = ShopTopology::new(TestAttachMode::FastPath, "");
     let [web, _, far] = &shop.pods;
-    let [router, _] = &shop.agents;
+    let [agent, _] = &shop.agents;
     let _server = address_echo_server(&far.namespace);
     wait_for("the pods' network", || {
         probe_addresses(&web.namespace, &far.v4(), 8080).is_some()
@@ -314,7 +276,7 @@ fn follow_prints_only_updated_flows() {
     let args = "flows --follow --pod shop/veth-web --peer shop/veth-far";
     // A test run in the background ignores SIGINT, and its children would inherit that.
     let script = "exec env --default-signal=INT \"$@\" 2>&1";
-    let mut follower = router.spawn_command(script, &format!("{args} --json"));
+    let mut follower = agent.spawn_command(script, &format!("{args} --json"));
     let mut lines = Vec::new();
     for port in [40_001, 40_002] {
         let target = format!("TCP4:{}:8080,sourceport={port}", far.v4());
@@ -328,7 +290,7 @@ fn follow_prints_only_updated_flows() {
         let mut has_ended = false;
         while !has_ended {
             let line = follower.line();
-            let flow: FlowRecord = serde_json::from_str(&line).expect(&line);
+            let flow: FlowRecord = decode(&line);
             has_ended = flow.from.port == Some(port) && flow.closed;
             // A flow is printed again only if it has new packets.
             lines.push((format!("{:?}", flow.from), flow.packets, flow.reply_packets));
@@ -343,7 +305,7 @@ fn follow_prints_only_updated_flows() {
     assert_eq!(status.signal(), Some(2), "{rest}");
     assert!(rest.lines().all(|it| it.starts_with('{')), "{rest}");
     // The command also exits quietly when its reader closes the pipe.
-    let mut follower = router.spawn_command("{ \"$@\" | head -n 1; } 2>&1", args);
+    let mut follower = agent.spawn_command("{ \"$@\" | head -n 1; } 2>&1", args);
     wait_for("it to end", || {
         probe_addresses(&web.namespace, &far.v4(), 8080);
         follower.has_exited()
@@ -356,7 +318,7 @@ fn follow_prints_only_updated_flows() {
 fn flows_name_services_and_killed_tracers_are_removed() {
     let shop = ShopTopology::new(TestAttachMode::FastPath, "");
     let [web, _, far] = &shop.pods;
-    let [router, _] = &shop.agents;
+    let [agent, _] = &shop.agents;
     let _server = address_echo_server(&far.namespace);
     shop.nodes[0].add_default_routes();
     shop.bed.manifest(
@@ -374,17 +336,17 @@ fn flows_name_services_and_killed_tracers_are_removed() {
         probe_addresses(&web.namespace, "10.96.0.9", 80).is_some()
     });
     wait_for("the service's flow", || {
-        let flows = list_flows(router, "--pod veth-web --service shop/api");
+        let flows = agent.flows("--pod veth-web --service shop/api");
         flows
             .iter()
             .any(|it| it.verdict == FlowVerdict::Forwarded && it.reply_packets > 2)
     });
-    assert!(router.flows("--service other").is_empty());
-    let mut tracers = [(); 2].map(|()| router.start_watch("trace --json --pod shop/veth-web"));
-    assert_eq!(router.watcher_count(), 2);
+    assert!(agent.flows("--service other").is_empty());
+    let mut tracers = [(); 2].map(|()| agent.start_watch("trace --json --pod shop/veth-web"));
+    assert_eq!(agent.watcher_count(), 2);
     tracers[0].signal("-KILL");
     web.namespace.ping(&far.v4(), 1, 56);
     assert!(tracers[1].line().contains("\"protocol\":\"icmp\""));
     tracers[1].signal("-KILL");
-    wait_for("nobody to watch", || router.watcher_count() == 0);
+    wait_for("no subscriber to remain", || agent.watcher_count() == 0);
 }

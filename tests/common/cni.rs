@@ -50,6 +50,16 @@ pub struct Container {
 }
 
 impl Container {
+    /// Returns empty parameters, for the verbs that concern no container: GC and STATUS.
+    pub const fn none() -> Self {
+        Self {
+            id: String::new(),
+            namespace: String::new(),
+            interface: String::new(),
+            arguments: String::new(),
+        }
+    }
+
     /// Describes a container in `namespace`, with the namespace's name as its ID.
     pub fn new(namespace: &Namespace) -> Self {
         Self {

@@ -156,6 +156,13 @@ impl TestAgent {
         )
     }
 
+    /// Runs a CLI command against this agent, and asserts that the command succeeds.
+    #[track_caller]
+    pub fn assert_command(&self, args: &str) {
+        let (succeeded, output) = self.command(args);
+        assert!(succeeded, "{args}: {output}");
+    }
+
     /// Replaces `from` with `to` in the configuration file. The change takes effect at the agent's
     /// next start.
     pub fn edit_config(&self, from: &str, to: &str) {

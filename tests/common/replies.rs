@@ -58,6 +58,11 @@ impl TestAgent {
         self.reply("services")
     }
 
+    /// Returns all fields of all problems in the agent's status, as one text to search.
+    pub fn problems_text(&self) -> String {
+        format!("{:?}", self.status().problems)
+    }
+
     /// Returns the row of `ports` for `name`, which is `underlay` or the name of a pod interface.
     /// For packet and byte counts, see [`traffic`](Self::traffic).
     pub fn port(&self, name: &str) -> Port {
