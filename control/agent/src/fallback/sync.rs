@@ -271,6 +271,9 @@ impl Fallback {
         let mut interfaces = SysctlInputs::new(&options.underlay.name, network, devices, pods)
             .with_services(self.services.is_some())
             .with_policies(self.policies.is_some());
+        if options.fallback.as_ref().is_some_and(|it| it.masquerade) {
+            interfaces.masqueraded = &network.pod_prefixes;
+        }
         if self.firewall.table.has_failed() {
             // Without the table, `route_localnet` would let these pods reach listeners on the
             // host's 127.0.0.1.

@@ -3,6 +3,8 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
 use super::sysctl_store::DesiredSysctls;
 use crate::options::{NetworkOptions, PortOptions};
 
@@ -33,6 +35,8 @@ pub(super) struct SysctlInputs<'a> {
     pub(super) services: bool,
     /// Whether the kernel enforces network policies.
     pub(super) policies: bool,
+    /// The source prefixes whose traffic is masqueraded when it leaves the cluster.
+    pub(super) masqueraded: &'a [IpNet],
 }
 
 /// The minimum conntrack timeout for TCP connections in `CLOSE_WAIT`, in seconds. A server might
@@ -70,6 +74,7 @@ impl<'a> SysctlInputs<'a> {
             v6: network.overlay_v6().is_some(),
             services: false,
             policies: false,
+            masqueraded: &[],
         }
     }
 
@@ -81,6 +86,11 @@ impl<'a> SysctlInputs<'a> {
     /// Sets whether the kernel enforces network policies.
     pub(super) fn with_policies(self, policies: bool) -> Self {
         Self { policies, ..self }
+    }
+
+    /// Returns whether the kernel NATs connections: for Services, a `hostPort` or masquerading.
+    fn uses_nat(&self) -> bool {
+        self.services || !self.host_ports.is_empty() || !self.masqueraded.is_empty()
     }
 
     fn pods(&self) -> impl Iterator<Item = &str> {
@@ -149,11 +159,16 @@ pub(super) fn plan_sysctls(
     }
     // Conntrack misses packets, because the fast path forwards most of each policy-allowed or
     // Service connection. Sequence numbers, including a reset's, may therefore be far outside the
-    // tracked window. Service connections are marked liberal individually, which does not cover
-    // resets. Conntrack may also first see a connection mid-stream (`loose`).
+    // tracked window. Conntrack may also first see a connection mid-stream (`loose`).
+    //
+    // NAT needs `be_liberal` without the fast path too. An out-of-window segment is otherwise
+    // invalid and skips NAT, and its receiver resets the connection (kubernetes#74839).
     for (liberal, needed) in [
         ("netfilter/nf_conntrack_tcp_loose", inputs.policies),
-        ("netfilter/nf_conntrack_tcp_be_liberal", inputs.policies),
+        (
+            "netfilter/nf_conntrack_tcp_be_liberal",
+            inputs.policies || inputs.uses_nat(),
+        ),
         (
             "netfilter/nf_conntrack_tcp_ignore_invalid_rst",
             inputs.policies || inputs.services,
@@ -334,6 +349,7 @@ mod tests {
             v6: true,
             services: true,
             policies: true,
+            masqueraded: &[],
         };
         plan_sysctls(&interfaces, |name| {
             let found = values.iter().find(|(n, _)| *n == name);
@@ -395,6 +411,28 @@ mod tests {
             None,
             "nothing is tracked yet"
         );
+    }
+
+    #[test]
+    fn nat_tolerates_out_of_window_segments_without_policies() {
+        let options = crate::testing::options();
+        let network = &options.networks[0];
+        let liberal = "netfilter/nf_conntrack_tcp_be_liberal";
+        let is_liberal = |inputs: &SysctlInputs<'_>| {
+            let plan = plan_sysctls(inputs, |name| (name == liberal).then(|| "0".to_owned()));
+            plan.set.contains_key(liberal)
+        };
+        let plain = || SysctlInputs::new("eth0", network, &[], std::iter::empty());
+        assert!(!is_liberal(&plain()));
+        assert!(is_liberal(&plain().with_services(true)));
+        assert!(is_liberal(&SysctlInputs {
+            host_ports: vec!["veth-a"],
+            ..plain()
+        }));
+        assert!(is_liberal(&SysctlInputs {
+            masqueraded: &network.pod_prefixes,
+            ..plain()
+        }));
     }
 
     #[test]
