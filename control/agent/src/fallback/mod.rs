@@ -8,6 +8,7 @@
 //! states are cached ([`desired_entries`], [`entry_cache`]), so the cost of a pass is proportional
 //! to the change.
 
+mod conntrack_size;
 mod deny_counters;
 mod desired_entries;
 pub(crate) mod device;

@@ -20,7 +20,7 @@ use super::plan::UnderlayLink;
 use super::ruleset::{ClusterRules, RulesetInterfaces};
 use super::sync_entries::interface_names;
 use super::sysctls::{self, SysctlInputs};
-use super::{Fallback, FallbackError, ruleset};
+use super::{Fallback, FallbackError, conntrack_size, ruleset};
 use crate::next_hop::IPV6_MIN_MTU;
 use crate::options::{AgentOptions, FallbackOptions, NetworkOptions, PortOptions};
 use crate::rules_first::{PodGate, RulesetEvent};
@@ -281,6 +281,9 @@ impl Fallback {
         }
         let needs = sysctls::plan_sysctls(&interfaces, |name| self.sysctls.original(name));
         let mut problems = self.sysctls.apply(&needs.set);
+        if self.services.is_some() {
+            problems.extend(self.sysctls.raise(&conntrack_size::minimums()));
+        }
         problems.extend(needs.host_problems);
         (problems, needs.v6)
     }

@@ -236,6 +236,29 @@ impl SysctlStore {
         problems
     }
 
+    /// Raises each numeric sysctl that is below its minimum. Returns a message for each failure.
+    ///
+    /// The original values are not saved, so these sysctls are never lowered again. They are
+    /// host-wide limits, on which other programs may rely by then.
+    pub(super) fn raise(&mut self, minimums: &[(&str, usize)]) -> Vec<String> {
+        let mut raised = Vec::new();
+        for &(name, minimum) in minimums {
+            if self.is_below(name, minimum) {
+                // The next sync must see the current value, which another program may have raised.
+                self.cache.0.get_mut().remove(name);
+                raised.push((name.to_owned(), minimum.to_string()));
+            }
+        }
+        let pending = raised.iter().map(|(name, value)| (name, value.as_str()));
+        set_all(&pending.collect::<Vec<_>>(), false)
+    }
+
+    /// Returns whether a limit is below `minimum`. The value 0 means unlimited.
+    fn is_below(&self, name: &str, minimum: usize) -> bool {
+        let current = self.cache.read(name).and_then(|it| it.parse().ok());
+        current.is_some_and(|it: usize| (1..minimum).contains(&it))
+    }
+
     /// Restores the original value of every sysctl that Viaduct changed, unless another program has
     /// overwritten Viaduct's value. Then deletes the file of saved values.
     pub(super) fn restore(&mut self) {
@@ -264,7 +287,7 @@ impl SysctlStore {
 /// Writes the sysctls, and logs them in one line. Returns one message per distinct error.
 ///
 /// `routine` writes, such as those for a new pod, are logged at debug level.
-fn set_all(pending: &[(&String, &'static str)], routine: bool) -> Vec<String> {
+fn set_all(pending: &[(&String, &str)], routine: bool) -> Vec<String> {
     let mut set = Vec::new();
     let mut failed: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, value) in pending {
@@ -390,6 +413,21 @@ mod tests {
             origin(&file, &NetnsId::in_current_boot(7)),
             SysctlFileOrigin::Here
         );
+    }
+
+    /// Uses a sysctl that does not exist, so that an attempt to write it shows as a failure.
+    #[test]
+    fn limits_are_raised_but_never_lowered() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut store = SysctlStore::load(directory.path().join("x"), NetnsId::in_current_boot(7));
+        let name = "no/such/limit";
+        for (current, is_written) in [("99", true), ("100", false), ("500", false), ("0", false)] {
+            let cached = Some(current.to_owned());
+            store.cache.0.get_mut().insert(name.to_owned(), cached);
+            let failures = store.raise(&[(name, 100)]).concat();
+            assert_eq!(failures.contains("limit=100"), is_written, "{current}");
+            assert!(store.changed.is_empty(), "cleanup must not lower it");
+        }
     }
 
     #[test]
