@@ -62,8 +62,10 @@ pub(super) struct ClusterRules<'a> {
 /// - That SNAT runs before other source NAT, such as kube-proxy's at `srcnat`. At equal priority
 ///   the kernel runs the newest chain first, and a reply to the node's underlay IP would bypass the
 ///   tunnel.
+/// - The SNAT of a DNATed connection picks a random source port, as in kube-proxy. Two clients with
+///   the same port could otherwise race for one conntrack tuple, and one would lose its packet.
 /// - If `masquerade` is `Some`, pod traffic that leaves the cluster is masqueraded, except to the
-///   listed prefixes.
+///   listed prefixes. It keeps its source port if possible, which NAT traversal (STUN) relies on.
 /// - Host ports are DNATed to pods ([`host_ports`]), and Services to their backends
 ///   ([`ServiceRules`]).
 /// - Spoofed packets are dropped ([`antispoof`]), and isolated pods' packets are released
@@ -92,9 +94,11 @@ pub(super) fn build_table(
         let family = if v4 { "ip" } else { "ip6" };
         let cluster = prefix_set(&network.cluster_prefixes, v4);
         let pods = prefix_set(&network.pod_prefixes, v4);
+        let snat = format!("snat {family} to {own}");
+        let into_tunnel = format!("oifname {device} {family} saddr != {cluster} {snat}");
         let _ = writeln!(
             translated,
-            "    oifname {device} {family} saddr != {cluster} snat {family} to {own}"
+            "    ct status dnat {into_tunnel} fully-random\n    {into_tunnel}"
         );
         let own_pods = if v4 { "@pods_ip" } else { "@pods_ip6" };
         let from_local_pod =
@@ -111,7 +115,7 @@ pub(super) fn build_table(
         );
         let _ = writeln!(
             translated,
-            "    ct status dnat {family} saddr {cluster} {family} daddr {cluster} snat {family} to {own}"
+            "    ct status dnat {family} saddr {cluster} {family} daddr {cluster} {snat} fully-random"
         );
         if cluster_rules.services.is_some() {
             // Masquerade if the backend is another node's host. It would otherwise reply directly
@@ -120,7 +124,7 @@ pub(super) fn build_table(
             for to_service in ServiceRules::dnat_matches(family) {
                 let _ = writeln!(
                     translated,
-                    "    {to_service} oifname {underlay} {family} daddr != {cluster} masquerade"
+                    "    {to_service} oifname {underlay} {family} daddr != {cluster} masquerade fully-random"
                 );
             }
         }
@@ -308,5 +312,29 @@ mod tests {
         )
         .script();
         assert!(!without.contains("masquerade"));
+    }
+
+    #[test]
+    fn only_dnated_connections_get_random_source_ports() {
+        let options = testing::options();
+        let services = ServiceRules::default();
+        let text = build_table(
+            &options,
+            &PodMacs::new(),
+            &NodeSets::from_routes(&options.routes),
+            &options.networks[0],
+            NAMES,
+            Some(&[]),
+            ClusterRules {
+                services: Some(&services),
+                policies: None,
+            },
+        )
+        .script();
+        let is_snat = |rule: &&str| rule.contains(" snat ip") || rule.contains(" masquerade");
+        for rule in text.lines().filter(is_snat) {
+            let is_dnated = rule.contains("ct status dnat") && !rule.contains("127.0.0.0/8");
+            assert_eq!(rule.ends_with(" fully-random"), is_dnated, "{rule}");
+        }
     }
 }
