@@ -8,8 +8,9 @@ use std::net::Ipv6Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use hyper::{Response, StatusCode};
-use serde_json::{Value, json};
+use hyper::body::Incoming;
+use hyper::{Request, Response, StatusCode};
+use serde_json::json;
 use tokio::time::sleep;
 use viaduct_process::http::{HttpServer, text_response};
 use viaduct_services::{HealthCheck, health_checks};
@@ -20,6 +21,10 @@ use crate::report::not_ready;
 
 /// kube-proxy's `/healthz` port, which reports the health of the whole node.
 const HEALTHZ_PORT: u16 = 10_256;
+/// The path on [`HEALTHZ_PORT`] that reports the node's health even while it is being removed.
+const LIVEZ_PATH: &str = "/livez";
+/// The header with the number of local endpoints, by which a load balancer can weight the node.
+const WEIGHT_HEADER: &str = "x-load-balancing-endpoint-weight";
 /// The interval between updates of the health check results.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -34,9 +39,12 @@ enum HealthCheckState {
 }
 
 impl HealthCheckState {
-    /// Returns the HTTP status and the JSON body, in kube-proxy's format.
-    fn response(&self) -> (StatusCode, Value) {
+    /// Returns the response to a request for `path`, in kube-proxy's format.
+    fn response(&self, path: &str) -> Response<String> {
         let (good, body) = match self {
+            Self::Node { healthy, .. } if path == LIVEZ_PATH => {
+                (*healthy, json!({ "healthy": healthy }))
+            }
             Self::Node { healthy, leaving } => (
                 *healthy && !leaving,
                 json!({ "healthy": healthy, "nodeEligible": !leaving }),
@@ -59,7 +67,12 @@ impl HealthCheckState {
         } else {
             StatusCode::SERVICE_UNAVAILABLE
         };
-        (status, body)
+        let mut response = text_response(status, "application/json", body.to_string());
+        if let Self::Service { check, .. } = self {
+            let headers = response.headers_mut();
+            headers.insert(WEIGHT_HEADER, check.local.into());
+        }
+        response
     }
 }
 
@@ -131,9 +144,11 @@ fn sync_servers(
             continue;
         }
         let check = Arc::new(Mutex::new(check));
-        let (asked, pulse) = (Arc::clone(&check), heartbeat.clone());
-        let answer = move |_| std::future::ready(respond(&asked, &pulse));
-        match HttpServer::start((Ipv6Addr::UNSPECIFIED, port).into(), answer) {
+        let (state, heartbeat) = (Arc::clone(&check), heartbeat.clone());
+        let handler = move |request: Request<Incoming>| {
+            std::future::ready(respond(&state, &heartbeat, request.uri().path()))
+        };
+        match HttpServer::start((Ipv6Addr::UNSPECIFIED, port).into(), handler) {
             Ok(server) => {
                 let port_served = HealthCheckServer {
                     check,
@@ -154,7 +169,11 @@ fn sync_servers(
     problems
 }
 
-fn respond(check: &Mutex<HealthCheckState>, heartbeat: &ControlHeartbeat) -> Response<String> {
+fn respond(
+    check: &Mutex<HealthCheckState>,
+    heartbeat: &ControlHeartbeat,
+    path: &str,
+) -> Response<String> {
     let mut check = check.lock().unwrap_or_else(PoisonError::into_inner);
     if heartbeat.problem().is_some() {
         // The control thread is stalled, so the stored result is stale.
@@ -164,8 +183,7 @@ fn respond(check: &Mutex<HealthCheckState>, heartbeat: &ControlHeartbeat) -> Res
             }
         }
     }
-    let (status, body) = check.response();
-    text_response(status, "application/json", body.to_string())
+    check.response(path)
 }
 
 #[cfg(test)]
@@ -175,7 +193,27 @@ mod tests {
     use super::*;
 
     fn status(check: &HealthCheckState) -> u16 {
-        check.response().0.as_u16()
+        check.response("/healthz").status().as_u16()
+    }
+
+    #[test]
+    fn livez_ignores_that_the_node_is_being_removed() {
+        for (healthy, expected) in [(true, 200), (false, 503)] {
+            let leaving = true;
+            let response = HealthCheckState::Node { healthy, leaving }.response("/livez");
+            assert_eq!(response.status().as_u16(), expected);
+        }
+    }
+
+    #[test]
+    fn the_weight_is_the_number_of_local_endpoints() {
+        for (local, weight) in [(0, "0"), (3, "3")] {
+            let (healthy, service) = (true, ObjectName::default());
+            let check = HealthCheck { service, local };
+            let response = HealthCheckState::Service { healthy, check }.response("/");
+            let headers = response.headers();
+            assert_eq!(headers["X-Load-Balancing-Endpoint-Weight"], weight);
+        }
     }
 
     #[test]
