@@ -121,7 +121,9 @@ impl AddressAssigner {
         });
         // Store the newest maps even if they are equal: they share structure with the next ones.
         if std::mem::replace(&mut self.inputs, inputs) != self.inputs {
-            let assigned = self.assign(config, cluster);
+            let mut assigned = self.assign(config, cluster);
+            let closed = ignored::closed_addresses(config, &assigned.services);
+            assigned.problems.extend(closed);
             if assigned != *self.assigned {
                 self.assigned = Arc::new(assigned);
             }

@@ -36,3 +36,32 @@ pub(super) fn problems(config: &Config, services: &Objects<ObjectName, Service>)
     }
     all
 }
+
+/// Returns a problem for each load-balancer IP that denies all clients, because the Service's
+/// `loadBalancerSourceRanges` has no range of that IP's family. kube-proxy would admit all clients.
+pub(super) fn closed_addresses(
+    config: &Config,
+    services: &Objects<ObjectName, Service>,
+) -> Vec<Problem> {
+    let mut all = Vec::new();
+    for (name, service) in services {
+        let proxied = config.services && !service.other_proxy;
+        let Some(ranges) = service.clients.as_ref().filter(|_| proxied) else {
+            continue;
+        };
+        for (v6, family, everyone) in [(false, "IPv4", "0.0.0.0/0"), (true, "IPv6", "::/0")] {
+            if let Some(address) = service.balanced.iter().find(|it| it.is_ipv6() == v6)
+                && !ranges.iter().any(|it| it.addr().is_ipv6() == v6)
+            {
+                all.push(Problem::new(
+                    service_ref(name, service),
+                    "spec.loadBalancerSourceRanges",
+                    format!("the list has no {family} range"),
+                    format!("all clients of {address} are denied"),
+                    format!("add an {family} range, or {everyone} to admit all {family} clients"),
+                ));
+            }
+        }
+    }
+    all
+}

@@ -171,6 +171,50 @@ fn local_traffic_policies_and_source_ranges_apply() {
 }
 
 #[test]
+fn udp_flows_stay_with_every_serving_endpoint() {
+    let text = "apiVersion: v1\nkind: Service\nmetadata: {name: game}\n\
+        spec: {clusterIP: 10.96.0.10, ports: [{protocol: UDP, port: 53}], POLICY}\n\
+        status: {loadBalancer: {ingress: [{ip: 192.0.2.80}]}}\n---\n\
+        apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
+        metadata: {name: game-1, labels: {kubernetes.io/service-name: game}}\n\
+        addressType: IPv4\nports: [{protocol: UDP, port: 53}]\nendpoints:\n\
+        - {addresses: [10.244.1.1], nodeName: a}\n\
+        - {addresses: [10.244.2.2], nodeName: b}\n\
+        - {addresses: [10.244.1.3], conditions: {ready: false, serving: true, terminating: true}}\n\
+        - {addresses: [10.244.1.4], conditions: {ready: false, serving: false, terminating: true}}\n\
+        - {addresses: [10.244.1.5], conditions: {ready: false}}\n";
+    for (policy, backends) in [("Cluster", &[1, 2][..]), ("Local", &[1][..])] {
+        let text = text.replace("POLICY", &format!("internalTrafficPolicy: {policy}"));
+        let all = services(&decode_manifest(&text).expect("sound"), "a", false);
+        let cluster_ip = all.values().find(|it| it.virtual_address);
+        let cluster_ip = cluster_ip.expect("a ClusterIP");
+        assert_eq!(last_octets(&cluster_ip.backends), backends);
+        for service in all.values() {
+            let serves = |subnet: u8, host: u8| {
+                service.has_backend(SocketAddr::from(([10, 244, subnet, host], 53)))
+            };
+            assert!(serves(1, 1) && serves(2, 2) && serves(1, 3), "{service:?}");
+            assert!(!serves(1, 4) && !serves(1, 5), "{service:?}");
+        }
+    }
+}
+
+#[test]
+fn an_allow_all_source_range_opens_a_family_without_ranges() {
+    for (listed, effective) in [
+        ("0.0.0.0/0", "[0.0.0.0/0, ::/0]"),
+        ("' ::/0', 'fd00::/8'", "[::/0, fd00::/8, 0.0.0.0/0]"),
+        ("'::/0', 10.0.0.0/8", "[::/0, 10.0.0.0/8]"),
+        ("0.0.0.0/0, 'fd00::/129'", "[0.0.0.0/0]"),
+        ("10.0.0.0/8", "[10.0.0.0/8]"),
+    ] {
+        let all = compile(&format!("loadBalancerSourceRanges: [{listed}], "), &[A]);
+        let ranges = all[&at("192.0.2.80", 80)].source_ranges.as_deref();
+        assert_eq!(format!("{:?}", ranges.expect("ranges")), effective);
+    }
+}
+
+#[test]
 fn external_name_services_have_no_frontends() {
     for extra in [
         "type: ExternalName, externalName: x.example, ",

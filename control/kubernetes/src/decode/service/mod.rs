@@ -247,19 +247,34 @@ pub(crate) fn valid_ports(
         .collect()
 }
 
+/// Parses `loadBalancerSourceRanges`. Returns `None` if the list is missing or empty.
+///
+/// An allow-all range also opens the other IP family, unless the list restricts that family. An
+/// invalid entry may have been meant as such a restriction, so it keeps the family closed.
 fn source_ranges(
     ranges: Option<Vec<String>>,
     mistakes: &mut Vec<InvalidField>,
 ) -> Option<Vec<IpNet>> {
     let ranges = ranges.filter(|it| !it.is_empty())?;
     let mut clients = Vec::new();
-    for text in ranges {
+    for text in &ranges {
         match text.trim().parse::<IpNet>() {
             Ok(prefix) => clients.push(prefix.trunc()),
             Err(_) => mistakes.push(InvalidField {
                 what: format!("loadBalancerSourceRanges {text:?}"),
                 why: "it is not a CIDR, so it admits no client".to_owned(),
             }),
+        }
+    }
+    if clients.len() == ranges.len()
+        && let Some(all) = clients.iter().find(|it| it.prefix_len() == 0)
+    {
+        let other_family = match all {
+            IpNet::V4(_) => IpNet::V6(ipnet::Ipv6Net::default()),
+            IpNet::V6(_) => IpNet::V4(ipnet::Ipv4Net::default()),
+        };
+        if !clients.iter().any(|it| other_family.contains(it)) {
+            clients.push(other_family);
         }
     }
     Some(clients)
