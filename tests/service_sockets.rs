@@ -133,6 +133,7 @@ fn services_with(backends: &[u8], affinity: Option<u64>, unanswered: NoBackendAc
             name: "default/web".into(),
             backends: backends.iter().map(|n| backend(*n, v6)).collect(),
             fallback: Arc::default(),
+            draining: Arc::default(),
             local_backends: Arc::default(),
             external: ExternalBackends::Same,
             source_ranges: None,

@@ -73,6 +73,9 @@ pub struct Service {
     /// The backends that socket load balancing uses while the agent is down. The list is empty
     /// unless the agent itself is the Service's backend.
     pub fallback: Arc<[SocketAddr]>,
+    /// The serving endpoints that are not in [`backends`](Self::backends), such as terminating
+    /// ones. They keep their existing UDP flows. The list is sorted, and empty for other protocols.
+    pub draining: Arc<[SocketAddr]>,
     /// The backends that run on this node. The list is empty if
     /// [`virtual_address`](Self::virtual_address) is `true`.
     pub local_backends: Arc<[SocketAddr]>,
@@ -102,14 +105,16 @@ impl Service {
         (any && !self.virtual_address && !self.backends.is_empty()).then_some(&*self.backends)
     }
 
-    /// Returns whether `backend` serves this frontend, for internal or external clients.
+    /// Returns whether `backend` serves this frontend, for internal or external clients. A draining
+    /// backend counts.
     #[must_use]
     pub fn has_backend(&self, backend: SocketAddr) -> bool {
         let outside = match &self.external {
             ExternalBackends::Same => &[][..],
             ExternalBackends::Only(backends) => backends,
         };
-        self.backends.contains(&backend) || outside.contains(&backend)
+        let lists = [&*self.backends, outside, &*self.draining];
+        lists.iter().any(|it| it.contains(&backend))
     }
 }
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_fib::{ExternalBackends, Frontend, NoBackendAction, Services, changes};
+use viaduct_fib::{ExternalBackends, Frontend, NoBackendAction, Protocol, Services, changes};
 use viaduct_model::{
     Cluster, Endpoint, EndpointPort, EndpointSlice, ObjectName, Objects, Service, ServicePort,
 };
@@ -181,6 +181,7 @@ fn frontends(
         name: Arc::clone(&name),
         backends,
         fallback: Arc::default(),
+        draining: Arc::default(),
         local_backends: Arc::default(),
         external: ExternalBackends::Same,
         source_ranges: None,
@@ -201,12 +202,14 @@ fn frontends(
             }
             it.backends = local;
         }
+        it.draining = candidates.draining(port.protocol, &it.backends);
         found.push((at(*address, port.port), it));
     }
     let external_service = |address| {
         let candidates = CandidateEndpoints::new(endpoint_slices, port, address, view);
         let mut it = with_backends(candidates.cluster_wide());
         it.local_backends = candidates.on_this_node();
+        it.draining = candidates.draining(port.protocol, &it.backends);
         if service.local_outside {
             it.external = ExternalBackends::Only(candidates.local());
         }
@@ -298,6 +301,17 @@ impl<'a> CandidateEndpoints<'a> {
                     || prefixes.iter().any(|its| its.contains(&it.address))
             }
         })
+    }
+
+    /// Returns the serving endpoints that are not among the sorted `backends`. As in kube-proxy,
+    /// termination, topology hints and traffic policies do not move an existing UDP flow. Other
+    /// protocols need no such list, because their conntrack entries are never deleted.
+    fn draining(&self, protocol: Protocol, backends: &[SocketAddr]) -> Arc<[SocketAddr]> {
+        if protocol != Protocol::Udp {
+            return Arc::default();
+        }
+        let serving = self.all.iter().filter(|(_, it)| it.ready || it.ending);
+        sorted_addresses(serving.filter(|(at, _)| backends.binary_search(at).is_err()))
     }
 
     fn ready_or_terminating(&self, which: impl Fn(&Endpoint) -> bool) -> Arc<[SocketAddr]> {

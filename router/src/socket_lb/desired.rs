@@ -116,6 +116,7 @@ mod tests {
             name: "default/web".into(),
             backends: backends.collect(),
             fallback: Arc::default(),
+            draining: Arc::default(),
             local_backends: Arc::default(),
             external: ExternalBackends::Same,
             source_ranges: None,

@@ -85,8 +85,8 @@ impl ServiceRules {
     /// Returns a predicate that matches stale UDP conntrack entries, or `None` if no UDP frontend
     /// has changed since the last call. Call this method after the nftables table has been written.
     ///
-    /// An entry is stale if its backend was removed, or if it was created before the Service had a
-    /// backend. UDP has no teardown, so an active flow would keep such an entry indefinitely.
+    /// An entry is stale if its backend has stopped serving, or if it was created before the
+    /// Service had a backend. UDP has no teardown, so an active flow would keep it indefinitely.
     ///
     /// The predicate takes a conntrack entry's original destination and its reply source, which
     /// differ after DNAT.
@@ -350,6 +350,7 @@ mod tests {
             name: "shop/web".into(),
             backends: backends.into(),
             fallback: Arc::default(),
+            draining: Arc::default(),
             local_backends: Arc::default(),
             external: ExternalBackends::Same,
             source_ranges: None,
