@@ -149,6 +149,25 @@ fn services_with(backends: &[u8], affinity: Option<u64>, unanswered: NoBackendAc
     services
 }
 
+/// Returns the Service with backend 3, changed by `change`. Its second argument is backend `n`.
+fn services_changed(n: u8, change: fn(&mut Service, Arc<[SocketAddr]>)) -> Services {
+    let all = services(&[3]).into_iter().map(|(at, service)| {
+        let mut service = Service::clone(&service);
+        change(&mut service, [backend(n, at.address.is_ipv6())].into());
+        (at, Arc::new(service))
+    });
+    all.collect()
+}
+
+/// Returns a Service whose UDP sockets get the fallback backend `n`, as there is no heartbeat.
+fn with_fallback(n: u8) -> Services {
+    services_changed(n, |service, backends| service.fallback = backends)
+}
+
+fn with_draining(n: u8) -> Services {
+    services_changed(n, |service, backends| service.draining = backends)
+}
+
 fn frontend(at: SocketAddr, protocol: Protocol) -> Frontend {
     Frontend {
         address: at.ip(),
@@ -198,12 +217,9 @@ fn processes_reach_a_backend_and_see_the_service() {
                 (backend_number(&mut stream), stream.peer_addr().ok()),
                 (2, Some(at))
             );
+            // UDP is left to NAT, and the pod has no route to the Service's address.
             let socket = udp_socket_for(service);
-            assert_eq!(probe_udp(&socket, service), (2, at));
-            assert_eq!(probe_udp(&socket, service), (2, at));
-            socket.connect(service).expect("UDP connects");
-            assert_eq!(socket.peer_addr().ok(), Some(at));
-            assert_eq!(probe_udp(&socket, service), (2, at));
+            assert!(socket.send_to(&[0], service).is_err() && socket.connect(service).is_err());
             // A socket that connects directly to a backend sees the backend's address.
             let direct = backend(1, at.is_ipv6() && service != MAPPED);
             let stream = TcpStream::connect(direct).expect("the backend answers");
@@ -213,23 +229,11 @@ fn processes_reach_a_backend_and_see_the_service() {
 }
 
 #[test]
-fn without_backends_connect_fails_or_falls_back_to_nftables() {
+fn services_without_backends_are_left_to_nftables() {
     let mut bed = Testbed::new();
     let pod = pod(&mut bed, "pod");
     let mut sockets = node(&bed, "a", &[&pod], &services(&[]));
-    // Before Linux 5.18, an eBPF program cannot choose the errno.
-    let refused = |e: io::Error| {
-        let kinds = [ErrorKind::ConnectionRefused, ErrorKind::PermissionDenied];
-        assert!(kinds.contains(&e.kind()), "{e}");
-    };
-    in_netns(&pod, || {
-        for service in [SERVICE[0], SERVICE[1], MAPPED] {
-            refused(connect(service).expect_err("nobody answers"));
-            let socket = udp_socket_for(service);
-            refused(socket.send_to(&[0], service).expect_err("nobody answers"));
-            refused(socket.connect(service).expect_err("nobody answers"));
-        }
-    });
+    assert!(!is_load_balanced(&pod));
     sockets.set(&services_with(&[], None, NoBackendAction::Dropped));
     assert!(!is_load_balanced(&pod));
     sockets.set(&services(&[1]));
@@ -371,8 +375,6 @@ fn least_connections_balances_and_counts_until_close() {
     sockets.set(&services(&[3]));
     one.connect(&service).expect("it may try again");
     one.connect(&service).expect_err("it is connected");
-    let datagrams = socket(Type::DGRAM, nix::libc::IPPROTO_UDP);
-    datagrams.connect(&service).expect("UDP connects");
     assert_eq!(connections(&sockets), [41, 0, 1]);
     let process = pod.spawn("socat -u TCP:10.96.0.1:80 STDOUT");
     let several = socket(Type::STREAM, nix::libc::IPPROTO_MPTCP);
@@ -413,20 +415,24 @@ fn with_affinity_a_client_stays_with_its_backend() {
 }
 
 #[test]
-fn an_unconnected_socket_keeps_its_backend_while_there_is_one() {
+fn a_translated_udp_socket_keeps_its_backend_while_that_serves() {
     let mut bed = Testbed::new();
     let pod = pod(&mut bed, "pod");
-    let mut sockets = node(&bed, "a", &[&pod], &services(&[1, 2, 3]));
+    let at: SocketAddr = SERVICE[0].parse().expect("an address");
+    drop(node(&bed, "a", &[&pod], &with_fallback(1)));
     let socket = in_netns(&pod, || udp_socket_for(SERVICE[0]));
-    let backends_reached = || -> BTreeSet<u8> {
-        let answers = (0..40).map(|_| probe_udp(&socket, SERVICE[0]).0);
-        answers.collect()
-    };
-    let first = backends_reached();
-    assert_eq!(first.len(), 1, "{first:?}");
-    let other = first.first().expect("an answer") % 3 + 1;
-    sockets.set(&services(&[other]));
-    assert_eq!(backends_reached(), BTreeSet::from([other]));
+    assert_eq!(probe_udp(&socket, SERVICE[0]), (1, at));
+    // The next agent inherits the socket's backend, as it does in an upgrade.
+    let mut sockets = node(&bed, "a", &[&pod], &services(&[1, 2, 3]));
+    assert!((0..40).all(|_| probe_udp(&socket, SERVICE[0]) == (1, at)));
+    sockets.set(&with_draining(1));
+    assert_eq!(probe_udp(&socket, SERVICE[0]), (1, at));
+    // Afterwards the socket is left to NAT for good, and the pod has no route for that.
+    for backends in [[2], [1]] {
+        sockets.set(&services(&backends));
+        let error = socket.send_to(&[0], at).expect_err("no route");
+        assert_eq!(error.kind(), ErrorKind::NetworkUnreachable);
+    }
 }
 
 #[test]
@@ -455,8 +461,6 @@ fn load_balancing_outlives_its_loader_and_reloads_without_a_gap() {
     let at: SocketAddr = SERVICE[0].parse().expect("an address");
     drop(node(&bed, "a", &[&pod], &services(&[1])));
     let mut stream = in_netns(&pod, || connect(SERVICE[0]).expect("the service answers"));
-    let socket = in_netns(&pod, || udp_socket_for(SERVICE[0]));
-    assert_eq!(probe_udp(&socket, SERVICE[0]), (1, at));
 
     let prober = start_prober(&pod);
     // An instance that fails before it attaches changes nothing.
@@ -470,7 +474,6 @@ fn load_balancing_outlives_its_loader_and_reloads_without_a_gap() {
         (backend_number(&mut stream), stream.peer_addr().ok()),
         (1, Some(at))
     );
-    assert_eq!(probe_udp(&socket, SERVICE[0]), (2, at));
     drop((successor, others));
     assert!(is_load_balanced(&pod));
 
@@ -531,7 +534,7 @@ fn services_beyond_map_capacity_fall_back_to_nftables() {
 fn sockets_that_are_connected_to_a_lost_backend_are_closed() {
     let mut bed = Testbed::new();
     let pod = pod(&mut bed, "pod");
-    let mut sockets = node(&bed, "a", &[&pod], &services(&[1]));
+    let mut sockets = node(&bed, "a", &[&pod], &with_fallback(1));
     let connected = |to: &str| {
         let socket = in_netns(&pod, || udp_socket_for(to));
         socket.connect(to).expect("UDP connects");
@@ -544,7 +547,9 @@ fn sockets_that_are_connected_to_a_lost_backend_are_closed() {
         closed.expect("the kernel closes sockets")
     };
     assert_eq!(close(&sockets), 0);
-    assert!(sockets.set(&services(&[2])).stale);
+    assert!(!sockets.set(&with_draining(1)).stale);
+    assert_eq!(close(&sockets), 0);
+    assert!(sockets.set(&with_fallback(2)).stale);
     let kept = connected(SERVICE[0]);
     assert_eq!(close(&sockets), 3);
     for socket in lost {
@@ -577,7 +582,7 @@ fn connects_per_second() {
         in_netns(&pod, || (0..5000).for_each(|_| assert!(probe_tcp(to) > 0)));
         5000.0 / start.elapsed().as_secs_f64()
     };
-    let (other, service) = (backend(1, false), SERVICE[0].parse().expect("an address"));
+    let other = backend(1, false);
     println!("UDP without programs: {:.0}", per_second(other));
     println!(
         "TCP without programs: {:.0}",
@@ -585,7 +590,6 @@ fn connects_per_second() {
     );
     let _sockets = node(&bed, "a", &[&pod], &services(&[1, 2, 3]));
     println!("UDP past the programs: {:.0}", per_second(other));
-    println!("UDP to a service: {:.0}", per_second(service));
     println!(
         "TCP past the programs: {:.0}",
         tcp_per_second(&other.to_string())

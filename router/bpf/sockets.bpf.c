@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Services, where sockets connect and send: a process asks for a service's address, and its socket speaks to one of those
-// who answer there. No packet has to be translated. The process sees the service's address wherever it asks for its peer's.
+// Socket load balancing: connect() on a TCP socket gets a backend's address instead of the Service's, so its packets
+// need no NAT. getpeername() returns the Service's address. Needs Linux 5.8.
 //
-// Everything here is there since Linux 5.8 (getpeername), but for the error that a call returns (5.18).
-#include <linux/errno.h>
+// UDP is left to NAT on packets, because a connected socket cannot be moved to another backend. Two exceptions:
+// - While the agent is unresponsive, the Services that it serves itself (DNS) go to their fallback backends.
+// - A socket that already has a backend in the pinned maps keeps it, for as long as that backend serves.
 #include "connections.h"
 
 #define MAX_SERVICES 65536
@@ -14,18 +15,14 @@
 #define MAX_REMEMBERED 32768
 
 #define ALLOW 1
-#define REFUSE 0
 #define SECOND 1000000000ULL
 // How often an entry that changes meanwhile is read.
 #define TRIES 4
 
-// Set by the loader: whether a program can say which error a call returns.
-volatile const __u32 has_set_retval = 1;
-
 // Who answers at a service's address. A group never changes: other backends are another group.
 struct front {
 	__u32 group;
-	__u32 backends; // how many; none: clients are refused
+	__u32 backends; // how many; none: the Service is left to NAT
 	__u32 affinity; // seconds for which a client stays with its backend; 0: it does not
 	__u32 fallback; // how many there are behind the backends, for when the router itself is one and is silent
 };
@@ -74,7 +71,7 @@ struct {
 	__type(value, struct endpoint);
 } backends SEC(".maps");
 
-// The same once more, of groups with clients that stay.
+// The backends of sticky groups by address, including those that only drain.
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
 	__uint(map_flags, BPF_F_NO_PREALLOC);
@@ -260,14 +257,6 @@ static __always_inline bool choose(struct bpf_sock_addr *call, const struct endp
 	return any_backend(front, service->protocol, backend);
 }
 
-// Has the call fail as if somebody had refused the connection; with EPERM, where a program cannot say how.
-static __always_inline int refuse(void)
-{
-	if (has_set_retval)
-		bpf_set_retval(-ECONNREFUSED);
-	return REFUSE;
-}
-
 static __always_inline void remember(void *map, __u64 socket, const struct endpoint *whom,
 				     const struct endpoint *other)
 {
@@ -304,33 +293,50 @@ static __always_inline bool connect_to_service(struct bpf_sock_addr *call, bool 
 	return true;
 }
 
+// Returns whether a socket that has no backend yet gets one here. Otherwise its packets are NATed or rejected.
+static __always_inline bool selects_backend(struct bpf_sock_addr *call, const struct endpoint *service,
+					    const struct front *front)
+{
+	if (service->protocol == IPPROTO_UDP && !(front->fallback && is_silent()))
+		return false;
+	return front->backends && is_served(call);
+}
+
 static __always_inline int on_connect(struct bpf_sock_addr *call, bool v6)
 {
 	struct endpoint service = endpoint_of(call, v6);
 	struct front front;
 
-	if (find_front(&service, &front) && is_served(call)) {
-		if (!front.backends)
-			return refuse();
-		if (connect_to_service(call, v6, &service, &front))
+	if (find_front(&service, &front)) {
+		if (selects_backend(call, &service, &front) && connect_to_service(call, v6, &service, &front))
 			return ALLOW;
+		if (service.protocol == IPPROTO_UDP) {
+			// From here on the socket accepts only replies from the Service's address.
+			struct asked asked = {.by = bpf_get_socket_cookie(call), .whom = service};
+
+			bpf_map_delete_elem(&chosen, &asked);
+		}
 	}
 	bpf_sk_storage_delete(&peers, call->sk);
 	return ALLOW;
 }
 
-// The backend that a socket has sent to before, while it is one.
+// Finds the backend that a socket has sent to before, if that backend still serves.
 static __always_inline bool same_as_before(struct bpf_sock_addr *call, const struct endpoint *service,
 					   const struct front *front, struct endpoint *backend)
 {
 	struct asked asked = {.by = bpf_get_socket_cookie(call), .whom = *service};
 	struct endpoint *before = bpf_map_lookup_elem(&chosen, &asked);
 
-	// Whoever answered before may be silent now.
-	if (!before || front->fallback)
+	if (!before)
 		return false;
 	*backend = *before;
-	return is_member(front->group, backend);
+	// With a fallback, the agent's heartbeat decides for each datagram.
+	if (!front->fallback && is_member(front->group, backend))
+		return true;
+	// The flow must not jump back if the backend returns.
+	bpf_map_delete_elem(&chosen, &asked);
+	return false;
 }
 
 static __always_inline int on_send(struct bpf_sock_addr *call, bool v6)
@@ -338,11 +344,10 @@ static __always_inline int on_send(struct bpf_sock_addr *call, bool v6)
 	struct endpoint service = endpoint_of(call, v6), backend;
 	struct front front;
 
-	if (!find_front(&service, &front) || !is_served(call))
+	if (!find_front(&service, &front))
 		return ALLOW;
-	if (!front.backends)
-		return refuse();
-	if (same_as_before(call, &service, &front, &backend) || choose(call, &service, &front, &backend)) {
+	if (same_as_before(call, &service, &front, &backend) ||
+	    (selects_backend(call, &service, &front) && choose(call, &service, &front, &backend))) {
 		remember_datagrams(call, &service, &backend);
 		redirect(call, v6, &backend);
 	}

@@ -22,7 +22,7 @@ pub(super) struct ServiceMatch {
 
 /// The mechanism that replaces a Service's address with a backend's.
 pub(super) enum ServiceTranslation {
-    /// Socket load balancing, when the client connects or sends.
+    /// Socket load balancing, when the client connects.
     Socket,
     /// Per-packet DNAT in the kernel. Holds the reason why socket load balancing does not apply.
     Kernel(String),
@@ -169,8 +169,8 @@ impl ServiceMatch {
         }
         if !uses_socket_lb(&self.frontend, &self.service) {
             return by_kernel(
-                "socket load balancing does not support SCTP, backends of the other address \
-                 family, or loadBalancerSourceRanges",
+                "socket load balancing applies only to TCP Services that have backends of the \
+                 same address family, and no loadBalancerSourceRanges",
             );
         }
         if !socket_lb {

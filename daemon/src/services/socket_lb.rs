@@ -262,8 +262,8 @@ fn enable_namespaces(
     Ok(sockets.set_namespaces(containers.chain([own]))?)
 }
 
-/// Aborts connected UDP sockets whose backend has been removed, so that the processes that own the
-/// sockets notice the removal.
+/// Aborts the UDP sockets that the eBPF programs connected to a backend that has been removed, so
+/// that their processes notice the removal.
 fn close_stale(sockets: &SocketLb, containers: &BTreeSet<NetworkNamespace>) {
     let paths = containers.iter().filter_map(|it| it.path.as_deref());
     for path in paths.chain([Path::new(OWN_NETNS)]) {

@@ -145,15 +145,6 @@ pub(crate) struct SocketPrograms {
     pub(crate) heartbeat: Arc<SocketLbHeartbeat>,
 }
 
-/// Optional program features, which depend on kernel support.
-#[derive(Clone, Copy)]
-struct SocketLbFeatures {
-    /// Whether the programs choose the errno of a failed call (`bpf_set_retval`, Linux 5.18).
-    set_retval: bool,
-    /// Whether the programs count connections and prefer less loaded backends.
-    balance: bool,
-}
-
 /// A heartbeat that tells the socket load balancing programs that the agent is responsive.
 #[derive(Debug)]
 pub struct SocketLbHeartbeat(Mutex<BpfMap<u32, u64>>);
@@ -181,29 +172,9 @@ impl SocketPrograms {
         backends: u32,
         balance: bool,
     ) -> Result<Self, RouterError> {
-        let load = |set_retval| {
-            let abilities = SocketLbFeatures {
-                set_retval,
-                balance,
-            };
-            Self::load_with(pins, (services, backends), abilities)
-        };
-        load(true).or_else(|_| load(false))
-    }
-
-    fn load_with(
-        pins: &Path,
-        (services, backends): (u32, u32),
-        features: SocketLbFeatures,
-    ) -> Result<Self, RouterError> {
-        let SocketLbFeatures {
-            set_retval,
-            balance,
-        } = features;
-        let (has_set_retval, balances) = (u32::from(set_retval), u32::from(balance));
+        let balances = u32::from(balance);
         let mut loader = EbpfLoader::new();
         loader
-            .override_global("has_set_retval", &has_set_retval, true)
             .override_global("balances", &balances, true)
             .map_max_entries("fronts", services)
             .map_max_entries("backends", backends)

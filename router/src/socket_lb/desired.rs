@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use viaduct_fib::{Frontend, NoBackendAction, Protocol, Service};
+use viaduct_fib::{Frontend, Protocol, Service};
 
 use crate::bpf::L4Addr;
 
@@ -15,6 +15,8 @@ pub(super) struct BackendGroup {
     pub(super) backends: Arc<[SocketAddr]>,
     /// The backends to use while the agent is unresponsive.
     pub(super) fallback: Arc<[SocketAddr]>,
+    /// The backends that only keep the UDP sockets that they have.
+    pub(super) draining: Arc<[SocketAddr]>,
     /// Whether each client keeps using the same backend, as it does with session affinity or UDP.
     /// If so, the eBPF programs must be able to find a backend in the group by its address.
     pub(super) sticky: bool,
@@ -35,8 +37,15 @@ impl BackendGroup {
         backends.map(|backend| L4Addr::new(*backend, self.protocol))
     }
 
+    /// Returns the backends that a client may stay with: regular, fallback and draining ones.
+    pub(super) fn members(&self) -> impl Iterator<Item = L4Addr> {
+        let draining = self.draining.iter();
+        self.endpoints()
+            .chain(draining.map(|backend| L4Addr::new(*backend, self.protocol)))
+    }
+
     pub(super) fn contains(&self, backend: L4Addr) -> bool {
-        self.endpoints().any(|it| it == backend)
+        self.members().any(|it| it == backend)
     }
 }
 
@@ -53,7 +62,7 @@ impl SocketLbEntry {
     /// sockets might still be connected to the removed backend.
     pub(super) fn loses_udp_backend(&self, later: Option<&Self>) -> bool {
         let stays = |backend| later.is_some_and(|it| it.group.contains(backend));
-        self.group.protocol == Protocol::Udp && !self.group.endpoints().all(stays)
+        self.group.protocol == Protocol::Udp && !self.group.members().all(stays)
     }
 }
 
@@ -64,7 +73,7 @@ pub(super) fn frontend_key(frontend: &Frontend) -> L4Addr {
 }
 
 /// Returns the socket load balancing entry for a Service frontend, or `None` if kernel NAT must
-/// handle it.
+/// handle it. A UDP entry serves only the exceptions that `sockets.bpf.c` lists.
 pub(super) fn desired_entry(frontend: &Frontend, service: &Service) -> Option<SocketLbEntry> {
     let address = frontend.address;
     // The programs cannot see the source address, so they cannot enforce source ranges.
@@ -75,8 +84,8 @@ pub(super) fn desired_entry(frontend: &Frontend, service: &Service) -> Option<So
     if frontend.protocol == Protocol::Sctp {
         return None;
     }
-    // A system call cannot imitate a silent drop, so let the packets be sent and dropped.
-    if service.backends.is_empty() && service.no_backend == NoBackendAction::Dropped {
+    // A system call cannot imitate a reject or a drop, so let the packets be sent.
+    if service.backends.is_empty() && service.draining.is_empty() {
         return None;
     }
     // A socket cannot change its address family.
@@ -88,15 +97,17 @@ pub(super) fn desired_entry(frontend: &Frontend, service: &Service) -> Option<So
         protocol: frontend.protocol,
         backends: Arc::clone(&service.backends),
         fallback: Arc::clone(&service.fallback),
+        draining: Arc::clone(&service.draining),
         sticky: service.affinity.is_some() || frontend.protocol == Protocol::Udp,
     };
     let affinity = service.affinity.map_or(0, seconds);
     Some(SocketLbEntry { group, affinity })
 }
 
-/// Returns whether socket load balancing handles this Service frontend. Otherwise kernel NAT does.
+/// Returns whether socket load balancing handles new connections to this Service frontend while
+/// the agent runs. Otherwise kernel NAT does.
 pub fn uses_socket_lb(frontend: &Frontend, service: &Service) -> bool {
-    desired_entry(frontend, service).is_some()
+    frontend.protocol == Protocol::Tcp && desired_entry(frontend, service).is_some()
 }
 
 /// Converts a duration to whole seconds, with a minimum of 1.
@@ -106,7 +117,7 @@ fn seconds(time: Duration) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use viaduct_fib::ExternalBackends;
+    use viaduct_fib::{ExternalBackends, NoBackendAction};
 
     use super::*;
 
@@ -141,11 +152,12 @@ mod tests {
         let refused = service(&[], NoBackendAction::Refused);
         let dropped = service(&[], NoBackendAction::Dropped);
         let is_wanted = |address, protocol, service: &Arc<Service>| {
-            desired_entry(&frontend(address, protocol), service).is_some()
+            uses_socket_lb(&frontend(address, protocol), service)
         };
         assert!(is_wanted("10.96.0.1", Protocol::Tcp, &one));
-        assert!(is_wanted("10.96.0.1", Protocol::Udp, &refused));
-        assert!(!is_wanted("10.96.0.1", Protocol::Udp, &dropped));
+        assert!(!is_wanted("10.96.0.1", Protocol::Udp, &one));
+        assert!(!is_wanted("10.96.0.1", Protocol::Tcp, &refused));
+        assert!(!is_wanted("10.96.0.1", Protocol::Tcp, &dropped));
         assert!(!is_wanted("10.96.0.1", Protocol::Sctp, &one));
         assert!(!is_wanted("fd00::1", Protocol::Tcp, &one));
         let mut some = Service::clone(&one);

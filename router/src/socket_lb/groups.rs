@@ -10,27 +10,26 @@ impl BpfBackendGroup<SocketPrograms> for BackendGroup {
         let doing = "cannot write all of a Service's backends to the BPF maps";
         for (key, backend) in backend_entries(self, group_id) {
             programs.backends.set(key, backend, doing)?;
-            if self.sticky {
-                let member = GroupMemberKey {
-                    group: group_id,
-                    backend,
-                };
-                programs.members.set(member, 1, doing)?;
-            }
+        }
+        for member in member_keys(self, group_id) {
+            programs.members.set(member, 1, doing)?;
         }
         Ok(())
     }
 
     fn remove(&self, group_id: u32, programs: &mut SocketPrograms) {
-        for (key, backend) in backend_entries(self, group_id) {
+        for (key, _) in backend_entries(self, group_id) {
             let _ = programs.backends.unset(&key, "");
-            let member = GroupMemberKey {
-                group: group_id,
-                backend,
-            };
+        }
+        for member in member_keys(self, group_id) {
             let _ = programs.members.unset(&member, "");
         }
     }
+}
+
+fn member_keys(backends: &BackendGroup, group: u32) -> impl Iterator<Item = GroupMemberKey> {
+    let members = backends.members().filter(|_| backends.sticky);
+    members.map(move |backend| GroupMemberKey { group, backend })
 }
 
 fn backend_entries(

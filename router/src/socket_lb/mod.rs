@@ -1,9 +1,9 @@
 //! Socket load balancing: Service addresses are translated at the socket, so packets need no NAT.
 //!
 //! Programs on the root cgroup see every connect(2) and datagram on the machine. In registered
-//! network namespaces they replace a Service address with a backend's, while the process still sees
-//! the Service address. Kernel NAT handles the rest: SCTP, NodePorts, Services that drop traffic
-//! when they have no backends, and Services that do not fit in the maps.
+//! network namespaces they replace a TCP Service's address with a backend's, while the process
+//! still sees the Service address. Kernel NAT handles the rest: UDP (see `sockets.bpf.c` for the
+//! exceptions), SCTP, Services without backends, and Services that do not fit in the maps.
 
 mod cgroup;
 mod desired;
@@ -315,8 +315,8 @@ impl SocketLb {
     }
 
     /// Closes the stale UDP sockets in a network namespace, and returns how many were closed. A
-    /// socket is stale if it connected to a Service address and the backend chosen for it has been
-    /// removed from the Service.
+    /// socket is stale if the eBPF programs connected it to a backend, and that backend has stopped
+    /// serving. Sockets whose packets are NATed are never stale.
     ///
     /// The application would otherwise never notice. Afterwards, a read fails with `ECONNABORTED`
     /// and a send with `EDESTADDRREQ`.
