@@ -227,6 +227,7 @@ fn cluster_node(name: &str, node: &Node, local_is_flannel: bool) -> ClusterNode 
         since: node.created,
         prefixes: node.prefixes.clone(),
         addresses: node.addresses.clone(),
+        external_addresses: node.external_addresses.clone(),
         vtep: node.vtep.as_ref().map(|vtep| ClusterVtep {
             addresses: vtep.addresses.clone(),
             vni: vtep.vni,

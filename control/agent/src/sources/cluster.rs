@@ -28,6 +28,8 @@ pub struct ClusterNode {
     pub prefixes: Vec<IpNet>,
     /// The node's underlay addresses.
     pub addresses: Vec<IpAddr>,
+    /// The node's `ExternalIP` addresses.
+    pub external_addresses: Vec<IpAddr>,
     /// The node's VTEP, if it is known from Kubernetes.
     pub vtep: Option<ClusterVtep>,
 }

@@ -16,6 +16,7 @@ mod allowlist;
 mod claims;
 mod cluster;
 mod moved_pods;
+mod node_addresses;
 mod prefix_map;
 mod static_entries;
 #[cfg(test)]
@@ -337,6 +338,7 @@ pub fn merge(sources: &Sources) -> (MergedState, Vec<RejectedEntry>) {
     let fixed = merger.merge_static_routes();
     let parts = merger.resolve_members(&fixed);
     merger.resolve_claims(&fixed, &parts);
+    merger.add_node_addresses();
     merger.rejected.sort();
     merger.rejected.dedup();
     (merger.merged, merger.rejected)

@@ -15,6 +15,7 @@ fn cluster_node(name: &str, prefixes: &[&str], vtep: Option<u8>) -> ClusterNode 
             .iter()
             .map(|last| IpAddr::from([192, 0, 2, *last]))
             .collect(),
+        external_addresses: Vec::new(),
         vtep: vtep.map(|last| ClusterVtep {
             addresses: vec![[192, 0, 2, last].into()],
             vni: 1,
@@ -90,6 +91,38 @@ fn nodes_without_gossip_get_routes() {
             [format!("a fd00:1::/64 10.244.1.0/24 {expected}")]
         );
         assert_eq!(all.1, []);
+    }
+}
+
+#[test]
+fn a_route_has_the_addresses_that_only_its_node_lists() {
+    let mut a = cluster_node("a", &["10.244.1.0/24"], Some(1));
+    let mut c = cluster_node("c", &["10.244.3.0/24"], Some(3));
+    let shared = "203.0.113.9";
+    // After the first: a pod, this node, a static route's node and loopback.
+    let internal = [
+        "192.0.2.50",
+        "10.244.3.7",
+        "192.0.2.2",
+        "192.0.2.9",
+        "127.0.0.1",
+    ];
+    a.addresses.extend(internal.map(ip));
+    a.external_addresses = ["203.0.113.1", "192.0.2.50", shared].map(ip).into();
+    c.external_addresses = (9..40).map(|it| [203, 0, 113, it].into()).collect();
+    let gossiped = node("a", &["192.0.2.1"], &["10.244.1.0/24"]);
+    for announced in [vec![], vec![gossiped]] {
+        let (merged, rejected) = merged_of(&in_cluster(vec![a.clone(), c.clone()], announced));
+        let addresses = |vtep| {
+            let route = merged.routes.iter().find(|it| it.vtep == ip(vtep));
+            route.expect("a route").addresses.clone()
+        };
+        assert_eq!(
+            addresses("192.0.2.1"),
+            ["192.0.2.50", "203.0.113.1"].map(ip)
+        );
+        assert_eq!(addresses("192.0.2.3").len(), 16);
+        assert!(matches!(&rejected[..], [it] if it.notice && it.node == "c"));
     }
 }
 
