@@ -168,6 +168,7 @@ pub(crate) struct Kubernetes {
     pub(crate) forwarding: Option<Text>,
     #[serde(default)]
     pub(crate) external_ips: bool,
+    pub(crate) node_port_addresses: Option<List<String>>,
     pub(crate) policies: Option<Spanned<bool>>,
 }
 

@@ -59,6 +59,9 @@ pub struct Config {
     pub forwarding: ForwardingMode,
     /// `kubernetes.external_ips`: whether Services are also served on their `externalIPs`.
     pub external_ips: bool,
+    /// `kubernetes.node_port_addresses`: the CIDRs that select the host addresses on which
+    /// NodePorts are served, in addition to the Node's primary addresses.
+    pub node_port_addresses: Vec<IpNet>,
     /// `kubernetes.service_prefixes`: the CIDRs from which Services in manifest files get a
     /// ClusterIP. There is at most one CIDR per IP family.
     pub service_prefixes: Vec<IpNet>,

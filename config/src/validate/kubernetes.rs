@@ -108,6 +108,25 @@ pub(super) fn service_prefixes(
     all
 }
 
+/// Returns the CIDRs that select additional host addresses for NodePorts.
+pub(super) fn node_port_addresses(
+    raw: Option<&Spanned<Kubernetes>>,
+    problems: &mut ErrorCollector<'_>,
+) -> Vec<IpNet> {
+    let list = raw.and_then(|raw| raw.get_ref().node_port_addresses.as_ref());
+    let mut all = Vec::new();
+    for entry in list.into_iter().flat_map(Spanned::get_ref) {
+        match prefix::parse_any(entry.get_ref(), &entry.span(), problems) {
+            Some(net) if net.addr().is_loopback() => {
+                let message = format!("NodePorts cannot use loopback addresses; remove {net}");
+                problems.report(&entry.span(), message);
+            }
+            net => all.extend(net),
+        }
+    }
+    all
+}
+
 const BALANCING: [(&str, BalancingAlgorithm); 2] = [
     ("random", BalancingAlgorithm::Random),
     ("least-connections", BalancingAlgorithm::LeastConnections),

@@ -98,10 +98,7 @@ pub(crate) fn config(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>
     let ingress = ingress::ingress(root.ingress.as_ref(), kubernetes.is_some(), problems);
     let metrics = metrics::metrics(root.metrics.as_ref(), problems);
     let status_page = status_page::status_page(root.status_page.as_ref(), problems);
-    let networks = networks
-        .into_iter()
-        .map(|checked| checked.network)
-        .collect();
+    let networks = networks.into_iter().map(|it| it.network).collect();
     Config {
         file: file.to_owned(),
         node,
@@ -123,6 +120,7 @@ pub(crate) fn config(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>
             .kubernetes
             .as_ref()
             .is_some_and(|it| it.get_ref().external_ips),
+        node_port_addresses: kubernetes::node_port_addresses(root.kubernetes.as_ref(), problems),
         service_prefixes,
         dns,
         load_balancer,

@@ -20,6 +20,7 @@ fn service_prefixes_and_namespaces_are_read() {
 #[test]
 fn each_mistake_is_reported() {
     let prefixes = |list| format!("{FILES}service_prefixes = [{list}]");
+    let node_ports = |list| format!("{FILES}node_port_addresses = [{list}]");
     let namespaces = |list| format!("{FILES}[ingress]\nnamespaces = [{list}]");
     for (lines, why) in [
         (prefixes("'10.96.0.1/16'"), "host bits"),
@@ -33,6 +34,9 @@ fn each_mistake_is_reported() {
             "[kubernetes]\nservice_prefixes = ['10.96.0.0/16']".to_owned(),
             "needs `manifests`",
         ),
+        (node_ports("'192.0.2.77'"), "write 192.0.2.77/32"),
+        (node_ports("'primary'"), "not a prefix"),
+        (node_ports("'0.0.0.0/0', '127.0.0.0/8'"), "loopback"),
         (namespaces("'Shop'"), "not a namespace"),
         (namespaces("'a.b'"), "not a namespace"),
         (namespaces(""), "is empty"),

@@ -44,3 +44,18 @@ pub struct Node {
     /// The node's invalid fields and annotations.
     pub mistakes: Vec<InvalidField>,
 }
+
+impl Node {
+    /// Returns the node's `InternalIP` addresses, or its `ExternalIP` addresses if it has none.
+    ///
+    /// Unlike in kube-proxy, the fallback is not per IP family. A node with a private IPv4 address
+    /// would otherwise expose its NodePorts on its public IPv6 address.
+    #[must_use]
+    pub fn primary_addresses(&self) -> &[IpAddr] {
+        if self.addresses.is_empty() {
+            &self.external_addresses
+        } else {
+            &self.addresses
+        }
+    }
+}

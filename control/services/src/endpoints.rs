@@ -29,6 +29,8 @@ pub struct ServiceCompiler {
     services: Objects<ObjectName, Service>,
     slices: Objects<ObjectName, EndpointSlice>,
     local_node: LocalNodeFacts,
+    /// The addresses that serve NodePorts in addition to the Node's primary addresses.
+    extra_addresses: Vec<IpAddr>,
     /// The EndpointSlices of each Service that has any.
     slices_by_service: HashMap<ObjectName, BTreeMap<ObjectName, Arc<EndpointSlice>>>,
     /// The frontends (combinations of address, port and protocol) that each Service claims.
@@ -52,18 +54,27 @@ struct LocalNodeFacts {
 }
 
 impl ServiceCompiler {
+    /// Sets the addresses that serve NodePorts in addition to the Node's primary addresses. They
+    /// take effect at the next [`update`](Self::update).
+    pub fn set_extra_addresses(&mut self, addresses: Vec<IpAddr>) {
+        self.extra_addresses = addresses;
+    }
+
     /// Recompiles the Services that changed since the last call, and returns the complete result.
     pub fn update(&mut self, cluster: &Cluster, node: &str, external_ips: bool) -> &Services {
         let own = cluster.nodes.get(node);
+        let primary = own.into_iter().flat_map(|it| it.primary_addresses());
+        let addresses: BTreeSet<IpAddr> = primary.chain(&self.extra_addresses).copied().collect();
         let own = LocalNodeFacts {
             zone: own.and_then(|it| it.zone.clone()),
-            addresses: own.map_or_else(Vec::new, |it| it.addresses.clone()),
+            addresses: addresses.into_iter().collect(),
             prefixes: own.map_or_else(Vec::new, |it| it.prefixes.clone()),
             external_ips,
         };
         if own != self.local_node {
             *self = Self {
                 local_node: own,
+                extra_addresses: std::mem::take(&mut self.extra_addresses),
                 ..Self::default()
             };
         }

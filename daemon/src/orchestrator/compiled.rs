@@ -11,6 +11,7 @@ use viaduct_model::{ObjectName, Objects, Pod, PodSubset};
 use viaduct_policy::PolicyCompiler;
 use viaduct_services::ServiceCompiler;
 
+use super::node_ports::NodePortAddresses;
 use crate::kubernetes::dns_service::{self, DnsFailover};
 use crate::load_balancer::AddressAssigner;
 use crate::policy::{AddressReuseTracker, LocalPodAddresses};
@@ -23,6 +24,7 @@ pub(crate) struct ClusterCompiler {
     /// Decides the Services' external addresses.
     pub(crate) assigner: AddressAssigner,
     services: ServiceCompiler,
+    node_ports: NodePortAddresses,
     policies: PolicyCompiler,
     former: AddressReuseTracker,
     local_pods: PodSubset,
@@ -48,6 +50,12 @@ impl ClusterCompiler {
         pods
     }
 
+    /// Reads the host addresses that `node_port_addresses` selects. Returns whether they have
+    /// changed, so that the Services must be compiled again.
+    pub(super) fn refresh_node_ports(&mut self, config: &Config) -> bool {
+        self.node_ports.refresh(config)
+    }
+
     /// Compiles the Services, with `kube-dns` redirected to the local DNS addresses `own_dns`.
     /// Returns `None` if this node does not proxy Services.
     pub(crate) fn services(
@@ -62,6 +70,7 @@ impl ClusterCompiler {
             return None;
         }
         let known = &mut self.services;
+        known.set_extra_addresses(self.node_ports.get(config));
         let mut services = known
             .update(&cluster, &config.node.name, config.external_ips)
             .clone();

@@ -8,6 +8,7 @@ mod containers;
 #[cfg(test)]
 mod golden;
 mod handle;
+mod node_ports;
 mod reload;
 
 use std::collections::HashMap;
@@ -363,6 +364,10 @@ impl Orchestrator {
         self.expire_inherited().await;
         if self.state.unsaved.is_some() {
             self.save();
+        }
+        let config = self.state.desired.config();
+        if self.compiled.refresh_node_ports(config) {
+            self.sync_cluster().await;
         }
         let status = self.status.get();
         if let Some(desired) = self.state.desired.with_interfaces(&status.ports).await {

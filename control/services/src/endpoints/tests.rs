@@ -95,6 +95,30 @@ fn service_has_cluster_ip_nodeport_and_load_balancer_frontends() {
 }
 
 #[test]
+fn node_ports_use_the_external_ip_only_without_an_internal_ip() {
+    let mut compiler = ServiceCompiler::default();
+    let mut node_ports = |first_type: &str, extra: Vec<IpAddr>| {
+        let cluster = decode_manifest(&format!(
+            "apiVersion: v1\nkind: Node\nmetadata: {{name: a}}\nstatus: {{addresses: [\
+             {{type: {first_type}, address: 192.0.2.1}}, {{type: ExternalIP, address: '2001:db8::1'}}]}}\n---\n\
+             apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\n\
+             spec: {{clusterIP: 10.96.0.10, ports: [{{port: 80, nodePort: 30080}}]}}\n"
+        ));
+        compiler.set_extra_addresses(extra);
+        let all = compiler.update(&cluster.expect("valid"), "a", false);
+        let open = all.keys().filter(|it| it.port == 30080);
+        open.map(|it| it.address.to_string()).collect::<Vec<_>>()
+    };
+    let extra = vec![[192, 0, 2, 77].into(), [192, 0, 2, 1].into()];
+    assert_eq!(node_ports("InternalIP", extra), ["192.0.2.1", "192.0.2.77"]);
+    assert_eq!(node_ports("InternalIP", vec![]), ["192.0.2.1"]);
+    assert_eq!(
+        node_ports("ExternalIP", vec![]),
+        ["192.0.2.1", "2001:db8::1"]
+    );
+}
+
+#[test]
 fn external_ips_apply_only_when_enabled() {
     let services = compile("externalIPs: [203.0.113.7], ", &[A]);
     assert_eq!(last_octets(&services[&at("203.0.113.7", 80)].backends), [1]);
