@@ -23,6 +23,12 @@ pub struct LoadBalancerPool {
     /// Whether the pool's IPs are also assigned to Services that request neither a specific pool
     /// nor a specific IP.
     pub auto: bool,
+    /// The addresses that are never picked automatically, such as the LAN's network address. A
+    /// Service that has or requests one of them gets it.
+    pub avoided: BTreeSet<IpAddr>,
+    /// The LAN's broadcast addresses, at which no client can reach a Service. A Service that has
+    /// one of them keeps it only until another address is available.
+    pub broadcast: BTreeSet<IpAddr>,
 }
 
 /// An IP address family.
@@ -119,6 +125,7 @@ pub(crate) fn allocate_avoiding<N: Clone + Ord + Display>(
         avoid,
         holders: BTreeMap::new(),
         exhausted: BTreeSet::new(),
+        skipped: BTreeSet::new(),
     };
     for request in &mut requests {
         request.keep_current(&mut table, AllocatorState::is_allowed);
@@ -134,6 +141,13 @@ pub(crate) fn allocate_avoiding<N: Clone + Ord + Display>(
         for request in of_turn.filter(|wish| wish.requested.is_some() == specific) {
             request.allocate_if_needed(&mut table);
         }
+    }
+    // Replace the LAN's own addresses last. All other Services then get the same IPs on every node,
+    // whichever subnets the node knows.
+    let of_lan = pools.iter().flat_map(|it| it.avoided.union(&it.broadcast));
+    table.skipped = of_lan.copied().collect();
+    for request in &mut requests {
+        request.replace_skipped(&mut table);
     }
     let mut allocation = LoadBalancerAllocation {
         addresses: services.keys().map(|it| (it.clone(), Vec::new())).collect(),
@@ -176,6 +190,8 @@ struct AllocatorState<'a> {
     holders: BTreeMap<IpAddr, Vec<&'a LoadBalancerService>>,
     /// The exhausted pools, by index and address family.
     exhausted: BTreeSet<(usize, PoolFamily)>,
+    /// The addresses that [`Self::pick_address`] neither picks nor shares.
+    skipped: BTreeSet<IpAddr>,
 }
 
 impl PoolFamily {
@@ -235,7 +251,8 @@ impl<'a, N: Display> IpRequest<'a, N> {
     /// Records an error message if the allocation fails.
     fn allocate_if_needed(&mut self, table: &mut AllocatorState<'a>) {
         let still_valid = self.assigned.is_some_and(|has| {
-            table.is_allowed(self.service, has) && self.requested.is_none_or(|it| it == has)
+            let is_granted = |it: IpAddr| it == has && !is_broadcast(table.pools, it);
+            table.is_allowed(self.service, has) && self.requested.is_none_or(is_granted)
         });
         if still_valid {
             return;
@@ -244,6 +261,26 @@ impl<'a, N: Display> IpRequest<'a, N> {
             Some(address) => table.check_requested(self.service, address),
             None => table.pick_address(self.service, self.family, &self.name.to_string()),
         };
+        self.record(table, found);
+    }
+
+    /// Replaces an assigned IP that is a broadcast address, or an avoided address that the Service
+    /// did not have before. Requests for a specific IP have been checked already.
+    fn replace_skipped(&mut self, table: &mut AllocatorState<'a>) {
+        let Some(address) = self.assigned.filter(|it| table.skipped.contains(it)) else {
+            return;
+        };
+        let had = self.service.has.contains(&address);
+        if self.requested.is_some() || (had && !is_broadcast(table.pools, address)) {
+            return;
+        }
+        self.assigned = had.then_some(address);
+        let found = table.pick_address(self.service, self.family, &self.name.to_string());
+        self.record(table, found);
+    }
+
+    /// Assigns the IP that was `found`, or records why there is none.
+    fn record(&mut self, table: &mut AllocatorState<'a>, found: Result<IpAddr, String>) {
         match (found, self.assigned) {
             (Ok(address), _) => self.assign(table, address),
             (Err(why), None) => {
@@ -272,6 +309,11 @@ impl LoadBalancerPool {
     pub(crate) fn serves(&self, service: &LoadBalancerService, address: IpAddr) -> bool {
         self.selects(service) && self.ranges.iter().any(|range| range.contains(address))
     }
+}
+
+/// Returns whether one of `pools` lists `address` as a broadcast address.
+pub(crate) fn is_broadcast(pools: &[LoadBalancerPool], address: IpAddr) -> bool {
+    pools.iter().any(|it| it.broadcast.contains(&address))
 }
 
 impl AllocatorState<'_> {
@@ -304,6 +346,11 @@ impl AllocatorState<'_> {
                 "it requests {address}, which is a node's address or internal to the cluster"
             ));
         }
+        if is_broadcast(self.pools, address) {
+            return Err(format!(
+                "it requests {address}, which is the LAN's broadcast address"
+            ));
+        }
         if !self.is_allowed(service, address) {
             return Err(format!(
                 "it requests {address}, which is in no pool that it may use"
@@ -332,6 +379,7 @@ impl AllocatorState<'_> {
             let mut shared = self.holders.keys().copied();
             let fits = |it: &IpAddr| {
                 PoolFamily::of(*it) == family
+                    && !self.skipped.contains(it)
                     && self.is_allowed(service, *it)
                     && self.is_available(service, *it)
             };
@@ -356,6 +404,7 @@ impl AllocatorState<'_> {
                 let is_free = |it: &IpAddr| {
                     !self.holders.contains_key(it)
                         && !self.reserved.contains(it)
+                        && !self.skipped.contains(it)
                         && !self.avoid.always.contains(it)
                 };
                 let free = || addresses_from(&ranges, start).filter(is_free);

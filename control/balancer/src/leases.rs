@@ -13,7 +13,7 @@ use std::net::IpAddr;
 
 use crate::allocation::{
     AvoidedAddresses, LoadBalancerAllocation, LoadBalancerPool, LoadBalancerService, PoolFamily,
-    allocate_avoiding,
+    allocate_avoiding, is_broadcast,
 };
 use crate::hash::hash;
 
@@ -176,7 +176,10 @@ impl Ledger {
             let candidates = service.has.iter().chain(offered).copied();
             candidates
                 .filter(|it| PoolFamily::of(*it) == *family && (in_pool(*it) || is_current(*it)))
-                .min_by_key(|it| (!in_pool(*it), !service.requested.contains(it)))
+                .min_by_key(|it| {
+                    let is_requested = service.requested.contains(it);
+                    (is_broadcast(pools, *it), !in_pool(*it), !is_requested)
+                })
         };
         service.families.iter().filter_map(best).collect()
     }
@@ -326,6 +329,18 @@ mod tests {
         all.entry(5).or_default().requested.extend(free);
         let now = converge(&mut node, &all);
         assert_eq!((now[&5].first().copied(), &now[&0]), (free, &taken));
+    }
+
+    #[test]
+    fn a_broadcast_address_in_a_status_is_replaced_once() {
+        let mut pools = pools(248, 255);
+        pools[0].broadcast.insert(ip(255));
+        let mut all = services([0]);
+        all.entry(0).or_default().has.push(ip(255));
+        let mut node = [Ledger::default()];
+        let first = renew(&mut node, 0, &pools, &all);
+        assert_ne!(first[&0], [ip(255)]);
+        assert_eq!(renew(&mut node, 0, &pools, &all), first);
     }
 
     #[test]

@@ -369,3 +369,54 @@ proptest! {
         prop_assert!(moved <= 1, "{moved}");
     }
 }
+
+/// Returns a pool that is a whole /29 LAN, without and with knowledge of that subnet.
+fn whole_lan() -> [[LoadBalancerPool; 1]; 2] {
+    let plain = pool("lan", &[("192.0.2.8", "192.0.2.15")]);
+    let aware = LoadBalancerPool {
+        avoided: [address("192.0.2.8")].into(),
+        broadcast: [address("192.0.2.15")].into(),
+        ..plain.clone()
+    };
+    [[plain], [aware]]
+}
+
+#[test]
+fn network_and_broadcast_addresses_are_skipped_and_move_no_other_service() {
+    let [plain, aware] = whole_lan();
+    let is_host = |ip: &str| !["192.0.2.8", "192.0.2.15"].contains(&ip);
+    for count in 1..=8 {
+        let services: Services = (0..count).map(|n| (format!("s{n}"), service(80))).collect();
+        let (before, after) = (run(&plain, &services), run(&aware, &services));
+        for name in services.keys() {
+            let (before, after) = (first_ip(&before, name), first_ip(&after, name));
+            assert!(is_host(&after), "{name} has {after}");
+            assert!(before == after || !is_host(&before), "{name} has moved");
+        }
+        assert_eq!(after.problems.len(), services.len().saturating_sub(6));
+    }
+}
+
+#[test]
+fn a_network_address_stays_and_a_broadcast_address_is_replaced_or_refused() {
+    let [plain, aware] = whole_lan();
+    let mut services = Services::new();
+    for (name, ip) in [("network", "192.0.2.8"), ("broadcast", "192.0.2.15")] {
+        let mut holder = service(80);
+        holder.has = vec![address(ip)];
+        services.insert(name.to_owned(), holder);
+    }
+    let allocation = run(&aware, &services);
+    assert_eq!(first_ip(&allocation, "network"), "192.0.2.8");
+    assert_ne!(first_ip(&allocation, "broadcast"), "192.0.2.15");
+    assert!(allocation.problems.is_empty());
+    // A node that does not know the subnet accepts the result.
+    write_statuses(&mut services, &allocation);
+    assert_eq!(run(&plain, &services), allocation);
+
+    let moved = services.get_mut("broadcast").expect("a Service");
+    moved.requested = vec![address("192.0.2.15")];
+    let refused = run(&aware, &services);
+    assert_eq!(refused.addresses, allocation.addresses);
+    assert!(problem_of(&refused, "broadcast").contains("the LAN's broadcast address"));
+}

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use viaduct_agent::UnderlayAddresses;
 use viaduct_balancer::{LoadBalancerAllocation, PeerTable, allocate};
 use viaduct_config::{Config, LoadBalancerConfig};
@@ -14,7 +15,8 @@ use viaduct_model::{Cluster, Node, ObjectName, Objects, Problem, Service};
 use super::lease_file::LeaseFile;
 use super::reserved::ReservedAddresses;
 use super::{
-    ServiceAddresses, advertised, allocation_requests, ignored, pools, service_ref, uses_manifests,
+    ServiceAddresses, advertised, allocation_requests, ignored, pools, service_ref, subnets,
+    uses_manifests,
 };
 use crate::state::merge::MergeResult;
 
@@ -27,6 +29,8 @@ pub(crate) struct AssignedServices {
     pub(crate) services: Objects<ObjectName, Service>,
     /// The addresses that must not be allocated from any load-balancer IP pool.
     pub(crate) reserved: BTreeSet<IpAddr>,
+    /// The subnets of the underlay interface. Empty if the load balancer is off.
+    pub(crate) subnets: BTreeSet<IpNet>,
     /// The Services that lack a load-balancer IP, and the reason for each. This list is filled in
     /// only if the Kubernetes objects come from manifest files.
     pub(crate) lacking: Vec<(ObjectName, String)>,
@@ -158,10 +162,13 @@ impl AddressAssigner {
             ..AssignedServices::default()
         };
         let balancer = config.load_balancer.as_ref();
+        if balancer.is_some() {
+            assigned.subnets = subnets::of_interface(&config.underlay.interface);
+        }
         let Some(balancer) = balancer.filter(|_| uses_manifests(config)) else {
             return assigned;
         };
-        let pools = pools(balancer);
+        let pools = pools(balancer, &assigned.subnets);
         let requests = allocation_requests(&assigned.services, &ServiceAddresses::new());
         // Without gossip, a node that has no leases would compute this allocation.
         let has_peers = self.routed.values().any(|it| *it != config.node.name);
@@ -243,6 +250,18 @@ mod tests {
         );
         let problems = assigner.assigned().problems.clone();
         problems.into_iter().map(|it| it.field).collect()
+    }
+
+    #[test]
+    fn a_family_without_source_ranges_is_a_problem() {
+        let balancer = "services = true\n[[load_balancer.pools]]\nname = 'lan'\n\
+                        addresses = ['198.51.100.8-198.51.100.9']";
+        let with = |range| format!("loadBalancerSourceRanges: ['{range}']");
+        let closed = reported(balancer, "", &with("fd00::/8"));
+        assert_eq!(closed, ["spec.loadBalancerSourceRanges"]);
+        for open in ["::/0", "10.0.0.0/8"] {
+            assert!(reported(balancer, "", &with(open)).is_empty(), "{open}");
+        }
     }
 
     #[test]

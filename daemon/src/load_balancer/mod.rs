@@ -5,10 +5,12 @@ mod assigner;
 mod ignored;
 mod lease_file;
 mod reserved;
+mod subnets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use viaduct_balancer::{
     ElectionCandidate, IpRange, LoadBalancerAllocation, LoadBalancerPool, PoolFamily, allocate,
     elect,
@@ -45,7 +47,8 @@ pub(crate) fn allocation(
     before: &ServiceAddresses,
 ) -> LoadBalancerAllocation<ObjectName> {
     let requests = allocation_requests(&assigned.services, before);
-    allocate(&pools(config), &requests, &assigned.reserved)
+    let pools = pools(config, &assigned.subnets);
+    allocate(&pools, &requests, &assigned.reserved)
 }
 
 /// Returns the allocator's input for the Services that get addresses from pools.
@@ -64,21 +67,21 @@ fn allocation_requests(
     requests.collect()
 }
 
-fn pools(config: &LoadBalancerConfig) -> Vec<LoadBalancerPool> {
-    config.pools.iter().map(pool).collect()
-}
-
-fn pool(pool: &PoolConfig) -> LoadBalancerPool {
-    let ranges = pool.addresses.iter();
-    LoadBalancerPool {
+/// Returns the configured pools, for a node whose underlay interface is in the subnets `lan`.
+fn pools(config: &LoadBalancerConfig, lan: &BTreeSet<IpNet>) -> Vec<LoadBalancerPool> {
+    let (avoided, broadcast) = subnets::special_addresses(config, lan);
+    let pool = |pool: &PoolConfig| LoadBalancerPool {
         name: pool.name.clone(),
-        ranges: ranges
+        ranges: (pool.addresses.iter())
             .filter_map(|(first, last)| IpRange::new(*first, *last))
             .collect(),
         namespaces: pool.namespaces.clone(),
         labels: pool.labels.clone(),
         auto: pool.auto,
-    }
+        avoided: avoided.clone(),
+        broadcast: broadcast.clone(),
+    };
+    config.pools.iter().map(pool).collect()
 }
 
 fn allocation_request(
