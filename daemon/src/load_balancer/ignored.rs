@@ -65,3 +65,35 @@ pub(super) fn closed_addresses(
     }
     all
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_family_without_source_ranges_is_a_problem() {
+        let config = "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n[[networks]]\n\
+                      name = 'default'\nvni = 1\npod_prefixes = ['10.244.1.0/24']\n\
+                      cluster_prefixes = ['10.244.0.0/16']\n\
+                      [kubernetes]\nmanifests = '/manifests'\nservices = true\n";
+        let config = Config::parse(config, "test").expect("valid");
+        for (ranges, expected) in [
+            ("10.0.0.0/8", "all clients of 2001:db8::7 are denied"),
+            ("'fd00::/8'", "all clients of 198.51.100.7 are denied"),
+            ("10.0.0.0/8, 'fd00::/8'", ""),
+            ("0.0.0.0/0", ""),
+            ("", ""),
+        ] {
+            let service = format!(
+                "apiVersion: v1\nkind: Service\nmetadata: {{name: x}}\n\
+                 spec: {{type: LoadBalancer, clusterIP: 10.96.0.66, ports: [{{port: 80}}], \
+                 loadBalancerSourceRanges: [{ranges}]}}\n\
+                 status: {{loadBalancer: {{ingress: [{{ip: 198.51.100.7}}, {{ip: '2001:db8::7'}}]}}}}\n"
+            );
+            let cluster = viaduct_kubernetes::decode_manifest(&service).expect("valid");
+            let problems = closed_addresses(&config, &cluster.services);
+            let effects: String = problems.into_iter().map(|it| it.effect).collect();
+            assert_eq!(effects, expected, "{ranges}");
+        }
+    }
+}
