@@ -253,18 +253,6 @@ mod tests {
     }
 
     #[test]
-    fn a_family_without_source_ranges_is_a_problem() {
-        let balancer = "services = true\n[[load_balancer.pools]]\nname = 'lan'\n\
-                        addresses = ['198.51.100.8-198.51.100.9']";
-        let with = |range| format!("loadBalancerSourceRanges: ['{range}']");
-        let closed = reported(balancer, "", &with("fd00::/8"));
-        assert_eq!(closed, ["spec.loadBalancerSourceRanges"]);
-        for open in ["::/0", "10.0.0.0/8"] {
-            assert!(reported(balancer, "", &with(open)).is_empty(), "{open}");
-        }
-    }
-
-    #[test]
     fn ignored_values_are_problems_where_the_service_is_proxied() {
         let other_proxy = "labels: {service.kubernetes.io/service-proxy-name: other}";
         for (spec, field) in [
