@@ -1,5 +1,7 @@
 //! Tests of `LoadBalancer` addresses on the nodes' LAN.
 
+use std::net::IpAddr;
+
 use crate::common::{Testbed, VtepAnnotation, wait_for};
 
 fn service(name: &str, n: u8, spec: &str) -> String {
@@ -10,7 +12,7 @@ fn service(name: &str, n: u8, spec: &str) -> String {
 }
 
 #[test]
-fn a_pool_skips_the_network_and_broadcast_addresses() {
+fn only_host_addresses_are_allocated_and_excluded_nodes_are_reported() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
     let object = bed.dual_stack_node(1, VtepAnnotation::Viaduct);
@@ -23,8 +25,20 @@ fn a_pool_skips_the_network_and_broadcast_addresses() {
     wait_for("one Service to lack an address", || {
         agent.problems_text().contains("pool lan is exhausted")
     });
+    let announced = || agent.status().load_balancer.expect("it is on").announced;
     wait_for("the only usable address to be announced", || {
-        let balancer = agent.status().load_balancer.expect("a load balancer");
-        balancer.announced == [std::net::IpAddr::from([192, 0, 2, 100])]
+        announced() == [IpAddr::from([192, 0, 2, 100])]
+    });
+
+    let label = "node.kubernetes.io/exclude-from-external-load-balancers";
+    let labels = format!("metadata:\n  labels: {{{label}: ''}}\n");
+    bed.manifest("nodes.yaml", &object.replace("metadata:\n", &labels));
+    wait_for("the label to be reported", || {
+        agent.problems_text().contains(label) && announced().is_empty()
+    });
+    let ignoring = "[load_balancer]\nignore_exclude_label = true\n";
+    agent.reload(|text| text.replace("[load_balancer]\n", ignoring));
+    wait_for("the label to be ignored", || {
+        !agent.problems_text().contains(label) && announced().len() == 1
     });
 }

@@ -164,6 +164,7 @@ pub(crate) struct Kubernetes {
     pub(crate) flannel: Option<Spanned<bool>>,
     pub(crate) services: Option<Spanned<bool>>,
     pub(crate) services_at_connect: Option<Spanned<bool>>,
+    pub(crate) socket_lb_host_only: Option<Spanned<bool>>,
     pub(crate) balancing: Option<Text>,
     pub(crate) forwarding: Option<Text>,
     #[serde(default)]
@@ -193,6 +194,7 @@ pub(crate) struct DnsStub {
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct LoadBalancer {
     pub(crate) layer2: Option<bool>,
+    pub(crate) ignore_exclude_label: Option<bool>,
     pub(crate) route_table: Option<Number>,
     #[serde(default)]
     pub(crate) pools: Vec<Spanned<Pool>>,

@@ -77,6 +77,9 @@ pub struct LoadBalancerConfig {
     /// Whether to announce LoadBalancer addresses on the underlay. For each address, one elected
     /// node answers ARP and NDP requests.
     pub layer2: bool,
+    /// Whether nodes with the label `node.kubernetes.io/exclude-from-external-load-balancers`
+    /// announce LoadBalancer addresses too.
+    pub ignore_exclude_label: bool,
     /// The ID of the kernel routing table to which the agent adds a route for each LoadBalancer
     /// address that this node serves. A BGP speaker can then announce those routes. The ID is never
     /// that of a table that the kernel reserves. If `None`, no routes are added.

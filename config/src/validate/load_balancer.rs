@@ -50,6 +50,7 @@ pub(super) fn load_balancer(
     }
     Some(LoadBalancerConfig {
         layer2: raw.layer2.unwrap_or(true),
+        ignore_exclude_label: raw.ignore_exclude_label.unwrap_or(false),
         route_table,
         pools,
     })

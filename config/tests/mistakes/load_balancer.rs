@@ -25,7 +25,7 @@ fn pools_have_prefixes_ranges_and_addresses() {
          [[load_balancer.pools]]\nname = 'shop'\naddresses = ['fd00:99::/64']\nnamespaces = ['shop']\n\
          labels = { tier = 'web' }\nauto = false\n",
     );
-    assert!(found.layer2 && found.route_table.is_none());
+    assert!(found.layer2 && !found.ignore_exclude_label && found.route_table.is_none());
     let [public, shop] = &found.pools[..] else {
         panic!("{found:?}");
     };

@@ -18,7 +18,7 @@ use viaduct_balancer::{
 use viaduct_config::{Config, KubernetesConfig, LoadBalancerConfig, PoolConfig};
 use viaduct_gossip::GossipNodes;
 use viaduct_model::{
-    Cluster, INGRESS_SERVICE, LoadBalancerRequest, ObjectName, ObjectRef, Objects, Service,
+    Cluster, INGRESS_SERVICE, LoadBalancerRequest, ObjectName, ObjectRef, Objects, Problem, Service,
 };
 
 pub(crate) use self::assigner::{AddressAssigner, AssignedServices};
@@ -132,16 +132,22 @@ fn allocation_request(
     }
 }
 
-/// Returns the names of the nodes that are eligible to announce load-balancer IPs. With gossip,
-/// these are the nodes that gossip considers alive. Without gossip, they are the ready Viaduct
-/// nodes. This node, `me`, counts as alive. Nodes that are excluded from load balancing are
-/// omitted.
+/// The names of the nodes whose agents are running.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct LiveNodes {
+    /// The nodes that may announce load-balancer IPs.
+    pub(crate) eligible: BTreeSet<String>,
+    /// The nodes that a label excludes from announcing.
+    excluded: BTreeSet<String>,
+}
+
+/// Returns the live nodes. With gossip, these are the nodes that gossip considers alive. Without
+/// gossip, they are the ready Viaduct nodes. This node counts as alive.
 pub(crate) fn live_nodes(
+    config: &Config,
     cluster: &Cluster,
     gossip: Option<&GossipNodes>,
-    me: &str,
-) -> BTreeSet<String> {
-    let excluded = |name: &str| cluster.nodes.get(name).is_some_and(|it| it.excluded);
+) -> LiveNodes {
     let names: Vec<&String> = if let Some(nodes) = gossip {
         let nodes = nodes.iter().filter(|(_, node)| node.answers);
         nodes.map(|(name, _)| name).collect()
@@ -152,8 +158,31 @@ pub(crate) fn live_nodes(
         });
         nodes.map(|(name, _)| name).collect()
     };
-    let all = names.into_iter().cloned().chain([me.to_owned()]);
-    all.filter(|name| !excluded(name)).collect()
+    let balancer = config.load_balancer.as_ref();
+    let ignores_label = balancer.is_some_and(|it| it.ignore_exclude_label);
+    let has_label = |name: &str| cluster.nodes.get(name).is_some_and(|it| it.excluded);
+    let all = names.into_iter().chain([&config.node.name]).cloned();
+    let (eligible, excluded) = all.partition(|name: &String| ignores_label || !has_label(name));
+    LiveNodes { eligible, excluded }
+}
+
+/// Returns the problem of a Service that only excluded nodes could announce.
+pub(crate) fn exclusion_problem(name: &ObjectName, service: &Service) -> Problem {
+    let nodes = if service.local_outside {
+        "node with a ready endpoint"
+    } else {
+        "node"
+    };
+    Problem::new(
+        service_ref(name, service),
+        "status.loadBalancer",
+        format!(
+            "every live {nodes} has the label \
+             node.kubernetes.io/exclude-from-external-load-balancers"
+        ),
+        "no node announces the load-balancer IP",
+        "remove the label from a node, or set `ignore_exclude_label = true` in [load_balancer]",
+    )
 }
 
 /// The load-balancer IPs for which one node is responsible.
@@ -163,6 +192,8 @@ pub(crate) struct NodeAssignment {
     pub(crate) elected: BTreeSet<IpAddr>,
     /// The IPs whose traffic the node can deliver to a backend.
     pub(crate) reachable: BTreeSet<IpAddr>,
+    /// The Services with an IP that only excluded nodes could announce.
+    pub(crate) unannounced: BTreeSet<ObjectName>,
 }
 
 /// Elects one of the `live` nodes to announce each load-balancer IP, and returns the IPs for which
@@ -170,7 +201,7 @@ pub(crate) struct NodeAssignment {
 pub(crate) fn node_assignment(
     cluster: &Cluster,
     addresses: &ServiceAddresses,
-    live: &BTreeSet<String>,
+    live: &LiveNodes,
     me: &str,
 ) -> NodeAssignment {
     let mut services_by_address = BTreeMap::<IpAddr, Vec<&ObjectName>>::new();
@@ -180,8 +211,7 @@ pub(crate) fn node_assignment(
         }
     }
     let ready = ready_nodes(cluster);
-    let candidates: Vec<_> = live
-        .iter()
+    let candidates: Vec<_> = (live.eligible.iter())
         .map(|name| ElectionCandidate::new(name))
         .collect();
     let mut share = NodeAssignment::default();
@@ -195,10 +225,14 @@ pub(crate) fn node_assignment(
             })
         };
         let able = candidates.iter().filter(|it| can(it.name()));
-        if elect(address, able) == Some(me) {
+        let elected = elect(address, able);
+        if elected == Some(me) {
             share.elected.insert(address);
         }
-        if live.contains(me) && can(me) {
+        if elected.is_none() && live.excluded.iter().any(|it| can(it)) {
+            share.unannounced.extend(services.iter().copied().cloned());
+        }
+        if live.eligible.contains(me) && can(me) {
             share.reachable.insert(address);
         }
     }

@@ -14,12 +14,12 @@ use viaduct_balancer::Announcer;
 use viaduct_config::{Config, LoadBalancerConfig};
 use viaduct_gossip::{GossipHandle, GossipNodes};
 use viaduct_kubernetes::LbStatusUpdates;
-use viaduct_model::{Cluster, ObjectName, ObjectRef};
+use viaduct_model::{Cluster, ObjectName, ObjectRef, Problem};
 use viaduct_netlink::Kernel;
 
 use crate::load_balancer::{
-    AssignedServices, ServiceAddresses, allocation, live_nodes, node_assignment, service_ref,
-    uses_manifests,
+    AssignedServices, LiveNodes, ServiceAddresses, allocation, exclusion_problem, live_nodes,
+    node_assignment, service_ref, uses_manifests,
 };
 use crate::orchestrator::OrchestratorHandle;
 
@@ -45,6 +45,8 @@ pub(crate) struct L2AnnouncerStatus {
     /// The Services that have no load-balancer IP, or whose IP violates the rules of the IP pools.
     /// Each entry holds the Service and the reason why it has no valid IP.
     pub(crate) lacking: Vec<(ObjectRef, String)>,
+    /// The problems of Services whose IP no node announces.
+    pub(crate) problems: Vec<Problem>,
     /// The errors that prevent IPs from being announced, exported or persisted.
     pub(crate) faults: Vec<String>,
     /// The IPs to write to the Service statuses.
@@ -76,7 +78,7 @@ pub(crate) async fn run(
                 started.elapsed() >= JOIN_DELAYS[usize::from(!has_peer)]
             });
             let inputs = ElectionInputs {
-                live: live_nodes(&cluster_state.cluster, nodes.as_ref(), me),
+                live: live_nodes(config.config(), &cluster_state.cluster, nodes.as_ref()),
                 cluster: cluster_state.cluster,
                 assigned: state.assigned,
                 balancer: config.config().load_balancer.clone(),
@@ -114,8 +116,7 @@ struct ElectionInputs {
     cluster: Arc<Cluster>,
     assigned: Arc<AssignedServices>,
     balancer: Option<LoadBalancerConfig>,
-    /// The names of the live nodes.
-    live: BTreeSet<String>,
+    live: LiveNodes,
     /// Whether this node has been running long enough to have discovered its peers.
     joined: bool,
 }
@@ -186,7 +187,7 @@ impl L2Controller {
                 });
                 statuses = LbStatusUpdates {
                     addresses: Arc::new(wanted.addresses),
-                    writer_rank: writer_rank(live, me),
+                    writer_rank: writer_rank(&live.eligible, me),
                 };
             }
             wanted.problems
@@ -202,6 +203,11 @@ impl L2Controller {
             .map(|(name, it)| (name.clone(), it.balanced.clone()))
             .collect();
         let share = node_assignment(cluster, &addresses, live, me);
+        let announces = inputs.joined && (balancer.layer2 || balancer.route_table.is_some());
+        let unannounced = share.unannounced.iter().filter(|_| announces);
+        let problems = unannounced
+            .filter_map(|name| Some(exclusion_problem(name, find_service(name)?)))
+            .collect();
         self.reachable = share.reachable;
         self.outcome = L2AnnouncerStatus {
             services: addresses.values().filter(|has| !has.is_empty()).count(),
@@ -211,6 +217,7 @@ impl L2Controller {
                 BTreeSet::new()
             },
             lacking,
+            problems,
             faults: Vec::new(),
             balanced: statuses,
         };

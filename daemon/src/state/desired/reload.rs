@@ -41,6 +41,7 @@ fn without_reloadable(config: &Config) -> Config {
     if let Some(balancer) = &mut config.load_balancer {
         balancer.pools.clear();
         balancer.layer2 = false;
+        balancer.ignore_exclude_label = false;
         balancer.route_table = None;
     }
     if let Some(gossip) = &mut config.gossip {
