@@ -104,6 +104,7 @@ mod runtimes;
 mod service_addresses;
 mod service_datagrams;
 mod service_limits;
+mod service_meshes;
 mod service_rules;
 mod service_sockets;
 mod services;

@@ -237,7 +237,7 @@ pub struct ServiceDecision {
 /// The mechanism that replaces a Service's address with a backend's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LbMechanism {
-    /// Socket load balancing, when the client connects or sends.
+    /// Socket load balancing, when the client connects.
     #[serde(rename = "socket")]
     Socket,
     /// Per-packet DNAT in the kernel.

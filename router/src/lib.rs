@@ -64,7 +64,9 @@ pub use router::{
     AttachHook, AttachedInterface, DatapathChoice, FallbackReason, PodAttachment, Router,
     RouterOptions, TcRole, WorkerHealth, WorkerLiveness,
 };
-pub use socket_lb::{SocketLb, SocketLbChanges, SocketLbOptions, netns_cookie_of, uses_socket_lb};
+pub use socket_lb::{
+    SocketLb, SocketLbChanges, SocketLbOptions, has_redirect_rules, netns_cookie_of, uses_socket_lb,
+};
 pub use sys::{DeviceDriverInfo, device_driver_info, netns_cookie};
 pub use tick::Tick;
 pub use tun::check_tun;

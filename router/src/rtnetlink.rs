@@ -129,6 +129,27 @@ impl RawNetlinkRequest {
             }
         }
     }
+
+    /// Sends a dump request, and returns whether any reply satisfies `predicate`. Reading stops at
+    /// that reply, so the socket must not be reused.
+    ///
+    /// # Errors
+    /// Returns the socket or netlink error.
+    pub(crate) fn dump_any(
+        kind: u16,
+        family_header: &[u8],
+        socket: &mut Socket,
+        mut predicate: impl FnMut(&[u8]) -> bool,
+    ) -> io::Result<bool> {
+        Self::new(kind, DUMP, family_header).write(socket)?;
+        loop {
+            let (replies, done) = read(socket)?;
+            let found = replies.iter().any(|reply| predicate(reply));
+            if found || done {
+                return Ok(found);
+            }
+        }
+    }
 }
 
 /// Reads one datagram. Returns its messages without their headers, and whether the response is

@@ -53,6 +53,9 @@ pub struct Config {
     /// `kubernetes.services_at_connect`: whether Services use socket load balancing instead of
     /// per-packet DNAT.
     pub services_at_connect: bool,
+    /// `kubernetes.socket_lb_host_only`: whether socket load balancing is limited to the host's
+    /// network namespace.
+    pub socket_lb_host_only: bool,
     /// `kubernetes.balancing`: how socket load balancing selects a backend.
     pub balancing: BalancingAlgorithm,
     /// `kubernetes.forwarding`: how external traffic reaches backends on other nodes.

@@ -127,6 +127,22 @@ pub(super) fn node_port_addresses(
     all
 }
 
+/// Validates the `socket_lb_host_only` key, which requires socket load balancing (`at_connect`).
+pub(super) fn host_only(
+    raw: Option<&Spanned<Kubernetes>>,
+    at_connect: bool,
+    problems: &mut ErrorCollector<'_>,
+) -> bool {
+    let configured = raw.and_then(|raw| raw.get_ref().socket_lb_host_only.as_ref());
+    let enabled = configured.filter(|it| *it.get_ref());
+    if let Some(enabled) = enabled.filter(|_| !at_connect) {
+        let message = "`socket_lb_host_only` needs socket load balancing; set `services = true`, \
+             and do not set `services_at_connect = false`";
+        problems.report(&enabled.span(), message.to_owned());
+    }
+    enabled.is_some()
+}
+
 const BALANCING: [(&str, BalancingAlgorithm); 2] = [
     ("random", BalancingAlgorithm::Random),
     ("least-connections", BalancingAlgorithm::LeastConnections),

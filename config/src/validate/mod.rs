@@ -67,21 +67,13 @@ pub(crate) fn config(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>
     // The kernel fallback handles only the default network.
     let vni = networks.first().map_or(0, |checked| checked.network.vni);
     let slow_path = host::slow_path(&root.slow_path, vni, problems);
-    let (services, services_at_connect) =
-        kubernetes::services(root.kubernetes.as_ref(), slow_path.enabled, problems);
-    let balancing = kubernetes::balancing(root.kubernetes.as_ref(), services_at_connect, problems);
-    let forwarding = kubernetes::forwarding(
-        root.kubernetes.as_ref(),
-        services,
-        networks.iter().map(|checked| checked.network.vni),
-        problems,
-    );
-    let policies = kubernetes::policies(
-        root.kubernetes.as_ref(),
-        services,
-        slow_path.enabled,
-        problems,
-    );
+    let table = root.kubernetes.as_ref();
+    let (services, services_at_connect) = kubernetes::services(table, slow_path.enabled, problems);
+    let socket_lb_host_only = kubernetes::host_only(table, services_at_connect, problems);
+    let balancing = kubernetes::balancing(table, services_at_connect, problems);
+    let vnis = networks.iter().map(|checked| checked.network.vni);
+    let forwarding = kubernetes::forwarding(table, services, vnis, problems);
+    let policies = kubernetes::policies(table, services, slow_path.enabled, problems);
     let service_prefixes =
         kubernetes::service_prefixes(root.kubernetes.as_ref(), &networks, problems);
     let dns = dns::dns(root.dns.as_ref(), kubernetes.is_some(), &networks, problems);
@@ -114,6 +106,7 @@ pub(crate) fn config(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>
         kubernetes,
         services,
         services_at_connect,
+        socket_lb_host_only,
         balancing,
         forwarding,
         external_ips: root

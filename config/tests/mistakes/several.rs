@@ -107,6 +107,15 @@ fn missing_tables_and_keys_are_all_reported() {
 }
 
 #[test]
+fn host_only_requires_socket_load_balancing() {
+    let with = |more: &str| format!("{VALID}[kubernetes]\nsocket_lb_host_only = true\n{more}");
+    let config = Config::parse(&with("services = true"), "test.toml");
+    assert!(config.is_ok_and(|it| it.socket_lb_host_only));
+    let all = errors(&with("services = true\nservices_at_connect = false")).to_string();
+    assert!(all.contains("`socket_lb_host_only` needs"), "{all}");
+}
+
+#[test]
 fn least_connections_requires_socket_load_balancing() {
     let with = |more: &str| format!("{VALID}[kubernetes]\nbalancing = 'least-connections'\n{more}");
     let config = Config::parse(&with("services = true"), "test.toml");

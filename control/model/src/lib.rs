@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+mod admission;
 mod cluster;
 mod cluster_network_policy;
 mod endpoint_index;
@@ -32,6 +33,7 @@ mod selector;
 mod service;
 mod vtep;
 
+pub use admission::Admission;
 pub use cluster::Cluster;
 pub use cluster_network_policy::{ClusterPolicy, ClusterRule, Tier, UnsupportedPolicies};
 pub use endpoint_index::{EndpointIndex, ServicePortEndpoints};
@@ -58,7 +60,7 @@ pub use namespace::Namespace;
 pub use network_policy::{NetworkPolicy, PolicyRule, PortMatch, RulePeer, RulePort};
 pub use node::Node;
 pub use object::{InvalidField, ObjectName, Objects};
-pub use pod::Pod;
+pub use pod::{Pod, SOCKET_LB_ANNOTATION, SocketLbPreference};
 pub use pod_subset::PodSubset;
 pub use problem::{NotEnforced, ObjectRef, Problem};
 pub use selector::{Labels, Operator, Requirement, Selector, SelectorSpec};

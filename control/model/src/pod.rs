@@ -9,6 +9,25 @@ use crate::intern;
 use crate::named_port::NamedPort;
 use crate::selector::Labels;
 
+/// The Pod annotation that turns socket load balancing on (`"true"`) or off (`"false"`).
+pub const SOCKET_LB_ANNOTATION: &str = "viaduct/socket-lb";
+
+/// The effect of a pod's annotations on socket load balancing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SocketLbPreference {
+    /// No annotation applies.
+    #[default]
+    Default,
+    /// [`SOCKET_LB_ANNOTATION`] is `"true"`.
+    On,
+    /// [`SOCKET_LB_ANNOTATION`] is `"false"`.
+    Off,
+    /// [`SOCKET_LB_ANNOTATION`] has any other value.
+    Invalid,
+    /// A service mesh has marked the pod, and [`SOCKET_LB_ANNOTATION`] is absent.
+    Meshed,
+}
+
 /// A Pod, reduced to the fields that Viaduct uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pod {
@@ -28,6 +47,13 @@ pub struct Pod {
     /// The named ports of the pod's containers.
     #[serde(deserialize_with = "intern::read")]
     pub ports: Arc<Vec<NamedPort>>,
+    /// Whether the pod's annotations allow socket load balancing.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub socket_lb: SocketLbPreference,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Pod {

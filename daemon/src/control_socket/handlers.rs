@@ -271,7 +271,7 @@ impl ControlHandler {
             tables: &self.tables,
             routes,
             policy_view: judged.as_ref().ok(),
-            socket_lb: self.socket_lb.is_loaded(),
+            socket_lb: self.socket_lb.coverage(),
         };
         explain::explain_request(&known, question)
     }

@@ -13,6 +13,7 @@ use viaduct_router::uses_socket_lb;
 
 use crate::ipcache::service_matches;
 use crate::report::ReportView;
+use crate::services::socket_lb::SocketLbCoverage;
 
 /// A Service and one of its frontends.
 pub(super) struct ServiceMatch {
@@ -145,13 +146,12 @@ fn at_port<'a>(
 }
 
 impl ServiceMatch {
-    /// Returns how a local pod's traffic to this Service is load-balanced. `socket_lb` tells
-    /// whether the socket load balancing programs are loaded.
+    /// Returns how a local pod's traffic to this Service is load-balanced.
     pub(super) fn translation(
         &self,
         view: &ReportView<'_>,
         port: &PortStatus,
-        socket_lb: bool,
+        socket_lb: &SocketLbCoverage,
     ) -> ServiceTranslation {
         let config = view.state.desired.config();
         let by_kernel = |why: &str| ServiceTranslation::Kernel(why.to_owned());
@@ -161,11 +161,13 @@ impl ServiceMatch {
         if !config.services_at_connect {
             return by_kernel("the configuration has services_at_connect = false");
         }
-        let mut containers = view.state.desired.containers();
-        let is_served = containers
-            .any(|(pod, it)| pod.name.as_deref() == Some(&*port.name) && it.namespace.is_some());
-        if !is_served {
+        let containers = view.state.desired.containers();
+        let mut own = containers.filter(|(pod, _)| pod.name.as_deref() == Some(&*port.name));
+        let Some(namespace) = own.find_map(|(_, it)| it.namespace.as_ref()) else {
             return by_kernel("no container runtime has reported the pod's network namespace");
+        };
+        if let Some(&reason) = socket_lb.exclusions.get(&namespace.cookie) {
+            return by_kernel(reason);
         }
         if !uses_socket_lb(&self.frontend, &self.service) {
             return by_kernel(
@@ -173,7 +175,7 @@ impl ServiceMatch {
                  same address family, and no loadBalancerSourceRanges",
             );
         }
-        if !socket_lb {
+        if !socket_lb.loaded {
             return by_kernel(
                 "the eBPF programs for socket load balancing are not loaded (`viaduct status` \
                  shows why)",

@@ -5,3 +5,4 @@ pub(crate) mod dsr;
 pub(crate) mod l2_announcer;
 pub(crate) mod nat_offload;
 pub(crate) mod socket_lb;
+mod socket_lb_pods;

@@ -4,7 +4,7 @@
 //! The kernel NATs the packets of all other clients, and of every client while this is unavailable,
 //! so no other task waits for it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs::File;
 use std::future::pending;
@@ -16,11 +16,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 use viaduct_config::{BalancingAlgorithm, Config};
 use viaduct_fib::Services;
 use viaduct_router::{SocketLb, SocketLbHeartbeat, SocketLbOptions, netns_cookie_of};
 
+use super::socket_lb_pods::{PodNamespaces, RedirectScanner, STARTUP_SCAN_INTERVAL};
 use crate::orchestrator::StateSnapshot;
 use crate::state::checkpoint::NetworkNamespace;
 use crate::util::problem_list::ProblemList;
@@ -50,6 +51,7 @@ struct SocketLbState {
     /// The message is an empty string until the first attempt.
     loaded: Result<SocketLb, (Instant, String)>,
     applied: SocketLbDesiredState,
+    scanner: RedirectScanner,
     /// The time of the next repair of the maps.
     next_repair: Instant,
     /// Whether the maps hold their final contents for shutdown. Further updates are ignored.
@@ -61,6 +63,16 @@ struct SocketLbState {
 struct SocketLbDesiredState {
     services: Arc<Services>,
     namespaces: BTreeSet<NetworkNamespace>,
+    /// The cookies of the `namespaces` that are left to NAT, each with the reason.
+    exclusions: BTreeMap<u64, &'static str>,
+}
+
+/// The pods to which socket load balancing applies.
+pub(crate) struct SocketLbCoverage {
+    /// Whether the programs are loaded.
+    pub(crate) loaded: bool,
+    /// The netns cookies of the pods that are left to NAT, each with the reason.
+    pub(crate) exclusions: BTreeMap<u64, &'static str>,
 }
 
 impl SocketLbManager {
@@ -76,6 +88,7 @@ impl SocketLbManager {
                 },
                 loaded: Err((Instant::now(), String::new())),
                 applied: SocketLbDesiredState::default(),
+                scanner: RedirectScanner::default(),
                 next_repair: Instant::now(),
                 frozen: false,
             })),
@@ -103,9 +116,13 @@ impl SocketLbManager {
         self.problems.get()
     }
 
-    /// Checks whether the programs are loaded.
-    pub(crate) fn is_loaded(&self) -> bool {
-        lock(&self.programs).loaded.is_ok()
+    /// Returns the pods to which socket load balancing currently applies.
+    pub(crate) fn coverage(&self) -> SocketLbCoverage {
+        let programs = lock(&self.programs);
+        SocketLbCoverage {
+            loaded: programs.loaded.is_ok(),
+            exclusions: programs.applied.exclusions.clone(),
+        }
     }
 
     /// Keeps the eBPF programs for socket load balancing in sync with the desired state. If socket
@@ -122,14 +139,15 @@ impl SocketLbManager {
             return pending().await;
         }
         loop {
-            let wanted = SocketLbDesiredState::from_snapshot(&states.borrow_and_update());
+            let state = states.borrow_and_update().clone();
             let programs = Arc::clone(&self.programs);
-            let step = spawn_blocking(move || lock(&programs).sync(wanted));
-            let problems = step.await.unwrap_or_else(|error| vec![error.to_string()]);
+            let step = spawn_blocking(move || lock(&programs).step(&state));
+            let failed = |error: JoinError| (vec![error.to_string()], REPAIR_INTERVAL);
+            let (problems, pause) = step.await.unwrap_or_else(failed);
             self.problems.set(problems);
             tokio::select! {
                 Ok(()) = states.changed() => {}
-                () = tokio::time::sleep(REPAIR_INTERVAL) => {}
+                () = tokio::time::sleep(pause) => {}
             }
         }
     }
@@ -138,10 +156,10 @@ impl SocketLbManager {
     /// has exited. Any later updates are ignored.
     pub(crate) fn freeze_with(&self, services: Arc<Services>) {
         let mut programs = lock(&self.programs);
-        let namespaces = programs.applied.namespaces.clone();
+        let applied = programs.applied.clone();
         programs.sync(SocketLbDesiredState {
             services,
-            namespaces,
+            ..applied
         });
         programs.frozen = true;
     }
@@ -157,23 +175,24 @@ fn lock(programs: &Mutex<SocketLbState>) -> MutexGuard<'_, SocketLbState> {
     programs.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl SocketLbDesiredState {
-    fn from_snapshot(state: &StateSnapshot) -> Self {
-        let network = state.desired.config().networks.first();
-        let network = network.map(|network| &network.name);
-        // Only the default network has Services.
-        let containers = state.desired.containers();
-        let served = containers.filter(|(pod, _)| pod.network.as_ref() == network);
-        Self {
+impl SocketLbState {
+    /// Applies a snapshot. Returns the remaining problems, and the time until the next step is due.
+    fn step(&mut self, state: &StateSnapshot) -> (Vec<String>, Duration) {
+        let pods = PodNamespaces::from_snapshot(state);
+        let wanted = SocketLbDesiredState {
             services: state.services.clone().unwrap_or_default(),
-            namespaces: served
-                .filter_map(|(_, container)| container.namespace.clone())
-                .collect(),
+            namespaces: pods.namespaces().cloned().collect(),
+            exclusions: self.scanner.exclusions(&pods),
+        };
+        let mut problems = self.sync(wanted);
+        problems.extend(pods.problems);
+        if self.scanner.has_starting_pods() {
+            (problems, STARTUP_SCAN_INTERVAL)
+        } else {
+            (problems, REPAIR_INTERVAL)
         }
     }
-}
 
-impl SocketLbState {
     /// Loads the eBPF programs if necessary, and updates and repairs their maps. Returns a message
     /// for each problem that remains afterwards.
     fn sync(&mut self, wanted: SocketLbDesiredState) -> Vec<String> {
@@ -217,10 +236,10 @@ impl SocketLbState {
     /// Loads the programs, populates their maps, and only then attaches them.
     fn start(&mut self, wanted: SocketLbDesiredState) -> anyhow::Result<()> {
         let mut sockets = SocketLb::load(&self.options)?;
-        enable_namespaces(&mut sockets, &wanted.namespaces)?;
+        enable_namespaces(&mut sockets, &wanted)?;
         self.applied = SocketLbDesiredState {
-            namespaces: wanted.namespaces.clone(),
-            ..SocketLbDesiredState::default()
+            services: Arc::default(),
+            ..wanted.clone()
         };
         self.applied.apply(&mut sockets, wanted)?;
         sockets.heartbeat().beat()?;
@@ -236,9 +255,10 @@ impl SocketLbState {
 
 impl SocketLbDesiredState {
     fn apply(&mut self, sockets: &mut SocketLb, wanted: Self) -> anyhow::Result<()> {
-        if wanted.namespaces != self.namespaces {
-            enable_namespaces(sockets, &wanted.namespaces)?;
+        if wanted.namespaces != self.namespaces || wanted.exclusions != self.exclusions {
+            enable_namespaces(sockets, &wanted)?;
             self.namespaces = wanted.namespaces;
+            self.exclusions = wanted.exclusions;
         }
         if !Arc::ptr_eq(&wanted.services, &self.services) {
             let changes = sockets.set(&wanted.services);
@@ -251,14 +271,13 @@ impl SocketLbDesiredState {
     }
 }
 
-/// Enables socket load balancing in the containers' network namespaces and in the host's.
-fn enable_namespaces(
-    sockets: &mut SocketLb,
-    containers: &BTreeSet<NetworkNamespace>,
-) -> anyhow::Result<()> {
+/// Enables socket load balancing in the host's network namespace, and in those of the containers
+/// that are not excluded.
+fn enable_namespaces(sockets: &mut SocketLb, wanted: &SocketLbDesiredState) -> anyhow::Result<()> {
     let own = File::open(OWN_NETNS).and_then(netns_cookie_of);
     let own = own.context("this node's network namespace has no cookie (requires Linux 5.14)")?;
-    let containers = containers.iter().map(|it| it.cookie);
+    let containers = wanted.namespaces.iter().map(|it| it.cookie);
+    let containers = containers.filter(|it| !wanted.exclusions.contains_key(it));
     Ok(sockets.set_namespaces(containers.chain([own]))?)
 }
 

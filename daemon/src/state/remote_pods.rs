@@ -210,11 +210,10 @@ fn pod(node: &str, address: IpAddr, identity: &PodIdentity) -> Pod {
     });
     Pod {
         addresses: vec![address],
-        host_network: false,
         labels: Arc::new(identity.labels.clone()),
         node: Some(node.into()),
-        uid: None,
         ports: Arc::new(ports.collect()),
+        ..Pod::default()
     }
 }
 

@@ -10,6 +10,7 @@ mod desired;
 mod groups;
 mod links;
 mod netns;
+mod redirects;
 mod udp_diag;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ use viaduct_fib::Services;
 pub use self::desired::uses_socket_lb;
 use self::desired::{BackendGroup, SocketLbEntry, desired_entry, frontend_key};
 pub use self::netns::netns_cookie_of;
+pub use self::redirects::has_redirect_rules;
 use crate::backend_groups::BackendGroupRegistry;
 use crate::bpf::{L4Addr, ServiceMapEntry, SocketLbHeartbeat, SocketPrograms};
 use crate::error::RouterError;

@@ -5,12 +5,31 @@ use std::net::IpAddr;
 use kube::core::ObjectMeta;
 use serde::Deserialize;
 use viaduct_model::intern::intern;
-use viaduct_model::{Cluster, NamedPort, ObjectName, Objects, Pod, protocol};
+use viaduct_model::{
+    Cluster, NamedPort, ObjectName, Objects, Pod, SOCKET_LB_ANNOTATION, SocketLbPreference,
+    protocol,
+};
 
 use super::{StoredKind, metadata, namespaced_name};
 
 /// The annotation on a mirror pod that holds the UID of the kubelet's static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+/// The annotations and labels with which service meshes mark their pods, each with the values that
+/// count. An empty list stands for any value.
+const MESH_MARKS: [(&str, &[&str]); 9] = [
+    ("sidecar.istio.io/status", &[]),
+    ("sidecar.istio.io/inject", &["true"]),
+    ("ambient.istio.io/redirection", &["enabled", "pending"]),
+    ("istio.io/dataplane-mode", &["ambient"]),
+    ("linkerd.io/proxy-version", &[]),
+    ("linkerd.io/inject", &["enabled", "ingress"]),
+    ("consul.hashicorp.com/connect-inject-status", &["injected"]),
+    (
+        "consul.hashicorp.com/transparent-proxy-status",
+        &["enabled"],
+    ),
+    ("kuma.io/sidecar-injected", &["true"]),
+];
 
 /// A Pod in the API's format.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -92,6 +111,7 @@ impl StoredKind for PodObject {
         let annotations = self.metadata.annotations.as_ref();
         let mirrored = annotations.and_then(|it| it.get(MIRROR_ANNOTATION).cloned());
         Pod {
+            socket_lb: socket_lb_preference(&self.metadata),
             uid: mirrored.or(self.metadata.uid),
             addresses,
             host_network: spec.host_network.unwrap_or(false),
@@ -102,6 +122,27 @@ impl StoredKind for PodObject {
                 .filter(|it| !it.is_empty())
                 .map(|it| intern(it.into())),
         }
+    }
+}
+
+fn socket_lb_preference(metadata: &ObjectMeta) -> SocketLbPreference {
+    let is_meshed = || {
+        let mut maps = metadata.annotations.iter().chain(&metadata.labels);
+        maps.any(|map| {
+            MESH_MARKS.iter().any(|(key, values)| {
+                map.get(*key)
+                    .is_some_and(|it| values.is_empty() || values.contains(&it.as_str()))
+            })
+        })
+    };
+    let annotations = metadata.annotations.as_ref();
+    let explicit = annotations.and_then(|it| it.get(SOCKET_LB_ANNOTATION));
+    match explicit.map(String::as_str) {
+        Some("true") => SocketLbPreference::On,
+        Some("false") => SocketLbPreference::Off,
+        Some(_) => SocketLbPreference::Invalid,
+        None if is_meshed() => SocketLbPreference::Meshed,
+        None => SocketLbPreference::Default,
     }
 }
 
@@ -120,5 +161,34 @@ impl PodSpec {
             })
         });
         named.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn annotations_and_mesh_labels_set_the_socket_lb_preference() {
+        let of = |annotations: serde_json::Value, labels: serde_json::Value| {
+            let pod = json!({ "metadata": { "annotations": annotations, "labels": labels } });
+            let pod: PodObject = serde_json::from_value(pod).expect("a Pod");
+            pod.pruned().socket_lb
+        };
+        for (key, value, expected) in [
+            ("sidecar.istio.io/status", "{}", SocketLbPreference::Meshed),
+            ("linkerd.io/inject", "enabled", SocketLbPreference::Meshed),
+            ("linkerd.io/inject", "disabled", SocketLbPreference::Default),
+            (SOCKET_LB_ANNOTATION, "false", SocketLbPreference::Off),
+            (SOCKET_LB_ANNOTATION, "no", SocketLbPreference::Invalid),
+        ] {
+            assert_eq!(of(json!({ key: value }), json!({})), expected, "{key}");
+        }
+        let ambient = || json!({ "istio.io/dataplane-mode": "ambient" });
+        assert_eq!(of(json!({}), ambient()), SocketLbPreference::Meshed);
+        let forced = json!({ SOCKET_LB_ANNOTATION: "true" });
+        assert_eq!(of(forced, ambient()), SocketLbPreference::On);
     }
 }

@@ -1,0 +1,79 @@
+//! Detects the rules with which a service mesh redirects a pod's connections to its proxy. The
+//! messages are those of Linux `include/uapi/linux/netfilter/nf_tables.h`.
+
+use std::fs;
+use std::io;
+use std::os::fd::AsFd;
+
+use socket2::{Domain, Protocol, Socket, Type};
+
+use super::netns::run_in_netns;
+use crate::rtnetlink::{RawNetlinkRequest, attribute, attributes};
+
+/// `NFT_MSG_GETRULE` in `NFNL_SUBSYS_NFTABLES`.
+const GET_RULES: u16 = 0x0a07;
+/// A `struct nfgenmsg` that selects all address families.
+const ALL_FAMILIES: [u8; 4] = [0; 4];
+const NFTA_RULE_EXPRESSIONS: u16 = 4;
+const NFTA_EXPR_NAME: u16 = 1;
+const NFTA_EXPR_DATA: u16 = 2;
+const NFTA_TARGET_NAME: u16 = 1;
+const NFTA_NAT_TYPE: u16 = 1;
+const NFT_NAT_DNAT: u32 = 1;
+/// The most rules that are read. A pod controls its own ruleset, so the cost needs a limit.
+const MAX_RULES: usize = 256;
+/// The lists of the iptables-legacy tables that the thread's network namespace has used.
+const LEGACY_TABLES: [&str; 2] = [
+    "/proc/thread-self/net/ip_tables_names",
+    "/proc/thread-self/net/ip6_tables_names",
+];
+
+/// Returns whether an open network namespace may redirect connections with netfilter. Any of these
+/// counts:
+///
+/// - a REDIRECT, TPROXY or DNAT rule of nftables or iptables-nft
+/// - an nftables ruleset of more than 256 rules, which is not read to its end
+/// - a `nat` table of iptables-legacy, whose rules netlink does not show
+///
+/// # Errors
+/// Fails if the file is not a network namespace, or if the rules cannot be listed.
+pub fn has_redirect_rules(namespace: impl AsFd) -> io::Result<bool> {
+    run_in_netns(namespace.as_fd(), || {
+        if LEGACY_TABLES.into_iter().any(lists_nat_table) {
+            return Ok(true);
+        }
+        // The socket is not kept for notifications, because it would keep the namespace alive.
+        let protocol = Protocol::from(libc::NETLINK_NETFILTER);
+        let mut netlink = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(protocol))?;
+        let mut rules = 0;
+        RawNetlinkRequest::dump_any(GET_RULES, &ALL_FAMILIES, &mut netlink, |rule| {
+            rules += 1;
+            rules > MAX_RULES || is_redirect_rule(rule)
+        })
+    })
+}
+
+/// Returns whether a list of tables has `nat`. The file exists only with iptables-legacy's module.
+fn lists_nat_table(path: &str) -> bool {
+    fs::read_to_string(path).is_ok_and(|tables| tables.lines().any(|it| it == "nat"))
+}
+
+fn is_redirect_rule(message: &[u8]) -> bool {
+    let rule = message.get(ALL_FAMILIES.len()..).unwrap_or_default();
+    let expressions = attribute(rule, NFTA_RULE_EXPRESSIONS).unwrap_or_default();
+    attributes(expressions).any(|(_, expression)| is_redirect(expression))
+}
+
+fn is_redirect(expression: &[u8]) -> bool {
+    let data = attribute(expression, NFTA_EXPR_DATA).unwrap_or_default();
+    match attribute(expression, NFTA_EXPR_NAME).unwrap_or_default() {
+        b"redir\0" | b"tproxy\0" => true,
+        b"nat\0" => attribute(data, NFTA_NAT_TYPE) == Some(&NFT_NAT_DNAT.to_be_bytes()[..]),
+        // iptables-nft wraps the targets of xtables.
+        b"target\0" => matches!(
+            attribute(data, NFTA_TARGET_NAME).unwrap_or_default(),
+            b"REDIRECT\0" | b"TPROXY\0" | b"DNAT\0"
+        ),
+        _ => false,
+    }
+}
