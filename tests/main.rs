@@ -105,6 +105,7 @@ mod service_addresses;
 mod service_datagrams;
 mod service_limits;
 mod service_meshes;
+mod service_modes;
 mod service_rules;
 mod service_sockets;
 mod services;
