@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::common::{Testbed, VtepAnnotation, wait_for};
+use crate::common::{TestAgent, Testbed, VtepAnnotation, wait_for};
 
 fn service(name: &str, n: u8, spec: &str) -> String {
     format!(
@@ -41,4 +41,46 @@ fn only_host_addresses_are_allocated_and_excluded_nodes_are_reported() {
     wait_for("the label to be ignored", || {
         !agent.problems_text().contains(label) && announced().len() == 1
     });
+}
+
+/// Without gossip, no other node takes over. The stopped node keeps the IPs and their connections.
+#[test]
+fn another_node_answers_for_a_stopped_agent() {
+    let mut bed = Testbed::new();
+    let nodes = [bed.node(1, 1), bed.node(2, 1)];
+    let client = bed.node(50, 1).namespace;
+    let objects = [1, 2].map(|n| bed.dual_stack_node(n, VtepAnnotation::Viaduct));
+    bed.manifest("nodes.yaml", &objects.join("---\n"));
+    let spec = "clusterIPs: [10.96.0.1, 'fd00:96::1']";
+    bed.manifest("services.yaml", &service("web", 1, spec));
+    let keys = "services = true\n[load_balancer]\n[[load_balancer.pools]]\nname = \"lan\"\n\
+        addresses = [\"192.0.2.100\", \"fd00:99::100\"]\n";
+    let mut agents = nodes
+        .each_ref()
+        .map(|it| bed.service_agent_with(it, &[], keys));
+    let balancer = |agent: &TestAgent| agent.status().load_balancer.expect("it is on");
+    for (address, probe) in [
+        ("192.0.2.100", "arping -b -c 1 -w 1 -I eth0 192.0.2.100"),
+        ("fd00:99::100", "ndisc6 -1 -r 1 -w 1000 fd00:99::100 eth0"),
+    ] {
+        let address: IpAddr = address.parse().expect("an address");
+        let has_ip = |agent: &TestAgent| balancer(agent).announced.contains(&address);
+        wait_for("both nodes to know their roles", || {
+            agents.iter().all(|it| balancer(it).services == 1) && agents.iter().any(has_ip)
+        });
+        let elected = agents.iter().position(has_ip).expect("a node");
+        let mac = nodes[elected].namespace.mac("eth0");
+        let resolves = || {
+            let mut words = probe.split(' ');
+            let mut command = client.command(words.next().expect("a program"));
+            let output = command.args(words).output().expect("it runs");
+            String::from_utf8_lossy(&output.stdout)
+                .to_lowercase()
+                .contains(mac.trim())
+        };
+        wait_for("a reply", resolves);
+        agents[elected].stop();
+        wait_for("a reply with the stopped node's MAC", resolves);
+        agents[elected].start();
+    }
 }

@@ -7,28 +7,29 @@
 //! through another interface, and keep answering after the agent has exited and another node has
 //! taken over.
 
-use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use self::link::LinkResponder;
+pub use self::schedule::AnnouncerRoles;
 
 mod link;
+mod schedule;
 
 /// The delay before reopening an interface after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Answers ARP and NDP requests for a set of IPs on one interface. Dropping this value stops the
-/// responses.
+/// Answers ARP and NDP requests for a set of IPs on one interface. Dropping this value asks
+/// other nodes to stand in and stops the responses, which blocks for about 100 ms.
 #[derive(Debug)]
 pub struct Announcer {
-    addresses: watch::Sender<BTreeSet<IpAddr>>,
+    roles: watch::Sender<AnnouncerRoles>,
     problem: watch::Receiver<Option<String>>,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl Announcer {
@@ -38,22 +39,26 @@ impl Announcer {
     /// # Errors
     /// Fails if the thread or its runtime cannot be created.
     pub fn start(interface: String) -> io::Result<Self> {
-        let (addresses, wanted) = watch::channel(BTreeSet::new());
+        let (roles, wanted) = watch::channel(AnnouncerRoles::default());
         let (report, problem) = watch::channel(None);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
         let thread = thread::Builder::new().name("announcer".to_owned());
-        thread.spawn(move || runtime.block_on(announce(&interface, wanted, &report)))?;
-        Ok(Self { addresses, problem })
+        let serve = move || runtime.block_on(announce(&interface, wanted, &report));
+        Ok(Self {
+            roles,
+            problem,
+            thread: Some(thread.spawn(serve)?),
+        })
     }
 
-    /// Replaces the set of IPs for which ARP and NDP requests are answered. Each newly added IP is
-    /// announced with a gratuitous ARP or a neighbour advertisement.
-    pub fn set(&self, addresses: BTreeSet<IpAddr>) {
-        self.addresses.send_if_modified(|known| {
-            let changed = *known != addresses;
-            *known = addresses;
+    /// Replaces this node's roles. Each newly elected IP is announced with a gratuitous ARP or a
+    /// neighbour advertisement.
+    pub fn set(&self, roles: AnnouncerRoles) {
+        self.roles.send_if_modified(|known| {
+            let changed = *known != roles;
+            *known = roles;
             changed
         });
     }
@@ -65,11 +70,21 @@ impl Announcer {
     }
 }
 
+impl Drop for Announcer {
+    fn drop(&mut self) {
+        // Closing the channel stops the thread. Its stop notices must precede the process's exit.
+        self.roles = watch::Sender::default();
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
 /// Answers ARP and NDP requests on `interface` until the [`Announcer`] is dropped. After an error,
 /// sends the error to `report` and reopens the interface.
 async fn announce(
     interface: &str,
-    mut wanted: watch::Receiver<BTreeSet<IpAddr>>,
+    mut wanted: watch::Receiver<AnnouncerRoles>,
     report: &watch::Sender<Option<String>>,
 ) {
     while wanted.has_changed().is_ok() {
@@ -86,6 +101,6 @@ async fn announce(
         let text = format!("cannot announce Service addresses on {interface}: {why}");
         tracing::debug!("{text}");
         report.send_replace(Some(text));
-        sleep(RETRY_DELAY).await;
+        let _ = timeout(RETRY_DELAY, wanted.wait_for(|_| false)).await;
     }
 }

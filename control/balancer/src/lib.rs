@@ -19,7 +19,7 @@ mod range;
 pub use allocation::{
     LoadBalancerAllocation, LoadBalancerPool, LoadBalancerService, PoolFamily, allocate,
 };
-pub use announcer::Announcer;
+pub use announcer::{Announcer, AnnouncerRoles};
 pub use election::{ElectionCandidate, elect};
 pub use leases::{Lease, LeaseTable, Ledger, PeerTable};
 pub use range::IpRange;

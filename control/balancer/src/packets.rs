@@ -15,6 +15,12 @@ const BROADCAST: Mac = [0xff; 6];
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// The hop limit that proves that an NDP message was not routed (RFC 4861 section 7.1).
 const HOP_LIMIT: u8 = 255;
+/// The bytes that mark an announcement as a [`stop_notice`]. Other hosts ignore them: they are
+/// padding after ARP, and an experimental option in NDP (RFC 4727 section 3.5).
+const STOP_TAG: [u8; 8] = *b"\xfd\x01viadct";
+/// The offsets of [`STOP_TAG`] in an ARP frame and in a neighbour advertisement.
+const ARP_TAG_OFFSET: usize = 42;
+const NDP_TAG_OFFSET: usize = 86;
 
 /// A parsed ARP or NDP message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +34,8 @@ pub(crate) struct NeighbourMessage {
     pub(crate) requested_ip: Option<IpAddr>,
     /// The IP that the sender claims as its own, if any.
     pub(crate) claimed_ip: Option<IpAddr>,
+    /// Whether the message is a [`stop_notice`] for `claimed_ip`.
+    pub(crate) is_stopping: bool,
 }
 
 /// Parses an ARP or NDP message from an Ethernet frame. Returns `None` if the frame is invalid or
@@ -35,7 +43,7 @@ pub(crate) struct NeighbourMessage {
 pub(crate) fn parse_frame(frame: &[u8]) -> Option<NeighbourMessage> {
     let packet = SlicedPacket::from_ethernet(frame).ok()?;
     let message = match &packet.net {
-        Some(NetSlice::Arp(arp)) => parse_arp(&arp.to_packet().try_eth_ipv4().ok()?),
+        Some(NetSlice::Arp(arp)) => parse_arp(frame, &arp.to_packet().try_eth_ipv4().ok()?),
         Some(NetSlice::Ipv6(_)) => parse_ndp(frame, &packet)?,
         _ => return None,
     };
@@ -43,7 +51,12 @@ pub(crate) fn parse_frame(frame: &[u8]) -> Option<NeighbourMessage> {
     (message.sender_mac[0] & 1 == 0).then_some(message)
 }
 
-fn parse_arp(arp: &ArpEthIpv4Packet) -> NeighbourMessage {
+fn has_stop_tag(frame: &[u8], offset: usize) -> bool {
+    let rest = frame.get(offset..);
+    rest.is_some_and(|it| it.starts_with(&STOP_TAG))
+}
+
+fn parse_arp(frame: &[u8], arp: &ArpEthIpv4Packet) -> NeighbourMessage {
     let [sender, target] = [arp.sender_ipv4_addr(), arp.target_ipv4_addr()];
     let source = (!sender.is_unspecified()).then_some(IpAddr::V4(sender));
     // A request for the sender's own address is an announcement (RFC 5227 section 3).
@@ -53,6 +66,7 @@ fn parse_arp(arp: &ArpEthIpv4Packet) -> NeighbourMessage {
         source,
         requested_ip: is_request.then_some(target.into()),
         claimed_ip: source,
+        is_stopping: has_stop_tag(frame, ARP_TAG_OFFSET),
     }
 }
 
@@ -74,6 +88,7 @@ fn parse_ndp(frame: &[u8], packet: &SlicedPacket<'_>) -> Option<NeighbourMessage
         source: (!source.is_unspecified()).then_some(source.into()),
         requested_ip: None,
         claimed_ip: None,
+        is_stopping: has_stop_tag(frame, NDP_TAG_OFFSET),
     };
     match icmp.payload_slice().ok()? {
         Icmpv6PayloadSlice::NeighborSolicitation(it) => {
@@ -106,11 +121,11 @@ pub(crate) fn build_reply(message: &NeighbourMessage, address: IpAddr, mac: Mac)
             arp_frame(packet, message.sender_mac)
         }
         (IpAddr::V6(address), Some(IpAddr::V6(to))) => {
-            advertisement(address, mac, (message.sender_mac, to), true)
+            advertisement(address, mac, (message.sender_mac, to), true, &[])
         }
         // The sender is doing duplicate address detection, so reply to all nodes (RFC 4861 section
         // 7.2.4).
-        (IpAddr::V6(address), _) => advertisement(address, mac, all_nodes(), false),
+        (IpAddr::V6(address), _) => advertisement(address, mac, all_nodes(), false, &[]),
     }
 }
 
@@ -134,7 +149,34 @@ pub(crate) fn announcements(address: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
             let reply = packet(ArpOperation::REPLY, BROADCAST);
             vec![arp_frame(request, BROADCAST), arp_frame(reply, BROADCAST)]
         }
-        IpAddr::V6(address) => vec![advertisement(address, mac, all_nodes(), false)],
+        IpAddr::V6(address) => vec![advertisement(address, mac, all_nodes(), false, &[])],
+    }
+}
+
+/// Builds an announcement of `address` that also tells other agents that the agent at `mac` is
+/// stopping, while its node keeps forwarding.
+pub(crate) fn stop_notice(address: IpAddr, mac: Mac) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => {
+            let packet = ArpEthIpv4Packet {
+                operation: ArpOperation::REQUEST,
+                sender_mac: mac,
+                sender_ipv4: address.octets(),
+                target_mac: [0; 6],
+                target_ipv4: address.octets(),
+            };
+            let mut frame = arp_frame(packet, BROADCAST);
+            frame.extend(STOP_TAG);
+            frame
+        }
+        IpAddr::V6(address) => advertisement(address, mac, all_nodes(), false, &STOP_TAG),
+    }
+}
+
+/// Sets the Ethernet source of `frame`.
+pub(crate) fn set_source(frame: &mut [u8], mac: Mac) {
+    if let Some(source) = frame.get_mut(6..12) {
+        source.copy_from_slice(&mac);
     }
 }
 
@@ -155,7 +197,13 @@ fn arp_frame(packet: ArpEthIpv4Packet, to: Mac) -> Vec<u8> {
     frame
 }
 
-fn advertisement(address: Ipv6Addr, mac: Mac, to: (Mac, Ipv6Addr), solicited: bool) -> Vec<u8> {
+fn advertisement(
+    address: Ipv6Addr,
+    mac: Mac,
+    to: (Mac, Ipv6Addr),
+    solicited: bool,
+    options: &[u8],
+) -> Vec<u8> {
     let header = NeighborAdvertisementHeader {
         router: false,
         solicited,
@@ -163,7 +211,7 @@ fn advertisement(address: Ipv6Addr, mac: Mac, to: (Mac, Ipv6Addr), solicited: bo
     };
     // The target address, then a target link-layer address option of 8 bytes (RFC 4861 section
     // 4.6.1).
-    let payload = [&address.octets()[..], &[2, 1], &mac].concat();
+    let payload = [&address.octets()[..], &[2, 1], &mac, options].concat();
     let mut frame = Vec::new();
     PacketBuilder::ethernet2(mac, to.0)
         .ipv6(address.octets(), to.1.octets(), HOP_LIMIT)
@@ -258,6 +306,23 @@ mod tests {
             None,
             "from elsewhere"
         );
+    }
+
+    #[test]
+    fn only_a_stop_notice_is_parsed_as_one() {
+        for ip in ["192.0.2.100", "2001:db8::100"].map(address) {
+            let parsed = |frame: &[u8]| {
+                let message = parse_frame(frame).expect("sound");
+                (message.sender_mac, message.claimed_ip, message.is_stopping)
+            };
+            let mut notice = stop_notice(ip, OWN);
+            // Ethernet pads short frames.
+            notice.resize(notice.len().max(60), 0);
+            assert_eq!(parsed(&notice), (OWN, Some(ip), true));
+            for frame in announcements(ip, OWN) {
+                assert_eq!(parsed(&frame), (OWN, Some(ip), false));
+            }
+        }
     }
 
     #[test]

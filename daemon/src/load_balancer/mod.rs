@@ -190,6 +190,8 @@ pub(crate) fn exclusion_problem(name: &ObjectName, service: &Service) -> Problem
 pub(crate) struct NodeAssignment {
     /// The IPs for which the node answers ARP and NDP requests.
     pub(crate) elected: BTreeSet<IpAddr>,
+    /// The IPs for which the node answers on behalf of the elected node, while its agent restarts.
+    pub(crate) standby: BTreeSet<IpAddr>,
     /// The IPs whose traffic the node can deliver to a backend.
     pub(crate) reachable: BTreeSet<IpAddr>,
     /// The Services with an IP that only excluded nodes could announce.
@@ -214,6 +216,9 @@ pub(crate) fn node_assignment(
     let candidates: Vec<_> = (live.eligible.iter())
         .map(|name| ElectionCandidate::new(name))
         .collect();
+    let excluded: Vec<_> = (live.excluded.iter())
+        .map(|name| ElectionCandidate::new(name))
+        .collect();
     let mut share = NodeAssignment::default();
     for (address, services) in services_by_address {
         // With `externalTrafficPolicy: Local`, only nodes with a ready endpoint are eligible.
@@ -228,6 +233,11 @@ pub(crate) fn node_assignment(
         let elected = elect(address, able);
         if elected == Some(me) {
             share.elected.insert(address);
+        }
+        // A standby attracts no traffic, so it needs no endpoint and may be an excluded node.
+        let others = candidates.iter().filter(|it| Some(it.name()) != elected);
+        if elect(address, others).or_else(|| elect(address, &excluded)) == Some(me) {
+            share.standby.insert(address);
         }
         if elected.is_none() && live.excluded.iter().any(|it| can(it)) {
             share.unannounced.extend(services.iter().copied().cloned());

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use viaduct_balancer::Announcer;
+use viaduct_balancer::{Announcer, AnnouncerRoles};
 use viaduct_config::{Config, LoadBalancerConfig};
 use viaduct_gossip::{GossipHandle, GossipNodes};
 use viaduct_kubernetes::LbStatusUpdates;
@@ -143,6 +143,8 @@ struct L2Controller {
     /// This node's last allocation, which applies to Services that have no status yet.
     chosen: ServiceAddresses,
     reachable: BTreeSet<IpAddr>,
+    /// This node's roles in ARP and NDP, which are empty if `layer2` is off.
+    roles: AnnouncerRoles,
     announcer: Option<Announcer>,
     kernel: Option<Kernel>,
     published: Option<Instant>,
@@ -208,14 +210,18 @@ impl L2Controller {
         let problems = unannounced
             .filter_map(|name| Some(exclusion_problem(name, find_service(name)?)))
             .collect();
+        self.roles = AnnouncerRoles::default();
+        if balancer.layer2 {
+            self.roles.standby = share.standby;
+            self.roles.reachable.clone_from(&share.reachable);
+            if inputs.joined {
+                self.roles.elected = share.elected;
+            }
+        }
         self.reachable = share.reachable;
         self.outcome = L2AnnouncerStatus {
             services: addresses.values().filter(|has| !has.is_empty()).count(),
-            announced: if balancer.layer2 && inputs.joined {
-                share.elected
-            } else {
-                BTreeSet::new()
-            },
+            announced: self.roles.elected.clone(),
             lacking,
             problems,
             faults: Vec::new(),
@@ -226,8 +232,8 @@ impl L2Controller {
     /// Announces the load-balancer IPs for which this node is elected as the announcing node.
     /// Returns the error message if that fails.
     fn announce(&mut self, config: &Config) -> Option<String> {
-        let here = &self.outcome.announced;
-        if self.announcer.is_none() && !here.is_empty() {
+        let here = &self.roles.elected;
+        if self.announcer.is_none() && !(here.is_empty() && self.roles.standby.is_empty()) {
             match Announcer::start(config.underlay.interface.clone()) {
                 Ok(announcer) => self.announcer = Some(announcer),
                 Err(error) => {
@@ -236,7 +242,7 @@ impl L2Controller {
             }
         }
         let announcer = self.announcer.as_ref()?;
-        announcer.set(here.clone());
+        announcer.set(self.roles.clone());
         announcer.problem().filter(|_| !here.is_empty())
     }
 

@@ -1,6 +1,5 @@
 //! The ARP and NDP responder for one interface, built on `AF_PACKET` sockets.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::io;
 use std::net::IpAddr;
@@ -14,7 +13,8 @@ use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep_until};
 
-use crate::packets::{Mac, announcements, build_reply, parse_frame, solicited_group};
+use super::schedule::{AnnouncementSchedule, AnnouncerRoles};
+use crate::packets::{Mac, announcements, build_reply, parse_frame, set_source, stop_notice};
 
 /// EtherTypes.
 const ARP: u16 = 0x0806;
@@ -24,19 +24,9 @@ const ETHERNET: u16 = 1;
 /// The size of the receive buffer in bytes. It is larger than any ARP or NDP frame that the
 /// announcer handles.
 const BUFFER_LEN: usize = 2048;
-/// The delays before the successive gratuitous ARP or NDP announcements of a new IP. Each delay is
-/// measured from the previous announcement. Announcements are repeated because a frame might be
-/// lost or a switch might be down.
-const ANNOUNCE_DELAYS: [Duration; 5] = [
-    Duration::ZERO,
-    Duration::from_millis(200),
-    Duration::from_millis(800),
-    Duration::from_secs(2),
-    Duration::from_secs(4),
-];
-/// The minimum interval between two announcements that defend one of this node's IPs against a
-/// conflicting claim by another host (`DEFEND_INTERVAL`, RFC 5227 section 1.1).
-const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a stopping agent keeps answering after its first stop notices, so that no request falls
+/// between it and its stand-in.
+const STOP_OVERLAP: Duration = Duration::from_millis(100);
 /// The interval between checks that the interface still has the same ifindex and MAC.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -94,34 +84,42 @@ impl LinkResponder {
             identity,
             arp: open_packet_socket(&address, ARP, &FILTER_ARP)?,
             ndp: open_packet_socket(&address, IPV6, &FILTER_V6).ok(),
-            schedule: AnnouncementSchedule::default(),
+            schedule: AnnouncementSchedule::new(identity.index, identity.mac),
         })
     }
 
     /// Announces the IPs in `wanted` and answers ARP and NDP requests for them, until the sender of
-    /// the `wanted` channel is dropped.
+    /// the `wanted` channel is dropped. Then asks other nodes to stand in.
     ///
     /// # Errors
     /// Fails if the interface becomes unusable, or if its ifindex or MAC changes.
     pub(super) async fn serve(
         &mut self,
-        wanted: &mut watch::Receiver<BTreeSet<IpAddr>>,
+        wanted: &mut watch::Receiver<AnnouncerRoles>,
     ) -> io::Result<()> {
         let mut look = interval(LINK_CHECK_INTERVAL);
         self.schedule
-            .set(&wanted.borrow_and_update(), self.identity.index);
+            .set(&wanted.borrow_and_update(), Instant::now());
+        let mut stop_at: Option<Instant> = None;
         let (mut arp, mut ndp) = ([0; BUFFER_LEN], [0; BUFFER_LEN]);
         loop {
             tokio::select! {
-                changed = wanted.changed() => {
-                    if changed.is_err() {
-                        return Ok(());
+                changed = wanted.changed(), if stop_at.is_none() => {
+                    if changed.is_ok() {
+                        self.schedule.set(&wanted.borrow_and_update(), Instant::now());
+                    } else {
+                        self.send_stop_notices().await;
+                        stop_at = Some(Instant::now() + STOP_OVERLAP);
                     }
-                    self.schedule.set(&wanted.borrow_and_update(), self.identity.index);
+                }
+                () = until(stop_at) => {
+                    // The first notice might have been lost.
+                    self.send_stop_notices().await;
+                    return Ok(());
                 }
                 read = self.arp.recv(&mut arp) => self.handle_frame(arp.get(..read?)).await,
                 read = receive(self.ndp.as_ref(), &mut ndp) => self.handle_frame(ndp.get(..read?)).await,
-                () = until(self.schedule.next_deadline()) => {
+                () = until(self.schedule.next_deadline()), if stop_at.is_none() => {
                     for address in self.schedule.take_due(Instant::now()) {
                         for frame in announcements(address, self.identity.mac) {
                             self.send(address, &frame).await;
@@ -129,6 +127,7 @@ impl LinkResponder {
                     }
                 }
                 _ = look.tick() => {
+                    self.schedule.expire(Instant::now());
                     if find_interface(&self.name)?.0 != self.identity {
                         return Err(io::Error::other("the interface's index or MAC changed"));
                     }
@@ -141,18 +140,27 @@ impl LinkResponder {
         let Some(message) = frame.and_then(parse_frame) else {
             return;
         };
-        let requested = message
-            .requested_ip
-            .filter(|it| self.schedule.0.contains_key(it));
-        if let Some(address) = requested {
-            let frame = build_reply(&message, address, self.identity.mac);
+        let (now, own) = (Instant::now(), self.identity.mac);
+        if let Some(address) = message.requested_ip
+            && let Some(mac) = self.schedule.resolve(address, now)
+        {
+            let mut frame = build_reply(&message, address, mac);
+            // Switches must not learn another node's MAC on this node's port.
+            set_source(&mut frame, own);
             self.send(address, &frame).await;
         }
-        if let Some(address) = message
-            .claimed_ip
-            .filter(|_| message.sender_mac != self.identity.mac)
-        {
-            self.schedule.defend(address, Instant::now());
+        if let Some(address) = message.claimed_ip.filter(|_| message.sender_mac != own) {
+            self.schedule.note_claim(address, now);
+            if message.is_stopping {
+                self.schedule.stand_in(address, message.sender_mac, now);
+            }
+        }
+    }
+
+    async fn send_stop_notices(&self) {
+        for address in self.schedule.announced() {
+            let frame = stop_notice(address, self.identity.mac);
+            self.send(address, &frame).await;
         }
     }
 
@@ -167,81 +175,6 @@ impl LinkResponder {
             tracing::debug!(%address, "cannot send an ARP or NDP packet: {error}");
         }
     }
-}
-
-/// The IPs that this node answers for, with the announcement timer of each.
-#[derive(Default)]
-struct AnnouncementSchedule(BTreeMap<IpAddr, AnnouncedAddress>);
-
-struct AnnouncedAddress {
-    /// The number of announcements sent so far.
-    count: usize,
-    /// The time of the next announcement, if one is scheduled.
-    next: Option<Instant>,
-    last: Instant,
-    /// A socket that has joined the IP's solicited-node multicast group, so that the NIC accepts
-    /// neighbour solicitations for the IP.
-    _group: Option<Socket>,
-}
-
-impl AnnouncementSchedule {
-    /// Replaces the set of IPs that this node announces by ARP or NDP, and schedules an immediate
-    /// announcement of each new IP.
-    fn set(&mut self, addresses: &BTreeSet<IpAddr>, interface: u32) {
-        self.0.retain(|address, _| addresses.contains(address));
-        let now = Instant::now();
-        for address in addresses {
-            self.0.entry(*address).or_insert_with(|| AnnouncedAddress {
-                count: 0,
-                next: Some(now),
-                last: now,
-                _group: join_solicited_group(*address, interface),
-            });
-        }
-    }
-
-    /// Returns the time of the earliest scheduled announcement.
-    fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().filter_map(|it| it.next).min()
-    }
-
-    /// Returns the IPs to announce at `now`, and schedules their next announcements.
-    fn take_due(&mut self, now: Instant) -> Vec<IpAddr> {
-        let due = |it: &AnnouncedAddress| it.next.is_some_and(|next| next <= now);
-        let due = self.0.iter_mut().filter(|(_, it)| due(it));
-        due.map(|(address, it)| {
-            it.count += 1;
-            it.last = now;
-            it.next = ANNOUNCE_DELAYS.get(it.count).map(|pause| now + *pause);
-            *address
-        })
-        .collect()
-    }
-
-    /// Schedules another announcement of `address`, because another host claims that IP. The other
-    /// host might have taken over the IP while this node was unreachable. It then gives up the IP
-    /// without sending any message, so only this node can correct the neighbour caches on the LAN.
-    fn defend(&mut self, address: IpAddr, now: Instant) {
-        if let Some(it) = self.0.get_mut(&address)
-            && it.next.is_none()
-        {
-            it.next = Some(it.last + DEFEND_INTERVAL).max(Some(now));
-        }
-    }
-}
-
-/// Returns a socket that has joined the solicited-node group of `address`. Returns `None` for IPv4
-/// or on failure.
-fn join_solicited_group(address: IpAddr, interface: u32) -> Option<Socket> {
-    let IpAddr::V6(address) = address else {
-        return None;
-    };
-    let group = solicited_group(address);
-    let socket = Socket::new(Domain::IPV6, Type::DGRAM, None);
-    let joined = socket.and_then(|it| it.join_multicast_v6(&group, interface).map(|()| it));
-    joined
-        .inspect_err(|error| tracing::warn!(%address, "neighbour discovery may fail: cannot join {group}: {error}"))
-        .ok()
 }
 
 /// Looks up the Ethernet interface `name`. Returns the interface's ifindex and MAC, and the

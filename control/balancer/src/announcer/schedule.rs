@@ -1,0 +1,254 @@
+//! The IPs for which a node answers ARP and NDP requests, and when it announces them.
+//!
+//! Two rules keep an IP resolvable while agents restart:
+//!
+//! - A stopping agent sends a stop notice for each of its IPs. The IP's standby node then stands
+//!   in: it answers with the stopped node's MAC. Traffic stays on the node that has its NAT state.
+//! - A node that loses the election for an IP keeps answering until the new node announces it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
+use tokio::time::Instant;
+
+use crate::packets::{Mac, solicited_group};
+
+/// The delays before the successive gratuitous ARP or NDP announcements of a new IP. Each delay is
+/// measured from the previous announcement. Announcements are repeated because a frame might be
+/// lost or a switch might be down.
+const ANNOUNCE_DELAYS: [Duration; 5] = [
+    Duration::ZERO,
+    Duration::from_millis(200),
+    Duration::from_millis(800),
+    Duration::from_secs(2),
+    Duration::from_secs(4),
+];
+/// The minimum interval between two announcements that defend one of this node's IPs against a
+/// conflicting claim by another host (`DEFEND_INTERVAL`, RFC 5227 section 1.1).
+const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// The longest time that a node stands in for a stopped agent. It covers an image pull.
+const STAND_IN_TIMEOUT: Duration = Duration::from_secs(300);
+/// The longest time that a node answers for an IP after it has lost the election.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A node's roles for load-balancer IPs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AnnouncerRoles {
+    /// The IPs that the node announces.
+    pub elected: BTreeSet<IpAddr>,
+    /// The IPs for which the node stands in when the announcing node's agent stops.
+    pub standby: BTreeSet<IpAddr>,
+    /// The IPs whose traffic the node can deliver to a backend.
+    pub reachable: BTreeSet<IpAddr>,
+}
+
+/// The IPs that this node answers for, with the announcement timer of each.
+pub(super) struct AnnouncementSchedule {
+    interface: u32,
+    mac: Mac,
+    announced: BTreeMap<IpAddr, AnnouncedAddress>,
+    standby: BTreeSet<IpAddr>,
+    temporary: BTreeMap<IpAddr, TemporaryAnswer>,
+}
+
+/// An IP that this node answers for without announcing it, until another node claims it.
+struct TemporaryAnswer {
+    mac: Mac,
+    until: Instant,
+    /// The membership of the IP's solicited-node multicast group.
+    _group: Option<Socket>,
+}
+
+struct AnnouncedAddress {
+    /// The number of announcements sent so far.
+    count: usize,
+    /// The time of the next announcement, if one is scheduled.
+    next: Option<Instant>,
+    last: Instant,
+    /// Whether another host has claimed the IP since the last announcement.
+    is_claimed: bool,
+    /// A socket that has joined the IP's solicited-node multicast group, so that the NIC accepts
+    /// neighbour solicitations for the IP.
+    _group: Option<Socket>,
+}
+
+impl AnnouncementSchedule {
+    /// Creates an empty schedule for the interface with this ifindex and MAC.
+    pub(super) fn new(interface: u32, mac: Mac) -> Self {
+        Self {
+            interface,
+            mac,
+            announced: BTreeMap::new(),
+            standby: BTreeSet::new(),
+            temporary: BTreeMap::new(),
+        }
+    }
+
+    /// Replaces this node's roles, and schedules an immediate announcement of each new IP.
+    pub(super) fn set(&mut self, roles: &AnnouncerRoles, now: Instant) {
+        let (interface, own) = (self.interface, self.mac);
+        let lost = (self.announced.iter())
+            .filter(|(address, it)| !roles.elected.contains(*address) && !it.is_claimed);
+        for address in lost.map(|(address, _)| *address) {
+            let answer = TemporaryAnswer {
+                mac: own,
+                until: now + HANDOVER_TIMEOUT,
+                _group: join_solicited_group(address, interface),
+            };
+            self.temporary.insert(address, answer);
+        }
+        self.announced
+            .retain(|address, _| roles.elected.contains(address));
+        for address in &roles.elected {
+            self.announced
+                .entry(*address)
+                .or_insert_with(|| AnnouncedAddress {
+                    count: 0,
+                    next: Some(now),
+                    last: now,
+                    is_claimed: false,
+                    _group: join_solicited_group(*address, interface),
+                });
+        }
+        self.standby.clone_from(&roles.standby);
+        self.temporary.retain(|address, it| {
+            let stands_in = it.mac != own && roles.standby.contains(address);
+            !roles.elected.contains(address) && (stands_in || roles.reachable.contains(address))
+        });
+    }
+
+    /// Returns the IPs that this node announces.
+    pub(super) fn announced(&self) -> impl Iterator<Item = IpAddr> {
+        self.announced.keys().copied()
+    }
+
+    /// Returns the MAC with which to answer a request for `address`, or `None` to ignore it.
+    pub(super) fn resolve(&self, address: IpAddr, now: Instant) -> Option<Mac> {
+        if self.announced.contains_key(&address) {
+            return Some(self.mac);
+        }
+        let answer = self.temporary.get(&address);
+        answer.filter(|it| now < it.until).map(|it| it.mac)
+    }
+
+    /// Starts to answer for `address` with a stopped node's `mac`, if this node is its standby.
+    pub(super) fn stand_in(&mut self, address: IpAddr, mac: Mac, now: Instant) {
+        if self.standby.contains(&address) {
+            let answer = TemporaryAnswer {
+                mac,
+                until: now + STAND_IN_TIMEOUT,
+                _group: join_solicited_group(address, self.interface),
+            };
+            self.temporary.insert(address, answer);
+        }
+    }
+
+    /// Frees the temporary answers that have timed out.
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.temporary.retain(|_, it| now < it.until);
+    }
+
+    /// Returns the time of the earliest scheduled announcement.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.announced.values().filter_map(|it| it.next).min()
+    }
+
+    /// Returns the IPs to announce at `now`, and schedules their next announcements.
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<IpAddr> {
+        let due = |it: &AnnouncedAddress| it.next.is_some_and(|next| next <= now);
+        let due = self.announced.iter_mut().filter(|(_, it)| due(it));
+        due.map(|(address, it)| {
+            it.count += 1;
+            it.last = now;
+            it.is_claimed = false;
+            it.next = ANNOUNCE_DELAYS.get(it.count).map(|pause| now + *pause);
+            *address
+        })
+        .collect()
+    }
+
+    /// Handles another host's claim of `address`, which ends a temporary answer.
+    ///
+    /// If this node announces the IP, it schedules another announcement. The other host might have
+    /// taken over the IP while this node was unreachable. It then gives up the IP without sending
+    /// any message, so only this node can correct the neighbour caches on the LAN.
+    pub(super) fn note_claim(&mut self, address: IpAddr, now: Instant) {
+        self.temporary.remove(&address);
+        if let Some(it) = self.announced.get_mut(&address) {
+            it.is_claimed = true;
+            it.next.get_or_insert((it.last + DEFEND_INTERVAL).max(now));
+        }
+    }
+}
+
+/// Returns a socket that has joined the solicited-node group of `address`. Returns `None` for IPv4
+/// or on failure.
+fn join_solicited_group(address: IpAddr, interface: u32) -> Option<Socket> {
+    let IpAddr::V6(address) = address else {
+        return None;
+    };
+    let group = solicited_group(address);
+    let socket = Socket::new(Domain::IPV6, Type::DGRAM, None);
+    let joined = socket.and_then(|it| it.join_multicast_v6(&group, interface).map(|()| it));
+    joined
+        .inspect_err(|error| tracing::warn!(%address, "neighbour discovery may fail: cannot join {group}: {error}"))
+        .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: Mac = [2, 0, 0, 0, 0, 1];
+    const OTHER: Mac = [2, 0, 0, 0, 0, 2];
+
+    fn ip() -> IpAddr {
+        [192, 0, 2, 100].into()
+    }
+
+    fn roles([elected, standby, reachable]: [bool; 3]) -> AnnouncerRoles {
+        let set = |has: bool| has.then(ip).into_iter().collect::<BTreeSet<_>>();
+        AnnouncerRoles {
+            elected: set(elected),
+            standby: set(standby),
+            reachable: set(reachable),
+        }
+    }
+
+    #[test]
+    fn only_the_standby_stands_in_until_a_claim_or_the_timeout() {
+        let (mut schedule, now) = (AnnouncementSchedule::new(1, OWN), Instant::now());
+        schedule.stand_in(ip(), OTHER, now);
+        assert_eq!(schedule.resolve(ip(), now), None);
+        schedule.set(&roles([false, true, false]), now);
+        schedule.stand_in(ip(), OTHER, now);
+        assert_eq!(schedule.resolve(ip(), now), Some(OTHER));
+        assert_eq!(schedule.resolve(ip(), now + STAND_IN_TIMEOUT), None);
+        assert_eq!(schedule.next_deadline(), None);
+        schedule.note_claim(ip(), now);
+        assert_eq!(schedule.resolve(ip(), now), None);
+    }
+
+    #[test]
+    fn a_lost_ip_is_answered_until_a_claim_if_it_is_still_reachable() {
+        let (mut schedule, now) = (AnnouncementSchedule::new(1, OWN), Instant::now());
+        let (elected, lost) = (roles([true, false, true]), roles([false, true, true]));
+        schedule.set(&elected, now);
+        schedule.set(&lost, now);
+        assert_eq!(schedule.resolve(ip(), now), Some(OWN));
+        assert_eq!(schedule.resolve(ip(), now + HANDOVER_TIMEOUT), None);
+        schedule.note_claim(ip(), now);
+        assert_eq!(schedule.resolve(ip(), now), None);
+
+        schedule.set(&elected, now);
+        schedule.note_claim(ip(), now);
+        schedule.set(&lost, now);
+        assert_eq!(schedule.resolve(ip(), now), None, "claimed already");
+
+        schedule.set(&elected, now);
+        schedule.set(&roles([false, true, false]), now);
+        assert_eq!(schedule.resolve(ip(), now), None, "no backend");
+    }
+}
