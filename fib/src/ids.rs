@@ -58,6 +58,13 @@ pub const SERVED_MARK: u32 = 0x7664_0005;
 /// to the reply. An eBPF program learns from this mark that the kernel performs the reverse NAT.
 pub const RETURNED_MARK: u32 = 0x7664_0006;
 
+/// The mark of the loopback packets with which the agent tells nftables that its DNS server is
+/// alive.
+pub const DNS_ALIVE_MARK: u32 = 0x7664_0008;
+/// The mark of the loopback packet with which the agent tells nftables that its DNS server is
+/// stopping.
+pub const DNS_STOPPING_MARK: u32 = 0x7664_0009;
+
 /// The packet mark for traffic from or to a pod that a network policy selects. The mark is set once
 /// the kernel has accepted the packet's connection, and an eBPF program records the flow of each
 /// marked packet. The low 12 bits of the mark hold the generation (version number) of the policies

@@ -24,9 +24,10 @@ mod update;
 pub use entry::{BandwidthLimits, Network, NextHop, NextHopState, Port, RateLimit, select_path};
 pub use fib::{Fib, FibCounts};
 pub use ids::{
-    ANSWER_MARK, CHECKED_MARK, DSR_MAC, DSR_MARK, DSR_VNI, JUDGED_PRIORITY, KNOWN_MARK,
-    MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, MAYBE_ANSWER_MARK, NetworkId, PERMITTED_MARK,
-    POLICY_GENERATIONS, PortId, RETURNED_MARK, SERVED_MARK, TRANSLATED_MARK, TunnelId,
+    ANSWER_MARK, CHECKED_MARK, DNS_ALIVE_MARK, DNS_STOPPING_MARK, DSR_MAC, DSR_MARK, DSR_VNI,
+    JUDGED_PRIORITY, KNOWN_MARK, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, MAYBE_ANSWER_MARK,
+    NetworkId, PERMITTED_MARK, POLICY_GENERATIONS, PortId, RETURNED_MARK, SERVED_MARK,
+    TRANSLATED_MARK, TunnelId,
 };
 pub use policies::{
     DirectionRules, Isolation, PodSets, Policies, PolicyAction, PolicyPeers, PolicyPortRange,
@@ -34,6 +35,8 @@ pub use policies::{
 };
 pub use publisher::{FibPublisher, ReaderStuck};
 pub use reader::{FibReader, FibReaderFactory, FibSnapshot};
-pub use services::{ExternalBackends, Frontend, NoBackendAction, Protocol, Service, Services};
+pub use services::{
+    DnsFallbacks, ExternalBackends, Frontend, NoBackendAction, Protocol, Service, Services,
+};
 pub use shared::changes;
 pub use update::{FibUpdate, FibUpdateError};

@@ -70,8 +70,8 @@ pub struct Service {
     /// The backends for clients inside the cluster, which are pods and processes on nodes. The list
     /// is sorted and has no duplicates.
     pub backends: Arc<[SocketAddr]>,
-    /// The backends that socket load balancing uses while the agent is down. The list is empty
-    /// unless the agent itself is the Service's backend.
+    /// The backends to use while the agent is down. The list is empty unless the agent itself is
+    /// the Service's backend.
     pub fallback: Arc<[SocketAddr]>,
     /// The serving endpoints that are not in [`backends`](Self::backends), such as terminating
     /// ones. They keep their existing UDP flows. The list is sorted, and empty for other protocols.
@@ -139,3 +139,6 @@ pub enum NoBackendAction {
 
 /// All Services, keyed by frontend.
 pub type Services = OrdMap<Frontend, Arc<Service>>;
+
+/// The frontends of the agent's DNS server, each with the servers that replace it while it is down.
+pub type DnsFallbacks = OrdMap<Frontend, Arc<[SocketAddr]>>;

@@ -1,6 +1,8 @@
 //! Starts the node-local DNS server, and maintains the dedicated interface that holds its
 //! addresses.
 
+mod heartbeat;
+
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,18 +11,21 @@ use std::time::Duration;
 use anyhow::Context;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use viaduct_agent::{AgentHandle, ensure_server_interface, remove_server_interface};
+use viaduct_agent::{ensure_server_interface, remove_server_interface};
 use viaduct_config::{Config, DnsConfig, NetworkConfig};
 use viaduct_dns::{DnsOptions, DnsServer, DnsServerStatus, Name, StubZone, Upstreams};
 use viaduct_kubernetes::ClusterState;
 use viaduct_netlink::Kernel;
 
+use self::heartbeat::Heartbeat;
 use crate::kubernetes::dns_service::PORT;
 use crate::orchestrator::compiled::ClusterCompiler;
 use crate::services::socket_lb::SocketLbManager;
 
 /// The interval between checks that the server has its addresses and responds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a stopping agent keeps serving the queries that it has received.
+const DRAIN: Duration = Duration::from_millis(500);
 /// The file that lists the upstream resolvers if none are configured.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
@@ -29,6 +34,7 @@ pub(crate) struct NodeLocalDns {
     node: String,
     addresses: Vec<IpAddr>,
     server: DnsServer,
+    heartbeat: Arc<Heartbeat>,
     /// The error from the last attempt to configure the interface, if it failed.
     problem: Mutex<Option<String>>,
     serving: watch::Sender<Vec<IpAddr>>,
@@ -47,13 +53,23 @@ pub(crate) async fn start(
         return Ok(None);
     };
     let options = options(dns, config.networks.first())?;
-    let heartbeat = Box::new(move || sockets.dns_heartbeat());
-    let server = DnsServer::start(options, cluster, heartbeat);
+    let heartbeat = Arc::new(Heartbeat::default());
+    let (sender, states) = (Arc::clone(&heartbeat), cluster.clone());
+    let beat = Box::new(move || {
+        sockets.dns_heartbeat();
+        // Until the cluster's objects are loaded, the fallback servers know more names.
+        let synced = states.borrow().synced;
+        if synced {
+            sender.beat();
+        }
+    });
+    let server = DnsServer::start(options, cluster, beat);
     let server = server.context("cannot start the DNS server")?;
     let dns = NodeLocalDns {
         node: config.node.name.clone(),
         addresses: dns.listen.clone(),
         server,
+        heartbeat,
         problem: Mutex::default(),
         serving: watch::Sender::default(),
     };
@@ -111,23 +127,6 @@ pub(crate) fn serving_addresses(dns: Option<&NodeLocalDns>) -> watch::Receiver<V
     )
 }
 
-/// Stops directing the `kube-dns` Service to this node's DNS server when the agent shuts down.
-/// Queries then go to the Service's own pods, or to the DNS servers of other nodes if the Service
-/// has no pods.
-pub(crate) async fn fail_over(
-    config: &Config,
-    cluster: Option<&watch::Receiver<ClusterState>>,
-    (agent, sockets): (&AgentHandle, &SocketLbManager),
-) {
-    let state = cluster.map(|it| it.borrow().clone());
-    let services = ClusterCompiler::default().services(config, state.as_ref(), &[]);
-    if let Some(services) = services {
-        sockets.freeze_with(Arc::clone(&services));
-        // If the reconciler has stopped, the current rules stay.
-        let _ = agent.set_services(services).await;
-    }
-}
-
 /// Removes the DNS server's interface and its addresses. Logs a failure.
 pub(crate) async fn remove(kernel: &Kernel) {
     if let Err(error) = remove_server_interface(kernel).await {
@@ -139,10 +138,30 @@ impl NodeLocalDns {
     /// Periodically restores the DNS server's interface, and publishes the addresses at which the
     /// server responds.
     pub(crate) async fn maintain(&self, kernel: &Kernel) -> Infallible {
+        // The nftables table has just been written, without the last heartbeat.
+        self.heartbeat.beat();
         loop {
             sleep(CHECK_INTERVAL).await;
             self.reconcile(kernel).await;
         }
+    }
+
+    /// Directs new queries to the fallback servers at shutdown, and waits for pending queries.
+    ///
+    /// The nftables rules of the `kube-dns` Service stay as they are. Changing its backends would
+    /// delete the conntrack entries of queries in flight.
+    pub(crate) async fn fail_over(
+        &self,
+        config: &Config,
+        cluster: Option<&watch::Receiver<ClusterState>>,
+        sockets: &SocketLbManager,
+    ) {
+        self.heartbeat.stop();
+        let state = cluster.map(|it| it.borrow().clone());
+        if let Some(services) = ClusterCompiler::default().services(config, state.as_ref(), &[]) {
+            sockets.freeze_with(services);
+        }
+        sleep(DRAIN).await;
     }
 
     async fn reconcile(&self, kernel: &Kernel) {
@@ -174,6 +193,7 @@ impl NodeLocalDns {
         let mut status = self.server.status();
         let problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
         status.problems.extend(problem.clone());
+        status.problems.extend(self.heartbeat.problem());
         status
     }
 }

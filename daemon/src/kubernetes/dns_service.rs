@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_config::Config;
-use viaduct_fib::{Frontend, Protocol, Services};
+use viaduct_fib::{DnsFallbacks, Frontend, Protocol, Services};
 use viaduct_model::{Cluster, Node, ObjectName, Objects};
 
 /// The DNS port.
@@ -72,22 +72,8 @@ pub(crate) fn redirect_to_local_dns(
     own: &[IpAddr],
     others: &[IpAddr],
 ) {
-    let (namespace, name) = SERVICE;
-    let name = ObjectName {
-        namespace: namespace.into(),
-        name: name.into(),
-    };
-    let Some(dns) = cluster.services.get(&name) else {
-        return;
-    };
-    for &address in &dns.addresses {
-        let at_port = |servers: &[IpAddr]| -> Arc<[SocketAddr]> {
-            let those = servers
-                .iter()
-                .filter(|it| it.is_ipv4() == address.is_ipv4());
-            those.map(|it| SocketAddr::new(*it, PORT)).collect()
-        };
-        let (own, others) = (at_port(own), at_port(others));
+    for address in cluster_ips(cluster) {
+        let (own, others) = (at_dns_port(own, address), at_dns_port(others, address));
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             let at = Frontend {
                 address,
@@ -114,6 +100,70 @@ pub(crate) fn redirect_to_local_dns(
             services.insert(at, Arc::new(redirected));
         }
     }
+}
+
+/// Returns the fallback servers for the `kube-dns` ClusterIPs and the local addresses `own`.
+/// `services` must have been redirected by [`redirect_to_local_dns`].
+///
+/// A local address falls back as the ClusterIP of its family does, or else to the failover nodes
+/// `others`. It skips backends outside the pod network, which have no route back to it.
+pub(crate) fn fallbacks(
+    config: &Config,
+    cluster: &Cluster,
+    services: Option<&Services>,
+    (own, others): (&[IpAddr], &[IpAddr]),
+) -> DnsFallbacks {
+    let is_pod = |server: &SocketAddr| {
+        let mut prefixes = config.networks.iter().flat_map(|it| &it.cluster_prefixes);
+        prefixes.any(|it| it.contains(&server.ip()))
+    };
+    let cluster_ips = cluster_ips(cluster);
+    let mut all = DnsFallbacks::new();
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let at = |address| Frontend {
+            address,
+            protocol,
+            port: PORT,
+        };
+        for &address in own {
+            let mut servers = at_dns_port(others, address);
+            let cluster_ip = cluster_ips
+                .iter()
+                .find(|it| it.is_ipv4() == address.is_ipv4());
+            if let Some(&cluster_ip) = cluster_ip
+                && let Some(service) = services.and_then(|it| it.get(&at(cluster_ip)))
+                && !service.fallback.is_empty()
+            {
+                all.insert(at(cluster_ip), Arc::clone(&service.fallback));
+                if service.fallback.iter().all(is_pod) {
+                    servers = Arc::clone(&service.fallback);
+                }
+            }
+            if !servers.is_empty() {
+                all.insert(at(address), servers);
+            }
+        }
+    }
+    all
+}
+
+/// Returns the ClusterIPs of the `kube-dns` Service.
+fn cluster_ips(cluster: &Cluster) -> Vec<IpAddr> {
+    let (namespace, name) = SERVICE;
+    let name = ObjectName {
+        namespace: namespace.into(),
+        name: name.into(),
+    };
+    let service = cluster.services.get(&name);
+    service.map(|it| it.addresses.clone()).unwrap_or_default()
+}
+
+/// Returns port 53 of the `servers` that have the IP family of `address`.
+fn at_dns_port(servers: &[IpAddr], address: IpAddr) -> Arc<[SocketAddr]> {
+    let servers = servers
+        .iter()
+        .filter(|it| it.is_ipv4() == address.is_ipv4());
+    servers.map(|it| SocketAddr::new(*it, PORT)).collect()
 }
 
 /// Returns the addresses of the local and failover DNS servers. Network policies treat them like

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use viaduct_config::Config;
-use viaduct_fib::{Isolation, Policies, Services};
+use viaduct_fib::{DnsFallbacks, Isolation, Policies, Services};
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::{ObjectName, Objects, Pod, PodSubset};
 use viaduct_policy::PolicyCompiler;
@@ -77,6 +77,22 @@ impl ClusterCompiler {
         let others = self.dns.update(config, &cluster);
         dns_service::redirect_to_local_dns(&mut services, &cluster, own_dns, others);
         Some(Arc::new(services))
+    }
+
+    /// Returns the servers that replace the local DNS server, at `own_dns`, while it is down.
+    /// `services` is the result of [`Self::services`].
+    pub(super) fn dns_fallbacks(
+        &mut self,
+        config: &Config,
+        state: Option<&ClusterState>,
+        services: Option<&Services>,
+        own_dns: &[IpAddr],
+    ) -> DnsFallbacks {
+        let Some(state) = state else {
+            return DnsFallbacks::new();
+        };
+        let others = self.dns.update(config, &state.cluster);
+        dns_service::fallbacks(config, &state.cluster, services, (own_dns, others))
     }
 
     /// Compiles the network policies for this node's pods. Returns `None` if policies are disabled.

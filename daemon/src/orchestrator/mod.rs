@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, watch};
 use viaduct_agent::sources::{RejectedEntry, Source};
 use viaduct_agent::{AgentHandle, StatusHandle, UnderlayAddresses};
 use viaduct_cni::protocol::AttachmentId;
-use viaduct_fib::Policies;
+use viaduct_fib::{DnsFallbacks, Policies};
 use viaduct_gossip::{GossipHandle, GossipNodes, PodsByNode};
 use viaduct_model::{ObjectName, Objects, Pod};
 
@@ -69,6 +69,8 @@ pub(crate) struct Orchestrator {
     remote_pods: RemotePods,
     /// The addresses at which the node-local DNS server responds.
     dns: watch::Receiver<Vec<IpAddr>>,
+    /// The DNS fallbacks last sent to the reconciler.
+    dns_fallbacks: DnsFallbacks,
     /// The snapshot of the Kubernetes objects that was used the last time that routes from all
     /// sources were merged.
     learned: Option<Arc<viaduct_model::Cluster>>,
@@ -142,6 +144,7 @@ impl Orchestrator {
             pods,
             remote_pods: elsewhere,
             dns,
+            dns_fallbacks: DnsFallbacks::new(),
             learned: None,
             peers: Vec::new(),
             policies: None,
@@ -452,6 +455,11 @@ impl Orchestrator {
         let dns = self.dns.borrow().clone();
         let cluster = self.state.cluster.as_ref();
         let services = self.compiled.services(config, cluster, &dns);
+        let fallbacks = (self.compiled).dns_fallbacks(config, cluster, services.as_deref(), &dns);
+        if fallbacks != self.dns_fallbacks {
+            self.dns_fallbacks.clone_from(&fallbacks);
+            let _ = self.agent.set_dns_fallbacks(fallbacks).await;
+        }
         self.state.assigned = self.compiled.assigner.assigned();
         if services == self.state.services {
             return;

@@ -186,7 +186,6 @@ async fn serve(
     let handle = gossip.as_ref().map(Gossip::handle);
     let cluster_states = cluster.as_ref().map(|it| it.states.clone());
     let others = (handle.clone(), cluster_states.clone(), dns_addresses);
-    let agent_handle = agent.handle();
     let found = (merged, compiled, remote_pods);
     let (mut orchestrator, changes) =
         Orchestrator::new(desired, agent_handles, others, addresses, found, hang_up);
@@ -227,8 +226,9 @@ async fn serve(
             why = node_status => failure = Some(why),
         }
         supervisor.notify("STOPPING=1");
-        if dns.is_some() {
-            dns::fail_over(config, cluster_states.as_ref(), (&agent_handle, &socket_lb)).await;
+        if let Some(dns) = &dns {
+            dns.fail_over(config, cluster_states.as_ref(), &socket_lb)
+                .await;
         }
     };
     // Of these tasks, only the reconciler ever returns.

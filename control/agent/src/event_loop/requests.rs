@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot};
-use viaduct_fib::{Policies, Services};
+use viaduct_fib::{DnsFallbacks, Policies, Services};
 
 use super::Agent;
 use crate::data_plane::DataPlane;
@@ -24,6 +24,8 @@ pub(super) enum AgentRequest {
     Services(Arc<Services>),
     /// Replaces the network policies.
     Policies(Arc<Policies>),
+    /// Replaces the DNS fallbacks.
+    DnsFallbacks(DnsFallbacks),
 }
 
 pub(super) type ReconfigureReply = oneshot::Sender<Result<(), AgentError>>;
@@ -63,6 +65,17 @@ impl AgentHandle {
         sent.map_err(|_| AgentError::Stopped)
     }
 
+    /// Replaces the servers that get the queries for the agent's DNS server while it is down. The
+    /// change is applied asynchronously.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AgentError::Stopped`] if the agent has stopped.
+    pub async fn set_dns_fallbacks(&self, fallbacks: DnsFallbacks) -> Result<(), AgentError> {
+        let sent = self.0.send(AgentRequest::DnsFallbacks(fallbacks)).await;
+        sent.map_err(|_| AgentError::Stopped)
+    }
+
     /// Replaces the network policies. The new policies are applied to existing pods asynchronously.
     /// A pod that is added later is subject to them as soon as it is added. Has no effect if the
     /// agent was started without policy support.
@@ -86,6 +99,14 @@ impl<D: DataPlane> Agent<D> {
             AgentRequest::Services(services) => {
                 let fallback = self.fallback.as_mut();
                 if fallback.is_some_and(|it| it.set_services(&services)) {
+                    self.fallback_sync_at = Some(now);
+                    self.reconcile_once().await;
+                }
+                return;
+            }
+            AgentRequest::DnsFallbacks(fallbacks) => {
+                if let Some(fallback) = &mut self.fallback {
+                    fallback.dns = fallbacks;
                     self.fallback_sync_at = Some(now);
                     self.reconcile_once().await;
                 }

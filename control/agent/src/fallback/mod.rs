@@ -35,7 +35,7 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use tracing::{debug, info, warn};
-use viaduct_fib::{Policies, Services};
+use viaduct_fib::{DnsFallbacks, Policies, Services};
 use viaduct_netlink::{
     EntryChange, Kernel, KernelEntry, KernelEntryKey, KernelError, LinkInfo, VxlanDevice,
 };
@@ -87,6 +87,8 @@ pub(crate) struct Fallback {
     services: Option<ServiceRules>,
     /// The network policy rules, if policies are enforced.
     policies: Option<PolicyRules>,
+    /// The servers that replace the agent's DNS server while it is down.
+    pub(crate) dns: DnsFallbacks,
     /// The progress of the nftables table towards enforcing the current policies.
     state: RulesetState,
     /// Tracks the host's routes and addresses that overlap the cluster prefixes.
@@ -125,6 +127,7 @@ impl Fallback {
             services: (options.services.as_deref())
                 .map(|services| ServiceRules::new(services, options.dsr)),
             policies: options.policies.as_ref().map(PolicyRules::new),
+            dns: DnsFallbacks::new(),
             state: RulesetState::Starting,
             overlaps: OverlapWatch::new(overlaps),
             firewall: Box::new(Firewall::new()),

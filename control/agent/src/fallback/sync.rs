@@ -162,6 +162,7 @@ impl Fallback {
             ClusterRules {
                 services: self.services.as_ref(),
                 policies: self.policies.as_ref(),
+                dns: Some(&self.dns),
             },
         )
     }

@@ -1,18 +1,33 @@
-//! The nftables rules that stop clients outside the cluster from reaching other nodes' DNS servers
-//! through this node.
+//! The nftables rules for the node-local DNS server.
 //!
-//! Traffic that enters the overlay from outside is masqueraded, so the other node would mistake it
-//! for this node's own. A query to another node's failover address is therefore DNATed to the local
-//! server, which sees its real source. A query that a Service sends there while the local server is
-//! down is dropped.
+//! **Fallback.** The agent sends itself marked packets, which refresh the one element of the set
+//! `dns_alive`. The element expires if the agent crashes or hangs. Queries are then DNATed to other
+//! servers. They are also tracked in another conntrack zone, so a long-lived UDP socket gets a new
+//! NAT decision when the server stops, and its old one when the server returns.
+//!
+//! **External clients.** Traffic that enters the overlay from outside is masqueraded, so another
+//! node would mistake it for this node's own. A query to another node's failover address is
+//! therefore DNATed to the local server, which sees its real source. A query that a Service sends
+//! there is dropped.
 
 use std::fmt::Write as _;
 
+use viaduct_fib::{DNS_ALIVE_MARK, DNS_STOPPING_MARK, DnsFallbacks};
 use viaduct_nftables::Table;
 
 use super::node_sets::NodeSets;
 use crate::fallback::plan;
 use crate::options::NetworkOptions;
+
+/// The key of the element in `dns_alive`. It is 0 for every packet: `nft` cannot list a constant
+/// key.
+const ALIVE_KEY: &str = "meta mark & 0x0";
+/// How long the DNS server counts as alive after a heartbeat.
+const ALIVE_TIMEOUT: &str = "1s";
+/// The conntrack zone of UDP queries while the DNS server is down. Replies use the default zone.
+const FALLBACK_ZONE: u16 = 0x7664;
+/// The number of map elements per frontend. Up to four servers fill them evenly.
+const SLOTS: usize = 12;
 
 /// Adds the nftables rules that stop clients outside the cluster from reaching other nodes' DNS
 /// servers. Also adds the nftables sets that those rules use, which hold the overlay addresses of
@@ -36,4 +51,71 @@ pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets
         "  chain dns_redirect {{\n    type nat hook prerouting priority dstnat - 5; policy accept;\n{redirect}  }}\n  \
          chain dns_relay {{\n    type filter hook forward priority filter; policy accept;\n{relay}  }}\n"
     ));
+}
+
+/// Adds the rules that send queries of pods and of the host to `fallbacks` while the local server
+/// is down. A change of `fallbacks` changes only set elements.
+pub(super) fn fill_fallback(
+    table: &mut Table,
+    network: &NetworkOptions,
+    fallbacks: Option<&DnsFallbacks>,
+) {
+    table.set("dns_alive", "type mark; size 16; flags dynamic,timeout");
+    let is_down = format!("{ALIVE_KEY} != @dns_alive");
+    let mut zone_out = format!(
+        "    meta mark {DNS_ALIVE_MARK:#x} update @dns_alive {{ {ALIVE_KEY} timeout {ALIVE_TIMEOUT} }} notrack accept\n    \
+         meta mark {DNS_STOPPING_MARK:#x} delete @dns_alive {{ {ALIVE_KEY} }} notrack accept\n"
+    );
+    let (mut zone_in, mut nat_in, mut nat_out) = (String::new(), String::new(), String::new());
+    for own in plan::own_addresses(network) {
+        let v6 = own.is_ipv6();
+        let (ip, kind) = if v6 { ("ip6", "ipv6") } else { ("ip", "ipv4") };
+        let (frontends, backends) = (format!("dns_frontends_{ip}"), format!("dns_backends_{ip}"));
+        let frontend = format!("{ip} daddr . meta l4proto . th dport");
+        table.set(
+            &*frontends,
+            &format!("type {kind}_addr . inet_proto . inet_service"),
+        );
+        let slots = format!("typeof {frontend} . numgen random mod 2 : {ip} daddr . th dport");
+        table.map(&*backends, &slots);
+        let all = fallbacks.into_iter().flatten();
+        for (at, servers) in all.filter(|(at, _)| at.address.is_ipv6() == v6) {
+            let key = format!("{} . {} . {}", at.address, at.protocol, at.port);
+            table.put(&frontends, &key);
+            for (slot, server) in servers.iter().cycle().take(SLOTS).enumerate() {
+                let element = format!("{key} . {slot} : {} . {}", server.ip(), server.port());
+                table.put(&backends, &element);
+            }
+        }
+        let cluster = super::prefix_set(&network.cluster_prefixes, !v6);
+        let query = format!("{frontend} @{frontends} {is_down}");
+        let zone = format!("ct original zone set {FALLBACK_ZONE}");
+        let dnat = format!("dnat {ip} to {frontend} . numgen random mod {SLOTS} map @{backends}");
+        let _ = writeln!(zone_out, "    udp dport 53 {query} {zone}");
+        let _ = writeln!(
+            zone_in,
+            "    udp dport 53 {ip} saddr {cluster} {query} {zone}"
+        );
+        let _ = writeln!(nat_out, "    {query} {dnat}");
+        let _ = writeln!(nat_in, "    {ip} saddr {cluster} {query} {dnat}");
+    }
+    // The NAT chains run before those of Services, at -100.
+    for (name, hook, rules) in [
+        (
+            "dns_zone_in",
+            "filter hook prerouting priority raw",
+            zone_in,
+        ),
+        ("dns_zone_out", "filter hook output priority raw", zone_out),
+        (
+            "dns_fallback_in",
+            "nat hook prerouting priority -104",
+            nat_in,
+        ),
+        ("dns_fallback_out", "nat hook output priority -104", nat_out),
+    ] {
+        table.add_chains(&format!(
+            "  chain {name} {{\n    type {hook}; policy accept;\n{rules}  }}\n"
+        ));
+    }
 }

@@ -10,7 +10,9 @@ pub(super) mod render;
 use std::fmt::Write as _;
 
 use ipnet::IpNet;
-use viaduct_fib::{ANSWER_MARK, MAYBE_ANSWER_MARK, RETURNED_MARK, SERVED_MARK, TRANSLATED_MARK};
+use viaduct_fib::{
+    ANSWER_MARK, DnsFallbacks, MAYBE_ANSWER_MARK, RETURNED_MARK, SERVED_MARK, TRANSLATED_MARK,
+};
 use viaduct_nftables::{Table, owner_comment, quoted};
 use viaduct_policy::ruleset::{FROM_POD, PolicyRules, interlock};
 use viaduct_services::ruleset::ServiceRules;
@@ -41,11 +43,12 @@ pub(super) struct RulesetInterfaces<'a> {
     pub(super) overlay_mtu: u32,
 }
 
-/// The Service and network policy rules to include in the table, if enabled.
+/// The Service, network policy and DNS fallback rules to include in the table, if enabled.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ClusterRules<'a> {
     pub(super) services: Option<&'a ServiceRules>,
     pub(super) policies: Option<&'a PolicyRules>,
+    pub(super) dns: Option<&'a DnsFallbacks>,
 }
 
 /// Builds the whole nftables table.
@@ -155,6 +158,7 @@ pub(super) fn build_table(
     host_ports::fill(&mut table, options);
     if options.fallback.as_ref().is_some_and(|path| path.dns) {
         dns::fill(&mut table, network, nodes);
+        dns::fill_fallback(&mut table, network, cluster_rules.dns);
     }
     if let Some(services) = cluster_rules.services {
         services.fill(&mut table, &network.cluster_prefixes, devices.overlay_mtu);
@@ -327,7 +331,7 @@ mod tests {
             Some(&[]),
             ClusterRules {
                 services: Some(&services),
-                policies: None,
+                ..ClusterRules::default()
             },
         )
         .script();

@@ -1,0 +1,79 @@
+//! Tells nftables that the DNS server is alive, with marked packets on the loopback interface.
+//! Without them, the rules in `control/agent/src/fallback/ruleset/dns.rs` send queries elsewhere.
+
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use socket2::SockRef;
+use viaduct_fib::{DNS_ALIVE_MARK, DNS_STOPPING_MARK};
+
+/// The sender of the DNS server's heartbeat.
+#[derive(Default)]
+pub(super) struct Heartbeat(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// A socket that is connected to itself. `None` until it has been opened.
+    socket: Option<UdpSocket>,
+    is_stopped: bool,
+    /// The error of the last heartbeat, if it failed.
+    problem: Option<String>,
+}
+
+impl Heartbeat {
+    /// Directs queries to this node's server for the next second, unless it has been stopped.
+    pub(super) fn beat(&self) {
+        let mut state = self.lock();
+        if !state.is_stopped {
+            state.problem = state.send(DNS_ALIVE_MARK).err().map(|error| {
+                format!(
+                    "queries go to the fallback servers: cannot send the DNS heartbeat to \
+                     127.0.0.1: {error}"
+                )
+            });
+        }
+    }
+
+    /// Directs queries to the fallback servers, until another agent starts.
+    pub(super) fn stop(&self) {
+        let mut state = self.lock();
+        state.is_stopped = true;
+        // After a failure, the last heartbeat expires within a second.
+        let _ = state.send(DNS_STOPPING_MARK);
+    }
+
+    /// Returns why the last heartbeat failed, if it did.
+    pub(super) fn problem(&self) -> Option<String> {
+        self.lock().problem.clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn send(&mut self, mark: u32) -> io::Result<()> {
+        let socket = match self.socket.take() {
+            Some(socket) => socket,
+            None => open()?,
+        };
+        let socket = &*self.socket.insert(socket);
+        SockRef::from(socket).set_mark(mark)?;
+        match socket.send(&[]) {
+            // A host firewall dropped the packet, after Viaduct's rule had seen it.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+            Err(error) => return Err(error),
+            Ok(_) => while socket.recv(&mut [0]).is_ok() {},
+        }
+        Ok(())
+    }
+}
+
+fn open() -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+    socket.connect(socket.local_addr()?)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
