@@ -81,11 +81,12 @@ pub enum PolicyAction {
     Pass,
 }
 
-/// The match criteria of a policy rule: peers and destination ports.
+/// The match criteria of a policy rule. A connection must match one of the peers and one of the
+/// destination ports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RuleMatch {
-    /// The peers at the other end of the connection.
-    pub peers: PolicyPeers,
+    /// The peers at the other end of the connection. An empty list matches nothing.
+    pub peers: Vec<PolicyPeers>,
     /// The destination ports. `None` matches all ports, and also protocols without ports.
     pub ports: Option<Vec<PolicyPortRange>>,
     /// The rule's name if it is a deny rule of a cluster-wide policy, and otherwise `None`. Each
@@ -105,7 +106,8 @@ impl RuleMatch {
             })
         };
         let ports = self.ports.as_ref();
-        self.peers.contains(sets, peer) && ports.is_none_or(|all| all.iter().any(fits))
+        self.peers.iter().any(|it| it.contains(sets, peer))
+            && ports.is_none_or(|all| all.iter().any(fits))
     }
 }
 

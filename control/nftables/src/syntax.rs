@@ -22,13 +22,19 @@ pub fn raw_payload_value(address: IpAddr) -> u128 {
 }
 
 /// Normalizes the text of a set element, so that the form in a script and the form that `nft` lists
-/// compare equal. In the result, addresses and prefixes are in Rust's `Display` format, and words
-/// are separated by one space.
+/// compare equal. In the result, addresses, prefixes and the ends of address ranges are in Rust's
+/// `Display` format, and words are separated by one space.
 pub fn canonical(element: &str) -> String {
     let words = element.split_ascii_whitespace().map(|word| {
         let address = word.parse::<IpAddr>().map(|it| it.to_string()).ok();
         let prefix = || word.parse::<IpNet>().map(|it| it.to_string()).ok();
-        address.or_else(prefix).unwrap_or_else(|| word.to_owned())
+        let range = || {
+            let (first, last) = word.split_once('-')?;
+            let (first, last) = (first.parse::<IpAddr>().ok()?, last.parse::<IpAddr>().ok()?);
+            Some(format!("{first}-{last}"))
+        };
+        let normalized = address.or_else(prefix).or_else(range);
+        normalized.unwrap_or_else(|| word.to_owned())
     });
     words.collect::<Vec<_>>().join(" ")
 }
@@ -41,5 +47,6 @@ mod tests {
     fn prefixes_have_one_form() {
         // The input is in nft's format, and the output in Rust's.
         assert_eq!(canonical("::10.0.0.0/104  . 80"), "::a00:0/104 . 80");
+        assert_eq!(canonical("::1-::10.0.0.0"), "::1-::a00:0");
     }
 }

@@ -1,7 +1,7 @@
 //! Compiles the cluster's policies into rules for one node's pods, with the semantics that the API
 //! documents.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -18,6 +18,9 @@ use viaduct_model::{
 use crate::pod_sets::{PodIndex, all_pods, has_own_ips};
 
 const DNS_PORT: u16 = 53;
+/// The maximum number of a rule's peers that get a pod set each, which other rules can share. More
+/// peers get one set for their union.
+const MAX_SEPARATE_PEERS: usize = 4;
 
 /// Compiles the policies for the pods on `node`. A `hostNetwork` pod is treated as the node that it
 /// runs on, so no policy selects such a pod as a subject or as a peer.
@@ -257,20 +260,7 @@ impl RuleCompiler<'_> {
         policy_namespace: &str,
         named: &[NamedPort],
     ) -> Vec<RuleMatch> {
-        let ports = rule.ports.as_ref().map(|ports| {
-            let ports = ports.iter();
-            ports.flat_map(|port| match &port.which {
-                PortMatch::Numbers(first, last) => vec![port_range(port.protocol, *first, *last)],
-                PortMatch::Named(name) => {
-                    let named = named.iter();
-                    let named = named.filter(|it| it.name == *name && it.protocol == port.protocol);
-                    named
-                        .map(|it| port_range(it.protocol, it.port, it.port))
-                        .collect()
-                }
-            })
-        });
-        let ports = ports.map(Iterator::collect);
+        let ports = rule.ports.as_deref().map(|it| resolve_ports(it, named));
         let peers = rule.peers.as_ref().map(|peers| {
             let nodes = self
                 .0
@@ -291,15 +281,16 @@ impl RuleCompiler<'_> {
         let mut allowed = self.egress_to_pods(rule, policy_namespace);
         let servers = self.0.name_servers(rule.peers.as_deref(), policy_namespace);
         let ports = dns_ports(rule.ports.as_deref());
-        if !ports.is_empty() {
-            allowed.extend(servers.iter().map(|server| RuleMatch {
-                peers: PolicyPeers::Block {
-                    prefix: (*server).into(),
-                    except: Vec::new(),
-                },
-                ports: Some(ports.clone()),
+        if !ports.is_empty() && !servers.is_empty() {
+            let peers = servers.iter().map(|server| PolicyPeers::Block {
+                prefix: (*server).into(),
+                except: Vec::new(),
+            });
+            allowed.push(RuleMatch {
+                peers: peers.collect(),
+                ports: Some(ports),
                 denied_by: None,
-            }));
+            });
         }
         allowed
     }
@@ -331,43 +322,46 @@ impl RuleCompiler<'_> {
         allowed
     }
 
+    /// Compiles `peers` and `ports` into one match, or into none if either list is empty.
     fn peer_matches(
         &mut self,
         peers: Option<&[RulePeer]>,
         policy_namespace: &str,
         ports: Option<Vec<PolicyPortRange>>,
     ) -> Vec<RuleMatch> {
-        if ports.as_ref().is_some_and(Vec::is_empty) {
+        if ports.as_ref().is_some_and(Vec::is_empty) || peers.is_some_and(<[_]>::is_empty) {
             return Vec::new();
         }
-        let Some(peers) = peers else {
-            let peers = PolicyPeers::All;
-            return vec![RuleMatch {
-                peers,
-                ports,
-                denied_by: None,
-            }];
-        };
-        let peers = peers.iter().map(|peer| match peer {
-            RulePeer::Block { prefix, except } => PolicyPeers::Block {
-                prefix: *prefix,
-                except: except.clone(),
-            },
-            RulePeer::Pods { .. } => {
-                PolicyPeers::Pods(self.0.pod_set_key(peer, policy_namespace, None))
+        let mut compiled = Vec::new();
+        let mut selectors = Vec::new();
+        for peer in peers.unwrap_or_default() {
+            match peer {
+                RulePeer::Block { prefix, except } => compiled.push(PolicyPeers::Block {
+                    prefix: *prefix,
+                    except: except.clone(),
+                }),
+                RulePeer::Pods { .. } => selectors.push(peer),
+                RulePeer::Nodes(selector) => {
+                    compiled.push(PolicyPeers::Pods(self.0.node_set_key(selector)));
+                }
             }
-            RulePeer::Nodes(selector) => PolicyPeers::Pods(self.0.node_set_key(selector)),
-        });
-        let ports = |peers| RuleMatch {
-            peers,
-            ports: ports.clone(),
+        }
+        for group in pod_set_groups(&selectors) {
+            let key = self.0.pod_set_key(group, policy_namespace, None);
+            compiled.push(PolicyPeers::Pods(key));
+        }
+        if peers.is_none() {
+            compiled.push(PolicyPeers::All);
+        }
+        vec![RuleMatch {
+            peers: compiled,
+            ports,
             denied_by: None,
-        };
-        peers.map(ports).collect()
+        }]
     }
 
-    /// Compiles the named port `name` into matches. For each peer, returns one match for every port
-    /// number that the name resolves to on that peer's pods.
+    /// Compiles the named port `name` into matches. For each group of peers, returns one match for
+    /// every port number that the name resolves to on the group's pods.
     fn named_port_matches(
         &mut self,
         peers: Option<&[RulePeer]>,
@@ -379,19 +373,48 @@ impl RuleCompiler<'_> {
         let mut allowed = Vec::new();
         // Nodes have no named ports.
         let peers = peers.unwrap_or(&everybody).iter();
-        for peer in peers.filter(|it| !matches!(it, RulePeer::Nodes(_))) {
-            let ports = self
-                .0
-                .resolve_named_port(peer, policy_namespace, name, protocol)
-                .into_iter();
-            allowed.extend(ports.map(|port| RuleMatch {
-                peers: PolicyPeers::Pods(self.0.pod_set_key(peer, policy_namespace, Some(&port))),
-                ports: Some(vec![port_range(protocol, port.port, port.port)]),
-                denied_by: None,
-            }));
+        let peers = peers.filter(|it| !matches!(it, RulePeer::Nodes(_)));
+        let peers: Vec<_> = peers.collect();
+        for group in pod_set_groups(&peers) {
+            for port in (self.0).resolve_named_port(group, policy_namespace, name, protocol) {
+                let key = self.0.pod_set_key(group, policy_namespace, Some(&port));
+                allowed.push(RuleMatch {
+                    peers: vec![PolicyPeers::Pods(key)],
+                    ports: Some(vec![port_range(protocol, port.port, port.port)]),
+                    denied_by: None,
+                });
+            }
         }
         allowed
     }
+}
+
+/// Splits a rule's peers into the groups that get one pod set each.
+fn pod_set_groups<T>(peers: &[T]) -> std::slice::Chunks<'_, T> {
+    let is_many = peers.len() > MAX_SEPARATE_PEERS;
+    peers.chunks(if is_many { peers.len() } else { 1 })
+}
+
+/// Returns the port ranges of an ingress rule, with port names looked up in `named`.
+fn resolve_ports(ports: &[RulePort], named: &[NamedPort]) -> Vec<PolicyPortRange> {
+    let mut ranges = Vec::new();
+    let mut wanted = HashSet::new();
+    for port in ports {
+        match &port.which {
+            PortMatch::Numbers(first, last) => {
+                ranges.push(port_range(port.protocol, *first, *last));
+            }
+            PortMatch::Named(name) => {
+                wanted.insert((name.as_str(), port.protocol));
+            }
+        }
+    }
+    for it in named {
+        if wanted.contains(&(it.name.as_str(), it.protocol)) {
+            ranges.push(port_range(it.protocol, it.port, it.port));
+        }
+    }
+    ranges
 }
 
 /// Returns the DNS ports (53 over UDP and TCP) that `ports` includes. `ports` can refer to them by

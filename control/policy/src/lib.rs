@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+mod address_ranges;
 mod compiler;
 mod dry_run;
 mod matrix;

@@ -12,6 +12,8 @@ use viaduct_model::{
     Cluster, Labels, NamedPort, Namespace, Node, ObjectName, Objects, Pod, RulePeer, Selector,
 };
 
+use crate::address_ranges::AddressRanges;
+
 /// The label that Kubernetes sets on every namespace. Its value is the namespace's name.
 const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
@@ -25,64 +27,79 @@ pub(crate) fn has_own_ips(pod: &Pod) -> bool {
     !pod.host_network && !pod.addresses.is_empty()
 }
 
-/// A rule's peer, together with the namespace of its policy.
+/// One or more peers of a rule, together with the namespace of their policy.
 #[derive(Clone, Debug)]
-struct ScopedPeer {
-    peer: RulePeer,
+struct ScopedPeers {
+    /// The `namespaceSelector` and `podSelector` of each peer that selects pods.
+    selectors: Vec<(Option<Selector>, Selector)>,
+    /// The addresses of the `ipBlock` peers.
+    blocks: AddressRanges,
     /// The policy's namespace.
     policy_namespace: String,
 }
 
-impl ScopedPeer {
-    fn new(peer: &RulePeer, policy_namespace: &str) -> Self {
+impl ScopedPeers {
+    fn new(peers: &[&RulePeer], policy_namespace: &str) -> Self {
+        let selectors = peers.iter().filter_map(|peer| match peer {
+            RulePeer::Pods { namespaces, pods } => Some((namespaces.clone(), pods.clone())),
+            RulePeer::Block { .. } | RulePeer::Nodes(_) => None,
+        });
         Self {
-            peer: peer.clone(),
+            selectors: selectors.collect(),
+            blocks: block_addresses(peers.iter().copied()),
             policy_namespace: policy_namespace.to_owned(),
         }
     }
 
-    /// Returns the pod's addresses if the selectors of this policy peer match the pod. Otherwise
-    /// returns an empty slice.
-    fn addresses_of<'a>(
+    /// Returns the pod's addresses that one of the peers matches.
+    fn addresses_of(
         &self,
         namespace: &str,
-        pod: &'a Pod,
+        pod: &Pod,
         labels: &BTreeMap<String, Labels>,
-    ) -> &'a [IpAddr] {
-        let RulePeer::Pods { namespaces, pods } = &self.peer else {
-            return &pod.addresses;
-        };
-        let there = match namespaces {
-            None => *namespace == self.policy_namespace,
-            Some(selector) => selects(selector, namespace, labels),
-        };
-        if there && pods.selects(&pod.labels, false) {
-            &pod.addresses
-        } else {
-            &[]
-        }
+    ) -> Vec<IpAddr> {
+        let is_selected = self.selectors.iter().any(|(namespaces, pods)| {
+            let in_namespace = match namespaces {
+                None => *namespace == self.policy_namespace,
+                Some(selector) => selects(selector, namespace, labels),
+            };
+            in_namespace && pods.selects(&pod.labels, false)
+        });
+        let addresses = pod.addresses.iter().copied();
+        addresses
+            .filter(|it| is_selected || self.blocks.contains(*it))
+            .collect()
     }
 
-    /// Returns whether `address` is in the peer's `ipBlock`. Always true for other kinds of peer.
-    fn has_address(&self, address: IpAddr) -> bool {
-        is_in_block(&self.peer, address).unwrap_or(true)
+    /// Returns the pods that the peers can match: those of the policy's namespace, or all pods if a
+    /// peer is an `ipBlock` or has a `namespaceSelector`.
+    fn candidates<'a>(
+        &'a self,
+        all: &'a Objects<ObjectName, Pod>,
+    ) -> impl Iterator<Item = (&'a ObjectName, &'a Arc<Pod>)> {
+        let is_local =
+            self.blocks.ranges().is_empty() && self.selectors.iter().all(|it| it.0.is_none());
+        let mut first = ObjectName::default();
+        if is_local {
+            first.namespace = self.policy_namespace.as_str().into();
+        }
+        all.range(first..)
+            .take_while(move |(name, _)| !is_local || *name.namespace == *self.policy_namespace)
     }
 }
 
-/// Returns whether `address` is in the peer's `ipBlock`, or `None` if the peer is not an `ipBlock`.
-fn is_in_block(peer: &RulePeer, address: IpAddr) -> Option<bool> {
-    match peer {
+/// Returns the addresses of the `ipBlock` peers among `peers`.
+fn block_addresses<'a>(peers: impl Iterator<Item = &'a RulePeer>) -> AddressRanges {
+    AddressRanges::new(peers.filter_map(|peer| match peer {
+        RulePeer::Block { prefix, except } => Some((*prefix, &except[..])),
         RulePeer::Pods { .. } | RulePeer::Nodes(_) => None,
-        RulePeer::Block { prefix, except } => {
-            Some(prefix.contains(&address) && !except.iter().any(|it| it.contains(&address)))
-        }
-    }
+    }))
 }
 
 /// The definition and bookkeeping of one pod set that rules refer to.
 #[derive(Debug)]
 struct PodSetEntry {
-    peer: ScopedPeer,
+    peers: ScopedPeers,
     /// If set, only pods with this named port are members.
     port: Option<NamedPort>,
     /// Counts how many additional pods in the set have each address, not counting the first pod.
@@ -93,28 +110,25 @@ struct PodSetEntry {
 }
 
 impl PodSetEntry {
-    fn addresses_of<'a>(
-        &'a self,
+    fn addresses_of(
+        &self,
         namespace: &str,
-        pod: &'a Pod,
+        pod: &Pod,
         labels: &BTreeMap<String, Labels>,
-    ) -> impl Iterator<Item = IpAddr> + 'a {
+    ) -> Vec<IpAddr> {
         let port = self.port.as_ref();
-        let fits = has_own_ips(pod) && port.is_none_or(|port| pod.ports.contains(port));
-        let addresses = if fits {
-            self.peer.addresses_of(namespace, pod, labels)
+        if has_own_ips(pod) && port.is_none_or(|port| pod.ports.contains(port)) {
+            self.peers.addresses_of(namespace, pod, labels)
         } else {
-            &[]
-        };
-        let addresses = addresses.iter().copied();
-        addresses.filter(|it| self.peer.has_address(*it))
+            Vec::new()
+        }
     }
 }
 
-/// The port numbers that a port name resolves to on the pods that match a rule's peer.
+/// The port numbers that a port name resolves to on the pods that match a rule's peers.
 #[derive(Debug)]
 struct NamedPortEntry {
-    peer: ScopedPeer,
+    peers: ScopedPeers,
     name: String,
     protocol: Protocol,
     /// Each resolved port, with the number of pods that have it.
@@ -137,11 +151,10 @@ impl NamedPortEntry {
         if ports.is_empty() || !has_own_ips(pod) {
             return Vec::new();
         }
-        let mut addresses = self.peer.addresses_of(namespace, pod, labels).iter();
-        if addresses.any(|it| self.peer.has_address(*it)) {
-            ports
-        } else {
+        if self.peers.addresses_of(namespace, pod, labels).is_empty() {
             Vec::new()
+        } else {
+            ports
         }
     }
 }
@@ -239,19 +252,15 @@ impl PodIndex {
         &self,
         peers: &[RulePeer],
     ) -> impl Iterator<Item = IpAddr> {
-        let has = |address: IpAddr| {
-            let mut peers = peers.iter();
-            peers.any(|it| is_in_block(it, address) == Some(true))
-        };
-        let has_blocks = peers.iter().any(|it| matches!(it, RulePeer::Block { .. }));
-        let senders = if has_blocks {
-            &self.node_sources[..]
-        } else {
+        let blocks = block_addresses(peers.iter());
+        let senders: &[NodeSource] = if blocks.ranges().is_empty() {
             &[]
+        } else {
+            &self.node_sources[..]
         };
         senders
             .iter()
-            .filter(move |it| has(it.node_ip) && !has(it.overlay_ip))
+            .filter(move |it| blocks.contains(it.node_ip) && !blocks.contains(it.overlay_ip))
             .map(|it| it.overlay_ip)
     }
 
@@ -334,8 +343,9 @@ impl PodIndex {
     fn apply_pod_change(&mut self, namespace: &str, [old, new]: [Option<&Pod>; 2]) -> bool {
         for (key, set) in &mut self.sets {
             let addresses = |pod: Option<&Pod>| -> Vec<IpAddr> {
-                let of = |pod| set.addresses_of(namespace, pod, &self.labels);
-                pod.into_iter().flat_map(of).collect()
+                pod.map_or_else(Vec::new, |pod| {
+                    set.addresses_of(namespace, pod, &self.labels)
+                })
             };
             let (old, new) = (addresses(old), addresses(new));
             if old == new {
@@ -398,28 +408,28 @@ impl PodIndex {
         key
     }
 
-    /// Returns the key of the set of pods that match `peer`, creating the set if needed. If `port`
-    /// is given, the set holds only the pods that have that named port.
+    /// Returns the key of the set of pods that match any of `peers`, creating the set if needed. If
+    /// `port` is given, the set holds only the pods that have that named port.
     pub(crate) fn pod_set_key(
         &mut self,
-        peer: &RulePeer,
+        peers: &[&RulePeer],
         policy_namespace: &str,
         port: Option<&NamedPort>,
     ) -> Arc<str> {
-        let key: Arc<str> = format!("{} {port:?}", peer_key(peer, policy_namespace)).into();
+        let key: Arc<str> = format!("{} {port:?}", peers_key(peers, policy_namespace)).into();
         if let Some(set) = self.sets.get_mut(&key) {
             set.is_used = true;
             return key;
         }
         let mut set = PodSetEntry {
-            peer: ScopedPeer::new(peer, policy_namespace),
+            peers: ScopedPeers::new(peers, policy_namespace),
             port: port.cloned(),
             duplicates: HashMap::new(),
             is_used: true,
         };
         let mut found = BTreeSet::new();
         let mut more = HashMap::new();
-        for (name, pod) in &self.all {
+        for (name, pod) in set.peers.candidates(&self.all) {
             for address in set.addresses_of(&name.namespace, pod, &self.labels) {
                 if !found.insert(address) {
                     *more.entry(address).or_default() += 1;
@@ -432,32 +442,33 @@ impl PodIndex {
         key
     }
 
-    /// Resolves a port name across all pods that match `peer`.
+    /// Resolves a port name across all pods that match any of `peers`.
     pub(crate) fn resolve_named_port(
         &mut self,
-        peer: &RulePeer,
+        peers: &[&RulePeer],
         policy_namespace: &str,
         name: &str,
         protocol: Protocol,
     ) -> BTreeSet<NamedPort> {
-        let key = format!("{} {name} {protocol}", peer_key(peer, policy_namespace));
+        let key = format!("{} {name} {protocol}", peers_key(peers, policy_namespace));
         if let Some(lookup) = self.named_ports.get_mut(&key) {
             lookup.is_used = true;
             return lookup.pod_counts.keys().cloned().collect();
         }
         let mut lookup = NamedPortEntry {
-            peer: ScopedPeer::new(peer, policy_namespace),
+            peers: ScopedPeers::new(peers, policy_namespace),
             name: name.to_owned(),
             protocol,
             pod_counts: BTreeMap::new(),
             is_used: true,
         };
-        for (name, pod) in &self.all {
-            let ports = lookup.ports_of(&name.namespace, pod, &self.labels);
-            for port in ports {
-                *lookup.pod_counts.entry(port.clone()).or_default() += 1;
+        let mut pod_counts = BTreeMap::new();
+        for (name, pod) in lookup.peers.candidates(&self.all) {
+            for port in lookup.ports_of(&name.namespace, pod, &self.labels) {
+                *pod_counts.entry(port.clone()).or_default() += 1;
             }
         }
+        lookup.pod_counts = pod_counts;
         let answer = lookup.pod_counts.keys().cloned().collect();
         self.named_ports.insert(key, lookup);
         answer
@@ -494,17 +505,19 @@ impl PodIndex {
     }
 }
 
-/// Returns a cache key for `peer`. The key includes `policy_namespace` only if `peer` selects pods
+/// Returns a cache key for `peers`. The key includes `policy_namespace` only if a peer selects pods
 /// and has no namespace selector.
-fn peer_key(peer: &RulePeer, policy_namespace: &str) -> String {
-    let own_counts = matches!(
-        peer,
-        RulePeer::Pods {
-            namespaces: None,
-            ..
-        }
-    );
-    format!("{:?} {peer:?}", own_counts.then_some(policy_namespace))
+fn peers_key(peers: &[&RulePeer], policy_namespace: &str) -> String {
+    let is_namespaced = peers.iter().any(|peer| {
+        matches!(
+            peer,
+            RulePeer::Pods {
+                namespaces: None,
+                ..
+            }
+        )
+    });
+    format!("{:?} {peers:?}", is_namespaced.then_some(policy_namespace))
 }
 
 /// Returns a peer that selects all pods in the cluster.

@@ -220,7 +220,7 @@ fn pods_with_the_same_rules_share_them_and_sets_have_one_key() {
     for it in all.isolated.values() {
         let rules = it.ingress.iter().chain(&it.egress);
         for (_, allowed) in rules.flat_map(|it| &it.regular) {
-            let PolicyPeers::Pods(key) = &allowed.peers else {
+            let [PolicyPeers::Pods(key)] = &allowed.peers[..] else {
                 panic!("{allowed:?}");
             };
             keys.push(key.clone());
@@ -438,7 +438,9 @@ fn random_rule(rng: &mut StdRng, peers: &str) -> Value {
         json!({ "protocol": "UDP" }),
         json!({ "protocol": "TCP" }),
     ];
-    json!({ peers: random_vec(rng, 2, random_peer), "ports": random_vec(rng, 2, |rng| one_of(rng, &ports)) })
+    // The peers of a long list share one pod set.
+    let max_peers = one_of(rng, &[2, 2, 2, 12]);
+    json!({ peers: random_vec(rng, max_peers, random_peer), "ports": random_vec(rng, 2, |rng| one_of(rng, &ports)) })
 }
 
 fn random_spec(rng: &mut StdRng) -> Value {

@@ -1,26 +1,31 @@
-//! Compiles long lists of `ipBlock` peers into nftables interval sets, so that the lookup cost does
-//! not grow with the number of blocks.
+//! Compiles long lists of `ipBlock` peers and ports into nftables interval sets, so that the lookup
+//! cost does not grow with their length.
+//!
+//! The blocks of many small rules share sets of address and port pairs. A large rule gets separate
+//! sets for its addresses and its ports, so that its size is their sum and not their product.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_fib::{PolicyPortRange, Protocol};
-use viaduct_nftables::{Elements, Table, format_prefix};
+use viaduct_nftables::{Elements, Table, format_prefix, raw_payload_value};
 
 use super::names::{FAMILIES, NameAllocator};
+use crate::address_ranges::{AddressRange, AddressRanges};
 
 /// The maximum number of `ipBlock` peers that are rendered as plain rules instead of a set. A set
 /// lookup costs about as much as evaluating this many rules.
 const MAX_INLINE_BLOCKS: usize = 4;
-/// The maximum number of nftables set elements for `ipBlock` peers. With overlapping port ranges,
-/// the number of elements can grow quadratically.
+/// The maximum number of elements in the sets that several rules share. With overlapping port
+/// ranges, the number of elements can grow quadratically.
 const MAX_ELEMENTS: usize = 20_000;
 
 /// An `ipBlock` match: the CIDR, its exceptions, and the ports (`None` for all).
 pub(super) type IpBlockMatch<'a> = (IpNet, &'a [IpNet], Option<&'a [PolicyPortRange]>);
 
-/// The nftables sets for `ipBlock` peers, keyed by their contents.
+/// The nftables sets for `ipBlock` peers and ports, keyed by their contents.
 #[derive(Debug, Default)]
 pub(super) struct BlockSets {
     numbers: NameAllocator,
@@ -45,7 +50,7 @@ impl BlockSets {
         if blocks.len() <= MAX_INLINE_BLOCKS {
             return None;
         }
-        let mut budget = MAX_ELEMENTS;
+        let (mut pair_budget, mut budget) = (MAX_ELEMENTS, MAX_ELEMENTS);
         let mut all = Vec::new();
         for (family, (_, _, address)) in FAMILIES.iter().enumerate() {
             let mut whole = Vec::new();
@@ -55,6 +60,8 @@ impl BlockSets {
                 blocks.filter(|it| it.0.addr().is_ipv6() == (family == 1))
             {
                 let prefixes = subtract(*prefix, except);
+                let pairs = prefixes.len() * ports.map_or(1, <[_]>::len);
+                pair_budget = pair_budget.checked_sub(pairs)?;
                 match ports {
                     None => whole.extend(prefixes),
                     Some(ports) => {
@@ -93,6 +100,31 @@ impl BlockSets {
         Some(found.collect())
     }
 
+    /// Returns one set for each address family that `addresses` has, and creates it if missing.
+    pub(super) fn address_sets(&mut self, addresses: &AddressRanges) -> Vec<BlockSetRef> {
+        let mut sets = Vec::new();
+        for (family, (_, _, address)) in FAMILIES.iter().enumerate() {
+            let ranges = addresses.ranges().iter().copied();
+            let ranges = ranges.filter(|it| it.0.is_ipv6() == (family == 1));
+            let elements: Vec<_> = ranges.map(format_range).collect();
+            if !elements.is_empty() {
+                let declaration = format!("type {address}; flags interval");
+                sets.push(BlockSetRef {
+                    name: self.register_set(declaration, elements),
+                    family,
+                    protocol: None,
+                });
+            }
+        }
+        sets
+    }
+
+    /// Returns the name of the set of port `ranges`, and creates it if missing. The ranges must
+    /// neither overlap nor touch.
+    pub(super) fn port_set(&mut self, ranges: Vec<String>) -> String {
+        self.register_set("type inet_service; flags interval".to_owned(), ranges)
+    }
+
     fn register_set(&mut self, declaration: String, elements: Vec<String>) -> String {
         let key: Arc<str> = format!("{declaration} {}", elements.join(", ")).into();
         let number = self.numbers.number(&key);
@@ -120,6 +152,20 @@ impl BlockSets {
             }
         }
     }
+}
+
+/// Formats a range as `nft` lists it: as a prefix if it is one, and otherwise as `FIRST-LAST`.
+fn format_range((first, last): AddressRange) -> String {
+    let host_bits = (raw_payload_value(first) ^ raw_payload_value(last)).count_ones();
+    match enclosing_prefix(first, host_bits) {
+        Some(it) if (it.network(), it.broadcast()) == (first, last) => format_prefix(&it),
+        _ => format!("{first}-{last}"),
+    }
+}
+
+fn enclosing_prefix(address: IpAddr, host_bits: u32) -> Option<IpNet> {
+    let length = IpNet::from(address).max_prefix_len();
+    IpNet::new(address, length.checked_sub(host_bits.try_into().ok()?)?).ok()
 }
 
 /// Returns the prefixes that cover `prefix` minus `except`.
@@ -210,6 +256,21 @@ mod tests {
         let pairs = [(all, prefix("::/0"))];
         assert_eq!(disjoint(&pairs, &mut 1).expect("one"), ["::/0 . 0-65535"]);
         assert_eq!(disjoint(&pairs, &mut 0), None);
+    }
+
+    #[test]
+    fn ranges_are_formatted_as_nft_lists_them() {
+        for (first, last, expected) in [
+            ("10.0.0.1", "10.0.0.1", "10.0.0.1"),
+            ("10.0.0.0", "10.0.1.255", "10.0.0.0/23"),
+            ("10.0.0.1", "10.0.0.2", "10.0.0.1-10.0.0.2"),
+            ("10.0.0.0", "10.0.0.2", "10.0.0.0-10.0.0.2"),
+            ("0.0.0.0", "255.255.255.255", "0.0.0.0/0"),
+            ("fd00::", "fd00::ffff", "fd00::/112"),
+        ] {
+            let [first, last] = [first, last].map(|it| it.parse::<IpAddr>().expect("an address"));
+            assert_eq!(format_range((first, last)), expected);
+        }
     }
 
     #[test]

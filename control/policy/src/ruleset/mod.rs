@@ -16,6 +16,8 @@ mod ip_blocks;
 mod names;
 mod rule_chains;
 #[cfg(test)]
+mod size_tests;
+#[cfg(test)]
 mod testing;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -58,7 +60,7 @@ pub struct PolicyRules {
     /// The nftables elements of each pod address set. Adding or removing a pod changes only the
     /// elements for that pod.
     pod_sets: BTreeMap<Arc<str>, PodElements>,
-    /// The sets for `ipBlock` peers.
+    /// The sets for `ipBlock` peers and for lists of ports.
     blocks: BlockSets,
     /// The elements of the nftables sets and maps, by name, except for the pod address sets and
     /// `ipBlock` sets.
@@ -115,8 +117,11 @@ impl CollectedSets {
 
     fn add_pod_sets(&mut self, rules: &DirectionRules) {
         for (action, it) in rules.admin.iter().chain(&rules.regular) {
-            if let PolicyPeers::Pods(key) = &it.peers {
-                *self.pods.entry(Arc::clone(key)).or_default() |= *action != PolicyAction::Accept;
+            for peers in &it.peers {
+                if let PolicyPeers::Pods(key) = peers {
+                    let may_deny = self.pods.entry(Arc::clone(key)).or_default();
+                    *may_deny |= *action != PolicyAction::Accept;
+                }
             }
         }
     }
@@ -288,7 +293,7 @@ mod tests {
         let address = |text: &&str| text.parse::<IpAddr>().expect("an address");
         let key: Arc<str> = "web".into();
         let allowed = RuleMatch {
-            peers: PolicyPeers::Pods(Arc::clone(&key)),
+            peers: vec![PolicyPeers::Pods(Arc::clone(&key))],
             ports: Some(vec![tcp(80, 80)]),
             denied_by: None,
         };

@@ -9,8 +9,15 @@ use viaduct_fib::{
     DirectionRules, PolicyAction, PolicyPeers, PolicyPortRange, Protocol, RuleMatch,
 };
 
-use super::ip_blocks::BlockSets;
+use super::ip_blocks::{BlockSetRef, BlockSets};
 use super::names::{FAMILIES, NameAllocator, family, pod_set};
+use crate::address_ranges::AddressRanges;
+
+/// The maximum number of pairs of a CIDR and a port in a small rule. Exceptions count as CIDRs.
+const MAX_SMALL_RULE_PAIRS: usize = 64;
+/// The maximum number of peers in consecutive rules that use anonymous sets. Each nftables rule has
+/// its own copy of an anonymous set, and the kernel's time to add them is quadratic in their number.
+const MAX_ANONYMOUS_SET_PEERS: usize = 16;
 
 /// The end of a connection that a rule's peers are matched against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,36 +154,56 @@ impl ChainVariant {
         peer: PeerRole,
         sets: &mut RuleSets<'_>,
     ) -> BTreeSet<String> {
-        let blocks = rules.iter().filter_map(|(_, it)| match &it.peers {
-            PolicyPeers::Block { prefix, except } => {
-                Some((*prefix, &except[..], it.ports.as_deref()))
-            }
-            _ => None,
+        let rules = || rules.iter().map(|(_, rule)| rule);
+        let small_blocks = rules().filter(|it| !is_large(it)).flat_map(|rule| {
+            blocks(rule).map(move |(prefix, except)| (prefix, except, rule.ports.as_deref()))
         });
-        let found = sets.blocks.sets_for(&blocks.collect::<Vec<_>>());
+        let shared = sets.blocks.sets_for(&small_blocks.collect::<Vec<_>>());
+        let peer_count: usize = rules().map(|it| it.peers.len()).sum();
         let mut all = BTreeSet::new();
-        for (_, RuleMatch { peers, ports, .. }) in rules {
-            if found.is_some() && matches!(peers, PolicyPeers::Block { .. }) {
+        for rule in rules() {
+            let large = is_large(rule);
+            let named_sets = large || peer_count > MAX_ANONYMOUS_SET_PEERS;
+            let in_shared_set = shared.is_some() && !large;
+            let in_own_set = !in_shared_set && named_sets && cidr_count(rule) > 1;
+            let mut peer_matches = Vec::new();
+            for peers in &rule.peers {
+                let is_block = matches!(peers, PolicyPeers::Block { .. });
+                if !(is_block && (in_shared_set || in_own_set)) {
+                    peer_matches.extend(self.peer_matches(peers, peer, sets.pods));
+                }
+            }
+            if in_own_set {
+                let own = sets.blocks.address_sets(&AddressRanges::new(blocks(rule)));
+                peer_matches.extend(own.iter().map(|it| self.block_set_match(it, peer)));
+            }
+            if peer_matches.is_empty() {
                 continue;
             }
-            let ports = ports.as_ref();
-            let ports = ports.map_or(vec![String::new()], |it| self.port_matches(it));
-            for peers in self.peer_matches(peers, peer, sets.pods) {
-                all.extend(ports.iter().map(|ports| format!("{peers}{ports}")));
+            let port_matches = match &rule.ports {
+                Some(ports) => self.port_matches(ports, named_sets.then_some(&mut *sets.blocks)),
+                None => vec![String::new()],
+            };
+            for peers in peer_matches {
+                all.extend(port_matches.iter().map(|ports| format!("{peers}{ports}")));
             }
         }
-        let (other, server) = (self.ct_direction(peer), self.ct_direction(PeerRole::Server));
-        all.extend(found.into_iter().flatten().map(|it| {
-            let (ip, ..) = FAMILIES[it.family];
-            let (address, set) = (format!("{other} {ip} saddr"), it.name);
-            match it.protocol {
-                Some(protocol) => {
-                    format!("meta l4proto {protocol} {address} . {server} proto-src @{set} ")
-                }
-                None => format!("{address} @{set} "),
-            }
-        }));
+        let shared = shared.iter().flatten();
+        all.extend(shared.map(|it| self.block_set_match(it, peer)));
         all
+    }
+
+    /// Returns the match expression that looks the peer up in a set of `ipBlock` addresses.
+    fn block_set_match(&self, set: &BlockSetRef, peer: PeerRole) -> String {
+        let (other, server) = (self.ct_direction(peer), self.ct_direction(PeerRole::Server));
+        let ((ip, ..), name) = (FAMILIES[set.family], &set.name);
+        let address = format!("{other} {ip} saddr");
+        match set.protocol {
+            Some(protocol) => {
+                format!("meta l4proto {protocol} {address} . {server} proto-src @{name} ")
+            }
+            None => format!("{address} @{name} "),
+        }
     }
 
     /// Returns the conntrack direction (`original` or `reply`) of the packets that are sent by one
@@ -221,8 +248,13 @@ impl ChainVariant {
     }
 
     /// Returns the match expressions for the server's `ports`, one per protocol. Merges overlapping
-    /// and adjacent ranges.
-    fn port_matches(&self, ports: &[PolicyPortRange]) -> Vec<String> {
+    /// and adjacent ranges. Several ranges go into a named set in `sets`, or into an anonymous set
+    /// if that is `None`.
+    fn port_matches(
+        &self,
+        ports: &[PolicyPortRange],
+        mut sets: Option<&mut BlockSets>,
+    ) -> Vec<String> {
         let mut all = BTreeMap::<Protocol, Vec<(u16, u16)>>::new();
         let mut ports: Vec<&PolicyPortRange> = ports.iter().collect();
         ports.sort_unstable();
@@ -244,13 +276,33 @@ impl ChainVariant {
                 }
             });
             let ranges: Vec<_> = ranges.collect();
-            format!(
-                "meta l4proto {protocol} {end} proto-src {{ {} }} ",
-                ranges.join(", ")
-            )
+            let set = match &mut sets {
+                Some(sets) if ranges.len() > 1 => format!("@{}", sets.port_set(ranges)),
+                _ => format!("{{ {} }}", ranges.join(", ")),
+            };
+            format!("meta l4proto {protocol} {end} proto-src {set} ")
         })
         .collect()
     }
+}
+
+/// Returns the CIDR and the exceptions of each `ipBlock` peer of `rule`.
+fn blocks(rule: &RuleMatch) -> impl Iterator<Item = (IpNet, &[IpNet])> {
+    rule.peers.iter().filter_map(|peers| match peers {
+        PolicyPeers::Block { prefix, except } => Some((*prefix, &except[..])),
+        PolicyPeers::All | PolicyPeers::Pods(_) => None,
+    })
+}
+
+/// Counts the CIDRs of a rule, including its exceptions.
+fn cidr_count(rule: &RuleMatch) -> usize {
+    blocks(rule).map(|(_, except)| 1 + except.len()).sum()
+}
+
+/// Returns whether `rule` needs separate named sets for its addresses and its ports.
+fn is_large(rule: &RuleMatch) -> bool {
+    let ports = rule.ports.as_ref().map_or(1, Vec::len);
+    cidr_count(rule).max(1) * ports > MAX_SMALL_RULE_PAIRS
 }
 
 /// Formats `text` as an nftables comment. A comment can have at most 128 characters and cannot
@@ -285,7 +337,7 @@ mod tests {
     fn reversed_chains_swap_conntrack_directions() {
         let web: Arc<str> = "web".into();
         let allowed = RuleMatch {
-            peers: PolicyPeers::Pods(web),
+            peers: vec![PolicyPeers::Pods(web)],
             ports: Some(vec![tcp(80, 80)]),
             denied_by: None,
         };
@@ -325,7 +377,7 @@ mod tests {
             tcp(1, 1),
             tcp(0, u16::MAX),
         ];
-        let matched = |ports: &[PolicyPortRange]| ENFORCED.port_matches(ports).concat();
+        let matched = |ports: &[PolicyPortRange]| ENFORCED.port_matches(ports, None).concat();
         assert_eq!(
             matched(&ports[..4]),
             "meta l4proto tcp ct reply proto-src { 1, 80-91 } "
