@@ -10,6 +10,7 @@ mod backend_slots;
 pub mod dsr;
 mod lb_chains;
 mod sets;
+mod source_ranges;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
@@ -20,12 +21,13 @@ use ipnet::IpNet;
 use viaduct_fib::{
     ExternalBackends, Frontend, NoBackendAction, Protocol, Service, Services, changes,
 };
-use viaduct_nftables::{RefCountedSet, Table, format_prefix};
+use viaduct_nftables::{RefCountedSet, Table};
 
 use self::backend_slots::{assign_slots, diff_lists};
 use self::dsr::DsrRules;
 use self::lb_chains::LbChain;
 use self::sets::{ServiceSetKind, ServiceSetName, family};
+use self::source_ranges::SourceFilters;
 
 /// The hook priority for DNAT (`NF_IP_PRI_NAT_DST`), which kube-proxy also uses.
 const DNAT_PRIORITY: i32 = -100;
@@ -49,6 +51,7 @@ pub struct ServiceRules {
     /// Every load-balancing chain needed so far, with its rules. Chains are never removed, because
     /// there are only a few of them.
     lb_chains: BTreeMap<LbChain, Arc<str>>,
+    source_filters: SourceFilters,
     /// The direct server return (DSR) rules, or `None` if DSR is off.
     dsr: Option<DsrRules>,
     /// The Service frontends that have changed since stale conntrack entries were last deleted.
@@ -141,8 +144,14 @@ impl ServiceRules {
         };
         let before = self.slots.remove(&at).unwrap_or_else(|| backends_of(old));
         let now = assign_slots(&before, &backends_of(new));
+        if let Some(ranges) = new.and_then(|it| it.source_ranges.as_ref()) {
+            self.source_filters.acquire(ranges, at.address.is_ipv6());
+        }
         let removed = old.map_or_else(Vec::new, |it| self.elements(at, it, &before));
         let added = new.map_or_else(Vec::new, |it| self.elements(at, it, &now));
+        if let Some(ranges) = old.and_then(|it| it.source_ranges.as_ref()) {
+            self.source_filters.release(ranges, at.address.is_ipv6());
+        }
         let (removed, added) = diff_lists(removed, added);
         for (name, element) in removed {
             self.sets.entry(name).or_default().remove(&element);
@@ -175,16 +184,12 @@ impl ServiceRules {
             ServiceSetKind::ExternalAddresses
         };
         put(addresses, &at.address.to_string());
-        if let Some(clients) = &service.source_ranges {
-            put(ServiceSetKind::SourceRestricted, &frontend);
-            // The kernel rejects overlapping intervals, which would fail the whole transaction.
-            let clients = IpNet::aggregate(&clients.to_vec());
-            for client in clients.iter().filter(|it| it.addr().is_ipv6() == v6) {
-                put(
-                    ServiceSetKind::SourceRanges,
-                    &format!("{frontend} . {}", format_prefix(client)),
-                );
-            }
+        if let Some(ranges) = &service.source_ranges {
+            let verdict = self.source_filters.verdict(ranges, v6);
+            put(
+                ServiceSetKind::SourceFilters,
+                &format!("{frontend} : {verdict}"),
+            );
         }
         let mut picks = Vec::new();
         if service.backends.is_empty() {
@@ -236,6 +241,7 @@ impl ServiceRules {
         if let Some(direct) = &self.dsr {
             direct.put_services(table);
         }
+        self.source_filters.fill(table);
         for (pick, rules) in &self.lb_chains {
             table.add_transient_chain(pick.name(), rules);
         }
@@ -319,15 +325,7 @@ fn append_family_rules(
         "    {outside}fib saddr type != local {frontend} vmap @services_outside{six}\n    \
          {frontend} vmap @services{six}\n"
     );
-    // An interval key must not contain `meta l4proto`: nft 1.0.6 emits a byte swap for that single
-    // byte, which Linux 7.3 rejects. The key uses `ct protocol` instead. Invalid packets have none,
-    // so a separate rule drops them.
-    let client = format!("{ip} daddr . ct protocol . th dport . {ip} saddr");
-    let _ = writeln!(
-        limit,
-        "    ct state invalid {frontend} @services_limited{six} drop\n    \
-         {frontend} @services_limited{six} {client} != @services_clients{six} drop"
-    );
+    let _ = writeln!(limit, "    {frontend} vmap @services_sources{six}");
     let _ = write!(
         refuse,
         "    {frontend} vmap @services_unanswered{six}\n    \

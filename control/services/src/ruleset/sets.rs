@@ -25,10 +25,8 @@ pub(super) enum ServiceSetKind {
     AffinityBackends,
     ExternalAffinityMarks,
     ExternalAffinityBackends,
-    /// The frontends that have `loadBalancerSourceRanges`.
-    SourceRestricted,
-    /// The allowed source ranges of each frontend that has `loadBalancerSourceRanges`.
-    SourceRanges,
+    /// Maps each frontend that has `loadBalancerSourceRanges` to the chain that enforces them.
+    SourceFilters,
     /// Maps each frontend that has no backends to a reject or drop verdict.
     NoBackends,
     /// The ClusterIPs, which carry only Service traffic.
@@ -39,7 +37,7 @@ pub(super) enum ServiceSetKind {
 }
 
 impl ServiceSetKind {
-    pub(super) const ALL: [Self; 13] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Services,
         Self::External,
         Self::Backends,
@@ -48,8 +46,7 @@ impl ServiceSetKind {
         Self::AffinityBackends,
         Self::ExternalAffinityMarks,
         Self::ExternalAffinityBackends,
-        Self::SourceRestricted,
-        Self::SourceRanges,
+        Self::SourceFilters,
         Self::NoBackends,
         Self::ClusterIps,
         Self::ExternalAddresses,
@@ -67,8 +64,7 @@ impl ServiceSetName {
             ServiceSetKind::AffinityBackends => "sticky_backends",
             ServiceSetKind::ExternalAffinityMarks => "sticky_marks_outside",
             ServiceSetKind::ExternalAffinityBackends => "sticky_backends_outside",
-            ServiceSetKind::SourceRestricted => "services_limited",
-            ServiceSetKind::SourceRanges => "services_clients",
+            ServiceSetKind::SourceFilters => "services_sources",
             ServiceSetKind::NoBackends => "services_unanswered",
             ServiceSetKind::ClusterIps => "services_addresses",
             ServiceSetKind::ExternalAddresses => "services_outer_addresses",
@@ -83,7 +79,10 @@ impl ServiceSetName {
         let numbered = format!("{ip} daddr . meta l4proto . th dport . numgen random mod 2");
         let (name, backend) = (self.text(), format!("{address} . inet_service"));
         match self.0 {
-            ServiceSetKind::Services | ServiceSetKind::External | ServiceSetKind::NoBackends => {
+            ServiceSetKind::Services
+            | ServiceSetKind::External
+            | ServiceSetKind::SourceFilters
+            | ServiceSetKind::NoBackends => {
                 table.map(name, &format!("type {frontend} : verdict"));
             }
             ServiceSetKind::Backends | ServiceSetKind::ExternalBackends => {
@@ -94,13 +93,6 @@ impl ServiceSetName {
             }
             ServiceSetKind::AffinityBackends | ServiceSetKind::ExternalAffinityBackends => {
                 table.map(name, &format!("type {frontend} . mark : {backend}"));
-            }
-            ServiceSetKind::SourceRestricted => table.set(name, &format!("type {frontend}")),
-            ServiceSetKind::SourceRanges => {
-                table.set(
-                    name,
-                    &format!("type {frontend} . {address}; flags interval"),
-                );
             }
             ServiceSetKind::ClusterIps | ServiceSetKind::ExternalAddresses => {
                 table.set(name, &format!("type {address}"));
