@@ -1,12 +1,12 @@
 //! The in-memory store that the reflectors fill and the status writers read.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::sync::Notify;
 use viaduct_fib::changes;
-use viaduct_model::{Cluster, Node};
+use viaduct_model::{Cluster, Node, ObjectName, Problem};
 
 use crate::decode::StoredKind;
 
@@ -17,6 +17,8 @@ pub(crate) struct ObjectStore {
     pub(crate) cluster: RefCell<Cluster>,
     /// The names of the watches whose initial list request has not completed.
     pub(crate) pending_lists: RefCell<BTreeSet<String>>,
+    /// The problems of unreadable objects, by the name of their watch.
+    unreadable: RefCell<BTreeMap<String, BTreeMap<ObjectName, Problem>>>,
     /// Notified when an object changes or a watch completes its initial list request.
     pub(crate) changed: Notify,
 }
@@ -47,6 +49,35 @@ impl ObjectStore {
                 self.changed.notify_one();
             }
         }
+    }
+
+    /// Replaces the problems of all unreadable objects of the named watch.
+    pub(crate) fn replace_unreadable(&self, watch: &str, problems: BTreeMap<ObjectName, Problem>) {
+        let mut all = self.unreadable.borrow_mut();
+        let stored = all.entry(watch.to_owned()).or_default();
+        if *stored != problems {
+            *stored = problems;
+            self.changed.notify_one();
+        }
+    }
+
+    /// Records that an object of the named watch is unreadable, or with `None` that it is not.
+    pub(crate) fn set_unreadable(&self, watch: &str, name: ObjectName, problem: Option<Problem>) {
+        let mut all = self.unreadable.borrow_mut();
+        let stored = all.entry(watch.to_owned()).or_default();
+        if stored.get(&name) != problem.as_ref() {
+            match problem {
+                Some(problem) => stored.insert(name, problem),
+                None => stored.remove(&name),
+            };
+            self.changed.notify_one();
+        }
+    }
+
+    /// Returns the problems of all unreadable objects.
+    pub(crate) fn unreadable(&self) -> Arc<[Problem]> {
+        let all = self.unreadable.borrow();
+        all.values().flat_map(BTreeMap::values).cloned().collect()
     }
 
     /// Marks the store as incomplete until the named watch has completed its initial list request.

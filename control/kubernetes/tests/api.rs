@@ -345,7 +345,7 @@ fn normalized(cluster: &Cluster) -> Cluster {
         true
     });
     plain.policies = each(&plain.policies, |_, policy| {
-        policy.uid = None;
+        (policy.uid, policy.created) = (None, None);
         true
     });
     plain.namespaces = each(&plain.namespaces, |name, namespace| {
@@ -354,7 +354,10 @@ fn normalized(cluster: &Cluster) -> Cluster {
     });
     // The server creates its own Service and ConfigMaps.
     plain.web.authorities = each(&plain.web.authorities, |name, _| &*name.namespace == "shop");
-    plain.services = each(&plain.services, |name, _| &*name.namespace == "shop");
+    plain.services = each(&plain.services, |name, service| {
+        service.created = None;
+        &*name.namespace == "shop"
+    });
     plain
 }
 

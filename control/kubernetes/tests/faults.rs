@@ -367,24 +367,41 @@ async fn unknown_fields_are_ignored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn undecodable_object_is_reported_until_it_is_deleted() {
+async fn undecodable_object_is_reported_and_does_not_block_its_kind() {
     local(async {
         let daemon = started().await;
-        let before = agent_nodes(&daemon);
+        let before = agent_nodes(&daemon).len();
+        let reported = || {
+            let state = daemon.state.borrow();
+            let problems = state.object_problems.iter();
+            problems.map(|it| it.object.to_string()).collect::<Vec<_>>()
+        };
         daemon.server.change(|store| {
             store.put(NODES, "odd", json!({ "spec": 7 }));
             put(store, "d", "10.244.4.0/24");
         });
+        sleep(MINUTE).await;
+        assert_eq!(agent_nodes(&daemon).len(), before + 1);
+        assert_eq!(reported(), ["Node odd"]);
+
+        // A list that holds the object succeeds too.
+        daemon
+            .server
+            .inject_faults(|_| Some(Fault::Status(500, "")));
+        sleep(Duration::from_secs(1)).await;
+        daemon.server.change(|store| {
+            put(store, "e", "10.244.5.0/24");
+            store.compact();
+        });
+        sleep(MINUTE).await;
+        daemon.server.clear_faults();
         sleep(MINUTE * 5).await;
-        assert_eq!(agent_nodes(&daemon), before);
-        let problems = daemon.state.borrow().problems.clone();
-        assert!(
-            problems
-                .iter()
-                .any(|it| it.contains("nodes cannot be read")),
-            "{problems:?}"
-        );
+        assert_eq!(agent_nodes(&daemon).len(), before + 2);
+        assert_eq!(reported(), ["Node odd"]);
+
         daemon.server.change(|store| store.delete(NODES, "odd"));
+        sleep(MINUTE).await;
+        assert!(reported().is_empty());
         wait_until_synced(&daemon).await;
     })
     .await;

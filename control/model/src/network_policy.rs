@@ -23,6 +23,12 @@ pub struct NetworkPolicy {
     /// The object's UID, for Events.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uid: Option<String>,
+    /// The creation time in Unix seconds, or `None` if it is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created: Option<i64>,
+    /// The size limit that the policy exceeds, if any. A refused policy has no rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<String>,
 }
 
 /// The peers and ports that a policy rule matches.

@@ -23,6 +23,7 @@ impl Cluster {
         let mut all = self.unsupported_kinds();
         let Some(NotEnforced { cause, fix }) = self.not_enforced(configured) else {
             all.extend(self.unsupported_fields());
+            all.extend(self.refused_policies());
             return all;
         };
         let namespaced = self.policies.iter().map(|(name, policy)| {

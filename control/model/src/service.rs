@@ -65,6 +65,12 @@ pub struct Service {
     pub proxy_protocol: Option<ProxyProtocol>,
     /// The Service's invalid fields and annotations.
     pub mistakes: Vec<InvalidField>,
+    /// The creation time in Unix seconds, or `None` if it is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created: Option<i64>,
+    /// The size limit that the Service exceeds, if any. A refused Service has no ports.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<String>,
 }
 
 /// The version of a PROXY protocol header.

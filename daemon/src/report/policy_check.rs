@@ -6,7 +6,7 @@ use anyhow::ensure;
 use viaduct_api::policy::{
     PodGroup, PolicyCheck, PortDifference, RecordedConnection, TrafficCheck,
 };
-use viaduct_model::Cluster;
+use viaduct_model::{Admission, Cluster};
 use viaduct_policy::{EquivalentPods, differences};
 
 use crate::flows::{ConnectionRecord, combined_verdict};
@@ -53,6 +53,7 @@ fn with_policies(cluster: &Cluster, text: &str) -> anyhow::Result<(Cluster, usiz
     let count = new.policies.len() + new.cluster_policies.len();
     then.policies = new.policies.union(then.policies);
     then.cluster_policies = new.cluster_policies.union(then.cluster_policies);
+    Admission::default().apply(&mut then);
     Ok((then, count))
 }
 

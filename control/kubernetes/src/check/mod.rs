@@ -13,7 +13,7 @@ use kube::{Api, Client};
 
 pub use self::policies::{list_policies, policy_warnings};
 use crate::client::health::error_message;
-use crate::client::list::list;
+use crate::client::list::{Listed, list};
 use crate::client::servers::ApiServerConfig;
 use crate::decode::NodeObject;
 
@@ -123,7 +123,7 @@ async fn check_nodes(
     findings: &mut Vec<ClusterFinding>,
 ) -> Option<usize> {
     match list(&Api::<NodeObject>::all(client.clone()), None).await {
-        Ok((cluster, _)) => {
+        Ok(Listed { cluster, .. }) => {
             findings.extend(nodes::findings(&cluster.nodes, expected));
             Some(cluster.nodes.len())
         }

@@ -73,7 +73,7 @@ pub(super) async fn readable(client: &Client) -> Cluster {
 }
 
 async fn add<K: Watchable>(client: &Client, cluster: &mut Cluster) {
-    if let Ok((mut listed, _)) = list(&Api::<K>::all(client.clone()), None).await {
-        K::all(cluster).clone_from(K::all(&mut listed));
+    if let Ok(mut listed) = list(&Api::<K>::all(client.clone()), None).await {
+        K::all(cluster).clone_from(K::all(&mut listed.cluster));
     }
 }

@@ -1,49 +1,110 @@
 //! Paginated lists of one kind of object.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use kube::api::ListParams;
-use kube::{Api, Error};
+use kube::core::{ObjectList, Request};
+use kube::{Api, Error, Resource};
 use serde::de::DeserializeOwned;
-use viaduct_model::Cluster;
+use viaduct_model::{Cluster, ObjectName, Problem};
 
-use crate::decode::StoredKind;
+use crate::decode::{RawObject, StoredKind};
 
 /// The number of objects per page.
 const PAGE_SIZE: u32 = 500;
 
-/// Lists the objects that match the field selector `fields`. Returns the list's resourceVersion and
-/// the objects, reduced to the fields that Viaduct uses. If the continue token expires (410), the
-/// function falls back to an unpaginated list.
+/// The result of a list request for kind `K`.
+pub(crate) struct Listed<K: StoredKind> {
+    /// The objects, reduced to the fields that Viaduct uses.
+    pub(crate) cluster: Cluster,
+    /// The list's resourceVersion.
+    pub(crate) version: String,
+    /// The problem of each unreadable object.
+    pub(crate) problems: BTreeMap<ObjectName, Problem>,
+    /// The unreadable objects that have no stand-in in `cluster`.
+    pub(crate) skipped: Vec<K::Name>,
+}
+
+impl<K: StoredKind> Listed<K> {
+    pub(crate) fn empty() -> Self {
+        Self {
+            cluster: Cluster::default(),
+            version: String::new(),
+            problems: BTreeMap::new(),
+            skipped: Vec::new(),
+        }
+    }
+}
+
+/// Lists the objects that match the field selector `fields`. If the continue token expires (410),
+/// the function falls back to an unpaginated list.
 ///
 /// # Errors
 /// Fails if a request fails.
-pub(crate) async fn list<K>(api: &Api<K>, fields: Option<&str>) -> Result<(Cluster, String), Error>
+pub(crate) async fn list<K>(api: &Api<K>, fields: Option<&str>) -> Result<Listed<K>, Error>
 where
-    K: StoredKind + Clone + Debug + DeserializeOwned,
+    K: StoredKind + Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
 {
     let unpaginated = ListParams {
         field_selector: fields.map(str::to_owned),
         ..ListParams::default()
     };
     let mut page = unpaginated.clone().limit(PAGE_SIZE);
-    let mut listed = Cluster::default();
+    let mut listed = Listed::empty();
     loop {
-        let objects = match api.list(&page).await {
+        match add_page(api, &page, &mut listed).await {
+            Ok(None) => return Ok(listed),
+            Ok(next) => page.continue_token = next,
             Err(Error::Api(status)) if status.code == 410 && page.continue_token.is_some() => {
-                listed = Cluster::default();
-                api.list(&unpaginated).await?
+                listed = Listed::empty();
+                page = unpaginated.clone();
             }
-            objects => objects?,
-        };
-        for object in objects.items {
-            object.add(&mut listed);
+            Err(error) => return Err(error),
         }
-        let next = objects.metadata.continue_.filter(|it| !it.is_empty());
-        if next.is_none() {
-            let version = objects.metadata.resource_version;
-            return Ok((listed, version.unwrap_or_default()));
-        }
-        page.continue_token = next;
     }
+}
+
+/// Requests one page and adds its objects to `listed`. Returns the continue token, or `None` after
+/// the last page.
+async fn add_page<K>(
+    api: &Api<K>,
+    page: &ListParams,
+    listed: &mut Listed<K>,
+) -> Result<Option<String>, Error>
+where
+    K: StoredKind + Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
+{
+    let typed = match api.list(page).await {
+        Ok(objects) => {
+            for object in objects.items {
+                object.add(&mut listed.cluster);
+            }
+            Some(objects.metadata)
+        }
+        Err(Error::SerdeError(error)) if error.is_data() => None,
+        Err(error) => return Err(error),
+    };
+    let metadata = if let Some(metadata) = typed {
+        metadata
+    } else {
+        // Decoding the objects one by one is slower, so it is the second attempt.
+        let request = Request::new(api.resource_url()).list(page);
+        let request = request.map_err(Error::BuildRequest)?;
+        let client = api.clone().into_client();
+        let objects: ObjectList<RawObject> = Box::pin(client.request(request)).await?;
+        for decoded in objects.items.into_iter().filter_map(RawObject::decode::<K>) {
+            if let Some(problem) = decoded.problem {
+                listed.problems.insert(decoded.name, problem);
+            }
+            if decoded.is_usable {
+                decoded.object.add(&mut listed.cluster);
+            } else {
+                listed.skipped.extend(decoded.object.name());
+            }
+        }
+        objects.metadata
+    };
+    listed.version = metadata.resource_version.unwrap_or_default();
+    Ok(metadata.continue_.filter(|it| !it.is_empty()))
 }

@@ -21,6 +21,12 @@ struct Metadata {
     annotations: Option<BTreeMap<String, String>>,
 }
 
+/// Returns an object's creation time in Unix seconds, if it has one.
+pub(super) fn created(metadata: &ObjectMeta) -> Option<i64> {
+    let time = metadata.creation_timestamp.as_ref()?;
+    Some(time.0.as_second())
+}
+
 /// Deserializes the metadata fields that Viaduct uses, and leaves the others unset.
 pub(crate) fn read<'de, D: Deserializer<'de>>(from: D) -> Result<ObjectMeta, D::Error> {
     let read = Option::<Metadata>::deserialize(from)?.unwrap_or_default();

@@ -15,7 +15,7 @@ use viaduct_model::{
 use super::{StoredKind, metadata, namespaced_name};
 
 /// The annotation that makes a policy audit-only when set to `true`.
-const AUDIT_ANNOTATION: &str = "viaduct/audit";
+pub(super) const AUDIT_ANNOTATION: &str = "viaduct/audit";
 
 /// A `NetworkPolicy` in the API's format.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -99,7 +99,9 @@ impl StoredKind for PolicyObject {
             ingress: ingress.then(|| rules(spec.ingress, false)),
             egress: egress.then(|| rules(spec.egress, true)),
             audit: is_audited(&self.metadata),
+            created: metadata::created(&self.metadata),
             uid: self.metadata.uid,
+            refusal: None,
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use kube::Api;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use viaduct_model::Cluster;
+use viaduct_model::{Admission, Cluster};
 
 use super::cache::CacheFile;
 use super::reflector::ReflectorFactory;
@@ -237,6 +237,7 @@ async fn publish(
     state: &watch::Sender<ClusterState>,
 ) {
     let mut cache = file.map(CacheFile::new);
+    let mut admission = Admission::default();
     let mut publish_at = Instant::now();
     loop {
         let sync_at = cache.as_ref().and_then(CacheFile::sync_at);
@@ -249,8 +250,10 @@ async fn publish(
         publish_at = Instant::now() + BATCH_INTERVAL;
         let last = state.borrow().clone();
         let mut new = last.clone();
-        let cluster = store.snapshot(&last.cluster);
+        let mut cluster = store.snapshot(&last.cluster);
+        admission.apply(&mut cluster);
         new.problems = health.problems();
+        new.object_problems = store.unreadable();
         // A cache that was written with policies off looks like that of a cluster without any.
         if enforces && last.synced && !new.problems.is_empty() && store.lacks_policies(&cluster) {
             new.problems.push(POLICIES_NOT_LISTED.to_owned());
@@ -266,7 +269,9 @@ async fn publish(
             let at = new.stale_since.unwrap_or_else(now);
             saved.update(&cacheable(&new.cluster, enforces), at, changed);
         }
-        if changed || new.problems != last.problems || new.stale_since != last.stale_since {
+        let other_problems =
+            new.problems != last.problems || new.object_problems != last.object_problems;
+        if changed || other_problems || new.stale_since != last.stale_since {
             state.send_replace(new);
         }
     }

@@ -14,7 +14,7 @@ use std::thread;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use viaduct_model::intern;
+use viaduct_model::{Admission, intern};
 
 pub use self::api_server::watch_api_servers;
 pub(crate) use self::reflector::Watchable;
@@ -118,7 +118,9 @@ pub fn watch(
             servers,
             cache_file: saved,
         } => {
-            if let Some((cluster, at)) = saved.as_deref().and_then(cache::read) {
+            if let Some((mut cluster, at)) = saved.as_deref().and_then(cache::read) {
+                // Another version, with other limits, may have written the cache.
+                Admission::default().apply(&mut cluster);
                 sender.send_replace(ClusterState {
                     cluster: Arc::new(cluster),
                     synced: true,
@@ -171,5 +173,6 @@ fn poll_manifests(
 fn manifest_state(manifests: &mut Manifests, scope: &WatchScope) -> ClusterState {
     let mut state = manifests.state();
     scope.restrict(&mut state.cluster);
+    Admission::default().apply(Arc::make_mut(&mut state.cluster));
     state
 }

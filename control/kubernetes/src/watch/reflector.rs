@@ -7,20 +7,21 @@ use std::fmt::Debug;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::future::join_all;
+use futures::{Stream, StreamExt};
 use k8s_openapi::NamespaceResourceScope;
 use kube::api::{WatchEvent, WatchParams};
+use kube::core::Request;
 use kube::{Api, Client, Error, Resource};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
-use viaduct_model::{Cluster, ObjectName};
+use viaduct_model::ObjectName;
 
 use crate::client::backoff::JitteredBackoff;
 use crate::client::health::{ApiHealth, HealthKey, error_message};
-use crate::client::list::list;
+use crate::client::list::{Listed, list};
 use crate::client::servers::READ_TIMEOUT;
-use crate::decode::StoredKind;
+use crate::decode::{RawObject, StoredKind};
 use crate::store::ObjectStore;
 
 /// The initial and the maximum backoff between requests.
@@ -170,8 +171,9 @@ impl<K: Watchable> KindReflector<'_, K> {
         let mut served = false;
         loop {
             match list(&self.api, self.fields).await {
-                Ok((listed, version)) => {
+                Ok(listed) => {
                     served = true;
+                    let version = listed.version.clone();
                     self.store_list(listed);
                     self.health.record_event();
                     let mut next = Some(version);
@@ -199,14 +201,41 @@ impl<K: Watchable> KindReflector<'_, K> {
     /// Removes the stored objects of a kind that the API server does not serve, and waits before
     /// the next attempt to list the kind.
     async fn clear_and_wait(&self) {
-        self.store_list(Cluster::default());
+        self.store_list(Listed::empty());
         self.set_problem(None);
         JitteredBackoff::new([MISSING_KIND_RETRY; 2]).wait().await;
     }
 
-    fn store_list(&self, listed: Cluster) {
-        self.store.replace::<K>(listed, &*self.owns);
+    fn store_list(&self, mut listed: Listed<K>) {
+        listed.skipped.sort_unstable();
+        let is_skipped = |name: &K::Name| listed.skipped.binary_search(name).is_ok();
+        let owns = |name: &K::Name| (self.owns)(name) && !is_skipped(name);
+        self.store.replace::<K>(listed.cluster, &owns);
+        self.store.replace_unreadable(&self.key, listed.problems);
         self.store.clear_pending(&self.key);
+    }
+
+    /// Stores an added or modified object. Returns its resourceVersion, or `None` if the object has
+    /// no readable name.
+    fn store_object(&self, object: RawObject) -> Option<String> {
+        let decoded = object.decode::<K>()?;
+        let version = decoded.object.meta().resource_version.clone();
+        if decoded.object.name().is_some_and(|name| (self.owns)(&name)) {
+            (self.store).set_unreadable(&self.key, decoded.name, decoded.problem);
+            if decoded.is_usable {
+                self.store.add(decoded.object);
+            }
+        }
+        version
+    }
+
+    /// Removes a deleted object. Returns its resourceVersion, or `None` if the object has no
+    /// readable name.
+    fn remove_object(&self, object: RawObject) -> Option<String> {
+        let decoded = object.decode::<K>()?;
+        self.store.set_unreadable(&self.key, decoded.name, None);
+        self.store.remove(&decoded.object);
+        decoded.object.meta().resource_version.clone()
     }
 
     /// Runs one watch request from resourceVersion `version`, and then waits for a backoff delay.
@@ -245,7 +274,8 @@ impl<K: Watchable> KindReflector<'_, K> {
             ..WatchParams::default()
         };
         let version = outcome.version.as_deref().unwrap_or_default();
-        let changes = match self.api.watch(&from, version).await {
+        let client = self.api.clone().into_client();
+        let changes = match open_watch(&client, self.api.resource_url(), &from, version).await {
             Ok(changes) => changes,
             Err(error) => {
                 outcome.record_error(&error);
@@ -271,16 +301,9 @@ impl<K: Watchable> KindReflector<'_, K> {
             let Some(change) = change else { break };
             let version = match change {
                 Ok(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
-                    let version = object.meta().resource_version.clone();
-                    if object.name().is_some_and(|name| (self.owns)(&name)) {
-                        self.store.add(object);
-                    }
-                    version
+                    self.store_object(object)
                 }
-                Ok(WatchEvent::Deleted(object)) => {
-                    self.store.remove(&object);
-                    object.meta().resource_version.clone()
-                }
+                Ok(WatchEvent::Deleted(object)) => self.remove_object(object),
                 Ok(WatchEvent::Bookmark(bookmark)) => Some(bookmark.metadata.resource_version),
                 Ok(WatchEvent::Error(status)) => {
                     outcome.record_error(&Error::Api(status));
@@ -307,6 +330,19 @@ impl<K: Watchable> KindReflector<'_, K> {
         self.health
             .record(HealthKey::Kind(self.key.clone()), problem);
     }
+}
+
+/// Starts a watch of the objects at the path `url`, from resourceVersion `version`. The objects are
+/// not decoded, so that an unreadable one does not end the watch.
+async fn open_watch(
+    client: &Client,
+    url: &str,
+    params: &WatchParams,
+    version: &str,
+) -> Result<impl Stream<Item = Result<WatchEvent<RawObject>, Error>> + use<>, Error> {
+    let request = Request::new(url).watch(params, version);
+    let request = request.map_err(Error::BuildRequest)?;
+    client.request_events::<RawObject>(request).await
 }
 
 impl WatchOutcome {

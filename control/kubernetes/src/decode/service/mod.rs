@@ -118,6 +118,8 @@ const DEFAULT_AFFINITY_SECS: u32 = 10_800;
 /// The Kubernetes API's maximum session affinity timeout, which is one day. Viaduct needs this
 /// limit because a manifest file can specify a longer timeout, which nftables might reject.
 const MAX_AFFINITY_SECS: u32 = 86_400;
+/// The maximum number of invalid values that are reported for one Service.
+const MAX_MISTAKES: usize = 20;
 
 impl StoredKind for ServiceObject {
     type Name = ObjectName;
@@ -196,7 +198,9 @@ impl StoredKind for ServiceObject {
             gateway: (self.metadata.annotations.as_ref())
                 .and_then(|it| it.get(GATEWAY_GENERATION_ANNOTATION)?.parse().ok()),
             proxy_protocol: proxy_protocol(&self.metadata, &mut mistakes),
-            mistakes,
+            mistakes: mistakes.into_iter().take(MAX_MISTAKES).collect(),
+            created: metadata::created(&self.metadata),
+            refusal: None,
         }
     }
 }

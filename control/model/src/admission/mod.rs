@@ -1,0 +1,259 @@
+//! The size limits of NetworkPolicies and Services, per object and per namespace
+//! (docs/limits.md).
+//!
+//! The decision depends only on the objects, so all nodes refuse the same ones. A refused object
+//! is replaced by one that allows and serves nothing, so the compilers and the tools need no
+//! special case.
+
+mod quota;
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use viaduct_fib::changes;
+
+use self::quota::{Limit, Limited, Quota};
+use crate::cluster::Cluster;
+use crate::endpoint_slice::EndpointSlice;
+use crate::network_policy::{NetworkPolicy, PolicyRule, PortMatch, RulePeer};
+use crate::object::{ObjectName, Objects};
+use crate::problem::{ObjectRef, Problem};
+use crate::selector::{Operator, Selector};
+use crate::service::Service;
+
+/// The API's default session affinity timeout.
+const DEFAULT_AFFINITY: Duration = Duration::from_secs(10_800);
+
+const fn limit(unit: &'static str, per_object: usize, per_namespace: usize) -> Limit {
+    Limit {
+        unit,
+        per_object,
+        per_namespace,
+    }
+}
+
+impl Limited<3> for NetworkPolicy {
+    // A rule or a selector can need nftables sets of its own, and the kernel's time to add sets is
+    // quadratic in their number. The other entries are only set elements.
+    const LIMITS: [Limit; 3] = [
+        limit("policy rules", 1_000, 4_000),
+        limit("selector peers", 1_000, 4_000),
+        limit("CIDRs, ports and selector terms", 25_000, 100_000),
+    ];
+
+    fn created(&self) -> Option<i64> {
+        self.created
+    }
+
+    fn refused(&self, cause: String) -> Self {
+        Self {
+            pods: self.pods.clone(),
+            ingress: self.ingress.is_some().then(Vec::new),
+            egress: self.egress.is_some().then(Vec::new),
+            audit: self.audit,
+            uid: self.uid.clone(),
+            created: self.created,
+            refusal: Some(cause),
+        }
+    }
+}
+
+/// Returns a policy's sizes, in the order of its limits.
+fn policy_sizes(policy: &NetworkPolicy) -> [usize; 3] {
+    let ingress = policy.ingress.iter().flatten().map(|rule| (rule, 1));
+    // An egress rule resolves each port name on its peers, which needs a pod set per name.
+    let egress = policy.egress.iter().flatten();
+    let egress = egress.map(|rule| (rule, 1 + named_ports(rule)));
+    let (mut rules, mut selectors, mut entries) = (0, 0, 0);
+    for (rule, copies) in ingress.chain(egress) {
+        rules += copies;
+        entries += rule.ports.as_ref().map_or(0, Vec::len);
+        for peer in rule.peers.iter().flatten() {
+            let (is_selector, size) = match peer {
+                RulePeer::Block { except, .. } => (false, 1 + except.len()),
+                RulePeer::Pods { namespaces, pods } => {
+                    (true, namespaces.as_ref().map_or(0, terms) + terms(pods))
+                }
+                RulePeer::Nodes(nodes) => (true, terms(nodes)),
+            };
+            selectors += copies * usize::from(is_selector);
+            entries += copies * size;
+        }
+    }
+    [rules, selectors, entries]
+}
+
+fn named_ports(rule: &PolicyRule) -> usize {
+    let ports = rule.ports.iter().flatten();
+    ports
+        .filter(|it| matches!(it.which, PortMatch::Named(_)))
+        .count()
+}
+
+/// Counts the values of a selector. A requirement without values counts as one.
+fn terms(selector: &Selector) -> usize {
+    let sizes = selector.0.iter().map(|it| match &it.operator {
+        Operator::In(values) | Operator::NotIn(values) => values.len().max(1),
+        Operator::Exists | Operator::DoesNotExist | Operator::Unknown => 1,
+    });
+    sizes.sum()
+}
+
+impl Limited<5> for Service {
+    const LIMITS: [Limit; 5] = [
+        limit("Service ports", 5_000, 100_000),
+        limit("source ranges", 10_000, 50_000),
+        limit("pairs of a port and a source range", 250_000, 1_000_000),
+        limit(
+            "combinations of address, port and endpoint",
+            100_000,
+            250_000,
+        ),
+        // Each timeout needs nftables chains of its own.
+        limit("Services with a custom affinity timeout", 1, 500),
+    ];
+
+    fn created(&self) -> Option<i64> {
+        self.created
+    }
+
+    fn refused(&self, cause: String) -> Self {
+        // The Service keeps its DNS name and its load-balancer IPs.
+        Self {
+            addresses: self.addresses.clone(),
+            target: self.target.clone(),
+            balanced: self.balanced.clone(),
+            balancing: self.balancing.clone(),
+            gateway: self.gateway,
+            created: self.created,
+            refusal: Some(cause),
+            ..Self::default()
+        }
+    }
+}
+
+/// Returns a Service's sizes, in the order of its limits. `endpoints` holds the number of its IPv4
+/// and IPv6 endpoints.
+fn service_sizes(service: &Service, endpoints: [usize; 2]) -> [usize; 5] {
+    // A NodePort counts as one address per IP family, whatever addresses a node has.
+    let has_node_port = service.ports.iter().any(|it| it.node_port.is_some());
+    let node_ports = service.addresses.iter().filter(|_| has_node_port);
+    let addresses = (service.addresses.iter().chain(node_ports))
+        .chain(&service.balanced)
+        .chain(&service.external);
+    let backends = |address: &IpAddr| endpoints[usize::from(address.is_ipv6())].max(1);
+    let per_port: usize = addresses.map(backends).sum();
+    if service.other_proxy || per_port == 0 {
+        return [0; 5];
+    }
+    let ports = service.ports.len();
+    let ranges = service.clients.as_ref().map_or(0, Vec::len);
+    [
+        ports,
+        ranges,
+        ports.saturating_mul(ranges),
+        ports.saturating_mul(per_port),
+        usize::from(service.affinity.is_some_and(|it| it != DEFAULT_AFFINITY)),
+    ]
+}
+
+/// Applies the size limits to successive snapshots of a cluster. It measures only the objects that
+/// have changed.
+#[derive(Debug, Default)]
+pub struct Admission {
+    policies: Objects<ObjectName, NetworkPolicy>,
+    services: Objects<ObjectName, Service>,
+    slices: Objects<ObjectName, EndpointSlice>,
+    /// The number of IPv4 and IPv6 endpoints of each Service that has any.
+    endpoints: HashMap<ObjectName, [usize; 2]>,
+    policy_quota: Quota<NetworkPolicy, 3>,
+    service_quota: Quota<Service, 5>,
+}
+
+impl Admission {
+    /// Replaces each NetworkPolicy that is over a limit by one without rules, and each such Service
+    /// by one without ports. Within a namespace, older objects are admitted first.
+    pub fn apply(&mut self, cluster: &mut Cluster) {
+        let policies = std::mem::replace(&mut self.policies, cluster.policies.clone());
+        for (name, _, new) in changes(&policies, &cluster.policies) {
+            let sized = new.map(|it| (it, policy_sizes(it)));
+            self.policy_quota.set(name, sized);
+        }
+        let mut changed = self.count_endpoints(&cluster.slices);
+        let services = std::mem::replace(&mut self.services, cluster.services.clone());
+        changed.extend(changes(&services, &cluster.services).map(|(name, ..)| name.clone()));
+        for name in &changed {
+            let endpoints = self.endpoints.get(name).copied().unwrap_or_default();
+            let service = cluster.services.get(name);
+            let sized = service.map(|it| (it, service_sizes(it, endpoints)));
+            self.service_quota.set(name, sized);
+        }
+        cluster.policies.clone_from(self.policy_quota.decide());
+        cluster.services.clone_from(self.service_quota.decide());
+    }
+
+    /// Updates the endpoint counts. Returns the Services whose EndpointSlices have changed.
+    fn count_endpoints(
+        &mut self,
+        slices: &Objects<ObjectName, EndpointSlice>,
+    ) -> BTreeSet<ObjectName> {
+        let before = std::mem::replace(&mut self.slices, slices.clone());
+        let mut changed = BTreeSet::new();
+        for (name, old, new) in changes(&before, slices) {
+            for (slice, is_new) in [(old, false), (new, true)] {
+                let Some(slice) = slice else { continue };
+                let service = ObjectName {
+                    namespace: Arc::clone(&name.namespace),
+                    name: Arc::clone(&slice.service),
+                };
+                let mut counts = self.endpoints.remove(&service).unwrap_or_default();
+                for endpoint in &slice.endpoints {
+                    let count = &mut counts[usize::from(endpoint.address.is_ipv6())];
+                    *count = if is_new { *count + 1 } else { *count - 1 };
+                }
+                if counts != [0; 2] {
+                    self.endpoints.insert(service.clone(), counts);
+                }
+                changed.insert(service);
+            }
+        }
+        changed
+    }
+}
+
+/// The fix for an object that is over a limit.
+const FIX: &str = "make it smaller, or remove other objects from its namespace; docs/limits.md \
+    lists the limits";
+
+impl Cluster {
+    /// Returns a problem for each NetworkPolicy that [`Admission`] has refused.
+    pub(crate) fn refused_policies(&self) -> impl Iterator<Item = Problem> {
+        self.policies.iter().filter_map(|(name, policy)| {
+            let cause = policy.refusal.as_ref()?;
+            let object = ObjectRef::new("networking.k8s.io/v1", "NetworkPolicy", name.clone());
+            let effect = if policy.audit {
+                "the policy is refused, and audited as if it allowed nothing"
+            } else {
+                "the policy is refused: it isolates its pods and allows nothing"
+            };
+            let object = object.with_uid(policy.uid.clone());
+            Some(Problem::new(object, "", cause, effect, FIX))
+        })
+    }
+
+    /// Returns a problem for each Service that [`Admission`] has refused.
+    pub fn refused_services(&self) -> impl Iterator<Item = Problem> {
+        self.services.iter().filter_map(|(name, service)| {
+            let cause = service.refusal.as_ref()?;
+            let uid = service.balancing.as_ref().map(|it| it.uid.clone());
+            let object = ObjectRef::new("v1", "Service", name.clone()).with_uid(uid);
+            let effect = "the Service is refused: none of its ports is served";
+            Some(Problem::new(object, "", cause, effect, FIX))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

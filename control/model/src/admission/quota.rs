@@ -1,0 +1,144 @@
+//! Decides which objects of one kind fit the limits per object and per namespace.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use crate::object::{ObjectName, Objects};
+
+/// A limit on one measure of size.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limit {
+    /// The plural noun for the counted items, as problem reports show it.
+    pub(super) unit: &'static str,
+    pub(super) per_object: usize,
+    pub(super) per_namespace: usize,
+}
+
+/// A kind of object with `N` limits.
+pub(super) trait Limited<const N: usize>: PartialEq {
+    const LIMITS: [Limit; N];
+
+    /// Returns the creation time in Unix seconds, or `None` if it is unknown.
+    fn created(&self) -> Option<i64>;
+
+    /// Returns the object that replaces this one when it is refused. All its sizes must be zero.
+    fn refused(&self, cause: String) -> Self;
+}
+
+/// The objects of one kind, with their sizes and the totals of each namespace.
+#[derive(Debug)]
+pub(super) struct Quota<V, const N: usize> {
+    /// The objects that are within the limits per object, with their sizes.
+    candidates: BTreeMap<ObjectName, (Arc<V>, [usize; N])>,
+    /// The summed sizes of each namespace's candidates.
+    totals: HashMap<Arc<str>, [usize; N]>,
+    /// The namespaces whose totals exceeded a limit at the last decision.
+    exceeded: BTreeSet<Arc<str>>,
+    /// The namespaces that have changed since the last decision.
+    changed: BTreeSet<Arc<str>>,
+    admitted: Objects<ObjectName, V>,
+}
+
+impl<V, const N: usize> Default for Quota<V, N> {
+    fn default() -> Self {
+        Self {
+            candidates: BTreeMap::new(),
+            totals: HashMap::new(),
+            exceeded: BTreeSet::new(),
+            changed: BTreeSet::new(),
+            admitted: Objects::new(),
+        }
+    }
+}
+
+impl<V: Limited<N>, const N: usize> Quota<V, N> {
+    /// Adds or replaces an object with its sizes, or removes it if `object` is `None`.
+    pub(super) fn set(&mut self, name: &ObjectName, object: Option<(&Arc<V>, [usize; N])>) {
+        let namespace = &name.namespace;
+        self.changed.insert(Arc::clone(namespace));
+        let total = self.totals.entry(Arc::clone(namespace)).or_insert([0; N]);
+        if let Some((_, sizes)) = self.candidates.remove(name) {
+            *total = std::array::from_fn(|index| total[index] - sizes[index]);
+        }
+        let Some((object, sizes)) = object else {
+            self.admitted.remove(name);
+            return;
+        };
+        let admitted = if let Some(limit) = first_exceeded(V::LIMITS, sizes, |it| it.per_object) {
+            let cause = format!("it has more than {} {}", limit.per_object, limit.unit);
+            Arc::new(object.refused(cause))
+        } else {
+            *total = sum(*total, sizes);
+            (self.candidates).insert(name.clone(), (Arc::clone(object), sizes));
+            Arc::clone(object)
+        };
+        put(&mut self.admitted, name, admitted);
+    }
+
+    /// Returns all objects, with the refused ones replaced. It visits a namespace's objects only if
+    /// the namespace has changed, and is or was over a limit.
+    pub(super) fn decide(&mut self) -> &Objects<ObjectName, V> {
+        for namespace in std::mem::take(&mut self.changed) {
+            let total = self.totals.get(&namespace).copied().unwrap_or([0; N]);
+            let is_exceeded = first_exceeded(V::LIMITS, total, |it| it.per_namespace).is_some();
+            if self.exceeded.remove(&namespace) || is_exceeded {
+                self.admit_oldest_first(&namespace);
+            }
+            if is_exceeded {
+                self.exceeded.insert(namespace);
+            } else if total == [0; N] {
+                self.totals.remove(&namespace);
+            }
+        }
+        &self.admitted
+    }
+
+    /// Admits each object of `namespace` that fits beside the older ones that were admitted.
+    fn admit_oldest_first(&mut self, namespace: &Arc<str>) {
+        let first = ObjectName {
+            namespace: Arc::clone(namespace),
+            name: Arc::default(),
+        };
+        let objects = self.candidates.range(first..);
+        let objects = objects.take_while(|(name, _)| name.namespace == *namespace);
+        let mut objects: Vec<_> = objects.collect();
+        // The stable sort breaks ties by name.
+        objects.sort_by_key(|(_, (object, _))| object.created());
+        let mut used = [0; N];
+        for (name, (object, sizes)) in objects {
+            let total = sum(used, *sizes);
+            let exceeded = first_exceeded(V::LIMITS, total, |it| it.per_namespace);
+            let admitted = if let Some(limit) = exceeded {
+                Arc::new(object.refused(format!(
+                    "its namespace would have more than {} {}",
+                    limit.per_namespace, limit.unit
+                )))
+            } else {
+                used = total;
+                Arc::clone(object)
+            };
+            put(&mut self.admitted, name, admitted);
+        }
+    }
+}
+
+fn sum<const N: usize>(one: [usize; N], other: [usize; N]) -> [usize; N] {
+    std::array::from_fn(|index| one[index] + other[index])
+}
+
+fn first_exceeded<const N: usize>(
+    limits: [Limit; N],
+    sizes: [usize; N],
+    maximum: fn(&Limit) -> usize,
+) -> Option<Limit> {
+    let mut all = limits.into_iter().zip(sizes);
+    all.find_map(|(limit, size)| (size > maximum(&limit)).then_some(limit))
+}
+
+/// Stores `object` unless an equal one is stored, so that the map stays shared with its clones.
+fn put<V: PartialEq>(all: &mut Objects<ObjectName, V>, name: &ObjectName, object: Arc<V>) {
+    let is_same = |stored: &Arc<V>| Arc::ptr_eq(stored, &object) || *stored == object;
+    if !all.get(name).is_some_and(is_same) {
+        all.insert(name.clone(), object);
+    }
+}

@@ -1,0 +1,159 @@
+//! Tests which objects are refused, and that the decision depends only on the objects.
+
+use std::net::Ipv4Addr;
+
+use ipnet::IpNet;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use viaduct_fib::Protocol;
+
+use super::*;
+use crate::endpoint_slice::Endpoint;
+use crate::network_policy::RulePort;
+use crate::service::ServicePort;
+
+fn name(namespace: &str, name: &str) -> ObjectName {
+    ObjectName {
+        namespace: namespace.into(),
+        name: name.into(),
+    }
+}
+
+fn policy(created: i64, rules: usize) -> Arc<NetworkPolicy> {
+    let rule = PolicyRule {
+        peers: None,
+        ports: None,
+    };
+    Arc::new(NetworkPolicy {
+        ingress: Some(vec![rule; rules]),
+        created: Some(created),
+        ..NetworkPolicy::default()
+    })
+}
+
+fn admitted(cluster: &Cluster) -> Cluster {
+    let mut cluster = cluster.clone();
+    Admission::default().apply(&mut cluster);
+    cluster
+}
+
+fn refused(cluster: &Cluster) -> Vec<String> {
+    let problems = cluster.refused_policies().chain(cluster.refused_services());
+    problems.map(|it| it.object.to_string()).collect()
+}
+
+#[test]
+fn an_oversized_policy_is_refused_alone_and_still_isolates() {
+    let mut cluster = Cluster::default();
+    cluster.policies.insert(name("a", "big"), policy(1, 1_001));
+    cluster.policies.insert(name("a", "fits"), policy(2, 1_000));
+    let cluster = admitted(&cluster);
+    assert_eq!(refused(&cluster), ["NetworkPolicy a/big"]);
+    let big = &cluster.policies[&name("a", "big")];
+    assert_eq!((&big.ingress, &big.egress), (&Some(Vec::new()), &None));
+    // A restarted agent reads the replacement from its cache.
+    assert_eq!(admitted(&cluster), cluster);
+}
+
+#[test]
+fn exceptions_and_named_egress_ports_count() {
+    let prefix = IpNet::default();
+    let port = RulePort {
+        protocol: Protocol::Tcp,
+        which: PortMatch::Named("web".to_owned()),
+    };
+    let except = vec![prefix; 9];
+    let rule = PolicyRule {
+        peers: Some(vec![RulePeer::Block { prefix, except }]),
+        ports: Some(vec![port; 2]),
+    };
+    let mut policy = NetworkPolicy {
+        ingress: Some(vec![rule]),
+        ..NetworkPolicy::default()
+    };
+    assert_eq!(policy_sizes(&policy), [1, 0, 12]);
+    policy.egress = policy.ingress.take();
+    assert_eq!(policy_sizes(&policy), [3, 0, 32]);
+}
+
+#[test]
+fn a_full_namespace_refuses_its_newest_policies() {
+    let mut cluster = Cluster::default();
+    for (object, created, rules) in [
+        ("w", 1, 1_000),
+        ("x", 2, 1_000),
+        ("y", 3, 1_000),
+        ("z", 4, 999),
+        ("new", 5, 2),
+        ("newer-but-fits", 6, 1),
+    ] {
+        let policy = policy(created, rules);
+        cluster.policies.insert(name("a", object), policy);
+    }
+    cluster.policies.insert(name("b", "other"), policy(7, 9));
+    assert_eq!(refused(&admitted(&cluster)), ["NetworkPolicy a/new"]);
+}
+
+#[test]
+fn the_decision_does_not_depend_on_the_order_of_changes() {
+    let mut rng = StdRng::seed_from_u64(1);
+    let (mut admission, mut cluster) = (Admission::default(), Cluster::default());
+    let mut refusals = 0;
+    for round in 0..300 {
+        let namespace = if rng.random() { "a" } else { "b" };
+        let object = name(namespace, &rng.random_range(0..10_u8).to_string());
+        if rng.random_range(0..4) == 0 {
+            cluster.policies.remove(&object);
+        } else {
+            let policy = policy(rng.random_range(0..5), rng.random_range(0..1_100));
+            cluster.policies.insert(object, policy);
+        }
+        let mut incremental = cluster.clone();
+        admission.apply(&mut incremental);
+        assert_eq!(incremental, admitted(&cluster), "round {round}");
+        refusals += refused(&incremental).len();
+    }
+    assert!(refusals > 100, "{refusals}");
+}
+
+#[test]
+fn a_service_is_refused_while_it_has_too_many_endpoints() {
+    let port = |port| ServicePort {
+        name: format!("p{port}"),
+        protocol: Protocol::Tcp,
+        port,
+        node_port: None,
+        target: None,
+        application: None,
+    };
+    let service = Service {
+        addresses: vec![[10, 96, 0, 1].into()],
+        ports: (1..=1_000).map(port).collect(),
+        ..Service::default()
+    };
+    let endpoint = |number: u32| Endpoint {
+        address: Ipv4Addr::from(number).into(),
+        ready: true,
+        ending: false,
+        hostname: None,
+        pod: None,
+        node: None,
+        for_nodes: Box::default(),
+        for_zones: Box::default(),
+    };
+    let (mut admission, mut cluster) = (Admission::default(), Cluster::default());
+    let web = name("a", "web");
+    cluster.services.insert(web.clone(), Arc::new(service));
+    for (endpoints, is_refused) in [(100, false), (101, true), (100, false)] {
+        let slice = EndpointSlice {
+            service: "web".into(),
+            endpoints: (0..endpoints).map(endpoint).collect(),
+            ..EndpointSlice::default()
+        };
+        cluster.slices.insert(name("a", "web-1"), Arc::new(slice));
+        let mut result = cluster.clone();
+        admission.apply(&mut result);
+        assert_eq!(result.services[&web].ports.is_empty(), is_refused);
+        assert_eq!(refused(&result) == ["Service a/web"], is_refused);
+    }
+}
