@@ -179,6 +179,9 @@ struct IpRequest<'a, N> {
     family: PoolFamily,
     requested: Option<IpAddr>,
     assigned: Option<IpAddr>,
+    /// The Service's current IP, which it keeps unless it gets another. `None` if it has no IP, or
+    /// must give it up.
+    kept: Option<IpAddr>,
     problem: Option<String>,
 }
 
@@ -220,6 +223,7 @@ impl<'a, N: Display> IpRequest<'a, N> {
             family,
             requested: requested.find(|it| PoolFamily::of(*it) == family),
             assigned: None,
+            kept: None,
             problem: None,
         }
     }
@@ -238,6 +242,7 @@ impl<'a, N: Display> IpRequest<'a, N> {
         };
         if allowed(table, self.service, address) && table.is_available(self.service, address) {
             self.assign(table, address);
+            self.kept = Some(address);
         }
     }
 
@@ -270,11 +275,11 @@ impl<'a, N: Display> IpRequest<'a, N> {
         let Some(address) = self.assigned.filter(|it| table.skipped.contains(it)) else {
             return;
         };
-        let had = self.service.has.contains(&address);
+        let had = self.kept == Some(address);
         if self.requested.is_some() || (had && !is_broadcast(table.pools, address)) {
             return;
         }
-        self.assigned = had.then_some(address);
+        self.assigned = self.kept;
         let found = table.pick_address(self.service, self.family, &self.name.to_string());
         self.record(table, found);
     }

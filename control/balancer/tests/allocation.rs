@@ -420,3 +420,14 @@ fn a_network_address_stays_and_a_broadcast_address_is_replaced_or_refused() {
     assert_eq!(refused.addresses, allocation.addresses);
     assert!(problem_of(&refused, "broadcast").contains("the LAN's broadcast address"));
 }
+
+#[test]
+fn an_ip_outside_the_pool_stays_if_only_the_lans_own_addresses_are_free() {
+    let [_, mut pools] = whole_lan();
+    pools[0].ranges = pool("lan", &[("192.0.2.15", "192.0.2.15")]).ranges;
+    let mut holder = service(80);
+    holder.has = vec![address("192.0.2.9")];
+    let allocation = run(&pools, &Services::from([("web".to_owned(), holder)]));
+    assert_eq!(first_ip(&allocation, "web"), "192.0.2.9");
+    assert!(problem_of(&allocation, "web").contains("exhausted"));
+}
