@@ -280,7 +280,18 @@ impl<'a, N: Display> IpRequest<'a, N> {
             return;
         }
         self.assigned = self.kept;
-        let found = table.pick_address(self.service, self.family, &self.name.to_string());
+        let name = self.name.to_string();
+        let mut found = table.pick_address(self.service, self.family, &name);
+        // Nodes in different subnets must not move a Service back and forth between their broadcast
+        // addresses, so each move lowers the number of trailing one bits. Every host address of a
+        // subnet has fewer of them than its broadcast address.
+        while had
+            && let Ok(other) = found
+            && trailing_ones(other) >= trailing_ones(address)
+        {
+            table.skipped.insert(other);
+            found = table.pick_address(self.service, self.family, &name);
+        }
         self.record(table, found);
     }
 
@@ -319,6 +330,13 @@ impl LoadBalancerPool {
 /// Returns whether one of `pools` lists `address` as a broadcast address.
 pub(crate) fn is_broadcast(pools: &[LoadBalancerPool], address: IpAddr) -> bool {
     pools.iter().any(|it| it.broadcast.contains(&address))
+}
+
+fn trailing_ones(address: IpAddr) -> u32 {
+    match address {
+        IpAddr::V4(it) => it.to_bits().trailing_ones(),
+        IpAddr::V6(it) => it.to_bits().trailing_ones(),
+    }
 }
 
 impl AllocatorState<'_> {

@@ -431,3 +431,20 @@ fn an_ip_outside_the_pool_stays_if_only_the_lans_own_addresses_are_free() {
     assert_eq!(first_ip(&allocation, "web"), "192.0.2.9");
     assert!(problem_of(&allocation, "web").contains("exhausted"));
 }
+
+#[test]
+fn nodes_in_different_subnets_settle_on_one_status() {
+    let ips = ["192.0.2.127", "192.0.2.255"];
+    let nodes = ips.map(|ip| LoadBalancerPool {
+        broadcast: [address(ip)].into(),
+        ..pool("lan", &ips.map(|it| (it, it)))
+    });
+    let mut services = Services::from([("web".to_owned(), service(80))]);
+    let mut written = Vec::new();
+    for node in nodes.iter().cycle().take(6) {
+        let allocation = run(std::slice::from_ref(node), &services);
+        write_statuses(&mut services, &allocation);
+        written.push(first_ip(&allocation, "web"));
+    }
+    assert_eq!(written[4], written[5]);
+}
