@@ -51,9 +51,11 @@ pub(crate) fn parse_frame(frame: &[u8]) -> Option<NeighbourMessage> {
     (message.sender_mac[0] & 1 == 0).then_some(message)
 }
 
-fn has_stop_tag(frame: &[u8], offset: usize) -> bool {
+/// Checks whether `frame` is sent to `all_hosts` and has the [`STOP_TAG`] at `offset`. A unicast
+/// notice does not count, because the announcing node could not see it and correct it.
+fn is_stop_notice(frame: &[u8], all_hosts: Mac, offset: usize) -> bool {
     let rest = frame.get(offset..);
-    rest.is_some_and(|it| it.starts_with(&STOP_TAG))
+    frame.starts_with(&all_hosts) && rest.is_some_and(|it| it.starts_with(&STOP_TAG))
 }
 
 fn parse_arp(frame: &[u8], arp: &ArpEthIpv4Packet) -> NeighbourMessage {
@@ -66,7 +68,7 @@ fn parse_arp(frame: &[u8], arp: &ArpEthIpv4Packet) -> NeighbourMessage {
         source,
         requested_ip: is_request.then_some(target.into()),
         claimed_ip: source,
-        is_stopping: has_stop_tag(frame, ARP_TAG_OFFSET),
+        is_stopping: is_stop_notice(frame, BROADCAST, ARP_TAG_OFFSET),
     }
 }
 
@@ -88,7 +90,7 @@ fn parse_ndp(frame: &[u8], packet: &SlicedPacket<'_>) -> Option<NeighbourMessage
         source: (!source.is_unspecified()).then_some(source.into()),
         requested_ip: None,
         claimed_ip: None,
-        is_stopping: has_stop_tag(frame, NDP_TAG_OFFSET),
+        is_stopping: is_stop_notice(frame, all_nodes().0, NDP_TAG_OFFSET),
     };
     match icmp.payload_slice().ok()? {
         Icmpv6PayloadSlice::NeighborSolicitation(it) => {
@@ -319,6 +321,8 @@ mod tests {
             // Ethernet pads short frames.
             notice.resize(notice.len().max(60), 0);
             assert_eq!(parsed(&notice), (OWN, Some(ip), true));
+            notice[..6].copy_from_slice(&OTHER);
+            assert_eq!(parsed(&notice), (OWN, Some(ip), false), "unicast");
             for frame in announcements(ip, OWN) {
                 assert_eq!(parsed(&frame), (OWN, Some(ip), false));
             }

@@ -152,7 +152,7 @@ impl LinkResponder {
         if let Some(address) = message.claimed_ip.filter(|_| message.sender_mac != own) {
             self.schedule.note_claim(address, now);
             if message.is_stopping {
-                self.schedule.stand_in(address, message.sender_mac, now);
+                self.schedule.note_stop(address, message.sender_mac, now);
             }
         }
     }

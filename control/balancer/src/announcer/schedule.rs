@@ -28,6 +28,8 @@ const ANNOUNCE_DELAYS: [Duration; 5] = [
 /// The minimum interval between two announcements that defend one of this node's IPs against a
 /// conflicting claim by another host (`DEFEND_INTERVAL`, RFC 5227 section 1.1).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// The minimum interval between two announcements that correct another host's stop notices.
+const CORRECTION_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time that a node stands in for a stopped agent. It covers an image pull.
 const STAND_IN_TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest time that a node answers for an IP after it has lost the election.
@@ -133,9 +135,15 @@ impl AnnouncementSchedule {
         answer.filter(|it| now < it.until).map(|it| it.mac)
     }
 
-    /// Starts to answer for `address` with a stopped node's `mac`, if this node is its standby.
-    pub(super) fn stand_in(&mut self, address: IpAddr, mac: Mac, now: Instant) {
-        if self.standby.contains(&address) {
+    /// Handles a stop notice from `mac`. The standby of `address` starts to answer with that MAC.
+    ///
+    /// If this node announces the IP, the notice is stale or spoofed. A prompt announcement then
+    /// ends the standby's answers.
+    pub(super) fn note_stop(&mut self, address: IpAddr, mac: Mac, now: Instant) {
+        if let Some(it) = self.announced.get_mut(&address) {
+            let soon = (it.last + CORRECTION_INTERVAL).max(now);
+            it.next = Some(it.next.map_or(soon, |next| next.min(soon)));
+        } else if self.standby.contains(&address) {
             let answer = TemporaryAnswer {
                 mac,
                 until: now + STAND_IN_TIMEOUT,
@@ -220,15 +228,28 @@ mod tests {
     #[test]
     fn only_the_standby_stands_in_until_a_claim_or_the_timeout() {
         let (mut schedule, now) = (AnnouncementSchedule::new(1, OWN), Instant::now());
-        schedule.stand_in(ip(), OTHER, now);
+        schedule.note_stop(ip(), OTHER, now);
         assert_eq!(schedule.resolve(ip(), now), None);
         schedule.set(&roles([false, true, false]), now);
-        schedule.stand_in(ip(), OTHER, now);
+        schedule.note_stop(ip(), OTHER, now);
         assert_eq!(schedule.resolve(ip(), now), Some(OTHER));
         assert_eq!(schedule.resolve(ip(), now + STAND_IN_TIMEOUT), None);
         assert_eq!(schedule.next_deadline(), None);
         schedule.note_claim(ip(), now);
         assert_eq!(schedule.resolve(ip(), now), None);
+    }
+
+    #[test]
+    fn the_announcing_node_corrects_a_stop_notice_promptly() {
+        let (mut schedule, mut now) = (AnnouncementSchedule::new(1, OWN), Instant::now());
+        schedule.set(&roles([true, false, true]), now);
+        while let Some(next) = schedule.next_deadline() {
+            now = next;
+            schedule.take_due(now);
+        }
+        schedule.note_claim(ip(), now);
+        schedule.note_stop(ip(), OTHER, now);
+        assert_eq!(schedule.next_deadline(), Some(now + CORRECTION_INTERVAL));
     }
 
     #[test]
