@@ -219,14 +219,18 @@ pub(crate) fn node_assignment(
     let excluded: Vec<_> = (live.excluded.iter())
         .map(|name| ElectionCandidate::new(name))
         .collect();
+    let is_local = |name: &ObjectName| {
+        cluster
+            .services
+            .get(name)
+            .is_some_and(|it| it.local_outside)
+    };
     let mut share = NodeAssignment::default();
     for (address, services) in services_by_address {
         // With `externalTrafficPolicy: Local`, only nodes with a ready endpoint are eligible.
         let can = |node: &str| {
             services.iter().all(|name| {
-                let service = cluster.services.get(*name);
-                let local = service.is_some_and(|it| it.local_outside);
-                !local || ready.get(name).is_some_and(|nodes| nodes.contains(node))
+                !is_local(name) || ready.get(name).is_some_and(|nodes| nodes.contains(node))
             })
         };
         let able = candidates.iter().filter(|it| can(it.name()));
@@ -234,9 +238,13 @@ pub(crate) fn node_assignment(
         if elected == Some(me) {
             share.elected.insert(address);
         }
-        // A standby attracts no traffic, so it needs no endpoint and may be an excluded node.
+        // A standby attracts no traffic, so it needs no endpoint and may be an excluded node. Some
+        // node must have an endpoint, though its agent may be down.
+        let is_served = services
+            .iter()
+            .all(|name| !is_local(name) || ready.get(*name).is_some_and(|nodes| !nodes.is_empty()));
         let others = candidates.iter().filter(|it| Some(it.name()) != elected);
-        if elect(address, others).or_else(|| elect(address, &excluded)) == Some(me) {
+        if is_served && elect(address, others).or_else(|| elect(address, &excluded)) == Some(me) {
             share.standby.insert(address);
         }
         if elected.is_none() && live.excluded.iter().any(|it| can(it)) {
@@ -275,6 +283,30 @@ fn ready_nodes(cluster: &Cluster) -> BTreeMap<ObjectName, BTreeSet<&str>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_local_service_has_a_standby_only_while_it_has_an_endpoint() {
+        let live = LiveNodes {
+            eligible: ["b".to_owned()].into(),
+            excluded: BTreeSet::new(),
+        };
+        for (endpoints, expected) in [("{addresses: [10.244.1.2], nodeName: a}", 1), ("", 0)] {
+            let text = format!(
+                "{{apiVersion: v1, kind: Service, metadata: {{name: web, namespace: shop}}, \
+                 spec: {{type: LoadBalancer, clusterIP: 10.96.0.1, ports: [{{port: 80}}], \
+                 externalTrafficPolicy: Local}}}}\n---\n\
+                 {{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, \
+                 metadata: {{name: web, namespace: shop, \
+                 labels: {{kubernetes.io/service-name: web}}}}, endpoints: [{endpoints}]}}\n"
+            );
+            let cluster = viaduct_kubernetes::decode_manifest(&text).expect("valid");
+            let addresses: ServiceAddresses = (cluster.services.keys())
+                .map(|name| (name.clone(), vec![IpAddr::from([192, 0, 2, 100])]))
+                .collect();
+            let share = node_assignment(&cluster, &addresses, &live, "b");
+            assert_eq!((share.elected.len(), share.standby.len()), (0, expected));
+        }
+    }
 
     #[test]
     fn gateways_have_the_pools_of_their_namespaces() {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use viaduct_balancer::{Announcer, AnnouncerRoles};
-use viaduct_config::{Config, LoadBalancerConfig};
+use viaduct_config::{Config, LoadBalancerConfig, OnExit};
 use viaduct_gossip::{GossipHandle, GossipNodes};
 use viaduct_kubernetes::LbStatusUpdates;
 use viaduct_model::{Cluster, ObjectName, ObjectRef, Problem};
@@ -232,6 +232,7 @@ impl L2Controller {
     /// Announces the load-balancer IPs for which this node is elected as the announcing node.
     /// Returns the error message if that fails.
     fn announce(&mut self, config: &Config) -> Option<String> {
+        self.roles.forwards_after_exit = config.slow_path.on_exit != OnExit::Remove;
         let here = &self.roles.elected;
         if self.announcer.is_none() && !(here.is_empty() && self.roles.standby.is_empty()) {
             match Announcer::start(config.underlay.interface.clone()) {

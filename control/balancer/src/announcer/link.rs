@@ -158,7 +158,7 @@ impl LinkResponder {
     }
 
     async fn send_stop_notices(&self) {
-        for address in self.schedule.announced() {
+        for address in self.schedule.needing_stand_in() {
             let frame = stop_notice(address, self.identity.mac);
             self.send(address, &frame).await;
         }

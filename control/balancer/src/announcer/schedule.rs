@@ -44,6 +44,8 @@ pub struct AnnouncerRoles {
     pub standby: BTreeSet<IpAddr>,
     /// The IPs whose traffic the node can deliver to a backend.
     pub reachable: BTreeSet<IpAddr>,
+    /// Whether the node keeps forwarding after its agent exits. If not, it sends no stop notices.
+    pub forwards_after_exit: bool,
 }
 
 /// The IPs that this node answers for, with the announcement timer of each.
@@ -53,6 +55,7 @@ pub(super) struct AnnouncementSchedule {
     announced: BTreeMap<IpAddr, AnnouncedAddress>,
     standby: BTreeSet<IpAddr>,
     temporary: BTreeMap<IpAddr, TemporaryAnswer>,
+    forwards_after_exit: bool,
 }
 
 /// An IP that this node answers for without announcing it, until another node claims it.
@@ -85,6 +88,7 @@ impl AnnouncementSchedule {
             announced: BTreeMap::new(),
             standby: BTreeSet::new(),
             temporary: BTreeMap::new(),
+            forwards_after_exit: false,
         }
     }
 
@@ -115,15 +119,17 @@ impl AnnouncementSchedule {
                 });
         }
         self.standby.clone_from(&roles.standby);
+        self.forwards_after_exit = roles.forwards_after_exit;
         self.temporary.retain(|address, it| {
             let stands_in = it.mac != own && roles.standby.contains(address);
             !roles.elected.contains(address) && (stands_in || roles.reachable.contains(address))
         });
     }
 
-    /// Returns the IPs that this node announces.
-    pub(super) fn announced(&self) -> impl Iterator<Item = IpAddr> {
-        self.announced.keys().copied()
+    /// Returns the IPs that need a stand-in when this agent stops.
+    pub(super) fn needing_stand_in(&self) -> impl Iterator<Item = IpAddr> {
+        let announced = self.announced.keys().copied();
+        announced.filter(move |_| self.forwards_after_exit)
     }
 
     /// Returns the MAC with which to answer a request for `address`, or `None` to ignore it.
@@ -222,6 +228,7 @@ mod tests {
             elected: set(elected),
             standby: set(standby),
             reachable: set(reachable),
+            forwards_after_exit: true,
         }
     }
 
@@ -250,6 +257,17 @@ mod tests {
         schedule.note_claim(ip(), now);
         schedule.note_stop(ip(), OTHER, now);
         assert_eq!(schedule.next_deadline(), Some(now + CORRECTION_INTERVAL));
+    }
+
+    #[test]
+    fn a_node_that_stops_forwarding_needs_no_stand_in() {
+        let mut schedule = AnnouncementSchedule::new(1, OWN);
+        let mut elected = roles([true, false, true]);
+        schedule.set(&elected, Instant::now());
+        assert_eq!(schedule.needing_stand_in().count(), 1);
+        elected.forwards_after_exit = false;
+        schedule.set(&elected, Instant::now());
+        assert_eq!(schedule.needing_stand_in().count(), 0);
     }
 
     #[test]
