@@ -68,6 +68,13 @@ fn another_node_answers_for_a_stopped_agent() {
         wait_for("both nodes to know their roles", || {
             agents.iter().all(|it| balancer(it).services == 1) && agents.iter().any(has_ip)
         });
+        // The responder threads open their sockets after the status shows the roles.
+        wait_for("both nodes to listen for ARP and NDP", || {
+            nodes.iter().all(|node| {
+                let sockets = node.namespace.run("cat /proc/net/packet");
+                sockets.contains(" 0806 ") && sockets.contains(" 86dd ")
+            })
+        });
         let elected = agents.iter().position(has_ip).expect("a node");
         let mac = nodes[elected].namespace.mac("eth0");
         let resolves = || {
