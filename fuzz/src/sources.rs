@@ -159,6 +159,7 @@ impl ValueGenerator<'_> {
                 network: usize::from(self.below(3)),
                 prefixes: self.prefixes(3),
                 addresses: self.addresses(2),
+                secondary_addresses: Vec::new(),
                 vtep: self.address(),
                 udp_checksum6: false,
                 vtep_mac: MacAddr([2, 0, 0, 0, 0, self.below(12)]),

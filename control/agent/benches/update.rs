@@ -58,6 +58,7 @@ fn route(n: u16) -> RouteOptions {
         network: 0,
         prefixes: (0..PREFIXES).map(prefix).collect(),
         addresses: Vec::new(),
+        secondary_addresses: Vec::new(),
         vtep: vtep(n).into(),
         udp_checksum6: false,
         vtep_mac: MacAddr([2, 0, 0, 1, high, low]),

@@ -207,6 +207,10 @@ pub struct RouteOptions {
     pub prefixes: Vec<IpNet>,
     /// The remote node's own addresses, other than `vtep`.
     pub addresses: Vec<IpAddr>,
+    /// Further addresses from the remote node's Node object, which it may use as the inner source
+    /// of VXLAN packets. They do not identify the node, and no traffic is sent to them through the
+    /// tunnel: an `ExternalIP` is often NATed outside the host.
+    pub secondary_addresses: Vec<IpAddr>,
     /// The other node's underlay address.
     pub vtep: IpAddr,
     /// Whether to compute outer UDP checksums, if `vtep` is an IPv6 address.

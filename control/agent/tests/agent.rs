@@ -77,6 +77,7 @@ fn options() -> AgentOptions {
             network: 0,
             prefixes: vec!["10.42.2.0/24".parse().unwrap()],
             addresses: Vec::new(),
+            secondary_addresses: Vec::new(),
             vtep: VTEP.into(),
             udp_checksum6: false,
             vtep_mac: MacAddr([2, 0, 0, 0, 9, 2]),

@@ -104,6 +104,7 @@ pub(crate) fn route_options(route: &RouteConfig) -> RouteOptions {
         network: route.network,
         prefixes: route.prefixes.clone(),
         addresses: route.addresses.clone(),
+        secondary_addresses: Vec::new(),
         vtep: route.vtep,
         udp_checksum6: route.udp_checksum6,
         vtep_mac: mac(route.vtep_mac),

@@ -204,6 +204,7 @@ status: {podIPs: [{ip: 10.244.2.2}, {ip: 'fd00:2::2'}]}
                     "10.244.3.0/24".parse().expect("a prefix"),
                 ],
                 addresses: Vec::new(),
+                secondary_addresses: Vec::new(),
                 vtep: ip("192.0.2.3"),
                 udp_checksum6: true,
                 vtep_mac: MacAddr([2; 6]),

@@ -235,6 +235,7 @@ mod tests {
                 network: 0,
                 prefixes: vec![prefix.parse().expect("a prefix")],
                 addresses: Vec::new(),
+                secondary_addresses: Vec::new(),
                 vtep: [192, 0, 2, 1].into(),
                 udp_checksum6: true,
                 vtep_mac: MacAddr([2, 0, 0, 0, 0, 1]),

@@ -297,6 +297,7 @@ impl<'a> Merger<'a> {
                     network: part.network,
                     prefixes,
                     addresses,
+                    secondary_addresses: Vec::new(),
                     vtep,
                     udp_checksum6: network.udp_checksum6,
                     vtep_mac: part.mac_over(vtep),

@@ -67,7 +67,7 @@ impl Merger<'_> {
             if route.network == 0
                 && let Some(added) = origin.node.as_ref().and_then(|it| by_node.remove(it))
             {
-                route.addresses.extend(added);
+                route.secondary_addresses = added;
             }
         }
     }

@@ -115,6 +115,7 @@ impl DesiredState {
             network: 0,
             prefixes,
             addresses: Vec::new(),
+            secondary_addresses: Vec::new(),
             vtep,
             udp_checksum6: network.is_some_and(|it| it.udp_checksum6),
             vtep_mac,

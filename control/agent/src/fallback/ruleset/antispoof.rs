@@ -221,6 +221,16 @@ mod tests {
         }
     }
 
+    /// The DSR rules drop clients in `nodes_ip`, and a hairpinned client can have an `ExternalIP`.
+    #[test]
+    fn a_secondary_address_is_only_an_inner_source() {
+        let mut options = testing::options();
+        Arc::make_mut(&mut options.routes)[0].secondary_addresses = vec![[203, 0, 113, 2].into()];
+        let text = filled(&options, &PodMacs::new());
+        assert!(text.contains("192.0.2.2 . 0xcb007102,"), "{text}");
+        assert!(!text.contains("203.0.113.2"), "{text}");
+    }
+
     #[test]
     fn node_and_pod_changes_touch_only_set_elements() {
         let of = |options: &AgentOptions| {

@@ -136,7 +136,8 @@ fn overlay_addresses(route: &RouteOptions) -> impl Iterator<Item = IpAddr> {
 /// Returns the inner source prefixes that a remote node is allowed to use in the default network's
 /// VXLAN packets. They are the node's pod prefixes and its own addresses.
 fn sources(route: &RouteOptions) -> impl Iterator<Item = IpNet> {
-    let own = addresses(route).map(|&address| IpNet::from(address));
+    let own = addresses(route).chain(&route.secondary_addresses);
+    let own = own.map(|&address| IpNet::from(address));
     let all = route.prefixes.iter().copied().chain(own);
     all.filter(|_| route.network == 0)
 }

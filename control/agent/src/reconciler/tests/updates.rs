@@ -60,6 +60,7 @@ fn route(n: u8, prefixes: &[&str]) -> RouteOptions {
         network: 0,
         prefixes: prefixes.iter().map(|p| p.parse().unwrap()).collect(),
         addresses: vec![format!("fd00:99::{n}").parse().unwrap()],
+        secondary_addresses: Vec::new(),
         vtep: [192, 0, 2, n].into(),
         udp_checksum6: false,
         vtep_mac: mac(n),

@@ -115,7 +115,9 @@ fn a_route_has_the_addresses_that_only_its_node_lists() {
         let (merged, rejected) = merged_of(&in_cluster(vec![a.clone(), c.clone()], announced));
         let addresses = |vtep| {
             let route = merged.routes.iter().find(|it| it.vtep == ip(vtep));
-            route.expect("a route").addresses.clone()
+            let route = route.expect("a route");
+            assert!(route.addresses.is_empty(), "{route:?}");
+            route.secondary_addresses.clone()
         };
         assert_eq!(
             addresses("192.0.2.1"),

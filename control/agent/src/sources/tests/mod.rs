@@ -61,6 +61,7 @@ fn static_route(prefix: &str, vtep: &str, mac: u8, node: Option<&str>) -> Static
             network: 0,
             prefixes: vec![net(prefix)],
             addresses: Vec::new(),
+            secondary_addresses: Vec::new(),
             vtep: ip(vtep),
             udp_checksum6: false,
             vtep_mac: MacAddr([2, 0, 0, 0, 9, mac]),
