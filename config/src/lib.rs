@@ -31,7 +31,7 @@ pub use mac::{Mac, ParseMacError, derive_vtep_mac};
 pub use model::{
     BalancingAlgorithm, Config, ContainersConfig, DEFAULT_GOSSIP_PORT, DEFAULT_IPFIX_PORT,
     DEFAULT_METRICS_PORT, DEFAULT_STATUS_PAGE_PORT, DEFAULT_UDP_PORT, DelegationConfig, DnsConfig,
-    DnsStub, Endpoint, FailureDetectionConfig, FlowsConfig, ForwardingMode, GossipConfig,
+    DnsHost, DnsStub, Endpoint, FailureDetectionConfig, FlowsConfig, ForwardingMode, GossipConfig,
     GossipNode, GossipTrust, Hook, HooksConfig, IngressConfig, IpfixConfig, KubernetesConfig,
     LoadBalancerConfig, MetricsConfig, NetworkConfig, NodeConfig, OnExit, PodIdentityConfig,
     PollingMode, PoolConfig, RateConfig, RouteConfig, RuntimeConfig, SlowPathConfig,

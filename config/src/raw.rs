@@ -181,6 +181,15 @@ pub(crate) struct Dns {
     pub(crate) upstreams: Option<List<String>>,
     #[serde(default)]
     pub(crate) stubs: Vec<Spanned<DnsStub>>,
+    #[serde(default)]
+    pub(crate) hosts: Vec<Spanned<DnsHost>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct DnsHost {
+    pub(crate) name: Option<Text>,
+    pub(crate) addresses: Option<List<String>>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -60,6 +60,17 @@ pub struct DnsConfig {
     pub upstreams: Vec<SocketAddr>,
     /// The stub domains, which have their own upstream servers.
     pub stubs: Vec<DnsStub>,
+    /// The static hosts, which take precedence over cluster names and upstream servers.
+    pub hosts: Vec<DnsHost>,
+}
+
+/// A static host: a DNS name with fixed addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DnsHost {
+    /// The name: unique, in lower case and without a trailing dot.
+    pub name: String,
+    /// The name's addresses, at least one and without duplicates.
+    pub addresses: Vec<IpAddr>,
 }
 
 /// A stub domain: a DNS zone whose queries are forwarded to specific servers.

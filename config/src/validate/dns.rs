@@ -9,7 +9,7 @@ use toml::Spanned;
 use super::networks::CheckedNetwork;
 use super::prefix::special_use;
 use super::values::{UniqueValues, parse_socket_addr, required, required_list};
-use crate::model::{DnsConfig, DnsStub};
+use crate::model::{DnsConfig, DnsHost, DnsStub};
 use crate::raw::{Dns, Text};
 use crate::source::ErrorCollector;
 
@@ -74,20 +74,66 @@ pub(super) fn dns(
         zone: zone.unwrap_or_else(|| "cluster.local".to_owned()),
         listen,
         upstreams,
+        hosts: parse_hosts(raw, problems),
     })
 }
 
-/// Validates and normalizes a DNS zone. Labels have at most 63 bytes (RFC 1035, section 2.3.4).
+/// Validates the `[[dns.hosts]]` tables.
+fn parse_hosts(raw: &Dns, problems: &mut ErrorCollector<'_>) -> Vec<DnsHost> {
+    let mut hosts = Vec::new();
+    let mut seen_names = UniqueValues::default();
+    for host in &raw.hosts {
+        let (at, host) = (host.span(), host.get_ref());
+        let name = required(host.name.as_ref(), &at, "name = \"db.example\"", problems);
+        let name = name.map_or_else(String::new, |(given, at)| {
+            let name = normalize(given);
+            if name.len() > 253 || !has_valid_labels(&name) || name.parse::<IpAddr>().is_ok() {
+                let message = format!(
+                    "{given:?} is not a host name: use letters, digits and hyphens in labels \
+                     joined by dots, at most 253 bytes, like db.example"
+                );
+                problems.report(&at, message);
+            }
+            seen_names.insert_or_report(name.clone(), &name, &at, problems);
+            name
+        });
+        let mut addresses = Vec::new();
+        let mut seen = UniqueValues::default();
+        let example = "addresses = [\"192.0.2.7\"]";
+        for (text, at) in required_list(host.addresses.as_ref(), &at, example, problems) {
+            let Ok(address) = text.parse::<IpAddr>() else {
+                let message = format!("{text:?} is not an IP address; write it like 192.0.2.7");
+                problems.report(&at, message);
+                continue;
+            };
+            seen.insert_or_report(address, &address, &at, problems);
+            addresses.push(address);
+        }
+        hosts.push(DnsHost { name, addresses });
+    }
+    hosts
+}
+
+/// Returns a DNS name in lower case and without a trailing dot.
+fn normalize(name: &str) -> String {
+    name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
+}
+
+/// Returns whether each label of `name` has 1 to 63 bytes (RFC 1035, section 2.3.4) of letters,
+/// digits, underscores and hyphens, and does not start with a hyphen.
+fn has_valid_labels(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    name.split('.').all(|label| {
+        (1..=63).contains(&label.len()) && !label.starts_with('-') && label.bytes().all(is_allowed)
+    })
+}
+
+/// Validates and normalizes a DNS zone.
 fn parse_zone(text: &Text, problems: &mut ErrorCollector<'_>) -> String {
     let given = text.get_ref();
-    let zone = given
-        .strip_suffix('.')
-        .unwrap_or(given)
-        .to_ascii_lowercase();
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    let label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_allowed);
+    let zone = normalize(given);
     // Leave room for pod and Service names in front of the zone.
-    if zone.len() > 120 || !zone.split('.').all(label) {
+    if zone.len() > 120 || !has_valid_labels(&zone) {
         let message = format!(
             "{given:?} is not a DNS zone: use letters, digits and hyphens in labels joined by \
              dots, at most 120 bytes, like cluster.local"

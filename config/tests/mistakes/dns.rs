@@ -34,6 +34,35 @@ fn accepts_server_ports_and_trailing_dots() {
 }
 
 #[test]
+fn static_hosts_are_normalized_and_validated() {
+    let host = |name: &str, addresses: &str| {
+        format!("[[dns.hosts]]\nname = '{name}'\naddresses = [{addresses}]\n")
+    };
+    let valid = host("DB.Example.", "'192.0.2.7', '2001:db8::7'");
+    let config =
+        Config::parse(&with(&valid), "test.toml").unwrap_or_else(|errors| panic!("{errors}"));
+    let hosts = config.dns.expect("it is there").hosts;
+    assert_eq!(hosts[0].name, "db.example");
+    assert_eq!(hosts[0].addresses.len(), 2);
+
+    let one = "'192.0.2.7'";
+    for (lines, why) in [
+        (host("*.example", one), "is not a host name"),
+        (host("-db.example", one), "is not a host name"),
+        (host("192.0.2.7", one), "is not a host name"),
+        (host(&"a.".repeat(128), one), "is not a host name"),
+        (host("db", ""), "this list is empty"),
+        (host("db", "'db'"), "is not an IP address"),
+        (host("db", "'::1', '::1'"), "::1 is already used"),
+        (host("db", one).repeat(2), "db is already used"),
+    ] {
+        let all = errors(&with(&lines));
+        assert_eq!(all.iter().len(), 1, "{lines}: {all}");
+        assert!(all.to_string().contains(why), "{why}: {all}");
+    }
+}
+
+#[test]
 fn invalid_values_are_reported() {
     for (lines, why) in [
         ("zone = 'a..b'", "\"a..b\" is not a DNS zone"),
