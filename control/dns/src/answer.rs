@@ -42,7 +42,7 @@ pub enum ClusterAnswer {
 }
 
 impl ClusterAnswer {
-    fn found(answers: Vec<Record>) -> Self {
+    pub(crate) fn found(answers: Vec<Record>) -> Self {
         Self::Found {
             answers,
             additionals: Vec::new(),
@@ -384,13 +384,13 @@ fn address_records(query: &Query, all: impl IntoIterator<Item = IpAddr>) -> Vec<
     all.map(|it| record(query.name(), address(it))).collect()
 }
 
-fn address(it: IpAddr) -> RData {
+pub(crate) fn address(it: IpAddr) -> RData {
     match it {
         IpAddr::V4(it) => RData::A(A(it)),
         IpAddr::V6(it) => RData::AAAA(AAAA(it)),
     }
 }
 
-fn record(name: &Name, data: RData) -> Record {
+pub(crate) fn record(name: &Name, data: RData) -> Record {
     Record::from_rdata(name.clone(), TTL, data)
 }

@@ -31,6 +31,7 @@ macro_rules! outcomes {
 
 outcomes! {
     Cluster "cluster" "Answered from the cluster's records.",
+    Hosts "hosts" "Answered from the static hosts.",
     Forwarded "forwarded" "Answered by an upstream server, or from the cache.",
     Malformed "malformed" "The packet was not a valid DNS query.",
     Unsupported "unsupported" "The query was of an unsupported type, such as a zone transfer.",

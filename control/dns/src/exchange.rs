@@ -1,24 +1,24 @@
 //! Handles one DNS message: parses the query, resolves or forwards it, and encodes the response.
 
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Instant;
 
-use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
-use hickory_proto::rr::{DNSClass, Record, RecordType};
-use hickory_proto::serialize::binary::{BinEncodable, BinEncoder};
-use rand::seq::SliceRandom;
+use hickory_proto::op::{Message, MessageType, Metadata, OpCode, ResponseCode};
+use hickory_proto::rr::{DNSClass, RecordType};
 
-use crate::answer::{ClusterAnswer, answer, soa_record};
 use crate::counters::{Outcome, OutcomeCounters};
+use crate::encode::encode_response;
+use crate::hosts::StaticHosts;
 use crate::limits::{ClientLimiter, ClientSlot};
+use crate::lookup::{LocalNames, Lookup};
 use crate::names::ClusterRecords;
-use crate::upstream::{DnsForwarder, QueryResult};
+use crate::query::{MAX_UDP_PAYLOAD, QueryResult, UpstreamQuery, dnssec_ok};
+use crate::stats::ResponseStats;
+use crate::upstream::DnsForwarder;
 
-/// The maximum size of a DNS response over UDP, in bytes. This size avoids fragmentation on any
-/// link (DNS flag day 2020).
-const MAX_UDP_PAYLOAD: u16 = 1232;
-/// The maximum length of a CNAME chain.
-const MAX_CNAME_CHAIN: usize = 8;
+/// The maximum size of a query, in bytes.
+pub(crate) const MAX_QUERY_SIZE: usize = 4096;
 /// The limits on pending upstream queries, as `(total, per client)`.
 const UPSTREAM_QUERY_LIMITS: (usize, usize) = (2048, 512);
 
@@ -32,8 +32,10 @@ pub(crate) enum DnsTransport {
 /// Turns queries into responses, from the cluster's records or from upstream servers.
 pub(crate) struct QueryHandler {
     pub(crate) names: RwLock<ClusterRecords>,
+    hosts: StaticHosts,
     pub(crate) forwarder: DnsForwarder,
     pub(crate) counters: OutcomeCounters,
+    stats: Mutex<ResponseStats>,
     upstream_slots: Arc<ClientLimiter>,
 }
 
@@ -49,30 +51,35 @@ pub(crate) enum QueryAction {
 
 /// A query that is waiting for an upstream response.
 pub(crate) struct PendingQuery {
-    request: Message,
-    transport: DnsTransport,
-    /// The chain of CNAME records from the name that the client queried to the name in `query`.
-    aliases: Vec<Record>,
-    query: Query,
+    request: Request,
+    lookup: Lookup,
     _slot: ClientSlot,
 }
 
-/// The result of resolving a query locally. It is either a complete response, or a query to forward
-/// upstream together with the CNAME records that were already followed.
-enum LocalResolution {
-    Complete(QueryResult),
-    Partial(Vec<Record>, Query),
+/// A client's parsed query.
+struct Request {
+    message: Message,
+    transport: DnsTransport,
+    received: Instant,
+    /// Whether the query has waited for an upstream server.
+    waited: bool,
 }
 
 impl QueryHandler {
-    pub(crate) fn new(names: ClusterRecords, forwarder: DnsForwarder) -> Self {
+    pub(crate) fn new(names: ClusterRecords, hosts: StaticHosts, forwarder: DnsForwarder) -> Self {
         let (all, each) = UPSTREAM_QUERY_LIMITS;
         Self {
             names: RwLock::new(names),
+            hosts,
             forwarder,
             counters: OutcomeCounters::default(),
+            stats: Mutex::default(),
             upstream_slots: ClientLimiter::new(all, each),
         }
+    }
+
+    pub(crate) fn stats(&self) -> MutexGuard<'_, ResponseStats> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Parses a DNS message and returns the response. If the query must be forwarded upstream,
@@ -83,48 +90,46 @@ impl QueryHandler {
         client: IpAddr,
         transport: DnsTransport,
     ) -> QueryAction {
-        let request = match Message::from_vec(packet) {
+        let received = Instant::now();
+        let message = match Message::from_vec(packet) {
             // Replying to a response could cause an endless loop.
-            Ok(request) if request.message_type == MessageType::Response => {
+            Ok(message) if message.message_type == MessageType::Response => {
                 return self.ignore_malformed();
             }
-            Ok(request) => request,
-            Err(_) => return self.malformed(packet),
+            Ok(message) => message,
+            Err(_) => return self.malformed(packet, received),
         };
-        if let Some(code) = unsupported_code(&request) {
-            self.counters.count(Outcome::Unsupported);
-            return reply(
-                &request,
-                transport,
-                QueryResult::without_records(Outcome::Unsupported, code),
-            );
-        }
-        let query = request.queries[0].clone();
-        if self.forwarder.detect_loop(&query) {
-            let looped = QueryResult::without_records(Outcome::NoUpstream, ResponseCode::ServFail);
-            return reply(&request, transport, looped);
-        }
-        let (aliases, query) = match self.resolve_locally(query) {
-            LocalResolution::Complete(resolution) => {
-                self.counters.count(resolution.outcome);
-                return reply(&request, transport, resolution);
-            }
-            LocalResolution::Partial(aliases, query) => (aliases, query),
+        let request = Request {
+            message,
+            transport,
+            received,
+            waited: false,
         };
+        if let Some(code) = unsupported_code(&request.message) {
+            let unsupported = QueryResult::without_records(Outcome::Unsupported, code);
+            return self.reply(&request, &unsupported);
+        }
+        let question = request.message.queries[0].clone();
+        if self.forwarder.detect_loop(question.name()) {
+            // This server's own probe is not counted as a query.
+            let looped = QueryResult::failure(Outcome::NoUpstream);
+            let response = request.encode(&looped);
+            return response.map_or(QueryAction::Ignore, QueryAction::Reply);
+        }
+        let mut lookup = Lookup::new(UpstreamQuery {
+            question,
+            dnssec_ok: dnssec_ok(&request.message),
+            checking_disabled: request.message.checking_disabled,
+        });
+        if let Some(result) = self.advance(&mut lookup, None) {
+            return self.reply(&request, &result);
+        }
         let Some(slot) = self.upstream_slots.try_acquire(client) else {
-            let full = Outcome::TooManyQuestions;
-            self.counters.count(full);
-            return reply(
-                &request,
-                transport,
-                QueryResult::without_records(full, ResponseCode::ServFail),
-            );
+            return self.reply(&request, &QueryResult::failure(Outcome::TooManyQuestions));
         };
         QueryAction::Forward(Box::new(PendingQuery {
             request,
-            transport,
-            aliases,
-            query,
+            lookup,
             _slot: slot,
         }))
     }
@@ -132,6 +137,7 @@ impl QueryHandler {
     /// Responds with REFUSED to a client outside the cluster. The response contains only the
     /// question section of the client's query.
     pub(crate) fn refuse(&self, packet: &[u8]) -> QueryAction {
+        let received = Instant::now();
         self.counters.count(Outcome::Stranger);
         let request = Message::from_vec(packet).ok();
         let Some(request) = request.filter(|it| it.message_type == MessageType::Query) else {
@@ -141,71 +147,52 @@ impl QueryHandler {
         response.metadata = Metadata::response_from_request(&request.metadata);
         response.metadata.response_code = ResponseCode::Refused;
         response.queries.extend(request.queries.first().cloned());
-        response
-            .to_vec()
-            .map_or(QueryAction::Ignore, QueryAction::Reply)
+        self.reject(&response, received)
     }
 
     /// Forwards a pending query upstream and returns the encoded response.
-    pub(crate) async fn finish(&self, pending: PendingQuery) -> Option<Vec<u8>> {
-        let mut resolution = self.forwarder.forward(&pending.query).await;
-        self.counters.count(resolution.outcome);
-        // A cached record may have the letter case of an earlier query.
-        for record in &mut resolution.answers {
-            if record.name == *pending.query.name() {
-                record.name = pending.query.name().clone();
+    pub(crate) async fn finish(&self, pending: &mut PendingQuery) -> Option<Vec<u8>> {
+        pending.request.waited = true;
+        loop {
+            let response = self.forwarder.forward(&pending.lookup.query).await;
+            if let Some(result) = self.advance(&mut pending.lookup, Some(response)) {
+                return self.respond(&pending.request, &result);
             }
         }
-        resolution.answers.splice(0..0, pending.aliases);
-        encode(&pending.request, pending.transport, resolution)
     }
 
-    /// Resolves a query from the cluster's DNS records. Follows CNAME records until one points to a
-    /// name outside the cluster zone.
-    fn resolve_locally(&self, mut query: Query) -> LocalResolution {
-        let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
-        let mut aliases = Vec::new();
-        while aliases.len() < MAX_CNAME_CHAIN {
-            let mut resolution =
-                QueryResult::without_records(Outcome::Cluster, ResponseCode::NoError);
-            match answer(&names, &query) {
-                ClusterAnswer::Elsewhere => return LocalResolution::Partial(aliases, query),
-                ClusterAnswer::NotYet => {
-                    return LocalResolution::Complete(QueryResult::without_records(
-                        Outcome::NotYet,
-                        ResponseCode::ServFail,
-                    ));
-                }
-                ClusterAnswer::Alias(record, target) => {
-                    aliases.push(*record);
-                    if !matches!(query.query_type(), RecordType::CNAME | RecordType::ANY) {
-                        query.set_name(target);
-                        continue;
-                    }
-                }
-                ClusterAnswer::Missing => {
-                    resolution.code = ResponseCode::NXDomain;
-                    resolution.authorities.push(soa_record(&names, &query));
-                }
-                ClusterAnswer::Found { answers, .. } if answers.is_empty() => {
-                    resolution.authorities.push(soa_record(&names, &query));
-                }
-                ClusterAnswer::Found {
-                    mut answers,
-                    additionals,
-                } => {
-                    // Shuffle to spread the load, because many clients use only the first record.
-                    answers.shuffle(&mut rand::rng());
-                    (resolution.answers, resolution.additionals) = (answers, additionals);
-                }
-            }
-            resolution.answers.splice(0..0, aliases);
-            return LocalResolution::Complete(resolution);
-        }
-        LocalResolution::Complete(QueryResult::without_records(
-            Outcome::Cluster,
-            ResponseCode::ServFail,
-        ))
+    /// Adds an upstream's `response` to a lookup, if there is one, and continues without waiting.
+    /// Returns `None` if the lookup needs an upstream query.
+    fn advance(&self, lookup: &mut Lookup, response: Option<QueryResult>) -> Option<QueryResult> {
+        let cluster = self.names.read().unwrap_or_else(PoisonError::into_inner);
+        let local = LocalNames {
+            hosts: &self.hosts,
+            cluster: &cluster,
+        };
+        let complete = response.and_then(|it| lookup.accept(&local, it));
+        complete.or_else(|| lookup.advance(&local, |query| self.forwarder.cached(query)))
+    }
+
+    /// Counts a query and encodes its response.
+    fn respond(&self, request: &Request, result: &QueryResult) -> Option<Vec<u8>> {
+        self.counters.count(result.outcome);
+        let response = request.encode(result)?;
+        let latency = request.received.elapsed();
+        self.stats().record(result.code, latency, request.waited);
+        Some(response)
+    }
+
+    fn reply(&self, request: &Request, result: &QueryResult) -> QueryAction {
+        let response = self.respond(request, result);
+        response.map_or(QueryAction::Ignore, QueryAction::Reply)
+    }
+
+    /// Encodes the error `response` to a message that is not handled as a query.
+    fn reject(&self, response: &Message, received: Instant) -> QueryAction {
+        let (code, latency) = (response.response_code, received.elapsed());
+        self.stats().record(code, latency, false);
+        let response = response.to_vec();
+        response.map_or(QueryAction::Ignore, QueryAction::Reply)
     }
 
     fn ignore_malformed(&self) -> QueryAction {
@@ -215,18 +202,26 @@ impl QueryHandler {
 
     /// Handles a DNS message that cannot be parsed. Responds with FORMERR if the message starts
     /// with the header of a query.
-    fn malformed(&self, packet: &[u8]) -> QueryAction {
+    fn malformed(&self, packet: &[u8], received: Instant) -> QueryAction {
         self.counters.count(Outcome::Malformed);
         match *packet {
             [a, b, flags, _, _, _, _, _, _, _, _, _, ..] if flags & 0x80 == 0 => {
                 let id = u16::from_be_bytes([a, b]);
                 let error = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr);
-                error
-                    .to_vec()
-                    .map_or(QueryAction::Ignore, QueryAction::Reply)
+                self.reject(&error, received)
             }
             _ => QueryAction::Ignore,
         }
+    }
+}
+
+impl Request {
+    fn encode(&self, result: &QueryResult) -> Option<Vec<u8>> {
+        let max_size = match self.transport {
+            DnsTransport::Udp => self.message.max_payload().min(MAX_UDP_PAYLOAD),
+            DnsTransport::Tcp => u16::MAX,
+        };
+        encode_response(&self.message, result, max_size)
     }
 }
 
@@ -243,47 +238,4 @@ fn unsupported_code(request: &Message) -> Option<ResponseCode> {
     };
     let transfer = matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR);
     (transfer || query.query_class() != DNSClass::IN).then_some(ResponseCode::Refused)
-}
-
-fn reply(request: &Message, transport: DnsTransport, resolution: QueryResult) -> QueryAction {
-    encode(request, transport, resolution).map_or(QueryAction::Ignore, QueryAction::Reply)
-}
-
-/// Encodes a response. If it is too large, it is truncated and the TC bit tells the client to retry
-/// over TCP (RFC 1035, section 4.2.1).
-fn encode(request: &Message, transport: DnsTransport, resolution: QueryResult) -> Option<Vec<u8>> {
-    let mut response = Message::response(request.id, request.op_code);
-    response.metadata = Metadata::response_from_request(&request.metadata);
-    response.metadata.response_code = resolution.code;
-    response.metadata.recursion_available = true;
-    response.metadata.authoritative = resolution.outcome == Outcome::Cluster;
-    response.queries.clone_from(&request.queries);
-    response.answers = resolution.answers;
-    response.authorities = resolution.authorities;
-    response.additionals = resolution.additionals;
-    if request.edns.is_some() {
-        let mut edns = Edns::new();
-        edns.set_max_payload(MAX_UDP_PAYLOAD);
-        response.set_edns(edns);
-    }
-    let max_size = match transport {
-        DnsTransport::Udp => request.max_payload().min(MAX_UDP_PAYLOAD),
-        DnsTransport::Tcp => u16::MAX,
-    };
-    let bytes = emit(&response, max_size)?;
-    let is_truncated = bytes.get(2).is_some_and(|flags| flags & 0x02 != 0);
-    if is_truncated && !response.additionals.is_empty() {
-        // Omitting only additional records must not set the TC bit (RFC 2181, section 9).
-        response.additionals.clear();
-        return emit(&response, max_size);
-    }
-    Some(bytes)
-}
-
-fn emit(message: &Message, max_size: u16) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(512);
-    let mut encoder = BinEncoder::new(&mut bytes);
-    encoder.set_max_size(max_size);
-    message.emit(&mut encoder).ok()?;
-    Some(bytes)
 }

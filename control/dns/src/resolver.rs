@@ -1,116 +1,180 @@
-//! Queries a list of upstream servers in order, as libc does, and caches their responses.
-//!
-//! Each server has its own hickory resolver. Given a list, hickory stops at a server that responds
-//! with REFUSED, and keeps preferring it.
+//! Queries a list of upstream servers in order, as libc does, and probes each for forwarding loops.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
-use hickory_resolver::TokioResolver;
-use hickory_resolver::config::{
-    ConnectionConfig, NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts,
-};
-use hickory_resolver::lookup::Lookup;
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::net::{DnsError, NetError};
+use tokio::task::JoinSet;
 
-/// The timeout for one query to an upstream server. Most DNS clients wait five seconds, so this
-/// timeout leaves time to retry the query or to try another server.
+use crate::counters::Outcome;
+use crate::query::{QueryResult, UpstreamQuery};
+use crate::transport::UpstreamClient;
+
+/// The timeout for a query to one of several upstream servers. Most DNS clients wait five seconds,
+/// so this timeout leaves time to try another server.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of cached responses per upstream server. Each response typically takes a few
-/// hundred bytes, and never more than 64 kB.
-const CACHE_SIZE: u64 = 4096;
-/// The maximum number of pending queries to one upstream server. The limit on the total for all
-/// servers is enforced by the caller.
-const MAX_PENDING_QUERIES: usize = 4096;
-/// The maximum times for which responses are cached, as `[positive, negative]`. The time for
-/// negative responses is short because names are often queried before they are created.
-const MAX_TTLS: [Duration; 2] = [Duration::from_secs(3600), Duration::from_secs(30)];
+/// The timeout for a query to an upstream server that has no alternative.
+const SOLE_SERVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long an upstream server is tried last after a failure. This period starts when the server
 /// fails to respond to a query and another server then answers that query.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(30);
+/// The start of the first label of a loop probe's name.
+const PROBE_PREFIX: &str = "loop-";
 
-/// A caching resolver that fails over along a non-empty list of upstream servers.
-#[derive(Clone)]
-pub(crate) struct FailoverResolver(Arc<[UpstreamServer]>);
+/// A resolver that fails over along a list of upstream servers.
+#[derive(Clone, Default)]
+pub(crate) struct FailoverResolver(Vec<Arc<UpstreamServer>>);
 
 struct UpstreamServer {
-    resolver: TokioResolver,
+    client: UpstreamClient,
+    health: Mutex<Health>,
+}
+
+#[derive(Default)]
+struct Health {
     /// The time until which this upstream server is tried last because it failed to respond. `None`
     /// if the server is not in such a backoff period.
-    backoff_until: Mutex<Option<Instant>>,
+    backoff_until: Option<Instant>,
+    loop_state: LoopState,
+    /// The random name of the latest loop probe, and whether that probe has come back.
+    probe: Option<(Name, bool)>,
+}
+
+/// The result of probing an upstream server for a forwarding loop.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum LoopState {
+    /// The server is new, or a query has failed in a way that a loop could explain.
+    #[default]
+    Unknown,
+    /// The server forwards queries back to this server.
+    Looping,
+    LoopFree,
+}
+
+/// Returns whether `name` has the form of a loop probe's name.
+pub(crate) fn is_probe_name(name: &Name) -> bool {
+    let start = name
+        .iter()
+        .next()
+        .and_then(|it| it.get(..PROBE_PREFIX.len()));
+    start.is_some_and(|it| it.eq_ignore_ascii_case(PROBE_PREFIX.as_bytes()))
 }
 
 impl FailoverResolver {
-    /// Creates a resolver, or returns `None` if there are no servers.
-    pub(crate) fn new(servers: impl Iterator<Item = SocketAddr>) -> Option<Self> {
-        let servers: Vec<_> = servers.collect();
-        let retries = usize::from(servers.len() == 1);
-        let servers: Arc<[_]> = (servers.iter())
-            .filter_map(|at| UpstreamServer::new(*at, retries))
-            .collect();
-        (!servers.is_empty()).then_some(Self(servers))
+    pub(crate) fn new(addresses: &[SocketAddr]) -> Self {
+        let server = |address: &SocketAddr| {
+            Arc::new(UpstreamServer {
+                client: UpstreamClient::new(*address),
+                health: Mutex::default(),
+            })
+        };
+        Self(addresses.iter().map(server).collect())
     }
 
-    /// Returns the first positive or negative response, trying the servers in order.
-    ///
-    /// # Errors
-    /// Returns `NoRecordsFound` for a negative response. If all servers fail, returns a server's
-    /// error code if there was one, or else the last transport error.
-    pub(crate) async fn lookup(&self, name: &Name, kind: RecordType) -> Result<Lookup, NetError> {
-        let mut servers: Vec<_> = self.0.iter().collect();
+    /// Returns the addresses of all servers, in their configured order.
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.0.iter().map(|it| it.client.address).collect()
+    }
+
+    /// Returns the addresses of the servers that are skipped because they cause a loop.
+    pub(crate) fn looping(&self) -> Vec<SocketAddr> {
+        let looping = self.0.iter().filter(|it| it.is_looping());
+        looping.map(|it| it.client.address).collect()
+    }
+
+    /// Returns the first positive or negative response, trying the servers in order. If all servers
+    /// fail, returns the last error response, or SERVFAIL if none has responded.
+    pub(crate) async fn lookup(&self, query: &UpstreamQuery) -> QueryResult {
+        let mut servers: Vec<_> = self.0.iter().filter(|it| !it.is_looping()).collect();
+        let timeout = match servers.len() {
+            0 => return QueryResult::failure(Outcome::NoUpstream),
+            1 => SOLE_SERVER_TIMEOUT,
+            _ => QUERY_TIMEOUT,
+        };
         servers.sort_by_cached_key(|it| it.is_backing_off());
-        let (mut unresponsive, mut failure) =
-            (Vec::<&UpstreamServer>::new(), NetError::NoConnections);
+        let mut unresponsive = Vec::<&Arc<UpstreamServer>>::new();
+        let mut failure = QueryResult::failure(Outcome::UpstreamFailed);
         for server in servers {
-            match server.resolver.lookup(name.clone(), kind).await {
-                answer @ (Ok(_) | Err(NetError::Dns(DnsError::NoRecordsFound(_)))) => {
-                    *server.backoff_until() = None;
+            match server.client.query(query, timeout).await {
+                Ok(result) if result.outcome == Outcome::Forwarded => {
+                    server.health().backoff_until = None;
                     for server in unresponsive {
-                        *server.backoff_until() = Some(Instant::now() + FAILURE_BACKOFF);
+                        server.health().backoff_until = Some(Instant::now() + FAILURE_BACKOFF);
                     }
-                    return answer;
+                    return result;
                 }
-                Err(code @ NetError::Dns(_)) => failure = code,
-                Err(error) => {
-                    unresponsive.push(server);
-                    if !matches!(failure, NetError::Dns(_)) {
-                        failure = error;
+                Ok(result) => {
+                    if result.code == ResponseCode::ServFail {
+                        server.suspect_loop();
                     }
+                    failure = result;
+                }
+                Err(error) => {
+                    tracing::debug!(server = %server.client.address, "a DNS query failed: {error}");
+                    server.suspect_loop();
+                    unresponsive.push(server);
                 }
             }
         }
-        Err(failure)
+        failure
+    }
+
+    /// Starts a loop probe for each server that is not known to be free of loops. A probe is a
+    /// query for a random name in `zone`. There is a loop if it arrives back at this server.
+    pub(crate) fn spawn_probes(&self, zone: &Name, probes: &mut JoinSet<()>) {
+        for server in &self.0 {
+            let label = format!("{PROBE_PREFIX}{:016x}", rand::random::<u64>());
+            if server.health().loop_state != LoopState::LoopFree
+                && let Ok(name) = zone.prepend_label(label.as_bytes())
+            {
+                probes.spawn(Arc::clone(server).probe(name));
+            }
+        }
+    }
+
+    /// Returns whether `name` belongs to a server's loop probe. If so, marks the server looping.
+    pub(crate) fn detect_loop(&self, name: &Name) -> bool {
+        for server in &self.0 {
+            let mut health = server.health();
+            if let Some((probe, came_back)) = &mut health.probe
+                && *probe == *name
+            {
+                *came_back = true;
+                health.loop_state = LoopState::Looping;
+                return true;
+            }
+        }
+        false
     }
 }
 
 impl UpstreamServer {
-    fn new(address: SocketAddr, retries: usize) -> Option<Self> {
-        let mut connections = vec![ConnectionConfig::udp(), ConnectionConfig::tcp()];
-        for connection in &mut connections {
-            connection.port = address.port();
+    async fn probe(self: Arc<Self>, name: Name) {
+        self.health().probe = Some((name.clone(), false));
+        let query = UpstreamQuery {
+            question: Query::query(name, RecordType::A),
+            dnssec_ok: false,
+            checking_disabled: false,
+        };
+        let responded = self.client.query(&query, QUERY_TIMEOUT).await.is_ok();
+        let mut health = self.health();
+        if responded && matches!(health.probe, Some((_, false))) {
+            health.loop_state = LoopState::LoopFree;
         }
-        let mut options = ResolverOpts::default();
-        options.timeout = QUERY_TIMEOUT;
-        options.attempts = retries;
-        options.cache_size = CACHE_SIZE;
-        options.max_active_requests = MAX_PENDING_QUERIES;
-        options.use_hosts_file = ResolveHosts::Never;
-        [options.positive_max_ttl, options.negative_max_ttl] = MAX_TTLS.map(Some);
-        let config = ResolverConfig::from_name_servers(vec![NameServerConfig::new(
-            address.ip(),
-            true,
-            connections,
-        )]);
-        let mut builder =
-            TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-        *builder.options_mut() = options;
-        Some(Self {
-            resolver: builder.build().ok()?,
-            backoff_until: Mutex::new(None),
-        })
+    }
+
+    fn is_looping(&self) -> bool {
+        self.health().loop_state == LoopState::Looping
+    }
+
+    /// Has the server probed again, because a loop can appear at any time.
+    fn suspect_loop(&self) {
+        let mut health = self.health();
+        if health.loop_state == LoopState::LoopFree {
+            health.loop_state = LoopState::Unknown;
+        }
     }
 
     /// Returns whether this upstream server should be tried last because it recently failed to
@@ -118,7 +182,7 @@ impl UpstreamServer {
     /// that other queries do not wait for a server that might still be down.
     fn is_backing_off(&self) -> bool {
         let now = Instant::now();
-        match &mut *self.backoff_until() {
+        match &mut self.health().backoff_until {
             Some(until) if *until <= now => {
                 *until = now + FAILURE_BACKOFF;
                 false
@@ -127,9 +191,7 @@ impl UpstreamServer {
         }
     }
 
-    fn backoff_until(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.backoff_until
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    fn health(&self) -> MutexGuard<'_, Health> {
+        self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

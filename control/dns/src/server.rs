@@ -10,17 +10,20 @@ use std::time::Duration;
 use hickory_proto::rr::Name;
 use ipnet::IpNet;
 use socket2::{Domain, Socket, Type};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use viaduct_kubernetes::ClusterState;
 
+use crate::cache::CacheStats;
 use crate::clients::AllowedClients;
 use crate::counters::Outcome;
-use crate::exchange::{DnsTransport, QueryAction, QueryHandler};
-use crate::limits::{ClientLimiter, ClientSlot};
+use crate::exchange::{DnsTransport, MAX_QUERY_SIZE, QueryAction, QueryHandler};
+use crate::hosts::{StaticHost, StaticHosts};
+use crate::limits::ClientLimiter;
 use crate::names::ClusterRecords;
+use crate::stats::ResponseStats;
+use crate::tcp::serve_connection;
 use crate::upstream::{DnsForwarder, StubZone, Upstreams};
 
 /// The limits on TCP connections, as `(total, per client)`.
@@ -28,10 +31,6 @@ const CONNECTIONS: (usize, usize) = (512, 64);
 /// The limits on TCP connections from clients outside the cluster, as `(total, per client)`. These
 /// clients have their own limits so that they cannot use up the connections available to pods.
 const EXTERNAL_CONNECTIONS: (usize, usize) = (64, 16);
-/// The timeout for reading a query from a TCP client or writing a response to it.
-const TCP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum size of a query, in bytes.
-const MAX_QUERY_SIZE: usize = 4096;
 /// The delay before binding an address again after an error.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between calls of the heartbeat callback.
@@ -55,6 +54,8 @@ pub struct DnsOptions {
     pub upstreams: Upstreams,
     /// The stub zones, which have their own upstream servers.
     pub stubs: Vec<StubZone>,
+    /// The names with fixed addresses.
+    pub hosts: Vec<StaticHost>,
 }
 
 /// A liveness callback that the server's thread calls several times a second.
@@ -79,10 +80,14 @@ pub struct DnsServerStatus {
     pub problems: Vec<String>,
     /// The number of queries or connections with each outcome.
     pub counts: Vec<(Outcome, u64)>,
+    /// The codes and latencies of the responses.
+    pub responses: ResponseStats,
+    /// The counters of the cache of upstream responses.
+    pub cache: CacheStats,
 }
 
 struct DnsShared {
-    handler: QueryHandler,
+    handler: Arc<QueryHandler>,
     clients: Mutex<AllowedClients>,
     connections: Arc<ClientLimiter>,
     external_connections: Arc<ClientLimiter>,
@@ -112,14 +117,16 @@ impl DnsServer {
             cluster_prefixes,
             upstreams,
             stubs,
+            hosts,
         } = options;
         listen.extend(&failover);
         let own: Vec<IpAddr> = listen.iter().map(SocketAddr::ip).collect();
         let names = ClusterRecords::new(zone, own.clone());
         let forwarder = DnsForwarder::new(listen.clone(), &upstreams, &stubs);
+        let hosts = StaticHosts::new(&hosts);
         let (all, each) = CONNECTIONS;
         let shared = Arc::new(DnsShared {
-            handler: QueryHandler::new(names, forwarder),
+            handler: Arc::new(QueryHandler::new(names, hosts, forwarder)),
             clients: Mutex::new(AllowedClients::new(cluster_prefixes, own)),
             connections: ClientLimiter::new(all, each),
             external_connections: ClientLimiter::new(
@@ -179,11 +186,14 @@ impl DnsServer {
     /// Returns the server's addresses, upstreams, problems and counters.
     #[must_use]
     pub fn status(&self) -> DnsServerStatus {
-        let (upstreams, problem) = self.shared.handler.forwarder.status();
+        let (upstreams, problems) = self.shared.handler.forwarder.status();
+        let responses = self.shared.handler.stats().clone();
         let mut status = DnsServerStatus {
             upstreams,
-            problems: problem.into_iter().collect(),
+            problems,
             counts: self.shared.handler.counters.read(),
+            responses,
+            cache: self.shared.handler.forwarder.cache_stats(),
             ..DnsServerStatus::default()
         };
         if self.thread.is_finished() {
@@ -287,10 +297,10 @@ impl DnsShared {
             match self.receive(&buffer[..length], client.ip(), DnsTransport::Udp) {
                 QueryAction::Ignore => {}
                 QueryAction::Reply(answer) => send(&socket, &answer, client),
-                QueryAction::Forward(open) => {
+                QueryAction::Forward(mut pending) => {
                     let (own, socket) = (Arc::clone(self), Arc::clone(&socket));
                     tokio::spawn(async move {
-                        if let Some(answer) = own.handler.finish(*open).await {
+                        if let Some(answer) = own.handler.finish(&mut pending).await {
                             send(&socket, &answer, client);
                         }
                     });
@@ -316,32 +326,12 @@ impl DnsShared {
                 continue;
             };
             let own = Arc::clone(self);
-            tokio::spawn(async move { own.serve_tcp(stream, client.ip(), slot).await });
+            tokio::spawn(async move {
+                let receive = |packet: &[u8]| own.receive(packet, client.ip(), DnsTransport::Tcp);
+                serve_connection(stream, &own.handler, receive).await;
+                drop(slot);
+            });
         }
-    }
-
-    /// Serves the queries of one TCP connection in sequence, until the connection times out or
-    /// closes.
-    async fn serve_tcp(&self, mut stream: TcpStream, client: IpAddr, _slot: ClientSlot) {
-        while let Ok(received) = timeout(TCP_TIMEOUT, read_message(&mut stream)).await {
-            let Ok(packet) = received else {
-                return;
-            };
-            let answer = match self.receive(&packet, client, DnsTransport::Tcp) {
-                QueryAction::Ignore => return,
-                QueryAction::Reply(answer) => Some(answer),
-                QueryAction::Forward(open) => self.handler.finish(*open).await,
-            };
-            let Some(answer) = answer else {
-                return;
-            };
-            match timeout(TCP_TIMEOUT, write_message(&mut stream, &answer)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return,
-                Err(_) => break,
-            }
-        }
-        self.handler.counters.count(Outcome::SilentClient);
     }
 }
 
@@ -351,25 +341,6 @@ fn send(socket: &UdpSocket, response: &[u8], client: SocketAddr) {
     if let Err(error) = socket.try_send_to(response, client) {
         tracing::debug!(%client, "cannot send a DNS response: {error}");
     }
-}
-
-/// Reads one length-prefixed message from a TCP stream (RFC 1035, section 4.2.2).
-async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let length = usize::from(stream.read_u16().await?);
-    if length > MAX_QUERY_SIZE {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
-    let mut packet = vec![0; length];
-    stream.read_exact(&mut packet).await?;
-    Ok(packet)
-}
-
-async fn write_message(stream: &mut TcpStream, response: &[u8]) -> io::Result<()> {
-    let length = u16::try_from(response.len()).map_err(io::Error::other)?;
-    let mut message = Vec::with_capacity(response.len() + 2);
-    message.extend(length.to_be_bytes());
-    message.extend(response);
-    stream.write_all(&message).await
 }
 
 /// Binds a UDP socket and a TCP listener to `address`. Both use `IP_FREEBIND`, because the address

@@ -1,17 +1,23 @@
-//! Forwards queries for non-cluster names to upstream servers, and detects forwarding loops.
+//! Selects the upstream servers for a name, merges identical queries, and caches the responses.
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
-use hickory_proto::op::{Query, ResponseCode};
-use hickory_proto::rr::{Name, Record, RecordType};
-use hickory_resolver::net::{DnsError, NetError};
+use hickory_proto::rr::Name;
+use tokio::sync::OnceCell;
+use tokio::task::JoinSet;
 
-use crate::counters::Outcome;
-use crate::resolver::FailoverResolver;
+use crate::cache::{CacheStats, ResponseCache};
+use crate::query::{QueryResult, UpstreamQuery};
+use crate::resolver::{FailoverResolver, is_probe_name};
+
+/// The zone of the names with which the default upstream servers are probed for loops.
+const PROBE_ZONE: &str = "viaduct.";
 
 /// The source of the default upstream servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,67 +38,49 @@ pub struct StubZone {
     pub servers: Vec<SocketAddr>,
 }
 
-/// The result of a DNS query before it is encoded as a response. It holds the response code, the
-/// records, and the outcome that is counted in the server's statistics.
-#[derive(Debug)]
-pub(crate) struct QueryResult {
-    pub(crate) outcome: Outcome,
-    pub(crate) code: ResponseCode,
-    pub(crate) answers: Vec<Record>,
-    pub(crate) authorities: Vec<Record>,
-    pub(crate) additionals: Vec<Record>,
-}
-
 /// Forwards DNS queries upstream. A query for a name in a stub zone goes to that zone's servers,
 /// and any other query goes to the default upstream servers.
 pub(crate) struct DnsForwarder {
     /// This server's own addresses. They are never used as upstreams, because queries would loop.
     own: Vec<SocketAddr>,
     stubs: Vec<(Name, FailoverResolver)>,
-    defaults: RwLock<DefaultUpstreams>,
+    defaults: Mutex<DefaultUpstreams>,
+    cache: Mutex<ResponseCache>,
+    /// The queries that await a response. Identical queries share one, which also stops a query
+    /// from circling in a loop that no probe has found yet.
+    in_flight: Mutex<HashMap<UpstreamQuery, Arc<OnceCell<QueryResult>>>>,
 }
 
 /// The upstream servers for names outside all stub zones.
 #[derive(Default)]
 struct DefaultUpstreams {
-    servers: Vec<SocketAddr>,
-    resolver: Option<FailoverResolver>,
+    resolver: FailoverResolver,
     /// The reason why the server list is empty, incomplete or stale, if any.
     problem: Option<String>,
-    loop_state: LoopState,
-    /// The random DNS name that the outstanding forwarding-loop probe queries.
-    probe: Option<Name>,
-}
-
-/// The result of probing the upstreams for a forwarding loop.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum LoopState {
-    #[default]
-    Unknown,
-    /// The upstreams forward queries back to this server.
-    Looping,
-    LoopFree,
 }
 
 impl DnsForwarder {
     pub(crate) fn new(own: Vec<SocketAddr>, upstreams: &Upstreams, stubs: &[StubZone]) -> Self {
         let stubs = stubs.iter().filter_map(|stub| {
-            let servers = stub.servers.iter().filter(|it| !own.contains(it));
-            Some((stub.zone.clone(), FailoverResolver::new(servers.copied())?))
+            let mut servers = stub.servers.clone();
+            servers.retain(|it| !own.contains(it));
+            (!servers.is_empty()).then(|| (stub.zone.clone(), FailoverResolver::new(&servers)))
         });
         let mut stubs: Vec<_> = stubs.collect();
         // The longest suffix wins.
         stubs.sort_by_key(|(zone, _)| Reverse(zone.iter().len()));
-        let others = Self {
+        let forwarder = Self {
             own,
             stubs,
-            defaults: RwLock::default(),
+            defaults: Mutex::default(),
+            cache: Mutex::default(),
+            in_flight: Mutex::default(),
         };
         match upstreams {
-            Upstreams::Servers(servers) => others.set_servers(servers.clone(), "the configuration"),
-            Upstreams::File(file) => others.reload(file),
+            Upstreams::Servers(all) => forwarder.set_servers(all.clone(), "the configuration"),
+            Upstreams::File(file) => forwarder.reload(file),
         }
-        others
+        forwarder
     }
 
     /// Reloads the default upstream servers from a `resolv.conf` file. Keeps the current servers if
@@ -107,7 +95,7 @@ impl DnsForwarder {
                 self.set_servers(servers.collect(), &name.to_string());
             }
             Err(error) => {
-                self.write_defaults().problem = Some(format!("cannot read {name}: {error}"));
+                lock(&self.defaults).problem = Some(format!("cannot read {name}: {error}"));
             }
         }
     }
@@ -115,8 +103,8 @@ impl DnsForwarder {
     fn set_servers(&self, all: Vec<SocketAddr>, source: &str) {
         let usable = |it: &SocketAddr| !self.own.contains(it) && !it.ip().is_unspecified();
         let (servers, own): (Vec<_>, Vec<_>) = all.into_iter().partition(usable);
-        let mut general = self.write_defaults();
-        general.problem = match (own.first(), servers.is_empty()) {
+        let mut defaults = lock(&self.defaults);
+        defaults.problem = match (own.first(), servers.is_empty()) {
             (Some(own), _) => Some(format!(
                 "{source} lists {own} as an upstream server, which is this node's own DNS server; \
                  it is ignored"
@@ -124,126 +112,91 @@ impl DnsForwarder {
             (None, true) => Some(format!("{source} has no upstream server")),
             (None, false) => None,
         };
-        if general.servers != servers {
-            general.resolver = FailoverResolver::new(servers.iter().copied());
-            general.loop_state = LoopState::Unknown;
-            general.servers = servers;
+        if defaults.resolver.addresses() != servers {
+            defaults.resolver = FailoverResolver::new(&servers);
+            lock(&self.cache).clear();
         }
     }
 
-    /// Probes for a forwarding loop by sending a query for a random name upstream. There is a loop
-    /// if the query arrives back at this server. Does nothing if the upstream servers are already
-    /// known not to cause a loop.
+    /// Probes the upstream servers for forwarding loops, except those known to be free of loops.
     pub(crate) async fn probe(&self) {
-        let label = format!("loop-{:016x}", rand::random::<u64>());
-        let Ok(name) = Name::from_ascii(format!("{label}.viaduct.")) else {
-            return;
-        };
-        let resolver = {
-            let mut general = self.write_defaults();
-            let resolver = general.resolver.clone();
-            let Some(resolver) = resolver.filter(|_| general.loop_state != LoopState::LoopFree)
-            else {
-                return;
-            };
-            general.probe = Some(name.clone());
-            resolver
-        };
-        let result = resolver.lookup(&name, RecordType::A).await;
-        let responded = matches!(result, Ok(_) | Err(NetError::Dns(_)));
-        let mut general = self.write_defaults();
-        // `detect_loop` clears the probe if the query came back.
-        if responded && general.probe.take_if(|it| *it == name).is_some() {
-            general.loop_state = LoopState::LoopFree;
+        let mut probes = JoinSet::new();
+        if let Ok(zone) = Name::from_ascii(PROBE_ZONE) {
+            self.default_resolver().spawn_probes(&zone, &mut probes);
         }
+        for (zone, resolver) in &self.stubs {
+            resolver.spawn_probes(zone, &mut probes);
+        }
+        while probes.join_next().await.is_some() {}
     }
 
-    /// Returns whether `query` is the probe that this server sent upstream to detect a forwarding
-    /// loop. If it is, records that the upstream servers cause a loop.
-    pub(crate) fn detect_loop(&self, query: &Query) -> bool {
-        let back = self.read_defaults().probe.as_ref() == Some(query.name());
-        if back {
-            let mut general = self.write_defaults();
-            general.probe = None;
-            general.loop_state = LoopState::Looping;
-        }
-        back
+    /// Returns whether `name` belongs to a loop probe that this server sent upstream. If it does,
+    /// records that the probed server causes a loop.
+    pub(crate) fn detect_loop(&self, name: &Name) -> bool {
+        is_probe_name(name)
+            && (self.default_resolver().detect_loop(name)
+                || self.stubs.iter().any(|(_, it)| it.detect_loop(name)))
+    }
+
+    /// Returns the cached response to `query`, or `None` if the query must be forwarded.
+    pub(crate) fn cached(&self, query: &UpstreamQuery) -> Option<QueryResult> {
+        lock(&self.cache).get(query, Instant::now())
     }
 
     /// Forwards a query to the servers of the most specific stub zone that contains the queried
-    /// name. If no stub zone contains the name, uses the default upstream servers.
-    pub(crate) async fn forward(&self, query: &Query) -> QueryResult {
-        let stub = self
-            .stubs
-            .iter()
-            .find(|(zone, _)| zone.zone_of(query.name()));
-        let resolver = if let Some((_, resolver)) = stub {
-            Some(resolver.clone())
-        } else {
-            let general = self.read_defaults();
-            let resolver = general.resolver.clone();
-            resolver.filter(|_| general.loop_state != LoopState::Looping)
+    /// name, or else to the default upstream servers. Caches the response.
+    pub(crate) async fn forward(&self, query: &UpstreamQuery) -> QueryResult {
+        let shared = Arc::clone(lock(&self.in_flight).entry(query.clone()).or_default());
+        let result = shared.get_or_init(|| self.fetch(query)).await;
+        result.clone()
+    }
+
+    async fn fetch(&self, query: &UpstreamQuery) -> QueryResult {
+        let name = query.question.name();
+        let resolver = match self.stubs.iter().find(|(zone, _)| zone.zone_of(name)) {
+            Some((_, resolver)) => resolver.clone(),
+            None => self.default_resolver(),
         };
-        let Some(resolver) = resolver else {
-            return QueryResult::without_records(Outcome::NoUpstream, ResponseCode::ServFail);
-        };
-        let result = resolver.lookup(query.name(), query.query_type());
-        match result.await {
-            Ok(found) => QueryResult {
-                outcome: Outcome::Forwarded,
-                code: found.message().response_code,
-                answers: found.answers().to_vec(),
-                authorities: found.authorities().to_vec(),
-                additionals: found.additionals().to_vec(),
-            },
-            Err(NetError::Dns(DnsError::NoRecordsFound(nothing))) => QueryResult {
-                authorities: nothing
-                    .soa
-                    .map(|it| it.into_record_of_rdata())
-                    .into_iter()
-                    .collect(),
-                ..QueryResult::without_records(Outcome::Forwarded, nothing.response_code)
-            },
-            Err(NetError::Dns(DnsError::ResponseCode(code))) => {
-                QueryResult::without_records(Outcome::UpstreamFailed, code)
-            }
-            Err(_) => QueryResult::without_records(Outcome::UpstreamFailed, ResponseCode::ServFail),
+        let mut result = resolver.lookup(query).await;
+        lock(&self.cache).insert(query, &mut result, Instant::now());
+        lock(&self.in_flight).remove(query);
+        result
+    }
+
+    /// Returns the default upstream servers, and the current problems with any upstream servers.
+    pub(crate) fn status(&self) -> (Vec<SocketAddr>, Vec<String>) {
+        let defaults = lock(&self.defaults);
+        let mut problems = Vec::new();
+        problems.extend(loop_problem(&defaults.resolver, "[dns] upstreams"));
+        for (zone, resolver) in &self.stubs {
+            problems.extend(loop_problem(resolver, &format!("[[dns.stubs]] for {zone}")));
         }
+        problems.extend(defaults.problem.clone());
+        (defaults.resolver.addresses(), problems)
     }
 
-    /// Returns the default upstream servers and their current problem, if any.
-    pub(crate) fn status(&self) -> (Vec<SocketAddr>, Option<String>) {
-        let general = self.read_defaults();
-        let problem = (general.loop_state == LoopState::Looping).then(|| {
-            "the upstream servers forward queries back to this node's DNS, so they are not used: \
-             set others in [dns] upstreams"
-                .to_owned()
-        });
-        (
-            general.servers.clone(),
-            problem.or_else(|| general.problem.clone()),
-        )
+    pub(crate) fn cache_stats(&self) -> CacheStats {
+        lock(&self.cache).stats()
     }
 
-    fn read_defaults(&self) -> RwLockReadGuard<'_, DefaultUpstreams> {
-        self.defaults.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write_defaults(&self) -> RwLockWriteGuard<'_, DefaultUpstreams> {
-        self.defaults
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
+    fn default_resolver(&self) -> FailoverResolver {
+        lock(&self.defaults).resolver.clone()
     }
 }
 
-impl QueryResult {
-    pub(crate) fn without_records(outcome: Outcome, code: ResponseCode) -> Self {
-        Self {
-            outcome,
-            code,
-            answers: Vec::new(),
-            authorities: Vec::new(),
-            additionals: Vec::new(),
-        }
-    }
+/// Describes the servers of `resolver` that cause a loop, if any. `setting` is their configuration
+/// key.
+fn loop_problem(resolver: &FailoverResolver, setting: &str) -> Option<String> {
+    let servers: Vec<_> = resolver.looping().iter().map(ToString::to_string).collect();
+    (!servers.is_empty()).then(|| {
+        format!(
+            "the upstream servers at {} forward queries back to this node's DNS, so they are not \
+             used: set others in {setting}",
+            servers.join(", ")
+        )
+    })
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

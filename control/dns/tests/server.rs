@@ -12,25 +12,12 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
 use std::process::Command;
 
-use client::{TIMEOUT, address, name, query_udp, request, serve, try_query_udp, until};
+use client::{TIMEOUT, address, name, query_tcp, query_udp, request, serve, try_query_udp, until};
 use common::SHOP;
 use hickory_proto::op::{Edns, Message, ResponseCode};
 use rand::{RngExt, SeedableRng};
 use upstream::{queries, refusing, upstream};
 use viaduct_dns::{DnsServer, Outcome, RecordType, StubZone, Upstreams};
-
-fn query_tcp(stream: &mut TcpStream, request: &Message) -> Message {
-    let packet = request.to_vec().expect("a question");
-    let length = u16::try_from(packet.len()).expect("short").to_be_bytes();
-    stream
-        .write_all(&[&length[..], &packet].concat())
-        .expect("sent");
-    let mut length = [0; 2];
-    stream.read_exact(&mut length).expect("an answer");
-    let mut packet = vec![0; usize::from(u16::from_be_bytes(length))];
-    stream.read_exact(&mut packet).expect("all of it");
-    Message::from_vec(&packet).expect("a sound answer")
-}
 
 fn data(message: &Message) -> Vec<String> {
     let mut all: Vec<_> = message

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use viaduct_agent::{ensure_server_interface, remove_server_interface};
 use viaduct_config::{Config, DnsConfig, NetworkConfig};
-use viaduct_dns::{DnsOptions, DnsServer, DnsServerStatus, Name, StubZone, Upstreams};
+use viaduct_dns::{DnsOptions, DnsServer, DnsServerStatus, Name, StaticHost, StubZone, Upstreams};
 use viaduct_kubernetes::ClusterState;
 use viaduct_netlink::Kernel;
 
@@ -88,6 +88,12 @@ fn options(dns: &DnsConfig, network: Option<&NetworkConfig>) -> anyhow::Result<D
             servers: stub.servers.clone(),
         })
     });
+    let hosts = dns.hosts.iter().map(|host| {
+        Ok(StaticHost {
+            name: name(&host.name)?,
+            addresses: host.addresses.clone(),
+        })
+    });
     Ok(DnsOptions {
         zone: name(&dns.zone)?,
         listen: dns
@@ -104,6 +110,7 @@ fn options(dns: &DnsConfig, network: Option<&NetworkConfig>) -> anyhow::Result<D
             servers => Upstreams::Servers(servers.to_vec()),
         },
         stubs: stubs.collect::<anyhow::Result<_>>()?,
+        hosts: hosts.collect::<anyhow::Result<_>>()?,
     })
 }
 

@@ -1,7 +1,8 @@
 //! Test helpers that start a DNS server and query it over real sockets.
 #![allow(dead_code, unreachable_pub, reason = "each test uses a part")]
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::process::id;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread::sleep;
@@ -34,13 +35,28 @@ pub fn serve(
     stubs: Vec<StubZone>,
 ) -> DnsServer {
     let options = DnsOptions {
+        stubs,
+        ..options(at, upstreams)
+    };
+    serve_with(options, manifests)
+}
+
+/// Returns the options of a server on `at` without stub zones or static hosts.
+pub fn options(at: SocketAddr, upstreams: Upstreams) -> DnsOptions {
+    DnsOptions {
         zone: name("cluster.local."),
         listen: vec![at],
         failover: Vec::new(),
         cluster_prefixes: Vec::new(),
         upstreams,
-        stubs,
-    };
+        stubs: Vec::new(),
+        hosts: Vec::new(),
+    }
+}
+
+/// Starts a server for `manifests`, and waits until it responds.
+pub fn serve_with(options: DnsOptions, manifests: &str) -> DnsServer {
+    let at = options.listen[0];
     let (_folder, state) = cluster(manifests);
     let server = DnsServer::start(options, state, Box::new(|| ())).expect("a server");
     // The server binds its sockets asynchronously.
@@ -73,6 +89,26 @@ pub fn query_udp(at: SocketAddr, request: &Message) -> Message {
 /// server might not be running yet.
 pub fn try_query_udp(at: SocketAddr, request: &Message) -> Option<Message> {
     exchange(at, request, Duration::from_millis(200))
+}
+
+/// Sends a query over TCP and returns the next response.
+pub fn query_tcp(stream: &mut TcpStream, request: &Message) -> Message {
+    write_tcp(stream, &request.to_vec().expect("a query"));
+    read_tcp(stream)
+}
+
+pub fn write_tcp(stream: &mut TcpStream, packet: &[u8]) {
+    let length = u16::try_from(packet.len()).expect("short").to_be_bytes();
+    let framed = [&length[..], packet].concat();
+    stream.write_all(&framed).expect("sent");
+}
+
+pub fn read_tcp(stream: &mut TcpStream) -> Message {
+    let mut length = [0; 2];
+    stream.read_exact(&mut length).expect("a length");
+    let mut packet = vec![0; usize::from(u16::from_be_bytes(length))];
+    stream.read_exact(&mut packet).expect("a whole message");
+    Message::from_vec(&packet).expect("a valid message")
 }
 
 fn exchange(at: SocketAddr, request: &Message, timeout: Duration) -> Option<Message> {

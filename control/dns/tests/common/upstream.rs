@@ -15,10 +15,12 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 /// DNS message ID. A retransmission has the same ID, so it is not counted again.
 pub type QueryLog = Arc<Mutex<BTreeSet<(String, u16)>>>;
 
-/// Returns the queries that the mock server has received, each formatted as `name type`.
+/// Returns the queries that the mock server has received, each formatted as `name type`. Loop
+/// probes are left out.
 pub fn queries(received: &QueryLog) -> Vec<String> {
     let received = received.lock().expect("sound");
-    received.iter().map(|(query, _)| query.clone()).collect()
+    let queries = received.iter().map(|(query, _)| query.clone());
+    queries.filter(|it| !it.starts_with("loop-")).collect()
 }
 
 /// Starts a mock upstream that runs until the test process exits. In any domain, `www.` and `mail.`
