@@ -1,4 +1,4 @@
-//! Metrics of routes, gossip, Kubernetes, Services and DNS.
+//! Metrics of routes, gossip, Kubernetes and Services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -154,14 +154,5 @@ pub(super) fn services(all: &mut Metrics, view: &ReportView<'_>) {
             "Service addresses that this node announces with ARP and NDP.",
         )
         .set([], balancing.announced.len());
-    }
-    if let Some(dns) = &view.dns {
-        let family = all.counter(
-            "viaduct_dns_questions",
-            "Queries to this node's DNS server, by outcome.",
-        );
-        for (outcome, count) in &dns.counts {
-            family.set([("outcome", outcome.label())], *count);
-        }
     }
 }

@@ -5,7 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, prometheus_text, text};
+use prometheus_client::encoding::{
+    DescriptorEncoder, EncodeMetric, NoLabelSet, prometheus_text, text,
+};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -89,6 +91,15 @@ pub(crate) struct MetricFamily {
     help: &'static str,
     kind: MetricType,
     values: BTreeMap<MetricLabels, MetricValue>,
+    /// The samples of a histogram family, which has no `values`.
+    histograms: BTreeMap<MetricLabels, HistogramValue>,
+}
+
+/// The observations of one histogram.
+#[derive(Debug)]
+struct HistogramValue {
+    sum: f64,
+    buckets: Vec<(f64, u64)>,
 }
 
 impl MetricFamily {
@@ -99,6 +110,22 @@ impl MetricFamily {
         value: impl Into<MetricValue>,
     ) {
         self.values.insert(owned(labels), value.into());
+    }
+
+    /// Sets the histogram for these labels. Each bucket is an upper bound and a count that is not
+    /// cumulative. The last bound must be infinite.
+    pub(crate) fn set_histogram<const N: usize>(
+        &mut self,
+        labels: [(&'static str, &str); N],
+        sum: f64,
+        buckets: Vec<(f64, u64)>,
+    ) {
+        let value = HistogramValue { sum, buckets };
+        self.histograms.insert(owned(labels), value);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.values.is_empty() && self.histograms.is_empty()
     }
 
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -119,6 +146,11 @@ impl MetricFamily {
                 (_, MetricValue::Float(n)) => ConstGauge::new(n).encode(encoder),
             }?;
         }
+        for (labels, value) in &self.histograms {
+            let count: u64 = value.buckets.iter().map(|(_, count)| count).sum();
+            let mut encoder = encoder.encode_family(labels)?;
+            encoder.encode_histogram::<NoLabelSet>(value.sum, count, &value.buckets, None)?;
+        }
         Ok(())
     }
 }
@@ -138,6 +170,15 @@ impl Metrics {
         self.family(name, help, MetricType::Gauge)
     }
 
+    /// Adds a histogram family.
+    pub(crate) fn histogram(
+        &mut self,
+        name: &'static str,
+        help: &'static str,
+    ) -> &mut MetricFamily {
+        self.family(name, help, MetricType::Histogram)
+    }
+
     fn family(
         &mut self,
         name: &'static str,
@@ -149,6 +190,7 @@ impl Metrics {
             help,
             kind,
             values: BTreeMap::new(),
+            histograms: BTreeMap::new(),
         });
         self.0.last_mut().expect("it was added")
     }
@@ -169,7 +211,7 @@ impl Metrics {
 
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut families = self.0.iter().filter(|it| !it.values.is_empty());
+        let mut families = self.0.iter().filter(|it| !it.is_empty());
         families.try_for_each(|it| it.encode(&mut encoder))
     }
 }

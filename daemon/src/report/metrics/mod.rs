@@ -1,6 +1,7 @@
 //! Builds the agent's Prometheus metrics. docs/monitoring.md lists them.
 
 mod cluster;
+mod dns;
 pub(crate) mod exposition;
 mod traffic;
 
@@ -48,6 +49,9 @@ pub(crate) fn metrics(
     cluster::routes(&mut all, view);
     cluster::kubernetes(&mut all, view, inputs.contact);
     cluster::services(&mut all, view);
+    if let Some(status) = &view.dns {
+        dns::server(&mut all, status);
+    }
     process(&mut all, inputs.process);
     all
 }
