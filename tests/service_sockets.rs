@@ -5,17 +5,18 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsFd;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, SockRef, Socket, Type};
 use viaduct_fib::{ExternalBackends, Frontend, NoBackendAction, Protocol, Service, Services};
 use viaduct_router::{SocketLb, SocketLbOptions, netns_cookie_of, remove_attachments};
 
-use crate::common::{self, Namespace, Testbed};
+use crate::common::{self, Namespace, Testbed, run_ok};
 
 /// The Service's addresses, which have no route.
 const SERVICE: [&str; 2] = ["10.96.0.1:80", "[fd00:96::1]:80"];
@@ -159,13 +160,43 @@ fn services_changed(n: u8, change: fn(&mut Service, Arc<[SocketAddr]>)) -> Servi
     all.collect()
 }
 
-/// Returns a Service whose UDP sockets get the fallback backend `n`, as there is no heartbeat.
 fn with_fallback(n: u8) -> Services {
     services_changed(n, |service, backends| service.fallback = backends)
 }
 
 fn with_draining(n: u8) -> Services {
     services_changed(n, |service, backends| service.draining = backends)
+}
+
+/// Records in node `a`'s pinned maps that `socket` uses backend `n` for `service`, as an agent that
+/// load-balanced UDP sockets did. Returns the backend's address.
+fn inherit_backend(bed: &Testbed, socket: &UdpSocket, service: &str, n: u8) -> SocketAddr {
+    let service: SocketAddr = service.parse().expect("an address");
+    let backend = backend(n, service.ip().to_canonical().is_ipv6());
+    let cookie = SockRef::from(socket).cookie().expect("a socket cookie");
+    let endpoint = |at: SocketAddr| {
+        let address = match at.ip() {
+            IpAddr::V4(it) => it.to_ipv6_mapped(),
+            IpAddr::V6(it) => it,
+        };
+        [
+            &address.octets()[..],
+            &at.port().to_be_bytes()[..],
+            &[17, 0][..],
+        ]
+        .concat()
+    };
+    for (map, from, to) in [("chosen", service, backend), ("answers", backend, service)] {
+        let key = [cookie.to_ne_bytes().to_vec(), endpoint(from), vec![0; 4]].concat();
+        let pin = options(bed, "a").pins.join(format!("sockets-map-{map}-1"));
+        let mut bpftool = Command::new("bpftool");
+        bpftool.args(["map", "update", "pinned"]).arg(pin);
+        for (name, bytes) in [("key", key), ("value", endpoint(to))] {
+            bpftool.arg(name).args(bytes.iter().map(u8::to_string));
+        }
+        run_ok(&mut bpftool);
+    }
+    backend
 }
 
 fn frontend(at: SocketAddr, protocol: Protocol) -> Frontend {
@@ -419,9 +450,9 @@ fn a_translated_udp_socket_keeps_its_backend_while_that_serves() {
     let mut bed = Testbed::new();
     let pod = pod(&mut bed, "pod");
     let at: SocketAddr = SERVICE[0].parse().expect("an address");
-    drop(node(&bed, "a", &[&pod], &with_fallback(1)));
+    drop(node(&bed, "a", &[&pod], &services(&[1])));
     let socket = in_netns(&pod, || udp_socket_for(SERVICE[0]));
-    assert_eq!(probe_udp(&socket, SERVICE[0]), (1, at));
+    inherit_backend(&bed, &socket, SERVICE[0], 1);
     // The next agent inherits the socket's backend, as it does in an upgrade.
     let mut sockets = node(&bed, "a", &[&pod], &services(&[1, 2, 3]));
     assert!((0..40).all(|_| probe_udp(&socket, SERVICE[0]) == (1, at)));
@@ -433,6 +464,11 @@ fn a_translated_udp_socket_keeps_its_backend_while_that_serves() {
         let error = socket.send_to(&[0], at).expect_err("no route");
         assert_eq!(error.kind(), ErrorKind::NetworkUnreachable);
     }
+    // No socket stays with a fallback server, or gets one.
+    sockets.set(&with_fallback(1));
+    inherit_backend(&bed, &socket, SERVICE[0], 1);
+    assert!(socket.send_to(&[0], at).is_err() && socket.connect(at).is_err());
+    assert!(!is_load_balanced(&pod));
 }
 
 #[test]
@@ -540,7 +576,13 @@ fn sockets_that_are_connected_to_a_lost_backend_are_closed() {
         socket.connect(to).expect("UDP connects");
         socket
     };
-    let lost = [SERVICE[0], SERVICE[1], MAPPED].map(connected);
+    let translated = |service: &str, n| {
+        let socket = in_netns(&pod, || udp_socket_for(service));
+        let backend = inherit_backend(&bed, &socket, service, n);
+        socket.connect(backend).expect("UDP connects");
+        socket
+    };
+    let lost = [SERVICE[0], SERVICE[1], MAPPED].map(|service| translated(service, 1));
     let direct = connected(&backend(1, false).to_string());
     let close = |sockets: &SocketLb| {
         let closed = sockets.close_stale(open(&pod).as_fd());
@@ -550,7 +592,7 @@ fn sockets_that_are_connected_to_a_lost_backend_are_closed() {
     assert!(!sockets.set(&with_draining(1)).stale);
     assert_eq!(close(&sockets), 0);
     assert!(sockets.set(&with_fallback(2)).stale);
-    let kept = connected(SERVICE[0]);
+    let kept = translated(SERVICE[0], 2);
     assert_eq!(close(&sockets), 3);
     for socket in lost {
         let error = socket.recv(&mut [0]).expect_err("it was closed");

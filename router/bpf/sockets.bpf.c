@@ -3,9 +3,8 @@
 // Socket load balancing: connect() on a TCP socket gets a backend's address instead of the Service's, so its packets
 // need no NAT. getpeername() returns the Service's address. Needs Linux 5.8.
 //
-// UDP is left to NAT on packets, because a connected socket cannot be moved to another backend. Two exceptions:
-// - While the agent is unresponsive, the Services that it serves itself (DNS) go to their fallback backends.
-// - A socket that already has a backend in the pinned maps keeps it, for as long as that backend serves.
+// UDP is left to NAT on packets, because a connected socket cannot be moved to another backend. Only a UDP socket to which
+// an older agent gave a backend, in the pinned maps, keeps it for as long as that backend serves.
 #include "connections.h"
 
 #define MAX_SERVICES 65536
@@ -24,7 +23,6 @@ struct front {
 	__u32 group;
 	__u32 backends; // how many; none: the Service is left to NAT
 	__u32 affinity; // seconds for which a client stays with its backend; 0: it does not
-	__u32 fallback; // how many there are behind the backends, for when the router itself is one and is silent
 };
 
 struct place {
@@ -88,14 +86,6 @@ struct {
 	__type(key, __u64);
 	__type(value, __u32);
 } namespaces SEC(".maps");
-
-// When the router has shown last that it answers (CLOCK_MONOTONIC in nanoseconds).
-struct {
-	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(max_entries, 1);
-	__type(key, __u32);
-	__type(value, __u64);
-} pulse SEC(".maps");
 
 // The maps below are the programs' own. They are pinned, and a successor goes on with them.
 
@@ -180,7 +170,7 @@ static __always_inline bool find_front(const struct endpoint *service, struct fr
 		*found = *front;
 		front = bpf_map_lookup_elem(&fronts, service);
 		if (front && front->group == found->group && front->backends == found->backends &&
-		    front->affinity == found->affinity && front->fallback == found->fallback)
+		    front->affinity == found->affinity)
 			return true;
 	}
 	return false;
@@ -200,28 +190,16 @@ static __always_inline bool is_member(__u32 group, const struct endpoint *backen
 	return bpf_map_lookup_elem(&members, &member);
 }
 
-static __always_inline bool is_silent(void)
-{
-	__u32 zero = 0;
-	__u64 *last = bpf_map_lookup_elem(&pulse, &zero);
-
-	return !last || bpf_ktime_get_ns() - *(volatile __u64 *)last > SECOND;
-}
-
 // Any backend. A connection goes to the one of two that has fewer from this node: two are enough to keep all of them about
 // equally busy (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", IEEE TPDS 12, 2001).
-static __always_inline bool any_backend(const struct front *front, __u8 protocol, struct endpoint *backend)
+static __always_inline bool any_backend(const struct front *front, struct endpoint *backend)
 {
 	struct place place = {.group = front->group, .number = bpf_get_prandom_u32() % front->backends};
-	bool alone = front->fallback && is_silent();
-	struct endpoint *found, *other = 0;
+	struct endpoint *found = bpf_map_lookup_elem(&backends, &place), *other = 0;
 
-	if (alone)
-		place.number = front->backends + bpf_get_prandom_u32() % front->fallback;
-	found = bpf_map_lookup_elem(&backends, &place);
 	if (!found)
 		return false;
-	if (balances && protocol == IPPROTO_TCP && !alone && front->backends > 1) {
+	if (balances && front->backends > 1) {
 		place.number += 1 + bpf_get_prandom_u32() % (front->backends - 1);
 		place.number %= front->backends;
 		other = bpf_map_lookup_elem(&backends, &place);
@@ -242,7 +220,7 @@ static __always_inline bool lasting_backend(struct bpf_sock_addr *call, const st
 
 	if (last && stay.since - last->since < front->affinity * SECOND)
 		stay.backend = last->backend;
-	if (!is_member(front->group, &stay.backend) && !any_backend(front, service->protocol, &stay.backend))
+	if (!is_member(front->group, &stay.backend) && !any_backend(front, &stay.backend))
 		return false;
 	bpf_map_update_elem(&clients, &client, &stay, BPF_ANY);
 	*backend = stay.backend;
@@ -254,27 +232,7 @@ static __always_inline bool choose(struct bpf_sock_addr *call, const struct endp
 {
 	if (front->affinity)
 		return lasting_backend(call, service, front, backend);
-	return any_backend(front, service->protocol, backend);
-}
-
-static __always_inline void remember(void *map, __u64 socket, const struct endpoint *whom,
-				     const struct endpoint *other)
-{
-	struct asked asked = {.by = socket, .whom = *whom};
-	struct endpoint *known = bpf_map_lookup_elem(map, &asked);
-
-	if (!known || !same_endpoint(known, other))
-		bpf_map_update_elem(map, &asked, other, BPF_ANY);
-}
-
-// A socket sends datagrams for a service to this backend from now on, and takes its answers for the service's.
-static __always_inline void remember_datagrams(struct bpf_sock_addr *call, const struct endpoint *service,
-					       const struct endpoint *backend)
-{
-	__u64 socket = bpf_get_socket_cookie(call);
-
-	remember(&chosen, socket, service, backend);
-	remember(&answers, socket, backend, service);
+	return any_backend(front, backend);
 }
 
 static __always_inline bool connect_to_service(struct bpf_sock_addr *call, bool v6, const struct endpoint *service,
@@ -284,22 +242,11 @@ static __always_inline bool connect_to_service(struct bpf_sock_addr *call, bool 
 
 	if (!choose(call, service, front, &peer.backend))
 		return false;
-	if (service->protocol == IPPROTO_UDP)
-		remember_datagrams(call, service, &peer.backend);
 	// It may have been connected to another before.
 	bpf_sk_storage_delete(&peers, call->sk);
 	bpf_sk_storage_get(&peers, call->sk, &peer, BPF_SK_STORAGE_GET_F_CREATE);
 	redirect(call, v6, &peer.backend);
 	return true;
-}
-
-// Returns whether a socket that has no backend yet gets one here. Otherwise its packets are NATed or rejected.
-static __always_inline bool selects_backend(struct bpf_sock_addr *call, const struct endpoint *service,
-					    const struct front *front)
-{
-	if (service->protocol == IPPROTO_UDP && !(front->fallback && is_silent()))
-		return false;
-	return front->backends && is_served(call);
 }
 
 static __always_inline int on_connect(struct bpf_sock_addr *call, bool v6)
@@ -308,48 +255,49 @@ static __always_inline int on_connect(struct bpf_sock_addr *call, bool v6)
 	struct front front;
 
 	if (find_front(&service, &front)) {
-		if (selects_backend(call, &service, &front) && connect_to_service(call, v6, &service, &front))
-			return ALLOW;
 		if (service.protocol == IPPROTO_UDP) {
 			// From here on the socket accepts only replies from the Service's address.
 			struct asked asked = {.by = bpf_get_socket_cookie(call), .whom = service};
 
 			bpf_map_delete_elem(&chosen, &asked);
+		} else if (front.backends && is_served(call) && connect_to_service(call, v6, &service, &front)) {
+			return ALLOW;
 		}
 	}
 	bpf_sk_storage_delete(&peers, call->sk);
 	return ALLOW;
 }
 
-// Finds the backend that a socket has sent to before, if that backend still serves.
-static __always_inline bool same_as_before(struct bpf_sock_addr *call, const struct endpoint *service,
-					   const struct front *front, struct endpoint *backend)
+// Makes a socket's datagrams from this backend appear to come from this Service. Two Services can share a backend.
+static __always_inline void expect_replies(__u64 socket, const struct endpoint *backend, const struct endpoint *service)
 {
-	struct asked asked = {.by = bpf_get_socket_cookie(call), .whom = *service};
-	struct endpoint *before = bpf_map_lookup_elem(&chosen, &asked);
+	struct asked asked = {.by = socket, .whom = *backend};
+	struct endpoint *known = bpf_map_lookup_elem(&answers, &asked);
 
-	if (!before)
-		return false;
-	*backend = *before;
-	// With a fallback, the agent's heartbeat decides for each datagram.
-	if (!front->fallback && is_member(front->group, backend))
-		return true;
-	// The flow must not jump back if the backend returns.
-	bpf_map_delete_elem(&chosen, &asked);
-	return false;
+	if (!known || !same_endpoint(known, service))
+		bpf_map_update_elem(&answers, &asked, service, BPF_ANY);
 }
 
+// Sends a datagram to the backend that its socket already has, if that backend still serves.
 static __always_inline int on_send(struct bpf_sock_addr *call, bool v6)
 {
-	struct endpoint service = endpoint_of(call, v6), backend;
+	struct asked asked = {.whom = endpoint_of(call, v6)};
+	struct endpoint *before, backend;
 	struct front front;
 
-	if (!find_front(&service, &front))
+	if (!find_front(&asked.whom, &front))
 		return ALLOW;
-	if (same_as_before(call, &service, &front, &backend) ||
-	    (selects_backend(call, &service, &front) && choose(call, &service, &front, &backend))) {
-		remember_datagrams(call, &service, &backend);
+	asked.by = bpf_get_socket_cookie(call);
+	before = bpf_map_lookup_elem(&chosen, &asked);
+	if (!before)
+		return ALLOW;
+	backend = *before;
+	if (is_member(front.group, &backend)) {
+		expect_replies(asked.by, &backend, &asked.whom);
 		redirect(call, v6, &backend);
+	} else {
+		// The flow must not jump back if the backend returns.
+		bpf_map_delete_elem(&chosen, &asked);
 	}
 	return ALLOW;
 }

@@ -39,7 +39,6 @@ mod upcall;
 mod worker;
 pub mod xsk;
 
-pub use bpf::SocketLbHeartbeat;
 pub use bpf::{
     BpfTestRunner, BpfVerdictCounts, ClusterPrefix, FastPathCounters, FastPathFib, FlowCounts,
     FlowKey, FlowOrigin, MAX_SAMPLE_LEN, NatCandidate, NatOffload, ObservabilityLevel,

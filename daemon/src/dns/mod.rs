@@ -19,8 +19,6 @@ use viaduct_netlink::Kernel;
 
 use self::heartbeat::Heartbeat;
 use crate::kubernetes::dns_service::PORT;
-use crate::orchestrator::compiled::ClusterCompiler;
-use crate::services::socket_lb::SocketLbManager;
 
 /// The interval between checks that the server has its addresses and responds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,7 +44,6 @@ pub(crate) async fn start(
     config: &Config,
     kernel: &Kernel,
     cluster: Option<watch::Receiver<ClusterState>>,
-    sockets: SocketLbManager,
 ) -> anyhow::Result<Option<Arc<NodeLocalDns>>> {
     let (Some(dns), Some(cluster)) = (&config.dns, cluster) else {
         remove_server_interface(kernel).await?;
@@ -56,7 +53,6 @@ pub(crate) async fn start(
     let heartbeat = Arc::new(Heartbeat::default());
     let (sender, states) = (Arc::clone(&heartbeat), cluster.clone());
     let beat = Box::new(move || {
-        sockets.dns_heartbeat();
         // Until the cluster's objects are loaded, the fallback servers know more names.
         let synced = states.borrow().synced;
         if synced {
@@ -157,17 +153,8 @@ impl NodeLocalDns {
     ///
     /// The nftables rules of the `kube-dns` Service stay as they are. Changing its backends would
     /// delete the conntrack entries of queries in flight.
-    pub(crate) async fn fail_over(
-        &self,
-        config: &Config,
-        cluster: Option<&watch::Receiver<ClusterState>>,
-        sockets: &SocketLbManager,
-    ) {
+    pub(crate) async fn fail_over(&self) {
         self.heartbeat.stop();
-        let state = cluster.map(|it| it.borrow().clone());
-        if let Some(services) = ClusterCompiler::default().services(config, state.as_ref(), &[]) {
-            sockets.freeze_with(services);
-        }
         sleep(DRAIN).await;
     }
 

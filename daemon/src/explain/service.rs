@@ -169,6 +169,11 @@ impl ServiceMatch {
         if let Some(&reason) = socket_lb.exclusions.get(&namespace.cookie) {
             return by_kernel(reason);
         }
+        if !self.service.fallback.is_empty() {
+            return by_kernel(
+                "DNS queries must reach the fallback servers while the agent is down",
+            );
+        }
         if !uses_socket_lb(&self.frontend, &self.service) {
             return by_kernel(
                 "socket load balancing applies only to TCP Services that have backends of the \

@@ -166,7 +166,7 @@ async fn serve(
     let remote_pods = initial_remote_pods(config, gossip.as_ref(), &merged);
     let cluster_state = cluster_state.map(|it| remote_pods.merge_into(it));
     let dns_states = cluster.as_ref().map(|it| it.states.clone());
-    let dns = dns::start(config, &kernel, dns_states, socket_lb.clone()).await?;
+    let dns = dns::start(config, &kernel, dns_states).await?;
     let dns_addresses = dns::serving_addresses(dns.as_deref());
     let sources = (gossip.as_ref(), cluster_state.as_ref());
     let compiled = initial_compile(&mut options, &desired, sources, &dns_addresses.borrow());
@@ -185,7 +185,7 @@ async fn serve(
     let agent_handles = (agent.status(), agent.handle());
     let handle = gossip.as_ref().map(Gossip::handle);
     let cluster_states = cluster.as_ref().map(|it| it.states.clone());
-    let others = (handle.clone(), cluster_states.clone(), dns_addresses);
+    let others = (handle.clone(), cluster_states, dns_addresses);
     let found = (merged, compiled, remote_pods);
     let (mut orchestrator, changes) =
         Orchestrator::new(desired, agent_handles, others, addresses, found, hang_up);
@@ -227,8 +227,7 @@ async fn serve(
         }
         supervisor.notify("STOPPING=1");
         if let Some(dns) = &dns {
-            dns.fail_over(config, cluster_states.as_ref(), &socket_lb)
-                .await;
+            dns.fail_over().await;
         }
     };
     // Of these tasks, only the reconciler ever returns.

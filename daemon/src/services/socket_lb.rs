@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, spawn_blocking};
 use viaduct_config::{BalancingAlgorithm, Config};
 use viaduct_fib::Services;
-use viaduct_router::{SocketLb, SocketLbHeartbeat, SocketLbOptions, netns_cookie_of};
+use viaduct_router::{SocketLb, SocketLbOptions, netns_cookie_of};
 
 use super::socket_lb_pods::{PodNamespaces, RedirectScanner, STARTUP_SCAN_INTERVAL};
 use crate::orchestrator::StateSnapshot;
@@ -38,15 +38,11 @@ const OWN_NETNS: &str = "/proc/self/ns/net";
 #[derive(Clone)]
 pub(crate) struct SocketLbManager {
     programs: Arc<Mutex<SocketLbState>>,
-    heartbeat: Arc<Mutex<Option<Arc<SocketLbHeartbeat>>>>,
     problems: ProblemList,
 }
 
 struct SocketLbState {
     options: SocketLbOptions,
-    /// The heartbeat through which the agent tells the loaded eBPF programs that the node-local DNS
-    /// server is alive.
-    heartbeat: Arc<Mutex<Option<Arc<SocketLbHeartbeat>>>>,
     /// The loaded programs, or the time and error message of the last failed attempt to load them.
     /// The message is an empty string until the first attempt.
     loaded: Result<SocketLb, (Instant, String)>,
@@ -54,8 +50,6 @@ struct SocketLbState {
     scanner: RedirectScanner,
     /// The time of the next repair of the maps.
     next_repair: Instant,
-    /// Whether the maps hold their final contents for shutdown. Further updates are ignored.
-    frozen: bool,
 }
 
 /// The Services to load-balance, and the container network namespaces in which to do so.
@@ -78,10 +72,8 @@ pub(crate) struct SocketLbCoverage {
 impl SocketLbManager {
     /// Creates the manager without loading anything. A previous agent's programs keep running.
     pub(crate) fn new(config: &Config) -> Self {
-        let heartbeat = Arc::default();
         Self {
             programs: Arc::new(Mutex::new(SocketLbState {
-                heartbeat: Arc::clone(&heartbeat),
                 options: SocketLbOptions {
                     least_connections: config.balancing == BalancingAlgorithm::LeastConnections,
                     ..SocketLbOptions::new(config.runtime.pin_directory(&config.node.name))
@@ -90,24 +82,8 @@ impl SocketLbManager {
                 applied: SocketLbDesiredState::default(),
                 scanner: RedirectScanner::default(),
                 next_repair: Instant::now(),
-                frozen: false,
             })),
-            heartbeat,
             problems: ProblemList::default(),
-        }
-    }
-
-    /// Tells the eBPF programs that the node-local DNS server is alive. This call does not block
-    /// while the programs' maps are being updated.
-    pub(crate) fn dns_heartbeat(&self) {
-        // There is no heartbeat until the programs have been loaded.
-        if let Some(pulse) = &*self
-            .heartbeat
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            && let Err(error) = pulse.beat()
-        {
-            tracing::debug!("cannot update the DNS heartbeat for socket load balancing: {error}");
         }
     }
 
@@ -152,18 +128,6 @@ impl SocketLbManager {
         }
     }
 
-    /// Writes the final set of Services to the maps, for the eBPF programs to use after the agent
-    /// has exited. Any later updates are ignored.
-    pub(crate) fn freeze_with(&self, services: Arc<Services>) {
-        let mut programs = lock(&self.programs);
-        let applied = programs.applied.clone();
-        programs.sync(SocketLbDesiredState {
-            services,
-            ..applied
-        });
-        programs.frozen = true;
-    }
-
     /// Detaches the programs and removes their pins.
     pub(crate) fn remove(&self) -> io::Result<()> {
         // Taking the lock waits for any sync in progress.
@@ -197,7 +161,6 @@ impl SocketLbState {
     /// for each problem that remains afterwards.
     fn sync(&mut self, wanted: SocketLbDesiredState) -> Vec<String> {
         match &mut self.loaded {
-            Ok(_) if self.frozen => Vec::new(),
             Ok(sockets) => {
                 // Services may change far more often than the maps need repair.
                 let now = Instant::now();
@@ -242,11 +205,6 @@ impl SocketLbState {
             ..wanted.clone()
         };
         self.applied.apply(&mut sockets, wanted)?;
-        sockets.heartbeat().beat()?;
-        *self
-            .heartbeat
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(sockets.heartbeat());
         sockets.attach()?;
         self.loaded = Ok(sockets);
         Ok(())

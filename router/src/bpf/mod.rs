@@ -57,7 +57,6 @@ use self::maps::{BpfArray, SteeringMaps};
 use self::mirror::MapOps;
 pub use self::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
 pub use self::outcomes::BpfVerdictCounts;
-pub use self::socket_lb::SocketLbHeartbeat;
 pub(crate) use self::socket_lb::{
     GroupIndexKey, GroupMemberKey, L4Addr, ServiceMapEntry, SocketPeerKey, SocketPrograms,
     counting_pins,

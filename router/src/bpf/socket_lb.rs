@@ -6,7 +6,6 @@ use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use aya::programs::links::FdLink;
 use aya::programs::{CgroupAttachMode, CgroupSockAddr, Program, ProgramError};
@@ -20,7 +19,6 @@ use super::mirror::MapOps;
 use super::{failed, format_error_chain};
 use crate::error::RouterError;
 use crate::pins::SOCKET_MAP;
-use crate::sys::now;
 
 /// The maps that are pinned so that they survive agent restarts.
 const PINNED_MAPS: [&str; 4] = ["clients", "chosen", "answers", "peers"];
@@ -77,9 +75,6 @@ pub(crate) struct ServiceMapEntry {
     pub(crate) backends: u32,
     /// The session affinity timeout in seconds, or 0 for none.
     pub(crate) affinity: u32,
-    /// The number of fallback backends, which are used while the agent is unresponsive. They are
-    /// stored after the regular backends in the group.
-    pub(crate) fallback: u32,
 }
 
 /// A map key made of a backend group ID and an index within the group (`struct place`).
@@ -117,7 +112,7 @@ impl SocketPeerKey {
     }
 }
 
-// SAFETY: all five are plain data without padding (20, 16, 8, 24 and 32 bytes).
+// SAFETY: all five are plain data without padding (20, 12, 8, 24 and 32 bytes).
 unsafe impl Pod for L4Addr {}
 // SAFETY: as above.
 unsafe impl Pod for ServiceMapEntry {}
@@ -141,25 +136,6 @@ pub(crate) struct SocketPrograms {
     /// The number of connections from this node to each backend. Only the eBPF programs update the
     /// counts.
     connections: BpfMap<L4Addr, u32>,
-    /// The agent's heartbeat.
-    pub(crate) heartbeat: Arc<SocketLbHeartbeat>,
-}
-
-/// A heartbeat that tells the socket load balancing programs that the agent is responsive.
-#[derive(Debug)]
-pub struct SocketLbHeartbeat(Mutex<BpfMap<u32, u64>>);
-
-impl SocketLbHeartbeat {
-    /// Records a heartbeat. Call this several times per second. After a second without a heartbeat,
-    /// the eBPF programs direct sockets to the [`fallback`](viaduct_fib::Service::fallback)
-    /// backends.
-    ///
-    /// # Errors
-    /// Fails if the BPF map cannot be updated.
-    pub fn beat(&self) -> io::Result<()> {
-        let mut map = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        map.put(&0, &now().0)
-    }
 }
 
 impl SocketPrograms {
@@ -209,9 +185,6 @@ impl SocketPrograms {
             namespaces: MirroredMap::new("namespaces", BpfMap::from_ebpf(&mut ebpf, "namespaces")?),
             answers: BpfMap::from_ebpf(&mut ebpf, "answers")?,
             connections: BpfMap::from_ebpf(&mut ebpf, "connections")?,
-            heartbeat: Arc::new(SocketLbHeartbeat(Mutex::new(BpfMap::from_ebpf(
-                &mut ebpf, "pulse",
-            )?))),
             ebpf,
         })
     }

@@ -13,7 +13,8 @@ use crate::bpf::L4Addr;
 pub(super) struct BackendGroup {
     pub(super) protocol: Protocol,
     pub(super) backends: Arc<[SocketAddr]>,
-    /// The backends to use while the agent is unresponsive.
+    /// The servers to which an older agent connected UDP sockets while it was down. Those sockets
+    /// stay open, but unconnected ones return to `backends`.
     pub(super) fallback: Arc<[SocketAddr]>,
     /// The backends that only keep the UDP sockets that they have.
     pub(super) draining: Arc<[SocketAddr]>,
@@ -27,25 +28,22 @@ impl BackendGroup {
         u32::try_from(self.backends.len()).unwrap_or(u32::MAX)
     }
 
-    pub(super) fn fallback_size(&self) -> u32 {
-        u32::try_from(self.fallback.len()).unwrap_or(u32::MAX)
-    }
-
-    /// Returns the regular backends, followed by the fallback backends.
+    /// Returns the backends for new connections.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = L4Addr> {
-        let backends = self.backends.iter().chain(&*self.fallback);
+        let backends = self.backends.iter();
         backends.map(|backend| L4Addr::new(*backend, self.protocol))
     }
 
-    /// Returns the backends that a client may stay with: regular, fallback and draining ones.
+    /// Returns the backends that a client may stay with: regular and draining ones.
     pub(super) fn members(&self) -> impl Iterator<Item = L4Addr> {
         let draining = self.draining.iter();
         self.endpoints()
             .chain(draining.map(|backend| L4Addr::new(*backend, self.protocol)))
     }
 
+    /// Returns whether a UDP socket that is connected to `backend` may stay open.
     pub(super) fn contains(&self, backend: L4Addr) -> bool {
-        self.members().any(|it| it == backend)
+        self.members().any(|it| it == backend) || self.fallback.contains(&backend.socket_addr())
     }
 }
 
@@ -62,7 +60,9 @@ impl SocketLbEntry {
     /// sockets might still be connected to the removed backend.
     pub(super) fn loses_udp_backend(&self, later: Option<&Self>) -> bool {
         let stays = |backend| later.is_some_and(|it| it.group.contains(backend));
-        self.group.protocol == Protocol::Udp && !self.group.members().all(stays)
+        let fallback = self.group.fallback.iter();
+        let fallback = fallback.map(|it| L4Addr::new(*it, Protocol::Udp));
+        self.group.protocol == Protocol::Udp && !self.group.members().chain(fallback).all(stays)
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) fn frontend_key(frontend: &Frontend) -> L4Addr {
 }
 
 /// Returns the socket load balancing entry for a Service frontend, or `None` if kernel NAT must
-/// handle it. A UDP entry serves only the exceptions that `sockets.bpf.c` lists.
+/// handle it. A UDP entry serves only sockets that an older agent has translated.
 pub(super) fn desired_entry(frontend: &Frontend, service: &Service) -> Option<SocketLbEntry> {
     let address = frontend.address;
     // The programs cannot see the source address, so they cannot enforce source ranges.
@@ -88,8 +88,12 @@ pub(super) fn desired_entry(frontend: &Frontend, service: &Service) -> Option<So
     if service.backends.is_empty() && service.draining.is_empty() {
         return None;
     }
+    // Only nftables switches to the fallback while the agent is down.
+    if frontend.protocol == Protocol::Tcp && !service.fallback.is_empty() {
+        return None;
+    }
     // A socket cannot change its address family.
-    let mut backends = service.backends.iter().chain(&*service.fallback);
+    let mut backends = service.backends.iter();
     if !backends.all(|backend| backend.is_ipv4() == address.is_ipv4()) {
         return None;
     }
@@ -104,8 +108,8 @@ pub(super) fn desired_entry(frontend: &Frontend, service: &Service) -> Option<So
     Some(SocketLbEntry { group, affinity })
 }
 
-/// Returns whether socket load balancing handles new connections to this Service frontend while
-/// the agent runs. Otherwise kernel NAT does.
+/// Returns whether socket load balancing handles new connections to this Service frontend.
+/// Otherwise kernel NAT does.
 pub fn uses_socket_lb(frontend: &Frontend, service: &Service) -> bool {
     frontend.protocol == Protocol::Tcp && desired_entry(frontend, service).is_some()
 }
@@ -160,6 +164,9 @@ mod tests {
         assert!(!is_wanted("10.96.0.1", Protocol::Tcp, &dropped));
         assert!(!is_wanted("10.96.0.1", Protocol::Sctp, &one));
         assert!(!is_wanted("fd00::1", Protocol::Tcp, &one));
+        let mut dns = Service::clone(&one);
+        dns.fallback = Arc::clone(&one.backends);
+        assert!(!is_wanted("10.96.0.1", Protocol::Tcp, &Arc::new(dns)));
         let mut some = Service::clone(&one);
         some.source_ranges = Some(Arc::default());
         assert!(!is_wanted("10.96.0.1", Protocol::Tcp, &Arc::new(some)));

@@ -3,7 +3,7 @@
 //! Programs on the root cgroup see every connect(2) and datagram on the machine. In registered
 //! network namespaces they replace a TCP Service's address with a backend's, while the process
 //! still sees the Service address. Kernel NAT handles the rest: UDP (see `sockets.bpf.c` for the
-//! exceptions), SCTP, Services without backends, and Services that do not fit in the maps.
+//! exception), SCTP, Services without backends, and Services that do not fit in the maps.
 
 mod cgroup;
 mod desired;
@@ -19,7 +19,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use viaduct_fib::Services;
@@ -29,7 +28,7 @@ use self::desired::{BackendGroup, SocketLbEntry, desired_entry, frontend_key};
 pub use self::netns::netns_cookie_of;
 pub use self::redirects::has_redirect_rules;
 use crate::backend_groups::BackendGroupRegistry;
-use crate::bpf::{L4Addr, ServiceMapEntry, SocketLbHeartbeat, SocketPrograms};
+use crate::bpf::{L4Addr, ServiceMapEntry, SocketPrograms};
 use crate::error::RouterError;
 use crate::pins::{remove_empty_dirs, socket_pins};
 
@@ -135,13 +134,6 @@ impl SocketLb {
         })
     }
 
-    /// Returns the heartbeat that tells the eBPF programs that the agent is responsive. The
-    /// programs need this information for Services whose backend is the agent itself.
-    #[must_use]
-    pub fn heartbeat(&self) -> Arc<SocketLbHeartbeat> {
-        Arc::clone(&self.programs.heartbeat)
-    }
-
     /// Sets the network namespaces in which Service addresses are translated. Each is identified by
     /// its cookie, from [`netns_cookie`](crate::netns_cookie) or [`netns_cookie_of`].
     ///
@@ -218,7 +210,6 @@ impl SocketLb {
             group: self.groups.acquire(&entry.group, &mut self.programs)?,
             backends: entry.group.size(),
             affinity: entry.affinity,
-            fallback: entry.group.fallback_size(),
         };
         let written =
             self.programs

@@ -214,8 +214,7 @@ impl<D: DataPlane> Agent<D> {
             }
             self.reconcile_once().await;
         }
-        // Apply queued Service updates: the last one may set the backends to use while the agent is
-        // down.
+        // Apply queued Service updates: the last one stays in force while the agent is down.
         while let Ok(request) = self.requests.1.try_recv() {
             if matches!(request, AgentRequest::Services(_)) {
                 self.handle_request(request).await;
