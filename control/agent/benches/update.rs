@@ -325,6 +325,7 @@ fn main() {
         services: None,
         dsr: false,
         dns: false,
+        dns_fallbacks: viaduct_fib::DnsFallbacks::new(),
         policies: None,
     };
     let options = AgentOptions {

@@ -11,7 +11,8 @@ use viaduct_config::{Endpoint, RateConfig};
 use viaduct_encap::ecn::Dscp;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
 use viaduct_fib::{
-    BandwidthLimits, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, Policies, Protocol, RateLimit, Services,
+    BandwidthLimits, DnsFallbacks, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, Policies, Protocol,
+    RateLimit, Services,
 };
 
 /// The maximum number of routes to other nodes. The limit is half the number of tunnels that the
@@ -69,6 +70,8 @@ pub struct FallbackOptions {
     pub dsr: bool,
     /// Whether the nodes serve DNS at their overlay addresses.
     pub dns: bool,
+    /// The initial servers that replace this node's DNS server while it is down.
+    pub dns_fallbacks: DnsFallbacks,
     /// The initial network policies, or `None` if policies are not enforced. If a policy selects a
     /// pod, the kernel evaluates that pod's connections against the policies.
     pub policies: Option<Arc<Policies>>,

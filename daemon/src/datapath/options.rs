@@ -174,6 +174,7 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
             // at a time.
             dsr: config.services && config.networks.iter().all(|it| vni(it.vni) != DSR_VNI),
             dns: config.dns.is_some(),
+            dns_fallbacks: viaduct_fib::DnsFallbacks::new(),
             policies: None,
             remove_on_shutdown: config.slow_path.on_exit == OnExit::Remove,
             saved_sysctls: config.runtime.sysctls_path(&config.node.name),

@@ -81,7 +81,7 @@ impl ClusterCompiler {
 
     /// Returns the servers that replace the local DNS server, at `own_dns`, while it is down.
     /// `services` is the result of [`Self::services`].
-    pub(super) fn dns_fallbacks(
+    pub(crate) fn dns_fallbacks(
         &mut self,
         config: &Config,
         state: Option<&ClusterState>,

@@ -69,8 +69,8 @@ pub(crate) struct Orchestrator {
     remote_pods: RemotePods,
     /// The addresses at which the node-local DNS server responds.
     dns: watch::Receiver<Vec<IpAddr>>,
-    /// The DNS fallbacks last sent to the reconciler.
-    dns_fallbacks: DnsFallbacks,
+    /// The DNS fallbacks last sent to the reconciler, or `None` before the first update.
+    dns_fallbacks: Option<DnsFallbacks>,
     /// The snapshot of the Kubernetes objects that was used the last time that routes from all
     /// sources were merged.
     learned: Option<Arc<viaduct_model::Cluster>>,
@@ -144,7 +144,7 @@ impl Orchestrator {
             pods,
             remote_pods: elsewhere,
             dns,
-            dns_fallbacks: DnsFallbacks::new(),
+            dns_fallbacks: None,
             learned: None,
             peers: Vec::new(),
             policies: None,
@@ -456,8 +456,8 @@ impl Orchestrator {
         let cluster = self.state.cluster.as_ref();
         let services = self.compiled.services(config, cluster, &dns);
         let fallbacks = (self.compiled).dns_fallbacks(config, cluster, services.as_deref(), &dns);
-        if fallbacks != self.dns_fallbacks {
-            self.dns_fallbacks.clone_from(&fallbacks);
+        if self.dns_fallbacks.as_ref() != Some(&fallbacks) {
+            self.dns_fallbacks = Some(fallbacks.clone());
             let _ = self.agent.set_dns_fallbacks(fallbacks).await;
         }
         self.state.assigned = self.compiled.assigner.assigned();

@@ -127,6 +127,9 @@ pub(super) fn initial_compile(
     }
     if let Some(slow_path) = &mut options.fallback {
         slow_path.services = compiled.services(desired.config(), state, own_dns);
+        let services = slow_path.services.as_deref();
+        slow_path.dns_fallbacks =
+            compiled.dns_fallbacks(desired.config(), state, services, own_dns);
         slow_path.policies = compiled.policies(desired, state);
     }
     compiled

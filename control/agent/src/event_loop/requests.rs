@@ -105,7 +105,7 @@ impl<D: DataPlane> Agent<D> {
                 return;
             }
             AgentRequest::DnsFallbacks(fallbacks) => {
-                if let Some(fallback) = &mut self.fallback {
+                if let Some(fallback) = self.fallback.as_mut().filter(|it| it.dns != fallbacks) {
                     fallback.dns = fallbacks;
                     self.fallback_sync_at = Some(now);
                     self.reconcile_once().await;

@@ -127,7 +127,7 @@ impl Fallback {
             services: (options.services.as_deref())
                 .map(|services| ServiceRules::new(services, options.dsr)),
             policies: options.policies.as_ref().map(PolicyRules::new),
-            dns: DnsFallbacks::new(),
+            dns: options.dns_fallbacks.clone(),
             state: RulesetState::Starting,
             overlaps: OverlapWatch::new(overlaps),
             firewall: Box::new(Firewall::new()),

@@ -44,7 +44,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<String> {
         ClusterRules {
             services: services.as_ref(),
             policies: policies.as_ref(),
-            dns: None,
+            dns: Some(&fallback_options.dns_fallbacks),
         },
     );
     Some(table.script())
