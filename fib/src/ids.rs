@@ -62,7 +62,7 @@ pub const RETURNED_MARK: u32 = 0x7664_0006;
 /// alive.
 pub const DNS_ALIVE_MARK: u32 = 0x7664_0008;
 /// The mark of the loopback packet with which the agent tells nftables that its DNS server is
-/// stopping.
+/// stopping or not ready.
 pub const DNS_STOPPING_MARK: u32 = 0x7664_0009;
 
 /// The packet mark for traffic from or to a pod that a network policy selects. The mark is set once

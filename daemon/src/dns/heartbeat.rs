@@ -22,17 +22,21 @@ struct State {
 }
 
 impl Heartbeat {
-    /// Directs queries to this node's server for the next second, unless it has been stopped.
-    pub(super) fn beat(&self) {
+    /// Directs queries to this node's server for the next second, if it `is_ready` and has not
+    /// been stopped. Otherwise directs them to the fallback servers.
+    pub(super) fn beat(&self, is_ready: bool) {
         let mut state = self.lock();
-        if !state.is_stopped {
-            state.problem = state.send(DNS_ALIVE_MARK).err().map(|error| {
-                format!(
-                    "queries go to the fallback servers: cannot send the DNS heartbeat to \
-                     127.0.0.1: {error}"
-                )
-            });
-        }
+        let mark = if is_ready && !state.is_stopped {
+            DNS_ALIVE_MARK
+        } else {
+            DNS_STOPPING_MARK
+        };
+        state.problem = state.send(mark).err().map(|error| {
+            format!(
+                "queries go to the fallback servers: cannot send the DNS heartbeat to 127.0.0.1: \
+                 {error}"
+            )
+        });
     }
 
     /// Directs queries to the fallback servers, until another agent starts.

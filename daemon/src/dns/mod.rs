@@ -55,9 +55,7 @@ pub(crate) async fn start(
     let beat = Box::new(move || {
         // Until the cluster's objects are loaded, the fallback servers know more names.
         let synced = states.borrow().synced;
-        if synced {
-            sender.beat();
-        }
+        sender.beat(synced);
     });
     let server = DnsServer::start(options, cluster, beat);
     let server = server.context("cannot start the DNS server")?;
@@ -141,8 +139,6 @@ impl NodeLocalDns {
     /// Periodically restores the DNS server's interface, and publishes the addresses at which the
     /// server responds.
     pub(crate) async fn maintain(&self, kernel: &Kernel) -> Infallible {
-        // The nftables table has just been written, without the last heartbeat.
-        self.heartbeat.beat();
         loop {
             sleep(CHECK_INTERVAL).await;
             self.reconcile(kernel).await;

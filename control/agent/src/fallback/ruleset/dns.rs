@@ -61,6 +61,8 @@ pub(super) fn fill_fallback(
     fallbacks: Option<&DnsFallbacks>,
 ) {
     table.set("dns_alive", "type mark; size 16; flags dynamic,timeout");
+    // A table is written by a running agent, so a rewrite must not wait for the next heartbeat.
+    table.put("dns_alive", &format!("0 timeout {ALIVE_TIMEOUT}"));
     let is_down = format!("{ALIVE_KEY} != @dns_alive");
     let mut zone_out = format!(
         "    meta mark {DNS_ALIVE_MARK:#x} update @dns_alive {{ {ALIVE_KEY} timeout {ALIVE_TIMEOUT} }} notrack accept\n    \
