@@ -99,6 +99,15 @@ impl Nft {
         done
     }
 
+    /// Returns whether the kernel rejects a rule as unsupported, without installing that rule. Any
+    /// other failure gives `false`.
+    pub async fn is_unsupported(&self, rule: &str) -> bool {
+        let script =
+            format!("table inet {TABLE}_probe {{\n  chain probe {{\n    {rule}\n  }}\n}}\n");
+        let checked = self.call(&["-c", "-f", "-"], &script).await;
+        matches!(checked, Err(NftError::Refused(why)) if why.to_lowercase().contains("not supported"))
+    }
+
     /// Lists Viaduct's table with its set elements and without counter values. Returns `None` if
     /// the table does not exist.
     ///

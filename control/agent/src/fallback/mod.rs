@@ -39,7 +39,7 @@ use viaduct_fib::{DnsFallbacks, Policies, Services};
 use viaduct_netlink::{
     EntryChange, Kernel, KernelEntry, KernelEntryKey, KernelError, LinkInfo, VxlanDevice,
 };
-use viaduct_nftables::{ReconcileUrgency, Table, UPDATE_TIMEOUT};
+use viaduct_nftables::{Nft, ReconcileUrgency, Table, UPDATE_TIMEOUT};
 use viaduct_policy::ruleset::PolicyRules;
 use viaduct_services::ruleset::ServiceRules;
 
@@ -89,6 +89,8 @@ pub(crate) struct Fallback {
     policies: Option<PolicyRules>,
     /// The servers that replace the agent's DNS server while it is down.
     pub(crate) dns: DnsFallbacks,
+    /// Whether the DNS rules must do without conntrack zones, because the kernel has none.
+    lacks_zones: bool,
     /// The progress of the nftables table towards enforcing the current policies.
     state: RulesetState,
     /// Tracks the host's routes and addresses that overlap the cluster prefixes.
@@ -128,6 +130,7 @@ impl Fallback {
                 .map(|services| ServiceRules::new(services, options.dsr)),
             policies: options.policies.as_ref().map(PolicyRules::new),
             dns: options.dns_fallbacks.clone(),
+            lacks_zones: false,
             state: RulesetState::Starting,
             overlaps: OverlapWatch::new(overlaps),
             firewall: Box::new(Firewall::new()),
@@ -265,6 +268,17 @@ impl Fallback {
         kernel: &Kernel,
         options: &AgentOptions,
     ) -> Result<(), FallbackError> {
+        if options.fallback.as_ref().is_some_and(|it| it.dns) {
+            // One unsupported rule would make the kernel reject the whole table.
+            let nft = Nft::default();
+            self.lacks_zones = Box::pin(nft.is_unsupported(ruleset::dns::ZONE_PROBE)).await;
+            if self.lacks_zones {
+                warn!(
+                    "the kernel has no conntrack zones (CONFIG_NF_CONNTRACK_ZONES), so only new \
+                     DNS sockets fall back while the agent is down"
+                );
+            }
+        }
         let result = self.reconcile(kernel, options).await;
         self.state = self.state.next(RulesetEvent::StartEnded);
         result

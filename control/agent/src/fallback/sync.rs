@@ -163,6 +163,7 @@ impl Fallback {
                 services: self.services.as_ref(),
                 policies: self.policies.as_ref(),
                 dns: Some(&self.dns),
+                lacks_zones: self.lacks_zones,
             },
         )
     }

@@ -26,6 +26,8 @@ const ALIVE_KEY: &str = "meta mark & 0x0";
 const ALIVE_TIMEOUT: &str = "1s";
 /// The conntrack zone of UDP queries while the DNS server is down. Replies use the default zone.
 const FALLBACK_ZONE: u16 = 0x7664;
+/// A rule that needs conntrack zones (`CONFIG_NF_CONNTRACK_ZONES`).
+pub(in crate::fallback) const ZONE_PROBE: &str = "ct original zone set 1";
 /// The number of map elements per frontend. Up to four servers fill them evenly.
 const SLOTS: usize = 12;
 
@@ -55,10 +57,13 @@ pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets
 
 /// Adds the rules that send queries of pods and of the host to `fallbacks` while the local server
 /// is down. A change of `fallbacks` changes only set elements.
+///
+/// If the kernel `lacks_zones`, an active UDP flow keeps the server that it has.
 pub(super) fn fill_fallback(
     table: &mut Table,
     network: &NetworkOptions,
     fallbacks: Option<&DnsFallbacks>,
+    lacks_zones: bool,
 ) {
     table.set("dns_alive", "type mark; size 16; flags dynamic,timeout");
     // A table is written by a running agent, so a rewrite must not wait for the next heartbeat.
@@ -93,11 +98,13 @@ pub(super) fn fill_fallback(
         let query = format!("{frontend} @{frontends} {is_down}");
         let zone = format!("ct original zone set {FALLBACK_ZONE}");
         let dnat = format!("dnat {ip} to {frontend} . numgen random mod {SLOTS} map @{backends}");
-        let _ = writeln!(zone_out, "    udp dport 53 {query} {zone}");
-        let _ = writeln!(
-            zone_in,
-            "    udp dport 53 {ip} saddr {cluster} {query} {zone}"
-        );
+        if !lacks_zones {
+            let _ = writeln!(zone_out, "    udp dport 53 {query} {zone}");
+            let _ = writeln!(
+                zone_in,
+                "    udp dport 53 {ip} saddr {cluster} {query} {zone}"
+            );
+        }
         let _ = writeln!(nat_out, "    {query} {dnat}");
         let _ = writeln!(nat_in, "    {ip} saddr {cluster} {query} {dnat}");
     }
@@ -119,5 +126,24 @@ pub(super) fn fill_fallback(
         table.add_chains(&format!(
             "  chain {name} {{\n    type {hook}; policy accept;\n{rules}  }}\n"
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing;
+
+    #[test]
+    fn fallback_needs_no_conntrack_zones_and_starts_alive() {
+        let options = testing::options();
+        for lacks_zones in [false, true] {
+            let mut table = Table::default();
+            fill_fallback(&mut table, &options.networks[0], None, lacks_zones);
+            assert!(table.has("dns_alive", "0 timeout 1s"));
+            let text = table.script();
+            assert_eq!(text.contains("zone set"), !lacks_zones, "{text}");
+            assert!(text.contains("dnat ip to"), "{text}");
+        }
     }
 }

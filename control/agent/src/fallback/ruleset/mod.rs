@@ -1,7 +1,7 @@
 //! Builds the contents of Viaduct's nftables table.
 
 pub(super) mod antispoof;
-mod dns;
+pub(super) mod dns;
 mod host_ports;
 pub(super) mod node_sets;
 mod pmtu_antispoof;
@@ -49,6 +49,8 @@ pub(super) struct ClusterRules<'a> {
     pub(super) services: Option<&'a ServiceRules>,
     pub(super) policies: Option<&'a PolicyRules>,
     pub(super) dns: Option<&'a DnsFallbacks>,
+    /// Whether the kernel has no conntrack zones.
+    pub(super) lacks_zones: bool,
 }
 
 /// Builds the whole nftables table.
@@ -158,7 +160,12 @@ pub(super) fn build_table(
     host_ports::fill(&mut table, options);
     if options.fallback.as_ref().is_some_and(|path| path.dns) {
         dns::fill(&mut table, network, nodes);
-        dns::fill_fallback(&mut table, network, cluster_rules.dns);
+        dns::fill_fallback(
+            &mut table,
+            network,
+            cluster_rules.dns,
+            cluster_rules.lacks_zones,
+        );
     }
     if let Some(services) = cluster_rules.services {
         services.fill(&mut table, &network.cluster_prefixes, devices.overlay_mtu);

@@ -45,6 +45,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<String> {
             services: services.as_ref(),
             policies: policies.as_ref(),
             dns: Some(&fallback_options.dns_fallbacks),
+            lacks_zones: false,
         },
     );
     Some(table.script())
