@@ -11,11 +11,14 @@ use netlink_packet_netfilter::conntrack::{
 };
 use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload, Nla,
 };
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{self, AsyncSocket, AsyncSocketExt, TokioSocket};
 use viaduct_fib::Protocol;
+
+/// `CTA_TUPLE_ZONE`: the conntrack zone of one direction.
+const TUPLE_ZONE: u16 = 3;
 
 /// The addresses of a TCP or UDP conntrack entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +34,9 @@ pub struct ConntrackFlow {
 
 /// Deletes the conntrack entries of `protocol` for which `stale` returns true, in the thread's
 /// network namespace. The next packet of such a flow goes through the NAT rules again.
+///
+/// Entries whose original direction has its own zone stay. They are DNS queries to fallback servers,
+/// whose responses may be in flight.
 ///
 /// # Errors
 ///
@@ -69,14 +75,16 @@ pub(crate) fn tuples(message: &ConntrackMessage) -> Option<(&Vec<Tuple>, &Vec<Tu
     original.zip(reply)
 }
 
-/// Builds a flow from a conntrack entry's tuples. Returns `None` if the entry has another protocol.
+/// Builds a flow from a conntrack entry's tuples. Returns `None` if the entry has another
+/// protocol, or if its original direction has its own zone.
 fn flow(protocol: Protocol, original: &[Tuple], reply: &[Tuple]) -> Option<ConntrackFlow> {
     let is_it = |part: &ProtoTuple| match (part, protocol) {
         (ProtoTuple::Protocol(it), Protocol::Tcp) => matches!(it, Number::Tcp),
         (ProtoTuple::Protocol(it), Protocol::Udp) => matches!(it, Number::Udp),
         _ => false,
     };
-    ports(original).any(is_it).then_some(())?;
+    let has_zone = original.iter().any(|part| part.kind() == TUPLE_ZONE);
+    (ports(original).any(is_it) && !has_zone).then_some(())?;
     Some(ConntrackFlow {
         client: source(original)?,
         to: destination(original)?,
@@ -184,5 +192,31 @@ pub(crate) async fn exchange(
                 _ => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rtnetlink::packet_core::DefaultNla;
+
+    use super::*;
+
+    #[test]
+    fn entries_with_a_directional_zone_are_never_stale() {
+        let reply = vec![
+            Tuple::Ip(vec![
+                IPTuple::SourceAddress([10, 0, 0, 1].into()),
+                IPTuple::DestinationAddress([10, 0, 0, 2].into()),
+            ]),
+            Tuple::Proto(vec![
+                ProtoTuple::Protocol(Number::Udp),
+                ProtoTuple::SourcePort(53),
+                ProtoTuple::DestinationPort(53),
+            ]),
+        ];
+        let mut original = reply.clone();
+        assert!(flow(Protocol::Udp, &original, &reply).is_some());
+        original.push(Tuple::Other(DefaultNla::new(TUPLE_ZONE, vec![0, 1])));
+        assert_eq!(flow(Protocol::Udp, &original, &reply), None);
     }
 }
