@@ -64,7 +64,8 @@ pub use router::{
     RouterOptions, TcRole, WorkerHealth, WorkerLiveness,
 };
 pub use socket_lb::{
-    SocketLb, SocketLbChanges, SocketLbOptions, has_redirect_rules, netns_cookie_of, uses_socket_lb,
+    SocketLb, SocketLbChanges, SocketLbOptions, find_redirect_rules, netns_cookie_of,
+    uses_socket_lb,
 };
 pub use sys::{DeviceDriverInfo, device_driver_info, netns_cookie};
 pub use tick::Tick;

@@ -5,11 +5,11 @@
 //! starts. Redirect rules reveal all others, but usually appear after CNI ADD, so they are polled.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use viaduct_model::{SOCKET_LB_ANNOTATION, SocketLbPreference};
-use viaduct_router::has_redirect_rules;
+use viaduct_router::find_redirect_rules;
 
 use crate::orchestrator::StateSnapshot;
 use crate::state::checkpoint::{ContainerRecord, NetworkNamespace};
@@ -124,6 +124,7 @@ impl RedirectScanner {
         };
         let previous = self.scans.take().unwrap_or_default();
         let (mut scans, mut exclusions) = (BTreeMap::new(), BTreeMap::new());
+        let mut due = Vec::new();
         for (namespace, eligibility) in &pods.all {
             let cookie = namespace.cookie;
             match eligibility {
@@ -133,13 +134,20 @@ impl RedirectScanner {
                 }
                 Eligibility::UnlessRedirected => {
                     let mut scan = previous.get(&cookie).copied().unwrap_or(first_scan);
-                    scan.run_if_due(namespace, now);
-                    if scan.redirected {
-                        exclusions.insert(cookie, "the pod has rules that redirect connections");
+                    if scan.start_if_due(now) {
+                        due.extend(namespace.path.as_deref().map(|path| (cookie, path)));
                     }
                     scans.insert(cookie, scan);
                 }
             }
+        }
+        for cookie in redirected(&due) {
+            scans
+                .entry(cookie)
+                .and_modify(|it: &mut Scan| it.redirected = true);
+        }
+        for (cookie, _) in scans.iter().filter(|(_, it)| it.redirected) {
+            exclusions.insert(*cookie, "the pod has rules that redirect connections");
         }
         self.scans = Some(scans);
         exclusions
@@ -154,9 +162,10 @@ impl RedirectScanner {
 }
 
 impl Scan {
-    fn run_if_due(&mut self, namespace: &NetworkNamespace, now: Instant) {
+    /// Returns whether a scan is due, and if so schedules the one after it.
+    fn start_if_due(&mut self, now: Instant) -> bool {
         if self.redirected || now < self.next {
-            return;
+            return false;
         }
         let interval = if now < self.startup_end {
             STARTUP_SCAN_INTERVAL
@@ -164,13 +173,26 @@ impl Scan {
             SCAN_INTERVAL
         };
         self.next = now + interval;
-        let Some(path) = &namespace.path else {
-            return;
-        };
-        match File::open(path).and_then(has_redirect_rules) {
-            Ok(found) => self.redirected = found,
+        true
+    }
+}
+
+/// Scans namespaces, each given by its cookie and file. Returns the cookies of those that have
+/// redirect rules.
+fn redirected(namespaces: &[(u64, &Path)]) -> Vec<u64> {
+    let paths: Vec<&Path> = namespaces.iter().map(|(_, path)| *path).collect();
+    let results = find_redirect_rules(&paths).unwrap_or_else(|error| {
+        tracing::debug!("cannot read the pods' rules: {error}");
+        Vec::new()
+    });
+    let mut cookies = Vec::new();
+    for ((cookie, path), result) in namespaces.iter().zip(results) {
+        match result {
+            Ok(true) => cookies.push(*cookie),
+            Ok(false) => {}
             // The container is exiting, or its namespace is not visible to the agent.
             Err(error) => tracing::trace!("cannot read the rules of {}: {error}", path.display()),
         }
     }
+    cookies
 }

@@ -26,7 +26,7 @@ use viaduct_fib::Services;
 pub use self::desired::uses_socket_lb;
 use self::desired::{BackendGroup, SocketLbEntry, desired_entry, frontend_key};
 pub use self::netns::netns_cookie_of;
-pub use self::redirects::has_redirect_rules;
+pub use self::redirects::find_redirect_rules;
 use crate::backend_groups::BackendGroupRegistry;
 use crate::bpf::{L4Addr, ServiceMapEntry, SocketPrograms};
 use crate::error::RouterError;

@@ -14,10 +14,16 @@ pub(super) fn run_in_netns<T: Send>(
     namespace: BorrowedFd<'_>,
     task: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
-    let work = || {
+    on_temporary_thread(|| {
         setns(namespace, CloneFlags::CLONE_NEWNET)?;
         task()
-    };
+    })
+}
+
+/// Runs `work` on a thread that exits afterwards, so `work` may enter other network namespaces.
+pub(super) fn on_temporary_thread<T: Send>(
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("namespace".into());
         let done = thread.spawn_scoped(scope, work)?.join();

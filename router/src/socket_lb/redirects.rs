@@ -1,13 +1,14 @@
 //! Detects the rules with which a service mesh redirects a pod's connections to its proxy. The
 //! messages are those of Linux `include/uapi/linux/netfilter/nf_tables.h`.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsFd;
+use std::path::Path;
 
+use nix::sched::{CloneFlags, setns};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::netns::run_in_netns;
+use super::netns::on_temporary_thread;
 use crate::rtnetlink::{RawNetlinkRequest, attribute, attributes};
 
 /// `NFT_MSG_GETRULE` in `NFNL_SUBSYS_NFTABLES`.
@@ -28,28 +29,38 @@ const LEGACY_TABLES: [&str; 2] = [
     "/proc/thread-self/net/ip6_tables_names",
 ];
 
-/// Returns whether an open network namespace may redirect connections with netfilter. Any of these
-/// counts:
+/// Returns, for each network namespace file, whether that namespace may redirect connections with
+/// netfilter. Any of these counts:
 ///
 /// - a REDIRECT, TPROXY or DNAT rule of nftables or iptables-nft
 /// - an nftables ruleset of more than 256 rules, which is not read to its end
 /// - a `nat` table of iptables-legacy, whose rules netlink does not show
 ///
+/// One thread visits all namespaces, because starting a thread costs more than a scan.
+///
 /// # Errors
-/// Fails if the file is not a network namespace, or if the rules cannot be listed.
-pub fn has_redirect_rules(namespace: impl AsFd) -> io::Result<bool> {
-    run_in_netns(namespace.as_fd(), || {
-        if LEGACY_TABLES.into_iter().any(lists_nat_table) {
-            return Ok(true);
-        }
-        // The socket is not kept for notifications, because it would keep the namespace alive.
-        let protocol = Protocol::from(libc::NETLINK_NETFILTER);
-        let mut netlink = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(protocol))?;
-        let mut rules = 0;
-        RawNetlinkRequest::dump_any(GET_RULES, &ALL_FAMILIES, &mut netlink, |rule| {
-            rules += 1;
-            rules > MAX_RULES || is_redirect_rule(rule)
-        })
+/// Fails if that thread cannot be started. A namespace's own result is an error if its file cannot
+/// be entered, or if its rules cannot be listed.
+pub fn find_redirect_rules(namespaces: &[&Path]) -> io::Result<Vec<io::Result<bool>>> {
+    if namespaces.is_empty() {
+        return Ok(Vec::new());
+    }
+    on_temporary_thread(|| Ok(namespaces.iter().copied().map(enter_and_scan).collect()))
+}
+
+/// Moves the calling thread to a network namespace, and returns whether that has redirect rules.
+fn enter_and_scan(namespace: &Path) -> io::Result<bool> {
+    setns(File::open(namespace)?, CloneFlags::CLONE_NEWNET)?;
+    if LEGACY_TABLES.into_iter().any(lists_nat_table) {
+        return Ok(true);
+    }
+    // The socket is not kept for notifications, because it would keep the namespace alive.
+    let protocol = Protocol::from(libc::NETLINK_NETFILTER);
+    let mut netlink = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(protocol))?;
+    let mut rules = 0;
+    RawNetlinkRequest::dump_any(GET_RULES, &ALL_FAMILIES, &mut netlink, |rule| {
+        rules += 1;
+        rules > MAX_RULES || is_redirect_rule(rule)
     })
 }
 
