@@ -22,6 +22,8 @@ const SOLE_SERVER_TIMEOUT: Duration = Duration::from_secs(4);
 const FAILURE_BACKOFF: Duration = Duration::from_secs(30);
 /// The start of the first label of a loop probe's name.
 const PROBE_PREFIX: &str = "loop-";
+/// The number of consecutive loop probes that may be lost before a server counts as free of loops.
+const MAX_LOST_PROBES: u8 = 3;
 
 /// A resolver that fails over along a list of upstream servers.
 #[derive(Clone, Default)]
@@ -38,8 +40,24 @@ struct Health {
     /// if the server is not in such a backoff period.
     backoff_until: Option<Instant>,
     loop_state: LoopState,
-    /// The random name of the latest loop probe, and whether that probe has come back.
+    /// The random name of the pending loop probe, and whether that probe has come back.
     probe: Option<(Name, bool)>,
+    /// The number of consecutive loop probes that neither came back nor got a response.
+    lost_probes: u8,
+}
+
+impl Health {
+    /// Records the end of a loop probe. `responded` is whether the server sent any response.
+    fn finish_probe(&mut self, responded: bool) {
+        if matches!(self.probe.take(), Some((_, true))) {
+            self.lost_probes = 0;
+        } else if responded || self.lost_probes + 1 == MAX_LOST_PROBES {
+            self.lost_probes = 0;
+            self.loop_state = LoopState::LoopFree;
+        } else {
+            self.lost_probes += 1;
+        }
+    }
 }
 
 /// The result of probing an upstream server for a forwarding loop.
@@ -159,10 +177,7 @@ impl UpstreamServer {
             checking_disabled: false,
         };
         let responded = self.client.query(&query, QUERY_TIMEOUT).await.is_ok();
-        let mut health = self.health();
-        if responded && matches!(health.probe, Some((_, false))) {
-            health.loop_state = LoopState::LoopFree;
-        }
+        self.health().finish_probe(responded);
     }
 
     fn is_looping(&self) -> bool {
@@ -193,5 +208,27 @@ impl UpstreamServer {
 
     fn health(&self) -> MutexGuard<'_, Health> {
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn probing_ends_after_lost_probes_and_an_old_probe_proves_no_loop() {
+        let name = Name::from_ascii("loop-1.viaduct.").expect("a name");
+        let resolver = FailoverResolver::new(&[SocketAddr::from(([192, 0, 2, 53], 53))]);
+        let server = &resolver.0[0];
+        server.health().probe = Some((name.clone(), false));
+        assert!(resolver.detect_loop(&name));
+        server.health().finish_probe(true);
+        for _ in 0..MAX_LOST_PROBES {
+            assert!(server.is_looping());
+            server.health().probe = Some((name.clone(), false));
+            server.health().finish_probe(false);
+        }
+        assert!(!resolver.detect_loop(&name));
+        assert_eq!(server.health().loop_state, LoopState::LoopFree);
     }
 }
