@@ -96,7 +96,7 @@ impl FailoverResolver {
         self.0.iter().map(|it| it.client.address).collect()
     }
 
-    /// Returns the addresses of the servers that are skipped because they cause a loop.
+    /// Returns the addresses of the servers that cause a loop.
     pub(crate) fn looping(&self) -> Vec<SocketAddr> {
         let looping = self.0.iter().filter(|it| it.is_looping());
         looping.map(|it| it.client.address).collect()
@@ -104,8 +104,14 @@ impl FailoverResolver {
 
     /// Returns the first positive or negative response, trying the servers in order. If all servers
     /// fail, returns the last error response, or SERVFAIL if none has responded.
-    pub(crate) async fn lookup(&self, query: &UpstreamQuery) -> QueryResult {
+    ///
+    /// Looping servers are skipped, unless all servers loop and `is_stub` is set. A stub zone's
+    /// server often answers its own names, and forwards only unknown ones to the cluster's DNS.
+    pub(crate) async fn lookup(&self, query: &UpstreamQuery, is_stub: bool) -> QueryResult {
         let mut servers: Vec<_> = self.0.iter().filter(|it| !it.is_looping()).collect();
+        if servers.is_empty() && is_stub {
+            servers.extend(&self.0);
+        }
         let timeout = match servers.len() {
             0 => return QueryResult::failure(Outcome::NoUpstream),
             1 => SOLE_SERVER_TIMEOUT,

@@ -47,7 +47,7 @@ pub(crate) struct DnsForwarder {
     defaults: Mutex<DefaultUpstreams>,
     cache: Mutex<ResponseCache>,
     /// The queries that await a response. Identical queries share one, which also stops a query
-    /// from circling in a loop that no probe has found yet.
+    /// from circling in a forwarding loop.
     in_flight: Mutex<HashMap<UpstreamQuery, Arc<OnceCell<QueryResult>>>>,
 }
 
@@ -153,11 +153,12 @@ impl DnsForwarder {
 
     async fn fetch(&self, query: &UpstreamQuery) -> QueryResult {
         let name = query.question.name();
-        let resolver = match self.stubs.iter().find(|(zone, _)| zone.zone_of(name)) {
+        let stub = self.stubs.iter().find(|(zone, _)| zone.zone_of(name));
+        let resolver = match stub {
             Some((_, resolver)) => resolver.clone(),
             None => self.default_resolver(),
         };
-        let mut result = resolver.lookup(query).await;
+        let mut result = resolver.lookup(query, stub.is_some()).await;
         lock(&self.cache).insert(query, &mut result, Instant::now());
         lock(&self.in_flight).remove(query);
         result
@@ -167,9 +168,11 @@ impl DnsForwarder {
     pub(crate) fn status(&self) -> (Vec<SocketAddr>, Vec<String>) {
         let defaults = lock(&self.defaults);
         let mut problems = Vec::new();
-        problems.extend(loop_problem(&defaults.resolver, "[dns] upstreams"));
+        let advice = "they are not used: set others in [dns] upstreams";
+        problems.extend(loop_problem(&defaults.resolver, advice));
         for (zone, resolver) in &self.stubs {
-            problems.extend(loop_problem(resolver, &format!("[[dns.stubs]] for {zone}")));
+            let advice = format!("names in {zone} may time out: set others in [[dns.stubs]]");
+            problems.extend(loop_problem(resolver, &advice));
         }
         problems.extend(defaults.problem.clone());
         (defaults.resolver.addresses(), problems)
@@ -184,14 +187,13 @@ impl DnsForwarder {
     }
 }
 
-/// Describes the servers of `resolver` that cause a loop, if any. `setting` is their configuration
-/// key.
-fn loop_problem(resolver: &FailoverResolver, setting: &str) -> Option<String> {
+/// Describes the servers of `resolver` that cause a loop, if any. `advice` is the effect and the
+/// remedy.
+fn loop_problem(resolver: &FailoverResolver, advice: &str) -> Option<String> {
     let servers: Vec<_> = resolver.looping().iter().map(ToString::to_string).collect();
     (!servers.is_empty()).then(|| {
         format!(
-            "the upstream servers at {} forward queries back to this node's DNS, so they are not \
-             used: set others in {setting}",
+            "the upstream servers at {} forward queries back to this node's DNS, so {advice}",
             servers.join(", ")
         )
     })

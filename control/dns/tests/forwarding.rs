@@ -352,14 +352,19 @@ fn pipelined_queries_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn only_the_looping_upstream_is_skipped_also_in_a_stub_zone() {
+fn a_looping_upstream_is_skipped_unless_a_stub_zone_has_no_other() {
     let (at, looping, healthy) = (address(), address(), Scripted::start(one_address));
     let socket = UdpSocket::bind(looping).expect("a socket");
     std::thread::spawn(move || {
         let mut buffer = [0; 4096];
         while let Ok((length, client)) = socket.recv_from(&mut buffer) {
             let query = Message::from_vec(&buffer[..length]).expect("a query");
-            if let Some(response) = try_query_udp(at, &query) {
+            if *query.queries[0].name() == name("own.corp.example.") {
+                let mut response = Message::response(query.id, query.op_code);
+                response.queries = query.queries;
+                response.answers = addresses("own.corp.example.", 1);
+                let _ = socket.send_to(&packets(&response)[0], client);
+            } else if let Some(response) = try_query_udp(at, &query) {
                 let _ = socket.send_to(&packets(&response)[0], client);
             }
         }
@@ -376,6 +381,7 @@ fn only_the_looping_upstream_is_skipped_also_in_a_stub_zone() {
     let problem = &server.status().problems[1];
     assert!(problem.contains(&looping.to_string()) && problem.contains("corp.example"));
     assert_eq!(data(&resolve(at, "www.example.")), ["198.18.0.1"]);
+    assert_eq!(data(&resolve(at, "own.corp.example.")), ["198.18.0.1"]);
     assert_eq!(resolve(at, "www.corp.example.").response_code, ServFail);
 }
 
