@@ -19,6 +19,8 @@ use crate::query::{QueryResult, UpstreamQuery};
 const MAX_STEPS: usize = 8;
 /// The maximum number of CNAME records that are followed within one upstream response.
 const MAX_UPSTREAM_CHAIN: usize = 32;
+/// The maximum number of alias records and their signatures that a pending query holds.
+const MAX_ALIASES: usize = 128;
 
 /// The names that this server resolves without an upstream server.
 pub(crate) struct LocalNames<'a> {
@@ -138,6 +140,9 @@ impl Lookup {
         };
         self.aliases
             .extend(result.answers.into_iter().filter(is_alias));
+        if self.aliases.len() > MAX_ALIASES {
+            return Some(QueryResult::failure(Outcome::UpstreamFailed));
+        }
         self.continue_at(target);
         None
     }

@@ -254,6 +254,7 @@ fn cnames_into_the_cluster_zone_are_resolved_locally() {
             "missing." => (NoError, alias("nobody.shop.svc.cluster.local.")),
             "outward." => (NXDomain, alias("mail.shop.svc.cluster.local.")),
             "unresolved." => (NoError, alias("www.example.")),
+            "bloated." => (NoError, vec![cname(&seen.name, WEB); 200]),
             "endless." => (NoError, alias("circle.shop.svc.cluster.local.")),
             _ => return one_address(seen),
         };
@@ -278,7 +279,9 @@ fn cnames_into_the_cluster_zone_are_resolved_locally() {
         );
         let unresolved = resolve(at, "unresolved.");
         assert_eq!(data(&unresolved), ["www.example.", "198.18.0.1"]);
-        assert_eq!(resolve(at, "endless.").response_code, ServFail);
+        for queried in ["bloated.", "endless."] {
+            assert_eq!(resolve(at, queried).response_code, ServFail);
+        }
     }
     assert!(upstream.seen("cluster.local.").is_empty());
 }
