@@ -376,6 +376,9 @@ async fn undecodable_object_is_reported_and_does_not_block_its_kind() {
             let problems = state.object_problems.iter();
             problems.map(|it| it.object.to_string()).collect::<Vec<_>>()
         };
+        // Let the watch of Nodes start.
+        sleep(MINUTE).await;
+        let began = Instant::now();
         daemon.server.change(|store| {
             store.put(NODES, "odd", json!({ "spec": 7 }));
             put(store, "d", "10.244.4.0/24");
@@ -383,6 +386,9 @@ async fn undecodable_object_is_reported_and_does_not_block_its_kind() {
         sleep(MINUTE).await;
         assert_eq!(agent_nodes(&daemon).len(), before + 1);
         assert_eq!(reported(), ["Node odd"]);
+        let requests = daemon.server.requests_since(began);
+        let mut of_nodes = requests.iter().filter(|it| it.path == NODES);
+        assert!(of_nodes.all(RecordedRequest::is_watch), "{requests:?}");
 
         // A list that holds the object succeeds too.
         daemon

@@ -44,6 +44,23 @@ pub(crate) struct Decoded<K> {
     pub(crate) problem: Option<Problem>,
 }
 
+impl<K: Resource> Decoded<K> {
+    /// Wraps an object that was decoded without an error.
+    pub(crate) fn readable(object: K) -> Self {
+        let metadata = object.meta();
+        let name = ObjectName {
+            namespace: metadata.namespace.as_deref().unwrap_or_default().into(),
+            name: metadata.name.as_deref().unwrap_or_default().into(),
+        };
+        Self {
+            object,
+            is_usable: true,
+            name,
+            problem: None,
+        }
+    }
+}
+
 impl RawObject {
     /// Decodes the object. Returns `None` if not even its name is readable.
     pub(crate) fn decode<K>(mut self) -> Option<Decoded<K>>
@@ -53,21 +70,14 @@ impl RawObject {
         let metadata = self.metadata.map(|it| it.fields).unwrap_or_default();
         self.fields.insert("metadata".to_owned(), metadata.into());
         let json = Value::Object(self.fields);
+        let error = match K::deserialize(&json) {
+            Ok(object) => return Some(Decoded::readable(object)),
+            Err(error) => error.to_string(),
+        };
         let text = |key: &str| json["metadata"][key].as_str();
         let name = ObjectName {
             namespace: text("namespace").unwrap_or_default().into(),
             name: text("name").unwrap_or_default().into(),
-        };
-        let error = match K::deserialize(&json) {
-            Ok(object) => {
-                return Some(Decoded {
-                    object,
-                    is_usable: true,
-                    name,
-                    problem: None,
-                });
-            }
-            Err(error) => error.to_string(),
         };
         let metadata = json!({
             "namespace": text("namespace"),

@@ -31,7 +31,7 @@ pub(crate) use self::gateway::{
     HttpRouteObject, ListenerSetObject, TcpRouteObject, TlsRouteObject, UdpRouteObject,
 };
 pub(crate) use self::ingress::{ClassObject, ConfigMapObject, IngressObject, SecretObject};
-pub(crate) use self::lenient::RawObject;
+pub(crate) use self::lenient::{Decoded, RawObject};
 pub(crate) use self::namespace::NamespaceObject;
 pub(crate) use self::network_policy::PolicyObject;
 pub(crate) use self::node::{NETWORK_UNAVAILABLE, NodeObject};

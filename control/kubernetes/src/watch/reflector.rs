@@ -21,7 +21,7 @@ use crate::client::backoff::JitteredBackoff;
 use crate::client::health::{ApiHealth, HealthKey, error_message};
 use crate::client::list::{Listed, list};
 use crate::client::servers::READ_TIMEOUT;
-use crate::decode::{RawObject, StoredKind};
+use crate::decode::{Decoded, RawObject, StoredKind};
 use crate::store::ObjectStore;
 
 /// The initial and the maximum backoff between requests.
@@ -155,6 +155,9 @@ struct WatchOutcome {
     received_event: bool,
     /// The reason why the watch ended, unless [`ApiHealth`] already reports it.
     end_reason: Option<String>,
+    /// The last resourceVersion before an event that could not be decoded, if such an event ended
+    /// the watch.
+    undecodable_after: Option<String>,
 }
 
 impl<K: Watchable> KindReflector<'_, K> {
@@ -215,10 +218,8 @@ impl<K: Watchable> KindReflector<'_, K> {
         self.store.clear_pending(&self.key);
     }
 
-    /// Stores an added or modified object. Returns its resourceVersion, or `None` if the object has
-    /// no readable name.
-    fn store_object(&self, object: RawObject) -> Option<String> {
-        let decoded = object.decode::<K>()?;
+    /// Stores an added or modified object. Returns its resourceVersion, if it has one.
+    fn store_object(&self, decoded: Decoded<K>) -> Option<String> {
         let version = decoded.object.meta().resource_version.clone();
         if decoded.object.name().is_some_and(|name| (self.owns)(&name)) {
             (self.store).set_unreadable(&self.key, decoded.name, decoded.problem);
@@ -229,10 +230,8 @@ impl<K: Watchable> KindReflector<'_, K> {
         version
     }
 
-    /// Removes a deleted object. Returns its resourceVersion, or `None` if the object has no
-    /// readable name.
-    fn remove_object(&self, object: RawObject) -> Option<String> {
-        let decoded = object.decode::<K>()?;
+    /// Removes a deleted object. Returns its resourceVersion, if it has one.
+    fn remove_object(&self, decoded: Decoded<K>) -> Option<String> {
         self.store.set_unreadable(&self.key, decoded.name, None);
         self.store.remove(&decoded.object);
         decoded.object.meta().resource_version.clone()
@@ -242,11 +241,19 @@ impl<K: Watchable> KindReflector<'_, K> {
     /// Returns the resourceVersion to resume from, or `None` if the objects must be listed again.
     async fn watch(&mut self, version: String) -> Option<String> {
         let began = Instant::now();
+        let readable = |object: K| Some(Decoded::readable(object));
+        let mut outcome = self.stream_events::<K>(version, readable).await;
+        if let Some(version) = outcome.undecodable_after.take() {
+            // Decoding through untyped JSON is slower, so only the rest of this watch does it.
+            let lenient = RawObject::decode::<K>;
+            outcome = self.stream_events::<RawObject>(version, lenient).await;
+        }
         let WatchOutcome {
             version,
             received_event: heard,
             end_reason: why,
-        } = self.stream_events(version).await;
+            ..
+        } = outcome;
         let lasted = began.elapsed();
         // A server sends a bookmark at least once a minute.
         self.timed_out = !heard && lasted >= READ_TIMEOUT;
@@ -262,20 +269,26 @@ impl<K: Watchable> KindReflector<'_, K> {
         version
     }
 
-    /// Applies the events of one watch request to the store until the stream ends.
-    async fn stream_events(&mut self, version: String) -> WatchOutcome {
+    /// Applies the events of one watch request to the store until the stream ends. Each object is
+    /// parsed as a `T` and passed to `decode`, which forces a relist by returning `None`.
+    async fn stream_events<T: Clone + DeserializeOwned>(
+        &mut self,
+        version: String,
+        decode: fn(T) -> Option<Decoded<K>>,
+    ) -> WatchOutcome {
         let mut outcome = WatchOutcome {
             version: Some(version),
             received_event: false,
             end_reason: Some("the server closed the stream".to_owned()),
+            undecodable_after: None,
         };
         let from = WatchParams {
             field_selector: self.fields.map(str::to_owned),
             ..WatchParams::default()
         };
         let version = outcome.version.as_deref().unwrap_or_default();
-        let client = self.api.clone().into_client();
-        let changes = match open_watch(&client, self.api.resource_url(), &from, version).await {
+        let (client, url) = (self.api.clone().into_client(), self.api.resource_url());
+        let changes = match open_watch::<T>(&client, url, &from, version).await {
             Ok(changes) => changes,
             Err(error) => {
                 outcome.record_error(&error);
@@ -301,15 +314,20 @@ impl<K: Watchable> KindReflector<'_, K> {
             let Some(change) = change else { break };
             let version = match change {
                 Ok(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
-                    self.store_object(object)
+                    decode(object).and_then(|it| self.store_object(it))
                 }
-                Ok(WatchEvent::Deleted(object)) => self.remove_object(object),
+                Ok(WatchEvent::Deleted(object)) => {
+                    decode(object).and_then(|it| self.remove_object(it))
+                }
                 Ok(WatchEvent::Bookmark(bookmark)) => Some(bookmark.metadata.resource_version),
                 Ok(WatchEvent::Error(status)) => {
                     outcome.record_error(&Error::Api(status));
                     return outcome;
                 }
                 Err(error) => {
+                    if is_undecodable(&error) {
+                        outcome.undecodable_after = outcome.version.take();
+                    }
                     outcome.record_error(&error);
                     return outcome;
                 }
@@ -332,17 +350,25 @@ impl<K: Watchable> KindReflector<'_, K> {
     }
 }
 
-/// Starts a watch of the objects at the path `url`, from resourceVersion `version`. The objects are
-/// not decoded, so that an unreadable one does not end the watch.
-async fn open_watch(
+/// Starts a watch of the objects at the path `url`, from resourceVersion `version`.
+async fn open_watch<T: Clone + DeserializeOwned>(
     client: &Client,
     url: &str,
     params: &WatchParams,
     version: &str,
-) -> Result<impl Stream<Item = Result<WatchEvent<RawObject>, Error>> + use<>, Error> {
+) -> Result<impl Stream<Item = Result<WatchEvent<T>, Error>> + use<T>, Error> {
     let request = Request::new(url).watch(params, version);
     let request = request.map_err(Error::BuildRequest)?;
-    client.request_events::<RawObject>(request).await
+    client.request_events::<T>(request).await
+}
+
+/// Returns whether `error` is about an event that cannot be decoded. The client reports such an
+/// event as a status with code 0 if its JSON also parses as a `Status`.
+fn is_undecodable(error: &Error) -> bool {
+    match error {
+        Error::Api(status) => status.code == 0,
+        error => matches!(error, Error::SerdeError(_)),
+    }
 }
 
 impl WatchOutcome {
@@ -350,13 +376,9 @@ impl WatchOutcome {
     /// that cannot be decoded also forces a relist, because a resumed watch would deliver that
     /// event again.
     fn record_error(&mut self, error: &Error) {
-        let needs_relist = match error {
-            // The client reports an undecodable object as a status with code 0. A 404 means that
-            // the kind is no longer served.
-            Error::Api(status) => matches!(status.code, 0 | 404 | 410),
-            error => matches!(error, Error::SerdeError(_)),
-        };
-        if needs_relist {
+        // A 404 means that the kind is no longer served.
+        let is_gone = matches!(error, Error::Api(status) if matches!(status.code, 404 | 410));
+        if is_gone || is_undecodable(error) {
             self.version = None;
         }
         self.end_reason = Some(error_message(error));
