@@ -40,6 +40,12 @@ pub struct PolicyRule {
     pub ports: Option<Vec<RulePort>>,
 }
 
+impl PolicyRule {
+    /// The maximum number of a rule's peers that get a pod set each, which other rules can share.
+    /// More peers get one set for their union.
+    pub const MAX_SEPARATE_PEERS: usize = 4;
+}
+
 /// A peer in a policy rule: the remote end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RulePeer {

@@ -18,9 +18,6 @@ use viaduct_model::{
 use crate::pod_sets::{PodIndex, all_pods, has_own_ips};
 
 const DNS_PORT: u16 = 53;
-/// The maximum number of a rule's peers that get a pod set each, which other rules can share. More
-/// peers get one set for their union.
-const MAX_SEPARATE_PEERS: usize = 4;
 
 /// Compiles the policies for the pods on `node`. A `hostNetwork` pod is treated as the node that it
 /// runs on, so no policy selects such a pod as a subject or as a peer.
@@ -391,7 +388,7 @@ impl RuleCompiler<'_> {
 
 /// Splits a rule's peers into the groups that get one pod set each.
 fn pod_set_groups<T>(peers: &[T]) -> std::slice::Chunks<'_, T> {
-    let is_many = peers.len() > MAX_SEPARATE_PEERS;
+    let is_many = peers.len() > PolicyRule::MAX_SEPARATE_PEERS;
     peers.chunks(if is_many { peers.len() } else { 1 })
 }
 

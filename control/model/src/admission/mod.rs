@@ -10,7 +10,6 @@ mod quota;
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use viaduct_fib::changes;
 
@@ -23,9 +22,6 @@ use crate::problem::{ObjectRef, Problem};
 use crate::selector::{Operator, Selector};
 use crate::service::Service;
 
-/// The API's default session affinity timeout.
-const DEFAULT_AFFINITY: Duration = Duration::from_secs(10_800);
-
 const fn limit(unit: &'static str, per_object: usize, per_namespace: usize) -> Limit {
     Limit {
         unit,
@@ -34,12 +30,13 @@ const fn limit(unit: &'static str, per_object: usize, per_namespace: usize) -> L
     }
 }
 
-impl Limited<3> for NetworkPolicy {
-    // A rule or a selector can need nftables sets of its own, and the kernel's time to add sets is
-    // quadratic in their number. The other entries are only set elements.
-    const LIMITS: [Limit; 3] = [
+impl Limited<4> for NetworkPolicy {
+    // A rule or a pod set can need nftables sets of its own, and the kernel's time to add sets is
+    // quadratic in their number. The other entries have a linear cost.
+    const LIMITS: [Limit; 4] = [
         limit("policy rules", 1_000, 4_000),
-        limit("selector peers", 1_000, 4_000),
+        limit("selector peers", 1_000, 20_000),
+        limit("pod sets", 1_000, 4_000),
         limit("CIDRs, ports and selector terms", 25_000, 100_000),
     ];
 
@@ -61,15 +58,16 @@ impl Limited<3> for NetworkPolicy {
 }
 
 /// Returns a policy's sizes, in the order of its limits.
-fn policy_sizes(policy: &NetworkPolicy) -> [usize; 3] {
+fn policy_sizes(policy: &NetworkPolicy) -> [usize; 4] {
     let ingress = policy.ingress.iter().flatten().map(|rule| (rule, 1));
     // An egress rule resolves each port name on its peers, which needs a pod set per name.
     let egress = policy.egress.iter().flatten();
     let egress = egress.map(|rule| (rule, 1 + named_ports(rule)));
-    let (mut rules, mut selectors, mut entries) = (0, 0, 0);
+    let (mut rules, mut selectors, mut sets, mut entries) = (0, 0, 0, 0);
     for (rule, copies) in ingress.chain(egress) {
         rules += copies;
         entries += rule.ports.as_ref().map_or(0, Vec::len);
+        let mut rule_selectors = 0;
         for peer in rule.peers.iter().flatten() {
             let (is_selector, size) = match peer {
                 RulePeer::Block { except, .. } => (false, 1 + except.len()),
@@ -78,11 +76,24 @@ fn policy_sizes(policy: &NetworkPolicy) -> [usize; 3] {
                 }
                 RulePeer::Nodes(nodes) => (true, terms(nodes)),
             };
-            selectors += copies * usize::from(is_selector);
+            rule_selectors += usize::from(is_selector);
             entries += copies * size;
         }
+        selectors += copies * rule_selectors;
+        // A port name is resolved on the pods in an `ipBlock` too, or on all pods without peers.
+        let peers = rule.peers.as_ref().map_or(1, Vec::len);
+        sets += pod_sets(rule_selectors) + (copies - 1) * pod_sets(peers);
     }
-    [rules, selectors, entries]
+    [rules, selectors, sets, entries]
+}
+
+/// Returns the number of pod sets for a list of this many `peers`.
+const fn pod_sets(peers: usize) -> usize {
+    if peers > PolicyRule::MAX_SEPARATE_PEERS {
+        1
+    } else {
+        peers
+    }
 }
 
 fn named_ports(rule: &PolicyRule) -> usize {
@@ -101,9 +112,10 @@ fn terms(selector: &Selector) -> usize {
     sizes.sum()
 }
 
-impl Limited<5> for Service {
-    const LIMITS: [Limit; 5] = [
-        limit("Service ports", 5_000, 100_000),
+impl Limited<6> for Service {
+    const LIMITS: [Limit; 6] = [
+        // Media servers list each port of an RTP range, such as the 10,001 from 10000 to 20000.
+        limit("Service ports", 12_000, 100_000),
         limit("source ranges", 10_000, 50_000),
         limit("pairs of a port and a source range", 250_000, 1_000_000),
         limit(
@@ -111,8 +123,10 @@ impl Limited<5> for Service {
             100_000,
             250_000,
         ),
-        // Each timeout needs nftables chains of its own.
-        limit("Services with a custom affinity timeout", 1, 500),
+        // Each list of source ranges needs an nftables set of its own.
+        limit("load balancers with source ranges", 1, 4_000),
+        // Each timeout needs nftables chains of its own. A day has few enough whole minutes.
+        limit("affinity timeouts that are not whole minutes", 1, 500),
     ];
 
     fn created(&self) -> Option<i64> {
@@ -120,12 +134,14 @@ impl Limited<5> for Service {
     }
 
     fn refused(&self, cause: String) -> Self {
-        // The Service keeps its DNS name and its load-balancer IPs.
+        // The Service keeps its DNS name and its load-balancer IPs. Its `externalTrafficPolicy`
+        // decides which Services can share those IPs, and which nodes announce them.
         Self {
             addresses: self.addresses.clone(),
             target: self.target.clone(),
             balanced: self.balanced.clone(),
             balancing: self.balancing.clone(),
+            local_outside: self.local_outside,
             gateway: self.gateway,
             created: self.created,
             refusal: Some(cause),
@@ -136,7 +152,7 @@ impl Limited<5> for Service {
 
 /// Returns a Service's sizes, in the order of its limits. `endpoints` holds the number of its IPv4
 /// and IPv6 endpoints.
-fn service_sizes(service: &Service, endpoints: [usize; 2]) -> [usize; 5] {
+fn service_sizes(service: &Service, endpoints: [usize; 2]) -> [usize; 6] {
     // A NodePort counts as one address per IP family, whatever addresses a node has.
     let has_node_port = service.ports.iter().any(|it| it.node_port.is_some());
     let node_ports = service.addresses.iter().filter(|_| has_node_port);
@@ -146,7 +162,7 @@ fn service_sizes(service: &Service, endpoints: [usize; 2]) -> [usize; 5] {
     let backends = |address: &IpAddr| endpoints[usize::from(address.is_ipv6())].max(1);
     let per_port: usize = addresses.map(backends).sum();
     if service.other_proxy || per_port == 0 {
-        return [0; 5];
+        return [0; 6];
     }
     let ports = service.ports.len();
     let ranges = service.clients.as_ref().map_or(0, Vec::len);
@@ -155,7 +171,8 @@ fn service_sizes(service: &Service, endpoints: [usize; 2]) -> [usize; 5] {
         ranges,
         ports.saturating_mul(ranges),
         ports.saturating_mul(per_port),
-        usize::from(service.affinity.is_some_and(|it| it != DEFAULT_AFFINITY)),
+        usize::from(service.clients.is_some() && !service.balanced.is_empty()),
+        usize::from((service.affinity).is_some_and(|it| !it.as_secs().is_multiple_of(60))),
     ]
 }
 
@@ -168,8 +185,8 @@ pub struct Admission {
     slices: Objects<ObjectName, EndpointSlice>,
     /// The number of IPv4 and IPv6 endpoints of each Service that has any.
     endpoints: HashMap<ObjectName, [usize; 2]>,
-    policy_quota: Quota<NetworkPolicy, 3>,
-    service_quota: Quota<Service, 5>,
+    policy_quota: Quota<NetworkPolicy, 4>,
+    service_quota: Quota<Service, 6>,
 }
 
 impl Admission {

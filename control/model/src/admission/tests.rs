@@ -1,6 +1,7 @@
 //! Tests which objects are refused, and that the decision depends only on the objects.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use rand::rngs::StdRng;
@@ -71,9 +72,38 @@ fn exceptions_and_named_egress_ports_count() {
         ingress: Some(vec![rule]),
         ..NetworkPolicy::default()
     };
-    assert_eq!(policy_sizes(&policy), [1, 0, 12]);
+    assert_eq!(policy_sizes(&policy), [1, 0, 0, 12]);
     policy.egress = policy.ingress.take();
-    assert_eq!(policy_sizes(&policy), [3, 0, 32]);
+    assert_eq!(policy_sizes(&policy), [3, 0, 2, 32]);
+}
+
+/// Each of 1,500 applications has a policy with six peers, and a Service with session affinity.
+#[test]
+fn a_namespace_of_many_applications_is_admitted() {
+    let peer = RulePeer::Pods {
+        namespaces: None,
+        pods: Selector::default(),
+    };
+    let rule = PolicyRule {
+        peers: Some(vec![peer; 6]),
+        ports: None,
+    };
+    let policy = Arc::new(NetworkPolicy {
+        ingress: Some(vec![rule]),
+        ..NetworkPolicy::default()
+    });
+    let service = Arc::new(Service {
+        addresses: vec![[10, 96, 0, 1].into()],
+        affinity: Some(Duration::from_secs(3_600)),
+        ..Service::default()
+    });
+    let mut cluster = Cluster::default();
+    for number in 0..1_500 {
+        let object = name("a", &format!("app-{number}"));
+        cluster.policies.insert(object.clone(), Arc::clone(&policy));
+        cluster.services.insert(object, Arc::clone(&service));
+    }
+    assert!(refused(&admitted(&cluster)).is_empty());
 }
 
 #[test]
@@ -129,6 +159,7 @@ fn a_service_is_refused_while_it_has_too_many_endpoints() {
     let service = Service {
         addresses: vec![[10, 96, 0, 1].into()],
         ports: (1..=1_000).map(port).collect(),
+        local_outside: true,
         ..Service::default()
     };
     let endpoint = |number: u32| Endpoint {
@@ -154,6 +185,7 @@ fn a_service_is_refused_while_it_has_too_many_endpoints() {
         let mut result = cluster.clone();
         admission.apply(&mut result);
         assert_eq!(result.services[&web].ports.is_empty(), is_refused);
+        assert!(result.services[&web].local_outside);
         assert_eq!(refused(&result) == ["Service a/web"], is_refused);
     }
 }
