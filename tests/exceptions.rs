@@ -4,6 +4,8 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use viaduct_api::drops::DropVerdict;
+
 use crate::common::{Node, Pod, TestAgent, Testbed, vtep_mac, wait_for};
 
 /// Configures one worker with a long heartbeat timeout, so that packets do not move to the kernel
@@ -11,11 +13,9 @@ use crate::common::{Node, Pod, TestAgent, Testbed, vtep_mac, wait_for};
 const NO_FALLBACK: &str = "count = 1\nheartbeat_timeout_ms = 10000";
 
 /// Starts an agent with [`NO_FALLBACK`], and waits for its route to the peer.
-fn agent(bed: &Testbed, node: &Node, pod: &Pod, peer: u8) -> TestAgent {
+fn start_agent(bed: &Testbed, node: &Node, pod: &Pod, peer: u8) -> TestAgent {
     let agent = bed.agent(node, &[pod], &[(peer, &vtep_mac(peer))], NO_FALLBACK);
-    wait_for("the route to the other node", || {
-        agent.query("routes")["routes"][0]["state"] == "resolved"
-    });
+    agent.await_first_route();
     agent
 }
 
@@ -51,36 +51,36 @@ fn time_exceeded_comes_from_each_nodes_overlay_address() {
     let mut bed = Testbed::new();
     let (a, b) = (bed.node(1, 1), bed.node(2, 1));
     let (web, far) = (bed.pod(&a, "web", 2), bed.pod(&b, "web", 2));
-    let ra = agent(&bed, &a, &web, 2);
-    let rb = agent(&bed, &b, &far, 1);
+    let ra = start_agent(&bed, &a, &web, 2);
+    let rb = start_agent(&bed, &b, &far, 1);
     for (to, hops) in [
         (far.v4(), ["10.244.1.0", "10.244.2.0"]),
         (far.v6(), ["fd00:10:244:1::", "fd00:10:244:2::"]),
     ] {
         for (ttl, hop) in (1..).zip(hops) {
-            let says = ping_output(&web, 3, &format!("-t {ttl} {to}"));
+            let output = ping_output(&web, 3, &format!("-t {ttl} {to}"));
             assert!(
-                says.contains(&format!("From {hop} icmp_seq=1 Time")),
-                "{to} with {ttl} hops: {says}"
+                output.contains(&format!("From {hop} icmp_seq=1 Time")),
+                "{to} with {ttl} hops: {output}"
             );
         }
-        let says = ping_output(&web, 3, &format!("-t 3 {to}"));
-        let replies = says.matches(" 1 received").count();
-        assert_eq!(replies, 3, "three hops suffice: {says}");
+        let output = ping_output(&web, 3, &format!("-t 3 {to}"));
+        let replies = output.matches(" 1 received").count();
+        assert_eq!(replies, 3, "three hops suffice: {output}");
     }
-    for router in [&ra, &rb] {
-        assert_eq!(router.dropped("hop-limit-exceeded"), 6);
-        assert_eq!(router.query("status")["workers"][0]["icmp_errors"], 6);
-        router.assert_balanced();
+    for agent in [&ra, &rb] {
+        assert_eq!(agent.dropped("hop-limit-exceeded"), 6);
+        assert_eq!(agent.status().workers[0].icmp_errors, 6);
+        agent.assert_balanced();
     }
 }
 
 /// Returns the hops to `to` as `traceroute` shows them, ending with the destination.
 fn hops(from: &Pod, to: &str) -> Vec<String> {
-    let said = from
+    let output = from
         .namespace
         .run(&format!("traceroute -n -q 2 -w 10 -m 6 {to}"));
-    let lines = said.lines().skip(1);
+    let lines = output.lines().skip(1);
     let hop = |line: &str| line.split_whitespace().nth(1).map(str::to_owned);
     lines.map(|line| hop(line).expect("a hop")).collect()
 }
@@ -106,11 +106,11 @@ fn traceroute_is_same_for_workers_and_kernel_fallback() {
     for path in &paths {
         assert_eq!(hops(&web, &path[2]), path);
     }
-    for router in [&ra, &rb] {
-        assert!(router.dropped("hop-limit-exceeded") >= 4);
+    for agent in [&ra, &rb] {
+        assert!(agent.dropped("hop-limit-exceeded") >= 4);
     }
-    for router in [&mut ra, &mut rb] {
-        router.kill();
+    for agent in [&mut ra, &mut rb] {
+        agent.kill();
     }
     for path in &paths {
         assert_eq!(hops(&web, &path[2]), path, "by the kernel");
@@ -124,13 +124,13 @@ fn udp_learns_the_path_mtu() {
     let (a, b) = (bed.node(1, 1), bed.node(2, 1));
     let (web, far) = (bed.pod(&a, "web", 2), bed.pod(&b, "web", 2));
     raise_mtu(&a, &web);
-    let ra = agent(&bed, &a, &web, 2);
-    let _rb = agent(&bed, &b, &far, 1);
+    let ra = start_agent(&bed, &a, &web, 2);
+    let _rb = start_agent(&bed, &b, &far, 1);
     for to in [far.v4(), far.v6()] {
-        let said = web.namespace.run(&format!("tracepath -n -m 6 {to}"));
-        assert!(said.contains("pmtu 1500"), "at first: {said}");
-        assert!(said.contains("pmtu 1450 hops 3"), "at last: {said}");
-        assert!(said.contains("reached"), "{said}");
+        let output = web.namespace.run(&format!("tracepath -n -m 6 {to}"));
+        assert!(output.contains("pmtu 1500"), "at first: {output}");
+        assert!(output.contains("pmtu 1450 hops 3"), "at last: {output}");
+        assert!(output.contains("reached"), "{output}");
     }
     assert!(ra.dropped("too-big") >= 2);
     ra.assert_balanced();
@@ -143,38 +143,30 @@ fn pmtud_works_and_ipv4_without_df_is_fragmented() {
     let (web, far) = (bed.pod(&a, "web", 2), bed.pod(&b, "web", 2));
     raise_mtu(&a, &web);
     raise_mtu(&b, &far);
-    let ra = agent(&bed, &a, &web, 2);
-    let rb = agent(&bed, &b, &far, 1);
+    let ra = start_agent(&bed, &a, &web, 2);
+    let rb = start_agent(&bed, &b, &far, 1);
     // The pods do not know the path MTU yet, so the workers fragment 1,500-byte packets in both
     // directions.
-    let says = ping_output(&web, 5, &format!("-M dont -s 1472 {}", far.v4()));
-    assert_eq!(says.matches(" 1 received").count(), 5, "{says}");
-    assert_eq!(
-        ra.port_counter("veth-web", "originated"),
-        5,
-        "one more piece each"
-    );
-    assert_eq!(
-        rb.port_counter("veth-web", "originated"),
-        5,
-        "one more piece each"
-    );
+    let output = ping_output(&web, 5, &format!("-M dont -s 1472 {}", far.v4()));
+    assert_eq!(output.matches(" 1 received").count(), 5, "{output}");
+    assert_eq!(ra.port("veth-web").originated, 5, "one more fragment each");
+    assert_eq!(rb.port("veth-web").originated, 5, "one more fragment each");
     // The pod fragments these packets, and the workers fragment them again.
-    let says = ping_output(&web, 5, &format!("-M dont -s 4000 {}", far.v4()));
-    assert_eq!(says.matches(" 1 received").count(), 5, "{says}");
+    let output = ping_output(&web, 5, &format!("-M dont -s 4000 {}", far.v4()));
+    assert_eq!(output.matches(" 1 received").count(), 5, "{output}");
 
     web.tcp(&far, &far.v4(), 300_000);
     web.tcp(&far, &far.v6(), 300_000);
     assert!(ra.dropped("too-big") > 0, "the senders had to learn");
-    let says = ping_output(&web, 2, &format!("-M do -s 1472 {}", far.v4()));
+    let output = ping_output(&web, 2, &format!("-M do -s 1472 {}", far.v4()));
     assert!(
-        says.contains("mtu=1450") || says.contains("mtu = 1450"),
-        "{says}"
+        output.contains("mtu=1450") || output.contains("mtu = 1450"),
+        "{output}"
     );
-    let says = ping_output(&far, 2, &format!("-M do -s 1452 {}", web.v6()));
+    let output = ping_output(&far, 2, &format!("-M do -s 1452 {}", web.v6()));
     assert!(
-        says.contains("mtu=1450") || says.contains("mtu = 1450"),
-        "{says}"
+        output.contains("mtu=1450") || output.contains("mtu = 1450"),
+        "{output}"
     );
     ra.assert_balanced();
     rb.assert_balanced();
@@ -186,15 +178,15 @@ fn packets_for_unmanaged_pod_are_punted_to_kernel() {
     let a = bed.node(1, 1);
     let (web, other) = (bed.pod(&a, "web", 2), bed.pod(&a, "other", 3));
     other.add_host_routes(&a);
-    let router = bed.agent(&a, &[&web], &[], NO_FALLBACK);
+    let agent = bed.agent(&a, &[&web], &[], NO_FALLBACK);
     assert_eq!(web.namespace.ping(&other.v4(), 5, 56), 5);
     assert_eq!(web.namespace.ping(&other.v6(), 5, 56), 5);
     web.tcp(&other, &other.v4(), 100_000);
-    assert!(router.port_counter("veth-web", "punts") > 15);
-    let drops = router.query("drops");
-    assert_eq!(drops["drops"][0]["fate"], "punted", "{drops}");
-    assert_eq!(drops["drops"][0]["reason"], "no-route", "{drops}");
-    router.assert_balanced();
+    assert!(agent.port("veth-web").punts > 15);
+    let drops = agent.drops().drops;
+    assert_eq!(drops[0].verdict, DropVerdict::Punted, "{drops:?}");
+    assert_eq!(drops[0].reason, "no-route", "{drops:?}");
+    agent.assert_balanced();
 }
 
 #[test]
@@ -202,24 +194,20 @@ fn icmp_errors_are_rate_limited() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let (web, dns) = (bed.pod(&a, "web", 2), bed.pod(&a, "dns", 3));
-    let router = bed.agent(&a, &[&web, &dns], &[], NO_FALLBACK);
+    let agent = bed.agent(&a, &[&web, &dns], &[], NO_FALLBACK);
     let mut flood = web.namespace.command("ping");
     let words = format!("-q -i 0.001 -c 1000 -W 1 -t 1 {}", dns.v4());
     let output = flood.args(words.split_whitespace()).output();
     output.expect("ping runs");
     // The worker may still have requests in its ring.
     wait_for("an error, sent or withheld, for each of 500 pings", || {
-        let sent = router.dropped("hop-limit-exceeded");
-        let worker = &router.query("status")["workers"][0];
-        let count = |name: &str| worker[name].as_u64().expect("a number");
-        sent >= 500 && count("icmp_errors") + count("icmp_errors_withheld") == sent
+        let sent = agent.dropped("hop-limit-exceeded");
+        let worker = &agent.status().workers[0];
+        sent >= 500 && worker.icmp_errors + worker.icmp_errors_withheld == sent
     });
-    let worker = &router.query("status")["workers"][0];
-    assert!(
-        worker["icmp_errors_withheld"].as_u64() > Some(0),
-        "{worker}"
-    );
-    router.assert_balanced();
+    let worker = &agent.status().workers[0];
+    assert!(worker.icmp_errors_withheld > 0, "{worker:?}");
+    agent.assert_balanced();
 }
 
 /// The kernel's unreachable route produces the error, whichever datapath the packet took.
@@ -231,23 +219,21 @@ fn unassigned_cluster_address_is_unreachable() {
     // The kernel rate-limits its ICMP errors too.
     a.namespace
         .run("sysctl -qw net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0");
-    let mut router = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
+    let mut agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
     for state in ["running", "killed"] {
         for address in ["10.244.7.7", "fd00:10:244:7::7"] {
-            let says = ping_output(&web, 2, address);
-            let said = says.contains("Unreachable") || says.contains("No route");
+            let output = ping_output(&web, 2, address);
+            let unreachable = output.contains("Unreachable") || output.contains("No route");
             assert!(
-                said && says.matches("+1 errors").count() == 2,
-                "{state}, {address}: {says}"
+                unreachable && output.matches("+1 errors").count() == 2,
+                "{state}, {address}: {output}"
             );
         }
         if state == "running" {
-            assert_eq!(router.dropped("no-route"), 0);
+            assert_eq!(agent.dropped("no-route"), 0);
             // The last ICMP error may arrive before its punt is counted.
-            wait_for("four punts", || {
-                router.port_counter("veth-web", "punts") >= 4
-            });
-            router.kill();
+            wait_for("four punts", || agent.port("veth-web").punts >= 4);
+            agent.kill();
         }
     }
 }

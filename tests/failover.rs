@@ -30,7 +30,7 @@ fn connections_survive_agent_kill_and_restart() {
     pair.await_agent_forwarding(&streams);
     let after = programs(&pair);
     let attach_points = |all: &[(String, String)]| -> Vec<String> {
-        all.iter().map(|(place, _)| place.clone()).collect()
+        all.iter().map(|(point, _)| point.clone()).collect()
     };
     assert_eq!(
         attach_points(&before),
@@ -51,7 +51,7 @@ fn connections_survive_hung_agent() {
     pair.await_agent_forwarding(&streams);
     // Packets that the fast path forwards meanwhile are not counted as `stale`.
     if !TestAttachMode::from_env().has_fast_path() {
-        assert!(pair.agents[0].query("status")["xdp"]["stale"].as_u64() > Some(20));
+        assert!(pair.agents[0].status().bpf_verdicts.stale > 20);
     }
 }
 
@@ -66,7 +66,7 @@ fn connections_survive_stuck_worker() {
     pair.await_agent_forwarding(&streams);
     // Packets that the fast path forwards meanwhile are not counted as `stale`.
     if !TestAttachMode::from_env().has_fast_path() {
-        assert!(pair.agents[0].query("status")["xdp"]["stale"].as_u64() > Some(20));
+        assert!(pair.agents[0].status().bpf_verdicts.stale > 20);
     }
 }
 
@@ -110,7 +110,7 @@ fn fail_closed_blocks_pod_traffic_while_agent_is_down() {
     assert_eq!(
         pair.kernel_packets(),
         kernel,
-        "nothing took the kernel's path"
+        "the kernel fallback is unused"
     );
     pair.agents[0].signal("-STOP");
     wait_for("its heartbeat to be stale", || passes(&pair, 0) == [0, 0]);
@@ -149,7 +149,7 @@ fn clean_restarts_drop_nothing() {
         web.udp_stream(far, &far.v6(), 5006, 500),
     ];
     let lost = |streams: &[Stream; 2]| streams.each_ref().map(Stream::lost);
-    let go_on = |streams: &[Stream; 2]| {
+    let await_progress = |streams: &[Stream; 2]| {
         for stream in streams {
             stream.await_progress();
         }
@@ -157,16 +157,15 @@ fn clean_restarts_drop_nothing() {
     let before = lost(&streams);
     for round in 0..10 {
         pair.agents[0].stop();
-        go_on(&streams);
+        await_progress(&streams);
         pair.agents[0].start();
-        go_on(&streams);
-        let router = &pair.agents[0];
-        assert_eq!(router.query("status")["xdp"]["unknown_vtep"], 0, "{round}");
+        await_progress(&streams);
+        let agent = &pair.agents[0];
+        assert_eq!(agent.status().bpf_verdicts.unknown_vtep, 0, "{round}");
         // A pod's kernel reports its multicast groups when its link comes up. Those packets are
         // dropped.
-        let drops = router.query("drops");
-        let rows = drops["drops"].as_array().expect("drops").iter();
-        let others: Vec<_> = rows.filter(|row| row["reason"] != "multicast").collect();
+        let mut others = agent.drops().drops;
+        others.retain(|row| row.reason != "multicast");
         assert!(others.is_empty(), "{others:?}");
     }
     // Reordered datagrams count as lost until they arrive.

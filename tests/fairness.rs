@@ -6,7 +6,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use serde_json::Value;
+use viaduct_api::ports::Ports;
 
 use crate::common::{AgentSetup, Pod, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for};
 
@@ -40,24 +40,21 @@ impl SenderCounters {
     }
 }
 
-fn sender_counters(ports: &Value, pod: &Pod) -> SenderCounters {
-    let all = ports["ports"].as_array().expect("ports");
-    let port = all.iter().find(|port| port["name"] == pod.interface[..]);
-    let count = |name: &str| port.expect("its port")[name].as_u64().expect("a number");
+fn sender_counters(ports: &Ports, pod: &Pod) -> SenderCounters {
+    let port = ports.ports.iter().find(|port| port.name == pod.interface);
+    let port = port.expect("the pod's port");
     SenderCounters {
-        received: count("rx_packets"),
-        queue_drops: count("kernel_drops"),
-        bpf_drops: port.expect("its port")["hooks"]["refused"]
-            .as_u64()
-            .expect("a number"),
-        dropped: count("drops"),
-        frames: count("receive_frames"),
+        received: port.workers.rx_packets,
+        queue_drops: port.kernel_drops.expect("a count"),
+        bpf_drops: port.fast_path.over_quota,
+        dropped: port.drops,
+        frames: port.receive_frames,
     }
 }
 
-fn add_pod(router: &TestAgent, pod: &Pod) {
+fn add_pod(agent: &TestAgent, pod: &Pod) {
     let (interface, address) = (&pod.interface, pod.v4());
-    let (ok, output) = router.command(&format!(
+    let (ok, output) = agent.command(&format!(
         "port add --interface {interface} --address {address}"
     ));
     assert!(ok, "{output}");
@@ -91,18 +88,18 @@ fn assert_fair_share(greedy: u8, hooks: TestAttachMode) {
     let floods: Vec<_> = others.iter().map(|pod| pod.flood(&far.v4())).collect();
     // Starting 49 senders can take longer than the measurement.
     wait_for("all senders to start", || {
-        let ports = ra.query("ports");
+        let ports = ra.ports();
         others
             .iter()
             .all(|pod| sender_counters(&ports, pod).received > 0)
     });
-    let before = ra.query("ports");
+    let before = ra.ports();
     sleep(Duration::from_secs(4));
     // Shares are granted in rounds. A starved worker makes so few that one round decides the
     // result.
-    let mut ports = Value::Null;
+    let mut ports = Ports::default();
     wait_for("many rounds", || {
-        ports = ra.query("ports");
+        ports = ra.ports();
         let taken = |pod| {
             sender_counters(&ports, pod)
                 .since(sender_counters(&before, pod))
@@ -114,30 +111,33 @@ fn assert_fair_share(greedy: u8, hooks: TestAttachMode) {
     let since = |pod| sender_counters(&ports, pod).since(sender_counters(&before, pod));
     let SenderCounters {
         received: taken,
-        queue_drops: kept_out,
+        queue_drops,
         ..
     } = since(&modest);
     let others: Vec<_> = others.iter().map(since).collect();
     let total: u64 = others.iter().map(|sent| sent.received).sum();
     let average = total / u64::from(greedy);
     println!(
-        "{greedy} greedy pods, average {average} taken: {others:?}; of the modest one's {taken} taken, {kept_out} not"
+        "{greedy} greedy pods, average {average} taken: {others:?}; of the modest one's {taken} taken, {queue_drops} not"
     );
-    let refused: u64 = others.iter().map(|sent| sent.bpf_drops).sum();
+    let bpf_drops: u64 = others.iter().map(|sent| sent.bpf_drops).sum();
     let offered: u64 = others
         .iter()
         .map(|sent| sent.received + sent.queue_drops)
         .sum();
-    assert!(offered > 10 * (taken + kept_out), "they were busy");
+    assert!(offered > 10 * (taken + queue_drops), "they were busy");
     // 49 batches exceed the underlay's TX ring, so the worker flushes it more than once per round.
     let dropped: u64 = others.iter().map(|sent| sent.dropped).sum();
-    assert_eq!(dropped, 0, "of what was taken: {}", ra.query("drops"));
+    assert_eq!(dropped, 0, "worker drops: {:?}", ra.drops());
     if hooks == TestAttachMode::Xdp {
         assert_frames(greedy, &others);
     } else {
-        assert!(refused > 0, "the hooks had a say: {others:?}");
+        assert!(
+            bpf_drops > 0,
+            "the tc programs enforced the quota: {others:?}"
+        );
     }
-    let share = average.min(taken + kept_out);
+    let share = average.min(taken + queue_drops);
     assert!(taken * 10 >= share * 9, "{taken} of a share of {share}");
     stream.await_progress();
 }

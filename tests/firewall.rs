@@ -7,6 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use viaduct_api::status::KernelFallback;
 
 use crate::common::{
     self, AgentSetup, Container, Node, Runtime, TestAgent, Testbed, VtepAnnotation, vtep_mac,
@@ -22,7 +23,7 @@ struct FakeNft {
 impl FakeNft {
     fn new(bed: &Testbed) -> Self {
         let directory = bed.directory.path().join("bin");
-        fs::create_dir(&directory).expect("a folder");
+        fs::create_dir(&directory).expect("a directory");
         let real = common::run_ok(std::process::Command::new("sh").args(["-c", "command -v nft"]));
         let text = format!(
             "#!/bin/sh\nd={}\necho \"$*\" >>$d/asked\n\
@@ -72,9 +73,8 @@ impl FakeNft {
 }
 
 /// Returns the set element that pairs the `web` pod's interface with its MAC.
-fn mac_of_web(router: &TestAgent) -> String {
-    let ports = router.query("ports");
-    let mac = ports["ports"][1]["mac"].as_str().expect("the pod is up");
+fn mac_of_web(agent: &TestAgent) -> String {
+    let mac = agent.port("veth-web").mac.expect("the pod is up");
     format!("\"veth-web\" . {mac}")
 }
 
@@ -87,8 +87,8 @@ fn start_with_fake_nft(bed: &mut Testbed, fake: &FakeNft) -> (Node, TestAgent) {
         environment: &[("PATH", &path)],
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&node, &[&web], &[(2, &vtep_mac(2))], &setup);
-    (node, router)
+    let agent = bed.agent_with(&node, &[&web], &[(2, &vtep_mac(2))], &setup);
+    (node, agent)
 }
 
 /// Waits for the result of the agent's next `nft` listing. Between listings, the agent pauses for
@@ -102,6 +102,15 @@ fn wait_for_listing(what: &str, mut ready: impl FnMut() -> bool) {
     }
 }
 
+fn kernel_fallback(agent: &TestAgent) -> KernelFallback {
+    agent.status().kernel_fallback.expect("the kernel fallback")
+}
+
+fn has_fallback_problem(agent: &TestAgent, text: &str) -> bool {
+    let problems = kernel_fallback(agent).problems;
+    problems.iter().any(|it| it.contains(text))
+}
+
 fn assert_success((done, output): (bool, String)) {
     assert!(done, "{output}");
 }
@@ -110,39 +119,39 @@ fn assert_success((done, output): (bool, String)) {
 fn updates_proceed_while_nft_listing_blocks() {
     let mut bed = Testbed::new();
     let fake = FakeNft::new(&bed);
-    let (node, router) = start_with_fake_nft(&mut bed, &fake);
-    wait_for("the first looks", || {
+    let (node, agent) = start_with_fake_nft(&mut bed, &fake);
+    wait_for("the first listings", || {
         fake.call_count("-j -t list ruleset") >= 1 && fake.call_count("list ruleset inet") >= 1
     });
     let app = bed.pod(&node, "app", 3);
     fake.hold();
     let before = fake.call_count("list table");
     node.namespace
-        .run("nft add chain inet viaduct somebody_elses");
+        .run("nft add chain inet viaduct foreign_chain");
     wait_for("a listing to be under way", || {
         fake.call_count("list table") > before
     });
     for _ in 0..5 {
         let (interface, address) = (&app.interface, app.v4());
-        assert_success(router.command(&format!(
+        assert_success(agent.command(&format!(
             "port add --interface {interface} --address {address}"
         )));
         assert_eq!(node.namespace.ping(&address, 1, 56), 1, "by the kernel");
-        assert_success(router.command(&format!("port del {interface}")));
+        assert_success(agent.command(&format!("port del {interface}")));
     }
     // A route to a new node also reaches the kernel while the listing is blocked.
-    assert_success(router.command(&format!(
+    assert_success(agent.command(&format!(
         "route add 10.244.9.0/24 --vtep 192.0.2.9 --vtep-mac {}",
         vtep_mac(9)
     )));
-    wait_for("a new node's way", || {
+    wait_for("the route to the new node", || {
         node.namespace.run("ip route").contains("10.244.9.0/24")
     });
     assert!(Path::new(&fake.directory.join("held")).exists());
     fake.release();
-    wait_for("the chain of somebody else's to go", || {
+    wait_for("the foreign chain to be removed", || {
         let table = node.namespace.run("nft list table inet viaduct");
-        !table.contains("somebody_elses")
+        !table.contains("foreign_chain")
     });
 }
 
@@ -151,17 +160,17 @@ fn updates_proceed_while_nft_listing_blocks() {
 fn nft_crash_is_reported_and_cleanup_removes_table() {
     let mut bed = Testbed::new();
     let fake = FakeNft::new(&bed);
-    let (node, mut router) = start_with_fake_nft(&mut bed, &fake);
+    let (node, mut agent) = start_with_fake_nft(&mut bed, &fake);
     fake.crash();
     node.namespace
-        .run("nft add chain inet viaduct somebody_elses");
-    wait_for("the crash to be told", || {
-        let problems = router.query("status")["slow_path"]["problems"].to_string();
-        problems.contains("cannot read the nftables table: the command was killed by signal 11")
+        .run("nft add chain inet viaduct foreign_chain");
+    wait_for("the crash to be reported", || {
+        let crash = "cannot read the nftables table: the command was killed by signal 11";
+        has_fallback_problem(&agent, crash)
     });
-    router.stop();
+    agent.stop();
     let mut cleanup = node.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
-    cleanup.args(["cleanup", "--config"]).arg(router.file());
+    cleanup.args(["cleanup", "--config"]).arg(agent.file());
     common::run_ok(cleanup.env("PATH", fake.path()));
     assert_eq!(node.namespace.run("nft list tables"), "");
 }
@@ -176,16 +185,16 @@ fn table_with_services_can_be_listed() {
         "node.yaml",
         &bed.dual_stack_node(1, VtepAnnotation::Viaduct),
     );
-    let mut router = bed.service_agent(&node, &[]);
+    let mut agent = bed.service_agent(&node, &[]);
     let host = &node.namespace;
     let table = || host.run("nft list table inet viaduct");
     wait_for("services", || table().contains("chain services"));
-    host.run("nft add chain inet viaduct somebody_elses");
-    wait_for("the chain of somebody else's to go", || {
-        !table().contains("somebody_elses")
+    host.run("nft add chain inet viaduct foreign_chain");
+    wait_for("the foreign chain to be removed", || {
+        !table().contains("foreign_chain")
     });
-    router.stop();
-    router.cleanup();
+    agent.stop();
+    agent.cleanup();
     assert_eq!(host.run("nft list tables"), "");
 }
 
@@ -193,21 +202,21 @@ fn table_with_services_can_be_listed() {
 fn pod_and_node_changes_update_only_set_elements() {
     let mut bed = Testbed::new();
     let fake = FakeNft::new(&bed);
-    let (node, router) = start_with_fake_nft(&mut bed, &fake);
+    let (node, agent) = start_with_fake_nft(&mut bed, &fake);
     let app = bed.pod(&node, "app", 3);
     // The pods' MACs are added after the table is created.
     let table = || node.namespace.run("nft list table inet viaduct");
-    let known = mac_of_web(&router);
+    let element = mac_of_web(&agent);
     wait_for("the MAC of the first pod", || {
-        table().contains(&known) && fake.call_count("list ruleset inet") >= 1
+        table().contains(&element) && fake.call_count("list ruleset inet") >= 1
     });
     let begin = fake.scripts(0).len();
     let (interface, address) = (&app.interface, app.v4());
-    assert_success(router.command(&format!(
+    assert_success(agent.command(&format!(
         "port add --interface {interface} --address {address}"
     )));
     for n in 10..60 {
-        assert_success(router.command(&format!(
+        assert_success(agent.command(&format!(
             "route add 10.244.{n}.0/24 --vtep 192.0.2.{n} --vtep-mac {}",
             vtep_mac(n)
         )));
@@ -215,7 +224,7 @@ fn pod_and_node_changes_update_only_set_elements() {
     wait_for("the last node's sources", || {
         table().contains("192.0.2.59 . ")
     });
-    assert_success(router.command("route del 10.244.10.0/24"));
+    assert_success(agent.command("route del 10.244.10.0/24"));
     wait_for("a node's sources to go", || {
         !table().contains("192.0.2.10 . ")
     });
@@ -227,15 +236,15 @@ fn pod_and_node_changes_update_only_set_elements() {
 fn external_table_changes_are_repaired() {
     let mut bed = Testbed::new();
     let fake = FakeNft::new(&bed);
-    let (node, router) = start_with_fake_nft(&mut bed, &fake);
+    let (node, agent) = start_with_fake_nft(&mut bed, &fake);
     let table = || node.namespace.run("nft -s list table inet viaduct");
     wait_for("the first comparison", || {
         fake.call_count("list ruleset inet") >= 1
     });
-    let known = mac_of_web(&router);
-    wait_for("the MAC of the pod", || table().contains(&known));
+    let element = mac_of_web(&agent);
+    wait_for("the MAC of the pod", || table().contains(&element));
     let intact = table();
-    let rewrites = || router.log().matches("wrote the nftables table").count();
+    let rewrites = || agent.log().matches("wrote the nftables table").count();
     for tampering in [
         "delete element inet viaduct pods_ip { \"veth-web\" . 10.244.1.2 }",
         "add element inet viaduct pods_ip { \"veth-web\" . 10.244.1.77 }",
@@ -261,20 +270,20 @@ fn external_table_changes_are_repaired() {
         });
     }
     // A deleted table is rewritten at once, without a comparison.
-    assert!(router.log().contains("table was removed by somebody else"));
+    assert!(agent.log().contains("table was removed by somebody else"));
     // Changes to other tables do not trigger a listing of the agent's table.
     let (before, since) = (fake.call_count("list table"), Instant::now());
     for n in 0..20 {
         node.namespace.run(&format!("nft add table ip other{n}"));
     }
     let ruleset_listings = fake.call_count("-j -t list ruleset");
-    wait_for_listing("a look at others' tables", || {
+    wait_for_listing("a listing of the other tables", || {
         fake.call_count("-j -t list ruleset") > ruleset_listings
     });
     // The periodic drift check runs once every 15 seconds.
     let listings = fake.call_count("list table") - before;
     assert!(listings as u64 <= 3 + since.elapsed().as_secs() / 15);
-    assert_eq!(router.query("status")["ready"], true);
+    assert!(agent.status().ready);
 }
 
 #[test]
@@ -335,11 +344,10 @@ fn blocking_host_rules_are_reported_early() {
         environment: common::SHORT_TIMERS,
         ..AgentSetup::default()
     });
-    let [router, _] = &pair.agents;
+    let [agent, _] = &pair.agents;
     let host = &pair.nodes[0].namespace;
-    let path = |what: &str| router.query("status")["slow_path"][what].to_string();
     let await_problem = |part: &str| {
-        wait_for_listing(part, || path("problems").contains(part));
+        wait_for_listing(part, || has_fallback_problem(agent, part));
     };
     let rules = |text: &str| {
         let mut nft = host.command("nft");
@@ -357,7 +365,9 @@ fn blocking_host_rules_are_reported_early() {
     assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3, "by workers");
     assert_eq!(host.ping(&far.v4(), 1, 56), 0, "the host, by the kernel");
     rules("add rule inet fw in udp dport 8472 accept");
-    wait_for_listing("nothing to be in the way", || path("problems") == "[]");
+    wait_for_listing("the problem to clear", || {
+        kernel_fallback(agent).problems.is_empty()
+    });
     assert_eq!(host.ping(&far.v4(), 3, 56), 3);
     for (rule, part) in [
         (
@@ -383,10 +393,13 @@ fn blocking_host_rules_are_reported_early() {
          add rule inet fw through ip saddr 10.244.1.2 ip daddr 10.244.2.2 drop",
     );
     wait_for_listing("a note", || {
-        path("notes").contains("the workers forward them")
+        let notes = kernel_fallback(agent).notes;
+        notes
+            .iter()
+            .any(|it| it.contains("the workers forward them"))
     });
     assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3, "by workers");
-    let (_, output) = router.command("status");
+    let (_, output) = agent.command("status");
     assert!(output.contains("inet fw through"), "text: {output}");
 }
 
@@ -397,7 +410,7 @@ fn blocking_iptables_legacy_rules_are_reported() {
         environment: common::SHORT_TIMERS,
         ..AgentSetup::default()
     });
-    let [router, _] = &pair.agents;
+    let [agent, _] = &pair.agents;
     let host = &pair.nodes[0].namespace;
     let mut iptables = host.command("iptables-legacy");
     let rule = "-A INPUT -p udp --dport 8472 -j DROP";
@@ -407,9 +420,9 @@ fn blocking_iptables_legacy_rules_are_reported() {
         return;
     }
     // The change causes no netlink event, so only the periodic check finds it.
-    let problems = || router.query("status")["slow_path"]["problems"].to_string();
-    wait_for_listing("the rule to be named", || {
-        problems().contains("ip filter (iptables-legacy) INPUT drops other nodes' tunnel packets")
+    let problem = "ip filter (iptables-legacy) INPUT drops other nodes' tunnel packets";
+    wait_for_listing("the rule to be reported", || {
+        has_fallback_problem(agent, problem)
     });
 }
 
@@ -417,7 +430,7 @@ fn blocking_iptables_legacy_rules_are_reported() {
 fn missing_nft_is_reported() {
     let mut bed = Testbed::new();
     let directory = bed.directory.path().join("bin");
-    fs::create_dir(&directory).expect("a folder");
+    fs::create_dir(&directory).expect("a directory");
     let nsenter =
         common::run_ok(std::process::Command::new("sh").args(["-c", "command -v nsenter"]));
     std::os::unix::fs::symlink(nsenter.trim(), directory.join("nsenter")).expect("a link");
@@ -428,22 +441,28 @@ fn missing_nft_is_reported() {
         environment: &[("PATH", &path)],
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&node, &[&web], &[], &setup);
-    assert_eq!(router.query("status")["ready"], false);
-    let problems = router.query("status")["problems"].to_string();
+    let agent = bed.agent_with(&node, &[&web], &[], &setup);
+    assert!(!agent.status().ready);
+    let problems = agent.status().problems;
     for expected in ["install nftables", "does not drop spoofed packets"] {
-        assert!(problems.contains(expected), "{expected}: {problems}");
+        let mut texts = problems
+            .iter()
+            .flat_map(|it| it.fix.iter().chain([&it.text]));
+        assert!(
+            texts.any(|it| it.contains(expected)),
+            "{expected}: {problems:?}"
+        );
     }
     assert_eq!(
         web.namespace.ping("169.254.1.1", 1, 56),
         1,
-        "pods are carried"
+        "the pod reaches its gateway"
     );
     // Without firewall rules, `route_localnet` must stay off so that no pod reaches the host's
     // 127.0.0.1.
     let inside = bed.namespace("c");
     let mapping = json!({ "hostPort": 8080, "containerPort": 80, "protocol": "tcp" });
-    let runtime = Runtime::new(&router);
+    let runtime = Runtime::new(&agent);
     let result = runtime
         .with(json!({ "runtimeConfig": { "portMappings": [mapping] } }))
         .add(&Container::new(&inside));

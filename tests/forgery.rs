@@ -48,9 +48,9 @@ impl SpoofingRig {
             let from = if v6 { far.v6() } else { far.v4() };
             far.namespace.forge(&format!("say {from} {target} {from}"));
         }
-        for ears in &self.listeners {
-            let forged = ears.await_payloads(&[far.v4(), far.v6()]);
-            assert!(forged.is_empty(), "{when}: {forged:?}");
+        for listener in &self.listeners {
+            let spoofed = listener.await_payloads(&[far.v4(), far.v6()]);
+            assert!(spoofed.is_empty(), "{when}: {spoofed:?}");
         }
     }
 
@@ -212,9 +212,9 @@ impl SpoofingRig {
         assert!(received.is_empty(), "{when}: the far pod: {received:?}");
         // The ARP claims may change neighbour entries only on the pod's own interface.
         let host = &self.pair.nodes[0].namespace;
-        let known = host.run("ip neighbour show");
+        let neighbours = host.run("ip neighbour show");
         let own = self.pair.pods[0].namespace.mac("eth0");
-        let misled = known.lines().filter(|line| line.contains(&own));
+        let misled = neighbours.lines().filter(|line| line.contains(&own));
         let misled: Vec<_> = misled.filter(|line| !line.contains("veth-web")).collect();
         assert!(misled.is_empty(), "{when}: {misled:?}");
         let routes = self.pair.nodes[0].namespace.run("ip -6 route");
@@ -227,15 +227,15 @@ fn spoofed_packets_are_dropped_in_every_agent_state() {
     let mut site = SpoofingRig::new();
     site.assert_only_valid_arrive("at first");
     site.assert_spoofing_blocked("running");
-    let xdp = site.pair.agents[0].query("status")["xdp"].clone();
-    for reason in [
-        "spoofed",
-        "unknown_vtep",
-        "tunnel_from_pod",
-        "multicast",
-        "vlan_tagged",
+    let verdicts = site.pair.agents[0].status().bpf_verdicts;
+    for packets in [
+        verdicts.spoofed,
+        verdicts.unknown_vtep,
+        verdicts.tunnel_from_pod,
+        verdicts.multicast,
+        verdicts.vlan_tagged,
     ] {
-        assert!(xdp[reason].as_u64() > Some(0), "{reason}: {xdp}");
+        assert!(packets > 0, "{verdicts:?}");
     }
     for reason in ["spoofed-source", "spoofed-mac", "unknown-vtep"] {
         assert!(site.pair.agents[0].dropped(reason) > 0, "{reason}");
@@ -249,7 +249,7 @@ fn spoofed_packets_are_dropped_in_every_agent_state() {
     for pin in std::fs::read_dir(pins).expect("pins") {
         std::fs::remove_file(pin.expect("a pin").path()).expect("it can be removed");
     }
-    site.assert_spoofing_blocked("stopped, without hooks");
+    site.assert_spoofing_blocked("stopped, without eBPF programs");
     let table = site.pair.nodes[0]
         .namespace
         .run("nft list table inet viaduct");

@@ -5,6 +5,8 @@
 use std::fs;
 use std::process::{Child, Stdio};
 
+use viaduct_api::ports::PortState;
+
 use crate::common::{Namespace, Pod, TestAgent, Testbed, run_ok, wait_for};
 
 /// The number of pod interfaces that each round deletes and recreates.
@@ -43,10 +45,9 @@ fn ip_batch(namespace: &Namespace, bed: &Testbed, lines: &str) {
     run_ok(ip.arg("-batch").arg(&file));
 }
 
-fn count_ports_in_state(router: &TestAgent, state: &str) -> usize {
-    let ports = router.query("ports");
-    let ports = ports["ports"].as_array().expect("ports");
-    ports.iter().filter(|p| p["state"] == state).count()
+fn count_ports_in_state(agent: &TestAgent, state: PortState) -> usize {
+    let ports = agent.ports().ports;
+    ports.iter().filter(|port| port.state == state).count()
 }
 
 #[test]
@@ -75,7 +76,7 @@ fn no_umem_frame_leaks_under_traffic_and_port_churn() {
     }
     ip_batch(&a.namespace, &bed, &make);
     let pods: Vec<&Pod> = [&web, &dns].into_iter().chain(&transient).collect();
-    let router = bed.agent(&a, &pods, &[], "count = 2");
+    let agent = bed.agent(&a, &pods, &[], "count = 2");
     let steady = pods.len() + 1 - usize::from(PORTS_PER_ROUND);
 
     let _server = BackgroundProcess::start(&dns.namespace, "iperf3", "-s");
@@ -84,16 +85,16 @@ fn no_umem_frame_leaks_under_traffic_and_port_churn() {
     });
     let words = format!("-c {} -u -b 30M -l 100 -P 4 -t 600", dns.v4());
     let client = BackgroundProcess::start(&web.namespace, "iperf3", &words);
-    let forwarded = || router.port_counter("veth-dns", "tx_packets");
+    let forwarded = || agent.traffic("veth-dns").tx_packets;
     wait_for("the stream to begin", || forwarded() > 1000);
     for round in 0..ROUNDS {
         let before = forwarded();
         wait_for("the ports to be attached", || {
-            count_ports_in_state(&router, "up") == steady + transient.len()
+            count_ports_in_state(&agent, PortState::Up) == steady + transient.len()
         });
         ip_batch(&a.namespace, &bed, &delete);
         wait_for("the ports to go down", || {
-            count_ports_in_state(&router, "up") == steady
+            count_ports_in_state(&agent, PortState::Up) == steady
         });
         ip_batch(&a.namespace, &bed, &make);
         wait_for(&format!("the stream in round {round}"), || {
@@ -106,9 +107,13 @@ fn no_umem_frame_leaks_under_traffic_and_port_churn() {
         wait_for(&format!("more than {now} packets"), || forwarded() > now);
     }
     drop(client);
-    router.assert_no_frame_leaks();
-    router.assert_balanced();
-    for port in router.query("ports")["ports"].as_array().expect("ports") {
-        assert_eq!(port["kernel"]["invalid_descriptors"], 0, "{port}");
+    agent.assert_no_frame_leaks();
+    agent.assert_balanced();
+    for port in agent.ports().ports {
+        assert_eq!(
+            port.sockets.map(|it| it.invalid_descriptors),
+            Some(0),
+            "{port:?}"
+        );
     }
 }

@@ -90,7 +90,7 @@ fn http_routes_match_filter_and_split_requests() {
             "%{redirect_url}\n%{http_code}",
             "http://127.0.0.1/old/a?b=c",
         ])
-        .expect("an answer");
+        .expect("a response");
     assert_eq!((status, to.trim()), (301, "https://shop.example/new/a?b=c"));
     let seen = seen(&site, "/changed/a?b", &["x-a: a", "x-b: one", "x-c: c"]);
     assert_eq!(seen["path"], "/a?b");
@@ -112,7 +112,7 @@ fn http_routes_match_filter_and_split_requests() {
             "Host: shop.example",
             "http://127.0.0.1/changed",
         ])
-        .expect("an answer");
+        .expect("a response");
     assert!(
         response.to_lowercase().contains("x-answer: yes"),
         "{response}"
@@ -133,7 +133,7 @@ fn http_routes_match_filter_and_split_requests() {
 fn check_http2_prior_knowledge(site: &IngressSite) {
     let request = |more: &[&str]| {
         let usual = ["--http2-prior-knowledge", "--header", "Host: shop.example"];
-        site.curl(&[&usual[..], more].concat()).expect("an answer")
+        site.curl(&[&usual[..], more].concat()).expect("a response")
     };
     let (_, seen) = request(&[
         "-H",
@@ -177,7 +177,7 @@ fn check_cors(site: &IngressSite) {
                 "Access-Control-Request-Method: PUT",
                 "http://127.0.0.1/shared",
             ])
-            .expect("an answer");
+            .expect("a response");
         response.to_lowercase()
     };
     let allowed = "access-control-allow-origin: https://friend.example";
@@ -214,7 +214,9 @@ fn cross_namespace_backend_needs_reference_grant() {
     site.bed.manifest("grant.yaml", grant);
     wait_for("the grant", || server(&site, "/", &[]) == "127.0.0.2");
     site.bed.remove_manifest("grant.yaml");
-    wait_for("its end", || server(&site, "/", &[]) == 500);
+    wait_for("the removal of the grant", || {
+        server(&site, "/", &[]) == 500
+    });
 }
 
 #[test]

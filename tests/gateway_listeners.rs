@@ -105,8 +105,8 @@ fn start_udp_backend(site: &IngressSite, name: &str, address: &str) -> Process {
 /// none replies.
 fn responding_backend(site: &IngressSite, port: u16) -> String {
     let mut command = site.namespace.command("bash");
-    let ask = format!("echo x | socat -T2 -t2 - UDP4:127.0.0.1:{port} | head -n 1");
-    command.args(["-c", &ask]).stderr(Stdio::null());
+    let query = format!("echo x | socat -T2 -t2 - UDP4:127.0.0.1:{port} | head -n 1");
+    command.args(["-c", &query]).stderr(Stdio::null());
     run_ok(&mut command).trim().to_owned()
 }
 
@@ -155,7 +155,7 @@ fn udp_routes_forward_datagrams_and_limit_sessions() {
             "one" => counts[0] += 1,
             "two" => counts[1] += 1,
             "" => {}
-            other => panic!("{other} answers"),
+            other => panic!("{other} replied"),
         }
         counts.iter().all(|it| *it > 0)
     });
@@ -187,7 +187,7 @@ fn udp_routes_forward_datagrams_and_limit_sessions() {
     // Removing an endpoint ends its sessions and frees their slots.
     site.bed
         .manifest("echo.yaml", &udp_service("echo", "127.0.0.6"));
-    wait_for("places", || responding_backend(&site, 5300) == "three");
+    wait_for("free slots", || responding_backend(&site, 5300) == "three");
 }
 
 #[test]
@@ -206,10 +206,10 @@ fn udp_session_fails_over_from_dead_endpoint() {
     let site = IngressSite::new(&[], &objects.concat(), "client_timeout_s = 600");
     let _server = start_udp_backend(&site, "one", "127.0.0.4");
     // A fixed source port makes every attempt the same client.
-    let ask = "echo x | socat -T1 -t1 - UDP4:127.0.0.1:5300,sourceport=5999 | head -n 1";
-    wait_for("the living endpoint", || {
+    let query = "echo x | socat -T1 -t1 - UDP4:127.0.0.1:5300,sourceport=5999 | head -n 1";
+    wait_for("the live endpoint", || {
         let mut command = site.namespace.command("bash");
-        run_ok(command.args(["-c", ask]).stderr(Stdio::null())) == "one\n"
+        run_ok(command.args(["-c", query]).stderr(Stdio::null())) == "one\n"
     });
 }
 
@@ -242,5 +242,5 @@ fn idle_udp_session_expires() {
     wait_for("a session", || {
         responding_backend(&site, 5300) == "one" && has_session()
     });
-    wait_for("its end", || !has_session());
+    wait_for("the session to expire", || !has_session());
 }

@@ -1,5 +1,7 @@
 //! Tests of generic XDP, either configured or as the fallback for a driver without native XDP.
 
+use viaduct_api::ports::XdpMode;
+
 use crate::common::{AgentSetup, Node, Pod, TestAgent, TestAttachMode, Testbed, vtep_mac};
 
 const FALLBACK_WARNING: &str = "XDP runs in generic mode, which is slower";
@@ -16,24 +18,22 @@ fn start_agent(bed: &Testbed, node: &Node, pod: &Pod, peer: u8, underlay: &str) 
 }
 
 /// Returns the underlay's XDP mode from `status`.
-fn mode(router: &TestAgent) -> String {
-    let status = router.query("status");
-    let mode = status["underlay"]["device"]["xdp"].as_str();
-    mode.expect("a mode").to_owned()
+fn mode(agent: &TestAgent) -> Option<XdpMode> {
+    agent.status().underlay.device?.xdp_mode
 }
 
-fn assert_workers_forward(web: &Pod, far: &Pod, router: &TestAgent) {
+fn assert_workers_forward(web: &Pod, far: &Pod, agent: &TestAgent) {
     web.namespace.await_ping(&far.v4());
     web.namespace.await_ping(&far.v6());
-    let before = router.port_counter("underlay", "rx_packets");
+    let before = agent.traffic("underlay").rx_packets;
     for (there, largest) in [(far.v4(), 1422), (far.v6(), 1402)] {
         for size in [1, 56, largest] {
-            let answered = web.namespace.ping(&there, 5, size);
-            assert_eq!(answered, 5, "{there} with {size} bytes");
+            let replies = web.namespace.ping(&there, 5, size);
+            assert_eq!(replies, 5, "{there} with {size} bytes");
         }
         web.tcp(far, &there, 300_000);
     }
-    let forwarded = router.port_counter("underlay", "rx_packets") - before;
+    let forwarded = agent.traffic("underlay").rx_packets - before;
     assert!(forwarded >= 30, "by the workers: {forwarded}");
 }
 
@@ -46,9 +46,12 @@ fn configured_generic_mode_forwards_traffic() {
     a.namespace.run("ethtool -K eth0 gro on");
     let mut ra = start_agent(&bed, &a, &web, 2, "xdp = \"generic\"");
     let rb = start_agent(&bed, &b, &far, 1, "xdp = \"generic\"");
-    for router in [&ra, &rb] {
-        assert_eq!(mode(router), "generic");
-        assert!(!router.log().contains(FALLBACK_WARNING), "it was asked for");
+    for agent in [&ra, &rb] {
+        assert_eq!(mode(agent), Some(XdpMode::Generic));
+        assert!(
+            !agent.log().contains(FALLBACK_WARNING),
+            "generic mode is configured"
+        );
     }
     // Generic XDP on a pod's veth leaves TSO and GSO on. Packets of up to 64 KiB fit no frame, so
     // TCP would progress only by retransmissions.
@@ -84,13 +87,13 @@ fn assert_generic_fallback(make: &str, join: Option<&str>) {
     let (web, far) = (bed.pod(&a, "web", 2), bed.pod(&b, "web", 2));
     let generic = start_agent(&bed, &a, &web, 2, "");
     let native = start_agent(&bed, &b, &far, 1, "");
-    assert_eq!(mode(&generic), "generic");
+    assert_eq!(mode(&generic), Some(XdpMode::Generic));
     assert!(
         generic.log().contains(FALLBACK_WARNING),
         "{}",
         generic.log()
     );
-    assert_eq!(mode(&native), "native");
+    assert_eq!(mode(&native), Some(XdpMode::Native));
     assert!(!native.log().contains(FALLBACK_WARNING), "{}", native.log());
     assert_workers_forward(&web, &far, &generic);
     assert_workers_forward(&far, &web, &native);

@@ -3,33 +3,35 @@
 use std::fs;
 use std::time::Duration;
 
+use viaduct_api::keys::Keys;
+
 use crate::common::{
-    AgentSetup, CLUSTER, Namespace, Node, Pod, TestAgent, Testbed, wait_for, write_key,
+    AgentSetup, CLUSTER, Namespace, Node, Pod, TestAgent, Testbed, decode, wait_for, write_key,
 };
 
 /// Pings in both directions over IPv4 and IPv6, and asserts that the agent's datapath forwarded the
 /// packets.
-fn assert_forwarded_both_ways(one: &Pod, other: &Pod, router: &TestAgent) {
-    let before = router.port_counter(&one.interface, "rx_packets");
+fn assert_forwarded_both_ways(one: &Pod, other: &Pod, agent: &TestAgent) {
+    let before = agent.traffic(&one.interface).rx_packets;
     for (from, to) in [(one, other), (other, one)] {
         for address in [to.v4(), to.v6()] {
             wait_for(&address, || from.namespace.ping(&address, 1, 56) == 1);
             assert_eq!(from.namespace.ping(&address, 5, 56), 5, "{address}");
         }
     }
-    let forwarded = router.port_counter(&one.interface, "rx_packets") - before;
+    let forwarded = agent.traffic(&one.interface).rx_packets - before;
     assert!(forwarded >= 20, "by the workers: {forwarded}");
 }
 
 /// Pings from `one` to `other` over IPv4 and IPv6, and asserts that the agent's datapath forwarded
 /// the packets.
-fn assert_forwarded_one_way(one: &Pod, other: &Pod, router: &TestAgent) {
-    let before = router.port_counter(&one.interface, "rx_packets");
+fn assert_forwarded_one_way(one: &Pod, other: &Pod, agent: &TestAgent) {
+    let before = agent.traffic(&one.interface).rx_packets;
     for address in [other.v4(), other.v6()] {
         wait_for(&address, || one.namespace.ping(&address, 1, 56) == 1);
         assert_eq!(one.namespace.ping(&address, 5, 56), 5, "{address}");
     }
-    let forwarded = router.port_counter(&one.interface, "rx_packets") - before;
+    let forwarded = agent.traffic(&one.interface).rx_packets - before;
     assert!(forwarded >= 10, "by the workers: {forwarded}");
 }
 
@@ -47,42 +49,42 @@ fn eight_nodes_converge_from_one_seed() {
     let mut bed = Testbed::new();
     let nodes: Vec<_> = (1..=8).map(|n| bed.node(n, 1)).collect();
     let pods: Vec<_> = nodes.iter().map(|node| bed.pod(node, "web", 2)).collect();
-    let mut routers: Vec<_> = (nodes.iter().zip(&pods).take(7))
+    let mut agents: Vec<_> = (nodes.iter().zip(&pods).take(7))
         .map(|(node, pod)| bed.gossiping_agent(node, &[pod], 1))
         .collect();
     let others = |of: u8, last: u8| (1..=last).filter(|n| *n != of).collect::<Vec<_>>();
-    for (n, router) in (1..).zip(&routers) {
-        router.await_routes(&others(n, 7));
+    for (n, agent) in (1..).zip(&agents) {
+        agent.await_routes(&others(n, 7));
     }
-    assert_forwarded_both_ways(&pods[0], &pods[6], &routers[0]);
+    assert_forwarded_both_ways(&pods[0], &pods[6], &agents[0]);
     // `routes` shows the source of a route and the node that advertised it.
-    let (ok, output) = routers[0].command(&format!("routes {}", pods[6].v4()));
+    let (ok, output) = agents[0].command(&format!("routes {}", pods[6].v4()));
     let gossip = output.lines().filter(|line| {
-        line.contains("10.244.7.0/24") && line.contains("gossip") && line.contains(&routers[6].name)
+        line.contains("10.244.7.0/24") && line.contains("gossip") && line.contains(&agents[6].name)
     });
     assert!(
         ok && gossip.count() == 1 && !output.contains("10.244.2.0"),
         "{output}"
     );
-    let (ok, output) = routers[0].command(&format!("routes {}", pods[0].v4()));
+    let (ok, output) = agents[0].command(&format!("routes {}", pods[0].v4()));
     assert!(ok && output.contains("belongs to this node"), "{output}");
-    let (ok, output) = routers[0].command("routes nowhere");
+    let (ok, output) = agents[0].command("routes nowhere");
     assert!(
         !ok && output.contains("neither a prefix nor an address"),
         "{output}"
     );
-    assert_forwarded_both_ways(&pods[3], &pods[4], &routers[3]);
+    assert_forwarded_both_ways(&pods[3], &pods[4], &agents[3]);
     // A node joins late, through a different seed.
-    routers.push(bed.gossiping_agent(&nodes[7], &[&pods[7]], 5));
-    for (n, router) in (1..).zip(&routers) {
-        router.await_routes(&others(n, 8));
+    agents.push(bed.gossiping_agent(&nodes[7], &[&pods[7]], 5));
+    for (n, agent) in (1..).zip(&agents) {
+        agent.await_routes(&others(n, 8));
     }
-    assert_forwarded_both_ways(&pods[7], &pods[1], &routers[7]);
-    let result = routers[7].command("leave");
+    assert_forwarded_both_ways(&pods[7], &pods[1], &agents[7]);
+    let result = agents[7].command("leave");
     assert!(result.0, "{}", result.1);
-    for (n, router) in (1..=7).zip(&routers) {
-        router.await_routes(&others(n, 7));
-        assert_eq!(router.peer_state(&routers[7].name), "gone");
+    for (n, agent) in (1..=7).zip(&agents) {
+        agent.await_routes(&others(n, 7));
+        assert_eq!(agent.peer_state(&agents[7].name), "gone");
     }
 }
 
@@ -91,30 +93,30 @@ fn dead_or_partitioned_node_keeps_its_routes() {
     let mut bed = Testbed::new();
     let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
     let pods = [0, 1, 2].map(|n: usize| bed.pod(&nodes[n], "web", 2));
-    let mut routers = [0, 1, 2].map(|n: usize| bed.gossiping_agent(&nodes[n], &[&pods[n]], 1));
-    routers[0].await_routes(&[2, 3]);
-    routers[1].await_routes(&[1, 3]);
-    let name = routers[1].name.clone();
-    wait_for("the second to answer", || {
-        routers[0].peer_state(&name) == "answers"
+    let mut agents = [0, 1, 2].map(|n: usize| bed.gossiping_agent(&nodes[n], &[&pods[n]], 1));
+    agents[0].await_routes(&[2, 3]);
+    agents[1].await_routes(&[1, 3]);
+    let name = agents[1].name.clone();
+    wait_for("the second to respond", || {
+        agents[0].peer_state(&name) == "answers"
     });
     await_both_datapaths(&nodes[0], &pods[0], &pods[1]);
-    routers[1].kill();
-    wait_for("the second to be missed", || {
-        routers[0].peer_state(&name) == "silent"
+    agents[1].kill();
+    wait_for("the second to be unresponsive", || {
+        agents[0].peer_state(&name) == "silent"
     });
-    routers[0].await_routes(&[2, 3]);
+    agents[0].await_routes(&[2, 3]);
     assert_eq!(
         pods[0].namespace.ping(&pods[1].v4(), 5, 56),
         5,
         "by the kernel"
     );
-    routers[1].start();
-    wait_for("the second to answer again", || {
-        routers[0].peer_state(&name) == "answers"
+    agents[1].start();
+    wait_for("the second to respond again", || {
+        agents[0].peer_state(&name) == "answers"
     });
-    routers[1].await_routes(&[1, 3]);
-    assert_forwarded_both_ways(&pods[1], &pods[0], &routers[1]);
+    agents[1].await_routes(&[1, 3]);
+    assert_forwarded_both_ways(&pods[1], &pods[0], &agents[1]);
     // Block only gossip, as a firewall on the path might.
     let rule = "nft add table inet cut; add chain inet cut in { type filter hook input priority 0; }; add rule inet cut in udp dport 7950 drop";
     nodes[2].namespace.run("nft add table inet cut");
@@ -123,38 +125,38 @@ fn dead_or_partitioned_node_keeps_its_routes() {
         let mut nft = nodes[2].namespace.command("nft");
         assert!(nft.arg(words).status().expect("nft runs").success());
     }
-    let name = routers[2].name.clone();
-    wait_for("the third to be missed", || {
-        routers[0].peer_state(&name) == "silent"
+    let name = agents[2].name.clone();
+    wait_for("the third to be unresponsive", || {
+        agents[0].peer_state(&name) == "silent"
     });
-    assert_forwarded_both_ways(&pods[0], &pods[2], &routers[0]);
+    assert_forwarded_both_ways(&pods[0], &pods[2], &agents[0]);
     nodes[2].namespace.run("nft delete table inet cut");
-    wait_for("the third to answer again", || {
-        routers[0].peer_state(&name) == "answers"
+    wait_for("the third to respond again", || {
+        agents[0].peer_state(&name) == "answers"
     });
-    for router in &routers {
-        router.assert_balanced();
+    for agent in &agents {
+        agent.assert_balanced();
     }
     // `forget` removes a node that will not return.
     let forget = format!("forget {name}");
-    let (ok, output) = routers[0].command(&forget);
+    let (ok, output) = agents[0].command(&forget);
     assert!(!ok && output.contains("it is still reachable"), "{output}");
-    routers[2].kill();
-    wait_for("the third to be missed", || {
-        routers[..2]
+    agents[2].kill();
+    wait_for("the third to be unresponsive", || {
+        agents[..2]
             .iter()
-            .all(|router| router.peer_state(&name) == "silent")
+            .all(|agent| agent.peer_state(&name) == "silent")
     });
-    assert!(routers[0].command(&forget).0);
-    routers[0].await_routes(&[2]);
-    routers[1].await_routes(&[1]);
-    assert_eq!(routers[1].peer_state(&name), "forgotten");
+    assert!(agents[0].command(&forget).0);
+    agents[0].await_routes(&[2]);
+    agents[1].await_routes(&[1]);
+    assert_eq!(agents[1].peer_state(&name), "forgotten");
     // The node returns without its key file, so it has a new key.
     let state = bed.directory.path().join("state");
     std::fs::remove_file(state.join(format!("{name}.key"))).expect("removed");
-    routers[2].start();
-    routers[1].await_routes(&[1, 3]);
-    let (ok, output) = routers[0].command("forget nobody");
+    agents[2].start();
+    agents[1].await_routes(&[1, 3]);
+    let (ok, output) = agents[0].command("forget nobody");
     assert!(!ok && output.contains("no node of this name"), "{output}");
 }
 
@@ -178,14 +180,12 @@ fn replay(from: &Namespace, capture: &str, to: &str) {
 }
 
 /// Returns the IDs of a node's cluster keys, the active one first.
-fn keys(router: &TestAgent) -> Vec<String> {
-    let (ok, output) = router.command("key list --json");
+fn keys(agent: &TestAgent) -> Vec<String> {
+    let (ok, output) = agent.command("key list --json");
     assert!(ok, "{output}");
-    let reply: serde_json::Value = serde_json::from_str(&output).expect("JSON");
-    let keys = reply["keys"].as_array().expect("keys");
-    assert_eq!(keys[0]["used"], true);
-    let id = |key: &serde_json::Value| key["id"].as_str().expect("an id").to_owned();
-    keys.iter().map(id).collect()
+    let Keys { keys } = decode(&output);
+    assert!(keys[0].used);
+    keys.into_iter().map(|key| key.id).collect()
 }
 
 #[test]
@@ -193,26 +193,26 @@ fn cluster_key_rotates_without_loss() {
     let mut bed = Testbed::new();
     let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
     let pods = [0, 1, 2].map(|n: usize| bed.pod(&nodes[n], "web", 2));
-    let mut routers = [0, 1, 2].map(|n: usize| bed.gossiping_agent(&nodes[n], &[&pods[n]], 1));
-    for (router, others) in routers.iter().zip([[2, 3], [1, 3], [1, 2]]) {
-        router.await_routes(&others);
+    let mut agents = [0, 1, 2].map(|n: usize| bed.gossiping_agent(&nodes[n], &[&pods[n]], 1));
+    for (agent, others) in agents.iter().zip([[2, 3], [1, 3], [1, 2]]) {
+        agent.await_routes(&others);
     }
     let stream = pods[0].tcp_stream(&pods[1], &pods[1].v4(), 5001);
     let file = bed.directory.path().join("new.key");
     write_key(&file, &"3c".repeat(32));
-    let run_on_all = |routers: &[TestAgent; 3], args: &str| {
-        for router in routers {
-            let (ok, output) = router.command(args);
+    let run_on_all = |agents: &[TestAgent; 3], args: &str| {
+        for agent in agents {
+            let (ok, output) = agent.command(args);
             assert!(ok, "{args}: {output}");
             // Let the nodes gossip between two steps.
             std::thread::sleep(Duration::from_secs(2));
             stream.await_progress();
         }
     };
-    let old = keys(&routers[0]).remove(0);
-    run_on_all(&routers, &format!("key add {}", file.display()));
-    let new = keys(&routers[0]).remove(1);
-    run_on_all(&routers, &format!("key use {new}"));
+    let old = keys(&agents[0]).remove(0);
+    run_on_all(&agents, &format!("key add {}", file.display()));
+    let new = keys(&agents[0]).remove(1);
+    run_on_all(&agents, &format!("key use {new}"));
     let refusals = [
         (format!("key remove {new}"), "is in use"),
         ("key use 12345678".to_owned(), "no key 12345678"),
@@ -220,26 +220,26 @@ fn cluster_key_rotates_without_loss() {
         ("key add /dev/null".to_owned(), "64 hexadecimal digits"),
     ];
     for (words, why) in refusals {
-        let (ok, output) = routers[0].command(&words);
+        let (ok, output) = agents[0].command(&words);
         assert!(!ok && output.contains(why), "{words}: {output}");
     }
-    assert_eq!(keys(&routers[0]), [&new[..], &old]);
-    run_on_all(&routers, &format!("key remove {old}"));
-    for router in &routers {
-        assert_eq!(keys(router), [&new[..]]);
-        let refused = router.query("peers")["refused"].clone();
-        assert_eq!(refused, serde_json::json!({}), "{}", router.name);
+    assert_eq!(keys(&agents[0]), [&new[..], &old]);
+    run_on_all(&agents, &format!("key remove {old}"));
+    for agent in &agents {
+        assert_eq!(keys(agent), [&new[..]]);
+        let rejected = agent.peers().rejected_datagrams;
+        assert!(rejected.is_empty(), "{}: {rejected:?}", agent.name);
         assert!(
-            !router.log().contains("a node is unreachable"),
+            !agent.log().contains("a node is unreachable"),
             "{}",
-            router.name
+            agent.name
         );
     }
     // The new key is also persisted in the key file.
-    routers[2].kill();
-    routers[2].start();
-    routers[2].await_routes(&[1, 2]);
-    assert_eq!(keys(&routers[2]), [&new[..]]);
+    agents[2].kill();
+    agents[2].start();
+    agents[2].await_routes(&[1, 2]);
+    assert_eq!(keys(&agents[2]), [&new[..]]);
 }
 
 #[test]
@@ -264,25 +264,23 @@ fn foreign_replayed_and_altered_datagrams_are_rejected() {
     let name = bed.gossip(1, ("other", CLUSTER.1));
     let third = bed.agent_with(&nodes[2], &[], &[], &wrong(&key));
     let fourth = bed.agent_with(&nodes[3], &[], &[], &wrong(&name));
-    let refused =
-        |router: &TestAgent, why: &str| router.query("peers")["refused"][why].as_u64().unwrap_or(0);
-    wait_for("both to be refused", || refused(&first, "unknown-key") >= 4);
+    let rejected = |agent: &TestAgent, reason: &str| {
+        let counts = agent.peers().rejected_datagrams;
+        counts.get(reason).copied().unwrap_or(0)
+    };
+    wait_for("both to be rejected", || {
+        rejected(&first, "unknown-key") >= 4
+    });
     tcpdump.wait_exit("twenty datagrams to be captured");
     replay(&outsider, &capture.display().to_string(), "192.0.2.2");
-    wait_for("what was sent before to be refused", || {
-        refused(&second, "replayed") == 20 && refused(&second, "forged") == 20
+    wait_for("the replayed datagrams to be rejected", || {
+        rejected(&second, "replayed") == 20 && rejected(&second, "forged") == 20
     });
-    for router in [&third, &fourth] {
-        assert_eq!(router.resolved_prefixes(), [""; 0]);
+    for agent in [&third, &fourth] {
+        assert_eq!(agent.resolved_prefixes(), [""; 0]);
     }
-    for router in [&first, &second] {
-        assert_eq!(
-            router.query("peers")["peers"]
-                .as_array()
-                .expect("peers")
-                .len(),
-            2
-        );
+    for agent in [&first, &second] {
+        assert_eq!(agent.peers().peers.len(), 2);
     }
     let warned = second
         .log()
@@ -296,9 +294,9 @@ fn node_advertises_its_changed_address() {
     let mut bed = Testbed::new();
     let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
     let pods = [0, 1, 2].map(|n: usize| bed.pod(&nodes[n], "web", 2));
-    let routers = [0, 1, 2].map(|n: usize| bed.gossiping_agent(&nodes[n], &[&pods[n]], 1));
-    for (router, others) in routers.iter().zip([[2, 3], [1, 3], [1, 2]]) {
-        router.await_routes(&others);
+    let agents = [0, 1, 2].map(|n: usize| bed.gossiping_agent(&nodes[n], &[&pods[n]], 1));
+    for (agent, others) in agents.iter().zip([[2, 3], [1, 3], [1, 2]]) {
+        agent.await_routes(&others);
     }
     let stream = pods[0].tcp_stream(&pods[1], &pods[1].v4(), 5001);
     nodes[1]
@@ -309,11 +307,17 @@ fn node_advertises_its_changed_address() {
         .run("ip address add 192.0.2.22/24 dev eth0");
     for index in [0, 2] {
         wait_for("the new address", || {
-            let listed = routers[index].query("routes")["routes"].to_string();
-            listed.contains("\"192.0.2.22\"") && !listed.contains("\"192.0.2.2\"")
+            let routes = agents[index].routes().routes;
+            let is_used = |address: &str| {
+                routes.iter().any(|route| {
+                    let mut next_hops = route.next_hops.iter().flatten();
+                    route.vtep == address || next_hops.any(|hop| hop.address == address)
+                })
+            };
+            is_used("192.0.2.22") && !is_used("192.0.2.2")
         });
-        wait_for("the second to answer there", || {
-            routers[index].peer_state(&routers[1].name) == "answers"
+        wait_for("the second to respond there", || {
+            agents[index].peer_state(&agents[1].name) == "answers"
         });
         // The moved node resolves its next hops again, which the other nodes' state does not show.
         pods[index].namespace.await_ping(&pods[1].v6());
@@ -329,34 +333,34 @@ fn routes_to_node_with_link_down_are_kept() {
     let mut bed = Testbed::new();
     let nodes = [1, 2, 3, 4].map(|n| bed.node(n, 1));
     let pods = [0, 1, 2, 3].map(|n: usize| bed.pod(&nodes[n], "web", 2));
-    let routers = [0, 1, 2, 3].map(|n: usize| bed.gossiping_agent(&nodes[n], &[&pods[n]], 1));
+    let agents = [0, 1, 2, 3].map(|n: usize| bed.gossiping_agent(&nodes[n], &[&pods[n]], 1));
     let others = [[2, 3, 4], [1, 3, 4], [1, 2, 4], [1, 2, 3]];
-    for (router, others) in routers.iter().zip(&others) {
-        router.await_routes(others);
+    for (agent, others) in agents.iter().zip(&others) {
+        agent.await_routes(others);
     }
     for node in &nodes[2..] {
         let port = &node.switch_port;
         node.switch.run(&format!("ip link set {port} down"));
     }
     for (index, lost) in [(0, 2), (1, 3), (2, 0), (3, 2)] {
-        wait_for("them to be missed", || {
-            routers[index].peer_state(&routers[lost].name) == "silent"
+        wait_for("them to be unresponsive", || {
+            agents[index].peer_state(&agents[lost].name) == "silent"
         });
     }
     // The routes stay, whether or not ARP for the unreachable nodes has failed yet.
-    assert_eq!(routers[0].query("status")["routes"], 6);
+    assert_eq!(agents[0].status().routes, 6);
     assert_eq!(pods[0].namespace.ping(&pods[1].v4(), 5, 56), 5);
     for node in &nodes[2..] {
         let port = &node.switch_port;
         node.switch.run(&format!("ip link set {port} up"));
     }
-    for (router, known) in routers.iter().zip(&others) {
-        for other in routers.iter().filter(|other| other.name != router.name) {
+    for (agent, peers) in agents.iter().zip(&others) {
+        for other in agents.iter().filter(|other| other.name != agent.name) {
             wait_for("them to be back", || {
-                router.peer_state(&other.name) == "answers"
+                agent.peer_state(&other.name) == "answers"
             });
         }
-        router.await_routes(known);
+        agent.await_routes(peers);
     }
     wait_for("packets to go through", || {
         pods[0].namespace.ping(&pods[2].v4(), 1, 56) == 1
@@ -388,7 +392,7 @@ fn persisted_records_restore_routes_after_restart() {
             .windows(text.len())
             .any(|bytes| bytes == text.as_bytes())
     };
-    wait_for("its record to be kept", || is_persisted(&name));
+    wait_for("its record to be persisted", || is_persisted(&name));
     await_both_datapaths(&nodes[0], &pods[0], &pods[1]);
     second.kill();
     first.kill();
@@ -399,10 +403,10 @@ fn persisted_records_restore_routes_after_restart() {
 
     // With a corrupt file the peer is unknown, but the kernel's routes to it stay.
     first.kill();
-    let bytes = fs::read(&file).expect("kept");
+    let bytes = fs::read(&file).expect("the records");
     fs::write(&file, &bytes[..bytes.len() - 1]).expect("written");
     first.start();
-    wait_for("the damage to be told", || {
+    wait_for("the damage to be logged", || {
         first
             .log()
             .contains("ignoring the cache of other nodes' records: it is damaged")
@@ -411,8 +415,10 @@ fn persisted_records_restore_routes_after_restart() {
     first.await_routes(&[2]);
     assert_forwarded_one_way(&pods[0], &pods[1], &first);
     let adopted = |agent: &TestAgent| {
-        let problems = agent.query("status")["problems"].to_string();
-        problems.contains("adopted from the kernel")
+        let problems = agent.status().problems;
+        problems
+            .iter()
+            .any(|it| it.text.contains("adopted from the kernel"))
     };
     assert!(adopted(&first));
     let (deleted, output) = first.command("route del fd00:10:244:2::/64");
@@ -423,15 +429,15 @@ fn persisted_records_restore_routes_after_restart() {
     first.await_routes(&[2]);
 
     // The persisted records do not bring back a forgotten node.
-    wait_for("its record to be kept again", || is_persisted(&name));
+    wait_for("its record to be persisted again", || is_persisted(&name));
     second.kill();
-    wait_for("the second to be missed", || {
+    wait_for("the second to be unresponsive", || {
         first.peer_state(&name) == "silent"
     });
-    let before = fs::read(&file).expect("kept");
+    let before = fs::read(&file).expect("the records");
     let (ok, output) = first.command(&format!("forget {name}"));
     assert!(ok, "{output}");
-    wait_for("that to be kept", || {
+    wait_for("that to be persisted", || {
         fs::read(&file).is_ok_and(|bytes| bytes != before)
     });
     first.kill();

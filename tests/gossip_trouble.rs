@@ -6,20 +6,23 @@ use std::time::Duration;
 
 use crate::common::{TestAgent, Testbed, wait_for};
 
-fn problems(router: &TestAgent) -> String {
-    router.query("peers")["problems"].to_string()
+/// Returns the text and the fix of each problem that `peers` reports, joined by newlines.
+pub(crate) fn problems(agent: &TestAgent) -> String {
+    let problems = agent.peers().problems.into_iter();
+    let lines = problems.flat_map(|it| [Some(it.text), it.fix]);
+    lines.flatten().collect::<Vec<_>>().join("\n")
 }
 
 /// Waits until the problems in the agent's JSON reply to `peers` contain all of `words`. Then
 /// asserts that the text output of `viaduct peers` contains them too.
-fn await_problem(router: &TestAgent, words: &[&str]) {
+fn await_problem(agent: &TestAgent, words: &[&str]) {
     let mut reported = String::new();
-    let what = format!("{} to say {words:?}", router.name);
+    let what = format!("{} to report {words:?}", agent.name);
     wait_for(&what, || {
-        reported = problems(router);
+        reported = problems(agent);
         words.iter().all(|word| reported.contains(word))
     });
-    let (_, text) = router.command("peers");
+    let (_, text) = agent.command("peers");
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(words.iter().all(|word| text.contains(word)), "{text}");
 }
@@ -51,8 +54,10 @@ fn one_way_connectivity_is_reported_on_both_nodes() {
     b.run("nft delete table inet cut");
     first.await_routes(&[2]);
     second.await_routes(&[1]);
-    for router in [&first, &second] {
-        wait_for("nothing to be wrong", || problems(router) == "[]");
+    for agent in [&first, &second] {
+        wait_for("the problems to clear", || {
+            agent.peers().problems.is_empty()
+        });
     }
 }
 
@@ -64,12 +69,12 @@ fn reinstalled_node_rejoins_after_one_forget_command() {
     for moved in [false, true] {
         let mut bed = Testbed::new();
         let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
-        let mut routers = [0, 1, 2].map(|n: usize| bed.gossiping_agent(&nodes[n], &[], 1));
-        for (router, others) in routers.iter().zip([[2, 3], [1, 3], [1, 2]]) {
-            router.await_routes(&others);
+        let mut agents = [0, 1, 2].map(|n: usize| bed.gossiping_agent(&nodes[n], &[], 1));
+        for (agent, others) in agents.iter().zip([[2, 3], [1, 3], [1, 2]]) {
+            agent.await_routes(&others);
         }
-        let name = routers[2].name.clone();
-        routers[2].kill();
+        let name = agents[2].name.clone();
+        agents[2].kill();
         // Without state files, only the clock distinguishes two starts, and it counts whole
         // seconds.
         sleep(Duration::from_millis(1100));
@@ -85,10 +90,10 @@ fn reinstalled_node_rejoins_after_one_forget_command() {
                 .namespace
                 .run("ip address add 192.0.2.33/24 dev eth0");
         }
-        routers[2].start();
+        agents[2].start();
         let forget = format!("viaduct forget {name}");
         await_problem(
-            &routers[0],
+            &agents[0],
             &[
                 "the record of",
                 &name,
@@ -97,28 +102,28 @@ fn reinstalled_node_rejoins_after_one_forget_command() {
             ],
         );
         await_problem(
-            &routers[2],
+            &agents[2],
             &["this node's record is rejected", "a different key", &forget],
         );
         wait_for("its key to be seen as changed", || {
-            routers[..2]
+            agents[..2]
                 .iter()
-                .all(|router| router.peer_state(&name) == "key changed")
+                .all(|agent| agent.peer_state(&name) == "key changed")
         });
         // `forget` works on any node, because its effect spreads to the whole cluster.
-        let (ok, output) = routers[1].command(&format!("forget {name}"));
+        let (ok, output) = agents[1].command(&format!("forget {name}"));
         assert!(ok, "{output}");
-        for router in &routers[..2] {
-            wait_for("the new one to answer", || {
-                router.peer_state(&name) == "answers"
+        for agent in &agents[..2] {
+            wait_for("the reinstalled node to respond", || {
+                agent.peer_state(&name) == "answers"
             });
         }
-        routers[0].await_routes(&[2, 3]);
-        routers[1].await_routes(&[1, 3]);
-        let (ok, output) = routers[0].command(&format!("forget {name}"));
+        agents[0].await_routes(&[2, 3]);
+        agents[1].await_routes(&[1, 3]);
+        let (ok, output) = agents[0].command(&format!("forget {name}"));
         assert!(!ok && output.contains("it is still reachable"), "{output}");
-        wait_for("the new one to be content", || {
-            problems(&routers[2]) == "[]"
+        wait_for("the reinstalled node's problems to clear", || {
+            agents[2].peers().problems.is_empty()
         });
     }
 }

@@ -3,12 +3,10 @@
 
 use std::fs;
 
-use crate::common::{AgentSetup, CLUSTER, TestAgent, Testbed, wait_for};
+use viaduct_api::peers::PeerState;
 
-/// Returns the problems that `peers` reports, as JSON text.
-fn problems(router: &TestAgent) -> String {
-    router.query("peers")["problems"].to_string()
-}
+use crate::common::{AgentSetup, CLUSTER, Testbed, wait_for};
+use crate::gossip_trouble::problems;
 
 #[test]
 fn port_in_use_is_reported_and_retried() {
@@ -28,20 +26,22 @@ fn port_in_use_is_reported_and_retried() {
         "{reported}"
     );
     assert!(reported.contains("stop that program"), "{reported}");
+    let status = second.status();
+    let mut texts = status.problems.iter().map(|it| &it.text);
     assert!(
-        second
-            .query("status")
-            .to_string()
-            .contains("UDP port 7950 of 192.0.2.2")
+        texts.any(|it| it.contains("UDP port 7950 of 192.0.2.2")),
+        "{status:?}"
     );
-    wait_for("the peer to be missed", || {
+    wait_for("the peer to be unresponsive", || {
         problems(&first).contains("peer 192.0.2.2:7950 has not responded")
     });
     drop(other);
     first.await_routes(&[2]);
     second.await_routes(&[1]);
-    for router in [&first, &second] {
-        wait_for("the problems to clear", || problems(router) == "[]");
+    for agent in [&first, &second] {
+        wait_for("the problems to clear", || {
+            agent.peers().problems.is_empty()
+        });
     }
     // Gossip binds only the underlay address, so other programs can use the port on other
     // addresses.
@@ -83,10 +83,11 @@ fn node_joins_once_it_has_an_address() {
         .namespace
         .run("ip address add 192.0.2.22/24 dev eth0");
     wait_for("the new address", || {
-        let peers = first.query("peers");
-        let peers = peers["peers"].as_array().expect("peers");
-        let second = peers.iter().find(|peer| peer["node"] == second.name[..]);
-        second.is_some_and(|p| p["address"] == "192.0.2.22:7950" && p["state"] == "answers")
+        let peers = first.peers().peers;
+        let peer = peers.iter().find(|peer| peer.node == second.name);
+        peer.is_some_and(|it| {
+            it.address.as_deref() == Some("192.0.2.22:7950") && it.state == PeerState::Responding
+        })
     });
 }
 
@@ -108,7 +109,7 @@ fn assert_converges_with_path_mtu(bytes: u32, v6: bool) {
     nft(&format!(
         "add rule bridge small path meta length gt {bytes} counter drop"
     ));
-    let mut routers = Vec::new();
+    let mut agents = Vec::new();
     for node in &nodes {
         if v6 {
             node.namespace.run("ip address flush dev eth0 scope global");
@@ -125,9 +126,9 @@ fn assert_converges_with_path_mtu(bytes: u32, v6: bool) {
             more: &table,
             ..AgentSetup::default()
         };
-        let mut router = bed.agent_with(node, &[], &[], &setup);
-        router.kill();
-        let file = router.file().to_owned();
+        let mut agent = bed.agent_with(node, &[], &[], &setup);
+        agent.kill();
+        let file = agent.file().to_owned();
         let text = fs::read_to_string(&file).expect("its configuration");
         let prefix = |p: u32| {
             let group = 0x1000 * u32::from(node.n) + p;
@@ -136,15 +137,12 @@ fn assert_converges_with_path_mtu(bytes: u32, v6: bool) {
         let more = (0..120).map(prefix).collect::<Vec<_>>().concat();
         let text = text.replace("pod_prefixes = [", &format!("pod_prefixes = [{more}"));
         fs::write(&file, text).expect("written");
-        router.start();
-        routers.push(router);
+        agent.start();
+        agents.push(agent);
     }
-    for router in &routers {
-        wait_for("all routes", || {
-            let reply = router.query("routes");
-            reply["routes"].as_array().map_or(0, Vec::len) == 2 * 122
-        });
-        assert_eq!(problems(router), "[]");
+    for agent in &agents {
+        wait_for("all routes", || agent.routes().routes.len() == 2 * 122);
+        assert!(agent.peers().problems.is_empty(), "{}", problems(agent));
     }
 }
 
@@ -189,7 +187,7 @@ fn gossip_is_sent_from_underlay_address() {
     let first = bed.gossiping_agent(&nodes[0], &[], 2);
     let second = bed.gossiping_agent(&nodes[1], &[], 2);
     for (by, of) in [(&first, &second), (&second, &first)] {
-        wait_for("the other to answer", || {
+        wait_for("the other to respond", || {
             by.peer_state(&of.name) == "answers"
         });
     }

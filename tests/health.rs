@@ -1,49 +1,41 @@
 //! Checks how the agent detects and handles workers that hang or panic.
 
-use serde_json::Value;
+use viaduct_api::ports::PortState;
+use viaduct_api::status::WorkerState;
 
-use crate::common::{AgentSetup, NodePair, TestAgent, Testbed, vtep_mac, wait_for};
-
-fn port_status(router: &TestAgent, name: &str) -> Value {
-    let ports = router.query("ports");
-    let ports = ports["ports"].as_array().expect("ports");
-    let port = ports.iter().find(|port| port["name"] == name);
-    port.expect("the port").clone()
-}
+use crate::common::{AgentSetup, NodePair, Testbed, vtep_mac, wait_for};
 
 #[test]
 fn hung_worker_is_reported_and_makes_agent_unready() {
     let pair = NodePair::new(&AgentSetup::default());
-    let router = &pair.agents[0];
+    let agent = &pair.agents[0];
     // A worker that waits for a CPU also misses heartbeats.
     wait_for("a healthy agent", || {
-        let status = router.query("status");
-        status["ready"] == true
-            && status["problems"] == serde_json::json!([])
-            && status["workers"][0]["state"] == "alive"
-            && port_status(router, "veth-web")["state"] == "up"
+        let status = agent.status();
+        status.ready
+            && status.problems.is_empty()
+            && status.workers[0].state == WorkerState::Alive
+            && agent.port("veth-web").state == PortState::Up
     });
-    let stuck = router.stall_thread("worker-0");
-    wait_for("the router not to be ready", || {
-        router.query("status")["ready"] == false
-    });
-    let status = router.query("status");
-    let worker = &status["workers"][0];
-    assert_eq!(worker["state"], "silent");
-    assert!(worker["heartbeat_age_ms"].as_u64() >= Some(500), "{worker}");
-    let problem = status["problems"][0]["text"].as_str().expect("a problem");
+    let stuck = agent.stall_thread("worker-0");
+    wait_for("the agent not to be ready", || !agent.status().ready);
+    let status = agent.status();
+    let worker = &status.workers[0];
+    assert_eq!(worker.state, WorkerState::Unresponsive);
+    assert!(worker.heartbeat_age_ms >= Some(500), "{worker:?}");
+    let problem = &status.problems[0].text;
     assert!(
         problem.starts_with("worker 0 has not responded for"),
         "{problem}"
     );
     for name in ["veth-web", "underlay"] {
-        let port = port_status(router, name);
-        assert_eq!(port["state"], "down", "{port}");
-        assert!(port["reason"].as_str().expect("why").contains("worker 0"));
+        let port = agent.port(name);
+        assert_eq!(port.state, PortState::Down, "{port:?}");
+        assert!(port.reason.expect("a reason").contains("worker 0"));
     }
     drop(stuck);
-    wait_for("the router to be ready", || {
-        router.query("status")["ready"] == true && port_status(router, "veth-web")["state"] == "up"
+    wait_for("the agent to be ready", || {
+        agent.status().ready && agent.port("veth-web").state == PortState::Up
     });
 }
 
@@ -65,7 +57,7 @@ fn panic_in_another_thread_exits_agent() {
 /// refer to the thread as `name`.
 #[cfg(debug_assertions)]
 fn panic_and_restart(thread: &str, name: &str) {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let mut pair = NodePair::new(&AgentSetup {
         environment: &[(
             "VIADUCT_TEST_PANIC",
@@ -79,7 +71,10 @@ fn panic_and_restart(thread: &str, name: &str) {
     std::fs::write(&file, thread).expect("the file");
     assert_eq!(pair.agents[0].wait_exit(), Some(1));
     let log = pair.agents[0].log();
-    assert!(log.contains("provoked by a test"), "with its place: {log}");
+    assert!(
+        log.contains("provoked by a test"),
+        "with its location: {log}"
+    );
     assert!(
         log.contains(&format!("{name} has panicked: provoked by a test")),
         "{log}"
@@ -97,57 +92,57 @@ fn port_held_by_hung_worker_recovers() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let (web, app) = (bed.pod(&a, "web", 2), bed.pod(&a, "app", 3));
-    let router = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
+    let agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
     let add = format!(
         "port add --interface veth-app --address {} --address {}",
         app.v4(),
         app.v6()
     );
     let command = |args: &str| {
-        let (ok, output) = router.command(args);
+        let (ok, output) = agent.command(args);
         assert!(ok, "{output}");
     };
     command(&add);
     assert_eq!(app.namespace.ping(&web.v4(), 3, 56), 3);
-    let stuck = router.stall_thread("worker-0");
+    let stuck = agent.stall_thread("worker-0");
     // Overflow the worker's message queue, so that some messages cannot be sent.
     for _ in 0..20 {
         command("port del veth-app");
         command(&add);
     }
-    let port = port_status(&router, "veth-app");
-    assert_eq!(port["state"], "down", "{port}");
-    let reason = port["reason"].as_str().expect("why");
+    let port = agent.port("veth-app");
+    assert_eq!(port.state, PortState::Down, "{port:?}");
+    let reason = port.reason.expect("a reason");
     assert!(
         reason.contains("has not released its sockets on veth-app"),
         "{reason}"
     );
     drop(stuck);
     wait_for("the port to be up", || {
-        port_status(&router, "veth-app")["state"] == "up"
+        agent.port("veth-app").state == PortState::Up
     });
-    let before = router.port_counter("veth-app", "rx_packets");
+    let before = agent.traffic("veth-app").rx_packets;
     for address in [web.v4(), web.v6()] {
         wait_for("the pod", || app.namespace.ping(&address, 1, 56) == 1);
         assert_eq!(app.namespace.ping(&address, 3, 56), 3, "{address}");
     }
     assert!(
-        router.port_counter("veth-app", "rx_packets") >= before + 6,
+        agent.traffic("veth-app").rx_packets >= before + 6,
         "by the worker"
     );
-    router.assert_no_frame_leaks();
+    agent.assert_no_frame_leaks();
 }
 
 #[test]
 fn agent_with_hung_worker_can_be_stopped() {
     let mut pair = NodePair::new(&AgentSetup::default());
     let stuck = pair.agents[0].stall_thread("worker-0");
-    wait_for("the worker to be silent", || {
-        pair.agents[0].query("status")["ready"] == false
+    wait_for("the worker to be unresponsive", || {
+        !pair.agents[0].status().ready
     });
     pair.agents[0].signal("-TERM");
     // A ptrace-stopped thread cannot exit until its tracer releases it.
-    wait_for("the control side to let go", || {
+    wait_for("the control plane to stop", || {
         pair.agents[0].log().contains("stopping")
     });
     drop(stuck);

@@ -2,6 +2,7 @@
 //! outlive the agent.
 
 use serde_json::Value;
+use viaduct_api::ports::Hook;
 
 use crate::common::{
     self, AgentSetup, Namespace, NodePair, PYTHON, Pod, TestAgent, TestAttachMode, Testbed, script,
@@ -20,13 +21,9 @@ fn fast_path_setup() -> AgentSetup<'static> {
 }
 
 /// Returns the packets received on a port, as `[fast path, workers]`.
-fn rx_by_datapath(router: &TestAgent, name: &str) -> [u64; 2] {
-    let ports = router.query("ports");
-    let ports = ports["ports"].as_array().expect("ports");
-    let port = ports.iter().find(|port| port["name"] == name);
-    let port = port.unwrap_or(&Value::Null);
-    let count = |it: &Value| it["rx_packets"].as_u64().expect("a count");
-    [count(&port["hooks"]), count(port)]
+fn rx_by_datapath(agent: &TestAgent, name: &str) -> [u64; 2] {
+    let port = agent.port(name);
+    [port.fast_path.forwarded.rx_packets, port.workers.rx_packets]
 }
 
 /// Returns the sorted names of the first node's upcall veths and of its interfaces with a
@@ -92,16 +89,20 @@ fn assert_fast_path_forwards_all(hooks: TestAttachMode) {
             2_000_000,
         );
     }
-    for router in [near, other] {
+    for agent in [near, other] {
         for port in ["veth-web", "underlay"] {
-            let [fast_path, workers] = rx_by_datapath(router, port);
+            let [fast_path, workers] = rx_by_datapath(agent, port);
             // 2 MB in each direction and address family, in packets of 1,450 bytes.
-            assert!(fast_path > 2_500, "{port}: {fast_path} by hooks");
+            assert!(fast_path > 2_500, "{port}: {fast_path} by the fast path");
             assert_eq!(workers, 0, "{port}");
         }
-        assert_eq!(router.port_counter("veth-web", "drops"), 0);
+        assert_eq!(agent.port("veth-web").drops, 0);
     }
-    assert_eq!(pair.kernel_packets(), by_kernel, "nothing was the kernel's");
+    assert_eq!(
+        pair.kernel_packets(),
+        by_kernel,
+        "the kernel fallback is unused"
+    );
 }
 
 #[test]
@@ -111,24 +112,24 @@ fn exception_packets_go_to_workers() {
         ..fast_path_setup()
     });
     let [web, far] = &pair.pods;
-    let router = &pair.agents[0];
+    let agent = &pair.agents[0];
     assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3);
-    let [fast_path, workers] = rx_by_datapath(router, "veth-web");
+    let [fast_path, workers] = rx_by_datapath(agent, "veth-web");
     // The TTL expires at this node, which sends an ICMP error.
     let trace = ping_output(&web.namespace, &["-t", "1"], &far.v4());
     assert!(trace.contains("Time to live exceeded"), "{trace}");
-    assert_eq!(rx_by_datapath(router, "veth-web"), [fast_path, workers + 1]);
+    assert_eq!(rx_by_datapath(agent, "veth-web"), [fast_path, workers + 1]);
     // No node has a route for this address.
     assert_eq!(web.namespace.ping("10.244.77.2", 1, 56), 0);
     wait_for("the worker to count the packet", || {
-        rx_by_datapath(router, "veth-web")[1] >= workers + 2
+        rx_by_datapath(agent, "veth-web")[1] >= workers + 2
     });
     // A packet that is too large for the tunnel gets an ICMP error with the MTU.
     pair.nodes[0].namespace.run("ip link set veth-web mtu 1500");
     web.namespace.run("ip link set eth0 mtu 1500");
     let long = ping_output(&web.namespace, &["-M", "do", "-s", "1460"], &far.v4());
     assert!(long.contains("mtu") && long.contains("1450"), "{long}");
-    router.assert_balanced();
+    agent.assert_balanced();
 }
 
 #[test]
@@ -143,13 +144,13 @@ fn workers_forward_everything_without_fast_path() {
         assert_eq!(web.namespace.ping(&address, 3, 1000), 3, "{address}");
         web.tcp(far, &address, 500_000);
     }
-    for router in &pair.agents {
-        let [pod, underlay] = ["veth-web", "underlay"].map(|port| rx_by_datapath(router, port));
-        assert_eq!([pod[0], underlay[0]], [0, 0], "by hooks");
+    for agent in &pair.agents {
+        let [pod, underlay] = ["veth-web", "underlay"].map(|port| rx_by_datapath(agent, port));
+        assert_eq!([pod[0], underlay[0]], [0, 0], "by the fast path");
         // 1 MB in packets of 1,450 bytes one way; how many acknowledgements come back varies.
         let workers = pod[1] + underlay[1];
         assert!(workers > 700, "{workers}");
-        router.assert_balanced();
+        agent.assert_balanced();
     }
 }
 
@@ -161,37 +162,36 @@ fn pod_attach_mode_switches_on_reload() {
         ..fast_path_setup()
     });
     let [web, far] = &pair.pods;
-    let router = &pair.agents[0];
+    let agent = &pair.agents[0];
     let hook = || {
-        let ports = router.query("ports");
-        let ports = ports["ports"].as_array().expect("ports").clone();
-        let port = ports.into_iter().find(|port| port["name"] == "veth-web");
-        port.map_or(Value::Null, |port| port["device"]["hook"].clone())
+        let mut ports = agent.ports().ports.into_iter();
+        let port = ports.find(|port| port.name == "veth-web")?;
+        port.device.map(|device| device.hook)
     };
-    assert_eq!(hook(), "tc");
+    assert_eq!(hook(), Some(Hook::Tc));
     let own = "interface = \"veth-web\"";
     let with = format!("{own}\nattach = \"xsk\"");
-    router.reload(|file| file.replace(own, &with));
-    wait_for("sockets at the pod", || hook() == "xdp");
-    let before = rx_by_datapath(router, "veth-web");
+    agent.reload(|file| file.replace(own, &with));
+    wait_for("sockets at the pod", || hook() == Some(Hook::Xdp));
+    let before = rx_by_datapath(agent, "veth-web");
     for address in [far.v4(), far.v6()] {
         wait_for(&address, || web.namespace.ping(&address, 1, 56) == 1);
         web.tcp(far, &address, 500_000);
     }
-    let [fast_path, workers] = rx_by_datapath(router, "veth-web");
+    let [fast_path, workers] = rx_by_datapath(agent, "veth-web");
     assert_eq!(fast_path, before[0], "its packets come by its own queue");
     // 1 MB in packets of 1,450 bytes.
     assert!(workers > before[1] + 700, "{workers}");
-    router.reload(|file| file.replace(&with, own));
-    wait_for("a hook at the pod", || hook() == "tc");
+    agent.reload(|file| file.replace(&with, own));
+    wait_for("a tc program at the pod", || hook() == Some(Hook::Tc));
     wait_for("its packets", || web.namespace.ping(&far.v4(), 1, 56) == 1);
-    let before = rx_by_datapath(router, "veth-web");
+    let before = rx_by_datapath(agent, "veth-web");
     web.tcp(far, &far.v4(), 500_000);
     assert!(
-        rx_by_datapath(router, "veth-web")[0] > before[0] + 300,
-        "by the hook"
+        rx_by_datapath(agent, "veth-web")[0] > before[0] + 300,
+        "by the fast path"
     );
-    router.assert_balanced();
+    agent.assert_balanced();
 }
 
 /// The tc programs normally redirect packets straight into a pod, which bypasses native XDP on the
@@ -205,7 +205,7 @@ fn xdp_program_inside_pod_sees_its_packets() {
         bed.pod(&a, "app", 3),
         bed.pod(&b, "far", 2),
     );
-    let router = bed.agent_with(&a, &[&web, &app], &[(2, &vtep_mac(2))], &fast_path_setup());
+    let agent = bed.agent_with(&a, &[&web, &app], &[(2, &vtep_mac(2))], &fast_path_setup());
     let other = bed.agent_with(&b, &[&far], &[(1, &vtep_mac(1))], &fast_path_setup());
     let reaches = |from: &Pod| from.namespace.ping(&web.v4(), 1, 56) == 1;
     wait_for("the pods", || reaches(&app) && reaches(&far));
@@ -227,12 +227,11 @@ fn xdp_program_inside_pod_sees_its_packets() {
     a.namespace
         .run("ip link set veth-web alias looked-at-again");
     wait_for("packets", || reaches(&app) && reaches(&far));
-    let fast_path_packets = |router: &TestAgent| router.query("status")["carried"].as_u64();
-    let before = fast_path_packets(&router);
+    let before = agent.status().fast_path_packets;
     assert_eq!(app.namespace.ping(&web.v4(), 3, 56), 3);
     assert!(
-        fast_path_packets(&router) >= before.map(|n| n + 6),
-        "by hooks"
+        agent.status().fast_path_packets >= before + 6,
+        "by the fast path"
     );
     drop(other);
 }
@@ -246,14 +245,17 @@ fn programs_outlive_agent_and_are_adopted() {
     pair.agents[0].kill();
     pair.await_agentless_forwarding(&streams);
     // The upcall veth disappears with the process.
-    wait_for("the trunk to go", || {
+    wait_for("the upcall veth to disappear", || {
         attached_interfaces(&pair) == ["eth0", "veth-web", "viaduct.1"]
     });
     pair.agents[0].start();
     assert_eq!(attached_interfaces(&pair).len(), 4);
     pair.await_agent_forwarding(&streams);
     let [fast_path, workers] = rx_by_datapath(&pair.agents[0], "veth-web");
-    assert!(fast_path > 20, "{fast_path} by hooks, {workers} by workers");
+    assert!(
+        fast_path > 20,
+        "{fast_path} by the fast path, {workers} by workers"
+    );
     pair.agents[0].stop();
     assert_eq!(
         attached_interfaces(&pair),
@@ -287,7 +289,7 @@ fn withdrawn_route_leaves_fast_path() {
     let [web, far] = &pair.pods;
     let stream = web.udp_stream(far, &far.v4(), 5005, 10_000);
     stream.await_progress();
-    let out = || pair.agents[0].port_counter("underlay", "tx_packets");
+    let out = || pair.agents[0].traffic("underlay").tx_packets;
     assert!(out() > 200);
     let own = &pair.agents[0];
     let withdrawn = std::cell::RefCell::new(String::new());

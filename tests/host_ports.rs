@@ -35,9 +35,9 @@ fn start_server(namespace: &Namespace, port: u16) -> Process {
 #[test]
 fn host_ports_forward_to_containers() {
     let mut bed = Testbed::new();
-    let [(node, router), (far, other)] = two_agents(&mut bed);
+    let [(node, agent), (far, other)] = two_agents(&mut bed);
     let outside = bed.node(3, 1).namespace;
-    let runtime = Runtime::new(&router);
+    let runtime = Runtime::new(&agent);
     let [web, client, second] = ["web", "client", "second"].map(|name| bed.namespace(name));
     let all = [
         mapping(8080, "tcp", None),
@@ -50,7 +50,7 @@ fn host_ports_forward_to_containers() {
     let far_client = bed.namespace("far");
     Runtime::new(&other).add(&Container::new(&far_client));
     let _server = start_server(&web, 80);
-    for (who, from) in [
+    for (client_name, from) in [
         ("the node", &node.namespace),
         ("another node", &far.namespace),
         ("another machine", &outside),
@@ -66,16 +66,16 @@ fn host_ports_forward_to_containers() {
         ] {
             assert!(
                 is_reachable(from, to, 8080, protocol),
-                "{who} to {to} by {protocol}"
+                "{client_name} to {to} by {protocol}"
             );
         }
         assert!(
             is_reachable(from, "192.0.2.1", 8081, "tcp"),
-            "{who} to hostIP"
+            "{client_name} to hostIP"
         );
         assert!(
             !is_reachable(from, "192.0.2.1", 8082, "tcp"),
-            "{who} to another hostIP"
+            "{client_name} to another hostIP"
         );
     }
     for protocol in ["tcp", "udp"] {
@@ -118,10 +118,10 @@ fn host_ports_forward_to_containers() {
 #[test]
 fn mapping_matches_only_its_address_and_protocol() {
     let mut bed = Testbed::new();
-    let (node, router) = one_agent(&mut bed);
+    let (node, agent) = one_agent(&mut bed);
     let outside = bed.node(3, 1).namespace;
     let inside = bed.namespace("c");
-    let runtime = Runtime::new(&router);
+    let runtime = Runtime::new(&agent);
     let all = json!([
         mapping(8083, "tcp", Some("fd00:99::1")),
         mapping(8084, "udp", Some("::")),
@@ -140,9 +140,9 @@ fn mapping_matches_only_its_address_and_protocol() {
         let sctp = script("sctp.py");
         let mut listener = inside.spawn(&format!("{PYTHON} {sctp} {pod}"));
         assert_eq!(listener.line(), "ready");
-        let answered = outside.run(&format!("{PYTHON} {sctp} {source} {host}"));
+        let reply_source = outside.run(&format!("{PYTHON} {sctp} {source} {host}"));
         assert!(listener.line().starts_with("5001 "), "{source} to {host}");
-        assert_eq!(answered.trim(), host);
+        assert_eq!(reply_source.trim(), host);
     }
     runtime.del(&Container::new(&inside));
     assert_no_container_state(&node);
@@ -153,9 +153,9 @@ fn mapping_matches_only_its_address_and_protocol() {
 #[test]
 fn udp_flow_follows_host_port_to_new_container() {
     let mut bed = Testbed::new();
-    let (node, router) = one_agent(&mut bed);
+    let (node, agent) = one_agent(&mut bed);
     let outside = bed.node(3, 1).namespace;
-    let runtime = with_port_mappings(&Runtime::new(&router), &json!([mapping(8080, "udp", None)]));
+    let runtime = with_port_mappings(&Runtime::new(&agent), &json!([mapping(8080, "udp", None)]));
     let script = script("ports.py");
     let mut command = outside.command(PYTHON);
     command.args([&script, "follow", "192.0.2.1", "8080"]);
@@ -182,11 +182,11 @@ fn udp_flow_follows_host_port_to_new_container() {
 #[test]
 fn chained_portmap_plugin_works() {
     let mut bed = Testbed::new();
-    let (node, router) = one_agent(&mut bed);
+    let (node, agent) = one_agent(&mut bed);
     let outside = bed.node(3, 1).namespace;
     let inside = bed.namespace("c");
     let container = Container::new(&inside);
-    let runtime = Runtime::new(&router).with(json!({ "cniVersion": "1.0.0" }));
+    let runtime = Runtime::new(&agent).with(json!({ "cniVersion": "1.0.0" }));
     let result = runtime.add(&container);
     let _server = start_server(&inside, 80);
     let chained = with_port_mappings(&runtime, &json!([mapping(8080, "tcp", None)]));

@@ -1,13 +1,18 @@
 //! Tests of host sysctls that conflict with the agent's needs. The agent overrides those that it
 //! can. It reports each remaining sysctl with the command that fixes it.
 
-use crate::common::{self, AgentSetup, NodePair, SHORT_TIMERS, wait_for};
+use crate::common::{AgentSetup, NodePair, SHORT_TIMERS, TestAgent, wait_for};
 
 const CONFLICTING_SYSCTLS: &str = "sysctl -qw net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.default.rp_filter=1 \
                     net.ipv4.conf.all.arp_ignore=2 net.ipv4.conf.all.arp_announce=2 \
                     net.ipv4.conf.all.arp_filter=1 net.ipv4.conf.all.proxy_arp=1 \
                     net.ipv6.conf.default.disable_ipv6=1 net.ipv4.conf.all.send_redirects=1 \
                     net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0";
+
+fn fallback_problems(agent: &TestAgent) -> Vec<String> {
+    let fallback = agent.status().kernel_fallback;
+    fallback.expect("the kernel fallback").problems
+}
 
 /// Asserts pod-to-pod, host-to-pod and pod-to-host connectivity over IPv4 and IPv6.
 fn assert_full_connectivity(pair: &NodePair, when: &str) {
@@ -36,21 +41,19 @@ fn agent_overrides_conflicting_sysctls() {
     let mut pair = NodePair::with_queues(&AgentSetup::default(), 1, 1, |node| {
         node.namespace.run(CONFLICTING_SYSCTLS);
     });
-    let problems =
-        |pair: &NodePair| pair.agents[0].query("status")["slow_path"]["problems"].clone();
-    assert_eq!(problems(&pair), serde_json::json!([]));
+    assert_eq!(fallback_problems(&pair.agents[0]), [""; 0]);
     assert_full_connectivity(&pair, "by workers");
     // The periodic check finds sysctls that change while the agent runs.
     pair.nodes[0]
         .namespace
         .run("sysctl -qw net.ipv4.conf.veth-web.arp_ignore=0 net.ipv4.conf.viaduct/1.rp_filter=1");
-    wait_for("the settings to be ours again", || {
+    wait_for("the sysctls to be restored", || {
         let now = pair.nodes[0]
             .namespace
             .run("sysctl -n net.ipv4.conf.veth-web.arp_ignore net.ipv4.conf.viaduct/1.rp_filter");
         now.split_whitespace().eq(["3", "2"])
     });
-    pair.agents.iter_mut().for_each(common::TestAgent::stop);
+    pair.agents.iter_mut().for_each(TestAgent::stop);
     assert_full_connectivity(&pair, "by the kernel");
     // The agent logs one line per batch of sysctls.
     let log = pair.agents[0].log();
@@ -66,23 +69,22 @@ fn agent_overrides_conflicting_sysctls() {
 #[test]
 fn sysctls_can_be_mounted_at_another_path() {
     let mut pair = NodePair::with_queues(&AgentSetup::default(), 1, 1, |_| {});
-    let router = &mut pair.agents[0];
+    let agent = &mut pair.agents[0];
     let host = &pair.nodes[0].namespace;
-    router.stop();
-    let mount_point = router.directory.join("settings").display().to_string();
-    router.mount(&format!(
+    agent.stop();
+    let mount_point = agent.directory.join("settings").display().to_string();
+    agent.mount(&format!(
         "mkdir {mount_point}\nmount --bind /proc/sys/net {mount_point}\n\
          mount --bind /proc/sys /proc/sys\nmount -o remount,ro,bind /proc/sys"
     ));
     host.run("sysctl -qw net.ipv4.conf.veth-web.proxy_arp=0");
-    router.start();
-    wait_for("the settings to be ours", || {
+    agent.start();
+    wait_for("the sysctls to be set", || {
         let now = host.run("sysctl -n net.ipv4.conf.veth-web.proxy_arp");
         now.trim() == "1"
     });
-    let problems = router.query("status")["slow_path"]["problems"].clone();
-    assert_eq!(problems, serde_json::json!([]));
-    assert_full_connectivity(&pair, "with settings at another place");
+    assert_eq!(fallback_problems(agent), [""; 0]);
+    assert_full_connectivity(&pair, "with sysctls at another path");
 }
 
 #[test]
@@ -99,26 +101,23 @@ fn host_wide_sysctl_conflicts_are_reported_with_fix() {
             3 - node.n
         ));
     });
-    let [router, _] = &pair.agents;
+    let [agent, _] = &pair.agents;
     let host = &pair.nodes[0].namespace;
-    let problems = || router.query("status")["slow_path"]["problems"].to_string();
-    wait_for("ARP to be said to be off", || {
-        problems().contains("sysctl -w net.ipv4.conf.all.arp_ignore=1")
+    wait_for("the ARP sysctl to be reported", || {
+        let fix = "sysctl -w net.ipv4.conf.all.arp_ignore=1";
+        fallback_problems(agent).iter().any(|it| it.contains(fix))
     });
     host.run("sysctl -qw net.ipv4.conf.all.arp_ignore=0 net.ipv6.conf.all.disable_ipv6=1");
     // Each cause is reported once, not once per pod or address.
-    wait_for("IPv6 to be said to be off", || {
-        let problems = router.query("status")["slow_path"]["problems"].clone();
-        let all = problems.as_array().expect("problems");
-        let ipv6_problems = all.iter().filter(|said| said.to_string().contains("IPv6"));
-        ipv6_problems.count() == 1
-            && all
-                .iter()
-                .all(|said| !said.to_string().contains("arp_ignore"))
-            && all.iter().all(|said| !said.to_string().contains("fe80::1"))
+    wait_for("disabled IPv6 to be reported", || {
+        let problems = fallback_problems(agent);
+        let count = |text: &str| problems.iter().filter(|it| it.contains(text)).count();
+        count("IPv6") == 1 && count("arp_ignore") == 0 && count("fe80::1") == 0
     });
     host.run("sysctl -qw net.ipv6.conf.all.disable_ipv6=0");
-    wait_for("nothing to be wrong", || problems() == "[]");
+    wait_for("the problems to clear", || {
+        fallback_problems(agent).is_empty()
+    });
     let addresses = host.run("ip -6 address show dev veth-web");
     assert!(addresses.contains("fe80::1/64"), "{addresses}");
 }

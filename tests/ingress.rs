@@ -8,8 +8,9 @@ use std::fs;
 use std::process::Command;
 
 use serde_json::{Value, json};
+use viaduct_api::ingress::{IngressRoutes, RequestOutcome, UrlExplanation};
 
-use crate::common::{HTTP, IngressSite, PYTHON, Process, run_ok, script, wait_for};
+use crate::common::{HTTP, IngressSite, PYTHON, Process, decode, run_ok, script, wait_for};
 
 const CLASS: &str = "apiVersion: networking.k8s.io/v1\nkind: IngressClass\nmetadata: {name: ours}\nspec: {controller: viaduct/ingress}\n";
 
@@ -62,17 +63,18 @@ pub(crate) fn server(site: &IngressSite, host: &str, path: &str) -> Value {
     site.server(host, &format!("{HTTP}{path}"), &[])
 }
 
-pub(crate) fn routes(site: &IngressSite) -> Value {
+pub(crate) fn routes(site: &IngressSite) -> IngressRoutes {
     let mut command = site.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
     command.args(["ingress", "routes", "--json", "--directory"]);
-    serde_json::from_str(&run_ok(command.arg(site.directory().join("run")))).expect("JSON")
+    decode(&run_ok(command.arg(site.directory().join("run"))))
 }
 
-/// Returns the JSON output of `viaduct explain --url`.
-pub(crate) fn explain_url(site: &IngressSite, url: &str) -> Value {
+/// Returns the first outcome that `viaduct explain --url` predicts.
+pub(crate) fn explain_url(site: &IngressSite, url: &str) -> RequestOutcome {
     let mut command = site.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
     command.args(["explain", "--json", "--url", url, "--directory"]);
-    serde_json::from_str(&run_ok(command.arg(site.directory().join("run")))).expect("JSON")
+    let output = run_ok(command.arg(site.directory().join("run")));
+    decode::<UrlExplanation>(&output).outcomes.remove(0)
 }
 
 #[test]
@@ -122,16 +124,14 @@ fn requests_are_routed_by_host_and_path() {
     ] {
         assert_eq!(server(&site, host, path), wanted, "{host} {path}");
         let host = host.trim_end_matches(":7080");
-        let outcome = &explain_url(&site, &format!("http://{host}:7080{path}"))["outcomes"][0];
+        let outcome = explain_url(&site, &format!("http://{host}:7080{path}"));
         match wanted.as_str() {
             Some(server) => {
-                let endpoints = outcome["route"]["endpoints"].to_string();
-                assert!(
-                    endpoints.contains(server) && outcome["status"].is_null(),
-                    "{outcome}"
-                );
+                let mut endpoints = outcome.route.iter().flat_map(|route| &route.endpoints);
+                let is_listed = endpoints.any(|it| it.ip().to_string() == server);
+                assert!(is_listed && outcome.status.is_none(), "{outcome:?}");
             }
-            None => assert_eq!(outcome["status"], wanted, "{outcome}"),
+            None => assert_eq!(json!(outcome.status), wanted, "{outcome:?}"),
         }
     }
     // The backend gets the request unchanged, plus the client's address. Forwarding headers from
@@ -146,7 +146,7 @@ fn requests_are_routed_by_host_and_path() {
     let args: Vec<_> = spoofed
         .chain(["--header", "Host: shop.example", "--data", "five!", &url])
         .collect();
-    let (_, seen) = site.curl(&args).expect("an answer");
+    let (_, seen) = site.curl(&args).expect("a response");
     let seen: Value = serde_json::from_str(&seen).expect("JSON");
     assert_eq!(
         [&seen["path"], &seen["bytes"]],
@@ -160,15 +160,16 @@ fn requests_are_routed_by_host_and_path() {
         headers["forwarded"].is_null() && headers["x_forwarded_for"].is_null(),
         "{headers}"
     );
-    let routes = routes(&site);
-    let problems = routes["problems"].to_string();
-    assert!(problems.contains("there is no Service"), "{problems}");
-    assert!(problems.contains("already serves host"), "{problems}");
-    assert_eq!(
-        routes["routes"].as_array().map(Vec::len),
-        Some(8),
-        "{routes}"
-    );
+    let IngressRoutes {
+        routes, problems, ..
+    } = routes(&site);
+    for text in ["there is no Service", "already serves host"] {
+        assert!(
+            problems.iter().any(|it| it.text.contains(text)),
+            "{text}: {problems:?}"
+        );
+    }
+    assert_eq!(routes.len(), 8, "{routes:?}");
     // A request is counted after its response is sent.
     for line in [
         "viaduct_ingress_requests_total{ingress=\"shop/shop\",code=\"503\"} 2",
@@ -211,22 +212,25 @@ fn non_idempotent_requests_are_not_retried() {
     let mut command = site.namespace.command("socat");
     command.arg("TCP-LISTEN:9000,bind=127.0.0.3,fork,reuseaddr");
     command.arg(format!("SYSTEM:read order; echo one >> {}", file.display()));
-    let _silent = Process::start(command);
+    let _backend = Process::start(command);
     wait_for("the listener", || {
         site.namespace.run("ss -Htln").contains("127.0.0.3:9000")
     });
-    let mut answered = 0;
+    let mut responses = 0;
     let orders = || fs::read_to_string(&file).map_or(0, |it| it.lines().count());
     for sent in 1..=1000 {
         let order = ["--header", "Host: a.example", "--data", "one", HTTP];
-        let (status, _) = site.curl(&order).expect("an answer");
-        answered += usize::from(status == 200);
-        assert_eq!(answered + orders(), sent, "the last one: {status}");
-        if answered > 5 && orders() > 5 {
+        let (status, _) = site.curl(&order).expect("a response");
+        responses += usize::from(status == 200);
+        assert_eq!(responses + orders(), sent, "the last one: {status}");
+        if responses > 5 && orders() > 5 {
             return;
         }
     }
-    panic!("{answered} answers, and {} to nobody", orders());
+    panic!(
+        "{responses} responses, and {} requests without one",
+        orders()
+    );
 }
 
 #[test]
@@ -276,25 +280,20 @@ fn certificates_are_selected_by_sni_and_reloaded() {
         "%{redirect_url}\n%{http_code}",
         "http://127.0.0.1:7080/a?b",
     ];
-    let (status, to) = site.curl(&redirected).expect("an answer");
+    let (status, to) = site.curl(&redirected).expect("a response");
     assert_eq!((status, to.trim()), (308, "https://shop.example/a?b"));
     for (url, wanted) in [
-        ("https://shop.example/a", Value::Null),
-        ("https://shop.example:7443/a", Value::Null),
-        ("http://shop.example/a", json!(308)),
-        ("http://plain.example/a", Value::Null),
+        ("https://shop.example/a", None),
+        ("https://shop.example:7443/a", None),
+        ("http://shop.example/a", Some(308)),
+        ("http://plain.example/a", None),
     ] {
-        let outcome = &explain_url(&site, url)["outcomes"][0];
-        assert!(outcome["route"].is_object(), "{url}: {outcome}");
-        assert_eq!(outcome["status"], wanted, "{url}: {outcome}");
+        let outcome = explain_url(&site, url);
+        assert!(outcome.route.is_some(), "{url}: {outcome:?}");
+        assert_eq!(outcome.status, wanted, "{url}: {outcome:?}");
     }
-    let outcome = &explain_url(&site, "https://plain.example/")["outcomes"][0];
-    assert!(
-        outcome["text"]
-            .as_str()
-            .is_some_and(|it| it.contains("no certificate")),
-        "{outcome}"
-    );
+    let outcome = explain_url(&site, "https://plain.example/");
+    assert!(outcome.text.contains("no certificate"), "{outcome:?}");
     // A Secret without a valid certificate and key is reported, and the others keep working.
     let broken = "apiVersion: v1\nkind: Secret\ntype: kubernetes.io/tls\nmetadata: {name: broken, namespace: shop}\nstringData: {tls.crt: x, tls.key: y}\n";
     site.bed.manifest(
@@ -307,10 +306,11 @@ fn certificates_are_selected_by_sni_and_reloaded() {
                 "tls: [{hosts: [a.example], secretName: broken}]",
             )),
     );
-    wait_for("it is said", || {
-        routes(&site)["problems"]
-            .to_string()
-            .contains("it has no certificate")
+    wait_for("the invalid Secret to be reported", || {
+        let problems = routes(&site).problems;
+        problems
+            .iter()
+            .any(|it| it.text.contains("it has no certificate"))
     });
     let [second, _] = site.certificate("two", "shop.example");
     assert_eq!(
@@ -371,7 +371,7 @@ fn no_request_is_lost_when_endpoints_change() {
         .args([HTTP, "shop.example", "8"]);
     let mut clients = Process::start_with_input(command);
     assert_eq!(clients.line(), "asking");
-    let answered = |site: &IngressSite| {
+    let responses = |site: &IngressSite| {
         let metrics = site.metrics();
         let name = "viaduct_ingress_requests_total{ingress=\"shop/shop\",code=\"200\"} ";
         let count = metrics
@@ -380,8 +380,8 @@ fn no_request_is_lost_when_endpoints_change() {
         count.unwrap_or(0)
     };
     let more = |site: &IngressSite| {
-        let before = answered(site);
-        wait_for("more answers", || answered(site) > before + 100);
+        let before = responses(site);
+        wait_for("more responses", || responses(site) > before + 100);
     };
     more(&site);
     // One backend dies abruptly. Only the requests in flight to it may fail.
@@ -393,8 +393,8 @@ fn no_request_is_lost_when_endpoints_change() {
             &format!("{CLASS}---\n{}{rules}", service("web", endpoints)),
         );
         wait_for("the change", || {
-            let routes = routes(&site);
-            routes["routes"][0]["endpoints"].as_array().map(Vec::len) == Some(endpoints.len())
+            let routes = routes(&site).routes;
+            routes.first().map(|route| route.endpoints.len()) == Some(endpoints.len())
         });
         more(&site);
     }
@@ -420,7 +420,7 @@ fn ambiguous_framing_cannot_smuggle_requests() {
     let post = |headers: &str, body: &str| {
         format!("POST / HTTP/1.1\r\nHost: a.example\r\n{headers}\r\n\r\n{body}")
     };
-    let refused = [
+    let rejected = [
         post("Content-Length: 0\r\nContent-Length: 44", next),
         post("Content-Length: -1", next),
         post("Content-Length: +5", "hello"),
@@ -443,8 +443,8 @@ fn ambiguous_framing_cannot_smuggle_requests() {
             "a".repeat(2 << 20)
         ),
     ];
-    let refused: Vec<_> = refused.iter().map(|it| &it[..]).collect();
-    for (request, response) in refused.iter().zip(site.raw("127.0.0.1", &refused)) {
+    let rejected: Vec<_> = rejected.iter().map(|it| &it[..]).collect();
+    for (request, response) in rejected.iter().zip(site.raw("127.0.0.1", &rejected)) {
         let request = &request[..request.len().min(200)];
         assert!(
             response.starts_with("HTTP/1.1 4") || response.is_empty(),
@@ -471,14 +471,14 @@ fn clients_wait_at_connection_limit() {
     let site = site(&["127.0.0.2"], &objects, "max_connections = 100");
     let request =
         |seconds: &str| site.curl(&["--max-time", seconds, "--header", "Host: a.example", HTTP]);
-    wait_for("an answer", || request("5").is_some_and(|it| it.0 == 200));
-    let mut silent = site.namespace.command(PYTHON);
-    silent.args(["-c", "import socket, sys\nall = [socket.create_connection(('127.0.0.1', 7080)) for _ in range(100)]\nprint('ready', flush=True)\nsys.stdin.read()"]);
-    let mut silent = Process::start_with_input(silent);
-    assert_eq!(silent.line(), "ready");
-    assert_eq!(request("3"), None, "there is no place");
-    drop(silent);
-    wait_for("a place", || request("5").is_some_and(|it| it.0 == 200));
+    wait_for("a response", || request("5").is_some_and(|it| it.0 == 200));
+    let mut idle = site.namespace.command(PYTHON);
+    idle.args(["-c", "import socket, sys\nall = [socket.create_connection(('127.0.0.1', 7080)) for _ in range(100)]\nprint('ready', flush=True)\nsys.stdin.read()"]);
+    let mut idle = Process::start_with_input(idle);
+    assert_eq!(idle.line(), "ready");
+    assert_eq!(request("3"), None, "no slot is free");
+    drop(idle);
+    wait_for("a free slot", || request("5").is_some_and(|it| it.0 == 200));
 }
 
 #[test]
@@ -517,7 +517,7 @@ fn large_bodies_and_websockets_stream_and_shutdown_drains() {
             &data,
             HTTP,
         ];
-        let (_, seen) = site.curl(&[how, &common].concat()).expect("an answer");
+        let (_, seen) = site.curl(&[how, &common].concat()).expect("a response");
         assert!(seen.contains(&format!("\"bytes\": {length}")), "{seen}");
     }
     let grown = memory(&site) - before;
@@ -534,7 +534,7 @@ fn large_bodies_and_websockets_stream_and_shutdown_drains() {
         &format!("{HTTP}/slow"),
     ]);
     let mut slow = Process::start(command);
-    wait_for("it has asked", || {
+    wait_for("the request to be in flight", || {
         let metrics = site.metrics();
         metrics.contains("viaduct_ingress_open_requests 1")
     });

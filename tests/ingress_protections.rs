@@ -7,6 +7,7 @@ use std::process::Command;
 use std::thread;
 
 use serde_json::{Value, json};
+use viaduct_api::ingress::ProblemReport;
 
 use crate::common::{HTTP, IngressSite, PYTHON, Process, Testbed, run_ok, script, wait_for};
 use crate::ingress::{explain_url, ingress, routes, server, service, site};
@@ -15,11 +16,10 @@ const WEB: &str = "127.0.0.2";
 const AUTH: &str = "nginx.ingress.kubernetes.io/auth-url";
 
 /// Returns the problems of the Ingress `shop/NAME`.
-fn problems(site: &IngressSite, name: &str) -> Vec<Value> {
+fn problems(site: &IngressSite, name: &str) -> Vec<ProblemReport> {
     let object = format!("Ingress shop/{name}");
-    let routes = routes(site);
-    let all = routes["problems"].as_array().expect("problems").iter();
-    all.filter(|it| it["object"] == object).cloned().collect()
+    let all = routes(site).problems.into_iter();
+    all.filter(|it| it.object == object).collect()
 }
 
 /// Returns the output of `viaduct status` for the proxy. A mock agent that reports itself as ready
@@ -50,12 +50,13 @@ fn an_unenforced_annotation_denies_its_ingress_until_the_risk_is_accepted() {
     site.bed.manifest("admin.yaml", &admin(&auth));
     wait_for("the denial", || server(&site, "a.example", "/admin") == 503);
     assert_eq!(server(&site, "a.example", "/"), WEB);
-    let outcome = &explain_url(&site, "http://a.example/admin")["outcomes"][0];
-    assert_eq!(outcome["status"], 503, "{outcome}");
-    assert_eq!(outcome["route"]["denied_by"], AUTH, "{outcome}");
+    let outcome = explain_url(&site, "http://a.example/admin");
+    assert_eq!(outcome.status, Some(503), "{outcome:?}");
+    let route = outcome.route.expect("a matching rule");
+    assert_eq!(route.denied_by.as_deref(), Some(AUTH), "{route:?}");
     let problem = &problems(&site, "admin")[0];
-    assert_eq!(problem["field"], format!("metadata.annotations[{AUTH}]"));
-    assert_eq!(problem["effect"], "the Ingress returns 503");
+    assert_eq!(problem.field, format!("metadata.annotations[{AUTH}]"));
+    assert_eq!(problem.effect, "the Ingress returns 503");
     let shown = status_text(&site);
     assert!(shown.contains(AUTH), "{shown}");
     let metrics = site.metrics();
@@ -127,9 +128,13 @@ fn expired_or_mismatched_certificate_is_reported() {
     });
     site.bed.manifest("expired.json", &secret.to_string());
     wait_for("two problems", || problems(&site, "shop").len() == 2);
-    let text = json!(problems(&site, "shop")).to_string();
-    assert!(text.contains("expired at"), "{text}");
-    assert!(text.contains(r#"does not cover \"b.example"#), "{text}");
+    let reported = problems(&site, "shop");
+    for text in ["expired at", "does not cover \"b.example"] {
+        assert!(
+            reported.iter().any(|it| it.text.contains(text)),
+            "{text}: {reported:?}"
+        );
+    }
 }
 
 #[test]

@@ -19,26 +19,29 @@ fn exchange_traffic(one: &Pod, other: &Pod) {
             // The first packet may be lost during neighbour resolution.
             wait_for(&address, || from.namespace.ping(&address, 1, 56) == 1);
             for size in [1, 1000, 1400] {
-                let answered = from.namespace.ping(&address, 3, size);
-                assert_eq!(answered, 3, "{address}, {size} bytes");
+                let replies = from.namespace.ping(&address, 3, size);
+                assert_eq!(replies, 3, "{address}, {size} bytes");
             }
             from.tcp(to, &address, STREAM_BYTES);
-            let answers = from.udp(to, &address, &[1, 64, 700, 1400]);
-            assert_eq!(answers.answered, 4, "{address}: {answers:?}");
+            let replies = from.udp(to, &address, &[1, 64, 700, 1400]);
+            assert_eq!(replies.answered, 4, "{address}: {replies:?}");
         }
     }
 }
 
 /// Runs `work` and asserts that the agent's datapath, not the kernel fallback, forwarded its
 /// packets.
-fn assert_forwarded_by_agent(router: &TestAgent, node: &Node, pod: &Pod, work: impl FnOnce()) {
-    let workers = || ["rx_bytes", "tx_bytes"].map(|way| router.port_counter(&pod.interface, way));
-    let (before, kernel) = (workers(), node.namespace.device_packets("viaduct.1"));
+fn assert_forwarded_by_agent(agent: &TestAgent, node: &Node, pod: &Pod, work: impl FnOnce()) {
+    let bytes = || {
+        let traffic = agent.traffic(&pod.interface);
+        [traffic.rx_bytes, traffic.tx_bytes]
+    };
+    let (before, kernel) = (bytes(), node.namespace.device_packets("viaduct.1"));
     work();
-    for (before, after) in before.iter().zip(&workers()) {
+    for (before, after) in before.iter().zip(&bytes()) {
         assert!(after - before > 2 * STREAM_BYTES as u64, "{before} {after}");
     }
-    router.assert_no_worker_drops();
+    agent.assert_no_worker_drops();
     // The fast path leaves GRO packets and packets with a UDP checksum to the kernel's VXLAN device
     // for decapsulation.
     if TestAttachMode::from_env().has_fast_path() {
@@ -63,13 +66,13 @@ fn check_kernel_peer(vxlan: Vxlan<'_>) {
     let (a, k) = (bed.node(1, 1), bed.node(9, 1));
     let (web, far) = (bed.pod(&a, "web", 2), bed.pod(&k, "web", 2));
     k.configure_kernel_peer(&far, &[1], vxlan);
-    let router = bed.agent(&a, &[&web], &[(9, &vtep_mac(9))], WORKERS);
-    router.await_routes(&[9]);
+    let agent = bed.agent(&a, &[&web], &[(9, &vtep_mac(9))], WORKERS);
+    agent.await_routes(&[9]);
     let device = vxlan.device();
     let before = k.namespace.device_bytes(device);
     let filters = ["vxlan", "_ws.malformed || ip.checksum.status == \"Bad\""];
     let [tunnelled, bad] = captured_lengths(&bed, &a, filters, || {
-        assert_forwarded_by_agent(&router, &a, &web, || exchange_traffic(&web, &far));
+        assert_forwarded_by_agent(&agent, &a, &web, || exchange_traffic(&web, &far));
         // Packets from the peer's host arrive with partial checksums inside VXLAN.
         for address in [web.v4(), web.v6()] {
             assert_eq!(k.namespace.ping(&address, 3, 56), 3, "host to {address}");
@@ -128,10 +131,10 @@ fn open_vswitch_with_af_xdp() {
     let (web, far) = (bed.pod(&a, "web", 2), bed.pod(&o, "far", 2));
     disable_checksum_offload(&a);
     let ovs = OpenVswitch::start(&bed, &o, &far, &[1], "afxdp");
-    let router = bed.agent(&a, &[&web], &[(3, &vtep_mac(3))], WORKERS);
-    router.await_routes(&[3]);
+    let agent = bed.agent(&a, &[&web], &[(3, &vtep_mac(3))], WORKERS);
+    agent.await_routes(&[3]);
     assert_forwarded_by_ovs(&ovs, &o, || {
-        assert_forwarded_by_agent(&router, &a, &web, || exchange_traffic(&web, &far));
+        assert_forwarded_by_agent(&agent, &a, &web, || exchange_traffic(&web, &far));
     });
     assert!(
         ovs.datapath().contains("eth0 1/1: (afxdp"),
@@ -157,9 +160,9 @@ fn viaduct_flannel_and_open_vswitch_together() {
     let ovs = OpenVswitch::start(&bed, &o, ovs_pod, &[1, 2], "system");
     let peers = [2, 3].map(|n| (n, vtep_mac(n)));
     let peers = [(peers[0].0, &*peers[0].1), (peers[1].0, &*peers[1].1)];
-    let router = bed.agent(&a, &[ours], &peers, WORKERS);
-    router.await_routes(&[2, 3]);
-    assert_forwarded_by_agent(&router, &a, ours, || {
+    let agent = bed.agent(&a, &[ours], &peers, WORKERS);
+    agent.await_routes(&[2, 3]);
+    assert_forwarded_by_agent(&agent, &a, ours, || {
         exchange_traffic(ours, flannel_pod);
         assert_forwarded_by_ovs(&ovs, &o, || exchange_traffic(ours, ovs_pod));
     });

@@ -31,14 +31,14 @@ fn jumbo_pair(hooks: TestAttachMode) -> NodePair {
         pod.namespace
             .run(&format!("ip link set eth0 mtu {POD_MTU}"));
     }
-    for router in &pair.agents {
+    for agent in &pair.agents {
         // `pod_mtu` follows the underlay alone. Only the log shows the MTU of a pod's interface.
         wait_for("the agent to see the new MTU", || {
-            router.log().contains("the pod's interface changed")
+            agent.log().contains("the pod's interface changed")
         });
         wait_for("the pods' MTU", || {
-            router.query("status")["underlay"]["problem"].is_null()
-                && router.query("status")["pod_mtu"] == POD_MTU
+            let status = agent.status();
+            status.underlay.problem.is_none() && status.pod_mtu.map(u32::from) == Some(POD_MTU)
         });
     }
     pair
@@ -81,7 +81,11 @@ fn fast_path_forwards_jumbo_packets() {
             "{packets} of up to 8,950 bytes"
         );
     }
-    assert_eq!(pair.kernel_packets(), kernel, "nothing was the kernel's");
+    assert_eq!(
+        pair.kernel_packets(),
+        kernel,
+        "the kernel fallback is unused"
+    );
     // One more byte causes an ICMP error with the MTU.
     web.namespace.run("ip link set eth0 mtu 9000");
     let long = (POD_MTU - 28 + 1).to_string();

@@ -9,7 +9,7 @@ use crate::common::{Node, Pod, TestAgent, Testbed, vtep_mac, wait_for};
 struct VxlanDeviceRig {
     node: Node,
     pod: Pod,
-    router: TestAgent,
+    agent: TestAgent,
     _bed: Testbed,
 }
 
@@ -18,11 +18,11 @@ impl VxlanDeviceRig {
         let mut bed = Testbed::new();
         let node = bed.node(1, 1);
         let pod = bed.pod(&node, "web", 2);
-        let router = bed.agent(&node, &[&pod], &[(2, &vtep_mac(2))], "count = 1");
+        let agent = bed.agent(&node, &[&pod], &[(2, &vtep_mac(2))], "count = 1");
         Self {
             node,
             pod,
-            router,
+            agent,
             _bed: bed,
         }
     }
@@ -35,26 +35,30 @@ impl VxlanDeviceRig {
         let mut command = self.node.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
         let output = command
             .args(["check", "--config"])
-            .arg(self.router.file())
+            .arg(self.agent.file())
             .output();
         let output = output.expect("viaduct runs");
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     }
 
-    /// Returns the problems of the kernel fallback, as JSON text.
-    fn problems(&self) -> String {
-        self.router.query("status")["slow_path"]["problems"].to_string()
+    /// Returns the problems of the kernel fallback.
+    fn problems(&self) -> Vec<String> {
+        let fallback = self.agent.status().kernel_fallback;
+        fallback.expect("the kernel fallback").problems
     }
 
     fn await_problem(&self, text: &str) {
-        wait_for(text, || self.problems().contains(text));
+        wait_for(text, || self.problems().iter().any(|it| it.contains(text)));
         let problems = self.problems();
-        assert!(!problems.contains("os error"), "{problems}");
+        assert!(
+            !problems.iter().any(|it| it.contains("os error")),
+            "{problems:?}"
+        );
     }
 
     fn await_healthy(&self) {
-        wait_for("the kernel's path to be whole", || {
-            self.problems() == "[]" && self.has_overlay_ipv6_address()
+        wait_for("a healthy kernel fallback", || {
+            self.problems().is_empty() && self.has_overlay_ipv6_address()
         });
     }
 
@@ -68,7 +72,7 @@ impl VxlanDeviceRig {
 fn vxlan_port_in_use_is_reported_and_retried() {
     let mut rig = VxlanDeviceRig::new();
     rig.await_healthy();
-    rig.router.stop();
+    rig.agent.stop();
     assert!(!rig.check().contains("is in use"), "the device's own");
     rig.run("ip link del viaduct.1");
     let socat = rig
@@ -81,7 +85,7 @@ fn vxlan_port_in_use_is_reported_and_retried() {
     let taken = "UDP port 8472 is in use";
     let check = rig.check();
     assert!(check.contains(taken), "{check}");
-    rig.router.start();
+    rig.agent.start();
     rig.await_problem(taken);
     drop(socat);
     rig.await_healthy();
@@ -95,10 +99,10 @@ fn small_underlay_mtu_is_reported_and_local_ipv6_works() {
     for restart in [false, true] {
         rig.run("ip link set eth0 mtu 1200");
         if restart {
-            rig.router.stop();
+            rig.agent.stop();
             let check = rig.check();
             assert!(check.contains(none) && check.contains("1150"), "{check}");
-            rig.router.start();
+            rig.agent.start();
         }
         rig.await_problem(none);
         wait_for("the host to reach its pod", || {

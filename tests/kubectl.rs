@@ -16,7 +16,7 @@ use crate::common::{
 /// Two nodes with their agents and pods, and a network namespace in which the kubectl plugin runs.
 struct KubectlRig {
     // Fields drop in this order, because the agents' logs are in the testbed's directory.
-    routers: [TestAgent; 2],
+    agents: [TestAgent; 2],
     nodes: [Node; 2],
     pods: [Vec<Pod>; 2],
     admin: Namespace,
@@ -38,23 +38,23 @@ impl KubectlRig {
         }
         let objects = [1, 2].map(|n| bed.dual_stack_node(n, VtepAnnotation::Viaduct));
         bed.manifest("nodes.yaml", &objects.join("---\n"));
-        let router = |of: usize| {
+        let agent = |of: usize| {
             let pods: Vec<&Pod> = pods[of].iter().collect();
             bed.service_agent_with(&nodes[of], &pods, keys)
         };
-        let routers = [router(0), router(1)];
-        routers[0].await_routes(&[2]);
-        routers[1].await_routes(&[1]);
+        let agents = [agent(0), agent(1)];
+        agents[0].await_routes(&[2]);
+        agents[1].await_routes(&[1]);
         let admin = bed.namespace("admin");
         let bin = bed.directory.path().join("bin");
-        fs::create_dir(&bin).expect("a folder");
+        fs::create_dir(&bin).expect("a directory");
         let stand_in = format!("#!/bin/sh\nexec {PYTHON} {} \"$@\"\n", script("kubectl.py"));
         fs::write(bin.join("kubectl"), stand_in).expect("a script");
         fs::set_permissions(bin.join("kubectl"), fs::Permissions::from_mode(0o755))
             .expect("a program");
         symlink(env!("CARGO_BIN_EXE_viaduct"), bin.join("kubectl-viaduct")).expect("a link");
         Self {
-            routers,
+            agents,
             nodes,
             pods,
             admin,
@@ -86,14 +86,14 @@ impl KubectlRig {
     fn write_world(&self, others: Vec<Value>, pods: &Value, exec_targets: &Value) {
         let mut daemons = others;
         let mut all = exec_targets.clone();
-        for (n, (router, node)) in (1..).zip(self.routers.iter().zip(&self.nodes)) {
+        for (n, (agent, node)) in (1..).zip(self.agents.iter().zip(&self.nodes)) {
             let pod = format!("viaduct-{n}");
             daemons.push(Self::daemonset_pod(
-                &router.name,
+                &agent.name,
                 &pod,
                 &json!({ "running": {} }),
             ));
-            all[pod] = json!({ "netns": node.namespace.name, "node": router.name });
+            all[pod] = json!({ "netns": node.namespace.name, "node": agent.name });
         }
         let world = json!({
             "program": env!("CARGO_BIN_EXE_viaduct"), "directory": self.bed.directory.path(),
@@ -149,7 +149,7 @@ fn shop() -> (KubectlRig, Value) {
     let pods = ["web", "far"]
         .iter()
         .zip(&cluster.pods)
-        .zip(&cluster.routers);
+        .zip(&cluster.agents);
     let pods = pods.map(|((name, pods), node)| {
         json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name, "namespace": "shop" },
@@ -177,11 +177,11 @@ fn replies_are_merged_and_failed_nodes_are_named() {
         KubectlRig::daemonset_pod("x-hostile", "--kubeconfig=/dev/zero", &running),
         json!(["no pod"]),
     ];
-    let places = json!({
+    let exec_targets = json!({
         "forbidden": { "does": "forbid" }, "hangs": { "does": "hang" }, "babbles": { "does": "babble" },
     });
-    cluster.write_world(others, &pods, &places);
-    let good = cluster.routers.each_ref().map(|it| it.name.clone());
+    cluster.write_world(others, &pods, &exec_targets);
+    let good = cluster.agents.each_ref().map(|it| it.name.clone());
     let bad = [
         ("x-\u{1b}[2J", "failed"),
         ("x-dead", "not-running"),
@@ -189,7 +189,7 @@ fn replies_are_merged_and_failed_nodes_are_named() {
         ("x-hangs", "timeout"),
     ];
     // On a busy machine the healthy nodes can time out too, so retry.
-    wait_for("the two routers to answer, and nobody else", || {
+    wait_for("only the two agents to respond", || {
         let (code, reply) = cluster.call_json("status --timeout 8 --context there");
         assert_eq!(code, Some(1), "{reply}");
         let nodes = reply["nodes"].as_array().expect("nodes").iter();
@@ -271,7 +271,7 @@ fn check_flows_namespace_filter(cluster: &KubectlRig) {
 /// Repeats a command until it prints `text` and exits with `code`. Retries are needed because nodes
 /// are not always ready on a busy machine.
 fn await_output(cluster: &KubectlRig, args: &str, code: i32, text: &str) {
-    wait_for(&format!("{args} to say {text:?}"), || {
+    wait_for(&format!("{args} to print {text:?}"), || {
         let (ended, output) = cluster.call(args);
         let as_wanted = ended == Some(code) && output.contains(text);
         if !as_wanted {
@@ -284,7 +284,7 @@ fn await_output(cluster: &KubectlRig, args: &str, code: i32, text: &str) {
 #[test]
 fn explain_queries_source_and_destination_nodes() {
     let (cluster, _) = shop();
-    let [from, to] = cluster.routers.each_ref().map(|it| json!(it.name));
+    let [from, to] = cluster.agents.each_ref().map(|it| json!(it.name));
     await_output(
         &cluster,
         "policy why far shop/web 80",
@@ -339,7 +339,7 @@ fn await_hung_call_exit(cluster: &KubectlRig) {
     let process = cluster.read("hanging");
     assert!(!process.is_empty());
     let group = format!(" {process} ");
-    wait_for("what hung to end", || {
+    wait_for("the hung call to exit", || {
         let all = fs::read_dir("/proc").expect("processes").flatten();
         let mut stats = all.filter_map(|it| fs::read_to_string(it.path().join("stat")).ok());
         // In `/proc/PID/stat`, the name is followed by the state, the parent's PID and the process
@@ -391,7 +391,7 @@ fn connectivity_finds_faults_and_removes_test_pods() {
         .iter()
         .find(|it| it["check"] == "full-size")
         .expect("it is there");
-    let [from, to] = cluster.routers.each_ref().map(|it| json!(it.name));
+    let [from, to] = cluster.agents.each_ref().map(|it| json!(it.name));
     for failure in short["failures"].as_array().expect("a list") {
         assert_eq!(
             (&failure["from"], &failure["to"]),

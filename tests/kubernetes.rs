@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use viaduct_api::routes::Source;
+
 use crate::common::{
     Container, Pod, Runtime, TestAgent, TestCa, Testbed, VtepAnnotation, addresses, pod_prefixes,
     wait_for,
@@ -9,24 +11,21 @@ use crate::common::{
 
 /// Pings from `one` to `other` over IPv4 and IPv6, and asserts that the agent's datapath forwarded
 /// the packets.
-fn assert_forwarded(one: &Pod, other: &Pod, router: &TestAgent) {
-    let before = router.port_counter(&one.interface, "rx_packets");
+fn assert_forwarded(one: &Pod, other: &Pod, agent: &TestAgent) {
+    let before = agent.traffic(&one.interface).rx_packets;
     for address in [other.v4(), other.v6()] {
         wait_for(&address, || one.namespace.ping(&address, 1, 56) == 1);
         assert_eq!(one.namespace.ping(&address, 5, 56), 5, "{address}");
     }
-    let forwarded = router.port_counter(&one.interface, "rx_packets") - before;
+    let forwarded = agent.traffic(&one.interface).rx_packets - before;
     assert!(forwarded >= 10, "not by the kernel: {forwarded}");
 }
 
 /// Returns the texts of the agent's problems whose subject is `kubernetes`.
-fn problems(router: &TestAgent) -> Vec<String> {
-    let status = router.query("status");
-    let problems = status["problems"].as_array().expect("problems").iter();
-    let cluster = problems.filter(|it| it["subject"] == "kubernetes");
-    cluster
-        .map(|it| it["text"].as_str().expect("a text").to_owned())
-        .collect()
+fn problems(agent: &TestAgent) -> Vec<String> {
+    let problems = agent.status().problems.into_iter();
+    let cluster = problems.filter(|it| it.subject == "kubernetes");
+    cluster.map(|it| it.text).collect()
 }
 
 #[test]
@@ -41,39 +40,38 @@ fn node_objects_define_pod_routes() {
     ]
     .join("---\n");
     bed.manifest("nodes.yaml", &both);
-    let routers = [0, 1].map(|it| bed.cluster_agent(&nodes[it], &[&pods[it]], None));
-    routers[0].await_routes(&[2]);
-    routers[1].await_routes(&[1]);
-    assert_forwarded(&pods[0], &pods[1], &routers[0]);
-    assert_forwarded(&pods[1], &pods[0], &routers[1]);
-    let reply = routers[0].query("routes");
-    for route in reply["routes"].as_array().expect("routes") {
-        assert_eq!(route["source"], "kubernetes", "{route}");
-        assert_eq!(route["node"], bed.node_name(2), "{route}");
+    let agents = [0, 1].map(|it| bed.cluster_agent(&nodes[it], &[&pods[it]], None));
+    agents[0].await_routes(&[2]);
+    agents[1].await_routes(&[1]);
+    assert_forwarded(&pods[0], &pods[1], &agents[0]);
+    assert_forwarded(&pods[1], &pods[0], &agents[1]);
+    for route in agents[0].routes().routes {
+        assert_eq!(route.source, Some(Source::Kubernetes), "{route:?}");
+        assert_eq!(route.node, Some(bed.node_name(2)), "{route:?}");
     }
-    assert_eq!(problems(&routers[0]), [""; 0]);
+    assert_eq!(problems(&agents[0]), [""; 0]);
 
     // An invalid file is reported with its line number, and the routes stay.
     let lines = both.lines().count();
     bed.manifest("nodes.yaml", &(both.clone() + "---\nkind: Node\n  x: [\n"));
     let location = format!("nodes.yaml:{}:", lines + 3);
     wait_for("the broken file to be named", || {
-        problems(&routers[0])
+        problems(&agents[0])
             .iter()
             .any(|text| text.contains(&location))
     });
-    assert_forwarded(&pods[0], &pods[1], &routers[0]);
+    assert_forwarded(&pods[0], &pods[1], &agents[0]);
 
     // Deleting a Node removes its routes, and its name can be reused.
     bed.manifest(
         "nodes.yaml",
         &bed.dual_stack_node(1, VtepAnnotation::Viaduct),
     );
-    routers[0].await_routes(&[]);
-    assert_eq!(problems(&routers[0]), [""; 0]);
+    agents[0].await_routes(&[]);
+    assert_eq!(problems(&agents[0]), [""; 0]);
     bed.manifest("new.yaml", &bed.dual_stack_node(2, VtepAnnotation::Viaduct));
-    routers[0].await_routes(&[2]);
-    assert_forwarded(&pods[0], &pods[1], &routers[0]);
+    agents[0].await_routes(&[2]);
+    assert_forwarded(&pods[0], &pods[1], &agents[0]);
 }
 
 #[test]
@@ -87,36 +85,34 @@ fn node_object_limits_gossiped_prefixes() {
         "b.yaml",
         &bed.node_object(2, &[&v4], VtepAnnotation::Absent),
     );
-    let routers =
+    let agents =
         [(0, 2), (1, 1)].map(|(it, peer)| bed.cluster_agent(&nodes[it], &[&pods[it]], Some(peer)));
-    routers[1].await_routes(&[1]);
+    agents[1].await_routes(&[1]);
     // Node 2 advertises both prefixes, but its Node object has only the IPv4 one.
-    wait_for("what is the node's", || {
-        routers[0].resolved_prefixes() == [v4.clone()]
+    wait_for("only the IPv4 route", || {
+        agents[0].resolved_prefixes() == [v4.clone()]
     });
-    wait_for("node 2 to say what is not", || {
-        let status = routers[1].query("status");
-        let problems = status["problems"].as_array().expect("problems").iter();
-        let mut texts = problems.filter_map(|it| it["text"].as_str());
-        texts.any(|text| text.starts_with(&v6))
+    wait_for("node 2 to report its IPv6 prefix", || {
+        let problems = agents[1].status().problems;
+        problems.iter().any(|it| it.text.starts_with(&v6))
     });
     bed.manifest("b.yaml", &bed.dual_stack_node(2, VtepAnnotation::Absent));
-    routers[0].await_routes(&[2]);
-    assert_forwarded(&pods[0], &pods[1], &routers[0]);
+    agents[0].await_routes(&[2]);
+    assert_forwarded(&pods[0], &pods[1], &agents[0]);
     // Without a Node object, the node's advertisements are ignored.
     bed.remove_manifest("b.yaml");
-    routers[0].await_routes(&[]);
+    agents[0].await_routes(&[]);
     // Another node takes over one of its prefixes.
     bed.manifest(
         "c.yaml",
         &bed.node_object(3, &["10.244.2.0/24"], VtepAnnotation::Viaduct),
     );
     wait_for("the new owner", || {
-        let reply = routers[0].query("routes");
-        let [route] = &reply["routes"].as_array().expect("routes")[..] else {
+        let routes = agents[0].routes().routes;
+        let [route] = &routes[..] else {
             return false;
         };
-        route["node"] == bed.node_name(3) && route["vtep"] == "192.0.2.3"
+        route.node == Some(bed.node_name(3)) && route.vtep == "192.0.2.3"
     });
 }
 
@@ -146,8 +142,8 @@ fn nodes_with_shared_ca_discover_and_trust_each_other() {
     first.stop();
     first.start();
     first.await_routes(&[2, 3]);
-    assert_eq!(fs::read(&file).expect("it is kept"), before);
-    wait_for("it to be believed", || {
+    assert_eq!(fs::read(&file).expect("the certificate"), before);
+    wait_for("the restarted node to be trusted", || {
         second.peer_state(&first.name) == "answers"
     });
     // A node with the cluster key but a different CA is rejected.
@@ -159,11 +155,11 @@ fn nodes_with_shared_ca_discover_and_trust_each_other() {
     let other = TestCa::new(&bed, "other");
     let _untrusted_agent =
         bed.gossiping_cluster_agent(&untrusted, &[], &other.self_signing_table(&bed));
-    wait_for("its record to be refused", || {
-        first
-            .query("peers")
-            .to_string()
-            .contains("not signed by the cluster's CA")
+    wait_for("its record to be rejected", || {
+        let peers = first.peers();
+        let problems = peers.problems.iter().map(|it| &it.text);
+        let mut texts = problems.chain(peers.meanings.values());
+        texts.any(|it| it.contains("not signed by the cluster's CA"))
     });
     first.await_routes(&[2, 3]);
 }
@@ -183,43 +179,43 @@ fn pod_cidrs_and_pod_names_come_from_objects() {
         "a.yaml",
         &(bed.dual_stack_node(1, VtepAnnotation::Absent) + &object),
     );
-    let mut router = bed.cluster_agent(&node, &[&pod], None);
-    let port = &router.query("ports")["ports"][1];
-    assert_eq!(port["pod"], "shop/web-7");
-    assert_eq!(port["labels"]["app"], "web");
+    let mut agent = bed.cluster_agent(&node, &[&pod], None);
+    let port = agent.port(&pod.interface);
+    assert_eq!(port.pod.as_deref(), Some("shop/web-7"));
+    assert_eq!(port.labels.expect("labels")["app"], "web");
     // No node has this address.
     wait_for("a worker to count the packet", || {
         assert_eq!(pod.namespace.ping("10.244.7.7", 1, 56), 0);
-        router.query("drops")["drops"]
-            .to_string()
-            .contains("\"no-route\"")
+        agent.drops().drops.iter().any(|it| it.reason == "no-route")
     });
-    let drops = router.query("drops");
-    let mut drops = drops["drops"].as_array().expect("drops").iter();
-    let drop = drops.find(|it| it["reason"] == "no-route");
-    assert_eq!(drop.expect("a dropped packet")["pod"], "shop/web-7");
+    let mut drops = agent.drops().drops.into_iter();
+    let row = drops.find(|it| it.reason == "no-route");
+    assert_eq!(
+        row.expect("a dropped packet").pod.as_deref(),
+        Some("shop/web-7")
+    );
     // Without `pod_prefixes`, the agent uses the podCIDRs of its Node object.
-    router.stop();
+    agent.stop();
     let [v4, v6] = pod_prefixes(1);
-    router.edit_config(&format!("pod_prefixes = [\"{v4}\", \"{v6}\"]\n"), "");
-    router.start();
-    let own = |router: &TestAgent| {
-        let (ok, output) = router.command(&format!("routes {v4}"));
+    agent.edit_config(&format!("pod_prefixes = [\"{v4}\", \"{v6}\"]\n"), "");
+    agent.start();
+    let own = |agent: &TestAgent| {
+        let (ok, output) = agent.command(&format!("routes {v4}"));
         ok && output.contains("belongs to this node")
     };
-    assert!(own(&router), "{}", router.log());
-    router.reload(|text| text);
-    assert!(own(&router), "{}", router.log());
+    assert!(own(&agent), "{}", agent.log());
+    agent.reload(|text| text);
+    assert!(own(&agent), "{}", agent.log());
     // When the podCIDRs change, the agent exits so that its supervisor restarts it.
     bed.manifest(
         "a.yaml",
         &bed.node_object(1, &["10.244.9.0/24"], VtepAnnotation::Absent),
     );
-    assert_eq!(router.wait_exit(), Some(1));
+    assert_eq!(agent.wait_exit(), Some(1));
     assert!(
-        router.log().contains("podCIDRs have changed"),
+        agent.log().contains("podCIDRs have changed"),
         "{}",
-        router.log()
+        agent.log()
     );
 }
 
@@ -238,8 +234,8 @@ fn ipam_skips_addresses_allocated_by_another_plugin() {
         "a.yaml",
         &(bed.dual_stack_node(1, VtepAnnotation::Absent) + &old),
     );
-    let router = bed.cluster_agent(&node, &[], None);
-    let runtime = Runtime::new(&router);
+    let agent = bed.cluster_agent(&node, &[], None);
+    let runtime = Runtime::new(&agent);
     let allocated = ["c0", "c1"].map(|name| {
         let container = Container::new(&bed.namespace(name));
         addresses(&runtime.add(&container))

@@ -27,7 +27,7 @@ fn seconds(ticks: u64) -> f64 {
 }
 
 /// Configures the agent to watch the simulated API server. `keys` is added to `[kubernetes]`.
-fn use_api_server(bed: &Testbed, router: &TestAgent, keys: &str) {
+fn use_api_server(bed: &Testbed, agent: &TestAgent, keys: &str) {
     let directory = bed.directory.path();
     let kubeconfig = directory.join("kubeconfig");
     let text = format!(
@@ -35,7 +35,7 @@ fn use_api_server(bed: &Testbed, router: &TestAgent, keys: &str) {
          users: [{{name: c, user: {{}}}}]\ncontexts: [{{name: c, context: {{cluster: c, user: c}}}}]\n"
     );
     fs::write(&kubeconfig, text).expect("written");
-    let mut config = fs::read_to_string(router.file()).expect("its configuration");
+    let mut config = fs::read_to_string(agent.file()).expect("its configuration");
     for (before, after) in [
         ("10.244.1.0/24", "100.64.0.0/24"),
         ("10.244.0.0/16", "100.64.0.0/10"),
@@ -47,7 +47,7 @@ fn use_api_server(bed: &Testbed, router: &TestAgent, keys: &str) {
         kubeconfig.display(),
         directory.display()
     );
-    fs::write(router.file(), config + &kubernetes).expect("written");
+    fs::write(agent.file(), config + &kubernetes).expect("written");
 }
 
 fn measure(keys: &str, nodes: usize, has_services: bool) {
@@ -60,47 +60,43 @@ fn measure(keys: &str, nodes: usize, has_services: bool) {
         environment: &[("MALLOC_ARENA_MAX", "1")],
         ..AgentSetup::default()
     };
-    let mut router = bed.agent_with(&node, &[], &[], &setup);
-    router.stop();
+    let mut agent = bed.agent_with(&node, &[], &[], &setup);
+    agent.stop();
     let words = format!(
         "{PYTHON} {} --port {PORT} --own {} --nodes {nodes} --pods {PODS} --services {SERVICES} --policies {POLICIES}",
         script("api.py"),
-        router.name
+        agent.name
     );
     let mut words = words.split(' ');
     let mut command = node.namespace.command(words.next().expect("a program"));
     command.args(words);
     let mut api = Process::start_with_input(command);
     assert_eq!(api.line(), "ready");
-    use_api_server(&bed, &router, keys);
+    use_api_server(&bed, &agent, keys);
 
     let begin = Instant::now();
-    router.start();
+    agent.start();
     println!(
-        "{keys}, {nodes} nodes: answers after {:.1} s",
+        "{keys}, {nodes} nodes: responds after {:.1} s",
         begin.elapsed().as_secs_f64()
     );
-    wait_for("all nodes", || {
-        router.query("status")["routes"].as_u64() >= Some(nodes as u64 - 1)
-    });
+    wait_for("all nodes", || agent.status().routes + 1 >= nodes);
     println!("all nodes after {:.1} s", begin.elapsed().as_secs_f64());
     if has_services {
         wait_for("all services", || {
-            router.query("services")["services"]
-                .as_array()
-                .is_some_and(|it| it.len() >= SERVICES)
+            agent.services().frontends.len() >= SERVICES
         });
         println!(
-            "all services after {:.1} s, and {} s of processor time",
+            "all services after {:.1} s, and {} s of CPU time",
             begin.elapsed().as_secs_f64(),
-            seconds(router.cpu_ticks())
+            seconds(agent.cpu_ticks())
         );
     }
-    let memory = |kind: &str| router.memory(kind) / 1024;
+    let memory = |kind: &str| agent.memory(kind) / 1024;
     let report = |what: &str, before: u64| {
-        let ticks = router.cpu_ticks();
+        let ticks = agent.cpu_ticks();
         println!(
-            "{what}: {} MB at most, {} MB now ({} heap and stacks, {} files, {} shared); {} s of processor time",
+            "{what}: {} MB at most, {} MB now ({} heap and stacks, {} files, {} shared); {} s of CPU time",
             memory("VmHWM"),
             memory("VmRSS"),
             memory("RssAnon"),
@@ -117,21 +113,18 @@ fn measure(keys: &str, nodes: usize, has_services: bool) {
     let before = ticks;
     let ticks = report("20 s without changes", ticks);
     let idle = seconds(ticks - before) / 20.0;
-    for problem in router.query("status")["problems"]
-        .as_array()
-        .expect("problems")
-    {
-        println!("problem: {}", problem["text"]);
+    for problem in agent.status().problems {
+        println!("problem: {}", problem.text);
     }
     api.write(&format!("churn {CHURN} 60\n"));
     assert_eq!(api.line(), "done");
     report(&format!("{CHURN} pods come and go in a minute"), ticks);
     if has_services {
-        measure_endpoint_latency(&node, &mut api, &router, idle);
+        measure_endpoint_latency(&node, &mut api, &agent, idle);
         if !keys.contains("policies = false") {
             measure_policy_latency(&node, &mut api);
         }
-        measure_throughput_under_churn(&mut bed, &router, &mut api, idle);
+        measure_throughput_under_churn(&mut bed, &agent, &mut api, idle);
     }
 }
 
@@ -141,13 +134,13 @@ fn measure(keys: &str, nodes: usize, has_services: bool) {
 /// without sending them to the agent.
 fn measure_throughput_under_churn(
     bed: &mut Testbed,
-    router: &TestAgent,
+    agent: &TestAgent,
     api: &mut Process,
     idle: f64,
 ) {
     const SECONDS: u32 = 10;
     const CHANGES: u32 = 1_000;
-    let runtime = Runtime::new(router);
+    let runtime = Runtime::new(agent);
     let [(from, _), (to, at)] = ["from", "to"].map(|name| {
         let inside = bed.namespace(name);
         let result = runtime.add(&Container::new(&inside));
@@ -158,7 +151,7 @@ fn measure_throughput_under_churn(
     let mut medians = [Vec::new(), Vec::new()];
     for _ in 0..3 {
         for (path, rates) in [" /nobody", ""].into_iter().zip(&mut medians) {
-            let ticks = router.cpu_ticks();
+            let ticks = agent.cpu_ticks();
             api.write(&format!("storm {} {SECONDS}{path}\n", CHANGES * SECONDS));
             let output = from.run(&format!("iperf3 -J -t {SECONDS} -c {at}"));
             assert_eq!(api.line(), "done");
@@ -166,14 +159,14 @@ fn measure_throughput_under_churn(
             let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
             rates.push(bits.expect("a rate") / 1e9);
             println!(
-                "{CHANGES} endpoints change in a second, {}: {:.2} Gbit/s between pods, {:.2} processors for the router",
+                "{CHANGES} endpoints change in a second, {}: {:.2} Gbit/s between pods, {:.2} cores for the agent",
                 if path.is_empty() {
-                    "and the router is told"
+                    "sent to the agent"
                 } else {
-                    "which it is not told"
+                    "not sent to the agent"
                 },
                 rates.last().expect("one"),
-                seconds(router.cpu_ticks() - ticks) / f64::from(SECONDS) - idle,
+                seconds(agent.cpu_ticks() - ticks) / f64::from(SECONDS) - idle,
             );
         }
     }
@@ -202,7 +195,7 @@ fn measure_policy_latency(node: &Node, api: &mut Process) {
     }
     times.sort();
     println!(
-        "a policy changes, {CHANGES} times: the kernel judges by it after {} ms (median), {} ms (99 of 100)",
+        "a policy changes, {CHANGES} times: the kernel enforces it after {} ms (median), {} ms (99 of 100)",
         times[usize::from(CHANGES) / 2].as_millis(),
         times[usize::from(CHANGES) * 99 / 100].as_millis(),
     );
@@ -212,14 +205,14 @@ fn measure_policy_latency(node: &Node, api: &mut Process) {
 /// change.
 ///
 /// `idle` is the agent's CPU use without changes, in cores, and is subtracted.
-fn measure_endpoint_latency(node: &Node, api: &mut Process, router: &TestAgent, idle: f64) {
+fn measure_endpoint_latency(node: &Node, api: &mut Process, agent: &TestAgent, idle: f64) {
     const CHANGES: usize = 500;
     let mut monitor = node.namespace.command("nft");
     monitor.args(["monitor", "new", "elements"]);
     let mut monitor = Process::start_with_input(monitor);
     // `nft monitor` first reads the whole table.
     std::thread::sleep(Duration::from_secs(20));
-    let (begin, ticks) = (Instant::now(), router.cpu_ticks());
+    let (begin, ticks) = (Instant::now(), agent.cpu_ticks());
     let mut times = Vec::new();
     for change in 0..CHANGES {
         let changed = Instant::now();
@@ -240,10 +233,10 @@ fn measure_endpoint_latency(node: &Node, api: &mut Process, router: &TestAgent, 
         times.push(changed.elapsed());
     }
     let whole = begin.elapsed().as_secs_f64();
-    let own = seconds(router.cpu_ticks() - ticks) - idle * whole;
+    let own = seconds(agent.cpu_ticks() - ticks) - idle * whole;
     times.sort();
     println!(
-        "one endpoint changes, {CHANGES} times: the kernel has it after {} ms (median), {} ms (99 of 100); {:.2} ms of processor time each",
+        "one endpoint changes, {CHANGES} times: the kernel has it after {} ms (median), {} ms (99 of 100); {:.2} ms of CPU time each",
         times[CHANGES / 2].as_millis(),
         times[CHANGES * 99 / 100].as_millis(),
         own * 1000.0 / f64::from(u32::try_from(CHANGES).expect("few")),

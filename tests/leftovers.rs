@@ -15,7 +15,7 @@ fn a_test_run() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
     let pod = bed.pod(&node, "web", 2);
-    let router = bed.agent(&node, &[&pod], &[(2, &vtep_mac(2))], "count = 1");
+    let agent = bed.agent(&node, &[&pod], &[(2, &vtep_mac(2))], "count = 1");
     let _listener = pod.namespace.spawn("socat -u TCP4-LISTEN:22 STDOUT");
     // The testbed's watchdog must kill this process.
     let mut sleep = pod.namespace.command("sleep");
@@ -24,7 +24,7 @@ fn a_test_run() {
         .stdout(Stdio::null())
         .spawn()
         .expect("sleep runs");
-    wait_for("a ready agent", || router.query("status")["ready"] == true);
+    wait_for("a ready agent", || agent.status().ready);
     println!("\nup");
     let _ = std::io::stdin().read_to_end(&mut Vec::new());
 }
@@ -122,7 +122,7 @@ fn killed_run_is_cleaned_up_without_affecting_others() {
         pids
     };
     // The agent may have a short-lived child process.
-    wait_for("a router and two programs inside", || inside().len() == 3);
+    wait_for("an agent and two programs inside", || inside().len() == 3);
     let pids = inside();
     // Three namespaces (switch, node, pod), the directory, the pins, the agent and the watchdog.
     assert!(traces(&prefix).len() >= 7, "{:#?}", traces(&prefix));

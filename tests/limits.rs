@@ -63,7 +63,7 @@ fn pods_send_and_receive_at_their_rates() {
     assert_rate_limited(&sends, &far);
     // Egress packets queue in front of the worker, and the kernel drops them when the queue is
     // full.
-    assert!(ra.port_counter("veth-sends", "kernel_drops") > 1000);
+    assert!(ra.port("veth-sends").kernel_drops > Some(1000));
     assert_eq!(ra.dropped("rate-to-pod"), 0);
     assert_rate_limited(&far, &receives);
     assert!(ra.dropped("rate-to-pod") > 1000);
@@ -96,14 +96,14 @@ fn removing_limited_pod_flushes_queued_packets() {
     let flood = web.flood(&far.v4());
     // Hundreds of packets queue up, and one is sent every half millisecond.
     common::wait_for("the queue to be full", || {
-        ra.port_counter(&web.interface, "kernel_drops") > 1000
+        ra.port(&web.interface).kernel_drops > Some(1000)
     });
     let (ok, output) = ra.command(&format!("port del {}", web.interface));
     assert!(ok, "{output}");
     drop(flood);
-    assert_eq!(ra.dropped("rate-from-pod"), 0, "{}", ra.query("drops"));
+    assert_eq!(ra.dropped("rate-from-pod"), 0, "{:?}", ra.drops());
     common::wait_for("the queued packets to arrive", || {
-        rb.port_counter("underlay", "rx_packets") > 400
+        rb.traffic("underlay").rx_packets > 400
     });
 }
 
@@ -124,9 +124,9 @@ fn workers_keep_one_rate_together() {
     });
     let udp = "--udp --length 1400 --bitrate 2M --parallel 20";
     let udp = received_rate(web, far, udp, 1400.0, UDP_HEADERS);
-    let workers = pair.agents[0].query("status")["workers"].clone();
-    for worker in workers.as_array().expect("workers") {
-        assert!(worker["rx_packets"].as_u64() > Some(1000), "{workers}");
+    let workers = pair.agents[0].status().workers;
+    for worker in &workers {
+        assert!(worker.rx_packets > 1000, "{workers:?}");
     }
     assert!((udp / RATE - 1.0).abs() < 0.06, "{udp}");
 }

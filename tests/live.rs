@@ -3,29 +3,28 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use serde_json::Value;
+use viaduct_api::ports::{Port, PortState, TrafficCounters};
+use viaduct_api::routes::Source;
 
 use crate::common::{AgentSetup, Node, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for};
 
-/// Returns the agent's reply to `ports`, retrying until all workers have a recent heartbeat.
+/// Returns the rows of the agent's `ports`, retrying until all workers have a recent heartbeat.
 /// Retries are needed because a worker's ports are reported as "down" while that worker waits for a
 /// CPU.
-fn ports_of(router: &TestAgent) -> Value {
-    let mut reply = Value::Null;
+fn ports_of(agent: &TestAgent) -> Vec<Port> {
+    let mut ports = Vec::new();
     wait_for("a fresh heartbeat", || {
-        reply = router.query("ports");
-        !reply.to_string().contains("has not responded for")
+        ports = agent.ports().ports;
+        let mut reasons = ports.iter().filter_map(|port| port.reason.as_ref());
+        !reasons.any(|it| it.contains("has not responded for"))
     });
-    reply
+    ports
 }
 
-/// Returns the state of a pod interface, or `"none"` if the agent does not know it.
-fn port_state(router: &TestAgent, name: &str) -> String {
-    let ports = ports_of(router);
-    let ports = ports["ports"].as_array().expect("ports");
-    let port = ports.iter().find(|port| port["name"] == name);
-    port.map_or("none", |port| port["state"].as_str().expect("a state"))
-        .to_owned()
+/// Returns the state of a pod interface, or `None` if the agent does not know it.
+fn port_state(agent: &TestAgent, name: &str) -> Option<PortState> {
+    let port = ports_of(agent).into_iter().find(|port| port.name == name);
+    port.map(|port| port.state)
 }
 
 fn port_add_command(name: &str, address: &str) -> String {
@@ -47,17 +46,17 @@ fn idle_worker_with_long_heartbeat_timeout_accepts_new_pod() {
     wait_for("three idle seconds with a fresh heartbeat", || {
         (0..10).all(|_| {
             std::thread::sleep(std::time::Duration::from_millis(300));
-            let age = agent.query("status")["workers"][0]["heartbeat_age_ms"].as_u64();
-            age.expect("a number") < 2000
+            let age = agent.status().workers[0].heartbeat_age_ms;
+            age.expect("a heartbeat") < 2000
         })
     });
     let (ok, output) = agent.command(&port_add_command("web", &web.v4()));
     assert!(ok, "{output}");
     assert_eq!(
         port_state(&agent, "veth-web"),
-        "up",
-        "{}",
-        agent.query("ports")
+        Some(PortState::Up),
+        "{:?}",
+        agent.ports()
     );
 }
 
@@ -82,18 +81,15 @@ fn pod_and_route_changes_do_not_disturb_other_traffic() {
         app.v6()
     ));
     assert!(ok, "{output}");
-    assert_eq!(port_state(&ra, "veth-app"), "up");
+    assert_eq!(port_state(&ra, "veth-app"), Some(PortState::Up));
     for address in [far.v4(), far.v6(), web.v4()] {
         assert_eq!(app.namespace.ping(&address, 3, 56), 3, "{address}");
     }
-    assert!(
-        ra.port_counter("veth-app", "rx_packets") >= 9,
-        "by the worker"
-    );
+    assert!(ra.traffic("veth-app").rx_packets >= 9, "by the worker");
     // Remove the pod, and add it again under another name.
     let (ok, output) = ra.command("port del veth-app");
     assert!(ok, "{output}");
-    assert_eq!(port_state(&ra, "veth-app"), "none");
+    assert_eq!(port_state(&ra, "veth-app"), None);
     assert!(!a.namespace.run("ip link show veth-app").contains("xdp"));
     assert!(!a.namespace.run("ip route").contains("veth-app"));
     let (ok, output) = ra.command(&format!(
@@ -102,7 +98,7 @@ fn pod_and_route_changes_do_not_disturb_other_traffic() {
     ));
     assert!(ok, "{output}");
     assert_eq!(app.namespace.ping(&far.v4(), 3, 56), 3);
-    assert!(ra.port_counter("again", "rx_packets") < 9, "counted anew");
+    assert!(ra.traffic("again").rx_packets < 9, "counted anew");
 
     // Add and delete a route to a node that does not exist.
     let (ok, output) = ra.command(&format!(
@@ -115,10 +111,7 @@ fn pod_and_route_changes_do_not_disturb_other_traffic() {
             .run("ip route")
             .contains("10.244.7.0/24 via 10.244.7.0")
     );
-    assert_eq!(
-        ra.query("routes")["routes"].as_array().map(Vec::len),
-        Some(3)
-    );
+    assert_eq!(ra.routes().routes.len(), 3);
     let (ok, output) = ra.command("route del 10.244.7.0/24");
     assert!(ok, "{output}");
     assert!(!a.namespace.run("ip route").contains("10.244.7.0"));
@@ -130,17 +123,22 @@ fn pod_and_route_changes_do_not_disturb_other_traffic() {
             two.v4()
         )
     });
-    assert_eq!(port_state(&ra, "veth-two"), "up", "{}", ra.log());
-    assert_eq!(port_state(&ra, "again"), "up");
+    assert_eq!(
+        port_state(&ra, "veth-two"),
+        Some(PortState::Up),
+        "{}",
+        ra.log()
+    );
+    assert_eq!(port_state(&ra, "again"), Some(PortState::Up));
     assert_eq!(two.namespace.ping(&app.v4(), 3, 56), 3);
     // A pod's interface vanishes.
     a.namespace.run("ip link delete veth-two");
     wait_for("the pod to be down", || {
-        port_state(&ra, "veth-two") == "down"
+        port_state(&ra, "veth-two") == Some(PortState::Down)
     });
 
     stream.await_progress();
-    assert_eq!(stream.lost(), before, "nothing of others is lost");
+    assert_eq!(stream.lost(), before, "other traffic has no loss");
     drop(stream);
     ra.assert_balanced();
     rb.assert_balanced();
@@ -152,21 +150,21 @@ fn invalid_changes_are_rejected_without_effect() {
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
     let _app = bed.pod(&a, "app", 3);
-    let router = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
+    let agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
     // The totals include the kernel's own neighbour discovery.
     let list_ports = || {
-        let mut reply = ports_of(&router);
-        for port in reply["ports"].as_array_mut().expect("ports") {
-            port["total"].take();
+        let mut ports = ports_of(&agent);
+        for port in &mut ports {
+            port.total = TrafficCounters::default();
         }
-        reply
+        ports
     };
     // The VTEP does not exist, so ARP for it alternates between pending and failed.
     let list_routes = || {
-        let mut reply = router.query("routes");
-        for route in reply["routes"].as_array_mut().expect("routes") {
-            route["reason"].take();
-            route["mend"].take();
+        let mut reply = agent.routes();
+        for route in &mut reply.routes {
+            route.reason = None;
+            route.fix = None;
         }
         reply
     };
@@ -202,29 +200,31 @@ fn invalid_changes_are_rejected_without_effect() {
         ("route del 10.244.2.0/24".into(), "is in"),
         ("route del 10.244.4.0/24".into(), "there is no"),
     ] {
-        let (ok, output) = router.command(&args);
+        let (ok, output) = agent.command(&args);
         assert!(!ok && output.contains(part), "{args}: {output}");
     }
-    router.reload(|text| text.replace("count = 1", "count = 2"));
+    agent.reload(|text| text.replace("count = 1", "count = 2"));
     assert!(
-        router.log().contains("[workers] has changed"),
+        agent.log().contains("[workers] has changed"),
         "{}",
-        router.log()
+        agent.log()
     );
-    router.reload(|text| text.replace("count = 2", "count = 1") + "nonsense\n");
+    agent.reload(|text| text.replace("count = 2", "count = 1") + "nonsense\n");
     assert!(
-        router.log().contains("cannot reload the configuration"),
+        agent.log().contains("cannot reload the configuration"),
         "{}",
-        router.log()
+        agent.log()
     );
     assert_eq!(list_ports(), ports);
     assert_eq!(list_routes(), listed);
     // A pod whose interface does not exist yet is attached when the interface appears.
-    let (ok, output) = router.command(&port_add_command("late", "10.244.1.77"));
+    let (ok, output) = agent.command(&port_add_command("late", "10.244.1.77"));
     assert!(ok, "{output}");
-    assert_eq!(port_state(&router, "veth-late"), "down");
+    assert_eq!(port_state(&agent, "veth-late"), Some(PortState::Down));
     let late = bed.pod(&a, "late", 77);
-    wait_for("the late pod", || port_state(&router, "veth-late") == "up");
+    wait_for("the late pod", || {
+        port_state(&agent, "veth-late") == Some(PortState::Up)
+    });
     late.namespace.await_ping(&web.v4());
     assert_eq!(late.namespace.ping(&web.v4(), 3, 56), 3);
 }
@@ -259,10 +259,10 @@ fn make_interfaces(node: &Node) {
 }
 
 /// Adds and then removes `PORTS_PER_ROUND` pod interfaces in each of `rounds` rounds.
-fn churn(router: &TestAgent, rounds: u32) {
+fn churn(agent: &TestAgent, rounds: u32) {
     for round in 0..rounds {
         for n in 0..PORTS_PER_ROUND {
-            let (ok, output) = router.command(&port_add_command(
+            let (ok, output) = agent.command(&port_add_command(
                 &format!("c{n}"),
                 &format!("10.244.1.{}", 100 + n),
             ));
@@ -270,12 +270,12 @@ fn churn(router: &TestAgent, rounds: u32) {
         }
         for n in 0..PORTS_PER_ROUND {
             assert_eq!(
-                port_state(router, &name(n)),
-                "up",
+                port_state(agent, &name(n)),
+                Some(PortState::Up),
                 "round {round}: {}",
-                router.log()
+                agent.log()
             );
-            let (ok, output) = router.command(&format!("port del {}", name(n)));
+            let (ok, output) = agent.command(&format!("port del {}", name(n)));
             assert!(ok, "round {round}: {output}");
         }
     }
@@ -283,20 +283,14 @@ fn churn(router: &TestAgent, rounds: u32) {
 
 /// Returns two counts of UMEM frames: the free frames, and the sum of the free frames and the
 /// frames in rings.
-fn frames(router: &TestAgent) -> (u64, u64) {
+fn frames(agent: &TestAgent) -> (u64, u64) {
     // A worker publishes these counts just before it sleeps. Two sleeps ensure that they cover a
     // whole new iteration.
-    let waits = || router.query("status")["workers"][0]["waits"].as_u64();
-    let before = waits();
-    wait_for("the worker to sleep twice", || {
-        waits() >= before.map(|waits| waits + 2)
-    });
-    let worker = &router.query("status")["workers"][0];
-    let count = |name: &str| worker[name].as_u64().expect("a number");
-    (
-        count("free_frames"),
-        count("free_frames") + count("ring_frames"),
-    )
+    let sleeps = || agent.status().workers[0].sleeps;
+    let before = sleeps();
+    wait_for("the worker to sleep twice", || sleeps() >= before + 2);
+    let worker = &agent.status().workers[0];
+    (worker.free_frames, worker.free_frames + worker.ring_frames)
 }
 
 /// Adds and removes 100 pod interfaces under traffic, and does so `times` times. Asserts that no
@@ -316,7 +310,7 @@ fn assert_no_frame_leak(times: u32) {
         let lost = stream.lost();
         churn(&ra, 100 / PORTS_PER_ROUND);
         stream.await_progress();
-        assert_eq!(stream.lost(), lost, "nothing of others is lost");
+        assert_eq!(stream.lost(), lost, "other traffic has no loss");
     }
     let after = frames(&ra);
     assert_eq!(after.1, all, "the UMEM is whole");
@@ -374,28 +368,32 @@ fn pods_and_routes_added_by_command_survive_restart() {
             ra.stop();
         }
         ra.start();
-        wait_for("the pod", || port_state(&ra, "veth-app") == "up");
-        assert_eq!(port_state(&ra, "veth-gone"), "down");
+        wait_for("the pod", || {
+            port_state(&ra, "veth-app") == Some(PortState::Up)
+        });
+        assert_eq!(port_state(&ra, "veth-gone"), Some(PortState::Down));
         for address in [far.v4(), far.v6(), web.v4()] {
-            wait_for("the way", || app.namespace.ping(&address, 1, 56) == 1);
+            wait_for("the route", || app.namespace.ping(&address, 1, 56) == 1);
             assert_eq!(app.namespace.ping(&address, 3, 56), 3, "{address}");
         }
-        assert!(
-            ra.port_counter("veth-app", "rx_packets") > 0,
-            "by the worker"
-        );
+        assert!(ra.traffic("veth-app").rx_packets > 0, "by the worker");
         let log = ra.log();
         assert!(log.contains("restored pods and routes"), "{log}");
         let removed = log.lines().find(|line| {
             line.contains("removed") && [&app.v4(), &app.v6()].iter().any(|a| line.contains(*a))
         });
         assert_eq!(removed, None);
-        let sources = ra.query("routes")["routes"].to_string();
-        assert_eq!(sources.matches("\"command\"").count(), 2, "{sources}");
+        let routes = ra.routes().routes;
+        let added = routes
+            .iter()
+            .filter(|it| it.source == Some(Source::Command));
+        assert_eq!(added.count(), 2, "{routes:?}");
     }
     // The agent still watches for a restored pod's missing interface, and the pod can be removed.
     let _gone = bed.pod(&a, "gone", 44);
-    wait_for("the late pod", || port_state(&ra, "veth-gone") == "up");
+    wait_for("the late pod", || {
+        port_state(&ra, "veth-gone") == Some(PortState::Up)
+    });
     let (ok, output) = ra.command("port del veth-gone");
     assert!(ok, "{output}");
 
@@ -405,9 +403,13 @@ fn pods_and_routes_added_by_command_survive_restart() {
     let text = std::fs::read_to_string(&file).expect("its commands");
     std::fs::write(&file, &text[..text.len() / 2]).expect("written");
     ra.start();
-    wait_for("the added pod", || port_state(&ra, "veth-app") == "up");
-    assert_eq!(port_state(&ra, "veth-gone"), "none");
-    wait_for("the file's pod", || port_state(&ra, "veth-web") == "up");
+    wait_for("the added pod", || {
+        port_state(&ra, "veth-app") == Some(PortState::Up)
+    });
+    assert_eq!(port_state(&ra, "veth-gone"), None);
+    wait_for("the file's pod", || {
+        port_state(&ra, "veth-web") == Some(PortState::Up)
+    });
     assert!(ra.log().contains("is damaged"), "{}", ra.log());
     let aside = ra.directory.join(format!("{}.commands.damaged", ra.name));
     assert!(aside.exists());
@@ -424,9 +426,9 @@ fn conflicting_commands_are_rejected() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
-    let router = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
+    let agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
     let add = |prefix: &str, vtep: &str, mac: &str| {
-        router.command(&format!(
+        agent.command(&format!(
             "route add {prefix} --vtep {vtep} --vtep-mac {mac}"
         ))
     };
@@ -450,7 +452,7 @@ fn conflicting_commands_are_rejected() {
         let (ok, output) = add("10.244.8.0/24", vtep, mac);
         assert!(!ok && output.contains(why), "{vtep} {mac}: {output}");
     }
-    let (ok, output) = router.command("port add --interface veth-x --address 10.244.1.2");
+    let (ok, output) = agent.command("port add --interface veth-x --address 10.244.1.2");
     assert!(
         !ok && output.contains("used in line") && output.contains(".toml"),
         "{output}"
@@ -458,7 +460,7 @@ fn conflicting_commands_are_rejected() {
     let (ok, output) = add("10.244.7.0/24", "192.0.2.9", "02:00:00:00:00:79");
     assert!(!ok && output.contains("used by a command"), "{output}");
     // The state is stable: the agent does not keep rewriting a kernel entry.
-    let added = || router.query("status")["slow_path"]["added"].clone();
+    let added = || agent.status().kernel_fallback.map(|it| it.added);
     std::thread::sleep(std::time::Duration::from_secs(1));
     let before = added();
     std::thread::sleep(std::time::Duration::from_secs(2));

@@ -22,7 +22,7 @@ struct LoadBalancerRig {
     nodes: Vec<Node>,
     /// The backends, one on each of the first two nodes.
     pods: [Pod; 2],
-    routers: Vec<TestAgent>,
+    agents: Vec<TestAgent>,
     client: Namespace,
     _servers: [[Process; 2]; 2],
 }
@@ -57,28 +57,26 @@ impl LoadBalancerRig {
             address_echo_server(&pods[1].namespace),
         ];
         set_endpoints(&bed, &[&pods[0], &pods[1]]);
-        let routers = nodes.iter().map(|node| {
+        let agents = nodes.iter().map(|node| {
             let pods: Vec<_> = pods.iter().filter(|pod| pod.n == node.n).collect();
             let peer = if node.n == 1 { 2 } else { 1 };
             bed.load_balancer_agent(node, &pods, peer, keys)
         });
-        let routers: Vec<_> = routers.collect();
+        let agents: Vec<_> = agents.collect();
         nodes.iter().for_each(Node::add_default_routes);
-        for (router, node) in routers.iter().zip(&nodes) {
+        for (agent, node) in agents.iter().zip(&nodes) {
             let others: Vec<_> = (1..=count).filter(|n| *n != node.n).collect();
-            router.await_routes(&others);
+            agent.await_routes(&others);
             // Routes come from the Node objects, but the election needs gossip to have converged.
-            for other in routers.iter().filter(|it| it.name != router.name) {
-                wait_for("a live peer", || {
-                    router.peer_state(&other.name) == "answers"
-                });
+            for other in agents.iter().filter(|it| it.name != agent.name) {
+                wait_for("a live peer", || agent.peer_state(&other.name) == "answers");
             }
         }
         Self {
             bed,
             nodes,
             pods,
-            routers,
+            agents,
             client,
             _servers: servers,
         }
@@ -107,7 +105,7 @@ impl LoadBalancerRig {
         let replies = String::from_utf8_lossy(&output.stdout).to_lowercase();
         let macs = self.macs().into_iter().enumerate();
         macs.filter(|(_, mac)| replies.contains(mac))
-            .map(|(place, _)| place)
+            .map(|(index, _)| index)
             .collect()
     }
 
@@ -116,7 +114,7 @@ impl LoadBalancerRig {
     fn await_announcer(&self, address: &str, candidates: &[usize]) -> usize {
         let mut found = Vec::new();
         wait_for(
-            &format!("one of {candidates:?} to answer for {address}"),
+            &format!("one of {candidates:?} to announce {address}"),
             || {
                 found = self.announcing_nodes(address);
                 matches!(found[..], [one] if candidates.contains(&one))
@@ -172,9 +170,9 @@ fn one_node_announces_and_another_takes_over() {
     {
         cluster.await_announcer(address, &[0, 1, 2]);
         cluster.await_reachable(address);
-        let ask = |_| probe_addresses(&cluster.client, address, 80).map(|(server, _)| server);
-        let answers: BTreeSet<_> = (0..30).filter_map(ask).collect();
-        assert_eq!(answers, all, "backends of both nodes");
+        let probe = |_| probe_addresses(&cluster.client, address, 80).map(|(server, _)| server);
+        let backends: BTreeSet<_> = (0..30).filter_map(probe).collect();
+        assert_eq!(backends, all, "backends of both nodes");
     }
     let [v4, v6] = ADDRESSES;
     let first = cluster.await_announcer(v4, &[0, 1, 2]);
@@ -188,28 +186,28 @@ fn one_node_announces_and_another_takes_over() {
     assert_eq!(probe_addresses(&cluster.client, v4, 8080), None);
     // An agent that stalls for a second loses the address until it responds again.
     wait_for("the status to list the address", || {
-        let status = cluster.routers[first].query("status");
-        let here = status["load_balancer"]["answers_for"].as_array();
-        here.expect("addresses").contains(&v4.into())
+        let balancer = cluster.agents[first].status().load_balancer;
+        let announced = balancer.expect("a load balancer").announced;
+        announced.iter().any(|it| it.to_string() == v4)
     });
 
     wait_for("the client to use the announcing node", || {
         probe_addresses(&cluster.client, v4, 80).is_some()
             && cluster.cached_announcer(v4) == Some(first)
     });
-    cluster.routers[first].kill();
+    cluster.agents[first].kill();
     let begun = Instant::now();
     // The client sends no query. A gratuitous ARP updates its cache.
-    wait_for("another node to say that it has the address", || {
+    wait_for("another node to announce the address", || {
         cluster.cached_announcer(v4).is_some_and(|now| now != first)
     });
     println!("taken over after {:?}", begun.elapsed());
-    let left: Vec<_> = (0..3).filter(|place| *place != first).collect();
+    let left: Vec<_> = (0..3).filter(|index| *index != first).collect();
     for address in [v4, v6] {
         cluster.await_announcer(address, &left);
         cluster.await_reachable(address);
     }
-    cluster.routers[first].start();
+    cluster.agents[first].start();
     cluster.await_announcer(v4, &[first]);
     cluster.await_reachable(v4);
 }
@@ -232,7 +230,7 @@ fn local_traffic_policy_announces_only_from_nodes_with_backends() {
         assert_eq!(source, "192.0.2.50", "its address is kept");
     }
     set_endpoints(&cluster.bed, &[]);
-    wait_for("nobody to answer", || {
+    wait_for("no node to announce the address", || {
         cluster.announcing_nodes(ADDRESSES[0]).is_empty()
     });
 }
@@ -256,7 +254,7 @@ fn dsr_preserves_client_address_across_nodes() {
             .map(|server| (server, client.to_owned()))
             .collect();
         let mut seen = BTreeSet::new();
-        wait_for(&format!("all backends to answer at {address}"), || {
+        wait_for(&format!("all backends to respond at {address}"), || {
             // Requests sent before a node was ready may have gone through SNAT.
             seen = (0..20)
                 .filter_map(|_| probe_addresses(&cluster.client, address, port))
@@ -268,8 +266,8 @@ fn dsr_preserves_client_address_across_nodes() {
     // back to its sender.
     for inside in [&cluster.nodes[1].namespace, &cluster.pods[1].namespace] {
         for address in ["192.0.2.1", "192.0.2.3"] {
-            let answered = (0..20).filter(|_| probe_addresses(inside, address, 30080).is_some());
-            assert_eq!(answered.count(), 20, "{address} from {}", inside.name);
+            let responses = (0..20).filter(|_| probe_addresses(inside, address, 30080).is_some());
+            assert_eq!(responses.count(), 20, "{address} from {}", inside.name);
         }
     }
 }
@@ -292,9 +290,10 @@ fn dsr_connections_survive_announcer_failover() {
         let _ = writeln!(text, "- {{addresses: [{}], nodeName: {node}}}", pod.v4());
     }
     cluster.bed.manifest("crowd.yaml", &text);
-    for router in &cluster.routers {
+    for agent in &cluster.agents {
         wait_for("the Service on every node", || {
-            router.query("services").to_string().contains(address)
+            let frontends = agent.services().frontends;
+            frontends.iter().any(|it| it.address.contains(address))
         });
     }
     let python = |at: &Namespace, words: String| {
@@ -304,7 +303,7 @@ fn dsr_connections_survive_announcer_failover() {
         assert_eq!(process.line(), "ready");
         process
     };
-    let _answers = (cluster.pods.each_ref())
+    let _servers = (cluster.pods.each_ref())
         .map(|pod| python(&pod.namespace, format!("answer {} 8081", pod.v4())));
     let first = cluster.await_announcer(address, &[0, 1, 2]);
     let connect = format!("import socket; socket.create_connection(('{address}', 80), 1)");
@@ -323,15 +322,15 @@ fn dsr_connections_survive_announcer_failover() {
     for pod in &cluster.pods {
         assert!(initial.contains(&pod.v4()), "{initial}");
     }
-    cluster.routers[first].kill();
-    wait_for("another node to say that it has the address", || {
+    cluster.agents[first].kill();
+    wait_for("another node to announce the address", || {
         cluster
             .cached_announcer(address)
             .is_some_and(|now| now != first)
     });
     assert_eq!(query_backends(), initial, "by another node");
     // The first node's eBPF programs keep running, but the client has stopped sending to it.
-    cluster.routers[first].start();
+    cluster.agents[first].start();
     wait_for("the address to come back", || {
         cluster.cached_announcer(address) == Some(first)
     });
@@ -420,7 +419,7 @@ fn bird(bed: &Testbed, at: &Namespace, text: &str) -> Process {
 /// advertises them.
 fn frr(bed: &Testbed, at: &Namespace, text: &str) -> [Process; 2] {
     let directory = bed.directory.path().join(format!("{}-frr", at.name));
-    fs::create_dir(&directory).expect("a folder");
+    fs::create_dir(&directory).expect("a directory");
     fs::write(directory.join("conf"), text).expect("a configuration");
     // FRR drops root privileges and must still be able to reach its directory.
     fs::set_permissions(bed.directory.path(), Permissions::from_mode(0o711)).expect("ours");
@@ -479,7 +478,7 @@ fn check_bgp_announcement<S>(
         (1..=2).filter(via).collect::<Vec<_>>()
     };
     for address in addresses {
-        wait_for(&format!("ways to {address}"), || {
+        wait_for(&format!("routes to {address}"), || {
             next_hops(address) == [1, 2]
         });
         cluster.await_reachable(address);
@@ -487,7 +486,7 @@ fn check_bgp_announcement<S>(
     // A node without backends withdraws its route.
     set_endpoints(&cluster.bed, &[&cluster.pods[1]]);
     for address in addresses {
-        wait_for(&format!("the way to {address}"), || {
+        wait_for(&format!("the route to {address}"), || {
             next_hops(address) == [2]
         });
         cluster.await_reachable(address);

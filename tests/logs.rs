@@ -17,9 +17,9 @@ fn log(arguments: &[&str], rust_log: &str) -> String {
         environment: &[("RUST_LOG", rust_log)],
         ..AgentSetup::default()
     };
-    let mut router = bed.agent_with(&node, &[&pod], &[], &setup);
-    router.stop();
-    router.log()
+    let mut agent = bed.agent_with(&node, &[&pod], &[], &setup);
+    agent.stop();
+    agent.log()
 }
 
 /// Parses a JSON log line into its level and message.

@@ -280,26 +280,21 @@ impl LyingNodeRig {
         }
     }
 
-    /// Waits until `viaduct peers` lists every entry of `refused`. Each entry is a claim made by
+    /// Waits until `viaduct peers` lists every entry of `claims`. Each entry is a claim made by
     /// the lying node, paired with the reason for rejecting it.
-    fn await_rejections(&self, router: &TestAgent, refused: &[(&str, &str)]) {
+    fn await_rejections(&self, agent: &TestAgent, claims: &[(&str, &str)]) {
         let name = &self.liar.name;
-        let mut missing = Vec::new();
-        wait_for("what is not used to be told", || {
-            let unused = router.query("peers")["unused"].clone();
-            let unused = unused.as_array().expect("a list");
-            let has = |(what, why): &&(&str, &str)| {
-                unused.iter().any(|one| {
-                    one["node"] == **name
-                        && one["what"] == *what
-                        && one["why"].as_str().expect("a reason").contains(why)
-                })
+        wait_for("the rejected claims to be reported", || {
+            let rejected = agent.peers().rejected;
+            let is_listed = |&(entry, reason): &(&str, &str)| {
+                rejected
+                    .iter()
+                    .any(|it| it.node == *name && it.entry == entry && it.reason.contains(reason))
             };
-            missing = refused.iter().filter(|one| !has(one)).collect();
-            missing.is_empty()
+            claims.iter().all(is_listed)
         });
-        let (ok, text) = router.command("peers");
-        for (what, _) in refused {
+        let (ok, text) = agent.command("peers");
+        for (what, _) in claims {
             let line = |line: &str| line.contains(name) && line.contains(what);
             assert!(ok && text.lines().any(line), "{what}: {text}");
         }
@@ -345,10 +340,10 @@ const ALWAYS_REJECTED: [(&str, &str); 7] = [
     ("203.0.113.0/24", "outside the cluster's prefixes"),
 ];
 
-fn check_false_claims(trust: &LiarTrust, refused: &[(&str, &str)]) {
+fn check_false_claims(trust: &LiarTrust, claims: &[(&str, &str)]) {
     let mut site = LyingNodeRig::new(trust);
     site.await_rejections(&site.observer, &ALWAYS_REJECTED);
-    site.await_rejections(&site.observer, refused);
+    site.await_rejections(&site.observer, claims);
     site.assert_no_hijack("running");
     assert!(site.observer.dropped("unknown-vtep") > 0);
     for (address, owner) in [
@@ -364,7 +359,7 @@ fn check_false_claims(trust: &LiarTrust, refused: &[(&str, &str)]) {
     site.assert_no_hijack("by the kernel");
     site.observer.start();
     site.observer.await_routes(&[2, 3]);
-    site.await_rejections(&site.observer, refused);
+    site.await_rejections(&site.observer, claims);
     site.assert_no_hijack("after a restart");
 }
 

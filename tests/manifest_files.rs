@@ -27,7 +27,8 @@ items:
 ";
 
 fn reports(agent: &TestAgent, text: &str) -> bool {
-    agent.query("status")["problems"].to_string().contains(text)
+    let problems = agent.status().problems;
+    problems.iter().any(|it| it.text.contains(text))
 }
 
 #[test]
@@ -62,7 +63,7 @@ fn pods_stay_isolated_through_invalid_manifests_and_restarts() {
     });
     assert_eq!(reaching_db(), [false, false]);
     let report = "policy.yaml:7: NetworkPolicy shop/db: spec.ingress[0].form: unknown field";
-    assert!(reports(&agent, report), "{}", agent.query("status"));
+    assert!(reports(&agent, report), "{:?}", agent.status());
     wait_for("the log", || agent.log().contains(report));
     wait_for("the metric", || {
         let reply = node.namespace.http("http://127.0.0.1:7951/metrics", &[]);
@@ -81,11 +82,14 @@ fn pods_stay_isolated_through_invalid_manifests_and_restarts() {
     agent.stop();
     fs::remove_dir_all(&directory).expect("removed");
     let mut agent = start();
-    assert!(reports(&agent, "cannot read"), "{}", agent.query("status"));
+    assert!(reports(&agent, "cannot read"), "{:?}", agent.status());
     wait_for("the network", || web.namespace.ping(&db.v4(), 1, 56) == 1);
     assert_eq!(reaching_db(), [true, false]);
-    let services = agent.query("services").to_string();
-    assert!(services.contains("10.96."), "{services}");
+    let frontends = agent.services().frontends;
+    assert!(
+        frontends.iter().any(|it| it.address.contains("10.96.")),
+        "{frontends:?}"
+    );
 
     let cache = directory.with_file_name(format!("{}.manifests", bed.node_name(1)));
     assert!(cache.is_dir());

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::process::{Command, Stdio};
 
-use serde_json::Value;
+use viaduct_api::ports::{Ports, TrafficCounters};
 
 use crate::common::{
     AgentSetup, Namespace, NodePair, Process, TestAgent, Testbed, vtep_mac, wait_for,
@@ -16,7 +16,7 @@ const METRICS_CONFIG: &str = "[metrics]\nlisten = [\"127.0.0.1:7951\"]\n";
 
 fn http_get(from: &Namespace, path: &str) -> (u16, String) {
     let response = from.http(&format!("http://{METRICS_ADDRESS}{path}"), &[]);
-    response.expect("an answer")
+    response.expect("a response")
 }
 
 /// Waits until `/readyz` succeeds. The endpoint succeeds only if a worker heartbeat is recent and
@@ -51,34 +51,42 @@ fn sum(scraped: &ScrapedSeries, words: &[&str]) -> u64 {
         .sum()
 }
 
+/// Selects one of an interface's counters.
+type Counter = fn(TrafficCounters) -> u64;
+
+/// Each traffic counter, with its direction and unit as the metrics name them.
+const COUNTERS: [(&str, &str, Counter); 4] = [
+    ("receive", "packets", |it| it.rx_packets),
+    ("receive", "bytes", |it| it.rx_bytes),
+    ("transmit", "packets", |it| it.tx_packets),
+    ("transmit", "bytes", |it| it.tx_bytes),
+];
+
 /// Sums a counter of `viaduct ports` over all pods, or for the underlay. Returns
 /// `[fast path, workers]`.
-fn port_totals(ports: &Value, field: &str, is_pod: bool) -> [u64; 2] {
-    let ports = ports["ports"].as_array().expect("ports").iter();
-    let ports = ports.filter(|port| (port["name"] != "underlay") == is_pod);
+fn port_totals(ports: &Ports, counter: Counter, is_pod: bool) -> [u64; 2] {
+    let ports = ports.ports.iter();
     let mut sums = [0, 0];
-    for port in ports {
-        sums[0] += port["hooks"][field].as_u64().expect("a count");
-        sums[1] += port[field].as_u64().expect("a count");
+    for port in ports.filter(|port| (port.name != "underlay") == is_pod) {
+        sums[0] += counter(port.fast_path.forwarded);
+        sums[1] += counter(port.workers);
     }
     sums
 }
 
 /// Returns whether the packet and byte metrics equal the counters of `viaduct ports`, for each
 /// direction and datapath.
-fn metrics_match_ports(node: &Namespace, router: &TestAgent) -> bool {
-    let (scraped, ports) = (scrape(node), router.query("ports"));
+fn metrics_match_ports(node: &Namespace, agent: &TestAgent) -> bool {
+    let (scraped, ports) = (scrape(node), agent.ports());
     let mut all = true;
     for (port, is_pod) in [("underlay", false), ("pods", true)] {
-        for (direction, prefix) in [("receive", "rx"), ("transmit", "tx")] {
-            for unit in ["packets", "bytes"] {
-                let wanted = port_totals(&ports, &format!("{prefix}_{unit}"), is_pod);
-                for (tier, wanted) in ["hooks", "workers"].iter().zip(wanted) {
-                    let series = format!(
-                        "viaduct_{unit}_total{{direction=\"{direction}\",port=\"{port}\",tier=\"{tier}\"}}"
-                    );
-                    all &= scraped.get(&series) == Some(&wanted.to_string());
-                }
+        for (direction, unit, counter) in COUNTERS {
+            let wanted = port_totals(&ports, counter, is_pod);
+            for (datapath, wanted) in ["hooks", "workers"].iter().zip(wanted) {
+                let series = format!(
+                    "viaduct_{unit}_total{{direction=\"{direction}\",port=\"{port}\",tier=\"{datapath}\"}}"
+                );
+                all &= scraped.get(&series) == Some(&wanted.to_string());
             }
         }
     }
@@ -92,16 +100,20 @@ fn counters_match_ports_command() {
         ..AgentSetup::default()
     });
     let [web, far] = &pair.pods;
-    let (node, router) = (&pair.nodes[0].namespace, &pair.agents[0]);
+    let (node, agent) = (&pair.nodes[0].namespace, &pair.agents[0]);
     assert_eq!(web.namespace.ping(&far.v4(), 5, 56), 5);
     // Some packets may still be in flight.
-    wait_for("the same counts", || metrics_match_ports(node, router));
+    wait_for("the same counts", || metrics_match_ports(node, agent));
     let scraped = scrape(node);
-    for (direction, prefix) in [("receive", "rx"), ("transmit", "tx")] {
+    let traffic = agent.traffic("veth-web");
+    for (direction, packets) in [
+        ("receive", traffic.rx_packets),
+        ("transmit", traffic.tx_packets),
+    ] {
         let words = ["viaduct_pod_packets_total", direction, "veth-web"];
         let of_pod = sum(&scraped, &words);
         assert!(of_pod >= 5, "{direction}: {scraped:?}");
-        assert!(of_pod <= router.port_counter("veth-web", &format!("{prefix}_packets")));
+        assert!(of_pod <= packets);
     }
     wait_for("readiness", || scrape(node)["viaduct_ready"] == "1");
     assert_eq!(scraped["viaduct_routes{state=\"resolved\"}"], "2");
@@ -135,7 +147,7 @@ fn kernel_and_fast_path_packets_are_counted_separately() {
         let scraped = scrape(&pair.nodes[1].namespace);
         sum(&scraped, &["viaduct_bytes_total", "receive", "underlay"])
     };
-    wait_for("what has come", || bytes() > 4_000_000);
+    wait_for("the received bytes", || bytes() > 4_000_000);
     let more = of_kernel(1, "viaduct_bytes_total", "receive") - before;
     assert!(more < 1_000_000, "{more} bytes");
 }
@@ -149,9 +161,9 @@ fn counters_survive_pod_removal_and_names_are_escaped() {
         more: METRICS_CONFIG,
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);
+    let agent = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);
     let command = |args: &str| {
-        let (ok, output) = router.command(args);
+        let (ok, output) = agent.command(args);
         assert!(ok, "{output}");
     };
     let (v4, v6) = (app.v4(), app.v6());
@@ -175,7 +187,7 @@ fn counters_survive_pod_removal_and_names_are_escaped() {
         });
         command("port del a\"b\\c");
         wait_for("the same counts", || {
-            metrics_match_ports(&a.namespace, &router)
+            metrics_match_ports(&a.namespace, &agent)
         });
     }
     command(&add);
@@ -206,24 +218,24 @@ fn hung_worker_fails_readiness_but_not_liveness() {
         more: METRICS_CONFIG,
         ..AgentSetup::default()
     });
-    let (node, router) = (&pair.nodes[0].namespace, &pair.agents[0]);
+    let (node, agent) = (&pair.nodes[0].namespace, &pair.agents[0]);
     await_ready(node);
     assert_eq!(http_get(node, "/other").0, 404);
-    let stuck = router.stall_thread("worker-0");
-    wait_for("the router not to be ready", || {
+    let stuck = agent.stall_thread("worker-0");
+    wait_for("the agent not to be ready", || {
         http_get(node, "/readyz").0 == 503
     });
     let (_, why) = http_get(node, "/readyz");
     assert!(why.starts_with("worker 0 has not responded"), "{why}");
     assert_eq!(http_get(node, "/healthz").0, 200);
-    wait_for("metrics to say so", || {
+    wait_for("the metrics to report the worker", || {
         let scraped = scrape(node);
         scraped["viaduct_ready"] == "0"
             && scraped["viaduct_worker_up{worker=\"0\"}"] == "0"
             && scraped["viaduct_problems{subject=\"worker\"}"] == "1"
     });
     drop(stuck);
-    wait_for("the router to be ready", || {
+    wait_for("the agent to be ready", || {
         http_get(node, "/readyz").0 == 200
     });
 }
@@ -240,7 +252,7 @@ fn hung_control_thread_fails_liveness() {
         more: &more,
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&a, &[&web], &[], &setup);
+    let agent = bed.agent_with(&a, &[&web], &[], &setup);
     let node = &a.namespace;
     await_ready(node);
     let scraped = scrape(node);
@@ -248,8 +260,8 @@ fn hung_control_thread_fails_liveness() {
     assert_eq!(scraped.keys().find(is_pods), None);
     assert!(scraped.keys().any(|it| it.contains("port=\"pods\"")));
     assert_eq!(http_get(node, "/healthz"), (200, "ok\n".to_owned()));
-    let stuck = router.stall_thread("viaduct");
-    wait_for("the router not to be alive", || {
+    let stuck = agent.stall_thread("viaduct");
+    wait_for("the agent not to be alive", || {
         http_get(node, "/healthz").0 == 503
     });
     for path in ["/healthz", "/readyz"] {
@@ -261,7 +273,7 @@ fn hung_control_thread_fails_liveness() {
         );
     }
     drop(stuck);
-    wait_for("the router to be alive", || {
+    wait_for("the agent to be alive", || {
         http_get(node, "/healthz").0 == 200
     });
 }
@@ -274,16 +286,16 @@ fn idle_clients_block_no_scrape_and_time_out() {
         more: METRICS_CONFIG,
         ..AgentSetup::default()
     };
-    let _router = bed.agent_with(&a, &[], &[], &setup);
+    let _agent = bed.agent_with(&a, &[], &[], &setup);
     await_ready(&a.namespace);
-    let silent = || {
+    let idle_client = || {
         let mut command = a.namespace.command("socat");
         command.args(["-u", &format!("TCP4:{METRICS_ADDRESS}"), "-"]);
         Process::start(command)
     };
-    let mut clients: Vec<_> = (0..100).map(|_| silent()).collect();
+    let mut clients: Vec<_> = (0..100).map(|_| idle_client()).collect();
     // All clients have connected once those beyond the connection limit are evicted.
-    wait_for("most of them to be put out", || {
+    wait_for("most clients to be evicted", || {
         let ended = clients
             .iter_mut()
             .filter_map(|it| it.has_exited().then_some(()));
@@ -291,7 +303,7 @@ fn idle_clients_block_no_scrape_and_time_out() {
     });
     assert_eq!(http_get(&a.namespace, "/metrics").0, 200);
     for client in &mut clients {
-        client.wait_exit("a silent client to be cut");
+        client.wait_exit("an idle client to time out");
     }
 }
 
@@ -306,20 +318,26 @@ fn address_in_use_is_reported_but_not_fatal() {
     let other = a
         .namespace
         .spawn("socat -u TCP4-LISTEN:7951,bind=127.0.0.1,fork STDOUT");
-    wait_for("somebody else to have the port", || {
+    wait_for("another program to bind the port", || {
         a.namespace.run("ss -Hltn").contains(METRICS_ADDRESS)
     });
-    let router = bed.agent_with(&a, &[], &[], &setup);
-    let problems = || router.query("status")["problems"].to_string();
-    wait_for("it is said", || {
-        problems().contains("cannot serve metrics at 127.0.0.1:7951: Address already in use")
+    let agent = bed.agent_with(&a, &[], &[], &setup);
+    wait_for("the address to be reported", || {
+        let text = "cannot serve metrics at 127.0.0.1:7951: Address already in use";
+        let problems = agent.status().problems;
+        problems.iter().any(|it| it.text.contains(text))
     });
-    wait_for("readiness", || router.query("status")["ready"] == true);
+    wait_for("readiness", || agent.status().ready);
     drop(other);
     wait_for("the port", || {
         a.namespace
             .http(&format!("http://{METRICS_ADDRESS}/healthz"), &[])
             == Some((200, "ok\n".to_owned()))
     });
-    wait_for("no problem", || !problems().contains("metrics"));
+    wait_for("no problem", || {
+        let problems = agent.status().problems;
+        problems
+            .iter()
+            .all(|it| it.subject != "metrics" && !it.text.contains("metrics"))
+    });
 }

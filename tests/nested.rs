@@ -70,10 +70,8 @@ fn assert_tunnel_works(pair: &NodePair, subnet: u8) {
 }
 
 fn checksums_finished(pair: &NodePair) -> u64 {
-    let status = pair.agents[0].query("status");
-    let workers = status["workers"].as_array().expect("workers");
-    let each = workers.iter().map(|w| w["checksums_finished"].as_u64());
-    each.map(|n| n.expect("a number")).sum()
+    let workers = pair.agents[0].status().workers;
+    workers.iter().map(|it| it.checksums_finished).sum()
 }
 
 /// Builds a tunnel device's `ip link add` arguments from its local and remote address.

@@ -1,5 +1,7 @@
 //! Checks that overlay networks with overlapping addresses stay isolated on every datapath.
 
+use viaduct_api::routes::RouteState;
+
 use crate::common::{
     AgentSetup, Namespace, Node, PayloadListener, Pod, TestAgent, TestAttachMode, Testbed,
     vtep_mac, wait_for,
@@ -10,7 +12,7 @@ use crate::common::{
 ///
 /// The first node also has `single`, whose addresses exist only in the default network.
 struct TwoNetworkRig {
-    routers: [TestAgent; 2],
+    agents: [TestAgent; 2],
     nodes: [Node; 2],
     default: [Pod; 2],
     red: [Pod; 2],
@@ -51,19 +53,18 @@ impl TwoNetworkRig {
             };
             bed.agent_with(node, pods, &[(peer, &vtep_mac(peer))], &setup)
         };
-        let routers = [
+        let agents = [
             start(a, &[&default[0], &single], 2),
             start(b, &[&default[1]], 1),
         ];
-        for router in &routers {
+        for agent in &agents {
             wait_for("the routes of both networks", || {
-                let reply = router.query("routes");
-                let mut all = reply["routes"].as_array().expect("routes").iter();
-                all.all(|route| route["state"] == "resolved")
+                let routes = agent.routes().routes;
+                routes.iter().all(|it| it.state == RouteState::Resolved)
             });
         }
         Self {
-            routers,
+            agents,
             nodes,
             default,
             red: red_pods,
@@ -87,8 +88,8 @@ impl TwoNetworkRig {
         }
         let mut received = [Vec::new(), Vec::new()];
         let mut collect = || {
-            for (words, ears) in received.iter_mut().zip(&listeners) {
-                words.extend(ears.take());
+            for (words, listener) in received.iter_mut().zip(&listeners) {
+                words.extend(listener.take());
             }
             received.iter().map(Vec::len).sum::<usize>()
         };
@@ -114,11 +115,8 @@ fn networks_with_overlapping_addresses_are_isolated() {
             near.tcp(far, &address, 200_000);
         }
     }
-    let router = &site.routers[0];
-    assert!(
-        router.port_counter("veth-red", "rx_packets") > 100,
-        "by the worker"
-    );
+    let agent = &site.agents[0];
+    assert!(agent.traffic("veth-red").rx_packets > 100, "by the worker");
 
     // `red` cannot reach addresses of the default network, the host or the underlay.
     let red = &site.red[0].namespace;
@@ -133,19 +131,15 @@ fn networks_with_overlapping_addresses_are_isolated() {
     ] {
         assert_eq!(red.ping(&target, 2, 56), 0, "{target}");
     }
-    assert!(router.dropped("no-route") >= 4, "a miss is a drop");
-    let refused = || router.query("status")["xdp"]["no_slow_path"].as_u64();
-    assert!(
-        refused() >= Some(6),
-        "nothing for the kernel: {:?}",
-        refused()
-    );
+    assert!(agent.dropped("no-route") >= 4, "a miss is a drop");
+    let verdicts = agent.status().bpf_verdicts;
+    assert!(verdicts.no_kernel_fallback >= 6, "{verdicts:?}");
     let host = &site.nodes[0].namespace;
     for pod in [&site.red[0].v4(), &site.red[0].v6()] {
         // From the host, this address refers to the default network's pod.
-        let before = router.port_counter("veth-red", "tx_packets");
+        let before = agent.traffic("veth-red").tx_packets;
         assert_eq!(host.ping(pod, 2, 56), 2);
-        assert_eq!(router.port_counter("veth-red", "tx_packets"), before);
+        assert_eq!(agent.traffic("veth-red").tx_packets, before);
     }
 
     // The fast path keeps forwarding without the agent. If it is off, the kernel forwards only the
@@ -160,8 +154,8 @@ fn networks_with_overlapping_addresses_are_isolated() {
         ("killed", TestAgent::kill as fn(&mut TestAgent)),
         ("stopped", TestAgent::stop),
     ] {
-        end(&mut site.routers[0]);
-        wait_for("a way without a router", || {
+        end(&mut site.agents[0]);
+        wait_for("forwarding without the agent", || {
             let [from, to] = &site.default;
             from.namespace.ping(&to.v4(), 1, 56) == 1
         });
@@ -172,7 +166,7 @@ fn networks_with_overlapping_addresses_are_isolated() {
         // Check the reverse direction.
         let back = site.red[1].namespace.ping(&site.red[0].v4(), 2, 56);
         assert_eq!(back, if has_fast_path { 2 } else { 0 }, "{what}");
-        site.routers[0].start();
+        site.agents[0].start();
         assert_eq!(
             site.send_and_collect(4),
             [vec!["default"; 2], vec!["red"; 2]]
@@ -228,11 +222,11 @@ fn ndp_cannot_escape_a_network() {
         let (from, list) = (site.single.v6(), targets[1..].join(" "));
         let mut received = Vec::new();
         let mut arrived = [false; 4];
-        wait_for("an honest word to arrive everywhere", || {
+        wait_for("a valid packet to arrive everywhere", || {
             // Resend on each attempt, in case a packet was lost.
             single.forge(&format!("probe eth0 {own} {to} {from} leaktold {list}"));
-            for (ears, arrived) in listeners[2..].iter().zip(&mut arrived) {
-                let words = ears.take();
+            for (listener, arrived) in listeners[2..].iter().zip(&mut arrived) {
+                let words = listener.take();
                 *arrived |= words.iter().any(|word| word == "leaktold-200-64-none");
                 received.extend(words);
             }
@@ -243,15 +237,15 @@ fn ndp_cannot_escape_a_network() {
         assert!(received.is_empty(), "{state}: {received:?}");
     };
     assert_no_leak(&site, "running");
-    site.routers[0].kill();
+    site.agents[0].kill();
     assert_no_leak(&site, "killed");
-    site.routers[0].start();
-    site.routers[0].stop();
+    site.agents[0].start();
+    site.agents[0].stop();
     assert_no_leak(&site, "stopped");
     // On-link neighbour discovery still works for the `red` pod.
     let red = &site.red[0].namespace;
     red.run("ip -6 neighbour flush dev eth0");
     red.ping("fe80::1%eth0", 1, 56);
-    let known = red.run("ip -6 neighbour show dev eth0");
-    assert!(known.contains("lladdr"), "{known}");
+    let neighbours = red.run("ip -6 neighbour show dev eth0");
+    assert!(neighbours.contains("lladdr"), "{neighbours}");
 }

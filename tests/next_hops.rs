@@ -1,6 +1,19 @@
 //! Checks that the next hops to other nodes follow the kernel's routes and neighbour table.
 
+use viaduct_api::routes::{NextHop, Route};
+
 use crate::common::{AgentSetup, Namespace, Node, Pod, TestAgent, Testbed, vtep_mac, wait_for};
+
+fn first_route(agent: &TestAgent) -> Option<Route> {
+    agent.routes().routes.into_iter().next()
+}
+
+/// Returns the next hops of the agent's first route. An unresolved route has none.
+fn next_hops(agent: &TestAgent) -> Vec<NextHop> {
+    first_route(agent)
+        .and_then(|route| route.next_hops)
+        .unwrap_or_default()
+}
 
 #[test]
 fn next_hop_resolves_when_node_appears() {
@@ -17,9 +30,7 @@ fn next_hop_resolves_when_node_appears() {
     let b = bed.node(2, 1);
     let far = bed.pod(&b, "web", 2);
     let rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
-    wait_for("the route to be resolved", || {
-        ra.query("routes")["routes"][0]["state"] == "resolved"
-    });
+    ra.await_first_route();
     rb.await_routes(&[1]);
     assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3);
 }
@@ -43,18 +54,17 @@ fn traffic_follows_underlay_mac_change() {
     b.namespace.run(&format!("ip link set eth0 address {mac}"));
     b.namespace.run("ip link set eth0 up");
     wait_for("the new address to be known", || {
-        ra.query("routes")["routes"][0]["next_hops"][0]["mac"] == mac
+        next_hops(&ra).first().is_some_and(|hop| hop.mac == mac)
     });
     rb.await_routes(&[1]);
-    let before = rb.port_counter("underlay", "tx_packets");
+    let before = rb.traffic("underlay").tx_packets;
     // A reply through the kernel fallback does not show that the agent has the underlay again.
     wait_for("pings to pass again", || {
-        web.namespace.ping(&far.v4(), 1, 56) == 1
-            && rb.port_counter("underlay", "tx_packets") > before
+        web.namespace.ping(&far.v4(), 1, 56) == 1 && rb.traffic("underlay").tx_packets > before
     });
     assert_eq!(far.namespace.ping(&web.v6(), 3, 56), 3);
     assert!(
-        rb.port_counter("underlay", "tx_packets") > before + 3,
+        rb.traffic("underlay").tx_packets > before + 3,
         "by the workers"
     );
     let frames = a.namespace.run("ip -j neighbour show 192.0.2.2 dev eth0");
@@ -63,7 +73,7 @@ fn traffic_follows_underlay_mac_change() {
 
 /// Two nodes in different underlay subnets, joined by two gateways.
 struct EcmpRig {
-    routers: [TestAgent; 2],
+    agents: [TestAgent; 2],
     nodes: [Node; 2],
     pods: [Pod; 2],
     gateways: [Namespace; 2],
@@ -119,12 +129,12 @@ impl EcmpRig {
             b.namespace
                 .run(&format!("ip {family}route add default via {by}"));
         }
-        let routers = [
+        let agents = [
             bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup),
             bed.agent_with(&b, &[&far], &[(1, &vtep_mac(1))], &setup),
         ];
         Self {
-            routers,
+            agents,
             nodes: [a, b],
             pods: [web, far],
             gateways,
@@ -138,18 +148,13 @@ impl EcmpRig {
     }
 
     /// Returns the next hops and weights that the first node's agent reports.
-    fn next_hops(&self) -> Vec<(String, u64)> {
-        let routes = self.routers[0].query("routes");
-        let hops = routes["routes"][0]["next_hops"].as_array().cloned();
-        let hop = |hop: serde_json::Value| {
-            let address = hop["address"].as_str().expect("an address").to_owned();
-            (address, hop["weight"].as_u64().expect("a weight"))
-        };
-        hops.into_iter().flatten().map(hop).collect()
+    fn next_hops(&self) -> Vec<(String, u16)> {
+        let hops = next_hops(&self.agents[0]).into_iter();
+        hops.map(|hop| (hop.address, hop.weight)).collect()
     }
 
-    fn await_next_hops(&self, wanted: &[(u8, u64)]) {
-        let wanted: Vec<(String, u64)> = wanted
+    fn await_next_hops(&self, wanted: &[(u8, u16)]) {
+        let wanted: Vec<(String, u16)> = wanted
             .iter()
             .map(|&(n, weight)| (gateway(self.v6, n), weight))
             .collect();
@@ -169,10 +174,10 @@ impl EcmpRig {
             })
         };
         let before = counts();
-        let worker = self.routers[0].port_counter("underlay", "tx_packets");
+        let worker = self.agents[0].traffic("underlay").tx_packets;
         let arrived = web.udp_flows(far, &far.v6(), 256, 4);
         assert_eq!((256, 0), (arrived.flows, arrived.bad));
-        let sent = self.routers[0].port_counter("underlay", "tx_packets") - worker;
+        let sent = self.agents[0].traffic("underlay").tx_packets - worker;
         assert!(sent >= 1024, "by the worker");
         let after = counts();
         [after[0] - before[0], after[1] - before[1]]
@@ -264,7 +269,8 @@ fn check_gateway_changes(v6: bool) {
         "ip route delete 198.51.100.0/24"
     });
     wait_for("no route", || {
-        site.routers[0].query("routes")["routes"][0]["reason"] == "no route"
+        let reason = first_route(&site.agents[0]).and_then(|route| route.reason);
+        reason.as_deref() == Some("no route")
     });
 }
 

@@ -65,32 +65,29 @@ impl OffloadRig {
         };
         let peers = [(9, vtep_mac(9))];
         let peers = peers.each_ref().map(|(n, mac)| (*n, mac.as_str()));
-        let mut router = self
+        let mut agent = self
             .bed
             .agent_with(&self.node, &[&self.web], &peers, &setup);
-        wait_for("the way", || {
-            router.query("routes")["routes"][0]["state"] == "resolved"
-        });
-        let done = work(self, &router);
-        router.assert_balanced();
-        let fast_path_packets = router.query("status")["carried"].as_u64().expect("a count");
-        TestAgent::stop(&mut router);
-        router.cleanup();
+        agent.await_first_route();
+        let done = work(self, &agent);
+        agent.assert_balanced();
+        let fast_path_packets = agent.status().fast_path_packets;
+        TestAgent::stop(&mut agent);
+        agent.cleanup();
         (done, fast_path_packets)
     }
 }
 
 /// Waits until the worker completes a loop iteration in which it receives nothing from `port`.
-fn await_drained(router: &TestAgent, port: &str) {
-    let turns = || {
-        let turns = router.query("status")["workers"][0]["turns"].as_u64();
-        turns.expect("a count")
-    };
+fn await_drained(agent: &TestAgent, port: &str) {
+    let iterations = || agent.status().workers[0].iterations;
     wait_for("the worker's backlog to drain", || {
-        let received = router.port_counter(port, "rx_packets");
-        let before = turns();
-        wait_for("a whole turn of the worker", || turns() > before + 1);
-        router.port_counter(port, "rx_packets") == received
+        let received = agent.traffic(port).rx_packets;
+        let before = iterations();
+        wait_for("a whole iteration of the worker", || {
+            iterations() > before + 1
+        });
+        agent.traffic(port).rx_packets == received
     });
 }
 
@@ -154,7 +151,7 @@ fn assert_same(fast_path: Vec<Vec<u8>>, workers: Vec<Vec<u8>>) {
     };
     assert!(
         fast_path == workers,
-        "of {} and {}; only by hooks: {}; only by workers: {}",
+        "of {} and {}; only by the fast path: {}; only by workers: {}",
         fast_path.len(),
         workers.len(),
         only(&fast_path, &workers),
@@ -168,7 +165,7 @@ fn assert_same(fast_path: Vec<Vec<u8>>, workers: Vec<Vec<u8>>) {
 #[test]
 fn egress_offloads_match_between_fast_path_and_workers() {
     let mut site = OffloadRig::new();
-    let sent = |site: &OffloadRig, router: &TestAgent| {
+    let sent = |site: &OffloadRig, agent: &TestAgent| {
         let (web, node) = (&site.web, &site.node.namespace);
         let gateway = node.mac(&web.interface);
         let own = web.namespace.mac("eth0");
@@ -190,7 +187,7 @@ fn egress_offloads_match_between_fast_path_and_workers() {
         let file = capture(&site.bed, capture_point, (node, "eth0"), || {
             let taken = send(&web.namespace, &words);
             assert!(taken > COUNT * 9 / 10, "{taken}");
-            await_drained(router, &web.interface);
+            await_drained(agent, &web.interface);
         });
         let underlay = bytes_of(&node.mac("eth0"));
         let mut frames = frames(&file);
@@ -208,7 +205,7 @@ fn egress_offloads_match_between_fast_path_and_workers() {
     let (workers, none) = site.with_agent(TestAttachMode::Tc, sent);
     assert!(
         fast_path_packets > COUNT as u64,
-        "{fast_path_packets} by hooks: segments count"
+        "{fast_path_packets} by the fast path: segments count"
     );
     assert_eq!(none, 0);
     assert!(fast_path.len() > COUNT, "{}", fast_path.len());
@@ -221,7 +218,7 @@ fn egress_offloads_match_between_fast_path_and_workers() {
 #[test]
 fn ingress_offloads_match_between_fast_path_and_workers() {
     let mut site = OffloadRig::new();
-    let sent = |site: &OffloadRig, router: &TestAgent| {
+    let sent = |site: &OffloadRig, agent: &TestAgent| {
         let (web, node) = (&site.web, &site.node.namespace);
         let other = &site.other.namespace;
         let count = COUNT.to_string();
@@ -249,7 +246,7 @@ fn ingress_offloads_match_between_fast_path_and_workers() {
             || {
                 let taken = send(other, &words);
                 assert!(taken > COUNT * 9 / 10, "{taken}");
-                await_drained(router, "underlay");
+                await_drained(agent, "underlay");
             },
         );
         let mut frames = frames(&file);
@@ -273,7 +270,7 @@ fn ingress_offloads_match_between_fast_path_and_workers() {
     assert!(in_xdp.iter().all(|frame| !contains_bytes(frame, b"tagged")));
     assert!(
         fast_path_packets > COUNT as u64 / 3,
-        "{fast_path_packets} by hooks"
+        "{fast_path_packets} by the fast path"
     );
     assert_eq!(none, 0);
     assert!(fast_path.len() > COUNT / 2, "{}", fast_path.len());

@@ -18,7 +18,7 @@ const TROUBLESHOOTING: DocPage = DocPage(concat!(
 /// pod to connect to the second.
 struct OperationsRig {
     // Fields drop in this order, because the agents' logs are in the testbed's directory.
-    routers: [TestAgent; 2],
+    agents: [TestAgent; 2],
     pods: [Pod; 2],
     _nodes: [Node; 2],
     _bed: Testbed,
@@ -62,7 +62,7 @@ impl OperationsRig {
             "[kubernetes]\nmanifests = \"{}\"\nservices = true\n",
             bed.manifests().display()
         );
-        let router = |of: usize| {
+        let agent = |of: usize| {
             let setup = AgentSetup {
                 full_name: Some(names[of]),
                 workers: "count = 1",
@@ -71,11 +71,11 @@ impl OperationsRig {
             };
             bed.agent_with(&nodes[of], &[&pods[of]], &[], &setup)
         };
-        let routers = [router(0), router(1)];
-        routers[0].await_routes(&[2]);
-        routers[1].await_routes(&[1]);
+        let agents = [agent(0), agent(1)];
+        agents[0].await_routes(&[2]);
+        agents[1].await_routes(&[1]);
         Self {
-            routers,
+            agents,
             pods,
             _nodes: nodes,
             _bed: bed,
@@ -86,7 +86,7 @@ impl OperationsRig {
 #[test]
 fn examples_match_command_output() {
     let site = OperationsRig::new();
-    let [a, _] = &site.routers;
+    let [a, _] = &site.agents;
     let [web, db] = &site.pods;
     wait_for("the pods' network", || {
         web.namespace.ping(&db.v4(), 1, 56) == 1
@@ -149,7 +149,7 @@ const UNCOVERED_FIELDS: [&str; 23] = [
 #[test]
 fn documented_json_fields_exist() {
     let site = OperationsRig::new();
-    let [a, _] = &site.routers;
+    let [a, _] = &site.agents;
     let [web, db] = &site.pods;
     wait_for("the pods' network", || {
         web.namespace.ping(&db.v4(), 1, 56) == 1
@@ -157,20 +157,12 @@ fn documented_json_fields_exist() {
     web.namespace.run("ip address add 10.244.1.99/32 dev eth0");
     web.namespace
         .ping_with(&["-I", "10.244.1.99"], &db.v4(), 2, 56);
-    wait_for("drops", || {
-        !a.query("drops")["drops"]
-            .as_array()
-            .expect("drops")
-            .is_empty()
-    });
+    wait_for("drops", || !a.drops().drops.is_empty());
     // A route to a node that does not exist causes a problem report.
     let route = "route add 10.244.9.0/24 --vtep 192.0.2.9 --vtep-mac 02:00:00:00:01:09";
     let (ok, output) = a.command(route);
     assert!(ok, "{output}");
-    wait_for("a problem", || {
-        let status = a.query("status");
-        !status["problems"].as_array().expect("problems").is_empty()
-    });
+    wait_for("a problem", || !a.status().problems.is_empty());
     let page = PAGE.text();
     for (command, args) in [
         ("status", "status"),

@@ -5,7 +5,7 @@ use std::process::Command;
 use crate::common::{AgentSetup, NodePair, PYTHON, TestAttachMode, run_ok, wait_for};
 
 /// The number of route changes. Each one briefly diverts packets to the workers.
-const CHANGES: u32 = 40;
+const CHANGES: u16 = 40;
 
 #[test]
 fn flow_stays_ordered_across_route_changes() {
@@ -39,19 +39,23 @@ fn assert_no_reordering(hooks: TestAttachMode) {
     for n in 0..CHANGES {
         let mtu = 1400 + n % 2 * 50;
         host.run(&format!("ip route replace 192.0.2.2/32 dev eth0 mtu {mtu}"));
-        wait_for("the way to change", || {
-            pair.agents[0].query("routes")["routes"][0]["mtu"] == mtu
+        wait_for("the route to change", || {
+            let routes = pair.agents[0].routes().routes;
+            routes.first().is_some_and(|route| route.mtu == Some(mtu))
         });
     }
     for stream in &streams {
         stream.await_progress();
         assert_eq!(stream.reordered(), 0, "of {:?}", stream.arrived());
     }
-    assert!(pair.pod_rx_packets() > before, "workers carried some");
+    assert!(
+        pair.pod_rx_packets() > before,
+        "the workers forwarded some packets"
+    );
     // After one second the fast path takes flows back unconditionally. If the workers lag, its
     // packets then overtake those still queued.
     let before = pair.fast_path_packets();
-    wait_for("hooks to carry all again", || {
+    wait_for("the fast path to take over again", || {
         pair.fast_path_packets() > before + 1000
     });
 }

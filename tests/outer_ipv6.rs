@@ -1,5 +1,7 @@
 //! Tests of an IPv6 underlay, alone and mixed with IPv4 peers.
 
+use viaduct_api::routes::RouteState;
+
 use crate::common::{
     AgentSetup, Node, Pod, TestAgent, Testbed, Vxlan, captured_lengths, vtep_mac, wait_for,
 };
@@ -13,8 +15,8 @@ fn total_bytes(lengths: &[usize]) -> usize {
 
 /// Checks ping and TCP between two pods over inner IPv4 and IPv6, and asserts that the agent's
 /// datapath forwarded them.
-fn exchange_traffic(near: &Pod, far: &Pod, router: &TestAgent) {
-    let before = router.port_counter(&near.interface, "rx_packets");
+fn exchange_traffic(near: &Pod, far: &Pod, agent: &TestAgent) {
+    let before = agent.traffic(&near.interface).rx_packets;
     for address in [far.v4(), far.v6()] {
         // An outer IPv6 header leaves 20 bytes less than IPv4. These sizes fit in either case.
         for size in [1, 1000, 1380] {
@@ -27,7 +29,7 @@ fn exchange_traffic(near: &Pod, far: &Pod, router: &TestAgent) {
         near.tcp(far, &address, STREAM_BYTES);
     }
     assert!(
-        router.port_counter(&near.interface, "rx_packets") > before + 200,
+        agent.traffic(&near.interface).rx_packets > before + 200,
         "by the worker"
     );
 }
@@ -77,15 +79,15 @@ fn inner_and_outer_families_mix_per_peer() {
     assert_eq!(counts[3].len(), 0, "over IPv4 to b");
     assert_eq!(counts[4].len(), 0, "malformed");
     exchange_traffic(&far, &other, &rb);
-    let routes = ra.query("routes");
-    assert_eq!(routes["routes"][0]["vtep"], "fd00:99::2");
-    assert_eq!(routes["routes"][0]["state"], "resolved");
+    let route = &ra.routes().routes[0];
+    assert_eq!(route.vtep, "fd00:99::2");
+    assert_eq!(route.state, RouteState::Resolved);
     // Host-to-pod traffic uses the kernel's VXLAN device for the peer's address family.
     for address in [far.v4(), far.v6(), other.v4(), other.v6()] {
         assert_eq!(a.namespace.ping(&address, 3, 56), 3, "host to {address}");
     }
-    for router in [&ra, &rb, &rc] {
-        assert_eq!(router.port_counter("underlay", "drops"), 0);
+    for agent in [&ra, &rb, &rc] {
+        assert_eq!(agent.port("underlay").drops, 0);
     }
 }
 
@@ -118,10 +120,10 @@ fn traffic_continues_over_ipv6_while_agent_is_down() {
     assert_eq!(web.namespace.ping(&far.v6(), 3, 56), 3);
     ra.start();
     stream.await_progress();
-    let before = ra.port_counter("veth-web", "rx_packets");
+    let before = ra.traffic("veth-web").rx_packets;
     assert_eq!(web.namespace.ping(&far.v6(), 3, 56), 3);
     assert!(
-        ra.port_counter("veth-web", "rx_packets") >= before + 3,
+        ra.traffic("veth-web").rx_packets >= before + 3,
         "by the worker"
     );
 }
@@ -145,15 +147,15 @@ fn with_kernel_peer(options: &str, route: &str) -> (Testbed, Node, Pod, Pod, Tes
         route,
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&a, &[&web], &[(9, &vtep_mac(9))], &setup);
-    router.await_routes(&[9]);
-    (bed, a, web, far, router)
+    let agent = bed.agent_with(&a, &[&web], &[(9, &vtep_mac(9))], &setup);
+    agent.await_routes(&[9]);
+    (bed, a, web, far, agent)
 }
 
 #[test]
 fn kernel_peer_accepting_zero_checksums() {
     let route = "udp_checksum6 = \"zero\"";
-    let (bed, a, web, far, router) = with_kernel_peer("udp6zerocsumtx udp6zerocsumrx", route);
+    let (bed, a, web, far, agent) = with_kernel_peer("udp6zerocsumtx udp6zerocsumrx", route);
     let [zero, computed] = captured_lengths(
         &bed,
         &a,
@@ -161,7 +163,7 @@ fn kernel_peer_accepting_zero_checksums() {
             "ipv6.dst == fd00:99::9 && vxlan && udp.checksum == 0",
             "ipv6.dst == fd00:99::9 && vxlan && udp.checksum != 0",
         ],
-        || exchange_traffic(&web, &far, &router),
+        || exchange_traffic(&web, &far, &agent),
     );
     assert!(total_bytes(&zero) > 2 * STREAM_BYTES, "{zero:?}");
     assert_eq!(computed.len(), 0);
@@ -174,9 +176,13 @@ fn kernel_peer_accepting_zero_checksums() {
 #[test]
 fn kernel_peer_requiring_checksums() {
     let zero = "udp_checksum6 = \"zero\"";
-    let (_bed, _a, web, far, _router) = with_kernel_peer("", zero);
-    assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 0, "zero is refused");
-    let (bed, a, web, far, mut router) = with_kernel_peer("", "");
+    let (_bed, _a, web, far, _agent) = with_kernel_peer("", zero);
+    assert_eq!(
+        web.namespace.ping(&far.v4(), 3, 56),
+        0,
+        "a zero checksum is dropped"
+    );
+    let (bed, a, web, far, mut agent) = with_kernel_peer("", "");
     // A NIC would complete partial checksums, but a veth does not.
     a.namespace.run("ethtool -K eth0 tx off");
     let counts = captured_lengths(
@@ -187,12 +193,12 @@ fn kernel_peer_requiring_checksums() {
             "ipv6.dst == fd00:99::9 && vxlan && udp.checksum.status != \"Good\"",
             "_ws.malformed",
         ],
-        || exchange_traffic(&web, &far, &router),
+        || exchange_traffic(&web, &far, &agent),
     );
     assert!(total_bytes(&counts[0]) > 2 * STREAM_BYTES, "{counts:?}");
     assert!(counts[1..].iter().all(Vec::is_empty), "{counts:?}");
     far.tcp(&web, &web.v4(), 200_000);
-    router.stop();
+    agent.stop();
     for address in [far.v4(), far.v6()] {
         assert_eq!(web.namespace.ping(&address, 3, 56), 3, "by the kernel");
     }

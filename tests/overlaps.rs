@@ -96,7 +96,7 @@ fn wide_cluster_prefix_keeps_host_routes_working() {
     assert!(output.status.success(), "{text}");
     assert!(text.contains("10.0.0.0/8 is unusually large"), "{text}");
     let web = site.bed.pod(&site.node, "web", 2);
-    let mut router = site
+    let mut agent = site
         .bed
         .agent(&site.node, &[&web], &[(2, &vtep_mac(2))], "count = 1");
     let unreachable = |prefix: &str| {
@@ -107,10 +107,13 @@ fn wide_cluster_prefix_keeps_host_routes_working() {
         unreachable("10.244.0.0/16"),
         "nothing of the host's is inside"
     );
-    router.stop();
-    router.edit_config("10.244.0.0/16", "10.0.0.0/8");
-    router.start();
-    let problems = || router.query("status")["slow_path"]["problems"].to_string();
+    agent.stop();
+    agent.edit_config("10.244.0.0/16", "10.0.0.0/8");
+    agent.start();
+    let problems = || {
+        let fallback = agent.status().kernel_fallback;
+        fallback.expect("the kernel fallback").problems.join("\n")
+    };
     assert!(
         problems().contains("10.0.0.0/8 is unusually large"),
         "{}",
@@ -130,6 +133,6 @@ fn wide_cluster_prefix_keeps_host_routes_working() {
     wait_for("the route to be named", || {
         problems().contains("10.77.0.0/16")
     });
-    router.stop();
+    agent.stop();
     assert!(reaches(&site), "after a stop");
 }

@@ -1,6 +1,8 @@
 //! Basic overlay tests: pods exchange traffic within and between nodes, through real agents and
 //! kernels.
 
+use viaduct_api::ports::PortState;
+
 use crate::common::{self, AgentSetup, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for};
 
 fn peers(others: &[u8]) -> Vec<(u8, String)> {
@@ -25,7 +27,7 @@ fn two_nodes(workers: &str, queues: u8) {
     rb.await_routes(&[1]);
 
     for (address, header) in [(far.v4(), 20), (far.v6(), 40)] {
-        let before = ra.port_counter("veth-web", "rx_packets");
+        let before = ra.traffic("veth-web").rx_packets;
         for size in [1, 100, 1450 - header - 8] {
             assert_eq!(
                 web.namespace.ping(&address, 5, size),
@@ -34,8 +36,8 @@ fn two_nodes(workers: &str, queues: u8) {
             );
         }
         assert!(
-            ra.port_counter("veth-web", "rx_packets") - before >= 15,
-            "the worker carried them"
+            ra.traffic("veth-web").rx_packets - before >= 15,
+            "the worker forwarded them"
         );
         web.tcp(&far, &address, 3_000_000);
     }
@@ -44,11 +46,8 @@ fn two_nodes(workers: &str, queues: u8) {
     assert_eq!(web.namespace.ping(&dns.v4(), 5, 56), 5, "pods of one node");
     assert_eq!(web.namespace.ping(&dns.v6(), 5, 56), 5, "pods of one node");
     web.tcp(&dns, &dns.v4(), 1_000_000);
-    assert!(
-        ra.port_counter("veth-dns", "tx_packets") >= 10,
-        "by the workers"
-    );
-    assert_eq!(ra.port_counter("underlay", "drops"), 0);
+    assert!(ra.traffic("veth-dns").tx_packets >= 10, "by the workers");
+    assert_eq!(ra.port("underlay").drops, 0);
     ra.assert_balanced();
     rb.assert_balanced();
 }
@@ -71,17 +70,18 @@ fn the_last_of_many_idle_pods_receives() {
     let a = bed.node(1, 1);
     let pods: Vec<_> = (2..=15).map(|n| bed.pod(&a, &format!("p{n}"), n)).collect();
     let all: Vec<_> = pods.iter().collect();
-    let router = bed.agent(&a, &all, &[], "count = 1");
+    let agent = bed.agent(&a, &all, &[], "count = 1");
     let (first, last) = (&pods[0], &pods[13]);
     assert_eq!(last.namespace.ping(&first.v4(), 20, 56), 20);
     last.tcp(first, &first.v4(), 1_000_000);
-    for port in router.query("ports")["ports"].as_array().expect("ports") {
-        assert_eq!(port["kernel"]["fill_ring_empty"], 0, "{port}");
+    for port in agent.ports().ports {
+        assert_eq!(
+            port.sockets.map(|it| it.fill_ring_empty),
+            Some(0),
+            "{port:?}"
+        );
     }
-    assert!(
-        router.port_counter("veth-p15", "rx_packets") > 100,
-        "by the worker"
-    );
+    assert!(agent.traffic("veth-p15").rx_packets > 100, "by the worker");
 }
 
 /// The node answers ping and accepts TCP on the SSH port in every state of the agent.
@@ -120,30 +120,30 @@ fn node_stays_reachable_and_cleanup_restores_it() {
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()
     };
-    let mut router = bed.agent_with(&a, &[&web], &borrowed(&peers(&[2])), &setup);
+    let mut agent = bed.agent_with(&a, &[&web], &borrowed(&peers(&[2])), &setup);
     assert_eq!(
         xdp(&a.namespace),
         2,
         "XDP on the underlay and on the pod's veth"
     );
     reachable("running");
-    router.signal("-STOP");
+    agent.signal("-STOP");
     reachable("stopped with SIGSTOP");
-    router.signal("-CONT");
-    router.kill();
+    agent.signal("-CONT");
+    agent.kill();
     assert_eq!(xdp(&a.namespace), 2, "the links are pinned");
     reachable("after SIGKILL");
     // A new agent takes over, and stops cleanly.
-    router.start();
+    agent.start();
     reachable("with a successor");
-    router.stop();
+    agent.stop();
     assert_eq!(xdp(&a.namespace), 2, "after a clean stop");
     reachable("after a clean stop");
     // `cleanup` removes what a stopped or killed agent left behind.
     for end in [TestAgent::stop, TestAgent::kill] {
-        router.start();
-        end(&mut router);
-        assert!(router.cleanup().contains("2 eBPF programs removed"));
+        agent.start();
+        end(&mut agent);
+        assert!(agent.cleanup().contains("2 eBPF programs removed"));
         wait_for("the links to detach", || xdp(&a.namespace) == 0);
         let now = a.namespace.run("ethtool -k eth0");
         assert_eq!(now, before, "the interface is as before");
@@ -155,22 +155,21 @@ fn restarted_pod_is_reattached_without_leaking_frames() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let (web, dns) = (bed.pod(&a, "web", 2), bed.pod(&a, "dns", 3));
-    let router = bed.agent(&a, &[&web, &dns], &[], "count = 1");
+    let agent = bed.agent(&a, &[&web, &dns], &[], "count = 1");
     assert_eq!(dns.namespace.ping(&web.v4(), 3, 56), 3);
     let no_frame_leaked = || {
-        let worker = &router.query("status")["workers"][0];
-        let frames = |name: &str| worker[name].as_u64().expect("a number");
-        frames("free_frames") + frames("ring_frames") == frames("frames")
+        let worker = &agent.status().workers[0];
+        worker.free_frames + worker.ring_frames == worker.frames
     };
     wait_for("all frames to be accounted for", no_frame_leaked);
     for round in 0..5 {
         a.namespace.run("ip link delete veth-web");
         wait_for("the port to go down", || {
-            router.query("ports")["ports"][1]["state"] == "down"
+            agent.port("veth-web").state == PortState::Down
         });
         web.plug(&a);
         wait_for("the port to come back", || {
-            router.query("ports")["ports"][1]["state"] == "up"
+            agent.port("veth-web").state == PortState::Up
         });
         for address in [web.v4(), web.v6()] {
             // The pod may query its gateway before that is up, and retries a second later.
@@ -179,7 +178,7 @@ fn restarted_pod_is_reattached_without_leaking_frames() {
         }
         wait_for("all frames to be accounted for", no_frame_leaked);
     }
-    router.assert_balanced();
+    agent.assert_balanced();
 }
 
 #[test]
@@ -189,7 +188,7 @@ fn pod_cannot_spoof_source_address() {
     let (web, dns) = (bed.pod(&a, "web", 2), bed.pod(&a, "dns", 3));
     // A stalled worker keeps its packets; the kernel fallback would count them differently.
     let workers = "count = 1\nheartbeat_timeout_ms = 4000";
-    let router = bed.agent(&a, &[&web, &dns], &[], workers);
+    let agent = bed.agent(&a, &[&web, &dns], &[], workers);
     web.namespace.run("ip address add 10.244.1.99/32 dev eth0");
     let ping = [
         "-c",
@@ -208,31 +207,27 @@ fn pod_cannot_spoof_source_address() {
         .args(ping)
         .output()
         .expect("ping runs");
-    assert!(!output.status.success(), "the forged pings were answered");
-    wait_for("the drops", || router.dropped("spoofed-source") > 0);
-    let drops = router.query("drops");
-    assert_eq!(drops["drops"][0]["reason"], "spoofed-source", "{drops}");
-    router.assert_balanced();
+    assert!(!output.status.success(), "the spoofed pings got replies");
+    wait_for("the drops", || agent.dropped("spoofed-source") > 0);
+    let drops = agent.drops().drops;
+    assert_eq!(drops[0].reason, "spoofed-source", "{drops:?}");
+    agent.assert_balanced();
 }
 
 #[test]
 fn an_idle_agent_sleeps() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
-    let router = bed.agent(&a, &[], &[], "count = 1");
-    let turns = || {
-        router.query("status")["workers"][0]["turns"]
-            .as_u64()
-            .expect("a number")
-    };
-    let (before, ticks) = (turns(), router.cpu_ticks());
+    let agent = bed.agent(&a, &[], &[], "count = 1");
+    let iterations = || agent.status().workers[0].iterations;
+    let (before, ticks) = (iterations(), agent.cpu_ticks());
     std::thread::sleep(std::time::Duration::from_secs(3));
     // Busy polling would make millions of iterations. The heartbeat needs a few dozen.
-    let made = turns() - before;
-    assert!(made < 20_000, "{made} turns in three idle seconds");
+    let made = iterations() - before;
+    assert!(made < 20_000, "{made} iterations in three idle seconds");
     // Three seconds are 300 ticks. The target is 6 (2% of a core), and busy polling would use all
     // of them.
-    let used = router.cpu_ticks() - ticks;
-    println!("{used} ticks of processor time in 300");
-    assert!(used < 60, "{used} ticks of processor time in 300");
+    let used = agent.cpu_ticks() - ticks;
+    println!("{used} ticks of CPU time in 300");
+    assert!(used < 60, "{used} ticks of CPU time in 300");
 }
