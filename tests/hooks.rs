@@ -58,20 +58,21 @@ fn ping_output(namespace: &Namespace, options: &[&str], to: &str) -> String {
 }
 
 #[test]
-fn offloaded_packets_bypass_workers() {
-    assert_fast_path_forwards_all(TestAttachMode::FastPath);
+fn fast_path_bypasses_workers_and_keeps_pod_offloads() {
+    let pair = NodePair::new(&fast_path_setup());
+    offloaded_packets_bypass_workers(&pair);
+    a_pod_keeps_its_offloads(&pair);
 }
 
 #[test]
 fn offloaded_packets_bypass_workers_with_xdp_underlay() {
-    assert_fast_path_forwards_all(TestAttachMode::XdpUnderlay);
+    offloaded_packets_bypass_workers(&NodePair::new(&AgentSetup {
+        hooks: Some(TestAttachMode::XdpUnderlay),
+        ..AgentSetup::default()
+    }));
 }
 
-fn assert_fast_path_forwards_all(hooks: TestAttachMode) {
-    let pair = NodePair::new(&AgentSetup {
-        hooks: Some(hooks),
-        ..AgentSetup::default()
-    });
+fn offloaded_packets_bypass_workers(pair: &NodePair) {
     let [web, far] = &pair.pods;
     let [near, other] = &pair.agents;
     let by_kernel = pair.kernel_packets();
@@ -270,9 +271,7 @@ fn programs_outlive_agent_and_are_adopted() {
     });
 }
 
-#[test]
-fn a_pod_keeps_its_offloads() {
-    let pair = NodePair::new(&fast_path_setup());
+fn a_pod_keeps_its_offloads(pair: &NodePair) {
     let offloads = |namespace: &Namespace| namespace.run("ethtool -k eth0");
     let mut fresh = common::Testbed::new();
     let node = fresh.node(3, 1);

@@ -165,8 +165,15 @@ fn shop() -> (KubectlRig, Value) {
 }
 
 #[test]
-fn replies_are_merged_and_failed_nodes_are_named() {
+fn commands_query_agents_and_merge_replies() {
     let (cluster, pods) = shop();
+    // This check comes first, because it inspects every kubectl call so far. It restores the
+    // cluster state that it changes.
+    replies_are_merged_and_failed_nodes_are_named(&cluster, &pods);
+    explain_queries_source_and_destination_nodes(&cluster);
+}
+
+fn replies_are_merged_and_failed_nodes_are_named(cluster: &KubectlRig, pods: &Value) {
     let running = json!({ "running": {} });
     let crashed = json!({ "waiting": { "reason": "CrashLoopBackOff" } });
     let others = vec![
@@ -180,7 +187,7 @@ fn replies_are_merged_and_failed_nodes_are_named() {
     let exec_targets = json!({
         "forbidden": { "does": "forbid" }, "hangs": { "does": "hang" }, "babbles": { "does": "babble" },
     });
-    cluster.write_world(others, &pods, &exec_targets);
+    cluster.write_world(others, pods, &exec_targets);
     let good = cluster.agents.each_ref().map(|it| it.name.clone());
     let bad = [
         ("x-\u{1b}[2J", "failed"),
@@ -199,7 +206,7 @@ fn replies_are_merged_and_failed_nodes_are_named() {
     let calls = cluster.read("calls");
     let mut calls = calls.lines();
     assert!(calls.all(|it| it.starts_with("--context=there ")));
-    await_hung_call_exit(&cluster);
+    await_hung_call_exit(cluster);
 
     // SIGINT also kills the running kubectl processes.
     let mut waits = Process::start(cluster.command("status"));
@@ -207,28 +214,28 @@ fn replies_are_merged_and_failed_nodes_are_named() {
     waits.signal("-INT");
     let (_, status) = waits.finish();
     assert_eq!(status.code(), Some(1));
-    await_hung_call_exit(&cluster);
+    await_hung_call_exit(cluster);
 
     let dead = KubectlRig::daemonset_pod("x-dead", "dead", &crashed);
-    cluster.write_world(vec![dead], &pods, &json!({}));
+    cluster.write_world(vec![dead], pods, &json!({}));
     await_output(
-        &cluster,
+        cluster,
         "status",
         1,
         "NOT READY: no response from 1 of 3 nodes\n",
     );
     await_output(
-        &cluster,
+        cluster,
         "drops",
         1,
         "x-dead: its pod is not running (CrashLoopBackOff)",
     );
-    cluster.write_world(Vec::new(), &pods, &json!({}));
-    await_output(&cluster, "status", 0, "ready: all 2 nodes\n");
-    await_output(&cluster, "peers", 0, "all see each other: all 2 nodes\n");
+    cluster.write_world(Vec::new(), pods, &json!({}));
+    await_output(cluster, "status", 0, "ready: all 2 nodes\n");
+    await_output(cluster, "peers", 0, "all see each other: all 2 nodes\n");
     // Two address families in two directions.
-    await_output(&cluster, "doctor", 0, "\n4 of 4 paths between nodes work");
-    check_flows_namespace_filter(&cluster);
+    await_output(cluster, "doctor", 0, "\n4 of 4 paths between nodes work");
+    check_flows_namespace_filter(cluster);
 }
 
 /// Checks that `--namespace` filters flows by the namespace of their pods, as it does for
@@ -281,12 +288,10 @@ fn await_output(cluster: &KubectlRig, args: &str, code: i32, text: &str) {
     });
 }
 
-#[test]
-fn explain_queries_source_and_destination_nodes() {
-    let (cluster, _) = shop();
+fn explain_queries_source_and_destination_nodes(cluster: &KubectlRig) {
     let [from, to] = cluster.agents.each_ref().map(|it| json!(it.name));
     await_output(
-        &cluster,
+        cluster,
         "policy why far shop/web 80",
         0,
         "allowed: shop/far (",
@@ -299,7 +304,7 @@ fn explain_queries_source_and_destination_nodes() {
     );
     let words = "--to shop/far --proto udp --dport 7";
     await_output(
-        &cluster,
+        cluster,
         &format!("explain --from shop/web {words}"),
         0,
         ", the destination",

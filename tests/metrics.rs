@@ -94,11 +94,17 @@ fn metrics_match_ports(node: &Namespace, agent: &TestAgent) -> bool {
 }
 
 #[test]
-fn counters_match_ports_command() {
+fn traffic_counters_are_accurate() {
     let pair = NodePair::new(&AgentSetup {
         more: METRICS_CONFIG,
         ..AgentSetup::default()
     });
+    // This check comes first, because its lower bounds must not count other pod traffic.
+    counters_match_ports_command(&pair);
+    kernel_and_fast_path_packets_are_counted_separately(&pair);
+}
+
+fn counters_match_ports_command(pair: &NodePair) {
     let [web, far] = &pair.pods;
     let (node, agent) = (&pair.nodes[0].namespace, &pair.agents[0]);
     assert_eq!(web.namespace.ping(&far.v4(), 5, 56), 5);
@@ -124,12 +130,7 @@ fn counters_match_ports_command() {
 /// Checks that the metrics count kernel and fast-path packets separately. Traffic between a host
 /// and remote pods uses the kernel fallback, so it counts as `kernel`. GRO packets on the fast path
 /// also cross the kernel's VXLAN device, but must not count as `kernel`.
-#[test]
-fn kernel_and_fast_path_packets_are_counted_separately() {
-    let pair = NodePair::new(&AgentSetup {
-        more: METRICS_CONFIG,
-        ..AgentSetup::default()
-    });
+fn kernel_and_fast_path_packets_are_counted_separately(pair: &NodePair) {
     let [web, far] = &pair.pods;
     let of_kernel = |node: usize, name: &str, direction: &str| {
         let scraped = scrape(&pair.nodes[node].namespace);
