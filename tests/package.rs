@@ -19,12 +19,12 @@ const REPO_ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// Builds a Debian package of the binaries under test in `directory`, and returns its path.
 fn build_package(directory: &Path) -> PathBuf {
     ingress();
-    let programs = plugin().parent().expect("a folder");
+    let programs = plugin().parent().expect("a directory");
     let mut build = Command::new(format!("{REPO_ROOT}/deploy/debian/build.sh"));
     // The package is never downloaded, so compression is unnecessary.
     build.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
-    let said = run_ok(build.args([programs, directory]));
-    PathBuf::from(said.trim())
+    let output = run_ok(build.args([programs, directory]));
+    PathBuf::from(output.trim())
 }
 
 #[test]
@@ -45,28 +45,30 @@ fn sd_notify_reports_readiness_and_liveness() {
         environment: &environment,
         ..AgentSetup::default()
     };
-    let mut router = bed.agent_with(&node, &[], &[], &setup);
+    let mut agent = bed.agent_with(&node, &[], &[], &setup);
     let next = || {
-        let mut said = [0; 1000];
-        let length = notify_socket.recv(&mut said).expect("news");
-        String::from_utf8_lossy(&said[..length]).into_owned()
+        let mut message = [0; 1000];
+        let length = notify_socket.recv(&mut message).expect("a message");
+        String::from_utf8_lossy(&message[..length]).into_owned()
     };
     let await_message = |what: &str, is: &dyn Fn(&str) -> bool| wait_for(what, || is(&next()));
     assert_eq!(next(), "READY=1");
-    await_message("it lives", &|it| it == "STATUS=ready\nWATCHDOG=1");
-    let stuck = router.stall_thread("worker-0");
-    await_message("it does not", &|it| {
+    await_message("a watchdog ping", &|it| it == "STATUS=ready\nWATCHDOG=1");
+    let stuck = agent.stall_thread("worker-0");
+    await_message("the watchdog pings to stop", &|it| {
         it.starts_with("STATUS=not ready: worker 0 has not responded") && !it.contains("WATCHDOG=1")
     });
     drop(stuck);
-    await_message("it lives again", &|it| it.contains("WATCHDOG=1"));
-    router.stop();
-    await_message("it stops", &|it| it == "STOPPING=1");
+    await_message("the watchdog pings to resume", &|it| {
+        it.contains("WATCHDOG=1")
+    });
+    agent.stop();
+    await_message("the stop notification", &|it| it == "STOPPING=1");
 }
 
 #[test]
 fn journald_gets_lines_with_priorities() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("log");
     let run = |format: &[&str], journal: &str| {
         let log = fs::File::create(&file).expect("a file");
@@ -81,18 +83,21 @@ fn journald_gets_lines_with_priorities() {
     let plain = run(&[], "1:1");
     let error = plain
         .strip_prefix("viaduct: ")
-        .expect("a message for people");
+        .expect("a plain text message");
     let it = fs::metadata(&file).expect("a file");
     let own = format!("{}:{}", it.dev(), it.ino());
-    for said in [run(&[], &own), run(&["--log", "journald"], "")] {
-        assert!(said.starts_with("<3>") && said.ends_with(error), "{said}");
+    for output in [run(&[], &own), run(&["--log", "journald"], "")] {
+        assert!(
+            output.starts_with("<3>") && output.ends_with(error),
+            "{output}"
+        );
     }
     assert_eq!(run(&["--log", "text"], &own), plain);
 }
 
 #[test]
 fn shell_completions_and_man_pages_are_valid() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let output_of = |words: &[&str]| run_ok(Command::new(VIADUCT).args(words));
     let file = directory.path().join("completions");
     fs::write(&file, output_of(&["completions", "bash"])).expect("written");
@@ -144,11 +149,11 @@ impl SystemdMachine {
         let groups = groups
             .next()
             .and_then(|it| it.split(' ').nth(1))
-            .expect("version 2 of control groups");
+            .expect("a cgroup v2 mount");
         let group = Path::new(groups).join(&bed.id);
-        fs::create_dir(&group).expect("a control group");
+        fs::create_dir(&group).expect("a cgroup");
         let directory = bed.directory.path().join("machine");
-        fs::create_dir(&directory).expect("a folder");
+        fs::create_dir(&directory).expect("a directory");
         let mut command = node.namespace.command("sh");
         let script = "echo $$ >\"$1/cgroup.procs\"; exec unshare --mount --pid --fork --uts --ipc --cgroup --kill-child sh \"$2\" \"$3\"";
         command.args(["-c", script, "sh"]).arg(&group);
@@ -197,10 +202,10 @@ impl SystemdMachine {
 
     /// Returns a property of the agent's systemd unit.
     fn unit_property(&self, property: &str) -> String {
-        let said = self.run(&format!(
+        let output = self.run(&format!(
             "systemctl show --value --property {property} viaduct"
         ));
-        said.trim().to_owned()
+        output.trim().to_owned()
     }
 }
 
@@ -220,7 +225,7 @@ impl Drop for SystemdMachine {
         self.init.wait_exit("the machine to end");
         // A cgroup stays busy briefly after its processes exit.
         let group = self.cgroup.display().to_string();
-        wait_for("the control groups to go", || {
+        wait_for("the cgroups to be removed", || {
             let _ = Command::new("find")
                 .args([&group, "-depth", "-type", "d", "-exec", "rmdir", "{}", "+"])
                 .output();
@@ -259,8 +264,8 @@ fn package_installs_upgrades_and_purges_cleanly() {
         "it has no configuration"
     );
     assert_eq!(machine.unit_property("UnitFileState"), "enabled");
-    let said = machine.run("systemd-analyze verify viaduct.service 2>&1");
-    assert!(!said.contains("viaduct"), "{said}");
+    let output = machine.run("systemd-analyze verify viaduct.service 2>&1");
+    assert!(!output.contains("viaduct"), "{output}");
     machine.run("systemd-analyze security --threshold=50 viaduct.service");
     let config = "[node]\nname = 'host'\n[underlay]\ninterface = 'eth0'\n[workers]\nmax_ports = 16\n[[networks]]\nname = 'default'\nvni = 1\n\
         pod_prefixes = ['10.244.1.0/24']\ncluster_prefixes = ['10.244.0.0/16']\n";
@@ -312,7 +317,7 @@ fn package_installs_upgrades_and_purges_cleanly() {
     machine.run("systemctl daemon-reload; systemctl restart viaduct");
     let hangs = machine.unit_property("MainPID");
     machine.run(&format!("kill -STOP {hangs}"));
-    wait_for("another router", || {
+    wait_for("another agent", || {
         machine.unit_property("ActiveState") == "active"
             && machine.unit_property("MainPID") != hangs
     });

@@ -93,10 +93,10 @@ fn send_all_cases(pair: &NodePair) -> Vec<String> {
         expected_payloads(pair),
         Instant::now() + Duration::from_secs(10),
     );
-    wait_for("the remaining words", || {
+    wait_for("the remaining payloads", || {
         all.extend(far_receiver.take());
         all.extend(near_receiver.take());
-        wanted.iter().all(|word| all.contains(word)) || Instant::now() > deadline
+        wanted.iter().all(|payload| all.contains(payload)) || Instant::now() > deadline
     });
     all.sort();
     all
@@ -129,24 +129,26 @@ fn expected_payloads(pair: &NodePair) -> Vec<String> {
 fn workers_and_kernel_deliver_the_same_packets() {
     let mut pair = NodePair::new(&AgentSetup::default());
     let expected = expected_payloads(&pair);
-    let punted = pair.agents[0].port_counter("veth-web", "punts");
+    let punted = pair.agents[0].port("veth-web").punts;
     assert_eq!(send_all_cases(&pair), expected, "by workers");
-    let router = &pair.agents[0];
-    wait_for("all to be counted", || router.dropped("bad-option") >= 5);
+    let agent = &pair.agents[0];
+    wait_for("the drops to be counted", || {
+        agent.dropped("bad-option") >= 5
+    });
     for reason in ["foreign-mac", "source-route", "bad-outer"] {
-        assert!(router.dropped(reason) > 0, "{reason}");
+        assert!(agent.dropped(reason) > 0, "{reason}");
     }
     // The fast path leaves outer checksum validation to the kernel's VXLAN device.
-    let wrong_sums = match TestAttachMode::from_env() {
+    let bad_checksums = match TestAttachMode::from_env() {
         TestAttachMode::FastPath => pair.nodes[0].udp_count("InCsumErrors"),
         TestAttachMode::Tc | TestAttachMode::Xdp | TestAttachMode::XdpUnderlay => {
-            router.dropped("bad-outer-checksum")
+            agent.dropped("bad-outer-checksum")
         }
     };
-    assert!(wrong_sums > 0);
-    assert_eq!(router.port_counter("veth-web", "punts"), punted);
-    for router in &mut pair.agents {
-        router.kill();
+    assert!(bad_checksums > 0);
+    assert_eq!(agent.port("veth-web").punts, punted);
+    for agent in &mut pair.agents {
+        agent.kill();
     }
     assert_eq!(send_all_cases(&pair), expected, "by the kernel");
 }
@@ -176,7 +178,7 @@ fn vlan_tag_in_skb_metadata_is_detected() {
         links.matches("state forwarding").count() == 2
     });
     let receiver = far.namespace.listen_udp(&[&far.v4(), &far.v6()]);
-    let tagged = |router: &TestAgent| router.query("status")["xdp"]["vlan_tagged"].as_u64();
+    let tagged = |agent: &TestAgent| agent.status().bpf_verdicts.vlan_tagged;
     let before = tagged(&pair.agents[0]);
     for state in ["running", "killed"] {
         let mut arriving = Vec::new();
@@ -188,19 +190,19 @@ fn vlan_tag_in_skb_metadata_is_detected() {
             (4, "plain", true),
         ] {
             for (from, to) in [(web.v4(), far.v4()), (web.v6(), far.v6())] {
-                let word = format!("{state}-{position}-{}", case_payload(kind, &to));
+                let payload = format!("{state}-{position}-{}", case_payload(kind, &to));
                 pod.forge(&format!(
-                    "varied {kind} x0 {own} {gateway} {from} {to} {word}"
+                    "varied {kind} x0 {own} {gateway} {from} {to} {payload}"
                 ));
                 if arrives {
-                    arriving.push(word);
+                    arriving.push(payload);
                 }
             }
         }
         let others = receiver.await_payloads(&arriving);
         assert!(others.is_empty(), "{state}: {others:?}");
         if state == "running" {
-            assert_eq!(tagged(&pair.agents[0]), before.map(|n| n + 2));
+            assert_eq!(tagged(&pair.agents[0]), before + 2);
             pair.agents[0].kill();
         }
     }
@@ -214,35 +216,32 @@ fn frame_for_another_mac_is_dropped() {
     let mut pair = NodePair::new(&AgentSetup::default());
     let ([web, far], [a, b]) = (&pair.pods, &pair.nodes);
     let receiver = web.namespace.listen_udp(&[&web.v4(), &web.v6()]);
-    let foreign = |router: &TestAgent| {
-        let count = router.query("status")["xdp"]["foreign_mac"].as_u64();
-        count.expect("a count")
-    };
-    let send_to = |station: &str, word: &str| {
+    let foreign = |agent: &TestAgent| agent.status().bpf_verdicts.foreign_mac;
+    let send_to = |mac: &str, payload: &str| {
         b.namespace.run(&format!(
-            "ip neighbour replace 192.0.2.1 lladdr {station} dev eth0 nud permanent"
+            "ip neighbour replace 192.0.2.1 lladdr {mac} dev eth0 nud permanent"
         ));
         for (from, to) in [(far.v4(), web.v4()), (far.v6(), web.v6())] {
             b.namespace.forge(&format!(
-                "odd plain 192.0.2.2 192.0.2.1 {} 1 {from} {to} {word}-{to}",
+                "odd plain 192.0.2.2 192.0.2.1 {} 1 {from} {to} {payload}-{to}",
                 vtep_mac(1)
             ));
         }
     };
-    let words = |word: &str| [web.v4(), web.v6()].map(|to| format!("{word}-{to}"));
+    let payloads = |payload: &str| [web.v4(), web.v6()].map(|to| format!("{payload}-{to}"));
     let mut own = a.namespace.mac("eth0");
     for state in ["running", "changed", "killed"] {
         if state == "changed" {
             own = "02:00:00:00:55:01".to_owned();
             a.namespace.run(&format!("ip link set eth0 address {own}"));
             // Workers receive frames for the new MAC as soon as the eBPF program has it.
-            let workers = |router: &TestAgent| router.port_counter("underlay", "rx_packets");
+            let workers = |agent: &TestAgent| agent.traffic("underlay").rx_packets;
             let mut n = 0;
             wait_for("the new MAC to be followed", || {
                 n += 1;
                 let before = (foreign(&pair.agents[0]), workers(&pair.agents[0]));
                 send_to(&own, &format!("try{n}"));
-                receiver.await_payloads(&words(&format!("try{n}")));
+                receiver.await_payloads(&payloads(&format!("try{n}")));
                 let after = (foreign(&pair.agents[0]), workers(&pair.agents[0]));
                 after.0 == before.0 && after.1 >= before.1 + 2
             });
@@ -253,9 +252,9 @@ fn frame_for_another_mac_is_dropped() {
         let before = (state != "killed").then(|| foreign(&pair.agents[0]));
         send_to("02:00:00:00:66:99", &format!("{state}-foreign"));
         send_to(&own, &format!("{state}-own"));
-        let others = receiver.await_payloads(&words(&format!("{state}-own")));
-        let unwanted = words(&format!("{state}-foreign"));
-        let taken = others.iter().any(|word| unwanted.contains(word));
+        let others = receiver.await_payloads(&payloads(&format!("{state}-own")));
+        let unwanted = payloads(&format!("{state}-foreign"));
+        let taken = others.iter().any(|payload| unwanted.contains(payload));
         assert!(!taken, "{state}: {others:?}");
         if let Some(before) = before {
             assert_eq!(foreign(&pair.agents[0]), before + 2, "{state}");

@@ -1,7 +1,7 @@
 //! Tests the path MTU to another node, as limited by the interface, the route and ICMP errors. Also
 //! tests that tunnel packets follow the host's policy routing rules.
 
-use serde_json::Value;
+use viaduct_api::routes::{MtuSource, Route, RouteState};
 
 use crate::common::{
     self, AgentSetup, Namespace, Node, Pod, TestAgent, Testbed, vtep_mac, wait_for,
@@ -9,7 +9,7 @@ use crate::common::{
 
 /// Two nodes on separate subnets, with an underlay router between them.
 struct RoutedUnderlay {
-    routers: [TestAgent; 2],
+    agents: [TestAgent; 2],
     nodes: [Node; 2],
     pods: [Pod; 2],
     gateway: Namespace,
@@ -79,12 +79,12 @@ impl RoutedUnderlay {
             vteps: &vteps,
             ..*setup
         };
-        let routers = [
+        let agents = [
             bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup),
             bed.agent_with(&b, &[&far], &[(1, &vtep_mac(1))], &setup),
         ];
         let site = Self {
-            routers,
+            agents,
             nodes: [a, b],
             pods: [web, far],
             gateway,
@@ -92,10 +92,8 @@ impl RoutedUnderlay {
             kernel_fallback: setup.slow_path.is_empty(),
             _bed: bed,
         };
-        for router in &site.routers {
-            wait_for("the route to be resolved", || {
-                first_route(router)["state"] == "resolved"
-            });
+        for agent in &site.agents {
+            agent.await_first_route();
         }
         site
     }
@@ -109,23 +107,27 @@ impl RoutedUnderlay {
 
     /// Returns whether the first node's route to the second node has this MTU, and reports `source`
     /// as the origin of that MTU.
-    fn has_mtu(&self, mtu: u16, source: &str) -> bool {
+    fn has_mtu(&self, mtu: u16, source: MtuSource) -> bool {
         let overhead = if self.v6 { 70 } else { 50 };
-        let route = first_route(&self.routers[0]);
-        route["mtu"] == mtu && route["mtu_by"] == source && route["pod_mtu"] == mtu - overhead
+        let route = first_route(&self.agents[0]);
+        route.mtu == Some(mtu)
+            && route.mtu_source == Some(source)
+            && route.pod_mtu == Some(mtu - overhead)
     }
 
-    fn wait_for_mtu(&self, mtu: u16, source: &str) {
-        wait_for(&format!("{mtu} by {source}"), || self.has_mtu(mtu, source));
+    fn wait_for_mtu(&self, mtu: u16, source: MtuSource) {
+        wait_for(&format!("MTU {mtu} from {source:?}"), || {
+            self.has_mtu(mtu, source)
+        });
     }
 
     /// Pings from the first node's pod with packets too large for a link of `mtu`, until the node
     /// learns that path MTU.
     fn discover_path_mtu(&self, mtu: u16) {
         let [web, far] = &self.pods;
-        wait_for("a router's word to be heard", || {
+        wait_for("the path MTU to be discovered", || {
             web.namespace.ping(&far.v4(), 1, 1372);
-            self.has_mtu(mtu, "path")
+            self.has_mtu(mtu, MtuSource::Path)
         });
     }
 
@@ -134,42 +136,38 @@ impl RoutedUnderlay {
     fn assert_all_sizes_pass(&self, mtu: u16) {
         let [web, far] = &self.pods;
         let room = u32::from(mtu) - if self.v6 { 70 } else { 50 };
-        let before = self.routers[0].port_counter("underlay", "tx_packets");
+        let before = self.agents[0].traffic("underlay").tx_packets;
         let strict: &[&str] = &["-M", "do"];
         let ping = |options: &[&str], size| web.namespace.ping_with(options, &far.v4(), 3, size);
-        assert_eq!(ping(strict, room - 28), 3, "what fits");
-        assert_eq!(
-            ping(strict, room - 27),
-            0,
-            "what does not, and must not be cut"
-        );
-        assert_eq!(ping(&["-M", "dont"], room - 27), 3, "what may be cut");
-        assert_eq!(ping(&["-M", "dont"], 1400), 3, "what may be cut");
+        assert_eq!(ping(strict, room - 28), 3, "fits the MTU");
+        assert_eq!(ping(strict, room - 27), 0, "too large, with DF");
+        assert_eq!(ping(&["-M", "dont"], room - 27), 3, "too large, without DF");
+        assert_eq!(ping(&["-M", "dont"], 1400), 3, "too large, without DF");
         web.tcp(far, &far.v4(), 300_000);
         far.tcp(web, &web.v4(), 300_000);
         if self.kernel_fallback {
             // An IPv6 sender gets Packet Too Big, and then fragments.
-            wait_for("long packets of IPv6", || {
+            wait_for("large IPv6 packets", || {
                 web.namespace.ping(&far.v6(), 1, 1350) == 1
             });
             web.tcp(far, &far.v6(), 300_000);
         }
-        let sent = self.routers[0].port_counter("underlay", "tx_packets") - before;
+        let sent = self.agents[0].traffic("underlay").tx_packets - before;
         assert!(sent > 200, "by the workers: {sent}");
-        for router in &self.routers {
-            router.assert_balanced();
+        for agent in &self.agents {
+            agent.assert_balanced();
         }
     }
 }
 
-/// Returns the first route that the agent reports.
-fn first_route(router: &TestAgent) -> Value {
-    router.query("routes")["routes"][0].clone()
+/// Returns the first route that the agent reports, or an empty route if there is none.
+fn first_route(agent: &TestAgent) -> Route {
+    agent.routes().routes.into_iter().next().unwrap_or_default()
 }
 
 fn check_path_mtu_discovery(v6: bool, setup: &AgentSetup<'_>) {
     let mut site = RoutedUnderlay::new(v6, setup);
-    site.wait_for_mtu(1500, "interface");
+    site.wait_for_mtu(1500, MtuSource::Interface);
     // An established flow must lose its cached state when the MTU changes.
     let [web, far] = &site.pods;
     let stream = web.tcp_stream(far, &far.v4(), 5003);
@@ -183,15 +181,15 @@ fn check_path_mtu_discovery(v6: bool, setup: &AgentSetup<'_>) {
     // The path MTU that the kernel learned applies to the kernel fallback, and survives an agent
     // restart.
     if site.kernel_fallback {
-        site.routers[0].stop();
+        site.agents[0].stop();
         let [web, far] = &site.pods;
         web.tcp(far, &far.v4(), 100_000);
         assert_eq!(
             web.namespace.ping_with(&["-M", "dont"], &far.v4(), 3, 1400),
             3
         );
-        site.routers[0].start();
-        site.wait_for_mtu(1400, "path");
+        site.agents[0].start();
+        site.wait_for_mtu(1400, MtuSource::Path);
         site.assert_all_sizes_pass(1400);
     }
 }
@@ -228,7 +226,7 @@ fn a_path_mtu_expires() {
         site.set_far_link_mtu(1400);
         site.discover_path_mtu(1400);
         site.set_far_link_mtu(1500);
-        site.wait_for_mtu(1500, "interface");
+        site.wait_for_mtu(1500, MtuSource::Interface);
         let [web, far] = &site.pods;
         assert_eq!(web.namespace.ping(&far.v4(), 3, 1372), 3);
     }
@@ -246,19 +244,19 @@ fn route_mtu_and_interface_mtu_both_apply() {
         };
         let set = |mtu: &str| node.run(&format!("ip {family} route replace {by} {mtu}"));
         set("mtu 1400");
-        site.wait_for_mtu(1400, "route");
+        site.wait_for_mtu(1400, MtuSource::Route);
         let [web, far] = &site.pods;
         assert_eq!(
             web.namespace.ping_with(&["-M", "dont"], &far.v4(), 3, 1400),
             3
         );
         set("mtu lock 1350");
-        site.wait_for_mtu(1350, "route");
+        site.wait_for_mtu(1350, MtuSource::Route);
         site.assert_all_sizes_pass(1350);
         set("");
-        site.wait_for_mtu(1500, "interface");
+        site.wait_for_mtu(1500, MtuSource::Interface);
         node.run("ip link set eth0 mtu 1420");
-        site.wait_for_mtu(1420, "interface");
+        site.wait_for_mtu(1420, MtuSource::Interface);
     }
 }
 
@@ -267,17 +265,14 @@ fn mtu_below_the_ipv6_minimum_is_reported() {
     let site = RoutedUnderlay::new(false, &AgentSetup::default());
     let node = &site.nodes[0].namespace;
     node.run("ip route replace 198.51.100.0/24 via 192.0.2.254 mtu 1300");
-    site.wait_for_mtu(1300, "route");
-    for route in site.routers[0].query("routes")["routes"]
-        .as_array()
-        .expect("routes")
-    {
-        let warning = route["warning"].as_str().unwrap_or_default();
-        let six = route["prefix"].as_str().expect("a prefix").contains(':');
+    site.wait_for_mtu(1300, MtuSource::Route);
+    for route in site.agents[0].routes().routes {
+        let warning = route.warning.as_deref().unwrap_or_default();
+        let is_ipv6 = route.prefix.contains(':');
         assert_eq!(
             warning.contains("1250") && warning.contains("1280"),
-            six,
-            "{route}"
+            is_ipv6,
+            "{route:?}"
         );
     }
     let [web, far] = &site.pods;
@@ -285,7 +280,7 @@ fn mtu_below_the_ipv6_minimum_is_reported() {
         let whole = &["-M", "dont"];
         web.namespace.ping_with(whole, &far.v4(), 3, size)
     };
-    assert_eq!(ping(1400), 3, "IPv4 is cut");
+    assert_eq!(ping(1400), 3, "IPv4 is fragmented");
 }
 
 /// Checks that encapsulated packets obey policy routing. The node's default route uses a management
@@ -332,15 +327,15 @@ fn outer_packets_follow_policy_routing_rules() {
         let node = &site.nodes[0].namespace;
         let family = if v6 { "-6" } else { "-4" };
         node.run(&format!("ip {family} rule delete pref 1000"));
-        wait_for("the way by the other interface to be seen", || {
-            let route = first_route(&site.routers[0]);
-            let reason = route["reason"].as_str().unwrap_or_default().to_owned();
+        wait_for("the route through the other interface", || {
+            let route = first_route(&site.agents[0]);
+            let reason = route.reason.unwrap_or_default();
             reason.contains("another interface (eth1)")
         });
         let table = "lookup 100 pref 1000 ipproto udp dport 8472";
         node.run(&format!("ip {family} rule add {table}"));
         wait_for("the rule to be followed", || {
-            first_route(&site.routers[0])["state"] == "resolved"
+            first_route(&site.agents[0]).state == RouteState::Resolved
         });
         assert_eq!(web.namespace.ping(&far.v6(), 3, 56), 3);
     }
@@ -367,8 +362,8 @@ fn a_masqueraded_pod_does_not_lower_another_nodes_mtu() {
     let error = format!("{other} 1300 {} {other} echo-reply", web.v4());
     send_too_big(&web.namespace, &error);
     wait_for("a packet behind the error", ping);
-    let known = site.nodes[1].namespace.run("ip route get 192.0.2.1");
-    assert!(!known.contains("mtu"), "{known}");
+    let route = site.nodes[1].namespace.run("ip route get 192.0.2.1");
+    assert!(!route.contains("mtu"), "{route}");
 }
 
 #[test]
@@ -410,20 +405,20 @@ fn spoofed_icmp_errors_are_ignored() {
         }
     }
     assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3);
-    site.wait_for_mtu(1500, "interface");
-    let known = site.nodes[0].namespace.run("ip route get 198.51.100.2");
-    assert!(!known.contains("mtu"), "{known}");
+    site.wait_for_mtu(1500, MtuSource::Interface);
+    let route = site.nodes[0].namespace.run("ip route get 198.51.100.2");
+    assert!(!route.contains("mtu"), "{route}");
     // Errors that quote another VNI or port. Linux 7.3 accepts these, unlike 6.18, and the agent
     // follows its kernel.
     for tunnel in ["8472 9", "4789 1"] {
         send_too_big(&site.gateway, &format!("192.0.2.1 1400 {ends} {tunnel}"));
     }
     assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3);
-    let known = site.nodes[0].namespace.run("ip route get 198.51.100.2");
-    if !known.contains("mtu") {
-        site.wait_for_mtu(1500, "interface");
+    let route = site.nodes[0].namespace.run("ip route get 198.51.100.2");
+    if !route.contains("mtu") {
+        site.wait_for_mtu(1500, MtuSource::Interface);
     }
     // A valid error from the underlay router is accepted.
     send_too_big(&site.gateway, &format!("192.0.2.1 1300 {ends} 8472 1"));
-    site.wait_for_mtu(1300, "path");
+    site.wait_for_mtu(1300, MtuSource::Path);
 }

@@ -174,8 +174,8 @@ fn through_an_agent_nothing_is_lost_or_reordered() {
     let mut bed = Testbed::new();
     let nodes = [1, 2].map(|n| bed.node(n, 1));
     let pod = bed.pod(&nodes[0], "web", 2);
-    let router = bed.agent(&nodes[0], &[&pod], &[(2, &vtep_mac(2))], "count = 1");
-    wait_for("the way", || router.resolved_prefixes().len() == 2);
+    let agent = bed.agent(&nodes[0], &[&pod], &[(2, &vtep_mac(2))], "count = 1");
+    wait_for("the routes", || agent.resolved_prefixes().len() == 2);
     // A veth without an XDP program receives XDP frames only with GRO enabled.
     nodes[1].switch.run("ethtool -K u2 gro on");
     for device in ["veth-web", "eth0"] {
@@ -214,7 +214,7 @@ fn through_an_agent_nothing_is_lost_or_reordered() {
         "search {from_pod} --duration 0.2 --rate 4000 --engine af-xdp"
     ));
     assert!(ok && text.contains("NDR") && text.contains("PDR"), "{text}");
-    router.assert_balanced();
+    agent.assert_balanced();
 }
 
 #[test]
@@ -298,7 +298,7 @@ fn invalid_requests_are_reported() {
         .stdout(std::process::Stdio::null())
         .spawn()
         .expect("it runs");
-    wait_for("the other's program", || {
+    wait_for("the first generator's XDP program", || {
         b.run("ip link show v0").contains("xdp")
     });
     let (ok, text) = pktgen(&base_args);
@@ -311,7 +311,7 @@ fn invalid_requests_are_reported() {
     )
     .expect("sent");
     assert!(first.wait().expect("it ends").success());
-    wait_for("its program to go", || {
+    wait_for("the XDP program to be detached", || {
         !b.run("ip link show v0").contains("xdp")
     });
     // A rate that no generator reaches.

@@ -5,7 +5,9 @@ use std::process::Stdio;
 use std::thread::sleep;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use viaduct_api::drops::DropVerdict;
+use viaduct_api::ports::PortState;
 
 use crate::common::{
     Namespace, Node, PYTHON, Pod, Process, TestAgent, TestAttachMode, Testbed, VtepAnnotation,
@@ -14,12 +16,12 @@ use crate::common::{
 
 /// Two nodes with pods in the namespace `shop`. All pods but `web` listen on port 8080, named
 /// `http`.
-struct PolicyCluster {
-    bed: Testbed,
+pub(crate) struct PolicyCluster {
+    pub(crate) bed: Testbed,
     nodes: [Node; 2],
     /// `web` and `db` on the first node, `far` and `other` on the second.
-    pods: [Pod; 4],
-    routers: [TestAgent; 2],
+    pub(crate) pods: [Pod; 4],
+    pub(crate) agents: [TestAgent; 2],
     _servers: Vec<[Process; 2]>,
 }
 
@@ -27,7 +29,7 @@ const APPS: [&str; 4] = ["web", "db", "web", "other"];
 const PREFIXES: [&str; 2] = ["10.244", "fd00:10:244"];
 
 impl PolicyCluster {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut bed = Testbed::new();
         let nodes = [bed.node(1, 1), bed.node(2, 1)];
         let [a, b] = &nodes;
@@ -45,12 +47,12 @@ impl PolicyCluster {
             .map(|it| address_echo_server(&it.namespace));
         let servers = servers.chain([address_echo_server(&a.namespace)]).collect();
         let [web, db, far, other] = &pods;
-        let routers = [
+        let agents = [
             bed.service_agent_with(a, &[web, db], "policies = true\n"),
             bed.service_agent_with(b, &[far, other], "policies = true\n"),
         ];
-        routers[0].await_routes(&[2]);
-        routers[1].await_routes(&[1]);
+        agents[0].await_routes(&[2]);
+        agents[1].await_routes(&[1]);
         for pod in [db, far, other] {
             wait_for("the pods' network", || reaches(&web.namespace, pod));
         }
@@ -58,35 +60,42 @@ impl PolicyCluster {
             bed,
             nodes,
             pods,
-            routers,
+            agents,
             _servers: servers,
         }
     }
 
     /// Replaces the network policy with one that selects the pods whose `app` label equals `app`.
     /// Waits until the nodes apply the new policy.
-    fn apply_policy(&self, app: &str, spec: &str) {
+    pub(crate) fn apply_policy(&self, app: &str, spec: &str) {
         self.bed
             .manifest("policy.yaml", &policy_manifest(app, spec));
         for (pod, is) in self.pods.iter().zip(APPS) {
-            let state = if is == app { "kernel" } else { "up" };
+            let state = if is == app {
+                PortState::Kernel
+            } else {
+                PortState::Up
+            };
             self.await_state(pod, state);
         }
     }
 
     fn remove_policy(&self) {
         self.bed.manifest("policy.yaml", "");
-        self.pods.iter().for_each(|pod| self.await_state(pod, "up"));
+        self.pods
+            .iter()
+            .for_each(|pod| self.await_state(pod, PortState::Up));
     }
 
     /// Waits until the agent reports this state for the pod.
-    fn await_state(&self, pod: &Pod, state: &str) {
-        let router = &self.routers[usize::from(pod.n) - 1];
+    fn await_state(&self, pod: &Pod, state: PortState) {
+        let agent = &self.agents[usize::from(pod.n) - 1];
         wait_for(&format!("{} to be {state}", pod.interface), || {
-            let ports = router.query("ports");
-            let mut ports = ports["ports"].as_array().expect("ports").iter();
-            let port = ports.find(|it| it["interface"] == pod.interface.as_str());
-            port.is_some_and(|it| it["state"] == state)
+            let ports = agent.ports().ports;
+            let port = ports
+                .iter()
+                .find(|it| it.interface.as_ref() == Some(&pod.interface));
+            port.is_some_and(|it| it.state == state)
         });
     }
 }
@@ -117,18 +126,19 @@ fn isolated_pod_is_reachable_only_from_its_host() {
     }
     assert!(!reaches(&db.namespace, far), "it reaches others");
     // Both nodes can explain the denial.
-    for router in &cluster.routers {
-        let ask = format!("policy why {} shop/{} 8080", far.v4(), db.interface);
-        let (_, said) = router.command(&ask);
-        assert!(said.starts_with("denied: shop/veth-far"), "{said}");
-        assert!(said.contains("shop/one does not allow it"), "{said}");
+    for agent in &cluster.agents {
+        let why_command = format!("policy why {} shop/{} 8080", far.v4(), db.interface);
+        let (_, output) = agent.command(&why_command);
+        assert!(output.starts_with("denied: shop/veth-far"), "{output}");
+        assert!(output.contains("shop/one does not allow it"), "{output}");
     }
-    let reply = cluster.routers[0].query("drops");
-    let mut drops = reply["drops"].as_array().expect("drops").iter();
-    let refused = drops.find(|it| it["fate"] == "policy" && it["reason"] == "ingress");
-    let refused = refused.unwrap_or_else(|| panic!("{reply}"));
-    assert_eq!(refused["pod"], "shop/veth-db");
-    let meaning = refused["meaning"].as_str().expect("a text");
+    let drops = cluster.agents[0].drops().drops;
+    let denied = drops
+        .iter()
+        .find(|it| it.verdict == DropVerdict::Policy && it.reason == "ingress");
+    let denied = denied.unwrap_or_else(|| panic!("{drops:?}"));
+    assert_eq!(denied.pod.as_deref(), Some("shop/veth-db"));
+    let meaning = &denied.meaning;
     assert!(meaning.contains("(shop/one)"), "{meaning}");
     for host in ["192.0.2.1", "fd00:99::1"] {
         assert!(
@@ -141,8 +151,8 @@ fn isolated_pod_is_reachable_only_from_its_host() {
         );
     }
     assert!(reaches(&a.namespace, db), "its own host does not reach it");
-    assert!(reaches(&web.namespace, far), "others are not concerned");
-    let (_, ports) = cluster.routers[0].command("ports");
+    assert!(reaches(&web.namespace, far), "other pods are not isolated");
+    let (_, ports) = cluster.agents[0].command("ports");
     assert!(ports.contains("a network policy selects"), "{ports}");
     cluster.remove_policy();
     assert!(
@@ -163,9 +173,9 @@ fn ingress_rules_match_labels_and_ports() {
     let file = cluster.bed.directory.path().join("trial.yaml");
     std::fs::write(&file, policy_manifest("db", &from("8080"))).expect("written");
     let check = format!("policy check {}", file.display());
-    let (done, said) = cluster.routers[1].command(&check);
+    let (done, output) = cluster.agents[1].command(&check);
     let differs = "shop/veth-db, tcp port 8080\n  newly denied from: shop/veth-other\n";
-    assert!(done && said.contains(differs), "{said}");
+    assert!(done && output.contains(differs), "{output}");
     assert!(reaches(&other.namespace, db), "nothing has changed");
     for port in ["8080", "http", "8000, endPort: 8080"] {
         cluster.apply_policy("db", &from(port));
@@ -180,7 +190,7 @@ fn ingress_rules_match_labels_and_ports() {
     cluster
         .bed
         .manifest("policy.yaml", &policy_manifest("db", &from("8081")));
-    wait_for("the port to be closed", || !reaches(&far.namespace, db));
+    wait_for("the port to be denied", || !reaches(&far.namespace, db));
 }
 
 #[test]
@@ -199,7 +209,7 @@ fn egress_rules_match_ip_blocks_minus_exceptions() {
         reaches(&far.namespace, db) && !reaches(&far.namespace, other),
         "on the second node"
     );
-    assert!(reaches(&db.namespace, far), "all may come");
+    assert!(reaches(&db.namespace, far), "ingress is not isolated");
     assert!(
         probe_addresses(&web.namespace, "192.0.2.1", 8080).is_none(),
         "the host is in no block"
@@ -217,91 +227,18 @@ fn ip_block_matches_a_node_by_its_underlay_address() {
     cluster.apply_policy("db", &from("192.0.2.1/32"));
     assert!(
         probe_addresses(b, &db.v4(), 8080).is_none(),
-        "it is the other node's"
+        "the ipBlock is the other node's address"
     );
     cluster.apply_policy("db", &from("192.0.2.2/32"));
     wait_for("the node", || probe_addresses(b, &db.v4(), 8080).is_some());
     assert!(probe_addresses(&web.namespace, &db.v4(), 8080).is_none());
     let why_command = format!("policy why 10.244.2.0 shop/{} 8080", db.interface);
-    for router in &cluster.routers {
+    for agent in &cluster.agents {
         // Each agent polls the manifests on its own schedule.
         wait_for("the agent to report the connection as allowed", || {
-            router.command(&why_command).1.starts_with("allowed: ")
+            agent.command(&why_command).1.starts_with("allowed: ")
         });
     }
-}
-
-/// Returns a `ClusterNetworkPolicy` in `tier` that selects pods labelled `app: db`. Each entry of
-/// `rules` becomes an ingress rule, and holds the rule's action and the `app` label of the clients
-/// that it matches.
-fn cluster_policy_manifest(tier: &str, rules: &[(&str, &str)]) -> String {
-    let of = |app: &str| {
-        format!(
-            "{{pods: {{namespaceSelector: {{}}, podSelector: {{matchLabels: {{app: {app}}}}}}}}}"
-        )
-    };
-    let rules = rules.iter().map(|(action, app)| {
-        let port = "protocols: [{tcp: {destinationPort: {range: {start: 8000, end: 8100}}}}]";
-        format!(
-            "{{name: of {app}, action: {action}, from: [{}], {port}}}",
-            of(app)
-        )
-    });
-    format!(
-        "apiVersion: policy.networking.k8s.io/v1beta1\nkind: ClusterNetworkPolicy\nmetadata: {{name: {}}}\n\
-         spec: {{tier: {tier}, priority: 7, subject: {}, ingress: [{}]}}\n",
-        tier.to_lowercase(),
-        of("db"),
-        rules.collect::<Vec<_>>().join(", ")
-    )
-}
-
-#[test]
-fn admin_tier_precedes_and_baseline_tier_follows_network_policies() {
-    let cluster = PolicyCluster::new();
-    let [web, db, _, other] = &cluster.pods;
-    let reachability = || [web, other].map(|it| reaches(&it.namespace, db));
-    let becomes = |what: &str, wanted: [bool; 2]| wait_for(what, || reachability() == wanted);
-    let own = "ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]";
-    cluster.apply_policy("db", own);
-    becomes("the namespace's own policy", [true, false]);
-    let admin = |rules: &[(&str, &str)]| {
-        cluster
-            .bed
-            .manifest("admin.yaml", &cluster_policy_manifest("Admin", rules));
-    };
-    admin(&[("Deny", "web"), ("Accept", "other")]);
-    becomes("the administrators' policy", [false, true]);
-    let why_command = format!("policy why {} shop/{} 8080", web.v4(), db.interface);
-    let (_, said) = cluster.routers[0].command(&why_command);
-    let why = "ClusterNetworkPolicy admin denies it by ingress rule 1";
-    assert!(said.starts_with("denied: ") && said.contains(why), "{said}");
-    // Each rule has its own drop counter.
-    let drops = cluster.routers[0].query("drops");
-    let mut drops = drops["drops"].as_array().expect("drops").iter();
-    let denied = drops.find(|it| it["rule"] == "ingress rule 1 of admin (of web)");
-    let denied = denied.expect("the rule's count");
-    assert!(denied["packets"].as_u64() >= Some(2), "{denied}");
-    assert_eq!(
-        (&denied["pod"], &denied["fate"], &denied["reason"]),
-        (&json!("shop/veth-db"), &json!("policy"), &json!("ingress"))
-    );
-    admin(&[("Pass", "web"), ("Deny", "web"), ("Pass", "other")]);
-    becomes("what is passed on", [true, false]);
-    cluster.bed.remove_manifest("admin.yaml");
-    cluster.bed.manifest(
-        "baseline.yaml",
-        &cluster_policy_manifest("Baseline", &[("Accept", "other"), ("Deny", "web")]),
-    );
-    let (_, said) = cluster.routers[0].command(&why_command);
-    assert!(said.starts_with("allowed: "), "{said}");
-    assert_eq!(
-        reachability(),
-        [true, false],
-        "the namespace's own policy counts"
-    );
-    cluster.bed.remove_manifest("policy.yaml");
-    becomes("the policy behind it", [false, true]);
 }
 
 #[test]
@@ -309,7 +246,7 @@ fn audit_mode_counts_but_denies_nothing() {
     let cluster = PolicyCluster::new();
     let [web, db, far, other] = &cluster.pods;
     let open = far.tcp_stream(db, &db.v4(), 9001);
-    let forbidden = other.tcp_stream(db, &db.v4(), 9002);
+    let denied = other.tcp_stream(db, &db.v4(), 9002);
     let allow = "policyTypes: [Ingress, Egress], ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]";
     let audited = |value: &str| {
         let annotation = format!("namespace: shop, annotations: {{viaduct/audit: \"{value}\"}}");
@@ -317,19 +254,21 @@ fn audit_mode_counts_but_denies_nothing() {
         cluster.bed.manifest("policy.yaml", &text);
     };
     let counted = |reason: &str| {
-        let reply = cluster.routers[0].query("drops");
-        let drops = reply["drops"].as_array().expect("drops").iter();
-        assert!(drops.clone().all(|it| it["fate"] != "policy"), "{reply}");
-        let mut audits = drops.filter(|it| it["fate"] == "audit" && it["reason"] == reason);
-        let it = audits.next()?;
-        let meaning = it["meaning"].as_str().expect("a text");
-        assert!(meaning.contains("(shop/one)"), "{meaning}");
-        it["packets"].as_u64()
+        let drops = cluster.agents[0].drops().drops;
+        assert!(
+            drops.iter().all(|it| it.verdict != DropVerdict::Policy),
+            "{drops:?}"
+        );
+        let row = drops
+            .iter()
+            .find(|it| it.verdict == DropVerdict::Audit && it.reason == reason)?;
+        assert!(row.meaning.contains("(shop/one)"), "{}", row.meaning);
+        Some(row.packets)
     };
     audited("true");
-    cluster.await_state(db, "kernel");
+    cluster.await_state(db, PortState::Kernel);
     open.await_progress();
-    forbidden.await_progress();
+    denied.await_progress();
     assert!(reaches(&web.namespace, db) && reaches(&far.namespace, db));
     assert_eq!((counted("ingress"), counted("egress")), (None, None));
     // One connection for each family.
@@ -339,20 +278,22 @@ fn audit_mode_counts_but_denies_nothing() {
     assert!(probe_addresses(&db.namespace, "192.0.2.1", 8080).is_some());
     assert!(counted("egress") >= Some(3));
     let why_command = format!("policy why {} shop/{} 8080", other.v4(), db.interface);
-    let (_, said) = cluster.routers[0].command(&why_command);
+    let (_, output) = cluster.agents[0].command(&why_command);
     assert!(
-        said.starts_with("allowed: ") && said.contains("policies in audit mode"),
-        "{said}"
+        output.starts_with("allowed: ") && output.contains("policies in audit mode"),
+        "{output}"
     );
     // Only the value `true` enables audit mode.
     audited("yes");
-    wait_for("the policy to hold", || !reaches(&other.namespace, db));
+    wait_for("the policy to be enforced", || {
+        !reaches(&other.namespace, db)
+    });
     let is_stalled = || {
-        let before = forbidden.arrived();
+        let before = denied.arrived();
         sleep(Duration::from_millis(500));
-        before == forbidden.arrived()
+        before == denied.arrived()
     };
-    wait_for("what is forbidden to end", is_stalled);
+    wait_for("denied connections to stall", is_stalled);
     open.await_progress();
     assert!(reaches(&web.namespace, db));
 }
@@ -380,14 +321,14 @@ fn denied_connections_stop_and_stay_blocked_without_an_agent() {
     };
     wait_for("the streams to end", is_stalled);
     let before = arrived();
-    let [one, _] = &mut cluster.routers;
+    let [one, _] = &mut cluster.agents;
     one.kill();
     assert!(
         reaches(&web.namespace, db) && reaches(&far.namespace, db),
-        "what is allowed goes on"
+        "allowed traffic still passes"
     );
     sleep(Duration::from_secs(2));
-    assert_eq!(arrived(), before, "without a router");
+    assert_eq!(arrived(), before, "without an agent");
     one.start();
     one.await_routes(&[2]);
     assert!(reaches(&far.namespace, db));
@@ -417,25 +358,25 @@ fn allowed_connections_take_the_fast_path() {
     ];
     // Packets that the fast path delivers to a pod bypass the counters of its host interface.
     let by_kernel = || node.namespace.device_bytes(&db.interface)[0];
-    let by_hooks = || {
-        let ports = cluster.routers[0].query("ports");
-        let mut ports = ports["ports"].as_array().expect("ports").iter();
-        let port = ports.find(|it| it["interface"] == db.interface.as_str());
-        let port = port.expect("its port");
-        ["rx_bytes", "tx_bytes"].map(|it| port["hooks"][it].as_u64().expect("a count"))
+    let by_fast_path = || {
+        let forwarded = cluster.agents[0].port(&db.interface).fast_path.forwarded;
+        [forwarded.rx_bytes, forwarded.tx_bytes]
     };
-    let ([rx, tx], kernel) = (by_hooks(), by_kernel());
+    let ([rx, tx], kernel) = (by_fast_path(), by_kernel());
     for _ in 0..10 {
         sleep(Duration::from_secs(1));
         for stream in &streams {
             stream.await_progress();
         }
     }
-    let ([rx_now, tx_now], kernel) = (by_hooks(), by_kernel() - kernel);
-    let hooks = [rx_now - rx, tx_now - tx];
-    assert!(hooks[1] > 10 * kernel, "{hooks:?}, by the kernel: {kernel}");
+    let ([rx_now, tx_now], kernel) = (by_fast_path(), by_kernel() - kernel);
+    let fast_path = [rx_now - rx, tx_now - tx];
+    assert!(
+        fast_path[1] > 10 * kernel,
+        "{fast_path:?}, by the kernel: {kernel}"
+    );
     // The pod's replies are small.
-    assert!(hooks[0] > 0, "{hooks:?}");
+    assert!(fast_path[0] > 0, "{fast_path:?}");
     let tracked = node.namespace.run("cat /proc/net/nf_conntrack");
     for port in [9001, 9002] {
         assert!(tracked.contains(&format!("dport={port}")), "{tracked}");
@@ -488,7 +429,7 @@ fn first_policy_stops_only_the_connections_it_denies() {
         // A server port in the ephemeral range looks like a client's port.
         far.tcp_stream(db, &db.v4(), 50051),
     ];
-    let forbidden = [
+    let denied = [
         other.tcp_stream(db, &db.v4(), 9005),
         db.tcp_stream(other, &other.v6(), 9006),
         web.tcp_stream(db, &db.v4(), 9200),
@@ -499,8 +440,8 @@ fn first_policy_stops_only_the_connections_it_denies() {
         "db",
         &format!("policyTypes: [Ingress, Egress], ingress: [{{from: {with}, {{port: 50051}}]}}], egress: [{{to: {with}]}}]"),
     );
-    let arrived = || forbidden.each_ref().map(|it| it.arrived().first().copied());
-    wait_for("what is forbidden to end", || {
+    let arrived = || denied.each_ref().map(|it| it.arrived().first().copied());
+    wait_for("denied connections to stall", || {
         let before = arrived();
         sleep(Duration::from_millis(500));
         before == arrived()
@@ -543,8 +484,8 @@ fn measure_policy_overhead() {
         server.wait().expect("it ends");
         let bits = bulk["end"]["sum_received"]["bits_per_second"].as_f64();
         let rate = |words: &str| {
-            let said = python(&far.namespace, words).line();
-            said.parse::<f64>().expect("a number")
+            let output = python(&far.namespace, words).line();
+            output.parse::<f64>().expect("a number")
         };
         [
             bits.expect("a rate") / 1e9,
@@ -572,7 +513,7 @@ fn measure_policy_overhead() {
             sleep(Duration::from_secs(3));
             // Pause the agents. They do not forward this traffic, and their CPU use depends on the
             // build profile.
-            let signal = |signal| cluster.routers.iter().for_each(|it| it.signal(signal));
+            let signal = |signal| cluster.agents.iter().for_each(|it| it.signal(signal));
             signal("-STOP");
             found.push(measure());
             signal("-CONT");
@@ -584,10 +525,10 @@ fn measure_policy_overhead() {
             all.sort_by(f64::total_cmp);
             all[ROUNDS / 2]
         });
-        let [bulk, questions, connections] = median;
+        let [bulk, requests, connections] = median;
         let rules = rules.map_or("no policy".to_owned(), |it| format!("{it} rules"));
         println!(
-            "{rules}: {bulk:.2} Gbit/s, {questions} questions and {connections} connections a second"
+            "{rules}: {bulk:.2} Gbit/s, {requests} requests and {connections} connections a second"
         );
     }
 }

@@ -15,7 +15,7 @@ use crate::common::{
 /// Two gossiping nodes, each with its own manifest directory that initially holds only a policy.
 struct GossipPolicyCluster {
     // Fields drop in this order, because an agent's log is in the testbed's directory.
-    routers: [TestAgent; 2],
+    agents: [TestAgent; 2],
     /// `web` and `other` on the first node, `db` on the second.
     pods: [Pod; 3],
     _servers: [Process; 2],
@@ -49,14 +49,14 @@ impl GossipPolicyCluster {
             bed.pod(b, "db", 2),
         ];
         for node in &nodes {
-            fs::create_dir(manifest_dir(&bed, node.n)).expect("a folder");
+            fs::create_dir(manifest_dir(&bed, node.n)).expect("a directory");
             fs::write(
                 manifest_dir(&bed, node.n).join("policy.yaml"),
                 db_ingress_policy(FROM_WEB),
             )
             .expect("a file");
         }
-        let router = |node: &Node, peer: u8| {
+        let agent = |node: &Node, peer: u8| {
             let more = format!(
                 "{}[kubernetes]\nmanifests = \"{}\"\npolicies = true\n",
                 bed.gossip(peer, CLUSTER),
@@ -68,11 +68,11 @@ impl GossipPolicyCluster {
             };
             bed.agent_with(node, &[], &[], &setup)
         };
-        let routers = [router(a, 2), router(b, 1)];
-        routers[0].await_routes(&[2]);
-        routers[1].await_routes(&[1]);
+        let agents = [agent(a, 2), agent(b, 1)];
+        agents[0].await_routes(&[2]);
+        agents[1].await_routes(&[1]);
         Self {
-            routers,
+            agents,
             _servers: address_echo_server(&pods[2].namespace),
             pods,
             _nodes: nodes,
@@ -92,18 +92,16 @@ impl GossipPolicyCluster {
     fn add_pod(&self, pod: &Pod, args: &str) {
         let (interface, v4, v6) = (&pod.interface, pod.v4(), pod.v6());
         let add = format!("port add --interface {interface} --address {v4} --address {v6} {args}");
-        let (done, said) = self.agent_of(pod).command(&add);
-        assert!(done, "{said}");
+        self.agent_of(pod).assert_command(&add);
     }
 
     fn remove_pod(&self, pod: &Pod) {
         let del = format!("port del {}", pod.interface);
-        let (done, said) = self.agent_of(pod).command(&del);
-        assert!(done, "{said}");
+        self.agent_of(pod).assert_command(&del);
     }
 
     fn agent_of(&self, pod: &Pod) -> &TestAgent {
-        &self.routers[usize::from(pod.n) - 1]
+        &self.agents[usize::from(pod.n) - 1]
     }
 
     /// Waits until the reachability of `db` from `web` and from `other` equals `wanted`.
@@ -122,13 +120,13 @@ fn pod_labels_reach_other_nodes_by_gossip() {
     cluster.add_pod(db, "--namespace shop --label app=db");
     cluster.add_pod(web, "--namespace shop --label app=web --label tier=front");
     cluster.add_pod(other, "--namespace shop --label app=other");
-    cluster.await_reachability("the policy to hold", [true, false]);
+    cluster.await_reachability("the policy to be enforced", [true, false]);
     // The other node names the denied pod and its labels.
-    let ask = format!("policy why {} {} 8080", other.v4(), db.v4());
+    let why_command = format!("policy why {} {} 8080", other.v4(), db.v4());
     let mut output = String::new();
     // An unknown pod is denied too, so its labels may still be in flight.
     wait_for("the other node to name the denied pod", || {
-        output = cluster.routers[1].command(&ask).1;
+        output = cluster.agents[1].command(&why_command).1;
         output.starts_with("denied: shop/10.244.1.3")
     });
     assert!(output.contains("app: \"other\""), "{output}");
@@ -140,19 +138,19 @@ fn pod_labels_reach_other_nodes_by_gossip() {
     cluster.add_pod(web, "");
     cluster.remove_pod(other);
     cluster.add_pod(other, "--namespace shop --label app=web");
-    cluster.await_reachability("a pod without labels to be nobody", [false, true]);
+    cluster.await_reachability("a pod without labels to be denied", [false, true]);
     // A namespace selector.
     let namespace = "namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: bank}}";
     cluster.write_manifest(2, "policy.yaml", &db_ingress_policy(namespace));
     cluster.remove_pod(web);
     cluster.add_pod(web, "--namespace bank");
-    cluster.await_reachability("the namespace to count", [true, false]);
+    cluster.await_reachability("the namespace selector to match", [true, false]);
     // Gossiped labels survive an agent restart, even while the node that advertised them is down.
-    cluster.routers[0].kill();
-    cluster.routers[1].kill();
-    cluster.routers[1].start();
+    cluster.agents[0].kill();
+    cluster.agents[1].kill();
+    cluster.agents[1].start();
     cluster.await_reachability("the pods to be known again", [true, false]);
-    cluster.routers[0].start();
+    cluster.agents[0].start();
     let until = Instant::now() + Duration::from_secs(3);
     while Instant::now() < until {
         let [web, _, db] = &cluster.pods;
@@ -168,13 +166,13 @@ fn labels_count_for_a_nodes_own_addresses() {
     cluster.add_pod(db, "--namespace shop --label app=db");
     cluster.add_pod(web, "--namespace shop --label app=web");
     // This address is outside the node's prefixes, and is not delegated to it.
-    let (done, said) = cluster.routers[0].command(
+    let (done, output) = cluster.agents[0].command(
         "port add --interface veth-other --address 10.244.2.9 --moved --namespace shop --label app=web",
     );
-    assert!(done, "{said}");
-    cluster.await_reachability("the policy to hold", [true, false]);
-    let (_, said) = cluster.routers[1].command(&format!("policy why 10.244.2.9 {} 8080", db.v4()));
-    assert!(said.starts_with("denied: 10.244.2.9 "), "{said}");
+    assert!(done, "{output}");
+    cluster.await_reachability("the policy to be enforced", [true, false]);
+    let (_, output) = cluster.agents[1].command(&format!("policy why 10.244.2.9 {} 8080", db.v4()));
+    assert!(output.starts_with("denied: 10.244.2.9 "), "{output}");
     cluster.remove_pod(other);
     // A Pod object in the first node's manifests supplies the labels.
     let object = |app: &str| {
@@ -183,14 +181,14 @@ fn labels_count_for_a_nodes_own_addresses() {
              spec: {{nodeName: nobody}}\nstatus: {{podIP: 10.244.1.3, podIPs: [{{ip: 10.244.1.3}}, {{ip: 'fd00:10:244:1::3'}}]}}\n"
         )
     };
-    let of_node = object("web").replace("nobody", &cluster.routers[0].name);
+    let of_node = object("web").replace("nobody", &cluster.agents[0].name);
     cluster.write_manifest(1, "pod.yaml", &of_node);
     cluster.add_pod(other, "");
-    cluster.await_reachability("what its files say", [true, true]);
+    cluster.await_reachability("the labels in its node's manifests", [true, true]);
     // The labels from the pod's own node override those in another node's manifests.
     cluster.write_manifest(2, "pod.yaml", &object("web"));
     cluster.write_manifest(1, "pod.yaml", &of_node.replace("app: web", "app: other"));
-    cluster.await_reachability("the node to know better", [true, false]);
+    cluster.await_reachability("the labels from the pod's own node", [true, false]);
 }
 
 /// A container without a Pod object never gets another pod's identity. The policies of the
@@ -202,33 +200,36 @@ fn container_without_a_pod_object_gets_its_namespace_policies() {
     let [web, _, db] = &cluster.pods;
     cluster.add_pod(db, "--namespace shop --label app=db");
     cluster.add_pod(web, "--namespace shop --label app=web");
-    let closed = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: closed, namespace: bank}\n\
+    let deny_all = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: closed, namespace: bank}\n\
         spec: {podSelector: {}, policyTypes: [Ingress]}\n";
     // A stale Pod object that has the first container's address.
     let former = "apiVersion: v1\nkind: Pod\nmetadata: {name: old, namespace: shop, labels: {app: web}}\n\
         status: {podIP: 10.244.1.20}\n";
-    cluster.write_manifest(1, "more.yaml", &format!("{closed}---\n{former}"));
+    cluster.write_manifest(1, "more.yaml", &format!("{deny_all}---\n{former}"));
     // The second container has the name of an existing pod, but not its labels.
     let containers = [
         ("10.244.1.20", "bank", "job"),
         ("10.244.1.21", "shop", &*web.interface),
     ];
     for (inside, (address, namespace, name)) in namespaces.iter().zip(containers) {
-        let runtime = Runtime::new(&cluster.routers[0]).with(json!({
+        let runtime = Runtime::new(&cluster.agents[0]).with(json!({
             "capabilities": { "ips": true }, "runtimeConfig": { "ips": [address] },
         }));
         runtime.add(&Container {
             arguments: format!("K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name}"),
             ..Container::new(inside)
         });
-        let ask = format!("policy why {address} {} 8080", db.v4());
-        let refused = format!("denied: {namespace}/{address}");
+        let why_command = format!("policy why {address} {} 8080", db.v4());
+        let denied = format!("denied: {namespace}/{address}");
         wait_for("the other node to know the container", || {
-            cluster.routers[1].command(&ask).1.starts_with(&refused)
+            cluster.agents[1]
+                .command(&why_command)
+                .1
+                .starts_with(&denied)
         });
     }
     cluster.await_reachability("the pod of that name to keep its labels", [true, false]);
-    wait_for("the namespace's policy to hold", || {
+    wait_for("the namespace's policy to be enforced", || {
         web.namespace.ping("10.244.1.20", 1, 56) == 0
     });
     assert!(web.namespace.ping("10.244.1.21", 3, 56) > 0);

@@ -2,19 +2,20 @@
 //! between many pods, under random policies. Unit tests in `control/policy` compare the
 //! compiler with the API documentation.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
+use viaduct_api::explain::{Explanation, PacketVerdict};
+use viaduct_api::policy::{PolicyWhy, TrafficCheck};
 use viaduct_fib::{Policies, Protocol};
 use viaduct_policy::policies;
 
 use crate::common::{
-    AgentSetup, Namespace, Node, PYTHON, Pod, Process, ShopTopology, TestAgent, TestAttachMode,
-    Testbed, TrafficPeer, VtepAnnotation, script, wait_for,
+    AgentSetup, Namespace, Node, PYTHON, Process, ShopTopology, TestAgent, TestAttachMode, Testbed,
+    VtepAnnotation, decode, script, wait_for,
 };
 
 /// The number of pods in each `SimulatedPods`. Each pod has an IPv4 and an IPv6 address.
@@ -81,7 +82,8 @@ fn exchange(at: &Namespace, own: &[IpAddr], others: &[IpAddr], ports: &[u16]) ->
 
 /// Returns whether `viaduct policy why` reports that the policies allow this datagram.
 fn why_allows(agent: &TestAgent, from: IpAddr, to: IpAddr, port: u16) -> bool {
-    agent.query(&format!("why {from} {to} {port}/udp"))["allowed"] == true
+    let why: PolicyWhy = agent.reply(&format!("why {from} {to} {port}/udp"));
+    why.allowed
 }
 
 fn one_of<T: Clone>(rng: &mut StdRng, all: &[T]) -> T {
@@ -174,13 +176,19 @@ fn random_cluster_policy(rng: &mut StdRng, number: usize) -> Value {
     })
 }
 
-fn list(items: impl IntoIterator<Item = Value>) -> String {
+/// Returns a manifest with these objects in a `List`.
+pub(crate) fn list(items: impl IntoIterator<Item = Value>) -> String {
     let items: Vec<Value> = items.into_iter().collect();
     json!({ "apiVersion": "v1", "kind": "List", "items": items }).to_string()
 }
 
 /// Returns whether a node's compiled policies allow a connection from `ends[0]` to `ends[1]`.
-fn allows(compiled: &Policies, ends: [&IpAddr; 2], protocol: Protocol, port: u16) -> bool {
+pub(crate) fn allows(
+    compiled: &Policies,
+    ends: [&IpAddr; 2],
+    protocol: Protocol,
+    port: u16,
+) -> bool {
     let [client, server] = ends;
     let isolation = |of| compiled.isolated.get(of);
     let egress = isolation(client).and_then(|it| it.egress.as_ref());
@@ -250,7 +258,7 @@ fn kernel_enforces_the_compiled_policies() {
     };
     let agent = bed.agent_with(&node, &[], &[], &setup);
     let [left, right] = &groups;
-    let mut talkers = [left.exchange_with(right), right.exchange_with(left)];
+    let mut processes = [left.exchange_with(right), right.exchange_with(left)];
     let (mut pairs, mut open) = (0, 0);
     for round in 0..ROUNDS {
         let own = (0..rng.random_range(0..4))
@@ -259,8 +267,8 @@ fn kernel_enforces_the_compiled_policies() {
         let wide = (0..rng.random_range(0..3)).map(|n| random_cluster_policy(&mut rng, n));
         let rules = list(own.into_iter().chain(wide.collect::<Vec<_>>()));
         bed.manifest("policies.json", &rules);
-        let cluster =
-            viaduct_kubernetes::decode_manifest(&format!("{pods}\n---\n{rules}")).expect("sound");
+        let cluster = viaduct_kubernetes::decode_manifest(&format!("{pods}\n---\n{rules}"))
+            .expect("a valid manifest");
         let found = policies(&cluster, &name);
         // Each group receives what the other sends.
         let wanted = [allowed(&found, right, left), allowed(&found, left, right)];
@@ -268,13 +276,13 @@ fn kernel_enforces_the_compiled_policies() {
         let mut differences = String::new();
         let mut tries = 0;
         wait_for(&format!("round {round} of {rules}"), || {
-            for talker in &mut talkers {
-                talker.write("send\n");
-                assert_eq!(talker.line(), "sent");
+            for process in &mut processes {
+                process.write("send\n");
+                assert_eq!(process.line(), "sent");
             }
-            for (talker, heard) in talkers.iter_mut().zip(&mut received) {
-                talker.write("heard\n");
-                *heard = serde_json::from_str(&talker.line()).expect("JSON");
+            for (process, datagrams) in processes.iter_mut().zip(&mut received) {
+                process.write("heard\n");
+                *datagrams = serde_json::from_str(&process.line()).expect("JSON");
             }
             tries += 1;
             if tries > 10 {
@@ -311,12 +319,11 @@ const FROM_SECOND_NODE: &str = "apiVersion: networking.k8s.io/v1\nkind: NetworkP
     metadata: {name: db, namespace: shop}\n\
     spec: {podSelector: {matchLabels: {app: db}}, ingress: [{from: [{ipBlock: {cidr: 192.0.2.2/32}}]}]}\n";
 
-/// Returns the source addresses of the UDP entries in a list of flows or connections from an
-/// agent's reply.
-fn udp_sources<'a>(flows: impl IntoIterator<Item = &'a Value>) -> BTreeSet<IpAddr> {
-    let udp = flows.into_iter().filter(|it| it["protocol"] == "udp");
-    udp.filter_map(|it| it["from"]["address"].as_str()?.parse().ok())
-        .collect()
+/// Returns the source addresses of the UDP flows that `viaduct flows` lists with these filters.
+fn udp_sources(agent: &TestAgent, filters: &str) -> BTreeSet<IpAddr> {
+    let flows = agent.flows(filters).into_iter();
+    let udp = flows.filter(|it| it.protocol == "udp");
+    udp.filter_map(|it| it.from.address.parse().ok()).collect()
 }
 
 #[test]
@@ -360,21 +367,24 @@ fn tools_and_datapath_agree_about_the_traffic_of_nodes() {
             assert_eq!(sender.line(), "sent");
         }
         receiver.write("heard\n");
-        let heard: Vec<String> = serde_json::from_str(&receiver.line()).expect("JSON");
-        let sources = heard.iter().map(|it| it.split(' ').next()?.parse().ok());
+        let datagrams: Vec<String> = serde_json::from_str(&receiver.line()).expect("JSON");
+        let sources = datagrams
+            .iter()
+            .map(|it| it.split(' ').next()?.parse().ok());
         sources.map(|it| it.expect("an address")).collect()
     };
 
     wait_for("a flow from every source", || {
-        delivered() == all && udp_sources(&agent.flows("--pod veth-db")) == all
+        delivered() == all && udp_sources(agent, "--pod veth-db") == all
     });
-    let trial = agent.query(&format!("traffic {}", json!(FROM_SECOND_NODE)));
-    let refused = trial["refused"].as_array().expect("a list");
-    assert_eq!(udp_sources(refused), denied, "--against-traffic");
+    let check: TrafficCheck = agent.reply(&format!("traffic {}", json!(FROM_SECOND_NODE)));
+    let udp = (check.denied.iter()).filter(|it| it.protocol.as_deref() == Some("udp"));
+    let predicted: BTreeSet<IpAddr> = udp.filter_map(|it| it.from.address.parse().ok()).collect();
+    assert_eq!(predicted, denied, "--against-traffic");
 
     shop.bed.manifest("policy.yaml", FROM_SECOND_NODE);
     wait_for("the datapath and flows to deny the same sources", || {
-        delivered() == allowed && udp_sources(&agent.flows("--verdict refused")) == denied
+        delivered() == allowed && udp_sources(agent, "--verdict refused") == denied
     });
     for from in &all {
         let passes = allowed.contains(from);
@@ -388,214 +398,11 @@ fn tools_and_datapath_agree_about_the_traffic_of_nodes() {
     for from in &remote {
         let to = target(from);
         let (_, text) = agent.command(&format!("explain --from {from} --to {to} --json"));
-        let reply: Value = serde_json::from_str(&text).expect("JSON");
+        let explanation: Explanation = decode(&text);
         assert_eq!(
-            reply["verdict"] == "refused",
+            explanation.verdict == PacketVerdict::Refused,
             denied.contains(from),
             "{text}"
         );
-    }
-}
-
-/// Nine pods in three namespaces on two nodes. Each pod tries to connect to all others.
-struct PolicyMatrix {
-    bed: Testbed,
-    nodes: [Node; 2],
-    pods: Vec<Pod>,
-    talkers: Vec<TrafficPeer>,
-}
-
-/// The network policies of `PolicyMatrix`, whose pods are in the namespaces `x`, `y` and `z`. The
-/// policy in `x` allows ingress from some pods of `y`. The policy in `y` allows egress only to `z`.
-/// The policy in `z` matches enough addresses to need nftables sets. An Admin-tier policy is
-/// evaluated before all three.
-const MATRIX_POLICIES: &str = r#"[
-    {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "some", "namespace": "x"},
-     "spec": {"podSelector": {"matchLabels": {"app": "a"}}, "ingress": [{"ports": [{"port": 80}, {"port": 81, "protocol": "UDP"}],
-        "from": [{"namespaceSelector": {"matchLabels": {"team": "y"}}, "podSelector": {"matchLabels": {"app": "b"}}}, {"podSelector": {}}]}]}},
-    {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "out", "namespace": "y"},
-     "spec": {"podSelector": {"matchExpressions": [{"key": "app", "operator": "NotIn", "values": ["b"]}]}, "policyTypes": ["Egress"],
-        "egress": [{"to": [{"namespaceSelector": {"matchLabels": {"team": "z"}}}]}]}},
-    {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "blocks", "namespace": "z"},
-     "spec": {"podSelector": {"matchLabels": {"app": "b"}}, "ingress": [{"ports": [{"port": 81}, {"port": 80, "protocol": "UDP"}],
-        "from": [{"ipBlock": {"cidr": "10.244.0.0/16", "except": ["10.244.1.0/30"]}}, {"ipBlock": {"cidr": "fd00:10:244:2::/64"}}]},
-        {"ports": [{"port": 1, "endPort": 80}], "from": [{"ipBlock": {"cidr": "10.244.2.0/24", "except": ["10.244.2.3/32"]}}, {"ipBlock": {"cidr": "10.244.2.4/32"}},
-            {"ipBlock": {"cidr": "fd00:10:244::/48", "except": ["fd00:10:244:2::4/127"]}}]}]}},
-    {"apiVersion": "policy.networking.k8s.io/v1beta1", "kind": "ClusterNetworkPolicy", "metadata": {"name": "first"},
-     "spec": {"tier": "Admin", "priority": 1, "subject": {"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "c"}}}},
-        "ingress": [{"action": "Deny", "from": [{"namespaces": {"matchLabels": {"team": "x"}}}], "protocols": [{"tcp": {"destinationPort": {"number": 80}}}]}],
-        "egress": [{"action": "Accept", "to": [{"namespaces": {"matchLabels": {"team": "x"}}}]}]}}
-]"#;
-
-impl PolicyMatrix {
-    fn new() -> Self {
-        let mut bed = Testbed::new();
-        let nodes = [bed.node(1, 1), bed.node(2, 1)];
-        let names = ["x", "y", "z"].map(|team| ["a", "b", "c"].map(|app| (team, app)));
-        let (mut pods, mut objects) = (Vec::new(), Vec::new());
-        for (index, (team, app)) in names.into_iter().flatten().enumerate() {
-            let node = &nodes[index % 2];
-            let host = 2 + u8::try_from(index / 2).expect("few");
-            let pod = bed.pod(node, &format!("{team}{app}"), host);
-            objects.push(json!({
-                "apiVersion": "v1", "kind": "Pod",
-                "metadata": { "name": app, "namespace": team, "labels": { "app": app } },
-                "spec": { "nodeName": bed.node_name(node.n) },
-                "status": { "podIPs": [{ "ip": pod.v4() }, { "ip": pod.v6() }] },
-            }));
-            pods.push(pod);
-        }
-        objects.extend(["x", "y", "z"].map(|team| {
-            json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": team, "labels": { "team": team } } })
-        }));
-        objects.extend(serde_json::from_str::<Vec<Value>>(MATRIX_POLICIES).expect("JSON"));
-        bed.manifest("objects.json", &list(objects));
-        let objects = [1, 2].map(|n| bed.dual_stack_node(n, VtepAnnotation::Viaduct));
-        bed.manifest("nodes.yaml", &objects.join("---\n"));
-        let talkers = pods.iter().map(|it| it.namespace.traffic_peer(&[80, 81]));
-        Self {
-            talkers: talkers.collect(),
-            bed,
-            nodes,
-            pods,
-        }
-    }
-
-    /// Returns, for each pod, the connections that the compiled policies allow it to open.
-    fn expected_connections(&self) -> Vec<BTreeSet<String>> {
-        let directory = self.bed.manifests();
-        let read = |file: &str| std::fs::read_to_string(directory.join(file)).expect("a manifest");
-        let all = format!("{}\n---\n{}", read("objects.json"), read("nodes.yaml"));
-        let cluster = viaduct_kubernetes::decode_manifest(&all).expect("sound");
-        let found = [1, 2].map(|n| policies(&cluster, &self.bed.node_name(n)));
-        let of = |pod: &Pod| [pod.v4(), pod.v6()].map(|it| it.parse().expect("an address"));
-        let clients = self.pods.iter().map(|client| {
-            let mut allowed = BTreeSet::new();
-            for server in self
-                .pods
-                .iter()
-                .filter(|it| it.interface != client.interface)
-            {
-                for ends in of(client).iter().zip(&of(server)) {
-                    for (protocol, port) in [Protocol::Tcp, Protocol::Udp]
-                        .into_iter()
-                        .flat_map(|it| [(it, 80), (it, 81)])
-                    {
-                        if found
-                            .iter()
-                            .all(|it| allows(it, [ends.0, ends.1], protocol, port))
-                        {
-                            allowed.insert(format!("{protocol} {} {port}", ends.1));
-                        }
-                    }
-                }
-            }
-            allowed
-        });
-        clients.collect()
-    }
-
-    /// Makes every pod connect to all other pods and send ten rounds of requests. Returns, for each
-    /// pod, the connections that got replies.
-    fn probe_connections(&mut self) -> Vec<BTreeSet<String>> {
-        for (talker, own) in self.talkers.iter_mut().zip(&self.pods) {
-            let mut words = "open 1 1".to_owned();
-            for other in self.pods.iter().filter(|it| it.interface != own.interface) {
-                for address in [other.v4(), other.v6()] {
-                    for port in [80, 81] {
-                        let _ = write!(words, " tcp,{address},{port} udp,{address},{port}");
-                    }
-                }
-            }
-            talker.send(&words);
-        }
-        let mut replies = BTreeMap::new();
-        for words in ["ask 5"; 10].into_iter().chain(["close"]) {
-            for (index, talker) in self.talkers.iter_mut().enumerate() {
-                let answer = talker.read_reply();
-                replies.insert(index, answer);
-                talker.send(words);
-            }
-        }
-        for talker in &mut self.talkers {
-            talker.read_reply();
-        }
-        let all = replies.into_values().map(|it| match it {
-            Value::Object(all) => all.into_iter().map(|(name, _)| name).collect(),
-            other => panic!("{other}"),
-        });
-        all.collect()
-    }
-
-    /// Returns the pods' packet counts for the fast path, the workers and the kernel. The first row
-    /// is for pods without policies, the second for policy-enforced pods.
-    fn packets_by_datapath(&self, routers: &[TestAgent; 2]) -> [[u64; 3]; 2] {
-        let mut sums = [[0; 3]; 2];
-        for pod in &self.pods {
-            let node_index = usize::from(pod.n) - 1;
-            let ports = routers[node_index].query("ports");
-            let mut ports = ports["ports"].as_array().expect("ports").iter();
-            let port = ports.find(|it| it["interface"] == pod.interface.as_str());
-            let port = port.expect("its port");
-            let count = |of: &Value| {
-                ["rx_packets", "tx_packets"]
-                    .iter()
-                    .filter_map(|it| of[it].as_u64())
-                    .sum::<u64>()
-            };
-            let sum = &mut sums[usize::from(port["state"] == "kernel")];
-            sum[0] += count(&port["hooks"]);
-            sum[1] += count(port);
-            // Only packets that the kernel delivers to a pod count on its host interface.
-            sum[2] += self.nodes[node_index]
-                .namespace
-                .device_packets(&pod.interface)[0];
-        }
-        sums
-    }
-}
-
-/// Connects every pod to every other with real sockets, on each datapath.
-#[test]
-fn nine_pod_matrix_matches_the_policies_on_every_datapath() {
-    let mut matrix = PolicyMatrix::new();
-    let wanted = matrix.expected_connections();
-    let count: usize = wanted.iter().map(BTreeSet::len).sum();
-    assert!((100..500).contains(&count), "{count} of 576 are allowed");
-    for hooks in [TestAttachMode::FastPath, TestAttachMode::Tc] {
-        let manifests = matrix.bed.manifests();
-        let more = format!(
-            "[kubernetes]\nmanifests = \"{}\"\npolicies = true\n",
-            manifests.display()
-        );
-        let setup = AgentSetup {
-            hooks: Some(hooks),
-            more: &more,
-            ..AgentSetup::default()
-        };
-        let routers = matrix.nodes.each_ref().map(|node| {
-            let pods: Vec<_> = matrix.pods.iter().filter(|it| it.n == node.n).collect();
-            matrix.bed.agent_with(node, &pods, &[], &setup)
-        });
-        wait_for("the pods to reach whom they may", || {
-            matrix.probe_connections() == wanted
-        });
-        let before = matrix.packets_by_datapath(&routers);
-        assert_eq!(matrix.probe_connections(), wanted);
-        let after = matrix.packets_by_datapath(&routers);
-        let [free, enforced] =
-            [0, 1].map(|at| [0, 1, 2].map(|tier| after[at][tier] - before[at][tier]));
-        println!(
-            "{hooks:?}: hooks, workers and the kernel have carried {free:?} of pods without policies, {enforced:?} of others"
-        );
-        // The first packets of each connection pass through the kernel.
-        assert!(enforced[2] > 0);
-        if hooks == TestAttachMode::FastPath {
-            assert!(free[0] > 10 * free[1], "{free:?}");
-            assert!(enforced[0] > enforced[2], "{enforced:?}");
-        } else {
-            assert!(free[1] > 10 * free[0], "{free:?}");
-            assert_eq!(enforced[..2], [0, 0], "the kernel's alone");
-        }
     }
 }

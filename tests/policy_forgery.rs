@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use serde_json::json;
+use viaduct_api::ports::PortState;
 
 use crate::common::{
     Container, Namespace, PYTHON, PayloadListener, Pod, Process, Runtime, ShopTopology,
@@ -35,19 +36,19 @@ fn a_pretended_answer_does_not_leave_the_cluster() {
     let [_, db, _] = &shop.pods;
     let [node, _] = &shop.nodes;
     shop.isolate_db("", "policyTypes: [Egress]");
-    let refused = || {
+    let denied = || {
         let chain = node
             .namespace
             .run("nft list chain inet viaduct policies_outside");
         chain.matches("counter packets 0 ").count() < 4
     };
-    assert!(!refused());
+    assert!(!denied());
     run_ok(
         db.namespace
             .command(PYTHON)
             .args(["-c", MID_STREAM_SEGMENT, "192.0.2.2"]),
     );
-    wait_for("the packet to be refused", refused);
+    wait_for("the packet to be denied", denied);
 }
 
 /// Policies match a pod's assigned addresses, but the host also has a link-local address on each
@@ -178,9 +179,10 @@ impl EvasionTestbed {
         });
         // The pod leaves the workers and the fast path only after its rules are written.
         wait_for("the pod to be policy-enforced", || {
-            let reply = site.shop.agents[0].query("ports");
-            let mut ports = reply["ports"].as_array().expect("ports").iter();
-            ports.any(|it| it["interface"] == "veth-db" && it["state"] == "kernel")
+            let mut ports = site.shop.agents[0].ports().ports.into_iter();
+            ports.any(|it| {
+                it.interface.as_deref() == Some("veth-db") && it.state == PortState::Kernel
+            })
         });
         site
     }
@@ -384,9 +386,12 @@ fn node_ports(site: &EvasionTestbed) {
     wait_for("the service", || {
         send("192.0.2.60", 1, "good-node-port");
         std::thread::sleep(Duration::from_millis(100));
-        let heard = site.receiver.take();
-        assert!(!heard.iter().any(|it| it.starts_with("leak")), "{heard:?}");
-        !heard.is_empty()
+        let received = site.receiver.take();
+        assert!(
+            !received.iter().any(|it| it.starts_with("leak")),
+            "{received:?}"
+        );
+        !received.is_empty()
     });
     send("192.0.2.50", 1, "leak-node-port");
     send("192.0.2.50", 2, "leak-other-nodes-port");

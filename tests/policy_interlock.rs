@@ -9,8 +9,8 @@ use crate::common::{
 };
 
 /// Creates three pods and a host outside the cluster.
-fn shop_with_external_host(hooks: TestAttachMode) -> (ShopTopology, Namespace) {
-    let mut shop = ShopTopology::new(hooks, "");
+fn shop_with_external_host(mode: TestAttachMode) -> (ShopTopology, Namespace) {
+    let mut shop = ShopTopology::new(mode, "");
     let outside = shop.bed.node(50, 1).namespace;
     outside.run("ip route add 10.244.1.0/24 via 192.0.2.1");
     (shop, outside)
@@ -18,11 +18,11 @@ fn shop_with_external_host(hooks: TestAttachMode) -> (ShopTopology, Namespace) {
 
 /// Asserts that a deny-all policy blocks traffic to and from `db` while the nftables rules are
 /// flushed.
-fn assert_isolated_without_table(hooks: TestAttachMode) {
-    let (mut shop, outside) = shop_with_external_host(hooks);
+fn assert_isolated_without_table(mode: TestAttachMode) {
+    let (mut shop, outside) = shop_with_external_host(mode);
     shop.isolate_db("", "policyTypes: [Ingress, Egress]");
     let [web, db, far] = &shop.pods;
-    let (host, router) = (&shop.nodes[0].namespace, &mut shop.agents[0]);
+    let (host, agent) = (&shop.nodes[0].namespace, &mut shop.agents[0]);
     let others = [&web.namespace, &far.namespace, &outside];
     let mut words = vec!["hear", "9000", &db.namespace.name];
     words.extend(others.map(|it| &*it.name));
@@ -52,25 +52,25 @@ fn assert_isolated_without_table(hooks: TestAttachMode) {
     };
     let has_table = || host.run("nft list tables").contains("viaduct");
 
-    assert_isolated("nft flush ruleset", "with a router");
+    assert_isolated("nft flush ruleset", "with an agent");
     wait_for("the table", has_table);
-    router.signal("-STOP");
-    assert_isolated("nft flush table inet viaduct", "while the router hangs");
-    router.signal("-CONT");
-    let (_, drops) = router.command("drops");
+    agent.signal("-STOP");
+    assert_isolated("nft flush table inet viaduct", "while the agent hangs");
+    agent.signal("-CONT");
+    let (_, drops) = agent.command("drops");
     assert!(drops.contains("no-policy-rules"), "{drops}");
-    router.kill();
-    assert_isolated("nft flush ruleset", "after the router's death");
+    agent.kill();
+    assert_isolated("nft flush ruleset", "after the agent's death");
     wait_for("other pods", || web.namespace.ping(&far.v4(), 1, 56) == 1);
-    router.start();
-    router.stop();
+    agent.start();
+    agent.stop();
     assert_isolated("nft flush ruleset", "after a successor's stop");
-    router.start();
+    agent.start();
     assert_eq!(arrivals(), "0", "during a start");
 
     shop.bed.remove_manifest("policy.yaml");
     // Three pods over both families, and the host outside over IPv4.
-    wait_for("everybody to hear something", || arrivals() == "7");
+    wait_for("all streams to arrive", || arrivals() == "7");
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn audited_pod_stays_reachable() {
     shop.agents[0].kill();
     shop.nodes[0].namespace.run("nft flush ruleset");
     let [web, db, _] = &shop.pods;
-    wait_for("an answer", || web.namespace.ping(&db.v4(), 1, 56) == 1);
+    wait_for("a reply", || web.namespace.ping(&db.v4(), 1, 56) == 1);
 }
 
 /// Checks that allowed packets pass the interlock filter, which keeps pods isolated while the
@@ -113,22 +113,22 @@ fn allowed_packets_pass_the_interlock() {
     let host = &shop.nodes[0].namespace;
     host.run("sysctl -qw net.ipv6.conf.veth-db.drop_unicast_in_l2_multicast=1");
     shop.isolate_db("", "ingress: [{}]");
-    let router = &shop.agents[0];
+    let agent = &shop.agents[0];
     wait_for("its program", || {
-        router.log().contains("its own XDP program")
+        agent.log().contains("its own XDP program")
     });
     wait_for("IPv6", || far.namespace.ping(&db.v6(), 1, 56) == 1);
-    let forwarded = || router.query("status")["carried"].as_u64().expect("a count");
+    let forwarded = || agent.status().fast_path_packets;
     let before = forwarded();
     let streams = [
         web.tcp_stream(db, &db.v4(), 9001),
         far.tcp_stream(db, &db.v6(), 9002),
     ];
-    wait_for("hooks to carry them", || forwarded() > before + 200);
+    wait_for("the streams to be offloaded", || forwarded() > before + 200);
     for stream in &streams {
         stream.await_progress();
     }
-    let (_, drops) = router.command("drops");
+    let (_, drops) = agent.command("drops");
     assert!(!drops.contains("no-policy-rules"), "{drops}");
 }
 
@@ -142,11 +142,11 @@ socket.socket(type=socket.SOCK_DGRAM).sendto(bytes.fromhex(inner), ('10.244.1.0'
 
 #[test]
 fn vxlan_does_not_bypass_the_interlock() {
-    for hooks in [TestAttachMode::FastPath, TestAttachMode::Tc] {
-        let shop = ShopTopology::new(hooks, "");
+    for mode in [TestAttachMode::FastPath, TestAttachMode::Tc] {
+        let shop = ShopTopology::new(mode, "");
         shop.isolate_db("", "policyTypes: [Egress]");
         let [web, db, _] = &shop.pods;
-        let (host, router) = (&shop.nodes[0].namespace, &shop.agents[0]);
+        let (host, agent) = (&shop.nodes[0].namespace, &shop.agents[0]);
         let mut receiver = crowd(host, &["hear", "9000", &web.namespace.name]);
         assert_eq!(receiver.line(), "ready");
         let mut arrives = |from: &Namespace| {
@@ -155,14 +155,14 @@ fn vxlan_does_not_bypass_the_interlock() {
             receiver.write("how many?\n");
             receiver.line() != "0"
         };
-        router.signal("-STOP");
+        agent.signal("-STOP");
         host.run("nft flush ruleset");
-        assert!(!arrives(&db.namespace), "{hooks:?}");
+        assert!(!arrives(&db.namespace), "{mode:?}");
         wait_for("the same packet from the host", || {
             host.run("nft flush ruleset");
             arrives(host)
         });
-        router.signal("-CONT");
+        agent.signal("-CONT");
     }
 }
 
@@ -181,5 +181,5 @@ fn ingress_qdisc_is_reported_and_blocks_no_pod() {
         shop.agents[0].log().contains("it has an ingress qdisc")
     });
     let [web, db, _] = &shop.pods;
-    wait_for("an answer", || web.namespace.ping(&db.v4(), 1, 56) == 1);
+    wait_for("a reply", || web.namespace.ping(&db.v4(), 1, 56) == 1);
 }

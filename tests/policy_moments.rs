@@ -51,9 +51,9 @@ fn a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before() {
         more: &more,
         ..AgentSetup::default()
     };
-    let routers = [0, 1].map(|it| bed.agent_with(&nodes[it], &[&others[it]], &[], &setup));
-    routers[0].await_routes(&[2]);
-    routers[1].await_routes(&[1]);
+    let agents = [0, 1].map(|it| bed.agent_with(&nodes[it], &[&others[it]], &[], &setup));
+    agents[0].await_routes(&[2]);
+    agents[1].await_routes(&[1]);
     let names = namespaces.iter().map(|it| &*it.name);
     let mut receiver = crowd(
         &nodes[0].namespace,
@@ -69,7 +69,7 @@ fn a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before() {
 
     let all: Vec<_> = (namespaces.iter().zip(&addresses).enumerate())
         .map(|(n, (inside, address))| {
-            let runtime = Runtime::new(&routers[0]).with(json!({
+            let runtime = Runtime::new(&agents[0]).with(json!({
                 "capabilities": { "ips": true }, "runtimeConfig": { "ips": [address] },
             }));
             let mut container = Container::new(inside);
@@ -97,10 +97,10 @@ fn a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before() {
         receiver.line()
     };
     sleep(Duration::from_secs(1));
-    assert_eq!(arrivals(), "0", "pods have heard something");
+    assert_eq!(arrivals(), "0", "pods received denied packets");
     bed.remove_manifest("policy.yaml");
     let all = PODS.to_string();
-    wait_for("all pods to hear something", || arrivals() == all);
+    wait_for("all pods to receive packets", || arrivals() == all);
 }
 
 /// An allowed port and a denied port.
@@ -108,12 +108,9 @@ const PORTS: [u16; 2] = [9100, 9101];
 
 /// Returns two counts of the packets received from a pod: one for the fast path and one for the
 /// workers.
-fn rx_packets_by_datapath(router: &TestAgent, pod: &Pod) -> [u64; 2] {
-    let ports = router.query("ports");
-    let mut ports = ports["ports"].as_array().expect("ports").iter();
-    let port = ports.find(|it| it["interface"] == pod.interface.as_str());
-    let port = port.expect("its port");
-    [&port["hooks"], port].map(|it| it["rx_packets"].as_u64().expect("a count"))
+fn rx_packets_by_datapath(agent: &TestAgent, pod: &Pod) -> [u64; 2] {
+    let port = agent.port(&pod.interface);
+    [port.fast_path.forwarded.rx_packets, port.workers.rx_packets]
 }
 
 /// Keeps 1,600 allowed connections open, while denied ones are attempted repeatedly.
@@ -131,53 +128,53 @@ fn verdicts_are_the_same_on_every_datapath() {
     );
     let to = [db.v4(), db.v6()];
     let [v4, v6] = &to;
-    for friend in &mut allowed_clients {
+    for client in &mut allowed_clients {
         assert_eq!(
-            friend.request(&format!("open 400 20 tcp,{v4},{open} tcp,{v6},{open}")),
+            client.request(&format!("open 400 20 tcp,{v4},{open} tcp,{v6},{open}")),
             800
         );
     }
     let mut assert_verdicts = |when: &str| {
         // These attempts run alongside earlier ones that are still retrying.
-        for foe in &mut denied_clients {
-            foe.send(&format!("open 10 0 tcp,{v4},{closed} tcp,{v6},{closed} udp,{v4},{closed} udp,{v6},{closed} udp,{v4},{closed}"));
+        for client in &mut denied_clients {
+            client.send(&format!("open 10 0 tcp,{v4},{closed} tcp,{v6},{closed} udp,{v4},{closed} udp,{v6},{closed} udp,{v4},{closed}"));
         }
         for _ in 0..2 {
-            for friend in &mut allowed_clients {
-                friend.send("ask 60");
+            for client in &mut allowed_clients {
+                client.send("ask 60");
             }
-            for friend in &mut allowed_clients {
-                let answered = friend.read_reply();
+            for client in &mut allowed_clients {
+                let replies = client.read_reply();
                 let wanted = to
                     .each_ref()
                     .map(|it| (format!("tcp {it} {open}"), json!(400)));
-                assert_eq!(answered, Value::from_iter(wanted), "{when}");
+                assert_eq!(replies, Value::from_iter(wanted), "{when}");
             }
         }
-        for foe in &mut denied_clients {
-            assert_eq!(foe.read_reply(), 0, "{when}");
-            assert_eq!(foe.request("ask 0"), json!({}), "{when}");
+        for client in &mut denied_clients {
+            assert_eq!(client.read_reply(), 0, "{when}");
+            assert_eq!(client.request("ask 0"), json!({}), "{when}");
         }
-        let heard = server.request("heard");
-        assert!(heard[closed.to_string()].is_null(), "{when}: {heard}");
+        let received = server.request("heard");
+        assert!(received[closed.to_string()].is_null(), "{when}: {received}");
     };
     let [here, there] = &mut shop.agents;
     let before = rx_packets_by_datapath(there, far);
-    assert_verdicts("by hooks");
+    assert_verdicts("on the fast path");
     let now = rx_packets_by_datapath(there, far);
     assert!(
         now[0] - before[0] > 800 && now[1] - before[1] < 100,
         "{before:?} {now:?}"
     );
     here.kill();
-    assert_verdicts("without a router");
+    assert_verdicts("without an agent");
     here.start();
     here.await_routes(&[2]);
     assert_verdicts("with its successor");
-    for router in [&mut *here, &mut *there] {
-        router.edit_config("[hooks]\n", "[hooks]\nsettled = false\n");
-        router.stop();
-        router.start();
+    for agent in [&mut *here, &mut *there] {
+        agent.edit_config("[hooks]\n", "[hooks]\nsettled = false\n");
+        agent.stop();
+        agent.start();
     }
     here.await_routes(&[2]);
     there.await_routes(&[1]);
@@ -201,7 +198,7 @@ fn denied_stream_never_arrives() {
     let mut shop = ShopTopology::new(TestAttachMode::from_env(), "");
     let [web, db, far] = &shop.pods;
     shop.isolate_db("", "policyTypes: [Ingress]");
-    let router = &mut shop.agents[0];
+    let agent = &mut shop.agents[0];
     let host = &shop.nodes[0].namespace;
     let mut receiver = crowd(host, &["hear", "9000", &db.namespace.name]);
     assert_eq!(receiver.line(), "ready");
@@ -209,31 +206,31 @@ fn denied_stream_never_arrives() {
     let mut assert_nothing_received = |when: &str| {
         sleep(Duration::from_secs(2));
         receiver.write("how many?\n");
-        assert_eq!(receiver.line(), "0", "it has heard something {when}");
+        assert_eq!(receiver.line(), "0", "a denied packet arrived {when}");
     };
-    assert_nothing_received("by its router");
-    router.signal("-STOP");
-    assert_nothing_received("while the router hangs");
-    router.signal("-CONT");
-    router.stop();
+    assert_nothing_received("while its agent runs");
+    agent.signal("-STOP");
+    assert_nothing_received("while the agent hangs");
+    agent.signal("-CONT");
+    agent.stop();
     assert_nothing_received("after a stop");
-    router.start();
+    agent.start();
     assert_nothing_received("after a start");
-    router.kill();
-    assert_nothing_received("after its router's death");
-    router.start();
+    agent.kill();
+    assert_nothing_received("after its agent's death");
+    agent.start();
     let pins = shop.bed.pins();
     host.run(&format!(
         "find {} -mindepth 2 -type f -delete",
         pins.display()
     ));
     assert_nothing_received("without pinned maps");
-    router.kill();
-    assert_nothing_received("without pinned maps and a router");
-    router.start();
+    agent.kill();
+    assert_nothing_received("without pinned maps and an agent");
+    agent.start();
     assert_nothing_received("after the next start");
     shop.bed.remove_manifest("policy.yaml");
-    wait_for("it to hear something", || {
+    wait_for("the stream to arrive", || {
         receiver.write("how many?\n");
         receiver.line() == "1"
     });

@@ -18,8 +18,8 @@ impl Floods {
         let [web, db, _] = &shop.pods;
         let names = [&web.namespace, &db.namespace, &outside].map(|it| &*it.name);
         let words = [&["hear", "9000"][..], &names].concat();
-        let mut ears = crowd(&shop.nodes[0].namespace, &words);
-        assert_eq!(ears.line(), "ready");
+        let mut receiver = crowd(&shop.nodes[0].namespace, &words);
+        assert_eq!(receiver.line(), "ready");
         let mut senders = [
             crowd(&web.namespace, &["flood", "9000", &db.v4(), &db.v6()]),
             crowd(&db.namespace, &["flood", "9000", &web.v6(), "192.0.2.50"]),
@@ -28,7 +28,7 @@ impl Floods {
             assert_eq!(sender.line(), "ready");
         }
         Self {
-            receiver: ears,
+            receiver,
             _senders: senders,
             _outside: outside,
         }
@@ -105,7 +105,7 @@ fn no_packet_passes_while_the_table_comes_and_goes() {
         assert_eq!(floods.arrived(), "0", "after {command}");
     }
     shop.agents[0].start();
-    assert_eq!(floods.arrived(), "0", "after a router's start");
+    assert_eq!(floods.arrived(), "0", "after an agent's start");
     shop.bed.remove_manifest("policy.yaml");
     wait_for("all floods to arrive", || floods.arrived() == "4");
 }

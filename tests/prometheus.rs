@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
+use viaduct_api::drops::DropVerdict;
 
 use crate::common::{
     AgentSetup, CLUSTER, Namespace, Node, PYTHON, Process, TestAgent, Testbed, run_ok, script,
@@ -51,7 +52,7 @@ fn start_agent(bed: &mut Testbed, node: &Node) -> TestAgent {
         directory.display()
     );
     let (web, app) = (bed.pod(node, "web", 2), bed.pod(node, "app", 3));
-    let router = bed.agent_with(
+    let agent = bed.agent_with(
         node,
         &[&web, &app],
         &[],
@@ -60,12 +61,12 @@ fn start_agent(bed: &mut Testbed, node: &Node) -> TestAgent {
             ..AgentSetup::default()
         },
     );
-    wait_for("a policy to refuse packets", || {
+    wait_for("a policy to deny packets", || {
         let _ = app.namespace.ping(&web.v4(), 1, 56);
-        let drops = router.query("drops")["drops"].to_string();
-        drops.contains("\"fate\":\"policy\"")
+        let drops = agent.drops().drops;
+        drops.iter().any(|it| it.verdict == DropVerdict::Policy)
     });
-    router
+    agent
 }
 
 /// Starts Prometheus, which scrapes the agent every three seconds.
@@ -93,9 +94,9 @@ fn prometheus(directory: &Path, node: &Namespace) -> Process {
 /// Calls an endpoint of the Prometheus API and returns its `data`, or `None` if the call fails.
 fn query_api(node: &Namespace, endpoint: &str, query: &[&str]) -> Option<Value> {
     let (status, text) = node.http(&format!("{API}/{endpoint}"), query)?;
-    let answer: Value = serde_json::from_str(&text).ok()?;
+    let response: Value = serde_json::from_str(&text).ok()?;
     assert!(status != 400, "{query:?}: {text}");
-    (answer["status"] == "success").then(|| answer["data"].clone())
+    (response["status"] == "success").then(|| response["data"].clone())
 }
 
 /// Waits until an expression yields at least one series, and returns the series.
@@ -156,10 +157,10 @@ fn every_expression_yields_a_series() {
     let mut bed = Testbed::new();
     let (node, _other) = (bed.node(1, 1), bed.node(2, 1));
     let _api = api_server(&bed, &node);
-    let router = start_agent(&mut bed, &node);
+    let agent = start_agent(&mut bed, &node);
     let node = &node.namespace;
     let _prometheus = prometheus(bed.directory.path(), node);
-    wait_for("Prometheus to read the router", || {
+    wait_for("Prometheus to scrape the agent", || {
         let data = query_api(node, "targets", &[]).unwrap_or_default();
         let target = &data["activeTargets"][0];
         if target["health"] == "down" {
@@ -201,7 +202,7 @@ fn every_expression_yields_a_series() {
     }
 
     let mut rules = Vec::new();
-    wait_for("all rules to be looked at", || {
+    wait_for("all rules to be evaluated", || {
         let data = query_api(node, "rules", &[]).unwrap_or_default();
         rules = data["groups"][0]["rules"]
             .as_array()
@@ -215,9 +216,9 @@ fn every_expression_yields_a_series() {
             &with_bool_modifier(rule["query"].as_str().expect("a text")),
         );
     }
-    let refused = await_series(node, "viaduct_policy_refused_packets_total > 0");
-    let labels = &refused[0]["metric"];
+    let denied = await_series(node, "viaduct_policy_refused_packets_total > 0");
+    let labels = &denied[0]["metric"];
     assert_eq!(labels["pod"], "app-0-7d4b9c-0", "{labels}");
     assert_eq!(labels["policies"], "team-0/policy-0", "{labels}");
-    drop(router);
+    drop(agent);
 }

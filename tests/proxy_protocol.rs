@@ -76,7 +76,7 @@ fn start_site(keys: &str) -> (IngressSite, Process) {
     for port in [8001, 8003, 8004] {
         let scheme = if port == 8003 { "https" } else { "http" };
         let url = format!("{scheme}://127.0.0.1:{port}/");
-        wait_for("all answer", || {
+        wait_for("every frontend to respond", || {
             site.curl(&["--insecure", &url])
                 .is_some_and(|(status, _)| status == 200)
         });
@@ -87,8 +87,8 @@ fn start_site(keys: &str) -> (IngressSite, Process) {
 /// Sends a request from the address `from`, and returns the request as the backend saw it.
 fn backend_view(site: &IngressSite, from: &str, url: &str, curl_args: &[&str]) -> Value {
     let arguments = [&["--insecure", "--interface", from, url], curl_args].concat();
-    let (status, answer) = site.curl(&arguments).expect("an answer");
-    serde_json::from_str(&answer).unwrap_or_else(|_| panic!("{status}: {answer}"))
+    let (status, response) = site.curl(&arguments).expect("a reply");
+    serde_json::from_str(&response).unwrap_or_else(|_| panic!("{status}: {response}"))
 }
 
 #[test]
@@ -101,8 +101,8 @@ fn client_address_is_taken_from_the_proxy_header() {
         // A direct client is identified by its source address.
         ("http://127.0.0.1/", "127.0.0.24"),
     ] {
-        let forged = ["--header", "X-Forwarded-For: 192.0.2.9"];
-        let seen = backend_view(&site, client, &format!("{url}{client}"), &forged);
+        let spoofed = ["--header", "X-Forwarded-For: 192.0.2.9"];
+        let seen = backend_view(&site, client, &format!("{url}{client}"), &spoofed);
         let headers = &seen["headers"];
         assert_eq!(headers["x-forwarded-for"], client, "{url}: {headers}");
         assert_eq!(headers["x-real-ip"], client, "{url}: {headers}");
@@ -134,9 +134,9 @@ fn connections_without_a_valid_proxy_header_are_closed() {
         format!("{}\x21\x11\0\x0c{client}", binary.replace("QUIT", "quit")),
     ];
     let refused = refused.map(|it| it + request);
-    let asked: Vec<_> = refused.iter().map(|it| &it[..]).collect();
-    let answers = site.raw(BALANCER, &asked);
-    assert_eq!(answers, [""; 8]);
+    let messages: Vec<_> = refused.iter().map(|it| &it[..]).collect();
+    let responses = site.raw(BALANCER, &messages);
+    assert_eq!(responses, [""; 8]);
     let counted = "viaduct_ingress_refused_proxy_headers_total 8";
     let metrics = site.metrics();
     assert!(metrics.contains(counted), "{metrics}");
@@ -147,15 +147,15 @@ fn connections_without_a_valid_proxy_header_are_closed() {
         format!("PROXY UNKNOWN\r\n{request}"),
     ];
     let valid: Vec<_> = valid.iter().map(|it| &it[..]).collect();
-    for answer in site.raw(BALANCER, &valid) {
-        assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
+    for response in site.raw(BALANCER, &valid) {
+        assert!(response.starts_with("HTTP/1.1 404"), "{response}");
     }
     // A PROXY header from any other source is not trusted.
-    let lie = format!("PROXY TCP4 192.0.2.1 192.0.2.2 1 80\r\n{request}");
-    let answer = &site.raw("127.0.0.1", &[&lie])[0];
+    let untrusted = format!("PROXY TCP4 192.0.2.1 192.0.2.2 1 80\r\n{request}");
+    let response = &site.raw("127.0.0.1", &[&untrusted])[0];
     assert!(
-        answer.starts_with("HTTP/1.1 400") || answer.is_empty(),
-        "{answer}"
+        response.starts_with("HTTP/1.1 400") || response.is_empty(),
+        "{response}"
     );
     assert!(site.metrics().contains(counted));
     assert!(site.curl(&[HTTP]).is_some());
@@ -174,8 +174,8 @@ fn annotated_services_get_a_proxy_header_per_client() {
             ("http://127.0.0.1:8004/", "127.0.0.1 8004"),
         ] {
             let seen = backend_view(&site, &client, url, &[]);
-            let told = &seen["headers"]["x-told"];
-            assert_eq!(*told, format!("{client} {reached}"), "{url}: {seen}");
+            let header = &seen["headers"]["x-told"];
+            assert_eq!(*header, format!("{client} {reached}"), "{url}: {seen}");
         }
     }
 }

@@ -5,11 +5,11 @@ use crate::common::{AgentSetup, NodePair, captured_lengths, wait_for};
 /// Pings the remote pod with this TOS, five times per IP family, and returns the number of replies.
 fn ping(pair: &NodePair, tos: u8) -> u32 {
     let [web, far] = &pair.pods;
-    let answered = [far.v4(), far.v6()].map(|address| {
+    let replies = [far.v4(), far.v6()].map(|address| {
         web.namespace
             .ping_with(&["-Q", &tos.to_string()], &address, 5, 56)
     });
-    answered.iter().sum()
+    replies.iter().sum()
 }
 
 /// Asserts that packets with DSCP 46 and ECT(0) get the outer DSCP `outer` when `dscp` is set to
@@ -22,7 +22,7 @@ fn assert_outer_dscp(configured: &str, over_v6: &[u8], outer: u8) {
         ..AgentSetup::default()
     };
     let mut pair = NodePair::new(&setup);
-    wait_for("neighbours to know each other", || ping(&pair, 0) == 10);
+    wait_for("neighbour resolution", || ping(&pair, 0) == 10);
     // `#1` selects the first IP header, which is the outer one.
     let right = if over_v6.is_empty() {
         format!("vxlan && ip.dsfield.dscp#1 == {outer} && ip.dsfield.ecn#1 == 2")
@@ -38,7 +38,7 @@ fn assert_outer_dscp(configured: &str, over_v6: &[u8], outer: u8) {
         assert_eq!((marked.len(), all.len()), (10, 10), "{configured}, {path}");
         if path == "workers" {
             pair.agents[0].kill();
-            wait_for("the kernel's path", || ping(&pair, 0) == 10);
+            wait_for("the kernel fallback", || ping(&pair, 0) == 10);
         }
     }
 }
@@ -61,7 +61,7 @@ fn dscp_over_ipv6() {
 #[test]
 fn congestion_marks_of_the_underlay_reach_pods() {
     let pair = NodePair::new(&AgentSetup::default());
-    wait_for("neighbours to know each other", || ping(&pair, 0) == 10);
+    wait_for("neighbour resolution", || ping(&pair, 0) == 10);
     let [a, _] = &pair.nodes;
     let [_, far] = &pair.pods;
     a.switch.run("nft add table bridge marks");

@@ -1,6 +1,9 @@
 //! Tests devices with more or fewer queues than there are workers: which worker receives, which
 //! sends, and which packets are handed off between them.
 
+use viaduct_api::ports::PortState;
+use viaduct_api::status::{Worker, WorkerState};
+
 use crate::common::{AgentSetup, NodePair, TestAgent, TestAttachMode, Testbed, wait_for};
 
 const FLOWS: u32 = 64;
@@ -32,14 +35,14 @@ fn send_traffic(pair: &NodePair) {
     for (from, to) in [(web, far), (far, web)] {
         for address in [to.v4(), to.v6()] {
             for size in [1, 1000] {
-                let answered = from.namespace.ping(&address, 5, size);
-                assert_eq!(answered, 5, "{address} with {size} bytes");
+                let replies = from.namespace.ping(&address, 5, size);
+                assert_eq!(replies, 5, "{address} with {size} bytes");
             }
             for _ in 0..4 {
                 from.tcp(to, &address, 200_000);
             }
-            let answers = from.udp(to, &address, &[1, 64, 700, 1400]);
-            assert_eq!(answers.answered, 4, "{answers:?}");
+            let echo = from.udp(to, &address, &[1, 64, 700, 1400]);
+            assert_eq!(echo.answered, 4, "{echo:?}");
             let flows = from.udp_flows(to, &address, FLOWS, PACKETS_PER_FLOW);
             assert_eq!((u64::from(FLOWS), 0), (flows.flows, flows.bad), "{flows:?}");
             assert!(
@@ -53,12 +56,12 @@ fn send_traffic(pair: &NodePair) {
 /// Asserts that the workers of both agents accounted for every packet and dropped none. Returns
 /// each worker's counters.
 fn balanced_counters(pair: &NodePair) -> [Vec<WorkerPacketCounts>; 2] {
-    for router in &pair.agents {
-        router.assert_balanced();
-        router.assert_no_frame_leaks();
-        router.assert_no_worker_drops();
-        let stale = &router.query("status")["xdp"]["stale"];
-        assert_eq!(*stale, 0, "every owner of a queue showed life");
+    for agent in &pair.agents {
+        agent.assert_balanced();
+        agent.assert_no_frame_leaks();
+        agent.assert_no_worker_drops();
+        let stale = agent.status().bpf_verdicts.stale;
+        assert_eq!(stale, 0, "no worker missed a heartbeat");
     }
     pair.agents.each_ref().map(worker_counters)
 }
@@ -72,24 +75,18 @@ struct WorkerPacketCounts {
     taken_over: u64,
 }
 
-fn worker_counters(router: &TestAgent) -> Vec<WorkerPacketCounts> {
-    let status = router.query("status");
-    let workers = status["workers"].as_array().expect("workers");
-    let worker = |w: &serde_json::Value| {
-        let number = |name: &str| w[name].as_u64().expect("a number");
-        WorkerPacketCounts {
-            received: number("rx_packets"),
-            sent: number("tx_packets"),
-            handed_over: number("handed_over"),
-            taken_over: number("taken_over"),
-        }
+fn worker_counters(agent: &TestAgent) -> Vec<WorkerPacketCounts> {
+    let counts = |worker: &Worker| WorkerPacketCounts {
+        received: worker.rx_packets,
+        sent: worker.tx_packets,
+        handed_over: worker.handed_over,
+        taken_over: worker.taken_over,
     };
-    workers.iter().map(worker).collect()
+    agent.status().workers.iter().map(counts).collect()
 }
 
-fn loop_iterations(router: &TestAgent, worker: usize) -> u64 {
-    let status = router.query("status");
-    status["workers"][worker]["turns"].as_u64().expect("turns")
+fn loop_iterations(agent: &TestAgent, worker: usize) -> u64 {
+    agent.status().workers[worker].iterations
 }
 
 /// The number of packets that all flows of one IP family send in one direction.
@@ -184,30 +181,29 @@ fn worker_without_an_underlay_queue_hands_off_fragments_too() {
     // Each exchange is a separate flow, so some use the second queue in both pods.
     let before = pair.agents.each_ref().map(|r| worker_counters(r)[1]);
     for _ in 0..16 {
-        let answers = web.udp_fragmentable(far, &far.v4(), &[1423, 1472]);
-        assert_eq!((answers.answered, answers.lost), (2, 0));
+        let echo = web.udp_fragmentable(far, &far.v4(), &[1423, 1472]);
+        assert_eq!((echo.answered, echo.lost), (2, 0));
     }
     for hop in [1, 2] {
         let ping = format!("-n -c 3 -i 0.2 -W 10 -t {hop} {}", far.v4());
         let mut command = web.namespace.command("ping");
         let output = command.args(ping.split_whitespace()).output();
-        let said = String::from_utf8_lossy(&output.expect("ping runs").stdout).into_owned();
-        assert_eq!(said.matches(&format!("From 10.244.{hop}.0")).count(), 3);
+        let output = String::from_utf8_lossy(&output.expect("ping runs").stdout).into_owned();
+        assert_eq!(output.matches(&format!("From 10.244.{hop}.0")).count(), 3);
     }
-    for (router, before) in pair.agents.iter().zip(before) {
-        let originated =
-            ["underlay", "veth-web"].map(|port| router.port_counter(port, "originated"));
+    for (agent, before) in pair.agents.iter().zip(before) {
+        let originated = ["underlay", "veth-web"].map(|port| agent.port(port).originated);
         let expected = 32 + 3;
         assert_eq!(originated[0] + originated[1], expected, "{originated:?}");
-        let now = worker_counters(router)[1];
+        let now = worker_counters(agent)[1];
         let (received, handed) = (
             now.received - before.received,
             now.handed_over - before.handed_over,
         );
         assert!(handed > received, "fragments of {received}: {handed}");
-        assert_eq!(router.dropped("handoff-full"), 0);
-        router.assert_balanced();
-        router.assert_no_frame_leaks();
+        assert_eq!(agent.dropped("handoff-full"), 0);
+        agent.assert_balanced();
+        agent.assert_no_frame_leaks();
     }
 }
 
@@ -238,26 +234,27 @@ fn pod_interface_is_recreated_during_handoffs() {
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&a, &[&web, &dns], &[], &setup);
+    let agent = bed.agent_with(&a, &[&web, &dns], &[], &setup);
     let flood = web.udp_flood(&dns.v4(), 32);
-    let handed = || worker_counters(&router)[1].handed_over;
-    let state = |state: &str| {
+    let handed = || worker_counters(&agent)[1].handed_over;
+    let state = |state: PortState| {
         wait_for("the port to change", || {
-            router.query("ports")["ports"][2]["state"] == state
+            let ports = agent.ports().ports;
+            ports.get(2).is_some_and(|it| it.state == state)
         });
     };
     for _ in 0..ROUNDS {
         let before = handed();
         wait_for("packets to be handed over", || handed() > before + 100);
         a.namespace.run("ip link delete veth-dns");
-        state("down");
+        state(PortState::Down);
         dns.plug(&a);
-        state("up");
+        state(PortState::Up);
     }
     drop(flood);
-    router.assert_balanced();
-    router.assert_no_frame_leaks();
-    assert_eq!(router.dropped("handoff-full"), 0);
+    agent.assert_balanced();
+    agent.assert_no_frame_leaks();
+    assert_eq!(agent.dropped("handoff-full"), 0);
 }
 
 /// The first worker hangs, so any packets handed to it would be lost. The second worker must
@@ -266,8 +263,8 @@ fn pod_interface_is_recreated_during_handoffs() {
 fn stuck_handoff_target_triggers_the_kernel_fallback() {
     let pair = pair_with(2, 1, "count = 2");
     let [web, far] = &pair.pods;
-    let router = &pair.agents[1];
-    let second = || worker_counters(router)[1].received;
+    let agent = &pair.agents[1];
+    let second = || worker_counters(agent)[1].received;
     let flows = |each: u32| {
         let flows = web.udp_flows(far, &far.v4(), FLOWS, each);
         assert_eq!((u64::from(FLOWS), 0), (flows.flows, flows.bad), "{flows:?}");
@@ -275,17 +272,18 @@ fn stuck_handoff_target_triggers_the_kernel_fallback() {
     };
     flows(PACKETS_PER_FLOW);
     assert!(second() > ONE_WAY / 8);
-    let stuck = router.stall_thread("worker-0");
-    wait_for("both workers to be silent", || {
-        let status = router.query("status");
-        let workers = status["workers"].as_array().expect("workers");
-        workers.iter().all(|worker| worker["state"] == "silent")
+    let stuck = agent.stall_thread("worker-0");
+    wait_for("both workers to be unresponsive", || {
+        let workers = agent.status().workers;
+        workers
+            .iter()
+            .all(|it| it.state == WorkerState::Unresponsive)
     });
     let before = second();
     assert!(flows(PACKETS_PER_FLOW) >= ONE_WAY * 98 / 100);
-    assert_eq!(second(), before, "the kernel carried them");
+    assert_eq!(second(), before, "the kernel forwarded them");
     drop(stuck);
-    wait_for("the worker to show life again", || {
+    wait_for("the worker to resume", || {
         flows(2);
         second() > before
     });
@@ -296,7 +294,7 @@ fn stuck_handoff_target_triggers_the_kernel_fallback() {
 #[test]
 fn worker_with_only_pod_queues_survives_pod_churn() {
     let mut pair = pair_with(1, 2, "count = 2");
-    let router = &pair.agents[0];
+    let agent = &pair.agents[0];
     let app = pair.bed.pod_with_queues(&pair.nodes[0], "app", 3, 2);
     let add = format!(
         "port add --interface veth-app --address {} --address {}",
@@ -304,8 +302,7 @@ fn worker_with_only_pod_queues_survives_pod_churn() {
         app.v6()
     );
     for round in 0..3 {
-        let (did, said) = router.command(&add);
-        assert!(did, "{said}");
+        agent.assert_command(&add);
         if round == 0 {
             pair.nodes[0].namespace.run("ip link delete veth-web");
         }
@@ -313,12 +310,11 @@ fn worker_with_only_pod_queues_survives_pod_churn() {
             assert_eq!(app.namespace.ping(&address, 3, 56), 3);
         }
         wait_for("the worker to count the pings", || {
-            router.port_counter("veth-app", "rx_packets") >= 6
+            agent.traffic("veth-app").rx_packets >= 6
         });
-        let (did, said) = router.command("port del veth-app");
-        assert!(did, "{said}");
+        agent.assert_command("port del veth-app");
         pair.nodes[0].namespace.run("ip link delete veth-app");
         app.plug(&pair.nodes[0]);
     }
-    router.assert_no_frame_leaks();
+    agent.assert_no_frame_leaks();
 }

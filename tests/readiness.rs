@@ -7,7 +7,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
-use serde_json::Value;
+use viaduct_api::problem::Problem;
 
 use crate::common::{AgentSetup, Node, TestAgent, Testbed, VtepAnnotation, run_ok, wait_for};
 
@@ -69,7 +69,7 @@ impl FaultyNftAgent {
     fn wait_until_not_ready(&self, reason: &str) {
         wait_for(reason, || {
             let found = problem(&self.agent, reason);
-            found.is_some_and(|it| it["not_ready"] == true)
+            found.is_some_and(|it| it.not_ready)
         });
         assert!(!self.agent.command("status").0, "the readiness probe");
     }
@@ -85,22 +85,20 @@ impl FaultyNftAgent {
 
     fn recover(&self) {
         self.set_fault("");
-        wait_for("readiness", || self.agent.query("status")["ready"] == true);
+        wait_for("readiness", || self.agent.status().ready);
         self.node.namespace.run("nft list chain inet viaduct guard");
     }
 }
 
-fn problem(agent: &TestAgent, text: &str) -> Option<Value> {
-    let status = agent.query("status");
-    let mut problems = status["problems"].as_array().expect("problems").iter();
-    let found = problems.find(|it| it["text"].as_str().is_some_and(|it| it.contains(text)));
-    found.cloned()
+fn problem(agent: &TestAgent, text: &str) -> Option<Problem> {
+    let mut problems = agent.status().problems.into_iter();
+    problems.find(|it| it.text.contains(text))
 }
 
 #[test]
 fn a_node_without_its_table_is_not_ready() {
     let faulty = FaultyNftAgent::start("echo no way >&2; exit 1");
-    assert_eq!(faulty.agent.query("status")["ready"], false);
+    assert!(!faulty.agent.status().ready);
     faulty.wait_until_not_ready("no way");
     faulty.recover();
 
@@ -147,7 +145,7 @@ fn a_full_conntrack_table_is_a_problem() {
     agent.mount(&format!("mount --bind {} {sysctl}_count", count.display()));
     agent.start();
     let full = problem(&agent, "the conntrack table is full").expect("a problem");
-    assert_eq!(full["not_ready"], false);
+    assert!(!full.not_ready);
     fs::write(&count, "10").expect("a file");
     assert_eq!(problem(&agent, "conntrack"), None);
 }

@@ -81,7 +81,7 @@ fn peers_and_allowed_prefixes_are_reloaded() {
             &(peers_line("192.0.2.1") + allowed),
         )
     });
-    wait_for("what is not allowed any more", || {
+    wait_for("the disallowed prefix to be withdrawn", || {
         second.resolved_prefixes() == ["10.244.1.0/24"]
     });
     let log = second.log();
@@ -115,7 +115,7 @@ fn config_too_large_to_advertise_changes_nothing() {
     });
     let log = first.log();
     assert!(log.contains("announce fewer prefixes"), "{log}");
-    let ports = first.query("ports")["ports"].to_string();
-    assert!(ports.contains(&pod.interface), "{ports}");
+    let ports = first.ports().ports;
+    assert!(ports.iter().any(|it| it.name == pod.interface), "{ports:?}");
     second.await_routes(&[1]);
 }

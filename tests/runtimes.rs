@@ -20,7 +20,7 @@ const HOST_PORT: u16 = 9090;
 /// A node with its agent, and a directory for its container runtime.
 struct RuntimeHost {
     node: Node,
-    router: TestAgent,
+    agent: TestAgent,
     directory: PathBuf,
 }
 
@@ -61,23 +61,23 @@ fn two_hosts(bed: &mut Testbed) -> [RuntimeHost; 2] {
     [1, 2].map(|n| {
         let node = bed.node(n, 1);
         let other = 3 - n;
-        let router = bed.agent(&node, &[], &[(other, &vtep_mac(other))], "count = 1");
+        let agent = bed.agent(&node, &[], &[(other, &vtep_mac(other))], "count = 1");
         let directory = bed.directory.path().join(format!("host{n}"));
         for name in ["net.d", "bin"] {
-            fs::create_dir_all(directory.join(name)).expect("a folder");
+            fs::create_dir_all(directory.join(name)).expect("a directory");
         }
         fs::copy(plugin(), directory.join("bin/viaduct-cni")).expect("the plugin");
         // Kubernetes runtimes call the `loopback` plugin for every container.
         fs::copy(Path::new(PLUGINS).join("loopback"), directory.join("bin/loopback")).expect("Debian's plugins");
         let entry = json!({
-            "type": "viaduct-cni", "node": router.name, "directory": router.directory,
+            "type": "viaduct-cni", "node": agent.name, "directory": agent.directory,
             "capabilities": { "portMappings": true },
         });
         let list = json!({ "cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"], "name": "pods", "plugins": [entry] });
         fs::write(directory.join("net.d/10-pods.conflist"), list.to_string()).expect("written");
         RuntimeHost {
             node,
-            router,
+            agent,
             directory,
         }
     })
@@ -113,50 +113,46 @@ fn containers_reach_each_other<R: RuntimeDriver>(hosts: &[RuntimeHost; 2], runti
             let ping = format!("ping -c 3 -i 0.2 -W 1 {address}");
             run_ok(&mut within(&started[here], &ping));
             for protocol in ["tcp", "udp"] {
-                let ask = format!("{PYTHON} {script} ask {protocol} {address} 80");
-                run_ok(&mut within(&started[here], &ask));
+                let request = format!("{PYTHON} {script} ask {protocol} {address} 80");
+                run_ok(&mut within(&started[here], &request));
             }
         }
         if R::SUPPORTS_HOST_PORTS {
-            let ask = format!("{PYTHON} {script} ask tcp {outside} {HOST_PORT}");
-            hosts[here].node.namespace.run(&ask);
+            let request = format!("{PYTHON} {script} ask tcp {outside} {HOST_PORT}");
+            hosts[here].node.namespace.run(&request);
         }
     }
     drop(removed);
     for host in hosts {
         assert_no_container_state(&host.node);
-        let ports = host.router.query("ports").to_string();
+        let ports = format!("{:?}", host.agent.ports());
         let rules = host.node.namespace.run("nft list table inet viaduct");
         assert!(!ports.contains("\"vd") && !rules.contains(&HOST_PORT.to_string()));
-        let status = host.router.query("status");
-        let v4 = &status["networks"][0]["pod_prefixes"][0];
+        let status = host.agent.status();
+        let v4 = &status.networks[0].pod_prefixes[0];
+        let cooling_down = u64::try_from(v4.cooling_down).expect("a count");
         assert_eq!(
-            v4["free"]
-                .as_u64()
-                .zip(v4["cooling_down"].as_u64())
-                .map(|(a, b)| a + b),
-            v4["addresses"].as_u64(),
-            "no address is taken"
+            v4.free + cooling_down,
+            v4.addresses,
+            "no address is allocated"
         );
-        host.router.assert_no_frame_leaks();
+        host.agent.assert_no_frame_leaks();
     }
 }
 
 /// Returns the addresses that the agent reports for the container `name`.
 fn addresses(host: &RuntimeHost, name: &str) -> Vec<String> {
-    let ports = host.router.query("ports");
-    let mut all = ports["ports"].as_array().expect("ports").iter();
-    let port = all.find(|port| port["name"].as_str().expect("a name").ends_with(name));
-    let port = port.unwrap_or_else(|| panic!("no {name} in {ports}"));
-    let addresses = port["addresses"].as_array().expect("addresses").iter();
-    let text = addresses.map(|it| it.as_str().expect("text").to_owned());
-    text.collect()
+    let ports = host.agent.ports().ports;
+    let port = ports.iter().find(|port| port.name.ends_with(name));
+    let port = port.unwrap_or_else(|| panic!("no {name} in {ports:?}"));
+    let addresses = port.addresses.as_ref().expect("addresses");
+    addresses.iter().map(ToString::to_string).collect()
 }
 
 /// Builds a tar archive of a root filesystem with busybox, and returns its path.
 fn image(directory: &Path) -> PathBuf {
     let bin = directory.join("image/bin");
-    fs::create_dir_all(&bin).expect("a folder");
+    fs::create_dir_all(&bin).expect("a directory");
     fs::copy("/bin/busybox", bin.join("busybox")).expect("busybox-static is installed");
     let _ = std::os::unix::fs::symlink("busybox", bin.join("sleep"));
     let archive = directory.join("image.tar");
@@ -207,8 +203,8 @@ impl RuntimeDriver for Podman {
     fn start(&self, host: &RuntimeHost, name: &str) -> RunningContainer {
         let run = format!("run -d --name {name} --net pods -p {HOST_PORT}:80 box");
         run_ok(&mut Self::command(host, &run));
-        let ask = format!("inspect -f {{{{.State.Pid}}}} {name}");
-        let pid = run_ok(&mut Self::command(host, &ask));
+        let request = format!("inspect -f {{{{.State.Pid}}}} {name}");
+        let pid = run_ok(&mut Self::command(host, &request));
         RunningContainer {
             namespace: format!("/proc/{}/ns/net", pid.trim()),
             _attached: None,
@@ -349,9 +345,10 @@ impl RuntimeDriver for Crictl {
         let id = does(&format!("runp {pod}"));
         let inside = does(&format!("create {id} {container} {pod}"));
         does(&format!("start {inside}"));
-        let said: Value = serde_json::from_str(&does(&format!("inspect {inside}"))).expect("JSON");
+        let output: Value =
+            serde_json::from_str(&does(&format!("inspect {inside}"))).expect("JSON");
         RunningContainer {
-            namespace: format!("/proc/{}/ns/net", said["info"]["pid"]),
+            namespace: format!("/proc/{}/ns/net", output["info"]["pid"]),
             _attached: None,
         }
     }

@@ -18,11 +18,10 @@ const NAMES: [&str; 6] = ["web", "shop", "mail", "ldap", "db", "api"];
 
 /// Returns the load-balancer IP of each Service, as the agent serves it.
 fn addresses(agent: &TestAgent) -> BTreeMap<String, String> {
-    let reply = agent.query("services");
-    let rows = reply["services"].as_array().expect("services").iter();
-    let rows = rows.filter_map(|it| Some((it["service"].as_str()?, it["at"].as_str()?)));
-    rows.filter(|(_, at)| at.starts_with("192.0.2.10"))
-        .map(|(service, at)| (service.to_owned(), at.to_owned()))
+    let frontends = agent.services().frontends.into_iter();
+    frontends
+        .filter(|it| it.address.starts_with("192.0.2.10"))
+        .map(|it| (it.service, it.address))
         .collect()
 }
 
@@ -58,7 +57,7 @@ fn addresses_survive_additions_and_restarts_without_gossip() {
     agent.start();
     assert_eq!(addresses(&agent), before);
     wait_for("a warning that the second node may disagree", || {
-        let problems = agent.query("status")["problems"].to_string();
+        let problems = agent.problems_text();
         problems.contains("is not pinned")
     });
 }
@@ -123,7 +122,7 @@ fn a_status_or_external_ip_takes_no_traffic_from_a_service_pod_or_node() {
     let agent = bed.service_agent_with(&node, &pods.each_ref(), keys);
     node.add_default_routes();
     wait_for("a problem for each claim", || {
-        let problems = agent.query("status")["problems"].to_string();
+        let problems = agent.problems_text();
         [
             "Service a-team/x",
             "ClusterIP of Service shop/x",
@@ -143,7 +142,7 @@ fn a_status_or_external_ip_takes_no_traffic_from_a_service_pod_or_node() {
             (db.v4().as_str(), 8080, db.v4()),
             ("192.0.2.1", 8080, "192.0.2.1".to_owned()),
         ] {
-            wait_for(&format!("{expected} to answer at {address}"), || {
+            wait_for(&format!("{expected} to respond at {address}"), || {
                 server(address, port).as_ref() == Some(&expected)
             });
         }

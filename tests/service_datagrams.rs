@@ -42,11 +42,11 @@ fn udp_flow_moves_when_its_backend_is_removed() {
         assert_eq!(server.line(), "ready");
         server
     });
-    let ask = || datagram(&app.namespace, SERVICE[0]);
-    wait_for("the service", || !ask().is_empty());
-    let first = ask();
+    let probe = || datagram(&app.namespace, SERVICE[0]);
+    wait_for("the service", || !probe().is_empty());
+    let first = probe();
     // A flow stays with one backend, although there are others.
-    let again: Vec<_> = (0..5).map(|_| ask()).collect();
+    let again: Vec<_> = (0..5).map(|_| probe()).collect();
     assert!(again.iter().all(|it| *it == first), "{first}: {again:?}");
     let (left, name) = if first == "near" {
         (far, "far")
@@ -54,7 +54,7 @@ fn udp_flow_moves_when_its_backend_is_removed() {
         (near, "near")
     };
     cluster.set_backends(&[left]);
-    wait_for("the backend that is left", || ask() == name);
+    wait_for("the backend that is left", || probe() == name);
 }
 
 #[test]
@@ -96,8 +96,8 @@ fn sctp_reaches_a_backend() {
         ),
     );
     wait_for("the service", || {
-        let (_, said) = cluster.agents[0].command("services calls");
-        said.contains(&far.v4())
+        let (_, output) = cluster.agents[0].command("services calls");
+        output.contains(&far.v4())
     });
     // Each INIT is sent once. nftables follows later, with both families in one transaction.
     let (host, element) = (&cluster.nodes[0].namespace, format!("{} . 5001", far.v4()));
@@ -131,8 +131,8 @@ fn sctp_reaches_a_backend() {
     ] {
         let mut server = far.namespace.spawn(&format!("{PYTHON} {sctp} {backend}"));
         assert_eq!(server.line(), "ready");
-        let answered = from.run(&format!("{PYTHON} {sctp} {source} {to}"));
+        let reply = from.run(&format!("{PYTHON} {sctp} {source} {to}"));
         assert_eq!(server.line(), format!("5001 {seen}"), "{source} to {to}");
-        assert_eq!(answered.trim(), to, "{source}");
+        assert_eq!(reply.trim(), to, "{source}");
     }
 }

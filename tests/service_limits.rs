@@ -14,12 +14,13 @@ fn clients_without_a_free_source_port_are_counted() {
     let [app, _, far] = &cluster.pods;
     let node = &cluster.nodes[0].namespace;
     set_only_backend(&cluster, far);
-    let refused = || {
-        let drops = cluster.agents[0].query("drops");
-        let mut rows = drops["drops"].as_array().expect("drops").iter();
-        rows.find(|it| it["reason"] == "conntrack")?["packets"].as_u64()
+    let dropped = || {
+        let mut drops = cluster.agents[0].drops().drops.into_iter();
+        drops
+            .find(|it| it.reason == "conntrack")
+            .map(|it| it.packets)
     };
-    assert_eq!(refused(), None);
+    assert_eq!(dropped(), None);
     // Half-open connections keep their ports, however slow the machine is.
     node.run("sysctl -qw net.netfilter.nf_conntrack_tcp_timeout_syn_sent=900");
     drop_incoming(far, "ip saddr 10.244.1.0");
@@ -27,9 +28,9 @@ fn clients_without_a_free_source_port_are_counted() {
     cluster.outside.run(&format!(
         "{PYTHON} {flood} eth0 {mac} 192.0.2.1 30080 70000"
     ));
-    assert!(refused() > Some(1000), "{:?}", refused());
+    assert!(dropped() > Some(1000), "{:?}", dropped());
     // Pod traffic keeps its source address, so it needs no SNAT port.
-    wait_for("an answer to a pod", || {
+    wait_for("a reply to a pod", || {
         probe_addresses(&app.namespace, SERVICE[0], 80).is_some()
     });
 }
@@ -118,7 +119,7 @@ fn a_load_balancer_admits_only_its_source_ranges() {
     for client in [&cluster.outside, &denied_client] {
         client.run("ip route add 198.51.100.7 via 192.0.2.1");
     }
-    wait_for("an answer", || {
+    wait_for("a reply", || {
         probe_addresses(&cluster.outside, "198.51.100.7", 80).is_some()
     });
     assert_eq!(probe_addresses(&denied_client, "198.51.100.7", 80), None);
@@ -187,5 +188,5 @@ fn unusual_services_do_not_block_the_others() {
         });
     }
     let log = cluster.agents[0].log();
-    assert!(!log.contains("Error:"), "nft has refused something: {log}");
+    assert!(!log.contains("Error:"), "nft rejected a transaction: {log}");
 }

@@ -4,17 +4,19 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Instant;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use viaduct_api::services::{BackendPod, Services};
 
 use crate::common::{
     Container, Namespace, PYTHON, Pod, Process, Runtime, SERVICE, ServiceTopology, TestAttachMode,
-    VtepAnnotation, address_echo_server, addresses, probe_addresses, run_ok, script, wait_for,
+    VtepAnnotation, address_echo_server, addresses, decode, probe_addresses, run_ok, script,
+    wait_for,
 };
 
 /// Opens 30 connections, which must all succeed, and returns the backends that replied.
 fn responding_backends(from: &Namespace, to: &str, port: u16) -> BTreeSet<String> {
-    let ask = |_| probe_addresses(from, to, port).map(|(server, _)| server);
-    let all: Vec<_> = (0..30).map(ask).collect();
+    let probe = |_| probe_addresses(from, to, port).map(|(server, _)| server);
+    let all: Vec<_> = (0..30).map(probe).collect();
     assert!(all.iter().all(Option::is_some), "{to}: {all:?}");
     all.into_iter().flatten().collect()
 }
@@ -37,7 +39,7 @@ fn established_connections_survive_all_but_node_loss() {
         bed,
         nodes,
         pods: [app, near, far],
-        agents: [router, _],
+        agents: [agent, _],
         outside,
         ..
     } = &mut cluster;
@@ -60,7 +62,7 @@ fn established_connections_survive_all_but_node_loss() {
         assert_eq!(process.line(), "ready");
         process
     };
-    let _answers =
+    let _servers =
         [&*near, &*far].map(|pod| python(&pod.namespace, &format!("answer {} 8081", pod.v4())));
     set_backends(&[&*near, &*far]);
     let targets = [
@@ -79,9 +81,9 @@ fn established_connections_survive_all_but_node_loss() {
     let mut count_replies = || {
         all.each_mut().map(|crowd| {
             crowd.write("now\n");
-            let answers: Value = serde_json::from_str(&crowd.line()).expect("JSON");
+            let replies: Value = serde_json::from_str(&crowd.line()).expect("JSON");
             [near.v4(), far.v4(), "nobody".to_owned()]
-                .map(|who| answers[&who].as_u64().unwrap_or(0))
+                .map(|who| replies[&who].as_u64().unwrap_or(0))
         })
     };
     let begun = count_replies();
@@ -90,20 +92,20 @@ fn established_connections_survive_all_but_node_loss() {
     }
 
     // Disrupt the agent on the clients' node.
-    router.kill();
-    assert_eq!(count_replies(), begun, "without a router");
-    router.start();
-    router.await_routes(&[2]);
+    agent.kill();
+    assert_eq!(count_replies(), begun, "without an agent");
+    agent.start();
+    agent.await_routes(&[2]);
     assert_eq!(count_replies(), begun, "with its successor");
-    let stuck = router.stall_thread("worker-0");
+    let stuck = agent.stall_thread("worker-0");
     assert_eq!(count_replies(), begun, "with a stuck worker");
     drop(stuck);
 
     // A removed backend keeps its established connections.
     set_backends(&[&*far]);
     wait_for("the backend to go", || {
-        let (_, said) = router.command("services crowd");
-        !said.contains(&near.v4())
+        let (_, output) = agent.command("services crowd");
+        !output.contains(&near.v4())
     });
     assert_eq!(count_replies(), begun, "with one backend");
 
@@ -145,24 +147,34 @@ fn backends_are_listed_with_their_pods() {
             .to_owned(),
     ];
     bed.manifest("pods.yaml", &pods.concat());
-    let shows = |name: &str, all: &[(String, Value)]| {
+    let shows = |name: &str, all: &[(String, BackendPod)]| {
         wait_for(name, || {
             let (done, text) = cluster.agents[0].command(&format!("services {name} --json"));
             assert!(done, "{text}");
-            let reply: Value = serde_json::from_str(&text).expect("JSON");
-            let pods = &reply["services"][0]["pods"];
-            all.iter().all(|(at, pod)| pods[at] == *pod)
+            let services: Services = decode(&text);
+            let pods = services.frontends.first().and_then(|it| it.pods.as_ref());
+            pods.is_some_and(|pods| all.iter().all(|(at, pod)| pods.get(at) == Some(pod)))
         });
     };
-    let known = |pod: &str, host: bool, node: &str| json!({ "pod": pod, "host_network": host, "node": node });
+    let backend = |pod: Option<&str>, host_network: bool, node: &str| BackendPod {
+        pod: pod.map(str::to_owned),
+        host_network,
+        node: Some(node.to_owned()),
+    };
     let web = [
-        (format!("{}:8080", near.v4()), known("shop/near", false, &a)),
-        (format!("{}:8080", far.v4()), known("shop/far", false, &b)),
+        (
+            format!("{}:8080", near.v4()),
+            backend(Some("shop/near"), false, &a),
+        ),
+        (
+            format!("{}:8080", far.v4()),
+            backend(Some("shop/far"), false, &b),
+        ),
     ];
     shows("web", &web);
     let at = |port: u16| format!("192.0.2.2:{port}");
-    shows("edge", &[(at(80), known("shop/edge", true, &b))]);
-    let none = json!({ "pod": null, "host_network": false, "node": b });
+    shows("edge", &[(at(80), backend(Some("shop/edge"), true, &b))]);
+    let none = backend(None, false, &b);
     shows("default/kubernetes", &[(at(6443), none)]);
     let (done, text) = cluster.agents[0].command("services edge");
     assert!(done && text.contains("shop/edge (hostNetwork)"), "{text}");
@@ -233,10 +245,10 @@ fn backend_may_be_another_nodes_address() {
     cluster.set_endpoints(&[(node.map(str::to_owned), 2)]);
     for (to, backend) in ["192.0.2.1", "fd00:99::1"].into_iter().zip(node) {
         // The reply returns through the node that the client connected to.
-        let answer = Some((backend.to_owned(), to.to_owned()));
+        let expected = Some((backend.to_owned(), to.to_owned()));
         for client in [&cluster.outside, &far.namespace, &app.namespace] {
-            wait_for("the other node to answer", || {
-                probe_addresses(client, to, 30080) == answer
+            wait_for("the other node to respond", || {
+                probe_addresses(client, to, 30080) == expected
             });
         }
     }
@@ -253,8 +265,8 @@ fn connections_follow_the_backends() {
         let wanted: BTreeSet<_> = backends.iter().map(|it| it.v4()).collect();
         for from in from {
             wait_for("the backends", || {
-                let ask = |_| probe_addresses(from, address, 80).map(|(server, _)| server);
-                (0..10).filter_map(ask).collect::<BTreeSet<_>>() == wanted
+                let probe = |_| probe_addresses(from, address, 80).map(|(server, _)| server);
+                (0..10).filter_map(probe).collect::<BTreeSet<_>>() == wanted
             });
             assert!(!wanted.is_empty() || refuses(from, address, 80));
         }
@@ -274,13 +286,13 @@ fn session_affinity_keeps_a_client_on_its_backend() {
         .zip([Pod::v4 as fn(&Pod) -> String, Pod::v6])
     {
         cluster.set_backends(&[near, far]);
-        let ask = || probe_addresses(&app.namespace, address, 80).map(|(server, _)| server);
-        wait_for(address, || ask().is_some());
+        let probe = || probe_addresses(&app.namespace, address, 80).map(|(server, _)| server);
+        wait_for(address, || probe().is_some());
         let has = responding_backends(&app.namespace, address, 80);
         assert_eq!(has.len(), 1, "{has:?}");
         let left = if has.contains(&of(near)) { far } else { near };
         cluster.set_backends(&[left]);
-        wait_for("the other backend", || ask() == Some(of(left)));
+        wait_for("the other backend", || probe() == Some(of(left)));
         cluster.set_backends(&[near, far]);
         std::thread::sleep(std::time::Duration::from_secs(2));
         assert_eq!(
@@ -296,10 +308,10 @@ fn session_affinity_keeps_an_external_client_on_a_local_backend() {
     let cluster = ServiceTopology::new("sessionAffinity: ClientIP, externalTrafficPolicy: Local, ");
     let [app, near, far] = &cluster.pods;
     let _server = address_echo_server(&app.namespace);
-    let ask = || probe_addresses(&cluster.outside, "192.0.2.1", 30080);
+    let probe = || probe_addresses(&cluster.outside, "192.0.2.1", 30080);
     cluster.set_backends(&[app, far]);
     wait_for("the only backend there", || {
-        ask().is_some_and(|it| it.0 == app.v4())
+        probe().is_some_and(|it| it.0 == app.v4())
     });
     cluster.set_backends(&[app, near, far]);
     let near = format!("{} . 8080", near.v4());
@@ -313,7 +325,7 @@ fn session_affinity_keeps_an_external_client_on_a_local_backend() {
         responding_backends(&cluster.outside, "192.0.2.1", 30080),
         [app.v4()].into()
     );
-    assert_eq!(ask().map(|it| it.1).as_deref(), Some("192.0.2.50"));
+    assert_eq!(probe().map(|it| it.1).as_deref(), Some("192.0.2.50"));
 }
 
 #[test]
@@ -336,12 +348,12 @@ fn local_traffic_policy_keeps_external_clients_on_their_node() {
         "pods reach all"
     );
     cluster.set_backends(&[near]);
-    wait_for("the second node to be silent", || {
+    wait_for("the second node to drop connections", || {
         probe_addresses(outside, "192.0.2.2", 30080).is_none()
     });
     assert!(
         !refuses(outside, "192.0.2.2", 30080),
-        "a load balancer asks another node"
+        "dropped, so that a load balancer tries another node"
     );
     assert_eq!(
         responding_backends(outside, "192.0.2.1", 30080),
@@ -382,14 +394,14 @@ fn backends_see_the_containers_own_address() {
     assert!(host.is_some(), "so do the host's processes");
 
     cluster.agents[0].kill();
-    let clients = SERVICE.map(|service| seen(service).expect("it goes on"));
+    let clients = SERVICE.map(|service| seen(service).expect("a reply without an agent"));
     assert_eq!(clients[..], own[..]);
 
     let [a, _] = &cluster.nodes;
     let [app, near, _] = &cluster.pods;
     let more = "services = true\nservices_at_connect = false\n";
-    let router = cluster.bed.service_agent_with(a, &[app, near], more);
-    router.await_routes(&[2]);
+    let agent = cluster.bed.service_agent_with(a, &[app, near], more);
+    agent.await_routes(&[2]);
     if TestAttachMode::from_env() == TestAttachMode::Xdp {
         wait_for("the node's address", || {
             seen(SERVICE[0]).is_some_and(|client| client != own[0])
@@ -397,7 +409,7 @@ fn backends_see_the_containers_own_address() {
     } else {
         assert_source_preserved();
     }
-    drop(router);
+    drop(agent);
     let _router = cluster.bed.service_agent(a, &[app, near]);
     assert_source_preserved();
 }

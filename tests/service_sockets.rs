@@ -30,7 +30,7 @@ fn in_netns<T: Send>(namespace: &Namespace, body: impl FnOnce() -> T + Send) -> 
             setns(namespace.as_fd(), CloneFlags::CLONE_NEWNET).expect("its namespace");
             body()
         };
-        scope.spawn(work).join().expect("it ends well")
+        scope.spawn(work).join().expect("the thread does not panic")
     })
 }
 
@@ -87,7 +87,7 @@ fn serve_udp(socket: &UdpSocket, n: u8) {
 fn backend_number(stream: &mut TcpStream) -> u8 {
     let mut reply = [0];
     stream.write_all(&[0]).expect("it is connected");
-    stream.read_exact(&mut reply).expect("an answer");
+    stream.read_exact(&mut reply).expect("a reply");
     reply[0]
 }
 
@@ -97,7 +97,7 @@ fn connect(to: &str) -> io::Result<TcpStream> {
 
 /// Opens a new connection, and returns the number of the backend that replies.
 fn probe_tcp(to: &str) -> u8 {
-    backend_number(&mut connect(to).expect("the service answers"))
+    backend_number(&mut connect(to).expect("a connection"))
 }
 
 fn udp_socket_for(destination: &str) -> UdpSocket {
@@ -116,7 +116,7 @@ fn udp_socket_for(destination: &str) -> UdpSocket {
 fn probe_udp(socket: &UdpSocket, to: &str) -> (u8, SocketAddr) {
     let mut reply = [0];
     socket.send_to(&[0], to).expect("it is sent");
-    let (_, from) = socket.recv_from(&mut reply).expect("an answer");
+    let (_, from) = socket.recv_from(&mut reply).expect("a reply");
     (reply[0], from)
 }
 
@@ -125,7 +125,7 @@ fn services(backends: &[u8]) -> Services {
     services_with(backends, None, NoBackendAction::Refused)
 }
 
-fn services_with(backends: &[u8], affinity: Option<u64>, unanswered: NoBackendAction) -> Services {
+fn services_with(backends: &[u8], affinity: Option<u64>, no_backend: NoBackendAction) -> Services {
     let mut services = Services::new();
     for (at, v6) in SERVICE.into_iter().zip([false, true]) {
         let at: SocketAddr = at.parse().expect("an address");
@@ -137,7 +137,7 @@ fn services_with(backends: &[u8], affinity: Option<u64>, unanswered: NoBackendAc
             external: ExternalBackends::Same,
             source_ranges: None,
             affinity: affinity.map(Duration::from_secs),
-            no_backend: unanswered,
+            no_backend,
             virtual_address: true,
             node_port: false,
         });
@@ -192,7 +192,7 @@ fn processes_reach_a_backend_and_see_the_service() {
     in_netns(&pod, || {
         for service in [SERVICE[0], SERVICE[1], MAPPED] {
             let at: SocketAddr = service.parse().expect("an address");
-            let mut stream = connect(service).expect("the service answers");
+            let mut stream = connect(service).expect("a connection");
             assert_eq!(
                 (backend_number(&mut stream), stream.peer_addr().ok()),
                 (2, Some(at))
@@ -205,7 +205,7 @@ fn processes_reach_a_backend_and_see_the_service() {
             assert_eq!(probe_udp(&socket, service), (2, at));
             // A socket that connects directly to a backend sees the backend's address.
             let direct = backend(1, at.is_ipv6() && service != MAPPED);
-            let stream = TcpStream::connect(direct).expect("the backend answers");
+            let stream = TcpStream::connect(direct).expect("a direct connection");
             assert_eq!(stream.peer_addr().ok(), Some(direct));
         }
     });
@@ -223,10 +223,10 @@ fn without_backends_connect_fails_or_falls_back_to_nftables() {
     };
     in_netns(&pod, || {
         for service in [SERVICE[0], SERVICE[1], MAPPED] {
-            refused(connect(service).expect_err("nobody answers"));
+            refused(connect(service).expect_err("no backend"));
             let socket = udp_socket_for(service);
-            refused(socket.send_to(&[0], service).expect_err("nobody answers"));
-            refused(socket.connect(service).expect_err("nobody answers"));
+            refused(socket.send_to(&[0], service).expect_err("no backend"));
+            refused(socket.connect(service).expect_err("no backend"));
         }
     });
     sockets.set(&services_with(&[], None, NoBackendAction::Dropped));
@@ -240,7 +240,7 @@ fn backend_changes_keep_connections_and_leave_no_gap() {
     let mut bed = Testbed::new();
     let pod = pod(&mut bed, "pod");
     let mut sockets = node(&bed, "a", &[&pod], &services(&[1]));
-    let mut first = in_netns(&pod, || connect(SERVICE[0]).expect("the service answers"));
+    let mut first = in_netns(&pod, || connect(SERVICE[0]).expect("a connection"));
     assert_eq!(backend_number(&mut first), 1);
     let changes = sockets.set(&services(&[2]));
     assert_eq!((changes.written, changes.stale), (4, true));
@@ -297,7 +297,7 @@ impl ServiceProber {
     /// Stops the thread, and returns the number of replies.
     fn finish(self) -> usize {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("it was always answered");
+        self.thread.join().expect("every connection got a reply");
         self.replies.load(Ordering::Relaxed)
     }
 }
@@ -321,7 +321,7 @@ fn connections_are_spread_over_all_backends() {
 
 /// Returns the connection count of each of the three backends.
 fn connections(sockets: &SocketLb) -> [u32; 3] {
-    let all = sockets.connections().expect("the kernel says them");
+    let all = sockets.connections().expect("the connection counts");
     [1, 2, 3].map(|n| all.get(&backend(n, false)).copied().unwrap_or(0))
 }
 
@@ -336,7 +336,7 @@ fn least_connections_balances_and_counts_until_close() {
     let mut sockets = node_with(&balanced, &[&pod], &services(&[1]));
     assert_eq!(sockets.problems(), Vec::<String>::new());
     let open = |count| -> Vec<TcpStream> {
-        let connects = || (0..count).map(|_| connect(SERVICE[0]).expect("the service answers"));
+        let connects = || (0..count).map(|_| connect(SERVICE[0]).expect("a connection"));
         in_netns(&pod, || connects().collect())
     };
     let busy = open(41);
@@ -365,7 +365,7 @@ fn least_connections_balances_and_counts_until_close() {
     let one = socket(Type::STREAM, nix::libc::IPPROTO_TCP);
     pod.run("ip address add 10.1.0.4/32 dev lo");
     sockets.set(&services(&[4]));
-    one.connect(&service).expect_err("nobody listens there");
+    one.connect(&service).expect_err("no listener");
     assert_eq!(sockets.connections().expect("the count").len(), 1);
     sockets.set(&services(&[3]));
     one.connect(&service).expect("it may try again");
@@ -375,7 +375,7 @@ fn least_connections_balances_and_counts_until_close() {
     assert_eq!(connections(&sockets), [41, 0, 1]);
     let process = pod.spawn("socat -u TCP:10.96.0.1:80 STDOUT");
     let several = socket(Type::STREAM, nix::libc::IPPROTO_MPTCP);
-    several.connect(&service).expect("the service answers");
+    several.connect(&service).expect("a connection");
     common::wait_for("the process", || connections(&sockets) == [41, 0, 3]);
     drop((busy, one, process, several));
     common::wait_for("the end of all", || connections(&sockets) == [0; 3]);
@@ -394,7 +394,7 @@ fn with_affinity_a_client_stays_with_its_backend() {
     let backends_reached =
         || -> BTreeSet<u8> { in_netns(&pod, || (0..40).map(|_| probe_tcp(SERVICE[0])).collect()) };
     let first = backends_reached();
-    let one = *first.first().expect("an answer");
+    let one = *first.first().expect("a reply");
     assert_eq!(first.len(), 1, "{first:?}");
     // Changes to other backends do not move the client.
     let other = one % 3 + 1;
@@ -418,12 +418,12 @@ fn an_unconnected_socket_keeps_its_backend_while_there_is_one() {
     let mut sockets = node(&bed, "a", &[&pod], &services(&[1, 2, 3]));
     let socket = in_netns(&pod, || udp_socket_for(SERVICE[0]));
     let backends_reached = || -> BTreeSet<u8> {
-        let answers = (0..40).map(|_| probe_udp(&socket, SERVICE[0]).0);
-        answers.collect()
+        let replies = (0..40).map(|_| probe_udp(&socket, SERVICE[0]).0);
+        replies.collect()
     };
     let first = backends_reached();
     assert_eq!(first.len(), 1, "{first:?}");
-    let other = first.first().expect("an answer") % 3 + 1;
+    let other = first.first().expect("a reply") % 3 + 1;
     sockets.set(&services(&[other]));
     assert_eq!(backends_reached(), BTreeSet::from([other]));
 }
@@ -444,7 +444,7 @@ fn each_node_load_balances_only_its_own_pods() {
 /// Waits until socket load balancing stops in the pod. This can take a moment, because a process
 /// spawned by another test can briefly hold references to the eBPF programs.
 fn await_detached(pod: &Namespace) {
-    common::wait_for("the hooks to go", || !is_load_balanced(pod));
+    common::wait_for("the programs to be detached", || !is_load_balanced(pod));
 }
 
 #[test]
@@ -453,7 +453,7 @@ fn load_balancing_outlives_its_loader_and_reloads_without_a_gap() {
     let pod = pod(&mut bed, "pod");
     let at: SocketAddr = SERVICE[0].parse().expect("an address");
     drop(node(&bed, "a", &[&pod], &services(&[1])));
-    let mut stream = in_netns(&pod, || connect(SERVICE[0]).expect("the service answers"));
+    let mut stream = in_netns(&pod, || connect(SERVICE[0]).expect("a connection"));
     let socket = in_netns(&pod, || udp_socket_for(SERVICE[0]));
     assert_eq!(probe_udp(&socket, SERVICE[0]), (1, at));
 
@@ -551,7 +551,7 @@ fn sockets_that_are_connected_to_a_lost_backend_are_closed() {
         assert_eq!(error.kind(), ErrorKind::ConnectionAborted);
     }
     for socket in [direct, kept] {
-        socket.send(&[0]).expect("it goes on");
+        socket.send(&[0]).expect("the socket is still open");
     }
 }
 

@@ -12,7 +12,7 @@ struct DnatCluster {
     nodes: [Node; 2],
     /// Two pods on the first node, and one on the second.
     pods: [Pod; 3],
-    routers: [TestAgent; 2],
+    agents: [TestAgent; 2],
     outside: Namespace,
     /// Dropped last, so that failed agents can still print their logs.
     _bed: Testbed,
@@ -36,7 +36,7 @@ fn cluster(setup: &AgentSetup<'_>) -> DnatCluster {
         _bed: bed,
         nodes: [a, b],
         pods,
-        routers: [ra, rb],
+        agents: [ra, rb],
         outside,
     }
 }
@@ -115,17 +115,17 @@ fn services_serve_pods_and_hosts_with_routable_source_addresses() {
         assert_eq!(
             observed_source(pod, remote, 80),
             client,
-            "pod to a service elsewhere"
+            "pod to a remote backend"
         );
         assert_eq!(
             observed_source(pod, local, 80),
             client,
-            "pod to a service here"
+            "pod to a local backend"
         );
         assert_eq!(
             observed_source(pod, node, 80),
             own,
-            "pod to its node's port"
+            "pod to its node's NodePort"
         );
         // Hairpin: the pod reaches itself through the Service.
         assert_eq!(
@@ -136,18 +136,18 @@ fn services_serve_pods_and_hosts_with_routable_source_addresses() {
         assert_eq!(
             observed_source(host, remote, 80),
             own,
-            "host to a service elsewhere"
+            "host to a remote backend"
         );
         assert_eq!(
             observed_source(host, local, 80),
             node,
-            "host to a service here"
+            "host to a local backend"
         );
         let outside = &cluster.outside;
         assert_eq!(
             observed_source(outside, node, 80),
             own,
-            "outside to a node's port"
+            "external client to a NodePort"
         );
     }
     // Without NAT, a server sees the pod's own address, or the host's overlay address.
@@ -158,8 +158,8 @@ fn services_serve_pods_and_hosts_with_routable_source_addresses() {
         observed_source(&b.namespace, &app.v6(), 8080),
         "fd00:10:244:2::"
     );
-    for router in &cluster.routers {
-        assert_eq!(router.dropped("unknown-vtep"), 0);
+    for agent in &cluster.agents {
+        assert_eq!(agent.dropped("unknown-vtep"), 0);
     }
 }
 
@@ -280,13 +280,13 @@ fn service_connections_outlive_the_agent() {
         }
     };
     assert_progress("running");
-    cluster.routers[0].kill();
+    cluster.agents[0].kill();
     assert_progress("killed");
-    cluster.routers[0].start();
+    cluster.agents[0].start();
     assert_progress("started again");
-    cluster.routers[0].stop();
+    cluster.agents[0].stop();
     assert_progress("stopped");
-    cluster.routers[0].start();
+    cluster.agents[0].start();
     assert_progress("started once more");
     // New connections also keep the same source address across the restarts.
     for n in 0..600 {
@@ -310,10 +310,10 @@ fn service_datagrams_of_any_size_get_replies() {
             .namespace
             .spawn(&format!("{PYTHON} {udp} echo-cut {address} 8080"));
         assert_eq!(server.line(), "ready");
-        let said = web.namespace.run(&format!(
+        let output = web.namespace.run(&format!(
             "{PYTHON} {udp} ask-cut {service} 80 4000 1 512 1400 9000 20000 100"
         ));
-        assert!(said.contains("\"answered\": 7"), "{service}: {said}");
+        assert!(output.contains("\"answered\": 7"), "{service}: {output}");
     }
 }
 
@@ -326,28 +326,24 @@ fn direct_traffic_stays_on_the_fast_path() {
     let _servers = servers(&cluster);
     let [web, app, far] = &cluster.pods;
     let fast_path_packets = || {
-        let ports = cluster.routers[0].query("ports");
-        let mut ports = ports["ports"].as_array().expect("ports").iter();
-        let port = ports.find(|port| port["interface"] == web.interface.as_str());
-        port.expect("its port")["hooks"]["tx_packets"]
-            .as_u64()
-            .expect("a number")
+        let port = cluster.agents[0].port(&web.interface);
+        port.fast_path.forwarded.tx_packets
     };
-    let ask = |address: &str, port: u16| {
-        let mut said = python(&web.namespace, &format!("again {address} {port} 10"));
+    let connect = |address: &str, port: u16| {
+        let mut client = python(&web.namespace, &format!("again {address} {port} 10"));
         for _ in 0..10 {
-            assert!(!said.line().is_empty(), "{address}");
+            assert!(!client.line().is_empty(), "{address}");
         }
     };
     for service in &services {
-        ask(service, 80);
+        connect(service, 80);
     }
     if !TestAttachMode::from_env().has_fast_path() {
         return;
     }
     for backend in [far.v4(), far.v6(), app.v4(), app.v6()] {
         let before = fast_path_packets();
-        ask(&backend, 8080);
+        connect(&backend, 8080);
         assert_eq!(web.namespace.ping(&backend, 5, 56), 5);
         // Five pings, and at least two packets for each of ten connections.
         assert!(fast_path_packets() >= before + 25, "{backend}");

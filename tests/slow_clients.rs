@@ -39,9 +39,9 @@ fn stalled_connections_are_closed_and_working_ones_are_kept() {
     wait_for("HTTPS", || site.curl(&secure).is_some_and(|it| it.0 == 200));
 
     let mut clients = site.namespace.command(PYTHON);
-    let said = run_ok(clients.arg(script("slow.py")).arg(CLIENT_TIMEOUT_S));
-    let mut outcomes: Map<String, Value> = serde_json::from_str(&said).expect("JSON");
-    outcomes.retain(|_, fate| fate == "kept");
+    let output = run_ok(clients.arg(script("slow.py")).arg(CLIENT_TIMEOUT_S));
+    let mut outcomes: Map<String, Value> = serde_json::from_str(&output).expect("JSON");
+    outcomes.retain(|_, outcome| outcome == "kept");
     let mut kept: Vec<_> = outcomes.keys().collect();
     kept.sort();
     assert_eq!(kept, ["long upload", "many requests", "quiet WebSocket"]);
@@ -115,7 +115,7 @@ fn uploads_to_a_server_that_offers_both_versions_use_http1() {
     let (site, _haproxy) =
         behind_haproxy("HTTPRoute", "https", "ssl crt CERTIFICATE alpn h2,http/1.1");
     let version = |arguments: &[&str]| {
-        let (_, seen) = site.curl(arguments).expect("an answer");
+        let (_, seen) = site.curl(arguments).expect("a reply");
         let mut seen: Value = serde_json::from_str(&seen).expect("JSON");
         seen["headers"]["x-version"].take()
     };

@@ -8,7 +8,7 @@ struct FallbackPair {
     bed: Testbed,
     nodes: [Node; 2],
     pods: [Pod; 2],
-    routers: [TestAgent; 2],
+    agents: [TestAgent; 2],
 }
 
 impl FallbackPair {
@@ -24,7 +24,7 @@ impl FallbackPair {
             bed,
             nodes: [a, b],
             pods: [web, far],
-            routers: [ra, rb],
+            agents: [ra, rb],
         }
     }
 }
@@ -34,7 +34,7 @@ fn host_traffic_takes_the_kernel_fallback() {
     let pair = FallbackPair::new(&AgentSetup::default());
     let [a, b] = &pair.nodes;
     let [web, far] = &pair.pods;
-    let [ra, rb] = &pair.routers;
+    let [ra, rb] = &pair.agents;
     for (near, remote, overlay) in [
         (web.v4(), far.v4(), "10.244.2.0"),
         (web.v6(), far.v6(), "fd00:10:244:2::"),
@@ -45,10 +45,7 @@ fn host_traffic_takes_the_kernel_fallback() {
             a.namespace.device_packets("viaduct.1")[0] >= sent + 5,
             "by its kernel"
         );
-        assert!(
-            rb.port_counter("veth-web", "tx_packets") >= 5,
-            "to a worker there"
-        );
+        assert!(rb.traffic("veth-web").tx_packets >= 5, "to a worker there");
 
         let [_, received] = b.namespace.device_packets("viaduct.1");
         assert_eq!(web.namespace.ping(overlay, 5, 56), 5, "pod to {overlay}");
@@ -56,28 +53,20 @@ fn host_traffic_takes_the_kernel_fallback() {
             b.namespace.device_packets("viaduct.1")[1] >= received + 5,
             "the other node's kernel got them"
         );
-        let workers = ra.port_counter("veth-web", "tx_packets");
+        let workers = ra.traffic("veth-web").tx_packets;
         assert_eq!(a.namespace.ping(&near, 5, 56), 5, "host to its own pod");
-        assert_eq!(
-            ra.port_counter("veth-web", "tx_packets"),
-            workers,
-            "no worker"
-        );
+        assert_eq!(ra.traffic("veth-web").tx_packets, workers, "no worker");
     }
-    let workers = ra.port_counter("veth-web", "rx_packets");
+    let workers = ra.traffic("veth-web").rx_packets;
     assert_eq!(web.namespace.ping("192.0.2.1", 5, 56), 5, "to its node");
     assert_eq!(web.namespace.ping("10.244.1.0", 5, 56), 5, "to its node");
     assert_eq!(
         web.namespace.ping("192.0.2.2", 5, 56),
         5,
-        "to the other node, whose answer comes by VXLAN"
+        "to the other node, which replies over VXLAN"
     );
-    assert_eq!(
-        ra.port_counter("veth-web", "rx_packets"),
-        workers,
-        "no worker"
-    );
-    assert_eq!(ra.port_counter("underlay", "drops"), 0);
+    assert_eq!(ra.traffic("veth-web").rx_packets, workers, "no worker");
+    assert_eq!(ra.port("underlay").drops, 0);
     far.namespace.run("ip route get 10.244.1.2");
     web.tcp(far, &far.v4(), 100_000);
     ra.assert_balanced();
@@ -167,18 +156,18 @@ fn clean_stop_keeps_forwarding_and_cleanup_removes_everything() {
         .namespace
         .run("sysctl -n net.ipv4.conf.veth-web.forwarding");
     assert_eq!(before.trim(), "1");
-    pair.routers[0].stop();
+    pair.agents[0].stop();
     for (near, remote) in [
         (&pair.pods[0], pair.pods[1].v4()),
         (&pair.pods[0], pair.pods[1].v6()),
     ] {
         assert_eq!(near.namespace.ping(&remote, 5, 56), 5, "{remote}");
     }
-    let sysctls = format!("{}.settings", pair.routers[0].name);
+    let sysctls = format!("{}.settings", pair.agents[0].name);
     let sysctls = pair.bed.directory.path().join(sysctls);
     assert!(sysctls.exists());
-    let said = pair.routers[0].cleanup();
-    assert!(said.contains("VXLAN device"), "{said}");
+    let output = pair.agents[0].cleanup();
+    assert!(output.contains("VXLAN device"), "{output}");
     let node = &pair.nodes[0].namespace;
     assert_eq!(node.run("ip route show proto 118"), "");
     assert_eq!(node.run("ip -6 route show proto 118"), "");
@@ -200,11 +189,11 @@ fn on_exit_remove_leaves_nothing_after_a_clean_stop() {
         ..AgentSetup::default()
     });
     // The next agent must also remove the eBPF programs of a killed predecessor.
-    pair.routers[0].kill();
-    pair.routers[0].start();
-    pair.routers[0].stop();
-    let pins = pair.bed.pins().join(&pair.routers[0].name);
-    assert!(!pins.exists(), "no hook is left");
+    pair.agents[0].kill();
+    pair.agents[0].start();
+    pair.agents[0].stop();
+    let pins = pair.bed.pins().join(&pair.agents[0].name);
+    assert!(!pins.exists(), "no program is pinned");
     let node = &pair.nodes[0].namespace;
     assert_eq!(node.run("ip -j link show type vxlan").trim(), "[]");
     assert_eq!(node.run("ip route show proto 118"), "");
@@ -244,9 +233,9 @@ fn reply_sources(pod: &Pod, address: &str) -> Vec<String> {
         assert_eq!(pod.namespace.ping(address, 1, 56), 1, "{address}");
         tcpdump.has_exited()
     });
-    let (said, _) = tcpdump.finish();
+    let (output, _) = tcpdump.finish();
     // 12:00:00.000000 SOURCE > DESTINATION, ethertype ...
-    let macs = said.lines().filter_map(|line| line.split(' ').nth(1));
+    let macs = output.lines().filter_map(|line| line.split(' ').nth(1));
     let mut macs: Vec<_> = macs.map(str::to_owned).collect();
     macs.sort();
     macs.dedup();
@@ -306,10 +295,10 @@ fn neighbour_resolution_is_the_same_on_workers_and_kernel() {
             );
         }
     };
-    let passed = ra.port_counter("veth-one", "rx_packets");
+    let passed = ra.traffic("veth-one").rx_packets;
     all("by workers");
     assert!(
-        ra.port_counter("veth-one", "rx_packets") > passed + 10,
+        ra.traffic("veth-one").rx_packets > passed + 10,
         "by workers"
     );
     ra.kill();
@@ -343,13 +332,13 @@ fn compatible_vxlan_device_is_adopted_and_survives_cleanup() {
         .run("bridge fdb append 02:00:00:00:08:08 dev other dst 192.0.2.88 extern_learn");
     let mut ra = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
     let _rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
-    let path = &ra.query("status")["slow_path"];
-    assert_eq!(path["device"], "flannel.1");
-    assert_eq!(path["adopted"], true);
-    assert_eq!(path["problems"], serde_json::json!([]));
-    assert_eq!(a.namespace.ping(&far.v4(), 3, 56), 3, "the host, by it");
+    let fallback = ra.status().kernel_fallback.expect("a kernel fallback");
+    assert_eq!(fallback.device.as_deref(), Some("flannel.1"));
+    assert!(fallback.adopted);
+    assert_eq!(fallback.problems, [""; 0]);
+    assert_eq!(a.namespace.ping(&far.v4(), 3, 56), 3, "from the host");
     ra.stop();
-    assert_eq!(web.namespace.ping(&far.v6(), 3, 56), 3, "the pod, by it");
+    assert_eq!(web.namespace.ping(&far.v6(), 3, 56), 3, "from the pod");
     ra.cleanup();
     let forwarding = a.namespace.run("bridge fdb show dev flannel.1");
     assert!(forwarding.contains("192.0.2.77"), "not ours: {forwarding}");
@@ -384,7 +373,7 @@ fn run_rejected(bed: &Testbed, node: &Node, pod: &str) -> String {
 
 /// Returns all network state of a node that a failed start might change.
 fn network_snapshot(node: &Node) -> String {
-    let settings = "sysctl net.ipv4.conf.eth0.forwarding net.ipv4.conf.eth0.rp_filter \
+    let sysctls = "sysctl net.ipv4.conf.eth0.forwarding net.ipv4.conf.eth0.rp_filter \
                     net.ipv6.conf.eth0.forwarding net.ipv6.conf.eth0.accept_ra \
                     net.ipv6.conf.all.forwarding net.ipv6.conf.eth0.force_forwarding";
     [
@@ -393,7 +382,7 @@ fn network_snapshot(node: &Node) -> String {
         "ip route show",
         "ip -6 route show",
         "nft -s list ruleset",
-        settings,
+        sysctls,
     ]
     .iter()
     .map(|words| node.namespace.run(words))
@@ -479,7 +468,7 @@ fn new_agent_removes_stale_state_of_a_killed_one() {
     assert_eq!(forwarding("veth-app").trim(), "0", "no longer a pod");
     assert_eq!(forwarding("veth-web").trim(), "1");
     assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3);
-    assert!(after.port_counter("veth-web", "rx_packets") >= 3);
+    assert!(after.traffic("veth-web").rx_packets >= 3);
 }
 
 /// If a neighbour entry created by other software conflicts with one that the agent needs, the
@@ -494,12 +483,11 @@ fn conflicting_foreign_entry_is_kept_and_reported() {
     a.namespace.run(&format!(
         "ip neighbour add 10.244.2.0 lladdr {other} dev flannel.1 nud permanent"
     ));
-    let router = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
+    let agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
     wait_for("the neighbour to be named", || {
-        let problems = router.query("status")["slow_path"]["problems"].to_string();
-        problems.contains(&format!(
-            "it conflicts with neighbour 10.244.2.0 {other} on flannel.1"
-        ))
+        let conflict = format!("it conflicts with neighbour 10.244.2.0 {other} on flannel.1");
+        let problems = agent.status().kernel_fallback.unwrap_or_default().problems;
+        problems.iter().any(|it| it.contains(&conflict))
     });
     let neighbours = a.namespace.run("ip neighbour show dev flannel.1");
     assert!(neighbours.contains(other), "{neighbours}");

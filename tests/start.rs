@@ -6,33 +6,24 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use serde_json::Value;
+use viaduct_api::ports::PortState;
 
 use crate::common::{
     AgentSetup, Node, NodePair, Process, TestAgent, TestAttachMode, Testbed, clsact, vtep_mac,
     wait_for,
 };
 
-fn underlay_problem(router: &TestAgent) -> String {
-    let status = router.query("status");
-    text(&status["underlay"]["problem"])
+fn underlay_problem(agent: &TestAgent) -> String {
+    agent.status().underlay.problem.unwrap_or_default()
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
+/// Returns the reason why a pod is down, or an empty string.
+fn pod_problem(agent: &TestAgent, name: &str) -> String {
+    agent.port(name).reason.unwrap_or_default()
 }
 
-/// Returns a pod's state and, if it is down, the reason.
-fn pod_state(router: &TestAgent, name: &str) -> (String, String) {
-    let ports = router.query("ports");
-    let ports = ports["ports"].as_array().expect("ports");
-    let port = ports.iter().find(|port| port["name"] == name);
-    let port = port.unwrap_or_else(|| panic!("no {name}"));
-    (text(&port["state"]), text(&port["reason"]))
-}
-
-fn is_up(router: &TestAgent, name: &str) -> bool {
-    pod_state(router, name).0 == "up"
+fn is_up(agent: &TestAgent, name: &str) -> bool {
+    agent.port(name).state == PortState::Up
 }
 
 #[test]
@@ -46,8 +37,8 @@ fn agent_starts_before_the_underlay_is_usable() {
     host.run("ip address flush dev eth0");
     pair.agents[0].start();
     assert!(underlay_problem(&pair.agents[0]).contains("no address"));
-    assert_eq!(pair.agents[0].query("status")["ready"], false);
-    assert!(is_up(&pair.agents[0], "veth-web"), "pods do without");
+    assert!(!pair.agents[0].status().ready);
+    assert!(is_up(&pair.agents[0], "veth-web"), "pods need no underlay");
     pair.agents[0].stop();
     host.run("ip link delete eth0");
     pair.agents[0].start();
@@ -78,16 +69,16 @@ fn missing_or_unusable_pod_does_not_affect_others() {
         [("web", 2), ("dns", 3), ("big", 4)].map(|(name, host)| bed.pod(&a, name, host));
     a.namespace.run("ip link delete veth-dns");
     a.namespace.run("ip link set veth-big mtu 9000");
-    let router = bed.agent_with(&a, &[&dns, &big, &web], &[], &xdp_setup());
-    assert!(is_up(&router, "veth-web"));
-    assert!(pod_state(&router, "veth-dns").1.contains("does not exist"));
-    assert!(pod_state(&router, "veth-big").1.contains("MTU of 9000"));
+    let agent = bed.agent_with(&a, &[&dns, &big, &web], &[], &xdp_setup());
+    assert!(is_up(&agent, "veth-web"));
+    assert!(pod_problem(&agent, "veth-dns").contains("does not exist"));
+    assert!(pod_problem(&agent, "veth-big").contains("MTU of 9000"));
     dns.plug(&a);
     a.namespace.run("ip link set veth-big mtu 1450");
     wait_for("all pods to be up", || {
         ["veth-web", "veth-dns", "veth-big"]
             .iter()
-            .all(|name| is_up(&router, name))
+            .all(|name| is_up(&agent, name))
     });
     // The new interface gets its gateway address and route after it is reported as up.
     web.namespace.await_ping(&dns.v4());
@@ -126,27 +117,27 @@ fn another_agents_tc_programs_are_reported_and_waited_out() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
-    let settled = || AgentSetup {
+    let fast_path_setup = || AgentSetup {
         hooks: Some(TestAttachMode::FastPath),
         // The kernel fallback is also tagged with the node name, so the second agent would reject
         // it.
         slow_path: "enabled = false",
         ..AgentSetup::default()
     };
-    let mut owner = bed.agent_with(&a, &[&web], &[], &settled());
+    let mut owner = bed.agent_with(&a, &[&web], &[], &fast_path_setup());
     owner.stop();
     let setup = AgentSetup {
         name: Some("successor"),
-        ..settled()
+        ..fast_path_setup()
     };
-    let router = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);
-    let cure = format!("viaduct cleanup --node {}", owner.name);
+    let agent = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);
+    let fix = format!("viaduct cleanup --node {}", owner.name);
     assert!(
-        underlay_problem(&router).contains(&cure),
+        underlay_problem(&agent).contains(&fix),
         "{}",
-        underlay_problem(&router)
+        underlay_problem(&agent)
     );
-    assert!(pod_state(&router, "veth-web").1.contains(&cure));
+    assert!(pod_problem(&agent, "veth-web").contains(&fix));
     let pins = bed.pins().join(&owner.name);
     for pin in fs::read_dir(pins).into_iter().flatten() {
         fs::remove_file(pin.expect("a pin").path()).expect("unpinned");
@@ -157,8 +148,8 @@ fn another_agents_tc_programs_are_reported_and_waited_out() {
         a.namespace
             .run(&format!("tc qdisc del dev {interface} clsact"));
     }
-    wait_for("its own hooks", || {
-        underlay_problem(&router).is_empty() && is_up(&router, "veth-web")
+    wait_for("its own programs", || {
+        underlay_problem(&agent).is_empty() && is_up(&agent, "veth-web")
     });
 }
 
@@ -181,19 +172,19 @@ fn foreign_xdp_program_is_reported_and_waited_out() {
         name: Some("successor"),
         ..xdp_setup()
     };
-    let router = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);
+    let agent = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);
     let foreign_program = "another XDP program";
     assert!(
-        underlay_problem(&router).contains(foreign_program),
+        underlay_problem(&agent).contains(foreign_program),
         "{}",
-        underlay_problem(&router)
+        underlay_problem(&agent)
     );
-    assert!(pod_state(&router, "veth-web").1.contains(foreign_program));
+    assert!(pod_problem(&agent, "veth-web").contains(foreign_program));
     for pin in foreign {
         fs::remove_file(pin).expect("unpinned");
     }
     wait_for("its own programs", || {
-        underlay_problem(&router).is_empty() && is_up(&router, "veth-web")
+        underlay_problem(&agent).is_empty() && is_up(&agent, "veth-web")
     });
 }
 
@@ -208,14 +199,14 @@ fn receive_queues_without_a_worker_are_reported() {
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()
     };
-    let router = bed.agent_with(&a, &[&web], &[], &setup);
+    let agent = bed.agent_with(&a, &[&web], &[], &setup);
     assert!(
-        underlay_problem(&router).contains("2 receive queues"),
+        underlay_problem(&agent).contains("2 receive queues"),
         "{}",
-        underlay_problem(&router)
+        underlay_problem(&agent)
     );
     a.namespace.run("ethtool -L eth0 rx 1");
-    wait_for("the underlay", || underlay_problem(&router).is_empty());
+    wait_for("the underlay", || underlay_problem(&agent).is_empty());
 }
 
 #[test]
@@ -226,15 +217,17 @@ fn renamed_interfaces_are_followed() {
     host.run("ip link set veth-web name ens-web0");
     host.run("ip link set eth0 name ens0");
     pair.await_agent_forwarding(&streams);
-    let router = &pair.agents[0];
+    let agent = &pair.agents[0];
     wait_for("the names", || {
-        let ports = router.query("ports")["ports"].clone();
-        ports[1]["interface"] == "ens-web0" && ports[1]["renamed_from"] == "veth-web"
+        agent.ports().ports.get(1).is_some_and(|pod| {
+            pod.interface.as_deref() == Some("ens-web0")
+                && pod.renamed_from.as_deref() == Some("veth-web")
+        })
     });
-    assert_eq!(underlay_problem(router), "");
-    let problems = || router.query("status")["slow_path"]["problems"].clone();
+    assert_eq!(underlay_problem(agent), "");
     wait_for("no problem", || {
-        problems().as_array().is_some_and(Vec::is_empty)
+        let fallback = agent.status().kernel_fallback;
+        fallback.is_some_and(|it| it.problems.is_empty())
     });
     // The kernel fallback uses the new names too.
     wait_for("the firewall to know the new names", || {
@@ -247,9 +240,9 @@ fn renamed_interfaces_are_followed() {
     // A restarted agent looks for the configured names.
     pair.agents[0].start();
     assert!(underlay_problem(&pair.agents[0]).contains("no such interface"));
-    let ports = pair.agents[0].query("ports")["ports"].clone();
-    assert!(text(&ports[1]["reason"]).contains("does not exist"));
-    assert!(text(&ports[1]["mend"]).contains("if veth-web was renamed"));
+    let pod = pair.agents[0].port("veth-web");
+    assert!(pod.reason.expect("a reason").contains("does not exist"));
+    assert!(pod.fix.expect("a fix").contains("if veth-web was renamed"));
     host.run("ip link set ens-web0 name veth-web");
     host.run("ip link set ens0 name eth0");
     pair.await_agent_forwarding(&streams);
@@ -263,9 +256,9 @@ struct HeldStart {
 }
 
 impl HeldStart {
-    fn new(bed: &Testbed, node: &Node, router: &TestAgent) -> Self {
+    fn new(bed: &Testbed, node: &Node, agent: &TestAgent) -> Self {
         let directory = bed.directory.path().join("bin");
-        fs::create_dir(&directory).expect("a folder");
+        fs::create_dir(&directory).expect("a directory");
         let hold = directory.join("hold");
         fs::write(&hold, "").expect("written");
         // A cleanup's listing (-s) releases the write too, and leaves it time to land.
@@ -283,7 +276,7 @@ impl HeldStart {
         let mut command = node.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
         command
             .args(["run", "--config"])
-            .arg(router.file())
+            .arg(agent.file())
             .env("PATH", format!("{}:{path}", directory.display()));
         let process = Process::start(command);
         wait_for("nft to be called", || directory.join("called").exists());
@@ -301,20 +294,20 @@ fn sigterm_during_startup_exits_cleanly() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
-    let mut router = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
-    router.stop();
-    router.cleanup();
+    let mut agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
+    agent.stop();
+    agent.cleanup();
     let before = network_snapshot(&a);
-    let mut start = HeldStart::new(&bed, &a, &router);
+    let mut start = HeldStart::new(&bed, &a, &agent);
     start.process.signal("-TERM");
     start.process.wait_exit("the start to end");
-    let (said, code) = start.process.finish();
-    assert!(code.success() && !said.contains("ready"), "{said}");
+    let (output, code) = start.process.finish();
+    assert!(code.success() && !output.contains("ready"), "{output}");
     assert!(!start.hold.exists(), "the cleanup lists the table");
     assert_eq!(network_snapshot(&a), before);
     assert!(!bed.pins().exists());
     let left = fs::read_dir(bed.directory.path())
-        .expect("a folder")
+        .expect("a directory")
         .flatten();
     let left: Vec<_> = left
         .map(|entry| entry.file_name().into_string().expect("a name"))
@@ -334,28 +327,25 @@ fn sighup_during_startup_reloads_the_config() {
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
     let late = bed.pod(&a, "late", 3);
-    let mut router = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
-    router.stop();
-    let mut start = HeldStart::new(&bed, &a, &router);
-    let text = fs::read_to_string(router.file()).expect("its configuration");
+    let mut agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
+    agent.stop();
+    let mut start = HeldStart::new(&bed, &a, &agent);
+    let text = fs::read_to_string(agent.file()).expect("its configuration");
     let pod = format!(
         "\n[[pods]]\ninterface = \"{}\"\naddresses = [\"{}\"]\n",
         late.interface,
         late.v4()
     );
-    fs::write(router.file(), text + &pod).expect("its configuration");
+    fs::write(agent.file(), text + &pod).expect("its configuration");
     start.process.signal("-HUP");
     start.release();
     assert_eq!(start.process.line(), "ready");
     wait_for("the pod of the changed file", || {
-        let ports = router.query("ports");
-        let ports = ports["ports"].as_array().expect("ports");
-        ports
-            .iter()
-            .any(|port| port["name"] == "veth-late" && port["state"] == "up")
+        let mut ports = agent.ports().ports.into_iter();
+        ports.any(|port| port.name == "veth-late" && port.state == PortState::Up)
     });
     start.process.signal("-TERM");
-    start.process.wait_exit("the router to stop");
+    start.process.wait_exit("the agent to stop");
 }
 
 /// Returns the network state of a node that startup may change.
@@ -393,12 +383,15 @@ fn virtual_addresses_are_not_taken_for_the_nodes_own() {
     ] {
         host.run(&format!("ip address add {address} dev eth0"));
     }
-    let router = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
+    let agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
     let own = || {
-        let addresses = router.query("status")["underlay"]["addresses"].clone();
-        addresses.to_string()
+        let addresses = agent.status().underlay.addresses;
+        addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
     };
-    let chosen = "[\"192.0.2.1\",\"fd00:99::1\"]";
+    let chosen = ["192.0.2.1", "fd00:99::1"];
     assert_eq!(own(), chosen);
     for address in ["192.0.2.200/32", "fd00:99::dead/128"] {
         host.run(&format!("ip address delete {address} dev eth0"));
@@ -407,7 +400,9 @@ fn virtual_addresses_are_not_taken_for_the_nodes_own() {
     // The agent falls back to another address while the node's own is missing, and then switches
     // back.
     host.run("ip address delete fd00:99::1/64 dev eth0");
-    wait_for("another address", || own().contains("fd00:99::dead"));
+    wait_for("another address", || {
+        own().iter().any(|it| it == "fd00:99::dead")
+    });
     host.run("ip address add fd00:99::1/64 dev eth0 nodad");
     wait_for("the node's own", || own() == chosen);
 }
@@ -420,8 +415,8 @@ fn generic_xdp_fallback_logs_its_reason() {
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
     a.switch.run("ip link set u1 mtu 9000");
-    let router = bed.agent_with(&a, &[&web], &[], &xdp_setup());
-    let log = router.log();
+    let agent = bed.agent_with(&a, &[&web], &[], &xdp_setup());
+    let log = agent.log();
     let line = log
         .lines()
         .find(|line| line.contains("generic mode"))
@@ -445,10 +440,10 @@ fn commands_are_served_when_file_descriptors_run_out() {
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()
     };
-    let mut router = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);
-    let open = router.open_files();
-    router.stop();
-    let mut text = fs::read_to_string(router.file()).expect("its configuration");
+    let mut agent = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);
+    let open = agent.open_files();
+    agent.stop();
+    let mut text = fs::read_to_string(agent.file()).expect("its configuration");
     for n in 10..50 {
         a.namespace
             .run(&format!("ip link add veth-{n} type veth peer name p{n}"));
@@ -458,34 +453,26 @@ fn commands_are_served_when_file_descriptors_run_out() {
             "[[pods]]\ninterface = \"veth-{n}\"\naddresses = [\"10.244.1.{n}\"]"
         );
     }
-    fs::write(router.file(), text).expect("its configuration");
+    fs::write(agent.file(), text).expect("its configuration");
     // The limit covers the descriptors reserved for commands, and some of the pods.
-    router.limit_files(open + 60);
-    router.start();
-    let reasons = || -> Vec<String> {
-        let ports = router.query("ports")["ports"].clone();
-        let ports = ports.as_array().expect("ports").iter().skip(1);
-        ports.map(|port| text_of(port, "reason")).collect()
-    };
-    let (down, up): (Vec<_>, Vec<_>) = reasons().into_iter().partition(|reason| !reason.is_empty());
+    agent.limit_files(open + 60);
+    agent.start();
+    let pods = agent.ports().ports.into_iter().skip(1);
+    let reasons = pods.map(|port| port.reason.unwrap_or_default());
+    let (down, up): (Vec<_>, Vec<_>) = reasons.partition(|reason| !reason.is_empty());
     assert!(up.len() > 5 && down.len() > 5, "{down:?}");
     assert!(
         down.iter().all(|reason| reason.contains("RLIMIT_NOFILE")),
         "{down:?}"
     );
     for n in 10..15 {
-        let (done, said) = router.command(&format!(
+        agent.assert_command(&format!(
             "route add 10.244.{n}.0/24 --vtep 192.0.2.{n} --vtep-mac {}",
             vtep_mac(n)
         ));
-        assert!(done, "{said}");
     }
-    router.reload(|text| text.replace("veth-49", "veth-48x"));
-    assert!(router.log().contains("reloaded the configuration"));
-}
-
-fn text_of(value: &Value, key: &str) -> String {
-    text(&value[key])
+    agent.reload(|text| text.replace("veth-49", "veth-48x"));
+    assert!(agent.log().contains("reloaded the configuration"));
 }
 
 /// If the state directory is read-only or full, the agent logs the problem. The agent still starts,
@@ -495,8 +482,8 @@ fn unwritable_state_directory_does_not_prevent_a_start() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
-    let mut router = bed.gossiping_agent(&a, &[&web], 2);
-    router.stop();
+    let mut agent = bed.gossiping_agent(&a, &[&web], 2);
+    agent.stop();
     let state = bed.directory.path().join("state").display().to_string();
     let read_only = format!("mount --bind {state} {state}\nmount -o remount,ro,bind {state}");
     let full = format!(
@@ -504,14 +491,11 @@ fn unwritable_state_directory_does_not_prevent_a_start() {
          umount $kept\nrmdir $kept\ndd if=/dev/zero of={state}/filler bs=4k 2>/dev/null || true"
     );
     for (mounts, why) in [(&read_only, "Read-only"), (&full, "is full")] {
-        router.mount(mounts);
-        router.start();
-        assert!(is_up(&router, "veth-web"), "{}", router.log());
-        assert_eq!(
-            router.query("peers")["peers"][0]["node"],
-            router.name.as_str()
-        );
-        let log = router.log();
+        agent.mount(mounts);
+        agent.start();
+        assert!(is_up(&agent, "veth-web"), "{}", agent.log());
+        assert_eq!(agent.peers().peers[0].node, agent.name);
+        let log = agent.log();
         let logged = log
             .lines()
             .any(|line| line.contains("cannot write in") && line.contains(why));
@@ -520,6 +504,6 @@ fn unwritable_state_directory_does_not_prevent_a_start() {
             log.contains("cannot persist this node's incarnation number"),
             "{log}"
         );
-        router.stop();
+        agent.stop();
     }
 }

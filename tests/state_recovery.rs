@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::common::{
     AgentSetup, Container, Namespace, PYTHON, Process, Runtime, TestAgent, Testbed, addresses,
@@ -15,16 +15,10 @@ fn file(agent: &TestAgent, extension: &str) -> PathBuf {
     agent.directory.join(format!("{}.{extension}", agent.name))
 }
 
-fn problems(agent: &TestAgent) -> String {
-    agent.query("status")["problems"].to_string()
-}
-
 /// Returns the sorted names of the pods.
 fn pods(agent: &TestAgent) -> Vec<String> {
-    let reply = agent.query("ports");
-    let ports = reply["ports"].as_array().expect("ports").iter();
-    let name = |port: &Value| port["name"].as_str().expect("a name").to_owned();
-    let mut names: Vec<_> = ports.map(name).filter(|it| it != "underlay").collect();
+    let names = agent.ports().ports.into_iter().map(|port| port.name);
+    let mut names: Vec<_> = names.filter(|it| it != "underlay").collect();
     names.sort();
     names
 }
@@ -52,8 +46,7 @@ fn a_damaged_checkpoint_loses_nothing() {
         "port add --interface veth-app --address 10.244.1.9",
         "route add 10.244.7.0/24 --vtep 192.0.2.7 --peer far",
     ] {
-        let (done, said) = agent.command(command);
-        assert!(done, "{said}");
+        agent.assert_command(command);
     }
     let mapping = json!([{ "hostPort": 8080, "containerPort": 80 }]);
     let runtime = Runtime::new(&agent);
@@ -74,7 +67,7 @@ fn a_damaged_checkpoint_loses_nothing() {
             }
         }
         agent.start();
-        let reported = problems(&agent);
+        let reported = agent.problems_text();
         assert!(reported.contains(fault), "{reported}");
         assert!(
             reported.contains("3 pods and routes were adopted"),
@@ -88,7 +81,7 @@ fn a_damaged_checkpoint_loses_nothing() {
         assert_reaches(&app.namespace, &db_addresses[..1]);
     }
     agent.reload(|text| text);
-    assert!(!problems(&agent).contains("adopted"));
+    assert!(!agent.problems_text().contains("adopted"));
     agent.stop();
     agent.cleanup();
     assert!(
@@ -129,7 +122,7 @@ fn pods_without_any_record_are_adopted_from_their_interfaces() {
     fs::remove_dir_all(bed.pins().join(format!("_{}", agent.name))).expect("a copy");
     for _ in 0..2 {
         agent.start();
-        let reported = problems(&agent);
+        let reported = agent.problems_text();
         for part in ["3 pods had no record", "shop/web", "shop/disk"] {
             assert!(reported.contains(part), "{reported}");
         }
@@ -147,7 +140,7 @@ fn pods_without_any_record_are_adopted_from_their_interfaces() {
         runtime.del(container);
     }
     assert_eq!(pods(&agent), [""; 0]);
-    assert!(!problems(&agent).contains("adopted"));
+    assert!(!agent.problems_text().contains("adopted"));
     assert_no_container_state(&node);
 }
 
@@ -319,8 +312,8 @@ fn an_identical_add_succeeds_and_a_conflicting_one_fails() {
         (route, true),
         (route.replace("2.7", "2.8").as_str(), false),
     ] {
-        let (done, said) = agent.command(command);
-        assert_eq!(done, succeeds, "{command}: {said}");
+        let (done, output) = agent.command(command);
+        assert_eq!(done, succeeds, "{command}: {output}");
     }
     // A start script also recreates the veth pair.
     node.namespace.run("ip link del veth-web");
@@ -328,9 +321,6 @@ fn an_identical_add_succeeds_and_a_conflicting_one_fails() {
     assert!(agent.command(port).0);
     assert_reaches(&node.namespace, &[web.v4()]);
     assert!(agent.command("route del 10.244.7.0/24").0);
-    assert_eq!(
-        agent.query("routes")["routes"],
-        json!([]),
-        "it was stored once"
-    );
+    let routes = agent.routes().routes;
+    assert!(routes.is_empty(), "it was stored once: {routes:?}");
 }

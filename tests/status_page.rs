@@ -17,7 +17,7 @@ const XSS_NAME: &str = "<img src=x onerror=document.title=1>";
 /// Services and an unreachable second node.
 struct StatusPageCluster {
     // Fields drop in this order, because the agent's log is in the testbed's directory.
-    router: TestAgent,
+    agent: TestAgent,
     node: Node,
     pods: [Pod; 3],
     bed: Testbed,
@@ -34,9 +34,9 @@ impl StatusPageCluster {
         bed.manifest("others.yaml", &objects(&bed, &pods));
         let [web, db, app] = &pods;
         let keys = "services = true\npolicies = true\n[status_page]\n";
-        let router = bed.service_agent_with(&node, &[web, db, app], keys);
+        let agent = bed.service_agent_with(&node, &[web, db, app], keys);
         Self {
-            router,
+            agent,
             node,
             pods,
             bed,
@@ -46,15 +46,15 @@ impl StatusPageCluster {
     /// Returns by how many pixels the page overflows a window of this width.
     fn horizontal_overflow(&self, window: u32) -> u32 {
         let home = self.bed.directory.path().join("home");
-        fs::create_dir_all(&home).expect("a folder");
+        fs::create_dir_all(&home).expect("a directory");
         let mut command = self.node.namespace.command("unshare");
         command.args(["--pid", "--fork", "--kill-child", "--mount-proc"]);
         command.args(["timeout", "-k", "5", "120", PYTHON, &script("width.py")]);
         command
             .arg(home.join("narrow"))
             .args(["http://127.0.0.1:7952/", "shop/veth-app"]);
-        let said = run_ok(command.arg(window.to_string()).env("HOME", &home));
-        said.trim().parse().expect("a number")
+        let output = run_ok(command.arg(window.to_string()).env("HOME", &home));
+        output.trim().parse().expect("a number")
     }
 
     /// Loads the page in a browser on the node, and returns the browser's output.
@@ -112,13 +112,13 @@ fn page_shows_the_node_peers_pods_and_services() {
     web.namespace.run("ip address add 10.244.1.99/32 dev eth0");
     web.namespace
         .ping_with(&["-I", "10.244.1.99"], &db.v4(), 3, 56);
-    let _talking = app
+    let _local_ping = app
         .namespace
         .spawn(&format!("ping -q -i 0.05 {}", web.v4()));
-    let _asking = app.namespace.spawn("ping -q -i 0.05 10.244.2.9");
+    let _remote_ping = app.namespace.spawn("ping -q -i 0.05 10.244.2.9");
     let shows = || cluster.browser(&["--dump-dom", "--virtual-time-budget=10000"]);
     let wanted = [
-        &format!("{} ready viaduct", cluster.router.name),
+        &format!("{} ready viaduct", cluster.agent.name),
         "1 other node, 1 with a problem",
         "routes cannot be used",
         "from it 0 bit/s, 0 packets/s to it ",
@@ -148,8 +148,8 @@ fn page_shows_the_node_peers_pods_and_services() {
         "{document}"
     );
     assert_eq!(cluster.horizontal_overflow(400), 0, "it scrolls sideways");
-    if let Ok(folder) = std::env::var("VIADUCT_SCREENSHOTS") {
-        screenshots(&cluster, Path::new(&folder));
+    if let Ok(directory) = std::env::var("VIADUCT_SCREENSHOTS") {
+        screenshots(&cluster, Path::new(&directory));
     }
 }
 
@@ -185,7 +185,7 @@ fn only_pages_of_this_host_read_it_and_nothing_else_runs_there() {
         more: "[status_page]\n",
         ..common::AgentSetup::default()
     };
-    let router = bed.agent_with(&node, &[], &[], &setup);
+    let agent = bed.agent_with(&node, &[], &[], &setup);
     wait_for("the page", || {
         node.namespace.run("ss -Hltn").contains(":7952")
     });
@@ -201,16 +201,16 @@ fn only_pages_of_this_host_read_it_and_nothing_else_runs_there() {
         policy.contains("default-src 'none'") && !policy.contains("unsafe"),
         "{policy}"
     );
-    for elsewhere in ["http:", "https:", "//"] {
-        let links = document.split('"').filter(|it| it.starts_with(elsewhere));
-        assert_eq!(links.count(), 0, "{elsewhere}");
+    for prefix in ["http:", "https:", "//"] {
+        let links = document.split('"').filter(|it| it.starts_with(prefix));
+        assert_eq!(links.count(), 0, "{prefix}");
     }
     let state = request("GET", "/state.json", "127.0.0.1:7952");
-    assert!(state.contains(&router.name), "{state}");
+    assert!(state.contains(&agent.name), "{state}");
     for path in ["/", "/state.json", "/policies.json"] {
         let refused = request("GET", path, "rebound.example:7952");
         assert!(
-            refused.starts_with("HTTP/1.1 421 ") && !refused.contains(&router.name),
+            refused.starts_with("HTTP/1.1 421 ") && !refused.contains(&agent.name),
             "{refused}"
         );
     }

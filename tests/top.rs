@@ -3,6 +3,7 @@
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
+use viaduct_api::drops::DropVerdict;
 
 use crate::common::{Namespace, Pod, Process, TestAgent, Testbed, run_ok, vtep_mac, wait_for};
 
@@ -88,7 +89,7 @@ fn agent_with_traffic(bed: &mut Testbed) -> (Namespace, [Pod; 3], TestAgent, Pro
     let pods =
         [("idle", 2), ("talks", 3), ("web", 4)].map(|(name, host)| bed.pod(&node, name, host));
     let [idle, talks, web] = &pods;
-    let router = bed.agent(
+    let agent = bed.agent(
         &node,
         &[idle, talks, web],
         &[(2, &vtep_mac(2))],
@@ -100,24 +101,24 @@ fn agent_with_traffic(bed: &mut Testbed) -> (Namespace, [Pod; 3], TestAgent, Pro
     idle.namespace.run("ip address add 10.244.1.99/32 dev eth0");
     idle.namespace
         .ping_with(&["-I", "10.244.1.99"], &web.v4(), 3, 56);
-    let talking = web
+    let ping = web
         .namespace
         .spawn(&format!("ping -q -i 0.05 {}", talks.v4()));
-    (node.namespace, pods, router, talking)
+    (node.namespace, pods, agent, ping)
 }
 
-fn top(router: &TestAgent) -> String {
-    let (name, directory) = (&router.name, router.directory.display());
+fn top(agent: &TestAgent) -> String {
+    let (name, directory) = (&agent.name, agent.directory.display());
     format!("'{VIADUCT}' top --node {name} --directory '{directory}'")
 }
 
 #[test]
 fn screen_shows_traffic_and_survives_an_agent_restart() {
     let mut bed = Testbed::new();
-    let (node, pods, mut router, _talking) = agent_with_traffic(&mut bed);
+    let (node, pods, mut agent, _local_ping) = agent_with_traffic(&mut bed);
     let [idle, talks, web] = &pods;
-    let screen = TmuxTerminal::new(&bed, &node, &top(&router));
-    screen.await_line(&[&router.name, " ready ", env!("CARGO_PKG_VERSION")]);
+    let screen = TmuxTerminal::new(&bed, &node, &top(&agent));
+    screen.await_line(&[&agent.name, " ready ", env!("CARGO_PKG_VERSION")]);
     screen.await_line(&["problem: ", "routes cannot be used"]);
     // The problem lists both routes, and wraps onto a second line.
     screen.await_line(&["10.244.2.0/24 via"]);
@@ -125,12 +126,10 @@ fn screen_shows_traffic_and_survives_an_agent_restart() {
     screen.await_line(&["workers", "0: ", " % "]);
     screen.await_line(&["peers", "1, with a problem: 192.0.2.2"]);
     screen.await_line(&["q quit", "p packets", "b bits", "d drops", "n name"]);
-    let drops = router.query("drops");
-    let drops = drops["drops"].as_array().expect("drops").iter();
-    let mut dropped =
-        drops.filter(|it| it["fate"] != "punted" && it["packets"].as_u64() >= Some(3));
-    let reason = dropped.next().expect("forged packets are dropped")["reason"].as_str();
-    screen.await_line(&[reason.expect("a reason"), " 3 "]);
+    let mut drops = agent.drops().drops.into_iter();
+    let dropped = drops.find(|it| it.verdict != DropVerdict::Punted && it.packets >= 3);
+    let reason = dropped.expect("spoofed packets are dropped").reason;
+    screen.await_line(&[&reason, " 3 "]);
     // The rate parses as a plain integer: 20 packets a second is below 10,000, and at least 1 on a
     // busy machine.
     wait_for("rates of both pods", || {
@@ -153,12 +152,12 @@ fn screen_shows_traffic_and_survives_an_agent_restart() {
     screen.press("r");
     screen.press("b");
     screen.await_line(&["3 PODS by bits"]);
-    wait_for("those that talk to be first", || {
+    wait_for("the pods with traffic to be first", || {
         let shown = screen.contents();
         let position = |pod: &Pod| shown.find(&format!("\n{}", pod.interface));
         position(idle) > position(talks).max(position(web))
     });
-    let _asking = web.namespace.spawn("ping -q -i 0.05 10.244.2.9");
+    let _remote_ping = web.namespace.spawn("ping -q -i 0.05 10.244.2.9");
     screen.press("o");
     screen.await_line(&["1 OTHER NODES by bits", "FROM pps"]);
     wait_for("the traffic with the other node", || {
@@ -174,20 +173,20 @@ fn screen_shows_traffic_and_survives_an_agent_restart() {
     screen.tmux(&["resize-window", "-x", "200", "-y", "50"]);
     screen.await_line(&["INTERFACE", "MOSTLY AT"]);
     screen.await_line(&["PEERS WITH A PROBLEM"]);
-    router.kill();
-    screen.await_line(&[&router.name, " NO RESPONSE "]);
+    agent.kill();
+    screen.await_line(&[&agent.name, " NO RESPONSE "]);
     screen.await_line(&["for ", " s: ", "has stopped and left"]);
     screen.await_line(&[&web.interface]);
-    router.start();
-    screen.await_line(&[&router.name, " ready "]);
+    agent.start();
+    screen.await_line(&[&agent.name, " ready "]);
 }
 
 #[test]
 fn terminal_is_restored_on_every_kind_of_exit() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
-    let router = bed.agent(&node, &[], &[], "count = 1");
-    let top = top(&router);
+    let agent = bed.agent(&node, &[], &[], "count = 1");
+    let top = top(&agent);
     let script =
         format!("for end in q TERM HUP; do {top}; echo \"$end: $?\"; stty -a; read -r _; done");
     let screen = TmuxTerminal::new(&bed, &node.namespace, &script);
@@ -212,15 +211,15 @@ fn terminal_is_restored_on_every_kind_of_exit() {
 #[test]
 fn without_a_terminal_output_is_plain_lines() {
     let mut bed = Testbed::new();
-    let (_, pods, router, _talking) = agent_with_traffic(&mut bed);
+    let (_, pods, agent, _local_ping) = agent_with_traffic(&mut bed);
     let run_top = |args: &str| {
         let mut command = Command::new("sh");
-        let line = format!("{} {args}", top(&router));
+        let line = format!("{} {args}", top(&agent));
         run_ok(command.args(["-c", &line]).stdin(Stdio::null()))
     };
     let text = run_top("--count 2");
-    let looks = text.matches(&format!("router {}: ", router.name)).count();
-    assert_eq!(looks, 2, "{text}");
+    let samples = text.matches(&format!("router {}: ", agent.name)).count();
+    assert_eq!(samples, 2, "{text}");
     for pod in &pods {
         let line = format!("pod {}: up, from it ", pod.interface);
         assert_eq!(text.matches(&line).count(), 2, "{text}");
@@ -233,8 +232,8 @@ fn without_a_terminal_output_is_plain_lines() {
     assert_eq!(object["pods"].as_array().map(Vec::len), Some(3), "{object}");
     // The command exits when its output pipe closes.
     assert_eq!(run_top("| head -n 1").lines().count(), 1);
-    let nobody = Command::new(VIADUCT)
+    let without_agent = Command::new(VIADUCT)
         .args(["top", "--directory", "/nonexistent"])
         .output();
-    assert_eq!(nobody.expect("viaduct runs").status.code(), Some(3));
+    assert_eq!(without_agent.expect("viaduct runs").status.code(), Some(3));
 }

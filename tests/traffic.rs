@@ -23,23 +23,23 @@ impl TrafficPair {
         Self { bed, nodes, pods }
     }
 
-    fn routers(&self, workers: &str) -> [TestAgent; 2] {
-        self.routers_with(&AgentSetup {
+    fn agents(&self, workers: &str) -> [TestAgent; 2] {
+        self.agents_with(&AgentSetup {
             workers,
             ..AgentSetup::default()
         })
     }
 
-    fn routers_with(&self, setup: &AgentSetup<'_>) -> [TestAgent; 2] {
+    fn agents_with(&self, setup: &AgentSetup<'_>) -> [TestAgent; 2] {
         let [a, b] = &self.nodes;
-        let router = |node, pod, peer| {
+        let agent = |node, pod, peer| {
             let mac = vtep_mac(peer);
             self.bed.agent_with(node, &[pod], &[(peer, &mac)], setup)
         };
-        let routers = [router(a, &self.pods[0], 2), router(b, &self.pods[1], 1)];
-        routers[0].await_routes(&[2]);
-        routers[1].await_routes(&[1]);
-        routers
+        let agents = [agent(a, &self.pods[0], 2), agent(b, &self.pods[1], 1)];
+        agents[0].await_routes(&[2]);
+        agents[1].await_routes(&[1]);
+        agents
     }
 }
 
@@ -53,24 +53,24 @@ fn sizes(largest: usize) -> Vec<usize> {
 #[test]
 fn udp_of_every_size_arrives_byte_for_byte_in_both_directions() {
     let pair = TrafficPair::new(1);
-    let routers = pair.routers(ONE_WORKER);
+    let agents = pair.agents(ONE_WORKER);
     let [web, far] = &pair.pods;
     let mut datagrams = 0;
     // The largest payloads that fit the overlay MTU of 1450 with IP and UDP headers.
     for (there, back, largest) in [(far.v4(), web.v4(), 1422), (far.v6(), web.v6(), 1402)] {
         let sizes = sizes(largest);
         for (from, to, address) in [(web, far, &there), (far, web, &back)] {
-            let answers = from.udp(to, address, &sizes);
-            assert_eq!(answers.answered, sizes.len() as u64, "{answers:?}");
-            assert!(answers.lost <= 2, "{answers:?}");
-            datagrams += 2 * answers.answered;
+            let echo = from.udp(to, address, &sizes);
+            assert_eq!(echo.answered, sizes.len() as u64, "{echo:?}");
+            assert!(echo.lost <= 2, "{echo:?}");
+            datagrams += 2 * echo.answered;
         }
     }
-    for router in &routers {
-        let hooks = router.query("status")["carried"].as_u64().expect("a count");
-        let carried = worker_rx_packets(router)[0] + hooks;
-        assert!(carried >= datagrams, "{carried} of {datagrams}");
-        router.assert_no_worker_drops();
+    for agent in &agents {
+        let fast_path = agent.status().fast_path_packets;
+        let forwarded = worker_rx_packets(agent)[0] + fast_path;
+        assert!(forwarded >= datagrams, "{forwarded} of {datagrams}");
+        agent.assert_no_worker_drops();
     }
 }
 
@@ -79,24 +79,22 @@ fn udp_of_every_size_arrives_byte_for_byte_in_both_directions() {
 #[test]
 fn pod_fragments_pass_unchanged() {
     let pair = TrafficPair::new(2);
-    let routers = pair.routers("count = 2");
+    let agents = pair.agents("count = 2");
     let [web, far] = &pair.pods;
     for address in [far.v4(), far.v6()] {
         for size in [1500, 3000, 9000] {
-            let answered = web.namespace.ping(&address, 5, size);
-            assert_eq!(answered, 5, "{address} with {size} bytes");
+            let replies = web.namespace.ping(&address, 5, size);
+            assert_eq!(replies, 5, "{address} with {size} bytes");
         }
     }
-    for router in &routers {
-        router.assert_no_worker_drops();
+    for agent in &agents {
+        agent.assert_no_worker_drops();
     }
 }
 
-fn worker_rx_packets(router: &TestAgent) -> Vec<u64> {
-    let status = router.query("status");
-    let workers = status["workers"].as_array().expect("workers");
-    let packets = workers.iter().map(|w| w["rx_packets"].as_u64());
-    packets.map(|n| n.expect("a number")).collect()
+fn worker_rx_packets(agent: &TestAgent) -> Vec<u64> {
+    let workers = agent.status().workers;
+    workers.iter().map(|worker| worker.rx_packets).collect()
 }
 
 /// Checks that many flows spread over every queue of the pod interface and of the underlay. Traffic
@@ -108,7 +106,7 @@ fn many_flows_use_every_queue_of_pod_and_underlay() {
     const PACKETS_PER_FLOW: u32 = 50;
     const TOTAL_PACKETS: u64 = (FLOWS * PACKETS_PER_FLOW) as u64;
     let pair = TrafficPair::new(2);
-    let routers = pair.routers_with(&AgentSetup {
+    let agents = pair.agents_with(&AgentSetup {
         workers: "count = 2",
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()
@@ -122,18 +120,18 @@ fn many_flows_use_every_queue_of_pod_and_underlay() {
                     seen.push(pair.nodes[node].redirected(interface, queue));
                 }
             }
-            seen.extend(worker_rx_packets(&routers[from]));
-            seen.extend(worker_rx_packets(&routers[to]));
+            seen.extend(worker_rx_packets(&agents[from]));
+            seen.extend(worker_rx_packets(&agents[to]));
             seen
         };
         let before = queues();
         let flows = pair.pods[from].udp_flows(&pair.pods[to], &address, FLOWS, PACKETS_PER_FLOW);
         assert_eq!((u64::from(FLOWS), 0), (flows.flows, flows.bad), "{flows:?}");
         assert!(flows.received >= TOTAL_PACKETS * 98 / 100, "{flows:?}");
-        let carried: Vec<u64> = queues().iter().zip(&before).map(|(a, b)| a - b).collect();
+        let forwarded: Vec<u64> = queues().iter().zip(&before).map(|(a, b)| a - b).collect();
         // Queues of the sender's pod and the receiver's underlay, then workers.
-        for (at, n) in carried.iter().enumerate() {
-            assert!(*n >= TOTAL_PACKETS / 8, "number {at} of {carried:?}");
+        for (at, n) in forwarded.iter().enumerate() {
+            assert!(*n >= TOTAL_PACKETS / 8, "number {at} of {forwarded:?}");
         }
     }
 }
@@ -144,12 +142,12 @@ fn many_flows_use_every_queue_of_pod_and_underlay() {
 #[test]
 fn sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched() {
     let pair = TrafficPair::new(1);
-    let routers = pair.routers(ONE_WORKER);
+    let agents = pair.agents(ONE_WORKER);
     let [web, far] = &pair.pods;
     let file = pair.bed.directory.path().join("sctp.pcap");
     let mut capture = far.capture(&file, 6, "sctp");
-    let finished = || routers[0].query("status")["workers"][0]["checksums_finished"].as_u64();
-    let before = finished().expect("a number");
+    let finished = || agents[0].status().workers[0].checksums_finished;
+    let before = finished();
     let mut sent = Vec::new();
     let families = [(web.v4(), far.v4()), (web.v6(), far.v6())];
     for (tag, (source, destination)) in (1..).zip(&families) {
@@ -160,7 +158,7 @@ fn sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched() {
         }
     }
     capture.wait_exit("six SCTP packets");
-    assert_eq!(finished(), Some(before + 2), "the zero ones");
+    assert_eq!(finished(), before + 2, "the zero ones");
     let fields = [
         "sctp.init_initiate_tag",
         "sctp.checksum",

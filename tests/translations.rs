@@ -5,6 +5,8 @@ use std::fmt::Write as _;
 use std::thread::sleep;
 use std::time::Duration;
 
+use viaduct_api::ports::PortState;
+
 use crate::common::{
     Namespace, Node, PYTHON, Pod, Process, TestAgent, TestAttachMode, Testbed, VtepAnnotation,
     script, wait_for,
@@ -24,7 +26,7 @@ struct NatOffloadCluster {
     nodes: [Node; 2],
     /// Two pods on the first node, and one on the second.
     pods: [Pod; 3],
-    routers: [TestAgent; 2],
+    agents: [TestAgent; 2],
     outside: Namespace,
     /// The echo servers in the last two pods.
     servers: [Process; 2],
@@ -64,18 +66,18 @@ impl NatOffloadCluster {
             server
         });
         let keys = format!("services = true\nservices_at_connect = false\n{extra_config}");
-        let routers = [
+        let agents = [
             bed.service_agent_with(a, &[&pods[0], &pods[1]], &keys),
             bed.service_agent_with(b, &[&pods[2]], &keys),
         ];
-        routers[0].await_routes(&[2]);
-        routers[1].await_routes(&[1]);
+        agents[0].await_routes(&[2]);
+        agents[1].await_routes(&[1]);
         nodes.iter().for_each(Node::add_default_routes);
         Self {
             bed,
             nodes,
             pods,
-            routers,
+            agents,
             outside,
             servers,
         }
@@ -83,16 +85,13 @@ impl NatOffloadCluster {
 
     /// Returns the bytes that the first node's fast path has forwarded.
     fn fast_path_bytes(&self) -> u64 {
-        let ports = self.routers[0].query("ports");
-        let ports = ports["ports"].as_array().expect("ports").iter();
-        ports
-            .filter_map(|it| it["hooks"]["rx_bytes"].as_u64())
-            .sum()
+        let ports = self.agents[0].ports().ports;
+        ports.iter().map(|it| it.fast_path.forwarded.rx_bytes).sum()
     }
 
     /// Exchanges data until the fast path forwards most of it.
     fn await_offload(&self, client: &mut EchoClient) {
-        wait_for("hooks to carry it", || {
+        wait_for("the connection to be offloaded", || {
             let before = self.fast_path_bytes();
             let sent = client.send(WARMUP_BYTES);
             self.fast_path_bytes() - before > sent * 3 / 2
@@ -107,8 +106,8 @@ impl NatOffloadCluster {
         }
         let host = &self.nodes[0].namespace;
         let forwarded = || -> u64 {
-            let said = host.run("nstat -asz IpForwDatagrams Ip6OutForwDatagrams");
-            let counts = said.lines().filter_map(|it| it.split_whitespace().nth(1));
+            let output = host.run("nstat -asz IpForwDatagrams Ip6OutForwDatagrams");
+            let counts = output.lines().filter_map(|it| it.split_whitespace().nth(1));
             counts.filter_map(|it| it.parse::<u64>().ok()).sum()
         };
         let before = forwarded();
@@ -238,8 +237,8 @@ fn long_lived_connections_are_offloaded() {
     for (backend, clients) in [(near, &all[..]), (far, &all[..3])] {
         set_endpoints(&cluster.bed, &[backend]);
         wait_for("the backend", || {
-            let (_, said) = cluster.routers[0].command("services web");
-            said.contains(&format!("{}:8080", backend.v4())) && !said.contains(", ")
+            let (_, output) = cluster.agents[0].command("services web");
+            output.contains(&format!("{}:8080", backend.v4())) && !output.contains(", ")
         });
         for (from, addresses) in clients {
             for address in addresses {
@@ -255,22 +254,22 @@ fn long_lived_connections_are_offloaded() {
                     // The minimum offloaded bytes, in tenths of the bytes sent. Both directions
                     // together make 20.
                     let least = if both || backend.n == 1 { 17 } else { 8 };
-                    wait_for("hooks to carry it", || {
+                    wait_for("the connection to be offloaded", || {
                         let before = cluster.fast_path_bytes();
                         let sent = client.send(some);
                         cluster.fast_path_bytes() - before > sent * (least - 2) / 10
                     });
                     let before = cluster.fast_path_bytes();
                     let (sent, time) = client.send_timed(count);
-                    let carried = cluster.fast_path_bytes() - before;
+                    let offloaded = cluster.fast_path_bytes() - before;
                     let case = format!(
                         "{protocol} from {} to {address} and {}",
                         from.name, backend.interface
                     );
-                    println!("{case}: {sent} bytes in {time} ms, {carried} by hooks");
+                    println!("{case}: {sent} bytes in {time} ms, {offloaded} on the fast path");
                     assert!(
-                        carried > sent * least / 10,
-                        "{case}: {carried} of twice {sent}"
+                        offloaded > sent * least / 10,
+                        "{case}: {offloaded} of twice {sent}"
                     );
                 }
             }
@@ -350,8 +349,8 @@ fn deleting_the_conntrack_entry_ends_the_connection() {
     client.begin_steady();
     set_endpoints(&cluster.bed, &[]);
     wait_for("the backend to go", || {
-        let (_, said) = cluster.routers[0].command("services web");
-        !said.contains(&cluster.pods[1].v4())
+        let (_, output) = cluster.agents[0].command("services web");
+        !output.contains(&cluster.pods[1].v4())
     });
     let node = &cluster.nodes[0].namespace;
     let backend = format!("{} . 8080", cluster.pods[1].v4());
@@ -374,8 +373,8 @@ fn offloaded_connections_outlive_the_agent() {
     // The next connection goes to a backend on the other node.
     set_endpoints(&cluster.bed, &[&cluster.pods[2]]);
     wait_for("the other backend", || {
-        let (_, said) = cluster.routers[0].command("services web");
-        said.contains(&cluster.pods[2].v4()) && !said.contains(&cluster.pods[1].v4())
+        let (_, output) = cluster.agents[0].command("services web");
+        output.contains(&cluster.pods[2].v4()) && !output.contains(&cluster.pods[1].v4())
     });
     // With XDP on the underlay, the kernel forwards that backend's replies.
     if TestAttachMode::from_env() != TestAttachMode::XdpUnderlay {
@@ -388,17 +387,17 @@ fn offloaded_connections_outlive_the_agent() {
             }
             client.begin_steady();
         }
-        let router = &mut cluster.routers[0];
+        let agent = &mut cluster.agents[0];
         match state {
-            "killed" => router.kill(),
-            _ => router.stop(),
+            "killed" => agent.kill(),
+            _ => agent.stop(),
         }
         for it in &mut clients {
             it.await_progress(true, state);
             cluster.assert_still_offloaded(it);
             it.begin_steady();
         }
-        cluster.routers[0].start();
+        cluster.agents[0].start();
         for it in &mut clients {
             it.await_progress(true, "started");
         }
@@ -423,9 +422,10 @@ fn policy_enforced_connections_are_not_offloaded() {
          spec: {podSelector: {matchLabels: {app: near}}, ingress: [{}]}\n",
     );
     wait_for("the policy", || {
-        let ports = cluster.routers[0].query("ports");
-        let mut ports = ports["ports"].as_array().expect("ports").iter();
-        ports.any(|it| it["interface"] == near.interface.as_str() && it["state"] == "kernel")
+        let mut ports = cluster.agents[0].ports().ports.into_iter();
+        ports.any(|it| {
+            it.interface.as_ref() == Some(&near.interface) && it.state == PortState::Kernel
+        })
     });
     let mut client = EchoClient::new(&cluster.outside, PORTS[0], NODE[0]);
     let before = cluster.fast_path_bytes();
@@ -464,7 +464,7 @@ fn measure_nat_offload() {
                 if alone {
                     client.send(some);
                 } else {
-                    wait_for("hooks to carry it", || {
+                    wait_for("the connection to be offloaded", || {
                         let before = cluster.fast_path_bytes();
                         let sent = client.send(some);
                         cluster.fast_path_bytes() - before > sent * 3 / 2
@@ -480,9 +480,9 @@ fn measure_nat_offload() {
             times.sort_unstable();
             medians[row][column] = times[1];
         }
-        let [hooks, kernel] = [medians[0][column], medians[1][column]];
+        let [fast_path, kernel] = [medians[0][column], medians[1][column]];
         println!(
-            "{protocol}, {many} there and back: {hooks} ms by hooks, {kernel} ms by the kernel alone"
+            "{protocol}, {many} there and back: {fast_path} ms on the fast path, {kernel} ms by the kernel alone"
         );
     }
 }
@@ -494,7 +494,7 @@ fn measure_nat_offload() {
 fn replies_respect_kernel_routes_mtu_and_xfrm() {
     let mut cluster = NatOffloadCluster::new("");
     let home = cluster.bed.namespace("home");
-    let router = &cluster.outside;
+    let gateway = &cluster.outside;
     for words in [
         &format!(
             "ip link add home mtu 1300 type veth peer name eth0 mtu 1500 netns {}",
@@ -504,7 +504,7 @@ fn replies_respect_kernel_routes_mtu_and_xfrm() {
         "ip link set home up",
         "sysctl -qw net.ipv4.ip_forward=1",
     ] {
-        router.run(words);
+        gateway.run(words);
     }
     for words in [
         "ip address add 198.51.100.2/24 dev eth0",
@@ -525,7 +525,7 @@ fn replies_respect_kernel_routes_mtu_and_xfrm() {
     node.run(&format!(
         "{policy} add src 192.0.2.1 dst 203.0.113.9 dir out tmpl proto esp mode transport"
     ));
-    wait_for("the kernel to carry it", || {
+    wait_for("the kernel to forward the connection", || {
         let before = cluster.fast_path_bytes();
         assert_eq!(client.send(WARMUP_BYTES), WARMUP_BYTES);
         cluster.fast_path_bytes() - before < WARMUP_BYTES / 10
@@ -534,9 +534,9 @@ fn replies_respect_kernel_routes_mtu_and_xfrm() {
     cluster.await_offload(&mut client);
 
     // Cleanup leaves no qdisc on the underlay.
-    let daemon = &mut cluster.routers[0];
-    daemon.stop();
-    daemon.cleanup();
+    let agent = &mut cluster.agents[0];
+    agent.stop();
+    agent.cleanup();
     let left = node.run("tc qdisc show dev eth0");
     assert!(!left.contains("clsact"), "{left}");
 }

@@ -6,7 +6,7 @@
 
 use std::fs;
 
-use serde_json::Value;
+use viaduct_api::ports::PortState;
 
 use crate::common::{
     self, AgentSetup, CLUSTER, DocExample, DocPage, Namespace, PYTHON, Pod, TestAgent, Testbed,
@@ -41,8 +41,8 @@ const POD_FAULTS: [&str; 4] = [
 
 /// Waits until the command under the heading `title` of the troubleshooting page prints the output
 /// that the page shows.
-fn await_documented_output(title: &str, router: &TestAgent) {
-    PAGE.assert_example(title, router);
+fn await_documented_output(title: &str, agent: &TestAgent) {
+    PAGE.assert_example(title, agent);
 }
 
 #[test]
@@ -95,7 +95,7 @@ impl Drop for FaultRules<'_> {
 
 /// Three gossiping nodes, `a`, `b` and `c`, with a pod on `a`.
 struct ThreeGossipNodes {
-    routers: [TestAgent; 3],
+    agents: [TestAgent; 3],
     hosts: [Namespace; 3],
     bed: Testbed,
 }
@@ -106,7 +106,7 @@ impl ThreeGossipNodes {
         let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
         let web = bed.pod(&nodes[0], "web", 2);
         let names = ["a", "b", "c"];
-        let routers = [0, 1, 2].map(|n: usize| {
+        let agents = [0, 1, 2].map(|n: usize| {
             let peer = if n == 0 { 2 } else { 1 };
             let setup = AgentSetup {
                 environment: common::SHORT_TIMERS,
@@ -119,18 +119,18 @@ impl ThreeGossipNodes {
             bed.agent_with(&nodes[n], pods, &[], &setup)
         });
         Self {
-            routers,
+            agents,
             hosts: nodes.map(|node| node.namespace),
             bed,
         }
     }
 
     fn await_healthy(&self) {
-        let [a, b, c] = &self.routers;
+        let [a, b, c] = &self.agents;
         a.await_routes(&[2, 3]);
         b.await_routes(&[1, 3]);
         c.await_routes(&[1, 2]);
-        common::wait_for("all to be well", || a.command("doctor").0);
+        common::wait_for("all nodes to be healthy", || a.command("doctor").0);
     }
 }
 
@@ -138,12 +138,12 @@ impl ThreeGossipNodes {
 fn faults_between_nodes_are_found() {
     let nodes = ThreeGossipNodes::new();
     nodes.await_healthy();
-    let ([a, ..], [_, b, _]) = (&nodes.routers, &nodes.hosts);
+    let ([a, ..], [_, b, _]) = (&nodes.agents, &nodes.hosts);
     let rule = |rule: &str| FaultRules::new(b, "prerouting priority -500", &[rule]);
-    let [long, tunnel, gossip, sums, clock] = NETWORK_FAULTS;
+    let [large, tunnel, gossip, checksums, clock] = NETWORK_FAULTS;
     {
         let _rule = rule("udp dport 8472 meta length > 1400 drop");
-        await_documented_output(long, a);
+        await_documented_output(large, a);
     }
     {
         let _rule = rule("udp dport 8472 drop");
@@ -153,13 +153,13 @@ fn faults_between_nodes_are_found() {
         // Simulates a bad checksum on `b`. The doctor's probe with a software checksum has no TCP
         // options, so it passes.
         let _rule = rule("tcp flags syn tcp option maxseg exists drop");
-        await_documented_output(sums, a);
+        await_documented_output(checksums, a);
     }
     {
         let _rule = rule("icmp type timestamp-request drop");
-        let answers = format!("{PYTHON} {} viaduct.1 95000", script("clock.py"));
-        let mut answers = b.spawn(&answers);
-        assert_eq!(answers.line(), "ready");
+        let command = format!("{PYTHON} {} viaduct.1 95000", script("clock.py"));
+        let mut responder = b.spawn(&command);
+        assert_eq!(responder.line(), "ready");
         await_documented_output(clock, a);
     }
     let _rule = rule("udp dport 7950 drop");
@@ -177,7 +177,7 @@ fn faults_of_nodes_are_found() {
         }
     };
     tracked(10);
-    let a = &mut nodes.routers[0];
+    let a = &mut nodes.agents[0];
     a.stop();
     a.mount(&format!(
         "for it in count max; do mount --bind {}/$it /proc/sys/net/netfilter/nf_conntrack_$it; done",
@@ -185,7 +185,7 @@ fn faults_of_nodes_are_found() {
     ));
     a.start();
     nodes.await_healthy();
-    let [a, _b, c] = &mut nodes.routers;
+    let [a, _b, c] = &mut nodes.agents;
     let [dead, rule, full, worker, same] = NODE_FAULTS;
     {
         let rules = [
@@ -261,20 +261,18 @@ fn faults_of_pods_are_found() {
         ..AgentSetup::default()
     };
     let a = bed.agent_with(&node, &[&pods[0], &pods[1]], &[], &setup);
-    let await_state = |pod: &Pod, state: &str| {
+    let await_state = |pod: &Pod, state: PortState| {
         common::wait_for(&format!("{} to be {state}", pod.interface), || {
-            let ports = a.query("ports");
-            let mut ports = ports["ports"].as_array().expect("ports").iter();
-            ports
-                .any(|it: &Value| it["interface"] == pod.interface.as_str() && it["state"] == state)
+            let mut ports = a.ports().ports.into_iter();
+            ports.any(|it| it.interface.as_ref() == Some(&pod.interface) && it.state == state)
         });
     };
-    await_state(&pods[0], "up");
-    await_state(&pods[1], "kernel");
-    let [nowhere, forged, refused, unanswered] = POD_FAULTS;
+    await_state(&pods[0], PortState::Up);
+    await_state(&pods[1], PortState::Kernel);
+    let [nowhere, spoofed, denied, no_endpoints] = POD_FAULTS;
     await_documented_output(nowhere, &a);
-    await_documented_output(refused, &a);
-    await_documented_output(unanswered, &a);
+    await_documented_output(denied, &a);
+    await_documented_output(no_endpoints, &a);
     let web = &pods[0].namespace;
     web.run("ip address add 10.244.1.99/32 dev lo");
     assert_eq!(
@@ -285,5 +283,5 @@ fn faults_of_pods_are_found() {
         web.ping_with(&["-I", "10.244.1.99"], "10.244.9.9", 2, 56),
         0
     );
-    await_documented_output(forged, &a);
+    await_documented_output(spoofed, &a);
 }

@@ -14,28 +14,25 @@ fn assert_check_fails(node: &Node, file: &Path, why: &str) {
         .arg(file)
         .output()
         .expect("it runs");
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said).into_owned();
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&text).into_owned();
     assert!(
-        !output.status.success() && said.contains(why),
-        "{why}: {said}"
+        !output.status.success() && text.contains(why),
+        "{why}: {text}"
     );
 }
 
 /// Waits until the agent has rejected gossip records for `reason` and for no other reason. Asserts
 /// that `viaduct peers` explains the reason with the text `meaning`.
-fn await_rejected_records(router: &TestAgent, reason: &str, meaning: &str) {
-    let count = || router.query("peers")["records_refused"].clone();
-    wait_for(reason, || count()[reason].as_u64() > Some(0));
-    assert_eq!(
-        count().as_object().map(serde_json::Map::len),
-        Some(1),
-        "{}",
-        count()
-    );
-    let (did, text) = router.command("peers");
+fn await_rejected_records(agent: &TestAgent, reason: &str, meaning: &str) {
+    let counts = || agent.peers().rejected_records;
+    wait_for(reason, || {
+        counts().get(reason).is_some_and(|count| *count > 0)
+    });
+    assert_eq!(counts().len(), 1, "{:?}", counts());
+    let (succeeded, text) = agent.command("peers");
     let line = |line: &str| line.contains(reason) && line.contains(meaning);
-    assert!(did && text.lines().any(line), "{text}");
+    assert!(succeeded && text.lines().any(line), "{text}");
 }
 
 #[test]
@@ -58,20 +55,23 @@ fn ca_signed_nodes_are_trusted_for_their_certified_prefixes() {
     let mut second = bed.agent_with(&nodes[1], &[], &[], &setup);
     // The third node has the cluster key but no certificate, and trusts every node.
     let third = bed.gossiping_agent(&nodes[2], &[], 1);
-    wait_for("what is allowed", || {
+    wait_for("the certified prefix", || {
         first.resolved_prefixes() == ["10.244.2.0/24"]
     });
     second.await_routes(&[1]);
     third.await_routes(&[1, 2]);
     await_rejected_records(&first, "no-certificate", "It has no certificate");
     assert_eq!(first.resolved_prefixes(), ["10.244.2.0/24"]);
-    let (_, said) = first.command("routes fd00:10:244:2::7");
-    assert!(said.contains("outside the prefixes allowed for"), "{said}");
+    let (_, output) = first.command("routes fd00:10:244:2::7");
+    assert!(
+        output.contains("outside the prefixes allowed for"),
+        "{output}"
+    );
     // A damaged certificate is rejected on reload too.
     let own = bed.certificate(&ids[1].name);
     fs::write(&own, "zz").expect("written");
     second.signal("-HUP");
-    wait_for("a word about it", || {
+    wait_for("the error in the log", || {
         second
             .log()
             .contains("cannot reload the node's certificate")
@@ -86,12 +86,12 @@ fn ca_signed_nodes_are_trusted_for_their_certified_prefixes() {
     ];
     sign(&ids[1], &both);
     second.signal("-HUP");
-    wait_for("what the later certificate allows", || {
-        let mut ways = first.resolved_prefixes();
-        ways.sort();
-        ways == ["10.244.2.0/24", "fd00:10:244:2::/64"]
+    wait_for("the new certificate's prefixes", || {
+        let mut prefixes = first.resolved_prefixes();
+        prefixes.sort();
+        prefixes == ["10.244.2.0/24", "fd00:10:244:2::/64"]
     });
-    assert_eq!(first.peer_state(&third.name), "", "nobody of that name");
+    assert_eq!(first.peer_state(&third.name), "", "the peer is unknown");
     assert!(first.log().contains("no certificate from the cluster's CA"));
 
     // `viaduct check`, like startup, rejects a foreign, damaged or missing certificate.
@@ -135,7 +135,7 @@ fn only_configured_nodes_are_trusted() {
     let third = bed.gossiping_agent(&nodes[2], &[], 1);
     second.await_routes(&[1]);
     third.await_routes(&[1, 2]);
-    wait_for("what the pool has", || {
+    wait_for("the allowed prefix", || {
         first.resolved_prefixes() == ["fd00:10:244:2::/64"]
     });
     await_rejected_records(&first, "unknown-node", "is not listed in [[gossip.nodes]]");
@@ -145,6 +145,6 @@ fn only_configured_nodes_are_trusted() {
         "{log}"
     );
     assert_eq!(first.peer_state(&third.name), "");
-    let (_, said) = first.command("routes 10.244.2.7");
-    assert!(said.contains("outside allowed_prefixes"), "{said}");
+    let (_, output) = first.command("routes 10.244.2.7");
+    assert!(output.contains("outside allowed_prefixes"), "{output}");
 }

@@ -1,6 +1,8 @@
 //! Tests underlay changes under traffic: link state, address, MTU, queues, and recreation of the
 //! interface.
 
+use std::net::IpAddr;
+
 use crate::common::{self, AgentSetup, NodePair, TestAttachMode, wait_for};
 
 /// Returns the `ip` output for the first node's VXLAN device.
@@ -39,14 +41,12 @@ fn traffic_survives_link_flaps() {
     }
     a.namespace.run("ip link set eth0 down");
     wait_for("the underlay to be down", || {
-        pair.agents[0].query("status")["underlay"]["problem"] == "it is down"
+        pair.agents[0].status().underlay.problem.as_deref() == Some("it is down")
     });
-    assert_eq!(pair.agents[0].query("status")["ready"], false);
+    assert!(!pair.agents[0].status().ready);
     a.namespace.run("ip link set eth0 up");
     pair.await_agent_forwarding(&streams);
-    wait_for("readiness", || {
-        pair.agents[0].query("status")["ready"] == true
-    });
+    wait_for("readiness", || pair.agents[0].status().ready);
 }
 
 #[test]
@@ -63,9 +63,10 @@ fn traffic_survives_an_address_change() {
     pair.agents[1].reload(|text| text.replace("\"192.0.2.1\"", "\"192.0.2.101\""));
     pair.await_agent_forwarding(&streams);
     wait_for("the new address", || {
-        pair.agents[0].query("status")["underlay"]["addresses"][0] == "192.0.2.101"
+        let addresses = pair.agents[0].status().underlay.addresses;
+        addresses.first() == Some(&IpAddr::from([192, 0, 2, 101]))
     });
-    wait_for("the kernel's path, too", || {
+    wait_for("the VXLAN device's new address", || {
         vxlan(&pair).contains("local 192.0.2.101 ")
     });
     await_kernel_routes(&pair);
@@ -84,15 +85,18 @@ fn a_fixed_address_is_waited_for() {
     let mut bed = common::Testbed::new();
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
-    let router = bed.agent_with(&a, &[&web], &[(2, &common::vtep_mac(2))], &setup);
+    let agent = bed.agent_with(&a, &[&web], &[(2, &common::vtep_mac(2))], &setup);
     a.namespace.run("ip address add 192.0.2.101/32 dev eth0");
     a.namespace.run("ip address delete 192.0.2.1/24 dev eth0");
-    let problem = || router.query("routes")["routes"][0]["reason"].to_string();
+    let problem = || {
+        let route = agent.routes().routes.into_iter().next();
+        route.and_then(|it| it.reason).unwrap_or_default()
+    };
     wait_for("the reason", || {
         problem().contains("no address in that IP family")
     });
     a.namespace.run("ip address add 192.0.2.1/24 dev eth0");
-    wait_for("it to be over", || !problem().contains("no address"));
+    wait_for("the problem to clear", || !problem().contains("no address"));
 }
 
 #[test]
@@ -151,10 +155,8 @@ fn traffic_survives_interface_recreation() {
     let streams = pair.streams();
     pair.nodes[0].namespace.run("ip link delete eth0");
     wait_for("the underlay to be gone", || {
-        let problem = &pair.agents[0].query("status")["underlay"]["problem"];
-        problem
-            .as_str()
-            .is_some_and(|p| p.contains("no such interface"))
+        let problem = pair.agents[0].status().underlay.problem;
+        problem.is_some_and(|p| p.contains("no such interface"))
     });
     pair.nodes[0].plug();
     wait_for("the kernel's device to be back", || {
@@ -183,14 +185,14 @@ fn added_queues_get_workers() {
     });
     let [web, far] = &pair.pods;
     let [a, _] = &pair.nodes;
-    let queues = || pair.agents[0].query("status")["underlay"]["device"]["queues"].clone();
-    assert_eq!(queues(), 2);
+    let queues = || pair.agents[0].status().underlay.device.map(|it| it.queues);
+    assert_eq!(queues(), Some(2));
     let streams = pair.streams();
     let host = &a.namespace;
     host.run("ethtool -L eth0 rx 4 tx 4");
     a.switch
         .run(&format!("ethtool -L {} rx 4 tx 4", a.switch_port));
-    wait_for("all queues to be owned", || queues() == 4);
+    wait_for("all queues to be owned", || queues() == Some(4));
     pair.await_agent_forwarding(&streams);
     let before: u64 = (2..4).map(|q| a.redirected("eth0", q)).sum();
     let arrived = far.udp_flows(web, &web.v4(), 64, 10);
@@ -204,7 +206,7 @@ fn added_queues_get_workers() {
         .output();
     assert!(!fewer.expect("ethtool runs").status.success());
     pair.await_agent_forwarding(&streams);
-    for router in &pair.agents {
-        router.assert_no_frame_leaks();
+    for agent in &pair.agents {
+        agent.assert_no_frame_leaks();
     }
 }

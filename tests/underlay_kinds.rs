@@ -41,17 +41,14 @@ fn bridge_and_macvlan_work_as_underlay() {
                 from.tcp(to, &address, 500_000);
             }
         }
-        for router in &pair.agents {
-            assert!(
-                router.port_counter("veth-web", "rx_packets") > 350,
-                "{kind}"
-            );
-            router.assert_balanced();
+        for agent in &pair.agents {
+            assert!(agent.traffic("veth-web").rx_packets > 350, "{kind}");
+            agent.assert_balanced();
         }
         assert_eq!(
             pair.kernel_packets(),
             kernel,
-            "{kind}: nothing was the kernel's"
+            "{kind}: the kernel forwarded nothing"
         );
     }
 }
@@ -63,15 +60,12 @@ fn non_ethernet_underlay_is_rejected_with_its_kind() {
     let node = bed.node(1, 1);
     let (web, app) = (bed.pod(&node, "web", 2), bed.pod(&node, "app", 3));
     replace_eth0(&node, "ip tuntap add mode tun name eth0");
-    let router = bed.agent(&node, &[&web, &app], &[(2, &vtep_mac(2))], "count = 1");
-    let problem = || router.query("status")["underlay"]["problem"].to_string();
-    assert!(
-        problem().contains("tun interfaces have no MAC"),
-        "{}",
-        problem()
-    );
-    let hooked = |name: &str| node.namespace.run(&format!("ip -d link show {name}"));
-    assert!(!hooked("eth0").contains("xdp"));
+    let agent = bed.agent(&node, &[&web, &app], &[(2, &vtep_mac(2))], "count = 1");
+    let problem = || agent.status().underlay.problem;
+    let reason = problem().expect("a problem");
+    assert!(reason.contains("tun interfaces have no MAC"), "{reason}");
+    let link_details = |name: &str| node.namespace.run(&format!("ip -d link show {name}"));
+    assert!(!link_details("eth0").contains("xdp"));
     assert_eq!(web.namespace.ping(&app.v4(), 3, 56), 3, "on the node");
     // The agent uses an Ethernet interface that replaces it.
     node.namespace.run("ip link delete eth0");
@@ -79,5 +73,5 @@ fn non_ethernet_underlay_is_rejected_with_its_kind() {
     node.namespace.run("ip link set lower name eth0");
     node.namespace.run("ip link set eth0 up");
     node.namespace.run("ip address add 192.0.2.1/24 dev eth0");
-    wait_for("the underlay", || problem() == "null");
+    wait_for("the underlay", || problem().is_none());
 }

@@ -1,6 +1,6 @@
 //! Policies that are not enforced are reported.
 
-use serde_json::Value;
+use viaduct_api::status::Status;
 
 use crate::common::{
     Node, Pod, TestAgent, Testbed, VtepAnnotation, address_echo_server, probe_addresses, reaches,
@@ -24,13 +24,12 @@ fn isolated_pods(bed: &mut Testbed) -> (Node, [Pod; 2]) {
     (node, pods)
 }
 
-/// Returns whether a reply lists the policy as not enforced, for this cause.
-fn reports_policy(reply: &Value, cause: &str) -> bool {
-    let mut problems = reply["problems"].as_array().expect("problems").iter();
-    problems.any(|it| {
-        it["object"] == "NetworkPolicy shop/closed"
-            && it["effect"] == "the policy is not enforced"
-            && it["text"].as_str().is_some_and(|text| text.contains(cause))
+/// Returns whether a status lists the policy as not enforced, for this cause.
+fn reports_policy(status: &Status, cause: &str) -> bool {
+    status.problems.iter().any(|it| {
+        it.object.as_deref() == Some("NetworkPolicy shop/closed")
+            && it.effect.as_deref() == Some("the policy is not enforced")
+            && it.text.contains(cause)
     })
 }
 
@@ -45,8 +44,8 @@ fn status_check_and_doctor_report_policies_that_are_turned_off() {
     let mut bed = Testbed::new();
     let (node, [web, db]) = isolated_pods(&mut bed);
     let agent = bed.service_agent_with(&node, &[&web, &db], "");
-    wait_for("readiness", || agent.query("status")["ready"] == true);
-    assert!(reports_policy(&agent.query("status"), "`policies` is off"));
+    wait_for("readiness", || agent.status().ready);
+    assert!(reports_policy(&agent.status(), "`policies` is off"));
     let (_, status) = agent.command("status");
     assert!(status.contains("\npolicies: not enforced"), "{status}");
     wait_for("a healthy node", || agent.command("doctor").0);
@@ -60,7 +59,7 @@ fn status_check_and_doctor_report_policies_that_are_turned_off() {
 
     bed.remove_manifest("policy.yaml");
     wait_for("the problem to end", || {
-        !reports_policy(&agent.query("status"), "")
+        !reports_policy(&agent.status(), "")
     });
     let (_, status) = agent.command("status");
     assert!(status.contains("\npolicies: not enforced"), "{status}");
@@ -76,9 +75,9 @@ fn enforcement_pauses_while_kube_proxy_uses_ipvs() {
     let _server = address_echo_server(&db.namespace);
     node.namespace.run(IPVS);
     let agent = bed.service_agent_with(&node, &[&web, &db], "policies = true\n");
-    let status = agent.query("status");
-    assert!(reports_policy(&status, "IPVS"), "{status}");
-    assert!(status["policies"].is_null(), "{status}");
+    let status = agent.status();
+    assert!(reports_policy(&status, "IPVS"), "{status:?}");
+    assert!(status.policies.is_none(), "{status:?}");
     wait_for("the connection", || {
         probe_addresses(&web.namespace, &db.v4(), 8080).is_some()
     });
@@ -91,18 +90,16 @@ fn enforcement_pauses_while_kube_proxy_uses_ipvs() {
     assert!(checked.contains("IPVS"), "{checked}");
 
     node.namespace.run("ip link delete kube-ipvs0");
-    wait_for("isolation", || agent.query("status")["isolated"] == 2);
+    wait_for("isolation", || agent.status().isolated == 2);
     assert!(!reaches(&web.namespace, &db));
-    let status = agent.query("status");
+    let status = agent.status();
     assert!(
-        status["policies"] == 1 && !reports_policy(&status, ""),
-        "{status}"
+        status.policies == Some(1) && !reports_policy(&status, ""),
+        "{status:?}"
     );
 
     node.namespace.run(IPVS);
-    wait_for("the end of isolation", || {
-        agent.query("status")["isolated"] == 0
-    });
+    wait_for("the end of isolation", || agent.status().isolated == 0);
     wait_for("the connection", || {
         probe_addresses(&web.namespace, &db.v4(), 8080).is_some()
     });

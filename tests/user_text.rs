@@ -11,18 +11,16 @@ const FORGED: &str = "FORGED";
 
 fn assert_inert(text: &str) {
     assert!(text.contains(FORGED), "the name is missing: {text}");
-    let forged = |line: &str| line.trim_start_matches("<3>").starts_with(FORGED);
-    assert!(!text.lines().any(forged), "{text}");
+    let injected = |line: &str| line.trim_start_matches("<3>").starts_with(FORGED);
+    assert!(!text.lines().any(injected), "{text}");
     assert!(!text.contains(['\r', '\u{1b}', '\u{2028}']), "{text:?}");
 }
 
-fn state_of(agent: &TestAgent, interface: &str) -> String {
-    let ports = agent.query("ports");
-    let mut ports = ports["ports"].as_array().expect("ports").iter();
-    let port = ports.find(|it| it["interface"] == interface);
-    port.map_or_else(String::new, |it| {
-        format!("{} {}", it["state"], it["reason"])
-    })
+/// Returns the reason why the pod with this interface is down, or an empty string.
+fn pod_problem(agent: &TestAgent, interface: &str) -> String {
+    let mut ports = agent.ports().ports.into_iter();
+    let port = ports.find(|it| it.interface.as_deref() == Some(interface));
+    port.and_then(|it| it.reason).unwrap_or_default()
 }
 
 #[test]
@@ -60,11 +58,11 @@ fn interface_names_match_exactly_or_are_refused_alone() {
     host.run("ip link set veth-web down");
     host.run("ip link set veth-web name a\"b up");
     wait_for("the pod to be refused", || {
-        state_of(&agent, "a\"b").contains("double quote")
+        pod_problem(&agent, "a\"b").contains("double quote")
     });
     host.run("nft delete table inet viaduct");
     wait_for("the table", || table_has("\"veth-*\" : jump pods"));
-    wait_for("readiness", || agent.query("status")["ready"] == true);
+    wait_for("readiness", || agent.status().ready);
     assert!(!has_route("10.244.1.4"));
 
     host.run("ip link set a\"b down");

@@ -1,5 +1,10 @@
 //! Tests the validation of unusual VXLAN packets from a known node (RFC 7348).
 
+use viaduct_api::status::BpfVerdicts;
+
+use self::RejectCounter::{Kernel, Worker, Xdp};
+use crate::common::{AgentSetup, Node, NodePair, TestAgent, TestAttachMode, vtep_mac, wait_for};
+
 /// Kinds of packets that are delivered. `forge.py` defines the kinds.
 const VALID_KINDS: [&str; 5] = ["plain", "right-sum", "unsummed", "options", "padded"];
 /// Kinds of invalid packets that must not be delivered, each paired with the counter that records
@@ -13,27 +18,24 @@ const INVALID_KINDS: [(&str, RejectCounter); 14] = [
     ("reserved-byte", Worker("bad-outer")),
     ("wrong-sum", Worker("bad-outer-checksum")),
     // Another overlay may use the same UDP port.
-    ("vni", Xdp("passed")),
+    ("vni", Xdp(|it| it.passed)),
     // Too short to hold an inner frame.
-    ("header", Xdp("passed")),
-    ("runt", Xdp("passed")),
-    ("ip", Xdp("malformed")),
+    ("header", Xdp(|it| it.passed)),
+    ("runt", Xdp(|it| it.passed)),
+    ("ip", Xdp(|it| it.malformed)),
     ("long", Worker("malformed")),
     ("sum", Worker("malformed")),
-    ("vlan", Xdp("vlan_tagged")),
+    ("vlan", Xdp(|it| it.vlan_tagged)),
     ("mac", Worker("wrong-vtep-mac")),
 ];
 
 #[derive(Clone, Copy, Debug)]
 enum RejectCounter {
-    Xdp(&'static str),
+    Xdp(fn(BpfVerdicts) -> u64),
     Worker(&'static str),
     /// A UDP counter of the node's kernel.
     Kernel(&'static str),
 }
-use RejectCounter::{Kernel, Worker, Xdp};
-
-use crate::common::{AgentSetup, Node, NodePair, TestAgent, TestAttachMode, vtep_mac, wait_for};
 
 impl RejectCounter {
     /// Returns the counter that records this rejection in the current attach mode. With the fast
@@ -50,11 +52,11 @@ impl RejectCounter {
         }
     }
 
-    fn count(self, router: &TestAgent, node: &Node) -> u64 {
+    fn count(self, agent: &TestAgent, node: &Node) -> u64 {
         match self {
             Kernel(name) => node.udp_count(name),
-            Xdp(name) => router.query("status")["xdp"][name].as_u64().expect(name),
-            Worker(reason) => router.dropped(reason),
+            Xdp(field) => field(agent.status().bpf_verdicts),
+            Worker(reason) => agent.dropped(reason),
         }
     }
 }
@@ -72,18 +74,18 @@ fn pair() -> NodePair {
 fn invalid_vxlan_packets_are_dropped_and_valid_ones_delivered() {
     let pair = pair();
     let ([web, far], [a, b]) = (&pair.pods, &pair.nodes);
-    let router = &pair.agents[0];
+    let agent = &pair.agents[0];
     let receiver = web.namespace.listen_udp(&[&web.v4(), &web.v6()]);
-    let rx_packets = || router.port_counter("underlay", "rx_packets");
+    let rx_packets = || agent.traffic("underlay").rx_packets;
     let mac = vtep_mac(1);
     let mut payloads = Vec::new();
     for (from, to) in [(far.v4(), web.v4()), (far.v6(), web.v6())] {
         let send = |kind: &str| {
-            let word = format!("{kind}-{to}");
+            let payload = format!("{kind}-{to}");
             b.namespace.forge(&format!(
-                "odd {kind} 192.0.2.2 192.0.2.1 {mac} 1 {from} {to} {word}"
+                "odd {kind} 192.0.2.2 192.0.2.1 {mac} 1 {from} {to} {payload}"
             ));
-            word
+            payload
         };
         for (kind, counter) in INVALID_KINDS {
             // IPv6 has no header checksum.
@@ -91,15 +93,15 @@ fn invalid_vxlan_packets_are_dropped_and_valid_ones_delivered() {
                 continue;
             }
             let counter = counter.for_attach_mode();
-            let before = counter.count(router, a);
+            let before = counter.count(agent, a);
             send(kind);
             wait_for(&format!("{kind} at {counter:?}"), || {
-                counter.count(router, a) > before
+                counter.count(agent, a) > before
             });
         }
         let before = rx_packets();
         payloads.extend(VALID_KINDS.map(send));
-        wait_for("the sound at the worker", || {
+        wait_for("the valid packets to be counted", || {
             rx_packets() >= before + VALID_KINDS.len() as u64
         });
     }
@@ -112,7 +114,7 @@ fn options_and_extension_headers_pass_between_pods() {
     let pair = pair();
     let [web, far] = &pair.pods;
     let receiver = far.namespace.listen_udp(&[&far.v4(), &far.v6()]);
-    let rx_packets = || pair.agents[0].port_counter("veth-web", "rx_packets");
+    let rx_packets = || pair.agents[0].traffic("veth-web").rx_packets;
     let before = rx_packets();
     for (from, to) in [(web.v4(), far.v4()), (web.v6(), far.v6())] {
         web.namespace

@@ -1,0 +1,210 @@
+//! Tests that real connections between nine pods match the compiled policies, on every datapath.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use serde_json::{Value, json};
+use viaduct_api::ports::{PortState, TrafficCounters};
+use viaduct_fib::Protocol;
+use viaduct_policy::policies;
+
+use crate::common::{
+    AgentSetup, Node, Pod, TestAgent, TestAttachMode, Testbed, TrafficPeer, VtepAnnotation,
+    wait_for,
+};
+use crate::policy_engines::{allows, list};
+
+/// Nine pods in three namespaces on two nodes. Each pod tries to connect to all others.
+struct PolicyMatrix {
+    bed: Testbed,
+    nodes: [Node; 2],
+    pods: Vec<Pod>,
+    peers: Vec<TrafficPeer>,
+}
+
+/// The network policies of `PolicyMatrix`, whose pods are in the namespaces `x`, `y` and `z`. The
+/// policy in `x` allows ingress from some pods of `y`. The policy in `y` allows egress only to `z`.
+/// The policy in `z` matches enough addresses to need nftables sets. An Admin-tier policy is
+/// evaluated before all three.
+const MATRIX_POLICIES: &str = r#"[
+    {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "some", "namespace": "x"},
+     "spec": {"podSelector": {"matchLabels": {"app": "a"}}, "ingress": [{"ports": [{"port": 80}, {"port": 81, "protocol": "UDP"}],
+        "from": [{"namespaceSelector": {"matchLabels": {"team": "y"}}, "podSelector": {"matchLabels": {"app": "b"}}}, {"podSelector": {}}]}]}},
+    {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "out", "namespace": "y"},
+     "spec": {"podSelector": {"matchExpressions": [{"key": "app", "operator": "NotIn", "values": ["b"]}]}, "policyTypes": ["Egress"],
+        "egress": [{"to": [{"namespaceSelector": {"matchLabels": {"team": "z"}}}]}]}},
+    {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "blocks", "namespace": "z"},
+     "spec": {"podSelector": {"matchLabels": {"app": "b"}}, "ingress": [{"ports": [{"port": 81}, {"port": 80, "protocol": "UDP"}],
+        "from": [{"ipBlock": {"cidr": "10.244.0.0/16", "except": ["10.244.1.0/30"]}}, {"ipBlock": {"cidr": "fd00:10:244:2::/64"}}]},
+        {"ports": [{"port": 1, "endPort": 80}], "from": [{"ipBlock": {"cidr": "10.244.2.0/24", "except": ["10.244.2.3/32"]}}, {"ipBlock": {"cidr": "10.244.2.4/32"}},
+            {"ipBlock": {"cidr": "fd00:10:244::/48", "except": ["fd00:10:244:2::4/127"]}}]}]}},
+    {"apiVersion": "policy.networking.k8s.io/v1beta1", "kind": "ClusterNetworkPolicy", "metadata": {"name": "first"},
+     "spec": {"tier": "Admin", "priority": 1, "subject": {"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "c"}}}},
+        "ingress": [{"action": "Deny", "from": [{"namespaces": {"matchLabels": {"team": "x"}}}], "protocols": [{"tcp": {"destinationPort": {"number": 80}}}]}],
+        "egress": [{"action": "Accept", "to": [{"namespaces": {"matchLabels": {"team": "x"}}}]}]}}
+]"#;
+
+impl PolicyMatrix {
+    fn new() -> Self {
+        let mut bed = Testbed::new();
+        let nodes = [bed.node(1, 1), bed.node(2, 1)];
+        let names = ["x", "y", "z"].map(|team| ["a", "b", "c"].map(|app| (team, app)));
+        let (mut pods, mut objects) = (Vec::new(), Vec::new());
+        for (index, (team, app)) in names.into_iter().flatten().enumerate() {
+            let node = &nodes[index % 2];
+            let host = 2 + u8::try_from(index / 2).expect("few");
+            let pod = bed.pod(node, &format!("{team}{app}"), host);
+            objects.push(json!({
+                "apiVersion": "v1", "kind": "Pod",
+                "metadata": { "name": app, "namespace": team, "labels": { "app": app } },
+                "spec": { "nodeName": bed.node_name(node.n) },
+                "status": { "podIPs": [{ "ip": pod.v4() }, { "ip": pod.v6() }] },
+            }));
+            pods.push(pod);
+        }
+        objects.extend(["x", "y", "z"].map(|team| {
+            json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": team, "labels": { "team": team } } })
+        }));
+        objects.extend(serde_json::from_str::<Vec<Value>>(MATRIX_POLICIES).expect("JSON"));
+        bed.manifest("objects.json", &list(objects));
+        let objects = [1, 2].map(|n| bed.dual_stack_node(n, VtepAnnotation::Viaduct));
+        bed.manifest("nodes.yaml", &objects.join("---\n"));
+        let peers = pods.iter().map(|it| it.namespace.traffic_peer(&[80, 81]));
+        Self {
+            peers: peers.collect(),
+            bed,
+            nodes,
+            pods,
+        }
+    }
+
+    /// Returns, for each pod, the connections that the compiled policies allow it to open.
+    fn expected_connections(&self) -> Vec<BTreeSet<String>> {
+        let directory = self.bed.manifests();
+        let read = |file: &str| std::fs::read_to_string(directory.join(file)).expect("a manifest");
+        let all = format!("{}\n---\n{}", read("objects.json"), read("nodes.yaml"));
+        let cluster = viaduct_kubernetes::decode_manifest(&all).expect("a valid manifest");
+        let found = [1, 2].map(|n| policies(&cluster, &self.bed.node_name(n)));
+        let of = |pod: &Pod| [pod.v4(), pod.v6()].map(|it| it.parse().expect("an address"));
+        let clients = self.pods.iter().map(|client| {
+            let mut allowed = BTreeSet::new();
+            for server in self
+                .pods
+                .iter()
+                .filter(|it| it.interface != client.interface)
+            {
+                for ends in of(client).iter().zip(&of(server)) {
+                    for (protocol, port) in [Protocol::Tcp, Protocol::Udp]
+                        .into_iter()
+                        .flat_map(|it| [(it, 80), (it, 81)])
+                    {
+                        if found
+                            .iter()
+                            .all(|it| allows(it, [ends.0, ends.1], protocol, port))
+                        {
+                            allowed.insert(format!("{protocol} {} {port}", ends.1));
+                        }
+                    }
+                }
+            }
+            allowed
+        });
+        clients.collect()
+    }
+
+    /// Makes every pod connect to all other pods and send ten rounds of requests. Returns, for each
+    /// pod, the connections that got replies.
+    fn probe_connections(&mut self) -> Vec<BTreeSet<String>> {
+        for (peer, own) in self.peers.iter_mut().zip(&self.pods) {
+            let mut command = "open 1 1".to_owned();
+            for other in self.pods.iter().filter(|it| it.interface != own.interface) {
+                for address in [other.v4(), other.v6()] {
+                    for port in [80, 81] {
+                        let _ = write!(command, " tcp,{address},{port} udp,{address},{port}");
+                    }
+                }
+            }
+            peer.send(&command);
+        }
+        let mut replies = BTreeMap::new();
+        for command in ["ask 5"; 10].into_iter().chain(["close"]) {
+            for (index, peer) in self.peers.iter_mut().enumerate() {
+                let reply = peer.read_reply();
+                replies.insert(index, reply);
+                peer.send(command);
+            }
+        }
+        for peer in &mut self.peers {
+            peer.read_reply();
+        }
+        let all = replies.into_values().map(|it| match it {
+            Value::Object(all) => all.into_iter().map(|(name, _)| name).collect(),
+            other => panic!("{other}"),
+        });
+        all.collect()
+    }
+
+    /// Returns the pods' packet counts for the fast path, the workers and the kernel. The first row
+    /// is for pods without policies, the second for policy-enforced pods.
+    fn packets_by_datapath(&self, agents: &[TestAgent; 2]) -> [[u64; 3]; 2] {
+        let mut sums = [[0; 3]; 2];
+        for pod in &self.pods {
+            let node_index = usize::from(pod.n) - 1;
+            let port = agents[node_index].port(&pod.interface);
+            let count = |of: TrafficCounters| of.rx_packets + of.tx_packets;
+            let sum = &mut sums[usize::from(port.state == PortState::Kernel)];
+            sum[0] += count(port.fast_path.forwarded);
+            sum[1] += count(port.workers);
+            // Only packets that the kernel delivers to a pod count on its host interface.
+            sum[2] += self.nodes[node_index]
+                .namespace
+                .device_packets(&pod.interface)[0];
+        }
+        sums
+    }
+}
+
+/// Connects every pod to every other with real sockets, on each datapath.
+#[test]
+fn nine_pod_matrix_matches_the_policies_on_every_datapath() {
+    let mut matrix = PolicyMatrix::new();
+    let wanted = matrix.expected_connections();
+    let count: usize = wanted.iter().map(BTreeSet::len).sum();
+    assert!((100..500).contains(&count), "{count} of 576 are allowed");
+    for attach_mode in [TestAttachMode::FastPath, TestAttachMode::Tc] {
+        let manifests = matrix.bed.manifests();
+        let more = format!(
+            "[kubernetes]\nmanifests = \"{}\"\npolicies = true\n",
+            manifests.display()
+        );
+        let setup = AgentSetup {
+            hooks: Some(attach_mode),
+            more: &more,
+            ..AgentSetup::default()
+        };
+        let agents = matrix.nodes.each_ref().map(|node| {
+            let pods: Vec<_> = matrix.pods.iter().filter(|it| it.n == node.n).collect();
+            matrix.bed.agent_with(node, &pods, &[], &setup)
+        });
+        wait_for("connectivity to match the policies", || {
+            matrix.probe_connections() == wanted
+        });
+        let before = matrix.packets_by_datapath(&agents);
+        assert_eq!(matrix.probe_connections(), wanted);
+        let after = matrix.packets_by_datapath(&agents);
+        let [unenforced, enforced] =
+            [0, 1].map(|at| [0, 1, 2].map(|path| after[at][path] - before[at][path]));
+        println!(
+            "{attach_mode:?}: fast path, workers and kernel forwarded {unenforced:?} for pods without policies, {enforced:?} for others"
+        );
+        // The first packets of each connection pass through the kernel.
+        assert!(enforced[2] > 0);
+        if attach_mode == TestAttachMode::FastPath {
+            assert!(unenforced[0] > 10 * unenforced[1], "{unenforced:?}");
+            assert!(enforced[0] > enforced[2], "{enforced:?}");
+        } else {
+            assert!(unenforced[1] > 10 * unenforced[0], "{unenforced:?}");
+            assert_eq!(enforced[..2], [0, 0], "only the kernel forwards them");
+        }
+    }
+}
