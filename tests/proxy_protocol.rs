@@ -92,8 +92,14 @@ fn backend_view(site: &IngressSite, from: &str, url: &str, curl_args: &[&str]) -
 }
 
 #[test]
-fn client_address_is_taken_from_the_proxy_header() {
+fn proxy_headers_are_validated_and_passed_on() {
     let (mut site, _haproxy) = start_site("");
+    client_address_is_taken_from_the_proxy_header(&mut site);
+    connections_without_a_valid_proxy_header_are_closed(&site);
+    annotated_services_get_a_proxy_header_per_client(&site);
+}
+
+fn client_address_is_taken_from_the_proxy_header(site: &mut IngressSite) {
     for (url, client) in [
         ("http://127.0.0.1:8001/", "127.0.0.21"),
         ("http://127.0.0.1:8002/", "127.0.0.22"),
@@ -102,7 +108,7 @@ fn client_address_is_taken_from_the_proxy_header() {
         ("http://127.0.0.1/", "127.0.0.24"),
     ] {
         let spoofed = ["--header", "X-Forwarded-For: 192.0.2.9"];
-        let seen = backend_view(&site, client, &format!("{url}{client}"), &spoofed);
+        let seen = backend_view(site, client, &format!("{url}{client}"), &spoofed);
         let headers = &seen["headers"];
         assert_eq!(headers["x-forwarded-for"], client, "{url}: {headers}");
         assert_eq!(headers["x-real-ip"], client, "{url}: {headers}");
@@ -116,9 +122,7 @@ fn client_address_is_taken_from_the_proxy_header() {
     }
 }
 
-#[test]
-fn connections_without_a_valid_proxy_header_are_closed() {
-    let (site, _haproxy) = start_site("");
+fn connections_without_a_valid_proxy_header_are_closed(site: &IngressSite) {
     let request = "GET / HTTP/1.1\r\nHost: a.example\r\n\r\n";
     let binary = "\r\n\r\n\0\r\nQUIT\n";
     let client = "\u{c0}\0\x02\x01\u{c0}\0\x02\x02\0\x01\0\x50";
@@ -161,9 +165,7 @@ fn connections_without_a_valid_proxy_header_are_closed() {
     assert!(site.curl(&[HTTP]).is_some());
 }
 
-#[test]
-fn annotated_services_get_a_proxy_header_per_client() {
-    let (site, _haproxy) = start_site("");
+fn annotated_services_get_a_proxy_header_per_client(site: &IngressSite) {
     // Backend connections stay open, but are never reused for another client.
     for last in 21..=40 {
         let client = format!("127.0.0.{last}");
@@ -173,7 +175,7 @@ fn annotated_services_get_a_proxy_header_per_client() {
             ("http://127.0.0.1:8001/v2", "127.0.0.1 8001"),
             ("http://127.0.0.1:8004/", "127.0.0.1 8004"),
         ] {
-            let seen = backend_view(&site, &client, url, &[]);
+            let seen = backend_view(site, &client, url, &[]);
             let header = &seen["headers"]["x-told"];
             assert_eq!(*header, format!("{client} {reached}"), "{url}: {seen}");
         }

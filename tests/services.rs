@@ -295,9 +295,17 @@ fn service_connections_outlive_the_agent() {
 }
 
 #[test]
-fn service_datagrams_of_any_size_get_replies() {
+fn services_and_direct_traffic_coexist() {
     let cluster = cluster(&AgentSetup::default());
     let services = install_services(&cluster);
+    let _servers = servers(&cluster);
+    // This check runs first, because another connection could take its fixed source port.
+    source_port_alternates_between_a_service_and_its_backend(&cluster, &services);
+    direct_traffic_stays_on_the_fast_path(&cluster, &services);
+    service_datagrams_of_any_size_get_replies(&cluster, &services);
+}
+
+fn service_datagrams_of_any_size_get_replies(cluster: &DnatCluster, services: &[String; 4]) {
     let [web, app, far] = &cluster.pods;
     for (service, (pod, address)) in services.iter().zip([
         (far, far.v4()),
@@ -319,11 +327,7 @@ fn service_datagrams_of_any_size_get_replies() {
 
 /// Only replies to DNATed flows go through the kernel. Other packets between the same pods stay on
 /// the fast path.
-#[test]
-fn direct_traffic_stays_on_the_fast_path() {
-    let cluster = cluster(&AgentSetup::default());
-    let services = install_services(&cluster);
-    let _servers = servers(&cluster);
+fn direct_traffic_stays_on_the_fast_path(cluster: &DnatCluster, services: &[String; 4]) {
     let [web, app, far] = &cluster.pods;
     let fast_path_packets = || {
         let port = cluster.agents[0].port(&web.interface);
@@ -335,7 +339,7 @@ fn direct_traffic_stays_on_the_fast_path() {
             assert!(!client.line().is_empty(), "{address}");
         }
     };
-    for service in &services {
+    for service in services {
         connect(service, 80);
     }
     if !TestAttachMode::from_env().has_fast_path() {
@@ -353,11 +357,10 @@ fn direct_traffic_stays_on_the_fast_path() {
 /// A client uses one source port to reach a backend alternately through a Service and directly. The
 /// backend's replies have the same 5-tuple in both cases, so only the latest request determines
 /// whether they need reverse NAT.
-#[test]
-fn source_port_alternates_between_a_service_and_its_backend() {
-    let cluster = cluster(&AgentSetup::default());
-    let services = install_services(&cluster);
-    let _servers = servers(&cluster);
+fn source_port_alternates_between_a_service_and_its_backend(
+    cluster: &DnatCluster,
+    services: &[String; 4],
+) {
     let [web, app, far] = &cluster.pods;
     let direct = [far.v4(), far.v6(), app.v4(), app.v6()];
     for (service, backend) in services.iter().zip(&direct) {

@@ -51,9 +51,18 @@ fn sizes(largest: usize) -> Vec<usize> {
 }
 
 #[test]
-fn udp_of_every_size_arrives_byte_for_byte_in_both_directions() {
+fn udp_and_sctp_arrive_intact() {
     let pair = TrafficPair::new(1);
     let agents = pair.agents(ONE_WORKER);
+    // This check runs first, because it reads counters that must start at zero.
+    udp_of_every_size_arrives_byte_for_byte_in_both_directions(&pair, &agents);
+    sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched(&pair, &agents);
+}
+
+fn udp_of_every_size_arrives_byte_for_byte_in_both_directions(
+    pair: &TrafficPair,
+    agents: &[TestAgent; 2],
+) {
     let [web, far] = &pair.pods;
     let mut datagrams = 0;
     // The largest payloads that fit the overlay MTU of 1450 with IP and UDP headers.
@@ -66,7 +75,7 @@ fn udp_of_every_size_arrives_byte_for_byte_in_both_directions() {
             datagrams += 2 * echo.answered;
         }
     }
-    for agent in &agents {
+    for agent in agents {
         let fast_path = agent.status().fast_path_packets;
         let forwarded = worker_rx_packets(agent)[0] + fast_path;
         assert!(forwarded >= datagrams, "{forwarded} of {datagrams}");
@@ -139,10 +148,10 @@ fn many_flows_use_every_queue_of_pod_and_underlay() {
 /// Checks that SCTP packets leave with a correct CRC32c, and that a CRC32c which is already filled
 /// in is not changed. A veth offers CRC32c offload, so a pod's SCTP packets have a zero checksum
 /// field. The test crafts its packets, because the kernel might lack SCTP support.
-#[test]
-fn sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched() {
-    let pair = TrafficPair::new(1);
-    let agents = pair.agents(ONE_WORKER);
+fn sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched(
+    pair: &TrafficPair,
+    agents: &[TestAgent; 2],
+) {
     let [web, far] = &pair.pods;
     let file = pair.bed.directory.path().join("sctp.pcap");
     let mut capture = far.capture(&file, 6, "sctp");

@@ -61,18 +61,18 @@ impl RejectCounter {
     }
 }
 
-/// Creates two nodes whose packets do not move to the kernel fallback while a worker waits for a
-/// CPU.
-fn pair() -> NodePair {
-    NodePair::new(&AgentSetup {
+#[test]
+fn unusual_packets_are_validated() {
+    // With this timeout, packets stay off the kernel fallback while a worker waits for a CPU.
+    let pair = NodePair::new(&AgentSetup {
         workers: "heartbeat_timeout_ms = 5000",
         ..AgentSetup::default()
-    })
+    });
+    options_and_extension_headers_pass_between_pods(&pair);
+    invalid_vxlan_packets_are_dropped_and_valid_ones_delivered(&pair);
 }
 
-#[test]
-fn invalid_vxlan_packets_are_dropped_and_valid_ones_delivered() {
-    let pair = pair();
+fn invalid_vxlan_packets_are_dropped_and_valid_ones_delivered(pair: &NodePair) {
     let ([web, far], [a, b]) = (&pair.pods, &pair.nodes);
     let agent = &pair.agents[0];
     let receiver = web.namespace.listen_udp(&[&web.v4(), &web.v6()]);
@@ -109,9 +109,7 @@ fn invalid_vxlan_packets_are_dropped_and_valid_ones_delivered() {
     assert!(others.is_empty(), "{others:?}");
 }
 
-#[test]
-fn options_and_extension_headers_pass_between_pods() {
-    let pair = pair();
+fn options_and_extension_headers_pass_between_pods(pair: &NodePair) {
     let [web, far] = &pair.pods;
     let receiver = far.namespace.listen_udp(&[&far.v4(), &far.v6()]);
     let rx_packets = || pair.agents[0].traffic("veth-web").rx_packets;
