@@ -249,12 +249,14 @@ fn backend_changes_keep_connections_and_leave_no_gap() {
     assert_eq!(sockets.set(&services(&[2])).written, 0);
 
     let prober = start_prober(&pod);
-    let until = Instant::now() + Duration::from_secs(3);
+    let start = Instant::now();
     for n in (1..=3).cycle() {
         sockets.set(&services(&[n, n % 3 + 1]));
-        if Instant::now() > until && prober.has_reached(101) {
+        let seconds = start.elapsed().as_secs();
+        if seconds >= 3 && prober.has_reached(101) {
             break;
         }
+        assert!(seconds < 60, "timed out: 101 replies");
     }
     assert!(prober.finish() > 100);
     assert_eq!(sockets.problems(), Vec::<String>::new());
@@ -405,10 +407,11 @@ fn with_affinity_a_client_stays_with_its_backend() {
     // Affinity expires after its timeout.
     sockets.set(&lasting(&[1, 2, 3], 1));
     let mut later = BTreeSet::new();
-    while later.len() < 2 {
+    common::wait_for("affinity to expire", || {
         thread::sleep(Duration::from_millis(1100));
         later.insert(in_netns(&pod, || probe_tcp(SERVICE[0])));
-    }
+        later.len() >= 2
+    });
 }
 
 #[test]
