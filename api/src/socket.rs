@@ -18,12 +18,15 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+
+use crate::change::ErrorReply;
 
 /// Timeout for reading a request, and for writing a single-line reply.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,10 +64,25 @@ pub enum ControlReply {
     Stream(Receiver<String>),
 }
 
+impl ControlReply {
+    /// Returns a single-line reply that holds `reply` as JSON.
+    pub fn one(reply: &impl Serialize) -> Self {
+        Self::One(to_json(reply))
+    }
+}
+
 impl From<Value> for ControlReply {
     fn from(value: Value) -> Self {
         Self::One(value)
     }
+}
+
+/// Converts a request or a reply to JSON, with the fields of each object sorted by name.
+///
+/// # Panics
+/// Panics if `message` has no JSON form, such as a map whose keys are structs.
+pub fn to_json(message: &impl Serialize) -> Value {
+    serde_json::to_value(message).expect("requests and replies are plain data")
 }
 
 /// A connected client whose request has not been read yet.
@@ -326,7 +344,8 @@ fn recv_with_fd(
 
 /// Sends a JSON error to the client if that is possible without blocking.
 fn try_send_error(stream: &UnixStream, reason: &str) {
-    let line = format!("{}\n", json!({ "error": reason }));
+    let error = reason.to_owned();
+    let line = format!("{}\n", to_json(&ErrorReply { error }));
     let _ = stream.try_write(line.as_bytes());
 }
 
@@ -334,6 +353,7 @@ fn try_send_error(stream: &UnixStream, reason: &str) {
 mod tests {
     use std::sync::Arc;
 
+    use serde_json::json;
     use tokio::io::{AsyncBufReadExt, BufReader};
     use tokio::sync::Semaphore;
 

@@ -11,7 +11,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use serde_json::Value;
+use viaduct_api::change::MetricsText;
+use viaduct_api::flows::FlowQuery;
+use viaduct_api::request::Request;
+use viaduct_api::status::Status;
+
+use crate::client::AgentClient;
 
 /// Maximum bytes read from one file or command. The rest is truncated.
 const MAX_ENTRY_BYTES: u64 = 8 << 20;
@@ -19,18 +24,9 @@ const MAX_ENTRY_BYTES: u64 = 8 << 20;
 const COMMAND_TIMEOUT: &str = "10";
 /// Length of a secret key in hex digits.
 const KEY_HEX_DIGITS: usize = 64;
+/// Maximum number of other nodes that the `doctor` request probes.
+const MAX_PROBED_NODES: usize = 20;
 
-/// Control socket requests whose replies go into the archive.
-const REQUESTS: [&str; 8] = [
-    "status",
-    "ports",
-    "routes",
-    "drops",
-    "peers",
-    "services",
-    "flows",
-    "doctor 20",
-];
 /// Host and procfs files to copy into the archive.
 const FILES: [&str; 14] = [
     "/etc/os-release",
@@ -70,19 +66,17 @@ const SYSCTL_COMMAND: &str = "sysctl --all --pattern ^net\\.";
 const SECRET_SUFFIXES: [&str; 2] = ["key", "secret"];
 
 /// Writes the bug report archive and returns its path. The path is `file`, or
-/// `viaduct-NODE-TIME.tar.gz` if `file` is `None`. `query` sends one request to the agent.
+/// `viaduct-NODE-TIME.tar.gz` if `file` is `None`.
 ///
 /// # Errors
 /// Fails if the archive cannot be written. Errors in collecting data are recorded in the archive
 /// instead.
-pub(crate) fn write(
-    query: impl Fn(&str) -> anyhow::Result<Value>,
-    file: Option<PathBuf>,
-) -> anyhow::Result<PathBuf> {
+pub(crate) fn write(agent: &AgentClient, file: Option<PathBuf>) -> anyhow::Result<PathBuf> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = now.unwrap_or(Duration::ZERO).as_secs();
-    let status = query("status").unwrap_or_default();
-    let node = status["node"].as_str().unwrap_or("unknown");
+    let status = agent.query::<Status>(&Request::Status).ok();
+    let node = status.as_ref().map_or("unknown", |it| it.node.as_str());
+    let config_file = status.as_ref().map(|it| Path::new(&it.configuration));
     let name = format!("viaduct-{node}-{now}");
     let path = file.unwrap_or_else(|| format!("{name}.tar.gz").into());
     let doing = || format!("cannot write {}", path.display());
@@ -94,7 +88,9 @@ pub(crate) fn write(
         directory: name,
         now,
     };
-    parts.write_entries(query, &status).with_context(doing)?;
+    parts
+        .write_entries(agent, config_file)
+        .with_context(doing)?;
     Ok(path)
 }
 
@@ -105,26 +101,30 @@ struct BugreportArchive<W: Write> {
 }
 
 impl<W: Write> BugreportArchive<W> {
-    fn write_entries(
-        &mut self,
-        query: impl Fn(&str) -> anyhow::Result<Value>,
-        status: &Value,
-    ) -> io::Result<()> {
-        for request in REQUESTS {
-            let text = match query(request) {
-                Ok(answer) => format!("{answer:#}\n"),
+    fn write_entries(&mut self, agent: &AgentClient, config_file: Option<&Path>) -> io::Result<()> {
+        for (name, request) in [
+            ("status", Request::Status),
+            ("ports", Request::Ports),
+            ("routes", Request::Routes(None)),
+            ("drops", Request::Drops),
+            ("peers", Request::Peers),
+            ("services", Request::Services(None)),
+            ("flows", Request::Flows(FlowQuery::default())),
+            ("doctor", Request::Doctor(MAX_PROBED_NODES)),
+        ] {
+            let text = match agent.exchange(&request) {
+                Ok(reply) => format!("{reply:#}\n"),
                 Err(error) => format!("{error:#}\n"),
             };
-            let name = request.split(' ').next().unwrap_or(request);
             self.add(&format!("router/{name}.json"), &text)?;
         }
-        let metrics = match query("metrics") {
-            Ok(answer) => answer["metrics"].as_str().unwrap_or_default().to_owned(),
+        let metrics = match agent.query::<MetricsText>(&Request::Metrics) {
+            Ok(reply) => reply.metrics,
             Err(error) => format!("{error:#}\n"),
         };
         self.add("router/metrics.txt", &metrics)?;
-        if let Some(file) = status["configuration"].as_str() {
-            self.add("router/configuration.toml", &read_file(Path::new(file)))?;
+        if let Some(file) = config_file {
+            self.add("router/configuration.toml", &read_file(file))?;
         }
         for file in FILES {
             self.add(&format!("host{file}"), &read_file(Path::new(file)))?;

@@ -1,6 +1,6 @@
 //! The client for the agent's control socket.
 
-use std::fmt;
+use std::fmt::{self, Display};
 use std::fs;
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::os::unix::net::UnixStream;
@@ -8,9 +8,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use viaduct_api::change::{Change, Changed, ErrorReply};
+use viaduct_api::request::Request;
 
-use crate::output::print::{escaped, write_stdout};
+use crate::output::print::{escaped, escaped_json, write_json, write_stdout};
 
 /// The timeout for the agent's reply. It allows for a request that changes state, which might have
 /// to wait for earlier changes and for the kernel.
@@ -36,7 +40,7 @@ pub(crate) struct AgentClient {
 #[derive(Debug)]
 pub(crate) struct NotRunning(String);
 
-impl fmt::Display for NotRunning {
+impl Display for NotRunning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -71,12 +75,12 @@ impl AgentClient {
         self.json
     }
 
-    /// Sends a request to the agent and returns its JSON reply.
+    /// Sends a request to the agent and returns its reply as undecoded JSON.
     ///
     /// # Errors
     /// Returns [`NotRunning`] if no agent is found. Also fails if the agent does not reply, or
     /// replies with an error.
-    pub(crate) fn exchange(&self, request: &str) -> anyhow::Result<Value> {
+    pub(crate) fn exchange(&self, request: &impl Display) -> anyhow::Result<Value> {
         let (node, stream) = self.connect()?;
         let line = exchange(stream, request, REPLY_TIMEOUT).map_err(|error| {
             let how = match error.kind() {
@@ -96,21 +100,29 @@ impl AgentClient {
                  Viaduct?"
             )
         })?;
-        if let Some(error) = reply.get("error").and_then(Value::as_str) {
+        if let Ok(ErrorReply { error }) = ErrorReply::deserialize(&reply) {
             bail!("{error}");
         }
         Ok(reply)
+    }
+
+    /// Sends a request to the agent and decodes its reply.
+    ///
+    /// # Errors
+    /// Fails like [`Self::exchange`], or if the reply is not a `T`.
+    pub(crate) fn query<T: DeserializeOwned>(&self, request: &impl Display) -> anyhow::Result<T> {
+        decode(self.exchange(request)?)
     }
 
     /// Sends a streaming request, and returns the socket from which to read the reply lines.
     ///
     /// # Errors
     /// Returns [`NotRunning`] if no agent is found, or another error if connecting fails.
-    pub(crate) fn open_stream(&self, request: &str) -> anyhow::Result<UnixStream> {
+    pub(crate) fn open_stream(&self, request: &impl Display) -> anyhow::Result<UnixStream> {
         let (_, mut stream) = self.connect()?;
         // Ignore write errors: an agent that rejects a client sends the reason without reading the
         // request.
-        let _ = writeln!(stream, "{request}");
+        let _ = write_request(&mut stream, request);
         Ok(stream)
     }
 
@@ -236,54 +248,68 @@ impl AgentClient {
     }
 }
 
-/// Sends a request and prints the reply, as JSON or rendered by `render`.
-pub(crate) fn show(
-    request: &str,
+fn decode<T: DeserializeOwned>(reply: Value) -> anyhow::Result<T> {
+    serde_json::from_value(reply)
+        .context("cannot decode the agent's reply: does it run another version of Viaduct?")
+}
+
+/// Sends a request and prints the reply, like [`print()`]. With `--json` the reply is not decoded,
+/// so the output includes fields that this version of the CLI does not know.
+pub(crate) fn show<T: DeserializeOwned>(
+    request: &impl Display,
     agent: &AgentClient,
-    render: fn(&Value) -> String,
+    render: impl Fn(&T) -> String,
 ) -> anyhow::Result<()> {
     let reply = agent.exchange(request)?;
-    print(&reply, agent, render)
+    if agent.json {
+        write_json(&reply)
+    } else {
+        write_stdout(&render(&decode(escaped_json(&reply))?))
+    }
 }
 
 /// Prints the agent's reply. With `--json`, the reply is printed as JSON. Otherwise the strings in
 /// the reply are escaped, and `render` converts the result to text.
-pub(crate) fn print(
-    reply: &Value,
+pub(crate) fn print<T: Serialize + DeserializeOwned>(
+    reply: &T,
     agent: &AgentClient,
-    render: impl Fn(&Value) -> String,
+    render: impl Fn(&T) -> String,
 ) -> anyhow::Result<()> {
     if agent.json {
-        write_stdout(&format!("{reply:#}\n"))
+        write_json(reply)
     } else {
-        write_stdout(&render(&escaped(reply)))
+        write_stdout(&render(&escaped(reply)?))
     }
 }
 
 /// Sends a request that changes the agent's state. Prints the word "done", followed by any problem
 /// that the agent reports.
-pub(crate) fn apply_change(request: &Value, agent: &AgentClient) -> anyhow::Result<()> {
-    show(
-        &request.to_string(),
-        agent,
-        |reply| match reply["problem"].as_str() {
-            None => "done\n".to_owned(),
-            Some(problem) => format!("done; but {problem}\n"),
-        },
-    )
+pub(crate) fn apply_change(change: Change, agent: &AgentClient) -> anyhow::Result<()> {
+    let render = |reply: &Changed| match &reply.problem {
+        None => "done\n".to_owned(),
+        Some(problem) => format!("done; but {problem}\n"),
+    };
+    show(&Request::Change(change), agent, render)
+}
+
+/// Writes a request line. The line is formatted first, because the socket is unbuffered and JSON is
+/// formatted in many small pieces.
+fn write_request(stream: &mut UnixStream, request: &(impl Display + ?Sized)) -> io::Result<()> {
+    let line = format!("{request}\n");
+    stream.write_all(line.as_bytes())
 }
 
 /// Sends a request on `stream` and returns the one-line reply.
 pub(crate) fn exchange(
     mut stream: UnixStream,
-    request: &str,
+    request: &(impl Display + ?Sized),
     timeout: Duration,
 ) -> io::Result<String> {
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
     // An agent that rejects a client sends the reason without reading the request, so read even if
     // the write fails.
-    let sent = writeln!(stream, "{request}");
+    let sent = write_request(&mut stream, request);
     let mut line = String::new();
     let read = BufReader::new(stream).read_line(&mut line);
     if line.ends_with('\n') {

@@ -28,7 +28,7 @@ mod datapath;
 mod dns;
 pub mod doctor;
 pub mod explain;
-pub mod flows;
+mod flows;
 mod gossip;
 mod health;
 mod ipcache;

@@ -1,13 +1,32 @@
 //! `viaduct check`: prints the findings of the preflight checks.
 
 use anyhow::bail;
-use serde_json::json;
+use serde::Serialize;
 use viaduct_agent::UnderlayAddresses;
 use viaduct_config::Config;
 use viaduct_daemon::preflight::{Finding, check_cluster, check_host, policy_warnings};
 use viaduct_process::escape;
 
-use crate::output::print::write_stdout;
+use crate::output::print::{write_json, write_stdout};
+
+/// The output of `viaduct check --json`.
+#[derive(Serialize)]
+struct CheckReport<'a> {
+    /// The path of the configuration file.
+    file: String,
+    /// Whether no finding is an error.
+    good: bool,
+    findings: Vec<CheckFinding<'a>>,
+    /// A summary of the host or cluster that was checked.
+    about: &'a str,
+}
+
+#[derive(Serialize)]
+struct CheckFinding<'a> {
+    /// Either `error` or `warning`.
+    severity: &'static str,
+    text: &'a str,
+}
 
 /// Prints everything that `viaduct run` would reject or report as a problem.
 ///
@@ -42,14 +61,16 @@ fn print_findings(
     let errors = findings.iter().filter(|finding| finding.fatal).count();
     let file = config.file.display();
     if json {
-        let all = findings.iter().map(|it| {
-            let severity = if it.fatal { "error" } else { "warning" };
-            json!({ "severity": severity, "text": it.text })
+        let findings = findings.iter().map(|finding| CheckFinding {
+            severity: if finding.fatal { "error" } else { "warning" },
+            text: &finding.text,
         });
-        let said = json!({
-            "file": file.to_string(), "good": errors == 0, "findings": all.collect::<Vec<_>>(), "about": about,
-        });
-        write_stdout(&format!("{said:#}\n"))?;
+        write_json(&CheckReport {
+            file: file.to_string(),
+            good: errors == 0,
+            findings: findings.collect(),
+            about,
+        })?;
     } else {
         for finding in &findings {
             write_stdout(&format!("{finding}\n"))?;

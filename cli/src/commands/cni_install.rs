@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::bail;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
+use viaduct_api::request::Request;
+use viaduct_api::status::Status;
 use viaduct_daemon::cni_install::{
     BIN_DIR, CONF_DIR, CniInstaller, CniPluginOptions, DEFAULT_NAME,
 };
@@ -49,17 +51,25 @@ pub(super) struct InstallArgs {
     ask: AgentClient,
 }
 
+/// The output of `viaduct install-cni --json`.
+#[derive(Serialize, Deserialize)]
+struct InstallReport {
+    /// The path of the CNI network configuration.
+    configuration: String,
+    /// A description of the installed files.
+    text: String,
+}
+
 impl InstallArgs {
     /// Installs the CNI plugin. The agent must be ready, because the container runtime uses the CNI
     /// configuration file as soon as the file appears.
     pub(super) fn run(self) -> anyhow::Result<()> {
         let paths = CniInstaller::from(self.places);
         let configuration = paths.conflist_path()?;
-        let status = self.ask.exchange("status")?;
-        if status["ready"] != true {
-            let why = status["problems"][0]["text"]
-                .as_str()
-                .unwrap_or("see viaduct status");
+        let status: Status = self.ask.query(&Request::Status)?;
+        if !status.ready {
+            let problem = status.problems.first();
+            let why = problem.map_or("see viaduct status", |it| it.text.as_str());
             bail!("cannot install the CNI plugin: the agent is not ready: {why}");
         }
         let (node, directory) = self.ask.node_and_directory();
@@ -68,9 +78,11 @@ impl InstallArgs {
             directory,
             network: self.network,
         };
-        let installed = paths.install(self.plugin.as_deref(), options)?;
-        let reply = json!({ "configuration": configuration.to_string_lossy(), "text": installed });
-        client::print(&reply, &self.ask, |_| format!("{installed}\n"))
+        let report = InstallReport {
+            configuration: configuration.to_string_lossy().into_owned(),
+            text: paths.install(self.plugin.as_deref(), options)?,
+        };
+        client::print(&report, &self.ask, |_| format!("{}\n", report.text))
     }
 }
 

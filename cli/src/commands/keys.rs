@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Subcommand;
+use viaduct_api::keys::KeyRequest;
+use viaduct_api::request::Request;
 
 use crate::output::print::write_stdout;
 use crate::{client, output};
@@ -46,7 +48,7 @@ impl KeyCommand {
                 let key = viaduct_gossip::random::<32>()?;
                 return write_stdout(&format!("{}\n", viaduct_gossip::encode_hex(&key)));
             }
-            Self::List(ask) => ("key list".to_owned(), ask),
+            Self::List(ask) => (KeyRequest::List, ask),
             Self::Add { file, ask } => {
                 let doing = || format!("cannot read the key from {}", file.display());
                 let text = if file.as_os_str() == "-" {
@@ -55,11 +57,11 @@ impl KeyCommand {
                     std::fs::read_to_string(&file)
                 };
                 let text = text.with_context(doing)?;
-                (format!("key add {}", text.trim()), ask)
+                (KeyRequest::Add(text.trim().to_owned()), ask)
             }
-            Self::Use { id, ask } => (format!("key use {id}"), ask),
-            Self::Remove { id, ask } => (format!("key remove {id}"), ask),
+            Self::Use { id, ask } => (KeyRequest::Use(id), ask),
+            Self::Remove { id, ask } => (KeyRequest::Remove(id), ask),
         };
-        client::show(&request, &ask, output::keys_text)
+        client::show(&Request::Key(request), &ask, output::keys_text)
     }
 }

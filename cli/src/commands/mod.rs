@@ -28,7 +28,10 @@ use anyhow::Context;
 use clap::builder::ArgPredicate;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
+use viaduct_api::change::Done;
+use viaduct_api::request::Request;
+use viaduct_api::status::Status;
 use viaduct_config::Config;
 use viaduct_daemon::cleanup::StaleState;
 use viaduct_daemon::doctor;
@@ -326,52 +329,56 @@ impl Command {
             Self::Manual { folder } => manual::pages(&folder),
             Self::Bugreport { output, ask } => write_bugreport(output, &ask),
             Self::Top(args) => args.run(),
-            Self::Ports(ask) => client::show("ports", &ask, output::ports_text),
+            Self::Ports(ask) => client::show(&Request::Ports, &ask, output::ports_text),
             Self::Routes { prefix, ask } => {
-                let request =
-                    prefix.map_or("routes".to_owned(), |prefix| format!("routes {prefix}"));
-                client::show(&request, &ask, output::routes_text)
+                client::show(&Request::Routes(prefix), &ask, output::routes_text)
             }
             Self::Services { name, ask } => {
-                let request = format!("services {}", name.unwrap_or_default());
-                client::show(request.trim_end(), &ask, output::services_text)
+                client::show(&Request::Services(name), &ask, output::services_text)
             }
             Self::Ingress(command) => command.run(),
             Self::Explain(args) => args.run(),
             Self::Flows(args) => args.run(),
             Self::Trace(args) => args.run(),
             Self::Capture(args) => args.run(),
-            Self::Policy(PolicyCommand::Why(WhyArgs {
-                from,
-                to,
-                port,
-                ask,
-            })) => client::show(
-                &format!("why {from} {to} {port}"),
-                &ask,
-                output::policy_why_text,
-            ),
-            Self::Policy(PolicyCommand::Check {
-                file,
-                against_traffic,
-                ask,
-            }) => {
-                let text = policy_file::read(&file)?;
-                if against_traffic {
-                    client::show(&format!("traffic {text}"), &ask, output::traffic_check_text)
-                } else {
-                    client::show(&format!("policies {text}"), &ask, output::policy_check_text)
-                }
-            }
-            Self::Drops(ask) => client::show("drops", &ask, output::drops_text),
-            Self::Peers(ask) => client::show("peers", &ask, output::peers_text),
-            Self::Forget { peer, ask } => {
-                client::show(&format!("forget {peer}"), &ask, |_| "done\n".to_owned())
-            }
-            Self::Leave(ask) => client::show("leave", &ask, |_| "done\n".to_owned()),
+            Self::Policy(command) => command.run(),
+            Self::Drops(ask) => client::show(&Request::Drops, &ask, output::drops_text),
+            Self::Peers(ask) => client::show(&Request::Peers, &ask, output::peers_text),
+            Self::Forget { peer, ask } => client::show(&Request::Forget(peer), &ask, done_text),
+            Self::Leave(ask) => client::show(&Request::Leave, &ask, done_text),
         }?;
         Ok(ExitCode::SUCCESS)
     }
+}
+
+impl PolicyCommand {
+    fn run(self) -> anyhow::Result<()> {
+        match self {
+            Self::Why(args) => {
+                let request =
+                    Request::PolicyWhy(format!("{} {} {}", args.from, args.to, args.port));
+                client::show(&request, &args.ask, output::policy_why_text)
+            }
+            Self::Check {
+                file,
+                against_traffic,
+                ask,
+            } => {
+                let policies = policy_file::read(&file)?;
+                if against_traffic {
+                    let request = Request::TrafficCheck(policies);
+                    client::show(&request, &ask, output::traffic_check_text)
+                } else {
+                    let request = Request::PolicyCheck(policies);
+                    client::show(&request, &ask, output::policy_check_text)
+                }
+            }
+        }
+    }
+}
+
+fn done_text(_: &Done) -> String {
+    "done\n".to_owned()
 }
 
 fn run(config: ConfigArgs, log: Option<LogFormat>, install_cni: bool) -> anyhow::Result<ExitCode> {
@@ -393,19 +400,26 @@ fn run(config: ConfigArgs, log: Option<LogFormat>, install_cni: bool) -> anyhow:
 /// Runs `viaduct status`. The exit code reports whether the agent is ready. If `alive` is set, the
 /// exit code reports only whether the agent responds.
 fn status(agent: &AgentClient, alive: bool) -> anyhow::Result<ExitCode> {
-    let mut reply = agent.exchange("status")?;
+    let mut reply: Status = agent.query(&Request::Status)?;
     if !alive {
         ingress::add_problems(&mut reply, agent);
     }
     client::print(&reply, agent, output::status_text)?;
-    let good = alive || reply["ready"] == true;
+    let good = alive || reply.ready;
     Ok(ExitCode::from(if good { 0 } else { EXIT_FAILURE }))
 }
 
+/// The output of `viaduct bugreport --json`.
+#[derive(Serialize, Deserialize)]
+struct BugreportFile {
+    /// The path of the archive.
+    file: String,
+}
+
 fn write_bugreport(output: Option<PathBuf>, agent: &AgentClient) -> anyhow::Result<()> {
-    let path = bugreport::write(|request| agent.exchange(request), output)?;
-    let file = path.display().to_string();
-    client::print(&json!({ "file": file }), agent, |_| format!("{file}\n"))
+    let file = bugreport::write(agent, output)?.display().to_string();
+    let report = BugreportFile { file };
+    client::print(&report, agent, |_| format!("{}\n", report.file))
 }
 
 /// Loads the configuration file given to `doctor --config`. Fails if `--node` names a different
@@ -438,10 +452,10 @@ fn doctor(config: Option<PathBuf>, args: &DoctorArgs) -> anyhow::Result<ExitCode
             }
             doctor::diagnose_offline(&config, &findings, notes, (*nodes).into())
         }
-        None => ask.exchange(&format!("doctor {nodes}"))?,
+        None => ask.query(&Request::Doctor((*nodes).into()))?,
     };
     client::print(&report, ask, output::doctor_text)?;
-    Ok(ExitCode::from(if report["well"] == true {
+    Ok(ExitCode::from(if report.healthy {
         0
     } else {
         EXIT_FAILURE

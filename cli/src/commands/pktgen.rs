@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use serde_json::{Value, json};
+use serde::Serialize;
 use viaduct_encap::{MacAddr, Vni};
 use viaduct_pktgen::{
     FrameSizes, MAX_FLOWS, Pktgen, PktgenConfig, PktgenNetns, PktgenReport, PktgenTunnel,
@@ -13,7 +13,7 @@ use viaduct_pktgen::{
     supports_live_frames,
 };
 
-use crate::output::print::write_stdout;
+use crate::output::print::{write_json, write_stdout};
 
 /// The loss ratio allowed at the partial drop rate (PDR).
 const PDR_LOSS: f64 = 0.005;
@@ -197,29 +197,27 @@ impl PktgenArgs {
         );
         let mut pktgen = Pktgen::new(self.plan()?)?;
         let duration = Duration::from_secs_f64(self.duration);
-        let value = match self.what {
+        match self.what {
             PktgenMode::Run => {
                 let outcome = run_once(&mut pktgen, self.rate, duration)?;
-                if !self.json {
-                    write_stdout(&outcome.to_text())?;
+                if self.json {
+                    write_json(&outcome.to_json())
+                } else {
+                    write_stdout(&outcome.to_text())
                 }
-                outcome.to_json()
             }
             PktgenMode::Search => {
                 ensure!(
                     self.receive.is_some(),
                     "a search needs --receive to measure loss"
                 );
-                self.search(&mut pktgen, duration)?
+                self.search(&mut pktgen, duration)
             }
-        };
-        if self.json {
-            write_stdout(&format!("{value:#}\n"))?;
         }
-        Ok(())
     }
 
-    fn search(&self, pktgen: &mut Pktgen, trial: Duration) -> anyhow::Result<Value> {
+    /// Searches for the NDR and the PDR, and prints both.
+    fn search(&self, pktgen: &mut Pktgen, trial: Duration) -> anyhow::Result<()> {
         let max_rate = match self.rate {
             Some(rate) => rate,
             None => search_upper_bound(pktgen, trial)?,
@@ -240,10 +238,14 @@ impl PktgenArgs {
             }
         }
         let [ndr, pdr] = all.map(|found| SearchSummary::new(&found));
-        if !self.json {
-            write_stdout(&format!("NDR  {ndr}\nPDR  {pdr}\n"))?;
+        if self.json {
+            write_json(&SearchReport {
+                ndr: ndr.report(),
+                pdr: pdr.report(),
+            })
+        } else {
+            write_stdout(&format!("NDR  {ndr}\nPDR  {pdr}\n"))
         }
-        Ok(json!({"ndr": ndr.to_json(), "pdr": pdr.to_json()}))
     }
 }
 
@@ -298,6 +300,28 @@ fn run_once(
     outcome
 }
 
+/// The output of `viaduct pktgen search --json`.
+#[derive(Serialize)]
+struct SearchReport {
+    ndr: RateReport,
+    pdr: RateReport,
+}
+
+/// The JSON form of a [`SearchSummary`]. The median, minimum and maximum rates are in packets per
+/// second, and are `None` if no search found a rate.
+#[derive(Serialize)]
+struct RateReport {
+    #[serde(rename = "packets_per_s")]
+    median: Option<f64>,
+    #[serde(rename = "least")]
+    min: Option<f64>,
+    #[serde(rename = "most")]
+    max: Option<f64>,
+    repeats: usize,
+    without_result: usize,
+    generator_limited: bool,
+}
+
 /// The results of repeated rate searches, reported as a median and a range.
 struct SearchSummary {
     /// The packet rates that the repeated throughput searches found, in ascending order. Searches
@@ -322,15 +346,15 @@ impl SearchSummary {
         self.rates.get(self.rates.len() / 2).copied()
     }
 
-    fn to_json(&self) -> Value {
-        json!({
-            "packets_per_s": self.median(),
-            "least": self.rates.first(),
-            "most": self.rates.last(),
-            "repeats": self.rates.len() + self.without_result,
-            "without_result": self.without_result,
-            "generator_limited": self.generator_limited,
-        })
+    fn report(&self) -> RateReport {
+        RateReport {
+            median: self.median(),
+            min: self.rates.first().copied(),
+            max: self.rates.last().copied(),
+            repeats: self.rates.len() + self.without_result,
+            without_result: self.without_result,
+            generator_limited: self.generator_limited,
+        }
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Subcommand;
 use serde_json::json;
+use viaduct_api::change::{Change, EntryKind};
 
 use crate::client;
 
@@ -103,10 +104,10 @@ impl PortCommand {
                 if let Some(keys) = entry.as_object_mut() {
                     keys.retain(|_, value| !value.is_null());
                 }
-                client::apply_change(&json!({ "add": "port", "entry": entry }), &ask)
+                client::apply_change(Change::Add(EntryKind::Port, entry), &ask)
             }
             Self::Del { name, ask } => {
-                client::apply_change(&json!({ "del": "port", "key": name }), &ask)
+                client::apply_change(Change::Remove(EntryKind::Port, name), &ask)
             }
         }
     }
@@ -161,10 +162,10 @@ impl RouteCommand {
                     "prefixes": [prefix], "vtep": vtep, "vtep_mac": vtep_mac, "node": peer, "addresses": addresses,
                     "network": network,
                 });
-                client::apply_change(&json!({ "add": "route", "entry": entry }), &ask)
+                client::apply_change(Change::Add(EntryKind::Route, entry), &ask)
             }
             Self::Del { prefix, ask } => {
-                client::apply_change(&json!({ "del": "route", "key": prefix }), &ask)
+                client::apply_change(Change::Remove(EntryKind::Route, prefix), &ask)
             }
         }
     }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use clap::Subcommand;
-use serde_json::json;
+use viaduct_api::socket::to_json;
 
 use super::EXIT_FAILURE;
 use crate::output::print::write_stdout;
@@ -49,9 +49,9 @@ impl ProbeCommand {
             questions.len() <= MAX_PROBES,
             "more than {MAX_PROBES} probes"
         );
-        let answers = run_probes(&questions);
-        write_stdout(&format!("{}\n", json!(answers)))?;
-        let all = answers
+        let outcomes = run_probes(&questions);
+        write_stdout(&format!("{}\n", to_json(&outcomes)))?;
+        let all = outcomes
             .iter()
             .all(|it| matches!(it, ProbeOutcome::From { .. }));
         Ok(ExitCode::from(if all { 0 } else { EXIT_FAILURE }))

@@ -1,16 +1,16 @@
 //! Renders the shared gossip keys for `viaduct key`.
 
-use serde_json::Value;
+use viaduct_api::keys::Keys;
 
-use super::table::table;
+use super::table::{cell, optional, table};
 
-pub(crate) fn keys_text(reply: &Value) -> String {
+pub(crate) fn keys_text(reply: &Keys) -> String {
     table(
-        reply.get("keys").unwrap_or(&Value::Null),
+        &reply.keys,
         &[
-            ("KEY", "id"),
-            ("USED", "used"),
-            ("RECEIVED S AGO", "heard_s"),
+            ("KEY", |key| cell(&key.id)),
+            ("USED", |key| cell(key.used)),
+            ("RECEIVED S AGO", |key| optional(key.last_received_s)),
         ],
     )
 }

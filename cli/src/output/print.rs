@@ -8,7 +8,10 @@
 use std::io::{self, ErrorKind, Write};
 
 use anyhow::Context;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
+use viaduct_api::socket::to_json;
 use viaduct_process::escape;
 
 /// Writes to standard output, ignoring a closed pipe.
@@ -26,6 +29,14 @@ pub(crate) fn write_stdout(text: &str) -> anyhow::Result<()> {
 /// Fails on any other write error, such as a full disk.
 pub(crate) fn stream_stdout(text: &str) -> anyhow::Result<bool> {
     stream_stdout_bytes(escape::document(text).as_bytes())
+}
+
+/// Writes `value` to standard output as indented JSON, with the fields sorted by name.
+///
+/// # Errors
+/// Fails on any write error other than a closed pipe.
+pub(crate) fn write_json(value: &impl Serialize) -> anyhow::Result<()> {
+    write_stdout(&format!("{:#}\n", to_json(value)))
 }
 
 /// Writes binary data to standard output, unescaped. Returns `false` if the pipe is closed.
@@ -52,16 +63,24 @@ pub(crate) fn write_stderr(message: &str) {
 /// is printed on several lines.
 const YAML_FIELD: &str = "missing_rule";
 
+/// Returns a copy of a typed reply whose strings are escaped, as by [`escaped_json`].
+///
+/// # Errors
+/// Fails if `T` cannot be decoded from its own JSON.
+pub(crate) fn escaped<T: Serialize + DeserializeOwned>(reply: &T) -> anyhow::Result<T> {
+    serde_json::from_value(escaped_json(&to_json(reply))).context("cannot escape the reply")
+}
+
 /// Returns a copy of `reply` in which every key and string is escaped so that it prints on a single
 /// line. Only the value of [`YAML_FIELD`] can still span several lines.
-pub(crate) fn escaped(reply: &Value) -> Value {
+pub(crate) fn escaped_json(reply: &Value) -> Value {
     match reply {
         Value::String(text) => escape::line(text).into(),
-        Value::Array(items) => items.iter().map(escaped).collect(),
+        Value::Array(items) => items.iter().map(escaped_json).collect(),
         Value::Object(fields) => {
             let fields = fields.iter().map(|(key, value)| match value {
                 Value::String(text) if key == YAML_FIELD => (key.clone(), escape_yaml(text).into()),
-                _ => (escape::line(key), escaped(value)),
+                _ => (escape::line(key), escaped_json(value)),
             });
             Value::Object(fields.collect())
         }
@@ -87,6 +106,6 @@ mod tests {
         let reply = json!({ "ends": [{ "pod": "a\nb", "k\n": 1, "missing_rule": "a:\n b\nc\n" }] });
         let expected =
             json!({ "ends": [{ "pod": "a\\nb", "k\\n": 1, "missing_rule": "a:\n b\\nc\n" }] });
-        assert_eq!(escaped(&reply), expected);
+        assert_eq!(escaped(&reply).expect("JSON"), expected);
     }
 }

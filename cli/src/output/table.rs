@@ -1,11 +1,9 @@
-//! Formats JSON values as fields and tables. Output fits in [`WIDTH`] columns unless names or
-//! addresses are too long. Control characters are escaped, because some values come from other
-//! nodes.
+//! Lays out tables and labeled text. Output fits in [`WIDTH`] columns unless names or addresses are
+//! too long. Control characters are escaped, because some values come from other nodes.
 
 use std::collections::BTreeSet;
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 
-use serde_json::Value;
 use viaduct_process::escape;
 
 /// Output width in columns.
@@ -14,37 +12,33 @@ pub(super) const WIDTH: usize = 100;
 const MIN_LAST_COLUMN_WIDTH: usize = 24;
 /// Number of spaces between columns.
 const GAP: usize = 2;
+/// The text of a cell without a value.
+const NO_VALUE: &str = "-";
 
-/// Formats a JSON field as unquoted text, or `-` if it is missing. `name` may be a dotted path.
-pub(super) fn field(object: &Value, name: &str) -> String {
-    items(object, name).join(" ")
+/// A table column: its title, and the function that returns its cell for a row.
+pub(super) type Column<'a, T> = (&'a str, fn(&T) -> Cell);
+
+/// The contents of a table cell: one or more escaped lines.
+pub(super) struct Cell(Vec<String>);
+
+/// Returns a cell with one line.
+pub(super) fn cell(value: impl Display) -> Cell {
+    lines([value])
 }
 
-/// Converts the JSON name of a datapath or a flow verdict to the term shown to users. For example,
-/// `refused` becomes "denied". Do not use this function for other JSON fields, in which `refused`
-/// means a TCP reset or an ICMP error.
-pub(super) fn display_term(value: &str) -> &str {
-    match value {
-        "hooks" => "fast path",
-        "carried" => "forwarded",
-        "refused" => "denied",
-        other => other,
-    }
+/// Returns a cell with one line, which is `-` for `None`.
+pub(super) fn optional(value: Option<impl Display>) -> Cell {
+    lines(value)
 }
 
-/// Formats the JSON field `name` as a list of strings. An array yields one string per element, and
-/// any other value yields a single string.
-fn items(object: &Value, name: &str) -> Vec<String> {
-    let plain = |value: &Value| match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => escape::line(text),
-        other => other.to_string(),
-    };
-    match object.pointer(&format!("/{}", name.replace('.', "/"))) {
-        Some(Value::Array(items)) if !items.is_empty() => items.iter().map(plain).collect(),
-        None | Some(Value::Array(_)) => vec!["-".into()],
-        Some(other) => vec![plain(other)],
+/// Returns a cell with one line for each value, or with `-` if there are no values.
+pub(super) fn lines(values: impl IntoIterator<Item = impl Display>) -> Cell {
+    let values = values.into_iter();
+    let mut lines: Vec<_> = values.map(|it| escape::line(&it.to_string())).collect();
+    if lines.is_empty() {
+        lines.push(NO_VALUE.to_owned());
     }
+    Cell(lines)
 }
 
 /// Wraps text at spaces. A word longer than `width` gets a line of its own.
@@ -73,25 +67,28 @@ pub(super) fn write_labeled(out: &mut String, title: &str, text: &str) {
     }
 }
 
-/// Renders the suggested fixes that the rows hold in their `mend` field, without duplicates.
-pub(super) fn fixes_text(rows: &Value) -> String {
-    let rows = rows.as_array().into_iter().flatten();
-    let fixes: BTreeSet<&str> = rows.filter_map(|row| row["mend"].as_str()).collect();
+/// Renders suggested fixes, sorted and without duplicates.
+pub(super) fn fixes_text<'a>(fixes: impl IntoIterator<Item = &'a str>) -> String {
+    let fixes: BTreeSet<&str> = fixes.into_iter().collect();
     let mut text = String::new();
-    for mend in fixes {
-        write_labeled(&mut text, "to fix it:", mend);
+    for fix in fixes {
+        write_labeled(&mut text, "to fix it:", fix);
     }
     text
 }
 
-/// Renders JSON rows as a table. Each element of `columns` holds a column's title and the JSON
-/// field to show in it. A row spans several lines if a field is an array or the text in the last
-/// column wraps. Empty columns are omitted, and numeric columns are right-aligned.
-pub(super) fn table(rows: &Value, columns: &[(&str, &str)]) -> String {
-    let rows = rows.as_array().map_or(&[][..], Vec::as_slice);
-    let mut columns: Vec<Column> = columns
+/// Renders rows as a table. A row spans several lines if one of its cells does, or if the text in
+/// the last column wraps. Empty columns are omitted, and numeric columns are right-aligned.
+pub(super) fn table<'r, T: 'r>(
+    rows: impl IntoIterator<Item = &'r T>,
+    columns: &[Column<'_, T>],
+) -> String {
+    let rows: Vec<&T> = rows.into_iter().collect();
+    let mut columns: Vec<ColumnLayout> = columns
         .iter()
-        .map(|(title, name)| Column::new(title, rows.iter().map(|row| items(row, name)).collect()))
+        .map(|(title, cell_of)| {
+            ColumnLayout::new(title, rows.iter().map(|&row| cell_of(row).0).collect())
+        })
         .filter(|column| rows.is_empty() || !column.is_empty())
         .collect();
     let before: usize = columns.iter().rev().skip(1).map(|c| c.width() + GAP).sum();
@@ -109,15 +106,16 @@ pub(super) fn table(rows: &Value, columns: &[(&str, &str)]) -> String {
     out
 }
 
-struct Column {
+/// The text of one column, and its alignment.
+struct ColumnLayout {
     /// The column's cells, each as a list of lines. The first cell is the column's title.
     cells: Vec<Vec<String>>,
     is_numeric: bool,
 }
 
-impl Column {
+impl ColumnLayout {
     fn new(title: &str, rows: Vec<Vec<String>>) -> Self {
-        let number = |cell: &String| cell.bytes().all(|b| b.is_ascii_digit()) || cell == "-";
+        let number = |cell: &String| cell.bytes().all(|b| b.is_ascii_digit()) || cell == NO_VALUE;
         let numbers = rows.iter().flatten().all(number);
         let mut cells = vec![vec![title.to_owned()]];
         cells.extend(rows);
@@ -128,7 +126,11 @@ impl Column {
     }
 
     fn is_empty(&self) -> bool {
-        self.cells.iter().skip(1).flatten().all(|cell| cell == "-")
+        self.cells
+            .iter()
+            .skip(1)
+            .flatten()
+            .all(|cell| cell == NO_VALUE)
     }
 
     fn width(&self) -> usize {
@@ -155,39 +157,41 @@ impl Column {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use viaduct_daemon::report::age;
 
     use super::*;
 
     #[test]
     fn tables_are_aligned_and_leave_empty_columns_out() {
-        let rows = json!([
-            { "name": "a", "count": 5, "addresses": ["10.0.0.1", "fd00::1"], "none": null },
-            { "name": "long-name", "count": 1234, "addresses": [] },
-        ]);
-        let columns = [
-            ("NAME", "name"),
-            ("COUNT", "count"),
-            ("NONE", "none"),
-            ("ADDRESSES", "addresses"),
+        type Row = (&'static str, u64, Option<u64>, Vec<&'static str>);
+        let rows: [Row; 2] = [
+            ("a", 5, None, vec!["10.0.0.1", "fd00::1"]),
+            ("long-name", 1234, None, Vec::new()),
         ];
-        let lines = [
+        let columns: [Column<'_, Row>; 4] = [
+            ("NAME", |row| cell(row.0)),
+            ("COUNT", |row| cell(row.1)),
+            ("NONE", |row| optional(row.2)),
+            ("ADDRESSES", |row| lines(&row.3)),
+        ];
+        let expected = [
             "NAME       COUNT  ADDRESSES",
             "a              5  10.0.0.1",
             "                  fd00::1",
             "long-name   1234  -",
         ];
-        assert_eq!(table(&rows, &columns), lines.join("\n") + "\n");
-        assert_eq!(table(&json!([]), &columns[..2]), "NAME  COUNT\n");
+        assert_eq!(table(&rows, &columns), expected.join("\n") + "\n");
+        assert_eq!(table(&rows[..0], &columns[..2]), "NAME  COUNT\n");
     }
 
     #[test]
     fn long_text_wraps_to_the_output_width() {
         let text = "word ".repeat(60) + &"x".repeat(120);
-        let rows = json!([{ "reason": "some-reason", "text": text }]);
-        let table = table(&rows, &[("REASON", "reason"), ("TEXT", "text")]);
+        let rows = [("some-reason", text)];
+        let table = table(
+            &rows,
+            &[("REASON", |row| cell(row.0)), ("TEXT", |row| cell(&row.1))],
+        );
         let long: Vec<_> = table
             .lines()
             .filter(|l| l.chars().count() > WIDTH)
@@ -205,8 +209,9 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        let rows = json!([{ "node": "a\u{1b}[2Jb\n" }]);
-        assert_eq!(table(&rows, &[("NODE", "node")]), "NODE\na\\u{1b}[2Jb\\n\n");
+        let rows = [("a\u{1b}[2Jb\n",)];
+        let table = table(&rows, &[("NODE", |row| cell(row.0))]);
+        assert_eq!(table, "NODE\na\\u{1b}[2Jb\\n\n");
     }
 
     #[test]

@@ -1,4 +1,6 @@
-//! Parses and handles the requests on the control socket.
+//! Handles the requests on the control socket. `viaduct_api` defines the requests and replies.
 
+mod changes;
+mod dispatch;
 pub(crate) mod handlers;
-mod requests;
+mod periodic;

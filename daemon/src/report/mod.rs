@@ -1,5 +1,5 @@
-//! Builds the JSON replies of read-only requests, and the metrics, from a `ReportView` of the
-//! agent. docs/operations.md documents the field names.
+//! Builds the replies of read-only requests, and the metrics, from a `ReportView` of the agent. The
+//! `viaduct-api` crate defines the replies, and docs/operations.md documents their JSON fields.
 
 mod age;
 mod conntrack;
@@ -35,7 +35,6 @@ pub use self::age::age;
 pub(crate) use self::conntrack::ConntrackUsage;
 pub(crate) use self::drops::{check_reason, counts, describe_bpf_drop, drops};
 pub(crate) use self::events::{event_problems, not_ready};
-pub use self::flows::FlowQuery;
 pub(crate) use self::flows::flows;
 pub(crate) use self::gossip::peers;
 pub(crate) use self::metrics::{MetricsInputs, metrics};

@@ -1,0 +1,37 @@
+//! The periodic tasks that read the same view of the agent as the control socket's reports.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+
+use super::handlers::ControlHandler;
+use crate::datapath::counter_history;
+use crate::report;
+
+impl ControlHandler {
+    /// Watches for problems in Kubernetes objects, and logs each problem when it appears.
+    pub(crate) async fn log_object_problems(&self) -> Infallible {
+        let mut logged = BTreeSet::new();
+        loop {
+            let state = self.orchestrator.state();
+            let current = BTreeSet::from_iter(report::object_problems(&self.view(&state)));
+            for problem in current.difference(&logged) {
+                tracing::warn!(fix = problem.fix, "{problem}");
+            }
+            logged = current;
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    /// Samples the packet counters periodically, so that reports can show recent rates.
+    pub(crate) async fn sample_counters(&self) -> Infallible {
+        loop {
+            let state = self.orchestrator.state();
+            let counts = report::counts(&self.view(&state));
+            self.history.record(Instant::now(), counts);
+            sleep(counter_history::SAMPLE_INTERVAL).await;
+        }
+    }
+}
