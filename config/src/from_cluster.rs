@@ -16,6 +16,12 @@ pub struct PodCidrError {
 }
 
 impl Config {
+    /// Returns whether Kubernetes objects come from manifest files instead of an API server. A
+    /// missing object then does not exist, whereas with an API server it might only be late.
+    pub fn uses_manifests(&self) -> bool {
+        matches!(self.kubernetes, Some(KubernetesConfig::Manifests(_)))
+    }
+
     /// Returns whether the agent must watch Services. It must do so if it load-balances Services,
     /// serves DNS or manages LoadBalancer addresses.
     pub fn watches_services(&self) -> bool {

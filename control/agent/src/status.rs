@@ -1,11 +1,9 @@
 //! The agent's status, as plain data.
 
-use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use serde::{Serialize, Serializer};
 use tokio::sync::watch;
 use viaduct_encap::MacAddr;
 
@@ -168,14 +166,8 @@ impl RouteList {
     }
 }
 
-impl Serialize for RouteList {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.iter())
-    }
-}
-
 /// The status of the route to one remote prefix.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteStatus {
     /// The network's name.
     pub network: String,
@@ -184,18 +176,15 @@ pub struct RouteStatus {
     /// The other node's underlay address.
     pub vtep: IpAddr,
     /// The other node's VTEP MAC.
-    #[serde(serialize_with = "text")]
     pub vtep_mac: MacAddr,
     /// The `TunnelId` of the route's tunnel.
     pub tunnel: u32,
     /// Whether the route's next hop is resolved.
-    #[serde(flatten)]
     pub state: RouteState,
 }
 
 /// Whether the next hop to a remote prefix is resolved.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(tag = "state", rename_all = "lowercase")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RouteState {
     /// The next hop is resolved, so packets can be sent.
     Resolved {
@@ -209,7 +198,6 @@ pub enum RouteState {
         pod_mtu: u16,
         /// A warning that is set if `pod_mtu` is too small for IPv6. It is always `None` in the
         /// status of a route to an IPv4 prefix.
-        #[serde(skip_serializing_if = "Option::is_none")]
         warning: Option<String>,
     },
     /// The next hop is unresolved, so packets are dropped.
@@ -234,8 +222,7 @@ impl RouteState {
 }
 
 /// The origin of a tunnel's MTU.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MtuSource {
     /// The underlay interface's MTU.
     Interface,
@@ -246,12 +233,11 @@ pub enum MtuSource {
 }
 
 /// A resolved next hop on the underlay.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NextHopStatus {
     /// The next hop's IP address.
     pub address: IpAddr,
     /// The next hop's MAC address.
-    #[serde(serialize_with = "text")]
     pub mac: MacAddr,
     /// The next hop's ECMP weight.
     pub weight: u16,
@@ -275,42 +261,5 @@ impl StatusHandle {
     /// agent has stopped.
     pub async fn changed(&mut self) -> bool {
         self.0.changed().await.is_ok()
-    }
-}
-
-fn text<S: Serializer>(value: &impl Display, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(value)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn status_serializes_to_flat_json() {
-        let route = RouteStatus {
-            network: "default".into(),
-            prefix: "10.42.2.0/24".parse().unwrap(),
-            vtep: [192, 0, 2, 2].into(),
-            vtep_mac: MacAddr([2, 0, 0, 0, 0, 2]),
-            tunnel: 0,
-            state: RouteState::Resolved {
-                next_hops: vec![NextHopStatus {
-                    address: "192.0.2.2".parse().unwrap(),
-                    mac: MacAddr([2, 0, 0, 0, 0, 3]),
-                    weight: 1,
-                }],
-                mtu: 1400,
-                mtu_by: MtuSource::Path,
-                pod_mtu: 1350,
-                warning: None,
-            },
-        };
-        let json = serde_json::to_value(&route).unwrap();
-        assert_eq!(json["state"], "resolved");
-        assert_eq!(json["next_hops"][0]["address"], "192.0.2.2");
-        assert_eq!(json["next_hops"][0]["mac"], "02:00:00:00:00:03");
-        assert_eq!(json["mtu"], 1400);
-        assert_eq!(json["mtu_by"], "path");
     }
 }

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io::{self, Read, Write};
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use socket2::Socket;

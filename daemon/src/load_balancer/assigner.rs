@@ -13,9 +13,7 @@ use viaduct_model::{Cluster, Node, ObjectName, Objects, Problem, Service};
 
 use super::lease_file::LeaseFile;
 use super::reserved::ReservedAddresses;
-use super::{
-    ServiceAddresses, advertised, allocation_requests, ignored, pools, service_ref, uses_manifests,
-};
+use super::{ServiceAddresses, advertised, allocation_requests, ignored, pools, service_ref};
 use crate::state::merge::MergeResult;
 
 /// The cluster's Services, each with only the IP addresses that it is allowed to use.
@@ -75,7 +73,7 @@ impl AddressAssigner {
 
     /// Updates the lease tables of other nodes from their gossip records.
     pub(crate) fn set_peers(&mut self, config: &Config, nodes: &GossipNodes) {
-        if !uses_manifests(config) || config.load_balancer.is_none() || self.gossip == *nodes {
+        if !config.uses_manifests() || config.load_balancer.is_none() || self.gossip == *nodes {
             return;
         }
         self.gossip.clone_from(nodes);
@@ -156,7 +154,7 @@ impl AddressAssigner {
             ..AssignedServices::default()
         };
         let balancer = config.load_balancer.as_ref();
-        let Some(balancer) = balancer.filter(|_| uses_manifests(config)) else {
+        let Some(balancer) = balancer.filter(|_| config.uses_manifests()) else {
             return assigned;
         };
         let pools = pools(balancer);

@@ -13,7 +13,7 @@ use viaduct_balancer::{
     ElectionCandidate, IpRange, LoadBalancerAllocation, LoadBalancerPool, PoolFamily, allocate,
     elect,
 };
-use viaduct_config::{Config, KubernetesConfig, LoadBalancerConfig, PoolConfig};
+use viaduct_config::{LoadBalancerConfig, PoolConfig};
 use viaduct_gossip::GossipNodes;
 use viaduct_model::{
     Cluster, INGRESS_SERVICE, LoadBalancerRequest, ObjectName, ObjectRef, Objects, Service,
@@ -23,12 +23,6 @@ pub(crate) use self::assigner::{AddressAssigner, AssignedServices};
 
 /// The load-balancer IPs of each Service.
 pub(crate) type ServiceAddresses = BTreeMap<ObjectName, Vec<IpAddr>>;
-
-/// Checks whether the Kubernetes objects come from manifest files. In that case, load-balancer IPs
-/// are recorded in the nodes' lease tables instead of in Service statuses.
-pub(crate) fn uses_manifests(config: &Config) -> bool {
-    matches!(config.kubernetes, Some(KubernetesConfig::Manifests(_)))
-}
 
 /// Builds the Kubernetes object reference that identifies a Service in a problem report or an
 /// Event.

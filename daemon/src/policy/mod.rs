@@ -20,7 +20,7 @@ use viaduct_model::{Cluster, ObjectName, Pod, PodSubset};
 pub(crate) use self::node_addresses::{NodeAddresses, host_addresses};
 use crate::kubernetes::dns_service::{self, DnsFailover};
 use crate::state::desired::DesiredState;
-use crate::state::local_pods::{self, has_pod_object, object_name, uses_manifest_files};
+use crate::state::local_pods::{self, has_pod_object, object_name};
 use crate::state::merge::MergeResult;
 
 /// This node's pods, with the addresses that CNI assigned to them. The cluster's Pod objects might
@@ -56,7 +56,7 @@ impl LocalPodAddresses {
         for (name, addresses) in here {
             if has_pod_object(config, cluster, name) {
                 known.insert(object_name(name), addresses);
-            } else if !uses_manifest_files(config)
+            } else if !config.uses_manifests()
                 && config.containers.unknown_pods != UnknownPodPolicy::Open
             {
                 unknown.extend(addresses);
@@ -64,7 +64,7 @@ impl LocalPodAddresses {
         }
         // An adopted container without a Pod object has lost labels that a policy may select.
         let adopted = desired.containers().map(|(_, it)| it);
-        for container in adopted.filter(|it| it.adopted && uses_manifest_files(config)) {
+        for container in adopted.filter(|it| it.adopted && config.uses_manifests()) {
             let pod = container.pod.as_ref();
             let mut policies = cluster.policies.keys();
             let may_be_selected = !cluster.cluster_policies.is_empty()
@@ -234,7 +234,7 @@ pub(crate) fn policy_view(
 /// Checks whether a pod can start without waiting for its Pod object. That is the case if the
 /// object has arrived, if policies are disabled, or if the objects come from manifest files.
 pub(crate) fn is_pod_synced(config: &Config, state: Option<&ClusterState>, pod: &PodName) -> bool {
-    let state = state.filter(|_| config.policies && !uses_manifest_files(config));
+    let state = state.filter(|_| config.policies && !config.uses_manifests());
     state.is_none_or(|it| it.synced && has_pod_object(config, &it.cluster, pod))
 }
 

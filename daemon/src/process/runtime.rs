@@ -10,5 +10,5 @@ pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    runtime.context("cannot start the control thread")
+    runtime.context("cannot start an async runtime")
 }

@@ -19,7 +19,6 @@ use viaduct_netlink::Kernel;
 
 use crate::load_balancer::{
     AssignedServices, ServiceAddresses, allocation, live_nodes, node_assignment, service_ref,
-    uses_manifests,
 };
 use crate::orchestrator::OrchestratorHandle;
 
@@ -175,7 +174,7 @@ impl L2Controller {
         let me = &config.node.name;
         let find_service = |name: &ObjectName| cluster.services.get(name);
         let mut statuses = LbStatusUpdates::default();
-        let lacking = if uses_manifests(config) {
+        let lacking = if config.uses_manifests() {
             inputs.assigned.lacking.clone()
         } else {
             let mut wanted = allocation(balancer, &inputs.assigned, &self.chosen);

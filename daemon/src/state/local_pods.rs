@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use viaduct_cni::protocol::PodName;
-use viaduct_config::{Config, KubernetesConfig};
+use viaduct_config::Config;
 use viaduct_gossip::{PodGroup, PodIdentity, PodPort};
 use viaduct_model::{Cluster, ObjectName, Objects, Pod};
 
@@ -20,13 +20,6 @@ pub(crate) fn object_name(name: &PodName) -> ObjectName {
     }
 }
 
-/// Checks whether the Kubernetes objects come from manifest files. With manifest files, an object
-/// that is not found definitely does not exist. With an API server, the object might just not have
-/// arrived yet.
-pub(crate) fn uses_manifest_files(config: &Config) -> bool {
-    matches!(config.kubernetes, Some(KubernetesConfig::Manifests(_)))
-}
-
 /// Checks whether the cluster has the Pod object for the pod `name`. The Pod object of an earlier
 /// pod with the same name does not count.
 pub(crate) fn has_pod_object(config: &Config, cluster: &Cluster, name: &PodName) -> bool {
@@ -36,7 +29,7 @@ pub(crate) fn has_pod_object(config: &Config, cluster: &Cluster, name: &PodName)
         here && same.is_none_or(|(one, other)| one == other)
     };
     // Policies select namespaces by labels, too.
-    let in_known = uses_manifest_files(config) || cluster.namespaces.contains_key(&name.namespace);
+    let in_known = config.uses_manifests() || cluster.namespaces.contains_key(&name.namespace);
     in_known && cluster.pods.get(&object_name(name)).is_some_and(is_it)
 }
 

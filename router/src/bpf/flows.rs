@@ -107,15 +107,6 @@ impl PacketHandler {
             _ => Self::FastPath,
         }
     }
-
-    /// Returns the name used in reports.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::FastPath => "hooks",
-            Self::Workers => "workers",
-            Self::Kernel => "kernel",
-        }
-    }
 }
 
 /// Folds a node's underlay address into the 32-bit ID that the eBPF programs use for it.

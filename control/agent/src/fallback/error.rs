@@ -62,9 +62,6 @@ pub enum FallbackError {
     /// A netlink request failed.
     #[error(transparent)]
     Kernel(#[from] KernelError),
-    /// Any other setup failure, as a message.
-    #[error("cannot set up the kernel fallback: {0}")]
-    Problems(String),
 }
 
 impl FallbackError {

@@ -27,7 +27,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use serde::Serialize;
 use viaduct_gossip::{ClaimAges, GossipNodeState, NodeRecord, PrefixClaim, RecordContent};
 
 use crate::options::{NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses};
@@ -35,8 +34,7 @@ use crate::options::{NetworkOptions, PortOptions, RouteOptions, UnderlayAddresse
 pub use cluster::{ClusterNode, ClusterVtep};
 
 /// The source of a pod, route or announcement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Source {
     /// The configuration file.
     File,
@@ -224,7 +222,7 @@ pub struct RouteOrigin {
 }
 
 /// An entry, or part of one, that [`merge`] rejected.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RejectedEntry {
     /// The name of the node that announced the rejected entry. The local node's name is used if the
     /// entry comes from the local configuration file, a CLI command or the local node's own gossip
@@ -237,7 +235,6 @@ pub struct RejectedEntry {
     /// The source of the entry.
     pub source: Source,
     /// A command or configuration change that fixes the problem.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub mend: Option<String>,
     /// Whether the rejection is only informational, because it costs no connectivity.
     pub notice: bool,

@@ -15,7 +15,6 @@ use anyhow::Context;
 use nix::net::if_::if_nametoindex;
 use serde_json::Value;
 use tokio::process::Command;
-use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use viaduct_config::Config;
@@ -23,6 +22,7 @@ use viaduct_kubernetes::ClusterState;
 use viaduct_model::NotEnforced;
 
 pub(crate) use self::warnings::unenforced_policies;
+use crate::process::runtime;
 
 /// The interface on which kube-proxy binds Service addresses in IPVS mode.
 const IPVS_INTERFACE: &str = "kube-ipvs0";
@@ -143,11 +143,6 @@ pub(crate) async fn with_conflicts(
     });
     started.context("cannot start the thread that detects conflicts with network policies")?;
     Ok(receiver)
-}
-
-fn runtime() -> anyhow::Result<Runtime> {
-    let runtime = Builder::new_current_thread().enable_all().build();
-    runtime.context("cannot start an async runtime")
 }
 
 async fn relay(mut source: watch::Receiver<ClusterState>, sender: &watch::Sender<ClusterState>) {

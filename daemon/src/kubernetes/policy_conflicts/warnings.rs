@@ -10,7 +10,8 @@ use viaduct_kubernetes::{
 };
 use viaduct_model::{Cluster, NotEnforced};
 
-use super::{ConflictDetector, runtime};
+use super::ConflictDetector;
+use crate::process::runtime;
 
 /// Returns warnings about the network policies that this node would not enforce. The cluster's
 /// policies are read only if enforcement is disabled or is prevented by a conflict.

@@ -186,7 +186,7 @@ impl WorkerIo {
         self.port(link) == Some(PortId::UNDERLAY)
     }
 
-    /// Returns the index in `self.links` of the AF_XDP queues that carry the packets of the
+    /// Returns the index in `self.links` of the AF_XDP queues that receive the packets of the
     /// interface `port`. These are either the interface's own queues, or the queues of the upcall
     /// veth, which connects the tc programs to this worker.
     #[inline]

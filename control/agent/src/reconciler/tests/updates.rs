@@ -34,7 +34,7 @@ impl ReconcilerFixture {
             routes: reconciler.options.routes.to_vec(),
             pods: reconciler.options.ports.clone(),
             vteps: reconciler.vteps().collect(),
-            listed: serde_json::to_string(&status.routes).unwrap(),
+            listed: format!("{:?}", status.routes.iter().collect::<Vec<_>>()),
         }
     }
 
