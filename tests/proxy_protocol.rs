@@ -76,7 +76,7 @@ fn start_site(keys: &str) -> (IngressSite, Process) {
     for port in [8001, 8003, 8004] {
         let scheme = if port == 8003 { "https" } else { "http" };
         let url = format!("{scheme}://127.0.0.1:{port}/");
-        wait_for("all answer", || {
+        wait_for("every frontend to respond", || {
             site.curl(&["--insecure", &url])
                 .is_some_and(|(status, _)| status == 200)
         });
@@ -87,13 +87,19 @@ fn start_site(keys: &str) -> (IngressSite, Process) {
 /// Sends a request from the address `from`, and returns the request as the backend saw it.
 fn backend_view(site: &IngressSite, from: &str, url: &str, curl_args: &[&str]) -> Value {
     let arguments = [&["--insecure", "--interface", from, url], curl_args].concat();
-    let (status, answer) = site.curl(&arguments).expect("an answer");
-    serde_json::from_str(&answer).unwrap_or_else(|_| panic!("{status}: {answer}"))
+    let (status, response) = site.curl(&arguments).expect("a reply");
+    serde_json::from_str(&response).unwrap_or_else(|_| panic!("{status}: {response}"))
 }
 
 #[test]
-fn client_address_is_taken_from_the_proxy_header() {
+fn proxy_headers_are_validated_and_passed_on() {
     let (mut site, _haproxy) = start_site("");
+    client_address_is_taken_from_the_proxy_header(&mut site);
+    connections_without_a_valid_proxy_header_are_closed(&site);
+    annotated_services_get_a_proxy_header_per_client(&site);
+}
+
+fn client_address_is_taken_from_the_proxy_header(site: &mut IngressSite) {
     for (url, client) in [
         ("http://127.0.0.1:8001/", "127.0.0.21"),
         ("http://127.0.0.1:8002/", "127.0.0.22"),
@@ -101,8 +107,8 @@ fn client_address_is_taken_from_the_proxy_header() {
         // A direct client is identified by its source address.
         ("http://127.0.0.1/", "127.0.0.24"),
     ] {
-        let forged = ["--header", "X-Forwarded-For: 192.0.2.9"];
-        let seen = backend_view(&site, client, &format!("{url}{client}"), &forged);
+        let spoofed = ["--header", "X-Forwarded-For: 192.0.2.9"];
+        let seen = backend_view(site, client, &format!("{url}{client}"), &spoofed);
         let headers = &seen["headers"];
         assert_eq!(headers["x-forwarded-for"], client, "{url}: {headers}");
         assert_eq!(headers["x-real-ip"], client, "{url}: {headers}");
@@ -116,9 +122,7 @@ fn client_address_is_taken_from_the_proxy_header() {
     }
 }
 
-#[test]
-fn connections_without_a_valid_proxy_header_are_closed() {
-    let (site, _haproxy) = start_site("");
+fn connections_without_a_valid_proxy_header_are_closed(site: &IngressSite) {
     let request = "GET / HTTP/1.1\r\nHost: a.example\r\n\r\n";
     let binary = "\r\n\r\n\0\r\nQUIT\n";
     let client = "\u{c0}\0\x02\x01\u{c0}\0\x02\x02\0\x01\0\x50";
@@ -134,9 +138,9 @@ fn connections_without_a_valid_proxy_header_are_closed() {
         format!("{}\x21\x11\0\x0c{client}", binary.replace("QUIT", "quit")),
     ];
     let refused = refused.map(|it| it + request);
-    let asked: Vec<_> = refused.iter().map(|it| &it[..]).collect();
-    let answers = site.raw(BALANCER, &asked);
-    assert_eq!(answers, [""; 8]);
+    let messages: Vec<_> = refused.iter().map(|it| &it[..]).collect();
+    let responses = site.raw(BALANCER, &messages);
+    assert_eq!(responses, [""; 8]);
     let counted = "viaduct_ingress_refused_proxy_headers_total 8";
     let metrics = site.metrics();
     assert!(metrics.contains(counted), "{metrics}");
@@ -147,23 +151,21 @@ fn connections_without_a_valid_proxy_header_are_closed() {
         format!("PROXY UNKNOWN\r\n{request}"),
     ];
     let valid: Vec<_> = valid.iter().map(|it| &it[..]).collect();
-    for answer in site.raw(BALANCER, &valid) {
-        assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
+    for response in site.raw(BALANCER, &valid) {
+        assert!(response.starts_with("HTTP/1.1 404"), "{response}");
     }
     // A PROXY header from any other source is not trusted.
-    let lie = format!("PROXY TCP4 192.0.2.1 192.0.2.2 1 80\r\n{request}");
-    let answer = &site.raw("127.0.0.1", &[&lie])[0];
+    let untrusted = format!("PROXY TCP4 192.0.2.1 192.0.2.2 1 80\r\n{request}");
+    let response = &site.raw("127.0.0.1", &[&untrusted])[0];
     assert!(
-        answer.starts_with("HTTP/1.1 400") || answer.is_empty(),
-        "{answer}"
+        response.starts_with("HTTP/1.1 400") || response.is_empty(),
+        "{response}"
     );
     assert!(site.metrics().contains(counted));
     assert!(site.curl(&[HTTP]).is_some());
 }
 
-#[test]
-fn annotated_services_get_a_proxy_header_per_client() {
-    let (site, _haproxy) = start_site("");
+fn annotated_services_get_a_proxy_header_per_client(site: &IngressSite) {
     // Backend connections stay open, but are never reused for another client.
     for last in 21..=40 {
         let client = format!("127.0.0.{last}");
@@ -173,9 +175,9 @@ fn annotated_services_get_a_proxy_header_per_client() {
             ("http://127.0.0.1:8001/v2", "127.0.0.1 8001"),
             ("http://127.0.0.1:8004/", "127.0.0.1 8004"),
         ] {
-            let seen = backend_view(&site, &client, url, &[]);
-            let told = &seen["headers"]["x-told"];
-            assert_eq!(*told, format!("{client} {reached}"), "{url}: {seen}");
+            let seen = backend_view(site, &client, url, &[]);
+            let header = &seen["headers"]["x-told"];
+            assert_eq!(*header, format!("{client} {reached}"), "{url}: {seen}");
         }
     }
 }

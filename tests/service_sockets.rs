@@ -31,7 +31,7 @@ fn in_netns<T: Send>(namespace: &Namespace, body: impl FnOnce() -> T + Send) -> 
             setns(namespace.as_fd(), CloneFlags::CLONE_NEWNET).expect("its namespace");
             body()
         };
-        scope.spawn(work).join().expect("it ends well")
+        scope.spawn(work).join().expect("the thread does not panic")
     })
 }
 
@@ -88,7 +88,7 @@ fn serve_udp(socket: &UdpSocket, n: u8) {
 fn backend_number(stream: &mut TcpStream) -> u8 {
     let mut reply = [0];
     stream.write_all(&[0]).expect("it is connected");
-    stream.read_exact(&mut reply).expect("an answer");
+    stream.read_exact(&mut reply).expect("a reply");
     reply[0]
 }
 
@@ -98,7 +98,7 @@ fn connect(to: &str) -> io::Result<TcpStream> {
 
 /// Opens a new connection, and returns the number of the backend that replies.
 fn probe_tcp(to: &str) -> u8 {
-    backend_number(&mut connect(to).expect("the service answers"))
+    backend_number(&mut connect(to).expect("a connection"))
 }
 
 fn udp_socket_for(destination: &str) -> UdpSocket {
@@ -117,7 +117,7 @@ fn udp_socket_for(destination: &str) -> UdpSocket {
 fn probe_udp(socket: &UdpSocket, to: &str) -> (u8, SocketAddr) {
     let mut reply = [0];
     socket.send_to(&[0], to).expect("it is sent");
-    let (_, from) = socket.recv_from(&mut reply).expect("an answer");
+    let (_, from) = socket.recv_from(&mut reply).expect("a reply");
     (reply[0], from)
 }
 
@@ -126,7 +126,7 @@ fn services(backends: &[u8]) -> Services {
     services_with(backends, None, NoBackendAction::Refused)
 }
 
-fn services_with(backends: &[u8], affinity: Option<u64>, unanswered: NoBackendAction) -> Services {
+fn services_with(backends: &[u8], affinity: Option<u64>, no_backend: NoBackendAction) -> Services {
     let mut services = Services::new();
     for (at, v6) in SERVICE.into_iter().zip([false, true]) {
         let at: SocketAddr = at.parse().expect("an address");
@@ -139,7 +139,7 @@ fn services_with(backends: &[u8], affinity: Option<u64>, unanswered: NoBackendAc
             external: ExternalBackends::Same,
             source_ranges: None,
             affinity: affinity.map(Duration::from_secs),
-            no_backend: unanswered,
+            no_backend,
             virtual_address: true,
             node_port: false,
         });
@@ -243,7 +243,7 @@ fn processes_reach_a_backend_and_see_the_service() {
     in_netns(&pod, || {
         for service in [SERVICE[0], SERVICE[1], MAPPED] {
             let at: SocketAddr = service.parse().expect("an address");
-            let mut stream = connect(service).expect("the service answers");
+            let mut stream = connect(service).expect("a connection");
             assert_eq!(
                 (backend_number(&mut stream), stream.peer_addr().ok()),
                 (2, Some(at))
@@ -253,7 +253,7 @@ fn processes_reach_a_backend_and_see_the_service() {
             assert!(socket.send_to(&[0], service).is_err() && socket.connect(service).is_err());
             // A socket that connects directly to a backend sees the backend's address.
             let direct = backend(1, at.is_ipv6() && service != MAPPED);
-            let stream = TcpStream::connect(direct).expect("the backend answers");
+            let stream = TcpStream::connect(direct).expect("a direct connection");
             assert_eq!(stream.peer_addr().ok(), Some(direct));
         }
     });
@@ -276,7 +276,7 @@ fn backend_changes_keep_connections_and_leave_no_gap() {
     let mut bed = Testbed::new();
     let pod = pod(&mut bed, "pod");
     let mut sockets = node(&bed, "a", &[&pod], &services(&[1]));
-    let mut first = in_netns(&pod, || connect(SERVICE[0]).expect("the service answers"));
+    let mut first = in_netns(&pod, || connect(SERVICE[0]).expect("a connection"));
     assert_eq!(backend_number(&mut first), 1);
     let changes = sockets.set(&services(&[2]));
     assert_eq!((changes.written, changes.stale), (4, true));
@@ -285,12 +285,14 @@ fn backend_changes_keep_connections_and_leave_no_gap() {
     assert_eq!(sockets.set(&services(&[2])).written, 0);
 
     let prober = start_prober(&pod);
-    let until = Instant::now() + Duration::from_secs(3);
+    let start = Instant::now();
     for n in (1..=3).cycle() {
         sockets.set(&services(&[n, n % 3 + 1]));
-        if Instant::now() > until && prober.has_reached(101) {
+        let seconds = start.elapsed().as_secs();
+        if seconds >= 3 && prober.has_reached(101) {
             break;
         }
+        assert!(seconds < 60, "timed out: 101 replies");
     }
     assert!(prober.finish() > 100);
     assert_eq!(sockets.problems(), Vec::<String>::new());
@@ -333,7 +335,7 @@ impl ServiceProber {
     /// Stops the thread, and returns the number of replies.
     fn finish(self) -> usize {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("it was always answered");
+        self.thread.join().expect("every connection got a reply");
         self.replies.load(Ordering::Relaxed)
     }
 }
@@ -357,7 +359,7 @@ fn connections_are_spread_over_all_backends() {
 
 /// Returns the connection count of each of the three backends.
 fn connections(sockets: &SocketLb) -> [u32; 3] {
-    let all = sockets.connections().expect("the kernel says them");
+    let all = sockets.connections().expect("the connection counts");
     [1, 2, 3].map(|n| all.get(&backend(n, false)).copied().unwrap_or(0))
 }
 
@@ -372,7 +374,7 @@ fn least_connections_balances_and_counts_until_close() {
     let mut sockets = node_with(&balanced, &[&pod], &services(&[1]));
     assert_eq!(sockets.problems(), Vec::<String>::new());
     let open = |count| -> Vec<TcpStream> {
-        let connects = || (0..count).map(|_| connect(SERVICE[0]).expect("the service answers"));
+        let connects = || (0..count).map(|_| connect(SERVICE[0]).expect("a connection"));
         in_netns(&pod, || connects().collect())
     };
     let busy = open(41);
@@ -401,7 +403,7 @@ fn least_connections_balances_and_counts_until_close() {
     let one = socket(Type::STREAM, nix::libc::IPPROTO_TCP);
     pod.run("ip address add 10.1.0.4/32 dev lo");
     sockets.set(&services(&[4]));
-    one.connect(&service).expect_err("nobody listens there");
+    one.connect(&service).expect_err("no listener");
     assert_eq!(sockets.connections().expect("the count").len(), 1);
     sockets.set(&services(&[3]));
     one.connect(&service).expect("it may try again");
@@ -409,7 +411,7 @@ fn least_connections_balances_and_counts_until_close() {
     assert_eq!(connections(&sockets), [41, 0, 1]);
     let process = pod.spawn("socat -u TCP:10.96.0.1:80 STDOUT");
     let several = socket(Type::STREAM, nix::libc::IPPROTO_MPTCP);
-    several.connect(&service).expect("the service answers");
+    several.connect(&service).expect("a connection");
     common::wait_for("the process", || connections(&sockets) == [41, 0, 3]);
     drop((busy, one, process, several));
     common::wait_for("the end of all", || connections(&sockets) == [0; 3]);
@@ -428,7 +430,7 @@ fn with_affinity_a_client_stays_with_its_backend() {
     let backends_reached =
         || -> BTreeSet<u8> { in_netns(&pod, || (0..40).map(|_| probe_tcp(SERVICE[0])).collect()) };
     let first = backends_reached();
-    let one = *first.first().expect("an answer");
+    let one = *first.first().expect("a reply");
     assert_eq!(first.len(), 1, "{first:?}");
     // Changes to other backends do not move the client.
     let other = one % 3 + 1;
@@ -439,10 +441,11 @@ fn with_affinity_a_client_stays_with_its_backend() {
     // Affinity expires after its timeout.
     sockets.set(&lasting(&[1, 2, 3], 1));
     let mut later = BTreeSet::new();
-    while later.len() < 2 {
+    common::wait_for("affinity to expire", || {
         thread::sleep(Duration::from_millis(1100));
         later.insert(in_netns(&pod, || probe_tcp(SERVICE[0])));
-    }
+        later.len() >= 2
+    });
 }
 
 #[test]
@@ -487,7 +490,7 @@ fn each_node_load_balances_only_its_own_pods() {
 /// Waits until socket load balancing stops in the pod. This can take a moment, because a process
 /// spawned by another test can briefly hold references to the eBPF programs.
 fn await_detached(pod: &Namespace) {
-    common::wait_for("the hooks to go", || !is_load_balanced(pod));
+    common::wait_for("the programs to be detached", || !is_load_balanced(pod));
 }
 
 #[test]
@@ -496,7 +499,7 @@ fn load_balancing_outlives_its_loader_and_reloads_without_a_gap() {
     let pod = pod(&mut bed, "pod");
     let at: SocketAddr = SERVICE[0].parse().expect("an address");
     drop(node(&bed, "a", &[&pod], &services(&[1])));
-    let mut stream = in_netns(&pod, || connect(SERVICE[0]).expect("the service answers"));
+    let mut stream = in_netns(&pod, || connect(SERVICE[0]).expect("a connection"));
 
     let prober = start_prober(&pod);
     // An instance that fails before it attaches changes nothing.
@@ -599,7 +602,7 @@ fn sockets_that_are_connected_to_a_lost_backend_are_closed() {
         assert_eq!(error.kind(), ErrorKind::ConnectionAborted);
     }
     for socket in [direct, kept] {
-        socket.send(&[0]).expect("it goes on");
+        socket.send(&[0]).expect("the socket is still open");
     }
 }
 

@@ -16,7 +16,6 @@ use super::lease_file::LeaseFile;
 use super::reserved::ReservedAddresses;
 use super::{
     ServiceAddresses, advertised, allocation_requests, ignored, pools, service_ref, subnets,
-    uses_manifests,
 };
 use crate::state::merge::MergeResult;
 
@@ -79,7 +78,7 @@ impl AddressAssigner {
 
     /// Updates the lease tables of other nodes from their gossip records.
     pub(crate) fn set_peers(&mut self, config: &Config, nodes: &GossipNodes) {
-        if !uses_manifests(config) || config.load_balancer.is_none() || self.gossip == *nodes {
+        if !config.uses_manifests() || config.load_balancer.is_none() || self.gossip == *nodes {
             return;
         }
         self.gossip.clone_from(nodes);
@@ -165,7 +164,7 @@ impl AddressAssigner {
         if balancer.is_some() {
             assigned.subnets = subnets::of_interface(&config.underlay.interface);
         }
-        let Some(balancer) = balancer.filter(|_| uses_manifests(config)) else {
+        let Some(balancer) = balancer.filter(|_| config.uses_manifests()) else {
             return assigned;
         };
         let pools = pools(balancer, &assigned.subnets);
