@@ -71,7 +71,8 @@ fn median_run_ns(
     all[all.len() / 2].as_nanos()
 }
 
-/// Prints one row per direction, with a column for each flow count.
+/// Prints a table of benchmark results. It has one row for each traffic direction, and one column
+/// for each number of flows.
 fn report(trial: &mut BpfTestRunner, routes: u32) {
     for (case, program) in DIRECTIONS {
         let times = FLOWS.map(|flows| {
@@ -201,8 +202,8 @@ fn median_of(mut times: Vec<u128>) -> u128 {
 }
 
 /// Measures the cost of checking whether a packet needs reverse NAT, for a flow that is not NATed.
-/// The tc programs run this check whenever the kernel applies NAT to some flows. The cost is small,
-/// so the benchmark alternates between the cases that it compares.
+/// The tc programs run this check whenever the kernel applies NAT to some flows. Because the cost
+/// is small, the runs being compared are interleaved.
 fn bench_reverse_nat_check() {
     println!("\nns a packet of one flow in the hook, {ROUNDS} medians in turn");
     let states = [

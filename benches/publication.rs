@@ -131,7 +131,8 @@ fn build_fib(size: u32) -> (FibPublisher, FibReaderFactory) {
     (publisher, readers)
 }
 
-/// Measures single route changes, as they arrive from other nodes.
+/// Measures the cost of publishing FIB changes one route at a time, which is how routes arrive from
+/// other nodes.
 fn bench_single_changes(size: u32, workers: usize) {
     let (mut publisher, readers) = build_fib(size);
     let (start, stop) = (Instant::now(), Arc::new(AtomicBool::new(false)));

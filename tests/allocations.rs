@@ -55,8 +55,9 @@ fn upcall_veth_worker_loop_does_not_allocate() {
     assert_no_allocations(2, AttachHook::Tc);
 }
 
-/// Makes the workers hand packets to each other: the first pod has a queue for each worker, but the
-/// second pod and the underlay have only one queue each.
+/// Checks that workers do not allocate memory when they hand packets to each other. To force such
+/// handoffs, the first pod has a queue for each worker, but the second pod and the underlay have
+/// only one queue each.
 #[test]
 fn handover_between_workers_does_not_allocate() {
     assert_no_allocations(2, AttachHook::Xdp);

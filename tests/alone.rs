@@ -69,7 +69,8 @@ fn change_peer_mac(setup: &AgentSetup<'_>) {
     }
 }
 
-/// The fast path does not send packets that the kernel's route to the VTEP would not allow.
+/// Checks that the fast path obeys the kernel's route to the remote VTEP, including the MTU. The
+/// fast path must not send a packet that this route would not allow.
 #[test]
 fn fast_path_obeys_kernel_route_and_mtu() {
     let mut pair = NodePair::new(&fast_path_setup());

@@ -42,8 +42,8 @@ fn certificates(directory: &Path) {
     .expect("written");
 }
 
-/// Starts a mock API server that has a Node named `own`. `more` holds further arguments, each after
-/// a space. By default, the server listens on localhost.
+/// Starts a mock API server that has a Node object named `own`. `more` holds extra command-line
+/// arguments, each preceded by a space. By default, the server listens on localhost.
 fn api_server(host: &Namespace, own: &str, more: &str) -> Process {
     let words = format!("{} --first 10.244.1.0 --own {own}{more}", script("api.py"));
     let mut command = host.command(PYTHON);
@@ -143,7 +143,8 @@ fn local_api_config(directory: &Path) -> String {
     )
 }
 
-/// The last known cluster state stays in effect during an outage, even across an agent restart.
+/// Checks that DNS and Services keep working during an API server outage, even across an agent
+/// restart. The agent uses the last known cluster state.
 #[test]
 fn dns_and_services_survive_api_server_outage() {
     let mut bed = Testbed::new();
@@ -274,8 +275,9 @@ fn pods_stay_isolated_until_policies_are_listed() {
     );
 }
 
-/// A container runtime can add a pod long before the API server reports that pod. The
-/// `unknown_pods` setting decides how the pod is treated in the meantime.
+/// Checks that the `unknown_pods` setting decides how the agent treats a pod that the API server
+/// has not reported yet. A container runtime can add a pod long before the API server reports that
+/// pod.
 #[test]
 fn unknown_pods_setting_governs_unreported_pods() {
     let mut bed = Testbed::new();

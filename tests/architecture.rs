@@ -48,7 +48,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("fuzz", "agent gossip router fib encap"),
 ];
 
-/// Groups of crates, and the third-party packages that they must not depend on.
+/// Pairs each group of workspace crates with the third-party packages that those crates must not
+/// depend on.
 const FORBIDDEN: &[(&str, &str)] = &[
     ("router fib encap mounts cni", "tokio tracing clap"),
     ("model services policy", "tokio kube k8s-openapi"),

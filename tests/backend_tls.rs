@@ -58,7 +58,7 @@ fn config_map(name: &str, ca: &str) -> String {
     json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": { "ca.crt": ca } }).to_string()
 }
 
-/// Returns a BackendTLSPolicy that targets the Service of the same name.
+/// Returns a BackendTLSPolicy called `name` that targets the Service called `name`.
 fn policy(name: &str, validation: &Value) -> String {
     let policy = json!({
         "apiVersion": "gateway.networking.k8s.io/v1", "kind": "BackendTLSPolicy", "metadata": { "name": name, "namespace": "shop" },
@@ -172,7 +172,8 @@ fn backend_certificates_are_validated_by_policy() {
     });
 }
 
-/// `SSL_CERT_FILE` selects the system's CAs, as it does for OpenSSL.
+/// Checks that a BackendTLSPolicy can trust the system's CAs. The environment variable
+/// `SSL_CERT_FILE` selects those CAs, as it does for OpenSSL.
 #[test]
 fn policy_can_trust_system_cas() {
     let directory = tempfile::tempdir().expect("a directory");

@@ -96,8 +96,9 @@ fn has_problem(problems: &[Problem], words: &[&str]) -> bool {
     problems.any(|problem| words.iter().all(|word| problem.contains(word)))
 }
 
-/// Certificates do not expire, so one issued in 1970 is valid. Once a newer certificate supersedes
-/// the old one, a running node rejects the old certificate.
+/// Checks that a node certificate is valid until a newer one supersedes it. Certificates do not
+/// expire, so even one issued in 1970 is valid. Once a newer certificate exists, a running node
+/// rejects the old one.
 #[test]
 fn certificate_is_valid_until_superseded() {
     let site = CertificateRig::new(|bed, _, node| backdated(bed, node, 1));

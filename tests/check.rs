@@ -331,7 +331,8 @@ fn missing_container_mounts_are_reported() {
     );
 }
 
-/// Covers sysctls and firewall rules that block the kernel fallback.
+/// Checks that `viaduct check` reports sysctls and firewall rules that block forwarding through the
+/// kernel.
 #[test]
 fn blocking_sysctls_and_firewall_rules_are_reported() {
     let mut bed = Testbed::new();

@@ -22,7 +22,8 @@ fn has_filters(node: &Node) -> [bool; 2] {
     ["eth0", "veth-web"].map(|interface| node.filters(interface).contains("viaduct/"))
 }
 
-/// Returns the packet count of the tc filter on the underlay that belongs to other software.
+/// Returns the packet count of a tc filter that other software has attached to the underlay
+/// interface.
 fn foreign_filter_packets(node: &Node) -> u64 {
     let filters = node.filters("eth0");
     let sent = filters.split_once(" bytes ").expect("a count").1;

@@ -9,7 +9,8 @@ use serde_json::json;
 
 use crate::common::{AgentSetup, Container, PLUGINS, Runtime, Testbed, plugin, vtep_mac};
 
-/// The number of pods on a node. `AT_ONCE` of them start concurrently, as after a reboot.
+/// The number of pods on the test node. `AT_ONCE` of these pods start concurrently, as they would
+/// after a reboot.
 const PODS: usize = 110;
 const AT_ONCE: usize = 50;
 

@@ -78,7 +78,8 @@ fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
-/// Each round kills the agent after a different delay.
+/// Checks that nothing leaks if the agent is killed during a CNI ADD or DEL. Each round of the test
+/// kills the agent after a different delay.
 #[test]
 fn agent_killed_during_add_or_del_leaks_nothing() {
     let mut bed = Testbed::new();
@@ -216,7 +217,8 @@ fn fifty_concurrent_adds_and_dels_succeed() {
     assert_no_container_state(&node);
 }
 
-/// Simulates a full disk.
+/// Checks that CNI ADD fails but DEL succeeds when the agent cannot write its checkpoint file. The
+/// test simulates a full disk.
 #[test]
 fn checkpoint_write_failure_fails_add_but_not_del() {
     let mut bed = Testbed::new();
@@ -244,7 +246,8 @@ fn checkpoint_write_failure_fails_add_but_not_del() {
     runtime.del(&new);
 }
 
-/// Adds and deletes a container `VIADUCT_CYCLES` times, 500 by default.
+/// Checks that repeatedly adding and deleting a container leaks nothing. `VIADUCT_CYCLES` sets the
+/// number of cycles, which is 500 by default.
 #[test]
 fn container_churn_leaks_nothing() {
     let mut bed = Testbed::new();

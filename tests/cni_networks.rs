@@ -10,7 +10,8 @@ use crate::common::{
     one_agent, one_agent_with,
 };
 
-/// Two networks use the same addresses and stay isolated. One container also joins a third network.
+/// Checks that two networks which use the same addresses stay isolated from each other, and that a
+/// container can also join a third network.
 #[test]
 fn networks_are_isolated_and_container_can_join_several() {
     let mut bed = Testbed::new();
@@ -57,7 +58,8 @@ fn networks_are_isolated_and_container_can_join_several() {
     assert_no_container_state(&node);
 }
 
-/// Uses the reference plugins `host-local`, `tuning` and `loopback`.
+/// Checks that Viaduct's CNI plugin can be chained with other plugins and can delegate IPAM. The
+/// test uses the reference plugins `host-local`, `tuning` and `loopback`.
 #[test]
 fn chains_with_reference_plugins_and_delegates_ipam() {
     let mut bed = Testbed::new();

@@ -73,8 +73,8 @@ fn a_fresh_connection_loses_no_segment() {
     }
 }
 
-/// Checks that no packet is lost when idle pods exchange a burst of 500 datagrams. Bursts are sent
-/// to the underlay, from the underlay and within a node.
+/// Checks that no packet is lost when idle pods exchange a burst of 500 datagrams. The test sends
+/// one burst to a pod on another node, one from such a pod, and one between two local pods.
 #[test]
 fn udp_burst_between_idle_pods_loses_nothing() {
     let cold = ColdPods::new(3, "count = 1\nmax_ports = 110");

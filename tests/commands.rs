@@ -13,7 +13,7 @@ use crate::common::{self, AgentSetup, TestAgent, TestAttachMode, Testbed, vtep_m
 
 const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
 
-/// Builds a CLI command for the agents in a runtime directory.
+/// Builds a CLI command that talks to the agents whose runtime directory is `directory`.
 fn cli(args: &str, directory: &Path) -> Command {
     let mut command = Command::new(VIADUCT);
     command
@@ -325,9 +325,9 @@ fn agent_claiming(bed: &Testbed, node: &common::Node, prefix: &str) -> TestAgent
     agent
 }
 
-/// If other nodes route one of this node's prefixes to a different node that also claims the
-/// prefix, this node is not ready. `viaduct status` reports the conflict, together with the command
-/// that resolves it.
+/// Checks that a node is not ready if it loses a prefix conflict, which means that its peers route
+/// one of its prefixes to another node. `viaduct status` must report the conflict, together with
+/// the command that resolves it.
 #[test]
 fn losing_prefix_conflict_makes_node_not_ready() {
     let mut bed = Testbed::new();
@@ -372,7 +372,8 @@ fn drops_lists_socket_and_ebpf_drops() {
     overflow_stalled_worker(TestAttachMode::FastPath, DropVerdict::Hook);
 }
 
-/// Overflows the queue of a stalled worker. The overflowing packets must get `verdict`.
+/// Overflows the receive queue of a stalled worker, and asserts that the excess packets are
+/// reported with `verdict`.
 fn overflow_stalled_worker(hooks: TestAttachMode, verdict: DropVerdict) {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);

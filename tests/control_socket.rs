@@ -81,7 +81,8 @@ fn concurrent_clients_all_get_replies() {
     assert_eq!(site.agent.status().routes, 2);
 }
 
-/// Lowers `RLIMIT_NOFILE` until the agent cannot open another file.
+/// Checks that CLI commands still work when the agent has no free file descriptors. The test lowers
+/// `RLIMIT_NOFILE` until the agent cannot open another file.
 #[test]
 fn commands_work_without_free_file_descriptors() {
     let site = SocketRig::new();

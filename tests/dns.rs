@@ -16,7 +16,7 @@ struct DnsRig {
     node: Node,
     app: Pod,
     agent: TestAgent,
-    /// The `kube-dns` Service's backend, for TCP only.
+    /// The backend pod of the `kube-dns` Service. It is used only for TCP.
     dns_pod: Pod,
     _server: [Process; 2],
 }

@@ -2,8 +2,8 @@
 
 use crate::common::{PYTHON, Process, TestAgent, Testbed, VtepAnnotation, wait_for};
 
-/// A client that keeps one UDP socket per server. For each input line it sends one query on each,
-/// and prints the number of positive responses.
+/// A DNS client script that keeps one UDP socket per server. For each input line, the script sends
+/// one query on every socket and prints the number of positive responses.
 const CLIENT: &str = r#"
 import socket, sys
 name = b"\x08kube-dns\x0bkube-system\x03svc\x07cluster\x05local\0"

@@ -18,7 +18,8 @@ fn states(report: &Diagnosis) -> Vec<PathState> {
     report.paths.iter().map(|path| path.state).collect()
 }
 
-/// Returns the results of probing the first path through the tunnel, if it was probed.
+/// Returns the results of the tunnel probe for the first path in a `doctor` report, or `None` if
+/// that path was not probed.
 fn first_probe(report: &Diagnosis) -> Option<TunnelProbe> {
     report.paths.first()?.tunnel
 }

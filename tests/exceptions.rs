@@ -117,7 +117,8 @@ fn traceroute_is_same_for_workers_and_kernel_fallback() {
     }
 }
 
-/// Sends UDP with DF set, from a pod whose MTU exceeds the path's.
+/// Checks that a UDP sender learns the path MTU. The test sends datagrams with DF set from a pod
+/// whose MTU exceeds the path MTU.
 #[test]
 fn udp_learns_the_path_mtu() {
     let mut bed = Testbed::new();
@@ -210,7 +211,8 @@ fn icmp_errors_are_rate_limited() {
     agent.assert_balanced();
 }
 
-/// The kernel's unreachable route produces the error, whichever datapath the packet took.
+/// Checks that a packet to an unassigned cluster address gets an ICMP unreachable error. An
+/// unreachable route in the kernel produces the error, whichever datapath the packet took.
 #[test]
 fn unassigned_cluster_address_is_unreachable() {
     let mut bed = Testbed::new();

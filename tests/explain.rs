@@ -172,7 +172,8 @@ fn patch_ip_header(frame: &[u8], at: usize, to: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Sends the frame that `report` explains from a pod.
+/// Sends a frame from the pod namespace `from`. The frame is the one that the `viaduct explain`
+/// result `report` describes.
 fn send(from: &Namespace, report: &Explanation) {
     let script = "import socket, sys; s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW); \
                   s.bind(('eth0', 0)); s.send(bytes.fromhex(sys.argv[1]))";
@@ -197,8 +198,8 @@ fn counts(agent: &TestAgent, port: &str) -> BTreeMap<String, u64> {
     counts
 }
 
-/// Waits until earlier connections have ended and a port's counters stop changing, then returns
-/// them.
+/// Waits until earlier connections have ended and a port's counters stop changing, then returns the
+/// counters.
 fn stable_counts(agent: &TestAgent, port: &str) -> BTreeMap<String, u64> {
     let mut last = counts(agent, port);
     wait_for("nothing to be sent", || {
@@ -209,8 +210,9 @@ fn stable_counts(agent: &TestAgent, port: &str) -> BTreeMap<String, u64> {
     last
 }
 
-/// Sends the frame that the `viaduct explain` result `report` describes from a pod. Asserts that
-/// the predicted datapath handles the frame, and counts the frame under the predicted reason.
+/// Sends a frame from `pod` and checks it against the `viaduct explain` result `report`, which
+/// describes that frame. The predicted datapath must handle the frame, and must count the frame
+/// under the predicted reason.
 fn assert_prediction(agent: &TestAgent, pod: &Pod, report: &Explanation) {
     let passed = || query::<Status>(agent, "status").bpf_verdicts.passed;
     let (mut expected, before) = (counts(agent, &pod.interface), passed());

@@ -23,9 +23,10 @@ fn write_service(cluster: &ServiceTopology, extra: &str) {
     cluster.bed.manifest("service.yaml", &text);
 }
 
-/// Waits until the first node predicts `verdict` for the client's connection to a frontend, and a
-/// real connection agrees: it reaches the predicted backend from the predicted source, or it fails
-/// if the prediction is a failure. Returns the explanation.
+/// Waits until `viaduct explain` on the first node predicts `verdict` for the client's connection
+/// to a Service frontend, and a real connection behaves as predicted. The real connection must
+/// reach the predicted backend from the predicted source address, or must fail if a failure is
+/// predicted. Returns the explanation.
 fn await_agreement(
     cluster: &ServiceTopology,
     (address, port): (&str, u16),

@@ -172,7 +172,8 @@ fn clean_restarts_drop_nothing() {
     wait_for("all datagrams", || lost(&streams) == before);
 }
 
-/// Asserts only a loose bound on the loss. `./dev bench failover` measures it.
+/// Checks that a steady UDP stream loses few datagrams while the agent restarts. The test asserts
+/// only a loose bound, and `./dev bench failover` measures the actual loss.
 #[test]
 fn a_steady_stream_loses_little_during_agent_restart() {
     let mut pair = NodePair::new(&AgentSetup::default());

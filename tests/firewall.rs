@@ -45,7 +45,7 @@ impl FakeNft {
         format!("{}:{rest}", self.directory.display())
     }
 
-    /// Blocks every listing until [`Self::release`] is called.
+    /// Makes every `nft list` command block until [`Self::release`] is called.
     fn hold(&self) {
         fs::write(self.directory.join("held"), "").expect("a file");
     }
@@ -54,7 +54,7 @@ impl FakeNft {
         fs::remove_file(self.directory.join("held")).expect("a file");
     }
 
-    /// Makes every later listing crash with SIGSEGV.
+    /// Makes every later `nft list` command crash with SIGSEGV.
     fn crash(&self) {
         fs::write(self.directory.join("crash"), "").expect("a file");
     }
@@ -72,7 +72,7 @@ impl FakeNft {
     }
 }
 
-/// Returns the set element that pairs the `web` pod's interface with its MAC.
+/// Returns the nftables set element that pairs the `web` pod's interface with its MAC.
 fn mac_of_web(agent: &TestAgent) -> String {
     let mac = agent.port("veth-web").mac.expect("the pod is up");
     format!("\"veth-web\" . {mac}")
@@ -155,7 +155,8 @@ fn updates_proceed_while_nft_listing_blocks() {
     });
 }
 
-/// Some releases of `nft` crash when they list a table.
+/// Checks that the agent reports a crash of `nft`, and that cleanup still removes the nftables
+/// table. Some releases of `nft` crash when they list a table.
 #[test]
 fn nft_crash_is_reported_and_cleanup_removes_table() {
     let mut bed = Testbed::new();
@@ -403,7 +404,8 @@ fn blocking_host_rules_are_reported_early() {
     assert!(output.contains("inet fw through"), "text: {output}");
 }
 
-/// iptables-legacy keeps its rules in separate tables, which `nft` does not list.
+/// Checks that the agent reports iptables-legacy rules that block its traffic. Those rules are in
+/// separate tables, which `nft` does not list.
 #[test]
 fn blocking_iptables_legacy_rules_are_reported() {
     let pair = common::NodePair::new(&AgentSetup {

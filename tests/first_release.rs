@@ -29,7 +29,8 @@ fn binary(name: &str) -> Vec<u8> {
     HEXLOWER.decode(digits.as_bytes()).expect("hexadecimal")
 }
 
-/// Writes the cluster key, demo-a's records and demo-b's identity. Returns the state directory.
+/// Creates a state directory that holds the cluster key, the gossip records of node demo-a and the
+/// identity of node demo-b. Returns the directory's path.
 fn install_state(directory: &Path) -> PathBuf {
     write_key(&directory.join("gossip.key"), &"1f".repeat(32));
     let state = directory.join("state");

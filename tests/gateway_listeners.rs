@@ -101,8 +101,8 @@ fn start_udp_backend(site: &IngressSite, name: &str, address: &str) -> Process {
     Process::start(command)
 }
 
-/// Sends a datagram to `port` from a new client. Returns the backend's name, or an empty string if
-/// none replies.
+/// Sends a datagram to `port` from a new client. Returns the name of the backend that replies, or
+/// an empty string if there is no reply.
 fn responding_backend(site: &IngressSite, port: u16) -> String {
     let mut command = site.namespace.command("bash");
     let query = format!("echo x | socat -T2 -t2 - UDP4:127.0.0.1:{port} | head -n 1");

@@ -327,7 +327,8 @@ fn node_advertises_its_changed_address() {
     stream.await_progress();
 }
 
-/// Takes down the underlay link, as when a cable is pulled.
+/// Checks that the routes to a node are kept while that node's underlay link is down, as when a
+/// cable is pulled.
 #[test]
 fn routes_to_node_with_link_down_are_kept() {
     let mut bed = Testbed::new();

@@ -85,8 +85,8 @@ fn panic_and_restart(thread: &str, name: &str) {
     pair.await_agent_forwarding(&streams);
 }
 
-/// A pod is removed and added again while its worker hangs. The pod's port comes up automatically
-/// when the worker resumes.
+/// Checks that a pod's port recovers after the pod is removed and added again while its worker
+/// hangs. The port must come up automatically when the worker resumes.
 #[test]
 fn port_held_by_hung_worker_recovers() {
     let mut bed = Testbed::new();

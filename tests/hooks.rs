@@ -26,8 +26,8 @@ fn rx_by_datapath(agent: &TestAgent, name: &str) -> [u64; 2] {
     [port.fast_path.forwarded.rx_packets, port.workers.rx_packets]
 }
 
-/// Returns the sorted names of the first node's upcall veths and of its interfaces with a
-/// persistent tc program.
+/// Returns a sorted list of interface names on the first node. The list has the upcall veths, which
+/// pass packets to the workers, and the interfaces that have a persistent tc program.
 fn attached_interfaces(pair: &NodePair) -> Vec<String> {
     let node = &pair.nodes[0];
     let links = node.namespace.run("ip -j link show");

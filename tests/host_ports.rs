@@ -9,7 +9,8 @@ use crate::common::{
     assert_no_container_state, one_agent, script, two_agents,
 };
 
-/// Returns a copy of `runtime` that requests these port mappings.
+/// Returns a copy of the mock container runtime `runtime` that requests the hostPort `mappings` in
+/// its CNI calls.
 fn with_port_mappings(runtime: &Runtime, mappings: &Value) -> Runtime {
     runtime.with(json!({ "runtimeConfig": { "portMappings": mappings } }))
 }
@@ -178,7 +179,8 @@ fn udp_flow_follows_host_port_to_new_container() {
     assert_no_container_state(&node);
 }
 
-/// Chains the standard `portmap` plugin after Viaduct's, for users who prefer it.
+/// Checks that the standard `portmap` CNI plugin works when it is chained after Viaduct's plugin.
+/// Some users prefer `portmap` for hostPorts.
 #[test]
 fn chained_portmap_plugin_works() {
     let mut bed = Testbed::new();

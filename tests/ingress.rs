@@ -54,7 +54,8 @@ pub(crate) fn ingress(name: &str, rules: &[(&str, &str, &str)], more: &str) -> S
     text + "---\n"
 }
 
-/// Starts the proxy and its backends with `objects` and Viaduct's `IngressClass`.
+/// Starts the ingress proxy and its backends. The proxy reads the manifests in `objects`, plus
+/// Viaduct's `IngressClass`.
 pub(crate) fn site(servers: &[&str], objects: &str, keys: &str) -> IngressSite {
     IngressSite::new(servers, &format!("{CLASS}---\n{objects}"), keys)
 }
@@ -463,7 +464,8 @@ fn ambiguous_framing_cannot_smuggle_requests() {
     assert!(!response.contains("/smuggled"), "{response}");
 }
 
-/// Idle clients fill all `max_connections` slots.
+/// Checks that a new client has to wait while idle clients fill all `max_connections` slots, and is
+/// served once a slot is free.
 #[test]
 fn clients_wait_at_connection_limit() {
     let objects =

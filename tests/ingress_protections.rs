@@ -22,8 +22,8 @@ fn problems(site: &IngressSite, name: &str) -> Vec<ProblemReport> {
     all.filter(|it| it.object == object).collect()
 }
 
-/// Returns the output of `viaduct status` for the proxy. A mock agent that reports itself as ready
-/// runs beside the proxy.
+/// Returns the output of `viaduct status` for the ingress proxy. A mock agent runs beside the proxy
+/// and reports itself as ready.
 fn status_text(site: &IngressSite) -> String {
     let directory = site.directory().join("run");
     let agent = UnixListener::bind(directory.join("a.sock")).expect("a socket");

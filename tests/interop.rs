@@ -143,7 +143,8 @@ fn open_vswitch_with_af_xdp() {
     );
 }
 
-/// With one node of each implementation, every pod reaches every other.
+/// Checks that every pod reaches every other pod in a cluster with one Viaduct node, one flannel
+/// node and one Open vSwitch node.
 #[test]
 fn viaduct_flannel_and_open_vswitch_together() {
     let mut bed = Testbed::new();

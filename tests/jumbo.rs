@@ -100,7 +100,8 @@ fn fast_path_forwards_jumbo_packets() {
     );
 }
 
-/// The workers forward small packets, and the kernel forwards large ones.
+/// Checks that the kernel forwards jumbo packets when the eBPF fast path is disabled. The workers
+/// still forward small packets.
 #[test]
 fn kernel_forwards_jumbo_packets_without_fast_path() {
     let pair = jumbo_pair(TestAttachMode::Tc);

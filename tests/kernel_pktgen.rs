@@ -20,7 +20,8 @@ const BASE_ARGS: &str =
     "--interface v0 --gateway 02:00:00:00:00:01 --destination 192.0.2.9 --duration 30";
 const IDLE: &str = "Running: \nStopped: \nResult: NA\n";
 
-/// A device's result, as in the kernel's Documentation/networking/pktgen.rst.
+/// A sample of pktgen's result for one device, as in the kernel's
+/// Documentation/networking/pktgen.rst.
 const DEVICE_RESULT: &str = "\
 Params: count 0  min_pkt_size: 64  max_pkt_size: 64
      Flags: NO_TIMESTAMP
@@ -146,7 +147,8 @@ fn one_flow_as_fast_as_possible() {
     }
 }
 
-/// The flows, rate and queues are divided among the CPUs. Each CPU has its own source ports.
+/// Checks that the pktgen script divides the flows, the packet rate and the queues between two
+/// CPUs. Each CPU must use its own source ports.
 #[test]
 fn many_flows_from_two_cpus() {
     let fake = FakePktgen::new(&[0, 1]);

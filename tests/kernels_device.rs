@@ -41,7 +41,7 @@ impl VxlanDeviceRig {
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     }
 
-    /// Returns the problems of the kernel fallback.
+    /// Returns the problems that the agent reports about its kernel fallback.
     fn problems(&self) -> Vec<String> {
         let fallback = self.agent.status().kernel_fallback;
         fallback.expect("the kernel fallback").problems

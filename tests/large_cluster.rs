@@ -12,7 +12,7 @@ use crate::common::{
 };
 
 const NODES: usize = 5_000;
-/// Enough nodes for 100,000 pods, used when only Services are measured.
+/// The number of nodes used when only Services are measured. This is enough nodes for 100,000 pods.
 const FEW_NODES: usize = 500;
 const PODS: usize = 100_000;
 const SERVICES: usize = 10_000;

@@ -81,7 +81,8 @@ fn spawned_processes(prefix: &str) -> Vec<String> {
         .collect()
 }
 
-/// Returns all namespaces, pins, files and processes of a test run, including its watchdog.
+/// Returns all network namespaces, bpffs pins, files and processes that belong to a test run,
+/// including the run's watchdog process.
 fn traces(prefix: &str) -> Vec<String> {
     let temporary = std::env::temp_dir();
     let directories = [

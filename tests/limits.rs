@@ -107,7 +107,8 @@ fn removing_limited_pod_flushes_queued_packets() {
     });
 }
 
-/// The limit applies per pod, not per worker.
+/// Checks that a pod's bandwidth limit applies to all workers together, and not to each worker
+/// separately.
 #[test]
 fn workers_keep_one_rate_together() {
     let setup = AgentSetup {

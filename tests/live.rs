@@ -419,8 +419,8 @@ fn pods_and_routes_added_by_command_survive_restart() {
     assert!(!file.exists());
 }
 
-/// Two VTEPs cannot share a MAC, and one VTEP cannot have two MACs. This applies regardless of
-/// where the routes come from.
+/// Checks that the agent rejects `route add` commands that conflict with existing routes. Two VTEPs
+/// cannot share a MAC, and one VTEP cannot have two MACs, regardless of where the routes come from.
 #[test]
 fn conflicting_commands_are_rejected() {
     let mut bed = Testbed::new();

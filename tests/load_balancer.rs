@@ -272,7 +272,8 @@ fn dsr_preserves_client_address_across_nodes() {
     }
 }
 
-/// With DSR, connections survive when another node takes over the address.
+/// Checks that connections which use direct server return (DSR) survive when another node takes
+/// over the load-balancer IP.
 #[test]
 fn dsr_connections_survive_announcer_failover() {
     let mut cluster = LoadBalancerRig::with_config(3, ADDRESSES, "", DSR_CONFIG);
@@ -507,7 +508,8 @@ fn bird_announces_addresses_by_bgp() {
     });
 }
 
-/// FRR imports only IPv4 routes, and only from tables up to 252.
+/// Checks that FRR advertises a load-balancer IP by BGP. FRR imports only IPv4 routes, and only
+/// from kernel routing tables numbered up to 252.
 #[test]
 fn frr_announces_addresses_by_bgp() {
     check_bgp_announcement(118, &["203.0.113.7"], |bed, node, n| {

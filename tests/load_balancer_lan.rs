@@ -43,7 +43,9 @@ fn only_host_addresses_are_allocated_and_excluded_nodes_are_reported() {
     });
 }
 
-/// Without gossip, no other node takes over. The stopped node keeps the IPs and their connections.
+/// Checks that another node replies to ARP and NDP for the load-balancer IPs of a stopped agent,
+/// using the stopped node's MAC. Without gossip, no other node takes over the IPs, so the stopped
+/// node keeps the IPs and their connections.
 #[test]
 fn another_node_answers_for_a_stopped_agent() {
     let mut bed = Testbed::new();

@@ -116,16 +116,15 @@ fn the_liar() {
     let _ = std::io::stdin().read_to_end(&mut Vec::new());
 }
 
-/// Three nodes with one pod each: the observer (node 1), the owner of the claimed addresses (node 2)
-/// and the liar (node 3).
+/// Three nodes with one pod each. Node 3 lies in its gossip by claiming addresses that belong to
+/// node 2, and node 1 observes the effect.
 struct LyingNodeRig {
     observer: TestAgent,
     owner: TestAgent,
     liar: TestAgent,
     _gossip: Process,
     pods: [Pod; 3],
-    /// A pod on the lying node that uses the same addresses as the pod on node 2, their rightful
-    /// owner.
+    /// A pod on the lying node. It uses addresses that rightfully belong to the pod on node 2.
     twin: Pod,
     nodes: [Node; 3],
     _bed: Testbed,

@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use crate::common::{AgentSetup, NodePair, bpftool, run_ok, wait_for};
 
-/// Returns the ID of the first agent's BPF map `name`, found through its pinned links.
+/// Returns the ID of the first agent's BPF map `name`. The map is found through the agent's pinned
+/// BPF links.
 fn map_id(pair: &NodePair, name: &str) -> String {
     for path in pair.bed.pinned_links(&pair.agents[0].name) {
         let link = bpftool(&["link", "show", "pinned", path.to_str().expect("a path")]);

@@ -54,7 +54,8 @@ fn sum(scraped: &ScrapedSeries, words: &[&str]) -> u64 {
 /// Selects one of an interface's counters.
 type Counter = fn(TrafficCounters) -> u64;
 
-/// Each traffic counter, with its direction and unit as the metrics name them.
+/// The traffic counters. Each entry holds the direction and the unit as they appear in the metrics,
+/// and a function that selects the counter.
 const COUNTERS: [(&str, &str, Counter); 4] = [
     ("receive", "packets", |it| it.rx_packets),
     ("receive", "bytes", |it| it.rx_bytes),
@@ -62,8 +63,8 @@ const COUNTERS: [(&str, &str, Counter); 4] = [
     ("transmit", "bytes", |it| it.tx_bytes),
 ];
 
-/// Sums a counter of `viaduct ports` over all pods, or for the underlay. Returns
-/// `[fast path, workers]`.
+/// Sums one counter of `viaduct ports` over all pods if `is_pod` is true, and otherwise reads it
+/// for the underlay. Returns the totals as `[fast path, workers]`.
 fn port_totals(ports: &Ports, counter: Counter, is_pod: bool) -> [u64; 2] {
     let ports = ports.ports.iter();
     let mut sums = [0, 0];
@@ -241,8 +242,9 @@ fn hung_worker_fails_readiness_but_not_liveness() {
     });
 }
 
-/// The HTTP server has its own thread, so it can report that the agent's control thread hangs. A
-/// supervisor restarts the agent if the hang persists.
+/// Checks that the liveness probe fails while the agent's control thread hangs. The HTTP server can
+/// report the hang because it has its own thread. A supervisor restarts the agent if the hang
+/// persists.
 #[test]
 fn hung_control_thread_fails_liveness() {
     let mut bed = Testbed::new();

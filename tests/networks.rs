@@ -7,8 +7,8 @@ use crate::common::{
     vtep_mac, wait_for,
 };
 
-/// Two nodes, each with a pod in the default network and a pod with the same addresses in the
-/// network `red`.
+/// Two nodes with two pods each. One pod is in the default network and the other is in the network
+/// `red`. Both pods on a node have the same addresses.
 ///
 /// The first node also has `single`, whose addresses exist only in the default network.
 struct TwoNetworkRig {

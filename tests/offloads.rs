@@ -17,8 +17,8 @@ const IPV4: usize = 20;
 /// The offset of the inner IP header in a VXLAN frame over IPv4.
 const OUTER: usize = ETHERNET + IPV4 + 8 + 8 + ETHERNET;
 
-/// Two nodes. The first runs an agent in each attach mode in turn. The second has no agent, and
-/// only sends and receives packets.
+/// Two nodes for offload tests. The first node runs an agent, and tries the eBPF attach modes one
+/// after another. The second node has no agent, and only sends and receives packets.
 struct OffloadRig {
     bed: Testbed,
     node: Node,

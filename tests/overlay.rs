@@ -62,8 +62,8 @@ fn pods_reach_pods_with_two_workers() {
     two_nodes("count = 2", 2);
 }
 
-/// Idle ports keep the UMEM frames that they were given. The port that is added last must still get
-/// its share of frames.
+/// Checks that the last of many idle pods can receive packets. The earlier pods' ports keep their
+/// UMEM frames while idle, but the last port must still get its share of frames.
 #[test]
 fn the_last_of_many_idle_pods_receives() {
     let mut bed = Testbed::new();

@@ -154,8 +154,8 @@ fn workers_and_kernel_deliver_the_same_packets() {
 }
 
 /// Checks that a VLAN tag is detected even if it is only in `sk_buff` metadata and not in the
-/// frame. A bridge in the pod produces such tags. A native XDP program does not see such a tag, and
-/// a redirect strips it.
+/// frame. A bridge in the pod produces such tags. A native XDP program cannot see such a tag, and
+/// redirecting the packet strips the tag.
 #[test]
 fn vlan_tag_in_skb_metadata_is_detected() {
     let mut pair = NodePair::new(&AgentSetup::default());

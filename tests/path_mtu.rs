@@ -15,7 +15,8 @@ struct RoutedUnderlay {
     gateway: Namespace,
     /// Whether the underlay uses IPv6.
     v6: bool,
-    /// Whether the kernel fallback is enabled. Without it, the pods' IPv6 gateway does not respond.
+    /// Whether the kernel fallback is enabled. If it is disabled, the pods' IPv6 gateway does not
+    /// respond.
     kernel_fallback: bool,
     _bed: Testbed,
 }
@@ -346,9 +347,9 @@ fn send_too_big(sender: &Namespace, args: &str) {
     sender.run(&format!("python3 {} {args}", common::script("too_big.py")));
 }
 
-/// Checks that a pod cannot lower another node's path MTU to the pod's own node. The pod sends an
-/// ICMP error that quotes the pod's address. Masquerading would rewrite that address to the node's
-/// address, so the error would appear to be about traffic between the nodes.
+/// Checks that a pod on node 1 cannot lower the path MTU that node 2 uses for node 1. The pod sends
+/// node 2 an ICMP error that quotes the pod's address. Masquerading would rewrite that address to
+/// node 1's address, so the error would appear to be about traffic between the nodes.
 #[test]
 fn a_masqueraded_pod_does_not_lower_another_nodes_mtu() {
     let setup = AgentSetup {

@@ -14,8 +14,8 @@ use crate::common::{
     address_echo_server, probe_addresses, reaches, script, wait_for,
 };
 
-/// Two nodes with pods in the namespace `shop`. All pods but `web` listen on port 8080, named
-/// `http`.
+/// Two nodes with pods in the namespace `shop`. Every pod except `web` listens on port 8080, which
+/// has the port name `http`.
 pub(crate) struct PolicyCluster {
     pub(crate) bed: Testbed,
     nodes: [Node; 2],

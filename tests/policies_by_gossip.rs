@@ -12,7 +12,8 @@ use crate::common::{
     address_echo_server, reaches, wait_for,
 };
 
-/// Two gossiping nodes, each with its own manifest directory that initially holds only a policy.
+/// Two nodes that gossip with each other. Each node has its own manifest directory, which initially
+/// holds only a network policy.
 struct GossipPolicyCluster {
     // Fields drop in this order, because an agent's log is in the testbed's directory.
     agents: [TestAgent; 2],
@@ -104,7 +105,8 @@ impl GossipPolicyCluster {
         &self.agents[usize::from(pod.n) - 1]
     }
 
-    /// Waits until the reachability of `db` from `web` and from `other` equals `wanted`.
+    /// Waits until the pods `web` and `other` can or cannot reach the pod `db`, as the two entries
+    /// of `wanted` specify in that order.
     fn await_reachability(&self, what: &str, wanted: [bool; 2]) {
         let [web, other, db] = &self.pods;
         wait_for(what, || {

@@ -11,8 +11,8 @@ use crate::common::{
     TestAttachMode, run_ok, script, vtep_mac, wait_for,
 };
 
-/// A script that sends one TCP data segment without SYN. It goes from a low port to a high one, so
-/// it looks like a server's reply.
+/// A script that sends one TCP data segment without a preceding SYN. The segment goes from a low
+/// port to a high port, so that it looks like a server's reply.
 const MID_STREAM_SEGMENT: &str = "import socket, struct, sys
 to = sys.argv[1]
 s = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
@@ -26,10 +26,9 @@ sum = (sum >> 16) + (sum & 0xffff)
 s.send(tcp(~(sum + (sum >> 16)) & 0xffff))
 ";
 
-/// A pod sends an external host a TCP segment that looks like a reply. The policy would allow a
-/// real reply, but this segment must be denied. Connection tracking adopts a connection in
-/// mid-stream only between pods, because only such a connection can have been opened before
-/// tracking began.
+/// Checks that a pod cannot send an external host a TCP segment that only looks like a reply. The
+/// policy would allow a real reply. Connection tracking picks up a connection in mid-stream only if
+/// both ends are pods, because only such a connection can have been opened before tracking began.
 #[test]
 fn a_pretended_answer_does_not_leave_the_cluster() {
     let shop = ShopTopology::new(TestAttachMode::FastPath, "");
@@ -212,7 +211,8 @@ impl EvasionTestbed {
         run_ok(&mut command);
     }
 
-    /// Asserts that the `good` payloads arrive, and none that starts with `leak`.
+    /// Asserts that all payloads in `good` arrive, and that no payload starting with `leak`
+    /// arrives.
     fn assert_only_arrive(&self, good: &[&str]) {
         let good: Vec<String> = good.iter().map(ToString::to_string).collect();
         let mut others = self.receiver.await_payloads(&good);
@@ -232,7 +232,8 @@ impl EvasionTestbed {
     }
 }
 
-/// Spoofs source addresses that an `ipBlock` allows.
+/// Checks that a pod cannot evade a network policy by spoofing an allowed source address, such as
+/// one that an `ipBlock` matches.
 fn spoofed_sources(site: &EvasionTestbed) {
     let [web, db, far] = &site.shop.pods;
     let (v4, v6) = (db.v4(), db.v6());
@@ -373,7 +374,8 @@ fn mapped_addresses(site: &EvasionTestbed) {
     site.assert_only_arrive(&["good-mapped-socket"]);
 }
 
-/// Checks that a client gains no access through a `NodePort`, on either node.
+/// Checks that a client which the network policy denies cannot reach the pod through a `NodePort`
+/// on either node.
 fn node_ports(site: &EvasionTestbed) {
     let send = |from: &str, node: u8, word: &str| {
         let code = format!(

@@ -99,8 +99,9 @@ fn audited_pod_stays_reachable() {
 }
 
 /// Checks that allowed packets pass the interlock filter, which keeps pods isolated while the
-/// nftables table is missing. That filter is on the egress side of the pod's host veth. If a pod
-/// has its own XDP program, the fast path delivers packets through that side, as the kernel does.
+/// nftables table is missing. That filter is attached at tc egress of the pod's host veth. The
+/// kernel delivers packets through tc egress, and so does the fast path if the pod has its own XDP
+/// program.
 #[test]
 fn allowed_packets_pass_the_interlock() {
     let shop = ShopTopology::new(TestAttachMode::FastPath, "");

@@ -112,8 +112,8 @@ impl PolicyMatrix {
         clients.collect()
     }
 
-    /// Makes every pod connect to all other pods and send ten rounds of requests. Returns, for each
-    /// pod, the connections that got replies.
+    /// Makes every pod connect to all other pods and send ten rounds of requests. The result lists
+    /// each pod's connections that got replies.
     fn probe_connections(&mut self) -> Vec<BTreeSet<String>> {
         for (peer, own) in self.peers.iter_mut().zip(&self.pods) {
             let mut command = "open 1 1".to_owned();
@@ -164,7 +164,8 @@ impl PolicyMatrix {
     }
 }
 
-/// Connects every pod to every other with real sockets, on each datapath.
+/// Checks that connectivity between nine pods matches the network policies on every datapath. The
+/// test connects every pod to every other pod with real sockets.
 #[test]
 fn nine_pod_matrix_matches_the_policies_on_every_datapath() {
     let mut matrix = PolicyMatrix::new();

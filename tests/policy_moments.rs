@@ -113,7 +113,8 @@ fn rx_packets_by_datapath(agent: &TestAgent, pod: &Pod) -> [u64; 2] {
     [port.fast_path.forwarded.rx_packets, port.workers.rx_packets]
 }
 
-/// Keeps 1,600 allowed connections open, while denied ones are attempted repeatedly.
+/// Checks that a network policy gives the same verdicts on every datapath. The test keeps 1,600
+/// allowed connections open while it repeatedly attempts denied connections.
 #[test]
 fn verdicts_are_the_same_on_every_datapath() {
     let mut shop = ShopTopology::new(TestAttachMode::FastPath, "");

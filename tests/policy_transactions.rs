@@ -5,7 +5,8 @@ use std::fs;
 
 use crate::common::{Namespace, Process, ShopTopology, TestAttachMode, crowd, wait_for};
 
-/// UDP floods from `veth-web` to `veth-db`, and from `veth-db` to `veth-web` and an external host.
+/// Four UDP floods. Two go from `veth-web` to `veth-db`, one goes from `veth-db` to `veth-web`, and
+/// one goes from `veth-db` to an external host.
 struct Floods {
     receiver: Process,
     _senders: [Process; 2],

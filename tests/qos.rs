@@ -12,8 +12,9 @@ fn ping(pair: &NodePair, tos: u8) -> u32 {
     replies.iter().sum()
 }
 
-/// Asserts that packets with DSCP 46 and ECT(0) get the outer DSCP `outer` when `dscp` is set to
-/// `configured`. Checks both the workers and the kernel fallback.
+/// Sets the configuration key `dscp` to `configured`, and sends packets with DSCP 46 and ECT(0).
+/// Asserts that the outer header gets the DSCP `outer`, both from the workers and from the kernel
+/// fallback.
 fn assert_outer_dscp(configured: &str, over_v6: &[u8], outer: u8) {
     let network = format!("dscp = \"{configured}\"");
     let setup = AgentSetup {

@@ -154,8 +154,9 @@ fn assert_second_worker_hands_off(pair: &NodePair) {
     }
 }
 
-/// The second worker receives from the underlay but owns no queue of the pod, so it must hand its
-/// packets to the first worker.
+/// Checks that a worker hands packets to another worker if it owns no queue of the destination pod.
+/// In this test, the second worker receives from the underlay and must hand its packets to the
+/// first worker.
 #[test]
 fn worker_without_a_pod_queue_hands_off() {
     let pair = pair(2, 1, 2);
@@ -257,8 +258,9 @@ fn pod_interface_is_recreated_during_handoffs() {
     assert_eq!(agent.dropped("handoff-full"), 0);
 }
 
-/// The first worker hangs, so any packets handed to it would be lost. The second worker must
-/// therefore stop its own heartbeat too, which makes the kernel forward all packets.
+/// Checks that the kernel forwards all packets when the first worker hangs. Any packets that the
+/// second worker handed to the first would be lost, so the second worker must stop its own
+/// heartbeat too.
 #[test]
 fn stuck_handoff_target_triggers_the_kernel_fallback() {
     let pair = pair_with(2, 1, "count = 2");

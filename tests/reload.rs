@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use crate::common::{Testbed, wait_for};
 
-/// A node starts alone, and joins once its peer's host name resolves.
+/// Checks that a node can start while its gossip peer's host name does not resolve, and joins the
+/// cluster once the name resolves.
 #[test]
 fn peer_name_may_resolve_after_startup() {
     let mut bed = Testbed::new();
@@ -93,8 +94,8 @@ fn peers_and_allowed_prefixes_are_reloaded() {
     });
 }
 
-/// A configuration whose gossip record is too large for peers to accept is rejected before any
-/// change is applied.
+/// Checks that a reload changes nothing if the new configuration would make the node's gossip
+/// record too large for its peers to accept.
 #[test]
 fn config_too_large_to_advertise_changes_nothing() {
     let mut bed = Testbed::new();

@@ -28,7 +28,8 @@ struct RuntimeHost {
 struct RunningContainer {
     /// The path of the container's network namespace.
     namespace: String,
-    /// The runtime's client process, if it runs for the container's lifetime.
+    /// The container runtime's client process, if the runtime keeps such a process running for the
+    /// container's lifetime.
     _attached: Option<Process>,
 }
 

@@ -16,7 +16,7 @@ const POOL: &str = "[[load_balancer.pools]]\nname = \"small\"\n\
 /// a stateless allocator would change the addresses of the earlier Services.
 const NAMES: [&str; 6] = ["web", "shop", "mail", "ldap", "db", "api"];
 
-/// Returns the load-balancer IP of each Service, as the agent serves it.
+/// Returns the load-balancer IP that the agent currently uses for each Service.
 fn addresses(agent: &TestAgent) -> BTreeMap<String, String> {
     let frontends = agent.services().frontends.into_iter();
     frontends

@@ -33,7 +33,8 @@ impl CniPod {
         Self { namespace, address }
     }
 
-    /// Waits until `explain` gives a reason for DNAT that contains `reason`.
+    /// Waits until `viaduct explain` reports that the pod uses DNAT, with an explanation that
+    /// contains the text `reason`.
     fn await_dnat(&self, agent: &TestAgent, reason: &str) {
         let request = format!("--from {} --to {} --dport 80", self.address, SERVICE[0]);
         wait_for(reason, || {

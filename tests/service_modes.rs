@@ -15,8 +15,8 @@ const READY: &str = "{ready: true}";
 const TERMINATING: &str = "{ready: false, serving: true, terminating: true}";
 const STOPPED: &str = "{ready: false, serving: false, terminating: true}";
 
-/// Writes a dual-stack Service. Its TCP and UDP ports 80 and 81 all map to port 8080 of the
-/// endpoints, each of which is given with its conditions.
+/// Writes the manifest of a dual-stack Service whose TCP and UDP ports 80 and 81 all map to port 8080.
+/// Each entry of `endpoints` holds a backend pod and its EndpointSlice conditions.
 fn write_service(bed: &Testbed, endpoints: &[(&Pod, &str)]) {
     let ports = |numbers: [u16; 2]| {
         let [a, b] = numbers;
@@ -56,7 +56,8 @@ fn start_backend(pod: &Pod, name: &str) -> Process {
     server
 }
 
-/// Adds `namespace` as a pod, waits until it uses `mechanism`, and starts the programs in it.
+/// Adds `namespace` as a pod, and waits until the pod uses the load-balancing mechanism
+/// `mechanism`. Then starts the client script `socket_programs.py` in the pod.
 fn start_client(agent: &TestAgent, namespace: &Namespace, mechanism: LbMechanism) -> Process {
     let result = Runtime::new(agent).add(&Container::new(namespace));
     let [v4, v6] = SERVICE;
@@ -75,8 +76,9 @@ fn start_client(agent: &TestAgent, namespace: &Namespace, mechanism: LbMechanism
     Process::start_with_input(command)
 }
 
-/// Asserts that both clients observe the same. New sockets must reach the backend `fresh`, and old
-/// UDP sockets the backend `held`.
+/// Asserts that the client with socket load balancing and the client with DNAT get identical
+/// results. New sockets must reach the backend named `fresh`, and existing UDP sockets must reach
+/// the backend named `held`.
 fn compare(clients: &mut [Process; 2], step: &str, fresh: &str, held: &str) {
     for client in &mut *clients {
         client.write(&format!("{fresh} {held}\n"));

@@ -373,8 +373,8 @@ fn local_traffic_policy_keeps_external_clients_on_their_node() {
     }
 }
 
-/// With socket load balancing, a backend sees the client's own address. The same is true with DNAT,
-/// if the agent attaches its programs at tc.
+/// Checks that a backend sees the client's own address with socket load balancing. With DNAT, the
+/// backend also sees that address if the agent attaches its eBPF programs at tc.
 #[test]
 fn backends_see_the_containers_own_address() {
     let mut cluster = ServiceTopology::new("");

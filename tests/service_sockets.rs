@@ -150,7 +150,8 @@ fn services_with(backends: &[u8], affinity: Option<u64>, no_backend: NoBackendAc
     services
 }
 
-/// Returns the Service with backend 3, changed by `change`. Its second argument is backend `n`.
+/// Returns the test Service with backend 3, after applying `change` to it. `change` receives the
+/// Service and a list that holds the address of backend `n`.
 fn services_changed(n: u8, change: fn(&mut Service, Arc<[SocketAddr]>)) -> Services {
     let all = services(&[3]).into_iter().map(|(at, service)| {
         let mut service = Service::clone(&service);
@@ -168,8 +169,9 @@ fn with_draining(n: u8) -> Services {
     services_changed(n, |service, backends| service.draining = backends)
 }
 
-/// Records in node `a`'s pinned maps that `socket` uses backend `n` for `service`, as an agent that
-/// load-balanced UDP sockets did. Returns the backend's address.
+/// Records in node `a`'s pinned BPF maps that `socket` uses backend `n` for `service`. This
+/// imitates state left by an earlier agent that load-balanced UDP sockets. Returns the backend's
+/// address.
 fn inherit_backend(bed: &Testbed, socket: &UdpSocket, service: &str, n: u8) -> SocketAddr {
     let service: SocketAddr = service.parse().expect("an address");
     let backend = backend(n, service.ip().to_canonical().is_ipv6());
@@ -327,7 +329,7 @@ fn start_prober(pod: &Namespace) -> ServiceProber {
 }
 
 impl ServiceProber {
-    /// Returns whether the client has had this many replies, or has failed.
+    /// Returns whether the client thread has received `replies` replies or has failed.
     fn has_reached(&self, replies: usize) -> bool {
         self.replies.load(Ordering::Relaxed) >= replies || self.thread.is_finished()
     }

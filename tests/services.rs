@@ -14,7 +14,7 @@ struct DnatCluster {
     pods: [Pod; 3],
     agents: [TestAgent; 2],
     outside: Namespace,
-    /// Dropped last, so that failed agents can still print their logs.
+    /// The testbed. It is dropped last, so that failed agents can still print their logs.
     _bed: Testbed,
 }
 
@@ -41,7 +41,7 @@ fn cluster(setup: &AgentSetup<'_>) -> DnatCluster {
     }
 }
 
-/// The mark that kube-proxy sets on packets to masquerade, such as `NodePort` traffic.
+/// The packet mark with which kube-proxy requests masquerading, for example for `NodePort` traffic.
 const MASQUERADE_MARK: &str = "0x4000";
 
 /// Installs kube-proxy-style DNAT rules for incoming and locally generated packets. Packets

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use crate::common::edge::{gateway, route, service};
 use crate::common::{IngressSite, PYTHON, Process, run_ok, script, wait_for};
 
-/// The value of `client_timeout_s`.
+/// The value of the ingress proxy's `client_timeout_s` configuration key in these tests.
 const CLIENT_TIMEOUT_S: &str = "6";
 /// The URL of the Gateway's HTTP listener.
 const WEB: &str = "http://127.0.0.1";
@@ -49,9 +49,9 @@ fn stalled_connections_are_closed_and_working_ones_are_kept() {
     assert!(metrics.contains("code=\"408\""), "{metrics}");
 }
 
-/// Starts an ingress with a route of this `kind`, to a Service whose `appProtocol` is `protocol`.
-/// The backend is HAProxy with the options `bind`. It reports each request's HTTP version in the
-/// `x-version` header.
+/// Starts an ingress proxy with a route of the given `kind` to a Service whose `appProtocol` is
+/// `protocol`. The backend is HAProxy, with the extra options in `bind`. HAProxy reports each
+/// request's HTTP version in the `x-version` header.
 fn behind_haproxy(kind: &str, protocol: &str, bind: &str) -> (IngressSite, Process) {
     let port = format!("{{port: 80, appProtocol: {protocol}}}");
     let objects = [

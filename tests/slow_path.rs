@@ -423,7 +423,8 @@ fn incompatible_device_is_reported_and_the_host_is_unchanged() {
     a.namespace.run("ip link delete viaduct.1");
 }
 
-/// A new agent removes the stale state of a killed one, even if its configuration differs.
+/// Checks that a new agent removes the stale state of a killed agent, even if the two agents have
+/// different configurations.
 #[test]
 fn new_agent_removes_stale_state_of_a_killed_one() {
     let mut bed = Testbed::new();

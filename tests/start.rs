@@ -288,7 +288,8 @@ impl HeldStart {
     }
 }
 
-/// SIGTERM ends a blocked startup, which leaves nothing behind.
+/// Checks that SIGTERM makes an agent exit while its startup is blocked, and that the agent leaves
+/// nothing behind.
 #[test]
 fn sigterm_during_startup_exits_cleanly() {
     let mut bed = Testbed::new();
@@ -364,7 +365,8 @@ fn network_snapshot(node: &Node) -> String {
         .collect()
 }
 
-/// A virtual IP moves between hosts, so the agent does not pick it as the node's address.
+/// Checks that the agent does not pick a virtual IP as the node's address, because a virtual IP
+/// moves between hosts.
 #[test]
 fn virtual_addresses_are_not_taken_for_the_nodes_own() {
     let mut bed = Testbed::new();

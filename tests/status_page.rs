@@ -10,7 +10,8 @@ use crate::common::{
     wait_for,
 };
 
-/// An object name that runs a script if the page does not escape it.
+/// A malicious object name that makes the browser run a script unless the status page escapes the
+/// name.
 const XSS_NAME: &str = "<img src=x onerror=document.title=1>";
 
 /// One node with three pods in the namespace `shop`, one of them isolated. The cluster also has

@@ -201,8 +201,8 @@ impl EchoClient {
         });
     }
 
-    /// Sends `count` bytes (TCP) or datagrams (UDP) and waits for the echo. Returns the number of
-    /// bytes.
+    /// Sends `count` bytes over TCP or `count` datagrams over UDP, and waits for the echo. Returns
+    /// the number of bytes exchanged.
     fn send(&mut self, count: u64) -> u64 {
         self.send_timed(count).0
     }
@@ -307,8 +307,9 @@ fn drop_forwarded(node: &Node, matches: &str) {
     host.run(&format!("nft add rule inet test forward {matches} drop"));
 }
 
-/// The firewall applies separately to each direction of a connection. If it drops one direction,
-/// traffic in the other direction must not keep the fast path forwarding the dropped direction.
+/// Checks that the firewall applies separately to each direction of an offloaded connection. If the
+/// firewall drops one direction, the fast path must stop forwarding that direction even while
+/// traffic continues in the other.
 #[test]
 fn firewall_applies_to_each_direction() {
     let cluster = NatOffloadCluster::new("");

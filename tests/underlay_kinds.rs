@@ -53,7 +53,8 @@ fn bridge_and_macvlan_work_as_underlay() {
     }
 }
 
-/// WireGuard, PPP and TUN interfaces have no Ethernet header.
+/// Checks that the agent rejects an underlay interface that has no Ethernet header, and that the
+/// error names the kind of interface. WireGuard, PPP and TUN interfaces are examples.
 #[test]
 fn non_ethernet_underlay_is_rejected_with_its_kind() {
     let mut bed = Testbed::new();

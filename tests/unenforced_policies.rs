@@ -24,7 +24,8 @@ fn isolated_pods(bed: &mut Testbed) -> (Node, [Pod; 2]) {
     (node, pods)
 }
 
-/// Returns whether a status lists the policy as not enforced, for this cause.
+/// Returns whether the agent's `status` reports that the network policy is not enforced, with
+/// `cause` as the reason.
 fn reports_policy(status: &Status, cause: &str) -> bool {
     status.problems.iter().any(|it| {
         it.object.as_deref() == Some("NetworkPolicy shop/closed")

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use crate::common::{AgentSetup, TestAgent, Testbed, VtepAnnotation, wait_for};
 
-/// The text at the start of the fake output line that a malicious name tries to inject.
+/// The first word of a fake output line. A malicious name in the test tries to inject that line
+/// into the output.
 const FORGED: &str = "FORGED";
 
 fn assert_inert(text: &str) {

@@ -38,9 +38,9 @@ enum RejectCounter {
 }
 
 impl RejectCounter {
-    /// Returns the counter that records this rejection in the current attach mode. With the fast
-    /// path, bad outer checksums appear in a kernel counter, because the kernel's VXLAN device
-    /// validates them.
+    /// Returns the counter that records this kind of rejected packet in the current eBPF attach
+    /// mode. With the fast path, bad outer checksums appear in a kernel counter, because the
+    /// kernel's VXLAN device validates them.
     fn for_attach_mode(self) -> Self {
         match self {
             Worker("bad-outer-checksum")

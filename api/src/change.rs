@@ -14,7 +14,8 @@ pub enum Change {
     /// Adds an entry. The JSON object has the keys of `[[pods]]` or `[[routes]]`, and the agent
     /// validates it like the configuration file.
     Add(EntryKind, Value),
-    /// Removes the added pod with this name, or the added route with this prefix.
+    /// Removes a pod or a static route that an earlier request added. The string is the pod's name
+    /// or the route's prefix.
     Remove(EntryKind, String),
 }
 
@@ -82,10 +83,10 @@ impl FromStr for Change {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Changed {
-    /// Always `true`, because a failure is an [`ErrorReply`].
+    /// Always `true`. A failed request gets an [`ErrorReply`] instead of this reply.
     pub done: bool,
-    /// Why the added pod is not connected yet, and the fix. `None` if the pod is connected or the
-    /// change adds no pod.
+    /// The reason why the added pod is not connected yet, followed by the suggested fix. `None` if
+    /// the pod is connected, or if the change adds no pod.
     pub problem: Option<String>,
 }
 
@@ -93,12 +94,12 @@ pub struct Changed {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Done {
-    /// Always `true`, because a failure is an [`ErrorReply`].
+    /// Always `true`. A failed request gets an [`ErrorReply`] instead of this reply.
     pub done: bool,
 }
 
-/// The reply to any request that fails. Its field is required, so no other reply decodes as an
-/// error.
+/// The reply to any request that fails. The `error` field is required, so that a successful reply
+/// cannot be decoded as this type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorReply {
     /// The error message for the user.

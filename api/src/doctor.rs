@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::problem::Problem;
 
-/// The diagnosis of one node, made by its agent or, if no agent runs, by the CLI.
+/// The results of the health checks on one node. The node's agent runs the checks. If no agent is
+/// running, the CLI runs them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Diagnosis {
@@ -24,7 +25,8 @@ pub struct Diagnosis {
     /// The probed paths to other nodes, one for each node and address family.
     #[serde(rename = "nodes")]
     pub paths: Vec<PathReport>,
-    /// The number of paths that could be probed. `paths` is a sample if this number is larger.
+    /// The total number of paths to other nodes that are available for probing. If it exceeds the
+    /// length of `paths`, only a sample of the paths was probed.
     #[serde(rename = "known")]
     pub known_paths: usize,
     /// The number of routes in the default network whose next hop is unresolved.
@@ -70,7 +72,8 @@ pub struct TunnelProbe {
     pub address: IpAddr,
     /// The size of the largest IP packet that got a reply, in bytes. `None` if none did.
     pub bytes: Option<u16>,
-    /// The direction in which the tunnel is blocked, if it is and the direction is known.
+    /// The direction in which the tunnel loses packets. `None` if the tunnel is not blocked, or if
+    /// the direction is unknown.
     pub lost: Option<LostPackets>,
     /// Whether a ping through the eBPF fast path got a reply. `None` if none was sent.
     #[serde(rename = "hooks")]
@@ -94,7 +97,8 @@ pub enum PathState {
     /// Small packets pass, but packets of the pods' MTU do not.
     #[serde(rename = "short")]
     MtuTooSmall,
-    /// The host's pings pass, but those through the eBPF fast path or the workers do not.
+    /// Pings from the host get a reply, but pings through the eBPF fast path or the userspace
+    /// workers do not.
     #[serde(rename = "tier")]
     DatapathFailed,
     /// The node replies on the underlay, but not through the tunnel.
@@ -112,7 +116,7 @@ pub enum PathState {
     Unknown,
 }
 
-/// The packets that a blocked tunnel loses.
+/// The direction in which a blocked tunnel to another node loses packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LostPackets {

@@ -16,7 +16,8 @@ pub struct Drops {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DropRow {
-    /// The interface's name in the reply to `ports`, or `(all)` or `(several)`.
+    /// The interface's name, as `viaduct ports` lists it. A row that is not about a single
+    /// interface has `(all)` or `(several)` instead.
     pub port: String,
     /// The Kubernetes names of the affected pods, separated by commas. `None` if none is known.
     pub pod: Option<String>,
@@ -35,7 +36,7 @@ pub struct DropRow {
     pub denied_by: Option<DeniedBy>,
 }
 
-/// The network policies behind a row of denied packets.
+/// The network policies that denied the packets counted in one row of `viaduct drops`.
 // No `serde(default)`: a row without `policies` must decode as `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeniedBy {
@@ -50,21 +51,22 @@ pub struct DeniedBy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DropVerdict {
-    /// Not a drop: network policies in audit mode would have denied them.
+    /// The packets were not dropped, but network policies in audit mode would have denied them.
     Audit,
-    /// Not a drop, but the usual cause of drops at an AF_XDP socket.
+    /// The row does not count drops. It counts a condition that is the usual cause of drops at an
+    /// AF_XDP socket.
     Cause,
-    /// A worker dropped them.
+    /// A userspace worker dropped the packets.
     Dropped,
-    /// An eBPF program dropped them, counted per interface.
+    /// An eBPF program dropped the packets. These drops are counted per interface.
     Hook,
-    /// The kernel dropped them at an AF_XDP socket or in conntrack.
+    /// The kernel dropped the packets at an AF_XDP socket or in conntrack.
     Kernel,
-    /// Network policies denied them.
+    /// Network policies denied the packets.
     Policy,
-    /// Not a drop: a worker passed them to the kernel.
+    /// The packets were not dropped. A userspace worker passed them to the kernel.
     Punted,
-    /// An XDP or tc program dropped them, counted over all interfaces.
+    /// An XDP or tc program dropped the packets. These drops are summed over all interfaces.
     Xdp,
     /// A verdict that this version does not know.
     #[default]

@@ -22,7 +22,8 @@ pub enum ExplainRequest {
         protocol: ProbeProtocol,
         /// The source port.
         source_port: u16,
-        /// The destination port. `None` selects the Service's only port, or else 80.
+        /// The destination port. If `None`, the port defaults to 80, unless the destination is a
+        /// Service with exactly one port. In that case the Service's port is used.
         port: Option<u16>,
         /// The size of the IP packet in bytes, or `None` for headers only.
         size: Option<u16>,
@@ -67,11 +68,11 @@ impl fmt::Display for ProbeProtocol {
 pub struct Explanation {
     /// The name of the node that replies.
     pub node: String,
-    /// The packet's source, which for an external client is the address after any SNAT. `None` if
-    /// the frame holds no parsable IP packet.
+    /// The packet's source. For a client outside the cluster, this is the address after any SNAT.
+    /// `None` if the frame holds no parsable IP packet.
     pub from: Option<PacketEnd>,
-    /// The packet's destination, which for a Service is the example backend. `None` if the frame
-    /// holds no parsable IP packet.
+    /// The packet's destination. For a packet to a Service, this is the backend that the
+    /// explanation picked as an example. `None` if the frame holds no parsable IP packet.
     pub to: Option<PacketEnd>,
     /// The IP protocol, or `None` if it is not TCP, UDP, ICMP or SCTP.
     pub protocol: Option<ProbeProtocol>,
@@ -85,15 +86,17 @@ pub struct Explanation {
     pub verdict: PacketVerdict,
     /// The drop reason as `viaduct drops` names it, if one applies.
     pub reason: Option<String>,
-    /// Advice for operators on `reason`, if there is any.
+    /// Advice for operators about the drop reason in `reason`, if there is any.
     pub advice: Option<String>,
-    /// The other node whose network policies deny a packet that this node forwards, if any.
+    /// The name of the remote node whose network policies would deny the packet after this node has
+    /// forwarded it. `None` if there is no such node.
     #[serde(rename = "refused_by")]
     pub denied_by: Option<String>,
     /// The datapath that handles the packet.
     #[serde(rename = "tier")]
     pub datapath: ExplainedDatapath,
-    /// The reason why no faster datapath handles the packet. `None` if there is none to give.
+    /// The reason why the packet cannot take a faster datapath than the one in `datapath`. `None`
+    /// if there is no reason to report.
     #[serde(rename = "why")]
     pub datapath_reason: Option<String>,
     /// The processing steps in order, up to the one that stops the packet.
@@ -125,7 +128,8 @@ pub struct PacketEnd {
     pub address: String,
     /// The pod as `NAMESPACE/NAME`, if known.
     pub pod: Option<String>,
-    /// The name that `viaduct ports` lists, or `None` unless the address is a local pod's.
+    /// The name of the pod's interface, as `viaduct ports` lists it. `None` unless the address
+    /// belongs to a pod on this node.
     #[serde(rename = "port")]
     pub endpoint: Option<String>,
     /// The node that has the address or hosts the pod, if known.
@@ -222,11 +226,11 @@ pub struct ServiceDecision {
     pub frontend: String,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// The address and port of each backend that this client can get.
+    /// The address and port of each backend to which this client's connections can be sent.
     pub backends: Vec<String>,
     /// The backend that the explanation uses as its example, or `None` if there is no backend.
     pub backend: Option<String>,
-    /// The mechanism that replaces the frontend with a backend.
+    /// The mechanism that rewrites the Service's address to the address of a backend.
     #[serde(rename = "translated_by")]
     pub mechanism: LbMechanism,
     /// The reason why socket load balancing does not apply, or `None` if it does.
@@ -282,7 +286,8 @@ pub struct PathExplanation {
     pub node: String,
     /// The source node's explanation.
     pub sent: Explanation,
-    /// The destination node's reply, or `None` if the packet is not sent to another agent's node.
+    /// The destination node's reply. `None` unless the packet is sent to another node that runs an
+    /// agent.
     pub arrives: Option<Arrival>,
 }
 
@@ -300,7 +305,8 @@ pub struct Arrival {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum ArrivalReply {
-    /// The query failed. This variant is first, because any object decodes as an [`Explanation`].
+    /// The query failed. This variant must come first, because serde tries the variants in order
+    /// and any JSON object decodes as an [`Explanation`].
     Failed {
         /// The error message.
         error: String,

@@ -62,7 +62,8 @@ impl fmt::Display for Datapath {
     }
 }
 
-/// Selects the flows or packets that match all given conditions. `None` matches everything.
+/// A filter that selects the flows or packets that match all of its fields. A field that is `None`
+/// matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FlowFilter {
@@ -70,11 +71,14 @@ pub struct FlowFilter {
     pub pod: Option<String>,
     /// The namespace of the pod at one end.
     pub namespace: Option<String>,
-    /// A Service that has either end as a frontend or backend: `NAMESPACE/NAME` or `NAME`.
+    /// Matches flows whose source or destination is a frontend or backend of this Service. The
+    /// Service is given as `NAMESPACE/NAME` or `NAME`.
     pub service: Option<String>,
-    /// The address, prefix, pod or node at the end opposite to `pod` and `namespace`.
+    /// Matches the other end of a flow, that is, the end that `pod` and `namespace` do not match.
+    /// The value is an address, a prefix, a pod or a node.
     pub peer: Option<String>,
-    /// The verdict. A request with an unknown verdict is rejected.
+    /// The verdict that a flow or packet must have. The agent rejects a request whose verdict it
+    /// does not know.
     #[serde(deserialize_with = "known_verdict")]
     pub verdict: Option<FlowVerdict>,
     /// The drop reason, as named by `viaduct drops`.
@@ -136,8 +140,8 @@ pub struct UnknownFilterName {
 pub struct FlowQuery {
     /// The conditions that a flow must match.
     pub filter: FlowFilter,
-    /// The [`Flows::poll_number`] of an earlier reply, to select only the flows that have had
-    /// packets since. 0 selects all flows.
+    /// The [`Flows::poll_number`] of an earlier reply. Only flows that have had packets since that
+    /// reply are selected. 0 selects all flows.
     pub after: u64,
 }
 
@@ -150,13 +154,15 @@ pub struct Flows {
     /// The sequence number of the agent's latest poll of the eBPF flow counters.
     #[serde(rename = "reading")]
     pub poll_number: u64,
-    /// The number of flows evicted from the full flow table since the agent started.
+    /// The number of flows that were evicted because the flow table was full, counted since the
+    /// agent started.
     #[serde(rename = "forgotten")]
     pub evicted: u64,
     /// The number of clients, such as `viaduct trace`, that are subscribed to packets.
     #[serde(rename = "watching")]
     pub subscribers: usize,
-    /// The filter's unknown names. Reported only if no flow matches and [`FlowQuery::after`] is 0.
+    /// The names in the request's filter that match no known pod, namespace, Service or node. They
+    /// are reported only if no flow matches and [`FlowQuery::after`] is 0.
     pub unknown: Vec<UnknownFilterName>,
 }
 
@@ -195,7 +201,8 @@ pub struct FlowRecord {
     pub dropped: u64,
     /// The names of the network policies that decided the verdict.
     pub policies: Vec<String>,
-    /// The datapath that handled the initiator's last packet, or else the responder's.
+    /// The datapath that handled the last packet from the flow's initiator. If no packet from the
+    /// initiator was seen, the last packet from the responder counts instead.
     #[serde(rename = "tier")]
     pub datapath: Datapath,
     /// The time of the first packet, in milliseconds since the Unix epoch.
@@ -209,7 +216,8 @@ pub struct FlowRecord {
     pub closed: bool,
 }
 
-/// One end of a flow or packet, with the objects that its address resolves to.
+/// The source or destination of a flow or packet, with the pod, node and Services that its address
+/// belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FlowEnd {
@@ -228,8 +236,8 @@ pub struct FlowEnd {
     pub node: Option<String>,
     /// The Service ports that have this address and port as a frontend or backend.
     pub services: Vec<String>,
-    /// Whether the sender does not own `address`. The pod, interface and node then name the real
-    /// sender.
+    /// Whether the source address is spoofed, which means that the sender does not own `address`.
+    /// If so, the fields `pod`, `interface` and `node` identify the real sender.
     #[serde(rename = "forged")]
     pub spoofed: bool,
 }
@@ -260,13 +268,13 @@ pub enum WatchEvent {
     Started {
         /// Always `true`. The field identifies this kind of line.
         watching: bool,
-        /// The filter's unknown names.
+        /// The names in the request's filter that match no known pod, namespace, Service or node.
         #[serde(default)]
         unknown: Vec<UnknownFilterName>,
     },
     /// Packets were omitted, because the agent or the client could not keep up.
     Lost {
-        /// The number of packets omitted since the last such line.
+        /// The number of packets omitted since the previous `Lost` event.
         lost: u64,
     },
     /// A packet matched the filter.
@@ -292,7 +300,7 @@ pub struct PacketRecord {
     pub flags: Option<String>,
     /// The number of packets on the wire. It is more than 1 for a GRO or GSO packet.
     pub packets: u64,
-    /// The total IP length of those packets, in bytes.
+    /// The total IP length in bytes of the packets counted in `packets`.
     pub bytes: u64,
     /// The verdict on the packet.
     pub verdict: FlowVerdict,
@@ -307,7 +315,7 @@ pub struct PacketRecord {
     /// [`PacketSubscription::bytes`] is 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub frame: Option<String>,
-    /// The length of the frame before truncation, in bytes. `None` if `frame` is.
+    /// The length of the frame before truncation, in bytes. `None` if no bytes were captured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub frame_length: Option<u32>,
 }

@@ -77,8 +77,8 @@ pub struct IngressRoutes {
 /// The proxy's problems, which `viaduct status` lists after those of the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngressProblems {
-    /// The problems with Ingresses, Gateways and routes, the most serious first. The field is
-    /// required, so that an error reply does not decode as a proxy without problems.
+    /// The problems with Ingresses, Gateways and routes, the most serious first. The JSON field is
+    /// required. Otherwise an error reply would decode as an empty list of problems.
     pub problems: Vec<ProblemReport>,
 }
 
@@ -86,7 +86,8 @@ pub struct IngressProblems {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UrlExplanation {
-    /// One outcome for each of the proxy's addresses that serves the request's host.
+    /// The predicted outcome of the request at each proxy address that serves the request's host
+    /// name.
     pub outcomes: Vec<RequestOutcome>,
 }
 
@@ -113,7 +114,8 @@ pub struct RouteReport {
     /// The endpoint addresses of all backends.
     pub endpoints: Vec<SocketAddr>,
     /// The annotation, if any, that causes this rule to respond to every request with status 503.
-    /// Such an annotation asks for an access restriction that Viaduct does not enforce.
+    /// The proxy responds this way when an annotation requests an access restriction that Viaduct
+    /// does not enforce.
     pub denied_by: Option<String>,
 }
 

@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 pub enum KeyRequest {
     /// Lists the keys.
     List,
-    /// Accepts an additional key, given as 64 hexadecimal digits.
+    /// Adds a key with which the node can decrypt gossip. The key is given as 64 hexadecimal
+    /// digits.
     Add(String),
-    /// Encrypts with the key that has this ID.
+    /// Makes the node encrypt gossip with the key that has this ID.
     Use(String),
     /// Stops accepting the key that has this ID.
     Remove(String),

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::problem::Problem;
 use crate::routes::Rejection;
 
-/// The known nodes, and the announcements and gossip messages that this node rejected.
+/// The reply to `viaduct peers`. It lists the known nodes, and also reports the announcements and
+/// gossip messages that this node rejected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Peers {
@@ -34,8 +35,8 @@ pub struct Peers {
     /// The nodes that speak gossip protocol version 1. `None` if this node does not use gossip.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outdated: Option<Vec<OutdatedPeer>>,
-    /// The gossip address of another node with this node's name, if this node has stopped
-    /// announcing because of that conflict.
+    /// The gossip address of another node that has the same name as this node. It is set only if
+    /// this node has stopped announcing itself because of that name conflict.
     pub yielded_to: Option<String>,
 }
 
@@ -45,7 +46,7 @@ pub struct Peers {
 pub enum PeerSource {
     /// The gossip membership.
     Gossip,
-    /// The node's routes, because it does not use gossip.
+    /// The list is derived from the node's routes, because the node does not use gossip.
     Routes,
     /// A source that only another version of Viaduct knows.
     #[default]
@@ -61,24 +62,26 @@ pub struct Peer {
     pub node: String,
     /// Whether the node is reachable.
     pub state: PeerState,
-    /// The node's gossip address and port, or its underlay address without gossip. `None` if it is
-    /// not known, such as for a node that has left.
+    /// The node's gossip address and port. If gossip is off, this is the node's underlay address.
+    /// `None` if the address is unknown, for example because the node has left the cluster.
     pub address: Option<String>,
     /// The node's prefixes, in CIDR notation.
     pub prefixes: Vec<String>,
     /// The seconds since gossip discovered the node. `None` without gossip.
     #[serde(rename = "known_for_s")]
     pub age_s: Option<u64>,
-    /// Whether this node uses a route that the node announced. Always `true` without gossip.
+    /// Whether the local node uses a route that this peer announced. Always `true` if gossip is
+    /// off.
     pub used: bool,
-    /// The fields that depend on how the node is known. `None` if gossip is off and the node is
-    /// not unreachable.
+    /// The fields that depend on whether the peer is known from gossip or from routes. `None` if
+    /// gossip is off and the peer is not in the `Unreachable` state.
     #[serde(flatten)]
     pub details: Option<PeerDetails>,
 }
 
 impl Peer {
-    /// Returns the reason why the node is unreachable or outdated, if it is.
+    /// Returns the reason why the peer is unreachable, or a remark that its gossip protocol version
+    /// is outdated. Returns `None` if neither applies.
     pub fn reason(&self) -> Option<&str> {
         match self.details.as_ref()? {
             PeerDetails::Gossip { reason, .. } => reason.as_deref(),
@@ -103,7 +106,8 @@ pub enum PeerDetails {
     Gossip {
         /// A number that increases with each start of the node's agent.
         incarnation: u64,
-        /// A number that increases with each change of the record within an incarnation.
+        /// The version of the node's gossip record. It increases each time the record changes
+        /// during one run of the node's agent.
         change: u64,
         /// A remark, if the node speaks an old version of the gossip protocol.
         reason: Option<String>,
@@ -131,7 +135,8 @@ pub enum PeerState {
     /// The node does not respond to gossip.
     #[serde(rename = "silent")]
     Unresponsive,
-    /// The node does not respond, and a record with its name but another key was rejected.
+    /// The node does not respond to gossip. In addition, a gossip record with the same node name
+    /// but a different key was rejected.
     #[serde(rename = "key changed")]
     KeyChanged,
     /// The node has left the cluster.

@@ -19,9 +19,11 @@ pub struct PolicyWhy {
     pub port: Option<u16>,
     /// Whether the enforced policies allow the connection at both ends.
     pub allowed: bool,
-    /// The verdict if policies in audit mode were enforced too, or `None` if there are none.
+    /// Whether the connection would be allowed if the policies in audit mode were enforced too.
+    /// `None` if no policy is in audit mode.
     pub allowed_by_audit: Option<bool>,
-    /// The verdict at each end that is a pod, the client first.
+    /// The verdicts at the client and at the server, in that order. An end that is not a pod has no
+    /// entry.
     pub ends: Vec<EndVerdict>,
 }
 
@@ -33,9 +35,10 @@ pub struct PolicyPeer {
     pub address: String,
     /// The pod as `NAMESPACE/NAME`, or `None` if the address is not a pod's.
     pub pod: Option<String>,
-    /// Whether the query named a `hostNetwork` pod, which has its node's address.
+    /// Whether the query named a pod with `hostNetwork: true`. Such a pod uses the address of its
+    /// node.
     pub host_network: bool,
-    /// The node that has the address as one of its own, if any.
+    /// The node that owns the address, if the address is a node's host address.
     pub node: Option<String>,
 }
 
@@ -49,7 +52,8 @@ pub struct EndVerdict {
     pub direction: Direction,
     /// Whether the policies that select the pod allow the connection.
     pub allowed: bool,
-    /// Whether the client is the pod's own node, which is always allowed.
+    /// Whether the client is the node on which the pod runs. Connections from that node are always
+    /// allowed.
     pub own_node: bool,
     /// The first matching `ClusterNetworkPolicy` rule of the Admin tier, if any.
     pub admin: Option<TierRule>,
@@ -119,8 +123,8 @@ pub struct PolicyVerdict {
     pub allowed_by_rule: Option<usize>,
 }
 
-/// The reply of `viaduct policy check`: how a file's policies would change connectivity between
-/// existing pods.
+/// The reply of `viaduct policy check`. It describes how the network policies in a manifest file
+/// would change connectivity between existing pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PolicyCheck {
@@ -160,8 +164,8 @@ pub struct PodGroup {
     pub pods: usize,
 }
 
-/// The reply of `viaduct policy check --against-traffic`: the connections seen on a node whose
-/// verdict a file's policies would change.
+/// The reply of `viaduct policy check --against-traffic`. It lists the recorded connections on a
+/// node that would get a different verdict if the network policies in a manifest file were applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrafficCheck {
@@ -207,7 +211,8 @@ pub struct RecordedPeer {
     pub port: Option<u16>,
 }
 
-/// The status page's matrix of which groups of pods may connect to which.
+/// A matrix that shows which groups of pods are allowed to connect to which other groups. The
+/// status page displays it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PolicyMatrix {
@@ -216,7 +221,8 @@ pub struct PolicyMatrix {
     pub groups: Vec<MatrixGroup>,
     /// One row per client group, each with one cell per server group.
     pub rows: Vec<Vec<Reachability>>,
-    /// Whether each group is a whole namespace, because there are too many groups of pods.
+    /// Whether pods are grouped by namespace. This happens when the matrix would otherwise have too
+    /// many groups.
     pub by_namespace: bool,
     /// The number of namespaces omitted because of the row limit.
     #[serde(rename = "left_out")]
@@ -233,7 +239,8 @@ pub struct MatrixGroup {
     pub pods: usize,
 }
 
-/// The share of a server group's pods and known ports that a client group may connect to.
+/// One cell of the policy matrix. It shows whether a group of client pods is allowed to connect to
+/// all, some or none of the pods and known ports of a group of servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reachability {

@@ -11,23 +11,27 @@ use serde::{Deserialize, Serialize, Serializer};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ports {
-    /// The underlay interface, then the pod interfaces. A last row in the state
-    /// [`PortState::Gone`] sums the removed interfaces, if they had any traffic.
+    /// One row for the underlay interface, followed by one for each pod interface. If interfaces
+    /// that have been removed had any traffic, a final row with the state [`PortState::Gone`] holds
+    /// the sum of their counters.
     #[serde(serialize_with = "with_nulls")]
     pub ports: Vec<Port>,
 }
 
-/// The underlay interface, a pod interface, or the sum of all removed interfaces.
+/// One row of `viaduct ports`. It describes the underlay interface or a pod interface, or holds the
+/// summed counters of all interfaces that have been removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Port {
-    /// The datapath's ID of the interface: [`Self::UNDERLAY_ID`] for the underlay, and `None` for
-    /// the sum of removed interfaces.
+    /// The ID by which the datapath identifies the interface. It is [`Self::UNDERLAY_ID`] for the
+    /// underlay interface, and `None` in the row that sums the counters of removed interfaces.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<u16>,
-    /// The name under which the pod was added, or `underlay`, or `(gone)`.
+    /// The name under which the pod was added. It is `underlay` for the underlay interface, and
+    /// `(gone)` in the row that sums the counters of removed interfaces.
     pub name: String,
-    /// The interface's name on the host. `None` for the sum of removed interfaces.
+    /// The interface's name on the host. `None` in the row that sums the counters of removed
+    /// interfaces.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
     /// The configured name of the interface, if it has been renamed.
@@ -70,7 +74,8 @@ pub struct Port {
     /// The traffic of the userspace workers.
     #[serde(flatten)]
     pub workers: TrafficCounters,
-    /// ICMP errors and additional fragments that workers generated for packets from the interface.
+    /// The number of packets that userspace workers generated while handling packets from this
+    /// interface. These are ICMP errors and additional IP fragments.
     pub originated: u64,
     /// The number of UMEM frames that are assigned to the interface's RX queues.
     pub receive_frames: u64,
@@ -78,11 +83,12 @@ pub struct Port {
     pub punts: u64,
     /// Packets from the interface that workers dropped.
     pub drops: u64,
-    /// Packets from the interface that were dropped on the way to a worker. `None` for the sum of
-    /// removed interfaces.
+    /// Packets from the interface that were dropped before they reached a userspace worker. `None`
+    /// in the row that sums the counters of removed interfaces.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kernel_drops: Option<u64>,
-    /// The statistics of the interface's AF_XDP sockets. `None` for the sum of removed interfaces.
+    /// The statistics of the interface's AF_XDP sockets. `None` in the row that sums the counters
+    /// of removed interfaces.
     #[serde(rename = "kernel", skip_serializing_if = "Option::is_none")]
     pub sockets: Option<SocketCounters>,
 }
@@ -101,7 +107,9 @@ impl Port {
         self.id.is_some_and(|id| id != Self::UNDERLAY_ID)
     }
 
-    /// Returns the unset fields that this kind of row reports as null instead of omitting them.
+    /// Returns the names of the unset fields that must appear in the JSON output as `null` instead
+    /// of being omitted. The names depend on whether this is the underlay interface or a pod
+    /// interface.
     fn nulls(&self) -> BTreeMap<&'static str, Option<()>> {
         let (underlay, pod) = (self.is_underlay(), self.is_pod());
         let fields = [
@@ -118,7 +126,8 @@ impl Port {
     }
 }
 
-/// Serializes each port together with its [null fields](Port::nulls).
+/// Serializes a list of interfaces. Each interface's [null fields](Port::nulls) are written as
+/// explicit `null` values instead of being omitted.
 fn with_nulls<S: Serializer>(ports: &[Port], serializer: S) -> Result<S::Ok, S::Error> {
     #[derive(Serialize)]
     struct Row<'a> {
@@ -139,11 +148,12 @@ fn with_nulls<S: Serializer>(ports: &[Port], serializer: S) -> Result<S::Ok, S::
 pub enum PortState {
     /// The datapath is attached and forwards the packets.
     Up,
-    /// The kernel handles the pod by design, because a network policy selects it.
+    /// The kernel forwards the pod's packets. This is intended, because a network policy selects
+    /// the pod.
     Kernel,
     /// The datapath is not attached, or a worker that serves the interface is unresponsive.
     Down,
-    /// The interfaces have been removed.
+    /// The row holds the summed counters of interfaces that have been removed.
     Gone,
     /// A state that this version does not know.
     #[default]

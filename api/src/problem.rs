@@ -21,7 +21,8 @@ pub struct Problem {
     /// The path of the object's field at fault, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
-    /// The effect on the Kubernetes object, if the problem concerns one.
+    /// The problem's effect on the Kubernetes object at fault. `None` if the problem does not
+    /// concern an object.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub effect: Option<String>,
 }

@@ -27,8 +27,8 @@ pub enum Request {
     /// Lists the other nodes and the traffic exchanged with them, as
     /// [`Nodes`](crate::nodes::Nodes).
     Nodes,
-    /// Lists the routes for a prefix or an IP address, or all routes if `None`, as
-    /// [`Routes`](crate::routes::Routes).
+    /// Lists the routes that match the given prefix or IP address, or all routes if the argument is
+    /// `None`. The reply is [`Routes`](crate::routes::Routes).
     Routes(Option<String>),
     /// Gets the drop counters, as [`Drops`](crate::drops::Drops).
     Drops,
@@ -36,33 +36,34 @@ pub enum Request {
     Metrics,
     /// Lists the members of the cluster, as [`Peers`](crate::peers::Peers).
     Peers,
-    /// Lists the Services named `NAMESPACE/NAME` or `NAME`, or all Services if `None`, as
-    /// [`Services`](crate::services::Services).
+    /// Lists the Services that match the given `NAMESPACE/NAME` or `NAME`, or all Services if the
+    /// argument is `None`. The reply is [`Services`](crate::services::Services).
     Services(Option<String>),
     /// Traces how a packet would be handled, as an [`Explanation`](crate::explain::Explanation).
     Explain(ExplainRequest),
-    /// Evaluates the network policies for the connection `FROM TO PORT`, as
-    /// [`PolicyWhy`](crate::policy::PolicyWhy).
+    /// Evaluates the network policies for one connection, which is given as `FROM TO PORT`. The
+    /// reply is [`PolicyWhy`](crate::policy::PolicyWhy).
     PolicyWhy(String),
-    /// Dry-runs the policies in this manifest text against all pairs of pods, as
-    /// [`PolicyCheck`](crate::policy::PolicyCheck).
+    /// Evaluates the network policies in the given manifest text against all pairs of pods, without
+    /// applying the policies. The reply is [`PolicyCheck`](crate::policy::PolicyCheck).
     PolicyCheck(String),
-    /// Dry-runs the policies in this manifest text against the node's recent connections, as
+    /// Evaluates the network policies in the given manifest text against the node's recent
+    /// connections, without applying the policies. The reply is
     /// [`TrafficCheck`](crate::policy::TrafficCheck).
     TrafficCheck(String),
     /// Lists recent flows, as [`Flows`](crate::flows::Flows).
     Flows(FlowQuery),
     /// Subscribes to packets. The reply is a stream with one line for each packet.
     Watch(PacketSubscription),
-    /// Diagnoses the host and probes up to this many other nodes, as a
-    /// [`Diagnosis`](crate::doctor::Diagnosis).
+    /// Runs health checks on the host, and probes other nodes. The argument is the maximum number
+    /// of nodes to probe. The reply is a [`Diagnosis`](crate::doctor::Diagnosis).
     Doctor(usize),
     /// Lists or changes the gossip encryption keys. The reply is [`Keys`](crate::keys::Keys).
     Key(KeyRequest),
     /// Announces that this node leaves the cluster permanently. The reply is
     /// [`Done`](crate::change::Done).
     Leave,
-    /// Removes the dead node with this name from all nodes. The reply is
+    /// Makes all nodes of the cluster forget the dead node that has the given name. The reply is
     /// [`Done`](crate::change::Done).
     Forget(String),
     /// Adds or removes a pod or a static route. The reply is [`Changed`](crate::change::Changed).
@@ -150,7 +151,8 @@ mod tests {
         line.parse().expect(line)
     }
 
-    /// The CLI and the agent can differ in version, so these lines must never change.
+    /// Checks the exact text of the request lines on the control socket. The text must never
+    /// change, because the CLI and the agent can have different versions.
     #[test]
     fn request_lines_are_stable() {
         let text = str::to_owned;

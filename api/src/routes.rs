@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 pub struct Routes {
     /// One route per remote prefix. If a prefix was queried, the most specific route comes first.
     pub routes: Vec<Route>,
-    /// The rejected claims that overlap the queried prefix. `None` if no prefix was queried.
+    /// The configured or announced entries that the agent rejected and that overlap the queried
+    /// prefix. `None` if no prefix was queried.
     #[serde(rename = "not_used", skip_serializing_if = "Option::is_none")]
     pub rejected: Option<Vec<Rejection>>,
     /// This node's pod prefixes that overlap the queried prefix. `None` if no prefix was queried.
@@ -34,7 +35,8 @@ pub struct Route {
     pub tunnel: u32,
     /// Whether the next hop to the VTEP is resolved.
     pub state: RouteState,
-    /// The next hops on the underlay, among which flows are hashed. `None` if unresolved.
+    /// The next hops on the underlay. Flows are spread over them by hash (ECMP). `None` if the
+    /// route is unresolved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_hops: Option<Vec<NextHop>>,
     /// The MTU for outer packets, in bytes. `None` if the route is unresolved.
@@ -162,7 +164,7 @@ pub struct Rejection {
     /// A command or configuration change that fixes the problem, if one is known.
     #[serde(rename = "mend", skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
-    /// Whether the rejection is only informational, because it costs no connectivity.
+    /// Whether the rejection is only informational, because it does not affect connectivity.
     pub notice: bool,
 }
 

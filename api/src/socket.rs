@@ -372,8 +372,9 @@ mod tests {
         read_reply(&mut stream).await
     }
 
-    /// Runs `test` against an echo server. The server blocks on the semaphore before it replies to
-    /// the request "wait", and replies to all other requests immediately.
+    /// Runs `test` against an echo server, and passes it the server's socket path and a semaphore.
+    /// The server replies to the request "wait" only after it has acquired that semaphore. It
+    /// replies to all other requests immediately.
     async fn with_socket<T: Future<Output = ()>>(
         test: impl FnOnce(std::path::PathBuf, Arc<Semaphore>) -> T,
     ) {

@@ -29,13 +29,14 @@ pub struct Status {
     pub networks: Vec<Network>,
     /// The userspace workers.
     pub workers: Vec<Worker>,
-    /// The eBPF programs' verdicts on the packets that they did not forward themselves.
+    /// Counters, by verdict, of the packets that the eBPF programs did not forward themselves.
     #[serde(rename = "xdp")]
     pub bpf_verdicts: BpfVerdicts,
     /// Packets that the eBPF fast path has forwarded.
     #[serde(rename = "carried")]
     pub fast_path_packets: u64,
-    /// The traffic of about the last minute, or `None` if the agent has no earlier sample yet.
+    /// The traffic of about the last minute. `None` if the agent has no earlier sample of its
+    /// counters to compare with.
     pub recent: Option<RecentTraffic>,
     /// The version number of the forwarding table that the datapath uses.
     pub epoch: u64,
@@ -137,9 +138,11 @@ pub struct Worker {
     /// The CPU on which the thread last ran, or `None` if procfs does not list the thread.
     #[serde(rename = "processor")]
     pub cpu: Option<u64>,
-    /// The recent CPU usage in percent of one core, or `None` without an earlier sample.
+    /// The worker's recent CPU usage, in percent of one core. `None` if the agent has no earlier
+    /// sample to compare with.
     pub load: Option<u64>,
-    /// The recent mean of packets received per iteration, or `None` without an earlier sample.
+    /// The recent average number of packets received per iteration of the polling loop. `None` if
+    /// the agent has no earlier sample to compare with.
     #[serde(rename = "packets_per_turn")]
     pub packets_per_iteration: Option<u64>,
     /// Iterations of the polling loop. Each iteration visits every queue.
@@ -171,8 +174,8 @@ pub struct Worker {
     pub short_fills: u64,
     /// ICMP errors generated.
     pub icmp_errors: u64,
-    /// ICMP errors that were not sent, because of the rate limit or because the packet must not
-    /// trigger one.
+    /// The number of ICMP errors that were suppressed, either by the rate limit or because the
+    /// offending packet is of a kind that must not trigger an ICMP error.
     pub icmp_errors_withheld: u64,
 }
 
@@ -205,17 +208,19 @@ impl fmt::Display for WorkerState {
     }
 }
 
-/// Packet counts by verdict of the XDP and tc programs. All but the first three count drops.
+/// Packet counters for each verdict of the XDP and tc programs. Every field except `redirected`,
+/// `passed` and `stale` counts dropped packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BpfVerdicts {
     /// Redirected to a worker.
     pub redirected: u64,
-    /// Passed to the kernel, because they are not overlay traffic.
+    /// Packets that were passed to the kernel because they are not overlay traffic.
     pub passed: u64,
     /// Passed to the kernel, because no worker was running.
     pub stale: u64,
-    /// No worker was running, and the agent is configured to fail closed.
+    /// Packets that were dropped because no worker was running and the agent is configured to fail
+    /// closed.
     pub closed: u64,
     /// A pod used a spoofed source MAC or IP address.
     pub spoofed: u64,
@@ -223,7 +228,8 @@ pub struct BpfVerdicts {
     pub unknown_vtep: u64,
     /// A pod sent a packet to a node's VXLAN port.
     pub tunnel_from_pod: u64,
-    /// The packet needed the kernel fallback, but its network has none.
+    /// Packets that were dropped because they needed to be forwarded by the kernel, and their
+    /// overlay network has no kernel fallback.
     #[serde(rename = "no_slow_path")]
     pub no_kernel_fallback: u64,
     /// A pod sent a multicast or broadcast packet that is not neighbour discovery.
@@ -236,7 +242,8 @@ pub struct BpfVerdicts {
     pub foreign_mac: u64,
     /// A worker sent the packet to an interface that had been removed.
     pub port_gone: u64,
-    /// A network policy isolates the pod, but no nftables rule evaluated the packet.
+    /// Packets that were dropped because a network policy isolates their pod and no nftables rule
+    /// evaluated them.
     pub no_policy_rules: u64,
 }
 
@@ -257,7 +264,7 @@ impl BpfVerdicts {
     }
 }
 
-/// The packets of a recent interval, by datapath.
+/// The number of packets that each datapath handled during a recent interval.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RecentTraffic {
@@ -290,14 +297,14 @@ pub struct ServiceCounts {
 pub struct KernelFallback {
     /// The names of the VXLAN devices, joined into one string. `None` if there is no device.
     pub device: Option<String>,
-    /// Whether the agent adopted an existing VXLAN device.
+    /// Whether the agent reuses a VXLAN device that already existed, instead of creating its own.
     pub adopted: bool,
     /// Descriptions of the current problems.
     pub problems: Vec<String>,
     /// Informational messages that need no action.
     pub notes: Vec<String>,
-    /// The number of kernel objects that the agent has added or restored since its first complete
-    /// sync.
+    /// The number of kernel objects, such as routes, that the agent has added or restored after it
+    /// first finished configuring the kernel fallback.
     pub added: u64,
 }
 

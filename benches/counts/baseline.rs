@@ -58,7 +58,8 @@ pub(crate) fn compare_count(now: f64, before: Option<f64>) -> CountChange {
 }
 
 impl BuildEnvironment {
-    /// Returns one line for each property that differs from `other`.
+    /// Compares this build environment with `other`, and returns one line of text for each property
+    /// that differs.
     pub(crate) fn differences(&self, other: &Self) -> Vec<String> {
         let pairs = [
             ("rustc", &self.rustc, &other.rustc),

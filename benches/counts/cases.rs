@@ -70,7 +70,8 @@ impl Workload {
     }
 }
 
-/// Processes one batch. Callgrind finds this function by name, through [`COUNTED`].
+/// Processes one batch of packets. Callgrind counts the instructions of this function, because its
+/// name matches the pattern [`COUNTED`].
 #[inline(never)]
 fn counted(workload: &mut Workload) {
     workload.work();

@@ -152,7 +152,8 @@ fn count_all(
     found.into_inner().expect("no thread has panicked")
 }
 
-/// Returns the minimum count of up to [`TRIES`] runs of a case.
+/// Runs the benchmark case `name` up to [`TRIES`] times, and returns the lowest instruction count
+/// per packet.
 fn min_count(
     name: &str,
     number: usize,

@@ -28,8 +28,8 @@ const FRAME_SIZE: usize = 2048;
 const START: usize = 384;
 /// Capacity of the worker's flow cache.
 const FLOW_CACHE: usize = 131_072;
-/// Number of bytes at the start of each packet that are restored between batches. They cover the
-/// outer and inner headers.
+/// The number of bytes at the start of each packet that are reset to their original values between
+/// batches. These bytes cover the outer and inner headers.
 const HEADERS: usize = 128;
 const OUTER: usize = 50;
 const IP_UDP: usize = 28;
@@ -92,7 +92,8 @@ fn vtep(n: u32) -> Ipv4Addr {
     Ipv4Addr::from((172 << 24) + (16 << 16) + n % NODES)
 }
 
-/// Returns the updates that build node 1's FIB with `routes` remote prefixes.
+/// Returns the updates that build the FIB of the local node (node 1), with `routes` remote
+/// prefixes.
 pub(crate) fn updates(routes: u32) -> impl Iterator<Item = FibUpdate> {
     let next_hops = (0..routes.min(NODES)).map(|n| {
         let vtep = IpAddr::from(vtep(n));
@@ -143,7 +144,7 @@ fn from_pod(size: usize, src: [u8; 4], dst: [u8; 4]) -> Vec<u8> {
     chunk[HEADROOM..HEADROOM + len].to_vec()
 }
 
-/// Builds an encapsulated packet as node 2 would send it.
+/// Builds a VXLAN packet as the remote node (node 2) would send it.
 fn from_node(size: usize) -> Vec<u8> {
     let (_publisher, reader) = node(2, true);
     let (mut chunk, len) = chunk([10, 244, 2, 2], [10, 244, 1, 2], 64, size - IP_UDP);

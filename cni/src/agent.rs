@@ -18,7 +18,8 @@ use viaduct_cni::protocol::{CniError, CniRequest, code};
 
 use crate::netconf::NetConf;
 
-/// The timeout for the agent's response. It is long because many containers may start at once.
+/// The timeout for the agent's response. It is long because many containers can start at the same
+/// time.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the agent's response to CNI DEL. It is short because the plugin can complete a
 /// DEL without the agent.
@@ -67,7 +68,8 @@ pub(crate) fn call<T: DeserializeOwned>(
     serde_json::from_value(response).map_err(decode_error)
 }
 
-/// Connects to the agent of the configured node, or else to the only agent that is running.
+/// Connects to the agent of the node that the CNI configuration names. If the configuration names
+/// no node, exactly one agent must be running on the host, and that agent is used.
 fn connect(configuration: &NetConf, timeout: Duration) -> Result<(PathBuf, UnixStream), CniError> {
     let directory = &configuration.directory;
     let sockets = configuration.node.as_ref().map_or_else(

@@ -150,8 +150,8 @@ impl NetConf {
 }
 
 impl CapabilityArgs {
-    /// Rejects unsupported capabilities. Only ADD runs this check, so that a container with such a
-    /// capability can still be deleted.
+    /// Fails if the runtime requests a CNI capability that this plugin does not support. Only ADD
+    /// runs this check, so that a container with such a capability can still be deleted.
     pub(crate) fn check(&self) -> Result<(), CniError> {
         let Some((capability, value)) = self.others.first_key_value() else {
             return Ok(());

@@ -28,8 +28,8 @@ pub enum CniRequest {
     /// Verifies that a container's connection is still in the state that ADD created. The
     /// container's network namespace is passed with the request.
     Check(AttachmentId),
-    /// Removes the stale attachments of one CNI network configuration. The response is
-    /// [`GcResult`].
+    /// Handles CNI GC by removing the stale attachments (container interfaces) of one CNI network
+    /// configuration. The response is [`GcResult`].
     Gc {
         /// The name of the CNI network configuration.
         configuration: String,

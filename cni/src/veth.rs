@@ -13,7 +13,8 @@ const FLAGS: u16 = 0x5;
 /// The size of `nlmsghdr` plus `ifinfomsg`.
 const REQUEST_SIZE: u32 = 32;
 
-/// Deletes the interface `name` and its peer. A missing interface is not an error.
+/// Deletes the veth interface `name`, which also deletes its peer. A missing interface is not an
+/// error.
 pub(crate) fn delete(name: &str) -> io::Result<()> {
     let netlink = socket(AddressFamily::NETLINK, SocketType::RAW, None)?;
     let index = match name_to_index(&netlink, name) {

@@ -14,8 +14,8 @@ use crate::raw::{self, List, Number, Text};
 use crate::source::{ErrorCollector, SourceFile};
 use crate::validate;
 
-/// An unvalidated pod as a command sends it and the checkpoint stores it, with the keys of a
-/// `[[pods]]` table.
+/// A pod's settings before validation, with the same keys as a `[[pods]]` table. CLI commands send
+/// pods in this form, and the agent's checkpoint file stores them in this form.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[allow(
@@ -106,8 +106,8 @@ fn spanned_list(values: Option<&Vec<String>>) -> Option<List<String>> {
 }
 
 impl PodEntry {
-    /// Converts an endpoint to its stored form. `network` is the name of the endpoint's network, or
-    /// `None` if the network is unknown.
+    /// Converts a validated pod interface to the form in which it is persisted. `network` is the
+    /// name of the pod's overlay network, or `None` if the network is unknown.
     pub fn from_endpoint(endpoint: &Endpoint, network: Option<&str>) -> Self {
         let number = |bits: u64| i64::try_from(bits).unwrap_or(i64::MAX);
         let rate = |limit: RateConfig| number(limit.bits_per_second);
@@ -167,7 +167,8 @@ impl RouteEntry {
 }
 
 impl Config {
-    /// Validates a pod or route against this configuration, and appends it.
+    /// Validates a pod or route against this configuration, and adds the pod or route to the
+    /// configuration.
     ///
     /// # Errors
     /// Returns all validation errors of the entry, and leaves the configuration unchanged.
@@ -191,8 +192,8 @@ impl Config {
         Ok(())
     }
 
-    /// Validates a pod's endpoint against this configuration, and appends it. The checks and
-    /// messages are those of [`add`](Self::add).
+    /// Validates a pod interface against this configuration, and adds the interface to the
+    /// configuration. The checks and error messages are the same as in [`add`](Self::add).
     ///
     /// # Errors
     /// Returns all validation errors of the endpoint, and leaves the configuration unchanged.

@@ -16,8 +16,9 @@ pub struct PodCidrError {
 }
 
 impl Config {
-    /// Returns whether Kubernetes objects come from manifest files instead of an API server. A
-    /// missing object then does not exist, whereas with an API server it might only be late.
+    /// Returns whether Kubernetes objects come from manifest files instead of an API server. With
+    /// manifest files, an object that has not been read is known not to exist. With an API server,
+    /// the object might still arrive.
     pub fn uses_manifests(&self) -> bool {
         matches!(self.kubernetes, Some(KubernetesConfig::Manifests(_)))
     }

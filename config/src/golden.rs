@@ -64,8 +64,8 @@ fn keys(root: &Table, path: &[&str]) -> Vec<String> {
 }
 
 /// Parses `root` as a configuration and returns the lines of its `Debug` output, or `None` if the
-/// configuration is invalid. Lines that describe the file and not the settings are left out. Those
-/// lines hold source positions, or record whether a key was omitted.
+/// configuration is invalid. Omits the lines that hold positions in the source file, and those that
+/// record whether a key was omitted, because they are not settings.
 fn parsed(root: &Table) -> Option<Vec<String>> {
     let text = format!("{:#?}", Config::parse(&root.to_string(), "golden").ok()?);
     let lines = text
@@ -159,7 +159,8 @@ fn default_in(base: &Table, key: (&[&str], &str), example: Option<&Value>) -> Op
     )
 }
 
-/// Appends the keys of the table at `path`, then its nested tables.
+/// Appends to `text` a description of each key in the configuration table at `path`, followed by
+/// descriptions of the nested tables.
 fn describe_table(text: &mut String, defaults: &DefaultsProbe, root: &Table, path: &[&str]) {
     let mut nested = Vec::new();
     for key in keys(root, path) {

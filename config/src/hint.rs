@@ -55,7 +55,8 @@ fn unknown_key(message: &str) -> Option<String> {
     })
 }
 
-/// Rewrites serde's "invalid type: integer `1`, expected a string".
+/// Rewrites a serde type error, such as "invalid type: integer `1`, expected a string", in terms
+/// that suit a TOML file. Returns `None` if `message` is a different error.
 fn wrong_type(message: &str) -> Option<String> {
     let (found, wanted) = message
         .strip_prefix("invalid type: ")?

@@ -54,8 +54,9 @@ impl FromStr for Mac {
     }
 }
 
-/// Derives a node's default VTEP MAC from its name and the VNI. The result survives restarts, and
-/// other nodes can compute it. The algorithm is part of the wire protocol and must never change:
+/// Derives a node's default VTEP MAC from the node name and the VNI. The MAC is therefore stable
+/// across restarts, and other nodes can compute it. The algorithm is part of the wire protocol and
+/// must never change:
 ///
 /// 1. Compute 64-bit FNV-1a over the bytes of `node`, a zero byte, and `vni` as four big-endian
 ///    bytes.

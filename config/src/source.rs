@@ -45,7 +45,8 @@ impl<'a> SourceFile<'a> {
         }
     }
 
-    /// Converts messages with byte offsets to errors, sorted by position.
+    /// Converts `messages` to errors, sorted by their position in the file. Each message is paired
+    /// with the byte offset that it refers to.
     fn errors(&self, mut messages: Vec<(usize, String)>) -> Vec<ConfigError> {
         messages.sort_by_key(|(offset, _)| *offset);
         let mut previous = None;

@@ -10,8 +10,8 @@ use std::net::IpAddr;
 
 use crate::layout::udp;
 
-/// The number of bytes that [`sum`] adds in parallel: eight lanes of four bytes, which the compiler
-/// vectorizes.
+/// The number of bytes that [`sum`] adds in parallel. The bytes form eight lanes of four bytes
+/// each, so that the compiler can vectorize the addition.
 const BLOCK: usize = 32;
 
 /// Computes the ones' complement sum of 16-bit words in network order. The result can be added to

@@ -19,7 +19,7 @@ pub enum Dscp {
 }
 
 impl Default for Dscp {
-    /// Best effort.
+    /// Returns the default policy, which marks the outer header as best effort.
     fn default() -> Self {
         Self::Fixed(0)
     }

@@ -161,7 +161,8 @@ mod tests {
     use etherparse::{IpFragOffset, IpNumber, Ipv4Header, Ipv4HeaderSlice, Ipv4Options};
     use proptest::prelude::*;
 
-    /// Builds an IPv4 packet with options, which may itself be a fragment.
+    /// Builds an IPv4 packet with the given IP options. `offset` and `more` can make the packet a
+    /// fragment.
     fn packet(payload: &[u8], options: &[u8], offset: u16, more: bool) -> Vec<u8> {
         let mut header = Ipv4Header::new(
             u16::try_from(payload.len()).unwrap(),

@@ -14,7 +14,7 @@ use etherparse::{Ipv4HeaderSlice, Ipv6HeaderSlice};
 use crate::layout::ipv4;
 use crate::{checksum, ethernet, options};
 
-/// IP protocol numbers (IANA) that have ports.
+/// The IANA protocol numbers of the transport protocols that have ports.
 pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
 pub(crate) const SCTP: u8 = 132;
@@ -30,15 +30,16 @@ pub enum ParseError {
     NotIp,
     /// The frame ends before a header does.
     Truncated,
-    /// Version, header length or total length contradict each other.
+    /// The IP header's version, header length and total length fields are inconsistent.
     BadHeader,
-    /// The header states more bytes than the frame has.
+    /// The length in the IP header exceeds the number of bytes in the frame.
     BadLength,
     /// The IPv4 header checksum is wrong.
     BadChecksum,
     /// The chain of IPv6 extension headers is broken or too long.
     BadExtension,
-    /// An option is malformed, or is unknown and must not be skipped.
+    /// An IP option is malformed, or it is an unknown option that receivers are not allowed to
+    /// skip.
     BadOption,
     /// The packet uses IPv4 source routing, which is not supported.
     SourceRoute,
@@ -90,7 +91,7 @@ pub struct IpPacket {
     /// The packet's length in bytes, as given in its IP header. The frame can be longer because of
     /// Ethernet padding.
     pub len: usize,
-    /// Whether the packet is a fragment, and which one.
+    /// Whether the packet is unfragmented, a first fragment or a later fragment.
     pub fragment: Fragment,
     /// Whether routers must not fragment the packet. Always `true` for IPv6.
     pub dont_fragment: bool,

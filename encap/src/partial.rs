@@ -21,10 +21,10 @@ pub enum ChecksumOutcome {
     NotApplicable,
 }
 
-/// Completes a transport checksum that the sending kernel left to hardware (`CHECKSUM_PARTIAL`,
-/// `include/linux/skbuff.h`). A checksum counts as partial if the checksum field holds the folded
-/// pseudo-header sum, or holds 0 in the case of SCTP. The payload is read only if the checksum has
-/// to be completed.
+/// Completes a transport checksum that the sending kernel left for the hardware to compute
+/// (`CHECKSUM_PARTIAL`, `include/linux/skbuff.h`). A TCP or UDP checksum counts as partial if its
+/// field holds the folded pseudo-header sum. An SCTP checksum counts as partial if it is 0. The
+/// payload is read only if the checksum has to be completed.
 ///
 /// A complete checksum that happens to equal the partial value is recomputed, with the same result.
 #[inline(always)]

@@ -324,7 +324,8 @@ fn fill(to: &mut [u8], parts: &[&[u8]]) {
 }
 
 impl TunnelParams {
-    /// Assembles the header template around the outer IP header `ip`.
+    /// Builds the template for all headers that precede the inner IP packet. `ip` supplies the
+    /// outer IP header.
     fn build_template<const N: usize>(&self, ether_type: u16, ip: &[u8]) -> [u8; N] {
         let outer = Ethernet {
             destination: self.outer_destination_mac,

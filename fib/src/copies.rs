@@ -8,8 +8,8 @@ use left_right::{Absorb, WriteHandle};
 use crate::{Fib, FibUpdate};
 
 /// The two copies of the FIB that the left-right concurrency scheme keeps. Readers share ownership
-/// of the copies, so the FIB outlives its `FibPublisher`. Packets therefore keep following the last
-/// published routes if the control plane stops.
+/// of the copies, so the FIB outlives its `FibPublisher`. If the control plane stops, packets are
+/// therefore still forwarded by the last published routes.
 ///
 /// `FibPublisher`: crate::FibPublisher
 pub(crate) type FibCopies = Arc<Mutex<WriteHandle<Fib, FibOperation>>>;

@@ -29,14 +29,14 @@ pub struct Network {
 pub struct Port {
     /// The network that the pod is in.
     pub network: NetworkId,
-    /// The pod's MAC, which is the destination of frames delivered to it.
+    /// The pod's MAC address. Frames that are delivered to the pod have this destination MAC.
     pub mac: MacAddr,
     /// The MAC of the host end of the pod's veth pair. It is the pod's gateway MAC, and the source
     /// MAC of frames delivered to the pod.
     pub gateway_mac: MacAddr,
     /// The MTU of the pod's interface in bytes.
     pub mtu: u16,
-    /// The pod's numeric identity for policies, or 0 if it has none.
+    /// The numeric identity by which network policies refer to the pod, or 0 if the pod has none.
     pub identity: u32,
     /// The pod's bandwidth limits.
     pub limits: BandwidthLimits,
@@ -94,8 +94,8 @@ impl RateLimit {
 /// The next hop to another node's VTEP.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NextHop {
-    /// The other node's underlay address. VXLAN packets from this address are attributed to this
-    /// tunnel.
+    /// The other node's underlay address. Incoming VXLAN packets with this source address count as
+    /// coming from this next hop.
     pub vtep: IpAddr,
     /// Whether the next hop is resolved, and if so, its prebuilt outer headers.
     pub state: NextHopState,
@@ -106,13 +106,13 @@ pub struct NextHop {
 pub enum NextHopState {
     /// A single path, with its prebuilt outer header.
     Resolved(Tunnel),
-    /// ECMP paths through different underlay routers. Each flow hashes to one element of the list
-    /// ([`select_path`]), and a path with a higher weight appears more often. The list is never
-    /// empty.
+    /// Several ECMP paths, through different underlay routers. A flow's hash selects one element of
+    /// the list ([`select_path`]). A path with a higher weight appears in the list more often. The
+    /// list is never empty.
     Multipath(Arc<[Tunnel]>),
     /// The kernel has no route to the VTEP, or no neighbour entry for that route's next hop. Until
-    /// the kernel has both, packets to the VTEP are dropped, and their drop reason is an unresolved
-    /// next hop.
+    /// the kernel has both, packets to the VTEP are dropped, with "unresolved next hop" as the
+    /// reason.
     Unresolved,
 }
 

@@ -29,16 +29,16 @@ pub const MAX_PORTS: u16 = 4096;
 /// The maximum number of next hops in the FIB.
 pub const MAX_TUNNELS: u32 = 65_536;
 
-/// The packet mark that an eBPF program sets when it has validated a VXLAN packet's source and
-/// destination and passes the packet to the kernel's VXLAN device. Firewall rules need not validate
-/// a marked packet again.
+/// The packet mark of a VXLAN packet whose source and destination an eBPF program has validated.
+/// The program sets the mark when it passes the packet to the kernel's VXLAN device. Firewall rules
+/// need not validate a marked packet again.
 pub const CHECKED_MARK: u32 = 0x7664_7578;
 
 /// The packet mark of a VXLAN packet that is addressed to this node itself. The mark is set after
 /// an eBPF program has validated the packet's sender, and decapsulation clears the mark.
 pub const KNOWN_MARK: u32 = 0x7664_0007;
 
-/// The packet mark of a packet that comes from a pod and that the kernel has DNATed to a Service
+/// The packet mark of a packet from a pod, set when the kernel has DNATed the packet to a Service
 /// backend in the cluster. An eBPF program records the flow of each packet with this mark.
 ///
 /// This mark and the following ones avoid kube-proxy's masquerade bit (14) and drop bit (15).
@@ -58,11 +58,11 @@ pub const SERVED_MARK: u32 = 0x7664_0005;
 /// to the reply. An eBPF program learns from this mark that the kernel performs the reverse NAT.
 pub const RETURNED_MARK: u32 = 0x7664_0006;
 
-/// The mark of the loopback packets with which the agent tells nftables that its DNS server is
-/// alive.
+/// The packet mark that signals to the nftables rules that the agent's DNS server is alive. The
+/// agent sends packets with this mark over the loopback interface.
 pub const DNS_ALIVE_MARK: u32 = 0x7664_0008;
-/// The mark of the loopback packet with which the agent tells nftables that its DNS server is
-/// stopping or not ready.
+/// The packet mark that signals to the nftables rules that the agent's DNS server is stopping or
+/// not ready. The agent sends a packet with this mark over the loopback interface.
 pub const DNS_STOPPING_MARK: u32 = 0x7664_0009;
 
 /// The packet mark for traffic from or to a pod that a network policy selects. The mark is set once
@@ -73,14 +73,14 @@ pub const PERMITTED_MARK: u32 = 0x7665_0000;
 /// The number of distinct values of the policy generation, which is the version number of the
 /// network policies. The generation counter wraps around at this value.
 pub const POLICY_GENERATIONS: u32 = 1 << 12;
-/// The `skb->priority` value that marks a packet as having been evaluated by Viaduct's nftables
-/// table. It is set on packets that are forwarded to a pod that a network policy isolates. An eBPF
-/// check (`router/bpf/interlock.h`) drops such a packet if the packet lacks this value. Written as
-/// a tc class, the value is `7665:0`.
+/// The `skb->priority` value that shows that Viaduct's nftables table has evaluated a packet. The
+/// value is set on packets whose destination pod is isolated by a network policy. An eBPF check
+/// (`router/bpf/interlock.h`) drops packets that are forwarded to such a pod without this value.
+/// Written as a tc class, the value is `7665:0`.
 pub const JUDGED_PRIORITY: u32 = 0x7665_0000;
 
-/// The packet mark of a client's packet whose destination is a Service backend on this node, if
-/// that backend replies by direct server return (DSR).
+/// The packet mark of a client's packet to a local Service backend that replies by direct server
+/// return (DSR).
 pub const DSR_MARK: u32 = 0x7664_0004;
 /// The VNI for direct server return (DSR). A node uses this VNI to forward a client's packets to
 /// the node that runs the backend. It is the highest possible VNI.

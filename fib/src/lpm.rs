@@ -77,7 +77,8 @@ impl<A: LpmKey> Lpm<A> {
             .copied()
     }
 
-    /// Returns the tunnel of exactly this prefix.
+    /// Returns the tunnel that is stored for exactly this prefix and length, without longest-prefix
+    /// matching.
     pub(crate) fn get(&self, prefix: A, length: u8) -> Option<TunnelId> {
         let table = self.tables.get(self.position(length).ok()?)?;
         table.prefixes.get(&prefix).copied()

@@ -313,7 +313,7 @@ impl Fib {
         self.release_port(old);
     }
 
-    /// Decrements the port's address count.
+    /// Decrements the count of addresses that are assigned to the pod interface `id`.
     fn release_port(&mut self, id: Option<PortId>) {
         if let Some(entry) = id.and_then(|id| entry(&mut self.ports, id.0)) {
             entry.locals = entry.locals.saturating_sub(1);

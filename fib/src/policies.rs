@@ -37,10 +37,11 @@ impl Isolation {
 /// this type denies all connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirectionRules {
-    /// The Admin-tier rules, which are evaluated first and cannot be overridden.
+    /// The rules of the ClusterNetworkPolicy Admin tier. They are evaluated first and cannot be
+    /// overridden.
     pub admin: Vec<(PolicyAction, RuleMatch)>,
-    /// The rules for connections that match no rule in `admin`, or that match an `admin` rule with
-    /// the action `Pass`. No rule in this list has the action `Pass`.
+    /// The rules that are evaluated after `admin`. They apply if a connection matches no `admin`
+    /// rule, or matches one whose action is `Pass`. No rule in this list has the action `Pass`.
     pub regular: Vec<(PolicyAction, RuleMatch)>,
     /// The action for connections that no rule decides.
     pub default_action: PolicyAction,
@@ -142,7 +143,7 @@ pub enum PolicyPeers {
         /// The CIDRs within `prefix` that do not match.
         except: Vec<IpNet>,
     },
-    /// The pods of the set with this key in [`PodSets`].
+    /// The pods of one pod set. The string is the set's key in [`PodSets`].
     Pods(Arc<str>),
 }
 
@@ -168,8 +169,8 @@ pub type PodSets = OrdMap<Arc<str>, OrdSet<IpAddr>>;
 pub struct Policies {
     /// The rules of each isolated pod, by pod address. Pods with equal rules share one `Arc`.
     pub isolated: OrdMap<IpAddr, Arc<Isolation>>,
-    /// The rules of each pod that an audit-only policy selects, by pod address. They are the rules
-    /// that would apply if audit-only policies were also enforced.
+    /// The rules that would apply to each pod if audit-only policies were also enforced, keyed by
+    /// pod address. Only pods that an audit-only policy selects have an entry.
     pub audited: OrdMap<IpAddr, Arc<Isolation>>,
     /// The pod sets that the rules refer to.
     pub sets: PodSets,

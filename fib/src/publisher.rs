@@ -10,9 +10,9 @@ use crate::copies::{FibCopies, FibOperation};
 use crate::reader::FibReaderFactory;
 use crate::{Fib, FibUpdate, FibUpdateError};
 
-/// How long [`FibPublisher::publish`] waits for a reader to release its snapshot. A worker needs
-/// only microseconds for a batch of packets, so the timeout leaves room for a worker that has been
-/// preempted.
+/// How long [`FibPublisher::publish`] waits for a reader to release its snapshot of the FIB. A
+/// worker holds a snapshot for only microseconds per batch of packets. The timeout is much longer,
+/// to allow for a worker that has been preempted.
 const READER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the publisher sleeps between checks of whether readers still hold an old snapshot.
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(50);
 /// Readers keep the last published table after the publisher is dropped.
 pub struct FibPublisher {
     tables: FibCopies,
-    /// The table with all staged updates.
+    /// The writer's copy of the FIB, with all staged (not yet published) updates applied.
     next: Fib,
     /// The updates that have been applied to the table `next`, but have not yet been added to the
     /// operation log from which the readers' copies of the FIB are updated.
@@ -50,9 +50,9 @@ pub struct FibPublisher {
     READER_TIMEOUT.as_millis()
 )]
 pub struct ReaderStuck {
-    /// The epoch that could not be published.
+    /// The epoch (version number) of the FIB that could not be published.
     pub epoch: u64,
-    /// The epoch that readers still see.
+    /// The epoch (version number) of the FIB that readers still see.
     pub published: u64,
 }
 
@@ -182,7 +182,7 @@ impl FibPublisher {
     }
 
     /// Updates the standby copy of the FIB and switches readers to that copy. Returns `false` if a
-    /// reader has not yet released the standby copy after the previous switch.
+    /// reader has been using the standby copy since before the previous switch.
     fn try_swap(&mut self) -> bool {
         let mut write = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
         if !write.try_publish() {

@@ -70,11 +70,12 @@ pub struct Service {
     /// The backends for clients inside the cluster, which are pods and processes on nodes. The list
     /// is sorted and has no duplicates.
     pub backends: Arc<[SocketAddr]>,
-    /// The backends to use while the agent is down. The list is empty unless the agent itself is
-    /// the Service's backend.
+    /// The backends to use while the agent is down. The list is empty unless the agent itself
+    /// serves this Service, as its DNS server does.
     pub fallback: Arc<[SocketAddr]>,
-    /// The serving endpoints that are not in [`backends`](Self::backends), such as terminating
-    /// ones. They keep their existing UDP flows. The list is sorted, and empty for other protocols.
+    /// The endpoints that are still serving but are not in [`backends`](Self::backends), such as
+    /// terminating endpoints. Existing UDP flows to these endpoints are kept. The list is sorted,
+    /// and is empty for protocols other than UDP.
     pub draining: Arc<[SocketAddr]>,
     /// The backends that run on this node. The list is empty if
     /// [`virtual_address`](Self::virtual_address) is `true`.
@@ -88,8 +89,8 @@ pub struct Service {
     pub affinity: Option<Duration>,
     /// The handling of packets when there is no backend.
     pub no_backend: NoBackendAction,
-    /// Whether the frontend's IP address is used only by Services. If so, a connection to that
-    /// address is refused unless a Service uses the destination port.
+    /// Whether the frontend's IP address is used only by Services. If so, connections to that
+    /// address are refused on every port that no Service uses.
     pub virtual_address: bool,
     /// Whether the frontend is a NodePort, which every node serves on its own address.
     pub node_port: bool,
@@ -105,8 +106,8 @@ impl Service {
         (any && !self.virtual_address && !self.backends.is_empty()).then_some(&*self.backends)
     }
 
-    /// Returns whether `backend` serves this frontend, for internal or external clients. A draining
-    /// backend counts.
+    /// Returns whether `backend` serves this frontend, for either internal or external clients.
+    /// Also returns `true` for a backend that is draining.
     #[must_use]
     pub fn has_backend(&self, backend: SocketAddr) -> bool {
         let outside = match &self.external {
@@ -121,7 +122,7 @@ impl Service {
 /// The backends that serve a Service's external clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExternalBackends {
-    /// The same backends as for clients in the cluster.
+    /// External clients use the same backends as clients inside the cluster.
     Same,
     /// External clients are served only by these backends, which are sorted and unique. If the list
     /// is empty, packets are dropped, so that an external load balancer tries another node.
@@ -140,5 +141,6 @@ pub enum NoBackendAction {
 /// All Services, keyed by frontend.
 pub type Services = OrdMap<Frontend, Arc<Service>>;
 
-/// The frontends of the agent's DNS server, each with the servers that replace it while it is down.
+/// Maps each frontend of the agent's DNS server to the DNS servers that take over while the agent's
+/// server is down.
 pub type DnsFallbacks = OrdMap<Frontend, Arc<[SocketAddr]>>;

@@ -21,7 +21,7 @@ pub enum FibUpdate {
     PutNetwork {
         /// The network's ID.
         id: NetworkId,
-        /// The new entry. Its VNI must be unique.
+        /// The new entry for the network. No other network can have the same VNI.
         network: Network,
     },
     /// Removes a network. The network must have no pod interfaces and no remote prefixes left.
@@ -31,7 +31,7 @@ pub enum FibUpdate {
     },
     /// Adds or replaces a pod interface.
     PutPort {
-        /// The port's ID. Must not be [`PortId::UNDERLAY`].
+        /// The pod interface's ID, which must not be [`PortId::UNDERLAY`].
         id: PortId,
         /// The new entry for the pod interface. An interface can move to another network only while
         /// it has no addresses.
@@ -39,7 +39,7 @@ pub enum FibUpdate {
     },
     /// Removes a pod interface, which must have no addresses left.
     RemovePort {
-        /// The port's ID.
+        /// The ID of the pod interface to remove.
         id: PortId,
     },
     /// Assigns an address to a local pod.
@@ -95,19 +95,19 @@ pub enum FibUpdateError {
     /// The network ID is not below [`MAX_NETWORKS`].
     #[error("cannot add {0}: at most {MAX_NETWORKS} networks are supported; use a lower number")]
     NetworkOutOfRange(NetworkId),
-    /// The port ID is not below [`MAX_PORTS`].
+    /// The interface ID is not below [`MAX_PORTS`].
     #[error("cannot add {0}: at most {MAX_PORTS} ports are supported; use a lower number")]
     PortOutOfRange(PortId),
     /// The tunnel ID is not below [`MAX_TUNNELS`].
     #[error("cannot add {0}: at most {MAX_TUNNELS} tunnels are supported; use a lower number")]
     TunnelOutOfRange(TunnelId),
-    /// The update uses the underlay's port ID for a pod.
+    /// The update gives a pod interface the ID that is reserved for the underlay interface.
     #[error("cannot add a pod as port 0: that is the underlay's; number pods from 1")]
     UnderlayPort,
     /// The update refers to a network that does not exist.
     #[error("{0} is unknown: add it first")]
     UnknownNetwork(NetworkId),
-    /// The update refers to a port that does not exist.
+    /// The update refers to a pod interface that does not exist.
     #[error("{0} is unknown: add it first")]
     UnknownPort(PortId),
     /// The update refers to a next hop that does not exist.
@@ -121,7 +121,7 @@ pub enum FibUpdateError {
     VniTaken {
         /// The conflicting VNI.
         vni: Vni,
-        /// The network that requested the VNI.
+        /// The network that the update tried to assign the VNI to.
         wanted: NetworkId,
         /// The network that uses the VNI.
         by: NetworkId,
@@ -150,7 +150,7 @@ pub enum FibUpdateError {
         address: IpAddr,
         /// The pod interface that the update tried to assign the address to.
         port: PortId,
-        /// The port's network.
+        /// The network that the pod interface belongs to.
         port_network: NetworkId,
     },
     /// The prefix has host bits set.

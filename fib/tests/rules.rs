@@ -11,7 +11,8 @@ use viaduct_fib::{
     NetworkId, PortId, TunnelId,
 };
 
-/// Stages two networks with overlapping addresses, three ports and two next hops.
+/// Returns a FIB publisher with staged updates that add two networks, three pod interfaces and two
+/// next hops. The two networks have overlapping addresses.
 fn publisher() -> (FibPublisher, viaduct_fib::FibReaderFactory) {
     let (mut publisher, factory) = FibPublisher::new();
     for update in [

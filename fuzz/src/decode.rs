@@ -69,8 +69,9 @@ pub fn ip_frame(frame: &[u8]) -> DecodedFrame {
     }
 }
 
-/// Decodes a VXLAN packet into its outer headers and inner frame. Asserts valid outer headers, TTL
-/// 64, UDP port 8472, a zero UDP checksum and VNI 1 (RFC 7348, section 5).
+/// Decodes a VXLAN packet into its outer headers and inner frame. Asserts that the outer headers
+/// are valid, and that they have TTL 64, UDP port 8472, a zero UDP checksum and VNI 1 (RFC 7348,
+/// section 5).
 pub fn tunnel(frame: &[u8]) -> (DecodedFrame, &[u8]) {
     let outer = ip_frame(frame);
     assert_eq!(outer.hop_limit, 64, "the outer TTL is our own");

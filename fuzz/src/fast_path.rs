@@ -81,8 +81,8 @@ impl FuzzNode {
 }
 
 impl FuzzNode {
-    /// Returns whether a frame is for this node to process. That is the case if the frame comes
-    /// from a pod, or if its outer destination address is this node's.
+    /// Returns whether this node should process a frame. That is the case if the frame comes from a
+    /// pod, or if the frame's outer destination address belongs to this node.
     fn is_for_this_node(&self, ingress: PortId, wire: &[u8]) -> bool {
         ingress != PortId::UNDERLAY
             || OuterHeaders::parse(wire).is_ok_and(|outer| outer.dst == self.own)
@@ -169,7 +169,8 @@ fn over_v6() -> Vec<FibUpdate> {
     all
 }
 
-/// Encapsulates a frame in the other node's IPv6 tunnel.
+/// Encapsulates a frame in VXLAN over IPv6, as the other node would when sending the frame to this
+/// node.
 fn encapsulate_v6(frame: &[u8], ecn: u8) -> Option<Vec<u8>> {
     let (header, packet) = frame.split_at_checked(ETHERNET)?;
     let tunnel = tunnel6(2, 1);
@@ -196,7 +197,7 @@ pub struct FastPathChecker {
 /// The eBPF programs' results for one frame, over an IPv4 and an IPv6 underlay.
 #[derive(Debug)]
 pub struct UnderlayResults {
-    /// Over IPv4.
+    /// The result on an IPv4 underlay.
     pub v4: TestRunVerdict,
     /// The result on an IPv6 underlay that uses ECMP and copies the pod's DSCP to the outer header.
     pub v6: TestRunVerdict,
@@ -295,7 +296,7 @@ fn check(node: &mut FuzzNode, ingress: PortId, wire: &[u8]) -> TestRunVerdict {
     tried
 }
 
-/// Returns the offset of the transport checksum in a frame sent on `port`.
+/// Returns the offset of the transport checksum in a frame that is sent on the interface `port`.
 fn checksum_offset(frame: &[u8], port: PortId) -> usize {
     let ip = match (port, frame[12]) {
         (PortId::UNDERLAY, 0x86) => 84,

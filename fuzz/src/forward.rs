@@ -26,11 +26,12 @@ const MAX_FRAME: usize = 3500;
 /// The origin of a test frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameOrigin {
-    /// From the pod.
+    /// The frame comes from the local pod.
     Pod,
-    /// From the underlay, unmodified.
+    /// The frame comes from the underlay, exactly as given, without added encapsulation.
     Underlay,
-    /// From the other node, encapsulated in VXLAN with this outer ECN field.
+    /// The frame comes from the other node, encapsulated in VXLAN. The value is the outer header's
+    /// ECN field.
     Tunnel(u8),
 }
 
@@ -46,9 +47,9 @@ pub struct FuzzInput {
 }
 
 impl FuzzInput {
-    /// Parses a fuzzer input. The input consists of a flags byte, a two-byte padding length, and a
-    /// frame. The frame is extended with that many zero bytes, which lets a small input describe a
-    /// large frame.
+    /// Parses a fuzzer input, which consists of a flags byte, a two-byte padding length, and a
+    /// frame. The padding length is the number of zero bytes to append to the frame. Padding lets a
+    /// small input describe a large frame.
     ///
     /// Flags: 1 from the underlay, 2 (with 1) in the other node's tunnel, 4 repair the IP length
     /// and header checksum (a fuzzer rarely guesses them), 8 next hop unresolved, 0x30 the outer
@@ -89,7 +90,7 @@ impl FuzzInput {
         [&[flags, hi, lo], &self.frame[..len]].concat()
     }
 
-    /// Returns the port on which the frame arrives.
+    /// Returns the ID of the interface on which the frame arrives.
     pub const fn ingress(&self) -> PortId {
         match self.side {
             FrameOrigin::Pod => PORT,
@@ -97,7 +98,8 @@ impl FuzzInput {
         }
     }
 
-    /// Returns the frame as it arrives, encapsulated if it comes through the tunnel.
+    /// Returns the frame as the node receives it. A frame that comes through the tunnel is
+    /// encapsulated in VXLAN.
     pub fn on_the_wire(&self) -> Vec<u8> {
         let FrameOrigin::Tunnel(ecn) = self.side else {
             return self.frame.clone();
@@ -214,7 +216,8 @@ pub(crate) struct WorkerOutcome {
     pub(crate) verdict: Verdict,
     /// The outgoing frame.
     pub(crate) sent: Vec<u8>,
-    /// Whether the worker completed an offloaded transport checksum.
+    /// Whether the worker completed a transport checksum that the sender had left partial for
+    /// offload.
     pub(crate) finished: bool,
 }
 
@@ -319,7 +322,8 @@ fn assert_cache_agrees(
     });
 }
 
-/// Asserts that `explain` predicts the actual verdict and output.
+/// Asserts that the `explain` function predicts the verdict and the outgoing frame that forwarding
+/// actually produced.
 fn assert_explain_agrees(
     frame: &[u8],
     reader: &FibReader,
@@ -385,9 +389,9 @@ fn expect_for_pod(frame: &[u8]) -> DecodedFrame {
     packet
 }
 
-/// Asserts that a packet that was delivered to a pod came from the other node's VTEP, used the
-/// network's VNI, and has a source address in the other node's prefixes. The headers are read at
-/// fixed offsets, which works because the underlay is IPv4.
+/// Checks a packet that was delivered to a pod. Asserts that the packet came from the other node's
+/// VTEP, used the network's VNI, and has a source address in the other node's prefixes. The headers
+/// are read at fixed offsets, which works because the underlay is IPv4.
 fn assert_from_peer(frame: &[u8], source: IpAddr) {
     assert_eq!(frame[12..14], [8, 0], "IPv4");
     assert_eq!(frame[26..30], [192, 0, 2, 2], "the VTEP");

@@ -13,7 +13,8 @@ use viaduct_gossip::{
 const CLUSTER: &str = "fuzz";
 const KEY: [u8; 32] = [1; 32];
 const NAME: &str = "node-0";
-/// The maximum size in bytes of a message that still fits in a datagram once it is encrypted.
+/// The maximum size of a gossip message, in bytes. A message of this size still fits in one
+/// datagram after encryption.
 const MAX_MESSAGE: usize = 1350;
 /// The maximum number of messages taken from one input.
 const MAX_MESSAGES: usize = 8;
@@ -81,9 +82,9 @@ fn engine() -> Engine {
     engine
 }
 
-/// Feeds a gossip engine one datagram. The datagram is either the raw fuzzer input, or a valid
-/// datagram that is mutated as the input specifies. Asserts that only the unmodified valid datagram
-/// is accepted, and that every other datagram causes one rejection event and no reply.
+/// Passes one datagram to a gossip engine. The datagram is either the raw fuzzer input, or a valid
+/// datagram with mutations that the input specifies. Asserts that the engine accepts only an
+/// unmodified valid datagram. Any other datagram must cause one rejection event and no reply.
 pub fn check_sealed(data: &[u8]) {
     let Some((mode, rest)) = data.split_first() else {
         return;
@@ -149,10 +150,10 @@ fn messages(mut data: &[u8]) -> Vec<Vec<u8>> {
     all
 }
 
-/// Feeds a gossip engine messages from an authenticated cluster member. Some of the messages
+/// Passes messages from an authenticated cluster member to a gossip engine. Some of the messages
 /// contain signed node records. Asserts that no reply is oversized, and that the local node keeps
-/// its own record. Also asserts that a new record store, when given the same records, ends up
-/// identical to the engine's store.
+/// its own record. Also asserts that loading the same records into a new record store reproduces
+/// the engine's store.
 pub fn check_opened(data: &[u8]) {
     let mut engine = engine();
     let mut seal = DatagramCipher::new(ring(), [9; 16]);

@@ -22,7 +22,8 @@ pub struct ClientPacket {
     pub flags: u8,
     /// The hop limit.
     pub hops: u8,
-    /// A value that corrupts the packet's transport checksum. It is added to the correct checksum.
+    /// A value that is added to the packet's correct transport checksum in order to corrupt the
+    /// checksum.
     pub checksum_error: u16,
     /// Whether a UDP datagram over IPv4 omits its checksum.
     pub no_checksum: bool,
@@ -157,7 +158,7 @@ fn transport_sum(frame: &[u8]) -> Option<u16> {
 pub struct NatChecker(FuzzNode);
 
 impl NatChecker {
-    /// Loads the programs, which requires root.
+    /// Loads the eBPF programs. The caller must be root.
     #[must_use]
     pub fn new() -> Self {
         let own = IpAddr::from([192, 0, 2, 1]);

@@ -56,8 +56,8 @@ fn wire(input: &FuzzInput) -> FuzzInput {
 }
 
 /// Overwrites one byte in a frame's headers. Successive values of `n` cycle through all byte
-/// offsets and byte values. On every second pass over the offsets, the checksums and lengths are
-/// repaired afterwards, so that the frame reaches the eBPF program's later checks.
+/// offsets and byte values. In every second cycle through the offsets, this function then repairs
+/// the checksums and lengths, so that the frame reaches the eBPF program's later checks.
 fn damage(frame: &mut [u8], n: usize, tunnel: bool) {
     let len = frame.len().clamp(1, HEADERS);
     if let Some(byte) = frame.get_mut(n % len) {

@@ -34,8 +34,8 @@ pub(crate) struct AccessLogRecord<'a> {
     pub(crate) error: Option<String>,
 }
 
-/// The access log writer. It has its own thread, so that requests are never blocked by a process
-/// that reads the log slowly.
+/// The access log writer. The writer has its own thread, so that a slow consumer of the log never
+/// blocks requests.
 #[derive(Debug)]
 pub(crate) struct AccessLog {
     lines: SyncSender<Vec<u8>>,

@@ -80,7 +80,7 @@ pub(crate) enum Scheme {
 /// keeps arriving.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RuleTimeouts {
-    /// The deadline for the whole request, until the client has the response.
+    /// The timeout for the whole request, which lasts until the client has received the response.
     pub(crate) request: Option<Duration>,
     /// The deadline for receiving the response from one backend endpoint.
     pub(crate) backend_request: Option<Duration>,
@@ -130,7 +130,8 @@ impl TrafficSplit {
         }])
     }
 
-    /// Returns the backends that were resolved.
+    /// Returns the Service backends of the traffic split, leaving out references that could not be
+    /// resolved.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ServiceBackend>> {
         self.choices.iter().filter_map(|it| it.backend.as_ref())
     }
@@ -205,7 +206,8 @@ impl RedirectAction {
 }
 
 impl PathRewrite {
-    /// Returns the rewritten `path`. `rule_path` is the prefix that the request matched.
+    /// Returns the request path `path` with this rewrite applied. `rule_path` is the path prefix
+    /// that the request matched.
     pub(crate) fn apply(&self, path: &str, rule_path: &str) -> String {
         let new = match self {
             Self::Full(path) => path.to_string(),
@@ -310,7 +312,7 @@ fn set_path(request: &mut RequestHeader, path: &str) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// Checks the examples in the Gateway API documentation.
+    /// Checks that path prefixes are replaced as in the examples of the Gateway API documentation.
     #[test]
     fn prefixes_are_replaced_as_documented() {
         for (path, rule, new, expected) in [

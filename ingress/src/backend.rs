@@ -26,7 +26,8 @@ pub(crate) const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Such a connection can be reused only for the client that is named in the connection's PROXY
 /// header.
 const PER_CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an unreachable endpoint is avoided, as long as others are available.
+/// How long load balancing avoids an unreachable endpoint, provided that other endpoints are
+/// available.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent streams on an HTTP/2 connection to an endpoint.
 const MAX_H2_STREAMS: u32 = 100;
@@ -41,7 +42,7 @@ pub(crate) enum BackendProtocol {
     Http1,
     /// Cleartext HTTP/2 (h2c), as used by gRPC servers.
     Http2,
-    /// HTTP over TLS. The certificate is verified only under a `BackendTLSPolicy`.
+    /// HTTP over TLS. The endpoint's certificate is verified only if a `BackendTLSPolicy` applies.
     Https,
 }
 
@@ -115,8 +116,9 @@ pub(crate) struct BackendEndpoint {
     pub(crate) address: SocketAddr,
     /// The number of requests in flight.
     in_flight: AtomicUsize,
-    /// The time until which the endpoint is avoided after a failure, in milliseconds after `since`.
-    /// Zero if the endpoint has never failed.
+    /// The time until which load balancing avoids the endpoint after a failure. The time is
+    /// measured in milliseconds from the instant in the `since` field. Zero means that the endpoint
+    /// has never failed.
     backoff_until: AtomicU64,
     since: Instant,
 }

@@ -52,7 +52,8 @@ pub(crate) enum SubjectName {
     Uri(String),
 }
 
-/// The TLS client configuration for the endpoints under a `BackendTLSPolicy`.
+/// The TLS client configuration for connecting to the endpoints that a `BackendTLSPolicy` applies
+/// to.
 pub(crate) struct BackendTls {
     validation: CertificateRequirements,
     /// The CA certificates in pingora's format.
@@ -73,7 +74,8 @@ impl fmt::Debug for BackendTls {
 }
 
 impl BackendTls {
-    /// Builds the client configuration for `validation`.
+    /// Builds a TLS client configuration that checks a backend's certificate against the
+    /// requirements in `validation`.
     ///
     /// # Errors
     /// Returns a message for the user if the hostname or the CA certificates are invalid.

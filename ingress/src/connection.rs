@@ -26,7 +26,7 @@ pub(crate) struct ClientConnection {
     pub(crate) id: u64,
     pub(crate) addrs: ConnectionAddrs,
     pub(crate) activity: Arc<IdleTracker>,
-    /// The Gateway that the listening port was assigned to when the client connected.
+    /// The Gateway that owned the listening port at the time when the client connected.
     gateway: Arc<str>,
     /// The client's SNI, set after the TLS handshake.
     sni: OnceLock<Box<str>>,

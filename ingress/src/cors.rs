@@ -17,9 +17,9 @@ pub(crate) struct CorsPolicy {
     pub(crate) origins: Vec<String>,
     pub(crate) methods: CorsList,
     pub(crate) headers: CorsList,
-    /// The response headers that scripts may read.
+    /// The response headers that scripts in the browser are allowed to read.
     pub(crate) exposed: CorsList,
-    /// Whether requests may include credentials, such as cookies.
+    /// Whether cross-origin requests are allowed to include credentials, such as cookies.
     pub(crate) credentials: bool,
     /// How long browsers may cache a preflight response, in seconds.
     pub(crate) max_age: u32,

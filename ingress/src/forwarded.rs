@@ -17,8 +17,9 @@ const FORWARDING_HEADERS: [&str; 6] = [
     "forwarded",
 ];
 
-/// The names of headers, besides the forwarding headers, that backends trust because they expect
-/// only a proxy to set these headers. A trailing `*` in a name matches any suffix.
+/// The names of headers that backends trust because they expect only a proxy to set them. The
+/// forwarding headers that this proxy sets are listed separately. A trailing `*` in a name matches
+/// any suffix.
 const PROXY_ONLY: [&str; 20] = [
     "client-cert",
     "client-cert-chain",
@@ -73,7 +74,8 @@ fn remove_spoofed(request: &mut RequestHeader, is_trusted: bool) {
 /// The client details that go into forwarding headers.
 pub(crate) struct ClientInfo<'a> {
     pub(crate) address: Option<IpAddr>,
-    /// Whether the client is a trusted proxy, whose own forwarding headers are kept.
+    /// Whether the client is a trusted proxy. If so, the forwarding headers that the client sent
+    /// are kept.
     pub(crate) is_trusted: bool,
     pub(crate) scheme: &'static str,
     /// The port that the client connected to.
@@ -82,9 +84,8 @@ pub(crate) struct ClientInfo<'a> {
     pub(crate) host: &'a str,
 }
 
-/// Returns the value of the header `name` with the hop `last` appended. The header lists the hops
-/// that a request has passed through. The existing hops are kept only if the client is a trusted
-/// proxy.
+/// Returns the value of the header `name`, which lists the hops that a request has passed through,
+/// with the hop `last` appended. The existing hops are kept only if the client is a trusted proxy.
 fn append_hop(request: &RequestHeader, client: &ClientInfo<'_>, name: &str, last: &str) -> String {
     let mut path = String::new();
     let unknown = if name == "forwarded" {

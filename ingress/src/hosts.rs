@@ -75,7 +75,7 @@ pub(crate) struct HostSet {
     /// The host patterns. Each pattern is stored as a reversed string, so that the subdomains of a
     /// name sort next to each other.
     reversed: BTreeSet<String>,
-    /// Whether the set contains the catch-all.
+    /// Whether the set contains the catch-all pattern, which matches any host.
     all: bool,
 }
 
@@ -88,7 +88,8 @@ impl HostSet {
         };
     }
 
-    /// Returns whether some host matches both `name` and a pattern in the set.
+    /// Returns whether the host pattern `name` overlaps a pattern in the set. Two patterns overlap
+    /// if at least one host matches both.
     pub(crate) fn overlaps(&self, name: Option<&str>) -> bool {
         let Some(name) = name.filter(|_| !self.all) else {
             return self.all || !self.reversed.is_empty();

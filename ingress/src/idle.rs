@@ -47,8 +47,9 @@ impl IdleTracker {
         self.requests().last = Instant::now();
     }
 
-    /// Completes once the connection has been idle for `limit`. Requests do not reset the
-    /// underlying timer. Instead, the idle time is checked again whenever the timer expires.
+    /// Completes once the connection has been idle for `limit`. The timer that implements the wait
+    /// is not reset on each request. Instead, the idle time is checked again whenever the timer
+    /// expires.
     pub(crate) async fn idle_for(&self, limit: Duration) {
         loop {
             let IdleState { open, last } = *self.requests();

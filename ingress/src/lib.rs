@@ -73,9 +73,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The configuration and identity of a proxy process.
 #[derive(Clone, Debug)]
 pub struct ProxyOptions {
-    /// The Service in front of all proxy pods. This Service's name is also the value of the pods'
-    /// `app.kubernetes.io/name` label. The Services that are generated for Gateways are created in
-    /// the same namespace as this Service.
+    /// The Service in front of all proxy pods. The pods' `app.kubernetes.io/name` label has this
+    /// Service's name as its value. The Services that are generated for Gateways are created in
+    /// this Service's namespace.
     pub service: ObjectName,
     /// The name of the local node.
     pub node: String,
@@ -83,7 +83,8 @@ pub struct ProxyOptions {
     pub http: u16,
     /// The HTTPS port for Ingresses, bound on all addresses.
     pub https: u16,
-    /// Whether plain HTTP requests for TLS hosts are redirected to HTTPS.
+    /// Whether plain HTTP requests are redirected to HTTPS if an Ingress lists their host under
+    /// `tls`.
     pub redirect: bool,
     /// The source ranges of proxies whose forwarding headers, such as `X-Forwarded-For`, are
     /// trusted.
@@ -145,7 +146,8 @@ pub struct IngressProxy {
     shared: Arc<ProxyShared>,
     compiler: Mutex<TableCompiler>,
     summary: Mutex<CompileSummary>,
-    /// Publishes the pending writes of Gateway API statuses and Services.
+    /// The channel that publishes the Gateway API statuses and Services that are waiting to be
+    /// written to the API server.
     pending_writes: watch::Sender<GatewayUpdates>,
 }
 
@@ -161,7 +163,7 @@ struct CompileSummary {
     served: BTreeSet<String>,
 }
 
-/// Converts a problem to its form in control socket replies.
+/// Converts a problem to the type that control socket replies use.
 fn problem_report(problem: &Problem) -> ProblemReport {
     ProblemReport {
         object: problem.object.to_string(),
@@ -212,9 +214,9 @@ impl IngressProxy {
         known.problems.iter().map(problem_report).collect()
     }
 
-    /// Returns the problems that this process writes as Kubernetes Events. The proxies write to the
-    /// API server in a fixed order, and the list is empty unless this proxy is the first in that
-    /// order.
+    /// Returns the problems that this proxy should publish as Kubernetes Events. The proxies of a
+    /// cluster are ranked, and only the first-ranked proxy publishes Events. On all other proxies,
+    /// the list is empty.
     pub fn problem_events(&self) -> Vec<EventProblem> {
         if self.pending_writes.borrow().writer_rank > 0 {
             return Vec::new();

@@ -29,8 +29,8 @@ use crate::{IngressError, ProxyShared};
 
 /// The timeout for a TLS handshake or a PROXY protocol header.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Extra time that is added to a connection's idle timeout, so that pingora can close an idle
-/// HTTP/2 connection gracefully before the timeout drops it.
+/// Extra time that is added to a connection's idle timeout. The extra time lets pingora close an
+/// idle HTTP/2 connection gracefully before the timeout drops the connection.
 const GRACE: Duration = Duration::from_secs(1);
 /// The delay after a failed `accept`, for example when file descriptors run out.
 const BACK_OFF: Duration = Duration::from_millis(100);
@@ -225,13 +225,15 @@ pub(crate) struct ListenerContext {
     /// to wait.
     connection_slots: Arc<Semaphore>,
     /// Limits the number of TLSRoute and TCPRoute connections, which can stay open indefinitely.
-    /// The limit keeps half of the TCP connection slots available for HTTP.
+    /// These connections can use at most half of the overall TCP connection limit, so the other
+    /// half stays available for HTTP.
     passthrough_slots: Semaphore,
     /// Limits the number of UDP sessions, independently of the limit on TCP connections.
     udp_slots: Arc<Semaphore>,
-    /// Set at shutdown: connections close after their current request.
+    /// Becomes `true` at shutdown. From then on, each connection closes after its current request.
     shutdown: watch::Receiver<bool>,
-    /// Set when draining starts: plain HTTP connections that have sent nothing are closed.
+    /// Becomes `true` when draining starts. Plain HTTP connections on which the client has sent
+    /// nothing are then closed.
     close_idle: watch::Sender<bool>,
 }
 
@@ -282,7 +284,8 @@ impl ListenerContext {
         let _ = timeout(limit, self.connection_slots.acquire_many(all)).await;
     }
 
-    /// Accepts connections until the future is dropped. Accepted connections continue after that.
+    /// Accepts connections until the future is dropped. Dropping the future does not close the
+    /// connections that were already accepted.
     async fn serve(self: Arc<Self>, listener: TcpListener, acceptor: Arc<PortAcceptor>) {
         loop {
             let (stream, from) = match listener.accept().await {

@@ -17,8 +17,8 @@ const DURATION_BUCKETS: [f64; 12] = [
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 30.0,
 ];
 
-/// The value of the `ingress` metric label. It names the object that defines the rule that a
-/// request matched, and is empty if no rule matched.
+/// The value of the `ingress` metric label. The value names the Ingress or route whose rule matched
+/// the request, and is empty if no rule matched.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct SourceLabel(Arc<str>);
 

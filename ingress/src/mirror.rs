@@ -101,7 +101,8 @@ impl MirroredRequests {
     }
 }
 
-/// Returns a copy of the request header, converted to the HTTP version of `protocol`.
+/// Returns a copy of the request header, converted to the HTTP version that the backend protocol
+/// `protocol` uses.
 fn convert_request(
     from: &RequestHeader,
     protocol: BackendProtocol,

@@ -14,9 +14,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use viaduct_model::ProxyProtocol;
 
-/// The signature that starts a version 2 header (section 2.2).
+/// The signature that starts a version 2 header (PROXY protocol specification, section 2.2).
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
-/// The maximum length of a version 1 header, including CRLF (section 2.1).
+/// The maximum length of a version 1 header, including CRLF (PROXY protocol specification, section
+/// 2.1).
 const MAX_V1_LENGTH: usize = 107;
 
 /// The source and destination of a connection, as the client sees them.

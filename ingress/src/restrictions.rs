@@ -31,7 +31,7 @@ pub(crate) struct Restrictions {
     /// maps to the name of that annotation.
     pub(crate) denied_hosts: HostMap<Arc<str>>,
     /// Whether the Ingress asks for TLS on every host that its rules match. That is the case if the
-    /// Ingress has a `tls` entry without hosts and also serves requests regardless of their host.
+    /// Ingress matches requests for any host, and also has a `tls` entry that lists no hosts.
     pub(crate) tls_for_any_host: bool,
 }
 
@@ -49,7 +49,8 @@ pub(crate) struct RequestOrigin {
 pub(crate) struct HostTls {
     /// Whether an Ingress lists the host under `tls`, with or without a usable Secret.
     pub(crate) is_listed: bool,
-    /// The value of `[ingress] redirect`.
+    /// Whether plain HTTP requests are redirected to HTTPS, as set by `[ingress] redirect` in the
+    /// configuration.
     pub(crate) redirect: bool,
 }
 

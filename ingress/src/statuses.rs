@@ -10,8 +10,8 @@ use crate::compile::{is_ours, writer_rank};
 
 /// Returns status updates for the Ingresses that this controller manages. An Ingress needs an
 /// update if the addresses in its status differ from the load-balancer IPs of `service`, which is
-/// the proxy's own Service. Only the first-ranked node among those that run a proxy writes the
-/// updates, so the result also includes the rank of the local `node`.
+/// the proxy's own Service. The nodes that run a proxy are ranked, and only the first one writes
+/// the updates. The result therefore also includes the rank of the local `node`.
 pub fn statuses(cluster: &Cluster, service: &ObjectName, node: &str) -> LbStatusUpdates {
     let service_ips = cluster.services.get(service);
     let service_ips: Vec<IpAddr> = service_ips.map_or_else(Vec::new, |it| it.balanced.clone());

@@ -30,10 +30,12 @@ pub(crate) struct ListenPort {
     /// The name and UID of the Gateway that owns the port. The string is empty for the ports that
     /// Ingresses share. A later routing table might assign the port to another Gateway.
     pub(crate) gateway: Arc<str>,
-    /// The port number that clients connect to, which may differ from the local port.
+    /// The port number that clients connect to. It can differ from the local port that the proxy
+    /// binds.
     pub(crate) number: u16,
     pub(crate) protocol: ListenerProtocol,
-    /// Whether plain HTTP requests for TLS hosts are redirected to HTTPS.
+    /// Whether plain HTTP requests are redirected to HTTPS if an Ingress lists their host under
+    /// `tls`.
     pub(crate) redirect: bool,
     /// The hosts that Ingresses list under `tls`, with or without a certificate.
     pub(crate) tls_hosts: Arc<HostMap<()>>,
@@ -97,14 +99,14 @@ pub(crate) struct VirtualHost {
     prefixes: HashMap<Box<str>, Vec<Arc<RoutingRule>>>,
     /// The largest number of slashes in a key of `prefixes`.
     max_depth: usize,
-    /// The namespaces that have an Ingress which names this host. If the set is not empty, only
-    /// rules from these namespaces apply to the host.
+    /// The namespaces in which an Ingress names this host. If the set is not empty, only rules from
+    /// these namespaces apply to the host.
     pub(crate) namespaces: BTreeSet<Arc<str>>,
     /// The default backend of the Ingresses that name this host.
     pub(crate) default: Option<Arc<RoutingRule>>,
-    /// Deny rules whose paths other ingress controllers would interpret as regular expressions or
-    /// string prefixes. Each rule is stored with a path prefix, and denies all requests whose path
-    /// starts with that prefix.
+    /// Rules that deny every request whose path starts with the prefix stored next to the rule.
+    /// They are used for the paths that other ingress controllers would interpret as regular
+    /// expressions or string prefixes.
     denied_prefixes: Vec<(Box<str>, Arc<RoutingRule>)>,
     has_denied_rules: bool,
 }
@@ -224,8 +226,8 @@ impl ListenPort {
     }
 
     /// Returns the certificate of the listener that matches `host`. If that listener has no
-    /// certificate, there is no fallback to a listener with a less specific hostname, because the
-    /// less specific listener might belong to another namespace.
+    /// certificate, returns `None`. A listener with a less specific hostname is not used as a
+    /// fallback, because it might belong to another namespace.
     pub(crate) fn certificate(&self, host: &str) -> Option<&ServerCertificate> {
         self.certificates.matching(host).next()?.as_ref()
     }
@@ -304,7 +306,7 @@ impl VirtualHost {
         !self.exact.is_empty() || !self.prefixes.is_empty()
     }
 
-    /// Adds `rule`, which denies requests, for all paths that start with `prefix`. The prefix is
+    /// Adds the deny rule `rule` for all request paths that start with `prefix`. The prefix is
     /// compared case-insensitively.
     pub(crate) fn deny_prefix(&mut self, prefix: &str, rule: Arc<RoutingRule>) {
         let prefix = request::normalize_path(prefix.as_bytes()).unwrap_or_default();
@@ -344,9 +346,9 @@ impl VirtualHost {
         self.prefixes.entry(path.into()).or_default()
     }
 
-    /// Returns the rule that matches a request. A deny rule matches every path that it would match
-    /// in ingress-nginx. With narrower matching, a request could bypass the deny rule through a
-    /// less specific rule that routes to the same backend.
+    /// Returns the rule that matches a request. Rules that deny requests are matched more broadly
+    /// than other rules: they cover every path that ingress-nginx would match. Otherwise a request
+    /// could bypass a deny rule through a less specific rule that routes to the same backend.
     fn find(
         &self,
         request_view: &RequestView<'_>,
@@ -398,7 +400,8 @@ impl VirtualHost {
     }
 }
 
-/// Returns the first rule that passes `applies` and whose conditions match the request.
+/// Returns the first rule for which the predicate `applies` returns `true` and whose conditions
+/// match the request.
 fn first_match<'a>(
     rules: Option<&'a Vec<Arc<RoutingRule>>>,
     request_view: &RequestView<'_>,
@@ -441,7 +444,8 @@ mod tests {
             .map(|it| &**it)
     }
 
-    /// Checks the examples in the Kubernetes documentation of path types.
+    /// Checks that paths match as in the examples of the Kubernetes documentation on Ingress path
+    /// types.
     #[test]
     fn paths_match_as_documented() {
         for (path, exact, request, matches) in [

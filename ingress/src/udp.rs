@@ -35,8 +35,8 @@ const MAX_DATAGRAM_SIZE: usize = 1 << 16;
 const RECV_BUFFER_SIZE: usize = 1 << 20;
 /// The maximum number of datagrams relayed from an endpoint per wakeup.
 const BATCH_SIZE: usize = 64;
-/// Determines the share of UDP sessions that one port can use. The per-port session limit is the
-/// total session limit divided by this number.
+/// The divisor that gives the UDP session limit of one listening port. That limit is the session
+/// limit for all ports divided by this number.
 const PORT_SHARE_DIVISOR: usize = 4;
 /// The delay after a failed receive.
 const BACK_OFF: Duration = Duration::from_millis(100);

@@ -31,7 +31,8 @@ pub(crate) struct UdpSession {
     pub(crate) endpoint: UdpSocket,
     pub(crate) lease: EndpointLease,
     began: Instant,
-    /// The time of the last datagram in either direction, in milliseconds after `began`.
+    /// The time of the last datagram in either direction, in milliseconds since the session started
+    /// (`began`).
     last_active: AtomicU64,
     has_reply: AtomicBool,
 }
@@ -79,7 +80,8 @@ impl UdpSession {
 /// limit.
 struct UdpSessionEntry {
     session: Arc<UdpSession>,
-    /// The session's sequence number within the port, in order of creation.
+    /// The session's sequence number. The sessions of one UDP port are numbered in order of
+    /// creation.
     number: u64,
     /// The task that relays the endpoint's replies.
     task: AbortHandle,
@@ -93,8 +95,8 @@ pub(crate) struct UdpSessionTable {
     /// evicted until its client sends another datagram after receiving a reply.
     unassured: BTreeMap<u64, UdpSessionKey>,
     next: u64,
-    /// The semaphore that limits the number of sessions on all ports together. This port is allowed
-    /// to hold at most `max_sessions` of its permits.
+    /// The semaphore that limits the number of sessions on all UDP ports together. The sessions in
+    /// this table can hold at most `max_sessions` of the semaphore's permits.
     slots: Arc<Semaphore>,
     max_sessions: usize,
 }

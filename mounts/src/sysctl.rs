@@ -15,8 +15,8 @@ const DEFAULT_ROOT: &str = "/proc/sys/net";
 /// A sysctl that every kernel has, used to test for write access.
 const PROBE_SYSCTL: &str = "ipv4/conf/all/rp_filter";
 
-/// The directory that contains the network sysctls. It is `/proc/sys/net`, unless that path is
-/// read-only and the same directory is mounted elsewhere.
+/// The directory that contains the network sysctls. This is normally `/proc/sys/net`. If that path
+/// is read-only and the same directory is also mounted elsewhere, the other path is used.
 static ROOT: LazyLock<PathBuf> = LazyLock::new(|| {
     let read_only =
         |folder: &Path| match File::options().write(true).open(folder.join(PROBE_SYSCTL)) {

@@ -13,7 +13,8 @@ use crate::traffic::{FlowFields, HeaderTemplate, STAMP_LEN, SendInterface, Traff
 const FRAME_SIZE: u32 = 2048;
 /// Number of entries in each ring.
 const RING: u32 = 512;
-/// Maximum number of packets between checks of the clock and the rings.
+/// The maximum number of packets in one batch. The sender checks the clock and the AF_XDP rings
+/// once per batch.
 const BATCH: usize = 64;
 /// The minimum number of packets per interface in one batch when sending at full speed. Without
 /// this minimum, a run with many interfaces would make one system call per packet, and so would not
@@ -238,7 +239,8 @@ fn pause(interval: u64) -> Duration {
     Duration::from_nanos(interval.saturating_mul(BATCH as u64 / 2) >> 8).min(MAX_PAUSE)
 }
 
-/// Writes a packet's headers for a flow, like `generate` in `pktgen.bpf.c`.
+/// Writes the headers of a packet that belongs to the given flow, in the same way as `generate` in
+/// `pktgen.bpf.c`.
 fn write_headers(
     packet: &mut [u8],
     header: &HeaderTemplate,

@@ -40,7 +40,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The mechanism that sends the packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendEngine {
-    /// XDP live frames (Linux 5.18).
+    /// Packets are sent with `BPF_PROG_TEST_RUN` in XDP live-frame mode, which requires Linux 5.18.
     Frames,
     /// An AF_XDP socket on the first queue of each interface.
     AfXdp,
@@ -65,7 +65,7 @@ pub struct PktgenConfig {
     pub namespace: PktgenNetns,
     /// The interfaces on which packets are counted, each with its network namespace.
     pub receivers: Vec<(String, PktgenNetns)>,
-    /// The hook at which the receivers attach.
+    /// The hook at which the eBPF programs that count received packets are attached.
     pub hook: ReceiveHook,
     /// The mechanism that sends the packets.
     pub engine: SendEngine,
@@ -78,7 +78,8 @@ pub struct PktgenConfig {
     pub sleepy: bool,
 }
 
-/// A packet generator with its programs loaded and its receivers attached.
+/// A packet generator whose eBPF programs are loaded, and which is ready to count packets on the
+/// receiving interfaces.
 pub struct Pktgen {
     plan: PktgenConfig,
     programs: PktgenPrograms,

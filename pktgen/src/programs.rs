@@ -175,7 +175,8 @@ impl PktgenPrograms {
         Ok(())
     }
 
-    /// Attaches a receiver that counts and drops generated packets, until `self` is dropped.
+    /// Attaches an eBPF program that counts and then drops the generated packets that an interface
+    /// receives. The program stays attached until `self` is dropped.
     pub(crate) fn attach(
         &mut self,
         name: &str,

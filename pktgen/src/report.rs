@@ -100,7 +100,7 @@ pub struct PktgenReport {
     pub target_rate: Option<u64>,
     /// The run's packet counters.
     pub counts: TrafficCounts,
-    /// Whether any receiver was attached.
+    /// Whether received packets were counted on at least one interface.
     pub has_receiver: bool,
     /// The latency statistics. `None` if no packet arrived.
     pub latency: Option<LatencyStats>,

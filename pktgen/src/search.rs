@@ -19,7 +19,8 @@ pub struct SearchLimits {
     /// The precision of the rate search, as a fraction of the packet rate. The search stops when
     /// its lower and upper bounds differ by no more than this fraction.
     pub precision: f64,
-    /// The duration of a full-length trial, which confirms a result.
+    /// The duration of a full-length trial. The search uses such a trial to confirm the rate that
+    /// shorter trials have found.
     pub trial: Duration,
 }
 

@@ -38,8 +38,9 @@ const PORTS: u32 = 60_000;
 pub enum FrameSizes {
     /// Every frame has this length.
     Fixed(u16),
-    /// Simple IMIX: of every twelve frames, seven have 64 bytes, four have 594, and one fills the
-    /// MTU (at most 1514 bytes).
+    /// The simple IMIX distribution. Of every twelve frames, seven are 64 bytes long and four are
+    /// 594 bytes long. The remaining frame is as long as the MTU allows, but no longer than 1514
+    /// bytes.
     Imix,
 }
 
@@ -66,7 +67,8 @@ impl std::fmt::Display for FrameSizes {
     }
 }
 
-/// VXLAN encapsulation for every frame, to imitate another node.
+/// The settings for encapsulating every generated frame in VXLAN, so that the traffic appears to
+/// come from another node.
 #[derive(Clone, Debug)]
 pub struct PktgenTunnel {
     /// The receiving node's underlay address.
@@ -126,8 +128,8 @@ pub(crate) struct HeaderTemplate {
     pub(crate) sum: u32,
 }
 
-/// The per-flow fields, with addresses and ports in network byte order. Mirrors `struct flow` in
-/// `pktgen.bpf.c`.
+/// The header fields that differ between flows. Addresses and ports are in network byte order.
+/// Mirrors `struct flow` in `pktgen.bpf.c`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FlowFields {

@@ -200,7 +200,7 @@ mod tests {
 
     const LOCALHOST: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-    /// Runs `test` against a server whose responses have `length` bytes.
+    /// Runs `test` against an HTTP server whose responses are `length` bytes long.
     async fn with_server<T: Future<Output = ()>>(
         length: usize,
         test: impl FnOnce(SocketAddr) -> T,

@@ -10,7 +10,8 @@ use crate::error::RouterError;
 /// eBPF program may have just read the group's ID.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// A backend group that can be stored in the maps of `Programs`.
+/// A group of Service backends that can be stored in the BPF maps of the eBPF programs of type
+/// `Programs`.
 pub(crate) trait BpfBackendGroup<Programs>: Clone + Ord {
     /// Writes the group to the maps under a unique ID.
     ///
@@ -48,7 +49,8 @@ impl<G> Default for BackendGroupRegistry<G> {
 }
 
 impl<G: Ord> BackendGroupRegistry<G> {
-    /// Adds a reference to a group and returns its ID. A new group is first written to the maps.
+    /// Increments the reference count of a backend group and returns the group's ID. If the group
+    /// is new, it is first written to the BPF maps.
     pub(crate) fn acquire<P>(&mut self, group: &G, programs: &mut P) -> Result<u32, RouterError>
     where
         G: BpfBackendGroup<P>,

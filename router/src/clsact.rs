@@ -100,8 +100,8 @@ impl TcFilter {
     }
 }
 
-/// Attaches a program to a device's ingress or egress. With `create_qdisc`, adds the clsact qdisc
-/// if it is missing.
+/// Attaches an eBPF program as a tc filter on a device's ingress or egress. If `create_qdisc` is
+/// true and the device has no clsact qdisc, the qdisc is created first.
 ///
 /// # Errors
 /// Returns the netlink error, and leaves the device unchanged.
@@ -134,7 +134,7 @@ pub(crate) fn attach(
     found.ok_or_else(|| io::Error::other("the tc filter disappeared right after it was added"))
 }
 
-/// Attaches an ingress program to a device that exists only as long as this process.
+/// Attaches a tc ingress program to a device that is deleted when this process exits.
 ///
 /// # Errors
 /// Returns the netlink error.

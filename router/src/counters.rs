@@ -29,7 +29,7 @@ impl Counter {
     }
 }
 
-/// One worker's counters for one port.
+/// One worker's counters for one interface.
 ///
 /// Drops and punts are counted at the ingress port, even after a hand-off to another worker. Summed
 /// over all ports and workers, received + originated = sent + punted + dropped.
@@ -113,16 +113,16 @@ impl WorkerCounters {
     }
 }
 
-/// A port's packet counters, summed over all workers.
+/// An interface's packet counters, summed over all workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortTotals {
-    /// Packets received from the port.
+    /// The number of packets received from the interface.
     pub rx_packets: u64,
-    /// Bytes received from the port.
+    /// The number of bytes received from the interface.
     pub rx_bytes: u64,
-    /// Packets queued on the port's TX ring.
+    /// The number of packets queued on the interface's TX ring.
     pub tx_packets: u64,
-    /// Bytes queued on the port's TX ring.
+    /// The number of bytes queued on the interface's TX ring.
     pub tx_bytes: u64,
     /// The number of packets that the workers generated while handling packets from this interface.
     /// It counts ICMP errors, and every fragment after the first when a packet is fragmented.
@@ -131,9 +131,10 @@ pub struct PortTotals {
     /// packets. This includes both the frames reserved for those queues and any extra frames that
     /// the queues have borrowed.
     pub receive_frames: u64,
-    /// Packets from the port that were punted to the kernel, by reason.
+    /// For each reason, the number of packets from the interface that a worker passed to the
+    /// kernel.
     pub punts: Vec<(DropReason, u64)>,
-    /// Packets from the port that were dropped, by reason.
+    /// For each reason, the number of packets from the interface that a worker dropped.
     pub drops: Vec<(DropReason, u64)>,
 }
 
@@ -160,14 +161,14 @@ pub struct WorkerTotals {
     pub turns: u64,
     /// Number of times that the worker slept because it was idle.
     pub waits: u64,
-    /// Packets received, from all ports.
+    /// The number of packets received on all interfaces.
     pub rx_packets: u64,
-    /// Packets sent, on all ports.
+    /// The number of packets sent on all interfaces.
     pub tx_packets: u64,
     /// Packets handed off to other workers for transmission.
     pub handed_over: u64,
-    /// Packets that other workers handed off to this worker for transmission, including any that it
-    /// then dropped.
+    /// The number of packets that other workers handed to this worker for transmission. It includes
+    /// packets that this worker then dropped.
     pub taken_over: u64,
     /// Total number of frames in the worker's UMEM.
     pub frames: u64,
@@ -202,7 +203,7 @@ impl PortTotals {
         self
     }
 
-    /// Adds another port's counters to these.
+    /// Adds the counters of another interface, `other`, to the counters in `self`.
     pub fn accumulate(&mut self, other: &Self) {
         self.rx_packets += other.rx_packets;
         self.rx_bytes += other.rx_bytes;
@@ -223,7 +224,8 @@ impl PortTotals {
     }
 }
 
-/// Subtracts `base` and removes zero entries. Counters only grow, so this cannot underflow.
+/// Subtracts the per-reason counts in `base` from those in `from`, and removes the entries that
+/// become zero. Counters only grow, so the subtraction cannot underflow.
 fn subtract(from: &mut Vec<(DropReason, u64)>, base: &[(DropReason, u64)]) {
     for (reason, n) in from.iter_mut() {
         let before = base.iter().find(|(r, _)| r == reason);

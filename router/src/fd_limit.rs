@@ -7,7 +7,8 @@ use crate::error::{RouterError, soft_limit};
 /// The number of descriptors reserved for control socket clients, eBPF programs and files.
 const RESERVED_FDS: usize = 24;
 
-/// Checks that `needed` more file descriptors can be opened without using the reserve.
+/// Checks that `needed` more file descriptors can be opened while still leaving `RESERVED_FDS`
+/// descriptors free.
 ///
 /// # Errors
 /// Fails if too few remain. If the limit or the usage cannot be read, the check passes, and the

@@ -118,7 +118,8 @@ impl Observer {
         self.samples.lost() + self.lost_drops()
     }
 
-    /// Returns the total number of worker drop records lost to full buffers.
+    /// Returns the total number of dropped-packet records from the workers that have been lost
+    /// because the buffers for them were full.
     pub fn lost_drops(&self) -> u64 {
         self.workers.iter().map(|worker| worker.drops.lost()).sum()
     }

@@ -15,7 +15,8 @@ pub(crate) fn link_pins(dir: &Path) -> io::Result<Vec<PathBuf>> {
     pins_with_prefix(dir, "link-")
 }
 
-/// Lists the socket load balancing pins, as `[links, maps]`.
+/// Lists the BPF links and maps that are pinned in `dir` for socket load balancing. The result is
+/// `[links, maps]`.
 pub(crate) fn socket_pins(dir: &Path) -> io::Result<[Vec<PathBuf>; 2]> {
     Ok([
         pins_with_prefix(dir, SOCKET_LINK)?,
@@ -23,7 +24,8 @@ pub(crate) fn socket_pins(dir: &Path) -> io::Result<[Vec<PathBuf>; 2]> {
     ])
 }
 
-/// Lists the direct server return pins, as `[links, maps]`.
+/// Lists the BPF links and maps that are pinned in `dir` for direct server return. The result is
+/// `[links, maps]`.
 pub(crate) fn dsr_pins(dir: &Path) -> io::Result<[Vec<PathBuf>; 2]> {
     Ok([
         pins_with_prefix(dir, DSR_LINK)?,

@@ -60,7 +60,8 @@ pub(crate) enum PodDirection {
     ToPod,
 }
 
-/// A port's buckets for both directions, on their own cache line.
+/// An interface's two rate-limit buckets, one for each direction. The pair occupies its own cache
+/// line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct PortBuckets {
@@ -76,8 +77,8 @@ pub(crate) struct BandwidthLimiter(Option<LimiterState>);
 #[derive(Clone, Debug)]
 struct LimiterState {
     buckets: Arc<[PortBuckets]>,
-    /// Whether the bandwidth limits are suspended. Each worker has its own flag, which all of that
-    /// worker's clones of the limiter share.
+    /// Whether the bandwidth limits are suspended. Each worker has its own flag. All clones of the
+    /// limiter within one worker share that flag.
     suspended: Arc<AtomicBool>,
 }
 

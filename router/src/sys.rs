@@ -69,7 +69,8 @@ pub(crate) fn short_sleep(time: Duration) {
 ///
 /// Fails before Linux 5.14, which has no such socket option.
 pub fn netns_cookie() -> io::Result<u64> {
-    /// From `include/uapi/asm-generic/socket.h`.
+    /// The socket option that returns a network namespace's cookie, from
+    /// `include/uapi/asm-generic/socket.h`.
     const SO_NETNS_COOKIE: libc::c_int = 71;
     let socket = ioctl_socket()?;
     let mut cookie: u64 = 0;
@@ -94,7 +95,7 @@ pub fn netns_cookie() -> io::Result<u64> {
 /// # Errors
 /// Returns the system call's error, which is `EPERM` without `CAP_SYS_ADMIN`.
 pub(crate) fn mount_cgroups() -> io::Result<OwnedFd> {
-    /// From `include/uapi/linux/mount.h`.
+    /// Constants for the mount system calls, from `include/uapi/linux/mount.h`.
     const FSOPEN_CLOEXEC: libc::c_uint = 1;
     const FSMOUNT_CLOEXEC: libc::c_uint = 1;
     const FSCONFIG_CMD_CREATE: libc::c_uint = 6;
@@ -292,8 +293,8 @@ impl fmt::Display for Offload {
     }
 }
 
-/// Turns an offload on or off, like `ethtool -K`, and returns whether it was on. An unsupported
-/// offload counts as off.
+/// Turns an offload on or off, like `ethtool -K`. Returns whether the offload was on before the
+/// call. An unsupported offload counts as off.
 pub(crate) fn set_offload(interface: &str, offload: Offload, on: bool) -> io::Result<bool> {
     /// The ethtool get command, set command and value bit for GRO (`include/uapi/linux/ethtool.h`).
     const GRO: (u32, u32, u32) = (0x2b, 0x2c, 1);

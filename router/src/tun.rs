@@ -72,7 +72,7 @@ impl Tun {
     }
 }
 
-/// Sets an IPv4 sysctl of the device, unless it already has that value.
+/// Sets an IPv4 sysctl of a device, unless the sysctl already has that value.
 fn set_ipv4_sysctl(device: &str, name: &str, value: &str) -> Result<(), RouterError> {
     let setting = format!("ipv4/conf/{device}/{name}");
     if sysctl::read(&setting).is_ok_and(|found| found == value) {
@@ -121,8 +121,8 @@ pub fn check_tun() -> Result<(), RouterError> {
     open_device().map(drop)
 }
 
-/// Opens a queue of the TUN device, and returns it with the device's name. The first queue creates
-/// the device.
+/// Opens a queue of the TUN device, and returns the queue's file and the device's name. Opening the
+/// first queue creates the device.
 fn open_queue(name: &str) -> Result<(File, String), RouterError> {
     let file = open_device()?;
     let made = attach_queue(&file, name);

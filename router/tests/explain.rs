@@ -11,7 +11,7 @@ use viaduct_router::{
 const LOCAL_POD: [u8; 4] = [10, 244, 1, 2];
 const REMOTE_POD: [u8; 4] = [10, 244, 2, 2];
 
-/// Builds node 1's FIB, with `change` applied to its pod's port.
+/// Builds the FIB of node 1, and applies `change` to the port entry of that node's pod.
 fn node(change: impl Fn(&mut viaduct_fib::Port)) -> (FibPublisher, FibReader) {
     let (mut publisher, readers) = FibPublisher::new();
     for mut update in updates(1, true) {

@@ -77,7 +77,8 @@ fn from_pod(src: [u8; 4], dst: [u8; 4], payload: usize) -> IngressFrame {
     }
 }
 
-/// Builds a TCP packet to the other node, with a partial checksum.
+/// Builds a TCP packet addressed to the other node. Its checksum is partial, as with checksum
+/// offload.
 fn partial_tcp() -> IngressFrame {
     let mut packet = from_pod([10, 244, 1, 2], [10, 244, 2, 2], 40);
     let ip = &mut packet.bytes[ETHERNET..];

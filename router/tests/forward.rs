@@ -217,7 +217,8 @@ fn expired_ttl_takes_precedence_over_mtu() {
     assert_eq!(error, IcmpError::TimeExceeded);
 }
 
-/// The ICMP error is built in the offending packet's frame.
+/// Checks that an ICMP error is routed back to the sender. The error is built in the frame of the
+/// packet that caused it.
 #[test]
 fn icmp_error_is_routed_to_the_sender() {
     let (_publisher, one) = node(1, true);

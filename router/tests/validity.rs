@@ -45,7 +45,8 @@ fn sum_ip(packet: &mut [u8], ip: usize) {
     put16(packet, ip + 10, !sum);
 }
 
-/// Writes the outer UDP checksum, either complete or partial as with checksum offload.
+/// Writes the outer UDP checksum. If `complete` is false, the checksum is only partial, as with
+/// checksum offload.
 fn sum_udp(packet: &mut [u8], complete: bool) {
     let address = |at: usize| <[u8; 4]>::try_from(&packet[OUTER_IP + at..][..4]).expect("four");
     let (src, dst) = (address(12).into(), address(16).into());

@@ -62,8 +62,8 @@ pub fn reaches(from: &Namespace, to: &Pod) -> bool {
     panic!("{} to {}: one family only", from.name, to.interface);
 }
 
-/// Returns the client address that an address echo server sees, or "nobody" after 20 failed
-/// attempts.
+/// Connects to an address echo server, and returns the client address that the server sees. Returns
+/// the string "nobody" after 20 failed attempts.
 pub fn observed_source(from: &Namespace, to: &str, port: u16) -> String {
     for _ in 0..20 {
         if let Some((_, client)) = probe_addresses(from, to, port) {

@@ -6,8 +6,8 @@ use std::path::Path;
 use super::{Namespace, run_ok};
 
 impl Namespace {
-    /// Loads `url` in Chromium, with its profile under `home`, and returns its stdout. All browser
-    /// processes have exited when this returns.
+    /// Loads `url` in Chromium and returns Chromium's stdout. The browser profile is stored under
+    /// `home`. All browser processes have exited when this function returns.
     pub fn browser(&self, home: &Path, options: &[&str], url: &str) -> String {
         fs::create_dir_all(home).expect("a directory");
         let mut command = self.command("unshare");

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::{AgentSetup, CLUSTER, Node, Pod, TestAgent, Testbed, vtep_mac};
 
-/// Selects which CNI's annotations describe the VTEP in a Node object.
+/// The CNI whose annotation format a Node object uses to describe the node's VTEP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VtepAnnotation {
     Viaduct,
@@ -86,7 +86,8 @@ impl Testbed {
         self.manifest_agent(node, pods, &gossip.unwrap_or_default(), "")
     }
 
-    /// Starts an agent that reads the manifests and has this `[gossip]` table.
+    /// Starts an agent that reads Kubernetes objects from the testbed's manifest files. `gossip` is
+    /// the agent's `[gossip]` configuration table.
     pub fn gossiping_cluster_agent(&self, node: &Node, pods: &[&Pod], gossip: &str) -> TestAgent {
         self.manifest_agent(node, pods, gossip, "")
     }

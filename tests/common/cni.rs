@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{AgentSetup, Namespace, Node, TestAgent, Testbed, plugin, vtep_mac, wait_for};
 
-/// Debian's plugins (containernetworking-plugins).
+/// The directory of the reference CNI plugins from Debian's containernetworking-plugins package.
 pub const PLUGINS: &str = "/usr/lib/cni";
 
 /// A mock container runtime with one CNI network configuration on a node.
@@ -50,7 +50,8 @@ pub struct Container {
 }
 
 impl Container {
-    /// Returns empty parameters, for the verbs that concern no container: GC and STATUS.
+    /// Returns empty container parameters for the CNI commands GC and STATUS, which do not refer to
+    /// a container.
     pub const fn none() -> Self {
         Self {
             id: String::new(),

@@ -29,7 +29,7 @@ pub struct TestAgent {
     pub(super) environment: Vec<(String, String)>,
     /// A shell script that sets up the agent's private mount namespace.
     pub(super) mounts: Option<String>,
-    /// A lowered `RLIMIT_NOFILE`.
+    /// A lowered limit on the agent's open files (`RLIMIT_NOFILE`), if the test sets one.
     pub(super) file_limit: Option<u32>,
     /// A file to bind-mount over the agent's `/etc/hosts`.
     pub hosts: Option<PathBuf>,
@@ -195,7 +195,7 @@ impl TestAgent {
         }
     }
 
-    /// Whether every thread is stopped or has exited (proc(5), `stat`).
+    /// Returns whether every thread of the agent is stopped or has exited (proc(5), `stat`).
     fn is_stopped(&self) -> bool {
         let threads = fs::read_dir(format!("/proc/{}/task", self.pid())).expect("a running agent");
         threads.flatten().all(|thread| {

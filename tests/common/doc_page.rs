@@ -40,8 +40,8 @@ fn words<'a>(lines: impl Iterator<Item = &'a str>) -> String {
 }
 
 impl DocExample {
-    /// Returns whether `output` matches the documented output, ignoring numbers, spacing and elided
-    /// lines.
+    /// Returns whether `output` matches the documented output. The comparison ignores numbers,
+    /// spacing, and lines that the documentation leaves out.
     pub fn matches(&self, output: &str) -> bool {
         if self.lines.is_empty() {
             return false;

@@ -9,8 +9,8 @@ use viaduct_api::routes::RouteState;
 
 use super::{AgentSetup, Node, Pod, TestAgent, Testbed, wait_for};
 
-/// The default cluster name, and the byte (in hex) that is repeated to form that cluster's gossip
-/// key.
+/// The default cluster name, paired with a byte in hex. The cluster's gossip key consists of
+/// repetitions of that byte.
 pub const CLUSTER: (&str, &str) = ("test", "1f");
 
 impl Testbed {

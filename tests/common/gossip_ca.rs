@@ -52,8 +52,8 @@ impl TestCa {
         bed.gossip_with_trust(peer, &trust)
     }
 
-    /// Returns the `[gossip]` table of a node that holds the CA key, signs its own certificate and
-    /// has no seed peers.
+    /// Returns the `[gossip]` configuration table for a node that has no seed peers. The node holds
+    /// the CA key and signs its own certificate.
     pub fn self_signing_table(&self, bed: &Testbed) -> String {
         let trust = format!("trust = \"authority\"\nauthority_key = \"{}\"", self.key);
         let table = bed.gossip_with_trust(0, &trust);

@@ -90,8 +90,8 @@ impl IngressSite {
         Some((status?, body.to_owned()))
     }
 
-    /// Sends a request for `host`. Returns the request as the backend received it, or the HTTP
-    /// status if the request reached no backend.
+    /// Sends an HTTP request for `host` through the ingress proxy. Returns the request as the
+    /// backend received it. If the request reached no backend, returns the HTTP status instead.
     pub fn backend_request(&self, host: &str, url: &str, headers: &[&str]) -> Value {
         let host = format!("Host: {host}");
         let mut arguments = vec!["--path-as-is", "--header", &host];

@@ -5,7 +5,7 @@ use super::{Namespace, Node, PYTHON, Pod, vtep_mac};
 /// The options of a peer's VXLAN device.
 #[derive(Clone, Copy, Default)]
 pub struct Vxlan<'a> {
-    /// Uses an IPv6 underlay.
+    /// Whether the VXLAN device uses an IPv6 underlay.
     pub over_v6: bool,
     /// Whether the VXLAN device learns remote MACs. If it does, its FDB starts with only flood
     /// entries.

@@ -210,7 +210,8 @@ impl Testbed {
         self.pod_with(node, name, host, queues, false)
     }
 
-    /// Creates a pod with on-link /24 and /64 subnets instead of single addresses.
+    /// Creates a pod whose addresses are in on-link /24 and /64 subnets, instead of being /32 and
+    /// /128 addresses.
     pub fn subnet_pod(&mut self, node: &Node, name: &str, host: u8) -> Pod {
         self.pod_with(node, name, host, node.queues, true)
     }
@@ -356,7 +357,8 @@ impl Drop for Testbed {
     }
 }
 
-/// Returns whether `VIADUCT_TEST_HOOKS` makes all agents attach tc programs as clsact filters.
+/// Returns whether the environment variable `VIADUCT_TEST_HOOKS` tells all agents to attach their
+/// tc programs as clsact filters.
 pub fn clsact() -> bool {
     std::env::var("VIADUCT_TEST_HOOKS").is_ok_and(|hooks| hooks == "clsact")
 }
@@ -366,11 +368,13 @@ pub fn clsact() -> bool {
 pub enum TestAttachMode {
     /// XDP, with AF_XDP sockets on all devices.
     Xdp,
-    /// tc without the fast path: the workers forward everything.
+    /// The programs attach at tc with the eBPF fast path disabled, so the userspace workers forward
+    /// all packets.
     Tc,
-    /// tc with the fast path, the product's default.
+    /// The programs attach at tc with the eBPF fast path enabled. This is Viaduct's default mode.
     FastPath,
-    /// XDP on the underlay, and tc with the fast path on pods.
+    /// The programs attach at XDP on the underlay interface, and at tc on pod interfaces. The tc
+    /// programs have the fast path enabled.
     XdpUnderlay,
 }
 
@@ -418,23 +422,25 @@ pub struct AgentSetup<'a> {
     pub name: Option<&'a str>,
     /// The full node name. Overrides `name`.
     pub full_name: Option<&'a str>,
-    /// Lines of `[workers]`.
+    /// Lines for the `[workers]` configuration table.
     pub workers: &'a str,
-    /// Lines of `[underlay]`.
+    /// Lines for the `[underlay]` configuration table.
     pub underlay: &'a str,
-    /// The attach mode. `None` leaves the choice to `VIADUCT_TEST_HOOKS`.
+    /// The attach mode of the eBPF programs. If it is `None`, the environment variable
+    /// `VIADUCT_TEST_HOOKS` selects the mode.
     pub hooks: Option<TestAttachMode>,
-    /// Attaches tc programs as clsact filters, as on a kernel without tcx.
+    /// Whether the agent attaches its tc programs as clsact filters, as it does on a kernel without
+    /// tcx.
     pub clsact: bool,
-    /// Lines of `[slow_path]`.
+    /// Lines for the `[slow_path]` configuration table.
     pub slow_path: &'a str,
     /// Peers whose VTEP is an IPv6 address. All others use IPv4.
     pub over_v6: &'a [u8],
     /// Explicit VTEP addresses, by peer number.
     pub vteps: &'a [(u8, &'a str)],
-    /// Further lines of each `[[routes]]`.
+    /// Extra lines for each `[[routes]]` entry in the configuration.
     pub route: &'a str,
-    /// Further lines of `[[networks]]`.
+    /// Extra lines for the `[[networks]]` entry in the configuration.
     pub network: &'a str,
     /// Text appended to the configuration, such as additional networks with their pods and routes.
     pub more: &'a str,

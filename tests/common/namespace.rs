@@ -22,8 +22,9 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Builds a command that runs in this namespace. It uses nsenter, because `ip netns exec` would
-    /// hide bpffs. nsenter execs the program, so the child's PID is the program's.
+    /// Builds a command that runs `program` in this namespace. The command uses nsenter, because
+    /// `ip netns exec` would hide bpffs. Since nsenter execs the program, the child's PID is the
+    /// program's PID.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         command
@@ -73,7 +74,8 @@ impl Namespace {
         Process::start(command)
     }
 
-    /// Waits until at least `sockets` TCP sockets listen on a port. Sends no packet.
+    /// Waits until at least `sockets` TCP sockets listen on `port`. The check does not send any
+    /// packets.
     pub(super) fn await_listeners(&self, port: u16, sockets: usize) {
         let list = format!("ss -Hltn sport = {port}");
         let what = format!("a listener on port {port} in {}", self.name);
@@ -91,7 +93,7 @@ impl Namespace {
         wait_for(&what, || self.ping(address, 1, 56) == 1);
     }
 
-    /// [`ping`](Self::ping) with further options.
+    /// Like [`ping`](Self::ping), but passes the extra command-line `options` to ping.
     pub fn ping_with(&self, options: &[&str], address: &str, count: u32, size: u32) -> u32 {
         let output = self
             .command("ping")

@@ -90,8 +90,8 @@ impl NodePair {
         });
     }
 
-    /// Waits until the streams progress without the first node's agent: on the fast path if the
-    /// attach mode has one, otherwise on the kernel fallback.
+    /// Waits until the streams make progress without the first node's agent. The packets must take
+    /// the eBPF fast path if the attach mode has one, and the kernel fallback otherwise.
     pub fn await_agentless_forwarding(&self, streams: &[Stream]) {
         if !TestAttachMode::from_env().has_fast_path() {
             return self.await_kernel_forwarding(streams);

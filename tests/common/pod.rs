@@ -11,7 +11,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Connects `eth0` to the switch.
+    /// Connects the node's `eth0` to the testbed's bridge.
     pub fn plug(&self) {
         let (host, n, q) = (&self.namespace, self.n, self.queues);
         host.run(&format!(
@@ -27,8 +27,8 @@ impl Node {
     }
 
     /// Lists an interface's clsact ingress filters. The result is empty if the interface does not
-    /// exist. That can happen to an interface that was just listed, because the kernel removes a
-    /// killed agent's veth with a delay.
+    /// exist. Even an interface that was just listed can disappear, because the kernel removes a
+    /// killed agent's veth after a delay.
     pub fn filters(&self, interface: &str) -> String {
         let mut tc = self.namespace.command("tc");
         tc.args(["-s", "filter", "show", "dev", interface, "ingress"]);
@@ -54,7 +54,7 @@ impl Node {
         hooks.collect()
     }
 
-    /// Returns the packets that XDP has redirected to AF_XDP on one RX queue.
+    /// Returns the number of packets that XDP has redirected to AF_XDP on one RX queue.
     pub fn redirected(&self, interface: &str, queue: u8) -> u64 {
         let counters = self.namespace.run(&format!("ethtool -S {interface}"));
         let name = format!("rx_queue_{queue}_xdp_redirect:");

@@ -58,13 +58,14 @@ impl TestAgent {
         self.reply("services")
     }
 
-    /// Returns all fields of all problems in the agent's status, as one text to search.
+    /// Returns the fields of all problems in the agent's status, joined into one string that a test
+    /// can search.
     pub fn problems_text(&self) -> String {
         format!("{:?}", self.status().problems)
     }
 
-    /// Returns the row of `ports` for `name`, which is `underlay` or the name of a pod interface.
-    /// For packet and byte counts, see [`traffic`](Self::traffic).
+    /// Returns the row for `name` in the output of `viaduct ports`. `name` is either `underlay` or
+    /// the name of a pod interface. For packet and byte counts, see [`traffic`](Self::traffic).
     pub fn port(&self, name: &str) -> Port {
         let mut ports = self.ports().ports.into_iter();
         let port = ports.find(|port| port.name == name);
@@ -92,8 +93,8 @@ impl TestAgent {
         });
     }
 
-    /// Waits for packets in flight, then asserts that every packet got exactly one verdict. This
-    /// check also runs when the `TestAgent` is dropped.
+    /// Waits until the packets in flight are processed, then asserts that the agent counted exactly
+    /// one verdict for every packet. This check also runs when the `TestAgent` is dropped.
     pub fn assert_balanced(&self) {
         let entered = |port: &Port| port.workers.rx_packets + port.originated;
         let left = |port: &Port| port.workers.tx_packets + port.punts + port.drops;

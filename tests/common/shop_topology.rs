@@ -23,8 +23,8 @@ pub struct ShopTopology {
 }
 
 impl ShopTopology {
-    /// Builds the topology in this attach mode. `more` adds tables to the first node's
-    /// configuration.
+    /// Builds the topology, with agents that use the eBPF attach mode `hooks`. `more` holds extra
+    /// tables for the first node's configuration.
     pub fn new(hooks: TestAttachMode, more: &str) -> Self {
         let mut bed = Testbed::new();
         let nodes = [bed.node(1, 1), bed.node(2, 1)];
@@ -120,7 +120,8 @@ impl TestAgent {
         process
     }
 
-    /// Spawns the shell script `script`, and passes it a CLI command for this agent as `"$@"`.
+    /// Spawns the shell script `script`. The script's arguments (`"$@"`) are a CLI command line for
+    /// this agent, built from `args`.
     pub fn spawn_command(&self, script: &str, args: &str) -> Process {
         let mut command = self.namespace.command("sh");
         command.args(["-c", script, "sh", env!("CARGO_BIN_EXE_viaduct")]);

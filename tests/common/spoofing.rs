@@ -6,7 +6,8 @@ use std::thread;
 use super::traffic::{PYTHON, script};
 use super::{Namespace, Process, run_ok, wait_for};
 
-/// A `forge.py` listener that records the payloads it receives, until dropped.
+/// A `forge.py` process that records the payloads of received packets. The process runs until this
+/// value is dropped.
 pub struct PayloadListener {
     process: u32,
     payloads: Arc<Mutex<Vec<String>>>,
@@ -28,7 +29,8 @@ impl Namespace {
         self.listen(&format!("hear {}", addresses.join(" ")))
     }
 
-    /// Records payload words that start with "leak" in ICMPv6 packets of any type.
+    /// Starts a listener that inspects ICMPv6 packets of any type. The listener records each
+    /// payload word that starts with "leak".
     pub fn listen_icmpv6(&self) -> PayloadListener {
         self.listen("hear6")
     }
@@ -71,7 +73,8 @@ impl PayloadListener {
         std::mem::take(&mut *self.payloads.lock().expect("no panic"))
     }
 
-    /// Waits until all these payloads have arrived, and returns any others that arrived.
+    /// Waits until every payload in `words` has arrived. Returns the received payloads that are not
+    /// in `words`.
     pub fn await_payloads(&self, words: &[String]) -> Vec<String> {
         let has = || {
             let received = self.payloads.lock().expect("no panic");

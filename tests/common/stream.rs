@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::traffic::{PYTHON, script};
 use super::{Pod, wait_for};
 
-/// A stream from one pod to another, which runs until dropped.
+/// A stream of traffic from one pod to another. The traffic continues until this value is dropped.
 pub struct Stream {
     sender: Child,
     receiver: Child,

@@ -178,7 +178,7 @@ impl Pod {
             .to_owned()
     }
 
-    /// [`Namespace::capture`] at the pod's interface.
+    /// Runs [`Namespace::capture`] on the pod's interface.
     pub fn capture(&self, file: &Path, packets: usize, filter: &str) -> Process {
         self.namespace.capture("eth0", file, packets, filter)
     }
@@ -219,8 +219,8 @@ pub fn captured(file: &Path, filter: &str, options: &[&str], fields: &[&str]) ->
     run_ok(&mut tshark).lines().map(str::to_owned).collect()
 }
 
-/// Captures the underlay at a node's switch port while `work` runs. Returns, for each tshark
-/// filter, the lengths of the matching packets in bytes.
+/// Captures underlay traffic at a node's switch port while `work` runs. For each tshark filter, the
+/// result lists the lengths of the matching packets in bytes.
 ///
 /// The fast path keeps GSO packets whole, so one captured packet may hold 64 KiB of a stream. Count
 /// bytes for streams, and packets only for pings and datagrams.
@@ -281,7 +281,8 @@ pub fn capture(
     capture
 }
 
-/// Runs `crowd.py`, which sends datagrams to many pods or listens in them.
+/// Runs the script `crowd.py` with the arguments `words`. The script either sends datagrams to many
+/// pods, or listens for datagrams in many pods.
 pub fn crowd(at: &Namespace, words: &[&str]) -> Process {
     let mut command = at.command(PYTHON);
     command.arg(script("crowd.py")).args(words);

@@ -5,7 +5,8 @@ use serde_json::Value;
 use super::traffic::{PYTHON, script};
 use super::{Namespace, Process};
 
-/// A running `talk.py`. The script documents its commands.
+/// A running process of the traffic script `talk.py`. The commands that the process accepts are
+/// documented in that script.
 pub struct TrafficPeer(Process);
 
 impl Namespace {

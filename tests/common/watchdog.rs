@@ -54,7 +54,7 @@ pub(super) fn start() {
     });
 }
 
-/// Returns the PIDs of dead test processes whose namespaces or pins remain.
+/// Returns the PIDs of dead test processes that left network namespaces or bpffs pins behind.
 fn stale_pids() -> BTreeSet<u32> {
     let directories = ["/run/netns", BPFFS];
     let entries = directories

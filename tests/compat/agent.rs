@@ -18,8 +18,9 @@ const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
 /// The value of the kernel's `boot_id` on the machine that recorded the test fixtures. The agent
 /// discards saved containers and sysctls if they were saved under a different boot ID.
 const BOOT_ID: &str = "00000000-0000-4000-8000-000000000001\n";
-/// Pairs the name of each list in the agent's JSON reports with those fields of the list's rows
-/// that come from stored state. The remaining fields hold counters, ages, liveness and messages.
+/// The fields of the agent's JSON reports that come from stored state. Each entry names a list in a
+/// report, and the stored fields in that list's rows. The remaining fields hold counters, ages,
+/// liveness and messages.
 const STORED: &[(&str, &str)] = &[
     ("ports", "name interface network addresses mac pod labels"),
     ("routes", "network prefix source node vtep vtep_mac"),
@@ -72,12 +73,12 @@ impl CompatAgent {
         self.bed.directory.path().join(self.name)
     }
 
-    /// Returns the path of `<node>.<extension>`.
+    /// Returns the path of this node's file with the given extension, `<node>.<extension>`.
     pub(super) fn file(&self, extension: &str) -> PathBuf {
         self.directory().join(format!("{}.{extension}", self.name))
     }
 
-    /// Writes `<node>.<extension>`.
+    /// Writes `content` to this node's file with the given extension, `<node>.<extension>`.
     pub(super) fn install(&self, extension: &str, content: impl AsRef<[u8]>) {
         self.write(&format!("{}.{extension}", self.name), content);
     }
@@ -148,7 +149,7 @@ impl CompatAgent {
     }
 }
 
-/// Reduces the lists of a report to their [`STORED`] fields, and sorts them.
+/// Keeps only the [`STORED`] fields in each list of a JSON report, and sorts the lists.
 fn stored_part(mut report: Value) -> Value {
     for (list, fields) in STORED {
         if let Some(rows) = report.get_mut(list).and_then(Value::as_array_mut) {

@@ -24,7 +24,8 @@ use crate::common::{Process, Testbed, plugin, run_ok, wait_for};
 /// error code.
 const MESSAGES: &[&str] = &["error", "msg"];
 
-/// Sends the old plugin's requests to today's agent, and compares the replies.
+/// Sends the recorded requests of an old release's CNI plugin to the current agent, and compares
+/// the replies with the recorded ones.
 pub(super) fn old_plugin(release: &Release) {
     let mut agent = CompatAgent::prepare(release, "node-a");
     agent.start();

@@ -87,7 +87,8 @@ fn written_now(mut file: Vec<u8>) -> Vec<u8> {
     file
 }
 
-/// Parses a `.commands` file: a line of JSON, then its checksum.
+/// Parses the agent's `.commands` checkpoint file, which holds a line of JSON followed by a
+/// checksum of that line.
 fn checkpoint(text: &str) -> Value {
     parse(text.lines().next().expect("a line"))
 }

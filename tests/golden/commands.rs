@@ -27,12 +27,13 @@ pub(super) const EXEMPT: [(&str, &str); 2] = [
     ),
 ];
 
-/// One kind of reply.
+/// A test case that covers one kind of JSON reply from a CLI command.
 pub(super) struct Case {
     /// The title of the case: the subcommand, followed by ` --FLAG` or ` (WORD)` if the subcommand
     /// has several kinds of reply.
     title: &'static str,
-    /// The arguments of each run, with the placeholders of [`expand`].
+    /// The command-line arguments for each run of the command. They can contain the placeholders
+    /// that [`expand`] replaces.
     runs: &'static [&'static str],
     /// JSON fields that the test must wait for, because replies omit them until a certain event has
     /// happened.
@@ -73,7 +74,7 @@ const WHY: &[&str] = &[
 const PKTGEN_LINK: &str = "--interface left --receive right --gateway 02:00:00:00:00:01 \
     --source 198.51.100.1 --destination 198.51.100.2 --rate 200 --duration 0.05";
 
-/// All test cases. Those whose commands change no state come first.
+/// All test cases. The cases with read-only commands come first.
 pub(super) const CASES: &[Case] = &[
     case("check", &["--config {config-1}"]),
     case("check --kubernetes", &["--config {config-3}"]),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
-/// A mismatch prints at most this many lines of the diff.
+/// The maximum number of diff lines printed when output does not match a golden file.
 const MAX_DIFF_LINES: usize = 60;
 
 /// Returns a path below `tests/golden/`, from any crate of the workspace.

@@ -33,7 +33,8 @@ const AFTER_AN_EVENT: [&str; 5] = [
     "viaduct_policy_refused_packets_total",
 ];
 
-/// Maps each metric, written as `NAME TYPE`, to its labels, and each label to its recorded values.
+/// A two-level map of the scraped metrics. The outer key is a metric, written as `NAME TYPE`. The
+/// inner map holds the recorded values of each of that metric's labels.
 type Families = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
 /// Scrapes the metrics that `node` serves on `port`, and adds them to `families`.

@@ -89,7 +89,7 @@ impl<'a> Shape<'a> {
         unknown.map(|(path, _)| path.as_str()).collect()
     }
 
-    /// Appends one line per path.
+    /// Appends one line to `text` for each recorded JSON field path.
     pub(super) fn write(&self, text: &mut String) {
         for (path, types) in &self.types {
             let types: Vec<_> = types.iter().copied().collect();

@@ -242,8 +242,8 @@ fn agents(bed: &Testbed, nodes: &[Node; 3], pods: &[Vec<Pod>; 2]) -> [TestAgent;
     ]
 }
 
-/// Installs a fake `kubectl`. It reports a DaemonSet whose pods run on nodes 1 and 2, and whose pod
-/// on node 4 crashes.
+/// Installs a fake `kubectl` that reports a DaemonSet with three pods. The pods on nodes 1 and 2
+/// are running, and the pod on node 4 is crashing.
 fn install_kubectl(bed: &Testbed, nodes: &[Node; 3], pods: &[Vec<Pod>; 2]) {
     let stand_in = format!("#!/bin/sh\nexec {PYTHON} {} \"$@\"\n", script("kubectl.py"));
     let executable = fs::Permissions::from_mode(0o755);

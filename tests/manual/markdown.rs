@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::shell;
 
-/// The pages outside `docs/`.
+/// The manual's pages that are outside `docs/`.
 const OTHER_PAGES: [&str; 5] = [
     "README.md",
     "CHANGELOG.md",
@@ -15,7 +15,7 @@ const OTHER_PAGES: [&str; 5] = [
     "examples/README.md",
 ];
 
-/// A fenced code block, or the prose between two of them.
+/// A part of a Markdown page: either a fenced code block, or the prose between two code blocks.
 pub(crate) struct Block {
     pub(crate) page: String,
     /// The line number at which the block starts in its page.
@@ -30,7 +30,7 @@ pub(crate) struct Invocation {
     /// The position in the manual, as `PAGE:LINE`.
     pub(crate) location: String,
     pub(crate) arguments: Vec<String>,
-    /// Whether the command is only mentioned in prose, where it is allowed to omit required
+    /// Whether the command is only mentioned in prose. Such a mention is allowed to omit required
     /// arguments.
     pub(crate) partial: bool,
 }

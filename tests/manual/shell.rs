@@ -28,7 +28,8 @@ fn commands(line: &str) -> Vec<Vec<String>> {
     commands
 }
 
-/// Returns whether the word that follows `before` is the name of a program.
+/// Returns whether the shell treats the next word as a program name, given the preceding words
+/// `before`.
 fn expects_program(before: &[&str]) -> bool {
     match before {
         [] | [.., "sudo" | "--"] | ["./dev", "cluster"] => true,

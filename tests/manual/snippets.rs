@@ -9,7 +9,8 @@ use super::assert_none;
 use super::markdown::blocks;
 use super::reference::Reference;
 
-/// The tables that every configuration has. A snippet may leave them out.
+/// The TOML tables that every configuration must have. Snippets in the manual are allowed to omit
+/// them.
 const MINIMAL: [(&str, &str); 3] = [
     ("[node]", "name = 'node-a'"),
     ("[underlay]", "interface = 'eth0'"),
@@ -71,7 +72,7 @@ fn key_of(line: &str) -> Option<&str> {
     line.split_once('=').map(|(key, _)| key.trim())
 }
 
-/// Checks every code block in a language.
+/// Runs `check` on every code block in the manual that is written in `language`.
 fn check_all(language: &str, check: impl Fn(&str) -> Result<(), String>) {
     let mut blocks = blocks();
     blocks.retain(|it| it.language.as_deref() == Some(language));

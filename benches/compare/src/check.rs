@@ -37,7 +37,7 @@ const PORT: u16 = 6024;
 /// the generator writes into each payload.
 const MIN_PACKET_LEN: usize = ETHERNET + IPV4 + UDP + 20;
 
-/// Sends sample packets through the system and validates its output.
+/// Sends sample packets through the system under test, and validates the packets that come out.
 pub(crate) fn validate_forwarding(
     bed: &BenchTestbed,
     point: &TestPoint,

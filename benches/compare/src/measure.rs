@@ -18,16 +18,17 @@ use crate::traffic::{TrafficSink, generator};
 /// How long traffic is sent before a measurement starts. This traffic warms the caches, and wakes
 /// the system under test after it has been suspended.
 const WARM_UP: Duration = Duration::from_millis(150);
-/// The number of packets, per 1,000 delivered packets, that the counters of the system under test
-/// are allowed to miss. The tolerance accounts for packets that are still in flight.
+/// The tolerance of the check that traffic did not bypass the system under test, in packets per
+/// 1,000 delivered. The system's own counters are allowed to be this much too low, because some
+/// packets are still in flight.
 const TOLERANCE_PER_MILLE: u64 = 10;
 /// Maximum fraction of packets that can be lost without failing a CPU time or latency measurement.
 const MAX_LOSS: f64 = 0.01;
 /// Minimum fraction of the target rate that the packet generator must reach when it sleeps between
 /// packets. Results are computed from the rate that was actually reached.
 const MIN_RATE_FRACTION: f64 = 0.5;
-/// The threshold at which the packet generator counts as the bottleneck of a measurement, as a
-/// fraction of the generator's maximum rate.
+/// The fraction of the packet generator's maximum rate at or above which a measurement counts as
+/// limited by the generator.
 const GENERATOR_LIMIT_FRACTION: f64 = 0.95;
 
 /// The error returned when packets bypassed the system under test. This error makes the whole
@@ -80,8 +81,8 @@ enum TrafficPath {
     GeneratorOnly,
 }
 
-/// A system under test with its testbed, or a testbed with only the packet generator. The system is
-/// suspended between measurements.
+/// A benchmark testbed, and the forwarding system that runs in it. The system is suspended between
+/// measurements. A testbed that measures only the packet generator has no system.
 pub(crate) struct SystemUnderTest {
     // Fields are in drop order.
     pktgen: Option<(TrafficSink, bool, Pktgen)>,
@@ -94,7 +95,7 @@ pub(crate) struct SystemUnderTest {
 }
 
 impl SystemUnderTest {
-    /// Starts a system, validates its output packets, and suspends it.
+    /// Starts a system under test, checks that it forwards packets correctly, and then suspends it.
     pub(crate) fn start(
         kind: SystemKind,
         point: &TestPoint,
@@ -107,7 +108,7 @@ impl SystemUnderTest {
         Ok(Self::new(TrafficPath::System(system), bed, point, setup))
     }
 
-    /// Creates a testbed without a system, to measure the generator alone.
+    /// Creates a testbed without a system under test, to measure the packet generator alone.
     pub(crate) fn generator_only(point: &TestPoint, setup: &SystemSetup) -> anyhow::Result<Self> {
         let bed = BenchTestbed::new(point.shape)?;
         Ok(Self::new(TrafficPath::GeneratorOnly, bed, point, setup))
@@ -175,7 +176,8 @@ impl SystemUnderTest {
         })
     }
 
-    /// Measures the whole machine's CPU usage at `rate`, including the generator's.
+    /// Measures the whole machine's CPU usage while `rate` packets per second are sent. The result
+    /// includes the CPU usage of the packet generator.
     pub(crate) fn cost(&mut self, rate: u64, duration: Duration) -> anyhow::Result<CpuCost> {
         self.while_resumed(|subject| {
             // Make the generator sleep between packets instead of spinning.

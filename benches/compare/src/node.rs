@@ -11,7 +11,8 @@ use crate::host::SimulatedHost;
 /// The name of the node's underlay interface.
 pub(crate) const UNDERLAY: &str = "eth0";
 
-/// A node's addresses, pods and routes, from which a system under test is configured.
+/// The addresses, pods and routes of a benchmark node. They are the input for configuring a system
+/// under test.
 pub(crate) struct BenchNode {
     pub(crate) host: SimulatedHost,
     /// The node name, unique on this machine.

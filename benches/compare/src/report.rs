@@ -219,8 +219,9 @@ pub(crate) fn to_json(
     })
 }
 
-/// Formats a text table with one line per system and test point. The table is followed by Viaduct's
-/// packet rates relative to those of the other systems.
+/// Formats a text table with one line for each system under test and each combination of benchmark
+/// parameters. The table is followed by Viaduct's packet rates relative to those of the other
+/// systems.
 pub(crate) fn table(rows: &[PacketRateRow]) -> String {
     let mut text = String::new();
     let mut last = None;

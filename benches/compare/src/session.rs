@@ -15,12 +15,12 @@ use crate::systems::{SystemKind, SystemSetup};
 const IDLE_RATE: u64 = 2_000;
 /// Number of times that a packet crosses the node in a round trip.
 const PASSES: f64 = 2.0;
-/// The packet rate at which the CPU time of the systems under test is compared, as a fraction of
-/// the slowest system's rate. This fraction is a fallback for when the preferred rate, the no-drop
-/// rate (NDR) of the kernel's VXLAN device, is unknown.
+/// The fraction of the slowest system's packet rate at which the CPU time of all systems under test
+/// is compared. It applies only if the no-drop rate (NDR) of the kernel's VXLAN device is unknown.
+/// Otherwise the comparison runs at that NDR.
 const FALLBACK_RATE_FRACTION: f64 = 0.6;
 
-/// The number and duration of the measurements at one test point.
+/// The number and duration of the measurements for one combination of benchmark parameters.
 #[derive(Clone, Debug)]
 pub(crate) struct SamplingPlan {
     /// Number of measurements of the maximum rate.

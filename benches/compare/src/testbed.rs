@@ -16,13 +16,15 @@ use crate::node::{BenchNode, LocalPodSpec, RemoteNodeSpec, VtepSpec};
 
 /// Maximum number of pods on the node under test.
 pub(crate) const MAX_PODS: u32 = 110;
-/// Maximum number of remote /24 prefixes. They must fit in 10.0.0.0/8 below 10.244.0.0.
+/// The maximum number of remote /24 prefixes. All of these prefixes must fit between 10.0.0.0 and
+/// 10.244.0.0.
 pub(crate) const MAX_ROUTES: u32 = 62_000;
-/// Maximum number of remote nodes. Prefixes are assigned to them round-robin.
+/// The maximum number of remote nodes. The remote prefixes are distributed over these nodes
+/// round-robin.
 pub(crate) const MAX_NODES: u32 = 100;
 /// The MTU of pod interfaces.
 pub(crate) const POD_MTU: u32 = 1450;
-/// The VXLAN VNI. Like the UDP port, it matches flannel's default.
+/// The VXLAN VNI of the testbed. Both the VNI and the VXLAN UDP port are flannel's defaults.
 pub(crate) const VNI: u32 = 1;
 pub(crate) const VXLAN_PORT: u16 = 8472;
 

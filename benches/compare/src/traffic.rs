@@ -13,7 +13,7 @@ pub(crate) enum TrafficSink {
     Counted,
     /// Packets are sent back by the far end of the underlay link, and counted at the pod.
     Reflected,
-    /// Not intercepted or counted.
+    /// Packets are neither intercepted nor counted.
     Uncounted,
     /// Packets are counted and dropped when they enter the node. This measures the rate of the
     /// packet generator alone.

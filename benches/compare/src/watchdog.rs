@@ -10,8 +10,9 @@ use anyhow::Context;
 pub(crate) const BPFFS: &str = "/sys/fs/bpf";
 const SCRIPT: &str = include_str!("../../../tests/common/watchdog.sh");
 
-/// The child process that runs the cleanup script. The script detects that the benchmark process
-/// has exited, for any reason, because the pipe to the script's stdin closes.
+/// The child process that runs the cleanup script. The benchmark process holds a pipe to the
+/// script's stdin. That pipe closes when the benchmark exits for any reason, which triggers the
+/// cleanup.
 static WATCHDOG: OnceLock<Child> = OnceLock::new();
 
 /// Returns the name prefix of all resources that this process creates.

@@ -66,7 +66,8 @@ fn report(directory: &Path, output: &Output) -> Value {
     serde_json::from_str(&file).expect("JSON")
 }
 
-/// Asserts that `row` has all fields, and a reason for each null metric.
+/// Asserts that the result row `row` has all expected fields, and that it gives a reason for each
+/// metric whose value is null.
 fn check_row(row: &Value) {
     for name in ["case", "system", "source"] {
         assert!(row[name].is_string(), "{name}: {row}");

@@ -14,7 +14,7 @@ use crate::output::print::{write_json, write_stdout};
 struct CheckReport<'a> {
     /// The path of the configuration file.
     file: String,
-    /// Whether no finding is an error.
+    /// Whether the check found no errors. Warnings do not count.
     good: bool,
     findings: Vec<CheckFinding<'a>>,
     /// A summary of the host or cluster that was checked.
@@ -28,7 +28,7 @@ struct CheckFinding<'a> {
     text: &'a str,
 }
 
-/// Prints everything that `viaduct run` would reject or report as a problem.
+/// Checks the configuration, and prints every problem that `viaduct run` would reject or report.
 ///
 /// # Errors
 /// Fails if the agent would refuse to start.

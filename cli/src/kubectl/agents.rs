@@ -40,7 +40,8 @@ pub(super) struct AgentPod {
     not_running: Option<String>,
 }
 
-/// The selected agent pods, and the `kubectl` runner that reaches them.
+/// The agent pods that the user selected, and the `kubectl` wrapper that runs commands in those
+/// pods.
 #[derive(Debug)]
 pub(crate) struct ClusterAgents {
     pub(super) kubectl: Kubectl,
@@ -154,7 +155,8 @@ impl ClusterAgents {
         (query.merge)(summaries).with_unresponsive(unresponsive)
     }
 
-    /// Tries each subcommand in turn, until the agent does not reject one.
+    /// Runs the subcommands in `commands` on one agent, in order, and returns the last result. The
+    /// next subcommand is tried only if the agent rejected the previous one.
     async fn query_with_fallback(
         &self,
         agent: &AgentPod,

@@ -88,10 +88,11 @@ pub(crate) struct ClusterDrops {
 /// The sum of the drop counters that have the same pod, verdict and reason.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DropTotal {
-    /// The first of the counters.
+    /// The first of the drop counters that were summed. It supplies the pod, verdict and reason.
     #[serde(flatten)]
     pub(crate) first: Verbatim<DropRow>,
-    /// The sum. It must follow `first`, whose `packets` it overwrites in the JSON value.
+    /// The total number of packets. This field must be declared after `first`, so that it
+    /// overwrites the `packets` key of `first` in the JSON output.
     pub(crate) packets: u64,
     pub(crate) nodes: Vec<String>,
 }
@@ -104,7 +105,7 @@ pub(crate) struct ClusterPeers {
     pub(crate) unseen: Vec<UnseenNode>,
 }
 
-/// One node's reachability, in both directions.
+/// The number of other nodes that one node can reach, and the number that can reach it.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeReach {
     pub(crate) node: String,
@@ -122,7 +123,8 @@ pub(crate) struct UnseenNode {
     pub(crate) node: String,
     /// The number of other nodes that reach this node.
     pub(crate) seen_by: usize,
-    /// The number of other nodes that do not. `observers` may list fewer.
+    /// The number of other nodes that cannot reach this node. The `observers` list can be
+    /// truncated, so it can have fewer entries.
     pub(crate) not_seen_by: usize,
     #[serde(rename = "who")]
     pub(crate) observers: Vec<Observer>,
@@ -140,7 +142,7 @@ pub(crate) struct Observer {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ClusterDiagnosis {
     pub(crate) nodes: Vec<NodeHealth>,
-    /// The number of paths between nodes that work.
+    /// The number of node-to-node paths whose probes succeeded.
     #[serde(rename = "good_ways")]
     pub(crate) working_paths: usize,
     #[serde(rename = "bad_ways")]
@@ -172,7 +174,7 @@ pub(crate) struct FailedPath {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterFlows {
     pub(crate) flows: Vec<NodeFlow>,
-    /// The names in the filter that no node knows.
+    /// The names in the user's flow filter, such as pod names, that no node recognizes.
     pub(crate) unknown: Vec<UnknownFilterName>,
 }
 

@@ -20,7 +20,8 @@ use super::verbatim::Verbatim;
 /// Maximum number of agents to query when looking up which node owns an IP address.
 const MAX_LOOKUP_ATTEMPTS: usize = 3;
 
-/// The JSON of a [`PathExplanation`], with each node's reply kept verbatim.
+/// The JSON form of a [`PathExplanation`]. Each node's reply is serialized exactly as it was
+/// received.
 #[derive(Serialize)]
 struct VerbatimPath<'a> {
     node: &'a str,
@@ -59,8 +60,9 @@ impl ClusterAgents {
         Ok(serde_json::from_value(to_json(&path))?)
     }
 
-    /// Explains a packet on the node that it is sent to. Returns `None` if the packet is not sent
-    /// to the node of a selected agent.
+    /// Runs `viaduct explain` on a packet's destination node. `sent` is the source node's
+    /// explanation of the packet. Returns `None` unless the packet is sent to a node whose agent is
+    /// among those selected.
     async fn explain_arrival(&self, sent: &Explanation) -> Option<VerbatimArrival<'_>> {
         let to = sent
             .to

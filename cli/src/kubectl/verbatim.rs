@@ -6,8 +6,9 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-/// A node's reply, or a part of one, that reads as `T` and serializes exactly as it was received.
-/// `--json` therefore shows the fields and values of a newer agent that `T` does not know.
+/// A node's JSON reply, or a part of one, stored both as the decoded value `T` and in its original
+/// form. It serializes exactly as it was received, so `--json` also shows fields and values from a
+/// newer agent that `T` does not know.
 #[derive(Clone, Debug)]
 pub(crate) struct Verbatim<T> {
     json: Value,

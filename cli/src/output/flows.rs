@@ -109,7 +109,8 @@ pub(crate) fn verdict_text(packet: &PacketRecord) -> String {
     format!("{} by {}{reason}", packet.verdict, packet.datapath)
 }
 
-/// Returns [`verdict_reason`] in parentheses after a space, or an empty string if there is none.
+/// Formats the result of [`verdict_reason`] as a suffix: a space, then the reason in parentheses.
+/// Returns an empty string if there is no reason.
 fn reason_suffix(reason: Option<&str>, policies: &[String]) -> String {
     verdict_reason(reason, policies).map_or(String::new(), |it| format!(" ({it})"))
 }

@@ -36,7 +36,8 @@ pub(crate) fn traffic_check_text(reply: &TrafficCheck) -> String {
     out
 }
 
-/// Formats one end of a connection as its pod or else its address, followed by any port.
+/// Formats one end of a connection as its pod name, or as its IP address if it is not a pod. The
+/// port is appended if there is one.
 fn peer_text(peer: &RecordedPeer) -> String {
     let name = peer.pod.as_ref().unwrap_or(&peer.address);
     match peer.port {

@@ -4,8 +4,9 @@ use viaduct_api::ports::Ports;
 
 use super::table::{Cell, cell, fixes_text, lines, optional, table};
 
-/// Returns the table cell for a pod's Kubernetes name, which is empty if it would repeat the name
-/// of the pod's `port`. Under Kubernetes, most ports are named after their pod.
+/// Returns the table cell for a pod's Kubernetes name. The cell has no value if that name equals
+/// `port`, the name under which the pod's interface is listed. Under Kubernetes, the two names are
+/// usually equal.
 pub(super) fn pod_cell(pod: Option<&str>, port: &str) -> Cell {
     optional(pod.filter(|pod| *pod != port))
 }

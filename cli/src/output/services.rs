@@ -42,7 +42,8 @@ pub(crate) fn services_text(reply: &Services) -> String {
 /// The table row for a Service frontend, with one line for each backend.
 struct Row<'a> {
     frontend: &'a Frontend,
-    /// `internal` or `external`, if the two kinds of clients have different backends.
+    /// The kind of clients that this row applies to: `internal` or `external`. `None` if both kinds
+    /// use the same backends.
     clients: Option<&'static str>,
     /// The lines of the BACKENDS column.
     backends: Vec<String>,
@@ -51,7 +52,8 @@ struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
-    /// Builds a row that lists the backends in `all`, or shows the text `none` if there are none.
+    /// Builds a table row that lists the backends in `all`. If `all` is empty, the row shows the
+    /// placeholder text given in `none`.
     fn new(
         frontend: &'a Frontend,
         clients: Option<&'static str>,

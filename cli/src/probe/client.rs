@@ -195,7 +195,8 @@ fn probe_full_size(target: SocketAddr, deadline: Instant) -> io::Result<ProbeOut
     Ok(ProbeOutcome::Short { bytes, wanted })
 }
 
-/// Parses a reply, which holds the server's name. An empty reply is a failure.
+/// Parses the reply to a probe, which contains the name of the probe server. An empty reply counts
+/// as a failed probe.
 fn parse_reply(reply: &[u8]) -> ProbeOutcome {
     let server = String::from_utf8_lossy(reply).trim().to_owned();
     if server.is_empty() {

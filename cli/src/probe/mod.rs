@@ -36,7 +36,7 @@ pub(crate) struct ProbeSpec {
 pub(crate) enum ProbeMode {
     Tcp,
     Udp,
-    /// UDP in packets the size of the path MTU, with fragmentation disabled.
+    /// UDP packets as large as the path MTU, sent with fragmentation disabled.
     Whole,
 }
 

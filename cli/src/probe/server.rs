@@ -10,12 +10,13 @@ use anyhow::Context;
 
 use super::{MIN_REQUEST_LEN, NONCE_LEN};
 
-/// Timeout for writing the name to a TCP client.
+/// The timeout for sending the probe server's name to a TCP client.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay after `accept` or `recv` fails, for example when file descriptors run out.
 const ERROR_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Serves `name` on a TCP and UDP port until the process exits.
+/// Runs the probe server until the process exits. The server listens on `port` for both TCP and
+/// UDP, and replies to each client with `name`.
 ///
 /// # Errors
 /// Fails if the port cannot be bound.

@@ -71,7 +71,8 @@ mod tests {
 
     const PANICS: &str = "VIADUCT_TEST_PANICS";
 
-    /// Re-runs this test in a pseudo-terminal, and panics there.
+    /// Checks that a panic restores the terminal and leaves the panic message visible. The test
+    /// runs itself again in a pseudo-terminal, and that second process panics.
     #[test]
     fn a_panic_gives_the_terminal_back() {
         if var_os(PANICS).is_some() {

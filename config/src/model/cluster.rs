@@ -92,8 +92,8 @@ pub struct LoadBalancerConfig {
     /// announce LoadBalancer addresses too.
     pub ignore_exclude_label: bool,
     /// The ID of the kernel routing table to which the agent adds a route for each LoadBalancer
-    /// address that this node serves. A BGP speaker can then announce those routes. The ID is never
-    /// that of a table that the kernel reserves. If `None`, no routes are added.
+    /// address that this node serves. A BGP speaker can then announce those routes. The kernel's
+    /// reserved table IDs are not allowed. If `None`, no routes are added.
     pub route_table: Option<u32>,
     /// The address pools, at least one. Their names are unique, and their ranges do not overlap.
     pub pools: Vec<PoolConfig>,
@@ -107,7 +107,8 @@ pub struct PoolConfig {
     /// The pool's address ranges, each given as its first and last address. There is at least one
     /// range. Both addresses of a range have the same IP family.
     pub addresses: Vec<(IpAddr, IpAddr)>,
-    /// The namespaces whose Services may use the pool. Empty means all.
+    /// The namespaces whose Services are allowed to use the pool. An empty list allows all
+    /// namespaces.
     pub namespaces: Vec<String>,
     /// The labels that a Service must have to use the pool.
     pub labels: BTreeMap<String, String>,

@@ -20,8 +20,8 @@ pub struct RateConfig {
 impl RateConfig {
     /// The valid rates in bits per second, up to 1 Tbit/s.
     pub(crate) const RATES: RangeInclusive<u64> = 1_000..=1_000_000_000_000;
-    /// The valid burst sizes in bits. A 16 Gbit burst is the most whose duration at 1 kbit/s fits
-    /// in 64 bits.
+    /// The range of valid burst sizes in bits. The upper limit of 16 Gbit ensures that the time to
+    /// send one burst fits in a 64-bit integer, even at the minimum rate of 1 kbit/s.
     pub(crate) const BURSTS: RangeInclusive<u64> = 12_112..=16_000_000_000;
 
     /// Creates a limit without validating it. A `burst_bits` of `None` selects the default burst.
@@ -40,8 +40,8 @@ impl RateConfig {
     }
 }
 
-/// The network interface of a pod on this node. It comes from a `[[pods]]` table, a CLI command or
-/// CNI ADD, and reaches the agent's reconciler unchanged.
+/// The network interface of a pod on this node. The value is created from a `[[pods]]` table, a CLI
+/// command or CNI ADD, and is passed unchanged to the agent's reconciler.
 ///
 /// The constraints on the fields hold for every endpoint in a [`Config`](super::Config).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

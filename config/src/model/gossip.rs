@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-/// The default UDP port for gossip. IANA has not assigned this port. It also avoids the ports of
-/// other software that commonly runs on nodes, which are listed in docs/gossip-protocol.md.
+/// The default UDP port for gossip. IANA has not assigned this port, and it does not conflict with
+/// other software that commonly runs on nodes. The ports of that software are listed in
+/// docs/gossip-protocol.md.
 pub const DEFAULT_GOSSIP_PORT: u16 = 7950;
 
 /// The `[gossip]` table: node discovery without an API server.
@@ -22,18 +23,19 @@ pub struct GossipConfig {
     pub peers: Vec<(String, u16)>,
     /// The UDP port to listen on. Never 0.
     pub port: u16,
-    /// Whether the file omits `port`.
+    /// Whether the configuration file omits the `port` key, so that the default port is used.
     pub port_is_default: bool,
     /// The absolute path of the directory that stores this node's private key and SWIM incarnation
     /// number. The directory must survive a reboot.
     pub state: PathBuf,
     /// How node names are bound to public keys.
     pub trust: GossipTrust,
-    /// The prefixes that a node is allowed to announce if it has no list of its own in
-    /// [`nodes`](Self::nodes). `None` if the configuration file omits this key.
+    /// The default list of prefixes that a node is allowed to announce. It applies to every node
+    /// that has no list of its own in [`nodes`](Self::nodes). `None` if the configuration file
+    /// omits this key.
     pub allowed_prefixes: Option<Vec<IpNet>>,
-    /// The underlay addresses that any node is allowed to announce in addition to the address that
-    /// it uses for gossip. A node cannot announce an address that already belongs to another node.
+    /// The extra underlay addresses that any node is allowed to announce, besides its own gossip
+    /// address. A node cannot announce an address that already belongs to another node.
     pub allowed_addresses: Vec<IpNet>,
     /// The `[[gossip.nodes]]` tables. Their names are unique.
     pub nodes: Vec<GossipNode>,

@@ -170,8 +170,8 @@ pub struct HooksConfig {
     pub pods: Option<Hook>,
     /// How tc programs are attached.
     pub tc: TcAttachMode,
-    /// Whether the eBPF fast path is enabled. If it is disabled, the tc programs do not forward
-    /// packets themselves. They pass even packets with a resolved route to the AF_XDP workers.
+    /// Whether the eBPF fast path is enabled. If it is disabled, the tc programs forward no packets
+    /// themselves. Packets then go to the AF_XDP workers even if their route is resolved.
     pub settled: bool,
 }
 
@@ -358,15 +358,15 @@ pub enum OnExit {
     /// packets. This applies after both a clean shutdown and a crash.
     #[default]
     Kernel,
-    /// After a crash, forwarding continues as with `Kernel`. A clean shutdown removes everything
-    /// that Viaduct created, and restores the sysctls.
+    /// A clean shutdown removes everything that Viaduct created, and restores the sysctls. After a
+    /// crash, forwarding continues in the same way as with the `Kernel` setting.
     Remove,
     /// Pod traffic is dropped until the agent starts again or `viaduct cleanup` is run.
     FailClosed,
 }
 
-/// The default TCP port for metrics. It is one higher than `DEFAULT_GOSSIP_PORT`. IANA has not
-/// assigned this port.
+/// The default TCP port for metrics, which is `DEFAULT_GOSSIP_PORT` plus one. IANA has not assigned
+/// this port.
 pub const DEFAULT_METRICS_PORT: u16 = 7951;
 
 /// The `[metrics]` table: the HTTP server for Prometheus metrics and health checks.

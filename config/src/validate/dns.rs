@@ -119,8 +119,9 @@ fn normalize(name: &str) -> String {
     name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
 }
 
-/// Returns whether each label of `name` has 1 to 63 bytes (RFC 1035, section 2.3.4) of letters,
-/// digits, underscores and hyphens, and does not start with a hyphen.
+/// Returns whether every label of the DNS name `name` is valid. A valid label is 1 to 63 bytes long
+/// (RFC 1035, section 2.3.4), contains only letters, digits, underscores and hyphens, and does not
+/// start with a hyphen.
 fn has_valid_labels(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     name.split('.').all(|label| {

@@ -69,7 +69,8 @@ pub(super) fn services(
     (wanted, wanted && at_connect.is_none_or(|it| *it.get_ref()))
 }
 
-/// Returns the CIDRs from which Services in manifest files get a ClusterIP.
+/// Returns the CIDRs from which ClusterIPs are allocated to the Services that are defined in
+/// manifest files.
 pub(super) fn service_prefixes(
     raw: Option<&Spanned<Kubernetes>>,
     networks: &[CheckedNetwork],
@@ -127,7 +128,8 @@ pub(super) fn node_port_addresses(
     all
 }
 
-/// Validates the `socket_lb_host_only` key, which requires socket load balancing (`at_connect`).
+/// Validates the `socket_lb_host_only` key, which can be enabled only together with socket load
+/// balancing. `at_connect` is `true` if socket load balancing is enabled.
 pub(super) fn host_only(
     raw: Option<&Spanned<Kubernetes>>,
     at_connect: bool,
@@ -148,7 +150,8 @@ const BALANCING: [(&str, BalancingAlgorithm); 2] = [
     ("least-connections", BalancingAlgorithm::LeastConnections),
 ];
 
-/// Validates the `balancing` key. Least connections requires socket load balancing (`at_connect`).
+/// Validates the `balancing` key. The `least-connections` algorithm requires socket load balancing.
+/// `at_connect` is `true` if socket load balancing is enabled.
 pub(super) fn balancing(
     raw: Option<&Spanned<Kubernetes>>,
     at_connect: bool,

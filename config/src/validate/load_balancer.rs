@@ -220,7 +220,8 @@ fn format_range((first, last): PoolRange) -> String {
 }
 
 impl ReservedAddresses<'_> {
-    /// Describes the first pod prefix or node address that `range` overlaps, if any.
+    /// Returns a description of the first pod prefix or node address that overlaps `range`, or
+    /// `None` if there is no overlap.
     fn find_conflict(self, range: PoolRange) -> Option<String> {
         let networks = self.networks.iter().map(|it| &it.network);
         let mut prefixes = networks.flat_map(|it| &it.cluster_prefixes);

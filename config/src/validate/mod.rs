@@ -138,7 +138,8 @@ pub(crate) fn added_pod(
     pods::validate_added(raw, existing, &checked_networks(existing), problems)
 }
 
-/// Validates a typed endpoint against the configuration `existing`, by the rules of [`added_pod`].
+/// Validates a pod that is given as an `Endpoint` value instead of as TOML. The pod is checked
+/// against the configuration `existing`, by the same rules as in [`added_pod`].
 pub(crate) fn added_endpoint(pod: &Endpoint, existing: &Config, problems: &mut ErrorCollector<'_>) {
     pods::check_endpoint(pod, existing, &checked_networks(existing), problems);
 }

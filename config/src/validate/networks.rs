@@ -19,9 +19,9 @@ use crate::source::ErrorCollector;
 /// A validated network, with its prefixes indexed for the validation of pods and routes.
 pub(super) struct CheckedNetwork {
     pub(super) network: NetworkConfig,
-    /// Whether this network's name is valid and unique. If the name is not, no error is reported
-    /// for a pod or route that refers to an unknown network, because the reference might be meant
-    /// for this network.
+    /// Whether this network's name is valid and unique. If this flag is `false`, validation reports
+    /// no error for a pod or route that refers to an unknown network, because the reference might
+    /// be meant for this network.
     resolvable: bool,
     /// A lookup table of this node's pod prefixes. It is `None` if one of the prefixes is invalid
     /// or if Kubernetes supplies them, because an incomplete table would cause false validation
@@ -64,7 +64,8 @@ impl CheckedNetwork {
     }
 }
 
-/// Validates all networks. With `[kubernetes]`, the default network may omit `pod_prefixes`.
+/// Validates all networks. If the configuration has a `[kubernetes]` table, the default network is
+/// allowed to omit the `pod_prefixes` key.
 pub(super) fn networks(
     raw: &[Spanned<Network>],
     (node, has_kubernetes): (&str, bool),

@@ -53,7 +53,8 @@ struct SeenPods<'a> {
     owners: AddressOrigins,
 }
 
-/// Validates a pod that a command adds, against the pods already in `config`.
+/// Validates a pod that a CLI command adds. The new pod is checked against the pods that are
+/// already in `config`.
 pub(super) fn validate_added(
     raw: &Spanned<Pod>,
     config: &Config,
@@ -64,8 +65,9 @@ pub(super) fn validate_added(
     pod(raw, networks, NodeSettings::of(config), &mut seen, problems)
 }
 
-/// Validates a typed endpoint against the pods already in `config`. It runs the checks of [`pod`]
-/// in the same order, so both report the same messages.
+/// Validates the pod described by `endpoint` against the pods that are already in `config`. This
+/// function runs the same checks as [`pod`] in the same order, so the two functions report the same
+/// messages.
 pub(super) fn check_endpoint(
     endpoint: &Endpoint,
     config: &Config,
@@ -124,8 +126,8 @@ pub(super) fn check_endpoint(
     }
 }
 
-/// Collects the names, interfaces and addresses of the pods in `config`. Reports an error at `at`
-/// if there is no room for another pod.
+/// Collects the names, interfaces and addresses of the pods in `config`. Reports an error at the
+/// span `at` if `config` already has the maximum number of pods.
 fn existing_pods<'a>(
     config: &'a Config,
     at: &Range<usize>,
@@ -220,8 +222,8 @@ fn pod<'a>(
     }
 }
 
-/// Validates a pod's interface name and its own name, each with its span. The pod's name defaults
-/// to the interface name.
+/// Validates the name of a pod and the name of the pod's interface. Each name is passed with its
+/// span in the file. The pod's name defaults to the interface name.
 fn check_names<'a>(
     device: Option<&(&'a str, Range<usize>)>,
     own_name: Option<&(&'a str, Range<usize>)>,
@@ -265,7 +267,8 @@ fn attach(raw: &Pod, host: NodeSettings<'_>, problems: &mut ErrorCollector<'_>) 
     configured
 }
 
-/// Checks that a pod can attach at tc. `limited` is set if the pod has a bandwidth limit.
+/// Checks that the eBPF program for a pod's interface can be attached at tc. `limited` is `true` if
+/// the pod has a bandwidth limit.
 fn check_tc(
     limited: bool,
     at: &Range<usize>,

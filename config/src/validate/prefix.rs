@@ -44,7 +44,8 @@ pub(super) fn special_use(net: IpNet) -> Option<&'static str> {
         .map(|(_, kind)| *kind)
 }
 
-/// Parses a prefix, and rejects host bits and special-use addresses.
+/// Parses an IP prefix. Rejects a prefix that has host bits set or that overlaps a special-use
+/// address range.
 pub(super) fn parse(
     text: &str,
     at: &Range<usize>,
@@ -60,7 +61,8 @@ pub(super) fn parse(
     None
 }
 
-/// Parses a prefix, and rejects host bits. Special-use addresses are allowed.
+/// Parses an IP prefix, and rejects it if it has host bits set. The prefix is allowed to contain
+/// special-use addresses.
 pub(super) fn parse_any(
     text: &str,
     at: &Range<usize>,

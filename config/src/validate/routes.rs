@@ -30,7 +30,8 @@ struct SeenRoutes {
     macs: HashMap<(usize, bool, Mac), (IpAddr, ValueOrigin)>,
 }
 
-/// Validates a route that a command adds, against the routes already in `config`.
+/// Validates a route that a CLI command adds. The new route is checked against the routes that are
+/// already in `config`.
 pub(super) fn validate_added(
     raw: &Spanned<Route>,
     config: &Config,
@@ -159,7 +160,8 @@ fn prefixes(
     prefixes
 }
 
-/// Validates the optional `addresses` key: additional host addresses of the other node.
+/// Validates a route's optional `addresses` key, which lists additional host addresses of the node
+/// that the route points to.
 fn addresses(
     raw: &Route,
     network: ResolvedNetwork<'_>,

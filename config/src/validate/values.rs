@@ -188,7 +188,8 @@ pub(super) fn udp_checksum6(
     value.map(|value| choice(Some(value), "udp_checksum6", &choices, problems))
 }
 
-/// Parses the `dscp` key: the outer DSCP, or `None` to copy it from the inner packet.
+/// Parses the `dscp` key. Returns the DSCP value for the outer header of tunnel packets, or `None`
+/// if the DSCP is to be copied from the inner packet.
 pub(super) fn dscp(value: Option<&Text>, problems: &mut ErrorCollector<'_>) -> Option<u8> {
     let Some(value) = value else {
         return Some(0);
@@ -282,7 +283,8 @@ impl<K> Default for UniqueValues<K> {
 }
 
 impl<K: Eq + std::hash::Hash> UniqueValues<K> {
-    /// Records a value from an entry that has already been validated.
+    /// Records `key` and its origin for duplicate detection. The key comes from a configuration
+    /// entry that has already been validated.
     pub(super) fn insert_validated(&mut self, key: K, origin: ValueOrigin) {
         self.0.insert(key, origin);
     }

@@ -4,8 +4,8 @@ use viaduct_config::{BalancingAlgorithm, Config};
 
 use super::{VALID, errors, replace_in_line};
 
-/// Checks the errors that are reported on a different line of the configuration file than the line
-/// that was edited to cause them.
+/// Checks cases in which a mistake on one line of the configuration file causes an error to be
+/// reported on a different line.
 #[test]
 fn errors_that_involve_several_lines() {
     let cases = [

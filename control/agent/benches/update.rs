@@ -114,7 +114,7 @@ fn children_cpu_time() -> Duration {
     of(usage.user_time()) + of(usage.system_time())
 }
 
-/// Returns a copy of the routes, with `change` applied if `n` is even.
+/// Returns a copy of the routes. If `n` is even, the function `change` is applied to the copy.
 fn alternate_routes(
     all: &[RouteOptions],
     n: u32,

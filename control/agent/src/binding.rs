@@ -3,7 +3,8 @@
 use viaduct_encap::MacAddr;
 use viaduct_netlink::LinkInfo;
 
-/// How a pod is matched to its interface, in addition to the interface name.
+/// The rule that decides whether an interface with a pod's configured interface name belongs to
+/// that pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum InterfaceBinding {
     /// Any interface that has the configured interface name belongs to the pod. Pods from the

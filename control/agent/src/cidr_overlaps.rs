@@ -10,9 +10,9 @@ use viaduct_netlink::{ForeignRoute, InterfaceAddress, Kernel, KernelError, PROTO
 
 use crate::options::AgentOptions;
 
-/// The longest prefix length at which an IPv4 cluster CIDR counts as larger than any real cluster
-/// needs. A route of type `unreachable` for such a CIDR could hide destinations that the host
-/// reaches through its default route. No other check detects that problem.
+/// An IPv4 cluster CIDR with this prefix length or a shorter one is considered larger than any real
+/// cluster needs. A route of type `unreachable` for such a CIDR could hide destinations that the
+/// host reaches through its default route. No other check detects that problem.
 const WIDE_V4: u8 = 11;
 const WIDE_V6: u8 = 31;
 
@@ -24,7 +24,7 @@ pub struct CidrOverlaps {
     pub errors: Vec<String>,
     /// Messages for overlaps that need an operator's attention.
     pub warnings: Vec<String>,
-    /// Informational messages for common overlaps.
+    /// Informational messages about kinds of overlap that occur commonly.
     pub notes: Vec<String>,
     /// The cluster CIDRs for which the agent installs no route of type `unreachable`. The host
     /// might depend on an address inside such a CIDR, and reach that address through a less
@@ -210,8 +210,8 @@ impl ClusterCidrCheck<'_> {
     }
 
     /// Exempts the cluster CIDR from getting a route of type `unreachable` if the host might depend
-    /// on an address inside it. That is assumed if the CIDR is very large, or if it contains one of
-    /// the host's DNS resolvers or TCP peers.
+    /// on an address inside the CIDR. Such a dependency is assumed if the CIDR is very large, or if
+    /// it contains one of the host's DNS resolvers or TCP peers.
     fn check_dependencies(&self, found: &mut CidrOverlaps, host: &HostNetwork) {
         let cluster = self.cluster;
         let mut spare = |what: String| {

@@ -16,8 +16,8 @@ use crate::options::UnderlayAddresses;
 /// A failed call changes nothing, unless its documentation says otherwise. Calls may block for
 /// milliseconds.
 pub trait DataPlane: Send {
-    /// Attaches the datapath to the underlay interface. Until then, the kernel forwards the pods'
-    /// packets.
+    /// Attaches the datapath to the underlay interface. Until the datapath is attached, the kernel
+    /// forwards the pods' packets.
     ///
     /// # Errors
     ///
@@ -182,7 +182,8 @@ pub trait DataPlane: Send {
     /// Applies `changes` to the fast path, after they are published in the FIB.
     fn update_fast_path(&mut self, _changes: &[FibUpdate]) {}
 
-    /// Repairs external changes and retries failed operations. Called once a second.
+    /// Repairs changes that other programs have made to the datapath, and retries failed
+    /// operations. The agent calls this method once a second.
     fn maintain(&mut self) {}
 
     /// Waits until every worker has started a new batch of packets, so that no worker still uses

@@ -22,7 +22,7 @@ pub struct UnderlayAddresses {
 }
 
 impl FromIterator<IpAddr> for UnderlayAddresses {
-    /// Keeps the first address of each family.
+    /// Collects the first IPv4 address and the first IPv6 address in `all`, and ignores the others.
     fn from_iter<I: IntoIterator<Item = IpAddr>>(all: I) -> Self {
         let mut own = Self::default();
         for address in all {

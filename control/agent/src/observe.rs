@@ -113,7 +113,8 @@ pub(crate) async fn host(kernel: &Kernel) -> Result<Vec<IpAddr>, KernelError> {
     Ok(all.into_iter().map(|entry| entry.address.addr()).collect())
 }
 
-/// Looks up the route and the neighbours for the outer packets of `flow`.
+/// Looks up the kernel route and the neighbour entries that the tunnel packets of `flow` use to
+/// reach a remote VTEP.
 pub(crate) async fn vtep(
     kernel: &Kernel,
     underlay: u32,
@@ -146,7 +147,8 @@ pub(crate) async fn vtep(
     })
 }
 
-/// Looks up an interface by `tracked_index`, or by `name` if that finds none.
+/// Looks up an interface by its last known ifindex, `tracked_index`. If no interface has that
+/// ifindex, looks up the interface by `name`.
 async fn link(
     kernel: &Kernel,
     name: &str,

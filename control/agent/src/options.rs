@@ -48,7 +48,8 @@ pub struct AgentOptions {
     pub fallback: Option<FallbackOptions>,
 }
 
-/// Options for the kernel fallback, which lets the kernel forward the default network.
+/// Options for the kernel fallback, which configures the kernel to forward the traffic of the
+/// default pod network.
 #[derive(Clone, Debug)]
 #[allow(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct FallbackOptions {
@@ -75,7 +76,8 @@ pub struct FallbackOptions {
     /// The initial network policies, or `None` if policies are not enforced. If a policy selects a
     /// pod, the kernel evaluates that pod's connections against the policies.
     pub policies: Option<Arc<Policies>>,
-    /// Whether to remove the kernel fallback at shutdown. Otherwise it keeps forwarding.
+    /// Whether to remove the kernel's configuration for forwarding pod traffic when the agent shuts
+    /// down. If `false`, the kernel keeps forwarding that traffic.
     pub remove_on_shutdown: bool,
     /// The file in which the original sysctl values are persisted.
     pub saved_sysctls: PathBuf,
@@ -134,12 +136,13 @@ pub struct PortOptions {
     /// Whether the datapath's worker threads bind `AF_XDP` sockets directly to the queues of the
     /// pod's interface. If not, the interface's eBPF program is attached at tc.
     pub sockets: bool,
-    /// Whether the agent created the interface for a container. A container sends everything to its
-    /// gateway, so it never treats another pod as a neighbour.
+    /// Whether the agent created the interface for a container. A container sends all packets to
+    /// its gateway, so it never resolves another pod as an on-link neighbour.
     pub container: bool,
     /// The pod's `hostPort` mappings. The kernel implements them, in the default network only.
     pub host_ports: Vec<HostPort>,
-    /// How the pod is matched to its interface, in addition to the name.
+    /// The rule that decides whether an interface with the pod's configured interface name belongs
+    /// to this pod.
     pub binding: InterfaceBinding,
 }
 
@@ -179,8 +182,9 @@ impl PortOptions {
         }
     }
 
-    /// Returns whether the two pods are attached in the same way. It ignores `binding`, and the
-    /// endpoint's fields that the agent does not use, so a new label does not reattach a pod.
+    /// Returns whether `self` and `other` describe the same pod with the same attachment options.
+    /// The comparison ignores `binding` and the endpoint fields that the agent does not use. For
+    /// example, adding a label does not cause a pod to be attached again.
     pub(crate) fn is_same_pod(&self, other: &Self) -> bool {
         let Self {
             endpoint,
@@ -210,9 +214,10 @@ pub struct RouteOptions {
     pub prefixes: Vec<IpNet>,
     /// The remote node's own addresses, other than `vtep`.
     pub addresses: Vec<IpAddr>,
-    /// Further addresses from the remote node's Node object, which it may use as the inner source
-    /// of VXLAN packets. They do not identify the node, and no traffic is sent to them through the
-    /// tunnel: an `ExternalIP` is often NATed outside the host.
+    /// Additional addresses from the remote node's Kubernetes Node object. The node is allowed to
+    /// use them as the inner source IP of VXLAN packets. These addresses do not identify the node,
+    /// and traffic to them is not sent through the tunnel, because an `ExternalIP` is often NATed
+    /// outside the host.
     pub secondary_addresses: Vec<IpAddr>,
     /// The other node's underlay address.
     pub vtep: IpAddr,

@@ -30,7 +30,7 @@
 //! flushed, the pod keeps its routes, and the interlock (`router/bpf/interlock.h`) blocks its
 //! traffic if it is isolated.
 
-/// The progress of the node's nftables table towards enforcing the current network policies.
+/// Tracks whether the node's nftables table enforces the current network policies yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RulesetState {
     /// The agent's first sync pass is running.
@@ -40,7 +40,8 @@ pub(crate) enum RulesetState {
     Unsynced,
     /// The policies have changed since the last completed sync pass.
     Outdated,
-    /// The table writer has the current policies, but the kernel might not.
+    /// The current network policies have been passed to the writer of the nftables table, but their
+    /// rules might not be in the kernel yet.
     Submitted,
     /// The kernel has the rules for all current policies.
     Installed,
@@ -49,13 +50,14 @@ pub(crate) enum RulesetState {
 /// An input to [`RulesetState::next`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RulesetEvent {
-    /// The agent's first sync pass has returned, whether or not it completed.
+    /// The agent's first sync pass has ended, either successfully or with a failure.
     StartEnded,
     /// A sync pass has updated the routes and passed the desired table to the table writer.
     PassCompleted,
     /// The agent has received different network policies.
     PoliciesChanged,
-    /// The kernel has the table that the writer was last given.
+    /// The kernel's nftables table matches the latest desired table that was passed to the table
+    /// writer.
     TableInSync,
     /// A write is in progress or has failed, or another program has changed the table.
     TableOutOfSync,
@@ -92,13 +94,13 @@ impl RulesetState {
     }
 }
 
-/// Whether a pod interface may have kernel routes and forwarding.
+/// Whether the agent is allowed to install kernel routes and enable forwarding for a pod interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum PodGate {
     /// The pod is waiting for its nftables rules.
     #[default]
     Closed,
-    /// The kernel may forward the pod's traffic.
+    /// The kernel is allowed to forward the pod's traffic.
     Open,
 }
 
@@ -114,8 +116,10 @@ pub(crate) enum PodRules {
 }
 
 impl PodGate {
-    /// Returns the state after a sync pass has found `rules`. `selected` is set if a network policy
-    /// selects the pod. Any other pod may start while `nft` fails, which is reported as a problem.
+    /// Returns the gate's next state, given `rules`, the status of the pod's nftables rules.
+    /// `selected` is `true` if a network policy selects the pod. The gate opens once the rules are
+    /// installed. If no policy selects the pod, the gate also opens when `nft` fails to write the
+    /// rules. That failure is reported as a problem.
     #[must_use]
     pub(crate) const fn next(self, rules: PodRules, selected: bool) -> Self {
         match (rules, selected) {

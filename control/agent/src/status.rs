@@ -12,7 +12,7 @@ use viaduct_encap::MacAddr;
 pub struct AgentStatus {
     /// This node's pods, ordered by ID.
     pub ports: Vec<PortStatus>,
-    /// The routes to other nodes, in the order of the options.
+    /// The routes to other nodes, in the order in which the agent's options list them.
     pub routes: RouteList,
     /// The epoch of the most recently published FIB.
     pub epoch: u64,
@@ -59,9 +59,9 @@ pub struct FallbackStatus {
     pub only_stale: bool,
     /// Informational messages that need no action.
     pub notes: Vec<String>,
-    /// The number of kernel objects that the agent has added since its first complete sync. It
-    /// includes objects for new pods and routes, and objects that were restored after another
-    /// program removed them.
+    /// The number of kernel objects that the agent has added since its first complete sync. The
+    /// count includes objects for new pods and routes, and objects that the agent restored after
+    /// another program removed them.
     pub added: u64,
 }
 
@@ -107,8 +107,8 @@ pub enum PortState {
     },
 }
 
-/// The status of all routes to other nodes. Clones of the list share their data, so updating one
-/// node's status takes the same time however many prefixes there are.
+/// The status of all routes to other nodes. Clones of the list share their data, so the time needed
+/// to update one node's status does not depend on the number of prefixes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RouteList(Arc<Vec<NodeRoutes>>);
 
@@ -257,8 +257,8 @@ impl StatusHandle {
         Arc::clone(&self.0.borrow())
     }
 
-    /// Waits for a status update that this method has not reported yet. Returns `false` if the
-    /// agent has stopped.
+    /// Waits until the agent's status has changed since this method last returned. Returns `false`
+    /// if the agent has stopped.
     pub async fn changed(&mut self) -> bool {
         self.0.changed().await.is_ok()
     }

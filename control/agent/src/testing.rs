@@ -96,7 +96,7 @@ pub(crate) fn route(n: u8) -> RouteOptions {
     }
 }
 
-/// Generates lists of similar routes that sometimes conflict.
+/// Generates lists of similar routes for property tests. Some lists contain conflicting routes.
 pub(crate) fn route_lists() -> impl Strategy<Value = Vec<RouteOptions>> {
     const PREFIXES: [&str; 5] = [
         "10.42.2.0/24",
@@ -157,7 +157,7 @@ pub(crate) fn on_underlay(all: &[&str]) -> Vec<InterfaceAddress> {
     all.iter().map(one).collect()
 }
 
-/// Returns an observation of pod `a` with the given ifindex.
+/// Returns the observed state of the interface of test pod `a`, with the ifindex `index`.
 pub(crate) fn pod(index: u32) -> ObservedPort {
     ObservedPort {
         link: Some(link(index, "pod-a")),
@@ -183,7 +183,8 @@ pub(crate) fn vtep(state: NeighbourState, mac: MacAddr) -> ObservedVtep {
     }
 }
 
-/// Returns a path through the underlay, whose next hop's neighbour entry has `state`.
+/// Returns a path through the underlay. The neighbour entry of the path's next hop has the state
+/// `state`.
 pub(crate) fn path(gateway: Option<IpAddr>, state: NeighbourState, mac: MacAddr) -> ObservedPath {
     ObservedPath {
         route: KernelNextHop {
@@ -207,7 +208,8 @@ pub(crate) struct CallLog(Arc<Mutex<CallLogState>>);
 struct CallLogState {
     calls: Vec<String>,
     failing: Option<String>,
-    /// Whether the underlay's queues have changed since it was attached.
+    /// Whether the underlay interface's queues have changed since the datapath was attached to that
+    /// interface.
     queues_changed: bool,
 }
 
@@ -217,7 +219,8 @@ impl CallLog {
         std::mem::take(&mut self.0.lock().unwrap().calls)
     }
 
-    /// Makes calls that are logged as `call` fail. `None` lets all calls succeed.
+    /// Makes the mock datapath fail every call whose log entry is `call`. If `call` is `None`, all
+    /// calls succeed.
     pub(crate) fn fail(&self, call: Option<&str>) {
         self.0.lock().unwrap().failing = call.map(Into::into);
     }

@@ -24,10 +24,10 @@ pub struct LoadBalancerPool {
     /// nor a specific IP.
     pub auto: bool,
     /// The addresses that are never picked automatically, such as the LAN's network address. A
-    /// Service that has or requests one of them gets it.
+    /// Service can still keep such an address if it already has it, or get one by requesting it.
     pub avoided: BTreeSet<IpAddr>,
-    /// The LAN's broadcast addresses, at which no client can reach a Service. A Service that has
-    /// one of them keeps it only until another address is available.
+    /// The LAN's broadcast addresses, at which no client can reach a Service. A Service that has a
+    /// broadcast address is moved to another address as soon as one is available.
     pub broadcast: BTreeSet<IpAddr>,
 }
 
@@ -82,7 +82,7 @@ pub struct LoadBalancerAllocation<N> {
     pub problems: Vec<(N, String)>,
 }
 
-/// Assigns IPs from `pools` to each Service, excluding those in `reserved`.
+/// Assigns IPs from `pools` to each Service. The IPs in `reserved` are never assigned.
 ///
 /// A Service keeps its current IP unless another Service has a prior right to it. An IP that is no
 /// longer valid for the Service is replaced only when another is available.
@@ -179,8 +179,8 @@ struct IpRequest<'a, N> {
     family: PoolFamily,
     requested: Option<IpAddr>,
     assigned: Option<IpAddr>,
-    /// The Service's current IP, which it keeps unless it gets another. `None` if it has no IP, or
-    /// must give it up.
+    /// The Service's current IP, which the Service keeps unless another IP is assigned. `None` if
+    /// the Service has no IP, or must give up its current IP.
     kept: Option<IpAddr>,
     problem: Option<String>,
 }
@@ -191,9 +191,11 @@ struct AllocatorState<'a> {
     reserved: &'a BTreeSet<IpAddr>,
     avoid: &'a AvoidedAddresses,
     holders: BTreeMap<IpAddr, Vec<&'a LoadBalancerService>>,
-    /// The exhausted pools, by index and address family.
+    /// The pools that have no free address left, each identified by the pool's index and an address
+    /// family.
     exhausted: BTreeSet<(usize, PoolFamily)>,
-    /// The addresses that [`Self::pick_address`] neither picks nor shares.
+    /// The addresses that [`Self::pick_address`] never returns, either as a free IP or as an IP to
+    /// share with another Service.
     skipped: BTreeSet<IpAddr>,
 }
 
@@ -269,8 +271,9 @@ impl<'a, N: Display> IpRequest<'a, N> {
         self.record(table, found);
     }
 
-    /// Replaces an assigned IP that is a broadcast address, or an avoided address that the Service
-    /// did not have before. Requests for a specific IP have been checked already.
+    /// Picks another IP for the Service if the assigned IP is a broadcast address, or is an address
+    /// that the pool avoids and that the Service did not already have. An IP that the Service
+    /// explicitly requested is left unchanged, because it has already been checked.
     fn replace_skipped(&mut self, table: &mut AllocatorState<'a>) {
         let Some(address) = self.assigned.filter(|it| table.skipped.contains(it)) else {
             return;
@@ -295,7 +298,8 @@ impl<'a, N: Display> IpRequest<'a, N> {
         self.record(table, found);
     }
 
-    /// Assigns the IP that was `found`, or records why there is none.
+    /// Assigns the IP in `found` to the Service. If `found` is an error, records that error as the
+    /// Service's problem.
     fn record(&mut self, table: &mut AllocatorState<'a>, found: Result<IpAddr, String>) {
         match (found, self.assigned) {
             (Ok(address), _) => self.assign(table, address),

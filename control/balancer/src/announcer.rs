@@ -23,8 +23,9 @@ mod schedule;
 /// The delay before reopening an interface after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Answers ARP and NDP requests for a set of IPs on one interface. Dropping this value asks
-/// other nodes to stand in and stops the responses, which blocks for about 100 ms.
+/// Answers ARP and NDP requests for a set of IPs on one interface. When this value is dropped, it
+/// asks other nodes to answer in this node's place and then stops answering. The drop blocks for
+/// about 100 ms.
 #[derive(Debug)]
 pub struct Announcer {
     roles: watch::Sender<AnnouncerRoles>,
@@ -53,7 +54,8 @@ impl Announcer {
         })
     }
 
-    /// Replaces this node's roles. Each newly elected IP is announced with a gratuitous ARP or a
+    /// Updates the load-balancer IPs for which this node is the announcing node or the standby.
+    /// Each IP that this node is newly elected for is announced with a gratuitous ARP or a
     /// neighbour advertisement.
     pub fn set(&self, roles: AnnouncerRoles) {
         self.roles.send_if_modified(|known| {

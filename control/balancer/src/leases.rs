@@ -30,16 +30,16 @@ pub struct Lease {
     pub address: IpAddr,
 }
 
-/// The leases of one node.
+/// One node's table of leases. Each lease assigns a load-balancer IP to a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseTable {
-    /// The Lamport clock.
+    /// The table's revision number, which is a Lamport clock.
     pub revision: u64,
     /// One lease for each Service and address family.
     pub leases: BTreeSet<Lease>,
 }
 
-/// The table of another node.
+/// Another node's table of load-balancer IP leases, with that node's precedence and reachability.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerTable {
     /// The leases that the peer advertises.
@@ -57,9 +57,9 @@ pub struct PeerTable {
 pub struct Ledger {
     /// The current leases.
     pub table: LeaseTable,
-    /// The leases that have been released, newest first. Their addresses are the last to be given
-    /// to other Services. A Service whose manifest file is temporarily missing therefore gets its
-    /// address back.
+    /// The leases that have been released, newest first. Their addresses are given to other
+    /// Services only as a last resort. As a result, a Service gets its old address back if its
+    /// manifest file was only temporarily missing.
     pub released: Vec<Lease>,
 }
 

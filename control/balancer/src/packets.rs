@@ -15,8 +15,9 @@ const BROADCAST: Mac = [0xff; 6];
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// The hop limit that proves that an NDP message was not routed (RFC 4861 section 7.1).
 const HOP_LIMIT: u8 = 255;
-/// The bytes that mark an announcement as a [`stop_notice`]. Other hosts ignore them: they are
-/// padding after ARP, and an experimental option in NDP (RFC 4727 section 3.5).
+/// The bytes that mark an announcement as a [`stop_notice`]. Hosts that do not run Viaduct ignore
+/// these bytes, which appear as padding after an ARP message and as an experimental option in an
+/// NDP message (RFC 4727 section 3.5).
 const STOP_TAG: [u8; 8] = *b"\xfd\x01viadct";
 /// The offsets of [`STOP_TAG`] in an ARP frame and in a neighbour advertisement.
 const ARP_TAG_OFFSET: usize = 42;
@@ -51,8 +52,9 @@ pub(crate) fn parse_frame(frame: &[u8]) -> Option<NeighbourMessage> {
     (message.sender_mac[0] & 1 == 0).then_some(message)
 }
 
-/// Checks whether `frame` is sent to `all_hosts` and has the [`STOP_TAG`] at `offset`. A unicast
-/// notice does not count, because the announcing node could not see it and correct it.
+/// Returns whether `frame` is a notice that an agent is stopping. Such a frame is sent to the
+/// `all_hosts` MAC and has the [`STOP_TAG`] at `offset`. Unicast frames are not accepted, because
+/// the node that announces the IP would not see a false notice and so could not correct it.
 fn is_stop_notice(frame: &[u8], all_hosts: Mac, offset: usize) -> bool {
     let rest = frame.get(offset..);
     frame.starts_with(&all_hosts) && rest.is_some_and(|it| it.starts_with(&STOP_TAG))
@@ -155,8 +157,9 @@ pub(crate) fn announcements(address: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
     }
 }
 
-/// Builds an announcement of `address` that also tells other agents that the agent at `mac` is
-/// stopping, while its node keeps forwarding.
+/// Builds a stop notice, which is an ARP or NDP announcement of `address` with an extra tag. The
+/// tag informs other agents that the agent at `mac` is stopping, but that its node will keep
+/// forwarding traffic.
 pub(crate) fn stop_notice(address: IpAddr, mac: Mac) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => {

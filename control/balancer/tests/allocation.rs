@@ -370,7 +370,8 @@ proptest! {
     }
 }
 
-/// Returns a pool that is a whole /29 LAN, without and with knowledge of that subnet.
+/// Returns two versions of a pool that covers a whole /29 LAN. Only the second version marks the
+/// LAN's network and broadcast addresses as addresses to skip.
 fn whole_lan() -> [[LoadBalancerPool; 1]; 2] {
     let plain = pool("lan", &[("192.0.2.8", "192.0.2.15")]);
     let aware = LoadBalancerPool {

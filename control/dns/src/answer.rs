@@ -37,7 +37,7 @@ pub enum ClusterAnswer {
         /// The records for the additional section.
         additionals: Vec<Record>,
     },
-    /// The name is an alias. Holds the CNAME record and its target.
+    /// The queried name is an alias. The fields are the CNAME record and the record's target name.
     Alias(Box<Record>, Name),
 }
 
@@ -348,7 +348,7 @@ fn hostname(endpoint: &Endpoint) -> String {
     name
 }
 
-/// Parses the address in a pod label, such as `10-244-1-2`.
+/// Parses the IP address that is encoded in a DNS label of a pod's name, such as `10-244-1-2`.
 fn pod_address(name: &str) -> Option<IpAddr> {
     let v4 = name.replace('-', ".").parse().map(IpAddr::V4);
     v4.or_else(|_| name.replace('-', ":").parse().map(IpAddr::V6))

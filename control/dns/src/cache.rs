@@ -31,18 +31,21 @@ pub struct CacheStats {
     pub misses: u64,
     /// The number of responses that were removed before they expired, to make room.
     pub evictions: u64,
-    /// The number of stored responses. An expired one stays until it is looked up or displaced.
+    /// The number of cached responses. An expired response is counted until a lookup or an eviction
+    /// removes it.
     pub entries: usize,
 }
 
 #[derive(Default)]
 pub(crate) struct ResponseCache {
     entries: HashMap<UpstreamQuery, Entry>,
-    /// The keys of `entries` by `Entry::last_use`, so the least recently used comes first.
+    /// The keys of `entries`, ordered by `Entry::last_use`. The key of the least recently used
+    /// entry comes first.
     by_use: BTreeMap<u64, UpstreamQuery>,
-    /// The latest value of `Entry::last_use`.
+    /// The counter value that was most recently assigned to an entry's `Entry::last_use`.
     sequence: u64,
-    /// The sum of `Entry::bytes`.
+    /// The approximate memory use of all cached records, which is the sum of `Entry::bytes` over
+    /// all entries.
     bytes: usize,
     stats: CacheStats,
 }

@@ -8,7 +8,8 @@ use ipnet::IpNet;
 use viaduct_fib::changes;
 use viaduct_model::{Node, Objects};
 
-/// The source addresses that belong to the cluster.
+/// The source addresses from which the DNS server accepts queries, which are the addresses of the
+/// cluster's pods and nodes.
 #[derive(Debug, Default)]
 pub(crate) struct AllowedClients {
     pod_prefixes: Vec<IpNet>,

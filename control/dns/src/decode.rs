@@ -11,7 +11,8 @@ use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 use crate::counters::Outcome;
 use crate::query::QueryResult;
 
-/// A message from an upstream server, classified against the query that was sent.
+/// The result of matching a message from an upstream DNS server against the query that was sent to
+/// that server.
 pub(crate) enum Received {
     /// The message is not a response to the query. It is late or spoofed.
     Unrelated,
@@ -22,7 +23,8 @@ pub(crate) enum Received {
 
 /// A parsed response of an upstream server.
 pub(crate) struct UpstreamResponse {
-    /// The outcome is `Forwarded`, or `UpstreamFailed` if another server should be tried.
+    /// The response's content. Its outcome is `Forwarded`, or `UpstreamFailed` if another upstream
+    /// server should be tried.
     pub(crate) result: QueryResult,
     /// Whether the response has an OPT record (RFC 6891).
     pub(crate) has_edns: bool,
@@ -59,7 +61,8 @@ pub(crate) fn parse_response(packet: &[u8], id: u16, question: &Query) -> Receiv
     }
 }
 
-/// Returns whether `code` reports a failure of the server, and not a fact about the name.
+/// Returns whether the response code `code` means that the server failed. A code that describes the
+/// queried name, such as NXDOMAIN, is not a failure.
 fn is_error(code: ResponseCode) -> bool {
     !matches!(
         code,
@@ -134,8 +137,9 @@ fn read_record(decoder: &mut BinDecoder<'_>) -> Option<Record> {
     Some(record)
 }
 
-/// Locates the consecutive names in a record's data that a sender may have compressed (RFC 3597,
-/// section 4), as `(offset, count)`. Returns `None` if `data` is too short.
+/// Finds the domain names inside a DNS record's `data` that the sender might have compressed (RFC
+/// 3597, section 4). Returns the offset of the first name and the number of consecutive names, or
+/// `None` if `data` is too short.
 pub(crate) fn embedded_names(kind: RecordType, data: &[u8]) -> Option<(usize, usize)> {
     Some(match u16::from(kind) {
         // NS, MD, MF, CNAME, MB, MG, MR, PTR, NXT, DNAME
@@ -173,7 +177,8 @@ pub(crate) fn name_bytes(name: &Name) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Returns the data of an upstream's record, or `None` for a record that this server built.
+/// Returns the raw data of a record that came from an upstream server. Returns `None` for a record
+/// that this server built.
 pub(crate) fn opaque_data(record: &Record) -> Option<&[u8]> {
     match &record.data {
         RData::Unknown { rdata, .. } => Some(rdata.anything.as_slice()),

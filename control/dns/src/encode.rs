@@ -93,7 +93,8 @@ struct Encoder<'a> {
     /// The maximum length of `bytes`.
     limit: usize,
     question: Option<&'a Query>,
-    /// The offset of each name and name suffix in `bytes`, keyed by its uncompressed wire format.
+    /// The table for DNS name compression. It maps the uncompressed wire format of each written
+    /// name and name suffix to its offset in `bytes`.
     suffixes: HashMap<Vec<u8>, u16>,
 }
 
@@ -109,8 +110,9 @@ impl Encoder<'_> {
         Some(1)
     }
 
-    /// Writes records until one does not fit, and returns their number. No name may be written
-    /// after a record that did not fit, because it could point into that record.
+    /// Writes `records` in order until one does not fit, and returns the number written. If a
+    /// record did not fit, the caller must not write any more names, because a compression pointer
+    /// could refer to the discarded record.
     fn write_records(&mut self, records: &[Record]) -> Option<u16> {
         let mut count = 0;
         for record in records {

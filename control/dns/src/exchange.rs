@@ -161,8 +161,9 @@ impl QueryHandler {
         }
     }
 
-    /// Adds an upstream's `response` to a lookup, if there is one, and continues without waiting.
-    /// Returns `None` if the lookup needs an upstream query.
+    /// Continues resolving `lookup` as far as possible without waiting. If `response` holds an
+    /// upstream server's response, that response is first added to the lookup. Returns `None` if
+    /// the lookup needs an upstream query.
     fn advance(&self, lookup: &mut Lookup, response: Option<QueryResult>) -> Option<QueryResult> {
         let cluster = self.names.read().unwrap_or_else(PoisonError::into_inner);
         let local = LocalNames {
@@ -187,7 +188,7 @@ impl QueryHandler {
         response.map_or(QueryAction::Ignore, QueryAction::Reply)
     }
 
-    /// Encodes the error `response` to a message that is not handled as a query.
+    /// Encodes the error `response` that rejects a malformed or unsupported DNS message.
     fn reject(&self, response: &Message, received: Instant) -> QueryAction {
         let (code, latency) = (response.response_code, received.elapsed());
         self.stats().record(code, latency, false);

@@ -4,7 +4,8 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Reads one message. Fails if it is longer than `max_size` bytes.
+/// Reads one length-prefixed DNS message from a TCP stream. Fails if the message is longer than
+/// `max_size` bytes.
 pub(crate) async fn read_message(
     stream: &mut (impl AsyncRead + Unpin),
     max_size: usize,
@@ -18,7 +19,8 @@ pub(crate) async fn read_message(
     Ok(message)
 }
 
-/// Writes one message together with its length, so that both can share a segment.
+/// Writes a DNS message and its length prefix in a single write, so that both can be sent in one
+/// TCP segment.
 pub(crate) async fn write_message(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &[u8],

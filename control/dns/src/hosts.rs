@@ -9,7 +9,8 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use crate::answer::{address, record};
 
-/// A name with fixed addresses, which takes precedence over cluster names and upstream servers.
+/// A DNS name with statically configured addresses. These addresses take precedence over the
+/// cluster's records and over responses from upstream servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StaticHost {
     /// The fully qualified name. Its subdomains are not affected.

@@ -15,11 +15,13 @@ use crate::hosts::StaticHosts;
 use crate::names::ClusterRecords;
 use crate::query::{QueryResult, UpstreamQuery};
 
-/// The maximum number of names that are resolved for one query.
+/// The maximum number of names that are resolved while following the CNAME chain of one client
+/// query.
 const MAX_STEPS: usize = 8;
 /// The maximum number of CNAME records that are followed within one upstream response.
 const MAX_UPSTREAM_CHAIN: usize = 32;
-/// The maximum number of alias records and their signatures that a pending query holds.
+/// The maximum number of alias records, including their DNSSEC signatures, that are kept for one
+/// pending query.
 const MAX_ALIASES: usize = 128;
 
 /// The names that this server resolves without an upstream server.
@@ -51,7 +53,7 @@ pub(crate) struct Lookup {
     steps: usize,
     /// Whether an upstream response is part of the chain.
     forwarded: bool,
-    /// Whether every part of the chain had the AD bit.
+    /// Whether every response in the CNAME chain so far had the AD (authentic data) bit set.
     authentic: bool,
 }
 
@@ -66,8 +68,9 @@ impl Lookup {
         }
     }
 
-    /// Resolves the query from local names and `cached` upstream responses. Returns `None` if
-    /// [`Self::query`] must be forwarded, and its response passed to [`Self::accept`].
+    /// Resolves the query using local names and `cached` upstream responses. Returns `None` if an
+    /// upstream query is needed. The caller must then forward [`Self::query`] and pass the response
+    /// to [`Self::accept`].
     pub(crate) fn advance(
         &mut self,
         local: &LocalNames<'_>,
@@ -112,8 +115,9 @@ impl Lookup {
         Some(QueryResult::failure(self.outcome(Outcome::Cluster)))
     }
 
-    /// Adds the upstream response to [`Self::query`]. Returns `None` if the chain continues at
-    /// another name, which [`Self::advance`] then resolves.
+    /// Processes `result`, which is an upstream server's response to [`Self::query`], and returns
+    /// the final result. Returns `None` if the CNAME chain continues at another name, which
+    /// [`Self::advance`] then resolves.
     pub(crate) fn accept(
         &mut self,
         local: &LocalNames<'_>,
@@ -147,9 +151,10 @@ impl Lookup {
         None
     }
 
-    /// Returns the owner names and the final target of the CNAME chain in `result`, if this server
-    /// must resolve the target. That is so for a local name, and for a name that the upstream left
-    /// unresolved, as an authoritative server does outside its zones.
+    /// Returns the owner names and the final target of the CNAME chain in `result`, but only if
+    /// this server must resolve that target itself. This server resolves the target if it is a
+    /// local name, or if the upstream server left it unresolved. An authoritative server leaves
+    /// names outside its zones unresolved.
     fn open_chain(
         &self,
         local: &LocalNames<'_>,
@@ -187,7 +192,9 @@ impl Lookup {
         self.query.question.set_name(target);
     }
 
-    /// Returns the outcome of a chain that ends locally with the outcome `local`.
+    /// Returns the outcome to count for a CNAME chain whose last name was resolved locally. The
+    /// outcome is `Forwarded` if an earlier name needed an upstream response, and `local`
+    /// otherwise.
     fn outcome(&self, local: Outcome) -> Outcome {
         if self.forwarded {
             Outcome::Forwarded
@@ -196,7 +203,8 @@ impl Lookup {
         }
     }
 
-    /// Builds the final result from the result for the last name of the chain.
+    /// Builds the final result of the client's query. `result` is the result for the last name in
+    /// the CNAME chain.
     fn complete(&mut self, mut result: QueryResult) -> QueryResult {
         // Shuffle to spread the load, because many clients use only the first record.
         let is_same_set =

@@ -9,8 +9,8 @@ use crate::counters::Outcome;
 /// link (DNS flag day 2020).
 pub(crate) const MAX_UDP_PAYLOAD: u16 = 1232;
 
-/// The parts of a client's query that determine an upstream's response. It is the cache key, and
-/// ignores the letter case of the name.
+/// The parts of a client's query that determine an upstream server's response. This value is the
+/// key of the response cache. Comparisons ignore the letter case of the queried name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct UpstreamQuery {
     pub(crate) question: Query,

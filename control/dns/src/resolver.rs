@@ -15,14 +15,15 @@ use crate::transport::UpstreamClient;
 /// The timeout for a query to one of several upstream servers. Most DNS clients wait five seconds,
 /// so this timeout leaves time to try another server.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for a query to an upstream server that has no alternative.
+/// The timeout for a query to an upstream server when there is no other server to try.
 const SOLE_SERVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long an upstream server is tried last after a failure. This period starts when the server
 /// fails to respond to a query and another server then answers that query.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(30);
-/// The start of the first label of a loop probe's name.
+/// The prefix of the DNS names that this server queries to detect forwarding loops.
 const PROBE_PREFIX: &str = "loop-";
-/// The number of consecutive loop probes that may be lost before a server counts as free of loops.
+/// The number of consecutive forwarding-loop probes that can go unanswered before the upstream
+/// server is assumed not to cause a loop.
 const MAX_LOST_PROBES: u8 = 3;
 
 /// A resolver that fails over along a list of upstream servers.
@@ -40,9 +41,11 @@ struct Health {
     /// if the server is not in such a backoff period.
     backoff_until: Option<Instant>,
     loop_state: LoopState,
-    /// The random name of the pending loop probe, and whether that probe has come back.
+    /// The random DNS name of the pending forwarding-loop probe. The flag is `true` if the upstream
+    /// server has forwarded that probe back to this server.
     probe: Option<(Name, bool)>,
-    /// The number of consecutive loop probes that neither came back nor got a response.
+    /// The number of consecutive forwarding-loop probes that the upstream server neither answered
+    /// nor forwarded back to this server.
     lost_probes: u8,
 }
 
@@ -63,15 +66,16 @@ impl Health {
 /// The result of probing an upstream server for a forwarding loop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum LoopState {
-    /// The server is new, or a query has failed in a way that a loop could explain.
+    /// The upstream server needs to be probed, either because it is new or because a query to it
+    /// failed in a way that suggests a forwarding loop.
     #[default]
     Unknown,
-    /// The server forwards queries back to this server.
+    /// The upstream server forwards queries back to this DNS server.
     Looping,
     LoopFree,
 }
 
-/// Returns whether `name` has the form of a loop probe's name.
+/// Returns whether `name` looks like a name that is queried to detect a forwarding loop.
 pub(crate) fn is_probe_name(name: &Name) -> bool {
     let start = name
         .iter()
@@ -102,8 +106,9 @@ impl FailoverResolver {
         looping.map(|it| it.client.address).collect()
     }
 
-    /// Returns the first positive or negative response, trying the servers in order. If all servers
-    /// fail, returns the last error response, or SERVFAIL if none has responded.
+    /// Sends `query` to the upstream servers in order, and returns the first response that is not a
+    /// server error. If all servers fail, returns the last error response, or SERVFAIL if no server
+    /// has responded.
     ///
     /// Looping servers are skipped, unless all servers loop and `is_stub` is set. A stub zone's
     /// server often answers its own names, and forwards only unknown ones to the cluster's DNS.
@@ -145,8 +150,9 @@ impl FailoverResolver {
         failure
     }
 
-    /// Starts a loop probe for each server that is not known to be free of loops. A probe is a
-    /// query for a random name in `zone`. There is a loop if it arrives back at this server.
+    /// Starts a forwarding-loop probe for each upstream server that is not known to be free of
+    /// loops. A probe is a query for a random name in `zone`. If that query arrives back at this
+    /// DNS server, the upstream server causes a loop.
     pub(crate) fn spawn_probes(&self, zone: &Name, probes: &mut JoinSet<()>) {
         for server in &self.0 {
             let label = format!("{PROBE_PREFIX}{:016x}", rand::random::<u64>());
@@ -158,7 +164,8 @@ impl FailoverResolver {
         }
     }
 
-    /// Returns whether `name` belongs to a server's loop probe. If so, marks the server looping.
+    /// Returns whether `name` is the name that was queried to probe one of the upstream servers for
+    /// a forwarding loop. If so, marks that server as causing a loop.
     pub(crate) fn detect_loop(&self, name: &Name) -> bool {
         for server in &self.0 {
             let mut health = server.health();
@@ -190,7 +197,8 @@ impl UpstreamServer {
         self.health().loop_state == LoopState::Looping
     }
 
-    /// Has the server probed again, because a loop can appear at any time.
+    /// Marks this upstream server as needing another forwarding-loop probe, because a loop can
+    /// appear at any time.
     fn suspect_loop(&self) {
         let mut health = self.health();
         if health.loop_state == LoopState::LoopFree {

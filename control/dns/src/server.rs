@@ -165,7 +165,7 @@ impl DnsServer {
         })
     }
 
-    /// Sets the addresses of this host, which are allowed as clients.
+    /// Sets this host's own IP addresses. The DNS server accepts queries from these addresses.
     pub fn set_local_addresses(&self, addresses: Vec<IpAddr>) {
         self.shared.clients().local = addresses;
     }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 
-/// The label of each response code from 0 to 5, then the label of all other codes.
+/// The counter labels for DNS response codes. The first six are for codes 0 to 5, and the last one
+/// is for all other codes.
 const CODE_LABELS: [&str; 7] = [
     "NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED", "other",
 ];
@@ -37,7 +38,8 @@ impl ResponseStats {
         CODE_LABELS.into_iter().zip(self.codes)
     }
 
-    /// Counts a response. `waited` is whether it waited for an upstream server.
+    /// Counts a response and records its latency. `waited` is `true` if the query had to wait for
+    /// an upstream server.
     pub(crate) fn record(&mut self, code: ResponseCode, latency: Duration, waited: bool) {
         self.codes[usize::from(u16::from(code)).min(CODE_LABELS.len() - 1)] += 1;
         let histogram = if waited {
@@ -52,8 +54,8 @@ impl ResponseStats {
 }
 
 impl LatencyHistogram {
-    /// Returns each bucket's upper bound in seconds, and its count, which is not cumulative. The
-    /// last bound is infinite.
+    /// Returns the upper bound in seconds and the count of each histogram bucket. The counts are
+    /// not cumulative. The last bucket's upper bound is infinite.
     #[must_use]
     pub fn buckets(&self) -> Vec<(f64, u64)> {
         let bounds = BOUNDS.map(|it| Duration::from_micros(it).as_secs_f64());

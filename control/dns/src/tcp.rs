@@ -23,14 +23,16 @@ const MAX_PIPELINED: usize = 128;
 
 /// The sending side of a connection, shared by its queries.
 struct Responder {
-    /// `None` after a failed write, which may have left a partial message on the stream.
+    /// The write half of the TCP connection. It becomes `None` after a failed write, because that
+    /// write might have left a partial message on the stream.
     writer: Mutex<Option<OwnedWriteHalf>>,
-    /// Whether the client was idle or stopped reading.
+    /// Whether the connection timed out because the client was idle or stopped reading responses.
     timed_out: AtomicBool,
 }
 
-/// Serves `stream` until it closes or times out, and then completes the queries in progress.
-/// `receive` starts handling one message.
+/// Serves DNS queries on `stream` until the connection closes or times out, and then completes the
+/// queries in progress. The `receive` callback is called for each incoming message, and returns the
+/// action to take.
 pub(crate) async fn serve_connection(
     stream: TcpStream,
     handler: &Arc<QueryHandler>,

@@ -21,7 +21,8 @@ use crate::query::{MAX_UDP_PAYLOAD, QueryResult, UpstreamQuery};
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(700);
 /// The timeout for a query over TCP, including the handshake.
 const TCP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long queries omit EDNS after a server has rejected or dropped it.
+/// How long queries to an upstream server omit EDNS after that server has rejected or dropped a
+/// query that used EDNS.
 const NO_EDNS_PERIOD: Duration = Duration::from_secs(60);
 /// The maximum size of a UDP response to a query without EDNS, in bytes.
 const PLAIN_UDP_PAYLOAD: u16 = 512;
@@ -31,7 +32,8 @@ const RECEIVE_BUFFER: usize = 4096;
 /// A client for one upstream server.
 pub(crate) struct UpstreamClient {
     pub(crate) address: SocketAddr,
-    /// The time until which queries omit EDNS. `None` if the server has never needed that.
+    /// The time until which queries to this server omit EDNS. `None` if EDNS has never had to be
+    /// disabled for this server.
     no_edns_until: Mutex<Option<Instant>>,
 }
 
@@ -43,8 +45,9 @@ impl UpstreamClient {
         }
     }
 
-    /// Returns the server's response, whatever its code. `udp_timeout` is the time to wait for a
-    /// response over UDP, including retransmissions.
+    /// Sends a query to the upstream server and returns the response, even if the response has an
+    /// error code. `udp_timeout` is the time to wait for a response over UDP, including
+    /// retransmissions.
     ///
     /// # Errors
     /// Fails if the server is unreachable, times out, or sends no complete response.
@@ -100,7 +103,8 @@ impl UpstreamClient {
         over_tcp.or_else(|error| oversized.ok_or(error))
     }
 
-    /// Returns the first datagram that matches the query, and its size in bytes.
+    /// Sends the query over UDP. Returns the first response that matches the query, and the size of
+    /// that response in bytes.
     async fn exchange_udp(
         &self,
         query: &UpstreamQuery,
@@ -179,7 +183,7 @@ async fn receive(
     }
 }
 
-/// Returns whether `response` may come from a server that lacks EDNS (RFC 6891, section 7).
+/// Returns whether `response` suggests that the server does not support EDNS (RFC 6891, section 7).
 fn rejects_edns(response: &UpstreamResponse) -> bool {
     match response.result.code {
         ResponseCode::FormErr | ResponseCode::NotImp => true,

@@ -16,7 +16,8 @@ use crate::cache::{CacheStats, ResponseCache};
 use crate::query::{QueryResult, UpstreamQuery};
 use crate::resolver::{FailoverResolver, is_probe_name};
 
-/// The zone of the names with which the default upstream servers are probed for loops.
+/// The DNS zone used to detect forwarding loops. This server probes each default upstream server by
+/// querying a random name in this zone.
 const PROBE_ZONE: &str = "viaduct.";
 
 /// The source of the default upstream servers.
@@ -46,8 +47,8 @@ pub(crate) struct DnsForwarder {
     stubs: Vec<(Name, FailoverResolver)>,
     defaults: Mutex<DefaultUpstreams>,
     cache: Mutex<ResponseCache>,
-    /// The queries that await a response. Identical queries share one, which also stops a query
-    /// from circling in a forwarding loop.
+    /// The upstream queries that are waiting for a response. Identical client queries share one
+    /// upstream query. This sharing also stops a query from circling in a forwarding loop.
     in_flight: Mutex<HashMap<UpstreamQuery, Arc<OnceCell<QueryResult>>>>,
 }
 
@@ -130,8 +131,8 @@ impl DnsForwarder {
         while probes.join_next().await.is_some() {}
     }
 
-    /// Returns whether `name` belongs to a loop probe that this server sent upstream. If it does,
-    /// records that the probed server causes a loop.
+    /// Returns whether `name` is a name that this server queried upstream to detect a forwarding
+    /// loop. If so, records that the probed upstream server causes a loop.
     pub(crate) fn detect_loop(&self, name: &Name) -> bool {
         is_probe_name(name)
             && (self.default_resolver().detect_loop(name)
@@ -187,8 +188,9 @@ impl DnsForwarder {
     }
 }
 
-/// Describes the servers of `resolver` that cause a loop, if any. `advice` is the effect and the
-/// remedy.
+/// Returns a message that lists the upstream servers of `resolver` that cause a forwarding loop, or
+/// `None` if there are none. `advice` is appended to the message, and describes the loop's effect
+/// and how to fix the loop.
 fn loop_problem(resolver: &FailoverResolver, advice: &str) -> Option<String> {
     let servers: Vec<_> = resolver.looping().iter().map(ToString::to_string).collect();
     (!servers.is_empty()).then(|| {

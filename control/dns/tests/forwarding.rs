@@ -52,7 +52,8 @@ fn opaque(owner: &str, code: RecordType, bytes: &[u8]) -> Record {
     record(owner, RData::Unknown { code, rdata })
 }
 
-/// Responds with one A record.
+/// Builds a mock upstream server's response to the query `seen`. The response contains one A
+/// record.
 fn one_address(seen: &Seen) -> Vec<Vec<u8>> {
     packets(&seen.response(NoError, addresses(&seen.name, 1)))
 }

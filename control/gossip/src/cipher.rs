@@ -59,7 +59,7 @@ impl KeyType for HkdfLength {
     }
 }
 
-/// Fills `out` by HKDF-Expand.
+/// Fills `out` with bytes derived from `secret` and `info` by HKDF-Expand.
 fn expand(secret: &Prk, info: &[&[u8]], out: &mut [u8]) {
     let made = secret.expand(info, HkdfLength(out.len()));
     // HKDF fails only if the output exceeds 255 hash lengths (RFC 5869, section 2.3).

@@ -33,15 +33,16 @@ pub(super) struct SeenClaim {
     /// The Unix time at which this node first saw the prefix claim. `None` if the claim arrived
     /// just after this node had joined the cluster without cached records.
     pub(super) first_seen: Option<u64>,
-    /// The timestamp that the claim had when it was first seen.
+    /// The timestamp that the prefix claim stated when this node first saw the claim.
     pub(super) since: u64,
-    /// The claim's probation period, as `(start, end)`. The start is a Unix time, and the end is a
-    /// point in the engine's monotonic time. During this period, the claim is treated as if it had
-    /// been made no earlier than the start.
+    /// The prefix claim's probation period, as `(start, end)`. During this period, conflicts are
+    /// resolved as if the claim had been made no earlier than `start`. `start` is a Unix time, and
+    /// `end` is a point in the gossip engine's monotonic time.
     probation: Option<(u64, Duration)>,
 }
 
-/// The history of one claim, as persisted across restarts.
+/// This node's observations about one prefix claim of another node, in the form that is persisted
+/// across restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PersistedClaim {
     vni: u32,
@@ -50,7 +51,8 @@ pub(super) struct PersistedClaim {
     since: u64,
 }
 
-/// The claim history of one node, as persisted across restarts.
+/// This node's observations about all prefix claims of one other node, in the form that is
+/// persisted across restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PersistedNode {
     name: String,
@@ -62,12 +64,12 @@ pub(super) struct PersistedNode {
 struct SeenNode {
     /// The Unix time at which the node's record was first stored.
     first_seen: u64,
-    /// The node's claims, sorted by key. A slice saves memory: most nodes have two claims, and a
-    /// `BTreeMap` allocates room for eleven.
+    /// The node's prefix claims, sorted by key. A slice uses less memory than a `BTreeMap`, because
+    /// most nodes have two claims and a `BTreeMap` allocates room for eleven.
     claims: Box<[(ClaimKey, SeenClaim)]>,
 }
 
-/// The history of all other nodes' claims, by node name.
+/// The times at which this node first saw each prefix claim of each other node, by node name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClaimHistory(BTreeMap<String, SeenNode>);
 
@@ -219,8 +221,8 @@ impl SeenNode {
         Some(&self.claims.get(index.ok()?)?.1)
     }
 
-    /// Returns the history of the widest prefix that the node has claimed and that contains
-    /// `prefix`. A new claim to `prefix` inherits the age of the claim to that wider prefix.
+    /// Finds the widest prefix that the node has claimed and that contains `prefix`, and returns
+    /// the history of that claim. A new claim to `prefix` inherits the age of that wider claim.
     fn covering(&self, (vni, prefix): ClaimKey) -> Option<SeenClaim> {
         let around = std::iter::successors(prefix.supernet(), IpNet::supernet);
         around

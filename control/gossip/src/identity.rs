@@ -68,7 +68,7 @@ pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
     Ok(bytes)
 }
 
-/// A node's signing key, and its incarnation for this run.
+/// A node's signing key and its incarnation number, which increases with each start of the node.
 #[derive(Debug)]
 pub struct NodeIdentity {
     /// The key that signs the node's records.
@@ -213,7 +213,8 @@ impl NodeIdentity {
         cached.is_ok_and(|it| !it.records.is_empty())
     }
 
-    /// Loads or generates the node's key in `directory`, and advances the stored incarnation.
+    /// Loads or generates the node's signing key in `directory`. Also increases the node's
+    /// incarnation number, which is stored there and grows with each start.
     ///
     /// # Errors
     /// Fails if the key cannot be read or created, or is corrupt.

@@ -57,8 +57,8 @@ pub enum KeyError {
     /// The encryption key cannot be removed.
     #[error("key {} is in use: switch all nodes to another key first", format_key_id(*.0))]
     InUse(KeyId),
-    /// The file already has [`MAX_KEYS`] keys. The number is limited because every additional key
-    /// could leak.
+    /// The key file already contains [`MAX_KEYS`] keys. The limit exists because each additional
+    /// key is another secret that could leak.
     #[error("there are {MAX_KEYS} keys already: remove one that no node uses")]
     TooMany,
     /// The key file cannot be read or written, or is invalid.

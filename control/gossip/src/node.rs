@@ -13,7 +13,8 @@ use crate::record::NodeRecord;
 /// lose to conflicting claims of live nodes.
 pub const TAKE_OVER: Duration = Duration::from_secs(60);
 
-/// The Unix timestamp that is used to resolve conflicts over each prefix claim, by VNI and prefix.
+/// The Unix timestamps of a node's prefix claims, by VNI and prefix. These timestamps decide which
+/// claim wins a conflict.
 pub type ClaimAges = BTreeMap<(u32, IpNet), u64>;
 
 /// A cluster node's record and reachability, as seen by the local node.
@@ -31,8 +32,8 @@ pub struct GossipNodeState {
     /// [`TAKE_OVER`]. Watchers are notified when this flag changes.
     pub overdue: bool,
     /// The source address of the datagrams that name this node as their sender. If such datagrams
-    /// come from several addresses, the address in the node's signed record is preferred. This
-    /// prevents other members from overriding the address.
+    /// come from several addresses, the address in the node's signed record is preferred, so that
+    /// another member cannot override it by impersonating the node.
     pub heard_from: Option<SocketAddr>,
     /// The Unix time at which the node's record was first stored. Persisted across restarts.
     pub first_held: u64,

@@ -46,7 +46,7 @@ pub struct PodGroup {
 /// The identities of one node's pods, by pod IP.
 pub type NodePods = BTreeMap<IpAddr, Arc<PodIdentity>>;
 
-/// The pods of all nodes that advertise theirs, by node name.
+/// The advertised pods of each node, by node name. Nodes that do not advertise pods have no entry.
 pub type PodsByNode = BTreeMap<String, Arc<NodePods>>;
 
 impl PodIdentity {
@@ -75,7 +75,8 @@ impl PodGroup {
     }
 }
 
-/// Returns whether a node may advertise `address` for itself or for a pod.
+/// Returns whether `address` is a valid address for a node to advertise, either as its own or as a
+/// pod's.
 pub(super) fn is_usable_address(address: IpAddr) -> bool {
     !address.is_multicast() && !address.is_unspecified() && !address.is_loopback()
 }

@@ -35,7 +35,7 @@ pub(super) enum RecordCacheError {
     /// The file is truncated, corrupt or of another format.
     #[error("it is damaged")]
     Damaged,
-    /// The file is older than the lifetime of a tombstone.
+    /// The cache file is older than the time for which nodes keep the tombstones of departed nodes.
     #[error("it is older than {} hours", TOMBSTONE_TTL.as_secs() / 3600)]
     Expired,
 }
@@ -45,7 +45,8 @@ pub(super) enum RecordCacheError {
 pub struct RecordCache {
     /// The latest signed records of other nodes.
     pub records: Vec<SignedRecord>,
-    /// The times at which each node and its claims were first seen.
+    /// The times at which this node first saw each other node and each of that node's prefix
+    /// claims.
     pub(super) nodes: Vec<PersistedNode>,
     /// The names of the stale nodes, whose prefixes other nodes may have taken over.
     pub(super) stale: Vec<String>,

@@ -107,7 +107,8 @@ pub(super) mod tests {
     use crate::certificate::public_key;
     use crate::record::tests::{key, record};
 
-    /// Encodes `record(name, 1, 1)` in version 1, signed by `key(1)`.
+    /// Returns the test record `record(name, 1, 1)`, encoded in version 1 of the gossip protocol
+    /// and signed with `key(1)`.
     pub(crate) fn signed_v1(name: &str) -> SignedRecord {
         let mut bytes = postcard::to_stdvec(&record(name, 1, 1)).expect("encoded");
         let mac6 = bytes.windows(6).position(|it| it == [2, 0, 0, 0, 1, 6]);

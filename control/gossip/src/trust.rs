@@ -62,8 +62,9 @@ impl TrustError {
 
 impl TrustPolicy {
     /// Checks that `record`, which is signed with `key`, is allowed to replace the `stored` record
-    /// of the same node. Both arguments are the head (first part) of a record. Any trusted node is
-    /// allowed to sign the tombstone with which the `forget` command removes another node.
+    /// of the same node. `record` and `stored` are both heads (first parts) of a record. If
+    /// `record` is a tombstone created by the `forget` command, any trusted node is allowed to have
+    /// signed it.
     ///
     /// # Errors
     /// Fails if `key` is not trusted for this record.

@@ -13,7 +13,7 @@ use crate::store::{StoreError, SummaryRange};
 pub(super) const MAX_PAYLOAD: usize = MAX_MESSAGE - 16;
 /// The payload bytes available in a message that must fit every path MTU.
 pub(super) const SMALL_PAYLOAD: usize = SMALL_MESSAGE - 16;
-/// The number of digest buckets in one message.
+/// The number of bucket hashes that one digest message carries.
 pub(super) const BUCKETS_PER_MESSAGE: usize = 64;
 /// The maximum number of record keys in a [`GossipMessage::Request`]. The limit ensures that the
 /// message fits every path MTU.
@@ -26,11 +26,11 @@ pub struct Member {
     pub name: String,
     /// The node's gossip address.
     pub address: SocketAddr,
-    /// Increases with each start of the node.
+    /// A number that increases each time the node starts.
     pub incarnation: u64,
     /// A random number chosen at startup.
     pub instance: u64,
-    /// Increases when the node rejoins after SWIM has declared it down.
+    /// A counter that increases each time the node rejoins after SWIM has declared the node down.
     pub renewal: u16,
 }
 
@@ -63,20 +63,21 @@ pub enum AbsenceVote {
     /// The node was unreachable for long enough to be declared stale, so other nodes may have taken
     /// over its prefixes.
     Silent,
-    /// The node was forgotten.
+    /// The node was removed from the cluster by the `forget` command.
     Forgotten,
 }
 
 /// A gossip protocol message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GossipMessage {
-    /// Probes an address, and introduces the sender.
+    /// Probes whether a node is listening at an address. The message carries the sender's SWIM
+    /// identity.
     Hello(Member),
     /// Replies to [`Hello`](Self::Hello) with the responder's identity.
     Welcome(Member),
     /// A SWIM packet, encoded by foca.
     Swim(#[serde(with = "crate::bytes")] Vec<u8>),
-    /// Records that are pushed or were requested.
+    /// Gossip records that the sender either pushes unsolicited or sends in reply to a request.
     Records(Vec<SignedRecord>),
     /// A digest of the sender's node records, with one hash per bucket of records. The receiver
     /// replies with [`Ranges`](Self::Ranges) for the buckets whose hashes differ from its own.

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use viaduct_model::{Cluster, Problem};
 
-/// A snapshot of the cluster's objects and of the health of their source.
+/// A snapshot of the cluster's objects. It also records the health of the API servers or manifest
+/// files that supply the objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
-    /// The objects as last received from the source.
+    /// The objects as last read from the API servers or manifest files.
     pub cluster: Arc<Cluster>,
     /// Whether `cluster` holds a complete set of objects. The objects can come from the API
     /// servers, from manifest files, or from the cache of the agent's previous run.

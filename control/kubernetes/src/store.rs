@@ -17,7 +17,8 @@ pub(crate) struct ObjectStore {
     pub(crate) cluster: RefCell<Cluster>,
     /// The names of the watches whose initial list request has not completed.
     pub(crate) pending_lists: RefCell<BTreeSet<String>>,
-    /// The problems of unreadable objects, by the name of their watch.
+    /// The problems to report for objects that could not be decoded, grouped by the name of the
+    /// watch that received the objects.
     unreadable: RefCell<BTreeMap<String, BTreeMap<ObjectName, Problem>>>,
     /// Notified when an object changes or a watch completes its initial list request.
     pub(crate) changed: Notify,
@@ -51,7 +52,8 @@ impl ObjectStore {
         }
     }
 
-    /// Replaces the problems of all unreadable objects of the named watch.
+    /// Replaces the problems recorded for the named watch. Each problem describes an object that
+    /// could not be decoded.
     pub(crate) fn replace_unreadable(&self, watch: &str, problems: BTreeMap<ObjectName, Problem>) {
         let mut all = self.unreadable.borrow_mut();
         let stored = all.entry(watch.to_owned()).or_default();
@@ -61,7 +63,8 @@ impl ObjectStore {
         }
     }
 
-    /// Records that an object of the named watch is unreadable, or with `None` that it is not.
+    /// Records `problem` for an object that the named watch could not decode. Passing `None` clears
+    /// the object's recorded problem.
     pub(crate) fn set_unreadable(&self, watch: &str, name: ObjectName, problem: Option<Problem>) {
         let mut all = self.unreadable.borrow_mut();
         let stored = all.entry(watch.to_owned()).or_default();

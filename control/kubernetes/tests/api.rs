@@ -257,8 +257,8 @@ impl LocalControlPlane {
         fs::read_to_string(self.directory.path().join("apiserver.log")).unwrap_or_default()
     }
 
-    /// Starts a watcher for this server. With `all`, it also watches Services, policies and Ingress
-    /// objects.
+    /// Starts a watcher for this API server. If `all` is set, the watcher also watches Services,
+    /// policies and Ingress objects.
     fn start_watcher(
         &self,
         all: bool,

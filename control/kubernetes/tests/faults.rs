@@ -83,8 +83,8 @@ async fn wait_until_synced(daemon: &WatchingAgent) {
 }
 
 /// Injects `fault` into the API server for an hour, during which Nodes are added, changed and
-/// deleted. Asserts that the agent reports a problem that contains `words`. `stays_synced` is
-/// whether the agent should still see the changes to the Nodes.
+/// deleted. Asserts that the agent reports a problem that contains `words`. If `stays_synced` is
+/// set, the agent is expected to see the changes to the Nodes despite the fault.
 async fn fail_for_an_hour(
     fault: impl FnMut(&RecordedRequest) -> Option<Fault> + Send + 'static,
     words: &str,

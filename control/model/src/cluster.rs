@@ -39,8 +39,8 @@ pub struct Cluster {
     /// The DNS servers that this node's pods query instead of the cluster's DNS pods. These
     /// addresses do not come from any Kubernetes API object.
     pub name_servers: Arc<[IpAddr]>,
-    /// The feature of this host, if any, that conflicts with network policies and suspends their
-    /// enforcement. The agent sets this field.
+    /// The host feature that conflicts with network policies, if there is one. Policies are not
+    /// enforced while the conflict lasts. The agent sets this field.
     pub policy_conflict: Option<NotEnforced>,
 }
 

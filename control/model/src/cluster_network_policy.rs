@@ -13,7 +13,7 @@ use crate::selector::Selector;
 /// A `ClusterNetworkPolicy`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterPolicy {
-    /// The tier, which orders the policy before or after NetworkPolicies.
+    /// The tier, which determines whether the policy is evaluated before or after NetworkPolicies.
     pub tier: Tier,
     /// The priority within the tier. Lower values are evaluated first.
     pub priority: i32,
@@ -30,7 +30,7 @@ pub struct ClusterPolicy {
     pub audit: bool,
     /// The fields that Viaduct does not support.
     pub mistakes: Vec<InvalidField>,
-    /// The object's UID, for Events.
+    /// The object's UID, which Kubernetes Events use to refer to the policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uid: Option<String>,
 }

@@ -20,8 +20,9 @@ pub struct EndpointSlice {
     pub headless: bool,
     /// The ports that every endpoint in the slice exposes.
     pub ports: Box<[EndpointPort]>,
-    /// The endpoints in the slice. This is not a `Vec`, because a `Vec` collected from the API's
-    /// endpoint list would keep that list's allocation, which is three times as large.
+    /// The endpoints in the slice. A boxed slice saves memory here: a `Vec` collected from the
+    /// API's endpoint list would keep that list's allocation, which is three times as large as
+    /// needed.
     pub endpoints: Box<[Endpoint]>,
 }
 
@@ -47,7 +48,7 @@ pub struct Endpoint {
     /// Whether the endpoint is terminating but still serving. It is used only if no ready endpoint
     /// remains.
     pub ending: bool,
-    /// The endpoint's DNS label under the Service's name, if set.
+    /// The endpoint's hostname, if set. In DNS, it is the label that precedes the Service's name.
     #[serde(default)]
     pub hostname: Option<Box<str>>,
     /// The name of the endpoint's pod. `None` if the endpoint is not a pod in the Service's

@@ -14,7 +14,8 @@ pub const INGRESS_SERVICE: [&str; 2] = ["viaduct", "viaduct-ingress"];
 /// An Ingress, which routes HTTP requests to Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ingress {
-    /// The creation time, in Unix seconds. The older Ingress wins a conflict.
+    /// The creation time, in Unix seconds. If two Ingresses conflict, the older one takes
+    /// precedence.
     pub created: i64,
     /// The object's UID. An object from a manifest file may have none.
     pub uid: Option<String>,
@@ -87,7 +88,7 @@ pub struct IngressTls {
 pub struct IngressClass {
     /// The controller that serves Ingresses of this class.
     pub controller: String,
-    /// Whether this is the default class, for Ingresses that name none.
+    /// Whether this is the default class, which applies to Ingresses that do not specify a class.
     pub is_default: bool,
 }
 

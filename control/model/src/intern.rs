@@ -11,7 +11,8 @@ use serde::{Deserialize, Deserializer};
 use crate::named_port::NamedPort;
 use crate::selector::Labels;
 
-/// The minimum number of interned values at which unused values are garbage-collected.
+/// The minimum number of interned values that must exist before the unused ones are
+/// garbage-collected.
 const MIN_COLLECT_SIZE: usize = 1024;
 
 thread_local! {

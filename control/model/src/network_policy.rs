@@ -20,13 +20,14 @@ pub struct NetworkPolicy {
     /// Whether the policy is audit-only: it counts the connections that it would deny, but denies
     /// none.
     pub audit: bool,
-    /// The object's UID, for Events.
+    /// The object's UID, which Kubernetes Events use to refer to the policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uid: Option<String>,
     /// The creation time in Unix seconds, or `None` if it is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created: Option<i64>,
-    /// The size limit that the policy exceeds, if any. A refused policy has no rules.
+    /// A description of the size limit that the policy exceeds, if any. A policy that exceeds a
+    /// limit has its rules removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
 }
@@ -41,8 +42,9 @@ pub struct PolicyRule {
 }
 
 impl PolicyRule {
-    /// The maximum number of a rule's peers that get a pod set each, which other rules can share.
-    /// More peers get one set for their union.
+    /// The maximum number of peers in a rule for which each peer gets its own set of pod addresses.
+    /// Other rules can share these sets. A rule with more peers gets a single set that covers all
+    /// of its peers.
     pub const MAX_SEPARATE_PEERS: usize = 4;
 }
 

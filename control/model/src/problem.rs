@@ -71,9 +71,9 @@ pub struct Problem {
     pub location: Option<String>,
     /// The path of the field, such as `spec.ingress[0].from`. Empty for the whole object.
     pub field: String,
-    /// The fault in the field.
+    /// A description of what is wrong with the field.
     pub cause: String,
-    /// Viaduct's behaviour as a result.
+    /// A description of how Viaduct behaves as a result of the problem.
     pub effect: String,
     /// The change that resolves the problem.
     pub fix: String,
@@ -123,7 +123,7 @@ pub struct NotEnforced {
 }
 
 impl NotEnforced {
-    /// The [effect](Problem::effect) on a policy that is ignored as a whole.
+    /// The [effect](Problem::effect) to report when Viaduct ignores an entire policy.
     pub const EFFECT: &str = "the policy is not enforced";
 
     /// Returns the reason to report when network policies are turned off in the node's

@@ -68,7 +68,8 @@ pub struct Service {
     /// The creation time in Unix seconds, or `None` if it is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created: Option<i64>,
-    /// The size limit that the Service exceeds, if any. A refused Service has no ports.
+    /// A description of the size limit that the Service exceeds, if any. A Service that exceeds a
+    /// limit has its ports removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
 }
@@ -127,8 +128,8 @@ pub struct LoadBalancerRequest {
     pub labels: BTreeMap<String, String>,
     /// One entry per requested IP family, primary family first: `true` for IPv6, `false` for IPv4.
     pub ipv6: Vec<bool>,
-    /// Whether the Service can do with a load-balancer IP in only one of its requested IP families
-    /// (`ipFamilyPolicy: PreferDualStack`).
+    /// Whether a load-balancer IP in just one of the requested IP families is enough for the
+    /// Service (`ipFamilyPolicy: PreferDualStack`).
     pub one_will_do: bool,
     /// The specific IPs requested, by annotation or by `loadBalancerIP`.
     pub requested: Vec<IpAddr>,

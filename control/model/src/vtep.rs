@@ -144,8 +144,8 @@ fn parse_viaduct_annotation(text: &str) -> Result<Vtep, String> {
     })
 }
 
-/// Parses a VTEP from flannel's annotations. flannel has a separate VXLAN device for each IP
-/// family, and therefore a separate MAC.
+/// Parses a VTEP from flannel's annotations. For each IP family, flannel has a separate VXLAN
+/// device with its own MAC address.
 fn parse_flannel_annotations(annotations: &Annotations) -> Result<Option<Vtep>, (String, String)> {
     let get = |name: &str| annotations.get(&format!("{FLANNEL_ANNOTATION_PREFIX}{name}"));
     let wrong = |name: &str, why: String| (format!("{FLANNEL_ANNOTATION_PREFIX}{name}"), why);

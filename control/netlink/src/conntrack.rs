@@ -17,7 +17,8 @@ use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{self, AsyncSocket, AsyncSocketExt, TokioSocket};
 use viaduct_fib::Protocol;
 
-/// `CTA_TUPLE_ZONE`: the conntrack zone of one direction.
+/// The `CTA_TUPLE_ZONE` attribute, which holds a conntrack zone that applies to only one direction
+/// of a connection.
 const TUPLE_ZONE: u16 = 3;
 
 /// The addresses of a TCP or UDP conntrack entry.
@@ -35,8 +36,8 @@ pub struct ConntrackFlow {
 /// Deletes the conntrack entries of `protocol` for which `stale` returns true, in the thread's
 /// network namespace. The next packet of such a flow goes through the NAT rules again.
 ///
-/// Entries whose original direction has its own zone stay. They are DNS queries to fallback servers,
-/// whose responses may be in flight.
+/// Entries whose original direction has its own zone stay. They are DNS queries to fallback
+/// servers, whose responses may be in flight.
 ///
 /// # Errors
 ///
@@ -75,8 +76,8 @@ pub(crate) fn tuples(message: &ConntrackMessage) -> Option<(&Vec<Tuple>, &Vec<Tu
     original.zip(reply)
 }
 
-/// Builds a flow from a conntrack entry's tuples. Returns `None` if the entry has another
-/// protocol, or if its original direction has its own zone.
+/// Builds a flow from a conntrack entry's tuples. Returns `None` if the entry's protocol is not
+/// `protocol`, or if the original tuple has a direction-specific conntrack zone.
 fn flow(protocol: Protocol, original: &[Tuple], reply: &[Tuple]) -> Option<ConntrackFlow> {
     let is_it = |part: &ProtoTuple| match (part, protocol) {
         (ProtoTuple::Protocol(it), Protocol::Tcp) => matches!(it, Number::Tcp),

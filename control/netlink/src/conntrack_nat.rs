@@ -40,7 +40,7 @@ pub enum NatOffloadBlocker {
     /// The connection is not DNATed.
     #[error("it has no DNAT")]
     NoDnat,
-    /// The connection is not yet assured, or is closing.
+    /// Conntrack has not yet marked the connection as assured, or the connection is closing.
     #[error("it is not established")]
     NotEstablished,
     /// The connection has a conntrack helper, or its TCP sequence numbers are adjusted.

@@ -6,14 +6,16 @@ use rtnetlink::packet_core::NLM_F_REQUEST;
 use rtnetlink::sys::protocols::NETLINK_XFRM;
 use rtnetlink::sys::{self, AsyncSocket, AsyncSocketExt, TokioSocket};
 
-/// The message types of the request (`XFRM_MSG_GETSPDINFO`) and its reply (`XFRM_MSG_NEWSPDINFO`).
+/// The netlink message types for querying IPsec policy counts: `GET_INFO` is the request
+/// (`XFRM_MSG_GETSPDINFO`), and `INFO` is the reply (`XFRM_MSG_NEWSPDINFO`).
 const GET_INFO: u16 = 0x25;
 const INFO: u16 = 0x24;
 /// The size in bytes of the netlink header. `FLAGS` is the size of the unused flags field that
 /// follows the header.
 const HEADER: usize = 16;
 const FLAGS: usize = 4;
-/// The number of policy counters in the reply, including those for per-socket policies.
+/// The number of IPsec policy counters in an `XFRM_MSG_NEWSPDINFO` reply, including the counters
+/// for per-socket policies.
 const COUNTS: usize = 6;
 
 /// Returns whether the thread's network namespace has any IPsec policies. Such policies might

@@ -49,11 +49,11 @@ pub struct XdpAttached {
 /// The attach mode of an XDP program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum XdpMode {
-    /// In the driver (`XDP_FLAGS_DRV_MODE`).
+    /// The XDP program runs in the driver (`XDP_FLAGS_DRV_MODE`).
     Native,
-    /// In the network stack, after the driver (`XDP_FLAGS_SKB_MODE`).
+    /// The XDP program runs in the network stack, after the driver (`XDP_FLAGS_SKB_MODE`).
     Generic,
-    /// On the hardware (`XDP_FLAGS_HW_MODE`).
+    /// The XDP program runs on the NIC (`XDP_FLAGS_HW_MODE`).
     Offloaded,
     /// Several programs are attached, in different modes.
     Multiple,

@@ -200,7 +200,8 @@ fn parse_v6(icmp: &[u8]) -> Option<PathMtuReport> {
 }
 
 /// Builds a path MTU report from the UDP datagram quoted in an ICMP error. Returns `None` if the
-/// datagram is not VXLAN, or if the packet fits the reported MTU and so cannot have been too large.
+/// datagram is not VXLAN. Also returns `None` if the dropped packet fits the reported MTU, because
+/// such a packet cannot have been too large.
 fn build_report(
     source: IpAddr,
     destination: IpAddr,

@@ -19,11 +19,12 @@ use crate::{Kernel, KernelError, LinkInfo};
 const OWNER_ALIAS_PREFIX: &str = "made by viaduct";
 const FOR_NODE: &str = " for node ";
 
-/// A lock that is taken before a VXLAN device is created. It is released once the device has an
-/// interface alias that names the node that owns the device.
+/// A lock that is held while a VXLAN device is being created. The lock is released once the name of
+/// the owning node has been written to the device's interface alias.
 static CREATION_LOCK: LazyLock<Arc<Mutex<()>>> = LazyLock::new(Arc::default);
 
-/// The parameters that identify a VXLAN device. Changing one means recreating the device.
+/// The parameters that identify a VXLAN device. Changing any of them requires recreating the
+/// device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VxlanSettings {
     /// The VXLAN network identifier.

@@ -8,23 +8,23 @@ use std::time::{Duration, Instant};
 
 use crate::table::Table;
 
-/// The pause between full listings of the nftables table, as a multiple of the time that the last
-/// listing took. The first factor applies after another program changed the table, and the second
-/// applies to periodic checks.
+/// The factors that determine the pause between two full listings of the nftables table. The pause
+/// is the duration of the last listing, multiplied by one of the factors. The first factor applies
+/// after another program changed the table, and the second applies to periodic checks.
 const PAUSE_FACTORS: [u32; 2] = [20, 200];
-/// The upper limits of the two pauses in `PAUSE_FACTORS`.
+/// The maximum pauses between two full listings of the nftables table, in the same order as
+/// `PAUSE_FACTORS`.
 const MAX_PAUSES: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(3600)];
-/// After the whole table is written, the next periodic check of set elements is delayed by this
-/// duration for each element in the table.
+/// The delay per set element that postpones the next periodic check of the elements, after the
+/// whole nftables table has been written.
 const GRACE_PER_ELEMENT: Duration = Duration::from_millis(10);
-/// The number of consecutive checks in which the kernel's nftables table is allowed to differ from
-/// the expected table, if a concurrent write could explain the difference. One further mismatch
-/// counts as drift.
+/// The number of consecutive mismatches between the kernel's nftables table and the expected table
+/// that are tolerated if a concurrent write could explain them. The next mismatch counts as drift.
 const MAX_RACY_MISMATCHES: u32 = 2;
 /// The delay before a failed full listing is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The part of the table that a drift check covers.
+/// The part of the kernel's nftables table that a drift check compares with the expected table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DriftScope {
     /// Chains and set declarations, without elements.
@@ -62,12 +62,13 @@ pub(crate) struct DriftScheduler {
 }
 
 impl DriftScheduler {
-    /// Requests a check of the chains and set declarations.
+    /// Requests a drift check of the nftables table's chains and set declarations.
     pub(crate) const fn request_outline(&mut self) {
         self.outline = true;
     }
 
-    /// Requests a full check, because another program changed the table.
+    /// Requests a drift check of the whole nftables table, because another program changed the
+    /// table.
     pub(crate) const fn request_full(&mut self) {
         self.outline = true;
         self.elements = true;
@@ -130,7 +131,7 @@ impl DriftScheduler {
         Some(*running)
     }
 
-    /// Requests another check, because the last one was inconclusive.
+    /// Requests another drift check of the nftables table, because the last check was inconclusive.
     pub(crate) fn retry(&mut self, scope: DriftScope) {
         self.outline = true;
         self.elements |= scope == DriftScope::All;

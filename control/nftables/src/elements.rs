@@ -18,13 +18,13 @@ const MAX_ELEMENTS: usize = 1_000;
 const PER_MESSAGE: usize = 250;
 /// `IFNAMSIZ`: the size of an interface name, including the terminating zero.
 const NAME_LENGTH: usize = 16;
-/// `NF_DROP` and `NF_ACCEPT`.
+/// The netfilter verdict `NF_DROP`. The next constant, `ACCEPT`, is `NF_ACCEPT`.
 const DROP: Verdict = Verdict::Other(0);
 const ACCEPT: Verdict = Verdict::Other(1);
 
-/// Encodes set changes as the netlink messages of one transaction. Returns `None` if the changes
-/// must be applied with `nft` instead, because there are too many of them or a set has intervals or
-/// unsupported types.
+/// Encodes changes to nftables sets as the netlink messages of one transaction. Returns `None` if
+/// the changes must be applied with `nft` instead. That is the case if there are too many changes,
+/// or if a set has intervals or unsupported types.
 pub(crate) fn messages(changes: &[SetChange<'_>]) -> Option<Vec<NfTablesMessage>> {
     let count: usize = changes
         .iter()
@@ -66,7 +66,7 @@ fn list(
     })
 }
 
-/// The field types of a set's key and of a map's value.
+/// The field types of an nftables element: those of its key and, for a map, those of its value.
 #[derive(Debug, PartialEq, Eq)]
 struct ElementLayout {
     key: Vec<ElementField>,

@@ -19,7 +19,7 @@ pub struct UnsupportedName {
     reason: &'static str,
 }
 
-/// Checks that nftables rules can match exactly this interface.
+/// Checks that an nftables rule can express an exact match on the interface name `name`.
 ///
 /// # Errors
 ///

@@ -12,22 +12,26 @@ use tracing::debug;
 
 use crate::table::TABLE;
 
-/// The message types `NFT_MSG_DELTABLE` and `NFT_MSG_NEWTABLE` (`linux/netfilter/nf_tables.h`).
+/// The message type `NFT_MSG_DELTABLE`. The next constant, `NEW_TABLE`, is `NFT_MSG_NEWTABLE`
+/// (`linux/netfilter/nf_tables.h`).
 const REMOVED_TABLE: u8 = 2;
 const NEW_TABLE: u8 = 0;
 /// The message type that ends each transaction (`NFT_MSG_NEWGEN`).
 const NEW_GENERATION: u8 = 15;
-/// The subsystem in the upper byte of a message's type (`NFNL_SUBSYS_NFTABLES`).
+/// The nfnetlink subsystem ID of nftables (`NFNL_SUBSYS_NFTABLES`), which is stored in the upper
+/// byte of a netlink message's type.
 const NFTABLES: u8 = 10;
 /// The attribute that holds the table name in every message about a table or its contents
 /// (`NFTA_TABLE_NAME`, `NFTA_CHAIN_TABLE`, `NFTA_RULE_TABLE`, `NFTA_SET_TABLE`, ...).
 const TABLE_NAME: u16 = 1;
-/// The sizes of `struct nlmsghdr` and `struct nfgenmsg`, in bytes.
+/// The size of `struct nlmsghdr`, in bytes. The next constant, `GENERIC`, is the size of
+/// `struct nfgenmsg`.
 const HEADER: usize = 16;
 const GENERIC: usize = 4;
 
-/// The size of the socket's receive buffer, in bytes. A transaction sends one notification per
-/// element, and Services may have 100,000 elements.
+/// The size of the socket's receive buffer, in bytes. The buffer is large because an nftables
+/// transaction sends one notification per set element, and the sets for Services can hold 100,000
+/// elements.
 const RECEIVE_BUFFER: usize = 64 << 20;
 
 /// A summary of a committed nftables transaction, on any table.

@@ -15,13 +15,15 @@ use crate::table::TABLE;
 
 /// The time after which a command that is still running is killed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// The maximum size of a command's output, in bytes. The listing of a ruleset with 50,000 rules is
-/// 12 MB even without set elements, and analyzing it would take several hundred MB of memory.
+/// The maximum size of a command's output, in bytes. The limit protects against very large
+/// rulesets. For example, the listing of 50,000 rules is 12 MB even without set elements, and
+/// analyzing it would take several hundred MB of memory.
 const MAX_OUTPUT: u64 = 8 << 20;
 /// The maximum size of the `nft` listing of Viaduct's own table, in bytes. A listing with 100,000
 /// set elements takes 7 MB.
 const MAX_TABLE_OUTPUT: u64 = 64 << 20;
-/// The number of recent `nft` PIDs kept to recognize our own transactions.
+/// The number of PIDs of recent `nft` processes that are remembered, so that Viaduct can recognize
+/// its own transactions.
 const MAX_TRACKED_PIDS: usize = 16;
 
 /// An error from running `nft` or `iptables-legacy-save`, or from an nftables transaction.
@@ -99,8 +101,8 @@ impl Nft {
         done
     }
 
-    /// Returns whether the kernel rejects a rule as unsupported, without installing that rule. Any
-    /// other failure gives `false`.
+    /// Returns whether the kernel rejects `rule` as unsupported. The test does not install the
+    /// rule. If the test fails for any other reason, the result is `false`.
     pub async fn is_unsupported(&self, rule: &str) -> bool {
         let script =
             format!("table inet {TABLE}_probe {{\n  chain probe {{\n    {rule}\n  }}\n}}\n");

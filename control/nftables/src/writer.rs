@@ -36,7 +36,8 @@ impl TableEvent {
 enum TableEventKind {
     Changed(RulesetChange),
     Applied(Result<(), NftError>),
-    /// The listing of our table for a drift check, with or without elements.
+    /// The result of listing Viaduct's nftables table for a drift check. The listing includes set
+    /// elements only if the check covers them.
     Listed(Result<Option<String>, NftError>),
 }
 
@@ -56,7 +57,7 @@ struct PendingWrite {
 /// changes it.
 pub struct TableWriter {
     nft: Nft,
-    /// The socket for element changes that bypass `nft`.
+    /// The netlink socket that writes changes to set elements directly, without running `nft`.
     batch_socket: Option<BatchSocket>,
     monitor: Option<RulesetMonitor>,
     desired: Table,
@@ -199,8 +200,9 @@ impl TableWriter {
         self.start_drift_check(now);
     }
 
-    /// Edits the desired table in place. Use this only for changes that nothing else depends on.
-    /// Edits made while a write is in progress are batched into the next write.
+    /// Edits the desired nftables table in place. Use this method only for edits that the caller
+    /// does not need to reconcile after they are written. Edits made while a write is in progress
+    /// are batched into the next write.
     pub fn amend(&mut self, change: impl FnOnce(&mut Table), now: Instant) {
         self.amended |= self.is_in_sync();
         change(&mut self.desired);

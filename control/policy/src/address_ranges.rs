@@ -64,7 +64,8 @@ fn subtract(prefix: IpNet, except: &[IpNet], ranges: &mut Vec<AddressRange>) {
     }
 }
 
-/// Returns the following address, or `None` for the last address of its family.
+/// Returns the address after `address`, or `None` if `address` is the last address of its IP
+/// family.
 fn next(address: IpAddr) -> Option<IpAddr> {
     Some(match address {
         IpAddr::V4(it) => Ipv4Addr::from_bits(it.to_bits().checked_add(1)?).into(),
@@ -72,7 +73,8 @@ fn next(address: IpAddr) -> Option<IpAddr> {
     })
 }
 
-/// Returns the preceding address, or `None` for the first address of its family.
+/// Returns the address before `address`, or `None` if `address` is the first address of its IP
+/// family.
 fn previous(address: IpAddr) -> Option<IpAddr> {
     Some(match address {
         IpAddr::V4(it) => Ipv4Addr::from_bits(it.to_bits().checked_sub(1)?).into(),
@@ -87,7 +89,8 @@ mod tests {
 
     use super::*;
 
-    /// Compares the ranges with the definition of an `ipBlock`, at both ends of both families.
+    /// Checks that the ranges built from random `ipBlock`s contain exactly the addresses that those
+    /// blocks match. The test uses the lowest and the highest addresses of IPv4 and IPv6.
     #[test]
     fn ranges_hold_exactly_the_addresses_of_the_blocks() {
         let addresses = (0..16_u8).flat_map(|n| -> [IpAddr; 4] {

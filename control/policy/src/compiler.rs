@@ -85,8 +85,8 @@ impl PolicyCompiler {
     }
 }
 
-/// The key that decides which pods share compiled rules. The key has the names of the policies that
-/// select a pod, and the named ports of that pod.
+/// The key under which compiled rules are shared: pods with equal keys use the same rules. The key
+/// consists of the names of the policies that select a pod, and that pod's named ports.
 type SharedRulesKey<'a> = (Vec<&'a ObjectName>, Vec<&'a String>, &'a [NamedPort]);
 
 /// The policies that select one pod.
@@ -104,9 +104,9 @@ enum ConnectionRole {
     Client,
 }
 
-/// Compiles the rules for the pods that are selected by an audit-only policy, which is a policy
-/// that is evaluated but not enforced. The resulting rules treat every policy as enforced,
-/// including the audit-only ones.
+/// Compiles the rules for the pods that an audit-only policy selects. An audit-only policy is
+/// evaluated but not enforced. The resulting rules show what would happen if every policy were
+/// enforced, including the audit-only ones.
 fn compile_audited(
     cluster: &Cluster,
     local_pods: &Objects<ObjectName, Pod>,
@@ -271,9 +271,9 @@ impl RuleCompiler<'_> {
         self.peer_matches(peers.as_deref(), policy_namespace, ports)
     }
 
-    /// Compiles an egress rule. This node's pods might query other DNS servers instead of the
-    /// cluster's DNS pods. If the rule matches the cluster's DNS pods, the result also matches
-    /// those other servers.
+    /// Compiles an egress rule. This node's pods can be set up to query other DNS servers instead
+    /// of the cluster's DNS pods. If the rule matches the cluster's DNS pods, the result also
+    /// matches those other DNS servers.
     pub(crate) fn egress(&mut self, rule: &PolicyRule, policy_namespace: &str) -> Vec<RuleMatch> {
         let mut allowed = self.egress_to_pods(rule, policy_namespace);
         let servers = self.0.name_servers(rule.peers.as_deref(), policy_namespace);
@@ -319,7 +319,7 @@ impl RuleCompiler<'_> {
         allowed
     }
 
-    /// Compiles `peers` and `ports` into one match, or into none if either list is empty.
+    /// Compiles `peers` and `ports` into a single match. Returns no match if either list is empty.
     fn peer_matches(
         &mut self,
         peers: Option<&[RulePeer]>,
@@ -386,7 +386,7 @@ impl RuleCompiler<'_> {
     }
 }
 
-/// Splits a rule's peers into the groups that get one pod set each.
+/// Splits a policy rule's peers into groups. Each group is compiled into one set of pod addresses.
 fn pod_set_groups<T>(peers: &[T]) -> std::slice::Chunks<'_, T> {
     let is_many = peers.len() > PolicyRule::MAX_SEPARATE_PEERS;
     peers.chunks(if is_many { peers.len() } else { 1 })

@@ -11,12 +11,13 @@ use crate::pod_groups::{
     EquivalentPods, EvaluatedPodGroup, TooManyPodGroups, can_connect, group_pods,
 };
 
-/// The maximum number of pairs of pod groups that a dry run of a policy change compares. A pod
-/// group is a set of pods that policies treat identically. Comparing more pairs would take too
-/// long.
+/// The limit on the work of a dry run of a policy change, as a number of pairs of pod groups to
+/// compare. A pod group is a set of pods that policies treat identically. Comparing more pairs
+/// would take too long.
 const MAX_PAIRS: usize = 20_000_000;
 
-/// The effect of a policy change on connections to one port of a group of equivalent pods.
+/// The effect of a policy change on the connections to one destination port. The destination is a
+/// group of pods that policies treat identically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectivityChange {
     /// The destination pods.

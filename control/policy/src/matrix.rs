@@ -56,12 +56,13 @@ pub struct ConnectivityMatrix {
     /// One row per source and one column per destination, both in the order of
     /// [`names`](Self::names).
     pub rows: Vec<Vec<Reachability>>,
-    /// The number of namespaces omitted because of the row limit.
+    /// The number of namespaces that are left out because the matrix has reached its maximum number
+    /// of rows.
     pub omitted: usize,
 }
 
-/// Builds the cluster's connectivity matrix, with at most `max_rows` rows. It considers only named
-/// ports and ports that Services target.
+/// Builds the cluster's connectivity matrix, with at most `max_rows` rows. The matrix covers only
+/// the pods' named ports and the target ports of Services.
 ///
 /// # Errors
 /// Returns [`TooManyPodGroups`] if the comparison would take too long.

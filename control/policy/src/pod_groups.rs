@@ -9,9 +9,9 @@ use viaduct_model::{Cluster, Labels, NamedPort, ObjectName, Pod};
 
 use crate::pod_sets::has_own_ips;
 
-/// The maximum number of labels in a group's name.
+/// The maximum number of pod labels that appear in the display name of a pod group.
 const MAX_NAME_LABELS: usize = 2;
-/// Labels that identify an application. They come first in a group's name.
+/// The labels that identify an application. These labels come first in the name of a pod group.
 const APP_LABELS: [&str; 4] = [
     "app",
     "k8s-app",

@@ -51,7 +51,7 @@ impl ScopedPeers {
         }
     }
 
-    /// Returns the pod's addresses that one of the peers matches.
+    /// Returns those addresses of a pod that match at least one of these policy peers.
     fn addresses_of(
         &self,
         namespace: &str,
@@ -102,7 +102,7 @@ struct PodSetEntry {
     peers: ScopedPeers,
     /// If set, only pods with this named port are members.
     port: Option<NamedPort>,
-    /// Counts how many additional pods in the set have each address, not counting the first pod.
+    /// For each address that several pods in the set share, the number of those pods minus one.
     /// Pods share an address when an IP is reused before the previous Pod object is removed.
     duplicates: HashMap<IpAddr, u32>,
     /// Whether any rule still refers to the set.
@@ -131,7 +131,7 @@ struct NamedPortEntry {
     peers: ScopedPeers,
     name: String,
     protocol: Protocol,
-    /// Each resolved port, with the number of pods that have it.
+    /// Maps each port that the port name resolves to, to the number of pods that have that port.
     pod_counts: BTreeMap<NamedPort, u32>,
     is_used: bool,
 }
@@ -189,7 +189,7 @@ fn node_sources(nodes: &Objects<String, Node>) -> Vec<NodeSource> {
 pub(crate) struct PodIndex {
     all: Objects<ObjectName, Pod>,
     namespaces: Objects<String, Namespace>,
-    /// The labels of each known namespace, including the name label.
+    /// The labels of each known namespace, including the `kubernetes.io/metadata.name` label.
     labels: BTreeMap<String, Labels>,
     sets: BTreeMap<Arc<str>, PodSetEntry>,
     members: PodSets,

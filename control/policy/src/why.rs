@@ -54,7 +54,8 @@ pub enum Direction {
 /// The result of evaluating the policies at one end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolicyEvaluation {
-    /// `Egress` at the client, `Ingress` at the server.
+    /// The direction in which policies were evaluated: `Egress` if this end is the client, and
+    /// `Ingress` if it is the server.
     pub direction: Direction,
     /// The pod at this end.
     pub pod: ObjectName,

@@ -108,8 +108,9 @@ impl ServiceCompiler {
         &self.compiled
     }
 
-    /// Recompiles one Service. Several Services can claim the same frontend, so this method then
-    /// decides which Service gets each frontend that this Service claims or previously claimed.
+    /// Recompiles the Service called `name`. Several Services can claim the same frontend (address,
+    /// port and protocol). This method therefore also decides again which Service owns each
+    /// frontend that the recompiled Service claims or used to claim.
     fn compile_service(&mut self, node: &str, name: ObjectName) {
         let mut affected = self.frontends.remove(&name).unwrap_or_default();
         for released in &affected {
@@ -314,9 +315,10 @@ impl<'a> CandidateEndpoints<'a> {
         })
     }
 
-    /// Returns the serving endpoints that are not among the sorted `backends`. As in kube-proxy,
-    /// termination, topology hints and traffic policies do not move an existing UDP flow. Other
-    /// protocols need no such list, because their conntrack entries are never deleted.
+    /// Returns the serving endpoints that are not in the sorted list `backends`. Existing UDP flows
+    /// stay on these endpoints, because, as in kube-proxy, termination, topology hints and traffic
+    /// policies do not move a flow. The result is empty for other protocols, whose conntrack
+    /// entries are never deleted.
     fn draining(&self, protocol: Protocol, backends: &[SocketAddr]) -> Arc<[SocketAddr]> {
         if protocol != Protocol::Udp {
             return Arc::default();

@@ -24,7 +24,7 @@ pub enum StaleState {
 
 /// The counts of what [`cleanup`] removed.
 pub struct CleanupCounts {
-    /// Attached eBPF programs.
+    /// The number of attached eBPF programs that the cleanup removed.
     pub hooks: usize,
     /// The number of routes and neighbour entries that the cleanup removed. The agent had installed
     /// them so that the kernel could forward packets.

@@ -20,8 +20,8 @@ use crate::state::checkpoint::ContainerRecord;
 use crate::state::desired::DesiredState;
 
 /// Returns a copy of `desired` in which the container records match the interfaces that exist in
-/// the kernel. A record is removed if its interface is gone, and a record is added for each
-/// container interface that has none.
+/// the kernel. A record is removed if its interface is gone. A record is added for each container
+/// interface that has no record.
 ///
 /// # Errors
 /// If the kernel does not list its interfaces or routes.

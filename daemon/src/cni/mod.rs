@@ -172,7 +172,8 @@ impl CniHandler {
         Ok(())
     }
 
-    /// Adds a container whose veth exists to the desired state. Returns `attached` on success.
+    /// Adds a container to the agent's desired state. The container's veth pair must already exist.
+    /// On success, returns `attached`, which is the reply to the CNI ADD.
     async fn attach(
         &self,
         request: &AddRequest,

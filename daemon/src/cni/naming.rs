@@ -23,8 +23,9 @@ pub(super) fn network_index(config: &Config, name: Option<&str>) -> Result<usize
     })
 }
 
-/// Builds a container's unvalidated endpoint in the network with the index `network`. The endpoint
-/// gets its name when it is added to the desired state, where the name must be unique.
+/// Builds the endpoint (pod interface) for a container in the network with the index `network`. The
+/// endpoint is not validated. It gets its name later, when it is added to the desired state,
+/// because the name must be unique there.
 pub(super) fn container_endpoint(
     config: &Config,
     request: &AddRequest,
@@ -68,7 +69,8 @@ fn rate_limit(bits_per_second: i64, burst_bits: i64) -> Option<RateConfig> {
     (bits_per_second > 0).then(|| RateConfig::new(bits_per_second.unsigned_abs(), burst))
 }
 
-/// Checks whether a name has the form of [`AttachmentId::host_interface`].
+/// Checks whether `name` looks like an interface name that [`AttachmentId::host_interface`]
+/// generates.
 pub(super) fn is_host_interface(name: &str) -> bool {
     let digits = name.strip_prefix(HOST_PREFIX);
     digits.is_some_and(|it| it.len() == 12 && it.bytes().all(|digit| digit.is_ascii_hexdigit()))

@@ -44,7 +44,8 @@ impl ControlHandler {
         })
     }
 
-    /// Returns the reason and the fix if a pod's interface is down.
+    /// If the interface of `pod` is down, returns a message that gives the reason and a suggested
+    /// fix.
     fn pod_problem(&self, pod: &str) -> Option<String> {
         let status = self.agent.get();
         let port = status.ports.iter().find(|port| port.name == pod)?;

@@ -167,8 +167,8 @@ impl ControlHandler {
         Ok(report::peers(&status, &state.merged, has_peers))
     }
 
-    /// Returns the metrics for clients that cannot use HTTP. Only the HTTP endpoint retains the
-    /// counters of deleted pods.
+    /// Returns the metrics as text, for clients that cannot use the HTTP metrics endpoint. Unlike
+    /// that endpoint, this method does not retain the counters of deleted pods.
     async fn metrics_text(&self, state: &StateSnapshot) -> MetricsText {
         let denials = policy_denials(state).await;
         let metrics = self

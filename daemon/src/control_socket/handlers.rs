@@ -36,7 +36,7 @@ pub(crate) struct ControlHandler {
     pub(crate) agent: StatusHandle,
     pub(crate) orchestrator: OrchestratorHandle,
     pub(crate) containers: CniHandler,
-    /// `None` if the configuration has no `[gossip]`.
+    /// The handle to the gossip task, or `None` if the configuration has no `[gossip]` section.
     pub(crate) gossip: Option<GossipHandle>,
     pub(crate) socket_lb: SocketLbManager,
     pub(crate) dsr: DsrManager,
@@ -51,7 +51,7 @@ pub(crate) struct ControlHandler {
     /// server.
     pub(crate) contact: Option<Arc<ApiCounters>>,
     pub(crate) heartbeat: ControlHeartbeat,
-    /// `None` if the configuration has no `[dns]`.
+    /// The node-local DNS server, or `None` if the configuration has no `[dns]` section.
     pub(crate) dns: Option<Arc<NodeLocalDns>>,
     pub(crate) started: Instant,
     /// Packet counter samples from the last minute.
@@ -69,7 +69,7 @@ pub(crate) struct ControlHandler {
 const ROUTE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ControlHandler {
-    /// Returns the input for reports that do not need the gossip status.
+    /// Returns a view of the agent's state for building reports. The view omits the gossip status.
     pub(super) fn view<'a>(&'a self, state: &'a StateSnapshot) -> ReportView<'a> {
         ReportView {
             state,
@@ -91,7 +91,8 @@ impl ControlHandler {
         }
     }
 
-    /// Returns the input for reports, including the gossip status.
+    /// Returns a view of the agent's state for building reports. The view includes the gossip
+    /// status.
     pub(crate) async fn view_with_gossip<'a>(&'a self, state: &'a StateSnapshot) -> ReportView<'a> {
         ReportView {
             gossip: self.gossip_status().await,

@@ -75,8 +75,8 @@ pub(crate) fn tc_role(config: &Config) -> TcRole {
 }
 
 /// Returns whether a pod needs AF_XDP sockets on its own interface, assuming that the pod uses the
-/// default eBPF attachment point. `limited` is set if the pod has a bandwidth limit. Such a pod
-/// always needs the sockets, because the userspace workers use them to enforce the limit.
+/// default eBPF attachment point. `limited` is set if the pod has a bandwidth limit. A pod with a
+/// limit always needs the sockets, because the userspace workers use them to enforce the limit.
 pub(crate) fn needs_xdp_sockets(config: &Config, limited: bool) -> bool {
     limited || hook(config.hooks.pods) == AttachHook::Xdp
 }

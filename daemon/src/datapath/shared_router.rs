@@ -56,7 +56,8 @@ impl RouterDataPlane {
         }
     }
 
-    /// Pairs each address with each network's VXLAN UDP port.
+    /// Returns every combination of one of the given IP addresses with the VXLAN UDP port of an
+    /// overlay network.
     fn with_vxlan_ports(
         &self,
         addresses: impl Iterator<Item = IpAddr>,

@@ -8,13 +8,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use socket2::SockRef;
 use viaduct_fib::{DNS_ALIVE_MARK, DNS_STOPPING_MARK};
 
-/// The sender of the DNS server's heartbeat.
+/// Sends the heartbeat packets that tell the nftables rules that the node-local DNS server is
+/// alive.
 #[derive(Default)]
 pub(super) struct Heartbeat(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// A socket that is connected to itself. `None` until it has been opened.
+    /// The UDP socket on which heartbeats are sent. The socket is connected to its own address.
+    /// This field is `None` until the socket has been opened.
     socket: Option<UdpSocket>,
     is_stopped: bool,
     /// The error of the last heartbeat, if it failed.
@@ -22,8 +24,8 @@ struct State {
 }
 
 impl Heartbeat {
-    /// Directs queries to this node's server for the next second, if it `is_ready` and has not
-    /// been stopped. Otherwise directs them to the fallback servers.
+    /// Sends one heartbeat. If `is_ready` is set and `stop` has not been called, DNS queries go to
+    /// this node's DNS server for the next second. Otherwise they go to the fallback DNS servers.
     pub(super) fn beat(&self, is_ready: bool) {
         let mut state = self.lock();
         let mark = if is_ready && !state.is_stopped {
@@ -39,7 +41,8 @@ impl Heartbeat {
         });
     }
 
-    /// Directs queries to the fallback servers, until another agent starts.
+    /// Stops the heartbeat, so that DNS queries go to the fallback DNS servers until another agent
+    /// starts.
     pub(super) fn stop(&self) {
         let mut state = self.lock();
         state.is_stopped = true;

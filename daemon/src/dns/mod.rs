@@ -22,7 +22,8 @@ use crate::kubernetes::dns_service::PORT;
 
 /// The interval between checks that the server has its addresses and responds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a stopping agent keeps serving the queries that it has received.
+/// How long the agent, while shutting down, keeps serving the DNS queries that it has already
+/// received.
 const DRAIN: Duration = Duration::from_millis(500);
 /// The file that lists the upstream resolvers if none are configured.
 const RESOLV_CONF: &str = "/etc/resolv.conf";

@@ -100,7 +100,8 @@ pub(super) fn probe_all(
     })
 }
 
-/// Sends all requests, retries the unanswered ones, and records the replies.
+/// Sends the ICMP echo request of every probe, resends the requests that get no reply, and records
+/// the replies.
 fn exchange(
     requests: &mut [DatapathProbe],
     port: PortId,
@@ -171,8 +172,8 @@ fn build_probes(
 }
 
 impl DatapathProbe {
-    /// Injects the probe into the datapath that it tests. Returns `false` if that datapath would
-    /// not forward the probe.
+    /// Injects a probe packet into the datapath that the probe is meant to test. Returns `false` if
+    /// that datapath would not forward the packet.
     fn send(
         &self,
         port: PortId,

@@ -30,7 +30,8 @@ pub(super) fn describe(interface: &str) -> Option<String> {
 }
 
 /// Describes whether an interface's eBPF program runs at tc or at XDP, and whether the userspace
-/// workers receive packets in zero-copy mode. If they do not, the description includes the reason.
+/// workers receive packets in zero-copy mode. If zero-copy mode is not in use, the description
+/// includes the reason.
 fn describe_mode(attached: &AttachedInterface) -> String {
     let Some(mode) = attached.mode else {
         return "its eBPF program runs at tc, and workers get copies of the packets that it passes to \

@@ -170,8 +170,8 @@ impl Pinger {
         }
     }
 
-    /// Returns the ICMP message in a received packet. For IPv4 this skips the IP header, which a
-    /// raw socket delivers too.
+    /// Returns the ICMP message in a received packet. For IPv4, this method skips the IP header,
+    /// because a raw IPv4 socket includes that header in the packet.
     fn message<'a>(&self, packet: &'a [u8]) -> Option<&'a [u8]> {
         let header = match packet.first() {
             Some(first) if !self.v6 => usize::from(first & 0xf) * 4,

@@ -96,8 +96,8 @@ fn underlay_report(node: &str, address: IpAddr, round_trip: Option<Duration>) ->
     }
 }
 
-/// Returns the configured VTEPs and gossip peers, keyed by address. Also returns a problem for each
-/// host name that does not resolve.
+/// Returns the remote nodes that the configuration lists as VTEPs or gossip peers, keyed by
+/// address. Also returns a problem for each host name that does not resolve.
 fn configured_nodes(config: &Config) -> (BTreeMap<IpAddr, String>, Vec<Problem>) {
     let (mut others, mut unknown) = (BTreeMap::new(), Vec::new());
     for route in &config.routes {

@@ -24,13 +24,14 @@ pub(super) struct NodeProbeResult {
 enum NodeReachability {
     /// Full-size packets pass through the tunnel. Holds the round-trip time.
     Reachable(Duration),
-    /// Full-size pings pass, but TCP packets with offloaded checksums do not.
+    /// Full-size pings pass through the tunnel, but TCP packets whose checksum is offloaded do not.
     BadChecksumOffload(Duration),
     /// Small packets pass through the tunnel, but full-size packets do not. The fields are the
     /// largest packet size that passes and the round-trip time.
     MtuTooSmall(u16, Duration),
-    /// The node replies on the underlay, but not through the tunnel. Holds the result of testing
-    /// the tunnel's outbound direction, if that test ran.
+    /// The remote node replies on the underlay network, but not through the tunnel. The field tells
+    /// whether this node's tunnel packets reach the remote node, and is `None` if that was not
+    /// tested.
     UnderlayOnly(Option<OutboundTunnelState>),
     Unreachable,
     ProbeFailed(io::Error),

@@ -32,7 +32,8 @@ pub(super) enum OutboundTunnelState {
     Refused,
 }
 
-/// A made-up inner source MAC. The other node's kernel ignores it.
+/// A made-up source MAC for the inner frame of a tunnel probe. The remote node's kernel ignores
+/// this MAC.
 const INNER_SOURCE_MAC: MacAddr = MacAddr([0x02, 0x76, 0x64, 0, 0, 1]);
 
 /// Tests the outbound direction of the tunnel to a node that is reachable on the underlay.

@@ -87,7 +87,8 @@ impl<'a> EndpointDirectory<'a> {
         Ok(addresses)
     }
 
-    /// Returns the pods and ports that match a name, with their addresses.
+    /// Returns the pods and Viaduct ports (pod interfaces) that match the name `named`, each with
+    /// its IP addresses.
     pub(super) fn matching(&self, named: &str) -> BTreeMap<String, Vec<IpAddr>> {
         let mut found = BTreeMap::new();
         for port in &self.view.agent.ports {
@@ -113,7 +114,7 @@ impl<'a> EndpointDirectory<'a> {
         pod.map_or_else(|| format!("port {}", port.name), ToString::to_string)
     }
 
-    /// Returns the local port with this name or address.
+    /// Returns the local port (pod interface) whose name or IP address is `named`.
     ///
     /// # Errors
     /// Fails if the name is unknown or ambiguous, or is not on this node.

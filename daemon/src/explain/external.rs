@@ -121,8 +121,8 @@ impl ExternalCase<'_> {
         Ok(reply)
     }
 
-    /// Reduces the Service's backends to those that this client can get. Returns whether the DSR
-    /// program selects among them.
+    /// Removes the Service backends in `found` that cannot be selected for this external client.
+    /// Returns whether the backend is selected by the eBPF program for direct server return (DSR).
     fn narrow_backends(&self, found: &mut ServiceMatch) -> bool {
         let service = Arc::make_mut(&mut found.service);
         if let ExternalBackends::Only(local) = &service.external {
@@ -143,7 +143,8 @@ impl ExternalCase<'_> {
         true
     }
 
-    /// Returns the verdict and its explanation for a client that gets no backend.
+    /// Returns the verdict, and a text that explains it, for a packet whose client is not given any
+    /// of the Service's backends.
     fn rejection(&self, found: &ServiceMatch) -> (PacketVerdict, String) {
         let (client, name) = (self.client, &found.service.name);
         if !found.admits(client) {
@@ -229,7 +230,8 @@ impl ExternalCase<'_> {
         })
     }
 
-    /// Explains the policy verdict and the route of the packet as it is after NAT.
+    /// Explains the network policy verdict and the route for the packet, using the addresses that
+    /// the packet has after NAT.
     fn forward(
         &self,
         found: &ServiceMatch,
@@ -255,7 +257,8 @@ impl ExternalCase<'_> {
         prefixes.any(|it| it.contains(&address))
     }
 
-    /// Returns the node that has this address or hosts the pod that has it.
+    /// Returns the name of the node that owns `address`. If `address` belongs to a pod, returns the
+    /// name of the pod's node.
     fn node_of(&self, address: IpAddr) -> Option<String> {
         self.directory.packet_end(&self.network.name, address).node
     }
@@ -269,7 +272,8 @@ fn passed(kind: StepKind, text: String) -> Step {
     }
 }
 
-/// Ends the explanation with a failed step, which replaces any step of that kind and later steps.
+/// Appends a failed step to the explanation in `reply`. If the explanation already has a step of
+/// the same `kind`, that step and all later steps are removed first.
 fn fail_at(reply: &mut Explanation, kind: StepKind, verdict: PacketVerdict, text: String) {
     if let Some(index) = reply.steps.iter().position(|it| it.kind == kind) {
         reply.steps.truncate(index);

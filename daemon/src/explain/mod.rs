@@ -36,7 +36,7 @@ use crate::services::socket_lb::SocketLbCoverage;
 
 /// The initial TTL or hop limit of a pod's packets.
 const INITIAL_TTL: u8 = 64;
-/// The name of the underlay port.
+/// The name by which the datapath refers to the underlay interface.
 const UNDERLAY: &str = "underlay";
 
 /// The node state from which an explanation is computed.
@@ -94,7 +94,7 @@ struct PacketTemplate {
     size: Option<u16>,
 }
 
-/// The destination port if the request gives none.
+/// The destination port that is used if the request does not specify one.
 const DEFAULT_PORT: u16 = 80;
 
 impl PacketTemplate {
@@ -370,7 +370,8 @@ impl ExplainInputs<'_> {
     }
 }
 
-/// Explains a given frame that arrives on the named port.
+/// Explains how this node would handle a given Ethernet frame that arrives on the named port
+/// (interface).
 fn explain_frame(
     inputs: &ExplainInputs<'_>,
     directory: &EndpointDirectory<'_>,

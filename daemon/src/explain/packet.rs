@@ -14,7 +14,8 @@ const TCP_HEADER_LEN: usize = 20;
 const UDP_HEADER_LEN: usize = 8;
 const ICMP_HEADER_LEN: usize = 8;
 const SCTP_HEADER_LEN: usize = 12;
-/// The offsets of TCP's data offset and flags, and of the ICMP checksum.
+/// The byte offsets of the data offset and flags fields in a TCP header, and of the checksum field
+/// in an ICMP header.
 const TCP_OFFSET: usize = 12;
 const ICMP_CHECKSUM: usize = 2;
 /// The TCP SYN flag.
@@ -192,7 +193,8 @@ pub(super) fn ether_type(ip: &[u8]) -> u16 {
     }
 }
 
-/// The DSCP mode assumed for remote nodes. It does not affect the verdict.
+/// The DSCP mode that remote nodes are assumed to use when they encapsulate a packet. The mode does
+/// not affect the packet's verdict.
 pub(super) const DSCP: ecn::Dscp = ecn::Dscp::Copy;
 
 /// Parses a frame from hexadecimal digits, optionally separated by colons or spaces, or from the

@@ -167,8 +167,8 @@ impl EvaluatedCase<'_> {
         }
     }
 
-    /// Returns the datapath that handles the packet. Also returns the reason why no faster
-    /// datapath handles it.
+    /// Returns the datapath that handles the packet. If that is not the fastest datapath, also
+    /// returns the reason why a faster one is not used.
     fn describe_datapath(&self) -> (ExplainedDatapath, Option<String>) {
         if let Some((_, ServiceTranslation::Kernel(_))) = &self.case.service {
             return (

@@ -200,7 +200,8 @@ impl ServiceMatch {
         self.service.backends.first().copied()
     }
 
-    /// Describes the load balancing for the reply.
+    /// Describes how the packet is load-balanced, in the form that the reply to `viaduct explain`
+    /// uses.
     pub(super) fn decision(&self, translation: &ServiceTranslation) -> ServiceDecision {
         let frontend = SocketAddr::new(self.frontend.address, self.frontend.port);
         let backends = self.service.backends.iter().map(ToString::to_string);

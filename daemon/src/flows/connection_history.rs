@@ -60,7 +60,8 @@ pub(crate) struct ConnectionRecord {
 }
 
 impl ConnectionRecord {
-    /// Converts the record to its form in a reply, with an empty list of policies.
+    /// Converts this connection record to the type that control socket replies use. The list of
+    /// policies in the result is empty.
     pub(crate) fn to_reply(&self) -> RecordedConnection {
         let end = |it: &HistoryPeer, port| RecordedPeer {
             address: it.address.to_string(),
@@ -149,7 +150,8 @@ impl ConnectionHistory {
         record.last = record.last.max(flow.last_seen());
     }
 
-    /// Evicts the oldest and the expired records, once there are more than [`MAX_RECORDS`].
+    /// Evicts the oldest records and the expired records, if the history holds more than
+    /// [`MAX_RECORDS`] records.
     pub(super) fn evict(&mut self) {
         if self.0.len() <= MAX_RECORDS {
             return;

@@ -39,7 +39,7 @@ impl FlowEndpoint {
         self.backend.as_deref().unwrap_or(self)
     }
 
-    /// Converts the endpoint to its form in a reply.
+    /// Converts this flow endpoint to the type that control socket replies use.
     pub(super) fn to_reply(&self) -> FlowEnd {
         let AddressOwner { pod, port, node } = &self.owner;
         FlowEnd {
@@ -89,8 +89,8 @@ impl BiflowKey {
     }
 }
 
-/// A packet's real sender and network. Both are derived from where the packet was seen, because the
-/// packet's source address might be spoofed.
+/// The real sender of a packet, and the overlay network that the packet belongs to. Both are
+/// derived from where the packet was seen, because the packet's source address might be spoofed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VerifiedOrigin {
     pub(super) network: usize,
@@ -142,9 +142,9 @@ impl VerifiedOrigin {
         BiflowKey::from_tuple(tuple, self.network, self.spoofed.then_some(self.sender))
     }
 
-    /// Returns the sender of the packet in two cases: if a local pod sent the packet, or if a
-    /// remote node sent it with a spoofed source address. Otherwise returns `None`, because the
-    /// source address already identifies the sender.
+    /// Returns the packet's sender if that is a local pod, or if it is a remote node that used a
+    /// spoofed source address. Otherwise returns `None`, because the source address already
+    /// identifies the sender.
     fn sender_owner(&self, ipcache: &IpCache) -> Option<AddressOwner> {
         match self.sender {
             FlowOrigin::Pod(interface) => ipcache

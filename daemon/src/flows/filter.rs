@@ -72,7 +72,8 @@ pub(crate) fn unknown_names(filter: &FlowFilter, ipcache: &IpCache) -> Vec<Unkno
 }
 
 impl FlowEndpoint {
-    /// Returns whether the endpoint's pod or port has this name.
+    /// Returns whether `named` is the name of this flow endpoint's pod or of the pod's interface
+    /// (port).
     fn has_name(&self, named: &str) -> bool {
         self.owner
             .pod

@@ -72,19 +72,20 @@ impl FlowDirection {
 #[derive(Clone, Debug)]
 pub(crate) struct Flow {
     pub(super) key: BiflowKey,
-    /// The endpoints, in the same order as in the key.
+    /// The two endpoints of the flow, in the same order as in the flow's key.
     pub(super) ends: [FlowEndpoint; 2],
     /// The traffic that each endpoint has sent.
     pub(super) directions: [FlowDirection; 2],
-    /// The version of the IP cache with which the endpoints were resolved.
+    /// The version of the IP cache that was used to resolve the flow's addresses to pods, nodes and
+    /// Services.
     pub(super) ipcache_version: u64,
-    /// The sequence number of the last poll of the flow counters that found new packets for this
-    /// flow.
+    /// The number of the most recent poll that found new packets for this flow. A poll is one
+    /// periodic read of the flow counters, and polls are numbered in sequence.
     pub(super) last_active_poll: u64,
     pub(super) policy_enforced: bool,
     pub(super) policy_verdict: Option<Arc<FlowPolicyVerdict>>,
-    /// The sequence number of the poll of the flow counters during which policies were last
-    /// evaluated for this flow.
+    /// The number of the poll in which network policies were last evaluated for this flow. A poll
+    /// is one periodic read of the flow counters, and polls are numbered in sequence.
     pub(super) last_evaluated_poll: u64,
     /// Whether the connection history has counted the flow.
     pub(super) in_history: bool,
@@ -142,8 +143,8 @@ impl Flow {
         self.key.network
     }
 
-    /// Returns whether this flow was last active in a given range of polls of the flow counters.
-    /// Polls are numbered in sequence, and the range excludes `after` and includes `last`.
+    /// Returns whether the last poll that found new packets for this flow has a number greater than
+    /// `after` and at most `last`. A poll is one periodic read of the flow counters.
     pub(crate) fn was_active_between(&self, after: u64, last: u64) -> bool {
         after < self.last_active_poll && self.last_active_poll <= last
     }
@@ -181,7 +182,8 @@ impl Flow {
         request.reason.or(reply.reason)
     }
 
-    /// Converts the flow to its form in a reply. `network` is the name of its network.
+    /// Converts this flow to the type that control socket replies use. `network` is the name of the
+    /// flow's overlay network.
     pub(crate) fn to_reply(&self, network: &str, clock: WallClock) -> FlowRecord {
         let [from, to] = self.ends();
         let [request, reply] = self.request_and_reply();
@@ -221,7 +223,8 @@ impl Flow {
     }
 }
 
-/// Converts the datapath that handled a packet to its form in a reply.
+/// Converts `handler`, which identifies the datapath that handled a packet, to the type that
+/// control socket replies use.
 pub(super) const fn datapath_of(handler: PacketHandler) -> Datapath {
     match handler {
         PacketHandler::FastPath => Datapath::FastPath,

@@ -22,7 +22,7 @@ const SET_HEADER_LEN: usize = 4;
 /// The limit on the number of flows that await export. If more flows are waiting, they are exported
 /// before the export interval has elapsed.
 const MAX_PENDING_FLOWS: usize = 131_072;
-/// The VXLAN segment type in `layer2SegmentId`.
+/// The value that marks the IPFIX field `layer2SegmentId` as holding a VXLAN segment.
 const VXLAN: u64 = 1 << 56;
 
 /// The IANA information elements that follow the source and destination addresses in a data record.
@@ -39,7 +39,7 @@ const FIELDS: [(u16, u16); 10] = [
     (89, 1),  // forwardingStatus
     (351, 8), // layer2SegmentId
 ];
-/// The values of `forwardingStatus`.
+/// The values of the IPFIX field `forwardingStatus`.
 const FORWARDED: u8 = 64;
 const DROPPED: u8 = 128;
 

@@ -179,10 +179,10 @@ struct FlowMonitor {
     /// counters were last polled. The samples wait here because their flows might not be in the
     /// flow table yet.
     dropped: Vec<DropSample>,
-    /// The total number of samples of dropped packets that had been lost when the flow counters
-    /// were last polled.
+    /// The total number of lost drop samples, as of the last time that the flow counters were
+    /// polled. A drop sample is a userspace worker's report of a packet that it did not forward.
     lost_drops: u64,
-    /// `None` if no IPFIX collector is configured.
+    /// The IPFIX exporter, or `None` if no IPFIX collector is configured.
     exporter: Option<IpfixExporter>,
 }
 

@@ -30,7 +30,8 @@ fn rates(before: &NodeCounters, after: &NodeCounters, ms: u64) -> NodeCounters {
 #[derive(Debug, Default)]
 struct NodeEntry {
     traffic: NodeTraffic,
-    /// The totals at the end of the last poll.
+    /// The traffic totals for this remote node, as of the end of the last poll of the flow
+    /// counters.
     polled: NodeCounters,
 }
 
@@ -38,7 +39,7 @@ struct NodeEntry {
 #[derive(Debug, Default)]
 pub(super) struct NodeTotals {
     by_name: HashMap<Arc<str>, NodeEntry>,
-    /// When the last poll ended.
+    /// The time at which the last poll of the flow counters ended.
     last_poll: Option<Instant>,
 }
 
@@ -59,7 +60,8 @@ impl NodeTotals {
         }
     }
 
-    /// Counts packets and bytes sent from the first end to the second.
+    /// Adds packets and bytes to the per-node traffic totals. The traffic was sent from the first
+    /// of a flow's two ends to the second.
     pub(super) fn count(
         &mut self,
         ends: [&FlowEndpoint; 2],
@@ -82,8 +84,9 @@ impl NodeTotals {
         self.update_remote_ends(ends, local_node, |it, _| it.drops += packets);
     }
 
-    /// Updates the rates at the end of a poll. A client could not compute them accurately: between
-    /// two readings taken a second apart, it would sometimes see no new poll and sometimes two.
+    /// Updates each remote node's traffic rates at the end of a poll of the flow counters. The
+    /// agent computes the rates because a client could not do so accurately. Two readings that a
+    /// client takes a second apart would sometimes span no poll, and sometimes two polls.
     pub(super) fn finish_poll(&mut self) {
         let before = self.last_poll.replace(Instant::now());
         let ms = before.map_or(1000, |it| it.elapsed().as_millis());

@@ -171,7 +171,8 @@ impl TracedPacket {
     }
 
     /// Returns the bytes of the frame that `subscription` requests, and the frame's length before
-    /// truncation. Both exclude the outer headers unless the subscription requests those.
+    /// truncation. The bytes and the length include the outer tunnel headers only if the
+    /// subscription requests those headers.
     fn captured_frame(&self, subscription: &PacketSubscription) -> (&[u8], u32) {
         let inner_start = self.ip_offset.saturating_sub(ethernet::HEADER_LEN);
         let start = if subscription.outer { 0 } else { inner_start };
@@ -215,8 +216,8 @@ impl PacketEvent<'_> {
             && filter_matches(&subscription.filter, ends, verdict, self.reason())
     }
 
-    /// Converts the event to its form in a reply, with as much of the frame as `subscription`
-    /// requests.
+    /// Converts this packet event to the type that control socket replies use. The result includes
+    /// as much of the frame as `subscription` requests.
     pub(super) fn to_reply(&self, subscription: &PacketSubscription) -> PacketRecord {
         let packet = self.packet;
         let flags = FLAGS.iter().filter(|(bit, _)| packet.flags & bit != 0);

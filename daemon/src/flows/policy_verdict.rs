@@ -36,7 +36,8 @@ type VerdictCacheKey = (IpAddr, IpAddr, Option<(Protocol, u16)>);
 #[derive(Default)]
 pub(super) struct FlowPolicyEvaluator {
     view: Option<PolicyView>,
-    /// The state from which `view` was built, and when.
+    /// The snapshot of the agent's state from which `view` was built, and the time at which `view`
+    /// was built.
     built_from: Option<(StateSnapshot, Instant)>,
     /// The number of policy evaluations that are still allowed in the current poll of the flow
     /// counters.

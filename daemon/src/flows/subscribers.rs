@@ -38,9 +38,8 @@ struct PacketSubscriber {
     start_sent: bool,
     /// The number of lost packets not yet reported to the subscriber.
     lost: u64,
-    /// The IP addresses that the subscriber's filter resolves to, preceded by the version of the IP
-    /// cache that was used to resolve them. Packets are sampled for these addresses. An empty list
-    /// matches all packets.
+    /// A pair of an IP cache version and the IP addresses that the subscriber's filter resolved to
+    /// in that version. Packets are sampled for these addresses. An empty list matches all packets.
     addresses: (Option<u64>, Vec<IpAddr>),
     /// The names in the filter that currently match nothing.
     unknown: Vec<UnknownFilterName>,
@@ -189,7 +188,7 @@ pub(super) struct PacketTracer {
     subscribers: Arc<PacketSubscribers>,
     filter: Option<SampleFilter>,
     held: VecDeque<(Instant, TracedPacket)>,
-    /// The observer's count of lost samples at the last check.
+    /// The number of lost packet samples that the `Observer` reported when it was last checked.
     lost: u64,
 }
 

@@ -30,14 +30,14 @@ const RESOLVE_TIMEOUT_NS: u64 = 5_000_000_000;
 pub(crate) struct RecentFlows {
     flows: HashMap<u64, Box<Flow>>,
     by_key: HashMap<BiflowKey, u64>,
-    /// The IDs of the flows with a spoofed source address. Each is stored under the key that the
-    /// flow would have if the address were genuine.
+    /// The IDs of the flows that have a spoofed source address. Each ID is stored under the key
+    /// that the flow would have if its source address were not spoofed.
     spoofed: HashMap<BiflowKey, u64>,
     /// The flow counts whose sending interface or VNI is not known yet.
     unresolved: Vec<(FlowKey, FlowCounts)>,
     pub(super) nodes: NodeTotals,
     next_id: u64,
-    /// The number of the current poll.
+    /// The sequence number of the current poll of the flow counters.
     pub(crate) poll_number: u64,
     /// The total number of flows evicted because the table was full.
     pub(crate) evicted: u64,

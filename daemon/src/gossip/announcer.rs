@@ -15,7 +15,8 @@ pub(crate) const GOSSIP_STOPPED: &str = "gossip has stopped";
 
 /// Publishes this node's gossip record and its pods, skipping updates that change nothing.
 pub(crate) struct NodeAdvertiser {
-    /// `None` if the configuration has no `[gossip]`. Nothing is advertised then.
+    /// The handle to the gossip task. It is `None` if the configuration has no `[gossip]` section,
+    /// and nothing is advertised in that case.
     gossip: Option<GossipHandle>,
     own: UnderlayAddresses,
     /// The address at which peers reach this node's gossip socket.
@@ -48,7 +49,8 @@ impl NodeAdvertiser {
         self.own
     }
 
-    /// Publishes the announcement for `config`, unless it equals the last one.
+    /// Builds this node's gossip announcement from `config`, and publishes the announcement if it
+    /// differs from the previous one.
     ///
     /// # Errors
     /// If the announcement cannot be built, or peers would reject it. The previous one stays in

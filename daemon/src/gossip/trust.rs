@@ -106,9 +106,9 @@ pub(crate) fn load_ca_key(path: &Path) -> anyhow::Result<Ed25519KeyPair> {
 }
 
 /// Returns this node's certificate, and issues one with the shared CA key if necessary. The
-/// certificate is stored and reused across restarts, because issuing a new one is unsafe if the
-/// clock has gone back. Peers prefer the certificate with the later issue time, so they would
-/// ignore the new one.
+/// certificate is stored and reused across restarts. Peers prefer the certificate with the later
+/// issue time, so they would ignore a new certificate that was issued after the clock had gone
+/// back.
 fn self_issued_certificate(
     gossip: &GossipConfig,
     name: &str,

@@ -21,7 +21,8 @@ use crate::report::not_ready;
 
 /// kube-proxy's `/healthz` port, which reports the health of the whole node.
 const HEALTHZ_PORT: u16 = 10_256;
-/// The path on [`HEALTHZ_PORT`] that reports the node's health even while it is being removed.
+/// The HTTP path on [`HEALTHZ_PORT`] that reports the node's health even while the node is being
+/// removed from the cluster.
 const LIVEZ_PATH: &str = "/livez";
 /// The header with the number of local endpoints, by which a load balancer can weight the node.
 const WEIGHT_HEADER: &str = "x-load-balancing-endpoint-weight";
@@ -31,7 +32,8 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The result that a health check port reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum HealthCheckState {
-    /// The node-wide check: whether load balancers may send new connections to this node.
+    /// The health check of the whole node. It tells load balancers whether they are allowed to send
+    /// new connections to this node.
     Node { healthy: bool, leaving: bool },
     /// The health check of one Service. It passes only if the node is healthy and the Service has
     /// local endpoints.

@@ -18,8 +18,8 @@ use crate::report::not_ready;
 
 /// The interval between status updates, and between attempts to install the CNI plugin.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the node must be not ready before it reports `NetworkUnavailable`, which stops pods
-/// from being scheduled to it.
+/// How long the node must have been unready before the agent reports the `NetworkUnavailable`
+/// condition. That condition stops pods from being scheduled to the node.
 const UNAVAILABLE_DELAY: Duration = Duration::from_secs(15);
 
 /// Publishes this node's status, and installs the CNI plugin if `install_cni` is set. This function

@@ -53,8 +53,8 @@ impl SystemdNotifier {
         }
     }
 
-    /// Periodically sends `STATUS=` and `WATCHDOG=1`. The watchdog ping stops if the control thread
-    /// or any worker stalls.
+    /// Periodically sends the `STATUS=` and `WATCHDOG=1` notifications to systemd. `WATCHDOG=1` is
+    /// not sent while the control thread or any worker is stalled.
     pub(crate) async fn run(&self, handler: &ControlHandler) -> Infallible {
         let Some(listener) = &self.0 else {
             return pending().await;

@@ -27,11 +27,11 @@ const HOST_TTL: Duration = Duration::from_secs(5);
 /// A pod on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CachedLocalPod {
-    /// The ID of the pod's port.
+    /// The ID by which the datapath identifies the pod's interface (port).
     pub(crate) id: u16,
     /// The ifindex of the host end of the pod's veth pair, while an eBPF program is attached.
     pub(crate) ifindex: Option<u32>,
-    /// The name of the pod's port.
+    /// The name of the pod's Viaduct port (pod interface).
     pub(crate) name: Arc<str>,
     pub(crate) pod: Option<ObjectName>,
     /// The index of the pod's network in the configuration.
@@ -58,7 +58,7 @@ pub(crate) enum AddressLocation {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AddressOwner {
     pub(crate) pod: Option<ObjectName>,
-    /// The name of the pod's port, if the pod is local.
+    /// The name of the pod's Viaduct port (pod interface), if the pod runs on this node.
     pub(crate) port: Option<Arc<str>>,
     pub(crate) node: Option<Arc<str>>,
 }
@@ -96,7 +96,7 @@ pub(crate) struct IpCache {
     /// Node names, by node address.
     nodes: HashMap<IpAddr, Arc<str>>,
     backends: BackendIndex,
-    /// The state that the cache reflects.
+    /// The snapshots of the agent's state and status from which the cache was last updated.
     source: Option<(StateSnapshot, Arc<AgentStatus>)>,
     /// A counter that increases with each change.
     pub(crate) version: u64,
@@ -315,7 +315,8 @@ impl IpCache {
         })
     }
 
-    /// Returns the first backend of the Service with this frontend.
+    /// Returns the first backend of the Service whose frontend is the given `address`, `port` and
+    /// `protocol`.
     pub(crate) fn backend(&self, address: IpAddr, port: u16, protocol: u8) -> Option<SocketAddr> {
         let services = self.source.as_ref()?.0.services.as_deref()?;
         let service = services.get(&frontend((address, port).into(), protocol)?)?;

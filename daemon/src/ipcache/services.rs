@@ -7,7 +7,8 @@ use ahash::HashMap;
 use viaduct_fib::{Frontend, Protocol, Service, Services, changes};
 use viaduct_model::ObjectName;
 
-/// Extracts the Service's name from a Service port name, `namespace/name` or `namespace/name:port`.
+/// Extracts the Service's name from the name of a Service port. `port` has the form
+/// `namespace/name` or `namespace/name:port`.
 pub(crate) fn service_of(port: &str) -> ObjectName {
     let service = port.split_once(':').map_or(port, |(service, _)| service);
     let (namespace, name) = service.split_once('/').unwrap_or(("", service));

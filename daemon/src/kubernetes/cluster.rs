@@ -218,9 +218,9 @@ pub(crate) fn nodes(cluster: &Cluster, me: &str) -> Vec<ClusterNode> {
 }
 
 /// Converts one Node object to a source of routes. `local_is_flannel` is set if the local node has
-/// flannel's annotations. Those annotations help decide whether the tunnel to `node` follows
-/// flannel's conventions. Both ends of the tunnel reach the same decision, because they see the
-/// same Node objects.
+/// flannel's annotations. The annotations help decide whether the tunnel to `node` follows
+/// flannel's conventions. The nodes at both ends of the tunnel reach the same decision, because
+/// they see the same Node objects.
 fn cluster_node(name: &str, node: &Node, local_is_flannel: bool) -> ClusterNode {
     ClusterNode {
         name: name.to_owned(),

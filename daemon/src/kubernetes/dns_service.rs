@@ -102,8 +102,9 @@ pub(crate) fn redirect_to_local_dns(
     }
 }
 
-/// Returns the fallback servers for the `kube-dns` ClusterIPs and the local addresses `own`.
-/// `services` must have been redirected by [`redirect_to_local_dns`].
+/// Returns the DNS servers that receive queries while the node-local DNS server is down. The result
+/// covers the `kube-dns` ClusterIPs and the local server's addresses, `own`. The caller must
+/// already have applied [`redirect_to_local_dns`] to `services`.
 ///
 /// A local address falls back as the ClusterIP of its family does, or else to the failover nodes
 /// `others`. It skips backends outside the pod network, which have no route back to it.
@@ -158,7 +159,8 @@ fn cluster_ips(cluster: &Cluster) -> Vec<IpAddr> {
     service.map(|it| it.addresses.clone()).unwrap_or_default()
 }
 
-/// Returns port 53 of the `servers` that have the IP family of `address`.
+/// Selects the `servers` that are in the same IP family as `address`, and returns their socket
+/// addresses with port 53.
 fn at_dns_port(servers: &[IpAddr], address: IpAddr) -> Arc<[SocketAddr]> {
     let servers = servers
         .iter()

@@ -59,7 +59,7 @@ pub(crate) struct AddressAssigner {
     file: Option<LeaseFile>,
     /// The error that prevents the load-balancer IP leases from being advertised by gossip, if any.
     unadvertised: Option<String>,
-    /// The gossip records from which `peers` was decoded.
+    /// The other nodes' gossip records, from which the lease tables in `peers` were decoded.
     gossip: GossipNodes,
     /// The lease tables that other nodes advertise.
     peers: Vec<PeerTable>,

@@ -34,9 +34,10 @@ struct StoredLeases {
 pub(super) struct LeaseFile {
     pub(super) ledger: Ledger,
     path: PathBuf,
-    /// The ledger as last read from or written to the file.
+    /// The record of load-balancer IP leases, as it was last read from or written to the lease
+    /// file.
     saved: Ledger,
-    /// Why the file could not be read, and when.
+    /// The error that prevented the lease file from being read, and the time of that failure.
     lost: Option<(String, Instant)>,
 }
 

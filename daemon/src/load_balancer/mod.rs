@@ -45,7 +45,7 @@ pub(crate) fn allocation(
     allocate(&pools, &requests, &assigned.reserved)
 }
 
-/// Returns the allocator's input for the Services that get addresses from pools.
+/// Builds the allocation requests for the Services that get their load-balancer IPs from IP pools.
 fn allocation_requests(
     services: &Objects<ObjectName, Service>,
     before: &ServiceAddresses,
@@ -129,9 +129,9 @@ fn allocation_request(
 /// The names of the nodes whose agents are running.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LiveNodes {
-    /// The nodes that may announce load-balancer IPs.
+    /// The nodes that are allowed to announce load-balancer IPs.
     pub(crate) eligible: BTreeSet<String>,
-    /// The nodes that a label excludes from announcing.
+    /// The nodes that are not allowed to announce load-balancer IPs, because a label excludes them.
     excluded: BTreeSet<String>,
 }
 
@@ -160,7 +160,8 @@ pub(crate) fn live_nodes(
     LiveNodes { eligible, excluded }
 }
 
-/// Returns the problem of a Service that only excluded nodes could announce.
+/// Builds the problem report for a Service whose load-balancer IP is not announced, because every
+/// node that could announce the IP is excluded by a label.
 pub(crate) fn exclusion_problem(name: &ObjectName, service: &Service) -> Problem {
     let nodes = if service.local_outside {
         "node with a ready endpoint"
@@ -184,11 +185,13 @@ pub(crate) fn exclusion_problem(name: &ObjectName, service: &Service) -> Problem
 pub(crate) struct NodeAssignment {
     /// The IPs for which the node answers ARP and NDP requests.
     pub(crate) elected: BTreeSet<IpAddr>,
-    /// The IPs for which the node answers on behalf of the elected node, while its agent restarts.
+    /// The load-balancer IPs that another node is elected to announce, but for which this node
+    /// answers ARP and NDP requests while the elected node's agent restarts.
     pub(crate) standby: BTreeSet<IpAddr>,
     /// The IPs whose traffic the node can deliver to a backend.
     pub(crate) reachable: BTreeSet<IpAddr>,
-    /// The Services with an IP that only excluded nodes could announce.
+    /// The Services that have an unannounced load-balancer IP, because every node that could
+    /// announce the IP is excluded by a label.
     pub(crate) unannounced: BTreeSet<ObjectName>,
 }
 

@@ -92,8 +92,9 @@ impl<'a> ReservedAddresses<'a> {
     }
 
     /// Returns the reason why a Service is not allowed to list `address` in its `externalIPs`, or
-    /// `None` if it is allowed. That field is commonly used to serve on a node's address, so a
-    /// node's address is refused only if one of the Service's ports collides with a `NodePort`.
+    /// `None` if the address is allowed. Services commonly list a node's address in `externalIPs`,
+    /// so a node's address is rejected only if one of the Service's ports collides with a
+    /// `NodePort`.
     fn external_reason(&self, service: &Service, address: IpAddr) -> Option<String> {
         let Some(ReservedBy::Node(node)) = self.holders.get(&address) else {
             return self.reason(address);

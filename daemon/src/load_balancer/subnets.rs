@@ -9,7 +9,8 @@ use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
 use viaduct_config::LoadBalancerConfig;
 
-/// Returns the subnets of the addresses on `interface`. Logs a failure and returns none.
+/// Returns the subnets of the addresses on `interface`. On failure, logs the error and returns an
+/// empty set.
 pub(super) fn of_interface(interface: &str) -> BTreeSet<IpNet> {
     let all = getifaddrs()
         .inspect_err(|error| tracing::warn!("cannot list the subnets of {interface}: {error}"));
@@ -25,8 +26,9 @@ fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
     v4.or_else(|| address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
 }
 
-/// Returns the addresses of `subnets` that pools avoid, and the broadcast addresses that cannot
-/// work.
+/// Returns two sets of special addresses in `subnets`. The first holds the addresses that
+/// load-balancer IP pools avoid. The second holds the broadcast addresses that cannot work as
+/// load-balancer IPs.
 ///
 /// Some clients cannot use a subnet's first address: it is IPv4's network address, and IPv6's
 /// Subnet-Router anycast address (RFC 4291 section 2.6.1). No client sends ARP requests for the

@@ -50,14 +50,14 @@ impl ClusterCompiler {
         pods
     }
 
-    /// Reads the host addresses that `node_port_addresses` selects. Returns whether they have
-    /// changed, so that the Services must be compiled again.
+    /// Reads the host addresses that the `node_port_addresses` setting selects. Returns `true` if
+    /// the addresses have changed, in which case the Services must be recompiled.
     pub(super) fn refresh_node_ports(&mut self, config: &Config) -> bool {
         self.node_ports.refresh(config)
     }
 
-    /// Compiles the Services, with `kube-dns` redirected to the local DNS addresses `own_dns`.
-    /// Returns `None` if this node does not proxy Services.
+    /// Compiles the Services, and redirects the `kube-dns` Service to `own_dns`, which holds the
+    /// addresses of the node-local DNS server. Returns `None` if this node does not proxy Services.
     pub(crate) fn services(
         &mut self,
         config: &Config,
@@ -79,8 +79,9 @@ impl ClusterCompiler {
         Some(Arc::new(services))
     }
 
-    /// Returns the servers that replace the local DNS server, at `own_dns`, while it is down.
-    /// `services` is the result of [`Self::services`].
+    /// Returns the DNS servers that receive queries while the node-local DNS server is down.
+    /// `own_dns` holds the local server's addresses, and `services` is the result of
+    /// [`Self::services`].
     pub(crate) fn dns_fallbacks(
         &mut self,
         config: &Config,

@@ -22,7 +22,8 @@ pub(crate) struct StateSnapshot {
     pub(crate) merged: Arc<MergeResult>,
     /// The cluster's objects. `None` if the configuration has no `[kubernetes]`.
     pub(crate) cluster: Option<viaduct_kubernetes::ClusterState>,
-    /// This node's pods, so that readers need not scan all pods of the cluster.
+    /// The pods that run on this node. They are stored separately so that code that needs them does
+    /// not have to scan all pods of the cluster.
     pub(crate) pods: Objects<ObjectName, Pod>,
     /// The compiled Services. `None` if this node does not proxy Services.
     pub(crate) services: Option<Arc<Services>>,

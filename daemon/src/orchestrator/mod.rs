@@ -69,7 +69,8 @@ pub(crate) struct Orchestrator {
     remote_pods: RemotePods,
     /// The addresses at which the node-local DNS server responds.
     dns: watch::Receiver<Vec<IpAddr>>,
-    /// The DNS fallbacks last sent to the reconciler, or `None` before the first update.
+    /// The fallback DNS servers that were last sent to the reconciler, or `None` before the first
+    /// update.
     dns_fallbacks: Option<DnsFallbacks>,
     /// The snapshot of the Kubernetes objects that was used the last time that routes from all
     /// sources were merged.
@@ -90,8 +91,8 @@ pub(crate) struct Orchestrator {
 }
 
 impl Orchestrator {
-    /// Creates the orchestrator and its handle from the state with which the reconciler was
-    /// started.
+    /// Creates the orchestrator and a handle to it. The orchestrator's initial state is the state
+    /// with which the reconciler was started.
     ///
     /// `hang_up` has been receiving SIGHUP since startup began, so a reload that was requested
     /// meanwhile is not lost.

@@ -6,7 +6,8 @@ use viaduct_config::Config;
 
 use crate::policy::host_addresses;
 
-/// The selected host addresses, cached because listing all interfaces is slow.
+/// The host addresses that the `node_port_addresses` setting selects for serving NodePorts. They
+/// are cached because listing all interfaces is slow.
 #[derive(Debug, Default)]
 pub(super) struct NodePortAddresses {
     /// The sorted addresses, or `None` until they have been read.
@@ -14,8 +15,8 @@ pub(super) struct NodePortAddresses {
 }
 
 impl NodePortAddresses {
-    /// Returns the selected addresses. The first call reads them from the kernel, so that a
-    /// restarted agent keeps its NodePorts open.
+    /// Returns the host addresses that are selected for serving NodePorts. The first call reads
+    /// them from the kernel, so that a restarted agent keeps its NodePorts open.
     pub(super) fn get(&mut self, config: &Config) -> Vec<IpAddr> {
         if self.selected.is_none() {
             self.refresh(config);
@@ -23,7 +24,8 @@ impl NodePortAddresses {
         self.selected.clone().unwrap_or_default()
     }
 
-    /// Reads the host's addresses again. Returns whether the selection has changed.
+    /// Reads the host's addresses again. Returns whether the addresses that are selected for
+    /// serving NodePorts have changed.
     pub(super) fn refresh(&mut self, config: &Config) -> bool {
         if !config.services || config.node_port_addresses.is_empty() {
             return false;
@@ -39,8 +41,8 @@ impl NodePortAddresses {
     }
 }
 
-/// Returns whether a host address serves NodePorts. The addresses that the agent assigns for pods
-/// and DNS never do.
+/// Returns whether NodePorts are served on the host address `address`. NodePorts are never served
+/// on the addresses that the agent assigns for pods and for DNS.
 fn is_selected(config: &Config, address: IpAddr) -> bool {
     let is_link_local = match address {
         IpAddr::V4(it) => it.is_link_local(),

@@ -121,7 +121,8 @@ impl NodeAddresses {
     }
 
     /// Returns the name of the node on which a pod runs. A Pod in a manifest file might not name
-    /// its node. The node is then found by its pod prefixes, and defaults to this node.
+    /// its node. In that case, the result is the node whose pod prefixes contain the pod's address,
+    /// or this node if there is no such node.
     fn node_of<'a>(&'a self, pod: &'a Pod) -> &'a str {
         let has_pod = |prefix: &IpNet| pod.addresses.iter().any(|it| prefix.contains(it));
         let by_prefix = || {

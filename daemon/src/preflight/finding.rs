@@ -7,8 +7,8 @@ use viaduct_process::escape;
 /// An error or a warning from a preflight check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Whether the finding prevents the agent from starting. If it does not, the agent starts,
-    /// reports the problem in its status, and recovers as soon as possible.
+    /// Whether the finding prevents the agent from starting. After a finding that is not fatal, the
+    /// agent starts, reports the problem in its status, and recovers as soon as possible.
     pub fatal: bool,
     /// A description of the problem and its fix.
     pub text: String,

@@ -60,8 +60,8 @@ fn missing(directory: &Path) -> Vec<(&'static str, &'static str)> {
         .collect()
 }
 
-/// Extracts the module name from a line, such as `vxlan` from
-/// `kernel/drivers/net/vxlan/vxlan.ko.xz: ...`.
+/// Extracts the module name from a line of a kernel module list. For example, the line
+/// `kernel/drivers/net/vxlan/vxlan.ko.xz: ...` gives `vxlan`.
 fn module_name(line: &str) -> String {
     let path = line.split(':').next().unwrap_or_default();
     let file = path.rsplit('/').next().unwrap_or_default();

@@ -13,7 +13,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// operation, the thread can wait up to two seconds for a worker while it applies a change.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The time of the control thread's last heartbeat. Clones share it.
+/// The time of the control thread's last heartbeat. All clones of this value share the same
+/// timestamp.
 #[derive(Clone)]
 pub(crate) struct ControlHeartbeat(watch::Sender<Instant>);
 

@@ -21,7 +21,8 @@ const ESSENTIAL_THREADS: [&str; 6] = [
     "kubernetes",
 ];
 
-/// Describes the first essential thread that ended after a panic.
+/// The name and panic message of the first essential thread that ended after a panic. A thread is
+/// essential if it must run for as long as the agent does.
 static LOST: OnceLock<String> = OnceLock::new();
 
 /// A thread's most recent panic. It is reported only when the thread ends, because a thread keeps

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 
-/// Builds a runtime on the current thread.
+/// Builds a Tokio runtime that runs on the current thread.
 ///
 /// # Errors
 /// If the runtime's I/O driver cannot be created.

@@ -6,9 +6,9 @@ use viaduct_router::{Router, WorkerHealth, WorkerLiveness};
 use super::ReportView;
 use super::problem::NodeProblem;
 
-/// Returns the datapath's problems. An unresponsive or dead worker marks the node as not ready, and
-/// so does waiting for the first routes. A full eBPF map does not affect the node's readiness,
-/// because it affects only the entries that do not fit.
+/// Returns the datapath's problems. The node is marked as not ready if a worker is unresponsive or
+/// dead, or if the agent is still waiting for its first routes. A full eBPF map does not make the
+/// node unready, because only the entries that do not fit in the map are affected.
 pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let router = view.router.lock();
     let workers = router.health();

@@ -166,7 +166,8 @@ impl<'a> PolicyDenials<'a> {
         refused
     }
 
-    /// Returns the direction of the denied connections, and its label.
+    /// Returns the direction (ingress or egress) of the denied connections, and the text that names
+    /// this direction in the output.
     pub(super) const fn direction(&self) -> (Direction, &'static str) {
         if self.count.ingress {
             (Direction::Ingress, "ingress")
@@ -232,7 +233,7 @@ struct DropRowPort<'a> {
 }
 
 impl<'a> DropRowPort<'a> {
-    /// Creates the port of a `viaduct drops` row from a name alone. The port belongs to no pod.
+    /// Creates the port (interface) for a row of `viaduct drops`, with the given `name` and no pod.
     const fn named(name: &'a str) -> Self {
         Self { name, pod: None }
     }

@@ -234,7 +234,7 @@ fn old_version(nodes: &[OutdatedNode]) -> Option<NodeProblem> {
     Some(NodeProblem::minor("gossip", text, Some(fix.to_owned())))
 }
 
-/// Reports that other nodes reject this node's record.
+/// Returns a problem if other nodes reject this node's gossip record.
 fn own_record_problem(status: &GossipStatus) -> Option<NodeProblem> {
     let me = &status.me.name;
     let other_key = StoreError::Trust(TrustError::NotTheFirst);
@@ -269,8 +269,8 @@ fn own_record_problem(status: &GossipStatus) -> Option<NodeProblem> {
     Some(NodeProblem::serious("gossip", text, own_record_fix(why)))
 }
 
-/// Returns the suggested fix for the case that this node's own gossip record is rejected for the
-/// reason `why`.
+/// Returns the suggested fix for the error `why`, with which this node's own gossip record was
+/// rejected.
 fn own_record_fix(why: StoreError) -> Option<String> {
     let StoreError::Trust(why) = why else {
         return None;
@@ -316,7 +316,7 @@ fn never_answered(status: &GossipStatus, peer: &PeerStatus) -> Option<NodeProble
     Some(problem.with_key(host_and_port(peer)))
 }
 
-/// Reports that this node rejects another node's record.
+/// Builds the problem report for another node's gossip record that this node has rejected.
 fn rejected_record_problem(refused: &RejectedRecordStatus) -> NodeProblem {
     let RejectedRecordStatus {
         node, from, why, ..

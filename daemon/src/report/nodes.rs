@@ -37,8 +37,8 @@ fn all(view: &ReportView<'_>) -> BTreeMap<String, RemoteNode> {
     all
 }
 
-/// Builds the reply to `nodes`. `traffic` holds each node's traffic by node name, or is `None` if
-/// flow monitoring is off.
+/// Builds the reply to the `nodes` request. `traffic` holds each node's traffic by node name, or is
+/// `None` if flow monitoring is off.
 pub(crate) fn nodes(
     view: &ReportView<'_>,
     traffic: Option<&HashMap<Arc<str>, NodeTraffic>>,
@@ -94,8 +94,8 @@ fn by_routes(view: &ReportView<'_>) -> BTreeMap<String, RemoteNode> {
     all
 }
 
-/// Marks the nodes in `all` that do not respond to gossip. Also adds the nodes that gossip knows
-/// but that no route points to.
+/// Marks the nodes in `all` that do not respond to gossip. Also adds to `all` each node that is
+/// known through gossip but has no route pointing to it.
 fn add_gossip(all: &mut BTreeMap<String, RemoteNode>, gossip: &GossipStatus) {
     let now = Instant::now();
     for known in gossip.nodes.values() {

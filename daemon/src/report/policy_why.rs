@@ -82,7 +82,8 @@ pub fn explain_policy(view: &PolicyView, query: &str) -> anyhow::Result<PolicyWh
     })
 }
 
-/// Converts a ClusterNetworkPolicy's decision for the reply.
+/// Converts the ClusterNetworkPolicy rule that matched a connection to the type that control socket
+/// replies use.
 fn tier_rule(decision: &TierDecision) -> TierRule {
     TierRule {
         policy: decision.policy.clone(),
@@ -95,8 +96,8 @@ fn tier_rule(decision: &TierDecision) -> TierRule {
     }
 }
 
-/// Returns whether an additional NetworkPolicy rule in the pod's namespace would allow the
-/// connection.
+/// Returns whether the connection is denied at a pod only for lack of a matching NetworkPolicy
+/// rule. Adding a rule in that pod's namespace would then allow the connection.
 fn lacks_rule(it: &PolicyEvaluation) -> bool {
     let denied = (it.admin.as_ref()).is_some_and(|it| it.action == PolicyAction::Deny);
     !it.allows() && !denied && !it.verdicts.is_empty()

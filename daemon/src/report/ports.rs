@@ -30,7 +30,7 @@ pub(super) fn device(attached: &AttachedInterface) -> Device {
     }
 }
 
-/// Returns a pod's row with the fields that the control plane knows.
+/// Builds a pod's row for `viaduct ports`, filling in only the fields that the control plane knows.
 fn pod_port(status: &PortStatus) -> Port {
     let (state, reason, fix) = match status.state.clone() {
         AgentPortState::Up => (PortState::Up, None, None),
@@ -53,7 +53,8 @@ fn pod_port(status: &PortStatus) -> Port {
     }
 }
 
-/// Completes the row of the interface `id` with the datapath's health, attachment and counters.
+/// Completes `port`, which is the `viaduct ports` row for the interface `id`. Adds the datapath's
+/// health, the eBPF attachment and the traffic counters.
 fn with_datapath(router: &Router, health: &[WorkerHealth], id: PortId, mut port: Port) -> Port {
     // A fully configured port is still down if one of its workers is unresponsive.
     if port.state == PortState::Up
@@ -77,7 +78,8 @@ fn with_datapath(router: &Router, health: &[WorkerHealth], id: PortId, mut port:
     }
 }
 
-/// Adds the workers' and the fast path's counters to a row.
+/// Adds the traffic counters of the userspace workers and of the eBPF fast path to `port`, which is
+/// a row of `viaduct ports`.
 fn with_counters(port: Port, totals: PortTotals, fast_path: FastPathCounters) -> Port {
     let PortTotals {
         rx_packets,

@@ -2,8 +2,8 @@
 
 use viaduct_api::problem::Problem;
 
-/// A problem on this node: the [`Problem`] that `viaduct status` reports, and a key that identifies
-/// it in Kubernetes Events.
+/// A problem on this node. It holds the [`Problem`] that `viaduct status` reports, and a key that
+/// identifies the problem in Kubernetes Events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeProblem {
     /// The affected component, one of [`SUBJECTS`].
@@ -16,9 +16,9 @@ pub(crate) struct NodeProblem {
     pub(crate) not_ready: bool,
     /// The Kubernetes object at fault, as `Kind namespace/name`.
     pub(crate) object: Option<String>,
-    /// The path of the object's field at fault.
+    /// The path of the field that causes the problem, within the Kubernetes object at fault.
     pub(crate) field: Option<String>,
-    /// The effect on the object.
+    /// The effect that the problem has on the Kubernetes object at fault.
     pub(crate) effect: Option<String>,
     /// A stable key that identifies the problem even when its text changes. If `None`, the text
     /// itself identifies the problem.

@@ -17,8 +17,8 @@ use crate::ipcache::PodLookup;
 /// The maximum number of pods or routes that a problem lists by name. Any further ones are only
 /// counted.
 const MAX_NAMED: usize = 5;
-/// The maximum number of problems with Kubernetes objects that the status lists. The log contains
-/// all of them.
+/// The maximum number of problems that the node's status lists about Kubernetes objects. The log
+/// contains all of these problems.
 const LISTED_OBJECTS: usize = 50;
 
 /// Returns all problems of this node, starting with those that make it not ready.
@@ -185,8 +185,8 @@ fn objects(view: &ReportView<'_>) -> Vec<NodeProblem> {
     listed.map(NodeProblem::from).chain(rest).collect()
 }
 
-/// Returns whether the rejected entry `refused` comes from a Node object. A rejected policy does
-/// not count, because it is reported among the problems with Kubernetes objects.
+/// Returns whether the rejected entry `refused` comes from a Node object. Returns `false` for a
+/// rejected policy, which is reported separately as a problem with a Kubernetes object.
 pub(super) fn is_of_node_object(view: &ReportView<'_>, refused: &RejectedEntry) -> bool {
     let mut clusters = view.state.cluster.iter();
     let is_policy = clusters.any(|it| {

@@ -14,7 +14,7 @@ use viaduct_gossip::GossipStatus;
 use super::routes::{rejection, source};
 use crate::state::merge::MergeResult;
 
-/// Parses a prefix, or an address as a host prefix.
+/// Parses an IP prefix. A bare address is parsed as a host prefix (/32 or /128).
 pub(crate) fn parse_prefix(text: &str) -> anyhow::Result<IpNet> {
     let address = |text: &str| text.parse::<IpAddr>().ok().map(IpNet::from);
     let prefix = text.parse::<IpNet>().ok().or_else(|| address(text));
@@ -60,9 +60,8 @@ pub(crate) fn annotate(
     }
 }
 
-/// Filters `routes` down to those that overlap the prefix `query`, and puts the most specific route
-/// first. Also adds two other kinds of prefixes if they overlap `query`: prefixes whose claims were
-/// rejected, and this node's own prefixes.
+/// Keeps only the routes that overlap the prefix `query`, with the most specific route first. Also
+/// adds this node's own prefixes and the prefixes of rejected routes, if they overlap `query`.
 pub(crate) fn select(routes: &mut Routes, query: IpNet, config: &Config, merged: &MergeResult) {
     let overlaps = |prefix: &IpNet| prefix.contains(&query) || query.contains(prefix);
     let prefix_of = |route: &Route| route.prefix.parse::<IpNet>().ok();

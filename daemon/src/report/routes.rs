@@ -6,7 +6,8 @@ use viaduct_api::routes::{self as api, NextHop, Rejection, Route, Routes};
 
 use super::ReportView;
 
-/// Lists this node's routes to other nodes, without their origins.
+/// Lists this node's routes to other nodes. The list does not say where each route was learned
+/// from.
 pub(crate) fn routes(view: &ReportView<'_>) -> Routes {
     Routes {
         routes: view.agent.routes.iter().map(route).collect(),
@@ -60,7 +61,7 @@ fn next_hop(status: &NextHopStatus) -> NextHop {
     }
 }
 
-/// Converts the source of a route or pod to its form in replies.
+/// Converts the source of a route or pod to the type that control socket replies use.
 pub(super) fn source(source: Source) -> api::Source {
     match source {
         Source::File => api::Source::File,
@@ -70,7 +71,7 @@ pub(super) fn source(source: Source) -> api::Source {
     }
 }
 
-/// Converts a rejected route or pod to its form in replies.
+/// Converts a rejected route or pod to the type that control socket replies use.
 pub(super) fn rejection(entry: &RejectedEntry) -> Rejection {
     Rejection {
         node: entry.node.clone(),

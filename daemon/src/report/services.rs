@@ -10,8 +10,9 @@ use viaduct_services::{BackendOwner, backends};
 
 use crate::ipcache::{service_matches, service_of};
 
-/// The maximum number of backends for which the list of all Services includes pod names. With more
-/// backends, the names are omitted, because the reply would be many megabytes long.
+/// The maximum number of backends for which a reply that lists all Services includes the backends'
+/// pod names. With more backends, the names are omitted, because the reply would be many megabytes
+/// long.
 const MAX_RESOLVED_BACKENDS: usize = 1_000;
 
 /// Lists all Services, or only those that match `name`. The name is either `namespace/name`, or a

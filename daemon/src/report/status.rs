@@ -99,8 +99,8 @@ fn networks(view: &ReportView<'_>) -> Vec<Network> {
     networks.collect()
 }
 
-/// Returns each worker's health and counters. `recent` holds the length of a recent interval, and
-/// the counters' increase during it.
+/// Returns each worker's health and counters. `recent` holds the duration of a recent sampling
+/// interval, and the amount by which the counters increased during that interval.
 fn workers(router: &Router, recent: Option<&(Duration, CounterSample)>) -> Vec<Worker> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let threads = worker_stats();

@@ -20,8 +20,9 @@ use crate::state::merge::{MergeResult, RemoteSources};
 use crate::state::remote_pods::RemotePods;
 
 /// Fills in the parts of the configuration that come from the cluster. If there is no cached copy
-/// of the cluster's objects, this function first waits for the API servers. Waiting prevents an
-/// empty state from replacing the Services and policies that still work in the kernel.
+/// of the cluster's objects, this function first waits for the API servers. Otherwise the agent
+/// would start with an empty state, and would overwrite the Services and policies that still work
+/// in the kernel.
 pub(super) async fn await_cluster(
     cluster: &mut ClusterWatch,
     config: &Config,
@@ -66,8 +67,8 @@ pub(super) async fn recover(
     Ok(desired)
 }
 
-/// Merges all sources of pods and routes, and stores the result in the reconciler's initial
-/// `options`.
+/// Merges the pods and routes from all sources, and stores the result in `options`, which the
+/// reconciler starts with.
 pub(super) fn initial_merge(
     options: &mut AgentOptions,
     desired: &DesiredState,

@@ -49,7 +49,7 @@ use crate::services::socket_lb::SocketLbManager;
 use crate::util::problem_list::ProblemList;
 use crate::{dns, flows, metrics, status_page};
 
-/// The pause between attempts to create the control socket on a full filesystem.
+/// The delay before retrying to create the control socket when the filesystem is full.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the agent until it receives a shutdown signal. With `install_cni`, installs the CNI plugin
@@ -123,8 +123,8 @@ async fn serve_control(
     }
 }
 
-/// Logs the findings of the startup checks that are warnings. If any findings are fatal, returns a
-/// single error that lists all the fatal ones.
+/// Handles the findings of the startup checks. Warnings are logged. If any findings are fatal,
+/// returns a single error that lists all the fatal findings.
 fn fail_on_fatal(findings: &[Finding]) -> anyhow::Result<()> {
     for problem in findings.iter().filter(|finding| !finding.fatal) {
         tracing::warn!("{}", problem.text);
@@ -246,8 +246,8 @@ async fn serve(
     exit_result(failure)
 }
 
-/// Reports to systemd, on stdout and in the log that the agent is ready. Returns the systemd
-/// notifier for later updates.
+/// Announces that the agent is ready, by notifying systemd, printing to stdout and writing to the
+/// log. Returns the systemd notifier for later updates.
 fn notify_ready(config: &Config) -> SystemdNotifier {
     let supervisor = SystemdNotifier::from_env();
     supervisor.notify("READY=1");

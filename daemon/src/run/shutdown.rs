@@ -41,7 +41,8 @@ pub(super) async fn failed_thread(router: &SharedRouter) -> String {
     }
 }
 
-/// Converts the reason for an unrequested shutdown, if any, into the agent's exit result.
+/// Returns the agent's exit result. If the agent is shutting down because of a failure, `failure`
+/// holds the reason and the result is an error.
 pub(super) fn exit_result(failure: Option<String>) -> anyhow::Result<()> {
     match failure {
         Some(why) => bail!(
@@ -79,9 +80,9 @@ pub(super) async fn apply_exit_policy(
     }
 }
 
-/// Cleans up after a shutdown signal that arrived during startup. Removes the setup for forwarding
-/// in the kernel (the kernel fallback), unless `had_fallback` says that a previous agent created
-/// it.
+/// Cleans up after a shutdown signal that arrived during startup. The cleanup removes the kernel
+/// fallback, which is the configuration that lets the kernel forward packets itself. If
+/// `had_fallback` is set, a previous agent created that configuration, and it is left in place.
 pub(super) async fn abort_startup(
     config: &Config,
     kernel: &Kernel,

@@ -62,7 +62,7 @@ impl DsrManager {
         }
     }
 
-    /// Returns the current DSR problems for the status report.
+    /// Returns the current problems with direct server return (DSR), for the status report.
     pub(crate) fn problems(&self) -> Vec<String> {
         self.problems.get()
     }
@@ -154,7 +154,8 @@ fn sync_program(program: &mut DsrProgramState, wanted: &DsrDesiredState) -> Vec<
     why.into_iter().collect()
 }
 
-/// The tunnels to other nodes, cached until the routes, underlay addresses or MTU change.
+/// A cache of the tunnels to other nodes. The cache is valid until the routes, the underlay
+/// addresses or the MTU change.
 #[derive(Default)]
 struct DsrTunnelCache {
     inputs: (Vec<RouteOptions>, Vec<IpAddr>, u16),

@@ -23,11 +23,13 @@ use crate::load_balancer::{
 };
 use crate::orchestrator::OrchestratorHandle;
 
-/// The interval between checks of the configuration and the announcing interface.
+/// The interval between checks of the configuration and of the interface on which load-balancer IPs
+/// are announced.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between repairs of the routing table to which load-balancer IPs are exported.
 const REPAIR: Duration = Duration::from_secs(15);
-/// How long updates are batched, because endpoint changes come in bursts.
+/// How long updates are collected before they are processed together. Batching helps because
+/// endpoint changes come in bursts.
 const DEBOUNCE: Duration = Duration::from_millis(20);
 
 /// How long a node waits after startup before it announces any load-balancer IP. The first delay
@@ -45,9 +47,10 @@ pub(crate) struct L2AnnouncerStatus {
     /// The Services that have no load-balancer IP, or whose IP violates the rules of the IP pools.
     /// Each entry holds the Service and the reason why it has no valid IP.
     pub(crate) lacking: Vec<(ObjectRef, String)>,
-    /// The problems of Services whose IP no node announces.
+    /// The problems reported for Services whose load-balancer IP is not announced by any node.
     pub(crate) problems: Vec<Problem>,
-    /// The errors that prevent IPs from being announced, exported or persisted.
+    /// The errors that prevent load-balancer IPs from being announced, exported to a routing table,
+    /// or persisted.
     pub(crate) faults: Vec<String>,
     /// The IPs to write to the Service statuses.
     pub(crate) balanced: LbStatusUpdates,
@@ -111,7 +114,8 @@ async fn wait_for_change(nodes: Option<&mut watch::Receiver<GossipNodes>>) {
     }
 }
 
-/// The inputs of IP allocation and of the election of announcing nodes.
+/// The inputs from which load-balancer IPs are allocated, and from which the node that announces
+/// each IP is elected.
 struct ElectionInputs {
     cluster: Arc<Cluster>,
     assigned: Arc<AssignedServices>,
@@ -140,10 +144,12 @@ struct L2Controller {
     /// The inputs from which `outcome` was computed.
     inputs: Option<ElectionInputs>,
     outcome: L2AnnouncerStatus,
-    /// This node's last allocation, which applies to Services that have no status yet.
+    /// The load-balancer IPs that this node allocated most recently. They are used for Services
+    /// that have no status yet.
     chosen: ServiceAddresses,
     reachable: BTreeSet<IpAddr>,
-    /// This node's roles in ARP and NDP, which are empty if `layer2` is off.
+    /// This node's roles in announcing load-balancer IPs by ARP and NDP. There are no roles if the
+    /// `layer2` setting is off.
     roles: AnnouncerRoles,
     announcer: Option<Announcer>,
     kernel: Option<Kernel>,
@@ -274,8 +280,8 @@ impl L2Controller {
     }
 }
 
-/// Returns the position of this node, `me`, among the `live` nodes sorted by name. The nodes write
-/// Service statuses in that order.
+/// Returns the position of this node, `me`, among the `live` nodes sorted by name. The position
+/// determines the order in which nodes write Service statuses to the API server.
 fn writer_rank(live: &BTreeSet<String>, me: &str) -> u32 {
     let before = live.iter().take_while(|name| name.as_str() < me).count();
     u32::try_from(before).unwrap_or(u32::MAX)

@@ -17,9 +17,10 @@ use crate::datapath::shared_router::SharedRouter;
 
 /// The interval between sweeps for connections that have ended.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause between batches of connections that are candidates for NAT offload. Together with
-/// `BATCH_SIZE`, the pause keeps thousands of new connections from monopolizing the control thread.
-/// If a candidate has to wait too long, the eBPF programs report that connection again.
+/// The pause between processing two batches of connections that the eBPF programs have reported as
+/// candidates for NAT offload. Together with `BATCH_SIZE`, the pause keeps thousands of new
+/// connections from monopolizing the control thread. A connection that waits too long is reported
+/// again.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 const BATCH_SIZE: usize = 128;
 /// How long the result of the check for IPsec policies is cached.

@@ -52,20 +52,23 @@ struct SocketLbState {
     next_repair: Instant,
 }
 
-/// The Services to load-balance, and the container network namespaces in which to do so.
+/// The desired state of socket load balancing: the Services to load-balance, and the network
+/// namespaces of the containers that use those Services.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct SocketLbDesiredState {
     services: Arc<Services>,
     namespaces: BTreeSet<NetworkNamespace>,
-    /// The cookies of the `namespaces` that are left to NAT, each with the reason.
+    /// The entries of `namespaces` that use packet NAT instead of socket load balancing. Maps each
+    /// netns cookie to the reason for the exclusion.
     exclusions: BTreeMap<u64, &'static str>,
 }
 
 /// The pods to which socket load balancing applies.
 pub(crate) struct SocketLbCoverage {
-    /// Whether the programs are loaded.
+    /// Whether the eBPF programs for socket load balancing are loaded.
     pub(crate) loaded: bool,
-    /// The netns cookies of the pods that are left to NAT, each with the reason.
+    /// The pods that use packet NAT instead of socket load balancing. Maps each pod's netns cookie
+    /// to the reason for the exclusion.
     pub(crate) exclusions: BTreeMap<u64, &'static str>,
 }
 
@@ -128,7 +131,7 @@ impl SocketLbManager {
         }
     }
 
-    /// Detaches the programs and removes their pins.
+    /// Detaches the eBPF programs for socket load balancing, and removes their pins from bpffs.
     pub(crate) fn remove(&self) -> io::Result<()> {
         // Taking the lock waits for any sync in progress.
         SocketLb::remove(&lock(&self.programs).options.pins)
@@ -140,7 +143,8 @@ fn lock(programs: &Mutex<SocketLbState>) -> MutexGuard<'_, SocketLbState> {
 }
 
 impl SocketLbState {
-    /// Applies a snapshot. Returns the remaining problems, and the time until the next step is due.
+    /// Updates socket load balancing to match the snapshot `state`. Returns the problems that
+    /// remain, and the time until this method should be called again.
     fn step(&mut self, state: &StateSnapshot) -> (Vec<String>, Duration) {
         let pods = PodNamespaces::from_snapshot(state);
         let wanted = SocketLbDesiredState {
@@ -229,8 +233,8 @@ impl SocketLbDesiredState {
     }
 }
 
-/// Enables socket load balancing in the host's network namespace, and in those of the containers
-/// that are not excluded.
+/// Enables socket load balancing in the host's network namespace, and in the network namespace of
+/// each container that `wanted` does not exclude.
 fn enable_namespaces(sockets: &mut SocketLb, wanted: &SocketLbDesiredState) -> anyhow::Result<()> {
     let own = File::open(OWN_NETNS).and_then(netns_cookie_of);
     let own = own.context("this node's network namespace has no cookie (requires Linux 5.14)")?;
@@ -239,8 +243,8 @@ fn enable_namespaces(sockets: &mut SocketLb, wanted: &SocketLbDesiredState) -> a
     Ok(sockets.set_namespaces(containers.chain([own]))?)
 }
 
-/// Aborts the UDP sockets that the eBPF programs connected to a backend that has been removed, so
-/// that their processes notice the removal.
+/// Aborts each UDP socket whose Service backend has been removed since the eBPF programs connected
+/// the socket to that backend. The abort lets the socket's process notice that the backend is gone.
 fn close_stale(sockets: &SocketLb, containers: &BTreeSet<NetworkNamespace>) {
     let paths = containers.iter().filter_map(|it| it.path.as_deref());
     for path in paths.chain([Path::new(OWN_NETNS)]) {

@@ -17,17 +17,21 @@ use crate::state::local_pods::{has_pod_object, object_name};
 
 /// How long after CNI ADD a pod counts as starting. Init containers usually run in this time.
 const STARTUP: Duration = Duration::from_secs(60);
-/// The interval between scans of a starting pod's rules.
+/// The interval at which a starting pod is scanned for firewall rules that redirect its traffic,
+/// such as those of a service mesh.
 pub(super) const STARTUP_SCAN_INTERVAL: Duration = Duration::from_millis(200);
-/// The interval between scans of any other pod's rules.
+/// The interval at which a pod that has finished starting is scanned for firewall rules that
+/// redirect its traffic.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Whether a pod may use socket load balancing, according to the configuration and its Pod object.
+/// Whether a pod is allowed to use socket load balancing, according to the agent's configuration
+/// and the pod's Pod object.
 #[derive(Clone, Copy)]
 enum Eligibility {
     Always,
     UnlessRedirected,
-    /// Holds the reason, for `viaduct explain`.
+    /// The pod never uses socket load balancing. The string is the reason, which `viaduct explain`
+    /// shows.
     Never(&'static str),
 }
 
@@ -96,24 +100,28 @@ fn eligibility(
     }
 }
 
-/// Polls the pods' network namespaces for redirect rules.
+/// Polls the pods' network namespaces for firewall rules that redirect traffic, such as those of a
+/// service mesh.
 #[derive(Default)]
 pub(super) struct RedirectScanner {
-    /// The scans by netns cookie, or `None` before the first pass.
+    /// The scan state of each network namespace, keyed by netns cookie. `None` until the namespaces
+    /// are scanned for the first time.
     scans: Option<BTreeMap<u64, Scan>>,
 }
 
 #[derive(Clone, Copy)]
 struct Scan {
-    /// Whether redirect rules were ever found. They may be missing briefly while being replaced.
+    /// Whether any scan has found redirect rules in the namespace. The flag stays set, because the
+    /// rules can disappear briefly while they are being replaced.
     redirected: bool,
     next: Instant,
     startup_end: Instant,
 }
 
 impl RedirectScanner {
-    /// Scans the namespaces that are due. Returns the reason for each one that is left to NAT, by
-    /// netns cookie.
+    /// Scans each network namespace whose scan for redirect rules is due. Returns the namespaces
+    /// that must use packet NAT instead of socket load balancing, as a map from netns cookie to the
+    /// reason.
     pub(super) fn exclusions(&mut self, pods: &PodNamespaces) -> BTreeMap<u64, &'static str> {
         let now = Instant::now();
         let first_scan = Scan {
@@ -162,7 +170,8 @@ impl RedirectScanner {
 }
 
 impl Scan {
-    /// Returns whether a scan is due, and if so schedules the one after it.
+    /// Returns whether a scan of the namespace is due. If one is due, also schedules the following
+    /// scan.
     fn start_if_due(&mut self, now: Instant) -> bool {
         if self.redirected || now < self.next {
             return false;
@@ -177,8 +186,8 @@ impl Scan {
     }
 }
 
-/// Scans namespaces, each given by its cookie and file. Returns the cookies of those that have
-/// redirect rules.
+/// Scans network namespaces for firewall rules that redirect traffic. Each namespace is given by
+/// its netns cookie and its path. Returns the cookies of the namespaces that have such rules.
 fn redirected(namespaces: &[(u64, &Path)]) -> Vec<u64> {
     let paths: Vec<&Path> = namespaces.iter().map(|(_, path)| *path).collect();
     let results = find_redirect_rules(&paths).unwrap_or_else(|error| {

@@ -33,17 +33,18 @@ pub(crate) fn has_pod_object(config: &Config, cluster: &Cluster, name: &PodName)
     in_known && cluster.pods.get(&object_name(name)).is_some_and(is_it)
 }
 
-/// Returns a map from the name of each pod entry that CNI created to the Kubernetes name of that
-/// pod.
+/// Returns the Kubernetes pod name of each pod that was added through CNI, keyed by the name of the
+/// pod's entry in the desired state.
 fn containers(desired: &DesiredState) -> HashMap<&str, &PodName> {
     let all = desired.containers();
     all.filter_map(|(port, it)| Some((port.name.as_deref()?, it.pod.as_ref()?)))
         .collect()
 }
 
-/// Builds Pod objects for the pods whose namespace and labels come from the configuration, a
-/// command or CNI. If no API servers are used, also builds a Pod object for each container that has
-/// none in `cluster`, so that namespace-wide policies apply to those containers.
+/// Builds Pod objects for the pods whose namespace and labels were given in the configuration, in a
+/// command or through CNI. If the agent uses no API servers, this function also builds a Pod object
+/// for each container that has no Pod object in `cluster`. That makes namespace-wide policies apply
+/// to those containers.
 ///
 /// A pod has the name `NAME@PORT` if its own name is another pod's, so that neither gets the
 /// other's policies.
@@ -92,8 +93,8 @@ pub(crate) fn labelled_pods(
     all
 }
 
-/// Returns this node's pods for advertising by gossip, grouped by identity. `local` holds this
-/// node's Pod objects. Returns `None` if nodes learn pods from the API servers.
+/// Returns the local pods that this node advertises by gossip, grouped by identity. `local` holds
+/// this node's Pod objects. Returns `None` if nodes learn about pods from the API servers instead.
 pub(crate) fn advertised_pods(
     desired: &DesiredState,
     cluster: Option<&Cluster>,

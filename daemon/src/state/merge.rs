@@ -20,7 +20,7 @@ use crate::kubernetes::cluster;
 /// How long a remote node's VTEP can remain unknown before a warning is logged.
 const VTEP_GRACE: Duration = Duration::from_secs(30);
 
-/// The remote inputs of the merge: gossip records and the cluster's objects.
+/// The remote sources of pods and routes: gossip records and the cluster's Kubernetes objects.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RemoteSources<'a> {
     nodes: Option<&'a GossipNodes>,
@@ -62,8 +62,8 @@ impl MergeResult {
         Self { wanted, refused }
     }
 
-    /// Returns a newly rejected entry among the entries that were added by a command. An entry is
-    /// newly rejected if this merge rejects it but the previous merge, `before`, did not.
+    /// Returns a pod or route that was added by a command, and that this merge rejects although the
+    /// previous merge, `before`, did not.
     pub(crate) fn newly_rejected(&self, before: &Self) -> Option<&RejectedEntry> {
         let mut refused = self.refused.iter();
         refused.find(|it| it.source == Source::Command && !before.refused.contains(it))
@@ -134,10 +134,10 @@ impl MissingVteps {
     }
 }
 
-/// Merges `sources` again after adding the routes that the agent found in the kernel at startup.
-/// `confirmed` is the result of the merge without those routes. A route from the kernel is added
-/// only if its node is missing from `confirmed`, and only with the prefixes that are missing from
-/// `confirmed`.
+/// Merges `sources` again, this time including the routes that a previous agent left in the kernel.
+/// `confirmed` is the result of the merge without those inherited routes. An inherited route is
+/// included only if its node is missing from `confirmed`. Prefixes that `confirmed` already has are
+/// left out of the route.
 fn with_inherited(
     mut sources: Sources,
     confirmed: &MergedState,

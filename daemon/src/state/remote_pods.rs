@@ -14,8 +14,8 @@ use viaduct_model::{NamedPort, ObjectName, Objects, Pod};
 
 use super::merge::MergeResult;
 
-/// The maximum number of pod addresses that are accepted from one node. The value is four times the
-/// maximum number of pods on a node.
+/// The maximum number of pod addresses that are accepted from one remote node's gossip. The value
+/// is four times the maximum number of pods on a node.
 const MAX_ADDRESSES: usize = 4096;
 
 /// Maps pod addresses to nodes by longest prefix match, as routing does.
@@ -26,8 +26,8 @@ struct PrefixOwners {
 }
 
 impl PrefixOwners {
-    /// Indexes the routes of the default network, which is the only network with network policies.
-    /// The nodes' own addresses are not indexed.
+    /// Builds the map from prefixes to nodes. Only the routes of the default network are included,
+    /// because no other network has network policies. The nodes' own addresses are left out.
     fn from_routes(merged: &MergeResult) -> Self {
         let mut all = Self::default();
         let wanted = &merged.wanted;
@@ -83,8 +83,8 @@ pub(crate) struct RemotePods {
     /// The merge result from which `owners` was built.
     merged: Option<Arc<MergeResult>>,
     owners: PrefixOwners,
-    /// The pods, keyed by namespace and name. Each pod's IP address, which is unique, serves as its
-    /// name.
+    /// The remote pods, keyed by namespace and name. Each pod's IP address is used as the pod's
+    /// name, because the address is unique.
     pods: Objects<ObjectName, Pod>,
     names: HashMap<IpAddr, ObjectName>,
 }
@@ -251,7 +251,8 @@ mod tests {
         })
     }
 
-    /// Builds advertisements from triples of node, address and `app` label.
+    /// Builds gossip advertisements of pods. Each tuple in `all` holds a pod's node, address and
+    /// `app` label.
     fn advertisements(all: &[(&str, &str, &str)]) -> PodsByNode {
         let mut pods = BTreeMap::<String, BTreeMap<IpAddr, Arc<PodIdentity>>>::new();
         for (node, address, app) in all {

@@ -29,7 +29,7 @@ use crate::util::ttl_cache::TtlCache;
 
 /// How long the node's state is cached.
 const STATE_TTL: Duration = Duration::from_secs(2);
-/// How long the policy matrix is cached.
+/// How long the network policy matrix that the status page shows is cached.
 const POLICIES_TTL: Duration = Duration::from_secs(10);
 /// The maximum age of the counter snapshot that serves as the baseline for computing rates. An
 /// older snapshot is not used.
@@ -47,7 +47,7 @@ const MAX_BACKENDS: usize = 12;
 struct PageState<'a> {
     #[serde(rename = "now")]
     rates: NodeRates,
-    /// The number of local pods. `rates` may list fewer.
+    /// The total number of local pods, including any that `rates` leaves out.
     pods: usize,
     problems: &'a [Problem],
     underlay: &'a Underlay,
@@ -57,7 +57,7 @@ struct PageState<'a> {
 
 #[derive(Serialize)]
 struct PageServices {
-    /// The number of Services. `shown` may cover fewer.
+    /// The total number of Services, including any that `shown` leaves out.
     known: usize,
     shown: Vec<PageFrontend>,
 }
@@ -66,7 +66,7 @@ struct PageServices {
 struct PageFrontend {
     #[serde(flatten)]
     frontend: Frontend,
-    /// The number of backends. `frontend` may list fewer.
+    /// The total number of backends, including any that `frontend` leaves out.
     #[serde(rename = "count")]
     backend_count: usize,
 }
@@ -117,7 +117,8 @@ impl PageContents {
         )
     }
 
-    /// Returns the agent's reply to a control socket request, or an empty reply if it fails.
+    /// Returns the agent's reply to a control socket request, or an empty reply if the request
+    /// fails.
     async fn query<T: DeserializeOwned + Default>(&self, request: &Request) -> T {
         let request = ControlRequest {
             line: request.to_string(),
@@ -167,7 +168,7 @@ impl PageContents {
     }
 }
 
-/// Returns the body that the page receives in place of its data.
+/// Returns the JSON body that reports `error` to the status page, in place of the requested data.
 pub(super) fn error_json(error: String) -> Value {
     to_json(&ErrorReply { error })
 }

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 
-/// The minimum TTL of a cached value, as a multiple of the time that it took to compute the value.
-/// This bounds the CPU time that clients can consume by requesting the value.
+/// A value stays cached for at least this many times as long as it took to compute. This bounds the
+/// CPU time that clients can consume by requesting the value.
 const MIN_TTL_FACTOR: u32 = 4;
 
 /// A single cached value with its expiry time.

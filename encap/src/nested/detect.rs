@@ -7,7 +7,7 @@ use crate::layout::{ipv6, udp};
 /// The maximum number of stacked VLAN tags or MPLS labels that are parsed.
 const MAX_TAGS: usize = 8;
 
-/// IP protocol numbers (IANA) of encapsulations.
+/// The IANA protocol numbers of the tunnel protocols that run directly over IP.
 pub(super) const IPIP: u8 = 4;
 pub(super) const SIX_IN_FOUR: u8 = 41;
 pub(super) const GRE: u8 = 47;
@@ -238,8 +238,9 @@ pub(super) fn gue(payload: &[u8]) -> Option<InnerPayload> {
     }
 }
 
-/// Checks for a valid IP packet that fills `payload` from `at` to the end. Foo-over-UDP (FOU) has
-/// no header of its own, so this check is the only way to detect FOU.
+/// Checks whether the bytes of `payload` from offset `at` to the end are exactly one valid IP
+/// packet. Foo-over-UDP (FOU) has no header of its own, so this check is the only way to detect
+/// FOU.
 pub(super) fn exactly_ip(payload: &[u8], at: usize) -> Option<InnerPayload> {
     let kind = match payload.get(at)? >> 4 {
         4 => ethernet::IPV4,

@@ -165,7 +165,8 @@ proptest! {
     }
 }
 
-/// Builds a UDP payload for each known encapsulation, including those of [`wrapped`].
+/// Builds a UDP payload that carries `ip` in the encapsulation numbered `variant`. The variants
+/// cover every known encapsulation, including those of [`wrapped`].
 fn payload_of(variant: u8, ip: &[u8]) -> Vec<u8> {
     let [k0, k1] = kind(ip).to_be_bytes();
     let next = if kind(ip) == ethernet::IPV6 { 2 } else { 1 };

@@ -13,7 +13,7 @@ use viaduct_fuzz::forward::{FrameOrigin, FuzzInput};
 pub struct PacketShape {
     pub side: FrameOrigin,
     resolved: bool,
-    /// Otherwise IPv4.
+    /// Whether the packet is IPv6 rather than IPv4.
     v6: bool,
     from: Host,
     to: Host,

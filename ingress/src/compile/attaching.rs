@@ -18,8 +18,8 @@ use crate::hosts::{HostSet, intersect};
 use crate::table::RoutingRule;
 
 /// The memory budget for the rules of all routes in one namespace, in bytes. A rule is counted once
-/// for each host and listener that it is attached to. The budget fits about 100,000 rules with
-/// typical paths, and keeps one namespace from starving the others.
+/// for each host and listener that it is attached to. About 100,000 rules with typical paths fit in
+/// the budget. The limit keeps one namespace from starving the others.
 const NAMESPACE_BUDGET: usize = 16 << 20;
 /// The estimated size of a host or rule entry, excluding its strings, in bytes.
 const ENTRY_OVERHEAD: usize = 128;
@@ -94,8 +94,8 @@ impl Route<'_> {
         Some((owner, parent_name(parent, &self.name.namespace)?))
     }
 
-    /// Returns the intersection of the route's hostnames with the listener's. A `None` item means
-    /// any host.
+    /// Returns the intersection of the route's hostnames with the listener's hostname. A `None`
+    /// item means any host.
     fn hosts_at(&self, listener: &ListenerState<'_>) -> Vec<Option<String>> {
         let listener_host = listener.host();
         if self.hosts.is_empty() {

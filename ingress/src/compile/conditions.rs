@@ -79,8 +79,9 @@ pub(super) struct ConditionsBuilder<'a> {
 
 impl<'a> ConditionsBuilder<'a> {
     /// Creates an empty builder for an object's status conditions. `current` holds the object's
-    /// existing conditions. If only the message of a condition changes, the existing message is
-    /// kept, unless `rewrites_wording` is set.
+    /// existing conditions. If a new condition differs from an existing one only in its message,
+    /// the builder keeps the existing message. Setting `rewrites_wording` makes the builder use the
+    /// new message instead.
     pub(super) fn new(current: &'a [Condition], generation: i64, rewrites_wording: bool) -> Self {
         Self {
             current,

@@ -13,7 +13,7 @@ use crate::hosts::HostMap;
 use crate::table::{ListenPort, ListenerProtocol};
 
 impl Compilation<'_> {
-    /// Compiles all Gateways whose class names this controller, and computes their statuses.
+    /// Compiles all Gateways whose GatewayClass names this controller, and computes their statuses.
     pub(super) fn gateways(&mut self) {
         let cluster = self.cluster;
         let all = &cluster.web.gateways;
@@ -65,7 +65,7 @@ impl Compilation<'_> {
         }
     }
 
-    /// Reports a listener's problems against the Gateway or `ListenerSet` that defines the
+    /// Reports a listener's problems as problems of the Gateway or `ListenerSet` that defines the
     /// listener.
     fn report_listener(&mut self, listener: &ListenerState<'_>, gateway_uid: &str) {
         let sets = &self.cluster.web.gateways.sets;

@@ -42,7 +42,7 @@ impl Kind {
     }
 }
 
-/// A validated Gateway whose class names this controller.
+/// A validated Gateway whose GatewayClass names this controller.
 pub(super) struct GatewayState<'a> {
     pub(super) name: &'a ObjectName,
     pub(super) gateway: &'a Gateway,
@@ -57,7 +57,7 @@ pub(super) struct GatewayState<'a> {
 pub(super) struct ListenerSetState<'a> {
     pub(super) name: &'a ObjectName,
     pub(super) object: &'a ListenerSet,
-    /// The reason why the whole set is not accepted, if any.
+    /// The reason why the whole `ListenerSet` is not accepted, if any.
     pub(super) refused: Option<Rejection>,
 }
 
@@ -97,7 +97,8 @@ pub(super) struct ListenerState<'a> {
     pub(super) local_port: Result<u16, Rejection>,
     /// The attached routes.
     pub(super) routes: BTreeSet<(Kind, &'a ObjectName)>,
-    /// The hosts of the attached routes, by route kind. A host never has routes of two kinds.
+    /// The hosts of the attached routes, grouped by route kind. All routes for one host have the
+    /// same kind.
     pub(super) hosts: BTreeMap<Kind, HostSet>,
     pub(super) routing: table::ListenerRoutes,
 }
@@ -343,8 +344,9 @@ struct PortUsage {
 type PortUsageMap = HashMap<(u16, bool), PortUsage>;
 
 /// Rejects listeners that conflict on a port. `earlier` holds the port usage of the listeners that
-/// were accepted before this call, and they win any conflict. If members of `listeners` conflict
-/// with each other, all of those members are rejected. The rest are added to `earlier`.
+/// were accepted before this call, and those listeners win any conflict. If members of `listeners`
+/// conflict with each other, all the conflicting members are rejected. The listeners that are not
+/// rejected are added to `earlier`.
 fn find_conflicts(listeners: &mut [ListenerState<'_>], earlier: &mut PortUsageMap) {
     let refuse = |listeners: &mut [ListenerState<'_>], ports: &PortUsageMap, own_count| {
         for listener in listeners.iter_mut().filter(|it| it.refused.is_none()) {

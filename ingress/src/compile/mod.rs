@@ -57,7 +57,8 @@ pub(crate) struct Compiled {
     pub(crate) writer_rank: u32,
 }
 
-/// Compiles routing tables, and caches endpoints, TLS configurations and certificates between runs.
+/// The compiler of routing tables. It caches endpoints, TLS configurations and certificates between
+/// compilations.
 #[derive(Debug, Default)]
 pub(crate) struct TableCompiler {
     endpoints: EndpointRegistry,
@@ -74,8 +75,9 @@ struct Compilation<'a> {
     certificates: &'a mut CertificateCache,
     /// The estimated memory used by route rules, in bytes, per namespace.
     budget_used: HashMap<Arc<str>, usize>,
-    /// Whether this node rewrites a status when only its message text differs. Only one node does
-    /// so, because nodes that run different releases would keep overwriting each other's messages.
+    /// Whether this node rewrites an object's status when only the message text has changed. Only
+    /// one node does so, because nodes that run different Viaduct releases would keep overwriting
+    /// each other's messages.
     rewrites_wording: bool,
     output: Compiled,
 }
@@ -92,7 +94,7 @@ enum RequiredProtocol {
 /// The cache key of a backend: the Service, the port name or number, and the required protocol.
 type BackendKey = (ObjectName, String, RequiredProtocol);
 
-/// Resolves Service ports to backends, once per compilation.
+/// Resolves Service ports to backends. Each port is resolved only once per compilation.
 struct BackendResolver<'a> {
     cluster: &'a Cluster,
     policies: BackendTlsPolicies<'a>,
@@ -138,8 +140,8 @@ impl TableCompiler {
 }
 
 /// Returns this node's position in the order in which the proxies write statuses to the API server.
-/// The position is the number of nodes that run a ready proxy pod and whose name sorts before
-/// `node`.
+/// Among the nodes that run a ready proxy pod, the position is the number of nodes whose name sorts
+/// before `node`.
 pub(crate) fn writer_rank(cluster: &Cluster, service: &ObjectName, node: &str) -> u32 {
     let slices = cluster.slices.iter();
     let slices = slices

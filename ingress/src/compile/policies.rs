@@ -47,7 +47,8 @@ impl BackendTlsCache {
 struct TlsPolicyState<'a> {
     name: &'a ObjectName,
     policy: &'a BackendTlsPolicy,
-    /// The reason why the policy is not accepted: it is conflicted or invalid.
+    /// The reason why the policy is not accepted, if any. A policy is not accepted if it is invalid
+    /// or conflicts with another policy.
     refused: Option<Rejection>,
     /// The error for the first CA reference that cannot be resolved.
     unresolved: Option<Rejection>,

@@ -194,8 +194,8 @@ impl Compilation<'_> {
 }
 
 /// Picks a free local port for a Gateway. The search starts at a position given by a hash of the
-/// Gateway's UID, which makes it less likely that a recently freed port is picked. Such a port
-/// might still receive traffic for the Gateway that used it before.
+/// Gateway's UID, which makes it less likely that a recently freed port is picked. A recently freed
+/// port might still receive traffic for its previous Gateway.
 fn pick_port(free: &BTreeSet<u16>, uid: &str) -> Option<u16> {
     let mixed = uid.bytes().fold(0_u32, |sum, it| {
         sum.wrapping_mul(31).wrapping_add(u32::from(it))
@@ -226,7 +226,7 @@ fn targets_differ(
 }
 
 /// Builds the manifest of a Gateway's LoadBalancer Service. The Service selects the proxy pods,
-/// whose application name label is `program`.
+/// which have `program` as the value of their `app.kubernetes.io/name` label.
 fn service_manifest(
     served: &GatewayState<'_>,
     (name, program): (&ObjectName, &str),

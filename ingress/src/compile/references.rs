@@ -34,8 +34,9 @@ impl<'a> ReferenceGrants<'a> {
         Self(all)
     }
 
-    /// Returns whether a Gateway API object of `kind` in namespace `from` is allowed to reference
-    /// the object `to` in the core API group. References within a namespace are always allowed.
+    /// Returns whether a Gateway API object is allowed to reference the object `to`, which is in
+    /// the core API group. The referencing object has the kind `kind` and is in the namespace
+    /// `from`. References within a namespace are always allowed.
     fn permits(&self, (kind, from): (&str, &str), to_kind: &str, to: &ObjectName) -> bool {
         let grants = self.0.get(&*to.namespace).into_iter().flatten();
         from == &*to.namespace

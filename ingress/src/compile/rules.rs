@@ -23,7 +23,8 @@ use crate::table::MatchConditions;
 /// The very long duration that is used when a route disables a timeout by setting it to zero.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// A compiled route rule: its matches and their shared action.
+/// A compiled route rule, which consists of the rule's request matches and the action for requests
+/// that satisfy any of them.
 pub(super) struct CompiledRule {
     pub(super) matches: Vec<RouteMatch>,
     pub(super) action: Arc<RuleAction>,
@@ -45,7 +46,8 @@ pub(super) struct RuleCompiler<'a, 'b> {
     pub(super) backends: &'a mut BackendResolver<'b>,
     /// The Services that the route references and is permitted to use.
     pub(super) services: BTreeSet<ObjectName>,
-    /// The first unsupported feature of each rule that has one.
+    /// The unsupported features that the route's rules use. Only the first such feature of each
+    /// rule is listed.
     pub(super) unsupported: Vec<String>,
     /// The error for the first backend reference that cannot be resolved.
     pub(super) unresolved: Option<Rejection>,

@@ -31,9 +31,9 @@ pub(super) struct MatchedRule {
 pub(super) enum RuleLookup {
     Rule(MatchedRule),
     NoMatch,
-    /// The request arrived on the wrong connection. Either its host and the connection's SNI select
-    /// different listeners, or the port has been reassigned to another Gateway since the client
-    /// connected.
+    /// The request arrived on the wrong connection. Either the request's host selects a different
+    /// listener than the connection's SNI does, or the port has been reassigned to another Gateway
+    /// since the client connected.
     Misdirected,
 }
 

@@ -80,8 +80,8 @@ impl RequestContext {
         Ok(())
     }
 
-    /// Makes the connection's idle timeout apply while the rest of an HTTP/2 request body is
-    /// received. Call this method once the endpoint has responded.
+    /// Enables the connection's idle timeout for the part of an HTTP/2 request body that the client
+    /// has not sent yet. Call this method once the backend endpoint has responded.
     ///
     /// pingora then waits for the rest of the body, and over HTTP/2 it has no timeout for that.
     /// From here on, only [`note_progress`](Self::note_progress) keeps the connection open.

@@ -30,19 +30,20 @@ pub const MAX_SAMPLE_LEN: u32 = 2048;
 /// Selects the packets to capture.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SampleFilter {
-    /// Captures packets from or to these addresses. An empty list, or one with more than 16
-    /// addresses, matches all packets.
+    /// The addresses to capture. A packet matches if its source or destination is in this list. If
+    /// the list is empty or has more than 16 addresses, all packets match.
     pub addresses: Vec<IpAddr>,
-    /// Captures only the packets that the eBPF programs drop or pass to the kernel. Passed packets
-    /// are included because the kernel's firewall might drop them.
+    /// Whether to capture only the packets that the eBPF programs drop or pass to the kernel.
+    /// Passed packets are included because the kernel's firewall might drop them.
     pub drops: bool,
     /// The number of bytes to copy from each packet, at most [`MAX_SAMPLE_LEN`].
     pub bytes: u32,
-    /// Also captures packets as they leave the node, with their outer headers.
+    /// Whether packets are also captured as they leave the node, including their outer tunnel
+    /// headers.
     pub sent: bool,
 }
 
-/// The capture filter as the programs read it (`struct watch`).
+/// The packet capture filter, in the layout that the eBPF programs read (`struct watch`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct RawSampleFilter {

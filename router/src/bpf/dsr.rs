@@ -26,7 +26,8 @@ const LAYOUT_VERSION: u32 = 1;
 /// The number of Maglev table slots in one map entry.
 pub(crate) const MAGLEV_CHUNK_SLOTS: u32 = 64;
 
-/// The group ID and size of a Service's Maglev table (`struct front`).
+/// A reference to a Service's Maglev lookup table, made of the backend group ID and the size of the
+/// table (`struct front`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MaglevTableRef {
@@ -73,7 +74,7 @@ pub(crate) struct DsrProgram {
     /// address means that the backend is on this node.
     pub(crate) members: MirroredHash<GroupIndexKey, [u8; 16]>,
     pub(crate) ways: MirroredHash<[u8; 16], TunnelPath>,
-    /// The prefixes of other nodes and their pods.
+    /// The IP prefixes that cover the addresses of other nodes and of the pods on those nodes.
     pub(crate) inside: MirroredHash<SourcePrefixKey, u32>,
 }
 
@@ -115,7 +116,8 @@ impl DsrProgram {
         FdLink::try_from(link).map_err(|_| ProgramError::NotAttached)
     }
 
-    /// Replaces the program in the link that a previous agent pinned.
+    /// Installs this agent's direct server return (DSR) program in the BPF link that a previous
+    /// agent pinned at `pin`.
     pub(crate) fn take_over(&mut self, pin: &Path) -> Result<(), ProgramError> {
         let program = self.program()?.fd()?;
         replace_program(pin, std::os::fd::AsFd::as_fd(&program)).map_err(ProgramError::IOError)

@@ -195,8 +195,8 @@ pub struct FlowCounts {
     /// The time of the flow's last packet if that packet was a TCP SYN, in `CLOCK_MONOTONIC`
     /// nanoseconds.
     pub opened: Option<u64>,
-    /// The time from the flow's last SYN to its next packet. For the flow from the client to the
-    /// server, this is the round-trip time.
+    /// The time between the flow's last TCP SYN and the packet that followed that SYN in the same
+    /// direction. In the client-to-server direction, this is the round-trip time.
     pub round_trip: Option<Duration>,
     /// The union of all TCP flags seen.
     pub flags: u8,

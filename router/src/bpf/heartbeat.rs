@@ -14,14 +14,15 @@ use crate::tick::Tick;
 /// The size of one worker's slot in the heartbeat map, which is one cache line (`struct beat` in
 /// `router/bpf/rules.h`).
 const SLOT_BYTES: usize = 64;
-/// The byte offsets of two round counters within a worker's slot in the heartbeat map. A round is
-/// the period over which quotas on queued packets apply. The first counter is for the worker's
-/// upcall veth, and the second is for the queues of the underlay interface.
+/// The byte offsets of two counters within a worker's slot in the heartbeat map. Each counter
+/// numbers the accounting rounds, which are the periods over which the quotas on queued packets
+/// apply. The first counter is for the veth that passes packets to the worker (the upcall veth),
+/// and the second is for the queues of the underlay interface.
 const UPCALL_ROUND_OFFSET: usize = 8;
 const UNDERLAY_ROUND_OFFSET: usize = 12;
 pub(crate) const MAX_WORKERS: usize = 64;
 
-/// The heartbeat map, mapped into memory.
+/// The BPF map in which the workers record their heartbeats, mapped into this process's memory.
 #[derive(Debug)]
 pub(super) struct HeartbeatMap {
     map: NonNull<libc::c_void>,
@@ -71,8 +72,9 @@ impl WorkerHeartbeat {
         self.timestamp().store(tick.0, Ordering::Relaxed);
     }
 
-    /// Resets each interface's quota of packets on the upcall veth, which passes packets to this
-    /// worker. The quota applies per accounting round, and this call starts a new round.
+    /// Starts a new accounting round for the upcall veth, which passes packets to this worker. Each
+    /// interface can queue only a limited number of packets on that veth per round, so this call
+    /// resets those quotas.
     #[inline]
     pub(crate) fn begin_upcall_round(&self) {
         self.begin_round(UPCALL_ROUND_OFFSET);

@@ -21,7 +21,8 @@ const PINNED_MAPS: [&str; 4] = [
     "translated_cells",
     "translated_walk",
 ];
-/// The layout version in the pin names. Increment it when a layout changes.
+/// The version of the BPF map layouts, which is part of each pinned map's name. Increment the
+/// version when a map's layout changes.
 const LAYOUT_VERSION: u32 = 1;
 
 /// The minimum duration of a walk, which is one garbage collection pass over all flows.
@@ -47,7 +48,7 @@ const CELLS: u32 = 1 << 18;
 const MAX_TRANSLATED: u32 = 65_536;
 const TCP: u8 = 6;
 
-/// Flags for the TCP connection events that the programs have seen.
+/// Flags that record which events of a TCP connection the eBPF programs have seen.
 const ANSWERED: u32 = 1;
 const BOTH_CLOSED: u32 = 2 | 4;
 const RESET: u32 = 8;

@@ -23,8 +23,8 @@ pub(crate) struct DeviceEntry {
     /// 1 if the kernel cannot forward packets for the pod's network, so that there is no kernel
     /// fallback.
     pub(crate) no_slow_path: u8,
-    /// 1 if the interface is a veth that runs native XDP. Packets on such an interface might have a
-    /// VLAN tag in their metadata because of VLAN offload.
+    /// 1 if the interface is a veth that runs native XDP. Because of VLAN offload, a packet on such
+    /// an interface might have its VLAN tag in metadata instead of in its headers.
     pub(crate) native_veth: u8,
     /// The interface's `PortId`.
     pub(crate) port: u16,
@@ -40,7 +40,7 @@ pub(crate) struct DeviceEntry {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UpcallEntry {
-    /// The ifindex of the host end.
+    /// The ifindex of the upcall veth's end in the host's network namespace.
     pub(crate) ifindex: u32,
     /// The XSK map slot of the worker's socket.
     pub(crate) slot: u32,
@@ -68,7 +68,7 @@ pub(super) struct PodKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PrefixKey {
-    /// The prefix length, including the 32 bits of the VNI.
+    /// The prefix length of this key in bits. It is the IP prefix length plus 32 bits for the VNI.
     pub(super) bits: u32,
     pub(super) vni: [u8; 4],
     pub(super) address: [u8; 16],

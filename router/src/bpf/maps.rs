@@ -15,9 +15,9 @@ use super::keys::{DeviceEntry, PodKey, PrefixKey, SourceKey, UpcallEntry, VtepKe
 use super::mirror::{MapMirror, MapOps};
 use crate::error::RouterError;
 
-/// The number of entries per BPF map that the periodic repair compares with their desired values
-/// each second. The repair also scans the same number of keys for entries that another process
-/// added. One batch takes about a millisecond on the control thread.
+/// The number of entries in each BPF map that are compared with their desired values every second.
+/// The same periodic check also scans this many keys to find entries that another process added.
+/// One batch takes about a millisecond on the control thread.
 const REPAIR_BATCH: usize = 1024;
 
 /// A typed handle to a BPF map.
@@ -272,9 +272,9 @@ impl<K: Pod, V: Pod> BpfMap<K, V> {
         Ok(none_if_missing(found)?.map(|()| unsafe { value.assume_init() }))
     }
 
-    /// Reads up to `limit` entries of a hash map into `keys` and `values`, and deletes them if
-    /// `mode` says so. `cursor` must be `None` on the first call. Returns whether more entries
-    /// remain.
+    /// Reads up to `limit` entries of a hash map into `keys` and `values`. `mode` selects whether
+    /// the entries are also deleted. `cursor` must be `None` on the first call. Returns whether
+    /// more entries remain.
     ///
     /// # Errors
     /// Returns the bpf(2) error.
@@ -415,7 +415,7 @@ pub(super) struct SteeringMaps {
     pub(super) sockets: MirroredMap<u32, RawFd, XskSlots>,
     /// The attached devices, by ifindex.
     pub(super) devices: MirroredHash<u32, DeviceEntry>,
-    /// The source addresses that each pod may use.
+    /// The source IP addresses from which each pod is allowed to send packets.
     pub(super) sources: MirroredHash<SourceKey, u32>,
     /// The overlay networks on this node, keyed by VNI. The value is 1 if the kernel can also
     /// forward the network's packets.
@@ -440,7 +440,7 @@ pub(super) struct SteeringMaps {
     /// The ifindexes of the kernel's VXLAN devices, keyed by the IP version of each device's outer
     /// headers.
     pub(super) overlays: MirroredHash<u32, u32>,
-    /// The ifindexes of isolated pods.
+    /// The ifindexes of the interfaces of pods that a network policy isolates.
     pub(super) interlocked: MirroredHash<u32, u32>,
 }
 

@@ -37,8 +37,8 @@ pub(crate) trait MapOps<K, V> {
     fn next_key(&self, after: Option<&K>) -> io::Result<Option<K>>;
 }
 
-/// The number of repair calls to skip between two scans for entries that another process added to
-/// the map.
+/// The number of calls to `repair` that pass between two scans of a BPF map. A scan looks for
+/// entries that another process has added to the map.
 const SCAN_PAUSE: u8 = 9;
 
 /// Describes whether a BPF map matches its desired contents.
@@ -64,7 +64,8 @@ pub(crate) struct MapMirror<K, V> {
     verify_cursor: Option<K>,
     /// The last key visited by the scan for entries that another process added.
     scan_cursor: Option<K>,
-    /// The number of repair calls left until the next scan for entries that another process added.
+    /// The number of calls to `repair` that remain before the map is next scanned for entries that
+    /// another process has added.
     scan_countdown: u8,
 }
 
@@ -91,7 +92,7 @@ impl<K: Ord + Clone, V: PartialEq + Clone> MapMirror<K, V> {
         self.desired.get(key)
     }
 
-    /// Records an entry as desired and writes it to the map.
+    /// Adds an entry to the desired contents, and writes the entry to the BPF map.
     ///
     /// # Errors
     /// Fails if the write fails. The entry stays desired, and [`repair`](Self::repair) retries it.
@@ -192,8 +193,8 @@ impl<K: Ord + Clone, V: PartialEq + Clone> MapMirror<K, V> {
         checked + self.remove_foreign(table, limit)
     }
 
-    /// Reads back up to `limit` desired entries and rewrites the wrong ones. Returns how many were
-    /// wrong.
+    /// Compares up to `limit` desired entries with the BPF map, and rewrites those that differ.
+    /// Returns the number of entries that differed.
     fn verify(&mut self, table: &mut impl MapOps<K, V>, limit: usize) -> usize {
         let from = match &self.verify_cursor {
             Some(key) => Bound::Excluded(key.clone()),
@@ -283,7 +284,8 @@ mod tests {
     struct FlakyMap {
         entries: BTreeMap<u8, u8>,
         capacity: usize,
-        /// Every nth call fails. 0 disables failures.
+        /// The interval between injected failures: one call in every `fail_every` calls fails. A
+        /// value of 0 disables the failures.
         fail_every: u32,
         calls: std::cell::Cell<u32>,
     }

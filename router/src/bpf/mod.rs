@@ -182,7 +182,8 @@ pub(crate) struct BpfDatapath {
     /// The BPF map of flow counters and the ring buffer of captured packets. This is `None` once
     /// both have been handed to the `Observer` that reads them.
     pub(crate) observed: Option<(FlowTable, SampleRing)>,
-    /// The NAT offload maps. `None` once they have been handed to the NAT offload task.
+    /// The BPF maps for offloading NAT to the fast path. This is `None` once the maps have been
+    /// handed to the task that manages NAT offload.
     pub(crate) translations: Option<NatOffload>,
     heartbeat: Arc<HeartbeatMap>,
     pub(crate) pins: PathBuf,
@@ -432,7 +433,7 @@ impl BpfDatapath {
         self.maps.devices.set(ifindex, device, doing)
     }
 
-    /// Unregisters a device. `repair` retries a failed removal.
+    /// Removes a device's settings from the BPF maps. If the removal fails, `repair` retries it.
     pub(crate) fn remove_device(&mut self, ifindex: u32) {
         let _ = self.maps.devices.unset(&ifindex, "");
     }
@@ -454,7 +455,8 @@ impl BpfDatapath {
         Ok(())
     }
 
-    /// Revokes a pod's source addresses. `repair` retries a failed removal.
+    /// Stops allowing a pod to send from these source addresses. If removing an address from the
+    /// BPF map fails, `repair` retries the removal.
     pub(crate) fn remove_sources(&mut self, ifindex: u32, addresses: &[IpAddr]) {
         for &address in addresses {
             let address = to_mapped_octets(address);
@@ -542,7 +544,7 @@ pub struct ClusterPrefix {
     pub vni: Vni,
     /// The first address of the prefix.
     pub address: IpAddr,
-    /// The prefix length, in the address's own family.
+    /// The prefix length, which is at most 32 for IPv4 and at most 128 for IPv6.
     pub length: u8,
     /// Whether pods' packets to the prefix go to the workers instead of the kernel.
     pub to_workers: bool,

@@ -24,15 +24,15 @@ use crate::sys::{coarse_now, now};
 const MAX_CONNECTIONS: usize = 32_768;
 /// The maximum number of offloaded connections per client.
 const MAX_PER_CLIENT: usize = MAX_CONNECTIONS / 8;
-/// The time in nanoseconds that a connection stays offloaded after the kernel last forwarded one of
-/// its packets. An active connection does not time out, because the kernel still sees one of its
-/// packets every second or two while it is offloaded.
+/// The time in nanoseconds that a connection stays offloaded to the fast path after the kernel last
+/// forwarded one of the connection's packets. An active connection does not time out, because even
+/// an offloaded connection has one packet sent through the kernel every second or two.
 const IDLE_TIMEOUT_NS: u64 = 60_000_000_000;
 /// The number of offloaded connections that are checked for expiry each second. One batch takes a
 /// few milliseconds on the control thread.
 const BATCH_SIZE: usize = 2048;
 
-/// The rewrite for one direction of a connection (`struct nat`).
+/// The NAT rewrite that is applied to packets in one direction of a connection (`struct nat`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct NatEntry {
@@ -282,7 +282,8 @@ struct OffloadedConnection {
     since: u64,
 }
 
-/// The table of offloaded connections. It installs both directions of a connection, or neither.
+/// The table of connections whose NAT is offloaded to the fast path. The table installs BPF map
+/// entries either for both directions of a connection or for neither.
 #[derive(Debug)]
 struct NatOffloadTable<T> {
     map: T,
@@ -513,7 +514,8 @@ mod tests {
         assert!(all.all.is_empty() && all.map.0.is_empty() && all.clients.is_empty());
     }
 
-    /// The client reuses its port, and the kernel picks a different backend.
+    /// Checks that a connection's old NAT entries are replaced when the client reuses its source
+    /// port and the kernel picks a different backend.
     #[test]
     fn new_backend_replaces_the_old_entry() {
         let mut all = connections(100);

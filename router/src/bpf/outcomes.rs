@@ -18,8 +18,9 @@ pub struct BpfVerdictCounts {
     /// its AF_XDP socket was gone. Such packets are dropped only in fail-closed mode, and are
     /// otherwise passed to the kernel.
     pub closed: u64,
-    /// Packets from pods that were dropped instead of being passed to the kernel, because they had
-    /// a spoofed source IP or MAC address, or were router advertisements or redirects.
+    /// The number of packets from pods that were dropped instead of being passed to the kernel. A
+    /// packet is counted here if it has a spoofed source IP or MAC address, or if it is a router
+    /// advertisement or a redirect message.
     pub spoofed: u64,
     /// VXLAN packets that were dropped instead of being passed to the kernel, because the sending
     /// node does not own the inner source address.
@@ -40,8 +41,8 @@ pub struct BpfVerdictCounts {
     pub foreign_mac: u64,
     /// Packets from a worker that were dropped because the target interface was gone.
     pub port_gone: u64,
-    /// Packets to an isolated pod that were dropped because the nftables policy rules had not
-    /// evaluated them.
+    /// The number of packets that were dropped on their way to a pod that a network policy
+    /// isolates, because the nftables policy rules had not evaluated those packets.
     pub unjudged: u64,
 }
 

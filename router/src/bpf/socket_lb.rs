@@ -130,8 +130,8 @@ pub(crate) struct SocketPrograms {
     pub(crate) backends: MirroredHash<GroupIndexKey, L4Addr>,
     pub(crate) members: MirroredHash<GroupMemberKey, u32>,
     pub(crate) namespaces: MirroredHash<u64, u32>,
-    /// Maps a socket and a backend to the Service address that the socket originally used. Only the
-    /// eBPF programs write this map.
+    /// The BPF map from a (socket, backend) pair to the Service address that the socket originally
+    /// used. Only the eBPF programs write this map.
     pub(crate) answers: BpfMap<SocketPeerKey, L4Addr>,
     /// The number of connections from this node to each backend. Only the eBPF programs update the
     /// counts.
@@ -216,7 +216,8 @@ impl SocketPrograms {
         self.connections.delete(backend)
     }
 
-    /// Attaches the program for a cgroup hook, such as `connect4`, alongside any other programs.
+    /// Attaches the eBPF program for a cgroup hook, such as `connect4`. Any other programs on that
+    /// hook stay attached.
     pub(crate) fn attach(&mut self, hook: &str, cgroup: impl AsFd) -> Result<FdLink, ProgramError> {
         // Links always allow multiple programs, whatever the mode.
         let mode = CgroupAttachMode::Single;

@@ -58,7 +58,8 @@ impl TestProgram {
 /// The result of running an eBPF program on a test frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TestRunVerdict {
-    /// The program forwarded the frame. Holds the output interface and the rewritten frame.
+    /// The program forwarded the frame. The values are the output interface and the rewritten
+    /// frame.
     Forwarded(PortId, Vec<u8>),
     /// The program passed the frame on unchanged, for a worker or the kernel to handle.
     Passed,
@@ -66,7 +67,8 @@ pub enum TestRunVerdict {
     Dropped,
 }
 
-/// An unattached copy of the forwarding programs and their maps, for running test frames.
+/// A separate instance of the eBPF forwarding programs and their maps, which is used to run test
+/// frames. The programs are not attached to any interface.
 pub struct BpfTestRunner {
     ebpf: Ebpf,
     vteps: MirroredHash<VtepKey, u32>,
@@ -190,8 +192,8 @@ impl BpfTestRunner {
         }
     }
 
-    /// Measures how long a tc program takes to process a frame, excluding the kernel's work
-    /// afterwards.
+    /// Measures how long a tc program takes to process a frame. The result excludes the work that
+    /// the kernel does after the program returns.
     ///
     /// # Errors
     /// Fails like [`run_frame`](Self::run_frame), and also if the program does not forward the

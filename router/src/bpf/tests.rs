@@ -11,12 +11,12 @@ use super::*;
 /// compilers.
 const MAX_VERIFIED: u32 = 500_000;
 
-/// The maximum number of instructions that the verifier should process if it verifies a program in
-/// a single pass. The largest program needs 8,200 instructions. The limit detects extra passes,
-/// which delay every agent's start by a second. The verifier of Linux 7.3 merges paths, so it
-/// verifies the whole program again, up to seven times, if a bounds check and the guarded access
-/// are in different branches. At log level 2, the verifier names the access that caused an extra
-/// pass.
+/// The maximum number of instructions that the verifier should process when it needs only one pass
+/// over a program. For the largest program, one pass processes 8,200 instructions. Exceeding this
+/// limit indicates extra passes, which delay the start of every agent by a second. Extra passes
+/// occur in Linux 7.3, whose verifier merges paths: if a bounds check and the access that it guards
+/// are in different branches, the whole program is verified again, up to seven times. At log level
+/// 2, the verifier names the access that caused an extra pass.
 const MAX_VERIFIED_IN_ONE_PASS: u32 = 15_000;
 
 /// Creates a temporary directory in bpffs, which is removed with its pins on drop.

@@ -39,7 +39,8 @@ pub struct DsrOptions {
     pub underlay: String,
     /// The ifindex of the underlay interface.
     pub index: u32,
-    /// The VXLAN UDP port. Packets to it are never treated as client traffic.
+    /// The VXLAN UDP port. Packets sent to this port are never treated as traffic from a Service's
+    /// clients.
     pub tunnel_port: u16,
 }
 
@@ -53,7 +54,8 @@ pub struct DsrBalancer {
     nodes: Arc<BackendNodes>,
     installed: BTreeMap<L4Addr, DsrBackends>,
     groups: BackendGroupRegistry<DsrBackends>,
-    /// The error that kept some Services out of the maps, such as a full map.
+    /// The error that prevented some Services from being written to the BPF maps, for example
+    /// because a map was full.
     install_error: Option<RouterError>,
 }
 
@@ -294,7 +296,8 @@ impl Drop for DsrBalancer {
     }
 }
 
-/// Removes the pinned map and its directory, unless the program is attached.
+/// Removes the pinned direct server return (DSR) map and its directory, unless the DSR program is
+/// still attached.
 fn remove_unused_pins(pins: &Path) {
     if let Ok([links, maps]) = dsr_pins(pins)
         && links.is_empty()

@@ -32,8 +32,8 @@ pub enum FastPathMode {
 /// The reason why the fast path does not forward a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FastPathMiss {
-    /// The packet cannot be forwarded as usual. It is dropped, is punted to the kernel, or needs
-    /// fragmentation or an ICMP error.
+    /// The packet cannot be forwarded as usual, because it must be dropped, passed to the kernel,
+    /// fragmented, or answered with an ICMP error.
     NotForwarded,
     /// The source or destination pod has a bandwidth limit.
     RateLimited,

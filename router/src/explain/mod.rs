@@ -38,10 +38,10 @@ pub struct ForwardingPrediction {
     pub fast_path: Result<FastPathMode, FastPathMiss>,
 }
 
-/// A frame that would be transmitted, and its egress port.
+/// A frame that would be transmitted, and the interface on which it would be sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EgressFrame {
-    /// The egress port.
+    /// The ID of the egress interface.
     pub port: PortId,
     /// The complete Ethernet frame.
     pub frame: Vec<u8>,

@@ -11,7 +11,7 @@ use super::key::{FlowCacheKey, read_at};
 use super::{ForwardingDecision, IngressSide};
 use crate::frame::Frame;
 
-/// Bytes by which the outer IP packet is longer than the inner one.
+/// The number of bytes that VXLAN encapsulation adds to an IP packet.
 #[expect(clippy::cast_possible_truncation, reason = "50")]
 const TUNNEL_OVERHEAD: u16 = (TUNNEL - IP) as u16;
 
@@ -26,9 +26,11 @@ pub(super) struct FlowCacheEntry {
     egress: u16,
     /// The route's MTU.
     mtu: u16,
-    /// Folded sum of the outer IPv4 header, excluding its length and checksum fields.
+    /// The 16-bit ones' complement sum of the outer IPv4 header, excluding the header's length and
+    /// checksum fields.
     outer_sum: u16,
-    /// Folded sum of the inner pseudo-header, excluding the length.
+    /// The 16-bit ones' complement sum of the inner packet's pseudo-header, excluding the length
+    /// field.
     pseudo_header: u16,
     /// Number of valid bytes in [`header`](Self::header).
     header_len: u8,
@@ -117,8 +119,8 @@ impl FlowCacheEntry {
         (self.generation, last)
     }
 
-    /// Rewrites a packet of this flow and returns its egress port. Returns `None` and leaves the
-    /// packet unchanged if a per-packet check fails (length, TTL or checksum).
+    /// Rewrites a packet of this flow, and returns the ID of the egress interface. Returns `None`
+    /// and leaves the packet unchanged if the packet fails the length, TTL or checksum check.
     #[inline(always)]
     pub(super) fn apply<S: IngressSide>(
         &self,
@@ -206,7 +208,8 @@ fn outer_end(packet: &[u8]) -> Option<usize> {
     Some(end)
 }
 
-/// Verifies the outer UDP checksum. This is cold because few peers send one.
+/// Verifies the outer UDP checksum of a VXLAN packet. The function is marked cold because few peers
+/// set that checksum.
 #[cold]
 #[inline(never)]
 fn verify_outer_checksum(outer: &[u8; VXLAN], datagram: &[u8]) -> bool {

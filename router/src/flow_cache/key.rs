@@ -26,7 +26,8 @@ const IP: usize = HEADER_LEN;
 const PORTS: usize = IP + ipv4::HEADER_LEN;
 /// Bytes from the start of the Ethernet header to the end of the L4 ports.
 const HEADERS: usize = PORTS + 4;
-/// EtherType, version and header length of IPv4 without options (RFC 791, section 3.1).
+/// The three bytes that identify a frame as IPv4 without options: the EtherType, followed by the IP
+/// version and header length (RFC 791, section 3.1).
 const PLAIN_IPV4: [u8; 3] = [8, 0, ipv4::VERSION_IHL];
 /// Mask for the four bytes that start at the IPv4 flags. It keeps MF, the fragment offset and the
 /// protocol, and clears DF and the TTL.
@@ -125,7 +126,8 @@ impl FlowCacheKey {
         }
     }
 
-    /// Returns the folded pseudo-header sum of the addresses and protocol, without the length.
+    /// Returns the 16-bit ones' complement sum of the addresses and the protocol in the
+    /// pseudo-header. The sum excludes the length field.
     pub(super) fn pseudo_header(&self) -> u16 {
         let [_, _, addresses, third, _, _] = self.0;
         let [.., protocol] = third.to_ne_bytes();

@@ -68,7 +68,8 @@ pub(crate) struct FlowLookup {
     /// The flow hash. Using 32 bits keeps this struct at 8 bytes, so an array of lookups can be
     /// indexed without a multiplication.
     hash: u32,
-    /// Index of the first entry with a matching tag, or [`NO_ENTRY`].
+    /// The index of the first cache entry whose tag (one byte of the flow hash) matches the packet,
+    /// or [`NO_ENTRY`] if there is none.
     index: u32,
 }
 
@@ -89,16 +90,17 @@ struct CacheSet {
     /// For each entry in this cache set, one byte of the entry's flow hash. Lookups compare these
     /// bytes first, so they rarely read an entry that belongs to another flow.
     tags: [u8; WAYS],
-    /// The cache generation in which the `used` count of this set is valid.
+    /// The generation (version number) that the flow cache had when this set's `used` count was
+    /// written. In any other generation, that count is invalid.
     generation: u32,
-    /// Number of ways in use.
+    /// The number of entries in this cache set that are in use.
     used: u32,
 }
 
-/// The forwarding stages' result for a packet that is to be sent.
+/// The decision that the forwarding pipeline has made for a packet that will be transmitted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ForwardingDecision {
-    /// The egress port.
+    /// The ID of the egress interface.
     pub(crate) egress: PortId,
     /// The route's MTU.
     pub(crate) mtu: u16,
@@ -111,7 +113,7 @@ pub(crate) struct ForwardingDecision {
 #[derive(Debug, Default)]
 pub(crate) struct FlowCache {
     sets: Box<[CacheSet]>,
-    /// [`WAYS`] entries per set.
+    /// The cache entries of all sets, with [`WAYS`] entries per set.
     entries: Box<[FlowCacheEntry]>,
     /// Random hash seeds, so that an attacker cannot craft flows that all hash to the same cache
     /// set.
@@ -121,7 +123,7 @@ pub(crate) struct FlowCache {
     /// The cache generation, which is incremented on every FIB change. Entries from other
     /// generations count as free.
     generation: u32,
-    /// Round-robin counter that picks the way to evict from a full set.
+    /// A round-robin counter that selects which entry to evict from a full cache set.
     next_victim: usize,
     /// The number of sets minus one.
     mask: u32,
@@ -146,7 +148,8 @@ impl FlowCache {
         }
     }
 
-    /// Invalidates the cache if the FIB's epoch has changed.
+    /// Invalidates the flow cache if `epoch`, the FIB's version number, has changed since the
+    /// previous call.
     #[inline(always)]
     pub(crate) fn set_epoch(&mut self, epoch: u64) {
         if self.epoch != epoch {
@@ -280,7 +283,8 @@ impl FlowCache {
         }
     }
 
-    /// Returns a flow's set index and tag.
+    /// Returns the index of the cache set for a flow, and the flow's tag (one byte of the flow
+    /// hash).
     fn set_and_tag(&self, lookup: FlowLookup) -> (usize, u8) {
         (
             (set_bits(lookup.hash) & self.mask) as usize,
@@ -305,7 +309,8 @@ impl FlowCache {
     }
 }
 
-/// Returns the hash bits that select a set. The caller masks them.
+/// Returns the bits of a flow hash that select a cache set. The caller must mask the result to get
+/// the set's index.
 #[inline(always)]
 fn set_bits(hash: u32) -> u32 {
     hash
@@ -319,7 +324,7 @@ fn tag(hash: u32) -> u8 {
     (hash >> 24) as u8
 }
 
-/// Returns the first way whose tag equals `tag`.
+/// Returns the position of the first byte in `tags` that equals `tag`, if there is one.
 #[inline(always)]
 fn first_match(tags: [u8; WAYS], tag: u8) -> Option<u32> {
     let same = match_tags(tags, tag);

@@ -41,7 +41,8 @@ pub const DEFAULT_NETWORK: NetworkId = NetworkId(0);
 pub struct WorkerState {
     /// Number of partial transport checksums completed.
     pub checksums_finished: u64,
-    /// Number of packets that missed the flow cache and ran through all stages.
+    /// The number of packets that missed the flow cache and therefore ran through the whole
+    /// forwarding pipeline.
     pub cache_misses: u64,
     flows: FlowCache,
     /// The pods' bandwidth limits, shared with the other workers.
@@ -73,7 +74,7 @@ impl WorkerState {
 /// The result of forwarding one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Transmit on this port.
+    /// The packet must be transmitted on the given interface.
     Send(PortId),
     /// The packet must be passed to the kernel, for the given reason. The frame's data starts at
     /// the packet's IP header, and the IP packet is unchanged.
@@ -85,7 +86,7 @@ pub enum Verdict {
     Drop(DropReason),
 }
 
-/// Packet handling that is too expensive for the hot loop.
+/// A kind of packet processing that is too expensive to run in the main forwarding loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exception {
     /// Split the packet into IPv4 fragments of at most `mtu` bytes.
@@ -141,7 +142,8 @@ fn forward_one<S: IngressSide>(pipeline: &mut Pipeline<'_, S>, frame: &mut Frame
     pipeline.forward(frame, prefetched)
 }
 
-/// Runs [`forward`] on a batch of frames that share an ingress port, a FIB and a timestamp.
+/// A pipeline that runs [`forward`] on a batch of frames. All frames in the batch arrived on the
+/// same interface, and are processed with the same FIB and timestamp.
 pub struct Pipeline<'a, S> {
     fib: &'a Fib,
     state: &'a mut WorkerState,
@@ -189,7 +191,8 @@ impl<'a, S: IngressSide> Pipeline<'a, S> {
         Prefetched(self.state.flows.look_up::<S>(frame.packet()))
     }
 
-    /// Returns the verdict for a frame, which must be unchanged since [`prefetch`](Self::prefetch).
+    /// Returns the forwarding verdict for a frame. The frame must not have been modified since it
+    /// was passed to [`prefetch`](Self::prefetch).
     #[inline(always)]
     pub fn forward(&mut self, frame: &mut Frame<'_>, prefetched: Prefetched) -> Verdict {
         let finished = &mut self.state.checksums_finished;

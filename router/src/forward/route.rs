@@ -17,7 +17,8 @@ pub(super) enum EgressPath<'a> {
     Tunnel(&'a Tunnel),
 }
 
-/// Looks up the destination among the local pods, then by longest prefix match.
+/// Looks up the route for a packet's destination. The local pods' addresses are checked first, and
+/// the other routes are then searched by longest prefix match.
 #[inline(always)]
 pub(super) fn route<'a>(fib: &'a Fib, inner: &InnerPacket) -> StageResult<EgressPath<'a>> {
     if let Some(id) = fib.local(inner.network, inner.ip.dst) {

@@ -27,7 +27,8 @@ pub struct AttachedInterface {
     pub queues: u32,
     /// Number of TX queues. Zero if the interface is attached at tc.
     pub tx_queues: u32,
-    /// Offloads that were disabled on attach, and are re-enabled on detach.
+    /// The NIC offloads that were disabled when the interface was attached to the datapath. They
+    /// are enabled again when the interface is detached.
     pub(crate) disabled_offloads: Vec<Offload>,
     /// Whether the interface is a veth that runs native XDP. On such an interface, a VLAN tag might
     /// be in the packet's metadata instead of its headers.
@@ -42,7 +43,7 @@ pub struct AttachedInterface {
 }
 
 impl AttachedInterface {
-    /// Describes an interface that is attached at tc.
+    /// Creates the state for an interface that is attached to the datapath at the tc hook.
     pub(super) fn at_tc(interface: &str, ifindex: u32, pod: Option<PodAttachment>) -> Self {
         Self {
             interface: interface.to_owned(),
@@ -60,7 +61,8 @@ impl AttachedInterface {
         }
     }
 
-    /// Disables an offload until the interface is detached. `why` goes into the error message.
+    /// Disables a NIC offload until the interface is detached. `why` is the reason for disabling
+    /// the offload, and is included in the error message if the call fails.
     pub(super) fn disable_offload(
         &mut self,
         offload: Offload,
@@ -86,7 +88,7 @@ impl AttachedInterface {
     }
 }
 
-/// The properties of a pod that the datapath needs to attach its interface.
+/// The properties of a pod that are needed to attach the pod's interface to the datapath.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub struct PodAttachment {

@@ -55,13 +55,13 @@ pub enum FallbackReason {
     LinkLocal,
     /// The frame is not a VXLAN packet for one of this node's networks.
     NotVxlan,
-    /// The outer destination MAC is not the underlay's.
+    /// The frame's outer destination MAC is not the MAC address of the underlay interface.
     OtherMac,
     /// The inner destination is not a local pod.
     NoPod,
     /// The frame is too large for a worker's buffer.
     TooLarge,
-    /// The underlay is not attached.
+    /// The underlay interface is not attached to the datapath.
     NoUnderlay,
     /// A worker is not responding.
     WorkerUnresponsive,

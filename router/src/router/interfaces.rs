@@ -24,7 +24,8 @@ pub(super) const fn unused_programs(underlay: AttachHook) -> &'static [&'static 
 }
 
 impl Router {
-    /// Attaches an interface as `port`. Pass `None` as `pod` for the underlay.
+    /// Attaches an interface to the datapath under the ID `port`. `pod` must be `None` if the
+    /// interface is the underlay interface.
     ///
     /// In XDP mode, this also binds an AF_XDP socket to each queue and gives it to a worker. Until
     /// the underlay is attached, pods' packets go to the kernel.
@@ -132,8 +133,9 @@ impl Router {
                 .runs_own_program(AttachPoint::TcIngress, attached.ifindex)
     }
 
-    /// Enables VXLAN decapsulation in the underlay's XDP program, provided that the underlay's tc
-    /// ingress program belongs to this agent.
+    /// Enables VXLAN decapsulation in the underlay interface's XDP program. Decapsulation is
+    /// enabled only if that interface's tc ingress program was loaded by this agent, not by another
+    /// one.
     pub(super) fn enable_xdp_decap(&mut self) -> Result<(), RouterError> {
         let Some(mut underlay) = self.attached(PortId::UNDERLAY).cloned() else {
             return Ok(());

@@ -44,7 +44,7 @@ use crate::worker::drop_samples::DropSampleQueue;
 use crate::worker::{Mailbox, WorkerParts, WorkerShared, mailboxes};
 use crate::xsk::{FrameArena, frames_per_worker};
 
-/// Ring size of the anchor socket, which owns the UMEM and receives no traffic.
+/// The ring size of the AF_XDP socket that owns a worker's UMEM. That socket receives no traffic.
 const ANCHOR_RING: u32 = 64;
 /// The size of a UMEM frame in bytes. A frame has room for headroom and a packet at an MTU of 1500.
 const FRAME_SIZE: u32 = 2048;
@@ -91,7 +91,8 @@ pub struct RouterOptions {
     pub pins: PathBuf,
     /// The hook at which the underlay is attached.
     pub underlay: AttachHook,
-    /// The role of the tc programs.
+    /// Selects whether tc programs are used, and whether they forward packets themselves or only
+    /// redirect packets to the workers.
     pub tc: TcRole,
     /// Whether to attach tc programs as clsact filters even if the kernel supports tcx.
     pub clsact: bool,
@@ -410,7 +411,8 @@ impl Router {
         self.programs.set_policy_generation(generation)
     }
 
-    /// Returns whether the fast path can take over connections that the kernel has accepted.
+    /// Returns whether a connection can be offloaded to the eBPF fast path after the kernel has
+    /// allowed that connection.
     ///
     /// This needs Linux 5.14. Older kernels treat an RST as invalid if conntrack has missed part of
     /// the connection (`nf_conntrack_tcp_ignore_invalid_rst`).
@@ -502,7 +504,8 @@ impl Router {
         self.programs.fast_path.apply(update)
     }
 
-    /// Returns the state of a port's interface, or `None` if it is not attached.
+    /// Returns the state of the interface `port`, or `None` if that interface is not attached to
+    /// the datapath.
     pub fn attached(&self, port: PortId) -> Option<&AttachedInterface> {
         self.ports.get(usize::from(port.0))?.as_ref()
     }

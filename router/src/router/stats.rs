@@ -65,12 +65,12 @@ impl Router {
         sum
     }
 
-    /// Returns every port ID except the underlay's.
+    /// Returns the port IDs of all interfaces except the underlay interface.
     fn pod_port_ids(&self) -> impl Iterator<Item = PortId> {
         (0u16..).map(PortId).take(self.ports.len()).skip(1)
     }
 
-    /// Returns the workers' packet counters, summed over all ports that have been removed.
+    /// Returns the workers' packet counters, summed over all interfaces that have been removed.
     pub fn retired_totals(&self) -> PortTotals {
         let mut sum = PortTotals::default();
         for totals in &self.retired {
@@ -96,7 +96,8 @@ impl Router {
         )
     }
 
-    /// Returns the kernel's counters for a port's AF_XDP sockets since it was attached.
+    /// Returns the kernel's counters for the AF_XDP sockets of the interface `port`. The counters
+    /// cover the time since the interface was attached.
     pub fn socket_totals(&self, port: PortId) -> SocketTotals {
         let mut totals = SocketTotals::default();
         let sockets = self.sockets.get(usize::from(port.0));
@@ -173,7 +174,7 @@ impl Router {
             .flatten()
     }
 
-    /// Returns the fast-path counters, summed over all ports that have been removed.
+    /// Returns the fast-path counters, summed over all interfaces that have been removed.
     pub fn retired_fast_path_totals(&self) -> FastPathCounters {
         let mut sum = FastPathCounters::default();
         for retired in &self.retired_fast_path {

@@ -16,7 +16,7 @@ use crate::xsk::Umem;
 
 /// How long to wait for a worker to reply.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Capacity of a worker's inbox.
+/// The capacity of the queue on which a worker receives messages from the control plane.
 pub(super) const INBOX_CAPACITY: usize = 16;
 
 /// The liveness of a worker thread.
@@ -45,7 +45,7 @@ pub struct WorkerHealth {
     pub panic: Option<String>,
 }
 
-/// A port removal that the worker has not confirmed yet.
+/// A request to remove an interface from a worker, which the worker has not confirmed yet.
 #[derive(Debug)]
 struct PendingRemoval {
     ifindex: u32,
@@ -63,9 +63,10 @@ pub(super) struct WorkerHandle {
     index: usize,
     thread: JoinHandle<()>,
     heartbeat: WorkerHeartbeat,
-    /// Sequence number of the last message.
+    /// The sequence number of the last message that was sent to the worker.
     last_sequence: u64,
-    /// The ports that the worker was told to remove, until it confirms that it has.
+    /// The interfaces that the worker has been asked to remove. Each entry stays until the worker
+    /// confirms the removal.
     pending_removals: BTreeMap<PortId, PendingRemoval>,
     /// The interfaces whose AF_XDP sockets are closed, but for which the worker has not yet been
     /// sent a `Reclaim` message to recover the sockets' UMEM frames.
@@ -113,7 +114,7 @@ impl WorkerHandle {
         })
     }
 
-    /// Waits for the worker's first heartbeat, its exit or the timeout.
+    /// Waits until the worker records its first heartbeat, the worker exits, or a timeout expires.
     pub(super) fn wait_for_heartbeat(&self) {
         let deadline = Instant::now() + REPLY_TIMEOUT;
         while self.heartbeat_age().is_none()
@@ -129,7 +130,8 @@ impl WorkerHandle {
         (last != 0).then(|| Duration::from_nanos(sys::now().0.saturating_sub(last)))
     }
 
-    /// Returns the worker's health. A heartbeat older than `timeout` counts as unresponsive.
+    /// Returns the worker's health. The worker counts as unresponsive if its last heartbeat is
+    /// older than `timeout`.
     pub(super) fn health(&self, timeout: Duration) -> WorkerHealth {
         let heartbeat_age = self.heartbeat_age();
         let state = if self.thread.is_finished() {
@@ -168,7 +170,7 @@ impl WorkerHandle {
         Ok(self.last_sequence)
     }
 
-    /// Gives a port's queues to the worker, and waits for confirmation.
+    /// Gives an interface's AF_XDP queues to the worker, and waits for the worker to confirm.
     ///
     /// # Errors
     /// Fails if the worker does not reply. It may still have taken the queues, so call
@@ -259,7 +261,8 @@ impl WorkerHandle {
         }
     }
 
-    /// Processes late replies, and sends the removal requests that are still unsent.
+    /// Processes the worker's replies that arrived late. Also sends any requests to remove an
+    /// interface that could not be sent earlier.
     pub(super) fn process_pending(&mut self) {
         self.collect_replies(None);
         let unsent = self
@@ -278,7 +281,8 @@ impl WorkerHandle {
         }
     }
 
-    /// Returns an error message if the worker still holds this port or interface.
+    /// Returns an error message if the worker has not yet confirmed the removal of an interface
+    /// that has this port ID or this ifindex.
     pub(super) fn busy_reason(&self, port: PortId, ifindex: u32) -> Option<String> {
         let mut owed = self.pending_removals.iter();
         let (_, owed) = owed.find(|(owed, it)| **owed == port || it.ifindex == ifindex)?;

@@ -12,7 +12,7 @@ use crate::sys::{self, Channels};
 use crate::worker::PortQueues;
 use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk, pod_share};
 
-/// Number of XSKMAP slots reserved for each port.
+/// The number of XSKMAP slots that are reserved for each interface.
 pub(super) const QUEUES_PER_PORT: u32 = 64;
 /// TX ring sizes for the underlay and for a pod.
 pub(super) const UNDERLAY_RING: u32 = 2048;
@@ -133,7 +133,7 @@ fn bind_with_retry(
     }
 }
 
-/// Returns a port's first slot in the XSKMAP.
+/// Returns the first XSKMAP slot that is reserved for the interface `port`.
 pub(super) fn first_xsk_slot(port: PortId) -> u32 {
     u32::from(port.0).saturating_mul(QUEUES_PER_PORT)
 }

@@ -13,10 +13,12 @@ use crate::bpf::L4Addr;
 pub(super) struct BackendGroup {
     pub(super) protocol: Protocol,
     pub(super) backends: Arc<[SocketAddr]>,
-    /// The servers to which an older agent connected UDP sockets while it was down. Those sockets
-    /// stay open, but unconnected ones return to `backends`.
+    /// The fallback servers, which stand in for the regular backends while the agent is down. The
+    /// eBPF programs of an older agent might have connected UDP sockets to these servers. Such
+    /// sockets stay open, but unconnected sockets go back to using `backends`.
     pub(super) fallback: Arc<[SocketAddr]>,
-    /// The backends that only keep the UDP sockets that they have.
+    /// The backends that are being drained. They keep serving the UDP sockets that already use
+    /// them, but are not selected for new sockets.
     pub(super) draining: Arc<[SocketAddr]>,
     /// Whether each client keeps using the same backend, as it does with session affinity or UDP.
     /// If so, the eBPF programs must be able to find a backend in the group by its address.
@@ -34,14 +36,15 @@ impl BackendGroup {
         backends.map(|backend| L4Addr::new(*backend, self.protocol))
     }
 
-    /// Returns the backends that a client may stay with: regular and draining ones.
+    /// Returns the backends that an existing client is allowed to keep using. These are the regular
+    /// backends and the backends that are being drained.
     pub(super) fn members(&self) -> impl Iterator<Item = L4Addr> {
         let draining = self.draining.iter();
         self.endpoints()
             .chain(draining.map(|backend| L4Addr::new(*backend, self.protocol)))
     }
 
-    /// Returns whether a UDP socket that is connected to `backend` may stay open.
+    /// Returns whether a UDP socket that is connected to `backend` is allowed to stay open.
     pub(super) fn contains(&self, backend: L4Addr) -> bool {
         self.members().any(|it| it == backend) || self.fallback.contains(&backend.socket_addr())
     }
@@ -73,7 +76,8 @@ pub(super) fn frontend_key(frontend: &Frontend) -> L4Addr {
 }
 
 /// Returns the socket load balancing entry for a Service frontend, or `None` if kernel NAT must
-/// handle it. A UDP entry serves only sockets that an older agent has translated.
+/// handle the frontend. For UDP, the entry applies only to sockets that an older agent's eBPF
+/// programs have already redirected to a backend.
 pub(super) fn desired_entry(frontend: &Frontend, service: &Service) -> Option<SocketLbEntry> {
     let address = frontend.address;
     // The programs cannot see the source address, so they cannot enforce source ranges.

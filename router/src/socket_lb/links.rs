@@ -82,7 +82,8 @@ fn attach_hook(
     Ok(())
 }
 
-/// Removes the pinned maps and their directory, unless programs are attached.
+/// Removes the pinned socket load balancing maps and their directory, unless the eBPF programs are
+/// still attached.
 pub(super) fn remove_unused_pins(pins: &Path) {
     if let Ok([links, maps]) = socket_pins(pins)
         && links.is_empty()

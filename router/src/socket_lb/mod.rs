@@ -74,7 +74,8 @@ pub struct SocketLbChanges {
     pub removed: usize,
     /// The number of Service addresses that did not fit in the maps and fall back to kernel NAT.
     pub overflowed: usize,
-    /// Whether a UDP backend was removed. If so, call [`SocketLb::close_stale`] for each namespace.
+    /// Whether a UDP backend was removed. If so, the caller must call [`SocketLb::close_stale`] for
+    /// each network namespace, to close the sockets that are still connected to that backend.
     pub stale: bool,
 }
 
@@ -204,7 +205,8 @@ impl SocketLb {
         }
     }
 
-    /// Writes all backends, and only then points the Service address at them.
+    /// Writes all of a Service address's backends to the BPF maps, and only then maps the address
+    /// to those backends.
     fn write(&mut self, address: L4Addr, entry: &SocketLbEntry) -> Result<(), RouterError> {
         let front = ServiceMapEntry {
             group: self.groups.acquire(&entry.group, &mut self.programs)?,
@@ -218,8 +220,8 @@ impl SocketLb {
         written.inspect_err(|_| self.groups.release(&entry.group))
     }
 
-    /// Removes a Service address from the maps, so that kernel NAT handles it. Returns its previous
-    /// entry.
+    /// Removes a Service address from the BPF maps, so that kernel NAT handles the address. Returns
+    /// the entry that was removed, if any.
     fn withdraw(&mut self, address: &L4Addr) -> Option<SocketLbEntry> {
         // `repair` retries a failed removal.
         let _ = self.programs.fronts.unset(address, "");

@@ -20,7 +20,8 @@ pub(super) fn run_in_netns<T: Send>(
     })
 }
 
-/// Runs `work` on a thread that exits afterwards, so `work` may enter other network namespaces.
+/// Runs `work` on a temporary thread. The thread exits afterwards, so `work` can safely enter other
+/// network namespaces.
 pub(super) fn on_temporary_thread<T: Send>(
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {

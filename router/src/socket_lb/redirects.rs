@@ -21,16 +21,18 @@ const NFTA_EXPR_DATA: u16 = 2;
 const NFTA_TARGET_NAME: u16 = 1;
 const NFTA_NAT_TYPE: u16 = 1;
 const NFT_NAT_DNAT: u32 = 1;
-/// The most rules that are read. A pod controls its own ruleset, so the cost needs a limit.
+/// The maximum number of nftables rules that are read from one network namespace. A pod controls
+/// its own ruleset, so without a limit the pod could make the scan arbitrarily expensive.
 const MAX_RULES: usize = 256;
-/// The lists of the iptables-legacy tables that the thread's network namespace has used.
+/// The procfs files that list the iptables-legacy tables that have been used in the current
+/// thread's network namespace.
 const LEGACY_TABLES: [&str; 2] = [
     "/proc/thread-self/net/ip_tables_names",
     "/proc/thread-self/net/ip6_tables_names",
 ];
 
-/// Returns, for each network namespace file, whether that namespace may redirect connections with
-/// netfilter. Any of these counts:
+/// Returns, for each network namespace file, whether netfilter rules in that namespace might
+/// redirect connections. The result is `true` if the namespace has any of the following:
 ///
 /// - a REDIRECT, TPROXY or DNAT rule of nftables or iptables-nft
 /// - an nftables ruleset of more than 256 rules, which is not read to its end
@@ -48,7 +50,8 @@ pub fn find_redirect_rules(namespaces: &[&Path]) -> io::Result<Vec<io::Result<bo
     on_temporary_thread(|| Ok(namespaces.iter().copied().map(enter_and_scan).collect()))
 }
 
-/// Moves the calling thread to a network namespace, and returns whether that has redirect rules.
+/// Moves the calling thread into a network namespace, and returns whether netfilter rules in that
+/// namespace might redirect connections.
 fn enter_and_scan(namespace: &Path) -> io::Result<bool> {
     setns(File::open(namespace)?, CloneFlags::CLONE_NEWNET)?;
     if LEGACY_TABLES.into_iter().any(lists_nat_table) {
@@ -64,7 +67,8 @@ fn enter_and_scan(namespace: &Path) -> io::Result<bool> {
     })
 }
 
-/// Returns whether a list of tables has `nat`. The file exists only with iptables-legacy's module.
+/// Returns whether the file at `path`, which lists iptables-legacy tables, contains the `nat`
+/// table. The file exists only if the iptables-legacy kernel module is loaded.
 fn lists_nat_table(path: &str) -> bool {
     fs::read_to_string(path).is_ok_and(|tables| tables.lines().any(|it| it == "nat"))
 }

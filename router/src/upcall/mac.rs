@@ -14,10 +14,10 @@ fn source(frame: &mut [u8]) -> Option<&mut [u8; 6]> {
     frame.get_mut(6..ethernet::HEADER_LEN)?.first_chunk_mut()
 }
 
-/// Returns the port ID of the interface on which a frame arrived, which an eBPF program has encoded
-/// in the frame's source MAC. If the frame's original source MAC was the sending pod's own MAC,
-/// this function restores that MAC. Otherwise the original MAC is lost, and the frame keeps the
-/// encoded MAC, which differs from the pod's MAC.
+/// Returns the port ID of the interface on which a frame arrived. An eBPF program has overwritten
+/// the frame's source MAC with a synthetic MAC that encodes this ID. If the original source MAC was
+/// the sending pod's own MAC, this function restores the original. Otherwise the frame keeps the
+/// synthetic MAC, which differs from the pod's MAC.
 pub(crate) fn decode_source_port(frame: &mut [u8], table: &Fib) -> Option<PortId> {
     let source = source(frame)?;
     let [a, b, c, own, high, low] = *source;

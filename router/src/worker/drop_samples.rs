@@ -14,12 +14,12 @@ const QUEUE_CAPACITY: usize = 1024;
 /// headers up to the inner transport header.
 const SNAP_LEN: usize = 160;
 
-/// A sample of a packet that a worker dropped or punted.
+/// A sample of a packet that a worker dropped or passed to the kernel.
 #[derive(Clone, Copy, Debug)]
 pub struct DropSample {
-    /// The port on which the packet arrived.
+    /// The ID of the interface on which the packet arrived.
     pub ingress: PortId,
-    /// The reason for the drop or punt.
+    /// The reason why the packet was dropped or passed to the kernel.
     pub reason: DropReason,
     /// Whether the packet was punted to the kernel instead of dropped.
     pub punted: bool,

@@ -20,7 +20,7 @@ use crate::tun::Tun;
 /// The interval in nanoseconds at which a token is added to the token bucket that limits an
 /// interface's ICMP errors. This allows 100 ICMP errors per second for each interface.
 const ERROR_INTERVAL: u64 = 10_000_000;
-/// Burst size of a port's ICMP error rate limit.
+/// The maximum number of ICMP errors that one interface's rate limit allows in a burst.
 const ERROR_BURST: u64 = 50;
 
 /// A packet whose handling is deferred, and the work that it needs.
@@ -36,7 +36,7 @@ pub(super) enum DeferredWork {
 
 pub(super) struct ExceptionQueue {
     waiting: Vec<DeferredPacket>,
-    /// The ICMP error rate limit of each ingress port.
+    /// For each ingress interface, the token bucket that limits the rate of ICMP errors.
     icmp_limits: Vec<IcmpTokenBucket>,
     tun: Arc<Tun>,
     /// This worker's index.
@@ -129,7 +129,8 @@ impl ExceptionQueue {
         io.release(packet);
     }
 
-    /// Sends a rate-limited ICMP error about a packet whose drop is already counted.
+    /// Sends an ICMP error about a dropped packet, if the ICMP rate limit allows. The packet must
+    /// already have been counted as dropped.
     #[expect(
         clippy::too_many_arguments,
         reason = "a worker's parts, borrowed apart"

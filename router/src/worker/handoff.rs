@@ -41,7 +41,8 @@ impl HandoffPacket {
     }
 }
 
-/// One worker's hand-off queue and buffer pool.
+/// A worker's queue of packets received from other workers, and the pool of buffers that the worker
+/// uses to send packets to other workers.
 #[derive(Debug)]
 pub(crate) struct Mailbox {
     /// The packets that other workers have handed to this worker. All senders share one queue, so
@@ -99,7 +100,8 @@ impl Mailbox {
     }
 }
 
-/// Creates one mailbox per worker, for packets of up to `bytes`.
+/// Creates one mailbox (a queue for packets from other workers) for each worker. `bytes` is the
+/// maximum packet size.
 pub(crate) fn mailboxes(workers: usize, bytes: usize) -> io::Result<Arc<[Mailbox]>> {
     let others = workers.saturating_sub(1);
     let buffers = if others == 0 { 0 } else { BUFFERS };
@@ -109,7 +111,7 @@ pub(crate) fn mailboxes(workers: usize, bytes: usize) -> io::Result<Arc<[Mailbox
         .collect()
 }
 
-/// One worker's access to all mailboxes, including its own.
+/// A handle through which one worker sends packets to other workers and receives packets from them.
 pub(super) struct Handoff {
     mailboxes: Arc<[Mailbox]>,
     own: usize,
@@ -186,7 +188,8 @@ impl Handoff {
         self.own().map_or(0, |own| own.arrived.len())
     }
 
-    /// Pops the next packet. Pass it to [`recycle`](Self::recycle) afterwards.
+    /// Takes the next packet that another worker has sent to this worker. The caller must pass the
+    /// packet to [`recycle`](Self::recycle) afterwards.
     pub(super) fn take(&self) -> Option<HandoffPacket> {
         self.own()?.arrived.pop()
     }
@@ -214,7 +217,8 @@ impl Handoff {
         empty
     }
 
-    /// Marks this worker as awake, so that senders skip the wake-up.
+    /// Marks this worker as awake, so that other workers do not try to wake it when they send
+    /// packets.
     pub(super) fn mark_awake(&self) {
         if let Some(own) = self.own() {
             own.asleep.store(false, Ordering::Relaxed);

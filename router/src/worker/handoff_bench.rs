@@ -8,14 +8,15 @@ use viaduct_fib::PortId;
 
 use super::handoff::{Handoff, mailboxes};
 
-/// A hand-off sender and receiver, without threads or sockets.
+/// Two simulated workers, one of which hands packets to the other. The simulation uses no threads
+/// or sockets.
 pub struct HandoffPair {
     sender: Handoff,
     receiver: Handoff,
 }
 
 impl HandoffPair {
-    /// Creates a pair for packets of up to `bytes`.
+    /// Creates a simulated sender and receiver for packets that are at most `bytes` bytes long.
     ///
     /// # Errors
     /// Fails if the file descriptors for wake-ups cannot be created.

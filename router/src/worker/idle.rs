@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use crate::tick::Tick;
 
-/// The action that a worker takes between two iterations.
+/// The action that a worker takes between two iterations of its main loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IdleAction {
     /// Start the next iteration immediately.
     Poll,
-    /// Sleep for a fixed time, without waking for packets, so that they accumulate.
+    /// Sleep for a fixed time so that packets accumulate. Arriving packets do not end the sleep.
     Nap(Duration),
     /// Sleep until a packet or message arrives.
     Sleep,
 }
 
-/// Nanoseconds that an idle worker keeps polling before it sleeps. This is about the cost of a
-/// wake-up.
+/// The time in nanoseconds for which an idle worker keeps polling before it sleeps. Waking a
+/// sleeping worker takes about the same time.
 const IDLE_POLL_NS: u64 = 5_000;
 /// The minimum number of packets that must be expected during a nap (a short, fixed sleep) for the
 /// nap to be worthwhile. With fewer packets, waking up for each packet costs no more than napping.
@@ -45,7 +45,8 @@ pub(super) struct IdlePolicy {
     window_start_count: u32,
     /// The packet rate in the last measurement window, in packets per second.
     rate: u64,
-    /// The start time of the last iteration, and whether it did any work.
+    /// The start time of the last iteration of the worker's loop, and whether that iteration did
+    /// any work.
     last_iteration: (Tick, bool),
     /// The nanoseconds spent in iterations that did work, during the current measurement window.
     busy: u64,

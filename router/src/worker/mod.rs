@@ -55,8 +55,8 @@ const MAX_EXCEPTIONS: usize = 16;
 /// The maximum number of batches processed when draining a queue. This is more than enough to empty
 /// a full ring.
 const MAX_DRAIN: usize = 64;
-/// The number of iterations between updates of the frame count gauges. Updates are infrequent
-/// because each one reads every ring.
+/// The number of worker loop iterations between updates of the gauges that count UMEM frames.
+/// Updates are infrequent because each update reads every AF_XDP ring.
 const REPORT_TURNS: u32 = 1024;
 /// The longest time that a worker sleeps. The sleep is limited because the control thread stops
 /// sending to a worker whose last heartbeat is two seconds old.
@@ -86,7 +86,8 @@ pub(crate) enum WorkerReply {
 /// The state shared between the control plane and one worker thread.
 #[derive(Debug)]
 pub(crate) struct WorkerShared {
-    /// Requests with their sequence numbers. Each reply repeats its request's number.
+    /// The queue of requests from the control plane. Each request has a sequence number, which the
+    /// worker repeats in its reply.
     pub(crate) inbox: ArrayQueue<(u64, WorkerRequest)>,
     pub(crate) outbox: ArrayQueue<(u64, WorkerReply)>,
     pub(crate) counters: WorkerCounters,
@@ -135,7 +136,7 @@ pub(crate) struct WorkerParts {
     pub(crate) ports: usize,
     /// Capacity of the flow cache.
     pub(crate) flows: usize,
-    /// The bandwidth limits, whose buckets all workers share.
+    /// The pods' bandwidth limits. All workers share the limiter's buckets.
     pub(crate) limiter: BandwidthLimiter,
     pub(crate) tun: Arc<Tun>,
     /// The heartbeats of all workers.
@@ -246,7 +247,8 @@ impl Worker {
         worked | self.io.flush()
     }
 
-    /// Processes the deferred punts and exceptions.
+    /// Processes the packets that were deferred until after the hot loop: exceptions, and packets
+    /// to be punted to the kernel.
     fn process_exceptions(&mut self, tick: Tick) {
         if self.exceptions.has_pending() {
             let table = self.reader.load();
@@ -384,10 +386,11 @@ impl Worker {
         worked
     }
 
-    /// Forwards a port's remaining packets and flushes the TX rings. No new packets arrive, because
-    /// the eBPF programs already pass the port's traffic to the kernel. If `port` is the underlay,
-    /// every port is drained: removing the underlay also steers the pods' traffic to the kernel,
-    /// and many of their queued packets must leave through the underlay.
+    /// Forwards the packets that are still queued on a port, and flushes the TX rings. No new
+    /// packets arrive, because the eBPF programs already pass the port's traffic to the kernel. If
+    /// `port` is the underlay, every port is drained. The reason is that removing the underlay also
+    /// steers the pods' traffic to the kernel, and many of the pods' queued packets must leave
+    /// through the underlay.
     fn drain(&mut self, port: PortId, tick: Tick) {
         self.io.suspend_limits(true);
         for link in 0..self.io.link_count() {

@@ -39,8 +39,8 @@ impl UmemPacket {
         self.frame
     }
 
-    /// Updates the address and length after the packet's offset in its frame moved from `before` to
-    /// `start`.
+    /// Updates the packet's UMEM address and length after an edit. `before` is the packet's old
+    /// offset in its frame, and `start` is the new offset.
     #[inline]
     fn relocate(&mut self, before: usize, start: usize, len: usize) {
         self.address = self
@@ -127,7 +127,7 @@ impl FrameArena {
         Some(result)
     }
 
-    /// Turns a frame into an empty packet with the same headroom as a received one.
+    /// Creates an empty packet in `frame`, with the same headroom as a received packet.
     pub fn empty(&self, frame: FrameId) -> UmemPacket {
         let start = u64::from(frame.0).wrapping_mul(u64::from(self.frame_size));
         UmemPacket {
@@ -137,7 +137,8 @@ impl FrameArena {
         }
     }
 
-    /// Recreates the `FrameId` for `index`. The socket that held the frame must be closed.
+    /// Recreates the ownership token of the UMEM frame number `index`. The AF_XDP socket that held
+    /// the frame must already be closed.
     pub(crate) fn reclaimed(&self, index: usize) -> FrameId {
         FrameId(
             u32::try_from(index)

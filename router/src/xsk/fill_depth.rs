@@ -17,8 +17,8 @@
 pub const MAX_DEPTH: u32 = 2048;
 /// Number of UMEM frames that are reserved for transmitting packets, and so kept out of fill rings.
 pub const TX_RESERVE: usize = 2048;
-/// Size of each worker's loan pool: the frames that its queues can borrow beyond their guaranteed
-/// shares.
+/// The number of UMEM frames in each worker's loan pool. A receive queue borrows from this pool
+/// when it needs more frames than its guaranteed share.
 const LOAN_POOL: u32 = 8192;
 /// Number of frames per worker that are split equally among the pod ports. Each port's share stays
 /// between `MIN_PORT_SHARE` and `MAX_SHARE`. Shares shrink as the number of ports grows, because
@@ -54,14 +54,16 @@ const GROWTH_HOLDOFF_NS: u64 = 100_000_000;
 /// Factor by which a queue's target depth grows. The factor is large because packets are dropped
 /// when a queue runs out of frames.
 const GROWTH: u32 = 4;
-/// Nanoseconds between checks for unused frames.
+/// The interval in nanoseconds between checks of whether a receive queue has more UMEM frames than
+/// it uses.
 const REVIEW_NS: u64 = 10_000_000_000;
-/// Nanoseconds between checks for unused frames, at a high packet rate.
+/// The interval in nanoseconds between checks for a receive queue's unused UMEM frames while the
+/// packet rate is high.
 const FAST_REVIEW_NS: u64 = 1_000_000_000;
 /// The packet rate counts as high if the mean gap between packets is at most this many nanoseconds.
 /// This corresponds to 100,000 packets per second.
 const FAST_GAP_NS: u64 = 10_000;
-/// Minimum depth of a queue with fast, steady traffic.
+/// The minimum number of UMEM frames for a receive queue with fast, steady traffic.
 const SHALLOW_DEPTH: u32 = 128;
 /// Nanoseconds without packets after which a queue counts as idle.
 const IDLE_NS: u64 = 50_000_000;
@@ -95,7 +97,7 @@ pub struct LoanBudget {
 }
 
 impl LoanBudget {
-    /// Creates a full budget, with no frames on loan.
+    /// Creates a budget in which no queue has borrowed any UMEM frames yet.
     #[must_use]
     #[expect(clippy::new_without_default, reason = "it is not nothing")]
     pub const fn new() -> Self {
@@ -130,7 +132,7 @@ pub struct QueueSnapshot {
     pub receiving: u32,
 }
 
-/// Decides how many frames one queue has for receiving.
+/// The controller that decides how many UMEM frames one AF_XDP queue gets for receiving packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FillDepth {
     /// The queue's guaranteed share of frames.
@@ -145,7 +147,7 @@ pub struct FillDepth {
     /// The largest number of frames consumed between two polls of the queue, since the last check
     /// for unused frames (`reviewed`).
     peak_used: u32,
-    /// Packets since `reviewed`.
+    /// The number of packets received since the last check for unused frames (`reviewed`).
     packets: u64,
     /// The time at which packets last arrived, in nanoseconds.
     busy_at: u64,
@@ -158,7 +160,7 @@ pub struct FillDepth {
     /// The time before which the target depth must not grow, in nanoseconds.
     no_growth_until: u64,
     reviewed: u64,
-    /// Whether the depth never changes.
+    /// Whether the queue's target number of frames is constant.
     fixed: bool,
 }
 
@@ -233,8 +235,9 @@ impl FillDepth {
         }
     }
 
-    /// Records a refill and charges any borrowed frames to `loans`. `filled` and `receiving` are
-    /// the new counts, as defined in [`QueueSnapshot`].
+    /// Records that the fill ring was refilled, and deducts any frames that the queue borrowed from
+    /// the budget `loans`. `filled` and `receiving` are the frame counts after the refill, as
+    /// defined in [`QueueSnapshot`].
     #[inline]
     pub const fn record_refill(&mut self, filled: u32, receiving: u32, loans: &mut LoanBudget) {
         self.last_filled = filled;
@@ -273,8 +276,8 @@ impl FillDepth {
         self.shrink_if_unused(now);
     }
 
-    /// Returns whether the queue is standing: the worker never empties it, so more frames would not
-    /// help.
+    /// Returns whether this is a standing queue, which is one that the worker never empties. More
+    /// UMEM frames would not help such a queue.
     #[inline]
     const fn is_standing(&mut self, visit: &QueueSnapshot) -> bool {
         if visit.drained {
@@ -289,7 +292,8 @@ impl FillDepth {
             && visit.now.saturating_sub(self.standing_since) > STANDING_NS
     }
 
-    /// Periodically halves the target depth if most frames went unused.
+    /// Periodically halves the queue's target number of UMEM frames if most of its frames went
+    /// unused.
     #[inline]
     fn shrink_if_unused(&mut self, now: u64) {
         if self.reviewed == 0 {
@@ -321,7 +325,8 @@ mod tests {
     const OWN: u32 = MIN_PORT_SHARE;
     const TURN: u64 = 50_000;
 
-    /// A simulated queue and its worker. Packets that find no frame are lost.
+    /// A simulated receive queue and its worker. A packet is lost if the queue has no free frame
+    /// when the packet arrives.
     struct SimulatedQueue {
         depth: FillDepth,
         filled: u32,

@@ -78,8 +78,8 @@ pub struct Xsk {
     round_end: u32,
     /// Index of the first TX descriptor that is not yet published to the kernel.
     unpublished_from: u32,
-    /// The kernel's TX consumer index after the last `sendto` kick. It is set only if that kick
-    /// left published descriptors unsent.
+    /// The kernel's TX consumer index after the last `sendto` call. The value is `Some` only if
+    /// that call left published descriptors unsent.
     stuck_at: Option<u32>,
     /// Whether the kernel updates the TX consumer index after every `sendto` kick. Kernels with
     /// `XDP_MAX_TX_SKB_BUDGET` do. Older kernels update the index only when they have consumed all
@@ -249,8 +249,9 @@ impl Xsk {
         self.unpublished_from != self.tx.local_index
     }
 
-    /// Publishes the packets that are cleared for sending, and calls `sendto` until the kernel has
-    /// sent them. Returns whether all of them were sent.
+    /// Publishes the TX descriptors before `unpublished_from` to the kernel, and calls `sendto`
+    /// until the kernel has sent those packets or stops making progress. Returns whether all of
+    /// those packets were sent.
     fn kick(&mut self) -> bool {
         self.tx.publish_to(self.unpublished_from);
         self.tx.queued();

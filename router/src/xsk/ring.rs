@@ -19,7 +19,7 @@ pub(super) struct XskRing<T> {
     /// The ring index that userspace advances. It is the producer index on fill and TX rings, and
     /// the consumer index on RX and completion rings.
     pub(super) local_index: u32,
-    /// A cached copy of the kernel's index.
+    /// A cached copy of the ring index that the kernel advances.
     pub(super) kernel_index: u32,
 }
 
@@ -97,8 +97,8 @@ impl<T: Copy> XskRing<T> {
         self.local_index.wrapping_sub(self.kernel_index)
     }
 
-    /// Returns whether another entry fits. Reads the kernel's index only if the cached one says
-    /// that the ring is full.
+    /// Returns whether the ring has room for another entry. The kernel's consumer index is read
+    /// only if the ring is full according to the cached copy of that index.
     #[inline]
     pub(super) fn has_room(&mut self) -> bool {
         self.local_index.wrapping_sub(self.kernel_index) < self.size || self.queued() < self.size
@@ -124,7 +124,8 @@ impl<T: Copy> XskRing<T> {
         self.producer().store(index, Ordering::Release);
     }
 
-    /// Reads back the entry at `index`, which must be written and not yet published.
+    /// Returns the ring entry at `index`. The entry must already be written, but not yet published
+    /// to the kernel.
     #[inline]
     pub(super) fn read_unpublished(&self, index: u32) -> T {
         // SAFETY: an unpublished entry is initialised, and the kernel does not access it.

@@ -29,7 +29,8 @@ pub struct Umem(Arc<UmemInner>);
 struct UmemInner {
     area: xsk_rs::Umem,
     start: NonNull<u8>,
-    /// Size of the first socket's fill and completion rings.
+    /// The number of entries in the fill and completion rings of the first socket that is bound to
+    /// this UMEM.
     ring: u32,
     /// The socket that owns the UMEM. Other sockets can share the UMEM only while this socket is
     /// open.
@@ -108,8 +109,9 @@ impl Umem {
         Ok(())
     }
 
-    /// Binds a socket to a queue of an interface. If `anchor` was not called, the first socket
-    /// bound here becomes the owner of the UMEM. That case requires Linux 6.4.
+    /// Binds an AF_XDP socket to a queue of an interface. If `anchor` was not called, the first
+    /// socket that this function binds becomes the owner of the UMEM. Binding without an anchor
+    /// socket requires Linux 6.4.
     pub(super) fn bind(
         &self,
         interface: &str,

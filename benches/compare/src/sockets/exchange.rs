@@ -20,7 +20,7 @@ use super::measure::DATAGRAM_BYTES;
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The server port of the request and datagram benchmarks.
 const PORT: u16 = 7001;
-/// Number of clients in the connection benchmark. Each has its own server.
+/// The number of clients in the connection-rate benchmark. Each client has its own server.
 const CLIENTS: u16 = 4;
 /// The first server port of the connection benchmark.
 const FIRST_PORT: u16 = 20_000;
@@ -32,8 +32,9 @@ const CONNECTIONS_PER_PORT: u32 = 5_000;
 /// The assumed maximum number of connections per second from one client. It determines how many
 /// server ports are allocated.
 const MAX_CONNECTION_RATE: u32 = 25_000;
-/// The longest benchmark run for which the number of connections can be verified by counting
-/// TIME_WAIT sockets. The limit exists because TIME_WAIT sockets expire after a minute.
+/// The maximum duration of a benchmark run whose connection count can be verified by counting
+/// TIME_WAIT sockets. A longer run cannot be verified this way, because TIME_WAIT sockets expire
+/// after a minute.
 const MAX_VERIFIABLE_RUN: Duration = Duration::from_secs(30);
 
 /// The network namespaces of a client pod (`from`) and a server pod (`to`).

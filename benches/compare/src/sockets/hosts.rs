@@ -176,8 +176,8 @@ pub(super) fn create_nodes(
     Ok(all)
 }
 
-/// The benchmark system named `none`, in which pods are connected directly by veth pairs. The
-/// amount of forwarded traffic is read from the pods' interface counters.
+/// The baseline of the socket benchmarks, in which veth pairs connect the pods directly. The
+/// results list it as the system `none`. Its traffic counts come from the pods' interface counters.
 pub(super) struct DirectVeth(pub(super) Vec<SimulatedHost>);
 
 impl DirectVeth {

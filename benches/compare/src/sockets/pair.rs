@@ -20,11 +20,12 @@ use crate::testbed::{POD_MTU, UNDERLAY};
 
 /// Minimum duration of a TCP throughput run, because iperf3 takes whole seconds.
 const MIN_TCP_DURATION: Duration = Duration::from_secs(1);
-/// The number of packets or bytes, per 1,000 delivered, that the counters of the system under test
-/// are allowed to miss. The tolerance accounts for packets that are still in flight.
+/// The tolerance of the check that traffic did not bypass the system under test, in packets or
+/// bytes per 1,000 delivered. The system's own counters are allowed to be this much too low,
+/// because some packets are still in flight.
 const TOLERANCE_PER_MILLE: u64 = 10;
-/// The number of packets that the counters of a system under test are allowed to miss right after
-/// the system resumes from being suspended.
+/// The number of packets that are allowed to go uncounted by a system under test right after it is
+/// resumed from suspension.
 const FIRST_PACKETS: u64 = 64;
 /// Minimum packets per TCP connection in each direction: SYN, data, FIN.
 const PACKETS_PER_CONNECTION: u64 = 3;
@@ -57,8 +58,8 @@ pub(crate) struct SocketTestbed {
 
 impl SocketTestbed {
     /// Starts the system under test on both nodes, and then suspends it. `transfers` is the number
-    /// of cold transfers to prepare for. A cold transfer is the first one between two pods, so each
-    /// gets its own pair of pods.
+    /// of cold TCP transfers that will be measured. A transfer is cold if it is the first one
+    /// between its two pods, so a separate pair of pods is created for each.
     pub(crate) fn start(kind: SystemKind, transfers: u32, viaduct: &Path) -> anyhow::Result<Self> {
         let count = u8::try_from(transfers)
             .ok()

@@ -19,7 +19,8 @@ impl EbpfForwarder {
         Self::start(node, programs)
     }
 
-    /// Attaches the tc forwarder to all of the node's interfaces, with tcx.
+    /// Attaches the benchmark's tc forwarding programs to all of the node's interfaces, using tcx
+    /// links.
     pub(crate) fn tcx(node: &BenchNode) -> anyhow::Result<Self> {
         let mut programs = BenchPrograms::load(TCX, &["push", "pull"])?;
         programs.set_interfaces(node)?;

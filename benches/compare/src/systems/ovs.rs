@@ -15,7 +15,7 @@ use crate::plan::TunnelDirection;
 use crate::testbed::{self, BenchTestbed, UNDERLAY};
 
 const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
-/// The `OpenFlow` port number of the tunnel. Pod ports start at [`FIRST_POD`].
+/// The `OpenFlow` port number of the tunnel. The port numbers of the pods start at [`FIRST_POD`].
 const TUNNEL: u32 = 1;
 const FIRST_POD: u32 = 10;
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -170,8 +170,8 @@ impl OpenVswitch {
         Ok(())
     }
 
-    /// Waits until the underlay and all pod ports use AF_XDP, so that the intended datapath is
-    /// measured.
+    /// Waits until Open vSwitch uses AF_XDP on the underlay interface and on all pod interfaces, so
+    /// that the benchmark measures the intended datapath.
     fn check_ports(&self, bed: &BenchTestbed) -> anyhow::Result<()> {
         let until = Instant::now() + START_TIMEOUT;
         let wanted = bed.shape.pods as usize + 1;

@@ -14,7 +14,8 @@ pub(crate) const DOCTOR: ClusterQuery<Reply, ClusterDiagnosis> = ClusterQuery {
     merge,
 };
 
-/// A [`Diagnosis`] whose paths and problems are kept verbatim.
+/// One node's [`Diagnosis`]. Its probe results and problems keep their original JSON, so that they
+/// can be printed unchanged.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Reply {

@@ -16,7 +16,8 @@ pub(crate) const DROPS: ClusterQuery<Reply, ClusterDrops> = ClusterQuery {
     merge,
 };
 
-/// A [`viaduct_api::drops::Drops`] whose rows are kept verbatim.
+/// One node's [`viaduct_api::drops::Drops`] reply. Its rows keep their original JSON, so that they
+/// can be printed unchanged.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Reply {

@@ -14,7 +14,8 @@ pub(crate) const FLOWS: ClusterQuery<Reply, ClusterFlows> = ClusterQuery {
     merge,
 };
 
-/// A [`viaduct_api::flows::Flows`] whose records are kept verbatim.
+/// One node's [`viaduct_api::flows::Flows`] reply. Its flow records keep their original JSON, so
+/// that they can be printed unchanged.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Reply {

@@ -18,20 +18,20 @@ pub(crate) const PEERS: ClusterQuery<Summary, ClusterPeers> = ClusterQuery {
     merge,
 };
 
-/// The maximum number of nodes that the report names as unable to reach one particular node. Any
-/// further such nodes are only counted.
+/// The maximum number of nodes to list by name when several nodes cannot reach the same node. The
+/// report only counts the rest.
 const MAX_LISTED_NODES: usize = 20;
 
 /// One node's view of the other nodes.
 pub(crate) struct Summary {
     /// The number of other nodes that were queried.
     others: usize,
-    /// The nodes that it cannot reach, each with the reason.
+    /// The nodes that the replying node cannot reach, each paired with the reason.
     unreachable: Vec<(String, String)>,
 }
 
-/// Finds the nodes that `sender` cannot reach. Reachability comes from the peer states in its
-/// reply, or else from the routes in its reply.
+/// Finds the nodes that the node `sender` cannot reach. Uses the peer states in `reply` if it has
+/// them, and otherwise uses the routes in `reply`.
 fn summarize(sender: &str, reply: &Value, nodes: &BTreeSet<String>) -> serde_json::Result<Summary> {
     let (peers, routes) = (Peers::deserialize(reply)?, Routes::deserialize(reply)?);
     // Maps each known node to the reason that it is unreachable, if it is.

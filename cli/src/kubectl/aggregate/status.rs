@@ -15,7 +15,8 @@ pub(crate) const STATUS: ClusterQuery<Summary, ClusterStatus> = ClusterQuery {
     merge,
 };
 
-/// A [`Status`] whose problems are kept verbatim.
+/// One node's [`Status`] reply. Its problems keep their original JSON, so that they can be printed
+/// unchanged.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Reply {
@@ -24,7 +25,7 @@ struct Reply {
     status: Status,
 }
 
-/// A node's table row and problems.
+/// One node's row in the cluster status table, and that node's problems.
 type Summary = (NodeStatus, Vec<Verbatim<Problem>>);
 
 fn summarize(node: &str, reply: Value) -> serde_json::Result<Summary> {

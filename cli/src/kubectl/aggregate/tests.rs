@@ -27,7 +27,8 @@ fn merge_replies<S, M>(
     (query.merge)(summaries.collect())
 }
 
-/// Renders a report as the plugin does, after a round trip through JSON that escapes it.
+/// Renders a report as text in the same way as the kubectl plugin. The report's strings are escaped
+/// first, by converting the report to JSON and back.
 fn text_of<M: Serialize + DeserializeOwned>(
     report: &ClusterReport<M>,
     render: fn(&ClusterReport<M>) -> String,

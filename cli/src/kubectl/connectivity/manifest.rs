@@ -9,12 +9,13 @@ use crate::probe::{ProbeMode, ProbeSpec};
 pub(super) const PORT: u16 = 5300;
 /// The port of the test Service.
 pub(super) const SERVICE_PORT: u16 = 80;
-/// The name of the Service that the connectivity test creates. It is also the name of the role of
-/// the test pods that back the Service.
+/// The name of the Service that the connectivity test creates. The test pods that back the Service
+/// use the same string as their role name.
 pub(super) const SERVICE: &str = "one";
 /// The container name in test pods.
 pub(super) const CONTAINER: &str = "probe";
-/// The pods' `activeDeadlineSeconds`, which stops them if cleanup never runs.
+/// The `activeDeadlineSeconds` of the test pods. This deadline stops the pods even if the test
+/// never cleans up.
 const POD_LIFETIME_SECS: u32 = 1800;
 
 /// Returns the name of the test pod with `role` on node number `node`.

@@ -39,8 +39,8 @@ const PROPAGATION_RETRIES: (usize, Duration) = (4, Duration::from_secs(2));
 pub(crate) struct ConnectivityTest {
     nodes: ClusterAgents,
     namespace: String,
-    /// The hostPort of the connectivity test. On each node, it maps to that node's test pod whose
-    /// role is named `one`.
+    /// The hostPort that the connectivity test uses. Each node has two test pods, called `one` and
+    /// `two`, and the port maps to the `one` pod.
     host_port: u16,
 }
 

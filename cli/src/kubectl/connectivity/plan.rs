@@ -47,8 +47,8 @@ pub(super) struct ReadyPod {
     pub(super) addresses: Vec<IpAddr>,
 }
 
-/// A node in the connectivity test, with its test pods. A pod's field is `None` if the pod is not
-/// ready.
+/// A node in the connectivity test, with its test pods. The field that holds a test pod is `None`
+/// if that pod is not ready.
 #[derive(Clone, Debug)]
 pub(super) struct NodeUnderTest {
     pub(super) node: String,
@@ -119,7 +119,7 @@ pub(super) struct CheckBatch {
     pub(super) checks: Vec<ConnectivityCheck>,
 }
 
-/// A builder for the checks of one source.
+/// A builder for all connectivity checks that run from one pod or node.
 struct CheckBatchBuilder<'a> {
     site: &'a NodeUnderTest,
     /// The source's addresses, which determine the IP families that it can probe.

@@ -23,7 +23,8 @@ pub(crate) struct CheckSummary {
     /// The number of checks that ran.
     #[serde(rename = "asked")]
     pub(crate) tried: usize,
-    /// The number of checks that failed. `failures` may list fewer.
+    /// The number of checks that failed. The `failures` list can be truncated, so it can have fewer
+    /// entries.
     pub(crate) failed: usize,
     pub(crate) failures: Vec<FailedCheck>,
     /// The likely cause of the failures, or `None` if there are none.

@@ -68,9 +68,9 @@ pub enum ContainerError {
     Mismatch(String),
 }
 
-/// Creates a container's veth pair and brings it up. The container's end gets the endpoint's MAC,
-/// which must be set, and its addresses, each as a /32 or /128. Returns the routes that were added.
-/// The addresses and routes are usable immediately.
+/// Creates a container's veth pair and brings it up. The container's end of the pair gets the
+/// endpoint's MAC and IP addresses, with each address assigned as a /32 or /128. The endpoint must
+/// have a MAC. Returns the routes that were added. The addresses and routes are usable immediately.
 ///
 /// # Errors
 ///

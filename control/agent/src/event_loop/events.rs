@@ -13,7 +13,7 @@ use super::Agent;
 use crate::data_plane::DataPlane;
 use crate::fallback::{Fallback, FirewallEvent};
 
-/// The number of VTEP routes that each periodic resync checks.
+/// The number of remote VTEPs whose kernel routes are checked in each periodic resync.
 const VTEPS_PER_RESYNC: usize = 200;
 
 impl<D: DataPlane> Agent<D> {
@@ -139,15 +139,16 @@ impl<D: DataPlane> Agent<D> {
         }
     }
 
-    /// Marks everything as dirty, after events were lost.
+    /// Marks all state as dirty, so that the next resync rereads it from the kernel. This is needed
+    /// after netlink events have been lost.
     pub(super) fn mark_all_dirty(&mut self) {
         self.mark_periodic_resync();
         self.dirty.all_vteps = true;
     }
 
-    /// Marks state as dirty for the periodic resync. This covers the state that can change without
-    /// a netlink event, and the routes to the next batch of remote VTEPs. VTEPs are checked in
-    /// batches because thousands of route lookups take about a second.
+    /// Marks two kinds of state as dirty, so that the periodic resync rereads them: state that can
+    /// change without a netlink event, and the kernel's routes to the next batch of remote VTEPs.
+    /// VTEPs are checked in batches because thousands of route lookups take about a second.
     pub(super) fn mark_periodic_resync(&mut self) {
         let last = self.vtep_cursor;
         let next = self.reconciler.vteps_after(last).take(VTEPS_PER_RESYNC);

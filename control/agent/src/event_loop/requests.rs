@@ -24,7 +24,8 @@ pub(super) enum AgentRequest {
     Services(Arc<Services>),
     /// Replaces the network policies.
     Policies(Arc<Policies>),
-    /// Replaces the DNS fallbacks.
+    /// Replaces the fallback DNS servers, which receive queries while the agent's own DNS server is
+    /// down.
     DnsFallbacks(DnsFallbacks),
 }
 
@@ -65,8 +66,8 @@ impl AgentHandle {
         sent.map_err(|_| AgentError::Stopped)
     }
 
-    /// Replaces the servers that get the queries for the agent's DNS server while it is down. The
-    /// change is applied asynchronously.
+    /// Replaces the fallback DNS servers, which receive queries while the agent's own DNS server is
+    /// down. The change is applied asynchronously.
     ///
     /// # Errors
     ///

@@ -17,12 +17,14 @@ const MIN_ENTRIES: usize = 131_072;
 const MAX_ENTRIES: usize = 1_048_576;
 const ENTRIES_PER_BUCKET: usize = 4;
 
-/// The number of the host's online CPUs. `available_parallelism` would count only the container's.
+/// The number of online CPUs on the host. `available_parallelism` is not used, because it counts
+/// only the CPUs that are available to the agent's container.
 static HOST_CPUS: LazyLock<usize> =
     LazyLock::new(|| count_cpus(&fs::read_to_string("/proc/stat").unwrap_or_default()));
 
-/// Returns the sysctls that size the conntrack table, each with its minimum value. Returns nothing
-/// outside the initial network namespace, as on a node that runs in a container.
+/// Returns the sysctls that set the size of the conntrack table, each paired with its minimum
+/// value. The list is empty if the agent runs outside the initial network namespace, for example on
+/// a node that is itself a container.
 pub(super) fn minimums() -> Vec<(&'static str, usize)> {
     // The file mode alone is not enough: early 5.10 kernels let every namespace write the limit.
     let is_writable =

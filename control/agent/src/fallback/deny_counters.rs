@@ -27,7 +27,8 @@ pub struct DenyCounter {
     pub packets: u64,
 }
 
-/// Returns this node's nonzero policy deny counters. A counter restarts at 0 when its rules change.
+/// Returns this node's nonzero counters of packets that network policies have denied. A counter
+/// restarts at 0 when the rules of its nftables chain change.
 ///
 /// # Errors
 /// Fails if `nft` cannot list the rules or the maps.

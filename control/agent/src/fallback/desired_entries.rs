@@ -25,7 +25,7 @@ struct InputSnapshot {
     device_v6: bool,
     pods: Vec<(u32, PortOptions)>,
     spared: BTreeSet<IpNet>,
-    /// The cluster CIDRs that are routed as a whole to another node, each by a single route.
+    /// The cluster CIDRs for which a single route sends the entire CIDR to another node.
     routed: BTreeSet<IpNet>,
 }
 
@@ -57,7 +57,8 @@ pub(super) struct DesiredEntries {
     snapshot: Option<InputSnapshot>,
     /// Entries for this node and its pods.
     own: BTreeMap<KernelEntryKey, KernelEntry>,
-    /// Entries for other nodes. They take precedence over `own`.
+    /// The kernel entries for reaching other nodes. If the `own` field has an entry with the same
+    /// key, the entry in this field takes precedence.
     nodes: NodeEntries,
 }
 

@@ -112,8 +112,9 @@ pub(super) struct DevicePlan<'a> {
     /// The VXLAN devices that receive the client packets that other nodes forward for direct server
     /// return (DSR). A device that another program created is never used for this purpose.
     pub(super) dsr: Vec<(IpAddr, PlannedDevice<'a>)>,
-    /// An error for each direct server return (DSR) device that cannot be set up because it
-    /// conflicts with another program's interface. Pod traffic does not need these devices.
+    /// An error for each VXLAN device for direct server return (DSR) that cannot be set up because
+    /// the device conflicts with another program's interface. Pod traffic does not need these
+    /// devices.
     pub(super) dsr_errors: Vec<FallbackError>,
 }
 

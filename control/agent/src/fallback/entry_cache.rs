@@ -15,7 +15,8 @@ use super::desired_entries::DesiredEntries;
 /// desired entry.
 #[derive(Debug)]
 pub(super) struct EntryCache {
-    /// The entries by key, each paired with `true` if Viaduct created it.
+    /// The cached kernel entries, by key. Each entry is paired with a flag that is `true` if
+    /// Viaduct created the entry.
     entries: BTreeMap<KernelEntryKey, Vec<(KernelEntry, bool)>>,
     /// The keys to check in the next sync.
     dirty: BTreeSet<KernelEntryKey>,

@@ -23,7 +23,7 @@ enum FirewallEventKind {
     Scanned(Result<FirewallFindings, NftError>),
 }
 
-/// The writer of Viaduct's nftables table, and the scanner of the host's other firewall rules.
+/// Writes Viaduct's nftables table, and scans the host's other firewall rules.
 #[derive(Debug)]
 pub(super) struct Firewall {
     pub(super) table: TableWriter,

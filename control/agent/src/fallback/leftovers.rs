@@ -36,7 +36,8 @@ pub enum LeftoversError {
     OtherNamespace {
         /// The node to clean up.
         node: String,
-        /// The saved sysctls file that records the namespace.
+        /// The file of saved sysctl values, which records the network namespace in which the agent
+        /// ran.
         file: PathBuf,
     },
     /// A netlink request failed.
@@ -45,8 +46,8 @@ pub enum LeftoversError {
     /// The nftables table could not be removed.
     #[error("cannot remove the nftables table: {0}")]
     Firewall(String),
-    /// The name of the node that owns Viaduct's nftables table could not be read, and no other
-    /// state on the host identifies that node.
+    /// The cleanup cannot tell which node owns Viaduct's nftables table. The owner's name could not
+    /// be read, and no other state on the host identifies the owner.
     #[error("cannot read the nftables tables: {0}; nothing was removed")]
     Unread(String),
 }
@@ -57,9 +58,9 @@ pub struct Leftovers {
     file: PathBuf,
     netns: NetnsId,
     origin: SysctlFileOrigin,
-    /// Whether the kernel's addresses, routes and other entries that are marked as Viaduct's are
-    /// known to belong to this node. A device, the nftables table or the file of saved sysctls can
-    /// prove that they do.
+    /// Whether this node is known to own the addresses, routes and other kernel entries that are
+    /// marked as Viaduct's. Ownership can be established from a network device, the nftables table
+    /// or the file of saved sysctls.
     owns_entries: bool,
     has_table: bool,
 }

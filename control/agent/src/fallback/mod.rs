@@ -89,15 +89,16 @@ pub(crate) struct Fallback {
     policies: Option<PolicyRules>,
     /// The servers that replace the agent's DNS server while it is down.
     pub(crate) dns: DnsFallbacks,
-    /// Whether the DNS rules must do without conntrack zones, because the kernel has none.
+    /// Whether the kernel lacks support for conntrack zones. If so, the nftables rules for DNS must
+    /// not use zones.
     lacks_zones: bool,
-    /// The progress of the nftables table towards enforcing the current policies.
+    /// Tracks whether the nftables table in the kernel enforces the current network policies yet.
     state: RulesetState,
     /// Tracks the host's routes and addresses that overlap the cluster prefixes.
     overlaps: OverlapWatch,
     firewall: Box<Firewall>,
-    /// Whether each pod interface may have kernel routes. The key is the ifindex, so a renamed
-    /// interface keeps its routes.
+    /// Records for each pod interface whether the agent is allowed to install kernel routes to it.
+    /// The map is keyed by ifindex, so a renamed interface keeps its routes.
     gates: BTreeMap<u32, PodGate>,
     /// The pods' MACs, for the anti-spoofing rules.
     macs: PodMacs,
@@ -198,7 +199,8 @@ impl Fallback {
     }
 
     /// Updates the Services and starts writing their nftables rules. Returns `true` if a full sync
-    /// is needed to apply the change. That is the case until the first full sync has completed.
+    /// is needed to apply the change. Every change needs a full sync until the first one has
+    /// completed.
     pub(crate) fn set_services(&mut self, services: &Services) -> bool {
         let Some(rules) = &mut self.services else {
             return false;
@@ -230,7 +232,8 @@ impl Fallback {
         rules.map(|rules| (rules.policies(), rules.generation()))
     }
 
-    /// Updates the ruleset's state from the table writer, and returns that state.
+    /// Checks whether the kernel's nftables table matches the desired table, updates the stored
+    /// `RulesetState` accordingly, and returns the new state.
     pub(crate) fn refresh_ruleset_state(&mut self) -> RulesetState {
         self.state = self.state.next(if self.firewall.table.is_in_sync() {
             RulesetEvent::TableInSync
@@ -257,8 +260,8 @@ impl Fallback {
         Ok(devices.iter().any(VxlanDevice::is_ours) || ours)
     }
 
-    /// Runs the first [`reconcile`](Self::reconcile). Unlike later passes, it waits for the
-    /// nftables table to be written.
+    /// Runs the first [`reconcile`](Self::reconcile) pass. Unlike later passes, this pass waits
+    /// until the nftables table has been written.
     ///
     /// # Errors
     ///
@@ -335,8 +338,9 @@ impl Fallback {
         self.status.problems = problems;
     }
 
-    /// Waits for the next firewall event. Returns `None` instead when a check for overlaps between
-    /// the host's networks and the cluster CIDRs finishes or becomes due. Cancel-safe.
+    /// Waits for the next firewall event and returns it. This function also wakes up, and returns
+    /// `None`, when a CIDR overlap check finishes or becomes due. That check compares the host's
+    /// networks with the cluster CIDRs. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<FirewallEvent> {
         tokio::select! {
             biased;
@@ -385,7 +389,8 @@ impl Fallback {
 
     /// Logs that the object described by `what` was added to the kernel. Also counts the addition
     /// if the first sync has completed. `routine` is `true` if the object was added for a new pod
-    /// or route, because new pods and routes have their own log messages.
+    /// or route. Such an addition is logged only at debug level, because new pods and routes have
+    /// their own log messages.
     fn record_added(&mut self, what: &str, routine: bool) {
         if self.state.has_synced() {
             self.status.added += 1;

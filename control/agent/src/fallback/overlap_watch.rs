@@ -10,9 +10,10 @@ use crate::cidr_overlaps::CidrOverlaps;
 use crate::interval::periodic;
 use crate::options::AgentOptions;
 
-/// The interval between checks for overlaps with the cluster prefixes.
+/// The interval between checks for overlaps between the host's networks and the cluster CIDRs.
 const OVERLAPS_INTERVAL: Duration = Duration::from_secs(30);
-/// The minimum interval between checks when the host's routes or addresses change.
+/// The minimum interval between CIDR overlap checks that are triggered by changes to the host's
+/// routes or addresses.
 const OVERLAPS_MIN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The result of the latest check for overlaps between the host's networks and the cluster CIDRs.
@@ -41,7 +42,8 @@ impl OverlapWatch {
         }
     }
 
-    /// Brings the next check forward because the host's routes or addresses changed.
+    /// Schedules the next CIDR overlap check sooner, because the host's routes or addresses have
+    /// changed.
     pub(super) fn changed(&mut self) {
         self.next_check = self
             .next_check

@@ -28,13 +28,13 @@ pub(super) struct UnderlayLink {
     pub(super) mtu: u32,
 }
 
-/// Returns the default network, the only one that the kernel forwards.
+/// Returns the default pod network, which is the only network whose traffic the kernel forwards.
 pub(super) fn default_network(options: &AgentOptions) -> Option<&NetworkOptions> {
     options.networks.first()
 }
 
-/// Returns this node's underlay IPs that each need their own VXLAN device. One kernel VXLAN device
-/// can serve only one address family.
+/// Returns this node's underlay IPs. Each IP needs its own VXLAN device, because a kernel VXLAN
+/// device can serve only one address family.
 pub(super) fn local_vteps(options: &AgentOptions) -> impl Iterator<Item = IpAddr> {
     let addresses = options.underlay.addresses;
     let six = addresses.v4.is_none() || options.routes.iter().any(|route| route.vtep.is_ipv6());
@@ -134,8 +134,8 @@ impl EntrySet {
     }
 }
 
-/// Returns each cluster CIDR that a single route in `routes` sends to another node in its entirety.
-/// Operators use such a route as a catch-all.
+/// Returns the cluster CIDRs for which a single route in `routes` sends the entire CIDR to another
+/// node. Operators use such a route as a catch-all.
 pub(super) fn routed_cluster_prefixes(
     network: &NetworkOptions,
     routes: &[RouteOptions],

@@ -26,7 +26,8 @@ use crate::options::{AgentOptions, FallbackOptions, NetworkOptions, PortOptions}
 use crate::rules_first::{PodGate, RulesetEvent};
 
 impl Fallback {
-    /// Runs one sync pass, and returns the non-fatal problems.
+    /// Runs one pass that syncs the kernel with the desired state, and returns the non-fatal
+    /// problems that occurred.
     ///
     /// # Errors
     ///
@@ -230,7 +231,7 @@ impl Fallback {
     }
 
     /// Returns the pods for which kernel routes can be installed. A pod qualifies if its interface
-    /// is up and its [`PodGate`] is open.
+    /// is up and the pod is not waiting for its nftables rules (its [`PodGate`] is open).
     fn routable_pods<'a>(
         &mut self,
         options: &'a AgentOptions,
@@ -261,7 +262,8 @@ impl Fallback {
         pods.into_iter().map(of).collect()
     }
 
-    /// Applies the required sysctls. Returns the problems, and whether the host has IPv6.
+    /// Applies the required sysctls. Returns the problems that were found, and a flag that is
+    /// `true` if the host has IPv6.
     fn sync_sysctls(
         &mut self,
         options: &AgentOptions,

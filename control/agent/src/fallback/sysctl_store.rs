@@ -114,8 +114,9 @@ fn load(file: &Path, netns: &NetnsId) -> (SysctlFileOrigin, BTreeMap<String, Sys
     })
 }
 
-/// Returns where `file`, the file of saved sysctls, comes from. The file is either missing, or was
-/// written in the network namespace `netns`, in another namespace, or during an earlier boot.
+/// Returns the origin of `file`, which holds the saved sysctl values. The result distinguishes four
+/// cases: the file is missing, it was written in the network namespace `netns`, it was written in
+/// another namespace, or it was written during an earlier boot.
 pub(super) fn origin(file: &Path, netns: &NetnsId) -> SysctlFileOrigin {
     load(file, netns).0
 }
@@ -253,7 +254,8 @@ impl SysctlStore {
         set_all(&pending.collect::<Vec<_>>(), false)
     }
 
-    /// Returns whether a limit is below `minimum`. The value 0 means unlimited.
+    /// Returns whether the limit in the sysctl `name` is below `minimum`. A sysctl value of 0 means
+    /// unlimited.
     fn is_below(&self, name: &str, minimum: usize) -> bool {
         let current = self.cache.read(name).and_then(|it| it.parse().ok());
         current.is_some_and(|it: usize| (1..minimum).contains(&it))
@@ -415,7 +417,9 @@ mod tests {
         );
     }
 
-    /// Uses a sysctl that does not exist, so that an attempt to write it shows as a failure.
+    /// Checks that a sysctl limit is written only if it is nonzero and below the required minimum.
+    /// The test uses a sysctl that does not exist, so every attempted write is visible as a
+    /// failure.
     #[test]
     fn limits_are_raised_but_never_lowered() {
         let directory = tempfile::tempdir().unwrap();

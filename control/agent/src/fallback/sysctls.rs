@@ -88,7 +88,8 @@ impl<'a> SysctlInputs<'a> {
         Self { policies, ..self }
     }
 
-    /// Returns whether the kernel NATs connections: for Services, a `hostPort` or masquerading.
+    /// Returns whether the kernel NATs any connections, whether for Services, for `hostPort`
+    /// mappings or for masquerading.
     fn uses_nat(&self) -> bool {
         self.services || !self.host_ports.is_empty() || !self.masqueraded.is_empty()
     }
@@ -103,8 +104,8 @@ impl<'a> SysctlInputs<'a> {
     }
 }
 
-/// Computes the required sysctls. `read` returns a sysctl's value from before any change by
-/// Viaduct.
+/// Computes the required sysctls. The function `read` must return the value that a sysctl had
+/// before Viaduct changed it.
 pub(super) fn plan_sysctls(
     inputs: &SysctlInputs<'_>,
     read: impl Fn(&str) -> Option<String>,
@@ -312,7 +313,8 @@ fn enable_v6(
     }
 }
 
-/// Enables IPv6 forwarding: per interface with `force_forwarding` (Linux 6.17), or else host-wide.
+/// Plans the sysctls that enable IPv6 forwarding. Forwarding is enabled per interface if the kernel
+/// has the `force_forwarding` sysctl (Linux 6.17), and for the whole host otherwise.
 fn forward_v6(
     wanted: &mut DesiredSysctls,
     inputs: &SysctlInputs<'_>,

@@ -146,9 +146,10 @@ pub(crate) struct TunnelMtu {
 /// The MTU limits of a path, other than the interface MTU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PathMtuLimits {
-    /// The MTU of the kernel's route, and whether it is configured or discovered.
+    /// The MTU of the kernel's route, paired with a value that indicates whether that MTU was
+    /// configured or was learned by path MTU discovery.
     pub(crate) kernel: Option<(u32, MtuSource)>,
-    /// A path MTU from an ICMP error that the kernel has not cached.
+    /// A path MTU that an ICMP error has reported, if the kernel has not cached that MTU.
     pub(crate) reported: Option<u32>,
 }
 

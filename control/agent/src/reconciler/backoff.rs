@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 const INITIAL_DELAY: Duration = Duration::from_millis(16);
 const MAX_DELAY: Duration = Duration::from_secs(1);
 
-/// An exponential backoff that restarts when the ifindex changes.
+/// An exponential backoff for retrying an operation on a network interface. The backoff restarts
+/// when the interface's ifindex changes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InterfaceBackoff {
     wait: Duration,

@@ -32,7 +32,8 @@ struct AttachProgress {
     filters_added: usize,
 }
 
-/// Assigns IDs to the pods in validated `options`. All pods start in the down state.
+/// Assigns an ID to each pod in `options`, which must already be validated. All pods start in the
+/// down state.
 pub(super) fn initial_ports(options: &AgentOptions) -> BTreeMap<PortId, Port> {
     let numbered = (1..).map(PortId).zip(&options.ports);
     numbered
@@ -249,7 +250,8 @@ impl<D: DataPlane> Reconciler<D> {
         }
     }
 
-    /// Keeps a pod down until its interface changes.
+    /// Marks a pod as down and cancels its retry timer, so that the pod stays down until its
+    /// interface changes.
     fn keep_down(&mut self, id: PortId, reason: DownReason, now: Instant) {
         let Some(port) = self.ports.get_mut(&id) else {
             return;
@@ -393,7 +395,8 @@ impl<D: DataPlane> Reconciler<D> {
         self.publish_or_retry(now);
     }
 
-    /// Removes the steering filters of a pod's first `count` addresses.
+    /// Removes the filters that steer packets for a pod's addresses to the datapath. Only the
+    /// filters for the pod's first `count` addresses are removed.
     fn remove_steering_filters(&mut self, id: PortId, count: usize) {
         let Some((network, options)) = self.pod(id) else {
             return;

@@ -27,7 +27,8 @@ pub(super) struct PolicyEnforcement {
     policies: Arc<Policies>,
     /// The state of the nftables rules for `policies`.
     ruleset: RulesetState,
-    /// The policy generation that the datapath last accepted.
+    /// The generation number of the network policies that was last passed to the datapath
+    /// successfully.
     datapath_generation: Option<u32>,
     /// Whether the last update of the datapath's list of blocked pods failed. The datapath blocks
     /// those pods while Viaduct's nftables table is missing.
@@ -101,8 +102,9 @@ impl<D: DataPlane> Reconciler<D> {
         ports.map(|(&id, _)| id).collect()
     }
 
-    /// Configures the datapath to block the traffic of pods that a network policy isolates whenever
-    /// Viaduct's nftables table is missing (`router/bpf/interlock.h`).
+    /// Passes the pods that a network policy isolates to the datapath. The datapath blocks the
+    /// traffic of those pods whenever Viaduct's nftables table is missing
+    /// (`router/bpf/interlock.h`).
     pub(crate) fn sync_interlock(&mut self) {
         let ports = self.ports.values();
         let isolated = ports.filter(|port| self.policies.isolates(&port.options));

@@ -93,7 +93,7 @@ pub(crate) struct Reconciler<D> {
     /// devices' ifindexes on success, and the error on failure.
     overlay: Result<[Option<u32>; 2], String>,
     status: watch::Sender<Arc<AgentStatus>>,
-    /// Whether something has changed since the status was written.
+    /// Whether any state has changed since the agent's status was last published.
     status_stale: bool,
 }
 

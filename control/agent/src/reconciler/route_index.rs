@@ -60,7 +60,7 @@ pub(super) struct RouteIndex {
     /// The VTEPs to which the kernel has no route, or to which the kernel's route uses an interface
     /// other than the underlay.
     off_underlay: BTreeSet<IpAddr>,
-    /// The addresses of remote nodes, each with the number of routes that refer to it.
+    /// Maps each address of a remote node to the number of routes that refer to that address.
     nodes: BTreeMap<IpAddr, usize>,
 }
 
@@ -163,7 +163,8 @@ impl RouteIndex {
         Some(before)
     }
 
-    /// Calls `take` for each VTEP whose deadline has passed, and reschedules it.
+    /// Calls `take` for each VTEP whose neighbour probe or route lookup is due, and then records
+    /// that VTEP's next deadline.
     pub(super) fn take_due(&mut self, now: Instant, mut take: impl FnMut(IpAddr, &mut Vtep)) {
         let due = self.due.iter().take_while(|(at, _)| *at <= now);
         for (at, vtep) in due.copied().collect::<Vec<_>>() {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use crate::status::{NodeRoute, NodeRoutes, RouteList, RouteState};
 
-/// The status entries of the desired routes, in the order of the options.
+/// The status entry of each desired route, in the order in which the agent's options list the
+/// routes.
 #[derive(Default)]
 pub(super) struct RouteStatusTable {
     entries: Arc<Vec<NodeRoutes>>,

@@ -192,7 +192,7 @@ impl<D: DataPlane> Reconciler<D> {
         vteps.map(|(&vtep, _)| vtep)
     }
 
-    /// Returns the VTEPs that a change of the kernel's route to `prefix` may affect.
+    /// Returns the VTEPs that might be affected by a change to the kernel's route for `prefix`.
     pub(crate) fn vteps_in(&self, prefix: IpNet) -> impl Iterator<Item = IpAddr> {
         self.route_index.vteps_in(prefix)
     }

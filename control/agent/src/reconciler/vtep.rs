@@ -17,8 +17,8 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between ARP or NDP probes of a resolved neighbour. The datapath's packets bypass
 /// the kernel, so without probes the kernel's neighbour entry would expire.
 const REVALIDATE_INTERVAL: Duration = Duration::from_secs(15);
-/// The delay after a VTEP's path MTU expires before the kernel's route to that VTEP is looked up
-/// again.
+/// How long to wait after a VTEP's path MTU has expired. When this delay ends, the kernel's route
+/// to the VTEP is looked up again.
 const PMTU_EXPIRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The next hops, path MTU and tunnels of a remote VTEP.
@@ -27,7 +27,8 @@ pub(super) struct Vtep {
     pub(super) hops: Result<Vec<FirstHop>, UnresolvedReason>,
     /// When to probe the VTEP's neighbours next.
     pub(super) probe_at: Instant,
-    /// When to look up the route again, because a path MTU expires.
+    /// The time at which the kernel's route to the VTEP must be looked up again because a path MTU
+    /// expires.
     pub(super) lookup_at: Option<Instant>,
     reported_mtu: Option<ReportedMtu>,
     /// A path MTU from a newly received ICMP error. The value takes effect at the next route

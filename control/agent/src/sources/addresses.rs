@@ -159,9 +159,9 @@ impl<'a> Merger<'a> {
         vtep.copied()
     }
 
-    /// Returns an address of the remote node in the address family that its VTEP IP does not use:
-    /// IPv6 if the VTEP IP is IPv4, and vice versa. Returns `None` if this node has no underlay
-    /// address in that family.
+    /// Returns an IPv6 address of the remote node if the node's VTEP IP is IPv4, or an IPv4 address
+    /// if its VTEP IP is IPv6. Returns `None` if the local node has no underlay address in that
+    /// other family.
     fn other_family_vtep(&self, part: &NetworkMember<'_>) -> Option<IpAddr> {
         let v4 = part.vtep?.is_ipv4();
         let mut others = part.addresses.iter().filter(|it| it.is_ipv4() != v4);
@@ -331,9 +331,9 @@ impl<'a> Merger<'a> {
         (!may).then(|| UNPROVEN.to_owned())
     }
 
-    /// Returns whether the announced `node` is the same node as `statics`, which is the target of a
-    /// static route. The two nodes are compared by name. If the static route has no node name, they
-    /// are compared by VTEP MAC.
+    /// Returns whether the announcement `node` and the static route target `statics` describe the
+    /// same node. They are compared by node name. If the static route has no node name, they are
+    /// compared by VTEP MAC.
     fn is_same_node(&self, node: &NodeAnnouncement, statics: &StaticNode) -> bool {
         if let Some(name) = &statics.name {
             return name == node.name();

@@ -18,7 +18,8 @@ pub(super) struct Allowlist<'a> {
     granted: PrefixMap<()>,
 }
 
-/// The allowlists by network. Kubernetes is authoritative only for the default network.
+/// The allowlists that restrict what nodes can announce in each network. Kubernetes Node objects
+/// determine the allowlist only for the default network.
 pub(super) struct NetworkAllowlists<'a> {
     default_network: Allowlist<'a>,
     secondary: Allowlist<'a>,
@@ -125,8 +126,8 @@ impl<'a> Allowlist<'a> {
         }
     }
 
-    /// Applies to a node that has no allowlist of its own. Returns the parts of `prefix` that such
-    /// a node is allowed to announce, and the reason why the rest of the prefix is rejected.
+    /// Returns the parts of `prefix` that a node without its own allowlist is allowed to announce.
+    /// Also returns the reason why the rest of the prefix is rejected.
     fn permitted_from_pool(&self, prefix: IpNet) -> (Vec<IpNet>, String) {
         let pool = match &self.rules.prefixes {
             Some(pool) => intersect(prefix, pool),

@@ -25,9 +25,9 @@ use super::static_entries::StaticReservations;
 use super::{Merger, NodeAnnouncement, PrefixOwner, RouteOrigin, Source};
 use crate::options::RouteOptions;
 
-/// The maximum number of smaller prefixes into which one node's claimed prefixes can be split to
-/// exclude the parts that other nodes own. The limit is far higher than the number of prefixes that
-/// a node can announce.
+/// The maximum number of sub-prefixes that can result from splitting one node's claimed prefixes. A
+/// claimed prefix is split to exclude the parts that other nodes own. The limit is far higher than
+/// the number of prefixes that a node can announce.
 const MAX_PIECES: usize = 20_000;
 /// The maximum number of conflicting owners that are reported when a node's claimed prefix overlaps
 /// prefixes of other owners.
@@ -48,7 +48,8 @@ struct RankedClaim<'a> {
 /// The owner of each prefix in each network, as resolved so far.
 pub(super) struct PrefixOwnership<'a> {
     pub(super) allowed: NetworkAllowlists<'a>,
-    /// Per network: this node's prefixes, static routes and accepted claims.
+    /// For each network, a map from prefixes to their owners. The map holds this node's prefixes,
+    /// the prefixes of static routes, and the accepted claims of other nodes.
     pub(super) claimed: Vec<PrefixMap<PrefixOwner>>,
     /// For each network, the prefixes of pods that have moved to another node. Such a prefix is
     /// routed to the pod's new node instead of the node that owns the enclosing prefix.

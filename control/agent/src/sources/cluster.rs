@@ -52,8 +52,8 @@ pub struct ClusterVtep {
 }
 
 impl Sources {
-    /// Returns a copy of these route sources with the Kubernetes nodes in `nodes` added. Also
-    /// returns a rejection for each node whose VTEP is unknown.
+    /// Returns a copy of these route sources to which the Kubernetes nodes in `nodes` have been
+    /// added. Also returns a `RejectedEntry` for each node whose VTEP is unknown.
     pub(super) fn with_cluster(&self, nodes: &[ClusterNode]) -> (Self, Vec<RejectedEntry>) {
         let mut all = self.clone();
         let mut refused = Vec::new();

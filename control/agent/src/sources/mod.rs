@@ -116,7 +116,8 @@ pub struct DelegatedPrefix {
     pub to: String,
 }
 
-/// A node's announcement, together with its liveness as seen from this node.
+/// The addresses and prefixes that a node announces, together with whether the local node can reach
+/// that node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeAnnouncement {
     /// The source of the announcement: gossip or Kubernetes.
@@ -237,7 +238,7 @@ pub struct RejectedEntry {
     pub source: Source,
     /// A command or configuration change that fixes the problem.
     pub mend: Option<String>,
-    /// Whether the rejection is only informational, because it costs no connectivity.
+    /// Whether the rejection is only informational, because it causes no loss of connectivity.
     pub notice: bool,
 }
 
@@ -301,7 +302,7 @@ impl Merger<'_> {
         (!node.reachable).then(|| format!("viaduct forget {}", node.name()))
     }
 
-    /// Returns the cluster prefix, of any network, that contains `address`.
+    /// Searches the cluster CIDRs of all networks, and returns the CIDR that contains `address`.
     fn cluster_prefix_of(&self, address: IpAddr) -> Option<IpNet> {
         let networks = self.sources.networks.iter();
         let mut clusters = networks.flat_map(|network| &network.cluster_prefixes);

@@ -9,7 +9,8 @@ use std::net::IpAddr;
 use super::{ClusterNode, Merger, RejectedEntry, Source};
 use crate::options::{RouteOptions, unusable_vtep};
 
-/// The maximum number of addresses that one Node object can add to its routes.
+/// The maximum number of addresses that are copied from one Kubernetes Node object into the routes
+/// to that node.
 const MAX_ADDED_ADDRESSES: usize = 16;
 
 fn listed_addresses(node: &ClusterNode) -> impl Iterator<Item = IpAddr> {
@@ -22,8 +23,8 @@ fn route_addresses(route: &RouteOptions) -> impl Iterator<Item = IpAddr> {
 }
 
 impl Merger<'_> {
-    /// Adds each Node's `InternalIP`s and `ExternalIP`s to its route in the default network. Call
-    /// this method once all routes are merged.
+    /// Adds the `InternalIP` and `ExternalIP` addresses of each Kubernetes Node to the route to
+    /// that node in the default network. Call this method after all routes have been merged.
     ///
     /// An address is skipped if a route already has it, or if several Nodes list it. Nodes share
     /// addresses behind one NAT gateway, and on host-local bridges.

@@ -21,7 +21,7 @@ impl<O> Default for PrefixMap<O> {
 pub(super) struct PrefixSplit<O> {
     /// The available pieces, disjoint and sorted.
     pub(super) pieces: Vec<IpNet>,
-    /// The overlapping prefixes that others hold, with their owners.
+    /// The overlapping prefixes that belong to other owners. Each prefix is paired with its owner.
     pub(super) taken: Vec<(IpNet, O)>,
 }
 

@@ -16,7 +16,8 @@ use crate::options::{MAX_NODE_ROUTES, PortOptions, unusable_vtep};
 pub(super) struct StaticNode {
     pub(super) source: Source,
     pub(super) name: Option<String>,
-    /// The node's VTEP MACs, as (network index, underlay is IPv4, MAC).
+    /// The node's VTEP MACs. Each element holds a network index, a flag that is `true` for an IPv4
+    /// underlay, and the MAC.
     pub(super) macs: BTreeSet<(usize, bool, MacAddr)>,
 }
 
@@ -32,7 +33,8 @@ pub(super) struct StaticReservations {
     /// Maps each node address in a static route to that route's VTEP IP. The keys include both the
     /// VTEP IP itself and the route's additional addresses.
     pub(super) vtep_by_address: BTreeMap<IpAddr, IpAddr>,
-    /// Maps (network index, underlay is IPv4, VTEP MAC) to the VTEP IP.
+    /// Maps each VTEP MAC to its VTEP IP. Each map key holds a network index, a flag that is `true`
+    /// for an IPv4 underlay, and the MAC.
     pub(super) macs: BTreeMap<(usize, bool, MacAddr), IpAddr>,
     vteps: BTreeMap<(usize, IpAddr), MacAddr>,
     prefixes: BTreeSet<(usize, IpNet)>,

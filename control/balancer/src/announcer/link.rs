@@ -16,7 +16,7 @@ use tokio::time::{Instant, interval, sleep_until};
 use super::schedule::{AnnouncementSchedule, AnnouncerRoles};
 use crate::packets::{Mac, announcements, build_reply, parse_frame, set_source, stop_notice};
 
-/// EtherTypes.
+/// The EtherType of ARP.
 const ARP: u16 = 0x0806;
 const IPV6: u16 = 0x86dd;
 /// The type of Ethernet interfaces (`ARPHRD_ETHER` in if_arp.h).
@@ -24,8 +24,9 @@ const ETHERNET: u16 = 1;
 /// The size of the receive buffer in bytes. It is larger than any ARP or NDP frame that the
 /// announcer handles.
 const BUFFER_LEN: usize = 2048;
-/// How long a stopping agent keeps answering after its first stop notices, so that no request falls
-/// between it and its stand-in.
+/// How long a stopping agent keeps answering ARP and NDP requests after it first notifies other
+/// nodes that it is stopping. The overlap ensures that no request goes unanswered before a standby
+/// node takes over.
 const STOP_OVERLAP: Duration = Duration::from_millis(100);
 /// The interval between checks that the interface still has the same ifindex and MAC.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -88,8 +89,9 @@ impl LinkResponder {
         })
     }
 
-    /// Announces the IPs in `wanted` and answers ARP and NDP requests for them, until the sender of
-    /// the `wanted` channel is dropped. Then asks other nodes to stand in.
+    /// Announces the IPs in `wanted` and answers ARP and NDP requests for them. When the sender of
+    /// the `wanted` channel is dropped, this function asks other nodes to answer in this node's
+    /// place, and returns.
     ///
     /// # Errors
     /// Fails if the interface becomes unusable, or if its ifindex or MAC changes.

@@ -28,27 +28,34 @@ const ANNOUNCE_DELAYS: [Duration; 5] = [
 /// The minimum interval between two announcements that defend one of this node's IPs against a
 /// conflicting claim by another host (`DEFEND_INTERVAL`, RFC 5227 section 1.1).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
-/// The minimum interval between two announcements that correct another host's stop notices.
+/// The minimum interval between two corrective announcements of an IP. This node sends such an
+/// announcement when another host wrongly reports that the IP's announcing agent is stopping.
 const CORRECTION_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest time that a node stands in for a stopped agent. It covers an image pull.
+/// The longest time that a standby node answers ARP and NDP requests on behalf of a node whose
+/// agent has stopped. The time is long enough to pull a new agent image.
 const STAND_IN_TIMEOUT: Duration = Duration::from_secs(300);
-/// The longest time that a node answers for an IP after it has lost the election.
+/// The longest time that a node keeps answering ARP and NDP requests for an IP after another node
+/// has been elected to announce that IP.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node's roles for load-balancer IPs.
+/// The load-balancer IPs for which a node is the announcing node or the standby, and the node's
+/// ability to forward traffic for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AnnouncerRoles {
     /// The IPs that the node announces.
     pub elected: BTreeSet<IpAddr>,
-    /// The IPs for which the node stands in when the announcing node's agent stops.
+    /// The IPs for which this node answers ARP and NDP requests on behalf of the announcing node if
+    /// that node's agent stops.
     pub standby: BTreeSet<IpAddr>,
     /// The IPs whose traffic the node can deliver to a backend.
     pub reachable: BTreeSet<IpAddr>,
-    /// Whether the node keeps forwarding after its agent exits. If not, it sends no stop notices.
+    /// Whether the node keeps forwarding traffic after its agent exits. If `false`, the stopping
+    /// agent does not ask other nodes to answer ARP and NDP requests on its behalf.
     pub forwards_after_exit: bool,
 }
 
-/// The IPs that this node answers for, with the announcement timer of each.
+/// The IPs for which this node answers ARP and NDP requests, and the time at which each IP is next
+/// announced.
 pub(super) struct AnnouncementSchedule {
     interface: u32,
     mac: Mac,
@@ -58,7 +65,8 @@ pub(super) struct AnnouncementSchedule {
     forwards_after_exit: bool,
 }
 
-/// An IP that this node answers for without announcing it, until another node claims it.
+/// The state of an IP for which this node temporarily answers ARP and NDP requests, without sending
+/// announcements. The answers stop when another node claims the IP.
 struct TemporaryAnswer {
     mac: Mac,
     until: Instant,
@@ -92,7 +100,8 @@ impl AnnouncementSchedule {
         }
     }
 
-    /// Replaces this node's roles, and schedules an immediate announcement of each new IP.
+    /// Updates the IPs for which this node is the announcing node or the standby. Schedules an
+    /// immediate announcement of each IP that this node is newly elected for.
     pub(super) fn set(&mut self, roles: &AnnouncerRoles, now: Instant) {
         let (interface, own) = (self.interface, self.mac);
         let lost = (self.announced.iter())
@@ -126,13 +135,15 @@ impl AnnouncementSchedule {
         });
     }
 
-    /// Returns the IPs that need a stand-in when this agent stops.
+    /// Returns the IPs for which a standby node should answer ARP and NDP requests when this agent
+    /// stops.
     pub(super) fn needing_stand_in(&self) -> impl Iterator<Item = IpAddr> {
         let announced = self.announced.keys().copied();
         announced.filter(move |_| self.forwards_after_exit)
     }
 
-    /// Returns the MAC with which to answer a request for `address`, or `None` to ignore it.
+    /// Returns the MAC with which to answer an ARP or NDP request for `address`. Returns `None` if
+    /// the request should be ignored.
     pub(super) fn resolve(&self, address: IpAddr, now: Instant) -> Option<Mac> {
         if self.announced.contains_key(&address) {
             return Some(self.mac);
@@ -141,7 +152,9 @@ impl AnnouncementSchedule {
         answer.filter(|it| now < it.until).map(|it| it.mac)
     }
 
-    /// Handles a stop notice from `mac`. The standby of `address` starts to answer with that MAC.
+    /// Handles a notice that the agent that announces `address` from `mac` is stopping. If this
+    /// node is the standby for `address`, it starts to answer ARP and NDP requests for `address`
+    /// with `mac`.
     ///
     /// If this node announces the IP, the notice is stale or spoofed. A prompt announcement then
     /// ends the standby's answers.
@@ -159,7 +172,8 @@ impl AnnouncementSchedule {
         }
     }
 
-    /// Frees the temporary answers that have timed out.
+    /// Removes the IPs for which this node was only temporarily answering ARP and NDP requests,
+    /// once their time limit has passed.
     pub(super) fn expire(&mut self, now: Instant) {
         self.temporary.retain(|_, it| now < it.until);
     }
@@ -183,7 +197,8 @@ impl AnnouncementSchedule {
         .collect()
     }
 
-    /// Handles another host's claim of `address`, which ends a temporary answer.
+    /// Handles an ARP or NDP message in which another host claims `address`. If this node was only
+    /// temporarily answering requests for `address`, it stops answering.
     ///
     /// If this node announces the IP, it schedules another announcement. The other host might have
     /// taken over the IP while this node was unreachable. It then gives up the IP without sending

@@ -27,7 +27,8 @@ pub fn name(text: &str) -> Name {
     Name::from_ascii(text).expect("a name")
 }
 
-/// Starts a server for `manifests` on `at`, and waits until it responds.
+/// Starts a DNS server that listens on `at` and serves the objects in `manifests`. Waits until the
+/// server responds.
 pub fn serve(
     at: SocketAddr,
     manifests: &str,
@@ -41,7 +42,7 @@ pub fn serve(
     serve_with(options, manifests)
 }
 
-/// Returns the options of a server on `at` without stub zones or static hosts.
+/// Returns the options for a DNS server that listens on `at` and has no stub zones or static hosts.
 pub fn options(at: SocketAddr, upstreams: Upstreams) -> DnsOptions {
     DnsOptions {
         zone: name("cluster.local."),

@@ -41,7 +41,8 @@ pub struct Scripted {
 }
 
 impl Scripted {
-    /// Starts a mock that sends the packets that `script` returns. It answers loop probes itself.
+    /// Starts a mock upstream DNS server that responds to each query with the packets that `script`
+    /// returns. The mock answers forwarding-loop probes without calling `script`.
     pub fn start(script: impl Fn(&Seen) -> Vec<Vec<u8>> + Send + Sync + 'static) -> Self {
         let (at, log) = (address(), Arc::new(Mutex::new(Vec::new())));
         let shared_log = Arc::clone(&log);
@@ -90,7 +91,7 @@ impl Scripted {
     }
 }
 
-/// Encodes `response` as the only packet to send.
+/// Encodes `response`, and returns a list that contains only that packet.
 pub fn packets(response: &Message) -> Vec<Vec<u8>> {
     vec![response.to_vec().expect("a response")]
 }

@@ -23,9 +23,9 @@ pub fn queries(received: &QueryLog) -> Vec<String> {
     queries.filter(|it| !it.starts_with("loop-")).collect()
 }
 
-/// Starts a mock upstream that runs until the test process exits. In any domain, `www.` and `mail.`
-/// have an A record, `large.` has TXT records too large for UDP, and `broken.` gets SERVFAIL. Other
-/// names get NXDOMAIN.
+/// Starts a mock upstream DNS server that runs until the test process exits. The response depends
+/// only on the first label of the queried name: `www` and `mail` have an A record, `large` has TXT
+/// records that are too large for UDP, and `broken` gets SERVFAIL. Other names get NXDOMAIN.
 pub fn upstream(at: SocketAddr) -> QueryLog {
     let received = QueryLog::default();
     let datagrams = UdpSocket::bind(at).expect("a socket");

@@ -66,14 +66,16 @@ impl AbsenceTracker {
         self.absences.insert(name.to_owned(), (kind, now));
     }
 
-    /// Extends a peer's recorded absence, if any, until `now`.
+    /// If an absence from the cluster is recorded for peer `name`, moves the end of that absence to
+    /// `now`.
     pub(super) fn extend(&mut self, name: &str, now: Duration) {
         if let Some((_, until)) = self.absences.get_mut(name) {
             *until = now;
         }
     }
 
-    /// Deletes the absence of a peer whose tombstone has expired.
+    /// Deletes the recorded absence of peer `name`. This is called when the tombstone that removed
+    /// the peer from the cluster expires.
     pub(super) fn remove(&mut self, name: &str) {
         self.absences.remove(name);
     }
@@ -180,9 +182,9 @@ impl Engine {
         );
     }
 
-    /// Records that a node was absent from the cluster if the node's cached record is a tombstone
-    /// that the `forget` command created. `name` is the key under which the record was restored
-    /// from the cache.
+    /// Records that a node was absent from the cluster. This applies only if the node's cached
+    /// record is a tombstone created by the `forget` command. `name` is the lookup key of the
+    /// record that was restored from the cache.
     pub(super) fn restore_absence(&mut self, name: NameHash, now: Duration) {
         if let Some(held) = self.store.get(name)
             && held.record.content == RecordContent::Forgotten
@@ -192,7 +194,7 @@ impl Engine {
         }
     }
 
-    /// Records a peer's reply to this node's absence poll.
+    /// Records a peer's reply to the query that asks whether this node was absent from the cluster.
     pub(super) fn handle_absence_vote(&mut self, from: SocketAddr, missed: AbsenceVote) {
         self.absence.record_vote(from, missed);
     }

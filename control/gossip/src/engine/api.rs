@@ -70,7 +70,8 @@ pub enum GossipEvent {
     RecordRejected {
         /// The node name in the record. Empty if the record cannot be decoded.
         node: String,
-        /// The peer that sent the record, which may not be its signer.
+        /// The peer that sent the record. This peer is not necessarily the node that signed the
+        /// record.
         from: SocketAddr,
         /// The reason for the rejection.
         why: StoreError,
@@ -81,8 +82,8 @@ pub enum GossipEvent {
         /// The member that keeps the name.
         to: Member,
     },
-    /// This node has re-signed these prefix claims with later timestamps, so that other nodes'
-    /// conflicting claims are older and win.
+    /// This node has given way to other nodes' conflicting prefix claims. It has re-signed its own
+    /// claims with these later timestamps, because the older claim wins a conflict.
     ClaimsYielded(BTreeMap<ClaimKey, u64>),
     /// This node's record could not be built.
     AnnounceFailed(RecordError),

@@ -10,7 +10,7 @@ use crate::store::StoreError;
 use crate::trust::TrustError;
 use crate::wire::Member;
 
-/// The maximum number of entries in each table. Further entries are dropped.
+/// The maximum number of entries in each table of peer problems. Further entries are dropped.
 const MAX_ENTRIES: usize = 256;
 /// How long the diagnostics keep reporting that a node's record was rejected, counted from the most
 /// recent rejection.
@@ -21,7 +21,8 @@ const HELLO_TTL: Duration = Duration::from_secs(60);
 /// How long a problem must last before the diagnostics report it. This delay applies to one-way
 /// connectivity with a peer, and to a member whose gossip record has not arrived.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
-/// The minimum interval between notifications to a node that its record is rejected.
+/// The minimum interval between two messages that notify a node that its gossip record was
+/// rejected.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Details of the recently rejected records that have a given node name.
@@ -180,7 +181,8 @@ impl PeerDiagnostics {
         recent.map(|(who, (why, _))| (*who, *why)).collect()
     }
 
-    /// Returns the peers that send `Hello` but do not become members.
+    /// Returns the peers with one-way connectivity. Such a peer keeps sending `Hello` messages to
+    /// this node, but does not become a SWIM member.
     pub(super) fn one_way_peers(&self, liveness: &Liveness, now: Duration) -> Vec<OneWayPeer> {
         let all = self.hellos.values().filter(|hello| {
             liveness.members_named(&hello.member.name).is_empty()

@@ -13,11 +13,11 @@ use crate::record_cache::RecordCache;
 use crate::store::{BUCKETS, OfferOutcome, SummaryRange, TableKind};
 use crate::wire::{BUCKETS_PER_MESSAGE, GossipMessage, MAX_PAYLOAD, SMALL_PAYLOAD};
 
-/// The interval between pushes while the push queue is not empty.
+/// The interval at which changed gossip records are pushed to peers, for as long as any are queued.
 pub(super) const PUSH_INTERVAL: Duration = Duration::from_millis(200);
-/// The number of members that each push goes to.
+/// The number of cluster members to which changed records are sent in each push round.
 const FANOUT: usize = 4;
-/// The maximum number of messages per member in one push.
+/// The maximum number of messages that one member is sent in each round of pushing changed records.
 const PUSH_MESSAGES: usize = 4;
 /// The delay before this node sends another digest of its stored records, if the previous exchange
 /// of digests might have been incomplete.
@@ -26,7 +26,7 @@ const FOLLOW_UP_DELAY: Duration = Duration::from_millis(100);
 const MAX_REPLIES: usize = 16;
 /// The maximum number of records requested in response to one message.
 const MAX_REQUESTED: usize = 100;
-/// The maximum number of queued records that one push considers.
+/// The maximum number of queued records that are considered for sending in one push round.
 const MAX_PUSH_RECORDS: usize = 64;
 
 /// A changed record in the push queue.

@@ -161,7 +161,8 @@ impl Engine {
         }
     }
 
-    /// Retries each timed-out request once, asking for the record in pieces.
+    /// Retries each request for a record that has timed out. The retry asks for the record in
+    /// fragments, and is made only once per request.
     pub(super) fn retry_requests(&mut self, now: Duration) {
         self.fragmentation.retry_scheduled = false;
         let store = &self.store;

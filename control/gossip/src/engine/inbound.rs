@@ -55,7 +55,8 @@ impl Engine {
         self.add_members(member, now);
     }
 
-    /// Defers a `forget` tombstone until direct probes show whether its target is alive.
+    /// Postpones handling a `forget` tombstone, which would remove a node from the cluster, until
+    /// direct probes show whether that node is alive.
     ///
     /// The tombstone must be kept. By then peers may have replaced it with a successor's record,
     /// which this node cannot accept without the tombstone.
@@ -98,9 +99,9 @@ impl Engine {
         }
     }
 
-    /// Returns whether a node that a `forget` tombstone would remove might still be alive. `stored`
-    /// is that node's current record. Returns `false` for the local node, which refutes such a
-    /// tombstone instead.
+    /// Returns whether the node whose current record is `stored` might still be alive. This is
+    /// checked before accepting a `forget` tombstone that would remove the node. Returns `false`
+    /// for the local node, which refutes such a tombstone instead.
     fn may_be_alive(&self, stored: &NodeRecord, now: Duration) -> bool {
         stored.name != self.foca.identity().name
             && matches!(stored.content, RecordContent::Here { .. })

@@ -33,7 +33,8 @@ pub(super) struct Liveness {
     /// The live SWIM members, by node name. Several members can share a name if the node's machine
     /// was cloned or reinstalled.
     live: HashMap<String, Vec<Member>>,
-    /// The time at which each node with a record became unreachable.
+    /// The time at which each unreachable node became unreachable, by node name. Only nodes that
+    /// have a gossip record are tracked.
     unreachable: HashMap<String, Duration>,
     /// The nodes that have been unreachable for at least [`TAKE_OVER`]. This includes nodes that
     /// reached that limit before the local process restarted.
@@ -189,7 +190,8 @@ impl Liveness {
         self.stale.contains(name)
     }
 
-    /// Returns the names of the stale nodes, to persist across restarts.
+    /// Returns the names of the nodes that were declared stale after a long outage, so that the
+    /// list can be persisted across restarts.
     pub(super) fn stale_nodes(&self) -> impl Iterator<Item = &String> {
         self.stale.iter()
     }

@@ -106,7 +106,7 @@ pub struct Engine {
     foca: Foca<Member, PostcardCodec, StdRng, NoCustomBroadcast>,
     detection: SwimTimings,
     certificate: Option<Certificate>,
-    /// The number of other members that the SWIM timings are scaled for.
+    /// The cluster size, excluding this node, for which the current SWIM timings were computed.
     sized_for: usize,
     cipher: DatagramCipher,
     /// The time of the last datagram received under each cluster key.
@@ -119,7 +119,7 @@ pub struct Engine {
     fragmentation: FragmentationState,
     diagnostics: PeerDiagnostics,
     v1_senders: V1Senders,
-    /// The times at which other nodes' claims were first seen.
+    /// The times at which this node first saw the other nodes' prefix claims.
     claim_history: ClaimHistory,
     own_claims: OwnClaims,
     absence: AbsenceTracker,
@@ -147,8 +147,9 @@ pub struct Engine {
     /// The time at which this node last contacted its seed addresses to look for peers.
     last_seek: Option<Duration>,
     name_state: NameState,
-    /// A record that another instance has issued under this node's name, and that this node has not
-    /// refuted yet. If there are several, this is the one with the highest version.
+    /// A gossip record that another agent instance has published under this node's name, and that
+    /// this node has not refuted yet. If there are several such records, this field holds the one
+    /// with the highest version.
     rival: Option<ConflictingRecord>,
     /// The wall clock, in Unix seconds.
     clock: u64,

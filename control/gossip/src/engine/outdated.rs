@@ -9,7 +9,8 @@ use crate::certificate::is_valid_node_name;
 use crate::record::RecordContent;
 use crate::wire::{GossipMessage, Member};
 
-/// The maximum number of senders of protocol version 1 datagrams that are tracked.
+/// The maximum number of nodes that are tracked for sending datagrams in version 1 of the gossip
+/// protocol.
 const MAX_SENDERS: usize = 256;
 /// How long a node that speaks gossip protocol version 1 is still reported as outdated after its
 /// last datagram arrives. Such a node probes its configured peers every 30 seconds.
@@ -56,7 +57,8 @@ impl Engine {
         }
     }
 
-    /// Lists the nodes whose stored record or recent datagrams are of version 1.
+    /// Lists the nodes whose stored record or recent datagrams use version 1 of the gossip
+    /// protocol.
     pub fn outdated(&self, now: Duration) -> Vec<OutdatedNode> {
         let mut found: BTreeMap<_, _> = (self.v1_senders.iter())
             .filter(|(_, (_, last))| now.saturating_sub(*last) < REPORTED_FOR)

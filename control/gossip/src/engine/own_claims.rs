@@ -17,9 +17,10 @@ use crate::wire::AbsenceVote;
 /// claims with those of its peers. The first delay gives the peers' records time to arrive. The
 /// comparison is repeated after the second delay.
 const CHECK_DELAYS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(8)];
-/// The maximum age in seconds at which a claim counts as new.
+/// The maximum age, in seconds, at which one of this node's prefix claims counts as recently made.
 const NEW_CLAIM_SECS: u64 = 60;
-/// The maximum skew between correct clocks, in seconds.
+/// The maximum difference, in seconds, that is expected between the clocks of two nodes if both
+/// clocks are set correctly.
 const MAX_SKEW_SECS: u64 = 10;
 
 /// Tracks which of this node's claims to IP prefixes might have to yield to conflicting claims of
@@ -34,9 +35,9 @@ pub(super) struct OwnClaims {
     /// The Unix time at which this node's latest absence from the cluster is assumed to have begun.
     /// Until an absence is detected, this is the time at which the node started.
     pub(super) absent_since: u64,
-    /// Whether the `forget` command removed this node from the cluster while the node was absent.
-    /// If so, this node also compares its prefix claims with the peers' claims that were already
-    /// known before the absence.
+    /// Whether the `forget` command removed this node from the cluster while this node was absent.
+    /// If so, this node checks its prefix claims against all overlapping claims of its peers,
+    /// including those that it already knew before the absence.
     forgotten: bool,
     compared: BTreeSet<(String, ClaimKey, ClaimKey)>,
     /// The minimum timestamp to advertise for each of this node's prefix claims that has yielded to
@@ -57,8 +58,9 @@ fn claim_timestamps(announcement: &Announcement) -> impl Iterator<Item = (ClaimK
 
 impl OwnClaims {
     /// Raises the timestamp of each prefix claim in `announcement` that has yielded to another
-    /// node's claim. It also queues recently made claims for comparison with other nodes' claims.
-    /// If `start` is set, older claims are queued too. Returns whether any claim was queued.
+    /// node's claim. This function also queues recently made claims to be checked for conflicts
+    /// with other nodes' claims. If `start` is set, older claims are queued too. Returns whether
+    /// any claim was queued.
     pub(super) fn adjust(
         &mut self,
         announcement: &mut Announcement,
@@ -83,15 +85,16 @@ impl OwnClaims {
         queued
     }
 
-    /// Allows claims that were already compared to be compared again.
+    /// Clears the record of which prefix claims have been checked for conflicts, so that those
+    /// claims can be checked again.
     pub(super) fn reset_comparisons(&mut self) {
         self.compared.clear();
     }
 
-    /// Queues all of this node's prefix claims for comparison after an absence, during which other
-    /// nodes may have taken over the prefixes. The absence is assumed to have begun
-    /// [`ABSENCE_WINDOW`] ago, so the comparison covers the peers' claims that were first seen
-    /// after that time.
+    /// Queues all of this node's prefix claims to be checked for conflicts, because other nodes
+    /// might have taken over the prefixes while this node was absent from the cluster. The absence
+    /// is assumed to have begun [`ABSENCE_WINDOW`] ago, so the check covers the peers' claims that
+    /// were first seen after that time.
     fn mark_absent(&mut self, kind: AbsenceVote, clock: u64) {
         for key in &self.known {
             self.pending.entry(*key).or_insert(false);
@@ -136,9 +139,9 @@ impl Engine {
         );
     }
 
-    /// Compares this node's pending prefix claims with the overlapping, newly seen claims of
-    /// reachable nodes. A claim that has to yield is re-signed with a timestamp later than that of
-    /// the other node's claim.
+    /// Checks this node's queued prefix claims for conflicts with newly seen claims of reachable
+    /// nodes. If one of this node's claims has to yield, it is re-signed with a later timestamp
+    /// than the other node's claim, because the older claim wins.
     ///
     /// Each pair is compared once, using the other claim's original timestamp, so that two nodes do
     /// not yield to each other forever.

@@ -17,10 +17,10 @@ use crate::wire::{AbsenceVote, Member};
 /// this node's name. The delay also limits the rate of refutations.
 pub(super) const REFUTE_DELAY: Duration = Duration::from_secs(1);
 
-/// The reason why a node cannot be forgotten.
+/// The reason why the `forget` command cannot remove a node from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ForgetError {
-    /// The node is alive, so it would refute the tombstone.
+    /// The node is alive, so it would refute the tombstone that announces its removal.
     #[error("it is still reachable: stop it first, or have it leave")]
     Lives,
     /// No record has this node name.
@@ -28,14 +28,16 @@ pub enum ForgetError {
     Unknown,
 }
 
-/// The state of this node's ownership of its name.
+/// Whether this node holds its node name, is contesting the name with another agent instance, or
+/// has given the name up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NameState {
     Held,
     /// Another agent instance has published a gossip record under this node's name, and this node
     /// has scheduled a refutation of that record.
     Contested,
-    /// Another node keeps the name, and this node publishes nothing.
+    /// This node has given up its name to another node that uses the same name, and publishes no
+    /// records.
     Yielded,
 }
 
@@ -281,9 +283,10 @@ impl Engine {
         }
     }
 
-    /// Raises the version of this node's gossip record above `stored`. That is the version of a
-    /// record that peers hold under this node's name, but with a different signing key. Without the
-    /// higher version, the peers would ignore this node's record even after the name is freed.
+    /// Raises the version of this node's gossip record above `stored`. `stored` is the version of a
+    /// record that peers hold under this node's name, but that is signed with a different key.
+    /// Without the higher version, the peers would ignore this node's record even after the name is
+    /// freed.
     pub(super) fn supersede_version(&mut self, stored: RecordVersion, now: Duration) {
         let Some(own) = self.own.clone().filter(|own| own.version <= stored) else {
             return;

@@ -30,7 +30,8 @@ enum PartItem {
     Delegated(Delegation),
 }
 
-/// An item with the index of its network in the announcement.
+/// An advertised item, such as a prefix claim, paired with the index of the item's network in the
+/// node's announcement.
 type IndexedItem = (usize, PartItem);
 
 /// The assignment of a node's advertised prefixes to the parts of its gossip record. A prefix stays

@@ -8,7 +8,7 @@ use super::parts::encoded_len;
 use crate::pods::{PodGroup, PodIdentity};
 use crate::record::{MAX_PARTS, MAX_RECORD, NodeRecord, RecordContent, RecordVersion};
 
-/// The assignment of this node's pods to record parts.
+/// The assignment of this node's pods to the parts of this node's gossip record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PodParts(Vec<Vec<PodGroup>>);
 
@@ -88,7 +88,7 @@ impl PodParts {
         u16::try_from(self.0.len()).unwrap_or(MAX_PARTS)
     }
 
-    /// Returns the part number and content of each pod part.
+    /// Returns the part number and content of each gossip record part that lists this node's pods.
     pub(super) fn contents(&self) -> impl Iterator<Item = (u16, RecordContent)> {
         let contents = self.0.iter().map(|groups| RecordContent::Pods {
             groups: groups.clone(),
@@ -103,7 +103,8 @@ fn groups_len(groups: &[PodGroup]) -> usize {
     groups.iter().map(encoded_len).sum()
 }
 
-/// Returns the bytes available for pod groups in each part.
+/// Returns the number of bytes available for pod groups in each part of the gossip record of
+/// `node`.
 fn part_capacity(node: &str) -> usize {
     let highest = RecordVersion {
         incarnation: u64::MAX,
@@ -132,7 +133,8 @@ mod tests {
     use crate::record::SignedRecord;
     use crate::record::tests::{key, record};
 
-    /// Returns dual-stack pod number `n`, with the label set number `labels`.
+    /// Returns a group with one dual-stack test pod. `n` determines the pod's IPs, and `labels`
+    /// determines its labels.
     fn pod(n: u16, labels: u16) -> PodGroup {
         let [high, low] = n.to_be_bytes();
         let v6 = format!("fd00:10:244::{n:x}");

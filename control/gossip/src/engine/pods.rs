@@ -61,10 +61,10 @@ impl Engine {
         self.store.pods(name)
     }
 
-    /// Returns the pods of node `name`. While some parts of the record that the node published
-    /// since its last start are missing, the result also includes the previously known pods in
-    /// `before`. This is needed because a restarted node redistributes its pods over the parts,
-    /// which arrive one by one.
+    /// Returns the pods of node `name`, falling back to the previously known pods in `before`.
+    /// Those pods are included only while parts of the record that the node published after its
+    /// last start are still missing. The fallback is needed because a restarted node redistributes
+    /// its pods over the record's parts, which arrive one by one.
     pub fn pods_with_fallback(&self, name: &str, before: &NodePods) -> NodePods {
         let mut pods = self.pods(name);
         if before.len() <= MAX_RETAINED && self.store.missing_pod_parts(name).next().is_some() {

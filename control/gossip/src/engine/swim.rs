@@ -139,8 +139,8 @@ impl Engine {
         }
     }
 
-    /// Adds members as alive, and leaves it to SWIM to verify them. Through SWIM alone, a node in a
-    /// large cluster would need minutes to learn of all members.
+    /// Adds `members` to the SWIM member list as alive. SWIM's probes verify them later. Without
+    /// this shortcut, a node in a large cluster would need minutes to learn of all members.
     pub(super) fn add_members(&mut self, members: impl IntoIterator<Item = Member>, now: Duration) {
         let members = members.into_iter().map(foca::Member::alive);
         self.run_swim(now, |foca, wanted| foca.apply_many(members, false, wanted));

@@ -32,21 +32,21 @@ pub const MAX_PARTS: u16 = 256;
 const PODS_VNI: u32 = 0;
 
 /// The upper bound for a prefix claim's Unix timestamp, and for the incarnation number of a
-/// previously unknown node. Read as a Unix time, the bound is thousands of years in the future. It
-/// is still low enough that incrementing such a number cannot overflow.
+/// previously unknown node. As a Unix time, the bound is thousands of years in the future. The
+/// bound is still low enough that adding to such a timestamp or number cannot overflow.
 pub const MAX_SECONDS: u64 = 1 << 40;
-/// The maximum amount, in seconds, by which a received incarnation number is allowed to exceed both
-/// the node's stored incarnation and the local Unix time. The two are comparable because a starting
-/// node sets its incarnation to its previous incarnation plus 1, or to the Unix time if that is
-/// higher.
+/// The limit, in seconds, on how far a received incarnation number can be ahead. The number is
+/// compared with the node's stored incarnation or the local Unix time, whichever is higher.
+/// Incarnations can be compared with times because a starting node sets its incarnation to the Unix
+/// time, or to its previous incarnation plus 1 if that is higher.
 pub const MAX_JUMP: u64 = 30 * 24 * 3600;
 
 /// The version of a record. A higher version replaces a lower one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RecordVersion {
-    /// Increases with each start of the node.
+    /// A number that increases each time the node starts.
     pub incarnation: u64,
-    /// Increases with each change within an incarnation.
+    /// A counter that increases with each change to the record while `incarnation` stays the same.
     pub change: u64,
 }
 
@@ -56,7 +56,7 @@ pub struct RecordVersion {
 pub struct NodeRecord {
     /// The node's name.
     pub name: String,
-    /// The part number, 0 for the head.
+    /// The index of this part within the node's record. Part 0 is called the head.
     pub part: u16,
     /// The version of this part.
     pub version: RecordVersion,
@@ -86,9 +86,11 @@ pub enum RecordContent {
         /// The node's tunnel parameters and prefixes in each overlay network.
         networks: Vec<NetworkPart>,
     },
-    /// A continuation part, with network entries that do not fit in the head.
+    /// A continuation part of a node's record. It holds the network entries that do not fit in the
+    /// head (first part).
     More {
-        /// Further entries, with the same VNIs, ports and MACs as in the head.
+        /// The additional network entries. Their VNIs, ports and MACs are the same as in the head
+        /// (first part) of the record.
         networks: Vec<NetworkPart>,
     },
     /// A tombstone which states that the node and its pods have left the cluster.
@@ -144,7 +146,8 @@ pub struct Delegation {
 }
 
 impl NetworkPart {
-    /// Returns a copy without prefixes, moved pods and delegations.
+    /// Returns a copy of this network entry with empty lists of prefixes, moved pods and
+    /// delegations.
     #[must_use]
     pub fn without_entries(&self) -> Self {
         Self {

@@ -48,7 +48,7 @@ pub(super) fn bucket(name: NameHash) -> usize {
     usize::try_from(name.0 >> 57).unwrap_or(0)
 }
 
-/// Returns the value that a record XORs into its bucket's hash.
+/// Returns the value that is XORed into the hash of a digest bucket for the record `stored`.
 pub(super) fn bucket_contribution(name: NameHash, stored: &StoredRecord) -> u64 {
     if stored.v1 {
         return 0;
@@ -80,7 +80,8 @@ impl RecordTable {
             .collect()
     }
 
-    /// Returns summary ranges that together cover bucket `number`.
+    /// Returns summaries of all records in digest bucket `number`, split into key ranges that
+    /// together cover the bucket.
     fn ranges(&self, number: usize) -> Vec<SummaryRange> {
         let start = u64::try_from(number).unwrap_or(u64::MAX) << 57;
         let end = NameHash(start | ((1 << 57) - 1));

@@ -54,14 +54,14 @@ impl StoredRecord {
     }
 }
 
-/// The outcome of offering a record to the store.
+/// The result of trying to add a gossip record to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OfferOutcome {
     /// The record was stored, and should be pushed to peers.
     Accepted {
         /// The record's key.
         name: NameHash,
-        /// Whether an earlier version was, or may have been, stored.
+        /// Whether the store held, or might have held, an earlier version of this record.
         replaced: bool,
     },
     /// The record was not stored. Either it is not newer than the stored record, or it is a
@@ -86,7 +86,8 @@ pub enum StoreError {
     /// might still be alive.
     #[error("it marks its node as forgotten, but that node is reachable")]
     Lives,
-    /// The incarnation is implausibly high, and might be impossible to supersede.
+    /// The record's incarnation number is implausibly high, so its node might be unable to replace
+    /// the record with a newer one.
     #[error(
         "its incarnation is more than {} days ahead of both the stored one and the clock; correct \
          its node's clock, then restart that node's agent",
@@ -108,7 +109,8 @@ impl StoreError {
     }
 }
 
-/// A record that has passed [`RecordStore::validate`] and may replace the stored one.
+/// A record that has passed [`RecordStore::validate`], and is therefore allowed to replace the
+/// stored version.
 #[derive(Debug)]
 pub struct ValidatedRecord {
     decoded: Arc<DecodedRecord>,

@@ -47,8 +47,8 @@ impl GossipSocket {
     }
 
     /// Listens on `at`, and also on `second_port` of the same IP if that port is free. A failed
-    /// bind of the second port is not retried, because a retry could take the port from the program
-    /// that owns it while that program restarts.
+    /// bind of the second port is not retried. Another program owns the port in that case, and a
+    /// retry could take the port while that program is restarting.
     pub(super) fn listen(&mut self, at: SocketAddr, second_port: Option<u16>) {
         if self.address != Some(at) {
             self.address = Some(at);

@@ -6,10 +6,10 @@ use std::time::Instant;
 use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 
-/// The default gossip port of release a9f2b56. Configurations written for that release specify this
-/// port in `peers`.
+/// The default gossip port of the older Viaduct release at git commit a9f2b56. Configurations
+/// written for that release specify this port in `peers`.
 pub(super) const V1_PORT: u16 = 7946;
-/// The default gossip port of the releases after a9f2b56.
+/// The default gossip port of the Viaduct releases after git commit a9f2b56.
 const V2_PORT: u16 = 7950;
 
 /// The status of a configured peer.
@@ -31,7 +31,8 @@ pub struct PeerStatus {
 
 type LookupResult = Result<Vec<SocketAddr>, String>;
 
-/// Returns the addresses at which a peer is probed.
+/// Returns the socket addresses at which to probe a peer that has the IPs `ips` and is configured
+/// with `port`.
 ///
 /// A configuration for release a9f2b56 assumes the default port 7946: in a peer that has moved to
 /// 7950 since, or in a peer without a port beside `port = 7946`. Such a peer is probed on both.

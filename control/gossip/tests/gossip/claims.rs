@@ -78,7 +78,8 @@ fn clock_at_1970_does_not_win_a_claimed_prefix() {
     }
 }
 
-/// A node whose clock is far ahead does not lose its prefix to nodes that claim the prefix later.
+/// Checks that a node whose clock is far ahead does not lose its prefix to nodes that claim the
+/// prefix later.
 #[test]
 fn node_with_a_fast_clock_keeps_its_earlier_claim() {
     let mut net = SimNetwork::new(6, 32, Faults::default());
@@ -158,8 +159,8 @@ fn forgotten_node_does_not_reclaim_its_prefix() {
     }
 }
 
-/// If the nodes keep their record caches, a prefix has the same owner after all nodes restart. If
-/// the caches are lost, the nodes still agree on one owner.
+/// Checks that a prefix has the same owner after all nodes restart, provided that the nodes keep
+/// their record caches. If the caches are lost, the nodes must still agree on one owner.
 #[test]
 fn nodes_agree_on_the_owner_after_a_full_restart() {
     for lost in [false, true] {
@@ -193,8 +194,8 @@ fn nodes_agree_on_the_owner_after_a_full_restart() {
     }
 }
 
-/// After random claims, restarts and clock errors, all nodes agree on the owner of a contested
-/// prefix.
+/// Checks that all nodes agree on the owner of a contested prefix after random claims, restarts and
+/// clock errors.
 #[test]
 fn ownership_converges_after_random_events() {
     for seed in 0..20 {

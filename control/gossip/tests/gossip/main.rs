@@ -119,7 +119,8 @@ fn leaving_creates_a_tombstone_but_crashing_does_not() {
     assert_eq!(store.table(TableKind::Nodes).len(), 5);
 }
 
-/// The engine reports a change when a node becomes unreachable, stale or reachable again.
+/// Checks that the gossip engine reports a change when a node becomes unreachable, stale or
+/// reachable again.
 #[test]
 fn reachability_and_staleness_changes_are_reported() {
     let mut net = cluster(3, 5, Faults::default());
@@ -144,7 +145,8 @@ fn reachability_and_staleness_changes_are_reported() {
     assert!(net.take_changed(0).contains("node-2") && net.snapshot(0, 2).silent_since.is_none());
 }
 
-/// Fast timings detect a failure within two seconds, and the defaults do not.
+/// Checks that SWIM detects a failed node within two seconds when configured with short timeouts,
+/// but not with the default timeouts.
 #[test]
 fn failure_detection_timings_are_configurable() {
     let millis = |millis| Some(Duration::from_millis(millis));
@@ -167,7 +169,8 @@ fn failure_detection_timings_are_configurable() {
     }
 }
 
-/// A partition heals quickly, whether it isolated one node or half of the cluster.
+/// Checks that the cluster recovers quickly after a network partition ends, whether the partition
+/// isolated one node or half of the nodes.
 #[test]
 fn partitions_heal() {
     for alone in [1, 5] {
@@ -223,7 +226,7 @@ fn address_change_propagates() {
     net.check("moved");
 }
 
-/// A jump of one node's monotonic clock disrupts membership only briefly.
+/// Checks that a jump of one node's monotonic clock disrupts cluster membership only briefly.
 #[test]
 fn cluster_recovers_from_clock_jumps() {
     for (seed, by) in [(7, 1), (8, 60), (9, 86_400), (10, 100 * 86_400)] {

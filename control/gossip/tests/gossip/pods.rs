@@ -102,7 +102,8 @@ fn adding_a_pod_sends_only_its_part() {
     assert_eq!(net.snapshot(0, 1).record.version, head);
 }
 
-/// Peers keep a node's pod list while the node is down, and replace the list when the node returns.
+/// Checks that peers keep a node's pod list while the node is down, and replace the list when the
+/// node returns.
 #[test]
 fn restarted_node_advertises_its_current_pods() {
     let mut net = cluster(5, 3, Faults::default());
@@ -122,8 +123,8 @@ fn restarted_node_advertises_its_current_pods() {
     assert_eq!(app(&net, 3), None);
 }
 
-/// A node's pods stay known to its peers during a restart, although the restart moves pods between
-/// the parts of the node's record.
+/// Checks that peers keep knowing a node's pods while that node restarts, even though the restart
+/// moves pods between the parts of the node's gossip record.
 #[test]
 fn pods_stay_known_while_their_node_restarts() {
     for seed in 0..4 {
@@ -179,7 +180,8 @@ fn pod_records_arrive_over_small_mtu_paths() {
     assert!(net.run_until(end, SimNetwork::pods_converged));
 }
 
-/// Pod records converge after pod churn, packet loss, crashes and partitions.
+/// Checks that all nodes agree on the pod records after pod churn, packet loss, crashes and
+/// partitions.
 #[test]
 fn pod_records_converge_after_random_faults() {
     for seed in 0..seeds(100) {

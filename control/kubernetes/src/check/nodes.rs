@@ -25,7 +25,8 @@ pub(super) fn findings(nodes: &Nodes, expected: &ClusterExpectations) -> Vec<Clu
     all
 }
 
-/// Joins the first few names for a message, and counts the rest.
+/// Joins the first few `names` into text for a message, followed by the number of names that were
+/// left out.
 fn summarize_names(names: impl IntoIterator<Item = String>) -> String {
     let names: Vec<_> = names.into_iter().collect();
     let more = names.len().saturating_sub(MAX_NAMED);

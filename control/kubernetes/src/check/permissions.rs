@@ -120,8 +120,8 @@ const fn for_load_balancer(
     }
 }
 
-/// Returns a finding for each required permission that is not granted. `in_cluster` is whether the
-/// node reaches the API servers through the `kubernetes` Service.
+/// Returns a finding for each required RBAC permission that is not granted. `in_cluster` is `true`
+/// if the node reaches the API servers through the `kubernetes` Service.
 pub(super) async fn missing(
     client: &Client,
     expected: &ClusterExpectations,

@@ -18,10 +18,12 @@ use crate::watch::Watchable;
 
 /// How long a host's preflight check waits for the API servers to list the network policies.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The number of problems that are listed individually.
+/// The maximum number of network policy problems that get their own warning. Further problems are
+/// only counted.
 const MAX_NAMED: usize = 5;
 
-/// Returns the first few problems as warnings, and counts the rest.
+/// Returns one warning for each of the first few network policy problems. If there are more
+/// problems, a final warning states how many.
 #[must_use]
 pub fn policy_warnings(problems: &[Problem]) -> Vec<String> {
     let more = problems.len().saturating_sub(MAX_NAMED);

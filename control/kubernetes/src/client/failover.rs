@@ -39,7 +39,8 @@ impl ApiEndpoint {
         client.clone()
     }
 
-    /// Returns a handle to the same server with its own `Retry-After` state.
+    /// Returns a new handle to the same API server. The new handle tracks `Retry-After` throttling
+    /// independently of this one.
     fn fork(&self) -> Self {
         Self {
             url: self.url.clone(),
@@ -96,7 +97,8 @@ impl ServerPool {
         Arc::new(Self(Mutex::new(servers.into())))
     }
 
-    /// Returns a pool of the same servers with its own `Retry-After` state.
+    /// Returns a new pool of the same API servers. The new pool tracks `Retry-After` throttling
+    /// independently of this one.
     pub(crate) fn fork(&self) -> Arc<Self> {
         Self::new(self.servers().iter().map(ApiEndpoint::fork).collect())
     }

@@ -36,7 +36,7 @@ impl HealthKey {
         Self::Request(request.method().clone(), path, watches)
     }
 
-    /// Returns whether a failure of the operation that this key identifies makes the local copy of
+    /// Returns whether this key identifies a read operation whose failure makes the local copy of
     /// the cluster's objects stale. Failed requests for the optional `policy.networking.k8s.io` API
     /// do not make the copy stale.
     fn is_read(&self) -> bool {
@@ -53,7 +53,8 @@ impl HealthKey {
         matches!(self, Self::Request(method, ..) if *method != Method::GET)
     }
 
-    /// Explains a 403 response to this request.
+    /// Returns advice for the operator about a 403 (Forbidden) response to the request that this
+    /// key identifies.
     fn forbidden_hint(&self) -> &'static str {
         let path = match self {
             Self::Request(_, path, _) => path.as_str(),

@@ -20,9 +20,10 @@ pub(crate) struct Listed<K: StoredKind> {
     pub(crate) cluster: Cluster,
     /// The list's resourceVersion.
     pub(crate) version: String,
-    /// The problem of each unreadable object.
+    /// The problem to report for each object that could not be decoded.
     pub(crate) problems: BTreeMap<ObjectName, Problem>,
-    /// The unreadable objects that have no stand-in in `cluster`.
+    /// The names of the objects that could not be decoded and have no fail-closed replacement in
+    /// `cluster`.
     pub(crate) skipped: Vec<K::Name>,
 }
 

@@ -44,8 +44,8 @@ struct PolicySpec {
     egress: Option<Vec<RuleSpec>>,
 }
 
-/// The subject of a ClusterNetworkPolicy, or a peer in one of its rules. One field of this struct
-/// is set, or none if the policy uses a field that Viaduct does not know.
+/// The subject of a ClusterNetworkPolicy, or a peer in one of its rules. Normally exactly one field
+/// of this struct is set. No field is set if the policy uses a field that Viaduct does not know.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct ClusterPeerSpec {

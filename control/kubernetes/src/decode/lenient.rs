@@ -12,7 +12,8 @@ use viaduct_model::{ObjectName, ObjectRef, Problem};
 
 use super::network_policy::AUDIT_ANNOTATION;
 
-/// The maximum number of characters of a decoding error, which can quote a value of any length.
+/// The maximum number of characters that are kept from a decoding error message. The limit is
+/// needed because the message can quote a value of any length.
 const MAX_ERROR_CHARS: usize = 200;
 
 /// An API object of any kind, as JSON.
@@ -25,7 +26,8 @@ pub(crate) struct RawObject {
 
 #[derive(Clone, Debug, Deserialize)]
 struct RawMetadata {
-    /// Skipped, because it is large and can be nested beyond the parser's limit.
+    /// The `managedFields` metadata. Its content is skipped, because it is large and can be nested
+    /// deeper than the parser allows.
     #[serde(rename = "managedFields")]
     _managed_fields: Option<IgnoredAny>,
     #[serde(flatten)]
@@ -34,13 +36,14 @@ struct RawMetadata {
 
 /// The result of decoding one object of kind `K`.
 pub(crate) struct Decoded<K> {
-    /// The object. If it is unreadable, this is its stand-in, or has only its metadata.
+    /// The decoded object. If decoding failed, this is a fail-closed replacement for the object, or
+    /// an object that holds only the metadata.
     pub(crate) object: K,
-    /// Whether `object` replaces the stored version.
+    /// Whether `object` should replace the previously stored version of the object.
     pub(crate) is_usable: bool,
     /// The object's namespace and name. The namespace is empty for a cluster-scoped object.
     pub(crate) name: ObjectName,
-    /// The report of an unreadable object.
+    /// The problem to report if the object could not be decoded.
     pub(crate) problem: Option<Problem>,
 }
 
@@ -113,8 +116,9 @@ fn audit_annotation(object: &Value) -> &str {
     value.unwrap_or_default()
 }
 
-/// Returns the specs that can replace the unreadable `spec`, and their effect. The first readable
-/// one applies, so each uses less of `spec` than the one before.
+/// Returns fail-closed replacements for a `spec` that cannot be decoded, and a description of their
+/// effect. The caller uses the first replacement that can be decoded, so each replacement reuses
+/// less of `spec` than the previous one.
 fn stand_ins(kind: &str, spec: &Value) -> (Vec<Value>, &'static str) {
     match kind {
         "NetworkPolicy" => {

@@ -14,8 +14,9 @@ use super::{StoredKind, metadata, namespaced_name};
 
 /// The annotation on a mirror pod that holds the UID of the kubelet's static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
-/// The annotations and labels with which service meshes mark their pods, each with the values that
-/// count. An empty list stands for any value.
+/// The keys of the annotations and labels with which service meshes mark their pods. Each key is
+/// paired with the values that mark a pod as part of a mesh. An empty list of values matches any
+/// value.
 const MESH_MARKS: [(&str, &[&str]); 9] = [
     ("sidecar.istio.io/status", &[]),
     ("sidecar.istio.io/inject", &["true"]),

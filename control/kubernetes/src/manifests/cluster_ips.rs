@@ -17,8 +17,8 @@ use super::store::ManifestStore;
 /// Maps each assigned ClusterIP to its Service.
 pub(super) type Assigned = BTreeMap<IpAddr, ObjectName>;
 
-/// Assigns ClusterIPs from `prefixes` to the Services in `store` that have none, and records the
-/// assignments in `assigned`.
+/// Assigns ClusterIPs from `prefixes` to the Services in `store` that have no ClusterIP, and
+/// records the assignments in `assigned`.
 pub(super) fn assign(
     store: &mut ManifestStore,
     prefixes: &[IpNet],

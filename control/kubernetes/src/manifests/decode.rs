@@ -34,7 +34,7 @@ pub(super) fn decode<T: DeserializeOwned>(
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}")]
 pub(super) struct Error {
-    /// The [`Node::id`] of the value.
+    /// The [`Node::id`] of the manifest value that could not be deserialized.
     pub(super) node: Option<usize>,
     pub(super) cause: String,
 }

@@ -34,7 +34,7 @@ const MAX_RENAME_POLLS: u32 = 20;
 pub struct ManifestDirectory {
     /// The directory.
     pub path: PathBuf,
-    /// The CIDRs from which Services without `clusterIP` get one.
+    /// The CIDRs from which ClusterIPs are assigned to Services that do not specify `clusterIP`.
     pub service_prefixes: Vec<IpNet>,
     /// The directory that caches the last valid version of each object across restarts.
     pub cache: Option<PathBuf>,
@@ -49,7 +49,7 @@ impl From<PathBuf> for ManifestDirectory {
     }
 }
 
-/// The node and the features for which manifests are read.
+/// The node that uses the manifests, and whether that node needs Services and network policies.
 #[derive(Debug)]
 pub(crate) struct ManifestConsumer {
     pub(crate) node: String,
@@ -112,8 +112,8 @@ impl Manifests {
         manifests
     }
 
-    /// Polls the manifest directory, and reads each modified file that has not changed again since
-    /// the previous poll. Returns whether [`Self::state`] might have changed.
+    /// Polls the manifest directory. A modified file is read once it has stayed unchanged between
+    /// two polls. Returns whether [`Self::state`] might have changed.
     pub(crate) fn poll(&mut self) -> bool {
         let found = list(&self.directory.path, &self.files);
         let error = found.as_ref().err().map(ToString::to_string);

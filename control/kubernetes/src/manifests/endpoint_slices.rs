@@ -73,8 +73,8 @@ impl ServiceSelector {
     }
 }
 
-/// Generates EndpointSlices for the Services that have none. The pods that a Service selects are
-/// grouped into slices by address family and by their resolved target ports.
+/// Generates EndpointSlices for the Services that have no EndpointSlice. The pods that a Service
+/// selects are grouped into slices by address family and by their resolved target ports.
 pub(super) fn generate_slices(
     cluster: &mut Cluster,
     services: &BTreeMap<ObjectName, ServiceSelector>,

@@ -21,7 +21,8 @@ static TYPES: LazyLock<BTreeMap<&'static str, Fields>> = LazyLock::new(|| {
         .collect()
 });
 
-/// Reports the fields of `node` that do not exist in the kind or nested type `type_name`.
+/// Reports each field of `node` that the API type `type_name` does not define. `type_name` is a
+/// Kubernetes kind or a type nested in one.
 pub(super) fn check(node: &Node<'_>, type_name: &str, findings: &mut Findings<'_>) {
     let Some(fields) = TYPES.get(type_name) else {
         return;

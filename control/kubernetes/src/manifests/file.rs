@@ -12,7 +12,7 @@ use super::reader::{MalformedContent, MalformedDocument, ParsedManifest};
 use super::store::{Key, ManifestStore};
 use super::tree::Finding;
 
-/// The most syntax errors reported for one file.
+/// The maximum number of syntax errors that are reported for one file.
 const MAX_ERRORS: usize = 10;
 const KEPT: &str = "its last good version stays in effect";
 
@@ -38,7 +38,8 @@ pub(super) struct FileContext<'a> {
     pub(super) name: &'a str,
     /// Whether this node enforces policies.
     pub(super) enforces: bool,
-    /// Whether the file's previous content is known, even if it was empty.
+    /// Whether the manifest file's previous content is known. A file that is known to have been
+    /// empty counts as known.
     pub(super) has_history: bool,
 }
 
@@ -70,7 +71,8 @@ impl ManifestFile {
         self.errors = vec![format!("cannot read {}: {cause}; {effect}", context.path)];
     }
 
-    /// Replaces the file's content. Rejected objects keep their previous version.
+    /// Replaces the manifest file's objects with those in `reading`. If an object is rejected as
+    /// invalid, its previous version stays in effect.
     pub(super) fn update(&mut self, reading: ParsedManifest, context: FileContext<'_>) {
         let mut previous = mem::take(self);
         self.store = reading.store;
@@ -159,8 +161,9 @@ impl ManifestFile {
         }
     }
 
-    /// Keeps each fail-closed replacement in `previous` if the rejected object that it stands in
-    /// for does not appear in the manifest file's new content.
+    /// Carries over fail-closed replacements from `previous`. Each replacement blocks traffic in
+    /// place of a rejected object, and is kept if that object does not appear in the manifest
+    /// file's new content.
     fn keep_isolations(&mut self, mut previous: Vec<(String, Isolation)>) {
         let valid = self
             .store
@@ -220,9 +223,10 @@ impl MissingObjects {
         Self { all }
     }
 
-    /// Handles the rejected object that `intent` describes, by keeping the previous version of each
-    /// object that has disappeared from the file and could be that object. Returns whether any kept
-    /// object is in a namespace that the rejected object could be in.
+    /// Keeps the previous version of each object that has disappeared from the manifest file and
+    /// matches `intent`. `intent` holds the recognisable parts of an object that was rejected as
+    /// invalid. Returns whether any kept object is in one of the rejected object's possible
+    /// namespaces.
     fn keep(&mut self, intent: &ObjectIntent) -> bool {
         let Some(of_kind) = self.all.get_mut(intent.kind.name) else {
             return false;

@@ -16,7 +16,7 @@ use super::tree::{Findings, Node, edit_distance, printable};
 const ANY: &str = "?";
 const AUDIT: &str = "viaduct/audit";
 
-/// The recognisable parts of a rejected object.
+/// The parts that can still be recognised in a manifest object that was rejected as invalid.
 #[derive(Debug)]
 pub(super) struct ObjectIntent {
     pub(super) kind: &'static ManifestKind,

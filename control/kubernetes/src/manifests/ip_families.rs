@@ -14,7 +14,8 @@ pub(super) struct RequestedFamilies {
 }
 
 impl RequestedFamilies {
-    /// Returns the requested families if the Service needs a ClusterIP and has none.
+    /// Returns the IP families that a Service requests, if the Service needs a ClusterIP and does
+    /// not specify one.
     pub(super) fn read(service: &Node<'_>) -> Option<Self> {
         let text = |field: &str| service.text_at(&["spec", field]);
         let items = |field: &str| {

@@ -20,16 +20,18 @@ use crate::decode::{ClusterPolicyObject, PolicyObject, StoredKind};
 /// value is the Pod's name.
 const REFUSED_POD: &str = "viaduct/refused";
 
-/// A fail-closed replacement for a rejected object.
+/// A fail-closed replacement that blocks traffic in place of a manifest object that was rejected as
+/// invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Isolation {
-    /// Replaces a NetworkPolicy. An empty `namespaces` means all namespaces.
+    /// A fail-closed replacement for a rejected NetworkPolicy. An empty `namespaces` means all
+    /// namespaces.
     Pods {
         namespaces: Vec<String>,
         pods: Selector,
         scope: DenyScope,
     },
-    /// Replaces a ClusterNetworkPolicy.
+    /// A fail-closed replacement for a rejected ClusterNetworkPolicy.
     Subject {
         tier: Tier,
         priority: i32,
@@ -46,11 +48,11 @@ pub(super) enum Isolation {
     /// Replaces a rejected BackendTLSPolicy with one that trusts no CA. The fields are the policy's
     /// namespace and the names of its target Services.
     Backends(String, Vec<String>),
-    /// Replaces a file or directory of unknown content.
+    /// A fail-closed replacement for a manifest file or directory whose content is unknown.
     Everything,
 }
 
-/// The directions to deny.
+/// The traffic directions (ingress, egress) that a generated policy denies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DenyScope {
     pub(super) ingress: bool,
@@ -83,7 +85,7 @@ impl Isolation {
         enforces || matches!(self, Self::Backends(..))
     }
 
-    /// Describes the isolation's effect, for a problem report.
+    /// Describes the effect of this fail-closed replacement, for use in a problem report.
     pub(super) fn effect(&self) -> String {
         match self {
             Self::Pods { scope, .. } | Self::Subject { scope, .. }

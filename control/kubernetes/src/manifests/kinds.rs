@@ -17,7 +17,7 @@ const NETWORKING: &str = "networking.k8s.io";
 /// Decodes an object and stores it.
 type Add = fn(&Node<'_>, &mut Findings<'_>, &mut Cluster) -> Result<(), decode::Error>;
 
-/// A kind that is read from files.
+/// A Kubernetes kind that Viaduct reads from manifest files.
 #[derive(Debug)]
 pub(super) struct ManifestKind {
     pub(super) name: &'static str,
@@ -65,7 +65,7 @@ const KINDS: &[&ManifestKind] = &[
     &kind::<GrantObject>("ReferenceGrant", GATEWAY_API, &["v1", "v1beta1"]),
 ];
 
-/// The key of a kind's objects in [`Cluster`].
+/// The key type of a map that stores objects of one Kubernetes kind in [`Cluster`].
 trait MapKey {
     const NAMESPACED: bool;
     fn of(name: &ObjectName) -> Self;
@@ -158,7 +158,7 @@ impl ManifestKind {
     }
 }
 
-/// The type of an object, by its `apiVersion` and `kind`.
+/// The classification of a manifest object, based on its `apiVersion` and `kind`.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum KindMatch {
     Known(&'static ManifestKind),
@@ -197,8 +197,9 @@ pub(super) fn classify(api_version: &str, name: &str) -> KindMatch {
     }
 }
 
-/// Returns whether the unrecognised kind `name` certainly does not exist. This can be decided only
-/// if Viaduct knows all kinds of `api_version`.
+/// Returns whether it is certain that `api_version` has no kind called `name`, which is a kind that
+/// Viaduct did not recognise. Certainty is possible only if Viaduct knows all kinds of
+/// `api_version`.
 pub(super) fn is_nonexistent(api_version: &str, name: &str) -> bool {
     (NETWORK_POLICY.has_version(api_version) || CLUSTER_POLICY.has_version(api_version))
         && !name.starts_with("IPAddress")

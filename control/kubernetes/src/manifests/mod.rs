@@ -43,7 +43,8 @@ pub struct ManifestCheck {
     /// The error messages for rejected objects and for all mistakes in policies. Each message gives
     /// the file, the line and a suggested fix.
     pub errors: Vec<String>,
-    /// The mistakes in accepted objects other than policies.
+    /// The warnings about mistakes in objects that were accepted despite them. Mistakes in policies
+    /// are not included.
     pub warnings: Vec<String>,
     /// The valid policies, as a manifest of JSON objects.
     pub policies: String,

@@ -56,9 +56,9 @@ pub(super) struct MalformedDocument {
 /// How much an unparsable document reveals about the objects that it was meant to hold.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum MalformedContent {
-    /// The text names the kinds of its objects.
+    /// The text of the unparsable document names the kinds of the objects in it.
     Recognised,
-    /// The text shows no sign of an object.
+    /// The text of the unparsable document does not appear to contain a Kubernetes object.
     Unrecognised,
     /// The document's kind cannot be determined. Either the document is binary, or it names a
     /// networking API group and ends before its `kind` field.

@@ -2,7 +2,8 @@
 
 use super::tree::{Findings, Node, printable};
 
-/// Checks what a schema cannot express, such as the relation between two fields.
+/// A validation function for a constraint that a schema cannot express, such as a relation between
+/// two fields.
 pub(super) type Rule = fn(&Node<'_>, &mut Findings<'_>);
 
 /// The values that a field accepts.
@@ -15,7 +16,8 @@ pub(super) enum Schema {
     Enum(&'static [&'static str]),
     /// A whole number in an inclusive range.
     Int(i64, i64),
-    /// A list with its minimum and maximum length.
+    /// A list. The variant holds the schema of the items, the minimum length and the maximum
+    /// length.
     List(&'static Schema, usize, usize),
     /// An object. The variant holds the schema of each field, the names of the required fields, and
     /// an additional validation function.

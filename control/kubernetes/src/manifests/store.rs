@@ -11,7 +11,7 @@ use super::kinds::{ManifestKind, SERVICE};
 /// An object's kind and name. The namespace of a cluster-scoped object is empty.
 pub(super) type Key = (&'static str, ObjectName);
 
-/// The objects of one file, or of all files.
+/// The Kubernetes objects from one manifest file, or from all manifest files.
 #[derive(Debug, Default)]
 pub(super) struct ManifestStore {
     pub(super) cluster: Cluster,

@@ -8,7 +8,7 @@ use serde::de::IgnoredAny;
 /// One YAML document or JSON value.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Document<'a> {
-    /// The line of the file on which `text` starts, from 1.
+    /// The number of the line in the file on which `text` starts. The first line has number 1.
     pub(super) line: usize,
     pub(super) text: &'a str,
 }

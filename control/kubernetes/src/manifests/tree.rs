@@ -21,7 +21,8 @@ pub(super) struct Node<'a> {
 #[derive(Clone, Debug)]
 pub(super) enum Value<'a> {
     Null,
-    /// The text as written, and the type that kubectl gives it.
+    /// A scalar value. The variant holds its text as written, and the type that kubectl would infer
+    /// for it.
     Scalar(Cow<'a, str>, Scalar),
     List(Vec<Node<'a>>),
     /// The fields of a mapping in document order, including any duplicates.
@@ -117,7 +118,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Describes a value that is not of the expected type.
+    /// Returns an error message stating that this value is not of the `expected` type.
     pub(super) fn type_mismatch(&self, expected: &str) -> String {
         let found = match &self.value {
             Value::Null => "no value".to_owned(),

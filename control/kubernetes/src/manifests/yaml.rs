@@ -14,8 +14,8 @@ const MAX_DEPTH: usize = 128;
 /// The maximum number of nodes in the tree of one YAML document, which bounds its memory use. A Pod
 /// from `kubectl get` has about 200 nodes.
 const MAX_NODES: usize = 10_000_000;
-/// The maximum number of bytes that YAML anchors and aliases are allowed to copy, per byte of the
-/// document.
+/// The limit on the data that YAML anchors and aliases can copy, as a multiple of the document's
+/// size in bytes.
 const COPIES_PER_BYTE: usize = 128;
 
 /// The reason why a document is not YAML or JSON.
@@ -31,7 +31,7 @@ pub(super) fn is_binary(byte: u8) -> bool {
     byte < b' ' && byte != b'\n' && byte != b'\t'
 }
 
-/// Parses one document. An empty one is null.
+/// Parses one YAML or JSON document. An empty document is parsed as null.
 pub(super) fn parse(document: Document<'_>) -> Result<Node<'_>, SyntaxError> {
     let Document { line, text } = document;
     if let Some(offset) = text.bytes().position(is_binary) {
@@ -268,7 +268,8 @@ fn number(text: &str) -> Option<Scalar> {
     )
 }
 
-/// Returns a clearer message for a YAML parser error if it is caused by a common mistake.
+/// Returns the message for a YAML parser error. Errors caused by common mistakes get a clearer
+/// message than the parser's own.
 fn explain(error: &ScanError) -> String {
     use ErrorKind as E;
     let text = match error.kind() {

@@ -73,7 +73,8 @@ pub enum EventReason {
 /// The pending updates of `status.loadBalancer` for Services or for Ingresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LbStatusUpdates {
-    /// The desired load-balancer IPs of each object whose current status lists different ones.
+    /// The desired load-balancer IPs, by object name. An object is included only if its current
+    /// status lists different IPs.
     pub addresses: Arc<BTreeMap<ObjectName, Vec<IpAddr>>>,
     /// This node's rank in the order in which the nodes attempt to write these load-balancer
     /// statuses. The node with rank 0 writes first.
@@ -83,7 +84,8 @@ pub struct LbStatusUpdates {
 /// The kind of object that a Gateway API write targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GatewayWriteTarget {
-    /// The status of a `GatewayClass`. Its namespace is empty.
+    /// The status of a `GatewayClass`. This kind is cluster-scoped, so the namespace in the
+    /// object's name is empty.
     GatewayClass,
     /// The status of a Gateway.
     Gateway,

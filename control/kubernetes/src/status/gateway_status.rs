@@ -185,7 +185,8 @@ async fn delete_service(client: Client, name: &ObjectName) -> Result<WriteOutcom
     Ok(WriteOutcome::Done)
 }
 
-/// Returns whether the Service's Gateway exists and does not belong to another controller.
+/// Returns whether the Service that was created for a Gateway is still needed. It is needed if that
+/// Gateway exists and does not belong to another controller.
 async fn is_needed(
     client: Client,
     service: &str,

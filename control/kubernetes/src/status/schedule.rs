@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The interval at which writers check for due writes.
+/// The interval at which the status writers check whether a write to the API server is due.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that each node has to write a status to the API server. The nodes attempt a write in a
 /// fixed order, and the next node takes over after this time.
 const DELAY_PER_RANK: Duration = Duration::from_secs(5);
-/// The delay before a write that is still pending is repeated.
+/// The delay before a status write is attempted again, if the status still needs to be written.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The pending writes by object name, each with its value and due time.
+/// The pending status writes, by object name. Each entry holds the value to write and the time at
+/// which the write is due.
 pub(crate) struct WriteSchedule<N, V>(BTreeMap<N, (V, Instant)>);
 
 impl<N: Ord + Clone, V: PartialEq + Clone> WriteSchedule<N, V> {

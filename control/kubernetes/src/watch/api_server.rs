@@ -48,8 +48,8 @@ const POLICIES_NOT_LISTED: &str = "no NetworkPolicy is enforced: the cache has n
     or Namespaces could not be listed since the start";
 
 /// Lists and watches the cluster's objects until `state` has no receiver. This is the async form of
-/// [`watch`](crate::watch()). `counters` counts the API requests. The objects are cached in `file`,
-/// and the initial value of `state` can be the objects loaded from that file.
+/// [`watch`](crate::watch()). The API requests are counted in `counters`, and the objects are
+/// cached in `file`. Initially, `state` can hold objects that were loaded from that cache file.
 pub async fn watch_api_servers(
     servers: ApiServerConfig,
     (node, counters): (String, Arc<ApiCounters>),

@@ -21,8 +21,8 @@ use viaduct_model::{
 
 /// The version of the file format. A file of any other version is ignored.
 const VERSION: u32 = 2;
-/// The size in bytes that the cache file's log of appended changes must exceed before the file can
-/// be compacted.
+/// The minimum size, in bytes, for compacting the cache file. Changes are appended to the file, and
+/// it is compacted only after they exceed this size.
 const MIN_COMPACTION_BYTES: usize = 1 << 16;
 /// The delay between writing a change to the cache file and calling fsync. It is also the delay
 /// before a failed write is retried. The fsync can wait because data in the page cache survives a
@@ -49,7 +49,8 @@ enum CacheLine {
     ClusterNetworkPolicy(String, Option<ClusterPolicy>),
 }
 
-/// The serializing counterpart of [`CacheLine`]: a variant name and its content.
+/// A line of the cache file, in the form used for writing. It holds the name of a [`CacheLine`]
+/// variant and that variant's content.
 struct TaggedLine<T>(&'static str, T);
 
 impl<T: Serialize> Serialize for TaggedLine<T> {
@@ -150,7 +151,8 @@ impl CacheFile {
         }
     }
 
-    /// Returns when [`Self::update`] must be called, even if nothing changes.
+    /// Returns the time at which [`Self::update`] must next be called, even if no object has
+    /// changed.
     pub(crate) const fn sync_at(&self) -> Option<Instant> {
         self.sync_at
     }

@@ -29,7 +29,7 @@ const BACKOFF_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_sec
 /// The maximum delay before retrying the list request for a resource kind that the API server does
 /// not serve, or that the agent is forbidden to read.
 const MISSING_KIND_RETRY: Duration = Duration::from_secs(30);
-/// A watch that ends sooner than this counts as failed.
+/// The minimum duration of a healthy watch request. A watch that ends sooner counts as failed.
 const MIN_HEALTHY_WATCH: Duration = Duration::from_secs(10);
 
 /// A kind that can be listed and watched.
@@ -131,8 +131,8 @@ type NameFilter<'a, K> = Box<dyn Fn(&<K as StoredKind>::Name) -> bool + 'a>;
 /// The list-and-watch loop of one kind, in one namespace or in all.
 struct KindReflector<'a, K: StoredKind> {
     api: Api<K>,
-    /// The name of the watch. It consists of the plural name of the resource kind, and of the
-    /// namespace if the watch is limited to one namespace.
+    /// The name of the watch, which contains the plural name of the resource kind. If the watch is
+    /// limited to one namespace, the name also contains that namespace.
     key: String,
     fields: Option<&'a str>,
     /// Selects the stored objects that belong to this watch.
@@ -143,7 +143,7 @@ struct KindReflector<'a, K: StoredKind> {
     store: &'a ObjectStore,
     health: &'a ApiHealth,
     backoff: JitteredBackoff,
-    /// Whether the last watch timed out without receiving any event.
+    /// Whether the last watch request timed out before it received any event.
     timed_out: bool,
 }
 
@@ -155,8 +155,8 @@ struct WatchOutcome {
     received_event: bool,
     /// The reason why the watch ended, unless [`ApiHealth`] already reports it.
     end_reason: Option<String>,
-    /// The last resourceVersion before an event that could not be decoded, if such an event ended
-    /// the watch.
+    /// The resourceVersion that the watch had reached when an undecodable event ended it. `None` if
+    /// the watch ended for another reason.
     undecodable_after: Option<String>,
 }
 
@@ -270,7 +270,8 @@ impl<K: Watchable> KindReflector<'_, K> {
     }
 
     /// Applies the events of one watch request to the store until the stream ends. Each object is
-    /// parsed as a `T` and passed to `decode`, which forces a relist by returning `None`.
+    /// parsed as a `T` and passed to `decode`. If `decode` returns `None`, all objects must be
+    /// listed again.
     async fn stream_events<T: Clone + DeserializeOwned>(
         &mut self,
         version: String,
@@ -362,8 +363,9 @@ async fn open_watch<T: Clone + DeserializeOwned>(
     client.request_events::<T>(request).await
 }
 
-/// Returns whether `error` is about an event that cannot be decoded. The client reports such an
-/// event as a status with code 0 if its JSON also parses as a `Status`.
+/// Returns whether `error` is about a watch event that cannot be decoded. If the JSON of such an
+/// event also parses as a Kubernetes `Status`, the API client reports the event as a status with
+/// code 0.
 fn is_undecodable(error: &Error) -> bool {
     match error {
         Error::Api(status) => status.code == 0,

@@ -24,9 +24,10 @@ pub enum PolicyUse {
     /// Does not watch policies.
     #[default]
     Ignore,
-    /// Reports policies as not enforced, if RBAC allows watching them.
+    /// Watches network policies only to report that they are not enforced, provided that RBAC
+    /// allows the watch.
     Report,
-    /// Enforces policies, which requires the Pods of all nodes.
+    /// Enforces network policies, which requires watching the Pods of all nodes.
     Enforce,
 }
 

@@ -40,8 +40,9 @@ pub(crate) fn hosts(cluster: &Cluster) -> Vec<SocketAddr> {
     hosts
 }
 
-/// Keeps `pools` in sync with the endpoints of the `kubernetes` Service. `services` is whether all
-/// `EndpointSlice`s are already watched.
+/// Keeps the API server addresses in `pools` in sync with the endpoints of the `kubernetes`
+/// Service. Set `services` if the process already watches all `EndpointSlice`s, so that no
+/// additional watch is started.
 pub(crate) async fn discover(
     servers: &ApiServerConfig,
     pools: [&Arc<ServerPool>; 2],

@@ -56,8 +56,8 @@ struct FakeServerState {
 pub(crate) struct FakeApiServer {
     pub(crate) address: SocketAddr,
     state: Arc<Mutex<FakeServerState>>,
-    /// A counter of changes to the fake server's store, which wakes up the open watches on each
-    /// change. The next field, `ends`, counts how many times the server has closed all watches.
+    /// A counter of changes to the fake server's store. Each increment wakes up the open watches.
+    /// The next field, `ends`, counts how many times the server has closed all watches.
     changes: watch::Sender<u64>,
     ends: watch::Sender<u64>,
 }

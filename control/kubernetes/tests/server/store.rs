@@ -25,7 +25,8 @@ pub(crate) struct FakeObjectStore {
     changes: Vec<Change>,
     /// The resource version up to which the history is compacted.
     pub(crate) compacted: u64,
-    /// The actions that access reviews deny, such as `patch nodes`.
+    /// The actions, such as `patch nodes`, that the server denies in its responses to
+    /// `SelfSubjectAccessReview` requests.
     pub(crate) denied: Vec<&'static str>,
     /// The value of the `Date` response header, if one is sent.
     pub(crate) date: Option<String>,

@@ -57,7 +57,8 @@ impl Limited<4> for NetworkPolicy {
     }
 }
 
-/// Returns a policy's sizes, in the order of its limits.
+/// Measures a NetworkPolicy. Returns one count for each size limit on NetworkPolicies, in the order
+/// in which the limits are declared.
 fn policy_sizes(policy: &NetworkPolicy) -> [usize; 4] {
     let ingress = policy.ingress.iter().flatten().map(|rule| (rule, 1));
     // An egress rule resolves each port name on its peers, which needs a pod set per name.
@@ -87,7 +88,7 @@ fn policy_sizes(policy: &NetworkPolicy) -> [usize; 4] {
     [rules, selectors, sets, entries]
 }
 
-/// Returns the number of pod sets for a list of this many `peers`.
+/// Returns how many sets of pod addresses a policy rule needs if it has `peers` peers.
 const fn pod_sets(peers: usize) -> usize {
     if peers > PolicyRule::MAX_SEPARATE_PEERS {
         1
@@ -103,7 +104,8 @@ fn named_ports(rule: &PolicyRule) -> usize {
         .count()
 }
 
-/// Counts the values of a selector. A requirement without values counts as one.
+/// Counts the values in all requirements of a label selector. A requirement without values counts
+/// as one value.
 fn terms(selector: &Selector) -> usize {
     let sizes = selector.0.iter().map(|it| match &it.operator {
         Operator::In(values) | Operator::NotIn(values) => values.len().max(1),
@@ -150,8 +152,8 @@ impl Limited<6> for Service {
     }
 }
 
-/// Returns a Service's sizes, in the order of its limits. `endpoints` holds the number of its IPv4
-/// and IPv6 endpoints.
+/// Measures a Service. Returns one count for each size limit on Services, in the order in which the
+/// limits are declared. `endpoints` holds the numbers of the Service's IPv4 and IPv6 endpoints.
 fn service_sizes(service: &Service, endpoints: [usize; 2]) -> [usize; 6] {
     // A NodePort counts as one address per IP family, whatever addresses a node has.
     let has_node_port = service.ports.iter().any(|it| it.node_port.is_some());
@@ -176,22 +178,24 @@ fn service_sizes(service: &Service, endpoints: [usize; 2]) -> [usize; 6] {
     ]
 }
 
-/// Applies the size limits to successive snapshots of a cluster. It measures only the objects that
-/// have changed.
+/// Enforces the size limits on NetworkPolicies and Services in successive snapshots of a cluster.
+/// Only the objects that have changed since the previous snapshot are measured.
 #[derive(Debug, Default)]
 pub struct Admission {
     policies: Objects<ObjectName, NetworkPolicy>,
     services: Objects<ObjectName, Service>,
     slices: Objects<ObjectName, EndpointSlice>,
-    /// The number of IPv4 and IPv6 endpoints of each Service that has any.
+    /// The numbers of IPv4 and IPv6 endpoints of each Service. Services without endpoints have no
+    /// entry.
     endpoints: HashMap<ObjectName, [usize; 2]>,
     policy_quota: Quota<NetworkPolicy, 4>,
     service_quota: Quota<Service, 6>,
 }
 
 impl Admission {
-    /// Replaces each NetworkPolicy that is over a limit by one without rules, and each such Service
-    /// by one without ports. Within a namespace, older objects are admitted first.
+    /// Applies the size limits to `cluster`. A NetworkPolicy that exceeds a limit loses its rules,
+    /// and a Service that exceeds a limit loses its ports. Within a namespace, older objects are
+    /// admitted first.
     pub fn apply(&mut self, cluster: &mut Cluster) {
         let policies = std::mem::replace(&mut self.policies, cluster.policies.clone());
         for (name, _, new) in changes(&policies, &cluster.policies) {
@@ -240,12 +244,13 @@ impl Admission {
     }
 }
 
-/// The fix for an object that is over a limit.
+/// The advice that a problem report gives for an object that exceeds a size limit.
 const FIX: &str = "make it smaller, or remove other objects from its namespace; docs/limits.md \
     lists the limits";
 
 impl Cluster {
-    /// Returns a problem for each NetworkPolicy that [`Admission`] has refused.
+    /// Returns a problem for each NetworkPolicy that [`Admission`] has rejected for exceeding a
+    /// size limit.
     pub(crate) fn refused_policies(&self) -> impl Iterator<Item = Problem> {
         self.policies.iter().filter_map(|(name, policy)| {
             let cause = policy.refusal.as_ref()?;
@@ -260,7 +265,8 @@ impl Cluster {
         })
     }
 
-    /// Returns a problem for each Service that [`Admission`] has refused.
+    /// Returns a problem for each Service that [`Admission`] has rejected for exceeding a size
+    /// limit.
     pub fn refused_services(&self) -> impl Iterator<Item = Problem> {
         self.services.iter().filter_map(|(name, service)| {
             let cause = service.refusal.as_ref()?;

@@ -5,36 +5,38 @@ use std::sync::Arc;
 
 use crate::object::{ObjectName, Objects};
 
-/// A limit on one measure of size.
+/// A limit on one countable aspect of the size of Kubernetes objects.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limit {
-    /// The plural noun for the counted items, as problem reports show it.
+    /// The plural noun that problem reports use for the items that this limit counts.
     pub(super) unit: &'static str,
     pub(super) per_object: usize,
     pub(super) per_namespace: usize,
 }
 
-/// A kind of object with `N` limits.
+/// A kind of Kubernetes object that is subject to `N` size limits.
 pub(super) trait Limited<const N: usize>: PartialEq {
     const LIMITS: [Limit; N];
 
     /// Returns the creation time in Unix seconds, or `None` if it is unknown.
     fn created(&self) -> Option<i64>;
 
-    /// Returns the object that replaces this one when it is refused. All its sizes must be zero.
+    /// Returns the replacement to use if this object is rejected for exceeding a size limit. The
+    /// replacement must count as zero towards every limit.
     fn refused(&self, cause: String) -> Self;
 }
 
-/// The objects of one kind, with their sizes and the totals of each namespace.
+/// The size accounting for one kind of Kubernetes object. It tracks the sizes of each object and
+/// the total sizes in each namespace.
 #[derive(Debug)]
 pub(super) struct Quota<V, const N: usize> {
-    /// The objects that are within the limits per object, with their sizes.
+    /// The objects that do not exceed any per-object size limit, and the sizes of each of them.
     candidates: BTreeMap<ObjectName, (Arc<V>, [usize; N])>,
-    /// The summed sizes of each namespace's candidates.
+    /// The total sizes of the objects in `candidates`, by namespace.
     totals: HashMap<Arc<str>, [usize; N]>,
-    /// The namespaces whose totals exceeded a limit at the last decision.
+    /// The namespaces whose total sizes exceeded a limit when `decide` was last called.
     exceeded: BTreeSet<Arc<str>>,
-    /// The namespaces that have changed since the last decision.
+    /// The namespaces whose objects have changed since `decide` was last called.
     changed: BTreeSet<Arc<str>>,
     admitted: Objects<ObjectName, V>,
 }
@@ -52,7 +54,8 @@ impl<V, const N: usize> Default for Quota<V, N> {
 }
 
 impl<V: Limited<N>, const N: usize> Quota<V, N> {
-    /// Adds or replaces an object with its sizes, or removes it if `object` is `None`.
+    /// Adds or replaces the object `name` and records its sizes. If `object` is `None`, removes the
+    /// object instead.
     pub(super) fn set(&mut self, name: &ObjectName, object: Option<(&Arc<V>, [usize; N])>) {
         let namespace = &name.namespace;
         self.changed.insert(Arc::clone(namespace));
@@ -75,8 +78,9 @@ impl<V: Limited<N>, const N: usize> Quota<V, N> {
         put(&mut self.admitted, name, admitted);
     }
 
-    /// Returns all objects, with the refused ones replaced. It visits a namespace's objects only if
-    /// the namespace has changed, and is or was over a limit.
+    /// Applies the per-namespace size limits and returns all objects. Each object that was rejected
+    /// is replaced by a version of size zero. A namespace is evaluated again only if its objects
+    /// have changed and it exceeds, or previously exceeded, a limit.
     pub(super) fn decide(&mut self) -> &Objects<ObjectName, V> {
         for namespace in std::mem::take(&mut self.changed) {
             let total = self.totals.get(&namespace).copied().unwrap_or([0; N]);
@@ -93,7 +97,8 @@ impl<V: Limited<N>, const N: usize> Quota<V, N> {
         &self.admitted
     }
 
-    /// Admits each object of `namespace` that fits beside the older ones that were admitted.
+    /// Admits the objects of `namespace`, oldest first. An object is rejected if adding it to the
+    /// objects admitted so far would exceed a per-namespace size limit.
     fn admit_oldest_first(&mut self, namespace: &Arc<str>) {
         let first = ObjectName {
             namespace: Arc::clone(namespace),
@@ -135,7 +140,8 @@ fn first_exceeded<const N: usize>(
     all.find_map(|(limit, size)| (size > maximum(&limit)).then_some(limit))
 }
 
-/// Stores `object` unless an equal one is stored, so that the map stays shared with its clones.
+/// Inserts `object` into the map `all`, unless an equal object is already stored under `name`.
+/// Skipping the insertion lets the map keep sharing memory with its clones.
 fn put<V: PartialEq>(all: &mut Objects<ObjectName, V>, name: &ObjectName, object: Arc<V>) {
     let is_same = |stored: &Arc<V>| Arc::ptr_eq(stored, &object) || *stored == object;
     if !all.get(name).is_some_and(is_same) {

@@ -77,7 +77,8 @@ fn exceptions_and_named_egress_ports_count() {
     assert_eq!(policy_sizes(&policy), [3, 0, 2, 32]);
 }
 
-/// Each of 1,500 applications has a policy with six peers, and a Service with session affinity.
+/// Checks that a namespace with 1,500 applications stays within the size limits. Each application
+/// has a NetworkPolicy with six peers, and a Service with session affinity.
 #[test]
 fn a_namespace_of_many_applications_is_admitted() {
     let peer = RulePeer::Pods {

@@ -38,7 +38,7 @@ pub const GATEWAY_CONTROLLER: &str = "viaduct/gateway";
 /// A Gateway API object: its spec, its status and the metadata that Viaduct uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayApiObject<Spec, Status> {
-    /// The creation time, in Unix seconds. The older object wins a conflict.
+    /// The creation time, in Unix seconds. If two objects conflict, the older one takes precedence.
     pub created: i64,
     /// The UID, which distinguishes the object from an earlier one of the same name. Empty for an
     /// object from a manifest file.
@@ -119,7 +119,8 @@ pub struct GatewaySpec {
     /// The ListenerSets that are allowed to attach to the Gateway. If `None`, no ListenerSet is
     /// allowed.
     pub allowed_listeners: Option<AllowedListeners>,
-    /// The requested addresses. If empty, any address may be assigned.
+    /// The addresses requested for the Gateway. If the list is empty, the controller is free to
+    /// assign any address.
     pub addresses: Vec<RequestedAddress>,
     /// The metadata for resources that are created for the Gateway.
     pub infrastructure: Option<Infrastructure>,
@@ -177,7 +178,8 @@ pub struct ListenerTls {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct AllowedRoutes {
-    /// The allowed namespaces. Defaults to the Gateway's own.
+    /// The namespaces from which routes are allowed to attach. Defaults to the Gateway's own
+    /// namespace.
     pub namespaces: Option<AllowedNamespaces>,
     /// The allowed route kinds. If empty, all kinds that suit the protocol are allowed.
     pub kinds: Vec<RouteKind>,
@@ -187,7 +189,7 @@ pub struct AllowedRoutes {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct AllowedNamespaces {
-    /// `All`, `Same`, `Selector` or `None`.
+    /// The method for selecting the allowed namespaces: `All`, `Same`, `Selector` or `None`.
     pub from: Option<String>,
     /// The label selector for namespaces, used if `from` is `Selector`.
     #[serde(deserialize_with = "selector")]
@@ -205,7 +207,7 @@ fn selector<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Selector>, D::E
 pub struct RequestedAddress {
     /// The address type. Defaults to `IPAddress`.
     pub r#type: Option<String>,
-    /// The address. If empty, any address may be assigned.
+    /// The requested address. If it is empty, the controller is free to assign any address.
     pub value: String,
 }
 
@@ -252,7 +254,7 @@ pub struct ObjectReference {
 pub struct GrantSpec {
     /// The kinds and namespaces of the objects that are allowed to refer to the objects in `to`.
     pub from: Vec<GrantFrom>,
-    /// The objects that may be referenced.
+    /// The objects that the objects in `from` are allowed to refer to.
     pub to: Vec<GrantTo>,
 }
 

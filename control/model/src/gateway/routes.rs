@@ -140,7 +140,7 @@ pub struct HeaderChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct RedirectFilter {
-    /// `http` or `https`.
+    /// The URL scheme to redirect to: `http` or `https`.
     pub scheme: Option<String>,
     /// The hostname to redirect to.
     pub hostname: Option<String>,

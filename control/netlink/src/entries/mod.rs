@@ -33,7 +33,8 @@ pub const PROTOCOL: u8 = 118;
 pub type KernelEntries = BTreeMap<KernelEntry, bool>;
 
 impl Kernel {
-    /// Lists the kernel entries that concern the kernel fallback:
+    /// Lists the kernel entries that matter when the kernel, rather than the eBPF fast path,
+    /// forwards pod traffic:
     ///
     /// - all addresses, permanent neighbours and proxy entries, whoever created them;
     /// - the FDB entries of `devices`, and of any device that has neighbours created by Viaduct;

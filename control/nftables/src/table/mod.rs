@@ -179,8 +179,8 @@ impl Table {
         text
     }
 
-    /// Returns a copy of the `installed` table, extended with the chains and sets that `self` has
-    /// and `installed` lacks. Returns `None` if `self` has no new chain.
+    /// Returns a copy of the `installed` table, extended with the chains and sets that exist only
+    /// in `self`. Returns `None` if `installed` already has every chain of `self`.
     ///
     /// This intermediate table must be committed before any element jumps to a new chain. A packet
     /// uses the rules from the moment it entered the base chain, but sees current set elements
@@ -267,7 +267,8 @@ impl Table {
         changes.filter(|it| !(it.removed.is_empty() && it.new.is_empty()))
     }
 
-    /// Returns the name of the first set whose elements differ from the kernel's `listing`.
+    /// Returns the name of the first nftables set whose elements in this table differ from its
+    /// elements in `listing`, which was read from the kernel.
     ///
     /// `before` is the table when the listing began, and elements changed since then are ignored.
     /// So are the table's shape and dynamic sets, which rules fill.

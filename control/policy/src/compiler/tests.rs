@@ -23,7 +23,7 @@ use viaduct_model::{Cluster, Objects, Pod};
 use super::{PolicyCompiler, policies};
 use crate::why::{Connection, ConnectionEnd, why};
 
-/// A test pod. `web` is the number of its TCP port named `web`.
+/// A test pod. Its `web` field holds the port number of the pod's TCP port named `web`.
 #[derive(Clone, Copy)]
 struct FixturePod {
     address: &'static str,
@@ -68,7 +68,8 @@ const fn fixture_pod(
     }
 }
 
-/// Compiles policies for node `a`, from pairs of namespace and spec.
+/// Compiles NetworkPolicies for node `a`. Each entry of `specs` holds a policy's namespace and its
+/// spec.
 fn compiled(specs: &[(&str, Value)]) -> Policies {
     policies(&cluster(specs), "a")
 }
@@ -462,7 +463,7 @@ fn random_spec(rng: &mut StdRng) -> Value {
     spec
 }
 
-/// Parses the specs into the API's own types.
+/// Parses the JSON policy specs into the Kubernetes API's `NetworkPolicySpec` type.
 fn typed(specs: &[(&str, Value)]) -> Vec<(String, NetworkPolicySpec)> {
     let typed = specs.iter().map(|(namespace, spec)| {
         let policy: NetworkPolicy =

@@ -9,9 +9,9 @@
 
 use viaduct_fib::JUDGED_PRIORITY;
 
-/// The nftables rule that records that the anti-spoofing chain has seen a locked packet. A locked
-/// packet is one that the eBPF program has marked to be dropped unless nftables releases it. The
-/// rule works by clearing the packet priority that the eBPF program has set.
+/// The nftables rule that records that a locked packet has been seen by the anti-spoofing chain. A
+/// packet is locked if the eBPF program has marked it so that it is dropped unless nftables allows
+/// it. The rule clears the packet priority that the eBPF program has set.
 pub const MARK_SEEN_RULE: &str = "    meta pkttype broadcast meta priority set 0:0\n";
 
 /// Returns an nftables map lookup that evaluates to `value` while Viaduct's table exists. Once the
@@ -27,10 +27,10 @@ pub(super) fn release_to_pod() -> String {
     format!("meta priority set {}", while_table_exists(&class))
 }
 
-/// Returns the nftables chains that release packets from pods. The eBPF program changes the packet
-/// type (`pkttype`) so that the kernel would drop these packets, and the chains restore it. The
-/// chains run before routing, because the kernel allows setting the type only there. They run after
-/// DNAT, because policies apply to a Service's backend.
+/// Returns the nftables chains that let packets from pods continue. The eBPF program changes the
+/// type (`pkttype`) of these packets so that the kernel would drop them, and the chains restore the
+/// type. The chains run before routing, because the kernel allows setting the type only there. The
+/// chains run after DNAT, because policies apply to a Service's backend.
 ///
 /// `policy_chain` is the chain that evaluates policies, if there are any. Even without policies, a
 /// previous agent's eBPF programs may still lock packets.

@@ -100,7 +100,8 @@ impl BlockSets {
         Some(found.collect())
     }
 
-    /// Returns one set for each address family that `addresses` has, and creates it if missing.
+    /// Returns one nftables set for each address family in `addresses`. Creates the sets that do
+    /// not exist yet.
     pub(super) fn address_sets(&mut self, addresses: &AddressRanges) -> Vec<BlockSetRef> {
         let mut sets = Vec::new();
         for (family, (_, _, address)) in FAMILIES.iter().enumerate() {
@@ -119,8 +120,8 @@ impl BlockSets {
         sets
     }
 
-    /// Returns the name of the set of port `ranges`, and creates it if missing. The ranges must
-    /// neither overlap nor touch.
+    /// Returns the name of the nftables set that holds the port `ranges`, and creates the set if it
+    /// does not exist. The ranges must not overlap or be adjacent.
     pub(super) fn port_set(&mut self, ranges: Vec<String>) -> String {
         self.register_set("type inet_service; flags interval".to_owned(), ranges)
     }
@@ -154,7 +155,8 @@ impl BlockSets {
     }
 }
 
-/// Formats a range as `nft` lists it: as a prefix if it is one, and otherwise as `FIRST-LAST`.
+/// Formats an address range as `nft` lists it. A range that equals a CIDR prefix is written as that
+/// prefix, and any other range is written as `FIRST-LAST`.
 fn format_range((first, last): AddressRange) -> String {
     let host_bits = (raw_payload_value(first) ^ raw_payload_value(last)).count_ones();
     match enclosing_prefix(first, host_bits) {

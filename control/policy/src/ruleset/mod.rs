@@ -52,7 +52,8 @@ pub struct PolicyRules {
     /// Assigns the numbers in the names of the reversed chains. These nftables chains evaluate
     /// connections in which conntrack has mistaken the server for the client.
     reversed: NameAllocator,
-    /// The numbers used in the names of the chains for audit-only policies.
+    /// Assigns a number to each nftables chain for audit-only policies, for use in the chain's
+    /// name.
     audits: NameAllocator,
     /// Assigns a number to each nftables set of pod addresses, for use in the set's name. A set is
     /// identified by its key.
@@ -105,7 +106,8 @@ impl PodElements {
 #[derive(Default)]
 struct CollectedSets {
     sets: BTreeMap<String, Elements>,
-    /// For each referenced pod set, whether a `Deny` or `Pass` rule uses it.
+    /// Maps each set of pod addresses that policy rules refer to, to a flag. The flag is `true` if
+    /// a rule with the action `Deny` or `Pass` uses the set.
     pods: BTreeMap<Arc<str>, bool>,
 }
 
@@ -153,7 +155,8 @@ impl PolicyRules {
         self.generation
     }
 
-    /// Updates the rules to `policies`. Returns `false` if they are unchanged.
+    /// Updates the nftables rules so that they enforce `policies`. Returns `false` if nothing has
+    /// changed.
     pub fn update(&mut self, policies: &Arc<Policies>) -> bool {
         if self.policies == *policies {
             return false;

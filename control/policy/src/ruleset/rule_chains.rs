@@ -13,10 +13,13 @@ use super::ip_blocks::{BlockSetRef, BlockSets};
 use super::names::{FAMILIES, NameAllocator, family, pod_set};
 use crate::address_ranges::AddressRanges;
 
-/// The maximum number of pairs of a CIDR and a port in a small rule. Exceptions count as CIDRs.
+/// The limit on a policy rule's number of CIDRs multiplied by its number of ports. A rule above the
+/// limit gets separate named nftables sets for its addresses and its ports. Each `except` entry
+/// counts as a CIDR.
 const MAX_SMALL_RULE_PAIRS: usize = 64;
-/// The maximum number of peers in consecutive rules that use anonymous sets. Each nftables rule has
-/// its own copy of an anonymous set, and the kernel's time to add them is quadratic in their number.
+/// The maximum number of peers that consecutive policy rules can have and still be rendered with
+/// anonymous nftables sets. Each nftables rule has its own copy of an anonymous set, and the time
+/// that the kernel needs to add the sets grows quadratically with the number of sets.
 const MAX_ANONYMOUS_SET_PEERS: usize = 16;
 
 /// The end of a connection that a rule's peers are matched against.
@@ -51,11 +54,12 @@ pub(super) const ENFORCED: ChainVariant = ChainVariant {
     deny: &["counter goto policies_refused"],
     reversed: false,
 };
-/// The chain variant for connections that conntrack started tracking mid-stream, so that it might
-/// have mistaken the server for the client. These chains evaluate policies with the two ends
-/// swapped. If they deny a connection whose ports do not show which end is the client (see the
-/// chain `policies_middle`), they clear its conntrack mark. From then on, that connection is
-/// evaluated in the direction that conntrack recorded.
+/// The variant of the policy chains for connections that conntrack started tracking mid-stream.
+/// Conntrack might have mistaken the server of such a connection for the client, so these chains
+/// evaluate policies with the two ends swapped. If the chains deny a connection whose ports do not
+/// show which end is the client (see the chain `policies_middle`), they clear the connection's
+/// conntrack mark. From then on, that connection is evaluated in the direction that conntrack
+/// recorded.
 pub(super) const REVERSED: ChainVariant = ChainVariant {
     maps: "turned",
     chains: "turned",
@@ -247,9 +251,9 @@ impl ChainVariant {
         }
     }
 
-    /// Returns the match expressions for the server's `ports`, one per protocol. Merges overlapping
-    /// and adjacent ranges. Several ranges go into a named set in `sets`, or into an anonymous set
-    /// if that is `None`.
+    /// Returns the nftables match expressions for the server's `ports`, one per protocol.
+    /// Overlapping and adjacent port ranges are merged. If several ranges remain, they are put in a
+    /// named set in `sets`, or in an anonymous set if `sets` is `None`.
     fn port_matches(
         &self,
         ports: &[PolicyPortRange],
@@ -332,7 +336,8 @@ mod tests {
     use super::super::testing::tcp;
     use super::*;
 
-    /// The reversed chains swap `ct original` and `ct reply`.
+    /// Tests that the chains that evaluate a connection with its client and server swapped also
+    /// swap `ct original` and `ct reply`.
     #[test]
     fn reversed_chains_swap_conntrack_directions() {
         let web: Arc<str> = "web".into();

@@ -18,7 +18,7 @@ use super::sets::family;
 
 /// The names of the DSR VXLAN devices, for IPv4 and IPv6.
 pub const DEVICES: [&str; 2] = ["viaduct-dsr", "viaduct-dsr6"];
-/// The hook priority just after DNAT.
+/// The netfilter hook priority at which a chain runs just after DNAT.
 const POST_DNAT_PRIORITY: i32 = -99;
 
 /// The nftables maps and chains that DNAT direct-server-return traffic to local backends.
@@ -39,7 +39,8 @@ enum DsrFrontendKind {
     NodePort,
 }
 
-/// Identifies one DSR map. The flag is `true` for IPv6.
+/// Identifies one nftables map for direct server return (DSR). The boolean field is `true` for
+/// IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct DsrMapName(DsrFrontendKind, DsrMapKind, bool);
 

@@ -17,7 +17,7 @@ pub(super) struct LbChain {
     pub(super) affinity_secs: Option<u64>,
 }
 
-/// Returns the key expression of the session affinity map.
+/// Returns the nftables expression that builds the lookup key for the session affinity map.
 ///
 /// The addresses are hashed into one register, because `nft` 1.0 fails on rules that add to a map
 /// with a longer key. Two clients whose hashes collide share a backend, which is harmless.

@@ -44,8 +44,9 @@ const MAX_AFFINITY_CLIENTS: u32 = 65_536;
 #[derive(Debug, Default)]
 pub struct ServiceRules {
     services: Services,
-    /// Each frontend's backends in the order of their indexes in the nftables map. A frontend has
-    /// an entry only if this order differs from the order in its compiled Service.
+    /// The backends of each Service frontend, ordered by their index in the nftables map. A
+    /// frontend has an entry here only if its compiled Service lists the backends in a different
+    /// order.
     slots: HashMap<Frontend, Box<[SocketAddr]>>,
     sets: BTreeMap<ServiceSetName, RefCountedSet>,
     /// Every load-balancing chain needed so far, with its rules. Chains are never removed, because

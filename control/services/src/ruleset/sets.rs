@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 
 use viaduct_nftables::Table;
 
-/// Identifies one Service set or map. The flag is `true` for IPv6.
+/// Identifies one of the nftables sets or maps for Services. The boolean field is `true` for IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ServiceSetName(pub(super) ServiceSetKind, pub(super) bool);
 

@@ -11,20 +11,23 @@ use viaduct_nftables::{Elements, Table, format_prefix};
 
 use super::sets::family;
 
-/// A list of source ranges, and whether the frontends that use it are IPv6.
+/// The key of a filter for `loadBalancerSourceRanges`. It holds the list of ranges, and a flag that
+/// is `true` if the filter is for IPv6 Service frontends.
 type FilterKey = (Arc<[IpNet]>, bool);
 
-/// The filters that frontends use.
+/// The filters that enforce `loadBalancerSourceRanges` for Service frontends. Each distinct list of
+/// ranges has one filter, which consists of an nftables set and a chain.
 #[derive(Debug, Default)]
 pub(super) struct SourceFilters {
     filters: BTreeMap<FilterKey, SourceFilter>,
-    /// The number in the name of the newest filter. Names are never reused.
+    /// The number that appears in the name of the most recently created source range filter. Filter
+    /// names are never reused.
     last_number: u64,
 }
 
 #[derive(Debug)]
 struct SourceFilter {
-    /// The name of both the set and the chain.
+    /// The name of this filter's nftables set. The filter's chain has the same name.
     name: String,
     elements: Elements,
     rules: Arc<str>,
@@ -33,7 +36,8 @@ struct SourceFilter {
 }
 
 impl SourceFilters {
-    /// Counts one more frontend with these `ranges`, and creates their filter if it is missing.
+    /// Records that one more Service frontend uses the source `ranges`. Creates the filter for
+    /// these ranges if it does not exist yet.
     pub(super) fn acquire(&mut self, ranges: &Arc<[IpNet]>, v6: bool) {
         let entry = self.filters.entry((Arc::clone(ranges), v6));
         let filter = entry.or_insert_with(|| {
@@ -56,7 +60,8 @@ impl SourceFilters {
         filter.frontends += 1;
     }
 
-    /// Counts one frontend less with these `ranges`, and removes their filter after the last one.
+    /// Records that a Service frontend has stopped using the source `ranges`. Removes the filter
+    /// for these ranges if no other frontend uses it.
     pub(super) fn release(&mut self, ranges: &Arc<[IpNet]>, v6: bool) {
         let key = (Arc::clone(ranges), v6);
         match self.filters.get_mut(&key) {
@@ -67,14 +72,14 @@ impl SourceFilters {
         }
     }
 
-    /// Returns the verdict for a frontend with these `ranges`. It is `drop` unless they have been
-    /// acquired.
+    /// Returns the nftables verdict for a Service frontend that has the source `ranges`. The
+    /// verdict is `drop` if `acquire` has not created a filter for these ranges.
     pub(super) fn verdict(&self, ranges: &Arc<[IpNet]>, v6: bool) -> String {
         let filter = self.filters.get(&(Arc::clone(ranges), v6));
         filter.map_or_else(|| "drop".to_owned(), |it| format!("jump {}", it.name))
     }
 
-    /// Adds the sets and chains to `table`.
+    /// Adds the nftables set and chain of each source range filter to `table`.
     pub(super) fn fill(&self, table: &mut Table) {
         for ((_, v6), filter) in &self.filters {
             let (_, address) = family(*v6);

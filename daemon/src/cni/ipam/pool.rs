@@ -13,14 +13,16 @@ use super::capacity::{
 };
 use crate::orchestrator::StateSnapshot;
 
-/// The pod address allocator. Tracks the reservations of CNI ADDs in progress.
+/// The pod address allocator. It tracks the addresses that are reserved for CNI ADD requests that
+/// are still in progress.
 #[derive(Clone, Default)]
 pub(crate) struct IpamPool(Arc<Mutex<IpamState>>);
 
 #[derive(Default)]
 struct IpamState {
     reserved: HashSet<(usize, IpAddr)>,
-    /// The offset of the last allocated address, by network index and prefix.
+    /// The offset of the most recently allocated address within each pod prefix, keyed by network
+    /// index and prefix.
     last: BTreeMap<(usize, IpNet), u128>,
 }
 

@@ -29,7 +29,7 @@ const IPVS_INTERFACE: &str = "kube-ipvs0";
 /// How often the host is checked for features that conflict with policy enforcement. The check
 /// repeats because kube-proxy might start later than the agent after a boot.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// How long `nft` may take.
+/// The timeout for running the `nft` command.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the reason why this node does not enforce network policies, or `None` if it does enforce

@@ -11,8 +11,9 @@ use crate::util::files::is_trusted;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLMSG_DONE: u16 = 3;
-/// `NLM_F_REQUEST | NLM_F_DUMP`.
+/// The flags of the netlink request: `NLM_F_REQUEST | NLM_F_DUMP`.
 const FLAGS: u16 = 0x301;
+/// The `unix_diag` flags that request each socket's name and owner:
 /// `UDIAG_SHOW_NAME | UDIAG_SHOW_UID`.
 const SHOW: u32 = 0x41;
 const UNIX_DIAG_NAME: u16 = 0;

@@ -26,18 +26,19 @@ const ROUTER: &str = "viaduct/router";
 /// The prefix of an abstract Unix socket name. The node's name follows the prefix. Agents from
 /// earlier releases read the node's name from the socket name, for use in their error messages.
 const NODE: &str = "viaduct/node/";
-/// The prefix of the abstract Unix socket name by which an agent marks its network namespace. It is
-/// followed by `RANDOM/NODE`. The random part prevents other users from binding the name first, so
-/// the marker works even while another user has bound [`ROUTER`].
+/// The prefix of the abstract Unix socket name that an agent binds to mark its network namespace as
+/// in use. The prefix is followed by `RANDOM/NODE`. The random part prevents other users from
+/// binding the name first, so the agent can mark the namespace even while another user has bound
+/// [`ROUTER`].
 const AGENT: &str = "viaduct/agent/";
 
 /// How long a lock can stay held after its agent was killed. A child process that the agent has
 /// just forked holds the lock's file descriptors until the child calls execve(2).
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two attempts.
+/// The pause between two attempts to take a lock.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Takes the node's lock file.
+/// Opens and locks the lock file of the agent for `node`.
 pub(crate) fn lock(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<File> {
     let path = runtime.lock_path(node);
     let shown = path.display();

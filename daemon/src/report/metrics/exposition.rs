@@ -91,7 +91,8 @@ pub(crate) struct MetricFamily {
     help: &'static str,
     kind: MetricType,
     values: BTreeMap<MetricLabels, MetricValue>,
-    /// The samples of a histogram family, which has no `values`.
+    /// The histogram for each set of labels, if this metric is a histogram. The `values` field is
+    /// empty in that case.
     histograms: BTreeMap<MetricLabels, HistogramValue>,
 }
 
@@ -233,8 +234,9 @@ pub(crate) struct MonotonicCounters {
 struct MonotonicSum {
     total: u64,
     round: u64,
-    /// Maps each source that contributes to the sum, such as a pod, to the source's last count and
-    /// the sequence number of the scrape that read this count.
+    /// Maps each source that contributes to the sum, such as a pod, to two numbers. The first is
+    /// the source's last count, and the second is the sequence number of the scrape that read the
+    /// count.
     sources: HashMap<String, (u64, u64)>,
 }
 

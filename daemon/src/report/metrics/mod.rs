@@ -19,7 +19,7 @@ use super::problems::problems;
 use crate::cni::prefix_usage;
 use crate::process::procfs::{NetDevCounters, ProcessUsage};
 
-/// The inputs of the metrics that a [`ReportView`] does not hold.
+/// The data that is needed to build the metrics, in addition to the data in a [`ReportView`].
 pub(crate) struct MetricsInputs<'a> {
     /// The counters of packets that network policies denied.
     pub(crate) denials: &'a [DenyCounter],

@@ -75,7 +75,7 @@ impl DirectionRate {
     }
 }
 
-/// The traffic rates of a port, or between this node and another.
+/// The traffic rates of one interface, or the traffic rates between this node and one remote node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct TrafficRates {
     /// The rate of traffic received from the pod or remote node. For the underlay interface, this
@@ -92,7 +92,8 @@ pub struct TrafficRates {
 /// A local pod's state and traffic rates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PodRates {
-    /// The pod's Kubernetes name, or else its port's name.
+    /// The pod's Kubernetes name. If the pod has none, this is the name of its Viaduct port (pod
+    /// interface).
     pub name: String,
     /// The name of the pod's interface on the host.
     pub interface: String,
@@ -284,7 +285,7 @@ fn workers(span: RateInterval, before: &[Worker], now: &[Worker]) -> Vec<WorkerR
 #[derive(Default)]
 struct DropTotals {
     meaning: String,
-    /// Packets by port.
+    /// The number of dropped packets for each port (interface).
     ports: BTreeMap<String, u64>,
 }
 

@@ -12,8 +12,8 @@ use std::{ffi::OsStr, fs, io};
 
 use crate::util::files::is_trusted;
 
-/// The number of checkpoint bytes stored in the target of one symbolic link. It must stay below
-/// `PATH_MAX`, which is 4,096.
+/// The size in bytes of one chunk of the checkpoint's backup copy. Each chunk is stored as the
+/// target of a symbolic link, so the size must stay below `PATH_MAX`, which is 4,096.
 const CHUNK: usize = 4000;
 
 /// A backup copy of one node's checkpoint, stored in bpffs.
@@ -56,7 +56,7 @@ impl Mirror {
         (0..usize::MAX).map_while(chunk).flatten().collect()
     }
 
-    /// Replaces the copy.
+    /// Replaces the checkpoint's backup copy with `text`.
     pub(super) fn write(&self, text: &[u8]) -> io::Result<()> {
         self.clear();
         let mut builder = fs::DirBuilder::new();

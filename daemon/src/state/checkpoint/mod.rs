@@ -24,12 +24,13 @@ use viaduct_netlink::{Kernel, LinkInfo};
 use self::mirror::Mirror;
 use crate::util::files::{self, with_suffix};
 
-/// A pod or route that a command or CNI has added.
+/// A pod or route that was added at runtime, either by a command or through CNI.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CheckpointEntry {
     pub(crate) entry: ConfigEntry,
-    /// A container's typed endpoint, of which `entry` is the stored form. `None` for other entries,
-    /// and for a restored container until its `entry` has passed validation.
+    /// The parsed form of `entry`, if the entry describes a container, and otherwise `None`. For a
+    /// container that was restored from the checkpoint, this field is also `None` until `entry` has
+    /// passed validation.
     #[serde(skip)]
     pub(crate) endpoint: Option<Endpoint>,
     /// The interface that the pod is bound to, or `None` if that interface has not appeared yet.
@@ -47,7 +48,7 @@ pub(crate) struct ContainerRecord {
     /// The name of the CNI network configuration.
     pub(crate) configuration: String,
     pub(crate) pod: Option<PodName>,
-    /// The container's name, for runtimes that have no pods.
+    /// The container's name, if the container runtime has no concept of pods.
     #[serde(default)]
     pub(crate) name: Option<String>,
     pub(crate) port_mappings: Vec<PortMapping>,
@@ -57,8 +58,8 @@ pub(crate) struct ContainerRecord {
     pub(crate) namespace: Option<NetworkNamespace>,
     /// The result that the CNI ADD returned.
     pub(crate) attached: AddResult,
-    /// Whether the record was reconstructed from the container's interface, and so might be
-    /// incomplete.
+    /// Whether this record was reconstructed from the container's network interface. A
+    /// reconstructed record might be incomplete.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) adopted: bool,
 }
@@ -79,7 +80,7 @@ pub(crate) struct ReleasedAddress {
     /// The network's name.
     pub(crate) network: String,
     pub(crate) address: IpAddr,
-    /// The time of release, in seconds since boot.
+    /// The time at which the address was released, in seconds since boot.
     pub(crate) at: u64,
 }
 
@@ -134,7 +135,7 @@ struct CheckpointFile {
 }
 
 const VERSION: u32 = 1;
-/// The file name suffix of the checkpoint's previous version.
+/// The file name suffix of the backup file that holds the checkpoint's previous contents.
 const BACKUP_SUFFIX: &str = "before";
 
 impl StoredInterface {
@@ -166,8 +167,9 @@ impl StoredInterface {
 }
 
 impl CheckpointEntry {
-    /// Creates a container's entry. `network` is the name of the endpoint's network. If it is
-    /// `None`, the endpoint's network index is meaningless, so only the stored form is kept.
+    /// Creates the checkpoint entry for a container. `network` is the name of the network that
+    /// `endpoint` belongs to. If `network` is `None`, the network index in `endpoint` is
+    /// meaningless, so the entry keeps only the serializable form of the endpoint.
     pub(crate) fn for_container(
         endpoint: Endpoint,
         network: Option<&str>,
@@ -190,7 +192,7 @@ impl CheckpointEntry {
     }
 }
 
-/// The locations of one node's checkpoint.
+/// The filesystem locations in which one node's checkpoint is stored.
 #[derive(Clone)]
 pub(crate) struct Checkpoint {
     pub(crate) path: PathBuf,
@@ -205,9 +207,9 @@ impl Checkpoint {
         }
     }
 
-    /// Reads the checkpoint's entries, leaving out containers from before the last reboot. If the
-    /// checkpoint file is unusable, it is moved aside. If the checkpoint had to be recovered, the
-    /// second return value is a message that describes the recovery.
+    /// Reads the checkpoint's entries, leaving out containers from before the last reboot. An
+    /// unusable checkpoint file is moved aside. If the entries had to be recovered, the second
+    /// return value is a message that describes the recovery.
     pub(crate) fn read(&self, netns: &NetnsId) -> (CheckpointData, Option<String>) {
         let fault = match fs::read(&self.path).map(|text| parse(&text)) {
             Ok(Ok(written)) => return (written.in_boot(&netns.boot), None),

@@ -12,13 +12,14 @@ use crate::state::checkpoint::{
     CheckpointEntry, ContainerRecord, ReleasedAddress, StoredInterface,
 };
 
-/// The maximum number of characters that the name of a pod entry takes from the container's name.
-/// The limit leaves room for a suffix that makes the entry's name unique.
+/// The maximum number of characters of a container's name that are used in the name of the
+/// container's pod entry. The limit leaves room for a suffix that makes the entry's name unique.
 const MAX_NAME_LEN: usize = 220;
 
 impl DesiredState {
-    /// Returns the change that adds a container, whose veth pair must already exist. Fails if one
-    /// of the container's hostPorts is taken, or if the endpoint is invalid.
+    /// Returns a pending change that adds a container to the desired state. The container's veth
+    /// pair must already exist. Fails if one of the container's hostPorts is taken, or if the
+    /// endpoint is invalid.
     pub(crate) async fn with_container(
         &self,
         mut endpoint: Endpoint,
@@ -59,8 +60,8 @@ impl DesiredState {
         name
     }
 
-    /// Iterates over all containers with their stored pod entries, including the containers that
-    /// the configuration rejects.
+    /// Iterates over all containers, together with their stored pod entries. Containers whose
+    /// entries are invalid under the current configuration are included.
     pub(crate) fn containers(&self) -> impl Iterator<Item = (&PodEntry, &ContainerRecord)> {
         self.commands.iter().filter_map(|command| match command {
             CheckpointEntry {
@@ -98,9 +99,9 @@ impl DesiredState {
         &self.released
     }
 
-    /// Returns the change that removes the containers `ids`. The change also starts the cool-down
-    /// period during which the containers' addresses are not reused. `now` is in seconds since
-    /// boot.
+    /// Returns a pending change that removes the containers `ids` from the desired state. The
+    /// change also starts the cool-down period during which the containers' addresses are not
+    /// reused. `now` is in seconds since boot.
     pub(crate) fn without_containers(&self, ids: &[AttachmentId], now: u64) -> PendingChange {
         let mut desired = self.clone();
         let cool_down = self.config.containers.cool_down.as_secs();

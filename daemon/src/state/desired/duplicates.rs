@@ -3,8 +3,8 @@
 use viaduct_config::{Config, ConfigEntry};
 
 /// Checks whether two pod or route entries would have the same effect if they were added to the
-/// configuration `file`. Differences in notation, in the order of lists, and in whether defaults
-/// are written out are ignored.
+/// configuration `file`. The comparison ignores notation, the order of list items, and whether
+/// default values are written explicitly.
 pub(super) fn is_same(file: &Config, one: &ConfigEntry, other: &ConfigEntry) -> bool {
     let resolve = |entry: &ConfigEntry| {
         let mut config = file.clone();

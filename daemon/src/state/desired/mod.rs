@@ -24,8 +24,8 @@ use super::checkpoint::{
 };
 use crate::datapath::options::current_netns;
 
-/// The desired pods and routes. It holds the entries from the configuration file, the entries that
-/// were added at runtime, and the configuration that combines both.
+/// The desired pods and routes. This struct holds the entries from the configuration file, the
+/// entries that were added at runtime, and the configuration that combines both.
 #[derive(Clone)]
 pub(crate) struct DesiredState {
     file: Config,
@@ -34,14 +34,15 @@ pub(crate) struct DesiredState {
     released: Vec<ReleasedAddress>,
     /// Messages about the faults that were found in the state files at startup.
     notices: Vec<String>,
-    /// The routes that the kernel had at startup. They are kept until the API servers or gossip can
-    /// supply the current routes.
+    /// The routes that a previous agent left in the kernel, as found at startup. They are kept
+    /// until the API servers or gossip can supply the current routes.
     inherited: Vec<RouteOptions>,
     config: Config,
-    /// The added entries that are unused because they fail validation.
+    /// The pods and routes that were added at runtime but are not used, because they fail
+    /// validation.
     refused: Vec<RejectedEntry>,
     checkpoint: Checkpoint,
-    /// The network namespace and boot in which ifindexes are valid.
+    /// The network namespace and system boot in which the stored ifindexes are valid.
     netns: NetnsId,
 }
 
@@ -52,7 +53,8 @@ pub(crate) enum EntryKind {
 }
 
 impl EntryKind {
-    /// Parses an object with the keys of `[[pods]]` or `[[routes]]`.
+    /// Parses a JSON object that has the same keys as a `[[pods]]` or `[[routes]]` entry of the
+    /// configuration file.
     pub(crate) fn parse(self, keys: Value) -> serde_json::Result<ConfigEntry> {
         match self {
             Self::Port => serde_json::from_value(keys).map(ConfigEntry::Port),
@@ -68,9 +70,9 @@ impl EntryKind {
     }
 }
 
-/// How an `add` command relates to the stored entries.
+/// Whether an `add` command repeats a pod or route entry that is already stored.
 pub(crate) enum RepeatedAdd {
-    /// No stored entry has the same meaning.
+    /// The command is not a repeat, because no stored entry is equivalent to the new entry.
     No,
     /// An identical entry is stored.
     Identical,
@@ -143,12 +145,13 @@ impl DesiredState {
         (self.file.pods.len(), self.file.routes.len())
     }
 
-    /// Returns the added entries that are unused because they fail validation.
+    /// Returns the pods and routes that were added at runtime but are not used, because they fail
+    /// validation.
     pub(crate) fn refused(&self) -> &[RejectedEntry] {
         &self.refused
     }
 
-    /// Returns the interface to which each added pod is bound, by pod name.
+    /// Returns the interface binding of each pod that was added at runtime, keyed by pod name.
     pub(crate) fn bindings(&self) -> BTreeMap<&str, InterfaceBinding> {
         let pods = self.commands.iter().filter(|it| it.is_pod());
         let binding = |it: &CheckpointEntry| {
@@ -159,9 +162,9 @@ impl DesiredState {
             .collect()
     }
 
-    /// Binds pods to their interfaces, for the pods that were added before their interface existed.
-    /// `ports` shows which interfaces have appeared. Returns an updated copy of the desired state,
-    /// or `None` if there are no new bindings.
+    /// Binds each pod that was added before its interface existed, if `ports` shows that the
+    /// interface has now appeared. Returns an updated copy of the desired state, or `None` if there
+    /// are no new bindings.
     pub(crate) async fn with_interfaces(&self, ports: &[PortStatus]) -> Option<Self> {
         let commands = self.commands.iter().enumerate();
         let mut new = Vec::new();
@@ -230,7 +233,8 @@ impl DesiredState {
         Ok(PendingChange(desired))
     }
 
-    /// Compares the entry of an `add` command with those of earlier commands.
+    /// Checks whether the `entry` of an `add` command repeats an entry that an earlier command
+    /// added.
     pub(crate) async fn repeat(&self, entry: &ConfigEntry) -> anyhow::Result<RepeatedAdd> {
         let mut commands = self.commands.iter().filter(|it| it.container.is_none());
         let Some(stored) = commands.find(|it| duplicates::is_same(&self.file, &it.entry, entry))
@@ -253,7 +257,7 @@ impl DesiredState {
         PendingChange(self.clone())
     }
 
-    /// Returns the change that adds a pod or a route.
+    /// Returns a pending change that adds a pod or a route to the desired state.
     pub(crate) async fn with_entry(&self, entry: ConfigEntry) -> anyhow::Result<PendingChange> {
         let mut desired = self.clone();
         desired.config.add(&entry)?;
@@ -311,7 +315,8 @@ impl DesiredState {
         Ok(PendingChange(desired))
     }
 
-    /// Rebuilds the combined configuration from the file and all added entries.
+    /// Rebuilds the combined configuration, which consists of the configuration file and all
+    /// entries that were added at runtime.
     fn rebuild_config(&mut self) {
         self.config = self.file.clone();
         self.refused.clear();
@@ -322,9 +327,10 @@ impl DesiredState {
         self.commands = commands;
     }
 
-    /// Adds an entry to the combined configuration, or records why it is rejected. A restored
-    /// container keeps its parsed endpoint. The endpoint's network index stays valid, because a
-    /// reload cannot change the networks.
+    /// Adds a pod or route entry to the combined configuration, or records why the entry is
+    /// rejected. If the entry is a container that was restored from the checkpoint, its parsed
+    /// endpoint is cached in `command`. The cached endpoint's network index stays valid, because a
+    /// configuration reload cannot change the networks.
     fn add(&mut self, command: &mut CheckpointEntry) {
         let added = match &command.endpoint {
             Some(endpoint) => self.config.add_endpoint(endpoint.clone()),

@@ -12,8 +12,8 @@ use super::DesiredState;
 use crate::state::checkpoint::{CheckpointEntry, ContainerRecord, StoredInterface};
 use crate::util::files;
 
-/// The maximum number of reconstructed pods that a recovery report lists by name. A pod is
-/// reconstructed if its record had to be rebuilt from its interface.
+/// The maximum number of pods that are listed by name in the report about pods whose records had to
+/// be rebuilt from their interfaces.
 const NAMED: usize = 5;
 
 /// Moves aside anything that has the name of a state file but is not a regular file, for example a
@@ -41,10 +41,11 @@ pub(super) fn clear_obstacles(config: &Config) -> Vec<String> {
 }
 
 impl DesiredState {
-    /// Adds a container whose record was reconstructed from its interface. The record is kept even
-    /// if it is invalid under the configuration, so that the container's addresses stay reserved
-    /// and a CNI DEL can find the container. `network` is the index of the container's network, or
-    /// `None` if it is unknown. This function fills in the endpoint's name and network.
+    /// Adds a container whose record was reconstructed from its interface, and fills in the name
+    /// and network of the container's endpoint. `network` is the index of the container's network,
+    /// or `None` if the network is unknown. The record is kept even if it is invalid under the
+    /// configuration, so that the container's addresses stay reserved and a CNI DEL can find the
+    /// container.
     pub(crate) fn adopt(
         &mut self,
         mut endpoint: Endpoint,
@@ -63,7 +64,8 @@ impl DesiredState {
         self.commands.push(command);
     }
 
-    /// Reports a container's interface that has no record and could not be examined.
+    /// Reports that a container's interface has no stored record, and that examining the interface
+    /// failed with `error`.
     pub(crate) fn report_unadopted(&mut self, interface: &str, error: &impl Display) {
         let notice = format!("the pod interface {interface} could not be adopted: {error}");
         tracing::error!("{notice}");

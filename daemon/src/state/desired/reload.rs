@@ -2,9 +2,9 @@
 
 use viaduct_config::Config;
 
-/// Returns the name of a configuration section whose change from `old` to `new` needs a restart, or
-/// `None` if no restart is needed. Changing any setting needs a restart, except for the settings
-/// that [`without_reloadable`] clears.
+/// Compares the configurations `old` and `new`, and returns the name of a changed section that
+/// requires a restart. Returns `None` if no restart is needed. Only the settings that
+/// [`without_reloadable`] clears can change without a restart.
 pub(super) fn needs_restart(old: &Config, new: &Config) -> Option<&'static str> {
     let (old, new) = (without_reloadable(old), without_reloadable(new));
     // This list only names the section. The comparison of the whole decides.

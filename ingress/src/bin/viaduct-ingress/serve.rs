@@ -26,8 +26,8 @@ use viaduct_process::http::{HttpServer, text_response};
 use viaduct_process::rlimits;
 use viaduct_process::signals::ShutdownSignals;
 
-/// The TCP port for the proxy's metrics. The port is bound on the addresses in the `[metrics]`
-/// configuration section. Its number is one higher than that of the status page's port.
+/// The TCP port for the proxy's metrics, which is the status page's port plus one. The metrics port
+/// is bound on the addresses in the `[metrics]` configuration section.
 const METRICS_PORT: u16 = 7953;
 
 /// Serves requests until SIGTERM or SIGINT.
@@ -170,8 +170,8 @@ async fn publish_ingress_statuses(
 }
 
 /// Passes the Gateway API statuses and the Kubernetes Events to the API client whenever the proxy's
-/// `pending_writes` channel is notified. That happens for every new routing table, even if only the
-/// reported problems have changed.
+/// `pending_writes` channel is notified. The channel is notified for every new routing table, even
+/// if only the reported problems have changed.
 async fn publish_gateway_statuses(
     ingress: &IngressProxy,
     own: &watch::Sender<DesiredStatus>,

@@ -10,9 +10,9 @@ use ipnet::IpNet;
 
 use crate::restrictions::DenialScope;
 
-/// The annotation that lets Viaduct serve an Ingress whose access restrictions Viaduct does not
-/// enforce. The owner of the Ingress sets this annotation to give consent. The value is `true`, or
-/// a list of the annotations that are allowed to remain unenforced.
+/// The annotation with which the owner of an Ingress agrees that Viaduct serves the Ingress without
+/// enforcing its access restrictions. The value is either `true`, or a list of the annotations that
+/// are allowed to remain unenforced.
 pub(super) const ACCEPT: &str = "viaduct/accept-unenforced";
 
 /// The annotation prefixes that belong to ingress controllers. A prefix that contains `ingress` is
@@ -45,8 +45,9 @@ const UNDER_ANY_PREFIX: &[&str] = &[
     "whitelist-source-range",
 ];
 
-/// Keywords that mark an annotation as an access restriction if they appear in its name. They also
-/// cover annotations that hold configuration which could restrict access.
+/// Keywords that identify access restrictions. An annotation counts as an access restriction if its
+/// name contains one of these keywords. The keywords also match annotations that embed
+/// configuration, because that configuration could restrict access.
 const ACCESS: &[&str] = &[
     "acl",
     "allowed-hosts",
@@ -92,9 +93,9 @@ const HTTPS_ONLY: &[&str] = &[
     "ssl-temporary-redirect",
 ];
 
-/// Keywords that identify annotations which look like access restrictions but do not restrict
-/// access. The keywords are matched against the annotation's name. Such annotations set rate
-/// limits, exemptions from rate limits, or parameters of other annotations.
+/// Keywords in the names of annotations that look like access restrictions but do not restrict
+/// access. Such annotations set rate limits, exemptions from rate limits, or parameters of other
+/// annotations.
 const HARMLESS: &[&str] = &[
     "allowlist-source-header",
     "auth-realm",
@@ -105,7 +106,7 @@ const HARMLESS: &[&str] = &[
     "x-forwarded-for",
 ];
 
-/// The meaning of an annotation for its Ingress.
+/// The effect that an annotation has on how Viaduct serves the Ingress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AnnotationMeaning {
     /// The annotation is not meant for an ingress controller, or it requests behaviour that Viaduct
@@ -113,7 +114,8 @@ pub(super) enum AnnotationMeaning {
     Irrelevant,
     /// The annotation asks for an unsupported feature that does not restrict access.
     Ignored,
-    /// The annotation restricts access, so the requests in this scope must be denied.
+    /// The annotation restricts access. The value specifies which requests must therefore be
+    /// denied.
     Restricts(DenialScope),
 }
 
@@ -180,8 +182,9 @@ fn allowlist(value: &str) -> AnnotationMeaning {
     }
 }
 
-/// Classifies an annotation that lists Traefik entry points or Kong protocols. If the list has only
-/// unrecognized names, all requests are denied, because such a name might stand for a private port.
+/// Classifies an annotation that lists Traefik entry points or Kong protocols. If none of the
+/// listed names is recognized, all requests are denied, because an unrecognized name might stand
+/// for a private port.
 fn entry_points(value: &str) -> AnnotationMeaning {
     let has = |names: [&str; 3]| items(value).any(|it| names.contains(&it));
     if value.is_empty() || has(["web", "http", "grpc"]) {
@@ -214,8 +217,8 @@ fn without_prefix(key: &str) -> &str {
     key.rsplit('/').next().unwrap_or(key)
 }
 
-/// Returns whether other ingress controllers apply the annotation `key` to all Ingresses that share
-/// a host.
+/// Returns whether the annotation `key` affects a whole host. Other ingress controllers apply such
+/// an annotation to every Ingress that has the same host.
 pub(super) fn is_host_wide(key: &str) -> bool {
     let starts = ["auth-tls-", "server-snippet", "router.tls.options"];
     starts.iter().any(|it| without_prefix(key).starts_with(it))

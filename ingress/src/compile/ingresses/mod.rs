@@ -21,7 +21,7 @@ use crate::request;
 use crate::restrictions::Restrictions;
 use crate::table::{ListenPort, ListenerProtocol, ListenerRoutes, RoutingRule, ServerCertificate};
 
-/// Returns whether an Ingress belongs to a class of this controller.
+/// Returns whether an Ingress belongs to an IngressClass that this controller implements.
 pub(crate) fn is_ours(cluster: &Cluster, ingress: &Ingress) -> bool {
     let classes = &cluster.web.classes;
     match &ingress.class {
@@ -36,7 +36,7 @@ pub(crate) fn is_ours(cluster: &Cluster, ingress: &Ingress) -> bool {
 /// An Ingress that is being compiled.
 struct IngressSource<'a> {
     object: ObjectRef,
-    /// `namespace/name`.
+    /// The Ingress's name, in the form `namespace/name`.
     name: Arc<str>,
     ingress: &'a Ingress,
 }
@@ -169,7 +169,7 @@ impl Compilation<'_> {
         }
     }
 
-    /// Adds `spec.rules` of an Ingress.
+    /// Adds the paths in an Ingress's `spec.rules` to the routing table.
     fn add_paths(
         &mut self,
         source: &IngressSource<'_>,

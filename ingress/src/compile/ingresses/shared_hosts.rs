@@ -12,10 +12,10 @@ use crate::hosts::HostMap;
 use crate::restrictions::{CHALLENGES, DenialScope};
 use crate::table::ListenerRoutes;
 
-/// The annotations that restrict access to a whole host but that Viaduct does not enforce. The
-/// map's key is a namespace and a host, and its value is the name of the Ingress and the name of
-/// the annotation. An annotation affects only Ingresses in the same namespace, so that one
-/// namespace cannot cause another namespace's requests to be denied.
+/// The annotations that restrict access to a whole host but that Viaduct does not enforce. The map
+/// goes from `(namespace, host)` to `(Ingress name, annotation name)`. An annotation affects only
+/// Ingresses in its own namespace, so that one namespace cannot cause another namespace's requests
+/// to be denied.
 pub(super) struct HostWideDenials<'a>(BTreeMap<(&'a str, &'a str), (&'a str, &'a str)>);
 
 impl<'a> HostWideDenials<'a> {
@@ -75,8 +75,9 @@ impl Compilation<'_> {
         denied
     }
 
-    /// Reports the hosts of this Ingress that are redirected to HTTPS because an Ingress in another
-    /// namespace lists those hosts under `tls` without a usable certificate.
+    /// Reports each host of this Ingress that another namespace causes to be redirected to HTTPS.
+    /// That happens when an Ingress in the other namespace lists the host under `tls` without a
+    /// usable certificate.
     pub(super) fn report_foreign_redirects(&mut self, source: &IngressSource<'_>, tls: &TlsHosts) {
         let namespace = &source.object.name.namespace;
         for host in source.hosts().into_iter().flatten() {
@@ -97,9 +98,9 @@ impl Compilation<'_> {
         }
     }
 
-    /// Reports the hosts that hide a wildcard rule in another namespace. Such a host is listed
-    /// under `tls` in this Ingress but has no rules, and being listed keeps the host's requests
-    /// from reaching the wildcard rule.
+    /// Reports each host that this Ingress lists under `tls` without defining rules for it, if
+    /// another namespace has a wildcard rule that matches the host. The `tls` entry prevents the
+    /// host's requests from reaching that wildcard rule.
     pub(super) fn report_hidden_wildcards(
         &mut self,
         source: &IngressSource<'_>,

@@ -17,7 +17,8 @@ fn backend() -> Value {
     json!({ "service": { "name": "web", "port": { "number": 80 } } })
 }
 
-/// Returns the Ingress `namespace/name`, with one prefix rule for each `host/path`.
+/// Builds an Ingress manifest. `name` has the form `namespace/name`. Each item of `rules` has the
+/// form `host/path` and becomes one prefix rule.
 fn ingress(name: &str, rules: &[&str]) -> Value {
     let (namespace, name) = name.split_once('/').expect("a namespace");
     let rules = rules.iter().map(|rule| {

@@ -33,12 +33,12 @@ fn pin_name(ifindex: u32, mode: Option<XdpMode>) -> String {
     format!("link-{kind}-{ifindex}")
 }
 
-/// Every kind of link.
+/// All kinds of BPF link: native XDP, generic XDP, and tcx (represented by `None`).
 const KINDS: [Option<XdpMode>; 3] = [Some(XdpMode::Native), Some(XdpMode::Generic), None];
 
-/// A hook on a device at which an eBPF program can be attached. When the agent restarts, it
+/// A hook on a device at which an eBPF program can be attached. After a restart, the new agent
 /// replaces the previous agent's programs in the order of these variants. The order matters because
-/// only the matching tc program understands the packets that an XDP program passes on.
+/// packets that an XDP program passes on are understood only by the tc program from the same agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AttachPoint {
     Xdp,
@@ -51,7 +51,7 @@ pub(crate) enum AttachPoint {
 /// An eBPF program's attachment to a device.
 pub(crate) struct Attachment {
     handle: AttachHandle,
-    /// The name of the program that this agent runs at this attachment.
+    /// The name of the eBPF program that this agent uses for the attachment.
     program: String,
     origin: AttachOrigin,
 }
@@ -85,11 +85,11 @@ pub(crate) enum AttachHandle {
 /// Records which agent created an attachment, and whose program it runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AttachOrigin {
-    /// Created by this agent.
+    /// The attachment was created by the running agent.
     New,
-    /// Created by a previous agent, whose program has not been replaced yet.
+    /// The attachment was created by a previous agent, and still runs that agent's program.
     Inherited,
-    /// Created by a previous agent, and running this agent's program.
+    /// The attachment was created by a previous agent, but runs the current agent's program.
     TakenOver,
 }
 
@@ -282,7 +282,7 @@ impl BpfDatapath {
         self.remove_filters(clsact::list_on_device(ifindex));
     }
 
-    /// Attaches an XDP program with a new link, and returns the link unpinned.
+    /// Attaches an XDP program by creating a new BPF link. Returns the link without pinning it.
     pub(crate) fn create_xdp_link(
         &mut self,
         program: &str,

@@ -109,12 +109,14 @@ impl BpfDatapath {
     }
 
     /// Attaches a tc egress program to a device. The program records each connection that the
-    /// kernel NATs and forwards to that device. Does nothing if clsact is unavailable.
+    /// kernel NATs and forwards to that device. If the clsact qdisc is unavailable, no program is
+    /// attached.
     pub(crate) fn track_kernel_nat(&mut self, ifindex: u32) {
         let _ = self.attach_egress(EGRESS_PROGRAM, ifindex);
     }
 
-    /// Attaches the underlay's egress program, which sees replies after the kernel's reverse NAT.
+    /// Attaches a tc egress program to the underlay interface. The program sees reply packets after
+    /// the kernel has applied reverse NAT to them.
     pub(crate) fn track_nat_replies(&mut self, underlay: u32) {
         let _ = self.attach_egress("viaduct_tc_left", underlay);
     }
@@ -251,7 +253,8 @@ impl BpfDatapath {
         true
     }
 
-    /// Returns this node's filter at an attachment point, as the kernel reports it.
+    /// Returns the tc filter that this node's agent has at the given hook and device, as reported
+    /// by the kernel.
     fn own_filter(&self, (at, ifindex): (AttachPoint, u32)) -> io::Result<Option<TcFilter>> {
         let mut filters = clsact::list(ifindex, side(at))?.into_iter();
         Ok(filters.find(|it| it.owner() == owner(&self.pins)))
@@ -367,7 +370,8 @@ impl BpfDatapath {
         foreign.filter(|filter| filter.remove().is_ok()).count()
     }
 
-    /// Attaches a program as a clsact filter. With `create_qdisc`, adds the qdisc if it is missing.
+    /// Attaches an eBPF program as a clsact filter. If `create_qdisc` is true and the device has no
+    /// clsact qdisc, the qdisc is created first.
     fn attach_filter(
         &mut self,
         program: &str,

@@ -55,7 +55,8 @@ pub(super) struct LocalAddressKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RemotePrefixKey {
-    /// The prefix length, including the 32 bits of the network ID.
+    /// The prefix length of this key in bits. It is the IP prefix length plus 32 bits for the
+    /// network ID.
     bits: u32,
     network: [u8; 4],
     address: [u8; 16],
@@ -101,12 +102,13 @@ pub(super) struct BpfTrafficCounter {
     pub(super) bytes: u64,
 }
 
-/// The version of the fast-path maps, which changes whenever any entry does.
+/// The version of the fast-path BPF maps. The version changes whenever an entry in those maps
+/// changes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FastPathGeneration {
     pub(super) number: u64,
-    /// The time of the change, in `CLOCK_MONOTONIC` nanoseconds.
+    /// The time at which the version last changed, in `CLOCK_MONOTONIC` nanoseconds.
     pub(super) since: u64,
 }
 

@@ -76,7 +76,8 @@ pub struct FastPathFib {
     /// lookup caches are valid only until the generation changes.
     generation: Array<MapData, FastPathGeneration>,
     generation_number: u64,
-    /// Whether the last write of the generation failed.
+    /// Whether the last attempt to write the generation (the version number of the fast-path maps)
+    /// to its BPF map failed.
     generation_write_failed: bool,
     vnis: BTreeMap<NetworkId, u32>,
     links: BTreeMap<PortId, u32>,
@@ -139,7 +140,7 @@ impl FastPathMaps {
 }
 
 impl FastPathFib {
-    /// Takes the empty fast-path maps from the loaded programs.
+    /// Takes ownership of the fast-path BPF maps in `ebpf`. The maps are still empty at this point.
     pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
         let doing = "cannot use the fast path's BPF maps";
         let counters = ebpf.take_map("carried");
@@ -305,7 +306,8 @@ impl FastPathFib {
         }
     }
 
-    /// Writes an update to the maps after the FIB has applied it.
+    /// Writes a FIB update to the fast-path BPF maps. Call this after the update has been applied
+    /// to the FIB.
     ///
     /// # Errors
     /// Fails if a map entry cannot be written. [`repair`](Self::repair) retries it.
@@ -438,7 +440,7 @@ impl FastPathFib {
         self.maps.all().filter_map(RepairMap::problem).collect()
     }
 
-    /// Returns the fast path's counters for a port.
+    /// Returns the fast path's packet and byte counters for the interface `port`.
     ///
     /// # Errors
     /// Fails if the BPF map cannot be read.
@@ -478,7 +480,7 @@ impl FastPathFib {
         Ok((packets, counts.iter().map(|traffic| traffic.bytes).sum()))
     }
 
-    /// Returns the IDs of all ports, including the underlay.
+    /// Returns the port IDs of all interfaces, including the underlay interface.
     pub(super) fn ports(&self) -> impl Iterator<Item = PortId> {
         std::iter::once(PortId::UNDERLAY).chain(self.ports.keys().copied())
     }

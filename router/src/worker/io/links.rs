@@ -53,7 +53,7 @@ impl WorkerIo {
         }
     }
 
-    /// Returns the workers that transmit on behalf of this one.
+    /// Returns the indexes of the workers that transmit packets on behalf of this worker.
     pub(in crate::worker) fn tx_delegates(&self) -> impl Iterator<Item = usize> {
         handoff::workers(self.tx_delegates)
     }
@@ -75,7 +75,7 @@ impl WorkerIo {
         }
     }
 
-    /// Adds all sockets to the epoll set. Returns whether that succeeded.
+    /// Adds all of this worker's AF_XDP sockets to the epoll set. Returns `true` on success.
     fn watch(&mut self) -> bool {
         if !self.watching {
             let mut queues = self.links.iter().flat_map(|link| &link.queues);
@@ -96,7 +96,8 @@ impl WorkerIo {
         }
     }
 
-    /// Updates the gauges of free frames and of frames in rings.
+    /// Updates the gauges that report how many UMEM frames are free and how many are in AF_XDP
+    /// rings.
     pub(in crate::worker) fn update_frame_gauges(&mut self) {
         let queues = self.links.iter_mut().flat_map(|l| &mut l.queues);
         let held: u64 = queues.map(|xsk| u64::from(xsk.frames_in_kernel())).sum();

@@ -31,12 +31,14 @@ pub(crate) struct PortQueues {
     /// The index of the worker that transmits on this interface on behalf of this worker. It is
     /// used only if none of this worker's own queues on the interface can transmit.
     pub(crate) tx_delegate: usize,
-    /// Whether the port has no queues and uses the worker's upcall veth instead.
+    /// Whether the interface has no AF_XDP queues of its own. Its packets then travel over the
+    /// upcall veth, which connects the tc programs to this worker.
     pub(crate) uses_upcall: bool,
 }
 
 impl PortQueues {
-    /// Creates the entry for a port that is attached at tc.
+    /// Creates the empty queue set for an interface that is attached at the tc hook, and therefore
+    /// has no AF_XDP sockets of its own.
     pub(crate) const fn via_upcall(port: PortId) -> Self {
         Self {
             port,
@@ -55,11 +57,11 @@ pub(super) struct BatchSummary {
     pub(super) any: bool,
     /// Whether the queue was emptied.
     pub(super) drained: bool,
-    /// Whether the pod has an egress rate limit.
+    /// Whether the pod that sent this batch has an egress rate limit.
     pub(super) limited: bool,
 }
 
-/// A received packet, with its ingress port and queue.
+/// A received packet, with the interface and the queue on which it arrived.
 #[derive(Debug)]
 pub(super) struct ReceivedPacket {
     pub(super) packet: UmemPacket,
@@ -87,7 +89,7 @@ pub(super) struct WorkerIo {
     /// Each pod's ingress rate limit, indexed by port ID, as read at the start of the current
     /// iteration of the worker's loop.
     rates: Vec<Option<RateLimit>>,
-    /// The start time of the current iteration.
+    /// The start time of the current iteration of the worker's loop.
     now: Tick,
     /// Whether all sockets are in the epoll set.
     watching: bool,
@@ -125,12 +127,12 @@ impl WorkerIo {
         }
     }
 
-    /// Records the start time of a new iteration.
+    /// Records the start time of a new iteration of the worker's loop.
     pub(super) fn begin(&mut self, now: Tick) {
         self.now = now;
     }
 
-    /// Loads the ingress rate limits of this worker's ports from the FIB.
+    /// Loads the ingress rate limits of this worker's interfaces from the FIB.
     pub(super) fn set_rates(&mut self, table: &Fib) {
         for link in &self.links {
             if let Some(rate) = self.rates.get_mut(usize::from(link.port.0)) {
@@ -146,7 +148,7 @@ impl WorkerIo {
         self.limiter.set_suspended(suspended);
     }
 
-    /// Returns the start time of the current iteration.
+    /// Returns the start time of the current iteration of the worker's loop.
     pub(super) fn now(&self) -> Tick {
         self.now
     }
@@ -158,7 +160,7 @@ impl WorkerIo {
         queues.fold(0, |sum, xsk| sum.wrapping_add(xsk.rx_count()))
     }
 
-    /// Returns the ID of the port at index `link` in this worker's list of ports.
+    /// Returns the port ID of the interface at index `link` in this worker's list of interfaces.
     pub(super) fn port(&self, link: usize) -> Option<PortId> {
         self.links.get(link).map(|l| l.port)
     }
@@ -175,12 +177,14 @@ impl WorkerIo {
         self.links.len()
     }
 
-    /// Returns whether index `link` refers to the upcall veth.
+    /// Returns whether the interface at index `link` in this worker's list is the upcall veth,
+    /// which connects the tc programs to this worker.
     pub(super) fn is_upcall(&self, link: usize) -> bool {
         self.port(link) == Some(self.upcall_port)
     }
 
-    /// Returns whether index `link` refers to the underlay.
+    /// Returns whether the interface at index `link` in this worker's list is the underlay
+    /// interface.
     #[inline]
     pub(super) fn is_underlay(&self, link: usize) -> bool {
         self.port(link) == Some(PortId::UNDERLAY)
@@ -198,7 +202,7 @@ impl WorkerIo {
         Some(index)
     }
 
-    /// Returns the index of a port's own entry in `links`.
+    /// Returns the index of the interface `port` in `links`, this worker's list of interfaces.
     pub(super) fn link_index(&self, port: PortId) -> Option<usize> {
         self.link_indexes
             .get(usize::from(port.0))

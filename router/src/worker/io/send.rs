@@ -11,7 +11,7 @@ use crate::upcall;
 use crate::worker::handoff::HandoffPacket;
 use crate::xsk::{UmemPacket, Xsk};
 
-/// The worker flushes its TX rings each time it has queued this many packets from other workers.
+/// The number of packets from other workers that a worker queues before it flushes its TX rings.
 /// The value is half the size of a pod's TX ring.
 const HANDOFF_FLUSH_BATCH: usize = 256;
 
@@ -52,8 +52,8 @@ impl WorkerIo {
         Some(self.area.empty(frame))
     }
 
-    /// Queues a packet on a port, or hands it off to another worker. Drops it if neither is
-    /// possible.
+    /// Queues a packet for transmission on the port `to`, or hands the packet off to another
+    /// worker. Drops the packet if neither is possible.
     #[inline]
     pub(in crate::worker) fn send(&mut self, to: PortId, received: ReceivedPacket) {
         if let Err(received) = self.transmit(to, received) {
@@ -117,7 +117,8 @@ impl WorkerIo {
         Ok(())
     }
 
-    /// Hands off a packet to the worker that transmits on port `to` on behalf of this worker.
+    /// Passes a packet to another worker, which transmits the packet on the port `to` on behalf of
+    /// this worker.
     fn hand_off(&mut self, to: PortId, received: ReceivedPacket) {
         let ReceivedPacket {
             mut packet,
@@ -152,7 +153,8 @@ impl WorkerIo {
         arrived > 0
     }
 
-    /// Copies a handed-off packet into a local frame and queues it for transmission.
+    /// Copies a packet that another worker handed off into one of this worker's UMEM frames, and
+    /// queues the copy for transmission.
     fn accept(&mut self, handed: &HandoffPacket) {
         self.shared.counters.taken_over.add(1);
         let ingress = handed.ingress;
@@ -185,8 +187,8 @@ impl WorkerIo {
         }
     }
 
-    /// Wakes the workers that were handed packets, and flushes all TX rings. Returns whether any
-    /// flush succeeded.
+    /// Wakes the workers to which this worker has handed packets, and flushes all of this worker's
+    /// TX rings. Returns whether any flush succeeded.
     pub(in crate::worker) fn flush(&mut self) -> bool {
         self.handoff.wake();
         let mut sent = false;
@@ -213,7 +215,7 @@ impl WorkerIo {
         queues.any(|xsk| xsk.has_unpublished() || xsk.has_unsent())
     }
 
-    /// Counts a drop and frees the frame.
+    /// Counts a packet as dropped and frees its UMEM frame.
     #[inline]
     pub(in crate::worker) fn drop_packet(
         &mut self,

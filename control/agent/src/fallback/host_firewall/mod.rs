@@ -19,8 +19,8 @@ use self::model::{ChainVerdict, HostTable, NetfilterHook, PacketClass};
 pub(super) use self::scan::{HostScan, scan_host};
 use crate::options::{AgentOptions, NetworkOptions};
 
-/// The maximum number of nodes whose addresses are used in the sample packets that are evaluated
-/// against the host's firewall rules. The same limit applies to the number of pods.
+/// The host's firewall rules are evaluated against sample packets. This constant limits how many
+/// nodes, and how many pods, supply addresses for those packets.
 const MAX_SAMPLES: usize = 64;
 /// The IP protocol number of UDP.
 const UDP: u8 = 17;
@@ -42,7 +42,8 @@ pub(super) struct FirewallProbes {
     /// Whether the agent implements Kubernetes Services. If it does, kube-proxy's rules must not be
     /// installed on the host.
     services: bool,
-    /// Whether kube-proxy's SNAT would hide client IPs from the network policies enforced here.
+    /// Whether kube-proxy's SNAT would hide client IPs from the network policies that this node
+    /// enforces.
     pub(super) hides_clients: bool,
 }
 
@@ -186,9 +187,9 @@ impl FirewallProbes {
         probes
     }
 
-    /// Adds two classes of packets to evaluate against the host's firewall. One class is inbound
-    /// and the other is outbound UDP traffic to `port`, between this node and the addresses in
-    /// `others`.
+    /// Adds two classes of packets to evaluate against the host's firewall. The first class is
+    /// inbound UDP traffic from the addresses in `others` to this node. The second is outbound UDP
+    /// traffic from this node to those addresses. Both have the destination port `port`.
     fn add_udp(
         &mut self,
         what: &str,

@@ -134,7 +134,8 @@ pub(super) enum HostAction {
     Return,
     Jump(String),
     Goto(String),
-    /// An unmodelled action that may drop the packet, such as a queue.
+    /// A rule action that this firewall model does not simulate and that might drop the packet,
+    /// such as `queue`.
     Unknown,
     Continue,
 }
@@ -147,7 +148,8 @@ pub(super) struct HostFirewallRule {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostChain {
-    /// For a base chain: its hook, and whether its policy is drop.
+    /// The netfilter hook of a base chain, and a flag that is `true` if the chain's policy is
+    /// `drop`. `None` if this is not a base chain.
     pub(super) hook: Option<(NetfilterHook, bool)>,
     /// The device that the chain is bound to, if any.
     pub(super) device: Option<String>,
@@ -160,7 +162,7 @@ pub(super) struct HostChain {
 /// An nftables or iptables table, with its chains by name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostTable {
-    /// The family and name for messages, such as `inet filter`.
+    /// The table's family and name as shown in messages, such as `inet filter`.
     pub(super) name: String,
     /// Whether the table sees IPv4 packets, and whether it sees IPv6 packets.
     pub(super) families: [bool; 2],

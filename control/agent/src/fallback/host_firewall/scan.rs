@@ -42,7 +42,7 @@ impl HostScan {
         }
     }
 
-    /// Requests another scan, because the rules may have changed.
+    /// Requests another scan of the host's firewall, because its rules might have changed.
     pub(in crate::fallback) const fn request(&mut self) {
         self.requested = true;
     }

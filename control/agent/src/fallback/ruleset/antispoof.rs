@@ -221,7 +221,10 @@ mod tests {
         }
     }
 
-    /// The DSR rules drop clients in `nodes_ip`, and a hairpinned client can have an `ExternalIP`.
+    /// Checks that a node's secondary address, such as an `ExternalIP`, is allowed as the inner
+    /// source of VXLAN packets but is not added to the nftables set `nodes_ip`. The rules for
+    /// direct server return drop packets from clients in that set, and a hairpinned client can have
+    /// an `ExternalIP` as its source address.
     #[test]
     fn a_secondary_address_is_only_an_inner_source() {
         let mut options = testing::options();

@@ -19,16 +19,21 @@ use super::node_sets::NodeSets;
 use crate::fallback::plan;
 use crate::options::NetworkOptions;
 
-/// The key of the element in `dns_alive`. It is 0 for every packet: `nft` cannot list a constant
-/// key.
+/// The expression that is used as the lookup key for the nftables set `dns_alive`. The expression
+/// evaluates to 0 for every packet. It is used instead of a literal 0 because `nft` cannot list a
+/// rule with a constant key.
 const ALIVE_KEY: &str = "meta mark & 0x0";
 /// How long the DNS server counts as alive after a heartbeat.
 const ALIVE_TIMEOUT: &str = "1s";
-/// The conntrack zone of UDP queries while the DNS server is down. Replies use the default zone.
+/// The conntrack zone that is assigned to UDP DNS queries while this node's DNS server is down.
+/// Replies use the default zone.
 const FALLBACK_ZONE: u16 = 0x7664;
-/// A rule that needs conntrack zones (`CONFIG_NF_CONNTRACK_ZONES`).
+/// An nftables rule for probing whether the kernel supports conntrack zones
+/// (`CONFIG_NF_CONNTRACK_ZONES`).
 pub(in crate::fallback) const ZONE_PROBE: &str = "ct original zone set 1";
-/// The number of map elements per frontend. Up to four servers fill them evenly.
+/// The number of nftables map elements for each DNS frontend (an address, protocol and port). The
+/// fallback DNS servers are repeated to fill the elements. With up to four servers, each server
+/// gets an equal share.
 const SLOTS: usize = 12;
 
 /// Adds the nftables rules that stop clients outside the cluster from reaching other nodes' DNS
@@ -55,8 +60,9 @@ pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets
     ));
 }
 
-/// Adds the rules that send queries of pods and of the host to `fallbacks` while the local server
-/// is down. A change of `fallbacks` changes only set elements.
+/// Adds the nftables rules that redirect DNS queries to the servers in `fallbacks` while this
+/// node's DNS server is down. The rules apply to queries from pods and from the host. A change to
+/// `fallbacks` affects only set elements, not the rules.
 ///
 /// If the kernel `lacks_zones`, an active UDP flow keeps the server that it has.
 pub(super) fn fill_fallback(

@@ -226,10 +226,10 @@ fn between_pods(has_policies: bool) -> String {
     chain + "    fib daddr type != local notrack\n  }\n"
 }
 
-/// Appends rules that set a packet mark on two kinds of NATed packets: packets going to pods or
-/// other nodes, and replies going to external clients. The eBPF programs use the marks to offload
-/// long-lived connections (`router/bpf/nat.h`). Packets that other software has marked are left
-/// alone.
+/// Appends nftables rules that set a packet mark on two kinds of NATed packets: packets going to
+/// pods or other nodes, and replies going to external clients. The eBPF programs use the marks to
+/// offload long-lived connections (`router/bpf/nat.h`). The rules do not change packets that other
+/// software has marked.
 fn add_offload_marks(underlay: &str, request_rules: &mut String, reply_rules: &mut String) {
     let _ = writeln!(
         request_rules,

@@ -32,7 +32,8 @@ pub(in crate::fallback) struct NodeSets {
     pub(super) origins: BTreeMap<String, SourceSet>,
 }
 
-/// An nftables set of (node IP, inner source prefix) pairs for one prefix length.
+/// An nftables set of (node IP, inner source prefix) pairs in which all prefixes have the same
+/// length.
 #[derive(Debug)]
 pub(super) struct SourceSet {
     pub(super) declaration: String,
@@ -142,9 +143,9 @@ fn sources(route: &RouteOptions) -> impl Iterator<Item = IpNet> {
     all.filter(|_| route.network == 0)
 }
 
-/// An nftables set element that allows a node to use one inner source prefix in VXLAN packets. This
-/// struct also holds the name and declaration of the element's set, and the rule that looks up
-/// packets in that set.
+/// An nftables set element that allows a node to send VXLAN packets whose inner source IP is in a
+/// given prefix. This struct also holds the name and declaration of the element's set, and the rule
+/// that looks up packets in that set.
 struct SourceElement {
     set: String,
     declaration: String,

@@ -186,7 +186,7 @@ fn a_bound_pod_is_not_given_to_another_interface_of_its_name() {
     assert_eq!(reason(&node.status(), 0), "up");
 }
 
-/// The datapath stays attached to an interface when the interface is renamed.
+/// Checks that the datapath stays attached to an interface when the interface is renamed.
 #[test]
 fn renamed_interface_is_tracked_by_ifindex() {
     let mut node = start();

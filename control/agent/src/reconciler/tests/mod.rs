@@ -53,7 +53,7 @@ fn observed() -> InitialObservation {
     }
 }
 
-/// Starts a reconciler and observes both pods.
+/// Starts a reconciler, and passes it the observed interface state of the fixture's two pods.
 fn start_with(
     options: AgentOptions,
     observed: &InitialObservation,
@@ -91,7 +91,8 @@ fn start() -> ReconcilerFixture {
     settle_ports(node)
 }
 
-/// Advances the time and observes the pods until no recheck is pending.
+/// Repeatedly advances the test clock and passes the pods' interface state to the reconciler, until
+/// no further check of a pod is scheduled.
 fn settle_ports(mut node: ReconcilerFixture) -> ReconcilerFixture {
     loop {
         let due: Vec<PortId> = node.reconciler.due_ports(node.now).collect();

@@ -112,9 +112,10 @@ fn moved_pod_needs_delegation_from_prefix_owner() {
     );
 }
 
-/// One node claims a prefix, and a second node announces that a pod inside that prefix has moved to
-/// it. Checks that the pod's address is routed to the node whose allowlist matches the address with
-/// the longer prefix. If the lengths are equal, the first node wins.
+/// Checks which node gets a pod's address when one node claims the enclosing prefix and a second
+/// node announces that it hosts the moved pod. The address must be routed to the node whose
+/// allowlist has the longer prefix match for the address. If the matches are equally long, the node
+/// that claims the enclosing prefix wins.
 #[test]
 fn a_moved_pod_needs_a_narrower_list_than_the_claim() {
     let mut ruled = sources_with_rules();

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A static route and announcements from the same node are combined.
+/// Checks that a static route to a node is combined with the prefixes that the same node announces.
 #[test]
 fn a_node_of_the_file_may_announce_more() {
     let mut fixed_node = node(
@@ -82,7 +82,8 @@ fn entries_of_commands_are_refused_one_by_one() {
     assert_eq!(mend, Some("viaduct route del 10.244.10.0/24"));
 }
 
-/// A pod that has moved to this node keeps its address.
+/// Checks that a pod that has moved to this node keeps its address, even if other nodes announce
+/// that address.
 #[test]
 fn local_pod_overrides_announcements() {
     let mut all = sources();
@@ -106,7 +107,8 @@ fn local_pod_overrides_announcements() {
     );
 }
 
-/// Covers a pod that has moved from this node to another.
+/// Checks that this node can delegate an IP in its own prefix to another node, as happens when a
+/// pod moves to that node.
 #[test]
 fn a_part_of_ones_own_prefix_may_be_delegated() {
     let mut all = sources();

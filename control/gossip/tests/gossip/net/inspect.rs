@@ -110,7 +110,8 @@ impl SimNetwork {
             .collect()
     }
 
-    /// Asserts the invariants of a converged cluster. `what` labels the failure message.
+    /// Asserts the invariants of a converged cluster. If an assertion fails, its message includes
+    /// the text `what`.
     pub fn check(&self, what: &str) {
         assert!(
             self.longest <= MAX_DATAGRAM,

@@ -42,7 +42,8 @@ struct SimNode {
     extra_prefixes: u16,
     /// The number of address changes so far.
     moves: u8,
-    /// The node's explicit claims and their timestamps, as in `NODE.claims`.
+    /// The prefix claims that the test has explicitly made for this node, with their timestamps. A
+    /// real node stores such timestamps in the file `NODE.claims`.
     claims: BTreeMap<(u32, IpNet), u64>,
     /// The record cache from the node's last run.
     cache: Option<RecordCache>,
@@ -230,7 +231,8 @@ impl SimNetwork {
         }
     }
 
-    /// Stops a node without leaving the cluster, and saves its record cache.
+    /// Stops a node abruptly, so that it does not announce that it is leaving the cluster. The
+    /// node's record cache is saved.
     pub fn kill(&mut self, node: usize) {
         let engine = self.nodes[node].engine.take();
         self.nodes[node].cache = engine.map(|engine| engine.to_cache());
@@ -241,7 +243,7 @@ impl SimNetwork {
         self.nodes[node].engine.take()
     }
 
-    /// Resumes a paused node, which is not told about the pause.
+    /// Resumes a paused node. The node's gossip engine is not notified that it was paused.
     pub fn resume(&mut self, node: usize, engine: Option<Engine>) {
         self.nodes[node].engine = engine;
         self.flush(node);
@@ -253,7 +255,8 @@ impl SimNetwork {
         self.flush(node);
     }
 
-    /// Makes `node` announce a different pair of base prefixes.
+    /// Makes `node` replace the two prefixes that every simulated node announces with two different
+    /// prefixes.
     pub fn change(&mut self, node: usize) {
         let it = &mut self.nodes[node];
         it.changes = it.changes.wrapping_add(1);

@@ -19,10 +19,12 @@ use super::{StoredKind, metadata, namespaced_name};
 
 /// The label that assigns a Service to another proxy.
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
-/// The label of headless Services and their EndpointSlices, which are not proxied.
+/// The label that marks headless Services and their EndpointSlices. Viaduct does not proxy headless
+/// Services.
 pub(super) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
-/// The Service annotation that enables the PROXY protocol towards its endpoints: `v1` or `v2`.
+/// The Service annotation that enables the PROXY protocol on connections to the Service's
+/// endpoints. Its value is `v1` or `v2`.
 const PROXY_PROTOCOL: &str = "viaduct/proxy-protocol";
 
 /// A Service in the API's format.

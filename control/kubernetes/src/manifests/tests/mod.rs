@@ -49,7 +49,7 @@ struct Site {
 }
 
 impl Site {
-    /// Creates the directory with [`PODS`].
+    /// Creates a test node whose manifest directory holds the [`PODS`] manifest.
     fn new() -> Self {
         let site = Self {
             root: tempfile::tempdir().expect("a directory"),
@@ -94,7 +94,7 @@ impl Site {
         self.state()
     }
 
-    /// Starts without a cache.
+    /// Deletes the manifest cache, then starts or restarts the agent.
     fn reboot(&mut self) -> ClusterState {
         let _ = fs::remove_dir_all(self.cache());
         self.start()

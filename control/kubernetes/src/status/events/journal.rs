@@ -44,7 +44,7 @@ pub(super) struct JournalSeries {
     pub(super) times: [Timestamp; 2],
     /// The number of occurrences.
     pub(super) count: i32,
-    /// The count that was last written to the API server.
+    /// The number of occurrences that was last written to the API server.
     written: i32,
     /// The time of the last occurrence.
     last_seen: Instant,
@@ -164,7 +164,8 @@ impl EventJournal {
         }
     }
 
-    /// Records that a series' Event has expired on the server, so the next write creates a new one.
+    /// Records that the API server has expired the Event object of the series `key`. The next write
+    /// of the series creates a new Event.
     pub(super) fn mark_expired(&mut self, key: &SeriesKey) {
         if let Some(series) = self.series.get_mut(key) {
             series.name = None;

@@ -31,7 +31,7 @@ const CONTROLLER: &str = "viaduct";
 const NODE_ACTION: &str = "CarryPackets";
 /// The `action` of an Event about a Service's load-balancer IP.
 const ADDRESS_ACTION: &str = "GiveAddress";
-/// The action of an Event on any other object.
+/// The `action` of an Event about anything other than the node or a Service's load-balancer IP.
 const OBJECT_ACTION: &str = "ApplyObject";
 /// The interval at which the Event writer checks for problems and for Events that are due to be
 /// written.

@@ -42,7 +42,8 @@ fn namespace(pod: &FixturePod) -> BTreeMap<String, String> {
     all
 }
 
-/// Returns whether a subject or a peer selects `address`.
+/// Returns whether `end`, which is the subject or a peer of a ClusterNetworkPolicy, selects
+/// `address`.
 fn selects_address(end: &Value, address: &str) -> bool {
     let pod = PODS.iter().find(|it| it.address == address);
     if let Some(networks) = end["networks"].as_array() {
