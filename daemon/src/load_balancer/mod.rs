@@ -15,7 +15,7 @@ use viaduct_balancer::{
     ElectionCandidate, IpRange, LoadBalancerAllocation, LoadBalancerPool, PoolFamily, allocate,
     elect,
 };
-use viaduct_config::{LoadBalancerConfig, PoolConfig};
+use viaduct_config::{Config, LoadBalancerConfig, PoolConfig};
 use viaduct_gossip::GossipNodes;
 use viaduct_model::{
     Cluster, INGRESS_SERVICE, LoadBalancerRequest, ObjectName, ObjectRef, Objects, Problem, Service,
