@@ -54,7 +54,8 @@ struct ReaderThread {
     /// The time at which this thread first saw each FIB version (epoch), in nanoseconds since the
     /// start of the measurement.
     seen: Arc<Vec<AtomicU64>>,
-    /// The longest time between two batches, in nanoseconds.
+    /// The longest time between the ends of two consecutive batches of FIB lookups, in nanoseconds.
+    /// A batch is `BATCH` lookups, and simulates a worker's batch of packets.
     longest: Arc<AtomicU64>,
     thread: JoinHandle<()>,
 }

@@ -144,8 +144,10 @@ impl PolicyMatrix {
         all.collect()
     }
 
-    /// Returns the pods' packet counts for the fast path, the workers and the kernel. The first row
-    /// is for pods without policies, the second for policy-enforced pods.
+    /// Returns the pods' packet counts, with one column per datapath: the fast path (eBPF
+    /// programs), the workers (the agent's userspace threads, on AF_XDP), and the kernel fallback
+    /// (the host's routing and nftables). Row 0 sums the pods without policies, and row 1 the pods
+    /// that a policy selects.
     fn packets_by_datapath(&self, agents: &[TestAgent; 2]) -> [[u64; 3]; 2] {
         let mut sums = [[0; 3]; 2];
         for pod in &self.pods {

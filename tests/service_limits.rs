@@ -5,9 +5,9 @@ use crate::common::{
     PYTHON, Pod, Process, SERVICE, ServiceTopology, probe_addresses, script, wait_for,
 };
 
-/// Checks that clients are counted when no SNAT source port is free for them. Connections from
-/// external clients to a backend on another node are SNATed to this node's address, which has only
-/// 64,512 source ports to share among the clients.
+/// Checks that `viaduct drops` counts packets under the reason `conntrack` when SNAT has no free
+/// source port. Connections from external clients to a backend on another node are SNATed to the
+/// receiving node's address, so the clients share its 64,512 source ports.
 #[test]
 fn clients_without_a_free_source_port_are_counted() {
     let cluster = ServiceTopology::new("");

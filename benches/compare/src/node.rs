@@ -17,7 +17,8 @@ pub(crate) struct BenchNode {
     pub(crate) host: SimulatedHost,
     /// The node name, unique on this machine.
     pub(crate) name: String,
-    /// The directory for the system's configuration and logs.
+    /// The directory for the configuration and log files of the network implementation that is
+    /// benchmarked on this node, such as Viaduct or Open vSwitch.
     pub(crate) directory: PathBuf,
     pub(crate) vtep: VtepSpec,
     /// The node's /24 podCIDR. Its first address is the node's overlay address.

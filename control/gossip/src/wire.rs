@@ -58,7 +58,8 @@ impl foca::Identity for Member {
 /// whether the asking node recently failed to respond to the peer's probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AbsenceVote {
-    /// The node was not recently absent.
+    /// The replying peer has not considered the querying node stale (unreachable for too long) or
+    /// removed from the cluster in the last 60 seconds.
     No,
     /// The node was unreachable for long enough to be declared stale, so other nodes may have taken
     /// over its prefixes.

@@ -14,18 +14,21 @@ use crate::pod_groups::{
 /// The maximum number of pod groups for which a connectivity matrix is built. A pod group is a set
 /// of pods that policies treat identically. Comparing more groups would take too long.
 const MAX_GROUPS: usize = 600;
-/// The placeholder port for pods that have no known ports.
+/// The port that is checked for a pod that has neither a named container port nor a Service target
+/// port.
 const PLACEHOLDER_PORT: (Protocol, u16) = (Protocol::Tcp, 1);
 
 /// A cell of the connectivity matrix. It shows whether the source can reach all, some or none of
 /// the destination's pods and ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reachability {
-    /// All known ports are reachable.
+    /// Every source pod can reach every destination pod on all of its named container ports and
+    /// Service target ports. Other ports are not checked.
     All,
     /// Only some ports or some pods are reachable.
     Some,
-    /// No known port is reachable.
+    /// No source pod can reach any destination pod on its named container ports or Service target
+    /// ports.
     None,
 }
 

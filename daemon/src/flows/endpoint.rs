@@ -100,8 +100,9 @@ pub(super) struct VerifiedOrigin {
 }
 
 impl VerifiedOrigin {
-    /// Checks whether a packet's source address belongs to `sender`, and returns the verified
-    /// origin. Returns `None` if the sender's interface or VNI is not known yet.
+    /// Returns `sender` together with its overlay network, and with `spoofed` set if the source
+    /// address in `tuple` does not belong to `sender`. Returns `None` if `ipcache` does not know
+    /// the sending pod's interface or the packet's VNI.
     pub(super) fn resolve(
         tuple: &FiveTuple,
         sender: FlowOrigin,

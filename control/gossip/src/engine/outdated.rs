@@ -9,8 +9,8 @@ use crate::certificate::is_valid_node_name;
 use crate::record::RecordContent;
 use crate::wire::{GossipMessage, Member};
 
-/// The maximum number of nodes that are tracked for sending datagrams in version 1 of the gossip
-/// protocol.
+/// The maximum number of remote nodes that this node remembers as senders of gossip protocol
+/// version 1 datagrams. Further senders are not recorded until an entry expires.
 const MAX_SENDERS: usize = 256;
 /// How long a node that speaks gossip protocol version 1 is still reported as outdated after its
 /// last datagram arrives. Such a node probes its configured peers every 30 seconds.

@@ -42,8 +42,9 @@ pub(super) enum Isolation {
     /// A stand-in for a Pod whose manifest was rejected. The Pod's labels are unknown, so any
     /// network policy might have selected the Pod.
     UnknownPod(ObjectName, Pod),
-    /// A stand-in for a Namespace whose manifest was rejected. The Namespace's labels are unknown,
-    /// so any ClusterNetworkPolicy might have selected the Namespace.
+    /// Denies all ingress and egress of the pods in the named Namespace, whose manifest was
+    /// rejected. Its labels are unknown, so any ClusterNetworkPolicy might select it. Has no effect
+    /// if no ClusterNetworkPolicy is enforced, or if a valid Namespace has that name.
     UnknownNamespace(String),
     /// Replaces a rejected BackendTLSPolicy with one that trusts no CA. The fields are the policy's
     /// namespace and the names of its target Services.
