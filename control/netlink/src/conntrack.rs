@@ -17,6 +17,8 @@ use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{self, AsyncSocket, AsyncSocketExt, TokioSocket};
 use viaduct_fib::Protocol;
 
+use crate::socket::REPLY_TIMEOUT;
+
 /// The `CTA_TUPLE_ZONE` attribute, which holds a conntrack zone that applies to only one direction
 /// of a connection.
 const TUPLE_ZONE: u16 = 3;
@@ -41,23 +43,33 @@ pub struct ConntrackFlow {
 ///
 /// # Errors
 ///
-/// If netlink I/O fails.
+/// If netlink I/O fails or times out, or the kernel rejects a request. A rejected request does not
+/// stop the remaining deletions.
 pub async fn delete_conntrack_entries(
     protocol: Protocol,
     stale: impl Fn(ConntrackFlow) -> bool,
 ) -> io::Result<()> {
+    let mut first_error = None;
     for family in [NetfilterProtoFamily::IPv4, NetfilterProtoFamily::IPv6] {
         let all = exchange(family, ConntrackMessage::Get(Vec::new()), NLM_F_DUMP).await?;
+        first_error = first_error.or(all.error);
         for (original, reply) in all.messages.iter().filter_map(tuples) {
             if !flow(protocol, original, reply).is_some_and(&stale) {
                 continue;
             }
             let tuple = ConntrackAttribute::CtaTupleOrig(original.clone());
+            let deleted =
+                exchange(family, ConntrackMessage::Delete(vec![tuple]), NLM_F_ACK).await?;
             // The entry may have expired since the dump, which is not an error.
-            exchange(family, ConntrackMessage::Delete(vec![tuple]), NLM_F_ACK).await?;
+            first_error = first_error.or(deleted.error.filter(|it| !is_missing_entry(it)));
         }
     }
-    Ok(())
+    first_error.map_or(Ok(()), Err)
+}
+
+/// Returns whether the kernel's `error` means that no conntrack entry matches the request.
+pub(crate) fn is_missing_entry(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(libc::ENOENT)
 }
 
 /// Returns the original and reply tuples of a conntrack entry.
@@ -142,7 +154,7 @@ pub(crate) struct ConntrackReply {
 }
 
 /// Sends a conntrack request and reads the complete reply. `flags` must contain `NLM_F_DUMP` or
-/// `NLM_F_ACK`, or the reply never ends.
+/// `NLM_F_ACK`, or the request times out.
 pub(crate) async fn exchange(
     family: NetfilterProtoFamily,
     message: ConntrackMessage,
@@ -158,6 +170,11 @@ pub(crate) async fn exchange(
     let mut bytes = vec![0; request.buffer_len()];
     request.serialize(&mut bytes);
     socket.send_to(&bytes, &sys::SocketAddr::new(0, 0)).await?;
+    tokio::time::timeout(REPLY_TIMEOUT, read_reply(&socket)).await?
+}
+
+/// Reads conntrack messages until the end of a dump, an ACK or an error.
+async fn read_reply(socket: &TokioSocket) -> io::Result<ConntrackReply> {
     let mut all = Vec::new();
     loop {
         let (bytes, _) = socket.recv_from_full().await?;
@@ -177,10 +194,11 @@ pub(crate) async fn exchange(
                         all.push(message);
                     }
                 }
-                NetlinkPayload::Done(_) => {
+                // A dump that fails midway ends with a negative errno.
+                NetlinkPayload::Done(done) => {
                     return Ok(ConntrackReply {
                         messages: all,
-                        error: None,
+                        error: (done.code < 0).then(|| io::Error::from_raw_os_error(-done.code)),
                     });
                 }
                 // An error message without a code is an ACK.

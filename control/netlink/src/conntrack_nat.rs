@@ -12,7 +12,7 @@ use netlink_packet_netfilter::conntrack::{
 use rtnetlink::packet_core::{NLM_F_ACK, Nla};
 use viaduct_fib::Protocol;
 
-use crate::conntrack::{destination, exchange, source, tuples};
+use crate::conntrack::{destination, exchange, is_missing_entry, source, tuples};
 
 /// `TCP_CONNTRACK_ESTABLISHED` (`linux/netfilter/nf_conntrack_tcp.h`).
 const ESTABLISHED: u8 = 3;
@@ -74,6 +74,9 @@ pub async fn prepare_nat_offload(
     let reply_tuple = || ConntrackAttribute::CtaTupleReply(tuple(protocol, backend, client));
     let query = ConntrackMessage::Get(vec![reply_tuple()]);
     let found = exchange(family, query, NLM_F_ACK).await?;
+    if let Some(error) = found.error.filter(|it| !is_missing_entry(it)) {
+        return Err(error);
+    }
     let verdict = match found.messages.first() {
         Some(message) => check_offloadable(protocol, (backend, client), message),
         None => Err(NatOffloadBlocker::Unknown),
