@@ -98,8 +98,9 @@ fn add(
     configuration.runtime.check()?;
     let labels = labels(input)?;
     let namespace = environment.open_netns()?;
-    let delegated = delegate::add(configuration, input)?;
     let mut requested = configuration.runtime.addresses()?;
+    // Validate all input first: an early return after this call would leak the allocation.
+    let delegated = delegate::add(configuration, input)?;
     if requested.is_empty() {
         requested.clone_from(&environment.addresses);
     }

@@ -178,6 +178,19 @@ fn the_configuration_is_checked() {
     assert!(call("DEL", &GOOD, input.to_string().as_bytes()).0);
 }
 
+#[test]
+fn requested_addresses_are_validated_before_ipam_runs() {
+    let mut input = config("1.1.0");
+    input["runtimeConfig"] = json!({ "ips": ["x"] });
+    let without_ipam = call("ADD", &GOOD, input.to_string().as_bytes());
+    // An attempt to run this missing plugin would give a different error.
+    input["ipam"] = json!({ "type": "nobody" });
+    assert_eq!(
+        call("ADD", &GOOD, input.to_string().as_bytes()),
+        without_ipam
+    );
+}
+
 /// Checks that the plugin rejects a CNI chain that includes `bandwidth`. A plugin receives only its
 /// own configuration, so it must read the runtime's configuration files to see the chain.
 #[test]
