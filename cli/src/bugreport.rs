@@ -91,6 +91,9 @@ pub(crate) fn write(agent: &AgentClient, file: Option<PathBuf>) -> anyhow::Resul
     parts
         .write_entries(agent, config_file)
         .with_context(doing)?;
+    // Finish the tar and gzip streams explicitly, because dropping them ignores write errors.
+    let encoder = parts.archive.into_inner().with_context(doing)?;
+    encoder.finish().with_context(doing)?;
     Ok(path)
 }
 
@@ -137,9 +140,7 @@ impl<W: Write> BugreportArchive<W> {
             }
             self.add(&format!("host/commands/{name}"), &text)?;
         }
-        // Finish explicitly, so that a write error cannot silently truncate the archive.
-        self.archive.finish()?;
-        self.archive.get_mut().flush()
+        Ok(())
     }
 
     fn add(&mut self, name: &str, text: &str) -> io::Result<()> {
