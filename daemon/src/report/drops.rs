@@ -296,15 +296,26 @@ pub(super) fn socket_drops(
     ]
 }
 
-/// Checks that `named`, if given, is a known drop reason.
+/// Checks that `named`, if given, is a drop reason that flows and packets can be filtered by.
 ///
 /// # Errors
-/// Fails for an unknown reason, and lists the valid ones.
+/// Fails for a reason that only `viaduct drops` counts. Also fails for an unknown reason, and lists
+/// the valid ones.
 pub(crate) fn check_reason(named: Option<&str>) -> anyhow::Result<()> {
     let workers = DropReason::ALL.iter().map(|it| it.label());
     let hooks = bpf_drops(BpfVerdictCounts::default()).map(|(name, ..)| name);
     let all: BTreeSet<&str> = workers.chain(hooks).chain([TRUNK_FULL.0]).collect();
     if let Some(named) = named.filter(|it| !all.contains(it)) {
+        if matches!(named, "ingress" | "egress") {
+            bail!("--reason: {named:?} counts network policy denials; use --verdict refused");
+        }
+        let sockets = socket_drops(SocketTotals::default());
+        if named == CONNTRACK.0 || sockets.iter().any(|(_, name, ..)| *name == named) {
+            bail!(
+                "--reason: the kernel only counts {named:?} drops, so no flow or packet has this \
+                 reason; see `viaduct drops`"
+            );
+        }
         let all: Vec<_> = all.into_iter().collect();
         bail!(
             "--reason: unknown drop reason {named:?}; valid reasons: {}",
@@ -392,4 +403,22 @@ pub(super) fn bpf_drops(outcomes: BpfVerdictCounts) -> [(&'static str, u64, &'st
             "A tunnel packet had neither IPv4 nor IPv6 inside, or an incomplete header.",
         ),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reasons_without_flows_are_explained() {
+        for (reason, expected) in [
+            ("egress", "--verdict refused"),
+            ("conntrack", "only counts"),
+            ("rx-ring-full", "only counts"),
+            ("misspelt", "unknown drop reason"),
+        ] {
+            let error = check_reason(Some(reason)).expect_err(reason).to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
 }
