@@ -13,7 +13,7 @@ pub(crate) fn mtu(interface: &str) -> io::Result<u32> {
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     let name = interface.bytes().take(libc::IFNAMSIZ - 1);
     for (to, from) in request.ifr_name.iter_mut().zip(name) {
-        *to = from.cast_signed();
+        *to = libc::c_char::from_ne_bytes([from]);
     }
     // SAFETY: SIOCGIFMTU reads the name and writes an int into the ifreq, which outlives the call.
     let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFMTU, &raw mut request) };

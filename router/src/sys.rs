@@ -142,7 +142,7 @@ pub(crate) fn interface_request(interface: &str) -> libc::ifreq {
         .iter_mut()
         .zip(interface.bytes().take(libc::IFNAMSIZ - 1))
     {
-        *to = from.cast_signed();
+        *to = libc::c_char::from_ne_bytes([from]);
     }
     request
 }

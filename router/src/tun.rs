@@ -147,7 +147,7 @@ fn attach_queue(file: &File, name: &str) -> io::Result<String> {
     let name = request
         .ifr_name
         .iter()
-        .map(|&c| char::from(c.cast_unsigned()))
+        .map(|&c| char::from(u8::from_ne_bytes(c.to_ne_bytes())))
         .take_while(|&c| c != '\0')
         .collect();
     Ok(name)
