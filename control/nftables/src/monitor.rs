@@ -21,6 +21,8 @@ const NEW_GENERATION: u8 = 15;
 /// The nfnetlink subsystem ID of nftables (`NFNL_SUBSYS_NFTABLES`), which is stored in the upper
 /// byte of a netlink message's type.
 const NFTABLES: u8 = 10;
+/// The address family of Viaduct's table (`NFPROTO_INET`).
+const INET: u8 = 1;
 /// The attribute that holds the table name in every message about a table or its contents
 /// (`NFTA_TABLE_NAME`, `NFTA_CHAIN_TABLE`, `NFTA_RULE_TABLE`, `NFTA_SET_TABLE`, ...).
 const TABLE_NAME: u16 = 1;
@@ -113,8 +115,8 @@ impl RulesetMonitor {
                 });
             } else {
                 let name = message.attribute(TABLE_NAME);
-                let ours =
-                    name.is_some_and(|name| name.strip_suffix(&[0]) == Some(TABLE.as_bytes()));
+                let ours = message.family == Some(INET)
+                    && name.is_some_and(|name| name.strip_suffix(&[0]) == Some(TABLE.as_bytes()));
                 self.ours |= ours;
                 match message.kind {
                     REMOVED_TABLE if ours => self.removed = true,
@@ -129,6 +131,8 @@ impl RulesetMonitor {
 
 struct NftNotification<'a> {
     kind: u8,
+    /// The table's address family (`nfgen_family`), or `None` if the message is truncated.
+    family: Option<u8>,
     /// The port ID of the socket that caused the message (`nlmsg_pid`).
     port_id: u32,
     attributes: &'a [u8],
@@ -146,6 +150,7 @@ fn messages(mut bytes: &[u8]) -> impl Iterator<Item = NftNotification<'_>> {
             if subsystem == NFTABLES {
                 return Some(NftNotification {
                     kind,
+                    family: message.get(HEADER).copied(),
                     port_id: u32::from_ne_bytes(message.get(12..HEADER)?.try_into().ok()?),
                     attributes: message.get(HEADER + GENERIC..).unwrap_or(&[]),
                 });
@@ -177,7 +182,7 @@ mod tests {
     const BY: u32 = 258;
 
     fn message(kind: u8, attributes: &[(u16, &[u8])]) -> Vec<u8> {
-        let mut body = vec![1, 0, 0, 0];
+        let mut body = vec![INET, 0, 0, 0];
         for (kind, value) in attributes {
             body.extend(u16::try_from(value.len() + 4).unwrap().to_ne_bytes());
             body.extend(kind.to_ne_bytes());
@@ -211,6 +216,9 @@ mod tests {
         assert_eq!(found(&[&gone, &new, &end]), (true, false));
         assert_eq!(found(&[&others, &end]), (false, false));
         assert_eq!(found(&[&gone, &end, &others, &end]), (true, true));
+        let mut other_family = gone.clone();
+        other_family[HEADER] = 2; // NFPROTO_IPV4
+        assert_eq!(found(&[&other_family, &end]), (false, false));
     }
 
     fn table(datagram: &[u8]) -> Vec<(u8, bool)> {
