@@ -120,6 +120,10 @@ impl PeerDiagnostics {
 
     /// Notes that `peer` has rejected this node's record.
     pub(super) fn note_rejected_by(&mut self, peer: SocketAddr, reason: StoreError, now: Duration) {
+        if self.rejected_by.len() >= MAX_ENTRIES {
+            self.rejected_by
+                .retain(|_, (_, at)| now.saturating_sub(*at) < REJECTION_TTL);
+        }
         if self.rejected_by.len() < MAX_ENTRIES || self.rejected_by.contains_key(&peer) {
             self.rejected_by.insert(peer, (reason, now));
         }
@@ -273,5 +277,9 @@ mod tests {
         }
         assert!(all.rejected.len() <= MAX_ENTRIES && all.hellos.len() <= MAX_ENTRIES);
         assert!(all.rejected_by.len() <= MAX_ENTRIES && all.missing_records.len() <= MAX_ENTRIES);
+        // Expired entries make room for new ones.
+        let later = s(1) + REJECTION_TTL;
+        all.note_rejected_by(at(2_000), StoreError::Lives, later);
+        assert_eq!(all.rejecting_peers(later), [(at(2_000), StoreError::Lives)]);
     }
 }
