@@ -107,8 +107,8 @@ impl FailoverResolver {
     }
 
     /// Sends `query` to the upstream servers in order, and returns the first response that is not a
-    /// server error. If all servers fail, returns the last error response, or SERVFAIL if no server
-    /// has responded.
+    /// server error or a referral. If all servers fail, returns the last error response, or
+    /// SERVFAIL if there is none.
     ///
     /// Looping servers are skipped, unless all servers loop and `is_stub` is set. A stub zone's
     /// server often answers its own names, and forwards only unknown ones to the cluster's DNS.
@@ -134,6 +134,8 @@ impl FailoverResolver {
                     }
                     return result;
                 }
+                // A relayed referral would look like NODATA to the client.
+                Ok(result) if result.code == ResponseCode::NoError => {}
                 Ok(result) => {
                     if result.code == ResponseCode::ServFail {
                         server.suspect_loop();

@@ -241,6 +241,8 @@ fn queries_fail_over_past_errors_referrals_and_garbage() {
     let (closed, healthy) = (address(), Scripted::start(one_address));
     let (at, _server) = forwarder(&[failing.at, referring.at, garbling.at, closed, healthy.at]);
     assert_eq!(data(&resolve(at, "www.example.")), ["198.18.0.1"]);
+    let (at, _only_referrals) = forwarder(&[referring.at]);
+    assert_eq!(resolve(at, "www.example.").response_code, ServFail);
 }
 
 #[test]
