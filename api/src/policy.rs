@@ -132,6 +132,9 @@ pub struct PolicyCheck {
     pub policies: usize,
     /// The server ports whose set of allowed clients would change.
     pub differences: Vec<PortDifference>,
+    /// A warning for each NetworkPolicy that would be refused for exceeding a size limit.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The clients that would lose or gain access to one port of a group of pods.
@@ -179,6 +182,9 @@ pub struct TrafficCheck {
     pub denied: Vec<RecordedConnection>,
     /// The connections that would be newly allowed.
     pub allowed: Vec<RecordedConnection>,
+    /// A warning for each NetworkPolicy that would be refused for exceeding a size limit.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The connections that a node has seen from one client to one port of a server.

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use viaduct_api::policy::{PodGroup, PolicyCheck, RecordedPeer, TrafficCheck};
 use viaduct_daemon::report::age;
+use viaduct_process::escape;
 
 use super::table::{cell, lines, optional, table};
 
@@ -12,8 +13,10 @@ const MAX_LISTED_GROUPS: usize = 5;
 
 /// Renders `policy check --against-traffic`: the recent connections whose verdict would change.
 pub(crate) fn traffic_check_text(reply: &TrafficCheck) -> String {
-    let mut out = format!(
-        "Of {} distinct connections seen on this node in the last 24 hours:\n",
+    let mut out = warnings_text(&reply.warnings);
+    let _ = writeln!(
+        out,
+        "Of {} distinct connections seen on this node in the last 24 hours:",
         reply.evaluated
     );
     for (connections, change) in [(&reply.denied, "denied"), (&reply.allowed, "newly allowed")] {
@@ -32,6 +35,15 @@ pub(crate) fn traffic_check_text(reply: &TrafficCheck) -> String {
                 ("POLICIES", |it| lines(&it.policies)),
             ],
         );
+    }
+    out
+}
+
+/// Formats each warning on its own line.
+fn warnings_text(warnings: &[String]) -> String {
+    let mut out = String::new();
+    for warning in warnings {
+        let _ = writeln!(out, "warning: {}", escape::line(warning));
     }
     out
 }
@@ -63,10 +75,11 @@ fn group_text(group: &PodGroup) -> String {
 
 /// Renders `policy check`: the pairs of pods whose connectivity the policies would change.
 pub(crate) fn policy_check_text(reply: &PolicyCheck) -> String {
+    let mut out = warnings_text(&reply.warnings);
     if reply.differences.is_empty() {
-        return "Nothing would change between existing pods.\n".to_owned();
+        return out + "Nothing would change between existing pods.\n";
     }
-    let mut out = "If these policies were applied:\n".to_owned();
+    out += "If these policies were applied:\n";
     for it in &reply.differences {
         let servers = group_text(&it.to);
         let _ = writeln!(out, "\n{servers}, {} port {}", it.protocol, it.port);
@@ -133,6 +146,9 @@ status: {podIP: 10.0.0.2}
         assert!(text.starts_with(begins), "{text}");
         let text = render(&policy("closed", "other")).expect("an answer");
         assert!(text.starts_with("Nothing would change"), "{text}");
+        let rules = format!("spec: {{ingress: [{}], ", ["{}"; 1_001].join(", "));
+        let text = render(&policy("large", "db").replace("spec: {", &rules)).expect("a reply");
+        assert!(text.contains("more than 1000 policy rules"), "{text}");
         for (text, why) in [(PODS, "has no NetworkPolicy"), ("kind: [", "the file:1:")] {
             let error = render(text).expect_err(text).to_string();
             assert!(error.contains(why), "{error}");

@@ -30,7 +30,16 @@ pub fn check_policies(cluster: &Cluster, text: &str) -> anyhow::Result<PolicyChe
     Ok(PolicyCheck {
         policies: count,
         differences: changes.collect(),
+        warnings: size_warnings(&then),
     })
+}
+
+/// Returns a warning for each NetworkPolicy in `cluster` that exceeds a size limit.
+fn size_warnings(cluster: &Cluster) -> Vec<String> {
+    let refused = cluster.refused_policies();
+    refused
+        .map(|it| format!("{it}. To fix it: {}", it.fix))
+        .collect()
 }
 
 fn pod_group(group: &EquivalentPods) -> PodGroup {
@@ -68,6 +77,7 @@ pub(crate) fn check_policies_against_history(
 ) -> anyhow::Result<TrafficCheck> {
     let PolicyView { cluster, nodes } = view;
     let (then, count) = with_policies(cluster, text)?;
+    let warnings = size_warnings(&then);
     let (mut now, mut then) = (
         cluster.with_enforced_policies(),
         then.with_enforced_policies(),
@@ -92,5 +102,6 @@ pub(crate) fn check_policies_against_history(
         evaluated: history.len(),
         denied,
         allowed,
+        warnings,
     })
 }

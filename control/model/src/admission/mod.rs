@@ -251,7 +251,7 @@ const FIX: &str = "make it smaller, or remove other objects from its namespace; 
 impl Cluster {
     /// Returns a problem for each NetworkPolicy that [`Admission`] has rejected for exceeding a
     /// size limit.
-    pub(crate) fn refused_policies(&self) -> impl Iterator<Item = Problem> {
+    pub fn refused_policies(&self) -> impl Iterator<Item = Problem> {
         self.policies.iter().filter_map(|(name, policy)| {
             let cause = policy.refusal.as_ref()?;
             let object = ObjectRef::new("networking.k8s.io/v1", "NetworkPolicy", name.clone());
