@@ -11,7 +11,7 @@ use super::interfaces;
 use crate::datapath::options::agent_options;
 use crate::gossip::trust::{load_ca_key, load_certificate};
 use crate::kubernetes::cluster;
-use crate::kubernetes::policy_conflicts::unenforced_policies;
+use crate::kubernetes::policy_conflicts::{oversized_manifests, unenforced_policies};
 use crate::preflight;
 use crate::process::{locks, runtime};
 
@@ -43,12 +43,14 @@ pub fn check_host(config: &Config) -> anyhow::Result<(Vec<Finding>, UnderlayAddr
     })
 }
 
-/// Returns a warning for each reason why this node would not enforce network policies.
+/// Returns a warning for each reason why this node would not enforce network policies, and for each
+/// object in the manifest files that exceeds a size limit.
 ///
 /// # Errors
 /// If the runtime for the checks cannot be started.
 pub fn policy_warnings(config: &Config) -> anyhow::Result<Vec<Finding>> {
-    let warnings = unenforced_policies(config)?;
+    let mut warnings = unenforced_policies(config)?;
+    warnings.extend(oversized_manifests(config)?);
     Ok(warnings.into_iter().map(Finding::warning).collect())
 }
 

@@ -21,7 +21,7 @@ use viaduct_config::Config;
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::NotEnforced;
 
-pub(crate) use self::warnings::unenforced_policies;
+pub(crate) use self::warnings::{oversized_manifests, unenforced_policies};
 use crate::process::runtime;
 
 /// The interface on which kube-proxy binds Service addresses in IPVS mode.

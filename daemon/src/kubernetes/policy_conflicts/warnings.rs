@@ -1,4 +1,4 @@
-//! Warnings about network policies that this node would not enforce.
+//! Warnings about network policies that this node would not enforce, and about oversized objects.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -63,13 +63,33 @@ pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>
     Ok(policy_warnings(&problems))
 }
 
+/// Returns a warning for each NetworkPolicy and Service in the manifest files that exceeds a size
+/// limit. Returns no warnings if the node does not use manifest files.
+///
+/// # Errors
+/// When a thread cannot be started.
+pub(crate) fn oversized_manifests(config: &Config) -> anyhow::Result<Vec<String>> {
+    let Some(KubernetesConfig::Manifests(directory)) = &config.kubernetes else {
+        return Ok(Vec::new());
+    };
+    let cluster = read(config, directory)?.cluster;
+    let policies = cluster.refused_policies().filter(|_| config.policies);
+    let services = cluster
+        .refused_services()
+        .filter(|_| config.watches_services());
+    let problems = policies.chain(services);
+    Ok(problems
+        .map(|it| format!("{it}. To fix it: {}", it.fix))
+        .collect())
+}
+
 /// Reads the Kubernetes objects from a directory of manifest files. No cache is used, so nothing is
 /// written to disk.
 fn read(config: &Config, directory: &Path) -> anyhow::Result<ClusterState> {
     let options = WatchOptions {
         node: config.node.name.clone(),
         source: ObjectSource::Manifests(directory.to_owned().into()),
-        services: false,
+        services: config.watches_services(),
         policies: false,
         web: false,
         web_namespaces: Vec::new(),
