@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parent.parent
 LOGS = ROOT / "target" / "test-logs"
 CPUS = len(os.sched_getaffinity(0))
 E2E = "e2e"
-CORE = ["overlay", "forgery", "exceptions", "failover"]
+CORE = ["overlay", "antispoof", "exceptions", "failover"]
 # The tests that `all` runs again with another environment variable.
 VARIANTS = {
     # Randomised tests with all their cases.
@@ -34,10 +34,10 @@ VARIANTS = {
         "fuzz/tests/hooks",
     ],
     # Other attach modes: see `TestAttachMode` in tests/common.
-    "VIADUCT_TEST_HOOKS=xdp": [*CORE, "slow_path", "networks", "interop", "outer_ipv6"],
+    "VIADUCT_TEST_HOOKS=xdp": [*CORE, "kernel_fallback", "networks", "interop", "outer_ipv6"],
     "VIADUCT_TEST_HOOKS=tc": CORE,
-    "VIADUCT_TEST_HOOKS=xdp-underlay": ["forgery", "exceptions", "failover"],
-    "VIADUCT_TEST_HOOKS=clsact": ["hooks", "failover", "slow_path"],
+    "VIADUCT_TEST_HOOKS=xdp-underlay": ["antispoof", "exceptions", "failover"],
+    "VIADUCT_TEST_HOOKS=clsact": ["tc_programs", "failover", "kernel_fallback"],
 }
 # Tests that repeat an operation hundreds of times, flood a node, or run a benchmark. Only `all` runs them.
 SOAK = [
@@ -47,9 +47,9 @@ SOAK = [
     "cni_lifetimes::container_churn_leaks_nothing",
     "fairness::many_flooding_pods_starve_no_other_with_xdp",
     "fairness::many_flooding_pods_starve_no_other_with_tc",
-    "frames::no_umem_frame_leaks_under_traffic_and_port_churn",
-    "live::five_hundred_ports_come_and_go_under_traffic",
-    "policy_moments::a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before",
+    "umem_leaks::no_umem_frame_leaks_under_traffic_and_port_churn",
+    "live_updates::five_hundred_ports_come_and_go_under_traffic",
+    "policy_races::a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before",
     "service_rules::a_flood_of_clients_does_no_harm_to_other_services",
 ]
 # Tests that run while no other does, because their result depends on a worker or a sender getting
@@ -59,9 +59,9 @@ EXCLUSIVE = (
     "failover::a_steady_stream_loses_little",
     "failover::clean_restarts",
     "fairness::",
-    "limits::pods_send_and_receive_at_their_rates",
-    "limits::workers_keep_one_rate_together",
-    "order::",
+    "bandwidth_limits::pods_send_and_receive_at_their_rates",
+    "bandwidth_limits::workers_keep_one_rate_together",
+    "packet_order::",
     "pktgen::all_that",
     "pktgen::packets_are",
     "pktgen::through",

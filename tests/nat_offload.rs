@@ -440,7 +440,7 @@ fn policy_enforced_connections_are_not_offloaded() {
 /// Measures transfer times with and without offload. A packet mark turns offload off, since marked
 /// packets stay with the kernel.
 #[test]
-#[ignore = "a measurement: ./dev test --ignored translations"]
+#[ignore = "a measurement: ./dev test --ignored nat_offload"]
 fn measure_nat_offload() {
     if !TestAttachMode::from_env().has_fast_path() {
         return;

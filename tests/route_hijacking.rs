@@ -318,7 +318,7 @@ fn start_liar_gossip(
     command
         .args([
             "--exact",
-            "lying_node::the_liar",
+            "route_hijacking::the_liar",
             "--ignored",
             "--nocapture",
         ])

@@ -328,7 +328,7 @@ fn five_hundred_ports_come_and_go_under_traffic() {
 }
 
 #[test]
-#[ignore = "20 minutes: ./dev test --ignored live"]
+#[ignore = "20 minutes: ./dev test --ignored live_updates"]
 fn ten_thousand_ports_come_and_go_under_traffic() {
     assert_no_frame_leak(100);
 }
