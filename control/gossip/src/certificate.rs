@@ -38,8 +38,8 @@ pub struct CertificateBody {
     pub key: PublicKey,
     /// The issue time in Unix seconds. A node's newer certificate replaces its older one.
     pub issued: u64,
-    /// The prefixes reserved for this node. If `None`, the node is allowed to claim unreserved
-    /// prefixes.
+    /// The prefixes reserved for this node. If `None`, the node may advertise unreserved prefixes
+    /// as its own.
     pub prefixes: Option<Vec<IpNet>>,
     /// The VTEP addresses reserved for this node. If `None`, the node is allowed to use its gossip
     /// address as its VTEP.
@@ -73,7 +73,8 @@ pub enum CertificateError {
     /// The node name is invalid.
     #[error("the node name is invalid")]
     BadName,
-    /// The certificate lists too many prefixes and addresses to fit in a gossip record.
+    /// The certificate lists too many prefixes and addresses to fit in a gossip record. A record is
+    /// a node's signed advertisement of its prefixes or pods.
     #[error("a certificate holds at most 16 prefixes and addresses")]
     TooLong,
     /// The text is not a certificate as printed by `viaduct authority sign`.
@@ -82,7 +83,8 @@ pub enum CertificateError {
 }
 
 /// The maximum number of prefixes and addresses in a certificate. The limit ensures that the
-/// certificate fits in a gossip record.
+/// certificate fits in a gossip record. A record is a node's signed advertisement of its prefixes
+/// or pods.
 const MAX_PREFIXES: usize = 16;
 
 fn signed_bytes(cluster: &str, claim: &CertificateBody) -> Vec<u8> {

@@ -33,7 +33,8 @@ pub const SMALL_DATAGRAM: usize = 540;
 /// The maximum size of a plaintext message in bytes.
 pub(super) const MAX_MESSAGE: usize = MAX_DATAGRAM - OVERHEAD;
 /// The size in bytes of the largest plaintext message that still fits every path MTU after
-/// encryption. Only messages that contain whole node records are larger.
+/// encryption. Only messages that contain whole node records are larger. A record is a node's
+/// signed advertisement of its prefixes or pods.
 pub(super) const SMALL_MESSAGE: usize = SMALL_DATAGRAM - OVERHEAD;
 /// The maximum number of peer sessions for which a replay window is kept. When this limit is
 /// exceeded, the oldest session's window is evicted. Replays of that session's datagrams can then
@@ -147,7 +148,8 @@ impl ReplayWindow {
     }
 }
 
-/// Returns whether a datagram has the header of protocol version 1.
+/// Returns whether a datagram has the header of the older, incompatible version 1 of the gossip
+/// protocol.
 pub(super) fn is_v1(datagram: &[u8]) -> bool {
     datagram.len() >= OVERHEAD && datagram[0] == 1
 }
@@ -256,8 +258,8 @@ impl DatagramCipher {
         }
     }
 
-    /// Decrypts, in place, a datagram that uses version 1 of the gossip protocol. This function
-    /// does not detect replays, so use the plaintext for diagnostics only.
+    /// Decrypts, in place, a datagram that uses the obsolete version 1 of the gossip protocol. This
+    /// function does not detect replays, so use the plaintext for diagnostics only.
     pub(super) fn decrypt_v1<'a>(&self, datagram: &'a mut [u8]) -> Option<&'a [u8]> {
         let (header, sealed) = datagram.split_first_chunk_mut::<HEADER_LEN>()?;
         let (id, session, counter) = parse_header(header);

@@ -1,5 +1,5 @@
-//! Computes the effective age of other nodes' prefix claims. See "Claim age" in
-//! docs/gossip-protocol.md.
+//! Computes the effective age of other nodes' prefix claims (prefixes advertised as a node's own).
+//! See "Claim age" in docs/gossip-protocol.md.
 //!
 //! A claim's timestamp comes from its node's clock, which may be wrong. The time at which this node
 //! first saw the claim therefore bounds its age. A new claim is also on probation, during which it
@@ -24,25 +24,29 @@ pub(super) const PROBATION: Duration = Duration::from_secs(30);
 /// the claim.
 const MAX_BACKDATING_SECS: u64 = 24 * 3600;
 
-/// Identifies a claim by VNI and prefix.
+/// Identifies a claim (a prefix that a node advertises as its own) by VNI and prefix.
 pub(super) type ClaimKey = (u32, IpNet);
 
-/// This node's observations about one prefix claim that another node has made.
+/// This node's observations about one prefix claim that another node has made. A claim is a prefix
+/// that a node advertises as its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SeenClaim {
     /// The Unix time at which this node first saw the prefix claim. `None` if the claim arrived
-    /// just after this node had joined the cluster without cached records.
+    /// just after this node had joined the cluster without cached records. A record is a node's
+    /// signed advertisement, and a claim is a prefix that it lists as the node's own.
     pub(super) first_seen: Option<u64>,
-    /// The timestamp that the prefix claim stated when this node first saw the claim.
+    /// The timestamp that the prefix claim stated when this node first saw the claim. A claim is a
+    /// prefix that a node advertises as its own.
     pub(super) since: u64,
     /// The prefix claim's probation period, as `(start, end)`. During this period, conflicts are
     /// resolved as if the claim had been made no earlier than `start`. `start` is a Unix time, and
-    /// `end` is a point in the gossip engine's monotonic time.
+    /// `end` is a point in the gossip engine's monotonic time. A claim is a prefix that a node
+    /// advertises as its own.
     probation: Option<(u64, Duration)>,
 }
 
 /// This node's observations about one prefix claim of another node, in the form that is persisted
-/// across restarts.
+/// across restarts. A claim is a prefix that a node advertises as its own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PersistedClaim {
     vni: u32,
@@ -52,7 +56,7 @@ pub(super) struct PersistedClaim {
 }
 
 /// This node's observations about all prefix claims of one other node, in the form that is
-/// persisted across restarts.
+/// persisted across restarts. A claim is a prefix that a node advertises as its own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PersistedNode {
     name: String,
@@ -62,19 +66,22 @@ pub(super) struct PersistedNode {
 
 #[derive(Clone, Debug, Default)]
 struct SeenNode {
-    /// The Unix time at which the node's record was first stored.
+    /// The Unix time at which the node's signed record of its addresses and prefixes was first
+    /// stored.
     first_seen: u64,
-    /// The node's prefix claims, sorted by key. A slice uses less memory than a `BTreeMap`, because
-    /// most nodes have two claims and a `BTreeMap` allocates room for eleven.
+    /// The node's prefix claims (prefixes advertised as a node's own), sorted by key. A slice uses
+    /// less memory than a `BTreeMap`, because most nodes have two claims and a `BTreeMap` allocates
+    /// room for eleven.
     claims: Box<[(ClaimKey, SeenClaim)]>,
 }
 
-/// The times at which this node first saw each prefix claim of each other node, by node name.
+/// The times at which this node first saw each prefix claim of each other node, by node name. A
+/// claim is a prefix that a node advertises as its own.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClaimHistory(BTreeMap<String, SeenNode>);
 
-/// The time at which a node's gossip record is observed, and whether the local node has only just
-/// joined the cluster without cached records.
+/// The time at which a node's signed record of its addresses and prefixes is observed, and whether
+/// the local node has only just joined the cluster without cached records.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ObservationTime {
     /// The wall clock, in Unix seconds.
@@ -82,14 +89,16 @@ pub(super) struct ObservationTime {
     /// The monotonic time since the engine started.
     pub(super) now: Duration,
     /// Whether this node has just joined the cluster without cached records. Such a node assumes
-    /// that all claims were made before it joined, and trusts their timestamps.
+    /// that all claims were made before it joined, and trusts their timestamps. A record is a
+    /// node's signed advertisement, and a claim is a prefix that it lists as the node's own.
     pub(super) bootstrapping: bool,
 }
 
 impl ClaimHistory {
-    /// Updates the history of prefix claims from a node's gossip record. Each new claim starts a
-    /// probation period, during which it loses conflicts with claims that were already known.
-    /// Returns the end of that period, or `None` if no probation period starts.
+    /// Updates the history of prefix claims from a node's signed record of its addresses and
+    /// prefixes. Each new claim starts a probation period, during which it loses conflicts with
+    /// claims that were already known. Returns the end of that period, or `None` if no probation
+    /// period starts. A claim is a prefix that a node advertises as its own.
     pub(super) fn observe(&mut self, record: &NodeRecord, at: ObservationTime) -> Option<Duration> {
         if matches!(
             record.content,
@@ -130,7 +139,8 @@ impl ClaimHistory {
     /// Starts a new probation period for the prefix claims of node `name`, during which they lose
     /// conflicts with other known claims. This is used when a node returns after being unreachable
     /// for a long time, because other nodes might have taken over its prefixes. Returns the end of
-    /// the period, or `None` if no probation period starts.
+    /// the period, or `None` if no probation period starts. A claim is a prefix that a node
+    /// advertises as its own.
     pub(super) fn restart_probation(
         &mut self,
         name: &str,
@@ -146,7 +156,7 @@ impl ClaimHistory {
 
     /// Returns the effective timestamp of each prefix claim in `record`. This is the timestamp that
     /// the claim states, but with a lower bound that depends on when the local node first saw the
-    /// claim.
+    /// claim. A claim is a prefix that a node advertises as its own.
     pub(super) fn ages(&self, record: &NodeRecord, now: Duration) -> ClaimAges {
         let node = self.0.get(&record.name);
         let claims = record.networks().iter().flat_map(|part| {
@@ -164,7 +174,8 @@ impl ClaimHistory {
         ages
     }
 
-    /// Returns the Unix time at which the record of node `name` was first stored.
+    /// Returns the Unix time at which the record of node `name` was first stored. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     pub(super) fn first_seen(&self, name: &str) -> Option<u64> {
         self.0.get(name).map(|node| node.first_seen)
     }

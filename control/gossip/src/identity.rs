@@ -1,4 +1,5 @@
-//! A node's persistent state: its signing key, its incarnation and the timestamps of its claims.
+//! A node's persistent state: its signing key, its incarnation and the time at which it first
+//! advertised each of its prefixes.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -71,7 +72,8 @@ pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
 /// A node's signing key and its incarnation number, which increases with each start of the node.
 #[derive(Debug)]
 pub struct NodeIdentity {
-    /// The key that signs the node's records.
+    /// The key that signs the node's records. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     pub key: Ed25519KeyPair,
     /// A number that increases with each start of the node. It is never lower than the Unix time at
     /// startup, so it increases even if the state directory is lost.
@@ -148,7 +150,8 @@ pub fn update_claim_timestamps(
 }
 
 /// Updates the timestamps of the prefix claims in the file `NODE.claims`. Each claim's timestamp is
-/// raised to the value that `younger` holds for that claim, if that value is later.
+/// raised to the value that `younger` holds for that claim, if that value is later. A claim is a
+/// prefix that a node advertises as its own.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
@@ -206,7 +209,8 @@ pub fn load_or_create_node_key(
 }
 
 impl NodeIdentity {
-    /// Checks whether a node's directory has usable cached records of other nodes.
+    /// Checks whether a node's directory has usable cached records of other nodes. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     pub fn has_records(directory: &Path, node: &str) -> bool {
         let cached =
             crate::record_cache::read(&directory.join(format!("{node}.records")), unix_seconds());

@@ -10,19 +10,22 @@ use ipnet::IpNet;
 use crate::record::NodeRecord;
 
 /// How long a node must be unreachable before it is declared stale. A stale node's prefix claims
-/// lose to conflicting claims of live nodes.
+/// lose to conflicting claims of live nodes. A claim is a prefix that a node advertises as its own.
 pub const TAKE_OVER: Duration = Duration::from_secs(60);
 
-/// The Unix timestamps of a node's prefix claims, by VNI and prefix. These timestamps decide which
-/// claim wins a conflict.
+/// The Unix timestamps of a node's prefix claims (prefixes advertised as a node's own), by VNI and
+/// prefix. These timestamps decide which claim wins a conflict.
 pub type ClaimAges = BTreeMap<(u32, IpNet), u64>;
 
-/// A cluster node's record and reachability, as seen by the local node.
+/// A cluster node's record and reachability, as seen by the local node. A record is a node's signed
+/// advertisement of its prefixes or pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipNodeState {
-    /// The node's record, with all parts merged.
+    /// The node's signed record of its addresses and prefixes. A large record is gossiped in
+    /// several datagram-sized parts, which are merged here.
     pub record: Arc<NodeRecord>,
-    /// The time at which the head (first part) of the node's record was stored.
+    /// The time at which the local node stored the first datagram-sized part of this node's signed
+    /// record of its addresses and prefixes.
     pub since: Instant,
     /// Whether the node is reachable. Always true for the local node.
     pub answers: bool,
@@ -32,15 +35,18 @@ pub struct GossipNodeState {
     /// [`TAKE_OVER`]. Watchers are notified when this flag changes.
     pub overdue: bool,
     /// The source address of the datagrams that name this node as their sender. If such datagrams
-    /// come from several addresses, the address in the node's signed record is preferred, so that
-    /// another member cannot override it by impersonating the node.
+    /// come from several addresses, the address in the node's signed record of its addresses and
+    /// prefixes is preferred, so that another member cannot override it by impersonating the node.
     pub heard_from: Option<SocketAddr>,
-    /// The Unix time at which the node's record was first stored. Persisted across restarts.
+    /// The Unix time at which the node's signed record of its addresses and prefixes was first
+    /// stored. Persisted across restarts.
     pub first_held: u64,
-    /// The timestamps of the node's prefix claims, as used to resolve conflicts. Each timestamp is
-    /// bounded according to the time at which the local node first saw the claim.
+    /// The timestamps of the node's prefix claims (prefixes advertised as a node's own), as used to
+    /// resolve conflicts. Each timestamp is bounded according to the time at which the local node
+    /// first saw the claim.
     pub ages: Arc<ClaimAges>,
 }
 
-/// All nodes that have a record, including the local node, by name.
+/// All nodes that have a record, including the local node, by name. A record is a node's signed
+/// advertisement of its prefixes or pods.
 pub type GossipNodes = BTreeMap<String, Arc<GossipNodeState>>;

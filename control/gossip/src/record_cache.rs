@@ -1,5 +1,6 @@
-//! The record cache, which is the file `NODE.records`. It stores other nodes' signed records, so
-//! that a starting node has routes to those nodes even if none of them is reachable.
+//! The record cache, which is the file `NODE.records`. It stores other nodes' signed records of
+//! their prefixes and pods, so that a starting node has routes to those nodes even if none of them
+//! is reachable.
 //!
 //! The file is ignored if it is corrupt or too old. Peers may have expired the tombstones that are
 //! newer than an old file, so it could resurrect nodes that left or were forgotten.
@@ -16,14 +17,16 @@ use crate::store::TOMBSTONE_TTL;
 
 /// The magic number at the start of the file.
 const MAGIC: &[u8; 16] = b"viaduct records2";
-/// The magic number of the legacy format, which holds only the records.
+/// The magic number of the legacy format, which holds only the records. A record is a node's signed
+/// advertisement of its prefixes or pods.
 const LEGACY_MAGIC: &[u8; 16] = b"viaduct records1";
 /// The header length in bytes: magic number, SHA-256 checksum and timestamp.
 const HEADER_LEN: usize = MAGIC.len() + 32 + 8;
 /// The maximum file size in bytes.
 const MAX_FILE: usize = 64 << 20;
 
-/// The reason why the record cache is unusable.
+/// The reason why the record cache is unusable. The cache holds the prefixes and pods that other
+/// nodes have advertised.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RecordCacheError {
     /// The file cannot be read.
@@ -43,16 +46,18 @@ pub(super) enum RecordCacheError {
 /// The state of other nodes that is cached across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordCache {
-    /// The latest signed records of other nodes.
+    /// The latest signed records of other nodes. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     pub records: Vec<SignedRecord>,
-    /// The times at which this node first saw each other node and each of that node's prefix
-    /// claims.
+    /// The times at which this node first saw each other node and each of that node's prefix claims
+    /// (prefixes advertised as a node's own).
     pub(super) nodes: Vec<PersistedNode>,
     /// The names of the stale nodes, whose prefixes other nodes may have taken over.
     pub(super) stale: Vec<String>,
 }
 
-/// Creates a cache of records without any claim history or stale nodes.
+/// Creates a cache that holds only other nodes' signed records of their prefixes and pods. It lists
+/// no stale nodes, and no times at which prefixes were first seen.
 impl From<Vec<SignedRecord>> for RecordCache {
     fn from(records: Vec<SignedRecord>) -> Self {
         Self {

@@ -1,5 +1,5 @@
 //! Decodes the records of protocol version 1 (release a9f2b56), which can still occur in the cache
-//! file `NODE.records`.
+//! file `NODE.records`. A record is a node's signed advertisement of its prefixes or pods.
 //!
 //! Version 1 has one VTEP MAC for both families, and certificates without addresses. A signature
 //! covers the encoding, so such a record cannot be converted. It is used locally and never sent.
@@ -25,8 +25,9 @@ struct RecordV1 {
     content: ContentV1,
 }
 
-/// The content of a record in protocol version 1. Its variants correspond to the first variants of
-/// [`RecordContent`], in the same order.
+/// The content of a record in the obsolete version 1 of the gossip protocol. Its variants
+/// correspond to the first variants of [`RecordContent`], in the same order. A record is a node's
+/// signed advertisement of its prefixes or pods.
 #[derive(Deserialize)]
 enum ContentV1 {
     Here {
@@ -65,8 +66,9 @@ fn convert(networks: Vec<NetworkV1>) -> Vec<NetworkPart> {
     networks.into_iter().map(convert).collect()
 }
 
-/// Decodes a record in the format of gossip protocol version 1, or returns `None` if the record is
-/// invalid. The signature is not verified.
+/// Decodes a record in the format of the obsolete version 1 of the gossip protocol, or returns
+/// `None` if the record is invalid. The signature is not verified. A record is a node's signed
+/// advertisement of its prefixes or pods.
 pub(super) fn decode(signed: &SignedRecord) -> Option<NodeRecord> {
     let Ok((old, [])) = postcard::take_from_bytes::<RecordV1>(&signed.bytes) else {
         return None;
@@ -107,8 +109,9 @@ pub(super) mod tests {
     use crate::certificate::public_key;
     use crate::record::tests::{key, record};
 
-    /// Returns the test record `record(name, 1, 1)`, encoded in version 1 of the gossip protocol
-    /// and signed with `key(1)`.
+    /// Returns the test record `record(name, 1, 1)`, encoded in the obsolete version 1 of the
+    /// gossip protocol and signed with `key(1)`. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     pub(crate) fn signed_v1(name: &str) -> SignedRecord {
         let mut bytes = postcard::to_stdvec(&record(name, 1, 1)).expect("encoded");
         let mac6 = bytes.windows(6).position(|it| it == [2, 0, 0, 0, 1, 6]);

@@ -1,4 +1,5 @@
-//! Decoded records, and a signature cache for simulations that run many nodes in one process.
+//! Decoded records, and a signature cache for simulations that run many nodes in one process. A
+//! record is a node's signed advertisement of its prefixes or pods.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,7 +10,7 @@ use crate::record::{NodeRecord, SignedRecord};
 const MAX_VERIFIED: usize = 100_000;
 
 /// A decoded record with its signed encoding. The record store verifies the signature before
-/// storing the record.
+/// storing the record. A record is a node's signed advertisement of its prefixes or pods.
 #[derive(Debug)]
 pub struct DecodedRecord {
     /// The decoded form.
@@ -18,13 +19,15 @@ pub struct DecodedRecord {
     pub signed: SignedRecord,
     /// A hash of the encoding and the signature.
     pub(super) content_hash: u64,
-    /// Whether the record is encoded in protocol version 1. Peers cannot decode such a record, so
-    /// it is left out of digests and never sent.
+    /// Whether the record is encoded in the obsolete version 1 of the gossip protocol. Peers cannot
+    /// decode such a record, so it is left out of digests and never sent. A record is a node's
+    /// signed advertisement of its prefixes or pods.
     pub(super) v1: bool,
 }
 
 /// A cache of gossip records whose signatures have been verified. All nodes in a simulation share
-/// one cache, which saves time and memory without changing the nodes' behaviour.
+/// one cache, which saves time and memory without changing the nodes' behaviour. A record is a
+/// node's signed advertisement of its prefixes or pods.
 #[derive(Clone, Debug, Default)]
 pub struct SignatureCache(Arc<Mutex<HashMap<[u8; 32], Arc<DecodedRecord>>>>);
 

@@ -16,7 +16,7 @@ pub(super) const SMALL_PAYLOAD: usize = SMALL_MESSAGE - 16;
 /// The number of bucket hashes that one digest message carries.
 pub(super) const BUCKETS_PER_MESSAGE: usize = 64;
 /// The maximum number of record keys in a [`GossipMessage::Request`]. The limit ensures that the
-/// message fits every path MTU.
+/// message fits every path MTU. A record is a node's signed advertisement of its prefixes or pods.
 pub(super) const MAX_NAMES: usize = 45;
 
 /// A node's identity in the SWIM membership protocol.
@@ -78,10 +78,12 @@ pub enum GossipMessage {
     Welcome(Member),
     /// A SWIM packet, encoded by foca.
     Swim(#[serde(with = "crate::bytes")] Vec<u8>),
-    /// Gossip records that the sender either pushes unsolicited or sends in reply to a request.
+    /// Gossip records that the sender either pushes unsolicited or sends in reply to a request. A
+    /// record is a node's signed advertisement of its prefixes or pods.
     Records(Vec<SignedRecord>),
     /// A digest of the sender's node records, with one hash per bucket of records. The receiver
-    /// replies with [`Ranges`](Self::Ranges) for the buckets whose hashes differ from its own.
+    /// replies with [`Ranges`](Self::Ranges) for the buckets whose hashes differ from its own. A
+    /// record is a node's signed advertisement of its prefixes or pods.
     Digest {
         /// The index of the first bucket in `hashes`.
         first: u8,
@@ -89,16 +91,18 @@ pub enum GossipMessage {
         hashes: Vec<u32>,
     },
     /// Summaries of the sender's records in the buckets whose hashes differ from those in the
-    /// receiver's digest.
+    /// receiver's digest. A record is a node's signed advertisement of its prefixes or pods.
     Ranges(Vec<SummaryRange>),
-    /// Requests the records with these keys.
+    /// Requests the records with these keys. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     Request(Vec<NameHash>),
-    /// Requests records in small pieces, because whole records do not fit the path MTU.
+    /// Requests records in small pieces, because whole records do not fit the path MTU. A record is
+    /// a node's signed advertisement of its prefixes or pods.
     RequestPieces(Vec<NameHash>),
-    /// A fragment of a record.
+    /// A fragment of a record. A record is a node's signed advertisement of its prefixes or pods.
     Piece {
         /// An ID that distinguishes the fragmented record from other records that the same peer
-        /// sends.
+        /// sends. A record is a node's signed advertisement of its prefixes or pods.
         record: u64,
         /// The index of this piece, from 0.
         number: u8,
@@ -108,9 +112,11 @@ pub enum GossipMessage {
         #[serde(with = "crate::bytes")]
         bytes: Vec<u8>,
     },
-    /// Reports that the sender has rejected the receiver's own record.
+    /// Reports that the sender has rejected the receiver's own record. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     NotTaken {
-        /// The node name in the rejected record.
+        /// The node name in the rejected record. A record is a node's signed advertisement of its
+        /// prefixes or pods.
         node: String,
         /// The reason for the rejection.
         why: StoreError,
@@ -120,14 +126,16 @@ pub enum GossipMessage {
     WasAway(String),
     /// Replies to [`WasAway`](Self::WasAway).
     Missed(AbsenceVote),
-    /// A [`Digest`](Self::Digest) of pod records. Sent only to nodes that advertise pods.
+    /// A [`Digest`](Self::Digest) of pod records (nodes' signed lists of their pods). Sent only to
+    /// nodes that advertise pods.
     PodDigest {
         /// The index of the first bucket in `hashes`.
         first: u8,
         /// The upper 32 bits of each bucket's hash.
         hashes: Vec<u32>,
     },
-    /// Summaries of the sender's pod records, in reply to [`PodDigest`](Self::PodDigest).
+    /// Summaries of the sender's pod records, in reply to [`PodDigest`](Self::PodDigest). A pod
+    /// record is a signed list of some of a node's pods.
     PodRanges(Vec<SummaryRange>),
 }
 

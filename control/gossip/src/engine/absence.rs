@@ -28,26 +28,29 @@ const POLL_DURATION: Duration = Duration::from_secs(3);
 /// How long the peers' replies about whether this node was unreachable stay valid. The time is
 /// counted from the start of the poll that requested the replies.
 const VOTE_TTL: Duration = Duration::from_secs(10);
-/// How long this node remembers that a peer was absent from the cluster, after the peer returns.
-/// This node must also have known a peer for at least this long before asking that peer whether
-/// this node was itself absent.
+/// How long this node remembers that a peer was absent (unreachable for a long time, or removed
+/// from the cluster), after the peer returns. This node must also have known a peer for at least
+/// this long before asking that peer whether this node was itself absent.
 pub(super) const ABSENCE_WINDOW: Duration = Duration::from_secs(60);
 /// The minimum gap between two timer runs, in seconds, that makes this node conclude that its
 /// machine was paused. Timers normally run every second.
 const PAUSE_THRESHOLD_SECS: u64 = 30;
 
-/// A peer that was asked whether this node was absent, and the peer's vote once it has replied.
+/// A peer that was asked whether this node was absent (unreachable for a long time, or removed from
+/// the cluster), and the peer's vote once it has replied.
 #[derive(Clone, Debug)]
 struct Voter {
     name: String,
     vote: Option<AbsenceVote>,
 }
 
-/// Tracks which peers were recently absent from the cluster. Also holds the state of the poll in
-/// which this node asks its peers whether this node was absent.
+/// Tracks which peers were recently absent (unreachable for a long time, or removed from the
+/// cluster). Also holds the state of the poll in which this node asks its peers whether this node
+/// was absent.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AbsenceTracker {
-    /// The kind and end time of each peer's latest absence, by node name.
+    /// The kind and end time of each peer's latest absence, by node name. An absence is a long
+    /// period of being unreachable, or a removal from the cluster.
     absences: HashMap<String, (AbsenceVote, Duration)>,
     /// The Unix time at which the timers last ran. The wall clock is used because the monotonic
     /// clock might stop while the machine is paused.
@@ -58,16 +61,16 @@ pub(super) struct AbsenceTracker {
 }
 
 impl AbsenceTracker {
-    /// Records that peer `name` was absent from the cluster until `now`. `kind` is the severity of
-    /// the absence. If a recent absence is already recorded for the peer, the higher severity is
-    /// kept.
+    /// Records that peer `name` was absent (unreachable for a long time, or removed from the
+    /// cluster) until `now`. `kind` is the severity of the absence. If a recent absence is already
+    /// recorded for the peer, the higher severity is kept.
     pub(super) fn record_absence(&mut self, name: &str, kind: AbsenceVote, now: Duration) {
         let kind = kind.max(self.recent_absence(name, now));
         self.absences.insert(name.to_owned(), (kind, now));
     }
 
     /// If an absence from the cluster is recorded for peer `name`, moves the end of that absence to
-    /// `now`.
+    /// `now`. An absence is a long period of being unreachable, or a removal from the cluster.
     pub(super) fn extend(&mut self, name: &str, now: Duration) {
         if let Some((_, until)) = self.absences.get_mut(name) {
             *until = now;
@@ -86,17 +89,19 @@ impl AbsenceTracker {
         lately.map_or(AbsenceVote::No, |(how, _)| *how)
     }
 
-    /// Records a peer's vote on whether this node was absent. If several replies arrive from one
-    /// peer, the least severe vote counts, so that a spoofed reply cannot override an honest one.
+    /// Records a peer's vote on whether this node was absent (unreachable for a long time, or
+    /// removed from the cluster). If several replies arrive from one peer, the least severe vote
+    /// counts, so that a spoofed reply cannot override an honest one.
     fn record_vote(&mut self, from: SocketAddr, missed: AbsenceVote) {
         if let Some(voice) = self.voters.get_mut(&from) {
             voice.vote = Some(voice.vote.map_or(missed, |said| said.min(missed)));
         }
     }
 
-    /// Returns whether more than half of the polled peers reported that this node was absent, with
-    /// a severity of at least `kind`. A peer is left out of the total if it has not replied and
-    /// `is_live` returns `false` for it.
+    /// Returns whether more than half of the polled peers reported that this node was absent
+    /// (unreachable for a long time, or removed from the cluster), with a severity of at least
+    /// `kind`. A peer is left out of the total if it has not replied and `is_live` returns `false`
+    /// for it.
     fn has_majority(&self, kind: AbsenceVote, is_live: impl Fn(&str) -> bool) -> bool {
         let voices = || self.voters.values();
         let all = voices().filter(|voice| voice.vote.is_some() || is_live(&voice.name));
@@ -106,9 +111,9 @@ impl AbsenceTracker {
 }
 
 impl Engine {
-    /// Starts a poll that asks peers whether this node was absent from the cluster. This node asks
-    /// for confirmation because the message that suggested an absence might have been spoofed. Does
-    /// nothing if a poll is already running.
+    /// Starts a poll that asks peers whether this node was absent (unreachable for a long time, or
+    /// removed from the cluster). This node asks for confirmation because the message that
+    /// suggested an absence might have been spoofed. Does nothing if a poll is already running.
     pub(super) fn start_absence_poll(&mut self, now: Duration) {
         let asked = self.absence.poll_started;
         if asked.is_some_and(|at| now.saturating_sub(at) < POLL_DURATION) {
@@ -146,8 +151,9 @@ impl Engine {
         }
     }
 
-    /// Sends the query that asks whether this node was absent to each polled peer that has not
-    /// replied yet. Also schedules a retry.
+    /// Sends the query that asks whether this node was absent (unreachable for a long time, or
+    /// removed from the cluster) to each polled peer that has not replied yet. Also schedules a
+    /// retry.
     pub(super) fn send_absence_queries(&mut self, now: Duration) {
         let voices = self.absence.voters.iter();
         let pending = voices.filter(|(_, voice)| voice.vote.is_none());
@@ -184,7 +190,8 @@ impl Engine {
 
     /// Records that a node was absent from the cluster. This applies only if the node's cached
     /// record is a tombstone created by the `forget` command. `name` is the lookup key of the
-    /// record that was restored from the cache.
+    /// record that was restored from the cache. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     pub(super) fn restore_absence(&mut self, name: NameHash, now: Duration) {
         if let Some(held) = self.store.get(name)
             && held.record.content == RecordContent::Forgotten
@@ -194,13 +201,14 @@ impl Engine {
         }
     }
 
-    /// Records a peer's reply to the query that asks whether this node was absent from the cluster.
+    /// Records a peer's reply to the query that asks whether this node was absent (unreachable for
+    /// a long time, or removed from the cluster).
     pub(super) fn handle_absence_vote(&mut self, from: SocketAddr, missed: AbsenceVote) {
         self.absence.record_vote(from, missed);
     }
 
-    /// Returns the majority vote of the peers on whether this node was absent, or `No` if there is
-    /// no recent poll.
+    /// Returns the majority vote of the peers on whether this node was absent (unreachable for a
+    /// long time, or removed from the cluster), or `No` if there is no recent poll.
     pub(super) fn absence_poll_result(&self, now: Duration) -> AbsenceVote {
         let asked = self.absence.poll_started;
         if asked.is_none_or(|at| now.saturating_sub(at) >= VOTE_TTL) {

@@ -57,7 +57,7 @@ pub enum GossipEvent {
     Up(Member),
     /// SWIM reports a member as down.
     Down(Member),
-    /// A node's record has changed.
+    /// A node's signed record of its addresses and prefixes has changed.
     Record(NameHash),
     /// A datagram was dropped.
     DatagramDropped {
@@ -66,36 +66,40 @@ pub enum GossipEvent {
         /// The reason for the drop.
         why: DatagramError,
     },
-    /// A record was rejected.
+    /// A node's signed record of its prefixes or pods was rejected.
     RecordRejected {
-        /// The node name in the record. Empty if the record cannot be decoded.
+        /// The node name in the record. Empty if the record cannot be decoded. A record is a node's
+        /// signed advertisement of its prefixes or pods.
         node: String,
         /// The peer that sent the record. This peer is not necessarily the node that signed the
-        /// record.
+        /// record. A record is a node's signed advertisement of its prefixes or pods.
         from: SocketAddr,
         /// The reason for the rejection.
         why: StoreError,
     },
     /// Another live node uses the same name and key as this node, so this node stops announcing its
-    /// own record.
+    /// own record. A record is a node's signed advertisement of its prefixes or pods.
     Yielded {
         /// The member that keeps the name.
         to: Member,
     },
-    /// This node has given way to other nodes' conflicting prefix claims. It has re-signed its own
-    /// claims with these later timestamps, because the older claim wins a conflict.
+    /// This node has given way to other nodes' conflicting prefix claims (prefixes advertised as a
+    /// node's own). It has re-signed its own claims with these later timestamps, because the older
+    /// claim wins a conflict.
     ClaimsYielded(BTreeMap<ClaimKey, u64>),
-    /// This node's record could not be built.
+    /// This node's signed record of its addresses and prefixes could not be built.
     AnnounceFailed(RecordError),
 }
 
-/// A node's record and reachability. Each `Duration` is a point in the engine's monotonic time.
+/// A node's record and reachability. Each `Duration` is a point in the engine's monotonic time. A
+/// record is a node's signed advertisement of its prefixes or pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeSnapshot {
-    /// The node's record, with all parts merged.
+    /// The node's signed record of its addresses and prefixes. A large record is gossiped in
+    /// several datagram-sized parts, which are merged here.
     pub record: Arc<NodeRecord>,
-    /// The time at which the first part of the node's gossip record was stored. A record can
-    /// consist of several parts.
+    /// The time at which the first datagram-sized part of the node's signed record of its addresses
+    /// and prefixes was stored.
     pub since: Duration,
     /// Whether the node is reachable.
     pub answers: bool,
@@ -105,9 +109,10 @@ pub struct NodeSnapshot {
     pub overdue: bool,
     /// The source address of the node's datagrams.
     pub heard_from: Option<SocketAddr>,
-    /// The Unix time at which the node's record was first stored, or 0 for the local node.
+    /// The Unix time at which the node's signed record of its addresses and prefixes was first
+    /// stored, or 0 for the local node.
     pub first_held: u64,
-    /// The Unix timestamps of the node's prefix claims, as used to resolve conflicts between
-    /// claims.
+    /// The Unix timestamps of the node's prefix claims (prefixes advertised as a node's own), as
+    /// used to resolve conflicts between claims.
     pub ages: ClaimAges,
 }

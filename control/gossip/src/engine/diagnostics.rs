@@ -12,26 +12,29 @@ use crate::wire::Member;
 
 /// The maximum number of entries in each table of peer problems. Further entries are dropped.
 const MAX_ENTRIES: usize = 256;
-/// How long the diagnostics keep reporting that a node's record was rejected, counted from the most
-/// recent rejection.
+/// How long the diagnostics keep reporting that a node's signed record of its prefixes and pods was
+/// rejected, counted from the most recent rejection.
 const REJECTION_TTL: Duration = Duration::from_secs(25);
 /// How long the diagnostics keep reporting a peer that does not receive this node's datagrams,
 /// counted from the peer's last `Hello` message.
 const HELLO_TTL: Duration = Duration::from_secs(60);
 /// How long a problem must last before the diagnostics report it. This delay applies to one-way
-/// connectivity with a peer, and to a member whose gossip record has not arrived.
+/// connectivity with a peer, and to a member whose gossip record has not arrived. A record is a
+/// node's signed advertisement of its prefixes or pods.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
 /// The minimum interval between two messages that notify a node that its gossip record was
-/// rejected.
+/// rejected. A record is a node's signed advertisement of its prefixes or pods.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Details of the recently rejected records that have a given node name.
+/// Details of the recently rejected records that have a given node name. A record is a node's
+/// signed advertisement of its prefixes or pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RejectedRecord {
     /// The node name that the rejected record contains. The actual signer of the record might be a
-    /// different node.
+    /// different node. A record is a node's signed advertisement of its prefixes or pods.
     pub node: String,
-    /// The peer that last sent the record.
+    /// The peer that last sent the record. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     pub from: SocketAddr,
     /// The reason for the last rejection.
     pub why: StoreError,
@@ -55,21 +58,24 @@ pub struct OneWayPeer {
     last: Duration,
 }
 
-/// The current problems with peers: rejected records, one-way connectivity and missing records.
+/// The current problems with peers: rejected records, one-way connectivity and missing records. A
+/// record is a node's signed advertisement of its prefixes or pods.
 #[derive(Debug, Default)]
 pub(super) struct PeerDiagnostics {
     rejected: BTreeMap<String, RejectedRecord>,
-    /// The peers that reject this node's record, with the reason and time.
+    /// The peers that reject this node's signed record of its prefixes and pods, with the reason
+    /// and time.
     rejected_by: BTreeMap<SocketAddr, (StoreError, Duration)>,
     hellos: BTreeMap<SocketAddr, OneWayPeer>,
     /// The members whose gossip record has not been stored. Maps each member's name to the time at
-    /// which SWIM reported the member as up.
+    /// which SWIM reported the member as up. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     missing_records: BTreeMap<String, Duration>,
 }
 
 impl PeerDiagnostics {
     /// Notes that a record of `node` was rejected. Returns whether it is time to notify that node
-    /// of the rejection.
+    /// of the rejection. A record is a node's signed advertisement of its prefixes or pods.
     pub(super) fn note_rejection(
         &mut self,
         node: &str,
@@ -106,19 +112,21 @@ impl PeerDiagnostics {
     }
 
     /// Returns whether a record of `node` was rejected because its signing key differs from the
-    /// first key that was seen for that node.
+    /// first key that was seen for that node. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     pub(super) fn has_other_key(&self, node: &str) -> bool {
         let refused = self.rejected.get(node);
         refused.is_some_and(|entry| entry.why == StoreError::Trust(TrustError::NotTheFirst))
     }
 
-    /// Clears the problems of `node` after one of its records is accepted.
+    /// Clears the problems of `node` after one of its records is accepted. A record is a node's
+    /// signed advertisement of its prefixes or pods.
     pub(super) fn note_accepted(&mut self, node: &str) {
         self.rejected.remove(node);
         self.missing_records.remove(node);
     }
 
-    /// Notes that `peer` has rejected this node's record.
+    /// Notes that `peer` has rejected this node's signed record of its prefixes and pods.
     pub(super) fn note_rejected_by(&mut self, peer: SocketAddr, reason: StoreError, now: Duration) {
         if self.rejected_by.len() >= MAX_ENTRIES {
             self.rejected_by
@@ -155,7 +163,7 @@ impl PeerDiagnostics {
     }
 
     /// Records that SWIM reports `member` as up. `has_record` is `true` if a gossip record with the
-    /// member's name is stored.
+    /// member's name is stored. A record is a node's signed advertisement of its prefixes or pods.
     pub(super) fn up(&mut self, member: &Member, has_record: bool, now: Duration) {
         self.hellos
             .retain(|_, hello| hello.member.name != member.name);
@@ -170,7 +178,8 @@ impl PeerDiagnostics {
         self.missing_records.remove(&member.name);
     }
 
-    /// Returns the recent record rejections, one per node name.
+    /// Returns the recent record rejections, one per node name. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     pub(super) fn rejected_records(&self, now: Duration) -> Vec<RejectedRecord> {
         let all = self.rejected.values();
         all.filter(|entry| now.saturating_sub(entry.at) < REJECTION_TTL)
@@ -178,7 +187,8 @@ impl PeerDiagnostics {
             .collect()
     }
 
-    /// Returns the peers that recently rejected this node's record, with their reasons.
+    /// Returns the peers that recently rejected this node's signed record of its prefixes and pods,
+    /// with their reasons.
     pub(super) fn rejecting_peers(&self, now: Duration) -> Vec<(SocketAddr, StoreError)> {
         let all = self.rejected_by.iter();
         let recent = all.filter(|(_, (_, at))| now.saturating_sub(*at) < REJECTION_TTL);
@@ -197,7 +207,8 @@ impl PeerDiagnostics {
     }
 
     /// Returns the names of the members whose record has not arrived, each with the time at which
-    /// SWIM reported the member as up.
+    /// SWIM reported the member as up. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     pub(super) fn members_without_record(&self, now: Duration) -> Vec<(String, Duration)> {
         let all = self.missing_records.iter();
         let waiting = all.filter(|(name, since)| {

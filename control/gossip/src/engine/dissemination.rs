@@ -1,4 +1,5 @@
 //! Disseminates records: pushes changes to random members, and repairs gaps by exchanging digests.
+//! A record is a node's signed advertisement of its prefixes or pods.
 
 use std::mem;
 use std::net::SocketAddr;
@@ -14,22 +15,29 @@ use crate::store::{BUCKETS, OfferOutcome, SummaryRange, TableKind};
 use crate::wire::{BUCKETS_PER_MESSAGE, GossipMessage, MAX_PAYLOAD, SMALL_PAYLOAD};
 
 /// The interval at which changed gossip records are pushed to peers, for as long as any are queued.
+/// A record is a node's signed advertisement of its prefixes or pods.
 pub(super) const PUSH_INTERVAL: Duration = Duration::from_millis(200);
-/// The number of cluster members to which changed records are sent in each push round.
+/// The number of cluster members to which changed records are sent in each push round. A record is
+/// a node's signed advertisement of its prefixes or pods.
 const FANOUT: usize = 4;
 /// The maximum number of messages that one member is sent in each round of pushing changed records.
+/// A record is a node's signed advertisement of its prefixes or pods.
 const PUSH_MESSAGES: usize = 4;
 /// The delay before this node sends another digest of its stored records, if the previous exchange
-/// of digests might have been incomplete.
+/// of digests might have been incomplete. A record is a node's signed advertisement of its prefixes
+/// or pods.
 const FOLLOW_UP_DELAY: Duration = Duration::from_millis(100);
 /// The maximum number of messages sent in reply to one message.
 const MAX_REPLIES: usize = 16;
-/// The maximum number of records requested in response to one message.
+/// The maximum number of records requested in response to one message. A record is a node's signed
+/// advertisement of its prefixes or pods.
 const MAX_REQUESTED: usize = 100;
-/// The maximum number of queued records that are considered for sending in one push round.
+/// The maximum number of queued records that are considered for sending in one push round. A record
+/// is a node's signed advertisement of its prefixes or pods.
 const MAX_PUSH_RECORDS: usize = 64;
 
-/// A changed record in the push queue.
+/// A changed record in the push queue. A record is a node's signed advertisement of its prefixes or
+/// pods.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueuedPush {
     name: NameHash,
@@ -39,7 +47,8 @@ pub(super) struct QueuedPush {
 
 impl Engine {
     /// Loads the records cached by an earlier run, and returns how many were accepted. A record is
-    /// loaded even if its node is unreachable. Peers later supply any newer versions.
+    /// loaded even if its node is unreachable. Peers later supply any newer versions. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     pub fn restore(&mut self, cache: RecordCache, now: Duration) -> usize {
         let RecordCache {
             records,
@@ -67,10 +76,11 @@ impl Engine {
         accepted
     }
 
-    /// Returns the state to cache across restarts. It consists of other nodes' signed records, the
-    /// history of their prefix claims, and the names of the nodes that were declared stale after a
-    /// long outage. A record can have several parts, and the first parts of all records are listed
-    /// before any other parts.
+    /// Returns the state to cache across restarts. It consists of other nodes' signed records of
+    /// their prefixes and pods, the history of their prefix claims (prefixes advertised as a node's
+    /// own), and the names of the nodes that were declared stale after a long outage. A record can
+    /// have several datagram-sized parts, and the first parts of all records are listed before any
+    /// other parts.
     pub fn to_cache(&self) -> RecordCache {
         let records = self.records_to_cache().cloned().collect();
         RecordCache {
@@ -92,7 +102,8 @@ impl Engine {
     }
 
     /// Handles a record that was just stored under the key `name`. Marks the record's node as
-    /// changed, updates the history of that node's prefix claims, and emits an event.
+    /// changed, updates the history of that node's prefix claims (prefixes advertised as a node's
+    /// own), and emits an event. A record is a node's signed advertisement of its prefixes or pods.
     fn note_record_change(&mut self, name: NameHash, now: Duration) {
         let held = self.store.get(name).map(|held| &held.record);
         let has_pods = held.is_some_and(|it| matches!(it.content, RecordContent::Pods { .. }));
@@ -115,7 +126,8 @@ impl Engine {
     }
 
     /// Queues a changed record to be pushed to peers. If `replaced` is `true`, the earlier version
-    /// of the record is removed from the queue.
+    /// of the record is removed from the queue. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     pub(super) fn queue_push(&mut self, name: NameHash, replaced: bool, now: Duration) {
         self.note_record_change(name, now);
         if self.push_queue.is_empty() {
@@ -134,7 +146,7 @@ impl Engine {
     }
 
     /// Sends queued records to [`FANOUT`] random members, starting with the records that have been
-    /// sent least often.
+    /// sent least often. A record is a node's signed advertisement of its prefixes or pods.
     pub(super) fn push(&mut self, now: Duration) {
         self.refresh_members();
         if self.members.is_empty() {
@@ -214,7 +226,8 @@ impl Engine {
 
     /// Replies to a peer's digest, which holds one hash for each bucket of records. The reply
     /// summarises the records in each bucket whose local hash differs from the peer's hash.
-    /// `hashes` holds the peer's hashes, starting at bucket number `first`.
+    /// `hashes` holds the peer's hashes, starting at bucket number `first`. A record is a node's
+    /// signed advertisement of its prefixes or pods.
     ///
     /// # Errors
     /// Fails if the bucket range is out of bounds.
@@ -294,7 +307,8 @@ impl Engine {
     }
 }
 
-/// Packs records into at most `max` messages. Also returns the number of records that fit.
+/// Packs records into at most `max` messages. Also returns the number of records that fit. A record
+/// is a node's signed advertisement of its prefixes or pods.
 fn pack<'a>(
     records: impl Iterator<Item = &'a SignedRecord>,
     max: usize,

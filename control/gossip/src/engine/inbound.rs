@@ -1,4 +1,5 @@
-//! Accepts, defers or rejects the records that peers send, and reports the rejections.
+//! Accepts, defers or rejects the records that peers send, and reports the rejections. A record is
+//! a node's signed advertisement of its prefixes or pods.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,7 +20,8 @@ const MAX_DEFERRED_FORGETS: usize = 256;
 
 impl Engine {
     /// Validates a record that was received from a peer. If the record is new, stores it and queues
-    /// it to be pushed to other peers.
+    /// it to be pushed to other peers. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     pub(super) fn handle_record(&mut self, from: SocketAddr, signed: &SignedRecord, now: Duration) {
         let may_live = |stored: &NodeRecord| self.may_be_alive(stored, now);
         let new = match self.store.validate(signed, may_live, self.clock) {
@@ -101,7 +103,8 @@ impl Engine {
 
     /// Returns whether the node whose current record is `stored` might still be alive. This is
     /// checked before accepting a `forget` tombstone that would remove the node. Returns `false`
-    /// for the local node, which refutes such a tombstone instead.
+    /// for the local node, which refutes such a tombstone instead. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     fn may_be_alive(&self, stored: &NodeRecord, now: Duration) -> bool {
         stored.name != self.foca.identity().name
             && matches!(stored.content, RecordContent::Here { .. })
@@ -109,7 +112,8 @@ impl Engine {
                 || !self.liveness.is_past_forget_grace(&stored.name, now))
     }
 
-    /// Returns whether SWIM or a recent probe reply confirms that the record's node is alive.
+    /// Returns whether SWIM or a recent probe reply confirms that the record's node is alive. A
+    /// record is a node's signed advertisement of its prefixes or pods.
     fn is_confirmed_alive(&self, signed: &SignedRecord, now: Duration) -> bool {
         let stored = signed.peek().and_then(|(name, ..)| self.head(name));
         stored.is_some_and(|held| {
@@ -118,7 +122,8 @@ impl Engine {
     }
 
     /// Reports that a record was rejected. If the record describes the node that sent it, also
-    /// notifies that node of the rejection.
+    /// notifies that node of the rejection. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     pub(super) fn reject_record(
         &mut self,
         from: SocketAddr,
@@ -152,12 +157,14 @@ impl Engine {
         }
     }
 
-    /// Returns the recent record rejections, one per node name.
+    /// Returns the recent record rejections, one per node name. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     pub fn rejected_records(&self, now: Duration) -> Vec<RejectedRecord> {
         self.diagnostics.rejected_records(now)
     }
 
-    /// Returns the peers that recently rejected this node's record, with their reasons.
+    /// Returns the peers that recently rejected this node's signed record of its prefixes and pods,
+    /// with their reasons.
     pub fn rejecting_peers(&self, now: Duration) -> Vec<(SocketAddr, StoreError)> {
         self.diagnostics.rejecting_peers(now)
     }
@@ -169,7 +176,8 @@ impl Engine {
     }
 
     /// Returns the names of the members whose record has not arrived, each with the time at which
-    /// SWIM reported the member as up.
+    /// SWIM reported the member as up. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     pub fn members_without_record(&self, now: Duration) -> Vec<(String, Duration)> {
         self.diagnostics.members_without_record(now)
     }

@@ -57,7 +57,8 @@ use crate::record::{NameHash, SignedRecord};
 use crate::store::{RecordStore, StoredRecord, TableKind};
 use crate::wire::{GossipMessage, Member};
 
-/// The average interval at which this node sends a digest of its records to a random member.
+/// The average interval at which this node sends a digest of its records to a random member. A
+/// record is a node's signed advertisement of its prefixes or pods.
 const PULL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which this node contacts its seed addresses while it knows no other members.
 const SEEK_INTERVAL_ALONE: Duration = Duration::from_secs(1);
@@ -66,7 +67,8 @@ const SEEK_INTERVAL_ALONE: Duration = Duration::from_secs(1);
 const SEEK_INTERVAL: Duration = Duration::from_secs(30);
 /// The length of the bootstrap period of a node that joins the cluster without cached records.
 /// During this period, the node assumes that the prefix claims it receives were made before it
-/// joined.
+/// joined. A record is a node's signed advertisement, and a claim is a prefix that it lists as the
+/// node's own.
 const BOOTSTRAP_PERIOD: Duration = Duration::from_secs(5);
 
 /// An action in the engine's timer queue.
@@ -79,15 +81,17 @@ enum EngineTimer {
     FollowUpPull,
     Seek,
     ResolveNameConflict,
-    /// Retries the requests for records that have not arrived.
+    /// Retries the requests for records that have not arrived. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     RetryRequests,
     CompareClaims {
         last: bool,
     },
-    /// Asks the polled peers that have not voted yet whether this node was absent.
+    /// Asks the polled peers that have not voted yet whether this node was absent (unreachable for
+    /// a long time, or removed from the cluster).
     PollAbsence,
-    /// Ends the probation period of the named node's prefix claims. During that period, the claims
-    /// lose conflicts with claims that were already known.
+    /// Ends the probation period of the named node's prefix claims (prefixes advertised as a node's
+    /// own). During that period, the claims lose conflicts with claims that were already known.
     EndProbation(String),
     /// Probes the named node, which has been unreachable since the given time. If the outage has
     /// lasted long enough, marks the node as stale instead, so that other nodes can take over its
@@ -119,11 +123,13 @@ pub struct Engine {
     fragmentation: FragmentationState,
     diagnostics: PeerDiagnostics,
     v1_senders: V1Senders,
-    /// The times at which this node first saw the other nodes' prefix claims.
+    /// The times at which this node first saw the other nodes' prefix claims (prefixes advertised
+    /// as a node's own).
     claim_history: ClaimHistory,
     own_claims: OwnClaims,
     absence: AbsenceTracker,
-    /// Whether any records were restored from the cache at startup.
+    /// Whether any records were restored from the cache at startup. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     restored: bool,
     /// The time at which this node first joined the cluster, or rejoined it after having had no
     /// peers for a long time.
@@ -138,9 +144,11 @@ pub struct Engine {
     /// The value is the address of the tombstone's sender and the tombstone itself.
     deferred_forgets: HashMap<String, (SocketAddr, SignedRecord)>,
     seeds: Vec<SocketAddr>,
-    /// This node's current record. `None` before the first announcement.
+    /// This node's current signed record of its addresses and prefixes. `None` until the node first
+    /// publishes them.
     own: Option<OwnRecord>,
-    /// This node's pods. If `None`, the node neither advertises pods nor receives pod records.
+    /// This node's pods. If `None`, the node neither advertises pods nor receives pod records
+    /// (nodes' signed lists of their pods).
     pods: Option<PodParts>,
     /// The names of the nodes whose pods may have changed.
     pods_changed: BTreeSet<String>,
@@ -149,7 +157,7 @@ pub struct Engine {
     name_state: NameState,
     /// A gossip record that another agent instance has published under this node's name, and that
     /// this node has not refuted yet. If there are several such records, this field holds the one
-    /// with the highest version.
+    /// with the highest version. A record is a node's signed advertisement of its prefixes or pods.
     rival: Option<ConflictingRecord>,
     /// The wall clock, in Unix seconds.
     clock: u64,
@@ -162,7 +170,8 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Creates an engine that knows no other nodes. `key` signs this node's records.
+    /// Creates an engine that knows no other nodes. `key` signs this node's records. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     pub fn new(options: EngineOptions, key: Ed25519KeyPair, now: Duration) -> Self {
         let mut rng = StdRng::from_seed(options.seed);
         let swim = swim_config(options.detection, 0);
@@ -220,7 +229,8 @@ impl Engine {
         self.foca.identity()
     }
 
-    /// Returns the records of all nodes, including this one.
+    /// Returns the records of all nodes, including this one. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     pub fn store(&self) -> &RecordStore {
         &self.store
     }

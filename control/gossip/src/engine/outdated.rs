@@ -1,4 +1,5 @@
-//! Identifies the nodes that speak protocol version 1, which cannot join this cluster.
+//! Identifies the nodes that speak the obsolete version 1 of the gossip protocol, which cannot join
+//! this cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -9,24 +10,27 @@ use crate::certificate::is_valid_node_name;
 use crate::record::RecordContent;
 use crate::wire::{GossipMessage, Member};
 
-/// The maximum number of remote nodes that this node remembers as senders of gossip protocol
-/// version 1 datagrams. Further senders are not recorded until an entry expires.
+/// The maximum number of remote nodes that this node remembers as senders of datagrams in the
+/// obsolete version 1 of the gossip protocol. Further senders are not recorded until an entry
+/// expires.
 const MAX_SENDERS: usize = 256;
-/// How long a node that speaks gossip protocol version 1 is still reported as outdated after its
-/// last datagram arrives. Such a node probes its configured peers every 30 seconds.
+/// How long a node that speaks the obsolete version 1 of the gossip protocol is still reported as
+/// outdated after its last datagram arrives. Such a node probes its configured peers every 30
+/// seconds.
 const REPORTED_FOR: Duration = Duration::from_secs(120);
 
-/// A node that speaks protocol version 1.
+/// A node that speaks the obsolete version 1 of the gossip protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutdatedNode {
-    /// The node's name, if known from a record or an authenticated datagram.
+    /// The node's name, if known from a record or an authenticated datagram. A record is a node's
+    /// signed advertisement of its prefixes or pods.
     pub node: Option<String>,
     /// The node's gossip address.
     pub address: SocketAddr,
 }
 
-/// The nodes that have sent protocol version 1 datagrams, by source IP. Each entry includes the
-/// time of the node's last such datagram.
+/// The nodes that have sent datagrams in the obsolete version 1 of the gossip protocol, by source
+/// IP. Each entry includes the time of the node's last such datagram.
 pub(super) type V1Senders = BTreeMap<IpAddr, (OutdatedNode, Duration)>;
 
 /// Returns the sender's node name from a `Hello`, `Welcome` or `Swim` message. These three messages
@@ -41,8 +45,8 @@ fn sender_name(plaintext: &[u8]) -> Option<String> {
 }
 
 impl Engine {
-    /// Records the sender of a datagram that uses gossip protocol version 1. The datagram is not
-    /// processed any further.
+    /// Records the sender of a datagram that uses the obsolete version 1 of the gossip protocol.
+    /// The datagram is not processed any further.
     pub(super) fn note_v1(&mut self, from: SocketAddr, datagram: &mut [u8], now: Duration) {
         let name = self.cipher.decrypt_v1(datagram).and_then(sender_name);
         let senders = &mut self.v1_senders;
@@ -57,8 +61,8 @@ impl Engine {
         }
     }
 
-    /// Lists the nodes whose stored record or recent datagrams use version 1 of the gossip
-    /// protocol.
+    /// Lists the nodes whose stored record or recent datagrams use the obsolete version 1 of the
+    /// gossip protocol. A record is a node's signed advertisement of its prefixes or pods.
     pub fn outdated(&self, now: Duration) -> Vec<OutdatedNode> {
         let mut found: BTreeMap<_, _> = (self.v1_senders.iter())
             .filter(|(_, (_, last))| now.saturating_sub(*last) < REPORTED_FOR)

@@ -1,6 +1,7 @@
 //! Makes this node's prefix claims yield to overlapping claims of other nodes. This applies when
-//! this node's claims are new, or when this node was absent from the cluster. See rules 5 to 7 of
-//! "Claim age" in docs/gossip-protocol.md.
+//! this node's claims are new, or when this node was absent (unreachable for a long time, or
+//! removed from the cluster). See rules 5 to 7 of "Claim age" in docs/gossip-protocol.md. A claim
+//! is a prefix that a node advertises as its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -15,9 +16,11 @@ use crate::wire::AbsenceVote;
 
 /// The two delays, measured from joining the cluster, after which this node compares its prefix
 /// claims with those of its peers. The first delay gives the peers' records time to arrive. The
-/// comparison is repeated after the second delay.
+/// comparison is repeated after the second delay. A record is a node's signed advertisement, and a
+/// claim is a prefix that it lists as the node's own.
 const CHECK_DELAYS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(8)];
 /// The maximum age, in seconds, at which one of this node's prefix claims counts as recently made.
+/// A claim is a prefix that a node advertises as its own.
 const NEW_CLAIM_SECS: u64 = 60;
 /// The maximum difference, in seconds, that is expected between the clocks of two nodes if both
 /// clocks are set correctly.
@@ -28,21 +31,25 @@ const MAX_SKEW_SECS: u64 = 10;
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnClaims {
     /// This node's prefix claims that still have to be compared with other nodes' claims. The value
-    /// is `true` if the claim was made recently.
+    /// is `true` if the claim was made recently. A claim is a prefix that a node advertises as its
+    /// own.
     pending: BTreeMap<ClaimKey, bool>,
-    /// All prefix claims that this node has made since it started.
+    /// All prefix claims that this node has made since it started. A claim is a prefix that a node
+    /// advertises as its own.
     known: BTreeSet<ClaimKey>,
     /// The Unix time at which this node's latest absence from the cluster is assumed to have begun.
-    /// Until an absence is detected, this is the time at which the node started.
+    /// Until an absence is detected, this is the time at which the node started. An absence is a
+    /// long period of being unreachable, or a removal from the cluster.
     pub(super) absent_since: u64,
-    /// Whether the `forget` command removed this node from the cluster while this node was absent.
-    /// If so, this node checks its prefix claims against all overlapping claims of its peers,
-    /// including those that it already knew before the absence.
+    /// Whether the `forget` command removed this node from the cluster while this node was
+    /// unreachable. If so, this node checks its prefix claims against all overlapping claims of its
+    /// peers, including those that it already knew before the absence. A claim is a prefix that a
+    /// node advertises as its own.
     forgotten: bool,
     compared: BTreeSet<(String, ClaimKey, ClaimKey)>,
     /// The minimum timestamp to advertise for each of this node's prefix claims that has yielded to
     /// another node's claim. The older claim wins a conflict, so a claim yields by taking a later
-    /// timestamp.
+    /// timestamp. A claim is a prefix that a node advertises as its own.
     min_timestamps: BTreeMap<ClaimKey, u64>,
     alone_since: Option<Duration>,
     /// Whether this node has seen any other cluster member since it started.
@@ -85,16 +92,16 @@ impl OwnClaims {
         queued
     }
 
-    /// Clears the record of which prefix claims have been checked for conflicts, so that those
-    /// claims can be checked again.
+    /// Forgets which of the advertised prefixes have been checked for conflicts, so that they can
+    /// be checked again.
     pub(super) fn reset_comparisons(&mut self) {
         self.compared.clear();
     }
 
     /// Queues all of this node's prefix claims to be checked for conflicts, because other nodes
-    /// might have taken over the prefixes while this node was absent from the cluster. The absence
-    /// is assumed to have begun [`ABSENCE_WINDOW`] ago, so the check covers the peers' claims that
-    /// were first seen after that time.
+    /// might have taken over the prefixes while this node was absent (unreachable for a long time,
+    /// or removed from the cluster). The absence is assumed to have begun [`ABSENCE_WINDOW`] ago,
+    /// so the check covers the peers' claims that were first seen after that time.
     fn mark_absent(&mut self, kind: AbsenceVote, clock: u64) {
         for key in &self.known {
             self.pending.entry(*key).or_insert(false);
@@ -141,7 +148,8 @@ impl Engine {
 
     /// Checks this node's queued prefix claims for conflicts with newly seen claims of reachable
     /// nodes. If one of this node's claims has to yield, it is re-signed with a later timestamp
-    /// than the other node's claim, because the older claim wins.
+    /// than the other node's claim, because the older claim wins. A claim is a prefix that a node
+    /// advertises as its own.
     ///
     /// Each pair is compared once, using the other claim's original timestamp, so that two nodes do
     /// not yield to each other forever.
@@ -192,7 +200,8 @@ impl Engine {
 
     /// Returns the newly seen prefix claims of other reachable nodes that overlap the prefix `own`
     /// in network `vni`. Each returned entry holds the claiming node's name, the claim's key, and
-    /// the claim's original and current timestamps.
+    /// the claim's original and current timestamps. A claim is a prefix that a node advertises as
+    /// its own.
     fn overlapping_claims(&self, (vni, own): ClaimKey) -> Vec<(String, ClaimKey, (u64, u64))> {
         let mut all = Vec::new();
         for stored in self.store.iter().filter(|held| held.record.part == 0) {

@@ -1,4 +1,5 @@
-//! Publishes this node's record and `forget` tombstones, and resolves conflicts over its name.
+//! Publishes this node's record and `forget` tombstones, and resolves conflicts over its name. A
+//! record is a node's signed advertisement of its prefixes or pods.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use crate::trust::TrustError;
 use crate::wire::{AbsenceVote, Member};
 
 /// The delay before this node refutes a gossip record that another agent instance published under
-/// this node's name. The delay also limits the rate of refutations.
+/// this node's name. The delay also limits the rate of refutations. A record is a node's signed
+/// advertisement of its prefixes or pods.
 pub(super) const REFUTE_DELAY: Duration = Duration::from_secs(1);
 
 /// The reason why the `forget` command cannot remove a node from the cluster.
@@ -23,7 +25,8 @@ pub enum ForgetError {
     /// The node is alive, so it would refute the tombstone that announces its removal.
     #[error("it is still reachable: stop it first, or have it leave")]
     Lives,
-    /// No record has this node name.
+    /// No record has this node name. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     #[error("no node of this name is known")]
     Unknown,
 }
@@ -34,15 +37,16 @@ pub enum ForgetError {
 pub(super) enum NameState {
     Held,
     /// Another agent instance has published a gossip record under this node's name, and this node
-    /// has scheduled a refutation of that record.
+    /// has scheduled a refutation of that record. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     Contested,
     /// This node has given up its name to another node that uses the same name, and publishes no
-    /// records.
+    /// records. A record is a node's signed advertisement of its prefixes or pods.
     Yielded,
 }
 
 /// The version and instance ID of a gossip record that another agent instance published under this
-/// node's name.
+/// node's name. A record is a node's signed advertisement of its prefixes or pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ConflictingRecord {
     version: RecordVersion,
@@ -62,7 +66,8 @@ impl ConflictingRecord {
 /// the record's version and how the content is split over the record's parts.
 #[derive(Clone, Debug)]
 pub(super) struct OwnRecord {
-    /// The current announcement. `None` if the node has left the cluster.
+    /// The addresses and prefixes that this node advertises. `None` if the node has left the
+    /// cluster.
     announcement: Option<Announcement>,
     parts: PartLayout,
     version: RecordVersion,
@@ -75,10 +80,10 @@ impl OwnRecord {
 }
 
 impl Engine {
-    /// Publishes this node's addresses and prefixes, replacing the previous announcement.
+    /// Publishes this node's addresses and prefixes, replacing those that it published last.
     ///
     /// # Errors
-    /// Fails if the record is invalid or too large. The previous announcement then stays in effect.
+    /// Fails if they are invalid or too large. The previous ones then stay advertised.
     pub fn announce(&mut self, content: Announcement, now: Duration) -> Result<(), RecordError> {
         let (mut content, start) = (content, self.own.is_none());
         if start {
@@ -104,7 +109,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Replaces this node's certificate, and republishes its record if the certificate changed.
+    /// Replaces this node's certificate, and republishes its record if the certificate changed. A
+    /// record is a node's signed advertisement of its prefixes or pods.
     ///
     /// # Errors
     /// Fails if the record would be too large, or if the certificate is older than the current one,
@@ -142,9 +148,9 @@ impl Engine {
         })
     }
 
-    /// Signs the changed parts of this node's record and pushes them to peers. If `force_head` is
-    /// set, the head (first part) is included even if it is unchanged. If `announcement` is `None`,
-    /// publishes a tombstone.
+    /// Signs the changed datagram-sized parts of this node's record of its prefixes and pods, and
+    /// pushes them to peers. If `force_head` is set, the first part is included even if it is
+    /// unchanged. If `announcement`, the data to advertise, is `None`, publishes a tombstone.
     pub(super) fn publish_records(
         &mut self,
         announcement: Option<Announcement>,
@@ -204,8 +210,9 @@ impl Engine {
         Ok(())
     }
 
-    /// Returns whether the store already holds a copy of `record`, which is one part of this node's
-    /// gossip record. The copy must have the same content, instance ID and incarnation number.
+    /// Returns whether the store already holds a copy of `record`, which is one datagram-sized part
+    /// of this node's signed record of its prefixes and pods. The copy must have the same content,
+    /// instance ID and incarnation number.
     fn is_published(&self, record: &NodeRecord) -> bool {
         self.store.get(record.id()).is_some_and(|stored| {
             let stored = &stored.record;
@@ -274,7 +281,7 @@ impl Engine {
     }
 
     /// Schedules the refutation of a newer gossip record that another agent instance published
-    /// under this node's name.
+    /// under this node's name. A record is a node's signed advertisement of its prefixes or pods.
     pub(super) fn schedule_refutation(&mut self, by: ConflictingRecord, now: Duration) {
         self.rival = self.rival.max(Some(by));
         if self.name_state == NameState::Held {
@@ -286,7 +293,7 @@ impl Engine {
     /// Raises the version of this node's gossip record above `stored`. `stored` is the version of a
     /// record that peers hold under this node's name, but that is signed with a different key.
     /// Without the higher version, the peers would ignore this node's record even after the name is
-    /// freed.
+    /// freed. A record is a node's signed advertisement of its prefixes or pods.
     pub(super) fn supersede_version(&mut self, stored: RecordVersion, now: Duration) {
         let Some(own) = self.own.clone().filter(|own| own.version <= stored) else {
             return;
@@ -305,7 +312,8 @@ impl Engine {
     }
 
     /// Resolves a conflict with a newer gossip record that another agent instance published under
-    /// this node's name. This node either refutes the record or gives up the name.
+    /// this node's name. This node either refutes the record or gives up the name. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     ///
     /// The record comes from another node, or from an earlier run whose incarnation this node has
     /// lost. A live node wins. If both are live, the lower instance number wins, so the conflict

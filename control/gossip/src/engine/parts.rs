@@ -1,4 +1,5 @@
-//! Splits a node's announcement into record parts that each fit in a datagram.
+//! Splits the addresses and prefixes that a node advertises into parts that are signed separately
+//! and each fit in a datagram.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -21,8 +22,9 @@ pub struct Announcement {
 }
 
 /// One item that a node advertises: a prefix claim, the IP of a pod that has moved to the node, or
-/// a prefix delegated to another node. The item can be placed in any part of the node's gossip
-/// record.
+/// a prefix delegated to another node. The item can be placed in any datagram-sized part of the
+/// node's signed record of its prefixes and pods. A claim is a prefix that a node advertises as its
+/// own.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PartItem {
     Prefix(PrefixClaim),
@@ -30,12 +32,13 @@ enum PartItem {
     Delegated(Delegation),
 }
 
-/// An advertised item, such as a prefix claim, paired with the index of the item's network in the
-/// node's announcement.
+/// An advertised item, such as a prefix, paired with the index of its network in the list of
+/// networks that the node advertises.
 type IndexedItem = (usize, PartItem);
 
-/// The assignment of a node's advertised prefixes to the parts of its gossip record. A prefix stays
-/// in the same part when other advertised prefixes change.
+/// The assignment of a node's advertised prefixes to the datagram-sized parts of its gossip record.
+/// A prefix stays in the same part when other advertised prefixes change. A record is a node's
+/// signed advertisement of its prefixes or pods.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PartLayout(Vec<Vec<IndexedItem>>);
 
@@ -64,8 +67,9 @@ fn items(networks: &[NetworkPart]) -> BTreeSet<IndexedItem> {
     all
 }
 
-/// Groups `items` by network, and returns one entry for each network in `announcement`. A network
-/// that has no items is omitted unless `keep_empty` is set.
+/// Groups `items` (advertised prefixes, moved pod IPs and delegations) by network. Returns one
+/// group for each network in `announcement`, the data that this node advertises. A network that has
+/// no items is omitted unless `keep_empty` is set.
 fn networks(
     announcement: &Announcement,
     items: &[IndexedItem],
@@ -91,12 +95,13 @@ fn networks(
 }
 
 impl PartLayout {
-    /// Distributes the entries of `announcement` over the parts of this node's gossip record.
-    /// Returns the content of each part, starting with the head (first part). `template` is a head
-    /// without entries, and is used to measure the fixed size of a part.
+    /// Splits the prefixes, moved pod IPs and delegations that this node advertises
+    /// (`announcement`) into parts that each fit in one datagram. Returns the content of each part,
+    /// in order. `template` is a first part that lists none of these items, and is used to measure
+    /// the fixed size of a part.
     ///
     /// # Errors
-    /// Fails if the announcement does not fit in [`MAX_PARTS`] parts.
+    /// Fails if the items do not fit in [`MAX_PARTS`] parts.
     pub(super) fn split(
         &mut self,
         announcement: &Announcement,
@@ -156,8 +161,9 @@ impl PartLayout {
     }
 }
 
-/// Returns how many bytes are available for advertised prefixes in a part of a gossip record. The
-/// first number is for the head (first part), and the second is for each further part.
+/// Returns how many bytes are available for advertised prefixes in one datagram-sized part of a
+/// node's signed record. The first number is for the first part, and the second is for each further
+/// part.
 fn part_capacity(
     announcement: &Announcement,
     template: &NodeRecord,
@@ -255,8 +261,9 @@ mod tests {
     }
 
     proptest! {
-        /// Checks that splitting changing sets of prefixes into record parts loses no prefix and
-        /// makes no part too large. Unchanged prefixes must stay in the same part.
+        /// Checks that splitting changing sets of prefixes into datagram-sized record parts loses
+        /// no prefix and makes no part too large. Unchanged prefixes must stay in the same part. A
+        /// record is a node's signed advertisement of its prefixes or pods.
         #[test]
         fn changes_leave_the_rest_in_place(sets in prop::collection::vec(prop::collection::btree_set(0u32..300, 0..250), 1..5)) {
             let mut parts = PartLayout::default();

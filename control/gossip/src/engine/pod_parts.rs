@@ -8,14 +8,16 @@ use super::parts::encoded_len;
 use crate::pods::{PodGroup, PodIdentity};
 use crate::record::{MAX_PARTS, MAX_RECORD, NodeRecord, RecordContent, RecordVersion};
 
-/// The assignment of this node's pods to the parts of this node's gossip record.
+/// The assignment of this node's pods to the datagram-sized parts of this node's signed record of
+/// its prefixes and pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PodParts(Vec<Vec<PodGroup>>);
 
 impl PodParts {
-    /// Updates the parts of the gossip record of `node` so that they list exactly `pods`. Returns
-    /// the number of pod IPs that were left out, either because their pod group is invalid or
-    /// because there is no room for them.
+    /// Updates the datagram-sized parts of the gossip record of `node` so that they list exactly
+    /// `pods`. Returns the number of pod IPs that were left out, either because their pod group is
+    /// invalid or because there is no room for them. A record is a node's signed advertisement of
+    /// its prefixes or pods.
     pub(super) fn update(&mut self, pods: &[PodGroup], node: &str) -> usize {
         let room = part_capacity(node);
         let mut wanted = BTreeMap::<&PodIdentity, BTreeSet<IpAddr>>::new();
@@ -46,8 +48,8 @@ impl PodParts {
     }
 
     /// Adds a pod IP to an existing group of pods that has the same `identity`. If no such group
-    /// has room, starts a new group in the first record part that has room. Returns `false` if the
-    /// IP fits in no part.
+    /// has room, starts a new group in the first datagram-sized part that has room. Returns `false`
+    /// if the IP fits in no part.
     fn add(
         &mut self,
         identity: &PodIdentity,
@@ -83,12 +85,12 @@ impl PodParts {
         true
     }
 
-    /// Returns the number of record parts that list this node's pods.
+    /// Returns the number of datagram-sized parts that list this node's pods.
     pub(super) fn count(&self) -> u16 {
         u16::try_from(self.0.len()).unwrap_or(MAX_PARTS)
     }
 
-    /// Returns the part number and content of each gossip record part that lists this node's pods.
+    /// Returns the part number and content of each datagram-sized part that lists this node's pods.
     pub(super) fn contents(&self) -> impl Iterator<Item = (u16, RecordContent)> {
         let contents = self.0.iter().map(|groups| RecordContent::Pods {
             groups: groups.clone(),
@@ -103,8 +105,8 @@ fn groups_len(groups: &[PodGroup]) -> usize {
     groups.iter().map(encoded_len).sum()
 }
 
-/// Returns the number of bytes available for pod groups in each part of the gossip record of
-/// `node`.
+/// Returns the number of bytes available for pod groups in each datagram-sized part of the gossip
+/// record of `node`. A record is a node's signed advertisement of its prefixes or pods.
 fn part_capacity(node: &str) -> usize {
     let highest = RecordVersion {
         incarnation: u64::MAX,
@@ -145,7 +147,8 @@ mod tests {
     }
 
     /// Returns all pod IPs that `parts` lists, with their identities. It also asserts that each
-    /// record part can be signed.
+    /// datagram-sized record part can be signed. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     fn advertised(parts: &PodParts) -> Vec<(IpAddr, PodIdentity)> {
         let mut all = Vec::new();
         for (part, content) in parts.contents() {
@@ -184,7 +187,8 @@ mod tests {
 
     proptest! {
         /// Checks that updating the advertised pods neither loses nor duplicates a pod, and that
-        /// unchanged pods stay in the same record part.
+        /// unchanged pods stay in the same datagram-sized record part. A record is a node's signed
+        /// advertisement of its prefixes or pods.
         #[test]
         fn adding_a_pod_changes_at_most_two_parts(
             sets in prop::collection::vec(prop::collection::btree_map(2u16..400, 0u16..30, 0..200), 1..5),

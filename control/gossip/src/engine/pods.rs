@@ -10,13 +10,15 @@ use crate::pods::{NodePods, PodGroup};
 use crate::record::RecordError;
 
 /// The maximum number of previously known pod IPs that [`Engine::pods_with_fallback`] retains for a
-/// peer while parts of that peer's record are missing. The limit prevents a peer from exhausting
-/// this node's memory by withholding a part.
+/// peer while datagram-sized parts of that peer's record are missing. The limit prevents a peer
+/// from exhausting this node's memory by withholding a part. A record is a node's signed
+/// advertisement of its prefixes or pods.
 const MAX_RETAINED: usize = 16_384;
 
 impl Engine {
     /// Advertises `pods` as this node's pods. If `pods` is `None`, the node neither advertises pods
-    /// nor receives other nodes' pod records.
+    /// nor receives other nodes' pod records. A pod record is a signed list of some of a node's
+    /// pods.
     ///
     /// Returns the number of IPs omitted because their labels are invalid or too large, or because
     /// there are too many.
@@ -62,9 +64,10 @@ impl Engine {
     }
 
     /// Returns the pods of node `name`, falling back to the previously known pods in `before`.
-    /// Those pods are included only while parts of the record that the node published after its
-    /// last start are still missing. The fallback is needed because a restarted node redistributes
-    /// its pods over the record's parts, which arrive one by one.
+    /// Those pods are included only while datagram-sized parts of the record that the node
+    /// published after its last start are still missing. The fallback is needed because a restarted
+    /// node redistributes its pods over the record's parts, which arrive one by one. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     pub fn pods_with_fallback(&self, name: &str, before: &NodePods) -> NodePods {
         let mut pods = self.pods(name);
         if before.len() <= MAX_RETAINED && self.store.missing_pod_parts(name).next().is_some() {
@@ -76,15 +79,16 @@ impl Engine {
     }
 
     /// Returns whether the member at address `at` accepts the records that list pods. Members that
-    /// run older releases do not.
+    /// run older releases do not. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     pub(super) fn accepts_pod_records(&self, at: SocketAddr) -> bool {
         let member = self.members().find(|member| member.address == at);
         let head = member.and_then(|member| self.head(&member.name));
         head.is_some_and(|held| held.record.pod_parts().is_some())
     }
 
-    /// Requests the missing record parts that list the pods of `node`. The request goes to `from`,
-    /// the peer that sent the head of that node's record.
+    /// Requests the missing datagram-sized parts of the signed pod list of `node`. The request goes
+    /// to `from`, the peer that sent the message that declares how many parts there are.
     pub(super) fn request_missing_pods(&mut self, from: SocketAddr, node: &str, now: Duration) {
         if self.pods.is_none() {
             return;

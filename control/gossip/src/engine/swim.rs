@@ -148,7 +148,7 @@ impl Engine {
 
     /// Treats every node with a stored record as a live member, until SWIM finds otherwise. Large
     /// simulations start this way, because simulating N nodes that really join takes N² steps per
-    /// node.
+    /// node. A record is a node's signed advertisement of its prefixes or pods.
     pub fn assume_members(&mut self, now: Duration) {
         let records = self.store.iter().map(|held| &*held.record);
         let others = records.filter(|record| record.name != self.member().name);
@@ -157,7 +157,8 @@ impl Engine {
     }
 
     /// Probes one randomly chosen node that has a stored record but is unreachable. These probes
-    /// let the cluster rejoin after a network partition.
+    /// let the cluster rejoin after a network partition. A record is a node's signed advertisement
+    /// of its prefixes or pods.
     pub(super) fn probe_random_unreachable(&mut self) {
         let me = self.foca.identity().clone();
         // Match the instance too, because another member may use the same name.
@@ -216,7 +217,8 @@ pub(super) fn swim_config(detection: SwimTimings, others: usize) -> foca::Config
 }
 
 /// Returns the SWIM identity of the node that `record` describes. Returns `None` if `record` is a
-/// tombstone, or is not the head (first part) of the node's record.
+/// tombstone, or is not the first datagram-sized part of the node's signed record of its prefixes
+/// and pods.
 pub(super) fn member_from_record(record: &NodeRecord) -> Option<Member> {
     let RecordContent::Here { gossip, .. } = record.content else {
         return None;

@@ -20,20 +20,22 @@ use crate::certificate::{Certificate, is_valid_node_name};
 use crate::pods::{PodGroup, is_usable_address};
 
 /// The maximum size of a signed record in bytes. A message that contains one record of this size
-/// fits in a datagram.
+/// fits in a datagram. A record is a node's signed advertisement of its prefixes or pods.
 pub const MAX_RECORD: usize = 1100;
 
-/// The maximum number of parts in a node's record, enough for about 14,000 IPv4 prefixes.
+/// The maximum number of datagram-sized parts in a node's signed record of its addresses and
+/// prefixes, enough for about 14,000 IPv4 prefixes.
 pub const MAX_PARTS: u16 = 256;
 
-/// The VNI of a placeholder network entry in a node's gossip record. The entry's port field holds
-/// the number of record parts that list the node's pods. No Viaduct release allows this VNI for a
-/// real network.
+/// The VNI of a placeholder network entry in a node's signed record of its prefixes and pods. The
+/// entry's port field holds the number of datagram-sized parts that list the node's pods. No
+/// Viaduct release allows this VNI for a real network.
 const PODS_VNI: u32 = 0;
 
 /// The upper bound for a prefix claim's Unix timestamp, and for the incarnation number of a
 /// previously unknown node. As a Unix time, the bound is thousands of years in the future. The
-/// bound is still low enough that adding to such a timestamp or number cannot overflow.
+/// bound is still low enough that adding to such a timestamp or number cannot overflow. A claim is
+/// a prefix that a node advertises as its own.
 pub const MAX_SECONDS: u64 = 1 << 40;
 /// The limit, in seconds, on how far a received incarnation number can be ahead. The number is
 /// compared with the node's stored incarnation or the local Unix time, whichever is higher.
@@ -41,56 +43,64 @@ pub const MAX_SECONDS: u64 = 1 << 40;
 /// time, or to its previous incarnation plus 1 if that is higher.
 pub const MAX_JUMP: u64 = 30 * 24 * 3600;
 
-/// The version of a record. A higher version replaces a lower one.
+/// The version of a record. A higher version replaces a lower one. A record is a node's signed
+/// advertisement of its prefixes or pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RecordVersion {
     /// A number that increases each time the node starts.
     pub incarnation: u64,
     /// A counter that increases with each change to the record while `incarnation` stays the same.
+    /// A record is a node's signed advertisement of its prefixes or pods.
     pub change: u64,
 }
 
-/// One part of the state that a node advertises through gossip. The fields `name`, `part` and
-/// `version` must come first, because they are sometimes decoded without the remaining fields.
+/// One datagram-sized part of the state that a node advertises through gossip: its addresses,
+/// prefixes and pods. The fields `name`, `part` and `version` must come first, because they are
+/// sometimes decoded without the remaining fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     /// The node's name.
     pub name: String,
-    /// The index of this part within the node's record. Part 0 is called the head.
+    /// The index of this datagram-sized part within the node's signed record of its prefixes and
+    /// pods. Part 0 is called the head.
     pub part: u16,
-    /// The version of this part.
+    /// The version of this datagram-sized part of the node's advertised state.
     pub version: RecordVersion,
     /// A random number chosen at startup, which distinguishes two nodes with the same name.
     pub instance: u64,
     /// The node's incarnation number at startup. The incarnation in `version` is higher than this
-    /// if the node has had to refute a record issued under its name.
+    /// if the node has had to refute a record issued under its name. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     pub started: u64,
     /// The node's certificate, if the cluster has a CA. Only the head (part 0) of a record includes
-    /// the certificate.
+    /// the certificate. A record is a node's signed advertisement of its prefixes or pods.
     pub certificate: Option<Certificate>,
     /// The payload.
     pub content: RecordContent,
 }
 
-/// The payload of a record.
+/// The payload of a record. A record is a node's signed advertisement of its prefixes or pods.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordContent {
-    /// The head (first part) of the record of a node that is currently in the cluster.
+    /// The first datagram-sized part of the record of a node that is currently in the cluster. A
+    /// record is a node's signed advertisement of its prefixes or pods.
     Here {
         /// The node's gossip address.
         gossip: SocketAddr,
         /// The node's underlay addresses. The first of each family is its VTEP.
         vteps: Vec<IpAddr>,
-        /// The number of parts including the head, from 1 to [`MAX_PARTS`].
+        /// The number of datagram-sized parts that hold the node's addresses and prefixes,
+        /// including this first one. Ranges from 1 to [`MAX_PARTS`].
         parts: u16,
         /// The node's tunnel parameters and prefixes in each overlay network.
         networks: Vec<NetworkPart>,
     },
-    /// A continuation part of a node's record. It holds the network entries that do not fit in the
-    /// head (first part).
+    /// A further datagram-sized part of a node's signed record. It holds the prefixes, moved pod
+    /// IPs and delegations that do not fit in the first part.
     More {
-        /// The additional network entries. Their VNIs, ports and MACs are the same as in the head
-        /// (first part) of the record.
+        /// The additional prefixes, moved pod IPs and delegations, by network. Each network's VNI,
+        /// port and MACs are the same as in the first datagram-sized part of the node's advertised
+        /// state.
         networks: Vec<NetworkPart>,
     },
     /// A tombstone which states that the node and its pods have left the cluster.
@@ -98,7 +108,7 @@ pub enum RecordContent {
     /// A tombstone that another node signed because an operator ran `forget`. It frees the node
     /// name for use with a different signing key.
     Forgotten,
-    /// A part that lists some of the node's pods.
+    /// One datagram-sized part of the list of the node's pods.
     Pods {
         /// The pods, grouped by identity.
         groups: Vec<PodGroup>,
@@ -125,7 +135,7 @@ pub struct NetworkPart {
     pub delegated: Vec<Delegation>,
 }
 
-/// A prefix that a node claims.
+/// A prefix that a node advertises as its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PrefixClaim {
     /// The claimed prefix.
@@ -146,7 +156,7 @@ pub struct Delegation {
 }
 
 impl NetworkPart {
-    /// Returns a copy of this network entry with empty lists of prefixes, moved pods and
+    /// Returns a copy of this network's description with empty lists of prefixes, moved pods and
     /// delegations.
     #[must_use]
     pub fn without_entries(&self) -> Self {
@@ -159,7 +169,8 @@ impl NetworkPart {
     }
 
     /// Appends the prefixes, moved pods and delegations of `other`, which describes the same
-    /// network in another part of the record.
+    /// network in another datagram-sized part of the record. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     fn append(&mut self, other: &Self) {
         self.prefixes.extend_from_slice(&other.prefixes);
         self.moved.extend_from_slice(&other.moved);
@@ -167,15 +178,18 @@ impl NetworkPart {
     }
 }
 
-/// The reason why a record is invalid.
+/// The reason why a record is invalid. A record is a node's signed advertisement of its prefixes or
+/// pods.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
 )]
 pub enum RecordError {
-    /// The record exceeds [`MAX_RECORD`] bytes, or the announcement exceeds [`MAX_PARTS`] parts.
+    /// One signed part of a node's advertised state exceeds [`MAX_RECORD`] bytes, or that state
+    /// needs more than [`MAX_PARTS`] parts.
     #[error("it does not fit in {MAX_PARTS} parts of {MAX_RECORD} bytes; announce fewer prefixes")]
     TooLong,
-    /// The record cannot be decoded, or has trailing bytes.
+    /// The record cannot be decoded, or has trailing bytes. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     #[error("it is malformed")]
     Malformed,
     /// The node name is invalid.
@@ -183,8 +197,8 @@ pub enum RecordError {
         "its node name is empty, too long, or has characters other than a-z, 0-9, '.', '-', '_'"
     )]
     BadName,
-    /// A field is invalid: for example a prefix with host bits, a claim in the far future, a VNI of
-    /// more than 24 bits, an unusable address or a malformed pod label.
+    /// A field is invalid: for example a prefix with host bits, a prefix with a timestamp in the
+    /// far future, a VNI of more than 24 bits, an unusable address or a malformed pod label.
     #[error("it has an invalid prefix, timestamp, VNI, address or label")]
     Impossible,
     /// The signature does not match the key.
@@ -206,13 +220,15 @@ impl RecordError {
 }
 
 impl NodeRecord {
-    /// Returns the lookup key under which this record part is stored.
+    /// Returns the lookup key under which this datagram-sized record part is stored. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     pub fn id(&self) -> NameHash {
         NameHash::of_part(&self.name, self.part)
     }
 
-    /// Returns the number of parts that the node's record has, as declared in its head (first
-    /// part). Returns 0 if `self` is a tombstone or is not a head.
+    /// Returns the number of datagram-sized parts that hold the node's addresses and prefixes. Only
+    /// the first part declares that number, so this returns 0 for any other part and for a
+    /// tombstone.
     pub fn parts(&self) -> u16 {
         match self.content {
             RecordContent::Here { parts, .. } => parts,
@@ -220,9 +236,9 @@ impl NodeRecord {
         }
     }
 
-    /// Returns the number of record parts that list the node's pods, as declared in `self`, the
-    /// head (first part) of the node's record. `None` means that the node neither advertises its
-    /// own pods nor accepts pod lists from other nodes.
+    /// Returns the number of datagram-sized parts that list the node's pods, as declared in `self`,
+    /// the first part of the node's signed record of its prefixes and pods. `None` means that the
+    /// node neither advertises its own pods nor accepts pod lists from other nodes.
     pub(super) fn pod_parts(&self) -> Option<u16> {
         let RecordContent::Here { networks, .. } = &self.content else {
             return None;
@@ -231,8 +247,9 @@ impl NodeRecord {
         Some(marker.port.min(MAX_PARTS))
     }
 
-    /// Stores in a record's head (first part) the number of parts that list the node's pods. Call
-    /// this at most once per record.
+    /// Stores in a record's first datagram-sized part the number of parts that list the node's
+    /// pods. Call this at most once per record. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     pub(super) fn declare_pod_parts(&mut self, parts: u16) {
         if let RecordContent::Here { networks, .. } = &mut self.content {
             networks.push(NetworkPart {
@@ -247,7 +264,8 @@ impl NodeRecord {
         }
     }
 
-    /// Returns the network entries of this record. Tombstones and parts that list pods have none.
+    /// Returns the networks, with their prefixes, that this part of a node's advertised state
+    /// lists. Tombstones and parts that list pods have none.
     pub fn networks(&self) -> &[NetworkPart] {
         match &self.content {
             RecordContent::Here { networks, .. } | RecordContent::More { networks } => networks,
@@ -255,8 +273,8 @@ impl NodeRecord {
         }
     }
 
-    /// Merges the network entries of `other`, a continuation part of a node's record, into `self`,
-    /// the head of that record.
+    /// Merges the networks and prefixes of `other` into `self`. Both are datagram-sized parts of
+    /// one node's advertised state: `self` is the first part, and `other` is a later one.
     pub(super) fn append(&mut self, other: &Self) {
         let RecordContent::Here { networks, .. } = &mut self.content else {
             return;
@@ -309,18 +327,20 @@ impl NodeRecord {
     }
 }
 
-/// The lookup key of one part of a node's gossip record. It is the first 64 bits of the SHA-256 of
-/// the node name and the part number.
+/// The lookup key of one datagram-sized part of a node's signed record of its prefixes and pods. It
+/// is the first 64 bits of the SHA-256 of the node name and the part number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NameHash(pub u64);
 
 impl NameHash {
-    /// Returns the lookup key for the head (part 0) of the record of node `name`.
+    /// Returns the lookup key for the first datagram-sized part of the state that node `name`
+    /// advertises.
     pub fn of(name: &str) -> Self {
         Self::of_part(name, 0)
     }
 
-    /// Returns the lookup key for part number `part` of the record of node `name`.
+    /// Returns the lookup key for one datagram-sized part, number `part`, of the state that node
+    /// `name` advertises.
     pub fn of_part(name: &str, part: u16) -> Self {
         let mut context = ring::digest::Context::new(&ring::digest::SHA256);
         context.update(name.as_bytes());

@@ -1,4 +1,5 @@
-//! Encodes, signs and verifies a record.
+//! Encodes, signs and verifies a record. A record is a node's signed advertisement of its prefixes
+//! or pods.
 
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
@@ -6,10 +7,12 @@ use serde::{Deserialize, Serialize};
 use super::{MAX_RECORD, NodeRecord, RecordError, RecordVersion};
 use crate::certificate::PublicKey;
 
-/// An encoded record with its signature.
+/// An encoded record with its signature. A record is a node's signed advertisement of its prefixes
+/// or pods.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedRecord {
-    /// The record in postcard's encoding.
+    /// The record in postcard's encoding. A record is a node's signed advertisement of its prefixes
+    /// or pods.
     #[serde(with = "crate::bytes")]
     pub bytes: Vec<u8>,
     /// The signer's public key.
@@ -20,13 +23,15 @@ pub struct SignedRecord {
 }
 
 /// Returns the bytes that a record's signature covers. They include the cluster name, so the
-/// signature is invalid in any other cluster.
+/// signature is invalid in any other cluster. A record is a node's signed advertisement of its
+/// prefixes or pods.
 fn signed_bytes(cluster: &str, bytes: &[u8]) -> Vec<u8> {
     [b"viaduct record\0", cluster.as_bytes(), b"\0", bytes].concat()
 }
 
 impl SignedRecord {
-    /// Signs a record for a cluster.
+    /// Signs a record for a cluster. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     ///
     /// # Errors
     /// Fails if the record is invalid or exceeds [`MAX_RECORD`] bytes.
@@ -51,17 +56,20 @@ impl SignedRecord {
     }
 
     /// Returns the approximate number of bytes that the record takes up in a message. The estimate
-    /// can be a few bytes too low.
+    /// can be a few bytes too low. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     pub fn len(&self) -> usize {
         self.bytes.len() + self.key.len() + self.signature.len() + 4
     }
 
-    /// Always returns `false`, because a signed record includes a key.
+    /// Always returns `false`, because a signed record includes a key. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Decodes and validates the record. Use [`verify`](Self::verify) to check the signature.
+    /// Decodes and validates the record. Use [`verify`](Self::verify) to check the signature. A
+    /// record is a node's signed advertisement of its prefixes or pods.
     ///
     /// # Errors
     /// Fails if the record is too large or malformed, or has an invalid field.
@@ -78,7 +86,8 @@ impl SignedRecord {
         Ok(record)
     }
 
-    /// Decodes only the leading node name, part number and version, without validating them.
+    /// Decodes only the leading fields, without validating them: the node name, the index of this
+    /// datagram-sized part of the node's advertised state, and the part's version.
     pub(crate) fn peek(&self) -> Option<(&str, u16, RecordVersion)> {
         let peeked = postcard::take_from_bytes(&self.bytes);
         peeked.ok().map(|(peeked, _)| peeked)

@@ -56,7 +56,8 @@ fn signature_verifies_only_for_the_unmodified_record() {
     }
 }
 
-/// The record payload as it is defined in older releases, which do not support pod records.
+/// The record payload as it is defined in older releases, which do not support pod records (nodes'
+/// signed lists of their pods).
 #[derive(Debug, PartialEq, Deserialize)]
 enum ContentWithoutPods {
     Here {
@@ -72,7 +73,8 @@ enum ContentWithoutPods {
     Forgotten,
 }
 
-/// A complete record as it is defined in older releases, which do not support pod records.
+/// A complete record as it is defined in older releases, which do not support pod records (nodes'
+/// signed lists of their pods).
 type RecordWithoutPods = (
     String,
     u16,

@@ -1,5 +1,6 @@
 //! Anti-entropy between two nodes' record stores. The nodes first compare one hash per bucket of
-//! records. For the buckets that differ, they then compare the keys and versions of the records.
+//! records. For the buckets that differ, they then compare the keys and versions of the records. A
+//! record is a node's signed advertisement of its prefixes or pods.
 
 use std::collections::BTreeMap;
 
@@ -9,32 +10,37 @@ use super::{RecordTable, StoredRecord};
 use crate::record::{NameHash, RecordVersion, SignedRecord};
 
 /// The number of hash buckets in a digest of the stored gossip records. The top 7 bits of a
-/// record's key select the record's bucket.
+/// record's key select the record's bucket. A record is a node's signed advertisement of its
+/// prefixes or pods.
 pub(crate) const BUCKETS: usize = 128;
 /// The maximum number of record summaries in a [`SummaryRange`]. The limit ensures that a message
-/// with one range fits within any path MTU.
+/// with one range fits within any path MTU. A record is a node's signed advertisement of its
+/// prefixes or pods.
 pub(super) const MAX_RANGE: usize = 12;
 
-/// The key, version and hash of a record, without its content.
+/// The key, version and hash of a record, without its content. A record is a node's signed
+/// advertisement of its prefixes or pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordSummary {
-    /// The record's key.
+    /// The lookup key of a node's signed record of its prefixes or pods.
     pub name: NameHash,
-    /// The record's version.
+    /// The version of a node's signed record of its prefixes or pods.
     pub version: RecordVersion,
-    /// A hash of the record, which distinguishes two records with the same version.
+    /// A hash of the record, which distinguishes two records with the same version. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     pub content: u64,
 }
 
 /// The summaries of all gossip records in a node's store whose lookup keys lie between `first` and
-/// `last`.
+/// `last`. A record is a node's signed advertisement of its prefixes or pods.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SummaryRange {
     /// The lowest key in the range.
     pub first: NameHash,
     /// The highest key in the range, inclusive.
     pub last: NameHash,
-    /// The records in the range, at most [`MAX_RANGE`].
+    /// The records in the range, at most [`MAX_RANGE`]. A record is a node's signed advertisement
+    /// of its prefixes or pods.
     pub records: Vec<RecordSummary>,
 }
 
@@ -43,12 +49,14 @@ fn truncate_hash(hash: u64) -> u32 {
     u32::try_from(hash >> 32).unwrap_or(0)
 }
 
-/// Returns the index of the bucket for a record key.
+/// Returns the index of the bucket for a record key. A record is a node's signed advertisement of
+/// its prefixes or pods.
 pub(super) fn bucket(name: NameHash) -> usize {
     usize::try_from(name.0 >> 57).unwrap_or(0)
 }
 
-/// Returns the value that is XORed into the hash of a digest bucket for the record `stored`.
+/// Returns the value that is XORed into the hash of a digest bucket for the record `stored`. A
+/// record is a node's signed advertisement of its prefixes or pods.
 pub(super) fn bucket_contribution(name: NameHash, stored: &StoredRecord) -> u64 {
     if stored.v1 {
         return 0;
@@ -69,7 +77,7 @@ impl RecordTable {
 
     /// Compares the local bucket hashes with those in a peer's `digest`, and returns summaries of
     /// the records in each bucket that differs. The first hash in `digest` belongs to bucket number
-    /// `first`.
+    /// `first`. A record is a node's signed advertisement of its prefixes or pods.
     pub fn differing_ranges(&self, first: usize, digest: &[u32]) -> Vec<SummaryRange> {
         let buckets = self.digest().iter().enumerate().skip(first);
         buckets
@@ -81,7 +89,8 @@ impl RecordTable {
     }
 
     /// Returns summaries of all records in digest bucket `number`, split into key ranges that
-    /// together cover the bucket.
+    /// together cover the bucket. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     fn ranges(&self, number: usize) -> Vec<SummaryRange> {
         let start = u64::try_from(number).unwrap_or(u64::MAX) << 57;
         let end = NameHash(start | ((1 << 57) - 1));
@@ -117,7 +126,7 @@ impl RecordTable {
 
     /// Compares this table with a peer's summaries of a key range. Returns the keys of the records
     /// to request from the peer, and the local records that the peer lacks or has in an older
-    /// version.
+    /// version. A record is a node's signed advertisement of its prefixes or pods.
     pub fn compare(&self, other: &SummaryRange) -> (Vec<NameHash>, Vec<&SignedRecord>) {
         let rank = |s: &RecordSummary| (s.version, s.content);
         let own = |name| self.get(name).map(|h| (h.record.version, h.content_hash));

@@ -1,4 +1,5 @@
-//! The store of every node's latest records.
+//! The store of every node's latest records. A record is a node's signed advertisement of its
+//! prefixes or pods.
 //!
 //! Stores converge: two that have seen the same records hold the same state, regardless of order
 //! and duplicates.
@@ -27,14 +28,17 @@ use crate::signature_cache::{DecodedRecord, SignatureCache, fingerprint};
 use crate::trust::{TrustError, TrustPolicy};
 
 /// How long the tombstone of a node that has left the cluster is kept. The tombstone prevents peers
-/// from reintroducing an older record of that node.
+/// from reintroducing an older record of that node. A record is a node's signed advertisement of
+/// its prefixes or pods.
 pub const TOMBSTONE_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// A verified record in the store.
+/// A verified record in the store. A record is a node's signed advertisement of its prefixes or
+/// pods.
 #[derive(Clone, Debug)]
 pub struct StoredRecord {
     decoded: Arc<DecodedRecord>,
-    /// The time at which the record was stored, on the engine's monotonic clock.
+    /// The time at which the record was stored, on the engine's monotonic clock. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     pub since: Duration,
 }
 
@@ -48,46 +52,55 @@ impl Deref for StoredRecord {
 
 impl StoredRecord {
     /// Returns the record's version and content hash as a sort key. If two records have the same
-    /// node name and part number, the store keeps the one with the higher sort key.
+    /// node name and part number, the store keeps the one with the higher sort key. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     pub(super) fn rank(&self) -> (RecordVersion, u64) {
         (self.record.version, self.content_hash)
     }
 }
 
-/// The result of trying to add a gossip record to the store.
+/// The result of trying to add a gossip record to the store. A record is a node's signed
+/// advertisement of its prefixes or pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OfferOutcome {
-    /// The record was stored, and should be pushed to peers.
+    /// The record was stored, and should be pushed to peers. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     Accepted {
-        /// The record's key.
+        /// The lookup key of a node's signed record of its prefixes or pods.
         name: NameHash,
-        /// Whether the store held, or might have held, an earlier version of this record.
+        /// Whether the store held, or might have held, an earlier version of this record. A record
+        /// is a node's signed advertisement of its prefixes or pods.
         replaced: bool,
     },
-    /// The record was not stored. Either it is not newer than the stored record, or it is a
-    /// continuation part that the stored head (first part) of the node's record does not declare.
+    /// The record was not stored. Either it is not newer than the stored record, or it is a later
+    /// datagram-sized part of a large record, and the stored first part does not declare it. A
+    /// record is a node's signed advertisement of its prefixes or pods.
     Ignored,
-    /// The record was rejected.
+    /// The node's signed record of its prefixes or pods was rejected.
     Rejected(StoreError),
 }
 
-/// The reason why the store rejected a record. Each reason has its own counter.
+/// The reason why the store rejected a record. Each reason has its own counter. A record is a
+/// node's signed advertisement of its prefixes or pods.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
 )]
 pub enum StoreError {
-    /// The record is malformed or has a bad signature.
+    /// The record is malformed or has a bad signature. A record is a node's signed advertisement of
+    /// its prefixes or pods.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// The signing key is not trusted for the record's node.
+    /// The signing key is not trusted for the record's node. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     #[error(transparent)]
     Trust(#[from] TrustError),
     /// The record is a tombstone created by the `forget` command, but the node that it would remove
-    /// might still be alive.
+    /// might still be alive. A record is a node's signed advertisement of its prefixes or pods.
     #[error("it marks its node as forgotten, but that node is reachable")]
     Lives,
     /// The record's incarnation number is implausibly high, so its node might be unable to replace
-    /// the record with a newer one.
+    /// the record with a newer one. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     #[error(
         "its incarnation is more than {} days ahead of both the stored one and the clock; correct \
          its node's clock, then restart that node's agent",
@@ -110,7 +123,7 @@ impl StoreError {
 }
 
 /// A record that has passed [`RecordStore::validate`], and is therefore allowed to replace the
-/// stored version.
+/// stored version. A record is a node's signed advertisement of its prefixes or pods.
 #[derive(Debug)]
 pub struct ValidatedRecord {
     decoded: Arc<DecodedRecord>,
@@ -118,7 +131,8 @@ pub struct ValidatedRecord {
 }
 
 impl ValidatedRecord {
-    /// Returns the decoded record.
+    /// Returns the decoded record. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     pub fn record(&self) -> &NodeRecord {
         &self.decoded.record
     }
@@ -128,13 +142,14 @@ impl ValidatedRecord {
 /// pods. Each table has its own digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableKind {
-    /// The records with nodes' addresses and prefixes.
+    /// The signed records of nodes' addresses and prefixes.
     Nodes,
     /// The records that list nodes' pods. Older releases do not accept these records.
     Pods,
 }
 
-/// The latest verified records of each node.
+/// The latest verified records of each node. A record is a node's signed advertisement of its
+/// prefixes or pods.
 #[derive(Debug)]
 pub struct RecordStore {
     cluster: Box<str>,
@@ -162,7 +177,8 @@ impl RecordStore {
         self.signature_cache = Some(cache);
     }
 
-    /// Stores a record if it passes [`validate`](Self::validate).
+    /// Stores a record if it passes [`validate`](Self::validate). A record is a node's signed
+    /// advertisement of its prefixes or pods.
     pub fn offer(
         &mut self,
         signed: &SignedRecord,
@@ -178,7 +194,8 @@ impl RecordStore {
     }
 
     /// Validates and stores a record that was loaded from the cache file `NODE.records`. The record
-    /// is allowed to be of protocol version 1.
+    /// may be encoded in the obsolete version 1 of the gossip protocol. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     pub(super) fn restore(
         &mut self,
         signed: &SignedRecord,
@@ -205,7 +222,8 @@ impl RecordStore {
         }
     }
 
-    /// Stores a validated record.
+    /// Stores a validated record. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     pub fn accept(&mut self, new: ValidatedRecord, now: Duration) -> OfferOutcome {
         let ValidatedRecord {
             decoded: checked,
@@ -224,8 +242,9 @@ impl RecordStore {
     }
 
     /// Checks that a record is valid, trusted and newer than the stored one. Returns `None` if the
-    /// record is not newer. It also returns `None` for a continuation part that the stored head
-    /// (first part) of the node's record does not declare.
+    /// record is not newer. It also returns `None` for a later datagram-sized part of a large
+    /// record, if the stored first part does not declare it. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     ///
     /// Any trusted node may sign a `forget`, unless `is_alive` holds for the target's stored
     /// record. A hash breaks ties between equal versions, so all nodes keep the same record.
@@ -294,7 +313,8 @@ impl RecordStore {
     }
 
     /// Returns whether the store holds exactly this record, or a newer version that is signed with
-    /// the same key. Only the record's leading fields are decoded for this check.
+    /// the same key. Only the record's leading fields are decoded for this check. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     fn is_duplicate_or_older(&self, signed: &SignedRecord) -> bool {
         let Some((name, part, version)) = signed.peek() else {
             return false;
@@ -307,7 +327,8 @@ impl RecordStore {
     }
 
     /// Decodes a record, or finds the decoded record in the signature cache. The returned flag is
-    /// `true` if the record's signature is already verified.
+    /// `true` if the record's signature is already verified. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     fn decode_cached(
         &self,
         signed: &SignedRecord,
@@ -334,9 +355,10 @@ impl RecordStore {
         Ok(())
     }
 
-    /// Returns whether `part` belongs to the stored record of its node. The stored head (first
-    /// part) of that record must declare `part`, and the head and `part` must be signed with the
-    /// same key.
+    /// Returns whether `part` belongs to the stored record of its node. The stored first
+    /// datagram-sized part of that record must declare `part`, and the first part and `part` must
+    /// be signed with the same key. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     fn head_declares(&self, part: &NodeRecord, signed: &SignedRecord) -> bool {
         let head = self.get(NameHash::of(&part.name));
         head.is_some_and(|head| {
@@ -396,8 +418,9 @@ impl RecordStore {
         expired
     }
 
-    /// Returns a node's complete record, built by merging all other stored parts into `head`, the
-    /// first part. If `head` is the only part, it is returned without being copied.
+    /// Returns a node's complete record, built by merging all other stored datagram-sized parts
+    /// into `head`, the first part. If `head` is the only part, it is returned without being
+    /// copied. A record is a node's signed advertisement of its prefixes or pods.
     pub fn merged_record(&self, head: &StoredRecord) -> Arc<NodeRecord> {
         let parts = (1..head.record.parts()).map(|part| NameHash::of_part(&head.record.name, part));
         let parts: Vec<_> = parts.filter_map(|name| self.get(name)).collect();
@@ -411,15 +434,17 @@ impl RecordStore {
         Arc::new(whole)
     }
 
-    /// Returns each node's record with all parts merged, and the time at which the record's head
-    /// (first part) was stored.
+    /// Returns each node's record with all parts merged, and the time at which the record's first
+    /// datagram-sized part was stored. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     pub fn nodes(&self) -> impl Iterator<Item = (Arc<NodeRecord>, Duration)> {
         let heads = self.iter().filter(|held| held.record.part == 0);
         heads.map(|held| (self.merged_record(held), held.since))
     }
 
-    /// Returns the pods of node `name`, by IP. If two parts of the node's record list the same IP,
-    /// the newer part wins, because an update of the older part may still be in flight.
+    /// Returns the pods of node `name`, by IP. If two datagram-sized parts of the node's record
+    /// list the same IP, the newer part wins, because an update of the older part may still be in
+    /// flight. A record is a node's signed advertisement of its prefixes or pods.
     pub fn pods(&self, name: &str) -> NodePods {
         let mut parts: Vec<_> = self.pod_parts(name).filter_map(|it| self.get(it)).collect();
         parts.sort_by_key(|held| held.rank());
@@ -437,9 +462,10 @@ impl RecordStore {
         all
     }
 
-    /// Returns the lookup keys of the missing record parts that list the pods of node `name`. A
-    /// stored part also counts as missing if its incarnation number differs from that of the
-    /// record's head (first part).
+    /// Returns the lookup keys of the missing datagram-sized parts that list the pods of node
+    /// `name`. A stored part also counts as missing if its incarnation number differs from that of
+    /// the record's head (first part). A record is a node's signed advertisement of its prefixes or
+    /// pods.
     pub(super) fn missing_pod_parts(&self, name: &str) -> impl Iterator<Item = NameHash> {
         let incarnation = |name| self.get(name).map(|it| it.record.version.incarnation);
         let of_head = incarnation(NameHash::of(name));
@@ -447,25 +473,27 @@ impl RecordStore {
             .filter(move |it| incarnation(*it) != of_head)
     }
 
-    /// Returns the lookup keys of the record parts that list the pods of node `name`, as declared
-    /// in the head of its record.
+    /// Returns the lookup keys of the datagram-sized parts of the pod list of node `name`. The
+    /// first part of the node's advertised state declares how many there are.
     fn pod_parts(&self, name: &str) -> impl Iterator<Item = NameHash> {
         let head = self.get(NameHash::of(name));
         let parts = head.and_then(|it| it.record.pod_parts()).unwrap_or(0);
         (0..parts).map(move |part| NameHash::of_part(name, MAX_PARTS + part))
     }
 
-    /// Looks up a node record or a pod record by its key.
+    /// Looks up a node record or a pod record by its key. A record is a node's signed advertisement
+    /// of its prefixes or pods.
     pub fn get(&self, name: NameHash) -> Option<&StoredRecord> {
         self.records.get(name).or_else(|| self.pods.get(name))
     }
 
-    /// Iterates over the node records in key order, excluding pod records.
+    /// Iterates over the node records in key order, excluding pod records (nodes' signed lists of
+    /// their pods).
     pub fn iter(&self) -> impl Iterator<Item = &StoredRecord> {
         self.records.iter()
     }
 
-    /// Returns the table of node records or of pod records.
+    /// Returns the table of node records or of pod records (nodes' signed lists of their pods).
     pub const fn table(&self, kind: TableKind) -> &RecordTable {
         match kind {
             TableKind::Nodes => &self.records,
@@ -475,7 +503,8 @@ impl RecordStore {
 }
 
 /// Returns whether a record's incarnation number is plausible. The number must be low enough that
-/// the record's node can still replace the record by publishing a higher incarnation number.
+/// the record's node can still replace the record by publishing a higher incarnation number. A
+/// record is a node's signed advertisement of its prefixes or pods.
 ///
 /// For a known node, the bound is [`MAX_JUMP`] above the stored incarnation or the clock. The
 /// node's own records may jump twice as far, so that peers that missed a forged record still accept
@@ -496,7 +525,8 @@ fn is_plausible(
     record.version.incarnation.max(record.started) <= limit
 }
 
-/// Returns the first 64 bits of the SHA-256 of a record's bytes and signature.
+/// Returns the first 64 bits of the SHA-256 of a record's bytes and signature. A record is a node's
+/// signed advertisement of its prefixes or pods.
 fn content_hash(signed: &SignedRecord) -> u64 {
     let mut context = ring::digest::Context::new(&ring::digest::SHA256);
     context.update(&signed.bytes);

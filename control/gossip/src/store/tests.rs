@@ -1,4 +1,5 @@
-//! Tests of which records the store accepts and keeps.
+//! Tests of which records the store accepts and keeps. A record is a node's signed advertisement of
+//! its prefixes or pods.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ fn signed(name: &str, incarnation: u64, change: u64, instance: u64) -> SignedRec
 
 const NOW: Duration = Duration::ZERO;
 /// The Unix time used in these tests. It is close enough to the incarnation numbers of the test
-/// records that the store accepts those numbers as plausible.
+/// records that the store accepts those numbers as plausible. A record is a node's signed
+/// advertisement of its prefixes or pods.
 const CLOCK: u64 = 1_000;
 
 fn dead(_: &NodeRecord) -> bool {
@@ -76,7 +78,8 @@ fn a_version_1_record_is_restored_but_not_shared() {
     assert_eq!(store.records.digest(), peer.records.digest());
 }
 
-/// Returns the signed head (first part) of a record that has `parts` parts.
+/// Returns the signed first datagram-sized part of a record that has `parts` parts. A record is a
+/// node's signed advertisement of its prefixes or pods.
 fn head_with_parts(incarnation: u64, change: u64, parts: u16, seed: u8) -> SignedRecord {
     let mut head = record("a", incarnation, change);
     if let RecordContent::Here { parts: said, .. } = &mut head.content {
@@ -138,8 +141,8 @@ fn parts_come_and_go_with_their_head() {
     );
 }
 
-/// Returns a signed record part that lists the pods in `groups`. `number` is the part's index among
-/// the parts that list pods. `change` is the change counter in the part's version.
+/// Returns a signed datagram-sized part that lists the pods in `groups`. `number` is the part's
+/// index among the parts that list pods. `change` is the change counter in the part's version.
 fn pods(number: u16, change: u64, groups: &[PodGroup]) -> SignedRecord {
     let mut part = record("a", 1, change);
     part.part = MAX_PARTS + number;
@@ -336,7 +339,7 @@ fn repair(a: &mut RecordStore, b: &mut RecordStore) {
 proptest! {
     /// Checks that a store keeps the highest-ranked record of each node, even if records arrive in
     /// any order or more than once. It also checks that exchanging digests finds all differences
-    /// between two stores.
+    /// between two stores. A record is a node's signed advertisement of its prefixes or pods.
     #[test]
     fn stores_converge(
         offers in prop::collection::vec(("[a-d]{1,3}", 1u64..4, 1u64..4, 1u64..3), 1..60),

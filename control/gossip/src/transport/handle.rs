@@ -24,40 +24,48 @@ pub struct GossipStatus {
     pub me: Member,
     /// The live members, excluding this node.
     pub members: Vec<Member>,
-    /// All nodes that have a record, including this one.
+    /// All nodes that have a record, including this one. A record is a node's signed advertisement
+    /// of its prefixes or pods.
     pub nodes: GossipNodes,
     /// The number of datagrams dropped since the start, by reason.
     pub refused: BTreeMap<DatagramError, u64>,
-    /// The number of records rejected since the start, by reason.
+    /// The number of records rejected since the start, by reason. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     pub records_refused: BTreeMap<StoreError, u64>,
     /// The reason why the gossip socket is not bound, with advice for the operator. `None` if the
     /// socket is bound.
     pub problem: Option<String>,
     /// The status of each configured peer.
     pub configured: Vec<PeerStatus>,
-    /// The nodes whose records were recently rejected.
+    /// The nodes whose records were recently rejected. A record is a node's signed advertisement of
+    /// its prefixes or pods.
     pub refused_records: Vec<RejectedRecordStatus>,
-    /// The peers that reject this node's record, with their reasons.
+    /// The peers that reject this node's signed record of its prefixes and pods, with their
+    /// reasons.
     pub refused_by: Vec<(SocketAddr, StoreError)>,
     /// The peers with one-way connectivity: this node receives their datagrams, but they do not
     /// receive this node's datagrams.
     pub one_way: Vec<OneWayStatus>,
     /// The names of the members whose record has not arrived, each with the time at which SWIM
-    /// reported the member as up.
+    /// reported the member as up. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     pub unrecorded: Vec<(String, Instant)>,
-    /// Nodes that speak protocol version 1.
+    /// Nodes that speak the obsolete version 1 of the gossip protocol.
     pub outdated: Vec<OutdatedNode>,
     /// The other node that uses the same name as this node. It is set only if this node has given
     /// up the name to that other node.
     pub yielded: Option<Member>,
 }
 
-/// Details of the recently rejected records that have a given node name.
+/// Details of the recently rejected records that have a given node name. A record is a node's
+/// signed advertisement of its prefixes or pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RejectedRecordStatus {
-    /// The node name in the record.
+    /// The node name in the record. A record is a node's signed advertisement of its prefixes or
+    /// pods.
     pub node: String,
-    /// The peer that last sent the record.
+    /// The peer that last sent the record. A record is a node's signed advertisement of its
+    /// prefixes or pods.
     pub from: SocketAddr,
     /// The reason for the last rejection.
     pub why: StoreError,
@@ -106,7 +114,8 @@ pub struct GossipHandle {
 impl GossipHandle {
     /// Returns a watch channel with the state of all nodes that have a gossip record. The channel
     /// is updated when a record changes, when a node's reachability changes, and when a node
-    /// becomes stale after [`TAKE_OVER`](crate::TAKE_OVER).
+    /// becomes stale after [`TAKE_OVER`](crate::TAKE_OVER). A record is a node's signed
+    /// advertisement of its prefixes or pods.
     pub fn nodes(&self) -> watch::Receiver<GossipNodes> {
         self.nodes.clone()
     }
@@ -170,7 +179,7 @@ impl GossipHandle {
     /// Publishes this node's addresses and prefixes. Returns `None` if the gossip task has stopped.
     ///
     /// # Errors
-    /// Fails if the record is invalid or too large. The previous announcement then stays in effect.
+    /// Fails if they are invalid or too large. The previous ones then stay advertised.
     pub async fn announce(&self, announcement: Announcement) -> Option<Result<(), RecordError>> {
         let (reply, answer) = oneshot::channel();
         let request = GossipCommand::Announce(announcement, reply);

@@ -46,9 +46,11 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval between DNS retries while this node knows no other members and the hostname of a
 /// configured peer is unresolved.
 const RESOLVE_ALONE: Duration = Duration::from_secs(5);
-/// The delay between a change to the stored records and the write of the record cache file.
+/// The delay between a change to the stored records and the write of the record cache file. A
+/// record is a node's signed advertisement of its prefixes or pods.
 const PERSIST_DELAY: Duration = Duration::from_secs(2);
-/// The interval at which an unchanged record cache is rewritten, so that it does not expire.
+/// The interval at which an unchanged record cache is rewritten, so that it does not expire. The
+/// cache holds the prefixes and pods that other nodes have advertised.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(3600);
 /// The maximum number of extra datagrams read per wakeup, so that a flood cannot starve the timers.
 const BATCH: usize = 64;
@@ -79,7 +81,8 @@ pub struct GossipOptions {
     pub certificate: Option<Certificate>,
     /// This node's addresses and prefixes. `None` while the underlay has no address.
     pub announcement: Option<Announcement>,
-    /// This node's pods. If `None`, the node neither advertises pods nor receives pod records.
+    /// This node's pods. If `None`, the node neither advertises pods nor receives pod records
+    /// (nodes' signed lists of their pods).
     pub pods: Option<Vec<PodGroup>>,
 }
 
@@ -89,7 +92,7 @@ pub enum GossipError {
     /// The keys or the state directory cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// This node's record is invalid or too large.
+    /// This node's signed record of its addresses and prefixes is invalid or too large.
     #[error("cannot announce this node: {0}")]
     Record(#[from] RecordError),
 }
@@ -104,10 +107,12 @@ pub struct Gossip {
     /// The instant that corresponds to zero in engine time.
     start: Instant,
     peers: ConfiguredPeers,
-    /// The path of the record cache, `NODE.records`.
+    /// The path of the record cache, `NODE.records`. The cache holds the prefixes and pods that
+    /// other nodes have advertised.
     cache_path: PathBuf,
     state_dir: PathBuf,
-    /// The time of the next write of the record cache.
+    /// The time of the next write of the record cache. The cache holds the prefixes and pods that
+    /// other nodes have advertised.
     persist_at: Instant,
     persist_task: Option<JoinHandle<()>>,
     /// The time of the next DNS lookup of the configured peers.
@@ -123,7 +128,8 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Loads the keys and cached records, and signs this node's first record.
+    /// Loads the keys and cached records, and signs this node's first record. A record is a node's
+    /// signed advertisement of its prefixes or pods.
     ///
     /// The socket is bound and the peers are resolved in [`run`](Self::run), which retries if the
     /// port is in use or the address is missing.
@@ -234,7 +240,8 @@ impl Gossip {
     }
 
     /// Returns the earliest time at which a timer is due: an engine timer, a bind retry, a DNS
-    /// lookup or a write of the record cache.
+    /// lookup or a write of the record cache. The cache holds the prefixes and pods that other
+    /// nodes have advertised.
     fn next_deadline(&self) -> Instant {
         let engine = self.engine.next_deadline().map(|at| self.start + at);
         let all = [engine, self.listener.retry_at()];
@@ -257,7 +264,8 @@ impl Gossip {
         self.engine.handle_timers(now);
     }
 
-    /// Writes the record cache on a blocking thread. Postpones the write if one is in progress.
+    /// Writes the record cache on a blocking thread. Postpones the write if one is in progress. The
+    /// cache holds the prefixes and pods that other nodes have advertised.
     fn persist_cache(&mut self) {
         if self
             .persist_task
@@ -450,7 +458,8 @@ impl Gossip {
         }
     }
 
-    /// Publishes the pods of the nodes whose pod records changed.
+    /// Publishes the pods of the nodes whose pod records changed. A pod record is a signed list of
+    /// some of a node's pods.
     fn publish_pods(&mut self) {
         let changed = self.engine.take_changed_pods();
         if changed.is_empty() {
@@ -548,7 +557,8 @@ fn warn_of_omitted_pods(addresses: usize) {
     }
 }
 
-/// Loads the record cache into the engine. The cache is optional, so errors are only logged.
+/// Loads the record cache into the engine. The cache is optional, so errors are only logged. The
+/// cache holds the prefixes and pods that other nodes have advertised.
 fn restore(engine: &mut Engine, path: &Path) {
     match record_cache::read(path, unix_seconds()) {
         Ok(kept) if kept.records.is_empty() => {}

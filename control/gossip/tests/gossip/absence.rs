@@ -1,5 +1,5 @@
-//! Tests that a node that was absent does not reclaim a prefix that has been reassigned, and that a
-//! false report of absence does not make a node lose its prefix.
+//! Tests that a node that was cut off from the cluster does not take back a prefix that has been
+//! reassigned, and that a false report of such an outage does not make a node lose its prefix.
 
 use std::time::Duration;
 
@@ -153,7 +153,7 @@ fn paused_node_does_not_reclaim_its_prefix() {
 }
 
 /// Checks that a node on the majority side of a network partition keeps its prefix, because most of
-/// its peers never saw the node as absent.
+/// its peers could always reach it.
 #[test]
 fn node_on_the_majority_side_keeps_its_prefix() {
     for seed in 0..seeds(SEEDS) {
@@ -171,9 +171,9 @@ fn node_on_the_majority_side_keeps_its_prefix() {
     }
 }
 
-/// Fakes an absence of node `owner`. It makes `owner` look unreachable, and sends a `forget`
+/// Fakes a long outage of node `owner`. It makes `owner` look unreachable, and sends a `forget`
 /// tombstone for `owner` before any node can probe it. It then spoofs a message from every peer
-/// that reports `owner` as having been absent.
+/// that confirms the outage.
 fn fake_absence(net: &mut SimNetwork, owner: usize) {
     for to in 0..NODES {
         if to != owner && to != LIAR {

@@ -1,4 +1,5 @@
-//! Benchmarks the cost of one record change in clusters of different sizes.
+//! Benchmarks the cost of one record change in clusters of different sizes. A record is a node's
+//! signed advertisement of its prefixes or pods.
 
 use std::time::{Duration, Instant};
 
@@ -43,7 +44,8 @@ fn count_changed_nodes(engine: &mut Engine, now: Duration) -> usize {
 }
 
 /// Measures the CPU time from receiving a record to publishing the change, including the signature
-/// check. Also measures the extra time that it would take to copy all records on each change.
+/// check. Also measures the extra time that it would take to copy all records on each change. A
+/// record is a node's signed advertisement of its prefixes or pods.
 #[test]
 #[ignore = "figures, with --release: ./dev bench gossip"]
 fn cost_of_a_change() {

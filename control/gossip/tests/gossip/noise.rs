@@ -1,5 +1,5 @@
 //! Fuzzes the engine with correctly encrypted garbage. It must not panic, send an oversized reply
-//! or accept an unsigned record.
+//! or accept an unsigned record. A record is a node's signed advertisement of its prefixes or pods.
 #![allow(unreachable_pub, reason = "a part of the test beside it")]
 
 use std::time::Duration;
@@ -52,7 +52,8 @@ pub fn engine_with(trust: TrustPolicy) -> Engine {
 }
 
 /// Encrypts `messages`, delivers them to a gossip engine, and runs the engine for a minute. Checks
-/// that the engine sends no oversized datagram and stores no node record other than its own.
+/// that the engine sends no oversized datagram and stores no node record other than its own. A
+/// record is a node's signed advertisement of its prefixes or pods.
 fn deliver_and_check(messages: &[Vec<u8>]) {
     let mut engine = engine();
     let mut seal = DatagramCipher::new(KeyRing::new("noise", &[[1; 32]]), [9; 16]);

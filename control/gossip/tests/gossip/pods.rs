@@ -1,4 +1,4 @@
-//! Tests of how pod records spread through a cluster.
+//! Tests of how pod records (nodes' signed lists of their pods) spread through a cluster.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -69,8 +69,8 @@ fn reused_pod_ip_gets_its_new_identity() {
     assert!(net.pods(0, 1).is_empty(), "its node has gone");
 }
 
-/// Checks that adding a pod sends only one part of the node's gossip record. The head (first part)
-/// stays unchanged, so no node recomputes its routes.
+/// Checks that adding a pod sends only one datagram-sized part of the node's signed record of its
+/// prefixes and pods. The first part stays unchanged, so no node recomputes its routes.
 #[test]
 fn adding_a_pod_sends_only_its_part() {
     let mut net = cluster(5, 2, Faults::default());
@@ -124,7 +124,8 @@ fn restarted_node_advertises_its_current_pods() {
 }
 
 /// Checks that peers keep knowing a node's pods while that node restarts, even though the restart
-/// moves pods between the parts of the node's gossip record.
+/// moves pods between the datagram-sized parts of the node's signed record of its prefixes and
+/// pods.
 #[test]
 fn pods_stay_known_while_their_node_restarts() {
     for seed in 0..4 {
@@ -149,8 +150,9 @@ fn pods_stay_known_while_their_node_restarts() {
     }
 }
 
-/// Checks that no pod records are sent to nodes that do not support them, such as nodes that run
-/// older releases. The other nodes still exchange pod records among themselves.
+/// Checks that no pod records (nodes' signed lists of their pods) are sent to nodes that do not
+/// support them, such as nodes that run older releases. The other nodes still exchange pod records
+/// among themselves.
 #[test]
 fn older_releases_receive_no_pod_records() {
     let mut net = cluster(9, 4, Faults::default());
@@ -180,8 +182,8 @@ fn pod_records_arrive_over_small_mtu_paths() {
     assert!(net.run_until(end, SimNetwork::pods_converged));
 }
 
-/// Checks that all nodes agree on the pod records after pod churn, packet loss, crashes and
-/// partitions.
+/// Checks that all nodes agree on the pod records (nodes' signed lists of their pods) after pod
+/// churn, packet loss, crashes and partitions.
 #[test]
 fn pod_records_converge_after_random_faults() {
     for seed in 0..seeds(100) {

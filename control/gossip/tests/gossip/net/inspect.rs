@@ -17,7 +17,8 @@ impl SimNetwork {
     }
 
     /// Returns whether pod records have converged. Each node that advertises pods must know the
-    /// pods of all running nodes, and each node that does not advertise pods must know no pods.
+    /// pods of all running nodes, and each node that does not advertise pods must know no pods. A
+    /// pod record is a signed list of some of a node's pods.
     pub fn pods_converged(&self) -> bool {
         let advertised = |node: usize| -> NodePods {
             let groups = self.nodes[node].pods.iter().flatten();
@@ -38,7 +39,8 @@ impl SimNetwork {
     }
 
     /// Returns the node that `observer` sees as the winner among the competing prefix `claims`.
-    /// Nodes that are not stale take precedence over stale ones. Otherwise the oldest claim wins.
+    /// Nodes that are not stale take precedence over stale ones. Otherwise the oldest claim wins. A
+    /// claim is a prefix that a node advertises as its own.
     pub fn owner(&self, observer: usize, claims: &[(usize, &str)]) -> Option<usize> {
         let engine = self.nodes[observer].engine.as_ref().expect("it runs");
         let rank = |(node, prefix): &(usize, &str)| {
@@ -70,7 +72,8 @@ impl SimNetwork {
         engines.filter_map(|(n, node)| Some((n, node.engine.as_ref()?)))
     }
 
-    /// Returns whether all running nodes have the same node records.
+    /// Returns whether all running nodes have the same node records. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     pub fn agree(&self) -> bool {
         let mut digests = self
             .live()
@@ -79,7 +82,8 @@ impl SimNetwork {
         digests.all(|digest| Some(digest) == first)
     }
 
-    /// Returns the number of running nodes that lack the latest record of `node`.
+    /// Returns the number of running nodes that lack the latest record of `node`. A record is a
+    /// node's signed advertisement of its prefixes or pods.
     pub fn count_lagging(&self, node: usize) -> usize {
         let name = NameHash::of(&self.nodes[node].name);
         let version = |engine: &Engine| engine.store().get(name).map(|held| held.record.version);

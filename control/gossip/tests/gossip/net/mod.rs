@@ -43,9 +43,11 @@ struct SimNode {
     /// The number of address changes so far.
     moves: u8,
     /// The prefix claims that the test has explicitly made for this node, with their timestamps. A
-    /// real node stores such timestamps in the file `NODE.claims`.
+    /// real node stores such timestamps in the file `NODE.claims`. A claim is a prefix that a node
+    /// advertises as its own.
     claims: BTreeMap<(u32, IpNet), u64>,
-    /// The record cache from the node's last run.
+    /// The record cache from the node's last run. The cache holds the prefixes and pods that other
+    /// nodes have advertised.
     cache: Option<RecordCache>,
     /// The node's wall clock at simulation time zero, in Unix seconds.
     day_zero: u64,
@@ -53,7 +55,8 @@ struct SimNode {
     ahead: Duration,
     /// The names of the nodes that this node's engine has reported as changed.
     changed_nodes: BTreeSet<String>,
-    /// The node's pods. `None` simulates an older release that does not support pod records.
+    /// The node's pods. `None` simulates an older release that does not support pod records (nodes'
+    /// signed lists of their pods).
     pods: Option<Vec<PodGroup>>,
 }
 
@@ -83,7 +86,8 @@ pub fn address(node: usize) -> SocketAddr {
     SocketAddr::from(([10, a, b, c], 7950))
 }
 
-/// Returns the announcement of `node` at address `at`, with prefixes that depend on `change`.
+/// Returns the addresses and prefixes that `node` advertises at address `at`. The prefixes depend
+/// on `change`.
 pub fn content(node: usize, at: SocketAddr, change: u8) -> Announcement {
     let [_, _, b, c] = u32::try_from(node).expect("few").to_be_bytes();
     let claim = |prefix: String| PrefixClaim {
@@ -214,7 +218,8 @@ impl SimNetwork {
         }
     }
 
-    /// Gives every node the records and membership of all others.
+    /// Gives every node the records and membership of all others. A record is a node's signed
+    /// advertisement of its prefixes or pods.
     pub fn prejoin(&mut self) {
         let engines = || self.nodes.iter().filter_map(|node| node.engine.as_ref());
         let own = |engine: &Engine| {
@@ -232,7 +237,8 @@ impl SimNetwork {
     }
 
     /// Stops a node abruptly, so that it does not announce that it is leaving the cluster. The
-    /// node's record cache is saved.
+    /// node's record cache is saved. The cache holds the prefixes and pods that other nodes have
+    /// advertised.
     pub fn kill(&mut self, node: usize) {
         let engine = self.nodes[node].engine.take();
         self.nodes[node].cache = engine.map(|engine| engine.to_cache());
@@ -282,12 +288,13 @@ impl SimNetwork {
     }
 
     /// Makes `node` also claim `prefix`. The claim's timestamp is the current time on that node's
-    /// clock.
+    /// clock. A claim is a prefix that a node advertises as its own.
     pub fn claim(&mut self, node: usize, prefix: &str) {
         self.claim_since(node, prefix, self.time_at(node));
     }
 
-    /// Makes `node` claim `prefix` with the Unix timestamp `since`.
+    /// Makes `node` claim `prefix` with the Unix timestamp `since`. A claim is a prefix that a node
+    /// advertises as its own.
     pub fn claim_since(&mut self, node: usize, prefix: &str, since: u64) {
         let key = (1, prefix.parse().expect("a prefix"));
         self.nodes[node].claims.insert(key, since);
@@ -324,7 +331,8 @@ impl SimNetwork {
         self.flush(node);
     }
 
-    /// Deletes a stopped node's record cache.
+    /// Deletes a stopped node's record cache. The cache holds the prefixes and pods that other
+    /// nodes have advertised.
     pub fn lose_records(&mut self, node: usize) {
         self.nodes[node].cache = None;
     }
