@@ -174,7 +174,9 @@ thread_local! {
     static NODES: [(FibPublisher, FibReader); 2] = [node(1, true), node(1, false)];
 }
 
-/// Runs [`check`] on a fuzzer's bytes.
+/// Decodes a fuzzer's bytes into a frame and forwards it on a simulated node. Panics if a spoofed
+/// or malformed packet is sent, or if the flow cache or `explain` disagrees with uncached
+/// forwarding. Ignores bytes that do not decode. See [`check`].
 pub fn check_bytes(data: &[u8]) {
     if let Some(input) = FuzzInput::from_bytes(data) {
         check(&input);

@@ -39,7 +39,9 @@ impl Backlog {
         self.overdue
     }
 
-    /// Returns the result of the last [`check`](Self::check).
+    /// Returns `true` if the last [`check`](Self::check) found that this process had never written
+    /// the nftables table, or that a pending write had exceeded its timeout. The node then counts
+    /// as not ready.
     pub(crate) const fn is_overdue(&self) -> bool {
         self.overdue
     }

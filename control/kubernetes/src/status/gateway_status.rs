@@ -34,8 +34,9 @@ enum WriteOutcome {
     Changed,
 }
 
-/// Applies the pending writes to Gateway API objects. The nodes attempt each write in a fixed
-/// order, so this node delays a write in proportion to the number of nodes ahead of it.
+/// Writes the status of Gateway API objects, and the Gateways' Services, to the API server. Every
+/// node runs this loop, so the nodes take turns to avoid duplicate writes. A node waits longer the
+/// more nodes are ahead of it, and writes only if the change is still needed by then.
 pub(crate) async fn run(
     client: &Client,
     store: &ObjectStore,
