@@ -1,0 +1,137 @@
+"""Injects the faults, and defines the loss that each may cause. docs/testing.md has the same table."""
+
+import errno
+import signal
+import subprocess
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from random import Random
+
+from churn import await_service
+from flood import flood
+from load import Loss
+from sandbox import Failure
+
+KINDS = ["kill", "freeze", "restart", "link-down", "flush", "full-disk", "api-outage", "flood"]
+# Seconds added to each documented duration, for scheduling delays.
+SLACK = 0.5
+# Seconds that a datagram sent before a fault may still be under way.
+IN_FLIGHT = 0.25
+
+
+@dataclass
+class Allowance:
+    """A period in which the losses that `covers` selects are expected."""
+
+    start: float
+    end: float
+    covers: Callable[[Loss], bool]
+
+    def excuses(self, loss):
+        in_time = self.start - IN_FLIGHT <= loss.at <= self.end + SLACK
+        return loss.kind != "stream" and in_time and self.covers(loss)
+
+
+@dataclass
+class Fault:
+    kind: str
+    node: object
+    seconds: float
+    seed: int
+    start: float = 0.0
+    recovered: bool = False
+    allowances: list = field(default_factory=list)
+
+    def __str__(self):
+        return self.kind if self.kind == "api-outage" else f"{self.kind} {self.node.name}"
+
+    def inject(self, cluster, denied):
+        """Causes the fault, and removes its cause again."""
+        self.cluster, self.denied, self.start = cluster, denied, time.monotonic()
+        getattr(self, self.kind.replace("-", "_"))()
+
+    def await_recovery(self, cluster, load, number):
+        """Waits until the agents are ready, every flow works, and every node applies a new Service."""
+        for node in cluster.nodes:
+            node.await_ready()
+        name, ip = f"recovery-{number}", f"10.96.4.{1 + number % 250}"
+        cluster.add_service(name, ip, self.node.pods["db"])
+        await_service(cluster, name, ip)
+        cluster.delete_service(name)
+        load.await_success()
+        self.recovered = True
+
+    def allow(self, seconds, covers):
+        """Allows losses from the fault's start until `seconds` from now."""
+        self.allowances.append(Allowance(self.start, time.monotonic() + seconds, covers))
+
+    def allow_dns_failover(self):
+        self.allow(1, lambda loss: loss.kind == "dns" and self.node.name in loss.path.nodes)
+
+    def kill(self):
+        self.node.agent.kill()
+        self.allow_dns_failover()
+        self.node.agent.wait()
+        time.sleep(self.seconds)
+        self.node.start_agent()
+
+    def freeze(self):
+        self.node.agent.send_signal(signal.SIGSTOP)
+        self.allow_dns_failover()
+        self.allow(0.5, lambda loss: loss.kind == "udp" and self.node.name in loss.path.nodes)
+        time.sleep(self.seconds)
+        self.node.agent.send_signal(signal.SIGCONT)
+
+    def restart(self):
+        self.node.agent.terminate()
+        try:
+            code = self.node.agent.wait(60)
+        except subprocess.TimeoutExpired:
+            raise Failure(f"agent {self.node.name} ignores SIGTERM") from None
+        if code != 0:
+            raise Failure(f"agent {self.node.name} exited with {code} after SIGTERM")
+        self.node.start_agent()
+
+    def link_down(self):
+        self.node.run("ip", "link", "set", "eth0", "down")
+        time.sleep(self.seconds)
+        self.node.link_up()
+        self.allow(1, lambda loss: self.node.name in loss.path.links)
+
+    def flush(self):
+        self.node.run("nft", "flush", "ruleset")
+        self.allow(1, lambda loss: self.node.name in loss.path.tables)
+
+    def full_disk(self):
+        filler = self.node.disk / "filler"
+        end = time.monotonic() + self.seconds + 3
+        with open(filler, "wb", buffering=0) as file:
+            while time.monotonic() < end:
+                try:
+                    file.write(bytes(65536))
+                except OSError as error:
+                    if error.errno != errno.ENOSPC:
+                        raise
+                    time.sleep(0.05)
+        filler.unlink()
+
+    def api_outage(self):
+        self.cluster.api.stop()
+        time.sleep(self.seconds + 2)
+        self.cluster.api.start()
+
+    def flood(self):
+        sent = flood(self.cluster, self.node, Random(self.seed))
+        self.denied.sent += sent
+
+
+def schedule(nodes, kinds, random):
+    """Yields faults without end, each kind once per round.
+
+    The first node's agent is never replaced, so that a leak can accumulate in it.
+    """
+    while True:
+        for kind in random.sample(kinds, len(kinds)):
+            node = random.choice(nodes[1:] if kind in ("kill", "restart") else nodes)
+            yield Fault(kind, node, random.uniform(2, 4), random.getrandbits(32))

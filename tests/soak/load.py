@@ -1,0 +1,201 @@
+"""Generates the allowed traffic, and records each failure with its time and path."""
+
+import contextlib
+import itertools
+import os
+import socket
+import struct
+import threading
+import time
+from dataclasses import dataclass
+
+from objects import DNS_IP, ECHO_PORT, NAMESPACE
+from sandbox import background, open_socket, wait_for
+
+# Seconds until a datagram counts as lost, a new connection as failed, and a stalled one as broken.
+DATAGRAM_TIMEOUT, CONNECT_TIMEOUT, STALL_TIMEOUT = 5, 15, 30
+
+
+@dataclass(frozen=True)
+class Path:
+    """A client and its destination. The sets hold node names."""
+
+    name: str
+    namespace: str | None
+    address: tuple
+    links: frozenset = frozenset()  # The nodes whose underlay it crosses.
+    tables: frozenset = frozenset()  # The nodes whose nftables table it needs, for NAT or a policy.
+    nodes: frozenset = frozenset()  # The nodes that forward it.
+
+
+@dataclass
+class Loss:
+    """A datagram that was sent at monotonic time `at` and lost, or a connection that failed then."""
+
+    kind: str
+    path: Path
+    at: float
+    reason: str
+
+
+def connect(namespace, address, timeout):
+    sock = open_socket(namespace, socket.SOCK_STREAM)
+    try:
+        sock.settimeout(timeout)
+        sock.connect(address)
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+def exchange(sock, size=200):
+    """Sends random bytes and checks their echo."""
+    sent, received = os.urandom(size), b""
+    sock.sendall(sent)
+    while len(received) < size and (data := sock.recv(size)):
+        received += data
+    if received != sent:
+        raise OSError("the echo is truncated or corrupt")
+
+
+def echo_once(namespace, address, timeout=CONNECT_TIMEOUT):
+    with connect(namespace, address, timeout) as sock:
+        exchange(sock)
+    return True
+
+
+def get(address, host):
+    with connect(None, address, CONNECT_TIMEOUT) as sock, sock.makefile("rb") as stream:
+        sock.sendall(f"GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n".encode())
+        response = stream.read()
+    if not (response.startswith(b"HTTP/1.1 200") and response.endswith(b"soak")):
+        raise OSError(f"response {response[:32]!r}")
+
+
+def dns_query(service):
+    """Returns an A query for a Service, without the ID."""
+    labels = [service, NAMESPACE, "svc", "cluster", "local", ""]
+    name = b"".join(bytes([len(it)]) + it.encode() for it in labels)
+    return struct.pack("!5H", 0x100, 1, 0, 0, 0) + name + struct.pack("!2H", 1, 1)
+
+
+class Flow:
+    """Steady traffic of one kind on one path: `stream`, `connection`, `udp` or `dns`."""
+
+    def __init__(self, load, kind, path):
+        self.load, self.kind, self.path = load, kind, path
+        self.attempts = 0
+        self.last_success = 0.0  # The start of the latest attempt that succeeded.
+
+    def count(self, start, error=None):
+        """Records an attempt's result. Attempts from before the measurement do not count."""
+        if not error:
+            self.last_success = max(self.last_success, start)
+        if start >= self.load.start:
+            self.attempts += 1
+            if error:
+                at = start if self.kind in ("udp", "dns") else time.monotonic()
+                self.load.losses.append(Loss(self.kind, self.path, at, str(error)))
+
+    def stream(self):
+        """Holds one connection open, and replaces it only if it breaks."""
+        while not self.load.stopping.is_set():
+            path = self.path
+            with wait_for(path.name, lambda it=path: connect(it.namespace, it.address, STALL_TIMEOUT)) as sock:
+                self.attempts += 1
+                try:
+                    while not self.load.stopping.wait(0.1):
+                        start = time.monotonic()
+                        exchange(sock, 3000)
+                        self.last_success = start
+                except OSError as error:
+                    self.load.losses.append(Loss(self.kind, path, time.monotonic(), str(error)))
+
+    def connections(self, attempt):
+        while not self.load.stopping.wait(0.3):
+            start = time.monotonic()
+            try:
+                attempt()
+                self.count(start)
+            except OSError as error:
+                self.count(start, error)
+
+    def datagrams(self, request, expected):
+        """Sends ten numbered requests per second from one socket. Replies must contain `expected`."""
+        pending = {}
+        with open_socket(self.path.namespace, socket.SOCK_DGRAM) as sock:
+            for number in itertools.count():
+                now = time.monotonic()
+                if not self.load.stopping.is_set():
+                    key = struct.pack("!H", number % 65536)
+                    pending[key] = now
+                    with contextlib.suppress(OSError):
+                        sock.sendto(key + request, self.path.address)
+                elif not pending:
+                    return
+                with contextlib.suppress(OSError):
+                    while True:
+                        sock.settimeout(max(now + 0.1 - time.monotonic(), 0))
+                        reply, source = sock.recvfrom(2048)
+                        if start := pending.pop(reply[:2], None):
+                            correct = expected in reply and source == self.path.address
+                            self.count(start, None if correct else "wrong reply")
+                for key in [key for key, start in pending.items() if now - start > DATAGRAM_TIMEOUT]:
+                    self.count(pending.pop(key), "no reply")
+
+
+def echo_paths(node, peer):
+    """Returns the paths from a node's client, and from outside through its NodePort."""
+    client, both = node.pods["client"].name, frozenset({node.name, peer.name})
+    here, there = frozenset({node.name}), frozenset({peer.name})
+    web, db, local_db = peer.pods["web"], peer.pods["db"], node.pods["db"]
+    node_port = (node.ip, 30000 + peer.number)
+    return [
+        Path(f"{client} > {web.name}", client, (web.ip, ECHO_PORT), both, frozenset(), both),
+        Path(f"{client} > {db.name}", client, (db.ip, ECHO_PORT), both, there, both),
+        Path(f"{client} > {local_db.name}", client, (local_db.ip, ECHO_PORT), frozenset(), here, here),
+        Path(f"{client} > Service {web.name}", client, (web.service_ip, ECHO_PORT), both, here, both),
+        Path(f"{client} > Service {db.name}", client, (db.service_ip, ECHO_PORT), both, both, both),
+        Path(f"NodePort on {node.name} > {web.name}", None, node_port, both, here, both),
+    ]
+
+
+class Load:
+    def __init__(self, cluster):
+        self.start = float("inf")
+        self.stopping = threading.Event()
+        self.flows, self.threads, self.losses = [], [], []
+        for node, peer in cluster.pairs():
+            for path in echo_paths(node, peer):
+                wait_for(path.name, lambda it=path: echo_once(it.namespace, it.address, 2))
+                self.add("stream", path, Flow.stream)
+                self.add("connection", path, Flow.connections, lambda it=path: echo_once(it.namespace, it.address))
+                self.add("udp", path, Flow.datagrams, b"soak" * 50, b"soak" * 50)
+            client, web = node.pods["client"].name, peer.pods["web"]
+            here, both = frozenset({node.name}), frozenset({node.name, peer.name})
+            path = Path(f"{client} > DNS", client, (DNS_IP, 53), frozenset(), here, here)
+            self.add("dns", path, Flow.datagrams, dns_query(web.name), socket.inet_aton(web.service_ip))
+            path = Path(f"ingress on {node.name} > {web.name}", None, (node.ip, 80), both, frozenset(), both)
+            host = f"{web.name}.example"
+            self.add("connection", path, Flow.connections, lambda it=path, host=host: get(it.address, host))
+        self.await_success()
+        self.start = time.monotonic()
+
+    def add(self, kind, path, method, *arguments):
+        self.flows.append(Flow(self, kind, path))
+        self.threads.append(background(method, self.flows[-1], *arguments))
+
+    def await_success(self):
+        """Waits until every flow has succeeded anew."""
+        since = time.monotonic()
+        for flow in self.flows:
+            wait_for(f"{flow.kind} {flow.path.name}", lambda it=flow: it.last_success > since)
+
+    def stop(self):
+        self.stopping.set()
+        for thread in self.threads:
+            thread.join()
+
+    def attempts(self, *kinds):
+        return sum(it.attempts for it in self.flows if it.kind in kinds)
