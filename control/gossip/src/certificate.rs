@@ -73,8 +73,7 @@ pub enum CertificateError {
     /// The node name is invalid.
     #[error("the node name is invalid")]
     BadName,
-    /// The certificate lists too many prefixes and addresses to fit in a gossip record. A record is
-    /// a node's signed advertisement of its prefixes or pods.
+    /// The certificate lists too many prefixes and addresses to fit in a gossip record.
     #[error("a certificate holds at most 16 prefixes and addresses")]
     TooLong,
     /// The text is not a certificate as printed by `viaduct authority sign`.
@@ -83,8 +82,7 @@ pub enum CertificateError {
 }
 
 /// The maximum number of prefixes and addresses in a certificate. The limit ensures that the
-/// certificate fits in a gossip record. A record is a node's signed advertisement of its prefixes
-/// or pods.
+/// certificate fits in a gossip record.
 const MAX_PREFIXES: usize = 16;
 
 fn signed_bytes(cluster: &str, claim: &CertificateBody) -> Vec<u8> {

@@ -33,8 +33,7 @@ pub const SMALL_DATAGRAM: usize = 540;
 /// The maximum size of a plaintext message in bytes.
 pub(super) const MAX_MESSAGE: usize = MAX_DATAGRAM - OVERHEAD;
 /// The size in bytes of the largest plaintext message that still fits every path MTU after
-/// encryption. Only messages that contain whole node records are larger. A record is a node's
-/// signed advertisement of its prefixes or pods.
+/// encryption. Only messages that contain whole node records are larger.
 pub(super) const SMALL_MESSAGE: usize = SMALL_DATAGRAM - OVERHEAD;
 /// The maximum number of peer sessions for which a replay window is kept. When this limit is
 /// exceeded, the oldest session's window is evicted. Replays of that session's datagrams can then

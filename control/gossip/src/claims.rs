@@ -27,26 +27,22 @@ const MAX_BACKDATING_SECS: u64 = 24 * 3600;
 /// Identifies a claim (a prefix that a node advertises as its own) by VNI and prefix.
 pub(super) type ClaimKey = (u32, IpNet);
 
-/// This node's observations about one prefix claim that another node has made. A claim is a prefix
-/// that a node advertises as its own.
+/// This node's observations about one prefix claim that another node has made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SeenClaim {
     /// The Unix time at which this node first saw the prefix claim. `None` if the claim arrived
-    /// just after this node had joined the cluster without cached records. A record is a node's
-    /// signed advertisement, and a claim is a prefix that it lists as the node's own.
+    /// just after this node had joined the cluster without cached records.
     pub(super) first_seen: Option<u64>,
-    /// The timestamp that the prefix claim stated when this node first saw the claim. A claim is a
-    /// prefix that a node advertises as its own.
+    /// The timestamp that the prefix claim stated when this node first saw the claim.
     pub(super) since: u64,
     /// The prefix claim's probation period, as `(start, end)`. During this period, conflicts are
     /// resolved as if the claim had been made no earlier than `start`. `start` is a Unix time, and
-    /// `end` is a point in the gossip engine's monotonic time. A claim is a prefix that a node
-    /// advertises as its own.
+    /// `end` is a point in the gossip engine's monotonic time.
     probation: Option<(u64, Duration)>,
 }
 
 /// This node's observations about one prefix claim of another node, in the form that is persisted
-/// across restarts. A claim is a prefix that a node advertises as its own.
+/// across restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PersistedClaim {
     vni: u32,
@@ -56,7 +52,7 @@ pub(super) struct PersistedClaim {
 }
 
 /// This node's observations about all prefix claims of one other node, in the form that is
-/// persisted across restarts. A claim is a prefix that a node advertises as its own.
+/// persisted across restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PersistedNode {
     name: String,
@@ -75,8 +71,7 @@ struct SeenNode {
     claims: Box<[(ClaimKey, SeenClaim)]>,
 }
 
-/// The times at which this node first saw each prefix claim of each other node, by node name. A
-/// claim is a prefix that a node advertises as its own.
+/// The times at which this node first saw each prefix claim of each other node, by node name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClaimHistory(BTreeMap<String, SeenNode>);
 
@@ -89,8 +84,7 @@ pub(super) struct ObservationTime {
     /// The monotonic time since the engine started.
     pub(super) now: Duration,
     /// Whether this node has just joined the cluster without cached records. Such a node assumes
-    /// that all claims were made before it joined, and trusts their timestamps. A record is a
-    /// node's signed advertisement, and a claim is a prefix that it lists as the node's own.
+    /// that all claims were made before it joined, and trusts their timestamps.
     pub(super) bootstrapping: bool,
 }
 
@@ -98,7 +92,7 @@ impl ClaimHistory {
     /// Updates the history of prefix claims from a node's signed record of its addresses and
     /// prefixes. Each new claim starts a probation period, during which it loses conflicts with
     /// claims that were already known. Returns the end of that period, or `None` if no probation
-    /// period starts. A claim is a prefix that a node advertises as its own.
+    /// period starts.
     pub(super) fn observe(&mut self, record: &NodeRecord, at: ObservationTime) -> Option<Duration> {
         if matches!(
             record.content,
@@ -139,8 +133,7 @@ impl ClaimHistory {
     /// Starts a new probation period for the prefix claims of node `name`, during which they lose
     /// conflicts with other known claims. This is used when a node returns after being unreachable
     /// for a long time, because other nodes might have taken over its prefixes. Returns the end of
-    /// the period, or `None` if no probation period starts. A claim is a prefix that a node
-    /// advertises as its own.
+    /// the period, or `None` if no probation period starts.
     pub(super) fn restart_probation(
         &mut self,
         name: &str,
@@ -156,7 +149,7 @@ impl ClaimHistory {
 
     /// Returns the effective timestamp of each prefix claim in `record`. This is the timestamp that
     /// the claim states, but with a lower bound that depends on when the local node first saw the
-    /// claim. A claim is a prefix that a node advertises as its own.
+    /// claim.
     pub(super) fn ages(&self, record: &NodeRecord, now: Duration) -> ClaimAges {
         let node = self.0.get(&record.name);
         let claims = record.networks().iter().flat_map(|part| {
@@ -174,8 +167,7 @@ impl ClaimHistory {
         ages
     }
 
-    /// Returns the Unix time at which the record of node `name` was first stored. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// Returns the Unix time at which the record of node `name` was first stored.
     pub(super) fn first_seen(&self, name: &str) -> Option<u64> {
         self.0.get(name).map(|node| node.first_seen)
     }

@@ -72,8 +72,7 @@ pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
 /// A node's signing key and its incarnation number, which increases with each start of the node.
 #[derive(Debug)]
 pub struct NodeIdentity {
-    /// The key that signs the node's records. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// The key that signs the node's records.
     pub key: Ed25519KeyPair,
     /// A number that increases with each start of the node. It is never lower than the Unix time at
     /// startup, so it increases even if the state directory is lost.
@@ -150,8 +149,7 @@ pub fn update_claim_timestamps(
 }
 
 /// Updates the timestamps of the prefix claims in the file `NODE.claims`. Each claim's timestamp is
-/// raised to the value that `younger` holds for that claim, if that value is later. A claim is a
-/// prefix that a node advertises as its own.
+/// raised to the value that `younger` holds for that claim, if that value is later.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
@@ -209,8 +207,7 @@ pub fn load_or_create_node_key(
 }
 
 impl NodeIdentity {
-    /// Checks whether a node's directory has usable cached records of other nodes. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// Checks whether a node's directory has usable cached records of other nodes.
     pub fn has_records(directory: &Path, node: &str) -> bool {
         let cached =
             crate::record_cache::read(&directory.join(format!("{node}.records")), unix_seconds());

@@ -10,15 +10,14 @@ use ipnet::IpNet;
 use crate::record::NodeRecord;
 
 /// How long a node must be unreachable before it is declared stale. A stale node's prefix claims
-/// lose to conflicting claims of live nodes. A claim is a prefix that a node advertises as its own.
+/// lose to conflicting claims of live nodes.
 pub const TAKE_OVER: Duration = Duration::from_secs(60);
 
 /// The Unix timestamps of a node's prefix claims (prefixes advertised as a node's own), by VNI and
 /// prefix. These timestamps decide which claim wins a conflict.
 pub type ClaimAges = BTreeMap<(u32, IpNet), u64>;
 
-/// A cluster node's record and reachability, as seen by the local node. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// A cluster node's record and reachability, as seen by the local node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipNodeState {
     /// The node's signed record of its addresses and prefixes. A large record is gossiped in
@@ -47,6 +46,5 @@ pub struct GossipNodeState {
     pub ages: Arc<ClaimAges>,
 }
 
-/// All nodes that have a record, including the local node, by name. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// All nodes that have a record, including the local node, by name.
 pub type GossipNodes = BTreeMap<String, Arc<GossipNodeState>>;

@@ -17,16 +17,14 @@ use crate::store::TOMBSTONE_TTL;
 
 /// The magic number at the start of the file.
 const MAGIC: &[u8; 16] = b"viaduct records2";
-/// The magic number of the legacy format, which holds only the records. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// The magic number of the legacy format, which holds only the records.
 const LEGACY_MAGIC: &[u8; 16] = b"viaduct records1";
 /// The header length in bytes: magic number, SHA-256 checksum and timestamp.
 const HEADER_LEN: usize = MAGIC.len() + 32 + 8;
 /// The maximum file size in bytes.
 const MAX_FILE: usize = 64 << 20;
 
-/// The reason why the record cache is unusable. The cache holds the prefixes and pods that other
-/// nodes have advertised.
+/// The reason why the record cache is unusable.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RecordCacheError {
     /// The file cannot be read.
@@ -46,8 +44,7 @@ pub(super) enum RecordCacheError {
 /// The state of other nodes that is cached across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordCache {
-    /// The latest signed records of other nodes. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// The latest signed records of other nodes.
     pub records: Vec<SignedRecord>,
     /// The times at which this node first saw each other node and each of that node's prefix claims
     /// (prefixes advertised as a node's own).

@@ -26,8 +26,7 @@ struct RecordV1 {
 }
 
 /// The content of a record in the obsolete version 1 of the gossip protocol. Its variants
-/// correspond to the first variants of [`RecordContent`], in the same order. A record is a node's
-/// signed advertisement of its prefixes or pods.
+/// correspond to the first variants of [`RecordContent`], in the same order.
 #[derive(Deserialize)]
 enum ContentV1 {
     Here {
@@ -67,8 +66,7 @@ fn convert(networks: Vec<NetworkV1>) -> Vec<NetworkPart> {
 }
 
 /// Decodes a record in the format of the obsolete version 1 of the gossip protocol, or returns
-/// `None` if the record is invalid. The signature is not verified. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// `None` if the record is invalid. The signature is not verified.
 pub(super) fn decode(signed: &SignedRecord) -> Option<NodeRecord> {
     let Ok((old, [])) = postcard::take_from_bytes::<RecordV1>(&signed.bytes) else {
         return None;
@@ -110,8 +108,7 @@ pub(super) mod tests {
     use crate::record::tests::{key, record};
 
     /// Returns the test record `record(name, 1, 1)`, encoded in the obsolete version 1 of the
-    /// gossip protocol and signed with `key(1)`. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// gossip protocol and signed with `key(1)`.
     pub(crate) fn signed_v1(name: &str) -> SignedRecord {
         let mut bytes = postcard::to_stdvec(&record(name, 1, 1)).expect("encoded");
         let mac6 = bytes.windows(6).position(|it| it == [2, 0, 0, 0, 1, 6]);

@@ -10,7 +10,7 @@ use crate::record::{NodeRecord, SignedRecord};
 const MAX_VERIFIED: usize = 100_000;
 
 /// A decoded record with its signed encoding. The record store verifies the signature before
-/// storing the record. A record is a node's signed advertisement of its prefixes or pods.
+/// storing the record.
 #[derive(Debug)]
 pub struct DecodedRecord {
     /// The decoded form.
@@ -20,14 +20,12 @@ pub struct DecodedRecord {
     /// A hash of the encoding and the signature.
     pub(super) content_hash: u64,
     /// Whether the record is encoded in the obsolete version 1 of the gossip protocol. Peers cannot
-    /// decode such a record, so it is left out of digests and never sent. A record is a node's
-    /// signed advertisement of its prefixes or pods.
+    /// decode such a record, so it is left out of digests and never sent.
     pub(super) v1: bool,
 }
 
 /// A cache of gossip records whose signatures have been verified. All nodes in a simulation share
-/// one cache, which saves time and memory without changing the nodes' behaviour. A record is a
-/// node's signed advertisement of its prefixes or pods.
+/// one cache, which saves time and memory without changing the nodes' behaviour.
 #[derive(Clone, Debug, Default)]
 pub struct SignatureCache(Arc<Mutex<HashMap<[u8; 32], Arc<DecodedRecord>>>>);
 

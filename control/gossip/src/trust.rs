@@ -16,12 +16,11 @@ pub enum TrustPolicy {
     /// The configuration lists the key of each node. Unlisted nodes are rejected.
     Configured(BTreeMap<String, PublicKey>),
     /// The first datagram-sized part of each node's record must contain a certificate from the CA
-    /// with this public key. A record is a node's signed advertisement of its prefixes or pods.
+    /// with this public key.
     Authority(PublicKey),
 }
 
-/// The reason why a record's signing key is not trusted. A record is a node's signed advertisement
-/// of its prefixes or pods.
+/// The reason why a record's signing key is not trusted.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
 )]
@@ -32,8 +31,7 @@ pub enum TrustError {
     /// The configuration lists a different key for the node.
     #[error("[[gossip.nodes]] lists a different key for its node")]
     OtherKey,
-    /// The record has no certificate that matches its node name and key. A record is a node's
-    /// signed advertisement of its prefixes or pods.
+    /// The record has no certificate that matches its node name and key.
     #[error("it has no certificate from the cluster's CA for its node and key")]
     NoCertificate,
     /// The certificate is not signed by the cluster's CA.
@@ -66,7 +64,7 @@ impl TrustPolicy {
     /// Checks that `record`, which is signed with `key`, is allowed to replace the `stored` record
     /// of the same node. `record` and `stored` are both heads (first parts) of a record. If
     /// `record` is a tombstone created by the `forget` command, any trusted node is allowed to have
-    /// signed it. A record is a node's signed advertisement of its prefixes or pods.
+    /// signed it.
     ///
     /// # Errors
     /// Fails if `key` is not trusted for this record.

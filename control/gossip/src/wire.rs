@@ -16,7 +16,7 @@ pub(super) const SMALL_PAYLOAD: usize = SMALL_MESSAGE - 16;
 /// The number of bucket hashes that one digest message carries.
 pub(super) const BUCKETS_PER_MESSAGE: usize = 64;
 /// The maximum number of record keys in a [`GossipMessage::Request`]. The limit ensures that the
-/// message fits every path MTU. A record is a node's signed advertisement of its prefixes or pods.
+/// message fits every path MTU.
 pub(super) const MAX_NAMES: usize = 45;
 
 /// A node's identity in the SWIM membership protocol.
@@ -78,12 +78,10 @@ pub enum GossipMessage {
     Welcome(Member),
     /// A SWIM packet, encoded by foca.
     Swim(#[serde(with = "crate::bytes")] Vec<u8>),
-    /// Gossip records that the sender either pushes unsolicited or sends in reply to a request. A
-    /// record is a node's signed advertisement of its prefixes or pods.
+    /// Gossip records that the sender either pushes unsolicited or sends in reply to a request.
     Records(Vec<SignedRecord>),
     /// A digest of the sender's node records, with one hash per bucket of records. The receiver
-    /// replies with [`Ranges`](Self::Ranges) for the buckets whose hashes differ from its own. A
-    /// record is a node's signed advertisement of its prefixes or pods.
+    /// replies with [`Ranges`](Self::Ranges) for the buckets whose hashes differ from its own.
     Digest {
         /// The index of the first bucket in `hashes`.
         first: u8,
@@ -91,18 +89,16 @@ pub enum GossipMessage {
         hashes: Vec<u32>,
     },
     /// Summaries of the sender's records in the buckets whose hashes differ from those in the
-    /// receiver's digest. A record is a node's signed advertisement of its prefixes or pods.
+    /// receiver's digest.
     Ranges(Vec<SummaryRange>),
-    /// Requests the records with these keys. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// Requests the records with these keys.
     Request(Vec<NameHash>),
-    /// Requests records in small pieces, because whole records do not fit the path MTU. A record is
-    /// a node's signed advertisement of its prefixes or pods.
+    /// Requests records in small pieces, because whole records do not fit the path MTU.
     RequestPieces(Vec<NameHash>),
-    /// A fragment of a record. A record is a node's signed advertisement of its prefixes or pods.
+    /// A fragment of a record.
     Piece {
         /// An ID that distinguishes the fragmented record from other records that the same peer
-        /// sends. A record is a node's signed advertisement of its prefixes or pods.
+        /// sends.
         record: u64,
         /// The index of this piece, from 0.
         number: u8,
@@ -112,11 +108,9 @@ pub enum GossipMessage {
         #[serde(with = "crate::bytes")]
         bytes: Vec<u8>,
     },
-    /// Reports that the sender has rejected the receiver's own record. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// Reports that the sender has rejected the receiver's own record.
     NotTaken {
-        /// The node name in the rejected record. A record is a node's signed advertisement of its
-        /// prefixes or pods.
+        /// The node name in the rejected record.
         node: String,
         /// The reason for the rejection.
         why: StoreError,

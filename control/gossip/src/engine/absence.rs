@@ -190,8 +190,7 @@ impl Engine {
 
     /// Records that a node was absent from the cluster. This applies only if the node's cached
     /// record is a tombstone created by the `forget` command. `name` is the lookup key of the
-    /// record that was restored from the cache. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// record that was restored from the cache.
     pub(super) fn restore_absence(&mut self, name: NameHash, now: Duration) {
         if let Some(held) = self.store.get(name)
             && held.record.content == RecordContent::Forgotten

@@ -68,17 +68,16 @@ pub enum GossipEvent {
     },
     /// A node's signed record of its prefixes or pods was rejected.
     RecordRejected {
-        /// The node name in the record. Empty if the record cannot be decoded. A record is a node's
-        /// signed advertisement of its prefixes or pods.
+        /// The node name in the record. Empty if the record cannot be decoded.
         node: String,
         /// The peer that sent the record. This peer is not necessarily the node that signed the
-        /// record. A record is a node's signed advertisement of its prefixes or pods.
+        /// record.
         from: SocketAddr,
         /// The reason for the rejection.
         why: StoreError,
     },
     /// Another live node uses the same name and key as this node, so this node stops announcing its
-    /// own record. A record is a node's signed advertisement of its prefixes or pods.
+    /// own record.
     Yielded {
         /// The member that keeps the name.
         to: Member,
@@ -91,8 +90,7 @@ pub enum GossipEvent {
     AnnounceFailed(RecordError),
 }
 
-/// A node's record and reachability. Each `Duration` is a point in the engine's monotonic time. A
-/// record is a node's signed advertisement of its prefixes or pods.
+/// A node's record and reachability. Each `Duration` is a point in the engine's monotonic time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeSnapshot {
     /// The node's signed record of its addresses and prefixes. A large record is gossiped in

@@ -19,22 +19,19 @@ const REJECTION_TTL: Duration = Duration::from_secs(25);
 /// counted from the peer's last `Hello` message.
 const HELLO_TTL: Duration = Duration::from_secs(60);
 /// How long a problem must last before the diagnostics report it. This delay applies to one-way
-/// connectivity with a peer, and to a member whose gossip record has not arrived. A record is a
-/// node's signed advertisement of its prefixes or pods.
+/// connectivity with a peer, and to a member whose gossip record has not arrived.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
 /// The minimum interval between two messages that notify a node that its gossip record was
-/// rejected. A record is a node's signed advertisement of its prefixes or pods.
+/// rejected.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Details of the recently rejected records that have a given node name. A record is a node's
-/// signed advertisement of its prefixes or pods.
+/// Details of the recently rejected records that have a given node name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RejectedRecord {
     /// The node name that the rejected record contains. The actual signer of the record might be a
-    /// different node. A record is a node's signed advertisement of its prefixes or pods.
+    /// different node.
     pub node: String,
-    /// The peer that last sent the record. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// The peer that last sent the record.
     pub from: SocketAddr,
     /// The reason for the last rejection.
     pub why: StoreError,
@@ -58,8 +55,7 @@ pub struct OneWayPeer {
     last: Duration,
 }
 
-/// The current problems with peers: rejected records, one-way connectivity and missing records. A
-/// record is a node's signed advertisement of its prefixes or pods.
+/// The current problems with peers: rejected records, one-way connectivity and missing records.
 #[derive(Debug, Default)]
 pub(super) struct PeerDiagnostics {
     rejected: BTreeMap<String, RejectedRecord>,
@@ -68,14 +64,13 @@ pub(super) struct PeerDiagnostics {
     rejected_by: BTreeMap<SocketAddr, (StoreError, Duration)>,
     hellos: BTreeMap<SocketAddr, OneWayPeer>,
     /// The members whose gossip record has not been stored. Maps each member's name to the time at
-    /// which SWIM reported the member as up. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// which SWIM reported the member as up.
     missing_records: BTreeMap<String, Duration>,
 }
 
 impl PeerDiagnostics {
     /// Notes that a record of `node` was rejected. Returns whether it is time to notify that node
-    /// of the rejection. A record is a node's signed advertisement of its prefixes or pods.
+    /// of the rejection.
     pub(super) fn note_rejection(
         &mut self,
         node: &str,
@@ -112,15 +107,13 @@ impl PeerDiagnostics {
     }
 
     /// Returns whether a record of `node` was rejected because its signing key differs from the
-    /// first key that was seen for that node. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// first key that was seen for that node.
     pub(super) fn has_other_key(&self, node: &str) -> bool {
         let refused = self.rejected.get(node);
         refused.is_some_and(|entry| entry.why == StoreError::Trust(TrustError::NotTheFirst))
     }
 
-    /// Clears the problems of `node` after one of its records is accepted. A record is a node's
-    /// signed advertisement of its prefixes or pods.
+    /// Clears the problems of `node` after one of its records is accepted.
     pub(super) fn note_accepted(&mut self, node: &str) {
         self.rejected.remove(node);
         self.missing_records.remove(node);
@@ -163,7 +156,7 @@ impl PeerDiagnostics {
     }
 
     /// Records that SWIM reports `member` as up. `has_record` is `true` if a gossip record with the
-    /// member's name is stored. A record is a node's signed advertisement of its prefixes or pods.
+    /// member's name is stored.
     pub(super) fn up(&mut self, member: &Member, has_record: bool, now: Duration) {
         self.hellos
             .retain(|_, hello| hello.member.name != member.name);
@@ -178,8 +171,7 @@ impl PeerDiagnostics {
         self.missing_records.remove(&member.name);
     }
 
-    /// Returns the recent record rejections, one per node name. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// Returns the recent record rejections, one per node name.
     pub(super) fn rejected_records(&self, now: Duration) -> Vec<RejectedRecord> {
         let all = self.rejected.values();
         all.filter(|entry| now.saturating_sub(entry.at) < REJECTION_TTL)
@@ -207,8 +199,7 @@ impl PeerDiagnostics {
     }
 
     /// Returns the names of the members whose record has not arrived, each with the time at which
-    /// SWIM reported the member as up. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// SWIM reported the member as up.
     pub(super) fn members_without_record(&self, now: Duration) -> Vec<(String, Duration)> {
         let all = self.missing_records.iter();
         let waiting = all.filter(|(name, since)| {

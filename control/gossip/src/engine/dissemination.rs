@@ -15,29 +15,22 @@ use crate::store::{BUCKETS, OfferOutcome, SummaryRange, TableKind};
 use crate::wire::{BUCKETS_PER_MESSAGE, GossipMessage, MAX_PAYLOAD, SMALL_PAYLOAD};
 
 /// The interval at which changed gossip records are pushed to peers, for as long as any are queued.
-/// A record is a node's signed advertisement of its prefixes or pods.
 pub(super) const PUSH_INTERVAL: Duration = Duration::from_millis(200);
-/// The number of cluster members to which changed records are sent in each push round. A record is
-/// a node's signed advertisement of its prefixes or pods.
+/// The number of cluster members to which changed records are sent in each push round.
 const FANOUT: usize = 4;
 /// The maximum number of messages that one member is sent in each round of pushing changed records.
-/// A record is a node's signed advertisement of its prefixes or pods.
 const PUSH_MESSAGES: usize = 4;
 /// The delay before this node sends another digest of its stored records, if the previous exchange
-/// of digests might have been incomplete. A record is a node's signed advertisement of its prefixes
-/// or pods.
+/// of digests might have been incomplete.
 const FOLLOW_UP_DELAY: Duration = Duration::from_millis(100);
 /// The maximum number of messages sent in reply to one message.
 const MAX_REPLIES: usize = 16;
-/// The maximum number of records requested in response to one message. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// The maximum number of records requested in response to one message.
 const MAX_REQUESTED: usize = 100;
-/// The maximum number of queued records that are considered for sending in one push round. A record
-/// is a node's signed advertisement of its prefixes or pods.
+/// The maximum number of queued records that are considered for sending in one push round.
 const MAX_PUSH_RECORDS: usize = 64;
 
-/// A changed record in the push queue. A record is a node's signed advertisement of its prefixes or
-/// pods.
+/// A changed record in the push queue.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueuedPush {
     name: NameHash,
@@ -47,8 +40,7 @@ pub(super) struct QueuedPush {
 
 impl Engine {
     /// Loads the records cached by an earlier run, and returns how many were accepted. A record is
-    /// loaded even if its node is unreachable. Peers later supply any newer versions. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// loaded even if its node is unreachable. Peers later supply any newer versions.
     pub fn restore(&mut self, cache: RecordCache, now: Duration) -> usize {
         let RecordCache {
             records,
@@ -103,7 +95,7 @@ impl Engine {
 
     /// Handles a record that was just stored under the key `name`. Marks the record's node as
     /// changed, updates the history of that node's prefix claims (prefixes advertised as a node's
-    /// own), and emits an event. A record is a node's signed advertisement of its prefixes or pods.
+    /// own), and emits an event.
     fn note_record_change(&mut self, name: NameHash, now: Duration) {
         let held = self.store.get(name).map(|held| &held.record);
         let has_pods = held.is_some_and(|it| matches!(it.content, RecordContent::Pods { .. }));
@@ -126,8 +118,7 @@ impl Engine {
     }
 
     /// Queues a changed record to be pushed to peers. If `replaced` is `true`, the earlier version
-    /// of the record is removed from the queue. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// of the record is removed from the queue.
     pub(super) fn queue_push(&mut self, name: NameHash, replaced: bool, now: Duration) {
         self.note_record_change(name, now);
         if self.push_queue.is_empty() {
@@ -146,7 +137,7 @@ impl Engine {
     }
 
     /// Sends queued records to [`FANOUT`] random members, starting with the records that have been
-    /// sent least often. A record is a node's signed advertisement of its prefixes or pods.
+    /// sent least often.
     pub(super) fn push(&mut self, now: Duration) {
         self.refresh_members();
         if self.members.is_empty() {
@@ -226,8 +217,7 @@ impl Engine {
 
     /// Replies to a peer's digest, which holds one hash for each bucket of records. The reply
     /// summarises the records in each bucket whose local hash differs from the peer's hash.
-    /// `hashes` holds the peer's hashes, starting at bucket number `first`. A record is a node's
-    /// signed advertisement of its prefixes or pods.
+    /// `hashes` holds the peer's hashes, starting at bucket number `first`.
     ///
     /// # Errors
     /// Fails if the bucket range is out of bounds.
@@ -307,8 +297,7 @@ impl Engine {
     }
 }
 
-/// Packs records into at most `max` messages. Also returns the number of records that fit. A record
-/// is a node's signed advertisement of its prefixes or pods.
+/// Packs records into at most `max` messages. Also returns the number of records that fit.
 fn pack<'a>(
     records: impl Iterator<Item = &'a SignedRecord>,
     max: usize,

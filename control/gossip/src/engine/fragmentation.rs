@@ -15,38 +15,31 @@ use crate::record::{NameHash, RecordVersion, SignedRecord};
 use crate::store::StoredRecord;
 use crate::wire::{GossipMessage, MAX_NAMES};
 
-/// How long to wait for a requested record. A record is a node's signed advertisement of its
-/// prefixes or pods.
+/// How long to wait for a requested record.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the path to a peer is assumed to have a small MTU. During this time, records are
-/// transferred in fragments. Afterwards, unfragmented records are tried again. A record is a node's
-/// signed advertisement of its prefixes or pods.
+/// transferred in fragments. Afterwards, unfragmented records are tried again.
 const SMALL_PATH_TTL: Duration = Duration::from_secs(600);
-/// The maximum number of outstanding record requests that are tracked. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// The maximum number of outstanding record requests that are tracked.
 const MAX_PENDING_REQUESTS: usize = 4096;
 const MAX_PATHS: usize = 4096;
 const MAX_PARTIAL: usize = 64;
 /// The payload size, in bytes, of one piece of a fragmented record. It leaves room in the message
-/// for the record ID, the piece index, the piece count and the length. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// for the record ID, the piece index, the piece count and the length.
 const PIECE_LEN: usize = SMALL_MESSAGE - 20;
 
-/// An outstanding request for a record. A record is a node's signed advertisement of its prefixes
-/// or pods.
+/// An outstanding request for a record.
 #[derive(Clone, Copy, Debug)]
 struct RecordRequest {
     peer: SocketAddr,
     sent_at: Duration,
     /// The version and content hash that the local copy of the requested record had when the
-    /// request was sent. `None` if there was no local copy. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// request was sent. `None` if there was no local copy.
     previous_rank: Option<(RecordVersion, u64)>,
     in_pieces: bool,
 }
 
-/// A record that is being reassembled from pieces. A record is a node's signed advertisement of its
-/// prefixes or pods.
+/// A record that is being reassembled from pieces.
 #[derive(Debug)]
 struct PartialRecord {
     pieces: Vec<Option<Vec<u8>>>,
@@ -54,8 +47,7 @@ struct PartialRecord {
 }
 
 /// The state for transferring records in fragments. It holds the paths that have a small MTU, the
-/// outstanding requests for records, and the reassembly buffers. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// outstanding requests for records, and the reassembly buffers.
 #[derive(Debug, Default)]
 pub(super) struct FragmentationState {
     small_paths: HashMap<SocketAddr, Duration>,
@@ -81,7 +73,7 @@ impl FragmentationState {
     }
 
     /// Stores one piece of a fragmented record. Returns the record's reassembled bytes if this was
-    /// the last missing piece. A record is a node's signed advertisement of its prefixes or pods.
+    /// the last missing piece.
     fn reassemble(
         &mut self,
         key: (SocketAddr, u64),
@@ -112,12 +104,10 @@ impl FragmentationState {
     }
 }
 
-/// An upper bound on the number of fragments into which a record of the maximum size is split. A
-/// record is a node's signed advertisement of its prefixes or pods.
+/// An upper bound on the number of fragments into which a record of the maximum size is split.
 const MAX_PIECES: usize = crate::record::MAX_RECORD.div_ceil(PIECE_LEN) + 1;
 
-/// Splits a record into `Piece` messages. A record is a node's signed advertisement of its prefixes
-/// or pods.
+/// Splits a record into `Piece` messages.
 fn split_into_pieces(signed: &SignedRecord) -> Vec<GossipMessage> {
     let bytes = postcard::to_stdvec(signed).unwrap_or_default();
     let of = u8::try_from(bytes.len().div_ceil(PIECE_LEN)).unwrap_or(u8::MAX);
@@ -137,8 +127,7 @@ fn split_into_pieces(signed: &SignedRecord) -> Vec<GossipMessage> {
 
 impl Engine {
     /// Requests the records in `names` from `peer`, and schedules a retry. If the path to the peer
-    /// has a small MTU, the records are requested in fragments. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// has a small MTU, the records are requested in fragments.
     pub(super) fn request_records(&mut self, peer: SocketAddr, names: &[NameHash], now: Duration) {
         let in_pieces = self.fragmentation.is_small(peer, now);
         for name in names {
@@ -174,8 +163,7 @@ impl Engine {
     }
 
     /// Retries each request for a record that has timed out. The retry asks for the record in
-    /// fragments, and is made only once per request. A record is a node's signed advertisement of
-    /// its prefixes or pods.
+    /// fragments, and is made only once per request.
     pub(super) fn retry_requests(&mut self, now: Duration) {
         self.fragmentation.retry_scheduled = false;
         let store = &self.store;
@@ -208,7 +196,7 @@ impl Engine {
     }
 
     /// Marks the path to peer `from` as having a small MTU, because the peer has requested records
-    /// in pieces. A record is a node's signed advertisement of its prefixes or pods.
+    /// in pieces.
     pub(super) fn mark_small_path(&mut self, from: SocketAddr, now: Duration) {
         self.fragmentation.mark_small(from, now);
     }
@@ -233,7 +221,7 @@ impl Engine {
     }
 
     /// Handles one received piece of a fragmented record, and processes the record once all its
-    /// pieces have arrived. A record is a node's signed advertisement of its prefixes or pods.
+    /// pieces have arrived.
     pub(super) fn handle_piece(
         &mut self,
         from: SocketAddr,

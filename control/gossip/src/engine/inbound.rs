@@ -20,8 +20,7 @@ const MAX_DEFERRED_FORGETS: usize = 256;
 
 impl Engine {
     /// Validates a record that was received from a peer. If the record is new, stores it and queues
-    /// it to be pushed to other peers. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// it to be pushed to other peers.
     pub(super) fn handle_record(&mut self, from: SocketAddr, signed: &SignedRecord, now: Duration) {
         let may_live = |stored: &NodeRecord| self.may_be_alive(stored, now);
         let new = match self.store.validate(signed, may_live, self.clock) {
@@ -103,8 +102,7 @@ impl Engine {
 
     /// Returns whether the node whose current record is `stored` might still be alive. This is
     /// checked before accepting a `forget` tombstone that would remove the node. Returns `false`
-    /// for the local node, which refutes such a tombstone instead. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// for the local node, which refutes such a tombstone instead.
     fn may_be_alive(&self, stored: &NodeRecord, now: Duration) -> bool {
         stored.name != self.foca.identity().name
             && matches!(stored.content, RecordContent::Here { .. })
@@ -112,8 +110,7 @@ impl Engine {
                 || !self.liveness.is_past_forget_grace(&stored.name, now))
     }
 
-    /// Returns whether SWIM or a recent probe reply confirms that the record's node is alive. A
-    /// record is a node's signed advertisement of its prefixes or pods.
+    /// Returns whether SWIM or a recent probe reply confirms that the record's node is alive.
     fn is_confirmed_alive(&self, signed: &SignedRecord, now: Duration) -> bool {
         let stored = signed.peek().and_then(|(name, ..)| self.head(name));
         stored.is_some_and(|held| {
@@ -122,8 +119,7 @@ impl Engine {
     }
 
     /// Reports that a record was rejected. If the record describes the node that sent it, also
-    /// notifies that node of the rejection. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// notifies that node of the rejection.
     pub(super) fn reject_record(
         &mut self,
         from: SocketAddr,
@@ -157,8 +153,7 @@ impl Engine {
         }
     }
 
-    /// Returns the recent record rejections, one per node name. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// Returns the recent record rejections, one per node name.
     pub fn rejected_records(&self, now: Duration) -> Vec<RejectedRecord> {
         self.diagnostics.rejected_records(now)
     }
@@ -176,8 +171,7 @@ impl Engine {
     }
 
     /// Returns the names of the members whose record has not arrived, each with the time at which
-    /// SWIM reported the member as up. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// SWIM reported the member as up.
     pub fn members_without_record(&self, now: Duration) -> Vec<(String, Duration)> {
         self.diagnostics.members_without_record(now)
     }

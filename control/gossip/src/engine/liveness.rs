@@ -12,7 +12,7 @@ use crate::wire::Member;
 const MAX_SOURCES: usize = 8192;
 /// How long this node keeps a peer's known source address after the last datagram from that
 /// address. During this time, the known address can be replaced only by the address in the peer's
-/// signed record. A record is a node's signed advertisement of its prefixes or pods.
+/// signed record.
 const SOURCE_TTL: Duration = Duration::from_secs(60);
 /// The interval between direct probes of an unreachable node. Probing stops when the node is
 /// declared stale.
@@ -34,8 +34,7 @@ pub(super) struct Liveness {
     /// was cloned or reinstalled.
     live: HashMap<String, Vec<Member>>,
     /// The time at which each unreachable node became unreachable, by node name. Only nodes that
-    /// have a gossip record are tracked. A record is a node's signed advertisement of its prefixes
-    /// or pods.
+    /// have a gossip record are tracked.
     unreachable: HashMap<String, Duration>,
     /// The nodes that have been unreachable for at least [`TAKE_OVER`]. This includes nodes that
     /// reached that limit before the local process restarted.
@@ -213,8 +212,7 @@ impl Liveness {
     /// Records the source address of a datagram that claims to be from node `name`. To prevent
     /// impersonation, a new address is ignored while datagrams still arrive from the known address.
     /// However, the new address is always accepted if `matches_record` is `true`, which means that
-    /// the node's record contains that address. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// the node's record contains that address.
     pub(super) fn record_source(
         &mut self,
         name: &str,

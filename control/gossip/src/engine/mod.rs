@@ -57,8 +57,7 @@ use crate::record::{NameHash, SignedRecord};
 use crate::store::{RecordStore, StoredRecord, TableKind};
 use crate::wire::{GossipMessage, Member};
 
-/// The average interval at which this node sends a digest of its records to a random member. A
-/// record is a node's signed advertisement of its prefixes or pods.
+/// The average interval at which this node sends a digest of its records to a random member.
 const PULL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which this node contacts its seed addresses while it knows no other members.
 const SEEK_INTERVAL_ALONE: Duration = Duration::from_secs(1);
@@ -67,8 +66,7 @@ const SEEK_INTERVAL_ALONE: Duration = Duration::from_secs(1);
 const SEEK_INTERVAL: Duration = Duration::from_secs(30);
 /// The length of the bootstrap period of a node that joins the cluster without cached records.
 /// During this period, the node assumes that the prefix claims it receives were made before it
-/// joined. A record is a node's signed advertisement, and a claim is a prefix that it lists as the
-/// node's own.
+/// joined.
 const BOOTSTRAP_PERIOD: Duration = Duration::from_secs(5);
 
 /// An action in the engine's timer queue.
@@ -81,8 +79,7 @@ enum EngineTimer {
     FollowUpPull,
     Seek,
     ResolveNameConflict,
-    /// Retries the requests for records that have not arrived. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// Retries the requests for records that have not arrived.
     RetryRequests,
     CompareClaims {
         last: bool,
@@ -128,8 +125,7 @@ pub struct Engine {
     claim_history: ClaimHistory,
     own_claims: OwnClaims,
     absence: AbsenceTracker,
-    /// Whether any records were restored from the cache at startup. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// Whether any records were restored from the cache at startup.
     restored: bool,
     /// The time at which this node first joined the cluster, or rejoined it after having had no
     /// peers for a long time.
@@ -157,7 +153,7 @@ pub struct Engine {
     name_state: NameState,
     /// A gossip record that another agent instance has published under this node's name, and that
     /// this node has not refuted yet. If there are several such records, this field holds the one
-    /// with the highest version. A record is a node's signed advertisement of its prefixes or pods.
+    /// with the highest version.
     rival: Option<ConflictingRecord>,
     /// The wall clock, in Unix seconds.
     clock: u64,
@@ -170,8 +166,7 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Creates an engine that knows no other nodes. `key` signs this node's records. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// Creates an engine that knows no other nodes. `key` signs this node's records.
     pub fn new(options: EngineOptions, key: Ed25519KeyPair, now: Duration) -> Self {
         let mut rng = StdRng::from_seed(options.seed);
         let swim = swim_config(options.detection, 0);
@@ -229,8 +224,7 @@ impl Engine {
         self.foca.identity()
     }
 
-    /// Returns the records of all nodes, including this one. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// Returns the records of all nodes, including this one.
     pub fn store(&self) -> &RecordStore {
         &self.store
     }

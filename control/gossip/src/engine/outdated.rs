@@ -22,8 +22,7 @@ const REPORTED_FOR: Duration = Duration::from_secs(120);
 /// A node that speaks the obsolete version 1 of the gossip protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutdatedNode {
-    /// The node's name, if known from a record or an authenticated datagram. A record is a node's
-    /// signed advertisement of its prefixes or pods.
+    /// The node's name, if known from a record or an authenticated datagram.
     pub node: Option<String>,
     /// The node's gossip address.
     pub address: SocketAddr,
@@ -62,7 +61,7 @@ impl Engine {
     }
 
     /// Lists the nodes whose stored record or recent datagrams use the obsolete version 1 of the
-    /// gossip protocol. A record is a node's signed advertisement of its prefixes or pods.
+    /// gossip protocol.
     pub fn outdated(&self, now: Duration) -> Vec<OutdatedNode> {
         let mut found: BTreeMap<_, _> = (self.v1_senders.iter())
             .filter(|(_, (_, last))| now.saturating_sub(*last) < REPORTED_FOR)

@@ -16,11 +16,9 @@ use crate::wire::AbsenceVote;
 
 /// The two delays, measured from joining the cluster, after which this node compares its prefix
 /// claims with those of its peers. The first delay gives the peers' records time to arrive. The
-/// comparison is repeated after the second delay. A record is a node's signed advertisement, and a
-/// claim is a prefix that it lists as the node's own.
+/// comparison is repeated after the second delay.
 const CHECK_DELAYS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(8)];
 /// The maximum age, in seconds, at which one of this node's prefix claims counts as recently made.
-/// A claim is a prefix that a node advertises as its own.
 const NEW_CLAIM_SECS: u64 = 60;
 /// The maximum difference, in seconds, that is expected between the clocks of two nodes if both
 /// clocks are set correctly.
@@ -31,11 +29,9 @@ const MAX_SKEW_SECS: u64 = 10;
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnClaims {
     /// This node's prefix claims that still have to be compared with other nodes' claims. The value
-    /// is `true` if the claim was made recently. A claim is a prefix that a node advertises as its
-    /// own.
+    /// is `true` if the claim was made recently.
     pending: BTreeMap<ClaimKey, bool>,
-    /// All prefix claims that this node has made since it started. A claim is a prefix that a node
-    /// advertises as its own.
+    /// All prefix claims that this node has made since it started.
     known: BTreeSet<ClaimKey>,
     /// The Unix time at which this node's latest absence from the cluster is assumed to have begun.
     /// Until an absence is detected, this is the time at which the node started. An absence is a
@@ -43,13 +39,12 @@ pub(super) struct OwnClaims {
     pub(super) absent_since: u64,
     /// Whether the `forget` command removed this node from the cluster while this node was
     /// unreachable. If so, this node checks its prefix claims against all overlapping claims of its
-    /// peers, including those that it already knew before the absence. A claim is a prefix that a
-    /// node advertises as its own.
+    /// peers, including those that it already knew before the absence.
     forgotten: bool,
     compared: BTreeSet<(String, ClaimKey, ClaimKey)>,
     /// The minimum timestamp to advertise for each of this node's prefix claims that has yielded to
     /// another node's claim. The older claim wins a conflict, so a claim yields by taking a later
-    /// timestamp. A claim is a prefix that a node advertises as its own.
+    /// timestamp.
     min_timestamps: BTreeMap<ClaimKey, u64>,
     alone_since: Option<Duration>,
     /// Whether this node has seen any other cluster member since it started.
@@ -148,8 +143,7 @@ impl Engine {
 
     /// Checks this node's queued prefix claims for conflicts with newly seen claims of reachable
     /// nodes. If one of this node's claims has to yield, it is re-signed with a later timestamp
-    /// than the other node's claim, because the older claim wins. A claim is a prefix that a node
-    /// advertises as its own.
+    /// than the other node's claim, because the older claim wins.
     ///
     /// Each pair is compared once, using the other claim's original timestamp, so that two nodes do
     /// not yield to each other forever.
@@ -200,8 +194,7 @@ impl Engine {
 
     /// Returns the newly seen prefix claims of other reachable nodes that overlap the prefix `own`
     /// in network `vni`. Each returned entry holds the claiming node's name, the claim's key, and
-    /// the claim's original and current timestamps. A claim is a prefix that a node advertises as
-    /// its own.
+    /// the claim's original and current timestamps.
     fn overlapping_claims(&self, (vni, own): ClaimKey) -> Vec<(String, ClaimKey, (u64, u64))> {
         let mut all = Vec::new();
         for stored in self.store.iter().filter(|held| held.record.part == 0) {

@@ -15,8 +15,7 @@ use crate::trust::TrustError;
 use crate::wire::{AbsenceVote, Member};
 
 /// The delay before this node refutes a gossip record that another agent instance published under
-/// this node's name. The delay also limits the rate of refutations. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// this node's name. The delay also limits the rate of refutations.
 pub(super) const REFUTE_DELAY: Duration = Duration::from_secs(1);
 
 /// The reason why the `forget` command cannot remove a node from the cluster.
@@ -25,8 +24,7 @@ pub enum ForgetError {
     /// The node is alive, so it would refute the tombstone that announces its removal.
     #[error("it is still reachable: stop it first, or have it leave")]
     Lives,
-    /// No record has this node name. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// No record has this node name.
     #[error("no node of this name is known")]
     Unknown,
 }
@@ -37,16 +35,15 @@ pub enum ForgetError {
 pub(super) enum NameState {
     Held,
     /// Another agent instance has published a gossip record under this node's name, and this node
-    /// has scheduled a refutation of that record. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// has scheduled a refutation of that record.
     Contested,
     /// This node has given up its name to another node that uses the same name, and publishes no
-    /// records. A record is a node's signed advertisement of its prefixes or pods.
+    /// records.
     Yielded,
 }
 
 /// The version and instance ID of a gossip record that another agent instance published under this
-/// node's name. A record is a node's signed advertisement of its prefixes or pods.
+/// node's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ConflictingRecord {
     version: RecordVersion,
@@ -109,8 +106,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Replaces this node's certificate, and republishes its record if the certificate changed. A
-    /// record is a node's signed advertisement of its prefixes or pods.
+    /// Replaces this node's certificate, and republishes its record if the certificate changed.
     ///
     /// # Errors
     /// Fails if the record would be too large, or if the certificate is older than the current one,
@@ -281,7 +277,7 @@ impl Engine {
     }
 
     /// Schedules the refutation of a newer gossip record that another agent instance published
-    /// under this node's name. A record is a node's signed advertisement of its prefixes or pods.
+    /// under this node's name.
     pub(super) fn schedule_refutation(&mut self, by: ConflictingRecord, now: Duration) {
         self.rival = self.rival.max(Some(by));
         if self.name_state == NameState::Held {
@@ -293,7 +289,7 @@ impl Engine {
     /// Raises the version of this node's gossip record above `stored`. `stored` is the version of a
     /// record that peers hold under this node's name, but that is signed with a different key.
     /// Without the higher version, the peers would ignore this node's record even after the name is
-    /// freed. A record is a node's signed advertisement of its prefixes or pods.
+    /// freed.
     pub(super) fn supersede_version(&mut self, stored: RecordVersion, now: Duration) {
         let Some(own) = self.own.clone().filter(|own| own.version <= stored) else {
             return;
@@ -312,8 +308,7 @@ impl Engine {
     }
 
     /// Resolves a conflict with a newer gossip record that another agent instance published under
-    /// this node's name. This node either refutes the record or gives up the name. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// this node's name. This node either refutes the record or gives up the name.
     ///
     /// The record comes from another node, or from an earlier run whose incarnation this node has
     /// lost. A live node wins. If both are live, the lower instance number wins, so the conflict

@@ -23,8 +23,7 @@ pub struct Announcement {
 
 /// One item that a node advertises: a prefix claim, the IP of a pod that has moved to the node, or
 /// a prefix delegated to another node. The item can be placed in any datagram-sized part of the
-/// node's signed record of its prefixes and pods. A claim is a prefix that a node advertises as its
-/// own.
+/// node's signed record of its prefixes and pods.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PartItem {
     Prefix(PrefixClaim),
@@ -37,8 +36,7 @@ enum PartItem {
 type IndexedItem = (usize, PartItem);
 
 /// The assignment of a node's advertised prefixes to the datagram-sized parts of its gossip record.
-/// A prefix stays in the same part when other advertised prefixes change. A record is a node's
-/// signed advertisement of its prefixes or pods.
+/// A prefix stays in the same part when other advertised prefixes change.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PartLayout(Vec<Vec<IndexedItem>>);
 
@@ -262,8 +260,7 @@ mod tests {
 
     proptest! {
         /// Checks that splitting changing sets of prefixes into datagram-sized record parts loses
-        /// no prefix and makes no part too large. Unchanged prefixes must stay in the same part. A
-        /// record is a node's signed advertisement of its prefixes or pods.
+        /// no prefix and makes no part too large. Unchanged prefixes must stay in the same part.
         #[test]
         fn changes_leave_the_rest_in_place(sets in prop::collection::vec(prop::collection::btree_set(0u32..300, 0..250), 1..5)) {
             let mut parts = PartLayout::default();

@@ -16,8 +16,7 @@ pub(super) struct PodParts(Vec<Vec<PodGroup>>);
 impl PodParts {
     /// Updates the datagram-sized parts of the gossip record of `node` so that they list exactly
     /// `pods`. Returns the number of pod IPs that were left out, either because their pod group is
-    /// invalid or because there is no room for them. A record is a node's signed advertisement of
-    /// its prefixes or pods.
+    /// invalid or because there is no room for them.
     pub(super) fn update(&mut self, pods: &[PodGroup], node: &str) -> usize {
         let room = part_capacity(node);
         let mut wanted = BTreeMap::<&PodIdentity, BTreeSet<IpAddr>>::new();
@@ -106,7 +105,7 @@ fn groups_len(groups: &[PodGroup]) -> usize {
 }
 
 /// Returns the number of bytes available for pod groups in each datagram-sized part of the gossip
-/// record of `node`. A record is a node's signed advertisement of its prefixes or pods.
+/// record of `node`.
 fn part_capacity(node: &str) -> usize {
     let highest = RecordVersion {
         incarnation: u64::MAX,
@@ -147,8 +146,7 @@ mod tests {
     }
 
     /// Returns all pod IPs that `parts` lists, with their identities. It also asserts that each
-    /// datagram-sized record part can be signed. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// datagram-sized record part can be signed.
     fn advertised(parts: &PodParts) -> Vec<(IpAddr, PodIdentity)> {
         let mut all = Vec::new();
         for (part, content) in parts.contents() {
@@ -187,8 +185,7 @@ mod tests {
 
     proptest! {
         /// Checks that updating the advertised pods neither loses nor duplicates a pod, and that
-        /// unchanged pods stay in the same datagram-sized record part. A record is a node's signed
-        /// advertisement of its prefixes or pods.
+        /// unchanged pods stay in the same datagram-sized record part.
         #[test]
         fn adding_a_pod_changes_at_most_two_parts(
             sets in prop::collection::vec(prop::collection::btree_map(2u16..400, 0u16..30, 0..200), 1..5),

@@ -11,8 +11,7 @@ use crate::record::RecordError;
 
 /// The maximum number of previously known pod IPs that [`Engine::pods_with_fallback`] retains for a
 /// peer while datagram-sized parts of that peer's record are missing. The limit prevents a peer
-/// from exhausting this node's memory by withholding a part. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// from exhausting this node's memory by withholding a part.
 const MAX_RETAINED: usize = 16_384;
 
 impl Engine {
@@ -66,8 +65,7 @@ impl Engine {
     /// Returns the pods of node `name`, falling back to the previously known pods in `before`.
     /// Those pods are included only while datagram-sized parts of the record that the node
     /// published after its last start are still missing. The fallback is needed because a restarted
-    /// node redistributes its pods over the record's parts, which arrive one by one. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// node redistributes its pods over the record's parts, which arrive one by one.
     pub fn pods_with_fallback(&self, name: &str, before: &NodePods) -> NodePods {
         let mut pods = self.pods(name);
         if before.len() <= MAX_RETAINED && self.store.missing_pod_parts(name).next().is_some() {
@@ -79,8 +77,7 @@ impl Engine {
     }
 
     /// Returns whether the member at address `at` accepts the records that list pods. Members that
-    /// run older releases do not. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// run older releases do not.
     pub(super) fn accepts_pod_records(&self, at: SocketAddr) -> bool {
         let member = self.members().find(|member| member.address == at);
         let head = member.and_then(|member| self.head(&member.name));

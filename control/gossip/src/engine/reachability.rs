@@ -13,8 +13,7 @@ use crate::wire::{AbsenceVote, GossipMessage, Member};
 
 impl Engine {
     /// Returns the names of the nodes whose record or reachability changed since the last call. For
-    /// each node whose reachability changed, it also records `now` as the time of that change. A
-    /// record is a node's signed advertisement of its prefixes or pods.
+    /// each node whose reachability changed, it also records `now` as the time of that change.
     pub fn take_changed(&mut self, now: Duration) -> BTreeSet<String> {
         let changed = self.liveness.take_changed();
         for name in &changed {
@@ -48,7 +47,6 @@ impl Engine {
     /// Handles a node that is reachable again after it was declared stale. The node's prefix claims
     /// enter a probation period, during which they lose to conflicting claims that are already
     /// known. The reason is that other nodes might have taken over the prefixes during the outage.
-    /// A claim is a prefix that a node advertises as its own.
     pub(super) fn handle_stale_return(&mut self, name: &str, now: Duration) {
         // A node that has just joined or rejoined cannot tell which others were absent.
         if now.saturating_sub(self.joined_at) >= PROBATION
@@ -65,8 +63,7 @@ impl Engine {
         record.name == me.name || self.liveness.is_up(&record.name, record.instance)
     }
 
-    /// Returns the record and reachability of node `name`, or `None` if it has no record. A record
-    /// is a node's signed advertisement of its prefixes or pods.
+    /// Returns the record and reachability of node `name`, or `None` if it has no record.
     pub fn node(&self, name: &str, now: Duration) -> Option<NodeSnapshot> {
         let stored = self.head(name)?;
         let record = self.store.merged_record(stored);
@@ -99,8 +96,7 @@ impl Engine {
 
     /// Records a reply to a direct probe, if the reply's instance ID and source address match the
     /// stored record of the probed node. The reply can be trusted because only that node receives
-    /// the probe, and faking the reply requires spoofing the node's address. A record is a node's
-    /// signed advertisement of its prefixes or pods.
+    /// the probe, and faking the reply requires spoofing the node's address.
     pub(super) fn note_probe_reply(&mut self, member: &Member, from: SocketAddr, now: Duration) {
         if let Some(stored) = self.head(&member.name)
             && stored.record.instance == member.instance

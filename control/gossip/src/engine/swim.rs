@@ -148,7 +148,7 @@ impl Engine {
 
     /// Treats every node with a stored record as a live member, until SWIM finds otherwise. Large
     /// simulations start this way, because simulating N nodes that really join takes N² steps per
-    /// node. A record is a node's signed advertisement of its prefixes or pods.
+    /// node.
     pub fn assume_members(&mut self, now: Duration) {
         let records = self.store.iter().map(|held| &*held.record);
         let others = records.filter(|record| record.name != self.member().name);
@@ -157,8 +157,7 @@ impl Engine {
     }
 
     /// Probes one randomly chosen node that has a stored record but is unreachable. These probes
-    /// let the cluster rejoin after a network partition. A record is a node's signed advertisement
-    /// of its prefixes or pods.
+    /// let the cluster rejoin after a network partition.
     pub(super) fn probe_random_unreachable(&mut self) {
         let me = self.foca.identity().clone();
         // Match the instance too, because another member may use the same name.

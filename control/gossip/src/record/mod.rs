@@ -20,7 +20,7 @@ use crate::certificate::{Certificate, is_valid_node_name};
 use crate::pods::{PodGroup, is_usable_address};
 
 /// The maximum size of a signed record in bytes. A message that contains one record of this size
-/// fits in a datagram. A record is a node's signed advertisement of its prefixes or pods.
+/// fits in a datagram.
 pub const MAX_RECORD: usize = 1100;
 
 /// The maximum number of datagram-sized parts in a node's signed record of its addresses and
@@ -34,8 +34,7 @@ const PODS_VNI: u32 = 0;
 
 /// The upper bound for a prefix claim's Unix timestamp, and for the incarnation number of a
 /// previously unknown node. As a Unix time, the bound is thousands of years in the future. The
-/// bound is still low enough that adding to such a timestamp or number cannot overflow. A claim is
-/// a prefix that a node advertises as its own.
+/// bound is still low enough that adding to such a timestamp or number cannot overflow.
 pub const MAX_SECONDS: u64 = 1 << 40;
 /// The limit, in seconds, on how far a received incarnation number can be ahead. The number is
 /// compared with the node's stored incarnation or the local Unix time, whichever is higher.
@@ -43,14 +42,12 @@ pub const MAX_SECONDS: u64 = 1 << 40;
 /// time, or to its previous incarnation plus 1 if that is higher.
 pub const MAX_JUMP: u64 = 30 * 24 * 3600;
 
-/// The version of a record. A higher version replaces a lower one. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// The version of a record. A higher version replaces a lower one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RecordVersion {
     /// A number that increases each time the node starts.
     pub incarnation: u64,
     /// A counter that increases with each change to the record while `incarnation` stays the same.
-    /// A record is a node's signed advertisement of its prefixes or pods.
     pub change: u64,
 }
 
@@ -69,21 +66,19 @@ pub struct NodeRecord {
     /// A random number chosen at startup, which distinguishes two nodes with the same name.
     pub instance: u64,
     /// The node's incarnation number at startup. The incarnation in `version` is higher than this
-    /// if the node has had to refute a record issued under its name. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// if the node has had to refute a record issued under its name.
     pub started: u64,
     /// The node's certificate, if the cluster has a CA. Only the head (part 0) of a record includes
-    /// the certificate. A record is a node's signed advertisement of its prefixes or pods.
+    /// the certificate.
     pub certificate: Option<Certificate>,
     /// The payload.
     pub content: RecordContent,
 }
 
-/// The payload of a record. A record is a node's signed advertisement of its prefixes or pods.
+/// The payload of a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordContent {
-    /// The first datagram-sized part of the record of a node that is currently in the cluster. A
-    /// record is a node's signed advertisement of its prefixes or pods.
+    /// The first datagram-sized part of the record of a node that is currently in the cluster.
     Here {
         /// The node's gossip address.
         gossip: SocketAddr,
@@ -169,8 +164,7 @@ impl NetworkPart {
     }
 
     /// Appends the prefixes, moved pods and delegations of `other`, which describes the same
-    /// network in another datagram-sized part of the record. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// network in another datagram-sized part of the record.
     fn append(&mut self, other: &Self) {
         self.prefixes.extend_from_slice(&other.prefixes);
         self.moved.extend_from_slice(&other.moved);
@@ -178,8 +172,7 @@ impl NetworkPart {
     }
 }
 
-/// The reason why a record is invalid. A record is a node's signed advertisement of its prefixes or
-/// pods.
+/// The reason why a record is invalid.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
 )]
@@ -188,8 +181,7 @@ pub enum RecordError {
     /// needs more than [`MAX_PARTS`] parts.
     #[error("it does not fit in {MAX_PARTS} parts of {MAX_RECORD} bytes; announce fewer prefixes")]
     TooLong,
-    /// The record cannot be decoded, or has trailing bytes. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// The record cannot be decoded, or has trailing bytes.
     #[error("it is malformed")]
     Malformed,
     /// The node name is invalid.
@@ -220,8 +212,7 @@ impl RecordError {
 }
 
 impl NodeRecord {
-    /// Returns the lookup key under which this datagram-sized record part is stored. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// Returns the lookup key under which this datagram-sized record part is stored.
     pub fn id(&self) -> NameHash {
         NameHash::of_part(&self.name, self.part)
     }
@@ -248,8 +239,7 @@ impl NodeRecord {
     }
 
     /// Stores in a record's first datagram-sized part the number of parts that list the node's
-    /// pods. Call this at most once per record. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// pods. Call this at most once per record.
     pub(super) fn declare_pod_parts(&mut self, parts: u16) {
         if let RecordContent::Here { networks, .. } = &mut self.content {
             networks.push(NetworkPart {

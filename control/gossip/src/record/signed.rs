@@ -7,12 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::{MAX_RECORD, NodeRecord, RecordError, RecordVersion};
 use crate::certificate::PublicKey;
 
-/// An encoded record with its signature. A record is a node's signed advertisement of its prefixes
-/// or pods.
+/// An encoded record with its signature.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedRecord {
-    /// The record in postcard's encoding. A record is a node's signed advertisement of its prefixes
-    /// or pods.
+    /// The record in postcard's encoding.
     #[serde(with = "crate::bytes")]
     pub bytes: Vec<u8>,
     /// The signer's public key.
@@ -23,15 +21,13 @@ pub struct SignedRecord {
 }
 
 /// Returns the bytes that a record's signature covers. They include the cluster name, so the
-/// signature is invalid in any other cluster. A record is a node's signed advertisement of its
-/// prefixes or pods.
+/// signature is invalid in any other cluster.
 fn signed_bytes(cluster: &str, bytes: &[u8]) -> Vec<u8> {
     [b"viaduct record\0", cluster.as_bytes(), b"\0", bytes].concat()
 }
 
 impl SignedRecord {
-    /// Signs a record for a cluster. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// Signs a record for a cluster.
     ///
     /// # Errors
     /// Fails if the record is invalid or exceeds [`MAX_RECORD`] bytes.
@@ -56,20 +52,17 @@ impl SignedRecord {
     }
 
     /// Returns the approximate number of bytes that the record takes up in a message. The estimate
-    /// can be a few bytes too low. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// can be a few bytes too low.
     pub fn len(&self) -> usize {
         self.bytes.len() + self.key.len() + self.signature.len() + 4
     }
 
-    /// Always returns `false`, because a signed record includes a key. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// Always returns `false`, because a signed record includes a key.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Decodes and validates the record. Use [`verify`](Self::verify) to check the signature. A
-    /// record is a node's signed advertisement of its prefixes or pods.
+    /// Decodes and validates the record. Use [`verify`](Self::verify) to check the signature.
     ///
     /// # Errors
     /// Fails if the record is too large or malformed, or has an invalid field.

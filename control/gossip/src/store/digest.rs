@@ -10,37 +10,32 @@ use super::{RecordTable, StoredRecord};
 use crate::record::{NameHash, RecordVersion, SignedRecord};
 
 /// The number of hash buckets in a digest of the stored gossip records. The top 7 bits of a
-/// record's key select the record's bucket. A record is a node's signed advertisement of its
-/// prefixes or pods.
+/// record's key select the record's bucket.
 pub(crate) const BUCKETS: usize = 128;
 /// The maximum number of record summaries in a [`SummaryRange`]. The limit ensures that a message
-/// with one range fits within any path MTU. A record is a node's signed advertisement of its
-/// prefixes or pods.
+/// with one range fits within any path MTU.
 pub(super) const MAX_RANGE: usize = 12;
 
-/// The key, version and hash of a record, without its content. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// The key, version and hash of a record, without its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordSummary {
     /// The lookup key of a node's signed record of its prefixes or pods.
     pub name: NameHash,
     /// The version of a node's signed record of its prefixes or pods.
     pub version: RecordVersion,
-    /// A hash of the record, which distinguishes two records with the same version. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// A hash of the record, which distinguishes two records with the same version.
     pub content: u64,
 }
 
 /// The summaries of all gossip records in a node's store whose lookup keys lie between `first` and
-/// `last`. A record is a node's signed advertisement of its prefixes or pods.
+/// `last`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SummaryRange {
     /// The lowest key in the range.
     pub first: NameHash,
     /// The highest key in the range, inclusive.
     pub last: NameHash,
-    /// The records in the range, at most [`MAX_RANGE`]. A record is a node's signed advertisement
-    /// of its prefixes or pods.
+    /// The records in the range, at most [`MAX_RANGE`].
     pub records: Vec<RecordSummary>,
 }
 
@@ -49,14 +44,12 @@ fn truncate_hash(hash: u64) -> u32 {
     u32::try_from(hash >> 32).unwrap_or(0)
 }
 
-/// Returns the index of the bucket for a record key. A record is a node's signed advertisement of
-/// its prefixes or pods.
+/// Returns the index of the bucket for a record key.
 pub(super) fn bucket(name: NameHash) -> usize {
     usize::try_from(name.0 >> 57).unwrap_or(0)
 }
 
-/// Returns the value that is XORed into the hash of a digest bucket for the record `stored`. A
-/// record is a node's signed advertisement of its prefixes or pods.
+/// Returns the value that is XORed into the hash of a digest bucket for the record `stored`.
 pub(super) fn bucket_contribution(name: NameHash, stored: &StoredRecord) -> u64 {
     if stored.v1 {
         return 0;
@@ -77,7 +70,7 @@ impl RecordTable {
 
     /// Compares the local bucket hashes with those in a peer's `digest`, and returns summaries of
     /// the records in each bucket that differs. The first hash in `digest` belongs to bucket number
-    /// `first`. A record is a node's signed advertisement of its prefixes or pods.
+    /// `first`.
     pub fn differing_ranges(&self, first: usize, digest: &[u32]) -> Vec<SummaryRange> {
         let buckets = self.digest().iter().enumerate().skip(first);
         buckets
@@ -89,8 +82,7 @@ impl RecordTable {
     }
 
     /// Returns summaries of all records in digest bucket `number`, split into key ranges that
-    /// together cover the bucket. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// together cover the bucket.
     fn ranges(&self, number: usize) -> Vec<SummaryRange> {
         let start = u64::try_from(number).unwrap_or(u64::MAX) << 57;
         let end = NameHash(start | ((1 << 57) - 1));
@@ -126,7 +118,7 @@ impl RecordTable {
 
     /// Compares this table with a peer's summaries of a key range. Returns the keys of the records
     /// to request from the peer, and the local records that the peer lacks or has in an older
-    /// version. A record is a node's signed advertisement of its prefixes or pods.
+    /// version.
     pub fn compare(&self, other: &SummaryRange) -> (Vec<NameHash>, Vec<&SignedRecord>) {
         let rank = |s: &RecordSummary| (s.version, s.content);
         let own = |name| self.get(name).map(|h| (h.record.version, h.content_hash));

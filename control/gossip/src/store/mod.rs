@@ -28,17 +28,14 @@ use crate::signature_cache::{DecodedRecord, SignatureCache, fingerprint};
 use crate::trust::{TrustError, TrustPolicy};
 
 /// How long the tombstone of a node that has left the cluster is kept. The tombstone prevents peers
-/// from reintroducing an older record of that node. A record is a node's signed advertisement of
-/// its prefixes or pods.
+/// from reintroducing an older record of that node.
 pub const TOMBSTONE_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// A verified record in the store. A record is a node's signed advertisement of its prefixes or
-/// pods.
+/// A verified record in the store.
 #[derive(Clone, Debug)]
 pub struct StoredRecord {
     decoded: Arc<DecodedRecord>,
-    /// The time at which the record was stored, on the engine's monotonic clock. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// The time at which the record was stored, on the engine's monotonic clock.
     pub since: Duration,
 }
 
@@ -52,55 +49,46 @@ impl Deref for StoredRecord {
 
 impl StoredRecord {
     /// Returns the record's version and content hash as a sort key. If two records have the same
-    /// node name and part number, the store keeps the one with the higher sort key. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// node name and part number, the store keeps the one with the higher sort key.
     pub(super) fn rank(&self) -> (RecordVersion, u64) {
         (self.record.version, self.content_hash)
     }
 }
 
-/// The result of trying to add a gossip record to the store. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// The result of trying to add a gossip record to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OfferOutcome {
-    /// The record was stored, and should be pushed to peers. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// The record was stored, and should be pushed to peers.
     Accepted {
         /// The lookup key of a node's signed record of its prefixes or pods.
         name: NameHash,
-        /// Whether the store held, or might have held, an earlier version of this record. A record
-        /// is a node's signed advertisement of its prefixes or pods.
+        /// Whether the store held, or might have held, an earlier version of this record.
         replaced: bool,
     },
     /// The record was not stored. Either it is not newer than the stored record, or it is a later
-    /// datagram-sized part of a large record, and the stored first part does not declare it. A
-    /// record is a node's signed advertisement of its prefixes or pods.
+    /// datagram-sized part of a large record, and the stored first part does not declare it.
     Ignored,
     /// The node's signed record of its prefixes or pods was rejected.
     Rejected(StoreError),
 }
 
-/// The reason why the store rejected a record. Each reason has its own counter. A record is a
-/// node's signed advertisement of its prefixes or pods.
+/// The reason why the store rejected a record. Each reason has its own counter.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
 )]
 pub enum StoreError {
-    /// The record is malformed or has a bad signature. A record is a node's signed advertisement of
-    /// its prefixes or pods.
+    /// The record is malformed or has a bad signature.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// The signing key is not trusted for the record's node. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// The signing key is not trusted for the record's node.
     #[error(transparent)]
     Trust(#[from] TrustError),
     /// The record is a tombstone created by the `forget` command, but the node that it would remove
-    /// might still be alive. A record is a node's signed advertisement of its prefixes or pods.
+    /// might still be alive.
     #[error("it marks its node as forgotten, but that node is reachable")]
     Lives,
     /// The record's incarnation number is implausibly high, so its node might be unable to replace
-    /// the record with a newer one. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// the record with a newer one.
     #[error(
         "its incarnation is more than {} days ahead of both the stored one and the clock; correct \
          its node's clock, then restart that node's agent",
@@ -123,7 +111,7 @@ impl StoreError {
 }
 
 /// A record that has passed [`RecordStore::validate`], and is therefore allowed to replace the
-/// stored version. A record is a node's signed advertisement of its prefixes or pods.
+/// stored version.
 #[derive(Debug)]
 pub struct ValidatedRecord {
     decoded: Arc<DecodedRecord>,
@@ -131,8 +119,7 @@ pub struct ValidatedRecord {
 }
 
 impl ValidatedRecord {
-    /// Returns the decoded record. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// Returns the decoded record.
     pub fn record(&self) -> &NodeRecord {
         &self.decoded.record
     }
@@ -148,8 +135,7 @@ pub enum TableKind {
     Pods,
 }
 
-/// The latest verified records of each node. A record is a node's signed advertisement of its
-/// prefixes or pods.
+/// The latest verified records of each node.
 #[derive(Debug)]
 pub struct RecordStore {
     cluster: Box<str>,
@@ -177,8 +163,7 @@ impl RecordStore {
         self.signature_cache = Some(cache);
     }
 
-    /// Stores a record if it passes [`validate`](Self::validate). A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// Stores a record if it passes [`validate`](Self::validate).
     pub fn offer(
         &mut self,
         signed: &SignedRecord,
@@ -194,8 +179,7 @@ impl RecordStore {
     }
 
     /// Validates and stores a record that was loaded from the cache file `NODE.records`. The record
-    /// may be encoded in the obsolete version 1 of the gossip protocol. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// may be encoded in the obsolete version 1 of the gossip protocol.
     pub(super) fn restore(
         &mut self,
         signed: &SignedRecord,
@@ -222,8 +206,7 @@ impl RecordStore {
         }
     }
 
-    /// Stores a validated record. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// Stores a validated record.
     pub fn accept(&mut self, new: ValidatedRecord, now: Duration) -> OfferOutcome {
         let ValidatedRecord {
             decoded: checked,
@@ -243,8 +226,7 @@ impl RecordStore {
 
     /// Checks that a record is valid, trusted and newer than the stored one. Returns `None` if the
     /// record is not newer. It also returns `None` for a later datagram-sized part of a large
-    /// record, if the stored first part does not declare it. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// record, if the stored first part does not declare it.
     ///
     /// Any trusted node may sign a `forget`, unless `is_alive` holds for the target's stored
     /// record. A hash breaks ties between equal versions, so all nodes keep the same record.
@@ -313,8 +295,7 @@ impl RecordStore {
     }
 
     /// Returns whether the store holds exactly this record, or a newer version that is signed with
-    /// the same key. Only the record's leading fields are decoded for this check. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// the same key. Only the record's leading fields are decoded for this check.
     fn is_duplicate_or_older(&self, signed: &SignedRecord) -> bool {
         let Some((name, part, version)) = signed.peek() else {
             return false;
@@ -327,8 +308,7 @@ impl RecordStore {
     }
 
     /// Decodes a record, or finds the decoded record in the signature cache. The returned flag is
-    /// `true` if the record's signature is already verified. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// `true` if the record's signature is already verified.
     fn decode_cached(
         &self,
         signed: &SignedRecord,
@@ -357,8 +337,7 @@ impl RecordStore {
 
     /// Returns whether `part` belongs to the stored record of its node. The stored first
     /// datagram-sized part of that record must declare `part`, and the first part and `part` must
-    /// be signed with the same key. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// be signed with the same key.
     fn head_declares(&self, part: &NodeRecord, signed: &SignedRecord) -> bool {
         let head = self.get(NameHash::of(&part.name));
         head.is_some_and(|head| {
@@ -420,7 +399,7 @@ impl RecordStore {
 
     /// Returns a node's complete record, built by merging all other stored datagram-sized parts
     /// into `head`, the first part. If `head` is the only part, it is returned without being
-    /// copied. A record is a node's signed advertisement of its prefixes or pods.
+    /// copied.
     pub fn merged_record(&self, head: &StoredRecord) -> Arc<NodeRecord> {
         let parts = (1..head.record.parts()).map(|part| NameHash::of_part(&head.record.name, part));
         let parts: Vec<_> = parts.filter_map(|name| self.get(name)).collect();
@@ -435,8 +414,7 @@ impl RecordStore {
     }
 
     /// Returns each node's record with all parts merged, and the time at which the record's first
-    /// datagram-sized part was stored. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// datagram-sized part was stored.
     pub fn nodes(&self) -> impl Iterator<Item = (Arc<NodeRecord>, Duration)> {
         let heads = self.iter().filter(|held| held.record.part == 0);
         heads.map(|held| (self.merged_record(held), held.since))
@@ -444,7 +422,7 @@ impl RecordStore {
 
     /// Returns the pods of node `name`, by IP. If two datagram-sized parts of the node's record
     /// list the same IP, the newer part wins, because an update of the older part may still be in
-    /// flight. A record is a node's signed advertisement of its prefixes or pods.
+    /// flight.
     pub fn pods(&self, name: &str) -> NodePods {
         let mut parts: Vec<_> = self.pod_parts(name).filter_map(|it| self.get(it)).collect();
         parts.sort_by_key(|held| held.rank());
@@ -464,8 +442,7 @@ impl RecordStore {
 
     /// Returns the lookup keys of the missing datagram-sized parts that list the pods of node
     /// `name`. A stored part also counts as missing if its incarnation number differs from that of
-    /// the record's head (first part). A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// the record's head (first part).
     pub(super) fn missing_pod_parts(&self, name: &str) -> impl Iterator<Item = NameHash> {
         let incarnation = |name| self.get(name).map(|it| it.record.version.incarnation);
         let of_head = incarnation(NameHash::of(name));
@@ -481,8 +458,7 @@ impl RecordStore {
         (0..parts).map(move |part| NameHash::of_part(name, MAX_PARTS + part))
     }
 
-    /// Looks up a node record or a pod record by its key. A record is a node's signed advertisement
-    /// of its prefixes or pods.
+    /// Looks up a node record or a pod record by its key.
     pub fn get(&self, name: NameHash) -> Option<&StoredRecord> {
         self.records.get(name).or_else(|| self.pods.get(name))
     }
@@ -503,8 +479,7 @@ impl RecordStore {
 }
 
 /// Returns whether a record's incarnation number is plausible. The number must be low enough that
-/// the record's node can still replace the record by publishing a higher incarnation number. A
-/// record is a node's signed advertisement of its prefixes or pods.
+/// the record's node can still replace the record by publishing a higher incarnation number.
 ///
 /// For a known node, the bound is [`MAX_JUMP`] above the stored incarnation or the clock. The
 /// node's own records may jump twice as far, so that peers that missed a forged record still accept
@@ -525,8 +500,7 @@ fn is_plausible(
     record.version.incarnation.max(record.started) <= limit
 }
 
-/// Returns the first 64 bits of the SHA-256 of a record's bytes and signature. A record is a node's
-/// signed advertisement of its prefixes or pods.
+/// Returns the first 64 bits of the SHA-256 of a record's bytes and signature.
 fn content_hash(signed: &SignedRecord) -> u64 {
     let mut context = ring::digest::Context::new(&ring::digest::SHA256);
     context.update(&signed.bytes);

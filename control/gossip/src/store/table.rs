@@ -8,8 +8,7 @@ use super::digest::{BUCKETS, bucket, bucket_contribution};
 use crate::record::NameHash;
 
 /// A table of stored gossip records of one kind. The table groups the records into buckets and
-/// keeps one hash per bucket, so that it can be compared with a peer's table. A record is a node's
-/// signed advertisement of its prefixes or pods.
+/// keeps one hash per bucket, so that it can be compared with a peer's table.
 #[derive(Debug)]
 pub struct RecordTable {
     records: BTreeMap<NameHash, StoredRecord>,
@@ -26,39 +25,33 @@ impl Default for RecordTable {
 }
 
 impl RecordTable {
-    /// Returns the hash of each bucket. Tables with the same records have the same hashes. A record
-    /// is a node's signed advertisement of its prefixes or pods.
+    /// Returns the hash of each bucket. Tables with the same records have the same hashes.
     pub fn digest(&self) -> &[u64; BUCKETS] {
         &self.buckets
     }
 
-    /// Looks up a record by its key. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// Looks up a record by its key.
     pub fn get(&self, name: NameHash) -> Option<&StoredRecord> {
         self.records.get(&name)
     }
 
-    /// Iterates over the records in key order. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// Iterates over the records in key order.
     pub fn iter(&self) -> impl Iterator<Item = &StoredRecord> {
         self.records.values()
     }
 
-    /// Returns the number of records. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// Returns the number of records.
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Returns whether the table has no records. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// Returns whether the table has no records.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
     /// Returns the records with keys from `first` to `last`, inclusive. Omits the records of the
-    /// obsolete version 1 of the gossip protocol, which peers cannot decode. A record is a node's
-    /// signed advertisement of its prefixes or pods.
+    /// obsolete version 1 of the gossip protocol, which peers cannot decode.
     pub(super) fn between(
         &self,
         first: NameHash,
@@ -71,8 +64,7 @@ impl RecordTable {
         shared.map(|(name, held)| (*name, held))
     }
 
-    /// Inserts a record, and returns the one that it replaces. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// Inserts a record, and returns the one that it replaces.
     pub(super) fn insert(&mut self, name: NameHash, stored: StoredRecord) -> Option<StoredRecord> {
         self.buckets[bucket(name)] ^= bucket_contribution(name, &stored);
         let old = self.records.insert(name, stored);

@@ -19,8 +19,7 @@ fn signed(name: &str, incarnation: u64, change: u64, instance: u64) -> SignedRec
 
 const NOW: Duration = Duration::ZERO;
 /// The Unix time used in these tests. It is close enough to the incarnation numbers of the test
-/// records that the store accepts those numbers as plausible. A record is a node's signed
-/// advertisement of its prefixes or pods.
+/// records that the store accepts those numbers as plausible.
 const CLOCK: u64 = 1_000;
 
 fn dead(_: &NodeRecord) -> bool {
@@ -78,8 +77,7 @@ fn a_version_1_record_is_restored_but_not_shared() {
     assert_eq!(store.records.digest(), peer.records.digest());
 }
 
-/// Returns the signed first datagram-sized part of a record that has `parts` parts. A record is a
-/// node's signed advertisement of its prefixes or pods.
+/// Returns the signed first datagram-sized part of a record that has `parts` parts.
 fn head_with_parts(incarnation: u64, change: u64, parts: u16, seed: u8) -> SignedRecord {
     let mut head = record("a", incarnation, change);
     if let RecordContent::Here { parts: said, .. } = &mut head.content {
@@ -339,7 +337,7 @@ fn repair(a: &mut RecordStore, b: &mut RecordStore) {
 proptest! {
     /// Checks that a store keeps the highest-ranked record of each node, even if records arrive in
     /// any order or more than once. It also checks that exchanging digests finds all differences
-    /// between two stores. A record is a node's signed advertisement of its prefixes or pods.
+    /// between two stores.
     #[test]
     fn stores_converge(
         offers in prop::collection::vec(("[a-d]{1,3}", 1u64..4, 1u64..4, 1u64..3), 1..60),

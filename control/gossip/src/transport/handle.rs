@@ -24,21 +24,18 @@ pub struct GossipStatus {
     pub me: Member,
     /// The live members, excluding this node.
     pub members: Vec<Member>,
-    /// All nodes that have a record, including this one. A record is a node's signed advertisement
-    /// of its prefixes or pods.
+    /// All nodes that have a record, including this one.
     pub nodes: GossipNodes,
     /// The number of datagrams dropped since the start, by reason.
     pub refused: BTreeMap<DatagramError, u64>,
-    /// The number of records rejected since the start, by reason. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// The number of records rejected since the start, by reason.
     pub records_refused: BTreeMap<StoreError, u64>,
     /// The reason why the gossip socket is not bound, with advice for the operator. `None` if the
     /// socket is bound.
     pub problem: Option<String>,
     /// The status of each configured peer.
     pub configured: Vec<PeerStatus>,
-    /// The nodes whose records were recently rejected. A record is a node's signed advertisement of
-    /// its prefixes or pods.
+    /// The nodes whose records were recently rejected.
     pub refused_records: Vec<RejectedRecordStatus>,
     /// The peers that reject this node's signed record of its prefixes and pods, with their
     /// reasons.
@@ -47,8 +44,7 @@ pub struct GossipStatus {
     /// receive this node's datagrams.
     pub one_way: Vec<OneWayStatus>,
     /// The names of the members whose record has not arrived, each with the time at which SWIM
-    /// reported the member as up. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// reported the member as up.
     pub unrecorded: Vec<(String, Instant)>,
     /// Nodes that speak the obsolete version 1 of the gossip protocol.
     pub outdated: Vec<OutdatedNode>,
@@ -57,15 +53,12 @@ pub struct GossipStatus {
     pub yielded: Option<Member>,
 }
 
-/// Details of the recently rejected records that have a given node name. A record is a node's
-/// signed advertisement of its prefixes or pods.
+/// Details of the recently rejected records that have a given node name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RejectedRecordStatus {
-    /// The node name in the record. A record is a node's signed advertisement of its prefixes or
-    /// pods.
+    /// The node name in the record.
     pub node: String,
-    /// The peer that last sent the record. A record is a node's signed advertisement of its
-    /// prefixes or pods.
+    /// The peer that last sent the record.
     pub from: SocketAddr,
     /// The reason for the last rejection.
     pub why: StoreError,
@@ -114,8 +107,7 @@ pub struct GossipHandle {
 impl GossipHandle {
     /// Returns a watch channel with the state of all nodes that have a gossip record. The channel
     /// is updated when a record changes, when a node's reachability changes, and when a node
-    /// becomes stale after [`TAKE_OVER`](crate::TAKE_OVER). A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// becomes stale after [`TAKE_OVER`](crate::TAKE_OVER).
     pub fn nodes(&self) -> watch::Receiver<GossipNodes> {
         self.nodes.clone()
     }

@@ -46,11 +46,9 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval between DNS retries while this node knows no other members and the hostname of a
 /// configured peer is unresolved.
 const RESOLVE_ALONE: Duration = Duration::from_secs(5);
-/// The delay between a change to the stored records and the write of the record cache file. A
-/// record is a node's signed advertisement of its prefixes or pods.
+/// The delay between a change to the stored records and the write of the record cache file.
 const PERSIST_DELAY: Duration = Duration::from_secs(2);
-/// The interval at which an unchanged record cache is rewritten, so that it does not expire. The
-/// cache holds the prefixes and pods that other nodes have advertised.
+/// The interval at which an unchanged record cache is rewritten, so that it does not expire.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(3600);
 /// The maximum number of extra datagrams read per wakeup, so that a flood cannot starve the timers.
 const BATCH: usize = 64;
@@ -107,12 +105,10 @@ pub struct Gossip {
     /// The instant that corresponds to zero in engine time.
     start: Instant,
     peers: ConfiguredPeers,
-    /// The path of the record cache, `NODE.records`. The cache holds the prefixes and pods that
-    /// other nodes have advertised.
+    /// The path of the record cache, `NODE.records`.
     cache_path: PathBuf,
     state_dir: PathBuf,
-    /// The time of the next write of the record cache. The cache holds the prefixes and pods that
-    /// other nodes have advertised.
+    /// The time of the next write of the record cache.
     persist_at: Instant,
     persist_task: Option<JoinHandle<()>>,
     /// The time of the next DNS lookup of the configured peers.
@@ -128,8 +124,7 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Loads the keys and cached records, and signs this node's first record. A record is a node's
-    /// signed advertisement of its prefixes or pods.
+    /// Loads the keys and cached records, and signs this node's first record.
     ///
     /// The socket is bound and the peers are resolved in [`run`](Self::run), which retries if the
     /// port is in use or the address is missing.
@@ -240,8 +235,7 @@ impl Gossip {
     }
 
     /// Returns the earliest time at which a timer is due: an engine timer, a bind retry, a DNS
-    /// lookup or a write of the record cache. The cache holds the prefixes and pods that other
-    /// nodes have advertised.
+    /// lookup or a write of the record cache.
     fn next_deadline(&self) -> Instant {
         let engine = self.engine.next_deadline().map(|at| self.start + at);
         let all = [engine, self.listener.retry_at()];
@@ -264,8 +258,7 @@ impl Gossip {
         self.engine.handle_timers(now);
     }
 
-    /// Writes the record cache on a blocking thread. Postpones the write if one is in progress. The
-    /// cache holds the prefixes and pods that other nodes have advertised.
+    /// Writes the record cache on a blocking thread. Postpones the write if one is in progress.
     fn persist_cache(&mut self) {
         if self
             .persist_task
@@ -557,8 +550,7 @@ fn warn_of_omitted_pods(addresses: usize) {
     }
 }
 
-/// Loads the record cache into the engine. The cache is optional, so errors are only logged. The
-/// cache holds the prefixes and pods that other nodes have advertised.
+/// Loads the record cache into the engine. The cache is optional, so errors are only logged.
 fn restore(engine: &mut Engine, path: &Path) {
     match record_cache::read(path, unix_seconds()) {
         Ok(kept) if kept.records.is_empty() => {}

@@ -160,8 +160,7 @@ fn forgotten_node_does_not_reclaim_its_prefix() {
 }
 
 /// Checks that a prefix has the same owner after all nodes restart, provided that the nodes keep
-/// their record caches. If the caches are lost, the nodes must still agree on one owner. The cache
-/// holds the prefixes and pods that other nodes have advertised.
+/// their record caches. If the caches are lost, the nodes must still agree on one owner.
 #[test]
 fn nodes_agree_on_the_owner_after_a_full_restart() {
     for lost in [false, true] {
@@ -196,7 +195,7 @@ fn nodes_agree_on_the_owner_after_a_full_restart() {
 }
 
 /// Checks that all nodes agree on the owner of a contested prefix after random claims, restarts and
-/// clock errors. A claim is a prefix that a node advertises as its own.
+/// clock errors.
 #[test]
 fn ownership_converges_after_random_events() {
     for seed in 0..20 {

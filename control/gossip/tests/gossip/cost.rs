@@ -44,8 +44,7 @@ fn count_changed_nodes(engine: &mut Engine, now: Duration) -> usize {
 }
 
 /// Measures the CPU time from receiving a record to publishing the change, including the signature
-/// check. Also measures the extra time that it would take to copy all records on each change. A
-/// record is a node's signed advertisement of its prefixes or pods.
+/// check. Also measures the extra time that it would take to copy all records on each change.
 #[test]
 #[ignore = "figures, with --release: ./dev bench gossip"]
 fn cost_of_a_change() {

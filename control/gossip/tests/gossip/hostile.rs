@@ -149,8 +149,7 @@ pub(crate) fn forged_swim_announcement(
 }
 
 /// Checks that an impersonated node keeps its prefix claims and cannot be removed by `forget`. SWIM
-/// treats the real node as an old instance, but the real node still replies to direct probes. A
-/// claim is a prefix that a node advertises as its own.
+/// treats the real node as an old instance, but the real node still replies to direct probes.
 #[test]
 fn swim_impersonation_does_not_make_a_node_stale() {
     let mut net = cluster(NODES, 23, Faults::default());

@@ -188,7 +188,7 @@ fn partitions_heal() {
 }
 
 /// Checks that no datagram exceeds 1,200 bytes, and that records are sent in smaller pieces on
-/// paths with a lower MTU. A record is a node's signed advertisement of its prefixes or pods.
+/// paths with a lower MTU.
 #[test]
 fn records_arrive_over_small_mtu_paths() {
     for path in [MAX_DATAGRAM, 1_000, 700, SMALL_DATAGRAM] {

@@ -52,8 +52,7 @@ pub fn engine_with(trust: TrustPolicy) -> Engine {
 }
 
 /// Encrypts `messages`, delivers them to a gossip engine, and runs the engine for a minute. Checks
-/// that the engine sends no oversized datagram and stores no node record other than its own. A
-/// record is a node's signed advertisement of its prefixes or pods.
+/// that the engine sends no oversized datagram and stores no node record other than its own.
 fn deliver_and_check(messages: &[Vec<u8>]) {
     let mut engine = engine();
     let mut seal = DatagramCipher::new(KeyRing::new("noise", &[[1; 32]]), [9; 16]);

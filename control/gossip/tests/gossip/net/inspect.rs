@@ -39,8 +39,7 @@ impl SimNetwork {
     }
 
     /// Returns the node that `observer` sees as the winner among the competing prefix `claims`.
-    /// Nodes that are not stale take precedence over stale ones. Otherwise the oldest claim wins. A
-    /// claim is a prefix that a node advertises as its own.
+    /// Nodes that are not stale take precedence over stale ones. Otherwise the oldest claim wins.
     pub fn owner(&self, observer: usize, claims: &[(usize, &str)]) -> Option<usize> {
         let engine = self.nodes[observer].engine.as_ref().expect("it runs");
         let rank = |(node, prefix): &(usize, &str)| {
@@ -72,8 +71,7 @@ impl SimNetwork {
         engines.filter_map(|(n, node)| Some((n, node.engine.as_ref()?)))
     }
 
-    /// Returns whether all running nodes have the same node records. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// Returns whether all running nodes have the same node records.
     pub fn agree(&self) -> bool {
         let mut digests = self
             .live()
@@ -82,8 +80,7 @@ impl SimNetwork {
         digests.all(|digest| Some(digest) == first)
     }
 
-    /// Returns the number of running nodes that lack the latest record of `node`. A record is a
-    /// node's signed advertisement of its prefixes or pods.
+    /// Returns the number of running nodes that lack the latest record of `node`.
     pub fn count_lagging(&self, node: usize) -> usize {
         let name = NameHash::of(&self.nodes[node].name);
         let version = |engine: &Engine| engine.store().get(name).map(|held| held.record.version);

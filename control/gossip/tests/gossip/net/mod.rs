@@ -43,11 +43,9 @@ struct SimNode {
     /// The number of address changes so far.
     moves: u8,
     /// The prefix claims that the test has explicitly made for this node, with their timestamps. A
-    /// real node stores such timestamps in the file `NODE.claims`. A claim is a prefix that a node
-    /// advertises as its own.
+    /// real node stores such timestamps in the file `NODE.claims`.
     claims: BTreeMap<(u32, IpNet), u64>,
-    /// The record cache from the node's last run. The cache holds the prefixes and pods that other
-    /// nodes have advertised.
+    /// The record cache from the node's last run.
     cache: Option<RecordCache>,
     /// The node's wall clock at simulation time zero, in Unix seconds.
     day_zero: u64,
@@ -218,8 +216,7 @@ impl SimNetwork {
         }
     }
 
-    /// Gives every node the records and membership of all others. A record is a node's signed
-    /// advertisement of its prefixes or pods.
+    /// Gives every node the records and membership of all others.
     pub fn prejoin(&mut self) {
         let engines = || self.nodes.iter().filter_map(|node| node.engine.as_ref());
         let own = |engine: &Engine| {
@@ -237,8 +234,7 @@ impl SimNetwork {
     }
 
     /// Stops a node abruptly, so that it does not announce that it is leaving the cluster. The
-    /// node's record cache is saved. The cache holds the prefixes and pods that other nodes have
-    /// advertised.
+    /// node's record cache is saved.
     pub fn kill(&mut self, node: usize) {
         let engine = self.nodes[node].engine.take();
         self.nodes[node].cache = engine.map(|engine| engine.to_cache());
@@ -288,13 +284,12 @@ impl SimNetwork {
     }
 
     /// Makes `node` also claim `prefix`. The claim's timestamp is the current time on that node's
-    /// clock. A claim is a prefix that a node advertises as its own.
+    /// clock.
     pub fn claim(&mut self, node: usize, prefix: &str) {
         self.claim_since(node, prefix, self.time_at(node));
     }
 
-    /// Makes `node` claim `prefix` with the Unix timestamp `since`. A claim is a prefix that a node
-    /// advertises as its own.
+    /// Makes `node` claim `prefix` with the Unix timestamp `since`.
     pub fn claim_since(&mut self, node: usize, prefix: &str, since: u64) {
         let key = (1, prefix.parse().expect("a prefix"));
         self.nodes[node].claims.insert(key, since);
@@ -331,8 +326,7 @@ impl SimNetwork {
         self.flush(node);
     }
 
-    /// Deletes a stopped node's record cache. The cache holds the prefixes and pods that other
-    /// nodes have advertised.
+    /// Deletes a stopped node's record cache.
     pub fn lose_records(&mut self, node: usize) {
         self.nodes[node].cache = None;
     }
