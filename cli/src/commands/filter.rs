@@ -7,12 +7,12 @@ use viaduct_api::flows::{FlowFilter, FlowVerdict};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum VerdictArg {
     /// Forwarded
-    #[value(name = "carried")]
+    #[value(name = "carried", alias = "forwarded")]
     Forwarded,
     /// Dropped by the datapath
     Dropped,
     /// Denied by a network policy
-    #[value(name = "refused")]
+    #[value(name = "refused", alias = "denied")]
     Denied,
 }
 
@@ -94,5 +94,17 @@ mod tests {
         };
         assert_eq!(filter.to_args(), ["--namespace=shop", "--verdict=refused"]);
         assert!(FilterArgs::default().to_args().is_empty());
+    }
+
+    #[test]
+    fn verdicts_are_accepted_as_the_table_prints_them() {
+        for (word, verdict) in [
+            ("carried", VerdictArg::Forwarded),
+            ("forwarded", VerdictArg::Forwarded),
+            ("refused", VerdictArg::Denied),
+            ("denied", VerdictArg::Denied),
+        ] {
+            assert_eq!(VerdictArg::from_str(word, false), Ok(verdict));
+        }
     }
 }

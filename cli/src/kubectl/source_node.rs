@@ -175,7 +175,12 @@ impl ClusterAgents {
                 return Ok(agent.node.clone());
             }
             let node = routes.routes.first().and_then(|it| it.node.clone());
-            return node.with_context(|| format!("no node has a pod with the address {address}"));
+            return node.with_context(|| {
+                format!(
+                    "no node has a pod with the address {address}. For a client outside the \
+                     cluster, use --node to name the node that receives the packet"
+                )
+            });
         }
         match last {
             Some(failure) => Err(failure).context("cannot find the node that has this address"),

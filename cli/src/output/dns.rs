@@ -11,12 +11,16 @@ pub(super) fn dns_text(dns: &DnsServer) -> String {
     let others: Vec<_> = others
         .map(|(label, count)| format!(", {label} {count}"))
         .collect();
-    let [listening, upstreams] = [&dns.listening, &dns.upstreams].map(|all| match &all[..] {
+    let listening = match &dns.listening[..] {
         [] => "-".to_owned(),
         all => all.join(" "),
-    });
+    };
+    let upstreams = match &dns.upstreams[..] {
+        [] => "(no upstream servers)".to_owned(),
+        all => format!("to {}", all.join(" ")),
+    };
     format!(
-        "listening on {listening}; {cluster} queries for cluster names, {forwarded} forwarded to \
+        "listening on {listening}; {cluster} queries for cluster names, {forwarded} forwarded \
          {upstreams}{}",
         others.concat()
     )

@@ -18,7 +18,10 @@ const HEX_GROUP_LEN: usize = 8;
 pub(crate) fn explain_text(reply: &Explanation, hex: bool) -> String {
     let mut out = format!("{}: {}\n\n", outcome(reply), packet_summary(reply));
     for step in &reply.steps {
-        let no = if step.ok { "" } else { "NO: " };
+        // The step is `ok` if only the destination node denies the packet.
+        let denied_remotely = step.kind == StepKind::Policy && reply.denied_by.is_some();
+        let passes = step.ok && !denied_remotely;
+        let no = if passes { "" } else { "NO: " };
         write_labeled(
             &mut out,
             step_title(step.kind),
@@ -153,7 +156,11 @@ fn write_datapath(reply: &Explanation, out: &mut String) {
         _ => "handled by",
     };
     let why = (reply.datapath_reason.as_ref()).filter(|_| reply.verdict != PacketVerdict::Refused);
-    let why = why.map(|why| format!(", because {why}"));
+    // The reason explains the choice of datapath, and must not read as the reason for a drop.
+    let why = why.map(|why| match reply.verdict {
+        PacketVerdict::Dropped => format!(", which handles the packet because {why}"),
+        _ => format!(", because {why}"),
+    });
     write_labeled(
         out,
         title,

@@ -34,9 +34,12 @@ pub(crate) fn status_text(reply: &Status) -> String {
         write_labeled(&mut out, "dns", &dns_text(dns));
     }
     if let Some(balancer) = &reply.load_balancer {
+        let services = match balancer.services {
+            1 => "1 Service has an address".to_owned(),
+            count => format!("{count} Services have addresses"),
+        };
         let text = format!(
-            "{} Services have addresses; this node announces {}",
-            balancer.services,
+            "{services}; this node announces {}",
             balancer.announced.len(),
         );
         write_labeled(&mut out, "balancer", &text);

@@ -162,7 +162,8 @@ impl PacketTemplate {
         } else if service::exists(&services, to) {
             ensure!(
                 directory.matching(to).is_empty(),
-                "{to} is both a Service and a pod: use an IP address"
+                "{to} is both a Service and a pod: use an IP address, or the Service's DNS name \
+                 (NAME.NAMESPACE.svc)"
             );
             let found = service::find_by_name(&services, to, protocol, self.port)?;
             targets.extend(found.into_iter().map(ExplainTarget::Service));
