@@ -325,10 +325,8 @@ fn missing_container_mounts_are_reported() {
     );
     let nft = without("nft", "mount --bind /dev/null \"$(command -v nft)\"");
     let report = run_check(&bed, &a.namespace, &nft, &text, false);
-    assert!(
-        report.contains("nft is not in PATH") && report.contains("spoofed packets"),
-        "{report}"
-    );
+    let warning = "nft is not in PATH: the host's firewall rules cannot be checked";
+    assert!(report.contains(warning), "{report}");
 }
 
 /// Checks that `viaduct check` reports sysctls and firewall rules that block forwarding through the

@@ -1,76 +1,16 @@
 //! Tests of the agent's nftables table: non-blocking writes, incremental updates and drift repair.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 use viaduct_api::status::KernelFallback;
 
+use crate::common::nftables::{lock_table, path_with_fake_nft, rewrites};
 use crate::common::{
     self, AgentSetup, Container, Node, Runtime, TestAgent, Testbed, VtepAnnotation, vtep_mac,
     wait_for,
 };
-
-/// A wrapper for `nft` that comes first in `PATH`. It logs every call, and can block or crash on
-/// `list` commands.
-struct FakeNft {
-    directory: PathBuf,
-}
-
-impl FakeNft {
-    fn new(bed: &Testbed) -> Self {
-        let directory = bed.directory.path().join("bin");
-        fs::create_dir(&directory).expect("a directory");
-        let real = common::run_ok(std::process::Command::new("sh").args(["-c", "command -v nft"]));
-        let text = format!(
-            "#!/bin/sh\nd={}\necho \"$*\" >>$d/asked\n\
-             case \"$*\" in *list*) while [ -e $d/held ]; do sleep 0.1; done; [ -e $d/crash ] && kill -SEGV $$ ;;\n\
-             -f*) cat >$d/script.$$; cat $d/script.$$ >>$d/scripts; exec {real} -f $d/script.$$ ;; esac\n\
-             exec {real} \"$@\"\n",
-            directory.display(),
-            real = real.trim()
-        );
-        let file = directory.join("nft");
-        fs::write(&file, text).expect("a script");
-        fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("its mode");
-        fs::write(directory.join("scripts"), "").expect("a file");
-        Self { directory }
-    }
-
-    fn path(&self) -> String {
-        let rest = std::env::var("PATH").expect("a path");
-        format!("{}:{rest}", self.directory.display())
-    }
-
-    /// Makes every `nft list` command block until [`Self::release`] is called.
-    fn hold(&self) {
-        fs::write(self.directory.join("held"), "").expect("a file");
-    }
-
-    fn release(&self) {
-        fs::remove_file(self.directory.join("held")).expect("a file");
-    }
-
-    /// Makes every later `nft list` command crash with SIGSEGV.
-    fn crash(&self) {
-        fs::write(self.directory.join("crash"), "").expect("a file");
-    }
-
-    fn call_count(&self, pattern: &str) -> usize {
-        let calls = fs::read_to_string(self.directory.join("asked")).unwrap_or_default();
-        calls.lines().filter(|line| line.contains(pattern)).count()
-    }
-
-    /// Returns the concatenated text of all scripts passed to `nft -f`, skipping the first `since`
-    /// bytes.
-    fn scripts(&self, since: usize) -> String {
-        let all = fs::read_to_string(self.directory.join("scripts")).expect("a file");
-        all[since..].to_owned()
-    }
-}
 
 /// Returns the nftables set element that pairs the `web` pod's interface with its MAC.
 fn mac_of_web(agent: &TestAgent) -> String {
@@ -78,22 +18,21 @@ fn mac_of_web(agent: &TestAgent) -> String {
     format!("\"veth-web\" . {mac}")
 }
 
-/// Starts an agent that uses `fake`, with the pod `web` and a route to a node that does not exist.
-fn start_with_fake_nft(bed: &mut Testbed, fake: &FakeNft) -> (Node, TestAgent) {
+/// Starts an agent with the pod `web` and a route to a node that does not exist.
+fn start_agent(bed: &mut Testbed, environment: &[(&str, &str)]) -> (Node, TestAgent) {
     let node = bed.node(1, 1);
     let web = bed.pod(&node, "web", 2);
-    let path = fake.path();
     let setup = AgentSetup {
-        environment: &[("PATH", &path)],
+        environment,
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&node, &[&web], &[(2, &vtep_mac(2))], &setup);
     (node, agent)
 }
 
-/// Waits for the result of the agent's next `nft` listing. Between listings, the agent pauses for
-/// twenty times as long as the previous listing took. After a slow listing, that pause would exceed
-/// the timeout of [`wait_for`].
+/// Waits for the result of the agent's next listing of the host's firewall. Between listings, the
+/// agent pauses for twenty times as long as the previous listing took. After a slow listing, that
+/// pause would exceed the timeout of [`wait_for`].
 fn wait_for_listing(what: &str, mut ready: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(330);
     while !ready() {
@@ -118,19 +57,14 @@ fn assert_success((done, output): (bool, String)) {
 #[test]
 fn updates_proceed_while_nft_listing_blocks() {
     let mut bed = Testbed::new();
-    let fake = FakeNft::new(&bed);
-    let (node, agent) = start_with_fake_nft(&mut bed, &fake);
-    wait_for("the first listings", || {
-        fake.call_count("-j -t list ruleset") >= 1 && fake.call_count("list ruleset inet") >= 1
-    });
+    // This `nft` blocks until the testbed's directory is removed.
+    let called = bed.directory.path().join("called");
+    let file = called.display();
+    let script = format!("touch {file}; while [ -e {file} ]; do sleep 0.5; done");
+    let path = path_with_fake_nft(&bed, &script);
+    let (node, agent) = start_agent(&mut bed, &[("PATH", &path)]);
+    wait_for("a listing to be under way", || called.exists());
     let app = bed.pod(&node, "app", 3);
-    fake.hold();
-    let before = fake.call_count("list table");
-    node.namespace
-        .run("nft add chain inet viaduct foreign_chain");
-    wait_for("a listing to be under way", || {
-        fake.call_count("list table") > before
-    });
     for _ in 0..5 {
         let (interface, address) = (&app.interface, app.v4());
         assert_success(agent.command(&format!(
@@ -147,33 +81,12 @@ fn updates_proceed_while_nft_listing_blocks() {
     wait_for("the route to the new node", || {
         node.namespace.run("ip route").contains("10.244.9.0/24")
     });
-    assert!(Path::new(&fake.directory.join("held")).exists());
-    fake.release();
+    node.namespace
+        .run("nft add chain inet viaduct foreign_chain");
     wait_for("the foreign chain to be removed", || {
         let table = node.namespace.run("nft list table inet viaduct");
         !table.contains("foreign_chain")
     });
-}
-
-/// Checks that the agent reports a crash of `nft`, and that cleanup still removes the nftables
-/// table. Some releases of `nft` crash when they list a table.
-#[test]
-fn nft_crash_is_reported_and_cleanup_removes_table() {
-    let mut bed = Testbed::new();
-    let fake = FakeNft::new(&bed);
-    let (node, mut agent) = start_with_fake_nft(&mut bed, &fake);
-    fake.crash();
-    node.namespace
-        .run("nft add chain inet viaduct foreign_chain");
-    wait_for("the crash to be reported", || {
-        let crash = "cannot read the nftables table: the command was killed by signal 11";
-        has_fallback_problem(&agent, crash)
-    });
-    agent.stop();
-    let mut cleanup = node.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
-    cleanup.args(["cleanup", "--config"]).arg(agent.file());
-    common::run_ok(cleanup.env("PATH", fake.path()));
-    assert_eq!(node.namespace.run("nft list tables"), "");
 }
 
 /// Checks that `nft` can list the agent's table when Services are enabled. Some rulesets crash
@@ -202,16 +115,16 @@ fn table_with_services_can_be_listed() {
 #[test]
 fn pod_and_node_changes_update_only_set_elements() {
     let mut bed = Testbed::new();
-    let fake = FakeNft::new(&bed);
-    let (node, agent) = start_with_fake_nft(&mut bed, &fake);
+    let (node, agent) = start_agent(&mut bed, &[]);
     let app = bed.pod(&node, "app", 3);
     // The pods' MACs are added after the table is created.
     let table = || node.namespace.run("nft list table inet viaduct");
     let element = mac_of_web(&agent);
-    wait_for("the MAC of the first pod", || {
-        table().contains(&element) && fake.call_count("list ruleset inet") >= 1
-    });
-    let begin = fake.scripts(0).len();
+    wait_for("the MAC of the first pod", || table().contains(&element));
+    // This listing has no set elements. A table, set, chain or rule that is written again gets a
+    // new handle.
+    let outline = || node.namespace.run("nft --handle -s -t list ruleset");
+    let before = outline();
     let (interface, address) = (&app.interface, app.v4());
     assert_success(agent.command(&format!(
         "port add --interface {interface} --address {address}"
@@ -229,23 +142,17 @@ fn pod_and_node_changes_update_only_set_elements() {
     wait_for("a node's sources to go", || {
         !table().contains("192.0.2.10 . ")
     });
-    // Updates that change only set elements run no `nft` script.
-    assert_eq!(fake.scripts(begin), "");
+    assert_eq!(outline(), before);
 }
 
 #[test]
 fn external_table_changes_are_repaired() {
     let mut bed = Testbed::new();
-    let fake = FakeNft::new(&bed);
-    let (node, agent) = start_with_fake_nft(&mut bed, &fake);
+    let (node, agent) = start_agent(&mut bed, &[]);
     let table = || node.namespace.run("nft -s list table inet viaduct");
-    wait_for("the first comparison", || {
-        fake.call_count("list ruleset inet") >= 1
-    });
     let element = mac_of_web(&agent);
     wait_for("the MAC of the pod", || table().contains(&element));
     let intact = table();
-    let rewrites = || agent.log().matches("wrote the nftables table").count();
     for tampering in [
         "delete element inet viaduct pods_ip { \"veth-web\" . 10.244.1.2 }",
         "add element inet viaduct pods_ip { \"veth-web\" . 10.244.1.77 }",
@@ -255,11 +162,10 @@ fn external_table_changes_are_repaired() {
         "insert rule inet viaduct guard accept",
         "flush ruleset",
     ] {
-        let before = rewrites();
+        let before = rewrites(&agent);
         let mut nft = node.namespace.command("nft");
         common::run_ok(nft.arg(tampering));
-        // The kernel has the new table before the agent sees its `nft` exit.
-        wait_for_listing(tampering, || rewrites() > before);
+        wait_for(tampering, || rewrites(&agent) > before);
         wait_for(tampering, || {
             let listing = node
                 .namespace
@@ -270,20 +176,23 @@ fn external_table_changes_are_repaired() {
             String::from_utf8_lossy(&listing.stdout) == intact
         });
     }
-    // A deleted table is rewritten at once, without a comparison.
-    assert!(agent.log().contains("table was removed by somebody else"));
-    // Changes to other tables do not trigger a listing of the agent's table.
-    let (before, since) = (fake.call_count("list table"), Instant::now());
-    for n in 0..20 {
-        node.namespace.run(&format!("nft add table ip other{n}"));
+    for event in ["changed", "removed"] {
+        let line = format!("the nftables table was {event} by another program");
+        assert!(agent.log().contains(&line), "{line}");
     }
-    let ruleset_listings = fake.call_count("-j -t list ruleset");
-    wait_for_listing("a listing of the other tables", || {
-        fake.call_count("-j -t list ruleset") > ruleset_listings
-    });
-    // The periodic drift check runs once every 15 seconds.
-    let listings = fake.call_count("list table") - before;
-    assert!(listings as u64 <= 3 + since.elapsed().as_secs() / 15);
+    // Changes to other tables cause no rewrite, even if a table of another family has the name.
+    let before = rewrites(&agent);
+    for other in ["inet other", "ip viaduct"] {
+        node.namespace.run(&format!("nft add table {other}"));
+        node.namespace.run(&format!("nft add chain {other} guard"));
+        node.namespace.run(&format!("nft delete table {other}"));
+    }
+    agent.assert_command(&format!(
+        "route add 10.244.9.0/24 --vtep 192.0.2.9 --vtep-mac {}",
+        vtep_mac(9)
+    ));
+    wait_for("a later update", || table().contains("192.0.2.9 . "));
+    assert_eq!(rewrites(&agent), before);
     assert!(agent.status().ready);
 }
 
@@ -429,31 +338,20 @@ fn blocking_iptables_legacy_rules_are_reported() {
 }
 
 #[test]
-fn missing_nft_is_reported() {
+fn an_unwritable_table_is_reported() {
     let mut bed = Testbed::new();
-    let directory = bed.directory.path().join("bin");
-    fs::create_dir(&directory).expect("a directory");
-    let nsenter =
-        common::run_ok(std::process::Command::new("sh").args(["-c", "command -v nsenter"]));
-    std::os::unix::fs::symlink(nsenter.trim(), directory.join("nsenter")).expect("a link");
     let node = bed.node(1, 1);
     let web = bed.pod(&node, "web", 2);
-    let path = directory.display().to_string();
-    let setup = AgentSetup {
-        environment: &[("PATH", &path)],
-        ..AgentSetup::default()
-    };
-    let agent = bed.agent_with(&node, &[&web], &[], &setup);
+    let _lock = lock_table(&node.namespace);
+    let agent = bed.agent_with(&node, &[&web], &[], &AgentSetup::default());
     assert!(!agent.status().ready);
-    let problems = agent.status().problems;
-    for expected in ["install nftables", "does not drop spoofed packets"] {
-        let mut texts = problems
-            .iter()
-            .flat_map(|it| it.fix.iter().chain([&it.text]));
-        assert!(
-            texts.any(|it| it.contains(expected)),
-            "{expected}: {problems:?}"
-        );
+    let problems = agent.problems_text();
+    for expected in [
+        "cannot write the nftables table",
+        "Operation not permitted",
+        "does not drop spoofed packets",
+    ] {
+        assert!(problems.contains(expected), "{expected}: {problems}");
     }
     assert_eq!(
         web.namespace.ping("169.254.1.1", 1, 56),

@@ -75,6 +75,7 @@ mod nat_offload;
 mod nested_tunnels;
 mod networks;
 mod next_hops;
+mod nftables;
 mod node_addresses;
 mod object_limits;
 mod offloads;

@@ -1,43 +1,23 @@
 //! A node is ready only while its nftables table is applied.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
-use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
 use viaduct_api::problem::Problem;
 
-use crate::common::{AgentSetup, Node, TestAgent, Testbed, VtepAnnotation, run_ok, wait_for};
+use crate::common::nftables::{WRITER_THREAD, lock_table};
+use crate::common::{AgentSetup, Node, TestAgent, Testbed, VtepAnnotation, wait_for};
 
-/// An agent with a wrapped `nft`. Before each call, the wrapper runs the shell commands in the file
-/// `fault`.
-struct FaultyNftAgent {
+/// An agent that implements Services, and so serves the node's health check.
+struct ServiceNode {
     agent: TestAgent,
     node: Node,
-    fault: PathBuf,
     _bed: Testbed,
 }
 
-impl FaultyNftAgent {
-    fn start(fault: &str) -> Self {
-        let mut bed = Testbed::new();
-        let node = bed.node(1, 1);
-        let directory = bed.directory.path().join("bin");
-        fs::create_dir(&directory).expect("a directory");
-        let (nft, file) = (directory.join("nft"), directory.join("fault"));
-        let real = run_ok(Command::new("sh").args(["-c", "command -v nft"]));
-        let script = format!(
-            "#!/bin/sh\nfault={}\n. $fault\nexec {} \"$@\"\n",
-            file.display(),
-            real.trim()
-        );
-        fs::write(&file, fault).expect("a file");
-        fs::write(&nft, script).expect("a script");
-        fs::set_permissions(&nft, fs::Permissions::from_mode(0o755)).expect("its mode");
-        let path = std::env::var("PATH").expect("a PATH");
-        let path = format!("{}:{path}", directory.display());
+impl ServiceNode {
+    fn start(mut bed: Testbed, node: Node) -> Self {
         let pod = bed.pod(&node, "web", 2);
         bed.manifest(
             "node.yaml",
@@ -51,19 +31,13 @@ impl FaultyNftAgent {
             more: &more,
             // A late heartbeat fails the health check too.
             workers: "count = 1\nheartbeat_timeout_ms = 3000",
-            environment: &[("PATH", &path)],
             ..AgentSetup::default()
         };
         Self {
             agent: bed.agent_with(&node, &[&pod], &[], &setup),
             node,
-            fault: file,
             _bed: bed,
         }
-    }
-
-    fn set_fault(&self, fault: &str) {
-        fs::write(&self.fault, fault).expect("a file");
     }
 
     fn wait_until_not_ready(&self, reason: &str) {
@@ -83,8 +57,7 @@ impl FaultyNftAgent {
         String::from_utf8_lossy(&curl.output().expect("curl runs").stdout).into_owned()
     }
 
-    fn recover(&self) {
-        self.set_fault("");
+    fn wait_until_ready(&self) {
         wait_for("readiness", || self.agent.status().ready);
         self.node.namespace.run("nft list chain inet viaduct guard");
     }
@@ -97,38 +70,47 @@ fn problem(agent: &TestAgent, text: &str) -> Option<Problem> {
 
 #[test]
 fn a_node_without_its_table_is_not_ready() {
-    let faulty = FaultyNftAgent::start("echo no way >&2; exit 1");
-    assert!(!faulty.agent.status().ready);
-    faulty.wait_until_not_ready("no way");
-    faulty.recover();
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let lock = lock_table(&node.namespace);
+    let site = ServiceNode::start(bed, node);
+    assert!(!site.agent.status().ready);
+    site.wait_until_not_ready("Operation not permitted");
+    drop(lock);
+    site.wait_until_ready();
 
-    // The table stays, without rules, and `nft` cannot even list it.
-    faulty.set_fault("kill -KILL $$");
-    faulty.node.namespace.run("nft flush table inet viaduct");
-    faulty.wait_until_not_ready("signal 9");
-    wait_for("a failing health check", || faulty.health_check() == "503");
-    faulty.recover();
+    // An empty table replaces the agent's.
+    let lock = lock_table(&site.node.namespace);
+    site.wait_until_not_ready("Operation not permitted");
+    wait_for("a failing health check", || site.health_check() == "503");
+    drop(lock);
+    site.wait_until_ready();
 }
 
 #[test]
-fn a_node_is_not_ready_while_nft_hangs() {
-    let faulty = FaultyNftAgent::start("");
-    faulty.recover();
-    faulty.set_fault("while [ -s $fault ]; do sleep 0.2; done");
-    let host = &faulty.node.namespace;
-    // Only `nft` can add an element with this name.
+fn a_node_is_not_ready_while_a_write_hangs() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let site = ServiceNode::start(bed, node);
+    site.wait_until_ready();
+    let stalled = site.agent.stall_thread(WRITER_THREAD);
+    let host = &site.node.namespace;
+    // The table's sets hold the interface name.
     host.run("ip link set veth-web down");
-    host.run("ip link set veth-web name w* up");
-    faulty.wait_until_not_ready("are stuck");
+    host.run("ip link set veth-web name renamed up");
+    site.wait_until_not_ready("are stuck");
     // The health check is renewed every second.
     for _ in 0..6 {
-        assert_eq!(faulty.health_check(), "200", "the old rules still forward");
+        assert_eq!(site.health_check(), "200", "the old rules still forward");
         sleep(Duration::from_millis(250));
     }
 
-    host.run("nft delete table inet viaduct");
-    faulty.wait_until_not_ready("has not been written");
-    faulty.recover();
+    // The table stays, without rules.
+    host.run("nft flush table inet viaduct");
+    site.wait_until_not_ready("has not been written");
+    wait_for("a failing health check", || site.health_check() == "503");
+    drop(stalled);
+    site.wait_until_ready();
 }
 
 #[test]

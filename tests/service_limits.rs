@@ -188,5 +188,5 @@ fn unusual_services_do_not_block_the_others() {
         });
     }
     let log = cluster.agents[0].log();
-    assert!(!log.contains("Error:"), "nft rejected a transaction: {log}");
+    assert!(!log.contains("the kernel rejected"), "{log}");
 }

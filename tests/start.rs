@@ -3,11 +3,10 @@
 
 use std::fmt::Write;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
 
 use viaduct_api::ports::PortState;
 
+use crate::common::nftables::hold_first_write;
 use crate::common::{
     AgentSetup, Node, NodePair, Process, TestAgent, TestAttachMode, Testbed, clsact, vtep_mac,
     wait_for,
@@ -248,48 +247,21 @@ fn renamed_interfaces_are_followed() {
     pair.await_agent_forwarding(&streams);
 }
 
-/// An agent that is stuck in startup: its first write of the nftables table blocks until the test
-/// lets it continue.
-struct HeldStart {
-    process: Process,
-    hold: PathBuf,
-}
-
-impl HeldStart {
-    fn new(bed: &Testbed, node: &Node, agent: &TestAgent) -> Self {
-        let directory = bed.directory.path().join("bin");
-        fs::create_dir(&directory).expect("a directory");
-        let hold = directory.join("hold");
-        fs::write(&hold, "").expect("written");
-        // A cleanup's listing (-s) releases the write too, and leaves it time to land.
-        let script = format!(
-            "#!/bin/sh\ncd {}\n\
-             if [ $1 = -f ] && mkdir called 2>/dev/null; then while [ -e hold ]; do sleep 0.1; done; fi\n\
-             if [ $1 = -s ] && [ -e hold ]; then /usr/sbin/nft \"$@\"; rm hold; exec sleep 1; fi\n\
-             exec /usr/sbin/nft \"$@\"\n",
-            directory.display()
-        );
-        let nft = directory.join("nft");
-        fs::write(&nft, script).expect("written");
-        fs::set_permissions(&nft, fs::Permissions::from_mode(0o755)).expect("executable");
-        let path = std::env::var("PATH").unwrap_or_default();
-        let mut command = node.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
-        command
-            .args(["run", "--config"])
-            .arg(agent.file())
-            .env("PATH", format!("{}:{path}", directory.display()));
-        let process = Process::start(command);
-        wait_for("nft to be called", || directory.join("called").exists());
-        Self { process, hold }
-    }
-
-    fn release(&self) {
-        fs::remove_file(&self.hold).expect("removed");
-    }
+/// Starts an agent whose startup blocks at its first write of the nftables table. Returns the
+/// agent, and a guard that lets the write proceed when it is dropped.
+fn start_held(node: &Node, agent: &TestAgent) -> (Process, Process) {
+    // The shell waits for a line, so that the hold is in place before the agent runs.
+    let mut command = node.namespace.command("sh");
+    command.args(["-c", "read line; exec \"$@\"", "sh"]);
+    command.args([env!("CARGO_BIN_EXE_viaduct"), "run", "--config"]);
+    command.arg(agent.file());
+    let mut process = Process::start_with_input(command);
+    let hold = hold_first_write(process.id(), || process.write("\n"));
+    (process, hold)
 }
 
 /// Checks that SIGTERM makes an agent exit while its startup is blocked, and that the agent leaves
-/// nothing behind.
+/// nothing behind, although its write of the nftables table proceeds after the signal.
 #[test]
 fn sigterm_during_startup_exits_cleanly() {
     let mut bed = Testbed::new();
@@ -299,12 +271,12 @@ fn sigterm_during_startup_exits_cleanly() {
     agent.stop();
     agent.cleanup();
     let before = network_snapshot(&a);
-    let mut start = HeldStart::new(&bed, &a, &agent);
-    start.process.signal("-TERM");
-    start.process.wait_exit("the start to end");
-    let (output, code) = start.process.finish();
+    let (mut process, hold) = start_held(&a, &agent);
+    process.signal("-TERM");
+    drop(hold);
+    process.wait_exit("the start to end");
+    let (output, code) = process.finish();
     assert!(code.success() && !output.contains("ready"), "{output}");
-    assert!(!start.hold.exists(), "the cleanup lists the table");
     assert_eq!(network_snapshot(&a), before);
     assert!(!bed.pins().exists());
     let left = fs::read_dir(bed.directory.path())
@@ -330,7 +302,7 @@ fn sighup_during_startup_reloads_the_config() {
     let late = bed.pod(&a, "late", 3);
     let mut agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
     agent.stop();
-    let mut start = HeldStart::new(&bed, &a, &agent);
+    let (mut process, hold) = start_held(&a, &agent);
     let text = fs::read_to_string(agent.file()).expect("its configuration");
     let pod = format!(
         "\n[[pods]]\ninterface = \"{}\"\naddresses = [\"{}\"]\n",
@@ -338,15 +310,15 @@ fn sighup_during_startup_reloads_the_config() {
         late.v4()
     );
     fs::write(agent.file(), text + &pod).expect("its configuration");
-    start.process.signal("-HUP");
-    start.release();
-    assert_eq!(start.process.line(), "ready");
+    process.signal("-HUP");
+    drop(hold);
+    assert_eq!(process.line(), "ready");
     wait_for("the pod of the changed file", || {
         let mut ports = agent.ports().ports.into_iter();
         ports.any(|port| port.name == "veth-late" && port.state == PortState::Up)
     });
-    start.process.signal("-TERM");
-    start.process.wait_exit("the agent to stop");
+    process.signal("-TERM");
+    process.wait_exit("the agent to stop");
 }
 
 /// Returns the network state of a node that startup may change.

@@ -49,12 +49,11 @@ def specs(results):
 
 
 def disturbed(cluster):
-    """Routers that say that somebody has changed their firewall table, though nobody does: they cannot read what `nft` lists. Each
-    time they write it anew, and clients lose the backends that they are to stay with."""
+    """Routers that say that somebody has changed their firewall table, though nobody does."""
     kubectl = cluster.control.kubectl
     pods = kubectl("-n", "viaduct", "get", "pods", "--selector=app.kubernetes.io/name=viaduct", "--output=name").split()
     logs = {pod: kubectl("-n", "viaduct", "logs", pod) for pod in pods}
-    said = [f"{pod}: {line}" for pod, log in logs.items() for line in log.splitlines() if "by somebody else" in line]
+    said = [f"{pod}: {line}" for pod, log in logs.items() for line in log.splitlines() if "by another program" in line]
     return said if logs else ["there are no routers"]
 
 
