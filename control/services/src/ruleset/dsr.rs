@@ -7,260 +7,252 @@
 //! a VNI of their own.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_fib::{DSR_MARK, Frontend, Service};
-use viaduct_nftables::{RefCountedSet, Table};
+use viaduct_nftables::Field::{
+    self, CtDirection, CtStatus, Daddr, Dport, Iifname, IpFamily, L4Proto, Mark, Saddr, TcpFlags,
+};
+use viaduct_nftables::{
+    Chain, Element, Expr, Family, Hook, Key, Name, RefCountedSet, Rule, Set, Table, Value, Verdict,
+    priority,
+};
 
-use super::sets::family;
+use super::counted_chains::RefCountedChains;
+use super::sets::{ServiceSetKind, backend_fields, fill, frontend_key, prefixes_of, random_slot};
 
 /// The names of the DSR VXLAN devices, for IPv4 and IPv6.
 pub const DEVICES: [&str; 2] = ["viaduct-dsr", "viaduct-dsr6"];
 /// The netfilter hook priority at which a chain runs just after DNAT.
-const POST_DNAT_PRIORITY: i32 = -99;
+const POST_DNAT_PRIORITY: i32 = priority::DSTNAT + 1;
+/// The name of the [`lookup_chain`].
+const LOOKUP: &str = "direct";
+/// The name of the [`antispoof_chain`].
+const ANTISPOOF: &str = "direct_arrived";
 
 /// The nftables maps and chains that DNAT direct-server-return traffic to local backends.
 #[derive(Debug, Default)]
 pub(super) struct DsrRules {
-    sets: BTreeMap<DsrMapName, RefCountedSet>,
-    /// The load-balancing chains, keyed by frontend kind, IPv6 flag and backend count. Chains are
-    /// never removed, because there are only a few of them.
-    lb_chains: BTreeMap<(DsrFrontendKind, bool, usize), Arc<str>>,
+    /// The elements of the maps from a frontend to its load-balancing chain.
+    services: BTreeMap<FrontendClass, RefCountedSet>,
+    /// The elements of the maps from a frontend and a backend index to that backend.
+    backends: BTreeMap<FrontendClass, RefCountedSet>,
+    lb_chains: RefCountedChains,
 }
 
-/// The kind of frontend that a DSR client connects to.
+/// A group of DSR frontends that share their maps and load-balancing chains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum DsrFrontendKind {
-    /// An address of the Service itself, such as a load-balancer IP.
-    ServiceIp,
-    /// A NodePort, on the address of any node.
-    NodePort,
+struct FrontendClass {
+    family: Family,
+    /// `true` for NodePorts, which match on the address of any node. `false` for the addresses of
+    /// the Service itself, such as a load-balancer IP.
+    node_port: bool,
 }
 
-/// Identifies one nftables map for direct server return (DSR). The boolean field is `true` for
-/// IPv6.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct DsrMapName(DsrFrontendKind, DsrMapKind, bool);
+impl FrontendClass {
+    fn all() -> impl Iterator<Item = Self> {
+        let classes = |family| [false, true].map(|node_port| Self { family, node_port });
+        Family::ALL.into_iter().flat_map(classes)
+    }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum DsrMapKind {
-    /// Maps a frontend to its load-balancing chain.
-    Services,
-    /// Maps a frontend and a backend index to that backend.
-    Backends,
-}
+    /// Returns the class of a frontend, or `None` unless its Service uses DSR and has backends on
+    /// this node.
+    fn of(frontend: Frontend, service: &Service) -> Option<Self> {
+        let is_served = service.dsr_backends().is_some() && !service.local_backends.is_empty();
+        is_served.then_some(Self {
+            family: Family::of(frontend.address),
+            node_port: service.node_port,
+        })
+    }
 
-impl DsrFrontendKind {
-    /// Returns the nftables expression that extracts the frontend's lookup key from a packet.
-    fn key(self, v6: bool) -> String {
-        match self {
-            Self::ServiceIp => format!("{} daddr . meta l4proto . th dport", family(v6).0),
-            Self::NodePort => "meta l4proto . th dport".to_owned(),
+    /// Returns the fields of a packet that identify its frontend.
+    fn key_fields(self) -> Vec<Field> {
+        if self.node_port {
+            vec![L4Proto, Dport]
+        } else {
+            frontend_key(self.family).to_vec()
         }
     }
 
-    const fn name_suffix(self) -> &'static str {
-        match self {
-            Self::ServiceIp => "",
-            Self::NodePort => "_ports",
+    /// Returns the values that the [`key_fields`](Self::key_fields) have for `frontend`.
+    fn key(self, frontend: Frontend) -> Key {
+        if self.node_port {
+            Key::new(frontend.protocol).and(frontend.port)
+        } else {
+            frontend.into()
         }
     }
-}
 
-impl DsrMapName {
-    fn text(self) -> String {
-        let Self(frontend_kind, content, v6) = self;
-        let content = match content {
-            DsrMapKind::Services => "direct",
-            DsrMapKind::Backends => "direct_backends",
-        };
-        format!(
-            "{content}{}{}",
-            frontend_kind.name_suffix(),
-            if v6 { "6" } else { "" }
-        )
+    fn name(self, stem: &str) -> String {
+        let ports = if self.node_port { "_ports" } else { "" };
+        format!("{stem}{ports}{}", self.family.suffix())
     }
 
-    fn declaration(self) -> String {
-        let Self(frontend_kind, content, v6) = self;
-        let (ip, address) = family(v6);
-        match (content, frontend_kind) {
-            (DsrMapKind::Services, DsrFrontendKind::ServiceIp) => {
-                format!("type {address} . inet_proto . inet_service : verdict")
-            }
-            (DsrMapKind::Services, DsrFrontendKind::NodePort) => {
-                "type inet_proto . inet_service : verdict".to_owned()
-            }
-            (DsrMapKind::Backends, _) => {
-                let key = frontend_kind.key(v6);
-                format!("typeof {key} . numgen random mod 2 : {ip} daddr . th dport")
-            }
-        }
+    fn services_map(self) -> String {
+        self.name("direct")
+    }
+
+    fn backends_map(self) -> String {
+        self.name("direct_backends")
+    }
+
+    fn lb_chain_name(self, backend_count: usize) -> Name {
+        format!("{}_{backend_count}", self.name("direct")).into()
+    }
+
+    /// Builds the chain that DNATs a connection to one of `backend_count` local backends.
+    fn lb_chain(self, backend_count: usize) -> Chain {
+        let slot = random_slot(&self.key_fields(), backend_count);
+        Chain::new([Rule::new().dnat(self.family, Expr::map(slot, self.backends_map()))])
     }
 }
 
 impl DsrRules {
-    /// Calls `change` on each nftables map element of the Service frontend `at`. The `change`
-    /// function adds or removes the element. Nothing happens unless the Service uses direct server
-    /// return (DSR) and has backends on this node.
-    pub(super) fn update_elements(
+    /// Replaces the Service at one frontend. `None` means that the frontend has no Service.
+    pub(super) fn update_frontend(
         &mut self,
-        at: Frontend,
-        service: &Service,
-        change: fn(&mut RefCountedSet, &str),
+        frontend: Frontend,
+        old: Option<&Service>,
+        new: Option<&Service>,
     ) {
-        if service.dsr_backends().is_none() || service.local_backends.is_empty() {
-            return;
+        // Additions come first, so that the chains and elements that both need stay in place.
+        if let Some(service) = new
+            && let Some(class) = FrontendClass::of(frontend, service)
+        {
+            let count = service.local_backends.len();
+            let name = class.lb_chain_name(count);
+            self.lb_chains.acquire(name, || class.lb_chain(count));
+            self.change_elements(class, frontend, service, RefCountedSet::add);
         }
-        let v6 = at.address.is_ipv6();
-        let port = format!("{} . {}", at.protocol, at.port);
-        let (frontend_kind, key) = if service.node_port {
-            (DsrFrontendKind::NodePort, port)
-        } else {
-            (
-                DsrFrontendKind::ServiceIp,
-                format!("{} . {port}", at.address),
-            )
-        };
-        let count = service.local_backends.len();
-        let chain = lb_chain_name(frontend_kind, v6, count);
-        let mut put = |content, element: &str| {
-            let set = self.sets.entry(DsrMapName(frontend_kind, content, v6));
-            change(set.or_default(), element);
-        };
-        put(DsrMapKind::Services, &format!("{key} : goto {chain}"));
-        for (number, backend) in service.local_backends.iter().enumerate() {
-            let backend = format!("{} . {}", backend.ip(), backend.port());
-            put(
-                DsrMapKind::Backends,
-                &format!("{key} . {number} : {backend}"),
-            );
-        }
-        let pick = self.lb_chains.entry((frontend_kind, v6, count));
-        pick.or_insert_with(|| {
-            let backends = DsrMapName(frontend_kind, DsrMapKind::Backends, v6).text();
-            let (ip, key) = (family(v6).0, frontend_kind.key(v6));
-            format!("    dnat {ip} to {key} . numgen random mod {count} map @{backends}\n").into()
-        });
-    }
-
-    /// Adds the DSR maps and load-balancing chains to `table`, or updates them.
-    pub(super) fn put_services(&self, table: &mut Table) {
-        for ((reached, v6, count), rules) in &self.lb_chains {
-            table.add_transient_chain(lb_chain_name(*reached, *v6, *count), rules);
-        }
-        for v6 in [false, true] {
-            self.declare(table, v6);
+        if let Some(service) = old
+            && let Some(class) = FrontendClass::of(frontend, service)
+        {
+            let name = class.lb_chain_name(service.local_backends.len());
+            self.lb_chains.release(&name);
+            self.change_elements(class, frontend, service, RefCountedSet::remove);
         }
     }
 
-    /// Adds the fixed DSR chains to `table`, including `direct`, which performs the DNAT.
-    ///
-    /// Forwarded packets with a source in `cluster` are dropped as spoofed. `tunnel_mtu` is the
-    /// largest packet that fits the tunnels between nodes.
-    pub(super) fn fill(table: &mut Table, cluster: &[IpNet], tunnel_mtu: u32) {
-        let (mut look_up, mut antispoof, mut mss_clamp) = Default::default();
-        for v6 in [false, true] {
-            append_family_rules(
-                v6,
-                cluster,
-                tunnel_mtu,
-                &mut look_up,
-                &mut antispoof,
-                &mut mss_clamp,
-            );
-        }
-        let (look_up, antispoof, mss_clamp): (String, String, String) =
-            (look_up, antispoof, mss_clamp);
-        // The IPv4 device's name is a prefix of the IPv6 device's, so one wildcard matches both.
-        let [device, _] = DEVICES;
-        table.add_chains(&format!(
-            "  chain direct {{\n{look_up}  }}\n  \
-             chain direct_end {{\n    type filter hook prerouting priority {POST_DNAT_PRIORITY}; policy accept;\n    \
-             meta mark {DSR_MARK:#x} meta mark set 0\n    \
-             iifname \"{device}*\" goto direct_arrived\n  }}\n  \
-             chain direct_arrived {{\n{antispoof}    ct status dnat accept\n    counter drop\n  }}\n  \
-             chain direct_sizes {{\n    type filter hook postrouting priority mangle; policy accept;\n{mss_clamp}  }}\n"
-        ));
-    }
-
-    fn declare(&self, table: &mut Table, v6: bool) {
-        for frontend_kind in [DsrFrontendKind::ServiceIp, DsrFrontendKind::NodePort] {
-            for content in [DsrMapKind::Services, DsrMapKind::Backends] {
-                let name = DsrMapName(frontend_kind, content, v6);
-                table.map(name.text(), &name.declaration());
-                if let Some(elements) = self.sets.get(&name) {
-                    table.set_elements(&name.text(), elements.elements());
-                }
-            }
+    /// Calls `change`, which adds or removes an element, on each map element of `frontend`.
+    fn change_elements(
+        &mut self,
+        class: FrontendClass,
+        frontend: Frontend,
+        service: &Service,
+        change: fn(&mut RefCountedSet, &Element),
+    ) {
+        let key = class.key(frontend);
+        let to_chain = Verdict::Goto(class.lb_chain_name(service.local_backends.len()));
+        let services = self.services.entry(class).or_default();
+        change(services, &key.with_verdict(&to_chain));
+        let backends = self.backends.entry(class).or_default();
+        for (slot, backend) in (0_u32..).zip(service.local_backends.iter()) {
+            change(backends, &key.and(slot).maps_to(*backend));
         }
     }
 
-    /// Returns the nftables rules that send direct server return (DSR) packets to the chain
-    /// `direct`. A DSR packet can arrive just after its Service has lost its backends on this node.
-    /// If such a packet is addressed to one of the Service's own IPs, it is load-balanced across
-    /// the whole cluster instead.
-    pub(super) fn jumps() -> String {
-        let devices = devices();
-        let mut jumps =
-            format!("    meta mark {DSR_MARK:#x} jump direct\n    iifname {devices} jump direct\n");
-        for (kind, ip, six) in [("ipv4", "ip", ""), ("ipv6", "ip6", "6")] {
-            let _ = writeln!(
-                jumps,
-                "    iifname {devices} meta nfproto {kind} {ip} daddr != @services_outer_addresses{six} accept"
-            );
+    /// Adds the DSR maps and load-balancing chains to `table`.
+    pub(super) fn add_to(&self, table: &mut Table) {
+        self.lb_chains.add_to(table);
+        for class in FrontendClass::all() {
+            let frontend = class.key_fields();
+            let slot = [&frontend[..], &[Field::INDEX]].concat();
+            let services = Set::verdict_map(frontend);
+            let services = fill(services, self.services.get(&class));
+            table.add_set(class.services_map(), services);
+            let backends = Set::map(slot, backend_fields(class.family));
+            let backends = fill(backends, self.backends.get(&class));
+            table.add_set(class.backends_map(), backends);
         }
-        jumps
     }
 }
 
-/// Appends the nftables rules of one IP family to three strings. `look_up` gets the Service lookup,
-/// `antispoof` the rules that drop spoofed sources, and `mss_clamp` the MSS clamping.
-fn append_family_rules(
-    v6: bool,
-    cluster: &[IpNet],
-    tunnel_mtu: u32,
-    look_up: &mut String,
-    antispoof: &mut String,
-    mss_clamp: &mut String,
-) {
-    let (ip, _) = family(v6);
-    let (kind, headers) = if v6 { ("ipv6", 60) } else { ("ipv4", 40) };
-    for frontend_kind in [DsrFrontendKind::ServiceIp, DsrFrontendKind::NodePort] {
-        let services = DsrMapName(frontend_kind, DsrMapKind::Services, v6).text();
-        let key = frontend_kind.key(v6);
-        let _ = writeln!(look_up, "    meta nfproto {kind} {key} vmap @{services}");
-    }
-    let nodes = if v6 { "@nodes_ip6" } else { "@nodes_ip" };
-    let inside: Vec<String> = (cluster.iter())
-        .filter(|it| it.addr().is_ipv6() == v6)
-        .map(ToString::to_string)
-        .collect();
-    let inside = format!("{{ {} }}", inside.join(", "));
-    let mut outside = String::new();
-    let _ = writeln!(antispoof, "    {ip} saddr {nodes} counter drop");
-    if inside != "{  }" {
-        let _ = writeln!(antispoof, "    {ip} saddr {inside} counter drop");
-        outside = format!("{ip} daddr != {inside} ");
-    }
-    // A `hostNetwork` backend may advertise a larger MSS than the tunnel allows. This rule never
-    // raises the MSS (`nft_exthdr_tcp_set_eval` in Linux `net/netfilter/nft_exthdr.c`).
-    let size = tunnel_mtu.saturating_sub(headers);
-    let _ = writeln!(
-        mss_clamp,
-        "    tcp flags & (syn | ack) == syn | ack meta nfproto {kind} {outside}ct direction reply ct status dnat \
-         tcp option maxseg size set {size}"
-    );
+/// Adds the DSR chains that do not depend on Services to `table`. `cluster` lists the cluster's
+/// prefixes, and `tunnel_mtu` is the largest packet that fits the tunnels between nodes.
+pub(super) fn add_base_chains(table: &mut Table, cluster: &[IpNet], tunnel_mtu: u32) {
+    table.add_chain(LOOKUP, lookup_chain());
+    table.add_chain("direct_end", post_dnat_chain());
+    table.add_chain(ANTISPOOF, antispoof_chain(cluster));
+    let mss_clamps = Family::ALL.map(|family| mss_clamp(family, cluster, tunnel_mtu));
+    let sizes = Chain::filter(Hook::Postrouting, priority::MANGLE, mss_clamps);
+    table.add_chain("direct_sizes", sizes);
 }
 
-fn devices() -> String {
-    let [v4, v6] = DEVICES;
-    format!("{{ \"{v4}\", \"{v6}\" }}")
+/// Returns the rules that send DSR packets to the [`lookup_chain`]. A DSR packet can arrive just
+/// after its Service has lost its backends on this node. If such a packet is addressed to one of
+/// the Service's own IPs, it is load-balanced across the whole cluster instead.
+pub(super) fn dispatch_rules() -> Vec<Rule> {
+    let forwarded = || Rule::new().is_any_of(Iifname, DEVICES.map(Value::interface));
+    let mut rules = vec![
+        Rule::new().is(Mark, DSR_MARK).jump(LOOKUP),
+        forwarded().jump(LOOKUP),
+    ];
+    rules.extend(Family::ALL.map(|family| {
+        let service_ips = ServiceSetKind::ExternalAddresses.name(family);
+        forwarded()
+            .is(IpFamily, family)
+            .not_in_set(Daddr(family), service_ips)
+            .accept()
+    }));
+    rules
 }
 
-fn lb_chain_name(frontend_kind: DsrFrontendKind, v6: bool, backends: usize) -> String {
-    let six = if v6 { "6" } else { "" };
-    format!("direct{}{six}_{backends}", frontend_kind.name_suffix())
+/// Builds the chain that sends a packet to its frontend's load-balancing chain.
+fn lookup_chain() -> Chain {
+    Chain::new(FrontendClass::all().map(|class| {
+        Rule::new()
+            .is(IpFamily, class.family)
+            .verdict_map(class.key_fields().as_slice(), class.services_map())
+    }))
+}
+
+/// Builds the base chain that clears the DSR mark after DNAT, and sends forwarded packets to the
+/// [`antispoof_chain`].
+fn post_dnat_chain() -> Chain {
+    // The IPv4 device's name is a prefix of the IPv6 device's, so one wildcard matches both.
+    let devices = Value::interface_prefix(DEVICES[0]);
+    let rules = [
+        Rule::new().is(Mark, DSR_MARK).set(Mark, 0_u32),
+        Rule::new().is(Iifname, devices).goto(ANTISPOOF),
+    ];
+    Chain::filter(Hook::Prerouting, POST_DNAT_PRIORITY, rules)
+}
+
+/// Builds the chain that accepts a forwarded packet only if it was DNATed. Packets whose source is
+/// a node or lies in `cluster` are dropped as spoofed.
+fn antispoof_chain(cluster: &[IpNet]) -> Chain {
+    let spoofed = Family::ALL.into_iter().flat_map(|family| {
+        [
+            // The agent maintains the sets of node IPs.
+            Rule::new().in_set(Saddr(family), format!("nodes_ip{}", family.suffix())),
+            Rule::new().is_any_of(Saddr(family), prefixes_of(family, cluster)),
+        ]
+    });
+    Chain::new(spoofed.map(|rule| rule.counter().drop()).chain([
+        Rule::new().has_flag(CtStatus, Value::DNAT).accept(),
+        Rule::new().counter().drop(),
+    ]))
+}
+
+/// Returns the rule that clamps the MSS in a backend's SYN-ACK to an external client.
+///
+/// A `hostNetwork` backend may advertise a larger MSS than the tunnel allows. The rule never raises
+/// the MSS (`nft_exthdr_tcp_set_eval` in Linux `net/netfilter/nft_exthdr.c`).
+fn mss_clamp(family: Family, cluster: &[IpNet], tunnel_mtu: u32) -> Rule {
+    let ip_and_tcp_headers = match family {
+        Family::V4 => 40,
+        Family::V6 => 60,
+    };
+    let mss = u16::try_from(tunnel_mtu.saturating_sub(ip_and_tcp_headers)).unwrap_or(u16::MAX);
+    let syn_ack = Value::SYN | Value::ACK;
+    let mut rule = Rule::new()
+        .is(TcpFlags.masked(syn_ack), syn_ack)
+        .is(IpFamily, family);
+    let internal = prefixes_of(family, cluster);
+    if !internal.is_empty() {
+        rule = rule.is_none_of(Daddr(family), internal);
+    }
+    rule.is(CtDirection, Value::REPLY)
+        .has_flag(CtStatus, Value::DNAT)
+        .clamp_mss(mss)
 }

@@ -3,40 +3,60 @@
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+use std::time::Duration;
 
-use super::sets::{ServiceSetKind, ServiceSetName, affinity_marks, family};
+use viaduct_fib::{ExternalBackends, Frontend, Service};
+use viaduct_nftables::Field::Mark;
+use viaduct_nftables::{Chain, Element, Expr, Family, Key, Name, Rule, Verdict};
+
+use super::affinity::{assign_marks, client_key, client_map_name};
+use super::sets::{ServiceSetKind, frontend_key, random_slot};
 
 /// The parameters that identify a load-balancing chain.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct LbChain {
-    pub(super) v6: bool,
-    pub(super) external: bool,
-    /// The number of backends to choose from.
-    pub(super) backends: usize,
+    family: Family,
+    /// Whether the chain serves only clients outside the cluster.
+    external: bool,
+    backend_count: usize,
     /// The `ClientIP` session affinity timeout, in seconds.
-    pub(super) affinity_secs: Option<u64>,
-}
-
-/// Returns the nftables expression that builds the lookup key for the session affinity map.
-///
-/// The addresses are hashed into one register, because `nft` 1.0 fails on rules that add to a map
-/// with a longer key. Two clients whose hashes collide share a backend, which is harmless.
-fn affinity_key(ip: &str) -> String {
-    format!(
-        "jhash {ip} saddr . {ip} daddr mod 1073741824 seed 0x76647578 . meta l4proto . th dport"
-    )
+    affinity_secs: Option<u64>,
 }
 
 impl LbChain {
-    pub(super) fn name(self) -> String {
-        let mut name = format!("pick{}_{}", if self.v6 { "6" } else { "" }, self.backends);
+    /// Returns the chains that a frontend of `service` needs, each with the backends that it picks
+    /// from. `slots` lists the backends for internal clients in the order of their map indexes.
+    pub(super) fn for_service<'a>(
+        family: Family,
+        service: &'a Service,
+        slots: &'a [SocketAddr],
+    ) -> impl Iterator<Item = (Self, &'a [SocketAddr])> {
+        let external_backends = match &service.external {
+            ExternalBackends::Same => &[][..],
+            ExternalBackends::Only(backends) => backends,
+        };
+        let lists = [(false, slots), (true, external_backends)].into_iter();
+        let lists = lists.filter(|(_, backends)| !backends.is_empty());
+        lists.map(move |(external, backends)| {
+            let chain = Self {
+                family,
+                external,
+                backend_count: backends.len(),
+                affinity_secs: service.affinity.map(|it| it.as_secs().max(1)),
+            };
+            (chain, backends)
+        })
+    }
+
+    pub(super) fn name(self) -> Name {
+        let mut name = format!("pick{}_{}", self.family.suffix(), self.backend_count);
         if self.external {
             name += "_outside";
         }
         if let Some(seconds) = self.affinity_secs {
             let _ = write!(name, "_for_{seconds}s");
         }
-        name
+        name.into()
     }
 
     /// Returns the four nftables maps that this load-balancing chain uses. The first maps a
@@ -60,58 +80,54 @@ impl LbChain {
         }
     }
 
-    /// Calls `put` with each map element that the chain needs for `frontend`. The position of each
-    /// backend in `backends` must be its index in the nftables map.
+    /// Returns the map elements that the chain needs for `frontend`. The position of each backend
+    /// in `backends` must be its index in the nftables map.
     pub(super) fn elements(
         self,
-        frontend: &str,
+        frontend: Frontend,
         backends: &[SocketAddr],
-        put: &mut impl FnMut(ServiceSetKind, &str),
-    ) {
-        let [services, by_number, marks_by_number, by_mark] = self.maps();
-        put(services, &format!("{frontend} : goto {}", self.name()));
-        let marks = self.affinity_secs.map(|_| affinity_marks(backends));
-        for (number, backend) in backends.iter().enumerate() {
-            let to = format!("{} . {}", backend.ip(), backend.port());
-            if let Some(mark) = marks.as_ref().and_then(|marks| marks.get(backend)) {
-                put(
-                    marks_by_number,
-                    &format!("{frontend} . {number} : {mark:#010x}"),
-                );
-                put(by_mark, &format!("{frontend} . {mark:#010x} : {to}"));
+    ) -> Vec<(ServiceSetKind, Element)> {
+        let [services, by_slot, marks_by_slot, by_mark] = self.maps();
+        let key = Key::from(frontend);
+        let mut elements = vec![(services, key.with_verdict(&Verdict::Goto(self.name())))];
+        let marks = self.affinity_secs.map(|_| assign_marks(backends));
+        for (slot, backend) in (0_u32..).zip(backends) {
+            if let Some(&mark) = marks.as_ref().and_then(|marks| marks.get(backend)) {
+                elements.push((marks_by_slot, key.and(slot).maps_to(Key::new(mark))));
+                elements.push((by_mark, key.and(mark).maps_to(*backend)));
             } else {
-                put(by_number, &format!("{frontend} . {number} : {to}"));
+                elements.push((by_slot, key.and(slot).maps_to(*backend)));
             }
         }
+        elements
     }
 
-    /// Returns the chain's DNAT rules.
+    /// Builds the chain, which DNATs a connection to one of its frontend's backends.
     ///
     /// With session affinity, a client that returns before the timeout gets its backend's mark,
     /// which selects that backend as long as it exists. If the backend is gone, the client's entry
     /// is deleted, because `update` would keep the old mark, and a new backend is picked.
-    pub(super) fn rules(self) -> String {
-        let (ip, _) = family(self.v6);
-        let six = if self.v6 { "6" } else { "" };
-        let frontend = format!("{ip} daddr . meta l4proto . th dport");
-        let number = format!("{frontend} . numgen random mod {}", self.backends);
-        let [_, by_number, marks_by_number, by_mark] =
-            self.maps().map(|it| ServiceSetName(it, self.v6).text());
-        let Some(seconds) = self.affinity_secs else {
-            return format!("    dnat {ip} to {number} map @{by_number}\n");
+    pub(super) fn build(self) -> Chain {
+        let family = self.family;
+        let frontend = frontend_key(family);
+        let slot = random_slot(&frontend, self.backend_count);
+        let [_, by_slot, marks_by_slot, by_mark] = self.maps().map(|kind| kind.name(family));
+        let Some(timeout) = self.affinity_secs.map(Duration::from_secs) else {
+            return Chain::new([Rule::new().dnat(family, Expr::map(slot, by_slot))]);
         };
-        let client = affinity_key(ip);
-        let stay = format!(
-            "update @sticky{six} {{ {client} timeout {seconds}s : meta mark }} \
-             dnat {ip} to {frontend} . meta mark map @{by_mark}\n"
-        );
-        format!(
-            "    meta mark set 0\n    \
-             meta mark set {client} map @sticky{six}\n    \
-             meta mark != 0 {stay}    \
-             meta mark != 0 delete @sticky{six} {{ {client} : meta mark }}\n    \
-             meta mark set {number} map @{marks_by_number}\n    \
-             {stay}"
-        )
+        let (clients, client) = (|| client_map_name(family), client_key(family));
+        let marked_backend = Expr::map(Expr::from(frontend).concat(Mark), by_mark);
+        let remember_and_dnat = Rule::new()
+            .update_set(clients(), client, Some(Mark), timeout)
+            .dnat(family, marked_backend);
+        let if_marked = || Rule::new().is_not(Mark, 0_u32);
+        Chain::new([
+            Rule::new().set(Mark, 0_u32),
+            Rule::new().set(Mark, Expr::map(client, clients())),
+            if_marked().then(&remember_and_dnat),
+            if_marked().delete_from_set(clients(), client, Some(Mark)),
+            Rule::new().set(Mark, Expr::map(slot, marks_by_slot)),
+            remember_and_dnat,
+        ])
     }
 }

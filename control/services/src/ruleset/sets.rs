@@ -1,15 +1,10 @@
 //! The names and declarations of the nftables sets and maps for [Services](super).
 
-use std::collections::{BTreeSet, HashMap, HashSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
-use std::net::SocketAddr;
+use ipnet::IpNet;
+use viaduct_nftables::Field::{self, Daddr, Dport, L4Proto, Mark, Random};
+use viaduct_nftables::{Expr, Family, Name, RefCountedSet, Set};
 
-use viaduct_nftables::Table;
-
-/// Identifies one of the nftables sets or maps for Services. The boolean field is `true` for IPv6.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ServiceSetName(pub(super) ServiceSetKind, pub(super) bool);
-
+/// The purpose of a set or map. Each IP family has one of every kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ServiceSetKind {
     /// Maps a frontend to its load-balancing chain.
@@ -51,104 +46,74 @@ impl ServiceSetKind {
         Self::ClusterIps,
         Self::ExternalAddresses,
     ];
-}
 
-impl ServiceSetName {
-    pub(super) fn text(self) -> String {
-        let name = match self.0 {
-            ServiceSetKind::Services => "services",
-            ServiceSetKind::External => "services_outside",
-            ServiceSetKind::Backends => "backends",
-            ServiceSetKind::ExternalBackends => "backends_outside",
-            ServiceSetKind::AffinityMarks => "sticky_marks",
-            ServiceSetKind::AffinityBackends => "sticky_backends",
-            ServiceSetKind::ExternalAffinityMarks => "sticky_marks_outside",
-            ServiceSetKind::ExternalAffinityBackends => "sticky_backends_outside",
-            ServiceSetKind::SourceFilters => "services_sources",
-            ServiceSetKind::NoBackends => "services_unanswered",
-            ServiceSetKind::ClusterIps => "services_addresses",
-            ServiceSetKind::ExternalAddresses => "services_outer_addresses",
+    /// Returns the name of the set or map of this kind for `family`.
+    pub(super) fn name(self, family: Family) -> Name {
+        let name = match self {
+            Self::Services => "services",
+            Self::External => "services_outside",
+            Self::Backends => "backends",
+            Self::ExternalBackends => "backends_outside",
+            Self::AffinityMarks => "sticky_marks",
+            Self::AffinityBackends => "sticky_backends",
+            Self::ExternalAffinityMarks => "sticky_marks_outside",
+            Self::ExternalAffinityBackends => "sticky_backends_outside",
+            Self::SourceFilters => "services_sources",
+            Self::NoBackends => "services_unanswered",
+            Self::ClusterIps => "services_addresses",
+            Self::ExternalAddresses => "services_outer_addresses",
         };
-        format!("{name}{}", if self.1 { "6" } else { "" })
+        format!("{name}{}", family.suffix()).into()
     }
 
-    pub(super) fn declare(self, table: &mut Table) {
-        let (ip, address) = family(self.1);
-        let frontend = format!("{address} . inet_proto . inet_service");
-        // A `numgen` result has no named type, so maps keyed by slot are declared with `typeof`.
-        let numbered = format!("{ip} daddr . meta l4proto . th dport . numgen random mod 2");
-        let (name, backend) = (self.text(), format!("{address} . inet_service"));
-        match self.0 {
-            ServiceSetKind::Services
-            | ServiceSetKind::External
-            | ServiceSetKind::SourceFilters
-            | ServiceSetKind::NoBackends => {
-                table.map(name, &format!("type {frontend} : verdict"));
+    /// Declares the empty set or map of this kind for `family`.
+    pub(super) fn declaration(self, family: Family) -> Set {
+        let frontend = frontend_key(family);
+        let frontend_and = |field: Field| [&frontend[..], &[field]].concat();
+        match self {
+            Self::Services | Self::External | Self::SourceFilters | Self::NoBackends => {
+                Set::verdict_map(frontend)
             }
-            ServiceSetKind::Backends | ServiceSetKind::ExternalBackends => {
-                table.map(name, &format!("typeof {numbered} : {ip} daddr . th dport"));
+            Self::Backends | Self::ExternalBackends => {
+                Set::map(frontend_and(Field::INDEX), backend_fields(family))
             }
-            ServiceSetKind::AffinityMarks | ServiceSetKind::ExternalAffinityMarks => {
-                table.map(name, &format!("typeof {numbered} : meta mark"));
+            Self::AffinityMarks | Self::ExternalAffinityMarks => {
+                Set::map(frontend_and(Field::INDEX), [Mark])
             }
-            ServiceSetKind::AffinityBackends | ServiceSetKind::ExternalAffinityBackends => {
-                table.map(name, &format!("type {frontend} . mark : {backend}"));
+            Self::AffinityBackends | Self::ExternalAffinityBackends => {
+                Set::map(frontend_and(Mark), backend_fields(family))
             }
-            ServiceSetKind::ClusterIps | ServiceSetKind::ExternalAddresses => {
-                table.set(name, &format!("type {address}"));
-            }
+            Self::ClusterIps | Self::ExternalAddresses => Set::new([Daddr(family)]),
         }
     }
 }
 
-/// Returns the nftables header keyword and address type of an IP family.
-pub(super) const fn family(v6: bool) -> (&'static str, &'static str) {
-    if v6 {
-        ("ip6", "ipv6_addr")
-    } else {
-        ("ip", "ipv4_addr")
+/// Returns the fields of a packet that identify the Service frontend it is addressed to.
+pub(super) const fn frontend_key(family: Family) -> [Field; 3] {
+    [Daddr(family), L4Proto, Dport]
+}
+
+/// Returns the fields that declare a backend, an IP and a port, as the value of a map.
+pub(super) const fn backend_fields(family: Family) -> [Field; 2] {
+    [Daddr(family), Dport]
+}
+
+/// Returns the lookup key that consists of the `frontend` fields and a random backend index below
+/// `backend_count`.
+pub(super) fn random_slot(frontend: &[Field], backend_count: usize) -> Expr {
+    Expr::from(frontend).concat(Random(u32::try_from(backend_count).unwrap_or(u32::MAX)))
+}
+
+/// Returns `set` with the given elements. `None` leaves it empty.
+pub(super) fn fill(set: Set, elements: Option<&RefCountedSet>) -> Set {
+    match elements {
+        Some(counted) => set.with_elements(counted.elements().clone()),
+        None => set,
     }
 }
 
-/// Assigns each backend a unique session affinity mark.
-///
-/// A mark is a hash of the backend, so it survives changes to the other backends. Collisions are
-/// resolved here, because a duplicate key would fail the whole nftables transaction.
-pub(super) fn affinity_marks(backends: &[SocketAddr]) -> HashMap<SocketAddr, u32> {
-    let mut taken = HashSet::new();
-    // Sort first, so that the result does not depend on the input order.
-    let own = BTreeSet::from_iter(backends).into_iter().map(|backend| {
-        let mut mark = preferred_mark(*backend);
-        while !taken.insert(mark) {
-            mark = mark.wrapping_add(1) | 1 << 31;
-        }
-        (*backend, mark)
-    });
-    own.collect()
-}
-
-/// Returns the preferred session affinity mark of a backend. The backend might get a different mark
-/// if this one collides with the mark of another backend. The mark is never 0, because 0 means
-/// unmarked.
-fn preferred_mark(backend: SocketAddr) -> u32 {
-    let mut hasher = DefaultHasher::new();
-    backend.hash(&mut hasher);
-    #[expect(clippy::cast_possible_truncation, reason = "any bits will do")]
-    let mark = hasher.finish() as u32;
-    mark | 1 << 31
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn colliding_backends_get_distinct_affinity_marks() {
-        // The hashes of the first two collide.
-        let backends = ["10.244.1.5:4128", "10.244.1.7:9611", "10.244.1.8:80"];
-        let backends = backends.map(|it| it.parse().expect("an address and a port"));
-        assert_eq!(preferred_mark(backends[0]), preferred_mark(backends[1]));
-        let marks: HashSet<u32> = affinity_marks(&backends).into_values().collect();
-        assert_eq!(marks.len(), 3);
-    }
+/// Returns those of `prefixes` that belong to `family`.
+pub(super) fn prefixes_of(family: Family, prefixes: &[IpNet]) -> Vec<IpNet> {
+    let in_family = |prefix: &IpNet| Family::of(prefix.addr()) == family;
+    prefixes.iter().copied().filter(in_family).collect()
 }
