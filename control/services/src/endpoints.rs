@@ -235,7 +235,12 @@ fn frontends(
     let external = service.external.iter().filter(|_| view.external_ips);
     found.extend(external.map(|address| (at(*address, port.port), external_service(*address))));
     if let Some(node_port) = port.node_port {
-        let own = view.addresses.iter();
+        // As with kube-proxy, a NodePort exists only in the IP families of the ClusterIPs. A
+        // Service from a manifest file may have no ClusterIP, and is then served in both families.
+        let cluster_ips = &service.addresses;
+        let own = view.addresses.iter().filter(|own| {
+            cluster_ips.is_empty() || cluster_ips.iter().any(|it| it.is_ipv4() == own.is_ipv4())
+        });
         found.extend(own.map(|address| {
             let mut it = external_service(*address);
             it.node_port = true;

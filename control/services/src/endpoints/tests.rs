@@ -102,7 +102,7 @@ fn node_ports_use_the_external_ip_only_without_an_internal_ip() {
             "apiVersion: v1\nkind: Node\nmetadata: {{name: a}}\nstatus: {{addresses: [\
              {{type: {first_type}, address: 192.0.2.1}}, {{type: ExternalIP, address: '2001:db8::1'}}]}}\n---\n\
              apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\n\
-             spec: {{clusterIP: 10.96.0.10, ports: [{{port: 80, nodePort: 30080}}]}}\n"
+             spec: {{clusterIPs: [10.96.0.10, 'fd00:96::10'], ports: [{{port: 80, nodePort: 30080}}]}}\n"
         ));
         compiler.set_extra_addresses(extra);
         let all = compiler.update(&cluster.expect("valid"), "a", false);
@@ -116,6 +116,27 @@ fn node_ports_use_the_external_ip_only_without_an_internal_ip() {
         node_ports("ExternalIP", vec![]),
         ["192.0.2.1", "2001:db8::1"]
     );
+}
+
+#[test]
+fn node_ports_exist_only_in_the_families_of_the_service() {
+    for (cluster_ips, expected) in [
+        ("10.96.0.10", "192.0.2.1"),
+        ("'fd00:96::10'", "2001:db8::1"),
+        ("10.96.0.10, 'fd00:96::10'", "192.0.2.1 2001:db8::1"),
+        ("", "192.0.2.1 2001:db8::1"),
+    ] {
+        let cluster = decode_manifest(&format!(
+            "apiVersion: v1\nkind: Node\nmetadata: {{name: a}}\nstatus: {{addresses: [\
+             {{type: InternalIP, address: 192.0.2.1}}, {{type: InternalIP, address: '2001:db8::1'}}]}}\n---\n\
+             apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\n\
+             spec: {{clusterIPs: [{cluster_ips}], ports: [{{port: 80, nodePort: 30080}}]}}\n"
+        ));
+        let all = services(&cluster.expect("valid"), "a", false);
+        let open = all.keys().filter(|it| it.port == 30080);
+        let open: Vec<_> = open.map(|it| it.address.to_string()).collect();
+        assert_eq!(open.join(" "), expected);
+    }
 }
 
 #[test]
