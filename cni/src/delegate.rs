@@ -13,12 +13,21 @@ use crate::netconf::NetConf;
 use crate::parse::{CniVersion, parse_address};
 
 /// Runs the IPAM plugin's ADD and returns the allocated addresses. Returns an empty list if no IPAM
-/// plugin is configured.
+/// plugin is configured. If the result is unusable, runs the plugin's DEL to release whatever the
+/// plugin allocated.
 pub(crate) fn add(configuration: &NetConf, input: &Value) -> Result<Vec<IpAddr>, CniError> {
     let Some(plugin) = &configuration.ipam else {
         return Ok(Vec::new());
     };
     let response = run(plugin, input, &[])?;
+    allocated_addresses(plugin, &response).inspect_err(|_| {
+        // The unusable result is the error to report.
+        let _ = forward_command(configuration, input);
+    })
+}
+
+/// Returns the addresses in an IPAM result. Fails if one is invalid, or if there is none.
+fn allocated_addresses(plugin: &str, response: &Value) -> Result<Vec<IpAddr>, CniError> {
     let ips = response["ips"].as_array().cloned().unwrap_or_default();
     let addresses = ips
         .iter()

@@ -191,6 +191,35 @@ fn requested_addresses_are_validated_before_ipam_runs() {
     );
 }
 
+#[test]
+fn unusable_ipam_result_is_released() {
+    // The IPAM plugin logs each command, and prints the variable `RESULT`.
+    let directory = tempfile::tempdir().expect("a directory");
+    let log = directory.path().join("ipam.log");
+    let script = r#"printf '#!/bin/sh\necho $CNI_COMMAND >>"$0.log"\necho "$RESULT"\n' >ipam"#;
+    // A shell writes the file. A descriptor opened here could leak into another test's child
+    // process, and executing the file would then fail with ETXTBSY.
+    let written = Command::new("sh")
+        .args(["-c", &format!("{script} && chmod +x ipam")])
+        .current_dir(directory.path())
+        .status();
+    assert!(written.expect("sh starts").success());
+    let path = directory.path().to_str().expect("text");
+    let mut input = config("1.0.0");
+    input["ipam"] = json!({ "type": "ipam" });
+    for result in [
+        "not JSON",
+        r#"{"ips": []}"#,
+        r#"{"ips": [{"address": "10.244.1.2/24"}, {"address": "x"}]}"#,
+    ] {
+        let environment = [&GOOD[..], &[("CNI_PATH", path), ("RESULT", result)]].concat();
+        assert_eq!(expect_error("ADD", &environment, &input).0, 7, "{result}");
+        let commands = std::fs::read_to_string(&log).expect("the IPAM plugin ran");
+        assert_eq!(commands, "ADD\nDEL\n", "{result}");
+        std::fs::remove_file(&log).expect("removed");
+    }
+}
+
 /// Checks that the plugin rejects a CNI chain that includes `bandwidth`. A plugin receives only its
 /// own configuration, so it must read the runtime's configuration files to see the chain.
 #[test]
