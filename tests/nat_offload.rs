@@ -534,6 +534,13 @@ fn replies_respect_kernel_routes_mtu_and_xfrm() {
     node.run(&format!("{policy} flush"));
     cluster.await_offload(&mut client);
 
+    // Adding a qdisc would have dropped packets on the underlay. A tcx link needs none.
+    let qdiscs = node.run("tc qdisc show dev eth0");
+    assert!(
+        crate::common::clsact() || !qdiscs.contains("clsact"),
+        "{qdiscs}"
+    );
+
     // Cleanup leaves no qdisc on the underlay.
     let agent = &mut cluster.agents[0];
     agent.stop();

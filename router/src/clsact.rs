@@ -1,5 +1,5 @@
 //! Attaches tc programs as filters on the clsact qdisc. Filters are used on kernels without tcx
-//! links (before Linux 6.6), for new containers, and for all egress programs.
+//! links (before Linux 6.6), for new containers, and for most egress programs.
 //!
 //! A filter outlives the process that created it. Its name identifies the owning node, so the next
 //! agent can find it and replace its program atomically without touching other filters.

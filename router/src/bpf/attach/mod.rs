@@ -42,8 +42,8 @@ const KINDS: [Option<XdpMode>; 3] = [Some(XdpMode::Native), Some(XdpMode::Generi
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AttachPoint {
     Xdp,
-    /// The tc egress hook. Programs always attach here as clsact filters, because tcx links are
-    /// slow to create and some kernels do not support them.
+    /// The tc egress hook. Programs attach here as clsact filters, because tcx links are slow to
+    /// create and some kernels do not support them. Only the underlay gets a tcx link.
     TcEgress,
     TcIngress,
 }
@@ -316,7 +316,10 @@ impl BpfDatapath {
         ifindex: u32,
         mode: Option<XdpMode>,
     ) -> Result<AttachHandle, AttachError> {
-        let pin = self.pins.join(pin_name(ifindex, mode));
+        self.pin_at(link, self.pins.join(pin_name(ifindex, mode)))
+    }
+
+    fn pin_at(&self, link: FdLink, pin: PathBuf) -> Result<AttachHandle, AttachError> {
         // The directory may have been removed along with its last pin.
         fs::create_dir_all(&self.pins).map_err(|e| {
             AttachError::Other(format!("cannot create {}: {e}", self.pins.display()))

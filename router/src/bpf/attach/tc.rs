@@ -1,6 +1,6 @@
 //! Attaches the tc programs. Ingress programs use tcx links on Linux 6.6 and later, and clsact
 //! filters otherwise. The ingress program of a new container is also first attached as a filter.
-//! Egress programs always use filters.
+//! Egress programs use filters, except on the underlay.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -87,7 +87,7 @@ impl BpfDatapath {
         ifindex: u32,
     ) -> Result<AttachHandle, AttachError> {
         self.remove_pin(ifindex, None);
-        let link = self.attach_tcx(program, name)?;
+        let link = self.attach_tcx(program, name, TcAttachType::Ingress)?;
         self.pin(link, ifindex, None)
     }
 
@@ -102,7 +102,8 @@ impl BpfDatapath {
     ) -> Result<Option<FdLink>, AttachError> {
         let program = "viaduct_tc_trunk";
         if !self.clsact {
-            return self.attach_tcx(program, name).map(Some);
+            let link = self.attach_tcx(program, name, TcAttachType::Ingress);
+            return link.map(Some);
         }
         self.with_program(program, |fd| clsact::attach_to_owned_device(ifindex, fd))?;
         Ok(None)
@@ -117,8 +118,35 @@ impl BpfDatapath {
 
     /// Attaches a tc egress program to the underlay interface. The program sees reply packets after
     /// the kernel has applied reverse NAT to them.
+    ///
+    /// The program is attached on demand, under traffic. It uses a tcx link where possible, because
+    /// the kernel drops a device's outgoing packets while a clsact qdisc is added or removed.
     pub(crate) fn track_nat_replies(&mut self, underlay: u32) {
-        let _ = self.attach_egress("viaduct_tc_left", underlay);
+        let program = "viaduct_tc_left";
+        if self.clsact {
+            let _ = self.attach_egress(program, underlay);
+        } else {
+            let _ = self.attach_egress_link(program, underlay);
+        }
+    }
+
+    /// Attaches a tc egress program as a pinned tcx link, unless this agent already has an egress
+    /// program on the device. A previous agent's link is detached first.
+    fn attach_egress_link(&mut self, program: &str, ifindex: u32) -> Result<(), AttachError> {
+        let key = (AttachPoint::TcEgress, ifindex);
+        if self.links.contains_key(&key) {
+            return Ok(());
+        }
+        let pin = self.pins.join(format!("link-egress-{ifindex}"));
+        let _ = fs::remove_file(&pin);
+        let link = self.attach_tcx(program, &interface_name(ifindex), TcAttachType::Egress)?;
+        let attachment = Attachment {
+            handle: self.pin_at(link, pin)?,
+            program: program.to_owned(),
+            origin: AttachOrigin::New,
+        };
+        self.links.insert(key, attachment);
+        Ok(())
     }
 
     /// Attaches a tc egress program, unless the device already has one.
@@ -402,11 +430,16 @@ impl BpfDatapath {
         })
     }
 
-    fn attach_tcx(&mut self, program: &str, name: &str) -> Result<FdLink, AttachError> {
+    fn attach_tcx(
+        &mut self,
+        program: &str,
+        name: &str,
+        direction: TcAttachType,
+    ) -> Result<FdLink, AttachError> {
         let program = self.classifier(program);
         let program = program.map_err(|e| AttachError::other(&e))?;
         let order = TcAttachOptions::TcxOrder(LinkOrder::default());
-        let id = program.attach_with_options(name, TcAttachType::Ingress, order);
+        let id = program.attach_with_options(name, direction, order);
         take_fd_link(program, id.map_err(|e| AttachError::other(&e))?)
     }
 }
