@@ -15,7 +15,7 @@ from faults import KINDS, schedule
 from load import Load
 from memory import Memory
 from report import report
-from sandbox import Failure, confine, thread_errors
+from sandbox import Failure, confine, errors, step
 from servers import serve
 
 
@@ -36,38 +36,49 @@ def parse_arguments():
     return arguments
 
 
+def inject_faults(arguments, cluster, denied, load, faults):
+    """Injects faults until the time is up, and appends each to `faults`."""
+    for fault in schedule(cluster.nodes, arguments.fault or KINDS, Random(arguments.seed)):
+        time.sleep(2)
+        elapsed = time.monotonic() - load.start
+        if elapsed >= 60 * arguments.minutes:
+            return
+        print(f"{elapsed:6.0f} s  {fault}")
+        faults.append(fault)
+        with step(f"{fault} at {elapsed:.0f} s"):
+            fault.inject(cluster, denied)
+            fault.await_recovery(cluster, load, len(faults))
+        fault.end = time.monotonic()
+
+
 def soak(arguments):
+    """Runs the test and prints its results, also after an interruption. Returns the exit code."""
     cluster = Cluster(arguments.binaries, not arguments.no_policy)
     for node in cluster.nodes:
         serve(node.pods["web"])
         serve(node.pods["db"])
     denied, load, memory = Denied(cluster), Load(cluster), Memory(cluster)
     churn = Churn(cluster, denied, Random(arguments.seed))
-    faults, errors = [], []
+    faults, interrupted = [], False
     try:
-        for fault in schedule(cluster.nodes, arguments.fault or KINDS, Random(arguments.seed)):
-            time.sleep(2)
-            elapsed = time.monotonic() - load.start
-            if elapsed >= 60 * arguments.minutes or thread_errors:
-                break
-            print(f"{elapsed:6.0f} s  {fault}")
-            faults.append(fault)
-            fault.inject(cluster, denied)
-            fault.await_recovery(cluster, load, len(faults))
+        inject_faults(arguments, cluster, denied, load, faults)
         churn.stop()
-        denied.check_captures()
-        for node in cluster.nodes:
-            node.await_ready()
-    except Failure as failure:
-        errors.append(str(failure))
-    load.stop()
-    errors += [f"{log.name} reports a panic" for log in RUN.glob("*.log") if b"panicked" in log.read_bytes()]
-    return report(arguments.minutes, faults, load, denied, churn, memory, errors + thread_errors)
+        with step("the final checks"):
+            denied.check_captures()
+            for node in cluster.nodes:
+                node.await_ready()
+        load.stop()
+    except KeyboardInterrupt:
+        interrupted = True
+    errors.extend(f"{log.name} reports a panic" for log in RUN.glob("*.log") if b"panicked" in log.read_bytes())
+    if not report(faults, load, denied, churn, memory, errors):
+        return 1
+    return 130 if interrupted else 0
 
 
 def main(arguments):
     try:
-        passed = soak(arguments)
+        code = soak(arguments)
     except Failure:
         for log in sorted(RUN.glob("*.log")):
             print(f"{log.name}:", *log.read_text(errors="replace").splitlines()[-4:], sep="\n  ")
@@ -77,8 +88,9 @@ def main(arguments):
             arguments.logs.mkdir(parents=True, exist_ok=True)
             for log in RUN.glob("*.log"):
                 shutil.copy(log, arguments.logs)
-    print(f"\nsoak: {'passed' if passed else 'FAILED'} with seed {arguments.seed}")
-    return 0 if passed else 1
+    verdict = {0: "passed", 1: "FAILED", 130: "interrupted"}[code]
+    print(f"\nsoak: {verdict} with seed {arguments.seed}")
+    return code
 
 
 if __name__ == "__main__":

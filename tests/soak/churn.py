@@ -1,5 +1,6 @@
 """Creates and deletes pods, Services, policies and Ingresses, and checks that they take effect."""
 
+import contextlib
 import itertools
 import socket
 import threading
@@ -7,7 +8,7 @@ import time
 
 import objects
 from load import dns_query, echo_once
-from sandbox import background, open_socket, wait_for
+from sandbox import background, open_socket, step, wait_for
 from servers import serve
 
 
@@ -25,7 +26,6 @@ def await_service(cluster, name, ip):
         wait_for(
             f"Service {name} on node {node.name}",
             lambda it=client: resolves(it, name, ip) and echo_once(it.name, (ip, objects.ECHO_PORT), 1),
-            120,
         )
 
 
@@ -40,30 +40,32 @@ class Churn:
         for number in itertools.count():
             if self.stopping.wait(0.5):
                 return
-            self.cycle(f"churn-{number}", f"10.96.3.{1 + number % 250}")
-            self.cycles += 1
+            with step(f"churn-{number}"), contextlib.ExitStack() as undo:
+                self.cycle(f"churn-{number}", f"10.96.3.{1 + number % 250}", undo)
+                self.cycles += 1
 
-    def cycle(self, name, ip):
+    def cycle(self, name, ip, undo):
+        """Creates one object of each kind, and registers its deletion with `undo`."""
         cluster, api = self.cluster, self.cluster.api
-        api.put("networkpolicies", objects.policy(name, {"pod": name}))
+
+        def put(resource, item):
+            api.put(resource, item)
+            undo.callback(api.delete, resource, item["metadata"]["name"])
+
+        put("networkpolicies", objects.policy(name, {"pod": name}))
         # An extra rule for the db pods changes their policies under the long-lived connections.
-        if extra_rule := "db" in api.objects["networkpolicies"]:
-            api.put("networkpolicies", objects.policy("db-extra", {"app": "db"}, self.random.randrange(1000, 2000)))
+        if "db" in api.objects["networkpolicies"]:
+            put("networkpolicies", objects.policy("db-extra", {"app": "db"}, self.random.randrange(1000, 2000)))
         pod = cluster.add_pod(name, self.random.choice(cluster.nodes), "churn")
+        undo.callback(cluster.delete_pod, pod)
         for node in cluster.nodes:
             self.denied.send(pod, (node.pods["db"].ip, objects.ECHO_PORT), tcp=False)
-        stop_servers = serve(pod)
+        undo.callback(serve(pod))
         cluster.add_service(name, ip, pod)
-        api.put("ingresses", objects.ingress(name))
+        undo.callback(cluster.delete_service, name)
+        put("ingresses", objects.ingress(name))
         await_service(cluster, name, ip)
         time.sleep(1)
-        api.delete("ingresses", name)
-        cluster.delete_service(name)
-        stop_servers()
-        cluster.delete_pod(pod)
-        api.delete("networkpolicies", name)
-        if extra_rule:
-            api.delete("networkpolicies", "db-extra")
 
     def stop(self):
         self.stopping.set()

@@ -72,6 +72,10 @@ class Node:
     def start_proxy(self):
         self.proxy = self.spawn("ingress", "ingress", "run")
 
+    def table_writes(self):
+        """Returns how often this node's agents have written the whole nftables table."""
+        return (RUN / f"agent-{self.name}.log").read_bytes().count(b"wrote the nftables table")
+
     def query(self, subcommand):
         arguments = [subcommand, "--json", "--directory", self.disk / "run", "--node", self.name]
         return json.loads(run(self.binaries / "viaduct", *arguments))
@@ -82,7 +86,9 @@ class Node:
 
         wait_for(f"agent {self.name} to be ready", ready)
         if self.agent.poll() is not None:
-            raise Failure(f"agent {self.name} exited with {self.agent.returncode}")
+            code = self.agent.returncode
+            self.start_agent()  # Like the kubelet, so that the rest of the run measures something.
+            raise Failure(f"agent {self.name} exited with {code}")
 
     def cni(self, command, pod_name):
         """Calls the CNI plugin as a container runtime does."""
@@ -104,6 +110,7 @@ class Pod:
     node: Node
     ip: str
     gateway_mac: str
+    socket_lb: bool
     service_ip: str = ""
 
 
@@ -160,13 +167,14 @@ class Cluster:
 
         add_namespace(name)
         self.api.put("pods", objects.pod(name, node.name, app, socket_lb))
-        result = wait_for(f"CNI ADD of {name}", add, 120)
+        result = wait_for(f"CNI ADD of {name}", add)
         ip = result["ips"][0]["address"].split("/")[0]
         self.api.put("pods", objects.pod(name, node.name, app, socket_lb, ip))
-        return Pod(name, node, ip, next(it["mac"] for it in result["interfaces"] if not it.get("sandbox")))
+        gateway_mac = next(it["mac"] for it in result["interfaces"] if not it.get("sandbox"))
+        return Pod(name, node, ip, gateway_mac, socket_lb)
 
     def delete_pod(self, pod):
-        wait_for(f"CNI DEL of {pod.name}", lambda: pod.node.cni("DEL", pod.name) is not None, 120)
+        wait_for(f"CNI DEL of {pod.name}", lambda: pod.node.cni("DEL", pod.name) is not None)
         self.api.delete("pods", pod.name)
         run("ip", "netns", "delete", pod.name)
 

@@ -1,6 +1,7 @@
 """Injects the faults, and defines the loss that each may cause. docs/testing.md has the same table."""
 
 import errno
+import math
 import signal
 import subprocess
 import time
@@ -11,7 +12,7 @@ from random import Random
 from churn import await_service
 from flood import flood
 from load import Loss
-from sandbox import Failure
+from sandbox import STEP_TIMEOUT, Failure, wait_for
 
 KINDS = ["kill", "freeze", "restart", "link-down", "flush", "full-disk", "api-outage", "flood"]
 # Seconds added to each documented duration, for scheduling delays.
@@ -22,7 +23,7 @@ IN_FLIGHT = 0.25
 
 @dataclass
 class Allowance:
-    """A period in which the losses that `covers` selects are expected."""
+    """A period in which the lost datagrams that `covers` selects are expected."""
 
     start: float
     end: float
@@ -30,7 +31,7 @@ class Allowance:
 
     def excuses(self, loss):
         in_time = self.start - IN_FLIGHT <= loss.at <= self.end + SLACK
-        return loss.kind != "stream" and in_time and self.covers(loss)
+        return loss.kind in ("udp", "dns") and in_time and self.covers(loss)
 
 
 @dataclass
@@ -39,7 +40,8 @@ class Fault:
     node: object
     seconds: float
     seed: int
-    start: float = 0.0
+    start: float = math.inf
+    end: float = math.inf  # When the recovery was complete, or was given up.
     recovered: bool = False
     allowances: list = field(default_factory=list)
 
@@ -57,13 +59,37 @@ class Fault:
             node.await_ready()
         name, ip = f"recovery-{number}", f"10.96.4.{1 + number % 250}"
         cluster.add_service(name, ip, self.node.pods["db"])
-        await_service(cluster, name, ip)
-        cluster.delete_service(name)
+        try:
+            await_service(cluster, name, ip)
+        finally:
+            cluster.delete_service(name)
         load.await_success()
         self.recovered = True
 
+    def overlaps(self, loss):
+        """Returns whether a connection may have failed between this fault and the recovery from it.
+
+        TCP is evaluated by this period and not by a fixed one, which a scheduling delay could exceed.
+        """
+        return self.start <= loss.at and loss.since <= self.end
+
+    def excuses(self, loss):
+        """Returns whether a loss is within this fault's allowed cost."""
+        if loss.kind == "connection":
+            return self.kind == "link-down" and self.node.name in loss.path.links and self.overlaps(loss)
+        return any(it.excuses(loss) for it in self.allowances)
+
+    def removed_nat(self, loss):
+        """Returns whether this fault flushed the table that DNATed a failed TCP connection.
+
+        Without a NAT chain, the kernel unregisters its NAT hooks. Packets then pass unchanged, and
+        their receiver resets the connection. No agent can prevent that.
+        """
+        is_dnated = loss.kind in ("stream", "connection") and self.node.name in loss.path.tcp_dnat
+        return self.kind == "flush" and is_dnated and self.overlaps(loss)
+
     def allow(self, seconds, covers):
-        """Allows losses from the fault's start until `seconds` from now."""
+        """Allows lost datagrams from the fault's start until `seconds` from now."""
         self.allowances.append(Allowance(self.start, time.monotonic() + seconds, covers))
 
     def allow_dns_failover(self):
@@ -86,22 +112,30 @@ class Fault:
     def restart(self):
         self.node.agent.terminate()
         try:
-            code = self.node.agent.wait(60)
+            code = self.node.agent.wait(STEP_TIMEOUT)
         except subprocess.TimeoutExpired:
+            self.node.agent.kill()
+            self.node.agent.wait()
             raise Failure(f"agent {self.node.name} ignores SIGTERM") from None
+        finally:
+            self.node.start_agent()
         if code != 0:
             raise Failure(f"agent {self.node.name} exited with {code} after SIGTERM")
-        self.node.start_agent()
 
     def link_down(self):
-        self.node.run("ip", "link", "set", "eth0", "down")
-        time.sleep(self.seconds)
-        self.node.link_up()
-        self.allow(1, lambda loss: self.node.name in loss.path.links)
+        try:
+            self.node.run("ip", "link", "set", "eth0", "down")
+            time.sleep(self.seconds)
+        finally:
+            self.node.link_up()
+            self.allow(1, lambda loss: self.node.name in loss.path.links)
 
     def flush(self):
+        writes = self.node.table_writes()
         self.node.run("nft", "flush", "ruleset")
         self.allow(1, lambda loss: self.node.name in loss.path.tables)
+        # This also proves that the flush removed the table: the kernel skips one that has an owner.
+        wait_for(f"agent {self.node.name} to restore its table", lambda: self.node.table_writes() > writes)
 
     def full_disk(self):
         filler = self.node.disk / "filler"

@@ -29,10 +29,13 @@ def ethernet(destination, source):
 
 
 def damage(packet, random):
-    """Overwrites three header bytes, and truncates half of the packets."""
+    """Overwrites three header bytes, and truncates half of the packets.
+
+    The destination address is kept, because a pod without a policy may receive such a packet.
+    """
     damaged = bytearray(packet)
     for _ in range(3):
-        damaged[random.randrange(28)] = random.randrange(256)
+        damaged[random.choice([*range(16), *range(20, 28)])] = random.randrange(256)
     return bytes(damaged[: random.choice([len(damaged), random.randrange(1, len(damaged))])])
 
 

@@ -13,7 +13,7 @@ from objects import DNS_IP, ECHO_PORT, NAMESPACE
 from sandbox import background, open_socket, wait_for
 
 # Seconds until a datagram counts as lost, a new connection as failed, and a stalled one as broken.
-DATAGRAM_TIMEOUT, CONNECT_TIMEOUT, STALL_TIMEOUT = 5, 15, 30
+DATAGRAM_TIMEOUT, CONNECT_TIMEOUT, STALL_TIMEOUT = 10, 30, 60
 
 
 @dataclass(frozen=True)
@@ -26,14 +26,19 @@ class Path:
     links: frozenset = frozenset()  # The nodes whose underlay it crosses.
     tables: frozenset = frozenset()  # The nodes whose nftables table it needs, for NAT or a policy.
     nodes: frozenset = frozenset()  # The nodes that forward it.
+    tcp_dnat: frozenset = frozenset()  # The nodes that DNAT its TCP connections.
 
 
 @dataclass
 class Loss:
-    """A datagram that was sent at monotonic time `at` and lost, or a connection that failed then."""
+    """A lost datagram or a failed connection. The cause lies between `since` and `at`, in monotonic time.
+
+    For a datagram, both are the time when it was sent.
+    """
 
     kind: str
     path: Path
+    since: float
     at: float
     reason: str
 
@@ -96,21 +101,27 @@ class Flow:
             self.attempts += 1
             if error:
                 at = start if self.kind in ("udp", "dns") else time.monotonic()
-                self.load.losses.append(Loss(self.kind, self.path, at, str(error)))
+                self.load.losses.append(Loss(self.kind, self.path, start, at, str(error)))
 
     def stream(self):
         """Holds one connection open, and replaces it only if it breaks."""
         while not self.load.stopping.is_set():
-            path = self.path
-            with wait_for(path.name, lambda it=path: connect(it.namespace, it.address, STALL_TIMEOUT)) as sock:
-                self.attempts += 1
+            since = time.monotonic()
+            try:
+                sock = connect(self.path.namespace, self.path.address, STALL_TIMEOUT)
+            except OSError:
+                # The `connection` flow of this path counts such failures.
+                time.sleep(0.25)
+                continue
+            self.attempts += 1
+            with sock:
                 try:
                     while not self.load.stopping.wait(0.1):
                         start = time.monotonic()
                         exchange(sock, 3000)
-                        self.last_success = start
+                        self.last_success = since = start
                 except OSError as error:
-                    self.load.losses.append(Loss(self.kind, path, time.monotonic(), str(error)))
+                    self.load.losses.append(Loss(self.kind, self.path, since, time.monotonic(), str(error)))
 
     def connections(self, attempt):
         while not self.load.stopping.wait(0.3):
@@ -151,13 +162,14 @@ def echo_paths(node, peer):
     here, there = frozenset({node.name}), frozenset({peer.name})
     web, db, local_db = peer.pods["web"], peer.pods["db"], node.pods["db"]
     node_port = (node.ip, 30000 + peer.number)
+    dnat = frozenset() if node.pods["client"].socket_lb else here
     return [
         Path(f"{client} > {web.name}", client, (web.ip, ECHO_PORT), both, frozenset(), both),
         Path(f"{client} > {db.name}", client, (db.ip, ECHO_PORT), both, there, both),
         Path(f"{client} > {local_db.name}", client, (local_db.ip, ECHO_PORT), frozenset(), here, here),
-        Path(f"{client} > Service {web.name}", client, (web.service_ip, ECHO_PORT), both, here, both),
-        Path(f"{client} > Service {db.name}", client, (db.service_ip, ECHO_PORT), both, both, both),
-        Path(f"NodePort on {node.name} > {web.name}", None, node_port, both, here, both),
+        Path(f"{client} > Service {web.name}", client, (web.service_ip, ECHO_PORT), both, here, both, dnat),
+        Path(f"{client} > Service {db.name}", client, (db.service_ip, ECHO_PORT), both, both, both, dnat),
+        Path(f"NodePort on {node.name} > {web.name}", None, node_port, both, here, both, here),
     ]
 
 

@@ -1,8 +1,12 @@
 """Prints the results, and decides whether the run passed."""
 
 import collections
+import math
+import time
 
-MEMORY_LIMIT_PERCENT, MEMORY_MINUTES = 5, 10
+from memory import LIMIT_PERCENT, MIN_MINUTES
+
+FLUSH_LIMIT = "DNATed, broken by a flush"
 
 
 def print_events(title, events, faults, origin):
@@ -20,38 +24,55 @@ def print_events(title, events, faults, origin):
         print(f"  and {len(groups) - 40} more")
 
 
-def report(minutes, faults, load, denied, churn, memory, errors):
+def report_memory(memory, minutes):
+    """Prints each process's memory. Returns the table's row, and whether the growth fails the run."""
+    growths = memory.growth()
+    print("\nMemory after the warm-up, midway and at the end:")
+    for it in growths:
+        print(f"  {it.name}: {it.warm / 1024:.1f}, {it.midway / 1024:.1f}, {it.last / 1024:.1f} MiB")
+    worst = max(growths, key=lambda it: it.percent)
+    detail = f"{worst.name}, {worst.warm / 1024:.1f} to {worst.last / 1024:.1f} MiB"
+    is_evaluated = minutes >= MIN_MINUTES
+    detail += f"; limit {LIMIT_PERCENT} %" if is_evaluated else f"; no limit in a run below {MIN_MINUTES} minutes"
+    return ("Memory growth", f"{worst.percent:+.1f} %", detail), is_evaluated and worst.percent > LIMIT_PERCENT
+
+
+def report(faults, load, denied, churn, memory, errors):
     """Prints the details and then the table. Returns whether the run passed."""
-    allowances = [it for fault in faults for it in fault.allowances]
-    broken, lost, excused = [], [], collections.Counter()
-    for loss in load.losses:
+    minutes = (time.monotonic() - load.start) / 60
+    broken, flushed, lost, excused = [], [], [], collections.Counter()
+    for loss in list(load.losses):
         datagram = loss.kind in ("udp", "dns")
-        if any(it.excuses(loss) for it in allowances):
+        event = (loss.at, f"{loss.kind} {loss.path.name}: {loss.reason}")
+        if any(it.excuses(loss) for it in faults):
             excused["datagrams" if datagram else "connections"] += 1
+        elif any(it.removed_nat(loss) for it in faults):
+            flushed.append((loss.kind, event))
         else:
-            (lost if datagram else broken).append((loss.at, f"{loss.kind} {loss.path.name}: {loss.reason}"))
+            (lost if datagram else broken).append(event)
     delivered = list(denied.delivered)
+    print_events(FLUSH_LIMIT, [event for _, event in flushed], faults, load.start)
     print_events("Connections broken", broken, faults, load.start)
     print_events("Packets lost beyond the allowances", lost, faults, load.start)
     print_events("Denied packets delivered", delivered, faults, load.start)
+    memory_row, leaked = report_memory(memory, minutes)
     for error in errors:
         print(f"\nError: {error}")
 
-    sizes = memory.growth()
-    name = max(sizes, key=lambda it: sizes[it][1] / sizes[it][0])
-    before, after = sizes[name]
-    growth = 100 * (after / before - 1)
-    leaked = growth > MEMORY_LIMIT_PERCENT and minutes >= MEMORY_MINUTES
-    survived = sum(it.recovered for it in faults)
+    # A fault that an interruption cut short has no result.
+    finished = [it for it in faults if it.end < math.inf]
+    survived = f"{sum(it.recovered for it in finished)} of {len(finished)}"
     connections = f"{load.attempts('stream')} long-lived, {load.attempts('connection')} new"
+    flushes, streams = sum(it.kind == "flush" for it in faults), sum(kind == "stream" for kind, _ in flushed)
     rows = [
-        ("Faults survived", f"{survived} of {len(faults)}", f"{churn.cycles} cycles of object churn"),
+        ("Faults survived", survived, f"in {minutes:.1f} minutes, with {churn.cycles} cycles of object churn"),
         ("Connections broken", len(broken), f"of {connections}; {excused['connections']} more allowed"),
+        (FLUSH_LIMIT, len(flushed), f"known limit of `nft flush ruleset`; {streams} long-lived; flushes: {flushes}"),
         ("Packets lost", len(lost), f"of {load.attempts('udp', 'dns')}; {excused['datagrams']} more allowed"),
         ("Denied packets delivered", len(delivered), f"of {denied.sent}"),
-        ("Memory growth", f"{growth:+.1f} %", f"{name}, {before / 1024:.1f} to {after / 1024:.1f} MiB"),
+        memory_row,
     ]
-    print("\n| Measure                  | Result   | Detail |\n|---|---|---|")
+    print("\n| Measure                   | Result   | Detail |\n|---|---|---|")
     for measure, result, detail in rows:
-        print(f"| {measure:<24} | {result!s:<8} | {detail} |")
+        print(f"| {measure:<25} | {result!s:<8} | {detail} |")
     return not (broken or delivered or errors or leaked)

@@ -16,8 +16,12 @@ import traceback
 
 CLONE_NEWNS, CLONE_NEWPID, CLONE_NEWNET = 0x20000, 0x20000000, 0x40000000
 PR_SET_PDEATHSIG = 1
+# Seconds that one step may take. It is far beyond any scheduling delay on a busy machine.
+STEP_TIMEOUT = 120
+# Seconds that an interrupted run has for printing its results.
+INTERRUPT_TIMEOUT = 30
 libc = ctypes.CDLL(None, use_errno=True)
-thread_errors = []
+errors = []  # Each of them fails the run at its end.
 
 
 class Failure(Exception):
@@ -29,14 +33,33 @@ def check(result):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
+@contextlib.contextmanager
+def step(name):
+    """Records an exception in `errors`, so that the run continues after a failed step."""
+    try:
+        yield
+    except Exception as error:
+        errors.append(f"{name}: {error}" if isinstance(error, Failure) else f"{name}: {error!r}")
+        print(f"Error: {errors[-1]}")
+
+
+def interrupt(*_):
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    raise KeyboardInterrupt
+
+
 def confine(main):
-    """Runs `main` as the first process of new namespaces, and returns its exit code."""
+    """Runs `main` as the first process of new namespaces, and returns its exit code.
+
+    SIGHUP, SIGINT and SIGTERM raise `KeyboardInterrupt` in `main`, once.
+    """
     check(libc.unshare(CLONE_NEWPID))
     child = os.fork()
     if child == 0:
         code = 1
         try:
             check(libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL))
+            signal.signal(signal.SIGTERM, interrupt)
             os.setsid()
             check(libc.unshare(CLONE_NEWNS | CLONE_NEWNET))
             run("mount", "--no-mtab", "--make-rprivate", "/")
@@ -45,12 +68,20 @@ def confine(main):
             code = main()
         except Failure as failure:
             print(f"soak: FAILED: {failure}", file=sys.stderr)
+        except KeyboardInterrupt:
+            code = 130
         except BaseException:
             traceback.print_exc()
         finally:
             os._exit(code)
+
+    def forward(*_):
+        os.kill(child, signal.SIGTERM)
+        signal.alarm(INTERRUPT_TIMEOUT)
+
+    signal.signal(signal.SIGALRM, lambda *_: os.kill(child, signal.SIGKILL))
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: os.kill(child, signal.SIGKILL))
+        signal.signal(number, forward)
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     return code if code >= 0 else 130
 
@@ -64,7 +95,7 @@ def run(*command, **options):
     """Runs a command and returns its output."""
     line = " ".join(map(str, command))
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60, **options)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=STEP_TIMEOUT, **options)
     except subprocess.TimeoutExpired:
         raise Failure(f"{line}: timed out") from None
     if done.returncode != 0:
@@ -88,19 +119,17 @@ def background(function, *arguments):
     """Starts a thread. An exception in it fails the run, since a dead thread measures nothing."""
 
     def guarded():
-        try:
+        with step(function.__name__):
             function(*arguments)
-        except Exception as error:
-            thread_errors.append(f"{function.__name__}: {error!r}")
 
     thread = threading.Thread(target=guarded, daemon=True)
     thread.start()
     return thread
 
 
-def wait_for(description, attempt, seconds=60):
+def wait_for(description, attempt):
     """Repeats `attempt` until it returns a true value without raising, and returns that value."""
-    deadline, reason = time.monotonic() + seconds, ""
+    deadline, reason = time.monotonic() + STEP_TIMEOUT, ""
     while time.monotonic() < deadline:
         try:
             if result := attempt():
