@@ -5,15 +5,15 @@
 //! sets for its addresses and its ports, so that its size is their sum and not their product.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
-use std::sync::Arc;
+use std::mem;
 
 use ipnet::IpNet;
 use viaduct_fib::{PolicyPortRange, Protocol};
-use viaduct_nftables::{Elements, Table, format_prefix, raw_payload_value};
+use viaduct_nftables::Field::{Dport, Saddr};
+use viaduct_nftables::{Element, Elements, Family, Field, Key, Set, Table, Value};
 
-use super::names::{FAMILIES, NameAllocator};
-use crate::address_ranges::{AddressRange, AddressRanges};
+use super::names::NameAllocator;
+use crate::address_ranges::AddressRanges;
 
 /// The maximum number of `ipBlock` peers that are rendered as plain rules instead of a set. A set
 /// lookup costs about as much as evaluating this many rules.
@@ -28,15 +28,15 @@ pub(super) type IpBlockMatch<'a> = (IpNet, &'a [IpNet], Option<&'a [PolicyPortRa
 /// The nftables sets for `ipBlock` peers and ports, keyed by their contents.
 #[derive(Debug, Default)]
 pub(super) struct BlockSets {
-    numbers: NameAllocator,
-    elements: BTreeMap<Arc<str>, (String, Elements)>,
-    needed: BTreeSet<Arc<str>>,
+    sets: NameAllocator<Set>,
+    /// The numbers of the sets that were requested since the last [`Self::take_requested`].
+    requested: BTreeSet<u64>,
 }
 
 /// A reference to one nftables set of `ipBlock` addresses.
 pub(super) struct BlockSetRef {
     pub(super) name: String,
-    pub(super) family: usize,
+    pub(super) family: Family,
     /// The L4 protocol of the ports, if the nftables set holds pairs of address and port. `None` if
     /// the set holds only addresses.
     pub(super) protocol: Option<Protocol>,
@@ -52,13 +52,11 @@ impl BlockSets {
         }
         let (mut pair_budget, mut budget) = (MAX_ELEMENTS, MAX_ELEMENTS);
         let mut all = Vec::new();
-        for (family, (_, _, address)) in FAMILIES.iter().enumerate() {
+        for family in Family::ALL {
             let mut whole = Vec::new();
             let mut by_port = BTreeMap::<Protocol, Vec<(&PolicyPortRange, IpNet)>>::new();
             let blocks = blocks.iter();
-            for (prefix, except, ports) in
-                blocks.filter(|it| it.0.addr().is_ipv6() == (family == 1))
-            {
+            for (prefix, except, ports) in blocks.filter(|it| Family::of(it.0.addr()) == family) {
                 let prefixes = subtract(*prefix, except);
                 let pairs = prefixes.len() * ports.map_or(1, <[_]>::len);
                 pair_budget = pair_budget.checked_sub(pairs)?;
@@ -72,31 +70,24 @@ impl BlockSets {
                     }
                 }
             }
-            let whole = IpNet::aggregate(&whole)
-                .iter()
-                .map(format_prefix)
-                .collect::<Vec<_>>();
             if !whole.is_empty() {
+                let elements = IpNet::aggregate(&whole).into_iter().map(Element::new);
                 all.push((
                     family,
                     None,
-                    format!("type {address}; flags interval"),
-                    whole,
+                    interval_set(&[Saddr(family)], elements.collect()),
                 ));
             }
             for (protocol, ports) in by_port {
-                let elements = disjoint(&ports, &mut budget)?;
-                let declaration = format!("type {address} . inet_service; flags interval");
-                all.push((family, Some(protocol), declaration, elements));
+                let set = interval_set(&[Saddr(family), Dport], disjoint(&ports, &mut budget)?);
+                all.push((family, Some(protocol), set));
             }
         }
-        let found = all
-            .into_iter()
-            .map(|(family, protocol, declaration, elements)| BlockSetRef {
-                name: self.register_set(declaration, elements),
-                family,
-                protocol,
-            });
+        let found = all.into_iter().map(|(family, protocol, set)| BlockSetRef {
+            name: self.request(set),
+            family,
+            protocol,
+        });
         Some(found.collect())
     }
 
@@ -104,14 +95,15 @@ impl BlockSets {
     /// not exist yet.
     pub(super) fn address_sets(&mut self, addresses: &AddressRanges) -> Vec<BlockSetRef> {
         let mut sets = Vec::new();
-        for (family, (_, _, address)) in FAMILIES.iter().enumerate() {
-            let ranges = addresses.ranges().iter().copied();
-            let ranges = ranges.filter(|it| it.0.is_ipv6() == (family == 1));
-            let elements: Vec<_> = ranges.map(format_range).collect();
+        for family in Family::ALL {
+            let ranges = addresses.ranges().iter();
+            let ranges = ranges.filter(|it| Family::of(it.0) == family);
+            let elements: Elements = ranges
+                .map(|&(first, last)| Element::new(Value::range(first, last)))
+                .collect();
             if !elements.is_empty() {
-                let declaration = format!("type {address}; flags interval");
                 sets.push(BlockSetRef {
-                    name: self.register_set(declaration, elements),
+                    name: self.request(interval_set(&[Saddr(family)], elements)),
                     family,
                     protocol: None,
                 });
@@ -122,52 +114,40 @@ impl BlockSets {
 
     /// Returns the name of the nftables set that holds the port `ranges`, and creates the set if it
     /// does not exist. The ranges must not overlap or be adjacent.
-    pub(super) fn port_set(&mut self, ranges: Vec<String>) -> String {
-        self.register_set("type inet_service; flags interval".to_owned(), ranges)
+    pub(super) fn port_set(&mut self, ranges: impl Iterator<Item = Value>) -> String {
+        self.request(interval_set(&[Dport], ranges.map(Element::new).collect()))
     }
 
-    fn register_set(&mut self, declaration: String, elements: Vec<String>) -> String {
-        let key: Arc<str> = format!("{declaration} {}", elements.join(", ")).into();
-        let number = self.numbers.number(&key);
-        self.needed.insert(Arc::clone(&key));
-        self.elements.entry(key).or_insert_with(|| {
-            let elements = elements.into_iter().map(Arc::from);
-            (declaration, elements.collect())
-        });
-        format!("policy_blocks_{number}")
+    /// Returns the name of `set`, and creates the set if no equal one exists.
+    fn request(&mut self, set: Set) -> String {
+        let number = self.sets.number(set);
+        self.requested.insert(number);
+        set_name(number)
     }
 
-    /// Drops the nftables sets that no rule has requested since the previous call to this method.
-    pub(super) fn retain_needed(&mut self) {
-        self.numbers.retain(&self.needed);
-        self.elements.retain(|key, _| self.needed.contains(key));
-        self.needed.clear();
+    /// Returns the numbers of the sets that were requested since the previous call.
+    pub(super) fn take_requested(&mut self) -> BTreeSet<u64> {
+        mem::take(&mut self.requested)
     }
 
-    pub(super) fn fill(&self, table: &mut Table) {
-        for (key, number) in &self.numbers.numbers {
-            if let Some((declaration, elements)) = self.elements.get(key) {
-                let name = format!("policy_blocks_{number}");
-                table.add_transient_set(&name, declaration);
-                table.set_elements(&name, elements);
-            }
+    /// Drops the sets whose numbers are not in `needed`.
+    pub(super) fn retain(&mut self, needed: &BTreeSet<u64>) {
+        self.sets.retain(needed);
+    }
+
+    pub(super) fn add_to(&self, table: &mut Table) {
+        for (set, number) in self.sets.iter() {
+            table.add_set(set_name(number), set.clone());
         }
     }
 }
 
-/// Formats an address range as `nft` lists it. A range that equals a CIDR prefix is written as that
-/// prefix, and any other range is written as `FIRST-LAST`.
-fn format_range((first, last): AddressRange) -> String {
-    let host_bits = (raw_payload_value(first) ^ raw_payload_value(last)).count_ones();
-    match enclosing_prefix(first, host_bits) {
-        Some(it) if (it.network(), it.broadcast()) == (first, last) => format_prefix(&it),
-        _ => format!("{first}-{last}"),
-    }
+fn set_name(number: u64) -> String {
+    format!("policy_blocks_{number}")
 }
 
-fn enclosing_prefix(address: IpAddr, host_bits: u32) -> Option<IpNet> {
-    let length = IpNet::from(address).max_prefix_len();
-    IpNet::new(address, length.checked_sub(host_bits.try_into().ok()?)?).ok()
+fn interval_set(key: &[Field], elements: Elements) -> Set {
+    Set::new(key).with_intervals().with_elements(elements)
 }
 
 /// Returns the prefixes that cover `prefix` minus `except`.
@@ -186,7 +166,7 @@ fn subtract(prefix: IpNet, except: &[IpNet]) -> Vec<IpNet> {
 /// Converts pairs of port range and prefix into set elements that do not overlap, as nftables
 /// requires. `budget` is the number of elements that can still be created. Returns `None` if more
 /// elements than that are needed.
-fn disjoint(pairs: &[(&PolicyPortRange, IpNet)], budget: &mut usize) -> Option<Vec<String>> {
+fn disjoint(pairs: &[(&PolicyPortRange, IpNet)], budget: &mut usize) -> Option<Elements> {
     // Sweep over the ports at which a range starts, or just after one ends.
     let mut changes = BTreeMap::<u32, Vec<(bool, IpNet)>>::new();
     for (ports, prefix) in pairs {
@@ -195,7 +175,7 @@ fn disjoint(pairs: &[(&PolicyPortRange, IpNet)], budget: &mut usize) -> Option<V
         changes.entry(behind).or_default().push((false, *prefix));
     }
     let mut open = BTreeMap::<IpNet, usize>::new();
-    let mut elements = Vec::new();
+    let mut elements = Elements::new();
     let mut changes = changes.into_iter().peekable();
     while let Some((first, changed)) = changes.next() {
         for (begins, prefix) in changed {
@@ -210,19 +190,11 @@ fn disjoint(pairs: &[(&PolicyPortRange, IpNet)], budget: &mut usize) -> Option<V
         let Some((behind, _)) = changes.peek() else {
             break;
         };
-        let last = behind - 1;
-        let ports = if first == last {
-            first.to_string()
-        } else {
-            format!("{first}-{last}")
-        };
+        let ports = Value::range(u16::try_from(first).ok()?, u16::try_from(behind - 1).ok()?);
         *budget = budget.checked_sub(open.len())?;
-        let prefixes = IpNet::aggregate(&open.keys().copied().collect());
-        elements.extend(
-            prefixes
-                .iter()
-                .map(|it| format!("{} . {ports}", format_prefix(it))),
-        );
+        for prefix in IpNet::aggregate(&open.keys().copied().collect()) {
+            elements.insert(Key::new(prefix).and(ports).element());
+        }
     }
     Some(elements)
 }
@@ -246,32 +218,42 @@ mod tests {
             (one, prefix("10.1.0.0/16")),
             (one, prefix("192.0.2.1/32")),
         ];
-        assert_eq!(
-            disjoint(&pairs, &mut 100).expect("few"),
-            [
-                "10.0.0.0/8 . 80-84",
-                "10.0.0.0/8 . 85",
-                "192.0.2.1 . 85",
-                "10.0.0.0/8 . 86-90"
-            ]
-        );
+        let element = |cidr: &str, first: u16, last: u16| {
+            Key::new(prefix(cidr))
+                .and(Value::range(first, last))
+                .element()
+        };
+        let expected: Elements = [
+            element("10.0.0.0/8", 80, 84),
+            element("10.0.0.0/8", 85, 85),
+            element("192.0.2.1/32", 85, 85),
+            element("10.0.0.0/8", 86, 90),
+        ]
+        .into_iter()
+        .collect();
+        assert_eq!(disjoint(&pairs, &mut 100), Some(expected));
         let pairs = [(all, prefix("::/0"))];
-        assert_eq!(disjoint(&pairs, &mut 1).expect("one"), ["::/0 . 0-65535"]);
+        let expected = Elements::unit(element("::/0", 0, u16::MAX));
+        assert_eq!(disjoint(&pairs, &mut 1), Some(expected));
         assert_eq!(disjoint(&pairs, &mut 0), None);
     }
 
     #[test]
-    fn ranges_are_formatted_as_nft_lists_them() {
-        for (first, last, expected) in [
-            ("10.0.0.1", "10.0.0.1", "10.0.0.1"),
-            ("10.0.0.0", "10.0.1.255", "10.0.0.0/23"),
-            ("10.0.0.1", "10.0.0.2", "10.0.0.1-10.0.0.2"),
-            ("10.0.0.0", "10.0.0.2", "10.0.0.0-10.0.0.2"),
-            ("0.0.0.0", "255.255.255.255", "0.0.0.0/0"),
-            ("fd00::", "fd00::ffff", "fd00::/112"),
+    fn adjacent_blocks_become_one_element() {
+        for (cidrs, expected) in [
+            (&["10.0.0.1/32"][..], "10.0.0.1"),
+            (&["10.0.0.0/24", "10.0.1.0/24"], "10.0.0.0/23"),
+            (&["10.0.0.1/32", "10.0.0.2/32"], "10.0.0.1-10.0.0.2"),
+            (&["10.0.0.0/31", "10.0.0.2/32"], "10.0.0.0-10.0.0.2"),
+            (&["0.0.0.0/0"], "0.0.0.0/0"),
+            (&["fd00::/112"], "fd00::/112"),
         ] {
-            let [first, last] = [first, last].map(|it| it.parse::<IpAddr>().expect("an address"));
-            assert_eq!(format_range((first, last)), expected);
+            let no_exceptions: &[IpNet] = &[];
+            let blocks = cidrs.iter().map(|it| (prefix(it), no_exceptions));
+            let (mut sets, mut table) = (BlockSets::default(), Table::default());
+            let created = sets.address_sets(&AddressRanges::new(blocks));
+            sets.add_to(&mut table);
+            assert!(table.has(&created[0].name, expected), "{}", table.script());
         }
     }
 

@@ -11,153 +11,115 @@
 //! the conntrack table.
 
 mod base_chains;
-pub mod interlock;
+mod interlock;
 mod ip_blocks;
 mod names;
+mod peer_sets;
+mod pod_chains;
 mod rule_chains;
 #[cfg(test)]
 mod size_tests;
 #[cfg(test)]
 mod testing;
+mod variant;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use imbl::OrdSet;
-use imbl::ordset::DiffItem;
 use ipnet::IpNet;
-use viaduct_fib::{
-    DirectionRules, PERMITTED_MARK, POLICY_GENERATIONS, Policies, PolicyAction, PolicyPeers,
-};
-use viaduct_nftables::{Elements, Table, canonical};
+use viaduct_fib::{PERMITTED_MARK, POLICY_GENERATIONS, Policies};
+use viaduct_nftables::Field::{Daddr, L4Proto, Mark, Saddr};
+use viaduct_nftables::{Element, Family, Key, Set, Table, Value};
 
 pub use self::base_chains::FROM_POD;
-use self::base_chains::{CHAINS, midstream_chain, to_pod_chain};
-use self::ip_blocks::BlockSets;
-use self::names::{FAMILIES, NameAllocator, family, pod_set};
-use self::rule_chains::{AUDITED, ENFORCED, PeerRole, REVERSED, RuleSets};
+use self::base_chains::base_chains;
+use self::names::{ISOLATED, PERMITTED, SELECTED, SELF_PAIRS, for_family};
+use self::pod_chains::PodChains;
+use self::rule_chains::RuleSets;
+use self::variant::ChainVariant;
 
-/// The nftables chains, sets and maps that enforce a node's policies.
-#[derive(Debug, Default)]
+/// A node's policies, and the nftables chains, sets and maps that enforce them. Clones share their
+/// rules and elements.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PolicyRuleset {
+    /// The policies that `table` was compiled from.
+    pub policies: Arc<Policies>,
+    /// A counter that advances when policies might have become stricter. The eBPF programs use it
+    /// to detect stale verdicts.
+    pub generation: u32,
+    /// The part of the nftables table that enforces the policies, including its base chains. It
+    /// refers to the agent's set `followed`.
+    pub table: Table,
+}
+
+/// An incremental compiler from a node's policies to a [`PolicyRuleset`].
+#[derive(Debug)]
 pub struct PolicyRules {
     policies: Arc<Policies>,
+    /// The cluster's pod CIDRs.
+    cluster: Vec<IpNet>,
     /// A counter that advances whenever the policies might have become stricter. It starts at an
     /// arbitrary value.
     generation: u32,
-    /// Assigns a number to each nftables chain that enforces policies, for use in the chain's name.
-    /// A chain is identified by the text of its rules.
-    chains: NameAllocator,
-    /// Assigns the numbers in the names of the reversed chains. These nftables chains evaluate
-    /// connections in which conntrack has mistaken the server for the client.
-    reversed: NameAllocator,
-    /// Assigns a number to each nftables chain for audit-only policies, for use in the chain's
-    /// name.
-    audits: NameAllocator,
-    /// Assigns a number to each nftables set of pod addresses, for use in the set's name. A set is
-    /// identified by its key.
-    pods: NameAllocator,
-    /// The nftables elements of each pod address set. Adding or removing a pod changes only the
-    /// elements for that pod.
-    pod_sets: BTreeMap<Arc<str>, PodElements>,
-    /// The sets for `ipBlock` peers and for lists of ports.
-    blocks: BlockSets,
-    /// The elements of the nftables sets and maps, by name, except for the pod address sets and
-    /// `ipBlock` sets.
-    sets: BTreeMap<String, Elements>,
-}
-
-/// The addresses in a pod set, and their nftables elements per address family.
-#[derive(Debug, Default)]
-struct PodElements {
-    /// Whether a policy rule with the action `Deny` or `Pass` uses this set of pod addresses. If
-    /// so, adding a pod to the set can make policies stricter.
-    may_deny: bool,
-    pods: OrdSet<IpAddr>,
-    elements: [Elements; 2],
-}
-
-impl PodElements {
-    /// Replaces the addresses in the set. Returns whether the change might have made policies
-    /// stricter.
-    fn update(&mut self, pods: &OrdSet<IpAddr>) -> bool {
-        let mut stricter = false;
-        for item in self.pods.diff(pods) {
-            match item {
-                DiffItem::Add(address) => {
-                    let elements = &mut self.elements[usize::from(address.is_ipv6())];
-                    elements.insert(address.to_string().into());
-                    stricter |= self.may_deny;
-                }
-                DiffItem::Remove(address) => {
-                    stricter = true;
-                    let elements = &mut self.elements[usize::from(address.is_ipv6())];
-                    elements.remove(&*address.to_string());
-                }
-            }
-        }
-        self.pods.clone_from(pods);
-        stricter
-    }
-}
-
-/// The set elements and pod sets that [`PolicyRules::rebuild_chains`] collects.
-#[derive(Default)]
-struct CollectedSets {
-    sets: BTreeMap<String, Elements>,
-    /// Maps each set of pod addresses that policy rules refer to, to a flag. The flag is `true` if
-    /// a rule with the action `Deny` or `Pass` uses the set.
-    pods: BTreeMap<Arc<str>, bool>,
-}
-
-impl CollectedSets {
-    fn put(&mut self, set: String, element: &str) {
-        let set = self.sets.entry(set).or_default();
-        set.insert(canonical(element).into());
-    }
-
-    fn add_pod_sets(&mut self, rules: &DirectionRules) {
-        for (action, it) in rules.admin.iter().chain(&rules.regular) {
-            for peers in &it.peers {
-                if let PolicyPeers::Pods(key) = peers {
-                    let may_deny = self.pods.entry(Arc::clone(key)).or_default();
-                    *may_deny |= *action != PolicyAction::Accept;
-                }
-            }
-        }
-    }
+    /// The policy chains of each variant.
+    chains: [PodChains; 3],
+    sets: RuleSets,
+    /// The chains that do not depend on the policies.
+    base_chains: Table,
+    /// The chains and sets that depend on the rules of this node's pods, but not on which pods the
+    /// rules select as peers.
+    local_pods: Table,
 }
 
 impl PolicyRules {
-    /// Compiles the rules for `policies`.
-    pub fn new(policies: &Arc<Policies>) -> Self {
+    /// Compiles the rules for `policies`. `cluster` holds the cluster's pod CIDRs.
+    pub fn new(policies: &Arc<Policies>, cluster: &[IpNet]) -> Self {
         // Seed the generation from the clock, so that it is unlikely to match one that a previous
         // agent used recently.
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH);
         let seconds = seconds.map_or(0, |it| it.as_secs() % u64::from(POLICY_GENERATIONS));
         let mut rules = Self {
+            policies: Arc::default(),
+            cluster: cluster.to_vec(),
             generation: u32::try_from(seconds).unwrap_or_default(),
-            ..Self::default()
+            chains: ChainVariant::ALL.map(PodChains::new),
+            sets: RuleSets::default(),
+            base_chains: base_chains(cluster),
+            local_pods: Table::default(),
         };
-        rules.update(policies);
+        // The base chains need their sets and maps even if there are no policies.
+        rules.update_local_pods(&Policies::default());
+        rules.update_policies(policies);
         rules
     }
 
-    /// Returns the policies that the rules were compiled from.
-    pub const fn policies(&self) -> &Arc<Policies> {
-        &self.policies
+    /// Updates the nftables rules so that they enforce `policies`. `cluster` holds the cluster's
+    /// pod CIDRs. Returns `false` if nothing has changed.
+    pub fn update(&mut self, policies: &Arc<Policies>, cluster: &[IpNet]) -> bool {
+        let cluster_changed = self.cluster != cluster;
+        if cluster_changed {
+            self.cluster = cluster.to_vec();
+            self.base_chains = base_chains(cluster);
+        }
+        let policies_changed = self.update_policies(policies);
+        cluster_changed || policies_changed
     }
 
-    /// Returns the policy generation, a counter that advances when policies might have become
-    /// stricter. The eBPF programs use it to detect stale verdicts.
-    pub const fn generation(&self) -> u32 {
-        self.generation
+    /// Returns the current ruleset. The cost does not depend on the number of rules and elements.
+    pub fn ruleset(&self) -> PolicyRuleset {
+        let mut table = self.local_pods.clone();
+        table.merge(&self.base_chains);
+        self.sets.pods.add_to(&mut table);
+        table.add_set(PERMITTED, permitted_marks(self.generation));
+        PolicyRuleset {
+            policies: Arc::clone(&self.policies),
+            generation: self.generation,
+            table,
+        }
     }
 
-    /// Updates the nftables rules so that they enforce `policies`. Returns `false` if nothing has
-    /// changed.
-    pub fn update(&mut self, policies: &Arc<Policies>) -> bool {
+    /// Applies `policies`, and returns whether they differ from the current ones.
+    fn update_policies(&mut self, policies: &Arc<Policies>) -> bool {
         if self.policies == *policies {
             return false;
         }
@@ -167,131 +129,72 @@ impl PolicyRules {
         let mut stricter = isolated.any(|(pod, by)| self.policies.isolated.get(pod) != Some(by));
         if self.policies.isolated != policies.isolated || self.policies.audited != policies.audited
         {
-            self.rebuild_chains(policies);
+            self.update_local_pods(policies);
         }
-        let none = OrdSet::new();
-        for (key, it) in &mut self.pod_sets {
-            stricter |= it.update(policies.sets.get(key).unwrap_or(&none));
-        }
+        stricter |= self.sets.pods.update(&policies.sets);
         self.policies = Arc::clone(policies);
         self.generation = (self.generation + u32::from(stricter)) % POLICY_GENERATIONS;
         true
     }
 
-    /// Rebuilds the policy chains, and the sets and maps that dispatch each isolated pod's packets
-    /// to its chains.
-    fn rebuild_chains(&mut self, policies: &Policies) {
-        let mut collected = CollectedSets::default();
-        for address in policies.addresses() {
-            let six = family(address).1;
-            collected.put(format!("policed{six}"), &address.to_string());
-            collected.put(
-                format!("policed_itself{six}"),
-                &format!("{address} . {address}"),
-            );
+    /// Updates the policy chains, and the sets and maps that dispatch each isolated pod's packets
+    /// to its chains. Drops the sets that no chain uses.
+    fn update_local_pods(&mut self, policies: &Policies) {
+        let mut table = selected_pod_sets(policies);
+        for chains in &mut self.chains {
+            chains.update(policies, &mut self.sets, &mut table);
         }
-        for address in policies.isolated.keys() {
-            let six = family(*address).1;
-            collected.put(format!("policies_hold{six}"), &address.to_string());
-        }
-        let mut sets = RuleSets {
-            pods: &mut self.pods,
-            blocks: &mut self.blocks,
-        };
-        let held = (&policies.isolated, &mut self.chains, &ENFORCED);
-        let turned = (&policies.isolated, &mut self.reversed, &REVERSED);
-        let audited = (&policies.audited, &mut self.audits, &AUDITED);
-        for (isolated, chains, kind) in [held, turned, audited] {
-            let mut needed = BTreeSet::new();
-            // Pods with the same rules share them.
-            let mut numbers = HashMap::new();
-            for (&address, isolation) in isolated {
-                for (direction, rules, peer) in [
-                    ("in", &isolation.ingress, PeerRole::Client),
-                    ("out", &isolation.egress, PeerRole::Server),
-                ] {
-                    let Some(rules) = rules else { continue };
-                    let number = *numbers
-                        .entry((Arc::as_ptr(rules), direction))
-                        .or_insert_with(|| {
-                            collected.add_pod_sets(rules);
-                            kind.add_chains(rules, peer, chains, &mut sets, &mut needed)
-                        });
-                    let six = family(address).1;
-                    collected.put(
-                        format!("{}_{direction}{six}", kind.maps),
-                        &format!("{address} : jump {}_{number}", kind.chains),
-                    );
-                }
-            }
-            chains.retain(&needed);
-        }
-        self.blocks.retain_needed();
-        self.pods.retain(&collected.pods.keys().cloned().collect());
-        self.pod_sets
-            .retain(|key, _| collected.pods.contains_key(key));
-        for (key, may_forbid) in collected.pods {
-            self.pod_sets.entry(key).or_default().may_deny = may_forbid;
-        }
-        self.sets = collected.sets;
+        let rules = self.chains.iter().flat_map(PodChains::rules);
+        self.sets.pods.retain_used_by(rules);
+        let block_sets = self.chains.iter().flat_map(PodChains::block_sets);
+        self.sets.blocks.retain(&block_sets.collect());
+        self.sets.blocks.add_to(&mut table);
+        self.local_pods = table;
     }
+}
 
-    /// Adds the policy chains, sets and maps to `table`. `cluster` holds the cluster's pod CIDRs.
-    pub fn fill(&self, table: &mut Table, cluster: &[IpNet]) {
-        for (_, six, address) in FAMILIES {
-            table.set(format!("policed{six}"), &format!("type {address}"));
-            let pair = format!("type {address} . {address}");
-            table.set(format!("policed_itself{six}"), &pair);
-            table.set(format!("policies_hold{six}"), &format!("type {address}"));
-            for map in [ENFORCED, REVERSED, AUDITED].map(|it| it.maps) {
-                for direction in ["in", "out"] {
-                    let name = format!("{map}_{direction}{six}");
-                    table.map(name, &format!("type {address} : verdict"));
-                }
-            }
-            for number in self.pods.numbers.values() {
-                table.add_transient_set(&pod_set(*number, six), &format!("type {address}"));
-            }
-        }
-        table.map("permitted", "type inet_proto : mark");
-        for protocol in ["tcp", "udp"] {
-            let mark = PERMITTED_MARK | self.generation;
-            table.put("permitted", &format!("{protocol} : {mark:#010x}"));
-        }
-        for (name, elements) in &self.sets {
-            table.set_elements(name, elements);
-        }
-        self.blocks.fill(table);
-        for (key, it) in &self.pod_sets {
-            let number = self.pods.numbers.get(key).copied().unwrap_or_default();
-            for ((_, six, _), elements) in FAMILIES.iter().zip(&it.elements) {
-                table.set_elements(&pod_set(number, six), elements);
-            }
-        }
-        for (kind, chains) in [
-            (ENFORCED, &self.chains),
-            (REVERSED, &self.reversed),
-            (AUDITED, &self.audits),
-        ] {
-            for (text, number) in &chains.numbers {
-                table.add_transient_chain(format!("{}_{number}", kind.chains), text);
-            }
-        }
-        table.add_chains(CHAINS);
-        table.add_chains(&to_pod_chain());
-        table.add_chains(&midstream_chain(cluster));
+/// Returns a table with the sets of the local pods that `policies` select.
+fn selected_pod_sets(policies: &Policies) -> Table {
+    let mut table = Table::default();
+    for family in Family::ALL {
+        let pairs = Set::new([Saddr(family), Daddr(family)]);
+        table.add_set(for_family(SELF_PAIRS, family), pairs);
+        table.add_set(for_family(SELECTED, family), Set::new([Saddr(family)]));
+        table.add_set(for_family(ISOLATED, family), Set::new([Saddr(family)]));
     }
+    for address in policies.addresses() {
+        let family = Family::of(address);
+        let pair = Key::new(address).and(address).element();
+        table.insert(&for_family(SELF_PAIRS, family), pair);
+        table.insert(&for_family(SELECTED, family), Element::new(address));
+    }
+    for &address in policies.isolated.keys() {
+        let set = for_family(ISOLATED, Family::of(address));
+        table.insert(&set, Element::new(address));
+    }
+    table
+}
+
+/// Returns the map from each protocol that the eBPF programs can offload to the packet mark of an
+/// allowed connection.
+fn permitted_marks(generation: u32) -> Set {
+    let mark = Key::new(PERMITTED_MARK | generation);
+    let elements = [Value::TCP, Value::UDP].map(|protocol| Key::new(protocol).maps_to(mark));
+    Set::map([L4Proto], [Mark]).with_elements(elements.into_iter().collect())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+
     use imbl::OrdMap;
-    use viaduct_fib::{Isolation, PodSets, RuleMatch};
+    use viaduct_fib::{DirectionRules, Isolation, PodSets, PolicyAction, PolicyPeers, RuleMatch};
 
     use super::testing::tcp;
     use super::*;
 
-    /// Returns policies that allow the addresses in `by` to reach the addresses in `pods` on port 80.
+    /// Returns policies that allow the addresses in `by` to reach the addresses in `pods` on port
+    /// 80.
     fn allow_ingress(pods: &[&str], by: &[&str]) -> Arc<Policies> {
         let address = |text: &&str| text.parse::<IpAddr>().expect("an address");
         let key: Arc<str> = "web".into();
@@ -316,30 +219,20 @@ mod tests {
         })
     }
 
-    fn table(rules: &PolicyRules) -> Table {
-        let mut table = Table::new("node x".into());
-        rules.fill(&mut table, &[]);
-        table
-    }
-
     #[test]
     fn pod_churn_changes_only_set_elements() {
-        let mut rules = PolicyRules::new(&allow_ingress(&["10.0.0.1"], &["10.0.1.1"]));
-        let before = table(&rules);
+        let mut rules = PolicyRules::new(&allow_ingress(&["10.0.0.1"], &["10.0.1.1"]), &[]);
+        let before = rules.ruleset().table;
         assert!(before.has("policies_in", "10.0.0.1 : jump policy_1"));
         assert!(before.has("policy_pods_1", "10.0.1.1"));
         let after = allow_ingress(&["10.0.0.1", "fd00::1"], &["10.0.1.2"]);
-        assert!(rules.update(&after) && !rules.update(&after.clone()));
-        let after = table(&rules);
+        assert!(rules.update(&after, &[]) && !rules.update(&after, &[]));
+        let after = rules.ruleset().table;
         let script = after.script_from(&before).expect("no other table");
         let (number, rest): (Vec<_>, Vec<_>) = script
             .split_inclusive('\n')
             .partition(|line| line.contains("viaduct permitted"));
-        assert_eq!(
-            number.len(),
-            2,
-            "hooks know that they are others: {number:?}"
-        );
+        assert_eq!(number.len(), 2, "the generation advances: {number:?}");
         assert_eq!(
             rest.concat(),
             "add element inet viaduct policed6 { fd00::1, }\n\
@@ -350,14 +243,69 @@ mod tests {
              add element inet viaduct policy_pods_1 { 10.0.1.2, }\n\
              add element inet viaduct turned_in6 { fd00::1 : jump turned_1, }\n"
         );
-        assert!(rules.update(&Arc::default()));
-        let none = table(&rules);
+        assert!(rules.update(&Arc::default(), &[]));
+        let none = rules.ruleset().table;
         let script = none.script_from(&after).expect("no other table");
         assert!(
-            script.ends_with("delete set inet viaduct policy_pods_1\n"),
+            script.contains("delete set inet viaduct policy_pods_1\n"),
             "{script}"
         );
         assert!(!none.script().contains("policy_1"));
+    }
+
+    /// Tests that an update keeps the chains and sets of the rules that it does not render.
+    #[test]
+    fn unchanged_rules_keep_their_chains_and_sets() {
+        let policies = |pods: &[u8]| {
+            let isolated = pods.iter().map(|&pod| {
+                let block = |host: u8| PolicyPeers::Block {
+                    prefix: IpAddr::from([192, 0, pod, 2 * host]).into(),
+                    except: Vec::new(),
+                };
+                let denied = RuleMatch {
+                    peers: (0..5).map(block).collect(),
+                    ports: None,
+                    denied_by: None,
+                };
+                let rules = DirectionRules {
+                    admin: vec![(PolicyAction::Deny, denied)],
+                    ..DirectionRules::default()
+                };
+                let isolation = Isolation {
+                    ingress: Some(rules.into()),
+                    egress: None,
+                };
+                (IpAddr::from([10, 0, 0, pod]), Arc::new(isolation))
+            });
+            Arc::new(Policies {
+                isolated: isolated.collect(),
+                ..Policies::default()
+            })
+        };
+        let mut rules = PolicyRules::new(&policies(&[1]), &[]);
+        let before = rules.ruleset().table;
+        assert!(rules.update(&policies(&[1, 2]), &[]));
+        let both = rules.ruleset().table;
+        assert!(both.has("policy_blocks_1", "192.0.1.0"));
+        assert!(both.has("policy_blocks_2", "192.0.2.0"));
+        assert!(rules.update(&policies(&[1]), &[]));
+        let script = rules.ruleset().table.script_from(&before);
+        let script = script.expect("no other table");
+        assert!(script.lines().all(|it| it.contains(PERMITTED)), "{script}");
+    }
+
+    #[test]
+    fn pod_cidrs_change_only_the_midstream_chain() {
+        let mut rules = PolicyRules::new(&Arc::default(), &[]);
+        let before = rules.ruleset().table;
+        assert!(before.script().contains("map policies_in {"));
+        let cluster = ["10.244.0.0/16".parse::<IpNet>().expect("a prefix")];
+        assert!(rules.update(&Arc::default(), &cluster));
+        assert!(!rules.update(&Arc::default(), &cluster));
+        let script = rules.ruleset().table.script_from(&before);
+        let script = script.expect("no other table");
+        assert_eq!(script.matches("flush chain").count(), 1, "{script}");
+        assert!(script.contains("ip saddr != 10.244.0.0/16 goto policies_outside"));
     }
 
     /// Tests that the policy generation counter advances only when a policy change denies traffic
@@ -365,16 +313,16 @@ mod tests {
     /// connections.
     #[test]
     fn generation_advances_when_policies_get_stricter() {
-        let mut rules = PolicyRules::new(&allow_ingress(&["10.0.0.1"], &["10.0.1.1"]));
+        let mut rules = PolicyRules::new(&allow_ingress(&["10.0.0.1"], &["10.0.1.1"]), &[]);
         for (pods, by, less) in [
             (&["10.0.0.1"][..], &["10.0.1.1", "10.0.1.2"][..], false),
             (&["10.0.0.1"], &["10.0.1.2"], true),
             (&["10.0.0.1", "10.0.0.2"], &["10.0.1.2"], true),
             (&["10.0.0.2"], &["10.0.1.2"], false),
         ] {
-            let before = rules.generation();
-            assert!(rules.update(&allow_ingress(pods, by)));
-            assert_eq!(rules.generation() != before, less, "{pods:?} by {by:?}");
+            let before = rules.generation;
+            assert!(rules.update(&allow_ingress(pods, by), &[]));
+            assert_eq!(rules.generation != before, less, "{pods:?} by {by:?}");
         }
     }
 }

@@ -1,38 +1,59 @@
 //! Names of the policy chains and sets: their numbers and their address-family suffixes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
-use std::sync::Arc;
 
-/// Assigns the numbers that appear in the names of nftables chains and sets. Each chain or set
-/// keeps its number for as long as it is needed, and numbers are never reused.
-#[derive(Debug, Default)]
-pub(super) struct NameAllocator {
-    pub(super) numbers: BTreeMap<Arc<str>, u64>,
-    next: u64,
+use viaduct_nftables::Family;
+
+/// The set of the pod IPs that an enforced or an audit-only policy selects.
+pub(super) const SELECTED: &str = "policed";
+/// The set that pairs each IP of [`SELECTED`] with itself. It matches a pod's connections to
+/// itself.
+pub(super) const SELF_PAIRS: &str = "policed_itself";
+/// The set of the pod IPs that an enforced policy selects.
+pub(super) const ISOLATED: &str = "policies_hold";
+/// The map from a transport protocol to the packet mark that contains the policy generation.
+pub(super) const PERMITTED: &str = "permitted";
+/// The chain that drops or rejects a denied packet.
+pub(super) const REFUSED: &str = "policies_refused";
+
+/// Returns the name of the IPv4 or the IPv6 twin of `set`.
+pub(super) fn for_family(set: &str, family: Family) -> String {
+    format!("{set}{}", family.suffix())
 }
 
-impl NameAllocator {
-    pub(super) fn number(&mut self, key: &Arc<str>) -> u64 {
-        *self.numbers.entry(Arc::clone(key)).or_insert_with(|| {
-            self.next += 1;
-            self.next
+/// Assigns the numbers that appear in the names of nftables chains or sets, which are identified by
+/// their contents. Each keeps its number for as long as it is needed, and numbers are never reused.
+#[derive(Debug)]
+pub(super) struct NameAllocator<T> {
+    numbers: BTreeMap<T, u64>,
+    last_number: u64,
+}
+
+impl<T> Default for NameAllocator<T> {
+    fn default() -> Self {
+        Self {
+            numbers: BTreeMap::new(),
+            last_number: 0,
+        }
+    }
+}
+
+impl<T: Ord> NameAllocator<T> {
+    /// Returns the number of `contents`. If equal contents already have a number, the first copy
+    /// stays, so that successive tables share it and compare cheaply.
+    pub(super) fn number(&mut self, contents: T) -> u64 {
+        *self.numbers.entry(contents).or_insert_with(|| {
+            self.last_number += 1;
+            self.last_number
         })
     }
 
-    pub(super) fn retain(&mut self, needed: &BTreeSet<Arc<str>>) {
-        self.numbers.retain(|it, _| needed.contains(it));
+    /// Forgets the contents whose numbers are not in `needed`.
+    pub(super) fn retain(&mut self, needed: &BTreeSet<u64>) {
+        self.numbers.retain(|_, number| needed.contains(number));
     }
-}
 
-/// For each address family: its nftables keyword, its suffix in set names, and its address type.
-pub(super) const FAMILIES: [(&str, &str, &str); 2] =
-    [("ip", "", "ipv4_addr"), ("ip6", "6", "ipv6_addr")];
-
-pub(super) const fn family(address: IpAddr) -> (&'static str, &'static str, &'static str) {
-    FAMILIES[address.is_ipv6() as usize]
-}
-
-pub(super) fn pod_set(number: u64, suffix: &str) -> String {
-    format!("policy_pods{suffix}_{number}")
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&T, u64)> {
+        self.numbers.iter().map(|(it, number)| (it, *number))
+    }
 }

@@ -1,16 +1,18 @@
 //! Renders compiled policy rules as nftables chains.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
-use std::sync::Arc;
 
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::IpNet;
 use viaduct_fib::{
     DirectionRules, PolicyAction, PolicyPeers, PolicyPortRange, Protocol, RuleMatch,
 };
+use viaduct_nftables::Field::{CtSaddr, CtSport, L4Proto};
+use viaduct_nftables::{Chain, Family, Field, Rule, Value};
 
 use super::ip_blocks::{BlockSetRef, BlockSets};
-use super::names::{FAMILIES, NameAllocator, family, pod_set};
+use super::names::NameAllocator;
+use super::peer_sets::PeerSets;
+use super::variant::{ChainVariant, PeerRole};
 use crate::address_ranges::AddressRanges;
 
 /// The limit on a policy rule's number of CIDRs multiplied by its number of ports. A rule above the
@@ -22,147 +24,117 @@ const MAX_SMALL_RULE_PAIRS: usize = 64;
 /// that the kernel needs to add the sets grows quadratically with the number of sets.
 const MAX_ANONYMOUS_SET_PEERS: usize = 16;
 
-/// The end of a connection that a rule's peers are matched against.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PeerRole {
-    Client,
-    Server,
-}
-
 /// The nftables sets that rules refer to.
-pub(super) struct RuleSets<'a> {
-    pub(super) pods: &'a mut NameAllocator,
-    pub(super) blocks: &'a mut BlockSets,
+#[derive(Debug, Default)]
+pub(super) struct RuleSets {
+    pub(super) pods: PeerSets,
+    pub(super) blocks: BlockSets,
 }
 
-/// A variant of the nftables policy chains. One variant enforces policies normally. Another handles
-/// connections in which conntrack has mistaken the server for the client. A third evaluates
-/// audit-only policies.
-pub(super) struct ChainVariant {
-    /// The name prefix of the nftables verdict maps that map a pod's IP to the pod's policy chain.
-    pub(super) maps: &'static str,
-    pub(super) chains: &'static str,
-    /// The nftables statements that deny a packet. Each is rendered as a separate rule, in order.
-    deny: &'static [&'static str],
-    /// Whether to swap the client and the server relative to conntrack's directions.
-    reversed: bool,
+/// The numbers of the chains and sets that implement a pod's rules for one direction.
+#[derive(Debug)]
+pub(super) struct RenderedRules {
+    /// The chain that is evaluated first: that of the Admin tier, or else `regular_chain`.
+    pub(super) first_chain: u64,
+    /// The chain for the rules after the Admin tier, and for the default action.
+    pub(super) regular_chain: u64,
+    /// The `ipBlock` and port sets that both chains use.
+    pub(super) block_sets: BTreeSet<u64>,
 }
 
-pub(super) const ENFORCED: ChainVariant = ChainVariant {
-    maps: "policies",
-    chains: "policy",
-    deny: &["counter goto policies_refused"],
-    reversed: false,
-};
-/// The variant of the policy chains for connections that conntrack started tracking mid-stream.
-/// Conntrack might have mistaken the server of such a connection for the client, so these chains
-/// evaluate policies with the two ends swapped. If the chains deny a connection whose ports do not
-/// show which end is the client (see the chain `policies_middle`), they clear the connection's
-/// conntrack mark. From then on, that connection is evaluated in the direction that conntrack
-/// recorded.
-pub(super) const REVERSED: ChainVariant = ChainVariant {
-    maps: "turned",
-    chains: "turned",
-    deny: &[
-        "ct mark & 0x08000000 != 0 ct mark set ct mark & 0x77ffffff",
-        "ct mark & 0x80000000 == 0 return",
-        "counter goto policies_refused",
-    ],
-    reversed: true,
-};
-pub(super) const AUDITED: ChainVariant = ChainVariant {
-    maps: "audits",
-    chains: "audit",
-    deny: &["counter return"],
-    reversed: false,
-};
+/// Renders ingress or egress rules as one variant of the policy chains.
+pub(super) struct Renderer<'a> {
+    variant: ChainVariant,
+    peer: PeerRole,
+    sets: &'a mut RuleSets,
+}
 
-impl ChainVariant {
-    /// Renders `rules` as one or more nftables chains, and adds the text of each chain to `needed`.
-    /// Chains have numbered names, and the return value is the number of the chain that is
-    /// evaluated first.
-    pub(super) fn add_chains(
-        &self,
+impl<'a> Renderer<'a> {
+    /// Returns a renderer that creates the sets that it needs in `sets`.
+    pub(super) fn new(variant: ChainVariant, peer: PeerRole, sets: &'a mut RuleSets) -> Self {
+        Self {
+            variant,
+            peer,
+            sets,
+        }
+    }
+
+    /// Renders `rules` as one or two nftables chains, and adds those to `chains`.
+    pub(super) fn render(
+        &mut self,
         rules: &DirectionRules,
-        peer: PeerRole,
-        chains: &mut NameAllocator,
-        sets: &mut RuleSets<'_>,
-        needed: &mut BTreeSet<Arc<str>>,
-    ) -> u64 {
-        // The comment gives ingress and egress separate chains and counters, even if both deny
-        // everything.
-        let comment = match (rules.default_action, peer) {
-            (PolicyAction::Deny, PeerRole::Client) => " comment \"ingress\"",
-            (PolicyAction::Deny, PeerRole::Server) => " comment \"egress\"",
-            _ => "",
+        chains: &mut NameAllocator<Chain>,
+    ) -> RenderedRules {
+        let mut regular = self.tier(&rules.regular, None);
+        regular.extend(self.default_rules(rules.default_action));
+        let regular_chain = chains.number(Chain::new(regular));
+        let first_chain = if rules.admin.is_empty() {
+            regular_chain
+        } else {
+            let pass = Rule::new().goto(self.variant.chain_name(regular_chain));
+            let mut admin = self.tier(&rules.admin, Some(&pass));
+            admin.push(pass);
+            chains.number(Chain::new(admin))
         };
-        let rest = self.verdicts(rules.default_action, &[""]).join("\n    ") + comment;
-        let then = self.render_rules(&rules.regular, peer, sets, "");
-        let then: Arc<str> = format!("{then}    {rest}\n").into();
-        let mut number = chains.number(&then);
-        needed.insert(then);
-        if !rules.admin.is_empty() {
-            let others = format!("goto {}_{number}", self.chains);
-            let first = self.render_rules(&rules.admin, peer, sets, &others);
-            let first: Arc<str> = format!("{first}    {others}\n").into();
-            number = chains.number(&first);
-            needed.insert(first);
+        RenderedRules {
+            first_chain,
+            regular_chain,
+            block_sets: self.sets.blocks.take_requested(),
         }
-        number
     }
 
-    /// Returns the nftables statements that implement `action`. For the `Pass` action, these are
-    /// the statements given in `pass`.
-    fn verdicts<'a>(&self, action: PolicyAction, pass: &'a [&'a str]) -> &'a [&'a str] {
+    /// Returns the rules that apply `action` to the packets that no policy rule matches.
+    fn default_rules(&self, action: PolicyAction) -> Vec<Rule> {
+        let mut rules = self.verdicts(action, None);
+        if action == PolicyAction::Deny {
+            // The comment gives ingress and egress separate chains and counters, even if both deny
+            // everything.
+            let direction = match self.peer {
+                PeerRole::Client => "ingress",
+                PeerRole::Server => "egress",
+            };
+            let counting_rule = rules.pop();
+            rules.extend(counting_rule.map(|rule| rule.comment(direction)));
+        }
+        rules
+    }
+
+    /// Returns the rules that implement `action`, in order. `pass` goes to the next tier, and is
+    /// `None` in the last tier.
+    fn verdicts(&self, action: PolicyAction, pass: Option<&Rule>) -> Vec<Rule> {
         match action {
-            PolicyAction::Accept => &["return"],
-            PolicyAction::Deny => self.deny,
-            PolicyAction::Pass => pass,
+            PolicyAction::Accept => vec![Rule::new().return_to_caller()],
+            PolicyAction::Deny => self.variant.deny(),
+            PolicyAction::Pass => pass.into_iter().cloned().collect(),
         }
     }
 
-    /// Renders `rules` as the lines of an nftables chain. This method might reorder and merge
-    /// consecutive rules that have the same action.
-    fn render_rules(
-        &self,
-        rules: &[(PolicyAction, RuleMatch)],
-        peer: PeerRole,
-        sets: &mut RuleSets<'_>,
-        pass: &str,
-    ) -> String {
-        let same = |(action, one): &(PolicyAction, RuleMatch),
-                    (other, two): &(PolicyAction, RuleMatch)| {
-            action == other && one.denied_by == two.denied_by
-        };
-        let mut text = String::new();
-        for same in rules.chunk_by(same) {
-            let Some((action, first)) = same.first() else {
+    /// Renders the policy rules of one tier. This method might reorder and merge consecutive rules
+    /// that have the same action.
+    fn tier(&mut self, rules: &[(PolicyAction, RuleMatch)], pass: Option<&Rule>) -> Vec<Rule> {
+        let mut rendered = Vec::new();
+        for group in rules.chunk_by(|a, b| a.0 == b.0 && a.1.denied_by == b.1.denied_by) {
+            let Some((action, first)) = group.first() else {
                 continue;
             };
-            let by = first.denied_by.as_deref().map_or_else(String::new, comment);
-            let pass = [pass];
-            let verdicts = self.verdicts(*action, &pass);
-            for matched in self.matches(same, peer, sets) {
-                for verdict in verdicts {
-                    let _ = writeln!(text, "    {matched}{verdict}{by}");
-                }
+            let mut verdicts = self.verdicts(*action, pass);
+            if let Some(name) = first.denied_by.as_deref().map(counter_name) {
+                verdicts = verdicts.into_iter().map(|it| it.comment(&name)).collect();
+            }
+            for matched in self.matches(group) {
+                rendered.extend(verdicts.iter().map(|it| matched.clone().then(it)));
             }
         }
-        text
+        rendered
     }
 
-    /// Returns the nftables match expressions for `rules`.
-    fn matches(
-        &self,
-        rules: &[(PolicyAction, RuleMatch)],
-        peer: PeerRole,
-        sets: &mut RuleSets<'_>,
-    ) -> BTreeSet<String> {
+    /// Returns rules without verdicts that together match the same packets as `rules`.
+    fn matches(&mut self, rules: &[(PolicyAction, RuleMatch)]) -> BTreeSet<Rule> {
         let rules = || rules.iter().map(|(_, rule)| rule);
         let small_blocks = rules().filter(|it| !is_large(it)).flat_map(|rule| {
             blocks(rule).map(move |(prefix, except)| (prefix, except, rule.ports.as_deref()))
         });
-        let shared = sets.blocks.sets_for(&small_blocks.collect::<Vec<_>>());
+        let shared = self.sets.blocks.sets_for(&small_blocks.collect::<Vec<_>>());
         let peer_count: usize = rules().map(|it| it.peers.len()).sum();
         let mut all = BTreeSet::new();
         for rule in rules() {
@@ -174,120 +146,104 @@ impl ChainVariant {
             for peers in &rule.peers {
                 let is_block = matches!(peers, PolicyPeers::Block { .. });
                 if !(is_block && (in_shared_set || in_own_set)) {
-                    peer_matches.extend(self.peer_matches(peers, peer, sets.pods));
+                    peer_matches.extend(self.peer_matches(peers));
                 }
             }
             if in_own_set {
-                let own = sets.blocks.address_sets(&AddressRanges::new(blocks(rule)));
-                peer_matches.extend(own.iter().map(|it| self.block_set_match(it, peer)));
+                let addresses = AddressRanges::new(blocks(rule));
+                let own = self.sets.blocks.address_sets(&addresses);
+                peer_matches.extend(own.iter().map(|it| self.block_set_match(it)));
             }
             if peer_matches.is_empty() {
                 continue;
             }
             let port_matches = match &rule.ports {
-                Some(ports) => self.port_matches(ports, named_sets.then_some(&mut *sets.blocks)),
-                None => vec![String::new()],
+                Some(ports) => self.port_matches(ports, named_sets),
+                None => vec![Rule::new()],
             };
             for peers in peer_matches {
-                all.extend(port_matches.iter().map(|ports| format!("{peers}{ports}")));
+                all.extend(port_matches.iter().map(|ports| peers.clone().then(ports)));
             }
         }
-        let shared = shared.iter().flatten();
-        all.extend(shared.map(|it| self.block_set_match(it, peer)));
+        all.extend(shared.iter().flatten().map(|it| self.block_set_match(it)));
         all
     }
 
-    /// Returns the match expression that looks the peer up in a set of `ipBlock` addresses.
-    fn block_set_match(&self, set: &BlockSetRef, peer: PeerRole) -> String {
-        let (other, server) = (self.ct_direction(peer), self.ct_direction(PeerRole::Server));
-        let ((ip, ..), name) = (FAMILIES[set.family], &set.name);
-        let address = format!("{other} {ip} saddr");
+    fn peer_address(&self, family: Family) -> Field {
+        CtSaddr(self.variant.ct_direction(self.peer), family)
+    }
+
+    fn server_port(&self) -> Field {
+        CtSport(self.variant.ct_direction(PeerRole::Server))
+    }
+
+    /// Returns the match that looks the peer up in a set of `ipBlock` addresses.
+    fn block_set_match(&self, set: &BlockSetRef) -> Rule {
+        let (address, name) = (self.peer_address(set.family), set.name.as_str());
         match set.protocol {
-            Some(protocol) => {
-                format!("meta l4proto {protocol} {address} . {server} proto-src @{name} ")
-            }
-            None => format!("{address} @{name} "),
+            Some(protocol) => Rule::new()
+                .is(L4Proto, protocol)
+                .in_set([address, self.server_port()], name),
+            None => Rule::new().in_set(address, name),
         }
     }
 
-    /// Returns the conntrack direction (`original` or `reply`) of the packets that are sent by one
-    /// end of a connection. `of` specifies that end.
-    fn ct_direction(&self, of: PeerRole) -> &'static str {
-        match (of, self.reversed) {
-            (PeerRole::Client, false) | (PeerRole::Server, true) => "ct original",
-            (PeerRole::Server, false) | (PeerRole::Client, true) => "ct reply",
-        }
-    }
-
-    /// Returns the match expressions for `peers`, one per address family.
-    fn peer_matches(
-        &self,
-        peers: &PolicyPeers,
-        peer: PeerRole,
-        pods: &mut NameAllocator,
-    ) -> Vec<String> {
-        let end = self.ct_direction(peer);
+    /// Returns the matches for `peers`, at most one per address family.
+    fn peer_matches(&mut self, peers: &PolicyPeers) -> Vec<Rule> {
         match peers {
-            PolicyPeers::All => vec![String::new()],
-            PolicyPeers::Pods(key) => {
-                let number = pods.number(key);
-                let of = FAMILIES.iter();
-                of.map(|(ip, six, _)| format!("{end} {ip} saddr @{} ", pod_set(number, six)))
-                    .collect()
-            }
+            PolicyPeers::All => vec![Rule::new()],
+            PolicyPeers::Pods(key) => Vec::from(Family::ALL.map(|family| {
+                let set = self.sets.pods.name(key, family);
+                Rule::new().in_set(self.peer_address(family), set)
+            })),
             PolicyPeers::Block { prefix, except } => {
-                let (ip, ..) = family(prefix.addr());
-                let mut matched = format!("{end} {ip} saddr {prefix} ");
-                let except = disjoint(
-                    except
-                        .iter()
-                        .filter(|it| it.addr().is_ipv6() == prefix.addr().is_ipv6()),
-                );
+                let family = Family::of(prefix.addr());
+                let address = self.peer_address(family);
+                let except = except.iter().filter(|it| Family::of(it.addr()) == family);
+                let except = IpNet::aggregate(&except.copied().collect());
+                let mut matched = Rule::new().is(address, *prefix);
                 if !except.is_empty() {
-                    let _ = write!(matched, "{end} {ip} saddr != {{ {} }} ", except.join(", "));
+                    matched = matched.is_none_of(address, except);
                 }
                 vec![matched]
             }
         }
     }
 
-    /// Returns the nftables match expressions for the server's `ports`, one per protocol.
-    /// Overlapping and adjacent port ranges are merged. If several ranges remain, they are put in a
-    /// named set in `sets`, or in an anonymous set if `sets` is `None`.
-    fn port_matches(
-        &self,
-        ports: &[PolicyPortRange],
-        mut sets: Option<&mut BlockSets>,
-    ) -> Vec<String> {
-        let mut all = BTreeMap::<Protocol, Vec<(u16, u16)>>::new();
-        let mut ports: Vec<&PolicyPortRange> = ports.iter().collect();
-        ports.sort_unstable();
-        for it in ports {
-            let ranges = all.entry(it.protocol).or_default();
-            match ranges.last_mut() {
-                // The ranges are sorted by their first port.
-                Some((_, last)) if it.first <= last.saturating_add(1) => *last = it.last.max(*last),
-                _ => ranges.push((it.first, it.last)),
+    /// Returns the matches for the server's `ports`, one per protocol. Several ranges of one
+    /// protocol go into a named set if `named_sets` is true, and otherwise into an anonymous set.
+    fn port_matches(&mut self, ports: &[PolicyPortRange], named_sets: bool) -> Vec<Rule> {
+        let port = self.server_port();
+        let matches = merge_ports(ports).into_iter().map(|(protocol, ranges)| {
+            let rule = Rule::new().is(L4Proto, protocol);
+            let values = ranges
+                .iter()
+                .map(|&(first, last)| Value::range(first, last));
+            if named_sets && ranges.len() > 1 {
+                rule.in_set(port, self.sets.blocks.port_set(values))
+            } else {
+                rule.is_any_of(port, values)
             }
-        }
-        let (all, end) = (all.into_iter(), self.ct_direction(PeerRole::Server));
-        all.map(|(protocol, ranges)| {
-            let ranges = ranges.iter().map(|(first, last)| {
-                if first == last {
-                    first.to_string()
-                } else {
-                    format!("{first}-{last}")
-                }
-            });
-            let ranges: Vec<_> = ranges.collect();
-            let set = match &mut sets {
-                Some(sets) if ranges.len() > 1 => format!("@{}", sets.port_set(ranges)),
-                _ => format!("{{ {} }}", ranges.join(", ")),
-            };
-            format!("meta l4proto {protocol} {end} proto-src {set} ")
-        })
-        .collect()
+        });
+        matches.collect()
     }
+}
+
+/// Returns the first and last ports of each protocol's ranges. Overlapping and adjacent ranges are
+/// merged.
+fn merge_ports(ports: &[PolicyPortRange]) -> BTreeMap<Protocol, Vec<(u16, u16)>> {
+    let mut merged = BTreeMap::<Protocol, Vec<(u16, u16)>>::new();
+    let mut ports: Vec<&PolicyPortRange> = ports.iter().collect();
+    ports.sort_unstable();
+    for it in ports {
+        let ranges = merged.entry(it.protocol).or_default();
+        match ranges.last_mut() {
+            // The ranges are sorted by their first port.
+            Some((_, last)) if it.first <= last.saturating_add(1) => *last = it.last.max(*last),
+            _ => ranges.push((it.first, it.last)),
+        }
+    }
+    merged
 }
 
 /// Returns the CIDR and the exceptions of each `ipBlock` peer of `rule`.
@@ -309,26 +265,13 @@ fn is_large(rule: &RuleMatch) -> bool {
     cidr_count(rule).max(1) * ports > MAX_SMALL_RULE_PAIRS
 }
 
-/// Formats `text` as an nftables comment. A comment can have at most 128 characters and cannot
-/// contain quotation marks.
-fn comment(text: &str) -> String {
-    let plain = |it: char| it.is_ascii_alphanumeric() || " .-_/:()".contains(it);
-    let text = text.chars().map(|it| if plain(it) { it } else { '_' });
-    format!(" comment \"{}\"", text.take(128).collect::<String>())
-}
-
-/// Aggregates `prefixes` so that none overlap, because nftables rejects overlapping elements.
-fn disjoint<'a>(prefixes: impl Iterator<Item = &'a IpNet>) -> Vec<String> {
-    let (mut v4, mut v6) = (Vec::<Ipv4Net>::new(), Vec::<Ipv6Net>::new());
-    for prefix in prefixes {
-        match prefix {
-            IpNet::V4(it) => v4.push(*it),
-            IpNet::V6(it) => v6.push(*it),
-        }
-    }
-    let v4 = Ipv4Net::aggregate(&v4).into_iter().map(|it| it.to_string());
-    let v6 = Ipv6Net::aggregate(&v6).into_iter().map(|it| it.to_string());
-    v4.chain(v6).collect()
+/// Returns the name under which the agent reports the denials of the policy rule `name`. Characters
+/// other than letters, digits and simple punctuation become `_`.
+fn counter_name(name: &str) -> String {
+    name.replace(
+        |it: char| !it.is_ascii_alphanumeric() && !" .-_/:()".contains(it),
+        "_",
+    )
 }
 
 #[cfg(test)]
@@ -336,39 +279,30 @@ mod tests {
     use super::super::testing::tcp;
     use super::*;
 
+    fn text(rules: &[Rule]) -> Vec<String> {
+        rules.iter().map(Rule::to_string).collect()
+    }
+
     /// Tests that the chains that evaluate a connection with its client and server swapped also
     /// swap `ct original` and `ct reply`.
     #[test]
     fn reversed_chains_swap_conntrack_directions() {
-        let web: Arc<str> = "web".into();
         let allowed = RuleMatch {
-            peers: vec![PolicyPeers::Pods(web)],
+            peers: vec![PolicyPeers::Pods("web".into())],
             ports: Some(vec![tcp(80, 80)]),
             denied_by: None,
         };
-        let rules = DirectionRules {
-            regular: vec![(PolicyAction::Accept, allowed)],
-            ..DirectionRules::default()
-        };
-        let mut chains = NameAllocator::default();
-        let mut sets = RuleSets {
-            pods: &mut NameAllocator::default(),
-            blocks: &mut BlockSets::default(),
-        };
-        for kind in [ENFORCED, REVERSED] {
-            let needed = &mut BTreeSet::new();
-            kind.add_chains(&rules, PeerRole::Client, &mut chains, &mut sets, needed);
-        }
-        let text = |number: u64| {
-            let mut all = chains.numbers.iter();
-            all.find(|(_, it)| **it == number)
-                .map(|(text, _)| text.lines().next().unwrap_or_default().trim().to_owned())
-        };
+        let rules = [(PolicyAction::Accept, allowed)];
+        let mut sets = RuleSets::default();
+        let first_rules = [ChainVariant::Enforced, ChainVariant::Reversed].map(|variant| {
+            let mut renderer = Renderer::new(variant, PeerRole::Client, &mut sets);
+            renderer.tier(&rules, None)[0].to_string()
+        });
         assert_eq!(
-            [text(1), text(2)].map(Option::unwrap_or_default),
+            first_rules,
             [
-                "ct original ip saddr @policy_pods_1 meta l4proto tcp ct reply proto-src { 80 } return",
-                "ct reply ip saddr @policy_pods_1 meta l4proto tcp ct original proto-src { 80 } return"
+                "ct original ip saddr @policy_pods_1 meta l4proto tcp ct reply proto-src 80 return",
+                "ct reply ip saddr @policy_pods_1 meta l4proto tcp ct original proto-src 80 return"
             ]
         );
     }
@@ -382,14 +316,15 @@ mod tests {
             tcp(1, 1),
             tcp(0, u16::MAX),
         ];
-        let matched = |ports: &[PolicyPortRange]| ENFORCED.port_matches(ports, None).concat();
+        let mut sets = RuleSets::default();
+        let mut renderer = Renderer::new(ChainVariant::Enforced, PeerRole::Server, &mut sets);
         assert_eq!(
-            matched(&ports[..4]),
-            "meta l4proto tcp ct reply proto-src { 1, 80-91 } "
+            text(&renderer.port_matches(&ports[..4], false)),
+            ["meta l4proto tcp ct reply proto-src { 1, 80-91 }"]
         );
         assert_eq!(
-            matched(&ports),
-            "meta l4proto tcp ct reply proto-src { 0-65535 } "
+            text(&renderer.port_matches(&ports, false)),
+            ["meta l4proto tcp ct reply proto-src 0-65535"]
         );
         let prefix = |text: &str| text.parse::<IpNet>().expect("a prefix");
         let block = PolicyPeers::Block {
@@ -399,8 +334,8 @@ mod tests {
                 .into(),
         };
         assert_eq!(
-            ENFORCED.peer_matches(&block, PeerRole::Server, &mut NameAllocator::default()),
-            ["ct reply ip saddr 10.0.0.0/8 ct reply ip saddr != { 10.1.0.0/16 } "]
+            text(&renderer.peer_matches(&block)),
+            ["ct reply ip saddr 10.0.0.0/8 ct reply ip saddr != 10.1.0.0/16"]
         );
     }
 }

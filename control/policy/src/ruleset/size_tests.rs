@@ -4,7 +4,6 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use viaduct_nftables::Table;
 
 use super::PolicyRules;
 
@@ -40,9 +39,8 @@ fn script(rules: &Value) -> String {
     });
     let objects = json!({ "apiVersion": "v1", "kind": "List", "items": [pod, policy] });
     let cluster = viaduct_kubernetes::decode_manifest(&objects.to_string()).expect("valid");
-    let mut table = Table::new("node a".into());
-    PolicyRules::new(&Arc::new(crate::policies(&cluster, "a"))).fill(&mut table, &[]);
-    table.script()
+    let policies = Arc::new(crate::policies(&cluster, "a"));
+    PolicyRules::new(&policies, &[]).ruleset().table.script()
 }
 
 /// Counts the lines and the set elements that `rules` add to the script.
