@@ -295,11 +295,14 @@ async fn stream_lines(mut stream: UnixStream, mut lines: Receiver<String>) {
     }
 }
 
-/// Reads a request up to the first newline or EOF.
-async fn read_request(stream: &mut UnixStream) -> io::Result<ControlRequest> {
+/// Reads a request up to the first newline or EOF. Data after the newline is ignored.
+///
+/// # Errors
+/// Fails if the client sends nothing, or if the line is too long or not UTF-8.
+pub async fn read_request(stream: &mut UnixStream) -> io::Result<ControlRequest> {
     let mut line = Vec::new();
     let mut file = None;
-    while !line.contains(&b'\n') {
+    while !line.ends_with(b"\n") {
         let mut chunk = [0; READ_CHUNK];
         let read = stream
             .async_io(Interest::READABLE, || {
@@ -309,7 +312,8 @@ async fn read_request(stream: &mut UnixStream) -> io::Result<ControlRequest> {
         if read == 0 {
             break;
         }
-        line.extend_from_slice(&chunk[..read]);
+        let newline = chunk[..read].iter().position(|byte| *byte == b'\n');
+        line.extend_from_slice(&chunk[..newline.map_or(read, |at| at + 1)]);
         if line.len() > MAX_REQUEST {
             let error = format!("it is longer than {MAX_REQUEST} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidData, error));
@@ -320,7 +324,7 @@ async fn read_request(stream: &mut UnixStream) -> io::Result<ControlRequest> {
     }
     let text = str::from_utf8(&line);
     let text = text.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-    let line = text.lines().next().unwrap_or_default().trim().to_owned();
+    let line = text.trim().to_owned();
     Ok(ControlRequest { line, file })
 }
 
@@ -449,6 +453,14 @@ mod tests {
             assert_eq!(send_request(&path, "status\n").await, STATUS_REPLY);
         })
         .await;
+    }
+
+    #[tokio::test]
+    async fn data_after_the_request_line_is_ignored() {
+        let (mut client, mut server) = UnixStream::pair().expect("a socket pair");
+        client.write_all(b"status\n\xff").await.expect("open");
+        let request = read_request(&mut server).await.expect("a request");
+        assert_eq!(request.line, "status");
     }
 
     #[tokio::test]
