@@ -130,9 +130,10 @@ fn self_issued_certificate(
     let claim = CertificateBody {
         name: name.to_owned(),
         key,
-        issued: last
-            .map_or(0, |last| last.claim.issued + 1)
-            .max(viaduct_gossip::unix_seconds()),
+        issued: next_issue_time(
+            last.map(|it| it.claim.issued),
+            viaduct_gossip::unix_seconds(),
+        ),
         prefixes: None,
         addresses: None,
     };
@@ -141,4 +142,24 @@ fn self_issued_certificate(
     files::replace(&file, &new, made.to_text().as_bytes(), 0o644)
         .with_context(|| format!("cannot write {}", file.display()))?;
     Ok(made)
+}
+
+/// Returns the Unix time at which a certificate counts as issued, if it replaces one issued at
+/// `last`. A time without a successor comes from a damaged file, and is ignored.
+fn next_issue_time(last: Option<u64>, clock: u64) -> u64 {
+    let next = last.and_then(|it| it.checked_add(1));
+    next.map_or(clock, |it| it.max(clock))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn issue_times_increase_and_do_not_overflow() {
+        assert_eq!(next_issue_time(None, 100), 100);
+        assert_eq!(next_issue_time(Some(7), 100), 100);
+        assert_eq!(next_issue_time(Some(200), 100), 201);
+        assert_eq!(next_issue_time(Some(u64::MAX), 100), 100);
+    }
 }
