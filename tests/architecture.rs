@@ -45,7 +45,11 @@ const ALLOWED: &[(&str, &str)] = &[
     ("mounts", ""),
     ("benches", "router fib encap"),
     ("compare", "pktgen router encap"),
-    ("fuzz", "agent gossip router fib encap"),
+    ("fuzz", "fuzz-parsers agent gossip router fib encap"),
+    (
+        "fuzz-parsers",
+        "agent api balancer cni config encap fib gossip kubernetes model netlink policy services",
+    ),
 ];
 
 /// Pairs each group of workspace crates with the third-party packages that those crates must not

@@ -66,8 +66,8 @@ EXCLUSIVE = (
     "pktgen::packets_are",
     "pktgen::through",
 )
-# Checks that build a profile of their own.
-SLOW_CHECKS = ["./dev fuzz 8", "./dev bench counts"]
+# Checks that need a build of their own.
+SLOW_CHECKS = ["./dev fuzz 3", "./dev bench counts"]
 # Keeps one CPU busy until its standard input is closed, so it cannot outlive the runner.
 SPIN = "import select, sys\nwhile not select.select([sys.stdin], [], [], 0)[0]: sum(range(100000))"
 

@@ -84,6 +84,15 @@ pub(crate) struct CniEnvironment {
 impl CniEnvironment {
     /// Reads the environment, and validates the variables that `verb` requires.
     pub(crate) fn read(verb: CniCommand) -> Result<Self, CniError> {
+        Self::parse(verb, env_var)
+    }
+
+    /// Validates the variables that `verb` requires. `env_var` returns a variable's value, which is
+    /// empty if the variable is not set.
+    pub(crate) fn parse(
+        verb: CniCommand,
+        env_var: impl Fn(&str) -> Result<String, CniError>,
+    ) -> Result<Self, CniError> {
         let id = AttachmentId {
             container: env_var("CNI_CONTAINERID")?,
             interface: env_var("CNI_IFNAME")?,

@@ -2,7 +2,7 @@
 //!
 //! Each invariant is defined once, here. Inputs come from the fuzzer (`./dev fuzz`), its saved
 //! corpus (tests/corpus.rs) and property-test generators (tests/shapes.rs, tests/messages.rs).
-//! Start reading at [`forward::check`].
+//! Start reading at [`forward::check`]. The targets for parsers are in `parsers/`.
 #![forbid(unsafe_code)]
 
 pub mod decode;

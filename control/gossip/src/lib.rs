@@ -54,7 +54,9 @@ pub use record::{
     Delegation, MAX_JUMP, MAX_PARTS, MAX_RECORD, MAX_SECONDS, NameHash, NetworkPart, NodeRecord,
     PrefixClaim, RecordContent, RecordError, RecordVersion, SignedRecord,
 };
-pub use record_cache::RecordCache;
+pub use record_cache::{
+    RecordCache, RecordCacheError, decode as decode_record_cache, encode as encode_record_cache,
+};
 pub use signature_cache::{DecodedRecord, SignatureCache};
 pub use store::{
     OfferOutcome, RecordStore, RecordSummary, RecordTable, StoreError, StoredRecord, SummaryRange,

@@ -26,7 +26,7 @@ const MAX_FILE: usize = 64 << 20;
 
 /// The reason why the record cache is unusable.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RecordCacheError {
+pub enum RecordCacheError {
     /// The file cannot be read.
     #[error("it cannot be read: {0}")]
     Io(#[from] io::Error),
@@ -65,7 +65,7 @@ impl From<Vec<SignedRecord>> for RecordCache {
 }
 
 /// Encodes the cache file with the Unix timestamp `at`. Returns `None` if it would be too large.
-pub(super) fn encode(cache: &RecordCache, at: u64) -> Option<Vec<u8>> {
+pub fn encode(cache: &RecordCache, at: u64) -> Option<Vec<u8>> {
     let mut body = at.to_be_bytes().to_vec();
     body.extend(postcard::to_stdvec(&(&cache.records, &cache.nodes, &cache.stale)).ok()?);
     let bytes = [&MAGIC[..], digest(&SHA256, &body).as_ref(), &body].concat();
@@ -88,6 +88,14 @@ pub(super) fn read(path: &Path, now: u64) -> Result<RecordCache, RecordCacheErro
     if bytes.len() > MAX_FILE {
         return Err(RecordCacheError::TooLong);
     }
+    decode(&bytes, now)
+}
+
+/// Decodes the content of a cache file.
+///
+/// # Errors
+/// Fails if the content is corrupt, or expired at the Unix time `now`.
+pub fn decode(bytes: &[u8], now: u64) -> Result<RecordCache, RecordCacheError> {
     let (header, records) = bytes
         .split_at_checked(HEADER_LEN)
         .ok_or(RecordCacheError::Damaged)?;

@@ -32,11 +32,14 @@ pub use check::{
 };
 pub use client::counters::ApiCounters;
 pub use client::servers::ApiServerConfig;
-pub use manifests::{ManifestCheck, ManifestDirectory, decode_manifest};
+pub use manifests::{
+    ManifestCheck, ManifestConsumer, ManifestDirectory, Manifests, decode_manifest,
+};
 pub use state::ClusterState;
 pub use status::desired::{
     DesiredStatus, EventProblem, EventReason, GatewayUpdates, GatewayWriteTarget, LbStatusUpdates,
 };
 pub use watch::{
-    ObjectSource, PolicyUse, WatchError, WatchOptions, WatchScope, watch, watch_api_servers,
+    ClusterCacheFile, ObjectSource, PolicyUse, WatchError, WatchOptions, WatchScope,
+    read_cluster_cache, watch, watch_api_servers,
 };

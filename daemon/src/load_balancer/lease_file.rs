@@ -101,7 +101,8 @@ impl LeaseFile {
     }
 }
 
-fn read(path: &Path) -> anyhow::Result<Ledger> {
+/// Reads a lease file. A missing file has no leases.
+pub(crate) fn read(path: &Path) -> anyhow::Result<Ledger> {
     let stored: StoredLeases = match fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Ledger::default()),
         bytes => serde_json::from_slice(&bytes?)?,
@@ -118,7 +119,8 @@ fn read(path: &Path) -> anyhow::Result<Ledger> {
     })
 }
 
-fn write(path: &Path, ledger: &Ledger) -> anyhow::Result<()> {
+/// Replaces a lease file atomically.
+pub(crate) fn write(path: &Path, ledger: &Ledger) -> anyhow::Result<()> {
     let pair = |it: &Lease| (it.service, it.address);
     let stored = StoredLeases {
         version: VERSION,

@@ -51,10 +51,13 @@ impl From<PathBuf> for ManifestDirectory {
 
 /// The node that uses the manifests, and whether that node needs Services and network policies.
 #[derive(Debug)]
-pub(crate) struct ManifestConsumer {
-    pub(crate) node: String,
-    pub(crate) services: bool,
-    pub(crate) policies: bool,
+pub struct ManifestConsumer {
+    /// The node's name.
+    pub node: String,
+    /// Whether the node load-balances Services.
+    pub services: bool,
+    /// Whether the node enforces network policies.
+    pub policies: bool,
 }
 
 /// A fingerprint that changes with a file's content or permissions. `None` if `stat` fails.
@@ -67,7 +70,7 @@ fn stamp(it: &Metadata) -> (u64, u64, u64, [i64; 4]) {
 
 /// A polled manifest directory and the objects read from it.
 #[derive(Debug)]
-pub(crate) struct Manifests {
+pub struct Manifests {
     directory: ManifestDirectory,
     purpose: ManifestConsumer,
     cache: Option<ManifestCache>,
@@ -90,7 +93,7 @@ pub(crate) struct Manifests {
 
 impl Manifests {
     /// Restores the cache and reads the directory.
-    pub(crate) fn open(directory: ManifestDirectory, purpose: ManifestConsumer) -> Self {
+    pub fn open(directory: ManifestDirectory, purpose: ManifestConsumer) -> Self {
         let cache = directory.cache.clone().map(ManifestCache::new);
         let restored = cache
             .as_ref()
@@ -204,7 +207,7 @@ impl Manifests {
 
     /// Merges the objects of all manifest files into one cluster state. If two files define the
     /// same object, the definition in the first file is used.
-    pub(crate) fn state(&mut self) -> ClusterState {
+    pub fn state(&mut self) -> ClusterState {
         let (mut all, mut errors, mut problems) =
             (ManifestStore::default(), Vec::new(), Vec::new());
         let mut origins = BTreeMap::<Key, String>::new();
@@ -262,7 +265,7 @@ impl Manifests {
     }
 
     /// Writes the state that [`Self::state`] last returned to the cache.
-    pub(crate) fn save(&mut self) {
+    pub fn save(&mut self) {
         if let Some(cache) = self.cache.as_mut().filter(|_| self.has_history) {
             cache.save(&self.files, &self.cluster_ips);
         }

@@ -31,8 +31,7 @@ mod yaml;
 
 use viaduct_model::{Cluster, ObjectRef};
 
-pub use self::directory::ManifestDirectory;
-pub(crate) use self::directory::{ManifestConsumer, Manifests};
+pub use self::directory::{ManifestConsumer, ManifestDirectory, Manifests};
 use self::reader::ReadMode;
 use self::store::ManifestStore;
 use self::tree::Finding;

@@ -61,7 +61,7 @@ impl<T: Serialize> Serialize for TaggedLine<T> {
 
 /// Reads the cached objects, and the Unix time at which an API server last confirmed that they were
 /// current. Returns `None` if the file is missing or unusable.
-pub(crate) fn read(file: &Path) -> Option<(Cluster, u64)> {
+pub fn read(file: &Path) -> Option<(Cluster, u64)> {
     let text = match fs::read(file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
@@ -122,7 +122,7 @@ fn put<K: Ord + Clone, V>(all: &mut Objects<K, V>, name: K, object: Option<V>) {
 }
 
 /// The writer of the cache file.
-pub(crate) struct CacheFile {
+pub struct CacheFile {
     file: PathBuf,
     /// The open cache file and its content. `None` before the first write and after a failed write.
     current: Option<OpenCache>,
@@ -142,7 +142,8 @@ struct OpenCache {
 }
 
 impl CacheFile {
-    pub(crate) fn new(file: &Path) -> Self {
+    /// Creates a writer for `file`, which the first update replaces.
+    pub fn new(file: &Path) -> Self {
         Self {
             file: file.to_owned(),
             current: None,
@@ -159,7 +160,7 @@ impl CacheFile {
 
     /// Writes `cluster` to the cache file if `changed` is set or an fsync is due. `at` is the Unix
     /// time, in seconds, at which an API server last confirmed that `cluster` was current.
-    pub(crate) fn update(&mut self, cluster: &Cluster, at: u64, changed: bool) {
+    pub fn update(&mut self, cluster: &Cluster, at: u64, changed: bool) {
         let soon = Instant::now() + SYNC_DELAY;
         let sync_at = *self.sync_at.get_or_insert(soon);
         let due = Instant::now() >= sync_at;

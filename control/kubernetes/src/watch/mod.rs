@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use viaduct_model::{Admission, intern};
 
 pub use self::api_server::watch_api_servers;
+pub use self::cache::{CacheFile as ClusterCacheFile, read as read_cluster_cache};
 pub(crate) use self::reflector::Watchable;
 pub use self::scope::{PolicyUse, WatchScope};
 use crate::client::counters::ApiCounters;

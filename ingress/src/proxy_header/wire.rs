@@ -1,16 +1,10 @@
-//! The PROXY protocol, versions 1 and 2 (HAProxy's proxy-protocol.txt). A PROXY header precedes a
-//! connection's data and carries the original client address. The ingress proxy reads such headers
-//! from load balancers and writes them to backends.
+//! Reads and encodes PROXY protocol headers. The fuzzer compiles this file too, so it must not use
+//! pingora.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use async_trait::async_trait;
-use pingora_core::connectors::L4Connect;
-use pingora_core::protocols::l4::socket::SocketAddr as PeerAddress;
-use pingora_core::protocols::l4::stream::Stream;
-use pingora_core::{Error, ErrorType, OrErr, Result};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
 use viaduct_model::ProxyProtocol;
 
@@ -42,6 +36,19 @@ impl ConnectionAddrs {
     }
 }
 
+/// A stream whose data can be inspected before it is read, as with `MSG_PEEK`.
+pub(crate) trait Peek: AsyncRead + Unpin {
+    /// Waits for data and copies it to `buffer` without consuming it. Returns the number of bytes,
+    /// which is 0 at the end of the stream.
+    fn peek(&self, buffer: &mut [u8]) -> impl Future<Output = io::Result<usize>> + Send;
+}
+
+impl Peek for TcpStream {
+    async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        TcpStream::peek(self, buffer).await
+    }
+}
+
 fn invalid_data(why: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, why)
 }
@@ -51,7 +58,7 @@ fn invalid_data(why: &str) -> io::Error {
 ///
 /// # Errors
 /// Fails if the header is missing or malformed.
-pub(crate) async fn read(stream: &mut TcpStream) -> io::Result<Option<ConnectionAddrs>> {
+pub(crate) async fn read<S: Peek>(stream: &mut S) -> io::Result<Option<ConnectionAddrs>> {
     let mut first = [0];
     stream.peek(&mut first).await?;
     if first == *b"P" {
@@ -68,7 +75,7 @@ pub(crate) async fn read(stream: &mut TcpStream) -> io::Result<Option<Connection
     parse_v2(command, family, &rest)
 }
 
-async fn read_line(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+async fn read_line<S: Peek>(stream: &mut S) -> io::Result<Vec<u8>> {
     let (mut line, mut length) = (vec![0; MAX_V1_LENGTH], 0);
     while length < MAX_V1_LENGTH {
         let seen = stream.peek(&mut line[length..]).await?;
@@ -155,7 +162,7 @@ fn parse_addresses<const N: usize>(
 }
 
 /// Encodes a PROXY protocol header for a backend.
-fn encode_header(version: ProxyProtocol, addrs: &ConnectionAddrs) -> Vec<u8> {
+pub(crate) fn encode_header(version: ProxyProtocol, addrs: &ConnectionAddrs) -> Vec<u8> {
     let ConnectionAddrs {
         client,
         destination: reached,
@@ -184,40 +191,6 @@ fn encode_header(version: ProxyProtocol, addrs: &ConnectionAddrs) -> Vec<u8> {
     let rest = [addresses, ports.map(u16::to_be_bytes).concat()].concat();
     let length = if family == 0x11 { 12 } else { 36 };
     [SIGNATURE, &[0x21, family, 0, length][..], &rest].concat()
-}
-
-/// Connects to an endpoint, and sends a PROXY protocol header if `proxy_header` is set.
-pub(crate) async fn connect(
-    to: SocketAddr,
-    proxy_header: Option<(ProxyProtocol, &ConnectionAddrs)>,
-) -> io::Result<TcpStream> {
-    let mut stream = TcpStream::connect(to).await?;
-    if let Some((version, ends)) = proxy_header {
-        stream.write_all(&encode_header(version, ends)).await?;
-    }
-    Ok(stream)
-}
-
-/// A pingora connector that sends a PROXY protocol header on each new backend connection.
-#[derive(Debug)]
-pub(crate) struct ProxyHeaderConnector {
-    pub(crate) version: ProxyProtocol,
-    pub(crate) addrs: ConnectionAddrs,
-}
-
-#[async_trait]
-impl L4Connect for ProxyHeaderConnector {
-    async fn connect(&self, to: &PeerAddress) -> Result<Stream> {
-        let at = to
-            .as_inet()
-            .ok_or_else(|| Error::new(ErrorType::ConnectError))?;
-        let stream = connect(*at, Some((self.version, &self.addrs))).await;
-        let stream = stream.or_err(
-            ErrorType::ConnectError,
-            "connecting to a PROXY protocol endpoint",
-        )?;
-        Ok(Stream::from(stream))
-    }
 }
 
 #[cfg(test)]
