@@ -6,28 +6,65 @@
 //! - A pod must use one of its own source addresses, and must not send VXLAN packets to a node.
 //! - No pod can reach listeners on the host's 127.0.0.1 (CVE-2020-8558).
 //! - No pod, local or remote, can lower the tunnels' path MTU. Only underlay routers can
-//!   ([`pmtu_antispoof`](super::pmtu_antispoof)).
+//!   ([`pmtu_antispoof`]).
 //! - Pods outside the default network can send only neighbour discovery to the kernel, and it stays
 //!   on its link.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use ipnet::IpNet;
 use viaduct_encap::MacAddr;
 use viaduct_fib::{CHECKED_MARK, DSR_VNI, KNOWN_MARK};
-use viaduct_nftables::{Table, quoted};
-use viaduct_policy::ruleset::interlock::MARK_SEEN_RULE;
+use viaduct_nftables::Family::{V4, V6};
+use viaduct_nftables::Field::{
+    Daddr, DaddrType, HopLimit, Icmpv6Type, Iifname, IpFamily, L4Proto, Mark, NextHeader, Payload,
+    Saddr, SourceMac, UdpDport,
+};
+use viaduct_nftables::{
+    Chain, Element, Family, Field, Hook, Key, Rule, Set, Table, Value, Verdict, priority,
+};
 
 use super::node_sets::{NodeSets, node_set};
-use super::pmtu_antispoof::{TOO_BIG, TOO_BIG6};
+use super::{LOOPBACK, interlock, pmtu_antispoof};
 use crate::options::{AgentOptions, NetworkOptions};
 
 /// The known MACs of pods, by interface name.
 pub(crate) type PodMacs = BTreeMap<String, MacAddr>;
 
-/// The bit offset of the VNI from the start of the outer UDP header: 8 bytes of UDP, then 4 bytes
-/// of VXLAN header (RFC 7348, section 5).
-const VNI_BIT: u32 = 96;
+/// The VNI of a VXLAN packet. It follows 8 bytes of UDP and 4 bytes of VXLAN header (RFC 7348,
+/// section 5).
+const VNI: Field = Payload {
+    offset: 8 + 4,
+    size: 3,
+};
+
+/// The verdict map from a pod interface to the chain that checks its packets.
+const POD_INTERFACES: &str = "ports";
+/// The set of the pod interfaces whose pod's MAC is known.
+const KNOWN_MACS: &str = "macs_known";
+/// The set of (pod interface, pod MAC) pairs.
+const POD_MACS: &str = "pods_mac";
+
+const TUNNELS: &str = "tunnels";
+const DEFAULT_NETWORK: &str = "pods";
+const OTHER_NETWORKS: &str = "isolated";
+const DISCOVERY: &str = "discovery";
+const FOREIGN_SOURCE: &str = "othersip";
+const FOREIGN_SOURCE6: &str = "othersip6";
+
+const MULTICAST: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4);
+const BROADCAST: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::BROADCAST), 32);
+const UNSPECIFIED6: IpNet = prefix6([0; 8], 128);
+const LINK_LOCAL6: IpNet = prefix6([0xfe80, 0, 0, 0, 0, 0, 0, 0], 10);
+const MULTICAST6: IpNet = prefix6([0xff00, 0, 0, 0, 0, 0, 0, 0], 8);
+const ALL_NODES: IpNet = prefix6([0xff02, 0, 0, 0, 0, 0, 0, 1], 128);
+const ALL_ROUTERS: IpNet = prefix6([0xff02, 0, 0, 0, 0, 0, 0, 2], 128);
+const SOLICITED_NODES: IpNet = prefix6([0xff02, 0, 0, 0, 0, 1, 0xff00, 0], 104);
+
+const fn prefix6([a, b, c, d, e, f, g, h]: [u16; 8], length: u8) -> IpNet {
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(a, b, c, d, e, f, g, h)), length)
+}
 
 /// Adds the anti-spoofing chains and their nftables sets to `table`. A change of nodes or pods
 /// affects only the elements of the sets. A chain changes only when the network or a UDP port
@@ -39,154 +76,230 @@ pub(super) fn fill(
     macs: &PodMacs,
     nodes: &NodeSets,
 ) {
-    add_tunnel_chain(table, network, nodes);
-    add_pod_chains(table, options, macs, nodes);
-    table.add_chains(&format!(
-        "  chain guard {{\n    type filter hook prerouting priority raw - 10; policy accept;\n    \
-         {} accept\n    \
-         {TOO_BIG} jump too_big_arrived\n    \
-         {TOO_BIG6} jump too_big_arrived\n    \
-         iifname != {} iifname vmap @ports\n    \
-         udp dport {} fib daddr type local jump tunnels\n  }}\n",
-        validated_match(network),
-        quoted(&options.underlay.name),
-        network.udp_port
-    ));
+    nodes.fill(table);
+    for own in options.underlay.addresses.iter() {
+        table.insert(node_set(Family::of(own)), Element::new(own));
+    }
+    add_pod_sets(table, options, macs);
+    table.add_chain(TUNNELS, tunnels(network, nodes));
+    table.add_chain(DISCOVERY, discovery());
+    table.add_chain(FOREIGN_SOURCE, Chain::new([Rule::new().counter().drop()]));
+    table.add_chain(FOREIGN_SOURCE6, foreign_source6());
+    table.add_chain(DEFAULT_NETWORK, default_network(options));
+    table.add_chain(OTHER_NETWORKS, other_networks());
+    table.add_chain("guard", dispatch(options, network));
 }
 
-/// Returns the nftables match for VXLAN packets that an eBPF program has already validated.
-pub(super) fn validated_match(network: &NetworkOptions) -> String {
-    let marks = format!("{{ {KNOWN_MARK:#x}, {CHECKED_MARK:#x} }}");
+/// Matches VXLAN packets that an eBPF program has already validated.
+pub(super) fn validated_match(network: &NetworkOptions) -> Rule {
     // The port comes first, as it rules out most packets.
-    format!("udp dport {} meta mark {marks}", network.udp_port)
+    Rule::new()
+        .is(UdpDport, network.udp_port)
+        .is_any_of(Mark, [KNOWN_MARK, CHECKED_MARK])
+}
+
+/// Returns the name of the set of (pod interface, pod IP) pairs in the default network.
+pub(super) const fn pod_set(family: Family) -> &'static str {
+    match family {
+        V4 => "pods_ip",
+        V6 => "pods_ip6",
+    }
 }
 
 /// Returns whether `table` has the anti-spoofing rules for a pod interface.
 pub(in crate::fallback) fn covers(table: &Table, interface: &str) -> bool {
-    [true, false]
-        .iter()
-        .any(|&in_default_network| table.has("ports", &port_element(interface, in_default_network)))
+    [DEFAULT_NETWORK, OTHER_NETWORKS]
+        .into_iter()
+        .any(|chain| table.contains(POD_INTERFACES, &interface_element(interface, chain)))
 }
 
-/// Returns the element for a pod interface in the nftables verdict map named `ports`.
-fn port_element(interface: &str, in_default_network: bool) -> String {
-    let chain = if in_default_network {
-        "pods"
-    } else {
-        "isolated"
-    };
-    format!("{} : jump {chain}", quoted(interface))
+/// Returns the element of [`POD_INTERFACES`] that sends the packets from `interface` to `chain`.
+fn interface_element(interface: &str, chain: &str) -> Element {
+    Key::new(Value::interface(interface)).with_verdict(&Verdict::Jump(chain.into()))
 }
 
-/// Adds the nftables chain that validates incoming VXLAN packets. The chain looks up each packet in
-/// sets of (node IP, inner source prefix) pairs, with one set for each address family and prefix
-/// length in use. Lookups therefore take constant time, and adding a node only adds set elements.
-fn add_tunnel_chain(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets) {
-    let mut rules = String::new();
-    for (name, set) in &nodes.origins {
-        table.set(name, &set.declaration);
-        table.set_elements(name, set.sources.elements());
-        rules += &set.rule;
+/// Adds the nftables sets that hold each pod's interface, IPs and MAC.
+fn add_pod_sets(table: &mut Table, options: &AgentOptions, macs: &PodMacs) {
+    table.add_set(POD_INTERFACES, Set::verdict_map([Iifname]));
+    table.add_set(KNOWN_MACS, Set::new([Iifname]));
+    table.add_set(POD_MACS, Set::new([Iifname, SourceMac]));
+    for family in Family::ALL {
+        table.add_set(pod_set(family), Set::new([Iifname, Saddr(family)]));
     }
-    // Only known nodes may forward client packets on the DSR VNI.
-    let clients = format!("@th,{VNI_BIT},24 {:#x}", DSR_VNI.get());
-    table.add_chains(&format!(
-        "  chain tunnels {{\n    {clients} ip saddr != @nodes_ip counter drop\n    {clients} ip6 saddr != @nodes_ip6 counter drop\n    \
-         @th,{VNI_BIT},24 != {} accept\n{rules}    counter drop\n  }}\n",
-        network.vni.get()
-    ));
-}
-
-/// Adds the nftables sets that hold each pod's IPs and MAC. Also adds the chains that check the
-/// packets from pods against those sets.
-fn add_pod_chains(table: &mut Table, options: &AgentOptions, macs: &PodMacs, nodes: &NodeSets) {
-    table.map("ports", "type ifname : verdict");
-    table.set("macs_known", "type ifname");
-    table.set("pods_mac", "type ifname . ether_addr");
-    table.set("pods_ip", "type ifname . ipv4_addr");
-    table.set("pods_ip6", "type ifname . ipv6_addr");
     for pod in &options.ports {
-        let (interface, in_default_network) = (&pod.interface, pod.network == 0);
-        table.put("ports", &port_element(interface, in_default_network));
-        for address in pod.addresses.iter().filter(|_| in_default_network) {
-            let set = if address.is_ipv4() {
-                "pods_ip"
-            } else {
-                "pods_ip6"
-            };
-            table.put(set, &format!("{} . {address}", quoted(interface)));
+        if pod.network != 0 {
+            table.insert(
+                POD_INTERFACES,
+                interface_element(&pod.interface, OTHER_NETWORKS),
+            );
+            continue;
+        }
+        table.insert(
+            POD_INTERFACES,
+            interface_element(&pod.interface, DEFAULT_NETWORK),
+        );
+        let interface = Key::new(Value::interface(&pod.interface));
+        for &address in &pod.addresses {
+            table.insert(
+                pod_set(Family::of(address)),
+                interface.and(address).element(),
+            );
         }
     }
-    for (interface, mac) in macs {
-        let interface = quoted(interface);
-        table.put("macs_known", &interface);
-        table.put("pods_mac", &format!("{interface} . {mac}"));
+    for (name, &mac) in macs {
+        let interface = Key::new(Value::interface(name));
+        table.insert(KNOWN_MACS, interface.element());
+        table.insert(POD_MACS, interface.and(mac).element());
     }
-    let tunnels = drop_pod_vxlan(table, options, nodes);
-    // Neighbour discovery uses a link-local source, or the unspecified one while an address is
-    // tentative (RFC 4861, 4862). Other traffic must not: network policies match a pod's own
-    // addresses and would miss it.
-    table.add_chains(&format!(
-        "{DISCOVERY}  chain othersip {{\n    counter drop\n  }}\n  \
-         chain othersip6 {{\n    ip6 saddr != {{ ::, fe80::/10 }} counter drop\n    \
-         jump discovery\n    \
-         ip6 saddr fe80::/10 ip6 daddr fe80::/10 meta l4proto icmpv6 return\n    counter drop\n  }}\n  \
-         chain pods {{\n{MARK_SEEN_RULE}    {TOO_BIG} jump too_big\n    {TOO_BIG6} jump too_big\n{tunnels}{OWN_MACS}{NO_ROUTERS}    \
-         meta nfproto ipv4 iifname . ip saddr != @pods_ip goto othersip\n    \
-         meta nfproto ipv6 iifname . ip6 saddr != @pods_ip6 goto othersip6\n    \
-         ip daddr {{ 127.0.0.0/8, 224.0.0.0/4, 255.255.255.255 }} counter drop\n    \
-         ip6 daddr ff00::/8 jump discovery\n    \
-         ip6 daddr ff00::/8 counter drop\n  }}\n  \
-         chain isolated {{\n{OWN_MACS}    jump discovery\n    counter drop\n  }}\n"
-    ));
 }
 
-/// Adds the nftables sets of node IPs to `table`. Returns the rules that drop packets sent by pods
-/// to a VXLAN UDP port of any node.
-fn drop_pod_vxlan(table: &mut Table, options: &AgentOptions, nodes: &NodeSets) -> String {
-    table.set("nodes_ip", "type ipv4_addr");
-    table.set("nodes_ip6", "type ipv6_addr");
-    table.set_elements("nodes_ip", nodes.addresses.elements());
-    table.set_elements("nodes_ip6", nodes.addresses6.elements());
-    for own in options.underlay.addresses.iter() {
-        table.put(node_set(own), &own.to_string());
-    }
-    let ports: BTreeSet<u16> = options.networks.iter().map(|n| n.udp_port).collect();
-    let mut tunnels = String::new();
-    for port in ports {
-        for to in [
-            "ip daddr @nodes_ip",
-            "ip6 daddr @nodes_ip6",
-            "fib daddr type local",
-        ] {
-            let _ = writeln!(tunnels, "    udp dport {port} {to} counter drop");
-        }
-    }
-    tunnels
+/// Returns the base chain that sends each received packet to the chains that check it.
+fn dispatch(options: &AgentOptions, network: &NetworkOptions) -> Chain {
+    let rules = [
+        validated_match(network).accept(),
+        pmtu_antispoof::too_big(V4).jump(pmtu_antispoof::FROM_ANYWHERE),
+        pmtu_antispoof::too_big(V6).jump(pmtu_antispoof::FROM_ANYWHERE),
+        Rule::new()
+            .is_not(Iifname, Value::interface(&options.underlay.name))
+            .verdict_map(Iifname, POD_INTERFACES),
+        Rule::new()
+            .is(UdpDport, network.udp_port)
+            .is(DaddrType, Value::LOCAL)
+            .jump(TUNNELS),
+    ];
+    Chain::filter(Hook::Prerouting, priority::RAW - 10, rules)
 }
 
-/// The nftables chain that accepts neighbour discovery packets. All other packets return to the
+/// Returns the chain that validates incoming VXLAN packets. The chain looks up each packet in sets
+/// of (node IP, inner source prefix) pairs, with one set for each address family and prefix length
+/// in use. Lookups therefore take constant time, and adding a node only adds set elements.
+fn tunnels(network: &NetworkOptions, nodes: &NodeSets) -> Chain {
+    // Only known nodes may forward client packets on the DSR VNI.
+    let mut rules = Vec::from(Family::ALL.map(|family| {
+        Rule::new()
+            .is(VNI, DSR_VNI)
+            .not_in_set(Saddr(family), node_set(family))
+            .counter()
+            .drop()
+    }));
+    rules.push(Rule::new().is_not(VNI, network.vni).accept());
+    rules.extend(nodes.accept_known_sources());
+    rules.push(Rule::new().counter().drop());
+    Chain::new(rules)
+}
+
+/// Returns the chain that checks the packets from pods in the default network.
+fn default_network(options: &AgentOptions) -> Chain {
+    let foreign_source = |family: Family| {
+        Rule::new()
+            .is(IpFamily, family)
+            .not_in_set([Iifname, Saddr(family)], pod_set(family))
+    };
+    let mut rules = vec![
+        interlock::mark_seen(),
+        pmtu_antispoof::too_big(V4).jump(pmtu_antispoof::FROM_PODS),
+        pmtu_antispoof::too_big(V6).jump(pmtu_antispoof::FROM_PODS),
+    ];
+    let vxlan_ports: BTreeSet<u16> = options.networks.iter().map(|it| it.udp_port).collect();
+    rules.extend(vxlan_ports.into_iter().flat_map(drop_vxlan_to_nodes));
+    rules.extend([
+        drop_spoofed_mac(),
+        Rule::new()
+            .is_any_of(Icmpv6Type, [Value::ROUTER_ADVERT, Value::REDIRECT])
+            .counter()
+            .drop(),
+        foreign_source(V4).goto(FOREIGN_SOURCE),
+        foreign_source(V6).goto(FOREIGN_SOURCE6),
+        Rule::new()
+            .is_any_of(Daddr(V4), [LOOPBACK, MULTICAST, BROADCAST])
+            .counter()
+            .drop(),
+        Rule::new().is(Daddr(V6), MULTICAST6).jump(DISCOVERY),
+        Rule::new().is(Daddr(V6), MULTICAST6).counter().drop(),
+    ]);
+    Chain::new(rules)
+}
+
+/// Returns the chain that lets pods outside the default network send only neighbour discovery.
+fn other_networks() -> Chain {
+    Chain::new([
+        drop_spoofed_mac(),
+        Rule::new().jump(DISCOVERY),
+        Rule::new().counter().drop(),
+    ])
+}
+
+/// Returns the chain for IPv6 packets whose source is not one of the pod's addresses.
+///
+/// Neighbour discovery uses a link-local source, or the unspecified one while an address is
+/// tentative (RFC 4861, 4862). Other traffic must not: network policies match a pod's own addresses
+/// and would miss it.
+fn foreign_source6() -> Chain {
+    Chain::new([
+        Rule::new()
+            .is_none_of(Saddr(V6), [UNSPECIFIED6, LINK_LOCAL6])
+            .counter()
+            .drop(),
+        Rule::new().jump(DISCOVERY),
+        Rule::new()
+            .is(Saddr(V6), LINK_LOCAL6)
+            .is(Daddr(V6), LINK_LOCAL6)
+            .is(L4Proto, Value::ICMPV6)
+            .return_to_caller(),
+        Rule::new().counter().drop(),
+    ])
+}
+
+/// Returns the chain that accepts neighbour discovery packets. All other packets return to the
 /// calling chain.
 ///
 /// The ICMPv6 header must directly follow the IPv6 header, and the hop limit must be 255. The
 /// destination must be link-local, or the multicast group that RFC 4861 specifies for the type
 /// (sections 4.1, 4.3 and 4.4). The kernel would forward a packet with any other destination,
 /// whatever it contains.
-const DISCOVERY: &str = "  chain discovery {
-    ip6 nexthdr != icmpv6 return
-    ip6 hoplimit != 255 return
-    ip6 daddr fe80::/10 icmpv6 type { nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert } accept
-    ip6 daddr ff02::2 icmpv6 type nd-router-solicit accept
-    ip6 daddr ff02::1:ff00:0/104 icmpv6 type nd-neighbor-solicit accept
-    ip6 daddr ff02::1 icmpv6 type nd-neighbor-advert accept
-  }
-";
+fn discovery() -> Chain {
+    let accept = |destination: IpNet, types: &[Value]| {
+        Rule::new()
+            .is(Daddr(V6), destination)
+            .is_any_of(Icmpv6Type, types.iter().copied())
+            .accept()
+    };
+    let all_types = [
+        Value::ROUTER_SOLICIT,
+        Value::NEIGHBOR_SOLICIT,
+        Value::NEIGHBOR_ADVERT,
+    ];
+    Chain::new([
+        Rule::new()
+            .is_not(NextHeader, Value::ICMPV6)
+            .return_to_caller(),
+        Rule::new().is_not(HopLimit, 255_u8).return_to_caller(),
+        accept(LINK_LOCAL6, &all_types),
+        accept(ALL_ROUTERS, &[Value::ROUTER_SOLICIT]),
+        accept(SOLICITED_NODES, &[Value::NEIGHBOR_SOLICIT]),
+        accept(ALL_NODES, &[Value::NEIGHBOR_ADVERT]),
+    ])
+}
 
-/// The rule that drops router advertisements and redirects from pods.
-const NO_ROUTERS: &str = "    icmpv6 type { nd-router-advert, nd-redirect } counter drop\n";
+/// Returns the rules that drop packets to the VXLAN UDP port `port` of any node.
+fn drop_vxlan_to_nodes(port: u16) -> [Rule; 3] {
+    let vxlan = || Rule::new().is(UdpDport, port);
+    [
+        vxlan().in_set(Daddr(V4), node_set(V4)),
+        vxlan().in_set(Daddr(V6), node_set(V6)),
+        vxlan().is(DaddrType, Value::LOCAL),
+    ]
+    .map(|rule| rule.counter().drop())
+}
 
-/// The rule that drops frames with a spoofed source MAC, for pods whose MAC is known.
-const OWN_MACS: &str = "    iifname @macs_known iifname . ether saddr != @pods_mac counter drop\n";
+/// Returns the rule that drops frames with a spoofed source MAC, for pods whose MAC is known.
+fn drop_spoofed_mac() -> Rule {
+    Rule::new()
+        .in_set(Iifname, KNOWN_MACS)
+        .not_in_set([Iifname, SourceMac], POD_MACS)
+        .counter()
+        .drop()
+}
 
 #[cfg(test)]
 mod tests {
@@ -209,7 +322,7 @@ mod tests {
         let text = filled(&options, &macs);
         for part in [
             "pods_mac { \"pod-a\" . 02:00:00:00:00:10, }",
-            "@th,224,16 0x0800 ip saddr . @th,336,32 & 0xffffff00 @origins4_4_24 accept",
+            "@th,224,16 0x800 ip saddr . @th,336,32 & 0xffffff00 @origins4_4_24 accept",
             "origins4_4_24 { 192.0.2.2 . 0xa2a0200, }",
             "origins4_4_32 { 192.0.2.2 . 0xc0000202, }",
             "\"pod-a\" . 10.42.1.10",
@@ -280,9 +393,10 @@ mod tests {
         let isolated = text.split("chain isolated {").nth(1);
         let isolated = isolated.and_then(|rest| rest.split('}').next());
         let rules: Vec<&str> = isolated.expect(&text).lines().map(str::trim).collect();
+        let own_macs = drop_spoofed_mac().to_string();
         assert_eq!(
             rules,
-            ["", OWN_MACS.trim(), "jump discovery", "counter drop", ""]
+            ["", &*own_macs, "jump discovery", "counter drop", ""]
         );
         let discovery = text.split("chain discovery {").nth(1).expect(&text);
         let accepted = discovery.lines().filter(|line| line.ends_with("accept"));

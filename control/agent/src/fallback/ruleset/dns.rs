@@ -10,54 +10,65 @@
 //! therefore DNATed to the local server, which sees its real source. A query that a Service sends
 //! there is dropped.
 
-use std::fmt::Write as _;
+use std::time::Duration;
 
 use viaduct_fib::{DNS_ALIVE_MARK, DNS_STOPPING_MARK, DnsFallbacks};
-use viaduct_nftables::Table;
+use viaduct_nftables::Field::{Daddr, Dport, L4Proto, Mark, Random, Saddr, UdpDport};
+use viaduct_nftables::{
+    Chain, Element, Expr, Family, Field, Hook, Key, Rule, Set, Table, Value, priority,
+};
 
 use super::node_sets::NodeSets;
+use super::of_family;
 use crate::fallback::plan;
 use crate::options::NetworkOptions;
 
-/// The expression that is used as the lookup key for the nftables set `dns_alive`. The expression
-/// evaluates to 0 for every packet. It is used instead of a literal 0 because `nft` cannot list a
-/// rule with a constant key.
-const ALIVE_KEY: &str = "meta mark & 0x0";
+const DNS_PORT: u16 = 53;
+/// The set that has an element while this node's DNS server is alive.
+const ALIVE: &str = "dns_alive";
 /// How long the DNS server counts as alive after a heartbeat.
-const ALIVE_TIMEOUT: &str = "1s";
+const ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The conntrack zone that is assigned to UDP DNS queries while this node's DNS server is down.
 /// Replies use the default zone.
 const FALLBACK_ZONE: u16 = 0x7664;
-/// An nftables rule for probing whether the kernel supports conntrack zones
-/// (`CONFIG_NF_CONNTRACK_ZONES`).
-pub(in crate::fallback) const ZONE_PROBE: &str = "ct original zone set 1";
+/// The priority of the fallback's NAT chains, which run before those of Services.
+const FALLBACK_PRIORITY: i32 = priority::DSTNAT - 4;
 /// The number of nftables map elements for each DNS frontend (an address, protocol and port). The
 /// fallback DNS servers are repeated to fill the elements. With up to four servers, each server
 /// gets an equal share.
-const SLOTS: usize = 12;
+const SLOTS: u32 = 12;
+
+/// Returns an nftables rule for probing whether the kernel supports conntrack zones
+/// (`CONFIG_NF_CONNTRACK_ZONES`).
+pub(in crate::fallback) fn zone_probe() -> Rule {
+    Rule::new().set_original_zone(1)
+}
 
 /// Adds the nftables rules that stop clients outside the cluster from reaching other nodes' DNS
 /// servers. Also adds the nftables sets that those rules use, which hold the overlay addresses of
 /// the other nodes' failover DNS servers.
 pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets) {
-    let (mut redirect, mut relay) = (String::new(), String::new());
+    let (mut redirect, mut relay) = (Vec::new(), Vec::new());
     for own in plan::own_addresses(network) {
-        let v6 = own.is_ipv6();
-        let (ip, kind) = if v6 { ("ip6", "ipv6") } else { ("ip", "ipv4") };
-        let set = format!("dns_failover_{ip}");
-        table.set(&*set, &format!("type {kind}_addr"));
-        table.set_elements(&set, nodes.overlay[usize::from(v6)].elements());
-        let cluster = super::prefix_set(&network.cluster_prefixes, !v6);
-        let query = format!(
-            "{ip} daddr @{set} {ip} saddr != {cluster} meta l4proto {{ tcp, udp }} th dport 53"
-        );
-        let _ = writeln!(redirect, "    {query} dnat {ip} to {own}");
-        let _ = writeln!(relay, "    {query} counter drop");
+        let family = Family::of(own);
+        let failover = format!("dns_failover_ip{}", family.suffix());
+        table.add_set(&*failover, nodes.overlay_addresses(family));
+        let external_query = Rule::new()
+            .in_set(Daddr(family), failover)
+            .is_none_of(Saddr(family), of_family(&network.cluster_prefixes, family))
+            .is_any_of(L4Proto, [Value::TCP, Value::UDP])
+            .is(Dport, DNS_PORT);
+        redirect.push(external_query.clone().dnat(family, own));
+        relay.push(external_query.counter().drop());
     }
-    table.add_chains(&format!(
-        "  chain dns_redirect {{\n    type nat hook prerouting priority dstnat - 5; policy accept;\n{redirect}  }}\n  \
-         chain dns_relay {{\n    type filter hook forward priority filter; policy accept;\n{relay}  }}\n"
-    ));
+    table.add_chain(
+        "dns_redirect",
+        Chain::nat(Hook::Prerouting, priority::DSTNAT - 5, redirect),
+    );
+    table.add_chain(
+        "dns_relay",
+        Chain::filter(Hook::Forward, priority::FILTER, relay),
+    );
 }
 
 /// Adds the nftables rules that redirect DNS queries to the servers in `fallbacks` while this
@@ -71,67 +82,90 @@ pub(super) fn fill_fallback(
     fallbacks: Option<&DnsFallbacks>,
     lacks_zones: bool,
 ) {
-    table.set("dns_alive", "type mark; size 16; flags dynamic,timeout");
-    // A table is written by a running agent, so a rewrite must not wait for the next heartbeat.
-    table.put("dns_alive", &format!("0 timeout {ALIVE_TIMEOUT}"));
-    let is_down = format!("{ALIVE_KEY} != @dns_alive");
-    let mut zone_out = format!(
-        "    meta mark {DNS_ALIVE_MARK:#x} update @dns_alive {{ {ALIVE_KEY} timeout {ALIVE_TIMEOUT} }} notrack accept\n    \
-         meta mark {DNS_STOPPING_MARK:#x} delete @dns_alive {{ {ALIVE_KEY} }} notrack accept\n"
+    table.add_set(
+        ALIVE,
+        Set::new([Mark]).dynamic(16).with_timeout(ALIVE_TIMEOUT),
     );
-    let (mut zone_in, mut nat_in, mut nat_out) = (String::new(), String::new(), String::new());
-    for own in plan::own_addresses(network) {
-        let v6 = own.is_ipv6();
-        let (ip, kind) = if v6 { ("ip6", "ipv6") } else { ("ip", "ipv4") };
-        let (frontends, backends) = (format!("dns_frontends_{ip}"), format!("dns_backends_{ip}"));
-        let frontend = format!("{ip} daddr . meta l4proto . th dport");
-        table.set(
-            &*frontends,
-            &format!("type {kind}_addr . inet_proto . inet_service"),
-        );
-        let slots = format!("typeof {frontend} . numgen random mod 2 : {ip} daddr . th dport");
-        table.map(&*backends, &slots);
-        let all = fallbacks.into_iter().flatten();
-        for (at, servers) in all.filter(|(at, _)| at.address.is_ipv6() == v6) {
-            let key = format!("{} . {} . {}", at.address, at.protocol, at.port);
-            table.put(&frontends, &key);
-            for (slot, server) in servers.iter().cycle().take(SLOTS).enumerate() {
-                let element = format!("{key} . {slot} : {} . {}", server.ip(), server.port());
-                table.put(&backends, &element);
-            }
-        }
-        let cluster = super::prefix_set(&network.cluster_prefixes, !v6);
-        let query = format!("{frontend} @{frontends} {is_down}");
-        let zone = format!("ct original zone set {FALLBACK_ZONE}");
-        let dnat = format!("dnat {ip} to {frontend} . numgen random mod {SLOTS} map @{backends}");
+    // A table is written by a running agent, so a rewrite must not wait for the next heartbeat.
+    table.insert(ALIVE, Element::new(0_u32));
+    let (mut zone_in, mut zone_out) = (Vec::new(), Vec::from(heartbeat_rules()));
+    let (mut nat_in, mut nat_out) = (Vec::new(), Vec::new());
+    for family in plan::own_addresses(network).map(Family::of) {
+        add_servers(table, family, fallbacks);
+        let from_pod =
+            Rule::new().is_any_of(Saddr(family), of_family(&network.cluster_prefixes, family));
+        let query_while_down = Rule::new()
+            .in_set([Daddr(family), L4Proto, Dport], frontend_set(family))
+            .not_in_set(alive_key(), ALIVE);
         if !lacks_zones {
-            let _ = writeln!(zone_out, "    udp dport 53 {query} {zone}");
-            let _ = writeln!(
-                zone_in,
-                "    udp dport 53 {ip} saddr {cluster} {query} {zone}"
-            );
+            let udp = || Rule::new().is(UdpDport, DNS_PORT);
+            let set_zone = query_while_down.clone().set_original_zone(FALLBACK_ZONE);
+            zone_in.push(udp().then(&from_pod).then(&set_zone));
+            zone_out.push(udp().then(&set_zone));
         }
-        let _ = writeln!(nat_out, "    {query} {dnat}");
-        let _ = writeln!(nat_in, "    {ip} saddr {cluster} {query} {dnat}");
+        let slot = [Daddr(family), L4Proto, Dport, Random(SLOTS)];
+        let dnat = query_while_down.dnat(family, Expr::map(slot, backend_map(family)));
+        nat_in.push(from_pod.then(&dnat));
+        nat_out.push(dnat);
     }
-    // The NAT chains run before those of Services, at -100.
-    for (name, hook, rules) in [
-        (
-            "dns_zone_in",
-            "filter hook prerouting priority raw",
-            zone_in,
-        ),
-        ("dns_zone_out", "filter hook output priority raw", zone_out),
-        (
-            "dns_fallback_in",
-            "nat hook prerouting priority -104",
-            nat_in,
-        ),
-        ("dns_fallback_out", "nat hook output priority -104", nat_out),
-    ] {
-        table.add_chains(&format!(
-            "  chain {name} {{\n    type {hook}; policy accept;\n{rules}  }}\n"
-        ));
+    table.add_chain(
+        "dns_zone_in",
+        Chain::filter(Hook::Prerouting, priority::RAW, zone_in),
+    );
+    table.add_chain(
+        "dns_zone_out",
+        Chain::filter(Hook::Output, priority::RAW, zone_out),
+    );
+    table.add_chain(
+        "dns_fallback_in",
+        Chain::nat(Hook::Prerouting, FALLBACK_PRIORITY, nat_in),
+    );
+    table.add_chain(
+        "dns_fallback_out",
+        Chain::nat(Hook::Output, FALLBACK_PRIORITY, nat_out),
+    );
+}
+
+/// Returns the lookup key for the set [`ALIVE`], which is 0 for every packet. It is not a literal 0
+/// because `nft` cannot list a rule with a constant key.
+fn alive_key() -> Expr {
+    Mark.masked(0_u32)
+}
+
+/// Returns the rules for the agent's marked packets: a heartbeat refreshes the element of
+/// [`ALIVE`], and a stopping server deletes it.
+fn heartbeat_rules() -> [Rule; 2] {
+    let marked = |mark: u32| Rule::new().is(Mark, mark);
+    [
+        marked(DNS_ALIVE_MARK).update_set(ALIVE, alive_key(), None, ALIVE_TIMEOUT),
+        marked(DNS_STOPPING_MARK).delete_from_set(ALIVE, alive_key(), None),
+    ]
+    .map(|rule| rule.notrack().accept())
+}
+
+/// Returns the name of the set of DNS frontends that have a fallback.
+fn frontend_set(family: Family) -> String {
+    format!("dns_frontends_ip{}", family.suffix())
+}
+
+/// Returns the name of the map from a DNS frontend and a slot to a fallback server.
+fn backend_map(family: Family) -> String {
+    format!("dns_backends_ip{}", family.suffix())
+}
+
+/// Adds the set of frontends and the map of their fallback servers for one family.
+fn add_servers(table: &mut Table, family: Family, fallbacks: Option<&DnsFallbacks>) {
+    let (frontends, backends) = (frontend_set(family), backend_map(family));
+    table.add_set(&*frontends, Set::new([Daddr(family), L4Proto, Dport]));
+    let slot_key = [Daddr(family), L4Proto, Dport, Field::INDEX];
+    table.add_set(&*backends, Set::map(slot_key, [Daddr(family), Dport]));
+    let all = fallbacks.into_iter().flatten();
+    for (frontend, servers) in all.filter(|(it, _)| Family::of(it.address) == family) {
+        let key = Key::from(*frontend);
+        table.insert(&frontends, key.element());
+        for (slot, server) in (0..SLOTS).zip(servers.iter().cycle()) {
+            table.insert(&backends, key.and(slot).maps_to(*server));
+        }
     }
 }
 
@@ -146,8 +180,9 @@ mod tests {
         for lacks_zones in [false, true] {
             let mut table = Table::default();
             fill_fallback(&mut table, &options.networks[0], None, lacks_zones);
-            assert!(table.has("dns_alive", "0 timeout 1s"));
+            assert!(table.contains(ALIVE, &Element::new(0_u32)));
             let text = table.script();
+            assert!(text.contains("dynamic,timeout; timeout 1s;"), "{text}");
             assert_eq!(text.contains("zone set"), !lacks_zones, "{text}");
             assert!(text.contains("dnat ip to"), "{text}");
         }

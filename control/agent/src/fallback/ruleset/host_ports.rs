@@ -4,41 +4,48 @@
 //! Replies must return through the kernel, which reverses the DNAT. Replies to external clients do
 //! so anyway. For clients that are pods, the `translated` chain ensures it.
 
-use std::fmt::Write as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use viaduct_nftables::Table;
+use viaduct_nftables::Field::{Daddr, DaddrType, Dport, IpFamily, L4Proto};
+use viaduct_nftables::{Chain, Expr, Family, Hook, Key, Rule, Set, Table, Value, priority};
 
 use crate::options::{AgentOptions, HostPort};
 
 /// The priority of the nftables chains for `hostPort` mappings. These chains run after Service DNAT
 /// (kube-proxy uses -100), so that no `hostPort` mapping can take over a Service's port.
-const PRIORITY: i32 = -95;
+const PRIORITY: i32 = priority::DSTNAT + 5;
+/// The chain that looks up the mappings.
+const LOOKUP: &str = "host_ports";
+
+/// Returns the name of the map for mappings that specify a host IP.
+fn one_address_map(family: Family) -> String {
+    format!("host_ports_on{}", family.suffix())
+}
+
+/// Returns the name of the map for mappings that apply to all host IPs.
+fn any_address_map(family: Family) -> String {
+    format!("host_ports{}", family.suffix())
+}
 
 /// Adds the `hostPort` chains and mappings to `table`. A mapping that specifies a host IP takes
 /// precedence over a mapping that applies to all host IPs.
 pub(super) fn fill(table: &mut Table, options: &AgentOptions) {
-    let mut rules = String::new();
-    for (six, ip) in [("", "ip"), ("6", "ip6")] {
-        let address = if six.is_empty() {
-            "ipv4_addr"
-        } else {
-            "ipv6_addr"
-        };
-        let to = format!("{address} . inet_service");
-        let name = format!("host_ports{six}");
-        table.map(name, &format!("type inet_proto . inet_service : {to}"));
-        let name = format!("host_ports_on{six}");
-        table.map(
-            name,
-            &format!("type {address} . inet_proto . inet_service : {to}"),
-        );
-        let family = if six.is_empty() { "ipv4" } else { "ipv6" };
-        let _ = write!(
-            rules,
-            "    meta nfproto {family} dnat {ip} to {ip} daddr . meta l4proto . th dport map @host_ports_on{six}\n    \
-             meta nfproto {family} dnat {ip} to meta l4proto . th dport map @host_ports{six}\n"
-        );
+    let mut rules = Vec::new();
+    for family in Family::ALL {
+        for (map, key) in [
+            (
+                one_address_map(family),
+                &[Daddr(family), L4Proto, Dport][..],
+            ),
+            (any_address_map(family), &[L4Proto, Dport][..]),
+        ] {
+            table.add_set(&*map, Set::map(key, [Daddr(family), Dport]));
+            rules.push(
+                Rule::new()
+                    .is(IpFamily, family)
+                    .dnat(family, Expr::map(key, map)),
+            );
+        }
     }
     for pod in options.ports.iter().filter(|pod| pod.network == 0) {
         for mapping in &pod.host_ports {
@@ -47,34 +54,30 @@ pub(super) fn fill(table: &mut Table, options: &AgentOptions) {
             }
         }
     }
-    table.add_chains(&format!(
-        "  chain host_ports {{\n{rules}  }}\n  \
-         chain host_ports_in {{\n    type nat hook prerouting priority {PRIORITY}; policy accept;\n    \
-         fib daddr type local jump host_ports\n  }}\n  \
-         chain host_ports_out {{\n    type nat hook output priority {PRIORITY}; policy accept;\n    \
-         fib daddr type local jump host_ports\n  }}\n"
-    ));
+    table.add_chain(LOOKUP, Chain::new(rules));
+    for (name, hook) in [
+        ("host_ports_in", Hook::Prerouting),
+        ("host_ports_out", Hook::Output),
+    ] {
+        let to_host = Rule::new().is(DaddrType, Value::LOCAL).jump(LOOKUP);
+        table.add_chain(name, Chain::nat(hook, PRIORITY, [to_host]));
+    }
 }
 
+/// Adds the element that maps a host port to the IP `pod`, unless the mapping's host IP is of the
+/// other family.
 fn add_mapping(table: &mut Table, mapping: &HostPort, pod: IpAddr) {
-    let six = if pod.is_ipv4() { "" } else { "6" };
-    let HostPort {
-        protocol,
-        host,
-        port,
-        to,
-    } = mapping;
-    match host {
-        None => table.put(
-            &format!("host_ports{six}"),
-            &format!("{protocol} . {port} : {pod} . {to}"),
+    let family = Family::of(pod);
+    let (map, key) = match mapping.host {
+        None => (any_address_map(family), Key::new(mapping.protocol)),
+        Some(host) if Family::of(host) == family => (
+            one_address_map(family),
+            Key::new(host).and(mapping.protocol),
         ),
-        Some(host) if host.is_ipv4() == pod.is_ipv4() => table.put(
-            &format!("host_ports_on{six}"),
-            &format!("{host} . {protocol} . {port} : {pod} . {to}"),
-        ),
-        Some(_) => {}
-    }
+        Some(_) => return,
+    };
+    let target = SocketAddr::new(pod, mapping.to);
+    table.insert(&map, key.and(mapping.port).maps_to(target));
 }
 
 #[cfg(test)]

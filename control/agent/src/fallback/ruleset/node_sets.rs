@@ -7,48 +7,39 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_nftables::{RefCountedSet, raw_payload_value};
+use viaduct_nftables::Field::{Payload, Saddr};
+use viaduct_nftables::{Element, Expr, Family, Field, Key, RefCountedSet, Rule, Set, Table};
 
 use crate::options::RouteOptions;
 use crate::route_diff::{RouteDiff, diff_routes};
 
-/// The bit offset of the inner `EtherType` from the start of the outer UDP header. The layout is 8
-/// bytes of UDP, 8 of VXLAN, 14 of Ethernet, then IP (RFC 7348, section 5).
-const ETHER_TYPE_BIT: u32 = 224;
-const V4_SOURCE_BIT: u32 = (8 + 8 + 14 + 12) * 8;
-const V6_SOURCE_BIT: u32 = (8 + 8 + 14 + 8) * 8;
+/// The offset of a VXLAN packet's inner IP header from its outer UDP header, in bytes: 8 of UDP, 8
+/// of VXLAN and 14 of Ethernet (RFC 7348, section 5).
+const INNER_IP_OFFSET: u8 = 8 + 8 + 14;
+/// The inner `EtherType` of a VXLAN packet.
+const INNER_ETHER_TYPE: Field = Payload {
+    offset: INNER_IP_OFFSET - 2,
+    size: 2,
+};
 
 /// The nftables set elements for other nodes, derived from the latest routes.
 #[derive(Debug, Default)]
 pub(in crate::fallback) struct NodeSets {
     routes: Arc<Vec<RouteOptions>>,
-    /// The nodes' IPv4 underlay addresses.
-    pub(super) addresses: RefCountedSet,
-    pub(super) addresses6: RefCountedSet,
-    /// The nodes' overlay addresses in the default network: IPv4, then IPv6.
-    pub(super) overlay: [RefCountedSet; 2],
+    /// The nodes' underlay addresses.
+    underlay: AddressSets,
+    /// The nodes' overlay addresses in the default network.
+    overlay: AddressSets,
     /// The inner source prefixes that other nodes are allowed to use in the default network's VXLAN
     /// packets, keyed by nftables set name.
-    pub(super) origins: BTreeMap<String, SourceSet>,
+    origins: BTreeMap<String, SourceSet>,
 }
 
-/// An nftables set of (node IP, inner source prefix) pairs in which all prefixes have the same
-/// length.
-#[derive(Debug)]
-pub(super) struct SourceSet {
-    pub(super) declaration: String,
-    /// The rule that accepts packets found in the set.
-    pub(super) rule: String,
-    pub(super) sources: RefCountedSet,
-}
-
-/// Returns the name of the nftables set that holds the node IPs of the same address family as
-/// `node`.
-pub(super) fn node_set(node: IpAddr) -> &'static str {
-    if node.is_ipv4() {
-        "nodes_ip"
-    } else {
-        "nodes_ip6"
+/// Returns the name of the nftables set that holds the nodes' underlay IPs of one family.
+pub(super) const fn node_set(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "nodes_ip",
+        Family::V6 => "nodes_ip6",
     }
 }
 
@@ -74,49 +65,55 @@ impl NodeSets {
             .retain(|_, set| !set.sources.elements().is_empty());
     }
 
-    fn add(&mut self, route: &RouteOptions) {
-        for &node in addresses(route) {
-            self.addresses_for(node).add(&node.to_string());
+    /// Adds the sets of underlay IPs and of allowed inner sources to `table`.
+    pub(super) fn fill(&self, table: &mut Table) {
+        for family in Family::ALL {
+            table.add_set(node_set(family), self.underlay.set(family));
         }
-        for own in overlay_addresses(route) {
-            self.overlay[usize::from(own.is_ipv6())].add(&own.to_string());
+        for (name, set) in &self.origins {
+            let elements = set.sources.elements().clone();
+            table.add_set(
+                name.as_str(),
+                set.declaration.clone().with_elements(elements),
+            );
+        }
+    }
+
+    /// Returns the rules that accept a VXLAN packet whose inner source belongs to its sender.
+    pub(super) fn accept_known_sources(&self) -> impl Iterator<Item = Rule> {
+        self.origins.values().map(|set| set.rule.clone())
+    }
+
+    /// Returns the set of the nodes' overlay addresses of one family.
+    pub(super) fn overlay_addresses(&self, family: Family) -> Set {
+        self.overlay.set(family)
+    }
+
+    fn add(&mut self, route: &RouteOptions) {
+        for &address in addresses(route) {
+            self.underlay.add(address);
+        }
+        for address in overlay_addresses(route) {
+            self.overlay.add(address);
         }
         for source in sources(route) {
-            let SourceElement {
-                set,
-                declaration,
-                rule,
-                element,
-            } = SourceElement::new(route.vtep, source);
-            let origins = self.origins.entry(set).or_insert_with(|| SourceSet {
-                declaration,
-                rule,
-                sources: RefCountedSet::default(),
-            });
-            origins.sources.add(&element);
+            let entry = self.origins.entry(source_set_name(route.vtep, source));
+            let set = entry.or_insert_with(|| SourceSet::new(route.vtep, source));
+            set.sources.add(&source_element(route.vtep, source));
         }
     }
 
     fn remove(&mut self, route: &RouteOptions) {
-        for &node in addresses(route) {
-            self.addresses_for(node).remove(&node.to_string());
+        for &address in addresses(route) {
+            self.underlay.remove(address);
         }
-        for own in overlay_addresses(route) {
-            self.overlay[usize::from(own.is_ipv6())].remove(&own.to_string());
+        for address in overlay_addresses(route) {
+            self.overlay.remove(address);
         }
         for source in sources(route) {
-            let SourceElement { set, element, .. } = SourceElement::new(route.vtep, source);
-            if let Some(origins) = self.origins.get_mut(&set) {
-                origins.sources.remove(&element);
+            if let Some(set) = self.origins.get_mut(&source_set_name(route.vtep, source)) {
+                set.sources.remove(&source_element(route.vtep, source));
             }
-        }
-    }
-
-    fn addresses_for(&mut self, node: IpAddr) -> &mut RefCountedSet {
-        if node.is_ipv4() {
-            &mut self.addresses
-        } else {
-            &mut self.addresses6
         }
     }
 }
@@ -143,81 +140,78 @@ fn sources(route: &RouteOptions) -> impl Iterator<Item = IpNet> {
     all.filter(|_| route.network == 0)
 }
 
-/// An nftables set element that allows a node to send VXLAN packets whose inner source IP is in a
-/// given prefix. This struct also holds the name and declaration of the element's set, and the rule
-/// that looks up packets in that set.
-struct SourceElement {
-    set: String,
-    declaration: String,
-    rule: String,
-    element: String,
+/// Reference-counted IPs, in one set per family.
+#[derive(Debug, Default)]
+struct AddressSets([RefCountedSet; 2]);
+
+impl AddressSets {
+    fn add(&mut self, address: IpAddr) {
+        self.0[Family::of(address) as usize].add(&Element::new(address));
+    }
+
+    fn remove(&mut self, address: IpAddr) {
+        self.0[Family::of(address) as usize].remove(&Element::new(address));
+    }
+
+    fn set(&self, family: Family) -> Set {
+        Set::new([Saddr(family)]).with_elements(self.0[family as usize].elements().clone())
+    }
 }
 
-impl SourceElement {
+/// An nftables set of (node IP, inner source prefix) pairs in which all prefixes have the same
+/// length. A /0 prefix matches every address, so its set holds only node IPs.
+#[derive(Debug)]
+struct SourceSet {
+    /// The set without its elements.
+    declaration: Set,
+    /// The rule that accepts packets found in the set.
+    rule: Rule,
+    sources: RefCountedSet,
+}
+
+impl SourceSet {
+    /// Creates the empty set for pairs with the families and prefix length of `vtep` and `source`.
     fn new(vtep: IpAddr, source: IpNet) -> Self {
-        let family = |v4: bool| if v4 { 4 } else { 6 };
-        let (outer, inner) = (family(vtep.is_ipv4()), family(source.addr().is_ipv4()));
-        let set = format!("origins{outer}_{inner}_{}", source.prefix_len());
-        let outer = if vtep.is_ipv4() { "ip" } else { "ip6" };
-        let (key, value) = inner_source(source);
-        let (declaration, element) = match (inner_field(source), value) {
-            (Some(field), Some(value)) => (
-                format!("typeof {outer} saddr . {field}"),
-                format!("{vtep} . {value:#x}"),
-            ),
-            _ => (format!("typeof {outer} saddr"), vtep.to_string()),
+        let (ether_type, offset, size) = match source {
+            IpNet::V4(_) => (0x0800_u16, INNER_IP_OFFSET + 12, 4),
+            IpNet::V6(_) => (0x86dd_u16, INNER_IP_OFFSET + 8, 16),
         };
-        let (ether_type, bits) = (ether_type(source), key.unwrap_or_default());
-        let rule = format!(
-            "    @th,{ETHER_TYPE_BIT},16 {ether_type:#06x} {outer} saddr{bits} @{set} accept\n"
-        );
+        let (outer, inner) = (Saddr(Family::of(vtep)), Payload { offset, size });
+        let (declaration, key) = if source.prefix_len() == 0 {
+            (Set::new([outer]), Expr::from(outer))
+        } else if source.prefix_len() == source.max_prefix_len() {
+            (Set::new([outer, inner]), Expr::from([outer, inner]))
+        } else {
+            // The whole address is loaded and masked, because a prefix may end within a byte.
+            let network = inner.masked(source.netmask());
+            (Set::new([outer, inner]), Expr::from(outer).concat(network))
+        };
+        let rule = Rule::new()
+            .is(INNER_ETHER_TYPE, ether_type)
+            .in_set(key, source_set_name(vtep, source))
+            .accept();
         Self {
-            set,
             declaration,
             rule,
-            element,
+            sources: RefCountedSet::default(),
         }
     }
 }
 
-fn ether_type(source: IpNet) -> u16 {
-    if source.addr().is_ipv4() {
-        0x0800
-    } else {
-        0x86dd
+/// Returns the name of the [`SourceSet`] in which the pair of `vtep` and `source` belongs.
+fn source_set_name(vtep: IpAddr, source: IpNet) -> String {
+    let version = |address: IpAddr| if address.is_ipv4() { 4 } else { 6 };
+    let (outer, inner) = (version(vtep), version(source.addr()));
+    format!("origins{outer}_{inner}_{}", source.prefix_len())
+}
+
+/// Returns the element that allows the node `vtep` to send VXLAN packets whose inner source IP is
+/// in `source`.
+fn source_element(vtep: IpAddr, source: IpNet) -> Element {
+    match source.prefix_len() {
+        0 => Element::new(vtep),
+        _ => Key::new(vtep).and(source.network()).element(),
     }
-}
-
-/// Returns the nftables raw payload expression that reads the inner source IP of a VXLAN packet.
-/// Returns `None` if `source` is a /0 prefix, which matches every address.
-fn inner_field(source: IpNet) -> Option<String> {
-    let field = match source {
-        IpNet::V4(_) => format!("@th,{V4_SOURCE_BIT},32"),
-        IpNet::V6(_) => format!("@th,{V6_SOURCE_BIT},128"),
-    };
-    (source.prefix_len() > 0).then_some(field)
-}
-
-/// Returns the two parts of an nftables lookup that matches a VXLAN packet's inner source IP
-/// against `source`. The first is the expression that appends the masked IP to the lookup key. The
-/// second is the network address that the masked IP must equal.
-///
-/// The whole address is loaded and masked. A partial load that is not byte-aligned would be
-/// shifted, and kernel versions differ in how.
-fn inner_source(source: IpNet) -> (Option<String>, Option<u128>) {
-    let (mask, value) = (
-        raw_payload_value(source.netmask()),
-        raw_payload_value(source.network()),
-    );
-    let Some(field) = inner_field(source) else {
-        return (None, None);
-    };
-    let mask = if source.prefix_len() == source.max_prefix_len() {
-        String::new()
-    } else {
-        format!(" & {mask:#x}")
-    };
-    (Some(format!(" . {field}{mask}")), Some(value))
 }
 
 #[cfg(test)]
@@ -225,18 +219,14 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    /// Returns the name and the elements of each nftables set in `nodes` that holds allowed inner
-    /// source prefixes or node IPs.
-    fn dump_sets(nodes: &NodeSets) -> Vec<(String, Vec<String>)> {
-        let text =
-            |counted: &RefCountedSet| counted.elements().iter().map(ToString::to_string).collect();
-        let origins = nodes.origins.iter();
-        let mut all: Vec<_> = origins
-            .map(|(name, set)| (name.clone(), text(&set.sources)))
-            .collect();
-        all.push(("nodes_ip".into(), text(&nodes.addresses)));
-        all.push(("nodes_ip6".into(), text(&nodes.addresses6)));
-        all
+    /// Returns a table with all the sets of `nodes`.
+    fn table_of(nodes: &NodeSets) -> Table {
+        let mut table = Table::default();
+        nodes.fill(&mut table);
+        for family in Family::ALL {
+            table.add_set(format!("overlay_{family}"), nodes.overlay_addresses(family));
+        }
+        table
     }
 
     proptest::proptest! {
@@ -247,36 +237,50 @@ mod tests {
             let mut nodes = NodeSets::default();
             for routes in lists {
                 nodes.update(&Arc::new(routes.clone()));
-                proptest::prop_assert_eq!(dump_sets(&nodes), dump_sets(&NodeSets::from_routes(&routes)));
+                let rebuilt = NodeSets::from_routes(&routes);
+                proptest::prop_assert_eq!(table_of(&nodes), table_of(&rebuilt));
             }
         }
     }
 
     #[test]
     fn inner_sources_are_looked_up_by_their_network() {
-        for (source, expected) in [
+        for (source, key, value) in [
             (
                 "10.244.2.0/24",
-                Some((" . @th,336,32 & 0xffffff00", 0x0af4_0200)),
+                " . @th,336,32 & 0xffffff00",
+                " . 0xaf40200",
             ),
             (
                 "10.244.8.0/21",
-                Some((" . @th,336,32 & 0xfffff800", 0x0af4_0800)),
+                " . @th,336,32 & 0xfffff800",
+                " . 0xaf40800",
             ),
-            ("192.0.2.2/32", Some((" . @th,336,32", 0xc000_0202))),
+            ("192.0.2.2/32", " . @th,336,32", " . 0xc0000202"),
             (
                 "fd00:10:244:2::/64",
-                Some((
-                    " . @th,304,128 & 0xffffffffffffffff0000000000000000",
-                    0xfd00_0010_0244_0002 << 64,
-                )),
+                " . @th,304,128 & 0xffffffffffffffff0000000000000000",
+                " . 0xfd000010024400020000000000000000",
             ),
-            ("0.0.0.0/0", None),
-            ("::/0", None),
+            ("0.0.0.0/0", "", ""),
+            ("::/0", "", ""),
         ] {
-            let (key, value) = inner_source(source.parse().unwrap());
-            assert_eq!(key.as_deref(), expected.map(|(key, _)| key));
-            assert_eq!(value, expected.map(|(_, value)| value));
+            let source: IpNet = source.parse().unwrap();
+            let mut route = testing::route(2);
+            route.prefixes = vec![source];
+            let name = source_set_name(route.vtep, source);
+            let nodes = NodeSets::from_routes(&[route]);
+            let rule = nodes.origins[&name].rule.to_string();
+            assert!(
+                rule.ends_with(&format!(" ip saddr{key} @{name} accept")),
+                "{rule}"
+            );
+            let table = table_of(&nodes);
+            assert!(
+                table.has(&name, &format!("192.0.2.2{value}")),
+                "{}",
+                table.script()
+            );
         }
     }
 }

@@ -3,53 +3,89 @@
 //! error. The datapath's workers then use the kernel's path MTU. Without these rules, a pod with
 //! raw sockets could lower the MTU between two nodes.
 
-use std::fmt::Write as _;
-
 use ipnet::IpNet;
-use viaduct_nftables::{Table, quoted, raw_payload_value};
+use viaduct_nftables::Field::{
+    CtStatus, Daddr, DaddrType, IcmpCode, IcmpType, Icmpv6Type, Iifkind, Iifname, IpFamily, Payload,
+};
+use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 
-/// Matches ICMP "fragmentation needed" (RFC 1191).
-pub(super) const TOO_BIG: &str = "icmp type destination-unreachable icmp code 4";
-/// Matches ICMPv6 "packet too big" (RFC 8201).
-pub(super) const TOO_BIG6: &str = "icmpv6 type packet-too-big";
+use super::node_sets::node_set;
 
-/// Adds three nftables chains that block spoofed ICMP "packet too big" errors. `overlay` is an
-/// nftables set of the VXLAN device names.
-///
-/// - `too_big` handles errors from pods. It drops those that quote a destination outside `cluster`,
-///   since no pod receives such a packet.
-/// - `too_big_arrived` handles errors from any interface. It applies `too_big` to those addressed
-///   to this host that came from remote pods or from the workers. The host's other tunnels, such as
-///   a VPN, get genuine errors about any address.
-/// - `too_big_translated` drops errors forwarded to another node after NAT has rewritten the quoted
-///   packet, which then names this node.
-pub(super) fn fill(table: &mut Table, cluster: &[IpNet], overlay: &str, underlay: &str) {
-    let mut inside = String::new();
-    for prefix in cluster {
-        // The quoted IP header follows 8 bytes of ICMP. Its destination is at offset 16 (IPv4) or
-        // 24 (IPv6).
-        let (family, field) = match prefix {
-            IpNet::V4(_) => ("ipv4", "@th,192,32"),
-            IpNet::V6(_) => ("ipv6", "@th,256,128"),
-        };
-        let (mask, value) = (
-            raw_payload_value(prefix.netmask()),
-            raw_payload_value(prefix.network()),
-        );
-        let _ = writeln!(
-            inside,
-            "    meta nfproto {family} {field} & {mask:#x} == {value:#x} return"
-        );
+/// The chain for "packet too big" errors from pods.
+pub(super) const FROM_PODS: &str = "too_big";
+/// The chain for "packet too big" errors from any interface.
+pub(super) const FROM_ANYWHERE: &str = "too_big_arrived";
+/// The code of "fragmentation needed" among the ICMP "destination unreachable" errors.
+const FRAGMENTATION_NEEDED: u8 = 4;
+
+/// Matches ICMP "fragmentation needed" (RFC 1191) or ICMPv6 "packet too big" (RFC 8201).
+pub(super) fn too_big(family: Family) -> Rule {
+    match family {
+        Family::V4 => Rule::new()
+            .is(IcmpType, Value::DESTINATION_UNREACHABLE)
+            .is(IcmpCode, FRAGMENTATION_NEEDED),
+        Family::V6 => Rule::new().is(Icmpv6Type, Value::PACKET_TOO_BIG),
     }
-    let underlay = quoted(underlay);
-    let translated = format!("ct status snat,dnat iifname != {underlay} counter drop");
-    table.add_chains(&format!(
-        "  chain too_big {{\n{inside}    counter drop\n  }}\n  \
-         chain too_big_arrived {{\n    fib daddr type != local return\n    \
-         iifname {overlay} goto too_big\n    \
-         meta iifkind \"tun\" iifname \"viaduct*\" goto too_big\n  }}\n  \
-         chain too_big_translated {{\n    type filter hook forward priority filter; policy accept;\n    \
-         {TOO_BIG} ip daddr @nodes_ip {translated}\n    \
-         {TOO_BIG6} ip6 daddr @nodes_ip6 {translated}\n  }}\n"
-    ));
+}
+
+/// Adds the chains that block spoofed "packet too big" errors. `overlay` and `underlay` are the
+/// names of the VXLAN devices and of the underlay interface.
+pub(super) fn fill(table: &mut Table, cluster: &[IpNet], overlay: &[Value], underlay: Value) {
+    table.add_chain(FROM_PODS, from_pods(cluster));
+    table.add_chain(FROM_ANYWHERE, from_anywhere(overlay));
+    table.add_chain("too_big_translated", forwarded_after_nat(underlay));
+}
+
+/// Returns the chain that drops errors that quote a destination outside `cluster`, since no pod
+/// receives such a packet.
+fn from_pods(cluster: &[IpNet]) -> Chain {
+    let inside = cluster.iter().map(|prefix| {
+        let family = Family::of(prefix.addr());
+        // The quoted IP header follows 8 bytes of ICMP.
+        let (offset, size) = match family {
+            Family::V4 => (8 + 16, 4),
+            Family::V6 => (8 + 24, 16),
+        };
+        let quoted_destination = Payload { offset, size };
+        Rule::new()
+            .is(IpFamily, family)
+            .is(
+                quoted_destination.masked(prefix.netmask()),
+                prefix.network(),
+            )
+            .return_to_caller()
+    });
+    Chain::new(inside.chain([Rule::new().counter().drop()]))
+}
+
+/// Returns the chain that applies [`from_pods`] to errors addressed to this host that came from
+/// remote pods or from the workers. The host's other tunnels, such as a VPN, get genuine errors
+/// about any address.
+fn from_anywhere(overlay: &[Value]) -> Chain {
+    Chain::new([
+        Rule::new()
+            .is_not(DaddrType, Value::LOCAL)
+            .return_to_caller(),
+        Rule::new()
+            .is_any_of(Iifname, overlay.iter().copied())
+            .goto(FROM_PODS),
+        Rule::new()
+            .is(Iifkind, Value::interface("tun"))
+            .is(Iifname, Value::interface_prefix("viaduct"))
+            .goto(FROM_PODS),
+    ])
+}
+
+/// Returns the base chain that drops errors forwarded to another node after NAT has rewritten the
+/// quoted packet, which then names this node.
+fn forwarded_after_nat(underlay: Value) -> Chain {
+    let rules = Family::ALL.map(|family| {
+        too_big(family)
+            .in_set(Daddr(family), node_set(family))
+            .has_flag(CtStatus, Value::SNAT | Value::DNAT)
+            .is_not(Iifname, underlay)
+            .counter()
+            .drop()
+    });
+    Chain::filter(Hook::Forward, priority::FILTER, rules)
 }

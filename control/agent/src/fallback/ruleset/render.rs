@@ -1,8 +1,5 @@
 //! Renders Viaduct's nftables table as text, without accessing the kernel.
 
-use viaduct_policy::ruleset::PolicyRules;
-use viaduct_services::ruleset::ServiceRules;
-
 use super::antispoof::PodMacs;
 use super::node_sets::NodeSets;
 use super::{ClusterRules, RulesetInterfaces};
@@ -25,9 +22,6 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<String> {
         .collect();
     let mut nodes = NodeSets::default();
     nodes.update(&options.routes);
-    let services = (fallback_options.services.as_deref())
-        .map(|it| ServiceRules::new(it, fallback_options.dsr));
-    let policies = fallback_options.policies.as_ref().map(PolicyRules::new);
     let table = super::build_table(
         options,
         &macs,
@@ -42,8 +36,8 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<String> {
             .masquerade
             .then_some(&*fallback_options.masquerade_exempt),
         ClusterRules {
-            services: services.as_ref(),
-            policies: policies.as_ref(),
+            services: fallback_options.services.as_ref().map(|it| &it.table),
+            policies: fallback_options.policies.as_ref().map(|it| &it.table),
             dns: Some(&fallback_options.dns_fallbacks),
             lacks_zones: false,
         },

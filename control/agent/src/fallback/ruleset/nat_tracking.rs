@@ -1,0 +1,110 @@
+//! The nftables rules that mark NATed packets, so that the eBPF programs track their connections
+//! (`router/bpf/translated.h`) and offload the long-lived ones (`router/bpf/nat.h`).
+
+use viaduct_fib::{ANSWER_MARK, MAYBE_ANSWER_MARK, RETURNED_MARK, SERVED_MARK, TRANSLATED_MARK};
+use viaduct_nftables::Field::{
+    CtDirection, CtState, CtStatus, Daddr, Iifname, L4Proto, Mark, Oifname, Saddr,
+};
+use viaduct_nftables::{Chain, Element, Family, Hook, Rule, Set, Table, Value, priority};
+
+use super::{antispoof, of_family};
+use crate::fallback::plan;
+use crate::options::NetworkOptions;
+
+/// The set of the interfaces whose eBPF programs track NATed connections.
+const TRACKING_INTERFACES: &str = "followed";
+/// The transport protocols that the eBPF programs track.
+const PROTOCOLS: [Value; 3] = [Value::TCP, Value::UDP, Value::SCTP];
+const BOTH_DIRECTIONS: &str = "translated_both_ways";
+const REPLIES: &str = "translated_answers";
+
+/// Adds the chains that mark DNATed connections, and the chain for the replies that the eBPF
+/// programs pass to the kernel. `interfaces` are those whose programs track NATed connections.
+///
+/// If the agent implements Services, the chains also set the offload marks, unless other software
+/// has marked the packet.
+pub(super) fn fill(
+    table: &mut Table,
+    network: &NetworkOptions,
+    interfaces: &[&str],
+    underlay: Value,
+    has_services: bool,
+) {
+    table.add_set(TRACKING_INTERFACES, Set::new([Oifname]));
+    for name in interfaces {
+        table.insert(TRACKING_INTERFACES, Element::new(Value::interface(name)));
+    }
+    // `ct status` never matches an untracked packet, even when negated. The rule therefore selects
+    // DNATed packets instead of excluding the others.
+    let select_dnated = Rule::new()
+        .has_flag(CtStatus, Value::DNAT)
+        .is_any_of(L4Proto, PROTOCOLS)
+        .goto(BOTH_DIRECTIONS);
+    table.add_chain(
+        "translated_by_pods",
+        Chain::filter(Hook::Postrouting, priority::SRCNAT + 10, [select_dnated]),
+    );
+    table.add_chain(BOTH_DIRECTIONS, mark_requests(network, has_services));
+    let reply_rules = has_services.then(|| mark_replies(underlay));
+    table.add_chain(REPLIES, Chain::new(reply_rules.into_iter().flatten()));
+    table.add_chain("unknown", invalid_replies());
+}
+
+/// Matches the packets whose connections the eBPF programs track: DNATed packets from a local pod
+/// to the cluster that travel in the original direction and leave through a tracking interface.
+pub(super) fn tracked_request(network: &NetworkOptions, family: Family) -> Rule {
+    Rule::new()
+        .has_flag(CtStatus, Value::DNAT)
+        .is(CtDirection, Value::ORIGINAL)
+        .is_any_of(L4Proto, PROTOCOLS)
+        .in_set(Oifname, TRACKING_INTERFACES)
+        .then(&local_pod_to_cluster(network, family))
+}
+
+fn local_pod_to_cluster(network: &NetworkOptions, family: Family) -> Rule {
+    Rule::new()
+        .in_set([Iifname, Saddr(family)], antispoof::pod_set(family))
+        .is_any_of(Daddr(family), of_family(&network.cluster_prefixes, family))
+}
+
+/// Returns the chain that marks DNATed packets going to pods or other nodes. It passes replies on
+/// to their own chain.
+fn mark_requests(network: &NetworkOptions, has_services: bool) -> Chain {
+    let mut rules = vec![
+        Rule::new().is(CtDirection, Value::REPLY).goto(REPLIES),
+        Rule::new()
+            .not_in_set(Oifname, TRACKING_INTERFACES)
+            .accept(),
+    ];
+    for family in plan::own_addresses(network).map(Family::of) {
+        rules.push(local_pod_to_cluster(network, family).set(Mark, TRANSLATED_MARK));
+    }
+    if has_services {
+        rules.push(Rule::new().is(Mark, 0_u32).set(Mark, SERVED_MARK));
+    }
+    Chain::new(rules)
+}
+
+/// Returns the rules that set the offload mark on replies going to clients.
+fn mark_replies(underlay: Value) -> [Rule; 2] {
+    let mark = Rule::new()
+        .is_any_of(Mark, [0, ANSWER_MARK])
+        .set(Mark, RETURNED_MARK);
+    [
+        Rule::new().in_set(Oifname, TRACKING_INTERFACES).then(&mark),
+        Rule::new().is(Oifname, underlay).then(&mark),
+    ]
+}
+
+/// Returns the base chain for replies from the eBPF programs that conntrack considers invalid.
+///
+/// An invalid reply belongs to a connection that conntrack has dropped, and its client would reject
+/// it. Fragments and ICMP errors may belong to connections that conntrack never saw.
+fn invalid_replies() -> Chain {
+    let invalid = |mark: u32| Rule::new().is(Mark, mark).has_flag(CtState, Value::INVALID);
+    let rules = [
+        invalid(ANSWER_MARK).counter().drop(),
+        invalid(MAYBE_ANSWER_MARK).notrack(),
+    ];
+    Chain::filter(Hook::Prerouting, priority::MANGLE, rules)
+}

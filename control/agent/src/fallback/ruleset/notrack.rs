@@ -1,0 +1,71 @@
+//! The nftables rules that exempt packets from conntrack.
+//!
+//! - Pod-to-pod packets bypass conntrack. The kernel sees only those that the workers leave to it,
+//!   and would consider such partial connections invalid. Packets of policy-enforced pods are
+//!   tracked, because their verdict depends on which side opened the connection.
+//! - VXLAN packets bypass conntrack in both directions. Otherwise each pod flow would create an
+//!   unreplied entry on the host.
+
+use viaduct_fib::{ANSWER_MARK, MAYBE_ANSWER_MARK};
+use viaduct_nftables::Field::{Daddr, DaddrType, Mark, Saddr, UdpDport};
+use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
+
+use super::{antispoof, of_family};
+use crate::fallback::plan;
+use crate::options::NetworkOptions;
+
+const BETWEEN_PODS: &str = "between_pods";
+
+/// Adds the chains that exempt VXLAN and pod-to-pod packets from conntrack.
+pub(super) fn fill(table: &mut Table, network: &NetworkOptions, has_policies: bool) {
+    table.add_chain(BETWEEN_PODS, between_pods(has_policies));
+    table.add_chain("untracked", received(network));
+    let sent_vxlan = Rule::new().is(UdpDport, network.udp_port).notrack();
+    table.add_chain(
+        "untracked_out",
+        Chain::filter(Hook::Output, priority::RAW, [sent_vxlan]),
+    );
+}
+
+/// Returns the base chain for received packets. Replies that an eBPF program passes to the kernel
+/// for reverse NAT stay tracked.
+fn received(network: &NetworkOptions) -> Chain {
+    // Both marks, in one comparison.
+    const { assert!(MAYBE_ANSWER_MARK == ANSWER_MARK | 1 && ANSWER_MARK & 1 == 0) };
+    let mut rules = vec![
+        antispoof::validated_match(network).notrack().accept(),
+        Rule::new().is(Mark.masked(!1_u32), ANSWER_MARK).accept(),
+    ];
+    for family in plan::own_addresses(network).map(Family::of) {
+        let cluster = || of_family(&network.cluster_prefixes, family);
+        rules.push(
+            Rule::new()
+                .is_any_of(Saddr(family), cluster())
+                .is_any_of(Daddr(family), cluster())
+                .goto(BETWEEN_PODS),
+        );
+    }
+    rules.push(
+        Rule::new()
+            .is(UdpDport, network.udp_port)
+            .is(DaddrType, Value::LOCAL)
+            .notrack(),
+    );
+    Chain::filter(Hook::Prerouting, priority::RAW, rules)
+}
+
+/// Returns the chain that exempts pod-to-pod packets from conntrack. Packets of pods that a network
+/// policy selects are still tracked.
+fn between_pods(has_policies: bool) -> Chain {
+    let mut rules = Vec::new();
+    if has_policies {
+        for family in Family::ALL {
+            let selected_pods = format!("policed{}", family.suffix());
+            for address in [Saddr(family), Daddr(family)] {
+                rules.push(Rule::new().in_set(address, &*selected_pods).accept());
+            }
+        }
+    }
+    rules.push(Rule::new().is_not(DaddrType, Value::LOCAL).notrack());
+    Chain::new(rules)
+}

@@ -1,0 +1,124 @@
+//! The nftables rules for source NAT.
+//!
+//! - Packets that enter the tunnel with a source outside the cluster, and DNATed pod-to-pod packets
+//!   (Service or `hostPort`), are SNATed to the node's overlay address. The reply then returns to
+//!   this node's kernel, which can reverse the NAT, rather than to a worker. Local pods' packets
+//!   keep their source if eBPF programs track the connection ([`nat_tracking`]).
+//! - That SNAT runs before other source NAT, such as kube-proxy's at `srcnat`. At equal priority
+//!   the kernel runs the newest chain first, and a reply to the node's underlay IP would bypass the
+//!   tunnel.
+//! - The SNAT of a DNATed connection picks a random source port, as in kube-proxy. Two clients with
+//!   the same port could otherwise race for one conntrack tuple, and one would lose its packet.
+//! - Masqueraded pod traffic that leaves the cluster keeps its source port if possible, which NAT
+//!   traversal (STUN) relies on.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use viaduct_nftables::Field::{CtStatus, Daddr, Mark, Oifname, Saddr};
+use viaduct_nftables::{Chain, Family, Hook, Rule, SourcePort, Table, Value, priority};
+use viaduct_services::ruleset::dnat_matches;
+
+use super::{LOOPBACK, antispoof, nat_tracking, of_family};
+use crate::fallback::plan;
+use crate::options::NetworkOptions;
+
+/// The mark bit with which kube-proxy requests masquerading (`--iptables-masquerade-bit`).
+const KUBE_PROXY_MASQUERADE_BIT: u32 = 1 << 14;
+
+/// The inputs of the source NAT rules.
+pub(super) struct SourceNat<'a> {
+    pub(super) network: &'a NetworkOptions,
+    /// The names of the VXLAN devices.
+    pub(super) overlay: &'a [Value],
+    /// The name of the underlay interface.
+    pub(super) underlay: Value,
+    /// Whether the agent implements Services.
+    pub(super) has_services: bool,
+}
+
+impl SourceNat<'_> {
+    /// Adds the source NAT chains to `table`. If `masquerade` is `Some`, pod traffic that leaves
+    /// the cluster is masqueraded, except to the listed prefixes.
+    pub(super) fn fill(&self, table: &mut Table, masquerade: Option<&[IpNet]>) {
+        let own_addresses = || plan::own_addresses(self.network);
+        let snat = own_addresses().flat_map(|own| self.snat_rules(own));
+        table.add_chain(
+            "translated",
+            Chain::nat(Hook::Postrouting, priority::SRCNAT - 5, snat),
+        );
+        let egress = own_addresses().filter_map(|own| {
+            masquerade.map(|exempt| self.masquerade_egress(Family::of(own), exempt))
+        });
+        table.add_chain(
+            "outside",
+            Chain::nat(Hook::Postrouting, priority::SRCNAT, egress),
+        );
+    }
+
+    /// Returns the rules that bring replies back to this node, for the family of its overlay
+    /// address `own`.
+    fn snat_rules(&self, own: IpAddr) -> Vec<Rule> {
+        let family = Family::of(own);
+        let cluster = || of_family(&self.network.cluster_prefixes, family);
+        let dnated = || Rule::new().has_flag(CtStatus, Value::DNAT);
+        let into_tunnel = Rule::new()
+            .is_any_of(Oifname, self.overlay.iter().copied())
+            .is_none_of(Saddr(family), cluster());
+        let mut rules = vec![
+            dnated().then(&into_tunnel).snat(own, SourcePort::Random),
+            into_tunnel.snat(own, SourcePort::Preserved),
+            self.keep_pod_source(family),
+            dnated()
+                .is_any_of(Saddr(family), cluster())
+                .is_any_of(Daddr(family), cluster())
+                .snat(own, SourcePort::Random),
+        ];
+        if self.has_services {
+            // Masquerade if the backend is another node's host. It would otherwise reply directly
+            // to the client, or see its own address as the source.
+            rules.extend(dnat_matches(family).map(|to_service| {
+                to_service
+                    .is(Oifname, self.underlay)
+                    .is_none_of(Daddr(family), cluster())
+                    .masquerade(SourcePort::Random)
+            }));
+        }
+        if family == Family::V4 {
+            // A pod cannot reply to 127.0.0.1, so SNAT `hostPort` connections from loopback.
+            rules.push(
+                dnated()
+                    .is(Saddr(family), LOOPBACK)
+                    .is_not(Oifname, Value::interface("lo"))
+                    .snat(own, SourcePort::Preserved),
+            );
+        }
+        rules
+    }
+
+    /// Returns the rule that skips SNAT for connections that the eBPF programs track, except for
+    /// hairpin traffic and packets that kube-proxy marked for masquerading.
+    fn keep_pod_source(&self, family: Family) -> Rule {
+        let rule = nat_tracking::tracked_request(self.network, family)
+            .not_in_set([Oifname, Saddr(family)], antispoof::pod_set(family));
+        // When the agent implements Services, it owns the marks, and kube-proxy's bit has no
+        // meaning.
+        if self.has_services {
+            rule.accept()
+        } else {
+            rule.is(Mark.masked(KUBE_PROXY_MASQUERADE_BIT), 0_u32)
+                .accept()
+        }
+    }
+
+    /// Returns the rule that masquerades pod traffic to destinations outside the cluster and
+    /// outside `exempt`.
+    fn masquerade_egress(&self, family: Family, exempt: &[IpNet]) -> Rule {
+        let cluster = of_family(&self.network.cluster_prefixes, family);
+        Rule::new()
+            .is_any_of(Saddr(family), of_family(&self.network.pod_prefixes, family))
+            .is_none_of(Daddr(family), cluster.chain(of_family(exempt, family)))
+            .is_none_of(Oifname, self.overlay.iter().copied())
+            .masquerade(SourcePort::Preserved)
+    }
+}
