@@ -1,6 +1,6 @@
 //! Measures the CPU time of one control-plane change, with 1,000 nodes and 10,000 prefixes. The
 //! time includes the thread that runs the agent and the agent's netlink sockets, and also child
-//! processes (`nft`).
+//! processes (the scan of the host's firewall).
 //!
 //! The first run has no kernel fallback. The second has it, so the kernel holds all entries.
 //! Requires root, to create network namespaces.

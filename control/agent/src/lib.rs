@@ -10,7 +10,6 @@
 
 mod binding;
 mod cidr_overlaps;
-pub mod container;
 mod data_plane;
 mod error;
 mod event_loop;
@@ -37,8 +36,8 @@ pub use data_plane::{DataPlane, DataPlaneError, PodAttachParams};
 pub use error::AgentError;
 pub use event_loop::{Agent, AgentHandle};
 pub use fallback::{
-    DenyCounter, FallbackError, Leftovers, LeftoversError, deny_counters, has_fallback,
-    preflight_problems, record_netns, ruleset,
+    DenyCounter, FallbackError, GATEWAY_V4, GATEWAY_V6, Leftovers, LeftoversError, deny_counters,
+    has_fallback, preflight_problems, record_netns, ruleset,
 };
 pub use netns_id::NetnsId;
 pub use next_hop::overlay_mtu;

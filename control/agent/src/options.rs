@@ -11,9 +11,10 @@ use viaduct_config::{Endpoint, RateConfig};
 use viaduct_encap::ecn::Dscp;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
 use viaduct_fib::{
-    BandwidthLimits, DnsFallbacks, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, Policies, Protocol,
-    RateLimit, Services,
+    BandwidthLimits, DnsFallbacks, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, Protocol, RateLimit,
 };
+use viaduct_policy::ruleset::PolicyRuleset;
+use viaduct_services::ruleset::ServiceRuleset;
 
 /// The maximum number of routes to other nodes. The limit is half the number of tunnels that the
 /// FIB can hold, because old and new tunnels coexist during an update.
@@ -64,8 +65,8 @@ pub struct FallbackOptions {
     pub masquerade: bool,
     /// Destinations exempt from masquerading, in addition to the cluster CIDRs.
     pub masquerade_exempt: Vec<IpNet>,
-    /// The initial Services, or `None` if another component implements Services.
-    pub services: Option<Arc<Services>>,
+    /// The initial Service rules, or `None` if another component implements Services.
+    pub services: Option<Arc<ServiceRuleset>>,
     /// Whether this node's Service backends reply directly to clients whose packets another node
     /// has forwarded here (direct server return).
     pub dsr: bool,
@@ -73,9 +74,9 @@ pub struct FallbackOptions {
     pub dns: bool,
     /// The initial servers that replace this node's DNS server while it is down.
     pub dns_fallbacks: DnsFallbacks,
-    /// The initial network policies, or `None` if policies are not enforced. If a policy selects a
-    /// pod, the kernel evaluates that pod's connections against the policies.
-    pub policies: Option<Arc<Policies>>,
+    /// The initial network policy rules, or `None` if policies are not enforced. If a policy
+    /// selects a pod, the kernel evaluates that pod's connections against the policies.
+    pub policies: Option<Arc<PolicyRuleset>>,
     /// Whether to remove the kernel's configuration for forwarding pod traffic when the agent shuts
     /// down. If `false`, the kernel keeps forwarding that traffic.
     pub remove_on_shutdown: bool,

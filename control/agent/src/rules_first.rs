@@ -4,7 +4,7 @@
 //!
 //! | State | Meaning | Effect |
 //! |---|---|---|
-//! | `Starting` | The first sync pass is running | The pass waits for `nft` |
+//! | `Starting` | The first sync pass is running | The pass waits for the write |
 //! | `Unsynced` | No pass has completed | The table is written before any device or route |
 //! | `Outdated` | The table writer lacks the current policies | Attached pods stay as they are |
 //! | `Submitted` | The kernel may lack the current policies | Attached pods stay as they are |
@@ -118,8 +118,8 @@ pub(crate) enum PodRules {
 impl PodGate {
     /// Returns the gate's next state, given `rules`, the status of the pod's nftables rules.
     /// `selected` is `true` if a network policy selects the pod. The gate opens once the rules are
-    /// installed. If no policy selects the pod, the gate also opens when `nft` fails to write the
-    /// rules. That failure is reported as a problem.
+    /// installed. If no policy selects the pod, the gate also opens when the rules cannot be
+    /// written. That failure is reported as a problem.
     #[must_use]
     pub(crate) const fn next(self, rules: PodRules, selected: bool) -> Self {
         match (rules, selected) {

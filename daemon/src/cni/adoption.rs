@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use viaduct_agent::container::gateway;
 use viaduct_cni::protocol::{AddResult, AttachmentId};
 use viaduct_config::{Config, Endpoint, Mac, NetworkConfig};
 use viaduct_netlink::{
     Kernel, KernelEntries, KernelEntry, KernelError, KernelRouteTarget, LinkInfo,
 };
 
+use super::container::gateway;
 use super::naming::{is_host_interface, parse_alias};
 use crate::orchestrator::since_boot;
 use crate::state::checkpoint::ContainerRecord;

@@ -4,6 +4,7 @@
 //! `viaduct port add`.
 
 mod adoption;
+mod container;
 mod ipam;
 mod keyed_lock;
 mod naming;
@@ -16,9 +17,6 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use viaduct_agent::container::{
-    ContainerError, ContainerRoute, VethOptions, check, connect, gateway, remove,
-};
 use viaduct_agent::{PortState, StatusHandle, overlay_mtu};
 use viaduct_cni::protocol::{
     AddRequest, AddResult, AttachmentId, CniError, CniRequest, GcResult, PodName, PortMapping,
@@ -29,6 +27,9 @@ use viaduct_netlink::{ConntrackFlow, Kernel, delete_conntrack_entries};
 use viaduct_router::netns_cookie_of;
 
 pub(crate) use self::adoption::reconcile;
+use self::container::{
+    ContainerError, ContainerRoute, VethOptions, check, connect, gateway, remove,
+};
 pub(crate) use self::ipam::capacity::{capacity_error, prefix_usage};
 use self::ipam::pool::IpamPool;
 use self::keyed_lock::KeyedLock;

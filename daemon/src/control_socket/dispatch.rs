@@ -246,7 +246,7 @@ async fn policy_denials(state: &StateSnapshot) -> Vec<DenyCounter> {
     if !state.desired.config().policies {
         return Vec::new();
     }
-    // Without `nft` there are no rules either, and the status reports that.
+    // If nftables cannot be read, it cannot be written either, and the status reports that.
     deny_counters().await.unwrap_or_default()
 }
 

@@ -142,6 +142,12 @@ fn peers(config: &Config) -> Vec<IpAddr> {
     peers.filter_map(|(host, _)| host.parse().ok()).collect()
 }
 
+/// Returns whether this node accepts direct server return (DSR) packets from other nodes. It does
+/// so even if it sends none, so that nodes can switch modes one at a time.
+pub(crate) fn accepts_dsr(config: &Config) -> bool {
+    config.services && config.networks.iter().all(|it| vni(it.vni) != DSR_VNI)
+}
+
 /// Builds the reconciler's options from `config`. The options contain only the configured pods and
 /// routes. Pods and routes from other sources are not merged in yet.
 pub(crate) fn agent_options(config: &Config) -> AgentOptions {
@@ -170,9 +176,7 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
             masquerade: config.slow_path.masquerade,
             masquerade_exempt: config.slow_path.masquerade_exempt.clone(),
             services: None,
-            // Accept DSR packets even if this node sends none, so that nodes can switch modes one
-            // at a time.
-            dsr: config.services && config.networks.iter().all(|it| vni(it.vni) != DSR_VNI),
+            dsr: accepts_dsr(config),
             dns: config.dns.is_some(),
             dns_fallbacks: viaduct_fib::DnsFallbacks::new(),
             policies: None,

@@ -24,10 +24,10 @@ use crate::util::ttl_cache::TtlCache;
 /// How long the metrics and the readiness result are cached. The same interval is used between
 /// attempts to bind a listen address.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the policy denial counters are cached. Reading them requires running `nft`.
+/// How long the policy denial counters are cached. Reading them dumps every nftables rule.
 const POLICY_COUNTERS_TTL: Duration = Duration::from_secs(10);
 /// The timeout for reading the policy denial counters.
-const NFT_TIMEOUT: Duration = Duration::from_secs(3);
+const POLICY_COUNTERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 const PLAIN: &str = "text/plain; charset=utf-8";
 
@@ -124,8 +124,8 @@ impl MetricsService {
         let state = self.handlers.orchestrator.state();
         let refused = if state.desired.config().policies {
             let look = async |before: Option<_>| {
-                let found = timeout(NFT_TIMEOUT, deny_counters()).await;
-                // Without `nft` there are no rules either, and the status says why.
+                let found = timeout(POLICY_COUNTERS_TIMEOUT, deny_counters()).await;
+                // After a failed read, keep the previous values.
                 let found = found.ok().and_then(Result::ok).map(Arc::new);
                 found.or(before).unwrap_or_default()
             };

@@ -1,5 +1,5 @@
-//! Compiles the cluster's Services and network policies for this node. The work is incremental: its
-//! cost depends on the size of the change.
+//! Compiles the cluster's Services and network policies for this node, first into models and then
+//! into nftables rules. The work is incremental: its cost depends on the size of the change.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,9 +9,12 @@ use viaduct_fib::{DnsFallbacks, Isolation, Policies, Services};
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::{ObjectName, Objects, Pod, PodSubset};
 use viaduct_policy::PolicyCompiler;
+use viaduct_policy::ruleset::{PolicyRules, PolicyRuleset};
 use viaduct_services::ServiceCompiler;
+use viaduct_services::ruleset::{ServiceRules, ServiceRuleset};
 
 use super::node_ports::NodePortAddresses;
+use crate::datapath::options::accepts_dsr;
 use crate::kubernetes::dns_service::{self, DnsFailover};
 use crate::load_balancer::AddressAssigner;
 use crate::policy::{AddressReuseTracker, LocalPodAddresses};
@@ -19,13 +22,21 @@ use crate::state::desired::DesiredState;
 use crate::state::local_pods::labelled_pods;
 
 /// Compiles Services and network policies, and caches the results between updates.
+///
+/// One instance must compile every ruleset that the agent receives, from its initial options on.
+/// It holds the policy generation, the chain numbers and the backend slots, which must not restart
+/// while the agent runs.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterCompiler {
     /// Decides the Services' external addresses.
     pub(crate) assigner: AddressAssigner,
     services: ServiceCompiler,
+    /// `None` until the first Service ruleset is compiled.
+    service_rules: Option<ServiceRules>,
     node_ports: NodePortAddresses,
     policies: PolicyCompiler,
+    /// `None` until the first policy ruleset is compiled.
+    policy_rules: Option<PolicyRules>,
     former: AddressReuseTracker,
     local_pods: PodSubset,
     dns: DnsFailover,
@@ -79,6 +90,18 @@ impl ClusterCompiler {
         Some(Arc::new(services))
     }
 
+    /// Compiles the nftables rules for `services`, the result of [`Self::services`].
+    pub(crate) fn service_ruleset(
+        &mut self,
+        config: &Config,
+        services: &Services,
+    ) -> Arc<ServiceRuleset> {
+        let create = || ServiceRules::new(services, accepts_dsr(config));
+        let rules = self.service_rules.get_or_insert_with(create);
+        rules.update(services);
+        Arc::new(rules.ruleset())
+    }
+
     /// Returns the DNS servers that receive queries while the node-local DNS server is down.
     /// `own_dns` holds the local server's addresses, and `services` is the result of
     /// [`Self::services`].
@@ -129,5 +152,20 @@ impl ClusterCompiler {
             policies.isolated.insert(address, Arc::clone(&closed));
         }
         Some(Arc::new(policies))
+    }
+
+    /// Compiles the nftables rules for `policies`. The policy generation advances if they may be
+    /// stricter than those of the previous call.
+    pub(crate) fn policy_ruleset(
+        &mut self,
+        config: &Config,
+        policies: &Arc<Policies>,
+    ) -> Arc<PolicyRuleset> {
+        let default_network = config.networks.first();
+        let cluster = default_network.map_or(&[][..], |it| &it.cluster_prefixes);
+        let create = || PolicyRules::new(policies, cluster);
+        let rules = self.policy_rules.get_or_insert_with(create);
+        rules.update(policies, cluster);
+        Arc::new(rules.ruleset())
     }
 }

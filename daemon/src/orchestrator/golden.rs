@@ -43,8 +43,10 @@ fn render(more: &str) -> String {
     let dns = config.dns.as_ref().map_or(&[][..], |dns| &dns.listen);
     let mut compiled = ClusterCompiler::default();
     let fallback = options.fallback.as_mut().expect("the kernel fallback");
-    fallback.services = compiled.services(&config, Some(&state), dns);
-    fallback.policies = compiled.policies(&desired, Some(&state));
+    let services = compiled.services(&config, Some(&state), dns);
+    fallback.services = services.map(|it| compiled.service_ruleset(&config, &it));
+    let policies = compiled.policies(&desired, Some(&state));
+    fallback.policies = policies.map(|it| compiled.policy_ruleset(&config, &it));
     normalize(&ruleset(&options, OVERLAY_MTU).expect("a ruleset"))
 }
 

@@ -169,7 +169,9 @@ impl Orchestrator {
         self.save();
         if let Some(services) = &self.state.services {
             // The Services may have changed since the reconciler started.
-            let _ = self.agent.set_services(Arc::clone(services)).await;
+            let config = self.state.desired.config();
+            let ruleset = self.compiled.service_ruleset(config, services);
+            let _ = self.agent.set_services(ruleset).await;
         }
         loop {
             tokio::select! {
@@ -467,8 +469,9 @@ impl Orchestrator {
         }
         self.state.services.clone_from(&services);
         if let Some(services) = services {
+            let ruleset = self.compiled.service_ruleset(config, &services);
             // This fails only if the reconciler has exited, and then the agent exits too.
-            let _ = self.agent.set_services(services).await;
+            let _ = self.agent.set_services(ruleset).await;
         }
     }
 
@@ -488,9 +491,11 @@ impl Orchestrator {
 
     async fn set_policies(&mut self, policies: Option<Arc<Policies>>) {
         if let Some(policies) = policies.filter(|it| self.policies.as_ref() != Some(it)) {
-            self.policies = Some(Arc::clone(&policies));
+            let config = self.state.desired.config();
+            let ruleset = self.compiled.policy_ruleset(config, &policies);
+            self.policies = Some(policies);
             // This fails only if the reconciler has exited, and then the agent exits too.
-            let _ = self.agent.set_policies(policies).await;
+            let _ = self.agent.set_policies(ruleset).await;
         }
     }
 

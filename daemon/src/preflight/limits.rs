@@ -82,7 +82,7 @@ fn check_memlock_limit(options: &RouterOptions, hard: u64) -> Option<Finding> {
 
 /// Checks that the hard `RLIMIT_NOFILE` limit, `hard`, is high enough. Each worker needs several
 /// file descriptors, and each pod needs at least one socket. Further descriptors are needed for
-/// netlink, clients and `nft`.
+/// netlink, clients and the scan of the host's firewall.
 fn check_nofile_limit(options: &RouterOptions, pods: usize, hard: u64) -> Option<Finding> {
     let wanted = 64 + 8 * options.workers as u64 + 2 * pods as u64;
     (hard < wanted).then(|| {

@@ -75,8 +75,7 @@ pub(crate) fn findings(config: &Config, running: bool) -> Vec<Finding> {
     }));
     if config.slow_path.enabled && !is_on_path("nft") {
         findings.push(Finding::warning(
-            "nft is not in PATH: the kernel fallback does not drop spoofed packets from pods, and \
-             flows that the kernel NATs (Services, hostPorts) may break; install nftables",
+            "nft is not in PATH: the host's firewall rules cannot be checked; install nftables",
         ));
     }
     findings.extend(gateway_conflicts(config));

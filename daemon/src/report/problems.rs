@@ -70,7 +70,7 @@ fn kernel_fallback(view: &ReportView<'_>) -> Vec<NodeProblem> {
         if fallback.not_ready.as_ref() != Some(text) {
             return NodeProblem::minor("kernel", text.clone(), None);
         }
-        let fix = "check that `nft list tables` works where the agent runs, and look for very large \
+        let fix = "check that the kernel supports nftables (nf_tables), and look for very large \
                    policies or Services; the agent keeps retrying";
         NodeProblem::serious("kernel", text.clone(), Some(fix.to_owned()))
             .with_key("nftables".to_owned())

@@ -115,7 +115,7 @@ pub(super) fn initial_remote_pods(
 }
 
 /// Compiles the Services and policies into `options`, so that they are already part of the first
-/// nftables ruleset that the agent installs.
+/// nftables ruleset that the agent installs. The returned compiler must compile all later rulesets.
 pub(super) fn initial_compile(
     options: &mut AgentOptions,
     desired: &DesiredState,
@@ -127,11 +127,13 @@ pub(super) fn initial_compile(
         (compiled.assigner).set_peers(desired.config(), &nodes.borrow());
     }
     if let Some(slow_path) = &mut options.fallback {
-        slow_path.services = compiled.services(desired.config(), state, own_dns);
-        let services = slow_path.services.as_deref();
-        slow_path.dns_fallbacks =
-            compiled.dns_fallbacks(desired.config(), state, services, own_dns);
-        slow_path.policies = compiled.policies(desired, state);
+        let config = desired.config();
+        let services = compiled.services(config, state, own_dns);
+        let services = services.as_deref();
+        slow_path.services = services.map(|it| compiled.service_ruleset(config, it));
+        slow_path.dns_fallbacks = compiled.dns_fallbacks(config, state, services, own_dns);
+        let policies = compiled.policies(desired, state);
+        slow_path.policies = policies.map(|it| compiled.policy_ruleset(config, &it));
     }
     compiled
 }

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot};
-use viaduct_fib::{DnsFallbacks, Policies, Services};
+use viaduct_fib::DnsFallbacks;
+use viaduct_policy::ruleset::PolicyRuleset;
+use viaduct_services::ruleset::ServiceRuleset;
 
 use super::Agent;
 use crate::data_plane::DataPlane;
@@ -21,9 +23,9 @@ pub(super) enum AgentRequest {
     /// Replaces the pods and routes, and sends the result on the reply channel.
     Reconfigure(Vec<PortOptions>, Vec<RouteOptions>, ReconfigureReply),
     /// Replaces the Services.
-    Services(Arc<Services>),
+    Services(Arc<ServiceRuleset>),
     /// Replaces the network policies.
-    Policies(Arc<Policies>),
+    Policies(Arc<PolicyRuleset>),
     /// Replaces the fallback DNS servers, which receive queries while the agent's own DNS server is
     /// down.
     DnsFallbacks(DnsFallbacks),
@@ -61,7 +63,7 @@ impl AgentHandle {
     /// # Errors
     ///
     /// Returns [`AgentError::Stopped`] if the agent has stopped.
-    pub async fn set_services(&self, services: Arc<Services>) -> Result<(), AgentError> {
+    pub async fn set_services(&self, services: Arc<ServiceRuleset>) -> Result<(), AgentError> {
         let sent = self.0.send(AgentRequest::Services(services)).await;
         sent.map_err(|_| AgentError::Stopped)
     }
@@ -81,10 +83,13 @@ impl AgentHandle {
     /// A pod that is added later is subject to them as soon as it is added. Has no effect if the
     /// agent was started without policy support.
     ///
+    /// Every ruleset, including the initial one, must come from the same `PolicyRules`. Otherwise
+    /// a policy generation could repeat, and a denied connection could stay offloaded.
+    ///
     /// # Errors
     ///
     /// Returns [`AgentError::Stopped`] if the agent has stopped.
-    pub async fn set_policies(&self, policies: Arc<Policies>) -> Result<(), AgentError> {
+    pub async fn set_policies(&self, policies: Arc<PolicyRuleset>) -> Result<(), AgentError> {
         let sent = self.0.send(AgentRequest::Policies(policies)).await;
         sent.map_err(|_| AgentError::Stopped)
     }
@@ -99,7 +104,7 @@ impl<D: DataPlane> Agent<D> {
             AgentRequest::Reconfigure(ports, routes, reply) => (ports, routes, reply),
             AgentRequest::Services(services) => {
                 let fallback = self.fallback.as_mut();
-                if fallback.is_some_and(|it| it.set_services(&services)) {
+                if fallback.is_some_and(|it| it.set_services(services)) {
                     self.fallback_sync_at = Some(now);
                     self.reconcile_once().await;
                 }
@@ -115,7 +120,7 @@ impl<D: DataPlane> Agent<D> {
             }
             AgentRequest::Policies(policies) => {
                 let fallback = self.fallback.as_mut();
-                if fallback.is_some_and(|it| it.set_policies(&policies)) {
+                if fallback.is_some_and(|it| it.set_policies(policies)) {
                     // Return flows offloaded under the old policies to the kernel before its rules
                     // change.
                     self.sync_policies();

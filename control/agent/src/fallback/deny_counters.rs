@@ -3,8 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use serde_json::Value;
-use viaduct_nftables::{Nft, NftError, TABLE};
+use viaduct_nftables::query::{self, InstalledRule};
+use viaduct_nftables::{NftError, Verdict};
+
+/// The verdict maps from a pod's IPv4 address to its policy chain, each with a flag that is `true`
+/// for ingress. The names of the IPv6 maps end in `6`.
+const DISPATCH_MAPS: [(&str, bool); 6] = [
+    ("policies_in", true),
+    ("policies_out", false),
+    ("turned_in", true),
+    ("turned_out", false),
+    ("audits_in", true),
+    ("audits_out", false),
+];
+
+/// The IPs of the pods that each policy chain applies to. A key holds the chain's name, and a flag
+/// that is `true` for ingress.
+type PodsByChain = BTreeMap<(String, bool), BTreeSet<IpAddr>>;
 
 /// The number of packets that the nftables chain of a network policy has denied since the chain's
 /// rules last changed. For audit-only policies, the counter holds the packets that would have been
@@ -31,60 +46,36 @@ pub struct DenyCounter {
 /// restarts at 0 when the rules of its nftables chain change.
 ///
 /// # Errors
-/// Fails if `nft` cannot list the rules or the maps.
-pub async fn deny_counters() -> Result<Vec<DenyCounter>, String> {
-    let nft = Nft::default();
-    let read = async {
-        let rules = nft.ruleset_of("inet").await?;
-        let mut maps = Vec::new();
-        for (map, ingress) in [
-            ("policies_in", true),
-            ("policies_out", false),
-            ("turned_in", true),
-            ("turned_out", false),
-            ("audits_in", true),
-            ("audits_out", false),
-        ] {
-            for six in ["", "6"] {
-                maps.push((nft.map(&format!("{map}{six}")).await?, ingress));
-            }
-        }
-        Ok::<_, NftError>((rules, maps))
-    };
-    let (rules, maps) = read.await.map_err(|error| error.to_string())?;
-    let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
-    let maps: Vec<_> = maps.iter().map(|(text, it)| (parse(text), *it)).collect();
-    Ok(parse_counters(&parse(&rules), &maps))
-}
-
-/// Extracts the deny counters from `rules`, an nftables listing in JSON. Each element of `maps`
-/// holds a verdict map from pod IP to chain, and a flag that is `true` if the map is for ingress.
-fn parse_counters(rules: &Value, maps: &[(Value, bool)]) -> Vec<DenyCounter> {
-    let mut chains = BTreeMap::<(String, bool), BTreeSet<IpAddr>>::new();
-    for (map, ingress) in maps {
-        for element in objects(map, "map").flat_map(|it| list(&it["elem"])) {
-            let address = element[0].as_str().and_then(|it| it.parse().ok());
-            let chain = element[1]["jump"]["target"].as_str();
-            if let Some((address, chain)) = address.zip(chain) {
-                let pods = chains.entry((chain.to_owned(), *ingress)).or_default();
-                pods.insert(address);
+/// Fails if the rules or the maps cannot be read from the kernel.
+pub async fn deny_counters() -> Result<Vec<DenyCounter>, NftError> {
+    let rules = query::installed_rules().await?;
+    let mut chains = PodsByChain::new();
+    for (map, ingress) in DISPATCH_MAPS {
+        for map in [map.to_owned(), format!("{map}6")] {
+            for (address, verdict) in query::address_verdicts(&map).await? {
+                if let Verdict::Jump(chain) = verdict {
+                    let pods = chains.entry((chain.to_string(), ingress)).or_default();
+                    pods.insert(address);
+                }
             }
         }
     }
+    Ok(attribute_counters(&rules, chains))
+}
+
+/// Sums the counters in `rules` by chain and policy rule, and attributes each sum to the pods that
+/// the chain applies to.
+fn attribute_counters(rules: &[InstalledRule], mut chains: PodsByChain) -> Vec<DenyCounter> {
     let mut counts = BTreeMap::<&str, BTreeMap<Option<&str>, u64>>::new();
-    let mut gotos = BTreeSet::new();
-    let rules = objects(rules, "rule").filter(|rule| rule["table"] == TABLE);
+    let mut gotos = BTreeSet::<(&str, &str)>::new();
     for rule in rules {
-        let chain = rule["chain"].as_str().unwrap_or_default();
-        let statement = |what: &str| list(&rule["expr"]).find_map(|it| it.get(what));
-        if let Some(counter) = statement("counter") {
-            let packets = counter["packets"].as_u64();
+        if let Some(packets) = rule.packets {
             // A comment without a space names only the direction, not a rule.
-            let by = rule["comment"].as_str().filter(|it| it.contains(' '));
-            let counts = counts.entry(chain).or_default();
-            *counts.entry(by).or_default() += packets.unwrap_or(0);
-        } else if let Some(next) = statement("goto").and_then(|it| it["target"].as_str()) {
-            gotos.insert((chain, next));
+            let policy_rule = rule.comment.as_deref().filter(|it| it.contains(' '));
+            let counts = counts.entry(rule.chain.as_str()).or_default();
+            *counts.entry(policy_rule).or_default() += packets;
+        } else if let Some(Verdict::Goto(next)) = &rule.verdict {
+            gotos.insert((rule.chain.as_str(), &**next));
         }
     }
     // Admin policy chains `goto` further chains, which apply to the same pods.
@@ -113,57 +104,44 @@ fn parse_counters(rules: &Value, maps: &[(Value, bool)]) -> Vec<DenyCounter> {
     all
 }
 
-fn objects<'a>(listing: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-    list(&listing["nftables"]).filter_map(move |it| it.get(kind))
-}
-
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn denied_packets_are_attributed_to_selected_pods() {
-        let rule = |table: &str, chain: &str, expr: Value| json!({ "rule": { "table": table, "chain": chain, "expr": expr } });
-        let drop = |packets: u64| json!([{ "match": {} }, { "counter": { "packets": packets, "bytes": 1 } }, { "drop": null }]);
-        let rules = json!({ "nftables": [
-            { "metainfo": {} },
-            rule("viaduct", "policy_1", json!([{ "return": null }])),
-            rule("viaduct", "policy_1", drop(3)),
-            rule("viaduct", "policy_2", drop(4)),
-            json!({ "rule": { "table": "viaduct", "chain": "policy_2", "expr": drop(6), "comment": "ingress rule 1 of admin" } }),
-            json!({ "rule": { "table": "viaduct", "chain": "policy_2", "expr": drop(1), "comment": "ingress" } }),
-            rule("viaduct", "policy_2", json!([{ "goto": { "target": "policy_1" } }])),
-            rule("viaduct", "policy_3", drop(0)),
-            rule("viaduct", "audit_1", json!([{ "counter": { "packets": 5 } }, { "return": null }])),
-            rule("other", "policy_1", drop(99)),
-        ]});
-        let map =
-            |elements: Value| json!({ "nftables": [{ "map": { "name": "x", "elem": elements } }] });
-        let to = |chain: &str| json!({ "jump": { "target": chain } });
-        let maps = [
-            (
-                map(json!([
-                    ["10.0.0.1", to("policy_1")],
-                    ["10.0.0.2", to("policy_2")]
-                ])),
-                true,
-            ),
-            (map(json!([["10.0.0.1", to("policy_3")]])), false),
-            (map(json!([["10.0.0.1", to("audit_1")]])), true),
-            (json!({}), true),
+        let rule = |chain: &str, packets, verdict| InstalledRule {
+            chain: chain.to_owned(),
+            comment: None,
+            packets,
+            verdict: Some(verdict),
+        };
+        let commented = |packets, comment: &str| InstalledRule {
+            comment: Some(comment.to_owned()),
+            ..rule("policy_2", Some(packets), Verdict::Drop)
+        };
+        let rules = [
+            rule("policy_1", None, Verdict::Return),
+            rule("policy_1", Some(3), Verdict::Drop),
+            rule("policy_2", Some(4), Verdict::Drop),
+            commented(6, "ingress rule 1 of admin"),
+            commented(1, "ingress"),
+            rule("policy_2", None, Verdict::Goto("policy_1".into())),
+            rule("policy_3", Some(0), Verdict::Drop),
+            rule("audit_1", Some(5), Verdict::Return),
         ];
-        let pods = |all: &[&str]| {
+        let pods = |all: &[&str]| -> BTreeSet<IpAddr> {
             all.iter()
                 .map(|it| it.parse().expect("an address"))
                 .collect()
         };
-        let refused = |chain: &str, all: &[&str], packets, audited| DenyCounter {
+        let chains = PodsByChain::from([
+            (("policy_1".to_owned(), true), pods(&["10.0.0.1"])),
+            (("policy_2".to_owned(), true), pods(&["10.0.0.2"])),
+            (("policy_3".to_owned(), false), pods(&["10.0.0.1"])),
+            (("audit_1".to_owned(), true), pods(&["10.0.0.1"])),
+        ]);
+        let denied = |chain: &str, all: &[&str], packets, audited| DenyCounter {
             rule: None,
             chain: chain.to_owned(),
             pods: pods(all),
@@ -173,14 +151,14 @@ mod tests {
         };
         let by_rule = DenyCounter {
             rule: Some("ingress rule 1 of admin".to_owned()),
-            ..refused("policy_2", &["10.0.0.2"], 6, false)
+            ..denied("policy_2", &["10.0.0.2"], 6, false)
         };
         assert_eq!(
-            parse_counters(&rules, &maps),
+            attribute_counters(&rules, chains),
             [
-                refused("audit_1", &["10.0.0.1"], 5, true),
-                refused("policy_1", &["10.0.0.1", "10.0.0.2"], 3, false),
-                refused("policy_2", &["10.0.0.2"], 5, false),
+                denied("audit_1", &["10.0.0.1"], 5, true),
+                denied("policy_1", &["10.0.0.1", "10.0.0.2"], 3, false),
+                denied("policy_2", &["10.0.0.2"], 5, false),
                 by_rule,
             ]
         );

@@ -1,5 +1,5 @@
-//! Keeps Viaduct's nftables table in sync, and scans the host's other tables. `nft` runs in
-//! background tasks and its results arrive as events, so the agent never blocks on it.
+//! Keeps Viaduct's nftables table in sync, and scans the host's other tables. Both run in the
+//! background and their results arrive as events, so the agent never blocks on them.
 //!
 //! A pod's kernel routes and forwarding do wait for the table: they are set up only once its
 //! anti-spoofing rules are installed ([`Firewall::pod_rules`]). A deleted pod loses its routes
@@ -7,20 +7,18 @@
 
 use std::time::Instant;
 
-use viaduct_nftables::{
-    NftError, ReconcileUrgency, Table, TableEvent, TableWriter, WRITE_WAIT_TIMEOUT,
-};
+use viaduct_nftables::{ReconcileUrgency, Table, TableEvent, TableWriter, WRITE_WAIT_TIMEOUT};
 
-use super::host_firewall::{FirewallFindings, FirewallProbes, HostScan};
+use super::host_firewall::{FirewallProbes, HostScan, ScanResult};
 use super::ruleset::antispoof;
 use crate::rules_first::PodRules;
 
-/// The result of a background `nft` task, or an nftables notification from the kernel.
+/// The result of a background write or scan, or an nftables notification from the kernel.
 pub(crate) struct FirewallEvent(FirewallEventKind);
 
 enum FirewallEventKind {
     Table(TableEvent),
-    Scanned(Result<FirewallFindings, NftError>),
+    Scanned(ScanResult),
 }
 
 /// Writes Viaduct's nftables table, and scans the host's other firewall rules.
@@ -57,7 +55,7 @@ impl Firewall {
                 let soon = self.table.handle_event(event);
                 // The writer returns `None` for its own transactions.
                 if is_transaction && soon.is_some() {
-                    self.scan.request();
+                    self.scan.on_ruleset_change();
                 }
                 soon
             }
@@ -68,10 +66,8 @@ impl Firewall {
         }
     }
 
-    /// Schedules a full comparison of the installed nftables table with the desired one, and a new
-    /// scan of the host's firewall. Call this when events might have been lost.
+    /// Schedules a new scan of the host's firewall, because iptables-legacy sends no notifications.
     pub(super) fn request_resync(&mut self) {
-        self.table.request_drift_check();
         self.scan.request();
     }
 
@@ -122,17 +118,17 @@ impl Firewall {
     /// Returns messages about failures to maintain Viaduct's nftables table, and about host
     /// firewall rules that block traffic.
     pub(super) fn problems(&self) -> Vec<String> {
-        // Without a table there is nothing to compare.
-        let unseen = self.table.read_error().filter(|_| !self.table.has_failed());
-        let unseen = unseen.map(|error| {
+        // Without a table there is nothing to repair.
+        let unmonitored = self.table.read_error().filter(|_| !self.table.has_failed());
+        let unmonitored = unmonitored.map(|error| {
             format!(
-                "cannot read the nftables table: {error}; changes by other programs are not \
+                "cannot monitor the nftables table: {error}; changes by other programs are not \
                  repaired"
             )
         });
         self.failure_text()
             .into_iter()
-            .chain(unseen)
+            .chain(unmonitored)
             .chain(self.scan.findings.problems.iter().cloned())
             .collect()
     }

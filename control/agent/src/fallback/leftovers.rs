@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use tracing::info;
 use viaduct_netlink::{Kernel, KernelError};
-use viaduct_nftables::{Listing, Nft, NftError};
+use viaduct_nftables::query;
 
 use super::sysctl_store::{self, SysctlFileOrigin, SysctlStore};
 use crate::netns_id::NetnsId;
@@ -83,15 +83,9 @@ impl Leftovers {
         let origin = sysctl_store::origin(file, &netns);
         Kernel::wait_for_owner_aliases().await;
         let (_, devices) = kernel.links().await?;
-        // Without nft there is no table.
-        let (listing, unread) = match Nft::default().list_outline().await {
-            Ok(listing) => (listing, None),
-            Err(error @ NftError::Killed(_)) => (None, Some(error)),
-            Err(_) => (None, None),
-        };
-        let comment = listing.as_deref().map(Listing::parse);
-        let comment = comment.as_ref().and_then(Listing::comment);
-        let table_owner = comment.and_then(viaduct_nftables::owner);
+        let comment = query::table_comment().await;
+        let table_owner = comment.as_ref().ok().and_then(Option::as_deref);
+        let table_owner = table_owner.and_then(viaduct_nftables::owner);
         let served = server_interface::owner(kernel).await?;
         let owners = devices.iter().filter_map(|device| device.owner.as_deref());
         let owners = owners.chain(table_owner).chain(served.as_deref());
@@ -112,7 +106,7 @@ impl Leftovers {
         // Routes and addresses carry no node name. They belong to the namespace's only agent, which
         // a device, the table or the file identifies.
         let kernel = owner.is_some() || origin == SysctlFileOrigin::Here;
-        if let Some(error) = unread.as_ref().filter(|_| !kernel) {
+        if let Some(error) = comment.as_ref().err().filter(|_| !kernel) {
             return Err(LeftoversError::Unread(error.to_string()));
         }
         Ok(Self {
@@ -120,7 +114,7 @@ impl Leftovers {
             netns,
             origin,
             owns_entries: kernel,
-            has_table: kernel && (listing.is_some() || unread.is_some()),
+            has_table: kernel && !matches!(comment, Ok(None)),
         })
     }
 
@@ -142,9 +136,7 @@ impl Leftovers {
             removed += usize::from(remove_server_interface(kernel).await?);
         }
         if self.has_table {
-            let removed = Nft::default()
-                .apply(&viaduct_nftables::delete_table_script())
-                .await;
+            let removed = query::delete_table().await;
             removed.map_err(|error| LeftoversError::Firewall(error.to_string()))?;
         }
         if self.origin == SysctlFileOrigin::EarlierBoot {

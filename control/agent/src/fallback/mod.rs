@@ -22,6 +22,7 @@ mod overlap_watch;
 mod plan;
 mod preflight;
 mod ruleset;
+mod stale_conntrack;
 mod sync;
 mod sync_entries;
 mod sysctl_store;
@@ -35,13 +36,13 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use tracing::{debug, info, warn};
-use viaduct_fib::{DnsFallbacks, Policies, Services};
+use viaduct_fib::{DnsFallbacks, Policies};
 use viaduct_netlink::{
     EntryChange, Kernel, KernelEntry, KernelEntryKey, KernelError, LinkInfo, VxlanDevice,
 };
-use viaduct_nftables::{Nft, ReconcileUrgency, Table, UPDATE_TIMEOUT};
-use viaduct_policy::ruleset::PolicyRules;
-use viaduct_services::ruleset::ServiceRules;
+use viaduct_nftables::{ReconcileUrgency, Table, UPDATE_TIMEOUT, query};
+use viaduct_policy::ruleset::PolicyRuleset;
+use viaduct_services::ruleset::ServiceRuleset;
 
 pub use self::deny_counters::{DenyCounter, deny_counters};
 use self::desired_entries::DesiredEntries;
@@ -51,11 +52,12 @@ use self::firewall::Firewall;
 pub(crate) use self::firewall::FirewallEvent;
 pub use self::leftovers::{Leftovers, LeftoversError};
 use self::overlap_watch::OverlapWatch;
-pub(crate) use self::plan::{GATEWAY_V4, GATEWAY_V6};
+pub use self::plan::{GATEWAY_V4, GATEWAY_V6};
 pub use self::preflight::preflight_problems;
 use self::ruleset::antispoof::PodMacs;
 use self::ruleset::node_sets::NodeSets;
 pub use self::ruleset::render::ruleset;
+use self::stale_conntrack::StaleConntrack;
 use self::sync_entries::remove_entries;
 use self::sysctl_store::SysctlStore;
 pub use self::sysctl_store::record_netns;
@@ -84,9 +86,10 @@ pub(crate) struct Fallback {
     /// The nftables set elements for other nodes.
     nodes: NodeSets,
     /// The Service rules, if this node implements Services.
-    services: Option<ServiceRules>,
+    services: Option<Arc<ServiceRuleset>>,
+    stale_conntrack: StaleConntrack,
     /// The network policy rules, if policies are enforced.
-    policies: Option<PolicyRules>,
+    policies: Option<Arc<PolicyRuleset>>,
     /// The servers that replace the agent's DNS server while it is down.
     pub(crate) dns: DnsFallbacks,
     /// Whether the kernel lacks support for conntrack zones. If so, the nftables rules for DNS must
@@ -118,6 +121,10 @@ impl Fallback {
     /// original sysctl values that a previous agent saved. This function changes nothing in the
     /// kernel. Call [`start`](Self::start) next.
     pub(crate) fn new(options: &FallbackOptions, overlaps: CidrOverlaps) -> Self {
+        let mut stale_conntrack = StaleConntrack::default();
+        if let Some(ruleset) = &options.services {
+            stale_conntrack.update(&ruleset.services);
+        }
         Self {
             node: options.node.clone(),
             sysctls: SysctlStore::load(options.saved_sysctls.clone(), options.netns.clone()),
@@ -127,9 +134,9 @@ impl Fallback {
             desired: DesiredEntries::default(),
             cache: EntryCache::new(),
             nodes: NodeSets::default(),
-            services: (options.services.as_deref())
-                .map(|services| ServiceRules::new(services, options.dsr)),
-            policies: options.policies.as_ref().map(PolicyRules::new),
+            services: options.services.clone(),
+            stale_conntrack,
+            policies: options.policies.clone(),
             dns: options.dns_fallbacks.clone(),
             lacks_zones: false,
             state: RulesetState::Starting,
@@ -201,35 +208,34 @@ impl Fallback {
     /// Updates the Services and starts writing their nftables rules. Returns `true` if a full sync
     /// is needed to apply the change. Every change needs a full sync until the first one has
     /// completed.
-    pub(crate) fn set_services(&mut self, services: &Services) -> bool {
-        let Some(rules) = &mut self.services else {
+    pub(crate) fn set_services(&mut self, ruleset: Arc<ServiceRuleset>) -> bool {
+        let Some(current) = self.services.as_mut().filter(|it| **it != ruleset) else {
             return false;
         };
-        if !rules.update(services) {
-            return false;
-        }
+        self.stale_conntrack.update(&ruleset.services);
         if self.state.has_synced() {
-            let put = |table: &mut Table| rules.put_services(table);
-            self.firewall.table.amend(put, Instant::now());
+            let replace = |table: &mut Table| table.replace_part(&current.table, &ruleset.table);
+            self.firewall.table.amend(replace, Instant::now());
         }
+        *current = ruleset;
         !self.state.has_synced()
     }
 
     /// Updates the network policies, and returns whether they changed.
-    pub(crate) fn set_policies(&mut self, policies: &Arc<Policies>) -> bool {
-        let rules = self.policies.as_mut();
-        let new = rules.is_some_and(|rules| rules.update(policies));
-        if new {
-            self.state = self.state.next(RulesetEvent::PoliciesChanged);
-        }
-        new
+    pub(crate) fn set_policies(&mut self, ruleset: Arc<PolicyRuleset>) -> bool {
+        let Some(current) = self.policies.as_mut().filter(|it| **it != ruleset) else {
+            return false;
+        };
+        *current = ruleset;
+        self.state = self.state.next(RulesetEvent::PoliciesChanged);
+        true
     }
 
     /// Returns the network policies, indexed by pod IP, and their generation number. The eBPF
     /// programs use that number to identify this version of the policies.
     pub(crate) fn policies(&self) -> Option<(&Arc<Policies>, u32)> {
-        let rules = self.policies.as_ref();
-        rules.map(|rules| (rules.policies(), rules.generation()))
+        let ruleset = self.policies.as_ref()?;
+        Some((&ruleset.policies, ruleset.generation))
     }
 
     /// Checks whether the kernel's nftables table matches the desired table, updates the stored
@@ -273,8 +279,7 @@ impl Fallback {
     ) -> Result<(), FallbackError> {
         if options.fallback.as_ref().is_some_and(|it| it.dns) {
             // One unsupported rule would make the kernel reject the whole table.
-            let nft = Nft::default();
-            self.lacks_zones = Box::pin(nft.is_unsupported(ruleset::dns::ZONE_PROBE)).await;
+            self.lacks_zones = query::is_unsupported(ruleset::dns::zone_probe()).await;
             if self.lacks_zones {
                 warn!(
                     "the kernel has no conntrack zones (CONFIG_NF_CONNTRACK_ZONES), so only new \
@@ -359,7 +364,7 @@ impl Fallback {
             Some(event) => {
                 let soon = self.firewall.handle_event(event);
                 if soon.is_none() && self.firewall.table.is_settled() {
-                    self.flush_stale_conntrack();
+                    self.stale_conntrack.flush();
                 }
                 soon
             }
@@ -405,7 +410,7 @@ impl Fallback {
     /// Removes everything that Viaduct created in the kernel, and restores the sysctls.
     pub(crate) async fn remove(mut self, kernel: &Kernel) -> Result<(), KernelError> {
         if let Err(error) = self.firewall.table.remove().await {
-            debug!(error, "cannot remove the nftables table");
+            debug!(%error, "cannot remove the nftables table");
         }
         remove_entries(kernel).await?;
         self.sysctls.restore();

@@ -17,9 +17,9 @@ use crate::next_hop::overlay_mtu;
 use crate::options::{AgentOptions, NetworkOptions, RouteOptions};
 
 /// The IPv4 gateway of pods with /32 addresses. It is assigned to every pod interface.
-pub(crate) const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
+pub const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 /// The IPv6 link-local gateway of pods. It is assigned to every pod interface.
-pub(crate) const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+pub const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
 /// The ifindex and MTU of the underlay interface that a VXLAN device uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

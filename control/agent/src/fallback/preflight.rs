@@ -1,9 +1,9 @@
 //! Checks the host, before the kernel fallback is set up, for anything that would stop the fallback
 //! from working.
 
-use viaduct_nftables::{Nft, check_interface_name};
+use viaduct_nftables::check_interface_name;
 
-use super::host_firewall::{FirewallProbes, scan_host};
+use super::host_firewall::{FirewallProbes, host_problems};
 use super::sysctl_store::SysctlStore;
 use super::sysctls::{self, SysctlInputs};
 use crate::options::AgentOptions;
@@ -32,17 +32,6 @@ pub async fn preflight_problems(options: &AgentOptions) -> Vec<String> {
     let names = pods.chain(devices).chain([&*options.underlay.name]);
     let unsupported = names.filter_map(|name| check_interface_name(name).err());
     found.extend(unsupported.map(|error| format!("{error}; give the interface another name")));
-    match scan_host(
-        Nft::default(),
-        FirewallProbes::new(options, network, &devices),
-    )
-    .await
-    {
-        Ok(firewall) => found.extend(firewall.problems),
-        Err(error) => found.push(format!(
-            "cannot read the host's firewall rules ({error}): it is unknown whether they drop \
-             packets between nodes"
-        )),
-    }
+    found.extend(host_problems(FirewallProbes::new(options, network, &devices)).await);
     found
 }

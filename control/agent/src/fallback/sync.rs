@@ -5,13 +5,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use tracing::{info, warn};
-use viaduct_fib::Protocol;
-use viaduct_netlink::{
-    ConntrackFlow, Kernel, KernelError, LinkInfo, VxlanDevice, delete_conntrack_entries,
-};
+use tracing::info;
+use viaduct_netlink::{Kernel, KernelError, LinkInfo, VxlanDevice};
 use viaduct_nftables::{Table, check_interface_name};
-use viaduct_services::ruleset::ServiceRules;
 
 use super::device::{DevicePlan, PlannedDevice};
 use super::host_firewall::FirewallProbes;
@@ -134,7 +130,7 @@ impl Fallback {
         self.state = self.state.next(RulesetEvent::PassCompleted);
         problems.extend(self.firewall.problems());
         if self.firewall.table.is_settled() {
-            self.flush_stale_conntrack();
+            self.stale_conntrack.flush();
         }
         Ok(problems)
     }
@@ -161,8 +157,8 @@ impl Fallback {
             },
             fallback.masquerade.then_some(&*fallback.masquerade_exempt),
             ClusterRules {
-                services: self.services.as_ref(),
-                policies: self.policies.as_ref(),
+                services: self.services.as_ref().map(|it| &it.table),
+                policies: self.policies.as_ref().map(|it| &it.table),
                 dns: Some(&self.dns),
                 lacks_zones: self.lacks_zones,
             },
@@ -184,24 +180,6 @@ impl Fallback {
             }
         }
         Ok(indexes)
-    }
-
-    /// Starts a background task that deletes the conntrack entries of UDP flows that still go to
-    /// old backends of a Service.
-    pub(super) fn flush_stale_conntrack(&mut self) {
-        if let Some(stale) = self
-            .services
-            .as_mut()
-            .and_then(ServiceRules::take_stale_conntrack_filter)
-        {
-            tokio::spawn(async move {
-                let stale = |flow: ConntrackFlow| stale(flow.to, flow.answers);
-                if let Err(error) = delete_conntrack_entries(Protocol::Udp, stale).await {
-                    warn!(%error, "cannot delete stale conntrack entries; UDP flows to Services may still \
-                         go to old backends");
-                }
-            });
-        }
     }
 
     fn probes(

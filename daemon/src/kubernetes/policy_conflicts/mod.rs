@@ -6,20 +6,18 @@
 
 mod warnings;
 
-use std::process::Stdio;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::Context;
 use nix::net::if_::if_nametoindex;
-use serde_json::Value;
-use tokio::process::Command;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use viaduct_config::Config;
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::NotEnforced;
+use viaduct_nftables::{NftError, query};
 
 pub(crate) use self::warnings::{oversized_manifests, unenforced_policies};
 use crate::process::runtime;
@@ -29,8 +27,6 @@ const IPVS_INTERFACE: &str = "kube-ipvs0";
 /// How often the host is checked for features that conflict with policy enforcement. The check
 /// repeats because kube-proxy might start later than the agent after a boot.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The timeout for running the `nft` command.
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the reason why this node does not enforce network policies, or `None` if it does enforce
 /// them.
@@ -48,9 +44,11 @@ struct ConflictDetector {
     /// proxies Services (`services = true`), its DNAT runs before IPVS, so a leftover IPVS
     /// interface does no harm.
     beside_kube_proxy: bool,
-    /// The active nftables flowtable that the last successful `nft` listing found, if any. It is
-    /// cached so that a failure of `nft` does not turn policy enforcement on or off.
+    /// The active nftables flowtable that the last successful query found, if any. It is cached so
+    /// that a failed query does not turn policy enforcement on or off.
     flowtable: Option<String>,
+    /// The error of the last flowtable query, so that a repeated error is logged only once.
+    query_error: Option<NftError>,
 }
 
 impl ConflictDetector {
@@ -58,6 +56,7 @@ impl ConflictDetector {
         Self {
             beside_kube_proxy: !config.services,
             flowtable: None,
+            query_error: None,
         }
     }
 
@@ -75,9 +74,7 @@ impl ConflictDetector {
                 ),
             });
         }
-        if let Some(listing) = list_flowtables().await {
-            self.flowtable = active_flowtable(&listing);
-        }
+        self.record_flowtable(query::active_flowtable().await);
         self.flowtable.as_ref().map(|name| NotEnforced {
             cause: format!(
                 "the host has the nftables flowtable {name}, so enforcement would cut selected \
@@ -86,27 +83,24 @@ impl ConflictDetector {
             fix: "remove the flowtable from the host's firewall (nft list flowtables)".to_owned(),
         })
     }
-}
 
-async fn list_flowtables() -> Option<Value> {
-    let mut nft = Command::new("nft");
-    nft.args(["-j", "list", "flowtables"]);
-    let output = nft.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = timeout(TIMEOUT, output).await.ok()?.ok()?;
-    let listing = serde_json::from_slice(&output.stdout).ok();
-    listing.filter(|_| output.status.success())
-}
-
-/// Returns the first flowtable in an nftables listing that has a device, formatted as
-/// `FAMILY TABLE NAME`. Flowtables without devices are skipped, because they receive no packets.
-fn active_flowtable(listing: &Value) -> Option<String> {
-    let objects = listing["nftables"].as_array()?.iter();
-    let flowtable = objects.map(|it| &it["flowtable"]).find(|it| {
-        let devices = &it["dev"];
-        devices.is_string() || devices.as_array().is_some_and(|all| !all.is_empty())
-    })?;
-    let words = ["family", "table", "name"].map(|key| flowtable[key].as_str().unwrap_or_default());
-    Some(words.join(" "))
+    fn record_flowtable(&mut self, result: Result<Option<String>, NftError>) {
+        match result {
+            Ok(flowtable) => {
+                self.flowtable = flowtable;
+                self.query_error = None;
+            }
+            Err(error) if self.query_error.as_ref() == Some(&error) => {}
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    "cannot list the nftables flowtables, which conflict with network policies; \
+                     keeping the last result"
+                );
+                self.query_error = Some(error);
+            }
+        }
+    }
 }
 
 /// Returns a channel that relays the cluster states from `source`. Each relayed state also records
@@ -182,31 +176,19 @@ fn log_conflict(NotEnforced { cause, fix }: &NotEnforced) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
-    fn only_a_flowtable_with_devices_conflicts() {
-        let flowtable = |name: &str, devices: Value| {
-            json!({ "flowtable": {
-                "family": "inet", "name": name, "table": "filter", "handle": 2, "hook": "ingress",
-                "prio": 0, "dev": devices,
-            } })
+    fn a_failed_query_keeps_the_last_flowtable() {
+        let mut detector = ConflictDetector {
+            beside_kube_proxy: false,
+            flowtable: None,
+            query_error: None,
         };
-        let metainfo = json!({ "metainfo": { "version": "1.0.6", "json_schema_version": 1 } });
-        let idle = flowtable("idle", Value::Null);
-        for (second, expected) in [
-            (flowtable("f", json!("eth0")), Some("inet filter f")),
-            (
-                flowtable("f", json!(["eth0", "eth1"])),
-                Some("inet filter f"),
-            ),
-            (flowtable("f", json!([])), None),
-            (json!({ "chain": { "name": "f", "dev": "eth0" } }), None),
-        ] {
-            let listing = json!({ "nftables": [metainfo, idle, second] });
-            assert_eq!(active_flowtable(&listing).as_deref(), expected, "{listing}");
-        }
+        detector.record_flowtable(Ok(Some("inet filter f".to_owned())));
+        detector.record_flowtable(Err(NftError::Netlink("out of memory".to_owned())));
+        assert_eq!(detector.flowtable.as_deref(), Some("inet filter f"));
+        detector.record_flowtable(Ok(None));
+        assert_eq!(detector.flowtable, None);
     }
 }

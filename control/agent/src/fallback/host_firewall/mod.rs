@@ -4,6 +4,7 @@
 //! that matter. Set elements, marks, limits and iptables modules are not evaluated. A verdict that
 //! depends on them becomes a note rather than a problem.
 
+mod commands;
 mod iptables;
 mod model;
 mod nft_json;
@@ -16,7 +17,7 @@ use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use viaduct_nftables::TABLE;
 
 use self::model::{ChainVerdict, HostTable, NetfilterHook, PacketClass};
-pub(super) use self::scan::{HostScan, scan_host};
+pub(super) use self::scan::{HostScan, ScanResult, host_problems};
 use crate::options::{AgentOptions, NetworkOptions};
 
 /// The host's firewall rules are evaluated against sample packets. This constant limits how many
@@ -55,7 +56,7 @@ enum TrafficKind {
 }
 
 /// The host's firewall rules, as the unparsed output of `nft` and of iptables-legacy. The output of
-/// a tool is `None` if the host has no tables of the kind that the tool manages.
+/// a tool is `None` if it failed, or if the host has no tables of the kind that it manages.
 #[derive(Debug, Default)]
 struct RuleListings {
     pub(super) nft: Option<String>,

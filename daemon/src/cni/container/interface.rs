@@ -5,13 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 
 use ipnet::IpNet;
+use viaduct_agent::{GATEWAY_V4, GATEWAY_V6};
 use viaduct_config::Endpoint;
 use viaduct_encap::MacAddr;
 use viaduct_mounts::sysctl;
 use viaduct_netlink::{Kernel, KernelError, LinkInfo, VethPair};
 
 use super::{ContainerError, ContainerRoute, VethNamespaces, VethOptions};
-use crate::fallback::{GATEWAY_V4, GATEWAY_V6};
 
 /// Creates the veth pair and configures the container's end. Removes the pair if configuration
 /// fails.
@@ -120,7 +120,7 @@ fn default_route(v4: bool) -> (IpNet, IpAddr) {
 
 /// Returns the gateway address that containers use for the IP family of `address`. The host
 /// responds to ARP or NDP requests for this address on every pod interface.
-pub fn gateway(address: IpAddr) -> IpAddr {
+pub(in crate::cni) fn gateway(address: IpAddr) -> IpAddr {
     if address.is_ipv4() {
         GATEWAY_V4.into()
     } else {
@@ -180,7 +180,7 @@ pub(super) async fn check(
 /// # Errors
 ///
 /// Fails if a netlink request fails.
-pub async fn remove(kernel: &Kernel, host: &str) -> Result<(), KernelError> {
+pub(in crate::cni) async fn remove(kernel: &Kernel, host: &str) -> Result<(), KernelError> {
     match kernel.link_by_name(host).await {
         Err(KernelError::NoSuchInterface { .. }) => Ok(()),
         link => kernel.remove_link(&link?).await,

@@ -12,42 +12,41 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use ipnet::IpNet;
 use nix::sched::{CloneFlags, setns};
-use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use viaduct_config::Endpoint;
 use viaduct_encap::MacAddr;
 use viaduct_netlink::{Kernel, KernelError};
 
-pub use interface::{gateway, remove};
+pub(super) use self::interface::{gateway, remove};
 
 /// The settings of a container's veth pair that are not part of its [`Endpoint`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VethOptions {
+pub(super) struct VethOptions {
     /// The `ifalias` of the host end.
-    pub alias: String,
+    pub(super) alias: String,
     /// The MAC of the host end.
-    pub host_mac: MacAddr,
+    pub(super) host_mac: MacAddr,
     /// The interface name inside the container.
-    pub name: String,
+    pub(super) name: String,
     /// The MTU, in bytes.
-    pub mtu: u32,
+    pub(super) mtu: u32,
     /// The prefixes to route through this interface if the container's default route uses another
     /// interface.
-    pub prefixes: Vec<IpNet>,
+    pub(super) prefixes: Vec<IpNet>,
 }
 
 /// A route in a container.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ContainerRoute {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ContainerRoute {
     /// The destination prefix.
-    pub destination: IpNet,
+    pub(super) destination: IpNet,
     /// The gateway address.
-    pub gateway: IpAddr,
+    pub(super) gateway: IpAddr,
 }
 
 /// An error from creating or checking a container's interface.
 #[derive(Debug, thiserror::Error)]
-pub enum ContainerError {
+pub(super) enum ContainerError {
     /// The container's network namespace cannot be entered.
     #[error("cannot enter the container's network namespace: {0}")]
     Namespace(#[source] io::Error),
@@ -73,10 +72,9 @@ pub enum ContainerError {
 /// have a MAC. Returns the routes that were added. The addresses and routes are usable immediately.
 ///
 /// # Errors
-///
 /// Fails if the namespace cannot be entered, a name is taken or a netlink request fails. A partly
 /// configured pair is removed.
-pub async fn connect(
+pub(super) async fn connect(
     endpoint: Endpoint,
     veth: VethOptions,
     namespace: OwnedFd,
@@ -90,9 +88,8 @@ pub async fn connect(
 /// Checks that the container's interface `name` is up and still has its addresses and routes.
 ///
 /// # Errors
-///
 /// Returns the first mismatch, or the error that prevented the check.
-pub async fn check(
+pub(super) async fn check(
     name: String,
     addresses: Vec<IpAddr>,
     routes: Vec<ContainerRoute>,
