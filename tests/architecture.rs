@@ -31,7 +31,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("services", "model nftables fib"),
     ("model", "fib"),
     ("netlink", "fib encap mounts"),
-    ("nftables", "encap"),
+    ("nftables", "fib encap"),
     ("pktgen", "router encap"),
     ("router", "fib encap mounts"),
     ("process", "config"),

@@ -1,94 +1,71 @@
-//! Keeps the kernel's table equal to the desired one without blocking the caller. Writes and drift
-//! checks run in their own tasks, and their results come back as events.
+//! Keeps the kernel's table equal to the desired one without blocking the caller. Writes run on
+//! their own thread, and their results come back as events.
+//!
+//! The table is never read back. The kernel reports every transaction, so any report of a change
+//! by another program, or a lost report, causes a rewrite.
 
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
-use tracing::{debug, info, warn};
+use tracing::info;
 
 use crate::backlog::Backlog;
-use crate::batch::BatchSocket;
-use crate::drift_check::{DriftScheduler, DriftScope};
-use crate::listing::Listing;
-use crate::monitor::{RulesetChange, RulesetMonitor};
-use crate::nft::{Nft, NftError};
-use crate::table::{self, Table};
-use crate::transaction::Transaction;
+use crate::commit::{Committer, Written};
+use crate::error::NftError;
+use crate::model::Table;
+use crate::netlink::monitor::{RulesetMonitor, TableChange};
+use crate::netlink::socket::NftSocket;
+use crate::query;
 
-/// The minimum delay before the whole table is written again. The delay applies after a write has
-/// failed, or after the kernel's table was found to differ from what was written.
+/// The minimum delay before the whole table is written again, after a rewrite or a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long startup and shutdown wait for a pending write of the nftables table.
 pub const WRITE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An event for [`TableWriter`] to handle: a finished write, a finished listing, or an nftables
-/// notification.
+/// An event for [`TableWriter`] to handle: a finished write, or an nftables notification.
 pub struct TableEvent(TableEventKind);
 
 impl TableEvent {
-    /// Returns whether the kernel reported a transaction, on any table and by any program.
+    /// Returns whether the kernel reported another program's transaction, on any table.
     pub const fn is_transaction(&self) -> bool {
         matches!(self.0, TableEventKind::Changed(_))
     }
 }
 
 enum TableEventKind {
-    Changed(RulesetChange),
-    Applied(Result<(), NftError>),
-    /// The result of listing Viaduct's nftables table for a drift check. The listing includes set
-    /// elements only if the check covers them.
-    Listed(Result<Option<String>, NftError>),
+    Changed(TableChange),
+    Applied(Result<Written, NftError>),
 }
 
 /// A write of the table that is in progress.
 struct PendingWrite {
     table: Table,
-    full_rewrite: bool,
-    /// Whether the write might change the table's chains or set declarations.
-    reshaped: bool,
-    /// Whether the write contains only in-place edits of the table that were made with the `amend`
-    /// method. The caller does not need to reconcile after such a write.
+    /// Whether the write contains only edits that were made with [`TableWriter::amend`]. The caller
+    /// does not need to reconcile after such a write.
     amendments_only: bool,
-    task: JoinHandle<()>,
+    /// The worst change that another program may have made since the write began.
+    overtaken: TableChange,
 }
 
 /// Writes the desired nftables table to the kernel, and restores the table when another program
 /// changes it.
 pub struct TableWriter {
-    nft: Nft,
-    /// The netlink socket that writes changes to set elements directly, without running `nft`.
-    batch_socket: Option<BatchSocket>,
-    monitor: Option<RulesetMonitor>,
+    committer: Result<Committer, NftError>,
+    monitor: Result<RulesetMonitor, NftError>,
     desired: Table,
     /// Whether all unwritten changes came from [`amend`](Self::amend).
     amended: bool,
     /// The table as last written, or `None` if the kernel's state is unknown.
     installed: Option<Table>,
-    /// The `nft` listing of the table, without set elements. Drift checks compare later listings
-    /// with this one to detect changes in the kernel's table.
-    shape: Option<String>,
-    /// Whether another program has changed the table since the last full write began.
-    touched: bool,
-    /// The time at which the kernel's table was last known to be complete, or `None` if another
-    /// program has changed the table since that time.
-    intact_at: Option<Instant>,
-    applying: Option<Box<PendingWrite>>,
-    /// The error of the last full write, if it failed.
+    /// Whether a table has been written, and no other program is known to have changed it since.
+    intact: bool,
+    applying: Option<PendingWrite>,
+    /// The error of the last write, if it failed.
     failure: Option<NftError>,
     backlog: Backlog,
     retry_at: Option<Instant>,
-    /// The time of the last successful full write.
-    last_full_write: Option<Instant>,
-    drift: DriftScheduler,
-    /// The error from the last check of the kernel's table for drift, if that check could not list
-    /// the table.
-    list_failure: Option<NftError>,
-    writes: u64,
-    done: (
-        mpsc::UnboundedSender<TableEvent>,
-        mpsc::UnboundedReceiver<TableEvent>,
-    ),
+    last_rewrite: Option<Instant>,
+    results: mpsc::UnboundedReceiver<Result<Written, NftError>>,
 }
 
 impl std::fmt::Debug for TableWriter {
@@ -97,107 +74,82 @@ impl std::fmt::Debug for TableWriter {
     }
 }
 
-impl Drop for TableWriter {
-    /// Cancels the write in progress, which could otherwise take effect after the caller has
-    /// cleaned up.
-    fn drop(&mut self) {
-        if let Some(applying) = &self.applying {
-            applying.task.abort();
-        }
-    }
-}
-
 impl TableWriter {
-    /// Opens the netlink sockets in the thread's network namespace. Needs a tokio runtime.
+    /// Opens the netlink sockets in the thread's network namespace, and starts the thread that
+    /// writes. Needs a tokio runtime. If that fails, every write fails with the same error.
     pub fn open() -> Self {
+        let (done, results) = mpsc::unbounded_channel();
+        let socket = NftSocket::open().map_err(NftError::from);
+        let port = socket.as_ref().map(NftSocket::port).map_err(Clone::clone);
+        // The receiver is gone if the agent has shut down.
+        let done = move |result| drop(done.send(result));
         Self {
-            nft: Nft::default(),
-            batch_socket: BatchSocket::open().ok(),
-            monitor: RulesetMonitor::subscribe().ok(),
+            monitor: port.and_then(|port| Ok(RulesetMonitor::subscribe(port)?)),
+            committer: socket.and_then(|socket| Ok(Committer::spawn(socket, done)?)),
             desired: Table::default(),
             amended: false,
             installed: None,
-            shape: None,
-            touched: false,
-            intact_at: None,
+            intact: false,
             applying: None,
             failure: None,
             backlog: Backlog::default(),
             retry_at: None,
-            last_full_write: None,
-            drift: DriftScheduler::default(),
-            list_failure: None,
-            writes: 0,
-            done: mpsc::unbounded_channel(),
+            last_rewrite: None,
+            results,
         }
     }
 
     /// Waits for the next event, which the caller passes to [`handle_event`](Self::handle_event).
     /// Cancel-safe.
     pub async fn next(&mut self) -> TableEvent {
-        let changes = &mut self.monitor;
-        tokio::select! {
-            // Handle a change notification before any listing that already reflects the change.
+        let monitor = self.monitor.as_mut().ok();
+        TableEvent(tokio::select! {
+            // A busy host's notifications must not starve the result.
             biased;
-            change = async {
-                match changes {
-                    Some(changes) => changes.next().await,
-                    None => std::future::pending().await,
-                }
-            } => TableEvent(TableEventKind::Changed(change)),
-            Some(event) = self.done.1.recv() => event,
-        }
+            Some(result) = self.results.recv() => TableEventKind::Applied(result),
+            Some(change) = async { Some(monitor?.next().await) } => TableEventKind::Changed(change),
+            else => std::future::pending().await,
+        })
     }
 
     /// Handles an event. Returns how soon the caller should reconcile, or `None` if no
-    /// reconciliation is needed. When another program has changed the ruleset, the caller is
-    /// usually told to wait before reconciling, because such changes come in bursts.
+    /// reconciliation is needed. When another program has changed another table, the caller is told
+    /// to wait before reconciling, because such changes come in bursts.
     pub fn handle_event(&mut self, event: TableEvent) -> Option<ReconcileUrgency> {
         match event.0 {
-            TableEventKind::Changed(change) => return self.note_change(change),
-            TableEventKind::Applied(result) => return self.on_write_done(result),
-            TableEventKind::Listed(result) => self.on_listing_done(result),
+            TableEventKind::Changed(TableChange::Untouched) => Some(ReconcileUrgency::Later),
+            TableEventKind::Changed(change) => {
+                self.on_foreign_change(change);
+                Some(ReconcileUrgency::Now)
+            }
+            TableEventKind::Applied(result) => self.on_write_done(result),
         }
-        Some(ReconcileUrgency::Now)
     }
 
-    fn note_change(&mut self, change: RulesetChange) -> Option<ReconcileUrgency> {
-        let batches = self.batch_socket.as_ref().map(BatchSocket::port);
-        if change
-            .port_id
-            .is_some_and(|by| batches == Some(by) || self.nft.is_ours(by))
-        {
-            return None;
+    /// Schedules a rewrite, no sooner than [`RETRY_DELAY`] after the previous one.
+    fn on_foreign_change(&mut self, change: TableChange) {
+        // Lost notifications are no evidence of a change.
+        self.intact &= change == TableChange::Unknown;
+        if let Some(applying) = &mut self.applying {
+            applying.overtaken = applying.overtaken.max(change);
         }
-        if change.ours {
-            self.drift.request_full();
-            self.touched = true;
+        if self.installed.take().is_none() {
+            return;
         }
-        // Lost events are no evidence of a change.
-        if change.removed || (change.ours && change.port_id.is_some()) {
-            self.intact_at = None;
+        match change {
+            TableChange::Removed => info!("the nftables table was removed by another program"),
+            TableChange::Changed => info!("the nftables table was changed by another program"),
+            _ => info!("nftables notifications were lost, so the table may have changed"),
         }
-        if change.removed && self.installed.is_some() {
-            // Policies are not enforced without the table, so rewrite it without a drift check.
-            info!("the nftables table was removed by somebody else");
-            self.rewrite();
-            return Some(ReconcileUrgency::Now);
-        }
-        Some(ReconcileUrgency::Later)
+        self.retry_at = self.last_rewrite.map(|at| at + RETRY_DELAY);
+        self.backlog.set_pending(true, Instant::now());
     }
 
-    /// Requests a periodic drift check, in case notifications were lost.
-    pub fn request_drift_check(&mut self) {
-        self.drift.request_periodic(Instant::now());
-    }
-
-    /// Sets the desired nftables table. Then starts writing it to the kernel, or starts checking
-    /// the kernel's table for drift, if either is due.
+    /// Sets the desired nftables table, and starts writing it to the kernel if a write is due.
     pub fn set_desired(&mut self, table: Table, now: Instant) {
         self.desired = table;
         self.amended = false;
         self.write(now);
-        self.start_drift_check(now);
     }
 
     /// Edits the desired nftables table in place. Use this method only for edits that the caller
@@ -218,87 +170,44 @@ impl TableWriter {
         if same || self.applying.is_some() || self.retry_at.is_some_and(|at| now < at) {
             return;
         }
-        let base = self.installed.as_ref();
-        let base = base.filter(|there| self.desired.same_shape(there));
-        let whole = base.is_none();
-        let reshaped = base.is_none_or(|there| !self.desired.same_outline(there));
-        let transactions = Transaction::plan(&self.desired, base, self.batch_socket.as_ref());
-        let task = self.spawn(|nft| async move {
-            TableEventKind::Applied(Transaction::commit_all(transactions, &nft).await)
-        });
-        self.writes += 1;
-        self.touched &= !whole;
-        self.applying = Some(Box::new(PendingWrite {
-            table: self.desired.clone(),
-            full_rewrite: whole,
-            reshaped,
-            amendments_only: self.amended && !reshaped,
-            task,
-        }));
-    }
-
-    fn start_drift_check(&mut self, now: Instant) {
-        let Some(installed) = self.installed.as_ref().filter(|_| self.applying.is_none()) else {
-            return;
-        };
-        match self.drift.begin(installed, self.writes, now) {
-            None => {}
-            Some(DriftScope::Outline) => {
-                self.spawn(|nft| async move { TableEventKind::Listed(nft.list_outline().await) });
+        self.retry_at = None;
+        let committer = self.committer.as_ref().map_err(Clone::clone);
+        match committer.and_then(|it| it.start(self.installed.clone(), self.desired.clone())) {
+            Ok(()) => {
+                self.applying = Some(PendingWrite {
+                    table: self.desired.clone(),
+                    amendments_only: self.amended,
+                    overtaken: TableChange::Untouched,
+                });
             }
-            Some(DriftScope::All) => {
-                self.spawn(|nft| async move { TableEventKind::Listed(nft.list_table().await) });
-            }
+            Err(error) => self.on_failure(error),
         }
     }
 
-    fn spawn<F>(&self, work: impl FnOnce(Nft) -> F) -> JoinHandle<()>
-    where
-        F: Future<Output = TableEventKind> + Send + 'static,
-    {
-        let done = self.done.0.clone();
-        let work = work(self.nft.clone());
-        tokio::spawn(async move {
-            // The receiver is gone if the agent has shut down.
-            let _ = done.send(TableEvent(work.await));
-        })
-    }
-
-    fn on_write_done(&mut self, result: Result<(), NftError>) -> Option<ReconcileUrgency> {
+    fn on_write_done(&mut self, result: Result<Written, NftError>) -> Option<ReconcileUrgency> {
         let applying = self.applying.take()?;
         // The caller must reconcile when an overdue backlog clears, to update the status.
         let alone = applying.amendments_only
             && self.amended
-            && result.is_ok()
+            && result == Ok(Written::InPlace)
+            && applying.overtaken == TableChange::Untouched
             && !self.backlog.is_overdue();
         match result {
-            Ok(()) => {
+            Ok(written) => {
                 self.backlog.written();
                 self.failure = None;
-                self.retry_at = None;
-                if applying.full_rewrite {
-                    info!("wrote the nftables table");
-                    self.last_full_write = Some(Instant::now());
-                    self.intact_at = self.last_full_write;
-                    let elements = applying.table.element_count();
-                    self.drift.note_full_write(elements, Instant::now());
-                }
-                if applying.reshaped {
-                    self.shape = None;
-                    self.drift.request_outline();
-                }
                 self.installed = Some(applying.table);
+                if written == Written::Rewritten {
+                    info!("wrote the nftables table");
+                    self.last_rewrite = Some(Instant::now());
+                    self.intact = true;
+                }
+                // The other program's transaction may have come after this write.
+                if applying.overtaken != TableChange::Untouched {
+                    self.on_foreign_change(applying.overtaken);
+                }
             }
-            // Another program may have deleted the table or an element. Fall back to a full write.
-            Err(error) if !applying.full_rewrite => {
-                debug!(%error, "incremental nftables update failed; rewriting the table");
-                self.installed = None;
-            }
-            Err(error) => {
-                self.installed = None;
-                self.failure = Some(error);
-                self.retry_at = Some(Instant::now() + RETRY_DELAY);
-            }
+            Err(error) => self.on_failure(error),
         }
         if alone {
             self.write(Instant::now());
@@ -306,69 +215,10 @@ impl TableWriter {
         (!alone).then_some(ReconcileUrgency::Now)
     }
 
-    fn on_listing_done(&mut self, result: Result<Option<String>, NftError>) {
-        let Some(begun) = self.drift.end(Instant::now()) else {
-            return;
-        };
-        let listing = match result {
-            Ok(listing) => listing.unwrap_or_default(),
-            Err(error) => {
-                if self.list_failure.as_ref() != Some(&error) {
-                    warn!(%error, "cannot check the nftables table for changes");
-                }
-                self.list_failure = Some(error);
-                self.drift.fail(begun.scope, Instant::now());
-                if !self.is_intact() {
-                    // Another program has changed the table, and may have emptied it.
-                    self.rewrite();
-                }
-                return;
-            }
-        };
-        self.list_failure = None;
-        let listing = Listing::parse(&listing);
-        let Some(installed) = &self.installed else {
-            return;
-        };
-        // If a write overlapped the listing, the listing may show an intermediate state.
-        let is_current = begun.writes == self.writes && self.applying.is_none();
-        if self.shape.is_none() && !is_current {
-            self.drift.retry(begun.scope);
-            return;
-        }
-        if self.shape.is_none() && self.touched {
-            // Another program changed the table before a baseline was recorded.
-            self.rewrite();
-            return;
-        }
-        let shape = self.shape.get_or_insert_with(|| listing.shape.clone());
-        let before = begun.table.as_ref();
-        let other = if *shape == listing.shape {
-            before.and_then(|before| installed.first_drifted_set(&listing, before))
-        } else {
-            Some("chains")
-        };
-        match other {
-            None => {
-                self.drift.note_match(begun.scope);
-                if begun.scope == DriftScope::All {
-                    self.intact_at = Some(Instant::now());
-                }
-            }
-            Some(what) if is_current || self.drift.note_racy_mismatch(begun.scope) => {
-                info!(what, "the nftables table was changed by somebody else");
-                self.rewrite();
-            }
-            Some(_) => {}
-        }
-    }
-
-    /// Schedules a write of the whole table. The write starts no sooner than `RETRY_DELAY` after
-    /// the previous write of the whole table.
-    fn rewrite(&mut self) {
+    fn on_failure(&mut self, error: NftError) {
         self.installed = None;
-        self.retry_at = self.last_full_write.map(|at| at + RETRY_DELAY);
-        self.backlog.set_pending(true, Instant::now());
+        self.failure = Some(error);
+        self.retry_at = Some(Instant::now() + RETRY_DELAY);
     }
 
     /// Returns `true` if some version of the table is installed, even an outdated one, or if
@@ -380,10 +230,10 @@ impl TableWriter {
     /// Returns whether the most recently written rules are still in force in the kernel, even if
     /// the desired table has changed since they were written.
     pub const fn is_intact(&self) -> bool {
-        self.intact_at.is_some()
+        self.intact
     }
 
-    /// Returns whether the last attempt to write the full table failed.
+    /// Returns whether the last attempt to write the table failed.
     pub fn has_failed(&self) -> bool {
         self.failure.is_some()
     }
@@ -410,9 +260,9 @@ impl TableWriter {
         self.failure.as_ref()
     }
 
-    /// Returns why the last drift check could not list the table.
-    pub const fn read_error(&self) -> Option<&NftError> {
-        self.list_failure.as_ref()
+    /// Returns why other programs' changes to the table cannot be monitored.
+    pub fn read_error(&self) -> Option<&NftError> {
+        self.monitor.as_ref().err()
     }
 
     /// Returns whether the desired table, or an update to it, has been waiting too long to be
@@ -421,27 +271,25 @@ impl TableWriter {
         self.backlog.check(self.installed.is_some(), now)
     }
 
-    /// Returns the earliest time at which a write must be retried, a drift check is due, or a
-    /// pending write becomes overdue.
+    /// Returns the earliest time at which a write must be retried, or a pending write becomes
+    /// overdue.
     pub fn next_due(&self) -> Option<Instant> {
-        let compares = self.installed.is_some() && self.applying.is_none();
-        let compare = self.drift.next_due().filter(|_| compares);
+        let retry = self.retry_at.filter(|_| self.applying.is_none());
         let backlog = self.backlog.next_due(self.installed.is_some());
-        let all = [self.retry_at, compare, backlog];
-        all.into_iter().flatten().min()
+        retry.into_iter().chain(backlog).min()
     }
 
     /// Removes the table.
     ///
     /// # Errors
     ///
-    /// If `nft` fails.
+    /// If the kernel refuses.
     pub async fn remove(mut self) -> Result<(), String> {
         // A write in progress would recreate the table, so wait for it.
-        if let Some(applying) = self.applying.take() {
-            let _ = tokio::time::timeout(WRITE_WAIT_TIMEOUT, applying.task).await;
+        if self.applying.is_some() {
+            let _ = tokio::time::timeout(WRITE_WAIT_TIMEOUT, self.results.recv()).await;
         }
-        let removed = self.nft.apply(&table::delete_table_script()).await;
+        let removed = query::delete_table().await;
         removed.map_err(|error| error.to_string())
     }
 }

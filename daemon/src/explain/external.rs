@@ -2,7 +2,7 @@
 //!
 //! The kernel or the direct server return (DSR) program handles such a packet, so no frame is
 //! simulated. This module mirrors the DNAT rules of `control/services/src/ruleset/`, the SNAT rules
-//! of `control/agent/src/fallback/ruleset/mod.rs`, and `router/bpf/dsr.bpf.c`.
+//! of `control/agent/src/fallback/ruleset/source_nat.rs`, and `router/bpf/dsr.bpf.c`.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -12,13 +12,14 @@ use std::thread;
 /// The names of the threads that must run for as long as the agent does. Every other thread
 /// performs a single job, and a panic in such a thread is returned as an error to the code that
 /// started the thread.
-const ESSENTIAL_THREADS: [&str; 6] = [
+const ESSENTIAL_THREADS: [&str; 7] = [
     "announcer",
     "dns",
     "enforcement",
     "flows",
     "http",
     "kubernetes",
+    "nftables",
 ];
 
 /// The name and panic message of the first essential thread that ended after a panic. A thread is

@@ -1,10 +1,8 @@
 //! Reference-counted set elements.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
-use crate::syntax::canonical;
-use crate::table::Elements;
+use super::set::{Element, Elements};
 
 /// A set of reference-counted nftables elements. An element stays until its last reference is
 /// removed.
@@ -13,7 +11,7 @@ pub struct RefCountedSet {
     elements: Elements,
     /// For each element that has more than one reference, the number of references beyond the
     /// first. Few elements have more than one.
-    extra_refs: HashMap<Arc<str>, u32>,
+    extra_refs: HashMap<Element, u32>,
 }
 
 impl RefCountedSet {
@@ -23,23 +21,21 @@ impl RefCountedSet {
     }
 
     /// Adds a reference to `element`, inserting it if it is new.
-    pub fn add(&mut self, element: &str) {
-        let element: Arc<str> = canonical(element).into();
-        if self.elements.insert(Arc::clone(&element)).is_some() {
-            *self.extra_refs.entry(element).or_default() += 1;
+    pub fn add(&mut self, element: &Element) {
+        if self.elements.insert(element.clone()).is_some() {
+            *self.extra_refs.entry(element.clone()).or_default() += 1;
         }
     }
 
     /// Drops a reference to `element`. Removes the element if that was its last reference.
-    pub fn remove(&mut self, element: &str) {
-        let element = canonical(element);
-        match self.extra_refs.get_mut(&*element) {
+    pub fn remove(&mut self, element: &Element) {
+        match self.extra_refs.get_mut(element) {
             Some(more) if *more > 1 => *more -= 1,
             Some(_) => {
-                self.extra_refs.remove(&*element);
+                self.extra_refs.remove(element);
             }
             None => {
-                self.elements.remove(&*element);
+                self.elements.remove(element);
             }
         }
     }

@@ -1,0 +1,549 @@
+//! Compiles a rule to the kernel's expressions, which load, compare and store registers. The result
+//! is what `nft` would generate, so that `nft` can list it.
+//!
+//! The attribute numbers are those of `enum nft_*_attributes`, and are named where they are used.
+
+use super::message::{Encoder, LIST_ITEM};
+use super::sets::anonymous_name;
+use crate::model::{
+    DataType, Direction, Element, Expr, Family, Field, Key, Operator, Rule, Set, SourcePort,
+    Statement, Value, big_endian,
+};
+
+/// `NFT_REG_VERDICT`.
+const VERDICT_REGISTER: u32 = 0;
+// `enum nft_payload_bases`.
+const LINK_HEADER: u32 = 0;
+const NETWORK_HEADER: u32 = 1;
+const TRANSPORT_HEADER: u32 = 2;
+// `enum nft_meta_keys` and `enum nft_ct_keys`, for the keys that are used in several places.
+const META_PRIORITY: u32 = 2;
+const META_MARK: u32 = 3;
+const META_IIFTYPE: u32 = 8;
+const META_PKTTYPE: u32 = 19;
+const CT_MARK: u32 = 3;
+const CT_ZONE: u32 = 17;
+/// `ARPHRD_ETHER`.
+const ETHERNET: u16 = 1;
+/// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`.
+const FULLY_RANDOM: u32 = 0x10;
+
+/// One of the sixteen 32-bit data registers. A longer value continues in the following ones.
+#[derive(Clone, Copy)]
+struct Register(usize);
+
+impl Register {
+    const FIRST: Self = Self(0);
+    /// The start of the upper half, which holds the input of a hash.
+    const SCRATCH: Self = Self(8);
+
+    /// Returns the first register after a value of `size` bytes in this one.
+    const fn after(self, size: usize) -> Self {
+        Self(self.0 + size.div_ceil(4))
+    }
+
+    /// Returns the kernel's number for the register, counted from `NFT_REG32_00`.
+    const fn number(self) -> usize {
+        8 + self.0
+    }
+}
+
+/// The expressions of one rule, and the anonymous sets that must be created before it.
+pub(super) struct RuleEncoder {
+    pub(super) expressions: Encoder,
+    pub(super) anonymous_sets: Vec<Set>,
+    /// The batch's ID for the first of the anonymous sets.
+    first_set_id: u32,
+    /// What the expressions so far have established about the packet.
+    family: Option<Value>,
+    protocol: Option<Value>,
+    is_ethernet: bool,
+}
+
+impl RuleEncoder {
+    /// Compiles `rule`. Returns `None` if a value does not have the type of its field.
+    pub(super) fn encode(rule: &Rule, first_set_id: u32) -> Option<Self> {
+        let mut encoder = Self {
+            expressions: Encoder::detached(),
+            anonymous_sets: Vec::new(),
+            first_set_id,
+            family: None,
+            protocol: None,
+            is_ethernet: false,
+        };
+        for statement in &rule.statements {
+            encoder.statement(statement)?;
+        }
+        Some(encoder)
+    }
+
+    fn expression(&mut self, name: &str, attributes: impl FnOnce(&mut Encoder) -> &mut Encoder) {
+        const NAME: u16 = 1;
+        const DATA: u16 = 2;
+        self.expressions.nested(LIST_ITEM, |expression| {
+            expression.string(NAME, name).nested(DATA, |data| {
+                attributes(data);
+            });
+        });
+    }
+
+    fn statement(&mut self, statement: &Statement) -> Option<()> {
+        let first = Register::FIRST;
+        match statement {
+            Statement::Compare(expr, operator, value) => self.compare(expr, *operator, *value)?,
+            Statement::HasAnyFlag(field, flags) => {
+                let none = Value::new(flags.data_type(), &[]);
+                self.compare(&field.masked(*flags), Operator::NotEqual, none)?;
+            }
+            Statement::InList {
+                field,
+                values,
+                negated,
+            } => {
+                self.evaluate(&Expr::Field(*field))?;
+                let (name, id) = self.anonymous_set(list_set(*field, values)?);
+                self.lookup(name, id, None, *negated);
+            }
+            Statement::InSet { key, set, negated } => {
+                self.evaluate(key)?;
+                self.lookup(set, None, None, *negated);
+            }
+            Statement::VerdictMap(key, map) => {
+                self.evaluate(key)?;
+                self.lookup(map, None, Some(VERDICT_REGISTER as usize), false);
+            }
+            Statement::Verdict(verdict) => {
+                let (destination, data) = (1, 2);
+                self.expression("immediate", |it| {
+                    it.u32(destination, VERDICT_REGISTER).verdict(data, verdict)
+                });
+            }
+            Statement::Counter => self.expression("counter", |it| it),
+            Statement::Notrack => self.expression("notrack", |it| it),
+            Statement::Set(field, value) => self.set(*field, value)?,
+            Statement::SetOriginalZone(zone) => {
+                self.immediate(first, &zone.to_ne_bytes());
+                self.store_ct(CT_ZONE, Some(Direction::Original));
+            }
+            Statement::ClampMss(size) => self.clamp_mss(*size),
+            Statement::Dnat(family, to) => self.nat(true, *family, to, SourcePort::Preserved)?,
+            Statement::Snat(to, port) => self.nat(false, Family::of(*to), &(*to).into(), *port)?,
+            Statement::Masquerade(SourcePort::Preserved) => self.expression("masq", |it| it),
+            Statement::Masquerade(SourcePort::Random) => {
+                let flags = 1;
+                self.expression("masq", |it| it.u32(flags, FULLY_RANDOM));
+            }
+            // `NFT_REJECT_ICMPX_UNREACH` with `NFT_REJECT_ICMPX_PORT_UNREACH`.
+            Statement::Reject => self.reject(2, 1),
+            Statement::RejectWithTcpReset => {
+                self.require(Field::L4Proto, Value::TCP);
+                // `NFT_REJECT_TCP_RST`.
+                self.reject(1, 0);
+            }
+            Statement::ChangeSet {
+                set,
+                key,
+                value,
+                timeout,
+            } => {
+                let value_register = first.after(self.evaluate(key)?);
+                if let Some(field) = value {
+                    self.load(*field, value_register);
+                }
+                let (name, operation, key, data, expiry) = (1, 3, 4, 5, 6);
+                let (update, delete) = (1, 2);
+                self.expression("dynset", |it| {
+                    it.string(name, set).size(key, first.number());
+                    if value.is_some() {
+                        it.size(data, value_register.number());
+                    }
+                    match timeout {
+                        Some(timeout) => it.u32(operation, update).duration(expiry, *timeout),
+                        None => it.u32(operation, delete),
+                    }
+                });
+            }
+        }
+        Some(())
+    }
+
+    /// Matches the IP family or the transport protocol, unless an earlier match has done so.
+    fn require(&mut self, field: Field, value: Value) {
+        let established = match field {
+            Field::IpFamily => &mut self.family,
+            _ => &mut self.protocol,
+        };
+        if established.replace(value) != Some(value) {
+            self.load(field, Register::FIRST);
+            self.compare_register(Operator::Equal, value.first());
+        }
+    }
+
+    /// Matches the headers that `expr` reads. These checks use the first register, so they must all
+    /// precede the loads.
+    fn require_headers(&mut self, expr: &Expr) {
+        let field = match expr {
+            Expr::Value(_) => return,
+            Expr::Concat(parts) => return parts.iter().for_each(|it| self.require_headers(it)),
+            Expr::Map(key, _) => return self.require_headers(key),
+            Expr::Field(it) | Expr::And(it, _) | Expr::Or(it, _) | Expr::InlineMap(it, _) => *it,
+        };
+        let (family, protocol) = match field {
+            Field::Saddr(family) | Field::Daddr(family) | Field::AddressHash { family, .. } => {
+                (Some(family), None)
+            }
+            Field::NextHeader | Field::HopLimit => (Some(Family::V6), None),
+            Field::UdpDport => (None, Some(Value::UDP)),
+            Field::TcpFlags => (None, Some(Value::TCP)),
+            Field::IcmpType | Field::IcmpCode => (Some(Family::V4), Some(Value::ICMP)),
+            Field::Icmpv6Type => (Some(Family::V6), Some(Value::ICMPV6)),
+            Field::SourceMac | Field::DestinationMac if !self.is_ethernet => {
+                self.is_ethernet = true;
+                self.load_meta(META_IIFTYPE, Register::FIRST);
+                return self.compare_register(Operator::Equal, &ETHERNET.to_ne_bytes());
+            }
+            // The kernel itself checks the family of a conntrack tuple.
+            _ => (None, None),
+        };
+        if let Some(family) = family {
+            self.require(Field::IpFamily, family.into());
+        }
+        if let Some(protocol) = protocol {
+            self.require(Field::L4Proto, protocol);
+        }
+    }
+
+    /// Evaluates `expr` into the first register. Returns the size of the result in bytes, or 0 for
+    /// a lookup in a named map, whose type only the kernel checks.
+    fn evaluate(&mut self, expr: &Expr) -> Option<usize> {
+        self.require_headers(expr);
+        self.evaluate_into(expr, Register::FIRST)
+    }
+
+    fn evaluate_into(&mut self, expr: &Expr, register: Register) -> Option<usize> {
+        match expr {
+            Expr::Value(value) => {
+                self.immediate(register, value.first());
+                return Some(value.first().len());
+            }
+            Expr::Field(field) => self.load(*field, register),
+            Expr::And(field, mask) => {
+                self.load(*field, register);
+                self.bitwise(register, of_type(*field, mask)?.first(), None);
+            }
+            Expr::Or(field, bits) => {
+                self.load(*field, register);
+                let bits = of_type(*field, bits)?.first();
+                let others: Vec<u8> = bits.iter().map(|byte| !byte).collect();
+                self.bitwise(register, &others, Some(bits));
+            }
+            Expr::Concat(parts) => {
+                let mut next = register;
+                for part in parts {
+                    next = next.after(self.evaluate_into(part, next)?);
+                }
+                return Some(4 * (next.0 - register.0));
+            }
+            Expr::Map(key, map) if register.0 == 0 => {
+                self.evaluate_into(key, register)?;
+                self.lookup(map, None, Some(register.number()), false);
+                return Some(0);
+            }
+            Expr::Map(..) | Expr::InlineMap(..) => return None,
+        }
+        expr.field().map(|field| field.data_type().size())
+    }
+
+    fn load(&mut self, field: Field, to: Register) {
+        let size = field.data_type().size();
+        let by_family = |family, v4, v6| if family == Family::V4 { v4 } else { v6 };
+        let (base, offset) = match field {
+            Field::DestinationMac => (LINK_HEADER, 0),
+            Field::SourceMac => (LINK_HEADER, 6),
+            Field::Saddr(family) => (NETWORK_HEADER, by_family(family, 12, 8)),
+            Field::Daddr(family) => (NETWORK_HEADER, by_family(family, 16, 24)),
+            Field::NextHeader => (NETWORK_HEADER, 6),
+            Field::HopLimit => (NETWORK_HEADER, 7),
+            Field::IcmpType | Field::Icmpv6Type => (TRANSPORT_HEADER, 0),
+            Field::IcmpCode => (TRANSPORT_HEADER, 1),
+            Field::Dport | Field::UdpDport => (TRANSPORT_HEADER, 2),
+            Field::TcpFlags => (TRANSPORT_HEADER, 13),
+            Field::Payload { offset, .. } => (TRANSPORT_HEADER, offset.into()),
+            Field::Priority => return self.load_meta(META_PRIORITY, to),
+            Field::Mark => return self.load_meta(META_MARK, to),
+            Field::Iifname => return self.load_meta(6, to),
+            Field::Oifname => return self.load_meta(7, to),
+            Field::IpFamily => return self.load_meta(15, to),
+            Field::L4Proto => return self.load_meta(16, to),
+            Field::PacketType => return self.load_meta(META_PKTTYPE, to),
+            Field::Iifkind => return self.load_meta(26, to),
+            Field::CtState => return self.load_ct(0, None, to),
+            Field::CtDirection => return self.load_ct(1, None, to),
+            Field::CtStatus => return self.load_ct(2, None, to),
+            Field::CtMark => return self.load_ct(CT_MARK, None, to),
+            Field::CtSport(tuple) => return self.load_ct(11, Some(tuple), to),
+            Field::CtDport(tuple) => return self.load_ct(12, Some(tuple), to),
+            Field::CtSaddr(tuple, ip) => return self.load_ct(by_family(ip, 19, 21), Some(tuple), to),
+            Field::CtDaddr(tuple, ip) => return self.load_ct(by_family(ip, 20, 22), Some(tuple), to),
+            // `NFTA_FIB_F_SADDR` and `NFTA_FIB_F_DADDR`.
+            Field::SaddrType => return self.load_route_type(1, to),
+            Field::DaddrType => return self.load_route_type(2, to),
+            Field::Random(modulus) => return self.load_random(modulus, to),
+            Field::AddressHash {
+                family,
+                modulus,
+                seed,
+            } => return self.load_hash(family, modulus, seed, to),
+        };
+        let (destination, header, start, length) = (1, 2, 3, 4);
+        self.expression("payload", |it| {
+            it.size(destination, to.number()).u32(header, base);
+            it.u32(start, offset).size(length, size)
+        });
+    }
+
+    fn load_meta(&mut self, meta_key: u32, to: Register) {
+        let (destination, key) = (1, 2);
+        self.expression("meta", |it| {
+            it.size(destination, to.number()).u32(key, meta_key)
+        });
+    }
+
+    fn load_ct(&mut self, ct_key: u32, tuple: Option<Direction>, to: Register) {
+        let destination = 1;
+        self.expression("ct", |it| {
+            ct_attributes(it.size(destination, to.number()), ct_key, tuple)
+        });
+    }
+
+    fn store_ct(&mut self, ct_key: u32, tuple: Option<Direction>) {
+        let source = 4;
+        self.expression("ct", |it| {
+            ct_attributes(it.size(source, Register::FIRST.number()), ct_key, tuple)
+        });
+    }
+
+    fn load_route_type(&mut self, address: u32, to: Register) {
+        let (destination, result, flags, address_type) = (1, 2, 3, 3);
+        self.expression("fib", |it| {
+            it.size(destination, to.number());
+            it.u32(result, address_type).u32(flags, address)
+        });
+    }
+
+    fn load_random(&mut self, below: u32, to: Register) {
+        let (destination, modulus, kind, random) = (1, 2, 3, 1);
+        self.expression("numgen", |it| {
+            it.size(destination, to.number());
+            it.u32(modulus, below).u32(kind, random)
+        });
+    }
+
+    fn load_hash(&mut self, family: Family, below: u32, hash_seed: u32, to: Register) {
+        let size = Field::Saddr(family).data_type().size();
+        self.load(Field::Saddr(family), Register::SCRATCH);
+        self.load(Field::Daddr(family), Register::SCRATCH.after(size));
+        let (source, destination, length, modulus, seed) = (1, 2, 3, 4, 5);
+        self.expression("hash", |it| {
+            it.size(source, Register::SCRATCH.number());
+            it.size(destination, to.number()).size(length, 2 * size);
+            it.u32(modulus, below).u32(seed, hash_seed)
+        });
+    }
+
+    fn immediate(&mut self, to: Register, bytes: &[u8]) {
+        let (destination, data) = (1, 2);
+        self.expression("immediate", |it| {
+            it.size(destination, to.number()).value(data, bytes)
+        });
+    }
+
+    /// Replaces a register with `register & keep ^ flip`.
+    fn bitwise(&mut self, register: Register, keep: &[u8], flip: Option<&[u8]>) {
+        let (source, destination, length, mask, xor) = (1, 2, 3, 4, 5);
+        self.expression("bitwise", |it| {
+            it.size(source, register.number());
+            it.size(destination, register.number());
+            it.size(length, keep.len()).value(mask, keep);
+            it.value(xor, flip.unwrap_or(&[0; 16][..keep.len()]))
+        });
+    }
+
+    fn compare(&mut self, expr: &Expr, operator: Operator, value: Value) -> Option<()> {
+        let field = expr.field()?;
+        of_type(field, &value)?;
+        if let (Expr::Field(Field::IpFamily | Field::L4Proto), Operator::Equal) = (expr, operator) {
+            self.require(field, Value::new(field.data_type(), value.first()));
+            return Some(());
+        }
+        self.evaluate(expr)?;
+        let (first, last) = (value.first(), value.last());
+        let is_address = matches!(
+            value.data_type(),
+            DataType::Ipv4Address | DataType::Ipv6Address
+        );
+        match value.prefix_length() {
+            _ if !value.is_range() => self.compare_register(operator, first),
+            Some(bits @ 1..) if value.data_type() == DataType::Interface => {
+                self.compare_register(operator, &first[..bits / 8]);
+            }
+            Some(_) if is_address => {
+                let mask: Vec<u8> = first.iter().zip(last).map(|(a, b)| !(a ^ b)).collect();
+                self.bitwise(Register::FIRST, &mask, None);
+                self.compare_register(operator, first);
+            }
+            _ => {
+                let (source, operation, from, to) = (1, 2, 3, 4);
+                self.expression("range", |it| {
+                    it.size(source, Register::FIRST.number());
+                    it.u32(operation, (operator == Operator::NotEqual).into());
+                    it.value(from, first).value(to, last)
+                });
+            }
+        }
+        Some(())
+    }
+
+    fn compare_register(&mut self, operator: Operator, bytes: &[u8]) {
+        // `enum nft_cmp_ops`.
+        let operator = match operator {
+            Operator::Equal => 0,
+            Operator::NotEqual => 1,
+            Operator::Below => 2,
+            Operator::AtLeast => 5,
+        };
+        let (source, operation, data) = (1, 2, 3);
+        self.expression("cmp", |it| {
+            it.size(source, Register::FIRST.number());
+            it.u32(operation, operator).value(data, bytes)
+        });
+    }
+
+    /// Registers an anonymous set. Returns its name pattern and its ID in the batch.
+    fn anonymous_set(&mut self, set: Set) -> (&'static str, Option<u32>) {
+        let name = anonymous_name(&set);
+        let id = (self.first_set_id..).nth(self.anonymous_sets.len());
+        self.anonymous_sets.push(set);
+        (name, id)
+    }
+
+    /// Looks up the key in the first register. `result` is the register for a map's value.
+    fn lookup(&mut self, set: &str, set_id: Option<u32>, result: Option<usize>, negated: bool) {
+        let (name, source, destination, id, flags) = (1, 2, 3, 4, 5);
+        self.expression("lookup", |it| {
+            if let Some(set_id) = set_id {
+                it.u32(id, set_id);
+            }
+            if let Some(register) = result {
+                it.size(destination, register);
+            }
+            it.string(name, set).size(source, Register::FIRST.number());
+            it.u32(flags, negated.into())
+        });
+    }
+
+    fn set(&mut self, target: Field, value: &Expr) -> Option<()> {
+        match value {
+            Expr::InlineMap(key, pairs) => {
+                let pairs = pairs.iter().map(|(from, to)| {
+                    let (from, to) = (of_type(*key, from)?, of_type(target, to)?);
+                    Some(Key::new(*from).maps_to(Key::new(*to)))
+                });
+                let map = Set::map([*key], [target]).with_elements(pairs.collect::<Option<_>>()?);
+                self.evaluate(&Expr::Field(*key))?;
+                let (name, id) = self.anonymous_set(map);
+                self.lookup(name, id, Some(Register::FIRST.number()), false);
+            }
+            Expr::Value(value) => self.immediate(Register::FIRST, of_type(target, value)?.first()),
+            _ => drop(self.evaluate(value)?),
+        }
+        let meta_key = match target {
+            Field::Mark => META_MARK,
+            Field::Priority => META_PRIORITY,
+            Field::PacketType => META_PKTTYPE,
+            Field::CtMark => {
+                self.store_ct(CT_MARK, None);
+                return Some(());
+            }
+            _ => return None,
+        };
+        let (key, source) = (2, 3);
+        self.expression("meta", |it| {
+            it.u32(key, meta_key).size(source, Register::FIRST.number())
+        });
+        Some(())
+    }
+
+    fn clamp_mss(&mut self, size: u16) {
+        self.immediate(Register::FIRST, &size.to_be_bytes());
+        let (kind, offset, length, operation, source) = (2, 3, 4, 6, 7);
+        let (mss_option, tcp_options) = (2, 1);
+        self.expression("exthdr", |it| {
+            it.u32(operation, tcp_options).bytes(kind, &[mss_option]);
+            // The size follows the option's kind and length.
+            it.u32(offset, 2).u32(length, 2);
+            it.size(source, Register::FIRST.number())
+        });
+    }
+
+    fn nat(&mut self, is_dnat: bool, ip: Family, to: &Expr, port: SourcePort) -> Option<()> {
+        let size = Field::Daddr(ip).data_type().size();
+        let has_port = matches!(to, Expr::Map(..));
+        if self.evaluate(to)? != size && !has_port {
+            return None;
+        }
+        let (kind, family, address, first_port, flags) = (1, 2, 3, 5, 7);
+        self.expression("nat", |it| {
+            it.u32(kind, is_dnat.into());
+            it.u32(family, Value::from(ip).first()[0].into());
+            if has_port {
+                it.size(first_port, Register::FIRST.after(size).number());
+            }
+            if port == SourcePort::Random {
+                it.u32(flags, FULLY_RANDOM);
+            }
+            it.size(address, Register::FIRST.number())
+        });
+        Some(())
+    }
+
+    fn reject(&mut self, reject_type: u32, icmp_code: u8) {
+        let (kind, code) = (1, 2);
+        self.expression("reject", |it| {
+            it.u32(kind, reject_type).bytes(code, &[icmp_code])
+        });
+    }
+}
+
+fn ct_attributes(data: &mut Encoder, ct_key: u32, tuple: Option<Direction>) -> &mut Encoder {
+    let (key, direction) = (2, 3);
+    if let Some(tuple) = tuple {
+        data.bytes(direction, &[(tuple == Direction::Reply).into()]);
+    }
+    data.u32(key, ct_key)
+}
+
+/// Returns `value` if it has the representation that `field` needs.
+fn of_type(field: Field, value: &Value) -> Option<&Value> {
+    (field.data_type().accepts(value.data_type())).then_some(value)
+}
+
+/// Returns the anonymous set of `values`. Ranges that overlap or touch are merged, because the
+/// kernel rejects overlaps.
+fn list_set(field: Field, values: &[Value]) -> Option<Set> {
+    let values = values.iter().map(|it| of_type(field, it).copied());
+    let mut values: Vec<Value> = values.collect::<Option<_>>()?;
+    let mut set = Set::new([field]);
+    if values.iter().any(Value::is_range) {
+        set = set.with_intervals();
+        values.sort_unstable_by_key(|it| big_endian(it.first()));
+        values.dedup_by(|next, range| {
+            let touches = big_endian(next.first()).saturating_sub(1) <= big_endian(range.last());
+            if touches && next.last() > range.last() {
+                *range = Value::range(*range, *next);
+            }
+            touches
+        });
+    }
+    Some(set.with_elements(values.into_iter().map(Element::new).collect()))
+}

@@ -1,0 +1,153 @@
+//! Monitors nftables notifications (`NFNLGRP_NFTABLES`), to learn when another program changes
+//! Viaduct's table.
+
+use std::io;
+use std::time::Duration;
+
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::{RcvBuf, RcvBufForce};
+use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
+use socket2::{SockFilter, SockRef};
+use tracing::debug;
+
+use super::message::{MessageType, messages};
+
+/// The size of the socket's receive buffer, in bytes. A transaction sends one notification per set
+/// element, and kube-proxy's sets can hold 100,000 elements.
+const RECEIVE_BUFFER: usize = 64 << 20;
+
+/// What other programs' transactions did to Viaduct's table, from least to most severe.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum TableChange {
+    /// They changed only other tables.
+    #[default]
+    Untouched,
+    /// Notifications were lost.
+    Unknown,
+    /// They changed or replaced the table.
+    Changed,
+    /// They deleted the table.
+    Removed,
+}
+
+/// A stream of the nftables transactions that other sockets commit.
+pub(crate) struct RulesetMonitor {
+    socket: TokioSocket,
+    /// The effect of the transaction whose notifications are being received.
+    current: TableChange,
+}
+
+impl RulesetMonitor {
+    /// Subscribes to notifications in the thread's network namespace, except those that the socket
+    /// with the port ID `own_port` causes.
+    pub(crate) fn subscribe(own_port: u32) -> io::Result<Self> {
+        const NFNLGRP_NFTABLES: u32 = 7;
+        let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
+        let inner = socket.socket_mut();
+        inner.bind_auto()?;
+        // Only the host's root may exceed `net.core.rmem_max`.
+        let _ = setsockopt(inner, RcvBufForce, &RECEIVE_BUFFER)
+            .or_else(|_| setsockopt(inner, RcvBuf, &RECEIVE_BUFFER));
+        SockRef::from(inner).attach_filter(&port_filter(own_port))?;
+        inner.add_membership(NFNLGRP_NFTABLES)?;
+        Ok(Self {
+            socket,
+            current: TableChange::Untouched,
+        })
+    }
+
+    /// Waits for the next transaction to end, and returns its effect. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> TableChange {
+        loop {
+            if self.current == TableChange::Unknown {
+                // A persistent socket error must not cause a busy loop.
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                return std::mem::take(&mut self.current);
+            }
+            match self.socket.recv_from_full().await {
+                Ok((datagram, _)) => {
+                    if let Some(change) = process_datagram(&mut self.current, &datagram) {
+                        return change;
+                    }
+                }
+                Err(error) => {
+                    debug!(%error, "nftables notifications were lost");
+                    self.current = TableChange::Unknown;
+                }
+            }
+        }
+    }
+}
+
+/// Returns a classic BPF program that drops datagrams whose `nlmsg_pid` is `port`. A datagram never
+/// mixes transactions. The writer's own notifications could otherwise overflow the buffer, and each
+/// overflow causes another rewrite.
+fn port_filter(port: u32) -> [SockFilter; 4] {
+    const LOAD_WORD: u16 = 0x20;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+    [
+        SockFilter::new(LOAD_WORD, 0, 0, 12),
+        // The load reads the host-order field as big-endian.
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, port.to_be()),
+        SockFilter::new(RETURN, 0, 0, 0),
+        SockFilter::new(RETURN, 0, 0, u32::MAX),
+    ]
+}
+
+/// Updates `current` with a datagram's notifications. Returns the worst effect among the
+/// transactions that end in the datagram, if any does.
+fn process_datagram(current: &mut TableChange, datagram: &[u8]) -> Option<TableChange> {
+    let mut ended = None;
+    for message in messages(datagram) {
+        if message.code == MessageType::NewGeneration.code() {
+            ended = ended.max(Some(std::mem::take(current)));
+        } else if message.is_about_our_table() {
+            // A transaction reports the deletion of a table after that of its contents.
+            *current = if message.code == MessageType::DeleteTable.code() {
+                TableChange::Removed
+            } else {
+                TableChange::Changed
+            };
+        }
+    }
+    ended
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::message::{Encoder, INET, TABLE_NAME};
+    use super::*;
+
+    #[test]
+    fn deleted_table_is_distinguished_from_replaced_table() {
+        use MessageType::{DeleteTable, NewGeneration, NewTable};
+        let (ours, other, ipv4) = ((INET, "viaduct"), (INET, "filter"), (2, "viaduct"));
+        let end = (NewGeneration, (0, ""));
+        for (notifications, expected) in [
+            (vec![(DeleteTable, ours)], None),
+            (vec![(DeleteTable, ours), end], Some(TableChange::Removed)),
+            (
+                vec![(DeleteTable, ours), (NewTable, ours), end],
+                Some(TableChange::Changed),
+            ),
+            (
+                vec![(DeleteTable, other), (DeleteTable, ipv4), end],
+                Some(TableChange::Untouched),
+            ),
+            (
+                vec![(DeleteTable, ours), end, (DeleteTable, other), end],
+                Some(TableChange::Removed),
+            ),
+        ] {
+            let mut datagram = Encoder::default();
+            for (kind, (family, table)) in notifications {
+                let message = datagram.message(kind.code(), 0, family, 0);
+                message.string(TABLE_NAME, table);
+            }
+            let found = process_datagram(&mut TableChange::Untouched, datagram.as_bytes());
+            assert_eq!(found, expected);
+        }
+    }
+}

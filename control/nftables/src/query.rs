@@ -1,0 +1,203 @@
+//! One-off requests to the kernel's nftables. Each opens a socket in the calling thread's network
+//! namespace, and waits for the kernel on a blocking thread.
+
+use std::io;
+use std::net::IpAddr;
+
+use nix::errno::Errno;
+
+use crate::error::NftError;
+use crate::model::diff::{self, Change};
+use crate::model::{Chain, Rule, TABLE, Table, Verdict};
+use crate::netlink::message::{Attributes, INET, MessageType, TABLE_NAME};
+use crate::netlink::sets::{ELEMENT_DATA, ELEMENT_KEY, ELEMENT_LIST, ELEMENTS_SET};
+use crate::netlink::socket::NftSocket;
+use crate::netlink::{Batch, RULE_CHAIN, RULE_EXPRESSIONS, RULE_USERDATA, TABLE_USERDATA};
+
+/// A rule of Viaduct's table, as the kernel has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InstalledRule {
+    /// The name of the rule's chain.
+    pub chain: String,
+    /// The rule's comment, if it has one.
+    pub comment: Option<String>,
+    /// The number of packets that the rule has counted, or `None` if it has no counter.
+    pub packets: Option<u64>,
+    /// The rule's verdict, or `None` if it has none or takes it from a map.
+    pub verdict: Option<Verdict>,
+}
+
+async fn blocking<T: Send + 'static>(
+    socket: NftSocket,
+    request: impl FnOnce(&NftSocket) -> T + Send + 'static,
+) -> io::Result<T> {
+    let done = tokio::task::spawn_blocking(move || request(&socket)).await;
+    done.map_err(io::Error::other)
+}
+
+/// Runs a dump. On a kernel without nftables, its result is empty.
+async fn read<T: Send + 'static>(
+    dump: impl FnOnce(&NftSocket) -> io::Result<Vec<T>> + Send + 'static,
+) -> Result<Vec<T>, NftError> {
+    let found = async { blocking(NftSocket::open()?, dump).await? }.await;
+    let errno = found.as_ref().err().and_then(io::Error::raw_os_error);
+    match errno.map(Errno::from_raw) {
+        // The first comes from a kernel without nfnetlink, and the second from one without the
+        // subsystem (`nfnetlink_rcv_msg`).
+        Some(Errno::EPROTONOSUPPORT | Errno::EINVAL) => Ok(Vec::new()),
+        _ => Ok(found?),
+    }
+}
+
+/// Returns the comment of Viaduct's table, which is empty if it has none. Returns `None` if there
+/// is no such table.
+///
+/// # Errors
+///
+/// If the kernel cannot be queried.
+pub async fn table_comment() -> Result<Option<String>, NftError> {
+    let found = read(|socket| {
+        socket.dump(MessageType::GetTable, INET, |it| it, |table, found| {
+            if table.is_about_our_table() {
+                found.push(table.attributes().comment(TABLE_USERDATA));
+            }
+        })
+    });
+    Ok(found.await?.pop().map(Option::unwrap_or_default))
+}
+
+/// Deletes Viaduct's table. Succeeds if it does not exist.
+///
+/// # Errors
+///
+/// If the kernel refuses.
+pub async fn delete_table() -> Result<(), NftError> {
+    let delete = |socket: &NftSocket| socket.commit(Batch::new(TABLE, &[Change::DeleteTable])?);
+    blocking(NftSocket::open()?, delete).await?
+}
+
+/// Returns whether the kernel rejects `rule` as unsupported. Nothing is installed. If the test
+/// fails for any other reason, the result is `false`.
+pub async fn is_unsupported(rule: Rule) -> bool {
+    let check = |socket: &NftSocket| {
+        let (name, mut table) = (format!("{TABLE}_probe"), Table::default());
+        table.add_chain("probe", Chain::new([rule]));
+        socket.send_batch(&Batch::new(&name, &diff::rewrite(&table))?)
+    };
+    let checked = async { blocking(NftSocket::open()?, check).await }.await;
+    matches!(checked, Ok(Err(NftError::Rejected { errno, .. })) if errno == Errno::EOPNOTSUPP as i32)
+}
+
+/// Returns the first flowtable that has a device, as `FAMILY TABLE NAME`. A flowtable without
+/// devices receives no packets.
+///
+/// # Errors
+///
+/// If the kernel cannot be queried.
+pub async fn active_flowtable() -> Result<Option<String>, NftError> {
+    let found = read(|socket| {
+        socket.dump(MessageType::GetFlowtable, 0, |it| it, |message, found| {
+            found.extend(describe_flowtable(message.family(), message.attributes()));
+        })
+    });
+    Ok(found.await?.into_iter().next())
+}
+
+fn describe_flowtable(family: Option<u8>, flowtable: Attributes<'_>) -> Option<String> {
+    // `NFTA_FLOWTABLE_*`.
+    let (name, hook, devices) = (2, 3, 3);
+    flowtable.nested(hook)?.list(devices).next()?;
+    let family = match family? {
+        INET => "inet",
+        2 => "ip",
+        3 => "arp",
+        5 => "netdev",
+        7 => "bridge",
+        _ => "ip6",
+    };
+    let (table, name) = (flowtable.string(TABLE_NAME)?, flowtable.string(name)?);
+    Some(format!("{family} {table} {name}"))
+}
+
+/// Returns all rules of Viaduct's table, or none if there is no table.
+///
+/// # Errors
+///
+/// If the kernel cannot be queried.
+pub async fn installed_rules() -> Result<Vec<InstalledRule>, NftError> {
+    read(|socket| {
+        socket.dump(
+            MessageType::GetRule,
+            INET,
+            |request| request.string(TABLE_NAME, TABLE),
+            |rule, found| found.extend(parse_rule(rule.attributes())),
+        )
+    })
+    .await
+}
+
+fn parse_rule(rule: Attributes<'_>) -> Option<InstalledRule> {
+    // `NFTA_EXPR_*`, `NFTA_COUNTER_PACKETS` and `NFTA_IMMEDIATE_DATA`.
+    let (name, data, packets, immediate_data) = (1, 2, 2, 2);
+    let expressions = |wanted: &'static str| {
+        let all = rule.list(RULE_EXPRESSIONS);
+        all.filter(move |it| it.string(name).as_deref() == Some(wanted))
+            .filter_map(move |it| it.nested(data))
+    };
+    Some(InstalledRule {
+        chain: rule.string(RULE_CHAIN)?,
+        comment: rule.comment(RULE_USERDATA),
+        packets: expressions("counter").find_map(|it| it.u64(packets)),
+        verdict: expressions("immediate").find_map(|it| it.verdict(immediate_data)),
+    })
+}
+
+/// Returns the elements of a verdict map of Viaduct's table whose keys are IPs, or none if there is
+/// no such map.
+///
+/// # Errors
+///
+/// If the kernel cannot be queried.
+pub async fn address_verdicts(map: &str) -> Result<Vec<(IpAddr, Verdict)>, NftError> {
+    let map = map.to_owned();
+    let parse = |element: Attributes<'_>| {
+        let key = element.value(ELEMENT_KEY)?;
+        let v4 = <[u8; 4]>::try_from(key).map(IpAddr::from);
+        let address = v4.or_else(|_| <[u8; 16]>::try_from(key).map(IpAddr::from));
+        Some((address.ok()?, element.verdict(ELEMENT_DATA)?))
+    };
+    read(move |socket| {
+        socket.dump(
+            MessageType::GetElements,
+            INET,
+            |request| request.string(TABLE_NAME, TABLE).string(ELEMENTS_SET, &map),
+            |list, found| found.extend(list.attributes().list(ELEMENT_LIST).filter_map(parse)),
+        )
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::netlink::message::{Encoder, messages};
+
+    #[test]
+    fn only_flowtables_with_devices_are_active() {
+        for (devices, expected) in [(&["eth0"][..], Some("inet filter fast")), (&[], None)] {
+            let mut reply = Encoder::default();
+            let message = reply.message(0, 0, INET, 0);
+            message.string(TABLE_NAME, "filter").string(2, "fast");
+            message.nested(3, |hook| {
+                hook.u32(1, 0).nested(3, |list| {
+                    for device in devices {
+                        list.string(1, device);
+                    }
+                });
+            });
+            let reply = messages(reply.as_bytes()).next().expect("a message");
+            let found = describe_flowtable(reply.family(), reply.attributes());
+            assert_eq!(found.as_deref(), expected);
+        }
+    }
+}
