@@ -38,7 +38,8 @@ Package: viaduct
 Version: $version
 Architecture: $architecture
 Maintainer: The Viaduct project <viaduct@localhost>
-Depends: $libraries, nftables
+Depends: $libraries
+Recommends: nftables
 Section: net
 Priority: optional
 Installed-Size: $(du -k -s "$root/usr" | cut -f1)

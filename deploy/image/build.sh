@@ -14,6 +14,7 @@ mkdir -p "$files/usr/bin" "$files/usr/sbin" "$work/storage"
 strip -o "$files/usr/bin/viaduct" "$viaduct"
 strip -o "$files/usr/bin/viaduct-ingress" "$(dirname "$viaduct")/viaduct-ingress"
 strip -o "$files/usr/bin/viaduct-cni" "$plugin"
+# Only the check of the host's firewall and bug reports run nft.
 cp "$(command -v nft)" "$files/usr/sbin/nft"
 # Each line of ldd has a path, but for what the kernel itself brings.
 for program in "$files"/usr/*/*; do
