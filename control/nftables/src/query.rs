@@ -57,11 +57,16 @@ async fn read<T: Send + 'static>(
 /// If the kernel cannot be queried.
 pub async fn table_comment() -> Result<Option<String>, NftError> {
     let found = read(|socket| {
-        socket.dump(MessageType::GetTable, INET, |it| it, |table, found| {
-            if table.is_about_our_table() {
-                found.push(table.attributes().comment(TABLE_USERDATA));
-            }
-        })
+        socket.dump(
+            MessageType::GetTable,
+            INET,
+            |it| it,
+            |table, found| {
+                if table.is_about_our_table() {
+                    found.push(table.attributes().comment(TABLE_USERDATA));
+                }
+            },
+        )
     });
     Ok(found.await?.pop().map(Option::unwrap_or_default))
 }
@@ -96,9 +101,14 @@ pub async fn is_unsupported(rule: Rule) -> bool {
 /// If the kernel cannot be queried.
 pub async fn active_flowtable() -> Result<Option<String>, NftError> {
     let found = read(|socket| {
-        socket.dump(MessageType::GetFlowtable, 0, |it| it, |message, found| {
-            found.extend(describe_flowtable(message.family(), message.attributes()));
-        })
+        socket.dump(
+            MessageType::GetFlowtable,
+            0,
+            |it| it,
+            |message, found| {
+                found.extend(describe_flowtable(message.family(), message.attributes()));
+            },
+        )
     });
     Ok(found.await?.into_iter().next())
 }

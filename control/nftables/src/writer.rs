@@ -274,9 +274,13 @@ impl TableWriter {
     /// Returns the earliest time at which a write must be retried, or a pending write becomes
     /// overdue.
     pub fn next_due(&self) -> Option<Instant> {
-        let retry = self.retry_at.filter(|_| self.applying.is_none());
         let backlog = self.backlog.next_due(self.installed.is_some());
-        retry.into_iter().chain(backlog).min()
+        self.retry_at().into_iter().chain(backlog).min()
+    }
+
+    /// Returns the time at which a postponed write can start, or `None` if none is postponed.
+    pub fn retry_at(&self) -> Option<Instant> {
+        self.retry_at.filter(|_| self.applying.is_none())
     }
 
     /// Removes the table.

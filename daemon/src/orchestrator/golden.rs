@@ -1,17 +1,20 @@
-//! A golden test that renders the nftables ruleset from a configuration and manifests, and compares
-//! it with the expected text. It does not use the kernel.
+//! Golden tests that build the nftables table from a configuration and manifests, and compare it
+//! with the expected text. One more test checks that the kernel gets what that text says.
 
 #[path = "../../../tests/golden/file.rs"]
 mod file;
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs;
+use std::process::Command;
 use std::sync::Arc;
+use std::time::Instant;
 
+use nix::sched::{CloneFlags, unshare};
 use viaduct_agent::{HostPort, ruleset};
 use viaduct_config::Config;
 use viaduct_fib::{POLICY_GENERATIONS, Protocol};
+use viaduct_nftables::{Table, TableWriter};
 
 use super::compiled::ClusterCompiler;
 use crate::datapath::options::agent_options;
@@ -20,9 +23,10 @@ use crate::state::desired::DesiredState;
 use crate::state::merge::{MergeResult, RemoteSources};
 
 const OVERLAY_MTU: u32 = 1430;
+const EVERYTHING: &str = "services = true\nexternal_ips = true\n[dns]\n";
 
 /// Returns the ruleset of `input/node.toml`, with `more` appended to its `[kubernetes]` table.
-fn render(more: &str) -> String {
+fn table(more: &str) -> Table {
     let text = fs::read_to_string(file::path("input/node.toml")).unwrap();
     let manifests = file::path("input/manifests");
     let text = format!("{text}manifests = '{}'\n{more}", manifests.display());
@@ -47,7 +51,7 @@ fn render(more: &str) -> String {
     fallback.services = services.map(|it| compiled.service_ruleset(&config, &it));
     let policies = compiled.policies(&desired, Some(&state));
     fallback.policies = policies.map(|it| compiled.policy_ruleset(&config, &it));
-    normalize(&ruleset(&options, OVERLAY_MTU).expect("a ruleset"))
+    ruleset(&options, OVERLAY_MTU).expect("a ruleset")
 }
 
 /// Returns the test's `hostPort` mappings. They are built here because only a CNI request can
@@ -67,26 +71,11 @@ fn host_ports() -> Vec<HostPort> {
     mappings.map(host_port).into()
 }
 
-/// Replaces the session affinity marks in `script` with sequential numbers, in backend order. The
-/// real marks come from a hash function that varies with the Rust release.
-fn renumber_marks(script: &str) -> String {
-    let marks = script.split(", ").filter_map(|element| {
-        let (key, backend) = element.split_once(" : ")?;
-        let (_, mark) = key.rsplit_once(" . ")?;
-        mark.starts_with("0x").then_some((backend, mark))
-    });
-    let marks: BTreeMap<_, _> = marks.collect();
-    let numbered = marks.values().zip(0x8000_0001_u32..);
-    numbered.fold(script.to_owned(), |script, (mark, number)| {
-        script.replace(mark, &format!("{number:#x}"))
-    })
-}
-
 /// Makes a ruleset comparable between runs. Sorts the elements of each set and puts them one per
 /// line. Also zeroes the policy generation number, which is seeded from the clock.
 fn normalize(script: &str) -> String {
     let mut text = String::new();
-    for line in renumber_marks(script).lines() {
+    for line in script.lines() {
         let elements = line.split_once(" { ");
         let Some((head, elements)) = elements.filter(|_| line.starts_with("add element")) else {
             writeln!(text, "{line}").unwrap();
@@ -111,11 +100,65 @@ fn normalize(script: &str) -> String {
 
 #[test]
 fn nftables_with_services_and_policies() {
-    let ruleset = render("services = true\nexternal_ips = true\n[dns]\n");
+    let ruleset = normalize(&table(EVERYTHING).script());
     file::assert_golden(&[("cluster.nft", ruleset)]);
 }
 
 #[test]
 fn nftables_beside_kube_proxy() {
-    file::assert_golden(&[("kube-proxy.nft", render(""))]);
+    file::assert_golden(&[("kube-proxy.nft", normalize(&table("").script()))]);
+}
+
+/// Runs `load` in a new network namespace, and returns `nft`'s listing of the resulting ruleset.
+/// The listing omits counters and expiry times.
+fn listing_after(load: impl FnOnce() + Send) -> String {
+    let thread = || {
+        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace (run as root)");
+        load();
+        // This element expires after a second.
+        nft(&["flush set inet viaduct dns_alive"]);
+        with_decimal_ports(&nft(&["-s", "list", "ruleset"]))
+    };
+    std::thread::scope(|scope| scope.spawn(thread).join().unwrap())
+}
+
+/// Repairs the ports that `nft` 1.0.6 lists as `0x50 [invalid type]` in rules that it loaded itself.
+fn with_decimal_ports(listing: &str) -> String {
+    let repair = |part: &str| {
+        let (before, digits) = part.strip_suffix(" [invalid type]")?.rsplit_once("0x")?;
+        Some(format!("{before}{}", u16::from_str_radix(digits, 16).ok()?))
+    };
+    let parts = listing.split_inclusive("[invalid type]");
+    parts.map(|it| repair(it).unwrap_or(it.into())).collect()
+}
+
+fn nft(arguments: &[&str]) -> String {
+    let output = Command::new("nft").args(arguments).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && errors.is_empty(), "{errors}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn nft_lists_the_same_rules_from_netlink_as_from_the_text() {
+    let table = table(EVERYTHING);
+    let from_netlink = listing_after(|| {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_all().build().unwrap().block_on(async {
+            let mut writer = TableWriter::open();
+            writer.set_desired(table.clone(), Instant::now());
+            let event = writer.next().await;
+            writer.handle_event(event);
+            assert_eq!(writer.write_error(), None);
+        });
+    });
+    // The listing itself must load too, because operators save and restore it.
+    for script in [table.script(), from_netlink.clone()] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, script).unwrap();
+        let from_text = listing_after(|| drop(nft(&["-f", file.path().to_str().unwrap()])));
+        let mut lines = from_netlink.lines().zip(from_text.lines());
+        assert_eq!(lines.find(|(one, other)| one != other), None);
+        assert_eq!(from_netlink.len(), from_text.len());
+    }
 }

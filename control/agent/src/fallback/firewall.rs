@@ -147,13 +147,13 @@ impl Firewall {
     /// Waits up to ten seconds until Viaduct's nftables table is installed, or until the attempt to
     /// write the table fails.
     pub(super) async fn wait_until_settled(&mut self) {
-        let until = tokio::time::Instant::now() + WRITE_WAIT_TIMEOUT;
-        while !self.table.is_settled() {
-            let Ok(event) = tokio::time::timeout_at(until, self.next()).await else {
-                return;
-            };
-            self.handle_event(event);
+        let until = Instant::now() + WRITE_WAIT_TIMEOUT;
+        while !self.table.is_settled() && Instant::now() < until {
             self.table.write(Instant::now());
+            let wake = self.table.retry_at().map_or(until, |at| at.min(until));
+            if let Ok(event) = tokio::time::timeout_at(wake.into(), self.next()).await {
+                self.handle_event(event);
+            }
         }
     }
 }

@@ -309,6 +309,10 @@ impl Fallback {
         };
         let result = Box::pin(self.sync(kernel, options, fallback_options, network)).await;
         let now = Instant::now();
+        if self.state.has_synced() {
+            // A pass that failed early has not started a due repair.
+            self.firewall.table.write(now);
+        }
         let mut overdue = self.firewall.overdue(now);
         let mut problems = match &result {
             Ok(problems) => {

@@ -63,7 +63,9 @@ pub(crate) fn update<'a>(installed: &'a Table, desired: &'a Table) -> Option<Vec
     for (name, old) in &installed.chains {
         match desired.chains.get(name) {
             Some(chain) if chain == old => {}
-            Some(chain) => changes.extend([Change::DeleteRules(name), Change::AddRules(name, chain)]),
+            Some(chain) => {
+                changes.extend([Change::DeleteRules(name), Change::AddRules(name, chain)]);
+            }
             None => {
                 changes.push(Change::DeleteRules(name));
                 unused_chains.push(Change::DeleteChain(name));
@@ -90,7 +92,11 @@ fn additions<'a>(installed: &Table, desired: &'a Table) -> Transaction<'a> {
         if !installed.sets.contains_key(name) {
             changes.push(Change::AddSet(name, set));
             if !set.elements.is_empty() {
-                changes.push(Change::AddElements(name, set, set.elements.iter().collect()));
+                changes.push(Change::AddElements(
+                    name,
+                    set,
+                    set.elements.iter().collect(),
+                ));
             }
         }
     }

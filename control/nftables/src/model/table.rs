@@ -175,9 +175,10 @@ impl Table {
     }
 }
 
-/// Returns the table comment that marks `node` as the owner.
+/// Returns the table comment that marks `node` as the owner. A long name is truncated, because
+/// `nft` loads no comment of more than 128 bytes.
 pub fn owner_comment(node: &str) -> String {
-    format!("node {node}")
+    format!("node {node}").chars().take(128).collect()
 }
 
 /// Parses the owning node's name from a table comment.

@@ -105,7 +105,12 @@ impl Display for Field {
                 family: ip,
                 modulus,
                 seed,
-            } => return write!(f, "jhash {ip} saddr . {ip} daddr mod {modulus} seed {seed:#x}"),
+            } => {
+                return write!(
+                    f,
+                    "jhash {ip} saddr . {ip} daddr mod {modulus} seed {seed:#x}"
+                );
+            }
             Self::SourceMac => "ether saddr",
             Self::DestinationMac => "ether daddr",
             Self::NextHeader => "ip6 nexthdr",
@@ -337,10 +342,16 @@ fn script(changes: &[Change<'_>]) -> String {
             Change::DeleteRules(name) => writeln!(before, "flush chain inet {TABLE} {name}"),
             Change::DeleteChain(name) => writeln!(after, "delete chain inet {TABLE} {name}"),
             Change::AddSet(name, set) => {
-                let kind = if set.data == SetData::None { "set" } else { "map" };
+                let kind = if set.data == SetData::None {
+                    "set"
+                } else {
+                    "map"
+                };
                 writeln!(block, "  {kind} {name} {{ {}; }}", set.declaration())
             }
-            Change::AddElements(name, set, all) => after.write_str(&elements("add", name, set, all)),
+            Change::AddElements(name, set, all) => {
+                after.write_str(&elements("add", name, set, all))
+            }
             Change::DeleteElements(name, set, all) => {
                 after.write_str(&elements("delete", name, set, all))
             }
@@ -370,6 +381,10 @@ impl Table {
     /// time, and is meant for tests.
     pub fn has(&self, set: &str, element: &str) -> bool {
         let set = self.sets.get(set);
-        set.is_some_and(|set| set.elements.iter().any(|it| set.element_text(it) == element))
+        set.is_some_and(|set| {
+            set.elements
+                .iter()
+                .any(|it| set.element_text(it) == element)
+        })
     }
 }

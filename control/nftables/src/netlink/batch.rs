@@ -192,7 +192,8 @@ impl<'a> Batch<'a> {
     ) -> Result<(), NftError> {
         for some in elements.chunks(ELEMENTS_PER_MESSAGE) {
             let some = sets::wire_elements(set, some.iter().copied());
-            let some = some.ok_or_else(|| NftError::Invalid(format!("an element of set {name}")))?;
+            let some =
+                some.ok_or_else(|| NftError::Invalid(format!("an element of set {name}")))?;
             self.element_messages(kind, Subject::Set(name), name, None, &some);
         }
         Ok(())

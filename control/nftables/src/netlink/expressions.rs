@@ -283,8 +283,12 @@ impl RuleEncoder {
             Field::CtMark => return self.load_ct(CT_MARK, None, to),
             Field::CtSport(tuple) => return self.load_ct(11, Some(tuple), to),
             Field::CtDport(tuple) => return self.load_ct(12, Some(tuple), to),
-            Field::CtSaddr(tuple, ip) => return self.load_ct(by_family(ip, 19, 21), Some(tuple), to),
-            Field::CtDaddr(tuple, ip) => return self.load_ct(by_family(ip, 20, 22), Some(tuple), to),
+            Field::CtSaddr(tuple, ip) => {
+                return self.load_ct(by_family(ip, 19, 21), Some(tuple), to);
+            }
+            Field::CtDaddr(tuple, ip) => {
+                return self.load_ct(by_family(ip, 20, 22), Some(tuple), to);
+            }
             // `NFTA_FIB_F_SADDR` and `NFTA_FIB_F_DADDR`.
             Field::SaddrType => return self.load_route_type(1, to),
             Field::DaddrType => return self.load_route_type(2, to),

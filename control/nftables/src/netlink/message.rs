@@ -69,7 +69,13 @@ pub(crate) struct Encoder {
 
 impl Encoder {
     /// Starts a message. `sequence` comes back in the kernel's error message, if there is one.
-    pub(crate) fn message(&mut self, code: u16, flags: u16, family: u8, sequence: u32) -> &mut Self {
+    pub(crate) fn message(
+        &mut self,
+        code: u16,
+        flags: u16,
+        family: u8,
+        sequence: u32,
+    ) -> &mut Self {
         self.message = self.bytes.len();
         self.bytes.extend([0; 4]);
         self.bytes.extend(code.to_ne_bytes());
@@ -225,7 +231,8 @@ impl<'a> Message<'a> {
 
     /// Returns whether the message is about Viaduct's table or its contents.
     pub(crate) fn is_about_our_table(&self) -> bool {
-        self.family() == Some(INET) && self.attributes().string(TABLE_NAME).as_deref() == Some(TABLE)
+        self.family() == Some(INET)
+            && self.attributes().string(TABLE_NAME).as_deref() == Some(TABLE)
     }
 }
 

@@ -9,6 +9,7 @@ use nix::sys::socket::sockopt::{RcvBuf, RcvBufForce};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
 use socket2::{SockFilter, SockRef};
+use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
 use super::message::{MessageType, messages};
@@ -16,6 +17,8 @@ use super::message::{MessageType, messages};
 /// The size of the socket's receive buffer, in bytes. A transaction sends one notification per set
 /// element, and kube-proxy's sets can hold 100,000 elements.
 const RECEIVE_BUFFER: usize = 64 << 20;
+/// How long the socket is left alone after an error.
+const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// What other programs' transactions did to Viaduct's table, from least to most severe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,6 +39,10 @@ pub(crate) struct RulesetMonitor {
     socket: TokioSocket,
     /// The effect of the transaction whose notifications are being received.
     current: TableChange,
+    /// After notifications were lost, the worst effect among those that are still queued.
+    lost: Option<TableChange>,
+    /// The time before which the socket is not read, so that a persistent error is no busy loop.
+    paused_until: Option<Instant>,
 }
 
 impl RulesetMonitor {
@@ -49,22 +56,23 @@ impl RulesetMonitor {
         // Only the host's root may exceed `net.core.rmem_max`.
         let _ = setsockopt(inner, RcvBufForce, &RECEIVE_BUFFER)
             .or_else(|_| setsockopt(inner, RcvBuf, &RECEIVE_BUFFER));
-        SockRef::from(inner).attach_filter(&port_filter(own_port))?;
+        SockRef::from(&*inner).attach_filter(&port_filter(own_port))?;
         inner.add_membership(NFNLGRP_NFTABLES)?;
         Ok(Self {
             socket,
             current: TableChange::Untouched,
+            lost: None,
+            paused_until: None,
         })
     }
 
     /// Waits for the next transaction to end, and returns its effect. Cancel-safe.
     pub(crate) async fn next(&mut self) -> TableChange {
-        loop {
-            if self.current == TableChange::Unknown {
-                // A persistent socket error must not cause a busy loop.
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                return std::mem::take(&mut self.current);
-            }
+        if let Some(until) = self.paused_until {
+            sleep_until(until).await;
+            self.paused_until = None;
+        }
+        while self.lost.is_none() {
             match self.socket.recv_from_full().await {
                 Ok((datagram, _)) => {
                     if let Some(change) = process_datagram(&mut self.current, &datagram) {
@@ -73,10 +81,20 @@ impl RulesetMonitor {
                 }
                 Err(error) => {
                     debug!(%error, "nftables notifications were lost");
-                    self.current = TableChange::Unknown;
+                    self.lost = Some(TableChange::Unknown);
                 }
             }
         }
+        // After an overrun, the kernel silently drops notifications until the queue is empty. A
+        // rewrite before then could be undone unnoticed.
+        while let Ok((datagram, _)) = self.socket.socket_ref().recv_from_full() {
+            let change = process_datagram(&mut self.current, &datagram);
+            self.lost = self.lost.max(change);
+            tokio::task::yield_now().await;
+        }
+        self.paused_until = Some(Instant::now() + ERROR_PAUSE);
+        let unfinished = std::mem::take(&mut self.current);
+        self.lost.take().unwrap_or_default().max(unfinished)
     }
 }
 

@@ -65,7 +65,7 @@ pub(super) fn declare(message: &mut Encoder, set: &Set, id: u32, anonymous: bool
     message.u32(SET_KEY_TYPE, type_id(&set.key));
     message.size(SET_KEY_SIZE, size_of_fields(&set.key));
     match &set.data {
-        SetData::None => message,
+        SetData::None => &mut *message,
         SetData::Verdict => message.u32(SET_DATA_TYPE, VERDICT_TYPE),
         SetData::Fields(fields) => message
             .u32(SET_DATA_TYPE, type_id(fields))
@@ -95,18 +95,21 @@ pub(super) fn declare(message: &mut Encoder, set: &Set, id: u32, anonymous: bool
 
 /// Returns the number by which `nft` identifies the type of a key or a value (`enum datatypes`,
 /// `include/datatype.h`). A concatenation has six bits per part. The kernel only stores it.
+///
+/// `nft` 0.9.8 aborts on a concatenation with the unsized type `integer`, so such parts get a type of
+/// the same representation. Later releases use the `typeof` hints instead.
 fn type_id(fields: &[Field]) -> u32 {
     let ids = fields.iter().map(|field| match field.data_type() {
         DataType::IpFamily => 2,
-        DataType::Integer(_) | DataType::Index => 4,
-        DataType::Ipv4Address => 7,
-        DataType::Ipv6Address => 8,
+        DataType::Ipv4Address | DataType::Integer(4) => 7,
+        DataType::Ipv6Address | DataType::Integer(16) => 8,
+        DataType::Integer(_) => 4,
         DataType::Mac => 9,
         DataType::Protocol => 12,
         DataType::Port => 13,
         DataType::IcmpType => 14,
         DataType::TcpFlags => 15,
-        DataType::Mark => 19,
+        DataType::Mark | DataType::Index => 19,
         DataType::TcClass => 23,
         DataType::CtState => 26,
         DataType::CtDirection => 27,
@@ -135,30 +138,31 @@ fn listing_hints(set: &Set) -> Vec<u8> {
         [_] => 2,
         _ => 0,
     };
-    let mut hints = number(0, byte_order(&set.key));
-    if set.needs_typeof() {
-        hints.extend(user_data(3, &typeof_expression(&set.key)));
-    }
+    let describe = |kind, fields| {
+        let expression = typeof_expression(fields).filter(|_| set.needs_typeof());
+        expression.map_or_else(Vec::new, |it| user_data(kind, &it))
+    };
+    let mut hints = [number(0, byte_order(&set.key)), describe(3, &set.key)].concat();
     if let SetData::Fields(fields) = &set.data {
-        hints.extend(number(1, byte_order(fields)));
-        if set.needs_typeof() {
-            hints.extend(user_data(4, &typeof_expression(fields)));
-        }
+        hints.extend([number(1, byte_order(fields)), describe(4, fields)].concat());
     }
     hints
 }
 
 /// Describes fields as `nft` does: an expression type (`enum expr_types`), and its parameters.
-fn typeof_expression(fields: &[Field]) -> Vec<u8> {
+/// Returns `None` for fields that no set with an unnamed type uses.
+fn typeof_expression(fields: &[Field]) -> Option<Vec<u8>> {
     const PAYLOAD: u32 = 7;
     const META: u32 = 9;
     const CONCATENATION: u32 = 13;
     const NUMGEN: u32 = 23;
     let expression = |kind, parameters: Vec<u8>| [number(0, kind), user_data(1, &parameters)];
     let [field] = fields else {
-        let parts = fields.iter().zip(0..);
-        let parts = parts.flat_map(|(field, index)| user_data(index, &typeof_expression(&[*field])));
-        return expression(CONCATENATION, parts.collect()).concat();
+        let mut parts = Vec::new();
+        for (field, index) in fields.iter().zip(0..) {
+            parts.extend(user_data(index, &typeof_expression(&[*field])?));
+        }
+        return Some(expression(CONCATENATION, parts).concat());
     };
     // A header field is a protocol (`enum proto_desc_id`) and an index in that header.
     let (kind, parameters) = match *field {
@@ -174,11 +178,10 @@ fn typeof_expression(fields: &[Field]) -> Vec<u8> {
         Field::Mark => (META, vec![3]),
         Field::L4Proto => (META, vec![16]),
         Field::Random(modulus) => (NUMGEN, vec![1, modulus, 0]),
-        // `nft` ignores an incomplete description, and lists the set with `type`.
-        _ => return Vec::new(),
+        _ => return None,
     };
     let parameters = (0..).zip(parameters).flat_map(|(at, it)| number(at, it));
-    expression(kind, parameters.collect()).concat()
+    Some(expression(kind, parameters.collect()).concat())
 }
 
 /// An element as the kernel stores it.

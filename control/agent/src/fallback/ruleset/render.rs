@@ -1,4 +1,6 @@
-//! Renders Viaduct's nftables table as text, without accessing the kernel.
+//! Builds Viaduct's nftables table for a configuration, without accessing the kernel.
+
+use viaduct_nftables::Table;
 
 use super::antispoof::PodMacs;
 use super::node_sets::NodeSets;
@@ -6,12 +8,12 @@ use super::{ClusterRules, RulesetInterfaces};
 use crate::fallback::plan;
 use crate::options::AgentOptions;
 
-/// Returns the `nft` script that creates Viaduct's whole nftables table. Returns `None` if
+/// Returns Viaduct's whole nftables table. Returns `None` if
 /// `options` disables the kernel fallback, in which the kernel forwards pod traffic.
 ///
 /// It describes a host that has both VXLAN devices with the MTU `overlay_mtu`, and tc programs on
 /// those devices and on every pod interface. Only configured pod MACs are known.
-pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<String> {
+pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
     let fallback_options = options.fallback.as_ref()?;
     let overlay = [&*fallback_options.device, &*fallback_options.device6];
     let pods = options.ports.iter();
@@ -22,7 +24,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<String> {
         .collect();
     let mut nodes = NodeSets::default();
     nodes.update(&options.routes);
-    let table = super::build_table(
+    Some(super::build_table(
         options,
         &macs,
         &nodes,
@@ -41,6 +43,5 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<String> {
             dns: Some(&fallback_options.dns_fallbacks),
             lacks_zones: false,
         },
-    );
-    Some(table.script())
+    ))
 }

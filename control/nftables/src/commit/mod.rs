@@ -5,10 +5,11 @@ use std::io;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use rustix::thread::{MembarrierCommand, membarrier};
 use tracing::{info, warn};
 
 use crate::error::NftError;
-use crate::model::diff;
+use crate::model::diff::{self, Change, Transaction};
 use crate::model::{Set, SetData, TABLE, Table, size_of_fields};
 use crate::netlink::Batch;
 use crate::netlink::message::{INET, MessageType, TABLE_NAME};
@@ -20,6 +21,8 @@ use crate::netlink::socket::NftSocket;
 
 /// How long dropping a [`Committer`] waits for the write in progress.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that packets in flight get to finish, where the kernel cannot wait for them.
+const GRACE_PERIOD: Duration = Duration::from_millis(10);
 
 /// How a table was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,14 +88,15 @@ pub(crate) fn write(
     desired: &Table,
 ) -> Result<Written, NftError> {
     if let Some(transactions) = installed.and_then(|it| diff::update(it, desired)) {
-        let mut transactions = transactions.iter();
-        match transactions.try_for_each(|it| socket.commit(Batch::new(TABLE, it)?)) {
+        match commit_in_order(socket, &transactions) {
             Ok(()) => return Ok(Written::InPlace),
             // Another program may have deleted the table or a part of it.
             Err(error) => info!(%error, "cannot update the nftables table in place"),
         }
     }
-    let mut batch = Batch::new(TABLE, &diff::rewrite(desired))?;
+    let rewrite = diff::rewrite(desired);
+    let mut batch = Batch::new(TABLE, &rewrite)?;
+    let own_size = batch.as_bytes().len();
     for (name, set) in &desired.sets {
         if let Some(size) = set.dynamic_size
             && let Err(error) = carry_over(socket, name, set, size, &mut batch)
@@ -100,7 +104,34 @@ pub(crate) fn write(
             warn!(%error, set = %name, "cannot keep the elements of a dynamic nftables set");
         }
     }
-    socket.commit(batch).map(|()| Written::Rewritten)
+    let carries_elements = batch.as_bytes().len() > own_size;
+    if let Err(error) = socket.commit(batch) {
+        if !carries_elements {
+            return Err(error);
+        }
+        // The rules matter more than the elements, which may have caused the failure.
+        socket.commit(Batch::new(TABLE, &rewrite)?)?;
+        warn!(%error, "cannot keep the elements of the dynamic nftables sets");
+    }
+    Ok(Written::Rewritten)
+}
+
+/// Commits the transactions of one update.
+///
+/// The kernel keeps only two generations of each chain, so a packet that is in flight across two
+/// commits can find a new or a deleted chain empty. Transactions that activate or delete chains
+/// therefore wait until all earlier packets are done.
+fn commit_in_order(socket: &NftSocket, transactions: &[Transaction<'_>]) -> Result<(), NftError> {
+    for (index, changes) in transactions.iter().enumerate() {
+        let batch = Batch::new(TABLE, changes)?;
+        let replaces_rules = (changes.iter()).any(|it| matches!(it, Change::DeleteRules(_)));
+        // This barrier is an RCU grace period. Kernels with `nohz_full` CPUs refuse it.
+        if (index > 0 || replaces_rules) && membarrier(MembarrierCommand::Global).is_err() {
+            std::thread::sleep(GRACE_PERIOD);
+        }
+        socket.commit(batch)?;
+    }
+    Ok(())
 }
 
 /// Copies the elements that rules have added to the kernel's set `name` into `batch`, with their
@@ -146,3 +177,6 @@ fn carry_over<'a>(
     batch.restore_elements(name, &fitting.take(room).collect::<Vec<_>>());
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;
