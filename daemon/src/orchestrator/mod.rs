@@ -75,6 +75,8 @@ pub(crate) struct Orchestrator {
     /// The snapshot of the Kubernetes objects that was used the last time that routes from all
     /// sources were merged.
     learned: Option<Arc<viaduct_model::Cluster>>,
+    /// The earliest time at which the next cluster state is applied.
+    next_cluster_sync: Instant,
     /// The seed peers that the orchestrator last sent to the gossip task. The list is initially
     /// empty, even if gossip was started with seed peers.
     peers: Vec<(String, u16)>,
@@ -147,6 +149,7 @@ impl Orchestrator {
             dns,
             dns_fallbacks: None,
             learned: None,
+            next_cluster_sync: Instant::now(),
             peers: Vec::new(),
             policies: None,
             sighup: hang_up,
@@ -419,7 +422,9 @@ impl Orchestrator {
 
     /// Applies the latest cluster state to the pods, Services, policies and routes.
     async fn sync_cluster(&mut self) {
-        tokio::time::sleep(DEBOUNCE).await;
+        // The source has batched its events already, so only a burst of states needs a pause.
+        tokio::time::sleep_until(self.next_cluster_sync.into()).await;
+        self.next_cluster_sync = Instant::now() + DEBOUNCE;
         let cluster = self
             .cluster
             .as_mut()
