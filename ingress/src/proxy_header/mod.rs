@@ -1,5 +1,5 @@
 //! The PROXY protocol, versions 1 and 2 (HAProxy's proxy-protocol.txt). A PROXY header precedes a
-//! connection's data and carries the original client address. The ingress proxy reads such headers
+//! connection's data and holds the original client address. The ingress proxy reads such headers
 //! from load balancers and writes them to backends.
 
 mod wire;

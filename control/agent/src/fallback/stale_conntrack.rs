@@ -54,7 +54,7 @@ impl StaleConntrack {
     /// reply source, which differ after DNAT.
     fn take_filter(&mut self) -> Option<impl Fn(SocketAddr, SocketAddr) -> bool + use<>> {
         let mut by_frontend = BTreeMap::new();
-        // NodePorts also match by port alone: flows forwarded by another node carry that node's
+        // NodePorts also match by port alone: flows forwarded by another node have that node's
         // address.
         let mut by_node_port = BTreeMap::new();
         for (at, node_port) in std::mem::take(&mut self.changed) {

@@ -10,7 +10,7 @@ use super::value::Value;
 /// The longest rule comment that `nft` can read back, in bytes.
 const MAX_COMMENT: usize = 128;
 
-/// What happens to a packet at the end of a rule.
+/// An nftables verdict: the action that ends a rule's evaluation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Verdict {
     /// Ends the base chain and lets the packet continue.

@@ -26,7 +26,7 @@ pub(crate) const RULE_USERDATA: u16 = 7;
 /// 440 bytes: two keys and a chain name.
 const ELEMENTS_PER_MESSAGE: usize = 128;
 
-/// What a message is about, for error messages.
+/// The object that a netlink message changes, for error messages.
 #[derive(Clone, Copy)]
 enum Subject<'a> {
     Table,
@@ -76,7 +76,7 @@ impl<'a> Batch<'a> {
         self.encoder.as_bytes()
     }
 
-    /// Names what the message with this sequence number is about.
+    /// Names the object that the message with this sequence number changes.
     pub(crate) fn describe(&self, sequence: usize) -> String {
         match self.subjects.get(sequence) {
             None | Some(Subject::Table) => "the transaction".to_owned(),

@@ -54,7 +54,7 @@ pub(super) struct RuleEncoder {
     pub(super) anonymous_sets: Vec<Set>,
     /// The batch's ID for the first of the anonymous sets.
     first_set_id: u32,
-    /// What the expressions so far have established about the packet.
+    /// The IP family, transport protocol and link type that earlier expressions have matched.
     family: Option<Value>,
     protocol: Option<Value>,
     is_ethernet: bool,

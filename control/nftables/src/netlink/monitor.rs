@@ -20,7 +20,7 @@ const RECEIVE_BUFFER: usize = 64 << 20;
 /// How long the socket is left alone after an error.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
-/// What other programs' transactions did to Viaduct's table, from least to most severe.
+/// The effect of other programs' transactions on Viaduct's table, from least to most severe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TableChange {
     /// They changed only other tables.
