@@ -196,6 +196,21 @@ fn external_table_changes_are_repaired() {
     assert!(agent.status().ready);
 }
 
+/// Without an underlay interface, each sync pass ends before it reaches the table.
+#[test]
+fn the_table_is_repaired_while_the_underlay_is_missing() {
+    let mut bed = Testbed::new();
+    let (node, agent) = start_agent(&mut bed, &[]);
+    node.namespace.run("ip link delete eth0");
+    wait_for("the missing underlay to be reported", || {
+        has_fallback_problem(&agent, "underlay interface eth0 does not exist")
+    });
+    node.namespace.run("nft flush ruleset");
+    wait_for("the table", || {
+        node.namespace.run("nft list tables").contains("viaduct")
+    });
+}
+
 #[test]
 fn vxlan_packets_bypass_conntrack() {
     for over_v6 in [false, true] {

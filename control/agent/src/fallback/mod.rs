@@ -17,6 +17,8 @@ mod error;
 mod firewall;
 mod host_firewall;
 mod inputs;
+#[cfg(test)]
+mod kernel_tests;
 mod leftovers;
 mod overlap_watch;
 mod plan;

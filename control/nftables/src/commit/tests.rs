@@ -10,7 +10,7 @@ use nix::sched::{CloneFlags, unshare};
 
 use super::*;
 use crate::Field::{Daddr, Dport, Mark};
-use crate::{Chain, Element, Family, Hook, Key, Rule, Value, Verdict};
+use crate::{Chain, Element, Family, Hook, Key, Rule, Value, Verdict, owner_comment};
 
 const V4: Family = Family::V4;
 
@@ -129,6 +129,34 @@ fn a_rewrite_keeps_the_elements_of_dynamic_sets_that_still_fit() {
         assert!(is_kept.iter().any(|it| clients.contains(it)), "{clients}");
         write(socket, None, &with_map(Dport)).expect("a table");
         assert!(!nft("list map inet viaduct clients").contains("elements"));
+    });
+}
+
+#[test]
+fn a_rewrite_drops_dynamic_elements_that_the_kernel_rejects() {
+    let with_clients = |set: Set| {
+        let mut table = table(&[], &[]);
+        table.add_set("clients", set.dynamic(16));
+        table
+    };
+    in_namespace(|socket| {
+        write(socket, None, &with_clients(Set::new([Daddr(V4)]))).expect("a table");
+        nft("add element inet viaduct clients { 10.0.0.1 timeout 2h }");
+        // The element's key fits the map, but the element has no verdict.
+        let desired = with_clients(Set::verdict_map([Daddr(V4)]));
+        assert_eq!(write(socket, None, &desired), Ok(Written::Rewritten));
+        assert!(!nft("list map inet viaduct clients").contains("elements"));
+    });
+}
+
+#[test]
+fn nft_loads_its_listing_of_a_table_with_a_long_node_name() {
+    in_namespace(|socket| {
+        let table = Table::new(owner_comment(&"a".repeat(200)));
+        write(socket, None, &table).expect("a table");
+        let saved = nft("list ruleset");
+        assert!(saved.contains("comment \"node aaa"), "{saved}");
+        in_namespace(|_| nft(&saved));
     });
 }
 

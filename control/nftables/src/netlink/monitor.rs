@@ -135,8 +135,49 @@ fn process_datagram(current: &mut TableChange, datagram: &[u8]) -> Option<TableC
 
 #[cfg(test)]
 mod tests {
+    use nix::sched::{CloneFlags, unshare};
+    use tokio::time::timeout;
+
+    use super::super::batch::Batch;
     use super::super::message::{Encoder, INET, TABLE_NAME};
+    use super::super::socket::NftSocket;
     use super::*;
+    use crate::model::diff::{self, Change};
+    use crate::model::{Chain, TABLE, Table};
+
+    #[test]
+    fn the_first_change_after_an_overrun_is_reported() {
+        let test = async || {
+            let socket = NftSocket::open().expect("a socket");
+            let commit = |table: &str, changes: &[Change<'_>]| {
+                let batch = Batch::new(table, changes).expect("a batch");
+                socket.commit(batch).expect("a transaction");
+            };
+            let mut monitor = RulesetMonitor::subscribe(0).expect("a monitor");
+            let mut large = Table::new("large".to_owned());
+            for number in 0..1_000 {
+                large.add_chain(format!("chain_{number}"), Chain::new([]));
+            }
+            // The smallest buffer holds only the first datagram of the notifications.
+            setsockopt(monitor.socket.socket_ref(), RcvBuf, &0).expect("a small buffer");
+            commit("other", &diff::rewrite(&large));
+            setsockopt(monitor.socket.socket_ref(), RcvBuf, &RECEIVE_BUFFER).expect("a buffer");
+
+            let limit = Duration::from_secs(10);
+            let overrun = timeout(limit, monitor.next()).await;
+            assert_eq!(overrun, Ok(TableChange::Unknown));
+            commit(TABLE, &[Change::DeleteTable]);
+            let deletion = timeout(limit, monitor.next()).await;
+            assert_eq!(deletion, Ok(TableChange::Removed));
+        };
+        let thread = std::thread::spawn(move || {
+            unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace (run as root)");
+            let mut builder = tokio::runtime::Builder::new_current_thread();
+            let runtime = builder.enable_all().build().expect("a runtime");
+            runtime.block_on(test());
+        });
+        thread.join().expect("the test passes");
+    }
 
     #[test]
     fn deleted_table_is_distinguished_from_replaced_table() {

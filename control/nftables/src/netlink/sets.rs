@@ -277,3 +277,23 @@ pub(super) fn wire_elements<'a>(
     }
     Some(all)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `nft` 0.9.8 aborts on a concatenation that contains the type `integer`, whose ID is 4.
+    #[test]
+    fn numbers_in_concatenations_have_sized_types() {
+        let (ipv4, ipv6, mark) = (7, 8, 19);
+        let payload = |size| Field::Payload { offset: 0, size };
+        for (field, expected) in [
+            (Field::INDEX, mark),
+            (payload(4), ipv4),
+            (payload(16), ipv6),
+        ] {
+            let id = type_id(&[Field::Saddr(Family::V4), field]);
+            assert_eq!((id >> 6, id % 64), (ipv4, expected), "{field}");
+        }
+    }
+}
