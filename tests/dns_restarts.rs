@@ -1,6 +1,6 @@
 //! Tests of DNS while the node's agent is down.
 
-use crate::common::{PYTHON, Process, TestAgent, Testbed, VtepAnnotation, wait_for};
+use crate::common::{PYTHON, Process, RequestStream, TestAgent, Testbed, VtepAnnotation, wait_for};
 
 /// A DNS client script that keeps one UDP socket per server. For each input line, the script sends
 /// one query on every socket and prints the number of positive responses.
@@ -31,6 +31,7 @@ fn answered(agent: &TestAgent) -> u64 {
     agent.status().dns.expect("a DNS server").queries["cluster"]
 }
 
+/// Also checks that a clean restart loses no query to 169.254.20.10, from a pod or from the host.
 #[test]
 fn open_udp_sockets_fall_back_to_another_node_and_return() {
     let mut bed = Testbed::new();
@@ -66,13 +67,21 @@ fn open_udp_sockets_fall_back_to_another_node_and_return() {
     };
 
     wait_for("responses", &mut all_resolve);
+    let mut streams =
+        [&app.namespace, &nodes[0].namespace].map(|at| RequestStream::dns(at, SERVERS[0]));
     agent.stop();
     assert!(all_resolve(), "the first queries after a clean stop");
+    for stream in &mut streams {
+        stream.assert_no_loss("after the stop");
+    }
     agent.start();
     wait_for("the other node to get no more queries", || {
         let before = answered(&other);
         all_resolve() && answered(&other) == before
     });
+    for mut stream in streams {
+        stream.assert_no_loss("after the start");
+    }
     agent.kill();
     wait_for("responses after a crash", &mut all_resolve);
 }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::common::{TestAgent, Testbed, VtepAnnotation, wait_for};
+use crate::common::{RequestStream, TestAgent, Testbed, VtepAnnotation, wait_for};
 
 fn service(name: &str, n: u8, spec: &str) -> String {
     format!(
@@ -45,7 +45,8 @@ fn only_host_addresses_are_allocated_and_excluded_nodes_are_reported() {
 
 /// Checks that another node replies to ARP and NDP for the load-balancer IPs of a stopped agent,
 /// using the stopped node's MAC. Without gossip, no other node takes over the IPs, so the stopped
-/// node keeps the IPs and their connections.
+/// node keeps the IPs and their connections. Every broadcast ARP request during the restart must
+/// get a reply.
 #[test]
 fn another_node_answers_for_a_stopped_agent() {
     let mut bed = Testbed::new();
@@ -88,8 +89,19 @@ fn another_node_answers_for_a_stopped_agent() {
                 .contains(mac.trim())
         };
         wait_for("a reply", resolves);
+        let mut stream = address
+            .is_ipv4()
+            .then(|| RequestStream::arp(&client, &address.to_string(), &mac));
+        let mut assert_no_loss = |when: &str| {
+            if let Some(stream) = &mut stream {
+                stream.assert_no_loss(when);
+            }
+        };
         agents[elected].stop();
         wait_for("a reply with the stopped node's MAC", resolves);
+        assert_no_loss("after the stop");
         agents[elected].start();
+        wait_for("the IP to be announced again", || has_ip(&agents[elected]));
+        assert_no_loss("after the start");
     }
 }
