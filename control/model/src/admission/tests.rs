@@ -32,6 +32,27 @@ fn policy(created: i64, rules: usize) -> Arc<NetworkPolicy> {
     })
 }
 
+fn service_port(port: u16) -> ServicePort {
+    ServicePort {
+        name: format!("p{port}"),
+        protocol: Protocol::Tcp,
+        port,
+        node_port: None,
+        target: None,
+        application: None,
+    }
+}
+
+/// Returns a Service with one ClusterIP and these numbers of ports and source ranges.
+fn service_with(ports: u16, ranges: usize) -> Service {
+    Service {
+        addresses: vec![[10, 96, 0, 1].into()],
+        ports: (1..=ports).map(service_port).collect(),
+        clients: (ranges > 0).then(|| vec![IpNet::default(); ranges]),
+        ..Service::default()
+    }
+}
+
 fn admitted(cluster: &Cluster) -> Cluster {
     let mut cluster = cluster.clone();
     Admission::default().apply(&mut cluster);
@@ -125,6 +146,58 @@ fn a_full_namespace_refuses_its_newest_policies() {
     assert_eq!(refused(&admitted(&cluster)), ["NetworkPolicy a/new"]);
 }
 
+/// Fills a namespace exactly to each limit with copies of one Service, and adds a newer copy.
+#[test]
+fn a_full_namespace_refuses_its_newest_service_until_there_is_room() {
+    let many_addresses = Service {
+        external: vec![[192, 0, 2, 1].into(); 499],
+        ..service_with(100, 0)
+    };
+    let load_balancer = Service {
+        balanced: vec![[192, 0, 2, 1].into()],
+        ..service_with(1, 1)
+    };
+    let odd_timeout = Service {
+        affinity: Some(Duration::from_secs(61)),
+        ..service_with(1, 0)
+    };
+    for (mut service, copies, limit) in [
+        (service_with(10_000, 0), 10, "100000 Service ports"),
+        (service_with(1, 10_000), 5, "50000 source ranges"),
+        (service_with(500, 500), 4, "1000000 pairs of a port"),
+        (many_addresses, 5, "250000 combinations"),
+        (load_balancer, 4_000, "4000 load balancers"),
+        (odd_timeout, 500, "500 affinity timeouts"),
+    ] {
+        service.created = Some(1);
+        let old = Arc::new(service.clone());
+        service.created = Some(2);
+        let new = Arc::new(service);
+        let (mut admission, mut cluster) = (Admission::default(), Cluster::default());
+        for number in 0..copies {
+            let object = name("a", &format!("old-{number}"));
+            cluster.services.insert(object, Arc::clone(&old));
+        }
+        // This name sorts first, so only the creation time makes the Service the last one.
+        let newest = name("a", "new");
+        cluster.services.insert(newest.clone(), Arc::clone(&new));
+        cluster.services.insert(name("b", "other"), new);
+
+        let mut result = cluster.clone();
+        admission.apply(&mut result);
+        assert_eq!(refused(&result), ["Service a/new"], "{limit}");
+        let replacement = &result.services[&newest];
+        assert!(replacement.ports.is_empty(), "{limit}");
+        let cause = replacement.refusal.as_deref().unwrap_or_default();
+        let expected = format!("its namespace would have more than {limit}");
+        assert!(cause.starts_with(&expected), "{limit}: {cause}");
+
+        cluster.services.remove(&name("a", "old-0"));
+        admission.apply(&mut cluster);
+        assert!(refused(&cluster).is_empty(), "{limit}");
+    }
+}
+
 #[test]
 fn the_decision_does_not_depend_on_the_order_of_changes() {
     let mut rng = StdRng::seed_from_u64(1);
@@ -149,17 +222,9 @@ fn the_decision_does_not_depend_on_the_order_of_changes() {
 
 #[test]
 fn a_service_is_refused_while_it_has_too_many_endpoints() {
-    let port = |port| ServicePort {
-        name: format!("p{port}"),
-        protocol: Protocol::Tcp,
-        port,
-        node_port: None,
-        target: None,
-        application: None,
-    };
     let service = Service {
         addresses: vec![[10, 96, 0, 1].into()],
-        ports: (1..=1_000).map(port).collect(),
+        ports: (1..=1_000).map(service_port).collect(),
         local_outside: true,
         ..Service::default()
     };
