@@ -3,12 +3,9 @@
 use std::time::Instant;
 
 use nix::sched::{CloneFlags, unshare};
-use viaduct_netlink::Kernel;
 use viaduct_nftables::{Table, owner_comment, query};
 
 use super::firewall::Firewall;
-use super::leftovers::{Leftovers, LeftoversError};
-use crate::netns_id::NetnsId;
 
 /// Runs `test` on a thread that has a new network namespace.
 fn in_namespace(test: impl AsyncFnOnce() + Send + 'static) {
@@ -42,20 +39,5 @@ fn waiting_for_the_table_starts_a_postponed_rewrite() {
         assert!(firewall.table.retry_at().is_some());
         firewall.wait_until_settled().await;
         assert_eq!(query::table_comment().await, Ok(Some(owner_comment("a"))));
-    });
-}
-
-#[test]
-fn cleanup_recognises_a_truncated_node_name_in_the_table() {
-    in_namespace(async || {
-        let node = "a".repeat(200);
-        install_table(&node).await;
-        let kernel = Kernel::open().expect("a socket");
-        let directory = tempfile::tempdir().expect("a directory");
-        let file = directory.path().join("missing");
-        let own = Leftovers::find(&kernel, &node, &file, NetnsId::default()).await;
-        assert!(!own.expect("the node's own table").is_empty());
-        let other = Leftovers::find(&kernel, "a", &file, NetnsId::default()).await;
-        assert!(matches!(other, Err(LeftoversError::OtherNode { .. })));
     });
 }

@@ -85,11 +85,7 @@ impl Leftovers {
         let (_, devices) = kernel.links().await?;
         let comment = query::table_comment().await;
         let table_owner = comment.as_ref().ok().and_then(Option::as_deref);
-        // The comment may hold only the start of this node's name.
-        let table_owner = table_owner.and_then(|it| {
-            let is_ours = it == viaduct_nftables::owner_comment(node);
-            is_ours.then_some(node).or(viaduct_nftables::owner(it))
-        });
+        let table_owner = table_owner.and_then(viaduct_nftables::owner);
         let served = server_interface::owner(kernel).await?;
         let owners = devices.iter().filter_map(|device| device.owner.as_deref());
         let owners = owners.chain(table_owner).chain(served.as_deref());

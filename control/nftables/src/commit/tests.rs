@@ -10,7 +10,7 @@ use nix::sched::{CloneFlags, unshare};
 
 use super::*;
 use crate::Field::{Daddr, Dport, Mark};
-use crate::{Chain, Element, Family, Hook, Key, Rule, Value, Verdict, owner_comment};
+use crate::{Chain, Element, Family, Hook, Key, Rule, Value, Verdict};
 
 const V4: Family = Family::V4;
 
@@ -146,17 +146,6 @@ fn a_rewrite_drops_dynamic_elements_that_the_kernel_rejects() {
         let desired = with_clients(Set::verdict_map([Daddr(V4)]));
         assert_eq!(write(socket, None, &desired), Ok(Written::Rewritten));
         assert!(!nft("list map inet viaduct clients").contains("elements"));
-    });
-}
-
-#[test]
-fn nft_loads_its_listing_of_a_table_with_a_long_node_name() {
-    in_namespace(|socket| {
-        let table = Table::new(owner_comment(&"a".repeat(200)));
-        write(socket, None, &table).expect("a table");
-        let saved = nft("list ruleset");
-        assert!(saved.contains("comment \"node aaa"), "{saved}");
-        in_namespace(|_| nft(&saved));
     });
 }
 

@@ -175,10 +175,10 @@ impl Table {
     }
 }
 
-/// Returns the table comment that marks `node` as the owner. A long name is truncated, because
-/// `nft` loads no comment of more than 128 bytes.
+/// Returns the table comment that marks `node` as the owner. A node name has at most 63 bytes, so
+/// the comment is within the 128 bytes that `nft` can load.
 pub fn owner_comment(node: &str) -> String {
-    format!("node {node}").chars().take(128).collect()
+    format!("node {node}")
 }
 
 /// Parses the owning node's name from a table comment.
