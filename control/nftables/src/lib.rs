@@ -17,8 +17,8 @@ mod writer;
 pub use backlog::UPDATE_TIMEOUT;
 pub use error::NftError;
 pub use model::{
-    Chain, Direction, Element, Elements, Expr, Family, Field, Hook, Key, Name, RefCountedSet, Rule,
-    Set, SourcePort, TABLE, Table, UnsupportedName, Value, Verdict, check_interface_name, owner,
-    owner_comment, priority,
+    Chain, Direction, Element, Elements, Expr, Family, Field, Hook, Key, ListSet, Name,
+    RefCountedSet, Rule, Set, SourcePort, TABLE, Table, UnsupportedName, Value, Verdict,
+    check_interface_name, owner, owner_comment, priority,
 };
 pub use writer::{ReconcileUrgency, TableEvent, TableWriter, WRITE_WAIT_TIMEOUT};

@@ -31,8 +31,8 @@ const fn limit(unit: &'static str, per_object: usize, per_namespace: usize) -> L
 }
 
 impl Limited<4> for NetworkPolicy {
-    // A rule or a pod set can need nftables sets of its own, and the kernel's time to add sets is
-    // quadratic in their number. The other entries have a linear cost.
+    // A rule can need nftables sets of its own, and the kernel's time to add sets is quadratic in
+    // their number. A pod set can hold every pod. The other entries have a linear cost.
     const LIMITS: [Limit; 4] = [
         limit("policy rules", 1_000, 4_000),
         limit("selector peers", 1_000, 20_000),

@@ -40,7 +40,8 @@ pub(crate) fn rewrite(table: &Table) -> Transaction<'_> {
 /// New chains and sets get a transaction of their own, in which nothing uses them yet. A packet
 /// uses the rules from the moment it entered the base chain, but sees current set elements
 /// (`nft_do_chain`, `net/netfilter/nf_tables_core.c`). With a single transaction, a packet in
-/// flight could jump to a new chain, find it empty, and bypass a policy or miss its Service.
+/// flight could jump to a new chain, find it empty, and bypass a policy or miss its Service. For the
+/// same reason, the lists that a [`ListSet`](super::ListSet) loses are emptied in a last transaction.
 pub(crate) fn update<'a>(installed: &'a Table, desired: &'a Table) -> Option<Vec<Transaction<'a>>> {
     let attachments = |table: &'a Table| {
         let chains = table.attached_chains();
@@ -49,12 +50,12 @@ pub(crate) fn update<'a>(installed: &'a Table, desired: &'a Table) -> Option<Vec
     if installed.comment != desired.comment || attachments(installed).ne(attachments(desired)) {
         return None;
     }
-    let mut changes = Vec::new();
+    let (mut changes, mut cleanup) = (Vec::new(), Vec::new());
     for (name, set) in &desired.sets {
         match installed.sets.get(name) {
             Some(old) if !old.has_declaration_of(set) => return None,
             Some(old) if set.dynamic_size.is_none() => {
-                changes.extend(element_changes(name, old, set));
+                change_elements(name, old, set, &mut changes, &mut cleanup);
             }
             _ => {}
         }
@@ -77,7 +78,7 @@ pub(crate) fn update<'a>(installed: &'a Table, desired: &'a Table) -> Option<Vec
     let unused_sets = sets.filter(|name| !desired.sets.contains_key(*name));
     changes.extend(unused_sets.map(|name| Change::DeleteSet(name)));
     changes.extend(unused_chains);
-    let mut transactions = vec![additions(installed, desired), changes];
+    let mut transactions = vec![additions(installed, desired), changes, cleanup];
     transactions.retain(|it| !it.is_empty());
     Some(transactions)
 }
@@ -88,7 +89,10 @@ fn additions<'a>(installed: &Table, desired: &'a Table) -> Transaction<'a> {
     let chains = chains.filter(|(name, _)| !installed.chains.contains_key(*name));
     let empty_chains = chains.clone();
     let mut changes: Vec<_> = (empty_chains.map(|(name, it)| Change::AddChain(name, it))).collect();
-    for (name, set) in &desired.sets {
+    // The kernel searches sets in the order of their creation, and most rules use sets of lists.
+    let mut sets: Vec<_> = desired.sets.iter().collect();
+    sets.sort_by_key(|(_, set)| set.lists.is_empty());
+    for (name, set) in sets {
         if !installed.sets.contains_key(name) {
             changes.push(Change::AddSet(name, set));
             if !set.elements.is_empty() {
@@ -104,20 +108,26 @@ fn additions<'a>(installed: &Table, desired: &'a Table) -> Transaction<'a> {
     changes
 }
 
-fn element_changes<'a>(
+/// Appends the operations that turn the elements of `old` into those of `new` to `changes`, except
+/// that the deletions from removed lists go to `cleanup`.
+fn change_elements<'a>(
     name: &'a str,
     old: &'a Set,
     new: &'a Set,
-) -> impl Iterator<Item = Change<'a>> {
-    let (mut deleted, mut added) = (Vec::new(), Vec::new());
+    changes: &mut Transaction<'a>,
+    cleanup: &mut Transaction<'a>,
+) {
+    let is_removed = |list| old.lists.contains(&list) && !new.lists.contains(&list);
+    let (mut deleted, mut added, mut unused) = (Vec::new(), Vec::new(), Vec::new());
     for item in old.elements.diff(&new.elements) {
         match item {
-            DiffItem::Remove(element) => deleted.push(element),
-            DiffItem::Add(element) => added.push(element),
+            DiffItem::Remove(it) if it.list().is_some_and(is_removed) => unused.push(it),
+            DiffItem::Remove(it) => deleted.push(it),
+            DiffItem::Add(it) => added.push(it),
         }
     }
     // Deletions come first, because a new element may reuse a key.
-    let deleted = (!deleted.is_empty()).then_some(Change::DeleteElements(name, old, deleted));
-    let added = (!added.is_empty()).then_some(Change::AddElements(name, new, added));
-    deleted.into_iter().chain(added)
+    changes.extend((!deleted.is_empty()).then_some(Change::DeleteElements(name, old, deleted)));
+    changes.extend((!added.is_empty()).then_some(Change::AddElements(name, new, added)));
+    cleanup.extend((!unused.is_empty()).then_some(Change::DeleteElements(name, old, unused)));
 }

@@ -128,6 +128,9 @@ pub enum Field {
     DaddrType,
     /// `numgen random mod N`: a random number below `N`.
     Random(u32),
+    /// `numgen random mod 1 offset N`: always `N`. `nft` accepts no literal in a rule's
+    /// concatenation.
+    Constant(u32),
     /// `jhash ip saddr . ip daddr`: a hash of the packet's two IPs. It cannot declare a set's key,
     /// because `nft` 1.0.6 crashes on such a set: use [`Field::INDEX`] there.
     AddressHash {
@@ -141,7 +144,8 @@ pub enum Field {
 }
 
 impl Field {
-    /// Declares the part of a set's key that [`Field::Random`] or [`Field::AddressHash`] looks up.
+    /// Declares the part of a set's key that [`Field::Random`], [`Field::Constant`] or
+    /// [`Field::AddressHash`] looks up.
     pub const INDEX: Self = Self::Random(2);
 
     /// Returns `FIELD & mask`.
@@ -181,7 +185,7 @@ impl Field {
             Self::CtStatus => DataType::CtStatus,
             Self::CtDirection => DataType::CtDirection,
             Self::SaddrType | Self::DaddrType => DataType::RouteType,
-            Self::Random(_) | Self::AddressHash { .. } => DataType::Index,
+            Self::Random(_) | Self::Constant(_) | Self::AddressHash { .. } => DataType::Index,
         }
     }
 }

@@ -3,6 +3,7 @@
 mod counted_set;
 pub(crate) mod diff;
 mod field;
+mod list_set;
 mod rule;
 mod set;
 mod table;
@@ -11,6 +12,7 @@ mod value;
 
 pub use self::counted_set::RefCountedSet;
 pub use self::field::{Direction, Expr, Family, Field};
+pub use self::list_set::ListSet;
 pub(crate) use self::rule::{Operator, Statement};
 pub use self::rule::{Rule, SourcePort, Verdict};
 pub use self::set::{Element, Elements, Key, Set};

@@ -30,6 +30,8 @@ pub struct Set {
     pub(crate) dynamic_size: Option<u32>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) elements: Elements,
+    /// The numbers of the lists of a [`ListSet`](super::ListSet). Empty for any other set.
+    pub(crate) lists: OrdSet<u32>,
 }
 
 /// The type of a map's values.
@@ -50,6 +52,7 @@ impl Set {
             dynamic_size: None,
             timeout: None,
             elements: Elements::new(),
+            lists: OrdSet::new(),
         }
     }
 
@@ -92,6 +95,13 @@ impl Set {
     pub fn with_elements(mut self, elements: Elements) -> Self {
         self.elements = elements;
         self
+    }
+
+    /// Returns the elements whose keys start with the number `list`.
+    pub(super) fn list_elements(&self, list: u32) -> Vec<Element> {
+        let from = self.elements.range(Element(list.to_ne_bytes().into())..);
+        let elements = from.take_while(|it| it.list() == Some(list));
+        elements.cloned().collect()
     }
 
     /// Returns whether both sets are equal apart from their elements.
@@ -224,6 +234,11 @@ impl Element {
     pub(crate) fn key_range(&self) -> (&[u8], &[u8]) {
         let (first, last, ..) = self.split();
         (first, last)
+    }
+
+    /// Returns the number that the key starts with, which names a list in a set of lists.
+    pub(super) fn list(&self) -> Option<u32> {
+        self.0.first_chunk().copied().map(u32::from_ne_bytes)
     }
 
     pub(crate) fn data(&self) -> ElementData<'_> {

@@ -101,6 +101,7 @@ impl Display for Field {
             Self::CtSport(direction) => return write!(f, "ct {direction} proto-src"),
             Self::CtDport(direction) => return write!(f, "ct {direction} proto-dst"),
             Self::Random(modulus) => return write!(f, "numgen random mod {modulus}"),
+            Self::Constant(number) => return write!(f, "numgen random mod 1 offset {number}"),
             Self::AddressHash {
                 family: ip,
                 modulus,

@@ -292,7 +292,8 @@ impl RuleEncoder {
             // `NFTA_FIB_F_SADDR` and `NFTA_FIB_F_DADDR`.
             Field::SaddrType => return self.load_route_type(1, to),
             Field::DaddrType => return self.load_route_type(2, to),
-            Field::Random(modulus) => return self.load_random(modulus, to),
+            Field::Random(modulus) => return self.load_random(modulus, 0, to),
+            Field::Constant(number) => return self.load_random(1, number, to),
             Field::AddressHash {
                 family,
                 modulus,
@@ -335,11 +336,11 @@ impl RuleEncoder {
         });
     }
 
-    fn load_random(&mut self, below: u32, to: Register) {
-        let (destination, modulus, kind, random) = (1, 2, 3, 1);
+    fn load_random(&mut self, below: u32, plus: u32, to: Register) {
+        let (destination, modulus, kind, offset, random) = (1, 2, 3, 4, 1);
         self.expression("numgen", |it| {
             it.size(destination, to.number());
-            it.u32(modulus, below).u32(kind, random)
+            it.u32(modulus, below).u32(kind, random).u32(offset, plus)
         });
     }
 

@@ -2,7 +2,7 @@
 //! so policies stay enforced while the agent is down.
 //!
 //! Allowed packets of established connections get a mark, which tells the eBPF programs that they
-//! may offload the connection (`router/bpf/policed.h`). The mark contains a generation number,
+//! may offload the connection (`router/bpf/policy.h`). The mark contains a generation number,
 //! which changes whenever the policies may have become stricter.
 //!
 //! Every packet that the kernel sees is evaluated by its conntrack entry: the client
@@ -16,6 +16,7 @@ mod ip_blocks;
 mod names;
 mod peer_sets;
 mod pod_chains;
+mod port_lists;
 mod rule_chains;
 #[cfg(test)]
 mod size_tests;
@@ -146,9 +147,13 @@ impl PolicyRules {
         }
         let rules = self.chains.iter().flat_map(PodChains::rules);
         self.sets.pods.retain_used_by(rules);
-        let block_sets = self.chains.iter().flat_map(PodChains::block_sets);
-        self.sets.blocks.retain(&block_sets.collect());
+        let rendered = || self.chains.iter().flat_map(PodChains::rendered);
+        let block_sets = rendered().flat_map(|it| &it.block_sets);
+        self.sets.blocks.retain(&block_sets.copied().collect());
         self.sets.blocks.add_to(&mut table);
+        let port_lists = rendered().flat_map(|it| &it.port_lists);
+        self.sets.ports.retain(&port_lists.copied().collect());
+        self.sets.ports.add_to(&mut table);
         self.local_pods = table;
     }
 }
@@ -224,7 +229,7 @@ mod tests {
         let mut rules = PolicyRules::new(&allow_ingress(&["10.0.0.1"], &["10.0.1.1"]), &[]);
         let before = rules.ruleset().table;
         assert!(before.has("policies_in", "10.0.0.1 : jump policy_1"));
-        assert!(before.has("policy_pods_1", "10.0.1.1"));
+        assert!(before.has("policy_pods", "1 . 10.0.1.1"));
         let after = allow_ingress(&["10.0.0.1", "fd00::1"], &["10.0.1.2"]);
         assert!(rules.update(&after, &[]) && !rules.update(&after, &[]));
         let after = rules.ruleset().table;
@@ -239,15 +244,15 @@ mod tests {
              add element inet viaduct policed_itself6 { fd00::1 . fd00::1, }\n\
              add element inet viaduct policies_hold6 { fd00::1, }\n\
              add element inet viaduct policies_in6 { fd00::1 : jump policy_1, }\n\
-             delete element inet viaduct policy_pods_1 { 10.0.1.1, }\n\
-             add element inet viaduct policy_pods_1 { 10.0.1.2, }\n\
+             delete element inet viaduct policy_pods { 1 . 10.0.1.1, }\n\
+             add element inet viaduct policy_pods { 1 . 10.0.1.2, }\n\
              add element inet viaduct turned_in6 { fd00::1 : jump turned_1, }\n"
         );
         assert!(rules.update(&Arc::default(), &[]));
         let none = rules.ruleset().table;
         let script = none.script_from(&after).expect("no other table");
         assert!(
-            script.contains("delete set inet viaduct policy_pods_1\n"),
+            script.contains("delete element inet viaduct policy_pods { 1 . 10.0.1.2, }\n"),
             "{script}"
         );
         assert!(!none.script().contains("policy_1"));

@@ -11,6 +11,10 @@ pub(super) const SELECTED: &str = "policed";
 pub(super) const SELF_PAIRS: &str = "policed_itself";
 /// The set of the pod IPs that an enforced policy selects.
 pub(super) const ISOLATED: &str = "policies_hold";
+/// The set of the lists of pod IPs that rules select as peers.
+pub(super) const PEER_PODS: &str = "policy_pods";
+/// The set of the rules' port lists.
+pub(super) const PORTS: &str = "policy_ports";
 /// The map from a transport protocol to the packet mark that contains the policy generation.
 pub(super) const PERMITTED: &str = "permitted";
 /// The chain that drops or rejects a denied packet.

@@ -1,5 +1,5 @@
-//! The nftables sets of the pod addresses that policy rules select as peers. Adding or removing a
-//! pod changes only the elements for that pod.
+//! The pod addresses that policy rules select as peers, as lists in one nftables set per address
+//! family. Adding or removing a pod changes only the elements for that pod.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,46 +9,44 @@ use imbl::OrdSet;
 use imbl::ordset::DiffItem;
 use viaduct_fib::{DirectionRules, PodSets, PolicyAction, PolicyPeers};
 use viaduct_nftables::Field::Saddr;
-use viaduct_nftables::{Element, Elements, Family, Set, Table};
+use viaduct_nftables::{Family, Field, ListSet, Rule, Table};
+
+use super::names::{PEER_PODS, for_family};
 
 /// The sets of pod addresses that policy rules refer to, by their keys in [`PodSets`].
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct PeerSets {
     sets: BTreeMap<Arc<str>, PeerSet>,
-    /// The number of the newest set. Numbers are never reused.
-    last_number: u64,
+    /// The addresses of all pod sets, for each of [`Family::ALL`].
+    lists: [ListSet; 2],
 }
 
-/// The addresses in a pod set, and their nftables elements per address family.
-#[derive(Debug, Default)]
+/// The addresses in a pod set.
+#[derive(Debug)]
 struct PeerSet {
-    /// The number in the names of the two nftables sets.
-    number: u64,
+    /// The number of the pod set's list, for each of [`Family::ALL`].
+    numbers: [u32; 2],
     /// Whether a policy rule with the action `Deny` or `Pass` uses this set of pod addresses. If
     /// so, adding a pod to the set can make policies stricter.
     may_deny: bool,
     pods: OrdSet<IpAddr>,
-    /// The elements for each of [`Family::ALL`].
-    elements: [Elements; 2],
 }
 
 impl PeerSet {
-    fn name(&self, family: Family) -> String {
-        format!("policy_pods{}_{}", family.suffix(), self.number)
-    }
-
-    /// Replaces the addresses in the set. Returns whether the change might have made policies
-    /// stricter.
-    fn update(&mut self, pods: &OrdSet<IpAddr>) -> bool {
+    /// Replaces the addresses in the set, and in its lists in `lists`. Returns whether the change
+    /// might have made policies stricter.
+    fn update(&mut self, pods: &OrdSet<IpAddr>, lists: &mut [ListSet; 2]) -> bool {
         let mut stricter = false;
         for item in self.pods.diff(pods) {
             match item {
-                DiffItem::Add(address) => {
-                    self.elements[usize::from(address.is_ipv6())].insert(Element::new(*address));
+                DiffItem::Add(&address) => {
+                    let family = usize::from(address.is_ipv6());
+                    lists[family].insert(self.numbers[family], address);
                     stricter |= self.may_deny;
                 }
-                DiffItem::Remove(address) => {
-                    self.elements[usize::from(address.is_ipv6())].remove(&Element::new(*address));
+                DiffItem::Remove(&address) => {
+                    let family = usize::from(address.is_ipv6());
+                    lists[family].remove(self.numbers[family], address);
                     stricter = true;
                 }
             }
@@ -58,18 +56,26 @@ impl PeerSet {
     }
 }
 
+impl Default for PeerSets {
+    fn default() -> Self {
+        Self {
+            sets: BTreeMap::new(),
+            lists: Family::ALL.map(|family| ListSet::new(Saddr(family))),
+        }
+    }
+}
+
 impl PeerSets {
-    /// Returns the name of the nftables set for the pod set `key`. A new set is empty until the
-    /// next [`Self::update`].
-    pub(super) fn name(&mut self, key: &Arc<str>, family: Family) -> String {
-        let set = self.sets.entry(Arc::clone(key)).or_insert_with(|| {
-            self.last_number += 1;
-            PeerSet {
-                number: self.last_number,
-                ..PeerSet::default()
-            }
+    /// Returns the match that looks `address`, a field of `family`, up in the pod set `key`. A new
+    /// set is empty until the next [`Self::update`].
+    pub(super) fn lookup(&mut self, key: &Arc<str>, family: Family, address: Field) -> Rule {
+        let set = self.sets.entry(Arc::clone(key)).or_insert_with(|| PeerSet {
+            numbers: self.lists.each_mut().map(ListSet::add_list),
+            may_deny: false,
+            pods: OrdSet::new(),
         });
-        set.name(family)
+        let key = ListSet::key(set.numbers[usize::from(family == Family::V6)], address);
+        Rule::new().in_set(key, for_family(PEER_PODS, family))
     }
 
     /// Drops the sets that none of `all_rules` refers to, and records which sets can deny.
@@ -88,6 +94,11 @@ impl PeerSets {
         self.sets.retain(|key, set| {
             let usage = may_deny.get(&**key).copied();
             set.may_deny = usage == Some(true);
+            if usage.is_none() {
+                for (lists, number) in self.lists.iter_mut().zip(set.numbers) {
+                    lists.remove_list(number);
+                }
+            }
             usage.is_some()
         });
     }
@@ -97,17 +108,14 @@ impl PeerSets {
     pub(super) fn update(&mut self, pod_sets: &PodSets) -> bool {
         let (empty, mut stricter) = (OrdSet::new(), false);
         for (key, set) in &mut self.sets {
-            stricter |= set.update(pod_sets.get(key).unwrap_or(&empty));
+            stricter |= set.update(pod_sets.get(key).unwrap_or(&empty), &mut self.lists);
         }
         stricter
     }
 
     pub(super) fn add_to(&self, table: &mut Table) {
-        for set in self.sets.values() {
-            for (family, elements) in Family::ALL.into_iter().zip(&set.elements) {
-                let addresses = Set::new([Saddr(family)]).with_elements(elements.clone());
-                table.add_set(set.name(family), addresses);
-            }
+        for (family, lists) in Family::ALL.into_iter().zip(&self.lists) {
+            table.add_set(for_family(PEER_PODS, family), lists.set());
         }
     }
 }

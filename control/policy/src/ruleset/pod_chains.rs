@@ -102,11 +102,8 @@ impl PodChains {
         self.rendered.keys().map(|(_, rules)| &**rules)
     }
 
-    /// Iterates over the numbers of the `ipBlock` and port sets that the chains use.
-    pub(super) fn block_sets(&self) -> impl Iterator<Item = u64> {
-        self.rendered
-            .values()
-            .flat_map(|it| &it.block_sets)
-            .copied()
+    /// Iterates over the chains and sets of each of those rules.
+    pub(super) fn rendered(&self) -> impl Iterator<Item = &RenderedRules> {
+        self.rendered.values()
     }
 }

@@ -12,6 +12,7 @@ use viaduct_nftables::{Chain, Family, Field, Rule, Value};
 use super::ip_blocks::{BlockSetRef, BlockSets};
 use super::names::NameAllocator;
 use super::peer_sets::PeerSets;
+use super::port_lists::PortLists;
 use super::variant::{ChainVariant, PeerRole};
 use crate::address_ranges::AddressRanges;
 
@@ -23,12 +24,16 @@ const MAX_SMALL_RULE_PAIRS: usize = 64;
 /// anonymous nftables sets. Each nftables rule has its own copy of an anonymous set, and the time
 /// that the kernel needs to add the sets grows quadratically with the number of sets.
 const MAX_ANONYMOUS_SET_PEERS: usize = 16;
+/// The most ports that a range can have and still be listed port by port. Ports with a longer range
+/// among them need an interval set of their own.
+const MAX_LISTED_RANGE: u16 = 8;
 
 /// The nftables sets that rules refer to.
 #[derive(Debug, Default)]
 pub(super) struct RuleSets {
     pub(super) pods: PeerSets,
     pub(super) blocks: BlockSets,
+    pub(super) ports: PortLists,
 }
 
 /// The numbers of the chains and sets that implement a pod's rules for one direction.
@@ -38,8 +43,10 @@ pub(super) struct RenderedRules {
     pub(super) first_chain: u64,
     /// The chain for the rules after the Admin tier, and for the default action.
     pub(super) regular_chain: u64,
-    /// The `ipBlock` and port sets that both chains use.
+    /// The sets of `ipBlock` addresses and of port ranges that both chains use.
     pub(super) block_sets: BTreeSet<u64>,
+    /// The port lists that both chains use.
+    pub(super) port_lists: BTreeSet<u32>,
 }
 
 /// Renders ingress or egress rules as one variant of the policy chains.
@@ -80,6 +87,7 @@ impl<'a> Renderer<'a> {
             first_chain,
             regular_chain,
             block_sets: self.sets.blocks.take_requested(),
+            port_lists: self.sets.ports.take_requested(),
         }
     }
 
@@ -193,8 +201,8 @@ impl<'a> Renderer<'a> {
         match peers {
             PolicyPeers::All => vec![Rule::new()],
             PolicyPeers::Pods(key) => Vec::from(Family::ALL.map(|family| {
-                let set = self.sets.pods.name(key, family);
-                Rule::new().in_set(self.peer_address(family), set)
+                let address = self.peer_address(family);
+                self.sets.pods.lookup(key, family, address)
             })),
             PolicyPeers::Block { prefix, except } => {
                 let family = Family::of(prefix.addr());
@@ -219,10 +227,13 @@ impl<'a> Renderer<'a> {
             let values = ranges
                 .iter()
                 .map(|&(first, last)| Value::range(first, last));
-            if named_sets && ranges.len() > 1 {
-                rule.in_set(port, self.sets.blocks.port_set(values))
-            } else {
+            if !named_sets || ranges.len() == 1 {
                 rule.is_any_of(port, values)
+            } else if ranges.iter().all(|it| it.1 - it.0 < MAX_LISTED_RANGE) {
+                let ports = ranges.iter().flat_map(|&(first, last)| first..=last);
+                rule.then(&self.sets.ports.lookup(port, ports.collect()))
+            } else {
+                rule.in_set(port, self.sets.blocks.port_set(values))
             }
         });
         matches.collect()
@@ -301,8 +312,10 @@ mod tests {
         assert_eq!(
             first_rules,
             [
-                "ct original ip saddr @policy_pods_1 meta l4proto tcp ct reply proto-src 80 return",
-                "ct reply ip saddr @policy_pods_1 meta l4proto tcp ct original proto-src 80 return"
+                "numgen random mod 1 offset 1 . ct original ip saddr @policy_pods \
+                 meta l4proto tcp ct reply proto-src 80 return",
+                "numgen random mod 1 offset 1 . ct reply ip saddr @policy_pods \
+                 meta l4proto tcp ct original proto-src 80 return"
             ]
         );
     }

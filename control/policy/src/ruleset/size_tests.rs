@@ -68,9 +68,19 @@ fn an_exception_costs_one_element() {
 }
 
 #[test]
-fn many_rules_share_their_port_set() {
+fn many_rules_share_their_port_list() {
     let rules = list(100, |n| json!({ "from": [selector(n)], "ports": ports(2) }));
     let script = script(&rules);
-    assert_eq!(script.matches("1000, 1002").count(), 1, "{script}");
-    assert_eq!(script.matches("proto-src @policy_blocks_1 ").count(), 400);
+    assert_eq!(script.matches("1 . 1000, 1 . 1002").count(), 1, "{script}");
+    let lookups = script.lines().filter(|it| it.contains("@policy_ports"));
+    assert_eq!(lookups.count(), 400);
+}
+
+/// The kernel's time to write a table grows with its sets multiplied by its rules.
+#[test]
+fn selectors_and_single_ports_need_no_sets_of_their_own() {
+    let sets = |rules: &Value| script(rules).matches(" set policy_").count();
+    let rule =
+        |n| json!({ "from": [selector(n)], "ports": [{ "port": 80 }, { "port": 1000 + n }] });
+    assert_eq!(sets(&list(100, rule)), sets(&json!([])));
 }
