@@ -3,6 +3,7 @@
 //!
 //! The orchestrator applies one change at a time. Readers use snapshots and never wait for it.
 
+mod compile_thread;
 pub(crate) mod compiled;
 mod containers;
 #[cfg(test)]
@@ -28,6 +29,7 @@ use viaduct_fib::{DnsFallbacks, Policies};
 use viaduct_gossip::{GossipHandle, GossipNodes, PodsByNode};
 use viaduct_model::{ObjectName, Objects, Pod};
 
+use self::compile_thread::CompileThread;
 use self::compiled::ClusterCompiler;
 pub(crate) use self::containers::{is_interface_gone, since_boot};
 use self::handle::{ChangeReplySender, QueuedChange};
@@ -63,6 +65,7 @@ pub(crate) struct Orchestrator {
     gossip: Option<(GossipHandle, watch::Receiver<GossipNodes>)>,
     cluster: Option<watch::Receiver<viaduct_kubernetes::ClusterState>>,
     compiled: ClusterCompiler,
+    compile_thread: CompileThread,
     /// The pods that other nodes advertise by gossip. `None` if gossip is off, or if pods are
     /// learned from the API servers.
     pods: Option<watch::Receiver<PodsByNode>>,
@@ -144,6 +147,7 @@ impl Orchestrator {
             }),
             cluster,
             compiled,
+            compile_thread: CompileThread::spawn(),
             pods,
             remote_pods: elsewhere,
             dns,
@@ -170,12 +174,8 @@ impl Orchestrator {
         let mut status = tokio::time::interval(STATUS_INTERVAL);
         // The start may have recovered or dropped entries.
         self.save();
-        if let Some(services) = &self.state.services {
-            // The Services may have changed since the reconciler started.
-            let config = self.state.desired.config();
-            let ruleset = self.compiled.service_ruleset(config, services);
-            let _ = self.agent.set_services(ruleset).await;
-        }
+        // The Services may have changed since the reconciler started.
+        self.send_service_rules().await;
         loop {
             tokio::select! {
                 Some(request) = self.requests.recv() => Box::pin(self.apply_queued(request)).await,
@@ -441,7 +441,7 @@ impl Orchestrator {
         // This fails only if gossip has exited, and then the agent exits too.
         let _ = self.sync_seed_peers().await;
         self.sync_services().await;
-        let policies = self.policies_with(&desired);
+        let policies = self.policies_with(desired).await;
         self.set_policies(policies).await;
         self.published.send_replace(self.state.clone());
         let now = self.state.cluster.as_ref().map(|it| &it.cluster);
@@ -457,24 +457,42 @@ impl Orchestrator {
         }
     }
 
+    /// Runs `job` with the compiler, off the control thread.
+    async fn compile<T: Send + 'static>(
+        &mut self,
+        job: impl FnOnce(&mut ClusterCompiler) -> T + Send + 'static,
+    ) -> T {
+        self.compile_thread.run(&mut self.compiled, job).await
+    }
+
     /// Recompiles the Services, and sends them to the reconciler if they have changed.
     async fn sync_services(&mut self) {
-        let config = self.state.desired.config();
+        let (desired, cluster) = (Arc::clone(&self.state.desired), self.state.cluster.clone());
         let dns = self.dns.borrow().clone();
-        let cluster = self.state.cluster.as_ref();
-        let services = self.compiled.services(config, cluster, &dns);
-        let fallbacks = (self.compiled).dns_fallbacks(config, cluster, services.as_deref(), &dns);
+        let compiled = self.compile(move |compiler| {
+            let (config, cluster) = (desired.config(), cluster.as_ref());
+            let services = compiler.services(config, cluster, &dns);
+            let fallbacks = compiler.dns_fallbacks(config, cluster, services.as_deref(), &dns);
+            (services, fallbacks)
+        });
+        let (services, fallbacks) = compiled.await;
         if self.dns_fallbacks.as_ref() != Some(&fallbacks) {
             self.dns_fallbacks = Some(fallbacks.clone());
             let _ = self.agent.set_dns_fallbacks(fallbacks).await;
         }
         self.state.assigned = self.compiled.assigner.assigned();
-        if services == self.state.services {
-            return;
+        if services != self.state.services {
+            self.state.services = services;
+            self.send_service_rules().await;
         }
-        self.state.services.clone_from(&services);
-        if let Some(services) = services {
-            let ruleset = self.compiled.service_ruleset(config, &services);
+    }
+
+    /// Compiles the nftables rules for the current Services, and sends them to the reconciler.
+    async fn send_service_rules(&mut self) {
+        if let Some(services) = self.state.services.clone() {
+            let desired = Arc::clone(&self.state.desired);
+            let ruleset = self.compile(move |it| it.service_ruleset(desired.config(), &services));
+            let ruleset = ruleset.await;
             // This fails only if the reconciler has exited, and then the agent exits too.
             let _ = self.agent.set_services(ruleset).await;
         }
@@ -490,15 +508,18 @@ impl Orchestrator {
     }
 
     /// Compiles the network policies for `desired`, without applying them.
-    fn policies_with(&mut self, desired: &DesiredState) -> Option<Arc<Policies>> {
-        self.compiled.policies(desired, self.state.cluster.as_ref())
+    async fn policies_with(&mut self, desired: Arc<DesiredState>) -> Option<Arc<Policies>> {
+        let cluster = self.state.cluster.clone();
+        let policies = self.compile(move |it| it.policies(&desired, cluster.as_ref()));
+        policies.await
     }
 
     async fn set_policies(&mut self, policies: Option<Arc<Policies>>) {
         if let Some(policies) = policies.filter(|it| self.policies.as_ref() != Some(it)) {
-            let config = self.state.desired.config();
-            let ruleset = self.compiled.policy_ruleset(config, &policies);
-            self.policies = Some(policies);
+            self.policies = Some(Arc::clone(&policies));
+            let desired = Arc::clone(&self.state.desired);
+            let ruleset = self.compile(move |it| it.policy_ruleset(desired.config(), &policies));
+            let ruleset = ruleset.await;
             // This fails only if the reconciler has exited, and then the agent exits too.
             let _ = self.agent.set_policies(ruleset).await;
         }
@@ -511,7 +532,7 @@ impl Orchestrator {
         desired: &DesiredState,
         merged: &MergeResult,
     ) -> anyhow::Result<()> {
-        let after = self.policies_with(desired);
+        let after = self.policies_with(Arc::new(desired.clone())).await;
         let both = after.as_ref().map(|after| {
             let before = self.policies.as_ref();
             before.map_or_else(|| Arc::clone(after), |it| Arc::new(after.merged_with(it)))
