@@ -32,8 +32,8 @@ pub(super) fn advice(reason: &str) -> Option<&'static str> {
              tunnel."
         }
         "no-route" => {
-            "Check that the pod exists. `viaduct routes ADDRESS` shows which nodes claim the address and what was rejected, \
-             `viaduct peers` whether a node is missing."
+            "Check that the pod exists. `viaduct routes ADDRESS` shows which nodes claim the address \
+             and what was rejected. `viaduct peers` shows whether a node is missing."
         }
         "next-hop-unresolved" => {
             "On this node, `ip route get` with the other node's address shows the route, and `ip \
