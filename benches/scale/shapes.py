@@ -130,15 +130,29 @@ def many_endpoints(size: int, _client: str) -> Load:
     return service(1, endpoints=size) + service(2)
 
 
+def mixed_rule(number: int) -> Json:
+    """Returns a rule with 5 selectors, 10 CIDRs and 10 ports. No two numbers give the same lists."""
+    return rule(selectors(5, 5 * number) + blocks(cidrs(10, 10 * number)), port_numbers(10, 7 * number))
+
+
+def mixed_rules(size: int, _client: str) -> Load:
+    return policy("large", [*(mixed_rule(n) for n in range(size - 1)), rule([CLIENT_PEER], [PORT])])
+
+
+def range_rules(size: int, _client: str) -> Load:
+    """Returns a policy whose rules each need one nftables set for their CIDRs and one for their ports."""
+    rules = []
+    for n in range(size - 1):
+        ranges = [{"port": 10_000 + 5_000 * it + n, "endPort": 10_100 + 5_000 * it + n} for it in range(10)]
+        rules.append({"from": blocks(cidrs(10, 10 * n)), "ports": ranges})
+    return policy("large", [*rules, rule([CLIENT_PEER], [PORT])])
+
+
 def full_policy_namespace(size: int, _client: str) -> Load:
     """Returns `size` policies. Twenty use 99.5 % of each of a namespace's four limits."""
     load = Load([])
     for number in range(size):
-        rules = [
-            rule(selectors(5, 5 * n) + blocks(cidrs(10, 10 * n)), port_numbers(10, 7 * n))
-            for n in range(199 * number, 199 * (number + 1))
-        ]
-        load += policy(f"p{number:02}", rules)
+        load += policy(f"p{number:02}", [mixed_rule(n) for n in range(199 * number, 199 * (number + 1))])
     return load + policy("z", [rule([CLIENT_PEER], [PORT])])
 
 
@@ -175,6 +189,8 @@ SHAPES = [
     Shape("except entries", exceptions, largest=24_998, usual=200),
     Shape("selector peers", selector_peers, largest=1_000, usual=100),
     Shape("rules", many_rules, largest=1_000, usual=100),
+    Shape("mixed rules", mixed_rules, largest=200),
+    Shape("rules with port ranges", range_rules, largest=1_000),
     # The policy that isolates the tenant's pod takes one of the namespace's 4,000 rules.
     Shape("policies", many_policies, largest=3_999, usual=100),
     Shape("ports x source ranges", ports_by_ranges, largest=500, usual=50),

@@ -13,7 +13,9 @@ import shutil
 import socket
 import statistics
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -56,6 +58,11 @@ class Sample:
     own_ms: float
     # Until the other namespace's policy is in force. NaN if none was written.
     neighbour_ms: float
+    # The duration of a CNI ADD that follows the load, and of the slowest `viaduct status`. NaN likewise.
+    add_ms: float
+    status_ms: float
+    # The agent's peak RSS, and its increase during the load.
+    peak_mb: float
     growth_mb: float
 
 
@@ -163,6 +170,20 @@ class Testbed:
     def has_refusal(self) -> bool:
         return any("is refused" in (it.get("effect") or "") for it in self.node.query("status")["problems"])
 
+    def slowest_status(self, done: threading.Event) -> float:
+        """Runs `viaduct status` repeatedly until `done` is set, and returns its longest duration."""
+        longest = 0.0
+        while not done.wait(0.02):
+            start = time.monotonic()
+            self.node.query("status")
+            longest = max(longest, time.monotonic() - start)
+        return longest
+
+    def time_new_pod(self) -> float:
+        start = time.monotonic()
+        self.add_pod("late", NEIGHBOUR)
+        return time.monotonic() - start
+
     def await_refusal(self) -> float:
         """Returns the time at which the agent's status first has a refused object, or infinity."""
         deadline = time.monotonic() + TIMEOUT
@@ -183,15 +204,23 @@ class Testbed:
         before = self.peak_rss_mb()
         start = time.monotonic()
         self.write(load)
-        times = first_connections(self.client, own + neighbour, TIMEOUT)
-        neighbour_time = times.pop() if with_neighbour else math.nan
-        own_time = self.await_refusal() if is_refused else max(times)
+        done = threading.Event()
+        with ThreadPoolExecutor() as pool:
+            others = [pool.submit(self.time_new_pod), pool.submit(self.slowest_status, done)] if with_neighbour else []
+            try:
+                times = first_connections(self.client, own + neighbour, TIMEOUT)
+                neighbour_time = times.pop() if with_neighbour else math.nan
+                own_time = self.await_refusal() if is_refused else max(times)
+            finally:
+                done.set()
+        add_ms, status_ms = [1e3 * it.result() for it in others] or [math.nan, math.nan]
         # The peak can come after the rules are in force.
         wait_until_idle([self.node.agent.pid], 0.2, 3)
-        growth = self.peak_rss_mb() - before
+        peak = self.peak_rss_mb()
         if not is_refused and self.has_refusal():
             fail("the agent refused a load that should be within the limits")
-        return Sample(json_kb, 1e3 * (own_time - start), 1e3 * (neighbour_time - start), growth)
+        own_ms, neighbour_ms = 1e3 * (own_time - start), 1e3 * (neighbour_time - start)
+        return Sample(json_kb, own_ms, neighbour_ms, add_ms, status_ms, peak, peak - before)
 
     def close(self) -> None:
         self.node.agent.kill()
@@ -221,21 +250,24 @@ def milliseconds(value: float) -> str:
 
 def print_floor() -> None:
     floor = measure(Shape("floor", shapes.many_rules, largest=1), 1)
-    print(f"\nFloor: a policy with one rule takes {milliseconds(floor.own_ms)} ms and {floor.growth_mb:.2f} MB.")
-    print("Every figure includes that floor: the agent's batching of updates, and a probe every")
+    print(f"\nFloor: a policy with one rule takes {milliseconds(floor.own_ms)} ms and {floor.peak_mb:.0f} MB.")
+    print("Times and peak RSS include that floor: the agent's batching of updates, and a probe every")
     print(f"{PROBE_INTERVAL * 1000:g} ms. Times also include the mock API server's JSON encoding.")
 
 
 def print_limits(selected: list[Shape]) -> None:
-    print("\nAt the limits, with another namespace's policy written right behind the load")
+    print("\nAt the limits, with another namespace's policy and a new pod right behind the load")
     print(f"(aims: that policy within {MAX_DELAY_MS:,} ms, growth at most {MAX_GROWTH_MB} MB)\n")
-    print(f"{'Shape':26}{'Size':>8}{'JSON, kB':>10}{'Load, ms':>10}{'Other policy, ms':>20}{'Growth, MB':>16}")
+    print(
+        f"{'Shape':26}{'Size':>8}{'JSON, kB':>10}{'Load, ms':>10}{'Other policy, ms':>20}{'Growth, MB':>16}"
+        f"{'ADD, ms':>10}{'status, ms':>12}"
+    )
     for shape in selected:
         it = measure(shape, shape.largest, with_neighbour=True)
         print(
             f"{shape.name:26}{shape.largest:8,}{it.json_kb:10,.0f}{milliseconds(it.own_ms):>10}"
             f"{milliseconds(it.neighbour_ms):>13} {verdict(it.neighbour_ms, MAX_DELAY_MS):6}"
-            f"{it.growth_mb:9.1f} {verdict(it.growth_mb, MAX_GROWTH_MB)}"
+            f"{it.growth_mb:9.1f} {verdict(it.growth_mb, MAX_GROWTH_MB):6}{it.add_ms:10,.0f}{it.status_ms:12,.0f}"
         )
 
 
@@ -253,13 +285,14 @@ def print_scaling(selected: list[Shape], max_rounds: int, deadline: float) -> No
             results.append(measure(shape, factor * shape.usual))
         rounds += 1
     print(f"\nA usual size and ten times that, medians of {rounds} (aim: ratios of at most {MAX_RATIO})\n")
-    print(f"{'Shape':26}{'Size':>8}{'ms':>8}{'10x':>8}{'Ratio':>7}{'MB':>14}{'10x':>8}{'Ratio':>7}")
+    print(f"{'Shape':26}{'Size':>8}{'ms':>8}{'10x':>8}{'Ratio':>7}{'Peak MB':>14}{'10x':>8}{'Ratio':>7}")
     for shape in selected:
         times = [statistics.median(it.own_ms for it in samples[shape, factor]) for factor in (1, 10)]
-        growth = [statistics.median(it.growth_mb for it in samples[shape, factor]) for factor in (1, 10)]
+        # A usual load fits into memory that the agent has freed, so its growth is no base for a ratio.
+        peaks = [statistics.median(it.peak_mb for it in samples[shape, factor]) for factor in (1, 10)]
         print(
             f"{shape.name:26}{shape.usual:8,}{milliseconds(times[0]):>8}{milliseconds(times[1]):>8}{ratio(*times)}"
-            f"{growth[0]:7.2f}{growth[1]:8.2f}{ratio(*growth)}"
+            f"{peaks[0]:7.1f}{peaks[1]:8.1f}{ratio(*peaks)}"
         )
 
 
