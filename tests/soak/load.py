@@ -14,6 +14,9 @@ from sandbox import background, open_socket, wait_for
 
 # Seconds until a datagram counts as lost, a new connection as failed, and a stalled one as broken.
 DATAGRAM_TIMEOUT, CONNECT_TIMEOUT, STALL_TIMEOUT = 10, 30, 60
+# Long-lived connections use source ports above the ephemeral range. Otherwise about one new connection
+# in 14,000 would meet the source port clash that docs/limits.md describes, with or without a fault.
+STREAM_PORTS = itertools.cycle(range(61_000, 65_000))
 
 
 @dataclass(frozen=True)
@@ -43,10 +46,12 @@ class Loss:
     reason: str
 
 
-def connect(namespace, address, timeout):
+def connect(namespace, address, timeout, source_port=0):
     sock = open_socket(namespace, socket.SOCK_STREAM)
     try:
         sock.settimeout(timeout)
+        if source_port:
+            sock.bind(("", source_port))
         sock.connect(address)
     except OSError:
         sock.close()
@@ -108,7 +113,7 @@ class Flow:
         while not self.load.stopping.is_set():
             since = time.monotonic()
             try:
-                sock = connect(self.path.namespace, self.path.address, STALL_TIMEOUT)
+                sock = connect(self.path.namespace, self.path.address, STALL_TIMEOUT, next(STREAM_PORTS))
             except OSError:
                 # The `connection` flow of this path counts such failures.
                 time.sleep(0.25)
