@@ -7,7 +7,7 @@
 // another node. While a table changes, known TCP connections stay with their node (docs/services.md).
 #include <linux/if_packet.h>
 
-#include "push.h"
+#include "encap.h"
 
 #define MAX_SERVICES 65536
 #define MAX_GROUPS_PARTS 1048576

@@ -8,7 +8,7 @@
 #ifndef VIADUCT_FLOWS_H
 #define VIADUCT_FLOWS_H
 
-#include "pull.h"
+#include "decap.h"
 
 // Without it, flows are not counted.
 volatile const __u32 counts_flows = 1;

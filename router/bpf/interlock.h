@@ -17,7 +17,7 @@
 
 #include <linux/if_packet.h>
 
-#include "rules.h"
+#include "steering.h"
 
 // The priority of packets that may go to an isolated pod (fib/src/ids.rs).
 volatile const __u32 judged_priority;

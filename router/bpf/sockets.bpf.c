@@ -5,7 +5,7 @@
 //
 // UDP is left to NAT on packets, because a connected socket cannot be moved to another backend. Only a UDP socket to which
 // an older agent gave a backend, in the pinned maps, keeps it for as long as that backend serves.
-#include "connections.h"
+#include "lb_connections.h"
 
 #define MAX_SERVICES 65536
 #define MAX_BACKENDS 262144

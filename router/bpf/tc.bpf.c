@@ -6,14 +6,14 @@
 //
 // The large steps are global functions, which the verifier checks once. Inlined, they are checked for
 // each state of their caller: Linux 7.3 then needs twelve seconds for these programs.
-#include "carry.h"
+#include "redirect.h"
 #include "flows.h"
 #include "interlock.h"
-#include "nat.h"
-#include "pull.h"
-#include "rules.h"
-#include "settled.h"
-#include "trunk.h"
+#include "nat_offload.h"
+#include "decap.h"
+#include "steering.h"
+#include "fib.h"
+#include "upcall.h"
 
 // For how long a packet may be on its way through the kernel's VXLAN device: queues of one softirq.
 #define ON_THE_WAY_NS 4000000

@@ -7,11 +7,11 @@
 #include <bpf/bpf_core_read.h>
 #include <linux/pkt_cls.h>
 
-#include "alone.h"
+#include "standalone.h"
 #include "flows.h"
-#include "pull.h"
-#include "rules.h"
-#include "trunk.h"
+#include "decap.h"
+#include "steering.h"
+#include "upcall.h"
 
 // The kernel says where its fields are (BTF), and lets a program read them.
 volatile const __u32 reads_kernel = 0;
@@ -155,7 +155,7 @@ static __always_inline const struct beat *beat_of_queue(struct xdp_md *ctx, cons
 }
 
 // Whether a worker may still have packets of this flow from the underlay's own queues, as is_at_worker
-// of trunk.h says of the trunk.
+// of upcall.h says of the trunk.
 static __always_inline bool is_at_socket(struct xdp_md *ctx, const struct device *dev, __u32 flow)
 {
 	const struct generation *entries = current_generation();

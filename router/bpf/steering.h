@@ -5,9 +5,9 @@
 #ifndef VIADUCT_RULES_H
 #define VIADUCT_RULES_H
 
-#include "push.h"
-#include "seen.h"
-#include "translated.h"
+#include "encap.h"
+#include "trace.h"
+#include "kernel_nat.h"
 
 // Set by the loader before the programs are verified.
 volatile const __u64 heartbeat_timeout_ns = 500000000;
@@ -55,7 +55,7 @@ struct source {
 // One cache line a worker, which alone writes it.
 struct beat {
 	__u64 at; // CLOCK_MONOTONIC in nanoseconds
-	__u32 round; // of its trunk (trunk.h)
+	__u32 round; // of its trunk (upcall.h)
 	__u32 taken; // the round of its sockets at the underlay's own queues
 	__u64 pad[6];
 };
@@ -184,7 +184,7 @@ enum verdict {
 	PASS,  // it is the kernel's
 	DROP,
 	GIVEN, // it is a worker's, and on its way there
-	ANSWERS, // it is the kernel's, which has to translate it back (translated.h)
+	ANSWERS, // it is the kernel's, which has to translate it back (kernel_nat.h)
 	MAY_ANSWER, // it is the kernel's, which may have to do so
 };
 

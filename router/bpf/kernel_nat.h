@@ -13,7 +13,7 @@
 #define VIADUCT_TRANSLATED_H
 
 #include "packet.h"
-#include "seen.h"
+#include "trace.h"
 
 #define MAX_TRANSLATED 65536
 // Sets of flows, of which each has a cell: a power of two.
@@ -142,7 +142,7 @@ static __always_inline bool read_flow(void *ip, void *end, __be16 kind, struct i
 struct desk {
 	struct inner in;
 	struct flow flow;
-	struct flow to; // the packet's ends once it is translated (nat.h)
+	struct flow to; // the packet's ends once it is translated (nat_offload.h)
 	__u32 wire; // bytes that it has on the wire, or its longest segment
 	__u32 next; // where it goes then
 	struct bpf_fib_lookup route; // what the kernel is asked of its way

@@ -5,7 +5,7 @@
 #ifndef VIADUCT_SETTLED_H
 #define VIADUCT_SETTLED_H
 
-#include "policed.h"
+#include "policy.h"
 
 // Without it, hooks carry nothing and give everything to the workers.
 volatile const __u32 settled = 1;
@@ -28,7 +28,7 @@ struct port {
 	__u8 from; // 1: what it sends may be carried here
 	__u8 to;   // 1: what it gets, too
 	__u8 by_veth; // 1: frames go over its veth, whose other end has XDP of the pod's own
-	__u8 policed; // 1: a network policy is about it: hooks carry what is permitted (policed.h), and the kernel the rest
+	__u8 policed; // 1: a network policy is about it: hooks carry what is permitted (policy.h), and the kernel the rest
 };
 
 struct network {

@@ -12,7 +12,7 @@
 #ifndef VIADUCT_POLICED_H
 #define VIADUCT_POLICED_H
 
-#include "rules.h"
+#include "steering.h"
 
 #define MAX_PERMITTED 65536
 // How old what the kernel has said of a flow is when the next acknowledgement is its, when any packet is, and

@@ -5,8 +5,8 @@
 #ifndef VIADUCT_ALONE_H
 #define VIADUCT_ALONE_H
 
-#include "settled.h"
-#include "trunk.h"
+#include "fib.h"
+#include "upcall.h"
 
 // How hooks carry what is settled.
 enum carrying {

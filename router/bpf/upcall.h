@@ -13,7 +13,7 @@
 #define VIADUCT_TRUNK_H
 
 #include "interlock.h"
-#include "settled.h"
+#include "fib.h"
 
 // The longest frame that fits a worker's.
 #define TRUNK_FRAME 1664

@@ -7,13 +7,13 @@
 // tracking what becomes of its packets (nat_offload.rs), and writes it here, for each direction. Hooks where packets arrive
 // translate them then, and send them on.
 //
-// Now and then it is the kernel's turn, as with network policies (policed.h). Hooks go on if the packet has left the kernel as they
+// Now and then it is the kernel's turn, as with network policies (policy.h). Hooks go on if the packet has left the kernel as they
 // would have sent it. So whatever keeps the kernel from doing that counts for hooks as well, three seconds later at most: a firewall
 // rule about the connection, another backend, another route, a connection that it has forgotten. How connections begin and end, the kernel follows.
 #ifndef VIADUCT_NAT_H
 #define VIADUCT_NAT_H
 
-#include "carry.h"
+#include "redirect.h"
 #include "flows.h"
 
 #define MAX_TRANSLATIONS 65536

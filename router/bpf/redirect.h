@@ -7,7 +7,7 @@
 #include <linux/if_packet.h>
 #include <linux/pkt_cls.h>
 
-#include "alone.h"
+#include "standalone.h"
 
 // The kernel's VXLAN device over IPv4 (0) and over IPv6 (1).
 struct {

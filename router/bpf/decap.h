@@ -5,7 +5,7 @@
 #ifndef VIADUCT_PULL_H
 #define VIADUCT_PULL_H
 
-#include "settled.h"
+#include "fib.h"
 
 // Bytes of the outer header that are looked at in front of the inner Ethernet header.
 #define VXLAN_BEHIND_UDP (sizeof(struct udphdr) + sizeof(struct vxlan))
