@@ -1,188 +1,203 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// What another node sends, as far as it is settled: the outer headers, who may send what is inside and
-// to whom it goes, and what changes in it. The same for XDP and tc.
-#ifndef VIADUCT_PULL_H
-#define VIADUCT_PULL_H
+// The receive side of VXLAN, shared by tc and XDP: parses the outer headers, validates the sender,
+// finds the destination pod and propagates ECN. Each program removes the outer headers itself.
+#ifndef VIADUCT_DECAP_H
+#define VIADUCT_DECAP_H
 
 #include "fib.h"
+#include "kernel_nat.h"
+#include "policy.h"
 
-// Bytes of the outer header that are looked at in front of the inner Ethernet header.
-#define VXLAN_BEHIND_UDP (sizeof(struct udphdr) + sizeof(struct vxlan))
+#define UDP_VXLAN_HLEN (sizeof(struct udphdr) + sizeof(struct vxlanhdr))
 
-// What the outer headers of a tunnel packet say.
-struct outer {
-	struct address source;
-	struct vtep end;
+// The parsed outer headers of a VXLAN packet.
+struct outer_info {
+	struct ip_addr saddr;
+	struct vtep_key dst;
 	__u32 vni;
-	__u32 length; // of the inner frame, as UDP has it
+	__u32 inner_frame_len; // according to the UDP header
 	__u8 tos;
-	bool v6;
-	bool summed;
+	bool is_ipv6;
+	bool has_udp_csum;
 };
 
-static __always_inline bool read_vxlan(struct udphdr *udp, void *end, __u32 left, struct outer *outer)
+static __always_inline bool parse_vxlan(struct udphdr *udp, void *end, __u32 ip_payload_len,
+					struct outer_info *outer)
 {
-	struct vxlan *vxlan;
+	struct vxlanhdr *vxlan;
 	__u32 length;
 
-	// Makes the check and the reads use one register. The compiler would otherwise compute the check
-	// per outer family, which costs the verifier of Linux 7.3 another pass.
+	// Makes the check and the reads use one register. The compiler would otherwise compute the
+	// check per outer family, which costs the verifier of Linux 7.3 another pass.
 	barrier_var(udp);
 	vxlan = (void *)(udp + 1);
-	// Reserved bits are other protocols' (encap/src/vxlan.rs).
+	// Reserved bits indicate an extension such as GBP or GPE (encap/src/vxlan.rs).
 	if ((void *)(vxlan + 1) > end || vxlan->flags != VXLAN_VNI_VALID || vxlan->reserved[0] ||
 	    vxlan->reserved[1] || vxlan->reserved[2] || vxlan->reserved2)
 		return false;
 	length = bpf_ntohs(udp->len);
-	// What stands behind the datagram is for those who look closer.
-	if (length != left || length < VXLAN_BEHIND_UDP + ETH_HLEN)
+	// Trailing bytes after the datagram are left to a worker or the kernel.
+	if (length != ip_payload_len || length < UDP_VXLAN_HLEN + ETH_HLEN)
 		return false;
-	outer->length = length - VXLAN_BEHIND_UDP;
-	outer->end.port = udp->dest;
-	outer->summed = udp->check;
+	outer->inner_frame_len = length - UDP_VXLAN_HLEN;
+	outer->dst.port = udp->dest;
+	outer->has_udp_csum = udp->check;
 	outer->vni = (__u32)vxlan->vni[0] << 16 | (__u32)vxlan->vni[1] << 8 | vxlan->vni[2];
 	return true;
 }
 
-static __always_inline bool read_outer_v4(struct iphdr *ip, void *end, struct outer *outer)
+static __always_inline bool parse_outer_ipv4(struct iphdr *ip, void *end, struct outer_info *outer)
 {
-	if ((void *)(ip + 1) > end || *(__u8 *)ip != PLAIN_V4 || ip->protocol != IPPROTO_UDP ||
-	    (ip->frag_off & bpf_htons(MORE_OR_OFFSET)) || fold(sum_v4(ip)) != 0xffff ||
-	    bpf_ntohs(ip->tot_len) < sizeof(*ip))
+	if ((void *)(ip + 1) > end || *(__u8 *)ip != IPV4_NO_OPTIONS ||
+	    ip->protocol != IPPROTO_UDP || (ip->frag_off & bpf_htons(IP_MF_OR_OFFSET)) ||
+	    csum_fold16(ipv4_header_sum(ip)) != 0xffff || bpf_ntohs(ip->tot_len) < sizeof(*ip))
 		return false;
 	outer->tos = ip->tos;
-	map_v4(outer->source.bytes, &ip->saddr);
-	map_v4(outer->end.address, &ip->daddr);
-	return read_vxlan((void *)(ip + 1), end, bpf_ntohs(ip->tot_len) - sizeof(*ip), outer);
+	set_v4mapped(outer->saddr.bytes, &ip->saddr);
+	set_v4mapped(outer->dst.address, &ip->daddr);
+	return parse_vxlan((void *)(ip + 1), end, bpf_ntohs(ip->tot_len) - sizeof(*ip), outer);
 }
 
-static __always_inline bool read_outer_v6(struct ipv6hdr *ip, void *end, struct outer *outer)
+static __always_inline bool parse_outer_ipv6(struct ipv6hdr *ip, void *end,
+					     struct outer_info *outer)
 {
 	if ((void *)(ip + 1) > end || ip->version != 6 || ip->nexthdr != IPPROTO_UDP)
 		return false;
-	outer->v6 = true;
-	outer->tos = tos_v6(ip);
-	__builtin_memcpy(&outer->source, &ip->saddr, 16);
-	__builtin_memcpy(outer->end.address, &ip->daddr, 16);
-	return read_vxlan((void *)(ip + 1), end, bpf_ntohs(ip->payload_len), outer);
+	outer->is_ipv6 = true;
+	outer->tos = ipv6_traffic_class(ip);
+	__builtin_memcpy(&outer->saddr, &ip->saddr, 16);
+	__builtin_memcpy(outer->dst.address, &ip->daddr, 16);
+	return parse_vxlan((void *)(ip + 1), end, bpf_ntohs(ip->payload_len), outer);
 }
 
-// The ECN field of the inner header when it leaves the tunnel (RFC 6040, figure 4).
-// False: the packet has to be dropped, which is for workers to say.
-static __always_inline bool congestion(__u8 outer, __u8 inner, __u8 *now)
+// Computes the inner ECN field after decapsulation (RFC 6040, figure 4). Returns false if the
+// packet must be dropped, which the fast path leaves to a worker.
+static __always_inline bool decap_ecn(__u8 outer_tos, __u8 inner_tos, __u8 *ecn)
 {
-	*now = inner & ECN;
-	if (!(inner & ECN))
-		return (outer & ECN) != ECN;
-	if ((inner & ECN) != ECN && ((outer & ECN) == ECN || (outer & ECN) == ECT_1))
-		*now = outer & ECN;
+	*ecn = inner_tos & ECN_MASK;
+	if (!(inner_tos & ECN_MASK))
+		return (outer_tos & ECN_MASK) != ECN_CE;
+	if ((inner_tos & ECN_MASK) != ECN_CE &&
+	    ((outer_tos & ECN_MASK) == ECN_CE || (outer_tos & ECN_MASK) == ECN_ECT_1))
+		*ecn = outer_tos & ECN_MASK;
 	return true;
 }
 
-// Notes congestion in the inner header, as it leaves the tunnel: the change of the packet's sum.
-static __always_inline __u32 mark(const struct inner *in, void *ip, __u8 ecn)
+// Writes the ECN field of an IP header, and returns the checksum delta.
+static __always_inline __u32 set_ecn(const struct packet_info *pkt, void *ip, __u8 ecn)
 {
-	__u8 tos = (in->tos & ~ECN) | ecn;
+	__u8 tos = (pkt->tos & ~ECN_MASK) | ecn;
 	struct ipv6hdr *ip6 = ip;
 	struct iphdr *ip4 = ip;
 	__u16 before = *(__u16 *)ip;
 
-	if (tos == in->tos)
+	if (tos == pkt->tos)
 		return 0;
-	if (in->v6) {
+	if (pkt->is_ipv6) {
 		*(__be16 *)ip6 = (*(__be16 *)ip6 & bpf_htons(0xf00f)) | bpf_htons((__u16)tos << 4);
-		return changed_v6(before, *(__u16 *)ip);
+		return csum_delta(before, *(__u16 *)ip);
 	}
 	ip4->tos = tos;
-	change_v4(ip4, before, *(__u16 *)ip);
+	ipv4_csum_replace(ip4, before, *(__u16 *)ip);
 	return 0;
 }
 
-// What XDP writes over the MACs of a packet that it has pulled. The hook in tc behind it reads them, and
-// puts the pod's there. GRO merges packets only that have the same MACs. They are no station's: without
-// that hook the kernel drops the packet.
-struct pulled {
-	__u8 station[2];
-	__u8 ifindex[4]; // of the host end of the pod's veth: what the next router knows it by, too
-	__u8 by[ETH_ALEN];
+// XDP writes this over the MAC addresses of a packet that it has decapsulated. The tc program
+// behind it reads the target interface, and writes the real MACs. GRO merges only packets with
+// equal MACs, and so with the same target. No host has the resulting destination MAC, so without
+// the tc program the kernel drops the packet.
+struct xdp_decap_tag {
+	__u8 dest_prefix[2];
+	__u8 ifindex[4]; // of the pod's host-side veth; it stays valid across an agent restart
+	__u8 source_mac[ETH_ALEN];
 };
 
-#define PULLED_STATION { 0x02, 0x76 }
-#define PULLED_BY { 0x02, 0x76, 0x64, 0x78, 0x64, 0x70 }
+#define XDP_DECAP_DEST_PREFIX { 0x02, 0x76 }
+#define XDP_DECAP_SOURCE_MAC { 0x02, 0x76, 0x64, 0x78, 0x64, 0x70 }
 
-static __always_inline bool is_pulled(const struct ethhdr *eth)
+static __always_inline bool has_xdp_decap_tag(const struct ethhdr *eth)
 {
-	const __u8 by[] = PULLED_BY;
+	const __u8 source_mac[] = XDP_DECAP_SOURCE_MAC;
 
-	return same_mac(eth->h_source, by);
+	return mac_equal(eth->h_source, source_mac);
 }
 
-// A tunnel packet that may be delivered.
-struct arrived {
-	struct outer outer;
-	struct inner in;
-	struct numbered to;
-	struct ethhdr *frame; // the inner one
-	__u32 front; // bytes to be taken off
-	__u8 ecn; // of the inner header, from now on
-	bool kernels; // it may be an answer that has to be translated back, and may not be delivered as it is
+// A parsed VXLAN packet, and its destination.
+struct decap_info {
+	struct outer_info outer;
+	struct packet_info pkt;
+	struct port_ref dst;
+	struct ethhdr *inner_eth;
+	__u32 outer_len; // the bytes to remove
+	__u8 ecn; // the inner ECN field after decapsulation
+	// The sender is valid, but the packet cannot be delivered as it is. It may be a reply that
+	// needs reverse NAT.
+	bool maybe_nat_reply;
 };
 
-// Whether the sender may send this, and to whom it goes.
-static __always_inline bool accept(struct arrived *it, void *end)
+// Parses the inner packet, and checks that the sending node owns its source. Returns true if the
+// packet can be delivered unchanged to the local pod `decap->dst`.
+static __always_inline bool validate_inner(struct decap_info *decap, void *end)
 {
-	struct network *network = bpf_map_lookup_elem(&vnis, &it->outer.vni);
-	struct ethhdr *eth = it->frame;
-	struct where from, goal;
-	struct next_hop *origin;
+	struct network_entry *network = bpf_map_lookup_elem(&vnis, &decap->outer.vni);
+	struct ethhdr *eth = decap->inner_eth;
+	struct route src_route, dst_route;
+	struct next_hop *owner;
 
-	if (!network || network->udp_port != it->outer.end.port ||
-	    !bpf_map_lookup_elem(&vteps, &it->outer.end))
+	if (!network || network->udp_port != decap->outer.dst.port ||
+	    !bpf_map_lookup_elem(&vteps, &decap->outer.dst))
 		return false;
-	if (!same_mac(eth->h_dest, it->outer.v6 ? network->vtep_mac6 : network->vtep_mac) ||
-	    (eth->h_dest[0] & 1) || !read_inner(eth, end, &it->in) ||
-	    it->outer.length != sizeof(*eth) + it->in.length || it->in.hops <= 1)
+	if (!mac_equal(eth->h_dest,
+		       decap->outer.is_ipv6 ? network->vtep_mac6 : network->vtep_mac) ||
+	    (eth->h_dest[0] & 1) || !parse_packet(eth, end, &decap->pkt) ||
+	    decap->outer.inner_frame_len != sizeof(*eth) + decap->pkt.length || decap->pkt.ttl <= 1)
 		return false;
-	from = where_is(network->id, it->outer.vni, &it->in.source);
-	origin = bpf_map_lookup_elem(&next_hops, &from.id);
-	if (from.kind != THERE || !origin || !origin->present ||
-	    !same_address(origin->vtep.bytes, it->outer.source.bytes))
+	src_route = lookup_route(network->id, decap->outer.vni, &decap->pkt.saddr);
+	owner = bpf_map_lookup_elem(&next_hops, &src_route.id);
+	if (src_route.type != ROUTE_REMOTE || !owner || !owner->present ||
+	    !addr_equal(owner->vtep.bytes, decap->outer.saddr.bytes))
 		return false;
-	goal = where_is(network->id, it->outer.vni, &it->in.destination);
-	it->to = port_of(goal.id);
-	// For this node itself: clients outside are behind it.
-	it->kernels = network->id == DEFAULT_NETWORK && goal.kind == NOWHERE;
-	if (goal.kind != HERE || !it->to.port)
+	dst_route = lookup_route(network->id, decap->outer.vni, &decap->pkt.daddr);
+	decap->dst = lookup_port(dst_route.id);
+	// A packet for this node itself may be a reply to an external client that was SNATed.
+	decap->maybe_nat_reply = network->id == DEFAULT_NETWORK && dst_route.type == ROUTE_NONE;
+	if (dst_route.type != ROUTE_LOCAL || !decap->dst.port)
 		return false;
-	if (it->to.port->policed && !is_permitted(&it->in, (void *)(eth + 1) + it->in.header, end))
+	if (decap->dst.port->policy_enforced &&
+	    !policy_allows_fast_path(&decap->pkt, (void *)(eth + 1) + decap->pkt.ip_hlen, end))
 		return false;
-	it->kernels = network->id == DEFAULT_NETWORK && is_kernels(&it->in, false);
-	return !it->kernels;
+	decap->maybe_nat_reply =
+		network->id == DEFAULT_NETWORK && needs_reverse_nat(&decap->pkt, false);
+	return !decap->maybe_nat_reply;
 }
 
-// Reads a frame of so many bytes from the underlay. False: it is no settled one.
-static __always_inline bool read_arrived(void *data, void *end, __u32 length, struct arrived *it)
+// Parses and validates a frame from the underlay. Returns true if it is a VXLAN packet that the
+// fast path may deliver. `decap` must be zeroed.
+static __always_inline bool parse_tunnel_packet(void *data, void *end, __u32 frame_len,
+						struct decap_info *decap)
 {
 	struct ethhdr *eth = data;
 
 	if ((void *)(eth + 1) > end)
 		return false;
 	if (eth->h_proto == bpf_htons(ETH_P_IP)) {
-		it->front = HEADER_V4 - ETH_HLEN;
-		if (!read_outer_v4((void *)(eth + 1), end, &it->outer))
+		decap->outer_len = ENCAP_LEN_V4 - ETH_HLEN;
+		if (!parse_outer_ipv4((void *)(eth + 1), end, &decap->outer))
 			return false;
-		it->frame = data + HEADER_V4 - ETH_HLEN;
+		decap->inner_eth = data + ENCAP_LEN_V4 - ETH_HLEN;
 	} else if (eth->h_proto == bpf_htons(ETH_P_IPV6)) {
-		it->front = HEADER_V6 - ETH_HLEN;
-		if (!read_outer_v6((void *)(eth + 1), end, &it->outer))
+		decap->outer_len = ENCAP_LEN_V6 - ETH_HLEN;
+		if (!parse_outer_ipv6((void *)(eth + 1), end, &decap->outer))
 			return false;
-		it->frame = data + HEADER_V6 - ETH_HLEN;
+		decap->inner_eth = data + ENCAP_LEN_V6 - ETH_HLEN;
 	} else {
 		return false;
 	}
-	return (void *)(it->frame + 1) <= end && length == it->front + it->outer.length &&
-	       accept(it, end) && congestion(it->outer.tos, it->in.tos, &it->ecn);
+	return (void *)(decap->inner_eth + 1) <= end &&
+	       frame_len == decap->outer_len + decap->outer.inner_frame_len &&
+	       validate_inner(decap, end) &&
+	       decap_ecn(decap->outer.tos, decap->pkt.tos, &decap->ecn);
 }
 
 #endif

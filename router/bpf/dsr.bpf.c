@@ -1,247 +1,260 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Direct server return (DSR). A packet from outside for a service goes on, as it is, through a tunnel to a node that has a
-// backend. That node translates it, and answers the client itself. This program is at the underlay, in tc.
+// Direct server return (DSR), a tc program on the underlay's ingress. It tunnels an external
+// client's Service packet, without NAT, to a node that has a backend. That node applies the NAT,
+// and replies directly to the client.
 //
-// All nodes choose the same node for a flow, by a Maglev table. So a connection goes on when the service's address moves to
-// another node. While a table changes, known TCP connections stay with their node (docs/services.md).
+// Every node selects the same node for a flow, from a Maglev table. A connection therefore survives
+// when the Service's address moves to another node. When a table changes, tracked TCP connections
+// keep their node (docs/services.md). router/src/bpf/dsr.rs mirrors the map types.
+#define DSR_OBJECT // for marks.h
+
 #include <linux/if_packet.h>
 
 #include "encap.h"
+#include "hash.h"
+#include "maps.h"
+#include "marks.h"
+#include "parse.h"
 
 #define MAX_SERVICES 65536
-#define MAX_GROUPS_PARTS 1048576
+#define MAX_MAGLEV_CHUNKS 1048576
 #define MAX_MEMBERS 262144
 #define MAX_NODES 65536
-// What is remembered of connections, 56 bytes each; the oldest makes room.
+// The number of tracked connections, with 56 bytes of key and value each.
 #define MAX_FLOWS 262144
-// Slots of a Maglev table in one entry.
-#define PART 64
-// As many bytes as are looked at: an ICMP error, and the headers of the packet that it is about.
-#define HEADERS 110
+// The number of Maglev table slots in one map entry.
+#define MAGLEV_CHUNK_SLOTS 64
+// The most bytes that are parsed: an ICMP error, with the headers of the packet that it quotes.
+#define DSR_HEADERS_LEN 110
 
-// Set by the loader: the mark of a packet for a backend of this node (fib/src/ids.rs), and the UDP port of tunnels.
-volatile const __u32 dsr_mark;
+// Set by the loader: the VXLAN UDP port, in host byte order.
 volatile const __u32 tunnel_port;
 
-// Which table a service has, and of how many slots.
-struct front {
+// A Service's Maglev table: the ID of its backend group, and the table's size.
+struct maglev_table_ref {
 	__u32 group;
 	__u32 slots;
 };
 
-struct place {
+struct group_index_key {
 	__u32 group;
-	__u32 number; // from 0
+	__u32 index;
 };
 
-// Members of a group, by slot.
-struct part {
-	__u16 members[PART];
+// A chunk of a Maglev table. Each slot holds the index of a group member.
+struct maglev_chunk {
+	__u16 members[MAGLEV_CHUNK_SLOTS];
 };
 
-// A flow as its client begins it.
-struct flow {
-	struct endpoint service;
-	struct address client;
-	__u16 port; // the client's
+struct dsr_flow_key {
+	struct l4_addr service;
+	struct ip_addr client;
+	__u16 client_port; // network byte order
 	__u16 zero;
 };
 
-struct source {
+struct source_prefix_key {
 	__u32 bits;
-	struct address address;
+	struct ip_addr address;
 };
 
-#define MAP(name, kind, flags, most, key_type, value_type) \
-	struct { \
-		__uint(type, kind); \
-		__uint(map_flags, flags); \
-		__uint(max_entries, most); \
-		__type(key, key_type); \
-		__type(value, value_type); \
-	} name SEC(".maps")
+// Maps a Service address to its Maglev table.
+DEFINE_MAP_NO_PREALLOC(fronts, BPF_MAP_TYPE_HASH, MAX_SERVICES, struct l4_addr,
+		       struct maglev_table_ref);
+// The Maglev tables, keyed by group and chunk index.
+DEFINE_MAP_NO_PREALLOC(parts, BPF_MAP_TYPE_HASH, MAX_MAGLEV_CHUNKS, struct group_index_key,
+		       struct maglev_chunk);
+// The underlay address of each group member's node. An all-zero address means this node.
+DEFINE_MAP_NO_PREALLOC(members, BPF_MAP_TYPE_HASH, MAX_MEMBERS, struct group_index_key,
+		       struct ip_addr);
+// The paths to other nodes, keyed by underlay address.
+DEFINE_MAP_NO_PREALLOC(ways, BPF_MAP_TYPE_HASH, MAX_NODES, struct ip_addr, struct tunnel_path);
+// The prefixes of other nodes and of their pods. Packets from these sources get ordinary NAT on
+// this node, because a node would reject a tunnelled packet that has its own address as the source.
+DEFINE_MAP_NO_PREALLOC(inside, BPF_MAP_TYPE_LPM_TRIE, MAX_MEMBERS, struct source_prefix_key, __u32);
+// The node of each TCP connection. Only the program writes this map. It is pinned, so it survives
+// agent restarts.
+DEFINE_MAP(flows, BPF_MAP_TYPE_LRU_HASH, MAX_FLOWS, struct dsr_flow_key, struct ip_addr);
 
-MAP(fronts, BPF_MAP_TYPE_HASH, BPF_F_NO_PREALLOC, MAX_SERVICES, struct endpoint, struct front);
-MAP(parts, BPF_MAP_TYPE_HASH, BPF_F_NO_PREALLOC, MAX_GROUPS_PARTS, struct place, struct part);
-// The underlay address of each member's node; all zero: this one.
-MAP(members, BPF_MAP_TYPE_HASH, BPF_F_NO_PREALLOC, MAX_MEMBERS, struct place, struct address);
-// The ways to other nodes, by their underlay addresses.
-MAP(ways, BPF_MAP_TYPE_HASH, BPF_F_NO_PREALLOC, MAX_NODES, struct address, struct way);
-// Addresses of other nodes and of their pods. The kernel translates what these ask here: a node would not take a packet from
-// itself that comes from outside.
-MAP(inside, BPF_MAP_TYPE_LPM_TRIE, BPF_F_NO_PREALLOC, MAX_MEMBERS, struct source, __u32);
-// The node that each TCP connection goes to. Only the program writes here. It is pinned, and a successor goes on with it.
-MAP(flows, BPF_MAP_TYPE_LRU_HASH, 0, MAX_FLOWS, struct flow, struct address);
-
-static __always_inline bool is_here(const struct address *node)
+static __always_inline bool is_local_node(const struct ip_addr *node)
 {
-	const __u8 here[16] = {};
+	const __u8 zero[16] = {};
 
-	return same_address(node->bytes, here);
+	return addr_equal(node->bytes, zero);
 }
 
-// The node that the table has for a flow.
-static __always_inline bool choose(const struct flow *flow, __u32 hash, struct address *node)
+// Looks up a flow's node in its Service's Maglev table. Returns false if DSR does not apply.
+static __always_inline bool maglev_lookup(const struct dsr_flow_key *flow, __u32 hash,
+					  struct ip_addr *node)
 {
-	struct front *front = bpf_map_lookup_elem(&fronts, &flow->service);
-	struct source source = { .bits = 128, .address = flow->client };
-	struct address *member;
-	struct place place;
-	struct part *part;
+	struct maglev_table_ref *table = bpf_map_lookup_elem(&fronts, &flow->service);
+	struct source_prefix_key source = { .bits = 128, .address = flow->client };
+	struct ip_addr *member;
+	struct group_index_key key;
+	struct maglev_chunk *chunk;
 	__u32 slot;
 
-	if (!front || !front->slots || bpf_map_lookup_elem(&inside, &source))
+	if (!table || !table->slots || bpf_map_lookup_elem(&inside, &source))
 		return false;
-	slot = hash % front->slots;
-	place.group = front->group;
-	place.number = slot / PART;
-	part = bpf_map_lookup_elem(&parts, &place);
-	if (!part)
+	slot = hash % table->slots;
+	key.group = table->group;
+	key.index = slot / MAGLEV_CHUNK_SLOTS;
+	chunk = bpf_map_lookup_elem(&parts, &key);
+	if (!chunk)
 		return false;
-	place.number = part->members[slot % PART];
-	member = bpf_map_lookup_elem(&members, &place);
+	key.index = chunk->members[slot % MAGLEV_CHUNK_SLOTS];
+	member = bpf_map_lookup_elem(&members, &key);
 	if (!member)
 		return false;
 	*node = *member;
 	return true;
 }
 
-// The node that a packet goes to. A node that has left the cluster has no connections any more.
-static __always_inline bool find_node(const struct inner *in, bool begins, struct address *node)
+// Selects the node for a client's packet. A tracked TCP connection keeps its node, unless that node
+// has left the cluster. Returns false if DSR does not apply.
+static __always_inline bool select_node(const struct packet_info *pkt, bool is_syn,
+					struct ip_addr *node)
 {
-	struct flow flow = {
+	struct dsr_flow_key flow = {
 		.service = {
-			.port = bpf_htons(in->ports[1]),
-			.protocol = in->protocol,
+			.port = bpf_htons(pkt->ports[1]),
+			.protocol = pkt->protocol,
 		},
-		.client = in->source,
-		.port = bpf_htons(in->ports[0]),
+		.client = pkt->saddr,
+		.client_port = bpf_htons(pkt->ports[0]),
 	};
-	struct address *known;
+	struct ip_addr *tracked;
 
-	__builtin_memcpy(flow.service.address, &in->destination, 16);
-	if (in->protocol == IPPROTO_TCP && !begins) {
-		known = bpf_map_lookup_elem(&flows, &flow);
-		if (known && (is_here(known) || bpf_map_lookup_elem(&ways, known))) {
-			*node = *known;
+	__builtin_memcpy(flow.service.address, &pkt->daddr, 16);
+	if (pkt->protocol == IPPROTO_TCP && !is_syn) {
+		tracked = bpf_map_lookup_elem(&flows, &flow);
+		if (tracked && (is_local_node(tracked) || bpf_map_lookup_elem(&ways, tracked))) {
+			*node = *tracked;
 			return true;
 		}
 	}
-	if (!choose(&flow, flow_hash(in), node)) {
-		// It may have been another connection's.
-		if (begins)
+	if (!maglev_lookup(&flow, flow_hash(pkt), node)) {
+		// An earlier connection may have left an entry for the same tuple.
+		if (is_syn)
 			bpf_map_delete_elem(&flows, &flow);
 		return false;
 	}
-	if (in->protocol == IPPROTO_TCP)
+	if (pkt->protocol == IPPROTO_TCP)
 		bpf_map_update_elem(&flows, &flow, node, BPF_ANY);
 	return true;
 }
 
-// Whether this is an ICMP error, about a packet that a service has sent (RFC 792; RFC 4443, section 2.1).
-static __always_inline bool is_error(const struct inner *in)
+// Matches the ICMP error types of RFC 792 and RFC 4443, section 2.1.
+static __always_inline bool is_icmp_error(const struct packet_info *pkt)
 {
-	if (in->v6)
-		return in->protocol == ICMPV6 && in->type >= 1 && in->type <= 4;
-	return in->protocol == IPPROTO_ICMP && (in->type == 3 || in->type == 11 || in->type == 12);
+	if (pkt->is_ipv6)
+		return pkt->protocol == IPPROTO_ICMPV6 && pkt->icmp_type >= 1 &&
+		       pkt->icmp_type <= 4;
+	return pkt->protocol == IPPROTO_ICMP &&
+	       (pkt->icmp_type == 3 || pkt->icmp_type == 11 || pkt->icmp_type == 12);
 }
 
-// The flow that an ICMP error is about, as its client sends it.
-static __always_inline bool read_error(void *ip, void *end, const struct inner *in, struct inner *about)
+// Parses the Service's reply that an ICMP error quotes. Stores it reversed in `flow`, so that
+// `flow` describes the client's packets.
+static __always_inline bool parse_icmp_error(void *ip, void *end, const struct packet_info *pkt,
+					     struct packet_info *flow)
 {
-	struct iphdr *ip4 = ip + in->header + 8;
+	struct iphdr *ip4 = ip + pkt->ip_hlen + 8;
 	struct ipv6hdr *ip6 = (void *)ip4;
 	__be16 *ports;
 
-	about->v6 = in->v6;
-	if (in->v6) {
+	flow->is_ipv6 = pkt->is_ipv6;
+	if (pkt->is_ipv6) {
 		ports = (void *)(ip6 + 1);
 		if ((void *)(ports + 2) > end)
 			return false;
-		about->protocol = ip6->nexthdr;
-		__builtin_memcpy(&about->source, &ip6->daddr, 16);
-		__builtin_memcpy(&about->destination, &ip6->saddr, 16);
+		flow->protocol = ip6->nexthdr;
+		__builtin_memcpy(&flow->saddr, &ip6->daddr, 16);
+		__builtin_memcpy(&flow->daddr, &ip6->saddr, 16);
 	} else {
 		ports = (void *)(ip4 + 1);
-		if ((void *)(ports + 2) > end || *(__u8 *)ip4 != PLAIN_V4)
+		if ((void *)(ports + 2) > end || *(__u8 *)ip4 != IPV4_NO_OPTIONS)
 			return false;
-		about->protocol = ip4->protocol;
-		map_v4(about->source.bytes, &ip4->daddr);
-		map_v4(about->destination.bytes, &ip4->saddr);
+		flow->protocol = ip4->protocol;
+		set_v4mapped(flow->saddr.bytes, &ip4->daddr);
+		set_v4mapped(flow->daddr.bytes, &ip4->saddr);
 	}
-	about->ports[0] = bpf_ntohs(ports[1]);
-	about->ports[1] = bpf_ntohs(ports[0]);
-	return about->protocol == IPPROTO_TCP || about->protocol == IPPROTO_UDP;
+	flow->ports[0] = bpf_ntohs(ports[1]);
+	flow->ports[1] = bpf_ntohs(ports[0]);
+	return flow->protocol == IPPROTO_TCP || flow->protocol == IPPROTO_UDP;
 }
 
-// Sends a packet to another node. One that the tunnel has no room for is the kernel's, which says so to its sender. Merged ones
-// that are too long are sent again, and merged otherwise then.
-static __always_inline int send_on(struct __sk_buff *skb, struct inner *in, const struct address *node)
+// Tunnels a packet to another node. A packet over the tunnel's MTU goes to the kernel, which sends
+// the ICMP error. A GRO packet that is too long for the outer length field is dropped: the client
+// retransmits its segments, and GRO then merges them differently.
+static __always_inline int tunnel_to_node(struct __sk_buff *skb, struct packet_info *pkt,
+					  const struct ip_addr *node)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
-	const struct way *way = bpf_map_lookup_elem(&ways, node);
-	__u16 port = source_port(flow_hash(in));
-	__u32 wire;
+	const struct tunnel_path *path = bpf_map_lookup_elem(&ways, node);
+	__u16 sport = vxlan_source_port(flow_hash(pkt));
+	__u32 wire_len;
 	__u8 tos;
-	int done;
+	int ret;
 
-	if (!way || in->hops <= 1)
-		return HAND_OVER;
-	if (in->length > LONGEST_INNER)
-		return skb->gso_size ? TC_ACT_SHOT : HAND_OVER;
-	tos = way->copies_dscp ? in->tos : way->tos | (in->tos & ECN);
-	wire = on_the_wire(skb, data + ETH_HLEN, end, in);
-	if (wire > way->room)
-		return HAND_OVER;
-	if (way->length == HEADER_V4)
-		done = encapsulate(skb, in, way, tos, port, false);
+	if (!path || pkt->ttl <= 1)
+		return TC_ACT_UNSPEC;
+	if (pkt->length > MAX_INNER_LEN)
+		return skb->gso_size ? TC_ACT_SHOT : TC_ACT_UNSPEC;
+	tos = path->copies_dscp ? pkt->tos : path->tos | (pkt->tos & ECN_MASK);
+	wire_len = measure_wire_len(skb, data + ETH_HLEN, end, pkt);
+	if (wire_len > path->inner_mtu)
+		return TC_ACT_UNSPEC;
+	if (path->header_len == ENCAP_LEN_V4)
+		ret = encapsulate(skb, pkt, path, tos, sport, false);
 	else
-		done = encapsulate(skb, in, way, tos, port, true);
-	return done == TC_ACT_OK ? bpf_redirect_neigh(skb->ifindex, 0, 0, 0) : done;
+		ret = encapsulate(skb, pkt, path, tos, sport, true);
+	return ret == TC_ACT_OK ? bpf_redirect_neigh(skb->ifindex, 0, 0, 0) : ret;
 }
 
-// The underlay.
+// Ingress of the underlay interface.
 SEC("classifier")
 int viaduct_dsr(struct __sk_buff *skb)
 {
-	struct inner in = {}, about = {};
-	struct address node = {};
+	struct packet_info pkt = {}, quoted_flow = {};
+	struct ip_addr node = {};
 	struct ethhdr *eth;
-	bool begins = false;
-	__u32 there;
+	bool is_syn = false;
+	__u32 linear;
 	void *end;
-	__u8 *flags;
+	__u8 *tcp_flags;
 
 	if (skb->pkt_type != PACKET_HOST || skb->vlan_present)
-		return HAND_OVER;
-	there = (long)skb->data_end - (long)skb->data;
-	if (there < HEADERS && there < skb->len)
-		bpf_skb_pull_data(skb, skb->len < HEADERS ? skb->len : HEADERS);
+		return TC_ACT_UNSPEC;
+	linear = (long)skb->data_end - (long)skb->data;
+	if (linear < DSR_HEADERS_LEN && linear < skb->len)
+		bpf_skb_pull_data(skb, skb->len < DSR_HEADERS_LEN ? skb->len : DSR_HEADERS_LEN);
 	eth = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
-	if ((void *)(eth + 1) > end || !read_inner(eth, end, &in) ||
-	    (in.protocol == IPPROTO_UDP && in.ports[1] == tunnel_port))
-		return HAND_OVER;
-	if (is_error(&in)) {
-		if (!read_error(eth + 1, end, &in, &about) || !find_node(&about, false, &node))
-			return HAND_OVER;
+	if ((void *)(eth + 1) > end || !parse_packet(eth, end, &pkt) ||
+	    (pkt.protocol == IPPROTO_UDP && pkt.ports[1] == tunnel_port))
+		return TC_ACT_UNSPEC;
+	if (is_icmp_error(&pkt)) {
+		if (!parse_icmp_error(eth + 1, end, &pkt, &quoted_flow) ||
+		    !select_node(&quoted_flow, false, &node))
+			return TC_ACT_UNSPEC;
 	} else {
-		if (in.protocol == IPPROTO_TCP) {
-			flags = (void *)(eth + 1) + in.header + 13;
-			if ((void *)(flags + 1) > end)
-				return HAND_OVER;
-			begins = (*flags & (TCP_SYN | TCP_ACK)) == TCP_SYN;
-		} else if (in.protocol != IPPROTO_UDP) {
-			return HAND_OVER;
+		if (pkt.protocol == IPPROTO_TCP) {
+			tcp_flags = (void *)(eth + 1) + pkt.ip_hlen + 13;
+			if ((void *)(tcp_flags + 1) > end)
+				return TC_ACT_UNSPEC;
+			is_syn = (*tcp_flags & (TCP_SYN | TCP_ACK)) == TCP_SYN;
+		} else if (pkt.protocol != IPPROTO_UDP) {
+			return TC_ACT_UNSPEC;
 		}
-		if (!find_node(&in, begins, &node))
-			return HAND_OVER;
+		if (!select_node(&pkt, is_syn, &node))
+			return TC_ACT_UNSPEC;
 	}
-	if (!is_here(&node))
-		return send_on(skb, &in, &node);
+	if (!is_local_node(&node))
+		return tunnel_to_node(skb, &pkt, &node);
 	skb->mark = dsr_mark;
-	return HAND_OVER;
+	return TC_ACT_UNSPEC;
 }
 
 char LICENSE[] SEC("license") = "Dual MIT/GPL";

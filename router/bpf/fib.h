@@ -1,309 +1,278 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// What is settled: the forwarding table's entries as hooks read them, one map for each kind. The
-// control side writes them; `router/src/bpf/fast_path/keys.rs` has the same types.
-#ifndef VIADUCT_SETTLED_H
-#define VIADUCT_SETTLED_H
+// The fast path's copy of the FIB: interfaces, networks, local pods, remote prefixes and next hops,
+// with a per-CPU cache of route lookups. The agent writes these maps, and
+// router/src/bpf/fast_path/keys.rs mirrors their types.
+#ifndef VIADUCT_FIB_H
+#define VIADUCT_FIB_H
 
-#include "policy.h"
+#include "encap.h"
+#include "hash.h"
+#include "maps.h"
+#include "steering.h"
 
-// Without it, hooks carry nothing and give everything to the workers.
+// Set by the loader: 0 turns the fast path off, so that the workers forward its packets.
 volatile const __u32 settled = 1;
 
-// As fib/src/ids.rs has them.
+// These limits must match fib/src/ids.rs.
 #define MAX_NETWORKS 1024
-// The first one that is configured, which the kernel carries, too.
-#define DEFAULT_NETWORK 0
 #define MAX_PORTS 4096
 #define MAX_NEXT_HOPS 65536
 
-// A pod's port. The underlay's is 0, and has neither network nor MACs.
+// The ID of the first configured network, which has a kernel fallback.
+#define DEFAULT_NETWORK 0
+// The port ID of the underlay interface.
+#define UNDERLAY_PORT 0
+
+// A pod interface, or the underlay interface. The underlay has no network and no pod MAC.
 struct port {
 	__u32 ifindex;
 	__u32 vni;
 	__u16 network;
-	__u16 mtu; // the longest IP packet
-	__u8 mac[6]; // the pod's
-	__u8 gateway_mac[6]; // the host end's; of the underlay, its own
-	__u8 from; // 1: what it sends may be carried here
-	__u8 to;   // 1: what it gets, too
-	__u8 by_veth; // 1: frames go over its veth, whose other end has XDP of the pod's own
-	__u8 policed; // 1: a network policy is about it: hooks carry what is permitted (policy.h), and the kernel the rest
+	__u16 mtu;
+	__u8 mac[6]; // the pod's MAC
+	__u8 gateway_mac[6]; // the MAC of the veth's host end, or of the underlay interface
+	__u8 forward_from; // 1: the fast path may forward packets from this interface
+	__u8 forward_to; // 1: the fast path may forward packets to this interface
+	__u8 by_veth; // 1: the pod runs its own XDP program, so frames must cross the veth pair
+	__u8 policy_enforced; // 1: a network policy selects the pod (policy.h)
 };
 
-struct network {
+struct network_entry {
 	__u16 id;
 	__be16 udp_port;
-	__u8 vtep_mac[6];  // over IPv4
-	__u8 vtep_mac6[6]; // over IPv6
+	__u8 vtep_mac[6]; // for an IPv4 underlay
+	__u8 vtep_mac6[6]; // for an IPv6 underlay
 };
 
-struct place {
+struct local_address_key {
 	__u32 network;
-	struct address address;
+	struct ip_addr address;
 };
 
+// The tunnel to one other node in one network.
 struct next_hop {
-	struct address vtep;
-	__u32 ways; // 0: it is not resolved
-	__u32 present; // 0: there is no such next hop
+	struct ip_addr vtep;
+	__u32 path_count; // the number of ECMP paths, or 0 if the next hop is unresolved
+	__u32 present; // 0: this array entry is unused
 };
 
-struct slot {
+struct ecmp_path_key {
 	__u32 next_hop;
-	__u32 number;
+	__u32 index;
 };
 
-// Packets and bytes of IP that a port's hook has carried.
-struct traffic {
-	__u64 packets;
-	__u64 bytes;
+// The number of distinct prefix lengths that a route lookup tries. If more are in use, the workers
+// handle the shortest prefixes.
+#define MAX_PREFIX_LENGTHS 16
+
+struct prefix_length_entry {
+	__u64 bits; // as in `struct prefix_key`; 0 ends the list
+	__u64 mask[2]; // the address mask, in network byte order
 };
 
-#define MAP(name, kind, most, key_type, value_type) \
-	struct { \
-		__uint(type, kind); \
-		__uint(map_flags, BPF_F_NO_PREALLOC); \
-		__uint(max_entries, most); \
-		__type(key, key_type); \
-		__type(value, value_type); \
-	} name SEC(".maps")
-
-MAP(links, BPF_MAP_TYPE_HASH, MAX_PORTS, __u32, __u32);
-MAP(vnis, BPF_MAP_TYPE_HASH, MAX_NETWORKS, __u32, struct network);
-MAP(locals, BPF_MAP_TYPE_HASH, 65536, struct place, __u32);
-// By whole prefix: a look-up for each length that is in use, of which clusters have one or two.
-MAP(remotes, BPF_MAP_TYPE_HASH, 1048576, struct prefix, __u32);
-// Beyond the first of a next hop.
-MAP(ways, BPF_MAP_TYPE_HASH, 131072, struct slot, struct way);
-
-#define CELLS(name, kind, most, value_type) \
-	struct { \
-		__uint(type, kind); \
-		__uint(max_entries, most); \
-		__type(key, __u32); \
-		__type(value, value_type); \
-	} name SEC(".maps")
-
-// Lengths of prefixes that hooks look for. What is behind a shorter one is a worker's.
-#define LENGTHS 16
-
-// One that remote prefixes have, of network and address together.
-struct length {
-	__u64 bits; // 0: there is none, nor behind it
-	__u64 mask[2]; // of the address, network order
+// The prefix lengths in `remotes` for one address family, longest first.
+struct prefix_lengths {
+	struct prefix_length_entry entries[MAX_PREFIX_LENGTHS];
 };
 
-// The longest first.
-struct lengths {
-	struct length all[LENGTHS];
+// Maps an ifindex to a port ID.
+DEFINE_MAP_NO_PREALLOC(links, BPF_MAP_TYPE_HASH, MAX_PORTS, __u32, __u32);
+// Keyed by VNI.
+DEFINE_MAP_NO_PREALLOC(vnis, BPF_MAP_TYPE_HASH, MAX_NETWORKS, __u32, struct network_entry);
+// Maps a local pod's address to its port ID.
+DEFINE_MAP_NO_PREALLOC(locals, BPF_MAP_TYPE_HASH, 65536, struct local_address_key, __u32);
+// Maps a remote prefix, per network ID, to a next hop ID. A longest-prefix match takes one lookup
+// per prefix length in use, and clusters use one or two.
+DEFINE_MAP_NO_PREALLOC(remotes, BPF_MAP_TYPE_HASH, 1048576, struct prefix_key, __u32);
+// Index 0 is for IPv4, and 1 for IPv6.
+DEFINE_ARRAY(lengths_in_use, 2, struct prefix_lengths);
+
+// Indexed by ID. Unused entries are all zero.
+DEFINE_ARRAY(ports, MAX_PORTS, struct port);
+DEFINE_ARRAY(next_hops, MAX_NEXT_HOPS, struct next_hop);
+// The first path of each next hop. Few next hops have more than one.
+DEFINE_ARRAY(first_ways, MAX_NEXT_HOPS, struct tunnel_path);
+// The remaining ECMP paths.
+DEFINE_MAP_NO_PREALLOC(ways, BPF_MAP_TYPE_HASH, 131072, struct ecmp_path_key, struct tunnel_path);
+
+enum route_type {
+	ROUTE_NONE,
+	ROUTE_LOCAL, // a pod on this node; `id` is its port ID
+	ROUTE_REMOTE, // a prefix of another node; `id` is the next hop ID
 };
 
-// Of IPv4 (0) and of IPv6 (1).
-CELLS(lengths_in_use, BPF_MAP_TYPE_ARRAY, 2, struct lengths);
-
-// By number; all zero where there is none.
-CELLS(ports, BPF_MAP_TYPE_ARRAY, MAX_PORTS, struct port);
-CELLS(next_hops, BPF_MAP_TYPE_ARRAY, MAX_NEXT_HOPS, struct next_hop);
-// The first way of each next hop: nearly all have no other.
-CELLS(first_ways, BPF_MAP_TYPE_ARRAY, MAX_NEXT_HOPS, struct way);
-
-// Where an address is.
-enum whereabouts {
-	NOWHERE,
-	HERE,  // with a pod of this node: its port
-	THERE, // behind another node: its next hop
-};
-
-struct where {
-	__u32 kind;
+struct route {
+	__u32 type;
 	__u32 id;
-	__u32 in_cluster; // as a destination; the kernel's otherwise
+	__u32 in_cluster; // ROUTE_REMOTE only; 0: packets to this address go to the kernel
 };
 
-// What a processor has found of an address of late; of no use once any entry has changed.
-struct known {
+// A cached route lookup. Any change to the FIB invalidates it.
+struct route_cache_entry {
 	__u64 generation;
 	__u32 network;
-	struct where where;
-	struct address address;
+	struct route route;
+	struct ip_addr address;
 };
 
-#define KNOWN_BITS 11
-#define KNOWN (1 << KNOWN_BITS)
+#define ROUTE_CACHE_BITS 11
+#define ROUTE_CACHE_SIZE (1 << ROUTE_CACHE_BITS)
 
-// All entries together, as they are since their last change.
-struct generation {
+// The version of these maps. It changes whenever an entry does.
+struct fast_path_generation {
 	__u64 number;
-	__u64 since; // CLOCK_MONOTONIC in nanoseconds
+	__u64 changed_ns; // CLOCK_MONOTONIC
 };
 
-CELLS(known, BPF_MAP_TYPE_PERCPU_ARRAY, KNOWN, struct known);
-CELLS(generation, BPF_MAP_TYPE_ARRAY, 1, struct generation);
+// The route cache.
+DEFINE_PERCPU_ARRAY(known, ROUTE_CACHE_SIZE, struct route_cache_entry);
+DEFINE_ARRAY(generation, 1, struct fast_path_generation);
 
-static __always_inline const struct generation *current_generation(void)
+static __always_inline const struct fast_path_generation *current_generation(void)
 {
 	__u32 zero = 0;
 
 	return bpf_map_lookup_elem(&generation, &zero);
 }
 
-// Some entries for each port, by what has become of its packets.
-enum fate {
-	RECEIVED, // they came from the port
-	SENT,     // they went to it
-	REFUSED,  // they came from the port, and found no place on a trunk
-	LEFT,     // they came by the kernel's VXLAN device, and are the kernel's; of port 0 alone
-	FATES
-};
-
-CELLS(carried, BPF_MAP_TYPE_PERCPU_ARRAY, FATES * MAX_PORTS, struct traffic);
-
-static __always_inline void add(__u32 port, enum fate fate, __u32 packets, __u32 bytes)
-{
-	__u32 key = FATES * port + fate;
-	struct traffic *traffic = bpf_map_lookup_elem(&carried, &key);
-
-	if (traffic) {
-		traffic->packets += packets;
-		traffic->bytes += bytes;
-	}
-}
-
-static __always_inline void count(__u32 port, enum fate fate, const struct inner *in)
-{
-	add(port, fate, in->packets, in->bytes);
-}
-
-// A port with its number.
-struct numbered {
+// An entry of `ports` with its ID. `port` is NULL if the lookup failed.
+struct port_ref {
 	__u32 id;
 	struct port *port;
 };
 
-static __always_inline struct numbered port_of(__u32 id)
+static __always_inline struct port_ref lookup_port(__u32 id)
 {
-	struct numbered found = { .id = id, .port = bpf_map_lookup_elem(&ports, &id) };
+	struct port_ref ref = { .id = id, .port = bpf_map_lookup_elem(&ports, &id) };
 
-	return found;
+	return ref;
 }
 
-static __always_inline struct numbered port_of_link(__u32 ifindex)
+static __always_inline struct port_ref lookup_port_by_ifindex(__u32 ifindex)
 {
 	__u32 *id = bpf_map_lookup_elem(&links, &ifindex);
-	struct numbered none = {};
+	struct port_ref none = {};
 
-	return id ? port_of(*id) : none;
+	return id ? lookup_port(*id) : none;
 }
 
-// Whether an address is the cluster's and not this host's: the rest is the kernel's.
-static __always_inline bool in_cluster(__u32 vni, const struct address *to)
+// Returns whether an address is in one of the cluster's prefixes, and is not the host's own.
+static __always_inline bool is_cluster_address(__u32 vni, const struct ip_addr *addr)
 {
-	struct prefix prefix = { .length = 32 + 128 };
-	__be32 number = bpf_htonl(vni);
-	__u32 *action;
+	struct prefix_key key = { .bits = 32 + 128 };
+	__be32 vni_be = bpf_htonl(vni);
+	__u32 *to_worker;
 
-	__builtin_memcpy(prefix.network, &number, 4);
-	__builtin_memcpy(prefix.address, to, 16);
-	action = bpf_map_lookup_elem(&cluster, &prefix);
-	return action && *action;
+	__builtin_memcpy(key.network, &vni_be, 4);
+	__builtin_memcpy(key.address, addr, 16);
+	to_worker = bpf_map_lookup_elem(&cluster, &key);
+	return to_worker && *to_worker;
 }
 
-// The next hop of the longest prefix that has the address.
-static __always_inline __u32 *remote_of(__u32 network, const struct address *address)
+// Returns the next hop ID of the longest matching remote prefix, or NULL.
+static __always_inline __u32 *lookup_remote(__u32 network, const struct ip_addr *addr)
 {
-	__u32 v6 = !is_mapped(address);
-	const struct lengths *lengths = bpf_map_lookup_elem(&lengths_in_use, &v6);
-	__be32 number = bpf_htonl(network);
-	struct prefix prefix;
+	__u32 is_ipv6 = !is_v4mapped(addr);
+	const struct prefix_lengths *lengths = bpf_map_lookup_elem(&lengths_in_use, &is_ipv6);
+	__be32 network_be = bpf_htonl(network);
+	struct prefix_key key;
 	__u64 words[2];
 	__u32 *id;
 
 	if (!lengths)
 		return 0;
-	__builtin_memcpy(prefix.network, &number, 4);
-	for (int i = 0; i < LENGTHS; i++) {
-		const struct length *length = &lengths->all[i];
+	__builtin_memcpy(key.network, &network_be, 4);
+	for (int i = 0; i < MAX_PREFIX_LENGTHS; i++) {
+		const struct prefix_length_entry *length = &lengths->entries[i];
 
 		if (!length->bits)
 			return 0;
-		__builtin_memcpy(words, address, 16);
+		__builtin_memcpy(words, addr, 16);
 		words[0] &= length->mask[0];
 		words[1] &= length->mask[1];
-		prefix.length = length->bits;
-		__builtin_memcpy(prefix.address, words, 16);
-		id = bpf_map_lookup_elem(&remotes, &prefix);
+		key.bits = length->bits;
+		__builtin_memcpy(key.address, words, 16);
+		id = bpf_map_lookup_elem(&remotes, &key);
 		if (id)
 			return id;
 	}
 	return 0;
 }
 
-// Finds out where the address of this cell of `known` is.
-// A function of its own: the verifier looks at it once, and not wherever it is called.
-__noinline int look_up(__u32 slot, __u32 vni)
+// Looks up the address in one slot of the route cache, and stores the route there.
+__noinline int fill_route_cache(__u32 slot, __u32 vni)
 {
-	struct known *it = bpf_map_lookup_elem(&known, &slot);
-	struct where where = {};
-	struct place place;
+	struct route_cache_entry *entry = bpf_map_lookup_elem(&known, &slot);
+	struct route route = {};
+	struct local_address_key key;
 	__u32 *id;
 
-	if (!it)
+	if (!entry)
 		return 0;
-	place.network = it->network;
-	place.address = it->address;
-	id = bpf_map_lookup_elem(&locals, &place);
+	key.network = entry->network;
+	key.address = entry->address;
+	id = bpf_map_lookup_elem(&locals, &key);
 	if (id) {
-		where.kind = HERE;
-		where.id = *id;
+		route.type = ROUTE_LOCAL;
+		route.id = *id;
 	} else {
-		id = remote_of(place.network, &place.address);
+		id = lookup_remote(key.network, &key.address);
 		if (id) {
-			where.kind = THERE;
-			where.id = *id;
-			where.in_cluster = in_cluster(vni, &place.address);
+			route.type = ROUTE_REMOTE;
+			route.id = *id;
+			route.in_cluster = is_cluster_address(vni, &key.address);
 		}
 	}
-	it->where = where;
+	entry->route = route;
 	return 0;
 }
 
-// Where an address of a network is, from what is known if possible. The generation is read before the
-// entries are: what changes meanwhile makes the answer void.
-static __always_inline struct where where_is(__u32 network, __u32 vni, const struct address *address)
+// Returns the route to an address, from the cache if possible. The generation is read before the
+// maps, so a concurrent change invalidates the cached result.
+static __always_inline struct route lookup_route(__u32 network, __u32 vni,
+						 const struct ip_addr *addr)
 {
-	const struct generation *at = current_generation();
-	__u64 words[2], now;
-	struct known *it;
+	const struct fast_path_generation *gen = current_generation();
+	__u64 words[2], current;
+	struct route_cache_entry *entry;
 	__u32 slot;
 
-	__builtin_memcpy(words, address, 16);
-	// Only the highest bits of a product depend on all of it: an address ends in the highest byte.
-	slot = ((words[0] ^ network) * MULTIPLIER ^ words[1]) * MULTIPLIER >> (64 - KNOWN_BITS);
-	it = bpf_map_lookup_elem(&known, &slot);
-	if (!at || !it)
-		return (struct where){};
-	now = *(volatile __u64 *)&at->number;
-	if (it->generation != now || it->network != network ||
-	    !same_address(it->address.bytes, address->bytes)) {
-		// It is nobody's until all of it is true.
-		*(volatile __u64 *)&it->generation = 0;
-		it->network = network;
-		it->address = *address;
-		look_up(slot, vni);
-		it->generation = now;
+	__builtin_memcpy(words, addr, 16);
+	// Use the product's high bits. Only they depend on the top byte of a word, which holds the
+	// last byte of the address.
+	slot = ((words[0] ^ network) * HASH_MULTIPLIER ^ words[1]) * HASH_MULTIPLIER >>
+	       (64 - ROUTE_CACHE_BITS);
+	entry = bpf_map_lookup_elem(&known, &slot);
+	if (!gen || !entry)
+		return (struct route){};
+	current = *(volatile __u64 *)&gen->number;
+	if (entry->generation != current || entry->network != network ||
+	    !addr_equal(entry->address.bytes, addr->bytes)) {
+		// The entry stays invalid until it is complete.
+		*(volatile __u64 *)&entry->generation = 0;
+		entry->network = network;
+		entry->address = *addr;
+		fill_route_cache(slot, vni);
+		entry->generation = current;
 	}
-	return it->where;
+	return entry->route;
 }
 
-// One of the ways to a next hop, chosen by the flow (fib::slot).
-static __always_inline struct way *way_of(const struct next_hop *hop, __u32 id, __u32 hash)
+// Selects one of a next hop's ECMP paths by flow hash, like `select_path` in fib/src/entry.rs.
+// Returns NULL if the next hop is unresolved.
+static __always_inline struct tunnel_path *select_path(const struct next_hop *hop, __u32 hop_id,
+						       __u32 hash)
 {
-	struct slot slot = { .next_hop = id, .number = (__u64)hop->ways * hash >> 32 };
+	struct ecmp_path_key key = {
+		.next_hop = hop_id,
+		.index = (__u64)hop->path_count * hash >> 32,
+	};
 
-	if (!hop->ways)
+	if (!hop->path_count)
 		return 0;
-	return slot.number ? bpf_map_lookup_elem(&ways, &slot) : bpf_map_lookup_elem(&first_ways, &id);
+	return key.index ? bpf_map_lookup_elem(&ways, &key) :
+			   bpf_map_lookup_elem(&first_ways, &hop_id);
 }
 
 #endif

@@ -1,301 +1,199 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Which flows there are, and who watches their packets. Each packet is looked at once, where it comes to this node's part of
-// the overlay: from a pod, from another node, or from the host itself. So it is counted once, whoever carries it.
+// Flow accounting. A packet is traced where it enters this node's part of the overlay: from a pod,
+// from another node or from the host. It is therefore counted once, whichever datapath forwards it.
+// The agent drains the counters every second (router/src/bpf/flows.rs).
 //
-// The control side takes the flows out each second (router/src/bpf/flows.rs). Who watches gets the packets themselves through a ring
-// buffer (router/src/bpf/capture.rs); while nobody does, that is a look at one cell of an array.
+// A program resets the trace record (trace.h), fills in the flow with `trace_set_flow` or
+// `trace_load_skb`, and calls `trace_report` once it knows which datapath handles the packet.
 #ifndef VIADUCT_FLOWS_H
 #define VIADUCT_FLOWS_H
 
+#include "capture.h"
 #include "decap.h"
+#include "fib.h"
+#include "trace.h"
+#include "verdict.h"
 
-// Without it, flows are not counted.
+// Set by the loader: 0 disables flow accounting.
 volatile const __u32 counts_flows = 1;
-// Without it, nobody can watch packets: benches/hooks.rs measures what that costs while nobody does.
-volatile const __u32 shows_packets = 1;
 
-struct {
-	__uint(type, BPF_MAP_TYPE_LRU_HASH);
-	__uint(max_entries, 65536);
-	__type(key, struct flow_key);
-	__type(value, struct flow_counts);
-} flows SEC(".maps");
+// The loader sets the capacity.
+DEFINE_MAP(flows, BPF_MAP_TYPE_LRU_HASH, 65536, struct flow_key, struct flow_counts);
 
-#define WATCHED_ADDRESSES 16
-
-// What those want who watch, all together.
-struct watch {
-	__u32 on; // 0: nobody does
-	__u32 drops; // 1: only what hooks drop, and what is left to the kernel, whose firewall may
-	__u32 bytes; // of each packet, at most
-	__u32 count; // of addresses; 0: all packets
-	__u32 sent; // 1: packets as they leave, too, with their outer headers
-	__u32 zero;
-	__u64 addresses[WATCHED_ADDRESSES][2];
-};
-
-CELLS(watched, BPF_MAP_TYPE_ARRAY, 1, struct watch);
-// Packets for which the ring had no room.
-CELLS(unseen, BPF_MAP_TYPE_ARRAY, 1, __u64);
-
-struct {
-	__uint(type, BPF_MAP_TYPE_RINGBUF);
-	__uint(max_entries, 1 << 21);
-} sights SEC(".maps");
-
-static __always_inline const struct watch *watch(void)
+// Copies a packet's headers into the trace record, and parses its flow. Copies more of the packet
+// if a capture needs it.
+__noinline int trace_load_skb(struct __sk_buff *skb, __u32 point)
 {
-	__u32 zero = 0;
+	__u32 length = skb->len < MAX_HEADERS_LEN ? skb->len : MAX_HEADERS_LEN;
+	struct trace_record *trace = get_trace();
 
-	return shows_packets ? bpf_map_lookup_elem(&watched, &zero) : 0;
-}
-
-// Whether somebody watches packets now.
-static __always_inline bool is_watched(void)
-{
-	const struct watch *watch_ = watch();
-
-	return watch_ && *(volatile __u32 *)&watch_->on;
-}
-
-static __always_inline bool is_among(const struct watch *watch_, const struct flow_key *flow)
-{
-	for (int i = 0; i < WATCHED_ADDRESSES; i++) {
-		const __u64 *it = watch_->addresses[i];
-
-		if (i >= watch_->count)
-			return false;
-		if ((it[0] == flow->source[0] && it[1] == flow->source[1]) ||
-		    (it[0] == flow->destination[0] && it[1] == flow->destination[1]))
-			return true;
-	}
-	return false;
-}
-
-// How many bytes more are wanted of the packet at hand; 0: none.
-static __always_inline __u32 more_wanted(struct sight *it)
-{
-	const struct watch *watch_ = watch();
-	__u32 bytes;
-
-	// Without a router nobody watches, whatever the last one has left here.
-	if (!watch_ || !watch_->on || !lives(0) || (watch_->count && !is_among(watch_, &it->flow)))
+	if (!trace)
 		return 0;
-	it->wanted = 1;
-	bytes = watch_->bytes < it->length ? watch_->bytes : it->length;
-	return bytes > it->copied && bytes <= LONGEST_SAMPLE ? bytes : 0;
-}
-
-// Returns `length`, which is 1 to LONGEST_SAMPLE, in a form whose bounds every verifier sees. That of Linux 6.1 does not
-// apply a comparison to another copy of the value, which the compiler may pass on.
-static __always_inline __u64 bounded(__u32 length)
-{
-	__u64 last = length - 1;
-
-	asm volatile("" : "+r"(last));
-	return (last & (LONGEST_SAMPLE - 1)) + 1;
-}
-
-// A function of its own, as the next ones: the verifier looks at it once, and not wherever it is called.
-__noinline int see_skb(struct __sk_buff *skb, __u32 where)
-{
-	__u32 length = skb->len < HEADERS ? skb->len : HEADERS;
-	struct sight *it = own_sight();
-
-	if (!it)
+	trace->done = true;
+	if (length < ETH_HLEN || bpf_skb_load_bytes(skb, 0, trace->frame, bounded_len(length)))
 		return 0;
-	it->told = true;
-	if (length < ETH_HLEN || bpf_skb_load_bytes(skb, 0, it->frame, bounded(length)))
+	trace_init_frame(trace, skb->len, length);
+	if (!trace_parse_frame(trace, point, skb->gso_size))
 		return 0;
-	begin_sight(it, skb->len, length);
-	if (!sees_frame(it, where, skb->gso_size))
-		return 0;
-	if (where == AT_POD)
-		it->flow.sender = skb->ifindex;
-	length = more_wanted(it);
-	if (length && length <= LONGEST_SAMPLE && !bpf_skb_load_bytes(skb, 0, it->frame, bounded(length)))
-		it->copied = length;
+	if (point == TRACE_FROM_POD)
+		trace->flow.sender = skb->ifindex;
+	length = apply_capture_filter(trace);
+	if (length && length <= MAX_SAMPLE_LEN &&
+	    !bpf_skb_load_bytes(skb, 0, trace->frame, bounded_len(length)))
+		trace->copied_len = length;
 	return 0;
 }
 
-// Looks at a packet that hooks do not carry, before anybody else has it.
-static __always_inline void see(struct __sk_buff *skb, enum seen_at where)
+// Loads a packet that the fast path did not forward. Must run before steering changes the packet.
+static __always_inline void trace_before_steering(struct __sk_buff *skb, enum trace_point point)
 {
 	if (counts_flows)
-		see_skb(skb, where);
+		trace_load_skb(skb, point);
 }
 
-// Begins with a packet, which is copied as it comes if somebody watches. Whether that is so stands in its sight alone: as a value
-// here, it would have the verifier look at all that follows twice.
-static __always_inline void begin_skb(struct __sk_buff *skb, enum seen_at where)
+// Starts tracing a packet, and copies it unmodified if a capture is running. Only the trace record
+// shows whether it was copied: a return value would make the verifier check the rest of the program
+// twice.
+static __always_inline void trace_begin_skb(struct __sk_buff *skb, enum trace_point point)
 {
 	if (!counts_flows)
 		return;
-	begin(where);
-	if (is_watched())
-		see_skb(skb, where);
+	trace_reset(point);
+	if (capture_enabled())
+		trace_load_skb(skb, point);
 }
 
-// Counts the packet at hand for its flow.
-static __always_inline void count_flow(struct sight *it)
+// Fills in the flow from a packet that the fast path has parsed, which avoids copying it.
+static __always_inline void trace_set_flow(const struct packet_info *pkt, __u32 sender, __u32 vni)
 {
-	struct flow_counts *flow = bpf_map_lookup_elem(&flows, &it->flow);
-
-	if (!flow) {
-		__u64 now = bpf_ktime_get_ns();
-
-		it->new = (struct flow_counts){
-			.packets = it->packets, .bytes = it->bytes, .first = now, .last = now,
-			.opened = it->flags & TCP_SYN ? now : 0, .flags = it->flags, .tier = it->tier,
-		};
-		if (!bpf_map_update_elem(&flows, &it->flow, &it->new, BPF_NOEXIST))
-			return;
-		// Another processor has had one of its packets just now.
-		flow = bpf_map_lookup_elem(&flows, &it->flow);
-		if (!flow)
-			return;
-	}
-	__sync_fetch_and_add(&flow->packets, it->packets);
-	__sync_fetch_and_add(&flow->bytes, it->bytes);
-	flow->last = tick_ns();
-	flow->tier = it->tier;
-	if (it->flow.protocol != IPPROTO_TCP)
-		return;
-	flow->flags |= it->flags;
-	if (it->flags & TCP_SYN) {
-		flow->opened = bpf_ktime_get_ns();
-		flow->round_trip = 0;
-	} else if (flow->opened) {
-		flow->round_trip = (bpf_ktime_get_ns() - flow->opened) / 1000;
-		flow->opened = 0;
-	}
-}
-
-static __always_inline void show(struct sight *it)
-{
-	__u32 zero = 0, copied = it->copied;
-	__u64 *lost;
-
-	if (copied > LONGEST_SAMPLE)
-		return;
-	it->at = bpf_ktime_get_ns();
-	if (!bpf_ringbuf_output(&sights, it, __builtin_offsetof(struct sight, frame) + copied, 0))
-		return;
-	lost = bpf_map_lookup_elem(&unseen, &zero);
-	if (lost)
-		__sync_fetch_and_add(lost, 1);
-}
-
-// Says who had the packet at hand.
-__noinline int tell_tier(__u32 tier)
-{
-	const struct watch *watch_ = watch();
-	struct sight *it = own_sight();
-
-	if (!it || it->told || (tier != HOOKS && !it->ours))
-		return 0;
-	it->told = true;
-	it->tier = tier;
-	if (tier == NOBODY)
-		it->flow.reason = it->outcome + 1;
-	if (tier != SENT_BY_WORKER)
-		count_flow(it);
-	// A forged packet has another's address: by the interface it may be wanted all the same.
-	if (watch_ && watch_->on && (tier == NOBODY || (it->wanted && (!watch_->drops || tier == KERNEL))))
-		show(it);
-	return 0;
-}
-
-static __always_inline void tell(enum tier tier)
-{
-	if (counts_flows)
-		tell_tier(tier);
-}
-
-// Notes what hooks have read of a packet that they are about to carry: that is all its flow needs.
-static __always_inline void know(const struct inner *in, __u32 sender, __u32 vni)
-{
-	struct sight *it = own_sight();
+	struct trace_record *trace = get_trace();
 	struct flow_key *flow;
 
-	if (!counts_flows || !it)
+	if (!counts_flows || !trace)
 		return;
-	flow = &it->flow;
-	__builtin_memcpy(flow->source, &in->source, 16);
-	__builtin_memcpy(flow->destination, &in->destination, 16);
-	flow->ports[0] = in->ports[0];
-	flow->ports[1] = in->ports[1];
+	flow = &trace->flow;
+	__builtin_memcpy(flow->saddr, &pkt->saddr, 16);
+	__builtin_memcpy(flow->daddr, &pkt->daddr, 16);
+	flow->ports[0] = pkt->ports[0];
+	flow->ports[1] = pkt->ports[1];
 	flow->sender = sender;
 	flow->vni = vni;
-	flow->protocol = in->protocol;
-	flow->reason = 0;
-	it->packets = in->packets;
-	it->bytes = in->bytes;
-	it->flags = in->flags;
-	it->told = 0;
+	flow->protocol = pkt->protocol;
+	flow->drop_reason = 0;
+	trace->wire_packets = pkt->wire_packets;
+	trace->wire_bytes = pkt->wire_bytes;
+	trace->tcp_flags = pkt->tcp_flags;
+	trace->done = 0;
 }
 
-// The same for one that another node has sent.
-static __always_inline void know_arrived(const struct arrived *it)
+// Like `trace_set_flow`, for a VXLAN packet from another node.
+static __always_inline void trace_set_tunnel_flow(const struct decap_info *decap)
 {
 	struct in6_addr node;
 
-	__builtin_memcpy(&node, &it->outer.source, 16);
-	know(&it->in, it->outer.v6 ? fold_node(&node) : node.s6_addr32[3], it->outer.vni);
+	__builtin_memcpy(&node, &decap->outer.saddr, 16);
+	trace_set_flow(&decap->pkt, decap->outer.is_ipv6 ? node_number(&node) : node.s6_addr32[3],
+		       decap->outer.vni);
 }
 
-// Copies the packet again, as it leaves by now: with its outer header, if it has got one.
-__noinline int see_again(struct __sk_buff *skb)
+// Skips the current packet if its source is a local pod or belongs to another node. Such a packet
+// was counted when it arrived.
+__noinline int trace_skip_if_counted(__u32 network)
 {
-	const struct watch *watch_ = watch();
-	struct sight *it = own_sight();
-	__u32 length = skb->len;
+	struct local_address_key key = { .network = network };
+	struct trace_record *trace = get_trace();
 
-	if (!it || !watch_ || it->told || !it->wanted || length <= it->length)
+	if (!trace || trace->done)
 		return 0;
-	it->ip += length - it->length;
-	it->length = length;
-	if (length > watch_->bytes)
-		length = watch_->bytes;
-	if (length && length <= LONGEST_SAMPLE && !bpf_skb_load_bytes(skb, 0, it->frame, bounded(length)))
-		it->copied = length;
+	__builtin_memcpy(&key.address, trace->flow.saddr, 16);
+	trace->done = bpf_map_lookup_elem(&locals, &key) || lookup_remote(network, &key.address);
 	return 0;
 }
 
-// Whether somebody wants to see packets as they leave.
-static __always_inline bool shows_sent(void)
+// Adds the current packet to its flow's counters.
+static __always_inline void count_flow(struct trace_record *trace)
 {
-	const struct watch *watch_ = watch();
+	struct flow_counts *counts = bpf_map_lookup_elem(&flows, &trace->flow);
 
-	return watch_ && *(volatile __u32 *)&watch_->sent;
+	if (!counts) {
+		__u64 now = bpf_ktime_get_ns();
+
+		trace->new_counts = (struct flow_counts){
+			.packets = trace->wire_packets,
+			.bytes = trace->wire_bytes,
+			.first_ns = now,
+			.last_ns = now,
+			.syn_ns = trace->tcp_flags & TCP_SYN ? now : 0,
+			.tcp_flags = trace->tcp_flags,
+			.handler = trace->handler,
+		};
+		if (!bpf_map_update_elem(&flows, &trace->flow, &trace->new_counts, BPF_NOEXIST))
+			return;
+		// Another CPU has just created the entry.
+		counts = bpf_map_lookup_elem(&flows, &trace->flow);
+		if (!counts)
+			return;
+	}
+	__sync_fetch_and_add(&counts->packets, trace->wire_packets);
+	__sync_fetch_and_add(&counts->bytes, trace->wire_bytes);
+	counts->last_ns = coarse_now_ns();
+	counts->handler = trace->handler;
+	if (trace->flow.protocol != IPPROTO_TCP)
+		return;
+	counts->tcp_flags |= trace->tcp_flags;
+	if (trace->tcp_flags & TCP_SYN) {
+		counts->syn_ns = bpf_ktime_get_ns();
+		counts->rtt_us = 0;
+	} else if (counts->syn_ns) {
+		counts->rtt_us = (bpf_ktime_get_ns() - counts->syn_ns) / 1000;
+		counts->syn_ns = 0;
+	}
 }
 
-// Says that hooks have carried the packet at hand.
-static __always_inline void tell_carried(struct __sk_buff *skb)
+// Counts the current packet, and emits a sample if a capture needs one. `handler` is an
+// `enum packet_handler`.
+__noinline int trace_finish(__u32 handler)
 {
-	if (shows_sent())
-		see_again(skb);
-	tell(HOOKS);
-}
+	const struct sample_filter *filter = get_capture_filter();
+	struct trace_record *trace = get_trace();
 
-// Says nothing of the packet at hand if a pod or another node has sent it: then it was seen there.
-__noinline int leave_seen(__u32 network)
-{
-	struct place place = { .network = network };
-	struct sight *it = own_sight();
-
-	if (!it || it->told)
+	if (!trace || trace->done || (handler != HANDLER_FAST_PATH && !trace->accountable))
 		return 0;
-	__builtin_memcpy(&place.address, it->flow.source, 16);
-	it->told = bpf_map_lookup_elem(&locals, &place) || remote_of(network, &place.address);
+	trace->done = true;
+	trace->handler = handler;
+	if (handler == HANDLER_NONE)
+		trace->flow.drop_reason = trace->outcome + 1;
+	if (handler != HANDLER_WORKER_TX)
+		count_flow(trace);
+	// Drops bypass the address filter. A spoofed packet does not have its pod's address, but a
+	// capture may still select it by interface.
+	if (filter && filter->enabled &&
+	    (handler == HANDLER_NONE ||
+	     (trace->matches_filter && (!filter->drops_only || handler == HANDLER_KERNEL))))
+		emit_sample(trace);
 	return 0;
 }
 
-// The same by a verdict of the rules.
-static __always_inline void tell_verdict(enum verdict verdict)
+static __always_inline void trace_report(enum packet_handler handler)
 {
-	tell(verdict == GIVEN ? WORKERS : verdict == DROP ? NOBODY : KERNEL);
+	if (counts_flows)
+		trace_finish(handler);
+}
+
+// Reports a pod's packet that the fast path has forwarded, and may have encapsulated.
+static __always_inline void trace_report_forwarded(struct __sk_buff *skb)
+{
+	if (capture_tx_enabled())
+		capture_encapsulated(skb);
+	trace_report(HANDLER_FAST_PATH);
+}
+
+static __always_inline void trace_report_verdict(enum verdict verdict)
+{
+	trace_report(verdict == VERDICT_UPCALL ? HANDLER_WORKERS :
+		     verdict == VERDICT_DROP   ? HANDLER_NONE :
+						 HANDLER_KERNEL);
 }
 
 #endif

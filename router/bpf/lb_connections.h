@@ -1,45 +1,44 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// How many TCP connections each backend has from this node. The kernel tells a program of all changes of a connection's state,
-// so that one counts from its first SYN until it is closed, whoever closes it, and however. What is counted for a socket goes
-// with the socket, and each is taken off once. UDP has no connections.
-#pragma once
+// Counts the TCP connections from this node to each backend, for socket load balancing.
+//
+// A sockops program sees every state change, so a connection counts from its first SYN until it
+// closes, whichever side closes it and however. The socket's own storage names the backend, so each
+// connection is subtracted exactly once. UDP is not counted.
+#ifndef VIADUCT_LB_CONNECTIONS_H
+#define VIADUCT_LB_CONNECTIONS_H
+
+#include "maps.h"
 #include "packet.h"
 
-#define MAX_BUSY 262144
+#define MAX_COUNTED_BACKENDS 262144
 
-// Set by the loader: whether connections are counted, and go where there are fewer.
+// Set by the loader: 1 counts connections, and prefers backends that have fewer.
 volatile const __u32 balances = 0;
 
-// The maps are pinned, both or none.
+// The loader pins either both of these maps or neither.
 
-// Backends by their connections. The router removes those that are no backends any longer and have none.
-struct {
-	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(map_flags, BPF_F_NO_PREALLOC);
-	__uint(max_entries, MAX_BUSY);
-	__type(key, struct endpoint);
-	__type(value, __u32);
-} connections SEC(".maps");
+// The number of connections per backend. The agent removes former backends whose count is 0.
+DEFINE_MAP_NO_PREALLOC(connections, BPF_MAP_TYPE_HASH, MAX_COUNTED_BACKENDS, struct l4_addr, __u32);
 
-// The backend that a socket's connection is counted for.
+// The backend against which a socket's connection is counted.
 struct {
 	__uint(type, BPF_MAP_TYPE_SK_STORAGE);
 	__uint(map_flags, BPF_F_NO_PREALLOC);
 	__type(key, int);
-	__type(value, struct endpoint);
+	__type(value, struct l4_addr);
 } counted SEC(".maps");
 
-static __always_inline __u32 connections_of(const struct endpoint *backend)
+static __always_inline __u32 connection_count(const struct l4_addr *backend)
 {
 	__u32 *count = bpf_map_lookup_elem(&connections, backend);
 
 	return count ? *(volatile __u32 *)count : 0;
 }
 
-// Without room for another backend, its connections are not counted.
-static __always_inline void count_connection(struct bpf_sock_ops *call, struct bpf_sock *socket,
-					     const struct endpoint *backend)
+// If the map is full, connections to a new backend are not counted.
+static __always_inline void count_connection(struct bpf_sock_ops *ctx, struct bpf_sock *sk,
+					     const struct l4_addr *backend)
 {
 	__u32 zero = 0, *count = bpf_map_lookup_elem(&connections, backend);
 
@@ -47,20 +46,23 @@ static __always_inline void count_connection(struct bpf_sock_ops *call, struct b
 		bpf_map_update_elem(&connections, backend, &zero, BPF_NOEXIST);
 		count = bpf_map_lookup_elem(&connections, backend);
 	}
-	// Others may want to be told of something, too.
-	if (!count || bpf_sock_ops_cb_flags_set(call, call->bpf_sock_ops_cb_flags | BPF_SOCK_OPS_STATE_CB_FLAG))
+	// Keep the callback flags that other sockops programs have set.
+	if (!count ||
+	    bpf_sock_ops_cb_flags_set(ctx, ctx->bpf_sock_ops_cb_flags | BPF_SOCK_OPS_STATE_CB_FLAG))
 		return;
-	if (bpf_sk_storage_get(&counted, socket, (void *)backend, BPF_SK_STORAGE_GET_F_CREATE))
+	if (bpf_sk_storage_get(&counted, sk, (void *)backend, BPF_SK_STORAGE_GET_F_CREATE))
 		__sync_fetch_and_add(count, 1);
 }
 
-static __always_inline void discount_connection(struct bpf_sock *socket)
+static __always_inline void uncount_connection(struct bpf_sock *sk)
 {
-	struct endpoint *backend = bpf_sk_storage_get(&counted, socket, 0, 0);
+	struct l4_addr *backend = bpf_sk_storage_get(&counted, sk, 0, 0);
 	__u32 *count = backend ? bpf_map_lookup_elem(&connections, backend) : 0;
 
 	if (count)
 		__sync_fetch_and_add(count, -1);
 	if (backend)
-		bpf_sk_storage_delete(&counted, socket);
+		bpf_sk_storage_delete(&counted, sk);
 }
+
+#endif

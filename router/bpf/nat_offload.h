@@ -1,491 +1,504 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Connections to services that last. The kernel translates them, and decides on them; hooks repeat what it does with their packets.
+// Offloads the NAT of busy Service connections. The kernel makes every decision about a connection,
+// and the fast path repeats the kernel's rewrite.
 //
-// Firewall rules mark what has been translated where it leaves the kernel (control/agent/src/fallback/ruleset). A hook there counts
-// the packets of each flow to a backend, and tells the control side of one that lasts. That asks the kernel's connection
-// tracking what becomes of its packets (nat_offload.rs), and writes it here, for each direction. Hooks where packets arrive
-// translate them then, and send them on.
+// nftables marks NATed packets (control/agent/src/fallback/ruleset/nat_tracking.rs). An egress
+// program counts each flow's packets to its backend, and reports busy flows to the agent. The agent
+// reads the NAT from conntrack (daemon/src/services/nat_offload.rs), and installs an entry for each
+// direction. The ingress programs then rewrite and forward the connection's packets.
 //
-// Now and then it is the kernel's turn, as with network policies (policy.h). Hooks go on if the packet has left the kernel as they
-// would have sent it. So whatever keeps the kernel from doing that counts for hooks as well, three seconds later at most: a firewall
-// rule about the connection, another backend, another route, a connection that it has forgotten. How connections begin and end, the kernel follows.
-#ifndef VIADUCT_NAT_H
-#define VIADUCT_NAT_H
+// As in policy.h, a packet periodically goes through the kernel. The entry stays valid only if that
+// packet leaves the kernel as the fast path would have sent it. So a new firewall rule, another
+// backend, another route or a lost conntrack entry takes effect within three seconds. SYN, FIN and
+// RST packets always go through the kernel.
+#ifndef VIADUCT_NAT_OFFLOAD_H
+#define VIADUCT_NAT_OFFLOAD_H
 
-#include "redirect.h"
 #include "flows.h"
+#include "policy.h"
+#include "redirect.h"
+#include "scratch.h"
 
-#define MAX_TRANSLATIONS 65536
-// So many packets in so much time make a flow one that lasts.
-#define LASTING_PACKETS 30
-#define LASTING_NS 3000000000ULL
-// Flows that are counted at a time: a power of two.
-#define CANDIDATES 16384
+#define MAX_NAT_ENTRIES 65536
+// A flow is busy once it has sent this many packets within this time.
+#define BUSY_FLOW_PACKETS 30
+#define BUSY_FLOW_WINDOW_NS 3000000000ULL
+// The number of flows that are counted at a time. A power of two.
+#define CANDIDATE_BUCKETS 16384
 
-// Marks of what the kernel has translated on its way to a backend, beside `translated_mark`, and of answers to that (fib/src/ids.rs).
-volatile const __u32 served_mark;
-volatile const __u32 returned_mark;
-
-// What becomes of packets that arrive with the ends of the key. In both, the client is who sends, and the backend who receives.
-struct nat {
-	struct flow to;
-	__u64 since; // when one left the kernel so; 0: none has yet
-	__u64 turn; // when one was left to the kernel because that was due
-	__u32 by; // the interface where they arrive
-	__u32 out; // the one where the kernel sends them
-	__u32 answers; // 1: of a backend
+// The rewrite for one direction of a connection.
+struct nat_entry {
+	struct flow_tuple nat_tuple; // the tuple after NAT
+	__u64 validated_ns; // when the kernel last sent a packet with this rewrite; 0 if never
+	__u64 probed_ns; // when a packet was last sent to the kernel for revalidation
+	__u32 in_ifindex;
+	__u32 out_ifindex; // the interface to which the kernel forwards the packets
+	__u32 is_reply; // 1: from the backend to the client
 	__u32 zero;
 };
 
-// Both directions of a connection, or neither.
-MAP(translations, BPF_MAP_TYPE_HASH, MAX_TRANSLATIONS, struct flow, struct nat);
-// 0: there are none.
-CELLS(translates, BPF_MAP_TYPE_ARRAY, 1, __u32);
+// Keyed by the tuple before NAT. A connection has entries for both directions or for neither.
+DEFINE_MAP_NO_PREALLOC(translations, BPF_MAP_TYPE_HASH, MAX_NAT_ENTRIES, struct flow_tuple,
+		       struct nat_entry);
+// 0 while `translations` is empty.
+DEFINE_ARRAY(translates, 1, __u32);
 
-// A flow that may last. Of several with the same cell the one that sends most wins (Boyer and Moore's majority vote), so that
-// many short ones do not hide it.
-struct candidate {
-	__u32 flow; // its hash
+// Counts the packets of a possibly busy flow. Among the flows that share a bucket, the busiest one
+// wins (Boyer-Moore majority vote), so that many short flows cannot hide it.
+struct candidate_bucket {
+	__u32 flow_hash;
 	__u32 packets;
-	__u64 since;
+	__u64 window_start_ns;
 };
 
-CELLS(candidates, BPF_MAP_TYPE_ARRAY, CANDIDATES, struct candidate);
+DEFINE_ARRAY(candidates, CANDIDATE_BUCKETS, struct candidate_bucket);
 
-// What the control side is told: a flow as it leaves the kernel for its backend.
-struct lasting {
-	struct flow flow;
-	__u32 by; // the interface where it arrives
-	__u32 out; // and where it leaves
+// The report of a busy flow to the agent.
+struct nat_candidate {
+	struct flow_tuple tuple; // from the client to the backend, after NAT
+	__u32 in_ifindex;
+	__u32 out_ifindex;
 };
 
-// What finds no room is told again later.
+// Holds `struct nat_candidate` records. If it is full, the flow is reported again later.
 struct {
 	__uint(type, BPF_MAP_TYPE_RINGBUF);
 	__uint(max_entries, 1 << 16);
 } lasting_flows SEC(".maps");
 
-static __always_inline bool hooks_translate(void)
+static __always_inline bool nat_offload_active(void)
 {
-	__u32 zero = 0, *any = bpf_map_lookup_elem(&translates, &zero);
+	__u32 zero = 0, *active = bpf_map_lookup_elem(&translates, &zero);
 
-	return any && *(volatile __u32 *)any;
+	return active && *(volatile __u32 *)active;
 }
 
-// The ends of packets in the other direction.
-static __always_inline void turn_round(struct flow *to, const struct flow *from)
+// Returns whether `scratch->pkt` has a NAT entry.
+__noinline int has_nat_entry(struct __sk_buff *skb)
 {
-	to->client[0] = from->backend[0];
-	to->client[1] = from->backend[1];
-	to->backend[0] = from->client[0];
-	to->backend[1] = from->client[1];
-	to->ports[0] = from->ports[1];
-	to->ports[1] = from->ports[0];
-	to->protocol = from->protocol;
+	struct scratch *scratch = get_scratch();
+
+	// `skb` must be used. Otherwise the verifier reports that there is no such argument.
+	return skb && scratch && is_tcp_or_udp(&scratch->pkt) &&
+	       bpf_map_lookup_elem(&translations, build_tuple(scratch, false));
 }
 
-static __always_inline bool same_flow(const struct flow *a, const struct flow *b)
+// Returns the NAT entry for `scratch->pkt`, and sets `scratch->nat_tuple`. Returns NULL if the
+// packet has to go through the kernel.
+static __always_inline struct nat_entry *lookup_nat_entry(struct scratch *scratch, __u32 ifindex,
+							  bool is_pure_ack)
 {
-	return a->client[0] == b->client[0] && a->client[1] == b->client[1] &&
-	       a->backend[0] == b->backend[0] && a->backend[1] == b->backend[1] &&
-	       a->ports[0] == b->ports[0] && a->ports[1] == b->ports[1] && a->protocol == b->protocol;
-}
+	struct nat_entry *entry = bpf_map_lookup_elem(&translations, build_tuple(scratch, false));
 
-// Whether hooks may translate the packet on the desk.
-__noinline int is_translated(struct __sk_buff *skb)
-{
-	struct desk *desk = own_desk();
-
-	// Of a function that does not use what it is given, the verifier says that it has no such argument.
-	return skb && desk && has_ports(&desk->in) &&
-	       bpf_map_lookup_elem(&translations, flow_of(desk, false));
-}
-
-// What hooks may make of the packet on the desk: then `to` has its new ends. 0: it is the kernel's.
-static __always_inline struct nat *translation_now(struct desk *desk, __u32 ifindex, bool empty)
-{
-	struct nat *it = bpf_map_lookup_elem(&translations, flow_of(desk, false));
-
-	if (!it || it->by != ifindex)
+	if (!entry || entry->in_ifindex != ifindex)
 		return 0;
-	if (desk->in.flags & (TCP_SYN | TCP_FIN | TCP_RST)) {
-		// The rest of the connection is the kernel's, or it is another one.
-		turn_round(&desk->to, &it->to);
-		bpf_map_delete_elem(&translations, &desk->to);
-		bpf_map_delete_elem(&translations, &desk->flow);
+	if (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)) {
+		// The connection is closing, or a new one reuses its tuple.
+		reverse_tuple(&scratch->nat_tuple, &entry->nat_tuple);
+		bpf_map_delete_elem(&translations, &scratch->nat_tuple);
+		bpf_map_delete_elem(&translations, &scratch->tuple);
 		return 0;
 	}
-	if (!goes_on(it->since, &it->turn, empty))
+	if (!may_skip_kernel(entry->validated_ns, &entry->probed_ns, is_pure_ack))
 		return 0;
-	desk->to = it->to;
-	return it;
+	scratch->nat_tuple = entry->nat_tuple;
+	return entry;
 }
 
-static __always_inline void write_v4(struct iphdr *ip, const struct flow *to)
+static __always_inline void set_ipv4_addresses(struct iphdr *ip, const struct flow_tuple *tuple)
 {
-	ip->saddr = ((const __be32 *)to->client)[3];
-	ip->daddr = ((const __be32 *)to->backend)[3];
+	ip->saddr = ((const __be32 *)tuple->saddr)[3];
+	ip->daddr = ((const __be32 *)tuple->daddr)[3];
 	ip->check = 0;
-	ip->check = ~fold(sum_v4(ip));
+	ip->check = ~csum_fold16(ipv4_header_sum(ip));
 }
 
-static __always_inline void write_v6(struct ipv6hdr *ip, const struct flow *to)
+static __always_inline void set_ipv6_addresses(struct ipv6hdr *ip, const struct flow_tuple *tuple)
 {
-	__builtin_memcpy(&ip->saddr, to->client, 16);
-	__builtin_memcpy(&ip->daddr, to->backend, 16);
+	__builtin_memcpy(&ip->saddr, tuple->saddr, 16);
+	__builtin_memcpy(&ip->daddr, tuple->daddr, 16);
 }
 
-// Gives the packet on the desk its new ends. Pointers into it are void afterwards.
-static __always_inline int translate(struct __sk_buff *skb, struct desk *desk)
+// Rewrites the packet from `scratch->tuple` to `scratch->nat_tuple`, which invalidates packet
+// pointers. Returns TC_ACT_OK, TC_ACT_UNSPEC if the packet is unchanged, or TC_ACT_SHOT.
+static __always_inline int nat_rewrite(struct __sk_buff *skb, struct scratch *scratch)
 {
-	__u32 udp = desk->in.protocol == IPPROTO_UDP, v6 = desk->in.v6, changed;
-	__u32 l4 = ETH_HLEN + (v6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr));
-	__u32 before = bpf_htons(desk->flow.ports[0]) | (__u32)bpf_htons(desk->flow.ports[1]) << 16;
-	__u32 after = bpf_htons(desk->to.ports[0]) | (__u32)bpf_htons(desk->to.ports[1]) << 16;
-	// A datagram without a checksum stays one.
-	__u64 flags = udp ? BPF_F_MARK_MANGLED_0 : 0;
-	__u32 sum = l4 + (udp ? 6 : 16);
+	__u32 is_udp = scratch->pkt.protocol == IPPROTO_UDP, is_ipv6 = scratch->pkt.is_ipv6, delta;
+	__u32 l4_offset = ETH_HLEN + (is_ipv6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr));
+	__u32 old_ports = bpf_htons(scratch->tuple.ports[0]) |
+			  (__u32)bpf_htons(scratch->tuple.ports[1]) << 16;
+	__u32 new_ports = bpf_htons(scratch->nat_tuple.ports[0]) |
+			  (__u32)bpf_htons(scratch->nat_tuple.ports[1]) << 16;
+	// A zero UDP checksum means that there is none, and must stay zero.
+	__u64 flags = is_udp ? BPF_F_MARK_MANGLED_0 : 0;
+	__u32 csum_offset = l4_offset + (is_udp ? 6 : 16);
 	void *ip, *end;
 
-	// Addresses stand side by side in a flow.
-	changed = bpf_csum_diff((void *)desk->flow.client, 32, (void *)desk->to.client, 32, 0);
-	if (bpf_l4_csum_replace(skb, sum, 0, changed, BPF_F_PSEUDO_HDR | flags))
-		return HAND_OVER;
-	if (bpf_l4_csum_replace(skb, sum, before, after, sizeof(after) | flags))
+	// `saddr` and `daddr` are adjacent, so one call covers both.
+	delta = bpf_csum_diff((void *)scratch->tuple.saddr, 32, (void *)scratch->nat_tuple.saddr,
+			      32, 0);
+	if (bpf_l4_csum_replace(skb, csum_offset, 0, delta, BPF_F_PSEUDO_HDR | flags))
+		return TC_ACT_UNSPEC;
+	if (bpf_l4_csum_replace(skb, csum_offset, old_ports, new_ports, sizeof(new_ports) | flags))
 		return TC_ACT_SHOT;
-	// A sum over the whole packet has changed by now as if a checksum of the IP header made up for addresses.
-	if (v6)
-		sum_follows(skb, changed);
+	// The helper updates skb->csum as if an IP header checksum cancelled out the new addresses.
+	// IPv6 has no such checksum.
+	if (is_ipv6)
+		update_skb_csum(skb, delta);
 	ip = (void *)(long)skb->data + ETH_HLEN;
 	end = (void *)(long)skb->data_end;
-	if (v6) {
-		if (ip + sizeof(struct ipv6hdr) + sizeof(after) > end)
+	if (is_ipv6) {
+		if (ip + sizeof(struct ipv6hdr) + sizeof(new_ports) > end)
 			return TC_ACT_SHOT;
-		write_v6(ip, &desk->to);
-		*(__u32 *)(ip + sizeof(struct ipv6hdr)) = after;
+		set_ipv6_addresses(ip, &scratch->nat_tuple);
+		*(__u32 *)(ip + sizeof(struct ipv6hdr)) = new_ports;
 	} else {
-		if (ip + sizeof(struct iphdr) + sizeof(after) > end)
+		if (ip + sizeof(struct iphdr) + sizeof(new_ports) > end)
 			return TC_ACT_SHOT;
-		write_v4(ip, &desk->to);
-		*(__u32 *)(ip + sizeof(struct iphdr)) = after;
+		set_ipv4_addresses(ip, &scratch->nat_tuple);
+		*(__u32 *)(ip + sizeof(struct iphdr)) = new_ports;
 	}
 	return TC_ACT_OK;
 }
 
-// Has what is known of the packet on the desk be true of it once it is translated.
-static __always_inline void take_ends(struct desk *desk)
+// Updates `scratch->pkt` to the addresses and ports after NAT.
+static __always_inline void nat_update_info(struct scratch *scratch)
 {
-	__builtin_memcpy(&desk->in.source, desk->to.client, 16);
-	__builtin_memcpy(&desk->in.destination, desk->to.backend, 16);
-	desk->in.ports[0] = desk->to.ports[0];
-	desk->in.ports[1] = desk->to.ports[1];
+	__builtin_memcpy(&scratch->pkt.saddr, scratch->nat_tuple.saddr, 16);
+	__builtin_memcpy(&scratch->pkt.daddr, scratch->nat_tuple.daddr, 16);
+	scratch->pkt.ports[0] = scratch->nat_tuple.ports[0];
+	scratch->pkt.ports[1] = scratch->nat_tuple.ports[1];
 }
 
-// Whether the kernel sends the packet on the desk to the outside by the underlay; then the desk has its next hop. It chooses the way once it
-// has translated the destination, and translates the source after that.
-static __always_inline bool leads_outside(struct __sk_buff *skb, struct desk *desk, __u32 underlay, __u32 wire)
+// Returns whether the kernel routes `scratch->pkt` through the underlay interface. If so,
+// `scratch->fib_params` holds the next hop. The kernel routes after DNAT and before SNAT, so the
+// lookup uses the new destination and the old source.
+static __always_inline bool kernel_routes_to_external(struct __sk_buff *skb,
+						      struct scratch *scratch,
+						      __u32 underlay_ifindex, __u32 wire_len)
 {
-	struct bpf_fib_lookup *to = begin_route(skb, desk->in.protocol, wire);
-	const struct inner *in = &desk->in;
+	struct bpf_fib_lookup *params = init_fib_params(skb, scratch->pkt.protocol, wire_len);
+	const struct packet_info *pkt = &scratch->pkt;
 
-	if (!to)
+	if (!params)
 		return false;
-	to->sport = bpf_htons(in->ports[0]);
-	to->dport = bpf_htons(desk->to.ports[1]);
-	to->tos = in->tos & ~ECN;
-	if (in->v6) {
-		to->family = 10; // AF_INET6
-		to->flowinfo = 0;
-		__builtin_memcpy(to->ipv6_src, &in->source, 16);
-		__builtin_memcpy(to->ipv6_dst, desk->to.backend, 16);
+	params->sport = bpf_htons(pkt->ports[0]);
+	params->dport = bpf_htons(scratch->nat_tuple.ports[1]);
+	params->tos = pkt->tos & ~ECN_MASK;
+	if (pkt->is_ipv6) {
+		params->family = AF_INET6;
+		params->flowinfo = 0;
+		__builtin_memcpy(params->ipv6_src, &pkt->saddr, 16);
+		__builtin_memcpy(params->ipv6_dst, scratch->nat_tuple.daddr, 16);
 	} else {
-		to->family = 2; // AF_INET
-		to->ipv4_src = ((const __be32 *)&in->source)[3];
-		to->ipv4_dst = ((const __be32 *)desk->to.backend)[3];
+		params->family = AF_INET;
+		params->ipv4_src = ((const __be32 *)&pkt->saddr)[3];
+		params->ipv4_dst = ((const __be32 *)scratch->nat_tuple.daddr)[3];
 	}
-	return find_route(skb, to) == BPF_FIB_LKUP_RET_SUCCESS && to->ifindex == underlay;
+	return kernel_fib_lookup(skb, params) == BPF_FIB_LKUP_RET_SUCCESS &&
+	       params->ifindex == underlay_ifindex;
 }
 
-// Has the packet on the desk be known as the backend's side sees it: nobody has counted it for its flow before.
-static __always_inline void know_translated(struct __sk_buff *skb, const struct desk *desk)
+// Traces `scratch->pkt` as a packet from the host. This is for packets that bypass the egress
+// program that would count them, and have not been counted yet.
+static __always_inline void trace_as_host_packet(struct __sk_buff *skb,
+						 const struct scratch *scratch)
 {
 	if (!counts_flows)
 		return;
-	begin(BY_HOST);
-	if (is_watched())
-		see_skb(skb, BY_HOST);
-	know(&desk->in, 0, 0);
+	trace_reset(TRACE_FROM_HOST);
+	if (capture_enabled())
+		trace_load_skb(skb, TRACE_FROM_HOST);
+	trace_set_flow(&scratch->pkt, 0, 0);
 }
 
-// Translates the packet on the desk, and sends it to a client outside. `from`: the port of the pod that answers; 0: another node's pod does.
-__noinline int translate_to_outside(struct __sk_buff *skb, __u32 from, __u32 underlay)
+// Applies NAT, and sends the packet unencapsulated through the underlay, as for an external client.
+// `src_id` is the sending pod's port ID, or UNDERLAY_PORT if that pod is on another node.
+__noinline int nat_to_external(struct __sk_buff *skb, __u32 src_id, __u32 underlay_ifindex)
 {
-	struct desk *desk = own_desk();
-	struct bpf_redir_neigh next;
+	struct scratch *scratch = get_scratch();
+	struct bpf_redir_neigh neigh;
 	void *ip;
-	int done;
+	int ret;
 
-	if (!desk || !leads_outside(skb, desk, underlay, desk->wire))
-		return HAND_OVER;
-	if (!from)
-		know_translated(skb, desk);
-	done = translate(skb, desk);
-	if (done != TC_ACT_OK)
-		return done;
+	if (!scratch ||
+	    !kernel_routes_to_external(skb, scratch, underlay_ifindex, scratch->wire_len))
+		return TC_ACT_UNSPEC;
+	if (src_id == UNDERLAY_PORT)
+		trace_as_host_packet(skb, scratch);
+	ret = nat_rewrite(skb, scratch);
+	if (ret != TC_ACT_OK)
+		return ret;
 	ip = (void *)(long)skb->data + ETH_HLEN;
-	if (!has_header(ip, (void *)(long)skb->data_end))
+	if (!ip_header_in_bounds(ip, (void *)(long)skb->data_end))
 		return TC_ACT_SHOT;
-	sum_follows(skb, take_hop(&desk->in, ip));
-	count(from, RECEIVED, &desk->in);
-	count(0, SENT, &desk->in);
-	next.nh_family = desk->route.family;
-	__builtin_memcpy(next.ipv6_nh, desk->route.ipv6_dst, 16);
-	return bpf_redirect_neigh(underlay, &next, sizeof(next), 0);
+	update_skb_csum(skb, decrement_ttl(&scratch->pkt, ip));
+	count_packet(src_id, COUNTER_RX, &scratch->pkt);
+	count_packet(UNDERLAY_PORT, COUNTER_TX, &scratch->pkt);
+	neigh.nh_family = scratch->fib_params.family;
+	__builtin_memcpy(neigh.ipv6_nh, scratch->fib_params.ipv6_dst, 16);
+	return bpf_redirect_neigh(underlay_ifindex, &neigh, sizeof(neigh), 0);
 }
 
-// Translates the packet on the desk, and sends it by this next hop to another node. `from`: the port of the pod that has sent it; 0: a client
-// outside has.
-__noinline int translate_to_node(struct __sk_buff *skb, __u32 from, __u32 hop, __u32 how)
+// Applies NAT, and tunnels the packet to another node. `src_id` is the sending pod's port ID, or
+// UNDERLAY_PORT for an external client.
+__noinline int nat_to_node(struct __sk_buff *skb, __u32 src_id, __u32 hop_id, __u32 mode)
 {
-	struct desk *desk = own_desk();
-	struct departure by;
+	struct scratch *scratch = get_scratch();
+	struct tunnel_egress egress;
 	__u32 length;
-	int done;
+	int ret;
 
-	if (!desk)
-		return HAND_OVER;
-	take_ends(desk);
-	if (!departs(&desk->in, hop, desk->wire, &by) || by.way->summed ||
-	    !is_open(skb, &by, desk->wire, how))
-		return HAND_OVER;
-	// Short frames have something behind the packet, which has no place in a tunnel.
-	length = ETH_HLEN + desk->in.length;
+	if (!scratch)
+		return TC_ACT_UNSPEC;
+	nat_update_info(scratch);
+	if (!lookup_egress(&scratch->pkt, hop_id, scratch->wire_len, &egress) ||
+	    egress.path->needs_udp_csum || !egress_is_valid(skb, &egress, scratch->wire_len, mode))
+		return TC_ACT_UNSPEC;
+	// Trim the Ethernet padding of a small frame, which must not enter the tunnel.
+	length = ETH_HLEN + scratch->pkt.length;
 	if (skb->len > length && bpf_skb_change_tail(skb, length, 0))
-		return HAND_OVER;
-	done = translate(skb, desk);
-	if (done != TC_ACT_OK)
-		return done;
-	if (!from)
-		know_translated(skb, desk);
-	done = depart(skb, &desk->in, from, &by, how);
-	// For the kernel it would be another connection's by now.
-	return done == HAND_OVER ? TC_ACT_SHOT : done;
+		return TC_ACT_UNSPEC;
+	ret = nat_rewrite(skb, scratch);
+	if (ret != TC_ACT_OK)
+		return ret;
+	if (src_id == UNDERLAY_PORT)
+		trace_as_host_packet(skb, scratch);
+	ret = encap_and_redirect(skb, &scratch->pkt, src_id, &egress, mode);
+	// The packet is already rewritten, so the kernel would take it for another connection.
+	return ret == TC_ACT_UNSPEC ? TC_ACT_SHOT : ret;
 }
 
-// Translates the packet on the desk, and sends it to a pod of this node. `anew`: it is to be known by its new ends.
-__noinline int translate_to_pod(struct __sk_buff *skb, __u32 from, __u32 id, __u32 anew)
+// Applies NAT, and delivers the packet to a local pod. If `retrace` is nonzero, the packet is
+// counted under its tuple after NAT.
+__noinline int nat_to_pod(struct __sk_buff *skb, __u32 src_id, __u32 dst_id, __u32 retrace)
 {
-	struct numbered to = port_of(id);
-	struct desk *desk = own_desk();
-	int done;
+	struct port_ref dst = lookup_port(dst_id);
+	struct scratch *scratch = get_scratch();
+	int ret;
 
-	if (!desk || !to.port)
-		return HAND_OVER;
-	done = translate(skb, desk);
-	if (done != TC_ACT_OK)
-		return done;
-	take_ends(desk);
-	if (anew)
-		know_translated(skb, desk);
-	return deliver(skb, &desk->in, from, &to);
+	if (!scratch || !dst.port)
+		return TC_ACT_UNSPEC;
+	ret = nat_rewrite(skb, scratch);
+	if (ret != TC_ACT_OK)
+		return ret;
+	nat_update_info(scratch);
+	if (retrace)
+		trace_as_host_packet(skb, scratch);
+	return deliver(skb, &scratch->pkt, src_id, &dst);
 }
 
-// Whether hooks may translate what a port gets. With XDP of its own the pod's packets pass by its hooks once more.
-static __always_inline bool is_free(const struct port *port)
+// Returns whether the fast path may NAT a pod's packets. A pod with its own XDP program is
+// excluded, because packets to it would pass through the programs on its veth once more.
+static __always_inline bool port_allows_nat_offload(const struct port *port)
 {
-	return port && !port->policed && !port->by_veth && port->network == DEFAULT_NETWORK;
+	return port && !port->policy_enforced && !port->by_veth && port->network == DEFAULT_NETWORK;
 }
 
-// Who is to translate the packet on the desk, and to send it on.
-enum translator {
-	KERNEL_ITSELF,
-	TO_POD,
-	TO_POD_ANEW, // it is to be known by its new ends
-	TO_OUTSIDE,
-	TO_NODE,
+// The destination of a NATed packet, which determines the meaning of `scratch->target`.
+enum nat_action {
+	NAT_PASS, // the kernel handles the packet
+	NAT_TO_POD, // the target is a port ID
+	NAT_TO_POD_RETRACE, // likewise, and the packet is counted under its tuple after NAT
+	NAT_TO_EXTERNAL, // the target is the underlay's ifindex
+	NAT_TO_NODE, // the target is a next hop ID
 };
 
-// Finds that out, and where it goes: `next` of the desk is a port, an interface, or a next hop. `from`: the port where it comes from.
-__noinline int find_translator(struct __sk_buff *skb, __u32 from, __u32 how)
+// Returns the `enum nat_action` for `scratch->pkt`, and sets the NAT fields of `scratch`. `src_id`
+// is the port ID of the ingress interface.
+__noinline int select_nat_action(struct __sk_buff *skb, __u32 src_id, __u32 mode)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
-	struct desk *desk = own_desk();
-	__u32 underlay = 0, *id;
-	struct where goal;
-	struct port *to;
-	struct nat *it;
+	struct scratch *scratch = get_scratch();
+	__u32 underlay_id = UNDERLAY_PORT, *id;
+	struct route route;
+	struct port *port;
+	struct nat_entry *entry;
 	void *l4;
-	bool empty = false;
+	bool is_pure_ack = false;
 
-	if (!desk || how == NOT || !has_ports(&desk->in))
-		return KERNEL_ITSELF;
-	l4 = data + ETH_HLEN + (desk->in.v6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr));
-	// One branch checks and reads, so the verifier need not relate two tests of the protocol.
-	if (desk->in.protocol == IPPROTO_TCP) {
-		if (l4 + TCP_LEN > end)
-			return KERNEL_ITSELF;
-		empty = is_empty(&desk->in, l4);
-	} else if (l4 + UDP_LEN > end) {
-		return KERNEL_ITSELF;
+	if (!scratch || mode == MODE_OFF || !is_tcp_or_udp(&scratch->pkt))
+		return NAT_PASS;
+	l4 = data + ETH_HLEN +
+	     (scratch->pkt.is_ipv6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr));
+	// The bounds check and the read share one branch, so the verifier need not relate two tests
+	// of the protocol.
+	if (scratch->pkt.protocol == IPPROTO_TCP) {
+		if (l4 + TCP_HLEN > end)
+			return NAT_PASS;
+		is_pure_ack = tcp_payload_is_empty(&scratch->pkt, l4);
+	} else if (l4 + UDP_HLEN > end) {
+		return NAT_PASS;
 	}
-	it = translation_now(desk, skb->ifindex, empty);
-	if (!it)
-		return KERNEL_ITSELF;
-	desk->wire = on_the_wire(skb, data + ETH_HLEN, end, &desk->in);
-	desk->next = it->out;
-	id = bpf_map_lookup_elem(&links, &desk->next);
+	entry = lookup_nat_entry(scratch, skb->ifindex, is_pure_ack);
+	if (!entry)
+		return NAT_PASS;
+	scratch->wire_len = measure_wire_len(skb, data + ETH_HLEN, end, &scratch->pkt);
+	scratch->target = entry->out_ifindex;
+	id = bpf_map_lookup_elem(&links, &scratch->target);
 	if (id) {
-		desk->next = *id;
-		to = bpf_map_lookup_elem(&ports, id);
-		if (!is_free(to) || !takes(skb, to, desk->wire, how))
-			return KERNEL_ITSELF;
-		return !from || it->answers ? TO_POD_ANEW : TO_POD;
+		scratch->target = *id;
+		port = bpf_map_lookup_elem(&ports, id);
+		if (!port_allows_nat_offload(port) ||
+		    !can_deliver(skb, port, scratch->wire_len, mode))
+			return NAT_PASS;
+		return src_id == UNDERLAY_PORT || entry->is_reply ? NAT_TO_POD_RETRACE : NAT_TO_POD;
 	}
-	to = bpf_map_lookup_elem(&ports, &underlay);
-	if (!to)
-		return KERNEL_ITSELF;
-	if (to->ifindex == desk->next)
-		return TO_OUTSIDE;
-	if (!from) {
-		// A client outside asks, and the kernel has sent that into its VXLAN device.
-		id = remote_of(DEFAULT_NETWORK, (void *)desk->to.backend);
+	port = bpf_map_lookup_elem(&ports, &underlay_id);
+	if (!port)
+		return NAT_PASS;
+	if (port->ifindex == scratch->target)
+		return NAT_TO_EXTERNAL;
+	if (src_id == UNDERLAY_PORT) {
+		// This is an external client's packet, which the kernel sends to its VXLAN device.
+		id = lookup_remote(DEFAULT_NETWORK, (void *)scratch->nat_tuple.daddr);
 		if (!id)
-			return KERNEL_ITSELF;
-		desk->next = *id;
-		return TO_NODE;
+			return NAT_PASS;
+		scratch->target = *id;
+		return NAT_TO_NODE;
 	}
-	to = bpf_map_lookup_elem(&ports, &from);
-	if (!to)
-		return KERNEL_ITSELF;
-	goal = where_is(DEFAULT_NETWORK, to->vni, (void *)desk->to.backend);
-	desk->next = goal.id;
-	return goal.kind == THERE && goal.in_cluster ? TO_NODE : KERNEL_ITSELF;
+	port = bpf_map_lookup_elem(&ports, &src_id);
+	if (!port)
+		return NAT_PASS;
+	route = lookup_route(DEFAULT_NETWORK, port->vni, (void *)scratch->nat_tuple.daddr);
+	scratch->target = route.id;
+	return route.type == ROUTE_REMOTE && route.in_cluster ? NAT_TO_NODE : NAT_PASS;
 }
 
-// Carries the packet on the desk as the kernel would translate it, if that is known. Its parts are called one after the other, and not
-// by each other: together they would need more stack than there is.
-static __always_inline int carry_translated(struct __sk_buff *skb, __u32 from, enum carrying how)
+// Applies NAT to `scratch->pkt` and forwards it, if its connection is offloaded. The steps are
+// called in sequence, because nested calls would exceed the stack limit.
+static __always_inline int nat_forward(struct __sk_buff *skb, __u32 src_id,
+				       enum fast_path_mode mode)
 {
-	int by = find_translator(skb, from, how);
-	struct desk *desk = own_desk();
+	int action = select_nat_action(skb, src_id, mode);
+	struct scratch *scratch = get_scratch();
 
-	if (!desk)
-		return HAND_OVER;
-	switch (by) {
-	case TO_POD:
-	case TO_POD_ANEW:
-		return translate_to_pod(skb, from, desk->next, by == TO_POD_ANEW);
-	case TO_OUTSIDE:
-		return translate_to_outside(skb, from, desk->next);
-	case TO_NODE:
-		return translate_to_node(skb, from, desk->next, how);
+	if (!scratch)
+		return TC_ACT_UNSPEC;
+	switch (action) {
+	case NAT_TO_POD:
+	case NAT_TO_POD_RETRACE:
+		return nat_to_pod(skb, src_id, scratch->target, action == NAT_TO_POD_RETRACE);
+	case NAT_TO_EXTERNAL:
+		return nat_to_external(skb, src_id, scratch->target);
+	case NAT_TO_NODE:
+		return nat_to_node(skb, src_id, scratch->target, mode);
 	default:
-		return HAND_OVER;
+		return TC_ACT_UNSPEC;
 	}
 }
 
-// Puts a packet on the desk that comes from no pod, if hooks may translate such a one.
-__noinline int read_client(struct __sk_buff *skb)
+// Parses an unencapsulated packet from the underlay into `scratch->pkt`. Returns false if the fast
+// path cannot forward it.
+__noinline int parse_external_packet(struct __sk_buff *skb)
 {
-	struct desk *desk = own_desk();
+	struct scratch *scratch = get_scratch();
 	struct ethhdr *eth;
 	void *end;
 
-	if (!desk || skb->pkt_type != PACKET_HOST || skb->vlan_present)
+	if (!scratch || skb->pkt_type != PACKET_HOST || skb->vlan_present)
 		return false;
-	pull(skb, headers_of((void *)(long)skb->data, (void *)(long)skb->data_end));
+	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	eth = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
-	__builtin_memset(&desk->in, 0, sizeof(desk->in));
-	// Short frames have something behind the packet.
-	return (void *)(eth + 1) <= end && read_inner(eth, end, &desk->in) &&
-	       skb->len >= sizeof(*eth) + desk->in.length && desk->in.hops > 1;
+	__builtin_memset(&scratch->pkt, 0, sizeof(scratch->pkt));
+	// Ethernet padding can make the frame longer than the packet.
+	return (void *)(eth + 1) <= end && parse_packet(eth, end, &scratch->pkt) &&
+	       skb->len >= sizeof(*eth) + scratch->pkt.length && scratch->pkt.ttl > 1;
 }
 
-// Notes that the kernel has sent the packet on the desk as hooks would.
-static __always_inline void confirm(struct desk *desk, __u32 out)
+// Revalidates a NAT entry if the kernel is sending `scratch->pkt` as that entry specifies.
+static __always_inline void nat_revalidate(struct scratch *scratch, __u32 out_ifindex)
 {
-	struct nat *back = bpf_map_lookup_elem(&translations, flow_of(desk, true)), *it;
+	struct nat_entry *opposite = bpf_map_lookup_elem(&translations, build_tuple(scratch, true));
+	struct nat_entry *entry;
 
-	if (!back)
+	if (!opposite)
 		return;
-	// What answers it gets these ends, turned round: so it came.
-	turn_round(&desk->to, &back->to);
-	it = bpf_map_lookup_elem(&translations, &desk->to);
-	if (it && it->out == out && same_flow(&it->to, flow_of(desk, false)))
-		it->since = tick_ns();
+	// The packet's tuple before NAT is the reverse of the opposite direction's tuple after NAT.
+	reverse_tuple(&scratch->nat_tuple, &opposite->nat_tuple);
+	entry = bpf_map_lookup_elem(&translations, &scratch->nat_tuple);
+	if (entry && entry->out_ifindex == out_ifindex &&
+	    tuple_equal(&entry->nat_tuple, build_tuple(scratch, false)))
+		entry->validated_ns = coarse_now_ns();
 }
 
-// Whether a flow has had enough packets of late to last. True once, and then for a while no more.
-static __always_inline bool lasts(const struct inner *in, __u32 packets, struct candidate **of)
+// Counts a flow's packets, and stores its bucket in `bucket_out`. Returns true only when the count
+// crosses the threshold, so a busy flow is normally reported once per window.
+static __always_inline bool flow_became_busy(const struct packet_info *pkt, __u32 packets,
+					     struct candidate_bucket **bucket_out)
 {
-	__u32 flow = flow_hash(in), slot = flow % CANDIDATES, before;
-	struct candidate *it = bpf_map_lookup_elem(&candidates, &slot);
-	__u64 now = tick_ns();
+	__u32 hash = flow_hash(pkt), index = hash % CANDIDATE_BUCKETS, before;
+	struct candidate_bucket *bucket = bpf_map_lookup_elem(&candidates, &index);
+	__u64 now = coarse_now_ns();
 
-	if (!it)
+	if (!bucket)
 		return false;
-	*of = it;
-	if (now - it->since > LASTING_NS || !it->packets) {
-		it->flow = flow;
-		it->packets = 0;
-		it->since = now;
+	*bucket_out = bucket;
+	if (now - bucket->window_start_ns > BUSY_FLOW_WINDOW_NS || !bucket->packets) {
+		bucket->flow_hash = hash;
+		bucket->packets = 0;
+		bucket->window_start_ns = now;
 	}
-	before = it->packets;
-	if (it->flow != flow) {
-		it->packets = before > packets ? before - packets : 0;
+	before = bucket->packets;
+	if (bucket->flow_hash != hash) {
+		bucket->packets = before > packets ? before - packets : 0;
 		return false;
 	}
-	// More would keep others from their turn.
-	if (before < LASTING_PACKETS)
-		it->packets = before + packets;
-	return before < LASTING_PACKETS && before + packets >= LASTING_PACKETS;
+	// Stop counting at the threshold, so that other flows can still win the bucket.
+	if (before < BUSY_FLOW_PACKETS)
+		bucket->packets = before + packets;
+	return before < BUSY_FLOW_PACKETS && before + packets >= BUSY_FLOW_PACKETS;
 }
 
-// Whether the kernel's VXLAN devices have this one among them.
-static __always_inline bool is_overlay(__u32 ifindex)
+static __always_inline bool is_vxlan_device(__u32 ifindex)
 {
-	__u32 v4 = 0, v6 = 1, *one = bpf_map_lookup_elem(&overlays, &v4), *other = bpf_map_lookup_elem(&overlays, &v6);
+	__u32 key_v4 = 0, key_v6 = 1;
+	__u32 *dev_v4 = bpf_map_lookup_elem(&overlays, &key_v4);
+	__u32 *dev_v6 = bpf_map_lookup_elem(&overlays, &key_v6);
 
-	return (one && *one == ifindex) || (other && *other == ifindex);
+	return (dev_v4 && *dev_v4 == ifindex) || (dev_v6 && *dev_v6 == ifindex);
 }
 
-// Whether hooks could carry a flow that comes by one interface and leaves by another: from a pod of this node, or from the underlay to
-// such a pod or to another node's.
-static __always_inline bool is_ours(__u32 by, __u32 out)
+// Returns whether a flow between two interfaces can be offloaded. It must come from a local pod, or
+// come from the underlay and go to a local or remote pod.
+static __always_inline bool can_offload(__u32 in_ifindex, __u32 out_ifindex)
 {
-	struct numbered from = port_of_link(by), to = port_of_link(out);
-	__u32 underlay = 0;
-	struct port *outside = bpf_map_lookup_elem(&ports, &underlay);
+	struct port_ref src = lookup_port_by_ifindex(in_ifindex);
+	struct port_ref dst = lookup_port_by_ifindex(out_ifindex);
+	__u32 underlay_id = UNDERLAY_PORT;
+	struct port *underlay = bpf_map_lookup_elem(&ports, &underlay_id);
 
-	if (to.port && !is_free(to.port))
+	if (dst.port && !port_allows_nat_offload(dst.port))
 		return false;
-	if (from.port)
-		return is_free(from.port);
-	return outside && outside->ifindex == by && (to.port || is_overlay(out));
+	if (src.port)
+		return port_allows_nat_offload(src.port);
+	return underlay && underlay->ifindex == in_ifindex &&
+	       (dst.port || is_vxlan_device(out_ifindex));
 }
 
-// Follows a packet that leaves the kernel translated. `asks`: it is on its way to a backend.
-__noinline int follow_translated(struct __sk_buff *skb, __u32 asks)
+// Handles `scratch->pkt` as it leaves the kernel after NAT. Revalidates the packet's entry, and
+// reports its flow to the agent if the packet goes to a backend and the flow has become busy.
+__noinline int nat_observe_egress(struct __sk_buff *skb, __u32 to_backend)
 {
-	struct desk *desk = own_desk();
-	struct candidate *candidate = 0;
-	struct lasting lasting = {};
+	struct scratch *scratch = get_scratch();
+	struct candidate_bucket *bucket = 0;
+	struct nat_candidate candidate = {};
 
-	if (!settled || !desk || desk->in.fragment || !has_ports(&desk->in))
+	if (!settled || !scratch || scratch->pkt.is_fragment || !is_tcp_or_udp(&scratch->pkt))
 		return 0;
-	if (hooks_translate())
-		confirm(desk, skb->ifindex);
-	if (!asks || (desk->in.flags & (TCP_SYN | TCP_FIN | TCP_RST)) ||
-	    !lasts(&desk->in, segments(skb), &candidate) ||
-	    !is_ours(skb->ingress_ifindex, skb->ifindex))
+	if (nat_offload_active())
+		nat_revalidate(scratch, skb->ifindex);
+	if (!to_backend || (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)) ||
+	    !flow_became_busy(&scratch->pkt, segment_count(skb), &bucket) ||
+	    !can_offload(skb->ingress_ifindex, skb->ifindex))
 		return 0;
-	lasting.flow = *flow_of(desk, false);
-	lasting.by = skb->ingress_ifindex;
-	lasting.out = skb->ifindex;
-	if (bpf_ringbuf_output(&lasting_flows, &lasting, sizeof(lasting), 0) && candidate)
-		candidate->packets = 0;
+	candidate.tuple = *build_tuple(scratch, false);
+	candidate.in_ifindex = skb->ingress_ifindex;
+	candidate.out_ifindex = skb->ifindex;
+	if (bpf_ringbuf_output(&lasting_flows, &candidate, sizeof(candidate), 0) && bucket)
+		bucket->packets = 0;
 	return 0;
 }
 

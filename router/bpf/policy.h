@@ -1,150 +1,135 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Flows of pods that a network policy is about. The kernel judges their connections by firewall rules
-// (control/policy/src/ruleset), and marks packets of those that it has let through, where they
-// leave it for a pod or for its VXLAN device. A hook there notes the flow here, and hooks where packets
-// arrive carry the flow's next ones themselves.
+// Offloads connections that network policy allows. nftables evaluates the policies
+// (control/policy/src/ruleset), and marks the packets of allowed connections. An egress program on
+// the pod's veth or on the VXLAN device records those connections here. The ingress programs then
+// forward their later packets on the fast path.
 //
-// Now and then it is the kernel's turn, so that it keeps the connection, and judges it anew. Of TCP, an
-// acknowledgement without data goes there, which may arrive late; where none comes, and of UDP, one packet.
-// The mark has the number of the policies by which the kernel judged, and what was noted by others than the
-// present ones is of no use.
-#ifndef VIADUCT_POLICED_H
-#define VIADUCT_POLICED_H
+// Every second or two, one packet goes through the kernel again. This refreshes conntrack and
+// revalidates the connection. For TCP, a pure ACK is preferred, because reordering it is harmless.
+// The mark includes the policy generation, and entries of any other generation are ignored.
+#ifndef VIADUCT_POLICY_H
+#define VIADUCT_POLICY_H
 
-#include "steering.h"
+#include "compat.h"
+#include "maps.h"
+#include "parse.h"
+#include "scratch.h"
 
-#define MAX_PERMITTED 65536
-// How old what the kernel has said of a flow is when the next acknowledgement is its, when any packet is, and
-// when all are.
-#define ACK_DUE_NS 1000000000ULL
-#define DUE_NS 2000000000ULL
-#define PERMITTED_NS 3000000000ULL
-// How long one packet has for that before another has to.
-#define TURN_NS 20000000ULL
-// The part of the mark that has the number of the policies.
-#define POLICIES 0xfff
+#define MAX_ALLOWED_FLOWS 65536
+// The ages of an entry at which a pure ACK goes to the kernel, at which any one packet does, and at
+// which all packets do.
+#define REVALIDATE_ACK_NS 1000000000ULL
+#define REVALIDATE_ANY_NS 2000000000ULL
+#define OFFLOAD_EXPIRY_NS 3000000000ULL
+// The time to wait for one packet to revalidate the entry before another is sent to the kernel.
+#define REVALIDATE_RETRY_NS 20000000ULL
 
-// The mark of such packets, with no number (fib/src/ids.rs).
-volatile const __u32 permitted_mark;
-
-struct permitted {
-	__u64 since; // when the kernel let a packet through
-	__u64 turn; // when a packet was left to it because that was due
-	__u32 policies;
-	__u32 over; // one side has closed the connection: the rest of it is the kernel's
+struct allowed_flow_entry {
+	__u64 validated_ns; // when the kernel last allowed a packet
+	__u64 probed_ns; // when a packet was last sent to the kernel for revalidation
+	__u32 generation; // of the policies that allowed the connection
+	__u32 closing; // 1 after a FIN or RST: the kernel handles the rest of the connection
 };
 
-// By direction: a flow's client is its sender here, and the backend its receiver.
-struct {
-	__uint(type, BPF_MAP_TYPE_LRU_HASH);
-	__uint(max_entries, MAX_PERMITTED);
-	__type(key, struct flow);
-	__type(value, struct permitted);
-} permitted SEC(".maps");
+// One entry per direction.
+DEFINE_MAP(permitted, BPF_MAP_TYPE_LRU_HASH, MAX_ALLOWED_FLOWS, struct flow_tuple,
+	   struct allowed_flow_entry);
 
-// The number of the present policies.
-struct {
-	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(max_entries, 1);
-	__type(key, __u32);
-	__type(value, __u32);
-} policies SEC(".maps");
+// The current policy generation.
+DEFINE_ARRAY(policies, 1, __u32);
 
-// Whether hooks may go on with a flow of which the kernel has let a packet through at `since`. If not, it is the kernel's `turn`.
-// `empty`: the packet is of TCP, and has no data.
-static __always_inline bool goes_on(__u64 since, __u64 *turn, __u32 empty)
+// Returns whether a packet of an offloaded flow may take the fast path. If the packet has to
+// revalidate the flow in the kernel instead, updates `probed_ns`. NAT offload uses this too.
+static __always_inline bool may_skip_kernel(__u64 validated_ns, __u64 *probed_ns, __u32 is_pure_ack)
 {
-	__u64 tick = tick_ns(), age = tick - since;
+	__u64 now = coarse_now_ns(), age = now - validated_ns;
 
-	if (age < (empty ? ACK_DUE_NS : DUE_NS))
+	if (age < (is_pure_ack ? REVALIDATE_ACK_NS : REVALIDATE_ANY_NS))
 		return true;
-	if (age >= PERMITTED_NS || tick - *turn >= TURN_NS) {
-		*turn = tick;
+	if (age >= OFFLOAD_EXPIRY_NS || now - *probed_ns >= REVALIDATE_RETRY_NS) {
+		*probed_ns = now;
 		return false;
 	}
 	return true;
 }
 
-// Whether hooks may carry the packet on the desk, of a flow that the kernel has let through of late. `empty`: it is of TCP, and
-// has no data.
-// A function of its own: the verifier looks at it once, and not wherever it is called.
-__noinline int is_permitted_on_desk(__u32 empty)
+// Returns whether `scratch->pkt` may take the fast path, because the kernel has recently allowed
+// its flow.
+__noinline int policy_lookup(__u32 is_pure_ack)
 {
-	__u32 zero = 0, *now = bpf_map_lookup_elem(&policies, &zero);
-	struct desk *desk = own_desk();
-	struct permitted *it;
+	__u32 zero = 0, *current = bpf_map_lookup_elem(&policies, &zero);
+	struct scratch *scratch = get_scratch();
+	struct allowed_flow_entry *entry;
 
-	// The kernel follows how connections begin and end.
-	if (!desk || !now || (desk->in.flags & (TCP_SYN | TCP_FIN | TCP_RST)))
+	// Conntrack has to see connections open and close.
+	if (!scratch || !current || (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)))
 		return false;
-	it = bpf_map_lookup_elem(&permitted, flow_of(desk, false));
-	if (!it || it->over || it->policies != *(volatile __u32 *)now)
+	entry = bpf_map_lookup_elem(&permitted, build_tuple(scratch, false));
+	if (!entry || entry->closing || entry->generation != *(volatile __u32 *)current)
 		return false;
-	return goes_on(it->since, &it->turn, empty);
+	return may_skip_kernel(entry->validated_ns, &entry->probed_ns, is_pure_ack);
 }
 
-static __always_inline bool has_ports(const struct inner *in)
+// Returns whether a packet from or to a pod that a policy selects may take the fast path. False
+// does not mean denied: the kernel evaluates the packet.
+static __always_inline bool policy_allows_fast_path(const struct packet_info *pkt, void *l4,
+						    void *end)
 {
-	return in->protocol == IPPROTO_TCP || in->protocol == IPPROTO_UDP;
-}
+	struct scratch *scratch = get_scratch();
+	bool is_pure_ack = false;
 
-// Whether a packet of TCP has no data. `l4` stands behind its IP header.
-static __always_inline bool is_empty(const struct inner *in, const __u8 *l4)
-{
-	return in->length == in->header + (l4[12] >> 4) * 4;
-}
-
-// The same for any packet from or to a pod that a policy is about. `l4` stands behind its IP header.
-static __always_inline bool is_permitted(const struct inner *in, void *l4, void *end)
-{
-	struct desk *desk = own_desk();
-	bool empty = false;
-
-	if (!desk || !has_ports(in))
+	if (!scratch || !is_tcp_or_udp(pkt))
 		return false;
-	// One branch checks and reads: the verifier of Linux 6.1 does not connect two tests of the protocol.
-	if (in->protocol == IPPROTO_TCP) {
-		if (l4 + TCP_LEN > end)
+	// The bounds check and the read share one branch, because the verifier of Linux 6.1 does
+	// not relate two tests of the protocol.
+	if (pkt->protocol == IPPROTO_TCP) {
+		if (l4 + TCP_HLEN > end)
 			return false;
-		empty = is_empty(in, l4);
+		is_pure_ack = tcp_payload_is_empty(pkt, l4);
 	}
-	desk->in = *in;
-	return is_permitted_on_desk(empty);
+	scratch->pkt = *pkt;
+	return policy_lookup(is_pure_ack);
 }
 
-// Notes the flow of the packet on the desk, in one direction.
-static __always_inline void note_way(struct desk *desk, bool answer, const struct permitted *new)
+// Creates or refreshes the entry for one direction of the connection of `scratch->pkt`.
+static __always_inline void policy_record_direction(struct scratch *scratch, bool reverse,
+						    const struct allowed_flow_entry *new)
 {
-	struct flow *flow = flow_of(desk, answer);
-	struct permitted *known = bpf_map_lookup_elem(&permitted, flow);
+	struct flow_tuple *tuple = build_tuple(scratch, reverse);
+	struct allowed_flow_entry *entry = bpf_map_lookup_elem(&permitted, tuple);
 
-	if (!known || new->over) {
-		bpf_map_update_elem(&permitted, flow, new, BPF_ANY);
-	} else if (!known->over) {
-		known->policies = new->policies;
-		known->since = new->since;
+	if (!entry || new->closing) {
+		bpf_map_update_elem(&permitted, tuple, new, BPF_ANY);
+	} else if (!entry->closing) {
+		entry->generation = new->generation;
+		entry->validated_ns = new->validated_ns;
 	}
 }
 
-// Notes the flow of a packet that the kernel has let through by the policies of this number. It judges connections, so that is
-// true of both directions.
-static __always_inline void note_permitted(struct ethhdr *eth, void *end, struct desk *desk, __u32 number)
+// Records the connection of a packet that the kernel has allowed. Policies apply to connections, so
+// this covers both directions. A SYN deletes the entries of an earlier connection instead.
+static __always_inline void policy_record(struct ethhdr *eth, void *end, struct scratch *scratch,
+					  __u32 policy_generation)
 {
-	struct permitted new = { .since = tick_ns(), .policies = number };
-	struct inner *in = &desk->in;
+	struct allowed_flow_entry new = {
+		.validated_ns = coarse_now_ns(),
+		.generation = policy_generation,
+	};
+	struct packet_info *pkt = &scratch->pkt;
 
-	// What hooks would not carry is of no use, and the ports behind options are others than they look.
-	if (!read_inner(eth, end, in) || !has_ports(in))
+	// `parse_flow` would misread IPv4 options as ports. The other packets that only it accepts
+	// never take the fast path, so they need no entry.
+	if (!parse_packet(eth, end, pkt) || !is_tcp_or_udp(pkt))
 		return;
-	if (in->flags & TCP_SYN) {
-		bpf_map_delete_elem(&permitted, flow_of(desk, false));
-		bpf_map_delete_elem(&permitted, flow_of(desk, true));
+	if (pkt->tcp_flags & TCP_SYN) {
+		bpf_map_delete_elem(&permitted, build_tuple(scratch, false));
+		bpf_map_delete_elem(&permitted, build_tuple(scratch, true));
 		return;
 	}
-	new.over = !!(in->flags & (TCP_FIN | TCP_RST));
-	note_way(desk, false, &new);
-	note_way(desk, true, &new);
+	new.closing = !!(pkt->tcp_flags & (TCP_FIN | TCP_RST));
+	policy_record_direction(scratch, false, &new);
+	policy_record_direction(scratch, true, &new);
 }
 
 #endif

@@ -1,157 +1,159 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// How hooks in tc send on what they carry: to a pod of this node, or to another node.
-#ifndef VIADUCT_CARRY_H
-#define VIADUCT_CARRY_H
+// The last step of the tc fast path: rewrites a packet's headers, counts it, and redirects it to a
+// local pod or to another node.
+#ifndef VIADUCT_REDIRECT_H
+#define VIADUCT_REDIRECT_H
 
 #include <linux/if_packet.h>
 #include <linux/pkt_cls.h>
 
+#include "counters.h"
+#include "encap.h"
+#include "fib.h"
+#include "marks.h"
 #include "standalone.h"
 
-// The kernel's VXLAN device over IPv4 (0) and over IPv6 (1).
-struct {
-	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(max_entries, 2);
-	__type(key, __u32);
-	__type(value, __u32);
-} overlays SEC(".maps");
+// The ifindexes of the kernel's VXLAN devices that have a program attached. Key 0 is the device for
+// an IPv4 underlay, and key 1 for IPv6.
+DEFINE_MAP(overlays, BPF_MAP_TYPE_HASH, 2, __u32, __u32);
 
-// Has the rules' bytes in one piece, unless as many as needed are. Bytes that move cost an allocation,
-// and the receiver's copy of what is left gets slower.
-static __always_inline void pull(struct __sk_buff *skb, __u32 needed)
+// Redirects a finished frame to a pod. `bpf_redirect_peer` bypasses XDP on the pod's end of the
+// veth, so a pod with its own XDP program gets the frame through the veth pair.
+static __always_inline int redirect_to_pod(struct __sk_buff *skb, const struct port *port)
 {
-	__u32 there = (long)skb->data_end - (long)skb->data;
-
-	if (there < needed && there < skb->len)
-		bpf_skb_pull_data(skb, skb->len < HEADERS ? skb->len : HEADERS);
+	if (!port->by_veth)
+		return bpf_redirect_peer(port->ifindex, 0);
+	// This path crosses the interlock. The fast path forwards only flows that policy allows.
+	skb->priority = judged_priority;
+	return bpf_redirect(port->ifindex, 0);
 }
 
-// How long the headers of a frame are, up to TCP's without options.
-static __always_inline __u32 headers_of(const struct ethhdr *eth, const void *end)
+// Returns whether the fast path may deliver an IP packet of `wire_len` bytes to a pod.
+static __always_inline bool can_deliver(struct __sk_buff *skb, const struct port *port,
+					__u32 wire_len, enum fast_path_mode mode)
 {
-	if ((const void *)(eth + 1) > end)
-		return HEADERS;
-	return sizeof(*eth) + TCP_LEN +
-	       (eth->h_proto == bpf_htons(ETH_P_IP) ? sizeof(struct iphdr) : sizeof(struct ipv6hdr));
+	return port && port->forward_to && wire_len <= port->mtu &&
+	       (mode == MODE_MANAGED || interface_exists(skb, port->ifindex));
 }
 
-// Whether a port takes packets from hooks, of so many bytes at most.
-static __always_inline bool takes(struct __sk_buff *skb, const struct port *port, __u32 wire,
-				  enum carrying how)
-{
-	return port && port->to && wire <= port->mtu &&
-	       (how == LED || is_there(skb, port->ifindex));
-}
-
-// Sends a packet to a pod of this node.
-static __always_inline int deliver(struct __sk_buff *skb, struct inner *in, __u32 from,
-				   const struct numbered *to)
+// Decrements the TTL, rewrites the MACs and redirects the packet to a local pod.
+static __always_inline int deliver(struct __sk_buff *skb, struct packet_info *pkt, __u32 src_id,
+				   const struct port_ref *dst)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct ethhdr *eth = data;
 
-	if (!has_header(eth + 1, end))
+	if (!ip_header_in_bounds(eth + 1, end))
 		return TC_ACT_SHOT;
-	sum_follows(skb, take_hop(in, eth + 1));
-	__builtin_memcpy(eth->h_dest, to->port->mac, 6);
-	__builtin_memcpy(eth->h_source, to->port->gateway_mac, 6);
-	count(from, RECEIVED, in);
-	count(to->id, SENT, in);
-	// From the underlay with another node's VTEP MAC, it was nobody's.
+	update_skb_csum(skb, decrement_ttl(pkt, eth + 1));
+	__builtin_memcpy(eth->h_dest, dst->port->mac, 6);
+	__builtin_memcpy(eth->h_source, dst->port->gateway_mac, 6);
+	count_packet(src_id, COUNTER_RX, pkt);
+	count_packet(dst->id, COUNTER_TX, pkt);
+	// The original destination MAC may have made the packet PACKET_OTHERHOST.
 	bpf_skb_change_type(skb, PACKET_HOST);
-	return to_pod(skb, to->port);
+	return redirect_to_pod(skb, dst->port);
 }
 
-// Has the kernel's VXLAN device put the outer header in front, with a checksum over the whole packet:
-// its entries lead to the node whose MAC is the destination.
-static __always_inline int over_overlay(struct __sk_buff *skb, struct inner *in,
-					const struct numbered *from, const struct way *way)
+// Sends a packet through the kernel's VXLAN device, which computes the outer UDP checksum. The
+// device's FDB selects the remote node by the destination MAC.
+static __always_inline int redirect_to_vxlan_device(struct __sk_buff *skb, struct packet_info *pkt,
+						    const struct port_ref *src,
+						    const struct tunnel_path *path)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
-	__u32 family = way->length == HEADER_V6;
+	__u32 over_ipv6 = path->header_len == ENCAP_LEN_V6;
 	struct ethhdr *eth = data;
-	__u32 *device;
+	__u32 *ifindex;
 
-	device = bpf_map_lookup_elem(&overlays, &family);
-	if (from->port->network != DEFAULT_NETWORK || !device || !has_header(eth + 1, end))
-		return HAND_OVER;
-	if (family)
-		__builtin_memcpy(eth, way->header + HEADER_V6 - ETH_HLEN, 2 * ETH_ALEN);
+	ifindex = bpf_map_lookup_elem(&overlays, &over_ipv6);
+	if (src->port->network != DEFAULT_NETWORK || !ifindex || !ip_header_in_bounds(eth + 1, end))
+		return TC_ACT_UNSPEC;
+	if (over_ipv6)
+		__builtin_memcpy(eth, path->header + ENCAP_LEN_V6 - ETH_HLEN, 2 * ETH_ALEN);
 	else
-		__builtin_memcpy(eth, way->header + HEADER_V4 - ETH_HLEN, 2 * ETH_ALEN);
-	sum_follows(skb, take_hop(in, eth + 1));
-	count(from->id, RECEIVED, in);
-	count(0, SENT, in);
-	return bpf_redirect(*device, 0);
+		__builtin_memcpy(eth, path->header + ENCAP_LEN_V4 - ETH_HLEN, 2 * ETH_ALEN);
+	update_skb_csum(skb, decrement_ttl(pkt, eth + 1));
+	count_packet(src->id, COUNTER_RX, pkt);
+	count_packet(UNDERLAY_PORT, COUNTER_TX, pkt);
+	return bpf_redirect(*ifindex, 0);
 }
 
-// Where a packet goes to another node.
-struct departure {
+// The entries that are needed to send a packet to another node.
+struct tunnel_egress {
 	struct next_hop *hop;
-	struct port *out; // the underlay
-	struct way *way;
-	__u32 hash; // of the flow
+	struct port *underlay;
+	struct tunnel_path *path;
+	__u32 hash; // the flow hash
 };
 
-// Finds the way of a packet to another node. False: it is a worker's, or the kernel's.
-static __always_inline bool departs(const struct inner *in, __u32 id, __u32 wire, struct departure *by)
+// Selects a packet's path to a next hop. Returns false if there is none, or the packet is too big.
+static __always_inline bool lookup_egress(const struct packet_info *pkt, __u32 hop_id,
+					  __u32 wire_len, struct tunnel_egress *egress)
 {
-	__u32 underlay = 0;
+	__u32 underlay_id = UNDERLAY_PORT;
 
-	by->hash = flow_hash(in);
-	by->hop = bpf_map_lookup_elem(&next_hops, &id);
-	by->out = bpf_map_lookup_elem(&ports, &underlay);
-	// The outer header has to have room for its length, too.
-	if (!by->hop || !by->out || !by->out->ifindex || in->length > LONGEST_INNER)
+	egress->hash = flow_hash(pkt);
+	egress->hop = bpf_map_lookup_elem(&next_hops, &hop_id);
+	egress->underlay = bpf_map_lookup_elem(&ports, &underlay_id);
+	if (!egress->hop || !egress->underlay || !egress->underlay->ifindex ||
+	    pkt->length > MAX_INNER_LEN)
 		return false;
-	by->way = way_of(by->hop, id, by->hash);
-	return by->way && wire <= by->way->room;
+	egress->path = select_path(egress->hop, hop_id, egress->hash);
+	return egress->path && wire_len <= egress->path->inner_mtu;
 }
 
-// Whether the kernel sends there, too, as far as nobody follows it for hooks.
-static __always_inline bool is_open(struct __sk_buff *skb, const struct departure *by, __u32 wire,
-				    enum carrying how)
+// Without the agent the path may be stale, so this checks it against the kernel's routes.
+static __always_inline bool egress_is_valid(struct __sk_buff *skb,
+					    const struct tunnel_egress *egress, __u32 wire_len,
+					    enum fast_path_mode mode)
 {
-	return how != ALONE ||
-	       leads_out(skb, by->way, by->out->ifindex, wire + by->way->length - ETH_HLEN);
+	return mode != MODE_STANDALONE ||
+	       kernel_routes_to_vtep(skb, egress->path, egress->underlay->ifindex,
+				     wire_len + egress->path->header_len - ETH_HLEN);
 }
 
-// Puts a pod's packet into the tunnel, and sends it.
-static __always_inline int depart(struct __sk_buff *skb, struct inner *in, __u32 from,
-				  const struct departure *by, enum carrying how)
+// Encapsulates a packet, and redirects it to the underlay.
+static __always_inline int encap_and_redirect(struct __sk_buff *skb, struct packet_info *pkt,
+					      __u32 src_id, const struct tunnel_egress *egress,
+					      enum fast_path_mode mode)
 {
-	const struct way *way = by->way;
-	__u8 tos = way->copies_dscp ? in->tos : way->tos | (in->tos & ECN);
-	int done;
+	const struct tunnel_path *path = egress->path;
+	__u8 tos = path->copies_dscp ? pkt->tos : path->tos | (pkt->tos & ECN_MASK);
+	int ret;
 
-	if (way->length == HEADER_V4)
-		done = encapsulate(skb, in, way, tos, source_port(by->hash), false);
-	else if (way->length == HEADER_V6)
-		done = encapsulate(skb, in, way, tos, source_port(by->hash), true);
+	if (path->header_len == ENCAP_LEN_V4)
+		ret = encapsulate(skb, pkt, path, tos, vxlan_source_port(egress->hash), false);
+	else if (path->header_len == ENCAP_LEN_V6)
+		ret = encapsulate(skb, pkt, path, tos, vxlan_source_port(egress->hash), true);
 	else
-		return HAND_OVER;
-	if (done != TC_ACT_OK)
-		return done;
-	count(from, RECEIVED, in);
-	count(0, SENT, in);
-	return how == ALONE ? bpf_redirect_neigh(by->out->ifindex, 0, 0, 0) :
-			      bpf_redirect(by->out->ifindex, 0);
+		return TC_ACT_UNSPEC;
+	if (ret != TC_ACT_OK)
+		return ret;
+	count_packet(src_id, COUNTER_RX, pkt);
+	count_packet(UNDERLAY_PORT, COUNTER_TX, pkt);
+	return mode == MODE_STANDALONE ? bpf_redirect_neigh(egress->underlay->ifindex, 0, 0, 0) :
+					 bpf_redirect(egress->underlay->ifindex, 0);
 }
 
 // Sends a pod's packet to another node.
-static __always_inline int to_node(struct __sk_buff *skb, struct inner *in,
-				   const struct numbered *from, __u32 id, __u32 wire,
-				   enum carrying how)
+static __always_inline int forward_to_node(struct __sk_buff *skb, struct packet_info *pkt,
+					   const struct port_ref *src, __u32 hop_id, __u32 wire_len,
+					   enum fast_path_mode mode)
 {
-	struct departure by;
+	struct tunnel_egress egress;
 
-	if (!departs(in, id, wire, &by))
-		return HAND_OVER;
-	// The kernel's VXLAN device would choose among several ways by addresses alone.
-	if (by.way->summed)
-		return by.hop->ways == 1 ? over_overlay(skb, in, from, by.way) : HAND_OVER;
-	return is_open(skb, &by, wire, how) ? depart(skb, in, from->id, &by, how) : HAND_OVER;
+	if (!lookup_egress(pkt, hop_id, wire_len, &egress))
+		return TC_ACT_UNSPEC;
+	// With several ECMP paths, the kernel's VXLAN device would choose by addresses alone.
+	if (egress.path->needs_udp_csum)
+		return egress.hop->path_count == 1 ?
+			       redirect_to_vxlan_device(skb, pkt, src, egress.path) :
+			       TC_ACT_UNSPEC;
+	return egress_is_valid(skb, &egress, wire_len, mode) ?
+		       encap_and_redirect(skb, pkt, src->id, &egress, mode) :
+		       TC_ACT_UNSPEC;
 }
 
 #endif

@@ -1,360 +1,353 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Socket load balancing: connect() on a TCP socket gets a backend's address instead of the Service's, so its packets
-// need no NAT. getpeername() returns the Service's address. Needs Linux 5.8.
+// Socket load balancing: connect() on a TCP socket gets a backend's address instead of the
+// Service's, so its packets need no NAT. getpeername() returns the Service's address. Needs
+// Linux 5.8. router/src/bpf/socket_lb.rs mirrors the map types.
 //
-// UDP is left to NAT on packets, because a connected socket cannot be moved to another backend. Only a UDP socket to which
-// an older agent gave a backend, in the pinned maps, keeps it for as long as that backend serves.
+// UDP is left to NAT on packets, because a connected socket cannot be moved to another backend. The
+// exception is a UDP socket to which an older agent assigned a backend in the pinned maps. It keeps
+// that backend for as long as the backend serves.
 #include "lb_connections.h"
+#include "maps.h"
+#include "packet.h"
 
 #define MAX_SERVICES 65536
 #define MAX_BACKENDS 262144
 #define MAX_NAMESPACES 16384
-// What is remembered of clients and of datagrams; the oldest makes room.
-#define MAX_REMEMBERED 32768
+// The capacity of the session affinity map, and of each UDP map.
+#define MAX_LRU_ENTRIES 32768
 
 #define ALLOW 1
-#define SECOND 1000000000ULL
-// How often an entry that changes meanwhile is read.
-#define TRIES 4
+#define NSEC_PER_SEC 1000000000ULL
+// The number of attempts to read a Service entry that keeps changing.
+#define MAX_READ_ATTEMPTS 4
 
-// Who answers at a service's address. A group never changes: other backends are another group.
-struct front {
+// The backends of a Service address. A group is immutable: other backends make a new group.
+struct service_map_entry {
 	__u32 group;
-	__u32 backends; // how many; none: the Service is left to NAT
-	__u32 affinity; // seconds for which a client stays with its backend; 0: it does not
+	__u32 backend_count; // 0: the Service is left to NAT on packets
+	__u32 affinity_secs; // the session affinity timeout, or 0 for none
 };
 
-struct place {
+struct group_index_key {
 	__u32 group;
-	__u32 number; // from 0
+	__u32 index;
 };
 
-struct member {
+struct group_member_key {
 	__u32 group;
-	struct endpoint backend;
+	struct l4_addr backend;
 };
 
-// A socket, or a network namespace, and whom it asked.
-struct asked {
-	__u64 by; // its cookie
-	struct endpoint whom;
+struct socket_peer_key {
+	__u64 cookie; // of a socket, or of a network namespace in `clients`
+	struct l4_addr peer;
 	__u32 zero;
 };
 
-struct stay {
-	__u64 since; // CLOCK_MONOTONIC in nanoseconds
-	struct endpoint backend;
+struct affinity_entry {
+	__u64 last_used_ns; // CLOCK_MONOTONIC
+	struct l4_addr backend;
 	__u32 zero;
 };
 
-struct peer {
-	struct endpoint service;
-	struct endpoint backend;
+struct socket_translation {
+	struct l4_addr service;
+	struct l4_addr backend;
 };
 
-struct {
-	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(map_flags, BPF_F_NO_PREALLOC);
-	__uint(max_entries, MAX_SERVICES);
-	__type(key, struct endpoint);
-	__type(value, struct front);
-} fronts SEC(".maps");
+// Keyed by Service address.
+DEFINE_MAP_NO_PREALLOC(fronts, BPF_MAP_TYPE_HASH, MAX_SERVICES, struct l4_addr,
+		       struct service_map_entry);
 
-struct {
-	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(map_flags, BPF_F_NO_PREALLOC);
-	__uint(max_entries, MAX_BACKENDS);
-	__type(key, struct place);
-	__type(value, struct endpoint);
-} backends SEC(".maps");
+DEFINE_MAP_NO_PREALLOC(backends, BPF_MAP_TYPE_HASH, MAX_BACKENDS, struct group_index_key,
+		       struct l4_addr);
 
-// The backends of sticky groups by address, including those that only drain.
-struct {
-	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(map_flags, BPF_F_NO_PREALLOC);
-	__uint(max_entries, MAX_BACKENDS);
-	__type(key, struct member);
-	__type(value, __u32);
-} members SEC(".maps");
+// The set of backends in each sticky group, including those that only drain.
+DEFINE_MAP_NO_PREALLOC(members, BPF_MAP_TYPE_HASH, MAX_BACKENDS, struct group_member_key, __u32);
 
-// Network namespaces whose sockets are ours to translate, by their cookies.
-struct {
-	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(map_flags, BPF_F_NO_PREALLOC);
-	__uint(max_entries, MAX_NAMESPACES);
-	__type(key, __u64);
-	__type(value, __u32);
-} namespaces SEC(".maps");
+// The set of network namespaces whose sockets are load-balanced, keyed by cookie.
+DEFINE_MAP_NO_PREALLOC(namespaces, BPF_MAP_TYPE_HASH, MAX_NAMESPACES, __u64, __u32);
 
-// The maps below are the programs' own. They are pinned, and a successor goes on with them.
+// The programs write the maps below. They are pinned, so they survive agent restarts.
 
-// The backend that each namespace had last, by service.
-struct {
-	__uint(type, BPF_MAP_TYPE_LRU_HASH);
-	__uint(max_entries, MAX_REMEMBERED);
-	__type(key, struct asked);
-	__type(value, struct stay);
-} clients SEC(".maps");
+// Session affinity: the last backend for each network namespace and Service.
+DEFINE_MAP(clients, BPF_MAP_TYPE_LRU_HASH, MAX_LRU_ENTRIES, struct socket_peer_key,
+	   struct affinity_entry);
 
-// The backend that a socket sends datagrams to, by service.
-struct {
-	__uint(type, BPF_MAP_TYPE_LRU_HASH);
-	__uint(max_entries, MAX_REMEMBERED);
-	__type(key, struct asked);
-	__type(value, struct endpoint);
-} chosen SEC(".maps");
+// Maps a UDP socket and a Service to the backend that receives the socket's datagrams.
+DEFINE_MAP(chosen, BPF_MAP_TYPE_LRU_HASH, MAX_LRU_ENTRIES, struct socket_peer_key, struct l4_addr);
 
-// The service that a socket has asked, by the backend whose datagrams answer.
-struct {
-	__uint(type, BPF_MAP_TYPE_LRU_HASH);
-	__uint(max_entries, MAX_REMEMBERED);
-	__type(key, struct asked);
-	__type(value, struct endpoint);
-} answers SEC(".maps");
+// Maps a UDP socket and a backend to the Service that the backend's replies appear to come from.
+DEFINE_MAP(answers, BPF_MAP_TYPE_LRU_HASH, MAX_LRU_ENTRIES, struct socket_peer_key, struct l4_addr);
 
-// Whom a socket is connected to. This goes with the socket.
+// The Service and the backend of a connected socket.
 struct {
 	__uint(type, BPF_MAP_TYPE_SK_STORAGE);
 	__uint(map_flags, BPF_F_NO_PREALLOC);
 	__type(key, int);
-	__type(value, struct peer);
+	__type(value, struct socket_translation);
 } peers SEC(".maps");
 
-static __always_inline bool same_endpoint(const struct endpoint *a, const struct endpoint *b)
+static __always_inline bool l4_addr_equal(const struct l4_addr *a, const struct l4_addr *b)
 {
-	return same_address(a->address, b->address) && a->port == b->port && a->protocol == b->protocol;
+	return addr_equal(a->address, b->address) && a->port == b->port &&
+	       a->protocol == b->protocol;
 }
 
-// The address that a call is about.
-static __always_inline struct endpoint endpoint_of(struct bpf_sock_addr *call, bool v6)
+// Returns the address that the system call takes or returns.
+static __always_inline struct l4_addr get_user_addr(struct bpf_sock_addr *ctx, bool is_ipv6)
 {
-	struct endpoint at = {.port = call->user_port, .protocol = call->protocol};
+	struct l4_addr addr = { .port = ctx->user_port, .protocol = ctx->protocol };
 
-	if (v6) {
-		__u32 words[4] = {call->user_ip6[0], call->user_ip6[1], call->user_ip6[2], call->user_ip6[3]};
+	if (is_ipv6) {
+		__u32 words[4] = { ctx->user_ip6[0], ctx->user_ip6[1], ctx->user_ip6[2],
+				   ctx->user_ip6[3] };
 
-		__builtin_memcpy(at.address, words, 16);
+		__builtin_memcpy(addr.address, words, 16);
 	} else {
-		__u32 address = call->user_ip4;
+		__u32 ip4 = ctx->user_ip4;
 
-		map_v4(at.address, &address);
+		set_v4mapped(addr.address, &ip4);
 	}
-	return at;
+	return addr;
 }
 
-// Makes it about another address of the same family.
-static __always_inline void redirect(struct bpf_sock_addr *call, bool v6, const struct endpoint *to)
+// Replaces the system call's address with another one of the same family.
+static __always_inline void set_user_addr(struct bpf_sock_addr *ctx, bool is_ipv6,
+					  const struct l4_addr *addr)
 {
 	__u32 words[4];
 
-	__builtin_memcpy(words, to->address, 16);
-	if (v6) {
-		call->user_ip6[0] = words[0];
-		call->user_ip6[1] = words[1];
-		call->user_ip6[2] = words[2];
-		call->user_ip6[3] = words[3];
+	__builtin_memcpy(words, addr->address, 16);
+	if (is_ipv6) {
+		ctx->user_ip6[0] = words[0];
+		ctx->user_ip6[1] = words[1];
+		ctx->user_ip6[2] = words[2];
+		ctx->user_ip6[3] = words[3];
 	} else {
-		call->user_ip4 = words[3];
+		ctx->user_ip4 = words[3];
 	}
-	call->user_port = to->port;
+	ctx->user_port = addr->port;
 }
 
-// Finds out who answers at an address. The kernel may give an entry's memory to another while this reads it, so it is read
-// until it is twice the same.
-static __always_inline bool find_front(const struct endpoint *service, struct front *found)
+// Copies a Service's entry. The kernel may reuse an entry's memory during the copy, so this repeats
+// the lookup until two reads agree.
+static __always_inline bool lookup_service(const struct l4_addr *service,
+					   struct service_map_entry *copy)
 {
-	struct front *front = bpf_map_lookup_elem(&fronts, service);
+	struct service_map_entry *entry = bpf_map_lookup_elem(&fronts, service);
 
-	for (int i = 0; front && i < TRIES; i++) {
-		*found = *front;
-		front = bpf_map_lookup_elem(&fronts, service);
-		if (front && front->group == found->group && front->backends == found->backends &&
-		    front->affinity == found->affinity)
+	for (int i = 0; entry && i < MAX_READ_ATTEMPTS; i++) {
+		*copy = *entry;
+		entry = bpf_map_lookup_elem(&fronts, service);
+		if (entry && entry->group == copy->group &&
+		    entry->backend_count == copy->backend_count &&
+		    entry->affinity_secs == copy->affinity_secs)
 			return true;
 	}
 	return false;
 }
 
-static __always_inline bool is_served(struct bpf_sock_addr *call)
+static __always_inline bool netns_is_balanced(struct bpf_sock_addr *ctx)
 {
-	__u64 namespace = bpf_get_netns_cookie(call);
+	__u64 cookie = bpf_get_netns_cookie(ctx);
 
-	return bpf_map_lookup_elem(&namespaces, &namespace);
+	return bpf_map_lookup_elem(&namespaces, &cookie);
 }
 
-static __always_inline bool is_member(__u32 group, const struct endpoint *backend)
+static __always_inline bool is_group_member(__u32 group, const struct l4_addr *backend)
 {
-	struct member member = {.group = group, .backend = *backend};
+	struct group_member_key key = { .group = group, .backend = *backend };
 
-	return bpf_map_lookup_elem(&members, &member);
+	return bpf_map_lookup_elem(&members, &key);
 }
 
-// Any backend. A connection goes to the one of two that has fewer from this node: two are enough to keep all of them about
-// equally busy (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", IEEE TPDS 12, 2001).
-static __always_inline bool any_backend(const struct front *front, struct endpoint *backend)
+// Picks a random backend. With `balances`, picks two and takes the one with fewer connections from
+// this node. Two choices are enough to keep the load about even (Mitzenmacher, "The Power of Two
+// Choices in Randomized Load Balancing", IEEE TPDS 12, 2001).
+static __always_inline bool select_random_backend(const struct service_map_entry *entry,
+						  struct l4_addr *backend)
 {
-	struct place place = {.group = front->group, .number = bpf_get_prandom_u32() % front->backends};
-	struct endpoint *found = bpf_map_lookup_elem(&backends, &place), *other = 0;
+	struct group_index_key key = {
+		.group = entry->group,
+		.index = bpf_get_prandom_u32() % entry->backend_count,
+	};
+	struct l4_addr *best = bpf_map_lookup_elem(&backends, &key), *other = 0;
 
-	if (!found)
+	if (!best)
 		return false;
-	if (balances && front->backends > 1) {
-		place.number += 1 + bpf_get_prandom_u32() % (front->backends - 1);
-		place.number %= front->backends;
-		other = bpf_map_lookup_elem(&backends, &place);
+	if (balances && entry->backend_count > 1) {
+		key.index += 1 + bpf_get_prandom_u32() % (entry->backend_count - 1);
+		key.index %= entry->backend_count;
+		other = bpf_map_lookup_elem(&backends, &key);
 	}
-	if (other && connections_of(other) < connections_of(found))
-		found = other;
-	*backend = *found;
+	if (other && connection_count(other) < connection_count(best))
+		best = other;
+	*backend = *best;
 	return true;
 }
 
-// The backend that this client had last, if it is to stay there; any other otherwise.
-static __always_inline bool lasting_backend(struct bpf_sock_addr *call, const struct endpoint *service,
-					    const struct front *front, struct endpoint *backend)
+// Picks the client's last backend, unless the affinity has expired or the backend has left the
+// group. A client is a network namespace.
+static __always_inline bool select_affinity_backend(struct bpf_sock_addr *ctx,
+						    const struct l4_addr *service,
+						    const struct service_map_entry *entry,
+						    struct l4_addr *backend)
 {
-	struct asked client = {.by = bpf_get_netns_cookie(call), .whom = *service};
-	struct stay *last = bpf_map_lookup_elem(&clients, &client);
-	struct stay stay = {.since = bpf_ktime_get_ns()};
+	struct socket_peer_key key = { .cookie = bpf_get_netns_cookie(ctx), .peer = *service };
+	struct affinity_entry *last = bpf_map_lookup_elem(&clients, &key);
+	struct affinity_entry new = { .last_used_ns = bpf_ktime_get_ns() };
 
-	if (last && stay.since - last->since < front->affinity * SECOND)
-		stay.backend = last->backend;
-	if (!is_member(front->group, &stay.backend) && !any_backend(front, &stay.backend))
+	if (last && new.last_used_ns - last->last_used_ns < entry->affinity_secs * NSEC_PER_SEC)
+		new.backend = last->backend;
+	if (!is_group_member(entry->group, &new.backend) &&
+	    !select_random_backend(entry, &new.backend))
 		return false;
-	bpf_map_update_elem(&clients, &client, &stay, BPF_ANY);
-	*backend = stay.backend;
+	bpf_map_update_elem(&clients, &key, &new, BPF_ANY);
+	*backend = new.backend;
 	return true;
 }
 
-static __always_inline bool choose(struct bpf_sock_addr *call, const struct endpoint *service,
-				   const struct front *front, struct endpoint *backend)
+static __always_inline bool select_backend(struct bpf_sock_addr *ctx, const struct l4_addr *service,
+					   const struct service_map_entry *entry,
+					   struct l4_addr *backend)
 {
-	if (front->affinity)
-		return lasting_backend(call, service, front, backend);
-	return any_backend(front, backend);
+	if (entry->affinity_secs)
+		return select_affinity_backend(ctx, service, entry, backend);
+	return select_random_backend(entry, backend);
 }
 
-static __always_inline bool connect_to_service(struct bpf_sock_addr *call, bool v6, const struct endpoint *service,
-					       const struct front *front)
+static __always_inline bool connect_to_service(struct bpf_sock_addr *ctx, bool is_ipv6,
+					       const struct l4_addr *service,
+					       const struct service_map_entry *entry)
 {
-	struct peer peer = {.service = *service};
+	struct socket_translation translation = { .service = *service };
 
-	if (!choose(call, service, front, &peer.backend))
+	if (!select_backend(ctx, service, entry, &translation.backend))
 		return false;
-	// It may have been connected to another before.
-	bpf_sk_storage_delete(&peers, call->sk);
-	bpf_sk_storage_get(&peers, call->sk, &peer, BPF_SK_STORAGE_GET_F_CREATE);
-	redirect(call, v6, &peer.backend);
+	// The socket may still have an entry from an earlier connect().
+	bpf_sk_storage_delete(&peers, ctx->sk);
+	bpf_sk_storage_get(&peers, ctx->sk, &translation, BPF_SK_STORAGE_GET_F_CREATE);
+	set_user_addr(ctx, is_ipv6, &translation.backend);
 	return true;
 }
 
-static __always_inline int on_connect(struct bpf_sock_addr *call, bool v6)
+static __always_inline int on_connect(struct bpf_sock_addr *ctx, bool is_ipv6)
 {
-	struct endpoint service = endpoint_of(call, v6);
-	struct front front;
+	struct l4_addr service = get_user_addr(ctx, is_ipv6);
+	struct service_map_entry entry;
 
-	if (find_front(&service, &front)) {
+	if (lookup_service(&service, &entry)) {
 		if (service.protocol == IPPROTO_UDP) {
-			// From here on the socket accepts only replies from the Service's address.
-			struct asked asked = {.by = bpf_get_socket_cookie(call), .whom = service};
+			// Once connected, the socket accepts only replies from the Service address.
+			struct socket_peer_key key = {
+				.cookie = bpf_get_socket_cookie(ctx),
+				.peer = service,
+			};
 
-			bpf_map_delete_elem(&chosen, &asked);
-		} else if (front.backends && is_served(call) && connect_to_service(call, v6, &service, &front)) {
+			bpf_map_delete_elem(&chosen, &key);
+		} else if (entry.backend_count && netns_is_balanced(ctx) &&
+			   connect_to_service(ctx, is_ipv6, &service, &entry)) {
 			return ALLOW;
 		}
 	}
-	bpf_sk_storage_delete(&peers, call->sk);
+	bpf_sk_storage_delete(&peers, ctx->sk);
 	return ALLOW;
 }
 
-// Makes a socket's datagrams from this backend appear to come from this Service. Two Services can share a backend.
-static __always_inline void expect_replies(__u64 socket, const struct endpoint *backend, const struct endpoint *service)
+// Makes a socket's datagrams from this backend appear to come from this Service. Two Services can
+// share a backend.
+static __always_inline void expect_replies(__u64 cookie, const struct l4_addr *backend,
+					   const struct l4_addr *service)
 {
-	struct asked asked = {.by = socket, .whom = *backend};
-	struct endpoint *known = bpf_map_lookup_elem(&answers, &asked);
+	struct socket_peer_key key = { .cookie = cookie, .peer = *backend };
+	struct l4_addr *current = bpf_map_lookup_elem(&answers, &key);
 
-	if (!known || !same_endpoint(known, service))
-		bpf_map_update_elem(&answers, &asked, service, BPF_ANY);
+	if (!current || !l4_addr_equal(current, service))
+		bpf_map_update_elem(&answers, &key, service, BPF_ANY);
 }
 
 // Sends a datagram to the backend that its socket already has, if that backend still serves.
-static __always_inline int on_send(struct bpf_sock_addr *call, bool v6)
+static __always_inline int on_sendmsg(struct bpf_sock_addr *ctx, bool is_ipv6)
 {
-	struct asked asked = {.whom = endpoint_of(call, v6)};
-	struct endpoint *before, backend;
-	struct front front;
+	struct socket_peer_key key = { .peer = get_user_addr(ctx, is_ipv6) };
+	struct l4_addr *assigned, backend;
+	struct service_map_entry entry;
 
-	if (!find_front(&asked.whom, &front))
+	if (!lookup_service(&key.peer, &entry))
 		return ALLOW;
-	asked.by = bpf_get_socket_cookie(call);
-	before = bpf_map_lookup_elem(&chosen, &asked);
-	if (!before)
+	key.cookie = bpf_get_socket_cookie(ctx);
+	assigned = bpf_map_lookup_elem(&chosen, &key);
+	if (!assigned)
 		return ALLOW;
-	backend = *before;
-	if (is_member(front.group, &backend)) {
-		expect_replies(asked.by, &backend, &asked.whom);
-		redirect(call, v6, &backend);
+	backend = *assigned;
+	if (is_group_member(entry.group, &backend)) {
+		expect_replies(key.cookie, &backend, &key.peer);
+		set_user_addr(ctx, is_ipv6, &backend);
 	} else {
 		// The flow must not jump back if the backend returns.
-		bpf_map_delete_elem(&chosen, &asked);
+		bpf_map_delete_elem(&chosen, &key);
 	}
 	return ALLOW;
 }
 
-static __always_inline int on_receive(struct bpf_sock_addr *call, bool v6)
+static __always_inline int on_recvmsg(struct bpf_sock_addr *ctx, bool is_ipv6)
 {
-	struct asked asked = {.by = bpf_get_socket_cookie(call), .whom = endpoint_of(call, v6)};
-	struct endpoint *service = bpf_map_lookup_elem(&answers, &asked);
+	struct socket_peer_key key = {
+		.cookie = bpf_get_socket_cookie(ctx),
+		.peer = get_user_addr(ctx, is_ipv6),
+	};
+	struct l4_addr *service = bpf_map_lookup_elem(&answers, &key);
 
 	if (service)
-		redirect(call, v6, service);
+		set_user_addr(ctx, is_ipv6, service);
 	return ALLOW;
 }
 
-static __always_inline int on_peer_name(struct bpf_sock_addr *call, bool v6)
+static __always_inline int on_getpeername(struct bpf_sock_addr *ctx, bool is_ipv6)
 {
-	struct peer *peer = bpf_sk_storage_get(&peers, call->sk, 0, 0);
-	struct endpoint connected = endpoint_of(call, v6);
+	struct socket_translation *translation = bpf_sk_storage_get(&peers, ctx->sk, 0, 0);
+	struct l4_addr peer = get_user_addr(ctx, is_ipv6);
 
-	if (peer && same_endpoint(&peer->backend, &connected))
-		redirect(call, v6, &peer->service);
+	if (translation && l4_addr_equal(&translation->backend, &peer))
+		set_user_addr(ctx, is_ipv6, &translation->service);
 	return ALLOW;
 }
 
-// What becomes of a connection that a socket has begun. The socket was told its backend just before.
+// Counts a connection from its SYN until it closes. `on_connect` has already selected the backend.
 SEC("sockops")
-int viaduct_sockops(struct bpf_sock_ops *call)
+int viaduct_sockops(struct bpf_sock_ops *ctx)
 {
-	struct bpf_sock *socket = call->sk;
-	struct peer *peer;
+	struct bpf_sock *sk = ctx->sk;
+	struct socket_translation *translation;
 
-	if (!socket)
+	if (!sk)
 		return ALLOW;
-	if (call->op == BPF_SOCK_OPS_TCP_CONNECT_CB) {
-		peer = bpf_sk_storage_get(&peers, socket, 0, 0);
-		if (peer)
-			count_connection(call, socket, &peer->backend);
-	} else if (call->op == BPF_SOCK_OPS_STATE_CB && call->args[1] == BPF_TCP_CLOSE) {
-		discount_connection(socket);
+	if (ctx->op == BPF_SOCK_OPS_TCP_CONNECT_CB) {
+		translation = bpf_sk_storage_get(&peers, sk, 0, 0);
+		if (translation)
+			count_connection(ctx, sk, &translation->backend);
+	} else if (ctx->op == BPF_SOCK_OPS_STATE_CB && ctx->args[1] == BPF_TCP_CLOSE) {
+		uncount_connection(sk);
 	}
 	return ALLOW;
 }
 
-#define HOOK(name, does, v6)                            \
-	SEC("cgroup/" #name)                            \
-	int viaduct_##name(struct bpf_sock_addr *call)  \
-	{                                               \
-		return does(call, v6);                  \
+#define SOCK_ADDR_PROGRAM(name, handler, is_ipv6) \
+	SEC("cgroup/" #name) \
+	int viaduct_##name(struct bpf_sock_addr *ctx) \
+	{ \
+		return handler(ctx, is_ipv6); \
 	}
 
-HOOK(connect4, on_connect, false)
-HOOK(connect6, on_connect, true)
-HOOK(sendmsg4, on_send, false)
-HOOK(sendmsg6, on_send, true)
-HOOK(recvmsg4, on_receive, false)
-HOOK(recvmsg6, on_receive, true)
-HOOK(getpeername4, on_peer_name, false)
-HOOK(getpeername6, on_peer_name, true)
+SOCK_ADDR_PROGRAM(connect4, on_connect, false)
+SOCK_ADDR_PROGRAM(connect6, on_connect, true)
+SOCK_ADDR_PROGRAM(sendmsg4, on_sendmsg, false)
+SOCK_ADDR_PROGRAM(sendmsg6, on_sendmsg, true)
+SOCK_ADDR_PROGRAM(recvmsg4, on_recvmsg, false)
+SOCK_ADDR_PROGRAM(recvmsg6, on_recvmsg, true)
+SOCK_ADDR_PROGRAM(getpeername4, on_getpeername, false)
+SOCK_ADDR_PROGRAM(getpeername6, on_getpeername, true)
 
 char LICENSE[] SEC("license") = "Dual MIT/GPL";

@@ -1,91 +1,103 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Hooks without a daemon. What is settled stays so, and is carried on; but nobody follows the kernel's
-// neighbours, routes and devices for hooks any more, so they ask the kernel itself.
-#ifndef VIADUCT_ALONE_H
-#define VIADUCT_ALONE_H
+// Forwarding without the agent. The fast path keeps its entries, but nothing updates them when the
+// kernel's neighbours, routes or devices change. The programs therefore query the kernel directly.
+#ifndef VIADUCT_STANDALONE_H
+#define VIADUCT_STANDALONE_H
 
 #include "fib.h"
+#include "heartbeat.h"
+#include "scratch.h"
 #include "upcall.h"
 
-// How hooks carry what is settled.
-enum carrying {
-	NOT,
-	LED,   // by headers that the daemon keeps true
-	ALONE, // by the kernel's neighbours: the daemon has ended, or hangs
+// The kernel's UAPI headers do not define these.
+#define AF_INET 2
+#define AF_INET6 10
+
+enum fast_path_mode {
+	MODE_OFF,
+	MODE_MANAGED, // the agent keeps the prebuilt headers up to date
+	MODE_STANDALONE, // the agent has exited or hangs, so the kernel resolves neighbours
 };
 
-// Where nothing may pass without the daemon, its end is seen at once by its socket.
-static __always_inline enum carrying carrying(void)
+// When failing closed, this also checks worker 0's socket, to detect the agent's exit immediately.
+static __always_inline enum fast_path_mode current_mode(void)
 {
 	__u32 worker = 0;
-	struct trunk *trunk;
+	struct upcall_entry *veth;
 
 	if (!settled)
-		return NOT;
+		return MODE_OFF;
 	if (!fail_closed)
-		return lives(worker) ? LED : ALONE;
-	trunk = bpf_map_lookup_elem(&trunks, &worker);
-	return lives(worker) && trunk && bpf_map_lookup_elem(&xsks, &trunk->slot) ? LED : NOT;
+		return worker_is_alive(worker) ? MODE_MANAGED : MODE_STANDALONE;
+	veth = bpf_map_lookup_elem(&trunks, &worker);
+	return worker_is_alive(worker) && veth && bpf_map_lookup_elem(&xsks, &veth->xsk_slot) ?
+		       MODE_MANAGED :
+		       MODE_OFF;
 }
 
-// Whether there is such an interface still: what is redirected to one that has gone is lost. Where the kernel does not say,
-// it carries the packet itself.
-static __always_inline bool is_there(struct __sk_buff *skb, __u32 ifindex)
+// Returns whether an interface still exists, since a redirect to a deleted one loses the packet.
+// Kernels before 5.13 cannot be queried, so the result is false and the kernel forwards the packet.
+static __always_inline bool interface_exists(struct __sk_buff *skb, __u32 ifindex)
 {
 	__u32 mtu = 0;
 
 	return has_5_13 && bpf_check_mtu(skb, ifindex, &mtu, 0, 0) >= 0;
 }
 
-// Begins to ask the kernel for its way of a packet of so many bytes (IP), as if it came by this packet's interface.
-static __always_inline struct bpf_fib_lookup *begin_route(struct __sk_buff *skb, __u8 protocol, __u32 length)
+// Prepares a kernel route lookup for an IP packet of `length` bytes that arrives on the skb's
+// interface. The caller adds the addresses.
+static __always_inline struct bpf_fib_lookup *init_fib_params(struct __sk_buff *skb, __u8 protocol,
+							      __u32 length)
 {
-	struct desk *desk = own_desk();
+	struct scratch *scratch = get_scratch();
 
-	if (!desk)
+	if (!scratch)
 		return 0;
-	__builtin_memset(&desk->route, 0, sizeof(desk->route));
-	desk->route.l4_protocol = protocol;
-	desk->route.ifindex = skb->ifindex;
-	desk->route.tot_len = length;
-	return &desk->route;
+	__builtin_memset(&scratch->fib_params, 0, sizeof(scratch->fib_params));
+	scratch->fib_params.l4_protocol = protocol;
+	scratch->fib_params.ifindex = skb->ifindex;
+	scratch->fib_params.tot_len = length;
+	return &scratch->fib_params;
 }
 
-static __always_inline long find_route(struct __sk_buff *skb, struct bpf_fib_lookup *to)
+static __always_inline long kernel_fib_lookup(struct __sk_buff *skb, struct bpf_fib_lookup *params)
 {
-	long found = bpf_fib_lookup(skb, to, sizeof(*to), BPF_FIB_LOOKUP_SKIP_NEIGH);
+	long ret = bpf_fib_lookup(skb, params, sizeof(*params), BPF_FIB_LOOKUP_SKIP_NEIGH);
 
-	// Kernels before 6.3 may not know the flag. They find a way only while its neighbour is known.
-	return found < 0 ? bpf_fib_lookup(skb, to, sizeof(*to), 0) : found;
+	// Kernels before 6.3 may reject the flag. Without it, the neighbour must be resolved too.
+	return ret < 0 ? bpf_fib_lookup(skb, params, sizeof(*params), 0) : ret;
 }
 
-// Whether the kernel sends to the end of a tunnel by the underlay, and so long a packet (IP, in bytes).
-// Otherwise its own VXLAN device knows a way, or nobody does. Of an interface that does not forward,
-// the kernel does not say: the VXLAN device carries none of its packets either.
-static __always_inline bool leads_out(struct __sk_buff *skb, const struct way *way, __u32 underlay,
-				      __u32 length)
+// Returns whether the kernel routes an outer IP packet of `length` bytes to the path's VTEP through
+// the underlay interface. If not, the packet is left to the kernel's VXLAN device.
+//
+// The kernel refuses the lookup if forwarding is disabled on the ingress interface. That counts as
+// success, because the kernel fallback would not forward the packet either.
+static __always_inline bool kernel_routes_to_vtep(struct __sk_buff *skb,
+						  const struct tunnel_path *path,
+						  __u32 underlay_ifindex, __u32 length)
 {
-	struct bpf_fib_lookup *to = begin_route(skb, IPPROTO_UDP, length);
-	const void *ip = way->header + ETH_HLEN;
-	long found;
+	struct bpf_fib_lookup *params = init_fib_params(skb, IPPROTO_UDP, length);
+	const void *ip = path->header + ETH_HLEN;
+	long ret;
 
-	if (!to)
+	if (!params)
 		return false;
-	if (way->length == HEADER_V4) {
+	if (path->header_len == ENCAP_LEN_V4) {
 		const struct iphdr *ip4 = ip;
-		to->family = 2; // AF_INET
-		to->ipv4_src = ip4->saddr;
-		to->ipv4_dst = ip4->daddr;
+		params->family = AF_INET;
+		params->ipv4_src = ip4->saddr;
+		params->ipv4_dst = ip4->daddr;
 	} else {
 		const struct ipv6hdr *ip6 = ip;
-		to->family = 10; // AF_INET6
-		__builtin_memcpy(to->ipv6_src, &ip6->saddr, 16);
-		__builtin_memcpy(to->ipv6_dst, &ip6->daddr, 16);
+		params->family = AF_INET6;
+		__builtin_memcpy(params->ipv6_src, &ip6->saddr, 16);
+		__builtin_memcpy(params->ipv6_dst, &ip6->daddr, 16);
 	}
-	found = find_route(skb, to);
-	return found == BPF_FIB_LKUP_RET_FWD_DISABLED ||
-	       (found == BPF_FIB_LKUP_RET_SUCCESS && to->ifindex == underlay);
+	ret = kernel_fib_lookup(skb, params);
+	return ret == BPF_FIB_LKUP_RET_FWD_DISABLED ||
+	       (ret == BPF_FIB_LKUP_RET_SUCCESS && params->ifindex == underlay_ifindex);
 }
 
 #endif

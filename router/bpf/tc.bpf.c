@@ -1,57 +1,46 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Hooks in tc. The first tier: what is settled is checked, rewritten and sent on where it arrives. It
-// drops nothing but what it has begun to rewrite and cannot end. Everything else is handed over
-// untouched, and the rules of the pinholes say to whom: to a worker by the trunk, or to the kernel.
+// The tc programs. The fast path validates, rewrites and redirects a packet on the interface where
+// it arrives. It drops only packets that it has started to rewrite and cannot finish. Any other
+// packet goes unmodified to the steering filter (steering.h), and from there to a worker or the
+// kernel.
 //
-// The large steps are global functions, which the verifier checks once. Inlined, they are checked for
-// each state of their caller: Linux 7.3 then needs twelve seconds for these programs.
-#include "redirect.h"
+// TC_ACT_UNSPEC, which equals TCX_NEXT, passes a packet to the next program or to the stack. The
+// fast-path functions return it for a packet that they did not forward.
+#include "decap.h"
 #include "flows.h"
 #include "interlock.h"
+#include "marks.h"
 #include "nat_offload.h"
-#include "decap.h"
+#include "redirect.h"
 #include "steering.h"
-#include "fib.h"
 #include "upcall.h"
 
-// For how long a packet may be on its way through the kernel's VXLAN device: queues of one softirq.
-#define ON_THE_WAY_NS 4000000
+// The longest time that a packet takes through the kernel's VXLAN device. It waits only in the
+// queues of one softirq.
+#define VXLAN_DEVICE_TRANSIT_NS 4000000
 
-// When a merged packet of a flow came last.
-struct {
-	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(max_entries, FLOWS_APART);
-	__type(key, __u32);
-	__type(value, __u64);
-} merged_at SEC(".maps");
+// The arrival time of each flow bucket's last GRO packet.
+DEFINE_ARRAY(merged_at, FLOW_BUCKETS, __u64);
 
-// A packet that the kernel's VXLAN device takes apart, and the hook there delivers.
-#define BY_OVERLAY (-2)
-// The same, but that hook translates it first, and counts it for its flow.
-#define TRANSLATED_BY_OVERLAY (-3)
-// The mark of such a packet (fib/src/ids.rs), which our firewall rules know, too.
-volatile const __u32 checked_mark;
-// The mark of one for this node itself, whose sender was checked: likewise.
-volatile const __u32 known_mark;
-// The marks of what the kernel has translated on its way to a backend, of answers to that, and of what may be one.
-volatile const __u32 translated_mark;
-volatile const __u32 answer_mark;
-volatile const __u32 maybe_mark;
-// Of kernel 6.4 (include/uapi/linux/bpf.h); headers of user space may be older.
-#define DECAP_L3_IPV4 (1ULL << 7)
-#define DECAP_L3_IPV6 (1ULL << 8)
+// Additional results of `fast_path_from_underlay`. In both cases, the kernel's VXLAN device
+// decapsulates the packet.
+//
+// The program on that device delivers the packet.
+#define VIA_VXLAN_DEVICE (-2)
+// The program on that device also applies NAT, and counts the packet for its flow.
+#define NAT_VIA_VXLAN_DEVICE (-3)
 
-static __always_inline int in_tc(enum verdict verdict)
+static __always_inline int to_tc_action(enum verdict verdict)
 {
-	if (verdict == GIVEN)
+	if (verdict == VERDICT_UPCALL)
 		return TC_ACT_REDIRECT;
-	return verdict == DROP ? TC_ACT_SHOT : HAND_OVER;
+	return verdict == VERDICT_DROP ? TC_ACT_SHOT : TC_ACT_UNSPEC;
 }
 
-static __always_inline struct view view_of_skb(struct __sk_buff *skb, __u32 ifindex)
+static __always_inline struct packet_view skb_view(struct __sk_buff *skb, __u32 ifindex)
 {
-	return (struct view){
+	return (struct packet_view){
 		.ctx = skb,
 		.data = (void *)(long)skb->data,
 		.end = (void *)(long)skb->data_end,
@@ -59,335 +48,343 @@ static __always_inline struct view view_of_skb(struct __sk_buff *skb, __u32 ifin
 	};
 }
 
-// Carries what is the kernel's otherwise, if that has to be translated and hooks may.
-static __always_inline int carry_for_kernel(struct __sk_buff *skb, const struct inner *in,
-					    const struct numbered *from, enum carrying how)
+// Forwards a pod's packet that would otherwise go to the kernel, if its NAT is offloaded.
+static __always_inline int nat_from_pod(struct __sk_buff *skb, const struct packet_info *pkt,
+					const struct port_ref *src, enum fast_path_mode mode)
 {
-	struct desk *desk;
+	struct scratch *scratch;
 
-	if (!hooks_translate() || !is_free(from->port))
-		return HAND_OVER;
-	desk = own_desk();
-	if (!desk)
-		return HAND_OVER;
-	desk->in = *in;
-	return carry_translated(skb, from->id, how);
+	if (!nat_offload_active() || !port_allows_nat_offload(src->port))
+		return TC_ACT_UNSPEC;
+	scratch = get_scratch();
+	if (!scratch)
+		return TC_ACT_UNSPEC;
+	scratch->pkt = *pkt;
+	return nat_forward(skb, src->id, mode);
 }
 
-// Carries what a pod has sent, if that is settled.
-static __always_inline int carry_from_pod(struct __sk_buff *skb, __u32 ifindex, enum carrying how)
+// Validates a pod's packet, and forwards it if the fast path has a route for it.
+static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifindex,
+					      enum fast_path_mode mode)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
-	struct numbered from = port_of_link(ifindex), to;
+	struct port_ref src = lookup_port_by_ifindex(ifindex), dst;
 	struct ethhdr *eth = data;
-	struct where owner, goal;
-	struct inner in = {};
-	bool kernels;
-	__u32 wire;
+	struct route src_route, dst_route;
+	struct packet_info pkt = {};
+	bool is_nat_reply;
+	__u32 wire_len;
 
-	// A tag beside the packet is lost by a redirect, or lands on the outer frame.
-	if (!from.port || !from.port->from || skb->vlan_present || (void *)(eth + 1) > end)
-		return HAND_OVER;
-	if (!same_mac(eth->h_source, from.port->mac) ||
-	    !same_mac(eth->h_dest, from.port->gateway_mac) || !read_inner(eth, end, &in) ||
-	    skb->len != sizeof(*eth) + in.length || in.hops <= 1)
-		return HAND_OVER;
-	owner = where_is(from.port->network, from.port->vni, &in.source);
-	if (owner.kind != HERE || owner.id != from.id)
-		return HAND_OVER;
-	if (from.port->policed && !is_permitted(&in, (void *)(eth + 1) + in.header, end))
-		return HAND_OVER;
-	kernels = from.port->network == DEFAULT_NETWORK && is_kernels(&in, true);
-	wire = on_the_wire(skb, eth + 1, end, &in);
-	know(&in, ifindex, 0);
-	goal = where_is(from.port->network, from.port->vni, &in.destination);
-	if (goal.kind == THERE && goal.in_cluster)
-		return to_node(skb, &in, &from, goal.id, wire, how);
-	if (goal.kind == NOWHERE || kernels)
-		return carry_for_kernel(skb, &in, &from, how);
-	to = port_of(goal.id);
-	if (goal.kind != HERE || !takes(skb, to.port, wire, how))
-		return HAND_OVER;
-	if (to.port->policed && !from.port->policed &&
-	    !is_permitted(&in, (void *)(eth + 1) + in.header, end))
-		return HAND_OVER;
-	return deliver(skb, &in, from.id, &to);
+	// A redirect would lose an offloaded VLAN tag, or apply it to the outer frame.
+	if (!src.port || !src.port->forward_from || skb->vlan_present || (void *)(eth + 1) > end)
+		return TC_ACT_UNSPEC;
+	if (!mac_equal(eth->h_source, src.port->mac) ||
+	    !mac_equal(eth->h_dest, src.port->gateway_mac) || !parse_packet(eth, end, &pkt) ||
+	    skb->len != sizeof(*eth) + pkt.length || pkt.ttl <= 1)
+		return TC_ACT_UNSPEC;
+	src_route = lookup_route(src.port->network, src.port->vni, &pkt.saddr);
+	if (src_route.type != ROUTE_LOCAL || src_route.id != src.id)
+		return TC_ACT_UNSPEC;
+	if (src.port->policy_enforced &&
+	    !policy_allows_fast_path(&pkt, (void *)(eth + 1) + pkt.ip_hlen, end))
+		return TC_ACT_UNSPEC;
+	is_nat_reply = src.port->network == DEFAULT_NETWORK && needs_reverse_nat(&pkt, true);
+	wire_len = measure_wire_len(skb, eth + 1, end, &pkt);
+	trace_set_flow(&pkt, ifindex, 0);
+	dst_route = lookup_route(src.port->network, src.port->vni, &pkt.daddr);
+	if (dst_route.type == ROUTE_REMOTE && dst_route.in_cluster)
+		return forward_to_node(skb, &pkt, &src, dst_route.id, wire_len, mode);
+	if (dst_route.type == ROUTE_NONE || is_nat_reply)
+		return nat_from_pod(skb, &pkt, &src, mode);
+	dst = lookup_port(dst_route.id);
+	if (dst_route.type != ROUTE_LOCAL || !can_deliver(skb, dst.port, wire_len, mode))
+		return TC_ACT_UNSPEC;
+	if (dst.port->policy_enforced && !src.port->policy_enforced &&
+	    !policy_allows_fast_path(&pkt, (void *)(eth + 1) + pkt.ip_hlen, end))
+		return TC_ACT_UNSPEC;
+	return deliver(skb, &pkt, src.id, &dst);
 }
 
-// Takes a priority tag off that is beside the packet: it names no VLAN (VID 0). False: the packet is
-// in a VLAN.
-static __always_inline bool untag(struct __sk_buff *skb)
+// Removes offloaded priority tags (VID 0). Returns false if the packet is in a VLAN.
+static __always_inline bool pop_priority_tags(struct __sk_buff *skb)
 {
 #pragma unroll
-	for (int i = 0; i < MAX_TAGS && skb->vlan_present; i++) {
-		if ((skb->vlan_tci & VLAN_ID) || bpf_skb_vlan_pop(skb))
+	for (int i = 0; i < MAX_VLAN_TAGS && skb->vlan_present; i++) {
+		if ((skb->vlan_tci & VLAN_VID_MASK) || bpf_skb_vlan_pop(skb))
 			return false;
 	}
 	return !skb->vlan_present;
 }
 
-// The same for a tunnel packet with its outer headers.
-static __always_inline __u32 headers_of_tunnel(const void *data, const void *end)
+// Like `headers_len`, for a VXLAN packet including its outer headers.
+static __always_inline __u32 tunnel_headers_len(const void *data, const void *end)
 {
 	const struct ethhdr *eth = data;
 
 	if ((const void *)(eth + 1) > end)
-		return HEADERS;
+		return MAX_HEADERS_LEN;
 	if (eth->h_proto == bpf_htons(ETH_P_IP))
-		return HEADER_V4 - ETH_HLEN + headers_of(data + HEADER_V4 - ETH_HLEN, end);
-	return HEADER_V6 - ETH_HLEN + headers_of(data + HEADER_V6 - ETH_HLEN, end);
+		return ENCAP_LEN_V4 - ETH_HLEN + headers_len(data + ENCAP_LEN_V4 - ETH_HLEN, end);
+	return ENCAP_LEN_V6 - ETH_HLEN + headers_len(data + ENCAP_LEN_V6 - ETH_HLEN, end);
 }
 
-// Says whose a pod's packet is that hooks do not carry.
-__noinline int hand_over(struct __sk_buff *skb, __u32 ifindex)
+// Steers a pod's packet that the fast path did not forward. Returns an `enum verdict`.
+__noinline int tc_steer_from_pod(struct __sk_buff *skb, __u32 ifindex)
 {
-	struct device *dev = bpf_map_lookup_elem(&devices, &ifindex);
+	struct device_entry *dev = bpf_map_lookup_elem(&devices, &ifindex);
 	enum verdict verdict;
-	struct view packet;
+	struct packet_view view;
 
 	if (!dev)
-		return PASS;
-	if (!untag(skb))
-		return drop(VLAN_TAGGED);
-	pull(skb, HEADERS);
-	packet = view_of_skb(skb, ifindex);
-	verdict = from_pod(&packet, dev, to_trunk);
-	if (verdict == ANSWERS || verdict == MAY_ANSWER)
-		skb->mark = verdict == ANSWERS ? answer_mark : maybe_mark;
-	if (dev->policed)
-		require_judgement(skb);
+		return VERDICT_PASS;
+	if (!pop_priority_tags(skb))
+		return drop(OUTCOME_VLAN_TAGGED);
+	pull_headers(skb, MAX_HEADERS_LEN);
+	view = skb_view(skb, ifindex);
+	verdict = steer_from_pod(&view, dev, upcall_via_veth);
+	if (verdict == VERDICT_NAT_REPLY || verdict == VERDICT_MAYBE_NAT_REPLY)
+		skb->mark = verdict == VERDICT_NAT_REPLY ? answer_mark : maybe_mark;
+	if (dev->policy_enforced)
+		require_policy_evaluation(skb);
 	return verdict;
 }
 
-// Host end of a pod's veth.
+// Ingress of a pod's host-side veth.
 SEC("classifier")
 int viaduct_tc_pod(struct __sk_buff *skb)
 {
 	__u32 ifindex = skb->ifindex;
-	enum carrying how = carrying();
-	int carried = HAND_OVER;
+	enum fast_path_mode mode = current_mode();
+	int ret = TC_ACT_UNSPEC;
 	enum verdict verdict;
 
-	begin_skb(skb, AT_POD);
-	if (how == ALONE || (how == LED && !is_at_worker(skb, ifindex)))
-		carried = carry_from_pod(skb, ifindex, how);
-	if (carried != HAND_OVER) {
-		tell_carried(skb);
-		return carried;
+	trace_begin_skb(skb, TRACE_FROM_POD);
+	if (mode == MODE_STANDALONE ||
+	    (mode == MODE_MANAGED && !flow_pending_on_upcall(skb, ifindex)))
+		ret = fast_path_from_pod(skb, ifindex, mode);
+	if (ret != TC_ACT_UNSPEC) {
+		trace_report_forwarded(skb);
+		return ret;
 	}
-	see(skb, AT_POD);
-	verdict = hand_over(skb, ifindex);
-	tell_verdict(verdict);
-	return in_tc(verdict);
+	trace_before_steering(skb, TRACE_FROM_POD);
+	verdict = tc_steer_from_pod(skb, ifindex);
+	trace_report_verdict(verdict);
+	return to_tc_action(verdict);
 }
 
-// Marks an answer that the kernel has to translate back: others between pods it does not track.
-static __always_inline void mark_answer(struct __sk_buff *skb)
+// Marks a reply that needs reverse NAT. Conntrack skips pod-to-pod packets without such a mark.
+static __always_inline void mark_nat_reply(struct __sk_buff *skb)
 {
-	enum translation found;
+	enum reply_match reply;
 	struct ethhdr *eth;
 
-	if (!present_walk())
+	if (!current_walk())
 		return;
-	pull(skb, headers_of((void *)(long)skb->data, (void *)(long)skb->data_end));
+	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	eth = (void *)(long)skb->data;
 	if ((void *)(eth + 1) > (void *)(long)skb->data_end)
 		return;
-	found = translation_of(eth + 1, (void *)(long)skb->data_end, eth->h_proto, false);
-	if (found)
-		skb->mark = found == ANSWER ? answer_mark : maybe_mark;
+	reply = match_nat_reply(eth + 1, (void *)(long)skb->data_end, eth->h_proto, false);
+	if (reply)
+		skb->mark = reply == REPLY_YES ? answer_mark : maybe_mark;
 }
 
-// Host end of a pod's veth behind XDP, which cannot mark what it passes.
+// Ingress of a pod's host-side veth, behind the XDP program. XDP cannot mark the packets it passes.
 SEC("classifier")
 int viaduct_tc_passed(struct __sk_buff *skb)
 {
-	mark_answer(skb);
-	return HAND_OVER;
+	mark_nat_reply(skb);
+	return TC_ACT_UNSPEC;
 }
 
-// Host end of the veth of an isolated pod that the kernel alone carries: what the pod sends.
+// Ingress of the host-side veth of an isolated pod that uses only the kernel fallback.
 SEC("classifier")
 int viaduct_tc_from_isolated(struct __sk_buff *skb)
 {
-	require_judgement(skb);
-	return HAND_OVER;
+	require_policy_evaluation(skb);
+	return TC_ACT_UNSPEC;
 }
 
-// The same for what the kernel sends to that pod.
+// Egress of the host-side veth of an isolated pod that uses only the kernel fallback.
 SEC("classifier")
 int viaduct_tc_to_isolated(struct __sk_buff *skb)
 {
-	return is_unjudged(skb) ? in_tc(drop(UNJUDGED)) : HAND_OVER;
+	return bypassed_policy(skb) ? to_tc_action(drop(OUTCOME_NO_POLICY_RULES)) : TC_ACT_UNSPEC;
 }
 
-// Counts what the host itself sends, or somebody outside the cluster: no other hook sees it.
-static __always_inline void see_hosts(struct __sk_buff *skb)
+// Counts packets from the host itself and from external clients, which no other program counts.
+static __always_inline void count_host_packet(struct __sk_buff *skb)
 {
-	__u32 underlay = 0;
-	const struct port *port;
+	__u32 underlay_id = UNDERLAY_PORT;
+	const struct port *underlay;
 
 	if (!counts_flows)
 		return;
-	begin(BY_HOST);
-	see_skb(skb, BY_HOST);
-	port = bpf_map_lookup_elem(&ports, &underlay);
-	// What comes from another node's own address without a tunnel, to a port of this host, was not seen there.
-	if (!port || !port->ifindex || skb->ingress_ifindex != port->ifindex)
-		leave_seen(DEFAULT_NETWORK);
-	tell_tier(KERNEL);
+	trace_reset(TRACE_FROM_HOST);
+	trace_load_skb(skb, TRACE_FROM_HOST);
+	underlay = bpf_map_lookup_elem(&ports, &underlay_id);
+	// A packet that arrived unencapsulated, as for a NodePort, has not been counted. That holds
+	// even if its source is another node's address.
+	if (!underlay || !underlay->ifindex || skb->ingress_ifindex != underlay->ifindex)
+		trace_skip_if_counted(DEFAULT_NETWORK);
+	trace_finish(HANDLER_KERNEL);
 }
 
-// Where the kernel sends to a pod, or into its VXLAN device: notes the flows that it has translated, and those that network
-// policies permit.
+// Egress of a pod's host-side veth, and of the kernel's VXLAN device. Records the connections that
+// the kernel has NATed, and those that network policy allows.
 SEC("classifier")
 int viaduct_tc_sent(struct __sk_buff *skb)
 {
-	struct desk *desk = own_desk();
-	__u32 marked = skb->mark;
-	bool permits = (marked & ~POLICIES) == permitted_mark;
+	struct scratch *scratch = get_scratch();
+	__u32 mark = skb->mark;
+	bool policy_allowed = (mark & ~POLICY_GENERATION_MASK) == permitted_mark;
 	struct ethhdr *eth;
 	void *end;
 
-	if (is_unjudged(skb))
-		return in_tc(drop(UNJUDGED));
-	see_hosts(skb);
-	if (marked != translated_mark && marked != served_mark && marked != returned_mark && !permits)
-		return HAND_OVER;
+	if (bypassed_policy(skb))
+		return to_tc_action(drop(OUTCOME_NO_POLICY_RULES));
+	count_host_packet(skb);
+	if (mark != translated_mark && mark != served_mark && mark != returned_mark &&
+	    !policy_allowed)
+		return TC_ACT_UNSPEC;
 	skb->mark = 0;
-	pull(skb, headers_of((void *)(long)skb->data, (void *)(long)skb->data_end));
+	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	eth = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
-	if (!desk || (void *)(eth + 1) > end)
-		return HAND_OVER;
-	__builtin_memset(&desk->in, 0, sizeof(desk->in));
-	if (permits) {
-		note_permitted(eth, end, desk, marked & POLICIES);
-	} else if (read_flow(eth + 1, end, eth->h_proto, &desk->in) && !desk->in.later) {
-		if (marked == translated_mark)
-			note_translated(desk);
-		follow_translated(skb, marked != returned_mark);
+	if (!scratch || (void *)(eth + 1) > end)
+		return TC_ACT_UNSPEC;
+	__builtin_memset(&scratch->pkt, 0, sizeof(scratch->pkt));
+	if (policy_allowed) {
+		policy_record(eth, end, scratch, mark & POLICY_GENERATION_MASK);
+	} else if (parse_flow(eth + 1, end, eth->h_proto, &scratch->pkt) &&
+		   !scratch->pkt.is_later_fragment) {
+		if (mark == translated_mark)
+			kernel_nat_record(scratch);
+		nat_observe_egress(skb, mark != returned_mark);
 	}
-	return HAND_OVER;
+	return TC_ACT_UNSPEC;
 }
 
-// Where the kernel sends to the underlay: an answer to a client outside shows that it still translates there.
+// Egress of the underlay interface. A reply to an external client revalidates its NAT entry.
 SEC("classifier")
 int viaduct_tc_left(struct __sk_buff *skb)
 {
-	struct desk *desk;
+	struct scratch *scratch;
 	struct ethhdr *eth;
 
 	if (skb->mark != returned_mark)
-		return HAND_OVER;
+		return TC_ACT_UNSPEC;
 	skb->mark = 0;
-	desk = own_desk();
-	pull(skb, headers_of((void *)(long)skb->data, (void *)(long)skb->data_end));
+	scratch = get_scratch();
+	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	eth = (void *)(long)skb->data;
-	if (!desk || (void *)(eth + 1) > (void *)(long)skb->data_end)
-		return HAND_OVER;
-	__builtin_memset(&desk->in, 0, sizeof(desk->in));
-	if (read_flow(eth + 1, (void *)(long)skb->data_end, eth->h_proto, &desk->in) && !desk->in.later)
-		follow_translated(skb, false);
-	return HAND_OVER;
+	if (!scratch || (void *)(eth + 1) > (void *)(long)skb->data_end)
+		return TC_ACT_UNSPEC;
+	__builtin_memset(&scratch->pkt, 0, sizeof(scratch->pkt));
+	if (parse_flow(eth + 1, (void *)(long)skb->data_end, eth->h_proto, &scratch->pkt) &&
+	    !scratch->pkt.is_later_fragment)
+		nat_observe_egress(skb, false);
+	return TC_ACT_UNSPEC;
 }
 
-// Whether the kernel's VXLAN device has to take this packet apart: it is merged, and on kernels before
-// DECAP_L4_UDP a hook cannot clear what the tunnel has left in it; or one of its flow was a moment
-// ago, and may still be on the way there.
-static __always_inline bool needs_overlay(struct __sk_buff *skb, const struct inner *in)
+// Returns whether the kernel's VXLAN device has to decapsulate this packet. That applies to a GRO
+// packet, because without DECAP_L4_UDP a program cannot clear the tunnel GSO type. It also applies
+// to the flow's next packets, which could otherwise overtake the GRO packet.
+static __always_inline bool needs_vxlan_device(struct __sk_buff *skb, const struct packet_info *pkt)
 {
-	__u32 flow = flow_hash(in) % FLOWS_APART;
-	__u64 now = tick_ns();
-	__u64 *last = bpf_map_lookup_elem(&merged_at, &flow);
+	__u32 bucket = flow_hash(pkt) % FLOW_BUCKETS;
+	__u64 now = coarse_now_ns();
+	__u64 *last_gro_ns = bpf_map_lookup_elem(&merged_at, &bucket);
 
-	if (!last)
+	if (!last_gro_ns)
 		return true;
 	if (skb->gso_size) {
-		*last = now;
+		*last_gro_ns = now;
 		return true;
 	}
-	return now - *last < ON_THE_WAY_NS;
+	return now - *last_gro_ns < VXLAN_DEVICE_TRANSIT_NS;
 }
 
-// Whether the kernel's VXLAN device for such packets has a hook.
-static __always_inline bool has_overlay(const struct outer *outer, __u32 network)
+// Returns whether the kernel has a VXLAN device for this packet, with a program attached.
+static __always_inline bool has_vxlan_device(const struct outer_info *outer, __u32 network)
 {
-	__u32 family = outer->v6;
+	__u32 over_ipv6 = outer->is_ipv6;
 
-	return network == DEFAULT_NETWORK && bpf_map_lookup_elem(&overlays, &family);
+	return network == DEFAULT_NETWORK && bpf_map_lookup_elem(&overlays, &over_ipv6);
 }
 
-// Leaves a packet that may be delivered to the kernel's VXLAN device, if there is one with a hook.
-static __always_inline int by_overlay(struct __sk_buff *skb, const struct outer *outer, __u32 network)
+// Marks a validated packet for delivery by the program on the VXLAN device, if there is one.
+static __always_inline int defer_to_vxlan_device(struct __sk_buff *skb,
+						 const struct outer_info *outer, __u32 network)
 {
-	if (!has_overlay(outer, network))
-		return HAND_OVER;
+	if (!has_vxlan_device(outer, network))
+		return TC_ACT_UNSPEC;
 	skb->mark = checked_mark;
-	return BY_OVERLAY;
+	return VIA_VXLAN_DEVICE;
 }
 
-// Takes the outer headers off and delivers.
-static __always_inline int decapsulate(struct __sk_buff *skb, struct arrived *it)
+// Removes the outer headers, and delivers the packet.
+static __always_inline int decapsulate(struct __sk_buff *skb, struct decap_info *decap)
 {
 	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO;
-	struct inner *in = &it->in;
+	struct packet_info *pkt = &decap->pkt;
 	void *data, *end;
 
-	// Before Linux 6.4 a hook cannot say that the packet's family changes.
-	if (in->v6 != it->outer.v6)
-		flags |= in->v6 ? DECAP_L3_IPV6 : DECAP_L3_IPV4;
-	if (bpf_skb_adjust_room(skb, -(__s32)it->front, BPF_ADJ_ROOM_MAC, flags))
-		return by_overlay(skb, &it->outer, it->to.port->network);
+	// Kernels before 6.4 reject these flags, so the VXLAN device handles a change of family.
+	if (pkt->is_ipv6 != decap->outer.is_ipv6)
+		flags |= pkt->is_ipv6 ? DECAP_L3_IPV6 : DECAP_L3_IPV4;
+	if (bpf_skb_adjust_room(skb, -(__s32)decap->outer_len, BPF_ADJ_ROOM_MAC, flags))
+		return defer_to_vxlan_device(skb, &decap->outer, decap->dst.port->network);
 	data = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
-	if (!has_header(data + sizeof(struct ethhdr), end))
+	if (!ip_header_in_bounds(data + sizeof(struct ethhdr), end))
 		return TC_ACT_SHOT;
-	((struct ethhdr *)data)->h_proto = kind_of(in);
-	sum_follows(skb, mark(in, data + sizeof(struct ethhdr), it->ecn));
-	return deliver(skb, in, 0, &it->to);
+	((struct ethhdr *)data)->h_proto = ethertype_of(pkt);
+	update_skb_csum(skb, set_ecn(pkt, data + sizeof(struct ethhdr), decap->ecn));
+	return deliver(skb, pkt, UNDERLAY_PORT, &decap->dst);
 }
 
-// Leaves an answer to the hook at the kernel's VXLAN device, if hooks may translate it: to a pod, or to a client outside. Others are the
-// kernel's, whose firewall rules need not look again for who has sent them.
-static __always_inline int leave_answer(struct __sk_buff *skb, const struct arrived *it)
+// Handles a VXLAN packet that may be a reply to a local pod or to an external client. If its NAT is
+// offloaded, the program on the VXLAN device forwards it. Otherwise it goes to the kernel, with a
+// mark that saves nftables from validating the sender again.
+static __always_inline int defer_nat_reply(struct __sk_buff *skb, const struct decap_info *decap)
 {
-	struct desk *desk;
+	struct scratch *scratch;
 
-	if (!it->kernels || !has_overlay(&it->outer, DEFAULT_NETWORK))
-		return HAND_OVER;
+	if (!decap->maybe_nat_reply || !has_vxlan_device(&decap->outer, DEFAULT_NETWORK))
+		return TC_ACT_UNSPEC;
 	skb->mark = known_mark;
-	desk = hooks_translate() ? own_desk() : 0;
-	if (!desk)
-		return HAND_OVER;
-	desk->in = it->in;
-	if (!is_translated(skb))
-		return HAND_OVER;
+	scratch = nat_offload_active() ? get_scratch() : 0;
+	if (!scratch)
+		return TC_ACT_UNSPEC;
+	scratch->pkt = decap->pkt;
+	if (!has_nat_entry(skb))
+		return TC_ACT_UNSPEC;
 	skb->mark = checked_mark;
-	return TRANSLATED_BY_OVERLAY;
+	return NAT_VIA_VXLAN_DEVICE;
 }
 
-// Carries what another node has sent, if that is settled.
-__noinline int carry_from_underlay(struct __sk_buff *skb, enum carrying how)
+// Validates a VXLAN packet from another node, and delivers it if the fast path has a route for it.
+__noinline int fast_path_from_underlay(struct __sk_buff *skb, enum fast_path_mode mode)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
-	struct arrived it = {};
-	__u32 wire;
+	struct decap_info decap = {};
+	__u32 wire_len;
 
-	if (!read_arrived(data, end, skb->len, &it))
-		return leave_answer(skb, &it);
-	wire = on_the_wire(skb, it.frame + 1, end, &it.in);
-	if (!takes(skb, it.to.port, wire, how))
-		return HAND_OVER;
-	know_arrived(&it);
-	// Whether a checksum is right is for the kernel to see.
-	if (it.outer.summed || needs_overlay(skb, &it.in))
-		return by_overlay(skb, &it.outer, it.to.port->network);
-	return decapsulate(skb, &it);
+	if (!parse_tunnel_packet(data, end, skb->len, &decap))
+		return defer_nat_reply(skb, &decap);
+	wire_len = measure_wire_len(skb, decap.inner_eth + 1, end, &decap.pkt);
+	if (!can_deliver(skb, decap.dst.port, wire_len, mode))
+		return TC_ACT_UNSPEC;
+	trace_set_tunnel_flow(&decap);
+	// Verifying an outer UDP checksum is left to the kernel.
+	if (decap.outer.has_udp_csum || needs_vxlan_device(skb, &decap.pkt))
+		return defer_to_vxlan_device(skb, &decap.outer, decap.dst.port->network);
+	return decapsulate(skb, &decap);
 }
 
-// Whether a packet may be one of a tunnel, as far as can be seen without moving its bytes.
-static __always_inline bool may_be_tunnel(const struct __sk_buff *skb)
+// Returns false if the linear data shows that a packet is not UDP. Does not pull any data.
+static __always_inline bool may_be_vxlan(const struct __sk_buff *skb)
 {
 	const struct ethhdr *eth = (void *)(long)skb->data;
 	const struct ipv6hdr *ip6 = (void *)(eth + 1);
@@ -403,225 +400,228 @@ static __always_inline bool may_be_tunnel(const struct __sk_buff *skb)
 	return false;
 }
 
-// Carries what a client outside the cluster has sent to a service, if hooks may translate it.
-static __always_inline int carry_to_service(struct __sk_buff *skb, enum carrying how)
+// Forwards an external client's packet to a Service backend, if its NAT is offloaded.
+static __always_inline int nat_from_external(struct __sk_buff *skb, enum fast_path_mode mode)
 {
-	int carried;
+	int ret;
 
-	if (how == NOT || !hooks_translate() || !read_client(skb))
-		return HAND_OVER;
-	carried = carry_translated(skb, 0, how);
-	if (carried != HAND_OVER)
-		tell(HOOKS);
-	return carried;
+	if (mode == MODE_OFF || !nat_offload_active() || !parse_external_packet(skb))
+		return TC_ACT_UNSPEC;
+	ret = nat_forward(skb, UNDERLAY_PORT, mode);
+	if (ret != TC_ACT_UNSPEC)
+		trace_report(HANDLER_FAST_PATH);
+	return ret;
 }
 
-// Says whose a packet from the underlay is that hooks do not carry.
-__noinline int hand_over_from_underlay(struct __sk_buff *skb)
+// Steers an underlay packet that the fast path did not forward. Returns a tc action.
+__noinline int tc_steer_from_underlay(struct __sk_buff *skb)
 {
 	enum verdict verdict;
-	struct view packet;
+	struct packet_view view;
 
-	see(skb, OUTSIDE);
-	packet = view_of_skb(skb, skb->ifindex);
-	verdict = from_underlay(&packet, to_trunk);
-	tell_verdict(verdict);
-	return in_tc(verdict);
+	trace_before_steering(skb, TRACE_UNDERLAY);
+	view = skb_view(skb, skb->ifindex);
+	verdict = steer_from_underlay(&view, upcall_via_veth);
+	trace_report_verdict(verdict);
+	return to_tc_action(verdict);
 }
 
-// Carries what has come from the underlay, or says whose it is.
-static __always_inline int from_outside(struct __sk_buff *skb, enum carrying how)
+// Forwards a packet from the underlay on the fast path, or steers it.
+static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path_mode mode)
 {
 	__u32 ifindex = skb->ifindex;
-	struct device *dev = bpf_map_lookup_elem(&devices, &ifindex);
-	int carried = HAND_OVER;
-	struct view packet;
+	struct device_entry *dev = bpf_map_lookup_elem(&devices, &ifindex);
+	int ret = TC_ACT_UNSPEC;
+	struct packet_view view;
 
-	// A VLAN of this interface is another network, which the kernel has a device for, or nobody.
-	if (!untag(skb))
-		return HAND_OVER;
-	// The host's own, or a client's, which need not be looked at closer.
-	if (!may_be_tunnel(skb)) {
-		carried = carry_to_service(skb, how);
-		if (carried != HAND_OVER)
-			return carried;
-		return dev ? in_tc(pass()) : HAND_OVER;
+	// A VLAN on this interface is another network, and is left to the kernel.
+	if (!pop_priority_tags(skb))
+		return TC_ACT_UNSPEC;
+	// Anything but UDP is host traffic or comes from an external client, and needs no steering.
+	if (!may_be_vxlan(skb)) {
+		ret = nat_from_external(skb, mode);
+		if (ret != TC_ACT_UNSPEC)
+			return ret;
+		return dev ? to_tc_action(pass()) : TC_ACT_UNSPEC;
 	}
-	pull(skb, headers_of_tunnel((void *)(long)skb->data, (void *)(long)skb->data_end));
-	packet = view_of_skb(skb, ifindex);
-	if (packet.data + ETH_HLEN > packet.end)
-		return HAND_OVER;
-	begin_skb(skb, OUTSIDE);
-	if ((how == ALONE || (how == LED && !is_at_worker(skb, ifindex))) &&
-	    !(dev && for_another_mac(packet.data, dev)))
-		carried = carry_from_underlay(skb, how);
-	if (carried == TRANSLATED_BY_OVERLAY)
-		return HAND_OVER;
-	if (carried != HAND_OVER) {
-		tell(HOOKS);
-		return carried == BY_OVERLAY ? HAND_OVER : carried;
+	pull_headers(skb, tunnel_headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
+	view = skb_view(skb, ifindex);
+	if (view.data + ETH_HLEN > view.end)
+		return TC_ACT_UNSPEC;
+	trace_begin_skb(skb, TRACE_UNDERLAY);
+	if ((mode == MODE_STANDALONE ||
+	     (mode == MODE_MANAGED && !flow_pending_on_upcall(skb, ifindex))) &&
+	    !(dev && is_for_other_host(view.data, dev)))
+		ret = fast_path_from_underlay(skb, mode);
+	if (ret == NAT_VIA_VXLAN_DEVICE)
+		return TC_ACT_UNSPEC;
+	if (ret != TC_ACT_UNSPEC) {
+		trace_report(HANDLER_FAST_PATH);
+		return ret == VIA_VXLAN_DEVICE ? TC_ACT_UNSPEC : ret;
 	}
-	carried = carry_to_service(skb, how);
-	if (carried != HAND_OVER)
-		return carried;
-	return dev ? hand_over_from_underlay(skb) : HAND_OVER;
+	ret = nat_from_external(skb, mode);
+	if (ret != TC_ACT_UNSPEC)
+		return ret;
+	return dev ? tc_steer_from_underlay(skb) : TC_ACT_UNSPEC;
 }
 
-// The underlay.
+// Ingress of the underlay interface.
 SEC("classifier")
 int viaduct_tc_underlay(struct __sk_buff *skb)
 {
-	return from_outside(skb, carrying());
+	return handle_underlay(skb, current_mode());
 }
 
-// Delivers what XDP has checked and pulled, and has written the interface into.
-static __always_inline int deliver_pulled(struct __sk_buff *skb)
+// Delivers a packet that XDP has validated, decapsulated and tagged with its target interface.
+static __always_inline int deliver_from_xdp(struct __sk_buff *skb)
 {
-	struct inner in = {};
-	struct numbered to;
+	struct packet_info pkt = {};
+	struct port_ref dst;
 	struct ethhdr *eth;
 	__u32 ifindex;
 	void *end;
 
-	if (!untag(skb))
-		return in_tc(drop(VLAN_TAGGED));
-	pull(skb, headers_of((void *)(long)skb->data, (void *)(long)skb->data_end));
+	if (!pop_priority_tags(skb))
+		return to_tc_action(drop(OUTCOME_VLAN_TAGGED));
+	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	eth = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
-	if ((void *)(eth + 1) > end || !read_inner(eth, end, &in))
-		return in_tc(drop(MALFORMED));
-	__builtin_memcpy(&ifindex, ((struct pulled *)eth)->ifindex, sizeof(ifindex));
-	to = port_of_link(ifindex);
-	// It has gone in the meantime.
-	if (!to.port || !to.port->ifindex)
-		return in_tc(drop(PORT_GONE));
-	__builtin_memcpy(eth->h_dest, to.port->mac, ETH_ALEN);
-	__builtin_memcpy(eth->h_source, to.port->gateway_mac, ETH_ALEN);
-	on_the_wire(skb, eth + 1, end, &in);
-	count(0, RECEIVED, &in);
-	count(to.id, SENT, &in);
-	// What a NIC has found right is the outer packet's sum, for all that is known.
+	if ((void *)(eth + 1) > end || !parse_packet(eth, end, &pkt))
+		return to_tc_action(drop(OUTCOME_MALFORMED));
+	__builtin_memcpy(&ifindex, ((struct xdp_decap_tag *)eth)->ifindex, sizeof(ifindex));
+	dst = lookup_port_by_ifindex(ifindex);
+	if (!dst.port || !dst.port->ifindex)
+		return to_tc_action(drop(OUTCOME_PORT_GONE));
+	__builtin_memcpy(eth->h_dest, dst.port->mac, ETH_ALEN);
+	__builtin_memcpy(eth->h_source, dst.port->gateway_mac, ETH_ALEN);
+	measure_wire_len(skb, eth + 1, end, &pkt);
+	count_packet(UNDERLAY_PORT, COUNTER_RX, &pkt);
+	count_packet(dst.id, COUNTER_TX, &pkt);
+	// If the NIC has verified a checksum, it may have been only the outer one.
 	bpf_csum_level(skb, BPF_CSUM_LEVEL_RESET);
 	bpf_skb_change_type(skb, PACKET_HOST);
-	return to_pod(skb, to.port);
+	return redirect_to_pod(skb, dst.port);
 }
 
-// The underlay behind XDP, which passes all when the daemon is gone.
+// Ingress of the underlay interface, behind the XDP program. Without the agent, XDP passes every
+// packet and this program does all the work.
 SEC("classifier")
 int viaduct_tc_behind(struct __sk_buff *skb)
 {
 	struct ethhdr *eth = (void *)(long)skb->data;
-	enum carrying how;
+	enum fast_path_mode mode;
 
-	if ((void *)(eth + 1) <= (void *)(long)skb->data_end && is_pulled(eth))
-		return deliver_pulled(skb);
-	how = carrying();
-	return how == ALONE ? from_outside(skb, how) : carry_to_service(skb, how);
+	if ((void *)(eth + 1) <= (void *)(long)skb->data_end && has_xdp_decap_tag(eth))
+		return deliver_from_xdp(skb);
+	mode = current_mode();
+	return mode == MODE_STANDALONE ? handle_underlay(skb, mode) : nat_from_external(skb, mode);
 }
 
-// Carries an answer that has to be translated back. `to_pod`: to one of this node, and not to a client outside.
-static __always_inline int carry_answer(struct __sk_buff *skb, const struct inner *in, bool to_pod)
+// Applies reverse NAT to a decapsulated reply and forwards it, or else leaves it to the kernel.
+// `to_pod` is true if the client is a local pod, and false if it is external.
+static __always_inline int forward_nat_reply(struct __sk_buff *skb, const struct packet_info *pkt,
+					     bool to_pod)
 {
-	struct desk *desk = hooks_translate() || to_pod ? own_desk() : 0;
-	int carried;
+	struct scratch *scratch = nat_offload_active() || to_pod ? get_scratch() : 0;
+	int ret;
 
-	if (!desk)
-		return HAND_OVER;
-	desk->in = *in;
-	carried = carry_translated(skb, 0, carrying());
-	if (carried != HAND_OVER) {
-		tell(HOOKS);
+	if (!scratch)
+		return TC_ACT_UNSPEC;
+	scratch->pkt = *pkt;
+	ret = nat_forward(skb, UNDERLAY_PORT, current_mode());
+	if (ret != TC_ACT_UNSPEC) {
+		trace_report(HANDLER_FAST_PATH);
 	} else if (to_pod) {
-		mark_answer(skb);
+		mark_nat_reply(skb);
 	} else {
-		// No other hook counts it.
-		know_translated(skb, desk);
-		tell(KERNEL);
+		// No other program counts this packet.
+		trace_as_host_packet(skb, scratch);
+		trace_report(HANDLER_KERNEL);
 	}
-	return carried;
+	return ret;
 }
 
-// Delivers what the underlay's hook has checked and left to the kernel's VXLAN device.
-static __always_inline int carry_from_overlay(struct __sk_buff *skb)
+// Forwards a packet that the underlay program has validated and the VXLAN device has decapsulated.
+static __always_inline int fast_path_from_vxlan_device(struct __sk_buff *skb)
 {
-	struct place place = { .network = DEFAULT_NETWORK };
+	struct local_address_key key = { .network = DEFAULT_NETWORK };
 	void *data, *end;
-	struct inner in = {};
-	struct numbered to;
+	struct packet_info pkt = {};
+	struct port_ref dst;
 	struct ethhdr *eth;
-	bool answers;
-	__u32 *id;
+	bool is_nat_reply;
+	__u32 *dst_id;
 
 	if (skb->mark != checked_mark) {
 		if (skb->mark == known_mark)
 			skb->mark = 0;
-		mark_answer(skb);
-		return HAND_OVER;
+		mark_nat_reply(skb);
+		return TC_ACT_UNSPEC;
 	}
 	skb->mark = 0;
-	pull(skb, headers_of((void *)(long)skb->data, (void *)(long)skb->data_end));
+	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	data = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
 	eth = data;
-	if ((void *)(eth + 1) > end || !read_inner(eth, end, &in) || in.hops <= 1)
-		return HAND_OVER;
-	answers = is_kernels(&in, false);
-	place.address = in.destination;
-	id = answers ? 0 : bpf_map_lookup_elem(&locals, &place);
-	if (!id)
-		return carry_answer(skb, &in, answers);
-	to = port_of(*id);
-	if (!takes(skb, to.port, on_the_wire(skb, eth + 1, end, &in), carrying()))
-		return HAND_OVER;
-	return deliver(skb, &in, 0, &to);
+	if ((void *)(eth + 1) > end || !parse_packet(eth, end, &pkt) || pkt.ttl <= 1)
+		return TC_ACT_UNSPEC;
+	is_nat_reply = needs_reverse_nat(&pkt, false);
+	key.address = pkt.daddr;
+	dst_id = is_nat_reply ? 0 : bpf_map_lookup_elem(&locals, &key);
+	if (!dst_id)
+		return forward_nat_reply(skb, &pkt, is_nat_reply);
+	dst = lookup_port(*dst_id);
+	if (!can_deliver(skb, dst.port, measure_wire_len(skb, eth + 1, end, &pkt), current_mode()))
+		return TC_ACT_UNSPEC;
+	return deliver(skb, &pkt, UNDERLAY_PORT, &dst);
 }
 
-// The kernel's VXLAN device.
+// Ingress of the kernel's VXLAN device.
 SEC("classifier")
 int viaduct_tc_overlay(struct __sk_buff *skb)
 {
-	int carried;
+	int ret;
 
-	if (skb->priority == UNSEEN_PRIORITY)
-		return in_tc(drop(TUNNEL_FROM_POD));
-	carried = carry_from_overlay(skb);
-	if (carried == HAND_OVER)
-		add(0, LEFT, skb->gso_segs ? skb->gso_segs : 1, skb->len - ETH_HLEN);
-	return carried;
+	if (skb->priority == UNEVALUATED_PRIORITY)
+		return to_tc_action(drop(OUTCOME_TUNNEL_FROM_POD));
+	ret = fast_path_from_vxlan_device(skb);
+	if (ret == TC_ACT_UNSPEC)
+		counter_add(UNDERLAY_PORT, COUNTER_VXLAN_PASSED, skb->gso_segs ? skb->gso_segs : 1,
+			    skb->len - ETH_HLEN);
+	return ret;
 }
 
-// The hooks' end of a trunk: what a worker sends.
+// Ingress of an upcall veth's host end. Redirects a worker's output to its egress interface.
 SEC("classifier")
 int viaduct_tc_trunk(struct __sk_buff *skb)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct ethhdr *eth = data;
-	struct trunk_mac to;
+	struct upcall_mac mac;
 	struct port *port;
-	__u32 id;
+	__u32 port_id;
 
 	if ((void *)(eth + 1) > end)
 		return TC_ACT_SHOT;
-	__builtin_memcpy(&to, eth->h_source, sizeof(to));
-	// The kernel greets its neighbours when the worker's end comes up.
-	if (!is_of_worker(&to))
+	__builtin_memcpy(&mac, eth->h_source, sizeof(mac));
+	// The kernel sends its own neighbour discovery when the worker's end comes up.
+	if (!is_upcall_mac(&mac))
 		return TC_ACT_SHOT;
-	id = bpf_ntohs(to.port);
-	port = bpf_map_lookup_elem(&ports, &id);
-	// It has gone in the meantime.
+	port_id = bpf_ntohs(mac.port_id);
+	port = bpf_map_lookup_elem(&ports, &port_id);
 	if (!port || !port->ifindex)
-		return in_tc(drop(PORT_GONE));
+		return to_tc_action(drop(OUTCOME_PORT_GONE));
 	__builtin_memcpy(eth->h_source, port->gateway_mac, ETH_ALEN);
-	if (!id) {
-		if (shows_sent()) {
-			begin(OUTSIDE);
-			see_skb(skb, OUTSIDE);
-			claim(true);
-			tell_tier(SENT_BY_WORKER);
+	if (port_id == UNDERLAY_PORT) {
+		if (capture_tx_enabled()) {
+			trace_reset(TRACE_UNDERLAY);
+			trace_load_skb(skb, TRACE_UNDERLAY);
+			trace_set_accountable(true);
+			trace_finish(HANDLER_WORKER_TX);
 		}
 		return bpf_redirect(port->ifindex, 0);
 	}
-	// A frame for another station, as far as the trunk could see.
+	// The frame has the pod's MAC, so the upcall veth classified it as PACKET_OTHERHOST.
 	bpf_skb_change_type(skb, PACKET_HOST);
-	return to_pod(skb, port);
+	return redirect_to_pod(skb, port);
 }

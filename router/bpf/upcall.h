@@ -1,217 +1,194 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// The trunk: a veth pair for each worker, between the hooks and its AF_XDP socket. A frame on it says
-// in its source MAC which port it comes from, or goes to.
+// The upcall veth: one veth pair per worker, between the tc programs and the worker's AF_XDP
+// socket. The source MAC of each frame holds the port ID of its ingress or egress interface.
 //
-// A trunk's places are shared by rounds. A round ends when its worker has taken what was on the trunk
-// when the round began; so what is on the trunk was put there in two rounds at most, and has to fit.
-// Nothing is given back for a packet, so that one that is lost on its way costs its place for a round
-// only. In a round each port that sends may take an equal part, as many ports as sent in the last
-// round or have sent in this one, and one part is kept for another port; the first packet of a port
-// has a place in any case.
-#ifndef VIADUCT_TRUNK_H
-#define VIADUCT_TRUNK_H
+// Interfaces share the veth's slots by a quota per round. A round ends when the worker has received
+// everything that was queued when the round began. The queue therefore holds the packets of at most
+// two rounds, and must be large enough for them. Slots are not returned per packet, so a packet
+// that is lost on the way occupies its slot only until the round ends.
+//
+// Each interface that sent in this round or the previous one gets an equal share, and one share is
+// reserved for a new sender. An interface's first packet in a round is always admitted.
+#ifndef VIADUCT_UPCALL_H
+#define VIADUCT_UPCALL_H
 
-#include "interlock.h"
+#include "counters.h"
 #include "fib.h"
+#include "heartbeat.h"
+#include "steering.h"
 
-// The longest frame that fits a worker's.
-#define TRUNK_FRAME 1664
-// Headers of a segment that the kernel cuts for the trunk, at most: both Ethernet headers, outer IPv6,
-// UDP, VXLAN, inner IPv6, TCP with all options.
-#define SEGMENT_HEADERS (2 * ETH_HLEN + 40 + 8 + 8 + 40 + 60)
+// The longest packet that fits into a worker's UMEM frame.
+#define UPCALL_MAX_FRAME_LEN 1664
+// The longest headers of a segment that the kernel cuts from a GSO packet: both Ethernet headers,
+// outer IPv6, UDP, VXLAN, inner IPv6, and TCP with all options.
+#define MAX_SEGMENT_HEADERS_LEN (2 * ETH_HLEN + 40 + 8 + 8 + 40 + 60)
 
-// The source MAC of frames on the trunk; `router/src/upcall/mac.rs` has the same.
-struct trunk_mac {
-	__u8 ours[3];
-	__u8 own; // 1: the pod's own MAC was there
-	__be16 port;
+// The source MAC of frames on the upcall veth. Must match router/src/upcall/mac.rs.
+struct upcall_mac {
+	__u8 prefix[3];
+	__u8 source_mac_valid; // 1: the original source MAC was the pod's own
+	__be16 port_id;
 };
 
-#define TRUNK_MAC { 0x02, 0x76, 0x64 }
+#define UPCALL_MAC_PREFIX { 0x02, 0x76, 0x64 }
 
-static __always_inline bool is_of_worker(const struct trunk_mac *mac)
+static __always_inline bool is_upcall_mac(const struct upcall_mac *mac)
 {
-	const __u8 ours[] = TRUNK_MAC;
+	const __u8 prefix[] = UPCALL_MAC_PREFIX;
 
-	return mac->ours[0] == ours[0] && mac->ours[1] == ours[1] && mac->ours[2] == ours[2];
+	return mac->prefix[0] == prefix[0] && mac->prefix[1] == prefix[1] &&
+	       mac->prefix[2] == prefix[2];
 }
 
-struct trunk {
-	__u32 ifindex; // of the hooks' end
-	__u32 slot;    // of the worker's socket
-	__u32 places;  // for packets of one round
+struct upcall_entry {
+	__u32 ifindex; // of the veth's host end
+	__u32 xsk_slot; // of the worker's socket in `xsks`
+	__u32 slots_per_round;
 };
 
-// By worker.
-struct {
-	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(max_entries, MAX_WORKERS);
-	__type(key, __u32);
-	__type(value, struct trunk);
-} trunks SEC(".maps");
+// Keyed by worker.
+DEFINE_MAP(trunks, BPF_MAP_TYPE_HASH, MAX_WORKERS, __u32, struct upcall_entry);
 
-// The socket's slot, by the index that the worker's end has in its own namespace.
-struct {
-	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(max_entries, MAX_WORKERS);
-	__type(key, __u32);
-	__type(value, __u32);
-} trunk_slots SEC(".maps");
+// Maps the ifindex of a veth's worker end, in its own network namespace, to the slot in `xsks`.
+DEFINE_MAP(trunk_slots, BPF_MAP_TYPE_HASH, MAX_WORKERS, __u32, __u32);
 
-// Places that a port has taken on a trunk in a round, one for each packet or segment.
-struct used {
+// The slots used in one round. Each packet or GSO segment uses one.
+struct slot_usage {
 	__u32 round;
-	__u32 places;
+	__u32 slots;
 };
 
-// The same of all ports together, which all processors count in: a cache line for each trunk.
-struct all_used {
-	struct used used;
-	__u32 parts;  // of the ports that have taken some
-	__u32 before; // the same of the round before
+// The usage of one upcall veth by all interfaces. All CPUs write it, so it fills a cache line.
+struct upcall_usage {
+	struct slot_usage total;
+	__u32 shares; // held by the interfaces that have sent in this round
+	__u32 previous_shares; // the same count for the previous round
 	__u64 pad[6];
 };
 
-CELLS(trunk_used, BPF_MAP_TYPE_ARRAY, MAX_WORKERS, struct all_used);
-// A port's on each trunk: MAX_PORTS for each worker, as many as the loader has workers.
-CELLS(port_used, BPF_MAP_TYPE_ARRAY, MAX_WORKERS * MAX_PORTS, struct used);
+// Indexed by worker.
+DEFINE_ARRAY(trunk_used, MAX_WORKERS, struct upcall_usage);
+// Indexed by worker * MAX_PORTS + port ID. The loader sizes it for the actual number of workers.
+DEFINE_ARRAY(port_used, MAX_WORKERS * MAX_PORTS, struct slot_usage);
 
-// Begins a round where that has not been done. Processors that find a new round at once may forget
-// some of what they count.
-static __always_inline void follow_round(struct all_used *all, __u32 round)
+// Resets the usage if a new round has begun. CPUs that race here may lose some of their counts.
+static __always_inline void advance_round(struct upcall_usage *usage, __u32 round)
 {
-	__u32 last = all->used.round;
+	__u32 last = usage->total.round;
 
 	if (last == round)
 		return;
-	all->before = last + 1 == round ? all->parts : 0;
-	all->parts = 0;
-	all->used.places = 0;
-	all->used.round = round;
+	usage->previous_shares = last + 1 == round ? usage->shares : 0;
+	usage->shares = 0;
+	usage->total.slots = 0;
+	usage->total.round = round;
 }
 
-// Sends a frame to a pod: straight into its end of the veth pair, which passes by XDP there, or over it.
-static __always_inline int to_pod(struct __sk_buff *skb, const struct port *port)
+// Charges `packets` slots to an interface. Returns false if its quota is used up. A GSO packet may
+// overdraw the quota, or it would never find enough slots on a busy veth. The underlay gets two
+// shares, because it receives for many pods.
+static __always_inline bool reserve_slots(const struct upcall_entry *veth, __u32 worker,
+					  __u32 round, __u32 port_id, __u32 packets)
 {
-	if (!port->by_veth)
-		return bpf_redirect_peer(port->ifindex, 0);
-	// This way leads through the interlock, and hooks carry only flows that the kernel has judged.
-	skb->priority = judged_priority;
-	return bpf_redirect(port->ifindex, 0);
-}
+	__u32 key = worker * MAX_PORTS + port_id, shares = port_id ? 1 : 2, all_shares;
+	struct upcall_usage *usage = bpf_map_lookup_elem(&trunk_used, &worker);
+	struct slot_usage *own = bpf_map_lookup_elem(&port_used, &key);
 
-static __always_inline __u32 segments(const struct __sk_buff *skb)
-{
-	if (!skb->gso_size)
-		return 1;
-	return skb->gso_segs ? skb->gso_segs : skb->len / skb->gso_size + 1;
-}
-
-// Takes places for so many packets of a port, if there are some for it. A merged packet may take more
-// than its port has left: it would never find enough on a busy trunk. The underlay brings packets of
-// many pods, and has two parts.
-static __always_inline bool take_places(const struct trunk *trunk, __u32 worker, __u32 round,
-					__u32 port, __u32 packets)
-{
-	__u32 key = worker * MAX_PORTS + port, parts = port ? 1 : 2, shared;
-	struct all_used *all = bpf_map_lookup_elem(&trunk_used, &worker);
-	struct used *own = bpf_map_lookup_elem(&port_used, &key);
-
-	if (!all || !own)
+	if (!usage || !own)
 		return false;
-	follow_round(all, round);
+	advance_round(usage, round);
 	if (own->round != round) {
-		own->places = 0;
+		own->slots = 0;
 		own->round = round;
-		__sync_fetch_and_add(&all->parts, parts);
+		__sync_fetch_and_add(&usage->shares, shares);
 	} else {
-		shared = all->before > all->parts ? all->before : all->parts;
-		if (all->used.places >= trunk->places ||
-		    own->places >= trunk->places * parts / (shared + 1))
+		all_shares = usage->previous_shares > usage->shares ? usage->previous_shares :
+								      usage->shares;
+		if (usage->total.slots >= veth->slots_per_round ||
+		    own->slots >= veth->slots_per_round * shares / (all_shares + 1))
 			return false;
 	}
-	__sync_fetch_and_add(&all->used.places, packets);
-	__sync_fetch_and_add(&own->places, packets);
+	__sync_fetch_and_add(&usage->total.slots, packets);
+	__sync_fetch_and_add(&own->slots, packets);
 	return true;
 }
 
-// Flows that are told apart where it matters what has become of their last packet: by their hash.
-#define FLOWS_APART 4096
-// For how long after a change of the entries a flow is looked at for what it has at a worker. One that
-// never pauses goes over to the hooks then.
-#define ORDERED_NS 1000000000
+// The size of the arrays that keep flows in order across datapaths. They are indexed by flow hash.
+#define FLOW_BUCKETS 4096
+// For this long after a FIB change, a flow stays with its worker while it has packets queued there.
+// After that, even a flow that never pauses moves to the fast path.
+#define ORDERING_WINDOW_NS 1000000000
 
-// The round of its worker's trunk in which a flow had a packet put there.
-CELLS(given, BPF_MAP_TYPE_ARRAY, FLOWS_APART, __u32);
+// The round in which each flow bucket last queued a packet on its worker's upcall veth.
+DEFINE_ARRAY(given, FLOW_BUCKETS, __u32);
 
-static __always_inline __u32 worker_of(struct __sk_buff *skb, const struct device *dev)
+static __always_inline __u32 select_worker(struct __sk_buff *skb, const struct device_entry *dev)
 {
 	return dev->workers > 1 ? bpf_get_hash_recalc(skb) % dev->workers : 0;
 }
 
-// Whether a worker may still have packets of this flow, which a hook would overtake. What was put on a
-// trunk in a round has been taken, and sent, when the second one after it has begun.
-static __always_inline bool is_at_worker(struct __sk_buff *skb, __u32 ifindex)
+// Returns whether a worker may still hold packets of this flow, which the fast path would overtake.
+// A packet queued in round n has been sent by the time that round n + 2 begins.
+static __always_inline bool flow_pending_on_upcall(struct __sk_buff *skb, __u32 ifindex)
 {
-	const struct generation *entries = current_generation();
-	const struct device *dev;
-	const struct beat *beat;
-	__u32 flow, *last;
+	const struct fast_path_generation *gen = current_generation();
+	const struct device_entry *dev;
+	const struct worker_heartbeat *beat;
+	__u32 bucket, *last_round;
 
-	// Signed: the clock of the last tick may be behind.
-	if (!entries || (__s64)(tick_ns() - entries->since) > ORDERED_NS)
+	// The comparison is signed, because the coarse clock may be behind `changed_ns`.
+	if (!gen || (__s64)(coarse_now_ns() - gen->changed_ns) > ORDERING_WINDOW_NS)
 		return false;
 	dev = bpf_map_lookup_elem(&devices, &ifindex);
-	flow = bpf_get_hash_recalc(skb) % FLOWS_APART;
-	last = bpf_map_lookup_elem(&given, &flow);
-	if (!dev || !last)
+	bucket = bpf_get_hash_recalc(skb) % FLOW_BUCKETS;
+	last_round = bpf_map_lookup_elem(&given, &bucket);
+	if (!dev || !last_round)
 		return false;
-	beat = beat_of(worker_of(skb, dev));
-	return beat && *last && beat->round - *last < 2;
+	beat = lookup_heartbeat(select_worker(skb, dev));
+	return beat && *last_round && beat->upcall_round - *last_round < 2;
 }
 
-static __always_inline bool fits_trunk(const struct __sk_buff *skb)
+static __always_inline bool fits_upcall_frame(const struct __sk_buff *skb)
 {
 	if (skb->gso_size)
-		return skb->gso_size + SEGMENT_HEADERS <= TRUNK_FRAME;
-	return skb->len <= TRUNK_FRAME;
+		return skb->gso_size + MAX_SEGMENT_HEADERS_LEN <= UPCALL_MAX_FRAME_LEN;
+	return skb->len <= UPCALL_MAX_FRAME_LEN;
 }
 
-// Noted of a packet beside outcomes, which are counted for all ports together.
-#define TRUNK_FULL OUTCOMES
-
-// Gives a packet to one of the workers: a flow's always to the same.
-static __always_inline enum verdict to_trunk(const struct view *packet, const struct device *dev)
+// The `upcall_fn` of the tc programs. All packets of a flow go to the same worker.
+static __always_inline enum verdict upcall_via_veth(const struct packet_view *view,
+						    const struct device_entry *dev)
 {
-	struct trunk_mac from = { .ours = TRUNK_MAC, .port = bpf_htons(dev->port) };
-	struct __sk_buff *skb = packet->ctx;
-	struct ethhdr *eth = packet->data;
-	__u32 worker, flow, *last, packets = segments(skb);
-	const struct beat *beat;
-	struct trunk *trunk;
+	struct upcall_mac mac = { .prefix = UPCALL_MAC_PREFIX, .port_id = bpf_htons(dev->port_id) };
+	struct __sk_buff *skb = view->ctx;
+	struct ethhdr *eth = view->data;
+	__u32 worker, bucket, *last_round, packets = segment_count(skb);
+	const struct worker_heartbeat *beat;
+	struct upcall_entry *veth;
 
-	if (!dev->queues || !dev->workers || (void *)(eth + 1) > packet->end || !fits_trunk(skb))
-		return PASS;
-	worker = worker_of(skb, dev);
-	trunk = bpf_map_lookup_elem(&trunks, &worker);
-	beat = beat_of(worker);
-	// Without a socket, as after a crash, nobody waits for the heartbeat's end.
-	if (!trunk || !is_fresh(beat) || !bpf_map_lookup_elem(&xsks, &trunk->slot))
-		return PASS;
-	if (!take_places(trunk, worker, beat->round, dev->port, packets)) {
-		add(dev->port, REFUSED, packets, skb->len);
-		remember(TRUNK_FULL);
-		return DROP;
+	if (!dev->queues || !dev->workers || (void *)(eth + 1) > view->end ||
+	    !fits_upcall_frame(skb))
+		return VERDICT_PASS;
+	worker = select_worker(skb, dev);
+	veth = bpf_map_lookup_elem(&trunks, &worker);
+	beat = lookup_heartbeat(worker);
+	// A missing socket reveals a crash before the heartbeat times out.
+	if (!veth || !heartbeat_is_fresh(beat) || !bpf_map_lookup_elem(&xsks, &veth->xsk_slot))
+		return VERDICT_PASS;
+	if (!reserve_slots(veth, worker, beat->upcall_round, dev->port_id, packets)) {
+		counter_add(dev->port_id, COUNTER_UPCALL_FULL, packets, skb->len);
+		trace_set_outcome(OUTCOME_UPCALL_FULL);
+		return VERDICT_DROP;
 	}
-	flow = bpf_get_hash_recalc(skb) % FLOWS_APART;
-	last = bpf_map_lookup_elem(&given, &flow);
-	if (last)
-		*last = beat->round;
-	from.own = same_mac(eth->h_source, dev->mac);
-	__builtin_memcpy(eth->h_source, &from, ETH_ALEN);
-	note(REDIRECTED);
-	return bpf_redirect(trunk->ifindex, 0) == TC_ACT_REDIRECT ? GIVEN : DROP;
+	bucket = bpf_get_hash_recalc(skb) % FLOW_BUCKETS;
+	last_round = bpf_map_lookup_elem(&given, &bucket);
+	if (last_round)
+		*last_round = beat->upcall_round;
+	mac.source_mac_valid = mac_equal(eth->h_source, dev->mac);
+	__builtin_memcpy(eth->h_source, &mac, ETH_ALEN);
+	count_outcome(OUTCOME_REDIRECTED);
+	return bpf_redirect(veth->ifindex, 0) == TC_ACT_REDIRECT ? VERDICT_UPCALL : VERDICT_DROP;
 }
 
 #endif

@@ -1,23 +1,25 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Hooks in XDP. Pinholes: what the workers forward goes to their AF_XDP sockets, everything else is
-// XDP_PASS, and so is everything when the workers' heartbeat stops. Except forged packets: what workers
-// would drop as such, the kernel does not get either. On the underlay what is settled is pulled here,
-// and passed to a hook in tc that delivers it: GRO merges what it can in between.
+// The XDP programs. They apply the steering filter (steering.h): packets for the workers go to
+// their AF_XDP sockets, spoofed packets are dropped, and the rest pass to the kernel. So do a
+// worker's packets when its heartbeat stops, unless the node fails closed.
+//
+// On the underlay, XDP also decapsulates fast-path packets. It passes them through GRO to a tc
+// program, which delivers them.
 #include <bpf/bpf_core_read.h>
 #include <linux/pkt_cls.h>
 
-#include "standalone.h"
-#include "flows.h"
 #include "decap.h"
+#include "flows.h"
+#include "standalone.h"
 #include "steering.h"
 #include "upcall.h"
 
-// The kernel says where its fields are (BTF), and lets a program read them.
+// Set by the loader: 1 if the kernel has BTF, and allows programs to read its memory.
 volatile const __u32 reads_kernel = 0;
 
-// What is read here of the kernel's types. A veth has an skb when native XDP runs, and keeps a
-// pointer to it right behind the xdp_buff, for the functions that tell of metadata
+// The kernel types that are read through CO-RE. Native XDP on a veth runs on an existing skb. The
+// driver stores a pointer to it right after the xdp_buff, for the metadata kfuncs
 // (struct veth_xdp_buff in drivers/net/veth.c).
 #pragma clang attribute push(__attribute__((preserve_access_index)), apply_to = record)
 struct xdp_buff {
@@ -29,35 +31,37 @@ struct xdp_metadata_ops {
 };
 
 struct sk_buff {
-	__u32 vlan_all; // VLAN's EtherType, and the tag itself; 0 is none
+	__u32 vlan_all; // the VLAN EtherType and the TCI; 0 if there is no tag
 };
 #pragma clang attribute pop
 
-static __always_inline enum verdict to_socket(const struct view *packet, const struct device *dev)
+// The `upcall_fn` of the XDP programs. Redirects to the AF_XDP socket of the packet's queue.
+static __always_inline enum verdict upcall_via_xsk(const struct packet_view *view,
+						   const struct device_entry *dev)
 {
-	struct xdp_md *ctx = packet->ctx;
+	struct xdp_md *ctx = view->ctx;
 	__u32 queue = ctx->rx_queue_index;
 	__u32 worker = dev->workers ? queue % dev->workers : 0;
 
-	if (queue >= dev->queues || !lives(worker))
-		return PASS;
-	// A slot without a socket, as after a crash, gives the flags' action.
-	if (bpf_redirect_map(&xsks, dev->base + queue, XDP_PASS) != XDP_REDIRECT)
-		return PASS;
-	note(REDIRECTED);
-	return GIVEN;
+	if (queue >= dev->queues || !worker_is_alive(worker))
+		return VERDICT_PASS;
+	// If the slot has no socket, as after a crash, the helper returns the action in its flags.
+	if (bpf_redirect_map(&xsks, dev->xsk_base + queue, XDP_PASS) != XDP_REDIRECT)
+		return VERDICT_PASS;
+	count_outcome(OUTCOME_REDIRECTED);
+	return VERDICT_UPCALL;
 }
 
-static __always_inline int in_xdp(enum verdict verdict)
+static __always_inline int to_xdp_action(enum verdict verdict)
 {
-	if (verdict == GIVEN)
+	if (verdict == VERDICT_UPCALL)
 		return XDP_REDIRECT;
-	return verdict == DROP ? XDP_DROP : XDP_PASS;
+	return verdict == VERDICT_DROP ? XDP_DROP : XDP_PASS;
 }
 
-static __always_inline struct view view_of(struct xdp_md *ctx)
+static __always_inline struct packet_view xdp_view(struct xdp_md *ctx)
 {
-	return (struct view){
+	return (struct packet_view){
 		.ctx = ctx,
 		.data = (void *)(long)ctx->data,
 		.end = (void *)(long)ctx->data_end,
@@ -65,223 +69,236 @@ static __always_inline struct view view_of(struct xdp_md *ctx)
 	};
 }
 
-// Whether the sending device has put a VLAN tag beside the packet: a VLAN device or a bridge at a
-// veth's other end leaves it in the skb, and a redirected packet has lost it.
-static __always_inline bool tagged_beside(struct xdp_md *ctx, const struct device *dev)
+// Returns whether the skb has an offloaded VLAN tag with a nonzero VID. A VLAN device or a bridge
+// at the veth's other end leaves its tag there, and a redirect would lose the tag.
+static __always_inline bool has_offloaded_vlan_tag(struct xdp_md *ctx,
+						   const struct device_entry *dev)
 {
 	struct {
-		__be16 kind;
-		__u16 tag;
+		__be16 proto;
+		__u16 tci;
 	} vlan = {};
 	struct sk_buff *skb = 0;
-	void *behind;
+	void *skb_field;
 
 	if (!reads_kernel || !dev->native_veth ||
 	    !bpf_core_field_exists(struct sk_buff, vlan_all) ||
 	    !bpf_core_field_exists(struct xdp_metadata_ops, xmo_rx_vlan_tag))
 		return false;
-	behind = (void *)ctx + bpf_core_type_size(struct xdp_buff);
-	if (bpf_probe_read_kernel(&skb, sizeof(skb), behind) || !skb)
+	skb_field = (void *)ctx + bpf_core_type_size(struct xdp_buff);
+	if (bpf_probe_read_kernel(&skb, sizeof(skb), skb_field) || !skb)
 		return false;
 	if (bpf_probe_read_kernel(&vlan, sizeof(vlan),
 				  __builtin_preserve_access_index(&skb->vlan_all)))
 		return false;
-	return vlan.tag & VLAN_ID;
+	return vlan.tci & VLAN_VID_MASK;
 }
 
-// As `see_skb` does in tc. Where no program may read the kernel's memory, there is no copy, and nobody knows of the packet.
-__noinline int see_in_xdp(struct xdp_md *ctx, __u32 where)
+// The XDP version of `trace_load_skb`. Without `reads_kernel` it cannot copy packets, so none are
+// captured and only fast-path packets are counted for their flows.
+__noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
 {
 	void *data = (void *)(long)ctx->data;
 	__u32 length = (long)ctx->data_end - (long)ctx->data;
-	__u32 copied = length < HEADERS ? length : HEADERS;
-	struct sight *it = own_sight();
+	__u32 copied = length < MAX_HEADERS_LEN ? length : MAX_HEADERS_LEN;
+	struct trace_record *trace = get_trace();
 
-	if (!it)
+	if (!trace)
 		return 0;
-	it->told = true;
-	// The compiler knows the limit, and leaves out what shows it to the verifier.
+	trace->done = true;
+	// Hides the bound from the compiler, which would remove the check that the verifier needs.
 	asm volatile("" : "+r"(copied));
-	if (!reads_kernel || copied < ETH_HLEN || copied > HEADERS ||
-	    bpf_probe_read_kernel(it->frame, copied, data))
+	if (!reads_kernel || copied < ETH_HLEN || copied > MAX_HEADERS_LEN ||
+	    bpf_probe_read_kernel(trace->frame, copied, data))
 		return 0;
-	begin_sight(it, length, copied);
-	if (!sees_frame(it, where, 0))
+	trace_init_frame(trace, length, copied);
+	if (!trace_parse_frame(trace, point, 0))
 		return 0;
-	if (where == AT_POD)
-		it->flow.sender = ctx->ingress_ifindex;
-	copied = more_wanted(it);
-	if (copied && copied <= LONGEST_SAMPLE && !bpf_probe_read_kernel(it->frame, copied, data))
-		it->copied = copied;
+	if (point == TRACE_FROM_POD)
+		trace->flow.sender = ctx->ingress_ifindex;
+	copied = apply_capture_filter(trace);
+	if (copied && copied <= MAX_SAMPLE_LEN &&
+	    !bpf_probe_read_kernel(trace->frame, copied, data))
+		trace->copied_len = copied;
 	return 0;
 }
 
-// Begins with a packet, as `begin_skb` does in tc.
-static __always_inline void begin_in_xdp(struct xdp_md *ctx, enum seen_at where)
+// The XDP version of `trace_begin_skb`.
+static __always_inline void trace_begin_xdp(struct xdp_md *ctx, enum trace_point point)
 {
 	if (!counts_flows)
 		return;
-	begin(where);
-	if (is_watched())
-		see_in_xdp(ctx, where);
+	trace_reset(point);
+	if (capture_enabled())
+		trace_load_xdp(ctx, point);
 }
 
-// What is to be done by the rules, which is said of the packet, too.
-static __always_inline int told_in_xdp(enum verdict verdict)
+// Reports the packet with its verdict, and returns the XDP action.
+static __always_inline int xdp_finish(enum verdict verdict)
 {
-	tell_verdict(verdict);
-	return in_xdp(verdict);
+	trace_report_verdict(verdict);
+	return to_xdp_action(verdict);
 }
 
-// When a flow had a packet given to a worker's socket at the underlay.
-struct handed {
-	__u32 round; // of its worker's sockets there
-	__u32 at;    // CLOCK_MONOTONIC in microseconds, modulo 2^32; 0: never
+// The last time that a flow bucket had a packet redirected to a socket on the underlay's queues.
+struct xsk_redirect {
+	__u32 round; // the worker's `underlay_round`
+	__u32 time_us; // CLOCK_MONOTONIC, modulo 2^32; 0 means never
 };
 
-CELLS(handed, BPF_MAP_TYPE_ARRAY, FLOWS_APART, struct handed);
+DEFINE_ARRAY(handed, FLOW_BUCKETS, struct xsk_redirect);
 
-// The kernel shows a worker what it is given when the driver's poll ends, which takes less than this.
-#define SHOWN_US 200
+// A redirected packet becomes visible to the worker when the driver's NAPI poll ends, which takes
+// less than this.
+#define XSK_FLUSH_DELAY_US 200
 
 static __always_inline __u32 now_us(void)
 {
 	return bpf_ktime_get_ns() / 1000;
 }
 
-static __always_inline const struct beat *beat_of_queue(struct xdp_md *ctx, const struct device *dev)
+static __always_inline const struct worker_heartbeat *
+lookup_queue_heartbeat(struct xdp_md *ctx, const struct device_entry *dev)
 {
-	return beat_of(dev->workers ? ctx->rx_queue_index % dev->workers : 0);
+	return lookup_heartbeat(dev->workers ? ctx->rx_queue_index % dev->workers : 0);
 }
 
-// Whether a worker may still have packets of this flow from the underlay's own queues, as is_at_worker
-// of upcall.h says of the trunk.
-static __always_inline bool is_at_socket(struct xdp_md *ctx, const struct device *dev, __u32 flow)
+// Like `flow_pending_on_upcall`, for the workers' sockets on the underlay's queues.
+static __always_inline bool flow_pending_on_xsk(struct xdp_md *ctx, const struct device_entry *dev,
+						__u32 bucket)
 {
-	const struct generation *entries = current_generation();
-	const struct beat *beat;
-	struct handed *last;
+	const struct fast_path_generation *gen = current_generation();
+	const struct worker_heartbeat *beat;
+	struct xsk_redirect *last;
 
-	// Signed: the clock of the last tick may be behind.
-	if (!entries || (__s64)(tick_ns() - entries->since) > ORDERED_NS)
+	// The comparison is signed, because the coarse clock may be behind `changed_ns`.
+	if (!gen || (__s64)(coarse_now_ns() - gen->changed_ns) > ORDERING_WINDOW_NS)
 		return false;
-	last = bpf_map_lookup_elem(&handed, &flow);
-	beat = beat_of_queue(ctx, dev);
-	return last && beat && last->at &&
-	       (beat->taken - last->round < 2 || now_us() - last->at < SHOWN_US);
+	last = bpf_map_lookup_elem(&handed, &bucket);
+	beat = lookup_queue_heartbeat(ctx, dev);
+	return last && beat && last->time_us &&
+	       (beat->underlay_round - last->round < 2 ||
+		now_us() - last->time_us < XSK_FLUSH_DELAY_US);
 }
 
-static __always_inline void note_handed(struct xdp_md *ctx, const struct device *dev, __u32 flow)
+static __always_inline void record_xsk_redirect(struct xdp_md *ctx, const struct device_entry *dev,
+						__u32 bucket)
 {
-	struct handed *last = bpf_map_lookup_elem(&handed, &flow);
-	const struct beat *beat = beat_of_queue(ctx, dev);
+	struct xsk_redirect *last = bpf_map_lookup_elem(&handed, &bucket);
+	const struct worker_heartbeat *beat = lookup_queue_heartbeat(ctx, dev);
 
 	if (last && beat) {
-		last->round = beat->taken;
-		last->at = now_us() | 1;
+		last->round = beat->underlay_round;
+		last->time_us = now_us() | 1;
 	}
 }
 
-// Pulls what is settled. False: it is as it came.
-static __always_inline bool pull_settled(struct xdp_md *ctx, const struct arrived *it)
+// Removes the outer headers, and tags the packet for the tc program. Returns false if the packet is
+// unchanged.
+static __always_inline bool xdp_decapsulate(struct xdp_md *ctx, const struct decap_info *decap)
 {
-	struct pulled pulled = { .station = PULLED_STATION, .by = PULLED_BY };
-	const struct port *port = it->to.port;
+	struct xdp_decap_tag tag = {
+		.dest_prefix = XDP_DECAP_DEST_PREFIX,
+		.source_mac = XDP_DECAP_SOURCE_MAC,
+	};
+	const struct port *port = decap->dst.port;
 	struct ethhdr *eth;
 	void *end;
 
-	// Whether an outer checksum is right, workers see.
-	if (it->outer.summed || !port || !port->to || it->in.length > port->mtu ||
-	    bpf_xdp_adjust_head(ctx, it->front))
+	// Verifying an outer UDP checksum is left to the workers.
+	if (decap->outer.has_udp_csum || !port || !port->forward_to ||
+	    decap->pkt.length > port->mtu || bpf_xdp_adjust_head(ctx, decap->outer_len))
 		return false;
 	eth = (void *)(long)ctx->data;
 	end = (void *)(long)ctx->data_end;
-	// It was there before.
-	if (!has_header(eth + 1, end))
+	// This check is only for the verifier: the header has already been parsed.
+	if (!ip_header_in_bounds(eth + 1, end))
 		return true;
-	__builtin_memcpy(pulled.ifindex, &port->ifindex, sizeof(pulled.ifindex));
-	__builtin_memcpy(eth, &pulled, sizeof(pulled));
-	eth->h_proto = kind_of(&it->in);
-	mark(&it->in, eth + 1, it->ecn);
-	take_hop(&it->in, eth + 1);
+	__builtin_memcpy(tag.ifindex, &port->ifindex, sizeof(tag.ifindex));
+	__builtin_memcpy(eth, &tag, sizeof(tag));
+	eth->h_proto = ethertype_of(&decap->pkt);
+	set_ecn(&decap->pkt, eth + 1, decap->ecn);
+	decrement_ttl(&decap->pkt, eth + 1);
 	return true;
 }
 
-// Carries what is settled; the rest is a worker's or the kernel's, as with hooks in tc.
-static __always_inline int from_nic(struct xdp_md *ctx, const struct view *packet,
-				    const struct device *dev)
+// Decapsulates a packet from the underlay on the fast path, or steers it.
+static __always_inline int xdp_handle_underlay(struct xdp_md *ctx, const struct packet_view *view,
+					       const struct device_entry *dev)
 {
-	struct view after;
-	struct arrived it = {};
+	struct packet_view reloaded;
+	struct decap_info decap = {};
 	enum verdict verdict;
-	__u32 flow;
+	__u32 bucket;
 
-	if (!for_another_mac(packet->data, dev) &&
-	    read_arrived(packet->data, packet->end, packet->end - packet->data, &it) &&
-	    !is_at_socket(ctx, dev, flow_hash(&it.in) % FLOWS_APART) && pull_settled(ctx, &it)) {
-		it.in.packets = 1;
-		it.in.bytes = it.in.length;
-		know_arrived(&it);
-		tell(HOOKS);
+	if (!is_for_other_host(view->data, dev) &&
+	    parse_tunnel_packet(view->data, view->end, view->end - view->data, &decap) &&
+	    !flow_pending_on_xsk(ctx, dev, flow_hash(&decap.pkt) % FLOW_BUCKETS) &&
+	    xdp_decapsulate(ctx, &decap)) {
+		decap.pkt.wire_packets = 1;
+		decap.pkt.wire_bytes = decap.pkt.length;
+		trace_set_tunnel_flow(&decap);
+		trace_report(HANDLER_FAST_PATH);
 		return XDP_PASS;
 	}
 	if (counts_flows)
-		see_in_xdp(ctx, OUTSIDE);
-	flow = flow_hash(&it.in) % FLOWS_APART;
-	after = view_of(ctx);
-	verdict = from_underlay(&after, to_socket);
-	if (verdict == GIVEN)
-		note_handed(ctx, dev, flow);
-	return told_in_xdp(verdict);
+		trace_load_xdp(ctx, TRACE_UNDERLAY);
+	bucket = flow_hash(&decap.pkt) % FLOW_BUCKETS;
+	reloaded = xdp_view(ctx);
+	verdict = steer_from_underlay(&reloaded, upcall_via_xsk);
+	if (verdict == VERDICT_UPCALL)
+		record_xsk_redirect(ctx, dev, bucket);
+	return xdp_finish(verdict);
 }
 
-// NIC.
+// Runs on the underlay interface.
 SEC("xdp")
 int viaduct_underlay(struct xdp_md *ctx)
 {
-	struct view packet = view_of(ctx);
-	struct device *dev = bpf_map_lookup_elem(&devices, &packet.ifindex);
-	enum carrying how;
+	struct packet_view view = xdp_view(ctx);
+	struct device_entry *dev = bpf_map_lookup_elem(&devices, &view.ifindex);
+	enum fast_path_mode mode;
 
-	if (packet.data + ETH_HLEN > packet.end)
-		return in_xdp(pass());
-	// Only this program sends from there.
-	if (is_pulled(packet.data))
-		return in_xdp(drop(SPOOFED));
-	// A VLAN of this interface is another network.
-	if (dev && tagged_beside(ctx, dev))
-		return in_xdp(pass());
-	how = dev && dev->pulls ? carrying() : NOT;
-	// By the kernel's neighbours and devices, in tc.
-	if (how == ALONE)
+	if (view.data + ETH_HLEN > view.end)
+		return to_xdp_action(pass());
+	// The tc program trusts the tag, so only this program may write it.
+	if (has_xdp_decap_tag(view.data))
+		return to_xdp_action(drop(OUTCOME_SPOOFED));
+	// A VLAN on this interface is another network.
+	if (dev && has_offloaded_vlan_tag(ctx, dev))
+		return to_xdp_action(pass());
+	mode = dev && dev->xdp_decap ? current_mode() : MODE_OFF;
+	// Without the agent, the tc program forwards, using the kernel's neighbours and devices.
+	if (mode == MODE_STANDALONE)
 		return XDP_PASS;
-	begin_in_xdp(ctx, OUTSIDE);
-	if (how == LED)
-		return from_nic(ctx, &packet, dev);
+	trace_begin_xdp(ctx, TRACE_UNDERLAY);
+	if (mode == MODE_MANAGED)
+		return xdp_handle_underlay(ctx, &view, dev);
 	if (counts_flows)
-		see_in_xdp(ctx, OUTSIDE);
-	return told_in_xdp(from_underlay(&packet, to_socket));
+		trace_load_xdp(ctx, TRACE_UNDERLAY);
+	return xdp_finish(steer_from_underlay(&view, upcall_via_xsk));
 }
 
-// Host side of a pod's veth.
+// Runs on a pod's host-side veth.
 SEC("xdp")
 int viaduct_pod(struct xdp_md *ctx)
 {
-	struct view packet = view_of(ctx);
-	struct device *dev = bpf_map_lookup_elem(&devices, &packet.ifindex);
+	struct packet_view view = xdp_view(ctx);
+	struct device_entry *dev = bpf_map_lookup_elem(&devices, &view.ifindex);
 
 	if (!dev)
-		return in_xdp(pass());
+		return to_xdp_action(pass());
 	if (counts_flows) {
-		begin(AT_POD);
-		see_in_xdp(ctx, AT_POD);
+		trace_reset(TRACE_FROM_POD);
+		trace_load_xdp(ctx, TRACE_FROM_POD);
 	}
-	if (tagged_beside(ctx, dev))
-		return told_in_xdp(drop(VLAN_TAGGED));
-	return told_in_xdp(from_pod(&packet, dev, to_socket));
+	if (has_offloaded_vlan_tag(ctx, dev))
+		return xdp_finish(drop(OUTCOME_VLAN_TAGGED));
+	return xdp_finish(steer_from_pod(&view, dev, upcall_via_xsk));
 }
 
-// A worker's end of its trunk. Only what a hook has sent comes here; anything else is nobody's.
+// Runs on the worker's end of an upcall veth. Redirects every packet to the worker's socket, or
+// drops it if there is no socket.
 SEC("xdp")
 int viaduct_trunk(struct xdp_md *ctx)
 {

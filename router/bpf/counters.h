@@ -1,0 +1,43 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Packet and byte counters per interface. router/src/bpf/fast_path/mod.rs reads them.
+#ifndef VIADUCT_COUNTERS_H
+#define VIADUCT_COUNTERS_H
+
+#include "fib.h"
+#include "maps.h"
+
+enum port_counter {
+	COUNTER_RX, // forwarded from the interface by the fast path
+	COUNTER_TX, // forwarded to the interface by the fast path
+	COUNTER_UPCALL_FULL, // received from the interface, and dropped by the upcall quota
+	COUNTER_VXLAN_PASSED, // passed to the kernel at its VXLAN device; UNDERLAY_PORT only
+	COUNTERS_PER_PORT
+};
+
+struct traffic_counter {
+	__u64 packets;
+	__u64 bytes;
+};
+
+DEFINE_PERCPU_ARRAY(carried, COUNTERS_PER_PORT * MAX_PORTS, struct traffic_counter);
+
+static __always_inline void counter_add(__u32 port_id, enum port_counter counter, __u32 packets,
+					__u32 bytes)
+{
+	__u32 key = COUNTERS_PER_PORT * port_id + counter;
+	struct traffic_counter *traffic = bpf_map_lookup_elem(&carried, &key);
+
+	if (traffic) {
+		traffic->packets += packets;
+		traffic->bytes += bytes;
+	}
+}
+
+static __always_inline void count_packet(__u32 port_id, enum port_counter counter,
+					 const struct packet_info *pkt)
+{
+	counter_add(port_id, counter, pkt->wire_packets, pkt->wire_bytes);
+}
+
+#endif

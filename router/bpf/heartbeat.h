@@ -1,0 +1,49 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Worker liveness. Each worker writes a heartbeat to a memory-mapped array
+// (router/src/bpf/heartbeat.rs). The heartbeat of worker 0 also stands for the agent's.
+#ifndef VIADUCT_HEARTBEAT_H
+#define VIADUCT_HEARTBEAT_H
+
+#include <stdbool.h>
+
+#include "compat.h"
+
+// Set by the loader.
+volatile const __u64 heartbeat_timeout_ns = 500000000;
+
+#define MAX_WORKERS 64
+
+// One cache line per worker, written only by that worker.
+struct worker_heartbeat {
+	__u64 timestamp_ns; // CLOCK_MONOTONIC
+	__u32 upcall_round; // the current round on the worker's upcall veth (upcall.h)
+	__u32 underlay_round; // the current round on its AF_XDP sockets at the underlay's queues
+	__u64 pad[6];
+};
+
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(map_flags, BPF_F_MMAPABLE);
+	__uint(max_entries, MAX_WORKERS);
+	__type(key, __u32);
+	__type(value, struct worker_heartbeat);
+} heartbeat SEC(".maps");
+
+static __always_inline const struct worker_heartbeat *lookup_heartbeat(__u32 worker)
+{
+	return bpf_map_lookup_elem(&heartbeat, &worker);
+}
+
+static __always_inline bool heartbeat_is_fresh(const struct worker_heartbeat *beat)
+{
+	// The comparison is signed, because most heartbeats are newer than the coarse clock.
+	return beat && (__s64)(coarse_now_ns() - beat->timestamp_ns) <= (__s64)heartbeat_timeout_ns;
+}
+
+static __always_inline bool worker_is_alive(__u32 worker)
+{
+	return heartbeat_is_fresh(lookup_heartbeat(worker));
+}
+
+#endif

@@ -1,0 +1,206 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Parsers that fill a `struct packet_info`. `parse_packet` accepts only the packets that the fast
+// path can forward. `parse_flow` is lenient, and identifies the flows of other packets too.
+#ifndef VIADUCT_PARSE_H
+#define VIADUCT_PARSE_H
+
+#include "csum.h"
+#include "packet.h"
+
+// The most bytes that are parsed: a VXLAN packet's headers, through the inner transport header.
+#define MAX_HEADERS_LEN 160
+
+// Pulls the headers into the skb's linear area, unless `needed` bytes are already there. Pulling
+// costs an allocation, and slows down the receiver's copy of the remaining data.
+static __always_inline void pull_headers(struct __sk_buff *skb, __u32 needed)
+{
+	__u32 linear = (long)skb->data_end - (long)skb->data;
+
+	if (linear < needed && linear < skb->len)
+		bpf_skb_pull_data(skb, skb->len < MAX_HEADERS_LEN ? skb->len : MAX_HEADERS_LEN);
+}
+
+// Returns the length of a frame's headers, assuming a TCP header without options.
+static __always_inline __u32 headers_len(const struct ethhdr *eth, const void *end)
+{
+	if ((const void *)(eth + 1) > end)
+		return MAX_HEADERS_LEN;
+	return sizeof(*eth) + TCP_HLEN +
+	       (eth->h_proto == bpf_htons(ETH_P_IP) ? sizeof(struct iphdr) :
+						      sizeof(struct ipv6hdr));
+}
+
+// Checks the bounds of an IP header again, after a helper has invalidated the packet pointers. The
+// fields that are rewritten lie in the first 20 bytes in both families. The length is a constant
+// because a bound that depends on the family costs the verifier of Linux 7.3 several more passes.
+static __always_inline bool ip_header_in_bounds(void *ip, void *end)
+{
+	return ip + sizeof(struct iphdr) <= end;
+}
+
+// Reads the ports and TCP flags, or the ICMP type. Returns false for a truncated header, for
+// neighbour discovery, and for protocols other than TCP, UDP, SCTP and the family's own ICMP.
+static __always_inline bool parse_l4(void *l4, void *end, struct packet_info *pkt)
+{
+	__be16 *ports = l4;
+	__u8 *bytes = l4;
+
+	if ((void *)(ports + 2) > end)
+		return false;
+	if (protocol_has_ports(pkt)) {
+		pkt->ports[0] = bpf_ntohs(ports[0]);
+		pkt->ports[1] = bpf_ntohs(ports[1]);
+		if (pkt->protocol == IPPROTO_TCP && l4 + TCP_HLEN <= end)
+			pkt->tcp_flags = bytes[13];
+		return true;
+	}
+	pkt->icmp_type = *bytes;
+	if (pkt->protocol == IPPROTO_ICMPV6)
+		return pkt->is_ipv6 &&
+		       (*bytes < NDISC_ROUTER_SOLICITATION || *bytes > NDISC_REDIRECT);
+	return pkt->protocol == IPPROTO_ICMP && !pkt->is_ipv6;
+}
+
+// Like `parse_l4`, but also requires the IP payload to be as long as the protocol's minimum header.
+// Rejects SCTP, whose checksum a worker has to complete.
+static __always_inline bool parse_l4_strict(void *l4, void *end, struct packet_info *pkt)
+{
+	__u32 l4_len = pkt->length - pkt->ip_hlen;
+
+	if (pkt->protocol == IPPROTO_SCTP ||
+	    (pkt->protocol == IPPROTO_TCP ? l4_len < TCP_HLEN : l4_len < UDP_HLEN))
+		return false;
+	return parse_l4(l4, end, pkt);
+}
+
+static __always_inline bool parse_ipv4(struct iphdr *ip, void *end, struct packet_info *pkt)
+{
+	if ((void *)(ip + 1) > end || *(__u8 *)ip != IPV4_NO_OPTIONS ||
+	    (ip->frag_off & bpf_htons(IP_MF_OR_OFFSET)) ||
+	    csum_fold16(ipv4_header_sum(ip)) != 0xffff)
+		return false;
+	pkt->length = bpf_ntohs(ip->tot_len);
+	pkt->ip_hlen = sizeof(*ip);
+	if (pkt->length < sizeof(*ip))
+		return false;
+	pkt->is_ipv6 = false;
+	pkt->tos = ip->tos;
+	pkt->ttl = ip->ttl;
+	pkt->protocol = ip->protocol;
+	set_v4mapped(pkt->saddr.bytes, &ip->saddr);
+	set_v4mapped(pkt->daddr.bytes, &ip->daddr);
+	// Multicast is 224.0.0.0/4.
+	return (pkt->daddr.bytes[12] & 0xf0) != 0xe0 && parse_l4_strict(ip + 1, end, pkt);
+}
+
+static __always_inline bool parse_ipv6(struct ipv6hdr *ip, void *end, struct packet_info *pkt)
+{
+	if ((void *)(ip + 1) > end || ip->version != 6)
+		return false;
+	pkt->length = bpf_ntohs(ip->payload_len) + sizeof(*ip);
+	pkt->ip_hlen = sizeof(*ip);
+	pkt->is_ipv6 = true;
+	pkt->tos = ipv6_traffic_class(ip);
+	pkt->ttl = ip->hop_limit;
+	pkt->protocol = ip->nexthdr;
+	__builtin_memcpy(&pkt->saddr, &ip->saddr, 16);
+	__builtin_memcpy(&pkt->daddr, &ip->daddr, 16);
+	// Multicast is ff00::/8.
+	return pkt->daddr.bytes[0] != 0xff && parse_l4_strict(ip + 1, end, pkt);
+}
+
+// Parses the IP packet after an Ethernet header. Accepts well-formed TCP, UDP and ICMP, except for
+// multicast, fragments, IPv4 options, IPv6 extension headers and neighbour discovery.
+static __always_inline bool parse_packet(struct ethhdr *eth, void *end, struct packet_info *pkt)
+{
+	if (eth->h_proto == bpf_htons(ETH_P_IP))
+		return parse_ipv4((void *)(eth + 1), end, pkt);
+	if (eth->h_proto == bpf_htons(ETH_P_IPV6))
+		return parse_ipv6((void *)(eth + 1), end, pkt);
+	return false;
+}
+
+// Reads only the fields that identify a packet's flow, and accepts fragments. `pkt` must be zeroed.
+// Returns false if the packet cannot belong to a tracked flow.
+static __always_inline bool parse_flow(void *ip, void *end, __be16 ethertype,
+				       struct packet_info *pkt)
+{
+	struct ipv6hdr *ip6 = ip;
+	struct iphdr *ip4 = ip;
+	struct frag_hdr *frag;
+	void *l4;
+
+	if (ethertype == bpf_htons(ETH_P_IP)) {
+		if ((void *)(ip4 + 1) > end)
+			return false;
+		set_v4mapped(pkt->saddr.bytes, &ip4->saddr);
+		set_v4mapped(pkt->daddr.bytes, &ip4->daddr);
+		pkt->protocol = ip4->protocol;
+		pkt->is_fragment = ip4->frag_off & bpf_htons(IP_MF_OR_OFFSET);
+		pkt->is_later_fragment = ip4->frag_off & bpf_htons(IP_OFFSET);
+		// IPv4 options are read as if they were ports, so such a packet misses its flow.
+		l4 = ip4 + 1;
+	} else {
+		if (ethertype != bpf_htons(ETH_P_IPV6) || (void *)(ip6 + 1) > end)
+			return false;
+		pkt->is_ipv6 = true;
+		__builtin_memcpy(&pkt->saddr, &ip6->saddr, 16);
+		__builtin_memcpy(&pkt->daddr, &ip6->daddr, 16);
+		pkt->protocol = ip6->nexthdr;
+		l4 = ip6 + 1;
+		if (ip6->nexthdr == IPPROTO_FRAGMENT) {
+			frag = l4;
+			if ((void *)(frag + 1) > end)
+				return false;
+			pkt->is_fragment = true;
+			pkt->is_later_fragment = frag->frag_off & bpf_htons(0xfff8);
+			pkt->protocol = frag->nexthdr;
+			l4 = frag + 1;
+		}
+	}
+	if (pkt->is_later_fragment)
+		return true;
+	return parse_l4(l4, end, pkt) || pkt->is_fragment;
+}
+
+// Returns whether a TCP segment has no payload. The caller has checked the TCP header's bounds.
+static __always_inline bool tcp_payload_is_empty(const struct packet_info *pkt, const __u8 *tcp)
+{
+	return pkt->length == pkt->ip_hlen + (tcp[12] >> 4) * 4;
+}
+
+// Returns the length to check against the MTU: that of the IP packet, or of its longest segment if
+// it is a GSO packet. Also sets `wire_packets` and `wire_bytes`, because `bpf_skb_adjust_room`
+// resets the skb's segment count.
+static __always_inline __u32 measure_wire_len(struct __sk_buff *skb, void *ip, void *end,
+					      struct packet_info *pkt)
+{
+	__u8 *tcp_doff = ip + pkt->ip_hlen + 12;
+	__u32 headers = pkt->ip_hlen + UDP_HLEN;
+
+	pkt->wire_packets = 1;
+	pkt->wire_bytes = pkt->length;
+	if (!skb->gso_size)
+		return pkt->length;
+	if (pkt->protocol == IPPROTO_TCP) {
+		if ((void *)(tcp_doff + 1) > end)
+			return pkt->length;
+		headers = pkt->ip_hlen + (*tcp_doff >> 4) * 4;
+	}
+	if (pkt->length > headers + skb->gso_size) {
+		pkt->wire_packets = (pkt->length - headers - 1) / skb->gso_size + 1;
+		pkt->wire_bytes += (pkt->wire_packets - 1) * headers;
+	}
+	return headers + skb->gso_size;
+}
+
+// Returns the number of segments in an skb. The result is an estimate if `gso_segs` is not set.
+static __always_inline __u32 segment_count(const struct __sk_buff *skb)
+{
+	if (!skb->gso_size)
+		return 1;
+	return skb->gso_segs ? skb->gso_segs : skb->len / skb->gso_size + 1;
+}
+
+#endif
