@@ -108,7 +108,7 @@ impl NodePair {
     /// Returns the number of packets that the fast path has forwarded from the first node's pod.
     /// The count is read directly from a BPF map, so no running agent is needed.
     pub fn fast_path_packets(&self) -> u64 {
-        // `FATES` of `router/bpf/settled.h`, for port 1.
+        // `COUNTER_RX` of port 1, with 4 counters per port (`router/bpf/counters.h`).
         self.fast_path_counter(4)
     }
 

@@ -1,5 +1,5 @@
 //! Packet capture: the eBPF programs copy matching packets into a ring buffer
-//! (`router/bpf/flows.h`).
+//! (`router/bpf/capture.h`).
 
 use std::io;
 use std::net::IpAddr;
@@ -15,11 +15,11 @@ use super::mirror::MapOps;
 use super::{failed, format_error_chain};
 use crate::error::RouterError;
 
-/// The size of the metadata that precedes each sampled frame (`struct sight` in
-/// `router/bpf/seen.h`).
+/// The size of the metadata that precedes each sampled frame (`struct trace_record` in
+/// `router/bpf/trace.h`).
 const HEADER_LEN: usize = 80;
 /// The marker for a captured packet that a worker thread sent. It is one of the values of
-/// `enum tier` in the eBPF programs.
+/// `enum packet_handler` in the eBPF programs.
 const SENT_BY_WORKER: u8 = 4;
 /// The maximum number of addresses in a capture filter.
 const MAX_ADDRESSES: usize = 16;
@@ -43,7 +43,7 @@ pub struct SampleFilter {
     pub sent: bool,
 }
 
-/// The packet capture filter, in the layout that the eBPF programs read (`struct watch`).
+/// The packet capture filter, in the layout that the eBPF programs read (`struct sample_filter`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct RawSampleFilter {

@@ -27,7 +27,7 @@ const LAYOUT_VERSION: u32 = 1;
 pub(crate) const MAGLEV_CHUNK_SLOTS: u32 = 64;
 
 /// A reference to a Service's Maglev lookup table, made of the backend group ID and the size of the
-/// table (`struct front`).
+/// table (`struct maglev_table_ref`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MaglevTableRef {
@@ -35,12 +35,12 @@ pub(crate) struct MaglevTableRef {
     pub(crate) slots: u32,
 }
 
-/// A chunk of a Maglev table, with one backend index per slot (`struct part`).
+/// A chunk of a Maglev table, with one backend index per slot (`struct maglev_chunk`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MaglevChunk(pub(crate) [u16; MAGLEV_CHUNK_SLOTS as usize]);
 
-/// An LPM trie key for source addresses (`struct source`).
+/// An LPM trie key for source addresses (`struct source_prefix_key`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SourcePrefixKey {

@@ -17,7 +17,7 @@ pub(super) const MAX_FLOWS: u32 = 16_384;
 const BATCH_SIZE: usize = 4096;
 
 /// The drop reason names that `viaduct drops` prints, indexed by the eBPF programs' outcome code.
-/// The codes are the values of `enum outcome` in `rules.h`, followed by `TRUNK_FULL` in `trunk.h`.
+/// The codes are the values of `enum outcome` in `verdict.h`, followed by `OUTCOME_UPCALL_FULL`.
 const OUTCOMES: [&str; 15] = [
     "redirected",
     "passed",
@@ -36,7 +36,7 @@ const OUTCOMES: [&str; 15] = [
     "trunk-full",
 ];
 
-/// Identifies a unidirectional flow. Mirrors `struct flow_key` in `router/bpf/seen.h`.
+/// Identifies a unidirectional flow. Mirrors `struct flow_key` in `router/bpf/trace.h`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct FlowKey {

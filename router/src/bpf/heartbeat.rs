@@ -11,8 +11,8 @@ use aya::maps::MapData;
 use crate::error::RouterError;
 use crate::tick::Tick;
 
-/// The size of one worker's slot in the heartbeat map, which is one cache line (`struct beat` in
-/// `router/bpf/rules.h`).
+/// The size of one worker's slot in the heartbeat map, which is one cache line
+/// (`struct worker_heartbeat` in `router/bpf/heartbeat.h`).
 const SLOT_BYTES: usize = 64;
 /// The byte offsets of two counters within a worker's slot in the heartbeat map. Each counter
 /// numbers the accounting rounds, which are the periods over which the quotas on queued packets

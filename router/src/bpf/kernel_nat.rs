@@ -1,5 +1,5 @@
 //! Garbage-collects the eBPF programs' records of flows that the kernel NATs
-//! (`router/bpf/translated.h`).
+//! (`router/bpf/kernel_nat.h`).
 //!
 //! Age is measured in walks. A walk is one pass over all flows, and takes at least a minute.
 
@@ -42,9 +42,9 @@ const ESTABLISHED_TIMEOUT_WALKS: u32 = 5 * 24 * 60;
 const BATCH_SIZE: usize = 4096;
 
 /// The number of cells in the prefilter, an array that lets the eBPF programs skip the flow lookup
-/// for packets that were not NATed. Equals `1 << CELL_BITS` in `translated.h`.
+/// for packets that were not NATed. Equals `1 << PREFILTER_BITS` in `kernel_nat.h`.
 const CELLS: u32 = 1 << 18;
-/// The capacity of each flow map: `MAX_TRANSLATED` in `translated.h`.
+/// The capacity of each flow map: `MAX_KERNEL_NAT_FLOWS` in `kernel_nat.h`.
 const MAX_TRANSLATED: u32 = 65_536;
 const TCP: u8 = 6;
 
@@ -53,7 +53,7 @@ const ANSWERED: u32 = 1;
 const BOTH_CLOSED: u32 = 2 | 4;
 const RESET: u32 = 8;
 
-/// The 5-tuple of a flow between a client and a backend (`struct flow`).
+/// The 5-tuple of a flow between a client and a backend (`struct flow_tuple`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BpfFlowTuple {
@@ -65,7 +65,7 @@ pub(super) struct BpfFlowTuple {
     pub(super) zero: [u8; 3],
 }
 
-/// The state of a flow that the kernel NATs (`struct translated`).
+/// The state of a flow that the kernel NATs (`struct kernel_nat_entry`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct KernelNatEntry {

@@ -1,12 +1,13 @@
 //! Key and value types of the BPF maps that steer packets to the workers or the kernel, and of the
-//! maps that describe the upcall veths. They mirror `router/bpf/rules.h` and `trunk.h`.
+//! maps that describe the upcall veths. They mirror `steering.h`, `antispoof.h`, `device.h` and
+//! `upcall.h` in `router/bpf/`.
 
 use std::net::IpAddr;
 
 use aya::Pod;
 use viaduct_encap::Vni;
 
-/// The settings of an attached device (`struct device`).
+/// The settings of an attached device (`struct device_entry`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeviceEntry {
@@ -36,7 +37,7 @@ pub(crate) struct DeviceEntry {
 }
 
 /// A map entry that describes a worker's upcall veth, which passes packets between the tc programs
-/// and that worker (`struct trunk`).
+/// and that worker (`struct upcall_entry`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UpcallEntry {

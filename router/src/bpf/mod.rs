@@ -65,7 +65,7 @@ pub use self::test_run::{BpfTestRunner, TestProgram, TestRunVerdict};
 use crate::error::RouterError;
 use crate::pins::{owner, remove_unused};
 
-/// The number of port IDs that the maps can hold. Must match `router/bpf/settled.h`.
+/// The number of port IDs that the maps can hold. Must match `router/bpf/fib.h`.
 const MAX_PORTS: u32 = 4096;
 
 /// XDP mode of a device.

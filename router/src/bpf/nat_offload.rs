@@ -1,6 +1,6 @@
-//! Offloads the NAT of busy Service connections to the fast path (`router/bpf/nat.h`). The eBPF
-//! programs report candidate connections. For each one, the agent installs in the fast path the
-//! same address rewrites that the kernel applies.
+//! Offloads the NAT of busy Service connections to the fast path (`router/bpf/nat_offload.h`). The
+//! eBPF programs report candidate connections. For each one, the agent installs in the fast path
+//! the same address rewrites that the kernel applies.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,8 +19,8 @@ use super::{failed, format_error_chain};
 use crate::error::RouterError;
 use crate::sys::{coarse_now, now};
 
-/// The maximum number of offloaded connections. This is half of `MAX_TRANSLATIONS` in `nat.h`,
-/// because each connection needs one map entry per direction.
+/// The maximum number of offloaded connections. This is half of `MAX_NAT_ENTRIES` in
+/// `nat_offload.h`, because each connection needs one map entry per direction.
 const MAX_CONNECTIONS: usize = 32_768;
 /// The maximum number of offloaded connections per client.
 const MAX_PER_CLIENT: usize = MAX_CONNECTIONS / 8;
@@ -32,7 +32,8 @@ const IDLE_TIMEOUT_NS: u64 = 60_000_000_000;
 /// few milliseconds on the control thread.
 const BATCH_SIZE: usize = 2048;
 
-/// The NAT rewrite that is applied to packets in one direction of a connection (`struct nat`).
+/// The NAT rewrite that is applied to packets in one direction of a connection
+/// (`struct nat_entry`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct NatEntry {
@@ -51,7 +52,7 @@ struct NatEntry {
 unsafe impl Pod for NatEntry {}
 
 /// The size of the ring buffer record that reports a connection as a candidate for NAT offload
-/// (`struct lasting`).
+/// (`struct nat_candidate`).
 const CANDIDATE_LEN: usize = 48;
 
 /// A busy Service connection whose NAT could be offloaded to the fast path. Its addresses and ports

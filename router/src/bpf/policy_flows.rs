@@ -1,4 +1,4 @@
-//! The map of flows that the kernel has allowed under network policies (`router/bpf/policed.h`).
+//! The map of flows that the kernel has allowed under network policies (`router/bpf/policy.h`).
 //! Only the eBPF programs write it, except in test runs.
 
 use std::io;
@@ -14,7 +14,7 @@ use super::nat_offload::flow_tuple;
 use crate::error::RouterError;
 use crate::sys::coarse_now;
 
-/// The state of an allowed flow (`struct permitted`).
+/// The state of an allowed flow (`struct allowed_flow_entry`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct AllowedFlowEntry {

@@ -40,7 +40,7 @@ pub(crate) fn counting_pins() -> [String; 2] {
     COUNTING_MAPS.map(map_pin_name)
 }
 
-/// The IP address, port and protocol of a Service or backend (`struct endpoint`).
+/// The IP address, port and protocol of a Service or backend (`struct l4_addr`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct L4Addr {
@@ -67,7 +67,7 @@ impl L4Addr {
     }
 }
 
-/// The backend group and session affinity of a Service address (`struct front`).
+/// The backend group and session affinity of a Service address (`struct service_map_entry`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ServiceMapEntry {
@@ -77,7 +77,7 @@ pub(crate) struct ServiceMapEntry {
     pub(crate) affinity: u32,
 }
 
-/// A map key made of a backend group ID and an index within the group (`struct place`).
+/// A map key made of a backend group ID and an index within the group (`struct group_index_key`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct GroupIndexKey {
@@ -92,7 +92,8 @@ pub(crate) struct GroupMemberKey {
     pub(crate) backend: L4Addr,
 }
 
-/// A map key made of a socket cookie and the address that the socket sent to (`struct asked`).
+/// A map key made of a socket cookie and the address that the socket sent to
+/// (`struct socket_peer_key`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SocketPeerKey {

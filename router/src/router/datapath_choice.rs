@@ -1,5 +1,5 @@
 //! Predicts which datapath handles a frame: the fast path, a worker or the kernel. Mirrors
-//! `router/bpf/rules.h`.
+//! `router/bpf/steering.h`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,7 +16,7 @@ use crate::explain::{FastPathMiss, FastPathMode, ForwardingPrediction, network_l
 use crate::forward::{DEFAULT_NETWORK, Verdict};
 
 /// The size in bytes of the largest frame that can be sent to a worker through its upcall veth.
-/// Must match `router/bpf/trunk.h`.
+/// Must match `router/bpf/upcall.h`.
 const MAX_UPCALL_FRAME: usize = 1664;
 const UDP: u8 = 17;
 const ICMPV6: u8 = 58;
@@ -167,8 +167,8 @@ impl Router {
         Ok(mode)
     }
 
-    /// Predicts which datapath handles a frame from a pod, like `from_pod` in `rules.h`. Returns
-    /// `None` if the frame would be steered to a worker.
+    /// Predicts which datapath handles a frame from a pod, like `steer_from_pod` in `steering.h`.
+    /// Returns `None` if the frame would be steered to a worker.
     fn classify_from_pod(
         &self,
         pod: &PodAttachment,
@@ -222,8 +222,8 @@ impl Router {
         })
     }
 
-    /// Predicts which datapath handles a frame from the underlay, like `from_underlay` in
-    /// `rules.h`. Returns `None` if the frame would be steered to a worker.
+    /// Predicts which datapath handles a frame from the underlay, like `steer_from_underlay` in
+    /// `steering.h`. Returns `None` if the frame would be steered to a worker.
     fn classify_from_underlay(
         &self,
         fib: &Fib,

@@ -1,6 +1,6 @@
 //! Handles pods that a network policy selects. The kernel evaluates their connections, and workers
 //! never receive their packets. The tc programs forward flows that the kernel has accepted
-//! (`router/bpf/policed.h`).
+//! (`router/bpf/policy.h`).
 //!
 //! A pod leaves the workers only after its rules are installed. It returns as soon as no policy
 //! selects it, whether or not its rules have been removed.

@@ -1,4 +1,4 @@
-//! Key and value types of the fast-path maps. They mirror `router/bpf/settled.h`.
+//! Key and value types of the fast-path maps. They mirror `router/bpf/fib.h`.
 
 use std::net::IpAddr;
 
@@ -31,7 +31,7 @@ pub(super) struct Port {
     /// with `bpf_redirect_peer`.
     pub(super) by_veth: u8,
     /// 1 if a network policy selects the pod. The fast path then forwards only the flows that the
-    /// policy has allowed (`router/bpf/policed.h`).
+    /// policy has allowed (`router/bpf/policy.h`).
     pub(super) policed: u8,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct BpfNetworkEntry {
     pub(super) vtep_mac6: [u8; 6],
 }
 
-/// A map key made of a network ID and a local pod's address (`struct place`).
+/// A map key made of a network ID and a local pod's address (`struct local_address_key`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LocalAddressKey {
@@ -79,7 +79,7 @@ pub(super) struct EcmpPathKey {
     number: u32,
 }
 
-/// One path to another node, with its prebuilt encapsulation header (`struct way`).
+/// One path to another node, with its prebuilt encapsulation header (`struct tunnel_path`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TunnelPath {

@@ -25,7 +25,7 @@ use super::{failed, format_error_chain};
 use crate::error::RouterError;
 use crate::sys::now;
 
-/// The number of counters per interface (`enum fate` in `router/bpf/settled.h`).
+/// The number of counters per interface (`enum port_counter` in `router/bpf/counters.h`).
 const COUNTERS_PER_PORT: u32 = 4;
 
 /// The fast path's packet and byte counters for one interface.
@@ -468,12 +468,12 @@ impl FastPathFib {
     }
 
     /// Returns a packet count and a byte count for the interface `port`, summed over all CPUs.
-    /// `fate` selects which pair of counts is read, and is a value of `enum fate` in the eBPF
-    /// programs.
-    fn read_counter(&self, port: PortId, fate: u32) -> Result<(u64, u64), RouterError> {
+    /// `counter` selects which pair of counts is read, and is a value of `enum port_counter` in the
+    /// eBPF programs.
+    fn read_counter(&self, port: PortId, counter: u32) -> Result<(u64, u64), RouterError> {
         let counts = self
             .counters
-            .get(&(COUNTERS_PER_PORT * u32::from(port.0) + fate), 0);
+            .get(&(COUNTERS_PER_PORT * u32::from(port.0) + counter), 0);
         let doing = "cannot read the fast path's counters";
         let counts = counts.map_err(|e| failed(doing)(format_error_chain(&e)))?;
         let packets = counts.iter().map(|traffic| traffic.packets).sum();

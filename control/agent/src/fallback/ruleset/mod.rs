@@ -32,7 +32,7 @@ pub(super) struct RulesetInterfaces<'a> {
     /// The VXLAN devices.
     pub(super) overlay: &'a [&'a str],
     /// The interfaces whose eBPF programs track kernel-NATed connections
-    /// (`router/bpf/translated.h`). A Service backend that is reached through one of these
+    /// (`router/bpf/kernel_nat.h`). A Service backend that is reached through one of these
     /// interfaces sees the client pod's real IP.
     pub(super) nat_tracked: &'a [&'a str],
     /// The largest packet that fits into the tunnels to other nodes, in bytes.

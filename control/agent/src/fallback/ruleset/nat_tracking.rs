@@ -1,5 +1,5 @@
 //! The nftables rules that mark NATed packets, so that the eBPF programs track their connections
-//! (`router/bpf/translated.h`) and offload the long-lived ones (`router/bpf/nat.h`).
+//! (`router/bpf/kernel_nat.h`) and offload the long-lived ones (`router/bpf/nat_offload.h`).
 
 use viaduct_fib::{ANSWER_MARK, MAYBE_ANSWER_MARK, RETURNED_MARK, SERVED_MARK, TRANSLATED_MARK};
 use viaduct_nftables::Field::{
