@@ -445,7 +445,7 @@ impl FastPathFib {
     /// # Errors
     /// Fails if the BPF map cannot be read.
     pub fn port_counters(&self, port: PortId) -> Result<FastPathCounters, RouterError> {
-        let sum = |fate| self.read_counter(port, fate);
+        let sum = |counter| self.read_counter(port, counter);
         let ((rx_packets, rx_bytes), (tx_packets, tx_bytes)) = (sum(0)?, sum(1)?);
         let (refused, _) = sum(2)?;
         Ok(FastPathCounters {
