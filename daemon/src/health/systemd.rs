@@ -66,7 +66,8 @@ impl SystemdNotifier {
             let state = trouble.map_or("ready".to_owned(), |why| format!("not ready: {why}"));
             let mut message = format!("STATUS={}", state.replace('\n', " "));
             let workers = handler.router.lock().health();
-            if workers.iter().all(|it| it.state == WorkerLiveness::Alive) {
+            let workers_run = workers.iter().all(|it| it.state == WorkerLiveness::Alive);
+            if workers_run && handler.heartbeat.problem().is_none() {
                 message += "\nWATCHDOG=1";
             }
             listener.send(&message);

@@ -1,6 +1,7 @@
 //! The orchestrator's interface: snapshots of the desired state, and requests to change it.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use anyhow::Context;
 use serde_json::Value;
@@ -64,6 +65,8 @@ pub(super) type QueuedChange = (ChangeRequest, ChangeReplySender);
 pub(crate) struct OrchestratorHandle {
     pub(super) requests: mpsc::Sender<QueuedChange>,
     pub(super) state: watch::Receiver<StateSnapshot>,
+    /// The time at which the running compilation of Services or policies began, if one is running.
+    pub(crate) compiling_since: watch::Receiver<Option<Instant>>,
 }
 
 impl OrchestratorHandle {

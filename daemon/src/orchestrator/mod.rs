@@ -112,7 +112,8 @@ impl Orchestrator {
         own: UnderlayAddresses,
         (merged, mut compiled, elsewhere): (Arc<MergeResult>, ClusterCompiler, RemotePods),
         hang_up: Signal,
-    ) -> (Self, OrchestratorHandle) {
+    ) -> anyhow::Result<(Self, OrchestratorHandle)> {
+        let compile_thread = CompileThread::spawn().context("cannot start a thread")?;
         let cluster_state = cluster.as_ref().map(|it| it.borrow().clone());
         for problem in cluster_state.iter().flat_map(|it| &it.problems) {
             tracing::warn!("{problem}");
@@ -147,7 +148,7 @@ impl Orchestrator {
             }),
             cluster,
             compiled,
-            compile_thread: CompileThread::spawn(),
+            compile_thread,
             pods,
             remote_pods: elsewhere,
             dns,
@@ -164,8 +165,9 @@ impl Orchestrator {
         let handle = OrchestratorHandle {
             requests: sender,
             state: reader,
+            compiling_since: orchestrator.compile_thread.busy_since(),
         };
-        (orchestrator, handle)
+        Ok((orchestrator, handle))
     }
 
     /// Runs the event loop: applies change requests, reloads, and updates from gossip and the

@@ -25,10 +25,15 @@ impl Default for ControlHeartbeat {
 }
 
 impl ControlHeartbeat {
-    /// Records a heartbeat every second, as long as the future is polled.
-    pub(crate) async fn beat(&self) -> Infallible {
+    /// Records a heartbeat every second, as long as the future is polled. While a compilation
+    /// runs, the heartbeat stays at `compiling_since`, so a stuck compiler counts as a stall too.
+    pub(crate) async fn beat(
+        &self,
+        compiling_since: &watch::Receiver<Option<Instant>>,
+    ) -> Infallible {
         loop {
-            self.0.send_replace(Instant::now());
+            let progress = compiling_since.borrow().unwrap_or_else(Instant::now);
+            self.0.send_replace(progress);
             sleep(HEARTBEAT_INTERVAL).await;
         }
     }
@@ -45,5 +50,20 @@ impl ControlHeartbeat {
         let seconds = silent.as_secs();
         (silent >= STALL_TIMEOUT)
             .then(|| format!("the control thread has not responded for {seconds} s"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stuck_compiler_is_a_stall() {
+        let heartbeat = ControlHeartbeat::default();
+        for since in [Instant::now().checked_sub(STALL_TIMEOUT), None] {
+            let compiling_since = watch::channel(since).1;
+            let _ = tokio::time::timeout(Duration::ZERO, heartbeat.beat(&compiling_since)).await;
+            assert_eq!(heartbeat.problem().is_some(), since.is_some());
+        }
     }
 }

@@ -9,9 +9,8 @@ use std::cell::RefCell;
 use std::sync::OnceLock;
 use std::thread;
 
-/// The names of the threads that must run for as long as the agent does. Every other thread
-/// performs a single job, and a panic in such a thread is returned as an error to the code that
-/// started the thread.
+/// The names of the threads that must run for as long as the agent does. A panic in any other
+/// thread reaches the code that waits for the thread's result.
 const ESSENTIAL_THREADS: [&str; 7] = [
     "announcer",
     "dns",

@@ -188,7 +188,7 @@ async fn serve(
     let others = (handle.clone(), cluster_states, dns_addresses);
     let found = (merged, compiled, remote_pods);
     let (mut orchestrator, changes) =
-        Orchestrator::new(desired, agent_handles, others, addresses, found, hang_up);
+        Orchestrator::new(desired, agent_handles, others, addresses, found, hang_up)?;
     let (report, balancing) = watch::channel(Arc::new(L2AnnouncerStatus::default()));
     let balancer = l2_announcer::run(handle.clone(), changes.clone(), report);
     let flow_thread = start_flow_thread(&router, &changes, agent.status())?;
@@ -292,7 +292,7 @@ async fn background_tasks(
         never = dsr.run(states, handler.agent.clone()) => never,
         never = handler.sample_counters() => never,
         never = handler.log_object_problems() => never,
-        never = handler.heartbeat.beat() => never,
+        never = handler.heartbeat.beat(&handler.orchestrator.compiling_since) => never,
         never = supervisor.run(handler) => never,
     }
 }
