@@ -10,7 +10,7 @@ use nix::sched::{CloneFlags, unshare};
 
 use super::*;
 use crate::Field::{Daddr, Dport, Mark};
-use crate::{Chain, Element, Family, Hook, Key, Rule, Value, Verdict};
+use crate::{Chain, Element, Family, Hook, Key, ListSet, Rule, Value, Verdict};
 
 const V4: Family = Family::V4;
 
@@ -73,15 +73,25 @@ fn table(numbers: &[u8], ranges: &[&str]) -> Table {
         let pair = Key::new(prefix(range)).and(Value::range(80_u16, u16::MAX));
         table.insert("pairs", pair.element());
     }
+    let mut lists = ListSet::new(Dport);
     for number in numbers {
+        let list = lists.add_list();
+        lists.insert(list, u16::from(*number));
+        let listed = Rule::new()
+            .in_set(ListSet::key(list, Dport), "lists")
+            .accept();
         let name = format!("pod_{number}");
         table.add_set(&*name, Set::new([Dport]));
         table.insert(&name, Element::new(u16::from(*number)));
         let rule = Rule::new().in_set(Dport, &*name).counter().drop();
-        table.add_chain(&*name, Chain::new([rule.comment("a \"quoted\" name")]));
+        table.add_chain(
+            &*name,
+            Chain::new([listed, rule.comment("a \"quoted\" name")]),
+        );
         let element = Key::new(address(*number)).with_verdict(&Verdict::Jump(name.into()));
         table.insert("pods", element);
     }
+    table.add_set("lists", lists.set());
     table
 }
 

@@ -40,8 +40,8 @@ pub(crate) fn rewrite(table: &Table) -> Transaction<'_> {
 /// New chains and sets get a transaction of their own, in which nothing uses them yet. A packet
 /// uses the rules from the moment it entered the base chain, but sees current set elements
 /// (`nft_do_chain`, `net/netfilter/nf_tables_core.c`). With a single transaction, a packet in
-/// flight could jump to a new chain, find it empty, and bypass a policy or miss its Service. For the
-/// same reason, the lists that a [`ListSet`](super::ListSet) loses are emptied in a last transaction.
+/// flight could jump to a new chain, find it empty, and bypass a policy or miss its Service. For
+/// the same reason, a last transaction empties the lists that a [`ListSet`](super::ListSet) loses.
 pub(crate) fn update<'a>(installed: &'a Table, desired: &'a Table) -> Option<Vec<Transaction<'a>>> {
     let attachments = |table: &'a Table| {
         let chains = table.attached_chains();
