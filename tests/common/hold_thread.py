@@ -32,11 +32,15 @@ def main(pid, name):
     print("ready", flush=True)
     held = False
     while True:
-        tid, status = os.waitpid(-1, WALL)
-        if not os.WIFSTOPPED(status):
+        # A plain wait clears the signal of a stop, and killing this script would then lose it.
+        stop = os.waitid(os.P_ALL, 0, os.WEXITED | os.WSTOPPED | os.WNOWAIT | WALL)
+        tid, number = stop.si_pid, stop.si_status & 0x7F
+        if stop.si_code != os.CLD_TRAPPED or number == signal.SIGTRAP:
+            os.waitpid(tid, WALL)
+        if stop.si_code != os.CLD_TRAPPED:
             continue
         # Stops at system calls and ptrace events report SIGTRAP. Any other signal is passed on.
-        pending = 0 if os.WSTOPSIG(status) & 0x7F == signal.SIGTRAP else os.WSTOPSIG(status)
+        pending = 0 if number == signal.SIGTRAP else number
         if held:
             ptrace(DETACH, tid, pending)
         elif tid == pid:
