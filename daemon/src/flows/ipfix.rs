@@ -1,10 +1,10 @@
 //! Exports flows to an IPFIX collector over UDP (RFC 7011). docs/monitoring.md lists the fields.
 
-use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
+use ahash::HashMap;
 use viaduct_config::IpfixConfig;
 use viaduct_router::{FlowCounts, FlowKey, WallClock};
 
@@ -75,7 +75,7 @@ impl IpfixExporter {
     pub(crate) fn new(config: IpfixConfig) -> Self {
         Self {
             config,
-            pending: HashMap::new(),
+            pending: HashMap::default(),
             socket: None,
             sequence: 0,
             last_export: Instant::now(),

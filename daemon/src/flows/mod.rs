@@ -41,6 +41,7 @@ use self::packet::{PacketEvent, TracedPacket};
 pub(crate) use self::policy_verdict::combined_verdict;
 use self::policy_verdict::{FlowPolicyEvaluator, FlowPolicyVerdict};
 use self::subscribers::{PacketSubscribers, PacketTracer};
+use self::table::FlowMapEntry;
 pub(crate) use self::table::RecentFlows;
 use crate::ipcache::IpCache;
 use crate::orchestrator::StateSnapshot;
@@ -138,6 +139,7 @@ impl FlowThread {
             ipcache: IpCache::default(),
             evaluator: FlowPolicyEvaluator::default(),
             tracer: PacketTracer::new(Arc::clone(&shared.subscribers)),
+            entries: Vec::new(),
             dropped: Vec::new(),
             lost_drops: 0,
             exporter: ipfix.map(IpfixExporter::new),
@@ -175,6 +177,8 @@ struct FlowMonitor {
     ipcache: IpCache,
     evaluator: FlowPolicyEvaluator,
     tracer: PacketTracer,
+    /// A reusable buffer for the entries of the eBPF flow map.
+    entries: Vec<FlowMapEntry>,
     /// The samples of dropped packets that the userspace workers have reported since the flow
     /// counters were last polled. The samples wait here because their flows might not be in the
     /// flow table yet.
@@ -223,12 +227,10 @@ impl FlowMonitor {
     /// Reads the eBPF flow counters and evaluates policies. Then updates the flow table, the
     /// connection history and the IPFIX exporter.
     fn poll(&mut self, state: &StateSnapshot, stopping: bool) {
-        let mut table = lock(&self.shared.table);
-        table.poll_number += 1;
         let (names, exporter) = (&self.ipcache, &mut self.exporter);
-        table.retry_unresolved(names);
+        let entries = &mut self.entries;
         let read = self.observer.drain_flows(|key, counts| {
-            table.add_counts(key, counts, names);
+            entries.push(FlowMapEntry::new(key, counts));
             if let Some(exporter) = exporter.as_mut() {
                 exporter.add(key, counts, vni_of(key, names));
             }
@@ -236,6 +238,11 @@ impl FlowMonitor {
         if let Err(error) = read {
             tracing::warn!("cannot read flow counters: {error}");
         }
+        // Release the memory of an earlier burst.
+        entries.shrink_to(4 * entries.len());
+        let mut table = lock(&self.shared.table);
+        table.poll_number += 1;
+        table.add_entries(entries, names);
         // Lost samples probably resemble the received ones, so spread them evenly over those.
         let lost = self.observer.lost_drops();
         let more = lost - std::mem::replace(&mut self.lost_drops, lost);

@@ -1,10 +1,10 @@
 //! Evaluates network policies for flows, and caches the verdicts.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ahash::HashMap;
 use viaduct_fib::{PolicyAction, Protocol};
 use viaduct_policy::{Connection, Direction, PolicyEvaluation};
 

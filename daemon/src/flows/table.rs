@@ -1,9 +1,11 @@
 //! The table of recent flows, built from the eBPF programs' per-direction counters and the workers'
 //! drop samples.
 
+use std::cmp::Reverse;
+use std::collections::hash_map::Entry;
 use std::hash::Hash;
 
-use ahash::HashMap;
+use ahash::{HashMap, HashSet};
 use viaduct_fib::PortId;
 use viaduct_router::{
     DropReason, DropSample, FiveTuple, FlowCounts, FlowKey, FlowOrigin, WallClock,
@@ -18,12 +20,39 @@ use crate::ipcache::IpCache;
 const IDLE_TIMEOUT_NS: u64 = 300_000_000_000;
 /// The number of flows to keep. The oldest are evicted first.
 const MAX_FLOWS: usize = 4096;
-/// The number of flows by which the table is allowed to exceed [`MAX_FLOWS`] temporarily, so that
-/// flows can be evicted in batches.
-const EVICTION_SLACK: usize = MAX_FLOWS / 8;
 /// How long flow counters from an unknown interface are kept, in nanoseconds, while the agent waits
 /// to learn which pod owns that interface.
 const RESOLVE_TIMEOUT_NS: u64 = 5_000_000_000;
+
+/// An entry of the eBPF flow map: one direction of a flow, since the previous poll.
+#[derive(Clone, Copy)]
+pub(super) struct FlowMapEntry {
+    tuple: FiveTuple,
+    sender: FlowOrigin,
+    drop_reason: Option<&'static str>,
+    counts: FlowCounts,
+}
+
+impl FlowMapEntry {
+    pub(super) fn new(key: &FlowKey, counts: &FlowCounts) -> Self {
+        Self {
+            tuple: key.five_tuple(),
+            sender: key.sender(),
+            drop_reason: key.drop_reason(),
+            counts: *counts,
+        }
+    }
+}
+
+/// The traffic of one poll from one address to another, summed over all ports.
+#[derive(Default)]
+struct PairTraffic {
+    /// `None` if the sending interface or the VNI is unknown.
+    origin: Option<VerifiedOrigin>,
+    packets: u64,
+    bytes: u64,
+    drops: u64,
+}
 
 /// The flows of the last five minutes.
 #[derive(Default)]
@@ -34,7 +63,7 @@ pub(crate) struct RecentFlows {
     /// that the flow would have if its source address were not spoofed.
     spoofed: HashMap<BiflowKey, u64>,
     /// The flow counts whose sending interface or VNI is not known yet.
-    unresolved: Vec<(FlowKey, FlowCounts)>,
+    unresolved: Vec<FlowMapEntry>,
     pub(super) nodes: NodeTotals,
     next_id: u64,
     /// The sequence number of the current poll of the flow counters.
@@ -44,49 +73,82 @@ pub(crate) struct RecentFlows {
 }
 
 impl RecentFlows {
-    /// Adds the counters of one direction of a flow to the flow table. `counts` covers the traffic
-    /// since the previous poll of the flow counters.
-    pub(super) fn add_counts(&mut self, key: &FlowKey, counts: &FlowCounts, ipcache: &IpCache) {
-        let (ends, sender) = (key.five_tuple(), key.sender());
-        let origin = VerifiedOrigin::resolve(&ends, sender, ipcache).or_else(|| {
-            // The pod was deleted before its interface became known.
-            let is_old = WallClock::monotonic().saturating_sub(counts.first) > RESOLVE_TIMEOUT_NS;
-            is_old.then_some(VerifiedOrigin::unknown())
-        });
-        let Some(origin) = origin else {
-            if self.unresolved.len() < MAX_FLOWS {
-                self.unresolved.push((*key, *counts));
+    /// Adds the entries of one poll, and those whose sender was unknown in the previous poll.
+    /// Leaves `entries` empty.
+    ///
+    /// Only the newest [`MAX_FLOWS`] new flows are resolved and inserted, because the table would
+    /// evict the others at the end of this poll. The node totals include every entry.
+    pub(super) fn add_entries(&mut self, entries: &mut Vec<FlowMapEntry>, ipcache: &IpCache) {
+        entries.splice(..0, std::mem::take(&mut self.unresolved));
+        if entries.len() > MAX_FLOWS {
+            entries.sort_by_cached_key(|it| Reverse(it.counts.last));
+        }
+        let id_limit = self.next_id + MAX_FLOWS as u64;
+        let mut pairs: HashMap<(FiveTuple, FlowOrigin), PairTraffic> = HashMap::default();
+        // The key hashes of the flows that are not inserted. Both directions count as one flow.
+        let mut skipped: HashSet<u64> = HashSet::default();
+        for entry in entries.drain(..) {
+            let addresses = FiveTuple {
+                protocol: 0,
+                ports: (0, 0),
+                ..entry.tuple
+            };
+            let pair = pairs.entry((addresses, entry.sender));
+            let pair = pair.or_insert_with(|| PairTraffic {
+                origin: VerifiedOrigin::resolve(&addresses, entry.sender, ipcache),
+                ..PairTraffic::default()
+            });
+            let origin = pair.origin.or_else(|| {
+                // The pod was deleted before its interface became known.
+                let age = WallClock::monotonic().saturating_sub(entry.counts.first);
+                (age > RESOLVE_TIMEOUT_NS).then_some(VerifiedOrigin::unknown())
+            });
+            let Some(origin) = origin else {
+                if self.unresolved.len() < MAX_FLOWS {
+                    self.unresolved.push(entry);
+                }
+                continue;
+            };
+            pair.packets += entry.counts.packets;
+            pair.bytes += entry.counts.bytes;
+            if entry.drop_reason.is_some() {
+                pair.drops += entry.counts.packets;
             }
-            return;
-        };
-        let (identity, direction) = origin.flow_key(&ends);
-        let number = match self.by_key.get(&identity) {
-            Some(number) if self.is_resolved(*number, ipcache) => *number,
-            _ => self.named(
-                (identity, direction),
-                ResolvedEndpoints::resolve(&ends, origin, ipcache),
-                ipcache.version,
-            ),
-        };
-        let Some(flow) = self.flows.get_mut(&number) else {
-            return;
-        };
-        flow.last_active_poll = self.poll_number;
-        flow.directions[direction].add(counts);
-        let ends = [&flow.ends[direction], &flow.ends[1 - direction]];
-        self.nodes
-            .count(ends, ipcache.node(), (counts.packets, counts.bytes));
-        if let Some(reason) = key.drop_reason() {
-            self.nodes.count_drops(ends, ipcache.node(), counts.packets);
-            flow.directions[direction].record_drops(counts.packets, reason);
+            let (key, direction) = origin.flow_key(&entry.tuple);
+            let number = match self.by_key.get(&key).copied() {
+                Some(number) if self.is_resolved(number, ipcache) => number,
+                None if self.next_id >= id_limit => {
+                    skipped.insert(self.by_key.hasher().hash_one(key));
+                    continue;
+                }
+                _ => self.named(
+                    (key, direction),
+                    ResolvedEndpoints::resolve(&entry.tuple, origin, ipcache),
+                    ipcache.version,
+                ),
+            };
+            if let Some(flow) = self.flows.get_mut(&number) {
+                flow.last_active_poll = self.poll_number;
+                flow.directions[direction].add(&entry.counts);
+                if let Some(reason) = entry.drop_reason {
+                    flow.directions[direction].record_drops(entry.counts.packets, reason);
+                }
+            }
+        }
+        self.evicted += skipped.len() as u64;
+        for ((addresses, _), pair) in pairs.iter().filter(|(_, it)| it.packets > 0) {
+            self.add_to_node_totals(addresses, pair, ipcache);
         }
     }
 
-    /// Tries again to add the flow counters that were set aside in the previous poll because the
-    /// sender of their packets could not be identified.
-    pub(super) fn retry_unresolved(&mut self, ipcache: &IpCache) {
-        for (key, counts) in std::mem::take(&mut self.unresolved) {
-            self.add_counts(&key, &counts, ipcache);
+    fn add_to_node_totals(&mut self, addresses: &FiveTuple, pair: &PairTraffic, ipcache: &IpCache) {
+        let origin = pair.origin.unwrap_or(VerifiedOrigin::unknown());
+        let resolved = ResolvedEndpoints::resolve(addresses, origin, ipcache);
+        let ends = [&resolved.source, &resolved.destination];
+        self.nodes
+            .count(ends, ipcache.node(), (pair.packets, pair.bytes));
+        if pair.drops > 0 {
+            self.nodes.count_drops(ends, ipcache.node(), pair.drops);
         }
     }
 
@@ -117,9 +179,6 @@ impl RecentFlows {
                 flow.ends[1 - direction].refresh(named.destination);
             }
             return number;
-        }
-        if self.flows.len() >= MAX_FLOWS + EVICTION_SLACK {
-            self.evict_oldest();
         }
         let (number, policed) = (self.next_id, named.policy_enforced);
         self.next_id += 1;
@@ -205,41 +264,32 @@ impl RecentFlows {
         Some((flow, way))
     }
 
-    /// Evicts the oldest flows until the number of flows is [`EVICTION_SLACK`] below the table's
-    /// limit.
-    fn evict_oldest(&mut self) {
-        let mut times: Vec<(u64, u64)> = (self.flows.iter())
-            .map(|(number, it)| (it.last_seen(), *number))
-            .collect();
-        let more = times.len().saturating_sub(MAX_FLOWS - EVICTION_SLACK);
-        self.evicted += more as u64;
-        if more > 0 {
-            times.select_nth_unstable(more - 1);
+    /// Removes a flow and its index entries.
+    fn remove(&mut self, number: u64) {
+        let Some(flow) = self.flows.remove(&number) else {
+            return;
+        };
+        unindex(&mut self.by_key, flow.key, number);
+        if flow.key.spoofer.is_some() {
+            unindex(&mut self.spoofed, without_spoofer(flow.key), number);
         }
-        for (_, number) in times.iter().take(more) {
-            self.flows.remove(number);
-        }
-        self.prune_indexes();
-    }
-
-    /// Removes the index entries of deleted flows.
-    fn prune_indexes(&mut self) {
-        let flows = &self.flows;
-        self.by_key.retain(|_, it| flows.contains_key(it));
-        self.spoofed.retain(|_, it| flows.contains_key(it));
     }
 
     /// Updates the per-node rates, and removes idle and excess flows.
     pub(super) fn finish_poll(&mut self) {
         self.nodes.finish_poll();
         let oldest = WallClock::monotonic().saturating_sub(IDLE_TIMEOUT_NS);
-        let before = self.flows.len();
-        self.flows.retain(|_, flow| flow.last_seen() >= oldest);
-        if self.flows.len() < before {
-            self.prune_indexes();
+        let mut times: Vec<(u64, u64)> = (self.flows.iter())
+            .map(|(number, it)| (it.last_seen(), *number))
+            .collect();
+        let recent = times.iter().filter(|(last, _)| *last >= oldest).count();
+        self.evicted += recent.saturating_sub(MAX_FLOWS) as u64;
+        let excess = times.len() - recent.min(MAX_FLOWS);
+        if excess > 0 {
+            times.select_nth_unstable(excess - 1);
         }
-        if self.flows.len() > MAX_FLOWS {
-            self.evict_oldest();
+        for (_, number) in &times[..excess] {
+            self.remove(*number);
         }
         shrink_if_sparse(&mut self.flows);
         shrink_if_sparse(&mut self.by_key);
@@ -255,6 +305,15 @@ impl RecentFlows {
     }
 }
 
+/// Removes an index entry, unless a newer flow with the same key has replaced it.
+fn unindex(index: &mut HashMap<BiflowKey, u64>, key: BiflowKey, number: u64) {
+    if let Entry::Occupied(entry) = index.entry(key)
+        && *entry.get() == number
+    {
+        entry.remove();
+    }
+}
+
 /// Shrinks a map that a burst of flows has left mostly empty.
 pub(super) fn shrink_if_sparse<K: Eq + Hash, V>(map: &mut HashMap<K, V>) {
     if map.capacity() > 4 * map.len() + 4096 {
@@ -267,5 +326,53 @@ fn without_spoofer(key: BiflowKey) -> BiflowKey {
     BiflowKey {
         spoofer: None,
         ..key
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns both directions of a flow. A higher client port makes the flow newer.
+    fn both_directions(port: u16, start: u64) -> [FlowMapEntry; 2] {
+        let entry = |from: u8, to: u8, ports: (u16, u16), last: u64| FlowMapEntry {
+            tuple: FiveTuple {
+                source: [10, 0, 0, from].into(),
+                destination: [10, 0, 0, to].into(),
+                protocol: 17,
+                ports,
+            },
+            sender: FlowOrigin::Host,
+            drop_reason: None,
+            counts: FlowCounts {
+                packets: 1,
+                first: start,
+                last,
+                ..FlowCounts::default()
+            },
+        };
+        [
+            entry(1, 2, (port, 53), start),
+            entry(2, 1, (53, port), start + u64::from(port)),
+        ]
+    }
+
+    #[test]
+    fn burst_keeps_both_directions_of_the_newest_flows() {
+        let (ipcache, start) = (IpCache::default(), WallClock::monotonic());
+        let mut table = RecentFlows::default();
+        for ports in [1..=100_u16, 101..=10_000] {
+            let entries = ports.flat_map(|port| both_directions(port, start));
+            let mut entries: Vec<FlowMapEntry> = entries.collect();
+            table.add_entries(&mut entries, &ipcache);
+            table.finish_poll();
+        }
+        assert_eq!(table.flows().count(), MAX_FLOWS);
+        assert_eq!(table.by_key.len(), MAX_FLOWS);
+        assert_eq!(table.evicted, 10_000 - MAX_FLOWS as u64);
+        for flow in table.flows() {
+            assert!(usize::from(flow.ends[0].port) > 10_000 - MAX_FLOWS);
+            assert!(flow.directions.iter().all(|it| it.packets == 1));
+        }
     }
 }
