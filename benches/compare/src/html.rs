@@ -38,7 +38,7 @@ const CHARTS: [ChartSpec; 5] = [
         value: |row| row.ndr().map(|r| r * 1e-6),
     },
     ChartSpec {
-        title: "Processor time a packet, all cores, without the generator's",
+        title: "CPU time per packet, all cores, including the generator",
         unit: "ns",
         value: PacketRateRow::cost,
     },

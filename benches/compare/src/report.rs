@@ -36,10 +36,11 @@ pub(crate) struct PacketRateRow {
     pub(crate) generator_limited: Option<bool>,
     pub(crate) ndrs: Vec<f64>,
     pub(crate) ndr_generator_limited: bool,
-    /// CPU time per packet in nanoseconds, excluding the CPU time of the packet generator.
+    /// CPU time per packet in nanoseconds, including the CPU time of the packet generator.
     pub(crate) costs: Vec<f64>,
     /// The delivered packet rates at which `costs` were measured.
     pub(crate) cost_rates: Vec<f64>,
+    /// CPU time per packet in nanoseconds, without any system in the path.
     pub(crate) generator_cost: Option<f64>,
     pub(crate) idle_rtts: Vec<LatencyStats>,
     pub(crate) half_load_rtts: Vec<LatencyStats>,
@@ -220,28 +221,30 @@ pub(crate) fn to_json(
 }
 
 /// Formats a text table with one line for each system under test and each combination of benchmark
-/// parameters. The table is followed by Viaduct's packet rates relative to those of the other
-/// systems.
+/// parameters, and one line for the packet generator alone. The table is followed by Viaduct's
+/// packet rates relative to those of the other systems.
 pub(crate) fn table(rows: &[PacketRateRow]) -> String {
     let mut text = String::new();
-    let mut last = None;
-    for row in rows {
-        if last != Some(row.point) {
-            last = Some(row.point);
-            let _ = writeln!(
-                text,
-                "\n{}\n  {:<13} {:>9} {:>17} {:>9} {:>8} {:>24} {:>24}",
-                row.point,
-                "M packets/s",
-                "median",
-                "spread",
-                "NDR",
-                "CPU ns",
-                "rtt us 50/99/99.9 %",
-                "at half of NDR"
-            );
+    for group in rows.chunk_by(|a, b| a.point == b.point) {
+        let Some(first) = group.first() else { continue };
+        let _ = writeln!(
+            text,
+            "\n{}\n  {:<13} {:>9} {:>17} {:>9} {:>8} {:>24} {:>24}",
+            first.point,
+            "M packets/s",
+            "median",
+            "spread",
+            "NDR",
+            "CPU ns",
+            "rtt us 50/99/99.9 %",
+            "at half of NDR"
+        );
+        for row in group {
+            let _ = writeln!(text, "  {}", line(row));
         }
-        let _ = writeln!(text, "  {}", line(row));
+        if let Some(generator) = generator_line(group) {
+            let _ = writeln!(text, "  {generator}");
+        }
     }
     let ratios = ratios(rows, SystemKind::Viaduct);
     if !ratios.is_empty() {
@@ -257,8 +260,22 @@ pub(crate) fn table(rows: &[PacketRateRow]) -> String {
     text
 }
 
+fn mega(rate: Option<f64>) -> String {
+    rate.map_or("-".to_owned(), |r| format!("{:.3}", r * 1e-6))
+}
+
+/// Formats the packet generator's own rate and CPU time. All `rows` have the same parameters.
+/// Returns `None` if no CPU time was measured.
+fn generator_line(rows: &[PacketRateRow]) -> Option<String> {
+    let cost = rows.iter().find_map(|row| row.generator_cost)?;
+    let rate = mega(rows.iter().find_map(|row| row.generator_rate));
+    Some(format!(
+        "{:<13} {rate:>9} {:>17} {:>9} {cost:>8.0}  (alone; every row's CPU time includes it)",
+        "generator", "-", "-"
+    ))
+}
+
 fn line(row: &PacketRateRow) -> String {
-    let mega = |rate: Option<f64>| rate.map_or("-".to_owned(), |r| format!("{:.3}", r * 1e-6));
     let spread = min_max(&row.rates).map_or("-".to_owned(), |(least, most)| {
         format!("{:.3} to {:.3}", least * 1e-6, most * 1e-6)
     });
@@ -324,6 +341,21 @@ mod tests {
             assert_eq!(value["reasons"][what], "cannot run ovsdb-tool");
         }
         assert!(table(&[row]).contains("cannot run ovsdb-tool"));
+    }
+
+    #[test]
+    fn generator_has_its_own_line() {
+        let point = TestPoint::base(TunnelDirection::Encap, PacketSource::Skb);
+        let mut row = PacketRateRow::new(SystemKind::Kernel, &point);
+        row.costs = vec![2400.0];
+        row.generator_cost = Some(3010.0);
+        let text = table(&[row]);
+        let has_line = |name: &str, cost: &str| {
+            text.lines()
+                .any(|line| line.trim_start().starts_with(name) && line.contains(cost))
+        };
+        assert!(has_line("kernel", " 2400 "), "{text}");
+        assert!(has_line("generator", " 3010 "), "{text}");
     }
 
     #[test]

@@ -217,6 +217,8 @@ impl<'a> PointSession<'a> {
             return Ok(());
         }
         let time = self.sampling.time * 2;
+        // The generator's CPU time is reported separately and never subtracted. Its noise can
+        // exceed a fast system's whole cost.
         let mut own = Vec::new();
         for _ in 0..self.sampling.rounds {
             let cost = self.generator.cost(rate, time);
@@ -231,7 +233,7 @@ impl<'a> PointSession<'a> {
         let own = median(&own).context("no round")?;
         self.rounds(self.sampling.rounds, METRIC, |row, subject| {
             let cost: CpuCost = subject.cost(rate, time)?;
-            row.costs.push(cost.per_packet() - own);
+            row.costs.push(cost.per_packet());
             row.cost_rates.push(cost.rate);
             row.generator_cost = Some(own);
             Ok(())

@@ -91,6 +91,10 @@ fn check_row(row: &Value) {
             assert!(row["reasons"][name].is_string(), "{name}: {row}");
         }
     }
+    if let Some(least) = row["cpu_spread"]["least"].as_f64() {
+        assert!(least >= 0.0, "{row}");
+        assert!(row["generator_cpu_ns_per_packet"].is_f64(), "{row}");
+    }
 }
 
 #[test]
