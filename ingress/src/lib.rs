@@ -36,6 +36,7 @@ mod workers;
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
+use std::mem;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -53,8 +54,8 @@ use viaduct_kubernetes::{ClusterState, EventProblem, GatewayUpdates};
 use viaduct_model::{Cluster, ObjectName, Problem};
 
 use self::access::AccessLog;
-use self::compile::TableCompiler;
 pub use self::compile::{CONTROLLER, GATEWAY_CONTROLLER};
+use self::compile::{Compiled, TableCompiler};
 use self::listeners::{ListenerContext, OpenPorts, bind, listen};
 use self::metrics::ProxyMetrics;
 pub use self::statuses::statuses;
@@ -67,6 +68,8 @@ const SHUTDOWN_DELAY: Duration = Duration::from_secs(3);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between checks for certificates that have expired or become valid.
 const CERTIFICATE_CHECK: Duration = Duration::from_secs(5);
+/// The compile time that a burst of changes may use before rebuilds are throttled to half a CPU.
+const REBUILD_BURST: Duration = Duration::from_millis(500);
 /// How long requests in flight may take to finish after the listeners close.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -250,7 +253,15 @@ impl IngressProxy {
     fn reload(&self, cluster: &Cluster) {
         let mut compiler = self.compiler.lock().unwrap_or_else(PoisonError::into_inner);
         let options = &self.shared.options;
-        let mut output = compiler.compile(cluster, options);
+        let output = compiler.compile_and_publish(cluster, options, |it| self.publish(it));
+        self.pending_writes.send_replace(GatewayUpdates {
+            objects: Arc::new(output.pending_writes),
+            writer_rank: output.writer_rank,
+        });
+    }
+
+    /// Takes the routing table and the problems out of `output`, and makes them current.
+    fn publish(&self, output: &mut Compiled) {
         for list in [&mut output.problems, &mut output.warnings] {
             list.sort();
             list.dedup();
@@ -263,20 +274,20 @@ impl IngressProxy {
         }
         let count = i64::try_from(output.problems.len()).unwrap_or(i64::MAX);
         self.shared.metrics.problems.set(count);
+        let table = Arc::new(mem::take(&mut output.table));
+        let previous = self.shared.table.swap(table);
         let served: BTreeSet<_> = output.served.iter().map(ToString::to_string).collect();
         for gone in known.served.difference(&served) {
             self.shared.metrics.forget(gone);
         }
         *known = CompileSummary {
-            problems: output.problems,
+            problems: mem::take(&mut output.problems),
             stale_at: output.stale_at,
             served,
         };
-        self.shared.table.store(Arc::new(output.table));
-        self.pending_writes.send_replace(GatewayUpdates {
-            objects: Arc::new(output.pending_writes),
-            writer_rank: output.writer_rank,
-        });
+        // Freeing a large table is slow, so release the lock first.
+        drop(known);
+        drop(previous);
     }
 
     /// Waits for the initial sync of the cluster's objects, and then serves clients until
@@ -309,6 +320,8 @@ impl IngressProxy {
         }
         listeners.sync(&self.shared.table.load());
         let reloading = async {
+            // The time by which the rebuilds so far average out at half a CPU.
+            let mut repaid_at = Instant::now();
             loop {
                 tokio::select! {
                     changed = cluster.changed() => if changed.is_err() { break },
@@ -326,9 +339,11 @@ impl IngressProxy {
                 listeners.sync(&self.shared.table.load());
                 state = new;
                 if changed {
-                    // Every change rebuilds the whole table. This pause caps a burst of changes at
-                    // half a CPU.
-                    sleep(began.elapsed()).await;
+                    // Every change rebuilds the whole table. Changes that arrive during a rebuild
+                    // or this pause share the next rebuild.
+                    repaid_at = repaid_at.max(began) + began.elapsed() * 2;
+                    let debt = repaid_at.saturating_duration_since(Instant::now());
+                    sleep(debt.saturating_sub(REBUILD_BURST)).await;
                 }
             }
             // The watch has ended. Keep serving the last table.

@@ -3,17 +3,17 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use serde_json::json;
 use viaduct_model::{
     AllowedNamespaces, Cluster, GATEWAY_API, GrpcRule, HttpRule, ObjectName, ParentReference,
-    ParentStatus, Problem, RouteStatus, StreamRule,
+    Problem, RouteStatus, StreamRule,
 };
 
-use super::conditions::{ConditionsBuilder, is_ours};
+use super::conditions::is_ours;
 use super::listeners::{GatewayState, Kind, ListenerOwner, ListenerState};
 use super::references::{ReferenceGrants, Rejection};
+use super::route_status::RouteOutcome;
 use super::rules::{CompiledRule, RuleCompiler};
-use super::{Compilation, GATEWAY_CONTROLLER, gateway_object};
+use super::{Compilation, gateway_object};
 use crate::hosts::{HostSet, intersect};
 use crate::table::RoutingRule;
 
@@ -138,14 +138,14 @@ impl RouteRules<'_> {
 
 impl<'a> Compilation<'a> {
     /// Attaches a route to each listener that the route references, provided that the listener
-    /// allows the route. Then updates the route's status.
+    /// allows the route. Returns `None` if the route does not concern this controller.
     pub(super) fn attach(
         &mut self,
         route: &Route<'a>,
         all: &mut [GatewayState<'a>],
         by_name: &HashMap<(ListenerOwner, &ObjectName), usize>,
         grants: &ReferenceGrants<'_>,
-    ) {
+    ) -> Option<RouteOutcome<'a>> {
         let parents = route.parents.iter().filter_map(|parent| {
             let (owner, name) = route.parent(parent)?;
             let index = *by_name.get(&(owner, &name))?;
@@ -154,7 +154,7 @@ impl<'a> Compilation<'a> {
         let parents: Vec<_> = parents.collect();
         let current = &route.status.parents;
         if parents.is_empty() && !current.iter().any(is_ours) {
-            return;
+            return None;
         }
         let mut rules = RuleCompiler {
             kind: route.kind,
@@ -171,7 +171,7 @@ impl<'a> Compilation<'a> {
         let source: Arc<str> = format!("{} {}", route.kind.name(), route.name).into();
         let table_rules = to_table_rules(&source, &compiled);
         let all_unsupported = (unsupported.first()).filter(|_| unsupported.len() == compiled.len());
-        let mut ours = Vec::new();
+        let mut verdicts = Vec::with_capacity(parents.len());
         for (parent, (index, owner)) in parents {
             // Attach even an unsupported route, so that its requests fail instead of matching other
             // routes.
@@ -188,34 +188,23 @@ impl<'a> Compilation<'a> {
                         .add_ancestor(service, all[index].name);
                 }
             }
-            let known = current
-                .iter()
-                .find(|it| is_ours(it) && it.parent_ref == *parent);
-            let known = known.map_or(&[][..], |it| &it.conditions);
-            let mut conditions =
-                ConditionsBuilder::new(known, route.generation, self.rewrites_wording)
-                    .true_unless("Accepted", accepted.as_ref().err())
-                    .true_unless("ResolvedRefs", unresolved.as_ref());
-            if let Some(why) = unsupported.first().filter(|_| all_unsupported.is_none()) {
-                let text = format!("Dropped Rule: {why}; its requests fail");
-                conditions = conditions.set("PartiallyInvalid", true, "UnsupportedValue", &text);
-            }
-            ours.push(ParentStatus {
-                parent_ref: parent.clone(),
-                controller_name: GATEWAY_CONTROLLER.to_owned(),
-                conditions: conditions.build(),
-            });
+            verdicts.push((parent, accepted.err()));
         }
+        let dropped_rule = unsupported.first().filter(|_| all_unsupported.is_none());
+        let outcome = RouteOutcome {
+            kind: route.kind.written(),
+            name: route.name,
+            generation: route.generation,
+            current,
+            parents: verdicts,
+            unresolved: unresolved.clone(),
+            dropped_rule: dropped_rule.cloned(),
+        };
         let problems = unsupported.into_iter().chain(unresolved.map(|it| it.text));
         let problems = problems.map(|cause| route.problem(cause));
         self.output.problems.extend(problems);
         self.output.served.push(source);
-        if !current.iter().filter(|it| is_ours(it)).eq(&ours) {
-            let others = current.iter().filter(|it| !is_ours(it)).cloned();
-            let parents: Vec<ParentStatus> = others.chain(ours).collect();
-            let status = json!({ "parents": parents });
-            self.queue_status(route.kind.written(), route.name, status);
-        }
+        Some(outcome)
     }
 
     /// Adds a route's rules to the listeners that one parent reference selects. Returns the reason

@@ -27,7 +27,7 @@ impl CertificateCache {
     }
 
     /// Returns the certificate in a Secret, or the reason why the Secret is unusable. The result is
-    /// cached, and the Secret is parsed again only if it has changed.
+    /// cached, and the Secret is parsed again only if its content has changed.
     pub(super) fn load(
         &mut self,
         cluster: &Cluster,
@@ -37,7 +37,7 @@ impl CertificateCache {
             return Err("there is no such Secret of type kubernetes.io/tls".to_owned());
         };
         if let Some((known, read)) = self.0.get(name)
-            && Arc::ptr_eq(known, secret)
+            && known == secret
         {
             return read.clone();
         }

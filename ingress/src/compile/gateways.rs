@@ -8,13 +8,15 @@ use viaduct_model::Problem;
 use super::attaching::{parent_name, routes};
 use super::listeners::{GatewayState, ListenerOwner, ListenerState};
 use super::references::{PENDING, ReferenceGrants};
+use super::route_status::RouteOutcome;
 use super::{Compilation, GATEWAY_CONTROLLER, gateway_object};
 use crate::hosts::HostMap;
 use crate::table::{ListenPort, ListenerProtocol};
 
-impl Compilation<'_> {
+impl<'a> Compilation<'a> {
     /// Compiles all Gateways whose GatewayClass names this controller, and computes their statuses.
-    pub(super) fn gateways(&mut self) {
+    /// Returns the outcome of each of their routes.
+    pub(super) fn gateways(&mut self) -> Vec<RouteOutcome<'a>> {
         let cluster = self.cluster;
         let all = &cluster.web.gateways;
         let is_ours = |class: &str| {
@@ -55,14 +57,16 @@ impl Compilation<'_> {
                     .map(|it| ((ListenerOwner::ListenerSet, it.name), index)),
             );
         }
+        let mut outcomes = Vec::new();
         for route in &routes(cluster) {
-            self.attach(route, &mut served, &by_name, &grants);
+            outcomes.extend(self.attach(route, &mut served, &by_name, &grants));
         }
         for it in served {
             self.update_gateway_status(&it);
             self.update_listener_set_statuses(&it);
             self.add_gateway_ports(it);
         }
+        outcomes
     }
 
     /// Reports a listener's problems as problems of the Gateway or `ListenerSet` that defines the

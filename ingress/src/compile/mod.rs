@@ -10,6 +10,7 @@ mod listeners;
 mod policies;
 mod ports;
 mod references;
+mod route_status;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -107,7 +108,15 @@ struct BackendResolver<'a> {
 
 impl TableCompiler {
     /// Compiles the routing table, statuses and problems for `cluster`.
-    pub(crate) fn compile(&mut self, cluster: &Cluster, options: &ProxyOptions) -> Compiled {
+    ///
+    /// Calls `publish` as soon as the output lacks only the statuses of routes, so that building
+    /// thousands of them does not delay the new table.
+    pub(crate) fn compile_and_publish(
+        &mut self,
+        cluster: &Cluster,
+        options: &ProxyOptions,
+        publish: impl FnOnce(&mut Compiled),
+    ) -> Compiled {
         self.certificates.prune(cluster);
         let turn = writer_rank(cluster, &options.service, &options.node);
         let mut compilation = Compilation {
@@ -130,8 +139,12 @@ impl TableCompiler {
             },
         };
         compilation.ingresses();
-        compilation.gateways();
+        let routes = compilation.gateways();
         compilation.update_policy_statuses();
+        publish(&mut compilation.output);
+        for route in routes {
+            compilation.update_route_status(&route);
+        }
         let made = compilation.output;
         self.endpoints.prune();
         self.tls_configs.prune();

@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, LOCATION, USER_AGENT};
 use http::{HeaderMap, StatusCode};
+use pingora_core::modules::http::HttpModules;
 use pingora_core::protocols::Digest;
 use pingora_core::upstreams::peer::HttpPeer;
 use pingora_core::{Error, ErrorSource, ErrorType, Result};
@@ -140,6 +141,10 @@ impl ProxyHttp for HttpHandler {
             _open: self.shared.metrics.track_request(),
         }
     }
+
+    /// Omits pingora's default compression module, which allocates for every request even though it
+    /// is disabled.
+    fn init_downstream_modules(&self, _: &mut HttpModules) {}
 
     async fn request_filter(
         &self,

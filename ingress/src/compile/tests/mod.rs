@@ -2,6 +2,7 @@
 
 mod backend_tls;
 mod gateways;
+mod reload;
 mod routes;
 
 use http::{HeaderMap, Method};
@@ -23,6 +24,12 @@ const CLASS: &str = "
 /// The Service of the Gateway `shop/edge`, with target port 20000.
 const SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: edge-uid-of-edge, namespace: viaduct, \
     annotations: {viaduct/gateway-generation: '3'}}, spec: {ports: [{port: 80, targetPort: 20000}]}}\n---\n";
+
+impl TableCompiler {
+    pub(crate) fn compile(&mut self, cluster: &Cluster, options: &ProxyOptions) -> Compiled {
+        self.compile_and_publish(cluster, options, |_| {})
+    }
+}
 
 pub(super) fn options() -> ProxyOptions {
     ProxyOptions {
