@@ -3,26 +3,36 @@
 by HTTP/1.1, and h2load by HTTP/2 over TLS.
 
 With --many, only `viaduct ingress` is asked: one with one HTTPRoute and one certificate, and one with 10,000 HTTPRoutes and 1,000
-certificates, whose hosts are asked for in turn. It fails if a request takes more than 1.1 times the processor time there.
+certificates, whose hosts are asked for in turn. It fails if a request takes more than 1.1 times the processor time there. It then runs --changes.
+
+With --changes, a mock API server serves 10,000 HTTPRoutes and 1,000 certificates, and changes the hostname of one route 20 times. The
+latency runs from the watch event to the first response for the new hostname. It fails if the median exceeds 100 ms.
+
+VIADUCT_BINARIES names a directory of prebuilt binaries.
 
 All of it is on the loopback interface of a network namespace of its own, which ends with this process."""
 
 import argparse
+import base64
 import ctypes
 import json
 import os
+import queue
 import re
 import signal
 import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 import time
-from collections import namedtuple
+from collections import defaultdict, namedtuple
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
-VIADUCT = ROOT / "target/release/viaduct"
+VIADUCT = Path(os.environ.get("VIADUCT_BINARIES") or ROOT / "target/release").resolve() / "viaduct"
 CLONE_NEWNET = 0x40000000
 PR_SET_PDEATHSIG = 1
 HOST = "shop.example"
@@ -65,7 +75,7 @@ interface = "lo"
 [runtime]
 directory = "{folder}/run-{http}"
 [kubernetes]
-manifests = "{folder}/objects-{http}"
+{source}
 [ingress]
 http = {http}
 https = {https}
@@ -99,6 +109,9 @@ GATEWAY = """---
 ROUTE = """---
 {{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {{name: web-{n}, namespace: shop}}, spec: {{parentRefs: [{{name: edge}}],
  hostnames: [{host}], rules: [{{backendRefs: [{{name: web, port: 80}}]}}]}}}}
+"""
+KUBECONFIG = """{{current-context: bench, contexts: [{{name: bench, context: {{cluster: bench, user: bench}}}}],
+ clusters: [{{name: bench, cluster: {{server: "http://127.0.0.1:{port}"}}}}], users: [{{name: bench, user: {{}}}}]}}
 """
 
 STARTED = []
@@ -182,6 +195,8 @@ def wait(port, host=HOST):
 def certify(folder):
     """Makes a certificate, in one file with its key; gives the Secret that has them, as a template."""
     command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2", "-subj", "/CN=bench"]
+    # A certificate that does not cover its hosts is reported as a problem.
+    command += ["-addext", "subjectAltName=DNS:*.example"]
     parts = [folder / "tls.crt", folder / "tls.key"]
     subprocess.run([*command, "-out", parts[0], "-keyout", parts[1]], check=True, capture_output=True)
     parts = [it.read_text() for it in parts]
@@ -203,7 +218,7 @@ def ingress(folder, program, ports, hosts, certificates, more=""):
     objects.mkdir()
     (objects / "all.yaml").write_text("".join(text))
     file = folder / f"ingress-{http}"
-    file.write_text(INGRESS.format(folder=folder, http=http, https=https))
+    file.write_text(INGRESS.format(folder=folder, http=http, https=https, source=f'manifests = "{objects}"'))
     return start(program, "ingress", "run", "--config", file)
 
 
@@ -263,8 +278,124 @@ def many(folder, said):
         few, all_of_them = map(statistics.median, times)
         slow |= all_of_them > 1.1 * few
         print(f"processor time of a {kind}: {few:.1f} us with one, {all_of_them:.1f} us with many: {all_of_them / few:.2f} times")
+    changes(folder, said)
     if slow:
-        sys.exit("that is more than 1.1 times")
+        sys.exit("the processor time with many is more than 1.1 times that with one")
+
+
+class ApiServer(ThreadingHTTPServer):
+    """A mock API server that lists and watches objects, and accepts their statuses. Each resource has one watcher."""
+
+    request_queue_size = 128
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), ApiHandler)
+        self.objects, self.events = defaultdict(dict), defaultdict(queue.SimpleQueue)
+
+    def add(self, resource, name, metadata=None, **fields):
+        metadata = {"name": name, "namespace": "shop", "generation": 1, "resourceVersion": "1"} | (metadata or {})
+        self.objects[resource][name] = {"metadata": metadata, **fields}
+
+    def modified(self, resource, item):
+        self.events[resource].put(json.dumps({"type": "MODIFIED", "object": item}).encode() + b"\n")
+
+
+class ApiHandler(BaseHTTPRequestHandler):
+    disable_nagle_algorithm = True
+
+    def reply(self, body):
+        self.send_response(200)
+        self.send_header("Content-Type", "application/json")
+        self.end_headers()
+        self.wfile.write(body)
+
+    def body(self):
+        return self.rfile.read(int(self.headers["Content-Length"]))
+
+    def target(self):
+        """Returns the resource and the object's name, which is None for a collection."""
+        return re.match(r"/(?:api|apis/[^/]+)/[^/]+/(?:namespaces/[^/]+/)?(\w+)(?:/([^/?]+))?", self.path).groups()
+
+    def do_GET(self):
+        resource, name = self.target()
+        if "watch=true" in self.path:
+            self.reply(b"")
+            while True:
+                self.wfile.write(self.server.events[resource].get())
+        items = self.server.objects[resource]
+        self.reply(json.dumps(items[name] if name else {"metadata": {"resourceVersion": "1"}, "items": [*items.values()]}).encode())
+
+    def do_PATCH(self):
+        resource, name = self.target()
+        item = self.server.objects[resource][name]
+        item["status"] = json.loads(self.body())["status"]
+        self.server.modified(resource, item)
+        self.reply(json.dumps(item).encode())
+
+    def do_POST(self):
+        self.reply(self.body())
+
+    def log_message(self, *_):
+        pass
+
+
+def large_cluster(folder, port):
+    """Returns an API server with a Gateway on this port, 10,000 accepted HTTPRoutes, and 1,000 Ingresses with a certificate each."""
+    api = ApiServer()
+    api.add("services", "web", spec={"ports": [{"port": 80}]})
+    api.add("endpointslices", "web", {"labels": {"kubernetes.io/service-name": "web"}},
+            addressType="IPv4", ports=[{"port": 9000}], endpoints=[{"addresses": ["127.0.0.2"]}])
+    api.add("ingressclasses", "ours", spec={"controller": "viaduct/ingress"})
+    api.add("gatewayclasses", "ours", spec={"controllerName": "viaduct/gateway"})
+    api.add("gateways", "edge", spec={"gatewayClassName": "ours", "listeners": [{"name": "http", "port": port, "protocol": "HTTP"}]})
+    conditions = [{"type": it, "status": "True", "reason": it, "observedGeneration": 1} for it in ("Accepted", "ResolvedRefs")]
+    status = {"parents": [{"parentRef": {"name": "edge"}, "controllerName": "viaduct/gateway", "conditions": conditions}]}
+    spec = {"parentRefs": [{"name": "edge"}], "rules": [{"backendRefs": [{"name": "web", "port": 80}]}]}
+    for n in range(10_000):
+        api.add("httproutes", f"web-{n}", spec=spec | {"hostnames": [f"host-{n}.example"]}, status=status)
+    data = {key: base64.b64encode(text.encode()).decode() for key, text in certify(folder)["stringData"].items()}
+    paths = [{"path": "/", "pathType": "Prefix", "backend": {"service": {"name": "web", "port": {"number": 80}}}}]
+    for n in range(1_000):
+        host = f"host-{n}.example"
+        api.add("secrets", f"tls-{n}", type="kubernetes.io/tls", data=data)
+        tls, rules = [{"hosts": [host], "secretName": f"tls-{n}"}], [{"host": host, "http": {"paths": paths}}]
+        api.add("ingresses", f"web-{n}", spec={"ingressClassName": "ours", "tls": tls, "rules": rules})
+    return api
+
+
+def changes(folder, said):
+    """Measures the time from a changed HTTPRoute to its first response, by a request every millisecond."""
+    port = 8015
+    api = large_cluster(folder, port)
+    threading.Thread(target=api.serve_forever, daemon=True).start()
+    kubeconfig, file = folder / "kubeconfig", folder / "ingress-changes"
+    kubeconfig.write_text(KUBECONFIG.format(port=api.server_port))
+    file.write_text(INGRESS.format(folder=folder, http=8005, https=9005, source=f'kubeconfig = "{kubeconfig}"'))
+    start(said.program, "ingress", "run", "--config", file)
+    wait(port, "host-9999.example")
+    client, times = HTTPConnection("127.0.0.1", port, timeout=10), []
+
+    def is_served(host):
+        client.request("GET", "/", headers={"Host": host})
+        return client.getresponse().read() == b"hello\n"
+
+    for n in range(0, 10_000, 500):
+        # The proxy writes the previous change's status, and rebuilds its table for that too.
+        time.sleep(1)
+        route, host = api.objects["httproutes"][f"web-{n}"], f"changed-{n}.example"
+        route["spec"]["hostnames"] = [host]
+        route["metadata"]["generation"] += 1
+        began = time.monotonic()
+        api.modified("httproutes", route)
+        while not is_served(host):
+            if time.monotonic() > began + 30:
+                sys.exit(f"{host} is not served after 30 s")
+            time.sleep(0.001)
+        times.append((time.monotonic() - began) * 1000)
+    median = statistics.median(times)
+    print(f"a changed route among 10,000 is served after {median:.0f} ms (median of {len(times)}), at most {max(times):.0f} ms")
+    if median > 100:
+        sys.exit("the median is more than 100 ms")
 
 
 def main():
@@ -274,6 +405,7 @@ def main():
     arguments.add_argument("--connections", type=int, default=64)
     arguments.add_argument("--hosts", type=int, default=1, help="how many hosts have rules of their own with viaduct")
     arguments.add_argument("--many", action="store_true", help="10,000 routes and 1,000 certificates beside one of each")
+    arguments.add_argument("--changes", action="store_true", help="only the latency of a route change among 10,000")
     arguments.add_argument("--program", type=Path, default=VIADUCT, help="another build of viaduct")
     said = arguments.parse_args()
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
@@ -286,7 +418,7 @@ def main():
         (folder / "server").write_text(SERVER.format(folder=folder))
         try:
             start("nginx", "-c", folder / "server")
-            (many if said.many else compare)(folder, said)
+            (many if said.many else changes if said.changes else compare)(folder, said)
         finally:
             for process in STARTED:
                 process.terminate()
