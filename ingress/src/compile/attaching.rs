@@ -257,12 +257,13 @@ impl<'a> Compilation<'a> {
         if used.is_empty() {
             return Err(refusal);
         }
-        // Several parent references may select the same listener.
-        used.retain(|(listener, _)| !listener.routes.contains(&(route.kind, route.name)));
+        // Several parent references may select the same listener. Routes are attached one at a
+        // time, so this route is then the listener's last.
+        used.retain(|(listener, _)| listener.routes.last() != Some(&(route.kind, route.name)));
         let hosts = used.iter().flat_map(|(_, hosts)| hosts);
         self.charge_budget(route.name, hosts, rules)?;
         for (listener, hosts) in used {
-            listener.routes.insert((route.kind, route.name));
+            listener.routes.push((route.kind, route.name));
             let names = listener.hosts.entry(route.kind).or_default();
             for host in hosts {
                 names.add(host.as_deref());

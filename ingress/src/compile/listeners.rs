@@ -1,6 +1,6 @@
 //! Validates Gateways and their listeners, and detects conflicts between listeners.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 
 use viaduct_kubernetes::GatewayWriteTarget;
 use viaduct_model::{GATEWAY_API, Gateway, ListenerSet, ListenerTls, ObjectName, ObjectReference};
@@ -95,8 +95,8 @@ pub(super) struct ListenerState<'a> {
     pub(super) certificate: Option<ServerCertificate>,
     /// The local port that serves the listener, or the reason why no port has been assigned yet.
     pub(super) local_port: Result<u16, Rejection>,
-    /// The attached routes.
-    pub(super) routes: BTreeSet<(Kind, &'a ObjectName)>,
+    /// The attached routes, in the order in which they were attached.
+    pub(super) routes: Vec<(Kind, &'a ObjectName)>,
     /// The hosts of the attached routes, grouped by route kind. All routes for one host have the
     /// same kind.
     pub(super) hosts: BTreeMap<Kind, HostSet>,
@@ -283,7 +283,7 @@ impl Compilation<'_> {
                 PENDING,
                 "the proxy is not listening there yet",
             )),
-            routes: BTreeSet::new(),
+            routes: Vec::new(),
             hosts: BTreeMap::new(),
             routing: table::ListenerRoutes {
                 name: Some(format!("{owner_name}/{}", asked.name).into()),
