@@ -179,22 +179,23 @@ class Shape:
     name: str
     build: Builder
     largest: int
-    # The size to compare with ten times that size. 0 leaves the shape out of that comparison.
-    usual: int = 0
+    # The sizes to compare with ten times as much. Where a usual size needs little more heap than
+    # the floor, which lowers the ratio, a second size follows if the limits permit it.
+    usual: tuple[int, ...] = ()
     is_refused: bool = False
 
 
 SHAPES = [
-    Shape("ipBlocks x ports", blocks_by_ports, largest=12_500, usual=100),
-    Shape("except entries", exceptions, largest=24_998, usual=200),
-    Shape("selector peers", selector_peers, largest=1_000, usual=100),
-    Shape("rules", many_rules, largest=1_000, usual=100),
+    Shape("ipBlocks x ports", blocks_by_ports, largest=12_500, usual=(100, 1_000)),
+    Shape("except entries", exceptions, largest=24_998, usual=(200, 2_000)),
+    Shape("selector peers", selector_peers, largest=1_000, usual=(100,)),
+    Shape("rules", many_rules, largest=1_000, usual=(100,)),
     Shape("mixed rules", mixed_rules, largest=200),
     Shape("rules with port ranges", range_rules, largest=1_000),
     # The policy that isolates the tenant's pod takes one of the namespace's 4,000 rules.
-    Shape("policies", many_policies, largest=3_999, usual=100),
-    Shape("ports x source ranges", ports_by_ranges, largest=500, usual=50),
-    Shape("endpoints", many_endpoints, largest=100_000, usual=1_000),
+    Shape("policies", many_policies, largest=3_999, usual=(100,)),
+    Shape("ports x source ranges", ports_by_ranges, largest=500, usual=(50,)),
+    Shape("endpoints", many_endpoints, largest=100_000, usual=(1_000,)),
     Shape("full namespace: policies", full_policy_namespace, largest=20),
     Shape("full namespace: Services", full_service_namespace, largest=3_999),
     Shape("refused policy", blocks_by_ports, largest=27_000, is_refused=True),

@@ -18,7 +18,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from unittest import mock
 
+import heap
 import shapes
 from harness import (
     BINARIES,
@@ -42,7 +44,7 @@ NEIGHBOUR = "neighbour"
 OPEN_PORT = 8079
 PROBE_INTERVAL = 0.002
 # In seconds: the wait for one load, and the time after which no further round starts.
-TIMEOUT, BUDGET = 15, 170
+TIMEOUT, BUDGET = 15, 240
 MAX_RATIO, MAX_DELAY_MS, MAX_GROWTH_MB = 15, 1_000, 200
 NODE_NUMBERS = itertools.count(1)
 
@@ -61,8 +63,7 @@ class Sample:
     # The duration of a CNI ADD that follows the load, and of the slowest `viaduct status`. NaN likewise.
     add_ms: float
     status_ms: float
-    # The agent's peak RSS, and its increase during the load.
-    peak_mb: float
+    # The increase of the agent's peak RSS during the load.
     growth_mb: float
 
 
@@ -96,7 +97,7 @@ def first_connections(namespace: str, targets: list[Target], timeout: float) -> 
 class Testbed:
     """A new agent and API server, with a client pod and an isolated pod in each of two namespaces."""
 
-    def __init__(self) -> None:
+    def __init__(self, environment: dict[str, str]) -> None:
         self.api = api_server.ApiServer()
         # A bounded history would expire the agent's watches during a large load.
         self.api.events = collections.deque()
@@ -114,7 +115,8 @@ class Testbed:
         for name in (TENANT, NEIGHBOUR):
             warm_up += shapes.policy(f"isolate-{name}", [{"ports": [{"port": OPEN_PORT}]}], name)
         self.write(warm_up)
-        self.node.start_agent()
+        with mock.patch.dict(os.environ, environment):
+            self.node.start_agent()
         self.node.await_ready()
         self.client, self.client_ip = self.add_pod("client", TENANT)
         self.listeners: list[socket.socket] = []
@@ -220,7 +222,7 @@ class Testbed:
         if not is_refused and self.has_refusal():
             fail("the agent refused a load that should be within the limits")
         own_ms, neighbour_ms = 1e3 * (own_time - start), 1e3 * (neighbour_time - start)
-        return Sample(json_kb, own_ms, neighbour_ms, add_ms, status_ms, peak, peak - before)
+        return Sample(json_kb, own_ms, neighbour_ms, add_ms, status_ms, peak - before)
 
     def close(self) -> None:
         self.node.agent.kill()
@@ -238,10 +240,20 @@ class Testbed:
 
 
 def measure(shape: Shape, size: int, with_neighbour: bool = False) -> Sample:
-    bed = Testbed()
+    bed = Testbed({})
     sample = bed.measure(shape.build(size, bed.client_ip), shape.is_refused, with_neighbour)
     bed.close()
     return sample
+
+
+def measure_heap(shape: Shape, size: int) -> float:
+    """Returns the growth of the agent's heap in MB. Counting costs CPU time, so this run is not timed."""
+    bed = Testbed(heap.environment())
+    peak = heap.Peak(bed.node.agent.pid)
+    sample = bed.measure(shape.build(size, bed.client_ip), shape.is_refused, with_neighbour=False)
+    growth = peak.growth_mb() if math.isfinite(sample.own_ms) else math.inf
+    bed.close()
+    return growth
 
 
 def milliseconds(value: float) -> str:
@@ -249,9 +261,10 @@ def milliseconds(value: float) -> str:
 
 
 def print_floor() -> None:
-    floor = measure(Shape("floor", shapes.many_rules, largest=1), 1)
-    print(f"\nFloor: a policy with one rule takes {milliseconds(floor.own_ms)} ms and {floor.peak_mb:.0f} MB.")
-    print("Times and peak RSS include that floor: the agent's batching of updates, and a probe every")
+    shape = Shape("floor", shapes.many_rules, largest=1)
+    own_ms, heap_mb = measure(shape, 1).own_ms, measure_heap(shape, 1)
+    print(f"\nFloor: a policy with one rule takes {milliseconds(own_ms)} ms and {heap_mb:.2f} MB of heap.")
+    print("All figures include that floor. Its time is the agent's batching of updates, and a probe every")
     print(f"{PROBE_INTERVAL * 1000:g} ms. Times also include the mock API server's JSON encoding.")
 
 
@@ -278,21 +291,23 @@ def ratio(usual: float, tenfold: float) -> str:
 
 
 def print_scaling(selected: list[Shape], max_rounds: int, deadline: float) -> None:
-    samples: dict[tuple[Shape, int], list[Sample]] = {(it, factor): [] for it in selected for factor in (1, 10)}
+    rows = [(shape, size) for shape in selected for size in shape.usual]
+    samples: dict[tuple[Shape, int], list[Sample]] = {(it, n * size): [] for it, size in rows for n in (1, 10)}
+    heaps = {it: measure_heap(*it) for it in samples}
     start, rounds = time.monotonic(), 0
     while rounds == 0 or (rounds < max_rounds and start + (time.monotonic() - start) * (1 + 1 / rounds) < deadline):
-        for (shape, factor), results in samples.items():
-            results.append(measure(shape, factor * shape.usual))
+        for (shape, size), results in samples.items():
+            results.append(measure(shape, size))
         rounds += 1
-    print(f"\nA usual size and ten times that, medians of {rounds} (aim: ratios of at most {MAX_RATIO})\n")
-    print(f"{'Shape':26}{'Size':>8}{'ms':>8}{'10x':>8}{'Ratio':>7}{'Peak MB':>14}{'10x':>8}{'Ratio':>7}")
-    for shape in selected:
-        times = [statistics.median(it.own_ms for it in samples[shape, factor]) for factor in (1, 10)]
-        # A usual load fits into memory that the agent has freed, so its growth is no base for a ratio.
-        peaks = [statistics.median(it.peak_mb for it in samples[shape, factor]) for factor in (1, 10)]
+    print(f"\nA usual size and ten times that (aim: ratios of at most {MAX_RATIO})")
+    print(f"Times are medians of {rounds}. Heap is the peak of live bytes, minus the live bytes before the load.\n")
+    print(f"{'Shape':26}{'Size':>8}{'ms':>8}{'10x':>8}{'Ratio':>7}{'Heap MB':>14}{'10x':>8}{'Ratio':>7}")
+    for shape, size in rows:
+        times = [statistics.median(it.own_ms for it in samples[shape, n * size]) for n in (1, 10)]
+        heap_mb = [heaps[shape, n * size] for n in (1, 10)]
         print(
-            f"{shape.name:26}{shape.usual:8,}{milliseconds(times[0]):>8}{milliseconds(times[1]):>8}{ratio(*times)}"
-            f"{peaks[0]:7.1f}{peaks[1]:8.1f}{ratio(*peaks)}"
+            f"{shape.name:26}{size:8,}{milliseconds(times[0]):>8}{milliseconds(times[1]):>8}{ratio(*times)}"
+            f"{heap_mb[0]:7.2f}{heap_mb[1]:8.2f}{ratio(*heap_mb)}"
         )
 
 
@@ -308,7 +323,7 @@ def benchmark(arguments: argparse.Namespace) -> None:
         if arguments.part != "scaling":
             print_limits(selected)
         if arguments.part != "limits":
-            print_scaling([it for it in selected if it.usual], arguments.rounds, start + BUDGET)
+            print_scaling(selected, arguments.rounds, start + BUDGET)
     print(f"\nFinished in {time.monotonic() - start:.0f} s")
 
 
