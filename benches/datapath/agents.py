@@ -1,0 +1,197 @@
+"""Runs Viaduct on the two nodes of a cluster, with pods added through CNI."""
+
+import contextlib
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+from collections.abc import Iterator
+from socket import SOCK_DGRAM, SOCK_STREAM
+
+import manifests
+from harness import BINARIES, Json, client_socket, fail, sandbox, soak, wait_until_idle
+from manifests import EGRESS_DENIED_PORT, INGRESS_DENIED_PORT
+from topology import CLUSTER_IP, CLUSTER_PREFIX, NODE_PORT, POD_PORT, SERVICE_PORT, TARGET_PORT, Cluster, Node, run
+
+CONFIGURATION = """
+node.name = "{node.name}"
+underlay.interface = "eth0"
+kubernetes = {{ manifests = "{manifests}", services = true }}
+{settings}
+
+[[networks]]
+name = "default"
+vni = 1
+vtep_mac = "{node.vtep_mac}"
+cluster_prefixes = {prefixes}
+"""
+# The prefix of the static routes, and their number per remote node.
+ROUTES_PREFIX, ROUTES_PER_VTEP = "10.128.0.0/10", 10
+PROBE_TIMEOUT = 0.2
+
+
+def static_routes(count: int) -> str:
+    """Returns the configuration of `count` routes to nodes that do not exist."""
+    tables = []
+    for vtep, first in enumerate(range(0, count, ROUTES_PER_VTEP)):
+        prefixes = [f"10.{128 + n // 256}.{n % 256}.0/24" for n in range(first, min(first + ROUTES_PER_VTEP, count))]
+        address = f"198.18.{vtep // 250}.{vtep % 250 + 1}"
+        tables.append(f'[[routes]]\nprefixes = {json.dumps(prefixes)}\nvtep = "{address}"\nnode = "absent-{vtep}"\n')
+    return "".join(tables)
+
+
+class ViaductCluster(Cluster):
+    """Two agents in the default configuration, with `services = true` and one Service."""
+
+    def __init__(
+        self,
+        name: str,
+        external: bool = False,
+        isolated: bool = False,
+        settings: str = "",
+        pods_per_node: int = 1,
+        routes: int = 1,
+    ) -> None:
+        super().__init__(name, external)
+        self.external, self.isolated = external, isolated
+        self.pods_per_node, self.routes = pods_per_node, routes
+        self.manifests = soak.RUN / f"{name}-manifests"
+        self.manifests.mkdir()
+        # The measured pods come first, so that the agents move them from clsact to tcx first.
+        pods = [(pod, node, "server" if pod == self.server else "client") for node, pod in self.pods.items()]
+        for node in self.nodes:
+            for n in range(1, pods_per_node):
+                pods.append((f"{node.name}-idle-{n}", node, "idle"))
+                soak.add_namespace(pods[-1][0])
+        self.write_manifests([manifests.pod(*it, None) for it in pods])
+        self.agents = [self.start_agent(it, settings) for it in self.nodes]
+        for node in self.nodes:
+            self.await_ready(node)
+        addresses = {pod: self.add_pod(pod, node) for pod, node, _ in pods}
+        self.server_ip = addresses[self.server]
+        self.write_manifests([manifests.pod(*it, addresses[it[0]]) for it in pods])
+        if routes > 1:
+            # One route comes from the other node's Node object.
+            self.add_routes(routes - 1)
+        self.await_network()
+        self.send_signal(signal.SIGSTOP)
+
+    def write_manifests(self, pods: list[Json]) -> None:
+        items = [*map(manifests.node, self.nodes), *pods, manifests.service()]
+        items += manifests.policies() if self.isolated else []
+        new = self.manifests / "objects.new"
+        new.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
+        new.rename(new.with_suffix(".json"))
+
+    def start_agent(self, node: Node, settings: str) -> subprocess.Popen[bytes]:
+        path = soak.RUN / f"{node.name}.toml"
+        prefixes = json.dumps([CLUSTER_PREFIX, ROUTES_PREFIX] if self.routes > 1 else [CLUSTER_PREFIX])
+        text = CONFIGURATION.format(node=node, manifests=self.manifests, settings=settings, prefixes=prefixes)
+        path.write_text(text)
+        command = sandbox.inside(node.name, BINARIES / "viaduct", "run", "--config", path)
+        with path.with_suffix(".log").open("w") as log:
+            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def add_routes(self, count: int) -> None:
+        for node in self.nodes:
+            with (soak.RUN / f"{node.name}.toml").open("a") as file:
+                file.write(static_routes(count))
+        self.send_signal(signal.SIGHUP)
+
+    def await_ready(self, node: Node) -> None:
+        def is_ready_or_dead() -> bool:
+            return self.has_exited() or self.status(node)["ready"]
+
+        sandbox.wait_for(f"agent {node.name} to be ready", is_ready_or_dead)
+        self.check_alive()
+
+    def await_network(self) -> None:
+        def is_verified() -> bool:
+            self.verify()
+            return True
+
+        sandbox.wait_for(f"the network of {self.name}", is_verified)
+
+    @staticmethod
+    def status(node: Node) -> Json:
+        return dict(json.loads(sandbox.run(BINARIES / "viaduct", "status", "--json", "--node", node.name)))
+
+    @staticmethod
+    def add_pod(pod: str, node: Node) -> str:
+        """Calls the CNI plugin as a container runtime does, and returns the pod's IP."""
+        request = {"cniVersion": "1.1.0", "name": "bench", "type": "viaduct-cni", "node": node.name}
+        environment = os.environ | {
+            "CNI_COMMAND": "ADD",
+            "CNI_CONTAINERID": pod,
+            "CNI_NETNS": f"/run/netns/{pod}",
+            "CNI_IFNAME": "eth0",
+            "CNI_ARGS": f"K8S_POD_NAMESPACE={manifests.NAMESPACE};K8S_POD_NAME={pod}",
+        }
+        command = sandbox.inside(node.name, BINARIES / "viaduct-cni")
+        result = json.loads(sandbox.run(*command, input=json.dumps(request), env=environment))
+        return str(result["ips"][0]["address"].partition("/")[0])
+
+    def has_exited(self) -> bool:
+        return any(it.poll() is not None for it in self.agents)
+
+    def check_alive(self) -> None:
+        if self.has_exited():
+            fail(f"an agent of {self.name} has exited")
+
+    def send_signal(self, number: signal.Signals) -> None:
+        for agent in self.agents:
+            agent.send_signal(number)
+
+    @contextlib.contextmanager
+    def resumed(self) -> Iterator[None]:
+        self.send_signal(signal.SIGCONT)
+        try:
+            # Timers that expired during the suspension all fire at once.
+            wait_until_idle([it.pid for it in self.agents], window=0.15, timeout=3)
+            yield
+            self.check_alive()
+        finally:
+            self.send_signal(signal.SIGSTOP)
+
+    @contextlib.contextmanager
+    def probe(self, kind: socket.SocketKind, target: tuple[str, int], server_port: int) -> Iterator[bool]:
+        """Sends a SYN or a datagram to `target`, and yields whether the server received it."""
+        client = client_socket(self.client) if kind == SOCK_STREAM else sandbox.open_socket(self.client, kind)
+        with client, sandbox.open_socket(self.server, kind) as server:
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            server.bind(("", server_port))
+            client.setblocking(False)
+            if kind == SOCK_STREAM:
+                server.listen()
+                client.connect_ex(target)
+            else:
+                client.sendto(b"probe", target)
+            yield bool(select.select([server], [], [], PROBE_TIMEOUT)[0])
+
+    def verify(self) -> None:
+        for node in self.pods:
+            status = self.status(node)
+            if (status["ports"], status["routes"]) != (self.pods_per_node, self.routes):
+                fail(f"{node.name} has {status['ports']} pods and {status['routes']} routes")
+        if self.external:
+            self.verify_node_port()
+            return
+        for kind in (SOCK_STREAM, SOCK_DGRAM):
+            for port in (POD_PORT, EGRESS_DENIED_PORT, INGRESS_DENIED_PORT):
+                with self.probe(kind, (self.server_ip, port), port) as arrived:
+                    if arrived != (port == POD_PORT or not self.isolated):
+                        fail(f"{self.name} {'allows' if arrived else 'denies'} port {port} ({kind.name})")
+        if not self.isolated:
+            self.verify_socket_lb()
+
+    def verify_node_port(self) -> None:
+        with self.probe(SOCK_STREAM, (self.nodes[0].ip, NODE_PORT), TARGET_PORT) as arrived:
+            if not arrived:
+                fail(f"{self.name} does not serve the NodePort")
+
+    def verify_socket_lb(self) -> None:
+        with self.probe(SOCK_STREAM, (CLUSTER_IP, SERVICE_PORT), TARGET_PORT):
+            if not run(self.client, "ss", "-Htn", "state", "established", "dst", f"{self.server_ip}:{TARGET_PORT}"):
+                fail(f"{self.name} does not serve the ClusterIP by socket load balancing")

@@ -1,0 +1,183 @@
+// Generates TCP connections or one-way UDP between two network namespaces, and prints the rate.
+//
+// Usage: load connections|udp CLIENT_NETNS SERVER_NETNS ADDRESS PORT SERVER_PORT SECONDS
+//
+// The client sends to ADDRESS:PORT, and the server listens on SERVER_PORT. Any socket error or
+// timeout ends the program with exit code 1.
+
+#define _GNU_SOURCE
+#include <arpa/inet.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <pthread.h>
+#include <sched.h>
+#include <stdatomic.h>
+#include <stdbool.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <time.h>
+#include <unistd.h>
+
+// The number of client threads for connections, and of server threads.
+#define THREADS 4
+#define UDP_PAYLOAD 64
+#define WARM_UP_SECONDS 0.2
+// The time that the last connections have to finish.
+#define TIMEOUT_SECONDS 5
+
+static struct sockaddr_in target = {.sin_family = AF_INET};
+static int server_socket;
+static atomic_bool stopping;
+// Completed connections, or received datagrams.
+static atomic_long completed;
+
+static long check(long result, const char *action)
+{
+	if (result < 0) {
+		perror(action);
+		exit(1);
+	}
+	return result;
+}
+
+static void enter_netns(const char *path)
+{
+	check(setns(check(open(path, O_RDONLY), path), CLONE_NEWNET), "setns");
+}
+
+static pthread_t spawn(void *(*function)(void *))
+{
+	pthread_t thread;
+
+	errno = pthread_create(&thread, NULL, function, NULL);
+	check(-errno, "pthread_create");
+	return thread;
+}
+
+static int connect_to_target(int type)
+{
+	int fd = check(socket(AF_INET, type, 0), "socket");
+
+	check(connect(fd, (struct sockaddr *)&target, sizeof(target)), "connect");
+	return fd;
+}
+
+// Exchanges one byte on each connection. The client closes first, with a FIN.
+static void *tcp_client(void *unused)
+{
+	while (!stopping) {
+		int fd = connect_to_target(SOCK_STREAM);
+		char byte = 0;
+
+		check(send(fd, &byte, 1, MSG_NOSIGNAL), "send request");
+		if (check(recv(fd, &byte, 1, 0), "receive response") == 0) {
+			fputs("the server closed without a response\n", stderr);
+			exit(1);
+		}
+		close(fd);
+		completed++;
+	}
+	return unused;
+}
+
+static void *tcp_server(void *unused)
+{
+	for (;;) {
+		int fd = check(accept(server_socket, NULL, NULL), "accept");
+		char byte;
+
+		while (check(recv(fd, &byte, 1, 0), "receive request") > 0)
+			check(send(fd, &byte, 1, MSG_NOSIGNAL), "send response");
+		close(fd);
+	}
+	return unused;
+}
+
+// Sends one datagram per system call, as fast as possible.
+static void *udp_client(void *unused)
+{
+	static const char payload[UDP_PAYLOAD];
+	int fd = connect_to_target(SOCK_DGRAM);
+
+	while (!stopping)
+		check(send(fd, payload, sizeof(payload), 0), "send datagram");
+	return unused;
+}
+
+static void *udp_server(void *unused)
+{
+	char payload[2 * UDP_PAYLOAD];
+
+	for (;;)
+		if (check(recv(server_socket, payload, sizeof(payload), 0), "receive datagram") == UDP_PAYLOAD)
+			completed++;
+	return unused;
+}
+
+static void open_server_socket(bool is_tcp, int port)
+{
+	struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(port)};
+	int on = 1;
+
+	server_socket = check(socket(AF_INET, is_tcp ? SOCK_STREAM : SOCK_DGRAM, 0), "socket");
+	check(setsockopt(server_socket, SOL_SOCKET, SO_REUSEADDR, &on, sizeof(on)), "SO_REUSEADDR");
+	check(bind(server_socket, (struct sockaddr *)&address, sizeof(address)), "bind");
+	if (is_tcp)
+		check(listen(server_socket, 4096), "listen");
+}
+
+// Sleeps, and returns the time afterwards.
+static double sleep_for(double seconds)
+{
+	struct timespec time = {seconds, (seconds - (long)seconds) * 1e9};
+
+	nanosleep(&time, NULL);
+	clock_gettime(CLOCK_MONOTONIC, &time);
+	return time.tv_sec + time.tv_nsec / 1e9;
+}
+
+static void stop_clients(const pthread_t *clients, int count)
+{
+	struct timespec deadline;
+
+	stopping = true;
+	clock_gettime(CLOCK_REALTIME, &deadline);
+	deadline.tv_sec += TIMEOUT_SECONDS;
+	for (int i = 0; i < count; i++) {
+		errno = pthread_timedjoin_np(clients[i], NULL, &deadline);
+		check(-errno, "a client is stuck");
+	}
+	// Lets the server read the last FINs and datagrams.
+	sleep_for(0.02);
+}
+
+int main(int argc, char **argv)
+{
+	if (argc != 8 || inet_pton(AF_INET, argv[4], &target.sin_addr) != 1) {
+		fputs("usage: load connections|udp CLIENT_NETNS SERVER_NETNS ADDRESS PORT SERVER_PORT SECONDS\n",
+		      stderr);
+		return 2;
+	}
+	bool is_tcp = strcmp(argv[1], "connections") == 0;
+	int threads = is_tcp ? THREADS : 1;
+	pthread_t clients[THREADS];
+
+	target.sin_port = htons(atoi(argv[5]));
+	enter_netns(argv[3]);
+	open_server_socket(is_tcp, atoi(argv[6]));
+	for (int i = 0; i < threads; i++)
+		spawn(is_tcp ? tcp_server : udp_server);
+	enter_netns(argv[2]);
+	for (int i = 0; i < threads; i++)
+		clients[i] = spawn(is_tcp ? tcp_client : udp_client);
+
+	double start = sleep_for(WARM_UP_SECONDS);
+	long before = completed;
+	double end = sleep_for(atof(argv[7]));
+	long count = completed - before;
+
+	stop_clients(clients, threads);
+	printf("%.1f\n", count / (end - start));
+	return 0;
+}

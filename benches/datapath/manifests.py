@@ -1,0 +1,49 @@
+"""Builds the Kubernetes objects that the agents read."""
+
+import json
+
+from harness import Json
+from topology import CLUSTER_IP, NODE_PORT, POD_PORT, SERVICE_PORT, TARGET_PORT, Node
+
+NAMESPACE = "default"
+# Each port is denied by one of the two policies, and allowed by the other.
+EGRESS_DENIED_PORT, INGRESS_DENIED_PORT = 9001, 9002
+
+
+def resource(kind: str, name: str, spec: Json, api_version: str = "v1") -> Json:
+    return {"apiVersion": api_version, "kind": kind, "metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec}
+
+
+def node(host: Node) -> Json:
+    vtep = {"addresses": [host.ip], "vni": 1, "port": 8472, "mac": host.vtep_mac}
+    return resource("Node", host.name, {"podCIDRs": [f"{host.overlay_ip}/24"]}) | {
+        "metadata": {"name": host.name, "annotations": {"viaduct/vtep": json.dumps(vtep)}},
+        "status": {"addresses": [{"type": "InternalIP", "address": host.ip}]},
+    }
+
+
+def pod(name: str, host: Node, app: str, address: str | None) -> Json:
+    item = resource("Pod", name, {"nodeName": host.name})
+    item["metadata"]["labels"] = {"app": app}
+    return item | {"status": {"podIPs": [{"ip": address}] if address else []}}
+
+
+def service() -> Json:
+    ports = [{"port": SERVICE_PORT, "targetPort": TARGET_PORT, "nodePort": NODE_PORT}]
+    spec = {"type": "NodePort", "clusterIP": CLUSTER_IP, "selector": {"app": "server"}, "ports": ports}
+    return resource("Service", "server", spec)
+
+
+def policies() -> list[Json]:
+    """Isolates the client's egress and the server's ingress, by pod selector and port."""
+
+    def policy(app: str, direction: str, peer_key: str, peer_app: str, extra_port: int) -> Json:
+        ports = [{"protocol": it, "port": port} for it in ("TCP", "UDP") for port in (POD_PORT, extra_port)]
+        rule = {peer_key: [{"podSelector": {"matchLabels": {"app": peer_app}}}], "ports": ports}
+        spec = {"podSelector": {"matchLabels": {"app": app}}, "policyTypes": [direction], direction.lower(): [rule]}
+        return resource("NetworkPolicy", app, spec, "networking.k8s.io/v1")
+
+    return [
+        policy("client", "Egress", "to", "server", INGRESS_DENIED_PORT),
+        policy("server", "Ingress", "from", "client", EGRESS_DENIED_PORT),
+    ]

@@ -1,0 +1,55 @@
+"""Reduces the rounds to medians and ratios, and formats them as a table."""
+
+import itertools
+import statistics
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from rows import Case, Row
+
+
+@dataclass
+class Result:
+    """One row of the table."""
+
+    name: str
+    title: str
+    group: str
+    unit: str
+    # The median rate of each column.
+    rates: dict[str, float]
+    # The median and the range of the rounds' ratios.
+    ratio: float
+    min_ratio: float
+    max_ratio: float
+    aim: float
+    met: bool
+
+
+def summarize(row: Row, samples: dict[Case, list[float]]) -> Result:
+    columns = {name: samples[case] for name, case in row.cases.items()}
+    rates = {name: statistics.median(values) for name, values in columns.items()}
+    ratios = [ours / theirs for ours, theirs in zip(columns["viaduct"], columns["baseline"], strict=True)]
+    ratio = statistics.median(ratios)
+    group, unit = row.comparison.title, row.workload.unit
+    return Result(row.name, row.title, group, unit, rates, ratio, min(ratios), max(ratios), row.aim, ratio >= row.aim)
+
+
+def groups(results: list[Result]) -> Iterator[tuple[str, Iterator[Result]]]:
+    return itertools.groupby(results, lambda it: it.group)
+
+
+def format_rate(rate: float) -> str:
+    return f"{rate:,.0f}" if rate >= 1000 else f"{rate:.1f}"
+
+
+def table(results: list[Result]) -> str:
+    line = "{:33}{:14}{:>9}{:>10}{:>9}{:>9}{:>7}{:>14}{:>6}  {}".format
+    lines = [line("", "Unit", "Viaduct", "Baseline", "Kernel", "veth", "Ratio", "Min to max", "Aim", "")]
+    for group, members in groups(results):
+        lines.append(group)
+        for it in members:
+            rates = (format_rate(it.rates[column]) for column in ("viaduct", "baseline", "kernel", "veth"))
+            ratios = f"{it.ratio:.2f}", f"{it.min_ratio:.2f} to {it.max_ratio:.2f}", f"{it.aim:.2f}"
+            lines.append(line(f"  {it.title}", it.unit, *rates, *ratios, "met" if it.met else "MISSED"))
+    return "\n".join(it.rstrip() for it in lines)

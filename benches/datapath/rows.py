@@ -1,0 +1,95 @@
+"""Defines the systems, the cases and the rows of the table."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from agents import ViaductCluster
+from topology import KernelCluster, System, VethPair
+from workloads import CLUSTER_IP_CONNECTIONS, CONNECTIONS, NODE_PORT_CONNECTIONS, TCP, UDP, Workload
+
+SYSTEMS: dict[str, Callable[[str], System]] = {
+    # The slowest start comes first, so that this system settles while the others start.
+    "large": partial(ViaductCluster, pods_per_node=110, routes=10_000),
+    "viaduct": ViaductCluster,
+    "policy": partial(ViaductCluster, isolated=True),
+    "no-flows": partial(ViaductCluster, settings="flows.enabled = false"),
+    "viaduct-external": partial(ViaductCluster, external=True),
+    "kernel": KernelCluster,
+    "kernel-external": partial(KernelCluster, external=True),
+    "veth": VethPair,
+}
+
+
+@dataclass(frozen=True)
+class Case:
+    """One workload on one system."""
+
+    workload: Workload
+    system: str
+
+    def __str__(self) -> str:
+        return f"{self.workload.name}/{self.system}"
+
+
+# The order of one round. Cases that form a ratio are close in time, so that drift cancels out.
+CASES = [
+    *(Case(CONNECTIONS, it) for it in ("veth", "kernel", "no-flows", "viaduct", "policy", "large")),
+    *(Case(CLUSTER_IP_CONNECTIONS, it) for it in ("kernel", "viaduct")),
+    *(Case(NODE_PORT_CONNECTIONS, it) for it in ("kernel-external", "viaduct-external")),
+    *(Case(UDP, it) for it in ("veth", "kernel", "viaduct", "policy", "large")),
+    *(Case(TCP, it) for it in ("veth", "kernel", "viaduct", "large")),
+]
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """A system, and the baseline that its rates are divided by."""
+
+    title: str
+    system: str
+    baseline: str
+
+
+@dataclass(frozen=True)
+class Row:
+    name: str
+    title: str
+    workload: Workload
+    comparison: Comparison
+    aim: float
+
+    @property
+    def cases(self) -> dict[str, Case]:
+        """Returns the case behind each column."""
+        baseline = self.comparison.baseline
+        kernel = baseline if baseline.startswith("kernel") else "kernel"
+        # A veth pair has no Services.
+        direct = self.workload if self.workload in (UDP, TCP) else CONNECTIONS
+        return {
+            "viaduct": Case(self.workload, self.comparison.system),
+            "baseline": Case(self.workload, baseline),
+            "kernel": Case(self.workload, kernel),
+            "veth": Case(direct, "veth"),
+        }
+
+
+KERNEL = Comparison("Against the kernel", "viaduct", "kernel")
+EXTERNAL = Comparison(KERNEL.title, "viaduct-external", "kernel-external")
+POLICY = Comparison("Under a policy, against none", "policy", "viaduct")
+FLOWS = Comparison("Flow accounting on, against off", "viaduct", "no-flows")
+LARGE = Comparison("110 pods and 10,000 routes, against one of each", "large", "viaduct")
+
+ROWS = [
+    Row("pod-connections", "New connections, pod to pod", CONNECTIONS, KERNEL, 1.6),
+    Row("clusterip-connections", "New connections to a ClusterIP", CLUSTER_IP_CONNECTIONS, KERNEL, 1.6),
+    Row("nodeport-connections", "New connections to a NodePort", NODE_PORT_CONNECTIONS, EXTERNAL, 1.3),
+    Row("pod-tcp", "TCP, one flow", TCP, KERNEL, 1.25),
+    Row("pod-udp", "One-way UDP, 64 bytes", UDP, KERNEL, 1.9),
+    Row("policy-connections", "New connections", CONNECTIONS, POLICY, 0.9),
+    Row("policy-udp", "One-way UDP, 64 bytes", UDP, POLICY, 0.9),
+    Row("flows-connections", "New connections", CONNECTIONS, FLOWS, 0.97),
+    Row("large-connections", "New connections", CONNECTIONS, LARGE, 0.9),
+    Row("large-tcp", "TCP, one flow", TCP, LARGE, 0.9),
+    Row("large-udp", "One-way UDP, 64 bytes", UDP, LARGE, 0.9),
+]

@@ -1,0 +1,93 @@
+"""Runs one kind of traffic through a system, and returns its rate."""
+
+import json
+import math
+import subprocess
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from harness import fail, sandbox, soak
+from topology import CLUSTER_IP, IPERF_PORT, NODE_PORT, POD_PORT, SERVICE_PORT, TARGET_PORT, Node, System, run
+
+GENERATOR = soak.RUN / "load"
+# Seconds that a generator may take beyond its measurement.
+GRACE = 30
+# The packets that a one-way sender may receive, for ARP and IPv6 neighbour discovery.
+MAX_STRAY_PACKETS = 20
+
+
+@dataclass(frozen=True)
+class Workload:
+    name: str
+    unit: str
+    measure: Callable[[System, float], float]
+
+
+def compile_generator() -> None:
+    sandbox.run("cc", "-O2", "-Wall", "-pthread", "-o", GENERATOR, Path(__file__).with_name("load.c"))
+
+
+def run_generator(command: list[str], seconds: float) -> str:
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + GRACE)
+    except subprocess.TimeoutExpired:
+        fail("the load generator timed out")
+    if done.returncode != 0:
+        fail(f"the load generator failed: {done.stderr.strip() or done.stdout[-300:]}")
+    return done.stdout
+
+
+def generate(mode: str, system: System, target: tuple[str, int], server_port: int, seconds: float) -> float:
+    namespaces = (f"/run/netns/{it}" for it in (system.client, system.server))
+    command = (GENERATOR, mode, *namespaces, *target, server_port, seconds)
+    return float(run_generator(list(map(str, command)), seconds))
+
+
+def pod_connections(system: System, seconds: float) -> float:
+    return generate("connections", system, (system.server_ip, POD_PORT), POD_PORT, seconds)
+
+
+def cluster_ip_connections(system: System, seconds: float) -> float:
+    return generate("connections", system, (CLUSTER_IP, SERVICE_PORT), TARGET_PORT, seconds)
+
+
+def node_port_connections(system: System, seconds: float) -> float:
+    return generate("connections", system, (Node(system.name, 1).ip, NODE_PORT), TARGET_PORT, seconds)
+
+
+def received_packets(namespace: str) -> int:
+    link = json.loads(run(namespace, "ip", "-json", "-statistics", "link", "show", "eth0"))[0]
+    return int(link["stats64"]["rx"]["packets"])
+
+
+def one_way_udp(system: System, seconds: float) -> float:
+    before = received_packets(system.client)
+    rate = generate("udp", system, (system.server_ip, POD_PORT), POD_PORT, seconds)
+    if (replies := received_packets(system.client) - before) > MAX_STRAY_PACKETS:
+        fail(f"the sender of one-way UDP received {replies} packets")
+    return rate
+
+
+def tcp_throughput(system: System, seconds: float) -> float:
+    iperf = ("iperf3", "--port", str(IPERF_PORT))
+    client = sandbox.inside(system.client, *iperf, "--json", "--client", system.server_ip, f"-t{math.ceil(seconds)}")
+    server = sandbox.inside(system.server, *iperf, "--server", "--forceflush", "--interval=0")
+    with subprocess.Popen(server, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
+        try:
+            # The server prints its first line once it listens.
+            if process.stdout:
+                process.stdout.readline()
+            result = json.loads(run_generator(client, seconds))
+        finally:
+            process.kill()
+    if "error" in result:
+        fail(f"iperf3: {result['error']}")
+    return float(result["end"]["sum_received"]["bits_per_second"]) / 1e9
+
+
+CONNECTIONS = Workload("connections", "connections/s", pod_connections)
+CLUSTER_IP_CONNECTIONS = Workload("clusterip", "connections/s", cluster_ip_connections)
+NODE_PORT_CONNECTIONS = Workload("nodeport", "connections/s", node_port_connections)
+UDP = Workload("udp", "packets/s", one_way_udp)
+TCP = Workload("tcp", "Gbit/s", tcp_throughput)
