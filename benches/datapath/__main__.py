@@ -35,7 +35,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--rows", default="", metavar="REGEX", help="measure only the rows whose names match")
     add("--output", type=Path, default=ROOT / "target/bench", metavar="DIRECTORY", help="default: target/bench")
     add("--hold", choices=list(map(str, CASES)), metavar="CASE", help="run only this case, once, for --seconds")
-    add("--during", metavar="COMMAND", help="with --hold: run this command meanwhile, such as 'perf record -ag'")
+    add("--during", metavar="COMMAND", help="with --hold: run this meanwhile, such as 'perf record -ag sleep 10'")
     options = parser.parse_args()
     try:
         options.rows = [it for it in ROWS if re.search(options.rows, it.name)]
