@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -56,7 +57,7 @@ pub struct Service {
     /// The `healthCheckNodePort`, on which load balancers probe a node for local endpoints.
     pub health_port: Option<u16>,
     /// The `loadBalancerSourceRanges`, or `None` to allow all clients.
-    pub clients: Option<Vec<IpNet>>,
+    pub clients: Option<Arc<[IpNet]>>,
     /// The generation of the Gateway that the Service was created for, if any.
     #[serde(default)]
     pub gateway: Option<i64>,

@@ -229,7 +229,7 @@ fn frontends(
     };
     for address in &service.balanced {
         let mut it = external_service(*address);
-        it.source_ranges = service.clients.as_deref().map(Arc::from);
+        it.source_ranges.clone_from(&service.clients);
         found.push((at(*address, port.port), it));
     }
     let external = service.external.iter().filter(|_| view.external_ips);

@@ -167,7 +167,7 @@ fn service_sizes(service: &Service, endpoints: [usize; 2]) -> [usize; 6] {
         return [0; 6];
     }
     let ports = service.ports.len();
-    let ranges = service.clients.as_ref().map_or(0, Vec::len);
+    let ranges = service.clients.as_deref().map_or(0, <[_]>::len);
     [
         ports,
         ranges,

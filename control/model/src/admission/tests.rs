@@ -48,7 +48,7 @@ fn service_with(ports: u16, ranges: usize) -> Service {
     Service {
         addresses: vec![[10, 96, 0, 1].into()],
         ports: (1..=ports).map(service_port).collect(),
-        clients: (ranges > 0).then(|| vec![IpNet::default(); ranges]),
+        clients: (ranges > 0).then(|| vec![IpNet::default(); ranges].into()),
         ..Service::default()
     }
 }

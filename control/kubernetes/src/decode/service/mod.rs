@@ -196,7 +196,7 @@ impl StoredKind for ServiceObject {
             local_inside: local(spec.internal_traffic_policy),
             local_outside: local(spec.external_traffic_policy),
             health_port: spec.health_check_node_port.filter(|port| *port != 0),
-            clients: source_ranges(spec.load_balancer_source_ranges, &mut mistakes),
+            clients: source_ranges(spec.load_balancer_source_ranges, &mut mistakes).map(Into::into),
             gateway: (self.metadata.annotations.as_ref())
                 .and_then(|it| it.get(GATEWAY_GENERATION_ANNOTATION)?.parse().ok()),
             proxy_protocol: proxy_protocol(&self.metadata, &mut mistakes),
