@@ -92,6 +92,7 @@ mod policies;
 mod policies_by_gossip;
 mod policy_engines;
 mod policy_evasion;
+mod policy_fast_path;
 mod policy_interlock;
 mod policy_matrix;
 mod policy_races;

@@ -82,7 +82,7 @@ fn chain_is_filled_before_an_element_jumps_to_it() {
         }
     }
     let first_with = |text| transactions.iter().position(|it| it.contains(text));
-    let rule = first_with("proto-src 20001 ").expect("the new rule");
+    let rule = first_with("dport 20001 ").expect("the new rule");
     let element = first_with("add element inet viaduct policies_in ").expect("its element");
     assert!(rule < element, "{transactions:#?}");
 }

@@ -65,11 +65,17 @@ pub const DNS_ALIVE_MARK: u32 = 0x7664_0008;
 /// not ready. The agent sends a packet with this mark over the loopback interface.
 pub const DNS_STOPPING_MARK: u32 = 0x7664_0009;
 
-/// The packet mark for traffic from or to a pod that a network policy selects. The mark is set once
-/// the kernel has accepted the packet's connection, and an eBPF program records the flow of each
-/// marked packet. The low 12 bits of the mark hold the generation (version number) of the policies
+/// The packet mark for traffic from or to a pod that a network policy selects. The mark is set just
+/// before evaluation, and an eBPF program records the flow of each marked packet that is not
+/// dropped. The low 12 bits of the mark hold the generation (version number) of the policies
 /// that accepted the connection.
 pub const PERMITTED_MARK: u32 = 0x7665_0000;
+/// The bit that is added to [`PERMITTED_MARK`] if the verdict holds for every TCP connection from
+/// the same client to the same server port. An eBPF program then caches the verdict.
+pub const CACHEABLE_BIT: u32 = 1 << 12;
+/// The lowest port that Linux allocates to clients by default (`ip_local_port_range`). If only one
+/// end of a TCP connection between pods has such a port, that end is taken to be the client.
+pub const FIRST_CLIENT_PORT: u16 = 32768;
 /// The number of distinct values of the policy generation, which is the version number of the
 /// network policies. The generation counter wraps around at this value.
 pub const POLICY_GENERATIONS: u32 = 1 << 12;

@@ -87,6 +87,14 @@ static __always_inline __u32 prefilter_client_cell(const struct ip_addr *client)
 	return hash_addr_port(client, 0) >> (64 - PREFILTER_BITS);
 }
 
+// Returns the prefilter cell that all of a pod's connections to one backend port share.
+static __always_inline __u32 prefilter_pair_cell(const struct packet_info *pkt, bool from_client)
+{
+	return (hash_addr_port(&pkt->saddr, from_client ? 0 : pkt->ports[0]) ^
+		hash_addr_port(&pkt->daddr, from_client ? pkt->ports[1] : 0)) >>
+	       (64 - PREFILTER_BITS);
+}
+
 static __always_inline bool prefilter_test(__u32 cell, __u32 walk)
 {
 	__u32 *last = bpf_map_lookup_elem(&translated_cells, &cell);
@@ -127,6 +135,8 @@ static __always_inline void kernel_nat_record(struct scratch *scratch)
 	new->cells[1] = prefilter_client_cell(&pkt->saddr);
 	prefilter_set(new->cells[0], new->walk);
 	prefilter_set(new->cells[1], new->walk);
+	if (is_tcp)
+		prefilter_set(prefilter_pair_cell(pkt, true), new->walk);
 	entry = is_tcp ? bpf_map_lookup_elem(&translated_tcp, tuple) :
 			 bpf_map_lookup_elem(&translated_udp, tuple);
 	if (!entry) {
@@ -149,11 +159,6 @@ static __always_inline bool is_fragment_or_icmp_error(const struct packet_info *
 		return pkt->is_fragment;
 	return pkt->is_ipv6 ? pkt->icmp_type < 128 :
 			      pkt->icmp_type == 3 || pkt->icmp_type == 11 || pkt->icmp_type == 12;
-}
-
-static __always_inline bool is_initial_syn(const struct packet_info *pkt)
-{
-	return (pkt->tcp_flags & (TCP_SYN | TCP_ACK)) == TCP_SYN;
 }
 
 // Whether a packet to a local pod needs reverse NAT in the kernel.
@@ -210,6 +215,16 @@ static __always_inline bool prefilter_matches(const struct packet_info *pkt, __u
 	if (pkt->is_fragment || !protocol_has_ports(pkt))
 		return true;
 	return prefilter_test(prefilter_flow_cell(pkt), walk);
+}
+
+// Returns whether a direct TCP connection could have the same ports as a DNATed one, because its
+// client also reaches that backend port through DNAT. Only conntrack can keep the two apart.
+static __always_inline bool may_clash_with_nat(const struct packet_info *pkt, bool from_client)
+{
+	__u32 walk = current_walk();
+
+	return walk && (prefilter_test(prefilter_pair_cell(pkt, from_client), walk) ||
+			prefilter_test(prefilter_flow_cell(pkt), walk));
 }
 
 // Returns whether a parsed packet needs, or may need, reverse NAT.

@@ -40,6 +40,8 @@ volatile const __u32 returned_mark;
 // packet, they hold the policy generation.
 volatile const __u32 permitted_mark;
 #define POLICY_GENERATION_MASK 0xfff
+// Added to `permitted_mark` if the verdict holds for all of the client's ports.
+volatile const __u32 cacheable_bit;
 
 // Priorities of the interlock (interlock.h).
 

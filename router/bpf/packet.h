@@ -39,6 +39,7 @@
 #define TCP_RST 0x04
 #define TCP_ACK 0x10
 #define UDP_HLEN 8
+#define ICMP_HLEN 8
 
 // The VXLAN header (RFC 7348, section 5).
 struct vxlanhdr {
@@ -149,6 +150,11 @@ static __always_inline bool protocol_has_ports(const struct packet_info *pkt)
 static __always_inline bool is_tcp_or_udp(const struct packet_info *pkt)
 {
 	return pkt->protocol == IPPROTO_TCP || pkt->protocol == IPPROTO_UDP;
+}
+
+static __always_inline bool is_initial_syn(const struct packet_info *pkt)
+{
+	return (pkt->tcp_flags & (TCP_SYN | TCP_ACK)) == TCP_SYN;
 }
 
 #endif

@@ -1,25 +1,38 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Offloads connections that network policy allows. nftables evaluates the policies
-// (control/policy/src/ruleset), and marks the packets of allowed connections. An egress program on
-// the pod's veth or on the VXLAN device records those connections here. The ingress programs then
-// forward their later packets on the fast path.
+// The fast path under network policies. nftables evaluates the policies
+// (control/policy/src/ruleset), and marks the packets that they allow. An egress program on the
+// pod's veth or on the VXLAN device records two kinds of entries:
 //
-// Every second or two, one packet goes through the kernel again. This refreshes conntrack and
-// revalidates the connection. For TCP, a pure ACK is preferred, because reordering it is harmless.
-// The mark includes the policy generation, and entries of any other generation are ignored.
+// - A flow entry covers one direction of a connection that conntrack knows. Its handshake and
+//   teardown stay in the kernel.
+// - A verdict covers all TCP connections from one pod to one server port. The fast path forwards
+//   them from SYN to FIN without further state. The ports show which end is the client, and nftables
+//   applies the same rule to any of their packets that reach the kernel.
+//
+// Every second or two, one packet per entry goes through the kernel again. This refreshes conntrack
+// and revalidates the entry. The mark includes the policy generation, and entries of any other
+// generation are ignored. The fast path never denies: a packet without a valid entry goes to the
+// kernel. A full map therefore evicts entries without breaking their connections.
 #ifndef VIADUCT_POLICY_H
 #define VIADUCT_POLICY_H
 
 #include "compat.h"
+#include "kernel_nat.h"
 #include "maps.h"
+#include "marks.h"
 #include "parse.h"
 #include "scratch.h"
 
+// Set by the loader: the lowest client port.
+volatile const __u32 first_client_port;
+
 #define MAX_ALLOWED_FLOWS 65536
-// The ages of an entry at which a pure ACK goes to the kernel, at which any one packet does, and at
-// which all packets do.
-#define REVALIDATE_ACK_NS 1000000000ULL
+#define MAX_VERDICTS 16384
+// The ages of an entry at which a preferred packet goes to the kernel, at which any one packet
+// does, and at which all packets do. A flow prefers a pure ACK, because reordering it is harmless.
+// A verdict prefers a SYN, so that conntrack sees a whole connection.
+#define REVALIDATE_PREFERRED_NS 1000000000ULL
 #define REVALIDATE_ANY_NS 2000000000ULL
 #define OFFLOAD_EXPIRY_NS 3000000000ULL
 // The time to wait for one packet to revalidate the entry before another is sent to the kernel.
@@ -36,16 +49,21 @@ struct allowed_flow_entry {
 DEFINE_MAP(permitted, BPF_MAP_TYPE_LRU_HASH, MAX_ALLOWED_FLOWS, struct flow_tuple,
 	   struct allowed_flow_entry);
 
+// Keyed by the tuple from the client to the server, with a source port of 0.
+DEFINE_MAP(verdicts, BPF_MAP_TYPE_LRU_HASH, MAX_VERDICTS, struct flow_tuple,
+	   struct allowed_flow_entry);
+
 // The current policy generation.
 DEFINE_ARRAY(policies, 1, __u32);
 
 // Returns whether a packet of an offloaded flow may take the fast path. If the packet has to
 // revalidate the flow in the kernel instead, updates `probed_ns`. NAT offload uses this too.
-static __always_inline bool may_skip_kernel(__u64 validated_ns, __u64 *probed_ns, __u32 is_pure_ack)
+static __always_inline bool may_skip_kernel(__u64 validated_ns, __u64 *probed_ns,
+					    __u32 is_preferred)
 {
 	__u64 now = coarse_now_ns(), age = now - validated_ns;
 
-	if (age < (is_pure_ack ? REVALIDATE_ACK_NS : REVALIDATE_ANY_NS))
+	if (age < (is_preferred ? REVALIDATE_PREFERRED_NS : REVALIDATE_ANY_NS))
 		return true;
 	if (age >= OFFLOAD_EXPIRY_NS || now - *probed_ns >= REVALIDATE_RETRY_NS) {
 		*probed_ns = now;
@@ -54,19 +72,64 @@ static __always_inline bool may_skip_kernel(__u64 validated_ns, __u64 *probed_ns
 	return true;
 }
 
+// Builds the key of `verdicts` for a TCP segment. Returns NULL if the ports do not show which end
+// is the client.
+static __always_inline struct flow_tuple *build_verdict_key(struct scratch *scratch)
+{
+	bool from_server = scratch->pkt.ports[0] < first_client_port;
+	struct flow_tuple *key = build_tuple(scratch, from_server);
+
+	if (key->ports[0] < first_client_port || key->ports[1] >= first_client_port)
+		return 0;
+	key->ports[0] = 0;
+	return key;
+}
+
+// Returns whether a cached verdict of `generation` lets `scratch->pkt` take the fast path.
+__noinline int verdict_allows(__u32 generation)
+{
+	struct scratch *scratch = get_scratch();
+	struct allowed_flow_entry *verdict;
+	struct flow_tuple *key;
+	bool from_client;
+
+	if (!scratch || scratch->pkt.protocol != IPPROTO_TCP)
+		return false;
+	from_client = scratch->pkt.ports[0] >= first_client_port;
+	// Without ACK or RST, the server's segment could open a connection of its own.
+	if (!from_client && !(scratch->pkt.tcp_flags & (TCP_ACK | TCP_RST)))
+		return false;
+	key = build_verdict_key(scratch);
+	verdict = key ? bpf_map_lookup_elem(&verdicts, key) : 0;
+	return verdict && verdict->generation == generation &&
+	       !may_clash_with_nat(&scratch->pkt, from_client) &&
+	       may_skip_kernel(verdict->validated_ns, &verdict->probed_ns,
+			       is_initial_syn(&scratch->pkt));
+}
+
 // Returns whether `scratch->pkt` may take the fast path, because the kernel has recently allowed
-// its flow.
+// its flow, or another connection between the same pods.
 __noinline int policy_lookup(__u32 is_pure_ack)
 {
-	__u32 zero = 0, *current = bpf_map_lookup_elem(&policies, &zero);
+	__u32 zero = 0, generation, *current = bpf_map_lookup_elem(&policies, &zero);
 	struct scratch *scratch = get_scratch();
 	struct allowed_flow_entry *entry;
 
-	// Conntrack has to see connections open and close.
-	if (!scratch || !current || (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)))
+	if (!scratch || !current)
 		return false;
+	generation = *(volatile __u32 *)current;
 	entry = bpf_map_lookup_elem(&permitted, build_tuple(scratch, false));
-	if (!entry || entry->closing || entry->generation != *(volatile __u32 *)current)
+	if (!entry)
+		return verdict_allows(generation);
+	if (is_initial_syn(&scratch->pkt) && verdict_allows(generation)) {
+		// The entries belong to an earlier connection with the same ports.
+		bpf_map_delete_elem(&permitted, build_tuple(scratch, false));
+		bpf_map_delete_elem(&permitted, build_tuple(scratch, true));
+		return true;
+	}
+	// Conntrack has to see its connections open and close.
+	if (entry->closing || entry->generation != generation ||
+	    (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)))
 		return false;
 	return may_skip_kernel(entry->validated_ns, &entry->probed_ns, is_pure_ack);
 }
@@ -99,37 +162,72 @@ static __always_inline void policy_record_direction(struct scratch *scratch, boo
 	struct flow_tuple *tuple = build_tuple(scratch, reverse);
 	struct allowed_flow_entry *entry = bpf_map_lookup_elem(&permitted, tuple);
 
-	if (!entry || new->closing) {
-		bpf_map_update_elem(&permitted, tuple, new, BPF_ANY);
-	} else if (!entry->closing) {
+	if (entry && !(scratch->pkt.tcp_flags & TCP_SYN)) {
 		entry->generation = new->generation;
 		entry->validated_ns = new->validated_ns;
+		if (new->closing)
+			entry->closing = 1;
+	} else if (!new->closing) {
+		// A FIN or RST alone gets no entry. The connection's last ACK would follow it into
+		// the kernel, and conntrack would take that ACK for an open connection.
+		bpf_map_update_elem(&permitted, tuple, new, BPF_ANY);
 	}
 }
 
-// Records the connection of a packet that the kernel has allowed. Policies apply to connections, so
-// this covers both directions. A SYN deletes the entries of an earlier connection instead.
+// Records the flow and the verdict of a packet that the kernel has allowed and given `mark`.
 static __always_inline void policy_record(struct ethhdr *eth, void *end, struct scratch *scratch,
-					  __u32 policy_generation)
+					  __u32 mark)
 {
 	struct allowed_flow_entry new = {
 		.validated_ns = coarse_now_ns(),
-		.generation = policy_generation,
+		.generation = mark & POLICY_GENERATION_MASK,
 	};
 	struct packet_info *pkt = &scratch->pkt;
+	struct flow_tuple *key;
 
 	// `parse_flow` would misread IPv4 options as ports. The other packets that only it accepts
 	// never take the fast path, so they need no entry.
 	if (!parse_packet(eth, end, pkt) || !is_tcp_or_udp(pkt))
 		return;
-	if (pkt->tcp_flags & TCP_SYN) {
-		bpf_map_delete_elem(&permitted, build_tuple(scratch, false));
-		bpf_map_delete_elem(&permitted, build_tuple(scratch, true));
-		return;
-	}
+	key = mark & cacheable_bit ? build_verdict_key(scratch) : 0;
+	if (key)
+		bpf_map_update_elem(&verdicts, key, &new, BPF_ANY);
+	// An expired entry keeps the rest of the handshake in the kernel.
+	if (pkt->tcp_flags & TCP_SYN)
+		new.validated_ns = 0;
 	new.closing = !!(pkt->tcp_flags & (TCP_FIN | TCP_RST));
 	policy_record_direction(scratch, false, &new);
-	policy_record_direction(scratch, true, &new);
+	// Conntrack has to see a UDP flow's first reply, which gets its own entry.
+	if (pkt->protocol == IPPROTO_TCP)
+		policy_record_direction(scratch, true, &new);
+}
+
+// Sends the TCP flow that an ICMP error quotes through the kernel. Conntrack discards an error
+// about a connection that it does not know, and path MTU discovery depends on the next one.
+__noinline int policy_handle_icmp_error(struct __sk_buff *skb)
+{
+	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
+	struct scratch *scratch = get_scratch();
+	struct allowed_flow_entry expired = {};
+	struct ethhdr *eth = data;
+	struct packet_info *pkt;
+	__u32 quoted;
+
+	if (!scratch || (void *)(eth + 1) > end)
+		return 0;
+	pkt = &scratch->pkt;
+	__builtin_memset(pkt, 0, sizeof(*pkt));
+	if (!parse_flow(eth + 1, end, eth->h_proto, pkt) || pkt->is_fragment ||
+	    !is_fragment_or_icmp_error(pkt))
+		return 0;
+	quoted = ETH_HLEN + ICMP_HLEN +
+		 (pkt->is_ipv6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr));
+	pull_headers(skb, MAX_HEADERS_LEN);
+	if (parse_flow((void *)(long)skb->data + quoted, (void *)(long)skb->data_end,
+		       ethertype_of(pkt), pkt) &&
+	    pkt->protocol == IPPROTO_TCP)
+		bpf_map_update_elem(&permitted, build_tuple(scratch, false), &expired, BPF_NOEXIST);
+	return 0;
 }
 
 #endif

@@ -237,7 +237,7 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
 	__u32 mark = skb->mark;
-	bool policy_allowed = (mark & ~POLICY_GENERATION_MASK) == permitted_mark;
+	bool policy_allowed = (mark & ~(POLICY_GENERATION_MASK | cacheable_bit)) == permitted_mark;
 	struct ethhdr *eth;
 	void *end;
 
@@ -255,7 +255,7 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	__builtin_memset(&scratch->pkt, 0, sizeof(scratch->pkt));
 	if (policy_allowed) {
-		policy_record(eth, end, scratch, mark & POLICY_GENERATION_MASK);
+		policy_record(eth, end, scratch, mark);
 	} else if (parse_flow(eth + 1, end, eth->h_proto, &scratch->pkt) &&
 		   !scratch->pkt.is_later_fragment) {
 		if (mark == translated_mark)
@@ -585,10 +585,12 @@ int viaduct_tc_overlay(struct __sk_buff *skb)
 	if (skb->priority == UNEVALUATED_PRIORITY)
 		return to_tc_action(drop(OUTCOME_TUNNEL_FROM_POD));
 	ret = fast_path_from_vxlan_device(skb);
-	if (ret == TC_ACT_UNSPEC)
-		counter_add(UNDERLAY_PORT, COUNTER_VXLAN_PASSED, skb->gso_segs ? skb->gso_segs : 1,
-			    skb->len - ETH_HLEN);
-	return ret;
+	if (ret != TC_ACT_UNSPEC)
+		return ret;
+	counter_add(UNDERLAY_PORT, COUNTER_VXLAN_PASSED, skb->gso_segs ? skb->gso_segs : 1,
+		    skb->len - ETH_HLEN);
+	policy_handle_icmp_error(skb);
+	return TC_ACT_UNSPEC;
 }
 
 // Ingress of an upcall veth's host end. Redirects a worker's output to its egress interface.

@@ -91,7 +91,7 @@ fn cluster_text(reply: &Status) -> Vec<(&'static str, String)> {
     });
     lines.push(("peers", peers + &bad));
     let isolated = if_nonzero(reply.isolated, |it| {
-        format!(", {it} isolated by network policies (the kernel evaluates new connections)")
+        format!(", {it} isolated by network policies (evaluated by the kernel)")
     });
     lines.push(("pods", format!("{}{isolated}", reply.pods)));
     let mtu = if_nonzero(reply.pod_mtu.map_or(0, usize::from), |it| {

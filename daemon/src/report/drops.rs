@@ -35,9 +35,21 @@ const ALL: &str = "(all)";
 pub(crate) fn drops(view: &ReportView<'_>, denials: &[DenyCounter]) -> Drops {
     let mut list = datapath_rows(view);
     let pods = PodLookup::new(view.state);
-    let denied = PolicyDenials::all(view, &pods, denials);
+    let denials = sum_over_chains(denials);
+    let denied = PolicyDenials::all(view, &pods, &denials);
     list.extend(denied.iter().map(policy_row));
     Drops { drops: list }
+}
+
+/// Sums the counters that differ only in their chain. Requests and replies have separate chains.
+fn sum_over_chains(counters: &[DenyCounter]) -> Vec<DenyCounter> {
+    let mut sums = BTreeMap::new();
+    for it in counters {
+        sums.entry((&it.pods, it.ingress, it.audited, &it.rule))
+            .and_modify(|sum: &mut DenyCounter| sum.packets += it.packets)
+            .or_insert_with(|| it.clone());
+    }
+    sums.into_values().collect()
 }
 
 /// Returns the `viaduct drops` rows for the packets that the workers, the eBPF programs and the

@@ -34,8 +34,8 @@ use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 use viaduct_encap::Vni;
 use viaduct_fib::{
-    ANSWER_MARK, CHECKED_MARK, JUDGED_PRIORITY, KNOWN_MARK, MAYBE_ANSWER_MARK, PERMITTED_MARK,
-    RETURNED_MARK, SERVED_MARK, TRANSLATED_MARK,
+    ANSWER_MARK, CACHEABLE_BIT, CHECKED_MARK, FIRST_CLIENT_PORT, JUDGED_PRIORITY, KNOWN_MARK,
+    MAYBE_ANSWER_MARK, PERMITTED_MARK, RETURNED_MARK, SERVED_MARK, TRANSLATED_MARK,
 };
 
 use self::attach::{AttachPoint, Attachment, egress_filter_devices};
@@ -145,6 +145,8 @@ impl BpfLoadOptions<'_> {
             .override_global("translated_mark", &TRANSLATED_MARK, true)
             .override_global("answer_mark", &ANSWER_MARK, true)
             .override_global("permitted_mark", &PERMITTED_MARK, true)
+            .override_global("cacheable_bit", &CACHEABLE_BIT, true)
+            .override_global("first_client_port", &u32::from(FIRST_CLIENT_PORT), true)
             .override_global("judged_priority", &JUDGED_PRIORITY, true)
             .override_global("maybe_mark", &MAYBE_ANSWER_MARK, true)
             .override_global("served_mark", &SERVED_MARK, true)
@@ -322,6 +324,7 @@ impl BpfDatapath {
             "port_used",
             "desk",
             "permitted",
+            "verdicts",
             "candidates",
             "sight",
         ] {

@@ -72,8 +72,8 @@ impl fmt::Display for FallbackReason {
         f.write_str(match self {
             Self::NotAttached => "the interface has no eBPF program attached",
             Self::Policy => {
-                "a network policy selects one of the pods, and the kernel checks new connections; \
-                 once it has allowed one, the fast path forwards it"
+                "a network policy selects one of the pods, so the kernel evaluates the first \
+                 packets; once it has allowed them, the fast path takes over"
             }
             Self::Host => "the kernel serves that address on this host",
             Self::Outside => "the destination is not in the cluster's prefixes",

@@ -11,8 +11,8 @@ use viaduct_nftables::{NftError, Verdict};
 const DISPATCH_MAPS: [(&str, bool); 6] = [
     ("policies_in", true),
     ("policies_out", false),
-    ("turned_in", true),
-    ("turned_out", false),
+    ("replies_in", true),
+    ("replies_out", false),
     ("audits_in", true),
     ("audits_out", false),
 ];

@@ -75,7 +75,7 @@ pub(crate) enum DownReason {
          gets no reply"
     )]
     NoMac,
-    #[error("a network policy selects it, and the kernel checks its new connections")]
+    #[error("a network policy selects it, and the kernel evaluates its connections")]
     Isolated,
     #[error("network policies have started or stopped selecting it")]
     PolicyChanged,

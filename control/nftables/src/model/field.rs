@@ -71,6 +71,8 @@ pub enum Field {
     NextHeader,
     /// `ip6 hoplimit`: the IPv6 hop limit.
     HopLimit,
+    /// `th sport`: the source port of any transport protocol.
+    Sport,
     /// `th dport`: the destination port of any transport protocol.
     Dport,
     /// `udp dport`: the UDP destination port.
@@ -170,7 +172,9 @@ impl Field {
             },
             Self::NextHeader | Self::L4Proto => DataType::Protocol,
             Self::HopLimit => DataType::Integer(1),
-            Self::Dport | Self::UdpDport | Self::CtSport(_) | Self::CtDport(_) => DataType::Port,
+            Self::Sport | Self::Dport | Self::UdpDport | Self::CtSport(_) | Self::CtDport(_) => {
+                DataType::Port
+            }
             Self::TcpFlags => DataType::TcpFlags,
             Self::IcmpType => DataType::IcmpType,
             Self::IcmpCode => DataType::IcmpCode,

@@ -116,6 +116,7 @@ impl Display for Field {
             Self::DestinationMac => "ether daddr",
             Self::NextHeader => "ip6 nexthdr",
             Self::HopLimit => "ip6 hoplimit",
+            Self::Sport => "th sport",
             Self::Dport => "th dport",
             Self::UdpDport => "udp dport",
             Self::TcpFlags => "tcp flags",

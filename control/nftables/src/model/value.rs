@@ -115,6 +115,7 @@ symbols! {
     RELATED = CtState(4) "related";
     NEW = CtState(8) "new";
     UNTRACKED = CtState(64) "untracked";
+    CONFIRMED = CtStatus(8) "confirmed";
     SNAT = CtStatus(16) "snat";
     DNAT = CtStatus(32) "dnat";
     ORIGINAL = CtDirection(0) "original";

@@ -266,6 +266,7 @@ impl RuleEncoder {
             Field::HopLimit => (NETWORK_HEADER, 7),
             Field::IcmpType | Field::Icmpv6Type => (TRANSPORT_HEADER, 0),
             Field::IcmpCode => (TRANSPORT_HEADER, 1),
+            Field::Sport => (TRANSPORT_HEADER, 0),
             Field::Dport | Field::UdpDport => (TRANSPORT_HEADER, 2),
             Field::TcpFlags => (TRANSPORT_HEADER, 13),
             Field::Payload { offset, .. } => (TRANSPORT_HEADER, offset.into()),

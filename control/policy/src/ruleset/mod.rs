@@ -1,19 +1,19 @@
 //! Renders network policies as rules in Viaduct's nftables table. The kernel evaluates the rules,
 //! so policies stay enforced while the agent is down.
 //!
-//! Allowed packets of established connections get a mark, which tells the eBPF programs that they
-//! may offload the connection (`router/bpf/policy.h`). The mark contains a generation number,
-//! which changes whenever the policies may have become stricter.
+//! Every packet that the kernel sees is evaluated, by its own addresses and ports. Conntrack only
+//! tells which end is the client. A connection that is no longer allowed therefore ends with its
+//! next packet, without a scan of the conntrack table.
 //!
-//! Every packet that the kernel sees is evaluated by its conntrack entry: the client
-//! (`ct original`) and the server after NAT (`ct reply`). One set of rules therefore covers both
-//! directions. A connection that is no longer allowed ends with its next packet, without a scan of
-//! the conntrack table.
+//! Allowed packets get a mark, which lets the fast path take over ([`offload`]). The mark contains
+//! a generation number, which changes whenever the policies may have become stricter.
 
 mod base_chains;
+mod connection_state;
 mod interlock;
 mod ip_blocks;
 mod names;
+mod offload;
 mod peer_sets;
 mod pod_chains;
 mod port_lists;
@@ -28,13 +28,13 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ipnet::IpNet;
-use viaduct_fib::{PERMITTED_MARK, POLICY_GENERATIONS, Policies};
-use viaduct_nftables::Field::{Daddr, L4Proto, Mark, Saddr};
-use viaduct_nftables::{Element, Family, Key, Set, Table, Value};
+use viaduct_fib::{POLICY_GENERATIONS, Policies};
+use viaduct_nftables::Field::{Daddr, Saddr};
+use viaduct_nftables::{Element, Family, Key, Set, Table};
 
 pub use self::base_chains::FROM_POD;
 use self::base_chains::base_chains;
-use self::names::{ISOLATED, PERMITTED, SELECTED, SELF_PAIRS, for_family};
+use self::names::{AUDITED, ISOLATED, PERMITTED, SELECTED, SELF_PAIRS, for_family};
 use self::pod_chains::PodChains;
 use self::rule_chains::RuleSets;
 use self::variant::ChainVariant;
@@ -111,7 +111,7 @@ impl PolicyRules {
         let mut table = self.local_pods.clone();
         table.merge(&self.base_chains);
         self.sets.pods.add_to(&mut table);
-        table.add_set(PERMITTED, permitted_marks(self.generation));
+        table.add_set(PERMITTED, offload::permitted_marks(self.generation));
         PolicyRuleset {
             policies: Arc::clone(&self.policies),
             generation: self.generation,
@@ -128,8 +128,10 @@ impl PolicyRules {
         // other isolated pods may have connections to it.
         let mut isolated = policies.isolated.iter();
         let mut stricter = isolated.any(|(pod, by)| self.policies.isolated.get(pod) != Some(by));
-        if self.policies.isolated != policies.isolated || self.policies.audited != policies.audited
-        {
+        // Cached verdicts would hide a newly audited pod's connections from the audit.
+        let audits_changed = self.policies.audited != policies.audited;
+        stricter |= audits_changed;
+        if self.policies.isolated != policies.isolated || audits_changed {
             self.update_local_pods(policies);
         }
         stricter |= self.sets.pods.update(&policies.sets);
@@ -164,8 +166,9 @@ fn selected_pod_sets(policies: &Policies) -> Table {
     for family in Family::ALL {
         let pairs = Set::new([Saddr(family), Daddr(family)]);
         table.add_set(for_family(SELF_PAIRS, family), pairs);
-        table.add_set(for_family(SELECTED, family), Set::new([Saddr(family)]));
-        table.add_set(for_family(ISOLATED, family), Set::new([Saddr(family)]));
+        for set in [SELECTED, ISOLATED, AUDITED] {
+            table.add_set(for_family(set, family), Set::new([Saddr(family)]));
+        }
     }
     for address in policies.addresses() {
         let family = Family::of(address);
@@ -173,19 +176,12 @@ fn selected_pod_sets(policies: &Policies) -> Table {
         table.insert(&for_family(SELF_PAIRS, family), pair);
         table.insert(&for_family(SELECTED, family), Element::new(address));
     }
-    for &address in policies.isolated.keys() {
-        let set = for_family(ISOLATED, Family::of(address));
-        table.insert(&set, Element::new(address));
+    for (set, pods) in [(ISOLATED, &policies.isolated), (AUDITED, &policies.audited)] {
+        for &address in pods.keys() {
+            table.insert(&for_family(set, Family::of(address)), Element::new(address));
+        }
     }
     table
-}
-
-/// Returns the map from each protocol that the eBPF programs can offload to the packet mark of an
-/// allowed connection.
-fn permitted_marks(generation: u32) -> Set {
-    let mark = Key::new(PERMITTED_MARK | generation);
-    let elements = [Value::TCP, Value::UDP].map(|protocol| Key::new(protocol).maps_to(mark));
-    Set::map([L4Proto], [Mark]).with_elements(elements.into_iter().collect())
 }
 
 #[cfg(test)]
@@ -246,7 +242,7 @@ mod tests {
              add element inet viaduct policies_in6 { fd00::1 : jump policy_1, }\n\
              delete element inet viaduct policy_pods { 1 . 10.0.1.1, }\n\
              add element inet viaduct policy_pods { 1 . 10.0.1.2, }\n\
-             add element inet viaduct turned_in6 { fd00::1 : jump turned_1, }\n"
+             add element inet viaduct replies_in6 { fd00::1 : jump reply_1, }\n"
         );
         assert!(rules.update(&Arc::default(), &[]));
         let none = rules.ruleset().table;
@@ -300,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_cidrs_change_only_the_midstream_chain() {
+    fn pod_cidrs_change_only_the_chains_that_match_them() {
         let mut rules = PolicyRules::new(&Arc::default(), &[]);
         let before = rules.ruleset().table;
         assert!(before.script().contains("map policies_in {"));
@@ -309,8 +305,8 @@ mod tests {
         assert!(!rules.update(&Arc::default(), &cluster));
         let script = rules.ruleset().table.script_from(&before);
         let script = script.expect("no other table");
-        assert_eq!(script.matches("flush chain").count(), 1, "{script}");
-        assert!(script.contains("ip saddr != 10.244.0.0/16 goto policies_outside"));
+        assert_eq!(script.matches("flush chain").count(), 4, "{script}");
+        assert!(script.contains("ip daddr 10.244.0.0/16 goto policies_begun"));
     }
 
     /// Tests that the policy generation counter advances only when a policy change denies traffic

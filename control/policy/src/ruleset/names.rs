@@ -11,6 +11,8 @@ pub(super) const SELECTED: &str = "policed";
 pub(super) const SELF_PAIRS: &str = "policed_itself";
 /// The set of the pod IPs that an enforced policy selects.
 pub(super) const ISOLATED: &str = "policies_hold";
+/// The set of the pod IPs that an audit-only policy selects.
+pub(super) const AUDITED: &str = "audited";
 /// The set of the lists of pod IPs that rules select as peers.
 pub(super) const PEER_PODS: &str = "policy_pods";
 /// The set of the rules' port lists.

@@ -46,7 +46,7 @@ impl PodChains {
             }
         }
         let pods = match variant {
-            ChainVariant::Enforced | ChainVariant::Reversed => &policies.isolated,
+            ChainVariant::Request | ChainVariant::Reply => &policies.isolated,
             ChainVariant::Audited => &policies.audited,
         };
         for (address, peer, number) in self.render(pods, sets) {

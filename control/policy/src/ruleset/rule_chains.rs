@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use viaduct_fib::{
     DirectionRules, PolicyAction, PolicyPeers, PolicyPortRange, Protocol, RuleMatch,
 };
-use viaduct_nftables::Field::{CtSaddr, CtSport, L4Proto};
+use viaduct_nftables::Field::L4Proto;
 use viaduct_nftables::{Chain, Family, Field, Rule, Value};
 
 use super::ip_blocks::{BlockSetRef, BlockSets};
@@ -178,11 +178,11 @@ impl<'a> Renderer<'a> {
     }
 
     fn peer_address(&self, family: Family) -> Field {
-        CtSaddr(self.variant.ct_direction(self.peer), family)
+        self.variant.address(self.peer, family)
     }
 
     fn server_port(&self) -> Field {
-        CtSport(self.variant.ct_direction(PeerRole::Server))
+        self.variant.port(PeerRole::Server)
     }
 
     /// Returns the match that looks the peer up in a set of `ipBlock` addresses.
@@ -294,10 +294,8 @@ mod tests {
         rules.iter().map(Rule::to_string).collect()
     }
 
-    /// Tests that the chains that evaluate a connection with its client and server swapped also
-    /// swap `ct original` and `ct reply`.
     #[test]
-    fn reversed_chains_swap_conntrack_directions() {
+    fn reply_chains_swap_source_and_destination() {
         let allowed = RuleMatch {
             peers: vec![PolicyPeers::Pods("web".into())],
             ports: Some(vec![tcp(80, 80)]),
@@ -305,17 +303,17 @@ mod tests {
         };
         let rules = [(PolicyAction::Accept, allowed)];
         let mut sets = RuleSets::default();
-        let first_rules = [ChainVariant::Enforced, ChainVariant::Reversed].map(|variant| {
+        let first_rules = [ChainVariant::Request, ChainVariant::Reply].map(|variant| {
             let mut renderer = Renderer::new(variant, PeerRole::Client, &mut sets);
             renderer.tier(&rules, None)[0].to_string()
         });
         assert_eq!(
             first_rules,
             [
-                "numgen random mod 1 offset 1 . ct original ip saddr @policy_pods \
-                 meta l4proto tcp ct reply proto-src 80 return",
-                "numgen random mod 1 offset 1 . ct reply ip saddr @policy_pods \
-                 meta l4proto tcp ct original proto-src 80 return"
+                "numgen random mod 1 offset 1 . ip saddr @policy_pods \
+                 meta l4proto tcp th dport 80 return",
+                "numgen random mod 1 offset 1 . ip daddr @policy_pods \
+                 meta l4proto tcp th sport 80 return"
             ]
         );
     }
@@ -330,14 +328,14 @@ mod tests {
             tcp(0, u16::MAX),
         ];
         let mut sets = RuleSets::default();
-        let mut renderer = Renderer::new(ChainVariant::Enforced, PeerRole::Server, &mut sets);
+        let mut renderer = Renderer::new(ChainVariant::Request, PeerRole::Server, &mut sets);
         assert_eq!(
             text(&renderer.port_matches(&ports[..4], false)),
-            ["meta l4proto tcp ct reply proto-src { 1, 80-91 }"]
+            ["meta l4proto tcp th dport { 1, 80-91 }"]
         );
         assert_eq!(
             text(&renderer.port_matches(&ports, false)),
-            ["meta l4proto tcp ct reply proto-src 0-65535"]
+            ["meta l4proto tcp th dport 0-65535"]
         );
         let prefix = |text: &str| text.parse::<IpNet>().expect("a prefix");
         let block = PolicyPeers::Block {
@@ -348,7 +346,7 @@ mod tests {
         };
         assert_eq!(
             text(&renderer.peer_matches(&block)),
-            ["ct reply ip saddr 10.0.0.0/8 ct reply ip saddr != 10.1.0.0/16"]
+            ["ip daddr 10.0.0.0/8 ip daddr != 10.1.0.0/16"]
         );
     }
 }

@@ -1,24 +1,13 @@
-//! The three variants of a pod's policy chains, and how each reads a conntrack entry.
+//! The three variants of a pod's policy chains, and the packet fields that each one reads.
+//!
+//! The chains run after DNAT and before SNAT, so a packet has the client's and the backend's own
+//! addresses in both directions.
 
-use viaduct_nftables::Field::{CtMark, CtSaddr};
-use viaduct_nftables::{Direction, Family, Rule};
+use viaduct_nftables::Field::{Daddr, Dport, Saddr, Sport};
+use viaduct_nftables::{Family, Field, Rule};
 
+use super::connection_state::{clear_reversal, is_ambiguous};
 use super::names::REFUSED;
-
-// No packet mark uses these two bits (fib/src/ids.rs), because other software may copy packet marks
-// to connections.
-/// The conntrack mark bit of a connection that is evaluated with its client and server swapped.
-pub(super) const REVERSED_BIT: u32 = 0x8000_0000;
-/// The conntrack mark bit of a connection whose ports do not show which end is the client.
-pub(super) const AMBIGUOUS_BIT: u32 = 0x0800_0000;
-
-/// Returns the rule that clears [`REVERSED_BIT`] and [`AMBIGUOUS_BIT`] if the conntrack mark has
-/// one of `bits`.
-pub(super) fn clear_reversal_if(bits: u32) -> Rule {
-    Rule::new()
-        .is_not(CtMark.masked(bits), 0_u32)
-        .set(CtMark, CtMark.masked(!(REVERSED_BIT | AMBIGUOUS_BIT)))
-}
 
 /// The end of a connection that a rule's peers are matched against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -32,25 +21,21 @@ pub(super) enum PeerRole {
 /// A variant of the nftables policy chains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChainVariant {
-    /// Enforces policies.
-    Enforced,
-    /// Enforces policies on connections that conntrack started tracking mid-stream. Conntrack might
-    /// have mistaken the server of such a connection for the client, so these chains evaluate
-    /// policies with the two ends swapped. If the chains deny a connection that has
-    /// [`AMBIGUOUS_BIT`], they clear both bits of its conntrack mark. From then on, that connection
-    /// is evaluated in the direction that conntrack recorded.
-    Reversed,
-    /// Counts the connections that audit-only policies would deny.
+    /// Enforces policies on packets from the client.
+    Request,
+    /// Enforces policies on packets from the server.
+    Reply,
+    /// Counts the connections that audit-only policies would deny, by their first packet.
     Audited,
 }
 
 impl ChainVariant {
-    pub(super) const ALL: [Self; 3] = [Self::Enforced, Self::Reversed, Self::Audited];
+    pub(super) const ALL: [Self; 3] = [Self::Request, Self::Reply, Self::Audited];
 
     pub(super) fn chain_name(self, number: u64) -> String {
         let prefix = match self {
-            Self::Enforced => "policy",
-            Self::Reversed => "turned",
+            Self::Request => "policy",
+            Self::Reply => "reply",
             Self::Audited => "audit",
         };
         format!("{prefix}_{number}")
@@ -59,8 +44,8 @@ impl ChainVariant {
     /// Returns the name of the verdict map from a pod's IP to its ingress or egress chain.
     pub(super) fn map_name(self, peer: PeerRole, family: Family) -> String {
         let prefix = match self {
-            Self::Enforced => "policies",
-            Self::Reversed => "turned",
+            Self::Request => "policies",
+            Self::Reply => "replies",
             Self::Audited => "audits",
         };
         let direction = match peer {
@@ -72,37 +57,49 @@ impl ChainVariant {
 
     /// Returns the rules that jump to the ingress or egress chain of the pod that is opposite
     /// `peer`, if that pod has one.
-    pub(super) fn dispatch(self, peer: PeerRole) -> [Rule; 2] {
-        let pod = self.ct_direction(match peer {
+    pub(super) fn dispatch_opposite(self, peer: PeerRole) -> [Rule; 2] {
+        let pod = match peer {
             PeerRole::Client => PeerRole::Server,
             PeerRole::Server => PeerRole::Client,
-        });
+        };
         Family::ALL.map(|family| {
-            Rule::new().verdict_map(CtSaddr(pod, family), self.map_name(peer, family))
+            Rule::new().verdict_map(self.address(pod, family), self.map_name(peer, family))
         })
     }
 
-    /// Returns the rules that deny a packet, in order.
+    /// Returns the rules that run the server's ingress chain, and then the client's egress chain.
+    pub(super) fn dispatch(self) -> impl Iterator<Item = Rule> {
+        let ingress = self.dispatch_opposite(PeerRole::Client).into_iter();
+        ingress.chain(self.dispatch_opposite(PeerRole::Server))
+    }
+
+    /// Returns the rules that deny a packet, in order. A connection whose client is only a guess
+    /// gets a second evaluation instead, with its ends swapped.
     pub(super) fn deny(self) -> Vec<Rule> {
-        let refuse = Rule::new().counter().goto(REFUSED);
         match self {
-            Self::Enforced => vec![refuse],
-            Self::Reversed => vec![
-                clear_reversal_if(AMBIGUOUS_BIT),
-                Rule::new()
-                    .is(CtMark.masked(REVERSED_BIT), 0_u32)
-                    .return_to_caller(),
-                refuse,
+            Self::Request | Self::Reply => vec![
+                is_ambiguous().then(&clear_reversal()).return_to_caller(),
+                Rule::new().counter().goto(REFUSED),
             ],
             Self::Audited => vec![Rule::new().counter().return_to_caller()],
         }
     }
 
-    /// Returns the conntrack direction of the packets that `sender` sends.
-    pub(super) fn ct_direction(self, sender: PeerRole) -> Direction {
-        match (sender, self == Self::Reversed) {
-            (PeerRole::Client, false) | (PeerRole::Server, true) => Direction::Original,
-            (PeerRole::Server, false) | (PeerRole::Client, true) => Direction::Reply,
+    /// Returns the packet field that holds the address of one `end` of the connection.
+    pub(super) fn address(self, end: PeerRole, family: Family) -> Field {
+        if (end == PeerRole::Server) == (self == Self::Reply) {
+            Saddr(family)
+        } else {
+            Daddr(family)
+        }
+    }
+
+    /// Returns the packet field that holds the port of one `end` of the connection.
+    pub(super) fn port(self, end: PeerRole) -> Field {
+        if (end == PeerRole::Server) == (self == Self::Reply) {
+            Sport
+        } else {
+            Dport
         }
     }
 }
