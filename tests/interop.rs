@@ -42,8 +42,8 @@ fn assert_forwarded_by_agent(agent: &TestAgent, node: &Node, pod: &Pod, work: im
         assert!(after - before > 2 * STREAM_BYTES as u64, "{before} {after}");
     }
     agent.assert_no_worker_drops();
-    // The fast path leaves GRO packets and packets with a UDP checksum to the kernel's VXLAN device
-    // for decapsulation.
+    // The fast path leaves packets with a UDP checksum to the kernel's VXLAN device for
+    // decapsulation, and before Linux 7.3 also GRO packets.
     if TestAttachMode::from_env().has_fast_path() {
         return;
     }

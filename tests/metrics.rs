@@ -129,8 +129,8 @@ fn counters_match_ports_command(pair: &NodePair) {
 }
 
 /// Checks that the metrics count kernel and fast-path packets separately. Traffic between a host
-/// and remote pods uses the kernel fallback, so it counts as `kernel`. GRO packets on the fast path
-/// also cross the kernel's VXLAN device, but must not count as `kernel`.
+/// and remote pods uses the kernel fallback, so it counts as `kernel`. Before Linux 7.3, GRO packets
+/// on the fast path also cross the kernel's VXLAN device, but must not count as `kernel`.
 fn kernel_and_fast_path_packets_are_counted_separately(pair: &NodePair) {
     let [web, far] = &pair.pods;
     let of_kernel = |node: usize, name: &str, direction: &str| {

@@ -61,6 +61,7 @@ fn ping_output(namespace: &Namespace, options: &[&str], to: &str) -> String {
 fn fast_path_bypasses_workers_and_keeps_pod_offloads() {
     let pair = NodePair::new(&fast_path_setup());
     offloaded_packets_bypass_workers(&pair);
+    gro_packets_bypass_the_vxlan_device(&pair);
     a_pod_keeps_its_offloads(&pair);
 }
 
@@ -104,6 +105,43 @@ fn offloaded_packets_bypass_workers(pair: &NodePair) {
         by_kernel,
         "the kernel fallback is unused"
     );
+}
+
+/// Returns the running kernel's major and minor version.
+fn kernel_version() -> [u32; 2] {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("the release");
+    let mut numbers = release.split(|it: char| !it.is_ascii_digit());
+    [(); 2].map(|()| {
+        numbers
+            .next()
+            .and_then(|it| it.parse().ok())
+            .expect("a number")
+    })
+}
+
+/// Since Linux 7.3, the underlay's tc program decapsulates GRO packets itself.
+fn gro_packets_bypass_the_vxlan_device(pair: &NodePair) {
+    if kernel_version() < [7, 3] {
+        return;
+    }
+    let [web, far] = &pair.pods;
+    let host = &pair.nodes[1].namespace;
+    let received = || {
+        [
+            host.device_bytes("eth0")[1],
+            host.device_packets("eth0")[1],
+            host.device_packets("viaduct.1")[1],
+        ]
+    };
+    for address in [far.v4(), far.v6()] {
+        let before = received();
+        web.tcp(far, &address, 2_000_000);
+        let after = received();
+        let [bytes, packets, by_device] = [0, 1, 2].map(|n| after[n] - before[n]);
+        // Only GRO packets exceed the MTU.
+        assert!(bytes > 1514 * packets, "{bytes} bytes, {packets} packets");
+        assert!(by_device < 5, "{address}: {by_device} of {packets} packets");
+    }
 }
 
 #[test]

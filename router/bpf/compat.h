@@ -9,11 +9,15 @@
 
 // Set by the loader: 1 if the kernel has the helpers and helper flags of Linux 5.13.
 volatile const __u32 has_5_13 = 1;
+// Set by the loader: 1 if the kernel has DECAP_L4_UDP.
+volatile const __u32 has_7_3 = 0;
 
 // BPF_F_ADJ_ROOM_DECAP_L3_* of Linux 6.4 (include/uapi/linux/bpf.h). The installed headers may be
 // older.
 #define DECAP_L3_IPV4 (1ULL << 7)
 #define DECAP_L3_IPV6 (1ULL << 8)
+// BPF_F_ADJ_ROOM_DECAP_L4_UDP, which clears a GRO packet's tunnel GSO type.
+#define DECAP_L4_UDP (1ULL << 10)
 
 // Returns CLOCK_MONOTONIC as of the last timer tick. That is milliseconds old, but much cheaper to
 // read than the precise clock.

@@ -292,10 +292,14 @@ int viaduct_tc_left(struct __sk_buff *skb)
 // to the flow's next packets, which could otherwise overtake the GRO packet.
 static __always_inline bool needs_vxlan_device(struct __sk_buff *skb, const struct packet_info *pkt)
 {
-	__u32 bucket = flow_hash(pkt) % FLOW_BUCKETS;
-	__u64 now = coarse_now_ns();
-	__u64 *last_gro_ns = bpf_map_lookup_elem(&merged_at, &bucket);
+	__u64 now, *last_gro_ns;
+	__u32 bucket;
 
+	if (has_7_3)
+		return false;
+	bucket = flow_hash(pkt) % FLOW_BUCKETS;
+	now = coarse_now_ns();
+	last_gro_ns = bpf_map_lookup_elem(&merged_at, &bucket);
 	if (!last_gro_ns)
 		return true;
 	if (skb->gso_size) {
@@ -326,7 +330,7 @@ static __always_inline int defer_to_vxlan_device(struct __sk_buff *skb,
 // Removes the outer headers, and delivers the packet.
 static __always_inline int decapsulate(struct __sk_buff *skb, struct decap_info *decap)
 {
-	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO;
+	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | (has_7_3 ? DECAP_L4_UDP : 0);
 	struct packet_info *pkt = &decap->pkt;
 	void *data, *end;
 

@@ -140,6 +140,7 @@ impl BpfLoadOptions<'_> {
             )
             .override_global("reads_kernel", &u32::from(self.reads_kernel), true)
             .override_global("has_5_13", &u32::from(kernel_at_least(5, 13)), true)
+            .override_global("has_7_3", &u32::from(kernel_at_least(7, 3)), true)
             .override_global("checked_mark", &CHECKED_MARK, true)
             .override_global("known_mark", &KNOWN_MARK, true)
             .override_global("translated_mark", &TRANSLATED_MARK, true)
