@@ -1,7 +1,7 @@
 //! The parts of IPv4 (RFC 791) and IPv6 (RFC 8200) that are needed to forward packets.
 #![allow(
     clippy::inline_always,
-    reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench)"
+    reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench pipeline)"
 )]
 #![deny(clippy::indexing_slicing, clippy::arithmetic_side_effects)]
 #![cfg_attr(test, allow(clippy::indexing_slicing, clippy::arithmetic_side_effects))]

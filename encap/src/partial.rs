@@ -1,7 +1,7 @@
 //! Completes the checksums that a pod's kernel left partial for offload.
 #![allow(
     clippy::inline_always,
-    reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench)"
+    reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench pipeline)"
 )]
 #![deny(clippy::indexing_slicing, clippy::arithmetic_side_effects)]
 #![cfg_attr(test, allow(clippy::indexing_slicing, clippy::arithmetic_side_effects))]

@@ -1,7 +1,7 @@
 //! The forwarding table (FIB) and its lookups.
 #![allow(
     clippy::inline_always,
-    reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench)"
+    reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench pipeline)"
 )]
 #![cfg_attr(
     not(test),

@@ -40,7 +40,7 @@ pub struct NestedChecksumResult {
 #[inline(always)]
 #[allow(
     clippy::inline_always,
-    reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench)"
+    reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench pipeline)"
 )]
 pub fn finish_all(ip: &mut [u8], packet: &IpPacket) -> NestedChecksumResult {
     let own = finish_partial(ip, packet) == ChecksumOutcome::Finished;

@@ -10,7 +10,7 @@
 //! Any FIB change invalidates the whole cache.
 #![allow(
     clippy::inline_always,
-    reason = "a call copies what was read, at a third of a packet's time (./dev bench)"
+    reason = "a call copies what was read, at a third of a packet's time (./dev bench pipeline)"
 )]
 #![deny(
     clippy::indexing_slicing,

@@ -2,7 +2,7 @@
 //! benchmarks and workers all run the same code.
 #![allow(
     clippy::inline_always,
-    reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench)"
+    reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench pipeline)"
 )]
 #![deny(
     clippy::indexing_slicing,
