@@ -477,22 +477,22 @@ fn verdicts_coexist_with_conntrack() {
     path_mtu_discovery_works(&cluster);
 }
 
-/// Conntrack takes the server for the client if it speaks first, and then rejects the client's SYN.
+/// Gives the first node a conntrack entry for `path` that has the server as its originator.
+fn insert_reversed_entry(cluster: &Cluster, path: Path<'_>, options: &str) {
+    let (from, to) = (path.address(path.server), path.address(path.client));
+    cluster.nodes[0].namespace.run(&format!(
+        "conntrack -I -p tcp -s {from} -d {to} --sport {} --dport {} -t 600 {options}",
+        path.port, path.client_port
+    ));
+}
+
+/// Such an entry is left over if the server spoke first, and the fast path forwarded one FIN.
 fn stale_entry_does_not_block_a_syn(cluster: &Cluster) {
-    for node in &cluster.nodes {
-        node.namespace
-            .run("sysctl -qw net.netfilter.nf_conntrack_tcp_timeout_close=600");
-    }
-    let connections = cluster.paths(9010).map(|it| cluster.open_on_fast_path(it));
-    sleep(EXPIRY);
-    for Connection { client, server, .. } in connections {
-        cluster.run(&format!("transfer {server} {client} 2"));
-        cluster.run(&format!("rst {client}"));
-        assert_eq!(cluster.query(&format!("receive {server} 60")), "reset");
-    }
-    sleep(EXPIRY);
-    for connection in connections {
-        cluster.open("tcp", connection.path);
+    for path in cluster.paths(9010) {
+        let path = path.with_ports(45002, path.port);
+        let options = "--state CLOSE_WAIT --status SEEN_REPLY --mark 0x80000000";
+        insert_reversed_entry(cluster, path, options);
+        cluster.run(&format!("requests {path} 1"));
     }
 }
 
@@ -501,12 +501,8 @@ fn unmarked_entry_gets_its_direction(cluster: &Cluster) {
     let connections = cluster.paths(9011).map(|it| cluster.open_on_fast_path(it));
     sleep(EXPIRY);
     for connection in connections {
-        let (path, client, server) = (connection.path, connection.client, connection.server);
-        let (from, to) = (path.address(path.server), path.address(path.client));
-        cluster.nodes[0].namespace.run(&format!(
-            "conntrack -I -p tcp -s {from} -d {to} --sport {} --dport {} --state ESTABLISHED -t 600",
-            path.port, path.client_port
-        ));
+        let Connection { client, server, .. } = connection;
+        insert_reversed_entry(cluster, connection.path, "--state ESTABLISHED");
         cluster.run(&format!("transfer {server} {client} 1"));
     }
 }
