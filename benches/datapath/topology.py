@@ -1,6 +1,7 @@
 """The addresses and network namespaces of a system under test, and the two reference systems."""
 
 import contextlib
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,6 +11,8 @@ from harness import ip, sandbox, soak
 MTU = 1450
 CLUSTER_PREFIX = "10.244.0.0/16"
 CLUSTER_IP, SERVICE_PORT, NODE_PORT = "10.96.0.20", 80, 30080
+# Linux's default. Under a policy, lower client ports keep their handshakes in the kernel.
+CLIENT_PORTS = os.environ.get("VIADUCT_CLIENT_PORTS", "32768 60999")
 # The server's ports for direct traffic, for the Service and for iperf3.
 POD_PORT, TARGET_PORT, IPERF_PORT = 8080, 8081, 5201
 
@@ -42,7 +45,7 @@ def add_client_namespace(name: str) -> None:
     """Adds a namespace whose source ports never run out, however fast it connects."""
     soak.add_namespace(name)
     # -e ignores tcp_tw_reuse_delay before Linux 6.14.
-    sysctls = ("ip_local_port_range=10000 65535", "tcp_tw_reuse=1", "tcp_tw_reuse_delay=10")
+    sysctls = (f"ip_local_port_range={CLIENT_PORTS}", "tcp_tw_reuse=1", "tcp_tw_reuse_delay=10")
     run(name, "sysctl", "-eqw", *(f"net.ipv4.{it}" for it in sysctls))
 
 
