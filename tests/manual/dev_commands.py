@@ -14,6 +14,7 @@ import sys
 from pathlib import Path
 
 CLUSTER = "tests/cluster/__main__.py"
+BENCH = "benches/datapath/__main__.py"
 RUNNER = "tests/runner.py"
 DISPATCH = Path("dev").read_text().partition("\ncase ")[2]
 # The branches of the script's outer `case`, by label.
@@ -72,6 +73,10 @@ def check(words, partial):
             raise ValueError(f"unknown command {command}")
         case ["cluster", *rest]:
             parse(CLUSTER, rest, partial)
+        case ["bench", *rest] if rest[0].startswith("--"):
+            for flag in rest:
+                if flag.startswith("--") and flag != "--help" and f'add("{flag}"' not in Path(BENCH).read_text():
+                    raise ValueError(f"unknown option {flag}")
         case ["bench", name, *_] if name not in subcommands("bench") and not is_placeholder(name):
             raise ValueError(f"unknown benchmark {name}")
         case ["test", name, *rest] if name in subcommands("test"):

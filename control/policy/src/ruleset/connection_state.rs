@@ -124,6 +124,9 @@ fn check_state() -> Chain {
             .is(handshake_flags(), Value::SYN)
             .is_not(CtMark.masked(BOTH_BITS), 0_u32)
             .then(&clear_reversal()),
+        is_ambiguous()
+            .is_not(L4Proto, Value::TCP)
+            .then(&clear_reversal()),
         is_midstream().jump(MIDSTREAM),
     ])
 }
@@ -164,9 +167,10 @@ pub(super) fn is_reversed() -> Rule {
     is_tcp().is_not(CtMark.masked(REVERSED_BIT), 0_u32)
 }
 
-/// Matches a TCP segment whose connection is reversed only as a guess.
+/// Matches a packet whose connection is reversed only as a guess. After [`CHECK_STATE`], such a
+/// packet is TCP. The match itself names no protocol, so that it combines with any policy rule.
 pub(super) fn is_ambiguous() -> Rule {
-    is_tcp().is(CtMark.masked(BOTH_BITS), BOTH_BITS)
+    Rule::new().is(CtMark.masked(BOTH_BITS), BOTH_BITS)
 }
 
 /// Returns the statement after which a connection is evaluated as conntrack recorded it.
