@@ -455,8 +455,8 @@ fn assert_kernel_takes_over(cluster: &Cluster, idle: &[IdleConnection<'_>], idle
         let [sender, receiver] = idle.ends();
         let before = cluster.kernel_packets(receiving_pod);
         cluster.send_segment(idle);
-        let received = cluster.query(&format!("receive {receiver} 60"));
-        assert_eq!(received, idle.segment.effect(), "{idle}");
+        let effect = cluster.query(&format!("receive {receiver} 60"));
+        assert_eq!(effect, idle.segment.effect(), "{idle}");
         wait_for(&format!("the kernel to count {idle}"), || {
             cluster.kernel_packets(receiving_pod) > before
         });
