@@ -166,7 +166,7 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [list, watch]
-  # Certificates. It asks for Secrets of type kubernetes.io/tls only, but may read all: Kubernetes has no smaller right.
+  # Certificates, CAs of clients, and htpasswd files.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [list, watch]

@@ -3,6 +3,7 @@
 //! The clients are curl and raw requests, and Python servers are the backends. Everything runs on
 //! the loopback interface of one namespace.
 
+mod annotations;
 mod http;
 
 use std::fmt::Write as _;

@@ -13,7 +13,7 @@ use crate::common::{HTTP, IngressSite, PYTHON, Process, Testbed, run_ok, script,
 use crate::ingress::{explain_url, ingress, routes, server, service, site};
 
 const WEB: &str = "127.0.0.2";
-const AUTH: &str = "nginx.ingress.kubernetes.io/auth-url";
+const AUTH: &str = "haproxy.org/auth-url";
 
 /// Returns the problems of the Ingress `shop/NAME`.
 fn problems(site: &IngressSite, name: &str) -> Vec<ProblemReport> {

@@ -9,6 +9,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use rand::RngExt;
 
+use crate::annotated::AnnotatedRule;
 use crate::backend::ServiceBackend;
 use crate::cors::CorsPolicy;
 use crate::failure::Failure;
@@ -30,6 +31,29 @@ pub(crate) struct RuleAction {
     pub(crate) timeouts: RuleTimeouts,
     /// The weighted backends that serve the request.
     pub(crate) backends: TrafficSplit,
+    pub(crate) retry: Option<Arc<RetryPolicy>>,
+    /// The behaviour from annotations of ingress-nginx, if any apply.
+    pub(crate) annotated: Option<Box<AnnotatedRule>>,
+}
+
+impl RuleAction {
+    /// Returns whether the rule denies all requests or checks who sends them.
+    pub(crate) fn is_protected(&self) -> bool {
+        let checks = |it: &AnnotatedRule| {
+            it.settings.access_checks() > 0 || it.client_certificates.is_some()
+        };
+        self.restrictions.denied_by().is_some() || self.annotated.as_deref().is_some_and(checks)
+    }
+}
+
+/// The conditions under which a request is repeated.
+#[derive(Debug)]
+pub(crate) struct RetryPolicy {
+    /// The statuses of the responses that cause a retry.
+    pub(crate) codes: Vec<u16>,
+    /// The maximum number of retries after the first attempt.
+    pub(crate) attempts: u32,
+    pub(crate) backoff: Duration,
 }
 
 /// The modifications that filters make to a request and its response.

@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
+use ring::digest::{SHA256, digest};
 use tokio::net::TcpStream;
 use viaduct_model::ProxyProtocol;
 
@@ -34,6 +35,8 @@ pub(crate) enum BackendProtocol {
     Http2,
     /// HTTP over TLS. The endpoint's certificate is verified only if a `BackendTLSPolicy` applies.
     Https,
+    /// HTTP/2 over TLS, with the verification of [`Https`](Self::Https).
+    Http2OverTls,
 }
 
 impl BackendProtocol {
@@ -58,6 +61,7 @@ pub(crate) struct BackendEndpoint {
     /// has never failed.
     backoff_until: AtomicU64,
     since: Instant,
+    token: OnceLock<u64>,
 }
 
 impl BackendEndpoint {
@@ -67,7 +71,16 @@ impl BackendEndpoint {
             in_flight: AtomicUsize::new(0),
             backoff_until: AtomicU64::new(0),
             since: Instant::now(),
+            token: OnceLock::new(),
         }
+    }
+
+    /// Returns the endpoint's token for affinity cookies, which is the same on all proxies.
+    pub(crate) fn token(&self) -> u64 {
+        *self.token.get_or_init(|| {
+            let hash = digest(&SHA256, self.address.to_string().as_bytes());
+            u64::from_be_bytes(hash.as_ref().first_chunk().copied().unwrap_or_default())
+        })
     }
 
     fn elapsed_ms(&self) -> u64 {
@@ -128,7 +141,7 @@ impl EndpointRegistry {
 }
 
 /// A Service port that requests are forwarded to, with its endpoints.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ServiceBackend {
     /// The display name, as `namespace/name:port`.
     pub(crate) name: String,
@@ -138,13 +151,18 @@ pub(crate) struct ServiceBackend {
     /// The TLS configuration, including certificate verification, if a `BackendTLSPolicy` applies
     /// to this backend. It overrides the TLS setting of `protocol`.
     pub(crate) tls: Option<Arc<BackendTls>>,
+    /// A replacement for [`CONNECT_TIMEOUT`].
+    pub(crate) connect_timeout: Option<Duration>,
     pub(crate) endpoints: Vec<Arc<BackendEndpoint>>,
 }
 
 impl ServiceBackend {
     /// Returns the TLS configuration for HTTP requests, or `None` for cleartext.
     pub(crate) fn http_tls(&self) -> Option<&BackendTls> {
-        let is_https = self.protocol == BackendProtocol::Https;
+        let is_https = matches!(
+            self.protocol,
+            BackendProtocol::Https | BackendProtocol::Http2OverTls
+        );
         (self.tls.as_deref()).or_else(|| is_https.then(BackendTls::unverified))
     }
 
@@ -159,6 +177,14 @@ impl ServiceBackend {
         addrs: &ConnectionAddrs,
     ) -> io::Result<TcpStream> {
         proxy_header::connect(to, self.proxy_protocol.zip(Some(addrs))).await
+    }
+
+    /// Returns the endpoint with an affinity `token`, unless it has recently failed.
+    pub(crate) fn with_token(&self, token: u64) -> Option<EndpointLease> {
+        let found = self.endpoints.iter().find(|it| it.token() == token);
+        found
+            .filter(|it| !it.is_backing_off())
+            .map(EndpointLease::new)
     }
 
     /// Picks two endpoints at random and returns the one with fewer requests in flight (power of

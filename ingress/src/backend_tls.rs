@@ -82,6 +82,11 @@ impl BackendTls {
         &ANY
     }
 
+    /// Returns a configuration that sends `host` as SNI, and accepts any certificate.
+    pub(crate) fn unverified_with_sni(host: &str) -> Self {
+        Self::with_verifier(host.to_owned().try_into().ok(), None, Vec::new())
+    }
+
     fn with_verifier(
         name: Option<ServerName<'static>>,
         chain: Option<Arc<WebPkiServerVerifier>>,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use rustls::pki_types::CertificateDer;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
@@ -29,6 +30,8 @@ pub(crate) struct ClientConnection {
     pub(crate) is_secure: bool,
     /// The client's SNI, in lowercase.
     pub(crate) sni: Option<String>,
+    /// The client's certificate chain, which is not verified yet.
+    pub(crate) certificates: Vec<CertificateDer<'static>>,
 }
 
 impl ClientConnection {
@@ -43,6 +46,7 @@ impl ClientConnection {
             gateway,
             is_secure: false,
             sni: None,
+            certificates: Vec::new(),
         }
     }
 

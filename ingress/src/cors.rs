@@ -8,11 +8,13 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Method};
 
 /// The CORS policy of a rule.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CorsPolicy {
     /// The allowed origins. A `*` within an origin matches one or more DNS labels. A `*` on its own
     /// matches any origin.
     pub(crate) origins: Vec<String>,
+    /// Whether a `*` within an origin matches only one label.
+    pub(crate) has_single_label_wildcards: bool,
     pub(crate) methods: CorsList,
     pub(crate) headers: CorsList,
     /// The response headers that scripts in the browser are allowed to read.
@@ -24,7 +26,7 @@ pub(crate) struct CorsPolicy {
 }
 
 /// A comma-separated list of method or header names, or the wildcard.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CorsList {
     All,
     Only(HeaderValue),
@@ -72,7 +74,13 @@ impl CorsPolicy {
         let value = request_headers.get(ORIGIN)?;
         let origin = value.to_str().ok()?.to_ascii_lowercase();
         let mut allowed = self.origins.iter();
-        allowed.any(|it| is_allowed(&origin, it)).then_some(value)
+        let labels = |it: &str| it.matches('.').count();
+        let is_too_deep = |it: &str| {
+            self.has_single_label_wildcards && it != "*" && labels(it) != labels(&origin)
+        };
+        allowed
+            .any(|it| is_allowed(&origin, it) && !is_too_deep(it))
+            .then_some(value)
     }
 
     /// Adds the CORS headers to a response. If the request's origin is not allowed, only the `Vary`

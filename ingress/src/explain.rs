@@ -6,6 +6,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use viaduct_api::ingress::{HttpRequest, RequestOutcome};
 
 use crate::action::{Scheme, query};
+use crate::annotated::template::Variables;
 use crate::cors::is_preflight;
 use crate::proxy::status_without_service;
 use crate::request::{self, InvalidTarget};
@@ -136,7 +137,7 @@ fn outcome(
     } else if verdict == RequestVerdict::RedirectToHttps {
         (Some(308), "The client is redirected to HTTPS.".to_owned())
     } else {
-        describe_action(rule, request_view, (scheme, port.number, host))
+        describe_annotated(rule, request_view, (scheme, port.number, host))
     };
     RequestOutcome {
         route: Some(route),
@@ -144,6 +145,58 @@ fn outcome(
         status: status.filter(|_| is_http),
         text,
     }
+}
+
+/// Like [`describe_action`], with the effects of annotations.
+fn describe_annotated(
+    rule: &RoutingRule,
+    request_view: &RequestView<'_>,
+    (scheme, port, host): (Scheme, u16, &str),
+) -> (Option<u16>, String) {
+    let (mut status, mut text) = describe_action(rule, request_view, (scheme, port, host));
+    let Some(annotated) = &rule.action.annotated else {
+        return (status, text);
+    };
+    let target = format!(
+        "{}?{}",
+        request_view.path,
+        String::from_utf8_lossy(request_view.query)
+    );
+    let variables = Variables {
+        scheme: if scheme == Scheme::Https {
+            "https"
+        } else {
+            "http"
+        },
+        authority: host,
+        target: target.trim_end_matches('?'),
+        path: request_view.path,
+        regex: rule.regex.as_ref(),
+    };
+    let canary = annotated
+        .canary
+        .as_ref()
+        .and_then(|it| it.selects(request_view.headers));
+    if let Some(backend) = canary.and_then(|it| rule.action.backends.all().nth(it.into())) {
+        text = format!("The canary's header or cookie selects {}.", backend.name);
+    }
+    if let Some((code, location)) = &annotated.redirect {
+        status = Some(*code);
+        text = format!(
+            "The client is redirected to {}.",
+            location.expand(&variables)
+        );
+    } else if let Some(target) = annotated
+        .rewrite
+        .as_ref()
+        .and_then(|it| it.rewrite(&variables))
+    {
+        text = format!("{text} The target is rewritten to {target}.");
+    }
+    if rule.is_protected() {
+        text += " The client must first pass the access checks of the Ingress.";
+    }
+    (status, text)
 }
 
 /// Describes the action of a rule. Also returns the HTTP status if the proxy would respond itself

@@ -22,6 +22,8 @@ pub(crate) enum Failure {
     InvalidResponse,
     /// The request or its body is malformed.
     InvalidRequest,
+    /// The request body exceeds the limit of the rule.
+    BodyTooLarge,
     /// The client stalled in the request body.
     ClientTimeout,
     /// The client closed the connection or reset the stream.
@@ -43,6 +45,7 @@ impl Failure {
         match self {
             Self::ClientClosed => None,
             Self::InvalidRequest => Some(StatusCode::BAD_REQUEST),
+            Self::BodyTooLarge => Some(StatusCode::PAYLOAD_TOO_LARGE),
             Self::ClientTimeout => Some(StatusCode::REQUEST_TIMEOUT),
             Self::BackendTimeout => Some(StatusCode::GATEWAY_TIMEOUT),
             _ => Some(StatusCode::BAD_GATEWAY),
@@ -57,6 +60,7 @@ impl Failure {
             Self::Connect(TimedOut) => "ConnectTimedout",
             Self::Connect(HostUnreachable | NetworkUnreachable) => "ConnectNoRoute",
             Self::Connect(_) => "ConnectError",
+            Self::BodyTooLarge => "BodyTooLarge",
             Self::Handshake => "TLSHandshakeFailure",
             Self::Certificate => "InvalidCert",
             Self::BackendTimeout | Self::ClientTimeout => "ReadTimedout",

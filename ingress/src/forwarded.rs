@@ -51,7 +51,7 @@ const PROXY_ONLY: [&str; 20] = [
 
 /// Returns whether a header name matches a pattern. A `_` or `.` in the name also matches a `-` in
 /// the pattern, because CGI-style servers treat these characters alike.
-fn resembles(name: &str, pattern: &str) -> bool {
+pub(crate) fn resembles(name: &str, pattern: &str) -> bool {
     let stem = pattern.strip_suffix('*').unwrap_or(pattern);
     let same = |(a, b): (u8, u8)| a == b || (b == b'-' && !a.is_ascii_alphanumeric());
     (name.len() == stem.len() || (name.len() > stem.len() && stem.len() < pattern.len()))

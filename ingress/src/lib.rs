@@ -10,6 +10,7 @@
 
 mod access;
 mod action;
+mod annotated;
 mod backend;
 mod backend_tls;
 mod check;
@@ -27,11 +28,13 @@ mod listeners;
 mod metrics;
 mod mirror;
 mod passthrough;
+mod pattern;
 mod proxy;
 mod proxy_header;
 mod request;
 mod restrictions;
 mod runtime;
+mod server_tls;
 mod statuses;
 mod table;
 mod udp;
@@ -62,6 +65,7 @@ use viaduct_kubernetes::{ClusterState, EventProblem, GatewayUpdates};
 use viaduct_model::{Cluster, ObjectName, Problem};
 
 use self::access::AccessLog;
+use self::annotated::external_auth::AuthServices;
 pub use self::check::check;
 pub use self::compile::{CONTROLLER, GATEWAY_CONTROLLER};
 use self::compile::{Compiled, TableCompiler};
@@ -150,6 +154,7 @@ struct ProxyShared {
     table: ArcSwap<RoutingTable>,
     metrics: ProxyMetrics,
     access: Option<AccessLog>,
+    auth_services: AuthServices,
     /// Becomes `true` at shutdown. From then on, each HTTP/1 connection closes after its current
     /// request.
     is_stopping: AtomicBool,
@@ -199,6 +204,7 @@ impl IngressProxy {
         Ok(Self {
             shared: Arc::new(ProxyShared {
                 access: access.map_err(IngressError::Log)?,
+                auth_services: AuthServices::default(),
                 options,
                 table: ArcSwap::default(),
                 metrics: ProxyMetrics::default(),

@@ -7,22 +7,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::ServerConfig;
-use rustls::server::{ClientHello, ResolvesServerCert, ServerSessionMemoryCache};
-use rustls::sign::CertifiedKey;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 
-use crate::backend_tls::provider;
 use crate::connection::{ClientConnection, configure};
 use crate::passthrough::{self, MAX_PEEK_DELAY, MIN_PEEK_DELAY, StreamTarget};
 use crate::proxy;
 use crate::proxy_header::{self, ConnectionAddrs};
 use crate::runtime::Stream;
+use crate::server_tls::{PortAcceptor, ServerTls};
 use crate::table::{ListenerProtocol, RoutingTable};
 use crate::udp;
 use crate::workers::{ProxyWorker, ProxyWorkers};
@@ -34,8 +30,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const BACK_OFF: Duration = Duration::from_millis(100);
 /// The `listen` backlog.
 const BACKLOG: i32 = 4096;
-/// The size of each port's TLS session cache.
-const TLS_SESSION_CACHE_SIZE: usize = 256;
 /// The HTTP/2 client connection preface (RFC 9113, section 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -73,40 +67,6 @@ pub(crate) fn listen(socket: Socket) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Selects the server certificate by port and SNI.
-#[derive(Debug)]
-struct SniResolver {
-    shared: Arc<ProxyShared>,
-    port: u16,
-}
-
-impl ResolvesServerCert for SniResolver {
-    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let host = hello.server_name().unwrap_or_default().to_ascii_lowercase();
-        let table = self.shared.table.load();
-        let certificate = table.ports.get(&self.port)?.certificate(&host);
-        certificate.map(|it| Arc::clone(&it.key))
-    }
-}
-
-/// Builds the TLS server configuration: TLS 1.2 and 1.3, with ALPN for HTTP/2 and HTTP/1.1.
-///
-/// # Errors
-/// Fails if the crypto provider does not support these TLS versions.
-fn tls_server_config(shared: &Arc<ProxyShared>) -> Result<ServerConfig, rustls::Error> {
-    let config = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
-    let certificates = Arc::new(SniResolver {
-        shared: Arc::clone(shared),
-        port: shared.options.https,
-    });
-    let mut config = config
-        .with_no_client_auth()
-        .with_cert_resolver(certificates);
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(config)
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Transport {
     Tcp,
@@ -135,7 +95,7 @@ impl OpenPorts {
 
     /// Spawns the accept loop for a TCP listener.
     pub(crate) fn add(&mut self, port: u16, listener: TcpListener) {
-        let acceptor = Arc::new(self.serving.new_acceptor(port));
+        let acceptor = Arc::new(self.serving.tls.new_acceptor(port));
         let serving = Arc::clone(&self.serving).serve(listener, acceptor);
         let task = self.tasks.spawn(serving);
         self.open.insert((Transport::Tcp, port), task);
@@ -199,20 +159,10 @@ impl OpenPorts {
     }
 }
 
-/// A listening TCP port with its TLS acceptors.
-pub(crate) struct PortAcceptor {
-    port: u16,
-    /// The acceptor for HTTPS, with ALPN.
-    tls: TlsAcceptor,
-    /// The TLS acceptor for protocols other than HTTPS. It does not negotiate ALPN, so the client
-    /// and the backend must agree on the protocol themselves.
-    plain_tls: TlsAcceptor,
-}
-
 /// State shared by all listeners: the TLS configuration, the workers and the connection limits.
 pub(crate) struct ListenerContext {
     shared: Arc<ProxyShared>,
-    tls_config: ServerConfig,
+    tls: ServerTls,
     workers: ProxyWorkers,
     /// Limits the total number of concurrent TCP client connections. At the limit, new clients have
     /// to wait.
@@ -234,7 +184,7 @@ impl ListenerContext {
     /// Fails if rustls rejects the configuration or the threads cannot be spawned.
     pub(crate) fn new(shared: Arc<ProxyShared>) -> Result<Self, IngressError> {
         Ok(Self {
-            tls_config: tls_server_config(&shared)?,
+            tls: ServerTls::new(&shared)?,
             workers: ProxyWorkers::start(&shared).map_err(IngressError::Threads)?,
             connection_slots: Arc::new(Semaphore::new(shared.options.connections)),
             passthrough_slots: Semaphore::new(shared.options.connections / 2),
@@ -242,24 +192,6 @@ impl ListenerContext {
             close_idle: watch::Sender::new(false),
             shared,
         })
-    }
-
-    fn new_acceptor(&self, port: u16) -> PortAcceptor {
-        let mut config = self.tls_config.clone();
-        config.cert_resolver = Arc::new(SniResolver {
-            shared: Arc::clone(&self.shared),
-            port,
-        });
-        // TLS sessions must not be resumable across Gateways.
-        config.session_storage = ServerSessionMemoryCache::new(TLS_SESSION_CACHE_SIZE);
-        let mut plain = config.clone();
-        plain.alpn_protocols.clear();
-        plain.session_storage = ServerSessionMemoryCache::new(TLS_SESSION_CACHE_SIZE);
-        PortAcceptor {
-            port,
-            tls: Arc::new(config).into(),
-            plain_tls: Arc::new(plain).into(),
-        }
     }
 
     /// Waits up to `limit` for all client connections to finish.
@@ -405,13 +337,14 @@ impl ListenerContext {
         acceptor: &PortAcceptor,
         client: &mut ClientConnection,
     ) -> Option<(Box<dyn Stream>, bool)> {
-        let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, acceptor.tls.accept(stream)).await else {
+        let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, acceptor.accept_https(stream)).await else {
             self.shared.metrics.refused.inc();
             return None;
         };
         let (_, session) = stream.get_ref();
         client.is_secure = true;
         client.sni = session.server_name().map(str::to_ascii_lowercase);
+        client.certificates = session.peer_certificates().unwrap_or_default().to_vec();
         client.activity.touch();
         let is_http2 = session.alpn_protocol() == Some(b"h2");
         Some((Box::new(stream), is_http2))

@@ -71,6 +71,25 @@ pub(crate) fn normalize_path(target: &[u8]) -> Result<Cow<'_, str>, InvalidTarge
     Ok(path)
 }
 
+/// Decodes the reserved characters in a normalized path, as nginx and many backends do before they
+/// route a request. `%`, `?` and `#` stay encoded, so that the result is still a path.
+pub(crate) fn decode_reserved(path: &str) -> Cow<'_, str> {
+    let Some((start, rest)) = path.split_once('%') else {
+        return path.into();
+    };
+    let mut decoded = start.to_owned();
+    for piece in rest.split('%') {
+        let byte = piece
+            .get(..2)
+            .and_then(|it| u8::from_str_radix(it, 16).ok());
+        match byte.filter(|it| it.is_ascii_graphic() && !b"%?#".contains(it)) {
+            Some(byte) => decoded.extend([char::from(byte)].into_iter().chain(piece[2..].chars())),
+            None => decoded.extend(["%", piece]),
+        }
+    }
+    decoded.into()
+}
+
 /// Returns the decoded value of the first query parameter called `name`.
 pub(crate) fn parameter<'a>(query: &'a [u8], name: &str) -> Option<Cow<'a, [u8]>> {
     let mut all = query.split(|it| *it == b'&').map(|it| {

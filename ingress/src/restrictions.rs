@@ -32,7 +32,10 @@ pub(crate) struct Restrictions {
     pub(crate) denied_hosts: HostMap<Arc<str>>,
     /// Whether the Ingress asks for TLS on every host that its rules match. That is the case if the
     /// Ingress matches requests for any host, and also has a `tls` entry that lists no hosts.
+    /// `force-ssl-redirect` also asks for that.
     pub(crate) tls_for_any_host: bool,
+    /// Whether the Ingress turns the redirect to HTTPS off for its own paths.
+    pub(crate) keeps_plain_http: bool,
 }
 
 /// The properties of a client that restrictions depend on.
@@ -80,7 +83,7 @@ impl Restrictions {
         match scope {
             DenialScope::All => true,
             DenialScope::Ipv6 => false,
-            DenialScope::PlainHttp => !(wants_tls && host.redirect),
+            DenialScope::PlainHttp => !(wants_tls && host.redirect) || self.keeps_plain_http,
             DenialScope::PlainHttpToTlsHosts => wants_tls && !host.redirect,
         }
     }
@@ -105,7 +108,11 @@ impl Restrictions {
         let of_host = self.denied_hosts.matching(name).next();
         if let Some(annotation) = denial.map(|(_, it)| it).or(of_host) {
             RequestVerdict::Deny(Arc::clone(annotation))
-        } else if is_plain && host.redirect && (host.is_listed || self.tls_for_any_host) {
+        } else if is_plain
+            && host.redirect
+            && !self.keeps_plain_http
+            && (host.is_listed || self.tls_for_any_host)
+        {
             RequestVerdict::RedirectToHttps
         } else {
             RequestVerdict::Forward

@@ -31,6 +31,8 @@ pub(crate) struct Upload {
     source: Option<Incoming>,
     /// The `Content-Length`, if the client sent one.
     pub(crate) length: Option<u64>,
+    /// The number of bytes that may still be read.
+    allowance: u64,
     /// The number of chunks read so far.
     chunks: usize,
     /// The first chunks, as far as they fit into `replay_room`.
@@ -54,6 +56,7 @@ impl Upload {
         Self {
             length: source.size_hint().exact(),
             source: Some(source),
+            allowance: u64::MAX,
             chunks: 0,
             retained: Vec::new(),
             replay_room: if may_replay { MAX_REPLAY_BYTES } else { 0 },
@@ -64,6 +67,15 @@ impl Upload {
             stalled_since: None,
             failure: None,
         }
+    }
+
+    /// Limits the size of the body. Fails if its declared length is larger.
+    pub(crate) fn limit(&mut self, bytes: u64) -> Result<(), Failure> {
+        self.allowance = bytes;
+        if self.length.is_some_and(|it| it > bytes) {
+            return Err(Failure::BodyTooLarge);
+        }
+        Ok(())
     }
 
     /// Returns whether a part of the body is still to be read.
@@ -109,7 +121,16 @@ impl Upload {
         (self.progressed, self.stalled_since) = (Instant::now(), None);
         self.activity.touch();
         Poll::Ready(match frame.map(|it| it.map(Frame::into_data)) {
+            Some(Ok(Ok(data))) if data.len() as u64 > self.allowance => {
+                // Discard the rest, so that a reset does not overtake the response.
+                if let Some(rest) = self.source.take() {
+                    spawn_local(discard(rest));
+                }
+                self.fail(Failure::BodyTooLarge);
+                Some(Err(Failure::BodyTooLarge.into()))
+            }
             Some(Ok(Ok(data))) => {
+                self.allowance -= data.len() as u64;
                 self.record(&data);
                 if is_last {
                     self.finish();

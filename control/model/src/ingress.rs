@@ -92,13 +92,19 @@ pub struct IngressClass {
     pub is_default: bool,
 }
 
-/// The certificate and key from a `kubernetes.io/tls` Secret. The `Debug` output omits both.
+/// The keys of a Secret that the ingress proxy uses. The `Debug` output omits all of them.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Certificate {
     /// The certificate chain, in PEM.
     pub chain: Vec<u8>,
     /// The private key, in PEM.
     pub key: Vec<u8>,
+    /// The CA certificates for verifying clients (`ca.crt`), in PEM.
+    pub authorities: Vec<u8>,
+    /// Whether the Secret has a certificate revocation list (`ca.crl`).
+    pub has_revocation_list: bool,
+    /// The users for basic authentication (`auth`), as an htpasswd file.
+    pub htpasswd: Vec<u8>,
 }
 
 impl fmt::Debug for Certificate {
@@ -121,7 +127,7 @@ pub struct IngressObjects {
     pub ingresses: Objects<ObjectName, Ingress>,
     /// The IngressClasses.
     pub classes: Objects<String, IngressClass>,
-    /// The TLS Secrets.
+    /// The Secrets.
     pub certificates: Objects<ObjectName, Certificate>,
     /// The ConfigMaps with CA certificates, for validating backends.
     pub authorities: Objects<ObjectName, CaBundle>,

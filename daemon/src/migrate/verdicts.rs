@@ -59,7 +59,15 @@ impl Verdicts {
     pub(super) fn new(mut inventory: Inventory) -> Self {
         inventory.objects.retain(|it| match &*it.reference.kind {
             "Pod" => false,
-            "Secret" => it.json["type"] == "kubernetes.io/tls",
+            "Secret" => {
+                let has = |key| {
+                    ["data", "stringData"]
+                        .iter()
+                        .any(|at| !it.json[at][key].is_null())
+                };
+                it.json["type"] == "kubernetes.io/tls"
+                    || ["tls.crt", "ca.crt", "auth"].into_iter().any(has)
+            }
             _ => true,
         });
         let objects: Rc<[ListedObject]> = inventory.objects.into();

@@ -15,6 +15,7 @@ use super::route_status::RouteOutcome;
 use super::rules::{CompiledRule, RuleCompiler};
 use super::{Compilation, gateway_object};
 use crate::hosts::{HostSet, intersect};
+use crate::pattern;
 use crate::table::RoutingRule;
 
 /// The memory budget for the rules of all routes in one namespace, in bytes. A rule is counted once
@@ -284,6 +285,11 @@ impl<'a> Compilation<'a> {
         hosts: impl Iterator<Item = &'h Option<String>>,
         rules: &[Arc<RoutingRule>],
     ) -> Result<(), Rejection> {
+        // All hosts of a listener share the compiled regular expressions.
+        let regexes = rules
+            .iter()
+            .map(|it| it.regex_count() * pattern::MAX_SIZE)
+            .sum();
         let rules = rules.iter();
         let rules =
             rules.map(|it| ENTRY_OVERHEAD + it.path.len() + it.conditions.to_string().len());
@@ -293,7 +299,7 @@ impl<'a> Compilation<'a> {
             .budget_used
             .entry(Arc::clone(&route.namespace))
             .or_default();
-        let all = hosts.fold(*taken, usize::saturating_add);
+        let all = hosts.fold(taken.saturating_add(regexes), usize::saturating_add);
         if all > NAMESPACE_BUDGET {
             let text = "its namespace's routes exceed the memory limit: too many hosts, matches and \
                  listeners";
@@ -348,6 +354,7 @@ fn to_table_rules(source: &Arc<str>, compiled: &[CompiledRule]) -> Vec<Arc<Routi
                 source: Arc::clone(source),
                 path: matched.path.clone(),
                 exact: matched.exact,
+                regex: matched.regex.clone(),
                 conditions: matched.conditions.clone(),
                 action: Arc::clone(&it.action),
             })

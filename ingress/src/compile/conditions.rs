@@ -15,7 +15,7 @@ use super::references::Rejection;
 use super::{Compilation, GATEWAY_CONTROLLER};
 
 /// The `supportedFeatures` of the GatewayClass status, in sorted order.
-const FEATURES: [&str; 41] = [
+const FEATURES: [&str; 44] = [
     "BackendTLSPolicy",
     "BackendTLSPolicySANValidation",
     "GRPCRoute",
@@ -49,6 +49,9 @@ const FEATURES: [&str; 41] = [
     "HTTPRouteRequestPercentageMirror",
     "HTTPRouteRequestTimeout",
     "HTTPRouteResponseHeaderModification",
+    "HTTPRouteRetry",
+    "HTTPRouteRetryBackendTimeout",
+    "HTTPRouteRetryConnectionError",
     "HTTPRouteSchemeRedirect",
     "ListenerSet",
     "ReferenceGrant",

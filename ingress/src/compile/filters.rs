@@ -67,7 +67,7 @@ pub(super) fn compile_header_filter(
 
 /// Rejects header changes that would break message framing or leave a request without exactly one
 /// valid `Host`.
-fn validate_header_changes(changes: &HeaderChanges) -> Result<(), String> {
+pub(super) fn validate_header_changes(changes: &HeaderChanges) -> Result<(), String> {
     let HeaderChanges { set, add, remove } = changes;
     let more = add.iter().map(|(name, _)| name).chain(remove);
     let mut names = set.iter().map(|(name, _)| name).chain(more.clone());
@@ -97,6 +97,7 @@ pub(super) fn cors(asked: &viaduct_model::CorsFilter) -> Result<CorsPolicy, Stri
     };
     Ok(CorsPolicy {
         origins: asked.allow_origins.clone(),
+        has_single_label_wildcards: false,
         methods: listed(&asked.allow_methods)?,
         headers: listed(&asked.allow_headers)?,
         exposed: listed(&asked.expose_headers)?,

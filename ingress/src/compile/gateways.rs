@@ -149,6 +149,7 @@ impl<'a> Compilation<'a> {
                 protocol: speaks,
                 redirect: false,
                 tls_hosts: Arc::default(),
+                client_certificate_hosts: Arc::default(),
                 listeners: Arc::new(listeners),
                 certificates: Arc::new(certificates),
             };

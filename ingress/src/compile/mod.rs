@@ -25,6 +25,7 @@ use viaduct_model::{
 };
 
 use self::certificates::CertificateCache;
+use self::ingresses::RateLimitStates;
 pub(crate) use self::ingresses::is_ours;
 use self::policies::{BackendTlsCache, BackendTlsPolicies};
 pub use viaduct_model::GATEWAY_CONTROLLER;
@@ -66,6 +67,7 @@ pub(crate) struct TableCompiler {
     endpoints: EndpointRegistry,
     tls_configs: BackendTlsCache,
     certificates: CertificateCache,
+    rate_limits: RateLimitStates,
 }
 
 /// The state of one compilation in progress.
@@ -139,7 +141,7 @@ impl TableCompiler {
                 ..Compiled::default()
             },
         };
-        compilation.ingresses();
+        compilation.ingresses(&mut self.rate_limits);
         let routes = compilation.gateways();
         compilation.update_policy_statuses();
         publish(&mut compilation.output);
@@ -225,6 +227,7 @@ impl BackendResolver<'_> {
                 .map(|at| self.endpoints.get_or_insert(at))
                 .collect(),
             tls: tls.ok().flatten(),
+            connect_timeout: None,
         });
         let made = (backend, problem);
         self.cache.insert(key, made.clone());

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, Method};
+use serde::Deserialize;
+use serde_json::Value;
 use viaduct_model::{
     BackendReference, GrpcMatch, GrpcRule, HttpMatch, HttpRule, ObjectName, PathMatch, RouteFilter,
     RouteTimeouts, ServicePortRef, StreamRule, ValueMatch,
@@ -16,12 +18,20 @@ use super::filters::{
 use super::listeners::Kind;
 use super::references::{ReferenceGrants, Rejection};
 use super::{BackendResolver, RequiredProtocol};
-use crate::action::{self, MirrorTarget, Rewrites, RuleAction, TrafficSplit, WeightedBackend};
+use crate::action::{
+    self, MirrorTarget, RetryPolicy, Rewrites, RuleAction, TrafficSplit, WeightedBackend,
+};
+use crate::pattern::{Pattern, ValuePattern};
 use crate::request;
 use crate::table::MatchConditions;
 
 /// The very long duration that is used when a route disables a timeout by setting it to zero.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The maximum number of retries of one request.
+const MAX_RETRIES: u32 = 10;
+/// The pause before a retry, unless the rule sets one.
+const DEFAULT_BACKOFF: Duration = Duration::from_millis(25);
 
 /// A compiled route rule, which consists of the rule's request matches and the action for requests
 /// that satisfy any of them.
@@ -35,6 +45,7 @@ pub(super) struct CompiledRule {
 pub(super) struct RouteMatch {
     pub(super) path: Box<str>,
     pub(super) exact: bool,
+    pub(super) regex: Option<Pattern>,
     pub(super) conditions: MatchConditions,
 }
 
@@ -60,11 +71,16 @@ impl RuleCompiler<'_, '_> {
         } else {
             rule.matches.iter().map(compile_http_match).collect()
         };
-        let has = |name: &str, it: bool| it.then(|| format!("{name} is not supported"));
-        let more = has("retry", rule.retry.is_some())
-            .or_else(|| has("sessionPersistence", rule.session_persistence.is_some()));
-        let timeouts = timeouts(rule.timeouts.as_ref());
-        self.rule(matches, &rule.filters, &rule.backend_refs, timeouts, more)
+        let action = timeouts(rule.timeouts.as_ref()).and_then(|timeouts| {
+            let retry = rule.retry.as_ref().map(retry).transpose()?;
+            Ok(RuleAction {
+                timeouts,
+                retry,
+                ..RuleAction::default()
+            })
+        });
+        let action = without_persistence(rule.session_persistence.as_ref()).and(action);
+        self.rule(matches, &rule.filters, &rule.backend_refs, action)
     }
 
     pub(super) fn grpc(&mut self, rule: &GrpcRule) -> CompiledRule {
@@ -73,17 +89,14 @@ impl RuleCompiler<'_, '_> {
         } else {
             rule.matches.iter().map(compile_grpc_match).collect()
         };
-        let more = rule.session_persistence.as_ref();
-        let more = more.map(|_| "sessionPersistence is not supported".to_owned());
-        let timeouts = Ok(action::RuleTimeouts::default());
-        self.rule(matches, &rule.filters, &rule.backend_refs, timeouts, more)
+        let action = without_persistence(rule.session_persistence.as_ref());
+        self.rule(matches, &rule.filters, &rule.backend_refs, action)
     }
 
     /// Compiles a TLSRoute, TCPRoute or UDPRoute rule, which has only backends.
     pub(super) fn stream(&mut self, rule: &StreamRule) -> CompiledRule {
         let matches = vec![compile_http_match(&HttpMatch::default())];
-        let timeouts = Ok(action::RuleTimeouts::default());
-        self.rule(matches, &[], &rule.backend_refs, timeouts, None)
+        self.rule(matches, &[], &rule.backend_refs, Ok(RuleAction::default()))
     }
 
     /// Compiles the parts that are common to the rules of all route kinds. A rule with an
@@ -94,11 +107,10 @@ impl RuleCompiler<'_, '_> {
         matches: Vec<Result<RouteMatch, String>>,
         filters: &[RouteFilter],
         backends: &[BackendReference],
-        timeouts: Result<action::RuleTimeouts, String>,
-        unsupported_field: Option<String>,
+        action: Result<RuleAction, String>,
     ) -> CompiledRule {
-        let mut action = RuleAction::default();
-        let mut error = unsupported_field;
+        let mut error = action.as_ref().err().cloned();
+        let mut action = action.unwrap_or_default();
         for filter in filters {
             let applied = self.filter(filter, &mut action);
             error = error.or(applied.err());
@@ -109,10 +121,6 @@ impl RuleCompiler<'_, '_> {
             choice
         });
         action.backends = TrafficSplit::new(choices.collect());
-        match timeouts {
-            Ok(timeouts) => action.timeouts = timeouts,
-            Err(why) => error = error.or(Some(why)),
-        }
         // Keep the valid matches, so that their requests do not fall through to less specific
         // rules.
         let matches = matches.into_iter().filter_map(|it| match it {
@@ -216,16 +224,16 @@ impl RuleCompiler<'_, '_> {
 /// Compiles one entry of an HTTPRoute rule's `matches`.
 fn compile_http_match(spec: &HttpMatch) -> Result<RouteMatch, String> {
     let path = spec.path.clone().unwrap_or_default();
-    let (path, exact) = compile_path(&path)?;
+    let (path, exact, regex) = compile_path(&path)?;
     let method = spec.method.as_deref();
     let method = method.map(|it| Method::from_bytes(it.as_bytes()));
     let method = method.transpose().map_err(|why| why.to_string())?;
-    let mut parameters = Vec::<(String, String)>::new();
+    let mut parameters = Vec::<(String, ValuePattern)>::new();
     for it in &spec.query_params {
-        let (name, value) = exact_value(it)?;
+        let (name, value) = value_match(it)?;
         // Only the first match for a parameter name applies.
         if !parameters.iter().any(|(known, _)| known == name) {
-            parameters.push((name.to_owned(), value.to_owned()));
+            parameters.push((name.to_owned(), value));
         }
     }
     let conditions = MatchConditions {
@@ -236,28 +244,56 @@ fn compile_http_match(spec: &HttpMatch) -> Result<RouteMatch, String> {
     Ok(RouteMatch {
         path,
         exact,
+        regex,
         conditions,
     })
 }
 
-fn compile_path(spec: &PathMatch) -> Result<(Box<str>, bool), String> {
+fn compile_path(spec: &PathMatch) -> Result<(Box<str>, bool, Option<Pattern>), String> {
     let value = spec.value.as_deref().unwrap_or("/");
     let exact = match spec.r#type.as_deref() {
         None | Some("PathPrefix") => false,
         Some("Exact") => true,
+        Some("RegularExpression") => {
+            return Ok((value.into(), false, Some(Pattern::whole(value)?)));
+        }
         Some(other) => return Err(unsupported("the path type", other)),
     };
     // Requests are matched by their normalized path.
     let plain = request::normalize_path(value.as_bytes());
     let plain = plain.map_err(|_| format!("no request can match the path {value:?}"))?;
-    Ok(((*plain).into(), exact))
+    Ok(((*plain).into(), exact, None))
 }
 
 /// Compiles one entry of a GRPCRoute rule's `matches` into a match on the path `/service/method`.
 fn compile_grpc_match(spec: &GrpcMatch) -> Result<RouteMatch, String> {
     let method = spec.method.clone().unwrap_or_default();
-    if let Some(other) = method.r#type.as_deref().filter(|it| *it != "Exact") {
-        return Err(unsupported("the method match type", other));
+    let conditions = MatchConditions {
+        headers: headers(&spec.headers)?,
+        ..MatchConditions::default()
+    };
+    match method.r#type.as_deref() {
+        None | Some("Exact") => {}
+        Some("RegularExpression") => {
+            let mut path = String::new();
+            for part in [&method.service, &method.method] {
+                let part = part
+                    .as_deref()
+                    .filter(|it| !it.is_empty())
+                    .unwrap_or("[^/]+");
+                Pattern::anywhere(part)?;
+                let part = part.strip_prefix('^').unwrap_or(part);
+                path.extend(["/(?:", part.strip_suffix('$').unwrap_or(part), ")"]);
+            }
+            let regex = Some(Pattern::whole(&path)?);
+            return Ok(RouteMatch {
+                path: path.into(),
+                exact: false,
+                regex,
+                conditions,
+            });
+        }
+        Some(other) => return Err(unsupported("the method match type", other)),
     }
     let (path, exact) = match (method.service.as_deref(), method.method.as_deref()) {
         (None | Some(""), None | Some("")) => ("/".to_owned(), false),
@@ -267,35 +303,60 @@ fn compile_grpc_match(spec: &GrpcMatch) -> Result<RouteMatch, String> {
         }
         (Some(service), Some(method)) => (format!("/{service}/{method}"), true),
     };
-    let conditions = MatchConditions {
-        headers: headers(&spec.headers)?,
-        ..MatchConditions::default()
-    };
     Ok(RouteMatch {
         path: path.into(),
         exact,
+        regex: None,
         conditions,
     })
 }
 
-fn exact_value(spec: &ValueMatch) -> Result<(&str, &str), String> {
+fn value_match(spec: &ValueMatch) -> Result<(&str, ValuePattern), String> {
     match spec.r#type.as_deref() {
-        None | Some("Exact") => Ok((&spec.name, &spec.value)),
+        None | Some("Exact") => Ok((&spec.name, ValuePattern::Exact(spec.value.clone()))),
+        Some("RegularExpression") => Ok((
+            &spec.name,
+            ValuePattern::Regex(Pattern::whole(&spec.value)?),
+        )),
         Some(other) => Err(unsupported("the match type", other)),
     }
 }
 
-fn headers(spec: &[ValueMatch]) -> Result<Vec<(HeaderName, String)>, String> {
-    let mut headers = Vec::<(HeaderName, String)>::new();
+fn headers(spec: &[ValueMatch]) -> Result<Vec<(HeaderName, ValuePattern)>, String> {
+    let mut headers = Vec::<(HeaderName, ValuePattern)>::new();
     for it in spec {
-        let (name, value) = exact_value(it)?;
+        let (name, value) = value_match(it)?;
         let name = header_name(name)?;
         // Only the first match for a header name applies.
         if !headers.iter().any(|(known, _)| *known == name) {
-            headers.push((name, value.to_owned()));
+            headers.push((name, value));
         }
     }
     Ok(headers)
+}
+
+/// Returns an empty action, unless the rule asks for session persistence.
+fn without_persistence(persistence: Option<&Value>) -> Result<RuleAction, String> {
+    match persistence {
+        Some(_) => Err("sessionPersistence is not supported".to_owned()),
+        None => Ok(RuleAction::default()),
+    }
+}
+
+fn retry(spec: &Value) -> Result<Arc<RetryPolicy>, String> {
+    #[derive(Deserialize)]
+    struct Spec {
+        codes: Option<Vec<u16>>,
+        attempts: Option<u32>,
+        backoff: Option<String>,
+    }
+    let spec = Spec::deserialize(spec).map_err(|why| format!("retry is invalid: {why}"))?;
+    let backoff = spec.backoff.as_deref().map(parse_duration).transpose()?;
+    Ok(Arc::new(RetryPolicy {
+        codes: spec.codes.unwrap_or_default(),
+        attempts: spec.attempts.unwrap_or(1).min(MAX_RETRIES),
+        backoff: backoff.unwrap_or(DEFAULT_BACKOFF),
+    }))
 }
 
 fn timeouts(spec: Option<&RouteTimeouts>) -> Result<action::RuleTimeouts, String> {

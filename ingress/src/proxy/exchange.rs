@@ -9,15 +9,19 @@ use std::time::Duration;
 
 use http::header::{HOST, USER_AGENT};
 use http::request::Parts;
-use http::{HeaderValue, Request, Version};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Version};
 use hyper::body::{Body, Incoming};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::Session;
 use crate::access::AccessLogRecord;
 use crate::action::WeightedBackend;
+use crate::annotated::AnnotatedRule;
+use crate::annotated::rate_limit::Admission;
+use crate::annotated::template::Variables;
 use crate::backend::{EndpointLease, READ_TIMEOUT, ServiceBackend};
 use crate::failure::Failure;
+use crate::forwarded::{X_FORWARDED_PROTO, resembles};
 use crate::idle::{BusyGuard, StreamGuard};
 use crate::restrictions::RequestVerdict;
 use crate::table::RoutingRule;
@@ -34,6 +38,37 @@ pub(super) struct MatchedRule {
     pub(super) verdict: RequestVerdict,
 }
 
+/// The results of an annotated rule's checks.
+#[derive(Default)]
+pub(super) struct AnnotatedState {
+    /// The headers that the backend must not receive from the client.
+    pub(super) removed: Vec<HeaderName>,
+    /// The headers that the backend receives from the checks.
+    pub(super) added: HeaderMap,
+    /// The cookies that the authentication service sets.
+    pub(super) cookies: Vec<HeaderValue>,
+    pub(super) admission: Option<Admission>,
+}
+
+impl AnnotatedState {
+    /// Changes the headers of a request. Other spellings of a removed name are removed too.
+    pub(super) fn apply(&self, headers: &mut HeaderMap) {
+        let is_removed = |name: &&HeaderName| {
+            let mut all = self.removed.iter();
+            all.any(|it| resembles(name.as_str(), &it.as_str().replace(['_', '.'], "-")))
+        };
+        for name in headers
+            .keys()
+            .filter(is_removed)
+            .cloned()
+            .collect::<Vec<_>>()
+        {
+            headers.remove(name);
+        }
+        headers.extend(self.added.clone());
+    }
+}
+
 /// A request in flight. Dropping it records the request in the metrics and the access log.
 pub(super) struct Exchange {
     pub(super) session: Rc<Session>,
@@ -43,6 +78,9 @@ pub(super) struct Exchange {
     pub(super) upload: Option<Rc<RefCell<Upload>>>,
     pub(super) began: Instant,
     pub(super) matched: Option<MatchedRule>,
+    pub(super) annotated: Option<Box<AnnotatedState>>,
+    /// Whether the rule's retry policy has repeated the request.
+    pub(super) is_retry: bool,
     /// The index of the selected backend in the rule's traffic split.
     pub(super) choice: Option<usize>,
     pub(super) endpoint: Option<EndpointLease>,
@@ -81,6 +119,8 @@ impl Exchange {
             upload,
             began,
             matched: None,
+            annotated: None,
+            is_retry: false,
             choice: None,
             endpoint: None,
             deadline: None,
@@ -108,6 +148,34 @@ impl Exchange {
     pub(super) fn path(&self) -> &str {
         let normalized = self.matched.as_ref().and_then(|it| it.path.as_deref());
         normalized.unwrap_or_else(|| self.head.uri.path())
+    }
+
+    pub(super) fn annotated_rule(&self) -> Option<&AnnotatedRule> {
+        self.matched.as_ref()?.rule.action.annotated.as_deref()
+    }
+
+    /// Returns the token in the request's affinity cookie, if the rule uses one.
+    pub(super) fn affinity_token(&self) -> Option<u64> {
+        self.annotated_rule()?
+            .settings
+            .affinity
+            .as_ref()?
+            .token(&self.head.headers)
+    }
+
+    /// Returns the values for the variables in annotations.
+    pub(super) fn variables(&self) -> Variables<'_> {
+        let info = &self.session.info;
+        let reported = text(self.head.headers.get(&X_FORWARDED_PROTO));
+        Variables {
+            scheme: reported
+                .filter(|it| info.is_trusted && *it == "https")
+                .unwrap_or(info.scheme),
+            authority: self.authority(),
+            target: self.target(),
+            path: self.path(),
+            regex: self.matched.as_ref().and_then(|it| it.rule.regex.as_ref()),
+        }
     }
 
     pub(super) fn weighted_backend(&self) -> Option<&WeightedBackend> {

@@ -1,7 +1,7 @@
 //! The filters of a rule, grouped by the stage of the request at which they run.
 
 use http::header::{
-    CONTENT_LENGTH, COOKIE, EXPECT, HOST, LOCATION, TE, TRAILER, TRANSFER_ENCODING,
+    CONTENT_LENGTH, COOKIE, EXPECT, HOST, LOCATION, SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING,
 };
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, Version};
@@ -100,7 +100,25 @@ fn redirection(exchange: &Exchange, matched: &MatchedRule) -> Option<(u16, Strin
 
 /// Selects a backend of the rule's traffic split, and returns its index.
 pub(super) fn choose_backend(exchange: &Exchange) -> Option<usize> {
-    exchange.matched.as_ref()?.rule.action.backends.choose()
+    let action = &exchange.matched.as_ref()?.rule.action;
+    let Some(canary) = action.annotated.as_ref().and_then(|it| it.canary.as_ref()) else {
+        return action.backends.choose();
+    };
+    // A client stays with its endpoint, unless the canary has replaced the main backend.
+    let bound = || {
+        let token = exchange.affinity_token()?;
+        (0..2).find(|index| {
+            let choice = action
+                .backends
+                .get(*index)
+                .filter(|it| *index == 1 || it.weight > 0);
+            choice
+                .and_then(|it| it.backend.as_ref()?.with_token(token))
+                .is_some()
+        })
+    };
+    let selected = canary.selects(&exchange.head.headers).map(usize::from);
+    selected.or_else(bound).or_else(|| action.backends.choose())
 }
 
 /// Returns the protocol that the client asks to upgrade to, if the proxy permits it.
@@ -132,11 +150,18 @@ pub(super) fn backend_request(exchange: &Exchange) -> Result<Request<RequestBody
     for changes in [&matched.rule.action.changes].into_iter().chain(of_backend) {
         changes.apply(&mut request, exchange.path(), &matched.rule.path)?;
     }
+    if let Some(state) = &exchange.annotated {
+        state.apply(request.headers_mut());
+        if let Some(rewrite) = exchange.annotated_rule().and_then(|it| it.rewrite.as_ref()) {
+            let target = rewrite.rewrite(&exchange.variables());
+            *request.uri_mut() = target.ok_or(Failure::InvalidRequest)?.into();
+        }
+    }
     Ok(request)
 }
 
 /// Copies the headers of a request that the backend may see.
-fn end_to_end_headers(from: &HeaderMap, is_trusted: bool) -> HeaderMap {
+pub(super) fn end_to_end_headers(from: &HeaderMap, is_trusted: bool) -> HeaderMap {
     let nominated = hop_by_hop::nominated(from);
     let mut headers = HeaderMap::with_capacity(from.len() + ADDED_HEADERS);
     let mut cookies = 0;
@@ -182,7 +207,11 @@ fn set_framing(Exchange { head, upload, .. }: &Exchange, headers: &mut HeaderMap
 }
 
 /// Applies the rule's changes to the headers of a backend's response.
-pub(super) fn client_response(exchange: &Exchange, headers: &mut HeaderMap) {
+pub(super) fn client_response(exchange: &Exchange, response: &mut Response<Content>) {
+    if exchange.annotated.is_some() {
+        set_cookies(exchange, response);
+    }
+    let headers = response.headers_mut();
     if let Some(matched) = &exchange.matched {
         let action = &matched.rule.action;
         if let Some(cors) = &action.cors {
@@ -192,5 +221,36 @@ pub(super) fn client_response(exchange: &Exchange, headers: &mut HeaderMap) {
     }
     if let Some(backend) = exchange.weighted_backend() {
         backend.changes.response.apply(headers);
+    }
+}
+
+/// Adds the cookies of the authentication service and of session affinity to a response.
+fn set_cookies(exchange: &Exchange, response: &mut Response<Content>) {
+    let (Some(matched), Some(rule), Some(state)) = (
+        &exchange.matched,
+        exchange.annotated_rule(),
+        &exchange.annotated,
+    ) else {
+        return;
+    };
+    let auth = rule.settings.external_auth.as_ref();
+    if response.status().as_u16() < 400 || auth.is_some_and(|it| it.always_sets_cookie) {
+        for cookie in &state.cookies {
+            response.headers_mut().append(SET_COOKIE, cookie.clone());
+        }
+    }
+    if let Some((affinity, endpoint)) = rule
+        .settings
+        .affinity
+        .as_ref()
+        .zip(exchange.endpoint.as_ref())
+        && exchange.affinity_token() != Some(endpoint.0.token())
+    {
+        let is_literal = matched.rule.regex.is_none() && !matched.rule.path.is_empty();
+        let path = if is_literal { &matched.rule.path } else { "/" };
+        let is_https = exchange.variables().scheme == "https";
+        if let Some(cookie) = affinity.set_cookie(endpoint.0.token(), path, is_https) {
+            response.headers_mut().append(SET_COOKIE, cookie);
+        }
     }
 }

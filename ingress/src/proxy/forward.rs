@@ -17,7 +17,7 @@ use super::exchange::Exchange;
 use super::filters::{backend_request, requested_upgrade};
 use super::is_grpc;
 use super::response::Content;
-use crate::backend::{MAX_ATTEMPTS, ServiceBackend};
+use crate::backend::{MAX_ATTEMPTS, READ_TIMEOUT, ServiceBackend};
 use crate::failure::Failure;
 use crate::idle::STREAM_IDLE_TIMEOUT;
 use crate::upload::RequestBody;
@@ -31,15 +31,21 @@ const MAX_RESENDS: usize = 16;
 pub(super) async fn forward(exchange: &mut Exchange) -> Result<Response<Content>, Failure> {
     let client_upgrade = exchange.head.extensions.remove::<OnUpgrade>();
     let client_upgrade = client_upgrade.filter(|_| requested_upgrade(exchange).is_some());
+    if let Some(settings) = exchange.annotated_rule().map(|it| &it.settings) {
+        // One timer covers both directions.
+        let send = settings.send_timeout.filter(|_| exchange.upload.is_some());
+        let read = settings.read_timeout.unwrap_or(READ_TIMEOUT);
+        exchange.backend_timeout = read.max(send.unwrap_or_default());
+    }
     if client_upgrade.is_some() || is_grpc(&exchange.head.headers) {
-        exchange.backend_timeout = STREAM_IDLE_TIMEOUT;
+        exchange.backend_timeout = exchange.backend_timeout.max(STREAM_IDLE_TIMEOUT);
     }
     let mut unreachable = Vec::new();
     let mut resends = 0;
     loop {
         let mut lease = connect(exchange, &mut unreachable).await?;
         let mut request = backend_request(exchange)?;
-        if resends == 0 {
+        if resends == 0 && !exchange.is_retry {
             // The extensions hold the spelling of the header names.
             *request.extensions_mut() = mem::take(&mut exchange.head.extensions);
             send_to_mirrors(exchange, &request);
@@ -91,7 +97,12 @@ async fn connect(
     let mut failure = Failure::BackendClosed;
     while unreachable.len() < MAX_ATTEMPTS {
         let backend = exchange.backend().ok_or(failure)?;
-        let endpoint = backend.choose(unreachable).ok_or(failure)?;
+        let bound = exchange
+            .affinity_token()
+            .and_then(|it| backend.with_token(it));
+        let endpoint = bound
+            .or_else(|| backend.choose(unreachable))
+            .ok_or(failure)?;
         let (session, target) = (&exchange.session, (backend, endpoint.0.address));
         let versions = versions(exchange, backend);
         match (session.worker.pool.lease(target, versions, &session.client)).await {

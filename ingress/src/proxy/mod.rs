@@ -5,6 +5,7 @@
 //! | hyper parses the request | [`server`] |
 //! | The request is validated and matched to a rule | [`lookup`] |
 //! | A filter may respond instead of a backend | [`filters::intercept`] |
+//! | An Ingress's annotations may refuse the request | [`annotated`] |
 //! | Filters change the request | [`filters::backend_request`] |
 //! | The request goes to an endpoint, with retries | [`forward`] |
 //! | Filters change the response | [`filters::client_response`] |
@@ -12,16 +13,20 @@
 //!
 //! An [`Exchange`] holds the state of the request through all stages, and logs it when dropped.
 
+mod annotated;
+mod auth_request;
 mod exchange;
 mod filters;
 mod forward;
 mod lookup;
 mod response;
+mod retry;
 mod server;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -32,6 +37,7 @@ use self::exchange::Exchange;
 use self::lookup::Refusal;
 use self::response::{Content, ResponseBody};
 pub(crate) use self::server::serve;
+use crate::annotated::client_certificates::ClientCertificatePolicy;
 use crate::connection::ClientConnection;
 use crate::failure::Failure;
 use crate::forwarded::ClientInfo;
@@ -42,6 +48,8 @@ struct Session {
     worker: Rc<ProxyWorker>,
     client: Rc<ClientConnection>,
     info: ClientInfo,
+    /// The last policy that the client's certificate has satisfied, and the resulting headers.
+    verified: RefCell<Option<(Arc<ClientCertificatePolicy>, HeaderMap)>>,
     /// The relay that takes over the connection after a 101 response.
     tunnel: Cell<Option<Pin<Box<dyn Future<Output = ()>>>>>,
 }
@@ -95,6 +103,20 @@ async fn respond(exchange: &mut Exchange) -> Result<Response<Content>, Failure> 
     if let Some(response) = filters::intercept(exchange)? {
         return Ok(response);
     }
+    if let Some(matched) = exchange
+        .matched
+        .as_ref()
+        .filter(|it| it.rule.action.annotated.is_some())
+    {
+        let action = Arc::clone(&matched.rule.action);
+        // Boxed, to keep the future of other requests small.
+        if let Some(rule) = &action.annotated
+            && let Some(mut response) = Box::pin(annotated::intercept(exchange, rule)).await?
+        {
+            filters::client_response(exchange, &mut response);
+            return Ok(response);
+        }
+    }
     exchange.choice = filters::choose_backend(exchange);
     match exchange.backend().map(|it| it.endpoints.is_empty()) {
         None => {
@@ -103,8 +125,15 @@ async fn respond(exchange: &mut Exchange) -> Result<Response<Content>, Failure> 
         }
         Some(true) => Ok(local_response(503, "the service has no usable endpoints\n")),
         Some(false) => {
-            let mut response = forward::forward(exchange).await?;
-            filters::client_response(exchange, response.headers_mut());
+            let retry = exchange
+                .matched
+                .as_ref()
+                .and_then(|it| it.rule.action.retry.clone());
+            let mut response = match retry {
+                Some(policy) => Box::pin(retry::forward(exchange, &policy)).await?,
+                None => forward::forward(exchange).await?,
+            };
+            filters::client_response(exchange, &mut response);
             Ok(response)
         }
     }

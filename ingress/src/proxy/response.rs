@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::exchange::Exchange;
 use crate::failure::Failure;
-use crate::idle::{STREAM_IDLE_TIMEOUT, TrackedStream};
+use crate::idle::TrackedStream;
 use crate::runtime::BodyError;
 use crate::upstream::BackendBody;
 
@@ -92,7 +92,7 @@ async fn relay(mut exchange: Box<Exchange>, [client, backend]: [OnUpgrade; 2]) {
         // Either side may disconnect abruptly.
         copy_bidirectional(&mut client, &mut backend).await.ok()
     };
-    let deadline = exchange.deadline;
+    let (deadline, idle_limit) = (exchange.deadline, exchange.backend_timeout);
     let expired = async {
         match deadline {
             Some(deadline) => sleep_until(deadline).await,
@@ -103,7 +103,7 @@ async fn relay(mut exchange: Box<Exchange>, [client, backend]: [OnUpgrade; 2]) {
         copied = copied => {
             exchange.bytes = copied.map_or(0, |(_, sent)| sent.try_into().unwrap_or(usize::MAX));
         }
-        () = activity.idle_for(STREAM_IDLE_TIMEOUT) => exchange.failure = Some(Failure::BackendTimeout),
+        () = activity.idle_for(idle_limit) => exchange.failure = Some(Failure::BackendTimeout),
         () = expired => exchange.failure = Some(Failure::BackendTimeout),
     }
 }

@@ -1,6 +1,6 @@
 //! Serves HTTP/1 or HTTP/2 on a client connection.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -54,6 +54,7 @@ pub(crate) async fn serve(
         info: ClientInfo::new(client.ip(), is_trusted, client.is_secure),
         worker,
         client: Rc::new(client),
+        verified: RefCell::default(),
         tunnel: Cell::new(None),
     });
     let service = service_fn(|request| handle(Exchange::begin(Rc::clone(&session), request)));

@@ -93,7 +93,8 @@ pub(super) async fn connect(
     versions: Versions,
     client: &ConnectionAddrs,
 ) -> Result<Connection, Failure> {
-    let opened = timeout(CONNECT_TIMEOUT, open(backend, address, versions, client)).await;
+    let limit = backend.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
+    let opened = timeout(limit, open(backend, address, versions, client)).await;
     let (stream, is_http2) = opened.map_err(|_| Failure::Connect(ErrorKind::TimedOut))??;
     let connection = if is_http2 {
         start_http2(TokioIo::new(stream)).await

@@ -38,7 +38,7 @@ impl Versions {
     /// Returns the versions that `backend` may be offered.
     pub(crate) fn of(backend: &ServiceBackend) -> Self {
         match backend.protocol {
-            BackendProtocol::Http2 => Self::Http2,
+            BackendProtocol::Http2 | BackendProtocol::Http2OverTls => Self::Http2,
             _ if backend.http_tls().is_some() => Self::Either,
             _ => Self::Http1,
         }

@@ -1,4 +1,4 @@
-//! Decodes Ingresses, IngressClasses, TLS Secrets and ConfigMaps with CA certificates.
+//! Decodes Ingresses, IngressClasses, Secrets and ConfigMaps with CA certificates.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +18,13 @@ const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 /// kubectl's annotation with a copy of the whole object.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+/// The field selector for Secrets. Certificates, CAs and htpasswd files are in Secrets of type
+/// `kubernetes.io/tls` or `Opaque`. A selector has no "or", so it excludes the other common types.
+pub(crate) const SECRET_SELECTOR: &str = "type!=kubernetes.io/service-account-token,\
+    type!=kubernetes.io/dockercfg,type!=kubernetes.io/dockerconfigjson,\
+    type!=kubernetes.io/basic-auth,type!=kubernetes.io/ssh-auth,\
+    type!=bootstrap.kubernetes.io/token,type!=helm.sh/release.v1";
 
 /// An Ingress in the API's format.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -119,7 +126,7 @@ struct ClassSpec {
     controller: Option<String>,
 }
 
-/// A Secret in the API's format. Only those of type `kubernetes.io/tls` are requested.
+/// A Secret in the API's format.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct SecretObject {
@@ -271,6 +278,9 @@ impl StoredKind for SecretObject {
         Certificate {
             chain: part("tls.crt"),
             key: part("tls.key"),
+            authorities: part("ca.crt"),
+            has_revocation_list: !part("ca.crl").is_empty(),
+            htpasswd: part("auth"),
         }
     }
 }

@@ -30,7 +30,9 @@ pub(crate) use self::gateway::{
     BackendTlsPolicyObject, GatewayClassObject, GatewayObject, GrantObject, GrpcRouteObject,
     HttpRouteObject, ListenerSetObject, TcpRouteObject, TlsRouteObject, UdpRouteObject,
 };
-pub(crate) use self::ingress::{ClassObject, ConfigMapObject, IngressObject, SecretObject};
+pub(crate) use self::ingress::{
+    ClassObject, ConfigMapObject, IngressObject, SECRET_SELECTOR, SecretObject,
+};
 pub(crate) use self::lenient::{Decoded, RawObject};
 pub(crate) use self::namespace::NamespaceObject;
 pub(crate) use self::network_policy::PolicyObject;

@@ -15,7 +15,8 @@ use crate::manifests::{Inventory, is_decoded, is_recognised, is_third_party};
 const PAGE_SIZE: u32 = 500;
 
 /// Lists the kinds that Viaduct reads or reports, the policies of other projects, and the kinds
-/// for which `is_wanted(group, kind)` holds. Pods and Secrets other than TLS Secrets are left out.
+/// for which `is_wanted(group, kind)` holds. Pods are left out, and so are the Secrets that the
+/// ingress does not watch.
 ///
 /// # Errors
 /// Returns the reason if no API server responds.
@@ -93,7 +94,7 @@ async fn list(
     let collection = Request::new(format!("{}/{name}", path(version)));
     let mut params = ListParams::default().limit(PAGE_SIZE);
     if (version, kind) == ("v1", "Secret") {
-        params = params.fields("type=kubernetes.io/tls");
+        params = params.fields(crate::decode::SECRET_SELECTOR);
     }
     loop {
         let request = collection.list(&params).map_err(Error::BuildRequest)?;

@@ -23,8 +23,8 @@ use crate::decode::{
     AdminPolicyObject, AlphaPolicyObject, BackendTlsPolicyObject, BaselinePolicyObject,
     ClassObject, ClusterPolicyObject, ConfigMapObject, GatewayClassObject, GatewayObject,
     GrantObject, GrpcRouteObject, HttpRouteObject, IngressObject, ListenerSetObject,
-    NamespaceObject, NodeObject, PodObject, PolicyObject, SecretObject, ServiceObject, SliceObject,
-    TcpRouteObject, TlsRouteObject, UdpRouteObject,
+    NamespaceObject, NodeObject, PodObject, PolicyObject, SECRET_SELECTOR, SecretObject,
+    ServiceObject, SliceObject, TcpRouteObject, TlsRouteObject, UdpRouteObject,
 };
 use crate::state::ClusterState;
 use crate::status::desired::DesiredStatus;
@@ -38,8 +38,6 @@ use crate::store::ObjectStore;
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay before publishing a change, so that related watch events are published together.
 const DEBOUNCE: Duration = Duration::from_millis(3);
-/// The field selector for TLS Secrets.
-const TLS_SECRET_SELECTOR: &str = "type=kubernetes.io/tls";
 /// The delay before retrying after the credentials could not be loaded.
 const CREDENTIALS_RETRY: Duration = Duration::from_secs(5);
 /// The problem that a node reports if it started from a cache without network policies and cannot
@@ -198,7 +196,7 @@ async fn watch_web(
     tokio::join!(
         watcher.all::<ClassObject>(None),
         watcher.within::<IngressObject>(namespaces, None),
-        watcher.within::<SecretObject>(namespaces, Some(TLS_SECRET_SELECTOR)),
+        watcher.within::<SecretObject>(namespaces, Some(SECRET_SELECTOR)),
         watcher.within::<ConfigMapObject>(namespaces, None),
         watcher.all::<GatewayClassObject>(None),
         watcher.within::<GatewayObject>(namespaces, None),

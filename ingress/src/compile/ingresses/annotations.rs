@@ -197,7 +197,7 @@ fn entry_points(value: &str) -> AnnotationMeaning {
 }
 
 /// Splits a list at commas and white space.
-fn items(value: &str) -> impl Iterator<Item = &str> {
+pub(super) fn items(value: &str) -> impl Iterator<Item = &str> {
     let items = value.split(|it: char| it == ',' || it.is_whitespace());
     items.filter(|it| !it.is_empty())
 }

@@ -2,6 +2,9 @@
 //! share.
 
 mod annotations;
+mod canaries;
+mod nginx;
+mod paths;
 mod protections;
 mod shared_hosts;
 #[cfg(test)]
@@ -13,13 +16,14 @@ use std::sync::Arc;
 
 use viaduct_model::{Cluster, Ingress, IngressTls, ObjectName, ObjectRef, PathRule, Problem};
 
+use self::nginx::NginxAnnotations;
+pub(super) use self::nginx::RateLimitStates;
+use self::paths::Neighbours;
 use self::shared_hosts::HostWideDenials;
 use super::{CONTROLLER, Compilation, RequiredProtocol};
-use crate::action::{RuleAction, TrafficSplit};
+use crate::backend::ServiceBackend;
 use crate::hosts::HostMap;
-use crate::request;
-use crate::restrictions::Restrictions;
-use crate::table::{ListenPort, ListenerProtocol, ListenerRoutes, RoutingRule, ServerCertificate};
+use crate::table::{ListenPort, ListenerProtocol, ListenerRoutes, ServerCertificate};
 
 /// Returns whether an Ingress belongs to an IngressClass that this controller implements.
 pub(crate) fn is_ours(cluster: &Cluster, ingress: &Ingress) -> bool {
@@ -39,6 +43,7 @@ struct IngressSource<'a> {
     /// The Ingress's name, in the form `namespace/name`.
     name: Arc<str>,
     ingress: &'a Ingress,
+    nginx: NginxAnnotations<'a>,
 }
 
 /// The TLS configuration of all Ingresses.
@@ -53,12 +58,13 @@ struct TlsHosts {
 }
 
 impl<'a> IngressSource<'a> {
-    fn new(name: &ObjectName, ingress: &'a Ingress) -> Self {
+    fn new(name: &ObjectName, ingress: &'a Ingress, nginx: NginxAnnotations<'a>) -> Self {
         let object = ObjectRef::new("networking.k8s.io/v1", "Ingress", name.clone());
         Self {
             object: object.with_uid(ingress.uid.clone()),
             name: name.to_string().into(),
             ingress,
+            nginx,
         }
     }
 
@@ -83,6 +89,19 @@ impl<'a> IngressSource<'a> {
         hosts
     }
 
+    /// Returns the paths of the Ingress's rules, each after its field and its host.
+    fn paths(&self) -> impl Iterator<Item = (String, Option<&'a str>, &'a PathRule)> + use<'a> {
+        self.ingress.rules.iter().enumerate().flat_map(|(i, rule)| {
+            rule.paths.iter().enumerate().map(move |(j, path)| {
+                (
+                    format!("spec.rules[{i}].http.paths[{j}]"),
+                    rule.host.as_deref(),
+                    path,
+                )
+            })
+        })
+    }
+
     /// Returns the hosts of a `tls` entry. If the entry lists none, returns the hosts of the
     /// Ingress's rules.
     fn hosts_of(&self, entry: &'a IngressTls) -> BTreeSet<Option<&'a str>> {
@@ -100,7 +119,7 @@ impl<'a> IngressSource<'a> {
 
 impl Compilation<'_> {
     /// Adds the HTTP and HTTPS ports that serve Ingresses to the routing table.
-    pub(super) fn ingresses(&mut self) {
+    pub(super) fn ingresses(&mut self, rate_limits: &mut RateLimitStates) {
         let cluster = self.cluster;
         let ours = cluster.web.ingresses.iter();
         let mut ours: Vec<_> = ours.filter(|(_, it)| is_ours(cluster, it)).collect();
@@ -108,12 +127,19 @@ impl Compilation<'_> {
         ours.sort_by_cached_key(|(name, it)| {
             (annotations::is_canary(&it.annotations), it.created, *name)
         });
-        let sources = ours
-            .into_iter()
-            .map(|(name, it)| IngressSource::new(name, it));
-        let sources: Vec<_> = sources.collect();
+        rate_limits.retain(|name, _| cluster.web.ingresses.contains_key(name));
+        let sources = ours.into_iter().map(|(name, it)| {
+            IngressSource::new(
+                name,
+                it,
+                NginxAnnotations::parse(cluster, (name, it), rate_limits),
+            )
+        });
+        let (canaries, sources): (Vec<_>, Vec<_>) =
+            sources.partition(|it| it.nginx.canary.is_some());
+        let mut neighbours = Neighbours::new(&sources, &canaries);
         let (mut tls, mut listener) = (TlsHosts::default(), ListenerRoutes::default());
-        for source in &sources {
+        for source in sources.iter().chain(&canaries) {
             self.add_tls(source, &mut tls);
         }
         let host_wide = HostWideDenials::from_sources(&sources);
@@ -139,14 +165,26 @@ impl Compilation<'_> {
                 listener.site(Some(host)).namespaces.insert(namespace);
             }
             let restrictions = Arc::new(self.restrictions(source, &tls, &host_wide));
-            self.add_paths(source, &restrictions, &mut listener);
-            self.add_default(source, &restrictions, &hosts, &mut listener);
+            self.add_paths(source, &restrictions, &mut neighbours, &mut listener);
+            self.add_default(
+                source,
+                &restrictions,
+                (&hosts, &mut neighbours),
+                &mut listener,
+            );
             self.output.served.push(Arc::clone(&source.name));
         }
         for source in &sources {
             self.report_foreign_redirects(source, &tls);
             self.report_hidden_wildcards(source, &listener);
         }
+        self.report_canaries(&canaries, &neighbours.canaries);
+        (self.output.served).extend(canaries.iter().map(|it| Arc::clone(&it.name)));
+        let mut client_certificate_hosts = HostMap::<()>::default();
+        for (_, host) in neighbours.client_certificates.keys() {
+            client_certificate_hosts.entry(*host);
+        }
+        let client_certificate_hosts = Arc::new(client_certificate_hosts);
         let mut listeners = HostMap::default();
         *listeners.entry(None) = listener;
         let listeners = Arc::new(listeners);
@@ -162,6 +200,7 @@ impl Compilation<'_> {
                 protocol: speaks,
                 redirect: self.options.redirect,
                 tls_hosts: Arc::clone(&tls_hosts),
+                client_certificate_hosts: Arc::clone(&client_certificate_hosts),
                 listeners: Arc::clone(&listeners),
                 certificates: Arc::clone(&certificates),
             };
@@ -169,118 +208,13 @@ impl Compilation<'_> {
         }
     }
 
-    /// Adds the paths in an Ingress's `spec.rules` to the routing table.
-    fn add_paths(
-        &mut self,
-        source: &IngressSource<'_>,
-        restrictions: &Arc<Restrictions>,
-        to: &mut ListenerRoutes,
-    ) {
-        let rules = source.ingress.rules.iter().enumerate();
-        let paths = rules.flat_map(|(i, rule)| {
-            let paths = rule.paths.iter().enumerate();
-            paths.map(move |(j, path)| (i, j, rule.host.as_deref(), path))
-        });
-        let uses_regex = annotations::uses_regex(&source.ingress.annotations);
-        for (i, j, host, path) in paths {
-            let field = format!("spec.rules[{i}].http.paths[{j}]");
-            let backend = format!("{field}.backend");
-            let Some(action) = self.action(source, &backend, path, restrictions) else {
-                continue;
-            };
-            let rule = |text: &str| {
-                Arc::new(RoutingRule {
-                    source: Arc::clone(&source.name),
-                    path: text.into(),
-                    exact: path.exact,
-                    action: Arc::clone(&action),
-                    ..RoutingRule::default()
-                })
-            };
-            let text = if path.path.is_empty() {
-                "/"
-            } else {
-                &path.path
-            };
-            // Other controllers match such a path as a string: `/admin` covers `/admin.php`.
-            let is_loose = uses_regex || path.implementation_specific;
-            let prefix = regex_prefix(text).or(is_loose.then_some(text));
-            if let Some(prefix) = prefix.filter(|_| restrictions.denied_by().is_some()) {
-                to.site(host).deny_prefix(prefix, rule(text));
-            }
-            let Ok(normalised) = request::normalize_path(text.as_bytes()) else {
-                self.output.problems.push(source.problem(
-                    format!("{field}.path"),
-                    format!("no request can match the path {text:?}"),
-                    "the path is ignored",
-                    "start it with a slash, and remove `.` and `..` segments",
-                ));
-                continue;
-            };
-            if let Err(other) = to.site(host).try_add(rule(&normalised)) {
-                let (host, other) = (host.unwrap_or("*"), &other.source);
-                self.output.problems.push(source.problem(
-                    field,
-                    format!("Ingress {other} already serves host {host:?} and path {text:?}"),
-                    "the path is ignored",
-                    "remove one of the two paths",
-                ));
-            }
-        }
-    }
-
-    /// Makes an Ingress's `spec.defaultBackend` the default backend for each host in `hosts`, and
-    /// also for the hosts that have no routing rules.
-    fn add_default(
-        &mut self,
-        source: &IngressSource<'_>,
-        restrictions: &Arc<Restrictions>,
-        hosts: &BTreeSet<&str>,
-        to: &mut ListenerRoutes,
-    ) {
-        const FIELD: &str = "spec.defaultBackend";
-        let default = source.ingress.default.as_ref();
-        let Some(action) = default.and_then(|it| self.action(source, FIELD, it, restrictions))
-        else {
-            return;
-        };
-        let rule = Arc::new(RoutingRule {
-            source: Arc::clone(&source.name),
-            action,
-            ..RoutingRule::default()
-        });
-        let mut claim = |slot: &mut Option<Arc<RoutingRule>>, hosts: &str| {
-            let first = &slot.get_or_insert_with(|| Arc::clone(&rule)).source;
-            if *first != source.name {
-                self.output.problems.push(source.problem(
-                    FIELD,
-                    format!("Ingress {first} already sets the default backend for {hosts}"),
-                    "this one is not used there",
-                    "remove one of the two default backends",
-                ));
-            }
-        };
-        for host in hosts {
-            claim(&mut to.site(Some(host)).default, &format!("{host:?}"));
-        }
-        if hosts.is_empty() || to.default.is_none() {
-            claim(&mut to.default, "hosts without rules");
-        }
-    }
-
-    /// Returns the action for one path of an Ingress. Returns `None` if the path is ignored, in
-    /// which case requests for the path fall through to other rules.
-    fn action(
+    /// Resolves the backend of a path. Returns `None` if it is not a Service port.
+    fn backend(
         &mut self,
         source: &IngressSource<'_>,
         field: &str,
         path: &PathRule,
-        restrictions: &Arc<Restrictions>,
-    ) -> Option<Arc<RuleAction>> {
-        let mut action = RuleAction {
-            restrictions: Arc::clone(restrictions),
-            ..RuleAction::default()
-        };
+    ) -> Option<Arc<ServiceBackend>> {
         let Some(target) = &path.to else {
             self.output.problems.push(source.problem(
                 field,
@@ -288,7 +222,7 @@ impl Compilation<'_> {
                 "it is ignored",
                 "set service.name and service.port",
             ));
-            return restrictions.denied_by().map(|_| Arc::new(action));
+            return None;
         };
         let service = ObjectName {
             namespace: Arc::clone(&source.object.name.namespace),
@@ -302,22 +236,6 @@ impl Compilation<'_> {
             let problem = source.problem(field, cause, "its requests get 503", fix);
             self.output.problems.push(problem);
         }
-        action.backends = TrafficSplit::single(backend);
-        Some(Arc::new(action))
+        Some(backend)
     }
-}
-
-/// If `path` looks like a regular expression, returns the literal prefix that every matching path
-/// starts with.
-fn regex_prefix(path: &str) -> Option<&str> {
-    let (literal, rest) = path.split_at(path.find(['(', '[', '{', '*', '+', '?', '|', '$', '\\'])?);
-    if rest.starts_with('|') {
-        return Some("");
-    }
-    let mut literal = literal.chars();
-    if rest.starts_with(['{', '*', '+', '?']) {
-        // The quantifier applies to the last character.
-        literal.next_back();
-    }
-    Some(literal.as_str())
 }

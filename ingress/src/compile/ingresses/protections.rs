@@ -6,6 +6,7 @@ use std::sync::Arc;
 use viaduct_model::Problem;
 
 use super::annotations::{ACCEPT, AnnotationMeaning, accepted, classify, is_accepted};
+use super::nginx::Outcome;
 use super::shared_hosts::HostWideDenials;
 use super::{IngressSource, TlsHosts};
 use crate::compile::Compilation;
@@ -25,7 +26,9 @@ impl Compilation<'_> {
         let mut restrictions = Restrictions {
             denials: Vec::new(),
             denied_hosts: self.denied_hosts(source, host_wide),
-            tls_for_any_host: source.wants_tls_for_any_host(),
+            tls_for_any_host: source.wants_tls_for_any_host()
+                || source.nginx.https_redirect == Some(true),
+            keeps_plain_http: source.nginx.https_redirect == Some(false),
         };
         let is_listed = |host: Option<&str>| {
             let host = host.unwrap_or_default().to_ascii_lowercase();
@@ -39,14 +42,28 @@ impl Compilation<'_> {
             let problem = |cause: &str, effect: &str, fix: &str| -> Problem {
                 source.problem(format!("metadata.annotations[{shown}]"), cause, effect, fix)
             };
+            match source.nginx.outcomes.get(key) {
+                None => {}
+                Some(Outcome::Implemented) => continue,
+                Some(Outcome::Ignored(cause)) => {
+                    self.report_ignored(source, key, cause);
+                    continue;
+                }
+                Some(Outcome::Denies(cause)) => {
+                    denials
+                        .entry(DenialScope::All)
+                        .or_insert_with(|| key.as_str().into());
+                    let fix = format!(
+                        "correct the annotation; or accept the risk by listing it in the annotation {ACCEPT}"
+                    );
+                    (self.output.problems).push(problem(cause, "the Ingress returns 503", &fix));
+                    continue;
+                }
+            }
             let scope = match classify(key, annotations) {
                 AnnotationMeaning::Irrelevant => continue,
                 AnnotationMeaning::Ignored => {
-                    self.output.warnings.push(problem(
-                        "Viaduct does not implement this annotation",
-                        "it is ignored",
-                        "remove it; docs/migrate.md lists the equivalents",
-                    ));
+                    self.report_ignored(source, key, "Viaduct does not implement this annotation");
                     continue;
                 }
                 AnnotationMeaning::Restricts(scope) => scope,
@@ -77,6 +94,16 @@ impl Compilation<'_> {
         }
         restrictions.denials.extend(denials);
         restrictions
+    }
+
+    /// Warns that the annotation `key` has no effect.
+    pub(super) fn report_ignored(&mut self, source: &IngressSource<'_>, key: &str, cause: &str) {
+        self.output.warnings.push(source.problem(
+            format!("metadata.annotations[{}]", key.escape_debug()),
+            cause,
+            "it is ignored",
+            "correct or remove it; docs/ingress-nginx.md lists the supported annotations",
+        ));
     }
 }
 

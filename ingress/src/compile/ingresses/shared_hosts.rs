@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::annotations::{
     ACCEPT, AnnotationMeaning, accepted, classify, is_accepted, is_host_wide,
 };
+use super::nginx::Outcome;
 use super::{IngressSource, TlsHosts};
 use crate::compile::Compilation;
 use crate::hosts::HostMap;
@@ -26,6 +27,7 @@ impl<'a> HostWideDenials<'a> {
             let accepted = accepted(all);
             let Some(key) = all.keys().find(|key| {
                 is_host_wide(key)
+                    && source.nginx.outcomes.get(*key) != Some(&Outcome::Implemented)
                     && classify(key, all) == AnnotationMeaning::Restricts(DenialScope::All)
                     && !is_accepted(key, &accepted)
             }) else {

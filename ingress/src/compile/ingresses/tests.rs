@@ -2,14 +2,14 @@ use http::{HeaderMap, Method};
 use serde_json::{Value, json};
 use viaduct_model::Cluster;
 
-use super::regex_prefix;
+use super::paths::regex_prefix;
 use crate::compile::tests::options;
 use crate::compile::{Compiled, TableCompiler};
 use crate::restrictions::{RequestOrigin, RequestVerdict};
 use crate::table::RequestView;
 use crate::{IngressProxy, ProxyOptions};
 
-const AUTH: &str = "nginx.ingress.kubernetes.io/auth-url";
+const AUTH: &str = "haproxy.org/auth-url";
 const ACCEPT: &str = "viaduct/accept-unenforced";
 const CHALLENGE: &str = "/.well-known/acme-challenge/token";
 
@@ -202,7 +202,7 @@ fn the_owner_accepts_the_risk_of_the_listed_annotations() {
 
 #[test]
 fn an_ipv4_allowlist_of_everyone_denies_only_ipv6() {
-    let key = "nginx.ingress.kubernetes.io/whitelist-source-range";
+    let key = "haproxy.org/allow-list";
     let compiled = compile(&[annotated(ingress("shop/a", &["a/"]), key, "0.0.0.0/0")]);
     let outcomes = [false, true].map(|is_ipv6| outcome(&compiled, "a/", is_ipv6));
     assert_eq!(outcomes, ["shop/a", "503"]);
@@ -212,7 +212,7 @@ fn an_ipv4_allowlist_of_everyone_denies_only_ipv6() {
 fn an_annotation_that_requires_https_denies_what_is_not_redirected() {
     for (name, has_tls, redirect, expected) in [
         ("force-ssl-redirect", true, true, "308"),
-        ("force-ssl-redirect", false, true, "503"),
+        ("force-ssl-redirect", false, true, "308"),
         ("force-ssl-redirect", true, false, "503"),
         ("ssl-redirect", true, true, "308"),
         ("ssl-redirect", false, true, "shop/a"),

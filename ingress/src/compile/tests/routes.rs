@@ -13,7 +13,7 @@ fn unsupported_rules_do_not_fall_through() {
     );
     let mixed = format!(
         "parentRefs: [{{name: edge}}], rules: [{{{backend}}}, \
-         {{matches: [{{path: {{type: RegularExpression, value: '/a.*'}}}}, {{path: {{value: /half}}}}], {backend}}}]"
+         {{matches: [{{path: {{type: RegularExpression, value: '/a(?!b)'}}}}, {{path: {{value: /half}}}}], {backend}}}]"
     );
     let objects = gateway("edge", "{name: http, port: 80, protocol: HTTP}")
         + SERVICE

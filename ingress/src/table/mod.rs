@@ -1,5 +1,6 @@
 //! The routing table. It is immutable, and is rebuilt whenever the cluster's objects change.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -12,6 +13,7 @@ use viaduct_api::ingress::RouteReport;
 use crate::action::RuleAction;
 use crate::hosts::HostMap;
 use crate::leaf::LeafCertificate;
+use crate::pattern::{Pattern, ValuePattern};
 use crate::request;
 use crate::restrictions::{HostTls, RequestOrigin, RequestVerdict};
 
@@ -39,6 +41,8 @@ pub(crate) struct ListenPort {
     pub(crate) redirect: bool,
     /// The hosts that Ingresses list under `tls`, with or without a certificate.
     pub(crate) tls_hosts: Arc<HostMap<()>>,
+    /// The hosts whose clients are asked for a certificate.
+    pub(crate) client_certificate_hosts: Arc<HostMap<()>>,
     /// The listeners, by host pattern. A request goes only to the listener with the most specific
     /// pattern that matches its host.
     pub(crate) listeners: Arc<HostMap<ListenerRoutes>>,
@@ -97,6 +101,8 @@ pub(crate) struct VirtualHost {
     exact: HashMap<Box<str>, Vec<Arc<RoutingRule>>>,
     /// The prefix rules, keyed by path without its trailing slash.
     prefixes: HashMap<Box<str>, Vec<Arc<RoutingRule>>>,
+    /// The rules with a regular expression, longest first.
+    regexes: Vec<Arc<RoutingRule>>,
     /// The largest number of slashes in a key of `prefixes`.
     max_depth: usize,
     /// The namespaces in which an Ingress names this host. If the set is not empty, only rules from
@@ -104,21 +110,22 @@ pub(crate) struct VirtualHost {
     pub(crate) namespaces: BTreeSet<Arc<str>>,
     /// The default backend of the Ingresses that name this host.
     pub(crate) default: Option<Arc<RoutingRule>>,
-    /// Rules that deny every request whose path starts with the prefix stored next to the rule.
-    /// They are used for the paths that other ingress controllers would interpret as regular
-    /// expressions or string prefixes.
-    denied_prefixes: Vec<(Box<str>, Arc<RoutingRule>)>,
-    has_denied_rules: bool,
+    /// Protected rules that match every path that starts with the prefix stored next to the rule.
+    /// They are used for the paths that other ingress controllers would match more widely.
+    protected_prefixes: Vec<(Box<str>, Arc<RoutingRule>)>,
+    has_protected_rules: bool,
 }
 
 /// A routing rule: a request match and the action for matching requests.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RoutingRule {
     /// The object that defines the rule: `namespace/name` for an Ingress, `Kind namespace/name` for
     /// a route.
     pub(crate) source: Arc<str>,
     pub(crate) path: Box<str>,
     pub(crate) exact: bool,
+    /// The compiled `path`, if it is a regular expression.
+    pub(crate) regex: Option<Pattern>,
     pub(crate) conditions: MatchConditions,
     pub(crate) action: Arc<RuleAction>,
 }
@@ -127,9 +134,9 @@ pub(crate) struct RoutingRule {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MatchConditions {
     pub(crate) method: Option<Method>,
-    pub(crate) headers: Vec<(HeaderName, String)>,
+    pub(crate) headers: Vec<(HeaderName, ValuePattern)>,
     /// Query parameters, as name and value.
-    pub(crate) parameters: Vec<(String, String)>,
+    pub(crate) parameters: Vec<(String, ValuePattern)>,
 }
 
 /// The parts of a request that rules match on.
@@ -239,6 +246,20 @@ impl RoutingRule {
         self.source.split('/').next().unwrap_or_default()
     }
 
+    pub(crate) fn is_protected(&self) -> bool {
+        self.action.is_protected()
+    }
+
+    /// Returns the number of regular expressions in the rule's match.
+    pub(crate) fn regex_count(&self) -> usize {
+        let headers = self.conditions.headers.iter().map(|it| &it.1);
+        let values = headers.chain(self.conditions.parameters.iter().map(|it| &it.1));
+        values
+            .filter(|it| matches!(it, ValuePattern::Regex(_)))
+            .count()
+            + usize::from(self.regex.is_some())
+    }
+
     fn denied_by(&self) -> Option<&str> {
         self.action.restrictions.denied_by()
     }
@@ -272,12 +293,12 @@ impl MatchConditions {
     }
 
     fn matches(&self, request_view: &RequestView<'_>) -> bool {
-        let has = |(name, value): &(HeaderName, String)| {
+        let has = |(name, value): &(HeaderName, ValuePattern)| {
             let mut values = request_view.headers.get_all(name).iter();
-            values.any(|it| it.as_bytes() == value.as_bytes())
+            values.any(|it| value.matches(it.as_bytes()))
         };
-        let has_parameter = |(name, value): &(String, String)| {
-            request::parameter(request_view.query, name).is_some_and(|it| it == value.as_bytes())
+        let has_parameter = |(name, value): &(String, ValuePattern)| {
+            request::parameter(request_view.query, name).is_some_and(|it| value.matches(&it))
         };
         (self.method.as_ref()).is_none_or(|method| method == request_view.method)
             && self.headers.iter().all(has)
@@ -299,24 +320,29 @@ impl fmt::Display for MatchConditions {
 impl VirtualHost {
     fn rules(&self) -> impl Iterator<Item = &Arc<RoutingRule>> {
         let paths = self.exact.values().chain(self.prefixes.values());
-        paths.flatten().chain(&self.default)
+        paths.flatten().chain(&self.regexes).chain(&self.default)
     }
 
     pub(crate) fn has_paths(&self) -> bool {
-        !self.exact.is_empty() || !self.prefixes.is_empty()
+        !self.exact.is_empty() || !self.prefixes.is_empty() || !self.regexes.is_empty()
     }
 
-    /// Adds the deny rule `rule` for all request paths that start with `prefix`. The prefix is
+    /// Adds the protected `rule` for all request paths that start with `prefix`. The prefix is
     /// compared case-insensitively.
-    pub(crate) fn deny_prefix(&mut self, prefix: &str, rule: Arc<RoutingRule>) {
+    pub(crate) fn protect_prefix(&mut self, prefix: &str, rule: Arc<RoutingRule>) {
         let prefix = request::normalize_path(prefix.as_bytes()).unwrap_or_default();
-        self.has_denied_rules = true;
-        self.denied_prefixes.push(((*prefix).into(), rule));
+        self.has_protected_rules = true;
+        self.protected_prefixes.push(((*prefix).into(), rule));
     }
 
     /// Inserts a rule in order of precedence. Among equal rules, the first one added wins.
     pub(crate) fn add(&mut self, rule: Arc<RoutingRule>) {
-        self.has_denied_rules |= rule.denied_by().is_some();
+        self.has_protected_rules |= rule.is_protected();
+        if rule.regex.is_some() {
+            let rank = |it: &RoutingRule| (Reverse(it.path.len()), it.conditions.rank());
+            let index = self.regexes.partition_point(|it| rank(it) <= rank(&rule));
+            return self.regexes.insert(index, rule);
+        }
         let rules = self.rules_for_path(&rule);
         let rank = rule.conditions.rank();
         let index = rules.partition_point(|it| it.conditions.rank() <= rank);
@@ -328,7 +354,16 @@ impl VirtualHost {
     /// # Errors
     /// Returns the existing rule.
     pub(crate) fn try_add(&mut self, rule: Arc<RoutingRule>) -> Result<(), Arc<RoutingRule>> {
-        if let [known, ..] = &self.rules_for_path(&rule)[..] {
+        let plain = if rule.exact {
+            self.exact.get(&rule.path)
+        } else {
+            self.prefixes.get(rule.path.trim_end_matches('/'))
+        };
+        let regex = self
+            .regexes
+            .iter()
+            .find(|it| !rule.exact && it.path == rule.path);
+        if let Some(known) = plain.and_then(|it| it.first()).or(regex) {
             Err(Arc::clone(known))
         } else {
             self.add(rule);
@@ -346,34 +381,63 @@ impl VirtualHost {
         self.prefixes.entry(path.into()).or_default()
     }
 
-    /// Returns the rule that matches a request. Rules that deny requests are matched more broadly
-    /// than other rules: they cover every path that ingress-nginx would match. Otherwise a request
-    /// could bypass a deny rule through a less specific rule that routes to the same backend.
+    /// Returns the rule that matches a request. Protected rules are matched more broadly than
+    /// others: they cover every path that ingress-nginx would match. Otherwise a request could
+    /// bypass the protection through a less specific rule that routes to the same backend.
     fn find(
         &self,
         request_view: &RequestView<'_>,
         applies: &impl Fn(&RoutingRule) -> bool,
     ) -> Option<&Arc<RoutingRule>> {
-        let found = self.longest_match(request_view, applies);
-        if !self.has_denied_rules {
+        let mut found = self.best_match(request_view, applies);
+        if !self.has_protected_rules {
             return found;
         }
-        let decoded = request_view.path.replace("%2F", "/");
-        let path = request::normalize_path(decoded.as_bytes()).unwrap_or(request_view.path.into());
-        let decoded = RequestView {
-            path: &path,
-            ..*request_view
-        };
-        let by_path = self.longest_match(&decoded, applies);
-        let by_prefix = self.denied_prefixes.iter().find(|(prefix, rule)| {
+        let decoded = request::decode_reserved(request_view.path);
+        let mut path = Cow::Borrowed(request_view.path);
+        if decoded != path {
+            path = request::normalize_path(decoded.as_bytes()).unwrap_or(path);
+            let decoded = RequestView {
+                path: &path,
+                ..*request_view
+            };
+            found = self
+                .best_match(&decoded, applies)
+                .filter(|it| it.is_protected())
+                .or(found);
+        }
+        let by_prefix = self.protected_prefixes.iter().filter(|(prefix, rule)| {
             let start = path.get(..prefix.len());
             start.is_some_and(|it| it.eq_ignore_ascii_case(prefix))
                 && applies(rule)
                 && found.is_none_or(|it| !it.exact && it.path.len() < rule.path.len())
         });
-        (by_path.filter(|it| it.denied_by().is_some()))
-            .or(by_prefix.map(|(_, rule)| rule))
+        by_prefix
+            .map(|(_, rule)| rule)
+            .min_by_key(|it| Reverse(it.path.len()))
             .or(found)
+    }
+
+    /// Returns the exact match, or else the longest matching prefix or regular expression.
+    fn best_match(
+        &self,
+        request_view: &RequestView<'_>,
+        applies: &impl Fn(&RoutingRule) -> bool,
+    ) -> Option<&Arc<RoutingRule>> {
+        let plain = self.longest_match(request_view, applies);
+        let mut longer = self
+            .regexes
+            .iter()
+            .take_while(|rule| plain.is_none_or(|it| !it.exact && it.path.len() < rule.path.len()));
+        let by_regex = longer.find(|rule| {
+            applies(rule)
+                && rule.conditions.matches(request_view)
+                && rule
+                    .regex
+                    .as_ref()
+                    .is_some_and(|it| it.is_match(request_view.path))
+        });
+        by_regex.or(plain)
     }
 
     /// Returns the rule that matches the request's path exactly. If there is none, returns the rule
@@ -413,131 +477,4 @@ fn first_match<'a>(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn site(paths: &[(&str, bool)]) -> VirtualHost {
-        let mut site = VirtualHost::default();
-        for (path, exact) in paths {
-            let rule = RoutingRule {
-                path: (*path).into(),
-                exact: *exact,
-                ..RoutingRule::default()
-            };
-            site.try_add(Arc::new(rule)).expect("it is new");
-        }
-        site
-    }
-
-    fn get_request<'a>(path: &'a str, headers: &'a HeaderMap) -> RequestView<'a> {
-        RequestView {
-            host: "",
-            path,
-            query: b"",
-            method: &Method::GET,
-            headers,
-        }
-    }
-
-    fn find<'a>(site: &'a VirtualHost, path: &str) -> Option<&'a RoutingRule> {
-        site.find(&get_request(path, &HeaderMap::new()), &|_| true)
-            .map(|it| &**it)
-    }
-
-    /// Checks that paths match as in the examples of the Kubernetes documentation on Ingress path
-    /// types.
-    #[test]
-    fn paths_match_as_documented() {
-        for (path, exact, request, matches) in [
-            ("/", false, "/a/b", true),
-            ("/foo", true, "/foo", true),
-            ("/foo", true, "/bar", false),
-            ("/foo", true, "/foo/", false),
-            ("/foo/", true, "/foo", false),
-            ("/foo", false, "/foo/", true),
-            ("/foo/", false, "/foo", true),
-            ("/foo/", false, "/foo/", true),
-            ("/aaa/bb", false, "/aaa/bbb", false),
-            ("/aaa/bbb", false, "/aaa/bbb", true),
-            ("/aaa/bbb/", false, "/aaa/bbb", true),
-            ("/aaa/bbb", false, "/aaa/bbb/", true),
-            ("/aaa/bbb", false, "/aaa/bbb/ccc", true),
-            ("/aaa/bbb", false, "/aaa/bbbxyz", false),
-        ] {
-            let found = find(&site(&[(path, exact)]), request).is_some();
-            assert_eq!(found, matches, "{path} exact={exact}: {request}");
-        }
-    }
-
-    #[test]
-    fn the_most_specific_path_wins() {
-        let site = site(&[
-            ("/", false),
-            ("/aaa", false),
-            ("/aaa/b", false),
-            ("/aaa", true),
-        ]);
-        let find = |path| find(&site, path).expect("a rule");
-        for (request, path) in [
-            ("/aaa/b/c/d/e", "/aaa/b"),
-            ("/aaa/c", "/aaa"),
-            ("/ccc", "/"),
-            ("/", "/"),
-        ] {
-            assert_eq!(&*find(request).path, path, "{request}");
-        }
-        assert!(find("/aaa").exact);
-        let long = "/aaa".repeat(1 << 20);
-        assert_eq!(&*find(&long).path, "/aaa");
-    }
-
-    #[test]
-    fn precedence_is_by_path_then_by_conditions() {
-        let mut site = VirtualHost::default();
-        let with = |path: &str, method: Option<Method>, headers: &[(&'static str, &str)]| {
-            let headers = headers.iter();
-            let headers =
-                headers.map(|(name, value)| (HeaderName::from_static(name), (*value).to_owned()));
-            Arc::new(RoutingRule {
-                path: path.into(),
-                conditions: MatchConditions {
-                    method,
-                    headers: headers.collect(),
-                    parameters: Vec::new(),
-                },
-                ..RoutingRule::default()
-            })
-        };
-        let (one, two) = (("version", "one"), ("color", "red"));
-        for rule in [
-            with("/", None, &[]),
-            with("/", None, &[one]),
-            with("/", None, &[one, two]),
-            with("/", Some(Method::GET), &[]),
-            with("/long", None, &[two]),
-        ] {
-            site.add(rule);
-        }
-        let find = |path, method: Method, names: &[&'static str]| {
-            let all = [("version", "one"), ("color", "red")];
-            let all = all.iter().filter(|(name, _)| names.contains(name));
-            let pair = |(name, value): &(&'static str, &'static str)| {
-                let value = http::HeaderValue::from_static(value);
-                (HeaderName::from_static(name), value)
-            };
-            let headers: HeaderMap = all.map(pair).collect();
-            let asked = RequestView {
-                method: &method,
-                ..get_request(path, &headers)
-            };
-            let rule = site.find(&asked, &|_| true).expect("a rule");
-            format!("{} {}", rule.path, rule.conditions)
-        };
-        let both = ["version", "color"];
-        assert_eq!(find("/", Method::GET, &both), "/ GET");
-        assert_eq!(find("/", Method::PUT, &both), "/ version: one, color: red");
-        assert_eq!(find("/", Method::PUT, &["version"]), "/ version: one");
-        assert_eq!(find("/long/a", Method::GET, &both), "/long color: red");
-        assert_eq!(find("/long/a", Method::PUT, &[]), "/ ");
-    }
-}
+mod tests;

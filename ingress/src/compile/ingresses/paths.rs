@@ -1,0 +1,311 @@
+//! Compiles the paths and the default backend of an Ingress into routing rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use viaduct_model::PathRule;
+
+use super::canaries::Canaries;
+use super::{IngressSource, annotations};
+use crate::action::{RuleAction, TrafficSplit};
+use crate::annotated::client_certificates::ClientCertificatePolicy;
+use crate::compile::Compilation;
+use crate::pattern::Pattern;
+use crate::request;
+use crate::restrictions::{DenialScope, Restrictions};
+use crate::table::{ListenerRoutes, RoutingRule, VirtualHost};
+
+/// A namespace and a host.
+type HostKey<'a> = (&'a str, Option<&'a str>);
+
+/// The effects of Ingresses on the paths of other Ingresses in their namespace.
+pub(super) struct Neighbours<'a> {
+    pub(super) canaries: Canaries<'a>,
+    /// The hosts whose paths are regular expressions.
+    regex_hosts: BTreeSet<HostKey<'a>>,
+    pub(super) client_certificates: BTreeMap<HostKey<'a>, &'a Arc<ClientCertificatePolicy>>,
+}
+
+impl<'a> Neighbours<'a> {
+    pub(super) fn new(sources: &'a [IngressSource<'a>], canaries: &'a [IngressSource<'a>]) -> Self {
+        let (mut regex_hosts, mut client_certificates) = (BTreeSet::new(), BTreeMap::new());
+        for source in sources.iter().filter(|it| !it.nginx.outcomes.is_empty()) {
+            let namespace = &*source.object.name.namespace;
+            let paths = source
+                .paths()
+                .filter(|it| source.nginx.is_regex(text_of(it.2)));
+            regex_hosts.extend(paths.map(|(_, host, _)| (namespace, host)));
+            if let Some(policy) = &source.nginx.client_certificates {
+                for host in source.hosts() {
+                    client_certificates
+                        .entry((namespace, host))
+                        .or_insert(policy);
+                }
+            }
+        }
+        Self {
+            canaries: Canaries::new(canaries),
+            regex_hosts,
+            client_certificates,
+        }
+    }
+
+    /// Returns the client certificate policy of the first of `hosts` that has one.
+    pub(super) fn policy_of<'h>(
+        &self,
+        source: &IngressSource<'_>,
+        hosts: impl IntoIterator<Item = Option<&'h str>>,
+    ) -> Option<Arc<ClientCertificatePolicy>> {
+        let (namespace, all) = (&*source.object.name.namespace, &self.client_certificates);
+        hosts
+            .into_iter()
+            .find_map(|host| all.get(&(namespace, host)).map(|it| Arc::clone(it)))
+    }
+}
+
+fn text_of(path: &PathRule) -> &str {
+    if path.path.is_empty() {
+        "/"
+    } else {
+        &path.path
+    }
+}
+
+/// Returns the action of `path` without its backends. `of_host` is the client certificate policy of
+/// the path's host.
+fn new_action(
+    source: &IngressSource<'_>,
+    path: &str,
+    restrictions: &Arc<Restrictions>,
+    of_host: Option<Arc<ClientCertificatePolicy>>,
+) -> RuleAction {
+    let is_annotated = of_host.is_some() || !source.nginx.outcomes.is_empty();
+    let annotated = is_annotated.then(|| {
+        let mut rule = Box::new(source.nginx.rule(path));
+        rule.client_certificates = rule.client_certificates.take().or(of_host);
+        rule
+    });
+    RuleAction {
+        restrictions: Arc::clone(restrictions),
+        cors: source.nginx.cors.clone(),
+        annotated,
+        ..RuleAction::default()
+    }
+}
+
+impl Compilation<'_> {
+    /// Adds the paths in an Ingress's `spec.rules` to the routing table.
+    pub(super) fn add_paths<'a>(
+        &mut self,
+        source: &'a IngressSource<'a>,
+        restrictions: &Arc<Restrictions>,
+        neighbours: &mut Neighbours<'a>,
+        to: &mut ListenerRoutes,
+    ) {
+        let namespace = &*source.object.name.namespace;
+        for (field, host, path) in source.paths() {
+            let text = text_of(path);
+            let mut action = new_action(
+                source,
+                text,
+                restrictions,
+                neighbours.policy_of(source, [host]),
+            );
+            if !self.set_backend(source, &format!("{field}.backend"), path, &mut action) {
+                continue;
+            }
+            self.add_canary(&mut neighbours.canaries, (source, host, path), &mut action);
+            let is_regex_host = neighbours.regex_hosts.contains(&(namespace, host));
+            let is_regex = source.nginx.is_regex(text) || (is_regex_host && !path.exact);
+            let rule = RoutingRule {
+                source: Arc::clone(&source.name),
+                path: text.into(),
+                exact: path.exact && !is_regex,
+                action: Arc::new(action),
+                ..RoutingRule::default()
+            };
+            // Other controllers match such a path as a string: `/admin` covers `/admin.php`.
+            let is_loose = is_regex_host
+                || path.implementation_specific
+                || annotations::uses_regex(&source.ingress.annotations);
+            let prefix = if restrictions.denied_by().is_some() {
+                regex_prefix(text).or(is_loose.then_some(text))
+            } else {
+                (is_loose && !is_regex && rule.is_protected()).then_some(text)
+            };
+            if let Some(prefix) = prefix {
+                to.site(host).protect_prefix(prefix, Arc::new(rule.clone()));
+            }
+            let Some(rule) = self.with_match(source, &field, (rule, is_regex), to.site(host))
+            else {
+                continue;
+            };
+            if let Err(other) = to.site(host).try_add(Arc::new(rule)) {
+                let (host, other) = (host.unwrap_or("*"), &other.source);
+                self.output.problems.push(source.problem(
+                    field,
+                    format!("Ingress {other} already serves host {host:?} and path {text:?}"),
+                    "the path is ignored",
+                    "remove one of the two paths",
+                ));
+            }
+        }
+        self.add_app_root(source, restrictions, to);
+    }
+
+    /// Compiles or normalizes the path of `rule`. Returns `None` if the path is invalid.
+    fn with_match(
+        &mut self,
+        source: &IngressSource<'_>,
+        field: &str,
+        (mut rule, is_regex): (RoutingRule, bool),
+        site: &mut VirtualHost,
+    ) -> Option<RoutingRule> {
+        let (text, mut effect) = (rule.path.clone(), "the path is ignored");
+        let (cause, fix) = if is_regex {
+            match Pattern::start(&text) {
+                Ok(regex) => {
+                    return Some(RoutingRule {
+                        regex: Some(regex),
+                        ..rule
+                    });
+                }
+                Err(cause) => (
+                    cause,
+                    "use RE2 syntax, without look-around or backreferences",
+                ),
+            }
+        } else if let Ok(path) = request::normalize_path(text.as_bytes()) {
+            return Some(RoutingRule {
+                path: (*path).into(),
+                ..rule
+            });
+        } else {
+            let fix = "start it with a slash, and remove `.` and `..` segments";
+            (format!("no request can match the path {text:?}"), fix)
+        };
+        if is_regex && rule.is_protected() {
+            // Its requests must not reach a wider rule.
+            effect = "requests that start like the path get 503";
+            let denials = vec![(
+                DenialScope::All,
+                "nginx.ingress.kubernetes.io/use-regex".into(),
+            )];
+            rule.action = Arc::new(RuleAction {
+                restrictions: Arc::new(Restrictions {
+                    denials,
+                    ..Restrictions::default()
+                }),
+                ..RuleAction::default()
+            });
+            site.protect_prefix(regex_prefix(&text).unwrap_or(&text), Arc::new(rule));
+        }
+        (self.output.problems).push(source.problem(format!("{field}.path"), cause, effect, fix));
+        None
+    }
+
+    /// Adds a rule that redirects the path `/` of each host to the `app-root`.
+    fn add_app_root(
+        &mut self,
+        source: &IngressSource<'_>,
+        restrictions: &Arc<Restrictions>,
+        to: &mut ListenerRoutes,
+    ) {
+        let Some(location) = &source.nginx.app_root else {
+            return;
+        };
+        let mut action = new_action(source, "", restrictions, None);
+        action.annotated.get_or_insert_default().redirect = Some((302, location.clone()));
+        let rule = Arc::new(RoutingRule {
+            source: Arc::clone(&source.name),
+            path: "/".into(),
+            exact: true,
+            action: Arc::new(action),
+            ..RoutingRule::default()
+        });
+        for host in source.hosts() {
+            if let Err(other) = to.site(host).try_add(Arc::clone(&rule)) {
+                let cause = format!("Ingress {} already serves the exact path /", other.source);
+                self.report_ignored(source, "nginx.ingress.kubernetes.io/app-root", &cause);
+            }
+        }
+    }
+
+    /// Makes an Ingress's `spec.defaultBackend` the default backend for each host in `hosts`, and
+    /// also for the hosts that have no routing rules.
+    pub(super) fn add_default<'a>(
+        &mut self,
+        source: &'a IngressSource<'a>,
+        restrictions: &Arc<Restrictions>,
+        (hosts, neighbours): (&BTreeSet<&str>, &mut Neighbours<'a>),
+        to: &mut ListenerRoutes,
+    ) {
+        const FIELD: &str = "spec.defaultBackend";
+        let Some(default) = &source.ingress.default else {
+            return;
+        };
+        let policy = neighbours.policy_of(source, hosts.iter().copied().map(Some));
+        let mut action = new_action(source, "", restrictions, policy);
+        if !self.set_backend(source, FIELD, default, &mut action) {
+            return;
+        }
+        self.add_canary(
+            &mut neighbours.canaries,
+            (source, None, default),
+            &mut action,
+        );
+        let rule = Arc::new(RoutingRule {
+            source: Arc::clone(&source.name),
+            action: Arc::new(action),
+            ..RoutingRule::default()
+        });
+        let mut claim = |slot: &mut Option<Arc<RoutingRule>>, hosts: &str| {
+            let first = &slot.get_or_insert_with(|| Arc::clone(&rule)).source;
+            if *first != source.name {
+                self.output.problems.push(source.problem(
+                    FIELD,
+                    format!("Ingress {first} already sets the default backend for {hosts}"),
+                    "this one is not used there",
+                    "remove one of the two default backends",
+                ));
+            }
+        };
+        for host in hosts {
+            claim(&mut to.site(Some(host)).default, &format!("{host:?}"));
+        }
+        if hosts.is_empty() || to.default.is_none() {
+            claim(&mut to.default, "hosts without rules");
+        }
+    }
+
+    /// Sets the backend of a path's action. Returns `false` if the path is ignored, in which case
+    /// its requests fall through to other rules.
+    fn set_backend(
+        &mut self,
+        source: &IngressSource<'_>,
+        field: &str,
+        path: &PathRule,
+        action: &mut RuleAction,
+    ) -> bool {
+        let Some(backend) = self.backend(source, field, path) else {
+            return action.is_protected();
+        };
+        action.backends = TrafficSplit::single(source.nginx.adapt(backend));
+        true
+    }
+}
+
+/// If `path` looks like a regular expression, returns the literal prefix that every matching path
+/// starts with.
+pub(super) fn regex_prefix(path: &str) -> Option<&str> {
+    let (literal, rest) = path.split_at(path.find(['(', '[', '{', '*', '+', '?', '|', '$', '\\'])?);
+    if rest.starts_with('|') {
+        return Some("");
+    }
+    let mut literal = literal.chars();
+    if rest.starts_with(['{', '*', '+', '?']) {
+        // The quantifier applies to the last character.
+        literal.next_back();
+    }
+    Some(literal.as_str())
+}

@@ -1,0 +1,148 @@
+//! Runs the checks of an annotated Ingress, before its request is forwarded.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use http::header::{AUTHORIZATION, LOCATION, WWW_AUTHENTICATE};
+use http::{HeaderValue, Response};
+
+use super::exchange::{AnnotatedState, Exchange};
+use super::response::Content;
+use super::{auth_request, local_response};
+use crate::annotated::AnnotatedRule;
+use crate::annotated::client_certificates::{self, ClientCertificatePolicy};
+use crate::annotated::template::Template;
+use crate::failure::Failure;
+use crate::forwarded::X_FORWARDED_FOR;
+use crate::hop_by_hop;
+use crate::restrictions::CHALLENGES;
+
+/// Returns the response of the first check that does not let the request pass.
+pub(super) async fn intercept(
+    exchange: &mut Exchange,
+    rule: &AnnotatedRule,
+) -> Result<Option<Response<Content>>, Failure> {
+    let mut state = Box::<AnnotatedState>::default();
+    let refusal = check(exchange, rule, &mut state).await?;
+    exchange.annotated = Some(state);
+    Ok(refusal)
+}
+
+async fn check(
+    exchange: &Exchange,
+    rule: &AnnotatedRule,
+    state: &mut AnnotatedState,
+) -> Result<Option<Response<Content>>, Failure> {
+    let settings = &rule.settings;
+    let client = client_address(exchange);
+    if !settings.sources.admits(client) {
+        return Ok(Some(local_response(
+            403,
+            "this client address is not allowed\n",
+        )));
+    }
+    // A CA has no credentials. Only a rule for the challenges is exempt, not each rule that matches.
+    let is_challenge = (exchange.matched.as_ref()).is_some_and(|it| {
+        it.rule.path.starts_with(CHALLENGES) && exchange.path().starts_with(CHALLENGES)
+    });
+    if let Some(policy) = rule.client_certificates.as_ref().filter(|_| !is_challenge)
+        && let Err(status) = check_certificate(exchange, policy, state)
+    {
+        return match &policy.error_page {
+            Some(page) if status == 400 => redirect(exchange, 302, page).map(Some),
+            _ => Ok(Some(local_response(
+                status,
+                "a valid client certificate is required\n",
+            ))),
+        };
+    }
+    if let Some((status, location)) = &rule.redirect {
+        return redirect(exchange, *status, location).map(Some);
+    }
+    if let Some(limit) = &settings.rate_limit {
+        let client = client.unwrap_or(exchange.session.client.ip());
+        state.admission = limit.admit(client, exchange.began.into_std());
+        if state.admission.is_none() {
+            return Ok(Some(local_response(
+                503,
+                "this client exceeds a rate limit\n",
+            )));
+        }
+    }
+    if let Some((limit, upload)) = settings.max_body.zip(exchange.upload.as_ref()) {
+        upload.borrow_mut().limit(limit)?;
+    }
+    if let Some(auth) = settings.basic_auth.as_ref().filter(|_| !is_challenge) {
+        if !auth.accepts(exchange.head.headers.get(AUTHORIZATION)).await {
+            let mut response = local_response(401, "authentication is required\n");
+            (response.headers_mut()).insert(WWW_AUTHENTICATE, auth.challenge.clone());
+            return Ok(Some(response));
+        }
+        state.removed.push(AUTHORIZATION);
+    }
+    let Some(auth) = settings.external_auth.as_ref().filter(|_| !is_challenge) else {
+        return Ok(None);
+    };
+    let Some(refusal) = auth_request::authorize(exchange, auth, state).await else {
+        return Ok(None);
+    };
+    match &auth.sign_in {
+        Some(page) if refusal.status() == 401 => redirect(exchange, 302, page).map(Some),
+        _ => Ok(Some(refusal)),
+    }
+}
+
+fn redirect(exchange: &Exchange, status: u16, to: &Template) -> Result<Response<Content>, Failure> {
+    let location = HeaderValue::try_from(to.expand(&exchange.variables()));
+    let mut response = local_response(status, "");
+    (response.headers_mut()).insert(LOCATION, location.map_err(|_| Failure::InvalidRequest)?);
+    Ok(response)
+}
+
+/// Verifies the client's certificate, once for each connection and policy. Fails with a status.
+fn check_certificate(
+    exchange: &Exchange,
+    policy: &Arc<ClientCertificatePolicy>,
+    state: &mut AnnotatedState,
+) -> Result<(), u16> {
+    let client = &exchange.session.client;
+    // The handshake for another host may not have requested a certificate.
+    if (client.sni.as_ref()).is_some_and(|it| *it != exchange.variables().host()) {
+        return Err(421);
+    }
+    let mut verified = exchange.session.verified.borrow_mut();
+    let headers = match &*verified {
+        Some((known, headers)) if Arc::ptr_eq(known, policy) => headers.clone(),
+        _ => {
+            let headers = policy.verify(&client.certificates)?;
+            *verified = Some((Arc::clone(policy), headers.clone()));
+            headers
+        }
+    };
+    state
+        .removed
+        .extend(client_certificates::HEADERS.map(http::HeaderName::from_static));
+    state.added.extend(headers);
+    Ok(())
+}
+
+/// Returns the client's address. Behind trusted proxies, that is the last untrusted address in
+/// `X-Forwarded-For`. Returns `None` if that entry is malformed.
+fn client_address(exchange: &Exchange) -> Option<IpAddr> {
+    let options = &exchange.session.worker.shared.options;
+    let mut client = exchange.session.client.ip();
+    let hops = hop_by_hop::elements(&exchange.head.headers, X_FORWARDED_FOR.clone());
+    let mut hops: Vec<_> = hops.collect();
+    while options.trusts(client)
+        && let Some(hop) = hops.pop()
+    {
+        let hop = str::from_utf8(hop).ok()?;
+        let with_port = |_| hop.parse().map(|it: SocketAddr| it.ip());
+        client = hop
+            .parse::<IpAddr>()
+            .or_else(with_port)
+            .ok()?
+            .to_canonical();
+    }
+    Some(client)
+}
