@@ -232,17 +232,37 @@ fn stray_syns_break_no_connection() {
     });
     client.must("echo 100000");
 
-    // Unanswered SYN-ACKs keep the entries. The kernel then opens every further connection.
+    // Unanswered SYN-ACKs keep the entries. The kernel then opens this client's connections.
     cluster.outside.run("nft add table inet test");
     let chain = "nft add chain inet test input { type filter hook input priority 0; }";
     cluster.outside.run(chain);
     let unanswered = "nft add rule inet test input tcp dport 10000-19999 drop";
     cluster.outside.run(unanswered);
     client.open("fast", 2001);
-    wait_for("a full table", || {
+    wait_for("a full quota", || {
         client.must("syn 10000 5000");
-        table_size(&cluster) == 4096
+        table_size(&cluster) >= 1024
     });
+    assert!(table_size(&cluster) < 2048);
     assert_eq!(client.survey(20).len(), 40);
     client.must("echo 100000");
+    Client::new(&cluster.outside, NODE[1]).open("fast", 2002);
+}
+
+#[test]
+fn only_a_plausible_rst_ends_a_connection() {
+    let Some(cluster) = cluster() else { return };
+    let mut client = Client::new(&cluster.outside, NODE[0]);
+    client.open("fast", 2000);
+    client.must("rst 2000");
+    await_handover(&cluster, 2000);
+    client.must("echo 100");
+
+    // The client's kernel answers the SYN-ACKs with valid RSTs.
+    client.must("syn 3000 50");
+    wait_for("an empty table", || table_size(&cluster) == 0);
+    assert_eq!(
+        conntrack(&cluster, "--state ESTABLISHED").lines().count(),
+        1
+    );
 }

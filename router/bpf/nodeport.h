@@ -6,7 +6,7 @@
 // nftables picks a backend by a hash of the SYN's sequence number. An egress program caches that
 // choice for one second, per client, frontend and hash bucket. A SYN that finds a choice gets a
 // source port from a range that the kernel's SNAT leaves free, and a connection entry. Any other
-// SYN goes to the kernel, and so does every SYN while the table is full.
+// SYN goes to the kernel, and so does every SYN while the table or its client's quota is full.
 //
 // The entry is the only record of its connection, so the table is pinned and evicts nothing. A
 // connection that closes within a second never reaches conntrack. The agent hands every other one
@@ -27,10 +27,12 @@ volatile const __u32 has_nodeport = 1;
 volatile const __u32 backend_hash_seed;
 volatile const __u32 first_snat_port = 1024, snat_port_count = 31744;
 
-// The next two constants must match router/src/bpf/nodeport.rs.
+// The next three constants must match router/src/bpf/nodeport.rs.
 #define MAX_NODEPORT_CONNS 4096
 #define PORT_HOLD_BITS 18
+#define USAGE_BITS 8
 
+#define MAX_CONNS_PER_CLIENT (MAX_NODEPORT_CONNS / 4)
 #define CHOICE_BUCKET_BITS 8
 #define CHOICE_TTL_NS 1000000000ULL
 #define PORT_ATTEMPTS 4
@@ -40,6 +42,8 @@ volatile const __u32 first_snat_port = 1024, snat_port_count = 31744;
 #define TIME_WAIT_SECONDS 62
 // With TCP Fast Open, the client's first ACK can cover data.
 #define MAX_FIRST_ACK 65536
+// How far a client's RST may be ahead of the backend's last ACK.
+#define MAX_RST_DISTANCE (4 << 20)
 
 // Indexes of the two ends of a connection.
 #define CLIENT 0
@@ -60,10 +64,11 @@ struct nodeport_conn {
 	__u8 fin[2]; // each end's `enum fin_state`
 	__u8 answered; // the backend has sent a SYN
 	__u8 established; // the client has acknowledged it
-	__u8 reset; // the last packet was an RST
+	__u8 reset; // the last packet was a plausible RST
 	__u8 urgent; // a packet needs the kernel
 	__u8 backend_closed_first; // so the backend will be in TIME_WAIT
-	__u8 zero[5];
+	__u8 zero;
+	__u32 backend_ack; // the backend's last acknowledgement number
 };
 
 // Keyed by the tuple of the client's packets.
@@ -92,6 +97,13 @@ struct port_hold {
 };
 
 DEFINE_ARRAY(nodeport_holds, 1 << PORT_HOLD_BITS, struct port_hold);
+
+// The number of connections per client, by hash. The agent recounts them in each sweep.
+struct client_usage {
+	__s32 conns[1 << USAGE_BITS];
+};
+
+DEFINE_ARRAY(nodeport_usage, 1, struct client_usage);
 
 // The time until which connections may be opened. The agent renews it while it can hand them over.
 DEFINE_ARRAY(nodeport_lease, 1, __u64);
@@ -124,6 +136,16 @@ static __always_inline __u32 hash_pair(const struct flow_tuple *tuple)
 
 	hash = (hash ^ tuple->daddr[0] ^ swap_halves(tuple->daddr[1])) * HASH_MULTIPLIER;
 	return (hash ^ tuple->ports[1]) * HASH_MULTIPLIER >> 32;
+}
+
+// Returns the counter for the source of a client's tuple.
+static __always_inline __s32 *lookup_usage(const struct flow_tuple *tuple)
+{
+	__u64 hash = (tuple->saddr[0] ^ swap_halves(tuple->saddr[1])) * HASH_MULTIPLIER;
+	__u32 zero = 0;
+	struct client_usage *usage = bpf_map_lookup_elem(&nodeport_usage, &zero);
+
+	return usage ? &usage->conns[hash >> (64 - USAGE_BITS)] : 0;
 }
 
 // Returns the cell for the source port of a tuple from this node to a backend.
@@ -193,8 +215,12 @@ __noinline int nodeport_open(struct __sk_buff *skb)
 	__u64 now = coarse_now_ns(), *lease = bpf_map_lookup_elem(&nodeport_lease, &zero);
 	struct scratch *scratch = get_scratch();
 	const struct backend_choice *choice;
+	__s32 *usage;
 
 	if (!scratch || !lease || now >= *lease)
+		return false;
+	usage = lookup_usage(&scratch->tuple);
+	if (!usage || *usage >= MAX_CONNS_PER_CLIENT)
 		return false;
 	choice = lookup_choice(skb, scratch, now);
 	if (!choice)
@@ -213,8 +239,10 @@ __noinline int nodeport_open(struct __sk_buff *skb)
 			continue;
 		struct nodeport_conn conn = { .nat_tuple = scratch->nat_tuple, .opened_ns = now };
 
-		if (!bpf_map_update_elem(&nodeport_conns, &scratch->tuple, &conn, BPF_NOEXIST))
+		if (!bpf_map_update_elem(&nodeport_conns, &scratch->tuple, &conn, BPF_NOEXIST)) {
+			__sync_fetch_and_add(usage, 1);
 			return true;
+		}
 		bpf_map_delete_elem(&nodeport_replies, &scratch->reply_tuple);
 		return false;
 	}
@@ -228,6 +256,7 @@ __noinline int nodeport_close(void)
 	__u32 owner, now = coarse_now_ns() / NS_PER_SECOND;
 	struct nodeport_conn *conn;
 	struct port_hold *hold;
+	__s32 *usage;
 
 	conn = scratch ? bpf_map_lookup_elem(&nodeport_conns, &scratch->tuple) : 0;
 	if (!conn)
@@ -240,6 +269,9 @@ __noinline int nodeport_close(void)
 	reverse_tuple(&scratch->reply_tuple, &conn->nat_tuple);
 	bpf_map_delete_elem(&nodeport_conns, &scratch->tuple);
 	bpf_map_delete_elem(&nodeport_replies, &scratch->reply_tuple);
+	usage = lookup_usage(&scratch->tuple);
+	if (usage)
+		__sync_fetch_and_add(usage, -1);
 	return 0;
 }
 
@@ -250,7 +282,11 @@ static __always_inline bool track_teardown(struct nodeport_conn *conn, const str
 {
 	__u8 flags = scratch->pkt.tcp_flags;
 
-	conn->reset = !!(flags & TCP_RST);
+	if (sender == BACKEND && (flags & TCP_ACK))
+		conn->backend_ack = scratch->tcp.ack;
+	// Anyone can spoof a client, and the backend ignores an RST outside its window (RFC 9293).
+	conn->reset = (flags & TCP_RST) &&
+		      (sender == BACKEND || scratch->tcp.seq - conn->backend_ack < MAX_RST_DISTANCE);
 	if ((flags & TCP_FIN) && conn->fin[sender] == FIN_NONE) {
 		conn->fin_ack[sender] = scratch->tcp.end_seq + 1;
 		conn->fin[sender] = FIN_SENT;

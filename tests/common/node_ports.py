@@ -10,6 +10,7 @@ knock               connects with a sequence number that the fast path has cache
 echo N              echoes N bytes on every kept connection
 close WHO           closes the kept connections, the client or the server first
 syn PORT COUNT      sends bare SYNs that the fast path accepts, from COUNT ports
+rst PORT            sends an RST from PORT, with a sequence number far outside the window
 """
 
 import itertools
@@ -24,6 +25,7 @@ TCP_REPAIR, TCP_REPAIR_QUEUE, TCP_QUEUE_SEQ, SEND_QUEUE = 19, 20, 21, 2
 KERNEL_PORTS = 32768
 CACHED_SEQUENCE = 1_000_000
 CHUNK = 20_000
+SYN, RST = 2, 4
 
 
 def respond(connection, greeting):
@@ -113,11 +115,17 @@ class Client:
 
     def syn(self, first_port, count):
         self.visit(CACHED_SEQUENCE)
+        return self.send_bare(range(int(first_port), int(first_port) + int(count)), CACHED_SEQUENCE, SYN)
+
+    def rst(self, port):
+        return self.send_bare([int(port)], CACHED_SEQUENCE + 2**30, RST)
+
+    def send_bare(self, ports, sequence, flags):
         with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as raw:
             raw.connect(self.target)
             addresses = socket.inet_aton(raw.getsockname()[0]) + socket.inet_aton(self.target[0])
-            for port in range(int(first_port), int(first_port) + int(count)):
-                header = struct.pack("!HHIIBBH", port, self.target[1], CACHED_SEQUENCE, 0, 5 << 4, 2, 65535)
+            for port in ports:
+                header = struct.pack("!HHIIBBH", port, self.target[1], sequence, 0, 5 << 4, flags, 65535)
                 total = sum(struct.unpack("!14H", addresses + struct.pack("!HH", 6, 20) + header))
                 raw.send(header + struct.pack("!HH", -total % 0xFFFF, 0))
         return "ok"

@@ -71,6 +71,7 @@ impl Handover {
     /// connections that were in the table.
     async fn sweep(&mut self, may_open: bool) -> io::Result<usize> {
         let connections = self.table.list()?;
+        self.table.recount(&connections)?;
         let mut result = Ok(connections.len());
         for connection in connections.iter().filter(|it| is_due(it)) {
             if let Err(error) = self.hand_over(connection).await {

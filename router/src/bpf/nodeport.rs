@@ -22,18 +22,23 @@ use crate::sys::now;
 /// The maps that hold the connections, which must survive agent restarts.
 const PINNED_MAPS: [&str; 2] = ["nodeport_conns", "nodeport_replies"];
 /// All maps of `nodeport.h`.
-pub(super) const MAPS: [&str; 5] = [
+pub(super) const MAPS: [&str; 6] = [
     "nodeport_conns",
     "nodeport_replies",
     "nodeport_choices",
     "nodeport_holds",
+    "nodeport_usage",
     "nodeport_lease",
 ];
 /// The version of the pinned maps' layouts, which is part of each pin's name.
 const LAYOUT_VERSION: u32 = 1;
-/// `MAX_NODEPORT_CONNS` and `1 << PORT_HOLD_BITS` in `nodeport.h`.
+/// `MAX_NODEPORT_CONNS`, `1 << PORT_HOLD_BITS` and `USAGE_BITS` in `nodeport.h`.
 const MAX_CONNECTIONS: usize = 4096;
 const HOLD_CELLS: u32 = 1 << 18;
+const USAGE_BITS: u32 = 8;
+
+/// `struct client_usage`.
+type ClientUsage = [i32; 1 << USAGE_BITS];
 
 /// `struct nodeport_conn`.
 #[repr(C)]
@@ -49,7 +54,8 @@ struct Entry {
     reset: u8,
     urgent: u8,
     backend_closed_first: u8,
-    zero: [u8; 5],
+    zero: u8,
+    backend_ack: u32,
 }
 
 /// `struct port_hold`.
@@ -93,7 +99,7 @@ impl NodePortConnection {
         self.entry.established != 0
     }
 
-    /// Returns whether the last packet was an RST.
+    /// Returns whether the last packet was a plausible RST.
     pub const fn is_reset(&self) -> bool {
         self.entry.reset != 0
     }
@@ -144,6 +150,7 @@ pub struct NodePortTable {
     connections: BpfMap<BpfFlowTuple, Entry>,
     replies: BpfMap<BpfFlowTuple, BpfFlowTuple>,
     holds: BpfArray<PortHold>,
+    usage: BpfMap<u32, ClientUsage>,
     lease: BpfArray<u64>,
     pins: [PathBuf; 2],
 }
@@ -154,6 +161,7 @@ impl NodePortTable {
             connections: BpfMap::from_ebpf(ebpf, "nodeport_conns")?,
             replies: BpfMap::from_ebpf(ebpf, "nodeport_replies")?,
             holds: BpfArray::from_ebpf(ebpf, "nodeport_holds")?,
+            usage: BpfMap::from_ebpf(ebpf, "nodeport_usage")?,
             lease: BpfArray::from_ebpf(ebpf, "nodeport_lease")?,
             pins: pin_paths(pins),
         })
@@ -172,6 +180,20 @@ impl NodePortTable {
         Ok(all
             .map(|(key, entry)| NodePortConnection { key, entry })
             .collect())
+    }
+
+    /// Sets each client's use of its quota from a fresh list. The fast path's own count misses the
+    /// connections that an agent has removed or inherited.
+    ///
+    /// # Errors
+    /// Returns the bpf(2) error.
+    pub fn recount(&mut self, connections: &[NodePortConnection]) -> io::Result<()> {
+        let mut usage: ClientUsage = [0; _];
+        for connection in connections {
+            let cell = mix(0, fold(connection.key.client)) >> (u64::BITS - USAGE_BITS);
+            usage[usize::try_from(cell).unwrap_or_default()] += 1;
+        }
+        self.usage.put(&0, &usage)
     }
 
     /// Reads a connection again. Returns `None` if it has closed.
@@ -238,13 +260,17 @@ impl NodePortTable {
     }
 }
 
+const fn mix(hash: u64, word: u64) -> u64 {
+    (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+fn fold(address: [u8; 16]) -> u64 {
+    let word = |bytes: Option<&[u8; 8]>| bytes.map_or(0, |it| u64::from_ne_bytes(*it));
+    word(address.first_chunk()) ^ word(address.last_chunk()).rotate_left(32)
+}
+
 /// Returns the index that `lookup_port_hold` in `nodeport.h` computes.
 fn hold_cell(tuple: &BpfFlowTuple) -> u32 {
-    let mix = |hash: u64, word: u64| (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let fold = |address: [u8; 16]| {
-        let word = |bytes: Option<&[u8; 8]>| bytes.map_or(0, |it| u64::from_ne_bytes(*it));
-        word(address.first_chunk()) ^ word(address.last_chunk()).rotate_left(32)
-    };
     let [source_port, backend_port] = tuple.ports;
     let words = [fold(tuple.client), fold(tuple.backend), backend_port.into()];
     let hash = (words.into_iter().fold(0, mix) >> 32) as u32;
