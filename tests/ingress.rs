@@ -4,6 +4,7 @@
 //! the loopback interface of one namespace.
 
 mod annotations;
+mod client_certificates;
 mod http;
 
 use std::fmt::Write as _;

@@ -3,18 +3,19 @@
 use std::io;
 use std::sync::Arc;
 
-use rustls::ServerConfig;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{
-    Acceptor, ClientHello, NoClientAuth, ResolvesServerCert, ServerSessionMemoryCache,
+    Acceptor, ClientHello, NoClientAuth, NoServerSessionStorage, ResolvesServerCert,
+    ServerSessionMemoryCache,
 };
 use rustls::sign::CertifiedKey;
+use rustls::{ConfigBuilder, ServerConfig, WantsVerifier};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 
 use crate::ProxyShared;
-use crate::annotated::client_certificates::ProofOfKey;
+use crate::annotated::client_certificates::{ProofOfKey, Requirement};
 use crate::backend_tls::provider;
 
 /// The size of each TLS session cache.
@@ -39,6 +40,7 @@ impl ResolvesServerCert for SniResolver {
 /// The configurations that each port's own are copied from: TLS 1.2 and 1.3.
 pub(crate) struct ServerTls {
     shared: Arc<ProxyShared>,
+    builder: ConfigBuilder<ServerConfig, WantsVerifier>,
     anonymous: ServerConfig,
     /// The configuration that requests a client certificate.
     mutual: ServerConfig,
@@ -48,6 +50,7 @@ pub(crate) struct ServerTls {
 pub(crate) struct PortAcceptor {
     pub(crate) port: u16,
     shared: Arc<ProxyShared>,
+    builder: ConfigBuilder<ServerConfig, WantsVerifier>,
     https: Arc<ServerConfig>,
     mutual_https: Arc<ServerConfig>,
     /// The TLS acceptor for protocols other than HTTPS. It does not negotiate ALPN, so the client
@@ -73,6 +76,7 @@ impl ServerTls {
             shared: Arc::clone(shared),
             anonymous: config(Arc::new(NoClientAuth)),
             mutual: config(Arc::new(ProofOfKey::new())),
+            builder,
         })
     }
 
@@ -88,6 +92,7 @@ impl ServerTls {
         PortAcceptor {
             port,
             shared: Arc::clone(&self.shared),
+            builder: self.builder.clone(),
             https: for_port(&self.anonymous, &[b"h2", b"http/1.1"]),
             mutual_https: for_port(&self.mutual, &[b"h2", b"http/1.1"]),
             plain_tls: for_port(&self.anonymous, &[]).into(),
@@ -96,24 +101,46 @@ impl ServerTls {
 }
 
 impl PortAcceptor {
-    /// Performs the handshake of HTTPS. Requests a client certificate if the SNI's host uses them.
+    /// Performs the handshake of HTTPS. Requests a client certificate if the port or the SNI's host
+    /// uses them.
     ///
     /// # Errors
     /// Fails if the handshake does.
     pub(crate) async fn accept_https(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-        let host = start
-            .client_hello()
-            .server_name()
-            .unwrap_or_default()
-            .to_ascii_lowercase();
-        let is_mutual = (self.shared.table.load().ports.get(&self.port))
-            .is_some_and(|it| it.client_certificate_hosts.matching(&host).next().is_some());
-        let config = if is_mutual {
-            &self.mutual_https
-        } else {
-            &self.https
+        let config = self.config_for(start.client_hello().server_name().unwrap_or_default());
+        start.into_stream(config).await
+    }
+
+    fn config_for(&self, sni: &str) -> Arc<ServerConfig> {
+        let table = self.shared.table.load();
+        let Some(port) = table.ports.get(&self.port) else {
+            return Arc::clone(&self.https);
         };
-        start.into_stream(Arc::clone(config)).await
+        let host = sni.to_ascii_lowercase();
+        match &port.client_certificates {
+            Some(it) if it.requirement == Requirement::Valid => self.verifying(&it.verifier),
+            None if port
+                .client_certificate_hosts
+                .matching(&host)
+                .next()
+                .is_none() =>
+            {
+                Arc::clone(&self.https)
+            }
+            _ => Arc::clone(&self.mutual_https),
+        }
+    }
+
+    /// Returns a configuration for one handshake, which fails unless `clients` accepts the chain.
+    fn verifying(&self, clients: &Arc<dyn ClientCertVerifier>) -> Arc<ServerConfig> {
+        let builder = self.builder.clone();
+        let builder = builder.with_client_cert_verifier(Arc::clone(clients));
+        let mut config = builder.with_cert_resolver(Arc::clone(&self.https.cert_resolver));
+        config.alpn_protocols.clone_from(&self.https.alpn_protocols);
+        // A resumed session would skip the verification, although the CAs may have changed.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Arc::new(config)
     }
 }

@@ -63,8 +63,9 @@ def gateways(cluster, focus, procs):
 
 
 def install_gateway_api(cluster):
-    """Installs the CRDs of the Gateway API."""
-    install(cluster, (programs.module("gateway").source("sigs.k8s.io/gateway-api") / "config/crd/standard").glob("*.yaml"))
+    """Installs the CRDs of the Gateway API's experimental channel: the standard one has no `retry`."""
+    folder = programs.module("gateway").source("sigs.k8s.io/gateway-api") / "config/crd/experimental"
+    install(cluster, folder.glob("gateway.networking.k8s.io_*.yaml"))
 
 
 def gateway_images():

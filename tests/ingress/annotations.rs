@@ -12,11 +12,17 @@ use crate::common::{HTTP, IngressSite, PYTHON, Process, wait_for};
 
 const WEB: &str = "127.0.0.2";
 const NEXT: &str = "127.0.0.3";
-/// A server on port 9001 that approves the token `good`, and fails two of three `/flaky` requests.
+/// A server on port 9001 that approves the token `good`, fails two of three `/flaky` requests, and
+/// closes the connection of every other `/reset` request.
 const MOCK: &str = "import http.server, itertools
 flaky = itertools.cycle([503, 503, 200])
+reset = itertools.cycle([True, False])
 class Mock(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.do_GET()
     def do_GET(self):
+        if self.path == '/reset' and next(reset):
+            return
         by_token = {'good': 200, 'bad': 403, 'odd': 302}.get(self.headers['token'], 401)
         self.send_response(next(flaky) if self.path == '/flaky' else by_token)
         self.send_header('x-user', self.headers['x-original-url'])
@@ -26,7 +32,7 @@ print('ready', flush=True)
 server.serve_forever()";
 
 /// Returns an Ingress with one rule. `annotations` holds `NAME=VALUE` items, separated by spaces.
-fn annotated_rule(name: &str, rule: (&str, &str, &str), annotations: &str) -> String {
+pub(super) fn annotated_rule(name: &str, rule: (&str, &str, &str), annotations: &str) -> String {
     let pairs = annotations
         .split_whitespace()
         .filter_map(|it| it.split_once('='));
@@ -39,17 +45,17 @@ fn annotated_rule(name: &str, rule: (&str, &str, &str), annotations: &str) -> St
     ingress(name, &[rule], "").replace("metadata: {", &metadata)
 }
 
-fn annotated(name: &str, annotations: &str) -> String {
+pub(super) fn annotated(name: &str, annotations: &str) -> String {
     annotated_rule(name, (name, "/", "web"), annotations)
 }
 
-fn secret(name: &str, key: &str, text: &str) -> String {
+pub(super) fn secret(name: &str, key: &str, text: &str) -> String {
     let metadata = json!({ "name": name, "namespace": "shop" });
     let secret = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": { key: text } });
     format!("{secret}\n---\n")
 }
 
-fn start(objects: &[String]) -> IngressSite {
+pub(super) fn start(objects: &[String]) -> IngressSite {
     let services = [
         service("web", &[WEB]),
         service("next", &[NEXT]),
@@ -352,7 +358,11 @@ fn an_external_service_approves_requests() {
         annotated("a", &format!("{url} auth-response-headers=X-User")),
         annotated("login", &format!("{url} auth-signin=https://$host/start")),
         annotated("snippet", &format!("{url} auth-snippet=x")),
+        annotated("tls", "auth-url=https://127.0.0.2:9443/"),
     ]);
+    expect(&site, &[("tls/", &[], 500, "")]);
+    let certificate = site.certificate("auth", "auth");
+    site.serve_https(WEB, &certificate);
     let good = [
         "-H",
         "token: good",
@@ -369,6 +379,8 @@ fn an_external_service_approves_requests() {
             ("a/b", &good, 200, "\"x-user\": \"http://a/b\""),
             ("a/", &good, 200, "!spoofed"),
             ("a/", &[], 401, ""),
+            ("a:80?/b", &good, 500, ""),
+            ("tls/", &[], 200, ""),
             ("a/", &["-H", "token: bad"], 403, ""),
             ("a/", &["-H", "token: odd"], 500, ""),
             (
@@ -383,54 +395,86 @@ fn an_external_service_approves_requests() {
 }
 
 #[test]
-fn client_certificates_protect_the_whole_host() {
+fn regular_expressions_do_not_open_protected_paths() {
+    let closed = "denylist-source-range=127.0.0.1";
+    let regex = format!("{closed} use-regex=true");
     let site = start(&[
-        annotated("a", "auth-tls-secret=shop/ca"),
-        annotated_rule("more", ("a", "/more", "web"), ""),
-        ingress("tls", &[], "tls: [{hosts: [a, plain], secretName: server}]"),
+        annotated("a", "use-regex=true"),
+        annotated_rule("literal", ("a", "'/c++/x'", "web"), closed),
+        annotated_rule("plus", ("a", "'/a+b'", "web"), closed),
+        annotated_rule("accent", ("a", "'/café/.*'", "web"), &regex),
+        annotated_rule("class", ("a", "'/th[éè]'", "web"), &regex),
     ]);
-    assert_eq!(server(&site, "a", "/more"), 503, "the CA is missing");
-    site.certificate("server", "a");
-    let [known, unknown] = ["known", "unknown"].map(|name| {
-        let file = site.directory().join(name).to_string_lossy().into_owned();
-        let mut openssl = std::process::Command::new("openssl");
-        openssl
-            .args("req -x509 -newkey rsa:2048 -nodes -addext basicConstraints=CA:FALSE".split(' '));
-        openssl.args([
-            "-subj",
-            &format!("/O=Shop/CN={name}"),
-            "-keyout",
-            &file,
-            "-out",
-            &file,
-        ]);
-        crate::common::run_ok(&mut openssl);
-        file
-    });
-    let authority = fs::read_to_string(&known).expect("a file");
-    site.bed
-        .manifest("ca.yaml", &secret("ca", "ca.crt", &authority));
-    let get = |url, options: &[&str]| {
-        let common = ["--insecure", "--connect-to", "::127.0.0.1:7443", url];
-        site.curl(&[&common[..], options].concat())
-            .unwrap_or_default()
-    };
-    wait_for("the CA", || get("https://a/", &["--cert", &known]).0 == 200);
-    assert!(
-        get("https://a/more", &["--cert", &known])
-            .1
-            .contains("CN=known,O=Shop")
+    expect(
+        &site,
+        &[
+            ("a/other", &[], 200, ""),
+            ("a/a+b", &[], 403, ""),
+            ("a/c++/x", &[], 403, ""),
+            ("a/caf%c3%a9/x", &[], 403, ""),
+            ("a/th%C3%A9", &[], 503, ""),
+        ],
     );
-    assert_eq!(get("https://a/", &["--cert", &unknown]).0, 400);
-    assert_eq!(get("https://a/more", &[]).0, 400);
-    assert_eq!(get("https://plain/", &["-H", "Host: a"]).0, 421);
-    assert_eq!(get("https://plain/", &[]).0, 200);
+}
+
+#[test]
+fn requests_in_flight_are_limited() {
+    let site = start(&[annotated("a", "limit-connections=1")]);
+    let statuses = |host: &str| {
+        let (host, url) = (format!("Host: {host}"), format!("{HTTP}/slow"));
+        let parallel = ["--parallel", "--parallel-immediate", "--include"];
+        let response = site.curl(&[&parallel[..], &["-H", &host, &url, &url]].concat());
+        let text = response.expect("a response").1;
+        ["HTTP/1.1 200", "HTTP/1.1 503"].map(|it| text.matches(it).count())
+    };
+    assert_eq!([statuses("a"), statuses("plain")], [[1, 1], [2, 0]]);
+    assert_eq!(server(&site, "a", "/"), WEB);
+}
+
+/// HAProxy makes the backend speak only HTTP/2.
+#[test]
+fn grpc_backends_get_http2() {
+    let rules = "
+  - matches: [{method: {type: RegularExpression, service: 'shop[.].*', method: 'Get.*'}}]
+    backendRefs: [{name: grpc, port: 80}]
+";
+    let site = start(&[
+        service("grpc", &["127.0.0.4"]),
+        annotated_rule("a", ("a", "/", "grpc"), "backend-protocol=GRPC"),
+        annotated_rule("b", ("b", "/", "grpc"), ""),
+        gateway("{name: http, port: 80, protocol: HTTP}"),
+        route("GRPCRoute", "grpc", "", rules),
+    ]);
+    let config = site.directory().join("haproxy.cfg");
+    let text = "global\n maxconn 50\nlisten web\n mode http\n timeout connect 1m\n timeout client 1m\n \
+                timeout server 1m\n bind 127.0.0.4:9000 proto h2\n server web 127.0.0.2:9000\n";
+    fs::write(&config, text).expect("a file");
+    let mut haproxy = site.namespace.command("haproxy");
+    haproxy.arg("-f").arg(config);
+    let _haproxy = Process::start(haproxy);
+    wait_for("the backend", || server(&site, "a", "/") == WEB);
+    assert_eq!(server(&site, "b", "/"), 502);
+    let call = |path: &str| {
+        let url = format!("http://127.0.0.1/{path}");
+        let options = [
+            "--http2-prior-knowledge",
+            "-H",
+            "content-type: application/grpc",
+        ];
+        site.curl(&[&options[..], &["-d", "x", &url]].concat())
+            .map(|it| it.0)
+    };
+    wait_for("the Gateway", || call("shop.Cart/GetAll") == Some(200));
+    assert_eq!(
+        ["shop.Cart/Put", "bank.Cart/GetAll"].map(call),
+        [Some(404); 2]
+    );
 }
 
 #[test]
 fn routes_match_regular_expressions_and_retry() {
     let rules = "
-  - matches: [{path: {type: RegularExpression, value: '/v[0-9]+'}}]
+  - matches: [{path: {type: RegularExpression, value: '/v[0-9]+'}}, {queryParams: [{type: RegularExpression, name: id, value: '[0-9]+'}]}]
     backendRefs: [{name: web, port: 80}]
   - matches: [{headers: [{type: RegularExpression, name: tries, value: 'th.*'}]}]
     retry: {codes: [503], attempts: 2}
@@ -452,6 +496,9 @@ fn routes_match_regular_expressions_and_retry() {
         ("flaky", "three", 200),
         ("flaky", "other", 404),
         ("flaky", "two", 503),
+        ("reset", "two", 401),
+        ("?id=12", "", 200),
+        ("?id=12x", "", 404),
     ] {
         let response = site.curl(&[
             "-H",
@@ -460,4 +507,6 @@ fn routes_match_regular_expressions_and_retry() {
         ]);
         assert_eq!(response.expect("a response").0, status, "{path} {tries}");
     }
+    let post = site.curl(&["-H", "tries: two", "-X", "POST", "http://127.0.0.1/reset"]);
+    assert_eq!(post.expect("a response").0, 502, "POST is not idempotent");
 }

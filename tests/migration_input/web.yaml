@@ -115,3 +115,46 @@ metadata: {name: orphan, namespace: shop, annotations: {test/expect: refused no 
 spec:
   parentRefs: [{name: gone, namespace: shop}]
   rules: [{backendRefs: [{name: web, port: 80}]}]
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: users, namespace: shop}
+stringData: {auth: "sha:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ="}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: guarded
+  namespace: shop
+  annotations:
+    test/expect: works
+    nginx.ingress.kubernetes.io/auth-type: basic
+    nginx.ingress.kubernetes.io/auth-secret: users
+    nginx.ingress.kubernetes.io/whitelist-source-range: 10.0.0.0/8
+    nginx.ingress.kubernetes.io/rewrite-target: /$1
+spec:
+  ingressClassName: nginx
+  rules:
+    - host: guarded.example
+      http:
+        paths:
+          - path: /api/(.*)
+            pathType: ImplementationSpecific
+            backend: {service: {name: web, port: {number: 80}}}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: digest
+  namespace: shop
+  annotations:
+    test/expect: refused returns 503
+    nginx.ingress.kubernetes.io/auth-type: digest
+    nginx.ingress.kubernetes.io/auth-secret: users
+spec:
+  ingressClassName: nginx
+  rules:
+    - host: digest.example
+      http:
+        paths:
+          - {path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}

@@ -40,16 +40,16 @@ pub use endpoint_index::{EndpointIndex, ServicePortEndpoints};
 pub use endpoint_slice::{Endpoint, EndpointPort, EndpointSlice};
 pub use gateway::{
     AllowedListeners, AllowedNamespaces, AllowedRoutes, AncestorStatus, BackendReference,
-    BackendTlsPolicy, ClassSpec, ClassStatus, Condition, CorsFilter, Fraction, GATEWAY_API,
-    GATEWAY_CONTROLLER, Gateway, GatewayApiObject, GatewayApiObjects, GatewayClass, GatewaySpec,
-    GatewayStatus, GatewayTls, GrantFrom, GrantSpec, GrantTo, GrpcMatch, GrpcMethod, GrpcRoute,
-    GrpcRule, HeaderChange, HeaderModifier, HttpMatch, HttpRoute, HttpRule, Infrastructure,
-    Listener, ListenerSet, ListenerSetSpec, ListenerSetStatus, ListenerStatus, ListenerTls,
-    LocalReference, MirrorFilter, ObjectReference, ParentReference, ParentStatus, PathMatch,
-    PathModifier, PolicyStatus, PolicyTarget, RedirectFilter, ReferenceGrant, RequestedAddress,
-    RouteFilter, RouteKind, RouteSpec, RouteStatus, RouteTimeouts, StatusAddress, StreamRule,
-    SubjectAltName, TcpRoute, TlsPolicySpec, TlsRoute, TlsValidation, UdpRoute, UrlRewriteFilter,
-    ValueMatch,
+    BackendTlsPolicy, ClassSpec, ClassStatus, Condition, CorsFilter, Fraction, FrontendTls,
+    FrontendTlsConfig, FrontendTlsPort, FrontendValidation, GATEWAY_API, GATEWAY_CONTROLLER,
+    Gateway, GatewayApiObject, GatewayApiObjects, GatewayClass, GatewaySpec, GatewayStatus,
+    GatewayTls, GrantFrom, GrantSpec, GrantTo, GrpcMatch, GrpcMethod, GrpcRoute, GrpcRule,
+    HeaderChange, HeaderModifier, HttpMatch, HttpRoute, HttpRule, Infrastructure, Listener,
+    ListenerSet, ListenerSetSpec, ListenerSetStatus, ListenerStatus, ListenerTls, LocalReference,
+    MirrorFilter, ObjectReference, ParentReference, ParentStatus, PathMatch, PathModifier,
+    PolicyStatus, PolicyTarget, RedirectFilter, ReferenceGrant, RequestedAddress, RouteFilter,
+    RouteKind, RouteSpec, RouteStatus, RouteTimeouts, StatusAddress, StreamRule, SubjectAltName,
+    TcpRoute, TlsPolicySpec, TlsRoute, TlsValidation, UdpRoute, UrlRewriteFilter, ValueMatch,
 };
 pub use ingress::{
     CaBundle, Certificate, HostRule, INGRESS_SERVICE, Ingress, IngressClass, IngressObjects,

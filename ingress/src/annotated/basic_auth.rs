@@ -76,10 +76,15 @@ impl BasicAuth {
             return false;
         };
         let quick = digest(&SHA256, &password);
-        if (user.verified.get()).is_some_and(|it| it.ct_eq(quick.as_ref()).into()) {
+        let is_known = || (user.verified.get()).is_some_and(|it| it.ct_eq(quick.as_ref()).into());
+        if is_known() {
             return true;
         }
         let (hash, permit) = (user.hash.clone(), HASHING.acquire().await);
+        // A browser sends many requests at once, and an earlier one may have been verified by now.
+        if is_known() {
+            return true;
+        }
         let verified = spawn_blocking(move || {
             let _permit = permit;
             verify(&password, &hash)

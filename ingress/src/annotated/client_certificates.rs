@@ -1,5 +1,8 @@
-//! Client certificates. The handshake only proves that the client has the certificate's key. The
-//! chain is verified against the CAs of the matched rule, so another SNI cannot bypass the check.
+//! Client certificates of Ingresses and Gateways.
+//!
+//! Every request is checked against the current policy of its rule or port, so neither another SNI
+//! nor an older connection bypasses it. For Ingresses, the handshake only proves that the client
+//! has the certificate's key.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -29,12 +32,25 @@ pub(crate) const HEADERS: [&str; 4] = [
     "ssl-client-cert",
 ];
 
-/// The requirements on the certificates of a host's clients.
+/// The headers for the backend, or the status with which the client is refused.
+pub(crate) type Verification = Result<HeaderMap, u16>;
+
+/// What a client must present to be admitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Requirement {
+    /// A valid certificate.
+    Valid,
+    /// A valid certificate, or none at all.
+    ValidOrNone,
+    /// Nothing. The backend is told whether there was a valid certificate.
+    Nothing,
+}
+
+/// The requirements on the certificates of the clients of a host or port.
 #[derive(Debug)]
 pub(crate) struct ClientCertificatePolicy {
     pub(crate) verifier: Arc<dyn ClientCertVerifier>,
-    /// Whether a client without a certificate is admitted.
-    pub(crate) is_optional: bool,
+    pub(crate) requirement: Requirement,
     /// The maximum number of intermediate certificates from the client.
     pub(crate) depth: usize,
     /// An expression that the subject must match.
@@ -54,20 +70,27 @@ pub(crate) fn verifier(pem: &[u8]) -> Result<Arc<dyn ClientCertVerifier>, String
 }
 
 impl ClientCertificatePolicy {
-    /// Verifies a client's chain. Returns the headers for the backend, or the status of the refusal.
-    pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<HeaderMap, u16> {
-        let mut values = match chain {
-            [] if self.is_optional => vec!["NONE".to_owned()],
-            [] => return Err(400),
+    /// Verifies a client's chain.
+    pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Verification {
+        let values = match chain {
+            [] if self.requirement == Requirement::Valid => return Err(400),
+            [] => vec!["NONE".to_owned()],
             [leaf, rest @ ..] => {
                 let rest = &rest[..rest.len().min(self.depth)];
                 let verified = self
                     .verifier
                     .verify_client_cert(leaf, rest, UnixTime::now());
                 let parsed = verified.ok().and(X509Certificate::from_der(leaf).ok());
-                let (_, parsed) = parsed.ok_or(400_u16)?;
-                let [subject, issuer] = [parsed.subject(), parsed.issuer()].map(format_name);
-                vec!["SUCCESS".to_owned(), subject, issuer]
+                match parsed {
+                    Some((_, it)) => {
+                        let [subject, issuer] = [it.subject(), it.issuer()].map(format_name);
+                        let pem = self.passes_certificate.then(|| escape(&to_pem(leaf)));
+                        let values = ["SUCCESS".to_owned(), subject, issuer];
+                        values.into_iter().chain(pem).collect()
+                    }
+                    None if self.requirement == Requirement::Nothing => vec!["FAILED".to_owned()],
+                    None => return Err(400),
+                }
             }
         };
         let subject = values.get(1).map_or("", String::as_str);
@@ -78,8 +101,6 @@ impl ClientCertificatePolicy {
         {
             return Err(403);
         }
-        let leaf = chain.first().filter(|_| self.passes_certificate);
-        values.extend(leaf.map(|it| escape(&to_pem(it))));
         let mut headers = HeaderMap::new();
         for (name, value) in HEADERS.into_iter().zip(values) {
             headers.insert(name, HeaderValue::try_from(value).map_err(|_| 400_u16)?);

@@ -9,19 +9,22 @@ use viaduct_model::{
     ListenerStatus, ObjectName, ParentStatus, RouteKind, StatusAddress,
 };
 
+use super::frontend_tls::has_insecure_fallback;
 use super::listeners::{GatewayState, ListenerOwner, ListenerState};
 use super::ports::requested_addresses;
 use super::references::Rejection;
 use super::{Compilation, GATEWAY_CONTROLLER};
 
 /// The `supportedFeatures` of the GatewayClass status, in sorted order.
-const FEATURES: [&str; 44] = [
+const FEATURES: [&str; 46] = [
     "BackendTLSPolicy",
     "BackendTLSPolicySANValidation",
     "GRPCRoute",
     "GRPCRouteNamedRouteRule",
     "Gateway",
     "GatewayAddressEmpty",
+    "GatewayFrontendClientCertificateValidation",
+    "GatewayFrontendClientCertificateValidationInsecureFallback",
     "GatewayHTTPListenerIsolation",
     "GatewayHTTPSListenerDetectMisdirectedRequests",
     "GatewayPort8080",
@@ -62,8 +65,12 @@ const FEATURES: [&str; 44] = [
     "UDPRoute",
 ];
 
+/// The condition of a Gateway that admits clients without a valid certificate.
+const INSECURE_FRONTEND: &str = "InsecureFrontendValidationMode";
+
 /// The condition types that this controller owns. Conditions of other types are preserved.
-const OWNED_CONDITIONS: [&str; 6] = [
+const OWNED_CONDITIONS: [&str; 7] = [
+    INSECURE_FRONTEND,
     "Accepted",
     "Programmed",
     "ResolvedRefs",
@@ -220,13 +227,17 @@ impl Compilation<'_> {
         // Earlier Gateway API releases have no `attachedListenerSets` field.
         let has_sets = gateway.spec.allowed_listeners.is_some()
             || gateway.status.attached_listener_sets.is_some();
-        let conditions = match &served.refused {
+        let mut conditions = match &served.refused {
             None if some_refused => {
                 let text = "some of its listeners are not served";
                 conditions.set("Accepted", true, "ListenersNotValid", text)
             }
             refused => conditions.true_unless("Accepted", refused.as_ref()),
         };
+        if has_insecure_fallback(gateway) {
+            let text = "clients without a valid certificate are admitted";
+            conditions = conditions.set(INSECURE_FRONTEND, true, "ConfigurationChanged", text);
+        }
         let status = GatewayStatus {
             addresses: (self.addresses(served).iter())
                 .map(|it| StatusAddress {

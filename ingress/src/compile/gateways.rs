@@ -114,6 +114,7 @@ impl<'a> Compilation<'a> {
         }
         let gateway: Arc<str> = format!("{} {}", served.name, served.gateway.uid).into();
         let mut ports = BTreeMap::<_, (u16, ListenerProtocol, HostMap<_>, HostMap<_>)>::new();
+        let mut policies = HashMap::new();
         let refused_sets = served.sets.iter().filter(|it| it.refused.is_some());
         let refused_sets: HashSet<_> = refused_sets
             .map(|it| (ListenerOwner::ListenerSet, it.name))
@@ -138,6 +139,7 @@ impl<'a> Compilation<'a> {
                         HostMap::multi_label(),
                     )
                 });
+            policies.extend(listener.client_certificates.map(|it| ((at, false), it)));
             let host = host.as_deref();
             *listeners.entry(host) = listener.routing;
             *certificates.entry(host) = listener.certificate;
@@ -150,6 +152,7 @@ impl<'a> Compilation<'a> {
                 redirect: false,
                 tls_hosts: Arc::default(),
                 client_certificate_hosts: Arc::default(),
+                client_certificates: policies.remove(&(at, is_udp)),
                 listeners: Arc::new(listeners),
                 certificates: Arc::new(certificates),
             };

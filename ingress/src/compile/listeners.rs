@@ -1,12 +1,15 @@
 //! Validates Gateways and their listeners, and detects conflicts between listeners.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use viaduct_kubernetes::GatewayWriteTarget;
 use viaduct_model::{GATEWAY_API, Gateway, ListenerSet, ListenerTls, ObjectName, ObjectReference};
 
 use super::Compilation;
+use super::frontend_tls::FrontendPolicies;
 use super::references::{PENDING, ReferenceGrants, Rejection};
+use crate::annotated::client_certificates::ClientCertificatePolicy;
 use crate::hosts::{HostMap, HostSet};
 use crate::table::{self, ListenerProtocol, ServerCertificate};
 
@@ -93,6 +96,7 @@ pub(super) struct ListenerState<'a> {
     /// The error for an invalid certificate reference or route kind, if any.
     pub(super) unresolved: Option<Rejection>,
     pub(super) certificate: Option<ServerCertificate>,
+    pub(super) client_certificates: Option<Arc<ClientCertificatePolicy>>,
     /// The local port that serves the listener, or the reason why no port has been assigned yet.
     pub(super) local_port: Result<u16, Rejection>,
     /// The attached routes, in the order in which they were attached.
@@ -139,9 +143,8 @@ fn unsupported_feature(gateway: &Gateway) -> Option<Rejection> {
         return Some(Rejection::new("UnsupportedAddress", text));
     }
     let tls = spec.tls.as_ref();
-    // Ignoring a request for client certificates would let every client in.
-    let text = "client certificates (spec.tls) are not supported";
-    tls.is_some_and(|it| it.frontend.is_some() || it.backend.is_some())
+    let text = "a client certificate for backends (spec.tls.backend) is not supported";
+    tls.is_some_and(|it| it.backend.is_some())
         .then(|| Rejection::new("Invalid", text))
 }
 
@@ -191,6 +194,9 @@ impl Compilation<'_> {
             .collect();
         let mut ports = PortUsageMap::new();
         find_conflicts(&mut listeners, &mut ports);
+        // A listener without a usable CA still holds its port, so that no `ListenerSet` takes it.
+        let mut frontend = FrontendPolicies::new(self.cluster, (name, gateway), grants);
+        require_client_certificates(&mut listeners, &mut frontend);
         let all_refused = listeners.iter().all(|it| it.refused.is_some());
         let refused = unsupported_feature(gateway).or_else(|| {
             let text = "none of its listeners can be served";
@@ -207,6 +213,7 @@ impl Compilation<'_> {
                     .map(|it| self.validate_listener((ListenerOwner::ListenerSet, of), it, grants));
                 let mut more: Vec<_> = more.collect();
                 find_conflicts(&mut more, &mut ports);
+                require_client_certificates(&mut more, &mut frontend);
                 let text = "none of its listeners can be served";
                 let none = more.iter().all(ListenerState::is_unusable);
                 listeners.extend(more);
@@ -279,6 +286,7 @@ impl Compilation<'_> {
             conflicts: false,
             unresolved,
             certificate,
+            client_certificates: None,
             local_port: Err(Rejection::new(
                 PENDING,
                 "the proxy is not listening there yet",
@@ -342,6 +350,26 @@ struct PortUsage {
 
 /// The usage of each port, keyed by `(port, is_udp)`.
 type PortUsageMap = HashMap<(u16, bool), PortUsage>;
+
+/// Gives each HTTPS listener the client certificate policy of its port, or rejects the listener if
+/// no CA is usable.
+fn require_client_certificates(
+    listeners: &mut [ListenerState<'_>],
+    frontend: &mut FrontendPolicies<'_>,
+) {
+    let is_https = |it: &&mut ListenerState<'_>| it.protocol == ListenerProtocol::Https;
+    for listener in listeners.iter_mut().filter(is_https) {
+        let Some((policy, unresolved)) = frontend.for_port(listener.asked.port) else {
+            continue;
+        };
+        listener.unresolved = unresolved.or(listener.unresolved.take());
+        if policy.is_none() {
+            let text = "none of its CA certificates (spec.tls.frontend) is usable";
+            (listener.refused).get_or_insert(Rejection::new("NoValidCACertificate", text));
+        }
+        listener.client_certificates = policy;
+    }
+}
 
 /// Rejects listeners that conflict on a port. `earlier` holds the port usage of the listeners that
 /// were accepted before this call, and those listeners win any conflict. If members of `listeners`

@@ -4,6 +4,7 @@ mod attaching;
 mod certificates;
 mod conditions;
 mod filters;
+mod frontend_tls;
 mod gateways;
 mod ingresses;
 mod listeners;

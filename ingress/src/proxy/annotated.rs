@@ -8,7 +8,7 @@ use http::{HeaderValue, Response};
 
 use super::exchange::{AnnotatedState, Exchange};
 use super::response::Content;
-use super::{auth_request, local_response};
+use super::{Session, auth_request, local_response};
 use crate::annotated::AnnotatedRule;
 use crate::annotated::client_certificates::{self, ClientCertificatePolicy};
 use crate::annotated::template::Template;
@@ -99,7 +99,7 @@ fn redirect(exchange: &Exchange, status: u16, to: &Template) -> Result<Response<
     Ok(response)
 }
 
-/// Verifies the client's certificate, once for each connection and policy. Fails with a status.
+/// Checks the client's certificate against the policy of an Ingress. Fails with a status.
 fn check_certificate(
     exchange: &Exchange,
     policy: &Arc<ClientCertificatePolicy>,
@@ -110,15 +110,24 @@ fn check_certificate(
     if (client.sni.as_ref()).is_some_and(|it| *it != exchange.variables().host()) {
         return Err(421);
     }
-    let mut verified = exchange.session.verified.borrow_mut();
-    let headers = match &*verified {
-        Some((known, headers)) if Arc::ptr_eq(known, policy) => headers.clone(),
-        _ => {
-            let headers = policy.verify(&client.certificates)?;
-            *verified = Some((Arc::clone(policy), headers.clone()));
-            headers
-        }
+    verify_client(&exchange.session, policy, state)
+}
+
+/// Verifies the client's certificate, once for each connection and policy. Fails with a status.
+pub(super) fn verify_client(
+    session: &Session,
+    policy: &Arc<ClientCertificatePolicy>,
+    state: &mut AnnotatedState,
+) -> Result<(), u16> {
+    let mut verified = session.verified.borrow_mut();
+    verified.take_if(|(known, _)| !Arc::ptr_eq(known, policy));
+    let verify = || {
+        (
+            Arc::clone(policy),
+            policy.verify(&session.client.certificates),
+        )
     };
+    let headers = verified.get_or_insert_with(verify).1.clone()?;
     state
         .removed
         .extend(client_certificates::HEADERS.map(http::HeaderName::from_static));

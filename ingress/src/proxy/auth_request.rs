@@ -2,6 +2,7 @@
 
 use http::header::{HOST, SET_COOKIE, WWW_AUTHENTICATE};
 use http::response::Parts;
+use http::uri::{Authority, PathAndQuery};
 use http::{HeaderMap, HeaderValue, Method, Request, Response};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
@@ -76,16 +77,16 @@ async fn send(
     if (exchange.head.headers.get(SENT_FROM.0)).is_some_and(|it| it == SENT_FROM.1) {
         return Err(Failure::InvalidRequest);
     }
+    // With a `Host` such as `shop:80?`, the service would take the path in `X-Original-URL` for a
+    // query.
+    Authority::try_from(variables.authority).map_err(|_| Failure::InvalidRequest)?;
     let authority = auth.authority.replace("$host", &variables.host());
     let headers = headers(exchange, auth, state, &authority).ok_or(Failure::InvalidRequest)?;
     let target = auth.target.expand(&variables);
-    let target = http::uri::PathAndQuery::try_from(target).map_err(|_| Failure::InvalidRequest)?;
+    let target = PathAndQuery::try_from(target).map_err(|_| Failure::InvalidRequest)?;
     let mut failure = Failure::Connect(std::io::ErrorKind::NotFound);
     let services = &session.worker.shared.auth_services;
-    let backend = services
-        .resolve(&authority, auth.is_https)
-        .await
-        .ok_or(failure)?;
+    let backend = services.resolve(&authority, auth.is_https).await;
     let mut unreachable = Vec::new();
     while unreachable.len() < MAX_ATTEMPTS {
         let endpoint = backend.choose(&unreachable).ok_or(failure)?;

@@ -38,7 +38,7 @@ pub(super) struct MatchedRule {
     pub(super) verdict: RequestVerdict,
 }
 
-/// The results of an annotated rule's checks.
+/// The results of an annotated rule's checks, or of a Gateway's check of the client certificate.
 #[derive(Default)]
 pub(super) struct AnnotatedState {
     /// The headers that the backend must not receive from the client.

@@ -9,7 +9,8 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Version};
 
 use super::Session;
-use super::exchange::{Exchange, MatchedRule};
+use super::annotated::verify_client;
+use super::exchange::{AnnotatedState, Exchange, MatchedRule};
 use crate::forwarded::{X_FORWARDED_FOR, X_FORWARDED_PROTO};
 use crate::hop_by_hop;
 use crate::request::{self, InvalidTarget};
@@ -27,8 +28,8 @@ const NO_MATCH: Refusal = Refusal {
     text: "no rule matches this host and path\n",
 };
 /// The request arrived on the wrong connection. Either the request's host selects a different
-/// listener than the connection's SNI does, or the port has been reassigned to another Gateway
-/// since the client connected.
+/// listener than the connection's SNI does, or the port has changed since the client connected: it
+/// belongs to another Gateway, or its CAs do not accept the client's certificate.
 const MISDIRECTED: Refusal = Refusal {
     status: 421,
     text: "this connection does not serve the requested host\n",
@@ -62,6 +63,11 @@ pub(super) fn route(exchange: &mut Exchange) -> Result<(), Refusal> {
             return Err(MISDIRECTED);
         }
     }
+    let mut certified = None;
+    if let Some(policy) = &port.client_certificates {
+        let state = certified.insert(Box::<AnnotatedState>::default());
+        verify_client(session, policy, state).map_err(|_| MISDIRECTED)?;
+    }
     let view = RequestView {
         host: &host,
         path: &path,
@@ -76,6 +82,7 @@ pub(super) fn route(exchange: &mut Exchange) -> Result<(), Refusal> {
         rule: Arc::clone(rule),
         path: (path != head.uri.path()).then(|| Cow::into_owned(path)),
     });
+    exchange.annotated = certified;
     Ok(())
 }
 

@@ -37,7 +37,7 @@ use self::exchange::Exchange;
 use self::lookup::Refusal;
 use self::response::{Content, ResponseBody};
 pub(crate) use self::server::serve;
-use crate::annotated::client_certificates::ClientCertificatePolicy;
+use crate::annotated::client_certificates::{ClientCertificatePolicy, Verification};
 use crate::connection::ClientConnection;
 use crate::failure::Failure;
 use crate::forwarded::ClientInfo;
@@ -48,8 +48,8 @@ struct Session {
     worker: Rc<ProxyWorker>,
     client: Rc<ClientConnection>,
     info: ClientInfo,
-    /// The last policy that the client's certificate has satisfied, and the resulting headers.
-    verified: RefCell<Option<(Arc<ClientCertificatePolicy>, HeaderMap)>>,
+    /// The last policy that the client's certificate was checked against, and the result.
+    verified: RefCell<Option<(Arc<ClientCertificatePolicy>, Verification)>>,
     /// The relay that takes over the connection after a 101 response.
     tunnel: Cell<Option<Pin<Box<dyn Future<Output = ()>>>>>,
 }

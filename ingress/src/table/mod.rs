@@ -11,6 +11,7 @@ use rustls::sign::CertifiedKey;
 use viaduct_api::ingress::RouteReport;
 
 use crate::action::RuleAction;
+use crate::annotated::client_certificates::ClientCertificatePolicy;
 use crate::hosts::HostMap;
 use crate::leaf::LeafCertificate;
 use crate::pattern::{Pattern, ValuePattern};
@@ -43,6 +44,8 @@ pub(crate) struct ListenPort {
     pub(crate) tls_hosts: Arc<HostMap<()>>,
     /// The hosts whose clients are asked for a certificate.
     pub(crate) client_certificate_hosts: Arc<HostMap<()>>,
+    /// The policy of a Gateway for the certificates of all clients of the port.
+    pub(crate) client_certificates: Option<Arc<ClientCertificatePolicy>>,
     /// The listeners, by host pattern. A request goes only to the listener with the most specific
     /// pattern that matches its host.
     pub(crate) listeners: Arc<HostMap<ListenerRoutes>>,
@@ -114,6 +117,9 @@ pub(crate) struct VirtualHost {
     /// They are used for the paths that other ingress controllers would match more widely.
     protected_prefixes: Vec<(Box<str>, Arc<RoutingRule>)>,
     has_protected_rules: bool,
+    /// Whether the host requires client certificates. The rules of wider host patterns do not
+    /// verify them, so they do not apply.
+    pub(crate) is_isolated: bool,
 }
 
 /// A routing rule: a request match and the action for matching requests.
@@ -196,8 +202,9 @@ impl ListenPort {
         let owned = sites.peek().copied().filter(|it| !it.namespaces.is_empty());
         let applies =
             |rule: &RoutingRule| owned.is_none_or(|it| it.namespaces.contains(rule.namespace()));
-        let found =
-            sites.find_map(|site| Some((site.host.as_deref(), site.find(request_view, &applies)?)));
+        let is_isolated = owned.is_some_and(|it| it.is_isolated);
+        let found = (sites.take(if is_isolated { 1 } else { usize::MAX }))
+            .find_map(|site| Some((site.host.as_deref(), site.find(request_view, &applies)?)));
         found.or_else(|| match owned {
             Some(site) => Some((site.host.as_deref(), site.default.as_ref()?)),
             None => Some((None, listener.default.as_ref()?)),

@@ -1,4 +1,3 @@
-
 use super::*;
 
 fn site(paths: &[(&str, bool)]) -> VirtualHost {

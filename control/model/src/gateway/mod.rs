@@ -227,10 +227,55 @@ pub struct Infrastructure {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct GatewayTls {
-    /// The settings for validating client certificates, as raw JSON.
-    pub frontend: Option<Value>,
+    /// The settings for validating client certificates.
+    pub frontend: Option<FrontendTls>,
     /// The client certificate to present to backends, as raw JSON.
     pub backend: Option<Value>,
+}
+
+/// The client certificate settings of a Gateway's HTTPS listeners (`spec.tls.frontend`).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct FrontendTls {
+    /// The settings of the ports that `per_port` does not list.
+    pub default: FrontendTlsConfig,
+    /// The settings that replace `default` on single ports.
+    pub per_port: Vec<FrontendTlsPort>,
+}
+
+/// The client certificate settings of one port.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct FrontendTlsPort {
+    /// The port of the listeners.
+    pub port: u16,
+    /// The settings.
+    pub tls: FrontendTlsConfig,
+}
+
+/// The client certificate settings of a group of listeners.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct FrontendTlsConfig {
+    /// The validation of client certificates. If `None`, clients are not asked for one.
+    pub validation: Option<FrontendValidation>,
+}
+
+/// The CAs and the mode for validating client certificates.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct FrontendValidation {
+    /// References to the ConfigMaps that hold the CA certificates.
+    pub ca_certificate_refs: Vec<ObjectReference>,
+    /// `AllowValidOnly`, the default, or `AllowInsecureFallback`.
+    pub mode: Option<String>,
+}
+
+impl FrontendValidation {
+    /// Returns whether clients without a valid certificate are admitted.
+    #[must_use]
+    pub fn is_insecure(&self) -> bool {
+        self.mode.as_deref() == Some("AllowInsecureFallback")
+    }
 }
 
 /// A reference to an object, possibly in another namespace.

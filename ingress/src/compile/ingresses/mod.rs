@@ -183,6 +183,7 @@ impl Compilation<'_> {
         let mut client_certificate_hosts = HostMap::<()>::default();
         for (_, host) in neighbours.client_certificates.keys() {
             client_certificate_hosts.entry(*host);
+            listener.site(*host).is_isolated = true;
         }
         let client_certificate_hosts = Arc::new(client_certificate_hosts);
         let mut listeners = HostMap::default();
@@ -201,6 +202,7 @@ impl Compilation<'_> {
                 redirect: self.options.redirect,
                 tls_hosts: Arc::clone(&tls_hosts),
                 client_certificate_hosts: Arc::clone(&client_certificate_hosts),
+                client_certificates: None,
                 listeners: Arc::clone(&listeners),
                 certificates: Arc::clone(&certificates),
             };

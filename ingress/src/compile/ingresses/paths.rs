@@ -9,6 +9,7 @@ use super::canaries::Canaries;
 use super::{IngressSource, annotations};
 use crate::action::{RuleAction, TrafficSplit};
 use crate::annotated::client_certificates::ClientCertificatePolicy;
+use crate::annotated::template::escape;
 use crate::compile::Compilation;
 use crate::pattern::Pattern;
 use crate::request;
@@ -131,7 +132,8 @@ impl Compilation<'_> {
             let prefix = if restrictions.denied_by().is_some() {
                 regex_prefix(text).or(is_loose.then_some(text))
             } else {
-                (is_loose && !is_regex && rule.is_protected()).then_some(text)
+                // Another Ingress must not stop a literal path, such as `/a+b`, from matching.
+                (is_loose && !source.nginx.is_regex(text) && rule.is_protected()).then_some(text)
             };
             if let Some(prefix) = prefix {
                 to.site(host).protect_prefix(prefix, Arc::new(rule.clone()));
@@ -163,7 +165,7 @@ impl Compilation<'_> {
     ) -> Option<RoutingRule> {
         let (text, mut effect) = (rule.path.clone(), "the path is ignored");
         let (cause, fix) = if is_regex {
-            match Pattern::start(&text) {
+            match encode_regex(&text).and_then(|it| Pattern::start(&it)) {
                 Ok(regex) => {
                     return Some(RoutingRule {
                         regex: Some(regex),
@@ -244,7 +246,8 @@ impl Compilation<'_> {
         let Some(default) = &source.ingress.default else {
             return;
         };
-        let policy = neighbours.policy_of(source, hosts.iter().copied().map(Some));
+        let named = hosts.iter().copied().map(Some);
+        let policy = neighbours.policy_of(source, named.chain(hosts.is_empty().then_some(None)));
         let mut action = new_action(source, "", restrictions, policy);
         if !self.set_backend(source, FIELD, default, &mut action) {
             return;
@@ -293,6 +296,22 @@ impl Compilation<'_> {
         action.backends = TrafficSplit::single(source.nginx.adapt(backend));
         true
     }
+}
+
+/// Percent-encodes the spaces and non-ASCII characters of a regular expression, as they are in a
+/// normalized path.
+fn encode_regex(text: &str) -> Result<String, String> {
+    let mut encoded = String::new();
+    for it in text.chars() {
+        if it.is_ascii_graphic() {
+            encoded.push(it);
+        } else if encoded.rfind('[') > encoded.rfind(']') {
+            return Err(format!("a character class cannot contain {it:?}"));
+        } else {
+            encoded.extend(["(?:", &escape(it.encode_utf8(&mut [0; 4])), ")"]);
+        }
+    }
+    Ok(encoded)
 }
 
 /// If `path` looks like a regular expression, returns the literal prefix that every matching path

@@ -72,7 +72,7 @@ fn a_gateway_listens_on_the_target_ports_of_its_service() {
 #[test]
 fn a_rejected_gateway_keeps_its_ports() {
     let listener = "{name: http, port: 80, protocol: HTTP}";
-    let refused = gateway("edge", listener).replace("spec: {", "spec: {tls: {frontend: {}}, ");
+    let refused = gateway("edge", listener).replace("spec: {", "spec: {tls: {backend: {}}, ");
     let ports = (1..=1000).map(|it| format!("{{port: {it}, targetPort: {}}}", 19_999 + it));
     let ports: Vec<_> = ports.collect();
     let service = format!(
@@ -353,5 +353,60 @@ fn listener_sets_get_a_status() {
     assert_eq!(
         source(20_001, "c.example").as_deref(),
         Some("HTTPRoute shop/set")
+    );
+}
+
+#[test]
+fn listeners_without_a_usable_client_ca_are_rejected() {
+    let config_map = |name: &str, namespace: &str, pem: &str| {
+        let metadata = json!({ "name": name, "namespace": namespace });
+        let object = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": { "ca.crt": pem } });
+        format!("{object}\n---\n")
+    };
+    let pem = include_str!("authority.pem");
+    let objects = [
+        ("ca", "shop", pem),
+        ("ca", "bank", pem),
+        ("empty", "shop", "x"),
+    ];
+    let objects = objects.map(|(name, namespace, pem)| config_map(name, namespace, pem));
+    let listeners =
+        "{name: https, port: 443, protocol: HTTPS}, {name: http, port: 80, protocol: HTTP}";
+    let status = |references: &str, mode: &str| {
+        let validation = format!("{{mode: {mode}, caCertificateRefs: [{references}]}}");
+        let spec =
+            format!("spec: {{tls: {{frontend: {{default: {{validation: {validation}}}}}}}, ");
+        let compiled =
+            compile(&(objects.concat() + &gateway("edge", listeners).replace("spec: {", &spec)));
+        pending_status(&compiled, GatewayWriteTarget::Gateway, "edge").clone()
+    };
+    let rejected = "False NoValidCACertificate";
+    for (references, accepted, reason) in [
+        ("{name: lost}", rejected, "InvalidCACertificateRef"),
+        ("{name: empty}", rejected, "InvalidCACertificateRef"),
+        (
+            "{name: web, kind: Service}",
+            rejected,
+            "InvalidCACertificateKind",
+        ),
+        ("{name: ca, namespace: bank}", rejected, "RefNotPermitted"),
+        (
+            "{name: lost}, {name: ca}",
+            "True Accepted",
+            "InvalidCACertificateRef",
+        ),
+    ] {
+        let status = status(references, "AllowValidOnly");
+        let [https, http] = [0, 1].map(|it| &status["listeners"][it]);
+        assert_eq!(condition(https, "Accepted"), accepted, "{references}");
+        assert_eq!(condition(https, "ResolvedRefs"), format!("False {reason}"));
+        assert_eq!(condition(http, "Accepted"), "True Accepted");
+        assert_eq!(condition(http, "ResolvedRefs"), "True ResolvedRefs");
+        assert!(!status.to_string().contains("Insecure"));
+    }
+    let status = status("{name: ca}", "AllowInsecureFallback");
+    assert_eq!(
+        condition(&status, "InsecureFrontendValidationMode"),
+        "True ConfigurationChanged"
     );
 }

@@ -11,7 +11,7 @@ use super::reader::{Outcome, Reader, boolean, number, one_of, ranges};
 use crate::action::HeaderChanges;
 use crate::annotated::SourceRanges;
 use crate::annotated::basic_auth::BasicAuth;
-use crate::annotated::client_certificates::{self, ClientCertificatePolicy};
+use crate::annotated::client_certificates::{self, ClientCertificatePolicy, Requirement};
 use crate::annotated::external_auth::ExternalAuth;
 use crate::annotated::template::Template;
 use crate::compile::filters::{header_name, validate_header_changes};
@@ -174,11 +174,16 @@ pub(super) fn client_certificates(
         client_certificates::verifier(&secret.authorities)
     };
     let verifier = reader.protection("auth-tls-secret", |it| secrets.read(it, authorities))?;
-    let modes = one_of(&[("on", false), ("optional", true)]);
+    let modes = one_of(&[
+        ("on", Requirement::Valid),
+        ("optional", Requirement::ValidOrNone),
+    ]);
     let passes = reader.protection("auth-tls-pass-certificate-to-upstream", boolean);
     Some(Arc::new(ClientCertificatePolicy {
         verifier,
-        is_optional: reader.protection("auth-tls-verify-client", modes) == Some(true),
+        requirement: reader
+            .protection("auth-tls-verify-client", modes)
+            .unwrap_or(Requirement::Valid),
         depth: reader
             .protection("auth-tls-verify-depth", number)
             .unwrap_or(1) as usize,
