@@ -137,7 +137,7 @@ pub(super) enum RouteCommand {
         #[command(flatten)]
         ask: client::AgentClient,
     },
-    /// Remove a route that `route add` added
+    /// Remove a route that was added with `route add`, or recovered from the kernel
     Del {
         /// Prefix of the route
         prefix: String,
