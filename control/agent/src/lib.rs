@@ -36,8 +36,8 @@ pub use data_plane::{DataPlane, DataPlaneError, PodAttachParams};
 pub use error::AgentError;
 pub use event_loop::{Agent, AgentHandle};
 pub use fallback::{
-    DenyCounter, FallbackError, GATEWAY_V4, GATEWAY_V6, Leftovers, LeftoversError, deny_counters,
-    has_fallback, preflight_problems, record_netns, ruleset,
+    DenyCounter, FallbackError, GATEWAY_V4, GATEWAY_V6, Leftovers, LeftoversError,
+    conntrack_quota_drops, deny_counters, has_fallback, preflight_problems, record_netns, ruleset,
 };
 pub use netns_id::NetnsId;
 pub use next_hop::overlay_mtu;

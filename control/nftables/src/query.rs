@@ -8,7 +8,7 @@ use nix::errno::Errno;
 
 use crate::error::NftError;
 use crate::model::diff::{self, Change};
-use crate::model::{Chain, Rule, TABLE, Table, Verdict};
+use crate::model::{TABLE, Table, Verdict};
 use crate::netlink::message::{Attributes, INET, MessageType, TABLE_NAME};
 use crate::netlink::sets::{ELEMENT_DATA, ELEMENT_KEY, ELEMENT_LIST, ELEMENTS_SET};
 use crate::netlink::socket::NftSocket;
@@ -81,16 +81,17 @@ pub async fn delete_table() -> Result<(), NftError> {
     blocking(NftSocket::open()?, delete).await?
 }
 
-/// Returns whether the kernel rejects `rule` as unsupported. Nothing is installed. If the test
+/// Returns whether the kernel lacks a feature that `table` uses. Nothing is installed. If the test
 /// fails for any other reason, the result is `false`.
-pub async fn is_unsupported(rule: Rule) -> bool {
-    let check = |socket: &NftSocket| {
-        let (name, mut table) = (format!("{TABLE}_probe"), Table::default());
-        table.add_chain("probe", Chain::new([rule]));
+pub async fn is_unsupported(table: Table) -> bool {
+    let check = move |socket: &NftSocket| {
+        let name = format!("{TABLE}_probe");
         socket.send_batch(&Batch::new(&name, &diff::rewrite(&table))?)
     };
     let checked = async { blocking(NftSocket::open()?, check).await }.await;
-    matches!(checked, Ok(Err(NftError::Rejected { errno, .. })) if errno == Errno::EOPNOTSUPP as i32)
+    // `ENOENT` means an unknown type of expression.
+    let unsupported = [Errno::EOPNOTSUPP as i32, Errno::ENOENT as i32];
+    matches!(checked, Ok(Err(NftError::Rejected { errno, .. })) if unsupported.contains(&errno))
 }
 
 /// Returns the first flowtable that has a device, as `FAMILY TABLE NAME`. A flowtable without
@@ -144,6 +145,23 @@ pub async fn installed_rules() -> Result<Vec<InstalledRule>, NftError> {
         )
     })
     .await
+}
+
+/// Returns the sum of the packet counters in one chain of Viaduct's table, or 0 without that chain.
+///
+/// # Errors
+///
+/// If the kernel cannot be queried.
+pub async fn counted_packets(chain: &'static str) -> Result<u64, NftError> {
+    let counts = read(move |socket| {
+        socket.dump(
+            MessageType::GetRule,
+            INET,
+            |request| request.string(TABLE_NAME, TABLE).string(RULE_CHAIN, chain),
+            |rule, found| found.extend(parse_rule(rule.attributes()).and_then(|it| it.packets)),
+        )
+    });
+    Ok(counts.await?.into_iter().sum())
 }
 
 fn parse_rule(rule: Attributes<'_>) -> Option<InstalledRule> {

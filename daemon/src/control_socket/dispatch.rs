@@ -76,7 +76,10 @@ impl ControlHandler {
             }
             Request::Drops => {
                 let denials = policy_denials(&state).await;
-                to_json(&report::drops(&self.view(&state), &denials))
+                let over_quota = viaduct_agent::conntrack_quota_drops()
+                    .await
+                    .unwrap_or_default();
+                to_json(&report::drops(&self.view(&state), &denials, over_quota))
             }
             Request::Metrics => to_json(&self.metrics_text(&state).await),
             Request::Peers => to_json(&self.peers(&state).await?),

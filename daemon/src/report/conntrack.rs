@@ -56,6 +56,13 @@ pub(super) const CONNTRACK: (&str, &str) = (
      (nf_conntrack_max), or NAT had no free source port.",
 );
 
+/// The name and description of the drop reason for a pod with too many connections.
+pub(super) const QUOTA: (&str, &str) = (
+    "conntrack-quota",
+    "A pod opened a connection while it already used three eighths of the conntrack table. \
+     Raising nf_conntrack_max raises this quota.",
+);
+
 /// Returns the number of packets that conntrack has dropped, or 0 without
 /// `CONFIG_NF_CONNTRACK_PROCFS`.
 pub(super) fn dropped() -> u64 {

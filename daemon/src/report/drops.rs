@@ -12,7 +12,7 @@ use viaduct_policy::{Direction, selecting_policies};
 use viaduct_router::{BpfVerdictCounts, DropReason, SocketTotals};
 
 use super::ReportView;
-use super::conntrack::{self, CONNTRACK};
+use super::conntrack::{self, CONNTRACK, QUOTA};
 use crate::datapath::counter_history::{CounterSample, WorkerSample};
 use crate::ipcache::PodLookup;
 use crate::process::procfs;
@@ -31,9 +31,13 @@ pub(super) const SEVERAL: &str = "(several)";
 /// The placeholder that `viaduct drops` shows as the port name in a row that covers all interfaces.
 const ALL: &str = "(all)";
 
-/// Builds the reply to `viaduct drops`.
-pub(crate) fn drops(view: &ReportView<'_>, denials: &[DenyCounter]) -> Drops {
+/// Builds the reply to `viaduct drops`. `over_quota` counts the drops by the conntrack quota.
+pub(crate) fn drops(view: &ReportView<'_>, denials: &[DenyCounter], over_quota: u64) -> Drops {
     let mut list = datapath_rows(view);
+    if over_quota > 0 {
+        let (all, (reason, meaning)) = (DropRowPort::named(ALL), QUOTA);
+        list.push(row(&all, DropVerdict::Kernel, reason, over_quota, meaning));
+    }
     let pods = PodLookup::new(view.state);
     let denials = sum_over_chains(denials);
     let denied = PolicyDenials::all(view, &pods, &denials);
@@ -322,7 +326,9 @@ pub(crate) fn check_reason(named: Option<&str>) -> anyhow::Result<()> {
             bail!("--reason: {named:?} counts network policy denials; use --verdict refused");
         }
         let sockets = socket_drops(SocketTotals::default());
-        if named == CONNTRACK.0 || sockets.iter().any(|(_, name, ..)| *name == named) {
+        if [CONNTRACK.0, QUOTA.0].contains(&named)
+            || sockets.iter().any(|(_, name, ..)| *name == named)
+        {
             bail!(
                 "--reason: the kernel only counts {named:?} drops, so no flow or packet has this \
                  reason; see `viaduct drops`"

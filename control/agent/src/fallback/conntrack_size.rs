@@ -36,6 +36,12 @@ pub(super) fn minimums() -> Vec<(&'static str, usize)> {
     }
 }
 
+/// Returns the size of the conntrack table, or `None` if it is unlimited or conntrack is not loaded.
+pub(super) fn current() -> Option<u32> {
+    let size = sysctl::read(MAX_SYSCTL).ok()?.trim().parse().ok();
+    size.filter(|size| *size > 0)
+}
+
 fn minimums_for(cpus: usize) -> [(&'static str, usize); 2] {
     let entries = (cpus * ENTRIES_PER_CPU).clamp(MIN_ENTRIES, MAX_ENTRIES);
     [

@@ -63,6 +63,14 @@ pub async fn deny_counters() -> Result<Vec<DenyCounter>, NftError> {
     Ok(attribute_counters(&rules, chains))
 }
 
+/// Returns the number of packets that were dropped because a pod had used up its conntrack quota.
+///
+/// # Errors
+/// Fails if the rules cannot be read from the kernel.
+pub async fn conntrack_quota_drops() -> Result<u64, NftError> {
+    query::counted_packets(super::ruleset::conntrack_quota::CHAIN).await
+}
+
 /// Sums the counters in `rules` by chain and policy rule, and attributes each sum to the pods that
 /// the chain applies to.
 fn attribute_counters(rules: &[InstalledRule], mut chains: PodsByChain) -> Vec<DenyCounter> {

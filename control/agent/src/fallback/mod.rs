@@ -46,7 +46,7 @@ use viaduct_nftables::{ReconcileUrgency, Table, UPDATE_TIMEOUT, query};
 use viaduct_policy::ruleset::PolicyRuleset;
 use viaduct_services::ruleset::ServiceRuleset;
 
-pub use self::deny_counters::{DenyCounter, deny_counters};
+pub use self::deny_counters::{DenyCounter, conntrack_quota_drops, deny_counters};
 use self::desired_entries::DesiredEntries;
 use self::entry_cache::EntryCache;
 pub use self::error::FallbackError;
@@ -97,6 +97,8 @@ pub(crate) struct Fallback {
     /// Whether the kernel lacks support for conntrack zones. If so, the nftables rules for DNS must
     /// not use zones.
     lacks_zones: bool,
+    /// Whether the kernel lacks `ct count`, which the pods' conntrack quota needs.
+    lacks_connlimit: bool,
     /// Tracks whether the nftables table in the kernel enforces the current network policies yet.
     state: RulesetState,
     /// Tracks the host's routes and addresses that overlap the cluster prefixes.
@@ -141,6 +143,7 @@ impl Fallback {
             policies: options.policies.clone(),
             dns: options.dns_fallbacks.clone(),
             lacks_zones: false,
+            lacks_connlimit: false,
             state: RulesetState::Starting,
             overlaps: OverlapWatch::new(overlaps),
             firewall: Box::new(Firewall::new()),
@@ -293,6 +296,13 @@ impl Fallback {
                      DNS sockets fall back while the agent is down"
                 );
             }
+        }
+        self.lacks_connlimit = query::is_unsupported(ruleset::conntrack_quota::probe()).await;
+        if self.lacks_connlimit {
+            warn!(
+                "the kernel cannot count connections (CONFIG_NFT_CONNLIMIT), so one pod can fill \
+                 the conntrack table"
+            );
         }
         let result = self.reconcile(kernel, options).await;
         self.state = self.state.next(RulesetEvent::StartEnded);

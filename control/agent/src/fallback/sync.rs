@@ -161,6 +161,7 @@ impl Fallback {
                 policies: self.policies.as_ref().map(|it| &it.table),
                 dns: Some(&self.dns),
                 lacks_zones: self.lacks_zones,
+                conntrack_size: super::conntrack_size::current().filter(|_| !self.lacks_connlimit),
             },
         )
     }

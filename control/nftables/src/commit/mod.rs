@@ -98,7 +98,8 @@ pub(crate) fn write(
     let mut batch = Batch::new(TABLE, &rewrite)?;
     let own_size = batch.as_bytes().len();
     for (name, set) in &desired.sets {
-        if let Some(size) = set.dynamic_size
+        // The kernel cannot restore a list of connections.
+        if let Some(size) = set.dynamic_size.filter(|_| !set.counts_connections)
             && let Err(error) = carry_over(socket, name, set, size, &mut batch)
         {
             warn!(%error, set = %name, "cannot keep the elements of a dynamic nftables set");

@@ -57,6 +57,11 @@ pub(crate) enum Statement {
         set: Name,
         negated: bool,
     },
+    MoreConnections {
+        set: Name,
+        key: Box<Expr>,
+        limit: u32,
+    },
     VerdictMap(Expr, Name),
     Verdict(Verdict),
     Counter,
@@ -201,6 +206,18 @@ impl Rule {
     pub fn not_in_set(self, key: impl Into<Expr>, set: impl Into<Name>) -> Self {
         let (key, set, negated) = (key.into(), set.into(), true);
         self.push(Statement::InSet { key, set, negated })
+    }
+
+    /// Counts the packet's connection under `key`, and matches if more than `limit` connections of
+    /// that key are open (`ct count`). See [`Set::counting_connections`](super::Set).
+    pub fn has_more_connections(
+        self,
+        set: impl Into<Name>,
+        key: impl Into<Expr>,
+        limit: u32,
+    ) -> Self {
+        let (set, key) = (set.into(), Box::new(key.into()));
+        self.push(Statement::MoreConnections { set, key, limit })
     }
 
     /// Applies the verdict that the named map holds for `key`, if any (`vmap`).

@@ -28,6 +28,8 @@ pub struct Set {
     pub(crate) has_intervals: bool,
     /// The capacity of a set that rules fill. `None` for any other set.
     pub(crate) dynamic_size: Option<u32>,
+    /// Whether the dynamic elements hold lists of connections, instead of expiring.
+    pub(crate) counts_connections: bool,
     pub(crate) timeout: Option<Duration>,
     pub(crate) elements: Elements,
     /// The numbers of the lists of a [`ListSet`](super::ListSet). Empty for any other set.
@@ -50,6 +52,7 @@ impl Set {
             data: SetData::None,
             has_intervals: false,
             dynamic_size: None,
+            counts_connections: false,
             timeout: None,
             elements: Elements::new(),
             lists: OrdSet::new(),
@@ -85,6 +88,13 @@ impl Set {
         self
     }
 
+    /// Lets [`Rule::has_more_connections`](super::Rule::has_more_connections) add up to `size`
+    /// elements. The kernel removes an element when its last connection ends.
+    pub fn counting_connections(mut self, size: u32) -> Self {
+        self.counts_connections = true;
+        self.dynamic(size)
+    }
+
     /// Sets the time after which the elements of a dynamic set expire by default.
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
@@ -109,6 +119,7 @@ impl Set {
         (&self.key, &self.data, self.has_intervals)
             == (&other.key, &other.data, other.has_intervals)
             && (self.dynamic_size, self.timeout) == (other.dynamic_size, other.timeout)
+            && self.counts_connections == other.counts_connections
     }
 }
 

@@ -214,6 +214,9 @@ impl Display for Statement {
                 write!(f, "{field} {}{{ {values} }}", not(negated))
             }
             Self::InSet { key, set, negated } => write!(f, "{key} {}@{set}", not(negated)),
+            Self::MoreConnections { set, key, limit } => {
+                write!(f, "add @{set} {{ {key} ct count over {limit} }}")
+            }
             Self::VerdictMap(key, map) => write!(f, "{key} vmap @{map}"),
             Self::Verdict(verdict) => verdict.fmt(f),
             Self::Counter => f.write_str("counter"),
@@ -284,7 +287,12 @@ impl Set {
             text += "; flags interval";
         }
         if let Some(size) = self.dynamic_size {
-            let _ = write!(text, "; size {size}; flags dynamic,timeout");
+            let _ = write!(text, "; size {size}; flags dynamic");
+            text += if self.counts_connections {
+                ""
+            } else {
+                ",timeout"
+            };
         }
         if let Some(timeout) = self.timeout {
             let _ = write!(text, "; timeout {}s", timeout.as_secs());

@@ -108,6 +108,10 @@ impl RuleEncoder {
                 self.evaluate(key)?;
                 self.lookup(set, None, None, *negated);
             }
+            Statement::MoreConnections { set, key, limit } => {
+                self.evaluate(key)?;
+                self.count_connections(set, *limit);
+            }
             Statement::VerdictMap(key, map) => {
                 self.evaluate(key)?;
                 self.lookup(map, None, Some(VERDICT_REGISTER as usize), false);
@@ -459,6 +463,20 @@ impl RuleEncoder {
             }
             it.string(name, set).size(source, Register::FIRST.number());
             it.u32(flags, negated.into())
+        });
+    }
+
+    /// Adds the key in the first register to `set`, with a `connlimit` expression.
+    fn count_connections(&mut self, set: &str, limit: u32) {
+        let (name, operation, key, expression, add) = (1, 3, 4, 7, 0);
+        let (kind, data, count, flags, over) = (1, 2, 1, 2, 1);
+        self.expression("dynset", |it| {
+            it.string(name, set).size(key, Register::FIRST.number());
+            it.u32(operation, add).nested(expression, |it| {
+                it.string(kind, "connlimit").nested(data, |it| {
+                    it.u32(count, limit).u32(flags, over);
+                });
+            })
         });
     }
 

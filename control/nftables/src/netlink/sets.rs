@@ -36,7 +36,8 @@ const ELEMENT_KEY_END: u16 = 10;
 const ANONYMOUS_AND_CONSTANT: u32 = 0x1 | 0x2;
 const INTERVAL: u32 = 0x4;
 const MAP: u32 = 0x8;
-const TIMEOUT_AND_EVAL: u32 = 0x10 | 0x20;
+const TIMEOUT: u32 = 0x10;
+const EVAL: u32 = 0x20;
 const CONCAT: u32 = 0x80;
 const INTERVAL_END: u32 = 0x1;
 /// `NFT_DATA_VERDICT`.
@@ -57,7 +58,11 @@ pub(super) fn declare(message: &mut Encoder, set: &Set, id: u32, anonymous: bool
         (anonymous, ANONYMOUS_AND_CONSTANT),
         (set.has_intervals, INTERVAL),
         (set.data != SetData::None, MAP),
-        (set.dynamic_size.is_some(), TIMEOUT_AND_EVAL),
+        (set.dynamic_size.is_some(), EVAL),
+        (
+            set.dynamic_size.is_some() && !set.counts_connections,
+            TIMEOUT,
+        ),
         (has_field_ranges, CONCAT),
     ];
     let flags = flags.iter().filter(|it| it.0).map(|it| it.1).sum();

@@ -38,10 +38,12 @@ const FALLBACK_PRIORITY: i32 = priority::DSTNAT - 4;
 /// gets an equal share.
 const SLOTS: u32 = 12;
 
-/// Returns an nftables rule for probing whether the kernel supports conntrack zones
+/// Returns a table for probing whether the kernel supports conntrack zones
 /// (`CONFIG_NF_CONNTRACK_ZONES`).
-pub(in crate::fallback) fn zone_probe() -> Rule {
-    Rule::new().set_original_zone(1)
+pub(in crate::fallback) fn zone_probe() -> Table {
+    let mut table = Table::default();
+    table.add_chain("probe", Chain::new([Rule::new().set_original_zone(1)]));
+    table
 }
 
 /// Adds the nftables rules that stop clients outside the cluster from reaching other nodes' DNS

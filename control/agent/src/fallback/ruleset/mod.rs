@@ -1,6 +1,7 @@
 //! Builds the contents of Viaduct's nftables table.
 
 pub(super) mod antispoof;
+pub(super) mod conntrack_quota;
 pub(super) mod dns;
 mod host_ports;
 mod interlock;
@@ -49,6 +50,8 @@ pub(super) struct ClusterRules<'a> {
     pub(super) dns: Option<&'a DnsFallbacks>,
     /// Whether the kernel has no conntrack zones.
     pub(super) lacks_zones: bool,
+    /// The size of the conntrack table, if pods get a quota in it.
+    pub(super) conntrack_size: Option<u32>,
 }
 
 /// Builds the whole nftables table. If `masquerade` is `Some`, pod traffic that leaves the cluster
@@ -92,6 +95,9 @@ pub(super) fn build_table(
     }
     if let Some(policies) = cluster_rules.policies {
         table.merge(policies);
+    }
+    if let Some(size) = cluster_rules.conntrack_size {
+        conntrack_quota::fill(&mut table, network, nodes, size);
     }
     interlock::fill(&mut table, has_policies);
     notrack::fill(&mut table, network, has_policies);
