@@ -135,6 +135,11 @@ impl IpfixExporter {
     /// Returns the encoded IPFIX template set if it is due to be sent. Otherwise returns an empty
     /// vector.
     fn templates_if_due(&mut self) -> Vec<u8> {
+        // An ICMP error means that the collector was down, so it needs the templates again.
+        let error = self.socket.as_ref().map(UdpSocket::take_error);
+        if matches!(error, Some(Ok(Some(_)))) {
+            self.templates_sent = None;
+        }
         let known = self
             .templates_sent
             .is_some_and(|it| it.elapsed() < self.config.template_interval);
@@ -292,6 +297,26 @@ mod tests {
             let mut exporter = exporter(interval);
             assert!(!exporter.templates_if_due().is_empty());
             assert_eq!(!exporter.templates_if_due().is_empty(), again);
+        }
+    }
+
+    #[test]
+    fn a_collector_that_was_down_gets_the_templates_with_the_next_message() {
+        let bound = UdpSocket::bind("127.0.0.1:0").expect("a socket");
+        let collector = bound.local_addr().expect("an address");
+        // A socket that is connected elsewhere keeps its port, and the kernel refuses others.
+        bound.connect(collector).expect("a connection");
+        let mut exporter = IpfixExporter::new(IpfixConfig {
+            collector,
+            interval: Duration::from_secs(1),
+            template_interval: Duration::MAX,
+        });
+        let templates = exporter.templates_if_due();
+        exporter.send(&templates);
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while exporter.templates_if_due().is_empty() {
+            assert!(Instant::now() < deadline, "the templates were not due");
+            std::thread::yield_now();
         }
     }
 
