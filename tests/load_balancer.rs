@@ -360,33 +360,14 @@ fn dsr_relays_path_mtu_errors_to_backend() {
     let _server = pod
         .namespace
         .spawn("socat TCP-LISTEN:8081,fork,reuseaddr EXEC:cat");
-    let home = cluster.bed.namespace("home");
-    let router = &cluster.client;
-    for words in [
-        &format!(
-            "ip link add home mtu 1300 type veth peer name eth0 mtu 1500 netns {}",
-            home.name
-        ),
-        "ip address add 198.51.100.1/24 dev home",
-        "ip link set home up",
-        "sysctl -qw net.ipv4.ip_forward=1",
-    ] {
-        router.run(words);
-    }
-    for words in [
-        "ip address add 198.51.100.2/24 dev eth0",
-        "ip link set eth0 up",
-        "ip route add default via 198.51.100.1",
-    ] {
-        home.run(words);
-    }
+    let home = cluster.bed.client_behind_small_mtu(&cluster.client);
     for node in &cluster.nodes {
         node.namespace
             .run("ip route add 198.51.100.0/24 via 192.0.2.50");
     }
     let echoed = || {
         let mut command = home.command("sh");
-        let text = "head -c 3000000 /dev/zero | socat -t 5 - TCP:192.0.2.3:30081,connect-timeout=2 | wc -c";
+        let text = "head -c 3000000 /dev/zero | socat -t 5 -T 20 - TCP:192.0.2.3:30081,connect-timeout=2 | wc -c";
         let output = command.args(["-c", text]).output().expect("sh runs");
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };

@@ -176,6 +176,33 @@ impl Testbed {
         namespace
     }
 
+    /// Adds the client 198.51.100.2 behind `gateway`, which forwards at most 1,300 bytes to it.
+    ///
+    /// The limit is a route's. A smaller MTU on one end of the veth pair would also drop the
+    /// client's own large packets, without an ICMP error, unless they are GSO packets.
+    pub fn client_behind_small_mtu(&mut self, gateway: &Namespace) -> Namespace {
+        let home = self.namespace("home");
+        for command in [
+            &format!(
+                "ip link add home up type veth peer name eth0 netns {}",
+                home.name
+            ),
+            "ip address add 198.51.100.1/24 dev home noprefixroute",
+            "ip route add 198.51.100.0/24 dev home mtu lock 1300",
+            "sysctl -qw net.ipv4.ip_forward=1",
+        ] {
+            gateway.run(command);
+        }
+        for command in [
+            "ip address add 198.51.100.2/24 dev eth0",
+            "ip link set eth0 up",
+            "ip route add default via 198.51.100.1",
+        ] {
+            home.run(command);
+        }
+        home
+    }
+
     /// Creates `count` unconfigured namespaces with one `ip` call.
     pub fn namespaces(&mut self, name: &str, count: usize) -> Vec<Namespace> {
         let names = (0..count).map(|n| format!("{}-{name}{n}", self.id));

@@ -97,26 +97,7 @@ impl NatCluster {
 
     /// Adds a client behind the external host, which forwards at most 1,300 bytes to it.
     pub fn client_behind_small_mtu(&mut self) -> Namespace {
-        let home = self.bed.namespace("home");
-        let gateway = &self.outside;
-        for words in [
-            &format!(
-                "ip link add home mtu 1300 type veth peer name eth0 mtu 1500 netns {}",
-                home.name
-            ),
-            "ip address add 198.51.100.1/24 dev home",
-            "ip link set home up",
-            "sysctl -qw net.ipv4.ip_forward=1",
-        ] {
-            gateway.run(words);
-        }
-        for words in [
-            "ip address add 198.51.100.2/24 dev eth0",
-            "ip link set eth0 up",
-            "ip route add default via 198.51.100.1",
-        ] {
-            home.run(words);
-        }
+        let home = self.bed.client_behind_small_mtu(&self.outside);
         self.nodes[0]
             .namespace
             .run("ip route add 198.51.100.0/24 via 192.0.2.50");
