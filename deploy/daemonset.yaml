@@ -10,7 +10,7 @@ spec:
     matchLabels:
       app.kubernetes.io/name: viaduct
   updateStrategy:
-    # Pods go on talking while their node's router restarts.
+    # Pod traffic continues while a node's agent restarts.
     rollingUpdate:
       maxUnavailable: 10%
   template:
@@ -60,27 +60,30 @@ spec:
             capabilities:
               drop: [ALL]
               add:
-                # Interfaces, routes, firewall rules, settings, hooks.
+                # Interfaces, routes, nftables, sysctls, attaching eBPF programs.
                 - NET_ADMIN
-                # AF_XDP sockets; raw ones for ICMP and ARP.
+                # AF_XDP sockets, and raw sockets for ICMP and ARP.
                 - NET_RAW
-                # BPF programs, and network namespaces of containers. The kernel has nothing smaller for the second, and this
-                # has BPF and PERFMON in it, which not all runtimes know.
+                # Loading eBPF programs, and entering pods' network namespaces, for which no
+                # narrower capability exists. It covers BPF and PERFMON, which some runtimes do not
+                # know.
                 - SYS_ADMIN
-                # Frames of workers stay in memory, and are more than RLIMIT_MEMLOCK allows.
+                # The workers' packet buffers are locked in memory, and exceed RLIMIT_MEMLOCK.
                 - IPC_LOCK
                 # Only with [dns]: port 53.
                 - NET_BIND_SERVICE
-                # Only where /opt/cni/bin or /etc/cni/net.d are not root's, as Kubespray makes them.
+                # Only if root does not own /opt/cni/bin or /etc/cni/net.d, as with Kubespray.
                 - DAC_OVERRIDE
             seccompProfile:
               type: RuntimeDefault
-            # What runtimes have by default forbids to write in /sys/fs/bpf (AppArmor), and in folders of the host (SELinux).
+            # The runtimes' defaults forbid writing to /sys/fs/bpf (AppArmor) and to host
+            # directories (SELinux).
             appArmorProfile:
               type: Unconfined
             seLinuxOptions:
               type: spc_t
-          # Commands, and not HTTP: an address of [metrics] may be somebody else's, or be left out, and the router does its work all the same.
+          # The probes use exec instead of HTTP, because the agent also works if [metrics] is
+          # omitted or its port is in use.
           startupProbe:
             exec:
               command: [viaduct, status, --alive]
@@ -115,14 +118,14 @@ spec:
               mountPath: /sys/fs/bpf
             - name: tun
               mountPath: /dev/net/tun
-            # /proc/sys itself is read-only in containers; the router finds this.
+            # /proc/sys is read-only in containers. The agent detects this mount and uses it.
             - name: settings
               mountPath: /host/proc/sys/net
             - name: plugins
               mountPath: /opt/cni/bin
             - name: networks
               mountPath: /etc/cni/net.d
-            # Only with `services = true`: the root of all control groups, where sockets' connects are seen, and containers'
+            # Only with `services = true`: the cgroup root for socket load balancing, and the pods'
             # network namespaces.
             - name: groups
               mountPath: /run/cgroup

@@ -1,4 +1,4 @@
-# While nodes move from flannel to Viaduct, one by one: docs/migrate.md.
+# Limits Viaduct to labelled nodes during a migration from flannel: docs/migrate.md.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

@@ -1,4 +1,4 @@
-# The class of Gateways that viaduct-ingress serves: docs/gateway-api.md. The cluster needs the Gateway API's definitions first.
+# The GatewayClass of viaduct-ingress. Install the Gateway API CRDs first: docs/gateway-api.md.
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
 metadata:
@@ -6,9 +6,9 @@ metadata:
 spec:
   controllerName: viaduct/gateway
 ---
-# Each Gateway has a service in this namespace, and ingress pods may write services here only. Even so, who takes over such a pod can take
-# connections to any address outside the cluster by a service's externalIPs (CVE-2020-8554), unless the API servers run the admission plugin
-# DenyServiceExternalIPs.
+# Each Gateway has a Service in this namespace, and the ingress may write Services only here. A
+# compromised ingress pod can still intercept traffic to any address outside the cluster with a
+# Service's externalIPs (CVE-2020-8554). The admission plugin DenyServiceExternalIPs prevents that.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

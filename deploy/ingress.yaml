@@ -1,4 +1,4 @@
-# HTTP and HTTPS from outside to services, as Ingresses and Gateways say it: docs/ingress.md. A process of its own on each node.
+# The proxy for Ingresses and Gateways, a separate process on each node: docs/ingress.md.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -18,14 +18,14 @@ spec:
       nodeSelector:
         kubernetes.io/os: linux
       serviceAccountName: viaduct-ingress
-      # Requests that have begun are answered: 3 seconds in which clients may still come, and 30 for the rest.
+      # On SIGTERM the proxy keeps accepting for 3 seconds, then drains for up to 30.
       terminationGracePeriodSeconds: 40
       securityContext:
         runAsNonRoot: true
         runAsUser: 65534
         runAsGroup: 65534
         sysctls:
-          # Ports 80 and 443 of the pod.
+          # Lets the unprivileged proxy bind ports 80 and 443.
           - name: net.ipv4.ip_unprivileged_port_start
             value: "0"
       containers:
@@ -50,7 +50,7 @@ spec:
               containerPort: 80
             - name: https
               containerPort: 443
-          # It listens as soon as it knows the cluster's objects.
+          # The proxy starts listening once it has loaded the cluster's objects.
           readinessProbe:
             tcpSocket:
               port: http
@@ -80,7 +80,7 @@ spec:
         - name: state
           emptyDir: {}
 ---
-# Its address is that of all Ingresses, and is written into their statuses.
+# All Ingresses share this Service's IP, which the proxy writes to their statuses.
 apiVersion: v1
 kind: Service
 metadata:
@@ -88,7 +88,7 @@ metadata:
   namespace: viaduct
 spec:
   type: LoadBalancer
-  # Clients keep their addresses.
+  # Preserves client IPs.
   externalTrafficPolicy: Local
   ipFamilyPolicy: PreferDualStack
   selector:
@@ -131,7 +131,7 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [ingresses/status]
     verbs: [patch]
-  # Gateways, where the cluster has them.
+  # Gateway API objects, if the cluster has the CRDs.
   - apiGroups: [gateway.networking.k8s.io]
     resources: [gatewayclasses, gateways, listenersets, httproutes, grpcroutes, tlsroutes, tcproutes, udproutes, backendtlspolicies, referencegrants]
     verbs: [get, list, watch]
@@ -156,7 +156,7 @@ subjects:
     name: viaduct-ingress
     namespace: viaduct
 ---
-# A role of its own, so that ingress-namespaces.yaml can limit it to chosen namespaces.
+# A separate role, so that ingress-namespaces.yaml can limit it to chosen namespaces.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -166,7 +166,7 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [list, watch]
-  # Certificates, CAs of clients, and htpasswd files.
+  # TLS certificates, CAs for client certificates, and htpasswd files.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [list, watch]

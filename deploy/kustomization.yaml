@@ -1,4 +1,4 @@
-# kubectl apply -k deploy/: Viaduct as a cluster's network. docs/install.md has the steps.
+# Install Viaduct with `kubectl apply -k deploy/`. docs/install.md has the steps.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -6,20 +6,20 @@ resources:
   - rbac.yaml
   # Needs Kubernetes 1.30 or newer.
   - admission.yaml
-  # Can be dropped without [load_balancer].
+  # Only with [load_balancer]. Otherwise you can remove it.
   - rbac-load-balancer.yaml
   - daemonset.yaml
   # Only with [ingress].
   #- ingress.yaml
-  # Only with the Gateway API's definitions in the cluster.
+  # Only if the cluster has the Gateway API CRDs.
   #- gateway.yaml
 configMapGenerator:
-  # A change of the file gives the map another name, so that all nodes are restarted with it, some at a time.
+  # Editing viaduct.toml renames the ConfigMap, which starts a rolling restart of the agents.
   - name: viaduct
     namespace: viaduct
     files:
       - viaduct.toml
-# Only with [gossip]: docs/gossip.md has the commands that make these files.
+# Only with [gossip]. docs/gossip.md has the commands that create the key files.
 #secretGenerator:
 #  - name: viaduct-gossip
 #    namespace: viaduct

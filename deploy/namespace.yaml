@@ -3,5 +3,5 @@ kind: Namespace
 metadata:
   name: viaduct
   labels:
-    # The router is part of the host: it makes interfaces, routes and firewall rules.
+    # The agent changes the host's interfaces, routes and nftables rules.
     pod-security.kubernetes.io/enforce: privileged

@@ -1,4 +1,5 @@
-# For runtimes that keep /dev/net/tun from containers that are not privileged: runc 1.2.0 to 1.2.3, crun 1.5 to 1.19.
+# For runtimes that deny /dev/net/tun to unprivileged containers: runc 1.2.0 to 1.2.3, and crun 1.5
+# to 1.19.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

@@ -12,7 +12,7 @@ rules:
   - apiGroups: [""]
     resources: [nodes, pods, namespaces]
     verbs: [list, watch]
-  # Only without `cluster_prefixes`, to find the cluster's pod CIDRs.
+  # Only without `cluster_prefixes`, to detect the cluster CIDR.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [kubeadm-config]
@@ -21,7 +21,7 @@ rules:
   - apiGroups: [""]
     resources: [services]
     verbs: [list, watch]
-  # Also needed without `servers`, to find the API servers' hosts.
+  # Also needed without `servers`, to find the API servers' host addresses.
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
     verbs: [list, watch]
@@ -33,14 +33,14 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
-  # With `policies = false`, these only serve the warning that a policy is not enforced.
+  # With `policies = false`, the agent reads these only to warn that they are not enforced.
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [list, watch]
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies, adminnetworkpolicies, baselineadminnetworkpolicies]
     verbs: [list, watch]
-  # Each node says in its own object where its tunnels end, and whether its pods have a network.
+  # Each agent writes its VTEP annotation and the NetworkUnavailable condition to its own Node.
   # admission.yaml limits this to the token's own Node.
   - apiGroups: [""]
     resources: [nodes, nodes/status]
@@ -59,7 +59,7 @@ subjects:
     name: viaduct
     namespace: viaduct
 ---
-# Events on Node objects are in the namespace `default`, since nodes have none.
+# Events on Node objects are in the namespace `default`, because Nodes are cluster-scoped.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
