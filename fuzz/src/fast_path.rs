@@ -34,15 +34,24 @@ pub(crate) struct FuzzNode {
     own: IpAddr,
     pub(crate) trial: BpfTestRunner,
     agentless: bool,
-    reader: FibReader,
+    pub(crate) reader: FibReader,
     _publisher: FibPublisher,
 }
 
 impl FuzzNode {
     pub(crate) fn new(own: IpAddr, updates: Vec<FibUpdate>, agentless: bool) -> Self {
-        let (mut publisher, readers) = FibPublisher::new();
-        let mut trial = BpfTestRunner::load(agentless, ObservabilityLevel::Packets)
+        let trial = BpfTestRunner::load(agentless, ObservabilityLevel::Packets)
             .expect("the kernel takes the programs");
+        Self::with_programs(trial, own, updates, agentless)
+    }
+
+    pub(crate) fn with_programs(
+        mut trial: BpfTestRunner,
+        own: IpAddr,
+        updates: Vec<FibUpdate>,
+        agentless: bool,
+    ) -> Self {
+        let (mut publisher, readers) = FibPublisher::new();
         let settled = &mut trial.fast_path;
         let mac = MacAddr([2, 0, 0, 0, 0, 1]);
         // Without an agent, the programs look up interfaces in the kernel, so those must exist.
@@ -244,7 +253,7 @@ impl FastPathChecker {
     }
 }
 
-fn check(node: &mut FuzzNode, ingress: PortId, wire: &[u8]) -> TestRunVerdict {
+pub(crate) fn check(node: &mut FuzzNode, ingress: PortId, wire: &[u8]) -> TestRunVerdict {
     let program = match ingress {
         PORT => TestProgram::Pod,
         _ => TestProgram::Underlay,
@@ -298,7 +307,7 @@ fn check(node: &mut FuzzNode, ingress: PortId, wire: &[u8]) -> TestRunVerdict {
 }
 
 /// Returns the offset of the transport checksum in a frame that is sent on the interface `port`.
-fn checksum_offset(frame: &[u8], port: PortId) -> usize {
+pub(crate) fn checksum_offset(frame: &[u8], port: PortId) -> usize {
     let ip = match (port, frame[12]) {
         (PortId::UNDERLAY, 0x86) => 84,
         (PortId::UNDERLAY, _) => 64,

@@ -12,4 +12,5 @@ pub mod fixture;
 pub mod forward;
 pub mod gossip;
 pub mod nat;
+pub mod native;
 pub mod sources;

@@ -19,6 +19,7 @@ use shape::{damaged, shape};
 use viaduct_fuzz::fast_path::FastPathChecker;
 use viaduct_fuzz::forward::{FrameOrigin, FuzzInput, repair_ip_header};
 use viaduct_fuzz::nat::{ClientPacket, NatChecker};
+use viaduct_fuzz::native::NativeChecker;
 use viaduct_router::TestRunVerdict;
 
 const ETHERNET: usize = 14;
@@ -91,6 +92,28 @@ fn agentless_fast_path_matches_worker_or_hands_over() {
         assert!(ip.expect("ip runs").success(), "{words}");
     }
     compare(&mut FastPathChecker::new(true), cases() / 4);
+}
+
+#[test]
+fn native_routing_matches_vxlan() {
+    let mut nodes = NativeChecker::default();
+    let mut runner = TestRunner::deterministic();
+    let mut outcomes = BTreeMap::new();
+    for n in 0..cases() / 4 {
+        let mut packet = shape().new_tree(&mut runner).expect("a shape").current();
+        // A packet with a DSCP is always encapsulated, so most get only ECN bits.
+        packet.tos &= if n % 4 == 0 { 0xff } else { 3 };
+        let mut input = packet.input();
+        *outcomes.entry(nodes.check(&input)).or_insert(0) += 1;
+        damage(&mut input.frame, n, false);
+        nodes.check(&input);
+        nodes.check(&damaged().new_tree(&mut runner).expect("a frame").current());
+    }
+    assert_eq!(outcomes.len(), 4, "{outcomes:?}");
+    assert!(
+        outcomes.values().all(|n| *n > cases() / 1000),
+        "{outcomes:?}"
+    );
 }
 
 /// Checks that fast-path DNAT changes only a packet's destination. A corrupted packet must either

@@ -18,7 +18,7 @@ pub struct PacketShape {
     from: Host,
     to: Host,
     ttl: u8,
-    tos: u8,
+    pub tos: u8,
     protocol: u8,
     /// The packet's IPv4 options or IPv6 extension headers. For IPv4, there is one entry per 32-bit
     /// word of options. For IPv6, the entries are the extension header types, in order.

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use aya::Ebpf;
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions, Xdp};
-use viaduct_fib::PortId;
+use viaduct_fib::{FibUpdate, PortId};
 
 use super::kernel_nat::{KernelNatGc, SimulatedNatLoad};
 use super::keys::{DeviceEntry, PrefixKey, VtepKey};
 use super::maps::{BpfMap, MirroredHash, MirroredMap};
 use super::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
 use super::{
-    BpfDatapath, BpfFeatures, BpfLoadOptions, ClusterPrefix, FastPathFib, ObservabilityLevel,
-    classifier, failed, format_error_chain, vtep_entries,
+    BpfDatapath, BpfFeatures, BpfLoadOptions, ClusterPrefix, FastPathFib, NativeRouting,
+    ObservabilityLevel, classifier, failed, format_error_chain, vtep_entries,
 };
 use crate::error::RouterError;
 
@@ -60,7 +60,7 @@ pub enum TestRunVerdict {
     /// The program forwarded the frame. The values are the output interface and the rewritten
     /// frame.
     Forwarded(PortId, Vec<u8>),
-    /// The program passed the frame on unchanged, for a worker or the kernel to handle.
+    /// The program passed the frame on, for a worker or the kernel to handle.
     Passed,
     /// The program dropped the frame.
     Dropped,
@@ -86,6 +86,27 @@ impl BpfTestRunner {
     /// # Errors
     /// Fails if the kernel rejects a program. The error includes the verifier log.
     pub fn load(agent_down: bool, observability: ObservabilityLevel) -> Result<Self, RouterError> {
+        Self::load_programs(agent_down, observability, false)
+    }
+
+    /// Loads the eBPF programs with native routing. Each on-link node in `updates` has a lease that
+    /// never ends. The fast path's FIB stays empty.
+    ///
+    /// # Errors
+    /// Fails like [`load`](Self::load), and also if a map entry cannot be written.
+    pub fn load_native(updates: &[FibUpdate]) -> Result<Self, RouterError> {
+        let mut runner = Self::load_programs(false, ObservabilityLevel::Packets, true)?;
+        let mut native = NativeRouting::from_ebpf(&mut runner.ebpf)?;
+        updates.iter().try_for_each(|it| native.apply(it))?;
+        native.simulate_leases()?;
+        Ok(runner)
+    }
+
+    fn load_programs(
+        agent_down: bool,
+        observability: ObservabilityLevel,
+        native_routing: bool,
+    ) -> Result<Self, RouterError> {
         // No worker writes heartbeats here, so the timeout alone decides whether the agent seems
         // alive.
         let longest = i64::MAX.unsigned_abs();
@@ -96,6 +117,7 @@ impl BpfTestRunner {
             heartbeat_timeout_ns: if agent_down { 0 } else { longest },
             features: BpfFeatures {
                 fast_path: true,
+                native_routing,
                 ..BpfFeatures::default()
             },
             observability,
@@ -189,6 +211,15 @@ impl BpfTestRunner {
             TestProgram::UnderlayXdp => self.run_xdp(frame),
             TestProgram::Pod | TestProgram::Underlay => self.run_tc(program.name(), frame),
         }
+    }
+
+    /// Runs the underlay's tc program on a frame, and returns the frame that it leaves behind.
+    ///
+    /// # Errors
+    /// Fails like [`run_frame`](Self::run_frame).
+    pub fn underlay_output(&mut self, frame: &[u8]) -> Result<Vec<u8>, RouterError> {
+        let name = TestProgram::Underlay.name();
+        Ok(run_classifier(&mut self.ebpf, name, None, frame)?.1)
     }
 
     /// Measures how long a tc program takes to process a frame. The result excludes the work that

@@ -212,6 +212,13 @@ impl NativeRouting {
         done.map_err(|e| RouterError::new("cannot end a lease of native routing", e.to_string()))
     }
 
+    /// Gives each path a lease that never ends, for test runs.
+    pub(super) fn simulate_leases(&mut self) -> Result<(), RouterError> {
+        let mut paths = self.prefixes.keys();
+        let done = paths.try_for_each(|path| self.leases.put(&path.lease_index(), &u64::MAX));
+        done.map_err(|e| RouterError::new("cannot write a lease of native routing", e.to_string()))
+    }
+
     fn write_config(&mut self) -> Result<(), RouterError> {
         let Some(network) = self.network else {
             return Ok(());
