@@ -9,7 +9,7 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "conformance.md"
 BEGIN, END = "<!-- ./dev test conformance writes from here -->\n", "<!-- to here -->\n"
 
 # What is beside each network, in words.
-SERVED = {"viaduct": "nothing else", "bridge": "kube-proxy, CoreDNS"}
+SERVED = {"viaduct": "its own Services and DNS", "bridge": "kube-proxy, CoreDNS"}
 # With what each network runs: who carries connections to services, who answers for names, and the groups that are about what it does.
 NETWORKS = {
     "viaduct": ("viaduct", "viaduct", ("conformance", "network", "policy")),
@@ -30,7 +30,7 @@ def tables(results):
         row = [group]
         for network, groups in results.items():
             if group not in groups:
-                row.append("has none")
+                row.append("not run")
                 continue
             count = collections.Counter(spec.state for spec in groups[group])
             row.append(f"{count['passed']} of {len(groups[group]) - count['skipped'] - count['left out']}")
@@ -39,12 +39,12 @@ def tables(results):
         numbers.append(row)
     specs = [spec for specs in next(iter(results.values())).values() for spec in specs]
     why = collections.Counter(spec.said for spec in specs if spec.state == "left out")
-    why["leaves itself out on a cluster like this"] = sum(spec.state == "skipped" for spec in specs)
+    why["skips itself on this cluster"] = sum(spec.state == "skipped" for spec in specs)
     return "\n".join(
         [
             table(["Group", *(f"Passed with `{network}` and {SERVED[network]}" for network in results)], numbers),
-            table(["Fails", "with"], [[text, ", ".join(networks)] for text, networks in sorted(failures.items())]),
-            table(["Is not run, because it", "Specs"], why.most_common()),
+            table(["Failing spec", "Network"], [[text, ", ".join(networks)] for text, networks in sorted(failures.items())]),
+            table(["Not run, because the spec", "Specs"], why.most_common()),
         ]
     )
 

@@ -15,7 +15,7 @@ use super::subprocess::{Kubectl, KubectlError, KubectlErrorKind};
 /// Maximum number of concurrent `kubectl exec` calls.
 pub(super) const MAX_CONCURRENCY: usize = 16;
 /// The label selector and container name of the agent pods. Both must match
-/// `deploy/agentset.yaml`.
+/// `deploy/daemonset.yaml`.
 const SELECTOR: &str = "--selector=app.kubernetes.io/name=viaduct";
 const CONTAINER: &str = "viaduct";
 
