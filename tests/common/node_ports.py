@@ -10,7 +10,7 @@ knock               connects with a sequence number that the fast path has cache
 echo N              echoes N bytes on every kept connection
 close WHO           closes the kept connections, the client or the server first
 syn PORT COUNT      sends bare SYNs that the fast path accepts, from COUNT ports
-rst PORT            sends an RST from PORT, with a sequence number far outside the window
+rst PORT            sends RSTs from PORT for 0.3 s, with a sequence number far outside the window
 """
 
 import itertools
@@ -118,7 +118,11 @@ class Client:
         return self.send_bare(range(int(first_port), int(first_port) + int(count)), CACHED_SEQUENCE, SYN)
 
     def rst(self, port):
-        return self.send_bare([int(port)], CACHED_SEQUENCE + 2**30, RST)
+        # A delayed ACK would undo a single RST before the agent's sweep sees it.
+        for _ in range(30):
+            self.send_bare([int(port)], CACHED_SEQUENCE + 2**30, RST)
+            time.sleep(0.01)
+        return "ok"
 
     def send_bare(self, ports, sequence, flags):
         with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as raw:
