@@ -119,3 +119,23 @@ fn check_queries_the_api_server() {
         "{report}"
     );
 }
+
+#[test]
+fn check_needs_no_default_route() {
+    let mut command = Command::new("unshare");
+    command.args([
+        "--net",
+        env!("CARGO_BIN_EXE_viaduct"),
+        "check",
+        "--kubernetes",
+    ]);
+    command.args([
+        "--config",
+        concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/viaduct.toml"),
+    ]);
+    let output = command.env("KUBECONFIG", "/missing").output();
+    let output = output.expect("viaduct runs");
+    // The check accepts the file, and then finds no cluster.
+    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(report.contains("pods would have no network"), "{report}");
+}

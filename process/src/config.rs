@@ -68,17 +68,30 @@ impl RuntimeDirArgs {
 /// # Errors
 /// When the file is unreadable or invalid.
 pub fn load(path: &Path) -> Result<Config, ConfigErrors> {
+    Config::load(path, &host_defaults())
+}
+
+/// Loads the nodes' configuration file on any machine, which need not have a default route.
+///
+/// # Errors
+/// When the file is unreadable or invalid.
+pub fn load_for_cluster(path: &Path) -> Result<Config, ConfigErrors> {
+    let mut defaults = host_defaults();
+    defaults.interface.get_or_insert_with(|| "eth0".into());
+    Config::load(path, &defaults)
+}
+
+fn host_defaults() -> HostDefaults {
     let read = |file| fs::read_to_string(file).unwrap_or_default();
     let name = std::env::var(NODE_NAME).ok();
     let name = name.unwrap_or_else(|| read("/proc/sys/kernel/hostname"));
     let name = name.trim().to_lowercase();
     let interface = default_route(&read("/proc/net/route"))
         .or_else(|| default_route6(&read("/proc/net/ipv6_route")));
-    let defaults = HostDefaults {
+    HostDefaults {
         node: is_node_name(&name).then_some(name),
         interface,
-    };
-    Config::load(path, &defaults)
+    }
 }
 
 /// Returns the interface of the preferred IPv4 default route, given the content of /proc/net/route

@@ -8,7 +8,7 @@ use viaduct_agent::UnderlayAddresses;
 use viaduct_config::Config;
 use viaduct_daemon::migrate::{self, MigrationOptions};
 use viaduct_daemon::preflight::{Finding, check_cluster, check_host, policy_warnings};
-use viaduct_process::config::{RuntimeDirArgs, load};
+use viaduct_process::config::{RuntimeDirArgs, load, load_for_cluster};
 use viaduct_process::escape;
 
 use super::ingress::proxy_path;
@@ -40,6 +40,12 @@ pub(super) struct CheckArgs {
 
 impl CheckArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
+        let checks_cluster = self.kubernetes || self.migrate.is_some();
+        let load = if checks_cluster {
+            load_for_cluster
+        } else {
+            load
+        };
         let config = self.config.as_deref().map(load).transpose()?;
         if let Some(path) = self.migrate {
             let options = MigrationOptions {
