@@ -17,6 +17,8 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: viaduct
+      annotations:
+        kubectl.kubernetes.io/default-container: viaduct
     spec:
       nodeSelector:
         kubernetes.io/os: linux

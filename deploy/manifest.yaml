@@ -112,6 +112,7 @@ spec:
         app.kubernetes.io/name: viaduct
       annotations:
         checksum/config: "3427cfd9aacd8808be88c0a7320d61a5afa94d69e7515412c4b7de524962842d"
+        kubectl.kubernetes.io/default-container: viaduct
     spec:
       nodeSelector:
         kubernetes.io/os: linux

@@ -30,6 +30,7 @@ spec:
         app.kubernetes.io/name: viaduct
       annotations:
         checksum/config: {{ sha256sum $config | quote }}
+        kubectl.kubernetes.io/default-container: viaduct
     spec:
       {{- $selector := ternary (dict "pod-network" "viaduct") (dict) .Values.flannelMigration.enabled }}
       {{- include "viaduct.podSpec" (dict "Values" .Values "selector" $selector) | nindent 6 }}
