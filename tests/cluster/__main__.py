@@ -28,7 +28,7 @@ from machines import Failure, Machine
 
 NETWORKS = {"viaduct": viaduct, "bridge": bridge, "flannel": flannel}
 # Commands that pass words on, and how many of their own there are, with the command's name.
-OTHERS = {"kubectl": 1, "exec": 2}
+OTHERS = {"kubectl": 1, "helm": 1, "exec": 2}
 
 
 def arguments():
@@ -97,6 +97,7 @@ def arguments():
         )
     commands.add_parser("down", help="end it, and remove all that it was")
     commands.add_parser("kubectl", help="call kubectl as its administrator")
+    commands.add_parser("helm", help="run Helm as its administrator, in the directory of its copy of deploy/")
     inside = commands.add_parser("exec", help="run a command in one of its machines: control, node-1, node-2...")
     inside.add_argument("machine")
     specs = commands.add_parser("e2e", help="run a group of Kubernetes' own end-to-end specs")
@@ -105,7 +106,9 @@ def arguments():
     specs.add_argument("--procs", type=int, default=4, help="specs at once (%(default)s)")
     # What comes behind these words is another program's.
     given = sys.argv[1:]
-    own = next((place + count for place, word in enumerate(given) if (count := OTHERS.get(word))), len(given))
+    # Only the command counts: `helm` is also a value of --install.
+    first = 2 if given[:1] == ["--name"] else 1 if given and given[0].startswith("--name=") else 0
+    own = first + OTHERS.get("".join(given[first : first + 1]), len(given))
     return parser.parse_args(given[:own], argparse.Namespace(words=given[own:]))
 
 
@@ -218,6 +221,10 @@ def main():
             cluster.down()
         case "kubectl":
             command = cluster.control.command(*cluster.control.kubectl_command(*said.words))
+            os.execvp(command[0], command)
+        case "helm":
+            kubeconfig = f"KUBECONFIG={cluster.folder / 'keys/admin.conf'}"
+            command = cluster.control.command("env", "-C", cluster.folder, kubeconfig, helm.program(), *said.words)
             os.execvp(command[0], command)
         case "exec":
             command = Machine(cluster.folder, said.machine).command(*said.words)

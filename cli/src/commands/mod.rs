@@ -148,7 +148,7 @@ enum Command {
     Policy(PolicyCommand),
     /// Show drop counters by interface and reason
     Drops(AgentClient),
-    /// List the nodes known through gossip
+    /// List the other nodes and their state
     Peers(AgentClient),
     /// Remove a dead node and its routes from all nodes
     Forget {
