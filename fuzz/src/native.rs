@@ -17,14 +17,14 @@ const OUTER: usize = 50;
 /// The other node's underlay MAC.
 const PEER: [u8; 6] = [2, 0, 0, 0, 0, 2];
 
-/// What a node with native routing did with a frame.
+/// The result of one frame on a node with native routing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NativeOutcome {
-    /// It sent a pod's packet without encapsulation.
+    /// The node sent a pod's packet without encapsulation.
     Sent,
-    /// It delivered an unencapsulated packet to a pod.
+    /// The node delivered an unencapsulated packet to a pod.
     Delivered,
-    /// It added the VXLAN headers to an unencapsulated packet, for a worker or the kernel.
+    /// The node added the VXLAN headers to an unencapsulated packet, for a worker or the kernel.
     Restored,
     /// Native routing had no part in the result.
     Other,
