@@ -6,12 +6,12 @@ use viaduct_api::flows::{FlowFilter, FlowVerdict};
 /// The verdict on a packet or flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum VerdictArg {
-    /// Forwarded
+    /// Alias: `forwarded`
     #[value(name = "carried", alias = "forwarded")]
     Forwarded,
     /// Dropped by the datapath
     Dropped,
-    /// Denied by a network policy
+    /// Denied by policy; alias: `denied`
     #[value(name = "refused", alias = "denied")]
     Denied,
 }
