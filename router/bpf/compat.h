@@ -18,6 +18,8 @@ volatile const __u32 has_7_3 = 0;
 #define DECAP_L3_IPV6 (1ULL << 8)
 // BPF_F_ADJ_ROOM_DECAP_L4_UDP, which clears a GRO packet's tunnel GSO type.
 #define DECAP_L4_UDP (1ULL << 10)
+// BPF_FIB_LOOKUP_SKIP_NEIGH of Linux 6.3.
+#define FIB_LOOKUP_SKIP_NEIGH (1U << 2)
 
 // Returns CLOCK_MONOTONIC as of the last timer tick. That is milliseconds old, but much cheaper to
 // read than the precise clock.

@@ -63,7 +63,7 @@ static __always_inline struct bpf_fib_lookup *init_fib_params(struct __sk_buff *
 
 static __always_inline long kernel_fib_lookup(struct __sk_buff *skb, struct bpf_fib_lookup *params)
 {
-	long ret = bpf_fib_lookup(skb, params, sizeof(*params), BPF_FIB_LOOKUP_SKIP_NEIGH);
+	long ret = bpf_fib_lookup(skb, params, sizeof(*params), FIB_LOOKUP_SKIP_NEIGH);
 
 	// Kernels before 6.3 may reject the flag. Without it, the neighbour must be resolved too.
 	return ret < 0 ? bpf_fib_lookup(skb, params, sizeof(*params), 0) : ret;

@@ -533,7 +533,7 @@ impl BpfDatapath {
         vni: Vni,
         has_kernel_fallback: bool,
     ) -> Result<(), RouterError> {
-        let doing = format_args!("cannot register network {}", vni.get());
+        let doing = format!("cannot register network {}", vni.get());
         self.maps
             .networks
             .set(vni.get(), u32::from(has_kernel_fallback), doing)
