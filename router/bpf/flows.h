@@ -9,6 +9,8 @@
 #ifndef VIADUCT_FLOWS_H
 #define VIADUCT_FLOWS_H
 
+#include <linux/errno.h>
+
 #include "capture.h"
 #include "decap.h"
 #include "fib.h"
@@ -18,8 +20,19 @@
 // Set by the loader: 0 disables flow accounting.
 volatile const __u32 counts_flows = 1;
 
-// The loader sets the capacity.
-DEFINE_MAP(flows, BPF_MAP_TYPE_LRU_HASH, 65536, struct flow_key, struct flow_counts);
+// The loader sets the capacity. A full map takes no new flows until the agent drains it. An LRU map
+// would lose as many flows, but would pay for an eviction each time and could not count the loss.
+DEFINE_MAP(flows, BPF_MAP_TYPE_HASH, 65536, struct flow_key, struct flow_counts);
+
+// The number of batches that the agent has removed from `flows`.
+DEFINE_ARRAY(flow_drains, 1, __u64);
+
+struct flow_overflow {
+	__u64 packets; // whose flow did not fit into the map
+	__u64 full_until; // the value of `flow_drains` at which the map has room again
+};
+
+DEFINE_PERCPU_ARRAY(flow_overflows, 1, struct flow_overflow);
 
 // Copies a packet's headers into the trace record, and parses its flow. Copies more of the packet
 // if a capture needs it.
@@ -111,13 +124,23 @@ __noinline int trace_skip_if_counted(__u32 network)
 	return 0;
 }
 
-// Adds the current packet to its flow's counters.
-static __always_inline void count_flow(struct trace_record *trace)
+// Creates the entry of the current packet's flow, or counts the packet as an overflow. Returns
+// false if it did neither, because another CPU has just created the entry.
+static __always_inline bool count_new_flow(struct trace_record *trace)
 {
-	struct flow_counts *counts = bpf_map_lookup_elem(&flows, &trace->flow);
+	__u32 zero = 0;
+	struct flow_overflow *overflow = bpf_map_lookup_elem(&flow_overflows, &zero);
+	volatile __u64 *current_drains = bpf_map_lookup_elem(&flow_drains, &zero);
+	__u64 drains;
 
-	if (!counts) {
+	if (!overflow || !current_drains)
+		return true;
+	drains = *current_drains;
+	// A failed insertion searches the free lists of all CPUs, so it is not repeated.
+	if (drains >= overflow->full_until) {
 		__u64 now = bpf_ktime_get_ns();
+		// Before Linux 6.4, the result is not sign-extended to 64 bits.
+		int error;
 
 		trace->new_counts = (struct flow_counts){
 			.packets = trace->wire_packets,
@@ -128,13 +151,25 @@ static __always_inline void count_flow(struct trace_record *trace)
 			.tcp_flags = trace->tcp_flags,
 			.handler = trace->handler,
 		};
-		if (!bpf_map_update_elem(&flows, &trace->flow, &trace->new_counts, BPF_NOEXIST))
-			return;
-		// Another CPU has just created the entry.
-		counts = bpf_map_lookup_elem(&flows, &trace->flow);
-		if (!counts)
-			return;
+		error = bpf_map_update_elem(&flows, &trace->flow, &trace->new_counts, BPF_NOEXIST);
+		if (!error || error == -EEXIST)
+			return !error;
+		if (error == -E2BIG)
+			overflow->full_until = drains + 1;
 	}
+	overflow->packets += trace->wire_packets;
+	return true;
+}
+
+// Adds the current packet to its flow's counters.
+static __always_inline void count_flow(struct trace_record *trace)
+{
+	struct flow_counts *counts = bpf_map_lookup_elem(&flows, &trace->flow);
+
+	if (!counts && !count_new_flow(trace))
+		counts = bpf_map_lookup_elem(&flows, &trace->flow);
+	if (!counts)
+		return;
 	__sync_fetch_and_add(&counts->packets, trace->wire_packets);
 	__sync_fetch_and_add(&counts->bytes, trace->wire_bytes);
 	counts->last_ns = coarse_now_ns();

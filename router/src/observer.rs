@@ -86,12 +86,14 @@ impl Observer {
     }
 
     /// Empties the flow map, and calls `each` with the counters that every flow has accumulated
-    /// since the previous call.
+    /// since the previous call. Returns the total number of packets whose flow did not fit into the
+    /// map.
     ///
     /// # Errors
     /// Returns the bpf(2) error. Some flows may already have been drained.
-    pub fn drain_flows(&mut self, each: impl FnMut(&FlowKey, &FlowCounts)) -> io::Result<()> {
-        self.flows.drain(each)
+    pub fn drain_flows(&mut self, each: impl FnMut(&FlowKey, &FlowCounts)) -> io::Result<u64> {
+        self.flows.drain(each)?;
+        self.flows.overflow_packets()
     }
 
     /// Sets the packet capture filter. `None` stops the capture.

@@ -18,6 +18,17 @@ pub(crate) fn unknown_text(unknown: &[UnknownFilterName]) -> Option<String> {
 
 /// Renders the reply to `viaduct flows` as a table.
 pub(crate) fn flows_text(reply: &Flows) -> String {
+    let table = flow_table(reply);
+    match reply.overflow_packets {
+        0 => table,
+        packets => format!(
+            "{table}{packets} packets were not counted since the agent started: too many flows per \
+             second\n"
+        ),
+    }
+}
+
+fn flow_table(reply: &Flows) -> String {
     if reply.flows.is_empty() {
         let nothing = "no matching flows in the last 5 minutes";
         return match unknown_text(&reply.unknown) {

@@ -235,12 +235,13 @@ impl FlowMonitor {
                 exporter.add(key, counts, vni_of(key, names));
             }
         });
-        if let Err(error) = read {
-            tracing::warn!("cannot read flow counters: {error}");
-        }
         // Release the memory of an earlier burst.
         entries.shrink_to(4 * entries.len());
         let mut table = lock(&self.shared.table);
+        match read {
+            Ok(packets) => table.overflow_packets = packets,
+            Err(error) => tracing::warn!("cannot read flow counters: {error}"),
+        }
         table.poll_number += 1;
         table.add_entries(entries, names);
         // Lost samples probably resemble the received ones, so spread them evenly over those.

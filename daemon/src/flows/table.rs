@@ -70,6 +70,8 @@ pub(crate) struct RecentFlows {
     pub(crate) poll_number: u64,
     /// The total number of flows evicted because the table was full.
     pub(crate) evicted: u64,
+    /// The total number of packets whose flow did not fit into the eBPF flow map.
+    pub(crate) overflow_packets: u64,
 }
 
 impl RecentFlows {

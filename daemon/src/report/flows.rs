@@ -19,6 +19,7 @@ pub(crate) fn flows(
 ) -> Flows {
     let table = flows.table();
     let (poll_number, evicted) = (table.poll_number, table.evicted);
+    let overflow_packets = table.overflow_packets;
     let wanted = table.flows().filter(|flow| {
         flow.was_active_between(query.after, poll_number)
             && filter_matches(&query.filter, flow.ends(), flow.verdict(), flow.reason())
@@ -42,6 +43,7 @@ pub(crate) fn flows(
         flows: found.collect(),
         poll_number,
         evicted,
+        overflow_packets,
         subscribers: flows.subscriber_count(),
         unknown,
     }

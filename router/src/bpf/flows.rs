@@ -4,14 +4,15 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use aya::maps::{MapData, PerCpuArray};
 use aya::{Ebpf, Pod};
 
 use super::maps::{BatchMode, BpfMap};
+use super::mirror::MapOps;
 use crate::error::RouterError;
 use crate::flow_tuple::{FiveTuple, from_mapped_octets};
 
-/// The capacity of the flow map, in unidirectional flows. The least recently used flows are
-/// evicted.
+/// The capacity of the flow map, in unidirectional flows.
 pub(super) const MAX_FLOWS: u32 = 16_384;
 /// The number of flows read per system call.
 const BATCH_SIZE: usize = 4096;
@@ -224,17 +225,36 @@ impl From<&RawFlowCounts> for FlowCounts {
 /// The BPF map of per-flow counters, with reusable read buffers.
 pub(crate) struct FlowTable {
     entries: BpfMap<FlowKey, RawFlowCounts>,
+    /// The copy of `drains` that tells the eBPF programs that a full map has room again.
+    published_drains: BpfMap<u32, u64>,
+    drains: u64,
+    /// Each CPU's `struct flow_overflow`.
+    overflows: PerCpuArray<MapData, [u64; 2]>,
     keys: Vec<FlowKey>,
     counts: Vec<RawFlowCounts>,
 }
 
 impl FlowTable {
     pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
+        let overflows = ebpf.take_map("flow_overflows");
+        let overflows = overflows.and_then(|it| it.try_into().ok()).ok_or_else(|| {
+            let why = "it is missing or of another type";
+            RouterError::new("cannot use the BPF map flow_overflows", why)
+        })?;
         Ok(Self {
             entries: BpfMap::from_ebpf(ebpf, "flows")?,
+            published_drains: BpfMap::from_ebpf(ebpf, "flow_drains")?,
+            drains: 0,
+            overflows,
             keys: Vec::new(),
             counts: Vec::new(),
         })
+    }
+
+    /// Returns the total number of packets whose flow did not fit into the map.
+    pub(crate) fn overflow_packets(&self) -> io::Result<u64> {
+        let cpus = self.overflows.get(&0, 0).map_err(io::Error::other)?;
+        Ok(cpus.iter().map(|[packets, _]| packets).sum())
     }
 
     /// Empties the flow map, and calls `each` with the counters that every flow has accumulated
@@ -253,6 +273,8 @@ impl FlowTable {
                 keys,
                 counts,
             )?;
+            self.drains += 1;
+            self.published_drains.put(&0, &self.drains)?;
             for (key, counts) in keys.iter().zip(counts.iter()) {
                 each(key, &counts.into());
             }
