@@ -15,7 +15,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "scale"))
 import chart
 from harness import BINARIES, ROOT, Json, fail, run_confined, sandbox
 from results import format_rate, summarize, table
-from rows import CASES, ROWS, SYSTEMS, Case, Row
+from rows import CASES, DESIGN_ROWS, ROWS, SYSTEMS, Case, Row
 from topology import System
 from workloads import compile_generator
 
@@ -27,7 +27,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="./dev bench",
         description=__doc__,
-        epilog=f"Rows: {', '.join(it.name for it in ROWS)}. Cases: {', '.join(map(str, CASES))}.",
+        epilog=f"Rows: {', '.join(it.name for it in ROWS + DESIGN_ROWS)}. Cases: {', '.join(map(str, CASES))}.",
     )
     add = parser.add_argument
     add("--rounds", type=int, default=9, help="the number of interleaved rounds (default: 9)")
@@ -38,7 +38,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--during", metavar="COMMAND", help="with --hold: run this meanwhile, such as 'perf record -ag sleep 10'")
     options = parser.parse_args()
     try:
-        options.rows = [it for it in ROWS if re.search(options.rows, it.name)]
+        options.rows = [it for it in ROWS + DESIGN_ROWS if re.search(options.rows or "^(?!design)", it.name)]
     except re.error as error:
         parser.error(f"--rows: {error}")
     if not options.rows:

@@ -26,13 +26,13 @@ def bar(result: Result, top: int, scale: float) -> list[str]:
         text(28, top + 12, result.title),
         f'<rect x="{BARS_LEFT}" y="{top}" width="{result.ratio * scale:.1f}" height="{BAR_HEIGHT}" fill="{colour}"/>',
         line(x(result.min_ratio), middle, x(result.max_ratio), middle, 'stroke-width="1.5"'),
-        f'<circle cx="{x(result.aim):.1f}" cy="{middle}" r="3.5" fill="white" stroke="{INK}"/>',
+        f'<circle cx="{x(result.aim):.1f}" cy="{middle}" r="3.5" fill="white" stroke="{INK}"/>' if result.aim else "",
         text(WIDTH - 16, top + 12, f"{result.ratio:.2f}", 'text-anchor="end"'),
     ]
 
 
 def draw(results: list[Result], caption: str) -> str:
-    scale = BARS_WIDTH / max(1, *(max(it.max_ratio, it.aim) for it in results))
+    scale = BARS_WIDTH / max(1, *(max(it.max_ratio, it.aim or 0) for it in results))
     shapes = [
         text(16, 26, "Viaduct's rate relative to a baseline (higher is better)", 'font-size="14"'),
         text(16, 44, "Bar: median, red if below the aim. Line: range of the rounds. Circle: aim.", 'fill="#555"'),

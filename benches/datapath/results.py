@@ -22,7 +22,7 @@ class Result:
     ratio: float
     min_ratio: float
     max_ratio: float
-    aim: float
+    aim: float | None
     met: bool
 
 
@@ -32,7 +32,8 @@ def summarize(row: Row, samples: dict[Case, list[float]]) -> Result:
     ratios = [ours / theirs for ours, theirs in zip(columns["viaduct"], columns["baseline"], strict=True)]
     ratio = statistics.median(ratios)
     group, unit = row.comparison.title, row.workload.unit
-    return Result(row.name, row.title, group, unit, rates, ratio, min(ratios), max(ratios), row.aim, ratio >= row.aim)
+    met = row.aim is None or ratio >= row.aim
+    return Result(row.name, row.title, group, unit, rates, ratio, min(ratios), max(ratios), row.aim, met)
 
 
 def groups(results: list[Result]) -> Iterator[tuple[str, Iterator[Result]]]:
@@ -50,6 +51,7 @@ def table(results: list[Result]) -> str:
         lines.append(group)
         for it in members:
             rates = (format_rate(it.rates[column]) for column in ("viaduct", "baseline", "kernel", "veth"))
-            ratios = f"{it.ratio:.2f}", f"{it.min_ratio:.2f} to {it.max_ratio:.2f}", f"{it.aim:.2f}"
-            lines.append(line(f"  {it.title}", it.unit, *rates, *ratios, "met" if it.met else "MISSED"))
+            ratios = f"{it.ratio:.2f}", f"{it.min_ratio:.2f} to {it.max_ratio:.2f}"
+            aim = (f"{it.aim:.2f}", "met" if it.met else "MISSED") if it.aim else ("", "")
+            lines.append(line(f"  {it.title}", it.unit, *rates, *ratios, *aim))
     return "\n".join(it.rstrip() for it in lines)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from agents import NativeCluster, ViaductCluster
+from minimal import MinimalCluster
 from topology import KernelCluster, System, VethPair
 from workloads import CLUSTER_IP_CONNECTIONS, CONNECTIONS, NODE_PORT_CONNECTIONS, TCP, UDP, Workload
 
@@ -20,6 +21,9 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "kernel": KernelCluster,
     "kernel-external": partial(KernelCluster, external=True),
     "veth": VethPair,
+    "minimal": partial(MinimalCluster, tracking="NOTHING"),
+    "minimal-map": partial(MinimalCluster, tracking="MAP"),
+    "minimal-kfuncs": partial(MinimalCluster, tracking="KFUNCS"),
 }
 
 
@@ -34,13 +38,14 @@ class Case:
         return f"{self.workload.name}/{self.system}"
 
 
+BOUNDS = ("minimal-kfuncs", "minimal-map", "minimal", "native", "veth")
 # The order of one round. Cases that form a ratio are close in time, so that drift cancels out.
 CASES = [
-    *(Case(CONNECTIONS, it) for it in ("native", "veth", "kernel", "no-flows", "viaduct", "policy", "large")),
+    *(Case(CONNECTIONS, it) for it in (*BOUNDS, "kernel", "no-flows", "viaduct", "policy", "large")),
     *(Case(CLUSTER_IP_CONNECTIONS, it) for it in ("kernel", "viaduct")),
     *(Case(NODE_PORT_CONNECTIONS, it) for it in ("fast-external", "kernel-external", "viaduct-external")),
-    *(Case(UDP, it) for it in ("native", "veth", "kernel", "viaduct", "policy", "large")),
-    *(Case(TCP, it) for it in ("native", "veth", "kernel", "viaduct", "large")),
+    *(Case(UDP, it) for it in (*BOUNDS, "kernel", "viaduct", "policy", "large")),
+    *(Case(TCP, it) for it in (*BOUNDS, "kernel", "viaduct", "large")),
 ]
 
 
@@ -59,7 +64,7 @@ class Row:
     title: str
     workload: Workload
     comparison: Comparison
-    aim: float
+    aim: float | None = None
 
     @property
     def cases(self) -> dict[str, Case]:
@@ -83,6 +88,9 @@ POLICY = Comparison("Under a policy, against none", "policy", "viaduct")
 FLOWS = Comparison("Flow accounting on, against off", "viaduct", "no-flows")
 LARGE = Comparison("110 pods and 10,000 routes, against one of each", "large", "viaduct")
 NATIVE = Comparison("Native routing, against a veth pair", "native", "veth")
+MINIMAL = Comparison("A minimal tc program, against a veth pair", "minimal", "veth")
+OVERHEAD = Comparison("Native routing, against the minimal program", "native", "minimal")
+KFUNCS = Comparison("The minimal program: kfuncs against a map", "minimal-kfuncs", "minimal-map")
 
 ROWS = [
     Row("pod-connections", "New connections, pod to pod", CONNECTIONS, KERNEL, 1.6),
@@ -100,4 +108,10 @@ ROWS = [
     Row("native-connections", "New connections", CONNECTIONS, NATIVE, 0.9),
     Row("native-tcp", "TCP, one flow", TCP, NATIVE, 0.8),
     Row("native-udp", "One-way UDP, 64 bytes", UDP, NATIVE, 0.8),
+]
+# Rows that explain the design and have no aim. They run only if --rows selects them.
+DESIGN_ROWS = [
+    Row(f"design-{name}-{workload.name}", title, workload, comparison)
+    for name, comparison in (("minimal", MINIMAL), ("overhead", OVERHEAD), ("kfuncs", KFUNCS))
+    for title, workload in (("New connections", CONNECTIONS), ("TCP, one flow", TCP), ("One-way UDP, 64 bytes", UDP))
 ]
