@@ -29,14 +29,16 @@ fn debian_package_runs_two_nodes() {
 }
 
 #[test]
-#[ignore = "it builds the last commit from scratch: tests/runner.py --ignored cargo_install"]
+#[ignore = "it builds the last commit from scratch: ./dev test cargo-install"]
 fn cargo_install_runs_two_nodes() {
     let bed = Testbed::new();
     let root = bed.directory.path().join("root");
-    let mut cargo = Command::new(env!("CARGO"));
+    // `env!("CARGO")` would bypass rustup's proxy, and dependencies' toolchain files would apply.
+    let mut cargo = Command::new("cargo");
     cargo.args([
         "install",
         "--locked",
+        "--debug",
         "--git",
         &format!("file://{REPO_ROOT}"),
     ]);

@@ -21,8 +21,9 @@ helm template viaduct "oci://$address/test/charts/viaduct" --plain-http -n kube-
     sed -n '/^---/,$p' | diff - manifest.yaml
 image=$(sed -n 's/^ *image: "\(.*\)"/\1/p' manifest.yaml | sort -u)
 [[ $image == "$address/test/viaduct:"* ]]
-for package in *.deb; do
-    architecture=$(dpkg-deb --field "$package" Architecture)
+for architecture in amd64 arm64; do
+    package=viaduct_${image##*:}_$architecture.deb
+    [ "$(dpkg-deb --field "$package" Architecture)" = $architecture ]
     dpkg-deb --field "$package" Depends | grep 'libc6 (>= '
     jq --exit-status '[.components[].name] | contains(["viaduct-ingress", "tokio", "nftables", "libc6"])' \
         "${package%.deb}.cdx.json" >/dev/null

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # build.sh REGISTRY OUTPUT ARCHITECTURE=BINARIES...: writes the files of a release to the new
 # directory OUTPUT, then pushes the image and the chart to REGISTRY. Each BINARIES directory has
-# viaduct, viaduct-ingress and a static viaduct-cni.
+# viaduct, viaduct-ingress and a static viaduct-cni. If OUTPUT is --check, only validates the
+# arguments.
 set -euo pipefail
-registry=${1%/} output=$(realpath -m "$2")
+registry=${1%/} output=$2
 shift 2
 deploy=$(dirname "$(readlink -f "$0")")/..
 version=$(sed -n 's/^appVersion: //p' "$deploy/chart/Chart.yaml")
@@ -31,7 +32,9 @@ for argument; do
         die "$directory/viaduct-cni is not static; ./dev plugin builds a static one"
     binaries[$architecture]=$directory
 done
+[ "$output" != --check ] || exit 0
 mkdir "$output"
+output=$(realpath "$output")
 
 "${buildah[@]}" manifest create release >/dev/null
 for architecture in "${!binaries[@]}"; do
@@ -58,7 +61,4 @@ if [[ $registry =~ ^(localhost|127\.0\.0\.1)([:/]|$) ]]; then
 fi
 "${buildah[@]}" manifest push --quiet --all --tls-verify=$verify release "docker://$image"
 helm push "$output/viaduct-$version.tgz" "oci://$registry/charts" --plain-http=$plain
-for architecture in "${!machines[@]}"; do
-    [ -n "${binaries[$architecture]:-}" ] || echo "release: WARNING: no binaries for $architecture were given" >&2
-done
 echo "pushed $image for ${!binaries[*]}; the files are in $output"

@@ -1,0 +1,12 @@
+#!/usr/bin/env bash
+# libtest.sh NAMES ARTIFACT...: runs the tests whose names contain one of NAMES, or all tests if NAMES
+# is empty. An ARTIFACT is CRATE_DIRECTORY:TEST_BINARY. Tests run serially, because an emulated CPU
+# is slow.
+set -uo pipefail
+read -ra names <<<"$1"
+log=$(mktemp) code=0
+for artifact in "${@:2}"; do
+    env -C "${artifact%%:*}" VIADUCT_TEST_BUILT=1 "${artifact#*:}" --test-threads 1 "${names[@]}" | tee -a "$log" || code=1
+done
+awk '/^test result:/ { passed += $4; failed += $6 }
+     END { print passed + 0 " passed, " failed + 0 " failed"; exit !passed }' "$log" && exit $code
