@@ -38,6 +38,7 @@ def arguments():
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     start = commands.add_parser("up", help="start a cluster, which stays; the first time, its programs are built")
     short = commands.add_parser("test-cluster", help="what ./dev test cluster does")
+    short.add_argument("--conformance", action="store_true", help="run all conformance specs instead of ten")
     commands.add_parser("test-chart", help="what ./dev test chart does")
     whole = commands.add_parser("test-conformance", help="what ./dev test conformance does")
     judged = commands.add_parser("test-policy-suites", help="what ./dev test policy-suites does")
@@ -131,7 +132,7 @@ def test_cluster(cluster, said):
     """Checks a new cluster; returns the exit code."""
     up(cluster, said)
     try:
-        return check.check(cluster, said.network)
+        return check.check(cluster, said.network, said.conformance)
     finally:
         cluster.down()
 

@@ -188,6 +188,13 @@ def least_privilege():
     return wrong
 
 
+def runs_only_on_linux():
+    """Returns the DaemonSets that do not select Linux nodes."""
+    objects, names = render(EVERYTHING), ("viaduct", "viaduct-ingress")
+    pods = {it: objects["DaemonSet", "viaduct", it]["spec"]["template"]["spec"] for it in names}
+    return [name for name, pod in pods.items() if pod.get("nodeSelector", {}).get("kubernetes.io/os") != "linux"]
+
+
 def rejects_bad_values():
     """Checks that each bad value fails with an error that names it."""
     wrong = []
@@ -274,6 +281,7 @@ def check():
         "the manifest is the chart with its defaults": manifest_agrees(),
         "the kustomization and the chart agree": kustomization_agrees(),
         "each switch grants only its own permissions": least_privilege(),
+        "the DaemonSets select Linux nodes": runs_only_on_linux(),
         "the chart rejects bad values": rejects_bad_values(),
         "the agent accepts each platform's configuration": configurations_are_valid(),
         "configuration keys pass through the chart": config_passes_through(),

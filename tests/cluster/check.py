@@ -9,6 +9,7 @@ import e2e
 import images
 import ingress
 import interrupted
+import migration_check
 import removal
 import restarts
 
@@ -59,7 +60,7 @@ def disturbed(cluster):
     return said if logs else ["there are no routers"]
 
 
-def check(cluster, network):
+def check(cluster, network, conformance):
     """Runs all; returns the exit code. What is about Viaduct's own pods is left out with another network."""
     results = {
         "an interrupted start leaves nothing": interrupted.check(f"{cluster.folder.name}-interrupted"),
@@ -68,10 +69,11 @@ def check(cluster, network):
     if network == "viaduct":
         results["an agent's token changes only its own fields of its own Node"] = admission.check(cluster)
         results["the API server accepts the manifest and the kustomization"] = chart.dry_run(cluster)
+        results["check --migrate reads the cluster"] = migration_check.check(cluster)
         results |= restarts.check(cluster)
     if cluster.proxy == "viaduct":
         results["an Ingress is reached from outside"] = ingress.check(cluster)
-    results = specs(results) + e2e.run(cluster, "conformance", e2e.any_of(e2e.SHORT))
+    results = specs(results) + e2e.run(cluster, "conformance", "" if conformance else e2e.any_of(e2e.SHORT))
     if network == "viaduct":
         results += specs({"nobody changes the routers' firewall tables": disturbed(cluster)})
         results += specs({"an uninstallation leaves nothing": removal.check(cluster)})

@@ -75,6 +75,7 @@ def start(cluster):
     path.write_text(json.dumps(values(cluster), indent=2))
     run(cluster, "install", f"--values={path}")
     viaduct.wait_for_agents(cluster)
+    cluster.control.kubectl("-n", "viaduct", "exec", "ds/viaduct", "--", "viaduct", "status")
 
 
 def apply(cluster, *arguments):
@@ -116,4 +117,5 @@ def uninstall(cluster):
     ingress = "--selector=app.kubernetes.io/name=viaduct-ingress"
     kubectl("-n", "viaduct", "wait", "--for=delete", "pod", ingress, "--timeout=60s")
     run(cluster, "uninstall")
+    kubectl("annotate", "nodes", "--all", "viaduct/vtep-")
     wait_for("the end of the agents", lambda: not kubectl("-n", "viaduct", "get", "pods", "--output=name"))
