@@ -44,6 +44,7 @@ fi
 mount_at /guest/tmp -t tmpfs none
 copy_at "/guest$checkout" "$checkout"
 mount_at /guest/lib/modules -o bind "/host$sysroot/lib/modules"
-install /command /bin/busybox /guest
+cp /command /bin/busybox /guest
+chmod +x /guest/command
 exec env -i HOME=/root TERM=dumb PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     /bin/switch_root /guest "$init"
