@@ -123,7 +123,8 @@ class Control(Machine):
         for name in ("kube-controller-manager", "kube-scheduler"):
             more = self._controllers(keys) if name == "kube-controller-manager" else {}
             kubeconfig = keys.client(name, f"/CN=system:{name}")
-            self.daemon(name, self.program(name), *flags({"kubeconfig": kubeconfig} | more))
+            # On a busy machine, a leader would lose its lease and exit.
+            self.daemon(name, self.program(name), *flags({"kubeconfig": kubeconfig, "leader-elect": "false"} | more))
 
     @staticmethod
     def _server(keys):
