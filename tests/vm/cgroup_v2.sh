@@ -27,5 +27,6 @@ container=$("${buildah[@]}" from scratch)
 "${buildah[@]}" config --env PATH=/bin --cmd "busybox sleep 3600" "$container"
 "${buildah[@]}" commit --quiet "$container" "docker-archive:$files/busybox.tar:localhost/busybox:test" >/dev/null
 
-tests/vm/run.sh amd64 trixie "systemd-sysv dbus apparmor containerd runc iproute2 jq" \
+# On a busy host, two emulated CPUs spend their time waiting for each other.
+VIADUCT_VM_CPUS=1 tests/vm/run.sh amd64 trixie "systemd-sysv dbus apparmor containerd runc iproute2 jq" \
     tests/vm/kubelet_node.sh "$files"

@@ -57,8 +57,8 @@ arm64) qemu=(qemu-system-aarch64 -machine virt -cpu neoverse-n1) console=ttyAMA0
 esac
 echo "Linux $version:"
 # Randomised addresses would make QEMU translate a program again each time that it starts.
-speed="norandmaps mitigations=off init_on_alloc=0"
-"${qemu[@]}" -accel tcg,thread=multi -smp 2 -m 4G -nodefaults -no-reboot -display none -serial stdio \
+speed="norandmaps mitigations=off init_on_alloc=0 tsc=reliable"
+"${qemu[@]}" -accel tcg,thread=multi -smp "${VIADUCT_VM_CPUS:-2}" -m 4G -nodefaults -no-reboot -display none -serial stdio \
     -virtfs "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap" \
     -kernel "$sysroot/boot/vmlinuz-$version" -initrd "$work/initrd" \
     -append "console=$console quiet loglevel=3 panic=-1 $speed systemd.run=/command" </dev/null | tee "$work/log"
