@@ -335,8 +335,8 @@ fn denied_connections_stop_and_stay_blocked_without_an_agent() {
     assert_eq!(arrived(), before, "with its successor");
 }
 
-/// The kernel evaluates the policies for a new connection, and the fast path then forwards that
-/// connection. Every second, a few of the connection's packets still pass through the kernel.
+/// The kernel evaluates a connection to a high port, and the fast path then forwards it. Every
+/// second, a few of the connection's packets still pass through the kernel.
 #[test]
 fn allowed_connections_take_the_fast_path() {
     if !TestAttachMode::from_env().has_fast_path() {
@@ -353,8 +353,8 @@ fn allowed_connections_take_the_fast_path() {
     node.namespace
         .run("sysctl -qw net.netfilter.nf_conntrack_tcp_timeout_established=7");
     let streams = [
-        web.tcp_stream(db, &db.v4(), 9001),
-        far.tcp_stream(db, &db.v6(), 9002),
+        web.tcp_stream(db, &db.v4(), 61001),
+        far.tcp_stream(db, &db.v6(), 61002),
     ];
     // Packets that the fast path delivers to a pod bypass the counters of its host interface.
     let by_kernel = || node.namespace.device_bytes(&db.interface)[0];
@@ -378,7 +378,7 @@ fn allowed_connections_take_the_fast_path() {
     // The pod's replies are small.
     assert!(fast_path[0] > 0, "{fast_path:?}");
     let tracked = node.namespace.run("cat /proc/net/nf_conntrack");
-    for port in [9001, 9002] {
+    for port in [61001, 61002] {
         assert!(tracked.contains(&format!("dport={port}")), "{tracked}");
     }
 }

@@ -1,4 +1,4 @@
-//! Tests the fast path under network policies: cached verdicts, the kernel's takeover of the
+//! Tests the fast path under network policies: its verdicts, the kernel's takeover of the
 //! connections that they opened, and one-way UDP. See `router/bpf/policy.h`.
 
 use std::cell::RefCell;
@@ -186,6 +186,15 @@ impl Cluster {
         })
     }
 
+    /// Suspends the agents until the verdicts have expired, so that the kernel evaluates `traffic`.
+    fn without_verdicts(&self, traffic: impl FnOnce()) {
+        let signal = |name| self.agents.borrow().iter().for_each(|it| it.signal(name));
+        signal("-STOP");
+        sleep(EXPIRY);
+        traffic();
+        signal("-CONT");
+    }
+
     fn await_routes(&self) {
         let agents = self.agents.borrow();
         agents[0].await_routes(&[2]);
@@ -344,7 +353,7 @@ fn verdicts_forward_only_allowed_connections_with_and_without_agents() {
     let Some(mut cluster) = Cluster::isolated() else {
         return;
     };
-    short_connections_bypass_conntrack(&cluster);
+    first_connections_bypass_conntrack(&cluster);
     verdicts_allow_nothing_else(&cluster, 0);
     cluster
         .agents
@@ -353,19 +362,40 @@ fn verdicts_forward_only_allowed_connections_with_and_without_agents() {
         .for_each(TestAgent::kill);
     // The kernel has to renew the verdicts.
     sleep(EXPIRY);
+    short_connections_bypass_conntrack(&cluster);
     verdicts_allow_nothing_else(&cluster, 1);
+}
+
+/// Opens the first connection to a port, and uses it after its verdict has expired.
+fn first_connections_bypass_conntrack(cluster: &Cluster) {
+    let mut ports = 9050..;
+    // A starved agent counts as hung, and the kernel then evaluates the packets.
+    wait_for("connections that the kernel never sees", || {
+        let port = ports.next().expect("a port");
+        let connections = cluster.paths(port).map(|it| cluster.open("tcp", it));
+        sleep(EXPIRY);
+        for Connection { client, server, .. } in connections {
+            cluster.run(&format!("transfer {server} {client} 1"));
+            cluster.run(&format!("fin {client}"));
+        }
+        let pattern = format!("port={port} ");
+        cluster
+            .nodes
+            .iter()
+            .all(|it| conntrack(it, &pattern).is_empty())
+    });
 }
 
 fn short_connections_bypass_conntrack(cluster: &Cluster) {
     const CONNECTIONS: u64 = 200;
     for (path, port) in cluster.paths(0).into_iter().zip(9001..) {
         let path = path.with_ports(0, port);
-        let (start, before) = (Instant::now(), cluster.fast_path_packets());
+        let (start, before) = (Instant::now(), cluster.kernel_packets(&cluster.db));
         cluster.run(&format!("requests {path} {CONNECTIONS}"));
         // About one connection per second revalidates the verdict.
         let limit = 5 + 2 * usize::try_from(start.elapsed().as_secs()).expect("a short time");
-        let forwarded = cluster.fast_path_packets() - before;
-        assert!(forwarded > 2 * CONNECTIONS, "{path}: {forwarded} packets");
+        let by_kernel = cluster.kernel_packets(&cluster.db) - before;
+        assert!(by_kernel < CONNECTIONS, "{path}: {by_kernel} packets");
         let pattern = format!("dport={port} ");
         for node in &cluster.nodes[..usize::from(path.client.n)] {
             let entries = conntrack(node, &pattern);
@@ -411,8 +441,9 @@ fn kernel_takes_over_idle_connections_at_any_segment() {
     let Some(cluster) = Cluster::isolated() else {
         return;
     };
-    println!("after the verdicts expire");
-    assert_kernel_takes_over(&cluster, &idle_connections(&cluster), Instant::now());
+    println!("while the agents hang");
+    let idle = idle_connections(&cluster);
+    cluster.without_verdicts(|| assert_kernel_takes_over(&cluster, &idle));
 
     println!("with a firewall that drops invalid packets");
     for node in &cluster.nodes {
@@ -422,17 +453,18 @@ fn kernel_takes_over_idle_connections_at_any_segment() {
              add rule inet foreign forward ct state invalid drop",
         );
     }
-    assert_kernel_takes_over(&cluster, &idle_connections(&cluster), Instant::now());
+    let idle = idle_connections(&cluster);
+    cluster.without_verdicts(|| assert_kernel_takes_over(&cluster, &idle));
 
     println!("after the agents restart");
-    let (idle, idle_since) = (idle_connections(&cluster), Instant::now());
+    let idle = idle_connections(&cluster);
     for agent in &mut *cluster.agents.borrow_mut() {
         agent.stop();
         agent.start();
     }
     cluster.await_routes();
     cluster.await_isolation();
-    assert_kernel_takes_over(&cluster, &idle, idle_since);
+    assert_kernel_takes_over(&cluster, &idle);
 }
 
 /// Opens a connection for each path, segment and direction. Connections on one path have different
@@ -447,8 +479,7 @@ fn idle_connections(cluster: &Cluster) -> Vec<IdleConnection<'_>> {
     connections.collect()
 }
 
-fn assert_kernel_takes_over(cluster: &Cluster, idle: &[IdleConnection<'_>], idle_since: Instant) {
-    sleep(EXPIRY.saturating_sub(idle_since.elapsed()));
+fn assert_kernel_takes_over(cluster: &Cluster, idle: &[IdleConnection<'_>]) {
     for idle in idle {
         let Path { client, server, .. } = idle.connection.path;
         let [_, receiving_pod] = idle.direction.order(client, server);
@@ -471,8 +502,11 @@ fn verdicts_coexist_with_conntrack() {
     let Some(cluster) = Cluster::isolated() else {
         return;
     };
-    stale_entry_does_not_block_a_syn(&cluster);
-    unmarked_entry_gets_its_direction(&cluster);
+    let idle = cluster.paths(9011).map(|it| cluster.open_on_fast_path(it));
+    cluster.without_verdicts(|| {
+        stale_entry_does_not_block_a_syn(&cluster);
+        unmarked_entry_gets_its_direction(&cluster, idle);
+    });
     direct_connection_spares_a_dnated_one(&cluster);
     path_mtu_discovery_works(&cluster);
 }
@@ -497,9 +531,7 @@ fn stale_entry_does_not_block_a_syn(cluster: &Cluster) {
 }
 
 /// Other software keeps conntrack on while the table is missing, and creates such an entry.
-fn unmarked_entry_gets_its_direction(cluster: &Cluster) {
-    let connections = cluster.paths(9011).map(|it| cluster.open_on_fast_path(it));
-    sleep(EXPIRY);
+fn unmarked_entry_gets_its_direction(cluster: &Cluster, connections: [Connection<'_>; 4]) {
     for connection in connections {
         let Connection { client, server, .. } = connection;
         insert_reversed_entry(cluster, connection.path, "--state ESTABLISHED");

@@ -200,7 +200,7 @@ fn nine_pod_matrix_matches_the_policies_on_every_datapath() {
         println!(
             "{attach_mode:?}: fast path, workers and kernel forwarded {unenforced:?} for pods without policies, {enforced:?} for others"
         );
-        // The first packets of each connection pass through the kernel.
+        // The kernel handles at least the denied packets.
         assert!(enforced[2] > 0);
         if attach_mode == TestAttachMode::FastPath {
             assert!(unenforced[0] > 10 * unenforced[1], "{unenforced:?}");

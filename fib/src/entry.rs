@@ -41,8 +41,7 @@ pub struct Port {
     /// The pod's bandwidth limits.
     pub limits: BandwidthLimits,
     /// Whether a network policy selects the pod. If so, the userspace workers never forward the
-    /// pod's packets. Instead, the eBPF fast path forwards the pod's flows once the kernel has
-    /// accepted them, and the kernel handles all of the pod's other packets.
+    /// pod's packets. The eBPF fast path forwards allowed flows, and the kernel handles the rest.
     pub policy_enforced: bool,
 }
 

@@ -15,6 +15,7 @@ mod ids;
 mod lpm;
 mod modify;
 mod policies;
+mod policy_tables;
 mod publisher;
 mod reader;
 mod services;
@@ -33,6 +34,7 @@ pub use policies::{
     DirectionRules, Isolation, PodSets, Policies, PolicyAction, PolicyPeers, PolicyPortRange,
     RuleMatch,
 };
+pub use policy_tables::{PolicyTables, TableRule};
 pub use publisher::{FibPublisher, ReaderStuck};
 pub use reader::{FibReader, FibReaderFactory, FibSnapshot};
 pub use services::{

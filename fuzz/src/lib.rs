@@ -13,4 +13,6 @@ pub mod forward;
 pub mod gossip;
 pub mod nat;
 pub mod native;
+#[cfg(test)]
+mod policy_tests;
 pub mod sources;

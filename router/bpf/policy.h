@@ -1,8 +1,6 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// The fast path under network policies. nftables evaluates the policies
-// (control/policy/src/ruleset), and marks the packets that they allow. An egress program on the
-// pod's veth or on the VXLAN device records two kinds of entries:
+// The fast path under network policies. It forwards the packets that have one of these entries:
 //
 // - A flow entry covers one direction of a connection that conntrack knows. Its handshake and
 //   teardown stay in the kernel.
@@ -10,8 +8,10 @@
 //   them from SYN to FIN without further state. The ports show which end is the client, and nftables
 //   applies the same rule to any of their packets that reach the kernel.
 //
-// Both are revalidated as conntrack.h describes. The mark includes the policy generation, and
-// entries of any other generation are ignored.
+// policy_rules.h creates and renews verdicts. nftables evaluates all other packets
+// (control/policy/src/ruleset), and marks those that it allows. An egress program on the pod's veth
+// or on the VXLAN device then records both kinds of entries, and conntrack.h describes their
+// revalidation. Entries of another policy generation are ignored.
 #ifndef VIADUCT_POLICY_H
 #define VIADUCT_POLICY_H
 
@@ -20,6 +20,7 @@
 #include "maps.h"
 #include "marks.h"
 #include "parse.h"
+#include "policy_rules.h"
 #include "scratch.h"
 
 // Set by the loader: the lowest client port.
@@ -27,17 +28,8 @@ volatile const __u32 first_client_port;
 
 #define MAX_VERDICTS 16384
 
-struct verdict_entry {
-	__u64 validated_ns; // when the kernel last allowed a packet
-	__u64 probed_ns; // when a packet was last sent to the kernel for revalidation
-	__u64 generation; // of the policies that allowed the packet
-};
-
 // Keyed by the tuple from the client to the server, with a source port of 0.
 DEFINE_MAP(verdicts, BPF_MAP_TYPE_LRU_HASH, MAX_VERDICTS, struct flow_tuple, struct verdict_entry);
-
-// The current policy generation.
-DEFINE_ARRAY(policies, 1, __u32);
 
 // Builds the key of `verdicts` for a TCP segment. Returns NULL if the ports do not show which end
 // is the client.
@@ -52,8 +44,18 @@ static __always_inline struct flow_tuple *build_verdict_key(struct scratch *scra
 	return key;
 }
 
-// Returns whether a cached verdict of `generation` lets `scratch->pkt` take the fast path.
-__noinline int verdict_allows(__u32 generation)
+// Caches the verdict for the key in `scratch->tuple`. `state` is a policy state or a packet mark.
+static __always_inline void store_verdict(struct scratch *scratch, __u32 state)
+{
+	scratch->new_verdict = (struct verdict_entry){
+		.validated_ns = coarse_now_ns(),
+		.generation = state & POLICY_GENERATION_MASK,
+	};
+	bpf_map_update_elem(&verdicts, &scratch->tuple, &scratch->new_verdict, BPF_ANY);
+}
+
+// Returns whether a verdict under the policy state `state` lets `scratch->pkt` take the fast path.
+__noinline int verdict_allows(__u32 state)
 {
 	struct scratch *scratch = get_scratch();
 	struct verdict_entry *verdict;
@@ -67,35 +69,43 @@ __noinline int verdict_allows(__u32 generation)
 	if (!from_client && !(scratch->pkt.tcp_flags & (TCP_ACK | TCP_RST)))
 		return false;
 	key = build_verdict_key(scratch);
-	verdict = key ? bpf_map_lookup_elem(&verdicts, key) : 0;
-	return verdict && verdict->generation == generation &&
-	       !may_clash_with_nat(&scratch->pkt, from_client) &&
+	if (!key || may_clash_with_nat(&scratch->pkt, from_client))
+		return false;
+	verdict = bpf_map_lookup_elem(&verdicts, key);
+	if (verdict && verdict->generation == (state & POLICY_GENERATION_MASK) &&
+	    coarse_now_ns() - verdict->validated_ns < REVALIDATE_PREFERRED_NS)
+		return true;
+	// Other packets may belong to a connection that conntrack has to see close.
+	if ((verdict || is_initial_syn(&scratch->pkt)) && rules_allow(state)) {
+		store_verdict(scratch, state);
+		return true;
+	}
+	return verdict && verdict->generation == (state & POLICY_GENERATION_MASK) &&
 	       may_skip_kernel(verdict->validated_ns, &verdict->probed_ns,
 			       is_initial_syn(&scratch->pkt));
 }
 
-// Returns whether `scratch->pkt` may take the fast path, because the kernel has recently allowed
-// its flow, or another connection between the same pods.
+// Returns whether `scratch->pkt` may take the fast path, by a flow entry or a verdict.
 __noinline int policy_lookup(__u32 is_pure_ack)
 {
-	__u32 zero = 0, generation, *current = bpf_map_lookup_elem(&policies, &zero);
+	__u32 state = current_policy_state();
 	struct scratch *scratch = get_scratch();
 	struct ct_entry *entry;
 
-	if (!scratch || !current)
+	if (!scratch)
 		return false;
-	generation = *(volatile __u32 *)current;
 	entry = bpf_map_lookup_elem(&conntrack, build_tuple(scratch, false));
 	if (!entry)
-		return verdict_allows(generation);
-	if (is_initial_syn(&scratch->pkt) && verdict_allows(generation)) {
+		return verdict_allows(state);
+	if (is_initial_syn(&scratch->pkt) && verdict_allows(state)) {
 		// The entries belong to an earlier connection with the same ports.
 		bpf_map_delete_elem(&conntrack, build_tuple(scratch, false));
 		bpf_map_delete_elem(&conntrack, build_tuple(scratch, true));
 		return true;
 	}
 	// Conntrack has to see its connections open and close.
-	if (has_nat(entry) || entry->closing || entry->generation != generation ||
+	if (has_nat(entry) || entry->closing ||
+	    entry->generation != (state & POLICY_GENERATION_MASK) ||
 	    (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)))
 		return false;
 	return may_skip_kernel(entry->validated_ns, &entry->probed_ns, is_pure_ack);
@@ -145,23 +155,17 @@ static __always_inline void policy_record_direction(struct scratch *scratch, boo
 static __always_inline void policy_record(struct ethhdr *eth, void *end, struct scratch *scratch,
 					  __u32 mark)
 {
-	struct verdict_entry verdict = {
-		.validated_ns = coarse_now_ns(),
-		.generation = mark & POLICY_GENERATION_MASK,
-	};
 	struct packet_info *pkt = &scratch->pkt;
-	struct flow_tuple *key;
 
 	// Other packets never take the fast path, so they need no entry.
 	if (!parse_packet(eth, end, pkt) || !is_tcp_or_udp(pkt))
 		return;
-	key = mark & cacheable_bit ? build_verdict_key(scratch) : 0;
-	if (key)
-		bpf_map_update_elem(&verdicts, key, &verdict, BPF_ANY);
+	if ((mark & cacheable_bit) && build_verdict_key(scratch))
+		store_verdict(scratch, mark);
 	scratch->new_ct_entry = (struct ct_entry){
 		// An expired entry keeps the rest of the handshake in the kernel.
-		.validated_ns = pkt->tcp_flags & TCP_SYN ? 0 : verdict.validated_ns,
-		.generation = verdict.generation,
+		.validated_ns = pkt->tcp_flags & TCP_SYN ? 0 : coarse_now_ns(),
+		.generation = mark & POLICY_GENERATION_MASK,
 		.closing = !!(pkt->tcp_flags & (TCP_FIN | TCP_RST)),
 	};
 	policy_record_direction(scratch, false);

@@ -47,6 +47,18 @@ struct pending_syn {
 	bool is_pending;
 };
 
+// The pod sets that contain a pod, with one bit per set (policy_rules.h).
+struct identity {
+	__u64 pod_sets[4];
+};
+
+// The cached verdict that a client may connect to a server port (policy.h).
+struct verdict_entry {
+	__u64 validated_ns; // when the policies last allowed a packet
+	__u64 probed_ns; // when a packet was last sent to the kernel for revalidation
+	__u64 generation; // of the policies that allowed the packet
+};
+
 struct scratch {
 	struct packet_info pkt;
 	struct flow_tuple tuple;
@@ -57,6 +69,12 @@ struct scratch {
 	struct bpf_fib_lookup fib_params;
 	struct kernel_nat_entry new_entry;
 	struct ct_entry new_ct_entry;
+	struct verdict_entry new_verdict;
+	// The peer that policy_rules.h is matching.
+	struct {
+		__u64 address[2]; // in host byte order
+		struct identity identity;
+	} peer;
 	// The remaining fields are for nodeport.h.
 	struct flow_tuple reply_tuple;
 	struct pending_syn pending_syn;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::{FibUpdate, PortId};
+use viaduct_fib::{FibUpdate, PolicyTables, PortId};
 use viaduct_netlink::LinkInfo;
 
 use crate::options::UnderlayAddresses;
@@ -113,20 +113,23 @@ pub trait DataPlane: Send {
         vtep: Option<IpAddr>,
     ) -> Result<(), DataPlaneError>;
 
-    /// Returns whether the eBPF fast path supports pods that a network policy selects. Support
-    /// means that the fast path forwards a flow of such a pod once the kernel has allowed that
-    /// flow. Without this support, the datapath must not be attached to such pods.
+    /// Returns whether the eBPF fast path supports pods that a network policy selects. Without
+    /// this support, the datapath must not be attached to such pods.
     fn can_offload_policy_flows(&self) -> bool {
         false
     }
 
-    /// Sets the generation number that identifies the current network policies. Flows that the
-    /// kernel accepted under a different generation must be evaluated again.
+    /// Sets the network policies. Connections that another generation allowed are evaluated again.
+    /// Without `tables`, only the kernel evaluates connections.
     ///
     /// # Errors
     ///
     /// Fails if the update could not be applied.
-    fn set_policy_generation(&mut self, _generation: u32) -> Result<(), DataPlaneError> {
+    fn set_policies(
+        &mut self,
+        _generation: u32,
+        _tables: Option<&PolicyTables>,
+    ) -> Result<(), DataPlaneError> {
         Ok(())
     }
 
@@ -208,8 +211,7 @@ pub struct PodAttachParams<'a> {
     /// Whether the kernel is also configured to forward the traffic of the pod's network, as a
     /// fallback for the datapath.
     pub has_fallback: bool,
-    /// Whether a network policy selects the pod. If so, the kernel evaluates the pod's connections
-    /// against the policies, and the userspace workers never receive the pod's packets.
+    /// Whether a network policy selects the pod. If so, workers never receive the pod's packets.
     pub policy_enforced: bool,
     /// Whether the workers bind `AF_XDP` sockets directly to the queues of the pod's interface. If
     /// not, the interface's eBPF program is attached at tc.

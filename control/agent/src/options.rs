@@ -76,8 +76,7 @@ pub struct FallbackOptions {
     pub dns: bool,
     /// The initial servers that replace this node's DNS server while it is down.
     pub dns_fallbacks: DnsFallbacks,
-    /// The initial network policy rules, or `None` if policies are not enforced. If a policy
-    /// selects a pod, the kernel evaluates that pod's connections against the policies.
+    /// The initial network policy rules, or `None` if policies are not enforced.
     pub policies: Option<Arc<PolicyRuleset>>,
     /// Whether to remove the kernel's configuration for forwarding pod traffic when the agent shuts
     /// down. If `false`, the kernel keeps forwarding that traffic.

@@ -4,9 +4,9 @@
 //! [`policies`] turns NetworkPolicies and ClusterNetworkPolicies into
 //! [`viaduct_fib::Policies`]: the rules for each isolated pod of one node.
 //! [`PolicyCompiler`] does so incrementally. The `ruleset` module turns that model into nftables
-//! rules. Three tools use the same compiler: [`why()`] explains the verdict on one connection,
-//! [`differences`] is the dry run of a change, and [`matrix()`] tabulates which pods can connect.
-//! Start reading at `compiler.rs`.
+//! rules, and `tables` into the fast path's rules. Three tools use the same compiler: [`why()`]
+//! explains the verdict on one connection, [`differences`] is the dry run of a change, and
+//! [`matrix()`] tabulates which pods can connect. Start reading at `compiler.rs`.
 
 #![forbid(unsafe_code)]
 
@@ -17,6 +17,7 @@ mod matrix;
 mod pod_groups;
 mod pod_sets;
 pub mod ruleset;
+mod tables;
 mod why;
 
 pub use compiler::{PolicyCompiler, policies};

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use ipnet::IpNet;
 use viaduct_agent::{DataPlane, DataPlaneError, PodAttachParams, UnderlayAddresses};
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::{FibUpdate, PortId};
+use viaduct_fib::{FibUpdate, PolicyTables, PortId};
 use viaduct_netlink::LinkInfo;
 use viaduct_router::{AttachedInterface, ClusterPrefix, NativeChange, Router, XdpMode};
 
@@ -163,8 +163,12 @@ impl DataPlane for RouterDataPlane {
         self.router.lock().can_offload_connections()
     }
 
-    fn set_policy_generation(&mut self, number: u32) -> Result<(), DataPlaneError> {
-        let set = self.router.lock().set_policy_generation(number);
+    fn set_policies(
+        &mut self,
+        generation: u32,
+        tables: Option<&PolicyTables>,
+    ) -> Result<(), DataPlaneError> {
+        let set = self.router.lock().set_policies(generation, tables);
         set.map_err(DataPlaneError::new)
     }
 

@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use viaduct_encap::Vni;
 
+use super::BpfDatapath;
 use super::keys::{prefix_key, vtep_key};
-use super::{BpfDatapath, pod_key};
+use super::steering::pod_key;
 
 impl BpfDatapath {
     /// Returns whether pods' packets to `address` are steered to the workers, or `None` if

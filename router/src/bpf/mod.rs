@@ -19,13 +19,13 @@ mod nat_offload;
 mod native;
 mod nodeport;
 mod outcomes;
+mod policy;
 mod socket_lb;
+mod steering;
 mod test_run;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::IpAddr;
-use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,6 @@ use aya::maps::Map;
 use aya::programs::{Program, SchedClassifier, Xdp};
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
-use viaduct_encap::Vni;
 use viaduct_fib::{
     ANSWER_MARK, BACKEND_HASH_SEED, CACHEABLE_BIT, CHECKED_MARK, FAST_PATH_SNAT_PORTS,
     FIRST_CLIENT_PORT, JUDGED_PRIORITY, KNOWN_MARK, MAYBE_ANSWER_MARK, PERMITTED_MARK,
@@ -54,19 +53,19 @@ pub(crate) use self::heartbeat::{MAX_WORKERS, WorkerHeartbeat};
 use self::kernel_nat::KernelNatGc;
 pub use self::kernel_nat::SimulatedNatLoad;
 pub(crate) use self::keys::{DeviceEntry, UpcallEntry, to_mapped_octets};
-use self::keys::{PodKey, PrefixKey, SourceKey, VtepKey, prefix_key, vtep_key};
 pub(crate) use self::link::link_ifindex;
 use self::maps::{BpfArray, SteeringMaps};
-use self::mirror::MapOps;
 pub use self::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
 pub use self::native::{NativeChange, NativePath, NativeState};
 pub(crate) use self::native::{NativeRouting, ProbeLink};
 pub use self::nodeport::{NodePortConnection, NodePortTable};
 pub use self::outcomes::BpfVerdictCounts;
+use self::policy::PolicyMaps;
 pub(crate) use self::socket_lb::{
     GroupIndexKey, GroupMemberKey, L4Addr, ServiceMapEntry, SocketPeerKey, SocketPrograms,
     counting_pins,
 };
+pub use self::steering::ClusterPrefix;
 pub use self::test_run::{BpfTestRunner, TestProgram, TestRunVerdict};
 use crate::error::RouterError;
 use crate::pins::{owner, remove_unused};
@@ -221,9 +220,7 @@ pub(crate) struct BpfDatapath {
     /// `None` if native routing is off.
     pub(crate) native: Option<NativeRouting>,
     nat_gc: KernelNatGc,
-    /// The current generation (version number) of the network policies. A flow that is subject to a
-    /// policy uses the fast path only if it was allowed under this generation.
-    policy_generation: BpfArray<u32>,
+    pub(crate) policies: PolicyMaps,
     /// The BPF map of flow counters and the ring buffer of captured packets. This is `None` once
     /// both have been handed to the `Observer` that reads them.
     pub(crate) observed: Option<(FlowTable, SampleRing)>,
@@ -344,7 +341,7 @@ impl BpfDatapath {
             maps: SteeringMaps::from_ebpf(&mut ebpf)?,
             fast_path: FastPathFib::from_ebpf(&mut ebpf)?,
             nat_gc: KernelNatGc::from_ebpf(&mut ebpf)?,
-            policy_generation: BpfArray::from_ebpf(&mut ebpf, "policies")?,
+            policies: PolicyMaps::from_ebpf(&mut ebpf)?,
             observed: Some((
                 FlowTable::from_ebpf(&mut ebpf)?,
                 SampleRing::from_ebpf(&mut ebpf)?,
@@ -414,28 +411,8 @@ impl BpfDatapath {
         self.convert_filter_to_link();
         self.nat_gc.step();
         let native = self.native.as_mut().map_or(0, NativeRouting::repair);
-        self.maps.repair() + self.fast_path.repair() + native + self.repair_filters()
-    }
-
-    /// Sets the generation (version number) of the network policies. Flows that were allowed under
-    /// a different generation become invalid.
-    pub(crate) fn set_policy_generation(&mut self, generation: u32) -> Result<(), RouterError> {
-        let set = self.policy_generation.put(&0, &generation);
-        set.map_err(|e| {
-            failed("cannot notify the fast path of a network policy change")(e.to_string())
-        })
-    }
-
-    /// Sets the ifindexes of the pods that a network policy isolates. On these interfaces, the eBPF
-    /// programs keep the pods isolated even while the nftables table with the policy rules is
-    /// missing. This safeguard is called the policy interlock.
-    pub(crate) fn set_interlocked(
-        &mut self,
-        interfaces: &BTreeSet<u32>,
-    ) -> Result<(), RouterError> {
-        let wanted = interfaces.iter().map(|&it| (it, 1)).collect();
-        let doing = "cannot update the fast path's list of isolated pods";
-        self.maps.interlocked.replace(wanted, doing)
+        let maps = self.maps.repair() + self.fast_path.repair() + self.policies.repair();
+        maps + native + self.repair_filters()
     }
 
     /// Returns a message for each map that is full or out of sync.
@@ -443,192 +420,10 @@ impl BpfDatapath {
         let mut problems = self.maps.problems();
         problems.extend(self.fast_path.problems());
         problems.extend(self.native.iter().flat_map(NativeRouting::problems));
+        problems.extend(self.policies.problems());
         problems.extend(self.nat_gc.problem());
         problems
     }
-
-    pub(crate) fn set_socket(&mut self, slot: u32, fd: RawFd) -> Result<(), RouterError> {
-        let doing = format_args!("cannot put a socket into slot {slot} of the socket map");
-        self.maps.sockets.set(slot, fd, doing)
-    }
-
-    /// Removes a socket from the XSK map. Call this before closing the socket, because its
-    /// descriptor number may be reused.
-    pub(crate) fn remove_socket(&mut self, slot: u32) {
-        let _ = self.maps.sockets.unset(&slot, "");
-    }
-
-    /// Registers the upcall veth, which is the veth pair that passes packets between the tc
-    /// programs and a worker. `worker_ifindex` identifies the worker's end of the pair, and is
-    /// valid in that end's network namespace.
-    pub(crate) fn set_upcall(
-        &mut self,
-        worker: usize,
-        upcall: UpcallEntry,
-        worker_ifindex: u32,
-    ) -> Result<(), RouterError> {
-        let doing = format_args!("cannot register the upcall veth of worker {worker}");
-        let number = u32::try_from(worker).unwrap_or(u32::MAX);
-        self.maps
-            .trunk_slots
-            .set(worker_ifindex, upcall.slot, doing)?;
-        self.maps.trunks.set(number, upcall, doing)
-    }
-
-    /// Records the ifindex of the kernel VXLAN device for one outer IP version. `family` is 0 if
-    /// the outer headers are IPv4, and 1 if they are IPv6. An `ifindex` of 0 clears the entry.
-    pub(crate) fn set_overlay(&mut self, family: u32, ifindex: u32) -> Result<(), RouterError> {
-        let doing = "cannot register the kernel's VXLAN device";
-        match ifindex {
-            0 => self.maps.overlays.unset(&family, doing),
-            _ => self.maps.overlays.set(family, ifindex, doing),
-        }
-    }
-
-    /// Registers a device's settings. Call this before attaching a program to the device.
-    pub(crate) fn set_device(
-        &mut self,
-        (name, ifindex): (&str, u32),
-        device: DeviceEntry,
-    ) -> Result<(), RouterError> {
-        let doing = format_args!("cannot register {name} with the eBPF programs");
-        self.maps.devices.set(ifindex, device, doing)
-    }
-
-    /// Removes a device's settings from the BPF maps. If the removal fails, `repair` retries it.
-    pub(crate) fn remove_device(&mut self, ifindex: u32) {
-        let _ = self.maps.devices.unset(&ifindex, "");
-    }
-
-    /// Allows a pod to send from these source addresses.
-    pub(crate) fn set_sources(
-        &mut self,
-        ifindex: u32,
-        addresses: &[IpAddr],
-    ) -> Result<(), RouterError> {
-        for &address in addresses {
-            let key = SourceKey {
-                ifindex,
-                address: to_mapped_octets(address),
-            };
-            let doing = format_args!("cannot register pod address {address}");
-            self.maps.sources.set(key, 1, doing)?;
-        }
-        Ok(())
-    }
-
-    /// Stops allowing a pod to send from these source addresses. If removing an address from the
-    /// BPF map fails, `repair` retries the removal.
-    pub(crate) fn remove_sources(&mut self, ifindex: u32, addresses: &[IpAddr]) {
-        for &address in addresses {
-            let address = to_mapped_octets(address);
-            let _ = self.maps.sources.unset(&SourceKey { ifindex, address }, "");
-        }
-    }
-
-    /// Registers the VNI of an overlay network on this node. `has_kernel_fallback` indicates
-    /// whether the kernel can also forward that network's packets.
-    pub(crate) fn add_network(
-        &mut self,
-        vni: Vni,
-        has_kernel_fallback: bool,
-    ) -> Result<(), RouterError> {
-        let doing = format!("cannot register network {}", vni.get());
-        self.maps
-            .networks
-            .set(vni.get(), u32::from(has_kernel_fallback), doing)
-    }
-
-    /// Sets the VTEP that is allowed to send VXLAN packets whose inner source address is in the
-    /// given prefix. A `vtep` of `None` removes the entry.
-    pub(crate) fn set_origin(
-        &mut self,
-        vni: Vni,
-        (address, length): (IpAddr, u8),
-        vtep: Option<IpAddr>,
-    ) -> Result<(), RouterError> {
-        let key = prefix_key(vni, address, length);
-        let doing = format_args!("cannot update which node owns {address}/{length}");
-        match vtep {
-            Some(vtep) => self.maps.origins.set(key, to_mapped_octets(vtep), doing),
-            None => self.maps.origins.unset(&key, doing),
-        }
-    }
-
-    /// Sets the VTEP addresses and UDP ports of all nodes. Pods are not allowed to send packets to
-    /// these VTEPs.
-    pub(crate) fn set_nodes(
-        &mut self,
-        nodes: impl Iterator<Item = (IpAddr, u16)>,
-    ) -> Result<(), RouterError> {
-        let doing = "cannot register all nodes' VTEPs, to block tunnel packets from pods";
-        self.maps.nodes.replace(vtep_entries(nodes), doing)
-    }
-
-    /// Sets this node's VTEP addresses and UDP ports.
-    pub(crate) fn set_vteps(
-        &mut self,
-        vteps: impl Iterator<Item = (IpAddr, u16)>,
-    ) -> Result<(), RouterError> {
-        let doing = "cannot add steering filters for all of this node's addresses";
-        self.maps.vteps.replace(vtep_entries(vteps), doing)
-    }
-
-    pub(crate) fn add_pod(&mut self, vni: Vni, address: IpAddr) -> Result<(), RouterError> {
-        let doing = format_args!("cannot add the steering filter for pod {address}");
-        self.maps.pods.set(pod_key(vni, address), 1, doing)
-    }
-
-    pub(crate) fn remove_pod(&mut self, vni: Vni, address: IpAddr) -> Result<(), RouterError> {
-        let doing = format_args!("cannot remove the steering filter for pod {address}");
-        self.maps.pods.unset(&pod_key(vni, address), doing)
-    }
-
-    /// Sets the cluster's prefixes. Each entry determines whether pods' packets to that prefix go
-    /// to the workers or to the kernel.
-    pub(crate) fn set_cluster<'a>(
-        &mut self,
-        prefixes: impl Iterator<Item = &'a ClusterPrefix>,
-    ) -> Result<(), RouterError> {
-        let wanted = prefixes.map(|it| it.entry()).collect();
-        let doing = "cannot add the pods' steering filters for all cluster prefixes";
-        let done = self.maps.cluster.replace(wanted, doing);
-        done.and(self.fast_path.begin_generation())
-    }
-}
-
-/// A rule that determines whether packets from pods to one destination go to the userspace workers
-/// or to the kernel. The destination is either one of the cluster's IP prefixes or a single address
-/// within such a prefix.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ClusterPrefix {
-    /// The VNI of the prefix's network.
-    pub vni: Vni,
-    /// The first address of the prefix.
-    pub address: IpAddr,
-    /// The prefix length, which is at most 32 for IPv4 and at most 128 for IPv6.
-    pub length: u8,
-    /// Whether pods' packets to the prefix go to the workers instead of the kernel.
-    pub to_workers: bool,
-}
-
-impl ClusterPrefix {
-    fn entry(self) -> (PrefixKey, u32) {
-        let key = prefix_key(self.vni, self.address, self.length);
-        (key, u32::from(self.to_workers))
-    }
-}
-
-fn pod_key(vni: Vni, address: IpAddr) -> PodKey {
-    PodKey {
-        vni: vni.get(),
-        address: to_mapped_octets(address),
-    }
-}
-
-fn vtep_entries(all: impl Iterator<Item = (IpAddr, u16)>) -> BTreeMap<VtepKey, u32> {
-    all.map(|(address, port)| (vtep_key(address, port), 1))
-        .collect()
 }
 
 impl Drop for BpfDatapath {

@@ -8,15 +8,17 @@ use std::time::Duration;
 
 use aya::Ebpf;
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions, Xdp};
-use viaduct_fib::{FibUpdate, PortId};
+use viaduct_fib::{FibUpdate, PolicyTables, PortId};
 
 use super::kernel_nat::{KernelNatGc, SimulatedNatLoad};
 use super::keys::{DeviceEntry, PrefixKey, VtepKey};
 use super::maps::{BpfMap, MirroredHash, MirroredMap};
 use super::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
+use super::policy::PolicyMaps;
+use super::steering::vtep_entries;
 use super::{
     BpfDatapath, BpfFeatures, BpfLoadOptions, ClusterPrefix, FastPathFib, NativeRouting,
-    ObservabilityLevel, classifier, failed, format_error_chain, vtep_entries,
+    ObservabilityLevel, classifier, failed, format_error_chain,
 };
 use crate::error::RouterError;
 
@@ -75,6 +77,7 @@ pub struct BpfTestRunner {
     devices: MirroredHash<u32, DeviceEntry>,
     nat_gc: KernelNatGc,
     nat_offload: NatOffload,
+    policies: PolicyMaps,
     /// The fast-path entries that the programs read.
     pub fast_path: FastPathFib,
 }
@@ -137,6 +140,7 @@ impl BpfTestRunner {
             fast_path: FastPathFib::from_ebpf(&mut ebpf)?,
             nat_gc: KernelNatGc::from_ebpf(&mut ebpf)?,
             nat_offload: NatOffload::from_ebpf(&mut ebpf)?,
+            policies: PolicyMaps::from_ebpf(&mut ebpf)?,
             ebpf,
         })
     }
@@ -169,6 +173,18 @@ impl BpfTestRunner {
     /// Fails if the map entry cannot be written.
     pub fn permit(&mut self, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
         self.nat_offload.simulate_allow(from, to)
+    }
+
+    /// Sets the network policies, like [`Router::set_policies`](crate::Router::set_policies).
+    ///
+    /// # Errors
+    /// Fails if the generation cannot be written.
+    pub fn set_policies(
+        &mut self,
+        generation: u32,
+        tables: Option<&PolicyTables>,
+    ) -> Result<(), RouterError> {
+        self.policies.set(generation, tables)
     }
 
     /// Sets this node's VTEP addresses and UDP ports.

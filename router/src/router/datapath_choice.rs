@@ -72,8 +72,8 @@ impl fmt::Display for FallbackReason {
         f.write_str(match self {
             Self::NotAttached => "the interface has no eBPF program attached",
             Self::Policy => {
-                "a network policy selects one of the pods, so the kernel evaluates the first \
-                 packets; once it has allowed them, the fast path takes over"
+                "a network policy selects one of the pods; the fast path can allow TCP between \
+                 pods, and the kernel evaluates the first packets of other traffic"
             }
             Self::Host => "the kernel serves that address on this host",
             Self::Outside => "the destination is not in the cluster's prefixes",

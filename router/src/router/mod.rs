@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use aya::programs::links::FdLink;
 use crossbeam::queue::ArrayQueue;
 use viaduct_encap::Vni;
-use viaduct_fib::{FibReaderFactory, FibUpdate, PortId};
+use viaduct_fib::{FibReaderFactory, FibUpdate, PolicyTables, PortId};
 
 pub use self::attached::{AttachHook, AttachedInterface, PodAttachment};
 pub use self::datapath_choice::{DatapathChoice, FallbackReason};
@@ -413,13 +413,17 @@ impl Router {
         self.programs.set_cluster(prefixes)
     }
 
-    /// Sets the current generation (version number) of the network policies. Connections that were
-    /// allowed under a different generation leave the fast path, and the kernel handles them again.
+    /// Sets the network policies. Connections that another generation allowed are evaluated again.
+    /// Without `tables`, only the kernel evaluates connections.
     ///
     /// # Errors
-    /// Fails if the eBPF map cannot be updated.
-    pub fn set_policy_generation(&mut self, generation: u32) -> Result<(), RouterError> {
-        self.programs.set_policy_generation(generation)
+    /// Fails if the generation cannot be written.
+    pub fn set_policies(
+        &mut self,
+        generation: u32,
+        tables: Option<&PolicyTables>,
+    ) -> Result<(), RouterError> {
+        self.programs.policies.set(generation, tables)
     }
 
     /// Returns whether a connection can be offloaded to the eBPF fast path after the kernel has

@@ -330,8 +330,8 @@ impl<D: DataPlane> Agent<D> {
         };
         self.reconciler.set_ruleset_epoch(fallback.ruleset_epoch());
         let state = fallback.refresh_ruleset_state();
-        if let Some((policies, generation)) = fallback.policies() {
-            let changed = self.reconciler.update_policies(policies, generation, state);
+        if let Some(policies) = fallback.policies() {
+            let changed = self.reconciler.update_policies(policies, state);
             self.dirty.ports.extend(changed);
         }
     }

@@ -38,7 +38,7 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use tracing::{debug, info, warn};
-use viaduct_fib::{DnsFallbacks, Policies};
+use viaduct_fib::DnsFallbacks;
 use viaduct_netlink::{
     EntryChange, Kernel, KernelEntry, KernelEntryKey, KernelError, LinkInfo, VxlanDevice,
 };
@@ -236,11 +236,9 @@ impl Fallback {
         true
     }
 
-    /// Returns the network policies, indexed by pod IP, and their generation number. The eBPF
-    /// programs use that number to identify this version of the policies.
-    pub(crate) fn policies(&self) -> Option<(&Arc<Policies>, u32)> {
-        let ruleset = self.policies.as_ref()?;
-        Some((&ruleset.policies, ruleset.generation))
+    /// Returns the compiled network policies.
+    pub(crate) const fn policies(&self) -> Option<&Arc<PolicyRuleset>> {
+        self.policies.as_ref()
     }
 
     /// Checks whether the kernel's nftables table matches the desired table, updates the stored

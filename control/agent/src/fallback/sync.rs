@@ -226,7 +226,7 @@ impl Fallback {
             let mut addresses = pod.addresses.iter();
             let policies = self.policies().filter(|_| pod.network == 0);
             let selected =
-                policies.is_some_and(|(it, _)| addresses.any(|address| it.selects(address)));
+                policies.is_some_and(|it| addresses.any(|address| it.policies.selects(address)));
             let gate = self.gates.entry(link.index).or_default();
             *gate = gate.next(self.firewall.pod_rules(&pod.interface), selected);
             pods.push((link, pod));

@@ -1,6 +1,5 @@
-//! Handles pods that a network policy selects. The kernel evaluates their connections, and workers
-//! never receive their packets. The tc programs forward flows that the kernel has accepted
-//! (`router/bpf/policy.h`).
+//! Handles pods that a network policy selects. The tc programs (`router/bpf/policy.h`) and the
+//! kernel evaluate their connections, and workers never receive their packets.
 //!
 //! A pod leaves the workers only after its rules are installed. It returns as soon as no policy
 //! selects it, whether or not its rules have been removed.
@@ -12,6 +11,7 @@ use std::time::Instant;
 
 use tracing::{info, warn};
 use viaduct_fib::{Policies, PortId};
+use viaduct_policy::ruleset::PolicyRuleset;
 
 use super::Reconciler;
 use super::backoff::InterfaceBackoff;
@@ -27,9 +27,8 @@ pub(super) struct PolicyEnforcement {
     policies: Arc<Policies>,
     /// The state of the nftables rules for `policies`.
     ruleset: RulesetState,
-    /// The generation number of the network policies that was last passed to the datapath
-    /// successfully.
-    datapath_generation: Option<u32>,
+    /// The policies whose generation the datapath has, and whether it also has their tables.
+    in_datapath: Option<(Arc<PolicyRuleset>, bool)>,
     /// Whether the last update of the datapath's list of blocked pods failed. The datapath blocks
     /// those pods while Viaduct's nftables table is missing.
     interlock_fails: bool,
@@ -64,24 +63,34 @@ impl PolicyEnforcement {
 }
 
 impl<D: DataPlane> Reconciler<D> {
-    /// Records the network policies, their generation number, and the state of their nftables
-    /// rules. Returns the pods that must be reconciled because of this update.
-    pub(crate) fn update_policies(
-        &mut self,
-        policies: &Arc<Policies>,
-        generation: u32,
-        ruleset: RulesetState,
-    ) -> Vec<PortId> {
-        if self.policies.datapath_generation != Some(generation) {
-            match self.data_plane.set_policy_generation(generation) {
-                Ok(()) => self.policies.datapath_generation = Some(generation),
-                // The next round retries.
-                Err(error) => {
-                    warn!(%error, "cannot update policies in the datapath; newly denied flows may continue \
-                         briefly");
-                }
+    /// Passes the policies to the datapath. It gets their tables only after nftables has their
+    /// rules, or the kernel would reset a newly allowed connection when it takes that over.
+    fn sync_datapath_policies(&mut self, compiled: &Arc<PolicyRuleset>, is_installed: bool) {
+        if let Some((known, has_tables)) = &self.policies.in_datapath
+            && Arc::ptr_eq(known, compiled)
+            && (*has_tables || !is_installed)
+        {
+            return;
+        }
+        let tables = is_installed.then_some(&compiled.fast_path);
+        match self.data_plane.set_policies(compiled.generation, tables) {
+            Ok(()) => self.policies.in_datapath = Some((Arc::clone(compiled), is_installed)),
+            // The next round retries.
+            Err(error) => {
+                warn!(%error, "cannot update policies in the datapath; newly denied flows may continue");
             }
         }
+    }
+
+    /// Records the network policies and the state of their nftables rules. Returns the pods that
+    /// must be reconciled because of this update.
+    pub(crate) fn update_policies(
+        &mut self,
+        compiled: &Arc<PolicyRuleset>,
+        ruleset: RulesetState,
+    ) -> Vec<PortId> {
+        self.sync_datapath_policies(compiled, ruleset.is_installed());
+        let policies = &compiled.policies;
         let before = std::mem::replace(&mut self.policies.policies, Arc::clone(policies));
         self.policies.ruleset = ruleset;
         if before.isolated != policies.isolated || before.audited != policies.audited {

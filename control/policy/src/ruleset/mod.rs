@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ipnet::IpNet;
-use viaduct_fib::{POLICY_GENERATIONS, Policies};
+use viaduct_fib::{POLICY_GENERATIONS, Policies, PolicyTables};
 use viaduct_nftables::Field::{Daddr, Saddr};
 use viaduct_nftables::{Element, Family, Key, Set, Table};
 
@@ -38,6 +38,7 @@ use self::names::{AUDITED, ISOLATED, PERMITTED, SELECTED, SELF_PAIRS, for_family
 use self::pod_chains::PodChains;
 use self::rule_chains::RuleSets;
 use self::variant::ChainVariant;
+use crate::tables::TableCompiler;
 
 /// A node's policies, and the nftables chains, sets and maps that enforce them. Clones share their
 /// rules and elements.
@@ -51,6 +52,8 @@ pub struct PolicyRuleset {
     /// The part of the nftables table that enforces the policies, including its base chains. It
     /// refers to the agent's set `followed`.
     pub table: Table,
+    /// The same policies, for the eBPF programs.
+    pub fast_path: PolicyTables,
 }
 
 /// An incremental compiler from a node's policies to a [`PolicyRuleset`].
@@ -70,6 +73,7 @@ pub struct PolicyRules {
     /// The chains and sets that depend on the rules of this node's pods, but not on which pods the
     /// rules select as peers.
     local_pods: Table,
+    fast_path: TableCompiler,
 }
 
 impl PolicyRules {
@@ -87,10 +91,11 @@ impl PolicyRules {
             sets: RuleSets::default(),
             base_chains: base_chains(cluster),
             local_pods: Table::default(),
+            fast_path: TableCompiler::default(),
         };
         // The base chains need their sets and maps even if there are no policies.
         rules.update_local_pods(&Policies::default());
-        rules.update_policies(policies);
+        rules.update(policies, cluster);
         rules
     }
 
@@ -102,8 +107,11 @@ impl PolicyRules {
             self.cluster = cluster.to_vec();
             self.base_chains = base_chains(cluster);
         }
-        let policies_changed = self.update_policies(policies);
-        cluster_changed || policies_changed
+        let changed = self.update_policies(policies) || cluster_changed;
+        if changed {
+            self.fast_path.update(policies, cluster);
+        }
+        changed
     }
 
     /// Returns the current ruleset. The cost does not depend on the number of rules and elements.
@@ -116,6 +124,7 @@ impl PolicyRules {
             policies: Arc::clone(&self.policies),
             generation: self.generation,
             table,
+            fast_path: self.fast_path.tables.clone(),
         }
     }
 

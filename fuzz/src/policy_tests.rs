@@ -1,0 +1,276 @@
+//! Compares the eBPF programs' verdicts on first packets with the policy model's, while random
+//! policies and their pod sets change.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use etherparse::PacketBuilder;
+use ipnet::IpNet;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use viaduct_fib::PolicyAction::{Accept, Deny, Pass};
+use viaduct_fib::{
+    DirectionRules, FibUpdate, Isolation, Policies, PolicyAction, PolicyPeers, PolicyPortRange,
+    PolicyTables, Protocol, RuleMatch,
+};
+use viaduct_policy::ruleset::PolicyRules;
+use viaduct_router::{TestProgram, TestRunVerdict};
+
+use crate::fast_path::FuzzNode;
+use crate::fixture::{GATEWAY, POD, updates, vtep_mac};
+use crate::forward::{FrameOrigin, FuzzInput};
+
+const SEED: u64 = 47;
+/// The pod CIDRs. They end at host 7 of node 2, so host 8 is routed but is not a pod.
+const CLUSTER: [&str; 4] = [
+    "10.244.1.0/24",
+    "10.244.2.0/29",
+    "fd00:10:244:1::/64",
+    "fd00:10:244:2::/125",
+];
+
+fn address(node: u8, host: u8, is_ipv6: bool) -> IpAddr {
+    if is_ipv6 {
+        [0xfd00, 0x10, 0x244, node.into(), 0, 0, 0, host.into()].into()
+    } else {
+        [10, 244, node, host].into()
+    }
+}
+
+/// Returns node 1, whose first pod is under a policy.
+fn node() -> FuzzNode {
+    let mut updates = updates(1, true);
+    for update in &mut updates {
+        if let FibUpdate::PutPort { port, .. } = update {
+            port.policy_enforced = true;
+        }
+    }
+    FuzzNode::new([192, 0, 2, 1].into(), updates, false)
+}
+
+fn forwards_syn(node: &mut FuzzNode, [client, server]: [IpAddr; 2], port: u16) -> bool {
+    let (side, program, macs) = if client == address(1, 2, client.is_ipv6()) {
+        (FrameOrigin::Pod, TestProgram::Pod, [POD, GATEWAY])
+    } else {
+        (
+            FrameOrigin::Tunnel(0),
+            TestProgram::Underlay,
+            [2, 1].map(vtep_mac),
+        )
+    };
+    let ethernet = PacketBuilder::ethernet2(macs[0].0, macs[1].0);
+    let ip = match (client, server) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => ethernet.ipv4(from.octets(), to.octets(), 64),
+        (IpAddr::V6(from), IpAddr::V6(to)) => ethernet.ipv6(from.octets(), to.octets(), 64),
+        _ => unreachable!("mixed families"),
+    };
+    let mut input = FuzzInput {
+        side,
+        resolved: true,
+        frame: Vec::new(),
+    };
+    let syn = ip.tcp(40_000, port, 1, 1000).syn();
+    syn.write(&mut input.frame, &[]).expect("a frame");
+    let mut frame = input.on_the_wire();
+    if program == TestProgram::Underlay {
+        // With an outer UDP checksum, the packet would need the VXLAN device.
+        frame[40..42].fill(0);
+    }
+    let verdict = node.trial.run_frame(program, &frame).expect("a test run");
+    matches!(verdict, TestRunVerdict::Forwarded(..))
+}
+
+/// Returns clients and servers: between the local pods, and to and from the other node.
+fn pairs() -> impl Iterator<Item = [IpAddr; 2]> {
+    [false, true].into_iter().flat_map(|is_ipv6| {
+        let pod = address(1, 2, is_ipv6);
+        let remote = (4..=8).map(move |host| address(2, host, is_ipv6));
+        let remote = remote.flat_map(move |peer| [[pod, peer], [peer, pod]]);
+        remote.chain([[pod, address(1, 3, is_ipv6)]])
+    })
+}
+
+fn model_allows(policies: &Policies, [client, server]: [IpAddr; 2], port: u16) -> bool {
+    let egress = policies
+        .isolated
+        .get(&client)
+        .and_then(|it| it.egress.as_ref());
+    let ingress = policies
+        .isolated
+        .get(&server)
+        .and_then(|it| it.ingress.as_ref());
+    egress.is_none_or(|it| it.accepts(&policies.sets, server, Protocol::Tcp, port))
+        && ingress.is_none_or(|it| it.accepts(&policies.sets, client, Protocol::Tcp, port))
+}
+
+struct Generator {
+    rng: StdRng,
+    pod_sets: u32,
+    max_rules_per_tier: usize,
+}
+
+impl Generator {
+    fn address(&mut self) -> IpAddr {
+        let host = self.rng.random_range(2..=8);
+        address(if host < 4 { 1 } else { 2 }, host, self.rng.random())
+    }
+
+    fn prefix(&mut self, host_bits: &[u8]) -> IpNet {
+        let host = IpNet::from(self.address());
+        let host_bits = host_bits.choose(&mut self.rng).expect("a choice");
+        IpNet::new_assert(host.addr(), host.prefix_len().saturating_sub(*host_bits)).trunc()
+    }
+
+    fn set_key(&mut self) -> Arc<str> {
+        self.rng.random_range(0..self.pod_sets).to_string().into()
+    }
+
+    fn peers(&mut self) -> PolicyPeers {
+        match self.rng.random_range(0..8) {
+            0 => PolicyPeers::All,
+            1..4 => PolicyPeers::Block {
+                prefix: self.prefix(&[0, 1, 2, 8, 65, 128]),
+                except: vec![self.prefix(&[0, 1])],
+            },
+            _ => PolicyPeers::Pods(self.set_key()),
+        }
+    }
+
+    fn ports(&mut self) -> PolicyPortRange {
+        let first = self.rng.random_range(254..258);
+        PolicyPortRange {
+            protocol: [Protocol::Tcp, Protocol::Udp][usize::from(self.rng.random_bool(0.3))],
+            first,
+            last: first + self.rng.random_range(0..2),
+        }
+    }
+
+    fn tier(&mut self, actions: &[PolicyAction]) -> Vec<(PolicyAction, RuleMatch)> {
+        let rules = (0..self.rng.random_range(0..=self.max_rules_per_tier)).map(|_| {
+            let rule = RuleMatch {
+                peers: vec![self.peers(), self.peers()],
+                ports: (self.rng.random_bool(0.8)).then(|| vec![self.ports(), self.ports()]),
+                denied_by: None,
+            };
+            (*actions.choose(&mut self.rng).expect("a choice"), rule)
+        });
+        rules.collect()
+    }
+
+    fn direction(&mut self) -> Option<Arc<DirectionRules>> {
+        let rules = DirectionRules {
+            admin: self.tier(&[Accept, Deny, Pass]),
+            regular: self.tier(&[Accept, Accept, Deny]),
+            default_action: if self.rng.random() { Accept } else { Deny },
+        };
+        self.rng.random_bool(0.9).then(|| rules.into())
+    }
+
+    /// Changes many pod sets, and every other round also the local pods' rules.
+    fn change(&mut self, policies: &mut Policies, round: u32) {
+        for key in 0..self.pod_sets {
+            if round == 0 || self.rng.random_bool(0.2) {
+                let pods = (0..6).map(|_| self.address()).collect();
+                policies.sets.insert(key.to_string().into(), pods);
+            }
+        }
+        // An unused set comes and goes.
+        policies.sets.remove(&*format!("unused {round}"));
+        let pods = (0..6).map(|_| self.address()).collect();
+        policies
+            .sets
+            .insert(format!("unused {}", round + 1).into(), pods);
+        if round % 2 == 1 {
+            return;
+        }
+        policies.isolated.clear();
+        policies.audited.clear();
+        for host in 2..=self.rng.random_range(2..=3) {
+            let isolation = Arc::new(Isolation {
+                ingress: self.direction(),
+                egress: self.direction(),
+            });
+            let pod = [false, true].map(|it| (address(1, host, it), Arc::clone(&isolation)));
+            if self.rng.random_bool(0.1) {
+                policies.audited.extend(pod.clone());
+            }
+            policies.isolated.extend(pod);
+        }
+    }
+}
+
+/// Asserts that the programs forward only SYNs that they may. Returns how many they forwarded, and
+/// how many more they could have.
+fn compare(pod_sets: u32, max_rules_per_tier: usize) -> [u32; 2] {
+    let rng = StdRng::seed_from_u64(SEED);
+    let mut generator = Generator {
+        rng,
+        pod_sets,
+        max_rules_per_tier,
+    };
+    let cluster = CLUSTER.map(|it| it.parse::<IpNet>().expect("a prefix"));
+    let (mut node, mut policies) = (node(), Policies::default());
+    let mut compiler = PolicyRules::new(&Arc::default(), &cluster);
+    let [mut forwarded, mut missed] = [0; 2];
+    for round in 0..80 {
+        generator.change(&mut policies, round);
+        compiler.update(&Arc::new(policies.clone()), &cluster);
+        let ruleset = compiler.ruleset();
+        let written = node
+            .trial
+            .set_policies(ruleset.generation, Some(&ruleset.fast_path));
+        written.expect("written");
+        for (pair, port) in pairs().flat_map(|it| (254..259).map(move |port| (it, port))) {
+            let is_eligible = |end| {
+                cluster.iter().any(|it| it.contains(end)) && !policies.audited.contains_key(end)
+            };
+            let allowed = pair.iter().all(is_eligible) && model_allows(&policies, pair, port);
+            if forwards_syn(&mut node, pair, port) {
+                assert!(allowed, "seed {SEED}, round {round}: {pair:?} port {port}");
+                forwarded += 1;
+            } else {
+                missed += u32::from(allowed);
+            }
+        }
+    }
+    [forwarded, missed]
+}
+
+#[test]
+fn fast_path_opens_exactly_the_allowed_connections() {
+    let [forwarded, missed] = compare(250, 3);
+    assert!(forwarded > 2000 && missed == 0, "{forwarded}, {missed}");
+}
+
+#[test]
+fn policies_beyond_the_limits_allow_nothing_more() {
+    for [forwarded, missed] in [compare(500, 3), compare(10, 30)] {
+        assert!(forwarded > 1000 && missed > 0, "{forwarded}, {missed}");
+    }
+}
+
+#[test]
+fn outdated_tables_are_not_used() {
+    let (mut node, pair) = (node(), [address(1, 2, false), address(2, 4, false)]);
+    let mut policies = Policies::default();
+    policies.isolated.insert(pair[0], Arc::default());
+    let cluster = CLUSTER.map(|it| it.parse().expect("a prefix"));
+    let allow_all = PolicyRules::new(&policies.into(), &cluster)
+        .ruleset()
+        .fast_path;
+    let empty = PolicyTables::default();
+    for (tables, generation) in [Some(&allow_all), None, Some(&allow_all), Some(&empty)]
+        .into_iter()
+        .zip(1..)
+    {
+        node.trial
+            .set_policies(generation, tables)
+            .expect("written");
+        assert_eq!(
+            forwards_syn(&mut node, pair, 80),
+            tables == Some(&allow_all),
+            "{generation}"
+        );
+    }
+}
