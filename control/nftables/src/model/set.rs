@@ -28,8 +28,8 @@ pub struct Set {
     pub(crate) has_intervals: bool,
     /// The capacity of a set that rules fill. `None` for any other set.
     pub(crate) dynamic_size: Option<u32>,
-    /// Whether the dynamic elements hold lists of connections, instead of expiring.
-    pub(crate) counts_connections: bool,
+    /// The limit per element, if the dynamic elements count connections instead of expiring.
+    pub(crate) connection_limit: Option<u32>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) elements: Elements,
     /// The numbers of the lists of a [`ListSet`](super::ListSet). Empty for any other set.
@@ -52,7 +52,7 @@ impl Set {
             data: SetData::None,
             has_intervals: false,
             dynamic_size: None,
-            counts_connections: false,
+            connection_limit: None,
             timeout: None,
             elements: Elements::new(),
             lists: OrdSet::new(),
@@ -90,8 +90,12 @@ impl Set {
 
     /// Lets [`Rule::has_more_connections`](super::Rule::has_more_connections) add up to `size`
     /// elements. The kernel removes an element when its last connection ends.
-    pub fn counting_connections(mut self, size: u32) -> Self {
-        self.counts_connections = true;
+    ///
+    /// The declaration repeats the rule's `limit`, which keeps conntrack enabled while `nft -f`
+    /// restores a saved set. Without it, the kernel enables conntrack and walks its table for each
+    /// element. That takes minutes, and blocks the removal of all network namespaces.
+    pub fn counting_connections(mut self, size: u32, limit: u32) -> Self {
+        self.connection_limit = Some(limit);
         self.dynamic(size)
     }
 
@@ -119,7 +123,7 @@ impl Set {
         (&self.key, &self.data, self.has_intervals)
             == (&other.key, &other.data, other.has_intervals)
             && (self.dynamic_size, self.timeout) == (other.dynamic_size, other.timeout)
-            && self.counts_connections == other.counts_connections
+            && self.connection_limit == other.connection_limit
     }
 }
 

@@ -288,10 +288,9 @@ impl Set {
         }
         if let Some(size) = self.dynamic_size {
             let _ = write!(text, "; size {size}; flags dynamic");
-            text += if self.counts_connections {
-                ""
-            } else {
-                ",timeout"
+            let _ = match self.connection_limit {
+                Some(limit) => write!(text, "; ct count over {limit}"),
+                None => write!(text, ",timeout"),
             };
         }
         if let Some(timeout) = self.timeout {

@@ -469,14 +469,10 @@ impl RuleEncoder {
     /// Adds the key in the first register to `set`, with a `connlimit` expression.
     fn count_connections(&mut self, set: &str, limit: u32) {
         let (name, operation, key, expression, add) = (1, 3, 4, 7, 0);
-        let (kind, data, count, flags, over) = (1, 2, 1, 2, 1);
         self.expression("dynset", |it| {
             it.string(name, set).size(key, Register::FIRST.number());
-            it.u32(operation, add).nested(expression, |it| {
-                it.string(kind, "connlimit").nested(data, |it| {
-                    it.u32(count, limit).u32(flags, over);
-                });
-            })
+            it.u32(operation, add)
+                .nested(expression, |it| super::sets::connlimit(it, limit))
         });
     }
 

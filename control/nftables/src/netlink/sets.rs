@@ -19,6 +19,7 @@ const SET_DESCRIPTION: u16 = 9;
 const SET_ID: u16 = 10;
 const SET_TIMEOUT: u16 = 11;
 const SET_USERDATA: u16 = 13;
+const SET_EXPRESSION: u16 = 17;
 const DESCRIPTION_CAPACITY: u16 = 1;
 const DESCRIPTION_FIELDS: u16 = 2;
 const FIELD_SIZE: u16 = 1;
@@ -60,7 +61,7 @@ pub(super) fn declare(message: &mut Encoder, set: &Set, id: u32, anonymous: bool
         (set.data != SetData::None, MAP),
         (set.dynamic_size.is_some(), EVAL),
         (
-            set.dynamic_size.is_some() && !set.counts_connections,
+            set.dynamic_size.is_some() && set.connection_limit.is_none(),
             TIMEOUT,
         ),
         (has_field_ranges, CONCAT),
@@ -95,7 +96,18 @@ pub(super) fn declare(message: &mut Encoder, set: &Set, id: u32, anonymous: bool
             });
         }
     });
+    if let Some(limit) = set.connection_limit {
+        message.nested(SET_EXPRESSION, |it| connlimit(it, limit));
+    }
     message.bytes(SET_USERDATA, &listing_hints(set));
+}
+
+/// Appends the expression `ct count over LIMIT`.
+pub(super) fn connlimit(message: &mut Encoder, limit: u32) {
+    let (kind, data, count, flags, over) = (1, 2, 1, 2, 1);
+    message.string(kind, "connlimit").nested(data, |it| {
+        it.u32(count, limit).u32(flags, over);
+    });
 }
 
 /// Returns the number by which `nft` identifies the type of a key or a value (`enum datatypes`,

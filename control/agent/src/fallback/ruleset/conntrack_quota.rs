@@ -24,7 +24,10 @@ fn over_quota(table: &mut Table, family: Family, table_size: u32) -> Rule {
     // An element keeps the limit that it was created with, so a new limit needs a new set.
     let name = format!("connections{}_{per_list}", family.suffix());
     let key = [Saddr(family), Random(LISTS)];
-    table.add_set(&*name, Set::new(key).counting_connections(table_size));
+    table.add_set(
+        &*name,
+        Set::new(key).counting_connections(table_size, per_list),
+    );
     Rule::new().has_more_connections(name, key, per_list)
 }
 
