@@ -151,7 +151,7 @@ impl KeyFile {
                 }
             },
         }
-        let mut text = "# The first key seals, all open.\n".to_owned();
+        let mut text = "# The first key encrypts. All keys decrypt.\n".to_owned();
         for secret in &new.secrets {
             text += &encode_hex(secret);
             text.push('\n');
