@@ -54,61 +54,74 @@ static __always_inline void store_verdict(struct scratch *scratch, __u32 state)
 	bpf_map_update_elem(&verdicts, &scratch->tuple, &scratch->new_verdict, BPF_ANY);
 }
 
-// Returns whether a verdict under the policy state `state` lets `scratch->pkt` take the fast path.
-__noinline int verdict_allows(__u32 state)
-{
-	struct scratch *scratch = get_scratch();
-	struct verdict_entry *verdict;
-	struct flow_tuple *key;
-	bool from_client;
+enum policy_result {
+	POLICY_KERNEL,
+	POLICY_FORWARD,
+	POLICY_NEEDS_RULES, // evaluate them for `scratch->tuple`, and repeat the lookup
+};
 
-	if (!scratch || scratch->pkt.protocol != IPPROTO_TCP)
-		return false;
-	from_client = scratch->pkt.ports[0] >= first_client_port;
+// Looks up the verdict for `scratch->pkt` in the policy state `state`.
+static __always_inline enum policy_result verdict_lookup(struct scratch *scratch, __u32 state,
+							 bool has_results)
+{
+	bool from_client = scratch->pkt.ports[0] >= first_client_port, is_current;
+	struct verdict_entry *verdict;
+
+	if (scratch->pkt.protocol != IPPROTO_TCP)
+		return POLICY_KERNEL;
 	// Without ACK or RST, the server's segment could open a connection of its own.
 	if (!from_client && !(scratch->pkt.tcp_flags & (TCP_ACK | TCP_RST)))
-		return false;
-	key = build_verdict_key(scratch);
-	if (!key || may_clash_with_nat(&scratch->pkt, from_client))
-		return false;
-	verdict = bpf_map_lookup_elem(&verdicts, key);
-	if (verdict && verdict->generation == (state & POLICY_GENERATION_MASK) &&
-	    coarse_now_ns() - verdict->validated_ns < REVALIDATE_PREFERRED_NS)
-		return true;
-	// Other packets may belong to a connection that conntrack has to see close.
-	if ((verdict || is_initial_syn(&scratch->pkt)) && rules_allow(state)) {
+		return POLICY_KERNEL;
+	if (!build_verdict_key(scratch) || may_clash_with_nat(&scratch->pkt, from_client))
+		return POLICY_KERNEL;
+	// If the state has changed, the rules may have been half written.
+	if (has_results && scratch->policy.results == RULES_ALLOW && scratch->policy.state == state) {
 		store_verdict(scratch, state);
-		return true;
+		return POLICY_FORWARD;
 	}
-	return verdict && verdict->generation == (state & POLICY_GENERATION_MASK) &&
-	       may_skip_kernel(verdict->validated_ns, &verdict->probed_ns,
-			       is_initial_syn(&scratch->pkt));
+	verdict = bpf_map_lookup_elem(&verdicts, &scratch->tuple);
+	is_current = verdict && verdict->generation == (state & POLICY_GENERATION_MASK);
+	if (is_current && coarse_now_ns() - verdict->validated_ns < REVALIDATE_PREFERRED_NS)
+		return POLICY_FORWARD;
+	// Other packets may belong to a connection that conntrack has to see close.
+	if (!has_results && (verdict || is_initial_syn(&scratch->pkt)) && rules_are_current(state)) {
+		scratch->policy.state = state;
+		scratch->policy.results = 0;
+		return POLICY_NEEDS_RULES;
+	}
+	if (is_current && may_skip_kernel(verdict->validated_ns, &verdict->probed_ns,
+					  is_initial_syn(&scratch->pkt)))
+		return POLICY_FORWARD;
+	return POLICY_KERNEL;
 }
 
-// Returns whether `scratch->pkt` may take the fast path, by a flow entry or a verdict.
-__noinline int policy_lookup(__u32 is_pure_ack)
+// Looks up the flow entry or the verdict for `scratch->pkt`. Returns an `enum policy_result`.
+__noinline int policy_lookup(__u32 has_results)
 {
 	__u32 state = current_policy_state();
 	struct scratch *scratch = get_scratch();
 	struct ct_entry *entry;
 
 	if (!scratch)
-		return false;
+		return POLICY_KERNEL;
 	entry = bpf_map_lookup_elem(&conntrack, build_tuple(scratch, false));
-	if (!entry)
-		return verdict_allows(state);
-	if (is_initial_syn(&scratch->pkt) && verdict_allows(state)) {
-		// The entries belong to an earlier connection with the same ports.
-		bpf_map_delete_elem(&conntrack, build_tuple(scratch, false));
-		bpf_map_delete_elem(&conntrack, build_tuple(scratch, true));
-		return true;
+	if (!entry || is_initial_syn(&scratch->pkt)) {
+		enum policy_result result = verdict_lookup(scratch, state, has_results);
+
+		if (entry && result == POLICY_FORWARD) {
+			// The entries belong to an earlier connection with the same ports.
+			bpf_map_delete_elem(&conntrack, build_tuple(scratch, false));
+			bpf_map_delete_elem(&conntrack, build_tuple(scratch, true));
+		}
+		return result;
 	}
 	// Conntrack has to see its connections open and close.
 	if (has_nat(entry) || entry->closing ||
 	    entry->generation != (state & POLICY_GENERATION_MASK) ||
-	    (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)))
-		return false;
-	return may_skip_kernel(entry->validated_ns, &entry->probed_ns, is_pure_ack);
+	    (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)) ||
+	    !may_skip_kernel(entry->validated_ns, &entry->probed_ns, scratch->policy.is_pure_ack))
+		return POLICY_KERNEL;
+	return POLICY_FORWARD;
 }
 
 // Returns whether a packet from or to a pod that a policy selects may take the fast path. False
@@ -118,6 +131,7 @@ static __always_inline bool policy_allows_fast_path(const struct packet_info *pk
 {
 	struct scratch *scratch = get_scratch();
 	bool is_pure_ack = false;
+	int result;
 
 	if (!scratch || !is_tcp_or_udp(pkt))
 		return false;
@@ -129,7 +143,15 @@ static __always_inline bool policy_allows_fast_path(const struct packet_info *pk
 		is_pure_ack = tcp_payload_is_empty(pkt, l4);
 	}
 	scratch->pkt = *pkt;
-	return policy_lookup(is_pure_ack);
+	scratch->policy.is_pure_ack = is_pure_ack;
+	result = policy_lookup(false);
+	// The lookup cannot make these calls: on Linux 6.1, the stack has no room for a third frame.
+	if (result == POLICY_NEEDS_RULES) {
+		evaluate_rules(true);
+		evaluate_rules(false);
+		result = policy_lookup(true);
+	}
+	return result == POLICY_FORWARD;
 }
 
 // Creates or refreshes the entry for one direction of the connection of `scratch->pkt`.

@@ -64,15 +64,12 @@ static __always_inline bool rule_matches(const struct policy_rule *rule,
 	       is_at_most(scratch->peer.address, rule->last_peer);
 }
 
-// The results for both ends of a connection combine by bitwise OR.
-enum rules_result {
-	RULES_NONE = 0, // not a local pod that a policy selects
-	RULES_ALLOW = 1,
-	RULES_NEED_KERNEL = 2,
-};
+// The flags in `scratch->policy.results`.
+#define RULES_ALLOW 1
+#define RULES_NEED_KERNEL 2
 
 // Evaluates the client's egress rules or the server's ingress rules for `scratch->tuple`, whose
-// source is the client. Returns an `enum rules_result`.
+// source is the client. Adds to the results, if that end is a local pod that a policy selects.
 __noinline int evaluate_rules(__u32 is_egress)
 {
 	struct scratch *scratch = get_scratch();
@@ -82,11 +79,11 @@ __noinline int evaluate_rules(__u32 is_egress)
 	__u64 matched = 0;
 
 	if (!scratch)
-		return RULES_NEED_KERNEL;
+		return 0;
 	list = is_egress ? bpf_map_lookup_elem(&egress_rules, scratch->tuple.saddr) :
 			   bpf_map_lookup_elem(&ingress_rules, scratch->tuple.daddr);
 	if (!list)
-		return RULES_NONE;
+		return 0;
 	peer = is_egress ? scratch->tuple.daddr : scratch->tuple.saddr;
 	scratch->peer.address[0] = bpf_be64_to_cpu(peer[0]);
 	scratch->peer.address[1] = bpf_be64_to_cpu(peer[1]);
@@ -100,17 +97,16 @@ __noinline int evaluate_rules(__u32 is_egress)
 	// The lowest bit is the first matching rule.
 	if (matched & -matched & list->pass)
 		matched &= ~list->admin;
-	return matched & -matched & list->accept ? RULES_ALLOW : RULES_NEED_KERNEL;
+	scratch->policy.results |= matched & -matched & list->accept ? RULES_ALLOW :
+								       RULES_NEED_KERNEL;
+	return 0;
 }
 
-// Returns whether the rules of the policy state `state` allow `scratch->tuple`.
-//
-// A dead agent's maps are not used, because its successor may have written stricter nftables rules.
-static __always_inline bool rules_allow(__u32 state)
+// Returns whether the maps may be used in the policy state `state`. A dead agent's may not, because
+// its successor may have written stricter nftables rules.
+static __always_inline bool rules_are_current(__u32 state)
 {
-	return state > POLICY_GENERATION_MASK && worker_is_alive(0) &&
-	       (evaluate_rules(true) | evaluate_rules(false)) == RULES_ALLOW &&
-	       current_policy_state() == state;
+	return state > POLICY_GENERATION_MASK && worker_is_alive(0);
 }
 
 #endif

@@ -70,6 +70,11 @@ struct scratch {
 	struct kernel_nat_entry new_entry;
 	struct ct_entry new_ct_entry;
 	struct verdict_entry new_verdict;
+	struct {
+		__u32 state; // the policy state before the rules were evaluated
+		__u8 results; // of both ends' rules, as RULES_* flags
+		bool is_pure_ack;
+	} policy;
 	// The peer that policy_rules.h is matching.
 	struct {
 		__u64 address[2]; // in host byte order
