@@ -184,10 +184,12 @@ fn denying_policies_are_named_and_changes_checked_against_traffic() {
     assert_eq!(denied.datapath, Datapath::Kernel);
     agent.one_flow("tcp", "--pod veth-web --peer veth-far", |_| true);
     let filters = "--pod shop/veth-db --peer veth-far --verdict carried";
-    wait_for("a flow that the kernel forwards", || {
-        let flows = agent.flows(filters);
-        flows.iter().any(|it| {
-            it.datapath == Datapath::Kernel && it.from.pod.as_deref() == Some("shop/veth-far")
+    wait_for("a fast-path flow that names its policy", || {
+        probe_addresses(&far.namespace, &db.v4(), 8080);
+        agent.flows(filters).iter().any(|it| {
+            it.datapath == Datapath::FastPath
+                && it.from.pod.as_deref() == Some("shop/veth-far")
+                && it.policies == ["shop/one"]
         })
     });
     // The new policies would allow only `web` to reach `db`, and no pod to reach `far`.
