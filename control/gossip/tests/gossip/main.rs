@@ -354,7 +354,7 @@ fn report() {
             at(100)
         );
         rows.push(format!(
-            "{{\"nodes\": {count}, \"half, ms\": {}, \"p99, ms\": {}, \"all, ms\": {}, \"bytes/s a node, idle\": {idle}}}",
+            "{{\"nodes\": {count}, \"half, ms\": {}, \"p99, ms\": {}, \"all, ms\": {}, \"idle bytes/s per node\": {idle}}}",
             at(50),
             at(99),
             at(100)
