@@ -139,6 +139,8 @@ fn check_native_pair(setup: &AgentSetup<'_>) -> NodePair {
     for agent in &pair.agents {
         await_native(agent, &[true, true]);
     }
+    // A starting agent drops the probes that arrive before it has resolved their sender's MAC.
+    let early_probes = receiver.status().bpf_verdicts.unknown_vtep;
     for to in [far.v4(), far.v6()] {
         back.await_only_native(|| out.await_only_native(|| ping(near, &to)));
         let delivered = || receiver.port(&far.interface).fast_path.forwarded.tx_bytes;
@@ -170,7 +172,7 @@ fn check_native_pair(setup: &AgentSetup<'_>) -> NodePair {
     wait_for("status to count the native routes", || {
         sender.status().native_routes == Some(2)
     });
-    assert_eq!(receiver.status().bpf_verdicts.unknown_vtep, 0);
+    assert_eq!(receiver.status().bpf_verdicts.unknown_vtep, early_probes);
     pair
 }
 
