@@ -63,8 +63,8 @@ impl PolicyEnforcement {
 }
 
 impl<D: DataPlane> Reconciler<D> {
-    /// Passes the policies to the datapath. It gets their tables only after nftables has their
-    /// rules, or the kernel would reset a newly allowed connection when it takes that over.
+    /// Passes the policies to the datapath. The eBPF tables wait until the nftables rules are
+    /// installed, because the old rules would reset a newly allowed connection.
     fn sync_datapath_policies(&mut self, compiled: &Arc<PolicyRuleset>, is_installed: bool) {
         if let Some((known, has_tables)) = &self.policies.in_datapath
             && Arc::ptr_eq(known, compiled)

@@ -52,7 +52,7 @@ pub struct PolicyRuleset {
     /// The part of the nftables table that enforces the policies, including its base chains. It
     /// refers to the agent's set `followed`.
     pub table: Table,
-    /// The same policies, for the eBPF programs.
+    /// The contents of the eBPF policy maps, compiled from `policies`.
     pub fast_path: PolicyTables,
 }
 
