@@ -126,3 +126,19 @@ fn kernel_forwards_jumbo_packets_without_fast_path() {
         web.tcp(far, &address, 2_000_000);
     }
 }
+
+/// Checks the sizes around the largest frame that a worker accepts. Encapsulation makes the
+/// worker's output larger than that frame.
+#[test]
+fn no_size_is_lost_between_workers_and_kernel() {
+    let pair = jumbo_pair(TestAttachMode::Tc);
+    let [web, far] = &pair.pods;
+    for address in [far.v4(), far.v6()] {
+        let (worker, kernel) = (pair.pod_rx_packets(), pair.kernel_packets());
+        for size in 1540..1640 {
+            web.namespace
+                .run(&format!("ping -q -c 1 -W 10 -M do -s {size} {address}"));
+        }
+        assert!(pair.pod_rx_packets() > worker && pair.kernel_packets() > kernel);
+    }
+}

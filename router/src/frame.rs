@@ -1,6 +1,9 @@
 //! A packet buffer. Headers are pushed and pulled by moving the packet's start offset.
 #![deny(clippy::indexing_slicing, clippy::arithmetic_side_effects)]
 
+/// The size of a UMEM frame in bytes, including its headroom.
+pub(crate) const FRAME_SIZE: u32 = 2048;
+
 /// The largest supported MTU. A packet of this size still fits in a UMEM frame after 384 bytes are
 /// reserved as headroom.
 pub const MAX_MTU: u32 = 1600;

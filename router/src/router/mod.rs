@@ -39,6 +39,7 @@ use crate::bpf::{
 };
 use crate::counters::{PortTotals, WorkerCounters, worker_totals};
 use crate::error::{RouterError, describe_os_error};
+use crate::frame::FRAME_SIZE;
 use crate::rate_limit::BandwidthLimiter;
 use crate::tun::Tun;
 use crate::upcall::UpcallHostEnd;
@@ -48,8 +49,6 @@ use crate::xsk::{FrameArena, frames_per_worker};
 
 /// The ring size of the AF_XDP socket that owns a worker's UMEM. That socket receives no traffic.
 const ANCHOR_RING: u32 = 64;
-/// The size of a UMEM frame in bytes. A frame has room for headroom and a packet at an MTU of 1500.
-const FRAME_SIZE: u32 = 2048;
 /// Size of one flow cache entry, in bytes.
 const FLOW_BYTES: u64 = 128;
 /// The bytes of kernel memory that each bound queue needs for every UMEM frame

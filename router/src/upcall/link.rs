@@ -8,13 +8,14 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use nix::sched::{CloneFlags, setns, unshare};
 use socket2::Socket;
 
+use crate::frame::FRAME_SIZE;
 use crate::rtnetlink::{
     ACKED, GET, NEW, RawNetlinkRequest, attribute, nul_terminated, read_u32, rtnetlink,
 };
 
-/// The MTU of the upcall veth, which passes packets to a worker. A packet of this size, plus its
-/// Ethernet header, fits in one of the worker's UMEM frames.
-const MTU: u32 = 1650;
+/// The MTU of the upcall veth. It admits anything that a worker can send, because the kernel would
+/// drop a larger packet uncounted. The tc programs limit the size of the packets to the worker.
+const MTU: u32 = FRAME_SIZE;
 const IFINFO_LEN: usize = 16;
 const VETH_INFO_PEER: u16 = 1;
 const UP: u32 = libc::IFF_UP as u32;
