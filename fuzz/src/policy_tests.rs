@@ -251,7 +251,7 @@ fn policies_beyond_the_limits_allow_nothing_more() {
 }
 
 #[test]
-fn outdated_tables_are_not_used() {
+fn outdated_or_incomplete_tables_are_not_used() {
     let (mut node, pair) = (node(), [address(1, 2, false), address(2, 4, false)]);
     let mut policies = Policies::default();
     policies.isolated.insert(pair[0], Arc::default());
@@ -260,10 +260,14 @@ fn outdated_tables_are_not_used() {
         .ruleset()
         .fast_path;
     let empty = PolicyTables::default();
-    for (tables, generation) in [Some(&allow_all), None, Some(&allow_all), Some(&empty)]
-        .into_iter()
-        .zip(1..)
-    {
+    // The map of identities has no room for the last of these peers.
+    let peers = (0_u32..).map(|n| IpAddr::from(n.to_be_bytes()));
+    let peers = peers.take(PolicyTables::MAX_MEMBERS + 1).collect();
+    let mut too_large = allow_all.clone();
+    too_large.pod_sets.insert(1, peers);
+    let unusable = [None, Some(&too_large), Some(&empty)];
+    let steps = unusable.into_iter().flat_map(|it| [Some(&allow_all), it]);
+    for (tables, generation) in steps.zip(1..) {
         node.trial
             .set_policies(generation, tables)
             .expect("written");
