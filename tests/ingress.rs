@@ -3,6 +3,7 @@
 //! The clients are curl and raw requests, and Python servers are the backends. Everything runs on
 //! the loopback interface of one namespace.
 
+mod annotation_options;
 mod annotations;
 mod client_certificates;
 mod http;

@@ -10,19 +10,22 @@ use super::{ingress, routes, server, service, site};
 use crate::common::edge::{gateway, route};
 use crate::common::{HTTP, IngressSite, PYTHON, Process, wait_for};
 
-const WEB: &str = "127.0.0.2";
-const NEXT: &str = "127.0.0.3";
-/// A server on port 9001 that approves the token `good`, fails two of three `/flaky` requests, and
-/// closes the connection of every other `/reset` request.
+pub(super) const WEB: &str = "127.0.0.2";
+pub(super) const NEXT: &str = "127.0.0.3";
+/// A server on port 9001 that approves the token `good`, fails two of three `/flaky` requests,
+/// closes the connection of every other `/reset` request, and never answers the first `/stall`.
 const MOCK: &str = "import http.server, itertools
 flaky = itertools.cycle([503, 503, 200])
 reset = itertools.cycle([True, False])
+stall = iter([True])
 class Mock(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         self.do_GET()
     def do_GET(self):
         if self.path == '/reset' and next(reset):
             return
+        if self.path == '/stall' and next(stall, False):
+            return self.rfile.read()
         by_token = {'good': 200, 'bad': 403, 'odd': 302}.get(self.headers['token'], 401)
         self.send_response(next(flaky) if self.path == '/flaky' else by_token)
         self.send_header('x-user', self.headers['x-original-url'])
@@ -30,6 +33,12 @@ class Mock(http.server.BaseHTTPRequestHandler):
 server = http.server.HTTPServer(('127.0.0.1', 9001), Mock)
 print('ready', flush=True)
 server.serve_forever()";
+
+/// A server on port 9000 that never responds.
+pub(super) const MUTE: &str = "import socket, time
+it = socket.create_server(('127.0.0.1', 9000))
+print('ready', flush=True)
+time.sleep(600)";
 
 /// Returns an Ingress with one rule. `annotations` holds `NAME=VALUE` items, separated by spaces.
 pub(super) fn annotated_rule(name: &str, rule: (&str, &str, &str), annotations: &str) -> String {
@@ -69,16 +78,16 @@ pub(super) fn start(objects: &[String]) -> IngressSite {
     )
 }
 
-fn start_mock(site: &mut IngressSite) {
+pub(super) fn start_python(site: &mut IngressSite, program: &str) {
     let mut command = site.namespace.command(PYTHON);
-    command.args(["-c", MOCK]);
+    command.args(["-c", program]);
     let mut mock = Process::start(command);
     assert_eq!(mock.line(), "ready");
     site.servers.push(mock);
 }
 
 /// Requests `HOST/PATH`, and returns the status and the whole response in lowercase.
-fn get(site: &IngressSite, target: &str, options: &[&str]) -> (u16, String) {
+pub(super) fn get(site: &IngressSite, target: &str, options: &[&str]) -> (u16, String) {
     let (host, path) = target.split_once('/').expect("a path");
     let (host, url) = (format!("Host: {host}"), format!("{HTTP}/{path}"));
     let response =
@@ -88,7 +97,7 @@ fn get(site: &IngressSite, target: &str, options: &[&str]) -> (u16, String) {
 }
 
 /// Checks cases of a target, curl's options, a status and a text. A text after `!` must be absent.
-fn expect(site: &IngressSite, cases: &[(&str, &[&str], u16, &str)]) {
+pub(super) fn expect(site: &IngressSite, cases: &[(&str, &[&str], u16, &str)]) {
     for (target, options, status, text) in cases {
         let (got, response) = get(site, target, options);
         let is_right = response.contains(text.trim_start_matches('!')) != text.starts_with('!');
@@ -206,12 +215,7 @@ fn sizes_timeouts_and_rates_are_limited() {
         annotated_rule("hasty", ("hasty", "/", "mute"), "proxy-read-timeout=1"),
         service("mute", &["127.0.0.1"]),
     ]);
-    let mute = "import socket, time\nit = socket.create_server(('127.0.0.1', 9000))\nprint(flush=True)\ntime.sleep(600)";
-    let mut command = site.namespace.command(PYTHON);
-    command.args(["-c", mute]);
-    let mut mute = Process::start(command);
-    mute.line();
-    site.servers.push(mute);
+    start_python(&mut site, MUTE);
     let chunked = |body| ["-H", "Transfer-Encoding: chunked", "-d", body];
     expect(
         &site,
@@ -372,7 +376,7 @@ fn an_external_service_approves_requests() {
         "X_User: spoofed",
     ];
     expect(&site, &[("a/", &good, 500, "")]);
-    start_mock(&mut site);
+    start_python(&mut site, MOCK);
     expect(
         &site,
         &[
@@ -431,7 +435,19 @@ fn requests_in_flight_are_limited() {
     assert_eq!(server(&site, "a", "/"), WEB);
 }
 
-/// HAProxy makes the backend speak only HTTP/2.
+/// Starts HAProxy on 127.0.0.4, as a backend that speaks only HTTP/2.
+pub(super) fn start_http2_backend(site: &IngressSite, bind_options: &str) -> Process {
+    let config = site.directory().join("haproxy.cfg");
+    let text = format!(
+        "global\n maxconn 50\nlisten web\n mode http\n timeout connect 1m\n timeout client 1m\n \
+         timeout server 1m\n bind 127.0.0.4:9000 {bind_options} proto h2\n server web {WEB}:9000\n"
+    );
+    fs::write(&config, text).expect("a file");
+    let mut haproxy = site.namespace.command("haproxy");
+    haproxy.arg("-f").arg(config);
+    Process::start(haproxy)
+}
+
 #[test]
 fn grpc_backends_get_http2() {
     let rules = "
@@ -445,13 +461,7 @@ fn grpc_backends_get_http2() {
         gateway("{name: http, port: 80, protocol: HTTP}"),
         route("GRPCRoute", "grpc", "", rules),
     ]);
-    let config = site.directory().join("haproxy.cfg");
-    let text = "global\n maxconn 50\nlisten web\n mode http\n timeout connect 1m\n timeout client 1m\n \
-                timeout server 1m\n bind 127.0.0.4:9000 proto h2\n server web 127.0.0.2:9000\n";
-    fs::write(&config, text).expect("a file");
-    let mut haproxy = site.namespace.command("haproxy");
-    haproxy.arg("-f").arg(config);
-    let _haproxy = Process::start(haproxy);
+    let _backend = start_http2_backend(&site, "");
     wait_for("the backend", || server(&site, "a", "/") == WEB);
     assert_eq!(server(&site, "b", "/"), 502);
     let call = |path: &str| {
@@ -479,6 +489,10 @@ fn routes_match_regular_expressions_and_retry() {
   - matches: [{headers: [{type: RegularExpression, name: tries, value: 'th.*'}]}]
     retry: {codes: [503], attempts: 2}
     backendRefs: [{name: mock, port: 80}]
+  - matches: [{path: {value: /stall}}]
+    retry: {attempts: 10}
+    timeouts: {backendRequest: 1s}
+    backendRefs: [{name: mock, port: 80}]
   - matches: [{headers: [{name: tries, value: two}]}]
     retry: {codes: [503], attempts: 1}
     backendRefs: [{name: mock, port: 80}]
@@ -488,7 +502,7 @@ fn routes_match_regular_expressions_and_retry() {
         service("mock", &["127.0.0.1"]).replace("9000", "9001"),
         route("HTTPRoute", "web", "", rules),
     ]);
-    start_mock(&mut site);
+    start_python(&mut site, MOCK);
     wait_for("the Gateway", || site.curl(&["http://127.0.0.1"]).is_some());
     for (path, tries, status) in [
         ("v12", "", 200),
@@ -497,6 +511,7 @@ fn routes_match_regular_expressions_and_retry() {
         ("flaky", "other", 404),
         ("flaky", "two", 503),
         ("reset", "two", 401),
+        ("stall", "", 401),
         ("?id=12", "", 200),
         ("?id=12x", "", 404),
     ] {

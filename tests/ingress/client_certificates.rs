@@ -88,6 +88,55 @@ fn client_certificates_protect_the_whole_host() {
     }
 }
 
+/// Creates a CA, an intermediate CA, and `chain`: a client's key and certificates.
+const ISSUE_CHAIN: &str = "new() { it=$1; shift; openssl req -x509 -newkey ed25519 -nodes -subj /CN=$it -keyout $it.key -out $it $@; }
+new root
+new middle -CA root -CAkey root.key
+new client -CA middle -CAkey middle.key -addext basicConstraints=CA:FALSE
+cat client.key client middle >chain";
+
+#[test]
+fn certificate_options_restrict_clients_and_inform_backends() {
+    let cases = [
+        ("a", "match-cn=CN=client", 200, "CN=middle"),
+        ("b", "match-cn=CN=middle", 403, ""),
+        ("c", "verify-depth=0", 400, ""),
+        ("d", "pass-certificate-to-upstream=true", 200, "BEGIN"),
+        ("e", "error-page=https://help/", 200, ""),
+    ];
+    let objects = cases.map(|(host, option, ..)| {
+        annotated(host, &format!("auth-tls-secret=ca auth-tls-{option}"))
+    });
+    let tls = "tls: [{hosts: [a, b, c, d, e], secretName: server}]";
+    let site = start(&[objects.concat(), ingress("tls", &[], tls)]);
+    site.certificate("server", "a");
+    let directory = site.directory();
+    run_ok(
+        Command::new("sh")
+            .args(["-ec", ISSUE_CHAIN])
+            .current_dir(site.directory()),
+    );
+    let authority = fs::read_to_string(directory.join("root")).expect("a file");
+    (site.bed).manifest("ca.yaml", &secret("ca", "ca.crt", &authority));
+    let chain = directory.join("chain").to_string_lossy().into_owned();
+    let request = |host: &str| {
+        get(
+            &site,
+            7443,
+            &format!("https://{host}/"),
+            &["--cert", &chain],
+        )
+    };
+    wait_for("the CA", || request("a").0 == 200);
+    for (host, option, status, text) in cases {
+        let got = request(host);
+        assert!(got.0 == status && got.1.contains(text), "{option}: {got:?}");
+    }
+    assert!(!request("a").1.contains("BEGIN"));
+    let (status, text) = get(&site, 7443, "https://e/", &["--include"]);
+    assert!(status == 302 && text.contains("https://help/"), "{text}");
+}
+
 #[test]
 fn gateways_validate_client_certificates() {
     let site = start(&[route(
