@@ -41,7 +41,7 @@ pub(super) struct ExplainArgs {
     /// Size of the IP packet in bytes [default: headers only]
     #[arg(long, value_name = "BYTES")]
     size: Option<u16>,
-    /// Explain a raw frame that arrives at --port, given as hex digits or `tcpdump -xx` output
+    /// Explain this raw frame, given as hex digits or `tcpdump -xx` output; requires --port
     #[arg(long, value_name = "HEX", requires = "port",
         conflicts_with_all = ["from", "to", "spoken", "source_port", "destination_port", "size"])]
     frame: Option<String>,

@@ -6,7 +6,7 @@ use viaduct_api::flows::{FlowFilter, FlowVerdict};
 /// The verdict on a packet or flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum VerdictArg {
-    /// Alias: `forwarded`
+    /// Forwarded; alias: `forwarded`
     #[value(name = "carried", alias = "forwarded")]
     Forwarded,
     /// Dropped by the datapath

@@ -16,7 +16,7 @@ use crate::{client, output};
 pub(super) enum KeyCommand {
     /// Generate a key and print it, without installing it
     New,
-    /// List the keys, which one encrypts, and when each last decrypted a message
+    /// List the keys with the time of their last use, and mark the one that encrypts
     List(client::AgentClient),
     /// Accept an additional key
     Add {

@@ -57,7 +57,7 @@ pub(crate) struct PktgenArgs {
     /// Increment between destination addresses
     #[arg(long, default_value_t = 1)]
     step: u32,
-    /// Number of flows, sent round-robin; 1 means one per destination or interface
+    /// Number of flows, sent round-robin. The default sends one flow per destination or interface
     #[arg(long, default_value_t = 1)]
     flows: u32,
     /// Frame size in bytes without the FCS, or imix; with --tunnel, the inner frame's size
