@@ -169,9 +169,11 @@ def uninstall(cluster):
     kubectl = cluster.control.kubectl
     configure(cluster, "viaduct.toml", {"[slow_path]\n": '[slow_path]\non_exit = "remove"\n'})
     apply(cluster)
+    kubectl("-n", "viaduct", "delete", "ds/viaduct-ingress", "--cascade=foreground", "--ignore-not-found")
     for pod in kubectl("-n", "viaduct", "get", "pods", "--output=name").split():
         kubectl("-n", "viaduct", "exec", pod, "--", "viaduct", "uninstall-cni")
-    kubectl("delete", "-k", cluster.folder / "deploy", "--timeout=120s")
+    kubectl("delete", "-k", cluster.folder / "deploy", "--ignore-not-found", "--timeout=120s")
+    kubectl("annotate", "nodes", "--all", "viaduct/vtep-")
 
 
 def wait_for_agents(cluster):
