@@ -71,23 +71,23 @@ def arguments():
         command.add_argument(
             "--all-features", action="store_true", help="install Viaduct by Helm, with every feature on"
         )
-        command.add_argument("--network", choices=NETWORKS, default="viaduct", help="what connects pods (%(default)s)")
+        command.add_argument("--network", choices=NETWORKS, default="viaduct", help="the CNI plugin (%(default)s)")
     for command in (start, short, whole, moved, joins, whole_view, changed, many, large, served):
         command.add_argument("--nodes", type=int, default=2, help="how many nodes it has (%(default)s)")
         command.add_argument(
             "--proxy",
             choices=["nftables", "iptables", "viaduct"],
             default="nftables",
-            help="what carries connections to services: kube-proxy in one of its modes, or Viaduct (%(default)s)",
+            help="the Service proxy: kube-proxy in one of its modes, or Viaduct (%(default)s)",
         )
         command.add_argument(
             "--dns",
             choices=["coredns", "viaduct"],
             default="coredns",
-            help="who answers for the cluster's names (%(default)s)",
+            help="the cluster DNS server (%(default)s)",
         )
         command.add_argument(
-            "--gossip", action="store_true", help="Viaduct's nodes gossip, too, not only listen to the API server"
+            "--gossip", action="store_true", help="also distribute routes by gossip"
         )
         command.add_argument(
             "--set",
