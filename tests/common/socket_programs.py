@@ -21,6 +21,8 @@ import time
 SO_ORIGINAL_DST = 80
 TIMEOUT = 20
 TOKENS = itertools.count()
+# Below the ephemeral range.
+UNUSED_PORTS = itertools.count(1024)
 
 
 def serve(name):
@@ -99,6 +101,12 @@ class Client:
     def udp(self):
         return self.open(socket.SOCK_DGRAM, 1)
 
+    def fresh_udp(self):
+        """Opens a socket on a port that no flow has used. A reused port keeps its old backend."""
+        sock = self.udp()
+        sock.bind(("", next(UNUSED_PORTS)))
+        return sock
+
     def exchange(self, sock, to=None, flags=0):
         """Sends a request. Describes the reply, and the socket's addresses."""
         token = str(next(TOKENS))
@@ -144,7 +152,7 @@ class Client:
 
     def reconnect(self, is_done):
         """Moves one UDP socket from port to port."""
-        with self.udp() as sock:
+        with self.fresh_udp() as sock:
             results = []
             for port in (80, 81, 80):
                 sock.connect((self.address, port))
@@ -152,9 +160,10 @@ class Client:
             return results
 
     def observe(self, fresh, held):
-        # The first three wait for the agent. UDP is always repeated, because it may be lost.
+        # The first four wait for the agent. UDP is always repeated, because it may be lost.
         seen = {
             "udp": until(reaches(fresh), lambda: self.connect(self.udp())),
+            "udp to another port": until(reaches(fresh), lambda: self.connect(self.udp(), 81)),
             "tcp": until(reaches(fresh), lambda: self.connect(self.tcp(2))),
             "tcp to another port": until(reaches(fresh), lambda: self.connect(self.tcp(2), 81)),
             "tcp to no port": outcome(self.connect, self.tcp(), 82),
