@@ -31,7 +31,7 @@ fn trace_shows_each_packet_with_its_verdict() {
         (TestAttachMode::FastPath, Datapath::FastPath),
         (TestAttachMode::Tc, Datapath::Workers),
     ] {
-        let shop = ShopTopology::new(mode, "");
+        let shop = ShopTopology::with_long_heartbeat(mode);
         let [web, db, far] = &shop.pods;
         let [agent, _] = &shop.agents;
         let mut trace =
@@ -80,7 +80,7 @@ fn trace_shows_each_packet_with_its_verdict() {
 #[test]
 fn stalled_trace_reports_lost_packets() {
     const ENOUGH: u64 = 20_000;
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::FastPath);
     let [web, _, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     // The sink receives the datagrams, so nothing is sent back.
@@ -133,7 +133,7 @@ fn stalled_trace_reports_lost_packets() {
 #[test]
 fn capture_records_drop_reason() {
     // In this mode the workers drop the packet.
-    let shop = ShopTopology::new(TestAttachMode::Tc, "");
+    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::Tc);
     let [web, db, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     let file = shop.bed.directory.path().join("dropped.pcapng");
@@ -159,7 +159,7 @@ fn capture_records_drop_reason() {
 
 #[test]
 fn capture_streams_to_standard_output() {
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::FastPath);
     let [web, _, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     let ping = format!("ping -q -i 0.1 {}", far.v4());
@@ -187,7 +187,7 @@ fn exchange_datagrams(from: &Pod, to: &Pod) -> usize {
 
 #[test]
 fn tshark_reads_captures_with_verdicts() {
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::FastPath);
     let [web, _, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     let file = |name: &str| shop.bed.directory.path().join(name);

@@ -6,7 +6,9 @@ use std::process::Output;
 
 use serde_json::Value;
 
-use crate::common::{CLUSTER, Namespace, Node, Testbed, vtep_mac, wait_for, write_key};
+use crate::common::{
+    CLUSTER, LONG_HEARTBEAT, Namespace, Node, Testbed, vtep_mac, wait_for, write_key,
+};
 
 /// Returns a configuration for node `name` that uses the testbed's directories. `more` is appended
 /// after the `[[pods]]` entry.
@@ -387,9 +389,7 @@ fn second_agent_in_namespace_is_rejected() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
-    // The node stays ready while its worker waits for a CPU.
-    let workers = "count = 1\nheartbeat_timeout_ms = 10000";
-    let mut owner = bed.agent(&a, &[&web], &[], workers);
+    let mut owner = bed.agent(&a, &[&web], &[], LONG_HEARTBEAT);
     let text = config(&bed, "second", "");
     let run = bed.directory.path().join("run");
     for command in ["check", "run"] {

@@ -4,8 +4,8 @@ use serde_json::json;
 use viaduct_api::status::PodPrefix;
 
 use crate::common::{
-    self, AgentSetup, Container, Runtime, Testbed, addresses, assert_no_container_state,
-    one_agent_with, wait_for,
+    self, AgentSetup, Container, LONG_HEARTBEAT, Runtime, Testbed, addresses,
+    assert_no_container_state, one_agent_with, wait_for,
 };
 
 /// Starts a node whose second network has the pod prefixes `prefixes`. Returns the node, its agent,
@@ -19,11 +19,8 @@ fn with_network(
         "[[networks]]\nname = \"blue\"\nvni = 7\npod_prefixes = [{prefixes}]\n\
          cluster_prefixes = [\"10.99.0.0/16\", \"fd00:99:1::/48\"]\n"
     );
-    // With the long heartbeat timeout, the node stays ready while its worker waits for a CPU.
-    let workers = format!(
-        "count = 1\nmax_ports = 16\nheartbeat_timeout_ms = 10000\n\
-         [containers]\ncool_down_s = {cool_down}"
-    );
+    let workers =
+        format!("{LONG_HEARTBEAT}\nmax_ports = 16\n[containers]\ncool_down_s = {cool_down}");
     let setup = AgentSetup {
         workers: &workers,
         more: &more,

@@ -7,8 +7,8 @@ use serde_json::json;
 use viaduct_api::ports::PortState;
 
 use crate::common::{
-    AgentSetup, Container, Runtime, Testbed, addresses, assert_no_container_state, one_agent,
-    one_agent_with, plugin, two_agents, wait_for,
+    AgentSetup, Container, LONG_HEARTBEAT, Runtime, Testbed, addresses, assert_no_container_state,
+    one_agent, one_agent_with, plugin, two_agents, wait_for,
 };
 
 #[test]
@@ -124,7 +124,7 @@ fn gc_keeps_valid_attachments_and_status_reports_readiness() {
     let mut bed = Testbed::new();
     // 10.244.1.2 to .6.
     let setup = AgentSetup {
-        workers: "count = 1\nmax_ports = 16\n[containers]\ncool_down_s = 3600",
+        workers: &format!("{LONG_HEARTBEAT}\nmax_ports = 16\n[containers]\ncool_down_s = 3600"),
         ..AgentSetup::default()
     };
     let (node, agent) = one_agent_with(&mut bed, &setup);
@@ -180,7 +180,7 @@ fn gc_keeps_valid_attachments_and_status_reports_readiness() {
 fn fifty_concurrent_adds_and_dels_succeed() {
     let mut bed = Testbed::new();
     let setup = AgentSetup {
-        workers: "count = 1\nmax_ports = 64",
+        workers: &format!("{LONG_HEARTBEAT}\nmax_ports = 64"),
         ..AgentSetup::default()
     };
     let (node, mut agent) = one_agent_with(&mut bed, &setup);
@@ -252,7 +252,7 @@ fn checkpoint_write_failure_fails_add_but_not_del() {
 fn container_churn_leaks_nothing() {
     let mut bed = Testbed::new();
     let setup = AgentSetup {
-        workers: "count = 1\nmax_ports = 16\n[containers]\ncool_down_s = 0",
+        workers: &format!("{LONG_HEARTBEAT}\nmax_ports = 16\n[containers]\ncool_down_s = 0"),
         ..AgentSetup::default()
     };
     let (node, agent) = one_agent_with(&mut bed, &setup);

@@ -9,7 +9,9 @@ use std::process::{Command, Output, Stdio};
 use viaduct_api::drops::DropVerdict;
 use viaduct_api::peers::{PeerSource, PeerState};
 
-use crate::common::{self, AgentSetup, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for};
+use crate::common::{
+    self, AgentSetup, LONG_HEARTBEAT, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for,
+};
 
 const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
 
@@ -49,9 +51,7 @@ fn closed_pipe() -> Stdio {
 fn start_agent(bed: &mut Testbed) -> TestAgent {
     let node = bed.node(1, 1);
     let pod = bed.pod(&node, "web", 2);
-    // The node stays ready while its worker waits for a CPU.
-    let workers = "count = 1\nheartbeat_timeout_ms = 10000";
-    bed.agent(&node, &[&pod], &[(2, &vtep_mac(2))], workers)
+    bed.agent(&node, &[&pod], &[(2, &vtep_mac(2))], LONG_HEARTBEAT)
 }
 
 #[test]

@@ -6,15 +6,11 @@ use std::time::Duration;
 
 use viaduct_api::drops::DropVerdict;
 
-use crate::common::{Node, Pod, TestAgent, Testbed, vtep_mac, wait_for};
+use crate::common::{LONG_HEARTBEAT, Node, Pod, TestAgent, Testbed, vtep_mac, wait_for};
 
-/// Configures one worker with a long heartbeat timeout, so that packets do not move to the kernel
-/// fallback if the worker stalls. Such packets would be missing from the counters.
-const NO_FALLBACK: &str = "count = 1\nheartbeat_timeout_ms = 10000";
-
-/// Starts an agent with [`NO_FALLBACK`], and waits for its route to the peer.
+/// Starts an agent with [`LONG_HEARTBEAT`], and waits for its route to the peer.
 fn start_agent(bed: &Testbed, node: &Node, pod: &Pod, peer: u8) -> TestAgent {
-    let agent = bed.agent(node, &[pod], &[(peer, &vtep_mac(peer))], NO_FALLBACK);
+    let agent = bed.agent(node, &[pod], &[(peer, &vtep_mac(peer))], LONG_HEARTBEAT);
     agent.await_first_route();
     agent
 }
@@ -90,8 +86,8 @@ fn traceroute_is_same_for_workers_and_kernel_fallback() {
     let mut bed = Testbed::new();
     let (a, b) = (bed.node(1, 1), bed.node(2, 1));
     let (web, far) = (bed.pod(&a, "web", 2), bed.pod(&b, "web", 2));
-    let mut ra = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
-    let mut rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
+    let mut ra = start_agent(&bed, &a, &web, 2);
+    let mut rb = start_agent(&bed, &b, &far, 1);
     // traceroute sends sixteen probes at once, which exceeds the kernel's ICMP rate limit.
     far.namespace
         .run("sysctl -qw net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0");
@@ -179,7 +175,7 @@ fn packets_for_unmanaged_pod_are_punted_to_kernel() {
     let a = bed.node(1, 1);
     let (web, other) = (bed.pod(&a, "web", 2), bed.pod(&a, "other", 3));
     other.add_host_routes(&a);
-    let agent = bed.agent(&a, &[&web], &[], NO_FALLBACK);
+    let agent = bed.agent(&a, &[&web], &[], LONG_HEARTBEAT);
     assert_eq!(web.namespace.ping(&other.v4(), 5, 56), 5);
     assert_eq!(web.namespace.ping(&other.v6(), 5, 56), 5);
     web.tcp(&other, &other.v4(), 100_000);
@@ -195,7 +191,7 @@ fn icmp_errors_are_rate_limited() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let (web, dns) = (bed.pod(&a, "web", 2), bed.pod(&a, "dns", 3));
-    let agent = bed.agent(&a, &[&web, &dns], &[], NO_FALLBACK);
+    let agent = bed.agent(&a, &[&web, &dns], &[], LONG_HEARTBEAT);
     let mut flood = web.namespace.command("ping");
     let words = format!("-q -i 0.001 -c 1000 -W 1 -t 1 {}", dns.v4());
     let output = flood.args(words.split_whitespace()).output();
@@ -221,7 +217,7 @@ fn unassigned_cluster_address_is_unreachable() {
     // The kernel rate-limits its ICMP errors too.
     a.namespace
         .run("sysctl -qw net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0");
-    let mut agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
+    let mut agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], LONG_HEARTBEAT);
     for state in ["running", "killed"] {
         for address in ["10.244.7.7", "fd00:10:244:7::7"] {
             let output = ping_output(&web, 2, address);

@@ -18,8 +18,9 @@ use viaduct_api::status::Status;
 use viaduct_encap::checksum;
 
 use crate::common::{
-    AgentSetup, Container, Namespace, Node, PYTHON, Pod, Process, Runtime, TestAgent, Testbed,
-    VtepAnnotation, address_echo_server, addresses, capture, probe_addresses, run_ok, wait_for,
+    AgentSetup, Container, LONG_HEARTBEAT, Namespace, Node, PYTHON, Pod, Process, Runtime,
+    TestAgent, Testbed, VtepAnnotation, address_echo_server, addresses, capture, probe_addresses,
+    run_ok, wait_for,
 };
 
 /// The offset of the IPv4 header in a pod's frame. The constants below are the offsets of fields in
@@ -77,8 +78,7 @@ impl ExplainRig {
             bed.manifests().display()
         );
         let setup = AgentSetup {
-            // A stalled worker keeps its packets, so they take the datapath that was explained.
-            workers: "heartbeat_timeout_ms = 10000",
+            workers: LONG_HEARTBEAT,
             more: &kubernetes,
             ..AgentSetup::default()
         };

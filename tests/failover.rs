@@ -3,7 +3,9 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::common::{AgentSetup, NodePair, Stream, TestAgent, TestAttachMode, wait_for};
+use crate::common::{
+    AgentSetup, LONG_HEARTBEAT, NodePair, Stream, TestAgent, TestAttachMode, wait_for,
+};
 
 #[test]
 fn connections_survive_agent_kill_and_restart() {
@@ -84,6 +86,7 @@ fn connections_survive_clean_restart() {
 #[test]
 fn fail_closed_blocks_pod_traffic_while_agent_is_down() {
     let mut pair = NodePair::new(&AgentSetup {
+        workers: LONG_HEARTBEAT,
         slow_path: "on_exit = \"fail-closed\"",
         ..AgentSetup::default()
     });

@@ -73,7 +73,7 @@ fn each_packet_is_counted_once_on_every_datapath() {
         (TestAttachMode::FastPath, Datapath::FastPath),
         (TestAttachMode::Tc, Datapath::Workers),
     ] {
-        let shop = ShopTopology::new(mode, "");
+        let shop = ShopTopology::with_long_heartbeat(mode);
         let [web, db, far] = &shop.pods;
         let [a, b] = &shop.agents;
         for v6 in [false, true] {
@@ -268,7 +268,7 @@ fn unknown_filter_names_are_reported() {
 #[test]
 fn spoofed_packets_are_attributed_to_real_sender() {
     // In this mode the workers drop the packets.
-    let shop = ShopTopology::new(TestAttachMode::Tc, "");
+    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::Tc);
     let [web, db, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     // Spoof the address of the other pod on this node.
@@ -347,7 +347,7 @@ fn follow_prints_only_updated_flows() {
 
 #[test]
 fn flows_name_services_and_killed_tracers_are_removed() {
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::FastPath);
     let [web, _, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     let _server = address_echo_server(&far.namespace);

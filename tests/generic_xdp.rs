@@ -2,14 +2,15 @@
 
 use viaduct_api::ports::XdpMode;
 
-use crate::common::{AgentSetup, Node, Pod, TestAgent, TestAttachMode, Testbed, vtep_mac};
+use crate::common::{
+    AgentSetup, LONG_HEARTBEAT, Node, Pod, TestAgent, TestAttachMode, Testbed, vtep_mac,
+};
 
 const FALLBACK_WARNING: &str = "XDP runs in generic mode, which is slower";
 
 fn start_agent(bed: &Testbed, node: &Node, pod: &Pod, peer: u8, underlay: &str) -> TestAgent {
     let setup = AgentSetup {
-        // A stalled worker keeps its packets, which the test counts.
-        workers: "count = 1\nheartbeat_timeout_ms = 10000",
+        workers: LONG_HEARTBEAT,
         underlay,
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()

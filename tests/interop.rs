@@ -1,16 +1,12 @@
 //! Interoperability with other VXLAN implementations: the kernel's VXLAN device and Open vSwitch.
 
 use crate::common::{
-    Node, OpenVswitch, Pod, TestAgent, TestAttachMode, Testbed, Vxlan, captured_lengths, vtep_mac,
-    wait_for,
+    LONG_HEARTBEAT, Node, OpenVswitch, Pod, TestAgent, TestAttachMode, Testbed, Vxlan,
+    captured_lengths, vtep_mac, wait_for,
 };
 
 /// The size of one TCP transfer.
 const STREAM_BYTES: usize = 500_000;
-
-/// Configures one worker with a long heartbeat timeout, so that packets do not move to the kernel
-/// fallback while the worker waits for a CPU.
-const WORKERS: &str = "count = 1\nheartbeat_timeout_ms = 4000";
 
 /// Checks ping, TCP and UDP between two pods, in both directions and over IPv4 and IPv6.
 fn exchange_traffic(one: &Pod, other: &Pod) {
@@ -66,7 +62,7 @@ fn check_kernel_peer(vxlan: Vxlan<'_>) {
     let (a, k) = (bed.node(1, 1), bed.node(9, 1));
     let (web, far) = (bed.pod(&a, "web", 2), bed.pod(&k, "web", 2));
     k.configure_kernel_peer(&far, &[1], vxlan);
-    let agent = bed.agent(&a, &[&web], &[(9, &vtep_mac(9))], WORKERS);
+    let agent = bed.agent(&a, &[&web], &[(9, &vtep_mac(9))], LONG_HEARTBEAT);
     agent.await_routes(&[9]);
     let device = vxlan.device();
     let before = k.namespace.device_bytes(device);
@@ -131,7 +127,7 @@ fn open_vswitch_with_af_xdp() {
     let (web, far) = (bed.pod(&a, "web", 2), bed.pod(&o, "far", 2));
     disable_checksum_offload(&a);
     let ovs = OpenVswitch::start(&bed, &o, &far, &[1], "afxdp");
-    let agent = bed.agent(&a, &[&web], &[(3, &vtep_mac(3))], WORKERS);
+    let agent = bed.agent(&a, &[&web], &[(3, &vtep_mac(3))], LONG_HEARTBEAT);
     agent.await_routes(&[3]);
     assert_forwarded_by_ovs(&ovs, &o, || {
         assert_forwarded_by_agent(&agent, &a, &web, || exchange_traffic(&web, &far));
@@ -161,7 +157,7 @@ fn viaduct_flannel_and_open_vswitch_together() {
     let ovs = OpenVswitch::start(&bed, &o, ovs_pod, &[1, 2], "system");
     let peers = [2, 3].map(|n| (n, vtep_mac(n)));
     let peers = [(peers[0].0, &*peers[0].1), (peers[1].0, &*peers[1].1)];
-    let agent = bed.agent(&a, &[ours], &peers, WORKERS);
+    let agent = bed.agent(&a, &[ours], &peers, LONG_HEARTBEAT);
     agent.await_routes(&[2, 3]);
     assert_forwarded_by_agent(&agent, &a, ours, || {
         exchange_traffic(ours, flannel_pod);

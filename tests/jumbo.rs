@@ -1,7 +1,9 @@
 //! Tests of jumbo frames. The fast path forwards offloaded traffic, and the kernel forwards packets
 //! that are too large for a worker.
 
-use crate::common::{AgentSetup, Namespace, Node, NodePair, TestAttachMode, wait_for};
+use crate::common::{
+    AgentSetup, LONG_HEARTBEAT, Namespace, Node, NodePair, TestAttachMode, wait_for,
+};
 
 /// The underlay's MTU. `POD_MTU` is this value minus the overhead of VXLAN over IPv4.
 const UNDERLAY_MTU: u32 = 9000;
@@ -19,8 +21,7 @@ fn set_jumbo_mtu(node: &Node) {
 fn jumbo_pair(hooks: TestAttachMode) -> NodePair {
     let setup = AgentSetup {
         hooks: Some(hooks),
-        // A worker that waits for a CPU must not lose its packets to the kernel fallback.
-        workers: "heartbeat_timeout_ms = 4000",
+        workers: LONG_HEARTBEAT,
         ..AgentSetup::default()
     };
     let pair = NodePair::with_queues(&setup, 1, 1, set_jumbo_mtu);

@@ -2,7 +2,9 @@
 
 use viaduct_api::routes::{NextHop, Route};
 
-use crate::common::{AgentSetup, Namespace, Node, Pod, TestAgent, Testbed, vtep_mac, wait_for};
+use crate::common::{
+    AgentSetup, LONG_HEARTBEAT, Namespace, Node, Pod, TestAgent, Testbed, vtep_mac, wait_for,
+};
 
 fn first_route(agent: &TestAgent) -> Option<Route> {
     agent.routes().routes.into_iter().next()
@@ -20,9 +22,7 @@ fn next_hop_resolves_when_node_appears() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
-    // A stalled worker keeps its packets; the kernel fallback would not count them.
-    let workers = "count = 1\nheartbeat_timeout_ms = 4000";
-    let ra = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], workers);
+    let ra = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], LONG_HEARTBEAT);
     assert_eq!(web.namespace.ping("10.244.2.2", 3, 56), 0);
     wait_for("the drops", || ra.dropped("next-hop-unresolved") >= 3);
     assert_eq!(ra.dropped("next-hop-unresolved"), 3, "dropped, not queued");
@@ -122,6 +122,7 @@ impl EcmpRig {
         };
         let setup = AgentSetup {
             vteps: &vteps,
+            workers: LONG_HEARTBEAT,
             ..AgentSetup::default()
         };
         replace_route(&a, v6, &[(1, 1)]);

@@ -6,8 +6,8 @@ use std::fs;
 use std::path::Path;
 
 use crate::common::{
-    AgentSetup, Namespace, Node, PYTHON, Pod, TestAgent, TestAttachMode, Testbed, capture, run_ok,
-    script, vtep_mac, wait_for,
+    AgentSetup, LONG_HEARTBEAT, Namespace, Node, PYTHON, Pod, TestAgent, TestAttachMode, Testbed,
+    capture, run_ok, script, vtep_mac, wait_for,
 };
 
 /// The number of packets that each run sends.
@@ -59,8 +59,7 @@ impl OffloadRig {
     ) -> (T, u64) {
         let setup = AgentSetup {
             hooks: Some(hooks),
-            // A stalled worker keeps its packets; the kernel fallback would send other frames.
-            workers: "heartbeat_timeout_ms = 4000",
+            workers: LONG_HEARTBEAT,
             ..AgentSetup::default()
         };
         let peers = [(9, vtep_mac(9))];

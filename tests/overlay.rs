@@ -3,7 +3,9 @@
 
 use viaduct_api::ports::PortState;
 
-use crate::common::{self, AgentSetup, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for};
+use crate::common::{
+    self, AgentSetup, LONG_HEARTBEAT, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for,
+};
 
 fn peers(others: &[u8]) -> Vec<(u8, String)> {
     others.iter().map(|&n| (n, vtep_mac(n))).collect()
@@ -186,9 +188,7 @@ fn pod_cannot_spoof_source_address() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let (web, dns) = (bed.pod(&a, "web", 2), bed.pod(&a, "dns", 3));
-    // A stalled worker keeps its packets; the kernel fallback would count them differently.
-    let workers = "count = 1\nheartbeat_timeout_ms = 4000";
-    let agent = bed.agent(&a, &[&web, &dns], &[], workers);
+    let agent = bed.agent(&a, &[&web, &dns], &[], LONG_HEARTBEAT);
     web.namespace.run("ip address add 10.244.1.99/32 dev eth0");
     let ping = [
         "-c",

@@ -8,8 +8,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::common::{
-    AgentSetup, Container, Pod, Runtime, ShopTopology, TestAgent, TestAttachMode, Testbed,
-    VtepAnnotation, crowd, plugin, wait_for,
+    AgentSetup, Container, LONG_HEARTBEAT, Pod, Runtime, ShopTopology, TestAgent, TestAttachMode,
+    Testbed, VtepAnnotation, crowd, plugin, wait_for,
 };
 
 /// The kubelet's default limit of pods per node.
@@ -174,6 +174,7 @@ fn verdicts_are_the_same_on_every_datapath() {
     assert_verdicts("with its successor");
     for agent in [&mut *here, &mut *there] {
         agent.edit_config("[hooks]\n", "[hooks]\nsettled = false\n");
+        agent.edit_config("[workers]", &format!("[workers]\n{LONG_HEARTBEAT}"));
         agent.stop();
         agent.start();
     }

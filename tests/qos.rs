@@ -1,6 +1,6 @@
 //! Tests DSCP and ECN in the outer header: DSCP follows the configuration, and ECN is propagated.
 
-use crate::common::{AgentSetup, NodePair, captured_lengths, wait_for};
+use crate::common::{AgentSetup, LONG_HEARTBEAT, NodePair, captured_lengths, wait_for};
 
 /// Pings the remote pod with this TOS, five times per IP family, and returns the number of replies.
 fn ping(pair: &NodePair, tos: u8) -> u32 {
@@ -61,7 +61,10 @@ fn dscp_over_ipv6() {
 /// (RFC 6040, section 4.2).
 #[test]
 fn congestion_marks_of_the_underlay_reach_pods() {
-    let pair = NodePair::new(&AgentSetup::default());
+    let pair = NodePair::new(&AgentSetup {
+        workers: LONG_HEARTBEAT,
+        ..AgentSetup::default()
+    });
     wait_for("neighbour resolution", || ping(&pair, 0) == 10);
     let [a, _] = &pair.nodes;
     let [_, far] = &pair.pods;

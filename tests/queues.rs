@@ -4,16 +4,17 @@
 use viaduct_api::ports::PortState;
 use viaduct_api::status::{Worker, WorkerState};
 
-use crate::common::{AgentSetup, NodePair, TestAgent, TestAttachMode, Testbed, wait_for};
+use crate::common::{
+    AgentSetup, LONG_HEARTBEAT, NodePair, TestAgent, TestAttachMode, Testbed, wait_for,
+};
 
 const FLOWS: u32 = 64;
 const PACKETS_PER_FLOW: u32 = 25;
 
 /// Creates two nodes that each have an agent and a pod, with the given numbers of queues and
-/// workers. The agents use a long heartbeat timeout, so that packets do not move to the kernel
-/// fallback while a worker waits for a CPU.
+/// workers.
 fn pair(underlay_queues: u8, pod_queues: u8, workers: u8) -> NodePair {
-    let workers = format!("count = {workers}\nheartbeat_timeout_ms = 3000");
+    let workers = format!("count = {workers}\n{LONG_HEARTBEAT}");
     pair_with(underlay_queues, pod_queues, &workers)
 }
 

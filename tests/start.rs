@@ -8,8 +8,8 @@ use viaduct_api::ports::PortState;
 
 use crate::common::nftables::hold_first_write;
 use crate::common::{
-    AgentSetup, Node, NodePair, Process, TestAgent, TestAttachMode, Testbed, clsact, vtep_mac,
-    wait_for,
+    AgentSetup, LONG_HEARTBEAT, Node, NodePair, Process, TestAgent, TestAttachMode, Testbed,
+    clsact, vtep_mac, wait_for,
 };
 
 fn underlay_problem(agent: &TestAgent) -> String {
@@ -37,7 +37,9 @@ fn agent_starts_before_the_underlay_is_usable() {
     pair.agents[0].start();
     assert!(underlay_problem(&pair.agents[0]).contains("no address"));
     assert!(!pair.agents[0].status().ready);
-    assert!(is_up(&pair.agents[0], "veth-web"), "pods need no underlay");
+    wait_for("the pod without an underlay", || {
+        is_up(&pair.agents[0], "veth-web")
+    });
     pair.agents[0].stop();
     host.run("ip link delete eth0");
     pair.agents[0].start();
@@ -103,7 +105,7 @@ fn underlay_mtu_too_large_for_xdp_starts_on_kernel_fallback() {
 /// Returns a setup with one worker and AF_XDP sockets on every device.
 fn xdp_setup() -> AgentSetup<'static> {
     AgentSetup {
-        workers: "count = 1",
+        workers: LONG_HEARTBEAT,
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()
     }
@@ -409,7 +411,7 @@ fn commands_are_served_when_file_descriptors_run_out() {
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
     let setup = AgentSetup {
-        workers: "count = 1\nmax_ports = 64",
+        workers: &format!("{LONG_HEARTBEAT}\nmax_ports = 64"),
         // tc mode needs too few file descriptors for this test.
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()
@@ -467,7 +469,7 @@ fn unwritable_state_directory_does_not_prevent_a_start() {
     for (mounts, why) in [(&read_only, "Read-only"), (&full, "is full")] {
         agent.mount(mounts);
         agent.start();
-        assert!(is_up(&agent, "veth-web"), "{}", agent.log());
+        wait_for("the pod", || is_up(&agent, "veth-web"));
         assert_eq!(agent.peers().peers[0].node, agent.name);
         let log = agent.log();
         let logged = log

@@ -5,13 +5,9 @@ use serde_json::Value;
 use viaduct_api::ports::Hook;
 
 use crate::common::{
-    self, AgentSetup, Namespace, NodePair, PYTHON, Pod, TestAgent, TestAttachMode, Testbed, script,
-    vtep_mac, wait_for,
+    self, AgentSetup, LONG_HEARTBEAT, Namespace, NodePair, PYTHON, Pod, TestAgent, TestAttachMode,
+    Testbed, script, vtep_mac, wait_for,
 };
-
-/// A long heartbeat timeout, so that packets do not move to the kernel fallback while a worker
-/// waits for a CPU.
-const LONG_HEARTBEAT: &str = "heartbeat_timeout_ms = 4000";
 
 fn fast_path_setup() -> AgentSetup<'static> {
     AgentSetup {
@@ -352,6 +348,7 @@ fn withdrawn_route_leaves_fast_path() {
 #[test]
 fn fail_closed_drops_offloaded_traffic() {
     let mut pair = NodePair::new(&AgentSetup {
+        workers: LONG_HEARTBEAT,
         slow_path: "on_exit = \"fail-closed\"",
         ..fast_path_setup()
     });

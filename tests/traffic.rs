@@ -1,12 +1,8 @@
 //! Tests UDP, fragments and SCTP between pods on two nodes, over both IP families and all queues.
 
 use crate::common::{
-    AgentSetup, Node, Pod, TestAgent, TestAttachMode, Testbed, captured, vtep_mac,
+    AgentSetup, LONG_HEARTBEAT, Node, Pod, TestAgent, TestAttachMode, Testbed, captured, vtep_mac,
 };
-
-/// Configures one worker with a long heartbeat timeout, so that packets do not move to the kernel
-/// fallback while the worker waits for a CPU.
-const ONE_WORKER: &str = "count = 1\nheartbeat_timeout_ms = 5000";
 
 /// Two nodes with a pod each.
 struct TrafficPair {
@@ -53,7 +49,7 @@ fn sizes(largest: usize) -> Vec<usize> {
 #[test]
 fn udp_and_sctp_arrive_intact() {
     let pair = TrafficPair::new(1);
-    let agents = pair.agents(ONE_WORKER);
+    let agents = pair.agents(LONG_HEARTBEAT);
     // This check runs first, because it reads counters that must start at zero.
     udp_of_every_size_arrives_byte_for_byte_in_both_directions(&pair, &agents);
     sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched(&pair, &agents);
@@ -116,7 +112,7 @@ fn many_flows_use_every_queue_of_pod_and_underlay() {
     const TOTAL_PACKETS: u64 = (FLOWS * PACKETS_PER_FLOW) as u64;
     let pair = TrafficPair::new(2);
     let agents = pair.agents_with(&AgentSetup {
-        workers: "count = 2",
+        workers: &format!("count = 2\n{LONG_HEARTBEAT}"),
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()
     });

@@ -9,8 +9,8 @@ use std::fs;
 use viaduct_api::ports::PortState;
 
 use crate::common::{
-    self, AgentSetup, CLUSTER, DocExample, DocPage, Namespace, PYTHON, Pod, TestAgent, Testbed,
-    VtepAnnotation, run_ok, script,
+    self, AgentSetup, CLUSTER, DocExample, DocPage, LONG_HEARTBEAT, Namespace, PYTHON, Pod,
+    TestAgent, Testbed, VtepAnnotation, run_ok, script,
 };
 
 const PAGE: DocPage = DocPage(concat!(
@@ -253,7 +253,7 @@ fn faults_of_pods_are_found() {
     );
     let setup = AgentSetup {
         full_name: Some("a"),
-        workers: "count = 1",
+        workers: LONG_HEARTBEAT,
         more: &format!(
             "[kubernetes]\nmanifests = \"{}\"\nservices = true\n",
             bed.manifests().display()

@@ -3,7 +3,9 @@
 use viaduct_api::status::BpfVerdicts;
 
 use self::RejectCounter::{Kernel, Worker, Xdp};
-use crate::common::{AgentSetup, Node, NodePair, TestAgent, TestAttachMode, vtep_mac, wait_for};
+use crate::common::{
+    AgentSetup, LONG_HEARTBEAT, Node, NodePair, TestAgent, TestAttachMode, vtep_mac, wait_for,
+};
 
 /// Kinds of packets that are delivered. `forge.py` defines the kinds.
 const VALID_KINDS: [&str; 5] = ["plain", "right-sum", "unsummed", "options", "padded"];
@@ -63,9 +65,8 @@ impl RejectCounter {
 
 #[test]
 fn unusual_packets_are_validated() {
-    // With this timeout, packets stay off the kernel fallback while a worker waits for a CPU.
     let pair = NodePair::new(&AgentSetup {
-        workers: "heartbeat_timeout_ms = 5000",
+        workers: LONG_HEARTBEAT,
         ..AgentSetup::default()
     });
     options_and_extension_headers_pass_between_pods(&pair);

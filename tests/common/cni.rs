@@ -6,7 +6,9 @@ use std::process::{Child, Stdio};
 
 use serde_json::{Value, json};
 
-use super::{AgentSetup, Namespace, Node, TestAgent, Testbed, plugin, vtep_mac, wait_for};
+use super::{
+    AgentSetup, LONG_HEARTBEAT, Namespace, Node, TestAgent, Testbed, plugin, vtep_mac, wait_for,
+};
 
 /// The directory of the reference CNI plugins from Debian's containernetworking-plugins package.
 pub const PLUGINS: &str = "/usr/lib/cni";
@@ -148,7 +150,7 @@ pub fn two_agents(bed: &mut Testbed) -> [(Node, TestAgent); 2] {
     let nodes = [1, 2].map(|n| bed.node(n, 1));
     let both = nodes.map(|node| {
         let other = 3 - node.n;
-        let agent = bed.agent(&node, &[], &[(other, &vtep_mac(other))], "count = 1");
+        let agent = bed.agent(&node, &[], &[(other, &vtep_mac(other))], LONG_HEARTBEAT);
         (node, agent)
     });
     for (_, agent) in &both {
@@ -165,7 +167,7 @@ pub fn one_agent_with(bed: &mut Testbed, setup: &AgentSetup<'_>) -> (Node, TestA
     let node = bed.node(1, 1);
     let setup = AgentSetup {
         workers: if setup.workers.is_empty() {
-            "count = 1"
+            LONG_HEARTBEAT
         } else {
             setup.workers
         },

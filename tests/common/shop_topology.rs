@@ -8,8 +8,8 @@ use viaduct_api::flows::{FlowRecord, Flows};
 use viaduct_api::ports::PortState;
 
 use super::{
-    AgentSetup, Node, Pod, Process, TestAgent, TestAttachMode, Testbed, VtepAnnotation, decode,
-    wait_for,
+    AgentSetup, LONG_HEARTBEAT, Node, Pod, Process, TestAgent, TestAttachMode, Testbed,
+    VtepAnnotation, decode, wait_for,
 };
 
 /// Two nodes with pods in the namespace `shop`. Each pod is named after its interface.
@@ -26,6 +26,15 @@ impl ShopTopology {
     /// Builds the topology, with agents that use the eBPF attach mode `hooks`. `more` holds extra
     /// tables for the first node's configuration.
     pub fn new(hooks: TestAttachMode, more: &str) -> Self {
+        Self::build(hooks, more, "")
+    }
+
+    /// Builds the topology, with agents that use [`LONG_HEARTBEAT`].
+    pub fn with_long_heartbeat(hooks: TestAttachMode) -> Self {
+        Self::build(hooks, "", LONG_HEARTBEAT)
+    }
+
+    fn build(hooks: TestAttachMode, more: &str, workers: &str) -> Self {
         let mut bed = Testbed::new();
         let nodes = [bed.node(1, 1), bed.node(2, 1)];
         let [a, b] = &nodes;
@@ -48,6 +57,7 @@ impl ShopTopology {
             );
             let setup = AgentSetup {
                 hooks: Some(hooks),
+                workers,
                 more: &more,
                 ..AgentSetup::default()
             };
