@@ -68,6 +68,7 @@ class Client:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         connection.bind(("", port or next(self.ports)))
         connection.settimeout(timeout)
+        self.opened_at = time.monotonic()
         connection.connect(self.target)
         name, source_port = connection.recv(100).decode().split()
         return connection, name, int(source_port)
@@ -119,7 +120,8 @@ class Client:
 
     def rst(self, port):
         # A delayed ACK would undo a single RST before the agent's sweep sees it.
-        for _ in range(30):
+        # The RSTs must end before conntrack takes the connection over, after a second.
+        while time.monotonic() < self.opened_at + 0.4:
             self.send_bare([int(port)], CACHED_SEQUENCE + 2**30, RST)
             time.sleep(0.01)
         return "ok"
