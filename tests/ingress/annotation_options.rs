@@ -1,6 +1,7 @@
 //! Tests the annotations that adjust a feature of `annotations.rs`.
 
 use std::fs;
+use std::time::Instant;
 
 use super::annotations::{
     MUTE, NEXT, WEB, annotated, annotated_rule, expect, get, start, start_http2_backend,
@@ -109,9 +110,11 @@ fn timeout_and_rate_options_apply() {
     start_python(&mut site, MUTE);
     expect(&site, &[("send/", &[], 504, "")]);
     // curl gives up after the timeout that would apply without the annotation.
-    for (host, seconds) in [("Host: send", "2"), ("Host: connect", "4")] {
-        let response = site.curl(&["-H", host, "-d", "x", "--max-time", seconds, HTTP]);
+    for (host, seconds) in [("Host: send", 2), ("Host: connect", 4)] {
+        let (started, limit) = (Instant::now(), seconds.to_string());
+        let response = site.curl(&["-H", host, "-d", "x", "--max-time", &limit, HTTP]);
         assert_eq!(response, None, "{host}");
+        assert!(started.elapsed().as_secs() >= seconds, "{host}: closed");
     }
     for status in [503, 200] {
         wait_for("the rate limit", || get(&site, "rate/", &[]).0 == status);
