@@ -309,7 +309,7 @@ fn follow_prints_only_updated_flows() {
     let script = "exec env --default-signal=INT \"$@\" 2>&1";
     let mut follower = agent.spawn_command(script, &format!("{args} --json"));
     let mut lines = Vec::new();
-    for port in [40_001, 40_002] {
+    for port in [20_001, 20_002] {
         let target = format!("TCP4:{}:8080,sourceport={port}", far.v4());
         let client = ["-T10", "-t10", "-", &target];
         run_ok(

@@ -96,8 +96,9 @@ fn udp_service(name: &str, endpoint: &str) -> String {
 /// Starts a UDP server that replies to each datagram with `name`.
 fn start_udp_backend(site: &IngressSite, name: &str, address: &str) -> Process {
     let mut command = site.namespace.command("socat");
+    command.arg("-t5");
     command.arg(format!("UDP-RECVFROM:9000,bind={address},fork"));
-    command.arg(format!("SYSTEM:echo {name}"));
+    command.arg(format!("SYSTEM:read line; echo {name}"));
     Process::start(command)
 }
 
@@ -105,7 +106,8 @@ fn start_udp_backend(site: &IngressSite, name: &str, address: &str) -> Process {
 /// an empty string if there is no reply.
 fn responding_backend(site: &IngressSite, port: u16) -> String {
     let mut command = site.namespace.command("bash");
-    let query = format!("echo x | socat -T2 -t2 - UDP4:127.0.0.1:{port} | head -n 1");
+    // No other client uses this address, so a reused source port joins none of their sessions.
+    let query = format!("echo x | socat -T2 -t2 - UDP4:127.0.0.88:{port} | head -n 1");
     command.args(["-c", &query]).stderr(Stdio::null());
     run_ok(&mut command).trim().to_owned()
 }

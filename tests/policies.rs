@@ -426,14 +426,15 @@ fn first_policy_stops_only_the_connections_it_denies() {
         far.tcp_stream(db, &db.v6(), 9002),
         db.tcp_stream(web, &web.v6(), 9003),
         db.tcp_stream(far, &far.v4(), 9004),
-        // A server port in the ephemeral range looks like a client's port.
+        // A server port in the ephemeral range looks like a client's port. Odd ports are free,
+        // because connect(2) prefers even ones.
         far.tcp_stream(db, &db.v4(), 50051),
     ];
     let denied = [
         other.tcp_stream(db, &db.v4(), 9005),
         db.tcp_stream(other, &other.v6(), 9006),
         web.tcp_stream(db, &db.v4(), 9200),
-        other.tcp_stream(db, &db.v4(), 50052),
+        other.tcp_stream(db, &db.v4(), 50053),
     ];
     let with = "[{podSelector: {matchLabels: {app: web}}}], ports: [{port: 9000, endPort: 9100}";
     cluster.apply_policy(
