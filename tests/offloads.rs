@@ -55,7 +55,7 @@ impl OffloadRig {
     fn with_agent<T>(
         &mut self,
         hooks: TestAttachMode,
-        work: impl FnOnce(&Self, &TestAgent) -> T,
+        work: impl Fn(&Self, &TestAgent) -> T,
     ) -> (T, u64) {
         let setup = AgentSetup {
             hooks: Some(hooks),
@@ -68,12 +68,22 @@ impl OffloadRig {
             .bed
             .agent_with(&self.node, &[&self.web], &peers, &setup);
         agent.await_first_route();
-        let done = work(self, &agent);
+        let over_quota = || -> u64 {
+            let ports = agent.ports().ports;
+            ports.iter().map(|it| it.fast_path.over_quota).sum()
+        };
+        let mut outcome = None;
+        // The upcall quota fills while the worker stalls.
+        wait_for("a run within the upcall quota", || {
+            let (drops, forwarded) = (over_quota(), agent.status().fast_path_packets);
+            let done = work(self, &agent);
+            outcome = Some((done, agent.status().fast_path_packets - forwarded));
+            over_quota() == drops
+        });
         agent.assert_balanced();
-        let fast_path_packets = agent.status().fast_path_packets;
         TestAgent::stop(&mut agent);
         agent.cleanup();
-        (done, fast_path_packets)
+        outcome.expect("a run")
     }
 }
 

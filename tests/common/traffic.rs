@@ -134,8 +134,18 @@ impl Pod {
     /// Sends UDP datagrams in one direction, from `flows` source ports. Each port sends `each`
     /// datagrams.
     pub fn udp_flows(&self, to: &Pod, address: &str, flows: u32, each: u32) -> UdpFlowStats {
-        let mut server = to.udp_server(&format!("count {address} {PORT} {}", flows * each));
-        self.udp_client(&format!("send {address} {PORT} {flows} {each}"));
+        let words = format!("{address} {PORT} {flows} {each}");
+        let mut server = to.udp_server(&format!("count {words}"));
+        let mut command = self.namespace.command(PYTHON);
+        command
+            .arg(script("udp.py"))
+            .args(format!("send {words} paced").split(' '));
+        let mut client = Process::start_with_input(command);
+        // One datagram per flow is in flight, so no queue overflows while its reader stalls.
+        for _ in 0..each {
+            assert_eq!(server.line(), "round");
+            client.write("\n");
+        }
         let (report, status) = server.finish();
         assert!(status.success(), "udp.py count: {status}");
         let report: Value = serde_json::from_str(&report).expect("JSON");
@@ -254,10 +264,9 @@ pub fn capture(
     let capture = bed.directory.path().join("capture.pcap");
     let _ = fs::remove_file(&capture);
     let mut tcpdump = namespace.command("tcpdump");
-    // Each slot of the capture buffer has the maximum packet size, so the default 2 MB holds few
-    // packets.
+    // The buffer holds a whole capture. In immediate mode, each packet would take 64 KB of it.
     tcpdump
-        .args(["-U", "--immediate-mode", "-s", "65600", "-B", "65536"])
+        .args(["-U", "-s", "65600", "-B", "65536"])
         .args(["-i", interface, "-w"])
         .arg(&capture)
         .stderr(Stdio::piped());

@@ -2,8 +2,8 @@
 
 udp.py echo ADDRESS PORT            answers each datagram with its complement
 udp.py ask ADDRESS PORT SIZE...     sends these sizes and compares the answers
-udp.py count ADDRESS PORT DATAGRAMS receives datagrams of `send`
-udp.py send ADDRESS PORT FLOWS EACH sends from as many ports, so many each
+udp.py count ADDRESS PORT FLOWS EACH receives datagrams of `send`, and prints "round" after one per flow
+udp.py send ADDRESS PORT FLOWS EACH sends from as many ports, so many each; with `paced`, reads a line after each round
 udp.py clients ADDRESS PORT N EACH  N clients, one after another, ask so often each; prints how many were served before one was not
 echo-cut and ask-cut let the network cut datagrams into fragments.
 """
@@ -85,25 +85,28 @@ def clients(address, port, many, each):
     print(len(served))
 
 
-def count(address, port, datagrams):
+def count(address, port, flows, each):
     s = udp(address)
     s.bind((address, int(port)))
     s.settimeout(10)
     print("ready", flush=True)
     seen, bad = set(), 0
-    while len(seen) < int(datagrams):
-        try:
-            data, peer = s.recvfrom(65535)
-        except TimeoutError:
-            break
-        s.settimeout(STALL_S)
-        number = int.from_bytes(data[:FLOW], "big")
-        bad += data[FLOW:] != pattern(len(data) - FLOW, number)
-        seen.add((peer[1], number))
+    for _ in range(int(each)):
+        goal = len(seen) + int(flows)
+        while len(seen) < goal:
+            try:
+                data, peer = s.recvfrom(65535)
+            except TimeoutError:
+                break
+            s.settimeout(STALL_S)
+            number = int.from_bytes(data[:FLOW], "big")
+            bad += data[FLOW:] != pattern(len(data) - FLOW, number)
+            seen.add((peer[1], number))
+        print("round", flush=True)
     print(json.dumps({"received": len(seen), "flows": len({port for port, _ in seen}), "bad": bad}))
 
 
-def send(address, port, flows, each):
+def send(address, port, flows, each, paced=False):
     sockets = [udp(address) for _ in range(int(flows))]
     for s in sockets:
         s.connect((address, int(port)))
@@ -118,6 +121,8 @@ def send(address, port, flows, each):
             # Rings hold hundreds: what is lost here would say nothing.
             if at % 16 == 0:
                 time.sleep(0.001)
+        if paced:
+            sys.stdin.readline()
 
 
 def flood(address):
