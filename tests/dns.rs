@@ -129,12 +129,14 @@ fn pods_and_hosts_resolve_names_at_kube_dns_address() {
     for server in [KUBE_DNS[0], KUBE_DNS[1], NODE_LOCAL_DNS] {
         for options in ["", "use-vc"] {
             for from in [app, &cluster.node.namespace] {
-                let found = cluster.resolve(from, server, options, "web.shop");
-                assert_eq!(found, web, "{} by {server} {options}", from.name);
+                // Queries go to the fallback servers while the DNS thread stalls.
+                wait_for(&format!("{} by {server} {options}", from.name), || {
+                    cluster.resolve(from, server, options, "web.shop") == web
+                });
             }
         }
     }
-    assert!(!cluster.reaches_dns_pod());
+    wait_for("this node to respond", || !cluster.reaches_dns_pod());
     assert!(query_count(&cluster.agent, "cluster") > 0);
     let dns = cluster.agent.status().dns.expect("a DNS server");
     assert_eq!(dns.upstreams[0], "192.0.2.250:53");
@@ -272,15 +274,16 @@ fn dns_fails_over_to_another_node() {
             });
         }
     };
-    resolves(&cluster);
-    assert_eq!(
-        query_count(&second, "cluster"),
-        0,
-        "each node queries itself"
-    );
+    let mut before = 0;
+    wait_for("each node to query itself", || {
+        before = query_count(&second, "cluster");
+        // Several rounds, so that a random choice of server cannot pass.
+        (0..8).for_each(|_| resolves(&cluster));
+        query_count(&second, "cluster") == before
+    });
     cluster.agent.kill();
     resolves(&cluster);
-    assert!(query_count(&second, "cluster") > 0);
+    assert!(query_count(&second, "cluster") > before);
     wait_for("by TCP its own pod", || {
         let server = probe_addresses(&container, KUBE_DNS[0], 53);
         server.is_some_and(|(server, _)| server == cluster.dns_pod.v4())

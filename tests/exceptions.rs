@@ -193,7 +193,7 @@ fn icmp_errors_are_rate_limited() {
     let (web, dns) = (bed.pod(&a, "web", 2), bed.pod(&a, "dns", 3));
     let agent = bed.agent(&a, &[&web, &dns], &[], LONG_HEARTBEAT);
     let mut flood = web.namespace.command("ping");
-    let words = format!("-q -i 0.001 -c 1000 -W 1 -t 1 {}", dns.v4());
+    let words = format!("-q -l 200 -i 0.001 -c 1000 -W 1 -t 1 {}", dns.v4());
     let output = flood.args(words.split_whitespace()).output();
     output.expect("ping runs");
     // The worker may still have requests in its ring.

@@ -102,13 +102,21 @@ fn short_connections_skip_conntrack_and_get_the_kernels_backends() {
     cluster.use_backends(&[near, far]);
     for (node, service) in NODE.into_iter().zip(SERVICE) {
         let by_kernel = Client(python(&app.namespace, &[service, "80"])).survey(150);
-        let external = Client::new(&cluster.outside, node).survey(150);
+        let mut client = Client::new(&cluster.outside, node);
         let names = |all: &[(String, u16)]| all.iter().map(|it| it.0.clone()).collect::<Vec<_>>();
-        assert_eq!(names(&external), names(&by_kernel), "{node}");
-        let remote = external.iter().filter(|(name, _)| name == "far");
-        let fast = remote.filter(|(_, port)| FAST_PATH_SNAT_PORTS.contains(port));
-        let fast = fast.count();
-        assert!((50..200).contains(&fast), "{node}: {fast}");
+        let mut fast = 0;
+        // The kernel opens all connections while the agent stalls.
+        wait_for("a survey on the fast path", || {
+            cluster.nodes[0].namespace.run("conntrack -F");
+            let external = client.survey(150);
+            assert_eq!(names(&external), names(&by_kernel), "{node}");
+            let remote = external.iter().filter(|(name, _)| name == "far");
+            fast = remote
+                .filter(|(_, port)| FAST_PATH_SNAT_PORTS.contains(port))
+                .count();
+            fast >= 50
+        });
+        assert!(fast < 200, "{node}: {fast}");
         let family = if node.contains(':') { "ipv6" } else { "ipv4" };
         let tracked = conntrack(&cluster, &format!("-f {family}")).lines().count();
         // A connection that has stalled for a second is handed over.

@@ -34,7 +34,7 @@ const RULES: &str = "
   - matches: [{path: {value: /shared}}]
     filters: [{type: CORS, cors: {allowOrigins: ['https://friend.example'], allowMethods: [PUT], maxAge: 60}}]
     backendRefs: [{name: web, port: 80}]
-  - matches: [{path: {value: /slow}}]
+  - matches: [{path: {value: /stalled}}]
     timeouts: {request: 100ms}
     backendRefs: [{name: web, port: 80}]
 ";
@@ -77,7 +77,7 @@ fn http_routes_match_filter_and_split_requests() {
         ("/api/x", &[], json!(api)),
         ("/?a=b&v=2", &[], json!(api)),
         ("/lost", &[], json!(500)),
-        ("/slow", &[], json!(504)),
+        ("/stalled", &[], json!(504)),
         (":8080/api", &[], json!(api)),
     ] {
         assert_eq!(server(&site, url, headers), wanted, "{url} {headers:?}");

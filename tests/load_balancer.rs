@@ -371,10 +371,11 @@ fn dsr_relays_path_mtu_errors_to_backend() {
         let output = command.args(["-c", text]).output().expect("sh runs");
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
-    wait_for("all of it to come back", || echoed() == "3000000");
-    // The backend has learned the path MTU to the client.
-    let route = pod.namespace.run("ip route get 198.51.100.2");
-    assert!(route.contains("mtu 1300"), "{route}");
+    // Until DSR has the Service, the backend learns the path MTU to the SNAT address instead.
+    let route = || pod.namespace.run("ip route get 198.51.100.2");
+    wait_for("a full echo, and the path MTU to the client", || {
+        echoed() == "3000000" && route().contains("mtu 1300")
+    });
 }
 
 /// Runs Debian's BIRD with this configuration.

@@ -164,6 +164,7 @@ fn counters_survive_pod_removal_and_names_are_escaped() {
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);
+    await_ready(&a.namespace);
     let command = |args: &str| {
         let (ok, output) = agent.command(args);
         assert!(ok, "{output}");

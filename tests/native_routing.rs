@@ -332,8 +332,10 @@ fn only_the_owners_mac_may_send_native_packets() {
             assert!(others.is_empty(), "{others:?}");
         }
     };
+    let unknown_vtep = || pair.agents[1].status().bpf_verdicts.unknown_vtep;
+    let startup_probes = unknown_vtep();
     check();
-    assert_eq!(pair.agents[1].status().bpf_verdicts.unknown_vtep, 2);
+    assert_eq!(unknown_vtep(), startup_probes + 2);
     pair.agents[1].kill();
     check();
 }

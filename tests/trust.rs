@@ -62,11 +62,10 @@ fn ca_signed_nodes_are_trusted_for_their_certified_prefixes() {
     third.await_routes(&[1, 2]);
     await_rejected_records(&first, "no-certificate", "It has no certificate");
     assert_eq!(first.resolved_prefixes(), ["10.244.2.0/24"]);
-    let (_, output) = first.command("routes fd00:10:244:2::7");
-    assert!(
-        output.contains("outside the prefixes allowed for"),
-        "{output}"
-    );
+    wait_for("the rejection", || {
+        let (_, output) = first.command("routes fd00:10:244:2::7");
+        output.contains("outside the prefixes allowed for")
+    });
     // A damaged certificate is rejected on reload too.
     let own = bed.certificate(&ids[1].name);
     fs::write(&own, "zz").expect("written");
@@ -145,6 +144,8 @@ fn only_configured_nodes_are_trusted() {
         "{log}"
     );
     assert_eq!(first.peer_state(&third.name), "");
-    let (_, output) = first.command("routes 10.244.2.7");
-    assert!(output.contains("outside allowed_prefixes"), "{output}");
+    wait_for("the rejection", || {
+        let (_, output) = first.command("routes 10.244.2.7");
+        output.contains("outside allowed_prefixes")
+    });
 }

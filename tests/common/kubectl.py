@@ -111,6 +111,12 @@ def policy_holds():
     return any(it["state"] == "kernel" and place["addresses"][0] in it.get("addresses", []) for it in json.loads(said)["ports"])
 
 
+def listens(pod):
+    """The readiness probe: returns whether the pod's server has bound its last port, the UDP one."""
+    netns = WORLD["places"][pod["metadata"]["name"]]["netns"]
+    return bool(subprocess.check_output(["nsenter", f"--net=/run/netns/{netns}", "ss", "-Hlun", "sport = 5300"]))
+
+
 def get(kind, options):
     """What the API server has."""
     if "--selector" in options:
@@ -120,7 +126,7 @@ def get(kind, options):
         wanted = {"name": name} | ({"namespace": options["--namespace"]} if "--namespace" in options else {})
         return [it for it in WORLD["pods"] if wanted.items() <= it["metadata"].items()]
     objects = [it for it in json.loads(OBJECTS.read_text()) if it["kind"].lower() + "s" == kind]
-    if kind == "pods" and not policy_holds():
+    if kind == "pods" and not (policy_holds() and all(map(listens, objects))):
         for it in objects:
             it["status"]["conditions"] = []
     return objects

@@ -44,8 +44,7 @@ def ask(protocol, address, port):
             s.settimeout(0.7)
             try:
                 s.connect((address, port))
-                if protocol == "tcp":
-                    s.settimeout(5)  # The connection is accepted, so a reply is at worst late.
+                s.settimeout(5)  # The server may stall.
                 s.send(b"hello")
                 if s.recv(99) == b"hello":
                     return True

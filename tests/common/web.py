@@ -1,5 +1,5 @@
 """web.py ADDRESS PORT [CERTIFICATE KEY]: answers each request over HTTP/1.1, or over HTTPS with a certificate, with what it was, as JSON.
-`/slow` takes a second, `/large` has 64 MB, and `/early` does not wait for the body. A client that wants a WebSocket gets back all that it sends."""
+`/slow` takes a second, `/stalled` 20, `/large` has 64 MB, and `/early` does not wait for the body. A client that wants a WebSocket gets back all that it sends."""
 
 import http.server
 import json
@@ -18,6 +18,8 @@ class Echo(http.server.BaseHTTPRequestHandler):
         length = 0 if self.path == "/early" else self.read()
         if self.path == "/slow":
             time.sleep(1)
+        if self.path == "/stalled":
+            time.sleep(20)
         said = {"server": sys.argv[1], "method": self.command, "path": self.path, "headers": headers, "bytes": length}
         said["asked"] = getattr(self.connection, "asked", None)
         said = json.dumps(said).encode() + b" " * (64 << 20 if self.path == "/large" else 0)

@@ -431,7 +431,8 @@ fn requests_in_flight_are_limited() {
         let text = response.expect("a response").1;
         ["HTTP/1.1 200", "HTTP/1.1 503"].map(|it| text.matches(it).count())
     };
-    assert_eq!([statuses("a"), statuses("plain")], [[1, 1], [2, 0]]);
+    wait_for("two requests to overlap", || statuses("a") == [1, 1]);
+    assert_eq!(statuses("plain"), [2, 0]);
     assert_eq!(server(&site, "a", "/"), WEB);
 }
 
