@@ -35,7 +35,7 @@ impl OperationsRig {
         let names = ["a", "b"];
         let mut text = "apiVersion: v1\nkind: Service\nmetadata: {name: db, namespace: shop}\n\
              spec: {clusterIP: 10.96.0.10, selector: {app: db}, ports: [{port: 5432}]}\n---\n\
-             apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: db, namespace: shop}\n\
+             apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: allow-web, namespace: shop}\n\
              spec: {podSelector: {matchLabels: {app: db}}, policyTypes: [Ingress],\n  \
              ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]}\n"
             .to_owned();
