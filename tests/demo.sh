@@ -45,6 +45,7 @@ finish() {
     trap '' HUP INT PIPE TERM
     if ((status > 0 && status < 128)); then
         find "$run" -name '*.log' -size +0 -exec tail -v -n 4 {} + >&2 || true
+        grep -s '"error":"' "$run/ingress.out" | tail -n 4 >&2 || true
         echo "demo: FAILED in step $step_count; the reason precedes the logs above" >&2 || true
     fi
     if ((status != 0 || !keep)); then remove_cluster; fi

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::{Deserialize, Serialize};
 use viaduct_fib::Protocol;
-use viaduct_model::{Cluster, Endpoint, EndpointPort, EndpointSlice, ObjectName, Pod, protocol};
+use viaduct_model::{
+    Cluster, Endpoint, EndpointPort, EndpointSlice, ObjectName, Pod, Service, protocol,
+};
 
 use crate::decode::{ServiceObject, valid_ports};
 
@@ -98,6 +100,8 @@ pub(super) fn generate_slices(
             continue;
         }
         let mut groups: BTreeMap<(bool, Vec<ResolvedTargetPort>), Vec<Endpoint>> = BTreeMap::new();
+        let spec = cluster.services.get(service);
+        let is_served = |it: &&IpAddr| spec.is_none_or(|spec| serves_family(spec, it.is_ipv6()));
         // The rarest label gives the fewest candidates.
         let candidates = selector.labels.iter().map(|(key, value)| {
             let pods = by_label.get(&(&*service.namespace, key.as_str(), value.as_str()));
@@ -106,7 +110,7 @@ pub(super) fn generate_slices(
         let candidates = candidates.min_by_key(|it| it.len()).unwrap_or_default();
         for (name, pod) in candidates.iter().filter(|it| selector.selects(it.1)) {
             let ports = selector.resolve_ports(pod);
-            for &address in &pod.addresses {
+            for &address in pod.addresses.iter().filter(is_served) {
                 let group = groups
                     .entry((address.is_ipv6(), ports.clone()))
                     .or_default();
@@ -134,6 +138,15 @@ pub(super) fn generate_slices(
             cluster.slices.insert(name, Arc::new(slice));
         }
     }
+}
+
+/// Returns whether a Service has or requests an address of an IP family. A Service without a
+/// ClusterIP serves both families.
+fn serves_family(service: &Service, ipv6: bool) -> bool {
+    let addresses = [&service.addresses, &service.balanced, &service.external];
+    service.addresses.is_empty()
+        || (addresses.into_iter().flatten()).any(|it| it.is_ipv6() == ipv6)
+        || service.balancing.iter().any(|it| it.ipv6.contains(&ipv6))
 }
 
 /// Builds an endpoint for a pod. The endpoint is always ready, because a pod from a manifest file
@@ -196,6 +209,30 @@ mod tests {
         };
         assert_eq!(all[&80], at(&["10.244.1.2:8080", "10.244.1.3:9090"]));
         assert_eq!(all[&443], at(&["10.244.1.2:443", "10.244.1.3:443"]));
+    }
+
+    #[test]
+    fn endpoints_have_the_ip_families_of_the_service() {
+        let (v4, v6) = ("10.244.1.2", "fd00:1::2");
+        for (spec, expected) in [
+            ("clusterIP: 10.96.0.1", &[v4][..]),
+            ("clusterIP: 'fd96::1'", &[v6]),
+            ("clusterIPs: [10.96.0.1, 'fd96::1']", &[v4, v6]),
+            ("clusterIP: 10.96.0.1, externalIPs: ['fd07::1']", &[v4, v6]),
+            ("clusterIP: None", &[v4, v6]),
+        ] {
+            let text = format!(
+                "apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\n\
+                 spec: {{{spec}, selector: {{app: web}}, ports: [{{port: 80}}]}}\n---\n\
+                 apiVersion: v1\nkind: Pod\nmetadata: {{name: one, labels: {{app: web}}}}\n\
+                 spec: {{nodeName: b}}\nstatus: {{podIPs: [{{ip: {v4}}}, {{ip: '{v6}'}}]}}\n"
+            );
+            let mut store = objects(&text, None).expect("valid manifests");
+            generate_slices(&mut store.cluster, &store.selectors);
+            let endpoints = store.cluster.slices.values().flat_map(|it| &it.endpoints);
+            let found: Vec<_> = endpoints.map(|it| it.address.to_string()).collect();
+            assert_eq!(found, expected, "{spec}");
+        }
     }
 
     #[test]
