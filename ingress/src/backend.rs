@@ -189,7 +189,8 @@ impl ServiceBackend {
 
     /// Picks two endpoints at random and returns the one with fewer requests in flight (power of
     /// two choices). Skips the endpoints in `tried`. An endpoint that has recently failed is used
-    /// only as a last resort.
+    /// only as a last resort. An IP family that has not been tried is preferred, because the pods
+    /// of a dual-stack Service may listen on only one.
     pub(crate) fn choose(&self, tried: &[SocketAddr]) -> Option<EndpointLease> {
         if let ([only], []) = (&self.endpoints[..], tried) {
             return Some(EndpointLease::new(only));
@@ -205,14 +206,32 @@ impl ServiceBackend {
             let open = |it: &&Arc<BackendEndpoint>| it.in_flight.load(Ordering::Relaxed);
             two.into_iter().flatten().min_by_key(open)
         };
-        let found = any(&|it| fresh(it) && !it.is_backing_off()).or_else(|| any(&|it| fresh(it)));
-        found.map(EndpointLease::new)
+        let is_new_family = |at: SocketAddr| tried.iter().all(|it| it.is_ipv6() != at.is_ipv6());
+        any(&|it| is_new_family(it.address) && !it.is_backing_off())
+            .or_else(|| any(&|it| fresh(it) && !it.is_backing_off()))
+            .or_else(|| any(&|it| fresh(it)))
+            .map(EndpointLease::new)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_second_attempt_uses_the_other_ip_family() {
+        let registry = EndpointRegistry::default();
+        let addresses = ["10.0.0.1:80", "10.0.0.2:80", "[fd00::1]:80", "[fd00::2]:80"];
+        let addresses = addresses.map(|it| it.parse().expect("an address"));
+        let backend = ServiceBackend {
+            endpoints: addresses.map(|it| registry.get_or_insert(it)).into(),
+            ..ServiceBackend::default()
+        };
+        for first in addresses.repeat(20) {
+            let second = backend.choose(&[first]).expect("an endpoint");
+            assert_ne!(second.0.address.is_ipv6(), first.is_ipv6());
+        }
+    }
 
     #[test]
     fn choose_balances_load_and_avoids_failed_endpoints() {
