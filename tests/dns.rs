@@ -136,7 +136,9 @@ fn pods_and_hosts_resolve_names_at_kube_dns_address() {
             }
         }
     }
-    wait_for("this node to respond", || !cluster.reaches_dns_pod());
+    wait_for("this node to take every connection", || {
+        (0..10).all(|_| !cluster.reaches_dns_pod())
+    });
     assert!(query_count(&cluster.agent, "cluster") > 0);
     let dns = cluster.agent.status().dns.expect("a DNS server");
     assert_eq!(dns.upstreams[0], "192.0.2.250:53");

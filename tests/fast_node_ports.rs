@@ -261,9 +261,13 @@ fn stray_syns_break_no_connection() {
 fn only_a_plausible_rst_ends_a_connection() {
     let Some(cluster) = cluster() else { return };
     let mut client = Client::new(&cluster.outside, NODE[0]);
-    client.open("fast", 2000);
-    client.must("rst 2000");
-    await_handover(&cluster, 2000);
+    let mut port = 2000;
+    wait_for("RSTs before the hand-over", || {
+        port += 1;
+        client.open("fast", port);
+        client.run(&format!("rst {port}")) == "ok"
+    });
+    await_handover(&cluster, port);
     client.must("echo 100");
 
     // The client's kernel answers the SYN-ACKs with valid RSTs.
@@ -271,6 +275,6 @@ fn only_a_plausible_rst_ends_a_connection() {
     wait_for("an empty table", || table_size(&cluster) == 0);
     assert_eq!(
         conntrack(&cluster, "--state ESTABLISHED").lines().count(),
-        1
+        usize::from(port - 2000)
     );
 }

@@ -10,7 +10,8 @@ knock               connects with a sequence number that the fast path has cache
 echo N              echoes N bytes on every kept connection
 close WHO           closes the kept connections, the client or the server first
 syn PORT COUNT      sends bare SYNs that the fast path accepts, from COUNT ports
-rst PORT            sends RSTs from PORT for 0.3 s, with a sequence number far outside the window
+rst PORT            sends RSTs from PORT, with a sequence number far outside the window; prints "late"
+                    if the last connection is too old for that
 """
 
 import itertools
@@ -121,10 +122,12 @@ class Client:
     def rst(self, port):
         # A delayed ACK would undo a single RST before the agent's sweep sees it.
         # The RSTs must end before conntrack takes the connection over, after a second.
+        sent = 0
         while time.monotonic() < self.opened_at + 0.4:
             self.send_bare([int(port)], CACHED_SEQUENCE + 2**30, RST)
+            sent += 1
             time.sleep(0.01)
-        return "ok"
+        return "ok" if sent >= 10 else "late"
 
     def send_bare(self, ports, sequence, flags):
         with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as raw:
