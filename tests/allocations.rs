@@ -139,6 +139,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         (AttachHook::Xdp, TcRole::Disabled)
     };
     let options = RouterOptions {
+        af_xdp_pods: false,
         clsact: false,
         flows: true,
         native_routing: false,

@@ -131,6 +131,7 @@ mod top;
 mod traffic;
 mod troubleshooting;
 mod trust;
+mod umem_growth;
 mod umem_leaks;
 mod underlay;
 mod underlay_kinds;

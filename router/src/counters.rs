@@ -73,7 +73,7 @@ pub(crate) struct WorkerCounters {
     pub(crate) waits: Counter,
     pub(crate) free_frames: Counter,
     pub(crate) ring_frames: Counter,
-    pub(crate) frames: u64,
+    pub(crate) frames: Counter,
     pub(crate) checksums_finished: Counter,
     pub(crate) staged: Counter,
     pub(crate) short_fills: Counter,
@@ -84,7 +84,7 @@ pub(crate) struct WorkerCounters {
 }
 
 impl WorkerCounters {
-    pub(crate) fn new(ports: usize, frames: u64) -> Self {
+    pub(crate) fn new(ports: usize) -> Self {
         let port = || PortCounters {
             rx_packets: Counter::default(),
             rx_bytes: Counter::default(),
@@ -101,7 +101,7 @@ impl WorkerCounters {
             waits: Counter::default(),
             free_frames: Counter::default(),
             ring_frames: Counter::default(),
-            frames,
+            frames: Counter::default(),
             checksums_finished: Counter::default(),
             staged: Counter::default(),
             short_fills: Counter::default(),
@@ -275,7 +275,7 @@ pub(crate) fn worker_totals(w: &WorkerCounters) -> WorkerTotals {
         tx_packets: w.ports.iter().map(|p| p.tx_packets.get()).sum(),
         handed_over: w.handed_over.get(),
         taken_over: w.taken_over.get(),
-        frames: w.frames,
+        frames: w.frames.get(),
         free_frames: w.free_frames.get(),
         ring_frames: w.ring_frames.get(),
         checksums_finished: w.checksums_finished.get(),

@@ -31,16 +31,26 @@ pub(crate) struct Tun {
 }
 
 impl Tun {
-    /// Creates the TUN device. The kernel replaces a `%d` in `pattern` with the lowest free number.
+    /// Creates a TUN device, and leaves it down. The kernel replaces a `%d` in `pattern` with the
+    /// lowest free number.
     ///
     /// # Errors
-    /// Fails if `/dev/net/tun`, a capability or a writable sysctl is missing. The error says which.
-    pub(crate) fn open(pattern: &str, queues: usize) -> Result<Self, RouterError> {
+    /// Fails if `/dev/net/tun` or a capability is missing. The error says which.
+    pub(crate) fn create(pattern: &str, count: usize) -> Result<Self, RouterError> {
         let (first, name) = open_queue(pattern)?;
-        let mut all = vec![first];
-        for _ in 1..queues {
-            all.push(open_queue(&name)?.0);
+        let mut queues = vec![first];
+        for _ in 1..count {
+            queues.push(open_queue(&name)?.0);
         }
+        Ok(Self { name, queues })
+    }
+
+    /// Creates a TUN device through which workers can punt packets.
+    ///
+    /// # Errors
+    /// Fails if [`create`](Self::create) does, or if a sysctl is not writable.
+    pub(crate) fn open(pattern: &str, count: usize) -> Result<Self, RouterError> {
+        let Self { name, queues } = Self::create(pattern, count)?;
         // The source of a punted packet is routed through another device. The kernel accepts that
         // only with loose reverse path filtering (rp_filter 2), and if this device has an address
         // (`__fib_validate_source`, net/ipv4/fib_frontend.c).
@@ -57,7 +67,7 @@ impl Tun {
         up.map_err(|e| {
             RouterError::new(format!("cannot set up {name}"), describe_os_error(&e, 0))
         })?;
-        Ok(Self { name, queues: all })
+        Ok(Self { name, queues })
     }
 
     pub(crate) fn name(&self) -> &str {

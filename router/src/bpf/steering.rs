@@ -42,16 +42,21 @@ impl BpfDatapath {
     /// valid in that end's network namespace.
     pub(crate) fn set_upcall(
         &mut self,
-        worker: usize,
+        worker: u32,
         upcall: UpcallEntry,
         worker_ifindex: u32,
     ) -> Result<(), RouterError> {
         let doing = format_args!("cannot register the upcall veth of worker {worker}");
-        let number = u32::try_from(worker).unwrap_or(u32::MAX);
         self.maps
             .trunk_slots
             .set(worker_ifindex, upcall.slot, doing)?;
-        self.maps.trunks.set(number, upcall, doing)
+        self.maps.trunks.set(worker, upcall, doing)
+    }
+
+    /// Stops the tc programs from sending packets to a worker.
+    pub(crate) fn remove_upcall(&mut self, worker: u32) -> Result<(), RouterError> {
+        let doing = "cannot unregister an upcall veth";
+        self.maps.trunks.unset(&worker, doing)
     }
 
     /// Records the ifindex of the kernel VXLAN device for one outer IP version. `family` is 0 if

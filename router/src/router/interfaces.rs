@@ -56,6 +56,7 @@ impl Router {
         // One descriptor per queue, plus the XDP link and the tc link.
         let doing = format!("cannot attach {interface}");
         fd_limit::check_fd_headroom(&doing, channels.rx as usize + 2)?;
+        self.grow_umems()?;
         let links = self.bind(port, interface, channels, pod.is_none())?;
         let mut sockets = links.iter().flat_map(|link| &link.queues);
         let mut attached = AttachedInterface {

@@ -8,6 +8,7 @@ mod nat_tracking;
 mod native;
 mod probe;
 mod stats;
+mod umem_growth;
 mod upcall_setup;
 mod workers;
 mod xsk_binding;
@@ -45,10 +46,8 @@ use crate::tun::Tun;
 use crate::upcall::UpcallHostEnd;
 use crate::worker::drop_samples::DropSampleQueue;
 use crate::worker::{Mailbox, WorkerParts, WorkerShared, mailboxes};
-use crate::xsk::{FrameArena, frames_per_worker};
+use crate::xsk::{UPCALL_FRAMES, frames_per_worker};
 
-/// The ring size of the AF_XDP socket that owns a worker's UMEM. That socket receives no traffic.
-const ANCHOR_RING: u32 = 64;
 /// Size of one flow cache entry, in bytes.
 const FLOW_BYTES: u64 = 128;
 /// The bytes of kernel memory that each bound queue needs for every UMEM frame
@@ -92,6 +91,8 @@ pub struct RouterOptions {
     pub pins: PathBuf,
     /// The hook at which the underlay is attached.
     pub underlay: AttachHook,
+    /// Whether pods are expected to use AF_XDP. Otherwise their buffers are allocated on demand.
+    pub af_xdp_pods: bool,
     /// Selects whether tc programs are used, and whether they forward packets themselves or only
     /// redirect packets to the workers.
     pub tc: TcRole,
@@ -134,8 +135,16 @@ impl RouterOptions {
         check_cpus(self.cpus.as_deref().unwrap_or_default())
     }
 
-    /// Returns the size of one worker's UMEM in bytes. The UMEM stays allocated for the worker's
-    /// lifetime, and counts as locked memory.
+    /// Returns whether the workers need full-sized UMEMs from the start. Growing them later relies
+    /// on the fast path and the kernel fallback to forward in the meantime.
+    fn needs_full_umems(&self) -> bool {
+        self.af_xdp_pods
+            || self.underlay == AttachHook::Xdp
+            || self.tc != TcRole::FastPath
+            || self.fail_closed
+    }
+
+    /// Returns the full size of one worker's UMEM in bytes. It counts as locked memory.
     pub fn frame_bytes(&self) -> u64 {
         (frames_per_worker(self.max_ports) as u64).saturating_mul(FRAME_SIZE.into())
     }
@@ -184,6 +193,8 @@ pub struct Router {
     /// For each worker, the BPF links on both ends of its upcall veth, and the host end of that
     /// veth. The upcall veth passes packets between the tc programs and the worker.
     upcall_veths: Vec<(Vec<FdLink>, UpcallHostEnd)>,
+    /// The device that anchors the workers' UMEMs, once they have grown.
+    growth_anchor: Option<Tun>,
 }
 
 impl Router {
@@ -231,6 +242,7 @@ impl Router {
             busy_timeout: STARTUP_BUSY_TIMEOUT,
             vxlan_devices: [None; 2],
             upcall_veths: Vec::new(),
+            growth_anchor: None,
         };
         for index in 0..router.options.workers {
             let handle = router.start_worker(index, readers).map_err(|e| {
@@ -247,22 +259,27 @@ impl Router {
             .iter()
             .for_each(WorkerHandle::wait_for_heartbeat);
         if router.options.tc != TcRole::Disabled {
-            router.create_upcall_veths()?;
+            let umems: Vec<_> = router.workers.iter().map(|it| it.umem.clone()).collect();
+            let veths = router.create_upcall_veths(&umems)?;
+            router.install_upcall_veths(veths, Vec::new())?;
         }
         Ok(router)
     }
 
     fn start_worker(&self, index: usize, readers: &FibReaderFactory) -> io::Result<WorkerHandle> {
         let ports = self.ports.len();
-        let frames =
-            u32::try_from(frames_per_worker(self.options.max_ports)).map_err(io::Error::other)?;
-        let (area, frames) = FrameArena::new(frames, FRAME_SIZE, ANCHOR_RING)?;
+        let frames = if self.options.needs_full_umems() {
+            frames_per_worker(self.options.max_ports)
+        } else {
+            UPCALL_FRAMES
+        };
+        let (area, frames) = umem_growth::anchored_arena(frames, &self.tun, index)?;
         let shared = Arc::new(WorkerShared {
             inbox: ArrayQueue::new(INBOX_CAPACITY),
             // Every message gets a reply, and more messages may be sent before replies are read.
             outbox: ArrayQueue::new(16 * INBOX_CAPACITY),
             panic: OnceLock::new(),
-            counters: WorkerCounters::new(ports, u64::from(area.frames())),
+            counters: WorkerCounters::new(ports),
             sleeper: self
                 .mailboxes
                 .get(index)
@@ -272,10 +289,6 @@ impl Router {
             drops: DropSampleQueue::default(),
         });
         let umem = area.umem();
-        // The first socket owns the UMEM, and others can share it only while that socket is bound.
-        // Bind it to the TUN device, which outlives every port.
-        let own_queue = u32::try_from(index).map_err(io::Error::other)?;
-        umem.anchor(self.tun.name(), own_queue)?;
         let worker = WorkerParts {
             index,
             shared: Arc::clone(&shared),

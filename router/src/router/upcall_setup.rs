@@ -11,66 +11,83 @@ use crate::bpf::{BpfDatapath, UpcallEntry, XdpMode};
 use crate::error::{RouterError, describe_os_error};
 use crate::upcall::{UpcallNamespace, UpcallPair, bring_up, create_pair};
 use crate::worker::{PortQueues, upcall_port_id};
-use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk, pod_share};
+use crate::xsk::{FillDepth, FrameArena, FrameId, MAX_DEPTH, RingSizes, Umem, Xsk, pod_share};
 
 /// A newly created upcall veth, which passes packets between the tc programs and a worker. The
 /// struct also holds the veth's AF_XDP socket and the BPF links of the programs attached to the
 /// veth.
-struct NewUpcallVeth {
+pub(super) struct NewUpcallVeth {
     pair: UpcallPair,
     xsk: Xsk,
     links: Vec<FdLink>,
 }
 
+/// Runs `work` on a separate thread, which may leave the host's network namespace.
+pub(super) fn on_own_thread<T: Send>(
+    work: impl FnOnce() -> Result<T, RouterError> + Send,
+) -> Result<T, RouterError> {
+    let panicked = |_| RouterError::new("cannot prepare the workers", "a thread panicked");
+    thread::scope(|scope| scope.spawn(work).join().map_err(panicked)?)
+}
+
 impl Router {
-    /// Creates an upcall veth for each worker, through which the tc programs pass packets to that
-    /// worker. Gives each worker the AF_XDP socket of its veth.
+    /// Creates an upcall veth for each of `umems`. No packet uses them yet.
     ///
     /// # Errors
     /// Names the step that failed.
-    pub(super) fn create_upcall_veths(&mut self) -> Result<(), RouterError> {
-        let doing = "cannot create the workers' upcall veths";
-        let port = upcall_port_id(self.ports.len());
-        let umems: Vec<Umem> = self.workers.iter().map(|w| w.umem.clone()).collect();
+    pub(super) fn create_upcall_veths(
+        &mut self,
+        umems: &[Umem],
+    ) -> Result<Vec<NewUpcallVeth>, RouterError> {
         let programs = &mut self.programs;
-        // Switch network namespaces on a separate thread, so that this thread stays in the host's.
-        let made = thread::scope(|scope| {
-            let thread = scope.spawn(|| create_all(programs, &umems));
-            let joined = thread.join();
-            joined.unwrap_or_else(|_| Err(RouterError::new(doing, "the thread panicked")))
-        })?;
-        let share = pod_share(self.options.max_ports);
-        for (index, made) in made.into_iter().enumerate() {
-            let NewUpcallVeth { pair, xsk, links } = made;
-            let slot = first_xsk_slot(port) + u32::try_from(index).unwrap_or(0);
-            self.programs.set_socket(slot, xsk.fd())?;
-            let ifindex = pair.host_end.index();
-            let depth = FillDepth::for_upcall(share);
-            let trunk = UpcallEntry {
-                ifindex,
-                slot,
+        on_own_thread(|| create_all(programs, umems))
+    }
+
+    /// Gives each worker its upcall veth, and deletes its previous one. `arenas` has the veths'
+    /// UMEMs, or is empty if the workers keep theirs.
+    ///
+    /// # Errors
+    /// Fails if an eBPF map cannot be written. [`maintain`](Self::maintain) retries the write.
+    pub(super) fn install_upcall_veths(
+        &mut self,
+        veths: Vec<NewUpcallVeth>,
+        arenas: Vec<(FrameArena, Vec<FrameId>)>,
+    ) -> Result<(), RouterError> {
+        let port = upcall_port_id(self.ports.len());
+        let depth = FillDepth::for_upcall(pod_share(self.options.max_ports));
+        let mut arenas = arenas.into_iter();
+        let mut installed = Vec::new();
+        let mut result = Ok(());
+        for (index, (veth, worker)) in (0u32..).zip(veths.into_iter().zip(&mut self.workers)) {
+            let NewUpcallVeth { pair, xsk, links } = veth;
+            let fd = xsk.fd();
+            let entry = UpcallEntry {
+                ifindex: pair.host_end.index(),
+                slot: first_xsk_slot(port) + index,
                 // The ring holds packets from at most two rounds, so each round gets half of it.
                 places: depth.guaranteed() / 2,
             };
-            self.programs
-                .set_upcall(index, trunk, pair.worker_ifindex)?;
-            if let Some(sockets) = self.sockets.get_mut(usize::from(port.0)) {
-                sockets.push(xsk.fd());
-            }
-            self.upcall_veths.push((links, pair.host_end));
-            let link = PortQueues {
+            let link = Box::new(PortQueues {
                 port,
                 depths: vec![depth],
                 queues: vec![xsk],
                 senders: 1,
-                tx_delegate: index,
+                tx_delegate: index as usize,
                 uses_upcall: false,
-            };
-            if let Some(worker) = self.workers.get_mut(index) {
-                worker.add_port(Box::new(link))?;
-            }
+            });
+            // The kernel fallback forwards the worker's packets until the entry is back.
+            let removed = self.programs.remove_upcall(index);
+            // Freeing a UMEM takes milliseconds, so this thread holds the last reference.
+            let _previous = worker.umem.clone();
+            result = result
+                .and(removed)
+                .and(worker.set_upcall(link, arenas.next()))
+                .and(self.programs.set_socket(entry.slot, fd))
+                .and(self.programs.set_upcall(index, entry, pair.worker_ifindex));
+            installed.push((links, pair.host_end));
         }
-        Ok(())
+        self.upcall_veths = installed;
+        result
     }
 }
 

@@ -11,8 +11,9 @@ use viaduct_fib::PortId;
 use crate::bpf::WorkerHeartbeat;
 use crate::error::RouterError;
 use crate::sys;
+use crate::worker::PortQueues;
 use crate::worker::{Worker, WorkerParts, WorkerReply, WorkerRequest, WorkerShared};
-use crate::xsk::Umem;
+use crate::xsk::{FrameArena, FrameId, Umem};
 
 /// How long to wait for a worker to reply.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -170,23 +171,47 @@ impl WorkerHandle {
         Ok(self.last_sequence)
     }
 
+    /// Checks that the worker responds and has room for a request.
+    pub(super) fn check_ready(&self) -> Result<(), RouterError> {
+        if !self.may_reply() || self.shared.inbox.is_full() {
+            let why = "it is not responding, and the kernel fallback forwards its packets";
+            return Err(self.unreachable(why));
+        }
+        Ok(())
+    }
+
+    /// Sends a request, and returns whether the worker replied in time.
+    fn request(&mut self, request: WorkerRequest) -> Result<bool, RouterError> {
+        let number = self.send(request);
+        let number = number.map_err(|_| self.unreachable("its message queue is full"))?;
+        Ok(self.wait_for(number))
+    }
+
+    /// Gives the worker the socket of its upcall veth, and the socket's UMEM if that is a new one.
+    /// A stalled worker is no error: it gets no packets, and handles the request when it resumes.
+    pub(super) fn set_upcall(
+        &mut self,
+        link: Box<PortQueues>,
+        arena: Option<(FrameArena, Vec<FrameId>)>,
+    ) -> Result<(), RouterError> {
+        let request = match arena {
+            Some((area, frames)) => {
+                self.umem = area.umem();
+                WorkerRequest::ReplaceUmem(link, area, frames)
+            }
+            None => WorkerRequest::Add(link),
+        };
+        self.request(request).map(drop)
+    }
+
     /// Gives an interface's AF_XDP queues to the worker, and waits for the worker to confirm.
     ///
     /// # Errors
     /// Fails if the worker does not reply. It may still have taken the queues, so call
     /// [`remove_port`](Self::remove_port).
-    pub(super) fn add_port(
-        &mut self,
-        link: Box<crate::worker::PortQueues>,
-    ) -> Result<(), RouterError> {
-        if !self.may_reply() {
-            return Err(self.unreachable(
-                "it is not responding, and the kernel fallback forwards its packets",
-            ));
-        }
-        let number = self.send(WorkerRequest::Add(link));
-        let number = number.map_err(|_| self.unreachable("its message queue is full"))?;
-        if self.wait_for(number) {
+    pub(super) fn add_port(&mut self, link: Box<PortQueues>) -> Result<(), RouterError> {
+        self.check_ready()?;
+        if self.request(WorkerRequest::Add(link))? {
             return Ok(());
         }
         Err(self.unreachable(&format!("no response in {REPLY_TIMEOUT:?}")))

@@ -68,6 +68,9 @@ const MAX_SLEEP: Duration = Duration::from_millis(250);
 pub(crate) enum WorkerRequest {
     Add(Box<PortQueues>),
     Remove(PortId),
+    /// Move to another UMEM, and to an upcall socket that is bound to it. The worker must have no
+    /// socket but its upcall socket, which it returns.
+    ReplaceUmem(Box<PortQueues>, FrameArena, Vec<FrameId>),
     /// Reclaim the frames of a removed port, whose sockets are now closed.
     Reclaim(PortId),
     /// Panic on purpose, for tests.
@@ -370,6 +373,16 @@ impl Worker {
                     self.io.receive_handoffs();
                     self.drain(port, tick);
                     WorkerReply::Removed(self.io.remove(port))
+                }
+                WorkerRequest::ReplaceUmem(upcall, area, frames) => {
+                    let port = upcall.port;
+                    self.drain(port, tick);
+                    let previous = self.io.remove(port);
+                    self.io.replace_umem(area, frames);
+                    self.io.add(upcall);
+                    // Fills the new socket's ring before the first packet is steered to it.
+                    self.drain(port, tick);
+                    WorkerReply::Removed(previous)
                 }
                 WorkerRequest::Reclaim(port) => {
                     self.io.reclaim(port);

@@ -15,7 +15,8 @@ use std::ptr;
 
 pub use self::arena::{FrameArena, FrameId, UmemPacket};
 pub use self::fill_depth::{
-    FillDepth, LoanBudget, MAX_DEPTH, QueueSnapshot, TX_RESERVE, frames_per_worker, pod_share,
+    FillDepth, LoanBudget, MAX_DEPTH, QueueSnapshot, TX_RESERVE, UPCALL_FRAMES, frames_per_worker,
+    pod_share,
 };
 use self::ring::XskRing;
 use self::umem::BoundXsk;

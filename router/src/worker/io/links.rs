@@ -2,10 +2,10 @@
 
 use viaduct_fib::PortId;
 
-use super::pool::FREE;
+use super::pool::{FREE, FramePool};
 use super::{PortQueues, WorkerIo};
 use crate::worker::handoff;
-use crate::xsk::LoanBudget;
+use crate::xsk::{FrameArena, FrameId, LoanBudget};
 
 impl WorkerIo {
     pub(in crate::worker) fn add(&mut self, link: Box<PortQueues>) {
@@ -30,6 +30,13 @@ impl WorkerIo {
         }
         self.update_tx_delegates();
         Some(link)
+    }
+
+    /// Moves to another UMEM. The worker must hold no socket and no packet.
+    pub(in crate::worker) fn replace_umem(&mut self, area: FrameArena, free: Vec<FrameId>) {
+        debug_assert!(self.links.iter().all(|link| link.queues.is_empty()));
+        self.shared.counters.frames.set(area.frames().into());
+        (self.area, self.pool) = (area, FramePool::new(free));
     }
 
     /// Returns the UMEM frames of a removed interface to the frame pool. The rings of a closed

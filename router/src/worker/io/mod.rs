@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use viaduct_fib::{Fib, PortId, RateLimit};
 
-use self::pool::{FREE, FramePool};
+use self::pool::FramePool;
 use super::WorkerShared;
 use super::handoff::Handoff;
 use crate::counters::PortCounters;
@@ -108,11 +108,11 @@ impl WorkerIo {
         handoff: Handoff,
         limiter: BandwidthLimiter,
     ) -> Self {
-        let owners = vec![FREE; free.len()];
+        shared.counters.frames.set(area.frames().into());
         Self {
             shared,
             area,
-            pool: FramePool { free, owners },
+            pool: FramePool::new(free),
             links: Vec::with_capacity(ports),
             link_indexes: vec![None; ports],
             upcall_port,

@@ -14,6 +14,12 @@ pub(super) struct FramePool {
 }
 
 impl FramePool {
+    /// Creates a pool from all frames of a UMEM.
+    pub(super) fn new(free: Vec<FrameId>) -> Self {
+        let owners = vec![FREE; free.len()];
+        Self { free, owners }
+    }
+
     pub(super) fn release(&mut self, frame: FrameId) {
         self.tag(&frame, FREE);
         // Never reallocates, because there is capacity for every frame.

@@ -1,0 +1,66 @@
+//! Replaces the workers' small UMEMs with full-sized ones when the first interface needs AF_XDP.
+//!
+//! The kernel pins every page of a UMEM, and cannot resize one. While all interfaces are attached
+//! at tc, a worker therefore has only the frames for its upcall veth. A socket cannot change its
+//! UMEM, so the upcall veths are replaced too.
+
+use std::io;
+
+use super::upcall_setup::on_own_thread;
+use super::{Router, WorkerHandle};
+use crate::error::{RouterError, describe_os_error};
+use crate::frame::FRAME_SIZE;
+use crate::tun::Tun;
+use crate::upcall::UpcallNamespace;
+use crate::xsk::{FrameArena, FrameId, frames_per_worker};
+
+/// The ring size of the AF_XDP socket that owns a worker's UMEM. That socket receives no traffic.
+const ANCHOR_RING: u32 = 64;
+
+/// Allocates a worker's UMEM. Its first socket owns it, and others can share it only while that
+/// socket is bound. That socket is bound to `tun`, which must outlive every port.
+pub(super) fn anchored_arena(
+    frames: usize,
+    tun: &Tun,
+    worker: usize,
+) -> io::Result<(FrameArena, Vec<FrameId>)> {
+    let frames = u32::try_from(frames).map_err(io::Error::other)?;
+    let (area, frames) = FrameArena::new(frames, FRAME_SIZE, ANCHOR_RING)?;
+    let queue = u32::try_from(worker).map_err(io::Error::other)?;
+    area.umem().anchor(tun.name(), queue)?;
+    Ok((area, frames))
+}
+
+impl Router {
+    /// Gives every worker a full-sized UMEM, unless it has one.
+    ///
+    /// # Errors
+    /// Fails if a worker is not responding, or a UMEM or a veth cannot be created. All workers then
+    /// keep their UMEMs.
+    pub(super) fn grow_umems(&mut self) -> Result<(), RouterError> {
+        if self.options.needs_full_umems() || self.growth_anchor.is_some() {
+            return Ok(());
+        }
+        self.workers
+            .iter()
+            .try_for_each(WorkerHandle::check_ready)?;
+        let options = &self.options;
+        let (anchor, arenas) = on_own_thread(|| {
+            let failed = |e: io::Error| {
+                let why = describe_os_error(&e, options.frame_bytes());
+                RouterError::new("cannot allocate packet buffers for AF_XDP", why)
+            };
+            // The small UMEMs occupy the queues of the host's TUN device.
+            UpcallNamespace::enter().map_err(failed)?;
+            let anchor = Tun::create("anchor", options.workers)?;
+            let frames = frames_per_worker(options.max_ports);
+            let arenas = (0..options.workers).map(|it| anchored_arena(frames, &anchor, it));
+            let arenas = arenas.collect::<io::Result<Vec<_>>>().map_err(failed)?;
+            Ok((anchor, arenas))
+        })?;
+        let umems: Vec<_> = arenas.iter().map(|it| it.0.umem()).collect();
+        let veths = self.create_upcall_veths(&umems)?;
+        self.growth_anchor = Some(anchor);
+        self.install_upcall_veths(veths, arenas)
+    }
+}

@@ -1,0 +1,87 @@
+//! Tests that workers allocate their AF_XDP buffers only when an interface needs them.
+
+use viaduct_api::ports::PortState;
+
+use crate::common::{AgentSetup, NodePair, Pod, TestAgent, TestAttachMode, wait_for};
+
+/// 16 MiB of frames.
+const FEW_FRAMES: u64 = 8192;
+
+/// Returns two nodes in the default mode, and a pod on the first that its agent does not know.
+fn cluster(slow_path: &str) -> (NodePair, Pod) {
+    let mut pair = NodePair::new(&AgentSetup {
+        hooks: Some(TestAttachMode::FastPath),
+        workers: "count = 2",
+        slow_path,
+        ..AgentSetup::default()
+    });
+    let pod = pair.bed.pod(&pair.nodes[0], "limited", 3);
+    (pair, pod)
+}
+
+/// Returns for each worker whether its UMEM is full-sized.
+fn have_grown(agent: &TestAgent) -> Vec<bool> {
+    let workers = agent.status().workers;
+    workers.iter().map(|it| it.frames > FEW_FRAMES).collect()
+}
+
+/// Adds a pod with a bandwidth limit, which needs AF_XDP.
+fn add_limited(agent: &TestAgent, pod: &Pod) -> (bool, String) {
+    let (interface, address) = (&pod.interface, pod.v4());
+    agent.command(&format!(
+        "port add --interface {interface} --address {address} --egress-rate 1000000000"
+    ))
+}
+
+/// Waits until every worker has forwarded packets from the underlay to `pod`.
+fn await_upcalls(pair: &NodePair, pod: &Pod) {
+    let agent = &pair.agents[0];
+    let before = agent.status().workers;
+    wait_for("packets through every upcall veth", || {
+        pair.pods[1].udp_flows(pod, &pod.v4(), 32, 2);
+        let mut workers = agent.status().workers.into_iter().zip(&before);
+        workers.all(|(now, before)| now.rx_packets > before.rx_packets + 10)
+    });
+    pod.tcp(&pair.pods[1], &pair.pods[1].v4(), 1_000_000);
+    agent.assert_no_frame_leaks();
+}
+
+#[test]
+fn the_first_af_xdp_pod_grows_the_buffers_under_traffic() {
+    let (pair, limited) = cluster("");
+    let ([agent, _], [web, far]) = (&pair.agents, &pair.pods);
+    assert_eq!(have_grown(agent), [false; 2]);
+    web.namespace.await_ping(&far.v4());
+    let stream = web.tcp_stream(far, &far.v4(), 5005);
+
+    let (ok, output) = add_limited(agent, &limited);
+    assert!(ok, "{output}");
+    wait_for("larger buffers", || have_grown(agent) == [true; 2]);
+    stream.await_progress();
+    drop(stream);
+    await_upcalls(&pair, &limited);
+    let links = pair.nodes[0].namespace.run("ip -brief link");
+    assert_eq!(links.matches("viaduct-t").count(), 2, "{links}");
+}
+
+#[test]
+fn a_worker_that_stalls_during_the_growth_catches_up() {
+    let (pair, limited) = cluster("");
+    let agent = &pair.agents[0];
+    let stalled = agent.stall_thread("worker-1");
+    add_limited(agent, &limited);
+    assert!(!have_grown(agent)[1]);
+    drop(stalled);
+    wait_for("the pod to be attached", || {
+        add_limited(agent, &limited).0 && agent.port(&limited.interface).state == PortState::Up
+    });
+    assert_eq!(have_grown(agent), [true; 2]);
+    await_upcalls(&pair, &limited);
+}
+
+/// Without the kernel fallback, replacing the buffers would drop packets.
+#[test]
+fn an_agent_that_fails_closed_starts_with_all_buffers() {
+    let (pair, _) = cluster("on_exit = \"fail-closed\"");
+    assert_eq!(have_grown(&pair.agents[0]), [true; 2]);
+}
