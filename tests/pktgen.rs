@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::common::{Namespace, Testbed, captured, vtep_mac, wait_for};
 
-/// Creates two namespaces, 192.0.2.1 and 192.0.2.2, joined by a veth pair.
+/// Creates two namespaces, joined by a veth pair. They have 192.0.2.N and fd00:99::N.
 fn veth_namespaces(bed: &mut Testbed) -> [Namespace; 2] {
     let ends = ["a", "b"].map(|name| bed.namespace(name));
     let [a, b] = &ends;
@@ -17,6 +17,7 @@ fn veth_namespaces(bed: &mut Testbed) -> [Namespace; 2] {
     ));
     for (end, host) in ends.iter().zip([1, 2]) {
         end.run(&format!("ip address add 192.0.2.{host}/24 dev v0"));
+        end.run(&format!("ip address add fd00:99::{host}/64 dev v0 nodad"));
         end.run("ip link set v0 up");
     }
     ends
@@ -163,6 +164,63 @@ fn packets_are_well_formed() {
             let long = 1514 - 50 * inner;
             let count = |length| lengths.iter().filter(|l| **l == length).count();
             assert_eq!([64, 594, long].map(count), [70, 40, 10], "{engine}");
+        }
+    }
+}
+
+/// Checks each combination of IP versions with IPv6, in a capture and with pktgen's own receiver.
+#[test]
+fn ipv6_packets_are_well_formed() {
+    let mut bed = Testbed::new();
+    let [a, b] = veth_namespaces(&mut bed);
+    b.run("ethtool -K v0 gro on");
+    let tunnel = |to: &str| {
+        format!("--tunnel {to} --vtep-mac 02:00:00:00:01:01 --peer-vtep-mac 02:00:00:00:01:02")
+    };
+    let (v4, v6) = (["10.1.0.255", "10.1.1.0"], ["fd01::ffff", "fd01::1:0"]);
+    let cases = [
+        (v6, String::new(), 82),
+        (v6, tunnel("192.0.2.2"), 82 + 50),
+        (v6, tunnel("fd00:99::2"), 82 + 70),
+        (v4, tunnel("fd00:99::2"), 64 + 70),
+    ];
+    for engine in engines() {
+        for (destinations, tunnel, shortest) in &cases {
+            let file = bed
+                .directory
+                .path()
+                .join(format!("{engine}-{shortest}.pcap"));
+            let mut capture = b.capture("v0", &file, 24, "udp");
+            let args = format!(
+                "--netns {} --interface v0 --gateway {} --rate 1000 --duration 0.3 --size imix \
+                 --engine {engine} --destination {} --destinations 2 {tunnel}",
+                a.name,
+                mac(&b, "v0"),
+                destinations[0]
+            );
+            report(&args);
+            capture.wait_exit("the capture");
+            let fields = if *destinations == v6 {
+                ["ipv6.dst", "udp.checksum.status", "frame.len"]
+            } else {
+                ["ip.dst", "ip.checksum.status", "frame.len"]
+            };
+            let options = ["ip.check_checksum:TRUE", "udp.check_checksum:TRUE"];
+            let lines = captured(&file, "udp", &options, &fields);
+            let innermost = |field: usize| -> BTreeSet<_> {
+                let values = lines.iter().filter_map(|it| it.split('\t').nth(field));
+                values.filter_map(|it| it.rsplit(',').next()).collect()
+            };
+            assert_eq!(innermost(0), BTreeSet::from(*destinations), "{args}");
+            assert_eq!(innermost(1), ["1"].into(), "checksums: {args}");
+            let lengths = BTreeSet::from([&*shortest.to_string(), "1514"]).is_subset(&innermost(2));
+            assert!(lengths, "{args}: {lines:?}");
+
+            let got = report(&format!("{args} --receive-netns {} --receive v0", b.name));
+            assert!(
+                got["sent"] != 0 && got["received"] == got["sent"],
+                "{args}: {got}"
+            );
         }
     }
 }

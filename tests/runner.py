@@ -63,6 +63,7 @@ EXCLUSIVE = (
     "bandwidth_limits::workers_keep_one_rate_together",
     "packet_order::",
     "pktgen::all_that",
+    "pktgen::ipv6_packets",
     "pktgen::packets_are",
     "pktgen::through",
 )

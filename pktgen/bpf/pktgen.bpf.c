@@ -12,6 +12,7 @@
 #include <linux/if_ether.h>
 #include <linux/in.h>
 #include <linux/ip.h>
+#include <linux/ipv6.h>
 #include <linux/pkt_cls.h>
 #include <linux/udp.h>
 #include <bpf/bpf_endian.h>
@@ -19,11 +20,11 @@
 
 char LICENSE[] SEC("license") = "Dual MIT/GPL";
 
-// Ethernet, IPv4 and UDP; and with a tunnel's headers in front.
-#define PLAIN_LEN 42
-#define TUNNEL_LEN 92
-#define OUTER_LEN 50
-#define HEADER_ROOM 96
+// The length of the Ethernet, IP and UDP headers together.
+#define IPV4_HEADERS_LEN 42
+#define IPV6_HEADERS_LEN 62
+#define VXLAN_LEN 8
+#define HEADER_ROOM 136
 #define LENGTHS 4
 #define PATTERN 16
 #define TCX_NEXT (-1) // of Linux 6.6; headers of user space may be older
@@ -31,7 +32,8 @@ char LICENSE[] SEC("license") = "Dual MIT/GPL";
 #define VXLAN_LINUX 8472
 
 // Set by the loader before the programs are verified.
-volatile const __u32 tunnelled = 0;
+volatile const __u32 outer_len = 0; // up to the inner frame; 0 without a tunnel
+volatile const __u32 inner_len = IPV4_HEADERS_LEN;
 volatile const __u32 flow_count = 1;
 volatile const __u32 pattern_length = 1;
 volatile const __u32 run_id = 0;
@@ -48,11 +50,11 @@ struct stamp {
 struct header {
 	__u8 bytes[HEADER_ROOM];
 	__u32 length; // of the frame
-	__u32 sum;    // of the inner IPv4 header, without its destination
+	__u32 sum;    // of the checksummed fields that no flow changes
 };
 
 struct flow {
-	__u32 destination; // this and the ports in network order
+	__u32 destination; // the last 32 bits; this and the ports in network order
 	__u16 source_port;
 	__u16 destination_port;
 	__u16 outer_port;
@@ -153,21 +155,58 @@ static __always_inline bool due(struct generator *g, __u64 now)
 	return true;
 }
 
-static __always_inline int write(void *at, struct flow *flow, struct header *header, void *end, __u64 now)
+// Copies a template. `len` is a constant to the verifier, which removes the other cases.
+static __always_inline bool copy_template(void *to, void *end, const struct header *header, __u32 len)
 {
-	if (at + PLAIN_LEN + sizeof(struct stamp) > end)
-		return XDP_ABORTED;
-	struct iphdr *ip = at + ETH_HLEN;
-	struct udphdr *udp = (void *)(ip + 1);
-	struct stamp *stamp = (void *)(udp + 1);
-	ip->daddr = flow->destination;
-	ip->check = folded(header->sum + (flow->destination & 0xffff) + (flow->destination >> 16));
-	udp->source = flow->source_port;
-	udp->dest = flow->destination_port;
-	stamp->run = run_id;
-	stamp->sequence = flow->sequence++;
-	__builtin_memcpy(stamp->sent_at, &now, sizeof(now));
-	return 0;
+#define COPY_IF(n) \
+	if (len == (n) && to + (n) <= end) { \
+		__builtin_memcpy(to, header->bytes, n); \
+		return true; \
+	}
+	COPY_IF(IPV4_HEADERS_LEN)
+	COPY_IF(IPV6_HEADERS_LEN)
+	COPY_IF(IPV4_HEADERS_LEN + VXLAN_LEN + IPV4_HEADERS_LEN)
+	COPY_IF(IPV4_HEADERS_LEN + VXLAN_LEN + IPV6_HEADERS_LEN)
+	COPY_IF(IPV6_HEADERS_LEN + VXLAN_LEN + IPV6_HEADERS_LEN)
+	return false;
+}
+
+// The end of the inner headers, which is laid out alike in IPv4 and IPv6, and the stamp.
+struct tail {
+	__u16 ipv4_check;
+	__u8 unchanged[4];
+	__u32 destination;
+	struct udphdr udp;
+	struct stamp stamp;
+} __attribute__((packed, aligned(2)));
+
+// Writes the headers and the stamp of a flow's next packet.
+static __always_inline bool write(void *data, void *end, const struct header *header,
+				  struct flow *flow, __u32 number, __u64 now)
+{
+	__u64 outer = outer_len, inner = inner_len;
+	struct tail *tail = data + (outer + inner - __builtin_offsetof(struct tail, stamp));
+	__u32 sum = header->sum + (flow->destination & 0xffff) + (flow->destination >> 16);
+
+	if (!copy_template(data, end, header, outer + inner) || (void *)(tail + 1) > end)
+		return false;
+	if (outer)
+		((struct udphdr *)(data + outer - VXLAN_LEN))[-1].source = flow->outer_port;
+	tail->destination = flow->destination;
+	tail->udp.source = flow->source_port;
+	tail->udp.dest = flow->destination_port;
+	tail->stamp.run = run_id;
+	tail->stamp.flow = number;
+	tail->stamp.sequence = flow->sequence++;
+	__builtin_memcpy(tail->stamp.sent_at, &now, sizeof(now));
+	if (inner == IPV4_HEADERS_LEN) {
+		tail->ipv4_check = folded(sum);
+		return true;
+	}
+	// The rest of the payload is zero.
+	sum = bpf_csum_diff(0, 0, (void *)&tail->udp, sizeof(tail->udp) + sizeof(tail->stamp), sum);
+	tail->udp.check = folded(sum) ?: 0xffff;
+	return true;
 }
 
 SEC("xdp")
@@ -197,26 +236,8 @@ int generate(struct xdp_md *ctx)
 		return XDP_ABORTED;
 	void *data = (void *)(long)ctx->data;
 	void *end = (void *)(long)ctx->data_end;
-	struct stamp *stamp;
-	if (tunnelled) {
-		if (data + TUNNEL_LEN + sizeof(struct stamp) > end)
-			return XDP_ABORTED;
-		__builtin_memcpy(data, header->bytes, TUNNEL_LEN);
-		struct udphdr *outer = data + ETH_HLEN + sizeof(struct iphdr);
-		outer->source = flow->outer_port;
-		stamp = data + TUNNEL_LEN;
-		stamp->flow = number;
-		if (write(data + OUTER_LEN, flow, header, end, now))
-			return XDP_ABORTED;
-	} else {
-		if (data + PLAIN_LEN + sizeof(struct stamp) > end)
-			return XDP_ABORTED;
-		__builtin_memcpy(data, header->bytes, PLAIN_LEN);
-		stamp = data + PLAIN_LEN;
-		stamp->flow = number;
-		if (write(data, flow, header, end, now))
-			return XDP_ABORTED;
-	}
+	if (!write(data, end, header, flow, number, now))
+		return XDP_ABORTED;
 	if (!g->first)
 		g->first = now;
 	g->last = now;
@@ -237,21 +258,32 @@ static __always_inline __u32 bucket(__u64 value)
 	return index < BUCKETS ? index : BUCKETS - 1;
 }
 
+// Returns the UDP header of a frame, or NULL if it has none or is too short for a stamp.
+static __always_inline struct udphdr *find_udp(struct ethhdr *eth, void *end)
+{
+	struct iphdr *ip = (void *)(eth + 1);
+	struct ipv6hdr *ip6 = (void *)(eth + 1);
+
+	if ((void *)eth + IPV4_HEADERS_LEN + sizeof(struct stamp) > end)
+		return 0;
+	if (eth->h_proto == bpf_htons(ETH_P_IP) && ip->protocol == IPPROTO_UDP)
+		return (void *)(ip + 1);
+	if ((void *)eth + IPV6_HEADERS_LEN + sizeof(struct stamp) > end)
+		return 0;
+	if (eth->h_proto == bpf_htons(ETH_P_IPV6) && ip6->nexthdr == IPPROTO_UDP)
+		return (void *)(ip6 + 1);
+	return 0;
+}
+
 // Counts a packet of this run; false if it is another's.
 static __always_inline bool counted(void *at, void *end)
 {
 	__u32 zero = 0;
-	if (at + PLAIN_LEN + sizeof(struct stamp) > end)
+	struct udphdr *udp = find_udp(at, end);
+	if (udp && udp->dest == bpf_htons(tunnel_port))
+		udp = find_udp((void *)(udp + 1) + VXLAN_LEN, end);
+	if (!udp)
 		return false;
-	struct udphdr *udp = at + ETH_HLEN + sizeof(struct iphdr);
-	struct iphdr *ip = at + ETH_HLEN;
-	if (((struct ethhdr *)at)->h_proto != bpf_htons(ETH_P_IP) || ip->protocol != IPPROTO_UDP)
-		return false;
-	if (udp->dest == bpf_htons(tunnel_port)) {
-		if (at + TUNNEL_LEN + sizeof(struct stamp) > end)
-			return false;
-		udp = at + OUTER_LEN + ETH_HLEN + sizeof(struct iphdr);
-	}
 	struct stamp *stamp = (void *)(udp + 1);
 	struct arrivals *count = bpf_map_lookup_elem(&arrived, &zero);
 	if (!count)

@@ -6,6 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use nix::time::{ClockId, clock_gettime};
+use viaduct_encap::checksum::{fold, sum};
+use viaduct_encap::layout::{ipv4, udp};
+use viaduct_encap::{ethernet, vxlan};
 use viaduct_router::xsk::{FrameArena, FrameId, RingSizes, Xsk};
 
 use crate::traffic::{FlowFields, HeaderTemplate, STAMP_LEN, SendInterface, TrafficSpec};
@@ -193,12 +196,12 @@ impl XskSender {
         let placed = self.area.edit(&mut packet, |frame| {
             let length = usize::try_from(header.length).ok()?;
             frame.set_bounds(frame.start(), length)?;
-            write_headers(frame.packet(), header, flow, inner, header_len);
             let stamp = frame.packet().get_mut(header_len..header_len + STAMP_LEN)?;
             stamp[..4].copy_from_slice(&run.to_ne_bytes());
             stamp[4..8].copy_from_slice(&u32::try_from(number).ok()?.to_ne_bytes());
             stamp[8..12].copy_from_slice(&flow.sequence.to_ne_bytes());
             stamp[12..].copy_from_slice(&now().to_ne_bytes());
+            write_headers(frame.packet(), header, flow, inner, header_len);
             Some(())
         });
         debug_assert!(placed.flatten().is_some(), "a frame holds every packet");
@@ -239,8 +242,8 @@ fn pause(interval: u64) -> Duration {
     Duration::from_nanos(interval.saturating_mul(BATCH as u64 / 2) >> 8).min(MAX_PAUSE)
 }
 
-/// Writes the headers of a packet that belongs to the given flow, in the same way as `generate` in
-/// `pktgen.bpf.c`.
+/// Writes the headers of a flow's packet, which already has its stamp, like `write` in
+/// `pktgen.bpf.c`. The inner frame starts at `inner`, and the payload at `len`.
 fn write_headers(
     packet: &mut [u8],
     header: &HeaderTemplate,
@@ -249,16 +252,23 @@ fn write_headers(
     len: usize,
 ) {
     packet[..len].copy_from_slice(&header.bytes[..len]);
-    let ip = inner + 14;
-    packet[ip + 16..ip + 20].copy_from_slice(&flow.destination);
-    let [a, b, c, d] = flow.destination;
-    let words = [[a, b], [c, d]].map(|word| u32::from(u16::from_ne_bytes(word)));
-    let sum = u64::from(header.sum) + u64::from(words[0]) + u64::from(words[1]);
-    let checksum = !viaduct_encap::checksum::fold(sum);
-    packet[ip + 10..ip + 12].copy_from_slice(&checksum.to_ne_bytes());
-    packet[ip + 20..ip + 22].copy_from_slice(&flow.source_port);
-    packet[ip + 22..ip + 24].copy_from_slice(&flow.destination_port);
-    if inner > 0 {
-        packet[34..36].copy_from_slice(&flow.outer_port);
+    if let Some(outer_udp) = inner.checked_sub(udp::HEADER_LEN + vxlan::HEADER_LEN) {
+        packet[outer_udp..][..2].copy_from_slice(&flow.outer_port);
     }
+    let (ip, l4) = (inner + ethernet::HEADER_LEN, len - udp::HEADER_LEN);
+    // Both IP headers end with the destination.
+    let destination = l4 - flow.destination.len();
+    packet[destination..l4].copy_from_slice(&flow.destination);
+    packet[l4..][..2].copy_from_slice(&flow.source_port);
+    packet[l4 + udp::DESTINATION..][..2].copy_from_slice(&flow.destination_port);
+    let fixed = u64::from(u16::from_be(fold(header.sum.into())));
+    let checksum = |end: usize| !fold(fixed + sum(&packet[destination..end]));
+    let (at, value) = if packet[ip] == ipv4::VERSION_IHL {
+        (ip + ipv4::CHECKSUM, checksum(l4))
+    } else {
+        // Zero means "no checksum" (RFC 768).
+        let value = checksum(len + STAMP_LEN);
+        (l4 + udp::CHECKSUM, if value == 0 { 0xffff } else { value })
+    };
+    packet[at..][..2].copy_from_slice(&value.to_be_bytes());
 }

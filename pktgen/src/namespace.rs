@@ -66,7 +66,7 @@ impl PktgenNetns {
     }
 }
 
-/// Looks up an interface's index, MAC, IPv4 address and MTU in the current thread's namespace.
+/// Looks up an interface's index, MAC, addresses and MTU in the current thread's namespace.
 pub(crate) fn interface(name: &str) -> anyhow::Result<SendInterface> {
     let missing = || anyhow!("there is no interface {name} in its network namespace");
     let ifindex = nix::net::if_::if_nametoindex(name).map_err(|_| missing())?;
@@ -78,14 +78,17 @@ pub(crate) fn interface(name: &str) -> anyhow::Result<SendInterface> {
     let mac = addresses
         .iter()
         .find_map(|a| a.as_link_addr().and_then(nix::sys::socket::LinkAddr::addr));
-    let address = addresses
-        .iter()
-        .find_map(|a| a.as_sockaddr_in().map(nix::sys::socket::SockaddrIn::ip));
+    let v4 = addresses.iter().filter_map(|a| a.as_sockaddr_in());
+    let v6 = addresses.iter().filter_map(|a| a.as_sockaddr_in6());
+    let v6 = v6.filter(|a| !a.ip().is_unicast_link_local());
     Ok(SendInterface {
         name: name.to_owned(),
         ifindex,
         mac: MacAddr(mac.ok_or_else(missing)?),
-        address,
+        addresses: v4
+            .map(|a| a.ip().into())
+            .chain(v6.map(|a| a.ip().into()))
+            .collect(),
         mtu: sys::mtu(name).with_context(|| format!("cannot read the MTU of {name}"))?,
     })
 }

@@ -101,13 +101,15 @@ impl PktgenPrograms {
     ) -> anyhow::Result<Self> {
         let lengths = origins.first().map_or(1, |o| traffic.lengths(o).len());
         debug_assert!(lengths <= MAX_LENGTHS);
-        let tunnelled = u32::from(traffic.outer.is_some());
+        let outer_len = u32::try_from(traffic.inner_offset())?;
+        let inner_len = u32::try_from(traffic.header_len())? - outer_len;
         let pattern = traffic.pattern();
         let length = u32::try_from(pattern.len())?;
         let port = traffic.outer.as_ref().map_or(8472, |outer| outer.port);
         let count = u32::try_from(origins.len() * MAX_LENGTHS)?;
         let ebpf = EbpfLoader::new()
-            .override_global("tunnelled", &tunnelled, true)
+            .override_global("outer_len", &outer_len, true)
+            .override_global("inner_len", &inner_len, true)
             .override_global("flow_count", &traffic.flows, true)
             .override_global("pattern_length", &length, true)
             .override_global("run_id", &run, true)

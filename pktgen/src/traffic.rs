@@ -1,12 +1,13 @@
 //! Describes the generated traffic: a header template per interface and length, and the per-flow
 //! fields.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{bail, ensure};
-use viaduct_encap::checksum::{fold, sum};
+use viaduct_encap::checksum::{fold, pseudo_header, sum};
 use viaduct_encap::ethernet::{self, Ethernet};
-use viaduct_encap::{MacAddr, Tunnel, TunnelParams, Vni};
+use viaduct_encap::layout::{over_v4, over_v6};
+use viaduct_encap::{MacAddr, Tunnel, TunnelParams, Vni, vxlan};
 
 /// The minimum length of a generated frame in bytes, excluding the Ethernet frame check sequence
 /// (FCS). This is longer than Ethernet's own minimum of 64 bytes, which includes the FCS.
@@ -17,16 +18,16 @@ pub const MAX_FLOWS: u32 = 1_000_000;
 /// frames, 7 are small, 4 are medium and 1 is large.
 const IMIX: [usize; 12] = [0, 0, 1, 0, 0, 1, 0, 1, 0, 0, 1, 2];
 const IMIX_MIDDLE: u16 = 594;
+/// The length of an IPv6 frame whose payload is only the stamp.
+const MIN_IPV6_FRAME_LEN: u16 = 82;
 const IP_LEN: usize = 20;
 const UDP_LEN: usize = 8;
-const PLAIN_LEN: usize = ethernet::HEADER_LEN + IP_LEN + UDP_LEN;
-/// Bytes that VXLAN encapsulation adds to a frame.
-pub(crate) const OUTER_LEN: usize = 50;
+const UDP: u8 = 17;
 /// The length of the stamp that the generator writes into each payload. The stamp holds the run ID,
 /// the flow, a sequence number and the send time.
 pub(crate) const STAMP_LEN: usize = 20;
 /// Capacity of a header template, in bytes.
-pub(crate) const HEADER_CAPACITY: usize = 96;
+pub(crate) const HEADER_CAPACITY: usize = 136;
 /// Maximum number of distinct frame lengths in one run.
 pub(crate) const MAX_LENGTHS: usize = 4;
 /// The lowest UDP port that flows use.
@@ -72,9 +73,9 @@ impl std::fmt::Display for FrameSizes {
 #[derive(Clone, Debug)]
 pub struct PktgenTunnel {
     /// The receiving node's underlay address.
-    pub destination: Ipv4Addr,
+    pub destination: IpAddr,
     /// The sending node's underlay address. Defaults to the interface's address.
-    pub source: Option<Ipv4Addr>,
+    pub source: Option<IpAddr>,
     /// The VXLAN UDP port.
     pub port: u16,
     /// The network's VNI.
@@ -94,13 +95,13 @@ pub struct TrafficSpec {
     /// The number of flows. The generator sends one packet of each flow in turn.
     pub flows: u32,
     /// The destination address of the first flow.
-    pub destination: Ipv4Addr,
+    pub destination: IpAddr,
     /// Number of distinct destination addresses.
     pub destinations: u32,
     /// The increment between consecutive destination addresses.
     pub step: u32,
     /// The source address. Defaults to the sending interface's address.
-    pub source: Option<Ipv4Addr>,
+    pub source: Option<IpAddr>,
     /// The destination MAC of every frame.
     pub gateway: MacAddr,
     /// Optional VXLAN encapsulation.
@@ -113,8 +114,16 @@ pub(crate) struct SendInterface {
     pub(crate) name: String,
     pub(crate) ifindex: u32,
     pub(crate) mac: MacAddr,
-    pub(crate) address: Option<Ipv4Addr>,
+    pub(crate) addresses: Vec<IpAddr>,
     pub(crate) mtu: u32,
+}
+
+impl SendInterface {
+    /// Returns the interface's first address of the same family as `to`.
+    fn source_for(&self, to: IpAddr) -> Option<IpAddr> {
+        let mut addresses = self.addresses.iter().copied();
+        addresses.find(|it| it.is_ipv6() == to.is_ipv6())
+    }
 }
 
 /// A header template. Mirrors `struct header` in `pktgen.bpf.c`.
@@ -123,8 +132,8 @@ pub(crate) struct SendInterface {
 pub(crate) struct HeaderTemplate {
     pub(crate) bytes: [u8; HEADER_CAPACITY],
     pub(crate) length: u32,
-    /// The ones' complement sum of the inner IPv4 header, excluding the destination address. The
-    /// words are added in native byte order.
+    /// The ones' complement sum of the inner IPv4 header or IPv6 pseudo-header, excluding the last
+    /// 32 bits of the destination. The words are added in native byte order.
     pub(crate) sum: u32,
 }
 
@@ -133,6 +142,7 @@ pub(crate) struct HeaderTemplate {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FlowFields {
+    /// The last 32 bits of the destination address.
     pub(crate) destination: [u8; 4],
     pub(crate) source_port: [u8; 2],
     pub(crate) destination_port: [u8; 2],
@@ -152,16 +162,36 @@ impl TrafficSpec {
         ensure!(self.destinations > 0, "no destination");
         let span = u64::from(self.destinations - 1) * u64::from(self.step);
         ensure!(
-            u32::try_from(u64::from(u32::from(self.destination)) + span).is_ok(),
-            "{} addresses, {} apart, starting at {} overflow the IPv4 address space",
+            u32::try_from(u64::from(last_bits(self.destination)) + span).is_ok(),
+            "{} addresses, {} apart, starting at {} overflow the last 32 bits of the address",
             self.destinations,
             self.step,
             self.destination
         );
+        let outer = self.outer.as_ref().map(|it| (it.source, it.destination));
+        for (source, to) in outer.into_iter().chain([(self.source, self.destination)]) {
+            if let Some(source) = source.filter(|it| it.is_ipv6() != to.is_ipv6()) {
+                bail!("{source} and {to} are of different IP families");
+            }
+        }
+        let least = self.min_frame_len();
+        ensure!(
+            !matches!(self.size, FrameSizes::Fixed(bytes) if bytes < least),
+            "frames to {} need --size {least} or more",
+            self.destination
+        );
         for origin in origins {
             ensure!(
-                self.source.is_some() || origin.address.is_some(),
-                "{} has no IPv4 address to send from: give one with --source",
+                self.source
+                    .or(origin.source_for(self.destination))
+                    .is_some(),
+                "{} has no IPv{} address to send from: give one with --source",
+                origin.name,
+                if self.destination.is_ipv6() { 6 } else { 4 }
+            );
+            ensure!(
+                !matches!(outer, Some((None, to @ IpAddr::V6(_))) if origin.source_for(to).is_none()),
+                "{} has no IPv6 address to send from: give one with --tunnel-source",
                 origin.name
             );
             if let (FrameSizes::Fixed(bytes), most) = (self.size, self.max_frame_len(origin)) {
@@ -176,8 +206,16 @@ impl TrafficSpec {
         Ok(())
     }
 
+    fn min_frame_len(&self) -> u16 {
+        if self.destination.is_ipv6() {
+            MIN_IPV6_FRAME_LEN
+        } else {
+            MIN_FRAME_LEN
+        }
+    }
+
     fn max_frame_len(&self, origin: &SendInterface) -> u32 {
-        let outer = if self.outer.is_some() { OUTER_LEN } else { 0 };
+        let outer = self.inner_offset();
         (origin.mtu + 14).saturating_sub(u32::try_from(outer).unwrap_or(0))
     }
 
@@ -187,8 +225,10 @@ impl TrafficSpec {
             FrameSizes::Fixed(bytes) => vec![bytes],
             FrameSizes::Imix => {
                 let long = self.max_frame_len(origin).min(1514);
-                let long = u16::try_from(long).unwrap_or(1514);
-                vec![MIN_FRAME_LEN, IMIX_MIDDLE.min(long), long]
+                let long = u16::try_from(long)
+                    .unwrap_or(1514)
+                    .max(self.min_frame_len());
+                vec![self.min_frame_len(), IMIX_MIDDLE.min(long), long]
             }
         }
     }
@@ -203,12 +243,13 @@ impl TrafficSpec {
 
     /// Returns the total length of a frame's headers, which is also the offset of the payload.
     pub(crate) fn header_len(&self) -> usize {
-        PLAIN_LEN + self.inner_offset()
+        headers_len(self.destination) + self.inner_offset()
     }
 
     /// Returns the offset of the inner frame, or 0 without encapsulation.
     pub(crate) fn inner_offset(&self) -> usize {
-        if self.outer.is_some() { OUTER_LEN } else { 0 }
+        let outer = self.outer.as_ref();
+        outer.map_or(0, |it| headers_len(it.destination) + vxlan::HEADER_LEN)
     }
 
     /// Builds the header template for an interface and frame length. The addresses and ports that
@@ -218,31 +259,49 @@ impl TrafficSpec {
         let total = usize::from(length) + inner;
         let mut frame = vec![0; total.max(HEADER_CAPACITY)];
         let ip = inner + ethernet::HEADER_LEN;
-        let address = self.source.or(origin.address);
-        let bytes = usize::from(length) - ethernet::HEADER_LEN;
-        let source = address.unwrap_or(Ipv4Addr::UNSPECIFIED);
-        let header = ipv4_header(source, u16::try_from(bytes).unwrap_or(0));
-        frame[ip..ip + IP_LEN].copy_from_slice(&header);
-        // The UDP checksum stays zero, which IPv4 allows (RFC 768), so nothing on the path verifies
-        // it.
-        let udp = u16::try_from(bytes - IP_LEN).unwrap_or(0).to_be_bytes();
-        frame[ip + IP_LEN + 4..ip + IP_LEN + 6].copy_from_slice(&udp);
+        let udp = self.header_len() - UDP_LEN;
+        let length_from = |at: usize| u16::try_from(total - at).unwrap_or(0);
+        let udp_len = length_from(udp).to_be_bytes();
+        frame[udp + 4..][..2].copy_from_slice(&udp_len);
+        let source = self.source.or(origin.source_for(self.destination));
+        let (ether_type, fixed_sum) = if let Some(IpAddr::V6(source)) = source
+            && let IpAddr::V6(to) = self.destination
+        {
+            let prefix = (to.to_bits() >> 32 << 32).to_be_bytes();
+            let header = [
+                &[0x60, 0, 0, 0][..],
+                &udp_len,
+                &[UDP, 64],
+                &source.octets(),
+                &prefix,
+            ];
+            frame[ip..udp].copy_from_slice(&header.concat());
+            (
+                ethernet::IPV6,
+                pseudo_header(source.into(), prefix.into(), UDP, total - udp),
+            )
+        } else {
+            // The UDP checksum stays zero, which IPv4 allows (RFC 768).
+            let header = ipv4_header(source.map_or(0, last_bits).into(), length_from(ip));
+            frame[ip..udp].copy_from_slice(&header);
+            (ethernet::IPV4, sum(&header))
+        };
         match &self.outer {
             None => {
                 let ethernet = Ethernet {
                     destination: self.gateway,
                     source: origin.mac,
-                    ether_type: ethernet::IPV4,
+                    ether_type,
                 };
                 frame[..ethernet::HEADER_LEN].copy_from_slice(&ethernet.to_bytes());
             }
             Some(outer) => {
-                let source = outer.source.or(origin.address);
+                let source = outer.source.or(origin.source_for(outer.destination));
                 let tunnel = Tunnel::new(&TunnelParams {
                     outer_source_mac: origin.mac,
                     outer_destination_mac: self.gateway,
-                    source: source.unwrap_or(Ipv4Addr::UNSPECIFIED).into(),
-                    destination: outer.destination.into(),
+                    source: source.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+                    destination: outer.destination,
                     udp_port: outer.port,
                     udp_checksum6: false,
                     vni: outer.vni,
@@ -252,7 +311,7 @@ impl TrafficSpec {
                     dscp: viaduct_encap::ecn::Dscp::default(),
                     mtu: 1500,
                 });
-                let written = tunnel.write(&mut frame[..total], ethernet::IPV4, 0, 0);
+                let written = tunnel.write(&mut frame[..total], ether_type, 0, 0);
                 debug_assert!(written.is_ok(), "at most an MTU");
             }
         }
@@ -263,7 +322,7 @@ impl TrafficSpec {
             length: u32::try_from(total).unwrap_or(0),
             // The eBPF program adds words in memory order. The sum is independent of byte order
             // (RFC 1071).
-            sum: u32::from(fold(sum(&header)).to_be()),
+            sum: u32::from(fold(fixed_sum).to_be()),
         }
     }
 
@@ -271,7 +330,7 @@ impl TrafficSpec {
     /// destination and ports.
     pub(crate) fn flow(&self, number: u32, interfaces: u32) -> FlowFields {
         let round = number / self.destinations.max(interfaces);
-        let address = u32::from(self.destination) + number % self.destinations * self.step;
+        let address = last_bits(self.destination) + number % self.destinations * self.step;
         let port = |n: u32| {
             u16::try_from(FIRST_PORT + n % PORTS)
                 .unwrap_or(0)
@@ -290,6 +349,23 @@ impl TrafficSpec {
     }
 }
 
+/// Returns the length of the Ethernet, IP and UDP headers of a frame to `destination`.
+fn headers_len(destination: IpAddr) -> usize {
+    if destination.is_ipv6() {
+        over_v6::VXLAN
+    } else {
+        over_v4::VXLAN
+    }
+}
+
+/// Returns the last 32 bits of an address.
+fn last_bits(address: IpAddr) -> u32 {
+    match address {
+        IpAddr::V4(address) => address.to_bits(),
+        IpAddr::V6(address) => (address.to_bits() & 0xffff_ffff) as u32,
+    }
+}
+
 /// Builds an IPv4 header in which the destination address and the checksum are both zero.
 fn ipv4_header(source: Ipv4Addr, total: u16) -> [u8; IP_LEN] {
     let mut header = [0; IP_LEN];
@@ -298,7 +374,7 @@ fn ipv4_header(source: Ipv4Addr, total: u16) -> [u8; IP_LEN] {
     // Don't fragment.
     header[6] = 0x40;
     header[8] = 64;
-    header[9] = 17;
+    header[9] = UDP;
     header[12..16].copy_from_slice(&source.octets());
     header
 }
@@ -313,7 +389,7 @@ mod tests {
         TrafficSpec {
             size: FrameSizes::Fixed(64),
             flows,
-            destination: Ipv4Addr::new(10, 1, 0, 2),
+            destination: [10, 1, 0, 2].into(),
             destinations,
             step: 256,
             source: None,
@@ -327,7 +403,7 @@ mod tests {
             name: "eth0".to_owned(),
             ifindex: 2,
             mac: MacAddr([2, 0, 0, 0, 0, 1]),
-            address: Some(Ipv4Addr::new(10, 1, 0, 1)),
+            addresses: vec![[10, 1, 0, 1].into()],
             mtu: 1500,
         }
     }
@@ -365,8 +441,26 @@ mod tests {
         long.size = FrameSizes::Fixed(1515);
         assert!(long.check(&origins).is_err());
         let mut nameless = origin();
-        nameless.address = None;
+        nameless.addresses.clear();
         assert!(traffic(1, 1).check(&[nameless]).is_err());
+    }
+
+    #[test]
+    fn invalid_ipv6_traffic_is_rejected() {
+        for (source, size, expected) in [
+            (Some("fd00::1"), 81, "--size 82"),
+            (Some("10.1.0.1"), 82, "different IP families"),
+            (None, 82, "no IPv6 address"),
+        ] {
+            let traffic = TrafficSpec {
+                destination: "fd00::2".parse().unwrap(),
+                source: source.map(|it| it.parse().unwrap()),
+                size: FrameSizes::Fixed(size),
+                ..traffic(1, 1)
+            };
+            let error = traffic.check(&[origin()]).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 
     #[test]

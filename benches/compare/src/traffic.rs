@@ -77,7 +77,7 @@ fn from_pods(point: &TestPoint) -> TrafficSpec {
     TrafficSpec {
         size: point.size,
         flows: point.flows,
-        destination: testbed::remote_pod_address(0),
+        destination: testbed::remote_pod_address(0).into(),
         destinations,
         step: 256 * (point.shape.routes / destinations),
         source: None,
@@ -90,14 +90,14 @@ fn to_pods(point: &TestPoint) -> TrafficSpec {
     TrafficSpec {
         size: point.size,
         flows: point.flows,
-        destination: TestbedPod(0).address(),
+        destination: TestbedPod(0).address().into(),
         destinations: point.shape.pods,
         step: 1,
-        source: Some(testbed::remote_pod_address(0)),
+        source: Some(testbed::remote_pod_address(0).into()),
         gateway: testbed::NODE_MAC,
         outer: Some(PktgenTunnel {
-            destination: testbed::NODE,
-            source: Some(testbed::remote_node_address(0)),
+            destination: testbed::NODE.into(),
+            source: Some(testbed::remote_node_address(0).into()),
             port: testbed::VXLAN_PORT,
             vni: Vni::new(testbed::VNI).unwrap_or_else(|| unreachable!("1 is a VNI")),
             inner_source_mac: testbed::remote_vtep_mac(0),

@@ -1,7 +1,7 @@
 //! `viaduct pktgen`: generates traffic and counts it at a receiving interface.
 
 use std::io::{IsTerminal, Write};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -18,7 +18,7 @@ use crate::output::print::{write_json, write_stdout};
 /// The loss ratio allowed at the partial drop rate (PDR).
 const PDR_LOSS: f64 = 0.005;
 
-/// Sends UDP over IPv4, only on the named interfaces.
+/// Sends UDP over IPv4 or IPv6, only on the named interfaces.
 #[derive(clap::Args)]
 pub(crate) struct PktgenArgs {
     /// Send once, or search for the highest rates with no loss (NDR) and up to 0.5% loss (PDR)
@@ -47,10 +47,10 @@ pub(crate) struct PktgenArgs {
     gateway: MacAddr,
     /// Source address [default: the interface's address]
     #[arg(long)]
-    source: Option<Ipv4Addr>,
+    source: Option<IpAddr>,
     /// Destination address of the first flow
     #[arg(long)]
-    destination: Ipv4Addr,
+    destination: IpAddr,
     /// Number of destination addresses
     #[arg(long, default_value_t = 1)]
     destinations: u32,
@@ -60,7 +60,7 @@ pub(crate) struct PktgenArgs {
     /// Number of flows, sent round-robin. The default sends one flow per destination or interface
     #[arg(long, default_value_t = 1)]
     flows: u32,
-    /// Frame size in bytes without the FCS, or imix; with --tunnel, the inner frame's size
+    /// Frame size in bytes without the FCS (IPv6: 82 or more), or imix; with --tunnel, the inner frame's size
     #[arg(long, default_value = "64")]
     size: FrameSizes,
     /// Packets per second, or the upper bound of a search [default: unlimited]
@@ -77,10 +77,10 @@ pub(crate) struct PktgenArgs {
     cpu: Option<usize>,
     /// Encapsulate in VXLAN and send to this underlay address
     #[arg(long, requires_all = ["vtep_mac", "peer_vtep_mac"])]
-    tunnel: Option<Ipv4Addr>,
+    tunnel: Option<IpAddr>,
     /// Outer source address [default: the interface's address]
     #[arg(long, requires = "tunnel")]
-    tunnel_source: Option<Ipv4Addr>,
+    tunnel_source: Option<IpAddr>,
     /// VXLAN UDP port
     #[arg(long, default_value_t = 8472)]
     tunnel_port: u16,
