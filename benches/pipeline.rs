@@ -46,7 +46,7 @@ fn pipeline(c: &mut Criterion) {
         }
     }
     for size in SIZES {
-        for case in [Case::EncapsulatePartial, Case::Local, Case::Drop] {
+        for case in Case::SINGLE_FLOW {
             bench(c, case, size, 10, Flows::Hot);
         }
     }

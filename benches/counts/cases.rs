@@ -90,7 +90,7 @@ fn all() -> Vec<CountCase> {
             }
         }
     }
-    for case in [Case::EncapsulatePartial, Case::Local, Case::Drop] {
+    for case in Case::SINGLE_FLOW {
         for size in SIZES {
             all.push(CountCase::Pipeline(case, size, 10, Flows::Hot));
         }

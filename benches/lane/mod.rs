@@ -8,7 +8,7 @@ use std::hint::black_box;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use fixture::{HEADROOM, PORT, chunk, node, tunnel};
+use fixture::{HEADROOM, PORT, chunk, ipv6_frame, node, tunnel};
 use ipnet::Ipv4Net;
 use viaduct_encap::checksum::{fold, pseudo_header, sum};
 use viaduct_encap::{IpPacket, ethernet};
@@ -33,6 +33,7 @@ const FLOW_CACHE: usize = 131_072;
 const HEADERS: usize = 128;
 const OUTER: usize = 50;
 const IP_UDP: usize = 28;
+const IPV6_UDP: usize = 48;
 /// Number of remote nodes over which the prefixes are spread.
 const NODES: u32 = 1000;
 /// Default number of flows for [`Flows::Random`].
@@ -49,6 +50,10 @@ pub(crate) enum Case {
     EncapsulatePartial,
     /// From another node to a pod.
     Decapsulate,
+    /// One IPv6 flow from a pod into an IPv4 tunnel.
+    EncapsulateIpv6,
+    /// One IPv6 flow from an IPv4 tunnel to a pod.
+    DecapsulateIpv6,
     /// From a pod to itself, as the simplest case of same-node delivery.
     Local,
     /// Dropped because of a spoofed source address.
@@ -146,10 +151,10 @@ fn from_pod(size: usize, src: [u8; 4], dst: [u8; 4]) -> Vec<u8> {
 }
 
 /// Builds a VXLAN packet as the remote node (node 2) would send it.
-fn from_node(size: usize) -> Vec<u8> {
+fn from_node(inner: &[u8]) -> Vec<u8> {
     let (_publisher, reader) = node(2, true);
-    let (mut chunk, len) = chunk([10, 244, 2, 2], [10, 244, 1, 2], 64, size - IP_UDP);
-    let mut frame = Frame::new(&mut chunk, HEADROOM, len).expect("inside");
+    let mut chunk = [&[0; HEADROOM], inner].concat();
+    let mut frame = Frame::new(&mut chunk, HEADROOM, inner.len()).expect("inside");
     let state = &mut WorkerState::default();
     forward(&reader.load(), state, &mut frame, PORT, Tick(0));
     frame.packet().to_vec()
@@ -164,6 +169,16 @@ fn set_partial_checksum(packet: &mut [u8]) {
 }
 
 impl Case {
+    /// The cases that are measured with one flow only.
+    #[allow(dead_code, reason = "not every benchmark runs them")]
+    pub(crate) const SINGLE_FLOW: [Self; 5] = [
+        Self::EncapsulatePartial,
+        Self::EncapsulateIpv6,
+        Self::DecapsulateIpv6,
+        Self::Local,
+        Self::Drop,
+    ];
+
     /// Builds a frame for this benchmark case, with an inner IP packet of `size` bytes. The remote
     /// pod's address is taken from the prefix of the `n`th route.
     pub(crate) fn packet(self, size: usize, n: u32) -> Vec<u8> {
@@ -176,7 +191,7 @@ impl Case {
                 packet
             }
             Self::Decapsulate => {
-                let mut packet = from_node(size);
+                let mut packet = from_node(&from_pod(size, [10, 244, 2, 2], pod));
                 set_ipv4_address(&mut packet, ethernet::HEADER_LEN, 12, vtep(n));
                 set_ipv4_address(
                     &mut packet,
@@ -186,6 +201,8 @@ impl Case {
                 );
                 packet
             }
+            Self::EncapsulateIpv6 => ipv6_frame(1, 2, size - IPV6_UDP),
+            Self::DecapsulateIpv6 => from_node(&ipv6_frame(2, 1, size - IPV6_UDP)),
             Self::Local => from_pod(size, pod, pod),
             Self::Drop => from_pod(size, [10, 244, 1, 3], peer),
         }
@@ -193,15 +210,17 @@ impl Case {
 
     fn from(self) -> PortId {
         match self {
-            Self::Decapsulate => PortId::UNDERLAY,
+            Self::Decapsulate | Self::DecapsulateIpv6 => PortId::UNDERLAY,
             _ => PORT,
         }
     }
 
     fn expected(self) -> BatchOutcome {
         match self {
-            Self::Encapsulate | Self::EncapsulatePartial => (BATCH, 0, 0),
-            Self::Decapsulate | Self::Local => (BATCH, BATCH * usize::from(PORT.0), 0),
+            Self::Encapsulate | Self::EncapsulatePartial | Self::EncapsulateIpv6 => (BATCH, 0, 0),
+            Self::Decapsulate | Self::DecapsulateIpv6 | Self::Local => {
+                (BATCH, BATCH * usize::from(PORT.0), 0)
+            }
             Self::Drop => (0, 0, BATCH),
         }
     }

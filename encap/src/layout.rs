@@ -45,6 +45,10 @@ pub mod ipv6 {
     pub const HEADER_LEN: usize = 40;
     /// The offset of the payload length.
     pub const PAYLOAD_LEN: usize = 4;
+    /// Offset of the next-header field.
+    pub const NEXT_HEADER: usize = 6;
+    /// Offset of the hop limit.
+    pub const HOP_LIMIT: usize = 7;
     /// The offset of the source address, which the destination address follows.
     pub const SOURCE: usize = 8;
 }

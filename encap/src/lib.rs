@@ -27,4 +27,4 @@ pub use ip::{Fragment, HopLimitExceeded, IpPacket, ParseError, decrement_hop_lim
 pub use nested::{NestedChecksumResult, finish_all};
 pub use outer::{OuterError, OuterHeaders, is_valid_outer_checksum};
 pub use partial::{ChecksumOutcome, finish_partial};
-pub use tunnel::{TooLong, Tunnel, TunnelParams, patch_v4};
+pub use tunnel::{TooLong, Tunnel, TunnelParams, patch_v4, patch_v6, write_checksum6};

@@ -277,20 +277,23 @@ fn write_v6(
         over_v6::IP,
         [0x60 | outer_tos >> 4, outer_tos << 4, p0, p1],
     );
-    put(
-        header,
-        over_v6::IP + ipv6::PAYLOAD_LEN,
-        udp_len.to_be_bytes(),
-    );
+    patch_v6(header, udp_len);
     put(header, over_v6::UDP + udp::SOURCE, [p0, p1]);
-    put(header, over_v6::UDP + udp::LENGTH, udp_len.to_be_bytes());
     put(header, V6_LEN - 2, ether_type.to_be_bytes());
     Ok(())
 }
 
+/// Writes the IP and UDP lengths into the outer headers of an IPv6 tunnel.
+#[inline]
+pub fn patch_v6(header: &mut [u8; V6_LEN], udp_len: u16) {
+    let length = udp_len.to_be_bytes();
+    put(header, over_v6::IP + ipv6::PAYLOAD_LEN, length);
+    put(header, over_v6::UDP + udp::LENGTH, length);
+}
+
 /// Computes the outer UDP checksum over IPv6, for receivers that reject a zero checksum (RFC 6936).
-/// This is the only step of encapsulation that reads the payload.
-fn write_checksum6(frame: &mut [u8]) {
+/// This is the only step of encapsulation that reads the payload. The checksum field must be zero.
+pub fn write_checksum6(frame: &mut [u8]) {
     let addresses = frame
         .get(over_v6::IP + ipv6::SOURCE..over_v6::UDP)
         .map_or(0, checksum::sum);

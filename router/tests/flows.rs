@@ -3,14 +3,14 @@
 
 mod fixture;
 
-use fixture::{HEADROOM, PORT, chunk, node};
+use fixture::{HEADROOM, PORT, chunk, ipv6_frame, node, node_over_ipv6};
 use proptest::prelude::*;
 use viaduct_encap::IpPacket;
 use viaduct_encap::checksum::{fold, pseudo_header, sum};
 use viaduct_fib::{
     FibPublisher, FibReader, FibUpdate, NetworkId, NextHop, NextHopState, PortId, TunnelId,
 };
-use viaduct_router::{Frame, Tick, Verdict, WorkerState, forward};
+use viaduct_router::{Frame, Tick, Verdict, WorkerState, forward, pod_pipeline};
 
 const ETHERNET: usize = 14;
 const OUTER: usize = 50;
@@ -27,7 +27,9 @@ impl IngressFrame {
     fn fix_checksums(mut self) -> Self {
         let outer = (self.from == PortId::UNDERLAY).then_some(ETHERNET);
         for at in [outer, Some(self.ip())].into_iter().flatten() {
-            if let Some(header) = self.bytes.get_mut(at..at + 20) {
+            if !self.is_ipv6_at(at)
+                && let Some(header) = self.bytes.get_mut(at..at + 20)
+            {
                 header[10..12].fill(0);
                 let checksum = !fold(sum(header));
                 header[10..12].copy_from_slice(&checksum.to_be_bytes());
@@ -36,9 +38,14 @@ impl IngressFrame {
         self
     }
 
+    fn is_ipv6_at(&self, ip: usize) -> bool {
+        self.bytes.get(ip - 2..ip) == Some(&[0x86, 0xdd])
+    }
+
     /// Returns the offset of the inner IP header.
     fn ip(&self) -> usize {
         match self.from {
+            PortId::UNDERLAY if self.is_ipv6_at(ETHERNET) => OUTER + 20 + ETHERNET,
             PortId::UNDERLAY => OUTER + ETHERNET,
             _ => ETHERNET,
         }
@@ -100,8 +107,14 @@ fn with_fixed_checksum(ip: &[u8]) -> Vec<u8> {
 /// Builds the VXLAN packet that node 2 sends to node 1's pod.
 fn from_node(payload: usize) -> IngressFrame {
     let (_publisher, reader) = node(2, true);
-    let packet = from_pod([10, 244, 2, 2], [10, 244, 1, 2], payload);
-    let result = run(&reader, &mut WorkerState::default(), &packet);
+    encapsulated(
+        &reader,
+        &from_pod([10, 244, 2, 2], [10, 244, 1, 2], payload),
+    )
+}
+
+fn encapsulated(sender: &FibReader, packet: &IngressFrame) -> IngressFrame {
+    let result = run(sender, &mut WorkerState::default(), packet);
     assert_eq!(result.verdict, Verdict::Send(PortId::UNDERLAY));
     IngressFrame {
         from: PortId::UNDERLAY,
@@ -139,29 +152,101 @@ fn second_packet_of_a_flow_hits_the_cache() {
     }
 }
 
-/// Takes a packet of a cached flow, and sets each of its bytes to every possible value. For each
+/// Takes a packet of a cached flow, and changes each of its bytes by each of `flips`. For each
 /// variant, the flow cache must either miss or give the same result as uncached forwarding.
+fn compare_variants(reader: &FibReader, good: &IngressFrame, flips: &[u8]) {
+    let mut warm = WorkerState::new(4096);
+    for at in 0..good.bytes.len() {
+        // Variants may have evicted the flow.
+        compare(reader, &mut warm, good);
+        assert_eq!(compare(reader, &mut warm, good), 0, "{good:02x?}");
+        let mut short = good.clone();
+        short.bytes.truncate(at);
+        compare(reader, &mut warm, &short);
+        for flip in flips {
+            let mut bad = good.clone();
+            bad.bytes[at] ^= flip;
+            compare(reader, &mut warm, &bad);
+            compare(reader, &mut warm, &bad.fix_checksums());
+        }
+    }
+}
+
 #[test]
 fn cache_matches_stages_for_every_single_byte_change() {
     let (_publisher, reader) = node(1, true);
     for good in packets() {
-        let mut warm = WorkerState::new(4096);
-        compare(&reader, &mut warm, &good);
-        for at in 0..good.bytes.len() {
-            for flip in 1..=255 {
-                let mut bad = good.clone();
-                bad.bytes[at] ^= flip;
-                compare(&reader, &mut warm, &bad);
-                compare(&reader, &mut warm, &bad.fix_checksums());
-            }
-        }
-        for len in 0..good.bytes.len() {
-            let mut bad = good.clone();
-            bad.bytes.truncate(len);
-            compare(&reader, &mut warm, &bad);
-        }
-        assert_eq!(compare(&reader, &mut warm, &good), 0, "still known");
+        compare_variants(&reader, &good, &(1..=255).collect::<Vec<_>>());
     }
+}
+
+fn ipv6_from_pod(from: u16, to: u16, payload: usize) -> IngressFrame {
+    IngressFrame {
+        from: PORT,
+        bytes: ipv6_frame(from, to, payload),
+    }
+}
+
+/// Runs `check` on node 1 for each combination of inner and outer IP version, in each direction.
+fn for_each_family(payload: usize, check: impl Fn(&mut FibPublisher, &FibReader, &IngressFrame)) {
+    let mut partial = ipv6_from_pod(1, 2, payload);
+    let p = IpPacket::parse_v6(&partial.bytes[ETHERNET..]).unwrap();
+    let mark = fold(pseudo_header(p.src, p.dst, p.protocol, p.len - p.l4_offset));
+    partial.bytes[ETHERNET + 46..][..2].copy_from_slice(&mark.to_be_bytes());
+    // ECT(0), so that a CE mark on the outer header is copied.
+    let mut remote = ipv6_from_pod(2, 1, payload);
+    remote.bytes[ETHERNET + 1] = 0x20;
+    for udp_checksum6 in [None, Some(false), Some(true)] {
+        let fib = |n| udp_checksum6.map_or_else(|| node(n, true), |it| node_over_ipv6(n, it));
+        let (_publisher, peer) = fib(2);
+        for packet in [
+            ipv6_from_pod(1, 2, payload),
+            ipv6_from_pod(1, 1, payload),
+            partial.clone(),
+            partial_tcp(),
+            encapsulated(&peer, &remote),
+            encapsulated(&peer, &from_pod([10, 244, 2, 2], [10, 244, 1, 2], payload)),
+        ] {
+            let (mut publisher, reader) = fib(1);
+            check(&mut publisher, &reader, &packet);
+        }
+    }
+}
+
+#[test]
+fn ipv6_cache_matches_stages_for_single_byte_changes() {
+    // Each bit, a hop limit of 1, and UDP changed to TCP or to each extension header.
+    let protocols = [6, 0, 43, 44, 60].map(|it| it ^ 0x11);
+    let flips = [
+        &[1, 2, 4, 8, 16, 32, 64, 128, 64 ^ 1, 63 ^ 1][..],
+        &protocols,
+    ]
+    .concat();
+    for_each_family(14, |_, reader, good| compare_variants(reader, good, &flips));
+}
+
+#[test]
+fn ipv6_cache_matches_stages_for_every_length() {
+    for (_publisher, reader) in [node(1, true), node_over_ipv6(1, true)] {
+        let mut state = WorkerState::new(64);
+        for payload in 0..1500 {
+            let mut packet = ipv6_from_pod(1, 2, payload);
+            packet.bytes.resize(packet.bytes.len() + payload % 3, 0);
+            let misses = compare(&reader, &mut state, &packet);
+            assert!(misses == 0 || !(1..1380).contains(&payload), "{payload}");
+        }
+    }
+}
+
+#[test]
+fn fib_change_invalidates_the_ipv6_cache() {
+    for_each_family(30, |publisher, reader, packet| {
+        let mut state = WorkerState::new(64);
+        compare(reader, &mut state, packet);
+        assert_eq!(compare(reader, &mut state, packet), 0);
+        change_next_hop(publisher);
+        assert!(compare(reader, &mut state, packet) > 0);
+    });
 }
 
 proptest! {
@@ -269,6 +354,22 @@ fn fib_change_invalidates_the_cache() {
     ));
 }
 
+/// The cache counts FIB changes in 16 bits, and skips 0.
+#[test]
+fn entries_do_not_return_when_the_generation_wraps() {
+    for changes in [65_535, 65_536] {
+        let (mut publisher, reader) = node(1, true);
+        let mut state = WorkerState::new(64);
+        let packet = from_pod([10, 244, 1, 2], [10, 244, 2, 2], 30);
+        compare(&reader, &mut state, &packet);
+        for _ in 0..changes {
+            change_next_hop(&mut publisher);
+            pod_pipeline(&reader.load(), &mut state, PORT, Tick(0));
+        }
+        assert_eq!(compare(&reader, &mut state, &packet), 1);
+    }
+}
+
 #[test]
 fn flows_of_rate_limited_pods_are_not_cached() {
     let (mut publisher, reader) = node(1, true);
@@ -281,6 +382,7 @@ fn flows_of_rate_limited_pods_are_not_cached() {
     let mut state = WorkerState::new(64);
     let packet = from_pod([10, 244, 1, 2], [10, 244, 2, 2], 30);
     assert_eq!(compare(&reader, &mut state, &packet), 2, "not kept");
+    assert_eq!(compare(&reader, &mut state, &ipv6_from_pod(1, 2, 30)), 2);
 }
 
 /// Builds a VXLAN packet that a pod has encapsulated itself. The inner packet has a partial

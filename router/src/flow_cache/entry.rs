@@ -1,4 +1,4 @@
-//! A flow cache entry, and the packet rewrite that it replays.
+//! The cache entry of an IPv4 flow, and the packet rewrite that it replays.
 
 use viaduct_encap::ethernet::HEADER_LEN as ETHERNET;
 use viaduct_encap::layout::ipv4::{self, HEADER_LEN as IPV4, VERSION_IHL};
@@ -8,7 +8,7 @@ use viaduct_encap::{checksum, is_valid_outer_checksum, patch_v4};
 use viaduct_fib::PortId;
 
 use super::key::{FlowCacheKey, read_at};
-use super::{ForwardingDecision, IngressSide};
+use super::{CacheEntry, ForwardingDecision, IngressSide};
 use crate::frame::Frame;
 
 /// The number of bytes that VXLAN encapsulation adds to an IP packet.
@@ -18,11 +18,11 @@ const TUNNEL_OVERHEAD: u16 = (TUNNEL - IP) as u16;
 /// The cached forwarding decision for one flow. Occupies two cache lines.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, align(128))]
-pub(super) struct FlowCacheEntry {
-    pub(super) key: FlowCacheKey,
+pub(crate) struct FlowCacheEntry {
+    key: FlowCacheKey,
     /// The generation (version number) that the flow cache had when this entry was created. The
     /// generation advances on every FIB change.
-    pub(super) generation: u32,
+    generation: u16,
     egress: u16,
     /// The route's MTU.
     mtu: u16,
@@ -37,34 +37,16 @@ pub(super) struct FlowCacheEntry {
     /// Offset of the transport checksum from the start of the IP header.
     checksum_offset: u8,
     /// Padding, so that `header` starts on the second cache line.
-    _padding: u16,
+    _padding: u32,
     header: [u8; TUNNEL],
 }
 
-impl Default for FlowCacheEntry {
-    fn default() -> Self {
-        Self {
-            key: FlowCacheKey::default(),
-            generation: 0,
-            egress: 0,
-            mtu: 0,
-            outer_sum: 0,
-            pseudo_header: 0,
-            header_len: 0,
-            checksum_offset: 0,
-            _padding: 0,
-            header: [0; TUNNEL],
-        }
-    }
-}
+impl CacheEntry for FlowCacheEntry {
+    type Key = FlowCacheKey;
 
-impl FlowCacheEntry {
-    /// Builds a flow cache entry from a forwarding decision and the rewritten packet. Returns
-    /// `None` if later packets of the flow cannot be rewritten in the same way by copying a stored
-    /// header.
-    pub(super) fn new<S: IngressSide>(
+    fn new<S: IngressSide>(
         key: FlowCacheKey,
-        generation: u32,
+        generation: u16,
         decision: ForwardingDecision,
         packet: &[u8],
     ) -> Option<Self> {
@@ -82,7 +64,7 @@ impl FlowCacheEntry {
         let outer_is_ipv4 = header_len == ETHERNET
             || (read_at(&header, ethernet::TYPE) == [8, 0, VERSION_IHL]
                 && outer.get(ipv4::PROTOCOL) == Some(&17));
-        if !decision.cacheable || !outer_is_ipv4 || ip.get(..2)? != [VERSION_IHL, key.tos()] {
+        if !outer_is_ipv4 || ip.get(..2)? != [VERSION_IHL, key.tos()] {
             return None;
         }
         // A truncated packet has no ports, so it does not represent its flow.
@@ -90,20 +72,12 @@ impl FlowCacheEntry {
         if ip.len() < usize::from(checksum_at).saturating_add(2) {
             return None;
         }
-        let variable =
-            u64::from(u16::from_be_bytes(read_at(&header, IP + ipv4::TOTAL_LEN))).wrapping_add(
-                u64::from(u16::from_be_bytes(read_at(&header, IP + ipv4::CHECKSUM))),
-            );
-        // Subtract both words in ones' complement, by adding their complements.
-        let outer_sum = checksum::sum(outer)
-            .wrapping_add(2 * 0xffff)
-            .wrapping_sub(variable);
         Some(Self {
             key,
             generation,
             egress: decision.egress.0,
             mtu: decision.mtu,
-            outer_sum: checksum::fold(outer_sum),
+            outer_sum: fixed_outer_sum(read_at(&header, IP)),
             pseudo_header: key.pseudo_header(),
             header_len: u8::try_from(header_len).ok()?,
             checksum_offset: checksum_at,
@@ -112,17 +86,13 @@ impl FlowCacheEntry {
         })
     }
 
-    /// Reads a word from each of the entry's cache lines, in order to prefetch them.
     #[inline(always)]
-    pub(super) fn touch(&self) -> (u32, u8) {
-        let [.., last] = self.header;
-        (self.generation, last)
+    fn matches(&self, key: &FlowCacheKey, generation: u16) -> bool {
+        self.generation == generation && self.key.equals(key)
     }
 
-    /// Rewrites a packet of this flow, and returns the ID of the egress interface. Returns `None`
-    /// and leaves the packet unchanged if the packet fails the length, TTL or checksum check.
     #[inline(always)]
-    pub(super) fn apply<S: IngressSide>(
+    fn apply<S: IngressSide>(
         &self,
         frame: &mut Frame<'_>,
         checksums_finished: &mut u64,
@@ -149,8 +119,9 @@ impl FlowCacheEntry {
         let start = frame.start().wrapping_add(ip_at).checked_sub(header_len)?;
         let packet = frame.set_bounds(start, header_len.wrapping_add(usize::from(length)))?;
         if header_len == TUNNEL {
-            let headers = packet.first_chunk_mut()?;
-            self.write_tunnel(headers, length);
+            let headers = packet.first_chunk_mut::<{ TUNNEL + IPV4 }>()?;
+            put(headers, 0, self.header);
+            patch_outer(headers, self.outer_sum, length);
             decrement_ttl::<TUNNEL, _>(headers);
         } else {
             let headers = packet.first_chunk_mut::<{ ETHERNET + IPV4 }>()?;
@@ -162,6 +133,15 @@ impl FlowCacheEntry {
             *checksums_finished = checksums_finished.wrapping_add(1);
         }
         Some(PortId(self.egress))
+    }
+}
+
+impl FlowCacheEntry {
+    /// Reads a word from each of the entry's cache lines, in order to prefetch them.
+    #[inline(always)]
+    pub(super) fn touch(&self) -> (u16, u8) {
+        let [.., last] = self.header;
+        (self.generation, last)
     }
 
     fn finish_checksum(&self, packet: &mut [u8]) {
@@ -177,20 +157,27 @@ impl FlowCacheEntry {
     fn partial_checksum(&self, ip_len: u16) -> u16 {
         fold(u32::from(self.pseudo_header).wrapping_add(u32::from(ip_len.wrapping_sub(ipv4::LEN))))
     }
+}
 
-    #[inline(always)]
-    fn write_tunnel(&self, to: &mut [u8; TUNNEL + IPV4], ip_len: u16) {
-        let total = ip_len.wrapping_add(TUNNEL_OVERHEAD);
-        let sum = !fold(u32::from(self.outer_sum).wrapping_add(u32::from(total)));
-        put(to, 0, self.header);
-        patch_v4(to, total, sum);
-    }
+/// Returns the sum of an outer IPv4 header, excluding its length and checksum.
+pub(super) fn fixed_outer_sum(mut header: [u8; IPV4]) -> u16 {
+    put(&mut header, ipv4::TOTAL_LEN, [0; 2]);
+    put(&mut header, ipv4::CHECKSUM, [0; 2]);
+    checksum::fold(checksum::sum(&header))
+}
+
+/// Writes the lengths and the checksum of an IPv4 tunnel, for an inner packet of `ip_len` bytes.
+#[inline(always)]
+pub(super) fn patch_outer<const N: usize>(headers: &mut [u8; N], fixed_sum: u16, ip_len: u16) {
+    let total = ip_len.wrapping_add(TUNNEL_OVERHEAD);
+    let sum = !fold(u32::from(fixed_sum).wrapping_add(u32::from(total)));
+    patch_v4(headers, total, sum);
 }
 
 /// Returns the offset at which the inner frame of a VXLAN packet ends. Returns `None` if a length
 /// or checksum in the outer headers is wrong.
 #[inline(always)]
-fn outer_end(packet: &[u8]) -> Option<usize> {
+pub(super) fn outer_end(packet: &[u8]) -> Option<usize> {
     let outer = packet.first_chunk::<VXLAN>()?;
     let total = u16::from_be_bytes(read_at(outer, IP + ipv4::TOTAL_LEN));
     let length = u16::from_be_bytes(read_at(outer, UDP + udp::LENGTH));
@@ -220,7 +207,7 @@ fn verify_outer_checksum(outer: &[u8; VXLAN], datagram: &[u8]) -> bool {
 
 /// Folds the sum of two 16-bit words, like [`checksum::fold`].
 #[inline(always)]
-fn fold(sum: u32) -> u16 {
+pub(super) fn fold(sum: u32) -> u16 {
     ((sum >> 16).wrapping_add(sum) & 0xffff) as u16
 }
 
@@ -228,7 +215,7 @@ fn fold(sum: u32) -> u16 {
 /// [`viaduct_encap::decrement_hop_limit`]. The TTL must be above 1. The TTL is the upper byte of
 /// its word, so the checksum is updated for a decrease of 0x100 (RFC 1624, equation 3).
 #[inline(always)]
-fn decrement_ttl<const IP: usize, const N: usize>(headers: &mut [u8; N]) {
+pub(super) fn decrement_ttl<const IP: usize, const N: usize>(headers: &mut [u8; N]) {
     let [ttl] = read_at(headers, IP.wrapping_add(ipv4::TTL));
     let sum = !u16::from_be_bytes(read_at(headers, IP.wrapping_add(ipv4::CHECKSUM)));
     let sum = !fold(u32::from(sum).wrapping_add(0xffff - 0x100));
@@ -238,7 +225,7 @@ fn decrement_ttl<const IP: usize, const N: usize>(headers: &mut [u8; N]) {
 
 /// Writes `bytes` at offset `at`. With constant arguments, the bounds check is optimized away.
 #[inline(always)]
-fn put<const N: usize, const M: usize>(to: &mut [u8; M], at: usize, bytes: [u8; N]) {
+pub(super) fn put<const N: usize, const M: usize>(to: &mut [u8; M], at: usize, bytes: [u8; N]) {
     if let Some(place) = to.get_mut(at..at.wrapping_add(N)) {
         place.copy_from_slice(&bytes);
     }

@@ -31,15 +31,15 @@ const HEADERS: usize = PORTS + 4;
 const PLAIN_IPV4: [u8; 3] = [8, 0, ipv4::VERSION_IHL];
 /// Mask for the four bytes that start at the IPv4 flags. It keeps MF, the fragment offset and the
 /// protocol, and clears DF and the TTL.
-const FRAGMENT_AND_PROTOCOL: u32 = 0x3fff_00ff;
+pub(super) const FRAGMENT_AND_PROTOCOL: u32 = 0x3fff_00ff;
 /// Offsets of the TCP and UDP checksums from the start of an IPv4 header without options.
 #[expect(clippy::cast_possible_truncation, reason = "36")]
 const TCP_CHECKSUM: u8 = (ipv4::HEADER_LEN + tcp::CHECKSUM) as u8;
 #[expect(clippy::cast_possible_truncation, reason = "26")]
 const UDP_CHECKSUM: u8 = (ipv4::HEADER_LEN + udp::CHECKSUM) as u8;
 /// Protocol numbers (IANA).
-const TCP: u8 = 6;
-const UDP: u8 = 17;
+pub(super) const TCP: u8 = 6;
+pub(super) const UDP: u8 = 17;
 
 /// A flow cache key, made of the header fields that determine how a packet is forwarded, in wire
 /// format. Only unfragmented TCP or UDP packets over IPv4 without options are cached. The key
@@ -53,7 +53,7 @@ const UDP: u8 = 17;
 ///  4     VXLAN header
 ///  5     outer source, UDP destination port, outer version and TOS; or the port of the pod
 /// ```
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct FlowCacheKey([u64; 6]);
 
 impl FlowCacheKey {
@@ -99,11 +99,9 @@ impl FlowCacheKey {
         ])
     }
 
-    /// Compares two keys with a single branch and no function call.
     #[inline(always)]
     pub(super) fn equals(&self, other: &Self) -> bool {
-        let words = self.0.iter().zip(&other.0);
-        words.fold(0, |differences, (a, b)| differences | a ^ b) == 0
+        words_equal(&self.0, &other.0)
     }
 
     /// Returns the offset of the transport checksum from the start of the IP header. Returns `None`
@@ -143,6 +141,13 @@ impl FlowCacheKey {
     }
 }
 
+/// Compares two keys with a single branch and no function call.
+#[inline(always)]
+pub(super) fn words_equal<const N: usize>(one: &[u64; N], other: &[u64; N]) -> bool {
+    let words = one.iter().zip(other);
+    words.fold(0, |differences, (a, b)| differences | a ^ b) == 0
+}
+
 /// Returns the hash of a frame's flow. `None` if the frame is too short.
 #[inline(always)]
 pub(super) fn hash_frame<S: IngressSide>(packet: &[u8], seeds: [u64; 2]) -> Option<u32> {
@@ -155,7 +160,7 @@ pub(super) fn hash_frame<S: IngressSide>(packet: &[u8], seeds: [u64; 2]) -> Opti
     let ports = u32::from_ne_bytes(read_at(inner, PORTS));
     Some(hash(
         u64::from_ne_bytes(read_at(inner, IP + ipv4::SOURCE)),
-        ports,
+        ports.into(),
         seeds,
     ))
 }
@@ -163,9 +168,9 @@ pub(super) fn hash_frame<S: IngressSide>(packet: &[u8], seeds: [u64; 2]) -> Opti
 /// Hashes a flow's addresses and ports with secret seeds. The rest of the key is not hashed,
 /// because it rarely differs between packets with the same addresses and ports.
 #[inline(always)]
-fn hash(addresses: u64, ports: u32, seeds: [u64; 2]) -> u32 {
+pub(super) fn hash(addresses: u64, ports: u64, seeds: [u64; 2]) -> u32 {
     let [a, b] = seeds;
-    let product = u128::from(addresses ^ a).wrapping_mul(u128::from(u64::from(ports) ^ b));
+    let product = u128::from(addresses ^ a).wrapping_mul(u128::from(ports ^ b));
     #[expect(clippy::cast_possible_truncation, reason = "a part of both halves")]
     {
         (product as u64 ^ (product >> 64) as u64) as u32

@@ -1,11 +1,14 @@
 //! A per-worker, set-associative cache of forwarding decisions.
 //!
-//! A *plain* packet is TCP or UDP over IPv4, with no options and not a fragment. For such a packet,
-//! the stages of [`forward`](crate::forward) depend only on the fields in its [`FlowCacheKey`].
+//! A *plain* packet is TCP or UDP, with no IP options or extension headers, and not a fragment. For
+//! such a packet, the stages of [`forward`](crate::forward) depend only on the fields in its key.
 //! The cache stores their result, an egress port and a header, so one lookup replaces them all.
 //!
 //! Lengths, checksums and the TTL are still checked for each packet. A packet that fails a check,
 //! or is not plain, runs through the stages, which produce the verdict.
+//!
+//! Flows that use only IPv4 have small entries, which are prefetched. Flows with IPv6 inside or
+//! outside the tunnel have a second cache with larger entries.
 //!
 //! Any FIB change invalidates the whole cache.
 #![allow(
@@ -21,6 +24,8 @@
 )]
 
 mod entry;
+mod ipv6_entry;
+mod ipv6_key;
 mod key;
 
 use std::hash::{BuildHasher, RandomState};
@@ -28,7 +33,9 @@ use std::hint::black_box;
 
 use viaduct_fib::PortId;
 
-use self::entry::FlowCacheEntry;
+pub(crate) use self::entry::FlowCacheEntry;
+pub(crate) use self::ipv6_entry::Ipv6FlowEntry;
+pub(crate) use self::ipv6_key::{Ipv6FlowKey, has_ipv6, is_ipv6};
 pub(crate) use self::key::FlowCacheKey;
 use crate::frame::Frame;
 
@@ -73,6 +80,13 @@ pub(crate) struct FlowLookup {
     index: u32,
 }
 
+impl FlowLookup {
+    /// Returns whether an entry has the flow's tag.
+    pub(crate) const fn has_candidate(self) -> bool {
+        self.index != NO_ENTRY
+    }
+}
+
 impl Default for FlowLookup {
     fn default() -> Self {
         Self {
@@ -92,9 +106,20 @@ struct CacheSet {
     tags: [u8; WAYS],
     /// The generation (version number) that the flow cache had when this set's `used` count was
     /// written. In any other generation, that count is invalid.
-    generation: u32,
+    generation: u16,
     /// The number of entries in this cache set that are in use.
-    used: u32,
+    used: u16,
+    /// The index just past this set's entries, or 0 if the set has none yet.
+    end: u32,
+}
+
+impl CacheSet {
+    /// Returns the index of the entry at position `way`. It is out of range if the set has none.
+    #[inline(always)]
+    #[expect(clippy::cast_possible_truncation, reason = "8")]
+    const fn entry(&self, way: u32) -> u32 {
+        self.end.wrapping_sub(WAYS as u32).wrapping_add(way)
+    }
 }
 
 /// The decision that the forwarding pipeline has made for a packet that will be transmitted.
@@ -109,12 +134,49 @@ pub(crate) struct ForwardingDecision {
     pub(crate) cacheable: bool,
 }
 
+/// The cached forwarding decision for one flow.
+pub(crate) trait CacheEntry: Copy {
+    /// The header fields on which the decision depends.
+    type Key: Copy;
+
+    /// Builds a flow cache entry from a forwarding decision and the rewritten packet. Returns
+    /// `None` if later packets of the flow cannot be rewritten in the same way by copying a stored
+    /// header.
+    fn new<S: IngressSide>(
+        key: Self::Key,
+        generation: u16,
+        decision: ForwardingDecision,
+        packet: &[u8],
+    ) -> Option<Self>;
+
+    /// Returns whether the entry was created for `key`, in the cache's `generation`.
+    fn matches(&self, key: &Self::Key, generation: u16) -> bool;
+
+    /// Rewrites a packet of this flow, and returns the ID of the egress interface. Returns `None`
+    /// and leaves the packet unchanged if the packet fails the length, TTL or checksum check.
+    fn apply<S: IngressSide>(
+        &self,
+        frame: &mut Frame<'_>,
+        checksums_finished: &mut u64,
+    ) -> Option<PortId>;
+}
+
+/// The capacity of the IPv4 cache, divided by that of the IPv6 cache.
+pub(crate) const IPV4_FLOWS_PER_IPV6_FLOW: usize = 8;
+
+/// Returns the size in bytes of a worker's two caches, with room for `flows` IPv4 flows.
+pub(crate) const fn cache_bytes(flows: usize) -> usize {
+    const IPV6_SHARE: usize = size_of::<Ipv6FlowEntry>() / IPV4_FLOWS_PER_IPV6_FLOW;
+    flows.saturating_mul(const { size_of::<FlowCacheEntry>() + IPV6_SHARE })
+}
+
 /// One worker's flow cache. The default value has no capacity and caches nothing.
-#[derive(Debug, Default)]
-pub(crate) struct FlowCache {
+#[derive(Debug)]
+pub(crate) struct FlowCache<E> {
     sets: Box<[CacheSet]>,
-    /// The cache entries of all sets, with [`WAYS`] entries per set.
-    entries: Box<[FlowCacheEntry]>,
+    /// The entries, [`WAYS`] per set. A set appends its entries when it gets its first flow, so
+    /// unused capacity occupies no memory.
+    entries: Vec<E>,
     /// Random hash seeds, so that an attacker cannot craft flows that all hash to the same cache
     /// set.
     seeds: [u64; 2],
@@ -122,24 +184,93 @@ pub(crate) struct FlowCache {
     epoch: u64,
     /// The cache generation, which is incremented on every FIB change. Entries from other
     /// generations count as free.
-    generation: u32,
+    generation: u16,
     /// A round-robin counter that selects which entry to evict from a full cache set.
-    next_victim: usize,
+    next_victim: u16,
     /// The number of sets minus one.
     mask: u32,
 }
 
-impl FlowCache {
+impl<E: CacheEntry> Default for FlowCache<E> {
+    fn default() -> Self {
+        Self::new(0)
+    }
+}
+
+impl FlowCache<FlowCacheEntry> {
+    /// Looks up a packet's flow by hash and prefetches its entry. Prefetching lets the CPU cache
+    /// misses for a batch of packets overlap.
+    #[inline(always)]
+    pub(crate) fn look_up<S: IngressSide>(&self, packet: &[u8]) -> FlowLookup {
+        // A packet that is too short has no key, so it misses whatever its hash.
+        let hash = key::hash_frame::<S>(packet, self.seeds).unwrap_or(0);
+        let set = set_bits(hash) & self.mask;
+        let set = self.sets.get(set as usize);
+        let index = set.and_then(|set| Some(set.entry(first_match(set.tags, tag(hash))?)));
+        let index = index.unwrap_or(NO_ENTRY);
+        if let Some(entry) = self.entries.get(index as usize) {
+            // The result is unused, so the CPU continues while the cache lines load.
+            black_box(entry.touch());
+        }
+        FlowLookup { hash, index }
+    }
+
+    /// Applies the cached forwarding decision to a packet, and returns the port ID of the egress
+    /// interface. Returns `None` and leaves the packet unchanged if the flow is not cached, or if
+    /// the packet needs full, uncached processing.
+    #[inline(always)]
+    pub(crate) fn apply_cached<S: IngressSide>(
+        &self,
+        lookup: FlowLookup,
+        frame: &mut Frame<'_>,
+        ingress: PortId,
+        checksums_finished: &mut u64,
+    ) -> Option<PortId> {
+        let key = FlowCacheKey::read::<S>(frame.packet(), ingress)?;
+        let entry = self.entries.get(lookup.index as usize)?;
+        if !entry.matches(&key, self.generation) {
+            return None;
+        }
+        entry.apply::<S>(frame, checksums_finished)
+    }
+
+    /// Returns the packet's flow cache key, for a later call to [`learn`](Self::learn). Returns
+    /// `None` if the cache is disabled or no key can be extracted from the packet.
+    pub(crate) fn key<S: IngressSide>(
+        &self,
+        packet: &[u8],
+        ingress: PortId,
+    ) -> Option<FlowCacheKey> {
+        if self.sets.is_empty() {
+            return None;
+        }
+        FlowCacheKey::read::<S>(packet, ingress)
+    }
+}
+
+impl FlowCache<Ipv6FlowEntry> {
+    /// Hashes a key, for [`search_and_apply`](Self::search_and_apply) and [`learn`](Self::learn).
+    #[inline(always)]
+    pub(crate) fn look_up(&self, key: &Ipv6FlowKey) -> FlowLookup {
+        FlowLookup {
+            hash: key.hash(self.seeds),
+            index: NO_ENTRY,
+        }
+    }
+}
+
+impl<E: CacheEntry> FlowCache<E> {
     /// Creates a cache for `flows` entries, rounded up to a power of two. Zero disables caching.
     pub(crate) fn new(flows: usize) -> Self {
-        if flows == 0 {
-            return Self::default();
-        }
-        let sets = flows.div_ceil(WAYS).next_power_of_two();
+        let sets = if flows == 0 {
+            0
+        } else {
+            flows.div_ceil(WAYS).next_power_of_two()
+        };
         let random = RandomState::new();
         Self {
             sets: vec![CacheSet::default(); sets].into(),
-            entries: vec![FlowCacheEntry::default(); sets.saturating_mul(WAYS)].into(),
+            entries: Vec::with_capacity(sets.saturating_mul(WAYS)),
             seeds: [0, 1].map(|n: u64| random.hash_one(n)),
             epoch: u64::MAX,
             generation: 0,
@@ -163,85 +294,25 @@ impl FlowCache {
         self.generation = self.generation.wrapping_add(1);
         if self.generation == 0 {
             // The generation wrapped around. Clear everything so that old entries cannot match.
-            self.entries.fill(FlowCacheEntry::default());
+            self.entries.clear();
             self.sets.fill(CacheSet::default());
             self.generation = 1;
         }
     }
 
-    /// Looks up a packet's flow by hash and prefetches its entry. Prefetching lets the CPU cache
-    /// misses for a batch of packets overlap.
+    /// Searches all entries that have the flow's tag (one byte of its hash) for `key`, and applies
+    /// the matching entry.
     #[inline(always)]
-    pub(crate) fn look_up<S: IngressSide>(&self, packet: &[u8]) -> FlowLookup {
-        // A packet that is too short has no key, so it misses whatever its hash.
-        let hash = key::hash_frame::<S>(packet, self.seeds).unwrap_or(0);
-        let set = set_bits(hash) & self.mask;
-        let tags = self.sets.get(set as usize).map(|set| set.tags);
-        let Some(way) = tags.and_then(|tags| first_match(tags, tag(hash))) else {
-            let index = NO_ENTRY;
-            return FlowLookup { hash, index };
-        };
-        let index = set.wrapping_mul(8).wrapping_add(way);
-        if let Some(entry) = self.entries.get(index as usize) {
-            // The result is unused, so the CPU continues while the cache lines load.
-            black_box(entry.touch());
-        }
-        FlowLookup { hash, index }
-    }
-
-    /// Applies the cached forwarding decision to a packet, and returns the port ID of the egress
-    /// interface. Returns `None` and leaves the packet unchanged if the flow is not cached, or if
-    /// the packet needs full, uncached processing.
-    #[inline(always)]
-    pub(crate) fn apply_cached<S: IngressSide>(
+    pub(crate) fn search_and_apply<S: IngressSide>(
         &self,
         lookup: FlowLookup,
-        frame: &mut Frame<'_>,
-        ingress: PortId,
-        checksums_finished: &mut u64,
-    ) -> Option<PortId> {
-        let key = FlowCacheKey::read::<S>(frame.packet(), ingress)?;
-        let entry = self.entries.get(lookup.index as usize)?;
-        if !self.is_hit(entry, &key) {
-            return None;
-        }
-        entry.apply::<S>(frame, checksums_finished)
-    }
-
-    /// Handles the case in which several entries of a cache set have the same tag (one byte of the
-    /// flow hash). Searches those entries for `key`, and applies the matching entry as
-    /// [`apply_cached`](Self::apply_cached) does.
-    pub(crate) fn apply_colliding<S: IngressSide>(
-        &self,
-        lookup: FlowLookup,
-        key: &FlowCacheKey,
+        key: &E::Key,
         frame: &mut Frame<'_>,
         checksums_finished: &mut u64,
     ) -> Option<PortId> {
-        // If no tag matched, there is no collision to resolve.
-        self.entries.get(lookup.index as usize)?;
         let (set, tag) = self.set_and_tag(lookup);
-        let way = self.find_way(set, tag, key)?;
-        let entry = self.entries.get(set.wrapping_mul(WAYS).wrapping_add(way))?;
+        let entry = self.find(set, tag, key)?;
         entry.apply::<S>(frame, checksums_finished)
-    }
-
-    #[inline(always)]
-    fn is_hit(&self, entry: &FlowCacheEntry, key: &FlowCacheKey) -> bool {
-        entry.generation == self.generation && entry.key.equals(key)
-    }
-
-    /// Returns the packet's flow cache key, for a later call to [`learn`](Self::learn). Returns
-    /// `None` if the cache is disabled or no key can be extracted from the packet.
-    pub(crate) fn key<S: IngressSide>(
-        &self,
-        packet: &[u8],
-        ingress: PortId,
-    ) -> Option<FlowCacheKey> {
-        if self.entries.is_empty() {
-            return None;
-        }
-        FlowCacheKey::read::<S>(packet, ingress)
     }
 
     /// Caches a forwarding decision, if it can be applied to later packets of the flow. `packet` is
@@ -249,36 +320,46 @@ impl FlowCache {
     pub(crate) fn learn<S: IngressSide>(
         &mut self,
         lookup: FlowLookup,
-        key: FlowCacheKey,
+        key: E::Key,
         decision: ForwardingDecision,
         packet: &[u8],
     ) {
-        let Some(entry) = FlowCacheEntry::new::<S>(key, self.generation, decision, packet) else {
+        if !decision.cacheable || self.sets.is_empty() {
+            return;
+        }
+        let Some(entry) = E::new::<S>(key, self.generation, decision, packet) else {
             return;
         };
         let (at, tag) = self.set_and_tag(lookup);
-        // Reuse the flow's entry if it has one, as when this packet failed a per-packet check.
-        let existing = self.find_way(at, tag, &key);
+        // The flow has an entry if this packet only failed a per-packet check.
+        if self.find(at, tag, &key).is_some() {
+            return;
+        }
         let Some(set) = self.sets.get_mut(at) else {
             return;
         };
         if set.generation != self.generation {
             (set.generation, set.used) = (self.generation, 0);
         }
-        let way = existing.unwrap_or_else(|| {
-            let used = set.used as usize;
-            if used < WAYS {
-                set.used = set.used.wrapping_add(1);
-                return used;
-            }
-            self.next_victim = self.next_victim.wrapping_add(1);
-            self.next_victim & (WAYS - 1)
-        });
+        if set.end == 0 {
+            // Never reallocates, because there is capacity for every set.
+            self.entries.extend(std::iter::repeat_n(entry, WAYS));
+            set.end = u32::try_from(self.entries.len()).unwrap_or(0);
+        }
+        let counter = if usize::from(set.used) < WAYS {
+            &mut set.used
+        } else {
+            &mut self.next_victim
+        };
+        let way = usize::from(*counter) & (WAYS - 1);
+        *counter = counter.wrapping_add(1);
         if let Some(to) = set.tags.get_mut(way) {
             *to = tag;
         }
-        let index = at.wrapping_mul(WAYS).wrapping_add(way);
-        if let Some(to) = self.entries.get_mut(index) {
+        if let Some(to) = self
+            .entries
+            .get_mut((set.entry(0) as usize).wrapping_add(way))
+        {
             *to = entry;
         }
     }
@@ -292,16 +373,17 @@ impl FlowCache {
         )
     }
 
-    /// Searches the cache set at index `at` for the entry with `key`. Returns the entry's way (its
-    /// position within the set), if there is such an entry.
-    fn find_way(&self, at: usize, tag: u8, key: &FlowCacheKey) -> Option<usize> {
-        let first = at.wrapping_mul(WAYS);
-        let mut same = match_tags(self.sets.get(at)?.tags, tag);
+    /// Searches the cache set at index `at` for the entry with `key`.
+    #[inline(always)]
+    fn find(&self, at: usize, tag: u8, key: &E::Key) -> Option<&E> {
+        let set = self.sets.get(at)?;
+        let mut same = match_tags(set.tags, tag);
         while same != 0 {
-            let way = (same.trailing_zeros() / 8) as usize;
-            let entry = self.entries.get(first.wrapping_add(way));
-            if entry.is_some_and(|entry| self.is_hit(entry, key)) {
-                return Some(way);
+            let entry = self
+                .entries
+                .get(set.entry(same.trailing_zeros() / 8) as usize)?;
+            if entry.matches(key, self.generation) {
+                return Some(entry);
             }
             same &= same.wrapping_sub(1);
         }

@@ -26,7 +26,10 @@ use viaduct_fib::{Fib, NetworkId, PortId};
 pub(crate) use self::originate::prepare_punt;
 pub use self::originate::{originate, prepare_fragments, reply_with_icmp_error};
 use crate::drop_reason::DropReason;
-use crate::flow_cache::{FlowCache, FlowLookup, FromPod, FromUnderlay, IngressSide};
+use crate::flow_cache::{
+    FlowCache, FlowCacheEntry, FlowLookup, ForwardingDecision, FromPod, FromUnderlay,
+    IPV4_FLOWS_PER_IPV6_FLOW, IngressSide, Ipv6FlowEntry, Ipv6FlowKey, has_ipv6, is_ipv6,
+};
 use crate::frame::Frame;
 use crate::rate_limit::BandwidthLimiter;
 use crate::tick::Tick;
@@ -44,20 +47,25 @@ pub struct WorkerState {
     /// The number of packets that missed the flow cache and therefore ran through the whole
     /// forwarding pipeline.
     pub cache_misses: u64,
-    flows: FlowCache,
+    flows: FlowCache<FlowCacheEntry>,
+    ipv6_flows: FlowCache<Ipv6FlowEntry>,
+    /// Whether an IPv4 packet has ever entered an IPv6 tunnel. Until then, pods' IPv4 packets need
+    /// no lookup in `ipv6_flows`.
+    has_ipv6_tunnel: bool,
     /// The pods' bandwidth limits, shared with the other workers.
     limiter: BandwidthLimiter,
 }
 
 impl WorkerState {
-    /// Creates a worker state whose flow cache holds `flows` flows, rounded up to a power of two.
-    /// Each cached flow takes 128 bytes. If `flows` is zero, the cache is disabled.
+    /// Creates a worker state that caches `flows` IPv4 flows, rounded up to a power of two, and an
+    /// eighth as many IPv6 flows. If `flows` is zero, the cache is disabled.
     ///
     /// The cache detects FIB changes by epoch, so use a state only with the FIBs of one
     /// [`FibReader`](viaduct_fib::FibReader).
     pub fn new(flows: usize) -> Self {
         Self {
             flows: FlowCache::new(flows),
+            ipv6_flows: FlowCache::new(flows.div_ceil(IPV4_FLOWS_PER_IPV6_FLOW)),
             ..Self::default()
         }
     }
@@ -175,6 +183,7 @@ impl<'a, S: IngressSide> Pipeline<'a, S> {
     #[inline(always)]
     fn new(fib: &'a Fib, state: &'a mut WorkerState, ingress: PortId, tick: Tick) -> Self {
         state.flows.set_epoch(fib.epoch());
+        state.ipv6_flows.set_epoch(fib.epoch());
         Self {
             fib,
             state,
@@ -199,42 +208,58 @@ impl<'a, S: IngressSide> Pipeline<'a, S> {
         let flows = &self.state.flows;
         match flows.apply_cached::<S>(prefetched.0, frame, self.ingress, finished) {
             Some(egress) => Verdict::Send(egress),
-            None => self.run_stages(frame, prefetched.0),
+            None => self.forward_missed(frame, prefetched.0),
         }
     }
 
-    /// Runs all forwarding stages on a packet, and caches the result. This is used when the packet
-    /// missed the flow cache, or failed one of the cache's per-packet checks.
+    /// Forwards a packet that missed its prefetched entry, or failed one of that entry's checks.
     #[inline(never)]
-    fn run_stages(&mut self, frame: &mut Frame<'_>, lookup: FlowLookup) -> Verdict {
-        let (fib, ingress, tick) = (self.fib, self.ingress, self.tick);
+    fn forward_missed(&mut self, frame: &mut Frame<'_>, lookup: FlowLookup) -> Verdict {
         let state = &mut *self.state;
-        let key = state.flows.key::<S>(frame.packet(), ingress);
-        if let Some(key) = &key {
-            let finished = &mut state.checksums_finished;
-            let egress = state
-                .flows
-                .apply_colliding::<S>(lookup, key, frame, finished);
-            if let Some(egress) = egress {
+        let has_ipv6 = has_ipv6::<S>(frame.packet());
+        let mut ipv6_flow = None;
+        if (has_ipv6 || (!S::UNDERLAY && state.has_ipv6_tunnel))
+            && let Some(key) = Ipv6FlowKey::read::<S>(frame.packet(), self.ingress)
+        {
+            let (flows, finished) = (&state.ipv6_flows, &mut state.checksums_finished);
+            let lookup = flows.look_up(&key);
+            if let Some(egress) = flows.search_and_apply::<S>(lookup, &key, frame, finished) {
                 return Verdict::Send(egress);
             }
+            ipv6_flow = Some((lookup, key));
         }
-        state.cache_misses = state.cache_misses.wrapping_add(1);
-        let result = if S::UNDERLAY {
-            from_underlay::decide(fib, state, frame)
-        } else {
-            from_pod::decide(fib, state, frame, ingress, tick)
+        let (flows, finished) = (&state.flows, &mut state.checksums_finished);
+        let key = flows.key::<S>(frame.packet(), self.ingress);
+        if lookup.has_candidate()
+            && let Some(key) = &key
+            && let Some(egress) = flows.search_and_apply::<S>(lookup, key, frame, finished)
+        {
+            return Verdict::Send(egress);
+        }
+        let decision = match self.run_stages(frame) {
+            Ok(decision) => decision,
+            Err(verdict) => return verdict,
         };
-        match result {
-            Ok(decision) => {
-                if let Some(key) = key {
-                    state
-                        .flows
-                        .learn::<S>(lookup, key, decision, frame.packet());
-                }
-                Verdict::Send(decision.egress)
+        let (state, packet) = (&mut *self.state, frame.packet());
+        if has_ipv6 || is_ipv6(packet) {
+            state.has_ipv6_tunnel |= !has_ipv6;
+            if let Some((lookup, key)) = ipv6_flow {
+                state.ipv6_flows.learn::<S>(lookup, key, decision, packet);
             }
-            Err(verdict) => verdict,
+        } else if let Some(key) = key {
+            state.flows.learn::<S>(lookup, key, decision, packet);
+        }
+        Verdict::Send(decision.egress)
+    }
+
+    /// Runs all forwarding stages on a packet.
+    #[inline(always)]
+    fn run_stages(&mut self, frame: &mut Frame<'_>) -> StageResult<ForwardingDecision> {
+        self.state.cache_misses = self.state.cache_misses.wrapping_add(1);
+        if S::UNDERLAY {
+            from_underlay::decide(self.fib, self.state, frame)
+        } else {
+            from_pod::decide(self.fib, self.state, frame, self.ingress, self.tick)
         }
     }
 }
