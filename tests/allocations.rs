@@ -139,7 +139,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         (AttachHook::Xdp, TcRole::Disabled)
     };
     let options = RouterOptions {
-        af_xdp_pods: false,
+        preallocate: false,
         clsact: false,
         flows: true,
         native_routing: false,

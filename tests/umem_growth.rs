@@ -1,5 +1,8 @@
 //! Tests that workers allocate their AF_XDP buffers only when an interface needs them.
 
+use std::thread::sleep;
+use std::time::Duration;
+
 use viaduct_api::ports::PortState;
 
 use crate::common::{AgentSetup, NodePair, Pod, TestAgent, TestAttachMode, wait_for};
@@ -15,7 +18,7 @@ fn cluster(slow_path: &str) -> (NodePair, Pod) {
         slow_path,
         ..AgentSetup::default()
     });
-    let pod = pair.bed.pod(&pair.nodes[0], "limited", 3);
+    let pod = pair.bed.pod_with_queues(&pair.nodes[0], "limited", 3, 2);
     (pair, pod)
 }
 
@@ -33,12 +36,14 @@ fn add_limited(agent: &TestAgent, pod: &Pod) -> (bool, String) {
     ))
 }
 
-/// Waits until every worker has forwarded packets from the underlay to `pod`.
+/// Waits until every worker has forwarded packets between the underlay and `pod`.
 fn await_upcalls(pair: &NodePair, pod: &Pod) {
     let agent = &pair.agents[0];
     let before = agent.status().workers;
     wait_for("packets through every upcall veth", || {
-        pair.pods[1].udp_flows(pod, &pod.v4(), 32, 2);
+        for (from, to) in [(&pair.pods[1], pod), (pod, &pair.pods[1])] {
+            assert_eq!(from.udp_flows(to, &to.v4(), 32, 2).received, 64);
+        }
         let mut workers = agent.status().workers.into_iter().zip(&before);
         workers.all(|(now, before)| now.rx_packets > before.rx_packets + 10)
     });
@@ -47,7 +52,7 @@ fn await_upcalls(pair: &NodePair, pod: &Pod) {
 }
 
 #[test]
-fn the_first_af_xdp_pod_grows_the_buffers_under_traffic() {
+fn the_first_af_xdp_pod_grows_the_buffers_and_connections_survive() {
     let (pair, limited) = cluster("");
     let ([agent, _], [web, far]) = (&pair.agents, &pair.pods);
     assert_eq!(have_grown(agent), [false; 2]);
@@ -65,12 +70,14 @@ fn the_first_af_xdp_pod_grows_the_buffers_under_traffic() {
 }
 
 #[test]
-fn a_worker_that_stalls_during_the_growth_catches_up() {
+fn no_worker_grows_while_one_is_unresponsive() {
     let (pair, limited) = cluster("");
     let agent = &pair.agents[0];
     let stalled = agent.stall_thread("worker-1");
+    // A worker counts as unresponsive after 2 seconds.
+    sleep(Duration::from_millis(2100));
     add_limited(agent, &limited);
-    assert!(!have_grown(agent)[1]);
+    assert_eq!(have_grown(agent), [false; 2]);
     drop(stalled);
     wait_for("the pod to be attached", || {
         add_limited(agent, &limited).0 && agent.port(&limited.interface).state == PortState::Up
@@ -81,7 +88,9 @@ fn a_worker_that_stalls_during_the_growth_catches_up() {
 
 /// Without the kernel fallback, replacing the buffers would drop packets.
 #[test]
-fn an_agent_that_fails_closed_starts_with_all_buffers() {
-    let (pair, _) = cluster("on_exit = \"fail-closed\"");
-    assert_eq!(have_grown(&pair.agents[0]), [true; 2]);
+fn an_agent_without_the_fallback_starts_with_all_buffers() {
+    for setting in ["on_exit = \"fail-closed\"", "enabled = false"] {
+        let (pair, _) = cluster(setting);
+        assert_eq!(have_grown(&pair.agents[0]), [true; 2], "{setting}");
+    }
 }

@@ -51,7 +51,11 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
         fail_closed: config.slow_path.on_exit == OnExit::FailClosed,
         pins: config.runtime.pin_directory(&config.node.name),
         underlay: hook(config.underlay.hook),
-        af_xdp_pods: needs_xdp_sockets(config, false) || ports(config).iter().any(|it| it.sockets),
+        preallocate: needs_xdp_sockets(config, false)
+            || ports(config).iter().any(|it| it.sockets)
+            // Pods without the kernel fallback would lose packets while the buffers are replaced.
+            || !config.slow_path.enabled
+            || config.networks.len() > 1,
         tc: tc_role(config),
         clsact: config.hooks.tc == viaduct_config::TcAttachMode::Clsact,
         flows: config.flows.enabled,

@@ -181,7 +181,7 @@ mod tests {
         RouterOptions {
             underlay: viaduct_router::AttachHook::Xdp,
             tc: viaduct_router::TcRole::Disabled,
-            af_xdp_pods: true,
+            preallocate: true,
             clsact: false,
             flows: true,
             native_routing: false,

@@ -40,6 +40,7 @@ use crate::bpf::{
 };
 use crate::counters::{PortTotals, WorkerCounters, worker_totals};
 use crate::error::{RouterError, describe_os_error};
+use crate::flow_cache::cache_bytes;
 use crate::frame::FRAME_SIZE;
 use crate::rate_limit::BandwidthLimiter;
 use crate::tun::Tun;
@@ -48,8 +49,6 @@ use crate::worker::drop_samples::DropSampleQueue;
 use crate::worker::{Mailbox, WorkerParts, WorkerShared, mailboxes};
 use crate::xsk::{UPCALL_FRAMES, frames_per_worker};
 
-/// Size of one flow cache entry, in bytes.
-const FLOW_BYTES: u64 = 128;
 /// The bytes of kernel memory that each bound queue needs for every UMEM frame
 /// (`struct xdp_buff_xsk`, Linux `include/net/xsk_buff_pool.h`).
 const QUEUE_BYTES_PER_FRAME: u64 = 128;
@@ -76,7 +75,7 @@ pub struct RouterOptions {
     pub gather: Duration,
     /// Maximum number of pod interfaces attached at once.
     pub max_ports: usize,
-    /// Capacity of each worker's flow cache, in entries of 128 bytes. Zero disables the cache.
+    /// Capacity of each worker's flow cache, in IPv4 flows. Zero disables the cache.
     pub flow_cache: usize,
     /// How long a worker can go without a heartbeat before the eBPF programs treat it as dead.
     pub heartbeat_timeout: Duration,
@@ -91,8 +90,8 @@ pub struct RouterOptions {
     pub pins: PathBuf,
     /// The hook at which the underlay is attached.
     pub underlay: AttachHook,
-    /// Whether pods are expected to use AF_XDP. Otherwise their buffers are allocated on demand.
-    pub af_xdp_pods: bool,
+    /// Whether to allocate the AF_XDP buffers at startup, even if they could wait for a pod.
+    pub preallocate: bool,
     /// Selects whether tc programs are used, and whether they forward packets themselves or only
     /// redirect packets to the workers.
     pub tc: TcRole,
@@ -135,15 +134,6 @@ impl RouterOptions {
         check_cpus(self.cpus.as_deref().unwrap_or_default())
     }
 
-    /// Returns whether the workers need full-sized UMEMs from the start. Growing them later relies
-    /// on the fast path and the kernel fallback to forward in the meantime.
-    fn needs_full_umems(&self) -> bool {
-        self.af_xdp_pods
-            || self.underlay == AttachHook::Xdp
-            || self.tc != TcRole::FastPath
-            || self.fail_closed
-    }
-
     /// Returns the full size of one worker's UMEM in bytes. It counts as locked memory.
     pub fn frame_bytes(&self) -> u64 {
         (frames_per_worker(self.max_ports) as u64).saturating_mul(FRAME_SIZE.into())
@@ -154,7 +144,7 @@ impl RouterOptions {
     /// per-queue state.
     pub fn memory(&self, pods: usize) -> u64 {
         let workers = self.workers as u64;
-        let flows = (self.flow_cache as u64).saturating_mul(FLOW_BYTES);
+        let flows = cache_bytes(self.flow_cache) as u64;
         let own = workers.saturating_mul(self.frame_bytes().saturating_add(flows));
         // One anchor socket per worker, one queue per pod, and one underlay queue.
         let queues = workers.saturating_add(pods as u64).saturating_add(1);
@@ -202,8 +192,12 @@ impl Router {
     ///
     /// # Errors
     /// Names the step that failed. Everything created until then is released.
-    pub fn start(options: RouterOptions, readers: &FibReaderFactory) -> Result<Self, RouterError> {
+    pub fn start(
+        mut options: RouterOptions,
+        readers: &FibReaderFactory,
+    ) -> Result<Self, RouterError> {
         options.check()?;
+        options.preallocate |= !options.can_defer_buffers();
         // Two extra port IDs, for the underlay and the upcall veth.
         let ports = options.max_ports + 2;
         let slots = u32::try_from(ports)
@@ -268,7 +262,7 @@ impl Router {
 
     fn start_worker(&self, index: usize, readers: &FibReaderFactory) -> io::Result<WorkerHandle> {
         let ports = self.ports.len();
-        let frames = if self.options.needs_full_umems() {
+        let frames = if self.options.preallocate {
             frames_per_worker(self.options.max_ports)
         } else {
             UPCALL_FRAMES

@@ -6,13 +6,15 @@
 
 use std::io;
 
+use nix::sys::resource::{Resource, getrlimit};
+
 use super::upcall_setup::on_own_thread;
-use super::{Router, WorkerHandle};
+use super::{AttachHook, Router, RouterOptions, TcRole, WorkerHandle};
 use crate::error::{RouterError, describe_os_error};
 use crate::frame::FRAME_SIZE;
 use crate::tun::Tun;
 use crate::upcall::UpcallNamespace;
-use crate::xsk::{FrameArena, FrameId, frames_per_worker};
+use crate::xsk::{FrameArena, FrameId, UPCALL_FRAMES, frames_per_worker};
 
 /// The ring size of the AF_XDP socket that owns a worker's UMEM. That socket receives no traffic.
 const ANCHOR_RING: u32 = 64;
@@ -31,6 +33,22 @@ pub(super) fn anchored_arena(
     Ok((area, frames))
 }
 
+impl RouterOptions {
+    /// Returns whether the workers can start with small UMEMs. While those are replaced, the fast
+    /// path and the kernel fallback must forward, and both UMEMs count as locked memory.
+    pub(super) fn can_defer_buffers(&self) -> bool {
+        let full = self.frame_bytes();
+        let both = full + UPCALL_FRAMES as u64 * u64::from(FRAME_SIZE);
+        // A limit below `full` is of no concern: the agent then runs only with CAP_IPC_LOCK.
+        let is_tight = getrlimit(Resource::RLIMIT_MEMLOCK)
+            .is_ok_and(|(_, hard)| (full..both).contains(&(hard / self.workers as u64)));
+        self.underlay == AttachHook::Tc
+            && self.tc == TcRole::FastPath
+            && !self.fail_closed
+            && !is_tight
+    }
+}
+
 impl Router {
     /// Gives every worker a full-sized UMEM, unless it has one.
     ///
@@ -38,7 +56,7 @@ impl Router {
     /// Fails if a worker is not responding, or a UMEM or a veth cannot be created. All workers then
     /// keep their UMEMs.
     pub(super) fn grow_umems(&mut self) -> Result<(), RouterError> {
-        if self.options.needs_full_umems() || self.growth_anchor.is_some() {
+        if self.options.preallocate || self.growth_anchor.is_some() {
             return Ok(());
         }
         self.workers

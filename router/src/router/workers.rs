@@ -11,8 +11,7 @@ use viaduct_fib::PortId;
 use crate::bpf::WorkerHeartbeat;
 use crate::error::RouterError;
 use crate::sys;
-use crate::worker::PortQueues;
-use crate::worker::{Worker, WorkerParts, WorkerReply, WorkerRequest, WorkerShared};
+use crate::worker::{PortQueues, Worker, WorkerParts, WorkerReply, WorkerRequest, WorkerShared};
 use crate::xsk::{FrameArena, FrameId, Umem};
 
 /// How long to wait for a worker to reply.
@@ -188,20 +187,23 @@ impl WorkerHandle {
     }
 
     /// Gives the worker the socket of its upcall veth, and the socket's UMEM if that is a new one.
-    /// A stalled worker is no error: it gets no packets, and handles the request when it resumes.
+    /// A stalled worker is no error: it handles the request when it resumes.
     pub(super) fn set_upcall(
         &mut self,
         link: Box<PortQueues>,
-        arena: Option<(FrameArena, Vec<FrameId>)>,
+        umem: Option<(FrameArena, Vec<FrameId>)>,
     ) -> Result<(), RouterError> {
-        let request = match arena {
+        let request = match umem {
             Some((area, frames)) => {
                 self.umem = area.umem();
                 WorkerRequest::ReplaceUmem(link, area, frames)
             }
             None => WorkerRequest::Add(link),
         };
-        self.request(request).map(drop)
+        if !self.request(request)? && self.thread.is_finished() {
+            return Err(self.unreachable("its thread has exited"));
+        }
+        Ok(())
     }
 
     /// Gives an interface's AF_XDP queues to the worker, and waits for the worker to confirm.

@@ -390,7 +390,7 @@ mod tests {
     fn abandoned_packets_count_as_drops_on_their_ingress_port() {
         let (mut a, _b, all) = pair(4, 4);
         assert!(give(&mut a, 1, &[1]) && give(&mut a, 1, &[2]));
-        let counters = WorkerCounters::new(4, 0);
+        let counters = WorkerCounters::new(4);
         all[1].abandon(&counters);
         let pod = port_totals(std::iter::once(&counters), usize::from(POD.0));
         assert_eq!(pod.drops, [(DropReason::UnknownPort, 2)]);

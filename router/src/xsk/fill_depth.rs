@@ -17,8 +17,8 @@
 pub const MAX_DEPTH: u32 = 2048;
 /// Number of UMEM frames that are reserved for transmitting packets, and so kept out of fill rings.
 pub const TX_RESERVE: usize = 2048;
-/// The number of frames for a worker whose only socket is on its upcall veth. They fill the socket's
-/// RX, TX and completion rings.
+/// The number of frames for a worker whose only socket is on its upcall veth. They fill that
+/// socket's RX, TX and completion rings.
 pub const UPCALL_FRAMES: usize = 2 * MAX_DEPTH as usize + TX_RESERVE;
 /// The number of UMEM frames in each worker's loan pool. A receive queue borrows from this pool
 /// when it needs more frames than its guaranteed share.
