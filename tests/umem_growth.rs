@@ -39,14 +39,14 @@ fn add_limited(agent: &TestAgent, pod: &Pod) -> (bool, String) {
 /// Waits until every worker has forwarded packets between the underlay and `pod`.
 fn await_upcalls(pair: &NodePair, pod: &Pod) {
     let agent = &pair.agents[0];
-    let before = agent.status().workers;
-    wait_for("packets through every upcall veth", || {
-        for (from, to) in [(&pair.pods[1], pod), (pod, &pair.pods[1])] {
+    for (from, to) in [(&pair.pods[1], pod), (pod, &pair.pods[1])] {
+        let before = agent.status().workers;
+        wait_for("packets through every upcall veth", || {
             assert_eq!(from.udp_flows(to, &to.v4(), 32, 2).received, 64);
-        }
-        let mut workers = agent.status().workers.into_iter().zip(&before);
-        workers.all(|(now, before)| now.rx_packets > before.rx_packets + 10)
-    });
+            let mut workers = agent.status().workers.into_iter().zip(&before);
+            workers.all(|(now, before)| now.rx_packets > before.rx_packets + 10)
+        });
+    }
     pod.tcp(&pair.pods[1], &pair.pods[1].v4(), 1_000_000);
     agent.assert_no_frame_leaks();
 }
