@@ -434,3 +434,21 @@ impl Sleeper {
         }
     }
 }
+
+/// Allocates `len` zeroed values, whose pages become resident only when they are written. The
+/// allocator does not do that for types with a large alignment.
+pub(crate) fn zeroed_on_demand<T: zerocopy::FromZeros>(len: usize) -> Box<[T]> {
+    /// The largest page size of the supported architectures.
+    const PAGE: usize = 64 << 10;
+    let mut values: Box<[T]> = (0..len).map(|_| T::new_zeroed()).collect();
+    let size = size_of_val(&*values);
+    let start = values.as_mut_ptr().cast::<u8>();
+    let skipped = start.align_offset(PAGE);
+    let whole_pages = size.saturating_sub(skipped) & !(PAGE - 1);
+    if whole_pages > 0 {
+        // SAFETY: the range lies within `values`. Heap pages read as zeros after MADV_DONTNEED, so
+        // the contents stay the same whether or not the call succeeds.
+        unsafe { libc::madvise(start.add(skipped).cast(), whole_pages, libc::MADV_DONTNEED) };
+    }
+    values
+}

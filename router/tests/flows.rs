@@ -10,7 +10,7 @@ use viaduct_encap::checksum::{fold, pseudo_header, sum};
 use viaduct_fib::{
     FibPublisher, FibReader, FibUpdate, NetworkId, NextHop, NextHopState, PortId, TunnelId,
 };
-use viaduct_router::{Frame, Tick, Verdict, WorkerState, forward, pod_pipeline};
+use viaduct_router::{Frame, Tick, Verdict, WorkerState, forward};
 
 const ETHERNET: usize = 14;
 const OUTER: usize = 50;
@@ -352,22 +352,6 @@ fn fib_change_invalidates_the_cache() {
         run(&reader, &mut state, &packet).verdict,
         Verdict::Punt(_)
     ));
-}
-
-/// The cache counts FIB changes in 16 bits, and skips 0.
-#[test]
-fn entries_do_not_return_when_the_generation_wraps() {
-    for changes in [65_535, 65_536] {
-        let (mut publisher, reader) = node(1, true);
-        let mut state = WorkerState::new(64);
-        let packet = from_pod([10, 244, 1, 2], [10, 244, 2, 2], 30);
-        compare(&reader, &mut state, &packet);
-        for _ in 0..changes {
-            change_next_hop(&mut publisher);
-            pod_pipeline(&reader.load(), &mut state, PORT, Tick(0));
-        }
-        assert_eq!(compare(&reader, &mut state, &packet), 1);
-    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use viaduct_encap::layout::over_v4::{IP, PACKET as TUNNEL, UDP, VXLAN};
 use viaduct_encap::layout::{ethernet, udp};
 use viaduct_encap::{checksum, is_valid_outer_checksum, patch_v4};
 use viaduct_fib::PortId;
+use zerocopy::FromZeros;
 
 use super::key::{FlowCacheKey, read_at};
 use super::{CacheEntry, ForwardingDecision, IngressSide};
@@ -16,13 +17,13 @@ use crate::frame::Frame;
 const TUNNEL_OVERHEAD: u16 = (TUNNEL - IP) as u16;
 
 /// The cached forwarding decision for one flow. Occupies two cache lines.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, FromZeros)]
 #[repr(C, align(128))]
 pub(crate) struct FlowCacheEntry {
     key: FlowCacheKey,
     /// The generation (version number) that the flow cache had when this entry was created. The
     /// generation advances on every FIB change.
-    generation: u16,
+    generation: u32,
     egress: u16,
     /// The route's MTU.
     mtu: u16,
@@ -37,7 +38,7 @@ pub(crate) struct FlowCacheEntry {
     /// Offset of the transport checksum from the start of the IP header.
     checksum_offset: u8,
     /// Padding, so that `header` starts on the second cache line.
-    _padding: u32,
+    _padding: u16,
     header: [u8; TUNNEL],
 }
 
@@ -46,7 +47,7 @@ impl CacheEntry for FlowCacheEntry {
 
     fn new<S: IngressSide>(
         key: FlowCacheKey,
-        generation: u16,
+        generation: u32,
         decision: ForwardingDecision,
         packet: &[u8],
     ) -> Option<Self> {
@@ -87,7 +88,7 @@ impl CacheEntry for FlowCacheEntry {
     }
 
     #[inline(always)]
-    fn matches(&self, key: &FlowCacheKey, generation: u16) -> bool {
+    fn matches(&self, key: &FlowCacheKey, generation: u32) -> bool {
         self.generation == generation && self.key.equals(key)
     }
 
@@ -139,7 +140,7 @@ impl CacheEntry for FlowCacheEntry {
 impl FlowCacheEntry {
     /// Reads a word from each of the entry's cache lines, in order to prefetch them.
     #[inline(always)]
-    pub(super) fn touch(&self) -> (u16, u8) {
+    pub(super) fn touch(&self) -> (u32, u8) {
         let [.., last] = self.header;
         (self.generation, last)
     }

@@ -4,6 +4,7 @@ use viaduct_encap::ethernet::{HEADER_LEN as ETHERNET, IPV4, IPV6};
 use viaduct_encap::layout::{ipv4, ipv6, over_v4, over_v6, tcp, udp};
 use viaduct_encap::{IpPacket, checksum, is_valid_outer_checksum, patch_v6, write_checksum6};
 use viaduct_fib::PortId;
+use zerocopy::FromZeros;
 
 use super::entry::{decrement_ttl, fixed_outer_sum, fold, outer_end, patch_outer, put};
 use super::ipv6_key::{Ipv6FlowKey, is_ipv6};
@@ -12,12 +13,12 @@ use super::{CacheEntry, ForwardingDecision, IngressSide};
 use crate::frame::Frame;
 
 /// The cached forwarding decision for one flow. Occupies three cache lines.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, FromZeros)]
 #[repr(C, align(64))]
 pub(crate) struct Ipv6FlowEntry {
     key: Ipv6FlowKey,
     /// The generation that the cache had when this entry was created.
-    generation: u16,
+    generation: u32,
     egress: u16,
     mtu: u16,
     /// For an IPv4 tunnel, the sum of the outer header's constant fields.
@@ -39,7 +40,7 @@ impl CacheEntry for Ipv6FlowEntry {
 
     fn new<S: IngressSide>(
         key: Ipv6FlowKey,
-        generation: u16,
+        generation: u32,
         decision: ForwardingDecision,
         packet: &[u8],
     ) -> Option<Self> {
@@ -86,7 +87,7 @@ impl CacheEntry for Ipv6FlowEntry {
     }
 
     #[inline(always)]
-    fn matches(&self, key: &Ipv6FlowKey, generation: u16) -> bool {
+    fn matches(&self, key: &Ipv6FlowKey, generation: u32) -> bool {
         self.generation == generation && self.key.equals(key)
     }
 

@@ -3,6 +3,7 @@
 use viaduct_encap::ethernet::{HEADER_LEN as ETHERNET, IPV4, IPV6};
 use viaduct_encap::layout::{ethernet, ipv4, ipv6, over_v4, over_v6, udp};
 use viaduct_fib::PortId;
+use zerocopy::FromZeros;
 
 use super::IngressSide;
 use super::key::{FRAGMENT_AND_PROTOCOL, UDP, hash, read_at, words_equal};
@@ -17,7 +18,7 @@ use super::key::{FRAGMENT_AND_PROTOCOL, UDP, hash, read_at, words_equal};
 ///  8, 9   outer source
 ///  10     outer EtherType, version, traffic class or TOS, and UDP destination port
 /// ```
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, FromZeros)]
 pub(crate) struct Ipv6FlowKey([u64; 11]);
 
 /// Returns whether an Ethernet frame has the EtherType of IPv6.
@@ -76,6 +77,11 @@ impl Ipv6FlowKey {
         let [_, _, a, b, c, d, ports, ..] = self.0;
         let addresses = u64::from(hash(a, b, seeds)) << 32 | u64::from(hash(c, d, seeds));
         hash(addresses, ports, seeds)
+    }
+
+    /// Returns whether the inner packet is IPv6.
+    pub(crate) fn is_ipv6(&self) -> bool {
+        matches!(self.ip_start(), [0x60..0x70, _])
     }
 
     /// Returns the first two bytes of the inner IP header, which include the ECN field.

@@ -16,6 +16,7 @@ use viaduct_encap::checksum;
 use viaduct_encap::ethernet::HEADER_LEN;
 use viaduct_encap::layout::{ethernet, ipv4, over_v4, tcp, udp};
 use viaduct_fib::PortId;
+use zerocopy::FromZeros;
 
 use super::IngressSide;
 
@@ -53,7 +54,7 @@ pub(super) const UDP: u8 = 17;
 ///  4     VXLAN header
 ///  5     outer source, UDP destination port, outer version and TOS; or the port of the pod
 /// ```
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, FromZeros)]
 pub(crate) struct FlowCacheKey([u64; 6]);
 
 impl FlowCacheKey {

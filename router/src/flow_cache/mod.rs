@@ -32,12 +32,14 @@ use std::hash::{BuildHasher, RandomState};
 use std::hint::black_box;
 
 use viaduct_fib::PortId;
+use zerocopy::FromZeros;
 
 pub(crate) use self::entry::FlowCacheEntry;
 pub(crate) use self::ipv6_entry::Ipv6FlowEntry;
 pub(crate) use self::ipv6_key::{Ipv6FlowKey, has_ipv6, is_ipv6};
 pub(crate) use self::key::FlowCacheKey;
 use crate::frame::Frame;
+use crate::sys;
 
 /// A marker type that indicates whether a batch of frames came from a pod or from the underlay
 /// interface. The forwarding code is monomorphized for each of these two sources.
@@ -106,20 +108,9 @@ struct CacheSet {
     tags: [u8; WAYS],
     /// The generation (version number) that the flow cache had when this set's `used` count was
     /// written. In any other generation, that count is invalid.
-    generation: u16,
+    generation: u32,
     /// The number of entries in this cache set that are in use.
-    used: u16,
-    /// The index just past this set's entries, or 0 if the set has none yet.
-    end: u32,
-}
-
-impl CacheSet {
-    /// Returns the index of the entry at position `way`. It is out of range if the set has none.
-    #[inline(always)]
-    #[expect(clippy::cast_possible_truncation, reason = "8")]
-    const fn entry(&self, way: u32) -> u32 {
-        self.end.wrapping_sub(WAYS as u32).wrapping_add(way)
-    }
+    used: u32,
 }
 
 /// The decision that the forwarding pipeline has made for a packet that will be transmitted.
@@ -135,7 +126,7 @@ pub(crate) struct ForwardingDecision {
 }
 
 /// The cached forwarding decision for one flow.
-pub(crate) trait CacheEntry: Copy {
+pub(crate) trait CacheEntry: Copy + FromZeros {
     /// The header fields on which the decision depends.
     type Key: Copy;
 
@@ -144,13 +135,13 @@ pub(crate) trait CacheEntry: Copy {
     /// header.
     fn new<S: IngressSide>(
         key: Self::Key,
-        generation: u16,
+        generation: u32,
         decision: ForwardingDecision,
         packet: &[u8],
     ) -> Option<Self>;
 
     /// Returns whether the entry was created for `key`, in the cache's `generation`.
-    fn matches(&self, key: &Self::Key, generation: u16) -> bool;
+    fn matches(&self, key: &Self::Key, generation: u32) -> bool;
 
     /// Rewrites a packet of this flow, and returns the ID of the egress interface. Returns `None`
     /// and leaves the packet unchanged if the packet fails the length, TTL or checksum check.
@@ -174,9 +165,8 @@ pub(crate) const fn cache_bytes(flows: usize) -> usize {
 #[derive(Debug)]
 pub(crate) struct FlowCache<E> {
     sets: Box<[CacheSet]>,
-    /// The entries, [`WAYS`] per set. A set appends its entries when it gets its first flow, so
-    /// unused capacity occupies no memory.
-    entries: Vec<E>,
+    /// The entries, [`WAYS`] per set. Pages that were never written occupy no memory.
+    entries: Box<[E]>,
     /// Random hash seeds, so that an attacker cannot craft flows that all hash to the same cache
     /// set.
     seeds: [u64; 2],
@@ -184,9 +174,9 @@ pub(crate) struct FlowCache<E> {
     epoch: u64,
     /// The cache generation, which is incremented on every FIB change. Entries from other
     /// generations count as free.
-    generation: u16,
+    generation: u32,
     /// A round-robin counter that selects which entry to evict from a full cache set.
-    next_victim: u16,
+    next_victim: u32,
     /// The number of sets minus one.
     mask: u32,
 }
@@ -205,9 +195,12 @@ impl FlowCache<FlowCacheEntry> {
         // A packet that is too short has no key, so it misses whatever its hash.
         let hash = key::hash_frame::<S>(packet, self.seeds).unwrap_or(0);
         let set = set_bits(hash) & self.mask;
-        let set = self.sets.get(set as usize);
-        let index = set.and_then(|set| Some(set.entry(first_match(set.tags, tag(hash))?)));
-        let index = index.unwrap_or(NO_ENTRY);
+        let tags = self.sets.get(set as usize).map(|set| set.tags);
+        let Some(way) = tags.and_then(|tags| first_match(tags, tag(hash))) else {
+            let index = NO_ENTRY;
+            return FlowLookup { hash, index };
+        };
+        let index = set.wrapping_mul(8).wrapping_add(way);
         if let Some(entry) = self.entries.get(index as usize) {
             // The result is unused, so the CPU continues while the cache lines load.
             black_box(entry.touch());
@@ -270,7 +263,7 @@ impl<E: CacheEntry> FlowCache<E> {
         let random = RandomState::new();
         Self {
             sets: vec![CacheSet::default(); sets].into(),
-            entries: Vec::with_capacity(sets.saturating_mul(WAYS)),
+            entries: sys::zeroed_on_demand(sets.saturating_mul(WAYS)),
             seeds: [0, 1].map(|n: u64| random.hash_one(n)),
             epoch: u64::MAX,
             generation: 0,
@@ -294,7 +287,7 @@ impl<E: CacheEntry> FlowCache<E> {
         self.generation = self.generation.wrapping_add(1);
         if self.generation == 0 {
             // The generation wrapped around. Clear everything so that old entries cannot match.
-            self.entries.clear();
+            self.entries.fill(E::new_zeroed());
             self.sets.fill(CacheSet::default());
             self.generation = 1;
         }
@@ -341,24 +334,19 @@ impl<E: CacheEntry> FlowCache<E> {
         if set.generation != self.generation {
             (set.generation, set.used) = (self.generation, 0);
         }
-        if set.end == 0 {
-            // Never reallocates, because there is capacity for every set.
-            self.entries.extend(std::iter::repeat_n(entry, WAYS));
-            set.end = u32::try_from(self.entries.len()).unwrap_or(0);
-        }
-        let counter = if usize::from(set.used) < WAYS {
+        let counter = if (set.used as usize) < WAYS {
             &mut set.used
         } else {
             &mut self.next_victim
         };
-        let way = usize::from(*counter) & (WAYS - 1);
+        let way = *counter as usize & (WAYS - 1);
         *counter = counter.wrapping_add(1);
         if let Some(to) = set.tags.get_mut(way) {
             *to = tag;
         }
         if let Some(to) = self
             .entries
-            .get_mut((set.entry(0) as usize).wrapping_add(way))
+            .get_mut(at.wrapping_mul(WAYS).wrapping_add(way))
         {
             *to = entry;
         }
@@ -379,9 +367,8 @@ impl<E: CacheEntry> FlowCache<E> {
         let set = self.sets.get(at)?;
         let mut same = match_tags(set.tags, tag);
         while same != 0 {
-            let entry = self
-                .entries
-                .get(set.entry(same.trailing_zeros() / 8) as usize)?;
+            let way = (same.trailing_zeros() / 8) as usize;
+            let entry = self.entries.get(at.wrapping_mul(WAYS).wrapping_add(way))?;
             if entry.matches(key, self.generation) {
                 return Some(entry);
             }

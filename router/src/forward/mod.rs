@@ -18,6 +18,7 @@ mod originate;
 mod parse;
 mod route;
 
+use std::convert::identity;
 use std::marker::PhantomData;
 
 use viaduct_encap::icmp::IcmpError;
@@ -49,7 +50,7 @@ pub struct WorkerState {
     pub cache_misses: u64,
     flows: FlowCache<FlowCacheEntry>,
     ipv6_flows: FlowCache<Ipv6FlowEntry>,
-    /// Whether an IPv4 packet has ever entered an IPv6 tunnel. Until then, pods' IPv4 packets need
+    /// Whether a packet has ever entered an IPv6 tunnel. Until then, pods' IPv4 packets need
     /// no lookup in `ipv6_flows`.
     has_ipv6_tunnel: bool,
     /// The pods' bandwidth limits, shared with the other workers.
@@ -215,52 +216,67 @@ impl<'a, S: IngressSide> Pipeline<'a, S> {
     /// Forwards a packet that missed its prefetched entry, or failed one of that entry's checks.
     #[inline(never)]
     fn forward_missed(&mut self, frame: &mut Frame<'_>, lookup: FlowLookup) -> Verdict {
-        let state = &mut *self.state;
-        let has_ipv6 = has_ipv6::<S>(frame.packet());
-        let mut ipv6_flow = None;
-        if (has_ipv6 || (!S::UNDERLAY && state.has_ipv6_tunnel))
-            && let Some(key) = Ipv6FlowKey::read::<S>(frame.packet(), self.ingress)
-        {
-            let (flows, finished) = (&state.ipv6_flows, &mut state.checksums_finished);
-            let lookup = flows.look_up(&key);
-            if let Some(egress) = flows.search_and_apply::<S>(lookup, &key, frame, finished) {
-                return Verdict::Send(egress);
-            }
-            ipv6_flow = Some((lookup, key));
+        if has_ipv6::<S>(frame.packet()) || (!S::UNDERLAY && self.state.has_ipv6_tunnel) {
+            return self.forward_ipv6(frame, lookup);
         }
+        self.run_stages(frame, lookup)
+            .map_or_else(identity, |it| Verdict::Send(it.egress))
+    }
+
+    /// Forwards a packet that has an IPv6 header, or may get one, with the IPv6 cache.
+    #[inline(never)]
+    fn forward_ipv6(&mut self, frame: &mut Frame<'_>, ipv4_lookup: FlowLookup) -> Verdict {
+        let (flows, finished) = (&self.state.ipv6_flows, &mut self.state.checksums_finished);
+        let key = Ipv6FlowKey::read::<S>(frame.packet(), self.ingress);
+        if let Some(key) = &key
+            && let Some(egress) =
+                flows.search_and_apply::<S>(flows.look_up(key), key, frame, finished)
+        {
+            return Verdict::Send(egress);
+        }
+        let decision = match self.run_stages(frame, ipv4_lookup) {
+            Ok(decision) => decision,
+            Err(verdict) => return verdict,
+        };
+        // A pod's packet that remains pure IPv4 belongs in the other cache.
+        if let Some(key) = key
+            && (S::UNDERLAY || key.is_ipv6() || is_ipv6(frame.packet()))
+        {
+            let flows = &mut self.state.ipv6_flows;
+            flows.learn::<S>(flows.look_up(&key), key, decision, frame.packet());
+        }
+        Verdict::Send(decision.egress)
+    }
+
+    /// Runs all forwarding stages on a packet, and offers the result to the IPv4 cache. Ends early
+    /// if the flow is in that cache behind another flow with the same tag.
+    #[inline(never)]
+    fn run_stages(
+        &mut self,
+        frame: &mut Frame<'_>,
+        lookup: FlowLookup,
+    ) -> StageResult<ForwardingDecision> {
+        let state = &mut *self.state;
         let (flows, finished) = (&state.flows, &mut state.checksums_finished);
         let key = flows.key::<S>(frame.packet(), self.ingress);
         if lookup.has_candidate()
             && let Some(key) = &key
             && let Some(egress) = flows.search_and_apply::<S>(lookup, key, frame, finished)
         {
-            return Verdict::Send(egress);
+            return Err(Verdict::Send(egress));
         }
-        let decision = match self.run_stages(frame) {
-            Ok(decision) => decision,
-            Err(verdict) => return verdict,
-        };
-        let (state, packet) = (&mut *self.state, frame.packet());
-        if has_ipv6 || is_ipv6(packet) {
-            state.has_ipv6_tunnel |= !has_ipv6;
-            if let Some((lookup, key)) = ipv6_flow {
-                state.ipv6_flows.learn::<S>(lookup, key, decision, packet);
-            }
-        } else if let Some(key) = key {
+        state.cache_misses = state.cache_misses.wrapping_add(1);
+        let decision = if S::UNDERLAY {
+            from_underlay::decide(self.fib, state, frame)
+        } else {
+            from_pod::decide(self.fib, state, frame, self.ingress, self.tick)
+        }?;
+        let packet = frame.packet();
+        state.has_ipv6_tunnel |= decision.egress == PortId::UNDERLAY && is_ipv6(packet);
+        if let Some(key) = key {
             state.flows.learn::<S>(lookup, key, decision, packet);
         }
-        Verdict::Send(decision.egress)
-    }
-
-    /// Runs all forwarding stages on a packet.
-    #[inline(always)]
-    fn run_stages(&mut self, frame: &mut Frame<'_>) -> StageResult<ForwardingDecision> {
-        self.state.cache_misses = self.state.cache_misses.wrapping_add(1);
-        if S::UNDERLAY {
-            from_underlay::decide(self.fib, self.state, frame)
-        } else {
-            from_pod::decide(self.fib, self.state, frame, self.ingress, self.tick)
-        }
+        Ok(decision)
     }
 }
 
