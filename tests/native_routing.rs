@@ -398,7 +398,7 @@ fn services_and_policies_apply_to_native_packets() {
     shop.set_backends(&[far]);
     let [out, back] = shop.nodes.each_ref().map(SwitchPort::new);
     let is_snated = || observed_source(&shop.outside, "192.0.2.1", 30080) == "10.244.1.0";
-    wait_for("the remote backend", || (0..8).all(|_| is_snated()));
+    wait_for("the remote backend", || (0..24).all(|_| is_snated()));
     back.await_some_native(|| assert!(is_snated()));
     // UDP is not load-balanced at the socket. A connected socket accepts only NATed replies.
     let _echo = far

@@ -115,6 +115,7 @@ class Run:
         # A file, not a pipe: a process that the test leaves behind cannot block the runner.
         self.output = tempfile.TemporaryFile("w+", errors="replace")  # noqa: SIM115
         environment = dict(os.environ, VIADUCT_TEST_BUILT="1")
+        environment.setdefault("PROPTEST_RNG_SEED", "1")
         if test.setting:
             environment.update([test.setting.split("=")])
         self.started = time.monotonic()

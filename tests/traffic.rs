@@ -107,8 +107,10 @@ fn worker_rx_packets(agent: &TestAgent) -> Vec<u64> {
 /// on the sending node, and the underlay on the receiving node.
 #[test]
 fn many_flows_use_every_queue_of_pod_and_underlay() {
-    const FLOWS: u32 = 64;
-    const PACKETS_PER_FLOW: u32 = 50;
+    // The bridge sends only a quarter of the flows to queue 1. With this many flows, that share
+    // falls below an eighth once in 80,000 runs.
+    const FLOWS: u32 = 192;
+    const PACKETS_PER_FLOW: u32 = 16;
     const TOTAL_PACKETS: u64 = (FLOWS * PACKETS_PER_FLOW) as u64;
     let pair = TrafficPair::new(2);
     let agents = pair.agents_with(&AgentSetup {
@@ -134,6 +136,7 @@ fn many_flows_use_every_queue_of_pod_and_underlay() {
         assert_eq!((u64::from(FLOWS), 0), (flows.flows, flows.bad), "{flows:?}");
         assert!(flows.received >= TOTAL_PACKETS * 98 / 100, "{flows:?}");
         let forwarded: Vec<u64> = queues().iter().zip(&before).map(|(a, b)| a - b).collect();
+        println!("{forwarded:?}");
         // Queues of the sender's pod and the receiver's underlay, then workers.
         for (at, n) in forwarded.iter().enumerate() {
             assert!(*n >= TOTAL_PACKETS / 8, "number {at} of {forwarded:?}");

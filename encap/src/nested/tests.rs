@@ -138,9 +138,13 @@ proptest! {
         v6: bool, tcp: bool, payload in prop::collection::vec(any::<u8>(), 0..300),
     ) {
         let (packet, field) = inner(v6, tcp, &payload);
+        // One valid checksum in 65,535 equals its pseudo-header sum, and is taken as partial.
+        let looks_partial = |ip: &[u8]| is_partial(ip, &IpPacket::parse(ip, kind(ip)).unwrap());
+        prop_assume!(!looks_partial(&packet));
         let mut good = packet.clone();
         for (way, v6, sum) in &ways {
             good = encapsulate(*way, *v6, *sum, &good);
+            prop_assume!(!looks_partial(&good));
         }
         let mut sent = good.clone();
         let untouched = finish(&mut sent);
