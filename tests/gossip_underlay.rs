@@ -142,7 +142,8 @@ fn assert_converges_with_path_mtu(bytes: u32, v6: bool) {
     }
     for agent in &agents {
         wait_for("all routes", || agent.routes().routes.len() == 2 * 122);
-        assert!(agent.peers().problems.is_empty(), "{}", problems(agent));
+        // Routes can arrive through a third node before their owner counts as a live member.
+        wait_for("the problems to clear", || problems(agent).is_empty());
     }
 }
 

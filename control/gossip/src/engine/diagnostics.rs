@@ -192,7 +192,7 @@ impl PeerDiagnostics {
     pub(super) fn one_way_peers(&self, liveness: &Liveness, now: Duration) -> Vec<OneWayPeer> {
         let all = self.hellos.values().filter(|hello| {
             liveness.members_named(&hello.member.name).is_empty()
-                && now.saturating_sub(hello.since) >= REPORT_DELAY
+                && hello.last.saturating_sub(hello.since) >= REPORT_DELAY
                 && now.saturating_sub(hello.last) < HELLO_TTL
         });
         all.cloned().collect()
@@ -266,6 +266,13 @@ mod tests {
         assert_eq!(all.members_without_record(s(20)), [("a".to_owned(), s(9))]);
         all.note_accepted("a");
         assert!(all.members_without_record(s(20)).is_empty());
+    }
+
+    #[test]
+    fn peer_that_stops_while_joining_is_not_one_way() {
+        let (mut all, liveness) = (PeerDiagnostics::default(), Liveness::default());
+        all.note_hello(member("a"), at(1), s(1));
+        assert!(all.one_way_peers(&liveness, s(10)).is_empty());
     }
 
     #[test]
