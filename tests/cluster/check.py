@@ -73,7 +73,11 @@ def check(cluster, network, conformance):
         results |= restarts.check(cluster)
     if cluster.proxy == "viaduct":
         results["an Ingress is reached from outside"] = ingress.check(cluster)
-    results = specs(results) + e2e.run(cluster, "conformance", "" if conformance else e2e.any_of(e2e.SHORT))
+    upstream = e2e.run(cluster, "conformance", "" if conformance else e2e.any_of(e2e.SHORT))
+    passed = sum(spec.state == "passed" for spec in upstream)
+    expected = e2e.CONFORMANCE_COUNT if conformance else len(e2e.SHORT)
+    results[f"{expected} conformance specs pass"] = [] if passed == expected else [f"{passed} passed"]
+    results = specs(results) + upstream
     if network == "viaduct":
         results += specs({"nobody changes the routers' firewall tables": disturbed(cluster)})
         results += specs({"an uninstallation leaves nothing": removal.check(cluster)})

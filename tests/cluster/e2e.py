@@ -35,6 +35,8 @@ SHORT = [
     "validates that there is no conflict between pods with same hostPort",
     "should proxy through a service and a pod",
 ]
+# The number of specs in the group "conformance".
+CONFORMANCE_COUNT = 47
 
 
 def read(report, group):
