@@ -45,22 +45,9 @@ fn jumbo_pair(hooks: TestAttachMode) -> NodePair {
     pair
 }
 
-/// Returns whether a ping with `size` bytes of payload succeeds without fragmentation.
+/// Returns whether two pings with `size` bytes of payload both succeed without fragmentation.
 fn ping_unfragmented(from: &Namespace, to: &str, size: u32) -> bool {
-    let mut ping = from.command("ping");
-    let ping = ping.args([
-        "-q",
-        "-c",
-        "2",
-        "-W",
-        "2",
-        "-M",
-        "do",
-        "-s",
-        &size.to_string(),
-        to,
-    ]);
-    ping.output().expect("ping").status.success()
+    from.ping_with(&["-M", "do"], to, 2, size) == 2
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! Tests the kernel fallback: the traffic that it always forwards, and how the agent sets up,
 //! repairs and removes the fallback's kernel state.
 
-use crate::common::{self, AgentSetup, Node, Pod, TestAgent, Testbed, vtep_mac, wait_for};
+use crate::common::{
+    self, AgentSetup, LONG_HEARTBEAT, Node, Pod, TestAgent, Testbed, vtep_mac, wait_for,
+};
 
 /// Two nodes, each with an agent and a pod.
 struct FallbackPair {
@@ -31,7 +33,10 @@ impl FallbackPair {
 
 #[test]
 fn host_traffic_takes_the_kernel_fallback() {
-    let pair = FallbackPair::new(&AgentSetup::default());
+    let pair = FallbackPair::new(&AgentSetup {
+        workers: LONG_HEARTBEAT,
+        ..AgentSetup::default()
+    });
     let [a, b] = &pair.nodes;
     let [web, far] = &pair.pods;
     let [ra, rb] = &pair.agents;
@@ -255,7 +260,9 @@ fn neighbour_resolution_is_the_same_on_workers_and_kernel() {
         &[(2, &vtep_mac(2))],
         "count = 1",
     );
-    let _rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
+    let rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
+    ra.await_routes(&[2]);
+    rb.await_routes(&[1]);
     let gateway = host_mac(&a, &one);
     let pairs = [
         (&one, &two), // on-link to each other
@@ -331,7 +338,9 @@ fn compatible_vxlan_device_is_adopted_and_survives_cleanup() {
     a.namespace
         .run("bridge fdb append 02:00:00:00:08:08 dev other dst 192.0.2.88 extern_learn");
     let mut ra = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
-    let _rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
+    let rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
+    ra.await_routes(&[2]);
+    rb.await_routes(&[1]);
     let fallback = ra.status().kernel_fallback.expect("a kernel fallback");
     assert_eq!(fallback.device.as_deref(), Some("flannel.1"));
     assert!(fallback.adopted);
@@ -441,7 +450,7 @@ fn new_agent_removes_stale_state_of_a_killed_one() {
     before.kill();
     let node = &a.namespace;
     assert!(node.run("ip route").contains("10.244.7.0/24"));
-    let after = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
+    let after = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], LONG_HEARTBEAT);
     wait_for("the stale entries to go", || {
         !node.run("ip route").contains("10.244.7.0/24")
     });

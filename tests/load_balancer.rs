@@ -123,6 +123,40 @@ impl LoadBalancerRig {
         found[0]
     }
 
+    /// Returns the index of the node that is elected for `address` while all nodes are live. An ARP
+    /// reply can come from another node, which covers for a joining or stalled agent.
+    fn await_elected(&self, address: &str) -> usize {
+        let sees_all = |agent: &TestAgent| {
+            let mut others = self.agents.iter().filter(|it| it.name != agent.name);
+            others.all(|it| agent.peer_state(&it.name) == "answers")
+        };
+        let is_elected = |index: &usize| {
+            let balancer = self.agents[*index].status().load_balancer;
+            let announced = balancer.expect("a load balancer").announced;
+            announced.iter().any(|it| it.to_string() == address)
+        };
+        let mut elected: Vec<usize> = Vec::new();
+        wait_for(&format!("one node to be elected for {address}"), || {
+            let was_converged = self.agents.iter().all(sees_all);
+            elected = (0..self.agents.len()).filter(is_elected).collect();
+            was_converged && elected.len() == 1 && self.agents.iter().all(sees_all)
+        });
+        self.await_announcer(address, &elected)
+    }
+
+    /// Waits until every node forwards `node_port` to both backends by DSR.
+    fn await_dsr(&self, node_port: u16) {
+        for node in &self.nodes {
+            let address = format!("192.0.2.{}", node.n);
+            for pod in &self.pods {
+                let wanted = Some((pod.v4(), "192.0.2.50".to_owned()));
+                wait_for(&format!("DSR from {address} to {}", pod.v4()), || {
+                    probe_addresses(&self.client, &address, node_port) == wanted
+                });
+            }
+        }
+    }
+
     /// Returns the index of the node whose MAC is in the client's neighbour entry for `address`, or
     /// `None` if there is no such node.
     fn cached_announcer(&self, address: &str) -> Option<usize> {
@@ -175,7 +209,7 @@ fn one_node_announces_and_another_takes_over() {
         assert_eq!(backends, all, "backends of both nodes");
     }
     let [v4, v6] = ADDRESSES;
-    let first = cluster.await_announcer(v4, &[0, 1, 2]);
+    let first = cluster.await_elected(v4);
     // The host's own ports are not exposed on the load-balancer IP.
     let host = &cluster.nodes[first].namespace;
     let _server = address_echo_server(host);
@@ -281,10 +315,11 @@ fn dsr_connections_survive_announcer_failover() {
     let mut text = format!(
         "apiVersion: v1\nkind: Service\n\
          metadata: {{name: crowd, namespace: shop, annotations: {{viaduct/addresses: '{address}'}}}}\n\
-         spec: {{type: LoadBalancer, clusterIPs: [10.96.0.20], ports: [{{port: 80}}]}}\n---\n\
+         spec: {{type: LoadBalancer, clusterIPs: [10.96.0.20], \
+         ports: [{{name: crowd, port: 80}}, {{name: echo, port: 81, nodePort: 30081}}]}}\n---\n\
          apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
          metadata: {{name: crowd, namespace: shop, labels: {{kubernetes.io/service-name: crowd}}}}\n\
-         addressType: IPv4\nports: [{{port: 8081}}]\nendpoints:\n"
+         addressType: IPv4\nports: [{{name: crowd, port: 8081}}, {{name: echo, port: 8080}}]\nendpoints:\n"
     );
     for pod in &cluster.pods {
         let node = cluster.bed.node_name(pod.n);
@@ -297,6 +332,8 @@ fn dsr_connections_survive_announcer_failover() {
             frontends.iter().any(|it| it.address.contains(address))
         });
     }
+    // A node uses SNAT until its DSR program has the Service, and a failover ends such connections.
+    cluster.await_dsr(30081);
     let python = |at: &Namespace, words: String| {
         let mut command = at.command(PYTHON);
         command.arg(script("asking.py")).args(words.split(' '));
@@ -306,7 +343,7 @@ fn dsr_connections_survive_announcer_failover() {
     };
     let _servers = (cluster.pods.each_ref())
         .map(|pod| python(&pod.namespace, format!("answer {} 8081", pod.v4())));
-    let first = cluster.await_announcer(address, &[0, 1, 2]);
+    let first = cluster.await_elected(address);
     let connect = format!("import socket; socket.create_connection(('{address}', 80), 1)");
     wait_for("connections", || {
         let mut command = cluster.client.command(PYTHON);
