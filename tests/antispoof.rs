@@ -238,7 +238,14 @@ fn spoofed_packets_are_dropped_in_every_agent_state() {
         assert!(packets > 0, "{verdicts:?}");
     }
     for reason in ["spoofed-source", "spoofed-mac", "unknown-vtep"] {
-        assert!(site.pair.agents[0].dropped(reason) > 0, "{reason}");
+        let is_counted = || site.pair.agents[0].dropped(reason) > 0;
+        wait_for(reason, || {
+            // Packets bypass a stalled worker, so it may need another round.
+            if !is_counted() {
+                site.assert_spoofing_blocked("running");
+            }
+            is_counted()
+        });
     }
     site.pair.agents[0].kill();
     site.assert_spoofing_blocked("killed");

@@ -238,7 +238,9 @@ fn tshark_reads_captures_with_verdicts() {
     let rotated = capture("many.pcapng", "--rotate-s 2 --rotate-files 2");
     let length = |name: &str| fs::metadata(file(name)).map_or(0, |it| it.len());
     wait_for("the third file", || {
-        length("many-2.pcapng") > 100 && !file("many.pcapng").exists()
+        // A stall can leave a file with one packet, which takes about 200 bytes.
+        let (second, third) = (length("many-1.pcapng"), length("many-2.pcapng"));
+        third > 100 && second + third > 4000 && !file("many.pcapng").exists()
     });
     rotated.signal("-KILL");
     drop((talking, rotated));

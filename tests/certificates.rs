@@ -180,6 +180,9 @@ fn older_certificate_removes_no_routes() {
         let ready = site.second.status().ready;
         ready && !has_problem(&site.first.peers().problems, &[REPLACED])
     });
-    assert_eq!(site.first.peer_state(&name), "answers");
+    // The record can be accepted before the restarted node counts as a live member.
+    wait_for("the peer to be a live member", || {
+        site.first.peer_state(&name) == "answers"
+    });
     site.first.await_routes(&[2]);
 }

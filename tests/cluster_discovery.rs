@@ -58,9 +58,21 @@ impl DiscoveringNode {
         server
     }
 
-    /// Starts the agent, and waits until the kernel has the route for the cluster CIDR `expected`.
-    fn start_with(&mut self, expected: &str) {
-        self.agent.start();
+    /// Starts the agent. Restarts it if it used the cached CIDR because the API server took over
+    /// 3 seconds to respond.
+    fn start_with_discovery(&mut self) {
+        wait_for("a timely response from the API server", || {
+            self.agent.start();
+            let timed_out = self.agent.log().contains("the cluster CIDR within 3s;");
+            if timed_out {
+                self.agent.stop();
+            }
+            !timed_out
+        });
+    }
+
+    /// Waits until the kernel has the route for the cluster CIDR `expected`.
+    fn await_cluster_cidr(&self, expected: &str) {
         let route = format!("unreachable {expected} ");
         wait_for(&route, || {
             self.node.namespace.run("ip route").contains(&route)
@@ -106,7 +118,8 @@ fn cluster_cidr_is_discovered_and_survives_an_outage() {
         (json!({}), k3s(r#"["server"]"#), "10.42.0.0/16"),
     ] {
         let _server = it.serve(objects, &annotations);
-        it.start_with(expected);
+        it.start_with_discovery();
+        it.await_cluster_cidr(expected);
         let cache = it
             .bed
             .directory
@@ -122,7 +135,8 @@ fn cluster_cidr_is_discovered_and_survives_an_outage() {
     // The node reboots while no API server is running.
     it.agent.cleanup();
     assert!(!it.node.namespace.run("ip route").contains("unreachable"));
-    it.start_with("10.42.0.0/16");
+    it.agent.start();
+    it.await_cluster_cidr("10.42.0.0/16");
     assert!(it.agent.log().contains("that is cached in"));
     it.agent.reload(|text| text);
     assert!(it.agent.log().contains("reloaded the configuration"));

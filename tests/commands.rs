@@ -348,7 +348,9 @@ fn losing_prefix_conflict_makes_node_not_ready() {
         code == Some(1) && text.starts_with("NOT READY: ") && unwrapped.contains(older_claim)
     });
     let problems = newer.status().problems;
-    assert_eq!(problems[0].subject, "prefix", "{problems:?}");
+    // A stalled worker, or a peer that is not yet a live member, is listed first.
+    let mut serious = problems.iter().filter(|it| it.not_ready);
+    assert!(serious.any(|it| it.subject == "prefix"), "{problems:?}");
     assert!(!newer.status().ready);
     // Kill the other node. Its claim stands until it is forgotten or has been unreachable for long
     // enough.

@@ -326,7 +326,8 @@ fn policies_treat_node_dns_as_kube_dns_pods() {
     wait_for("a name", resolves);
     assert!(reaches_other());
     allow("");
-    wait_for("no name", || !resolves());
+    // A failed query alone could be a stalled DNS thread.
+    wait_for("the policy", || !reaches_other() && !resolves());
     allow(
         "{to: [{namespaceSelector: {}, podSelector: {matchLabels: {k8s-app: kube-dns}}}], ports: [{port: 53, protocol: UDP}]}",
     );

@@ -190,6 +190,7 @@ show_services() {
         wait_for "the Service on node $node" query "$node" services -e \
             '.services | length == 3 and all(.backends | length == 3)'
     done
+    wait_for "$host to resolve" resolve a-client "$host"
     cluster_ip=$(resolve a-client "$host") || fail "$host does not resolve"
     [ "$cluster_ip" = 10.96.0.10 ] || fail "$host resolves to $cluster_ip"
     balancer_ip=$(query a services '.services[].at | capture("^(?<ip>192\\.0\\.2\\.1..):80$").ip')
