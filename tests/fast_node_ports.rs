@@ -200,10 +200,21 @@ fn connections_outlive_the_agent_and_the_feature() {
 fn path_mtu_discovery_works() {
     let Some(mut cluster) = cluster() else { return };
     let home = cluster.client_behind_small_mtu();
-    let reply = Client::new(&home, NODE[0]).run("open fast 2000 500000");
-    assert!(reply.parse::<u16>().is_ok(), "{reply}");
-    let (_, drops) = cluster.agents[0].command("drops");
-    assert!(drops.contains("awaits-conntrack"), "{drops}");
+    let mut client = Client::new(&home, NODE[0]);
+    let mut port = 2000;
+    // A connection that stalls for a second is handed over before its first large reply.
+    wait_for("an ICMP error before the hand-over", || {
+        let reply = client.run(&format!("open fast {port} 500000"));
+        assert!(reply.parse::<u16>().is_ok(), "{reply}");
+        let (_, drops) = cluster.agents[0].command("drops");
+        let is_counted = drops.contains("awaits-conntrack");
+        if !is_counted {
+            client.must("close client");
+            cluster.pods[2].namespace.run("ip route flush cache");
+            port += 1;
+        }
+        is_counted
+    });
 }
 
 #[test]

@@ -23,6 +23,7 @@ fn start_agent(bed: &mut Testbed, environment: &[(&str, &str)]) -> (Node, TestAg
     let node = bed.node(1, 1);
     let web = bed.pod(&node, "web", 2);
     let setup = AgentSetup {
+        workers: common::LONG_HEARTBEAT,
         environment,
         ..AgentSetup::default()
     };

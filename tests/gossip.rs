@@ -57,6 +57,11 @@ fn eight_nodes_converge_from_one_seed() {
         agent.await_routes(&others(n, 7));
     }
     assert_forwarded_both_ways(&pods[0], &pods[6], &agents[0]);
+    // A route forwards before the nftables table is written, but gets its source only afterwards.
+    wait_for("the routes' sources", || {
+        let routes = agents[0].routes().routes;
+        routes.iter().all(|route| route.source.is_some())
+    });
     // `routes` shows the source of a route and the node that advertised it.
     let (ok, output) = agents[0].command(&format!("routes {}", pods[6].v4()));
     let gossip = output.lines().filter(|line| {
