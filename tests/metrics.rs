@@ -100,6 +100,9 @@ fn traffic_counters_are_accurate() {
         more: METRICS_CONFIG,
         ..AgentSetup::default()
     });
+    for node in &pair.nodes {
+        await_ready(&node.namespace);
+    }
     // This check comes first, because its lower bounds must not count other pod traffic.
     counters_match_ports_command(&pair);
     kernel_and_fast_path_packets_are_counted_separately(&pair);

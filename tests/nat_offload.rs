@@ -151,11 +151,7 @@ fn long_lived_connections_are_offloaded() {
     // With XDP on the underlay, the kernel forwards the replies from other nodes.
     let both = TestAttachMode::from_env() == TestAttachMode::FastPath;
     for (backend, clients) in [(near, &all[..]), (far, &all[..3])] {
-        set_endpoints(&cluster.bed, &[backend]);
-        wait_for("the backend", || {
-            let (_, output) = cluster.agents[0].command("services web");
-            output.contains(&format!("{}:8080", backend.v4())) && !output.contains(", ")
-        });
+        cluster.use_backends(&[backend]);
         for (from, addresses) in clients {
             for address in addresses {
                 for (protocol, port) in PORTS {
@@ -280,11 +276,7 @@ fn offloaded_connections_outlive_the_agent() {
         EchoClient::new(app, ("tcp", 80), SERVICE[1]),
     ];
     // The next connection goes to a backend on the other node.
-    set_endpoints(&cluster.bed, &[&cluster.pods[2]]);
-    wait_for("the other backend", || {
-        let (_, output) = cluster.agents[0].command("services web");
-        output.contains(&cluster.pods[2].v4()) && !output.contains(&cluster.pods[1].v4())
-    });
+    cluster.use_backends(&[&cluster.pods[2]]);
     // With XDP on the underlay, the kernel forwards that backend's replies.
     if TestAttachMode::from_env() != TestAttachMode::XdpUnderlay {
         clients.push(EchoClient::new(&cluster.outside, PORTS[0], NODE[0]));

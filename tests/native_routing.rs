@@ -7,8 +7,8 @@ use serde_json::Value;
 use viaduct_api::explain::{ExplainedDatapath, Explanation, PacketVerdict};
 
 use crate::common::{
-    AgentSetup, Node, NodePair, Pod, SERVICE, ServiceTopology, TestAgent, TestAttachMode, Testbed,
-    decode, observed_source, probe_addresses, reaches, vtep_mac, wait_for,
+    AgentSetup, LONG_HEARTBEAT, Node, NodePair, Pod, SERVICE, ServiceTopology, TestAgent,
+    TestAttachMode, Testbed, decode, observed_source, probe_addresses, reaches, vtep_mac, wait_for,
 };
 
 const AUTO: &str = "routing = \"auto\"";
@@ -178,7 +178,11 @@ fn check_native_pair(setup: &AgentSetup<'_>) -> NodePair {
 
 #[test]
 fn on_link_nodes_skip_encapsulation() {
-    let pair = check_native_pair(&auto());
+    // `doctor` needs a live worker.
+    let pair = check_native_pair(&AgentSetup {
+        workers: LONG_HEARTBEAT,
+        ..auto()
+    });
     let ([near, far], agent) = (&pair.pods, &pair.agents[0]);
     let arguments = format!("--from {} --to {}", near.v4(), far.v4());
     let mut sent = Explanation::default();

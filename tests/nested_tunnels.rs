@@ -1,7 +1,7 @@
 //! Tests of tunnels that pods run themselves. The pod's kernel relies on checksum offload for the
 //! inner packets, but there is no hardware to complete those checksums.
 
-use crate::common::{AgentSetup, Namespace, NodePair, Pod};
+use crate::common::{AgentSetup, LONG_HEARTBEAT, Namespace, NodePair, Pod};
 
 /// Creates a device in a pod with the `ip link add` arguments `args`. The device gets the addresses
 /// `172.30.SUBNET.N` and `fd00:30:SUBNET::N`.
@@ -79,7 +79,10 @@ type TunnelArgs = fn(&str, &str) -> String;
 
 #[test]
 fn tcp_passes_inside_pods_own_tunnels() {
-    let pair = NodePair::new(&AgentSetup::default());
+    let pair = NodePair::new(&AgentSetup {
+        workers: LONG_HEARTBEAT,
+        ..AgentSetup::default()
+    });
     let pods = &pair.pods;
     let tunnels: [(&str, TunnelArgs); 8] = [
         ("vx4", |a, b| {

@@ -3,7 +3,8 @@
 use viaduct_api::routes::RouteState;
 
 use crate::common::{
-    AgentSetup, Node, Pod, TestAgent, Testbed, Vxlan, captured_lengths, vtep_mac, wait_for,
+    AgentSetup, LONG_HEARTBEAT, Node, Pod, TestAgent, Testbed, Vxlan, captured_lengths, vtep_mac,
+    wait_for,
 };
 
 /// The size of one TCP transfer.
@@ -145,6 +146,7 @@ fn with_kernel_peer(options: &str, route: &str) -> (Testbed, Node, Pod, Pod, Tes
     let setup = AgentSetup {
         over_v6: &[9],
         route,
+        workers: LONG_HEARTBEAT,
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&a, &[&web], &[(9, &vtep_mac(9))], &setup);

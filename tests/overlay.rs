@@ -16,6 +16,7 @@ fn borrowed(peers: &[(u8, String)]) -> Vec<(u8, &str)> {
 }
 
 fn two_nodes(workers: &str, queues: u8) {
+    let workers = &format!("{workers}\n{LONG_HEARTBEAT}");
     let mut bed = Testbed::new();
     let (a, b) = (bed.node(1, queues), bed.node(2, queues));
     let (web, dns, far) = (
@@ -72,7 +73,7 @@ fn the_last_of_many_idle_pods_receives() {
     let a = bed.node(1, 1);
     let pods: Vec<_> = (2..=15).map(|n| bed.pod(&a, &format!("p{n}"), n)).collect();
     let all: Vec<_> = pods.iter().collect();
-    let agent = bed.agent(&a, &all, &[], "count = 1");
+    let agent = bed.agent(&a, &all, &[], LONG_HEARTBEAT);
     let (first, last) = (&pods[0], &pods[13]);
     assert_eq!(last.namespace.ping(&first.v4(), 20, 56), 20);
     last.tcp(first, &first.v4(), 1_000_000);

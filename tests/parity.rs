@@ -130,14 +130,15 @@ fn workers_and_kernel_deliver_the_same_packets() {
     let mut pair = NodePair::new(&AgentSetup::default());
     let expected = expected_payloads(&pair);
     let punted = pair.agents[0].port("veth-web").punts;
-    assert_eq!(send_all_cases(&pair), expected, "by workers");
     let agent = &pair.agents[0];
-    wait_for("the drops to be counted", || {
-        agent.dropped("bad-option") >= 5
+    // The kernel drops a stalled worker's packets, so the worker does not count them.
+    wait_for("the workers to count each kind of drop", || {
+        let bad_options = agent.dropped("bad-option");
+        assert_eq!(send_all_cases(&pair), expected, "by workers");
+        let reasons = ["foreign-mac", "source-route", "bad-outer"];
+        agent.dropped("bad-option") >= bad_options + 5
+            && reasons.iter().all(|reason| agent.dropped(reason) > 0)
     });
-    for reason in ["foreign-mac", "source-route", "bad-outer"] {
-        assert!(agent.dropped(reason) > 0, "{reason}");
-    }
     // The fast path leaves outer checksum validation to the kernel's VXLAN device.
     let bad_checksums = match TestAttachMode::from_env() {
         TestAttachMode::FastPath => pair.nodes[0].udp_count("InCsumErrors"),

@@ -4,7 +4,7 @@
 use viaduct_api::routes::{MtuSource, Route, RouteState};
 
 use crate::common::{
-    self, AgentSetup, Namespace, Node, Pod, TestAgent, Testbed, vtep_mac, wait_for,
+    self, AgentSetup, LONG_HEARTBEAT, Namespace, Node, Pod, TestAgent, Testbed, vtep_mac, wait_for,
 };
 
 /// Two nodes on separate subnets, with an underlay router between them.
@@ -78,6 +78,7 @@ impl RoutedUnderlay {
         };
         let setup = AgentSetup {
             vteps: &vteps,
+            workers: LONG_HEARTBEAT,
             ..*setup
         };
         let agents = [
@@ -177,6 +178,10 @@ fn check_path_mtu_discovery(v6: bool, setup: &AgentSetup<'_>) {
     site.discover_path_mtu(1400);
     stream.await_progress();
     drop(stream);
+    // The second node has to fragment its replies.
+    wait_for("the second node's MTU", || {
+        first_route(&site.agents[1]).mtu == Some(1400)
+    });
     site.assert_all_sizes_pass(1400);
 
     // The path MTU that the kernel learned applies to the kernel fallback, and survives an agent

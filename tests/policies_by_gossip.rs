@@ -148,6 +148,11 @@ fn pod_labels_reach_other_nodes_by_gossip() {
     cluster.add_pod(web, "--namespace bank");
     cluster.await_reachability("the namespace selector to match", [true, false]);
     // Gossiped labels survive an agent restart, even while the node that advertised them is down.
+    let cache = format!("state/{}.records", cluster.agents[1].name);
+    wait_for("the labels to be persisted", || {
+        let records = fs::read(cluster.bed.directory.path().join(&cache));
+        records.is_ok_and(|bytes| bytes.windows(4).any(|part| part == b"bank"))
+    });
     cluster.agents[0].kill();
     cluster.agents[1].kill();
     cluster.agents[1].start();

@@ -4,6 +4,8 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use viaduct_api::drops::DropVerdict;
+
 use crate::common::{
     Namespace, PYTHON, ShopTopology, TestAttachMode, crowd, run_ok, script, vtep_mac, wait_for,
 };
@@ -41,6 +43,14 @@ fn assert_isolated_without_table(mode: TestAttachMode) {
             "192.0.2.50",
         ],
     );
+    for direction in ["ingress", "egress"] {
+        wait_for("the senders to start", || {
+            let mut rows = agent.drops().drops.into_iter();
+            rows.any(|it| {
+                it.verdict == DropVerdict::Policy && it.reason == direction && it.packets > 0
+            })
+        });
+    }
     let mut arrivals = || {
         receiver.write("how many?\n");
         receiver.line()
