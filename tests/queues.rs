@@ -256,7 +256,14 @@ fn pod_interface_is_recreated_during_handoffs() {
     drop(flood);
     agent.assert_balanced();
     agent.assert_no_frame_leaks();
-    assert_eq!(agent.dropped("handoff-full"), 0);
+    // The flood uses up the hand-off buffers whenever the first worker stalls. Paced flows do so
+    // only if the buffers have leaked.
+    let (before, full) = (handed(), agent.dropped("handoff-full"));
+    wait_for("hand-offs after the flood", || {
+        web.udp_flows(&dns, &dns.v4(), FLOWS, 4);
+        handed() > before + 100
+    });
+    assert_eq!(agent.dropped("handoff-full"), full);
 }
 
 /// Checks that the kernel forwards all packets when the first worker hangs. Any packets that the
@@ -273,8 +280,11 @@ fn stuck_handoff_target_triggers_the_kernel_fallback() {
         assert_eq!((u64::from(FLOWS), 0), (flows.flows, flows.bad), "{flows:?}");
         flows.received
     };
-    flows(PACKETS_PER_FLOW);
-    assert!(second() > ONE_WAY / 8);
+    // The kernel forwards the flows while a heartbeat is late.
+    wait_for("the second worker to receive", || {
+        flows(PACKETS_PER_FLOW);
+        second() > ONE_WAY / 8
+    });
     let stuck = agent.stall_thread("worker-0");
     wait_for("both workers to be unresponsive", || {
         let workers = agent.status().workers;
@@ -296,7 +306,7 @@ fn stuck_handoff_target_triggers_the_kernel_fallback() {
 /// removes the worker's first pod, and then adds and removes another pod repeatedly.
 #[test]
 fn worker_with_only_pod_queues_survives_pod_churn() {
-    let mut pair = pair_with(1, 2, "count = 2");
+    let mut pair = pair(1, 2, 2);
     let agent = &pair.agents[0];
     let app = pair.bed.pod_with_queues(&pair.nodes[0], "app", 3, 2);
     let add = format!(

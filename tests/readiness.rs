@@ -7,7 +7,9 @@ use std::time::Duration;
 use viaduct_api::problem::Problem;
 
 use crate::common::nftables::{WRITER_THREAD, lock_table};
-use crate::common::{AgentSetup, Node, TestAgent, Testbed, VtepAnnotation, wait_for};
+use crate::common::{
+    AgentSetup, LONG_HEARTBEAT, Node, TestAgent, Testbed, VtepAnnotation, wait_for,
+};
 
 /// An agent that implements Services, and so serves the node's health check.
 struct ServiceNode {
@@ -30,7 +32,7 @@ impl ServiceNode {
         let setup = AgentSetup {
             more: &more,
             // A late heartbeat fails the health check too.
-            workers: "count = 1\nheartbeat_timeout_ms = 3000",
+            workers: &format!("count = 1\n{LONG_HEARTBEAT}"),
             ..AgentSetup::default()
         };
         Self {

@@ -2,6 +2,7 @@
 
 use crate::common::{
     AgentSetup, LONG_HEARTBEAT, Node, Pod, TestAgent, TestAttachMode, Testbed, captured, vtep_mac,
+    wait_for,
 };
 
 /// Two nodes with a pod each.
@@ -165,6 +166,8 @@ fn sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched(
         }
     }
     capture.wait_exit("six SCTP packets");
+    // The worker publishes this counter after it has sent the packets.
+    wait_for("the checksum count", || finished() >= before + 2);
     assert_eq!(finished(), before + 2, "the zero ones");
     let fields = [
         "sctp.init_initiate_tag",

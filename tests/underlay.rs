@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use crate::common::{self, AgentSetup, NodePair, TestAttachMode, wait_for};
+use crate::common::{self, AgentSetup, LONG_HEARTBEAT, NodePair, TestAttachMode, wait_for};
 
 /// Returns the `ip` output for the first node's VXLAN device.
 fn vxlan(pair: &NodePair) -> String {
@@ -121,8 +121,11 @@ fn traffic_survives_mtu_changes() {
                 web.namespace.ping(&address, 1, 1390) == 1
             });
             assert_eq!(web.namespace.ping(&address, 3, 1390), 3, "{address}");
-            let route = web.namespace.run(&format!("ip route get {address}"));
-            assert!(route.contains(&format!("mtu {overlay} ")), "{route}");
+            // IPv4 pings that the pod fragments lack DF, so only the stream elicits the ICMP error.
+            wait_for(&format!("path MTU {overlay} to {address}"), || {
+                let route = web.namespace.run(&format!("ip route get {address}"));
+                route.contains(&format!("mtu {overlay} "))
+            });
         }
     }
     set_mtu(1500);
@@ -174,7 +177,7 @@ fn traffic_survives_interface_recreation() {
 #[test]
 fn added_queues_get_workers() {
     let setup = AgentSetup {
-        workers: "count = 2",
+        workers: &format!("count = 2\n{LONG_HEARTBEAT}"),
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()
     };
