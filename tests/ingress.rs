@@ -489,6 +489,21 @@ fn clients_wait_at_connection_limit() {
 }
 
 #[test]
+fn access_log_is_flushed_at_exit() {
+    let mut site = site(&[], "", "");
+    // These lines overfill the pipe, which is not read until the listeners have closed.
+    let url = format!("{HTTP}/{}", "x".repeat(50_000));
+    for _ in 0..4 {
+        assert_eq!(site.curl(&[&url]).expect("a response").0, 404);
+    }
+    site.ingress.signal("-TERM");
+    wait_for("the listeners to close", || site.curl(&[HTTP]).is_none());
+    let (log, status) = site.ingress.finish();
+    assert!(status.success());
+    assert_eq!(log.lines().filter(|it| it.len() > 50_000).count(), 4);
+}
+
+#[test]
 fn large_bodies_and_websockets_stream_and_shutdown_drains() {
     let objects =
         service("web", &["127.0.0.2"]) + &ingress("shop", &[("a.example", "/", "web")], "");

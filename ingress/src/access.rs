@@ -3,9 +3,12 @@
 use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread;
+use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
 use viaduct_process::escape;
 
 /// The maximum number of lines queued for the writer thread.
@@ -34,11 +37,18 @@ pub(crate) struct AccessLogRecord<'a> {
     pub(crate) error: Option<&'static str>,
 }
 
+/// A message to the writer thread.
+enum Message {
+    Line(Vec<u8>),
+    /// Requests an acknowledgement once all earlier lines are written.
+    Flush(oneshot::Sender<()>),
+}
+
 /// The access log writer. The writer has its own thread, so that a slow consumer of the log never
 /// blocks requests.
 #[derive(Debug)]
 pub(crate) struct AccessLog {
-    lines: SyncSender<Vec<u8>>,
+    queue: SyncSender<Message>,
     /// The number of lines dropped because the queue was full.
     pub(crate) lost: Counter,
 }
@@ -49,11 +59,11 @@ impl AccessLog {
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub(crate) fn start() -> io::Result<Self> {
-        let (lines, written) = sync_channel(QUEUE_CAPACITY);
+        let (queue, messages) = sync_channel(QUEUE_CAPACITY);
         let thread = thread::Builder::new().name("access-log".to_owned());
-        thread.spawn(move || write(&written))?;
+        thread.spawn(move || write(&messages))?;
         Ok(Self {
-            lines,
+            queue,
             lost: Counter::default(),
         })
     }
@@ -68,23 +78,37 @@ impl AccessLog {
             text = escape::document(&String::from_utf8_lossy(&text)).into_bytes();
         }
         text.push(b'\n');
-        if let Err(TrySendError::Full(_)) = self.lines.try_send(text) {
+        if let Err(TrySendError::Full(_)) = self.queue.try_send(Message::Line(text)) {
             self.lost.inc();
         }
     }
+
+    /// Waits until the queued lines are written, or a write has failed.
+    pub(crate) async fn flush(&self) {
+        let (done, flushed) = oneshot::channel();
+        let mut message = Message::Flush(done);
+        while let Err(TrySendError::Full(unsent)) = self.queue.try_send(message) {
+            message = unsent;
+            sleep(Duration::from_millis(10)).await;
+        }
+        let _ = flushed.await;
+    }
 }
 
-fn write(lines: &Receiver<Vec<u8>>) {
+fn write(messages: &Receiver<Message>) -> io::Result<()> {
     let mut out = io::BufWriter::new(io::stdout());
-    while let Ok(line) = lines.recv() {
-        let more = lines.try_iter().take(QUEUE_CAPACITY);
-        for line in std::iter::once(line).chain(more) {
-            if out.write_all(&line).is_err() {
-                return;
+    while let Ok(first) = messages.recv() {
+        let more = messages.try_iter().take(QUEUE_CAPACITY);
+        for message in std::iter::once(first).chain(more) {
+            match message {
+                Message::Line(line) => out.write_all(&line)?,
+                Message::Flush(done) => {
+                    out.flush()?;
+                    let _ = done.send(());
+                }
             }
         }
-        if out.flush().is_err() {
-            return;
-        }
+        out.flush()?;
     }
+    Ok(())
 }

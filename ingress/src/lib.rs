@@ -59,7 +59,7 @@ use jiff::Timestamp;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout_at};
 use viaduct_api::ingress::{HttpRequest, ProblemReport, RequestOutcome, RouteReport};
 use viaduct_kubernetes::{ClusterState, EventProblem, GatewayUpdates};
 use viaduct_model::{Cluster, ObjectName, Problem};
@@ -83,7 +83,7 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const CERTIFICATE_CHECK: Duration = Duration::from_secs(5);
 /// The compile time that a burst of changes may use before rebuilds are throttled to half a CPU.
 const REBUILD_BURST: Duration = Duration::from_millis(500);
-/// How long requests in flight may take to finish after the listeners close.
+/// How long requests in flight and the access log may take to finish after the listeners close.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The configuration and identity of a proxy process.
@@ -377,7 +377,11 @@ impl IngressProxy {
             () = ended => {}
         }
         listeners.close().await;
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         serving.drain(DRAIN_TIMEOUT).await;
+        if let Some(access) = &self.shared.access {
+            let _ = timeout_at(deadline.into(), access.flush()).await;
+        }
         Ok(())
     }
 }
