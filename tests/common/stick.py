@@ -2,6 +2,7 @@
 
 A debugger's means (ptrace(2), PTRACE_SEIZE): the others go on.
 """
+import contextlib
 import ctypes
 import os
 import sys
@@ -18,7 +19,8 @@ def ptrace(request, tid):
 
 pid, name = sys.argv[1], sys.argv[2]
 for task in os.listdir(f"/proc/{pid}/task"):
-    with open(f"/proc/{pid}/task/{task}/comm") as comm:
+    # Another thread may exit meanwhile.
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError), open(f"/proc/{pid}/task/{task}/comm") as comm:
         if comm.read().strip() == name:
             tid = int(task)
             break
