@@ -25,12 +25,13 @@ pub(super) struct CheckArgs {
     /// Check the Kubernetes cluster instead of this host, before installing Viaduct
     #[arg(long)]
     kubernetes: bool,
-    /// List what will work, differ or be refused in the cluster, or in the manifests at PATH; exit
-    /// with 1 if anything is refused or unreadable
+    /// Report whether each Kubernetes object will work, behave differently or be refused. Reads the
+    /// manifests at PATH, or the cluster if PATH is omitted. Exits with 1 if anything is refused or
+    /// unreadable
     #[arg(long, value_name = "PATH", conflicts_with = "kubernetes")]
     #[expect(clippy::option_option, reason = "clap's type for an optional value")]
     migrate: Option<Option<PathBuf>>,
-    /// Kubeconfig for --migrate [default: the configuration's, else kubectl's]
+    /// Kubeconfig for --migrate [default: the one in the configuration file, else kubectl's]
     #[arg(long)]
     kubeconfig: Option<PathBuf>,
     /// Print JSON

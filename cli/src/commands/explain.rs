@@ -45,8 +45,8 @@ pub(super) struct ExplainArgs {
     #[arg(long, value_name = "HEX", requires = "port",
         conflicts_with_all = ["from", "to", "spoken", "source_port", "destination_port", "size"])]
     frame: Option<String>,
-    /// Alias of --dport. With --frame: where the frame arrives (a pod, a name from `viaduct ports`,
-    /// or `underlay`)
+    /// Alias of --dport. With --frame, it instead names the receiving interface: a pod, a name from
+    /// `viaduct ports`, or `underlay`
     #[arg(long)]
     port: Option<String>,
     /// Explain how this node's ingress proxy would route an HTTP request for this URL

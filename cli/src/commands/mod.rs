@@ -82,8 +82,8 @@ enum Command {
     Check(CheckArgs),
     /// Show the agent's state and problems; exit with 1 if it is not ready
     ///
-    /// Exit codes of all commands, with or without --json: 0 success, 1 failure, 2 usage error,
-    /// 3 no agent is running.
+    /// Exit codes of all commands, with or without --json: 0 success, 1 failure, 2 usage error.
+    /// Commands that query an agent exit with 3 if no agent is running.
     #[command(verbatim_doc_comment)]
     Status {
         /// Exit with 0 if the agent responds, even if it is not ready (for liveness probes)
@@ -94,7 +94,7 @@ enum Command {
     },
     /// Probe other nodes through the tunnel with full-size packets, and diagnose this host
     ///
-    /// Changes nothing. Exits with 1 if it finds a problem, also with --json.
+    /// Changes nothing. Exits with 1 if it finds a problem, even with --json.
     #[command(mut_arg("directory", |it| {
         // With --config, the default is the file's `runtime.directory`.
         it.default_value_if("config", ArgPredicate::IsPresent, None)
@@ -120,7 +120,8 @@ enum Command {
     Ports(AgentClient),
     /// List routes to other nodes, with their source and age
     Routes {
-        /// Show only routes for this prefix or address, including rejected ones and the reason
+        /// Show only routes for this prefix or address, including rejected routes and why they were
+        /// rejected
         prefix: Option<String>,
         #[command(flatten)]
         ask: AgentClient,
@@ -208,7 +209,7 @@ enum Command {
 
 #[derive(clap::Args)]
 struct DoctorArgs {
-    /// Maximum number of paths to other nodes to probe, up to 256
+    /// Maximum number of paths to probe, up to 256; there is one path per peer and address family
     #[arg(long, default_value_t = 100)]
     nodes: u16,
     #[command(flatten)]
@@ -221,7 +222,7 @@ struct WhyArgs {
     from: String,
     /// Destination: a pod or an address. For a Service, give a backend pod
     to: String,
-    /// Destination port, such as 80 or 53/udp, or icmp
+    /// Destination port (such as 80 or 53/udp), or `icmp`
     port: String,
     #[command(flatten)]
     ask: AgentClient,

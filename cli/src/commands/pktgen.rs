@@ -21,7 +21,8 @@ const PDR_LOSS: f64 = 0.005;
 /// Sends UDP over IPv4 or IPv6, only on the named interfaces.
 #[derive(clap::Args)]
 pub(crate) struct PktgenArgs {
-    /// Send once, or search for the highest rates with no loss (NDR) and up to 0.5% loss (PDR)
+    /// `run` sends for --duration seconds; `search` finds the highest rates with no loss (NDR) and
+    /// up to 0.5% loss (PDR)
     #[arg(value_enum, default_value = "run")]
     what: PktgenMode,
     /// Interface to send on; repeat it to spread flows over several
@@ -42,7 +43,7 @@ pub(crate) struct PktgenArgs {
     /// Transmit method [default: frames if the kernel supports it, else af-xdp]
     #[arg(long, value_enum)]
     engine: Option<EngineName>,
-    /// Destination MAC address: that of the next hop
+    /// MAC address of the next hop
     #[arg(long)]
     gateway: MacAddr,
     /// Source address [default: the interface's address]
@@ -57,16 +58,18 @@ pub(crate) struct PktgenArgs {
     /// Increment between destination addresses
     #[arg(long, default_value_t = 1)]
     step: u32,
-    /// Number of flows, sent round-robin. The default sends one flow per destination or interface
+    /// Number of flows, sent round-robin; 1 means one flow per destination or per interface,
+    /// whichever gives more
     #[arg(long, default_value_t = 1)]
     flows: u32,
-    /// Frame size in bytes without the FCS (IPv6: 82 or more), or imix; with --tunnel, the inner frame's size
+    /// Frame size in bytes without the FCS, or `imix` for mixed sizes. IPv6 needs at least 82. With
+    /// --tunnel, this is the size of the inner frame
     #[arg(long, default_value = "64")]
     size: FrameSizes,
     /// Packets per second, or the upper bound of a search [default: unlimited]
     #[arg(long)]
     rate: Option<u64>,
-    /// Duration in seconds of the run, or of each final trial of a search
+    /// Duration of the run in seconds; with `search`, the duration of each final trial
     #[arg(long, default_value_t = 10.0)]
     duration: f64,
     /// Number of times to repeat the search
