@@ -43,6 +43,12 @@ struct Usage {
 /// A guard that counts as one request in flight.
 pub(crate) struct Admission(Option<(Arc<ClientUsages>, IpAddr)>);
 
+impl Usage {
+    fn all_rested_at(&self) -> Instant {
+        self.rested_at[0].max(self.rested_at[1])
+    }
+}
+
 impl ClientUsages {
     fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, Usage>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -57,10 +63,10 @@ impl RateLimit {
         }
         let mut all = self.clients.lock();
         if all.len() >= MAX_CLIENTS {
-            all.retain(|_, it| it.in_flight > 0 || it.rested_at.iter().any(|at| *at > now));
-            if all.len() > MAX_CLIENTS / 2 {
-                all.retain(|_, it| it.in_flight > 0);
-            }
+            // The busier half stays, so a crowd of new clients cannot reset a heavy client's limit.
+            let mut times: Vec<_> = all.values().map(Usage::all_rested_at).collect();
+            let median = *times.select_nth_unstable(MAX_CLIENTS / 2).1;
+            all.retain(|_, it| it.in_flight > 0 || it.all_rested_at() > median);
         }
         let usage = all.entry(client).or_insert(Usage {
             rested_at: [now; 2],
@@ -97,20 +103,43 @@ impl Drop for Admission {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_client_gets_its_burst_and_then_the_rate() {
-        let interval = Duration::from_secs(1);
-        let limit = RateLimit {
-            rates: [Some(Rate { interval, burst: 2 }), None],
+    const INTERVAL: Duration = Duration::from_secs(1);
+
+    fn limit() -> RateLimit {
+        let rate = Rate {
+            interval: INTERVAL,
+            burst: 2,
+        };
+        RateLimit {
+            rates: [Some(rate), None],
             in_flight: None,
             exempt: Vec::new(),
             clients: Arc::default(),
-        };
-        let start = Instant::now();
-        let admitted = |seconds| {
-            let admit = |_| limit.admit([192, 0, 2, 1].into(), start + interval * seconds);
-            (0..10).filter_map(admit).count()
-        };
-        assert_eq!([0, 1, 3, 100].map(admitted), [3, 1, 2, 3]);
+        }
+    }
+
+    /// Returns how many of ten requests from one client are admitted.
+    fn admitted(limit: &RateLimit, now: Instant) -> usize {
+        let admit = |_| limit.admit([192, 0, 2, 1].into(), now);
+        (0..10).filter_map(admit).count()
+    }
+
+    #[test]
+    fn a_client_gets_its_burst_and_then_the_rate() {
+        let (limit, start) = (limit(), Instant::now());
+        let counts = [0, 1, 3, 100].map(|seconds| admitted(&limit, start + INTERVAL * seconds));
+        assert_eq!(counts, [3, 1, 2, 3]);
+    }
+
+    #[test]
+    fn many_new_clients_do_not_reset_a_limit() {
+        let (limit, now) = (limit(), Instant::now());
+        assert_eq!(admitted(&limit, now), 3);
+        for index in 0..2 * MAX_CLIENTS as u128 {
+            let client = std::net::Ipv6Addr::from(index);
+            assert!(limit.admit(client.into(), now).is_some());
+        }
+        assert_eq!(admitted(&limit, now), 0);
+        assert!(limit.clients.lock().len() <= MAX_CLIENTS);
     }
 }
