@@ -13,10 +13,10 @@ use crate::annotated::AnnotatedRule;
 use crate::backend::ServiceBackend;
 use crate::cors::CorsPolicy;
 use crate::failure::Failure;
-use crate::restrictions::Restrictions;
+use crate::restrictions::{DenialScope, Restrictions};
 
 /// The handling of requests that match a rule.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RuleAction {
     /// The access restrictions, which are evaluated before any other part of the rule's action.
     /// Only rules that come from an Ingress have restrictions.
@@ -37,12 +37,13 @@ pub(crate) struct RuleAction {
 }
 
 impl RuleAction {
-    /// Returns whether the rule denies all requests or checks who sends them.
+    /// Returns whether the rule can refuse requests that another rule for its host would forward.
     pub(crate) fn is_protected(&self) -> bool {
-        let checks = |it: &AnnotatedRule| {
-            it.settings.access_checks() > 0 || it.client_certificates.is_some()
-        };
-        self.restrictions.denied_by().is_some() || self.annotated.as_deref().is_some_and(checks)
+        let checks = |it: &AnnotatedRule| it.checks_clients() || it.settings.rate_limit.is_some();
+        // `ssl-redirect` only restates the default, so it must not change how a path matches.
+        let mut denials = self.restrictions.denials.iter();
+        denials.any(|(scope, _)| *scope != DenialScope::PlainHttpToTlsHosts)
+            || self.annotated.as_deref().is_some_and(checks)
     }
 }
 
@@ -57,7 +58,7 @@ pub(crate) struct RetryPolicy {
 }
 
 /// The modifications that filters make to a request and its response.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Rewrites {
     /// A replacement for the `Host` header.
     pub(crate) host: Option<HeaderValue>,
@@ -68,7 +69,7 @@ pub(crate) struct Rewrites {
 }
 
 /// Headers to set, append and remove.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HeaderChanges {
     pub(crate) set: Vec<(HeaderName, HeaderValue)>,
     pub(crate) add: Vec<(HeaderName, HeaderValue)>,
@@ -76,7 +77,7 @@ pub(crate) struct HeaderChanges {
 }
 
 /// A path replacement for a rewrite or a redirect.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PathRewrite {
     /// Replaces the full path.
     Full(Box<str>),
@@ -85,7 +86,7 @@ pub(crate) enum PathRewrite {
 }
 
 /// An HTTP redirect. Unset fields keep the value from the request.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RedirectAction {
     pub(crate) status: u16,
     pub(crate) scheme: Option<Scheme>,
@@ -111,7 +112,7 @@ pub(crate) struct RuleTimeouts {
 }
 
 /// A backend that receives copies of a fraction of the requests.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct MirrorTarget {
     pub(crate) to: Arc<ServiceBackend>,
     /// The fraction of requests to copy, as numerator and denominator.
@@ -119,7 +120,7 @@ pub(crate) struct MirrorTarget {
 }
 
 /// A weighted split of requests among backends.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct TrafficSplit {
     choices: Vec<WeightedBackend>,
     /// The sum of all weights.
@@ -127,7 +128,7 @@ pub(crate) struct TrafficSplit {
 }
 
 /// One backend of a traffic split, with its weight and its own filters.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct WeightedBackend {
     pub(crate) weight: u32,
     /// The Service backend. This is `None` if the backend does not exist, or if the route is not

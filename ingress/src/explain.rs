@@ -193,7 +193,7 @@ fn describe_annotated(
     {
         text = format!("{text} The target is rewritten to {target}.");
     }
-    if rule.is_protected() {
+    if annotated.checks_clients() {
         text += " The client must first pass the access checks of the Ingress.";
     }
     (status, text)

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::hosts::HostMap;
-
 /// The path prefix of ACME HTTP-01 challenges (RFC 8555, section 8.3). Requests for these paths
 /// arrive before the host has a certificate.
 pub(crate) const CHALLENGES: &str = "/.well-known/acme-challenge/";
@@ -22,14 +20,11 @@ pub(crate) enum DenialScope {
 }
 
 /// The restrictions of one Ingress.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Restrictions {
     /// The classes of requests that are denied, in sorted order. Each entry holds a class and the
     /// name of an annotation that causes those requests to be denied.
     pub(crate) denials: Vec<(DenialScope, Arc<str>)>,
-    /// The hosts whose requests are denied because of an annotation on another Ingress. Each host
-    /// maps to the name of that annotation.
-    pub(crate) denied_hosts: HostMap<Arc<str>>,
     /// Whether the Ingress asks for TLS on every host that its rules match. That is the case if the
     /// Ingress matches requests for any host, and also has a `tls` entry that lists no hosts.
     /// `force-ssl-redirect` also asks for that.
@@ -88,13 +83,12 @@ impl Restrictions {
         }
     }
 
-    /// Decides whether to forward, redirect or deny a request. `name` is the request's hostname,
-    /// and `host` is the TLS configuration of that host.
+    /// Decides whether to forward, redirect or deny a request. `host` is the TLS configuration of
+    /// the request's host.
     pub(crate) fn verdict(
         &self,
         origin: RequestOrigin,
         host: HostTls,
-        name: &str,
         path: &str,
     ) -> RequestVerdict {
         let is_plain = !origin.is_secure && !path.starts_with(CHALLENGES);
@@ -105,8 +99,7 @@ impl Restrictions {
                 is_plain && self.denies_plain_http(*scope, host)
             }
         });
-        let of_host = self.denied_hosts.matching(name).next();
-        if let Some(annotation) = denial.map(|(_, it)| it).or(of_host) {
+        if let Some((_, annotation)) = denial {
             RequestVerdict::Deny(Arc::clone(annotation))
         } else if is_plain
             && host.redirect

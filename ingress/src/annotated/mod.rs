@@ -22,7 +22,7 @@ use self::selection::{CanarySelector, CookieAffinity};
 use self::template::Template;
 
 /// The annotated behaviour of one path.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct AnnotatedRule {
     pub(crate) settings: Arc<IngressSettings>,
     /// The status and the `Location` of a redirect that replaces forwarding.
@@ -47,6 +47,13 @@ pub(crate) struct IngressSettings {
     pub(crate) rate_limit: Option<RateLimit>,
     pub(crate) basic_auth: Option<Arc<BasicAuth>>,
     pub(crate) external_auth: Option<ExternalAuth>,
+}
+
+impl AnnotatedRule {
+    /// Returns whether a client must pass an access check or present a certificate.
+    pub(crate) fn checks_clients(&self) -> bool {
+        self.settings.access_checks() > 0 || self.client_certificates.is_some()
+    }
 }
 
 impl IngressSettings {

@@ -117,8 +117,8 @@ pub(crate) struct VirtualHost {
     /// They are used for the paths that other ingress controllers would match more widely.
     protected_prefixes: Vec<(Box<str>, Arc<RoutingRule>)>,
     has_protected_rules: bool,
-    /// Whether the host requires client certificates. The rules of wider host patterns do not
-    /// verify them, so they do not apply.
+    /// Whether an annotation protects the whole host. The rules of wider host patterns lack that
+    /// protection, so they do not apply.
     pub(crate) is_isolated: bool,
 }
 
@@ -224,7 +224,7 @@ impl ListenPort {
         };
         rule.action
             .restrictions
-            .verdict(origin, host, request_view.host, request_view.path)
+            .verdict(origin, host, request_view.path)
     }
 
     /// Returns the rule for a TLS, TCP or UDP connection. `name` is the SNI, or empty if there is

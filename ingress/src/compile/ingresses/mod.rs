@@ -3,6 +3,7 @@
 
 mod annotations;
 mod canaries;
+mod host_protections;
 mod nginx;
 mod paths;
 mod protections;
@@ -19,7 +20,6 @@ use viaduct_model::{Cluster, Ingress, IngressTls, ObjectName, ObjectRef, PathRul
 use self::nginx::NginxAnnotations;
 pub(super) use self::nginx::RateLimitStates;
 use self::paths::Neighbours;
-use self::shared_hosts::HostWideDenials;
 use super::{CONTROLLER, Compilation, RequiredProtocol};
 use crate::backend::ServiceBackend;
 use crate::hosts::HostMap;
@@ -142,7 +142,6 @@ impl Compilation<'_> {
         for source in sources.iter().chain(&canaries) {
             self.add_tls(source, &mut tls);
         }
-        let host_wide = HostWideDenials::from_sources(&sources);
         let mut with_rules = BTreeMap::<_, BTreeSet<_>>::new();
         for source in &sources {
             for host in source.hosts().into_iter().flatten() {
@@ -164,7 +163,7 @@ impl Compilation<'_> {
                 let namespace = Arc::clone(&source.object.name.namespace);
                 listener.site(Some(host)).namespaces.insert(namespace);
             }
-            let restrictions = Arc::new(self.restrictions(source, &tls, &host_wide));
+            let restrictions = Arc::new(self.restrictions(source, &tls));
             self.add_paths(source, &restrictions, &mut neighbours, &mut listener);
             self.add_default(
                 source,
@@ -178,14 +177,10 @@ impl Compilation<'_> {
             self.report_foreign_redirects(source, &tls);
             self.report_hidden_wildcards(source, &listener);
         }
+        self.report_foreign_protections(&sources, &neighbours.protections);
         self.report_canaries(&canaries, &neighbours.canaries);
         (self.output.served).extend(canaries.iter().map(|it| Arc::clone(&it.name)));
-        let mut client_certificate_hosts = HostMap::<()>::default();
-        for (_, host) in neighbours.client_certificates.keys() {
-            client_certificate_hosts.entry(*host);
-            listener.site(*host).is_isolated = true;
-        }
-        let client_certificate_hosts = Arc::new(client_certificate_hosts);
+        let client_certificate_hosts = Arc::new(neighbours.protections.isolate(&mut listener));
         let mut listeners = HostMap::default();
         *listeners.entry(None) = listener;
         let listeners = Arc::new(listeners);

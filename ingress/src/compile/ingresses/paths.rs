@@ -6,9 +6,9 @@ use std::sync::Arc;
 use viaduct_model::PathRule;
 
 use super::canaries::Canaries;
+use super::host_protections::HostProtections;
 use super::{IngressSource, annotations};
 use crate::action::{RuleAction, TrafficSplit};
-use crate::annotated::client_certificates::ClientCertificatePolicy;
 use crate::annotated::template::escape;
 use crate::compile::Compilation;
 use crate::pattern::Pattern;
@@ -16,51 +16,31 @@ use crate::request;
 use crate::restrictions::{DenialScope, Restrictions};
 use crate::table::{ListenerRoutes, RoutingRule, VirtualHost};
 
-/// A namespace and a host.
-type HostKey<'a> = (&'a str, Option<&'a str>);
-
-/// The effects of Ingresses on the paths of other Ingresses in their namespace.
+/// The effects of Ingresses on the paths of other Ingresses.
 pub(super) struct Neighbours<'a> {
     pub(super) canaries: Canaries<'a>,
-    /// The hosts whose paths are regular expressions.
-    regex_hosts: BTreeSet<HostKey<'a>>,
-    pub(super) client_certificates: BTreeMap<HostKey<'a>, &'a Arc<ClientCertificatePolicy>>,
+    /// For each host, the namespaces in which its paths are regular expressions.
+    regex_hosts: BTreeMap<Option<&'a str>, BTreeSet<&'a str>>,
+    pub(super) protections: HostProtections<'a>,
 }
 
 impl<'a> Neighbours<'a> {
     pub(super) fn new(sources: &'a [IngressSource<'a>], canaries: &'a [IngressSource<'a>]) -> Self {
-        let (mut regex_hosts, mut client_certificates) = (BTreeSet::new(), BTreeMap::new());
+        let mut regex_hosts = BTreeMap::<_, BTreeSet<_>>::new();
         for source in sources.iter().filter(|it| !it.nginx.outcomes.is_empty()) {
             let namespace = &*source.object.name.namespace;
             let paths = source
                 .paths()
                 .filter(|it| source.nginx.is_regex(text_of(it.2)));
-            regex_hosts.extend(paths.map(|(_, host, _)| (namespace, host)));
-            if let Some(policy) = &source.nginx.client_certificates {
-                for host in source.hosts() {
-                    client_certificates
-                        .entry((namespace, host))
-                        .or_insert(policy);
-                }
+            for (_, host, _) in paths {
+                regex_hosts.entry(host).or_default().insert(namespace);
             }
         }
         Self {
             canaries: Canaries::new(canaries),
             regex_hosts,
-            client_certificates,
+            protections: HostProtections::new(sources),
         }
-    }
-
-    /// Returns the client certificate policy of the first of `hosts` that has one.
-    pub(super) fn policy_of<'h>(
-        &self,
-        source: &IngressSource<'_>,
-        hosts: impl IntoIterator<Item = Option<&'h str>>,
-    ) -> Option<Arc<ClientCertificatePolicy>> {
-        let (namespace, all) = (&*source.object.name.namespace, &self.client_certificates);
-        hosts
-            .into_iter()
-            .find_map(|host| all.get(&(namespace, host)).map(|it| Arc::clone(it)))
     }
 }
 
@@ -72,20 +52,14 @@ fn text_of(path: &PathRule) -> &str {
     }
 }
 
-/// Returns the action of `path` without its backends. `of_host` is the client certificate policy of
-/// the path's host.
+/// Returns the action of `path`, without its backends and the protections of its host.
 fn new_action(
     source: &IngressSource<'_>,
     path: &str,
     restrictions: &Arc<Restrictions>,
-    of_host: Option<Arc<ClientCertificatePolicy>>,
 ) -> RuleAction {
-    let is_annotated = of_host.is_some() || !source.nginx.outcomes.is_empty();
-    let annotated = is_annotated.then(|| {
-        let mut rule = Box::new(source.nginx.rule(path));
-        rule.client_certificates = rule.client_certificates.take().or(of_host);
-        rule
-    });
+    let is_annotated = !source.nginx.outcomes.is_empty();
+    let annotated = is_annotated.then(|| Box::new(source.nginx.rule(path)));
     RuleAction {
         restrictions: Arc::clone(restrictions),
         cors: source.nginx.cors.clone(),
@@ -106,18 +80,22 @@ impl Compilation<'_> {
         let namespace = &*source.object.name.namespace;
         for (field, host, path) in source.paths() {
             let text = text_of(path);
-            let mut action = new_action(
-                source,
-                text,
-                restrictions,
-                neighbours.policy_of(source, [host]),
-            );
+            let mut action = new_action(source, text, restrictions);
+            self.protect_for_host(&mut neighbours.protections, (source, host), &mut action);
             if !self.set_backend(source, &format!("{field}.backend"), path, &mut action) {
                 continue;
             }
             self.add_canary(&mut neighbours.canaries, (source, host, path), &mut action);
-            let is_regex_host = neighbours.regex_hosts.contains(&(namespace, host));
-            let is_regex = source.nginx.is_regex(text) || (is_regex_host && !path.exact);
+            let regex_namespaces = neighbours.regex_hosts.get(&host);
+            let is_regex_host = regex_namespaces.is_some_and(|it| it.contains(namespace));
+            // ingress-nginx also honours other namespaces, and other annotation prefixes. Only a
+            // protected path needs to match as widely.
+            let is_regex_in_nginx =
+                regex_namespaces.is_some() || annotations::uses_regex(&source.ingress.annotations);
+            let is_denied = action.restrictions.denied_by().is_some();
+            let is_widened = is_regex_in_nginx && action.is_protected() && !is_denied;
+            let is_regex =
+                source.nginx.is_regex(text) || (!path.exact && (is_regex_host || is_widened));
             let rule = RoutingRule {
                 source: Arc::clone(&source.name),
                 path: text.into(),
@@ -126,10 +104,8 @@ impl Compilation<'_> {
                 ..RoutingRule::default()
             };
             // Other controllers match such a path as a string: `/admin` covers `/admin.php`.
-            let is_loose = is_regex_host
-                || path.implementation_specific
-                || annotations::uses_regex(&source.ingress.annotations);
-            let prefix = if restrictions.denied_by().is_some() {
+            let is_loose = is_regex_in_nginx || path.implementation_specific;
+            let prefix = if is_denied {
                 regex_prefix(text).or(is_loose.then_some(text))
             } else {
                 // Another Ingress must not stop a literal path, such as `/a+b`, from matching.
@@ -152,7 +128,7 @@ impl Compilation<'_> {
                 ));
             }
         }
-        self.add_app_root(source, restrictions, to);
+        self.add_app_root(source, restrictions, &mut neighbours.protections, to);
     }
 
     /// Compiles or normalizes the path of `rule`. Returns `None` if the path is invalid.
@@ -207,26 +183,28 @@ impl Compilation<'_> {
     }
 
     /// Adds a rule that redirects the path `/` of each host to the `app-root`.
-    fn add_app_root(
+    fn add_app_root<'a>(
         &mut self,
-        source: &IngressSource<'_>,
+        source: &'a IngressSource<'a>,
         restrictions: &Arc<Restrictions>,
+        protections: &mut HostProtections<'a>,
         to: &mut ListenerRoutes,
     ) {
         let Some(location) = &source.nginx.app_root else {
             return;
         };
-        let mut action = new_action(source, "", restrictions, None);
-        action.annotated.get_or_insert_default().redirect = Some((302, location.clone()));
-        let rule = Arc::new(RoutingRule {
-            source: Arc::clone(&source.name),
-            path: "/".into(),
-            exact: true,
-            action: Arc::new(action),
-            ..RoutingRule::default()
-        });
         for host in source.hosts() {
-            if let Err(other) = to.site(host).try_add(Arc::clone(&rule)) {
+            let mut action = new_action(source, "", restrictions);
+            action.annotated.get_or_insert_default().redirect = Some((302, location.clone()));
+            self.protect_for_host(protections, (source, host), &mut action);
+            let rule = RoutingRule {
+                source: Arc::clone(&source.name),
+                path: "/".into(),
+                exact: true,
+                action: Arc::new(action),
+                ..RoutingRule::default()
+            };
+            if let Err(other) = to.site(host).try_add(Arc::new(rule)) {
                 let cause = format!("Ingress {} already serves the exact path /", other.source);
                 self.report_ignored(source, "nginx.ingress.kubernetes.io/app-root", &cause);
             }
@@ -246,9 +224,7 @@ impl Compilation<'_> {
         let Some(default) = &source.ingress.default else {
             return;
         };
-        let named = hosts.iter().copied().map(Some);
-        let policy = neighbours.policy_of(source, named.chain(hosts.is_empty().then_some(None)));
-        let mut action = new_action(source, "", restrictions, policy);
+        let mut action = new_action(source, "", restrictions);
         if !self.set_backend(source, FIELD, default, &mut action) {
             return;
         }
@@ -257,27 +233,36 @@ impl Compilation<'_> {
             (source, None, default),
             &mut action,
         );
-        let rule = Arc::new(RoutingRule {
-            source: Arc::clone(&source.name),
-            action: Arc::new(action),
-            ..RoutingRule::default()
-        });
-        let mut claim = |slot: &mut Option<Arc<RoutingRule>>, hosts: &str| {
-            let first = &slot.get_or_insert_with(|| Arc::clone(&rule)).source;
-            if *first != source.name {
+        let mut claim = |slot: &mut Option<Arc<RoutingRule>>, like: &[Option<&str>], name: &str| {
+            if let Some(first) = slot.as_ref().filter(|it| it.source != source.name) {
+                let first = &first.source;
                 self.output.problems.push(source.problem(
                     FIELD,
-                    format!("Ingress {first} already sets the default backend for {hosts}"),
+                    format!("Ingress {first} already sets the default backend for {name}"),
                     "this one is not used there",
                     "remove one of the two default backends",
                 ));
+                return;
             }
+            let mut action = action.clone();
+            for host in like {
+                self.protect_for_host(&mut neighbours.protections, (source, *host), &mut action);
+            }
+            *slot = Some(Arc::new(RoutingRule {
+                source: Arc::clone(&source.name),
+                action: Arc::new(action),
+                ..RoutingRule::default()
+            }));
         };
         for host in hosts {
-            claim(&mut to.site(Some(host)).default, &format!("{host:?}"));
+            let slot = &mut to.site(Some(host)).default;
+            claim(slot, &[Some(host)], &format!("{host:?}"));
         }
         if hosts.is_empty() || to.default.is_none() {
-            claim(&mut to.default, "hosts without rules");
+            // An unknown host must not give access to the backend of a protected one.
+            let named = hosts.iter().copied().map(Some);
+            let like: Vec<_> = [None].into_iter().chain(named).collect();
+            claim(&mut to.default, &like, "hosts without rules");
         }
     }
 

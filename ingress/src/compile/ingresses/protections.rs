@@ -7,7 +7,6 @@ use viaduct_model::Problem;
 
 use super::annotations::{ACCEPT, AnnotationMeaning, accepted, classify, is_accepted};
 use super::nginx::Outcome;
-use super::shared_hosts::HostWideDenials;
 use super::{IngressSource, TlsHosts};
 use crate::compile::Compilation;
 use crate::restrictions::{DenialScope, HostTls, Restrictions};
@@ -19,13 +18,11 @@ impl Compilation<'_> {
         &mut self,
         source: &IngressSource<'_>,
         tls: &TlsHosts,
-        host_wide: &HostWideDenials<'_>,
     ) -> Restrictions {
         let annotations = &source.ingress.annotations;
         let accepted = accepted(annotations);
         let mut restrictions = Restrictions {
             denials: Vec::new(),
-            denied_hosts: self.denied_hosts(source, host_wide),
             tls_for_any_host: source.wants_tls_for_any_host()
                 || source.nginx.https_redirect == Some(true),
             keeps_plain_http: source.nginx.https_redirect == Some(false),

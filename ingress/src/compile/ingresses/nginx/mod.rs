@@ -48,8 +48,9 @@ pub(super) struct NginxAnnotations<'a> {
     pub(super) canary: Option<Canary>,
     settings: Arc<IngressSettings>,
     redirect: Option<(u16, Template)>,
-    /// The `rewrite-target`, as written and parsed.
-    rewrite: Option<(&'a str, Template)>,
+    /// The `rewrite-target` as written. Even an unsupported one makes paths regular expressions.
+    rewrite_text: Option<&'a str>,
+    rewrite: Option<Template>,
     uses_regex: bool,
     protocol: Option<BackendProtocol>,
     connect_timeout: Option<Duration>,
@@ -95,7 +96,8 @@ impl<'a> NginxAnnotations<'a> {
             canary: None,
             settings: Arc::new(settings),
             redirect: traffic::redirect(reader),
-            rewrite: reader.setting("rewrite-target", |it| Ok((it, Template::parse(it)?))),
+            rewrite_text: reader.peek("rewrite-target").filter(|it| !it.is_empty()),
+            rewrite: reader.setting("rewrite-target", Template::parse),
             uses_regex: reader.setting("use-regex", boolean) == Some(true),
             protocol: reader.setting("backend-protocol", one_of(&PROTOCOLS)),
             connect_timeout: reader.setting("proxy-connect-timeout", traffic::seconds),
@@ -103,11 +105,10 @@ impl<'a> NginxAnnotations<'a> {
         }
     }
 
-    /// Returns the rewrite of `path`. A target that equals the path rewrites nothing.
-    fn rewrite_of(&self, path: &str) -> Option<&(&'a str, Template)> {
-        self.rewrite
-            .as_ref()
-            .filter(|(text, _)| *text != path && !path.is_empty())
+    /// Returns the `rewrite-target` of `path`. A target that equals the path rewrites nothing.
+    fn rewrite_of(&self, path: &str) -> Option<&'a str> {
+        self.rewrite_text
+            .filter(|text| *text != path && !path.is_empty())
     }
 
     /// Returns whether the Ingress makes `path` a regular expression.
@@ -117,7 +118,7 @@ impl<'a> NginxAnnotations<'a> {
 
     /// Returns the annotated behaviour of `path`, which is empty for the default backend.
     pub(super) fn rule(&self, path: &str) -> AnnotatedRule {
-        let rewrite = self.rewrite_of(path);
+        let rewrite = self.rewrite_of(path).zip(self.rewrite.as_ref());
         // nginx redirects the client if the target of a rewrite is a URL.
         let to_url = rewrite
             .filter(|(text, _)| traffic::is_url(text))

@@ -1,3 +1,5 @@
+mod bypasses;
+
 use http::{HeaderMap, Method};
 use serde_json::{Value, json};
 use viaduct_model::Cluster;
@@ -60,19 +62,24 @@ fn compile(objects: &[Value]) -> Compiled {
     TableCompiler::default().compile(&cluster(objects), &options())
 }
 
-/// Returns the name of the Ingress that serves `url`, which has the form `[https://]host/path`. If
-/// the proxy responds itself, returns the response status instead.
-fn outcome(compiled: &Compiled, url: &str, is_ipv6: bool) -> String {
-    let is_secure = url.starts_with("https://");
+/// Builds a request for `url`, which has the form `[https://]host/path`.
+fn request<'a>(url: &'a str, headers: &'a HeaderMap) -> RequestView<'a> {
     let url = url.trim_start_matches("https://");
     let (host, path) = url.split_at(url.find('/').expect("a path"));
-    let request_view = RequestView {
+    RequestView {
         host,
         path,
         query: b"",
         method: &Method::GET,
-        headers: &HeaderMap::new(),
-    };
+        headers,
+    }
+}
+
+/// Returns the name of the Ingress that serves `url`. If the proxy responds itself, returns the
+/// response status instead.
+fn outcome(compiled: &Compiled, url: &str, is_ipv6: bool) -> String {
+    let (is_secure, headers) = (url.starts_with("https://"), HeaderMap::new());
+    let request_view = request(url, &headers);
     let port = &compiled.table.ports[&80];
     let Some(rule) = port.find(&request_view) else {
         return "404".to_owned();
