@@ -1,4 +1,4 @@
-//! Builds the agent's Prometheus metrics. docs/monitoring.md lists them.
+//! Builds the agent's Prometheus metrics.
 
 mod cluster;
 mod dns;
