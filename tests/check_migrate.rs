@@ -106,6 +106,25 @@ fn each_object_in_a_directory_gets_its_verdict() {
     }
 }
 
+#[test]
+fn gateways_are_refused_if_the_gateway_api_is_off() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let config = "[node]\nname = \"a\"\n[underlay]\ninterface = \"lo\"\n\
+        [kubernetes]\n[ingress]\ngateway_api = false\n\
+        [[networks]]\nname = \"default\"\nvni = 1\ncluster_prefixes = [\"10.244.0.0/16\"]\n";
+    fs::write(&file, config).expect("written");
+    let report = report(&[INPUT, "--config", text(file.path())]);
+    let refused = report.objects.iter().filter(|it| {
+        let is_named = it
+            .findings
+            .iter()
+            .any(|it| it.cause.contains("gateway_api"));
+        it.verdict == Verdict::Refused && is_named
+    });
+    let kinds: BTreeSet<_> = refused.map(|it| &*it.kind).collect();
+    assert_eq!(kinds, ["Gateway", "GatewayClass", "HTTPRoute"].into());
+}
+
 /// Responds like an API server that has `objects`, with two of them on a page. A resource's name
 /// is its kind. The resource `forbidden` cannot be listed.
 fn respond(objects: &[Value], forbidden: &str, stream: TcpStream) -> io::Result<()> {

@@ -235,6 +235,7 @@ pub(crate) struct Ingress {
     pub(crate) max_connections: Option<Number>,
     pub(crate) client_timeout_s: Option<Number>,
     pub(crate) access_log: Option<bool>,
+    pub(crate) gateway_api: Option<bool>,
     pub(crate) namespaces: Option<List<String>>,
 }
 

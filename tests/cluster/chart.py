@@ -185,6 +185,11 @@ def least_privilege():
     writes = {what for _, what in ingress if what.split()[1] not in ("get", "list", "watch")}
     if writes != {"ingresses/status patch", "events create", "events patch"}:
         wrong.append(f"without the Gateway API, the ingress has {sorted(writes)}")
+    plain = render("ingress.enabled=true")
+    reads = {what for _, group, what in permissions(plain, "viaduct-ingress") if group.startswith("gateway.")}
+    serves_gateways = tomllib.loads(configuration(plain))["ingress"].get("gateway_api", True)
+    if serves_gateways or reads != {"backendtlspolicies list", "backendtlspolicies watch"}:
+        wrong.append(f"without the Gateway API, gateway_api is {serves_gateways}, and the ingress has {sorted(reads)}")
     return wrong
 
 

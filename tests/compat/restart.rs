@@ -175,8 +175,7 @@ pub(super) fn cluster_cache(release: &Release) {
         },
         services: true,
         policies: true,
-        web: false,
-        web_namespaces: Vec::new(),
+        web: None,
         counters: Arc::default(),
     };
     let (_own, own) = tokio::sync::watch::channel(DesiredStatus::default());

@@ -119,6 +119,7 @@ pub struct PoolConfig {
 
 /// The `[ingress]` table: the HTTP and HTTPS proxy, which runs as a separate process.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a configuration key")]
 pub struct IngressConfig {
     /// The TCP port for HTTP, on all addresses.
     pub http: u16,
@@ -139,6 +140,8 @@ pub struct IngressConfig {
     pub client_timeout: Duration,
     /// Whether to log each request.
     pub access_log: bool,
+    /// Whether to serve the Gateway API.
+    pub gateway_api: bool,
     /// The namespaces to watch, sorted. Empty means all.
     pub namespaces: Vec<String>,
 }

@@ -62,6 +62,7 @@ pub(super) fn ingress(
         max_connections: connections.unwrap_or(DEFAULT_MAX_CONNECTIONS),
         client_timeout: Duration::from_secs(seconds.unwrap_or(DEFAULT_CLIENT_TIMEOUT_S).into()),
         access_log: raw.access_log.unwrap_or(true),
+        gateway_api: raw.gateway_api.unwrap_or(true),
         namespaces: namespaces(raw.namespaces.as_ref(), problems),
     })
 }

@@ -290,8 +290,10 @@ fn start_watcher(
     let options = WatchOptions {
         services: all,
         policies: all,
-        web: all,
-        web_namespaces: Vec::new(),
+        web: all.then(|| viaduct_kubernetes::WebScope {
+            namespaces: Vec::new(),
+            gateways: true,
+        }),
         node: NODE.to_owned(),
         source: origin,
         counters: Arc::default(),

@@ -3,6 +3,7 @@
 
 mod server;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use server::{Fault, PODS, RecordedRequest, WatchingAgent};
 use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep};
 use viaduct_kubernetes::{
-    ClusterState, DesiredStatus, ObjectSource, PolicyUse, WatchOptions, WatchScope, watch,
+    ClusterState, DesiredStatus, ObjectSource, PolicyUse, WatchOptions, WatchScope, WebScope, watch,
 };
 
 const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies";
@@ -215,12 +216,36 @@ async fn a_start_from_a_cache_reports_policies_that_it_cannot_list() {
     }
 }
 
+fn web_scope(namespaces: &[&str], gateways: bool) -> WebScope {
+    WebScope {
+        namespaces: namespaces.iter().map(ToString::to_string).collect(),
+        gateways,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ingress_without_the_gateway_api_reads_only_backend_tls_policies() {
+    let test = async {
+        let scope = WatchScope {
+            web: Some(web_scope(&[], false)),
+            ..WatchScope::default()
+        };
+        let began = Instant::now();
+        let daemon = WatchingAgent::with_scope(&json!({}), scope, ClusterState::default()).await;
+        wait_for(&daemon, |state| state.synced).await;
+        let requests = daemon.server.requests_since(began);
+        let kinds = requests.iter().filter(|it| it.path.contains("/gateway."));
+        let kinds: BTreeSet<_> = kinds.filter_map(|it| it.path.rsplit('/').next()).collect();
+        assert_eq!(kinds, ["backendtlspolicies"].into());
+    };
+    LocalSet::new().run_until(test).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_ingress_reads_only_its_namespaces_and_survives_a_forbidden_one() {
     let test = async {
         let scope = WatchScope {
-            web: true,
-            web_namespaces: ["bank", "blog", "shop"].map(str::to_owned).into(),
+            web: Some(web_scope(&["bank", "blog", "shop"], true)),
             ..WatchScope::default()
         };
         let began = Instant::now();
@@ -252,26 +277,34 @@ async fn an_ingress_reads_only_its_namespaces_and_survives_a_forbidden_one() {
 }
 
 #[test]
-fn an_ingress_ignores_manifests_of_other_namespaces() {
+fn an_ingress_ignores_manifests_outside_its_scope() {
     let directory = tempfile::tempdir().expect("a directory");
     let ingresses = ["other", "shop"].map(|namespace| {
         format!(
             "apiVersion: networking.k8s.io/v1\nkind: Ingress\n\
-             metadata: {{name: web, namespace: {namespace}}}\nspec: {{}}\n"
+             metadata: {{name: web, namespace: {namespace}}}\nspec: {{}}\n---\n"
         )
     });
-    std::fs::write(directory.path().join("web.yaml"), ingresses.join("---\n")).expect("written");
-    let options = WatchOptions {
-        node: "a".to_owned(),
-        source: ObjectSource::Manifests(directory.path().to_owned().into()),
-        services: true,
-        policies: false,
-        web: true,
-        web_namespaces: vec!["shop".to_owned()],
-        counters: Arc::default(),
-    };
-    let (_, own) = tokio::sync::watch::channel(DesiredStatus::default());
-    let state = watch(options, own).expect("a thread").borrow().clone();
-    let names = state.cluster.web.ingresses.keys().map(ToString::to_string);
-    assert_eq!(names.collect::<Vec<_>>(), ["shop/web"]);
+    let route = "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\n\
+                 metadata: {name: web, namespace: shop}\nspec: {}\n";
+    std::fs::write(
+        directory.path().join("web.yaml"),
+        ingresses.concat() + route,
+    )
+    .expect("written");
+    for gateways in [true, false] {
+        let options = WatchOptions {
+            node: "a".to_owned(),
+            source: ObjectSource::Manifests(directory.path().to_owned().into()),
+            services: true,
+            policies: false,
+            web: Some(web_scope(&["shop"], gateways)),
+            counters: Arc::default(),
+        };
+        let (_, own) = tokio::sync::watch::channel(DesiredStatus::default());
+        let state = watch(options, own).expect("a thread").borrow().clone();
+        let names = state.cluster.web.ingresses.keys().map(ToString::to_string);
+        assert_eq!(names.collect::<Vec<_>>(), ["shop/web"]);
+        assert_eq!(state.cluster.web.gateways.http.len(), usize::from(gateways));
+    }
 }

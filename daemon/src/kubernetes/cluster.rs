@@ -72,8 +72,7 @@ fn options(config: &Config) -> Option<WatchOptions> {
         source: origin,
         services: config.watches_services(),
         policies: config.policies,
-        web: false,
-        web_namespaces: Vec::new(),
+        web: None,
         counters: Arc::default(),
     })
 }

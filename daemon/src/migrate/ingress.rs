@@ -63,6 +63,14 @@ pub(super) fn check(
                 let texts = ["", cause, "the object is ignored", "add the namespace"];
                 verdicts.add(index, finding(Verdict::Refused, texts));
             }
+            _ if !config.gateway_api
+                && group(object) == GATEWAY_API
+                && kind != "BackendTLSPolicy" =>
+            {
+                let cause = "`gateway_api` in [ingress] is off";
+                let texts = ["", cause, "the object is ignored", "turn it on"];
+                verdicts.add(index, finding(Verdict::Refused, texts));
+            }
             "IngressClass" => {
                 check_class(verdicts, index, json, "controller", INGRESS_CONTROLLER);
             }

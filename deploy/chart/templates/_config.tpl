@@ -18,6 +18,7 @@
 {{- end }}
 {{- if $values.ingress.enabled }}
   {{- $_ := set $tables "ingress" dict }}
+  {{- if not $values.gatewayAPI.enabled }}{{ $_ := set $tables.ingress "gateway_api" false }}{{ end }}
   {{- with $values.ingress.namespaces }}{{ $_ := set $tables.ingress "namespaces" . }}{{ end }}
 {{- end }}
 {{- if $values.gossip.enabled }}
@@ -40,6 +41,7 @@
   "slow_path.masquerade" "masquerade.enabled"
   "load_balancer.pools" "loadBalancer.pools"
   "ingress.namespaces" "ingress.namespaces"
+  "ingress.gateway_api" "gatewayAPI.enabled"
 }}
 {{- range $name, $table := omit $values.config "networks" }}
   {{- if not (hasKey $tables $name) }}

@@ -25,15 +25,19 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
+  {{- if .Values.gatewayAPI.enabled }}
   {{- $kinds := list "gatewayclasses" "gateways" "listenersets" "httproutes" "grpcroutes" "tlsroutes" "tcproutes" "udproutes" "backendtlspolicies" }}
-  # The proxy always watches these kinds, and reports a problem if that is forbidden.
   - apiGroups: [gateway.networking.k8s.io]
     resources: [{{ join ", " $kinds }}, referencegrants]
-    verbs: [{{ if .Values.gatewayAPI.enabled }}get, {{ end }}list, watch]
-  {{- if .Values.gatewayAPI.enabled }}
+    verbs: [get, list, watch]
   - apiGroups: [gateway.networking.k8s.io]
     resources: [{{ join "/status, " $kinds }}/status]
     verbs: [patch]
+  {{- else }}
+  # These policies also protect the backends of Ingresses.
+  - apiGroups: [gateway.networking.k8s.io]
+    resources: [backendtlspolicies]
+    verbs: [list, watch]
   {{- end }}
 ---
 {{ include "viaduct.binding" (list "ClusterRole" "viaduct-ingress" "viaduct-ingress" "") }}

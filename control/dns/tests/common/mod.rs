@@ -22,8 +22,7 @@ pub fn cluster(manifests: &str) -> (TempDir, watch::Receiver<ClusterState>) {
         source: ObjectSource::Manifests(directory.path().to_owned().into()),
         services: true,
         policies: false,
-        web: false,
-        web_namespaces: Vec::new(),
+        web: None,
         counters: std::sync::Arc::default(),
     };
     let (_own, own_rx) = watch::channel(DesiredStatus::default());

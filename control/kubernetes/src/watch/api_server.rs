@@ -13,7 +13,7 @@ use viaduct_model::{Admission, Cluster};
 
 use super::cache::CacheFile;
 use super::reflector::ReflectorFactory;
-use super::scope::{PolicyUse, WatchScope};
+use super::scope::{PolicyUse, WatchScope, WebScope};
 use super::server_discovery;
 use crate::client::clock::now;
 use crate::client::counters::ApiCounters;
@@ -147,7 +147,7 @@ async fn run_session(
         required: false,
     };
     let policies = Box::pin(watch_policies(if enforces { watcher } else { optional }));
-    let web = Box::pin(watch_web(watcher, &scope.web_namespaces, desired));
+    let web = Box::pin(watch_web(watcher, scope.web.as_ref(), desired));
     let services = scope.services;
     tokio::select! {
         () = watcher.all::<NodeObject>(None) => {}
@@ -157,7 +157,7 @@ async fn run_session(
         () = watcher.all::<SliceObject>(None), if services => {}
         () = lb_status::run::<ServiceObject>(&client, &store, desired.clone()), if services => {}
         () = policies, if scope.policies != PolicyUse::Ignore => {}
-        () = web, if scope.web => {}
+        () = web => {}
         () = address_lost(desired.clone()) => return true,
         () = events.run(&event_pool, node, desired.clone()) => {}
         () = server_discovery::discover(servers, [&pool, &event_pool], &store, services) => {}
@@ -182,34 +182,40 @@ async fn watch_policies(watcher: ReflectorFactory<'_>) {
     );
 }
 
-/// Watches Ingresses, the Gateway API and their certificates, and writes their statuses.
+/// Watches the ingress proxy's objects, and writes their statuses. Does nothing without a `scope`.
 async fn watch_web(
     watcher: ReflectorFactory<'_>,
-    namespaces: &[String],
+    scope: Option<&WebScope>,
     desired: &watch::Receiver<DesiredStatus>,
 ) {
-    let ReflectorFactory {
-        client,
-        store: known,
-        ..
-    } = watcher;
+    let Some(scope) = scope else {
+        return pending().await;
+    };
+    let (client, store, namespaces) = (watcher.client, watcher.store, &scope.namespaces[..]);
+    let gateways = async {
+        if scope.gateways {
+            tokio::join!(
+                watcher.all::<GatewayClassObject>(None),
+                watcher.within::<GatewayObject>(namespaces, None),
+                watcher.within::<HttpRouteObject>(namespaces, None),
+                watcher.within::<GrpcRouteObject>(namespaces, None),
+                watcher.within::<TlsRouteObject>(namespaces, None),
+                watcher.within::<TcpRouteObject>(namespaces, None),
+                watcher.within::<ListenerSetObject>(namespaces, None),
+                watcher.within::<UdpRouteObject>(namespaces, None),
+                watcher.within::<GrantObject>(namespaces, None),
+                gateway_status::run(client, store, desired.clone()),
+            );
+        }
+    };
     tokio::join!(
         watcher.all::<ClassObject>(None),
         watcher.within::<IngressObject>(namespaces, None),
         watcher.within::<SecretObject>(namespaces, Some(SECRET_SELECTOR)),
         watcher.within::<ConfigMapObject>(namespaces, None),
-        watcher.all::<GatewayClassObject>(None),
-        watcher.within::<GatewayObject>(namespaces, None),
-        watcher.within::<HttpRouteObject>(namespaces, None),
-        watcher.within::<GrpcRouteObject>(namespaces, None),
-        watcher.within::<TlsRouteObject>(namespaces, None),
-        watcher.within::<TcpRouteObject>(namespaces, None),
-        watcher.within::<ListenerSetObject>(namespaces, None),
-        watcher.within::<UdpRouteObject>(namespaces, None),
         watcher.within::<BackendTlsPolicyObject>(namespaces, None),
-        watcher.within::<GrantObject>(namespaces, None),
-        lb_status::run::<IngressObject>(client, known, desired.clone()),
-        gateway_status::run(client, known, desired.clone()),
+        lb_status::run::<IngressObject>(client, store, desired.clone()),
+        gateways,
     );
 }
 

@@ -20,7 +20,7 @@ use viaduct_model::{Admission, intern};
 pub use self::api_server::watch_api_servers;
 pub use self::cache::{CacheFile as ClusterCacheFile, read as read_cluster_cache};
 pub(crate) use self::reflector::Watchable;
-pub use self::scope::{PolicyUse, WatchScope};
+pub use self::scope::{PolicyUse, WatchScope, WebScope};
 use crate::client::counters::ApiCounters;
 use crate::client::servers::ApiServerConfig;
 use crate::manifests::{ManifestConsumer, ManifestDirectory, Manifests};
@@ -41,11 +41,8 @@ pub struct WatchOptions {
     pub services: bool,
     /// Whether network policies are enforced, which requires watching the Pods of all nodes.
     pub policies: bool,
-    /// Whether to watch Ingresses, the Gateway API and their certificates.
-    pub web: bool,
-    /// The namespaces in which Ingresses, Gateway API objects and certificates are watched. An
-    /// empty list means all namespaces.
-    pub web_namespaces: Vec<String>,
+    /// The objects that the ingress proxy watches, or `None` in any other process.
+    pub web: Option<WebScope>,
     /// The counters to update for API requests.
     pub counters: Arc<ApiCounters>,
 }
@@ -91,19 +88,17 @@ pub fn watch(
         services,
         policies,
         web,
-        web_namespaces,
         counters: contact,
     } = options;
     let scope = WatchScope {
         services,
-        policies: match (policies, web) {
+        policies: match (policies, web.is_some()) {
             (true, _) => PolicyUse::Enforce,
             (false, false) => PolicyUse::Report,
             // The agent reports them, not the ingress.
             (false, true) => PolicyUse::Ignore,
         },
         web,
-        web_namespaces,
     };
     let started = match origin {
         ObjectSource::Manifests(directory) => {
@@ -174,7 +169,9 @@ fn poll_manifests(
 
 fn manifest_state(manifests: &mut Manifests, scope: &WatchScope) -> ClusterState {
     let mut state = manifests.state();
-    scope.restrict(&mut state.cluster);
+    if let Some(web) = &scope.web {
+        web.restrict(&mut state.cluster);
+    }
     Admission::default().apply(Arc::make_mut(&mut state.cluster));
     state
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use viaduct_model::{Cluster, ObjectName, Objects};
+use viaduct_model::{Cluster, GatewayApiObjects, ObjectName, Objects};
 
 /// The objects to watch besides Nodes, Namespaces and this node's Pods.
 #[derive(Clone, Debug, Default)]
@@ -11,11 +11,18 @@ pub struct WatchScope {
     pub services: bool,
     /// How the process uses network policies.
     pub policies: PolicyUse,
-    /// Whether to watch Ingresses, the Gateway API and their certificates.
-    pub web: bool,
-    /// The namespaces in which Ingresses, Gateway API objects and certificates are watched. An
-    /// empty list means all namespaces.
-    pub web_namespaces: Vec<String>,
+    /// The objects that the ingress proxy watches, or `None` in any other process.
+    pub web: Option<WebScope>,
+}
+
+/// The Ingresses, Gateway API objects and certificates that the ingress proxy watches.
+#[derive(Clone, Debug)]
+pub struct WebScope {
+    /// The namespaces to watch. An empty list means all namespaces.
+    pub namespaces: Vec<String>,
+    /// Whether to watch the Gateway API. `BackendTLSPolicy` objects are watched regardless, because
+    /// they also protect the backends of Ingresses.
+    pub gateways: bool,
 }
 
 /// Whether and how a process uses network policies.
@@ -31,11 +38,17 @@ pub enum PolicyUse {
     Enforce,
 }
 
-impl WatchScope {
-    /// Removes the Ingresses, Gateway API objects and certificates that are outside
-    /// `web_namespaces`. Manifest files can contain such objects.
+impl WebScope {
+    /// Removes the objects that are outside this scope. Manifest files can contain such objects.
     pub(crate) fn restrict(&self, cluster: &mut Arc<Cluster>) {
-        if self.web_namespaces.is_empty() {
+        if !self.gateways {
+            let api = &mut Arc::make_mut(cluster).web.gateways;
+            *api = GatewayApiObjects {
+                policies: api.policies.clone(),
+                ..GatewayApiObjects::default()
+            };
+        }
+        if self.namespaces.is_empty() {
             return;
         }
         let web = &mut Arc::make_mut(cluster).web;
@@ -55,8 +68,7 @@ impl WatchScope {
     }
 
     fn retain<V>(&self, objects: &mut Objects<ObjectName, V>) {
-        let listed =
-            |name: &ObjectName| self.web_namespaces.iter().any(|it| **it == *name.namespace);
+        let listed = |name: &ObjectName| self.namespaces.iter().any(|it| **it == *name.namespace);
         let inside = objects.iter().filter(|(name, _)| listed(name));
         let inside = inside.map(|(name, it)| (name.clone(), Arc::clone(it)));
         *objects = inside.collect();

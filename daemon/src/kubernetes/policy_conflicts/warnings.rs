@@ -91,8 +91,7 @@ fn read(config: &Config, directory: &Path) -> anyhow::Result<ClusterState> {
         source: ObjectSource::Manifests(directory.to_owned().into()),
         services: config.watches_services(),
         policies: false,
-        web: false,
-        web_namespaces: Vec::new(),
+        web: None,
         counters: Arc::default(),
     };
     let (_, own) = tokio::sync::watch::channel(DesiredStatus::default());

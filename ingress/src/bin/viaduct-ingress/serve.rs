@@ -20,7 +20,7 @@ use viaduct_api::ingress::{
 use viaduct_api::socket::{ControlReply, ControlRequest, ControlSocket};
 use viaduct_config::{Config, IngressConfig, KubernetesConfig};
 use viaduct_ingress::{IngressProxy, ProxyOptions, statuses};
-use viaduct_kubernetes::{ApiServerConfig, ClusterState, DesiredStatus, ObjectSource};
+use viaduct_kubernetes::{ApiServerConfig, ClusterState, DesiredStatus, ObjectSource, WebScope};
 use viaduct_model::{INGRESS_SERVICE, ObjectName};
 use viaduct_process::http::{HttpServer, text_response};
 use viaduct_process::rlimits;
@@ -54,8 +54,10 @@ pub(crate) fn run(config: &Config) -> anyhow::Result<()> {
             source: origin(config, source),
             services: true,
             policies: false,
-            web: true,
-            web_namespaces: ingress_config.namespaces.clone(),
+            web: Some(WebScope {
+                namespaces: ingress_config.namespaces.clone(),
+                gateways: ingress_config.gateway_api,
+            }),
             counters: Arc::default(),
         },
         own_rx,
