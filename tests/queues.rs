@@ -180,12 +180,19 @@ fn worker_without_an_underlay_queue_hands_off_fragments_too() {
         node.namespace.run("ip link set veth-web mtu 1500");
         pod.namespace.run("ip link set eth0 mtu 1500");
     }
-    // Each exchange is a separate flow, so some use the second queue in both pods.
+    // Each exchange is a new flow, which gets a random queue in each pod.
     let before = pair.agents.each_ref().map(|r| worker_counters(r)[1]);
-    for _ in 0..16 {
+    let mut exchanges = 0;
+    wait_for("both second workers to hand over fragments", || {
         let echo = web.udp_fragmentable(far, &far.v4(), &[1423, 1472]);
         assert_eq!((echo.answered, echo.lost), (2, 0));
-    }
+        exchanges += 1;
+        // Each datagram is handed over as two fragments.
+        pair.agents.iter().zip(before).all(|(agent, before)| {
+            let now = worker_counters(agent)[1];
+            now.handed_over - before.handed_over > now.received - before.received
+        })
+    });
     for hop in [1, 2] {
         let ping = format!("-n -c 3 -i 0.2 -W 10 -t {hop} {}", far.v4());
         let mut command = web.namespace.command("ping");
@@ -193,16 +200,10 @@ fn worker_without_an_underlay_queue_hands_off_fragments_too() {
         let output = String::from_utf8_lossy(&output.expect("ping runs").stdout).into_owned();
         assert_eq!(output.matches(&format!("From 10.244.{hop}.0")).count(), 3);
     }
-    for (agent, before) in pair.agents.iter().zip(before) {
+    for agent in &pair.agents {
         let originated = ["underlay", "veth-web"].map(|port| agent.port(port).originated);
-        let expected = 32 + 3;
+        let expected = 2 * exchanges + 3;
         assert_eq!(originated[0] + originated[1], expected, "{originated:?}");
-        let now = worker_counters(agent)[1];
-        let (received, handed) = (
-            now.received - before.received,
-            now.handed_over - before.handed_over,
-        );
-        assert!(handed > received, "fragments of {received}: {handed}");
         assert_eq!(agent.dropped("handoff-full"), 0);
         agent.assert_balanced();
         agent.assert_no_frame_leaks();
