@@ -7,4 +7,5 @@ fn main() {
     compile::compile("bpf/hooks.bpf.c", "hooks.bpf.o");
     compile::compile("bpf/sockets.bpf.c", "sockets.bpf.o");
     compile::compile("bpf/dsr.bpf.c", "dsr.bpf.o");
+    compile::compile("bpf/encryption.bpf.c", "encryption.bpf.o");
 }

@@ -18,7 +18,7 @@ const ALLOWED: &[(&str, &str)] = &[
     (
         "daemon",
         "agent api balancer cni config dns encap fib gossip kubernetes model mounts netlink \
-         nftables policy process router services",
+         nftables policy process router services wireguard",
     ),
     ("ingress", "api config kubernetes model process"),
     (
@@ -34,6 +34,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("nftables", "fib encap"),
     ("pktgen", "router encap"),
     ("router", "fib encap mounts"),
+    ("wireguard", "encap"),
     ("process", "config"),
     ("fib", "encap"),
     ("api", ""),
@@ -55,7 +56,10 @@ const ALLOWED: &[(&str, &str)] = &[
 /// Pairs each group of workspace crates with the third-party packages that those crates must not
 /// depend on.
 const FORBIDDEN: &[(&str, &str)] = &[
-    ("router fib encap mounts cni", "tokio tracing clap"),
+    (
+        "router wireguard fib encap mounts cni",
+        "tokio tracing clap",
+    ),
     ("model services policy", "tokio kube k8s-openapi"),
     (
         "agent gossip kubernetes dns ingress balancer",

@@ -11,6 +11,7 @@
 pub mod change;
 pub mod doctor;
 pub mod drops;
+pub mod encryption;
 pub mod explain;
 pub mod flows;
 pub mod ingress;

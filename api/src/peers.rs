@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::encryption::PeerEncryption;
 use crate::problem::Problem;
 use crate::routes::Rejection;
 
@@ -73,6 +74,10 @@ pub struct Peer {
     /// Whether the local node uses a route that this peer announced. Always `true` if gossip is
     /// off.
     pub used: bool,
+    /// The encryption of the traffic to the node. `None` if encryption is off, or if there is no
+    /// route to the node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<PeerEncryption>,
     /// The fields that depend on whether the peer is known from gossip or from routes. `None` if
     /// gossip is off and the peer is not in the `Unreachable` state.
     #[serde(flatten)]

@@ -60,6 +60,9 @@ pub enum Request {
     Doctor(usize),
     /// Lists or changes the gossip encryption keys. The reply is [`Keys`](crate::keys::Keys).
     Key(KeyRequest),
+    /// Replaces the node's WireGuard key. The reply is
+    /// [`RotatedKey`](crate::encryption::RotatedKey).
+    RotateWireguardKey,
     /// Announces that this node leaves the cluster permanently. The reply is
     /// [`Done`](crate::change::Done).
     Leave,
@@ -91,6 +94,7 @@ impl fmt::Display for Request {
             Self::Watch(subscription) => write!(f, "watch {}", to_json(subscription)),
             Self::Doctor(max_peers) => write!(f, "doctor {max_peers}"),
             Self::Key(request) => write!(f, "key {request}"),
+            Self::RotateWireguardKey => f.write_str("rotate-wireguard-key"),
             Self::Leave => f.write_str("leave"),
             Self::Forget(node) => write!(f, "forget {node}"),
             Self::Change(change) => write!(f, "{change}"),
@@ -133,6 +137,7 @@ impl FromStr for Request {
                 Self::Doctor(count.parse().context("invalid number of nodes to probe")?)
             }
             ("key", Some(words)) => Self::Key(words.parse()?),
+            ("rotate-wireguard-key", None) => Self::RotateWireguardKey,
             ("leave", None) => Self::Leave,
             ("forget", Some(node)) => Self::Forget(node.to_owned()),
             _ => Self::Change(line.parse()?),
@@ -179,6 +184,7 @@ mod tests {
                 "key remove 1f",
                 Request::Key(KeyRequest::Remove(text("1f"))),
             ),
+            ("rotate-wireguard-key", Request::RotateWireguardKey),
             ("leave", Request::Leave),
             ("forget b", Request::Forget(text("b"))),
             (

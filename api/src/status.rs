@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::encryption::Encryption;
 use crate::ports::Device;
 use crate::problem::Problem;
 
@@ -73,6 +74,9 @@ pub struct Status {
     /// The kernel fallback, or `None` if it is disabled.
     #[serde(rename = "slow_path")]
     pub kernel_fallback: Option<KernelFallback>,
+    /// The encryption between nodes, or `None` if it is off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
     /// The node's DNS server, or `None` if it is off.
     pub dns: Option<DnsServer>,
     /// The addresses of `LoadBalancer` Services, or `None` if `[load_balancer]` is not configured.

@@ -29,6 +29,7 @@ pub(crate) struct Root {
     pub(crate) runtime: Runtime,
     #[serde(default)]
     pub(crate) slow_path: SlowPath,
+    pub(crate) encryption: Option<Spanned<Encryption>>,
     pub(crate) gossip: Option<Spanned<Gossip>>,
     pub(crate) kubernetes: Option<Spanned<Kubernetes>>,
     pub(crate) dns: Option<Spanned<Dns>>,
@@ -123,6 +124,24 @@ pub(crate) struct SlowPath {
     pub(crate) masquerade: Option<bool>,
     pub(crate) masquerade_exempt: Option<List<String>>,
     pub(crate) on_exit: Option<Text>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct Encryption {
+    pub(crate) mode: Option<Text>,
+    pub(crate) engine: Option<Text>,
+    pub(crate) port: Option<Number>,
+    pub(crate) state: Option<Text>,
+    #[serde(default)]
+    pub(crate) peers: Vec<Spanned<EncryptionPeer>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct EncryptionPeer {
+    pub(crate) vtep: Option<Text>,
+    pub(crate) public_key: Option<Text>,
 }
 
 #[derive(Debug, Deserialize)]

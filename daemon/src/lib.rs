@@ -13,7 +13,7 @@
 //! | Entry points | `run`, `cleanup`, `bpffs` |
 //! | Interfaces | `health`, `metrics`, `status_page`, `control_socket` |
 //! | Diagnostics | `doctor`, `explain`, `report`, `migrate`, `preflight`, `flows`, `ipcache` |
-//! | Features | `cni`, `cni_install`, `dns`, `services` |
+//! | Features | `cni`, `cni_install`, `dns`, `encryption`, `services` |
 //! | Desired state | `orchestrator`, `policy`, `load_balancer`, `state` |
 //! | Foundations | `kubernetes`, `gossip`, `datapath`, `process`, `util` |
 #![forbid(unsafe_code)]
@@ -28,6 +28,7 @@ mod control_socket;
 mod datapath;
 mod dns;
 pub mod doctor;
+pub mod encryption;
 pub mod explain;
 mod flows;
 mod gossip;

@@ -65,6 +65,9 @@ pub const DNS_ALIVE_MARK: u32 = 0x7664_0008;
 /// not ready. The agent sends a packet with this mark over the loopback interface.
 pub const DNS_STOPPING_MARK: u32 = 0x7664_0009;
 
+/// The packet mark of a decrypted packet, until it re-enters at the underlay's ingress.
+pub const DECRYPTED_MARK: u32 = 0x7664_000a;
+
 /// The packet mark for traffic from or to a pod that a network policy selects. The mark is set just
 /// before evaluation, and an eBPF program records the flow of each marked packet that is not
 /// dropped. The low 12 bits of the mark hold the generation (version number) of the policies

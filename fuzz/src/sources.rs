@@ -268,6 +268,7 @@ fn options(sources: &Sources, wanted: &MergedState) -> AgentOptions {
             fixed: UnderlayAddresses::default(),
             addresses: sources.own,
             sockets: true,
+            encryption: None,
         },
         networks: sources.networks.clone(),
         ports: wanted.ports.clone(),

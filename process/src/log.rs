@@ -25,8 +25,9 @@ pub enum LogFormat {
 }
 
 /// The log filter that applies if `RUST_LOG` is unset or empty. The filter mutes the Kubernetes
-/// client, which would log every retry of a failure that the status output already explains.
-const DEFAULT_FILTER: &str = "info,kube_client=off,kube_runtime=off";
+/// client and the WireGuard library, which would log every retry of a failure that the status
+/// output already explains.
+const DEFAULT_FILTER: &str = "info,kube_client=off,kube_runtime=off,boringtun=off";
 
 impl LogFormat {
     /// Returns the default format: `Journald` if standard error is connected to the journal, and

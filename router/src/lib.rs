@@ -4,6 +4,7 @@
 //! and runs the workers. Each worker polls its AF_XDP rings ([`xsk`]) and calls [`forward()`],
 //! which turns a [`Frame`] into a [`Verdict`]. [`explain()`] is a dry run of the same code.
 //! [`SocketLb`] implements socket load balancing, and [`DsrBalancer`] direct server return.
+//! [`EncryptionSteering`] passes the traffic between nodes to WireGuard.
 //!
 //! Start reading at `forward/` for packet handling, and at `router/` for the control plane's API.
 //! `docs/datapath.md` describes the design.
@@ -19,6 +20,7 @@ mod clsact;
 mod counters;
 mod drop_reason;
 mod dsr;
+mod encryption;
 mod error;
 mod explain;
 mod fd_limit;
@@ -33,6 +35,7 @@ mod router;
 mod rtnetlink;
 mod socket_lb;
 mod sys;
+mod tap;
 mod tick;
 mod tun;
 mod upcall;
@@ -49,6 +52,10 @@ pub use bpf::{
 pub use counters::{PortTotals, SocketTotals, WorkerTotals};
 pub use drop_reason::DropReason;
 pub use dsr::{BackendNodes, DsrBalancer, DsrOptions};
+pub use encryption::{
+    EncryptionHeartbeat, EncryptionSteering, KernelPeer, KernelWireguard, SteeringCounters,
+    SteeringOptions, SteeringTable, check_encryption, remove_encryption,
+};
 pub use error::RouterError;
 pub use explain::{EgressFrame, FastPathMiss, FastPathMode, ForwardingPrediction, explain};
 pub use flow_cache::{FromPod, FromUnderlay, IngressSide};
@@ -69,6 +76,7 @@ pub use socket_lb::{
     uses_socket_lb,
 };
 pub use sys::{DeviceDriverInfo, device_driver_info, netns_cookie};
+pub use tap::Tap;
 pub use tick::Tick;
 pub use tun::check_tun;
 #[doc(hidden)]

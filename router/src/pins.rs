@@ -36,12 +36,14 @@ pub(crate) fn dsr_pins(dir: &Path) -> io::Result<[Vec<PathBuf>; 2]> {
 /// The name prefix of the pinned links of direct server return (DSR).
 pub(crate) const DSR_LINK: &str = "dsr-link-";
 pub(crate) const DSR_MAP: &str = "dsr-map-";
+/// The name prefix of the pinned links of the encryption programs.
+pub(crate) const ENCRYPTION_LINK: &str = "encryption-link-";
 pub(crate) const SOCKET_LINK: &str = "sockets-link-";
 pub(crate) const SOCKET_MAP: &str = "sockets-map-";
 /// The name prefix of the forwarding programs' pinned maps.
 pub(crate) const HOOK_MAP: &str = "hooks-map-";
 
-fn pins_with_prefix(dir: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn pins_with_prefix(dir: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,

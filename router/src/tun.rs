@@ -17,6 +17,7 @@ use crate::sys::{self, interface_request};
 
 /// The TUN clone device.
 const DEVICE: &str = "/dev/net/tun";
+const FLAGS: libc::c_int = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_MULTI_QUEUE;
 
 /// An arbitrary link-local address for the TUN device. Reverse path filtering requires the device
 /// to have an address.
@@ -37,10 +38,10 @@ impl Tun {
     /// # Errors
     /// Fails if `/dev/net/tun` or a capability is missing. The error says which.
     pub(crate) fn create(pattern: &str, count: usize) -> Result<Self, RouterError> {
-        let (first, name) = open_queue(pattern)?;
+        let (first, name) = open_queue(pattern, FLAGS)?;
         let mut queues = vec![first];
         for _ in 1..count {
-            queues.push(open_queue(&name)?.0);
+            queues.push(open_queue(&name, FLAGS)?.0);
         }
         Ok(Self { name, queues })
     }
@@ -131,11 +132,11 @@ pub fn check_tun() -> Result<(), RouterError> {
     open_device().map(drop)
 }
 
-/// Opens a queue of the TUN device, and returns the queue's file and the device's name. Opening the
-/// first queue creates the device.
-fn open_queue(name: &str) -> Result<(File, String), RouterError> {
+/// Opens a queue of a TUN or TAP device, and returns the queue's file and the device's name.
+/// Opening the first queue creates the device.
+pub(crate) fn open_queue(name: &str, flags: libc::c_int) -> Result<(File, String), RouterError> {
     let file = open_device()?;
-    let made = attach_queue(&file, name);
+    let made = attach_queue(&file, name, flags);
     let name = made.map_err(|e| {
         let why = match e.raw_os_error() {
             Some(libc::EPERM) => format!("{e}: CAP_NET_ADMIN is needed"),
@@ -146,9 +147,8 @@ fn open_queue(name: &str) -> Result<(File, String), RouterError> {
     Ok((file, name))
 }
 
-fn attach_queue(file: &File, name: &str) -> io::Result<String> {
+fn attach_queue(file: &File, name: &str, flags: libc::c_int) -> io::Result<String> {
     let mut request = interface_request(name);
-    let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_MULTI_QUEUE;
     request.ifr_ifru.ifru_flags = libc::c_short::try_from(flags).map_err(io::Error::other)?;
     // SAFETY: TUNSETIFF reads and writes one ifreq, which outlives the call.
     if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } < 0 {
@@ -161,4 +161,18 @@ fn attach_queue(file: &File, name: &str) -> io::Result<String> {
         .take_while(|&c| c != '\0')
         .collect();
     Ok(name)
+}
+
+/// Sets the length of a queue's virtio header, and the offloads (`TUN_F_*`) that its reader accepts.
+pub(crate) fn set_offloads(file: &File, header_len: u8, offloads: u32) -> io::Result<()> {
+    let (fd, header_len) = (file.as_raw_fd(), libc::c_int::from(header_len));
+    // SAFETY: TUNSETVNETHDRSZ reads one int, which outlives the call. TUNSETOFFLOAD takes a value.
+    let failed = unsafe {
+        libc::ioctl(fd, libc::TUNSETVNETHDRSZ, &raw const header_len) < 0
+            || libc::ioctl(fd, libc::TUNSETOFFLOAD, libc::c_ulong::from(offloads)) < 0
+    };
+    if failed {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(())
 }

@@ -83,13 +83,18 @@ pub(super) const CASES: &[Case] = &[
     case("services", &["{1}"]),
     case("peers", &["{1}", "{2}", "{3}"])
         .expecting(&[".unused[].mend"])
-        .untyped(&[".configured[].error", ".outdated[]", ".yielded_to"]),
+        .untyped(&[
+            ".configured[].error",
+            ".outdated[]",
+            ".peers[].encryption.handshake_age_s",
+            ".yielded_to",
+        ]),
     case("drops", &["{1}"]).expecting(&[".drops[].rule"]),
     case("flows", &["{1}", "{1} --pod nobody"]).untyped(&[".flows[].from.services[]"]),
     case("trace", &["{1} --count 12", "{1} --count 4 --drops-only"]).untyped(&[".from.services[]"]),
     case("capture", &["{1} --count 1 -w capture.pcapng"]),
     case("top", &["{1} --count 1"]).expecting(&[".nodes[].from"]),
-    case("status", &["{1}"])
+    case("status", &["{1}", "{2}"])
         .expecting(&[".problems[].field"])
         .untyped(&[
             ".policies_not_enforced",
@@ -140,6 +145,7 @@ pub(super) const CASES: &[Case] = &[
         .untyped(&[".not_started[]", ".unanswered[]"]),
     case("pktgen (run)", &["run {link}"]),
     case("pktgen (search)", &["search {link}"]),
+    case("encryption rotate", &["{2}"]),
     case("key list", &["{1}"]),
     case("key add", &["{1} new.key"]),
     case("key use", &["{1} {used-key}"]),

@@ -70,8 +70,9 @@ pub(super) fn describe(topology: &mut Topology) -> String {
     let has = |all: &Families, name: &str| all.keys().any(|it| it.starts_with(name));
     loop {
         topology.send_traffic();
-        scrape(&mut agent, &topology.nodes[0], 7951);
-        scrape(&mut agent, &topology.nodes[2], 7951);
+        for node in &topology.nodes {
+            scrape(&mut agent, node, 7951);
+        }
         if AFTER_AN_EVENT.iter().all(|it| has(&agent, it)) || Instant::now() > deadline {
             break;
         }

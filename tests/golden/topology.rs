@@ -4,7 +4,7 @@
 //! | Node | Objects from | Particulars |
 //! |---|---|---|
 //! | 1 | manifests | every feature, the ingress, a pod without an interface |
-//! | 2 | manifests | no gossip |
+//! | 2 | manifests | no gossip; optional encryption, with a key for node 4 only |
 //! | 3 | an API server | gossips with node 1, but rejects its record and has no route to it |
 //! | 4 | | only a Node object, so its routes stay unresolved |
 //! | 5 | | only a Node object, which is rejected for its prefix |
@@ -48,6 +48,16 @@ addresses = ["192.0.2.128/28"]
 [[pods]]
 interface = "veth-missing"
 addresses = ["10.244.1.99"]
+"#;
+
+const SECOND_NODE: &str = r#"
+[metrics]
+listen = ["127.0.0.1"]
+[[encryption.peers]]
+vtep = "192.0.2.4"
+public_key = "hSDwCYkwp1R0i33ctD73Wg2/Og0mOBr066SpjqqbTmo="
+[encryption]
+mode = "optional"
 "#;
 
 pub(super) struct Topology {
@@ -218,6 +228,10 @@ fn agents(bed: &Testbed, nodes: &[Node; 3], pods: &[Vec<Pod>; 2]) -> [TestAgent;
         bed.manifests().display()
     );
     let first = bed.gossip(3, CLUSTER) + &common + FIRST_NODE;
+    let second = format!(
+        "{common}{SECOND_NODE}state = '{}'\n",
+        bed.directory.path().display()
+    );
     let kubeconfig = json!({
         "apiVersion": "v1", "kind": "Config", "current-context": "c",
         "clusters": [{ "name": "c", "cluster": { "server": "http://192.0.2.3:6443" } }],
@@ -237,7 +251,7 @@ fn agents(bed: &Testbed, nodes: &[Node; 3], pods: &[Vec<Pod>; 2]) -> [TestAgent;
     );
     [
         start(&nodes[0], &pods[0], TestAttachMode::XdpUnderlay, first),
-        start(&nodes[1], &pods[1], TestAttachMode::FastPath, common),
+        start(&nodes[1], &pods[1], TestAttachMode::FastPath, second),
         start(&nodes[2], &[], TestAttachMode::FastPath, third),
     ]
 }

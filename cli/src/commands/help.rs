@@ -13,7 +13,7 @@ const GROUPS: [(&str, &str); 6] = [
         "Troubleshoot",
         "doctor explain policy flows drops trace capture bugreport pktgen",
     ),
-    ("Run", "run check ingress"),
+    ("Run", "run check ingress encryption"),
     (
         "Install and remove",
         "mount-bpffs install-cni uninstall-cni cleanup",
@@ -51,6 +51,8 @@ const EXAMPLES: &[&str] = &[
     "check --migrate manifests/",
     "ingress routes",
     "ingress run --config /etc/viaduct/viaduct.toml",
+    "encryption key --config /etc/viaduct/viaduct.toml",
+    "encryption rotate",
     "mount-bpffs",
     "install-cni",
     "uninstall-cni",

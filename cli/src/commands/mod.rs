@@ -4,6 +4,7 @@ mod authority;
 mod check;
 mod cleanup;
 mod cni_install;
+mod encryption;
 mod explain;
 mod filter;
 mod flows;
@@ -163,6 +164,9 @@ enum Command {
     /// Manage the shared gossip keys on this node
     #[command(subcommand)]
     Key(KeyCommand),
+    /// Show or replace this node's WireGuard key
+    #[command(subcommand)]
+    Encryption(encryption::EncryptionCommand),
     /// Print this node's name and public key, generating the key if needed
     Identity {
         /// Configuration file (TOML)
@@ -303,6 +307,7 @@ impl Command {
             Self::Probe(command) => return command.run(),
             Self::Check(args) => args.run(),
             Self::Key(command) => command.run(),
+            Self::Encryption(command) => command.run(),
             Self::Identity { config } => authority::identity(&config),
             Self::Authority(command) => command.run(),
             Self::Port(command) => command.run(),

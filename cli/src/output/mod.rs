@@ -7,6 +7,7 @@ mod connectivity;
 mod dns;
 mod doctor;
 mod drops;
+mod encryption;
 mod explain;
 mod flows;
 mod ingress;

@@ -17,6 +17,9 @@ pub(crate) fn peers_text(reply: &Peers) -> String {
             ("ADDRESS", |peer| optional(peer.address.as_ref())),
             ("AGE", |peer| optional(peer.age_s.map(age))),
             ("PREFIXES", |peer| lines(&peer.prefixes)),
+            ("WIREGUARD", |peer| {
+                optional(peer.encryption.as_ref().map(|it| it.state))
+            }),
             ("REASON", |peer| optional(peer.reason())),
         ],
     );

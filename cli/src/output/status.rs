@@ -9,6 +9,7 @@ use viaduct_api::status::{KernelFallback, Network, RecentTraffic, Status, Underl
 use viaduct_process::escape;
 
 use super::dns::dns_text;
+use super::encryption::encryption_lines;
 use super::table::{WIDTH, cell, optional, table, wrapped, write_labeled};
 
 pub(crate) fn status_text(reply: &Status) -> String {
@@ -34,6 +35,9 @@ pub(crate) fn status_text(reply: &Status) -> String {
     write_labeled(&mut out, "fast path", &fast_path_text(reply));
     let fallback = fallback_text(reply.kernel_fallback.as_ref());
     write_labeled(&mut out, "kernel", &fallback);
+    for (title, text) in reply.encryption.iter().flat_map(encryption_lines) {
+        write_labeled(&mut out, title, &text);
+    }
     if let Some(dns) = &reply.dns {
         write_labeled(&mut out, "dns", &dns_text(dns));
     }

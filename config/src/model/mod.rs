@@ -1,6 +1,7 @@
 //! The validated configuration, with defaults filled in and network names resolved to indices.
 
 mod cluster;
+mod encryption;
 mod endpoint;
 mod gossip;
 
@@ -13,6 +14,7 @@ use ipnet::IpNet;
 use crate::Mac;
 
 pub use self::cluster::*;
+pub use self::encryption::*;
 pub use self::endpoint::*;
 pub use self::gossip::*;
 
@@ -44,6 +46,8 @@ pub struct Config {
     pub runtime: RuntimeConfig,
     /// The `[slow_path]` table: the kernel fallback.
     pub slow_path: SlowPathConfig,
+    /// The `[encryption]` table, or `None` if pod traffic is not encrypted.
+    pub encryption: Option<EncryptionConfig>,
     /// The `[gossip]` table, or `None` if gossip is off.
     pub gossip: Option<GossipConfig>,
     /// The `[kubernetes]` table, or `None` if the node reads no Kubernetes objects.

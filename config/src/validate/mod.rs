@@ -6,6 +6,7 @@
 
 mod delegations;
 mod dns;
+mod encryption;
 mod flows;
 mod gossip;
 mod host;
@@ -34,6 +35,12 @@ use crate::source::ErrorCollector;
 
 /// Validates the whole file. The result is valid only if no error was reported.
 pub(crate) fn config(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> Config {
+    let mut config = without_encryption(root, file, problems);
+    config.encryption = encryption::encryption(root.encryption.as_ref(), &config, problems);
+    config
+}
+
+fn without_encryption(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> Config {
     let node = host::node(root.node.as_ref(), problems);
     let underlay = host::underlay(root.underlay.as_ref(), root.kubernetes.is_some(), problems);
     let workers = host::workers(&root.workers, problems);
@@ -110,6 +117,7 @@ pub(crate) fn config(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>
         containers,
         runtime,
         slow_path,
+        encryption: None,
         gossip,
         kubernetes,
         services,
@@ -118,10 +126,7 @@ pub(crate) fn config(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>
         balancing,
         forwarding,
         fast_node_ports,
-        external_ips: root
-            .kubernetes
-            .as_ref()
-            .is_some_and(|it| it.get_ref().external_ips),
+        external_ips: table.is_some_and(|it| it.get_ref().external_ips),
         node_port_addresses: kubernetes::node_port_addresses(root.kubernetes.as_ref(), problems),
         service_prefixes,
         dns,

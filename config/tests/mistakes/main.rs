@@ -2,6 +2,7 @@
 //! message.
 
 mod dns;
+mod encryption;
 mod flows;
 mod gossip;
 mod host;

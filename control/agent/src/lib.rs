@@ -11,6 +11,7 @@
 mod binding;
 mod cidr_overlaps;
 mod data_plane;
+mod encryption;
 mod error;
 mod event_loop;
 mod fallback;
@@ -33,6 +34,7 @@ mod testing;
 pub use binding::{InterfaceBinding, InterfaceId};
 pub use cidr_overlaps::CidrOverlaps;
 pub use data_plane::{DataPlane, DataPlaneError, PodAttachParams};
+pub use encryption::{EncryptingInterface, EncryptionOptions};
 pub use error::AgentError;
 pub use event_loop::{Agent, AgentHandle};
 pub use fallback::{

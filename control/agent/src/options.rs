@@ -21,6 +21,7 @@ use viaduct_services::ruleset::ServiceRuleset;
 pub(crate) const MAX_NODE_ROUTES: usize = MAX_TUNNELS as usize / 2;
 
 use crate::binding::InterfaceBinding;
+use crate::encryption::EncryptionOptions;
 pub use crate::local_addresses::UnderlayAddresses;
 use crate::netns_id::NetnsId;
 
@@ -104,6 +105,26 @@ pub struct UnderlayOptions {
     /// Whether the datapath's worker threads bind `AF_XDP` sockets directly to the queues of the
     /// underlay interface. If not, the interface's eBPF program is attached at tc.
     pub sockets: bool,
+    /// The encryption on the interface, if any.
+    pub encryption: Option<EncryptionOptions>,
+}
+
+impl UnderlayOptions {
+    /// Returns the bytes that encryption adds to a VXLAN packet.
+    pub(crate) fn overhead(&self) -> u16 {
+        self.encryption.as_ref().map_or(0, |it| it.overhead)
+    }
+
+    /// Returns the size limit of a VXLAN packet on an interface whose MTU is `mtu`.
+    pub(crate) fn vxlan_mtu(&self, mtu: u32) -> u32 {
+        mtu.saturating_sub(self.overhead().into())
+    }
+
+    /// Returns whether the interface `index` still lacks the encryption that it must have.
+    pub(crate) fn awaits_encryption(&self, index: u32) -> bool {
+        let encryption = self.encryption.as_ref();
+        encryption.is_some_and(|it| !it.interface.is(index))
+    }
 }
 
 /// An overlay network.

@@ -94,7 +94,7 @@ fn mtu_problem(preview: &StartupPreview, options: &AgentOptions) -> Option<Strin
     let left = preview
         .addresses
         .iter()
-        .map(|own| overlay_mtu(link.mtu, own));
+        .map(|own| overlay_mtu(options.underlay.vxlan_mtu(link.mtu), own));
     let left = left.min()?;
     let mut networks = options.networks.iter();
     let six = networks.any(|network| network.overlay_v6().is_some());

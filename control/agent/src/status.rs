@@ -36,7 +36,7 @@ pub struct AgentStatus {
 pub struct UnderlayStatus {
     /// The ifindex.
     pub index: u32,
-    /// The MTU, in bytes.
+    /// The size limit of a VXLAN packet: the MTU, less the overhead of any encryption.
     pub mtu: u32,
 }
 

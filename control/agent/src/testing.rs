@@ -50,6 +50,7 @@ pub(crate) fn options() -> AgentOptions {
                 v6: None,
             },
             sockets: true,
+            encryption: None,
         },
         networks: vec![NetworkOptions {
             name: "default".into(),

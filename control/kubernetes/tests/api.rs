@@ -415,6 +415,7 @@ fn api_server_and_manifests_give_the_same_state() {
         port: Some(8472),
         mac: [2, 0, 0, 0, 0, 1],
         mac6: [2, 0, 0, 0, 0, 1],
+        wireguard_key: None,
     };
     for network in [Err("no underlay".to_owned()), Ok(())] {
         own.send_replace(DesiredStatus {

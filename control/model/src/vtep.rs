@@ -21,6 +21,9 @@ pub struct Vtep {
     pub mac: [u8; 6],
     /// The VTEP's MAC address for IPv6.
     pub mac6: [u8; 6],
+    /// The node's WireGuard public key in Base64, if the node encrypts. It is not validated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wireguard_key: Option<String>,
 }
 
 /// The Node annotation in which Viaduct advertises a VTEP.
@@ -40,6 +43,8 @@ struct VtepAnnotation {
     mac: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mac6: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    wireguard_key: Option<String>,
 }
 
 /// The value of flannel's `backend-data` and `backend-v6-data`.
@@ -60,14 +65,14 @@ impl Vtep {
             port: self.port,
             mac: format_mac(self.mac),
             mac6: (self.mac6 != self.mac).then(|| format_mac(self.mac6)),
+            wireguard_key: self.wireguard_key.clone(),
         };
         serde_json::to_string(&written).expect("it has no maps with other keys than text")
     }
 
-    /// Compares two VTEPs without their ports, which flannel does not advertise.
-    fn eq_ignoring_port(&self, other: &Self) -> bool {
-        let port = None;
-        let [one, other] = [self, other].map(|it| Self { port, ..it.clone() });
+    /// Compares the fields that flannel advertises.
+    fn eq_for_flannel(&self, other: &Self) -> bool {
+        let [one, other] = [self, other].map(|it| (&it.addresses, it.vni, it.mac, it.mac6));
         one == other
     }
 
@@ -117,7 +122,7 @@ impl Vtep {
             flannels,
         ) {
             (None, flannels) => flannels,
-            (Some(Ok(ours)), Ok(Some(flannels))) if !flannels.eq_ignoring_port(&ours) => {
+            (Some(Ok(ours)), Ok(Some(flannels))) if !flannels.eq_for_flannel(&ours) => {
                 Ok(Some(flannels))
             }
             (Some(ours), _) => ours
@@ -141,6 +146,7 @@ fn parse_viaduct_annotation(text: &str) -> Result<Vtep, String> {
         addresses: written.addresses,
         vni: written.vni,
         port: written.port,
+        wireguard_key: written.wireguard_key,
     })
 }
 
@@ -174,6 +180,7 @@ fn parse_flannel_annotations(annotations: &Annotations) -> Result<Option<Vtep>, 
         port: None,
         mac: first,
         mac6: v6.map_or(first, |(_, _, mac)| mac),
+        wireguard_key: None,
     }))
 }
 
@@ -244,6 +251,7 @@ mod tests {
             port: Some(8472),
             mac: [2, 0, 0, 0, 0, 1],
             mac6: [2, 0, 0, 0, 0, 0xfe],
+            wireguard_key: None,
         }
     }
 
@@ -257,6 +265,18 @@ mod tests {
         // A later release may add fields.
         let text = vtep().to_annotation().replacen('{', "{\"new\":[1],", 1);
         assert_eq!(read(&[(VTEP_ANNOTATION, &text)]), (Some(vtep()), vec![]));
+    }
+
+    #[test]
+    fn the_wireguard_key_survives_beside_flannels_annotations() {
+        let vtep = Vtep {
+            wireguard_key: Some("a2V5".to_owned()),
+            ..vtep()
+        };
+        let mut all = vtep.to_flannel_annotations();
+        all.insert(VTEP_ANNOTATION.to_owned(), vtep.to_annotation());
+        assert!(all[VTEP_ANNOTATION].ends_with(r#","wireguard_key":"a2V5"}"#));
+        assert_eq!(Vtep::from_annotations(&all, &mut Vec::new()), Some(vtep));
     }
 
     const TYPE: (&str, &str) = ("flannel.alpha.coreos.com/backend-type", "vxlan");

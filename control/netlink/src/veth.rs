@@ -105,6 +105,20 @@ impl Kernel {
         self.up(name, vec![LinkAttribute::IfAlias(alias)]).await
     }
 
+    /// Sets an interface's MTU.
+    ///
+    /// # Errors
+    ///
+    /// If the netlink request fails.
+    pub async fn set_mtu(&self, link: &LinkInfo, mtu: u32) -> Result<(), KernelError> {
+        let mut request = LinkMessage::default();
+        request.header.index = link.index;
+        request.attributes = vec![LinkAttribute::Mtu(mtu)];
+        let what = format!("set the MTU of {}", link.name);
+        let request = RouteNetlinkMessage::SetLink(request);
+        self.request(&what, request, NLM_F_ACK).await.map(drop)
+    }
+
     /// Returns an interface's alias (`IFLA_IFALIAS`), which is empty if it has none.
     ///
     /// # Errors

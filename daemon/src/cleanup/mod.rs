@@ -4,7 +4,7 @@ use anyhow::{Context, bail, ensure};
 use viaduct_agent::{Leftovers, LeftoversError};
 use viaduct_config::{Config, RuntimeConfig};
 use viaduct_netlink::Kernel;
-use viaduct_router::{attached_program_ids, remove_attachments};
+use viaduct_router::{attached_program_ids, remove_attachments, remove_encryption};
 
 use crate::datapath::options::current_netns;
 use crate::kubernetes::cluster::manifest_cache;
@@ -113,6 +113,8 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
         let hooks = remove_attachments(&pins)
             .with_context(|| format!("cannot remove {}", pins.display()))?;
         let entries = found.remove(&kernel).await?;
+        // Encryption goes last, when nothing can send VXLAN.
+        let hooks = hooks + remove_encryption(&pins).context("cannot remove the encryption")?;
         Checkpoint::new(runtime, node)
             .remove()
             .with_context(|| format!("cannot remove {}", commands.display()))?;

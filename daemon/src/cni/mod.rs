@@ -8,6 +8,7 @@ mod container;
 mod ipam;
 mod keyed_lock;
 mod naming;
+mod resize;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -34,7 +35,8 @@ pub(crate) use self::ipam::capacity::{capacity_error, prefix_usage};
 use self::ipam::pool::IpamPool;
 use self::keyed_lock::KeyedLock;
 use self::naming::{alias, container_endpoint, derive_mac, network_index};
-use crate::datapath::options::needs_xdp_sockets;
+pub(crate) use self::resize::resize_containers;
+use crate::datapath::options::{encryption_overhead, needs_xdp_sockets};
 use crate::orchestrator::{
     ChangeRequest, ContainerRequest, OrchestratorHandle, is_interface_gone, since_boot,
 };
@@ -219,7 +221,8 @@ impl CniHandler {
         let underlay = underlay.map_err(|error| later(format!("the underlay: {error}")))?;
         let own = status.underlay_addresses.first().copied();
         let own = own.ok_or_else(|| later(format!("the underlay {name} has no address yet")))?;
-        let mut max_mtu = u32::from(overlay_mtu(underlay.mtu, own));
+        let vxlan_mtu = underlay.mtu.saturating_sub(encryption_overhead(config));
+        let mut max_mtu = u32::from(overlay_mtu(vxlan_mtu, own));
         if needs_xdp_sockets(config, request.bandwidth.is_some()) {
             max_mtu = max_mtu.min(viaduct_router::MAX_MTU);
         }

@@ -9,6 +9,7 @@ use tokio::task::spawn_blocking;
 use viaduct_agent::{DenyCounter, deny_counters};
 use viaduct_api::change::{Done, ErrorReply, MetricsText};
 use viaduct_api::doctor::Diagnosis;
+use viaduct_api::encryption::RotatedKey;
 use viaduct_api::explain::{ExplainRequest, Explanation};
 use viaduct_api::flows::{FlowQuery, Flows};
 use viaduct_api::nodes::Nodes;
@@ -82,7 +83,10 @@ impl ControlHandler {
                 to_json(&report::drops(&self.view(&state), &denials, over_quota))
             }
             Request::Metrics => to_json(&self.metrics_text(&state).await),
-            Request::Peers => to_json(&self.peers(&state).await?),
+            Request::Peers => {
+                let peers = self.peers(&state).await?;
+                to_json(&report::with_sessions(&self.view(&state), peers))
+            }
             Request::Services(name) => to_json(&services(&state, name.as_deref())?),
             Request::Explain(request) => to_json(&self.explain(state, request).await?),
             Request::PolicyWhy(connection) => {
@@ -110,6 +114,9 @@ impl ControlHandler {
             }
             Request::Doctor(max_peers) => to_json(&self.run_doctor(&state, max_peers).await?),
             Request::Key(request) => to_json(&self.keys(&request).await?),
+            Request::RotateWireguardKey => to_json(&RotatedKey {
+                public_key: self.encryption.rotate_key().await?.to_string(),
+            }),
             Request::Leave => {
                 self.gossip()?.leave().await;
                 to_json(&Done { done: true })

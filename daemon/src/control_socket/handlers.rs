@@ -16,6 +16,7 @@ use crate::cni::CniHandler;
 use crate::datapath::counter_history::CounterHistory;
 use crate::datapath::shared_router::SharedRouter;
 use crate::dns::NodeLocalDns;
+use crate::encryption::EncryptionManager;
 use crate::flows::FlowsHandle;
 use crate::kubernetes::cluster;
 use crate::orchestrator::{OrchestratorHandle, StateSnapshot};
@@ -40,6 +41,7 @@ pub(crate) struct ControlHandler {
     pub(crate) gossip: Option<GossipHandle>,
     pub(crate) socket_lb: SocketLbManager,
     pub(crate) dsr: DsrManager,
+    pub(crate) encryption: EncryptionManager,
     /// The current problems of the servers that answer the health checks of external load
     /// balancers.
     pub(crate) health: ProblemList,
@@ -85,6 +87,7 @@ impl ControlHandler {
             metrics: self.metrics.get(),
             page: self.page.get(),
             dns: self.dns.as_ref().map(|dns| dns.status()),
+            encryption: self.encryption.status(),
             learning: self.is_awaiting_routes(state),
             recent: &self.history,
             balancing: self.balancing.borrow().clone(),
@@ -144,7 +147,16 @@ impl ControlHandler {
     /// Returns this node's VTEP, or `None` while the underlay has no address.
     pub(crate) fn vtep(&self) -> Option<Vtep> {
         let state = self.orchestrator.state();
-        cluster::vtep(state.desired.config(), &self.agent.get().underlay_addresses)
+        let key = self
+            .encryption
+            .public_keys()
+            .borrow()
+            .map(|it| it.to_string());
+        cluster::vtep(
+            state.desired.config(),
+            &self.agent.get().underlay_addresses,
+            key,
+        )
     }
 
     pub(super) fn gossip(&self) -> anyhow::Result<&GossipHandle> {

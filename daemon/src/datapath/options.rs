@@ -4,16 +4,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use viaduct_agent::{
-    AgentOptions, FallbackOptions, InterfaceBinding, NetnsId, NetworkOptions, PortOptions,
-    RouteOptions, UnderlayAddresses, UnderlayOptions,
+    AgentOptions, EncryptingInterface, EncryptionOptions, FallbackOptions, InterfaceBinding,
+    NetnsId, NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses, UnderlayOptions,
 };
 use viaduct_config::{
-    Config, Endpoint, Mac, OnExit, PollingMode, RouteConfig, RoutingMode, XdpMode,
+    Config, EncryptionMode, Endpoint, Mac, OnExit, PollingMode, RouteConfig, RoutingMode, XdpMode,
 };
 use viaduct_encap::ecn::Dscp;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
 use viaduct_fib::DSR_VNI;
-use viaduct_router::{AttachHook, RouterOptions, TcRole};
+use viaduct_router::{AttachHook, KernelWireguard, RouterOptions, TcRole};
 
 /// Identifies this thread's network namespace and the current boot. Before Linux 5.14 there are no
 /// netns cookies, so all namespaces compare equal.
@@ -157,6 +157,12 @@ pub(crate) fn accepts_dsr(config: &Config) -> bool {
     config.services && config.networks.iter().all(|it| vni(it.vni) != DSR_VNI)
 }
 
+/// Returns the bytes that encryption adds to a VXLAN packet under this configuration.
+pub(crate) fn encryption_overhead(config: &Config) -> u32 {
+    let encryption = config.encryption.as_ref();
+    encryption.map_or(0, |_| viaduct_wireguard::OVERHEAD.into())
+}
+
 /// Builds the reconciler's options from `config`. The options contain only the configured pods and
 /// routes. Pods and routes from other sources are not merged in yet.
 pub(crate) fn agent_options(config: &Config) -> AgentOptions {
@@ -170,6 +176,14 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
             fixed,
             addresses: fixed,
             sockets: hook(config.underlay.hook) == AttachHook::Xdp,
+            encryption: config.encryption.as_ref().map(|it| EncryptionOptions {
+                port: it.port,
+                standby_port: Some(it.kernel_port())
+                    .filter(|port| *port != it.port && KernelWireguard::is_supported()),
+                overhead: viaduct_wireguard::OVERHEAD,
+                required: it.mode == EncryptionMode::Required,
+                interface: EncryptingInterface::default(),
+            }),
         },
         networks: network_options(config),
         ports: ports(config),

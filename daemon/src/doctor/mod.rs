@@ -135,6 +135,7 @@ fn local_vtep_from_status(status: &Status) -> LocalVtep {
     LocalVtep {
         vni: vni.unwrap_or(Vni::from_bytes([0; 3])),
         port: network.map_or(0, |it| it.port),
+        wireguard_port: status.encryption.as_ref().map(|it| it.port),
         interface: status.underlay.interface.clone(),
         addresses: status.underlay.addresses.clone(),
     }
@@ -144,6 +145,14 @@ fn local_vtep_from_status(status: &Status) -> LocalVtep {
 fn notes(status: &Status, router: &SharedRouter) -> Vec<String> {
     let fallback = status.kernel_fallback.as_ref();
     let mut notes = fallback.map(|it| it.notes.clone()).unwrap_or_default();
+    if status
+        .encryption
+        .as_ref()
+        .is_some_and(|it| !it.survives_agent)
+    {
+        let note = "the kernel has no WireGuard, so traffic between nodes stops with the agent";
+        notes.push(note.to_owned());
+    }
     notes.extend(device::describe_attached(router));
     if let Some(device) = &status.underlay.device {
         let name = &device.interface;

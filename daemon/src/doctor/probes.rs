@@ -82,6 +82,10 @@ fn probe_clock(address: IpAddr) -> Option<i64> {
 fn probe_reachability(path: &OverlayPath, local_vtep: &LocalVtep) -> io::Result<NodeReachability> {
     let Some(short) = ping_with_retries(path.overlay_address, SMALL_PACKET_LEN)? else {
         return Ok(match ping_with_retries(path.vtep, SMALL_PACKET_LEN) {
+            // A handshake needs both directions, so the probe could not tell them apart.
+            Ok(Some(_)) if local_vtep.wireguard_port.is_some() => {
+                NodeReachability::UnderlayOnly(None)
+            }
             Ok(Some(_)) => NodeReachability::UnderlayOnly(probe_outbound(path, local_vtep).ok()),
             _ => NodeReachability::Unreachable,
         });
@@ -169,7 +173,8 @@ pub(super) fn path_report(
         )
         .with_reply(*bytes, *time),
         NodeReachability::UnderlayOnly(sent) => {
-            diagnose_blocked_tunnel(path.vtep, *sent, local_vtep.port)
+            let port = local_vtep.wireguard_port.unwrap_or(local_vtep.port);
+            diagnose_blocked_tunnel(path.vtep, *sent, port)
         }
         NodeReachability::Unreachable => PathDiagnosis::new(
             PathState::Unreachable,

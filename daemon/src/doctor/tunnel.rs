@@ -16,6 +16,8 @@ use crate::explain::{ProbeProtocol, SyntheticPacket, frame};
 pub(super) struct LocalVtep {
     pub(super) vni: Vni,
     pub(super) port: u16,
+    /// The WireGuard UDP port, if the tunnel is encrypted.
+    pub(super) wireguard_port: Option<u16>,
     /// The name of the underlay interface.
     pub(super) interface: String,
     pub(super) addresses: Vec<IpAddr>,

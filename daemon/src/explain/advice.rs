@@ -24,6 +24,9 @@ pub(super) fn advice(reason: &str) -> Option<&'static str> {
         "malformed" | "bad-option" | "source-route" => {
             "Check the program that sends these packets: routers need not forward them."
         }
+        "no-key" => {
+            "Give the other node [encryption]; `viaduct peers` shows which nodes have a key."
+        }
         "multicast" => {
             "Applications must use unicast, and can find their peers through cluster DNS."
         }

@@ -90,6 +90,14 @@ impl EvaluatedCase<'_> {
                 text: "denied by network policies".to_owned(),
             });
         }
+        if let Some(text) = self.encryption_failure() {
+            return Some(StepFailure {
+                step: StepKind::NextHop,
+                verdict: PacketVerdict::Dropped,
+                reason: Some("no-key"),
+                text,
+            });
+        }
         let (facts, to) = self.packet.zip(self.to)?;
         if self.datapath == DatapathChoice::Kernel(FallbackReason::NoPod) {
             return Some(StepFailure {

@@ -6,6 +6,7 @@
 mod advice;
 mod context;
 mod directory;
+mod encryption;
 mod external;
 mod failed_step;
 mod native;

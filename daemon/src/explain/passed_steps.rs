@@ -143,7 +143,10 @@ impl EvaluatedCase<'_> {
             _ => String::new(),
         };
         let (address, mac) = (&hop.address, &hop.mac);
-        Some(format!("{address} has MAC {mac}{among}{native}"))
+        Some(format!(
+            "{address} has MAC {mac}{among}{native}{}",
+            self.encryption_remark()
+        ))
     }
 
     fn size(&self) -> Option<String> {

@@ -4,9 +4,11 @@
 use std::net::IpAddr;
 
 use anyhow::Context;
+use tokio::sync::watch;
 use viaduct_agent::UnderlayAddresses;
 use viaduct_config::Config;
 use viaduct_gossip::{Announcement, GossipHandle, NetworkPart, PodGroup};
+use viaduct_wireguard::PublicKey;
 
 use super::peers;
 
@@ -28,12 +30,18 @@ pub(crate) struct NodeAdvertiser {
     /// This node's leases of load-balancer IPs. The node's gossip record has one part for each
     /// network, and the leases are encoded as one more such part.
     leases: Option<NetworkPart>,
+    /// This node's WireGuard key. After a change, the node must be announced again.
+    pub(crate) wireguard_key: watch::Receiver<Option<PublicKey>>,
 }
 
 impl NodeAdvertiser {
     /// Creates the component that announces this node by gossip. `own` holds this node's underlay
     /// addresses, which gossip has already announced.
-    pub(crate) fn new(gossip: Option<GossipHandle>, own: UnderlayAddresses) -> Self {
+    pub(crate) fn new(
+        gossip: Option<GossipHandle>,
+        own: UnderlayAddresses,
+        wireguard_key: watch::Receiver<Option<PublicKey>>,
+    ) -> Self {
         Self {
             gossip,
             gossip_address: own.iter().next(),
@@ -41,6 +49,7 @@ impl NodeAdvertiser {
             last_announcement: None,
             pods: None,
             leases: None,
+            wireguard_key,
         }
     }
 
@@ -59,9 +68,10 @@ impl NodeAdvertiser {
         let (Some(handle), Some(gossip)) = (&self.gossip, &config.gossip) else {
             return Ok(());
         };
+        let key = *self.wireguard_key.borrow();
         // A node without an address is announced once it has one.
         let Some(mut announcement) =
-            peers::build_announcement(config, gossip, self.own, self.gossip_address)?
+            peers::build_announcement(config, gossip, self.own, self.gossip_address, key)?
         else {
             return Ok(());
         };

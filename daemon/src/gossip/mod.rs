@@ -3,3 +3,4 @@
 pub(crate) mod announcer;
 pub(crate) mod peers;
 pub(crate) mod trust;
+pub(crate) mod wireguard_key;

@@ -12,23 +12,27 @@ use viaduct_gossip::{
     SwimTimings, update_claim_timestamps,
 };
 use viaduct_model::Cluster;
+use viaduct_wireguard::PublicKey;
 
 use super::trust::{load_certificate, trust_policy};
+use super::wireguard_key;
 
 /// The maximum number of Kubernetes Node objects whose addresses are used as gossip seed peers.
 const MAX_SEED_PEERS: usize = 16;
 
-/// Starts gossip if it is configured, advertising the underlay addresses `own` and the given pods.
+/// Starts gossip if it is configured, advertising the underlay addresses `own`, the WireGuard key
+/// and the given pods.
 pub(crate) fn start(
     config: &Config,
     own: UnderlayAddresses,
+    wireguard_key: Option<PublicKey>,
     cluster: Option<&Cluster>,
     pods: Option<Vec<PodGroup>>,
 ) -> anyhow::Result<Option<Gossip>> {
     let Some(gossip) = &config.gossip else {
         return Ok(None);
     };
-    let announcement = build_announcement(config, gossip, own, None)?;
+    let announcement = build_announcement(config, gossip, own, None, wireguard_key)?;
     let started = Gossip::start(GossipOptions {
         node: config.node.name.clone(),
         port: gossip.port,
@@ -107,6 +111,7 @@ pub(crate) fn build_announcement(
     gossip: &GossipConfig,
     own: UnderlayAddresses,
     gossip_address: Option<IpAddr>,
+    key: Option<PublicKey>,
 ) -> anyhow::Result<Option<Announcement>> {
     let vteps: Vec<_> = own.iter().collect();
     let first = match gossip_address {
@@ -121,9 +126,11 @@ pub(crate) fn build_announcement(
         .flat_map(|network| network.pod_prefixes.iter().map(|p| (network.vni, *p)))
         .collect();
     let since = update_claim_timestamps(&gossip.state, &config.node.name, &wanted)?;
+    let mut networks = network_parts(config, &since);
+    networks.extend(key.map(wireguard_key::encode));
     Ok(Some(Announcement {
         gossip: SocketAddr::new(first, gossip.port),
-        networks: network_parts(config, &since),
+        networks,
         vteps,
     }))
 }

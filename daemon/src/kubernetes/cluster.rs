@@ -246,7 +246,11 @@ pub(crate) fn pod_cidrs<'a>(state: &'a ClusterState, config: &Config) -> &'a [ip
 }
 
 /// Builds this node's VTEP on the default network. Returns `None` if the underlay has no address.
-pub(crate) fn vtep(config: &Config, addresses: &[IpAddr]) -> Option<Vtep> {
+pub(crate) fn vtep(
+    config: &Config,
+    addresses: &[IpAddr],
+    wireguard_key: Option<String>,
+) -> Option<Vtep> {
     let network = config.networks.first()?;
     (!addresses.is_empty()).then(|| Vtep {
         addresses: addresses.to_vec(),
@@ -254,6 +258,7 @@ pub(crate) fn vtep(config: &Config, addresses: &[IpAddr]) -> Option<Vtep> {
         port: Some(network.port),
         mac: network.vtep_mac.0,
         mac6: network.vtep_mac6.0,
+        wireguard_key,
     })
 }
 

@@ -17,8 +17,8 @@ const NGINX_RESTRICTIONS: &str = "allowlist-source-range whitelist-source-range 
 
 /// Cilium's settings that protect traffic, each with the effect of losing it.
 const CILIUM_PROTECTIONS: [(&str, &str, &str); 4] = [
-    ("enable-wireguard", "true", "traffic is not encrypted"),
-    ("enable-ipsec", "true", "traffic is not encrypted"),
+    ("enable-wireguard", "true", "traffic needs [encryption]"),
+    ("enable-ipsec", "true", "traffic needs [encryption]"),
     ("enable-host-firewall", "true", "no policy protects nodes"),
     ("enable-policy", "always", "pods without a policy are open"),
 ];

@@ -130,8 +130,8 @@ fn custom_resource(project: &str, object: &ListedObject) -> Vec<MigrationFinding
         let texts = [
             &field,
             &cause,
-            "traffic between nodes is not encrypted",
-            "encrypt the underlay",
+            "traffic between nodes is not encrypted by default",
+            "move all nodes at once, with encryption on: docs/encryption.md",
         ];
         return vec![finding(Verdict::Refused, texts)];
     }
@@ -181,7 +181,7 @@ fn annotations(object: &ListedObject) -> Vec<MigrationFinding> {
 /// Returns the finding for a flannel backend that Viaduct's nodes cannot exchange packets with.
 pub(super) fn flannel_backend(field: &str, backend: &str) -> MigrationFinding {
     let cause = format!("flannel uses {backend}, not VXLAN with VNI 1 and port 8472");
-    let effect = "nodes cannot move one at a time, and Viaduct does not encrypt traffic";
+    let effect = "nodes cannot move one at a time, and Viaduct encrypts only with [encryption]";
     let fix = "switch flannel's backend first, or move all nodes at once";
     finding(Verdict::Refused, [field, &cause, effect, fix])
 }

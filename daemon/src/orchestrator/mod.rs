@@ -23,7 +23,7 @@ use serde_json::Value;
 use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, watch};
 use viaduct_agent::sources::{RejectedEntry, Source};
-use viaduct_agent::{AgentHandle, StatusHandle, UnderlayAddresses};
+use viaduct_agent::{AgentHandle, StatusHandle};
 use viaduct_cni::protocol::AttachmentId;
 use viaduct_fib::{DnsFallbacks, Policies};
 use viaduct_gossip::{GossipHandle, GossipNodes, PodsByNode};
@@ -40,6 +40,7 @@ use crate::state::desired::{DesiredState, EntryKind, PendingChange, RepeatedAdd}
 use crate::state::local_pods;
 use crate::state::merge::{MergeResult, MissingVteps, RemoteSources};
 use crate::state::remote_pods::RemotePods;
+use crate::util::watch::wait_for_change;
 
 /// How long updates from gossip or the cluster are batched before they are applied.
 const DEBOUNCE: Duration = Duration::from_millis(20);
@@ -109,7 +110,7 @@ impl Orchestrator {
             Option<watch::Receiver<viaduct_kubernetes::ClusterState>>,
             watch::Receiver<Vec<IpAddr>>,
         ),
-        own: UnderlayAddresses,
+        announcer: NodeAdvertiser,
         (merged, mut compiled, elsewhere): (Arc<MergeResult>, ClusterCompiler, RemotePods),
         hang_up: Signal,
     ) -> anyhow::Result<(Self, OrchestratorHandle)> {
@@ -141,7 +142,7 @@ impl Orchestrator {
             requests,
             agent,
             status,
-            announcer: NodeAdvertiser::new(gossip.clone(), own),
+            announcer,
             gossip: gossip.map(|handle| {
                 let nodes = handle.nodes();
                 (handle, nodes)
@@ -189,6 +190,9 @@ impl Orchestrator {
                 () = wait_for_change(self.cluster.as_mut()) => self.sync_cluster().await,
                 () = wait_for_change(self.pods.as_mut()) => tokio::time::sleep(DEBOUNCE).await,
                 () = wait_for_change(Some(&mut self.dns)) => self.sync_services().await,
+                () = wait_for_change(Some(&mut self.announcer.wireguard_key)) => {
+                    self.announcer.reannounce(self.state.desired.config()).await;
+                }
                 _ = status.tick() => {
                     self.missing_vteps.warn_overdue(&self.state.merged);
                     Box::pin(self.poll_status()).await;
@@ -587,17 +591,5 @@ impl Orchestrator {
         self.state.merged = Arc::new(merged);
         self.state.problem = None;
         self.published.send_replace(self.state.clone());
-    }
-}
-
-/// Waits until the watched value changes. Never returns if there is no receiver or the channel is
-/// closed.
-async fn wait_for_change<T>(receiver: Option<&mut watch::Receiver<T>>) {
-    let changed = match receiver {
-        Some(receiver) => receiver.changed().await.is_ok(),
-        None => false,
-    };
-    if !changed {
-        std::future::pending::<()>().await;
     }
 }

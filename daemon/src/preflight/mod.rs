@@ -2,6 +2,7 @@
 //! checks.
 
 mod cluster_check;
+mod encryption;
 mod finding;
 mod host_check;
 mod interfaces;
@@ -79,6 +80,7 @@ pub(crate) fn findings(config: &Config, running: bool) -> Vec<Finding> {
             "nft is not in PATH: the host's firewall rules cannot be checked; install nftables",
         ));
     }
+    findings.extend(encryption::findings(config, running));
     findings.extend(gateway_conflicts(config));
     findings
 }

@@ -58,7 +58,7 @@ fn is_local_problem(problem: &NodeProblem) -> bool {
     problem.not_ready
         || !matches!(
             problem.subject,
-            "gossip" | "route" | "kubernetes" | "service" | "object"
+            "encryption" | "gossip" | "route" | "kubernetes" | "service" | "object"
         )
 }
 
@@ -113,6 +113,7 @@ mod tests {
                 port,
                 mac: [2; 6],
                 mac6: [2; 6],
+                wireguard_key: None,
             };
             Arc::new(Node {
                 vtep: Some(vtep),

@@ -13,6 +13,7 @@ pub(super) fn features(config: &Config, enforces_policies: bool) -> BTreeMap<Str
     let all = [
         ("dns", config.dns.is_some()),
         ("dsr", config.forwarding == ForwardingMode::Dsr),
+        ("encryption", config.encryption.is_some()),
         ("fast_node_ports", config.fast_node_ports),
         ("fast_path", tc_role(config) == TcRole::FastPath),
         ("flows", config.flows.enabled),

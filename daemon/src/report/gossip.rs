@@ -63,6 +63,7 @@ pub(crate) fn peers(
             prefixes,
             age_s: Some(now.saturating_duration_since(node.since).as_secs()),
             used: merged.has_route_from(&record.name),
+            encryption: None,
             details: Some(PeerDetails::Gossip {
                 incarnation: record.version.incarnation,
                 change: record.version.change,

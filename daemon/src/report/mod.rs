@@ -6,6 +6,7 @@ mod conntrack;
 mod datapath_health;
 mod dns;
 mod drops;
+mod encryption;
 mod events;
 mod features;
 mod flows;
@@ -35,6 +36,7 @@ use viaduct_gossip::GossipStatus;
 pub use self::age::age;
 pub(crate) use self::conntrack::ConntrackUsage;
 pub(crate) use self::drops::{check_reason, counts, describe_bpf_drop, drops};
+pub(crate) use self::encryption::with_sessions;
 pub(crate) use self::events::{event_problems, not_ready};
 pub(crate) use self::flows::flows;
 pub(crate) use self::gossip::peers;
@@ -57,6 +59,7 @@ pub use self::services::services;
 pub(crate) use self::status::status;
 use crate::datapath::counter_history::CounterHistory;
 use crate::datapath::shared_router::SharedRouter;
+use crate::encryption::EncryptionStatus;
 use crate::orchestrator::StateSnapshot;
 use crate::services::l2_announcer::L2AnnouncerStatus;
 
@@ -75,6 +78,8 @@ pub(crate) struct ReportView<'a> {
     pub(crate) page: Vec<String>,
     /// The DNS server's status, or `None` if it is off.
     pub(crate) dns: Option<viaduct_dns::DnsServerStatus>,
+    /// The state of the encryption, or `None` if it is off.
+    pub(crate) encryption: Option<Arc<EncryptionStatus>>,
     /// Whether the agent has just started and has not learned any routes yet.
     pub(crate) learning: bool,
     /// The recent history of the datapath's counters.

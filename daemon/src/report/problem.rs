@@ -2,6 +2,10 @@
 
 use viaduct_api::problem::Problem;
 
+/// The maximum number of pods, routes or nodes that a problem lists by name. Any further ones are only
+/// counted.
+pub(super) const MAX_NAMED: usize = 5;
+
 /// A problem on this node. It holds the [`Problem`] that `viaduct status` reports, and a key that
 /// identifies the problem in Kubernetes Events.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,8 +89,9 @@ impl From<NodeProblem> for Problem {
 }
 
 /// All values of a problem's `subject`.
-pub(super) const SUBJECTS: [&str; 14] = [
+pub(super) const SUBJECTS: [&str; 15] = [
     "dns",
+    "encryption",
     "entry",
     "gossip",
     "kernel",
@@ -101,3 +106,60 @@ pub(super) const SUBJECTS: [&str; 14] = [
     "underlay",
     "worker",
 ];
+
+/// Combines several failures of the same kind into a single problem. Each failure is a pair of a
+/// description and a fix. Returns `None` if there are no failures.
+pub(super) fn summarize(
+    subject: &'static str,
+    what: &str,
+    total: usize,
+    failures: impl Iterator<Item = (String, String)>,
+) -> Option<NodeProblem> {
+    let (texts, fixes): (Vec<_>, Vec<_>) = failures.unzip();
+    if texts.is_empty() {
+        return None;
+    }
+    let more = if texts.len() > MAX_NAMED { "; ..." } else { "" };
+    let named = &texts[..texts.len().min(MAX_NAMED)];
+    let text = format!(
+        "{} of {total} {what}: {}{more}",
+        texts.len(),
+        named.join("; ")
+    );
+    // List each distinct fix once.
+    let mut different: Vec<String> = Vec::new();
+    for fix in fixes.into_iter().take(MAX_NAMED) {
+        if !different.contains(&fix) {
+            different.push(fix);
+        }
+    }
+    let fix = Some(different.join("; "));
+    Some(NodeProblem::minor(subject, text, fix).with_key(what.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn similar_failures_merge_into_one_problem_with_all_fixes() {
+        let pod = |name: &str, fix: &str| (format!("{name}: it is down"), fix.to_owned());
+        let none = std::iter::empty();
+        assert_eq!(summarize("pod", "pods are down", 3, none), None);
+        let down = [
+            pod("a", "set it up"),
+            pod("b", "wait"),
+            pod("c", "set it up"),
+        ];
+        let problem = summarize("pod", "pods are down", 5, down.into_iter()).expect("one");
+        assert_eq!(
+            problem.text,
+            "3 of 5 pods are down: a: it is down; b: it is down; c: it is down"
+        );
+        assert_eq!(problem.fix.as_deref(), Some("set it up; wait"));
+        let many = (0..=MAX_NAMED).map(|it| pod(&it.to_string(), "wait"));
+        let problem = summarize("pod", "pods are down", 9, many).expect("one");
+        assert!(problem.text.ends_with("4: it is down; ..."), "{problem:?}");
+        assert_eq!(problem.fix.as_deref(), Some("wait"));
+    }
+}

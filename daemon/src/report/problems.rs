@@ -8,16 +8,13 @@ use viaduct_gossip::GossipStatus;
 use viaduct_model::NotEnforced;
 
 use super::objects::object_problems;
-use super::problem::NodeProblem;
-use super::{ReportView, conntrack, datapath_health};
+use super::problem::{MAX_NAMED, NodeProblem, summarize};
+use super::{ReportView, conntrack, datapath_health, encryption};
 use crate::cni::capacity_error;
 use crate::gossip::peers::has_configured_peers;
 use crate::ipcache::PodLookup;
 use crate::kubernetes::node_ip;
 
-/// The maximum number of pods or routes that a problem lists by name. Any further ones are only
-/// counted.
-const MAX_NAMED: usize = 5;
 /// The maximum number of problems that the node's status lists about Kubernetes objects. The log
 /// contains all of these problems.
 const LISTED_OBJECTS: usize = 50;
@@ -41,6 +38,7 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all.extend(full_networks(view));
     all.extend(routes(view));
     all.extend(route_warnings(view));
+    all.extend(encryption::problems(view));
     all.extend(services(view));
     all.extend(kernel_fallback(view));
     all.extend(conntrack::problem());
@@ -311,61 +309,4 @@ fn services(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let faults = balancing.faults.iter();
     let faults = faults.map(|text| NodeProblem::minor("underlay", text.clone(), None));
     lacking.into_iter().chain(faults).collect()
-}
-
-/// Combines several failures of the same kind into a single problem. Each failure is a pair of a
-/// description and a fix. Returns `None` if there are no failures.
-fn summarize(
-    subject: &'static str,
-    what: &str,
-    total: usize,
-    failures: impl Iterator<Item = (String, String)>,
-) -> Option<NodeProblem> {
-    let (texts, fixes): (Vec<_>, Vec<_>) = failures.unzip();
-    if texts.is_empty() {
-        return None;
-    }
-    let more = if texts.len() > MAX_NAMED { "; ..." } else { "" };
-    let named = &texts[..texts.len().min(MAX_NAMED)];
-    let text = format!(
-        "{} of {total} {what}: {}{more}",
-        texts.len(),
-        named.join("; ")
-    );
-    // List each distinct fix once.
-    let mut different: Vec<String> = Vec::new();
-    for fix in fixes.into_iter().take(MAX_NAMED) {
-        if !different.contains(&fix) {
-            different.push(fix);
-        }
-    }
-    let fix = Some(different.join("; "));
-    Some(NodeProblem::minor(subject, text, fix).with_key(what.to_owned()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn similar_failures_merge_into_one_problem_with_all_fixes() {
-        let pod = |name: &str, fix: &str| (format!("{name}: it is down"), fix.to_owned());
-        let none = std::iter::empty();
-        assert_eq!(summarize("pod", "pods are down", 3, none), None);
-        let down = [
-            pod("a", "set it up"),
-            pod("b", "wait"),
-            pod("c", "set it up"),
-        ];
-        let problem = summarize("pod", "pods are down", 5, down.into_iter()).expect("one");
-        assert_eq!(
-            problem.text,
-            "3 of 5 pods are down: a: it is down; b: it is down; c: it is down"
-        );
-        assert_eq!(problem.fix.as_deref(), Some("set it up; wait"));
-        let many = (0..=MAX_NAMED).map(|it| pod(&it.to_string(), "wait"));
-        let problem = summarize("pod", "pods are down", 9, many).expect("one");
-        assert!(problem.text.ends_with("4: it is down; ..."), "{problem:?}");
-        assert_eq!(problem.fix.as_deref(), Some("wait"));
-    }
 }

@@ -74,6 +74,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
         pod_mtu: pod_mtu(agent),
         rejected: view.state.merged.rejected_count(),
         kernel_fallback: agent.slow_path.as_ref().map(kernel_fallback),
+        encryption: view.encryption.as_ref().map(|it| it.summary.clone()),
         dns: view.dns.as_ref().map(dns),
         load_balancer: config.load_balancer.is_some().then(|| LoadBalancer {
             services: view.balancing.services,

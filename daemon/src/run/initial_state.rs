@@ -11,6 +11,7 @@ use viaduct_kubernetes::ClusterState;
 use viaduct_netlink::Kernel;
 
 use crate::cni;
+use crate::encryption::{EncryptionManager, PlanInputs};
 use crate::gossip::peers;
 use crate::kubernetes::cluster::{ClusterWatch, with_bootstrap_hint};
 use crate::orchestrator::compiled::ClusterCompiler;
@@ -93,12 +94,46 @@ pub(super) fn initial_merge(
 pub(super) fn start_gossip(
     desired: &DesiredState,
     addresses: UnderlayAddresses,
+    encryption: &EncryptionManager,
     state: Option<&ClusterState>,
 ) -> anyhow::Result<Option<Gossip>> {
     let here = ClusterCompiler::default().pods(desired, state);
     let known = state.map(|it| &*it.cluster);
     let pods = local_pods::advertised_pods(desired, known, &here);
-    peers::start(desired.config(), addresses, known, pods)
+    let key = *encryption.public_keys().borrow();
+    peers::start(desired.config(), addresses, key, known, pods)
+}
+
+/// Collects the state from which the first WireGuard peers are derived.
+pub(super) fn initial_plan_inputs(
+    desired: &DesiredState,
+    merged: &Arc<MergeResult>,
+    (gossip, state): (Option<&Gossip>, Option<&ClusterState>),
+) -> PlanInputs {
+    PlanInputs {
+        desired: Arc::new(desired.clone()),
+        merged: Arc::clone(merged),
+        cluster: state.map(|it| Arc::clone(&it.cluster)),
+        gossip: gossip.map(|it| it.handle().nodes().borrow().clone()),
+    }
+}
+
+/// Starts encrypting, or removes the previous agent's encryption. Then adapts the MTU of the
+/// running containers.
+pub(super) async fn start_encryption(
+    encryption: &EncryptionManager,
+    inputs: PlanInputs,
+    options: &mut AgentOptions,
+    addresses: UnderlayAddresses,
+) -> anyhow::Result<()> {
+    let desired = Arc::clone(&inputs.desired);
+    let resizes = encryption
+        .start(inputs, options, addresses.iter().collect())
+        .await?;
+    if let Some(own) = addresses.iter().next().filter(|_| resizes) {
+        cni::resize_containers(&Kernel::open()?, &desired, own).await;
+    }
+    Ok(())
 }
 
 /// Loads the pods of other nodes from the cached gossip records.

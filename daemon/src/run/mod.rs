@@ -18,7 +18,7 @@ use viaduct_agent::{Agent, StatusHandle, has_fallback, preview};
 use viaduct_api::socket::ControlSocket;
 use viaduct_config::Config;
 use viaduct_fib::FibPublisher;
-use viaduct_gossip::Gossip;
+use viaduct_gossip::{Gossip, GossipHandle};
 use viaduct_netlink::Kernel;
 use viaduct_process::signals::ShutdownSignals;
 use viaduct_process::{http, rlimits};
@@ -26,13 +26,16 @@ use viaduct_router::{Router, attached_program_ids};
 
 use self::datapath::{data_plane, finish_takeover, install_steering_filters, record_pin_ownership};
 use self::initial_state::{
-    await_cluster, initial_compile, initial_merge, initial_remote_pods, recover, start_gossip,
+    await_cluster, initial_compile, initial_merge, initial_plan_inputs, initial_remote_pods,
+    recover, start_encryption, start_gossip,
 };
-use self::shutdown::{abort_startup, apply_exit_policy, exit_result, failed_thread};
+use self::shutdown::{abort_startup, apply_exit_policy, await_exit, exit_result, unless_stopped};
 use crate::cni::CniHandler;
 use crate::control_socket::handlers::ControlHandler;
 use crate::datapath::options::{agent_options, router_options};
 use crate::datapath::shared_router::SharedRouter;
+use crate::encryption::EncryptionManager;
+use crate::gossip::announcer::NodeAdvertiser;
 use crate::health::health_checks;
 use crate::health::node_status::report_node_status;
 use crate::health::systemd::SystemdNotifier;
@@ -152,7 +155,8 @@ async fn serve(
     let mut options = agent_options(config);
     let addresses = preview(&kernel, &options).await?.addresses;
     record_pin_ownership(config);
-    let gossip = start_gossip(&desired, addresses, cluster_state.as_ref())?;
+    let encryption = EncryptionManager::new(config)?;
+    let gossip = start_gossip(&desired, addresses, &encryption, cluster_state.as_ref())?;
 
     let socket_lb = SocketLbManager::new(config);
     let dsr = DsrManager::new(config);
@@ -174,24 +178,29 @@ async fn serve(
     let socket = ControlSocket::bind(&config.runtime.socket_path(&config.node.name));
     let socket = unless_full(socket)?;
     let had_fallback = has_fallback(&kernel).await?;
-    let agent = tokio::select! {
-        biased;
-        () = stop.wait() => None,
-        agent = Agent::start(options, publisher, data_plane(config, router.clone())) => Some(agent?),
+    let inputs = initial_plan_inputs(&desired, &merged, sources);
+    let starting = async {
+        start_encryption(&encryption, inputs, &mut options, addresses).await?;
+        Ok(Agent::start(options, publisher, data_plane(config, router.clone())).await?)
     };
-    let Some(agent) = agent else {
-        return abort_startup(config, &kernel, router, had_fallback).await;
+    let started = unless_stopped(stop, starting).await;
+    let Ok(Some(agent)) = started else {
+        let parts = (router, &encryption);
+        return abort_startup(config, &kernel, parts, had_fallback, started.err()).await;
     };
     let agent_handles = (agent.status(), agent.handle());
     let handle = gossip.as_ref().map(Gossip::handle);
     let cluster_states = cluster.as_ref().map(|it| it.states.clone());
     let others = (handle.clone(), cluster_states, dns_addresses);
     let found = (merged, compiled, remote_pods);
+    let announcer = NodeAdvertiser::new(handle.clone(), addresses, encryption.public_keys());
     let (mut orchestrator, changes) =
-        Orchestrator::new(desired, agent_handles, others, addresses, found, hang_up)?;
+        Orchestrator::new(desired, agent_handles, others, announcer, found, hang_up)?;
     let (report, balancing) = watch::channel(Arc::new(L2AnnouncerStatus::default()));
     let balancer = l2_announcer::run(handle.clone(), changes.clone(), report);
     let flow_thread = start_flow_thread(&router, &changes, agent.status())?;
+    let nodes = handle.as_ref().map(GossipHandle::nodes);
+    let encrypting = encryption.run(changes.states(), nodes, agent.status(), &kernel);
     let handler = ControlHandler {
         containers: CniHandler::new(changes.clone(), agent.status()),
         router: router.clone(),
@@ -200,6 +209,7 @@ async fn serve(
         gossip: handle,
         socket_lb: socket_lb.clone(),
         dsr: dsr.clone(),
+        encryption: encryption.clone(),
         health: ProblemList::default(),
         metrics: ProblemList::default(),
         page: ProblemList::default(),
@@ -212,7 +222,6 @@ async fn serve(
         tables: readers,
         flows: flow_thread.as_ref().map(flows::FlowThread::flows),
     };
-    let checked = handler.clone();
     let _http = http::HttpThread::start(serve_http(handler.clone()))?;
     finish_takeover(&router);
     let supervisor = notify_ready(config);
@@ -220,11 +229,7 @@ async fn serve(
     let mut failure = None;
     let node_status = report_node_status(cluster, config, handler.clone(), install_cni);
     let stop = async {
-        tokio::select! {
-            () = stop.wait() => {}
-            why = failed_thread(&router) => failure = Some(why),
-            why = node_status => failure = Some(why),
-        }
+        failure = await_exit(stop, &router, node_status, encrypting).await;
         supervisor.notify("STOPPING=1");
         if let Some(dns) = &dns {
             dns.fail_over().await;
@@ -234,15 +239,15 @@ async fn serve(
     let plane = tokio::select! {
         plane = agent.run(stop) => plane,
         never = orchestrator.run() => match never {},
-        never = background_tasks((&socket_lb, &dsr), &checked, &supervisor) => match never {},
+        never = background_tasks((&socket_lb, &dsr), &handler, &supervisor) => match never {},
         never = nat_offload::run(router.clone()) => match never {},
         never = node_ports::run(router.clone(), config.fast_node_ports) => match never {},
         never = balancer => match never {},
-        never = serve_control(socket, config, handler) => match never {},
+        never = serve_control(socket, config, handler.clone()) => match never {},
         never = async { match &dns { Some(dns) => dns.maintain(&kernel).await, None => pending().await } } => match never {},
         never = async { match gossip { Some(gossip) => gossip.run().await, None => pending().await } } => match never {},
     };
-    apply_exit_policy(config, &kernel, &router, (&socket_lb, &dsr)).await;
+    apply_exit_policy(config, &kernel, &router, (&socket_lb, &dsr, &encryption)).await;
     drop(plane);
     exit_result(failure)
 }

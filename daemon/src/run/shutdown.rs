@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use tokio::time::timeout;
-use viaduct_agent::Leftovers;
+use viaduct_agent::{Leftovers, has_fallback};
 use viaduct_config::{Config, OnExit};
 use viaduct_netlink::Kernel;
+use viaduct_process::signals::ShutdownSignals;
 use viaduct_router::WorkerLiveness;
 
 use crate::datapath::options::current_netns;
 use crate::datapath::shared_router::SharedRouter;
 use crate::dns;
+use crate::encryption::EncryptionManager;
 use crate::process::panics;
 use crate::services::dsr::DsrManager;
 use crate::services::socket_lb::SocketLbManager;
@@ -26,7 +28,7 @@ const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until a panic has ended a worker or another essential thread, and returns a description of
 /// the failure.
-pub(super) async fn failed_thread(router: &SharedRouter) -> String {
+async fn failed_thread(router: &SharedRouter) -> String {
     loop {
         tokio::time::sleep(THREAD_CHECK_INTERVAL).await;
         if let Some(why) = panics::lost_thread() {
@@ -59,8 +61,9 @@ pub(super) async fn apply_exit_policy(
     config: &Config,
     kernel: &Kernel,
     router: &SharedRouter,
-    (socket_lb, dsr): (&SocketLbManager, &DsrManager),
+    (socket_lb, dsr, encryption): (&SocketLbManager, &DsrManager, &EncryptionManager),
 ) {
+    encryption.hand_over();
     router.lock().revoke_native_paths();
     match config.slow_path.on_exit {
         OnExit::Remove => {
@@ -76,22 +79,29 @@ pub(super) async fn apply_exit_policy(
                 );
             }
             dns::remove(kernel).await;
+            // A VXLAN device that could not be removed must not send plaintext.
+            if has_fallback(kernel).await.is_ok_and(|it| !it) {
+                encryption.remove();
+            }
         }
         OnExit::Kernel | OnExit::FailClosed => router.lock().leave_attached(),
     }
 }
 
-/// Cleans up after a shutdown signal that arrived during startup. The cleanup removes the kernel
-/// fallback, which is the configuration that lets the kernel forward packets itself. If
-/// `had_fallback` is set, a previous agent created that configuration, and it is left in place.
+/// Cleans up after a startup that failed with `error`, or that a shutdown signal interrupted. The
+/// cleanup removes the kernel fallback and the encryption, unless `had_fallback` shows that a
+/// previous agent's traffic depends on them.
 pub(super) async fn abort_startup(
     config: &Config,
     kernel: &Kernel,
-    router: SharedRouter,
+    (router, encryption): (SharedRouter, &EncryptionManager),
     had_fallback: bool,
+    error: Option<anyhow::Error>,
 ) -> anyhow::Result<()> {
     drop(router);
-    if !had_fallback {
+    encryption.hand_over();
+    // A reconciler that fails to start removes its own changes.
+    if !had_fallback && error.is_none() {
         let saved = config.runtime.sysctls_path(&config.node.name);
         let doing = "cannot remove the partly configured kernel fallback";
         let removed = async {
@@ -102,5 +112,35 @@ pub(super) async fn abort_startup(
         let removed = timeout(CLEANUP_TIMEOUT, removed).await;
         removed.context(doing)?.context(doing)?;
     }
-    Ok(())
+    if !had_fallback {
+        encryption.remove();
+    }
+    error.map_or(Ok(()), Err)
+}
+
+/// Runs a step of the startup. Returns `None` if a shutdown signal interrupts it.
+pub(super) async fn unless_stopped<T>(
+    stop: &mut ShutdownSignals,
+    step: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<Option<T>> {
+    tokio::select! {
+        biased;
+        () = stop.wait() => Ok(None),
+        result = step => result.map(Some),
+    }
+}
+
+/// Waits for a shutdown signal, or for a failure that needs a restart. Returns the failure.
+pub(super) async fn await_exit(
+    stop: &mut ShutdownSignals,
+    router: &SharedRouter,
+    node_status: impl Future<Output = String>,
+    encryption: impl Future<Output = String>,
+) -> Option<String> {
+    tokio::select! {
+        () = stop.wait() => None,
+        why = failed_thread(router) => Some(why),
+        why = node_status => Some(why),
+        why = encryption => Some(why),
+    }
 }

@@ -3,3 +3,4 @@
 pub(crate) mod files;
 pub(crate) mod problem_list;
 pub(crate) mod ttl_cache;
+pub(crate) mod watch;

@@ -40,7 +40,7 @@ pub(crate) struct MaglevTableRef {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MaglevChunk(pub(crate) [u16; MAGLEV_CHUNK_SLOTS as usize]);
 
-/// An LPM trie key for source addresses (`struct source_prefix_key`).
+/// An LPM trie key for IP addresses (`struct source_prefix_key`, `struct address_prefix`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SourcePrefixKey {

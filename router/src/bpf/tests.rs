@@ -73,3 +73,20 @@ fn the_verifier_accepts_the_service_programs() {
     DsrProgram::load(pins.path(), 8472)
         .unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
 }
+
+#[test]
+fn the_verifier_accepts_the_encryption_programs() {
+    if !kernel_at_least(6, 6) {
+        return println!("encryption needs Linux 6.6");
+    }
+    for (required, kernel_device) in [(false, 0), (true, 7)] {
+        let constants = encryption::Constants {
+            required,
+            public_port: 7960,
+            kernel_port: 7961,
+            kernel_device,
+        };
+        encryption::EncryptionPrograms::load(constants)
+            .unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
+    }
+}

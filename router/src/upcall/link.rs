@@ -132,7 +132,7 @@ pub(crate) fn bring_up(index: u32) -> io::Result<String> {
 }
 
 /// Builds an rtnetlink link message.
-fn message(kind: u16, flags: u16, index: u32, link_flags: u32) -> RawNetlinkRequest {
+pub(crate) fn message(kind: u16, flags: u16, index: u32, link_flags: u32) -> RawNetlinkRequest {
     RawNetlinkRequest::new(kind, flags, &ifinfo(index, link_flags))
 }
 

@@ -15,5 +15,7 @@
 mod link;
 mod mac;
 
-pub(crate) use self::link::{UpcallHostEnd, UpcallNamespace, UpcallPair, bring_up, create_pair};
+pub(crate) use self::link::{
+    UpcallHostEnd, UpcallNamespace, UpcallPair, bring_up, create_pair, message,
+};
 pub(crate) use self::mac::{decode_source_port, encode_target_port};

@@ -183,7 +183,7 @@ pub(crate) async fn find_conflict(
     let planned = underlay.map(|link| {
         let underlay = UnderlayLink {
             index: link.index,
-            mtu: link.mtu,
+            mtu: options.underlay.vxlan_mtu(link.mtu),
         };
         DevicePlan::new(options, wanted, network, &links, &devices, underlay)
     });

@@ -45,6 +45,9 @@ pub enum FallbackError {
         /// The UDP port.
         port: u16,
     },
+    /// The underlay interface is new, and does not encrypt yet.
+    #[error("cannot set up the VXLAN device before the underlay has the programs for encryption")]
+    AwaitsEncryption,
     /// The underlay MTU is too small for a VXLAN device.
     #[error(
         "cannot set up VXLAN device {device}: the underlay's MTU leaves {mtu} bytes for pod \

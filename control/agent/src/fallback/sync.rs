@@ -43,9 +43,12 @@ impl Fallback {
                 options.underlay.name
             )]);
         };
+        if options.underlay.awaits_encryption(underlay.index) {
+            return Err(FallbackError::AwaitsEncryption);
+        }
         let underlay = UnderlayLink {
             index: underlay.index,
-            mtu: underlay.mtu,
+            mtu: options.underlay.vxlan_mtu(underlay.mtu),
         };
         let DevicePlan {
             pods: planned,

@@ -301,6 +301,7 @@ impl<D: DataPlane> Reconciler<D> {
         let state = match (&self.underlay, &state.hops) {
             (Ok(underlay), Ok(hops)) => {
                 let TunnelMtu { bytes, .. } = next_hop::tunnel_mtu(underlay.mtu, state.limits());
+                let bytes = bytes.saturating_sub(self.options.underlay.overhead());
                 let hops = (&hops[..], state.is_ecmp());
                 next_hop::next_hop_state(underlay, tunnel.vtep, hops, &tunnel.overlay, bytes)
             }

@@ -33,7 +33,7 @@ impl<D: DataPlane> Reconciler<D> {
             underlay_addresses: self.options.underlay.addresses.iter().collect(),
             underlay: self.underlay.as_ref().ok().map(|it| UnderlayStatus {
                 index: it.index,
-                mtu: it.mtu,
+                mtu: self.options.underlay.vxlan_mtu(it.mtu),
             }),
             underlay_problem: self.underlay.as_ref().err().map(ToString::to_string),
             underlay_mend: self.underlay.as_ref().err().map(|it| it.remedy(name)),
@@ -133,7 +133,8 @@ impl<D: DataPlane> Reconciler<D> {
             Ok((own, hops)) => {
                 let limits = state.map(Vtep::limits).unwrap_or_default();
                 let mtu = next_hop::tunnel_mtu(underlay.mtu, limits);
-                let pod_mtu = next_hop::overlay_mtu(mtu.bytes.into(), own);
+                let pod_mtu =
+                    next_hop::overlay_mtu(self.options.underlay.vxlan_mtu(mtu.bytes.into()), own);
                 RouteState::Resolved {
                     next_hops: hops.iter().map(next_hop_status).collect(),
                     mtu: mtu.bytes,

@@ -32,6 +32,9 @@ impl<D: DataPlane> Reconciler<D> {
         if !self.underlay_link.link_removed(index) {
             return;
         }
+        if let Some(encryption) = &self.options.underlay.encryption {
+            encryption.interface.set(0);
+        }
         self.release_underlay();
         self.set_underlay(Err(UnresolvedReason::UnderlayGone), now);
     }
@@ -81,6 +84,11 @@ impl<D: DataPlane> Reconciler<D> {
             // As with pods, leave an unsupported interface to the kernel.
             self.release_underlay();
             return Err(reason);
+        }
+        if self.options.underlay.awaits_encryption(link.index) {
+            self.release_underlay();
+            let why = "it does not have the eBPF programs for encryption yet";
+            return Err(UnresolvedReason::UnderlayNotAttached(why.to_owned()));
         }
         self.ensure_underlay_attached(link, now)?;
         let mac = underlay_source_mac(link)?;

@@ -25,6 +25,7 @@ pub(crate) fn options(pods: &str, cluster: &str) -> AgentOptions {
                 v6: None,
             },
             sockets: true,
+            encryption: None,
         },
         networks: vec![NetworkOptions {
             name: "default".into(),

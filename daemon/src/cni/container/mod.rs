@@ -15,7 +15,7 @@ use nix::sched::{CloneFlags, setns};
 use tokio::sync::oneshot;
 use viaduct_config::Endpoint;
 use viaduct_encap::MacAddr;
-use viaduct_netlink::{Kernel, KernelError};
+use viaduct_netlink::{Kernel, KernelError, LinkInfo};
 
 pub(super) use self::interface::{gateway, remove};
 
@@ -97,6 +97,24 @@ pub(super) async fn check(
 ) -> Result<(), ContainerError> {
     run_in_netns(namespace, async move |ends| {
         interface::check(&ends.container, &name, &addresses, &routes).await
+    })
+    .await
+}
+
+/// Sets the MTU of the container's interface `name`, and of its host end.
+///
+/// # Errors
+/// Fails if the namespace cannot be entered, or a netlink request fails.
+pub(super) async fn set_mtu(
+    name: String,
+    host_end: LinkInfo,
+    mtu: u32,
+    namespace: OwnedFd,
+) -> Result<(), ContainerError> {
+    run_in_netns(namespace, async move |ends| {
+        let link = ends.container.link_by_name(&name).await?;
+        ends.container.set_mtu(&link, mtu).await?;
+        Ok(ends.host.set_mtu(&host_end, mtu).await?)
     })
     .await
 }

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod dns;
+mod encryption;
 pub(crate) mod exposition;
 mod traffic;
 
@@ -51,6 +52,9 @@ pub(crate) fn metrics(
     cluster::services(&mut all, view);
     if let Some(status) = &view.dns {
         dns::server(&mut all, status);
+    }
+    if let Some(status) = &view.encryption {
+        encryption::encryption(&mut all, status);
     }
     process(&mut all, inputs.process);
     all

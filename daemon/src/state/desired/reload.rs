@@ -14,6 +14,7 @@ pub(super) fn needs_restart(old: &Config, new: &Config) -> Option<&'static str> 
         ("[workers]", old.workers == new.workers),
         ("[hooks]", old.hooks == new.hooks),
         ("[slow_path]", old.slow_path == new.slow_path),
+        ("[encryption]", old.encryption == new.encryption),
         ("[gossip]", old.gossip == new.gossip),
         ("[dns]", old.dns == new.dns),
         ("[flows]", old.flows == new.flows),
@@ -43,6 +44,9 @@ fn without_reloadable(config: &Config) -> Config {
         balancer.layer2 = false;
         balancer.ignore_exclude_label = false;
         balancer.route_table = None;
+    }
+    if let Some(encryption) = &mut config.encryption {
+        encryption.peers.clear();
     }
     if let Some(gossip) = &mut config.gossip {
         // Peers and the limits on their claims may change. The trusted keys may not.
@@ -88,6 +92,7 @@ mod tests {
             ("policies = true", Some("[kubernetes]")),
             ("services = true", Some("[kubernetes]")),
             ("[hooks]\ntc = 'clsact'", Some("[hooks]")),
+            ("[encryption]", Some("[encryption]")),
             ("[metrics]", Some("[metrics]")),
             ("[status_page]", Some("[status_page]")),
             ("[workers]\nmax_ports = 3", Some("[workers]")),

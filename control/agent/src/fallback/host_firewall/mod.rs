@@ -1,4 +1,4 @@
-//! Predicts whether the host's own firewall drops VXLAN, gossip or pod-to-pod packets.
+//! Predicts whether the host's own firewall drops VXLAN, WireGuard, gossip or pod-to-pod packets.
 //!
 //! The rules are evaluated statically, because a test packet would not arrive on the interfaces
 //! that matter. Set elements, marks, limits and iptables modules are not evaluated. A verdict that
@@ -52,6 +52,8 @@ pub(super) struct FirewallProbes {
 enum TrafficKind {
     Vxlan,
     Gossip,
+    Wireguard,
+    Standby,
     Pods,
 }
 
@@ -144,6 +146,13 @@ fn report_verdict(
         (ChainVerdict::Dropped, TrafficKind::Gossip) => found.problems.push(format!(
             "firewall chain {chain} drops {what}: nodes cannot discover each other; {mend}"
         )),
+        (ChainVerdict::Dropped, TrafficKind::Wireguard) => found.problems.push(format!(
+            "firewall chain {chain} drops {what}: no pod traffic passes between nodes; {mend}"
+        )),
+        (ChainVerdict::Dropped, TrafficKind::Standby) => found.problems.push(format!(
+            "firewall chain {chain} drops {what}: pod traffic between nodes can stop with the \
+             agent; {mend}"
+        )),
         (ChainVerdict::Dropped, TrafficKind::Pods) => found.problems.push(format!(
             "firewall chain {chain} drops {what} in the kernel fallback, while the workers \
              forward them; {mend}"
@@ -177,7 +186,20 @@ impl FirewallProbes {
             let ours = (own, underlay.as_str());
             let port = network.udp_port;
             let what = format!("tunnel packets (UDP port {port} on {underlay})");
-            probes.add_udp(&what, port, ours, vteps, TrafficKind::Vxlan);
+            probes.add_udp(&what, port, ours, vteps.clone(), TrafficKind::Vxlan);
+            let encryption = options.underlay.encryption.as_ref();
+            for (port, kind) in [
+                (encryption.map(|it| it.port), TrafficKind::Wireguard),
+                (
+                    encryption.and_then(|it| it.standby_port),
+                    TrafficKind::Standby,
+                ),
+            ] {
+                if let Some(port) = port {
+                    let what = format!("WireGuard messages (UDP port {port} on {underlay})");
+                    probes.add_udp(&what, port, ours, vteps.clone(), kind);
+                }
+            }
             if let Some(port) = options.gossip_port {
                 let what = format!("gossip (UDP port {port} on {underlay})");
                 let peers = options.peers.iter().copied().filter(like);
@@ -207,7 +229,9 @@ impl FirewallProbes {
         let states = match kind {
             // Viaduct's table exempts these packets from conntrack.
             TrafficKind::Vxlan | TrafficKind::Pods => vec!["untracked"],
-            TrafficKind::Gossip => vec!["new", "established"],
+            TrafficKind::Gossip | TrafficKind::Wireguard | TrafficKind::Standby => {
+                vec!["new", "established"]
+            }
         };
         let inbound = PacketClass {
             description: format!("other nodes' {what}"),

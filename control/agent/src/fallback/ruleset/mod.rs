@@ -3,6 +3,7 @@
 pub(super) mod antispoof;
 pub(super) mod conntrack_quota;
 pub(super) mod dns;
+mod encryption;
 mod host_ports;
 mod interlock;
 mod nat_tracking;
@@ -78,6 +79,7 @@ pub(super) fn build_table(
     let mut table = Table::new(owner_comment(fallback.map_or("", |it| &*it.node)));
     antispoof::fill(&mut table, options, network, macs, nodes);
     pmtu_antispoof::fill(&mut table, cluster, &overlay, underlay);
+    encryption::fill(&mut table, options, network);
     host_ports::fill(&mut table, options);
     if fallback.is_some_and(|it| it.dns) {
         dns::fill(&mut table, network, nodes);

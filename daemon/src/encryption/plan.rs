@@ -1,0 +1,215 @@
+//! Derives the WireGuard peers from the routes, and from the keys that the nodes advertise.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use viaduct_agent::RouteOptions;
+use viaduct_agent::sources::{RouteOrigin, Source};
+use viaduct_config::{Config, EncryptionConfig};
+use viaduct_gossip::GossipNodes;
+use viaduct_model::Cluster;
+use viaduct_wireguard::{PeerConfig, PublicKey};
+
+use crate::gossip::wireguard_key;
+use crate::state::desired::DesiredState;
+use crate::state::merge::MergeResult;
+
+/// The state from which a [`Plan`] is derived.
+#[derive(Clone)]
+pub(crate) struct PlanInputs {
+    pub(crate) desired: Arc<DesiredState>,
+    pub(crate) merged: Arc<MergeResult>,
+    pub(crate) cluster: Option<Arc<Cluster>>,
+    pub(crate) gossip: Option<GossipNodes>,
+}
+
+impl PlanInputs {
+    /// Returns `true` only if both give the same plan.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.desired, &other.desired)
+            && Arc::ptr_eq(&self.merged, &other.merged)
+            && self.cluster.as_ref().map(|it| &it.nodes)
+                == other.cluster.as_ref().map(|it| &it.nodes)
+            && self.gossip == other.gossip
+    }
+
+    /// Returns the key that comes from the same source as a route.
+    fn advertised_key(&self, origin: &RouteOrigin) -> Result<PublicKey, String> {
+        let missing = || "it advertises no key".to_owned();
+        let name = origin.node.as_ref();
+        match origin.source {
+            Source::Gossip => {
+                let node = self
+                    .gossip
+                    .as_ref()
+                    .zip(name)
+                    .and_then(|(all, name)| all.get(name));
+                let key = node.and_then(|it| wireguard_key::decode(it.record.networks()));
+                key.ok_or_else(missing)
+            }
+            Source::Kubernetes => {
+                let node = self
+                    .cluster
+                    .as_ref()
+                    .zip(name)
+                    .and_then(|(it, name)| it.nodes.get(name));
+                let text = node.and_then(|it| it.vtep.as_ref()?.wireguard_key.as_ref());
+                let key = text.ok_or_else(missing)?.parse();
+                key.map_err(|error| format!("the key in its annotation is invalid: {error}"))
+            }
+            _ => Err("its route is static, and [[encryption.peers]] has no key for it".to_owned()),
+        }
+    }
+}
+
+/// Another node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Node {
+    /// The node's key, or the reason why it has no usable one.
+    pub(super) key: Result<PublicKey, String>,
+    /// The address to send to. IPv4 is preferred.
+    vtep: IpAddr,
+    pub(super) addresses: BTreeSet<IpAddr>,
+    /// The node's pod prefixes in the default network. The others exist only inside VXLAN.
+    pub(super) prefixes: Vec<IpNet>,
+}
+
+/// The desired state of the encryption datapath.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Plan {
+    /// The other nodes, by name. A node without a name appears under its VTEP address.
+    pub(super) nodes: BTreeMap<String, Node>,
+    /// The addresses of this node's pods in the default network.
+    pub(super) local_prefixes: Vec<IpNet>,
+}
+
+impl Plan {
+    /// Derives the plan that follows this one. `own_key` is this node's public key.
+    pub(super) fn next(&self, inputs: &PlanInputs, own_key: PublicKey) -> Self {
+        let (config, wanted) = (inputs.desired.config(), &inputs.merged.wanted);
+        let configured = config.encryption.iter().flat_map(|it| &it.peers);
+        let configured: BTreeMap<_, _> = configured.copied().collect();
+        let mut plan = Self {
+            nodes: BTreeMap::new(),
+            local_prefixes: local_prefixes(config),
+        };
+        // A static route and a learned one may lead to the same node.
+        let mut names = BTreeMap::new();
+        for (route, origin) in wanted.routes.iter().zip(&wanted.origins) {
+            let name = || {
+                origin
+                    .node
+                    .clone()
+                    .unwrap_or_else(|| route.vtep.to_string())
+            };
+            let name = names.entry(route.vtep).or_insert_with(name).clone();
+            let key = configured.get(&route.vtep).map(|it| PublicKey(*it));
+            plan.add(
+                name,
+                route,
+                key.map_or_else(|| inputs.advertised_key(origin), Ok),
+            );
+        }
+        plan.reject_shared_keys(self, own_key);
+        plan
+    }
+
+    fn add(&mut self, name: String, route: &RouteOptions, key: Result<PublicKey, String>) {
+        let node = self.nodes.entry(name).or_insert_with(|| Node {
+            key: key.clone(),
+            vtep: route.vtep,
+            addresses: BTreeSet::new(),
+            prefixes: Vec::new(),
+        });
+        if node.key.is_err() && key.is_ok() {
+            node.key = key;
+        }
+        node.vtep = node.vtep.min(route.vtep);
+        node.addresses
+            .extend([route.vtep].iter().chain(&route.addresses));
+        if route.network == 0 {
+            node.prefixes.extend(&route.prefixes);
+        }
+    }
+
+    /// Leaves each key to one node, because WireGuard identifies a peer by its key. The node that
+    /// had the key in the plan `before` keeps it.
+    fn reject_shared_keys(&mut self, before: &Self, own_key: PublicKey) {
+        let mut owners = BTreeMap::from([(own_key, "this node".to_owned())]);
+        let mut nodes: Vec<_> = self.nodes.iter_mut().collect();
+        nodes.sort_by_key(|(name, it)| before.nodes.get(*name).is_none_or(|old| old.key != it.key));
+        for (name, node) in nodes {
+            let Ok(key) = node.key else { continue };
+            let owner = owners.entry(key).or_insert_with(|| name.clone());
+            if owner != name {
+                node.key = Err(format!("it has the same key as {owner}"));
+            }
+        }
+    }
+
+    /// Returns the nodes that have a key, as WireGuard peers.
+    pub(super) fn peers(&self, config: &EncryptionConfig) -> Vec<PeerConfig> {
+        let peers = self.nodes.values().filter_map(|node| {
+            Some(PeerConfig {
+                public_key: *node.key.as_ref().ok()?,
+                endpoint: SocketAddr::new(node.vtep, config.port),
+                addresses: node.addresses.iter().copied().collect(),
+                prefixes: node.prefixes.clone(),
+            })
+        });
+        peers.collect()
+    }
+}
+
+fn local_prefixes(config: &Config) -> Vec<IpNet> {
+    let prefixes = config
+        .networks
+        .iter()
+        .take(1)
+        .flat_map(|it| &it.pod_prefixes);
+    let moved = config.pods.iter().filter(|it| it.moved && it.network == 0);
+    let moved = moved
+        .flat_map(|it| &it.addresses)
+        .map(|it| IpNet::from(*it));
+    prefixes.copied().chain(moved).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn plan(keys: &[(&str, u8)]) -> Plan {
+        let node = |key| Node {
+            key: Ok(PublicKey([key; 32])),
+            vtep: [192, 0, 2, 2].into(),
+            addresses: BTreeSet::new(),
+            prefixes: Vec::new(),
+        };
+        let nodes = keys
+            .iter()
+            .map(|(name, key)| ((*name).to_owned(), node(*key)));
+        Plan {
+            nodes: nodes.collect(),
+            ..Plan::default()
+        }
+    }
+
+    #[test]
+    fn a_copied_key_does_not_displace_its_owner() {
+        let mut next = plan(&[("a", 2), ("b", 2), ("c", 9), ("d", 4)]);
+        next.reject_shared_keys(&plan(&[("a", 1), ("b", 2)]), PublicKey([9; 32]));
+        let errors = next
+            .nodes
+            .values()
+            .map(|it| it.key.clone().err().unwrap_or_default());
+        let expected = [
+            "it has the same key as b",
+            "",
+            "it has the same key as this node",
+            "",
+        ];
+        assert_eq!(errors.collect::<Vec<_>>(), expected);
+    }
+}

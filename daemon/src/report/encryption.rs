@@ -1,0 +1,61 @@
+//! Reports on the encryption between nodes.
+
+use viaduct_api::encryption::SessionState;
+use viaduct_api::peers::Peers;
+
+use super::ReportView;
+use super::problem::{NodeProblem, summarize};
+
+const SUBJECT: &str = "encryption";
+
+/// Reports this node's faults, and the nodes with which encryption does not work.
+pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
+    let Some(status) = &view.encryption else {
+        return Vec::new();
+    };
+    let faults = status.faults.iter().map(|text| {
+        let fix = "Viaduct retries every second; if this lasts, restart it";
+        NodeProblem::serious(SUBJECT, text.clone(), Some(fix.to_owned()))
+    });
+    let nodes = || status.nodes.iter();
+    let keyless = nodes().filter_map(|(name, node)| {
+        let fix = "give each node [encryption] and a key of its own";
+        Some((format!("{name}: {}", node.no_key.as_ref()?), fix.to_owned()))
+    });
+    let effect = if status.summary.required {
+        "nodes have no WireGuard key, so pod traffic to them is dropped"
+    } else {
+        "nodes have no WireGuard key, so pod traffic to them is not encrypted"
+    };
+    let waiting = nodes().filter(|(_, it)| it.session.state == SessionState::NoHandshake);
+    let waiting = waiting.map(|(name, _)| {
+        let port = status.summary.port;
+        let fix = format!(
+            "allow UDP port {port} between the nodes, and check that `viaduct peers` there shows this \
+             node with a key"
+        );
+        (name.clone(), fix)
+    });
+    let total = status.nodes.len();
+    faults
+        .chain(summarize(SUBJECT, effect, total, keyless))
+        .chain(summarize(
+            SUBJECT,
+            "nodes do not complete the WireGuard handshake",
+            total,
+            waiting,
+        ))
+        .collect()
+}
+
+/// Adds each peer's session to the reply to `viaduct peers`.
+pub(crate) fn with_sessions(view: &ReportView<'_>, mut reply: Peers) -> Peers {
+    for peer in &mut reply.peers {
+        let node = view
+            .encryption
+            .as_ref()
+            .and_then(|it| it.nodes.get(&peer.node));
+        peer.encryption = node.map(|it| it.session.clone());
+    }
+    reply
+}

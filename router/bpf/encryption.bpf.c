@@ -1,0 +1,429 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Steers the traffic between nodes through WireGuard (docs/encryption.md).
+//
+// Every datapath sends through the underlay's tc egress hook, so one program there sees all pod
+// traffic. It redirects each packet to an encryption worker's TAP device, or to the kernel's
+// WireGuard device. Decrypted packets re-enter at the underlay's ingress, ahead of the forwarding
+// programs. router/src/bpf/encryption.rs mirrors the map types.
+#include <linux/in6.h>
+#include <linux/pkt_cls.h>
+
+#include "compat.h"
+#include "maps.h"
+#include "packet.h"
+
+#define MAX_PEER_ADDRESSES 262144
+#define MAX_POD_PREFIXES 2097152
+#define MAX_VXLAN_PORTS 1024
+// A packet with more VLAN tags or IPv6 extension headers than this cannot be classified.
+#define MAX_HEADERS 8
+#define IP_MF 0x2000
+#define IP6_OFFSET 0xfff8
+#define IP6_MF 1
+// The type of a transport data message (WireGuard whitepaper, section 5.4.6).
+#define WIREGUARD_DATA 4
+
+// Set by the loader.
+
+// 1 if plaintext is dropped. Otherwise it is exchanged with nodes that have no key.
+volatile const __u32 required;
+// The WireGuard UDP port that peers send to, in host byte order.
+volatile const __u32 public_port;
+// The port of the kernel's WireGuard device. If it differs from `public_port`, that device is a
+// standby for the workers.
+volatile const __u32 kernel_port;
+// The ifindex of the kernel's WireGuard device, or 0 if there is none.
+volatile const __u32 kernel_device;
+// The mark of a packet between its decryption and the underlay's ingress.
+volatile const __u32 decrypted_mark;
+
+struct underlay {
+	__u32 ifindex;
+	__u8 mac[ETH_ALEN];
+	__u16 zero;
+	struct ip_addr addresses[2]; // IPv4 and IPv6
+};
+
+struct address_prefix {
+	__u32 bits;
+	struct ip_addr address;
+};
+
+struct fragment_key {
+	struct ip_addr daddr;
+	__u32 id;
+};
+
+enum owner { OWNER_NONE, OWNER_THIS_NODE, OWNER_PEER };
+
+enum counter {
+	DROPPED_NO_KEY,
+	DROPPED_PLAINTEXT,
+	SENT_PLAINTEXT,
+	SENT_TO_KERNEL,
+	COUNTERS,
+};
+
+DEFINE_ARRAY(underlay, 1, struct underlay);
+// The time at which the workers' heartbeat expires, in CLOCK_MONOTONIC nanoseconds.
+DEFINE_ARRAY(deadline, 1, __u64);
+// Maps another node's address to the ifindex of the device that encrypts for that node. The value
+// is 0 if the node has no key.
+DEFINE_MAP_NO_PREALLOC(peers, BPF_MAP_TYPE_HASH, MAX_PEER_ADDRESSES, struct ip_addr, __u32);
+// Maps the pod prefixes of the default network to an `enum owner`.
+DEFINE_MAP_NO_PREALLOC(pod_prefixes, BPF_MAP_TYPE_LPM_TRIE, MAX_POD_PREFIXES, struct address_prefix,
+		       __u32);
+// The VXLAN UDP ports, in host byte order.
+DEFINE_MAP_NO_PREALLOC(vxlan_ports, BPF_MAP_TYPE_HASH, MAX_VXLAN_PORTS, __u32, __u32);
+// The outgoing VXLAN packets that are fragmented. Only a first fragment shows the UDP port.
+DEFINE_MAP(fragments, BPF_MAP_TYPE_LRU_HASH, 1024, struct fragment_key, __u32);
+// The peers for which the standby has had a packet, each with the expired deadline of that time.
+DEFINE_MAP(contacted, BPF_MAP_TYPE_LRU_HASH, 8192, struct ip_addr, __u64);
+DEFINE_PERCPU_ARRAY(counters, COUNTERS, __u64);
+
+struct headers {
+	struct ip_addr saddr, daddr;
+	__u32 fragment_id;
+	__u32 udp_offset; // 0 unless the packet has a UDP header
+	__u16 sport, dport; // host byte order
+	bool is_ipv6, is_first_fragment, is_later_fragment;
+	bool has_vlan_tag, is_icmp_error;
+};
+
+enum parse_result { PARSED, NOT_IP, UNPARSABLE };
+
+static __always_inline void count(enum counter counter, __u32 packets)
+{
+	__u32 key = counter;
+	__u64 *total = bpf_map_lookup_elem(&counters, &key);
+
+	if (total)
+		*total += packets ? packets : 1;
+}
+
+static __always_inline int drop(struct __sk_buff *skb, enum counter reason)
+{
+	count(reason, skb->gso_segs);
+	return TC_ACT_SHOT;
+}
+
+// The parsers advance `offset` to the transport header, and return its protocol or an error.
+static __always_inline int parse_ipv4(struct __sk_buff *skb, __u32 *offset, struct headers *hdr)
+{
+	struct iphdr ip;
+
+	if (bpf_skb_load_bytes(skb, *offset, &ip, sizeof(ip)))
+		return -1;
+	set_v4mapped(hdr->saddr.bytes, &ip.saddr);
+	set_v4mapped(hdr->daddr.bytes, &ip.daddr);
+	hdr->fragment_id = ip.id;
+	hdr->is_later_fragment = ip.frag_off & bpf_htons(IP_OFFSET);
+	hdr->is_first_fragment = (ip.frag_off & bpf_htons(IP_MF_OR_OFFSET)) == bpf_htons(IP_MF);
+	*offset += ip.ihl * 4;
+	return ip.protocol;
+}
+
+static __always_inline int parse_ipv6(struct __sk_buff *skb, __u32 *offset, struct headers *hdr)
+{
+	// Every extension header starts like this one.
+	struct frag_hdr extension;
+	struct ipv6hdr ip;
+	__u32 end;
+	__u8 next;
+
+	if (bpf_skb_load_bytes(skb, *offset, &ip, sizeof(ip)))
+		return -1;
+	__builtin_memcpy(&hdr->saddr, &ip.saddr, 16);
+	__builtin_memcpy(&hdr->daddr, &ip.daddr, 16);
+	hdr->is_ipv6 = true;
+	*offset += sizeof(ip);
+	end = *offset + bpf_ntohs(ip.payload_len);
+	next = ip.nexthdr;
+	for (int i = 0; i < MAX_HEADERS; i++) {
+		if (next != IPPROTO_HOPOPTS && next != IPPROTO_ROUTING &&
+		    next != IPPROTO_FRAGMENT && next != IPPROTO_DSTOPTS)
+			// The kernel discards what follows a fragment's payload (RFC 7112).
+			return hdr->is_first_fragment && *offset + UDP_HLEN > end ? -1 : next;
+		if (bpf_skb_load_bytes(skb, *offset, &extension, sizeof(extension)))
+			return -1;
+		if (next == IPPROTO_FRAGMENT) {
+			hdr->fragment_id = extension.identification;
+			if (extension.frag_off & bpf_htons(IP6_OFFSET)) {
+				hdr->is_later_fragment = true;
+				return extension.nexthdr;
+			}
+			hdr->is_first_fragment = true;
+			*offset += sizeof(extension);
+		} else {
+			*offset += (extension.reserved + 1) * 8;
+		}
+		next = extension.nexthdr;
+	}
+	return -1;
+}
+
+// Matches the ICMP error types of RFC 792 and RFC 4443, section 2.1.
+static __always_inline bool is_icmp_error(struct __sk_buff *skb, __u32 offset, int protocol)
+{
+	__u8 type;
+
+	if ((protocol != IPPROTO_ICMP && protocol != IPPROTO_ICMPV6) ||
+	    bpf_skb_load_bytes(skb, offset, &type, sizeof(type)))
+		return false;
+	return protocol == IPPROTO_ICMP ? type == 3 || type == 11 || type == 12 : type < 128;
+}
+
+// Finds the UDP header wherever the kernel would, so that no framing hides a VXLAN packet.
+static __always_inline enum parse_result parse(struct __sk_buff *skb, struct headers *hdr)
+{
+	__be16 ethertype = skb->protocol, ports[2];
+	__u32 offset = ETH_HLEN;
+	int protocol;
+
+	hdr->has_vlan_tag = skb->vlan_present;
+	for (int i = 0; ethertype == bpf_htons(ETH_P_8021Q) || ethertype == bpf_htons(ETH_P_8021AD);
+	     i++) {
+		if (i == MAX_VLAN_TAGS || bpf_skb_load_bytes(skb, offset + 2, &ethertype, 2))
+			return UNPARSABLE;
+		hdr->has_vlan_tag = true;
+		offset += 4;
+	}
+	if (ethertype == bpf_htons(ETH_P_IP))
+		protocol = parse_ipv4(skb, &offset, hdr);
+	else if (ethertype == bpf_htons(ETH_P_IPV6))
+		protocol = parse_ipv6(skb, &offset, hdr);
+	else
+		return NOT_IP;
+	if (protocol < 0)
+		return UNPARSABLE;
+	if (hdr->is_later_fragment)
+		return PARSED;
+	hdr->is_icmp_error = is_icmp_error(skb, offset, protocol);
+	if (protocol != IPPROTO_UDP)
+		return PARSED;
+	if (bpf_skb_load_bytes(skb, offset, ports, sizeof(ports)))
+		return UNPARSABLE;
+	hdr->udp_offset = offset;
+	hdr->sport = bpf_ntohs(ports[0]);
+	hdr->dport = bpf_ntohs(ports[1]);
+	return PARSED;
+}
+
+static __always_inline const struct underlay *get_underlay(void)
+{
+	__u32 zero = 0;
+
+	return bpf_map_lookup_elem(&underlay, &zero);
+}
+
+static __always_inline bool is_vxlan_port(__u32 port)
+{
+	return port && bpf_map_lookup_elem(&vxlan_ports, &port);
+}
+
+static __always_inline enum owner pod_owner(const struct ip_addr *address)
+{
+	struct address_prefix key = { .bits = 128, .address = *address };
+	const __u32 *owner = bpf_map_lookup_elem(&pod_prefixes, &key);
+
+	return owner ? *owner : OWNER_NONE;
+}
+
+// Returns whether an outgoing packet is VXLAN, or a fragment of a VXLAN packet.
+static __always_inline bool is_outgoing_vxlan(const struct headers *hdr)
+{
+	struct fragment_key key = { .daddr = hdr->daddr, .id = hdr->fragment_id };
+	__u32 one = 1;
+
+	if (hdr->is_later_fragment)
+		return bpf_map_lookup_elem(&fragments, &key);
+	if (!is_vxlan_port(hdr->dport)) {
+		if (hdr->is_first_fragment)
+			bpf_map_delete_elem(&fragments, &key);
+		return false;
+	}
+	if (hdr->is_first_fragment)
+		bpf_map_update_elem(&fragments, &key, &one, BPF_ANY);
+	return true;
+}
+
+// Returns whether an unencapsulated packet may hold a pod's data. NAT may have replaced its source
+// with the node's address, and only a forwarded packet has an ingress interface. An ICMP error may
+// quote a decrypted packet.
+static __always_inline bool has_pod_data(struct __sk_buff *skb, const struct headers *hdr)
+{
+	const struct underlay *own = get_underlay();
+
+	if (own && (skb->ingress_ifindex || hdr->is_icmp_error) &&
+	    (addr_equal(hdr->saddr.bytes, own->addresses[0].bytes) ||
+	     addr_equal(hdr->saddr.bytes, own->addresses[1].bytes)))
+		return true;
+	return pod_owner(&hdr->saddr) == OWNER_THIS_NODE;
+}
+
+static __always_inline bool has_standby(void)
+{
+	return kernel_device && kernel_port != public_port;
+}
+
+// Returns whether the standby has taken over. If so, `since` identifies this takeover.
+static __always_inline bool standby_is_active(__u64 *since)
+{
+	__u32 zero = 0;
+	const __u64 *expiry = has_standby() ? bpf_map_lookup_elem(&deadline, &zero) : 0;
+
+	if (!expiry)
+		return false;
+	*since = *expiry;
+	return coarse_now_ns() > *since;
+}
+
+// Records that the standby gets a packet for a peer. Returns true for the first one of a takeover.
+static __always_inline bool is_first_contact(const struct ip_addr *peer, __u64 since)
+{
+	const __u64 *recorded = bpf_map_lookup_elem(&contacted, peer);
+
+	if (recorded && *recorded == since)
+		return false;
+	bpf_map_update_elem(&contacted, peer, &since, BPF_ANY);
+	return true;
+}
+
+// Rewrites the UDP port at `field`, an offset within the UDP header.
+static __always_inline int replace_port(struct __sk_buff *skb, const struct headers *hdr,
+					__u32 field, __u16 old_port, __u16 new_port)
+{
+	__be16 from = bpf_htons(old_port), to = bpf_htons(new_port);
+
+	if (bpf_l4_csum_replace(skb, hdr->udp_offset + __builtin_offsetof(struct udphdr, check),
+				from, to, sizeof(to) | BPF_F_MARK_MANGLED_0) ||
+	    bpf_skb_store_bytes(skb, hdr->udp_offset + field, &to, sizeof(to), 0))
+		return TC_ACT_SHOT;
+	return TC_ACT_UNSPEC;
+}
+
+// Egress of the underlay interface.
+SEC("classifier")
+int viaduct_tc_encrypt(struct __sk_buff *skb)
+{
+	struct headers hdr = {};
+	const __u32 *device;
+	__u64 since = 0;
+	bool is_vxlan;
+
+	if (parse(skb, &hdr) == NOT_IP)
+		return TC_ACT_UNSPEC;
+	is_vxlan = is_outgoing_vxlan(&hdr);
+	// The standby appears at the public port, and stays silent while the workers run.
+	if (!is_vxlan && has_standby() && hdr.sport == kernel_port && !skb->ingress_ifindex) {
+		if (!standby_is_active(&since))
+			return TC_ACT_SHOT;
+		return replace_port(skb, &hdr, __builtin_offsetof(struct udphdr, source),
+				    kernel_port, public_port);
+	}
+	device = bpf_map_lookup_elem(&peers, &hdr.daddr);
+	// A packet for another node's pod follows the default route if the overlay's routes are gone.
+	if (!is_vxlan && !device && required && pod_owner(&hdr.daddr) == OWNER_PEER)
+		return drop(skb, DROPPED_PLAINTEXT);
+	if (!is_vxlan && !(device && has_pod_data(skb, &hdr)))
+		return TC_ACT_UNSPEC;
+	if (!device || !*device || hdr.has_vlan_tag) {
+		if (required)
+			return drop(skb, DROPPED_NO_KEY);
+		count(SENT_PLAINTEXT, skb->gso_segs);
+		return TC_ACT_UNSPEC;
+	}
+	if (standby_is_active(&since))
+		is_first_contact(&hdr.daddr, since);
+	else if (*device != kernel_device)
+		return bpf_redirect(*device, 0);
+	count(SENT_TO_KERNEL, skb->gso_segs);
+	return bpf_redirect(kernel_device, 0);
+}
+
+// Passes a WireGuard message to the standby.
+//
+// The peer still uses its session with the workers, and would notice their failure only after 15
+// seconds. So its first data message is sent back through the standby, which makes the standby
+// start a handshake. The peer discards that packet after decrypting it.
+static __always_inline int pass_to_standby(struct __sk_buff *skb, const struct headers *hdr,
+					   __u64 since)
+{
+	__u8 type = 0;
+	long error;
+
+	bpf_skb_load_bytes(skb, hdr->udp_offset + UDP_HLEN, &type, sizeof(type));
+	if (type != WIREGUARD_DATA || hdr->has_vlan_tag ||
+	    !bpf_map_lookup_elem(&peers, &hdr->saddr) || !is_first_contact(&hdr->saddr, since))
+		return replace_port(skb, hdr, __builtin_offsetof(struct udphdr, dest), public_port,
+				    kernel_port);
+	// Swapping the addresses changes no checksum.
+	if (hdr->is_ipv6)
+		error = bpf_skb_store_bytes(skb, ETH_HLEN + 8, &hdr->daddr, 16, 0) ||
+			bpf_skb_store_bytes(skb, ETH_HLEN + 24, &hdr->saddr, 16, 0);
+	else
+		error = bpf_skb_store_bytes(skb, ETH_HLEN + 12, hdr->daddr.bytes + 12, 4, 0) ||
+			bpf_skb_store_bytes(skb, ETH_HLEN + 16, hdr->saddr.bytes + 12, 4, 0);
+	return error ? TC_ACT_SHOT : bpf_redirect(kernel_device, 0);
+}
+
+// Ingress of the underlay interface, before all other programs.
+SEC("classifier")
+int viaduct_tc_admit(struct __sk_buff *skb)
+{
+	bool is_decrypted = skb->mark == decrypted_mark;
+	struct headers hdr = {};
+	enum parse_result parsed;
+	__u64 since = 0;
+
+	if (is_decrypted)
+		skb->mark = 0;
+	parsed = parse(skb, &hdr);
+	// Only `pass_to_standby` sends a WireGuard message through the tunnel.
+	if (is_decrypted)
+		return hdr.dport == public_port ? TC_ACT_SHOT : TC_ACT_UNSPEC;
+	if (parsed == NOT_IP)
+		return TC_ACT_UNSPEC;
+	if (required && (parsed == UNPARSABLE || is_vxlan_port(hdr.dport) ||
+			 pod_owner(&hdr.saddr) == OWNER_PEER))
+		return drop(skb, DROPPED_PLAINTEXT);
+	if (hdr.dport == public_port && standby_is_active(&since))
+		return pass_to_standby(skb, &hdr, since);
+	return TC_ACT_UNSPEC;
+}
+
+// Ingress of a worker's TAP device and of the kernel's WireGuard device.
+SEC("classifier")
+int viaduct_tc_decrypted(struct __sk_buff *skb)
+{
+	const struct underlay *own = get_underlay();
+	struct ethhdr eth = { .h_proto = skb->protocol };
+
+	// The kernel's device has no Ethernet header.
+	if (!own || (skb->ifindex == kernel_device && bpf_skb_change_head(skb, ETH_HLEN, 0)))
+		return TC_ACT_SHOT;
+	__builtin_memcpy(eth.h_dest, own->mac, ETH_ALEN);
+	if (bpf_skb_store_bytes(skb, 0, &eth, sizeof(eth), 0))
+		return TC_ACT_SHOT;
+	skb->mark = decrypted_mark;
+	return bpf_redirect(own->ifindex, BPF_F_INGRESS);
+}
+
+// Socket lookup in the node's network namespace. The kernel's VXLAN sockets listen on all
+// interfaces, and `viaduct_tc_admit` guards only the underlay.
+SEC("sk_lookup")
+int viaduct_vxlan_lookup(struct bpf_sk_lookup *ctx)
+{
+	const struct underlay *own = get_underlay();
+
+	if (!required || ctx->protocol != IPPROTO_UDP || !is_vxlan_port(ctx->local_port))
+		return SK_PASS;
+	// GRO on the kernel's WireGuard device looks up the socket too.
+	if ((own && ctx->ingress_ifindex == own->ifindex) || ctx->ingress_ifindex == kernel_device)
+		return SK_PASS;
+	count(DROPPED_PLAINTEXT, 1);
+	return SK_DROP;
+}
+
+char LICENSE[] SEC("license") = "Dual MIT/GPL";

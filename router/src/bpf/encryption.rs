@@ -1,0 +1,158 @@
+//! Loads the encryption programs, and defines their map types. Mirrors
+//! `router/bpf/encryption.bpf.c`.
+
+use aya::maps::{MapData, PerCpuArray};
+use aya::programs::{ProgramError, SchedClassifier, SkLookup};
+use aya::{Ebpf, EbpfLoader, Pod};
+use viaduct_fib::DECRYPTED_MARK;
+
+use super::dsr::SourcePrefixKey;
+use super::maps::{BpfMap, MirroredHash, MirroredMap, RepairMap};
+use super::mirror::MapOps;
+use super::{classifier, failed, format_error_chain};
+use crate::error::RouterError;
+
+/// The tc program on the underlay's egress.
+pub(crate) const ENCRYPT: &str = "viaduct_tc_encrypt";
+/// The tc program on the underlay's ingress.
+pub(crate) const ADMIT: &str = "viaduct_tc_admit";
+/// The tc program on the ingress of the devices that decrypt.
+pub(crate) const DECRYPTED: &str = "viaduct_tc_decrypted";
+const LOOKUP: &str = "viaduct_vxlan_lookup";
+
+/// The values of `enum owner`.
+pub(crate) const OWNER_THIS_NODE: u32 = 1;
+pub(crate) const OWNER_PEER: u32 = 2;
+
+/// The globals that the loader sets. The C file describes them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Constants {
+    pub(crate) required: bool,
+    pub(crate) public_port: u16,
+    pub(crate) kernel_port: u16,
+    pub(crate) kernel_device: u32,
+}
+
+/// The underlay interface (`struct underlay`).
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct UnderlayEntry {
+    pub(crate) ifindex: u32,
+    pub(crate) mac: [u8; 6],
+    pub(crate) zero: u16,
+    pub(crate) addresses: [[u8; 16]; 2],
+}
+
+// SAFETY: the type is plain data without padding (44 bytes).
+unsafe impl Pod for UnderlayEntry {}
+
+/// The loaded encryption programs and their maps.
+pub(crate) struct EncryptionPrograms {
+    ebpf: Ebpf,
+    underlay: BpfMap<u32, UnderlayEntry>,
+    pub(crate) peers: MirroredHash<[u8; 16], u32>,
+    pub(crate) pod_prefixes: MirroredHash<SourcePrefixKey, u32>,
+    pub(crate) vxlan_ports: MirroredHash<u32, u32>,
+}
+
+/// The map that holds the expiry of the workers' heartbeat.
+#[derive(Debug)]
+pub(crate) struct DeadlineMap(BpfMap<u32, u64>);
+
+impl DeadlineMap {
+    /// Sets the expiry, in `CLOCK_MONOTONIC` nanoseconds.
+    pub(crate) fn set(&mut self, expiry: u64) {
+        // Writing to an array cannot fail.
+        let _ = self.0.put(&0, &expiry);
+    }
+}
+
+/// The counters of `enum counter`, summed over the CPUs.
+pub(crate) struct CounterMap(PerCpuArray<MapData, u64>);
+
+impl CounterMap {
+    pub(crate) fn get(&self, index: u32) -> u64 {
+        self.0.get(&index, 0).map_or(0, |it| it.iter().sum())
+    }
+}
+
+impl EncryptionPrograms {
+    /// Loads the programs, without attaching them.
+    pub(crate) fn load(
+        constants: Constants,
+    ) -> Result<(Self, DeadlineMap, CounterMap), RouterError> {
+        let cannot_load = |error: &dyn std::error::Error| {
+            failed("cannot load the eBPF programs for encryption")(format_error_chain(error))
+        };
+        let mut ebpf = EbpfLoader::new()
+            .override_global("required", &u32::from(constants.required), true)
+            .override_global("public_port", &u32::from(constants.public_port), true)
+            .override_global("kernel_port", &u32::from(constants.kernel_port), true)
+            .override_global("kernel_device", &constants.kernel_device, true)
+            .override_global("decrypted_mark", &DECRYPTED_MARK, true)
+            .load(aya::include_bytes_aligned!(concat!(
+                env!("OUT_DIR"),
+                "/encryption.bpf.o"
+            )))
+            .map_err(|e| cannot_load(&e))?;
+        for name in [ENCRYPT, ADMIT, DECRYPTED] {
+            let loaded = classifier(&mut ebpf, name)?.load();
+            loaded.map_err(|e| cannot_load(&e))?;
+        }
+        let loaded = lookup_program(&mut ebpf).and_then(SkLookup::load);
+        loaded.map_err(|e| cannot_load(&e))?;
+        let counters = ebpf.take_map("counters");
+        let counters = counters.ok_or_else(|| cannot_load(&ProgramError::NotLoaded))?;
+        let counters = PerCpuArray::try_from(counters).map_err(|e| cannot_load(&e))?;
+        let deadline = DeadlineMap(BpfMap::from_ebpf(&mut ebpf, "deadline")?);
+        let programs = Self {
+            underlay: BpfMap::from_ebpf(&mut ebpf, "underlay")?,
+            peers: mirrored(&mut ebpf, "peers")?,
+            pod_prefixes: mirrored(&mut ebpf, "pod_prefixes")?,
+            vxlan_ports: mirrored(&mut ebpf, "vxlan_ports")?,
+            ebpf,
+        };
+        Ok((programs, deadline, CounterMap(counters)))
+    }
+
+    pub(crate) fn classifier(&mut self, name: &str) -> Result<&mut SchedClassifier, ProgramError> {
+        let program = self.ebpf.program_mut(name);
+        program.ok_or(ProgramError::NotLoaded)?.try_into()
+    }
+
+    pub(crate) fn socket_lookup(&mut self) -> Result<&mut SkLookup, ProgramError> {
+        lookup_program(&mut self.ebpf)
+    }
+
+    pub(crate) fn set_underlay(&mut self, entry: &UnderlayEntry) {
+        // Writing to an array cannot fail.
+        let _ = self.underlay.put(&0, entry);
+    }
+
+    /// Retries failed writes, and reverts changes that other processes made to the maps. Returns a
+    /// message for each map that is still wrong.
+    pub(crate) fn repair(&mut self) -> Vec<String> {
+        let maps: [&mut dyn RepairMap; 3] = [
+            &mut self.peers,
+            &mut self.pod_prefixes,
+            &mut self.vxlan_ports,
+        ];
+        let problems = maps.into_iter().filter_map(|map| {
+            map.repair();
+            map.problem()
+        });
+        problems.collect()
+    }
+}
+
+fn mirrored<K: Pod + Ord>(
+    ebpf: &mut Ebpf,
+    name: &'static str,
+) -> Result<MirroredHash<K, u32>, RouterError> {
+    Ok(MirroredMap::new(name, BpfMap::from_ebpf(ebpf, name)?))
+}
+
+fn lookup_program(ebpf: &mut Ebpf) -> Result<&mut SkLookup, ProgramError> {
+    let program = ebpf.program_mut(LOOKUP);
+    program.ok_or(ProgramError::NotLoaded)?.try_into()
+}

@@ -1,0 +1,284 @@
+//! Creates and configures the kernel's WireGuard device, over generic netlink (Linux
+//! `include/uapi/linux/wireguard.h`).
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, SystemTime};
+
+use ipnet::IpNet;
+use nix::errno::Errno;
+use nix::net::if_::if_nametoindex;
+use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::rtnetlink::{
+    ACKED, GET, NEW, RawNetlinkRequest, attribute, attributes, nul_terminated, rtnetlink,
+};
+use crate::upcall::{bring_up, message};
+
+const NAME: &str = "viaduct-wg";
+const KIND: &str = "wireguard";
+
+const GENERIC_HEADER_LEN: usize = 4;
+const CONTROLLER: u16 = 0x10;
+const GET_FAMILY: [u8; GENERIC_HEADER_LEN] = [3, 1, 0, 0];
+const FAMILY_ID: u16 = 1;
+const FAMILY_NAME: u16 = 2;
+const GET_DEVICE: [u8; GENERIC_HEADER_LEN] = [0, 1, 0, 0];
+const SET_DEVICE: [u8; GENERIC_HEADER_LEN] = [1, 1, 0, 0];
+const NESTED: u16 = 1 << 15;
+
+const DEVICE_IFINDEX: u16 = 1;
+const DEVICE_PRIVATE_KEY: u16 = 3;
+const DEVICE_LISTEN_PORT: u16 = 6;
+const DEVICE_PEERS: u16 = 8;
+
+const PEER_PUBLIC_KEY: u16 = 1;
+const PEER_FLAGS: u16 = 3;
+const PEER_ENDPOINT: u16 = 4;
+const PEER_KEEPALIVE: u16 = 5;
+const PEER_LAST_HANDSHAKE: u16 = 6;
+const PEER_RX_BYTES: u16 = 7;
+const PEER_TX_BYTES: u16 = 8;
+const PEER_ALLOWED_IPS: u16 = 9;
+const REMOVE_PEER: u32 = 1;
+const REPLACE_ALLOWED_IPS: u32 = 2;
+
+const ALLOWED_FAMILY: u16 = 1;
+const ALLOWED_ADDRESS: u16 = 2;
+const ALLOWED_LENGTH: u16 = 3;
+/// The number of allowed IPs in one request. A netlink attribute holds at most 64 kB.
+const ALLOWED_PER_REQUEST: usize = 1000;
+const AF_INET: u16 = 2;
+const AF_INET6: u16 = 10;
+
+/// A peer of the kernel's device, as the kernel reports it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KernelPeer {
+    /// The time of the last completed handshake.
+    pub last_handshake: Option<SystemTime>,
+    /// The bytes received, with WireGuard's headers.
+    pub rx_bytes: u64,
+    /// The bytes sent, with WireGuard's headers.
+    pub tx_bytes: u64,
+}
+
+/// The kernel's WireGuard device, `viaduct-wg`. It outlives this value, and the agent.
+#[derive(Clone, Copy, Debug)]
+pub struct KernelWireguard {
+    index: u32,
+    family: u16,
+}
+
+impl KernelWireguard {
+    /// Returns whether the kernel has WireGuard. The kernel loads its module if necessary.
+    pub fn is_supported() -> bool {
+        family_id().is_ok()
+    }
+
+    /// Returns whether the device exists.
+    pub fn exists() -> bool {
+        if_nametoindex(NAME).is_ok()
+    }
+
+    /// Creates the device, or adopts that of a previous agent with its peers and sessions.
+    ///
+    /// # Errors
+    /// Fails if the kernel has no WireGuard, or if the UDP port is in use.
+    pub fn open(private_key: &[u8; 32], port: u16) -> io::Result<Self> {
+        let family = family_id()?;
+        let create = message(libc::RTM_NEWLINK, NEW, 0, 0)
+            .attribute(libc::IFLA_IFNAME, &nul_terminated(NAME))
+            .nest(libc::IFLA_LINKINFO, |info| {
+                info.attribute(libc::IFLA_INFO_KIND, &nul_terminated(KIND))
+            });
+        match create.send(&mut rtnetlink()?) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+        let index = if_nametoindex(NAME)?;
+        let device = Self { index, family };
+        device.set_private_key(private_key)?;
+        let listen = (device.request()).attribute(DEVICE_LISTEN_PORT, &port.to_ne_bytes());
+        listen.send(&mut generic_netlink()?)?;
+        bring_up(index)?;
+        Ok(device)
+    }
+
+    /// Deletes the device, if it exists.
+    ///
+    /// # Errors
+    /// Returns the netlink error.
+    pub fn remove() -> io::Result<()> {
+        match if_nametoindex(NAME) {
+            Ok(index) => message(libc::RTM_DELLINK, ACKED, index, 0).send(&mut rtnetlink()?),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Returns whether another program has deleted the device.
+    pub fn is_gone(self) -> bool {
+        if_nametoindex(NAME).map_or_else(|it| it == Errno::ENODEV, |it| it != self.index)
+    }
+
+    /// Returns the device's ifindex.
+    pub const fn index(self) -> u32 {
+        self.index
+    }
+
+    /// Sets the MTU, up to which the kernel pads packets, and brings the device up.
+    ///
+    /// # Errors
+    /// Returns the netlink error.
+    pub fn set_mtu(self, mtu: u32) -> io::Result<()> {
+        let request = message(libc::RTM_SETLINK, ACKED, self.index, libc::IFF_UP as u32);
+        let request = request.attribute(libc::IFLA_MTU, &mtu.to_ne_bytes());
+        request.send(&mut rtnetlink()?)
+    }
+
+    /// Sets the private key. A new key ends all sessions.
+    ///
+    /// # Errors
+    /// Returns the netlink error.
+    pub fn set_private_key(self, key: &[u8; 32]) -> io::Result<()> {
+        let request = self.request().attribute(DEVICE_PRIVATE_KEY, key);
+        request.send(&mut generic_netlink()?)
+    }
+
+    /// Adds a peer, or updates it without ending its session.
+    ///
+    /// # Errors
+    /// Returns the netlink error.
+    pub fn set_peer(
+        self,
+        key: &[u8; 32],
+        endpoint: SocketAddr,
+        allowed: &[IpNet],
+    ) -> io::Result<()> {
+        for (number, chunk) in allowed.chunks(ALLOWED_PER_REQUEST).enumerate() {
+            let flags = if number == 0 { REPLACE_ALLOWED_IPS } else { 0 };
+            self.change_peer(key, |peer| {
+                peer.attribute(PEER_FLAGS, &flags.to_ne_bytes())
+                    .attribute(PEER_ENDPOINT, &socket_address(endpoint))
+                    .nest(PEER_ALLOWED_IPS | NESTED, |list| {
+                        chunk.iter().fold(list, allowed_ip)
+                    })
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Removes a peer, with its session.
+    ///
+    /// # Errors
+    /// Returns the netlink error.
+    pub fn remove_peer(self, key: &[u8; 32]) -> io::Result<()> {
+        self.change_peer(key, |it| {
+            it.attribute(PEER_FLAGS, &REMOVE_PEER.to_ne_bytes())
+        })
+    }
+
+    /// Starts a handshake with a peer, unless there is a session. The kernel sends a keepalive when
+    /// keepalives are turned on.
+    ///
+    /// # Errors
+    /// Returns the netlink error.
+    pub fn start_handshake(self, key: &[u8; 32]) -> io::Result<()> {
+        [u16::MAX, 0].into_iter().try_for_each(|seconds| {
+            self.change_peer(key, |it| {
+                it.attribute(PEER_KEEPALIVE, &seconds.to_ne_bytes())
+            })
+        })
+    }
+
+    /// Lists the device's peers, by public key.
+    ///
+    /// # Errors
+    /// Returns the netlink error.
+    pub fn peers(self) -> io::Result<BTreeMap<[u8; 32], KernelPeer>> {
+        // A dump request has only a header, so the attribute is encoded as part of it.
+        let (length, index) = (8_u16.to_ne_bytes(), self.index.to_ne_bytes());
+        let header = [
+            &GET_DEVICE[..],
+            &length,
+            &DEVICE_IFINDEX.to_ne_bytes(),
+            &index,
+        ]
+        .concat();
+        let replies = RawNetlinkRequest::dump(self.family, &header, &mut generic_netlink()?)?;
+        let lists = replies.iter();
+        let lists = lists.filter_map(|it| attribute(it.get(GENERIC_HEADER_LEN..)?, DEVICE_PEERS));
+        // A peer with many allowed IPs continues in the next reply, without its counters.
+        let peers = lists.flat_map(attributes).filter_map(|(_, peer)| {
+            let number = |kind| Some(u64::from_ne_bytes(*attribute(peer, kind)?.first_chunk()?));
+            let seconds = Some(number(PEER_LAST_HANDSHAKE)?).filter(|it| *it != 0);
+            let state = KernelPeer {
+                last_handshake: seconds.map(|it| SystemTime::UNIX_EPOCH + Duration::from_secs(it)),
+                rx_bytes: number(PEER_RX_BYTES)?,
+                tx_bytes: number(PEER_TX_BYTES)?,
+            };
+            Some((*attribute(peer, PEER_PUBLIC_KEY)?.first_chunk()?, state))
+        });
+        Ok(peers.collect())
+    }
+
+    fn request(self) -> RawNetlinkRequest {
+        let request = RawNetlinkRequest::new(self.family, ACKED, &SET_DEVICE);
+        request.attribute(DEVICE_IFINDEX, &self.index.to_ne_bytes())
+    }
+
+    fn change_peer(
+        self,
+        key: &[u8; 32],
+        change: impl FnOnce(RawNetlinkRequest) -> RawNetlinkRequest,
+    ) -> io::Result<()> {
+        let request = self.request().nest(DEVICE_PEERS | NESTED, |peers| {
+            peers.nest(NESTED, |peer| change(peer.attribute(PEER_PUBLIC_KEY, key)))
+        });
+        request.send(&mut generic_netlink()?)
+    }
+}
+
+fn generic_netlink() -> io::Result<Socket> {
+    let protocol = Protocol::from(libc::NETLINK_GENERIC);
+    Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(protocol))
+}
+
+fn family_id() -> io::Result<u16> {
+    let request = RawNetlinkRequest::new(CONTROLLER, GET, &GET_FAMILY);
+    let request = request.attribute(FAMILY_NAME, &nul_terminated(KIND));
+    let reply = request.query(&mut generic_netlink()?)?;
+    let id = attribute(
+        reply.get(GENERIC_HEADER_LEN..).unwrap_or_default(),
+        FAMILY_ID,
+    );
+    let id = id.and_then(|it| it.first_chunk().copied());
+    Ok(u16::from_ne_bytes(id.ok_or(io::ErrorKind::InvalidData)?))
+}
+
+fn family_and_octets(address: IpAddr) -> ([u8; 2], Vec<u8>) {
+    match address {
+        IpAddr::V4(v4) => (AF_INET.to_ne_bytes(), v4.octets().to_vec()),
+        IpAddr::V6(v6) => (AF_INET6.to_ne_bytes(), v6.octets().to_vec()),
+    }
+}
+
+/// Encodes a `struct sockaddr_in` or `struct sockaddr_in6`.
+fn socket_address(endpoint: SocketAddr) -> Vec<u8> {
+    let (family, octets) = family_and_octets(endpoint.ip());
+    let port = endpoint.port().to_be_bytes();
+    match endpoint {
+        SocketAddr::V4(_) => [&family[..], &port, &octets, &[0; 8]].concat(),
+        SocketAddr::V6(_) => [&family[..], &port, &[0; 4], &octets, &[0; 4]].concat(),
+    }
+}
+
+fn allowed_ip(list: RawNetlinkRequest, prefix: &IpNet) -> RawNetlinkRequest {
+    let (family, octets) = family_and_octets(prefix.addr());
+    list.nest(NESTED, |entry| {
+        entry
+            .attribute(ALLOWED_FAMILY, &family)
+            .attribute(ALLOWED_ADDRESS, &octets)
+            .attribute(ALLOWED_LENGTH, &[prefix.prefix_len()])
+    })
+}

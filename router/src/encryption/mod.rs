@@ -1,0 +1,43 @@
+//! The kernel's side of encryption: the eBPF programs that steer the traffic between nodes through
+//! WireGuard, and the kernel's own WireGuard device. The `viaduct-wireguard` crate has the workers.
+
+mod heartbeat;
+mod kernel_device;
+mod steering;
+
+use std::io;
+use std::path::Path;
+
+pub use self::heartbeat::EncryptionHeartbeat;
+pub use self::kernel_device::{KernelPeer, KernelWireguard};
+pub use self::steering::{EncryptionSteering, SteeringCounters, SteeringOptions, SteeringTable};
+use crate::bpf::attach::has_tcx;
+use crate::error::RouterError;
+use crate::pins::{ENCRYPTION_LINK, pins_with_prefix, remove_empty_dirs};
+
+/// Checks that this kernel can run the encryption programs.
+///
+/// # Errors
+/// Fails if the kernel has no tcx.
+pub fn check_encryption() -> Result<(), RouterError> {
+    if has_tcx() {
+        return Ok(());
+    }
+    let why = "it needs Linux 6.6 (tcx); upgrade the kernel, or remove [encryption]";
+    Err(RouterError::new("cannot encrypt", why))
+}
+
+/// Removes the encryption programs that are pinned in `pins`, and the kernel's WireGuard device.
+/// Returns the number of programs removed.
+///
+/// # Errors
+/// Fails if a pin or the device cannot be removed.
+pub fn remove_encryption(pins: &Path) -> io::Result<usize> {
+    KernelWireguard::remove()?;
+    let links = pins_with_prefix(pins, ENCRYPTION_LINK)?;
+    links.iter().try_for_each(std::fs::remove_file)?;
+    if !links.is_empty() {
+        remove_empty_dirs(pins);
+    }
+    Ok(links.len())
+}

@@ -1,0 +1,268 @@
+//! Attaches the encryption programs, and fills their maps.
+//!
+//! The links are pinned, and the next agent replaces the program in each. So no packet passes the
+//! underlay unchecked while the agent is down or restarts.
+
+use std::error::Error;
+use std::fs::{self, File};
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use aya::programs::TcAttachType::{self, Egress, Ingress};
+use aya::programs::links::{FdLink, LinkOrder};
+use aya::programs::tc::TcAttachOptions;
+use ipnet::IpNet;
+use nix::net::if_::if_indextoname;
+use viaduct_encap::MacAddr;
+
+use super::heartbeat::EncryptionHeartbeat;
+use crate::bpf::encryption::{
+    ADMIT, Constants, CounterMap, DECRYPTED, ENCRYPT, EncryptionPrograms, OWNER_PEER,
+    OWNER_THIS_NODE, UnderlayEntry,
+};
+use crate::bpf::{format_error_chain, link_ifindex, replace_program, to_mapped_octets};
+use crate::error::RouterError;
+use crate::pins::{ENCRYPTION_LINK, pins_with_prefix};
+
+type AttachResult<T> = Result<T, Box<dyn Error>>;
+
+/// The settings of the encryption programs, which are fixed once the programs are loaded.
+#[derive(Clone, Debug)]
+pub struct SteeringOptions {
+    /// The directory in bpffs in which the links are pinned.
+    pub pins: PathBuf,
+    /// Whether plaintext is dropped.
+    pub required: bool,
+    /// The WireGuard UDP port that peers send to.
+    pub port: u16,
+    /// The ifindex and the UDP port of the kernel's WireGuard device, if there is one.
+    pub kernel_device: Option<(u32, u16)>,
+    /// The VXLAN UDP ports of all networks.
+    pub vxlan_ports: Vec<u16>,
+}
+
+/// The addresses whose traffic is encrypted.
+#[derive(Clone, Debug, Default)]
+pub struct SteeringTable {
+    /// The other nodes' addresses, each with the ifindex of the device that encrypts for the node.
+    /// The ifindex is `None` if the node has no key.
+    pub nodes: Vec<(IpAddr, Option<u32>)>,
+    /// This node's pod prefixes in the default network.
+    pub local_prefixes: Vec<IpNet>,
+    /// The other nodes' pod prefixes in the default network.
+    pub remote_prefixes: Vec<IpNet>,
+}
+
+/// The packet counters of the encryption programs. Clones share them.
+#[derive(Clone)]
+pub struct SteeringCounters(Arc<CounterMap>);
+
+impl SteeringCounters {
+    /// Returns the number of outgoing packets that were dropped because their node has no key.
+    pub fn dropped_no_key(&self) -> u64 {
+        self.0.get(0)
+    }
+
+    /// Returns the number of unencrypted pod packets that were dropped.
+    pub fn dropped_plaintext(&self) -> u64 {
+        self.0.get(1)
+    }
+
+    /// Returns the number of packets that were sent in plaintext because their node has no key.
+    pub fn sent_plaintext(&self) -> u64 {
+        self.0.get(2)
+    }
+
+    /// Returns the number of packets that were passed to the kernel's WireGuard device.
+    pub fn sent_to_kernel(&self) -> u64 {
+        self.0.get(3)
+    }
+}
+
+/// The encryption programs. They stay attached to the underlay when this value is dropped.
+pub struct EncryptionSteering {
+    programs: EncryptionPrograms,
+    options: SteeringOptions,
+    heartbeat: EncryptionHeartbeat,
+    counters: SteeringCounters,
+    tap_links: Vec<FdLink>,
+    /// Whether the pinned links run this agent's programs.
+    has_taken_over: bool,
+}
+
+impl EncryptionSteering {
+    /// Loads the programs, without attaching them.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects a program.
+    pub fn load(options: SteeringOptions) -> Result<Self, RouterError> {
+        let (kernel_device, kernel_port) = options.kernel_device.unwrap_or((0, options.port));
+        let (mut programs, deadline, counters) = EncryptionPrograms::load(Constants {
+            required: options.required,
+            public_port: options.port,
+            kernel_port,
+            kernel_device,
+        })?;
+        let ports = options.vxlan_ports.iter().map(|it| (u32::from(*it), 1));
+        let doing = "cannot write the VXLAN ports to the encryption maps";
+        programs.vxlan_ports.replace(ports.collect(), doing)?;
+        Ok(Self {
+            programs,
+            options,
+            heartbeat: EncryptionHeartbeat::new(deadline),
+            counters: SteeringCounters(Arc::new(counters)),
+            tap_links: Vec::new(),
+            has_taken_over: false,
+        })
+    }
+
+    /// Returns the heartbeat that the workers must renew.
+    pub fn heartbeat(&self) -> EncryptionHeartbeat {
+        self.heartbeat.clone()
+    }
+
+    /// Returns a handle to the packet counters.
+    pub fn counters(&self) -> SteeringCounters {
+        self.counters.clone()
+    }
+
+    /// Replaces the maps' contents. [`repair`](Self::repair) retries and reports failed writes.
+    pub fn set(&mut self, table: &SteeringTable) {
+        let nodes = table.nodes.iter();
+        let nodes = nodes.map(|(ip, device)| (to_mapped_octets(*ip), device.unwrap_or(0)));
+        let _ = self.programs.peers.replace(nodes.collect(), "");
+        let remote = table.remote_prefixes.iter().map(|it| (it, OWNER_PEER));
+        let local = table.local_prefixes.iter().map(|it| (it, OWNER_THIS_NODE));
+        let prefixes = remote.chain(local).map(|(it, owner)| ((*it).into(), owner));
+        let _ = self.programs.pod_prefixes.replace(prefixes.collect(), "");
+    }
+
+    /// Repairs the maps, and returns a message for each that is still wrong. Call this once per
+    /// second.
+    pub fn repair(&mut self) -> Vec<String> {
+        self.programs.repair()
+    }
+
+    /// Passes the packets that a worker writes to the TAP device `index` on to the underlay.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the attachment.
+    pub fn attach_tap(&mut self, index: u32) -> Result<(), RouterError> {
+        let link = self.create_link(DECRYPTED, index, Ingress);
+        self.tap_links.push(link.map_err(cannot_attach)?);
+        Ok(())
+    }
+
+    /// Attaches the programs to the underlay interface `index`, or takes over a previous agent's
+    /// links. Call this once per second, to follow changes of the interface and to restore a link
+    /// that was removed.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects an attachment.
+    pub fn attach(
+        &mut self,
+        index: u32,
+        mac: MacAddr,
+        addresses: &[IpAddr],
+    ) -> Result<(), RouterError> {
+        let mut entry = UnderlayEntry {
+            ifindex: index,
+            mac: mac.0,
+            ..UnderlayEntry::default()
+        };
+        for address in addresses {
+            entry.addresses[usize::from(address.is_ipv6())] = to_mapped_octets(*address);
+        }
+        self.programs.set_underlay(&entry);
+        self.attach_all(index).map_err(cannot_attach)?;
+        self.has_taken_over = true;
+        Ok(())
+    }
+
+    fn attach_all(&mut self, underlay: u32) -> AttachResult<()> {
+        fs::create_dir_all(&self.options.pins)?;
+        match self.options.kernel_device {
+            Some((device, _)) => self.ensure_link("device", DECRYPTED, device, Ingress)?,
+            None => drop(fs::remove_file(self.pin("device"))),
+        }
+        // Ingress comes first, so that the workers receive the response to their first handshake.
+        let prefix = format!("underlay-{underlay}-");
+        self.ensure_link(&format!("{prefix}ingress"), ADMIT, underlay, Ingress)?;
+        self.ensure_link(&format!("{prefix}egress"), ENCRYPT, underlay, Egress)?;
+        // A previous agent's underlay may be another interface, which is in use until this agent
+        // has started.
+        if self.has_taken_over {
+            let pins = |name| pins_with_prefix(&self.options.pins, &pin_name(name));
+            let current = pins(&prefix)?;
+            for pin in pins("underlay-")?.iter().filter(|it| !current.contains(it)) {
+                fs::remove_file(pin)?;
+            }
+        }
+        self.ensure_lookup_link()
+    }
+
+    fn pin(&self, name: &str) -> PathBuf {
+        self.options.pins.join(pin_name(name))
+    }
+
+    /// Makes the pinned link `name` run this agent's `program` on the interface `index`.
+    fn ensure_link(
+        &mut self,
+        name: &str,
+        program: &str,
+        index: u32,
+        direction: TcAttachType,
+    ) -> AttachResult<()> {
+        let pin = self.pin(name);
+        if !link_ifindex(&pin).is_ok_and(|attached| attached == index) {
+            let link = self.create_link(program, index, direction)?;
+            let _ = fs::remove_file(&pin);
+            link.pin(&pin)?;
+        } else if !self.has_taken_over {
+            replace_program(&pin, self.programs.classifier(program)?.fd()?.as_fd())?;
+        }
+        Ok(())
+    }
+
+    /// Attaches a tc program ahead of all others, so that none can forward a packet past it.
+    fn create_link(
+        &mut self,
+        program: &str,
+        index: u32,
+        direction: TcAttachType,
+    ) -> AttachResult<FdLink> {
+        let interface = if_indextoname(index)?;
+        let program = self.programs.classifier(program)?;
+        let order = TcAttachOptions::TcxOrder(LinkOrder::first());
+        let id = program.attach_with_options(&interface.to_string_lossy(), direction, order)?;
+        Ok(FdLink::try_from(program.take_link(id)?)?)
+    }
+
+    fn ensure_lookup_link(&mut self) -> AttachResult<()> {
+        let pin = self.pin("lookup");
+        if self.has_taken_over && pin.exists() {
+            return Ok(());
+        }
+        let program = self.programs.socket_lookup()?;
+        // The replacement fails if there is no link, or if its network namespace is gone.
+        if replace_program(&pin, program.fd()?.as_fd()).is_err() {
+            let id = program.attach(File::open("/proc/thread-self/ns/net")?)?;
+            let link = FdLink::from(program.take_link(id)?);
+            let _ = fs::remove_file(&pin);
+            link.pin(&pin)?;
+        }
+        Ok(())
+    }
+}
+
+fn pin_name(link: &str) -> String {
+    format!("{ENCRYPTION_LINK}{link}")
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn cannot_attach(error: Box<dyn Error>) -> RouterError {
+    let doing = "cannot attach the eBPF programs for encryption";
+    RouterError::new(doing, format_error_chain(&*error))
+}
