@@ -35,6 +35,7 @@ mod dns;
 mod dns_restarts;
 mod doctor;
 mod dual_stack;
+mod encryption;
 mod exceptions;
 mod explain;
 mod explain_external;

@@ -6,7 +6,7 @@ use viaduct_api::ports::Hook;
 
 use crate::common::{
     self, AgentSetup, LONG_HEARTBEAT, Namespace, NodePair, PYTHON, Pod, TestAgent, TestAttachMode,
-    Testbed, script, vtep_mac, wait_for,
+    Testbed, kernel_version, script, vtep_mac, wait_for,
 };
 
 fn fast_path_setup() -> AgentSetup<'static> {
@@ -101,18 +101,6 @@ fn offloaded_packets_bypass_workers(pair: &NodePair) {
         by_kernel,
         "the kernel fallback is unused"
     );
-}
-
-/// Returns the running kernel's major and minor version.
-fn kernel_version() -> [u32; 2] {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("the release");
-    let mut numbers = release.split(|it: char| !it.is_ascii_digit());
-    [(); 2].map(|()| {
-        numbers
-            .next()
-            .and_then(|it| it.parse().ok())
-            .expect("a number")
-    })
 }
 
 /// Since Linux 7.3, the underlay's tc program decapsulates GRO packets itself.

@@ -98,13 +98,15 @@ def family(address):
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-def tunnel(source, to, inner_mac, vni, inner_from, inner_to, word):
+def vxlan(inner_mac, vni, inner_from, inner_to, word):
     inner = packet(inner_from, inner_to, 17, datagram(word.encode()))
-    frame = ethernet(inner_mac, "02:00:00:00:66:66", inner)
-    header = struct.pack("!II", 0x08000000, int(vni) << 8)
+    return struct.pack("!II", 0x08000000, int(vni) << 8) + ethernet(inner_mac, "02:00:00:00:66:66", inner)
+
+
+def tunnel(source, to, *inner):
     with socket.socket(family(source), socket.SOCK_DGRAM) as out:
         out.bind((source, 0))
-        out.sendto(header + frame, (to, VXLAN))
+        out.sendto(vxlan(*inner), (to, VXLAN))
 
 
 def with_options(what):
@@ -200,8 +202,10 @@ HOP_OPTIONS = {
 TAGS = {"priority": [0], "priorities": [0, 0], "vlan": [7], "priority-vlan": [0, 7], "three": [0, 0, 0]}
 
 
-def varied(kind, interface, mac_from, mac_to, source, to, word):
-    number, data = packet(source, to, 17, datagram(word.encode()))
+def varied(kind, interface, mac_from, mac_to, source, to, *content):
+    """The content is a word, or the arguments of vxlan()."""
+    payload = datagram(content[0].encode()) if len(content) == 1 else datagram(vxlan(*content), VXLAN)
+    number, data = packet(source, to, 17, payload)
     if kind in V4_OPTIONS:
         options = V4_OPTIONS[kind]
         length = struct.unpack("!H", data[2:4])[0] + len(options)

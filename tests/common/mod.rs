@@ -487,7 +487,7 @@ pub struct AgentSetup<'a> {
 }
 
 impl AgentSetup<'_> {
-    fn vtep(&self, peer: u8) -> String {
+    pub fn vtep(&self, peer: u8) -> String {
         if let Some((_, vtep)) = self.vteps.iter().find(|(node, _)| *node == peer) {
             (*vtep).to_owned()
         } else if self.over_v6.contains(&peer) {
@@ -501,4 +501,16 @@ impl AgentSetup<'_> {
 /// The VTEP MAC of node N in tests.
 pub fn vtep_mac(n: u8) -> String {
     format!("02:00:00:00:01:{n:02x}")
+}
+
+/// Returns the running kernel's major and minor version.
+pub fn kernel_version() -> [u32; 2] {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("the release");
+    let mut numbers = release.split(|it: char| !it.is_ascii_digit());
+    [(); 2].map(|()| {
+        numbers
+            .next()
+            .and_then(|it| it.parse().ok())
+            .expect("a number")
+    })
 }

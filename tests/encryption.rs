@@ -1,0 +1,7 @@
+//! Tests of WireGuard between nodes. A `Wire` at the switch lists whatever else the nodes exchange.
+
+mod kernel;
+mod operations;
+mod plaintext;
+mod rig;
+mod traffic;

@@ -1,0 +1,207 @@
+//! Checks that no pod packet leaves or is accepted unencrypted, in any state.
+
+use super::rig::{
+    Wire, await_drops, await_pings, await_reply, fast_path, pings, restart_with, static_agent,
+    static_pair, status, table,
+};
+use crate::common::{AgentSetup, Namespace, Testbed, Vxlan, vtep_mac, wait_for};
+
+/// The peer is a VXLAN device, as on a node with flannel or with an older Viaduct.
+#[test]
+fn a_node_without_a_key_is_reached_only_in_optional_mode() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2].map(|n| bed.node(n, 1));
+    let [near, far] = nodes.each_ref().map(|node| bed.pod(node, "web", 2));
+    nodes[1].configure_kernel_peer(&far, &[1], Vxlan::default());
+    let wire = Wire::new(&nodes[..1]);
+    let setup = AgentSetup {
+        more: &table(&bed, ""),
+        ..fast_path()
+    };
+    let mut agent = bed.agent_with(&nodes[0], &[&near], &[(2, &vtep_mac(2))], &setup);
+    agent.await_first_route();
+    for to in [&far.v4(), &far.v6(), "192.0.2.2"] {
+        assert!(!pings(&near.namespace, to), "{to}");
+    }
+    assert!(!pings(&nodes[0].namespace, &far.v4()));
+    assert!(!pings(&far.namespace, &near.v4()));
+    await_drops(&agent, "no-key", 4);
+    await_drops(&agent, "not-encrypted", 1);
+    assert_eq!(wire.take_plaintext(), [""; 0]);
+    let problems = agent.problems_text();
+    assert!(
+        problems.contains("pod traffic to them is dropped"),
+        "{problems}"
+    );
+    let explain = format!("explain --from {} --to {}", near.v4(), far.v4());
+    let (_, explained) = agent.command(&explain);
+    assert!(explained.contains("encryption is required"), "{explained}");
+
+    restart_with(&mut agent, &table(&bed, "mode = 'optional'"));
+    await_reply(&near.namespace, &far.v4());
+    assert_eq!(wire.take_plaintext().len(), 1);
+    wait_for("a count", || status(&agent).packets["plaintext"] > 0);
+    let problems = agent.problems_text();
+    assert!(problems.contains("is not encrypted"), "{problems}");
+}
+
+/// Sends plaintext from node 2's VTEP address to the pod on node 1, in every framing that the
+/// kernel accepts. Returns the payloads, which name the framings.
+fn spoof(from: &Namespace, node: &Namespace, over_v6: bool) -> Vec<String> {
+    let (outer, pods, options) = if over_v6 {
+        (
+            "fd00:99::2 fd00:99::1",
+            "fd00:10:244:2::2 fd00:10:244:1::2",
+            "hop-pad",
+        )
+    } else {
+        ("192.0.2.2 192.0.2.1", "10.244.2.2 10.244.1.2", "nothing")
+    };
+    let inner = format!("{} 1 {pods}", vtep_mac(1));
+    let macs = |device| format!("{device} {} {}", from.mac(device), node.mac(device));
+    let (underlay, other) = (macs("eth0"), macs("eth1"));
+    let commands = [
+        format!("varied plain {underlay} {outer} {inner} plain"),
+        format!("varied {options} {underlay} {outer} {inner} options"),
+        format!("varied priority {underlay} {outer} {inner} tag"),
+        format!("varied three {underlay} {outer} {inner} tags"),
+        format!("varied plain {other} {outer} {inner} interface"),
+        format!("tunnel {outer} {inner} {}", "fragments".repeat(133)),
+        format!("frame {underlay} {pods} bare"),
+    ];
+    let sent = commands.iter().map(|command| {
+        from.forge(command);
+        command.rsplit(' ').next().expect("a payload").to_owned()
+    });
+    sent.collect()
+}
+
+fn check_spoofing(over_v6: &[u8]) {
+    let mut bed = Testbed::new();
+    let [node, peer] = [1, 2].map(|n| bed.node(n, 1));
+    let pod = bed.pod(&node, "web", 2);
+    let (host, from) = (&node.namespace, &peer.namespace);
+    host.run(&format!(
+        "ip link add eth1 up type veth peer name eth1 netns {}",
+        from.name
+    ));
+    from.run("ip link set eth1 up");
+    from.run("ip link set eth0 mtu 1280");
+    let setup = AgentSetup {
+        more: "mode = 'optional'",
+        over_v6,
+        ..fast_path()
+    };
+    let mut agent = static_agent(&bed, &node, &[&pod], &[2], &setup);
+    agent.await_first_route();
+    let listener = pod.namespace.listen_udp(&[&pod.v4(), &pod.v6()]);
+    let spoof = || spoof(from, host, !over_v6.is_empty());
+    let broadcast = || {
+        let (mac, vtep) = (from.mac("eth1"), vtep_mac(1));
+        from.forge(&format!(
+            "varied plain eth1 {mac} ff:ff:ff:ff:ff:ff 192.0.2.2 255.255.255.255 \
+             {vtep} 1 10.244.2.2 10.244.1.2 broadcast"
+        ));
+    };
+    let assert_nothing_arrives = || {
+        spoof();
+        host.forge("say 10.244.1.0 10.244.1.2 end");
+        assert_eq!(listener.await_payloads(&["end".to_owned()]), [""; 0]);
+    };
+    // These packets are valid: they arrive where nothing forbids them.
+    agent.kill();
+    host.run("nft flush ruleset");
+    let mut valid = spoof();
+    if over_v6.is_empty() {
+        broadcast();
+        valid.push("broadcast".to_owned());
+    }
+    listener.await_payloads(&valid);
+
+    agent.edit_config("optional", "required");
+    agent.start();
+    broadcast();
+    assert_nothing_arrives();
+    await_drops(&agent, "not-encrypted", 6);
+    agent.signal("-STOP");
+    host.run("nft flush ruleset");
+    assert_nothing_arrives();
+    agent.kill();
+    assert_nothing_arrives();
+}
+
+#[test]
+fn spoofed_plaintext_is_dropped_in_every_state() {
+    check_spoofing(&[]);
+}
+
+#[test]
+fn spoofed_plaintext_is_dropped_over_ipv6() {
+    check_spoofing(&[2]);
+}
+
+#[test]
+fn nothing_leaves_in_plaintext_during_faults() {
+    let (mut pair, wire) = static_pair(&fast_path());
+    let host = pair.nodes[0].namespace.clone();
+    let [near, far] = &pair.pods;
+    let ping = |from: &Namespace, to: &str| from.spawn(&format!("ping -q -i 0.01 -c 30000 {to}"));
+    let mut probes = [
+        ping(&near.namespace, &far.v4()),
+        ping(&near.namespace, &far.v6()),
+        ping(&far.namespace, &near.v4()),
+    ];
+    let to_node = ping(&near.namespace, "192.0.2.2");
+    let (pod, remote) = (near.namespace.clone(), [far.v4(), far.v6()]);
+    let streams = pair.streams();
+    // Each lost ping takes 0.3 s. So the heartbeats expire, and the kernel fallback gets packets.
+    let send = || {
+        for (from, to) in [(&pod, &remote[0]), (&host, &remote[0]), (&host, &remote[1])] {
+            pings(from, to);
+        }
+    };
+
+    pair.agents[0].signal("-STOP");
+    send();
+    pair.agents[0].signal("-CONT");
+    await_pings(&pair);
+    pair.agents[0].kill();
+    host.run("nft flush ruleset");
+    send();
+    // Without the overlay's routes, the host sends to pods by its default route.
+    for command in [
+        "ip route flush root 10.244.2.0/24",
+        "ip route flush 10.244.0.0/16",
+        "ip route add default via 192.0.2.2",
+        "ip -6 route flush root fd00:10:244:2::/64",
+        "ip -6 route flush fd00:10:244::/48",
+        "ip -6 route add default via fd00:99::2",
+    ] {
+        host.run(command);
+    }
+    send();
+    pair.agents[0].start();
+    await_pings(&pair);
+    pair.agents[0].stop();
+    send();
+    pair.agents[0].start();
+    await_pings(&pair);
+    wire.assert_only_wireguard();
+
+    // Only VXLAN waits until a new interface has the programs.
+    drop(to_node);
+    // The agent is stopped meanwhile, so that it sends nothing before the monitor is in place.
+    pair.agents[0].signal("-STOP");
+    host.run("ip link delete eth0");
+    pair.nodes[0].plug();
+    wire.watch(&pair.nodes[0]);
+    send();
+    pair.agents[0].signal("-CONT");
+    pair.nodes[1].namespace.run("ip neighbour flush dev eth0");
+    await_pings(&pair);
+    for stream in &streams {
+        stream.await_progress();
+    }
+    assert!(probes.iter_mut().all(|it| !it.has_exited()));
+    wire.assert_only_wireguard();
+}
