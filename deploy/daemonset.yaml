@@ -127,8 +127,8 @@ spec:
               mountPath: /opt/cni/bin
             - name: networks
               mountPath: /etc/cni/net.d
-            # Only with `services = true`: the cgroup root for socket load balancing, and the pods'
-            # network namespaces.
+            # For `services = true`: the cgroup root and the pods' network namespaces. Encryption
+            # needs the namespaces too.
             - name: groups
               mountPath: /run/cgroup
               readOnly: true

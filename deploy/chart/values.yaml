@@ -29,6 +29,11 @@ metrics:
 # Sends pod traffic without VXLAN to nodes on the same link.
 nativeRouting:
   enabled: false
+# Encrypts pod traffic between nodes with WireGuard. Excludes `nativeRouting`.
+encryption:
+  enabled: false
+  # `required` drops plaintext. A running cluster passes through `optional`: see docs/encryption.md.
+  mode: required
 # Load-balances Services. kube-proxy must not run.
 services:
   enabled: false

@@ -36,6 +36,7 @@ AGENT_NEEDS = {
     "ingress.enabled=true,gatewayAPI.enabled=true": set(),
     "gossip.enabled=true": set(),
     "nativeRouting.enabled=true": set(),
+    "encryption.enabled=true": set(),
     "flannelMigration.enabled=true": set(),
     "apiServers=null": SLICES,
     "clusterCIDRs=null": {"configmaps:kubeadm-config get"},
@@ -51,6 +52,9 @@ REJECTED = {
     "gatewayAPI.enabled=true": "needs ingress.enabled",
     "config.dns.zone=example": "needs dns.enabled",
     "config.kubernetes.services=true": "set services.enabled",
+    "encryption.enabled=true,nativeRouting.enabled=true": "excludes",
+    "encryption.mode=strict": "mode",
+    "config.encryption.port=51820": "needs encryption.enabled",
 }
 
 
@@ -231,7 +235,10 @@ def configurations_are_valid():
     wrong = [] if config_errors(configuration(render("config.workers.cuont=2"))) else ["an unknown key is accepted"]
     for path in sorted((CHART / "platforms").glob("*.yaml")):
         everything = render(EVERYTHING, files=[path])
-        texts = [configuration(it) for it in (render(files=[path]), everything)]
+        encrypted = render(EVERYTHING, "nativeRouting.enabled=false,encryption.enabled=true", files=[path])
+        if tomllib.loads(configuration(encrypted)).get("encryption") != {"mode": "required"}:
+            wrong.append(f"{path.name}: encryption.enabled does not require encryption")
+        texts = [configuration(it) for it in (render(files=[path]), encrypted, everything)]
         texts.append(configuration(everything, "viaduct-ingress"))
         wrong += [f"{path.name}: {error}" for text in texts for error in config_errors(text)]
         if "servers" in texts[-1]:

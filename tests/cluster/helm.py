@@ -55,6 +55,8 @@ def values(cluster):
             chosen["config"].setdefault(table, {}).update(keys)
         except (ValueError, TypeError) as error:
             raise Failure(f"{setting!r} is not of the form TABLE.KEY=VALUE") from error
+    if "encryption" in chosen["config"]:
+        chosen["encryption"] = {"enabled": True, "mode": chosen["config"]["encryption"].pop("mode", "required")}
     return chosen
 
 

@@ -9,6 +9,7 @@ import e2e
 MODES = {
     "default": [],
     "kernel": ["hooks.settled=false", "kubernetes.services_at_connect=false"],
+    "encryption": ['encryption.mode="required"'],
 }
 GROUPS = ("cluster-policy", "policy")
 

@@ -10,6 +10,10 @@
 {{- with $values.clusterCIDRs }}{{ $_ := set $network "cluster_prefixes" . }}{{ end }}
 {{- with $values.apiServers }}{{ $_ := set $tables.kubernetes "servers" . }}{{ end }}
 {{- if $values.nativeRouting.enabled }}{{ $_ := set $tables.underlay "routing" "auto" }}{{ end }}
+{{- if $values.encryption.enabled }}
+  {{- if $values.nativeRouting.enabled }}{{ fail "encryption.enabled excludes nativeRouting.enabled" }}{{ end }}
+  {{- $_ := set $tables "encryption" (dict "mode" $values.encryption.mode) }}
+{{- end }}
 {{- if $values.metrics.enabled }}{{ $_ := set $tables "metrics" dict }}{{ end }}
 {{- if $values.dns.enabled }}{{ $_ := set $tables "dns" dict }}{{ end }}
 {{- if $values.loadBalancer.enabled }}
@@ -31,13 +35,14 @@
 {{- end }}
 
 {{- /* A feature's switch also selects its RBAC rules and workloads, so `config` cannot replace it. */}}
-{{- $switches := dict "metrics" "metrics" "dns" "dns" "load_balancer" "loadBalancer" "ingress" "ingress" "gossip" "gossip" }}
+{{- $switches := dict "encryption" "encryption" "metrics" "metrics" "dns" "dns" "load_balancer" "loadBalancer" "ingress" "ingress" "gossip" "gossip" }}
 {{- $reserved := dict
   "kubernetes.services" "services.enabled"
   "kubernetes.policies" "policies.enabled"
   "kubernetes.flannel" "flannelMigration.enabled"
   "kubernetes.servers" "apiServers"
   "underlay.routing" "nativeRouting.enabled"
+  "encryption.mode" "encryption.mode"
   "slow_path.masquerade" "masquerade.enabled"
   "load_balancer.pools" "loadBalancer.pools"
   "ingress.namespaces" "ingress.namespaces"
