@@ -55,7 +55,7 @@ struct fragment_key {
 	__u32 id;
 };
 
-enum owner { OWNER_NONE, OWNER_THIS_NODE, OWNER_PEER };
+enum owner { OWNER_NONE, OWNER_THIS_NODE, OWNER_PEER, OWNER_SERVICE };
 
 enum counter {
 	DROPPED_NO_KEY,
@@ -71,7 +71,7 @@ DEFINE_ARRAY(deadline, 1, __u64);
 // Maps another node's address to the ifindex of the device that encrypts for that node. The value
 // is 0 if the node has no key.
 DEFINE_MAP_NO_PREALLOC(peers, BPF_MAP_TYPE_HASH, MAX_PEER_ADDRESSES, struct ip_addr, __u32);
-// Maps the pod prefixes of the default network to an `enum owner`.
+// Maps the ClusterIPs, and the pod prefixes of the default network, to an `enum owner`.
 DEFINE_MAP_NO_PREALLOC(pod_prefixes, BPF_MAP_TYPE_LPM_TRIE, MAX_POD_PREFIXES, struct address_prefix,
 		       __u32);
 // The VXLAN UDP ports, in host byte order.
@@ -323,8 +323,9 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 				    kernel_port, public_port);
 	}
 	device = bpf_map_lookup_elem(&peers, &hdr.daddr);
-	// A packet for another node's pod follows the default route if the overlay's routes are gone.
-	if (!is_vxlan && !device && required && pod_owner(&hdr.daddr) == OWNER_PEER)
+	// A packet for another node's pod, or for a Service, follows the default route if the
+	// overlay's routes or the DNAT rules are gone.
+	if (!is_vxlan && !device && required && pod_owner(&hdr.daddr) > OWNER_THIS_NODE)
 		return drop(skb, DROPPED_PLAINTEXT);
 	if (!is_vxlan && !(device && has_pod_data(skb, &hdr)))
 		return TC_ACT_UNSPEC;
@@ -345,11 +346,12 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 // Passes a WireGuard message to the standby.
 //
 // The peer still uses its session with the workers, and would notice their failure only after 15
-// seconds. So its first data message is sent back through the standby, which makes the standby
-// start a handshake. The peer discards that packet after decrypting it.
+// seconds. So the headers of its first data message are sent back through the standby, which makes
+// the standby start a handshake. The peer discards that packet after decrypting it.
 static __always_inline int pass_to_standby(struct __sk_buff *skb, const struct headers *hdr,
 					   __u64 since)
 {
+	__be16 length;
 	__u8 type = 0;
 	long error;
 
@@ -358,12 +360,17 @@ static __always_inline int pass_to_standby(struct __sk_buff *skb, const struct h
 	    !bpf_map_lookup_elem(&peers, &hdr->saddr) || !is_first_contact(&hdr->saddr, since))
 		return replace_port(skb, hdr, __builtin_offsetof(struct udphdr, dest), public_port,
 				    kernel_port);
-	// Swapping the addresses changes no checksum.
+	// The packet is discarded before its checksums are read.
+	length = bpf_htons(hdr->udp_offset + UDP_HLEN - ETH_HLEN - (hdr->is_ipv6 ? 40 : 0));
+	if (bpf_skb_change_tail(skb, hdr->udp_offset + UDP_HLEN, 0))
+		return TC_ACT_SHOT;
 	if (hdr->is_ipv6)
-		error = bpf_skb_store_bytes(skb, ETH_HLEN + 8, &hdr->daddr, 16, 0) ||
+		error = bpf_skb_store_bytes(skb, ETH_HLEN + 4, &length, 2, 0) ||
+			bpf_skb_store_bytes(skb, ETH_HLEN + 8, &hdr->daddr, 16, 0) ||
 			bpf_skb_store_bytes(skb, ETH_HLEN + 24, &hdr->saddr, 16, 0);
 	else
-		error = bpf_skb_store_bytes(skb, ETH_HLEN + 12, hdr->daddr.bytes + 12, 4, 0) ||
+		error = bpf_skb_store_bytes(skb, ETH_HLEN + 2, &length, 2, 0) ||
+			bpf_skb_store_bytes(skb, ETH_HLEN + 12, hdr->daddr.bytes + 12, 4, 0) ||
 			bpf_skb_store_bytes(skb, ETH_HLEN + 16, hdr->saddr.bytes + 12, 4, 0);
 	return error ? TC_ACT_SHOT : bpf_redirect(kernel_device, 0);
 }

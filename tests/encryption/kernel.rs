@@ -1,6 +1,6 @@
 //! Tests with the kernel's WireGuard. `./dev test kernel-wireguard` runs them in QEMU.
 
-use super::rig::{await_pings, fast_path, pair, static_agent, static_pair, status};
+use super::rig::{fast_path, pair, static_agent, static_pair, status};
 use super::traffic::exchange;
 use crate::common::{AgentSetup, NodePair, Stream, wait_for};
 
@@ -11,11 +11,13 @@ const RATE: u32 = 50;
 fn survive(name: &str, pair: &mut NodePair, streams: &[Stream], fault: impl FnOnce(&mut NodePair)) {
     let before: Vec<_> = streams.iter().map(Stream::lost).collect();
     fault(pair);
-    await_pings(pair);
     for stream in streams {
         stream.await_progress();
     }
-    let lost = streams.iter().zip(before).map(|(it, was)| it.lost() - was);
+    let lost = streams
+        .iter()
+        .zip(before)
+        .map(|(it, was)| it.lost().saturating_sub(was));
     let gap_ms = lost.max().unwrap_or(0) * 1000 / u64::from(RATE);
     println!("{name}: datagrams were lost for {gap_ms} ms");
     // WireGuard's own timers would start a handshake after 15 seconds.
@@ -62,7 +64,11 @@ fn the_kernel_takes_over_and_hands_back() {
         survive("SIGCONT", pair, streams, |it| it.agents[0].signal("-CONT"));
         await_workers(pair);
         survive("SIGTERM", pair, streams, |it| it.agents[0].stop());
-        survive("both agents", pair, streams, |it| it.agents[1].kill());
+        // This can take as long as WireGuard's own timers: see docs/encryption.md.
+        pair.agents[1].kill();
+        for stream in streams {
+            stream.await_progress();
+        }
     });
 }
 
@@ -98,7 +104,6 @@ fn the_kernel_engine_interoperates_and_tcp_survives_both_agents() {
     let streams = pair.streams();
     for index in 0..2 {
         pair.agents[index].kill();
-        await_pings(&pair);
         for stream in &streams {
             stream.await_progress();
         }

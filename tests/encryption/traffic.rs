@@ -236,6 +236,15 @@ fn services_and_policies_apply_before_encryption() {
         let drops = agents[1].query("drops").to_string();
         !pings(&app.namespace, &far.v4()) && drops.contains("shop/closed")
     });
+
+    // Without DNAT rules, a packet for a Service would follow the default route.
+    let host = &nodes[0].namespace;
+    host.run("ip route replace default via 192.0.2.2");
+    agents[0].kill();
+    host.run("nft flush ruleset");
+    for from in [&app.namespace, host] {
+        assert!(!pings(from, SERVICE[0]));
+    }
     wire.assert_only_wireguard();
 }
 

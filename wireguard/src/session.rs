@@ -20,8 +20,9 @@ pub(crate) const MAX_HANDSHAKE_LEN: usize = 148;
 const DATA: u8 = 4;
 /// The number of packets that boringtun holds during a handshake.
 const MAX_QUEUED: usize = 256;
-/// The protocol's minimum interval between handshake initiations.
-const REKEY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The minimum interval between the handshakes that unauthenticated messages cause. An unanswered
+/// initiation is still repeated only after the protocol's five seconds.
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which a handshake counts as failing.
 const USUAL_HANDSHAKE: Duration = Duration::from_secs(2);
 /// How long the state of a peer without a session is kept.
@@ -188,7 +189,7 @@ impl Session {
     pub(crate) fn recover<'a>(&mut self, out: &'a mut [u8]) -> Option<&'a [u8]> {
         if self
             .recovered_at
-            .is_some_and(|at| at.elapsed() < REKEY_TIMEOUT)
+            .is_some_and(|at| at.elapsed() < RECOVERY_INTERVAL)
         {
             return None;
         }

@@ -130,6 +130,7 @@ impl Datapath {
         }
         let mut table = SteeringTable {
             local_prefixes: plan.local_prefixes.clone(),
+            cluster_ips: plan.cluster_ips.clone(),
             ..SteeringTable::default()
         };
         for node in plan.nodes.values() {

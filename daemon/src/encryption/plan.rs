@@ -30,8 +30,8 @@ impl PlanInputs {
     pub(super) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.desired, &other.desired)
             && Arc::ptr_eq(&self.merged, &other.merged)
-            && self.cluster.as_ref().map(|it| &it.nodes)
-                == other.cluster.as_ref().map(|it| &it.nodes)
+            && self.cluster.as_ref().map(|it| (&it.nodes, &it.services))
+                == other.cluster.as_ref().map(|it| (&it.nodes, &it.services))
             && self.gossip == other.gossip
     }
 
@@ -83,6 +83,7 @@ pub(super) struct Plan {
     pub(super) nodes: BTreeMap<String, Node>,
     /// The addresses of this node's pods in the default network.
     pub(super) local_prefixes: Vec<IpNet>,
+    pub(super) cluster_ips: Vec<IpAddr>,
 }
 
 impl Plan {
@@ -91,9 +92,12 @@ impl Plan {
         let (config, wanted) = (inputs.desired.config(), &inputs.merged.wanted);
         let configured = config.encryption.iter().flat_map(|it| &it.peers);
         let configured: BTreeMap<_, _> = configured.copied().collect();
+        let services = inputs.cluster.iter().flat_map(|it| it.services.values());
+        let services = services.filter(|it| !it.other_proxy);
         let mut plan = Self {
             nodes: BTreeMap::new(),
             local_prefixes: local_prefixes(config),
+            cluster_ips: services.flat_map(|it| &it.addresses).copied().collect(),
         };
         // A static route and a learned one may lead to the same node.
         let mut names = BTreeMap::new();

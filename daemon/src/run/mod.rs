@@ -183,7 +183,7 @@ async fn serve(
         start_encryption(&encryption, inputs, &mut options, addresses).await?;
         Ok(Agent::start(options, publisher, data_plane(config, router.clone())).await?)
     };
-    let started = unless_stopped(stop, starting).await;
+    let started = unless_stopped(stop, Box::pin(starting)).await;
     let Ok(Some(agent)) = started else {
         let parts = (router, &encryption);
         return abort_startup(config, &kernel, parts, had_fallback, started.err()).await;

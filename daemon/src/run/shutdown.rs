@@ -121,12 +121,12 @@ pub(super) async fn abort_startup(
 /// Runs a step of the startup. Returns `None` if a shutdown signal interrupts it.
 pub(super) async fn unless_stopped<T>(
     stop: &mut ShutdownSignals,
-    step: impl Future<Output = anyhow::Result<T>>,
+    work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<Option<T>> {
     tokio::select! {
         biased;
         () = stop.wait() => Ok(None),
-        result = step => result.map(Some),
+        result = work => result.map(Some),
     }
 }
 

@@ -23,6 +23,7 @@ const LOOKUP: &str = "viaduct_vxlan_lookup";
 /// The values of `enum owner`.
 pub(crate) const OWNER_THIS_NODE: u32 = 1;
 pub(crate) const OWNER_PEER: u32 = 2;
+pub(crate) const OWNER_SERVICE: u32 = 3;
 
 /// The globals that the loader sets. The C file describes them.
 #[derive(Clone, Copy, Debug)]

@@ -20,7 +20,7 @@ use viaduct_encap::MacAddr;
 use super::heartbeat::EncryptionHeartbeat;
 use crate::bpf::encryption::{
     ADMIT, Constants, CounterMap, DECRYPTED, ENCRYPT, EncryptionPrograms, OWNER_PEER,
-    OWNER_THIS_NODE, UnderlayEntry,
+    OWNER_SERVICE, OWNER_THIS_NODE, UnderlayEntry,
 };
 use crate::bpf::{format_error_chain, link_ifindex, replace_program, to_mapped_octets};
 use crate::error::RouterError;
@@ -53,6 +53,8 @@ pub struct SteeringTable {
     pub local_prefixes: Vec<IpNet>,
     /// The other nodes' pod prefixes in the default network.
     pub remote_prefixes: Vec<IpNet>,
+    /// The ClusterIPs, to which no packet may leave the node.
+    pub cluster_ips: Vec<IpAddr>,
 }
 
 /// The packet counters of the encryption programs. Clones share them.
@@ -133,9 +135,14 @@ impl EncryptionSteering {
         let nodes = table.nodes.iter();
         let nodes = nodes.map(|(ip, device)| (to_mapped_octets(*ip), device.unwrap_or(0)));
         let _ = self.programs.peers.replace(nodes.collect(), "");
-        let remote = table.remote_prefixes.iter().map(|it| (it, OWNER_PEER));
-        let local = table.local_prefixes.iter().map(|it| (it, OWNER_THIS_NODE));
-        let prefixes = remote.chain(local).map(|(it, owner)| ((*it).into(), owner));
+        let services = table
+            .cluster_ips
+            .iter()
+            .map(|it| ((*it).into(), OWNER_SERVICE));
+        let remote = table.remote_prefixes.iter().map(|it| (*it, OWNER_PEER));
+        let local = table.local_prefixes.iter().map(|it| (*it, OWNER_THIS_NODE));
+        let prefixes = services.chain(remote).chain(local);
+        let prefixes = prefixes.map(|(it, owner): (IpNet, _)| (it.into(), owner));
         let _ = self.programs.pod_prefixes.replace(prefixes.collect(), "");
     }
 
