@@ -25,6 +25,7 @@ def parse_arguments():
     parser.add_argument("--seed", type=int, default=Random().randrange(10**6), help="selects the faults")
     parser.add_argument("--fault", action="append", choices=KINDS, help="inject only this kind; repeatable")
     parser.add_argument("--logs", type=Path, metavar="DIRECTORY", help="keep the logs of agents and proxies")
+    parser.add_argument("--encryption", action="store_true", help="require WireGuard, and fail on any plaintext")
     parser.add_argument("--no-policy", action="store_true", help="omit the db policy: the run must fail")
     arguments = parser.parse_args()
     arguments.binaries = Path(os.environ.get("VIADUCT_BINARIES") or "target/debug").resolve()
@@ -53,7 +54,7 @@ def inject_faults(arguments, cluster, denied, load, faults):
 
 def soak(arguments):
     """Runs the test and prints its results, also after an interruption. Returns the exit code."""
-    cluster = Cluster(arguments.binaries, not arguments.no_policy)
+    cluster = Cluster(arguments.binaries, not arguments.no_policy, arguments.encryption)
     for node in cluster.nodes:
         serve(node.pods["web"])
         serve(node.pods["db"])
@@ -65,13 +66,15 @@ def soak(arguments):
         churn.stop()
         with step("the final checks"):
             denied.check_captures()
+            if cluster.underlay:
+                cluster.underlay.check(cluster.nodes)
             for node in cluster.nodes:
                 node.await_ready()
         load.stop()
     except KeyboardInterrupt:
         interrupted = True
     errors.extend(f"{log.name} reports a panic" for log in RUN.glob("*.log") if b"panicked" in log.read_bytes())
-    if not report(faults, load, denied, churn, memory, errors):
+    if not report(faults, load, denied, churn, memory, cluster.underlay, errors):
         return 1
     return 130 if interrupted else 0
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import api_server
 import objects
 from sandbox import Failure, inside, run, wait_for
+from underlay import UnderlayCapture
 
 RUN = Path("/run/soak")
 GATEWAY = api_server.ADDRESS[0]
@@ -125,13 +126,17 @@ class Cluster:
     | `db` | A server that admits only clients, behind a ClusterIP Service |
     """
 
-    def __init__(self, binaries, with_policy):
+    def __init__(self, binaries, with_policy, encrypted=False):
         RUN.mkdir()
         (RUN / "kubeconfig").write_text(json.dumps(KUBECONFIG))
         run("ip", "link", "add", "br0", "up", "address", "02:00:00:00:00:fe", "type", "bridge")
         run("ip", "address", "add", f"{GATEWAY}/24", "dev", "br0")
         self.api = api = api_server.ApiServer()
         self.nodes = [Node(name, number, binaries) for number, name in enumerate("abc", 1)]
+        self.underlay = UnderlayCapture(self.nodes) if encrypted else None
+        for node in self.nodes if encrypted else ():
+            with node.config.open("a") as file:
+                file.write(f'[encryption]\nstate = "{node.disk}/state"\n')
         for name in (objects.NAMESPACE, "kube-system"):
             api.put("namespaces", {"metadata": {"name": name, "labels": {"kubernetes.io/metadata.name": name}}})
         api.put("services", objects.dns_service())

@@ -6,7 +6,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from churn import await_service
@@ -15,6 +15,8 @@ from load import Loss
 from sandbox import STEP_TIMEOUT, Failure, wait_for
 
 KINDS = ["kill", "freeze", "restart", "link-down", "flush", "full-disk", "api-outage", "flood"]
+# With encryption, these faults stop a node's traffic until the recovery, unless the kernel has WireGuard.
+NEED_HANDSHAKES = ("kill", "freeze", "restart", "link-down")
 # Seconds added to each documented duration, for scheduling delays.
 SLACK = 0.5
 # Seconds that a datagram sent before a fault may still be under way.
@@ -75,6 +77,10 @@ class Fault:
 
     def excuses(self, loss):
         """Returns whether a loss is within this fault's allowed cost."""
+        if self.cluster.underlay and loss.kind in ("udp", "dns") and self.kind in NEED_HANDSHAKES:
+            # The fallback DNS servers are on other nodes.
+            affected = loss.path.nodes if loss.kind == "dns" else loss.path.links
+            return self.node.name in affected and self.overlaps(replace(loss, at=loss.at + IN_FLIGHT))
         if loss.kind == "connection":
             return self.kind == "link-down" and self.node.name in loss.path.links and self.overlaps(loss)
         return any(it.excuses(loss) for it in self.allowances)

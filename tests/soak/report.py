@@ -37,7 +37,7 @@ def report_memory(memory, minutes):
     return ("Memory growth", f"{worst.percent:+.1f} %", detail), is_evaluated and worst.percent > LIMIT_PERCENT
 
 
-def report(faults, load, denied, churn, memory, errors):
+def report(faults, load, denied, churn, memory, underlay, errors):
     """Prints the details and then the table. Returns whether the run passed."""
     minutes = (time.monotonic() - load.start) / 60
     broken, flushed, lost, excused = [], [], [], collections.Counter()
@@ -55,6 +55,8 @@ def report(faults, load, denied, churn, memory, errors):
     print_events("Connections broken", broken, faults, load.start)
     print_events("Packets lost beyond the allowances", lost, faults, load.start)
     print_events("Denied packets delivered", delivered, faults, load.start)
+    plaintext = list(underlay.plaintext) if underlay else []
+    print_events("Plaintext on the underlay", plaintext, faults, load.start)
     memory_row, leaked = report_memory(memory, minutes)
     for error in errors:
         print(f"\nError: {error}")
@@ -72,7 +74,9 @@ def report(faults, load, denied, churn, memory, errors):
         ("Denied packets delivered", len(delivered), f"of {denied.sent}"),
         memory_row,
     ]
+    if underlay:
+        rows.append(("Plaintext on the underlay", len(plaintext), f"beside {underlay.encrypted} WireGuard packets"))
     print("\n| Measure                   | Result   | Detail |\n|---|---|---|")
     for measure, result, detail in rows:
         print(f"| {measure:<25} | {result!s:<8} | {detail} |")
-    return not (broken or delivered or errors or leaked)
+    return not (broken or delivered or plaintext or errors or leaked)
