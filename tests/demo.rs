@@ -12,7 +12,7 @@ use crate::common::{Testbed, ingress, plugin, prefix_of, run_ok, wait_for};
 const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
 
 /// Strings that the demo's output must contain, at least one for each step of the demo.
-const KEY_LINES: [&str; 13] = [
+const KEY_LINES: [&str; 14] = [
     "via 192.0.2.2 (demo-b), source: gossip",
     "60 of 60 pings answered",
     "packets/s delivered",
@@ -25,6 +25,7 @@ const KEY_LINES: [&str; 13] = [
     "b-client connects, c-client is denied",
     "the kernel fallback forwarded",
     "traffic survived kill -9",
+    "WireGuard packets and no VXLAN",
     "Summary: all checks passed",
 ];
 
@@ -94,7 +95,7 @@ fn keep_then_stop_leaves_nothing() {
         .replace(VIADUCT, "target/debug/viaduct")
         .replace(&*bed.directory.path().to_string_lossy(), "/run")
         .replace(&name, "viaduct-demo");
-    assert!(output.lines().count() <= 48, "too long:\n{output}");
+    assert!(output.lines().count() <= 52, "too long:\n{output}");
     for line in output.lines() {
         assert!(line.chars().count() <= 100, "too wide: {line}");
     }

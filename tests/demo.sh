@@ -64,6 +64,7 @@ show_workers
 show_services
 show_policy
 show_crash
+show_encryption
 show_summary
 
 if ((keep)); then

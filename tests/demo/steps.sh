@@ -272,6 +272,47 @@ show_crash() {
     summary+=("traffic survived kill -9 with $lost of $sent packets lost")
 }
 
+# Prints the packets that the switch has counted as VXLAN or as WireGuard.
+seen_at_switch() { # COUNTER
+    inside switch nft --json list counter netdev demo "$1" | jq '.nftables[1].counter.packets'
+}
+
+show_encryption() {
+    local node pod encrypted
+    step "Turn on WireGuard; the nodes exchange their keys by gossip"
+    if ! printf '6.6\n%s\n' "$(uname -r)" | sort --version-sort --check=quiet; then
+        say "skipped: encryption needs Linux 6.6"
+        return
+    fi
+    for node in "${nodes[@]}"; do
+        kill -TERM "${pid_of[agent-$node]}"
+        wait "${pid_of[agent-$node]}"
+        # Encryption needs the underlay's tc programs.
+        sed -i '/^hook = "xdp"/d' "$run/node-$node.toml"
+        printf '[encryption]\nstate = "%s"\n' "$run/state" >>"$run/node-$node.toml"
+        start_agent "$node"
+    done
+    for node in "${nodes[@]}"; do wait_for_agent "$node"; done
+    inside switch nft -f - <<END
+table netdev demo {
+    counter vxlan {}
+    counter wireguard {}
+    chain count {
+        type filter hook ingress devices = { to-a, to-b, to-c } priority 0
+        udp dport 8472 counter name vxlan
+        udp dport 7960 counter name wireguard
+    }
+}
+END
+    for pod in b-client c-client; do
+        wait_for "$pod to connect through WireGuard" reaches_a_web "$pod" --connect-timeout 1
+    done
+    encrypted=$(seen_at_switch wireguard)
+    ((encrypted > 0 && $(seen_at_switch vxlan) == 0)) || fail "the pods' traffic is not encrypted"
+    say "both clients connect to a-web; the switch saw $encrypted WireGuard packets and no VXLAN"
+    summary+=("WireGuard encrypted the traffic between nodes")
+}
+
 show_summary() {
     printf '\nSummary: all checks passed in %d s\n' "$SECONDS"
     printf '   - %s\n' "${summary[@]}"
