@@ -13,6 +13,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[1] / "scale"))
 
 import chart
+from encrypted import build_wireguard_go
 from harness import BINARIES, ROOT, Json, fail, run_confined, sandbox
 from results import format_rate, summarize, table
 from rows import CASES, DESIGN_ROWS, ROWS, SYSTEMS, Case, Row
@@ -138,4 +139,8 @@ def benchmark(options: argparse.Namespace) -> None:
 
 if __name__ == "__main__":
     arguments = parse_arguments()
+    selected = [arguments.hold] if arguments.hold else [it.comparison.baseline for it in arguments.rows]
+    # The sandbox has no network.
+    if any(it.endswith("wireguard-go") for it in selected):
+        build_wireguard_go()
     run_confined(lambda: benchmark(arguments))

@@ -82,8 +82,11 @@ class ViaductCluster(Cluster):
         self.await_network()
         self.send_signal(signal.SIGSTOP)
 
+    def node_object(self, node: Node) -> Json:
+        return manifests.node(node)
+
     def write_manifests(self, pods: list[Json]) -> None:
-        items = [*map(manifests.node, self.nodes), *pods, manifests.service()]
+        items = [*map(self.node_object, self.nodes), *pods, manifests.service()]
         items += manifests.policies() if self.isolated else []
         new = self.manifests / "objects.new"
         new.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))

@@ -5,9 +5,10 @@ from dataclasses import dataclass
 from functools import partial
 
 from agents import NativeCluster, ViaductCluster
+from encrypted import EncryptedCluster, WireguardGoCluster
 from minimal import MinimalCluster
 from topology import KernelCluster, System, VethPair
-from workloads import CLUSTER_IP_CONNECTIONS, CONNECTIONS, NODE_PORT_CONNECTIONS, TCP, UDP, Workload
+from workloads import CLUSTER_IP_CONNECTIONS, CONNECTIONS, NODE_PORT_CONNECTIONS, PING, TCP, TCP_8, UDP, Workload
 
 SYSTEMS: dict[str, Callable[[str], System]] = {
     # The slowest start comes first, so that this system settles while the others start.
@@ -18,6 +19,8 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "native": NativeCluster,
     "viaduct-external": partial(ViaductCluster, external=True),
     "fast-external": partial(ViaductCluster, external=True, fast_node_ports=True),
+    "encrypted": EncryptedCluster,
+    "wireguard-go": WireguardGoCluster,
     "kernel": KernelCluster,
     "kernel-external": partial(KernelCluster, external=True),
     "veth": VethPair,
@@ -46,6 +49,8 @@ CASES = [
     *(Case(NODE_PORT_CONNECTIONS, it) for it in ("fast-external", "kernel-external", "viaduct-external")),
     *(Case(UDP, it) for it in (*BOUNDS, "kernel", "viaduct", "policy", "large")),
     *(Case(TCP, it) for it in (*BOUNDS, "kernel", "viaduct", "large")),
+    *(Case(TCP, it) for it in ("encrypted", "wireguard-go")),
+    *(Case(workload, it) for workload in (TCP_8, PING) for it in ("veth", "kernel", "encrypted", "wireguard-go")),
 ]
 
 
@@ -72,7 +77,7 @@ class Row:
         baseline = self.comparison.baseline
         kernel = baseline if baseline.startswith("kernel") else "kernel"
         # A veth pair has no Services.
-        direct = self.workload if self.workload in (UDP, TCP) else CONNECTIONS
+        direct = self.workload if self.workload in (UDP, TCP, TCP_8, PING) else CONNECTIONS
         return {
             "viaduct": Case(self.workload, self.comparison.system),
             "baseline": Case(self.workload, baseline),
@@ -88,6 +93,7 @@ POLICY = Comparison("Under a policy, against none", "policy", "viaduct")
 FLOWS = Comparison("Flow accounting on, against off", "viaduct", "no-flows")
 LARGE = Comparison("110 pods and 10,000 routes, against one of each", "large", "viaduct")
 NATIVE = Comparison("Native routing, against a veth pair", "native", "veth")
+ENCRYPTED = Comparison("Encryption, against wireguard-go", "encrypted", "wireguard-go")
 MINIMAL = Comparison("A minimal tc program, against a veth pair", "minimal", "veth")
 OVERHEAD = Comparison("Native routing, against the minimal program", "native", "minimal")
 KFUNCS = Comparison("The minimal program: kfuncs against a map", "minimal-kfuncs", "minimal-map")
@@ -108,6 +114,9 @@ ROWS = [
     Row("native-connections", "New connections", CONNECTIONS, NATIVE, 0.9),
     Row("native-tcp", "TCP, one flow", TCP, NATIVE, 0.8),
     Row("native-udp", "One-way UDP, 64 bytes", UDP, NATIVE, 0.8),
+    Row("encryption-tcp", "TCP, one flow", TCP, ENCRYPTED, 1.7),
+    Row("encryption-tcp8", "TCP, eight flows", TCP_8, ENCRYPTED, 1.7),
+    Row("encryption-ping", "Ping", PING, ENCRYPTED, 2.0),
 ]
 # Rows that explain the design and have no aim. They run only if --rows selects them.
 DESIGN_ROWS = [

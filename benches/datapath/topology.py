@@ -118,6 +118,7 @@ class KernelCluster(Cluster):
     """A VXLAN device as flannel sets it up, with routed pods, conntrack and kube-proxy's rules."""
 
     server_ip = "10.244.2.2"
+    pod_mtu = MTU
 
     def __init__(self, name: str, external: bool = False) -> None:
         super().__init__(name, external)
@@ -126,7 +127,7 @@ class KernelCluster(Cluster):
             self.add_rules(node)
         for node, pod in self.pods.items():
             address, gateway = f"10.244.{node.number}.2", f"10.244.{node.number}.1"
-            veth = f"link add pod up mtu {MTU} type veth peer eth0 mtu {MTU} netns {pod}"
+            veth = f"link add pod up mtu {self.pod_mtu} type veth peer eth0 mtu {self.pod_mtu} netns {pod}"
             ip(node.name, veth, f"address add {gateway}/24 dev pod")
             ip(pod, f"address add {address}/24 dev eth0", "link set eth0 up", f"route add default via {gateway}")
 

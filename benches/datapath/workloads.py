@@ -2,9 +2,12 @@
 
 import json
 import math
+import re
+import statistics
 import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from harness import fail, sandbox, soak
@@ -15,6 +18,7 @@ GENERATOR = soak.RUN / "load"
 GRACE = 30
 # The packets that a one-way sender may receive, for ARP and IPv6 neighbour discovery.
 MAX_STRAY_PACKETS = 20
+PING_INTERVAL = 0.01
 
 
 @dataclass(frozen=True)
@@ -69,9 +73,10 @@ def one_way_udp(system: System, seconds: float) -> float:
     return rate
 
 
-def tcp_throughput(system: System, seconds: float) -> float:
+def tcp_throughput(system: System, seconds: float, flows: int = 1) -> float:
     iperf = ("iperf3", "--port", str(IPERF_PORT))
-    client = sandbox.inside(system.client, *iperf, "--json", "--client", system.server_ip, f"-t{math.ceil(seconds)}")
+    options = (f"--time={math.ceil(seconds)}", f"--parallel={flows}")
+    client = sandbox.inside(system.client, *iperf, "--json", "--client", system.server_ip, *options)
     server = sandbox.inside(system.server, *iperf, "--server", "--forceflush", "--interval=0")
     with subprocess.Popen(server, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         try:
@@ -86,8 +91,17 @@ def tcp_throughput(system: System, seconds: float) -> float:
     return float(result["end"]["sum_received"]["bits_per_second"]) / 1e9
 
 
+def round_trips(system: System, seconds: float) -> float:
+    """Returns the inverse of ping's median round-trip time. The nodes are idle between pings."""
+    ping = ("ping", "-n", "-i", str(PING_INTERVAL), "-c", str(math.ceil(seconds / PING_INTERVAL)), system.server_ip)
+    times = re.findall(r"time=([\d.]+) ms", run_generator(sandbox.inside(system.client, *ping), seconds))
+    return 1000 / statistics.median(map(float, times))
+
+
 CONNECTIONS = Workload("connections", "connections/s", pod_connections)
 CLUSTER_IP_CONNECTIONS = Workload("clusterip", "connections/s", cluster_ip_connections)
 NODE_PORT_CONNECTIONS = Workload("nodeport", "connections/s", node_port_connections)
 UDP = Workload("udp", "packets/s", one_way_udp)
 TCP = Workload("tcp", "Gbit/s", tcp_throughput)
+TCP_8 = Workload("tcp8", "Gbit/s", partial(tcp_throughput, flows=8))
+PING = Workload("ping", "round trips/s", round_trips)
