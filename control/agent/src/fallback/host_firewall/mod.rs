@@ -137,7 +137,9 @@ fn report_verdict(
     ) = traffic;
     let chain = format!("{} {chain}", table.name);
     match (verdict, kind) {
-        (ChainVerdict::Passes, _) => {}
+        // Most of kube-proxy's chains may drop a new connection. A failing handshake is reported.
+        (ChainVerdict::Passes, _)
+        | (ChainVerdict::MayBeDropped, TrafficKind::Wireguard | TrafficKind::Standby) => {}
         (ChainVerdict::Dropped, TrafficKind::Vxlan) => found.problems.push(format!(
             "firewall chain {chain} drops {what}: this breaks the kernel fallback, which connects \
              this host to other nodes' pods and forwards packets that the fast path and the \

@@ -14,6 +14,10 @@ fn probes() -> FirewallProbes {
 }
 
 fn nft(chain: &str, rules: &[&str]) -> FirewallFindings {
+    nft_with(&probes(), chain, rules)
+}
+
+fn nft_with(probes: &FirewallProbes, chain: &str, rules: &[&str]) -> FirewallFindings {
     let rules = rules.iter().map(|rule| {
         let (chain, expr) = rule.split_once('|').unwrap_or(("c", rule));
         format!(
@@ -31,7 +35,7 @@ fn nft(chain: &str, rules: &[&str]) -> FirewallFindings {
         nft: Some(text),
         ..RuleListings::default()
     };
-    evaluate(&listings, &probes())
+    evaluate(&listings, probes)
 }
 
 const INPUT_DROP: &str = r#""hook": "input", "policy": "drop""#;
@@ -110,6 +114,28 @@ fn only_matching_drop_rules_are_reported() {
         r#"{"return": null}"#.into(),
     ] {
         assert_eq!(nft(INPUT, &[&rule]), FirewallFindings::default(), "{rule}");
+    }
+}
+
+#[test]
+fn only_certain_drops_of_wireguard_are_reported() {
+    let mut options = testing::options();
+    options.underlay.encryption = Some(crate::EncryptionOptions {
+        port: 7960,
+        standby_port: Some(7961),
+        overhead: 80,
+        required: true,
+        interface: crate::EncryptingInterface::default(),
+    });
+    let probes = FirewallProbes::new(&options, &options.networks[0], &["viaduct.1"]);
+    for port in ["7960", "7961"] {
+        let rule = dport(port, "drop");
+        let found = nft_with(&probes, INPUT, &[&rule]);
+        let is_named = matches!(&found.problems[..], [only] if only.contains(port));
+        assert!(is_named, "{found:?}");
+        let limited = format!(r#"{{"limit": {{"rate": 1}}}}, {rule}"#);
+        let found = nft_with(&probes, INPUT, &[&limited]);
+        assert_eq!(found, FirewallFindings::default());
     }
 }
 
