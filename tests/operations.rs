@@ -119,8 +119,19 @@ fn collect_fields(json: &Value, found: &mut BTreeSet<String>) {
 }
 
 /// Documented JSON fields that the agents in this test never report. The fields describe load
-/// balancers, DNS, gossip, certificates and rejected entries.
-const UNCOVERED_FIELDS: [&str; 26] = [
+/// balancers, DNS, gossip, encryption, certificates and rejected entries.
+const UNCOVERED_FIELDS: [&str; 37] = [
+    "encryption",
+    "engine",
+    "handshake_age_s",
+    "packets",
+    "peers_without_key",
+    "public_key",
+    "required",
+    "survives_agent",
+    "worker_packets",
+    "rx_bytes",
+    "tx_bytes",
     "addresses",
     "at",
     "backend",
