@@ -105,6 +105,13 @@ def check(cluster):
         "200 connections outlive an upgrade of all agents": connections(cluster, names, 40, upgrade),
         "200 connections outlive a restart of containerd and kubelets": connections(cluster, names, 30, restart_runtimes),
         "containers outlive it": restarted(cluster, names),
+    }
+    status = json.loads(cluster.nodes[0].run(viaduct.built() / "viaduct", "status", "--json"))
+    if not status.get("encryption", {}).get("survives_agent", True):
+        print("NOT RUN: the checks without agents, because this kernel has no WireGuard to take over")
+        kubectl("delete", "pod", *names, "--wait=false")
+        return results
+    results |= {
         "pods lose nothing while routers are killed and no API server answers": alone(cluster, names),
         "200 connections outlive the removal of all routers": connections(cluster, names, 20, remove),
         "new connections pass without a router": connections(cluster, names, 5, lambda: None),
