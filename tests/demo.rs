@@ -95,7 +95,8 @@ fn keep_then_stop_leaves_nothing() {
         .replace(VIADUCT, "target/debug/viaduct")
         .replace(&*bed.directory.path().to_string_lossy(), "/run")
         .replace(&name, "viaduct-demo");
-    assert!(output.lines().count() <= 52, "too long:\n{output}");
+    // Two screens of 24 lines, and the three lines that only `--keep` prints.
+    assert!(output.lines().count() <= 51, "too long:\n{output}");
     for line in output.lines() {
         assert!(line.chars().count() <= 100, "too wide: {line}");
     }

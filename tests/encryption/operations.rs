@@ -87,13 +87,13 @@ fn reports_show_encryption_but_no_private_key() {
     let (agent, host, [near, far]) = (&pair.agents[0], &pair.nodes[0].namespace, &pair.pods);
     let explain = format!("explain --from {} --to {}", near.v4(), far.v4());
     let takes_over = has_kernel_wireguard(host);
-    let fate = ["stops with the agent", "kernel takes over"][usize::from(takes_over)];
+    let standby = ["stops with the agent", "kernel takes over"][usize::from(takes_over)];
     for (command, expected) in [
         (
             "status",
             "required, UDP port 7960, keys of 1 of 1 other nodes",
         ),
-        ("status", fate),
+        ("status", standby),
         ("peers", "established"),
         (&explain, "encrypted with WireGuard"),
     ] {

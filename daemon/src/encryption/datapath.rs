@@ -185,7 +185,7 @@ impl Datapath {
     ///
     /// A new peer may have sent its own initiation before its key was known here, and would repeat
     /// that only after five seconds.
-    pub(super) fn greet_new_peers(&mut self) {
+    pub(super) fn start_handshakes(&mut self) {
         let new_peers = std::mem::take(&mut self.new_peers);
         let is_eager = |key: &&PublicKey| {
             new_peers.len() <= MAX_EAGER_HANDSHAKES

@@ -165,7 +165,7 @@ impl EncryptionManager {
         }
         let synced = datapath.sync_kernel(pass.underlay.as_ref(), pass.resumed);
         errors.extend(synced.err());
-        datapath.greet_new_peers();
+        datapath.start_handshakes();
         let errors = errors.iter().map(|error| format!("{error:#}"));
         let faults: Vec<_> = errors.chain(datapath.steering.repair()).collect();
         let before = self.status();

@@ -99,7 +99,7 @@ impl Plan {
             local_prefixes: local_prefixes(config),
             cluster_ips: services.flat_map(|it| &it.addresses).copied().collect(),
         };
-        // A static route and a learned one may lead to the same node.
+        // A static route and a learned one may have the same VTEP.
         let mut names = BTreeMap::new();
         for (route, origin) in wanted.routes.iter().zip(&wanted.origins) {
             let name = || {
