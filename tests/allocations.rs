@@ -154,6 +154,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         flow_cache: 1024,
         heartbeat_timeout: Duration::from_millis(500),
         xdp_mode: None,
+        zero_copy: false,
         max_queues: None,
         fail_closed: false,
         pins: std::env::var_os(PINS).expect("run by another test").into(),

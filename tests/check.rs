@@ -143,7 +143,7 @@ fn findings_are_available_as_json() {
 fn all_problems_are_reported_at_once() {
     let mut bed = Testbed::new();
     let a = node(&mut bed);
-    a.namespace.run("ip link set eth0 mtu 9000");
+    a.namespace.run("ip link set eth0 mtu 9300");
     a.namespace.run("ip link set veth-web down");
     let socat = a
         .namespace
@@ -164,7 +164,7 @@ fn all_problems_are_reported_at_once() {
     let text = config(&bed, "bad", &more).replacen(own, &format!("{own}\nhook = \"xdp\""), 1);
     let report = run_check(&bed, &a.namespace, "env", &text, false);
     for word in [
-        "checked.toml:4: underlay eth0: its MTU is 9000",
+        "checked.toml:4: underlay eth0: its MTU is 9300",
         "pod veth-web on veth-web: its interface is down",
         "pod veth-gone on veth-gone: its interface does not exist",
         "192.0.2.1 is this host's own address",

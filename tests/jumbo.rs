@@ -1,36 +1,40 @@
-//! Tests of jumbo frames. The fast path forwards offloaded traffic, and the kernel forwards packets
-//! that are too large for a worker.
+//! Tests of jumbo frames. The fast path forwards them whole, and workers use multi-buffer AF_XDP.
 
 use crate::common::{
-    AgentSetup, LONG_HEARTBEAT, Namespace, Node, NodePair, TestAttachMode, wait_for,
+    AgentSetup, LONG_HEARTBEAT, Namespace, Node, NodePair, Process, TestAttachMode, wait_for,
 };
 
 /// The underlay's MTU. `POD_MTU` is this value minus the overhead of VXLAN over IPv4.
 const UNDERLAY_MTU: u32 = 9000;
 const POD_MTU: u32 = 8950;
 
-fn set_jumbo_mtu(node: &Node) {
-    node.namespace
-        .run(&format!("ip link set eth0 mtu {UNDERLAY_MTU}"));
+fn set_underlay_mtu(node: &Node, mtu: u32) {
+    node.namespace.run(&format!("ip link set eth0 mtu {mtu}"));
     for name in [node.switch_port.as_str(), "br0"] {
-        node.switch
-            .run(&format!("ip link set {name} mtu {UNDERLAY_MTU}"));
+        node.switch.run(&format!("ip link set {name} mtu {mtu}"));
     }
 }
 
 fn jumbo_pair(hooks: TestAttachMode) -> NodePair {
+    pair_with(hooks, UNDERLAY_MTU, 1)
+}
+
+/// Builds a pair with this underlay MTU. Each pod has a queue for each of the `workers`, and the
+/// underlay has one queue.
+fn pair_with(hooks: TestAttachMode, mtu: u32, workers: u8) -> NodePair {
     let setup = AgentSetup {
         hooks: Some(hooks),
-        workers: LONG_HEARTBEAT,
+        workers: &format!("count = {workers}\n{LONG_HEARTBEAT}"),
         ..AgentSetup::default()
     };
-    let pair = NodePair::with_queues(&setup, 1, 1, set_jumbo_mtu);
+    let pair = NodePair::with_queues(&setup, 1, workers, |node| set_underlay_mtu(node, mtu));
+    let pod_mtu = mtu - (UNDERLAY_MTU - POD_MTU);
     for (node, pod) in pair.nodes.iter().zip(&pair.pods) {
         let host = &pod.interface;
         node.namespace
-            .run(&format!("ip link set {host} mtu {POD_MTU}"));
+            .run(&format!("ip link set {host} mtu {pod_mtu}"));
         pod.namespace
-            .run(&format!("ip link set eth0 mtu {POD_MTU}"));
+            .run(&format!("ip link set eth0 mtu {pod_mtu}"));
     }
     for agent in &pair.agents {
         // `pod_mtu` follows the underlay alone. Only the log shows the MTU of a pod's interface.
@@ -39,7 +43,7 @@ fn jumbo_pair(hooks: TestAttachMode) -> NodePair {
         });
         wait_for("the pods' MTU", || {
             let status = agent.status();
-            status.underlay.problem.is_none() && status.pod_mtu.map(u32::from) == Some(POD_MTU)
+            status.underlay.problem.is_none() && status.pod_mtu.map(u32::from) == Some(pod_mtu)
         });
     }
     pair
@@ -88,45 +92,115 @@ fn fast_path_forwards_jumbo_packets() {
     );
 }
 
-/// Checks that the kernel forwards jumbo packets when the eBPF fast path is disabled. The workers
-/// still forward small packets.
-#[test]
-fn kernel_forwards_jumbo_packets_without_fast_path() {
-    let pair = jumbo_pair(TestAttachMode::Tc);
+/// Checks that the workers alone forward packets of all sizes intact, and drop none.
+fn assert_workers_forward_all_sizes(pair: &NodePair) {
     let [web, far] = &pair.pods;
+    web.namespace.await_ping(&far.v4());
+    web.namespace.await_ping(&far.v6());
+    // A socket receives 1,664 bytes per descriptor, and sends 2,048. The ranges cover the sizes at
+    // which a packet gets one more, with and without encapsulation.
+    let boundaries = [1664, 2048, 3328, 4096, 8192].map(|limit| limit - 115..limit - 40);
+    let mut sizes: Vec<usize> = boundaries.into_iter().flatten().collect();
+    sizes.push(POD_MTU as usize - 48);
+    let kernel = pair.kernel_packets();
     for address in [far.v4(), far.v6()] {
-        let (worker, kernel) = (pair.pod_rx_packets(), pair.kernel_packets());
-        assert!(
-            ping_unfragmented(&web.namespace, &address, 1000),
-            "{address}"
-        );
-        assert!(
-            pair.pod_rx_packets() >= worker + 2 && pair.kernel_packets() == kernel,
-            "{address}"
-        );
-        let worker = pair.pod_rx_packets();
-        assert!(
-            ping_unfragmented(&web.namespace, &address, 8000),
-            "{address}"
-        );
-        assert!(pair.kernel_packets() >= kernel + 2, "{address}");
-        assert_eq!(pair.pod_rx_packets(), worker, "{address}");
+        let before = pair.agents[0].status().workers;
+        let echo = web.udp(far, &address, &sizes);
+        assert_eq!((echo.answered, echo.lost), (sizes.len() as u64, 0));
+        let after = pair.agents[0].status().workers;
+        let received = after.iter().zip(before);
+        let received: u64 = received.map(|(a, b)| a.rx_packets - b.rx_packets).sum();
+        assert!(received >= 2 * echo.answered, "{received}");
         web.tcp(far, &address, 2_000_000);
+    }
+    assert_eq!(pair.kernel_packets(), kernel);
+}
+
+#[test]
+fn workers_forward_jumbo_packets_in_af_xdp_mode() {
+    let pair = pair_with(TestAttachMode::Xdp, UNDERLAY_MTU, 2);
+    assert_workers_forward_all_sizes(&pair);
+    // The second worker has no underlay queue, so it hands off the packets of some flows.
+    let [web, far] = &pair.pods;
+    let handed_off = || pair.agents[0].query("status")["workers"][1]["handed_over"].as_u64();
+    let before = handed_off();
+    wait_for("a jumbo packet to be handed off", || {
+        assert_eq!(web.udp(far, &far.v4(), &[8000]).lost, 0);
+        handed_off() > before
+    });
+}
+
+#[test]
+fn workers_forward_jumbo_packets_over_the_upcall_veth() {
+    assert_workers_forward_all_sizes(&jumbo_pair(TestAttachMode::Tc));
+}
+
+#[test]
+fn xdp_decapsulates_jumbo_packets_on_the_fast_path() {
+    let pair = jumbo_pair(TestAttachMode::XdpUnderlay);
+    let [web, far] = &pair.pods;
+    web.namespace.await_ping(&far.v4());
+    let by_workers = || pair.agents[1].status().workers[0].rx_packets;
+    wait_for("jumbo pings to bypass the workers", || {
+        let before = by_workers();
+        assert!(ping_unfragmented(&web.namespace, &far.v4(), POD_MTU - 28));
+        by_workers() == before
+    });
+}
+
+#[test]
+fn a_worker_fragments_a_jumbo_packet_into_jumbo_fragments() {
+    let pair = jumbo_pair(TestAttachMode::Xdp);
+    let [web, far] = &pair.pods;
+    pair.nodes[0].namespace.run("ip link set eth0 mtu 4000");
+    wait_for("the smaller MTU", || {
+        pair.agents[0].status().pod_mtu == Some(3950)
+    });
+    let mut listener = far.namespace.spawn("socat -b 9000 -u UDP4-RECV:5005 -");
+    let kernel = pair.kernel_packets();
+    let text = "0123456789".repeat(850);
+    let mut sender = web.namespace.command("socat");
+    sender.args(["-b", "9000", "-u", "-"]);
+    sender.arg(format!("UDP4:{}:5005,ip-mtu-discover=0", far.v4()));
+    wait_for("the listener", || {
+        !far.namespace.run("ss -Hlun sport = 5005").is_empty()
+    });
+    let mut sender = Process::start_with_input(sender);
+    sender.write(&format!("{text}\n"));
+    assert_eq!(listener.line(), text);
+    assert_eq!(pair.kernel_packets(), kernel);
+}
+
+/// Checks that a bandwidth limit delays jumbo packets in both directions, and loses none. The
+/// underlay is at tc, so the packets also cross the upcall veth.
+#[test]
+fn bandwidth_limits_apply_to_jumbo_packets() {
+    let pair = jumbo_pair(TestAttachMode::FastPath);
+    let [web, far] = &pair.pods;
+    let interface = "interface = \"veth-web\"";
+    for key in ["egress_rate", "ingress_rate"] {
+        let limit = format!("{interface}\n{key} = 2000000");
+        pair.agents[0].reload(|text| text.replace(interface, &limit));
+        far.namespace.await_ping(&web.v4());
+        // At 2 Mbit/s, these 40 packets need 1.3 seconds, less the burst. Load only slows them.
+        let start = std::time::Instant::now();
+        let at_once = ["-M", "do", "-l", "40"];
+        assert_eq!(far.namespace.ping_with(&at_once, &web.v4(), 40, 8000), 40);
+        assert!(start.elapsed().as_millis() > 800, "{key}");
+        pair.agents[0].reload(|text| text.replace(&limit, interface));
     }
 }
 
-/// Checks the sizes around the largest frame that a worker accepts. Encapsulation makes the
-/// worker's output larger than that frame.
+/// Checks the sizes around the largest frame that a worker accepts from a tc program.
 #[test]
 fn no_size_is_lost_between_workers_and_kernel() {
-    let pair = jumbo_pair(TestAttachMode::Tc);
+    let pair = pair_with(TestAttachMode::Tc, 12_000, 1);
     let [web, far] = &pair.pods;
+    let sizes: Vec<usize> = (9730..9830).collect();
     for address in [far.v4(), far.v6()] {
+        web.namespace.await_ping(&address);
         let (worker, kernel) = (pair.pod_rx_packets(), pair.kernel_packets());
-        for size in 1540..1640 {
-            web.namespace
-                .run(&format!("ping -q -c 1 -W 10 -M do -s {size} {address}"));
-        }
+        assert_eq!(web.udp(far, &address, &sizes).lost, 0);
         assert!(pair.pod_rx_packets() > worker && pair.kernel_packets() > kernel);
     }
 }

@@ -139,3 +139,4 @@ mod underlay_kinds;
 mod unenforced_policies;
 mod vxlan_device;
 mod vxlan_validation;
+mod zero_copy;

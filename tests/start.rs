@@ -69,11 +69,11 @@ fn missing_or_unusable_pod_does_not_affect_others() {
     let [web, dns, big] =
         [("web", 2), ("dns", 3), ("big", 4)].map(|(name, host)| bed.pod(&a, name, host));
     a.namespace.run("ip link delete veth-dns");
-    a.namespace.run("ip link set veth-big mtu 9000");
+    a.namespace.run("ip link set veth-big mtu 9300");
     let agent = bed.agent_with(&a, &[&dns, &big, &web], &[], &xdp_setup());
     assert!(is_up(&agent, "veth-web"));
     assert!(pod_problem(&agent, "veth-dns").contains("does not exist"));
-    assert!(pod_problem(&agent, "veth-big").contains("MTU of 9000"));
+    assert!(pod_problem(&agent, "veth-big").contains("MTU of 9300"));
     dns.plug(&a);
     a.namespace.run("ip link set veth-big mtu 1450");
     wait_for("all pods to be up", || {
@@ -94,9 +94,9 @@ fn underlay_mtu_too_large_for_xdp_starts_on_kernel_fallback() {
     });
     let streams = pair.streams();
     pair.agents[0].stop();
-    pair.nodes[0].namespace.run("ip link set eth0 mtu 1700");
+    pair.nodes[0].namespace.run("ip link set eth0 mtu 9300");
     pair.agents[0].start();
-    assert!(underlay_problem(&pair.agents[0]).contains("its MTU is 1700"));
+    assert!(underlay_problem(&pair.agents[0]).contains("its MTU is 9300"));
     pair.await_kernel_forwarding(&streams);
     pair.nodes[0].namespace.run("ip link set eth0 mtu 1500");
     pair.await_agent_forwarding(&streams);
@@ -384,13 +384,13 @@ fn virtual_addresses_are_not_taken_for_the_nodes_own() {
 }
 
 /// Checks the reason that the agent logs when it falls back to generic XDP on a veth. The veth
-/// driver supports native XDP, so the log must blame the MTU of the veth's peer and not the driver.
+/// driver supports native XDP, so the log must blame the veth's queue count and not the driver.
 #[test]
 fn generic_xdp_fallback_logs_its_reason() {
     let mut bed = Testbed::new();
-    let a = bed.node(1, 1);
+    let a = bed.node(1, 2);
     let web = bed.pod(&a, "web", 2);
-    a.switch.run("ip link set u1 mtu 9000");
+    a.namespace.run("ethtool -L eth0 rx 1");
     let agent = bed.agent_with(&a, &[&web], &[], &xdp_setup());
     let log = agent.log();
     let line = log
@@ -398,7 +398,9 @@ fn generic_xdp_fallback_logs_its_reason() {
         .find(|line| line.contains("generic mode"))
         .unwrap_or_else(|| panic!("{log}"));
     assert!(
-        line.contains("MTU") && line.contains("eth0") && !line.contains("no native"),
+        line.contains("fewer receive queues")
+            && line.contains("eth0")
+            && !line.contains("no native"),
         "{line}"
     );
 }

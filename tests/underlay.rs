@@ -141,8 +141,8 @@ fn traffic_survives_mtu_changes() {
         ping.args(["-q", "-c1", "-W1", "-Mdo", "-s1422", &far.v4()]);
         ping.output().expect("ping runs").status.success()
     });
-    // The kernel takes over when the MTU exceeds an AF_XDP frame. tc mode has no such limit.
-    set_mtu(1700);
+    // The kernel takes over when the MTU exceeds the limit of AF_XDP mode. tc mode has none.
+    set_mtu(9300);
     if TestAttachMode::from_env().has_underlay_xsk() {
         pair.await_kernel_forwarding(&streams);
     } else {

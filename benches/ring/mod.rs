@@ -26,7 +26,7 @@ impl Ring {
     pub(crate) fn new(len: usize) -> Self {
         let from: Vec<u8> = (0..=u8::MAX).cycle().take(BATCH * FRAME_SIZE).collect();
         let mut ring = Self {
-            pair: HandoffPair::new(FRAME_SIZE).expect("mailboxes"),
+            pair: HandoffPair::new().expect("mailboxes"),
             from,
             to: vec![0; BATCH * FRAME_SIZE],
             len,

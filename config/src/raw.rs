@@ -62,6 +62,7 @@ pub(crate) struct Underlay {
     pub(crate) address6: Option<Text>,
     pub(crate) hook: Option<Text>,
     pub(crate) xdp: Option<Text>,
+    pub(crate) zero_copy: Option<bool>,
     pub(crate) queues: Option<Number>,
     pub(crate) routing: Option<Text>,
 }

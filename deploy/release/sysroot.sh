@@ -23,9 +23,11 @@ mirrors() {
 # Container images often have no package lists.
 [ -n "$(mirrors)" ] || apt-get update -qq
 for mirror in $(mirrors); do
-    suite=$release
-    [[ $mirror != *security* ]] || suite=$release-security
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main"
+    suites=$(printf '%s\n' "${release%-backports}" "$release" | uniq)
+    [[ $mirror != *security* ]] || suites=${release%-backports}-security
+    for suite in $suites; do
+        echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main"
+    done
 done >"$sysroot/apt/sources.list"
 apt=(apt-get -qq -o "APT::Architecture=$architecture" -o "APT::Architectures=$architecture"
     -o "Dir::Etc::sourcelist=$sysroot/apt/sources.list" -o Dir::Etc::sourceparts=/dev/null
@@ -33,6 +35,7 @@ apt=(apt-get -qq -o "APT::Architecture=$architecture" -o "APT::Architectures=$ar
     -o "Dir::Cache=$sysroot/apt" -o "Dir::Cache::archives=$sysroot/packages"
     -o APT::Sandbox::User=root)
 "${apt[@]}" update
+[[ $release != *-backports ]] || apt+=(--target-release "$release")
 "${apt[@]}" install --yes --download-only --no-install-recommends "${@:3}" >/dev/null
 
 for directory in bin sbin lib lib64; do

@@ -18,8 +18,10 @@
 #include "heartbeat.h"
 #include "steering.h"
 
-// The longest packet that fits into a worker's UMEM frame.
-#define UPCALL_MAX_FRAME_LEN 1664
+// Set by the loader: the length of the longest frame that a worker accepts.
+volatile const __u32 upcall_max_frame_len = 0;
+// The bytes of a packet that fit in one slot, which is a frame of the worker's UMEM.
+#define UPCALL_SLOT_LEN 1664
 // The longest headers of a segment that the kernel cuts from a GSO packet: both Ethernet headers,
 // outer IPv6, UDP, VXLAN, inner IPv6, and TCP with all options.
 #define MAX_SEGMENT_HEADERS_LEN (2 * ETH_HLEN + 40 + 8 + 8 + 40 + 60)
@@ -53,7 +55,7 @@ DEFINE_MAP(trunks, BPF_MAP_TYPE_HASH, MAX_WORKERS, __u32, struct upcall_entry);
 // Maps the ifindex of a veth's worker end, in its own network namespace, to the slot in `xsks`.
 DEFINE_MAP(trunk_slots, BPF_MAP_TYPE_HASH, MAX_WORKERS, __u32, __u32);
 
-// The slots used in one round. Each packet or GSO segment uses one.
+// The slots used in one round. Each packet or GSO segment uses one, or more if it is jumbo.
 struct slot_usage {
 	__u32 round;
 	__u32 slots;
@@ -85,11 +87,11 @@ static __always_inline void advance_round(struct upcall_usage *usage, __u32 roun
 	usage->total.round = round;
 }
 
-// Charges `packets` slots to an interface. Returns false if its quota is used up. A GSO packet may
+// Charges `slots` to an interface. Returns false if its quota is used up. A GSO packet may
 // overdraw the quota, or it would never find enough slots on a busy veth. The underlay gets two
 // shares, because it receives for many pods.
 static __always_inline bool reserve_slots(const struct upcall_entry *veth, __u32 worker,
-					  __u32 round, __u32 port_id, __u32 packets)
+					  __u32 round, __u32 port_id, __u32 slots)
 {
 	__u32 key = worker * MAX_PORTS + port_id, shares = port_id ? 1 : 2, all_shares;
 	struct upcall_usage *usage = bpf_map_lookup_elem(&trunk_used, &worker);
@@ -109,8 +111,8 @@ static __always_inline bool reserve_slots(const struct upcall_entry *veth, __u32
 		    own->slots >= veth->slots_per_round * shares / (all_shares + 1))
 			return false;
 	}
-	__sync_fetch_and_add(&usage->total.slots, packets);
-	__sync_fetch_and_add(&own->slots, packets);
+	__sync_fetch_and_add(&usage->total.slots, slots);
+	__sync_fetch_and_add(&own->slots, slots);
 	return true;
 }
 
@@ -149,11 +151,10 @@ static __always_inline bool flow_pending_on_upcall(struct __sk_buff *skb, __u32 
 	return beat && *last_round && beat->upcall_round - *last_round < 2;
 }
 
-static __always_inline bool fits_upcall_frame(const struct __sk_buff *skb)
+// Returns the length of a packet, or an upper bound for each segment of a GSO packet.
+static __always_inline __u32 max_segment_len(const struct __sk_buff *skb)
 {
-	if (skb->gso_size)
-		return skb->gso_size + MAX_SEGMENT_HEADERS_LEN <= UPCALL_MAX_FRAME_LEN;
-	return skb->len <= UPCALL_MAX_FRAME_LEN;
+	return skb->gso_size ? skb->gso_size + MAX_SEGMENT_HEADERS_LEN : skb->len;
 }
 
 // The `upcall_fn` of the tc programs. All packets of a flow go to the same worker.
@@ -164,11 +165,12 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 	struct __sk_buff *skb = view->ctx;
 	struct ethhdr *eth = view->data;
 	__u32 worker, bucket, *last_round, packets = segment_count(skb);
+	__u32 len = max_segment_len(skb), slots = packets * ((len - 1) / UPCALL_SLOT_LEN + 1);
 	const struct worker_heartbeat *beat;
 	struct upcall_entry *veth;
 
 	if (!dev->queues || !dev->workers || (void *)(eth + 1) > view->end ||
-	    !fits_upcall_frame(skb))
+	    len > upcall_max_frame_len)
 		return VERDICT_PASS;
 	worker = select_worker(skb, dev);
 	veth = bpf_map_lookup_elem(&trunks, &worker);
@@ -176,7 +178,7 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 	// A missing socket reveals a crash before the heartbeat times out.
 	if (!veth || !heartbeat_is_fresh(beat) || !bpf_map_lookup_elem(&xsks, &veth->xsk_slot))
 		return VERDICT_PASS;
-	if (!reserve_slots(veth, worker, beat->upcall_round, dev->port_id, packets)) {
+	if (!reserve_slots(veth, worker, beat->upcall_round, dev->port_id, slots)) {
 		counter_add(dev->port_id, COUNTER_UPCALL_FULL, packets, skb->len);
 		trace_set_outcome(OUTCOME_UPCALL_FULL);
 		return VERDICT_DROP;

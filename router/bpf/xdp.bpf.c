@@ -17,6 +17,9 @@
 
 // Set by the loader: 1 if the kernel has BTF, and allows programs to read its memory.
 volatile const __u32 reads_kernel = 0;
+// Set by the loader: 1 if packets may have several buffers. Their headers are in the first one.
+// Otherwise the loader treats the sections named "xdp.frags" as plain "xdp".
+volatile const __u32 has_multi_buffer = 0;
 
 // The kernel types that are read through CO-RE. Native XDP on a veth runs on an existing skb. The
 // driver stores a pointer to it right after the xdp_buff, for the metadata kfuncs
@@ -69,6 +72,13 @@ static __always_inline struct packet_view xdp_view(struct xdp_md *ctx)
 	};
 }
 
+static __always_inline __u32 xdp_frame_len(struct xdp_md *ctx)
+{
+	if (has_multi_buffer)
+		return bpf_xdp_get_buff_len(ctx);
+	return (long)ctx->data_end - (long)ctx->data;
+}
+
 // Returns whether the skb has an offloaded VLAN tag with a nonzero VID. A VLAN device or a bridge
 // at the veth's other end leaves its tag there, and a redirect would lose the tag.
 static __always_inline bool has_offloaded_vlan_tag(struct xdp_md *ctx,
@@ -99,8 +109,8 @@ static __always_inline bool has_offloaded_vlan_tag(struct xdp_md *ctx,
 __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
 {
 	void *data = (void *)(long)ctx->data;
-	__u32 length = (long)ctx->data_end - (long)ctx->data;
-	__u32 copied = length < MAX_HEADERS_LEN ? length : MAX_HEADERS_LEN;
+	__u32 linear = (long)ctx->data_end - (long)ctx->data;
+	__u32 copied = linear < MAX_HEADERS_LEN ? linear : MAX_HEADERS_LEN;
 	struct trace_record *trace = get_trace();
 
 	if (!trace)
@@ -111,12 +121,15 @@ __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
 	if (!reads_kernel || copied < ETH_HLEN || copied > MAX_HEADERS_LEN ||
 	    bpf_probe_read_kernel(trace->frame, copied, data))
 		return 0;
-	trace_init_frame(trace, length, copied);
+	trace_init_frame(trace, xdp_frame_len(ctx), copied);
 	if (!trace_parse_frame(trace, point, 0))
 		return 0;
 	if (point == TRACE_FROM_POD)
 		trace->flow.sender = ctx->ingress_ifindex;
 	copied = apply_capture_filter(trace);
+	if (copied > linear)
+		copied = linear;
+	asm volatile("" : "+r"(copied));
 	if (copied && copied <= MAX_SAMPLE_LEN &&
 	    !bpf_probe_read_kernel(trace->frame, copied, data))
 		trace->copied_len = copied;
@@ -232,7 +245,7 @@ static __always_inline int xdp_handle_underlay(struct xdp_md *ctx, const struct 
 	__u32 bucket;
 
 	if (!is_for_other_host(view->data, dev) &&
-	    parse_tunnel_packet(view->data, view->end, view->end - view->data, &decap) &&
+	    parse_tunnel_packet(view->data, view->end, xdp_frame_len(ctx), &decap) &&
 	    !flow_pending_on_xsk(ctx, dev, flow_hash(&decap.pkt) % FLOW_BUCKETS) &&
 	    xdp_decapsulate(ctx, &decap)) {
 		decap.pkt.wire_packets = 1;
@@ -252,7 +265,7 @@ static __always_inline int xdp_handle_underlay(struct xdp_md *ctx, const struct 
 }
 
 // Runs on the underlay interface.
-SEC("xdp")
+SEC("xdp.frags")
 int viaduct_underlay(struct xdp_md *ctx)
 {
 	struct packet_view view = xdp_view(ctx);
@@ -280,7 +293,7 @@ int viaduct_underlay(struct xdp_md *ctx)
 }
 
 // Runs on a pod's host-side veth.
-SEC("xdp")
+SEC("xdp.frags")
 int viaduct_pod(struct xdp_md *ctx)
 {
 	struct packet_view view = xdp_view(ctx);
@@ -299,7 +312,7 @@ int viaduct_pod(struct xdp_md *ctx)
 
 // Runs on the worker's end of an upcall veth. Redirects every packet to the worker's socket, or
 // drops it if there is no socket.
-SEC("xdp")
+SEC("xdp.frags")
 int viaduct_trunk(struct xdp_md *ctx)
 {
 	__u32 ifindex = ctx->ingress_ifindex;

@@ -4,9 +4,14 @@
 /// The size of a UMEM frame in bytes, including its headroom.
 pub(crate) const FRAME_SIZE: u32 = 2048;
 
-/// The largest supported MTU. A packet of this size still fits in a UMEM frame after 384 bytes are
-/// reserved as headroom.
-pub const MAX_MTU: u32 = 1600;
+/// The largest MTU whose packets fit in one UMEM frame, after 384 bytes of headroom.
+pub(crate) const SINGLE_BUFFER_MTU: u32 = 1600;
+
+/// The largest MTU with multi-buffer AF_XDP, where a packet may span several frames.
+pub(crate) const MULTI_BUFFER_MTU: u32 = 9216;
+
+/// The size of the buffer in which a worker processes a multi-buffer packet, including headroom.
+pub(crate) const JUMBO_BUFFER_SIZE: u32 = 10_240;
 
 /// A mutable view of one packet within its buffer (a UMEM chunk). The bytes before the packet are
 /// headroom.
@@ -81,6 +86,25 @@ impl<'a> Frame<'a> {
     pub fn pull(&mut self, bytes: usize) -> Option<()> {
         self.len = self.len.checked_sub(bytes)?;
         self.start = self.start.checked_add(bytes)?;
+        Some(())
+    }
+
+    /// Appends as many of `bytes` as fit in the tailroom.
+    pub(crate) fn append(&mut self, bytes: &[u8]) {
+        let len = self.len;
+        let tailroom = self.packet_and_tailroom().get_mut(len..);
+        let tailroom = tailroom.unwrap_or_default();
+        let count = bytes.len().min(tailroom.len());
+        if let (Some(to), Some(from)) = (tailroom.get_mut(..count), bytes.get(..count)) {
+            to.copy_from_slice(from);
+            self.len = len.saturating_add(count);
+        }
+    }
+
+    /// Replaces the packet with `bytes`, and leaves no headroom. Returns `None` and changes nothing
+    /// if they do not fit.
+    pub(crate) fn replace(&mut self, bytes: &[u8]) -> Option<()> {
+        self.set_bounds(0, bytes.len())?.copy_from_slice(bytes);
         Some(())
     }
 

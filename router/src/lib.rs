@@ -64,7 +64,7 @@ pub use forward::{
     DEFAULT_NETWORK, Exception, Pipeline, Prefetched, Verdict, WorkerState, forward, originate,
     pod_pipeline, prepare_fragments, reply_with_icmp_error, underlay_pipeline,
 };
-pub use frame::{Frame, MAX_MTU};
+pub use frame::Frame;
 pub use observer::{Observer, ObserverWaker, WallClock};
 pub use pins::{attached_program_ids, remove_attachments};
 pub use router::{
@@ -82,3 +82,4 @@ pub use tun::check_tun;
 #[doc(hidden)]
 pub use worker::HandoffPair;
 pub use worker::drop_samples::DropSample;
+pub use xsk::max_mtu;

@@ -12,15 +12,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use viaduct_fib::{PortId, RateLimit};
 
-use crate::frame::MAX_MTU;
 use crate::tick::Tick;
 
 /// The maximum number of compare-and-swap attempts on a contended rate-limit bucket. If all
 /// attempts fail, the packet is admitted.
 const MAX_CAS_ATTEMPTS: usize = 8;
 
-/// Size of the largest frame that a pod can send, in bits.
-const MAX_FRAME_BITS: u64 = (MAX_MTU as u64 + 14) * 8;
+/// The bytes that a frame may have beyond the MTU: the Ethernet header and two priority tags.
+const LINK_HEADERS_LEN: u64 = 14 + 8;
 
 /// A leaky bucket, stored as the time at which it will have drained. This is the "theoretical
 /// arrival time" of the generic cell rate algorithm (ITU-T I.371).
@@ -113,13 +112,14 @@ impl BandwidthLimiter {
         limits.is_some_and(|limits| limits.suspended.load(Ordering::Relaxed))
     }
 
-    /// Returns whether a maximum-size frame would be admitted now, without charging the bucket.
+    /// Returns whether the largest frame for `mtu` would be admitted now. Charges nothing.
     #[inline]
     pub(crate) fn would_admit(
         &self,
         port: PortId,
         direction: PodDirection,
         rate: &RateLimit,
+        mtu: u16,
         now: Tick,
     ) -> bool {
         let Some(bucket) = self.bucket(port, direction) else {
@@ -128,7 +128,8 @@ impl BandwidthLimiter {
         if self.is_suspended() {
             return true;
         }
-        let time = rate.transmit_nanos(MAX_FRAME_BITS);
+        let bytes = u64::from(mtu).saturating_add(LINK_HEADERS_LEN);
+        let time = rate.transmit_nanos(bytes.saturating_mul(8));
         let before = bucket.0.load(Ordering::Relaxed).saturating_sub(now.0);
         before.saturating_add(time) <= rate.burst_nanos().max(time)
     }
@@ -220,7 +221,7 @@ mod tests {
         let passes = |limiter: &BandwidthLimiter| {
             let admitted =
                 limiter.admit(PortId(1), PodDirection::FromPod, Some(&rate), 1500, Tick(0));
-            let ready = limiter.would_admit(PortId(1), PodDirection::FromPod, &rate, Tick(0));
+            let ready = limiter.would_admit(PortId(1), PodDirection::FromPod, &rate, 1500, Tick(0));
             (admitted, ready)
         };
         worker.set_suspended(true);

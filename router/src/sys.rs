@@ -211,6 +211,22 @@ pub(crate) fn set_up(interface: &str) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns a device's MTU.
+pub(crate) fn mtu(interface: &str) -> io::Result<u32> {
+    let fd = ioctl_socket()?;
+    let mut request = interface_request(interface);
+    // SAFETY: SIOCGIFMTU writes `ifru_mtu` in the ifreq, which outlives the call.
+    let mtu = unsafe {
+        check(libc::ioctl(
+            fd.as_raw_fd(),
+            libc::SIOCGIFMTU,
+            &raw mut request,
+        ))?;
+        request.ifr_ifru.ifru_mtu
+    };
+    Ok(mtu.unsigned_abs())
+}
+
 /// The numbers of receive and transmit queues of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Channels {

@@ -5,6 +5,8 @@
 #
 # If PACKAGES is empty, the guest runs this machine's programs. Otherwise it has a root filesystem
 # of its own with those packages, and boots with systemd if they include systemd-sysv.
+#
+# With VIADUCT_VM_NICS=1, the guest has pairs of NICs that are connected only to each other.
 set -euo pipefail
 here=$(dirname "$(readlink -f "$0")")
 checkout=$(realpath "$here/../..")
@@ -40,7 +42,8 @@ number=10
 while read -r action module _; do
     [ "$action" != insmod ] || xzcat --force "$module" >"$initramfs/modules/$number.ko"
     number=$((number + 1))
-done < <(modprobe -d "$sysroot" -S "$version" -a --show-depends virtio_pci 9pnet_virtio 9p overlay tun | awk '!seen[$0]++')
+done < <(modprobe -d "$sysroot" -S "$version" -a --show-depends virtio_pci 9pnet_virtio 9p overlay tun \
+    ${VIADUCT_VM_NICS:+igb virtio_net} | awk '!seen[$0]++')
 printf '%s=%q\n' root "$root" sysroot "$sysroot" checkout "$checkout" init "$init" >"$initramfs/paths"
 cat >"$initramfs/command" <<EOF
 #!/bin/bash
@@ -55,11 +58,29 @@ case $architecture in
 amd64) qemu=(qemu-system-x86_64 -cpu Westmere) console=ttyS0 ;;
 arm64) qemu=(qemu-system-aarch64 -machine virt -cpu neoverse-n1) console=ttyAMA0 ;;
 esac
+if [ -n "${VIADUCT_VM_NICS:-}" ]; then
+    # Debian 12's QEMU has no igb.
+    emulator=$checkout/target/vm/qemu-trixie
+    DEBIAN_RELEASE=trixie "$checkout/deploy/release/sysroot.sh" amd64 "$emulator" qemu-system-x86
+    libraries=$emulator/usr/lib/x86_64-linux-gnu
+    qemu=(env "QEMU_MODULE_DIR=$libraries/qemu" "$libraries/ld-linux-x86-64.so.2" --library-path "$libraries"
+        "$emulator/usr/bin/${qemu[0]}" "${qemu[@]:1}" -machine q35
+        -L "$emulator/usr/share/qemu" -L "$emulator/usr/share/seabios")
+    models=(igb "virtio-net-pci,disable-legacy=on,iommu_platform=on" virtio-net-pci)
+    for hub in "${!models[@]}"; do
+        for node in 1 2; do
+            qemu+=(-netdev "hubport,id=link$hub$node,hubid=$hub" -device "pcie-root-port,id=slot$hub$node,chassis=$hub$node"
+                -device "${models[hub]},netdev=link$hub$node,bus=slot$hub$node,mac=52:54:76:64:0$hub:0$node,romfile=")
+        done
+    done
+fi
+kernel=$sysroot/boot/vmlinuz-$version
+[ -e "$kernel" ] || kernel=$sysroot/lib/modules/$version/vmlinuz
 echo "Linux $version:"
 # Randomised addresses would make QEMU translate a program again each time that it starts.
 speed="norandmaps mitigations=off init_on_alloc=0 tsc=reliable"
 "${qemu[@]}" -accel tcg,thread=multi -smp "${VIADUCT_VM_CPUS:-2}" -m 4G -nodefaults -no-reboot -display none -serial stdio \
     -virtfs "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap" \
-    -kernel "$sysroot/boot/vmlinuz-$version" -initrd "$work/initrd" \
+    -kernel "$kernel" -initrd "$work/initrd" \
     -append "console=$console quiet loglevel=3 panic=-1 $speed systemd.run=/command" </dev/null | tee "$work/log"
 grep -q '^exit code 0' "$work/log"

@@ -126,6 +126,8 @@ pub struct UnderlayConfig {
     pub hook: Option<Hook>,
     /// The XDP attach mode.
     pub xdp: XdpMode,
+    /// Whether to request zero-copy mode for the AF_XDP sockets.
+    pub zero_copy: bool,
     /// The maximum number of receive queues to use with XDP, 1 to 1024. `None` means all.
     pub queues: Option<usize>,
     /// Whether pod traffic may skip encapsulation.

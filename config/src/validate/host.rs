@@ -66,6 +66,7 @@ pub(super) fn underlay(
         address6: None,
         hook: None,
         xdp: XdpMode::Auto,
+        zero_copy: true,
         queues: None,
         routing: RoutingMode::Vxlan,
         line: 1,
@@ -99,6 +100,7 @@ pub(super) fn underlay(
         select: selection(raw.select.as_ref(), has_kubernetes, problems),
         hook: hook(raw, problems),
         xdp: choice(raw.xdp.as_ref(), "xdp", &modes, problems),
+        zero_copy: raw.zero_copy.unwrap_or(none.zero_copy),
         queues: number(raw.queues.as_ref(), "queues", &(1..=1024), problems),
         routing: choice(raw.routing.as_ref(), "routing", &routings, problems),
         ..none

@@ -224,7 +224,7 @@ impl CniHandler {
         let vxlan_mtu = underlay.mtu.saturating_sub(encryption_overhead(config));
         let mut max_mtu = u32::from(overlay_mtu(vxlan_mtu, own));
         if needs_xdp_sockets(config, request.bandwidth.is_some()) {
-            max_mtu = max_mtu.min(viaduct_router::MAX_MTU);
+            max_mtu = max_mtu.min(viaduct_router::max_mtu());
         }
         match request.mtu {
             Some(mtu) if mtu > max_mtu => {

@@ -44,6 +44,7 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
             XdpMode::Native => Some(viaduct_router::XdpMode::Native),
             XdpMode::Generic => Some(viaduct_router::XdpMode::Generic),
         },
+        zero_copy: requests_zero_copy(config),
         max_queues: config
             .underlay
             .queues
@@ -151,6 +152,16 @@ fn peers(config: &Config) -> Vec<IpAddr> {
     peers.filter_map(|(host, _)| host.parse().ok()).collect()
 }
 
+/// Returns whether the underlay could run in zero-copy mode, which needs larger frames.
+fn requests_zero_copy(config: &Config) -> bool {
+    let underlay = &config.underlay;
+    let is_veth = |it: viaduct_router::DeviceDriverInfo| it.driver == "veth";
+    underlay.zero_copy
+        && hook(underlay.hook) == AttachHook::Xdp
+        && underlay.xdp != XdpMode::Generic
+        && !viaduct_router::device_driver_info(&underlay.interface).is_some_and(is_veth)
+}
+
 /// Returns whether this node accepts direct server return (DSR) packets from other nodes. It does
 /// so even if it sends none, so that nodes can switch modes one at a time.
 pub(crate) fn accepts_dsr(config: &Config) -> bool {
@@ -190,7 +201,7 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
         routes: Arc::new(config.routes.iter().map(route_options).collect()),
         peers: peers(config),
         gossip_port: config.gossip.as_ref().map(|gossip| gossip.port),
-        max_mtu: viaduct_router::MAX_MTU,
+        max_mtu: viaduct_router::max_mtu(),
         keep_ports: config.slow_path.on_exit != OnExit::Remove,
         fallback: config.slow_path.enabled.then(|| FallbackOptions {
             node: config.node.name.clone(),

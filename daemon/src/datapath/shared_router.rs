@@ -97,6 +97,7 @@ impl DataPlane for RouterDataPlane {
             hook = hook_name(&attached),
             queues = attached.queues,
             zero_copy = attached.zero_copy,
+            not_zero_copy = attached.not_zero_copy,
             "underlay attached"
         );
         self.warn_if_generic_xdp(&attached);

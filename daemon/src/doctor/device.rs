@@ -42,7 +42,8 @@ fn describe_mode(attached: &AttachedInterface) -> String {
             .to_owned();
     }
     let why = match (mode, &attached.not_native) {
-        (XdpMode::Native, _) => "its driver does not offer zero-copy to AF_XDP sockets",
+        (XdpMode::Native, _) => (attached.not_zero_copy.as_deref())
+            .unwrap_or("it is a veth, or underlay.zero_copy is false"),
         (XdpMode::Generic, Some(why)) => why,
         (XdpMode::Generic, None) => "generic XDP has no zero-copy",
     };

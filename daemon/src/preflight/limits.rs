@@ -194,6 +194,7 @@ mod tests {
             flow_cache: 4096,
             heartbeat_timeout: Duration::from_secs(1),
             xdp_mode: None,
+            zero_copy: false,
             max_queues: None,
             fail_closed: false,
             pins: "/none".into(),

@@ -19,6 +19,7 @@ mod mirror;
 mod nat_offload;
 mod native;
 mod nodeport;
+mod object;
 mod outcomes;
 mod policy;
 mod socket_lb;
@@ -70,6 +71,8 @@ pub use self::steering::ClusterPrefix;
 pub use self::test_run::{BpfTestRunner, TestProgram, TestRunVerdict};
 use crate::error::RouterError;
 use crate::pins::{owner, remove_unused};
+use crate::upcall;
+use crate::xsk::has_multi_buffer;
 
 /// The number of port IDs that the maps can hold. Must match `router/bpf/fib.h`.
 const MAX_PORTS: u32 = 4096;
@@ -173,6 +176,8 @@ impl BpfLoadOptions<'_> {
                 true,
             )
             .override_global("reads_kernel", &u32::from(self.reads_kernel), true)
+            .override_global("has_multi_buffer", &u32::from(has_multi_buffer()), true)
+            .override_global("upcall_max_frame_len", &upcall::max_frame_len(), true)
             .override_global("has_5_13", &u32::from(kernel_at_least(5, 13)), true)
             .override_global("has_7_3", &u32::from(kernel_at_least(7, 3)), true)
             .override_global("has_nodeport", &u32::from(self.features.node_ports), true)
@@ -195,10 +200,7 @@ impl BpfLoadOptions<'_> {
             .map_max_entries("native_leases", 2 * native_peers)
             .map_max_entries("port_used", self.workers.saturating_mul(MAX_PORTS))
             .map_max_entries("flows", self.observability.flow_capacity())
-            .load(aya::include_bytes_aligned!(concat!(
-                env!("OUT_DIR"),
-                "/hooks.bpf.o"
-            )))
+            .load(&object::forwarding_programs(has_multi_buffer()))
             .map_err(|e| failed("cannot load the BPF programs")(format_error_chain(&e)))
     }
 }

@@ -22,6 +22,10 @@ pub struct AttachedInterface {
     pub not_native: Option<String>,
     /// Whether the kernel reports all of the interface's AF_XDP sockets as zero-copy.
     pub zero_copy: bool,
+    /// The reason why zero-copy mode is not in use, if it was wanted.
+    pub not_zero_copy: Option<String>,
+    /// Whether zero-copy mode was requested for a jumbo MTU. `None` if it was not requested at all.
+    pub(crate) jumbo_zero_copy: Option<bool>,
     /// The number of RX queues, each of which is owned by a worker thread. This is zero if the
     /// interface uses the tc hook instead of XDP.
     pub queues: u32,
@@ -51,6 +55,8 @@ impl AttachedInterface {
             mode: None,
             not_native: None,
             zero_copy: false,
+            not_zero_copy: None,
+            jumbo_zero_copy: None,
             queues: 0,
             tx_queues: 0,
             disabled_offloads: Vec::new(),

@@ -14,10 +14,8 @@ use super::{Router, TcRole, WorkerLiveness};
 use crate::drop_reason::DropReason;
 use crate::explain::{FastPathMiss, FastPathMode, ForwardingPrediction, network_layer};
 use crate::forward::{DEFAULT_NETWORK, Verdict};
+use crate::upcall;
 
-/// The size in bytes of the largest frame that can be sent to a worker through its upcall veth.
-/// Must match `router/bpf/upcall.h`.
-const MAX_UPCALL_FRAME: usize = 1664;
 const UDP: u8 = 17;
 const ICMPV6: u8 = 58;
 /// Neighbour discovery message types (RFC 4861, section 4).
@@ -121,7 +119,7 @@ impl Router {
             None if self.attached(PortId::UNDERLAY).is_none() => {
                 DatapathChoice::Kernel(FallbackReason::NoUnderlay)
             }
-            None if attached.mode.is_none() && frame.len() > MAX_UPCALL_FRAME => {
+            None if attached.mode.is_none() && frame.len() > upcall::max_frame_len() as usize => {
                 DatapathChoice::Kernel(FallbackReason::TooLarge)
             }
             None if self

@@ -4,7 +4,7 @@ use viaduct_encap::MacAddr;
 use viaduct_fib::PortId;
 
 use super::attached::{AttachHook, AttachedInterface, PodAttachment};
-use super::xsk_binding::first_xsk_slot;
+use super::xsk_binding::{SocketMode, first_xsk_slot};
 use super::{Router, TcRole, WorkerHandle};
 use crate::bpf::attach::AttachPoint;
 use crate::bpf::{DeviceEntry, XdpMode};
@@ -12,7 +12,7 @@ use crate::error::RouterError;
 use crate::fd_limit;
 use crate::sys::{self, Offload};
 use crate::worker::PortQueues;
-use crate::xsk::{Xsk, XskOptions};
+use crate::xsk::Xsk;
 
 /// Returns the names of the eBPF programs that are not needed when the underlay interface is
 /// attached at the given hook.
@@ -52,20 +52,41 @@ impl Router {
         if hook == AttachHook::Tc {
             return self.attach_tc(port, interface, ifindex, pod);
         }
-        let channels = self.checked_channels(interface, pod.is_none())?;
+        let new = AttachedInterface::at_tc(interface, ifindex, pod);
+        let attached = self.attach_xsk(port, new.clone(), None)?;
+        if attached.zero_copy && attached.mode == Some(XdpMode::Generic) {
+            // Only the native XDP hook receives from a zero-copy driver.
+            self.detach(port)?;
+            return self.attach_xsk(port, new, Some(SocketMode::CopyAfterZeroCopy));
+        }
+        Ok(attached)
+    }
+
+    /// Binds sockets to an interface, and attaches the XDP program. Without a `mode`, the sockets
+    /// get the best mode available.
+    fn attach_xsk(
+        &mut self,
+        port: PortId,
+        mut attached: AttachedInterface,
+        mode: Option<SocketMode>,
+    ) -> Result<AttachedInterface, RouterError> {
+        let (interface, ifindex) = (&attached.interface.clone(), attached.ifindex);
+        let underlay = attached.pod.is_none();
+        let channels = self.checked_channels(interface, underlay)?;
         // One descriptor per queue, plus the XDP link and the tc link.
         let doing = format!("cannot attach {interface}");
         fd_limit::check_fd_headroom(&doing, channels.rx as usize + 2)?;
         self.grow_umems()?;
-        let links = self.bind(port, interface, channels, pod.is_none())?;
-        let mut sockets = links.iter().flat_map(|link| &link.queues);
-        let mut attached = AttachedInterface {
-            mode: Some(XdpMode::Native),
-            zero_copy: sockets.all(|xsk| xsk.options() == XskOptions { zero_copy: true }),
-            queues: channels.rx,
-            tx_queues: channels.tx,
-            ..AttachedInterface::at_tc(interface, ifindex, pod)
+        let links = if underlay && self.options.zero_copy && mode.is_none() {
+            self.bind_zero_copy_or_copy(&mut attached, channels)?
+        } else {
+            let links = self.bind(port, interface, channels, mode.unwrap_or(SocketMode::Copy));
+            links.map_err(|e| e.describe(interface))?
         };
+        let mut sockets = links.iter().flat_map(|link| &link.queues);
+        attached.zero_copy = sockets.all(|xsk| xsk.options().zero_copy);
+        attached.mode = Some(XdpMode::Native);
+        (attached.queues, attached.tx_queues) = (channels.rx, channels.tx);
         let registered = self.register(port, &attached, links);
         if let Err(e) = registered.and_then(|()| self.attach_xdp(&mut attached)) {
             self.unregister(port, &attached);

@@ -12,6 +12,7 @@ mod umem_growth;
 mod upcall_setup;
 mod workers;
 mod xsk_binding;
+mod zero_copy;
 
 use std::io;
 use std::net::IpAddr;
@@ -47,7 +48,7 @@ use crate::tun::Tun;
 use crate::upcall::UpcallHostEnd;
 use crate::worker::drop_samples::DropSampleQueue;
 use crate::worker::{Mailbox, WorkerParts, WorkerShared, mailboxes};
-use crate::xsk::{UPCALL_FRAMES, frames_per_worker};
+use crate::xsk::{UPCALL_FRAMES, frames_for_shares, pod_share};
 
 /// The bytes of kernel memory that each bound queue needs for every UMEM frame
 /// (`struct xdp_buff_xsk`, Linux `include/net/xsk_buff_pool.h`).
@@ -81,6 +82,8 @@ pub struct RouterOptions {
     pub heartbeat_timeout: Duration,
     /// The XDP mode. `None` tries native mode and falls back to generic.
     pub xdp_mode: Option<XdpMode>,
+    /// Whether to request zero-copy mode for the underlay's AF_XDP sockets.
+    pub zero_copy: bool,
     /// The maximum number of RX queues that the underlay interface can have when it is attached
     /// with XDP. Attaching fails if the interface has more queues.
     pub max_queues: Option<u32>,
@@ -134,9 +137,30 @@ impl RouterOptions {
         check_cpus(self.cpus.as_deref().unwrap_or_default())
     }
 
+    /// Returns the size of a UMEM frame in bytes. Some Intel drivers round a zero-copy buffer down
+    /// to whole kilobytes, so a 2 KiB frame less its headroom would not hold a 1,500-byte packet.
+    const fn frame_size(&self) -> u32 {
+        if self.zero_copy {
+            2 * FRAME_SIZE
+        } else {
+            FRAME_SIZE
+        }
+    }
+
+    /// Returns the number of frames guaranteed to each pod. They take the same memory at either
+    /// frame size.
+    fn pod_share(&self) -> u32 {
+        pod_share(self.max_ports) * FRAME_SIZE / self.frame_size()
+    }
+
+    /// Returns the number of frames in a full-sized UMEM.
+    fn frames(&self) -> usize {
+        frames_for_shares(self.max_ports, self.pod_share())
+    }
+
     /// Returns the full size of one worker's UMEM in bytes. It counts as locked memory.
     pub fn frame_bytes(&self) -> u64 {
-        (frames_per_worker(self.max_ports) as u64).saturating_mul(FRAME_SIZE.into())
+        (self.frames() as u64).saturating_mul(self.frame_size().into())
     }
 
     /// Estimates the memory in bytes that is needed when `pods` pods with one queue each are
@@ -148,7 +172,7 @@ impl RouterOptions {
         let own = workers.saturating_mul(self.frame_bytes().saturating_add(flows));
         // One anchor socket per worker, one queue per pod, and one underlay queue.
         let queues = workers.saturating_add(pods as u64).saturating_add(1);
-        let frames = self.frame_bytes() / u64::from(FRAME_SIZE);
+        let frames = self.frames() as u64;
         own.saturating_add(queues.saturating_mul(frames.saturating_mul(QUEUE_BYTES_PER_FRAME)))
     }
 }
@@ -218,7 +242,7 @@ impl Router {
         )?;
         programs.clsact = options.clsact || !has_tcx();
         let tun = Tun::open(PUNT_DEVICE, options.workers)?;
-        let mailboxes = mailboxes(options.workers, FRAME_SIZE as usize).map_err(|e| {
+        let mailboxes = mailboxes(options.workers).map_err(|e| {
             RouterError::new("cannot prepare the workers", describe_os_error(&e, 0))
         })?;
         let mut router = Self {
@@ -263,11 +287,11 @@ impl Router {
     fn start_worker(&self, index: usize, readers: &FibReaderFactory) -> io::Result<WorkerHandle> {
         let ports = self.ports.len();
         let frames = if self.options.preallocate {
-            frames_per_worker(self.options.max_ports)
+            self.options.frames()
         } else {
             UPCALL_FRAMES
         };
-        let (area, frames) = umem_growth::anchored_arena(frames, &self.tun, index)?;
+        let (area, frames) = umem_growth::anchored_arena(&self.options, frames, &self.tun, index)?;
         let shared = Arc::new(WorkerShared {
             inbox: ArrayQueue::new(INBOX_CAPACITY),
             // Every message gets a reply, and more messages may be sent before replies are read.

@@ -14,7 +14,7 @@ use crate::error::{RouterError, describe_os_error};
 use crate::frame::FRAME_SIZE;
 use crate::tun::Tun;
 use crate::upcall::UpcallNamespace;
-use crate::xsk::{FrameArena, FrameId, UPCALL_FRAMES, frames_per_worker};
+use crate::xsk::{FrameArena, FrameId, UPCALL_FRAMES};
 
 /// The ring size of the AF_XDP socket that owns a worker's UMEM. That socket receives no traffic.
 const ANCHOR_RING: u32 = 64;
@@ -22,12 +22,13 @@ const ANCHOR_RING: u32 = 64;
 /// Allocates a worker's UMEM. Its first socket owns it, and others can share it only while that
 /// socket is bound. That socket is bound to `tun`, which must outlive every port.
 pub(super) fn anchored_arena(
+    options: &RouterOptions,
     frames: usize,
     tun: &Tun,
     worker: usize,
 ) -> io::Result<(FrameArena, Vec<FrameId>)> {
     let frames = u32::try_from(frames).map_err(io::Error::other)?;
-    let (area, frames) = FrameArena::new(frames, FRAME_SIZE, ANCHOR_RING)?;
+    let (area, frames) = FrameArena::new(frames, options.frame_size(), ANCHOR_RING)?;
     let queue = u32::try_from(worker).map_err(io::Error::other)?;
     area.umem().anchor(tun.name(), queue)?;
     Ok((area, frames))
@@ -71,8 +72,9 @@ impl Router {
             // The small UMEMs occupy the queues of the host's TUN device.
             UpcallNamespace::enter().map_err(failed)?;
             let anchor = Tun::create("anchor", options.workers)?;
-            let frames = frames_per_worker(options.max_ports);
-            let arenas = (0..options.workers).map(|it| anchored_arena(frames, &anchor, it));
+            let frames = options.frames();
+            let arenas =
+                (0..options.workers).map(|it| anchored_arena(options, frames, &anchor, it));
             let arenas = arenas.collect::<io::Result<Vec<_>>>().map_err(failed)?;
             Ok((anchor, arenas))
         })?;

@@ -11,7 +11,7 @@ use crate::bpf::{BpfDatapath, UpcallEntry, XdpMode};
 use crate::error::{RouterError, describe_os_error};
 use crate::upcall::{UpcallNamespace, UpcallPair, bring_up, create_pair};
 use crate::worker::{PortQueues, upcall_port_id};
-use crate::xsk::{FillDepth, FrameArena, FrameId, MAX_DEPTH, RingSizes, Umem, Xsk, pod_share};
+use crate::xsk::{FillDepth, FrameArena, FrameId, MAX_DEPTH, RingSizes, Umem, Xsk};
 
 /// A newly created upcall veth, which passes packets between the tc programs and a worker. The
 /// struct also holds the veth's AF_XDP socket and the BPF links of the programs attached to the
@@ -54,7 +54,7 @@ impl Router {
         arenas: Vec<(FrameArena, Vec<FrameId>)>,
     ) -> Result<(), RouterError> {
         let port = upcall_port_id(self.ports.len());
-        let depth = FillDepth::for_upcall(pod_share(self.options.max_ports));
+        let depth = FillDepth::new(true, self.options.pod_share(), 1).fixed();
         let mut arenas = arenas.into_iter();
         let mut installed = Vec::new();
         let mut result = Ok(());

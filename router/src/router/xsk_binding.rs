@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use viaduct_fib::PortId;
 
-use super::Router;
+use super::zero_copy::needs_multi_buffer;
+use super::{Router, STARTUP_BUSY_TIMEOUT};
 use crate::error::{RouterError, describe_os_error};
 use crate::sys::{self, Channels};
 use crate::worker::PortQueues;
-use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk, pod_share};
+use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk};
 
 /// The number of XSKMAP slots that are reserved for each interface.
 pub(super) const QUEUES_PER_PORT: u32 = 64;
@@ -18,13 +19,42 @@ pub(super) const QUEUES_PER_PORT: u32 = 64;
 pub(super) const UNDERLAY_RING: u32 = 2048;
 const POD_RING: u32 = 512;
 
+/// The mode in which to bind an interface's sockets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SocketMode {
+    Copy,
+    /// Copy mode, on queues that a zero-copy driver may still be releasing.
+    CopyAfterZeroCopy,
+    ZeroCopy {
+        multi_buffer: bool,
+    },
+}
+
+/// The queue that could not be bound, and the kernel's error.
+pub(super) struct BindError(u32, pub(super) io::Error);
+
+impl BindError {
+    pub(super) fn describe(&self, interface: &str) -> RouterError {
+        RouterError::new(
+            format!("cannot bind AF_XDP to queue {} of {interface}", self.0),
+            describe_os_error(&self.1, 0),
+        )
+    }
+}
+
 impl Router {
-    /// Returns whether the interface `port` is attached to the datapath, and its number of queues
-    /// has not changed since attachment.
+    /// Returns whether the interface `port` is attached to the datapath, and its sockets still
+    /// suit its number of queues and its MTU.
     pub fn queues_unchanged(&self, port: PortId) -> bool {
         let attached = self.attached(port);
         attached.is_some_and(|it| match sys::channels(&it.interface) {
             _ if it.mode.is_none() => true,
+            _ if it
+                .jumbo_zero_copy
+                .is_some_and(|was| was != needs_multi_buffer(&it.interface)) =>
+            {
+                false
+            }
             Ok(now) => (now.rx, now.tx) == (it.queues, it.tx_queues),
             // The interface is gone or does not report its queues. Neither is a queue change.
             Err(_) => true,
@@ -68,12 +98,12 @@ impl Router {
         port: PortId,
         interface: &str,
         channels: Channels,
-        underlay: bool,
-    ) -> Result<Vec<Box<PortQueues>>, RouterError> {
-        let sizes = RingSizes {
-            fill_and_completion: MAX_DEPTH,
-            receive: MAX_DEPTH,
-            transmit: if underlay { UNDERLAY_RING } else { POD_RING },
+        mode: SocketMode,
+    ) -> Result<Vec<Box<PortQueues>>, BindError> {
+        let underlay = port == PortId::UNDERLAY;
+        let timeout = match mode {
+            SocketMode::CopyAfterZeroCopy => STARTUP_BUSY_TIMEOUT,
+            _ => self.busy_timeout,
         };
         let mut links = Vec::new();
         let sending = channels.rx.min(channels.tx).max(1) as usize;
@@ -81,27 +111,27 @@ impl Router {
             let own = (0..channels.rx).filter(|q| *q as usize % self.workers.len() == index);
             // A socket on an RX-only queue cannot transmit.
             let senders = own.clone().filter(|q| *q < channels.tx).count();
-            let sockets = own.map(|queue| {
-                bind_with_retry(&worker.umem, interface, queue, sizes, self.busy_timeout).map_err(
-                    |e| {
-                        RouterError::new(
-                            format!("cannot bind AF_XDP to queue {queue} of {interface}"),
-                            describe_os_error(&e, 0),
-                        )
-                    },
-                )
-            });
-            let queues = sockets.collect::<Result<Vec<_>, _>>()?;
+            let mut depth = FillDepth::new(underlay, self.options.pod_share(), own.clone().count());
+            let mut sizes = RingSizes {
+                fill_and_completion: MAX_DEPTH,
+                receive: MAX_DEPTH,
+                transmit: if underlay { UNDERLAY_RING } else { POD_RING },
+            };
+            if matches!(mode, SocketMode::ZeroCopy { .. }) {
+                // The host's own traffic arrives in these frames too. A small RX ring leaves the
+                // NIC half of them if the worker hangs.
+                depth = depth.fixed();
+                sizes.receive = 1 << (depth.guaranteed() / 2).max(1).ilog2();
+            }
+            let mut queues = Vec::new();
+            for queue in own {
+                let bind = || bind_one(&worker.umem, queues.first(), interface, queue, sizes, mode);
+                let xsk = retry_while_busy(bind, timeout).map_err(|e| BindError(queue, e))?;
+                queues.push(xsk);
+            }
             links.push(Box::new(PortQueues {
                 port,
-                depths: vec![
-                    FillDepth::new(
-                        underlay,
-                        pod_share(self.options.max_ports),
-                        queues.len()
-                    );
-                    queues.len()
-                ],
+                depths: vec![depth; queues.len()],
                 queues,
                 senders,
                 tx_delegate: index % sending,
@@ -112,18 +142,30 @@ impl Router {
     }
 }
 
-/// Binds a socket, retrying on `EBUSY` with exponential backoff. A queue stays busy for a few
-/// milliseconds after its previous socket closes.
-fn bind_with_retry(
+/// Binds one of a worker's sockets. `first` is its first socket on the same interface.
+fn bind_one(
     umem: &Umem,
+    first: Option<&Xsk>,
     interface: &str,
     queue: u32,
     sizes: RingSizes,
-    timeout: Duration,
+    mode: SocketMode,
 ) -> io::Result<Xsk> {
+    match (mode, first) {
+        (SocketMode::ZeroCopy { .. }, Some(first)) => first.bind_sibling(interface, queue, sizes),
+        (SocketMode::ZeroCopy { multi_buffer }, None) => {
+            Xsk::bind_zero_copy(umem, interface, queue, sizes, multi_buffer)
+        }
+        _ => Xsk::bind(umem, interface, queue, sizes),
+    }
+}
+
+/// Binds a socket, retrying on `EBUSY` with exponential backoff. A queue stays busy for a few
+/// milliseconds after its previous socket closes.
+fn retry_while_busy(bind: impl Fn() -> io::Result<Xsk>, timeout: Duration) -> io::Result<Xsk> {
     let mut wait = Duration::from_millis(16);
     loop {
-        match Xsk::bind(umem, interface, queue, sizes) {
+        match bind() {
             Err(e) if e.raw_os_error() == Some(libc::EBUSY) && wait < timeout => {
                 thread::sleep(wait);
                 wait *= 2;

@@ -8,17 +8,30 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use nix::sched::{CloneFlags, setns, unshare};
 use socket2::Socket;
 
-use crate::frame::FRAME_SIZE;
+use crate::frame::{FRAME_SIZE, JUMBO_BUFFER_SIZE};
 use crate::rtnetlink::{
     ACKED, GET, NEW, RawNetlinkRequest, attribute, nul_terminated, read_u32, rtnetlink,
 };
+use crate::xsk::{PACKET_OFFSET, has_multi_buffer};
 
-/// The MTU of the upcall veth. It admits anything that a worker can send, because the kernel would
-/// drop a larger packet uncounted. The tc programs limit the size of the packets to the worker.
-const MTU: u32 = FRAME_SIZE;
 const IFINFO_LEN: usize = 16;
 const VETH_INFO_PEER: u16 = 1;
 const UP: u32 = libc::IFF_UP as u32;
+
+/// Returns the MTU of the upcall veth. It admits anything that a worker can send, because the kernel
+/// would drop a larger packet uncounted. The tc programs limit the size of packets to the worker.
+fn mtu() -> u32 {
+    if has_multi_buffer() {
+        JUMBO_BUFFER_SIZE
+    } else {
+        FRAME_SIZE
+    }
+}
+
+/// Returns the length of the largest frame that the tc programs send to a worker.
+pub(crate) fn max_frame_len() -> u32 {
+    mtu() - PACKET_OFFSET
+}
 
 /// The two ends of an upcall veth. Each end's ifindex is valid only in the network namespace that
 /// contains that end.
@@ -88,7 +101,7 @@ impl UpcallNamespace {
 pub(crate) fn create_pair(namespace: &mut UpcallNamespace, name: &str) -> io::Result<UpcallPair> {
     let make = message(libc::RTM_NEWLINK, NEW, 0, 0)
         .attribute(libc::IFLA_IFNAME, &nul_terminated(name))
-        .attribute(libc::IFLA_MTU, &MTU.to_ne_bytes())
+        .attribute(libc::IFLA_MTU, &mtu().to_ne_bytes())
         .nest(libc::IFLA_LINKINFO, |info| {
             info.attribute(libc::IFLA_INFO_KIND, &nul_terminated("veth"))
                 .nest(libc::IFLA_INFO_DATA, |data| {
@@ -150,6 +163,6 @@ fn ifinfo(index: u32, flags: u32) -> [u8; IFINFO_LEN] {
 fn host_end_attributes(peer: RawNetlinkRequest, host_netns: BorrowedFd<'_>) -> RawNetlinkRequest {
     peer.bytes(&ifinfo(0, 0))
         .attribute(libc::IFLA_IFNAME, &nul_terminated("viaduct-t%d"))
-        .attribute(libc::IFLA_MTU, &MTU.to_ne_bytes())
+        .attribute(libc::IFLA_MTU, &mtu().to_ne_bytes())
         .attribute(libc::IFLA_NET_NS_FD, &host_netns.as_raw_fd().to_ne_bytes())
 }

@@ -202,7 +202,7 @@ impl ExceptionQueue {
             {
                 c.originated.add(1);
             }
-            let Some(mut piece) = io.empty_packet() else {
+            let Some(mut piece) = io.empty_packet(mtu.into()) else {
                 if let Some(c) = io.counters(ingress) {
                     c.drop(DropReason::NoFrame);
                 }

@@ -14,11 +14,13 @@ use viaduct_fib::PortId;
 
 use crate::counters::WorkerCounters;
 use crate::drop_reason::DropReason;
+use crate::frame::{FRAME_SIZE, JUMBO_BUFFER_SIZE};
 use crate::sys::Sleeper;
 
-/// The number of buffers that each worker has for handing packets to other workers. Together, the
-/// buffers are at most an eighth of the size of the worker's UMEM.
+/// The number of frame-sized buffers that each worker has for handing packets to other workers.
 const BUFFERS: usize = 1024;
+/// A worker has one jumbo buffer for this many frame-sized ones.
+const BUFFERS_PER_JUMBO: usize = 8;
 /// The number of sending workers for which a mailbox is sized. A mailbox is the queue on which a
 /// worker receives packets from other workers. It can hold all the packet buffers of this many
 /// senders at once.
@@ -51,24 +53,39 @@ pub(crate) struct Mailbox {
     /// The free buffers that this worker uses to hand packets to other workers. The receiving
     /// worker returns each buffer to this queue after it has processed the packet.
     buffers: ArrayQueue<Box<[u8]>>,
+    /// Like `buffers`, for packets that exceed a frame.
+    jumbo_buffers: ArrayQueue<Box<[u8]>>,
     /// Whether the worker is asleep or about to sleep.
     asleep: AtomicBool,
     sleeper: Arc<Sleeper>,
 }
 
 impl Mailbox {
-    fn new(buffers: usize, capacity: usize, bytes: usize) -> io::Result<Self> {
-        let mailbox = Self {
-            // `ArrayQueue` needs a capacity of at least one.
+    fn new(buffers: usize, capacity: usize) -> io::Result<Self> {
+        // `ArrayQueue` needs a capacity of at least one.
+        let pool = |count: usize, bytes: u32| {
+            let pool = ArrayQueue::new(count.max(1));
+            for _ in 0..count {
+                let _ = pool.push(vec![0; bytes as usize].into_boxed_slice());
+            }
+            pool
+        };
+        Ok(Self {
             arrived: ArrayQueue::new(capacity.max(1)),
-            buffers: ArrayQueue::new(buffers.max(1)),
+            buffers: pool(buffers, FRAME_SIZE),
+            jumbo_buffers: pool(buffers.div_ceil(BUFFERS_PER_JUMBO), JUMBO_BUFFER_SIZE),
             asleep: AtomicBool::new(false),
             sleeper: Arc::new(Sleeper::new()?),
-        };
-        for _ in 0..buffers {
-            mailbox.return_buffer(vec![0; bytes].into_boxed_slice());
+        })
+    }
+
+    /// Returns the pool whose buffers suit a packet of `len` bytes.
+    const fn pool(&self, len: usize) -> &ArrayQueue<Box<[u8]>> {
+        if len <= FRAME_SIZE as usize {
+            &self.buffers
+        } else {
+            &self.jumbo_buffers
         }
-        Ok(mailbox)
     }
 
     pub(crate) fn sleeper(&self) -> Arc<Sleeper> {
@@ -78,7 +95,7 @@ impl Mailbox {
     /// Puts a buffer back into this worker's pool. The pool always has room, because it is sized
     /// for all of the worker's buffers.
     fn return_buffer(&self, buffer: Box<[u8]>) {
-        let _ = self.buffers.push(buffer);
+        let _ = self.pool(buffer.len()).push(buffer);
     }
 
     /// Wakes the worker if it is asleep. If several threads call this concurrently, only one of
@@ -100,14 +117,13 @@ impl Mailbox {
     }
 }
 
-/// Creates one mailbox (a queue for packets from other workers) for each worker. `bytes` is the
-/// maximum packet size.
-pub(crate) fn mailboxes(workers: usize, bytes: usize) -> io::Result<Arc<[Mailbox]>> {
+/// Creates one mailbox (a queue for packets from other workers) for each worker.
+pub(crate) fn mailboxes(workers: usize) -> io::Result<Arc<[Mailbox]>> {
     let others = workers.saturating_sub(1);
     let buffers = if others == 0 { 0 } else { BUFFERS };
     let capacity = others.min(SENDERS).saturating_mul(BUFFERS);
     (0..workers)
-        .map(|_| Mailbox::new(buffers, capacity, bytes))
+        .map(|_| Mailbox::new(buffers, capacity))
         .collect()
 }
 
@@ -145,11 +161,11 @@ impl Handoff {
         let (Some(own), Some(other)) = (self.own(), self.mailboxes.get(to)) else {
             return false;
         };
-        let Some(mut buffer) = own.buffers.pop() else {
+        let Some(mut buffer) = own.pool(packet.len()).pop() else {
             return false;
         };
         let Some(room) = buffer.get_mut(..packet.len()) else {
-            // Unreachable in practice, because a buffer is as large as a frame.
+            // Unreachable in practice, because no packet exceeds a jumbo buffer.
             own.return_buffer(buffer);
             return false;
         };
@@ -258,11 +274,11 @@ mod tests {
     use super::*;
     use crate::counters::port_totals;
 
-    const BYTES: usize = 128;
+    const BYTES: usize = JUMBO_BUFFER_SIZE as usize;
     const POD: PortId = PortId(3);
 
     fn pair(buffers: usize, room: usize) -> (Handoff, Handoff, Arc<[Mailbox]>) {
-        let mailbox = || Mailbox::new(buffers, room, BYTES).expect("a mailbox");
+        let mailbox = || Mailbox::new(buffers, room).expect("a mailbox");
         let all: Arc<[Mailbox]> = [mailbox(), mailbox()].into();
         let end = |own| Handoff::new(Arc::clone(&all), own);
         (end(0), end(1), all)
@@ -315,7 +331,7 @@ mod tests {
 
     #[test]
     fn greedy_sender_does_not_starve_others() {
-        let all = mailboxes(3, BYTES).expect("mailboxes");
+        let all = mailboxes(3).expect("mailboxes");
         let mut ends = (0..3).map(|own| Handoff::new(Arc::clone(&all), own));
         let (mut a, mut b) = (ends.next().expect("one"), ends.next().expect("two"));
         let mut given = 0;

@@ -16,12 +16,12 @@ pub struct HandoffPair {
 }
 
 impl HandoffPair {
-    /// Creates a simulated sender and receiver for packets that are at most `bytes` bytes long.
+    /// Creates a simulated sender and receiver.
     ///
     /// # Errors
     /// Fails if the file descriptors for wake-ups cannot be created.
-    pub fn new(bytes: usize) -> io::Result<Self> {
-        let all = mailboxes(2, bytes)?;
+    pub fn new() -> io::Result<Self> {
+        let all = mailboxes(2)?;
         Ok(Self {
             sender: Handoff::new(Arc::clone(&all), 0),
             receiver: Handoff::new(all, 1),

@@ -310,10 +310,10 @@ impl Worker {
         let mut received = 0usize;
         let mut exceptions = 0usize;
         let mut drained = false;
-        let limit = self
-            .io
-            .port(link)
-            .and_then(|id| Some((id, table.port(id)?.limits.from_pod?)));
+        let limit = self.io.port(link).and_then(|id| {
+            let port = table.port(id)?;
+            Some((id, port.limits.from_pod?, port.mtu))
+        });
         // The batch ends early after too many exceptions, which leaves slots for other queues.
         let underlay = self.io.is_underlay(link);
         let mut batch_size = BATCH;
@@ -321,7 +321,7 @@ impl Worker {
             // A rate-limited pod's excess packets wait in the RX ring. The kernel drops any
             // overflow.
             let most = match limit {
-                Some((port, rate)) if self.io.is_throttled(port, &rate) => break,
+                Some((port, rate, mtu)) if self.io.is_throttled(port, &rate, mtu) => break,
                 Some(_) => 1,
                 None => PREFETCH_BATCH
                     .min(batch_size.saturating_sub(received))

@@ -1,16 +1,21 @@
 //! A worker's packet memory: the UMEM, its frames and the packets in them.
+//!
+//! A multi-buffer packet is processed in a *jumbo buffer*. These buffers are outside the UMEM, and
+//! their IDs follow those of its frames.
 
 use std::io;
 use std::ptr::NonNull;
 
 use super::{CACHE_LINE, Umem, prefetch};
-use crate::frame::Frame;
+use crate::frame::{Frame, JUMBO_BUFFER_SIZE};
 
 /// Bytes of headroom before each received packet, in addition to the kernel's 256.
 const HEADROOM: u32 = 128;
 /// The bytes of XDP headroom that the kernel reserves in each frame, in front of Viaduct's own
 /// headroom (`include/uapi/linux/bpf.h`).
 const XDP_PACKET_HEADROOM: u32 = 256;
+/// The offset of a received packet in its frame.
+pub(crate) const PACKET_OFFSET: u32 = XDP_PACKET_HEADROOM + HEADROOM;
 
 /// A token that represents ownership of one frame of a [`FrameArena`]. The token is not `Copy`, so
 /// it must be moved into a ring or back to the pool of free frames.
@@ -60,10 +65,13 @@ pub struct FrameArena {
     pub(super) frame_size: u32,
     /// The base-2 logarithm of `frame_size`.
     frame_bits: u32,
+    /// The jumbo buffers. Only pointers from `Vec::as_mut_ptr` access them.
+    jumbo: Vec<u8>,
+    jumbo_base: *mut u8,
 }
 
-// SAFETY: `base` points into the mapping that `umem` keeps alive. Only one worker uses the value at
-// a time, and the pointer is not tied to a thread.
+// SAFETY: the pointers point into memory that `umem` and `jumbo` keep alive. Only one worker uses
+// the value at a time, and the pointers are not tied to a thread.
 unsafe impl Send for FrameArena {}
 
 impl FrameArena {
@@ -82,8 +90,35 @@ impl FrameArena {
             frames,
             frame_size,
             frame_bits: frame_size.trailing_zeros(),
+            jumbo: Vec::new(),
+            jumbo_base: std::ptr::null_mut(),
         };
         Ok((area, (0..frames).map(FrameId).collect()))
+    }
+
+    /// Allocates `count` jumbo buffers. Returns none if the arena already has some.
+    pub(crate) fn add_jumbo_buffers(&mut self, count: u32) -> Vec<FrameId> {
+        if !self.jumbo.is_empty() {
+            return Vec::new();
+        }
+        self.jumbo = vec![0; count as usize * JUMBO_BUFFER_SIZE as usize];
+        self.jumbo_base = self.jumbo.as_mut_ptr();
+        (self.frames..self.frames + count).map(FrameId).collect()
+    }
+
+    /// Returns whether a packet is in a jumbo buffer, which the kernel cannot transmit from.
+    #[inline]
+    pub(crate) const fn is_jumbo(&self, packet: &UmemPacket) -> bool {
+        packet.frame.0 >= self.frames
+    }
+
+    /// Returns whether a packet of `len` bytes fits in a UMEM frame, after the usual headroom.
+    pub(crate) const fn fits_frame(&self, len: usize) -> bool {
+        len <= (self.frame_size - PACKET_OFFSET) as usize
+    }
+
+    pub(crate) const fn frame_size(&self) -> u32 {
+        self.frame_size
     }
 
     pub(crate) const fn frames(&self) -> u32 {
@@ -101,12 +136,18 @@ impl FrameArena {
     pub(crate) fn frame<'a>(&'a self, packet: &'a mut UmemPacket) -> Option<Frame<'a>> {
         let start = u64::from(packet.frame.0).checked_mul(u64::from(self.frame_size))?;
         let offset = packet.address.checked_sub(start)?;
-        // SAFETY: the frame index is below `frames`, because every function that creates a
-        // `FrameId` ensures it. The chunk is therefore inside the mapping. The exclusive borrow of
-        // its only `FrameId` rules out other references and any use by a ring.
+        let (base, at, size) = match packet.frame.0.checked_sub(self.frames) {
+            None => (self.base.as_ptr(), start, self.frame_size),
+            Some(n) => {
+                let at = u64::from(n) * u64::from(JUMBO_BUFFER_SIZE);
+                (self.jumbo_base, at, JUMBO_BUFFER_SIZE)
+            }
+        };
+        // SAFETY: every function that creates a `FrameId` ensures that it names a frame of the
+        // mapping or a jumbo buffer. The exclusive borrow of the chunk's only `FrameId` rules out
+        // other references and any use by a ring.
         let chunk = unsafe {
-            let at = self.base.as_ptr().add(usize::try_from(start).ok()?);
-            std::slice::from_raw_parts_mut(at, self.frame_size as usize)
+            std::slice::from_raw_parts_mut(base.add(usize::try_from(at).ok()?), size as usize)
         };
         Frame::new(chunk, usize::try_from(offset).ok()?, packet.len as usize)
     }
@@ -131,7 +172,7 @@ impl FrameArena {
     pub fn empty(&self, frame: FrameId) -> UmemPacket {
         let start = u64::from(frame.0).wrapping_mul(u64::from(self.frame_size));
         UmemPacket {
-            address: start.wrapping_add(u64::from(XDP_PACKET_HEADROOM.wrapping_add(HEADROOM))),
+            address: start.wrapping_add(u64::from(PACKET_OFFSET)),
             frame,
             len: 0,
         }

@@ -85,7 +85,11 @@ pub fn pod_share(pods: usize) -> u32 {
 /// Returns the number of UMEM frames that a worker needs for `pods` pod ports and the underlay.
 #[must_use]
 pub fn frames_per_worker(pods: usize) -> usize {
-    let share = pod_share(pods);
+    frames_for_shares(pods, pod_share(pods))
+}
+
+/// Like [`frames_per_worker`], but with `share` frames for each pod.
+pub(crate) fn frames_for_shares(pods: usize, share: u32) -> usize {
     let underlay = FillDepth::new(true, share, 1).guaranteed;
     TX_RESERVE
         .saturating_add(LOAN_POOL as usize)
@@ -195,14 +199,13 @@ impl FillDepth {
         }
     }
 
-    /// Creates a controller that keeps a fixed fill ring depth for the queue of an upcall veth,
-    /// through which the tc programs pass packets to a worker. The programs rely on that queue
-    /// having a constant number of slots, no matter how many frames other queues borrow.
+    /// Makes the queue keep its guaranteed share at all times, and borrow nothing. The tc programs
+    /// rely on that for the upcall veth, and a zero-copy driver for the NIC's ring.
     #[must_use]
-    pub fn for_upcall(share: u32) -> Self {
+    pub const fn fixed(self) -> Self {
         Self {
             fixed: true,
-            ..Self::new(true, share, 1)
+            ..self
         }
     }
 

@@ -5,21 +5,27 @@
 #![allow(unsafe_code)]
 
 mod arena;
+mod bind;
 mod fill_depth;
 mod ring;
+mod transmit;
 mod umem;
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::ptr;
 
+pub(crate) use self::arena::PACKET_OFFSET;
 pub use self::arena::{FrameArena, FrameId, UmemPacket};
+pub(crate) use self::bind::has_multi_buffer;
+pub use self::bind::max_mtu;
+use self::bind::{BoundXsk, UmemSource};
+pub(crate) use self::fill_depth::frames_for_shares;
 pub use self::fill_depth::{
     FillDepth, LoanBudget, MAX_DEPTH, QueueSnapshot, TX_RESERVE, UPCALL_FRAMES, frames_per_worker,
     pod_share,
 };
 use self::ring::XskRing;
-use self::umem::BoundXsk;
 pub use self::umem::Umem;
 
 /// The socket option that sets the maximum number of packets sent per TX system call (Linux 6.18).
@@ -42,11 +48,13 @@ fn prefetch(at: *const u8) {
     let _ = at;
 }
 
-/// The options that the kernel reports for a bound socket (`XDP_OPTIONS`).
+/// The mode of a bound socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct XskOptions {
-    /// Whether the socket is in zero-copy mode rather than copy mode.
+    /// Whether the kernel reports zero-copy mode (`XDP_OPTIONS`) rather than copy mode.
     pub zero_copy: bool,
+    /// Whether a packet may span several descriptors.
+    pub multi_buffer: bool,
 }
 
 /// The number of entries in each of a socket's rings. All must be powers of two.
@@ -74,6 +82,8 @@ pub struct Xsk {
     in_flight: u32,
     /// Number of frames put in the fill ring and not yet taken from the RX ring.
     receiving: u32,
+    /// Whether the last RX descriptor was followed by more of the same packet.
+    mid_packet: bool,
     /// The RX producer index at the time when the current receive round began. The round ends when
     /// the worker has consumed all packets up to this index.
     round_end: u32,
@@ -87,15 +97,43 @@ pub struct Xsk {
     /// published descriptors.
     reports_progress: bool,
     _socket: Option<OwnedFd>,
-    _umem: Umem,
+    umem: Umem,
 }
 
 impl Xsk {
-    /// Binds a socket to a queue of `interface`. Use the socket only with frames from `umem`.
+    /// Binds a copy-mode socket to a queue of `interface`. Use it only with frames from `umem`.
     ///
     /// # Errors
     /// Returns the kernel's error, which is `EBUSY` if another socket holds the queue.
     pub fn bind(umem: &Umem, interface: &str, queue: u32, sizes: RingSizes) -> io::Result<Self> {
+        let bound = umem.bind(interface, queue, sizes)?;
+        Self::new(umem, bound, umem.is_multi_buffer())
+    }
+
+    /// Binds a zero-copy socket. Fails if the driver does not grant that mode.
+    pub(crate) fn bind_zero_copy(
+        umem: &Umem,
+        interface: &str,
+        queue: u32,
+        sizes: RingSizes,
+        multi_buffer: bool,
+    ) -> io::Result<Self> {
+        let bound = BoundXsk::bind(umem.zero_copy_source(multi_buffer), interface, queue, sizes)?;
+        Self::new(umem, bound, multi_buffer)
+    }
+
+    /// Binds a socket that shares this socket's UMEM and mode to another queue.
+    pub(crate) fn bind_sibling(
+        &self,
+        interface: &str,
+        queue: u32,
+        sizes: RingSizes,
+    ) -> io::Result<Self> {
+        let bound = BoundXsk::bind(UmemSource::Shared(self.fd), interface, queue, sizes)?;
+        Self::new(&self.umem, bound, self.options.multi_buffer)
+    }
+
+    fn new(umem: &Umem, bound: BoundXsk, multi_buffer: bool) -> io::Result<Self> {
         let BoundXsk {
             fill,
             completion,
@@ -103,9 +141,9 @@ impl Xsk {
             tx,
             fd,
             socket,
-        } = umem.bind(interface, queue, sizes)?;
+        } = bound;
         // Older kernels reject this option, and send 32 packets per call.
-        let budget = sizes.transmit.min(256);
+        let budget = tx.size.min(256);
         let reports_progress = set_option(fd, XDP_MAX_TX_SKB_BUDGET, &budget).is_ok();
         let options: libc::xdp_options = get_option(fd, libc::XDP_OPTIONS)?;
         Ok(Self {
@@ -116,15 +154,17 @@ impl Xsk {
             fd,
             options: XskOptions {
                 zero_copy: options.flags & libc::XDP_OPTIONS_ZEROCOPY != 0,
+                multi_buffer,
             },
             in_flight: 0,
             round_end: 0,
             receiving: 0,
+            mid_packet: false,
             unpublished_from: 0,
             stuck_at: None,
             reports_progress,
             _socket: socket,
-            _umem: umem.clone(),
+            umem: umem.clone(),
         })
     }
 
@@ -136,17 +176,25 @@ impl Xsk {
         self.options
     }
 
-    /// Takes the next packet from the RX ring.
+    /// Takes the next packet, or the next part of a multi-buffer packet, from the RX ring.
     #[inline]
     pub fn receive(&mut self, area: &FrameArena) -> Option<UmemPacket> {
         let desc = self.rx.take()?;
         self.receiving = self.receiving.wrapping_sub(1);
+        self.mid_packet = desc.options & libc::XDP_PKT_CONTD != 0;
         let frame = area.frame_at(desc.addr)?;
         Some(UmemPacket {
             frame,
             address: desc.addr,
             len: desc.len,
         })
+    }
+
+    /// Returns whether the next RX descriptor continues the packet that was just received. The
+    /// kernel publishes all descriptors of a packet at once.
+    #[inline]
+    pub(crate) const fn is_mid_packet(&self) -> bool {
+        self.mid_packet
     }
 
     /// Prefetches the headers of the next `count` packets. Another CPU wrote the headers, so
@@ -197,122 +245,15 @@ impl Xsk {
         self.rx.release();
     }
 
-    /// Returns whether the TX ring has room for another packet.
-    #[inline]
-    pub fn has_room(&mut self) -> bool {
-        self.tx.has_room()
-    }
-
-    /// Queues a packet for transmission.
-    ///
-    /// # Errors
-    /// Returns the packet if the TX ring is full.
-    #[inline]
-    pub fn transmit(&mut self, packet: UmemPacket) -> Result<(), UmemPacket> {
-        if !self.tx.has_room() {
-            return Err(packet);
-        }
-        self.tx.put(libc::xdp_desc {
-            addr: packet.address,
-            len: packet.len,
-            options: 0,
-        });
-        self.in_flight = self.in_flight.wrapping_add(1);
-        Ok(())
-    }
-
-    /// Publishes all queued packets and kicks the kernel to send them. Returns whether the kernel
-    /// took all packets. If not, the device is busy and the caller should retry.
-    pub fn flush(&mut self) -> bool {
-        self.unpublished_from = self.tx.local_index;
-        self.kick()
-    }
-
-    /// Calls `admit` with the length of each queued packet, and sends packets until `admit` returns
-    /// `false`. The remaining packets stay queued. Returns whether any packet was admitted.
-    pub(crate) fn flush_admitted(&mut self, mut admit: impl FnMut(usize) -> bool) -> bool {
-        let before = self.unpublished_from;
-        while self.unpublished_from != self.tx.local_index
-            && admit(self.tx.read_unpublished(self.unpublished_from).len as usize)
-        {
-            self.unpublished_from = self.unpublished_from.wrapping_add(1);
-        }
-        let admitted = self.unpublished_from != before;
-        // Also retry the packets that an earlier kick left unsent.
-        if admitted || self.stuck_at.is_some() {
-            self.kick();
-        }
-        admitted
-    }
-
-    /// Returns whether the TX ring has packets that are not yet published to the kernel.
-    pub const fn has_unpublished(&self) -> bool {
-        self.unpublished_from != self.tx.local_index
-    }
-
-    /// Publishes the TX descriptors before `unpublished_from` to the kernel, and calls `sendto`
-    /// until the kernel has sent those packets or stops making progress. Returns whether all of
-    /// those packets were sent.
-    fn kick(&mut self) -> bool {
-        self.tx.publish_to(self.unpublished_from);
-        self.tx.queued();
-        // Each call sends up to one budget of at least 32 packets, which bounds the number of
-        // calls.
-        for _ in 0..self.tx.size / 32 {
-            let before = self.tx.kernel_index;
-            if before == self.unpublished_from {
-                break;
-            }
-            // SAFETY: sendto(2) without data or address only kicks the ring.
-            let sent = unsafe {
-                libc::sendto(self.fd, ptr::null(), 0, libc::MSG_DONTWAIT, ptr::null(), 0)
-            };
-            let again =
-                sent >= 0 || io::Error::last_os_error().raw_os_error() == Some(libc::EAGAIN);
-            self.tx.queued();
-            // No progress: the device is busy or the completion ring is full.
-            if !again || (self.reports_progress && self.tx.kernel_index == before) {
-                break;
-            }
-        }
-        let sent = self.tx.kernel_index == self.unpublished_from;
-        self.stuck_at = (!sent).then_some(self.tx.kernel_index);
-        sent
-    }
-
-    /// Returns whether more packets are in flight than the completion ring can hold, which would
-    /// stall transmission.
-    pub(crate) const fn completion_may_overflow(&self) -> bool {
-        self.in_flight > self.completion.size
-    }
-
-    /// Returns whether transmission is stalled: the last `sendto` kick left packets unsent, and the
-    /// cached TX consumer index has not advanced since that kick.
-    pub(crate) fn is_stuck(&self) -> bool {
-        self.stuck_at == Some(self.tx.kernel_index)
-    }
-
-    /// Returns whether the TX ring has any unsent packets, published or not.
-    #[inline]
-    pub fn has_unsent(&mut self) -> bool {
-        self.in_flight > 0 && self.tx.queued() > 0
-    }
-
-    /// Takes the next transmitted frame from the completion ring.
-    #[inline]
-    pub fn complete(&mut self, area: &FrameArena) -> Option<FrameId> {
-        if self.in_flight == 0 {
-            return None;
-        }
-        let address = self.completion.take()?;
-        self.in_flight = self.in_flight.wrapping_sub(1);
-        self.completion.release();
-        area.frame_at(address)
-    }
-
     /// Returns the number of frames that are in the fill ring or being transmitted.
     pub(crate) fn frames_in_kernel(&mut self) -> u32 {
-        self.fill.queued().wrapping_add(self.in_flight)
+        // A zero-copy driver moves frames from the fill ring to the NIC's own ring.
+        let filled = if self.options.zero_copy {
+            self.receiving
+        } else {
+            self.fill.queued()
+        };
+        filled.wrapping_add(self.in_flight)
     }
 
     /// Returns the number of frames that are in the fill ring or waiting in the RX ring.
@@ -342,6 +283,11 @@ impl Xsk {
     #[inline]
     pub fn fill_done(&mut self) {
         self.fill.publish();
+        // A zero-copy driver that has run out of frames stops polling the fill ring.
+        if self.options.zero_copy && self.fill.needs_wakeup() {
+            // SAFETY: recv(2) without a buffer only kicks the driver.
+            unsafe { libc::recv(self.fd, ptr::null_mut(), 0, libc::MSG_DONTWAIT) };
+        }
     }
 }
 

@@ -14,6 +14,7 @@ pub(super) struct XskRing<T> {
     map_len: usize,
     producer: NonNull<AtomicU32>,
     consumer: NonNull<AtomicU32>,
+    flags: NonNull<AtomicU32>,
     entries: NonNull<T>,
     pub(super) size: u32,
     /// The ring index that userspace advances. It is the producer index on fill and TX rings, and
@@ -53,10 +54,11 @@ impl<T: Copy> XskRing<T> {
         }
         let map = NonNull::new(map).ok_or(io::ErrorKind::InvalidData)?;
         // SAFETY: the kernel's offsets lie inside the mapping.
-        let (producer, consumer, entries) = unsafe {
+        let (producer, consumer, flags, entries) = unsafe {
             (
                 map.byte_add(offset(offsets.producer)?),
                 map.byte_add(offset(offsets.consumer)?),
+                map.byte_add(offset(offsets.flags)?),
                 map.byte_add(offset(offsets.desc)?),
             )
         };
@@ -65,6 +67,7 @@ impl<T: Copy> XskRing<T> {
             map_len,
             producer: producer.cast(),
             consumer: consumer.cast(),
+            flags: flags.cast(),
             entries: entries.cast(),
             size,
             local_index: 0,
@@ -97,11 +100,19 @@ impl<T: Copy> XskRing<T> {
         self.local_index.wrapping_sub(self.kernel_index)
     }
 
-    /// Returns whether the ring has room for another entry. The kernel's consumer index is read
-    /// only if the ring is full according to the cached copy of that index.
+    /// Returns whether the driver has stopped polling this ring, and waits for a system call.
+    pub(super) fn needs_wakeup(&self) -> bool {
+        // SAFETY: aligned, inside the mapping, shared with the kernel as an atomic.
+        let flags = unsafe { self.flags.as_ref() };
+        flags.load(Ordering::Relaxed) & libc::XDP_RING_NEED_WAKEUP != 0
+    }
+
+    /// Returns whether the ring has room for `entries` more entries. The kernel's consumer index is
+    /// read only if the cached copy of that index shows too little room.
     #[inline]
-    pub(super) fn has_room(&mut self) -> bool {
-        self.local_index.wrapping_sub(self.kernel_index) < self.size || self.queued() < self.size
+    pub(super) fn has_room(&mut self, entries: u32) -> bool {
+        let most = self.size.saturating_sub(entries);
+        self.local_index.wrapping_sub(self.kernel_index) <= most || self.queued() <= most
     }
 
     /// Writes an entry, which the kernel sees after [`publish`](Self::publish). The ring must have

@@ -1,25 +1,26 @@
 //! The UMEM that a worker's sockets share, and the binding of sockets to it.
 //!
 //! xsk-rs maps and registers the UMEM, and binds its first socket. It can transmit a packet only
-//! from its received offset, so this crate drives the rings itself. Before Linux 6.4, rings must be
-//! mapped before their socket is bound, so this module also sets up the other sockets
-//! (Documentation/networking/af_xdp.rst).
+//! from its received offset, so this crate drives the rings itself.
+//!
+//! All sockets of a UMEM have the mode of its first socket, and veth has only copy mode. For a
+//! zero-copy socket, the same memory is therefore registered again as another UMEM. A frame has the
+//! same address in both, so packets move between the modes without a copy.
 
 use std::ffi::CString;
 use std::io;
 use std::num::NonZeroU32;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::AsRawFd;
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use socket2::{Domain, Type};
 use xsk_rs::config::{
     BindFlags, FrameSize, Interface, LibxdpFlags, QueueSize, SocketConfig, UmemConfig,
 };
 use xsk_rs::{CompQueue, FillQueue, RxQueue, Socket, TxQueue};
 
-use super::ring::XskRing;
-use super::{RingSizes, get_option, set_option};
+use super::bind::{BoundXsk, UmemSource};
+use super::{RingSizes, has_multi_buffer};
 
 /// A reference-counted handle to a worker's UMEM.
 #[derive(Clone, Debug)]
@@ -29,6 +30,8 @@ pub struct Umem(Arc<UmemInner>);
 struct UmemInner {
     area: xsk_rs::Umem,
     start: NonNull<u8>,
+    /// The mapping and its frame layout, for registering it again.
+    layout: libc::xdp_umem_reg,
     /// The number of entries in the fill and completion rings of the first socket that is bound to
     /// this UMEM.
     ring: u32,
@@ -41,6 +44,7 @@ struct UmemInner {
 #[derive(Debug)]
 struct OwnerSocket {
     tx: TxQueue,
+    multi_buffer: bool,
     _others: (RxQueue, FillQueue, CompQueue),
 }
 
@@ -49,18 +53,6 @@ struct OwnerSocket {
 unsafe impl Send for UmemInner {}
 // SAFETY: this type never dereferences the pointer, and the first socket is behind a lock.
 unsafe impl Sync for UmemInner {}
-
-/// A bound AF_XDP socket and its mapped rings.
-pub(super) struct BoundXsk {
-    pub(super) fill: XskRing<u64>,
-    pub(super) completion: XskRing<u64>,
-    pub(super) rx: XskRing<libc::xdp_desc>,
-    pub(super) tx: XskRing<libc::xdp_desc>,
-    pub(super) fd: RawFd,
-    /// The socket's file descriptor. It is `None` for the first socket of a UMEM, because the UMEM
-    /// owns that socket's descriptor.
-    pub(super) socket: Option<OwnedFd>,
-}
 
 impl Umem {
     /// Maps a UMEM of `frames` frames. The first socket's fill and completion rings get `ring`
@@ -88,6 +80,14 @@ impl Umem {
         Ok(Self(Arc::new(UmemInner {
             area: memory,
             start,
+            layout: libc::xdp_umem_reg {
+                addr: start.addr().get() as u64,
+                len: u64::from(count.get()) * u64::from(frame_size),
+                chunk_size: frame_size,
+                headroom,
+                flags: 0,
+                tx_metadata_len: 0,
+            },
             ring,
             first: Mutex::new(None),
         })))
@@ -99,17 +99,18 @@ impl Umem {
     }
 
     /// Binds the anchor socket, which owns the UMEM and receives no traffic. `interface` must
-    /// continue to exist for as long as any other socket uses the UMEM.
+    /// continue to exist for as long as any other socket uses the UMEM. Sockets that share an
+    /// anchored UMEM are multi-buffer if the kernel allows.
     ///
     /// # Errors
     /// Returns the kernel's error.
     pub fn anchor(&self, interface: &str, queue: u32) -> io::Result<()> {
         let mut first = self.0.first.lock().unwrap_or_else(PoisonError::into_inner);
-        *first = Some(self.bind_owner(interface, queue, ANCHOR)?);
+        *first = Some(self.bind_owner(interface, queue, ANCHOR, has_multi_buffer())?);
         Ok(())
     }
 
-    /// Binds an AF_XDP socket to a queue of an interface. If `anchor` was not called, the first
+    /// Binds a copy-mode socket to a queue of an interface. If `anchor` was not called, the first
     /// socket that this function binds becomes the owner of the UMEM. Binding without an anchor
     /// socket requires Linux 6.4.
     pub(super) fn bind(
@@ -120,9 +121,10 @@ impl Umem {
     ) -> io::Result<BoundXsk> {
         let mut first = self.0.first.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(first) = &*first {
-            return bind_shared(first.tx.fd().as_raw_fd(), interface, queue, sizes);
+            let owner = UmemSource::Shared(first.tx.fd().as_raw_fd());
+            return BoundXsk::bind(owner, interface, queue, sizes);
         }
-        let own = self.bind_owner(interface, queue, sizes)?;
+        let own = self.bind_owner(interface, queue, sizes, false)?;
         let area = self.0.ring;
         let bound = BoundXsk::map(
             own.tx.fd().as_raw_fd(),
@@ -136,14 +138,31 @@ impl Umem {
         Ok(bound)
     }
 
-    fn bind_owner(&self, interface: &str, queue: u32, sizes: RingSizes) -> io::Result<OwnerSocket> {
+    /// Returns whether the sockets from [`bind`](Self::bind) are multi-buffer.
+    pub(super) fn is_multi_buffer(&self) -> bool {
+        let first = self.0.first.lock().unwrap_or_else(PoisonError::into_inner);
+        first.as_ref().is_some_and(|it| it.multi_buffer)
+    }
+
+    /// Describes a second registration of this memory, for a zero-copy socket.
+    pub(super) fn zero_copy_source(&self, multi_buffer: bool) -> UmemSource {
+        let flags = libc::XDP_ZEROCOPY | bind_flags(multi_buffer);
+        UmemSource::Register(self.0.layout, flags)
+    }
+
+    fn bind_owner(
+        &self,
+        interface: &str,
+        queue: u32,
+        sizes: RingSizes,
+        multi_buffer: bool,
+    ) -> io::Result<OwnerSocket> {
+        let flags = libc::XDP_COPY | bind_flags(multi_buffer);
         let config = SocketConfig::builder()
             .rx_queue_size(queue_size(sizes.receive)?)
             .tx_queue_size(queue_size(sizes.transmit)?)
             .libxdp_flags(LibxdpFlags::XSK_LIBXDP_FLAGS_INHIBIT_PROG_LOAD)
-            // Always use copy mode. A shared UMEM has the mode of its first socket, and veth
-            // supports no other.
-            .bind_flags(BindFlags::XDP_USE_NEED_WAKEUP | BindFlags::XDP_COPY)
+            .bind_flags(BindFlags::from_bits_retain(flags))
             .build();
         let name = Interface::new(CString::new(interface)?);
         // SAFETY: libxdp loads no program (INHIBIT_PROG_LOAD), as xsk-rs requires for a shared
@@ -154,6 +173,7 @@ impl Umem {
             rings.ok_or_else(|| io::Error::other("the queue is bound already"))?;
         Ok(OwnerSocket {
             tx,
+            multi_buffer,
             _others: (rx, fill, completion),
         })
     }
@@ -165,6 +185,10 @@ const ANCHOR: RingSizes = RingSizes {
     receive: 64,
     transmit: 64,
 };
+
+const fn bind_flags(multi_buffer: bool) -> u16 {
+    libc::XDP_USE_NEED_WAKEUP | if multi_buffer { libc::XDP_USE_SG } else { 0 }
+}
 
 fn queue_size(entries: u32) -> io::Result<QueueSize> {
     QueueSize::new(entries).map_err(io::Error::other)
@@ -179,59 +203,5 @@ fn source_error(e: impl std::error::Error) -> io::Error {
     {
         Some(number) => io::Error::from_raw_os_error(number),
         None => io::Error::other(e.to_string()),
-    }
-}
-
-/// Binds a socket that shares the UMEM and mode of the socket `owner`.
-fn bind_shared(
-    owner: RawFd,
-    interface: &str,
-    queue: u32,
-    sizes: RingSizes,
-) -> io::Result<BoundXsk> {
-    let ifindex = nix::net::if_::if_nametoindex(interface)?;
-    let socket = socket2::Socket::new(Domain::from(libc::AF_XDP), Type::RAW, None)?;
-    let fd = socket.as_raw_fd();
-    for (ring, entries) in [
-        (libc::XDP_UMEM_FILL_RING, sizes.fill_and_completion),
-        (libc::XDP_UMEM_COMPLETION_RING, sizes.fill_and_completion),
-        (libc::XDP_RX_RING, sizes.receive),
-        (libc::XDP_TX_RING, sizes.transmit),
-    ] {
-        set_option(fd, ring, &entries)?;
-    }
-    let bound = BoundXsk::map(fd, Some(socket.into()), sizes)?;
-    let address = libc::sockaddr_xdp {
-        sxdp_family: u16::try_from(libc::AF_XDP).map_err(io::Error::other)?,
-        sxdp_flags: libc::XDP_SHARED_UMEM,
-        sxdp_ifindex: ifindex,
-        sxdp_queue_id: queue,
-        sxdp_shared_umem_fd: owner.unsigned_abs(),
-    };
-    let length = libc::socklen_t::try_from(size_of_val(&address)).map_err(io::Error::other)?;
-    // SAFETY: bind(2) reads `length` bytes, which is the size of `address`.
-    let result = unsafe { libc::bind(fd, (&raw const address).cast(), length) };
-    if result == 0 {
-        Ok(bound)
-    } else {
-        Err(io::Error::last_os_error())
-    }
-}
-
-impl BoundXsk {
-    /// Maps a socket's rings.
-    fn map(fd: RawFd, socket: Option<OwnedFd>, sizes: RingSizes) -> io::Result<Self> {
-        let at: libc::xdp_mmap_offsets = get_option(fd, libc::XDP_MMAP_OFFSETS)?;
-        let offset = |o: u64| libc::off_t::try_from(o).map_err(io::Error::other);
-        let fill = offset(libc::XDP_UMEM_PGOFF_FILL_RING)?;
-        let completion = offset(libc::XDP_UMEM_PGOFF_COMPLETION_RING)?;
-        Ok(Self {
-            fill: XskRing::map(fd, fill, &at.fr, sizes.fill_and_completion)?,
-            completion: XskRing::map(fd, completion, &at.cr, sizes.fill_and_completion)?,
-            rx: XskRing::map(fd, libc::XDP_PGOFF_RX_RING, &at.rx, sizes.receive)?,
-            tx: XskRing::map(fd, libc::XDP_PGOFF_TX_RING, &at.tx, sizes.transmit)?,
-            fd,
-            socket,
-        })
     }
 }

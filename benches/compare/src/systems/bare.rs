@@ -215,7 +215,7 @@ impl BareForwarder {
                 continue;
             };
             let first = !self.links[to].socket.has_unpublished();
-            if !self.links[to].socket.has_room() {
+            if !self.links[to].socket.has_room(1) {
                 self.collect(to);
                 self.links[to].socket.flush();
             }

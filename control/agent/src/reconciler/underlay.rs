@@ -114,7 +114,7 @@ impl<D: DataPlane> Reconciler<D> {
                 self.sync_underlay_mac(link);
                 return Ok(());
             }
-            info!(interface = %link.name, "the underlay's queue count changed");
+            info!(interface = %link.name, "the underlay's queue count or MTU changed");
         }
         self.release_underlay();
         if !self.underlay_backoff.permits(link.index, now) {

@@ -9,6 +9,9 @@ use crate::xsk::{FrameArena, FrameId, LoanBudget};
 
 impl WorkerIo {
     pub(in crate::worker) fn add(&mut self, link: Box<PortQueues>) {
+        if self.quarantined.take_if(|it| *it == link.port).is_some() {
+            self.reclaim(link.port);
+        }
         // All sockets, including the new ones, are registered again before the next sleep.
         self.unwatch();
         let index = self.links.len();
@@ -23,6 +26,9 @@ impl WorkerIo {
     pub(in crate::worker) fn remove(&mut self, port: PortId) -> Option<Box<PortQueues>> {
         let index = self.link_indexes.get_mut(usize::from(port.0))?.take()?;
         let link = self.links.swap_remove(index);
+        if link.queues.iter().any(|xsk| xsk.options().zero_copy) {
+            self.quarantined = Some(port);
+        }
         if let Some(moved) = self.links.get(index).map(|l| l.port)
             && let Some(p) = self.link_indexes.get_mut(usize::from(moved.0))
         {
@@ -33,10 +39,10 @@ impl WorkerIo {
     }
 
     /// Moves to another UMEM. The worker must hold no socket and no packet.
-    pub(in crate::worker) fn replace_umem(&mut self, area: FrameArena, free: Vec<FrameId>) {
+    pub(in crate::worker) fn replace_umem(&mut self, mut area: FrameArena, free: Vec<FrameId>) {
         debug_assert!(self.links.iter().all(|link| link.queues.is_empty()));
         self.shared.counters.frames.set(area.frames().into());
-        (self.area, self.pool) = (area, FramePool::new(free));
+        (self.pool, self.area) = (FramePool::new(&mut area, free), area);
     }
 
     /// Returns the UMEM frames of a removed interface to the frame pool. The rings of a closed
@@ -52,6 +58,9 @@ impl WorkerIo {
         }
         let depths = self.links.iter().flat_map(|link| &link.depths);
         self.loans = LoanBudget::new().without(depths);
+        if self.quarantined == Some(port) {
+            return;
+        }
         for (index, tag) in self.pool.owners.iter_mut().enumerate() {
             if *tag == port.0 {
                 *tag = FREE;

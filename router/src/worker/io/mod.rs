@@ -1,6 +1,7 @@
 //! A worker's packet I/O: its frame pool, and its RX and TX queues.
 
 mod links;
+mod multi_buffer;
 mod pool;
 mod receive;
 mod send;
@@ -75,6 +76,10 @@ pub(super) struct WorkerIo {
     pub(super) shared: Arc<WorkerShared>,
     area: FrameArena,
     pool: FramePool,
+    /// A removed port that had zero-copy sockets. The driver releases a queue some time after its
+    /// socket closes, and the NIC may write to the port's frames until then. They are reclaimed
+    /// when the port is added again, because a new socket can bind only to a released queue.
+    quarantined: Option<PortId>,
     links: Vec<Box<PortQueues>>,
     /// Maps a port ID to its index in `links`.
     link_indexes: Vec<Option<usize>>,
@@ -101,7 +106,7 @@ pub(super) struct WorkerIo {
 impl WorkerIo {
     pub(super) fn new(
         shared: Arc<WorkerShared>,
-        area: FrameArena,
+        mut area: FrameArena,
         free: Vec<FrameId>,
         ports: usize,
         upcall_port: PortId,
@@ -111,8 +116,9 @@ impl WorkerIo {
         shared.counters.frames.set(area.frames().into());
         Self {
             shared,
+            pool: FramePool::new(&mut area, free),
             area,
-            pool: FramePool::new(free),
+            quarantined: None,
             links: Vec::with_capacity(ports),
             link_indexes: vec![None; ports],
             upcall_port,
@@ -165,12 +171,12 @@ impl WorkerIo {
         self.links.get(link).map(|l| l.port)
     }
 
-    /// Returns whether a pod has currently reached its egress bandwidth limit.
+    /// Returns whether a pod's egress bandwidth limit might not admit its next packet.
     #[inline]
-    pub(super) fn is_throttled(&self, port: PortId, rate: &RateLimit) -> bool {
+    pub(super) fn is_throttled(&self, port: PortId, rate: &RateLimit, mtu: u16) -> bool {
         !self
             .limiter
-            .would_admit(port, PodDirection::FromPod, rate, self.now)
+            .would_admit(port, PodDirection::FromPod, rate, mtu, self.now)
     }
 
     pub(super) fn link_count(&self) -> usize {

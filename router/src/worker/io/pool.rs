@@ -1,6 +1,12 @@
 //! A worker's frame pool, which tracks the owner of each frame.
 
+use crate::worker::{BATCH, PREFETCH_BATCH};
 use crate::xsk::{FrameArena, FrameId, Xsk};
+
+/// The number of jumbo buffers: for one group of received packets, a full queue of deferred
+/// packets, and one fragment.
+#[expect(clippy::cast_possible_truncation, reason = "a small constant")]
+const JUMBO_BUFFERS: u32 = (PREFETCH_BATCH + BATCH + 1) as u32;
 
 /// The value that is recorded as a frame's owner while the frame is not in any ring.
 pub(super) const FREE: u16 = u16::MAX;
@@ -8,6 +14,8 @@ pub(super) const FREE: u16 = u16::MAX;
 /// A worker's free UMEM frames, and a record of which port owns each frame.
 pub(super) struct FramePool {
     pub(super) free: Vec<FrameId>,
+    /// The free jumbo buffers. They never enter a ring, so they have no owner.
+    pub(super) jumbo: Vec<FrameId>,
     /// The owner of each frame, indexed by frame. The owner is either [`FREE`] or the ID of the
     /// port whose rings hold the frame.
     pub(super) owners: Vec<u16>,
@@ -15,15 +23,23 @@ pub(super) struct FramePool {
 
 impl FramePool {
     /// Creates a pool from all frames of a UMEM.
-    pub(super) fn new(free: Vec<FrameId>) -> Self {
-        let owners = vec![FREE; free.len()];
-        Self { free, owners }
+    pub(super) fn new(area: &mut FrameArena, free: Vec<FrameId>) -> Self {
+        Self {
+            owners: vec![FREE; free.len()],
+            jumbo: area.add_jumbo_buffers(JUMBO_BUFFERS),
+            free,
+        }
     }
 
     pub(super) fn release(&mut self, frame: FrameId) {
-        self.tag(&frame, FREE);
-        // Never reallocates, because there is capacity for every frame.
-        self.free.push(frame);
+        // Never reallocates, because each list has capacity for all of its frames.
+        match self.owners.get_mut(frame.index()) {
+            Some(owner) => {
+                *owner = FREE;
+                self.free.push(frame);
+            }
+            None => self.jumbo.push(frame),
+        }
     }
 
     /// Frees the frames in a socket's completion ring.

@@ -2,7 +2,7 @@
 
 use viaduct_fib::{Fib, PortId};
 
-use super::{BatchSummary, ReceivedPacket, WorkerIo};
+use super::{BatchSummary, ReceivedPacket, WorkerIo, multi_buffer};
 use crate::upcall;
 use crate::xsk::{QueueSnapshot, TX_RESERVE, Xsk};
 
@@ -77,7 +77,11 @@ impl WorkerIo {
         table: &Fib,
     ) -> Option<ReceivedPacket> {
         let at = self.links.get_mut(link)?;
-        let mut packet = at.queues.get_mut(queue)?.receive(&self.area)?;
+        let xsk = at.queues.get_mut(queue)?;
+        let mut packet = xsk.receive(&self.area)?;
+        if xsk.is_mid_packet() {
+            packet = multi_buffer::gather(xsk, &self.area, &mut self.pool, packet);
+        }
         let mut ingress = at.port;
         if ingress == self.upcall_port {
             let from = self.edit(&mut packet, |frame| {
@@ -96,8 +100,17 @@ impl WorkerIo {
         })
     }
 
-    /// Ends a batch: releases the consumed RX descriptors and tops up the fill ring.
+    /// Ends a batch: tops up the fill ring, then releases the consumed RX descriptors. In this
+    /// order, a worker that hangs at any point withholds at most one RX ring of frames.
     pub(in crate::worker) fn refill(&mut self, link: usize, queue: usize, batch: BatchSummary) {
+        self.top_up(link, queue, batch);
+        let link = self.links.get_mut(link).filter(|_| batch.any);
+        if let Some(xsk) = link.and_then(|link| link.queues.get_mut(queue)) {
+            xsk.receive_done();
+        }
+    }
+
+    fn top_up(&mut self, link: usize, queue: usize, batch: BatchSummary) {
         let Some(link) = self.links.get_mut(link) else {
             return;
         };
@@ -105,9 +118,6 @@ impl WorkerIo {
         else {
             return;
         };
-        if batch.any {
-            xsk.receive_done();
-        }
         let visit = QueueSnapshot {
             now: self.now.0,
             drained: batch.drained,

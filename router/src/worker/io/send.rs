@@ -2,7 +2,7 @@
 
 use viaduct_fib::{PortId, RateLimit};
 
-use super::{ReceivedPacket, WorkerIo};
+use super::{ReceivedPacket, WorkerIo, multi_buffer};
 use crate::drop_reason::DropReason;
 use crate::frame::Frame;
 use crate::rate_limit::{BandwidthLimiter, PodDirection};
@@ -45,11 +45,15 @@ impl WorkerIo {
         self.area.edit(packet, work)
     }
 
-    /// Allocates an empty packet with the same headroom as a received packet. Returns `None` if no
-    /// frame is free.
-    pub(in crate::worker) fn empty_packet(&mut self) -> Option<UmemPacket> {
-        let frame = self.pool.free.pop()?;
-        Some(self.area.empty(frame))
+    /// Allocates an empty packet that has room for `len` bytes, and the same headroom as a received
+    /// packet. Returns `None` if no frame is free.
+    pub(in crate::worker) fn empty_packet(&mut self, len: usize) -> Option<UmemPacket> {
+        let free = if self.area.fits_frame(len) {
+            &mut self.pool.free
+        } else {
+            &mut self.pool.jumbo
+        };
+        Some(self.area.empty(free.pop()?))
     }
 
     /// Queues a packet for transmission on the port `to`, or hands the packet off to another
@@ -94,7 +98,8 @@ impl WorkerIo {
         }
         let first = !xsk.has_unpublished();
         let mut reason = DropReason::TxRingFull;
-        if !xsk.has_room() {
+        let descriptors = multi_buffer::descriptors(&self.area, &packet);
+        if !xsk.has_room(descriptors) {
             // Try to make room by flushing now instead of at the end of the iteration.
             self.pool.reap_completions(xsk, &self.area);
             let rate = self.rates.get(usize::from(to.0)).copied().flatten();
@@ -105,7 +110,14 @@ impl WorkerIo {
                 reason = DropReason::RateToPod;
             }
         }
-        if let Err(packet) = xsk.transmit(packet) {
+        let queued = if !self.area.is_jumbo(&packet) {
+            xsk.transmit(packet).map_err(|packet| (reason, packet))
+        } else if xsk.has_room(descriptors) {
+            multi_buffer::scatter(xsk, &self.area, &mut self.pool, owner, packet)
+        } else {
+            Err((reason, packet))
+        };
+        if let Err((reason, packet)) = queued {
             self.drop_packet(ingress, reason, packet);
             return Ok(());
         }
@@ -158,19 +170,14 @@ impl WorkerIo {
     fn accept(&mut self, handed: &HandoffPacket) {
         self.shared.counters.taken_over.add(1);
         let ingress = handed.ingress;
-        let Some(mut packet) = self.empty_packet() else {
+        let Some(mut packet) = self.empty_packet(handed.packet().len()) else {
             if let Some(c) = self.counters(ingress) {
                 c.drop(DropReason::NoFrame);
             }
             return;
         };
         // No headroom is needed, because the packet already has all its headers.
-        let copied = self.edit(&mut packet, |frame| {
-            let from = handed.packet();
-            frame.set_bounds(0, from.len())?;
-            frame.packet().copy_from_slice(from);
-            Some(())
-        });
+        let copied = self.edit(&mut packet, |frame| frame.replace(handed.packet()));
         // The queue index is irrelevant: a worker that receives hand-offs has one queue on the
         // port.
         let received = ReceivedPacket {

@@ -1,0 +1,164 @@
+//! Tests of AF_XDP's zero-copy mode, on the emulated NICs of `./dev test zero-copy`.
+
+use std::process::Command;
+
+use serde_json::Value;
+use viaduct_api::status::WorkerState;
+
+use crate::common::{AgentSetup, Node, NodePair, TestAgent, TestAttachMode, run_ok, wait_for};
+
+/// A pair of connected NICs. Must match `tests/vm/run.sh`.
+#[derive(Clone, Copy)]
+enum Nic {
+    Igb,
+    Virtio,
+    /// virtio-net without the DMA API, which zero-copy needs.
+    PlainVirtio,
+}
+
+/// Replaces a node's veth with an emulated NIC.
+fn install(nic: Nic, node: &Node) {
+    let (host, n) = (&node.namespace, node.n);
+    let mac = format!("52:54:76:64:{:02}:{n:02}", nic as u8);
+    let mut name = None;
+    // The kernel returns the NICs of an earlier test some time after its namespaces are deleted.
+    wait_for("the emulated NIC", || {
+        let links = run_ok(Command::new("ip").args(["-j", "link"]));
+        let links: Vec<Value> = serde_json::from_str(&links).expect("JSON");
+        let link = links.iter().find(|it| it["address"] == *mac);
+        name = link.and_then(|it| it["ifname"].as_str().map(str::to_owned));
+        name.is_some()
+    });
+    host.run("ip link delete eth0");
+    let name = name.expect("a name");
+    run_ok(Command::new("ip").args(["link", "set", &name, "netns", &host.name, "name", "eth0"]));
+    host.run(&format!("ip address add 192.0.2.{n}/24 dev eth0"));
+    host.run(&format!("ip address add fd00:99::{n}/64 dev eth0 nodad"));
+    host.run("ip link set eth0 up");
+}
+
+fn pair(nic: Nic) -> NodePair {
+    let setup = AgentSetup {
+        hooks: Some(TestAttachMode::Xdp),
+        workers: "heartbeat_timeout_ms = 10000",
+        ..AgentSetup::default()
+    };
+    NodePair::with_queues(&setup, 1, 1, |node| install(nic, node))
+}
+
+fn await_mode(agent: &TestAgent, zero_copy: bool) {
+    wait_for(&format!("zero-copy to be {zero_copy}"), || {
+        let device = agent.status().underlay.device;
+        device.is_some_and(|it| it.zero_copy == zero_copy)
+    });
+}
+
+/// Checks that the workers forward packets of up to this MTU intact, in both directions.
+fn assert_workers_forward(pair: &NodePair, mtu: usize) {
+    let [web, far] = &pair.pods;
+    for address in [far.v4(), far.v6()] {
+        web.namespace.await_ping(&address);
+        let received = || pair.agents[0].traffic("underlay").rx_packets;
+        let (before, kernel) = (received(), pair.kernel_packets());
+        let echo = web.udp(far, &address, &[1, 64, 1000, mtu - 48]);
+        assert_eq!(echo.answered, 4, "{echo:?}");
+        web.tcp(far, &address, 300_000);
+        assert!(received() > before + 4);
+        assert_eq!(pair.kernel_packets(), kernel);
+    }
+}
+
+/// Checks forwarding in zero-copy mode, and across restarts of an agent.
+fn check_zero_copy(pair: &mut NodePair) {
+    for agent in &pair.agents {
+        let (_, status) = agent.command("status");
+        assert!(status.contains(", zero-copy"), "{status}\n{}", agent.log());
+    }
+    assert_workers_forward(pair, 1450);
+    let [web, far] = &pair.pods;
+    let streams = [web.tcp_stream(far, &far.v4(), 5003)];
+    for stop in [TestAgent::stop, TestAgent::kill] {
+        stop(&mut pair.agents[0]);
+        pair.await_kernel_forwarding(&streams);
+        pair.agents[0].start();
+        await_mode(&pair.agents[0], true);
+        pair.await_agent_forwarding(&streams);
+    }
+    drop(streams);
+    check_hung_worker(pair);
+}
+
+/// Checks that the host stays reachable when a flood meets a worker that has just hung.
+fn check_hung_worker(pair: &NodePair) {
+    let [web, far] = &pair.pods;
+    let flood = far.udp_flood(&web.v4(), 16);
+    let stalled = pair.agents[0].stall_thread("worker-0");
+    wait_for("the kernel to take over", || {
+        pair.agents[0].status().workers[0].state != WorkerState::Alive
+    });
+    drop(flood);
+    pair.nodes[1].namespace.await_ping("192.0.2.1");
+    far.namespace.await_ping(&web.v4());
+    drop(stalled);
+    wait_for("the worker to forward again", || {
+        let before = pair.pod_rx_packets();
+        far.namespace.await_ping(&web.v4());
+        pair.pod_rx_packets() > before
+    });
+}
+
+#[test]
+#[ignore = "needs emulated NICs: ./dev test zero-copy"]
+fn igb_forwards_without_copies() {
+    let mut pair = pair(Nic::Igb);
+    check_zero_copy(&mut pair);
+    // The sockets of the second queue share the UMEM of the first.
+    let device = pair.agents[0].status().underlay.device;
+    assert_eq!(device.map(|it| it.queues), Some(2));
+}
+
+#[test]
+#[ignore = "needs emulated NICs: ./dev test zero-copy"]
+fn virtio_forwards_without_copies_unless_the_mtu_is_jumbo() {
+    let mut pair = pair(Nic::Virtio);
+    check_zero_copy(&mut pair);
+    let frames = |agent: &TestAgent| {
+        let worker = &agent.query("status")["workers"][0];
+        ["frames", "free_frames", "ring_frames"].map(|it| worker[it].as_u64().expect(it))
+    };
+    for (mtu, zero_copy) in [(9000, false), (1500, true)] {
+        for ((node, pod), agent) in pair.nodes.iter().zip(&pair.pods).zip(&pair.agents) {
+            let (veth, pod_mtu) = (&pod.interface, mtu - 50);
+            node.namespace.run(&format!("ip link set eth0 mtu {mtu}"));
+            node.namespace
+                .run(&format!("ip link set {veth} mtu {pod_mtu}"));
+            pod.namespace
+                .run(&format!("ip link set eth0 mtu {pod_mtu}"));
+            await_mode(agent, zero_copy);
+        }
+        assert_workers_forward(&pair, mtu - 50);
+        wait_for("the old sockets' frames to be reclaimed", || {
+            let [all, free, in_rings] = frames(&pair.agents[0]);
+            all == free + in_rings
+        });
+    }
+    let interface = "interface = \"eth0\"";
+    pair.agents[0].stop();
+    pair.agents[0].edit_config(interface, &format!("{interface}\nzero_copy = false"));
+    pair.agents[0].start();
+    await_mode(&pair.agents[0], false);
+}
+
+#[test]
+#[ignore = "needs emulated NICs: ./dev test zero-copy"]
+fn a_refusal_falls_back_to_copy_mode_with_its_reason() {
+    let pair = pair(Nic::PlainVirtio);
+    let (_, status) = pair.agents[0].command("status");
+    assert!(
+        status.contains("XDP native, 1 queue(s), copy mode"),
+        "{status}"
+    );
+    let (_, doctor) = pair.agents[0].command("doctor");
+    assert!(doctor.contains("its driver refused zero-copy"), "{doctor}");
+    assert_workers_forward(&pair, 1450);
+}
