@@ -81,7 +81,11 @@ int to_socket(struct xdp_md *ctx)
 	void *end = (void *)(long)ctx->data_end;
 	struct ethhdr *eth = data;
 	struct iphdr *ip = (void *)(eth + 1);
-	if ((void *)(ip + 1) > end || eth->h_proto != bpf_htons(ETH_P_IP) || ip->protocol != IPPROTO_UDP)
+	struct ipv6hdr *ip6 = (void *)ip;
+	if ((void *)(ip + 1) > end)
+		return XDP_PASS;
+	if (!(eth->h_proto == bpf_htons(ETH_P_IP) && ip->protocol == IPPROTO_UDP) &&
+	    !(eth->h_proto == bpf_htons(ETH_P_IPV6) && ip6->nexthdr == IPPROTO_UDP))
 		return XDP_PASS;
 	__u32 interface = ctx->ingress_ifindex;
 	__u32 *slot = bpf_map_lookup_elem(&slots, &interface);

@@ -1,7 +1,7 @@
 //! Validates the output packets of a system under test, byte by byte. A system that produces
 //! incorrect packets is not measured.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use viaduct_encap::MacAddr;
 use viaduct_encap::checksum::{fold, sum};
 use viaduct_pktgen::{FrameSizes, PktgenNetns};
 
+use crate::family::Family;
 use crate::plan::{TestPoint, TunnelDirection};
 use crate::testbed::{self, BenchTestbed, TestbedPod};
 use crate::traffic::{TrafficSink, generator};
@@ -61,7 +62,7 @@ pub(crate) fn validate_forwarding(
             let Ok(length) = recv(tap.as_raw_fd(), &mut packet, MsgFlags::empty()) else {
                 break;
             };
-            if let Some(packet) = match_test_packet(&packet[..length], point.case) {
+            if let Some(packet) = match_test_packet(&packet[..length], point) {
                 validate_packet(packet, point)
                     .with_context(|| format!("it sends on {packet:02x?}"))?;
                 valid += 1;
@@ -91,13 +92,16 @@ fn tap(namespace: &PktgenNetns) -> anyhow::Result<OwnedFd> {
 
 /// Returns `packet` if its UDP port shows that it is traffic from the packet generator. Returns
 /// `None` for unrelated packets, such as NDP messages.
-fn match_test_packet(packet: &[u8], case: TunnelDirection) -> Option<&[u8]> {
-    let port = match case {
+fn match_test_packet<'a>(packet: &'a [u8], point: &TestPoint) -> Option<&'a [u8]> {
+    let port = match point.case {
         TunnelDirection::Encap => testbed::VXLAN_PORT,
         TunnelDirection::Decap => PORT,
     };
-    let udp = packet.get(12..14)? == [8, 0] && *packet.get(23)? == 17;
-    (udp && packet.get(36..38)? == port.to_be_bytes()).then_some(packet)
+    let family = point.shape.family;
+    let (ethertype, protocol_at) = family.pick(([8, 0], 23), ([0x86, 0xdd], 20));
+    let udp = packet.get(12..14)? == ethertype && *packet.get(protocol_at)? == 17;
+    let port_at = ETHERNET + family.header_len() + 2;
+    (udp && packet.get(port_at..port_at + 2)? == port.to_be_bytes()).then_some(packet)
 }
 
 fn validate_packet(packet: &[u8], point: &TestPoint) -> anyhow::Result<()> {
@@ -117,33 +121,32 @@ fn validate_packet(packet: &[u8], point: &TestPoint) -> anyhow::Result<()> {
     // With several pods or routes the addresses vary, so only their common parts are checked.
     let several = point.shape.pods > 1 || point.shape.routes > 1;
     validate_macs(inner, several, addresses)?;
-    let (source, destination) = validate_ipv4(inner)?;
+    let family = point.shape.family;
+    let (source, destination) = validate_ip(inner, family)?;
     let wanted = match point.case {
         TunnelDirection::Encap => (TestbedPod(0).address(), testbed::remote_pod_address(0)),
         TunnelDirection::Decap => (testbed::remote_pod_address(0), TestbedPod(0).address()),
     };
     ensure!(
-        several || (source, destination) == wanted,
+        several || (source, destination) == (family.address(wanted.0), family.address(wanted.1)),
         "the inner addresses are {source} and {destination}"
     );
-    let hops = inner[ETHERNET + 8];
+    let hops = inner[ETHERNET + family.pick(8, 7)];
     ensure!(hops == 63 || hops == 64, "the inner time to live is {hops}");
     Ok(())
 }
 
 /// Validates the outer headers of a VXLAN packet and returns the inner frame.
 fn validate_outer_headers<'a>(packet: &'a [u8], point: &TestPoint) -> anyhow::Result<&'a [u8]> {
-    let start = ETHERNET + IPV4 + UDP;
+    let family = point.shape.family;
+    let start = ETHERNET + family.header_len() + UDP;
     ensure!(packet.len() >= start + VXLAN, "the outer headers are cut");
     validate_macs(packet, false, (testbed::REMOTE_MAC, testbed::NODE_MAC))?;
-    let (source, destination) = validate_ipv4(packet)?;
+    let (source, destination) = validate_ip(packet, family)?;
+    let own = family.address(testbed::NODE);
+    ensure!(source == own, "the outer source is {source}, not {own}");
     ensure!(
-        source == testbed::NODE,
-        "the outer source is {source}, not {}",
-        testbed::NODE
-    );
-    ensure!(
-        point.shape.routes > 1 || destination == testbed::remote_node_address(0),
+        point.shape.routes > 1 || destination == family.address(testbed::remote_node_address(0)),
         "the outer destination is {destination}"
     );
     // The outer UDP checksum is not checked. It may be 0, or left incomplete by checksum offload on
@@ -171,30 +174,36 @@ fn validate_macs(
     Ok(())
 }
 
-/// Validates the lengths and header checksum of a UDP/IPv4 frame, and returns its source and
+/// Validates the lengths and the IPv4 header checksum of a UDP frame, and returns its source and
 /// destination.
-fn validate_ipv4(packet: &[u8]) -> anyhow::Result<(Ipv4Addr, Ipv4Addr)> {
-    let ip = &packet[ETHERNET..];
-    ensure!(ip.len() >= IPV4 + UDP, "a packet is cut");
+fn validate_ip(packet: &[u8], family: Family) -> anyhow::Result<(IpAddr, IpAddr)> {
+    let (ip, header) = (&packet[ETHERNET..], family.header_len());
+    ensure!(ip.len() >= header + UDP, "a packet is cut");
     let number = |at: usize| usize::from(u16::from_be_bytes([ip[at], ip[at + 1]]));
-    ensure!(ip[0] == 0x45 && ip[9] == 17, "it is not UDP over IPv4");
+    let length = family.pick(number(2), number(4) + header);
     ensure!(
-        number(2) == ip.len() && number(IPV4 + 4) == ip.len() - IPV4,
+        length == ip.len() && number(header + 4) == ip.len() - header,
         "a length is wrong"
     );
+    if family == Family::V6 {
+        ensure!(ip[0] >> 4 == 6 && ip[6] == 17, "it is not UDP over IPv6");
+        let address = |at: usize| <[u8; 16]>::try_from(&ip[at..at + 16]).map(IpAddr::from);
+        return Ok((address(8)?, address(24)?));
+    }
+    ensure!(ip[0] == 0x45 && ip[9] == 17, "it is not UDP over IPv4");
     ensure!(
         fold(sum(&ip[..IPV4])) == 0xffff,
         "an IPv4 checksum is wrong"
     );
-    let address = |at: usize| Ipv4Addr::new(ip[at], ip[at + 1], ip[at + 2], ip[at + 3]);
-    Ok((address(12), address(16)))
+    let address = |at: usize| <[u8; 4]>::try_from(&ip[at..at + 4]).map(IpAddr::from);
+    Ok((address(12)?, address(16)?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::plan::PacketSource;
-    use crate::systems::{FixedVxlanHeader, OUTER_LEN};
+    use crate::systems::FixedVxlanHeader;
 
     fn point(case: TunnelDirection) -> TestPoint {
         TestPoint::base(case, PacketSource::Skb)
@@ -214,9 +223,10 @@ mod tests {
     }
 
     fn encapsulated_frame() -> Vec<u8> {
-        let mut frame = vec![0; OUTER_LEN];
+        let mut frame = vec![0; Family::V4.outer_len()];
         frame.extend(inner((testbed::GATEWAY_MAC, TestbedPod(0).mac())));
-        let outer = FixedVxlanHeader::new(&testbed::NODE_VTEP, &testbed::remote_vtep(0));
+        let outer =
+            FixedVxlanHeader::new(&testbed::NODE_VTEP, &testbed::remote_vtep(0), Family::V4);
         outer.expect("a header").write(&mut frame);
         frame
     }
@@ -243,8 +253,8 @@ mod tests {
 
     #[test]
     fn unrelated_packets_are_ignored() {
-        assert!(match_test_packet(&encapsulated_frame(), TunnelDirection::Encap).is_some());
-        assert!(match_test_packet(&encapsulated_frame(), TunnelDirection::Decap).is_none());
-        assert!(match_test_packet(&[0; 20], TunnelDirection::Encap).is_none());
+        assert!(match_test_packet(&encapsulated_frame(), &point(TunnelDirection::Encap)).is_some());
+        assert!(match_test_packet(&encapsulated_frame(), &point(TunnelDirection::Decap)).is_none());
+        assert!(match_test_packet(&[0; 20], &point(TunnelDirection::Encap)).is_none());
     }
 }

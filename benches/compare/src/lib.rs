@@ -11,6 +11,7 @@
 
 mod check;
 mod cpu;
+mod family;
 mod host;
 mod html;
 mod machine;
@@ -30,6 +31,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use family::Family;
 use plan::{Dimension, PacketSource, SweepValues, TestPoint, TunnelDirection};
 use report::PacketRateRow;
 use session::{PointSession, SamplingPlan};
@@ -339,6 +341,7 @@ fn measure_point(
         .iter()
         .copied()
         .filter(|kind| kind.supports_frames() && (point.is_base() || !kind.is_base_only()))
+        .filter(|kind| point.shape.family == Family::V4 || kind.supports_ipv6())
         .collect();
     let effort = options.effort(point);
     PointSession::start(&kinds, point, &effort, &setup)?.run()

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use viaduct_encap::MacAddr;
 
+use crate::family::Family;
 use crate::host::SimulatedHost;
 
 /// The name of the node's underlay interface.
@@ -20,6 +21,8 @@ pub(crate) struct BenchNode {
     /// The directory for the configuration and log files of the network implementation that is
     /// benchmarked on this node, such as Viaduct or Open vSwitch.
     pub(crate) directory: PathBuf,
+    /// The family into which the addresses below are translated.
+    pub(crate) family: Family,
     pub(crate) vtep: VtepSpec,
     /// The node's /24 podCIDR. Its first address is the node's overlay address.
     pub(crate) prefix: Ipv4Addr,

@@ -5,6 +5,7 @@ use std::fmt;
 
 use viaduct_pktgen::{FrameSizes, SendEngine};
 
+use crate::family::Family;
 use crate::testbed::TestbedSize;
 
 /// The direction of traffic through the node.
@@ -62,15 +63,18 @@ pub(crate) enum Dimension {
     Flows,
     Routes,
     Pods,
+    /// IPv6 inside and outside the tunnel, with one pod and with the most pods
+    Ipv6,
 }
 
 impl Dimension {
-    pub(crate) const ALL: [Self; 5] = [
+    pub(crate) const ALL: [Self; 6] = [
         Self::Base,
         Self::Sizes,
         Self::Flows,
         Self::Routes,
         Self::Pods,
+        Self::Ipv6,
     ];
 }
 
@@ -100,7 +104,11 @@ impl TestPoint {
             source,
             size: FrameSizes::Fixed(64),
             flows: 1,
-            shape: TestbedSize { pods: 1, routes: 1 },
+            shape: TestbedSize {
+                pods: 1,
+                routes: 1,
+                family: Family::V4,
+            },
         }
     }
 
@@ -115,7 +123,11 @@ impl TestPoint {
         let base = Self::base(case, PacketSource::Skb);
         let with = |flows, pods, routes| Self {
             flows,
-            shape: TestbedSize { pods, routes },
+            shape: TestbedSize {
+                pods,
+                routes,
+                ..base.shape
+            },
             ..base
         };
         let flows = values.flows.iter().copied().max().unwrap_or(1);
@@ -142,6 +154,21 @@ impl TestPoint {
                 let pods = values.pods.iter();
                 pods.map(|&pods| with(pods, pods, 1)).collect()
             }
+            Dimension::Ipv6 => {
+                let most = values.pods.iter().copied().max().filter(|pods| *pods > 1);
+                let points = [1].into_iter().chain(most).map(|pods| Self {
+                    // The generator's smallest IPv6 frame.
+                    size: FrameSizes::Fixed(82),
+                    flows: pods,
+                    shape: TestbedSize {
+                        pods,
+                        routes: 1,
+                        family: Family::V6,
+                    },
+                    ..base
+                });
+                points.collect()
+            }
         }
     }
 
@@ -154,13 +181,14 @@ impl fmt::Display for TestPoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} {} size {} flows {} routes {} pods {}",
+            "{} {} size {} flows {} routes {} pods {}{}",
             self.case.name(),
             self.source.name(),
             self.size,
             self.flows,
             self.shape.routes,
-            self.shape.pods
+            self.shape.pods,
+            self.shape.family.pick("", " IPv6")
         )
     }
 }
@@ -181,7 +209,7 @@ mod tests {
             .iter()
             .flat_map(|d| TestPoint::sweep(TunnelDirection::Decap, *d, &others))
             .collect();
-        assert_eq!(all.len(), 8);
+        assert_eq!(all.len(), 10);
         assert_eq!(all.iter().filter(|p| p.is_base()).count(), 2);
         let shapes = |p: &TestPoint| (p.flows, p.shape.routes, p.shape.pods);
         assert!(all.iter().any(|p| shapes(p) == (1000, 10_000, 1)));

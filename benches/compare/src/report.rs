@@ -153,6 +153,7 @@ fn point(point: &TestPoint) -> Map<String, Value> {
     let value = json!({
         "case": point.case.name(), "source": point.source.name(), "size": point.size.to_string(),
         "flows": point.flows, "routes": point.shape.routes, "pods": point.shape.pods,
+        "family": point.shape.family.pick("ipv4", "ipv6"),
     });
     match value {
         Value::Object(map) => map,
@@ -246,16 +247,18 @@ pub(crate) fn table(rows: &[PacketRateRow]) -> String {
             let _ = writeln!(text, "  {generator}");
         }
     }
-    let ratios = ratios(rows, SystemKind::Viaduct);
-    if !ratios.is_empty() {
-        text.push_str("\nviaduct's rate relative to others'\n");
-    }
-    for (point, ratios) in ratios {
-        let all: Vec<_> = ratios
-            .iter()
-            .map(|(name, ratio)| format!("{name} {ratio:.2}"))
-            .collect();
-        let _ = writeln!(text, "  {:<58} {}", point.to_string(), all.join("  "));
+    for system in [SystemKind::Viaduct, SystemKind::ViaductXsk] {
+        let ratios = ratios(rows, system);
+        if !ratios.is_empty() {
+            let _ = writeln!(text, "\n{}'s rate relative to others'", system.name());
+        }
+        for (point, ratios) in ratios {
+            let all: Vec<_> = ratios
+                .iter()
+                .map(|(name, ratio)| format!("{name} {ratio:.2}"))
+                .collect();
+            let _ = writeln!(text, "  {:<58} {}", point.to_string(), all.join("  "));
+        }
     }
     text
 }

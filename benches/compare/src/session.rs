@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use crate::cpu;
+use crate::family::Family;
 use crate::measure::{BypassError, CpuCost, SystemUnderTest, is_generator_limited};
 use crate::plan::{PacketSource, TestPoint, TunnelDirection};
 use crate::report::{PacketRateRow, median};
@@ -247,6 +248,7 @@ impl<'a> PointSession<'a> {
     )]
     fn measure_latency(&mut self) -> anyhow::Result<()> {
         let skip_reason = match (self.point.case, self.point.source) {
+            _ if self.point.shape.family == Family::V6 => Some("the reflector handles only IPv4"),
             (TunnelDirection::Decap, _) => Some("a round trip goes both ways: see encap"),
             (_, PacketSource::Frames) => Some("round trips begin at a pod: see source skb"),
             (TunnelDirection::Encap, PacketSource::Skb) => None,

@@ -10,6 +10,7 @@ use anyhow::ensure;
 use viaduct_encap::MacAddr;
 use viaduct_pktgen::PktgenNetns;
 
+use crate::family::Family;
 use crate::host::{SimulatedHost, SimulatedHosts};
 pub(crate) use crate::node::UNDERLAY;
 use crate::node::{BenchNode, LocalPodSpec, RemoteNodeSpec, VtepSpec};
@@ -99,12 +100,13 @@ impl TestbedPod {
     }
 }
 
-/// The number of pods and routes in a testbed.
+/// The number of pods and routes in a testbed, and their IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TestbedSize {
     pub(crate) pods: u32,
     /// Number of remote prefixes.
     pub(crate) routes: u32,
+    pub(crate) family: Family,
 }
 
 impl TestbedSize {
@@ -180,6 +182,7 @@ impl BenchTestbed {
             host: self.host.clone(),
             name: self.hosts.id.clone(),
             directory: self.hosts.directory.path().to_owned(),
+            family: self.shape.family,
             vtep: NODE_VTEP,
             prefix: POD_CIDR,
             pods: pods.collect(),
@@ -189,10 +192,12 @@ impl BenchTestbed {
 
     fn connect(&self) -> anyhow::Result<()> {
         let (pods, far_name) = (&self.pods.name, &self.far.name);
+        let family = self.shape.family;
+        let own = family.cidr(NODE, 16);
         let mut lines = format!(
             "link set lo up\n\
              link add {UNDERLAY} address {NODE_MAC} type veth peer name {UNDERLAY} address {REMOTE_MAC} netns {far_name}\n\
-             address add {NODE}/16 dev {UNDERLAY}\n\
+             address add {own} dev {UNDERLAY}\n\
              link set {UNDERLAY} up\n"
         );
         for pod in self.shape.pods() {
@@ -208,7 +213,7 @@ impl BenchTestbed {
             writeln!(
                 lines,
                 "neighbour add {} lladdr {REMOTE_MAC} dev {UNDERLAY} nud permanent",
-                remote_node_address(n)
+                family.address(remote_node_address(n))
             )?;
         }
         self.host.batch("ip", &lines)?;
@@ -217,14 +222,14 @@ impl BenchTestbed {
             let interface = pod.interface();
             writeln!(
                 lines,
-                "address add {}/32 dev {interface}\nlink set {interface} up",
-                pod.address()
+                "address add {} dev {interface}\nlink set {interface} up",
+                family.cidr(pod.address(), 32)
             )?;
         }
         self.pods.batch("ip", &lines)?;
         let lines = format!(
-            "address add {}/16 dev {UNDERLAY}\nlink set {UNDERLAY} up\n",
-            remote_node_address(0)
+            "address add {} dev {UNDERLAY}\nlink set {UNDERLAY} up\n",
+            family.cidr(remote_node_address(0), 16)
         );
         self.far.batch("ip", &lines)?;
         // A veth without an XDP program receives XDP frames only if GRO is on.

@@ -73,11 +73,12 @@ pub(crate) fn generator(
 }
 
 fn from_pods(point: &TestPoint) -> TrafficSpec {
+    let family = point.shape.family;
     let destinations = point.flows.min(point.shape.routes);
     TrafficSpec {
         size: point.size,
         flows: point.flows,
-        destination: testbed::remote_pod_address(0).into(),
+        destination: family.address(testbed::remote_pod_address(0)),
         destinations,
         step: 256 * (point.shape.routes / destinations),
         source: None,
@@ -87,17 +88,18 @@ fn from_pods(point: &TestPoint) -> TrafficSpec {
 }
 
 fn to_pods(point: &TestPoint) -> TrafficSpec {
+    let family = point.shape.family;
     TrafficSpec {
         size: point.size,
         flows: point.flows,
-        destination: TestbedPod(0).address().into(),
+        destination: family.address(TestbedPod(0).address()),
         destinations: point.shape.pods,
         step: 1,
-        source: Some(testbed::remote_pod_address(0).into()),
+        source: Some(family.address(testbed::remote_pod_address(0))),
         gateway: testbed::NODE_MAC,
         outer: Some(PktgenTunnel {
-            destination: testbed::NODE.into(),
-            source: Some(testbed::remote_node_address(0).into()),
+            destination: family.address(testbed::NODE),
+            source: Some(family.address(testbed::remote_node_address(0))),
             port: testbed::VXLAN_PORT,
             vni: Vni::new(testbed::VNI).unwrap_or_else(|| unreachable!("1 is a VNI")),
             inner_source_mac: testbed::remote_vtep_mac(0),

@@ -98,6 +98,22 @@ fn check_row(row: &Value) {
 }
 
 #[test]
+fn the_af_xdp_systems_forward_valid_ipv6_packets() {
+    let directory = TempDir::new().expect("a directory");
+    let words = "--parts frames --systems bare,ovs,viaduct-xsk --vary ipv6 --pods 1 --no-search \
+                 --repeats 1 --seconds 0.05";
+    let output = compare(directory.path(), words).output().expect("it runs");
+    let report = report(directory.path(), &output);
+    let rows = report["rows"].as_array().expect("rows");
+    assert_eq!(rows.len(), 6);
+    for row in rows {
+        check_row(row);
+        assert_eq!(row["family"], "ipv6");
+        assert!(row["packets_per_s"].as_f64() > Some(0.0), "{row}");
+    }
+}
+
+#[test]
 fn all_systems_forward_valid_packets() {
     let directory = TempDir::new().expect("a folder");
     // Output packets are validated before measuring, so a wrong header would leave a system's rows

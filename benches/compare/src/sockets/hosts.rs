@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 
 use viaduct_encap::MacAddr;
 
+use crate::family::Family;
 use crate::host::{SimulatedHost, SimulatedHosts, run};
 use crate::node::{BenchNode, LocalPodSpec, RemoteNodeSpec, VtepSpec};
 use crate::plan::TunnelDirection;
@@ -167,6 +168,7 @@ pub(super) fn create_nodes(
             host: host.clone(),
             name: host.name.clone(),
             directory: hosts.directory.path().to_owned(),
+            family: Family::V4,
             vtep: side.vtep(),
             prefix: side.prefix(),
             pods: locals,

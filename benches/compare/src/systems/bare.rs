@@ -16,7 +16,8 @@ use viaduct_router::xsk::{
 };
 
 use super::programs::{BenchPrograms, UNDERLAY_SLOT, XDP, interface_slots, lookup_ifindex};
-use super::{BenchSystem, FixedVxlanHeader, OUTER_LEN, SystemSetup};
+use super::{BenchSystem, FixedVxlanHeader, SystemSetup};
+use crate::family::Family;
 use crate::plan::TunnelDirection;
 use crate::testbed::{self, BenchTestbed, GATEWAY_MAC, MAX_PODS, TestbedPod};
 
@@ -77,12 +78,14 @@ impl BareXsk {
             });
         }
         let macs = bed.shape.pods().map(delivery_macs).collect();
+        let family = bed.shape.family;
         let forwarder = BareForwarder {
             area,
             free,
             links,
             pods: macs,
-            outer: FixedVxlanHeader::new(&testbed::NODE_VTEP, &testbed::remote_vtep(0))?,
+            outer: FixedVxlanHeader::new(&testbed::NODE_VTEP, &testbed::remote_vtep(0), family)?,
+            family,
             loans: LoanBudget::new(),
             began: Instant::now(),
         };
@@ -163,6 +166,7 @@ struct BareForwarder {
     links: Vec<BareLink>,
     pods: Vec<[u8; 12]>,
     outer: FixedVxlanHeader,
+    family: Family,
     loans: LoanBudget,
     began: Instant,
 }
@@ -207,7 +211,9 @@ impl BareForwarder {
                 self.pull(&mut packet)
             } else {
                 let outer = &self.outer;
-                let pushed = self.area.edit(&mut packet, |frame| push(frame, outer));
+                let pushed = self
+                    .area
+                    .edit(&mut packet, |frame| push(frame, outer, self.family));
                 pushed.flatten().map(|()| underlay)
             };
             let Some(to) = to else {
@@ -241,9 +247,9 @@ impl BareForwarder {
     fn pull(&self, packet: &mut UmemPacket) -> Option<usize> {
         let pods = &self.pods;
         let pulled = self.area.edit(packet, |frame| {
-            frame.pull(OUTER_LEN)?;
+            frame.pull(self.family.outer_len())?;
             let packet = frame.packet();
-            let pod_index = usize::from(packet.get(33)?.checked_sub(2)?);
+            let pod_index = usize::from(packet.get(13 + self.family.header_len())?.checked_sub(2)?);
             let addresses = pods.get(pod_index)?;
             packet.get_mut(..12)?.copy_from_slice(addresses);
             Some(pod_index)
@@ -281,8 +287,8 @@ impl BareForwarder {
     }
 }
 
-fn push(frame: &mut Frame<'_>, outer: &FixedVxlanHeader) -> Option<()> {
-    frame.push(OUTER_LEN)?;
+fn push(frame: &mut Frame<'_>, outer: &FixedVxlanHeader, family: Family) -> Option<()> {
+    frame.push(family.outer_len())?;
     outer.write(frame.packet());
     Some(())
 }

@@ -10,11 +10,12 @@ mod viaduct;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use viaduct_encap::{Tunnel, TunnelParams, Vni, ethernet};
 
+use crate::family::Family;
 use crate::node::{BenchNode, VtepSpec};
 use crate::plan::{PacketSource, TunnelDirection};
 use crate::testbed::{self, BenchTestbed};
@@ -22,10 +23,10 @@ use crate::testbed::{self, BenchTestbed};
 pub(crate) use programs::XdpReflector;
 pub(crate) use variant::ConfigVariant;
 
-/// Bytes that VXLAN encapsulation adds to a pod's frame.
-pub(crate) const OUTER_LEN: usize = 50;
-/// Bytes written on encapsulation: the outer headers and the rewritten inner Ethernet header.
+/// Bytes written on encapsulation over IPv4: the outer headers and the inner Ethernet header.
 pub(crate) const PUSHED_LEN: usize = 64;
+/// Like [`PUSHED_LEN`], over IPv6.
+const PUSHED_LEN_V6: usize = 84;
 
 /// A system to benchmark. Variants are in report order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
@@ -94,6 +95,11 @@ impl SystemKind {
     /// Returns whether the system takes part in the packet-rate benchmark.
     pub(crate) const fn supports_frames(self) -> bool {
         !matches!(self, Self::None)
+    }
+
+    /// Returns whether the packet-rate benchmark can set the system up for IPv6.
+    pub(crate) const fn supports_ipv6(self) -> bool {
+        !matches!(self, Self::Kernel | Self::KernelRps | Self::Xdp | Self::Tcx)
     }
 
     /// Returns whether the system forwards `sk_buff`s in the kernel, after the XDP hook.
@@ -250,18 +256,20 @@ pub(crate) struct FixedVxlanHeader {
     pub(crate) bytes: [u8; PUSHED_LEN],
     /// The ones' complement sum of the outer IPv4 header, excluding its length and checksum fields.
     pub(crate) sum: u16,
+    /// The header for IPv6, which replaces `bytes`. Its UDP checksum is zero.
+    over_v6: Option<[u8; PUSHED_LEN_V6]>,
 }
 
 impl FixedVxlanHeader {
-    pub(crate) fn new(from: &VtepSpec, to: &VtepSpec) -> anyhow::Result<Self> {
+    pub(crate) fn new(from: &VtepSpec, to: &VtepSpec, family: Family) -> anyhow::Result<Self> {
         let Some(vni) = Vni::new(testbed::VNI) else {
             bail!("no VNI")
         };
         let tunnel = Tunnel::new(&TunnelParams {
             outer_source_mac: from.underlay_mac,
             outer_destination_mac: to.underlay_mac,
-            source: from.address.into(),
-            destination: to.address.into(),
+            source: family.address(from.address),
+            destination: family.address(to.address),
             udp_port: testbed::VXLAN_PORT,
             udp_checksum6: false,
             vni,
@@ -272,16 +280,23 @@ impl FixedVxlanHeader {
             mtu: 1500,
         });
         let mut bytes = [0; PUSHED_LEN];
-        if tunnel.write(&mut bytes, ethernet::IPV4, 0, 0).is_err() {
-            bail!("a header is too long");
-        }
+        let mut over_v6 = family.pick(None, Some([0; PUSHED_LEN_V6]));
+        let written = match &mut over_v6 {
+            None => tunnel.write(&mut bytes, ethernet::IPV4, 0, 0),
+            Some(header) => tunnel.write(header, ethernet::IPV6, 0, 0),
+        };
+        ensure!(written.is_ok(), "a header is too long");
         // Any source port will do. Use 49152, the first ephemeral port.
         bytes[34..36].copy_from_slice(&0xc000u16.to_be_bytes());
         // Zero the per-packet fields: IPv4 length and checksum.
         bytes[16..18].fill(0);
         bytes[24..26].fill(0);
         let sum = viaduct_encap::checksum::fold(viaduct_encap::checksum::sum(&bytes[14..34]));
-        Ok(Self { bytes, sum })
+        Ok(Self {
+            bytes,
+            sum,
+            over_v6,
+        })
     }
 
     /// Writes the header at the start of `frame`, and fills in the lengths and the IPv4 checksum.
@@ -293,6 +308,15 @@ impl FixedVxlanHeader {
         else {
             return;
         };
+        if let Some(bytes) = &self.over_v6 {
+            if let Some((header, _)) = frame.split_first_chunk_mut::<PUSHED_LEN_V6>() {
+                *header = *bytes;
+                let payload = (length - 40).to_be_bytes();
+                header[18..20].copy_from_slice(&payload);
+                header[58..60].copy_from_slice(&payload);
+            }
+            return;
+        }
         let Some((header, _)) = frame.split_first_chunk_mut::<PUSHED_LEN>() else {
             return;
         };

@@ -89,6 +89,7 @@ impl OpenVswitch {
     /// Creates two Open vSwitch bridges. `br-phy` holds the underlay interface and the node's
     /// address. `br-int` holds the pod interfaces and the tunnel port.
     fn connect(&self, bed: &BenchTestbed, setup: &SystemSetup) -> anyhow::Result<()> {
+        let family = bed.shape.family;
         let mask = 1u64 << setup.cpu;
         self.vsctl("--no-wait init")?;
         self.vsctl(&format!(
@@ -104,9 +105,11 @@ impl OpenVswitch {
         write!(
             args,
             " -- add-port br-int vx -- set interface vx type=vxlan options:key={} options:dst_port={} \
-             options:remote_ip=flow ofport_request={TUNNEL}",
+             options:remote_ip=flow options:csum={} ofport_request={TUNNEL}",
             testbed::VNI,
             testbed::VXLAN_PORT,
+            // Like Viaduct, compute the outer UDP checksum only over IPv6.
+            family.pick(false, true),
         )?;
         for pod in bed.shape.pods() {
             let name = pod.host_interface();
@@ -119,14 +122,16 @@ impl OpenVswitch {
         self.vsctl(&args)?;
         bed.host
             .run(&format!("ip address flush dev {UNDERLAY} scope global"))?;
-        bed.host
-            .run(&format!("ip address add {}/16 dev br-phy", testbed::NODE))?;
+        bed.host.run(&format!(
+            "ip address add {} dev br-phy",
+            family.cidr(testbed::NODE, 16)
+        ))?;
         bed.host.run("ip link set br-phy up")?;
         bed.host.run("ip link set br-int up")?;
         for node in 0..bed.shape.nodes() {
             let words = format!(
-                "tnl/arp/set br-phy {} {}",
-                testbed::remote_node_address(node),
+                "tnl/neigh/set br-phy {} {}",
+                family.address(testbed::remote_node_address(node)),
                 testbed::REMOTE_MAC
             );
             self.appctl(&words)?;
@@ -135,18 +140,21 @@ impl OpenVswitch {
     }
 
     fn set_flows(&self, bed: &BenchTestbed) -> anyhow::Result<()> {
+        let family = bed.shape.family;
+        let destination = family.pick("ip,nw_dst", "ipv6,ipv6_dst");
+        let tunnel_destination = family.pick("tun_dst", "tun_ipv6_dst");
         let mut flows = String::new();
         for node in 0..bed.shape.nodes() {
             let (far, mac) = (
-                testbed::remote_node_address(node),
+                family.address(testbed::remote_node_address(node)),
                 testbed::remote_vtep_mac(node),
             );
             for n in bed.shape.prefixes_of(node) {
                 writeln!(
                     flows,
-                    "cookie=1,ip,nw_dst={}/24,actions=dec_ttl,mod_dl_src:{},mod_dl_dst:{mac},\
-                     set_field:{far}->tun_dst,output:{TUNNEL}",
-                    testbed::prefix(n),
+                    "cookie=1,{destination}={},actions=dec_ttl,mod_dl_src:{},mod_dl_dst:{mac},\
+                     set_field:{far}->{tunnel_destination},output:{TUNNEL}",
+                    family.cidr(testbed::prefix(n), 24),
                     testbed::VTEP_MAC,
                 )?;
             }
@@ -154,9 +162,9 @@ impl OpenVswitch {
         for pod in bed.shape.pods() {
             writeln!(
                 flows,
-                "cookie=2,in_port={TUNNEL},ip,dl_dst={},nw_dst={},actions=dec_ttl,mod_dl_src:{},mod_dl_dst:{},output:{}",
+                "cookie=2,in_port={TUNNEL},dl_dst={},{destination}={},actions=dec_ttl,mod_dl_src:{},mod_dl_dst:{},output:{}",
                 testbed::VTEP_MAC,
-                pod.address(),
+                family.address(pod.address()),
                 testbed::GATEWAY_MAC,
                 pod.mac(),
                 FIRST_POD + pod.0,

@@ -10,7 +10,7 @@ use aya::programs::{LinkOrder, Program, TcAttachType, XdpMode};
 use aya::{Ebpf, EbpfLoader};
 use viaduct_pktgen::PktgenNetns;
 
-use super::{FixedVxlanHeader, OUTER_LEN};
+use super::{FixedVxlanHeader, PUSHED_LEN};
 use crate::node::BenchNode;
 use crate::plan::TunnelDirection;
 use crate::testbed::{BenchTestbed, GATEWAY_MAC, MAX_PODS, UNDERLAY};
@@ -18,7 +18,7 @@ use crate::testbed::{BenchTestbed, GATEWAY_MAC, MAX_PODS, UNDERLAY};
 /// The index of the underlay interface in the eBPF maps. It comes after the indices of the pods,
 /// and equals `MAX_PODS` in `compare.h`.
 pub(crate) const UNDERLAY_SLOT: u32 = 128;
-const _: () = assert!(MAX_PODS <= UNDERLAY_SLOT && OUTER_LEN == 50);
+const _: () = assert!(MAX_PODS <= UNDERLAY_SLOT && PUSHED_LEN == 64);
 
 /// The compiled eBPF object files.
 pub(crate) const XDP: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/xdp.bpf.o"));
@@ -87,7 +87,7 @@ impl BenchPrograms {
             .remote_nodes
             .first()
             .context("there is no other node")?;
-        let outer = FixedVxlanHeader::new(&node.vtep, &other.vtep)?;
+        let outer = FixedVxlanHeader::new(&node.vtep, &other.vtep, node.family)?;
         let mut value = [0; 68];
         value[..outer.bytes.len()].copy_from_slice(&outer.bytes);
         // The program sums 16-bit words without byte swapping, so store the sum in network order.

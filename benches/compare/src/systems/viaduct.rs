@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::fs;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -153,34 +154,40 @@ impl Drop for ViaductProcess {
 }
 
 fn configuration(node: &BenchNode, extra: &[&str]) -> anyhow::Result<String> {
+    let family = node.family;
     let mut text = format!(
         "[node]\nname = \"{name}\"\n[underlay]\ninterface = \"{UNDERLAY}\"\n\
          [workers]\ncount = 1\n\
          [runtime]\ndirectory = \"{folder}\"\nbpffs = \"{BPFFS}/{name}\"\n\
          [[networks]]\nname = \"default\"\nvni = {vni}\nport = {port}\nvtep_mac = \"{vtep}\"\n\
-         pod_prefixes = [\"{prefix}/24\"]\ncluster_prefixes = [\"10.0.0.0/8\"]\n",
+         pod_prefixes = [\"{prefix}\"]\ncluster_prefixes = [\"{cluster}\"]\n",
         name = node.name,
         folder = node.directory.display(),
         vni = testbed::VNI,
         port = testbed::VXLAN_PORT,
         vtep = node.vtep.mac,
-        prefix = node.prefix,
+        prefix = family.cidr(node.prefix, 24),
+        cluster = family.cidr(Ipv4Addr::new(10, 0, 0, 0), 8),
     );
     for pod in &node.pods {
         write!(
             text,
             "[[pods]]\ninterface = \"{}\"\naddresses = [\"{}\"]\nmac = \"{}\"\n",
-            pod.interface, pod.address, pod.mac
+            pod.interface,
+            family.address(pod.address),
+            pod.mac
         )?;
     }
     for other in &node.remote_nodes {
         let prefixes = other.prefixes.iter();
-        let prefixes: Vec<_> = prefixes.map(|p| format!("\"{p}/24\"")).collect();
+        let prefixes: Vec<_> = prefixes
+            .map(|p| format!("\"{}\"", family.cidr(*p, 24)))
+            .collect();
         write!(
             text,
             "[[routes]]\nprefixes = [{}]\nvtep = \"{}\"\nvtep_mac = \"{}\"\n",
             prefixes.join(", "),
-            other.vtep.address,
+            family.address(other.vtep.address),
             other.vtep.mac
         )?;
     }
