@@ -14,12 +14,14 @@ volatile const __u64 heartbeat_timeout_ns = 500000000;
 
 #define MAX_WORKERS 64
 
-// One cache line per worker, written only by that worker.
+// Written only by its worker. The rounds change in every iteration of the worker's loop, so they
+// have their own cache line. Most packets need only the timestamp, which changes once a millisecond.
 struct worker_heartbeat {
 	__u64 timestamp_ns; // CLOCK_MONOTONIC
+	__u64 timestamp_pad[7];
 	__u32 upcall_round; // the current round on the worker's upcall veth (upcall.h)
 	__u32 underlay_round; // the current round on its AF_XDP sockets at the underlay's queues
-	__u64 pad[6];
+	__u64 round_pad[7];
 };
 
 struct {

@@ -95,7 +95,9 @@ static __always_inline void *find_network_header(struct ethhdr *eth, void *end, 
 }
 
 // Steers a packet from the underlay. VXLAN to a local VTEP, for a local pod, goes to a worker.
+// `dev` is NULL if the interface is not attached.
 static __always_inline enum verdict steer_from_underlay(const struct packet_view *view,
+							const struct device_entry *dev,
 							upcall_fn upcall)
 {
 	struct prefix_key inner_src = { .bits = 32 + 128 };
@@ -105,7 +107,6 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	struct vtep_key vtep = {};
 	struct pod_key pod = {};
 	struct ip_addr outer_src, *owner;
-	struct device_entry *dev;
 	enum reply_match reply;
 	enum verdict verdict;
 	struct udphdr *udp;
@@ -127,10 +128,7 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	pod.vni = (__u32)vxlan[4] << 16 | (__u32)vxlan[5] << 8 | vxlan[6];
 	has_kernel_fallback = bpf_map_lookup_elem(&networks, &pod.vni);
 	// An unknown VNI may belong to other software that uses the same UDP port.
-	if (!has_kernel_fallback)
-		return pass();
-	dev = bpf_map_lookup_elem(&devices, &view->ifindex);
-	if (!dev)
+	if (!has_kernel_fallback || !dev)
 		return pass();
 	if (is_for_other_host(eth, dev)) {
 		count_outcome(OUTCOME_FOREIGN_MAC);

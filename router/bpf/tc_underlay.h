@@ -203,7 +203,8 @@ __noinline int tc_steer_from_underlay(struct __sk_buff *skb)
 
 	trace_before_steering(skb, TRACE_UNDERLAY);
 	view = skb_view(skb, skb->ifindex);
-	verdict = steer_from_underlay(&view, upcall_via_veth);
+	verdict = steer_from_underlay(&view, bpf_map_lookup_elem(&devices, &view.ifindex),
+				      upcall_via_veth);
 	trace_report_verdict(verdict);
 	return to_tc_action(verdict);
 }

@@ -258,7 +258,7 @@ static __always_inline int xdp_handle_underlay(struct xdp_md *ctx, const struct 
 		trace_load_xdp(ctx, TRACE_UNDERLAY);
 	bucket = flow_hash(&decap.pkt) % FLOW_BUCKETS;
 	reloaded = xdp_view(ctx);
-	verdict = steer_from_underlay(&reloaded, upcall_via_xsk);
+	verdict = steer_from_underlay(&reloaded, dev, upcall_via_xsk);
 	if (verdict == VERDICT_UPCALL)
 		record_xsk_redirect(ctx, dev, bucket);
 	return xdp_finish(verdict);
@@ -289,7 +289,7 @@ int viaduct_underlay(struct xdp_md *ctx)
 		return xdp_handle_underlay(ctx, &view, dev);
 	if (counts_flows)
 		trace_load_xdp(ctx, TRACE_UNDERLAY);
-	return xdp_finish(steer_from_underlay(&view, upcall_via_xsk));
+	return xdp_finish(steer_from_underlay(&view, dev, upcall_via_xsk));
 }
 
 // Runs on a pod's host-side veth.

@@ -11,15 +11,18 @@ use aya::maps::MapData;
 use crate::error::RouterError;
 use crate::tick::Tick;
 
-/// The size of one worker's slot in the heartbeat map, which is one cache line
+/// The size of one worker's slot in the heartbeat map, which is two cache lines
 /// (`struct worker_heartbeat` in `router/bpf/heartbeat.h`).
-const SLOT_BYTES: usize = 64;
+const SLOT_BYTES: usize = 128;
 /// The byte offsets of two counters within a worker's slot in the heartbeat map. Each counter
 /// numbers the accounting rounds, which are the periods over which the quotas on queued packets
 /// apply. The first counter is for the veth that passes packets to the worker (the upcall veth),
 /// and the second is for the queues of the underlay interface.
-const UPCALL_ROUND_OFFSET: usize = 8;
-const UNDERLAY_ROUND_OFFSET: usize = 12;
+const UPCALL_ROUND_OFFSET: usize = 64;
+const UNDERLAY_ROUND_OFFSET: usize = 68;
+/// The shortest interval between two writes of a heartbeat, in nanoseconds. After each write, the
+/// next packet on every other CPU misses the cache.
+const WRITE_INTERVAL_NS: u64 = 1_000_000;
 pub(crate) const MAX_WORKERS: usize = 64;
 
 /// The BPF map in which the workers record their heartbeats, mapped into this process's memory.
@@ -66,10 +69,13 @@ impl WorkerHeartbeat {
         }
     }
 
-    /// Records a heartbeat, which tells the eBPF programs that the worker is alive.
+    /// Records a heartbeat, which tells the eBPF programs that the worker is alive. `Tick(0)`
+    /// withdraws the heartbeat at once.
     #[inline]
     pub(crate) fn record(&self, tick: Tick) {
-        self.timestamp().store(tick.0, Ordering::Relaxed);
+        if tick.0.abs_diff(self.last().0) >= WRITE_INTERVAL_NS {
+            self.timestamp().store(tick.0, Ordering::Relaxed);
+        }
     }
 
     /// Starts a new accounting round for the upcall veth, which passes packets to this worker. Each
