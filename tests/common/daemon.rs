@@ -25,6 +25,8 @@ pub struct TestAgent {
     pub(super) namespace: Namespace,
     pub directory: PathBuf,
     pub file: PathBuf,
+    /// The binary to run as the agent, instead of this build's.
+    pub program: Option<String>,
     pub(super) arguments: Vec<String>,
     pub(super) environment: Vec<(String, String)>,
     /// A shell script that sets up the agent's private mount namespace.
@@ -46,7 +48,8 @@ impl TestAgent {
         let log =
             fs::File::create(self.directory.join(format!("{}.log", self.name))).expect("a log");
         self.log = Some(log.try_clone().expect("a descriptor"));
-        let program = env!("CARGO_BIN_EXE_viaduct");
+        let program = self.program.as_deref();
+        let program = program.unwrap_or(env!("CARGO_BIN_EXE_viaduct"));
         let mut command = match &self.hosts {
             None => self.namespace.command(program),
             Some(file) => {

@@ -350,6 +350,7 @@ impl Testbed {
             namespace: node.namespace.clone(),
             directory: self.directory.path().to_owned(),
             file,
+            program: setup.program.map(str::to_owned),
             arguments: setup.arguments.iter().map(ToString::to_string).collect(),
             environment: setup
                 .environment
@@ -481,6 +482,8 @@ pub struct AgentSetup<'a> {
     pub network: &'a str,
     /// Text appended to the configuration, such as additional networks with their pods and routes.
     pub more: &'a str,
+    /// The binary to run as the agent, instead of this build's.
+    pub program: Option<&'a str>,
     /// Further arguments of `viaduct run`.
     pub arguments: &'a [&'a str],
     pub environment: &'a [(&'a str, &'a str)],
