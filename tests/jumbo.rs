@@ -97,6 +97,7 @@ fn assert_workers_forward_all_sizes(pair: &NodePair) {
     let [web, far] = &pair.pods;
     web.namespace.await_ping(&far.v4());
     web.namespace.await_ping(&far.v6());
+    assert!(ping_unfragmented(&web.namespace, &far.v4(), POD_MTU - 28));
     // A socket receives 1,664 bytes per descriptor, and sends 2,048. The ranges cover the sizes at
     // which a packet gets one more, with and without encapsulation.
     let boundaries = [1664, 2048, 3328, 4096, 8192].map(|limit| limit - 115..limit - 40);
@@ -156,7 +157,9 @@ fn a_worker_fragments_a_jumbo_packet_into_jumbo_fragments() {
     wait_for("the smaller MTU", || {
         pair.agents[0].status().pod_mtu == Some(3950)
     });
-    let mut listener = far.namespace.spawn("socat -b 9000 -u UDP4-RECV:5005 -");
+    let mut listener = far
+        .namespace
+        .spawn("socat -T 60 -b 9000 -u UDP4-RECV:5005 -");
     let kernel = pair.kernel_packets();
     let text = "0123456789".repeat(850);
     let mut sender = web.namespace.command("socat");

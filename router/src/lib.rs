@@ -28,6 +28,7 @@ mod flow_cache;
 mod flow_tuple;
 mod forward;
 mod frame;
+mod genetlink;
 mod observer;
 mod pins;
 mod rate_limit;
@@ -69,7 +70,7 @@ pub use observer::{Observer, ObserverWaker, WallClock};
 pub use pins::{attached_program_ids, remove_attachments};
 pub use router::{
     AttachHook, AttachedInterface, DatapathChoice, FallbackReason, PodAttachment, Router,
-    RouterOptions, TcRole, WorkerHealth, WorkerLiveness,
+    RouterOptions, TcRole, WorkerHealth, WorkerLiveness, may_support_zero_copy,
 };
 pub use socket_lb::{
     SocketLb, SocketLbChanges, SocketLbOptions, find_redirect_rules, netns_cookie_of,

@@ -155,11 +155,10 @@ fn peers(config: &Config) -> Vec<IpAddr> {
 /// Returns whether the underlay could run in zero-copy mode, which needs larger frames.
 fn requests_zero_copy(config: &Config) -> bool {
     let underlay = &config.underlay;
-    let is_veth = |it: viaduct_router::DeviceDriverInfo| it.driver == "veth";
     underlay.zero_copy
         && hook(underlay.hook) == AttachHook::Xdp
         && underlay.xdp != XdpMode::Generic
-        && !viaduct_router::device_driver_info(&underlay.interface).is_some_and(is_veth)
+        && viaduct_router::may_support_zero_copy(&underlay.interface)
 }
 
 /// Returns whether this node accepts direct server return (DSR) packets from other nodes. It does

@@ -43,7 +43,7 @@ fn describe_mode(attached: &AttachedInterface) -> String {
     }
     let why = match (mode, &attached.not_native) {
         (XdpMode::Native, _) => (attached.not_zero_copy.as_deref())
-            .unwrap_or("it is a veth, or underlay.zero_copy is false"),
+            .unwrap_or("its driver has no zero-copy mode, or underlay.zero_copy is false"),
         (XdpMode::Generic, Some(why)) => why,
         (XdpMode::Generic, None) => "generic XDP has no zero-copy",
     };

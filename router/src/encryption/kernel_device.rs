@@ -9,21 +9,16 @@ use std::time::{Duration, SystemTime};
 use ipnet::IpNet;
 use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
-use socket2::{Domain, Protocol, Socket, Type};
 
+use crate::genetlink::{GENERIC_HEADER_LEN, family_id, generic_netlink};
 use crate::rtnetlink::{
-    ACKED, GET, NEW, RawNetlinkRequest, attribute, attributes, nul_terminated, rtnetlink,
+    ACKED, NEW, RawNetlinkRequest, attribute, attributes, nul_terminated, rtnetlink,
 };
 use crate::upcall::{bring_up, message};
 
 const NAME: &str = "viaduct-wg";
 const KIND: &str = "wireguard";
 
-const GENERIC_HEADER_LEN: usize = 4;
-const CONTROLLER: u16 = 0x10;
-const GET_FAMILY: [u8; GENERIC_HEADER_LEN] = [3, 1, 0, 0];
-const FAMILY_ID: u16 = 1;
-const FAMILY_NAME: u16 = 2;
 const GET_DEVICE: [u8; GENERIC_HEADER_LEN] = [0, 1, 0, 0];
 const SET_DEVICE: [u8; GENERIC_HEADER_LEN] = [1, 1, 0, 0];
 const NESTED: u16 = 1 << 15;
@@ -73,7 +68,7 @@ pub struct KernelWireguard {
 impl KernelWireguard {
     /// Returns whether the kernel has WireGuard. The kernel loads its module if necessary.
     pub fn is_supported() -> bool {
-        family_id().is_ok()
+        family_id(KIND).is_ok()
     }
 
     /// Returns whether the device exists.
@@ -86,7 +81,7 @@ impl KernelWireguard {
     /// # Errors
     /// Fails if the kernel has no WireGuard, or if the UDP port is in use.
     pub fn open(private_key: &[u8; 32], port: u16) -> io::Result<Self> {
-        let family = family_id()?;
+        let family = family_id(KIND)?;
         let create = message(libc::RTM_NEWLINK, NEW, 0, 0)
             .attribute(libc::IFLA_IFNAME, &nul_terminated(NAME))
             .nest(libc::IFLA_LINKINFO, |info| {
@@ -237,23 +232,6 @@ impl KernelWireguard {
         });
         request.send(&mut generic_netlink()?)
     }
-}
-
-fn generic_netlink() -> io::Result<Socket> {
-    let protocol = Protocol::from(libc::NETLINK_GENERIC);
-    Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(protocol))
-}
-
-fn family_id() -> io::Result<u16> {
-    let request = RawNetlinkRequest::new(CONTROLLER, GET, &GET_FAMILY);
-    let request = request.attribute(FAMILY_NAME, &nul_terminated(KIND));
-    let reply = request.query(&mut generic_netlink()?)?;
-    let id = attribute(
-        reply.get(GENERIC_HEADER_LEN..).unwrap_or_default(),
-        FAMILY_ID,
-    );
-    let id = id.and_then(|it| it.first_chunk().copied());
-    Ok(u16::from_ne_bytes(id.ok_or(io::ErrorKind::InvalidData)?))
 }
 
 fn family_and_octets(address: IpAddr) -> ([u8; 2], Vec<u8>) {

@@ -24,8 +24,8 @@ pub struct AttachedInterface {
     pub zero_copy: bool,
     /// The reason why zero-copy mode is not in use, if it was wanted.
     pub not_zero_copy: Option<String>,
-    /// Whether zero-copy mode was requested for a jumbo MTU. `None` if it was not requested at all.
-    pub(crate) jumbo_zero_copy: Option<bool>,
+    /// Whether a jumbo MTU ruled out zero-copy mode. `None` if that mode was not wanted.
+    pub(crate) bound_with_jumbo_mtu: Option<bool>,
     /// The number of RX queues, each of which is owned by a worker thread. This is zero if the
     /// interface uses the tc hook instead of XDP.
     pub queues: u32,
@@ -56,7 +56,7 @@ impl AttachedInterface {
             not_native: None,
             zero_copy: false,
             not_zero_copy: None,
-            jumbo_zero_copy: None,
+            bound_with_jumbo_mtu: None,
             queues: 0,
             tx_queues: 0,
             disabled_offloads: Vec::new(),

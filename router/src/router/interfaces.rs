@@ -53,13 +53,16 @@ impl Router {
             return self.attach_tc(port, interface, ifindex, pod);
         }
         let new = AttachedInterface::at_tc(interface, ifindex, pod);
-        let attached = self.attach_xsk(port, new.clone(), None)?;
-        if attached.zero_copy && attached.mode == Some(XdpMode::Generic) {
-            // Only the native XDP hook receives from a zero-copy driver.
+        let mut attached = new.clone();
+        let mut result = self.attach_xsk(port, &mut attached, None);
+        // Zero-copy needs native XDP, and some drivers refuse it only when the program attaches.
+        if attached.zero_copy && (result.is_err() || attached.mode == Some(XdpMode::Generic)) {
             self.detach(port)?;
-            return self.attach_xsk(port, new, Some(SocketMode::CopyAfterZeroCopy));
+            attached = new;
+            attached.not_zero_copy = Some("native XDP failed in zero-copy mode".to_owned());
+            result = self.attach_xsk(port, &mut attached, Some(SocketMode::CopyAfterZeroCopy));
         }
-        Ok(attached)
+        result.map(|()| attached)
     }
 
     /// Binds sockets to an interface, and attaches the XDP program. Without a `mode`, the sockets
@@ -67,9 +70,9 @@ impl Router {
     fn attach_xsk(
         &mut self,
         port: PortId,
-        mut attached: AttachedInterface,
+        attached: &mut AttachedInterface,
         mode: Option<SocketMode>,
-    ) -> Result<AttachedInterface, RouterError> {
+    ) -> Result<(), RouterError> {
         let (interface, ifindex) = (&attached.interface.clone(), attached.ifindex);
         let underlay = attached.pod.is_none();
         let channels = self.checked_channels(interface, underlay)?;
@@ -78,7 +81,7 @@ impl Router {
         fd_limit::check_fd_headroom(&doing, channels.rx as usize + 2)?;
         self.grow_umems()?;
         let links = if underlay && self.options.zero_copy && mode.is_none() {
-            self.bind_zero_copy_or_copy(&mut attached, channels)?
+            self.bind_zero_copy_or_copy(attached, channels)?
         } else {
             let links = self.bind(port, interface, channels, mode.unwrap_or(SocketMode::Copy));
             links.map_err(|e| e.describe(interface))?
@@ -87,24 +90,23 @@ impl Router {
         attached.zero_copy = sockets.all(|xsk| xsk.options().zero_copy);
         attached.mode = Some(XdpMode::Native);
         (attached.queues, attached.tx_queues) = (channels.rx, channels.tx);
-        let registered = self.register(port, &attached, links);
-        if let Err(e) = registered.and_then(|()| self.attach_xdp(&mut attached)) {
-            self.unregister(port, &attached);
+        let registered = self.register(port, attached, links);
+        if let Err(e) = registered.and_then(|()| self.attach_xdp(attached)) {
+            self.unregister(port, attached);
             self.programs.detach(ifindex);
             attached.restore_offloads();
             return Err(e);
         }
         self.programs.remove_stale_on_device(ifindex);
-        self.record_attached(port, &attached);
+        self.record_attached(port, attached);
         if attached.native_veth || attached.xdp_decap {
             let open = port == PortId::UNDERLAY || self.attached(PortId::UNDERLAY).is_some();
-            if let Err(e) = self.set_device(port, &attached, open) {
+            if let Err(e) = self.set_device(port, attached, open) {
                 let _ = self.detach(port);
                 return Err(e);
             }
         }
-        self.steer_pods_if_underlay(port)?;
-        Ok(attached)
+        self.steer_pods_if_underlay(port)
     }
 
     /// Attaches the XDP program and disables offloads that conflict with it.

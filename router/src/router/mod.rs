@@ -34,6 +34,7 @@ use self::interfaces::unused_programs;
 use self::workers::{INBOX_CAPACITY, REPLY_TIMEOUT, WorkerHandle};
 pub use self::workers::{WorkerHealth, WorkerLiveness};
 use self::xsk_binding::QUEUES_PER_PORT;
+pub use self::zero_copy::may_support_zero_copy;
 use crate::bpf::attach::has_tcx;
 use crate::bpf::{
     BpfDatapath, BpfFeatures, ClusterPrefix, FastPathCounters, MAX_WORKERS, XdpMode,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use viaduct_fib::PortId;
 
-use super::zero_copy::needs_multi_buffer;
+use super::zero_copy::has_jumbo_mtu;
 use super::{Router, STARTUP_BUSY_TIMEOUT};
 use crate::error::{RouterError, describe_os_error};
 use crate::sys::{self, Channels};
@@ -25,9 +25,7 @@ pub(super) enum SocketMode {
     Copy,
     /// Copy mode, on queues that a zero-copy driver may still be releasing.
     CopyAfterZeroCopy,
-    ZeroCopy {
-        multi_buffer: bool,
-    },
+    ZeroCopy,
 }
 
 /// The queue that could not be bound, and the kernel's error.
@@ -50,8 +48,8 @@ impl Router {
         attached.is_some_and(|it| match sys::channels(&it.interface) {
             _ if it.mode.is_none() => true,
             _ if it
-                .jumbo_zero_copy
-                .is_some_and(|was| was != needs_multi_buffer(&it.interface)) =>
+                .bound_with_jumbo_mtu
+                .is_some_and(|was| was != has_jumbo_mtu(&it.interface)) =>
             {
                 false
             }
@@ -117,7 +115,7 @@ impl Router {
                 receive: MAX_DEPTH,
                 transmit: if underlay { UNDERLAY_RING } else { POD_RING },
             };
-            if matches!(mode, SocketMode::ZeroCopy { .. }) {
+            if mode == SocketMode::ZeroCopy {
                 // The host's own traffic arrives in these frames too. A small RX ring leaves the
                 // NIC half of them if the worker hangs.
                 depth = depth.fixed();
@@ -152,21 +150,22 @@ fn bind_one(
     mode: SocketMode,
 ) -> io::Result<Xsk> {
     match (mode, first) {
-        (SocketMode::ZeroCopy { .. }, Some(first)) => first.bind_sibling(interface, queue, sizes),
-        (SocketMode::ZeroCopy { multi_buffer }, None) => {
-            Xsk::bind_zero_copy(umem, interface, queue, sizes, multi_buffer)
-        }
+        (SocketMode::ZeroCopy, Some(first)) => first.bind_sibling(interface, queue, sizes),
+        (SocketMode::ZeroCopy, None) => Xsk::bind_zero_copy(umem, interface, queue, sizes),
         _ => Xsk::bind(umem, interface, queue, sizes),
     }
 }
 
-/// Binds a socket, retrying on `EBUSY` with exponential backoff. A queue stays busy for a few
-/// milliseconds after its previous socket closes.
+/// Binds a socket, retrying with exponential backoff. A closed socket keeps its queue (`EBUSY`) and
+/// its locked memory (`ENOBUFS`) for a few milliseconds.
 fn retry_while_busy(bind: impl Fn() -> io::Result<Xsk>, timeout: Duration) -> io::Result<Xsk> {
     let mut wait = Duration::from_millis(16);
     loop {
         match bind() {
-            Err(e) if e.raw_os_error() == Some(libc::EBUSY) && wait < timeout => {
+            Err(e)
+                if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::ENOBUFS))
+                    && wait < timeout =>
+            {
                 thread::sleep(wait);
                 wait *= 2;
             }

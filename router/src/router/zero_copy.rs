@@ -1,5 +1,7 @@
 //! Requests zero-copy mode for the underlay's AF_XDP sockets, and falls back to copy mode.
 
+use std::io;
+
 use viaduct_fib::PortId;
 
 use super::Router;
@@ -7,6 +9,8 @@ use super::attached::AttachedInterface;
 use super::xsk_binding::SocketMode;
 use crate::error::RouterError;
 use crate::frame::SINGLE_BUFFER_MTU;
+use crate::genetlink;
+use crate::rtnetlink::{GET, RawNetlinkRequest};
 use crate::sys::{self, Channels};
 use crate::worker::PortQueues;
 use crate::xsk::FillDepth;
@@ -14,8 +18,30 @@ use crate::xsk::FillDepth;
 /// The fewest frames for a zero-copy queue. Drivers take frames from the fill ring in bulk.
 const MIN_QUEUE_FRAMES: u32 = 256;
 
+// From Linux `include/uapi/linux/netdev.h`.
+const NETDEV_CMD_DEV_GET: [u8; 4] = [1, 1, 0, 0];
+const NETDEV_A_DEV_IFINDEX: u16 = 1;
+const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
+const NETDEV_XDP_ACT_XSK_ZEROCOPY: u64 = 8;
+
+/// Returns `false` if an interface's driver is known to have no zero-copy mode. Drivers report that
+/// since Linux 6.3.
+pub fn may_support_zero_copy(interface: &str) -> bool {
+    match xdp_features(interface) {
+        Ok(features) => features & NETDEV_XDP_ACT_XSK_ZEROCOPY != 0,
+        Err(_) => !sys::is_veth(interface),
+    }
+}
+
+fn xdp_features(interface: &str) -> io::Result<u64> {
+    let ifindex = nix::net::if_::if_nametoindex(interface)?;
+    let request = RawNetlinkRequest::new(genetlink::family_id("netdev")?, GET, &NETDEV_CMD_DEV_GET);
+    let request = request.attribute(NETDEV_A_DEV_IFINDEX, &ifindex.to_ne_bytes());
+    genetlink::query(request, NETDEV_A_DEV_XDP_FEATURES).map(u64::from_ne_bytes)
+}
+
 /// Returns whether an interface's packets may span several frames.
-pub(super) fn needs_multi_buffer(interface: &str) -> bool {
+pub(super) fn has_jumbo_mtu(interface: &str) -> bool {
     sys::mtu(interface).is_ok_and(|mtu| mtu > SINGLE_BUFFER_MTU)
 }
 
@@ -31,36 +57,31 @@ impl Router {
         let bind = |mode| self.bind(PortId::UNDERLAY, interface, channels, mode);
         let queues = (channels.rx as usize).div_ceil(self.workers.len());
         let frames = FillDepth::new(true, self.options.pod_share(), queues).guaranteed();
-        attached.not_zero_copy = Some(if frames < MIN_QUEUE_FRAMES {
+        let jumbo = *attached
+            .bound_with_jumbo_mtu
+            .insert(has_jumbo_mtu(interface));
+        attached.not_zero_copy = Some(if jumbo {
+            // If the RX ring fills up within a multi-buffer packet, `xsk_rcv_zc` (net/xdp/xsk.c)
+            // leaves the packet unterminated, and reuses a frame that it has already delivered.
+            format!("its MTU is above {SINGLE_BUFFER_MTU}")
+        } else if frames < MIN_QUEUE_FRAMES {
             format!(
                 "a worker has too few frames for {queues} zero-copy queues; raise workers.count, \
                  or reduce the queues (ethtool -L {interface})"
             )
         } else {
-            let multi_buffer = needs_multi_buffer(interface);
-            attached.jumbo_zero_copy = Some(multi_buffer);
-            match bind(SocketMode::ZeroCopy { multi_buffer }) {
+            match bind(SocketMode::ZeroCopy) {
                 Ok(links) => return Ok(links),
-                // The attachment is retried. Copy mode would outlast the cause.
-                Err(e) if e.1.raw_os_error() == Some(libc::EBUSY) => {
-                    return Err(e.describe(interface));
-                }
-                Err(e) => explain_refusal(&e.1, multi_buffer),
+                Err(e) => match e.1.raw_os_error() {
+                    // The attachment is retried. Copy mode would outlast the cause.
+                    Some(libc::EBUSY) => return Err(e.describe(interface)),
+                    Some(libc::ENOBUFS) => {
+                        "zero-copy needs twice the locked memory (ulimit -l)".to_owned()
+                    }
+                    _ => format!("its driver refused zero-copy mode: {}", e.1),
+                },
             }
         });
         bind(SocketMode::CopyAfterZeroCopy).map_err(|e| e.describe(interface))
-    }
-}
-
-fn explain_refusal(error: &std::io::Error, multi_buffer: bool) -> String {
-    match error.raw_os_error() {
-        Some(libc::EOPNOTSUPP) if multi_buffer => {
-            format!("its driver has no zero-copy mode for an MTU above {SINGLE_BUFFER_MTU}")
-        }
-        Some(libc::EOPNOTSUPP) => "its driver has no zero-copy mode".to_owned(),
-        Some(libc::ENOBUFS) => {
-            "zero-copy counts the buffers twice against the locked memory limit (ulimit -l)".into()
-        }
-        _ => format!("its driver refused zero-copy mode: {error}"),
     }
 }

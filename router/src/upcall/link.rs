@@ -30,7 +30,7 @@ fn mtu() -> u32 {
 
 /// Returns the length of the largest frame that the tc programs send to a worker.
 pub(crate) fn max_frame_len() -> u32 {
-    mtu() - PACKET_OFFSET
+    mtu().saturating_sub(PACKET_OFFSET)
 }
 
 /// The two ends of an upcall veth. Each end's ifindex is valid only in the network namespace that

@@ -13,7 +13,7 @@
 //! - Under fast, steady traffic, a queue uses few frames so that they stay in the CPU cache. It
 //!   regains its full share once it is idle.
 
-/// Maximum number of frames in one queue, which is the size of its fill and RX rings.
+/// Maximum number of frames in one queue, which is the size of its fill ring.
 pub const MAX_DEPTH: u32 = 2048;
 /// Number of UMEM frames that are reserved for transmitting packets, and so kept out of fill rings.
 pub const TX_RESERVE: usize = 2048;
@@ -31,7 +31,7 @@ const TOTAL_POD_SHARES: usize = 65_536;
 /// Maximum number of frames guaranteed to one port. This is enough for a burst of 1,024 packets,
 /// even if the fill ring already lacks `REFILL_THRESHOLD` frames.
 const MAX_SHARE: u32 = 1024 + REFILL_THRESHOLD;
-/// Minimum number of frames guaranteed to one port, regardless of the number of ports.
+/// Minimum number of frames guaranteed to one port. Zero-copy mode halves every share.
 const MIN_PORT_SHARE: u32 = 128;
 /// Minimum number of frames guaranteed to one queue, even on an interface with many queues.
 const MIN_QUEUE_SHARE: u32 = 16;

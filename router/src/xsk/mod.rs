@@ -78,7 +78,7 @@ pub struct Xsk {
     tx: XskRing<libc::xdp_desc>,
     fd: RawFd,
     options: XskOptions,
-    /// Number of packets queued for transmission and not yet completed.
+    /// Number of descriptors queued for transmission and not yet completed.
     in_flight: u32,
     /// Number of frames put in the fill ring and not yet taken from the RX ring.
     receiving: u32,
@@ -110,16 +110,15 @@ impl Xsk {
         Self::new(umem, bound, umem.is_multi_buffer())
     }
 
-    /// Binds a zero-copy socket. Fails if the driver does not grant that mode.
+    /// Binds a zero-copy socket, without multi-buffer. Fails if the driver does not grant that mode.
     pub(crate) fn bind_zero_copy(
         umem: &Umem,
         interface: &str,
         queue: u32,
         sizes: RingSizes,
-        multi_buffer: bool,
     ) -> io::Result<Self> {
-        let bound = BoundXsk::bind(umem.zero_copy_source(multi_buffer), interface, queue, sizes)?;
-        Self::new(umem, bound, multi_buffer)
+        let bound = BoundXsk::bind(umem.zero_copy_source(), interface, queue, sizes)?;
+        Self::new(umem, bound, false)
     }
 
     /// Binds a socket that shares this socket's UMEM and mode to another queue.
@@ -219,7 +218,7 @@ impl Xsk {
         self.rx.has_more()
     }
 
-    /// Returns the total number of packets received, modulo 2^32.
+    /// Returns the total number of descriptors received, modulo 2^32.
     pub(crate) const fn rx_count(&self) -> u32 {
         self.rx.local_index
     }
@@ -283,8 +282,13 @@ impl Xsk {
     #[inline]
     pub fn fill_done(&mut self) {
         self.fill.publish();
-        // A zero-copy driver that has run out of frames stops polling the fill ring.
-        if self.options.zero_copy && self.fill.needs_wakeup() {
+        self.wake_receiver();
+    }
+
+    /// Kicks a zero-copy driver that has run out of frames, and has stopped polling the fill ring.
+    #[inline]
+    pub(crate) fn wake_receiver(&mut self) {
+        if self.options.zero_copy && self.fill.needs_wakeup() && self.fill.queued() > 0 {
             // SAFETY: recv(2) without a buffer only kicks the driver.
             unsafe { libc::recv(self.fd, ptr::null_mut(), 0, libc::MSG_DONTWAIT) };
         }

@@ -121,7 +121,7 @@ impl Xsk {
         sent
     }
 
-    /// Returns whether more packets are in flight than the completion ring can hold, which would
+    /// Returns whether more descriptors are in flight than the completion ring can hold, which would
     /// stall transmission.
     pub(crate) const fn completion_may_overflow(&self) -> bool {
         self.in_flight > self.completion.size

@@ -145,9 +145,8 @@ impl Umem {
     }
 
     /// Describes a second registration of this memory, for a zero-copy socket.
-    pub(super) fn zero_copy_source(&self, multi_buffer: bool) -> UmemSource {
-        let flags = libc::XDP_ZEROCOPY | bind_flags(multi_buffer);
-        UmemSource::Register(self.0.layout, flags)
+    pub(super) fn zero_copy_source(&self) -> UmemSource {
+        UmemSource::Register(self.0.layout, libc::XDP_ZEROCOPY | bind_flags(false))
     }
 
     fn bind_owner(

@@ -5,7 +5,7 @@ use viaduct_fib::PortId;
 use super::pool::{FREE, FramePool};
 use super::{PortQueues, WorkerIo};
 use crate::worker::handoff;
-use crate::xsk::{FrameArena, FrameId, LoanBudget};
+use crate::xsk::{FrameArena, FrameId, LoanBudget, Xsk};
 
 impl WorkerIo {
     pub(in crate::worker) fn add(&mut self, link: Box<PortQueues>) {
@@ -82,6 +82,11 @@ impl WorkerIo {
 
     /// Sleeps until a packet or wake-up arrives, or until the timeout.
     pub(in crate::worker) fn sleep(&mut self, timeout_ms: i32) {
+        // A driver can run out of frames just after the last refill has checked for that.
+        let underlay = self.link_index(PortId::UNDERLAY);
+        if let Some(link) = underlay.and_then(|at| self.links.get_mut(at)) {
+            link.queues.iter_mut().for_each(Xsk::wake_receiver);
+        }
         // If a socket could not be registered, poll every millisecond instead.
         let timeout_ms = if self.watch() { timeout_ms } else { 1 };
         if self.handoff.prepare_sleep() {
