@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use viaduct_fib::PortId;
 
-use super::zero_copy::has_jumbo_mtu;
 use super::{Router, STARTUP_BUSY_TIMEOUT};
 use crate::error::{RouterError, describe_os_error};
+use crate::frame::SINGLE_BUFFER_MTU;
 use crate::sys::{self, Channels};
 use crate::worker::PortQueues;
 use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk};
@@ -138,6 +138,11 @@ impl Router {
         }
         Ok(links)
     }
+}
+
+/// Returns whether an interface's packets may span several frames.
+pub(super) fn has_jumbo_mtu(interface: &str) -> bool {
+    sys::mtu(interface).is_ok_and(|mtu| mtu > SINGLE_BUFFER_MTU)
 }
 
 /// Binds one of a worker's sockets. `first` is its first socket on the same interface.

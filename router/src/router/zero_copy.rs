@@ -6,7 +6,7 @@ use viaduct_fib::PortId;
 
 use super::Router;
 use super::attached::AttachedInterface;
-use super::xsk_binding::SocketMode;
+use super::xsk_binding::{SocketMode, has_jumbo_mtu};
 use crate::error::RouterError;
 use crate::frame::SINGLE_BUFFER_MTU;
 use crate::genetlink;
@@ -38,11 +38,6 @@ fn xdp_features(interface: &str) -> io::Result<u64> {
     let request = RawNetlinkRequest::new(genetlink::family_id("netdev")?, GET, &NETDEV_CMD_DEV_GET);
     let request = request.attribute(NETDEV_A_DEV_IFINDEX, &ifindex.to_ne_bytes());
     genetlink::query(request, NETDEV_A_DEV_XDP_FEATURES).map(u64::from_ne_bytes)
-}
-
-/// Returns whether an interface's packets may span several frames.
-pub(super) fn has_jumbo_mtu(interface: &str) -> bool {
-    sys::mtu(interface).is_ok_and(|mtu| mtu > SINGLE_BUFFER_MTU)
 }
 
 impl Router {
