@@ -94,11 +94,11 @@ fn udp_burst_between_idle_pods_loses_nothing() {
 fn transfer(from: &Pod, to: &Pod, bytes: usize) -> (f64, u64, u64) {
     const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/common/transfer.py");
     let address = to.v4();
-    let mut receiver = to.namespace.command("python3");
+    let mut receiver = to.namespace.command(common::PYTHON);
     receiver.args([PROGRAM, "receive", &address]);
     let mut receiver = Process::start(receiver);
     assert_eq!(receiver.line().trim(), "ready");
-    let mut sender = from.namespace.command("python3");
+    let mut sender = from.namespace.command(common::PYTHON);
     sender.args([PROGRAM, "send", &address, &bytes.to_string()]);
     let output = run_ok(&mut sender);
     let (took, again) = output.trim().split_once(' ').expect("two numbers");

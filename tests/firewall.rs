@@ -228,7 +228,7 @@ fn vxlan_packets_bypass_conntrack() {
              socket.socket(socket.AF_INET, socket.SOCK_DGRAM).sendto(b'x', ('{}', 20000 + i))",
             far.v4()
         );
-        common::run_ok(web.namespace.command("python3").args(["-c", &send]));
+        common::run_ok(web.namespace.command(common::PYTHON).args(["-c", &send]));
         assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3);
         let [a, b] = &pair.nodes;
         assert_eq!(a.namespace.ping("192.0.2.2", 1, 56), 1);

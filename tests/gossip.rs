@@ -6,7 +6,8 @@ use std::time::Duration;
 use viaduct_api::keys::Keys;
 
 use crate::common::{
-    AgentSetup, CLUSTER, Namespace, Node, Pod, TestAgent, Testbed, decode, wait_for, write_key,
+    AgentSetup, CLUSTER, Namespace, Node, PYTHON, Pod, TestAgent, Testbed, decode, wait_for,
+    write_key,
 };
 
 /// Pings in both directions over IPv4 and IPv6, and asserts that the agent's datapath forwarded the
@@ -179,7 +180,7 @@ fn replay(from: &Namespace, capture: &str, to: &str) {
          \x20   bad[-1] ^= 1\n\
          \x20   s.sendto(bad, ('{to}', 7950))\n"
     );
-    let mut python = from.command("python3");
+    let mut python = from.command(PYTHON);
     let ran = python.args(["-c", &program]).status().expect("python runs");
     assert!(ran.success());
 }

@@ -349,7 +349,11 @@ fn outer_packets_follow_policy_routing_rules() {
 
 /// Sends an ICMP error about an oversized packet from `sender`. `args` are passed to `too_big.py`.
 fn send_too_big(sender: &Namespace, args: &str) {
-    sender.run(&format!("python3 {} {args}", common::script("too_big.py")));
+    sender.run(&format!(
+        "{} {} {args}",
+        common::PYTHON,
+        common::script("too_big.py")
+    ));
 }
 
 /// Checks that a pod on node 1 cannot lower the path MTU that node 2 uses for node 1. The pod sends

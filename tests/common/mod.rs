@@ -97,9 +97,9 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Polls `ready` until it returns true, and panics after a minute. Each pause between polls lasts
-/// as long as the preceding call of `ready`, within fixed limits. As a result, slow checks, such as
-/// those that start a process, run less often. Fast checks, such as those that drain a pipe, run
-/// often enough to keep up.
+/// ten times as long as the preceding call of `ready`, within fixed limits. As a result, slow
+/// checks, such as those that start a process, leave the CPU to other tests. Fast checks, such as
+/// those that drain a pipe, run often enough to keep up.
 pub fn wait_for(what: &str, mut ready: impl FnMut() -> bool) {
     let until = Instant::now() + Duration::from_secs(60);
     loop {
@@ -108,8 +108,8 @@ pub fn wait_for(what: &str, mut ready: impl FnMut() -> bool) {
             return;
         }
         assert!(Instant::now() < until, "timed out: {what}");
-        let (shortest, longest) = (Duration::from_millis(20), Duration::from_millis(100));
-        sleep(poll.elapsed().clamp(shortest, longest));
+        let (shortest, longest) = (Duration::from_millis(20), Duration::from_millis(250));
+        sleep((10 * poll.elapsed()).clamp(shortest, longest));
     }
 }
 

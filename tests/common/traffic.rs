@@ -278,7 +278,7 @@ pub fn capture(
     let end = "import socket, sys; s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW); \
                s.bind((sys.argv[1], 0)); \
                s.send(bytes(12) + b\"\\x88\\xb5end of the capture\" + bytes(40))";
-    run_ok(other.command("python3").args(["-c", end, other_end]));
+    run_ok(other.command(PYTHON).args(["-c", end, other_end]));
     wait_for("the capture to have all", || {
         let file = fs::read(&capture).unwrap_or_default();
         file.windows(18).any(|part| part == b"end of the capture")
