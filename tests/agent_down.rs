@@ -136,7 +136,7 @@ fn restarts_lose_no_fast_path_packets() {
             stream.await_progress();
         }
     };
-    for _ in 0..3 {
+    for _ in 0..crate::common::rounds(1, 3) {
         for (what, end) in TERMINATIONS {
             go_on();
             end(&mut pair.agents[0]);

@@ -158,7 +158,7 @@ fn clean_restarts_drop_nothing() {
         }
     };
     let before = lost(&streams);
-    for round in 0..10 {
+    for round in 0..crate::common::rounds(2, 10) {
         pair.agents[0].stop();
         await_progress(&streams);
         pair.agents[0].start();

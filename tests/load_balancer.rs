@@ -9,8 +9,8 @@ use std::process::Command;
 use std::time::Instant;
 
 use crate::common::{
-    Namespace, Node, PYTHON, Pod, Process, TestAgent, Testbed, VtepAnnotation, address_echo_server,
-    observed_source, probe_addresses, run_ok, script, wait_for,
+    AddressEchoServer, Namespace, Node, PYTHON, Pod, Process, TestAgent, Testbed, VtepAnnotation,
+    address_echo_server, observed_source, probe_addresses, run_ok, script, wait_for,
 };
 
 const ADDRESSES: [&str; 2] = ["192.0.2.100", "fd00:99::100"];
@@ -24,7 +24,7 @@ struct LoadBalancerRig {
     pods: [Pod; 2],
     agents: Vec<TestAgent>,
     client: Namespace,
-    _servers: [[Process; 2]; 2],
+    _servers: [AddressEchoServer; 2],
 }
 
 impl LoadBalancerRig {

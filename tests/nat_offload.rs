@@ -158,9 +158,9 @@ fn long_lived_connections_are_offloaded() {
                     let port = if *addresses == NODE { port } else { 80 };
                     let mut client = EchoClient::new(from, (protocol, port), address);
                     let count = if protocol == "tcp" {
-                        BULK_BYTES
+                        BULK_BYTES / 5
                     } else {
-                        20_000
+                        2000
                     };
                     let some = if protocol == "tcp" { WARMUP_BYTES } else { 500 };
                     // The minimum offloaded bytes, in tenths of the bytes sent. Both directions

@@ -10,8 +10,8 @@ use viaduct_api::drops::DropVerdict;
 use viaduct_api::ports::PortState;
 
 use crate::common::{
-    Namespace, Node, PYTHON, Pod, Process, TestAgent, TestAttachMode, Testbed, VtepAnnotation,
-    address_echo_server, probe_addresses, reaches, script, wait_for,
+    AddressEchoServer, Namespace, Node, PYTHON, Pod, Process, TestAgent, TestAttachMode, Testbed,
+    VtepAnnotation, address_echo_server, probe_addresses, reaches, script, wait_for,
 };
 
 /// Two nodes with pods in the namespace `shop`. Every pod except `web` listens on port 8080, which
@@ -22,7 +22,7 @@ pub(crate) struct PolicyCluster {
     /// `web` and `db` on the first node, `far` and `other` on the second.
     pub(crate) pods: [Pod; 4],
     pub(crate) agents: [TestAgent; 2],
-    _servers: Vec<[Process; 2]>,
+    _servers: Vec<AddressEchoServer>,
 }
 
 const APPS: [&str; 4] = ["web", "db", "web", "other"];

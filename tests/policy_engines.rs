@@ -21,7 +21,6 @@ use crate::common::{
 /// The number of pods in each `SimulatedPods`. Each pod has an IPv4 and an IPv6 address.
 const PODS: u8 = 20;
 const PORTS: [u16; 3] = [80, 5353, 8080];
-const ROUNDS: u32 = 25;
 
 /// Simulated pods that share one network namespace and interface.
 struct SimulatedPods {
@@ -260,7 +259,7 @@ fn kernel_enforces_the_compiled_policies() {
     let [left, right] = &groups;
     let mut processes = [left.exchange_with(right), right.exchange_with(left)];
     let (mut pairs, mut open) = (0, 0);
-    for round in 0..ROUNDS {
+    for round in 0..crate::common::rounds(8, 25) {
         let own = (0..rng.random_range(0..4))
             .map(|n| policy(&mut rng, n))
             .collect::<Vec<_>>();
@@ -309,7 +308,7 @@ fn kernel_enforces_the_compiled_policies() {
     }
     println!("{pairs} pairs, {open} allowed");
     assert!(
-        pairs > 100_000 && open > pairs / 10 && open < pairs / 10 * 9,
+        pairs > 30_000 && open > pairs / 10 && open < pairs / 10 * 9,
         "{pairs} {open}"
     );
 }

@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -27,8 +28,11 @@ E2E = "e2e"
 CORE = ["overlay", "antispoof", "exceptions", "failover"]
 # The tests that `all` runs again with another environment variable.
 VARIANTS = {
-    # Randomised tests with all their cases.
+    # Randomised and repetitive tests with all their cases and rounds.
     "VIADUCT_TEST_FULL=1": [
+        "agent_down::restarts_lose_no_fast_path_packets",
+        "failover::clean_restarts_drop_nothing",
+        "policy_engines::kernel_enforces_the_compiled_policies",
         "control/gossip/tests/gossip",
         "control/policy/src::compiler",
         "fuzz/tests/hooks",
@@ -44,12 +48,15 @@ SOAK = [
     "benches/compare/tests/compare::all_systems_forward_valid_packets",
     "benches/compare/tests/compare::measures_multiple_pods_flows_and_routes",
     "benches/compare/tests/compare::socket_benchmarks_run_on_each_supported_system",
+    "benches/compare/tests/compare::the_af_xdp_systems_forward_valid_ipv6_packets",
     "cni_lifetimes::container_churn_leaks_nothing",
     "fairness::many_flooding_pods_starve_no_other_with_xdp",
     "fairness::many_flooding_pods_starve_no_other_with_tc",
+    "fairness::one_flooding_pod_starves_no_other_with_xdp",
     "umem_leaks::no_umem_frame_leaks_under_traffic_and_port_churn",
     "live_updates::five_hundred_ports_come_and_go_under_traffic",
     "policy_races::a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before",
+    "service_limits::one_pod_cannot_fill_the_conntrack_table",
     "service_rules::a_flood_of_clients_does_no_harm_to_other_services",
 ]
 # Tests that run while no other does, because their result depends on a worker or a sender getting
@@ -197,8 +204,15 @@ def build(e2e_only: bool, ignored: bool) -> list[Test] | None:
         names = ignored_names if ignored else list_tests(binary) - ignored_names
         flags = ("--ignored", "--show-output") if ignored else ()
         tests += [Test(prefix + name, (binary, *flags, "--exact", name), directory) for name in names]
-    # The short unit tests come last, to fill the time while the last end-to-end tests wait.
     return sorted(tests, key=lambda test: (not is_e2e(test.name), test.name))
+
+
+def mixed(tests: list[Test]) -> list[Test]:
+    """Shuffles the tests in a fixed way, so that those of a module that mostly waits do not run together.
+
+    The short unit tests come last, to fill the time while the last end-to-end tests wait.
+    """
+    return sorted(tests, key=lambda test: (not is_e2e(test.name), zlib.crc32(test.name.encode())))
 
 
 def list_tests(binary: str, *flags: str) -> set[str]:
@@ -284,7 +298,7 @@ def arguments() -> argparse.Namespace:
     add("--ignored", action="store_true", help="run the named #[ignore] tests, show their output, apply no timeout")
     add("--repeat", type=positive, default=1, metavar="N", help="run each test N times")
     add("--busy", action="store_true", help="keep every CPU busy meanwhile")
-    add("--jobs", type=positive, default=3 * CPUS, metavar="N", help="tests at once (%(default)s)")
+    add("--jobs", type=positive, default=4 * CPUS, metavar="N", help="tests at once (%(default)s)")
     add("--timeout", type=positive, default=1200, metavar="SECONDS", help="for each test (%(default)s)")
     given = parser.parse_intermixed_args()
     given.all = given.names == ["all"]
@@ -317,7 +331,7 @@ def main() -> int:
         return 0
     LOGS.mkdir(parents=True, exist_ok=True)
     started, results = time.monotonic(), []
-    tests, timeout = tests * given.repeat, float("inf") if given.ignored else given.timeout
+    tests, timeout = mixed(tests) * given.repeat, float("inf") if given.ignored else given.timeout
     phases = [
         schedule([test for test in tests if not test.name.startswith(EXCLUSIVE)], given.jobs, timeout),
         schedule([test for test in tests if test.name.startswith(EXCLUSIVE)], 1, timeout),

@@ -1,51 +1,79 @@
 //! TCP servers that reply with their own address and the client's, to reveal DNAT and SNAT.
 
-use std::net::IpAddr;
-use std::process::Stdio;
-use std::thread::sleep;
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::thread::{self, JoinHandle, sleep};
 use std::time::Duration;
 
-use super::{Namespace, Node, Pod, Process};
+use socket2::{Domain, Socket, Type};
 
-/// The socat option that gives the peer 5 seconds to reply after an EOF. The default is half a
-/// second.
-const HALF_CLOSE_TIMEOUT: &str = "-t5";
+use super::{Namespace, Node, Pod};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The IPv4 and IPv6 listeners of a server, and their threads. Dropping the value closes them.
+pub struct AddressEchoServer(Vec<(Socket, JoinHandle<()>)>);
 
 /// Starts IPv4 and IPv6 servers on TCP port 8080 that reply with the connection's local and peer
 /// addresses.
-pub fn address_echo_server(at: &Namespace) -> [Process; 2] {
-    let servers = ["TCP4", "TCP6"].map(|family| {
-        let only = if family == "TCP6" { ",ipv6only=1" } else { "" };
-        let mut command = at.command("socat");
-        command
-            .arg(HALF_CLOSE_TIMEOUT)
-            .arg(format!("{family}-LISTEN:8080,fork,reuseaddr{only}"))
-            .arg("SYSTEM:echo $SOCAT_SOCKADDR $SOCAT_PEERADDR")
-            .stdin(Stdio::null());
-        Process::start(command)
+pub fn address_echo_server(at: &Namespace) -> AddressEchoServer {
+    let addresses = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    let servers = addresses.map(|address: IpAddr| {
+        let socket = at.enter(|| listen((address, 8080).into()).expect("a free port"));
+        let listener = TcpListener::from(socket.try_clone().expect("a descriptor"));
+        let accept = thread::spawn(move || {
+            for client in listener.incoming().map_while(Result::ok) {
+                thread::spawn(|| reply(client));
+            }
+        });
+        (socket, accept)
     });
-    at.await_listeners(8080, servers.len());
-    servers
+    AddressEchoServer(servers.into())
+}
+
+fn listen(address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    socket.bind(&address.into())?;
+    socket.listen(128)?;
+    Ok(socket)
+}
+
+fn reply(mut client: TcpStream) -> io::Result<u64> {
+    let (local, peer) = (client.local_addr()?.ip(), client.peer_addr()?.ip());
+    client.write_all(format!("{local} {peer}\n").as_bytes())?;
+    client.shutdown(Shutdown::Write)?;
+    // Closing with unread data would reset the connection.
+    client.set_read_timeout(Some(READ_TIMEOUT))?;
+    io::copy(&mut client, &mut io::sink())
+}
+
+impl Drop for AddressEchoServer {
+    fn drop(&mut self) {
+        for (socket, accept) in self.0.drain(..) {
+            // This makes the blocked accept(2) fail.
+            let _ = socket.shutdown(Shutdown::Both);
+            let _ = accept.join();
+        }
+    }
 }
 
 /// Connects once to an address echo server. Returns the server's own address and the client address
 /// that the server saw, or `None` if there is no reply.
 pub fn probe_addresses(from: &Namespace, to: &str, port: u16) -> Option<(String, String)> {
-    let target = if to.contains(':') {
-        format!("TCP6:[{to}]:{port},connect-timeout=2")
-    } else {
-        format!("TCP4:{to}:{port},connect-timeout=2")
-    };
-    let output = from
-        .command("timeout")
-        .args(["15", "socat", HALF_CLOSE_TIMEOUT, "-", &target])
-        .stdin(Stdio::null())
-        .stderr(Stdio::null())
-        .output()
-        .expect("socat runs");
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    let (server, client) = stdout.trim().split_once(' ')?;
-    Some((canonical_address(server), canonical_address(client)))
+    let target = SocketAddr::new(to.parse().expect("an IP address"), port);
+    let connect = || TcpStream::connect_timeout(&target, CONNECT_TIMEOUT);
+    let mut server = from.enter(connect).ok()?;
+    server.set_read_timeout(Some(READ_TIMEOUT)).ok()?;
+    let mut reply = String::new();
+    let _ = server.shutdown(Shutdown::Write);
+    let _ = server.read_to_string(&mut reply);
+    let (server, client) = reply.trim().split_once(' ')?;
+    Some((server.to_owned(), client.to_owned()))
 }
 
 /// Returns whether a pod's address echo server is reachable. If the results for IPv4 and IPv6
@@ -72,13 +100,6 @@ pub fn observed_source(from: &Namespace, to: &str, port: u16) -> String {
         sleep(Duration::from_millis(100));
     }
     "nobody".to_owned()
-}
-
-/// Converts an address to canonical form. socat prints IPv6 addresses uncompressed and in brackets.
-fn canonical_address(address: &str) -> String {
-    let bare = address.trim_matches(['[', ']']);
-    let parsed: Result<IpAddr, _> = bare.parse();
-    parsed.map_or_else(|_| address.to_owned(), |address| address.to_string())
 }
 
 impl Node {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::traffic::{PYTHON, script};
-use super::{Namespace, run_ok, wait_for};
+use super::{Namespace, is_full_run, run_ok, wait_for};
 
 /// How long to wait for an agent's reply. The CLI uses the same timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -73,6 +73,10 @@ impl TestAgent {
                 .arg(format!("--nofile={files}:{files}"))
                 .arg(program);
             command = limited;
+        }
+        if !is_full_run() {
+            // Maps of the product's size are slow to create.
+            command.env("VIADUCT_TEST_MAP_ENTRIES", "8192");
         }
         command
             .args(["run", "--config"])

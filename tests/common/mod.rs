@@ -39,6 +39,7 @@ mod traffic_peer;
 mod watchdog;
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -47,7 +48,9 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-pub use address_echo::{address_echo_server, observed_source, probe_addresses, reaches};
+pub use address_echo::{
+    AddressEchoServer, address_echo_server, observed_source, probe_addresses, reaches,
+};
 pub use cluster::{VtepAnnotation, pod_prefixes};
 pub use cni::{
     Container, PLUGINS, Runtime, addresses, assert_no_container_state, container_state, one_agent,
@@ -76,6 +79,7 @@ pub use watchdog::prefix_of;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 const BPFFS: &str = "/sys/fs/bpf";
+const BPF_FS_MAGIC: rustix::fs::FsWord = 0xcafe_4a11;
 
 /// Runs a command and returns its stdout. Panics with its output if it fails.
 pub fn run_ok(command: &mut Command) -> String {
@@ -113,6 +117,17 @@ pub fn wait_for(what: &str, mut ready: impl FnMut() -> bool) {
     }
 }
 
+/// Returns how often a test repeats its steps: `full` times if the environment variable
+/// `VIADUCT_TEST_FULL` is set, and `quick` times otherwise. List the test under that variable in
+/// `tests/runner.py`, so that `./dev test all` runs every round.
+pub fn rounds(quick: u32, full: u32) -> u32 {
+    if is_full_run() { full } else { quick }
+}
+
+fn is_full_run() -> bool {
+    std::env::var_os("VIADUCT_TEST_FULL").is_some()
+}
+
 fn remove_pins(directory: &Path) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.path().is_dir() {
@@ -137,16 +152,12 @@ impl Testbed {
             Path::new("/proc/self/ns/net").exists(),
             "network namespaces are needed"
         );
-        let id = run_ok(Command::new("id").arg("-u"));
-        assert_eq!(
-            id.trim(),
-            "0",
+        assert!(
+            fs::metadata("/proc/self").is_ok_and(|it| it.uid() == 0),
             "these tests make network namespaces: run them as root"
         );
-        let kind = run_ok(Command::new("stat").args(["-f", "-c", "%T", BPFFS]));
-        assert_eq!(
-            kind.trim(),
-            "bpf_fs",
+        assert!(
+            rustix::fs::statfs(BPFFS).is_ok_and(|it| it.f_type == BPF_FS_MAGIC),
             "no BPF filesystem: mount -t bpf bpf {BPFFS} (./dev setup does)"
         );
         watchdog::start();
@@ -159,8 +170,10 @@ impl Testbed {
             namespaces: Vec::new(),
         };
         let switch = testbed.namespace("sw");
-        switch.run("ip link add br0 type bridge");
-        switch.run("ip link set br0 up");
+        switch.ip(&["link add br0 type bridge", "link set br0 up"]);
+        // The other namespaces are created from this one, and so get TCP hash tables of their own.
+        // Listing their sockets then does not scan the host's large table. Needs Linux 6.1.
+        let _ = switch.enter(|| fs::write("/proc/sys/net/ipv4/tcp_child_ehash_entries", "16384"));
         testbed
     }
 
@@ -168,11 +181,19 @@ impl Testbed {
         let namespace = Namespace {
             name: format!("{}-{name}", self.id),
         };
-        run_ok(Command::new("ip").args(["netns", "add", &namespace.name]));
+        let add = || run_ok(Command::new("ip").args(["netns", "add", &namespace.name]));
+        match self.namespaces.first().cloned() {
+            Some(switch) => Namespace { name: switch }.enter(add),
+            None => add(),
+        };
         self.namespaces.push(namespace.name.clone());
         namespace.run("ip link set lo up");
-        namespace
-            .run("sysctl -qw net.ipv6.conf.all.accept_dad=0 net.ipv6.conf.default.accept_dad=0");
+        namespace.enter(|| {
+            for devices in ["all", "default"] {
+                let sysctl = format!("/proc/sys/net/ipv6/conf/{devices}/accept_dad");
+                fs::write(sysctl, "0").expect("IPv6");
+            }
+        });
         namespace
     }
 

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 
-use super::watchdog::mark;
+use super::watchdog::{mark, prefix};
 use super::{run_ok, text, wait_for};
 
 /// A network namespace.
@@ -42,11 +42,25 @@ impl Namespace {
         let mut command = Command::new(args.next().expect("a program"));
         mark(command.args(args));
         // A child inherits the namespace of the thread that starts it, which saves an nsenter.
+        self.enter(|| run_ok(&mut command))
+    }
+
+    /// Runs several `ip` commands in one process. Each is given without the leading `ip`.
+    pub fn ip(&self, commands: &[&str]) {
+        let mut batch = tempfile::NamedTempFile::with_prefix(prefix()).expect("a file");
+        writeln!(batch, "{}", commands.join("\n")).expect("a file");
+        let mut ip = Command::new("ip");
+        mark(ip.arg("-batch").arg(batch.path()));
+        self.enter(|| run_ok(&mut ip));
+    }
+
+    /// Calls `work` on a thread in this namespace. The sockets that it opens stay in the namespace.
+    pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let run = || {
             let path = format!("/run/netns/{}", self.name);
             let namespace = File::open(&path).unwrap_or_else(|e| panic!("{path}: {e}"));
             setns(namespace, CloneFlags::CLONE_NEWNET).expect("a network namespace");
-            run_ok(&mut command)
+            work()
         };
         thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| resume_unwind(panic))
     }

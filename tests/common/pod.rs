@@ -21,9 +21,11 @@ impl Node {
         ));
         self.switch
             .run(&format!("ip link set {} master br0 up", self.switch_port));
-        host.run(&format!("ip address add 192.0.2.{n}/24 dev eth0"));
-        host.run(&format!("ip address add fd00:99::{n}/64 dev eth0 nodad"));
-        host.run("ip link set eth0 up");
+        host.ip(&[
+            &format!("address add 192.0.2.{n}/24 dev eth0"),
+            &format!("address add fd00:99::{n}/64 dev eth0 nodad"),
+            "link set eth0 up",
+        ]);
     }
 
     /// Lists an interface's clsact ingress filters. The result is empty if the interface does not
@@ -90,29 +92,33 @@ impl Pod {
     /// host routes and the pod's gateway.
     pub fn plug(&self, node: &Node) {
         let (veth, q) = (&self.interface, self.queues);
-        let host = &node.namespace;
-        host.run(&format!(
-            "ip link add {veth} mtu 1450 numrxqueues {q} numtxqueues {q} type veth \
-             peer name eth0 mtu 1450 numrxqueues {q} numtxqueues {q} netns {}",
-            self.namespace.name
-        ));
-        host.run(&format!("ip link set {veth} up"));
         let pod = &self.namespace;
-        pod.run("ip link set eth0 up");
+        node.namespace.ip(&[
+            &format!(
+                "link add {veth} mtu 1450 numrxqueues {q} numtxqueues {q} type veth \
+                 peer name eth0 mtu 1450 numrxqueues {q} numtxqueues {q} netns {}",
+                pod.name
+            ),
+            &format!("link set {veth} up"),
+        ]);
         if self.on_subnet {
-            let net = format!("10.244.{}", self.n);
-            let net6 = format!("fd00:10:244:{}", self.n);
-            pod.run(&format!("ip address add {}/24 dev eth0", self.v4()));
-            pod.run(&format!("ip address add {}/64 dev eth0 nodad", self.v6()));
-            pod.run(&format!("ip route add default via {net}.1"));
-            pod.run(&format!("ip -6 route add default via {net6}::1"));
-            return;
+            pod.ip(&[
+                "link set eth0 up",
+                &format!("address add {}/24 dev eth0", self.v4()),
+                &format!("address add {}/64 dev eth0 nodad", self.v6()),
+                &format!("route add default via 10.244.{}.1", self.n),
+                &format!("route add ::/0 via fd00:10:244:{}::1", self.n),
+            ]);
+        } else {
+            pod.ip(&[
+                "link set eth0 up",
+                &format!("address add {}/32 dev eth0", self.v4()),
+                &format!("address add {}/128 dev eth0 nodad", self.v6()),
+                "route add 169.254.1.1 dev eth0 scope link",
+                "route add default via 169.254.1.1",
+                "route add ::/0 via fe80::1 dev eth0",
+            ]);
         }
-        pod.run(&format!("ip address add {}/32 dev eth0", self.v4()));
-        pod.run(&format!("ip address add {}/128 dev eth0 nodad", self.v6()));
-        pod.run("ip route add 169.254.1.1 dev eth0 scope link");
-        pod.run("ip route add default via 169.254.1.1");
-        pod.run("ip -6 route add default via fe80::1 dev eth0");
     }
 
     /// Adds the pod's gateway addresses and host routes, on a node without an agent.

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::{
-    Namespace, Node, Pod, Process, TestAgent, TestAttachMode, Testbed, VtepAnnotation,
+    AddressEchoServer, Namespace, Node, Pod, TestAgent, TestAttachMode, Testbed, VtepAnnotation,
     address_echo_server,
 };
 
@@ -19,7 +19,7 @@ pub struct ServiceTopology {
     pub pods: [Pod; 3],
     pub agents: [TestAgent; 2],
     pub outside: Namespace,
-    _servers: [[Process; 2]; 2],
+    _servers: [AddressEchoServer; 2],
 }
 
 impl ServiceTopology {

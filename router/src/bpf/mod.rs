@@ -22,6 +22,7 @@ mod nodeport;
 mod object;
 mod outcomes;
 mod policy;
+mod small_maps;
 mod socket_lb;
 mod steering;
 mod test_run;
@@ -146,6 +147,7 @@ pub(crate) fn kernel_at_least(major: u8, minor: u8) -> bool {
 impl BpfLoadOptions<'_> {
     fn load(&self) -> Result<Ebpf, RouterError> {
         let mut loader = EbpfLoader::new();
+        small_maps::configure(&mut loader);
         if let Some(pins) = self.pins {
             kernel_nat::pin_maps(&mut loader, pins);
         }

@@ -1,0 +1,31 @@
+//! Shrinks the largest hash maps for end-to-end tests.
+//!
+//! The kernel initialises every bucket of a hash map when it creates the map. At full size that is
+//! a quarter of an agent's start, and a test run starts more than a thousand agents.
+
+use aya::EbpfLoader;
+
+const LARGE_MAPS: [&str; 8] = [
+    "conntrack",
+    "nodes",
+    "pods",
+    "remotes",
+    "sources",
+    "translated_tcp",
+    "translated_udp",
+    "ways",
+];
+
+/// In debug builds, limits the large maps to `VIADUCT_TEST_MAP_ENTRIES` entries, if that
+/// environment variable holds a number.
+pub(super) fn configure(loader: &mut EbpfLoader<'_>) {
+    if !cfg!(debug_assertions) {
+        return;
+    }
+    let entries = std::env::var("VIADUCT_TEST_MAP_ENTRIES").ok();
+    if let Some(entries) = entries.and_then(|it| it.parse().ok()) {
+        for map in LARGE_MAPS {
+            loader.map_max_entries(map, entries);
+        }
+    }
+}
