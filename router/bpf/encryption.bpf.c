@@ -76,7 +76,7 @@ DEFINE_MAP_NO_PREALLOC(pod_prefixes, BPF_MAP_TYPE_LPM_TRIE, MAX_POD_PREFIXES, st
 		       __u32);
 // The VXLAN UDP ports, in host byte order.
 DEFINE_MAP_NO_PREALLOC(vxlan_ports, BPF_MAP_TYPE_HASH, MAX_VXLAN_PORTS, __u32, __u32);
-// The outgoing VXLAN packets that are fragmented. Only a first fragment shows the UDP port.
+// The fragmented outgoing packets that need encryption. Only a first fragment shows whether it does.
 DEFINE_MAP(fragments, BPF_MAP_TYPE_LRU_HASH, 1024, struct fragment_key, __u32);
 // The peers for which the standby has had a packet, each with the expired deadline of that time.
 DEFINE_MAP(contacted, BPF_MAP_TYPE_LRU_HASH, 8192, struct ip_addr, __u64);
@@ -230,32 +230,46 @@ static __always_inline enum owner pod_owner(const struct ip_addr *address)
 	return owner ? *owner : OWNER_NONE;
 }
 
-// Returns whether an outgoing packet is VXLAN, or a fragment of a VXLAN packet.
-static __always_inline bool is_outgoing_vxlan(const struct headers *hdr)
+// Returns whether an outgoing packet is VXLAN, or follows a first fragment that needed encryption.
+static __always_inline bool is_overlay(const struct headers *hdr)
+{
+	struct fragment_key key = { .daddr = hdr->daddr, .id = hdr->fragment_id };
+
+	if (hdr->is_later_fragment)
+		return bpf_map_lookup_elem(&fragments, &key);
+	// An earlier packet may have had the same ID.
+	if (hdr->is_first_fragment)
+		bpf_map_delete_elem(&fragments, &key);
+	return is_vxlan_port(hdr->dport);
+}
+
+// Makes a packet's later fragments follow the first one.
+static __always_inline void track_fragments(const struct headers *hdr)
 {
 	struct fragment_key key = { .daddr = hdr->daddr, .id = hdr->fragment_id };
 	__u32 one = 1;
 
-	if (hdr->is_later_fragment)
-		return bpf_map_lookup_elem(&fragments, &key);
-	if (!is_vxlan_port(hdr->dport)) {
-		if (hdr->is_first_fragment)
-			bpf_map_delete_elem(&fragments, &key);
-		return false;
-	}
 	if (hdr->is_first_fragment)
 		bpf_map_update_elem(&fragments, &key, &one, BPF_ANY);
-	return true;
+}
+
+// Returns whether this node forwards an outgoing packet, instead of being its origin.
+//
+// IPv6 fragmentation loses the ingress interface (`ip6_copy_metadata`). The host's own fragments
+// have a socket, except for those of the kernel's WireGuard device.
+static __always_inline bool is_forwarded(struct __sk_buff *skb, const struct headers *hdr)
+{
+	return skb->ingress_ifindex || (hdr->is_ipv6 && hdr->is_first_fragment && !skb->sk &&
+					!(hdr->sport == kernel_port && hdr->dport == public_port));
 }
 
 // Returns whether an unencapsulated packet may hold a pod's data. NAT may have replaced its source
-// with the node's address, and only a forwarded packet has an ingress interface. An ICMP error may
-// quote a decrypted packet.
+// with the node's address. An ICMP error may quote a decrypted packet.
 static __always_inline bool has_pod_data(struct __sk_buff *skb, const struct headers *hdr)
 {
 	const struct underlay *own = get_underlay();
 
-	if (own && (skb->ingress_ifindex || hdr->is_icmp_error) &&
+	if (own && (is_forwarded(skb, hdr) || hdr->is_icmp_error) &&
 	    (addr_equal(hdr->saddr.bytes, own->addresses[0].bytes) ||
 	     addr_equal(hdr->saddr.bytes, own->addresses[1].bytes)))
 		return true;
@@ -310,13 +324,13 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 	struct headers hdr = {};
 	const __u32 *device;
 	__u64 since = 0;
-	bool is_vxlan;
+	bool overlay;
 
 	if (parse(skb, &hdr) == NOT_IP)
 		return TC_ACT_UNSPEC;
-	is_vxlan = is_outgoing_vxlan(&hdr);
+	overlay = is_overlay(&hdr);
 	// The standby appears at the public port, and stays silent while the workers run.
-	if (!is_vxlan && has_standby() && hdr.sport == kernel_port && !skb->ingress_ifindex) {
+	if (!overlay && has_standby() && hdr.sport == kernel_port && !skb->ingress_ifindex) {
 		if (!standby_is_active(&since))
 			return TC_ACT_SHOT;
 		return replace_port(skb, &hdr, __builtin_offsetof(struct udphdr, source),
@@ -325,10 +339,11 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 	device = bpf_map_lookup_elem(&peers, &hdr.daddr);
 	// A packet for another node's pod, or for a Service, follows the default route if the
 	// overlay's routes or the DNAT rules are gone.
-	if (!is_vxlan && !device && required && pod_owner(&hdr.daddr) > OWNER_THIS_NODE)
+	if (!overlay && !device && required && pod_owner(&hdr.daddr) > OWNER_THIS_NODE)
 		return drop(skb, DROPPED_PLAINTEXT);
-	if (!is_vxlan && !(device && has_pod_data(skb, &hdr)))
+	if (!overlay && !(device && has_pod_data(skb, &hdr)))
 		return TC_ACT_UNSPEC;
+	track_fragments(&hdr);
 	if (!device || !*device || hdr.has_vlan_tag) {
 		if (required)
 			return drop(skb, DROPPED_NO_KEY);

@@ -205,3 +205,29 @@ fn nothing_leaves_in_plaintext_during_faults() {
     assert!(probes.iter_mut().all(|it| !it.has_exited()));
     wire.assert_only_wireguard();
 }
+
+/// The node reassembles the ping for masquerading, and then fragments it again. If the underlay
+/// needs more headroom than the original fragments have, the kernel builds new ones.
+#[test]
+fn fragments_from_a_pod_to_another_node_are_encrypted() {
+    let (pair, wire) = static_pair(&fast_path());
+    let host = &pair.nodes[0].namespace;
+    host.run("nft add table inet cni");
+    host.run("nft add chain inet cni out { type nat hook postrouting priority 100 ; }");
+    host.run("nft add rule inet cni out oifname eth0 masquerade");
+    // A bridge passes the headroom that a VXLAN port needs on to its veth ports and their peers.
+    (pair.nodes[0].switch).run("ip link add unused master br0 type vxlan id 9 dstport 4789");
+    for (from, to) in [("192.0.2.1", "192.0.2.2"), ("fd00:99::1", "fd00:99::2")] {
+        let sent_icmp = |sender: &Namespace| {
+            wait_for("a reply", || sender.ping(to, 1, 3000) == 1);
+            let is_request = |it: &String| it.starts_with(&format!("[\"{from}\""));
+            let plaintext = wire.take_plaintext();
+            plaintext
+                .iter()
+                .any(|it| is_request(it) && it.contains("icmp"))
+        };
+        assert!(!sent_icmp(&pair.pods[0].namespace), "a pod to {to}");
+        // The host's own fragments need no session.
+        assert!(sent_icmp(host), "the host to {to}");
+    }
+}
