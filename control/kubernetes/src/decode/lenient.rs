@@ -91,7 +91,7 @@ impl RawObject {
         });
         let kind = K::kind(&());
         let (specs, effect) = stand_ins(&kind, &json["spec"]);
-        let read = |fields: Value| serde_json::from_value::<K>(fields).ok();
+        let read = |fields: Value| K::deserialize(&fields).ok();
         let mut specs = specs.iter();
         let stand_in = specs.find_map(|spec| read(json!({ "metadata": metadata, "spec": spec })));
         let reference = ObjectRef::new(&K::api_version(&()), &kind, name.clone());
