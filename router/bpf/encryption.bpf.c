@@ -253,6 +253,17 @@ static __always_inline void track_fragments(const struct headers *hdr)
 		bpf_map_update_elem(&fragments, &key, &one, BPF_ANY);
 }
 
+// Returns whether a packet is a data message from the port of the kernel's WireGuard device. The
+// destination port proves nothing, because that device follows a peer that roams.
+static __always_inline bool is_kernel_message(struct __sk_buff *skb, const struct headers *hdr)
+{
+	__be32 type; // one byte, and three reserved ones
+
+	return hdr->udp_offset && hdr->sport == kernel_port &&
+	       !bpf_skb_load_bytes(skb, hdr->udp_offset + UDP_HLEN, &type, sizeof(type)) &&
+	       type == bpf_htonl(WIREGUARD_DATA << 24);
+}
+
 // Returns whether this node forwards an outgoing packet, instead of being its origin.
 //
 // IPv6 fragmentation loses the ingress interface (`ip6_copy_metadata`). The host's own fragments
@@ -260,7 +271,7 @@ static __always_inline void track_fragments(const struct headers *hdr)
 static __always_inline bool is_forwarded(struct __sk_buff *skb, const struct headers *hdr)
 {
 	return skb->ingress_ifindex || (hdr->is_ipv6 && hdr->is_first_fragment && !skb->sk &&
-					!(hdr->sport == kernel_port && hdr->dport == public_port));
+					!is_kernel_message(skb, hdr));
 }
 
 // Returns whether an unencapsulated packet may hold a pod's data. NAT may have replaced its source
@@ -330,7 +341,7 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	overlay = is_overlay(&hdr);
 	// The standby appears at the public port, and stays silent while the workers run.
-	if (!overlay && has_standby() && hdr.sport == kernel_port && !skb->ingress_ifindex) {
+	if (!overlay && has_standby() && hdr.sport == kernel_port && !is_forwarded(skb, &hdr)) {
 		if (!standby_is_active(&since))
 			return TC_ACT_SHOT;
 		return replace_port(skb, &hdr, __builtin_offsetof(struct udphdr, source),

@@ -1,5 +1,6 @@
 //! Tests with the kernel's WireGuard. `./dev test kernel-wireguard` runs them in QEMU.
 
+use super::plaintext::check_fragments;
 use super::rig::{fast_path, pair, static_agent, static_pair, status};
 use super::traffic::exchange;
 use crate::common::{AgentSetup, NodePair, Stream, wait_for};
@@ -109,4 +110,16 @@ fn the_kernel_engine_interoperates_and_tcp_survives_both_agents() {
         }
     }
     wire.assert_only_wireguard();
+}
+
+/// The pod's fragments are so large that the kernel fragments the WireGuard messages too. Those
+/// fragments must not be encrypted again.
+#[test]
+#[ignore = "needs the kernel's WireGuard: ./dev test kernel-wireguard"]
+fn the_kernel_engine_sends_fragmented_messages_over_ipv6() {
+    check_fragments(&AgentSetup {
+        more: "engine = 'kernel'",
+        over_v6: &[1, 2],
+        ..fast_path()
+    });
 }

@@ -1,10 +1,12 @@
 //! Checks that no pod packet leaves or is accepted unencrypted, in any state.
 
+use std::net::UdpSocket;
+
 use super::rig::{
     Wire, await_drops, await_pings, await_reply, fast_path, pings, restart_with, static_agent,
     static_pair, status, table,
 };
-use crate::common::{AgentSetup, Namespace, Testbed, Vxlan, vtep_mac, wait_for};
+use crate::common::{AgentSetup, Namespace, NodePair, Testbed, Vxlan, vtep_mac, wait_for};
 
 /// The peer is a VXLAN device, as on a node with flannel or with an older Viaduct.
 #[test]
@@ -206,28 +208,52 @@ fn nothing_leaves_in_plaintext_during_faults() {
     wire.assert_only_wireguard();
 }
 
-/// The node reassembles the ping for masquerading, and then fragments it again. If the underlay
-/// needs more headroom than the original fragments have, the kernel builds new ones.
-#[test]
-fn fragments_from_a_pod_to_another_node_are_encrypted() {
-    let (pair, wire) = static_pair(&fast_path());
+/// Pings node 2 with fragments, from node 1 and from its pod.
+///
+/// Node 1 reassembles the pod's packets for masquerading, and then fragments them again. If the
+/// underlay needs more headroom than the original fragments have, the kernel builds new ones.
+pub(super) fn check_fragments(setup: &AgentSetup<'_>) -> (NodePair, Wire) {
+    let (pair, wire) = static_pair(setup);
     let host = &pair.nodes[0].namespace;
     host.run("nft add table inet cni");
     host.run("nft add chain inet cni out { type nat hook postrouting priority 100 ; }");
-    host.run("nft add rule inet cni out oifname eth0 masquerade");
+    host.run("nft add rule inet cni out iifname veth-web oifname eth0 masquerade");
     // A bridge passes the headroom that a VXLAN port needs on to its veth ports and their peers.
     (pair.nodes[0].switch).run("ip link add unused master br0 type vxlan id 9 dstport 4789");
     for (from, to) in [("192.0.2.1", "192.0.2.2"), ("fd00:99::1", "fd00:99::2")] {
         let sent_icmp = |sender: &Namespace| {
             wait_for("a reply", || sender.ping(to, 1, 3000) == 1);
-            let is_request = |it: &String| it.starts_with(&format!("[\"{from}\""));
-            let plaintext = wire.take_plaintext();
-            plaintext
-                .iter()
-                .any(|it| is_request(it) && it.contains("icmp"))
+            has_sent(&wire, from, "icmp")
         };
         assert!(!sent_icmp(&pair.pods[0].namespace), "a pod to {to}");
         // The host's own fragments need no session.
         assert!(sent_icmp(host), "the host to {to}");
+    }
+    (pair, wire)
+}
+
+/// Returns whether the wire has seen plaintext of a protocol from `source` since the last call.
+fn has_sent(wire: &Wire, source: &str, protocol: &str) -> bool {
+    let (plaintext, start) = (wire.take_plaintext(), format!("[\"{source}\""));
+    (plaintext.iter()).any(|it| it.starts_with(&start) && it.contains(protocol))
+}
+
+/// `./dev test kernel-wireguard` runs this with a standby too.
+#[test]
+fn fragments_from_a_pod_to_another_node_are_encrypted() {
+    let (pair, wire) = check_fragments(&fast_path());
+    let bind = |at: &Namespace, port| at.enter(|| UdpSocket::bind(("::", port)).expect("a port"));
+    let server = bind(&pair.nodes[1].namespace, 5000);
+    server.set_nonblocking(true).expect("a socket");
+    // These are WireGuard's ports.
+    for port in [7960, 7961] {
+        let client = bind(&pair.pods[0].namespace, port);
+        wait_for("the datagram", || {
+            let _ = client.send_to(&[1; 3000], "[fd00:99::2]:5000");
+            server
+                .recv_from(&mut [0])
+                .is_ok_and(|it| it.1.port() == port)
+        });
+        assert!(!has_sent(&wire, "fd00:99::1", "udp"), "from port {port}");
     }
 }
