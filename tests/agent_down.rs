@@ -136,7 +136,8 @@ fn restarts_lose_no_fast_path_packets() {
             stream.await_progress();
         }
     };
-    for _ in 0..crate::common::rounds(1, 3) {
+    let rounds = crate::common::rounds(1, 3);
+    for _ in 0..rounds {
         for (what, end) in TERMINATIONS {
             go_on();
             end(&mut pair.agents[0]);
@@ -155,7 +156,7 @@ fn restarts_lose_no_fast_path_packets() {
     // migrates between CPUs reorders its own packets.
     let retransmits = retransmits() - before;
     assert!(
-        retransmits < 30,
+        retransmits < 15 + 5 * u64::from(rounds),
         "{retransmits} segments were retransmitted"
     );
 }

@@ -112,7 +112,9 @@ pub fn wait_for(what: &str, mut ready: impl FnMut() -> bool) {
             return;
         }
         assert!(Instant::now() < until, "timed out: {what}");
-        let (shortest, longest) = (Duration::from_millis(20), Duration::from_millis(250));
+        // Benchmarks, which are release builds, time their waits.
+        let longest = if cfg!(debug_assertions) { 250 } else { 100 };
+        let (shortest, longest) = (Duration::from_millis(20), Duration::from_millis(longest));
         sleep((10 * poll.elapsed()).clamp(shortest, longest));
     }
 }
