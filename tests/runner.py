@@ -277,7 +277,7 @@ def summarise(results: list[Result], seconds: float) -> int:
     print(f"\n{seconds:.0f} s, {cpu:.0f} CPU seconds; per test: {os.path.relpath(LOGS, ROOT)}/times.tsv")
     runs = collections.Counter(result.test for result in results)
     failures = collections.Counter(result.test for result in results if not result.passed)
-    for test, count in failures.items():
+    for test, count in sorted(failures.items(), key=lambda failure: failure[0].label):
         print(f"failed in {count} of {runs[test]} runs: {test.rerun}")
     print(f"{runs.total() - failures.total()} passed, {failures.total()} failed")
     return 1 if failures else 0
