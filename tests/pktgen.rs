@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::Value;
+use viaduct_pktgen::{Pktgen, PktgenConfig, PktgenNetns, ReceiveHook, SendEngine, TrafficSpec};
 
 use crate::common::{Namespace, Testbed, captured, vtep_mac, wait_for};
 
@@ -102,6 +104,37 @@ fn all_that_is_sent_is_received_and_counted() {
     let number = |name: &str| got[name].as_u64().expect("a number");
     assert!(number("sent") > 20_000 && number("received") > 0, "{got}");
     assert_eq!(number("lost"), number("sent") - number("received"));
+}
+
+/// A duration of zero stands for any that ends before a busy machine has scheduled the sender.
+#[test]
+fn the_shortest_run_sends_packets() {
+    let mut bed = Testbed::new();
+    let [a, b] = veth_namespaces(&mut bed);
+    let mut pktgen = Pktgen::new(PktgenConfig {
+        interfaces: vec!["v0".to_owned()],
+        namespace: PktgenNetns::new(Some(&a.name)),
+        receivers: Vec::new(),
+        hook: ReceiveHook::Xdp,
+        engine: SendEngine::AfXdp,
+        traffic: TrafficSpec {
+            size: "64".parse().expect("a size"),
+            flows: 1,
+            destination: [192, 0, 2, 2].into(),
+            destinations: 1,
+            step: 1,
+            source: None,
+            gateway: mac(&b, "v0").parse().expect("a MAC"),
+            outer: None,
+        },
+        cpu: None,
+        sleepy: true,
+    })
+    .expect("a generator");
+    for run in 0..10 {
+        let report = pktgen.run(Some(1000), Duration::ZERO, |_| {});
+        assert!(report.expect("a run").counts.sent > 0, "run {run}");
+    }
 }
 
 /// Checks the flows, lengths and checksums of the generated packets in an independent capture.

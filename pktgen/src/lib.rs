@@ -31,6 +31,8 @@ pub use traffic::{FrameSizes, MAX_FLOWS, MIN_FRAME_LEN, PktgenTunnel, TrafficSpe
 
 /// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time to wait for a run's first packet to be sent.
+const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// If no packet arrives for this long after a run, the packets that are still outstanding count as
 /// lost.
 const DRAIN_IDLE_TIME: Duration = Duration::from_millis(200);
@@ -127,7 +129,8 @@ impl Pktgen {
     }
 
     /// Sends for `duration` at `rate` packets per second, or at full speed if `rate` is `None`.
-    /// Then waits for the packets in flight. SIGINT or SIGTERM ends the run early.
+    /// The duration starts with the first packet. Then waits for the packets in flight. SIGINT or
+    /// SIGTERM ends the run early.
     ///
     /// # Errors
     /// Fails if the kernel cannot send, or if the rate is zero.
@@ -167,9 +170,16 @@ impl Pktgen {
                 }
                 Ok(())
             });
+            let running = || !sender.is_finished() && !sys::is_interrupted();
+            // On a busy machine, a short run could be over before the sender first gets the CPU.
+            let spawned = Instant::now();
+            let sent_nothing = || counts().is_ok_and(|now| now.sent == before.sent);
+            while running() && spawned.elapsed() < START_TIMEOUT && sent_nothing() {
+                std::thread::sleep(Duration::from_millis(1));
+            }
             let begin = Instant::now();
             let (mut reported_at, mut last) = (begin, before);
-            while begin.elapsed() < duration && !sender.is_finished() && !sys::is_interrupted() {
+            while begin.elapsed() < duration && running() {
                 let left = duration.saturating_sub(begin.elapsed());
                 std::thread::sleep(left.min(Duration::from_millis(20)));
                 if reported_at.elapsed() >= PROGRESS_INTERVAL {

@@ -132,8 +132,8 @@ impl SystemUnderTest {
             let before = subject.forwarded_count()?;
             let warm = subject.send(None, WARM_UP)?;
             let outcome = subject.send(None, duration)?;
-            let received = outcome.counts.received;
-            ensure!(received > 0, "nothing came through");
+            let (sent, received) = (outcome.counts.sent, outcome.counts.received);
+            ensure!(received > 0, "none of {sent} packets came through");
             subject.check_not_bypassed(before, warm.counts.received + received)?;
             Ok(PacketRate {
                 sent: outcome.counts.sent_rate(),
