@@ -207,7 +207,7 @@ def build(e2e_only: bool, ignored: bool) -> list[Test] | None:
     return sorted(tests, key=lambda test: (not is_e2e(test.name), test.name))
 
 
-def mixed(tests: list[Test]) -> list[Test]:
+def shuffled(tests: list[Test]) -> list[Test]:
     """Shuffles the tests in a fixed way, so that those of a module that mostly waits do not run together.
 
     The short unit tests come last, to fill the time while the last end-to-end tests wait.
@@ -331,7 +331,7 @@ def main() -> int:
         return 0
     LOGS.mkdir(parents=True, exist_ok=True)
     started, results = time.monotonic(), []
-    tests, timeout = mixed(tests) * given.repeat, float("inf") if given.ignored else given.timeout
+    tests, timeout = shuffled(tests) * given.repeat, float("inf") if given.ignored else given.timeout
     phases = [
         schedule([test for test in tests if not test.name.startswith(EXCLUSIVE)], given.jobs, timeout),
         schedule([test for test in tests if test.name.startswith(EXCLUSIVE)], 1, timeout),

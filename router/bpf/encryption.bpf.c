@@ -76,7 +76,7 @@ DEFINE_MAP_NO_PREALLOC(pod_prefixes, BPF_MAP_TYPE_LPM_TRIE, MAX_POD_PREFIXES, st
 		       __u32);
 // The VXLAN UDP ports, in host byte order.
 DEFINE_MAP_NO_PREALLOC(vxlan_ports, BPF_MAP_TYPE_HASH, MAX_VXLAN_PORTS, __u32, __u32);
-// The fragmented outgoing packets that need encryption. Only a first fragment shows whether it does.
+// The fragmented outgoing packets that need encryption. Only the first fragment shows that.
 DEFINE_MAP(fragments, BPF_MAP_TYPE_LRU_HASH, 1024, struct fragment_key, __u32);
 // The peers for which the standby has had a packet, each with the expired deadline of that time.
 DEFINE_MAP(contacted, BPF_MAP_TYPE_LRU_HASH, 8192, struct ip_addr, __u64);
@@ -231,7 +231,7 @@ static __always_inline enum owner pod_owner(const struct ip_addr *address)
 }
 
 // Returns whether an outgoing packet is VXLAN, or follows a first fragment that needed encryption.
-static __always_inline bool is_overlay(const struct headers *hdr)
+static __always_inline bool is_vxlan_or_tracked_fragment(const struct headers *hdr)
 {
 	struct fragment_key key = { .daddr = hdr->daddr, .id = hdr->fragment_id };
 
@@ -339,7 +339,7 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 
 	if (parse(skb, &hdr) == NOT_IP)
 		return TC_ACT_UNSPEC;
-	overlay = is_overlay(&hdr);
+	overlay = is_vxlan_or_tracked_fragment(&hdr);
 	// The standby appears at the public port, and stays silent while the workers run.
 	if (!overlay && has_standby() && hdr.sport == kernel_port && !is_forwarded(skb, &hdr)) {
 		if (!standby_is_active(&since))
