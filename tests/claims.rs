@@ -162,7 +162,7 @@ fn earlier_claim_wins_prefix_conflict() {
     wait_for("the later node to log the conflict", || {
         first
             .log()
-            .contains("other nodes send its packets there, not here")
+            .contains("first, so other nodes route it to")
     });
     wait_for("the earlier node to log the conflict", || {
         second.log().contains("overlaps it and takes precedence")

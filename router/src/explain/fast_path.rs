@@ -62,7 +62,7 @@ pub enum FastPathMiss {
 impl fmt::Display for FastPathMiss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::NotForwarded => "the fast path only does plain forwarding",
+            Self::NotForwarded => "the fast path cannot forward this packet",
             Self::RateLimited => "a pod has a bandwidth limit, which only workers enforce",
             Self::Policy => "a network policy selects one of the pods",
             Self::VlanTag => "the fast path does not forward frames with VLAN tags",

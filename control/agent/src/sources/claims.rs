@@ -246,8 +246,7 @@ impl<'a> Merger<'a> {
         }
         let (_, _, _, name) = claim.rank;
         let prefix = claim.prefix;
-        let why =
-            format!("{name} claimed {prefix} first: other nodes send its packets there, not here");
+        let why = format!("node {name} claimed {prefix} first, so other nodes route it to {name}");
         self.reject(Source::Gossip, me, &own, why);
         let fix = self.suggest_fix(PrefixOwner::Node(claim.part.node));
         let other = || format!("give this node or {name} another prefix");

@@ -116,7 +116,7 @@ fn oldest_claim_wins_unless_its_node_is_overdue() {
         [
             "a 10.244.1.0/24: 10.244.1.0/24 of c overlaps it and takes precedence",
             "d 10.244.2.0/24: 10.244.2.0/24 of this node overlaps it and takes precedence",
-            "node-b 10.244.2.0/24: d claimed 10.244.2.0/24 first: other nodes send its packets there, not here",
+            "node-b 10.244.2.0/24: node d claimed 10.244.2.0/24 first, so other nodes route it to d",
         ]
     );
     c.reachable = false;
