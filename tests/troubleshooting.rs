@@ -77,10 +77,10 @@ impl<'a> FaultRules<'a> {
     /// Installs `rules` in a new chain. `chain` gives its hook and priority.
     fn new(at: &'a Namespace, chain: &str, rules: &[&str]) -> Self {
         let begin = format!(
-            "add table inet fault; add chain inet fault fault {{ type filter hook {chain}; }}"
+            "add table inet filter; add chain inet filter blocklist {{ type filter hook {chain}; }}"
         );
         let rules = rules.iter();
-        let rules = rules.map(|rule| format!("add rule inet fault fault {rule}"));
+        let rules = rules.map(|rule| format!("add rule inet filter blocklist {rule}"));
         let text: Vec<String> = [begin].into_iter().chain(rules).collect();
         run_ok(at.command("nft").arg(text.join("; ")));
         Self(at)
@@ -89,7 +89,7 @@ impl<'a> FaultRules<'a> {
 
 impl Drop for FaultRules<'_> {
     fn drop(&mut self) {
-        self.0.run("nft delete table inet fault");
+        self.0.run("nft delete table inet filter");
     }
 }
 
