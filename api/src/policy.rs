@@ -132,7 +132,8 @@ pub struct PolicyCheck {
     pub policies: usize,
     /// The server ports whose set of allowed clients would change.
     pub differences: Vec<PortDifference>,
-    /// A warning for each NetworkPolicy that would be refused for exceeding a size limit.
+    /// A warning for each NetworkPolicy that would be refused for exceeding a size limit, and one
+    /// if the agent knows no Services whose ports it could check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

@@ -76,10 +76,11 @@ fn group_text(group: &PodGroup) -> String {
 /// Renders `policy check`: the pairs of pods whose connectivity the policies would change.
 pub(crate) fn policy_check_text(reply: &PolicyCheck) -> String {
     let mut out = warnings_text(&reply.warnings);
-    if reply.differences.is_empty() {
-        return out + "Nothing would change between existing pods.\n";
-    }
-    out += "If these policies were applied:\n";
+    out += if reply.differences.is_empty() {
+        "Nothing would change between existing pods.\n"
+    } else {
+        "If these policies were applied:\n"
+    };
     for it in &reply.differences {
         let servers = group_text(&it.to);
         let _ = writeln!(out, "\n{servers}, {} port {}", it.protocol, it.port);
@@ -128,18 +129,48 @@ metadata: {name: db, namespace: shop, labels: {app: db}}
 spec: {containers: [{ports: [{name: sql, containerPort: 5432}]}]}
 status: {podIP: 10.0.0.2}
 ";
+    const SLICE: &str = "---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: web, namespace: shop, labels: {kubernetes.io/service-name: web}}
+addressType: IPv4
+ports: [{port: 8080}]
+endpoints: [{addresses: [10.0.0.1]}, {addresses: [10.0.0.3]}]
+";
+
+    fn policy(name: &str, app: &str) -> String {
+        format!(
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\n\
+             metadata: {{name: {name}, namespace: shop}}\n\
+             spec: {{podSelector: {{matchLabels: {{app: {app}}}}}}}\n"
+        )
+    }
+
+    #[test]
+    fn unchecked_ports_are_reported() {
+        let render = |objects: &str| {
+            let cluster = viaduct_kubernetes::decode_manifest(objects).expect("sound");
+            let reply = check_policies(&cluster, &policy("closed", "web"));
+            policy_check_text(&reply.expect("a reply"))
+        };
+        let text = render(&format!("{PODS}{SLICE}"));
+        assert!(text.contains("tcp port 8080"), "{text}");
+        assert!(!text.contains("warning"), "{text}");
+        let text = render(PODS);
+        assert!(
+            text.starts_with("warning: this agent knows no Services"),
+            "{text}"
+        );
+        assert!(text.contains("\nNothing would change"), "{text}");
+        assert!(text.contains("\nOnly Service target ports"), "{text}");
+    }
 
     #[test]
     fn reports_changes_and_rejects_files_without_policies() {
-        let cluster = viaduct_kubernetes::decode_manifest(PODS).expect("sound");
+        let cluster = viaduct_kubernetes::decode_manifest(&format!("{PODS}{SLICE}"));
+        let cluster = cluster.expect("sound");
         let render =
             |text: &str| check_policies(&cluster, text).map(|reply| policy_check_text(&reply));
-        let policy = |name: &str, app: &str| {
-            format!(
-                "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: {name}, namespace: shop}}\n\
-                 spec: {{podSelector: {{matchLabels: {{app: {app}}}}}}}\n"
-            )
-        };
         let text = render(&policy("closed", "db")).expect("an answer");
         let begins = "If these policies were applied:\n\
              \nshop/db, tcp port 5432\n  newly denied from: shop: app=web (2 pods)\n";

@@ -12,6 +12,10 @@ use viaduct_policy::{EquivalentPods, differences};
 use crate::flows::{ConnectionRecord, combined_verdict};
 use crate::policy::PolicyView;
 
+/// The warning of an agent that does not watch Services, as is usual beside kube-proxy.
+const NO_SERVICES: &str = "this agent knows no Services, so it checked only container ports that \
+    have a name. To check other ports, use --against-traffic";
+
 /// Returns the connections between pods whose verdict would change if the policies in `text` were
 /// applied. The text is YAML or JSON, and its policies replace existing ones of the same name.
 ///
@@ -27,10 +31,14 @@ pub fn check_policies(cluster: &Cluster, text: &str) -> anyhow::Result<PolicyChe
         denied: it.denied.iter().map(pod_group).collect(),
         allowed: it.allowed.iter().map(pod_group).collect(),
     });
+    let mut warnings = size_warnings(&then);
+    if cluster.slices.is_empty() {
+        warnings.push(NO_SERVICES.to_owned());
+    }
     Ok(PolicyCheck {
         policies: count,
         differences: changes.collect(),
-        warnings: size_warnings(&then),
+        warnings,
     })
 }
 
