@@ -416,7 +416,7 @@ def main():
     said = arguments.parse_args()
     if said.ceiling and not os.environ.get("VIADUCT_BINARIES"):
         # The packages of the release build, so that its dependencies are reused.
-        build = "cargo build --locked --release -p viaduct -p viaduct-cni -p viaduct-ingress --features viaduct-ingress/jemalloc"
+        build = "cargo build --locked --release -p viaduct -p viaduct-cni -p viaduct-ingress --features viaduct-ingress/bare-proxy"
         subprocess.run([*build.split(), "--example", BARE.name], cwd=ROOT, check=True)
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
         sys.exit(f"a network namespace: {os.strerror(ctypes.get_errno())}")

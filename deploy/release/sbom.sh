@@ -11,7 +11,7 @@ packages=$(
     done
     dpkg-query --show ca-certificates
 )
-cargo metadata --format-version 1 --locked --filter-platform "$target" --features viaduct-ingress/jemalloc |
+cargo metadata --format-version 1 --locked --filter-platform "$target" |
     jq --arg version "$version" --arg architecture "$architecture" --arg packages "$packages" '
 INDEX(.packages[]; .id) as $crates
 | INDEX(.resolve.nodes[]; .id) as $nodes

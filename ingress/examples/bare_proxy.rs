@@ -27,9 +27,8 @@ use tokio::runtime::{Builder, LocalOptions};
 use tokio::task::spawn_local;
 use tokio_rustls::TlsAcceptor;
 
-#[cfg(target_arch = "x86_64")]
 #[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 thread_local! {
     static POOL: RefCell<Vec<Backend>> = const { RefCell::new(Vec::new()) };

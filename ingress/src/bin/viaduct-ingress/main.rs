@@ -14,11 +14,9 @@ use clap::Parser;
 use viaduct_process::config::ConfigArgs;
 use viaduct_process::log::{LogFormat, log_to_stderr};
 
-/// The global allocator, jemalloc. It cuts the time per request by a fifth compared with glibc's
-/// allocator, as measured by `./dev bench ingress`.
-#[cfg(all(feature = "jemalloc", target_arch = "x86_64"))]
+/// The global allocator. It takes less time per request than glibc's.
 #[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The HTTP and HTTPS proxy of Viaduct
 #[derive(Parser)]
