@@ -160,9 +160,7 @@ fn earlier_claim_wins_prefix_conflict() {
             .contains(&"10.244.77.0/25".to_owned())
     );
     wait_for("the later node to log the conflict", || {
-        first
-            .log()
-            .contains("first, so other nodes route it to")
+        first.log().contains("first, so other nodes route it to")
     });
     wait_for("the earlier node to log the conflict", || {
         second.log().contains("overlaps it and takes precedence")
