@@ -43,25 +43,36 @@ VARIANTS = {
     "VIADUCT_TEST_HOOKS=xdp-underlay": ["antispoof", "exceptions", "failover"],
     "VIADUCT_TEST_HOOKS=clsact": ["tc_programs", "failover", "kernel_fallback"],
 }
-# Tests that repeat an operation hundreds of times, flood a node, or run a benchmark. Only `all` runs them.
-SOAK = [
-    "benches/compare/tests/compare::all_systems_forward_valid_packets",
-    "benches/compare/tests/compare::measures_multiple_pods_flows_and_routes",
-    "benches/compare/tests/compare::socket_benchmarks_run_on_each_supported_system",
-    "benches/compare/tests/compare::the_af_xdp_systems_forward_valid_ipv6_packets",
+# The tests that only `all` runs. Here and in EXCLUSIVE, an entry is the start of a name.
+SOAK = (
+    # They repeat an operation hundreds of times, or flood a node.
     "cni_lifetimes::container_churn_leaks_nothing",
-    "fairness::many_flooding_pods_starve_no_other_with_xdp",
-    "fairness::many_flooding_pods_starve_no_other_with_tc",
+    "control/gossip/tests/gossip::scenarios_of_a_hundred",
+    "control/kubernetes/tests/faults::error_responses_leave_the_state_unchanged",
+    "fairness::many_flooding_pods",
     "fairness::one_flooding_pod_starves_no_other_with_xdp",
-    "umem_leaks::no_umem_frame_leaks_under_traffic_and_port_churn",
     "live_updates::five_hundred_ports_come_and_go_under_traffic",
     "policy_races::a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before",
     "service_limits::one_pod_cannot_fill_the_conntrack_table",
     "service_rules::a_flood_of_clients_does_no_harm_to_other_services",
-]
+    "umem_leaks::no_umem_frame_leaks_under_traffic_and_port_churn",
+    # They occupy the whole machine for many seconds.
+    "bandwidth_limits::pods_send_and_receive_at_their_rates",
+    "benches/compare/tests/compare::",
+    "demo::",
+    "pktgen::all_that",
+    "pktgen::ipv6_packets",
+    # They start Prometheus or a browser.
+    "prometheus::every_expression_yields_a_series",
+    "status_page::page_shows",
+    # They repeat a default test with another MTU.
+    "gossip_underlay::converges_with_path_mtu_1240",
+    "gossip_underlay::converges_with_path_mtu_1300",
+)
 # Tests that run while no other does, because their result depends on a worker or a sender getting
 # the CPU: packet order, rates, shares, and the loss during a restart.
 EXCLUSIVE = (
+    "benches/compare/tests/compare::",
     "demo::",
     "failover::a_steady_stream_loses_little",
     "failover::clean_restarts",
@@ -322,10 +333,11 @@ def main() -> int:
     if built is None:
         print("the tests do not build\n0 passed, 1 failed")
         return 1
-    default = [test for test in built if given.ignored or test.name not in SOAK]
+    default = [test for test in built if given.ignored or not test.name.startswith(SOAK)]
     tests = select(built, given.names) if given.names else [check("cargo test --workspace --locked --doc"), *default]
     if given.all:
-        tests = select(built, SOAK) + variants(built) + ([] if given.skip_default else tests)
+        soak = [test for test in built if test.name.startswith(SOAK)]
+        tests = soak + variants(built) + ([] if given.skip_default else tests)
     if given.list:
         print(*(test.label for test in tests), sep="\n")
         return 0
