@@ -129,7 +129,20 @@ metadata: {name: db, namespace: shop, labels: {app: db}}
 spec: {containers: [{ports: [{name: sql, containerPort: 5432}]}]}
 status: {podIP: 10.0.0.2}
 ";
-    const SLICE: &str = "---
+    const API_SERVERS: &str = "---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: kubernetes, namespace: default, labels: {kubernetes.io/service-name: kubernetes}}
+addressType: IPv4
+ports: [{port: 6443}]
+endpoints: [{addresses: [192.0.2.1]}]
+";
+    const SERVICE: &str = "---
+apiVersion: v1
+kind: Service
+metadata: {name: web, namespace: shop}
+spec: {clusterIP: 10.96.0.5, ports: [{port: 80, targetPort: 8080}]}
+---
 apiVersion: discovery.k8s.io/v1
 kind: EndpointSlice
 metadata: {name: web, namespace: shop, labels: {kubernetes.io/service-name: web}}
@@ -153,10 +166,10 @@ endpoints: [{addresses: [10.0.0.1]}, {addresses: [10.0.0.3]}]
             let reply = check_policies(&cluster, &policy("closed", "web"));
             policy_check_text(&reply.expect("a reply"))
         };
-        let text = render(&format!("{PODS}{SLICE}"));
+        let text = render(&format!("{PODS}{SERVICE}"));
         assert!(text.contains("tcp port 8080"), "{text}");
         assert!(!text.contains("warning"), "{text}");
-        let text = render(PODS);
+        let text = render(&format!("{PODS}{API_SERVERS}"));
         assert!(
             text.starts_with("warning: this agent knows no Services"),
             "{text}"
@@ -167,7 +180,7 @@ endpoints: [{addresses: [10.0.0.1]}, {addresses: [10.0.0.3]}]
 
     #[test]
     fn reports_changes_and_rejects_files_without_policies() {
-        let cluster = viaduct_kubernetes::decode_manifest(&format!("{PODS}{SLICE}"));
+        let cluster = viaduct_kubernetes::decode_manifest(&format!("{PODS}{SERVICE}"));
         let cluster = cluster.expect("sound");
         let render =
             |text: &str| check_policies(&cluster, text).map(|reply| policy_check_text(&reply));

@@ -32,7 +32,8 @@ pub fn check_policies(cluster: &Cluster, text: &str) -> anyhow::Result<PolicyChe
         allowed: it.allowed.iter().map(pod_group).collect(),
     });
     let mut warnings = size_warnings(&then);
-    if cluster.slices.is_empty() {
+    // An agent that does not watch Services still has the API servers' EndpointSlice.
+    if cluster.services.is_empty() {
         warnings.push(NO_SERVICES.to_owned());
     }
     Ok(PolicyCheck {
