@@ -63,6 +63,7 @@ SOAK = (
     "pktgen::all_that",
     "pktgen::ipv6_packets",
     # They start Prometheus or a browser.
+    "ingress::browser_connects",
     "prometheus::every_expression_yields_a_series",
     "status_page::page_shows",
     # They repeat a default test with another MTU.
