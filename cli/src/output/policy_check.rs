@@ -77,7 +77,7 @@ fn group_text(group: &PodGroup) -> String {
 pub(crate) fn policy_check_text(reply: &PolicyCheck) -> String {
     let mut out = warnings_text(&reply.warnings);
     out += if reply.differences.is_empty() {
-        "Nothing would change between existing pods.\n"
+        "Nothing would change on the checked ports of existing pods.\n"
     } else {
         "If these policies were applied:\n"
     };
@@ -102,7 +102,8 @@ pub(crate) fn policy_check_text(reply: &PolicyCheck) -> String {
             let _ = writeln!(out, "  {change}: {}", names.join("; "));
         }
     }
-    out += "\nOnly Service target ports and named ports were checked. External clients were not.\n";
+    out += "\nOnly named ports and known Services' target ports were checked. \
+            External clients were not.\n";
     out
 }
 
@@ -175,7 +176,7 @@ endpoints: [{addresses: [10.0.0.1]}, {addresses: [10.0.0.3]}]
             "{text}"
         );
         assert!(text.contains("\nNothing would change"), "{text}");
-        assert!(text.contains("\nOnly Service target ports"), "{text}");
+        assert!(text.contains("\nOnly named ports"), "{text}");
     }
 
     #[test]

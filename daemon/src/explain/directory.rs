@@ -72,11 +72,17 @@ impl<'a> EndpointDirectory<'a> {
         let found = self.matching(named);
         let mut all = found.keys();
         let (Some(name), other) = (all.next(), all.next()) else {
-            let knows_all = self.view.state.desired.config().policies;
-            let others = "; it does not know other nodes' pods by name: use the IP address";
+            let state = self.view.state;
+            let cluster = state.cluster.as_ref();
+            let hint = if !state.desired.config().policies {
+                "; it does not know other nodes' pods by name: use the IP address"
+            } else if cluster.is_some_and(|it| it.cluster.services.is_empty()) {
+                "; it knows no Services: for a Service, name one of its pods"
+            } else {
+                ""
+            };
             bail!(
-                "{named} is not an address, or a port, pod or Service that this node knows of{}",
-                if knows_all { "" } else { others }
+                "{named} is not an address, or a port, pod or Service that this node knows of{hint}"
             );
         };
         if let Some(other) = other {
