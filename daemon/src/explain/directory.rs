@@ -77,7 +77,7 @@ impl<'a> EndpointDirectory<'a> {
             let hint = if !state.desired.config().policies {
                 "; it does not know other nodes' pods by name: use the IP address"
             } else if cluster.is_some_and(|it| it.cluster.services.is_empty()) {
-                "; it knows no Services: for a Service, name one of its pods"
+                ". This node knows no Services. To test a Service, name one of its pods"
             } else {
                 ""
             };
