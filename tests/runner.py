@@ -45,30 +45,50 @@ VARIANTS = {
 }
 # The tests that only `all` runs. Here and in EXCLUSIVE, an entry is the start of a name.
 SOAK = (
-    # They repeat an operation hundreds of times, or flood a node.
+    # They repeat an operation hundreds of times, flood a node, or are large.
     "cni_lifetimes::container_churn_leaks_nothing",
+    "cni_lifetimes::fifty_concurrent_adds_and_dels_succeed",
+    "control/agent/src::reconciler::tests::updates::more_nodes_than_the_table_holds",
+    "control/gossip/tests/gossip::more_scenarios_of_twenty",
+    "control/gossip/tests/gossip::pods::pod_records_converge_after_random_faults",
     "control/gossip/tests/gossip::scenarios_of_a_hundred",
     "control/kubernetes/tests/faults::error_responses_leave_the_state_unchanged",
     "fairness::many_flooding_pods",
     "fairness::one_flooding_pod_starves_no_other_with_xdp",
+    "fib/tests/scale::a_million_prefixes",
+    "gossip::eight_nodes_converge_from_one_seed",
     "live_updates::five_hundred_ports_come_and_go_under_traffic",
+    "pktgen/src::traffic::tests::no_two_flows_are_the_same",
     "policy_races::a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before",
+    "service_limits::clients_without_a_free_source_port_are_counted",
     "service_limits::one_pod_cannot_fill_the_conntrack_table",
     "service_rules::a_flood_of_clients_does_no_harm_to_other_services",
     "umem_leaks::no_umem_frame_leaks_under_traffic_and_port_churn",
-    # They occupy the whole machine for many seconds.
+    # They need the whole machine.
     "bandwidth_limits::pods_send_and_receive_at_their_rates",
     "benches/compare/tests/compare::",
     "demo::",
     "pktgen::all_that",
     "pktgen::ipv6_packets",
-    # They start Prometheus or a browser.
+    "pktgen::packets_are",
+    # They start a large program of another project.
+    "captures::tshark_reads_captures_with_verdicts",
     "ingress::browser_connects",
+    "interop::open_vswitch_with_af_xdp",
+    "interop::viaduct_flannel_and_open_vswitch_together",
     "prometheus::every_expression_yields_a_series",
     "status_page::page_shows",
-    # They repeat a default test with another MTU.
+    # They are slow, and a default test covers the same feature.
+    "captures::stalled_trace_reports_lost_packets",
+    "encryption::operations::a_running_cluster_turns_encryption_on_and_off",
+    "gossip_diagnostics::reinstalled_node_rejoins_after_one_forget_command",
+    "gossip_underlay::converges_with_ipv6_path_mtu_1280",
     "gossip_underlay::converges_with_path_mtu_1240",
     "gossip_underlay::converges_with_path_mtu_1300",
+    "kubectl::commands_query_agents_and_merge_replies",
+    "nat_offload::long_lived_connections_are_offloaded",
+    "qos::dscp_over_ipv6",
+    "route_hijacking::trusted_node_cannot_take_over_older_claims",
 )
 # Tests that run while no other does, because their result depends on a worker or a sender getting
 # the CPU: packet order, rates, shares, and the loss during a restart.
@@ -248,6 +268,13 @@ def select(tests: list[Test], names: list[str]) -> list[Test]:
     return list(dict.fromkeys(selected))
 
 
+def check_lists(tests: list[Test]) -> None:
+    """Exits on a stale entry. A renamed test would otherwise silently change its suite or run beside others."""
+    for start in SOAK + EXCLUSIVE:
+        if not any(test.name.startswith(start) for test in tests):
+            sys.exit(f"tests/runner.py lists {start}, but no test's name starts with that")
+
+
 def variants(tests: list[Test]) -> list[Test]:
     return [
         dataclasses.replace(test, setting=setting)
@@ -334,6 +361,8 @@ def main() -> int:
     if built is None:
         print("the tests do not build\n0 passed, 1 failed")
         return 1
+    if not given.names and not given.ignored:
+        check_lists(built)
     default = [test for test in built if given.ignored or not test.name.startswith(SOAK)]
     tests = select(built, given.names) if given.names else [check("cargo test --workspace --locked --doc"), *default]
     if given.all:

@@ -51,7 +51,7 @@ impl Checkout {
         fs::create_dir(root.join("tests")).expect("a directory");
         // The tables of tests are replaced with ones that name the scripted tests.
         let tables = r#"
-SOAK, SLOW_CHECKS = ("good",), ["echo slow"]
+SOAK, EXCLUSIVE, SLOW_CHECKS = ("good",), (), ["echo slow"]
 VARIANTS = {"VIADUCT_TEST_HOOKS=tc": ["overlay"]}
 if __name__"#;
         let runner = include_str!("runner.py").replace("\nif __name__", tables);
@@ -159,23 +159,13 @@ fn a_failed_build_is_a_failure() {
     assert!(output.ends_with("\n0 passed, 1 failed\n"), "{output}");
 }
 
-/// Checks that every entry in the soak and exclusive test lists of `tests/runner.py` names an
-/// existing test. If a test were renamed but its list entry were not, the test would silently move
-/// to another suite, or start running in parallel with other tests.
 #[test]
-fn soak_and_exclusive_lists_name_existing_tests() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let runner = fs::read_to_string(root.join("tests/runner.py")).expect("the runner");
-    let (_, lists) = runner.split_once("\nSOAK = (").expect("the soak tests");
-    let (lists, _) = lists.split_once("\nSLOW_CHECKS").expect("the next list");
-    let names = lists.split('"').skip(1).step_by(2);
-    for (module, prefix) in names.map(|name| name.split_once("::").expect(name)) {
-        let directory = if module.contains('/') { "" } else { "tests" };
-        let path = root.join(directory).join(module);
-        let source = fs::read_to_string(path.with_extension("rs"))
-            .or_else(|_| fs::read_to_string(path.join("main.rs")))
-            .expect(module);
-        let found = source.contains(&format!("fn {prefix}"));
-        assert!(found, "no test matches {module}::{prefix}");
-    }
+fn a_stale_entry_in_the_lists_of_tests_is_an_error() {
+    let checkout = Checkout::new(0);
+    let runner = checkout.0.path().join("tests/runner.py");
+    let text = fs::read_to_string(&runner).expect("the runner");
+    fs::write(runner, text.replace(r#"("good",)"#, r#"("gone",)"#)).expect("the runner");
+    let (output, code) = checkout.run("--list");
+    assert_eq!(code, Some(1), "{output}");
+    assert!(output.contains("lists gone, but no test"), "{output}");
 }
