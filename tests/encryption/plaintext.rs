@@ -1,5 +1,6 @@
 //! Checks that no pod packet leaves or is accepted unencrypted, in any state.
 
+use std::fs;
 use std::net::UdpSocket;
 
 use super::rig::{
@@ -205,6 +206,42 @@ fn nothing_leaves_in_plaintext_during_faults() {
         stream.await_progress();
     }
     assert!(probes.iter_mut().all(|it| !it.has_exited()));
+    wire.assert_only_wireguard();
+}
+
+/// The kernel answers a decrypted packet with an ICMP error that quotes it, because the VXLAN
+/// device disappeared with the old interface.
+#[test]
+fn nothing_is_delivered_to_a_new_underlay_before_its_egress_is_encrypted() {
+    let (pair, wire) = static_pair(&fast_path());
+    let (node, agent) = (&pair.nodes[0], &pair.agents[0]);
+    let [near, far] = &pair.pods;
+    agent.signal("-STOP");
+    node.namespace.run("ip link delete eth0");
+    node.plug();
+    wire.watch(node);
+    // A directory in the place of the egress link's pin stops the attachment halfway.
+    let link = node.namespace.interface(&[], "eth0");
+    let index = link.split(':').next().expect("an ifindex");
+    let pins = pair.bed.pins().join(&agent.name);
+    let obstacle = pins.join(format!("encryption-link-underlay-{index}-egress"));
+    fs::create_dir(&obstacle).expect("a directory");
+    agent.signal("-CONT");
+    pair.nodes[1].namespace.run("ip neighbour flush dev eth0");
+    wait_for("the attachment to fail", || {
+        let log = agent.log();
+        log.contains("cannot attach the eBPF programs for encryption")
+    });
+
+    let ping = format!("ping -q -i 0.01 -c 30000 {}", near.v4());
+    let _ping = far.namespace.spawn(&ping);
+    let decrypted = || status(agent).packets["decrypted"];
+    let before = decrypted();
+    wait_for("decrypted packets", || decrypted() >= before + 20);
+    wire.assert_only_wireguard();
+
+    fs::remove_dir(obstacle).expect("the directory");
+    await_pings(&pair);
     wire.assert_only_wireguard();
 }
 

@@ -7,7 +7,7 @@ use std::error::Error;
 use std::fs::{self, File};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aya::programs::TcAttachType::{self, Egress, Ingress};
@@ -182,8 +182,18 @@ impl EncryptionSteering {
         for address in addresses {
             entry.addresses[usize::from(address.is_ipv6())] = to_mapped_octets(*address);
         }
-        self.programs.set_underlay(&entry);
+        // The host can quote a decrypted packet in an ICMP error, which the egress program must
+        // encrypt. Until that program is attached, ifindex 0 makes decrypted packets get dropped.
+        let egress = self.pin(&format!("{}egress", underlay_prefix(index)));
+        let ifindex = if is_attached(&egress, index) {
+            index
+        } else {
+            0
+        };
+        self.programs
+            .set_underlay(&UnderlayEntry { ifindex, ..entry });
         self.attach_all(index).map_err(cannot_attach)?;
+        self.programs.set_underlay(&entry);
         self.has_taken_over = true;
         Ok(())
     }
@@ -195,7 +205,7 @@ impl EncryptionSteering {
             None => drop(fs::remove_file(self.pin("device"))),
         }
         // Ingress comes first, so that the workers receive the response to their first handshake.
-        let prefix = format!("underlay-{underlay}-");
+        let prefix = underlay_prefix(underlay);
         self.ensure_link(&format!("{prefix}ingress"), ADMIT, underlay, Ingress)?;
         self.ensure_link(&format!("{prefix}egress"), ENCRYPT, underlay, Egress)?;
         // A previous agent's underlay may be another interface, which is in use until this agent
@@ -223,7 +233,7 @@ impl EncryptionSteering {
         direction: TcAttachType,
     ) -> AttachResult<()> {
         let pin = self.pin(name);
-        if !link_ifindex(&pin).is_ok_and(|attached| attached == index) {
+        if !is_attached(&pin, index) {
             let link = self.create_link(program, index, direction)?;
             let _ = fs::remove_file(&pin);
             link.pin(&pin)?;
@@ -262,6 +272,16 @@ impl EncryptionSteering {
         }
         Ok(())
     }
+}
+
+/// Returns whether a link is pinned at `pin`, and attached to the interface `index`.
+fn is_attached(pin: &Path, index: u32) -> bool {
+    link_ifindex(pin).is_ok_and(|attached| attached == index)
+}
+
+/// Returns the start of the names of the links on the underlay interface `index`.
+fn underlay_prefix(index: u32) -> String {
+    format!("underlay-{index}-")
 }
 
 fn pin_name(link: &str) -> String {
