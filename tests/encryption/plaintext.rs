@@ -223,8 +223,8 @@ fn nothing_is_delivered_to_a_new_underlay_before_its_egress_is_encrypted() {
     // A directory in the place of the egress link's pin stops the attachment halfway.
     let link = node.namespace.interface(&[], "eth0");
     let index = link.split(':').next().expect("an ifindex");
-    let pins = pair.bed.pins().join(&agent.name);
-    let obstacle = pins.join(format!("encryption-link-underlay-{index}-egress"));
+    let directory = pair.bed.pins().join(&agent.name);
+    let obstacle = directory.join(format!("encryption-link-underlay-{index}-egress"));
     fs::create_dir(&obstacle).expect("a directory");
     agent.signal("-CONT");
     pair.nodes[1].namespace.run("ip neighbour flush dev eth0");
