@@ -9,6 +9,7 @@ import collections
 import contextlib
 import dataclasses
 import json
+import multiprocessing.connection
 import os
 import re
 import shlex
@@ -44,7 +45,7 @@ VARIANTS = {
     "VIADUCT_TEST_HOOKS=clsact": ["tc_programs", "failover", "kernel_fallback"],
 }
 # The tests that only `all` runs. Here and in EXCLUSIVE, an entry is the start of a name.
-SOAK = (
+SLOW_TESTS = (
     # They repeat an operation hundreds of times, flood a node, or are large.
     "cni_lifetimes::container_churn_leaks_nothing",
     "cni_lifetimes::fifty_concurrent_adds_and_dels_succeed",
@@ -167,6 +168,7 @@ class Run:
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
+        self.pidfd = os.pidfd_open(self.process.pid)
 
     def kill(self) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -180,6 +182,7 @@ class Run:
         pid, status, usage = os.wait4(self.process.pid, os.WNOHANG)
         if not pid:
             return None
+        os.close(self.pidfd)
         self.process.returncode = code = os.waitstatus_to_exitcode(status)
         with self.output:
             self.output.seek(0)
@@ -199,7 +202,8 @@ def schedule(tests: list[Test], jobs: int, timeout: float) -> Iterator[Result]:
         while waiting or running:
             while waiting and len(running) < jobs:
                 running.append(Run(waiting.popleft()))
-            time.sleep(0.02)
+            # Wakes when a test ends, and every second to check the timeouts.
+            multiprocessing.connection.wait([run.pidfd for run in running], timeout=1)
             for run in list(running):
                 if result := run.poll(timeout):
                     running.remove(run)
@@ -270,7 +274,7 @@ def select(tests: list[Test], names: list[str]) -> list[Test]:
 
 def check_lists(tests: list[Test]) -> None:
     """Exits on a stale entry. A renamed test would otherwise silently change its suite or run beside others."""
-    for start in SOAK + EXCLUSIVE:
+    for start in SLOW_TESTS + EXCLUSIVE:
         if not any(test.name.startswith(start) for test in tests):
             sys.exit(f"tests/runner.py lists {start}, but no test's name starts with that")
 
@@ -363,11 +367,11 @@ def main() -> int:
         return 1
     if not given.names and not given.ignored:
         check_lists(built)
-    default = [test for test in built if given.ignored or not test.name.startswith(SOAK)]
+    default = [test for test in built if given.ignored or not test.name.startswith(SLOW_TESTS)]
     tests = select(built, given.names) if given.names else [check("cargo test --workspace --locked --doc"), *default]
     if given.all:
-        soak = [test for test in built if test.name.startswith(SOAK)]
-        tests = soak + variants(built) + ([] if given.skip_default else tests)
+        slow = [test for test in built if test.name.startswith(SLOW_TESTS)]
+        tests = slow + variants(built) + ([] if given.skip_default else tests)
     if given.list:
         print(*(test.label for test in tests), sep="\n")
         return 0

@@ -51,7 +51,7 @@ impl Checkout {
         fs::create_dir(root.join("tests")).expect("a directory");
         // The tables of tests are replaced with ones that name the scripted tests.
         let tables = r#"
-SOAK, EXCLUSIVE, SLOW_CHECKS = ("good",), (), ["echo slow"]
+SLOW_TESTS, EXCLUSIVE, SLOW_CHECKS = ("good",), (), ["echo slow"]
 VARIANTS = {"VIADUCT_TEST_HOOKS=tc": ["overlay"]}
 if __name__"#;
         let runner = include_str!("runner.py").replace("\nif __name__", tables);
@@ -101,7 +101,7 @@ fn every_kind_of_failure_is_listed_at_the_end() {
     for reason in ["the reason", "killed by signal 6", "timed out after 5 s"] {
         assert!(output.contains(reason), "{reason}: {output}");
     }
-    // `flaky`, `overlay::a`, the unit test and the doc tests pass. `good` is a soak test.
+    // `flaky`, `overlay::a`, the unit test and the doc tests pass. `good` is a slow test.
     let end = "failed in 1 of 1 runs: ./dev test bad::asserts
 failed in 1 of 1 runs: ./dev test bad::crashes
 failed in 1 of 1 runs: ./dev test bad::exits
@@ -141,7 +141,7 @@ fn names_select_tests_and_an_unknown_name_is_an_error() {
 }
 
 #[test]
-fn all_adds_soak_tests_variants_and_slow_checks() {
+fn all_adds_slow_tests_variants_and_slow_checks() {
     let (output, code) = Checkout::new(0).run("all --skip-default");
     assert_eq!(code, Some(1), "{output}");
     for passed in ["s  good\n", "s  echo slow\n"] {
