@@ -20,17 +20,21 @@ struct traffic_counter {
 	__u64 bytes;
 };
 
-DEFINE_PERCPU_ARRAY(carried, COUNTERS_PER_PORT * MAX_PORTS, struct traffic_counter);
+// One entry per interface, because the kernel allocates each entry of a per-CPU array separately.
+struct port_counters {
+	struct traffic_counter counters[COUNTERS_PER_PORT];
+};
+
+DEFINE_PERCPU_ARRAY(carried, MAX_PORTS, struct port_counters);
 
 static __always_inline void counter_add(__u32 port_id, enum port_counter counter, __u32 packets,
 					__u32 bytes)
 {
-	__u32 key = COUNTERS_PER_PORT * port_id + counter;
-	struct traffic_counter *traffic = bpf_map_lookup_elem(&carried, &key);
+	struct port_counters *port = bpf_map_lookup_elem(&carried, &port_id);
 
-	if (traffic) {
-		traffic->packets += packets;
-		traffic->bytes += bytes;
+	if (port) {
+		port->counters[counter].packets += packets;
+		port->counters[counter].bytes += bytes;
 	}
 }
 

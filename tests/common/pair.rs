@@ -108,8 +108,7 @@ impl NodePair {
     /// Returns the number of packets that the fast path has forwarded from the first node's pod.
     /// The count is read directly from a BPF map, so no running agent is needed.
     pub fn fast_path_packets(&self) -> u64 {
-        // `COUNTER_RX` of port 1, with 4 counters per port (`router/bpf/counters.h`).
-        self.fast_path_counter(4)
+        self.fast_path_rx_packets(1)
     }
 
     /// Lists a node's eBPF attachments with their program IDs. Pinned links are identified by link
@@ -126,9 +125,9 @@ impl NodePair {
         all
     }
 
-    /// Returns the counter `key` of the first node's fast path, summed over all CPUs. The counters
-    /// are in the BPF map named `carried`.
-    fn fast_path_counter(&self, key: u32) -> u64 {
+    /// Returns the packets that the first node's fast path has forwarded from a port. They are the
+    /// first field of the BPF map `carried` (`router/bpf/counters.h`).
+    fn fast_path_rx_packets(&self, port: u32) -> u64 {
         let attachments = self.attachments(0).into_iter();
         let program = attachments
             .filter_map(|(_, id)| bpftool(&["prog", "show", "id", &id]))
@@ -141,7 +140,7 @@ impl NodePair {
                 bpftool(&["map", "show", "id", id]).is_some_and(|it| it["name"] == "carried")
             })
             .expect("the map");
-        let [a, b, c, d] = key.to_le_bytes().map(|byte| byte.to_string());
+        let [a, b, c, d] = port.to_le_bytes().map(|byte| byte.to_string());
         let found = bpftool(&["map", "lookup", "id", &map, "key", &a, &b, &c, &d]);
         let found = found.expect("its count");
         let per_cpu = found["values"].as_array().expect("values").iter();

@@ -26,7 +26,7 @@ use crate::error::RouterError;
 use crate::sys::now;
 
 /// The number of counters per interface (`enum port_counter` in `router/bpf/counters.h`).
-const COUNTERS_PER_PORT: u32 = 4;
+const COUNTERS_PER_PORT: usize = 4;
 
 /// The fast path's packet and byte counters for one interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl FastPathCounters {
 /// The BPF maps that hold the fast path's copy of the FIB and the fast path's traffic counters.
 pub struct FastPathFib {
     maps: FastPathMaps,
-    counters: PerCpuArray<MapData, BpfTrafficCounter>,
+    counters: PerCpuArray<MapData, [BpfTrafficCounter; COUNTERS_PER_PORT]>,
     /// The current generation, a version number for the fast-path maps. The eBPF programs' per-CPU
     /// lookup caches are valid only until the generation changes.
     generation: Array<MapData, FastPathGeneration>,
@@ -445,15 +445,13 @@ impl FastPathFib {
     /// # Errors
     /// Fails if the BPF map cannot be read.
     pub fn port_counters(&self, port: PortId) -> Result<FastPathCounters, RouterError> {
-        let sum = |counter| self.read_counter(port, counter);
-        let ((rx_packets, rx_bytes), (tx_packets, tx_bytes)) = (sum(0)?, sum(1)?);
-        let (refused, _) = sum(2)?;
+        let [rx, tx, upcall_full, _] = self.read_counters(port)?;
         Ok(FastPathCounters {
-            rx_packets,
-            rx_bytes,
-            tx_packets,
-            tx_bytes,
-            refused,
+            rx_packets: rx.packets,
+            rx_bytes: rx.bytes,
+            tx_packets: tx.packets,
+            tx_bytes: tx.bytes,
+            refused: upcall_full.packets,
         })
     }
 
@@ -464,20 +462,22 @@ impl FastPathFib {
     /// # Errors
     /// Fails if the BPF map cannot be read.
     pub(crate) fn passed_to_kernel(&self) -> Result<(u64, u64), RouterError> {
-        self.read_counter(PortId::UNDERLAY, 3)
+        let [.., passed] = self.read_counters(PortId::UNDERLAY)?;
+        Ok((passed.packets, passed.bytes))
     }
 
-    /// Returns a packet count and a byte count for the interface `port`, summed over all CPUs.
-    /// `counter` selects which pair of counts is read, and is a value of `enum port_counter` in the
-    /// eBPF programs.
-    fn read_counter(&self, port: PortId, counter: u32) -> Result<(u64, u64), RouterError> {
-        let counts = self
-            .counters
-            .get(&(COUNTERS_PER_PORT * u32::from(port.0) + counter), 0);
+    /// Returns an interface's counters in the order of `enum port_counter`, summed over all CPUs.
+    fn read_counters(
+        &self,
+        port: PortId,
+    ) -> Result<[BpfTrafficCounter; COUNTERS_PER_PORT], RouterError> {
         let doing = "cannot read the fast path's counters";
-        let counts = counts.map_err(|e| failed(doing)(format_error_chain(&e)))?;
-        let packets = counts.iter().map(|traffic| traffic.packets).sum();
-        Ok((packets, counts.iter().map(|traffic| traffic.bytes).sum()))
+        let per_cpu = self.counters.get(&u32::from(port.0), 0);
+        let per_cpu = per_cpu.map_err(|e| failed(doing)(format_error_chain(&e)))?;
+        Ok(std::array::from_fn(|counter| BpfTrafficCounter {
+            packets: per_cpu.iter().map(|it| it[counter].packets).sum(),
+            bytes: per_cpu.iter().map(|it| it[counter].bytes).sum(),
+        }))
     }
 
     /// Returns the port IDs of all interfaces, including the underlay interface.
