@@ -1,12 +1,14 @@
-//! Shrinks the largest hash maps for end-to-end tests.
+//! Shrinks the largest maps for end-to-end tests.
 //!
-//! The kernel initialises every bucket of a hash map when it creates the map. At full size that is
+//! The kernel initialises every bucket or entry when it creates a map. At full size that is
 //! a quarter of an agent's start, and a test run starts more than a thousand agents.
 
 use aya::EbpfLoader;
 
-const LARGE_MAPS: [&str; 8] = [
+const LARGE_MAPS: [&str; 10] = [
     "conntrack",
+    "first_ways",
+    "next_hops",
     "nodes",
     "pods",
     "remotes",
