@@ -104,11 +104,19 @@ static __always_inline bool has_offloaded_vlan_tag(struct xdp_md *ctx,
 	return vlan.tci & VLAN_VID_MASK;
 }
 
+// Copies a frame's first bytes into the trace record. Returns false if that fails.
+static __always_inline bool copy_frame(struct xdp_md *ctx, struct trace_record *trace, __u32 length)
+{
+	// This helper is faster, but older kernels lack it.
+	if (has_multi_buffer)
+		return !bpf_xdp_load_bytes(ctx, 0, trace->frame, length);
+	return !bpf_probe_read_kernel(trace->frame, length, (void *)(long)ctx->data);
+}
+
 // The XDP version of `trace_load_skb`. Without `reads_kernel` it cannot copy packets, so none are
 // captured and only fast-path packets are counted for their flows.
 __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
 {
-	void *data = (void *)(long)ctx->data;
 	__u32 linear = (long)ctx->data_end - (long)ctx->data;
 	__u32 copied = linear < MAX_HEADERS_LEN ? linear : MAX_HEADERS_LEN;
 	struct trace_record *trace = get_trace();
@@ -119,7 +127,7 @@ __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
 	// Hides the bound from the compiler, which would remove the check that the verifier needs.
 	asm volatile("" : "+r"(copied));
 	if (!reads_kernel || copied < ETH_HLEN || copied > MAX_HEADERS_LEN ||
-	    bpf_probe_read_kernel(trace->frame, copied, data))
+	    !copy_frame(ctx, trace, copied))
 		return 0;
 	trace_init_frame(trace, xdp_frame_len(ctx), copied);
 	if (!trace_parse_frame(trace, point, 0))
@@ -130,8 +138,7 @@ __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
 	if (copied > linear)
 		copied = linear;
 	asm volatile("" : "+r"(copied));
-	if (copied && copied <= MAX_SAMPLE_LEN &&
-	    !bpf_probe_read_kernel(trace->frame, copied, data))
+	if (copied && copied <= MAX_SAMPLE_LEN && copy_frame(ctx, trace, copied))
 		trace->copied_len = copied;
 	return 0;
 }
