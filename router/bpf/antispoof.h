@@ -12,14 +12,14 @@
 
 // A VXLAN tunnel endpoint.
 struct vtep_key {
-	__u8 address[16];
+	struct ip_addr address;
 	__u16 port; // UDP, network byte order
 	__u16 zero;
 };
 
 struct source_key {
 	__u32 ifindex;
-	__u8 address[16];
+	struct ip_addr address;
 };
 
 // The set of source addresses that each pod may use.
@@ -42,8 +42,8 @@ static __always_inline void antispoof_parse_ipv4(struct iphdr *ip, void *end,
 {
 	struct udphdr *udp = (void *)ip + ip->ihl * 4;
 
-	set_v4mapped(info->source.address, &ip->saddr);
-	set_v4mapped(info->daddr.bytes, &ip->daddr);
+	set_v4mapped(&info->source.address, ip->saddr);
+	set_v4mapped(&info->daddr, ip->daddr);
 	// If a fragment has no UDP header, nftables checks the port after reassembly.
 	if (ip->protocol == IPPROTO_UDP && ip->ihl >= 5 && (void *)(udp + 1) <= end &&
 	    !(ip->frag_off & bpf_htons(IP_OFFSET)))
@@ -56,8 +56,8 @@ static __always_inline void antispoof_parse_ipv6(struct ipv6hdr *ip, void *end,
 	struct udphdr *udp = (void *)(ip + 1);
 
 	info->is_ipv6 = true;
-	__builtin_memcpy(info->source.address, &ip->saddr, 16);
-	__builtin_memcpy(info->daddr.bytes, &ip->daddr, 16);
+	__builtin_memcpy(&info->source.address, &ip->saddr, 16);
+	__builtin_memcpy(&info->daddr, &ip->daddr, 16);
 	if (ip->nexthdr == IPPROTO_UDP && (void *)(udp + 1) <= end)
 		info->udp_dport = udp->dest;
 }
@@ -113,7 +113,7 @@ static __always_inline __u8 parse_ndisc_type(struct ipv6hdr *ip, void *end,
 	if (ndisc_stays_on_link(*icmp, ip->daddr.s6_addr))
 		return *icmp;
 	if (has_kernel_fallback && *icmp == NDISC_NEIGHBOUR_SOLICITATION &&
-	    (void *)(target + 16) <= end && addr_equal(target, ip->daddr.s6_addr))
+	    (void *)(target + 16) <= end && addr_equal((void *)target, (void *)&ip->daddr))
 		return *icmp;
 	return 0;
 }
@@ -123,10 +123,10 @@ static __always_inline __u8 parse_ndisc_type(struct ipv6hdr *ip, void *end,
 // destination must be link-local or multicast.
 static __always_inline bool is_link_local_traffic(const struct antispoof_info *info)
 {
-	const __u8 *saddr = info->source.address, *daddr = info->daddr.bytes;
-	__u8 unspecified[16] = {};
+	const struct ip_addr *saddr = &info->source.address, unspecified = {};
+	const __u8 *daddr = info->daddr.bytes;
 
-	if (!info->is_ipv6 || !(is_link_local(saddr) || addr_equal(saddr, unspecified)))
+	if (!info->is_ipv6 || !(is_link_local(saddr->bytes) || addr_equal(saddr, &unspecified)))
 		return false;
 	return is_link_local(daddr) || daddr[0] == 0xff;
 }
@@ -163,7 +163,7 @@ static __always_inline bool antispoof_allows(const struct antispoof_info *info,
 		count_outcome(OUTCOME_NO_SLOW_PATH);
 		return false;
 	}
-	__builtin_memcpy(vtep.address, info->daddr.bytes, 16);
+	vtep.address = info->daddr;
 	if (info->udp_dport && bpf_map_lookup_elem(&nodes, &vtep)) {
 		count_outcome(OUTCOME_TUNNEL_FROM_POD);
 		return false;

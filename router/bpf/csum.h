@@ -20,13 +20,12 @@ static __always_inline __u16 csum_fold16(__u32 sum)
 // Sums an IPv4 header that has no options.
 static __always_inline __u32 ipv4_header_sum(const struct iphdr *ip)
 {
-	const __u16 *word = (const void *)ip;
-	__u32 sum = 0;
+	__u32 words[5];
+	__u64 sum;
 
-#pragma unroll
-	for (int i = 0; i < 10; i++)
-		sum += word[i];
-	return sum;
+	__builtin_memcpy(words, ip, sizeof(words));
+	sum = (__u64)words[0] + words[1] + words[2] + words[3] + words[4];
+	return (sum & 0xffff) + (sum >> 16);
 }
 
 // Updates the header checksum after one 16-bit word has changed (RFC 1624, equation 3).

@@ -54,8 +54,8 @@ static __always_inline bool parse_outer_ipv4(struct iphdr *ip, void *end, struct
 	    csum_fold16(ipv4_header_sum(ip)) != 0xffff || bpf_ntohs(ip->tot_len) < sizeof(*ip))
 		return false;
 	outer->tos = ip->tos;
-	set_v4mapped(outer->saddr.bytes, &ip->saddr);
-	set_v4mapped(outer->dst.address, &ip->daddr);
+	set_v4mapped(&outer->saddr, ip->saddr);
+	set_v4mapped(&outer->dst.address, ip->daddr);
 	return parse_vxlan((void *)(ip + 1), end, bpf_ntohs(ip->tot_len) - sizeof(*ip), outer);
 }
 
@@ -67,7 +67,7 @@ static __always_inline bool parse_outer_ipv6(struct ipv6hdr *ip, void *end,
 	outer->is_ipv6 = true;
 	outer->tos = ipv6_traffic_class(ip);
 	__builtin_memcpy(&outer->saddr, &ip->saddr, 16);
-	__builtin_memcpy(outer->dst.address, &ip->daddr, 16);
+	__builtin_memcpy(&outer->dst.address, &ip->daddr, 16);
 	return parse_vxlan((void *)(ip + 1), end, bpf_ntohs(ip->payload_len), outer);
 }
 
@@ -156,7 +156,7 @@ static __always_inline bool validate_inner(struct decap_info *decap, void *end)
 	src_route = lookup_route(network->id, decap->outer.vni, &decap->pkt.saddr);
 	owner = bpf_map_lookup_elem(&next_hops, &src_route.id);
 	if (src_route.type != ROUTE_REMOTE || !owner || !owner->present ||
-	    !addr_equal(owner->vtep.bytes, decap->outer.saddr.bytes))
+	    !addr_equal(&owner->vtep, &decap->outer.saddr))
 		return false;
 	dst_route = lookup_route(network->id, decap->outer.vni, &decap->pkt.daddr);
 	decap->dst = lookup_port(dst_route.id);

@@ -79,9 +79,9 @@ DEFINE_MAP(flows, BPF_MAP_TYPE_LRU_HASH, MAX_FLOWS, struct dsr_flow_key, struct 
 
 static __always_inline bool is_local_node(const struct ip_addr *node)
 {
-	const __u8 zero[16] = {};
+	const struct ip_addr zero = {};
 
-	return addr_equal(node->bytes, zero);
+	return addr_equal(node, &zero);
 }
 
 // Looks up a flow's node in its Service's Maglev table. Returns false if DSR does not apply.
@@ -126,7 +126,7 @@ static __always_inline bool select_node(const struct packet_info *pkt, bool is_s
 	};
 	struct ip_addr *tracked;
 
-	__builtin_memcpy(flow.service.address, &pkt->daddr, 16);
+	__builtin_memcpy(&flow.service.address, &pkt->daddr, 16);
 	if (pkt->protocol == IPPROTO_TCP && !is_syn) {
 		tracked = bpf_map_lookup_elem(&flows, &flow);
 		if (tracked && (is_local_node(tracked) || bpf_map_lookup_elem(&ways, tracked))) {
@@ -177,8 +177,8 @@ static __always_inline bool parse_icmp_error(void *ip, void *end, const struct p
 		if ((void *)(ports + 2) > end || *(__u8 *)ip4 != IPV4_NO_OPTIONS)
 			return false;
 		flow->protocol = ip4->protocol;
-		set_v4mapped(flow->saddr.bytes, &ip4->daddr);
-		set_v4mapped(flow->daddr.bytes, &ip4->saddr);
+		set_v4mapped(&flow->saddr, ip4->daddr);
+		set_v4mapped(&flow->daddr, ip4->saddr);
 	}
 	flow->ports[0] = bpf_ntohs(ports[1]);
 	flow->ports[1] = bpf_ntohs(ports[0]);

@@ -94,6 +94,7 @@ static __always_inline int push_tunnel_headers(struct __sk_buff *skb, const stru
 	const __u32 length = over_ipv6 ? ENCAP_LEN_V6 : ENCAP_LEN_V4;
 	__u64 flags = ENCAP_FLAGS |
 		      (over_ipv6 ? BPF_F_ADJ_ROOM_ENCAP_L3_IPV6 : BPF_F_ADJ_ROOM_ENCAP_L3_IPV4);
+	const void *header = path->header;
 	void *data, *end;
 
 	// A NIC that segments the packet has to know about the inner Ethernet header.
@@ -105,7 +106,8 @@ static __always_inline int push_tunnel_headers(struct __sk_buff *skb, const stru
 	end = (void *)(long)skb->data_end;
 	if (!ip_header_in_bounds(data + length, end))
 		return TC_ACT_SHOT;
-	__builtin_memcpy(data, path->header, length);
+	// The casts make the compiler copy 8 bytes at a time.
+	__builtin_memcpy((__u64 *)data, (const __u64 *)header, length);
 	*(__be16 *)(data + length - sizeof(__be16)) = ethertype_of(pkt);
 	if (over_ipv6)
 		fill_outer_ipv6(data, pkt, tos, sport);

@@ -115,8 +115,8 @@ static __always_inline int parse_ipv4(struct __sk_buff *skb, __u32 *offset, stru
 
 	if (bpf_skb_load_bytes(skb, *offset, &ip, sizeof(ip)))
 		return -1;
-	set_v4mapped(hdr->saddr.bytes, &ip.saddr);
-	set_v4mapped(hdr->daddr.bytes, &ip.daddr);
+	set_v4mapped(&hdr->saddr, ip.saddr);
+	set_v4mapped(&hdr->daddr, ip.daddr);
 	hdr->fragment_id = ip.id;
 	hdr->is_later_fragment = ip.frag_off & bpf_htons(IP_OFFSET);
 	hdr->is_first_fragment = (ip.frag_off & bpf_htons(IP_MF_OR_OFFSET)) == bpf_htons(IP_MF);
@@ -281,8 +281,8 @@ static __always_inline bool has_pod_data(struct __sk_buff *skb, const struct hea
 	const struct underlay *own = get_underlay();
 
 	if (own && (is_forwarded(skb, hdr) || hdr->is_icmp_error) &&
-	    (addr_equal(hdr->saddr.bytes, own->addresses[0].bytes) ||
-	     addr_equal(hdr->saddr.bytes, own->addresses[1].bytes)))
+	    (addr_equal(&hdr->saddr, &own->addresses[0]) ||
+	     addr_equal(&hdr->saddr, &own->addresses[1])))
 		return true;
 	return pod_owner(&hdr->saddr) == OWNER_THIS_NODE;
 }

@@ -168,7 +168,7 @@ static __always_inline const __u32 *lookup_cluster(__u32 vni, const struct ip_ad
 	__be32 vni_be = bpf_htonl(vni);
 
 	__builtin_memcpy(key.network, &vni_be, 4);
-	__builtin_memcpy(key.address, addr, 16);
+	key.address = *addr;
 	return bpf_map_lookup_elem(&cluster, &key);
 }
 
@@ -194,7 +194,7 @@ static __always_inline __u32 *lookup_remote(__u32 network, const struct ip_addr 
 		words[0] &= length->mask[0];
 		words[1] &= length->mask[1];
 		key.bits = length->bits;
-		__builtin_memcpy(key.address, words, 16);
+		__builtin_memcpy(&key.address, words, 16);
 		id = bpf_map_lookup_elem(&remotes, &key);
 		if (id)
 			return id;
@@ -253,7 +253,7 @@ static __always_inline struct route lookup_route(__u32 network, __u32 vni,
 		return (struct route){};
 	current = *(volatile __u64 *)&gen->number;
 	if (entry->generation != current || entry->network != network ||
-	    !addr_equal(entry->address.bytes, addr->bytes)) {
+	    !addr_equal(&entry->address, addr)) {
 		// The entry stays invalid until it is complete.
 		*(volatile __u64 *)&entry->generation = 0;
 		entry->network = network;

@@ -87,7 +87,7 @@ static __always_inline void trace_set_flow(const struct packet_info *pkt, __u32 
 		return;
 	flow = &trace->flow;
 	__builtin_memcpy(flow->saddr, &pkt->saddr, 16);
-	__builtin_memcpy(flow->daddr, &pkt->daddr, 16);
+	__builtin_memcpy(&flow->daddr, &pkt->daddr, 16);
 	flow->ports[0] = pkt->ports[0];
 	flow->ports[1] = pkt->ports[1];
 	flow->sender = sender;

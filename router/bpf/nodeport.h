@@ -481,7 +481,7 @@ __noinline int nodeport_learn(struct __sk_buff *skb)
 	syn->is_pending = false;
 	if (!underlay || skb->ingress_ifindex != underlay->ifindex ||
 	    !load_tcp_numbers(skb, scratch) || scratch->tcp.seq != syn->seq ||
-	    addr_equal(scratch->pkt.saddr.bytes, (void *)syn->key.saddr))
+	    addr_equal(&scratch->pkt.saddr, (void *)syn->key.saddr))
 		return 0;
 	choice.nat_tuple = *build_tuple(scratch, false);
 	choice.expires_ns = coarse_now_ns() + CHOICE_TTL_NS;

@@ -62,13 +62,17 @@ struct frag_hdr {
 
 // An IP address. Every 16-byte address in these programs holds IPv4 in its mapped form
 // (::ffff:a.b.c.d).
+//
+// The BPF backend copies and compares one byte at a time unless a type promises more alignment.
+// That costs time per packet and in the verifier. Packet data need not be aligned in fact: the
+// kernel allows unaligned access on x86-64 and arm64.
 struct ip_addr {
 	__u8 bytes[16];
-};
+} __attribute__((aligned(4)));
 
 // The IP address, port and protocol of a Service or backend.
 struct l4_addr {
-	__u8 address[16];
+	struct ip_addr address;
 	__u16 port; // network byte order
 	__u8 protocol;
 	__u8 zero;
@@ -78,7 +82,7 @@ struct l4_addr {
 struct prefix_key {
 	__u32 bits; // the prefix length, including the 32 bits of `network`
 	__u8 network[4]; // the VNI or the network ID, depending on the map; network byte order
-	__u8 address[16];
+	struct ip_addr address;
 };
 
 // The fields of an IP packet that forwarding needs. For a VXLAN packet, this is the inner packet.
@@ -95,32 +99,37 @@ struct packet_info {
 	bool is_ipv6;
 	// Packets and IP bytes on the wire. A GSO or GRO packet counts once per segment.
 	__u32 wire_packets, wire_bytes;
-};
+} __attribute__((aligned(8)));
 
+// A MAC on the stack must be aligned to 2 bytes, here and in `copy_mac`.
 static __always_inline bool mac_equal(const __u8 *a, const __u8 *b)
 {
 	__u16 x[3], y[3];
 
-	__builtin_memcpy(x, a, 6);
-	__builtin_memcpy(y, b, 6);
+	__builtin_memcpy(x, (const __u16 *)a, ETH_ALEN);
+	__builtin_memcpy(y, (const __u16 *)b, ETH_ALEN);
 	return x[0] == y[0] && x[1] == y[1] && x[2] == y[2];
 }
 
-static __always_inline bool addr_equal(const __u8 *a, const __u8 *b)
+static __always_inline void copy_mac(__u8 *dst, const __u8 *src)
 {
-	__u64 x[2], y[2];
+	__builtin_memcpy((__u16 *)dst, (const __u16 *)src, ETH_ALEN);
+}
+
+static __always_inline bool addr_equal(const struct ip_addr *a, const struct ip_addr *b)
+{
+	__u32 x[4], y[4];
 
 	__builtin_memcpy(x, a, 16);
 	__builtin_memcpy(y, b, 16);
-	return x[0] == y[0] && x[1] == y[1];
+	return x[3] == y[3] && x[2] == y[2] && x[1] == y[1] && x[0] == y[0];
 }
 
-static __always_inline void set_v4mapped(__u8 *dst, const void *ipv4)
+static __always_inline void set_v4mapped(struct ip_addr *dst, __be32 ipv4)
 {
-	__builtin_memset(dst, 0, 10);
-	dst[10] = 0xff;
-	dst[11] = 0xff;
-	__builtin_memcpy(dst + 12, ipv4, 4);
+	const __be32 words[4] = { 0, 0, bpf_htonl(0xffff), ipv4 };
+
+	__builtin_memcpy(dst, words, 16);
 }
 
 static __always_inline bool is_v4mapped(const struct ip_addr *addr)

@@ -88,8 +88,8 @@ static __always_inline bool parse_ipv4(struct iphdr *ip, void *end, struct packe
 	pkt->tos = ip->tos;
 	pkt->ttl = ip->ttl;
 	pkt->protocol = ip->protocol;
-	set_v4mapped(pkt->saddr.bytes, &ip->saddr);
-	set_v4mapped(pkt->daddr.bytes, &ip->daddr);
+	set_v4mapped(&pkt->saddr, ip->saddr);
+	set_v4mapped(&pkt->daddr, ip->daddr);
 	// Multicast is 224.0.0.0/4.
 	return (pkt->daddr.bytes[12] & 0xf0) != 0xe0 && parse_l4_strict(ip + 1, end, pkt);
 }
@@ -134,8 +134,8 @@ static __always_inline bool parse_flow(void *ip, void *end, __be16 ethertype,
 	if (ethertype == bpf_htons(ETH_P_IP)) {
 		if ((void *)(ip4 + 1) > end)
 			return false;
-		set_v4mapped(pkt->saddr.bytes, &ip4->saddr);
-		set_v4mapped(pkt->daddr.bytes, &ip4->daddr);
+		set_v4mapped(&pkt->saddr, ip4->saddr);
+		set_v4mapped(&pkt->daddr, ip4->daddr);
 		pkt->protocol = ip4->protocol;
 		pkt->is_fragment = ip4->frag_off & bpf_htons(IP_MF_OR_OFFSET);
 		pkt->is_later_fragment = ip4->frag_off & bpf_htons(IP_OFFSET);

@@ -48,8 +48,8 @@ static __always_inline int deliver(struct __sk_buff *skb, struct packet_info *pk
 	if (!ip_header_in_bounds(eth + 1, end))
 		return TC_ACT_SHOT;
 	update_skb_csum(skb, decrement_ttl(pkt, eth + 1));
-	__builtin_memcpy(eth->h_dest, dst->port->mac, 6);
-	__builtin_memcpy(eth->h_source, dst->port->gateway_mac, 6);
+	copy_mac(eth->h_dest, dst->port->mac);
+	copy_mac(eth->h_source, dst->port->gateway_mac);
 	count_packet(src_id, COUNTER_RX, pkt);
 	count_packet(dst->id, COUNTER_TX, pkt);
 	// The original destination MAC may have made the packet PACKET_OTHERHOST.

@@ -91,7 +91,7 @@ struct {
 
 static __always_inline bool l4_addr_equal(const struct l4_addr *a, const struct l4_addr *b)
 {
-	return addr_equal(a->address, b->address) && a->port == b->port &&
+	return addr_equal(&a->address, &b->address) && a->port == b->port &&
 	       a->protocol == b->protocol;
 }
 
@@ -104,11 +104,9 @@ static __always_inline struct l4_addr get_user_addr(struct bpf_sock_addr *ctx, b
 		__u32 words[4] = { ctx->user_ip6[0], ctx->user_ip6[1], ctx->user_ip6[2],
 				   ctx->user_ip6[3] };
 
-		__builtin_memcpy(addr.address, words, 16);
+		__builtin_memcpy(&addr.address, words, 16);
 	} else {
-		__u32 ip4 = ctx->user_ip4;
-
-		set_v4mapped(addr.address, &ip4);
+		set_v4mapped(&addr.address, ctx->user_ip4);
 	}
 	return addr;
 }
@@ -119,7 +117,7 @@ static __always_inline void set_user_addr(struct bpf_sock_addr *ctx, bool is_ipv
 {
 	__u32 words[4];
 
-	__builtin_memcpy(words, addr->address, 16);
+	__builtin_memcpy(words, &addr->address, 16);
 	if (is_ipv6) {
 		ctx->user_ip6[0] = words[0];
 		ctx->user_ip6[1] = words[1];

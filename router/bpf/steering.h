@@ -15,7 +15,7 @@
 
 struct pod_key {
 	__u32 vni;
-	__u8 address[16];
+	struct ip_addr address;
 };
 
 // The set of this node's VTEPs.
@@ -53,22 +53,22 @@ static __always_inline bool is_vlan_ethertype(__be16 ethertype)
 // Returns the outer UDP header, and stores the outer addresses in `vtep` and `saddr`. Returns NULL
 // for other protocols, IPv4 options, IPv6 extension headers and fragments.
 static __always_inline struct udphdr *find_outer_udp(struct ethhdr *eth, void *end,
-						     struct vtep_key *vtep, __u8 *saddr)
+						     struct vtep_key *vtep, struct ip_addr *saddr)
 {
 	if (eth->h_proto == bpf_htons(ETH_P_IP)) {
 		struct iphdr *ip = (void *)(eth + 1);
 		if ((void *)(ip + 1) > end || ip->ihl != 5 || ip->version != 4 ||
 		    ip->protocol != IPPROTO_UDP || (ip->frag_off & bpf_htons(IP_MF_OR_OFFSET)))
 			return 0;
-		set_v4mapped(vtep->address, &ip->daddr);
-		set_v4mapped(saddr, &ip->saddr);
+		set_v4mapped(&vtep->address, ip->daddr);
+		set_v4mapped(saddr, ip->saddr);
 		return (void *)(ip + 1);
 	}
 	if (eth->h_proto == bpf_htons(ETH_P_IPV6)) {
 		struct ipv6hdr *ip = (void *)(eth + 1);
 		if ((void *)(ip + 1) > end || ip->version != 6 || ip->nexthdr != IPPROTO_UDP)
 			return 0;
-		__builtin_memcpy(vtep->address, &ip->daddr, 16);
+		__builtin_memcpy(&vtep->address, &ip->daddr, 16);
 		__builtin_memcpy(saddr, &ip->saddr, 16);
 		return (void *)(ip + 1);
 	}
@@ -115,7 +115,7 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 
 	if ((void *)(eth + 1) > end)
 		return pass();
-	udp = find_outer_udp(eth, end, &vtep, outer_src.bytes);
+	udp = find_outer_udp(eth, end, &vtep, &outer_src);
 	if (!udp)
 		return pass();
 	vxlan = (void *)(udp + 1);
@@ -140,14 +140,14 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 		struct iphdr *ip4 = (void *)(inner + 1);
 		if ((void *)(ip4 + 1) > end)
 			return drop(OUTCOME_MALFORMED);
-		set_v4mapped(pod.address, &ip4->daddr);
-		set_v4mapped(inner_src.address, &ip4->saddr);
+		set_v4mapped(&pod.address, ip4->daddr);
+		set_v4mapped(&inner_src.address, ip4->saddr);
 	} else if (inner->h_proto == bpf_htons(ETH_P_IPV6)) {
 		struct ipv6hdr *ip6 = (void *)(inner + 1);
 		if ((void *)(ip6 + 1) > end)
 			return drop(OUTCOME_MALFORMED);
-		__builtin_memcpy(pod.address, &ip6->daddr, 16);
-		__builtin_memcpy(inner_src.address, &ip6->saddr, 16);
+		__builtin_memcpy(&pod.address, &ip6->daddr, 16);
+		__builtin_memcpy(&inner_src.address, &ip6->saddr, 16);
 	} else {
 		// The overlay forwards only IP.
 		return drop(is_vlan_ethertype(inner->h_proto) ? OUTCOME_VLAN_TAGGED :
@@ -165,7 +165,7 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	vni = bpf_htonl(pod.vni);
 	__builtin_memcpy(inner_src.network, &vni, 4);
 	owner = bpf_map_lookup_elem(&origins, &inner_src);
-	if (!owner || !addr_equal(owner->bytes, outer_src.bytes))
+	if (!owner || !addr_equal(owner, &outer_src))
 		return drop(OUTCOME_UNKNOWN_VTEP);
 	return is_local && !reply ? no_worker_verdict() : pass();
 }
@@ -196,11 +196,11 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 	if (ethertype == bpf_htons(ETH_P_IP)) {
 		if ((void *)(ip4 + 1) > end)
 			return drop(OUTCOME_MALFORMED);
-		set_v4mapped(dst.address, &ip4->daddr);
+		set_v4mapped(&dst.address, ip4->daddr);
 	} else if (ethertype == bpf_htons(ETH_P_IPV6)) {
 		if ((void *)(ip6 + 1) > end)
 			return drop(OUTCOME_MALFORMED);
-		__builtin_memcpy(dst.address, &ip6->daddr, 16);
+		__builtin_memcpy(&dst.address, &ip6->daddr, 16);
 		ndisc_type = parse_ndisc_type(ip6, end, !dev->no_kernel_fallback);
 	} else if (dev->no_kernel_fallback && ethertype != bpf_htons(ETH_P_ARP)) {
 		return drop(OUTCOME_NO_SLOW_PATH);

@@ -32,7 +32,7 @@ int viaduct_tc_trunk(struct __sk_buff *skb)
 	port = bpf_map_lookup_elem(&ports, &port_id);
 	if (!port || !port->ifindex)
 		return to_tc_action(drop(OUTCOME_PORT_GONE));
-	__builtin_memcpy(eth->h_source, port->gateway_mac, ETH_ALEN);
+	copy_mac(eth->h_source, port->gateway_mac);
 	if (port_id == UNDERLAY_PORT) {
 		if (capture_tx_enabled()) {
 			trace_reset(TRACE_UNDERLAY);

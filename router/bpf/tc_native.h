@@ -29,8 +29,8 @@ static __always_inline bool parse_addresses(struct ethhdr *eth, void *end, struc
 	if ((void *)(ip4 + 1) > end)
 		return false;
 	if (eth->h_proto == bpf_htons(ETH_P_IP)) {
-		set_v4mapped(pkt->saddr.bytes, &ip4->saddr);
-		set_v4mapped(pkt->daddr.bytes, &ip4->daddr);
+		set_v4mapped(&pkt->saddr, ip4->saddr);
+		set_v4mapped(&pkt->daddr, ip4->daddr);
 		return true;
 	}
 	if (eth->h_proto != bpf_htons(ETH_P_IPV6) || (void *)(ip6 + 1) > end)
@@ -45,7 +45,7 @@ static __always_inline bool is_own_vtep(const struct ip_addr *addr, __be16 udp_p
 {
 	struct vtep_key key = { .port = udp_port };
 
-	__builtin_memcpy(key.address, addr, 16);
+	key.address = *addr;
 	return bpf_map_lookup_elem(&vteps, &key);
 }
 

@@ -114,20 +114,21 @@ int viaduct_tc_pod(struct __sk_buff *skb)
 }
 
 // Marks a reply that needs reverse NAT. Conntrack skips pod-to-pod packets without such a mark.
-static __always_inline void mark_nat_reply(struct __sk_buff *skb)
+__noinline int mark_nat_reply(struct __sk_buff *skb)
 {
 	enum reply_match reply;
 	struct ethhdr *eth;
 
 	if (!current_walk())
-		return;
+		return 0;
 	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	eth = (void *)(long)skb->data;
 	if ((void *)(eth + 1) > (void *)(long)skb->data_end)
-		return;
+		return 0;
 	reply = match_nat_reply(eth + 1, (void *)(long)skb->data_end, eth->h_proto, false);
 	if (reply)
 		skb->mark = reply == REPLY_YES ? answer_mark : maybe_mark;
+	return 0;
 }
 
 // Ingress of a pod's host-side veth, behind the XDP program. XDP cannot mark the packets it passes.

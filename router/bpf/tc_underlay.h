@@ -289,8 +289,8 @@ static __always_inline int deliver_from_xdp(struct __sk_buff *skb)
 	dst = lookup_port_by_ifindex(ifindex);
 	if (!dst.port || !dst.port->ifindex)
 		return to_tc_action(drop(OUTCOME_PORT_GONE));
-	__builtin_memcpy(eth->h_dest, dst.port->mac, ETH_ALEN);
-	__builtin_memcpy(eth->h_source, dst.port->gateway_mac, ETH_ALEN);
+	copy_mac(eth->h_dest, dst.port->mac);
+	copy_mac(eth->h_source, dst.port->gateway_mac);
 	measure_wire_len(skb, eth + 1, end, &pkt);
 	count_packet(UNDERLAY_PORT, COUNTER_RX, &pkt);
 	count_packet(dst.id, COUNTER_TX, &pkt);

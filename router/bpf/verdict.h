@@ -37,13 +37,15 @@ enum outcome {
 
 DEFINE_PERCPU_ARRAY(outcomes, NUM_OUTCOMES, __u64);
 
-static __always_inline void count_outcome(__u32 outcome)
+// A global function, so that the verifier checks it once instead of at each of its many calls.
+__noinline int count_outcome(__u32 outcome)
 {
 	__u64 *count = bpf_map_lookup_elem(&outcomes, &outcome);
 
 	if (count)
 		(*count)++;
 	trace_set_outcome(outcome);
+	return 0;
 }
 
 enum verdict {
