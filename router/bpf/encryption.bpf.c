@@ -5,17 +5,14 @@
 // Every datapath sends through the underlay's tc egress hook, so one program there sees all pod
 // traffic. It redirects each packet to an encryption worker's TAP device, or to the kernel's
 // WireGuard device. Decrypted packets re-enter at the underlay's ingress, ahead of the forwarding
-// programs. router/src/bpf/encryption.rs mirrors the map types.
+// programs.
 #include <linux/in6.h>
 #include <linux/pkt_cls.h>
 
 #include "compat.h"
-#include "maps.h"
-#include "packet.h"
+#include "encryption_maps.h"
+#include "encryption_vxlan.h"
 
-#define MAX_PEER_ADDRESSES 262144
-#define MAX_POD_PREFIXES 2097152
-#define MAX_VXLAN_PORTS 1024
 // A packet with more VLAN tags or IPv6 extension headers than this cannot be classified.
 #define MAX_HEADERS 8
 #define IP_MF 0x2000
@@ -23,64 +20,6 @@
 #define IP6_MF 1
 // The type of a transport data message (WireGuard whitepaper, section 5.4.6).
 #define WIREGUARD_DATA 4
-
-// Set by the loader.
-
-// 1 if plaintext is dropped. Otherwise it is exchanged with nodes that have no key.
-volatile const __u32 required;
-// The WireGuard UDP port that peers send to, in host byte order.
-volatile const __u32 public_port;
-// The port of the kernel's WireGuard device. If it differs from `public_port`, that device is a
-// standby for the workers.
-volatile const __u32 kernel_port;
-// The ifindex of the kernel's WireGuard device, or 0 if there is none.
-volatile const __u32 kernel_device;
-// The mark of a packet between its decryption and the underlay's ingress.
-volatile const __u32 decrypted_mark;
-
-struct underlay {
-	__u32 ifindex;
-	__u8 mac[ETH_ALEN];
-	__u16 zero;
-	struct ip_addr addresses[2]; // IPv4 and IPv6
-};
-
-struct address_prefix {
-	__u32 bits;
-	struct ip_addr address;
-};
-
-struct fragment_key {
-	struct ip_addr daddr;
-	__u32 id;
-};
-
-enum owner { OWNER_NONE, OWNER_THIS_NODE, OWNER_PEER, OWNER_SERVICE };
-
-enum counter {
-	DROPPED_NO_KEY,
-	DROPPED_PLAINTEXT,
-	SENT_PLAINTEXT,
-	SENT_TO_KERNEL,
-	COUNTERS,
-};
-
-DEFINE_ARRAY(underlay, 1, struct underlay);
-// The time at which the workers' heartbeat expires, in CLOCK_MONOTONIC nanoseconds.
-DEFINE_ARRAY(deadline, 1, __u64);
-// Maps another node's address to the ifindex of the device that encrypts for that node. The value
-// is 0 if the node has no key.
-DEFINE_MAP_NO_PREALLOC(peers, BPF_MAP_TYPE_HASH, MAX_PEER_ADDRESSES, struct ip_addr, __u32);
-// Maps the ClusterIPs, and the pod prefixes of the default network, to an `enum owner`.
-DEFINE_MAP_NO_PREALLOC(pod_prefixes, BPF_MAP_TYPE_LPM_TRIE, MAX_POD_PREFIXES, struct address_prefix,
-		       __u32);
-// The VXLAN UDP ports, in host byte order.
-DEFINE_MAP_NO_PREALLOC(vxlan_ports, BPF_MAP_TYPE_HASH, MAX_VXLAN_PORTS, __u32, __u32);
-// The fragmented outgoing packets that need encryption. Only the first fragment shows that.
-DEFINE_MAP(fragments, BPF_MAP_TYPE_LRU_HASH, 1024, struct fragment_key, __u32);
-// The peers for which the standby has had a packet, each with the expired deadline of that time.
-DEFINE_MAP(contacted, BPF_MAP_TYPE_LRU_HASH, 8192, struct ip_addr, __u64);
-DEFINE_PERCPU_ARRAY(counters, COUNTERS, __u64);
 
 struct headers {
 	struct ip_addr saddr, daddr;
@@ -92,21 +31,6 @@ struct headers {
 };
 
 enum parse_result { PARSED, NOT_IP, UNPARSABLE };
-
-static __always_inline void count(enum counter counter, __u32 packets)
-{
-	__u32 key = counter;
-	__u64 *total = bpf_map_lookup_elem(&counters, &key);
-
-	if (total)
-		*total += packets ? packets : 1;
-}
-
-static __always_inline int drop(struct __sk_buff *skb, enum counter reason)
-{
-	count(reason, skb->gso_segs);
-	return TC_ACT_SHOT;
-}
 
 // The parsers advance `offset` to the transport header, and return its protocol or an error.
 static __always_inline int parse_ipv4(struct __sk_buff *skb, __u32 *offset, struct headers *hdr)
@@ -208,18 +132,6 @@ static __always_inline enum parse_result parse(struct __sk_buff *skb, struct hea
 	hdr->sport = bpf_ntohs(ports[0]);
 	hdr->dport = bpf_ntohs(ports[1]);
 	return PARSED;
-}
-
-static __always_inline const struct underlay *get_underlay(void)
-{
-	__u32 zero = 0;
-
-	return bpf_map_lookup_elem(&underlay, &zero);
-}
-
-static __always_inline bool is_vxlan_port(__u32 port)
-{
-	return port && bpf_map_lookup_elem(&vxlan_ports, &port);
 }
 
 static __always_inline enum owner pod_owner(const struct ip_addr *address)
@@ -410,8 +322,10 @@ int viaduct_tc_admit(struct __sk_buff *skb)
 	enum parse_result parsed;
 	__u64 since = 0;
 
-	if (is_decrypted)
+	if (is_decrypted) {
 		skb->mark = 0;
+		skb->tc_index = DECRYPTED_TC_INDEX;
+	}
 	parsed = parse(skb, &hdr);
 	// Only `pass_to_standby` sends a WireGuard message through the tunnel.
 	if (is_decrypted)
@@ -441,22 +355,6 @@ int viaduct_tc_decrypted(struct __sk_buff *skb)
 		return TC_ACT_SHOT;
 	skb->mark = decrypted_mark;
 	return bpf_redirect(own->ifindex, BPF_F_INGRESS);
-}
-
-// Socket lookup in the node's network namespace. The kernel's VXLAN sockets listen on all
-// interfaces, and `viaduct_tc_admit` guards only the underlay.
-SEC("sk_lookup")
-int viaduct_vxlan_lookup(struct bpf_sk_lookup *ctx)
-{
-	const struct underlay *own = get_underlay();
-
-	if (!required || ctx->protocol != IPPROTO_UDP || !is_vxlan_port(ctx->local_port))
-		return SK_PASS;
-	// GRO on the kernel's WireGuard device looks up the socket too.
-	if ((own && ctx->ingress_ifindex == own->ifindex) || ctx->ingress_ifindex == kernel_device)
-		return SK_PASS;
-	count(DROPPED_PLAINTEXT, 1);
-	return SK_DROP;
 }
 
 char LICENSE[] SEC("license") = "Dual MIT/GPL";

@@ -14,6 +14,13 @@
 #include <bpf/bpf_endian.h>
 #include <bpf/bpf_helpers.h>
 
+// The kernel's UAPI headers do not define these.
+#define AF_INET 2
+#define AF_INET6 10
+
+// The `skb->tc_index` of a packet that arrived encrypted. nodeport.h uses the lower values.
+#define DECRYPTED_TC_INDEX 0xffff
+
 #define VLAN_VID_MASK 0x0fff
 // Frames with more VLAN tags than this are rejected.
 #define MAX_VLAN_TAGS 2

@@ -10,10 +10,6 @@
 #include "scratch.h"
 #include "upcall.h"
 
-// The kernel's UAPI headers do not define these.
-#define AF_INET 2
-#define AF_INET6 10
-
 enum fast_path_mode {
 	MODE_OFF,
 	MODE_MANAGED, // the agent keeps the prebuilt headers up to date

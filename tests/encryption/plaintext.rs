@@ -108,6 +108,7 @@ fn check_spoofing(over_v6: &[u8]) {
     };
     let assert_nothing_arrives = || {
         spoof();
+        broadcast();
         host.forge("say 10.244.1.0 10.244.1.2 end");
         assert_eq!(listener.await_payloads(&["end".to_owned()]), [""; 0]);
     };
@@ -123,7 +124,6 @@ fn check_spoofing(over_v6: &[u8]) {
 
     agent.edit_config("optional", "required");
     agent.start();
-    broadcast();
     assert_nothing_arrives();
     await_drops(&agent, "not-encrypted", 6);
     agent.signal("-STOP");
@@ -209,8 +209,47 @@ fn nothing_leaves_in_plaintext_during_faults() {
     wire.assert_only_wireguard();
 }
 
-/// The kernel answers a decrypted packet with an ICMP error that quotes it, because the VXLAN
-/// device disappeared with the old interface.
+#[test]
+fn ipv6_vxlan_does_not_follow_a_route_through_another_interface() {
+    let setup = AgentSetup {
+        over_v6: &[1, 2],
+        ..fast_path()
+    };
+    let (mut pair, _wire) = static_pair(&setup);
+    let [host, peer] = pair.nodes.each_ref().map(|it| it.namespace.clone());
+    let far = pair.pods[1].v4();
+    let mac = "02:00:00:00:02:02";
+    host.ip(&[
+        &format!(
+            "link add eth1 up type veth peer name eth1 address {mac} netns {}",
+            peer.name
+        ),
+        &format!("neighbour add fd00:99::2 lladdr {mac} dev eth1"),
+    ]);
+    peer.run("ip link set eth1 up");
+    // The host's packets take the kernel fallback.
+    await_reply(&host, &far);
+    let pins = pair.bed.pins().join(&pair.agents[0].name);
+    let guard = pins.join("encryption-link-vxlan6-egress");
+    wait_for("the program on the VXLAN device", || guard.exists());
+    await_reply(&host, &far);
+
+    pair.agents[0].kill();
+    host.run("nft flush ruleset");
+    host.run("ip route add fd00:99::2 dev eth1");
+    peer.run("nft add table netdev other");
+    peer.run("nft add chain netdev other in { type filter hook ingress device eth1 priority 0 ; }");
+    peer.run("nft add rule netdev other in meta l4proto udp counter");
+    pings(&host, &far);
+    // This datagram shows that the route is in use.
+    host.enter(|| UdpSocket::bind("[::]:0")?.send_to(&[], "[fd00:99::2]:5000"))
+        .expect("a datagram");
+    let rules = peer.run("nft list table netdev other");
+    assert!(rules.contains("counter packets 1 bytes 48"), "{rules}");
+}
+
+/// The VXLAN device disappears with the old interface. If a decrypted packet were delivered, the
+/// kernel would quote it in a plaintext ICMP error.
 #[test]
 fn nothing_is_delivered_to_a_new_underlay_before_its_egress_is_encrypted() {
     let (pair, wire) = static_pair(&fast_path());

@@ -66,6 +66,7 @@ impl Datapath {
             port,
             kernel_device: kernel_index.map(|index| (index, kernel_port)),
             vxlan_ports: vxlan_ports.clone(),
+            vxlan_devices: [&config.slow_path.device, &config.slow_path.device6].map(String::clone),
         })?;
         let (public_key, mut devices, mut workers) = (key.public_key(), Vec::new(), None);
         if has_workers {
@@ -130,6 +131,7 @@ impl Datapath {
         }
         let mut table = SteeringTable {
             local_prefixes: plan.local_prefixes.clone(),
+            ipv6_vteps: plan.ipv6_vteps.clone(),
             cluster_ips: plan.cluster_ips.clone(),
             ..SteeringTable::default()
         };

@@ -1,13 +1,14 @@
 //! Derives the WireGuard peers from the routes, and from the keys that the nodes advertise.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_agent::RouteOptions;
 use viaduct_agent::sources::{RouteOrigin, Source};
 use viaduct_config::{Config, EncryptionConfig};
+use viaduct_encap::MacAddr;
 use viaduct_gossip::GossipNodes;
 use viaduct_model::Cluster;
 use viaduct_wireguard::{PeerConfig, PublicKey};
@@ -83,6 +84,8 @@ pub(super) struct Plan {
     pub(super) nodes: BTreeMap<String, Node>,
     /// The addresses of this node's pods in the default network.
     pub(super) local_prefixes: Vec<IpNet>,
+    /// The other nodes' VTEP MACs in the default network, where the underlay address is IPv6.
+    pub(super) ipv6_vteps: Vec<(MacAddr, Ipv6Addr)>,
     pub(super) cluster_ips: Vec<IpAddr>,
 }
 
@@ -97,6 +100,7 @@ impl Plan {
         let mut plan = Self {
             nodes: BTreeMap::new(),
             local_prefixes: local_prefixes(config),
+            ipv6_vteps: Vec::new(),
             cluster_ips: services.flat_map(|it| &it.addresses).copied().collect(),
         };
         // A static route and a learned one may have the same VTEP.
@@ -135,6 +139,9 @@ impl Plan {
             .extend([route.vtep].iter().chain(&route.addresses));
         if route.network == 0 {
             node.prefixes.extend(&route.prefixes);
+            if let IpAddr::V6(vtep) = route.vtep {
+                self.ipv6_vteps.push((route.vtep_mac, vtep));
+            }
         }
     }
 

@@ -1,5 +1,5 @@
 //! Loads the encryption programs, and defines their map types. Mirrors
-//! `router/bpf/encryption.bpf.c`.
+//! `router/bpf/encryption_maps.h`.
 
 use aya::maps::{MapData, PerCpuArray};
 use aya::programs::{ProgramError, SchedClassifier, SkLookup};
@@ -18,6 +18,10 @@ pub(crate) const ENCRYPT: &str = "viaduct_tc_encrypt";
 pub(crate) const ADMIT: &str = "viaduct_tc_admit";
 /// The tc program on the ingress of the devices that decrypt.
 pub(crate) const DECRYPTED: &str = "viaduct_tc_decrypted";
+/// The tc program on the ingress of the kernel's VXLAN devices.
+pub(crate) const VXLAN_IN: &str = "viaduct_tc_vxlan_in";
+/// The tc program on the egress of the VXLAN device for IPv6 underlays.
+pub(crate) const VXLAN6_OUT: &str = "viaduct_tc_vxlan6_out";
 const LOOKUP: &str = "viaduct_vxlan_lookup";
 
 /// The values of `enum owner`.
@@ -53,6 +57,7 @@ pub(crate) struct EncryptionPrograms {
     underlay: BpfMap<u32, UnderlayEntry>,
     pub(crate) peers: MirroredHash<[u8; 16], u32>,
     pub(crate) pod_prefixes: MirroredHash<SourcePrefixKey, u32>,
+    pub(crate) ipv6_vteps: MirroredHash<[u8; 6], [u8; 16]>,
     pub(crate) vxlan_ports: MirroredHash<u32, u32>,
 }
 
@@ -96,7 +101,7 @@ impl EncryptionPrograms {
                 "/encryption.bpf.o"
             )))
             .map_err(|e| cannot_load(&e))?;
-        for name in [ENCRYPT, ADMIT, DECRYPTED] {
+        for name in [ENCRYPT, ADMIT, DECRYPTED, VXLAN_IN, VXLAN6_OUT] {
             let loaded = classifier(&mut ebpf, name)?.load();
             loaded.map_err(|e| cannot_load(&e))?;
         }
@@ -110,6 +115,7 @@ impl EncryptionPrograms {
             underlay: BpfMap::from_ebpf(&mut ebpf, "underlay")?,
             peers: mirrored(&mut ebpf, "peers")?,
             pod_prefixes: mirrored(&mut ebpf, "pod_prefixes")?,
+            ipv6_vteps: mirrored(&mut ebpf, "ipv6_vteps")?,
             vxlan_ports: mirrored(&mut ebpf, "vxlan_ports")?,
             ebpf,
         };
@@ -133,9 +139,10 @@ impl EncryptionPrograms {
     /// Retries failed writes, and reverts changes that other processes made to the maps. Returns a
     /// message for each map that is still wrong.
     pub(crate) fn repair(&mut self) -> Vec<String> {
-        let maps: [&mut dyn RepairMap; 3] = [
+        let maps: [&mut dyn RepairMap; 4] = [
             &mut self.peers,
             &mut self.pod_prefixes,
+            &mut self.ipv6_vteps,
             &mut self.vxlan_ports,
         ];
         let problems = maps.into_iter().filter_map(|map| {
@@ -146,10 +153,10 @@ impl EncryptionPrograms {
     }
 }
 
-fn mirrored<K: Pod + Ord>(
+fn mirrored<K: Pod + Ord, V: Pod + PartialEq>(
     ebpf: &mut Ebpf,
     name: &'static str,
-) -> Result<MirroredHash<K, u32>, RouterError> {
+) -> Result<MirroredHash<K, V>, RouterError> {
     Ok(MirroredMap::new(name, BpfMap::from_ebpf(ebpf, name)?))
 }
 

@@ -5,7 +5,7 @@
 
 use std::error::Error;
 use std::fs::{self, File};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use aya::programs::TcAttachType::{self, Egress, Ingress};
 use aya::programs::links::{FdLink, LinkOrder};
 use aya::programs::tc::TcAttachOptions;
 use ipnet::IpNet;
-use nix::net::if_::if_indextoname;
+use nix::net::if_::{if_indextoname, if_nametoindex};
 use viaduct_encap::MacAddr;
 
 use super::heartbeat::EncryptionHeartbeat;
 use crate::bpf::encryption::{
     ADMIT, Constants, CounterMap, DECRYPTED, ENCRYPT, EncryptionPrograms, OWNER_PEER,
-    OWNER_SERVICE, OWNER_THIS_NODE, UnderlayEntry,
+    OWNER_SERVICE, OWNER_THIS_NODE, UnderlayEntry, VXLAN_IN, VXLAN6_OUT,
 };
 use crate::bpf::{format_error_chain, link_ifindex, replace_program, to_mapped_octets};
 use crate::error::RouterError;
@@ -41,6 +41,8 @@ pub struct SteeringOptions {
     pub kernel_device: Option<(u32, u16)>,
     /// The VXLAN UDP ports of all networks.
     pub vxlan_ports: Vec<u16>,
+    /// The names of the kernel's VXLAN devices, for IPv4 and IPv6 underlays. They need not exist.
+    pub vxlan_devices: [String; 2],
 }
 
 /// The addresses whose traffic is encrypted.
@@ -53,6 +55,8 @@ pub struct SteeringTable {
     pub local_prefixes: Vec<IpNet>,
     /// The other nodes' pod prefixes in the default network.
     pub remote_prefixes: Vec<IpNet>,
+    /// The other nodes' VTEP MACs in the default network, where the underlay address is IPv6.
+    pub ipv6_vteps: Vec<(MacAddr, Ipv6Addr)>,
     /// The ClusterIPs, to which no packet may leave the node.
     pub cluster_ips: Vec<IpAddr>,
 }
@@ -144,6 +148,9 @@ impl EncryptionSteering {
         let prefixes = services.chain(remote).chain(local);
         let prefixes = prefixes.map(|(it, owner): (IpNet, _)| (it.into(), owner));
         let _ = self.programs.pod_prefixes.replace(prefixes.collect(), "");
+        let vteps = table.ipv6_vteps.iter();
+        let vteps = vteps.map(|(mac, address)| (mac.0, address.octets()));
+        let _ = self.programs.ipv6_vteps.replace(vteps.collect(), "");
     }
 
     /// Repairs the maps, and returns a message for each that is still wrong. Call this once per
@@ -162,9 +169,9 @@ impl EncryptionSteering {
         Ok(())
     }
 
-    /// Attaches the programs to the underlay interface `index`, or takes over a previous agent's
-    /// links. Call this once per second, to follow changes of the interface and to restore a link
-    /// that was removed.
+    /// Attaches the programs to the underlay interface `index` and to the VXLAN devices, or takes
+    /// over a previous agent's links. Call this once per second, to follow changes of the
+    /// interfaces and to restore a link that was removed.
     ///
     /// # Errors
     /// Fails if the kernel rejects an attachment.
@@ -184,7 +191,7 @@ impl EncryptionSteering {
         }
         // The host can quote a decrypted packet in an ICMP error, which the egress program must
         // encrypt. Until that program is attached, ifindex 0 makes decrypted packets get dropped.
-        let egress = self.pin(&format!("{}egress", underlay_prefix(index)));
+        let egress = self.pin(&underlay_link(index, "egress"));
         let ifindex = if is_attached(&egress, index) {
             index
         } else {
@@ -205,19 +212,49 @@ impl EncryptionSteering {
             None => drop(fs::remove_file(self.pin("device"))),
         }
         // Ingress comes first, so that the workers receive the response to their first handshake.
-        let prefix = underlay_prefix(underlay);
-        self.ensure_link(&format!("{prefix}ingress"), ADMIT, underlay, Ingress)?;
-        self.ensure_link(&format!("{prefix}egress"), ENCRYPT, underlay, Egress)?;
+        self.ensure_link(
+            &underlay_link(underlay, "ingress"),
+            ADMIT,
+            underlay,
+            Ingress,
+        )?;
+        self.ensure_link(
+            &underlay_link(underlay, "egress"),
+            ENCRYPT,
+            underlay,
+            Egress,
+        )?;
         // A previous agent's underlay may be another interface, which is in use until this agent
         // has started.
         if self.has_taken_over {
-            let pins = |name| pins_with_prefix(&self.options.pins, &pin_name(name));
-            let current = pins(&prefix)?;
+            let pins = |name: &str| pins_with_prefix(&self.options.pins, &pin_name(name));
+            let current = pins(&underlay_link(underlay, ""))?;
             for pin in pins("underlay-")?.iter().filter(|it| !current.contains(it)) {
                 fs::remove_file(pin)?;
             }
         }
+        self.guard_vxlan_devices()?;
         self.ensure_lookup_link()
+    }
+
+    fn guard_vxlan_devices(&mut self) -> AttachResult<()> {
+        let [over_ipv4, over_ipv6] = self.options.vxlan_devices.clone();
+        for (name, program, device, direction) in [
+            ("vxlan-ingress", VXLAN_IN, &*over_ipv4, Ingress),
+            ("vxlan6-ingress", VXLAN_IN, &*over_ipv6, Ingress),
+            ("vxlan6-egress", VXLAN6_OUT, &*over_ipv6, Egress),
+        ] {
+            let Ok(index) = if_nametoindex(device) else {
+                let _ = fs::remove_file(self.pin(name));
+                continue;
+            };
+            let attached = self.ensure_link(name, program, index, direction);
+            // The reconciler may have replaced the device meanwhile. The next call finds the new one.
+            if if_nametoindex(device) == Ok(index) {
+                attached?;
+            }
+        }
+        Ok(())
     }
 
     fn pin(&self, name: &str) -> PathBuf {
@@ -279,9 +316,9 @@ fn is_attached(pin: &Path, index: u32) -> bool {
     link_ifindex(pin).is_ok_and(|attached| attached == index)
 }
 
-/// Returns the start of the names of the links on the underlay interface `index`.
-fn underlay_prefix(index: u32) -> String {
-    format!("underlay-{index}-")
+/// Returns the name of the link for one direction of the underlay interface `index`.
+fn underlay_link(index: u32, direction: &str) -> String {
+    format!("underlay-{index}-{direction}")
 }
 
 fn pin_name(link: &str) -> String {

@@ -2,7 +2,8 @@
 //!
 //! Over IPv6, the kernel's VXLAN device follows a route through another interface, although the
 //! device is bound to the underlay. It also receives broadcasts from every interface, and those
-//! bypass the socket lookup program.
+//! bypass the socket lookup program. `router/bpf/encryption_vxlan.h` covers both cases without
+//! nftables, but reaches a new device up to a second later.
 
 use viaduct_nftables::Field::{Iifname, Oifname, UdpDport};
 use viaduct_nftables::{Chain, Hook, Rule, Table, Value, priority};

@@ -1,0 +1,110 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// The settings, maps and counters of the encryption programs. router/src/bpf/encryption.rs mirrors
+// the map types.
+#ifndef VIADUCT_ENCRYPTION_MAPS_H
+#define VIADUCT_ENCRYPTION_MAPS_H
+
+#include <linux/pkt_cls.h>
+
+#include "maps.h"
+#include "packet.h"
+
+#define MAX_PEER_ADDRESSES 262144
+#define MAX_IPV6_VTEPS 65536
+#define MAX_POD_PREFIXES 2097152
+#define MAX_VXLAN_PORTS 1024
+
+// Set by the loader.
+
+// 1 if plaintext is dropped. Otherwise it is exchanged with nodes that have no key.
+volatile const __u32 required;
+// The WireGuard UDP port that peers send to, in host byte order.
+volatile const __u32 public_port;
+// The port of the kernel's WireGuard device. If it differs from `public_port`, that device is a
+// standby for the workers.
+volatile const __u32 kernel_port;
+// The ifindex of the kernel's WireGuard device, or 0 if there is none.
+volatile const __u32 kernel_device;
+// The mark of a packet between its decryption and the underlay's ingress.
+volatile const __u32 decrypted_mark;
+
+struct underlay {
+	__u32 ifindex;
+	__u8 mac[ETH_ALEN];
+	__u16 zero;
+	struct ip_addr addresses[2]; // IPv4 and IPv6
+};
+
+struct address_prefix {
+	__u32 bits;
+	struct ip_addr address;
+};
+
+struct mac_key {
+	__u8 bytes[ETH_ALEN];
+};
+
+struct fragment_key {
+	struct ip_addr daddr;
+	__u32 id;
+};
+
+enum owner { OWNER_NONE, OWNER_THIS_NODE, OWNER_PEER, OWNER_SERVICE };
+
+enum counter {
+	DROPPED_NO_KEY,
+	DROPPED_PLAINTEXT,
+	SENT_PLAINTEXT,
+	SENT_TO_KERNEL,
+	COUNTERS,
+};
+
+DEFINE_ARRAY(underlay, 1, struct underlay);
+// The time at which the workers' heartbeat expires, in CLOCK_MONOTONIC nanoseconds.
+DEFINE_ARRAY(deadline, 1, __u64);
+// Maps another node's address to the ifindex of the device that encrypts for that node. The value
+// is 0 if the node has no key.
+DEFINE_MAP_NO_PREALLOC(peers, BPF_MAP_TYPE_HASH, MAX_PEER_ADDRESSES, struct ip_addr, __u32);
+// Maps the ClusterIPs, and the pod prefixes of the default network, to an `enum owner`.
+DEFINE_MAP_NO_PREALLOC(pod_prefixes, BPF_MAP_TYPE_LPM_TRIE, MAX_POD_PREFIXES, struct address_prefix,
+		       __u32);
+// Maps a VTEP MAC in the default network to its node's underlay address, if that is IPv6.
+DEFINE_MAP_NO_PREALLOC(ipv6_vteps, BPF_MAP_TYPE_HASH, MAX_IPV6_VTEPS, struct mac_key,
+		       struct ip_addr);
+// The VXLAN UDP ports, in host byte order.
+DEFINE_MAP_NO_PREALLOC(vxlan_ports, BPF_MAP_TYPE_HASH, MAX_VXLAN_PORTS, __u32, __u32);
+// The fragmented outgoing packets that need encryption. Only the first fragment shows that.
+DEFINE_MAP(fragments, BPF_MAP_TYPE_LRU_HASH, 1024, struct fragment_key, __u32);
+// The peers for which the standby has had a packet, each with the expired deadline of that time.
+DEFINE_MAP(contacted, BPF_MAP_TYPE_LRU_HASH, 8192, struct ip_addr, __u64);
+DEFINE_PERCPU_ARRAY(counters, COUNTERS, __u64);
+
+static __always_inline void count(enum counter counter, __u32 packets)
+{
+	__u32 key = counter;
+	__u64 *total = bpf_map_lookup_elem(&counters, &key);
+
+	if (total)
+		*total += packets ? packets : 1;
+}
+
+static __always_inline int drop(struct __sk_buff *skb, enum counter reason)
+{
+	count(reason, skb->gso_segs);
+	return TC_ACT_SHOT;
+}
+
+static __always_inline const struct underlay *get_underlay(void)
+{
+	__u32 zero = 0;
+
+	return bpf_map_lookup_elem(&underlay, &zero);
+}
+
+static __always_inline bool is_vxlan_port(__u32 port)
+{
+	return port && bpf_map_lookup_elem(&vxlan_ports, &port);
+}
+
+#endif

@@ -1,0 +1,84 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Confines the kernel's VXLAN devices to the underlay interface, where their packets are encrypted.
+// nftables does the same, but these programs also survive `nft flush ruleset`.
+#ifndef VIADUCT_ENCRYPTION_VXLAN_H
+#define VIADUCT_ENCRYPTION_VXLAN_H
+
+#include "compat.h"
+#include "encryption_maps.h"
+
+// Socket lookup in the node's network namespace. The kernel's VXLAN sockets listen on all
+// interfaces, and `viaduct_tc_admit` guards only the underlay.
+SEC("sk_lookup")
+int viaduct_vxlan_lookup(struct bpf_sk_lookup *ctx)
+{
+	const struct underlay *own = get_underlay();
+
+	if (!required || ctx->protocol != IPPROTO_UDP || !is_vxlan_port(ctx->local_port))
+		return SK_PASS;
+	// GRO on the kernel's WireGuard device looks up the socket too.
+	if ((own && ctx->ingress_ifindex == own->ifindex) || ctx->ingress_ifindex == kernel_device)
+		return SK_PASS;
+	count(DROPPED_PLAINTEXT, 1);
+	return SK_DROP;
+}
+
+// Ingress of a VXLAN device. The kernel delivers a broadcast datagram without a socket lookup.
+SEC("classifier")
+int viaduct_tc_vxlan_in(struct __sk_buff *skb)
+{
+	return required && skb->tc_index != DECRYPTED_TC_INDEX ? drop(skb, DROPPED_PLAINTEXT) :
+								 TC_ACT_UNSPEC;
+}
+
+// Returns whether the kernel may route VXLAN for `vtep` through another interface than `own`.
+static __always_inline bool may_bypass_underlay(struct __sk_buff *skb, const struct underlay *own,
+						const struct ip_addr *vtep)
+{
+	// Without a length, the helper would compare this packet with the route's MTU.
+	struct bpf_fib_lookup params = {
+		.family = AF_INET6,
+		.l4_protocol = IPPROTO_UDP,
+		.tot_len = sizeof(struct ipv6hdr),
+		.ifindex = own->ifindex,
+	};
+
+	__builtin_memcpy(params.ipv6_src, &own->addresses[1], 16);
+	__builtin_memcpy(params.ipv6_dst, vtep, 16);
+	switch (bpf_fib_lookup(skb, &params, sizeof(params),
+			       BPF_FIB_LOOKUP_OUTPUT | FIB_LOOKUP_SKIP_NEIGH)) {
+	case BPF_FIB_LKUP_RET_SUCCESS:
+		return params.ifindex != own->ifindex;
+	// The kernel drops these packets itself.
+	case BPF_FIB_LKUP_RET_BLACKHOLE:
+	case BPF_FIB_LKUP_RET_UNREACHABLE:
+	case BPF_FIB_LKUP_RET_PROHIBIT:
+	case BPF_FIB_LKUP_RET_NOT_FWDED:
+		return false;
+	default:
+		return true;
+	}
+}
+
+// Egress of the VXLAN device for IPv6 underlays. Unlike IPv4, IPv6 follows a route through any
+// interface, although the device is bound to the underlay.
+SEC("classifier")
+int viaduct_tc_vxlan6_out(struct __sk_buff *skb)
+{
+	const struct underlay *own = get_underlay();
+	const struct ip_addr *vtep;
+	struct mac_key mac;
+
+	if (!required)
+		return TC_ACT_UNSPEC;
+	// Multicast is the device's own neighbour discovery, for which it has no destination.
+	if (!own || bpf_skb_load_bytes(skb, 0, &mac, sizeof(mac)) || (mac.bytes[0] & 1))
+		return TC_ACT_SHOT;
+	vtep = bpf_map_lookup_elem(&ipv6_vteps, &mac);
+	if (!vtep)
+		return drop(skb, DROPPED_NO_KEY);
+	return may_bypass_underlay(skb, own, vtep) ? drop(skb, DROPPED_PLAINTEXT) : TC_ACT_UNSPEC;
+}
+
+#endif
