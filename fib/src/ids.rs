@@ -68,6 +68,9 @@ pub const DNS_STOPPING_MARK: u32 = 0x7664_0009;
 /// The packet mark of a decrypted packet, until it re-enters at the underlay's ingress.
 pub const DECRYPTED_MARK: u32 = 0x7664_000a;
 
+/// The `skb->priority` of a decrypted VXLAN packet, until it reaches the kernel's VXLAN device.
+pub const DECRYPTED_PRIORITY: u32 = 0x7666_0000;
+
 /// The packet mark for traffic from or to a pod that a network policy selects. The mark is set just
 /// before evaluation, and an eBPF program records the flow of each marked packet that is not
 /// dropped. The low 12 bits of the mark hold the generation (version number) of the policies

@@ -118,7 +118,7 @@ struct xdp_decap_tag {
 
 static __always_inline bool has_xdp_decap_tag(const struct ethhdr *eth)
 {
-	const __u8 source_mac[] = XDP_DECAP_SOURCE_MAC;
+	const __u8 source_mac[] __attribute__((aligned(2))) = XDP_DECAP_SOURCE_MAC;
 
 	return mac_equal(eth->h_source, source_mac);
 }

@@ -35,7 +35,7 @@ DEFINE_MAP(xsks, BPF_MAP_TYPE_XSKMAP, 64, __u32, __u32);
 static __always_inline bool is_for_other_host(const struct ethhdr *eth,
 					      const struct device_entry *dev)
 {
-	__u8 unknown[6] = {};
+	__u8 unknown[ETH_ALEN] __attribute__((aligned(2))) = {};
 
 	return !mac_equal(eth->h_dest, dev->mac) && !mac_equal(dev->mac, unknown);
 }

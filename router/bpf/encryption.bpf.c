@@ -322,11 +322,11 @@ int viaduct_tc_admit(struct __sk_buff *skb)
 	enum parse_result parsed;
 	__u64 since = 0;
 
-	if (is_decrypted) {
+	if (is_decrypted)
 		skb->mark = 0;
-		skb->tc_index = DECRYPTED_TC_INDEX;
-	}
 	parsed = parse(skb, &hdr);
+	if (is_decrypted && hdr.dport == fallback_port)
+		skb->priority = decrypted_priority;
 	// Only `pass_to_standby` sends a WireGuard message through the tunnel.
 	if (is_decrypted)
 		return hdr.dport == public_port ? TC_ACT_SHOT : TC_ACT_UNSPEC;

@@ -28,6 +28,11 @@ volatile const __u32 kernel_port;
 volatile const __u32 kernel_device;
 // The mark of a packet between its decryption and the underlay's ingress.
 volatile const __u32 decrypted_mark;
+// The priority of a decrypted VXLAN packet, from there to the kernel's VXLAN device. The forwarding
+// programs need the mark. No sender can set a priority, and other tc programs leave it alone.
+volatile const __u32 decrypted_priority;
+// The UDP port of the kernel's VXLAN devices, in host byte order.
+volatile const __u32 fallback_port;
 
 struct underlay {
 	__u32 ifindex;

@@ -28,8 +28,11 @@ int viaduct_vxlan_lookup(struct bpf_sk_lookup *ctx)
 SEC("classifier")
 int viaduct_tc_vxlan_in(struct __sk_buff *skb)
 {
-	return required && skb->tc_index != DECRYPTED_TC_INDEX ? drop(skb, DROPPED_PLAINTEXT) :
-								 TC_ACT_UNSPEC;
+	if (skb->priority == decrypted_priority)
+		skb->priority = 0;
+	else if (required)
+		return drop(skb, DROPPED_PLAINTEXT);
+	return TC_ACT_UNSPEC;
 }
 
 // Returns whether the kernel may route VXLAN for `vtep` through another interface than `own`.
@@ -40,6 +43,7 @@ static __always_inline bool may_bypass_underlay(struct __sk_buff *skb, const str
 	struct bpf_fib_lookup params = {
 		.family = AF_INET6,
 		.l4_protocol = IPPROTO_UDP,
+		.dport = bpf_htons(fallback_port),
 		.tot_len = sizeof(struct ipv6hdr),
 		.ifindex = own->ifindex,
 	};
@@ -61,24 +65,21 @@ static __always_inline bool may_bypass_underlay(struct __sk_buff *skb, const str
 	}
 }
 
-// Egress of the VXLAN device for IPv6 underlays. Unlike IPv4, IPv6 follows a route through any
-// interface, although the device is bound to the underlay.
+// Egress of a VXLAN device. Unlike IPv4, IPv6 follows a route through any interface, although the
+// device is bound to the underlay.
 SEC("classifier")
-int viaduct_tc_vxlan6_out(struct __sk_buff *skb)
+int viaduct_tc_vxlan_out(struct __sk_buff *skb)
 {
 	const struct underlay *own = get_underlay();
 	const struct ip_addr *vtep;
 	struct mac_key mac;
 
-	if (!required)
+	if (!required || !own || bpf_skb_load_bytes(skb, 0, &mac, sizeof(mac)))
 		return TC_ACT_UNSPEC;
-	// Multicast is the device's own neighbour discovery, for which it has no destination.
-	if (!own || bpf_skb_load_bytes(skb, 0, &mac, sizeof(mac)) || (mac.bytes[0] & 1))
-		return TC_ACT_SHOT;
 	vtep = bpf_map_lookup_elem(&ipv6_vteps, &mac);
-	if (!vtep)
-		return drop(skb, DROPPED_NO_KEY);
-	return may_bypass_underlay(skb, own, vtep) ? drop(skb, DROPPED_PLAINTEXT) : TC_ACT_UNSPEC;
+	if (vtep && may_bypass_underlay(skb, own, vtep))
+		return drop(skb, DROPPED_PLAINTEXT);
+	return TC_ACT_UNSPEC;
 }
 
 #endif

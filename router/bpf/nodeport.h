@@ -201,7 +201,7 @@ lookup_choice(struct __sk_buff *skb, struct scratch *scratch, __u64 now)
 	syn->key = *key;
 	syn->epoch = epoch;
 	syn->seq = scratch->tcp.seq;
-	syn->tag = syn->tag % (DECRYPTED_TC_INDEX - 1) + 1;
+	syn->tag = syn->tag % 0xffff + 1;
 	syn->is_pending = true;
 	skb->tc_index = syn->tag;
 	return 0;

@@ -18,9 +18,6 @@
 #define AF_INET 2
 #define AF_INET6 10
 
-// The `skb->tc_index` of a packet that arrived encrypted. nodeport.h uses the lower values.
-#define DECRYPTED_TC_INDEX 0xffff
-
 #define VLAN_VID_MASK 0x0fff
 // Frames with more VLAN tags than this are rejected.
 #define MAX_VLAN_TAGS 2

@@ -22,7 +22,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// its packet counters add up, and then kills the process.
 pub struct TestAgent {
     pub name: String,
-    pub(super) namespace: Namespace,
+    pub namespace: Namespace,
     pub directory: PathBuf,
     pub file: PathBuf,
     /// The binary to run as the agent, instead of this build's.

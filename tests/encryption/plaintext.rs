@@ -4,10 +4,12 @@ use std::fs;
 use std::net::UdpSocket;
 
 use super::rig::{
-    Wire, await_drops, await_pings, await_reply, fast_path, pings, restart_with, static_agent,
-    static_pair, status, table,
+    Wire, await_drops, await_pings, await_reply, fast_path, pair, pings, restart_with,
+    static_agent, static_pair, status, table,
 };
-use crate::common::{AgentSetup, Namespace, NodePair, Testbed, Vxlan, vtep_mac, wait_for};
+use crate::common::{
+    AgentSetup, Namespace, NodePair, TestAgent, Testbed, Vxlan, vtep_mac, wait_for,
+};
 
 /// The peer is a VXLAN device, as on a node with flannel or with an older Viaduct.
 #[test]
@@ -79,6 +81,16 @@ fn spoof(from: &Namespace, node: &Namespace, over_v6: bool) -> Vec<String> {
     sent.collect()
 }
 
+/// Waits until the agent has attached its programs to a VXLAN device.
+fn await_confinement(bed: &Testbed, agent: &TestAgent, device: &str) {
+    wait_for(&format!("the programs on {device}"), || {
+        let link = agent.namespace.interface(&[], device);
+        let index = link.split(':').next().unwrap_or_default();
+        let pin = format!("encryption-link-vxlan-egress-{index}");
+        bed.pins().join(&agent.name).join(pin).exists()
+    });
+}
+
 fn check_spoofing(over_v6: &[u8]) {
     let mut bed = Testbed::new();
     let [node, peer] = [1, 2].map(|n| bed.node(n, 1));
@@ -112,6 +124,7 @@ fn check_spoofing(over_v6: &[u8]) {
         host.forge("say 10.244.1.0 10.244.1.2 end");
         assert_eq!(listener.await_payloads(&["end".to_owned()]), [""; 0]);
     };
+    await_confinement(&bed, &agent, "viaduct.1");
     // These packets are valid: they arrive where nothing forbids them.
     agent.kill();
     host.run("nft flush ruleset");
@@ -227,16 +240,15 @@ fn ipv6_vxlan_does_not_follow_a_route_through_another_interface() {
         &format!("neighbour add fd00:99::2 lladdr {mac} dev eth1"),
     ]);
     peer.run("ip link set eth1 up");
+    await_confinement(&pair.bed, &pair.agents[0], "viaduct6.1");
     // The host's packets take the kernel fallback.
-    await_reply(&host, &far);
-    let pins = pair.bed.pins().join(&pair.agents[0].name);
-    let guard = pins.join("encryption-link-vxlan6-egress");
-    wait_for("the program on the VXLAN device", || guard.exists());
     await_reply(&host, &far);
 
     pair.agents[0].kill();
     host.run("nft flush ruleset");
-    host.run("ip route add fd00:99::2 dev eth1");
+    host.run("ip route add fd00:99::2 dev eth1 table 7");
+    // The rule matches VXLAN's port, and that of the datagram below.
+    host.run("ip -6 rule add ipproto udp dport 5000-8472 table 7");
     peer.run("nft add table netdev other");
     peer.run("nft add chain netdev other in { type filter hook ingress device eth1 priority 0 ; }");
     peer.run("nft add rule netdev other in meta l4proto udp counter");
@@ -246,6 +258,25 @@ fn ipv6_vxlan_does_not_follow_a_route_through_another_interface() {
         .expect("a datagram");
     let rules = peer.run("nft list table netdev other");
     assert!(rules.contains("counter packets 1 bytes 48"), "{rules}");
+}
+
+/// Another program's filter on the underlay sees decrypted packets before the VXLAN device does.
+#[test]
+fn an_adopted_vxlan_device_is_confined_and_receives_behind_a_filter() {
+    let (pair, _wire) = pair(|bed, node, pod| {
+        node.namespace.run(&format!(
+            "ip link add flannel.1 address {} mtu 1370 up type vxlan id 1 dev eth0 dstport 8472 \
+             local 192.0.2.{} nolearning",
+            vtep_mac(node.n),
+            node.n
+        ));
+        static_agent(bed, node, &[pod], &[3 - node.n], &fast_path())
+    });
+    let host = &pair.nodes[0].namespace;
+    await_confinement(&pair.bed, &pair.agents[0], "flannel.1");
+    host.run("tc qdisc replace dev eth0 clsact");
+    host.run("tc filter add dev eth0 ingress u32 match u32 0 0 classid 1:1");
+    await_reply(host, &pair.pods[1].v4());
 }
 
 /// The VXLAN device disappears with the old interface. If a decrypted packet were delivered, the

@@ -47,6 +47,8 @@ pub struct FallbackStatus {
     pub device: Option<String>,
     /// The names of the VXLAN devices.
     pub devices: Vec<String>,
+    /// Like `devices`, but with the devices for direct server return.
+    pub all_devices: Vec<String>,
     /// Whether the agent adopted an existing VXLAN device.
     pub adopted: bool,
     /// Descriptions of the current problems.

@@ -66,7 +66,6 @@ impl Datapath {
             port,
             kernel_device: kernel_index.map(|index| (index, kernel_port)),
             vxlan_ports: vxlan_ports.clone(),
-            vxlan_devices: [&config.slow_path.device, &config.slow_path.device6].map(String::clone),
         })?;
         let (public_key, mut devices, mut workers) = (key.public_key(), Vec::new(), None);
         if has_workers {

@@ -69,6 +69,7 @@ struct Pass {
     inputs: Option<PlanInputs>,
     underlay: Option<LinkInfo>,
     addresses: Vec<IpAddr>,
+    vxlan_devices: Vec<String>,
     resumed: bool,
 }
 
@@ -138,6 +139,7 @@ impl EncryptionManager {
             inputs: Some(inputs),
             underlay: underlay.ok(),
             addresses,
+            vxlan_devices: Vec::new(),
             // The standby may have served while no agent ran.
             resumed: true,
         });
@@ -159,7 +161,12 @@ impl EncryptionManager {
         let mut errors = Vec::new();
         if let Some(underlay) = &pass.underlay {
             match datapath.attach(underlay, &pass.addresses) {
-                Ok(()) => self.0.interface.set(underlay.index),
+                Ok(()) => {
+                    self.0.interface.set(underlay.index);
+                    let confined = (pass.vxlan_devices.iter())
+                        .map(|name| datapath.steering.confine_vxlan_device(name));
+                    errors.extend(confined.filter_map(Result::err).map(Into::into));
+                }
                 Err(error) => errors.push(error),
             }
         }
@@ -219,6 +226,9 @@ impl EncryptionManager {
                 inputs: applied.clone().filter(|_| has_changed),
                 underlay: kernel.link_by_name(&node.underlay_interface).await.ok(),
                 addresses: node.underlay_addresses.clone(),
+                vxlan_devices: (node.slow_path.iter())
+                    .flat_map(|it| it.all_devices.clone())
+                    .collect(),
                 resumed,
             };
             let this = self.clone();

@@ -4,7 +4,7 @@
 use aya::maps::{MapData, PerCpuArray};
 use aya::programs::{ProgramError, SchedClassifier, SkLookup};
 use aya::{Ebpf, EbpfLoader, Pod};
-use viaduct_fib::DECRYPTED_MARK;
+use viaduct_fib::{DECRYPTED_MARK, DECRYPTED_PRIORITY};
 
 use super::dsr::SourcePrefixKey;
 use super::maps::{BpfMap, MirroredHash, MirroredMap, RepairMap};
@@ -20,8 +20,8 @@ pub(crate) const ADMIT: &str = "viaduct_tc_admit";
 pub(crate) const DECRYPTED: &str = "viaduct_tc_decrypted";
 /// The tc program on the ingress of the kernel's VXLAN devices.
 pub(crate) const VXLAN_IN: &str = "viaduct_tc_vxlan_in";
-/// The tc program on the egress of the VXLAN device for IPv6 underlays.
-pub(crate) const VXLAN6_OUT: &str = "viaduct_tc_vxlan6_out";
+/// The tc program on their egress.
+pub(crate) const VXLAN_OUT: &str = "viaduct_tc_vxlan_out";
 const LOOKUP: &str = "viaduct_vxlan_lookup";
 
 /// The values of `enum owner`.
@@ -36,6 +36,7 @@ pub(crate) struct Constants {
     pub(crate) public_port: u16,
     pub(crate) kernel_port: u16,
     pub(crate) kernel_device: u32,
+    pub(crate) fallback_port: u16,
 }
 
 /// The underlay interface (`struct underlay`).
@@ -96,12 +97,14 @@ impl EncryptionPrograms {
             .override_global("kernel_port", &u32::from(constants.kernel_port), true)
             .override_global("kernel_device", &constants.kernel_device, true)
             .override_global("decrypted_mark", &DECRYPTED_MARK, true)
+            .override_global("decrypted_priority", &DECRYPTED_PRIORITY, true)
+            .override_global("fallback_port", &u32::from(constants.fallback_port), true)
             .load(aya::include_bytes_aligned!(concat!(
                 env!("OUT_DIR"),
                 "/encryption.bpf.o"
             )))
             .map_err(|e| cannot_load(&e))?;
-        for name in [ENCRYPT, ADMIT, DECRYPTED, VXLAN_IN, VXLAN6_OUT] {
+        for name in [ENCRYPT, ADMIT, DECRYPTED, VXLAN_IN, VXLAN_OUT] {
             let loaded = classifier(&mut ebpf, name)?.load();
             loaded.map_err(|e| cannot_load(&e))?;
         }

@@ -85,6 +85,7 @@ fn the_verifier_accepts_the_encryption_programs() {
             public_port: 7960,
             kernel_port: 7961,
             kernel_device,
+            fallback_port: 8472,
         };
         encryption::EncryptionPrograms::load(constants)
             .unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));

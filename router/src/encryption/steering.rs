@@ -20,13 +20,19 @@ use viaduct_encap::MacAddr;
 use super::heartbeat::EncryptionHeartbeat;
 use crate::bpf::encryption::{
     ADMIT, Constants, CounterMap, DECRYPTED, ENCRYPT, EncryptionPrograms, OWNER_PEER,
-    OWNER_SERVICE, OWNER_THIS_NODE, UnderlayEntry, VXLAN_IN, VXLAN6_OUT,
+    OWNER_SERVICE, OWNER_THIS_NODE, UnderlayEntry, VXLAN_IN, VXLAN_OUT,
 };
 use crate::bpf::{format_error_chain, link_ifindex, replace_program, to_mapped_octets};
 use crate::error::RouterError;
 use crate::pins::{ENCRYPTION_LINK, pins_with_prefix};
 
 type AttachResult<T> = Result<T, Box<dyn Error>>;
+
+/// The links on each VXLAN device. A link's name is the given prefix and the device's ifindex.
+const VXLAN_LINKS: [(&str, &str, TcAttachType); 2] = [
+    ("vxlan-ingress-", VXLAN_IN, Ingress),
+    ("vxlan-egress-", VXLAN_OUT, Egress),
+];
 
 /// The settings of the encryption programs, which are fixed once the programs are loaded.
 #[derive(Clone, Debug)]
@@ -39,10 +45,8 @@ pub struct SteeringOptions {
     pub port: u16,
     /// The ifindex and the UDP port of the kernel's WireGuard device, if there is one.
     pub kernel_device: Option<(u32, u16)>,
-    /// The VXLAN UDP ports of all networks.
+    /// The VXLAN UDP ports of all networks, with the default network's first.
     pub vxlan_ports: Vec<u16>,
-    /// The names of the kernel's VXLAN devices, for IPv4 and IPv6 underlays. They need not exist.
-    pub vxlan_devices: [String; 2],
 }
 
 /// The addresses whose traffic is encrypted.
@@ -110,6 +114,7 @@ impl EncryptionSteering {
             public_port: options.port,
             kernel_port,
             kernel_device,
+            fallback_port: options.vxlan_ports.first().copied().unwrap_or_default(),
         })?;
         let ports = options.vxlan_ports.iter().map(|it| (u32::from(*it), 1));
         let doing = "cannot write the VXLAN ports to the encryption maps";
@@ -169,9 +174,9 @@ impl EncryptionSteering {
         Ok(())
     }
 
-    /// Attaches the programs to the underlay interface `index` and to the VXLAN devices, or takes
-    /// over a previous agent's links. Call this once per second, to follow changes of the
-    /// interfaces and to restore a link that was removed.
+    /// Attaches the programs to the underlay interface `index`, or takes over a previous agent's
+    /// links. Call this once per second, to follow changes of the interface and to restore a link
+    /// that was removed.
     ///
     /// # Errors
     /// Fails if the kernel rejects an attachment.
@@ -233,25 +238,39 @@ impl EncryptionSteering {
                 fs::remove_file(pin)?;
             }
         }
-        self.guard_vxlan_devices()?;
+        self.adopt_vxlan_links()?;
         self.ensure_lookup_link()
     }
 
-    fn guard_vxlan_devices(&mut self) -> AttachResult<()> {
-        let [over_ipv4, over_ipv6] = self.options.vxlan_devices.clone();
-        for (name, program, device, direction) in [
-            ("vxlan-ingress", VXLAN_IN, &*over_ipv4, Ingress),
-            ("vxlan6-ingress", VXLAN_IN, &*over_ipv6, Ingress),
-            ("vxlan6-egress", VXLAN6_OUT, &*over_ipv6, Egress),
-        ] {
-            let Ok(index) = if_nametoindex(device) else {
-                let _ = fs::remove_file(self.pin(name));
-                continue;
-            };
-            let attached = self.ensure_link(name, program, index, direction);
-            // The reconciler may have replaced the device meanwhile. The next call finds the new one.
-            if if_nametoindex(device) == Ok(index) {
-                attached?;
+    /// Takes over a previous agent's links on the VXLAN devices, and removes those whose device is
+    /// gone.
+    fn adopt_vxlan_links(&mut self) -> AttachResult<()> {
+        for (prefix, program, _) in VXLAN_LINKS {
+            for pin in pins_with_prefix(&self.options.pins, &pin_name(prefix))? {
+                if is_attached(&pin, 0) {
+                    fs::remove_file(pin)?;
+                } else if !self.has_taken_over {
+                    replace_program(&pin, self.programs.classifier(program)?.fd()?.as_fd())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Attaches the programs that confine one of the kernel's VXLAN devices to the underlay. Call
+    /// this after each [`attach`](Self::attach).
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects an attachment.
+    pub fn confine_vxlan_device(&mut self, name: &str) -> Result<(), RouterError> {
+        // The reconciler may be replacing the device. The next call then finds the new one.
+        let Ok(index) = if_nametoindex(name) else {
+            return Ok(());
+        };
+        for (prefix, program, direction) in VXLAN_LINKS {
+            let attached = self.ensure_link(&format!("{prefix}{index}"), program, index, direction);
+            if if_nametoindex(name) == Ok(index) {
+                attached.map_err(cannot_attach)?;
             }
         }
         Ok(())

@@ -71,6 +71,7 @@ impl Fallback {
         names.iter().copied().try_for_each(check_interface_name)?;
         self.status.device = (!names.is_empty()).then(|| names.join(" and "));
         self.status.devices = names.iter().map(ToString::to_string).collect();
+        self.status.all_devices = all_names.iter().map(ToString::to_string).collect();
         self.status.adopted = planned.iter().any(|(_, device)| device.adopted());
         self.nodes.update(&options.routes);
         let table = self.desired_table(options, fallback, network, &links, &planned);
