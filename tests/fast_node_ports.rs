@@ -6,9 +6,7 @@ use std::path::PathBuf;
 
 use viaduct_fib::FAST_PATH_SNAT_PORTS;
 
-use crate::common::nat_cluster::{
-    NODE, NatCluster, SERVICE, SERVICES, drop_forwarded, set_endpoints,
-};
+use crate::common::nat_cluster::{NODE, NatCluster, SERVICE, SERVICES};
 use crate::common::{Namespace, PYTHON, Process, TestAttachMode, script, wait_for};
 
 const KEY: &str = "fast_node_ports = true\n";
@@ -43,7 +41,7 @@ impl Client {
         reply.parse().unwrap_or_else(|_| panic!("{reply}"))
     }
 
-    /// Returns the backend and the source port of each of `2 * count` short connections.
+    /// Returns the backend and the source port of each of `count` short connections.
     fn survey(&mut self, count: usize) -> Vec<(String, u16)> {
         let reply = self.run(&format!("survey {count}"));
         let parse = |it: &str| {
@@ -94,33 +92,31 @@ fn await_handover(cluster: &NatCluster, client_port: u16) {
     });
 }
 
-/// A pod's connections show which backend the kernel picks for each sequence number.
+/// A pod's connections show which backend the kernel picks for each sequence number. The first
+/// backend keeps its slot, so the slots are not in the order of the addresses.
 #[test]
 fn short_connections_skip_conntrack_and_get_the_kernels_backends() {
     let Some(cluster) = cluster() else { return };
     let [app, near, far] = &cluster.pods;
     cluster.use_backends(&[near, far]);
     for (node, service) in NODE.into_iter().zip(SERVICE) {
-        let by_kernel = Client(python(&app.namespace, &[service, "80"])).survey(150);
+        let by_kernel = Client(python(&app.namespace, &[service, "80"])).survey(200);
         let mut client = Client::new(&cluster.outside, node);
         let names = |all: &[(String, u16)]| all.iter().map(|it| it.0.clone()).collect::<Vec<_>>();
-        let mut fast = 0;
         // The kernel opens all connections while the agent stalls.
         wait_for("a survey on the fast path", || {
             cluster.nodes[0].namespace.run("conntrack -F");
-            let external = client.survey(150);
+            let external = client.survey(200);
             assert_eq!(names(&external), names(&by_kernel), "{node}");
-            let remote = external.iter().filter(|(name, _)| name == "far");
-            fast = remote
-                .filter(|(_, port)| FAST_PATH_SNAT_PORTS.contains(port))
-                .count();
-            fast >= 50
+            let mut remote = external.iter().filter(|(name, _)| name == "far");
+            remote.all(|(_, port)| FAST_PATH_SNAT_PORTS.contains(port))
         });
-        assert!(fast < 200, "{node}: {fast}");
+        let local = by_kernel.iter().filter(|(name, _)| name == "near").count();
+        assert!((70..130).contains(&local), "{node}: {local}");
         let family = if node.contains(':') { "ipv6" } else { "ipv4" };
         let tracked = conntrack(&cluster, &format!("-f {family}")).lines().count();
         // A connection that has stalled for a second is handed over.
-        assert!((300 - fast..310 - fast).contains(&tracked), "{tracked}");
+        assert!((local..local + 10).contains(&tracked), "{tracked}");
     }
     wait_for("an empty table", || table_size(&cluster) == 0);
 }
@@ -218,26 +214,60 @@ fn path_mtu_discovery_works() {
 }
 
 #[test]
-fn backend_changes_and_the_firewall_apply() {
+fn backend_changes_and_source_ranges_apply() {
     let Some(cluster) = cluster() else { return };
     let [_, near, far] = &cluster.pods;
-    let mut client = Client::new(&cluster.outside, NODE[0]);
-    // Each survey keeps the cached choice fresh, until the rules have changed.
-    set_endpoints(&cluster.bed, &[near]);
-    wait_for("the new backend", || {
-        client.survey(1);
-        cluster.has_backends(&[near])
-    });
-    cluster.await_datapath();
-    assert!(client.survey(1).iter().all(|(name, _)| name == "near"));
-
-    cluster.use_backends(&[far]);
+    let write_service = |extra: &str| {
+        let service = format!(
+            "apiVersion: v1\nkind: Service\nmetadata: {{name: web, namespace: shop}}\n\
+             spec: {{type: LoadBalancer, clusterIP: {}, {extra}ports: [{{name: tcp, port: 30080}}]}}\n\
+             status: {{loadBalancer: {{ingress: [{{ip: 198.51.100.7}}]}}}}\n",
+            SERVICE[0]
+        );
+        cluster.bed.manifest("service.yaml", &service);
+    };
+    write_service("");
+    (cluster.outside).run("ip route add 198.51.100.7 via 192.0.2.1");
+    let mut client = Client::new(&cluster.outside, "198.51.100.7");
+    wait_for("the load-balancer IP", || client.run("knock") == "ok");
     client.open("fast", 2000);
-    drop_forwarded(&cluster.nodes[0], "tcp flags syn");
-    wait_for("the firewall to apply", || {
+
+    cluster.use_backends(&[near]);
+    assert!(client.survey(5).iter().all(|(name, _)| name == "near"));
+    cluster.use_backends(&[far]);
+    client.open("fast", 2001);
+
+    write_service("loadBalancerSourceRanges: [192.0.2.51/32], ");
+    wait_for("the source ranges to apply", || {
         client.run("knock") == "TimeoutError"
     });
     client.must("echo 100");
+}
+
+/// The kernel drops these SYNs, or would not send their replies through the underlay.
+#[test]
+fn only_external_clients_get_a_connection() {
+    let Some(cluster) = cluster() else { return };
+    let mut client = Client::new(&cluster.outside, NODE[0]);
+    let backend = &cluster.pods[2].namespace;
+    backend.run("nft add table ip test");
+    backend.run("nft add chain ip test input { type filter hook input priority 0; }");
+    backend.run("nft add rule ip test input tcp flags syn drop");
+    // Only the last SYN may leave an entry.
+    wait_for("an entry", || {
+        for source in [
+            "0.1.2.3",
+            "127.0.0.2",
+            "224.1.2.3",
+            NODE[0],
+            "10.244.2.9",
+            "203.0.113.1",
+        ] {
+            client.must(&format!("spoof {source}"));
+        }
+        table_size(&cluster) > 0
+    });
+    assert_eq!(table_size(&cluster), 1);
 }
 
 #[test]
@@ -263,7 +293,7 @@ fn stray_syns_break_no_connection() {
         table_size(&cluster) >= 1024
     });
     assert!(table_size(&cluster) < 2048);
-    assert_eq!(client.survey(20).len(), 40);
+    assert_eq!(client.survey(20).len(), 20);
     client.must("echo 100000");
     Client::new(&cluster.outside, NODE[1]).open("fast", 2002);
 }

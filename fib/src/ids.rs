@@ -85,7 +85,7 @@ pub const FIRST_CLIENT_PORT: u16 = 32768;
 /// The source ports with which the fast path SNATs the connections that it opens for external
 /// clients. The kernel's SNAT then uses only the ports above them.
 pub const FAST_PATH_SNAT_PORTS: std::ops::Range<u16> = 1024..FIRST_CLIENT_PORT;
-/// The seed of the hash by which nftables picks the backends of such connections.
+/// The seed of the hash by which nftables and the fast path pick the backends of such connections.
 pub const BACKEND_HASH_SEED: u32 = 0x7664_6c62;
 /// The number of distinct values of the policy generation, which is the version number of the
 /// network policies. The generation counter wraps around at this value.

@@ -141,6 +141,10 @@ pub enum NoBackendAction {
 /// All Services, keyed by frontend.
 pub type Services = OrdMap<Frontend, Arc<Service>>;
 
+/// The TCP frontends whose external clients the fast path can load-balance, each with its backends
+/// in the order of their nftables slots. A backend on this node is `None`.
+pub type RemoteBackends = OrdMap<Frontend, Arc<[Option<SocketAddr>]>>;
+
 /// Maps each frontend of the agent's DNS server to the DNS servers that take over while the agent's
 /// server is down.
 pub type DnsFallbacks = OrdMap<Frontend, Arc<[SocketAddr]>>;

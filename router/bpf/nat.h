@@ -74,11 +74,13 @@ static __always_inline void nat_update_info(struct scratch *scratch)
 	scratch->pkt.ports[1] = scratch->nat_tuple.ports[1];
 }
 
-// Returns whether the kernel routes `scratch->pkt` through the underlay interface. If so,
-// `scratch->fib_params` holds the next hop. The kernel routes after DNAT and before SNAT, so the
-// lookup uses the new destination and the old source.
+// Returns whether the kernel routes a packet like `scratch->pkt` through the underlay interface. If
+// so, `scratch->fib_params` holds the next hop. The kernel routes after DNAT and before SNAT, so the
+// lookup uses the source of `old` and the destination of `new`.
 static __always_inline bool kernel_routes_to_external(struct __sk_buff *skb,
 						      struct scratch *scratch,
+						      const struct flow_tuple *old,
+						      const struct flow_tuple *new,
 						      __u32 underlay_ifindex, __u32 wire_len)
 {
 	struct bpf_fib_lookup *params = init_fib_params(skb, scratch->pkt.protocol, wire_len);
@@ -86,18 +88,18 @@ static __always_inline bool kernel_routes_to_external(struct __sk_buff *skb,
 
 	if (!params)
 		return false;
-	params->sport = bpf_htons(pkt->ports[0]);
-	params->dport = bpf_htons(scratch->nat_tuple.ports[1]);
+	params->sport = bpf_htons(old->ports[0]);
+	params->dport = bpf_htons(new->ports[1]);
 	params->tos = pkt->tos & ~ECN_MASK;
 	if (pkt->is_ipv6) {
 		params->family = AF_INET6;
 		params->flowinfo = 0;
-		__builtin_memcpy(params->ipv6_src, &pkt->saddr, 16);
-		__builtin_memcpy(params->ipv6_dst, scratch->nat_tuple.daddr, 16);
+		__builtin_memcpy(params->ipv6_src, old->saddr, 16);
+		__builtin_memcpy(params->ipv6_dst, new->daddr, 16);
 	} else {
 		params->family = AF_INET;
-		params->ipv4_src = ((const __be32 *)&pkt->saddr)[3];
-		params->ipv4_dst = ((const __be32 *)scratch->nat_tuple.daddr)[3];
+		params->ipv4_src = ((const __be32 *)old->saddr)[3];
+		params->ipv4_dst = ((const __be32 *)new->daddr)[3];
 	}
 	return kernel_fib_lookup(skb, params) == BPF_FIB_LKUP_RET_SUCCESS &&
 	       params->ifindex == underlay_ifindex;
@@ -125,8 +127,8 @@ __noinline int nat_to_external(struct __sk_buff *skb, __u32 src_id, __u32 underl
 	void *ip;
 	int ret;
 
-	if (!scratch ||
-	    !kernel_routes_to_external(skb, scratch, underlay_ifindex, scratch->wire_len))
+	if (!scratch || !kernel_routes_to_external(skb, scratch, &scratch->tuple, &scratch->nat_tuple,
+						   underlay_ifindex, scratch->wire_len))
 		return TC_ACT_UNSPEC;
 	if (src_id == UNDERLAY_PORT)
 		trace_as_host_packet(skb, scratch);

@@ -3,10 +3,10 @@
 // Opens external clients' TCP connections to Service backends on other nodes, with DNAT and SNAT
 // but without netfilter (`kubernetes.fast_node_ports`).
 //
-// nftables picks a backend by a hash of the SYN's sequence number. An egress program caches that
-// choice for one second, per client, frontend and hash bucket. A SYN that finds a choice gets a
-// source port from a range that the kernel's SNAT leaves free, and a connection entry. Any other
-// SYN goes to the kernel, and so does every SYN while the table or its client's quota is full.
+// The agent compiles the map of backends and the nftables rules from one model, and both pick a
+// backend by the same hash of the SYN's sequence number. The SYN then gets a source port from a
+// range that the kernel's SNAT leaves free, and a connection entry. It goes to the kernel instead
+// if its backend is not in the map, or if the table or its client's quota is full.
 //
 // The entry is the only record of its connection, so the table is pinned and evicts nothing. A
 // connection that closes within a second never reaches conntrack. The agent hands every other one
@@ -27,14 +27,13 @@ volatile const __u32 has_nodeport = 1;
 volatile const __u32 backend_hash_seed;
 volatile const __u32 first_snat_port = 1024, snat_port_count = 31744;
 
-// The next three constants must match router/src/bpf/nodeport.rs.
+// The next four constants must match router/src/bpf/nodeport.rs and nodeport_backends.rs.
+#define MAX_NODEPORT_BACKENDS 65536
 #define MAX_NODEPORT_CONNS 4096
 #define PORT_HOLD_BITS 18
 #define USAGE_BITS 8
 
 #define MAX_CONNS_PER_CLIENT (MAX_NODEPORT_CONNS / 4)
-#define CHOICE_BUCKET_BITS 8
-#define CHOICE_TTL_NS 1000000000ULL
 #define PORT_ATTEMPTS 4
 // The distance between attempts. It has no factor in common with the size of the range.
 #define PORT_STRIDE 7919
@@ -78,16 +77,11 @@ DEFINE_MAP_NO_PREALLOC(nodeport_conns, BPF_MAP_TYPE_HASH, MAX_NODEPORT_CONNS, st
 DEFINE_MAP_NO_PREALLOC(nodeport_replies, BPF_MAP_TYPE_HASH, MAX_NODEPORT_CONNS, struct flow_tuple,
 		       struct flow_tuple);
 
-// A backend that nftables has picked and allowed.
-struct backend_choice {
-	struct flow_tuple nat_tuple;
-	__u64 expires_ns;
-	__u64 epoch; // of the ruleset
-};
-
-// Keyed by the tuple of a client's SYN, with the hash bucket as its source port.
-DEFINE_MAP(nodeport_choices, BPF_MAP_TYPE_LRU_HASH, 16384, struct flow_tuple,
-	   struct backend_choice);
+// Maps a frontend and a slot to the tuple from this node to a backend. The key is a client's tuple
+// without a source address, and has the slot as its source port. Slots start at 1. The value for
+// slot 0 has only a source port, which is the number of slots.
+DEFINE_MAP_NO_PREALLOC(nodeport_backends, BPF_MAP_TYPE_HASH, MAX_NODEPORT_BACKENDS,
+		       struct flow_tuple, struct flow_tuple);
 
 // A source port that has no entry but is still in use, by conntrack or by a backend in TIME_WAIT.
 // Ports of different backends can share a cell, which only makes both unavailable.
@@ -182,29 +176,40 @@ static __always_inline bool load_tcp_numbers(struct __sk_buff *skb, struct scrat
 	return true;
 }
 
-// Returns the cached choice for the SYN in `scratch->pkt`. If there is none, remembers the SYN for
-// `nodeport_learn`. The kernel can run this for a batch of packets before it forwards the first, so
-// the SYN gets a tag that its sender cannot choose.
-static __always_inline const struct backend_choice *
-lookup_choice(struct __sk_buff *skb, struct scratch *scratch, __u64 now)
+// Returns false for the addresses that the kernel may refuse to forward (RFC 6890).
+static __always_inline bool has_routable_addresses(const struct packet_info *pkt)
 {
-	struct pending_syn *syn = &scratch->pending_syn;
-	struct flow_tuple *key = &scratch->reply_tuple;
-	__u32 epoch = current_ruleset_epoch();
-	const struct backend_choice *choice;
+	__u8 first = pkt->saddr.bytes[pkt->is_ipv6 ? 0 : 12];
+
+	if (pkt->is_ipv6)
+		return first && first < 0xfe && !is_v4mapped(&pkt->daddr);
+	return first && first != 127 && first < 224;
+}
+
+// Picks the backend for the SYN in `scratch->pkt`, and sets `scratch->nat_tuple` except for its
+// source port. Returns false if the kernel has to handle the SYN.
+static __always_inline bool select_backend(struct __sk_buff *skb, struct scratch *scratch)
+{
+	struct flow_tuple *key = &scratch->reply_tuple, *reply = key;
+	const struct flow_tuple *slots, *backend;
 
 	*key = scratch->tuple;
-	key->ports[0] = hash_sequence_number(scratch->tcp.seq) >> (32 - CHOICE_BUCKET_BITS);
-	choice = bpf_map_lookup_elem(&nodeport_choices, key);
-	if (choice && choice->epoch == epoch && now < choice->expires_ns)
-		return choice;
-	syn->key = *key;
-	syn->epoch = epoch;
-	syn->seq = scratch->tcp.seq;
-	syn->tag = syn->tag % 0xffff + 1;
-	syn->is_pending = true;
-	skb->tc_index = syn->tag;
-	return 0;
+	key->saddr[0] = key->saddr[1] = key->ports[0] = 0;
+	slots = bpf_map_lookup_elem(&nodeport_backends, key);
+	if (!slots || !has_routable_addresses(&scratch->pkt))
+		return false;
+	key->ports[0] = 1 + ((__u64)hash_sequence_number(scratch->tcp.seq) * slots->ports[0] >> 32);
+	backend = bpf_map_lookup_elem(&nodeport_backends, key);
+	if (!backend)
+		return false;
+	scratch->nat_tuple = *backend;
+	// The fast path can send replies only through the underlay. That also rules out pods as
+	// clients, which the kernel does not SNAT.
+	reverse_tuple(reply, &scratch->tuple);
+	reply->saddr[0] = backend->daddr[0];
+	reply->saddr[1] = backend->daddr[1];
+	reply->ports[0] = backend->ports[1];
+	return kernel_routes_to_external(skb, scratch, reply, reply, skb->ifindex, 0);
 }
 
 // Creates a connection for the SYN in `scratch->pkt`, whose tuple is in `scratch->tuple`. Sets
@@ -214,18 +219,13 @@ __noinline int nodeport_open(struct __sk_buff *skb)
 	__u32 zero = 0, start, owner;
 	__u64 now = coarse_now_ns(), *lease = bpf_map_lookup_elem(&nodeport_lease, &zero);
 	struct scratch *scratch = get_scratch();
-	const struct backend_choice *choice;
 	__s32 *usage;
 
 	if (!scratch || !lease || now >= *lease)
 		return false;
 	usage = lookup_usage(&scratch->tuple);
-	if (!usage || *usage >= MAX_CONNS_PER_CLIENT)
+	if (!usage || *usage >= MAX_CONNS_PER_CLIENT || !select_backend(skb, scratch))
 		return false;
-	choice = lookup_choice(skb, scratch, now);
-	if (!choice)
-		return false;
-	scratch->nat_tuple = choice->nat_tuple;
 	// A client that reuses its own port tries the same source ports again.
 	start = hash_pair(&scratch->tuple) / 2 + scratch->tuple.ports[0];
 	owner = hold_owner(&scratch->tuple);
@@ -463,35 +463,6 @@ __noinline int nodeport_has_reply(void)
 	struct scratch *scratch = get_scratch();
 
 	return scratch && bpf_map_lookup_elem(&nodeport_replies, build_tuple(scratch, false));
-}
-
-// Caches the kernel's choice for `scratch->pkt`, if that is the pending SYN after DNAT and SNAT, on
-// its way into the VXLAN device. The kernel forwards a packet on the CPU that received it.
-__noinline int nodeport_learn(struct __sk_buff *skb)
-{
-	struct port *underlay = lookup_port(UNDERLAY_PORT).port;
-	struct scratch *scratch = get_scratch();
-	struct backend_choice choice;
-	struct pending_syn *syn;
-
-	if (!scratch || !scratch->pending_syn.is_pending || !is_initial_syn(&scratch->pkt) ||
-	    skb->tc_index != scratch->pending_syn.tag)
-		return 0;
-	syn = &scratch->pending_syn;
-	syn->is_pending = false;
-	if (!underlay || skb->ingress_ifindex != underlay->ifindex ||
-	    !load_tcp_numbers(skb, scratch) || scratch->tcp.seq != syn->seq ||
-	    addr_equal(&scratch->pkt.saddr, (void *)syn->key.saddr))
-		return 0;
-	choice.nat_tuple = *build_tuple(scratch, false);
-	choice.expires_ns = coarse_now_ns() + CHOICE_TTL_NS;
-	choice.epoch = syn->epoch;
-	// The fast path can send replies only through the underlay.
-	scratch->pkt.saddr = scratch->pkt.daddr;
-	reverse_tuple(&scratch->nat_tuple, &syn->key);
-	if (kernel_routes_to_external(skb, scratch, underlay->ifindex, 0))
-		bpf_map_update_elem(&nodeport_choices, &syn->key, &choice, BPF_ANY);
-	return 0;
 }
 
 #endif

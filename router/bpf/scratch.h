@@ -38,15 +38,6 @@ struct ct_entry {
 	__u16 closing; // without NAT, 1 after a FIN or RST: the kernel handles the remaining packets
 };
 
-// The last SYN from the underlay that this CPU has left to the kernel (nodeport.h).
-struct pending_syn {
-	struct flow_tuple key;
-	__u32 seq;
-	__u32 epoch; // of the ruleset, read before nftables saw the SYN
-	__u16 tag; // also in the SYN's `tc_index`, and never 0
-	bool is_pending;
-};
-
 // The pod sets that contain a pod, with one bit per set (policy_rules.h).
 struct identity {
 	__u64 pod_sets[4];
@@ -82,7 +73,6 @@ struct scratch {
 	} peer;
 	// The remaining fields are for nodeport.h.
 	struct flow_tuple reply_tuple;
-	struct pending_syn pending_syn;
 	struct {
 		__u32 seq, ack;
 		__u32 end_seq; // after the payload

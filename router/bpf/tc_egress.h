@@ -9,7 +9,6 @@
 #include "interlock.h"
 #include "marks.h"
 #include "nat_offload.h"
-#include "nodeport.h"
 #include "tc_skb.h"
 
 // Egress of the host-side veth of an isolated pod that uses only the kernel fallback.
@@ -68,8 +67,6 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 		if (mark == translated_mark)
 			kernel_nat_record(scratch);
 		nat_observe_egress(skb, mark != returned_mark);
-		if (has_nodeport && mark == served_mark && is_vxlan_device(skb->ifindex))
-			nodeport_learn(skb);
 	}
 	return TC_ACT_UNSPEC;
 }

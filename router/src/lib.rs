@@ -46,9 +46,9 @@ pub mod xsk;
 pub use bpf::{
     BpfTestRunner, BpfVerdictCounts, ClusterPrefix, FastPathCounters, FastPathFib, FlowCounts,
     FlowKey, FlowOrigin, MAX_SAMPLE_LEN, NatCandidate, NatOffload, NativeChange, NativePath,
-    NativeState, NodePortConnection, NodePortTable, ObservabilityLevel, OriginalTuple,
-    PacketHandler, PacketSample, SampleFilter, SimulatedNatLoad, TestProgram, TestRunVerdict,
-    XdpMode, node_number,
+    NativeState, NodePortBackends, NodePortConnection, NodePortTable, ObservabilityLevel,
+    OriginalTuple, PacketHandler, PacketSample, SampleFilter, SimulatedNatLoad, TestProgram,
+    TestRunVerdict, XdpMode, node_number,
 };
 pub use counters::{PortTotals, SocketTotals, WorkerTotals};
 pub use drop_reason::DropReason;

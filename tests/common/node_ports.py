@@ -3,13 +3,14 @@
 node_ports.py serve NAME         greets with "NAME SOURCE_PORT", then echoes until "leave" or the end
 node_ports.py ADDRESS PORT       reads commands, and prints one line for each:
 
-survey COUNT        connects twice with each of COUNT sequence numbers; prints NAME:SOURCE_PORT for each
+survey COUNT        connects with each of COUNT sequence numbers; prints NAME:SOURCE_PORT for each
 open PATH PORT N    keeps a connection from PORT that PATH (fast or kernel) has opened, echoes N bytes
                     at once, and prints the source port that the server sees
-knock               connects with a sequence number that the fast path has cached, or times out
+knock               connects, or times out
 echo N              echoes N bytes on every kept connection
 close WHO           closes the kept connections, the client or the server first
-syn PORT COUNT      sends bare SYNs that the fast path accepts, from COUNT ports
+syn PORT COUNT      sends bare SYNs from COUNT ports
+spoof ADDRESS       sends a bare SYN from that IPv4 address
 rst PORT            sends RSTs from PORT, with a sequence number far outside the window; prints "late"
                     if the last connection is too old for that
 """
@@ -24,8 +25,10 @@ import time
 TCP_REPAIR, TCP_REPAIR_QUEUE, TCP_QUEUE_SEQ, SEND_QUEUE = 19, 20, 21, 2
 # The kernel SNATs to this port and above, and the fast path below it.
 KERNEL_PORTS = 32768
-CACHED_SEQUENCE = 1_000_000
+SEQUENCE = 1_000_000
 CHUNK = 20_000
+# The fast path leaves packets with IPv4 options to the kernel.
+NO_OPERATION = bytes([1] * 4)
 SYN, RST = 2, 4
 
 
@@ -59,9 +62,9 @@ def finish(connection, first="client"):
 class Client:
     def __init__(self, address, port):
         self.target, self.kept = (address, int(port)), []
-        self.ports, self.sequences = itertools.count(40_000), itertools.count(2_000_000, 7919)
+        self.ports = itertools.count(40_000)
 
-    def connect(self, sequence, port=None, timeout=30):
+    def connect(self, sequence, port=None, timeout=30, options=None):
         connection = socket.socket(socket.AF_INET6 if ":" in self.target[0] else socket.AF_INET)
         for option, value in [(TCP_REPAIR, 1), (TCP_REPAIR_QUEUE, SEND_QUEUE), (TCP_QUEUE_SEQ, sequence)]:
             connection.setsockopt(socket.IPPROTO_TCP, option, value)
@@ -70,7 +73,11 @@ class Client:
         connection.bind(("", port or next(self.ports)))
         connection.settimeout(timeout)
         self.opened_at = time.monotonic()
+        if options:
+            connection.setsockopt(socket.IPPROTO_IP, socket.IP_OPTIONS, options)
         connection.connect(self.target)
+        if options:
+            connection.setsockopt(socket.IPPROTO_IP, socket.IP_OPTIONS, b"")
         name, source_port = connection.recv(100).decode().split()
         return connection, name, int(source_port)
 
@@ -80,18 +87,16 @@ class Client:
         return f"{name}:{source_port}"
 
     def knock(self):
-        finish(self.connect(CACHED_SEQUENCE, timeout=2)[0])
+        finish(self.connect(SEQUENCE, timeout=2)[0])
         return "ok"
 
     def survey(self, count):
-        return " ".join(self.visit(1 + n * 7919) for n in range(int(count)) for _ in range(2))
+        return " ".join(self.visit(1 + n * 7919) for n in range(int(count)))
 
     def open(self, path, port, size):
         for _ in range(200):
-            if path == "fast":
-                self.visit(CACHED_SEQUENCE)
-            sequence = CACHED_SEQUENCE if path == "fast" else next(self.sequences)
-            connection, _, source_port = self.connect(sequence, int(port))
+            options = NO_OPERATION if path == "kernel" else None
+            connection, _, source_port = self.connect(SEQUENCE if path == "fast" else 1, int(port), options=options)
             if (source_port < KERNEL_PORTS) == (path == "fast"):
                 self.kept.append(connection)
                 self.echo(size)
@@ -116,27 +121,31 @@ class Client:
         return "ok"
 
     def syn(self, first_port, count):
-        self.visit(CACHED_SEQUENCE)
-        return self.send_bare(range(int(first_port), int(first_port) + int(count)), CACHED_SEQUENCE, SYN)
+        return self.send_bare(range(int(first_port), int(first_port) + int(count)), SEQUENCE, SYN)
+
+    def spoof(self, source):
+        return self.send_bare([5000], SEQUENCE, SYN, source)
 
     def rst(self, port):
         # A delayed ACK would undo a single RST before the agent's sweep sees it.
         # The RSTs must end before conntrack takes the connection over, after a second.
         sent = 0
         while time.monotonic() < self.opened_at + 0.4:
-            self.send_bare([int(port)], CACHED_SEQUENCE + 2**30, RST)
+            self.send_bare([int(port)], SEQUENCE + 2**30, RST)
             sent += 1
             time.sleep(0.01)
         return "ok" if sent >= 10 else "late"
 
-    def send_bare(self, ports, sequence, flags):
-        with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as raw:
+    def send_bare(self, ports, sequence, flags, source=None):
+        with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
             raw.connect(self.target)
-            addresses = socket.inet_aton(raw.getsockname()[0]) + socket.inet_aton(self.target[0])
+            addresses = socket.inet_aton(source or raw.getsockname()[0]) + socket.inet_aton(self.target[0])
+            # The kernel fills in the length and the checksum.
+            ip = struct.pack("!B7xBB2x", 0x45, 64, socket.IPPROTO_TCP) + addresses
             for port in ports:
                 header = struct.pack("!HHIIBBH", port, self.target[1], sequence, 0, 5 << 4, flags, 65535)
                 total = sum(struct.unpack("!14H", addresses + struct.pack("!HH", 6, 20) + header))
-                raw.send(header + struct.pack("!HH", -total % 0xFFFF, 0))
+                raw.send(ip + header + struct.pack("!HH", -total % 0xFFFF, 0))
         return "ok"
 
 

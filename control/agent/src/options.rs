@@ -517,6 +517,14 @@ impl NetworkOptions {
         })
     }
 
+    /// Returns the node's overlay address in the same family as `peer`.
+    pub fn overlay_address_for(&self, peer: IpAddr) -> Option<IpAddr> {
+        match peer {
+            IpAddr::V4(_) => self.overlay_v4().map(IpAddr::V4),
+            IpAddr::V6(_) => self.overlay_v6().map(IpAddr::V6),
+        }
+    }
+
     /// Returns the node's IPv6 overlay address: the first address of its first IPv6 podCIDR.
     pub(crate) fn overlay_v6(&self) -> Option<Ipv6Addr> {
         self.pod_prefixes.iter().find_map(|prefix| match prefix {

@@ -241,7 +241,7 @@ async fn serve(
         never = orchestrator.run() => match never {},
         never = background_tasks((&socket_lb, &dsr), &handler, &supervisor) => match never {},
         never = nat_offload::run(router.clone()) => match never {},
-        never = node_ports::run(router.clone(), config.fast_node_ports) => match never {},
+        never = node_ports::run(router.clone(), handler.orchestrator.states()) => match never {},
         never = balancer => match never {},
         never = serve_control(socket, config, handler.clone()) => match never {},
         never = async { match &dns { Some(dns) => dns.maintain(&kernel).await, None => pending().await } } => match never {},

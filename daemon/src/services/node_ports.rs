@@ -1,6 +1,6 @@
-//! Hands the connections that the fast path opens for external clients over to conntrack
-//! (`router/bpf/nodeport.h`). Conntrack then NATs their fragments and ICMP errors, and the kernel
-//! fallback can forward them.
+//! Tells the fast path to which backends it may open external clients' connections
+//! (`router/bpf/nodeport.h`), and hands those connections over to conntrack. Conntrack then NATs
+//! their fragments and ICMP errors, and the kernel fallback can forward them.
 //!
 //! The fast path opens connections only under a short lease. If this task stops, new connections go
 //! through the kernel.
@@ -8,17 +8,25 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
+use std::net::IpAddr;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
 use tokio::time::sleep;
+use viaduct_agent::NetworkOptions;
+use viaduct_config::ForwardingMode;
 use viaduct_fib::{FAST_PATH_SNAT_PORTS, Protocol};
 use viaduct_netlink::{TcpPhase, delete_tcp_connection, insert_nat_connection, translated_tuples};
 use viaduct_router::{NodePortConnection, NodePortTable};
 
 use super::nat_offload::IpsecCheck;
+use crate::datapath::options::network_options;
 use crate::datapath::shared_router::SharedRouter;
+use crate::orchestrator::StateSnapshot;
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(1);
 /// The age at which an established connection is handed over.
 const HANDOVER_AGE: Duration = Duration::from_secs(1);
@@ -31,25 +39,44 @@ const PORT_HOLD: Duration = Duration::from_secs(300);
 /// The pause after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Runs the hand-over. If the feature is not `enabled`, this only drains a previous agent's table.
-pub(crate) async fn run(router: SharedRouter, enabled: bool) -> Infallible {
+/// Runs the task. Without `fast_node_ports`, it only drains a previous agent's table.
+pub(crate) async fn run(
+    router: SharedRouter,
+    mut states: watch::Receiver<StateSnapshot>,
+) -> Infallible {
     let table = router.lock().take_node_port_table();
     let Some(table) = table else {
         return pending().await;
     };
+    let desired = states.borrow().desired.clone();
+    let (config, networks) = (desired.config(), network_options(desired.config()));
+    // Direct server return handles the same frontends, and must keep their local backends' packets.
+    let enabled = config.fast_node_ports && config.forwarding != ForwardingMode::Dsr;
     let mut task = Handover {
         table,
         scanned_at: None,
+        repaired_at: Instant::now(),
         ipsec: IpsecCheck::default(),
     };
+    states.mark_changed();
     loop {
         let may_open = enabled && router.lock().may_open_node_ports();
-        match task.sweep(may_open).await {
+        let delay = match task.sweep(may_open).await {
             Ok(0) if !enabled => break,
-            Ok(_) => sleep(SWEEP_INTERVAL).await,
+            Ok(_) => SWEEP_INTERVAL,
             Err(error) => {
-                tracing::warn!(%error, "cannot hand NodePort connections over to conntrack; new ones use the kernel");
-                sleep(RETRY_DELAY).await;
+                tracing::warn!(%error, "cannot maintain the fast NodePorts; new connections use the kernel");
+                RETRY_DELAY
+            }
+        };
+        let mut next_sweep = pin!(sleep(delay));
+        loop {
+            tokio::select! {
+                Ok(()) = states.changed() => {
+                    let backends = states.borrow_and_update().remote_backends.clone();
+                    (task.table.backends).set(&backends, |it| snat_address(networks.first()?, it));
+                }
+                () = &mut next_sweep => break,
             }
         }
     }
@@ -59,10 +86,21 @@ pub(crate) async fn run(router: SharedRouter, enabled: bool) -> Infallible {
     pending().await
 }
 
+/// Returns the address to which nftables SNATs connections to `backend`, if that is another node's
+/// pod.
+fn snat_address(network: &NetworkOptions, backend: IpAddr) -> Option<IpAddr> {
+    let [in_cluster, is_local] = [&network.cluster_prefixes, &network.pod_prefixes]
+        .map(|prefixes| prefixes.iter().any(|it| it.contains(&backend)));
+    network
+        .overlay_address_for(backend)
+        .filter(|_| in_cluster && !is_local)
+}
+
 struct Handover {
     table: NodePortTable,
     /// When the last successful scan of conntrack began.
     scanned_at: Option<Instant>,
+    repaired_at: Instant,
     ipsec: IpsecCheck,
 }
 
@@ -77,6 +115,13 @@ impl Handover {
             if let Err(error) = self.hand_over(connection).await {
                 result = Err(error);
             }
+        }
+        if self.repaired_at.elapsed() >= REPAIR_INTERVAL {
+            self.table.backends.repair();
+            self.repaired_at = Instant::now();
+        }
+        if let Some(problem) = self.table.backends.problem() {
+            return Err(io::Error::other(problem));
         }
         if may_open && result.is_ok() && !self.ipsec.may_encrypt().await {
             self.hold_ports_in_conntrack().await?;

@@ -19,6 +19,7 @@ mod mirror;
 mod nat_offload;
 mod native;
 mod nodeport;
+mod nodeport_backends;
 mod object;
 mod outcomes;
 mod policy;
@@ -62,6 +63,7 @@ pub use self::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
 pub use self::native::{NativeChange, NativePath, NativeState};
 pub(crate) use self::native::{NativeRouting, ProbeLink};
 pub use self::nodeport::{NodePortConnection, NodePortTable};
+pub use self::nodeport_backends::NodePortBackends;
 pub use self::outcomes::BpfVerdictCounts;
 use self::policy::PolicyMaps;
 pub(crate) use self::socket_lb::{

@@ -14,6 +14,7 @@ use super::kernel_nat::BpfFlowTuple;
 use super::maps::{BatchMode, BpfArray, BpfMap};
 use super::mirror::MapOps;
 use super::nat_offload::flow_tuple;
+use super::nodeport_backends::NodePortBackends;
 use crate::error::RouterError;
 use crate::flow_tuple::from_mapped_octets;
 use crate::pins::HOOK_MAP;
@@ -25,7 +26,7 @@ const PINNED_MAPS: [&str; 2] = ["nodeport_conns", "nodeport_replies"];
 pub(super) const MAPS: [&str; 6] = [
     "nodeport_conns",
     "nodeport_replies",
-    "nodeport_choices",
+    "nodeport_backends",
     "nodeport_holds",
     "nodeport_usage",
     "nodeport_lease",
@@ -145,8 +146,9 @@ pub(super) fn configure_maps(loader: &mut EbpfLoader<'_>, pins: Option<&Path>) {
 }
 
 /// The table of connections that the fast path has opened and conntrack does not know.
-#[derive(Debug)]
 pub struct NodePortTable {
+    /// The backends to which the fast path opens connections.
+    pub backends: NodePortBackends,
     connections: BpfMap<BpfFlowTuple, Entry>,
     replies: BpfMap<BpfFlowTuple, BpfFlowTuple>,
     holds: BpfArray<PortHold>,
@@ -158,6 +160,7 @@ pub struct NodePortTable {
 impl NodePortTable {
     pub(super) fn from_ebpf(ebpf: &mut Ebpf, pins: &Path) -> Result<Self, RouterError> {
         Ok(Self {
+            backends: NodePortBackends::from_ebpf(ebpf)?,
             connections: BpfMap::from_ebpf(ebpf, "nodeport_conns")?,
             replies: BpfMap::from_ebpf(ebpf, "nodeport_replies")?,
             holds: BpfArray::from_ebpf(ebpf, "nodeport_holds")?,

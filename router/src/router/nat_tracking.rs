@@ -57,8 +57,8 @@ impl Router {
         self.can_offload_connections() && self.programs.has_ruleset()
     }
 
-    /// Sets the number of completed nftables transactions. A new number invalidates the cached
-    /// backends and the policy verdicts of NATed connections.
+    /// Sets the number of completed nftables transactions. A new number invalidates the policy
+    /// verdicts of NATed connections.
     pub fn set_ruleset_epoch(&mut self, epoch: u32) {
         self.programs.set_ruleset_epoch(epoch);
     }

@@ -203,7 +203,7 @@ pub(super) fn prefix_entries(
     let way = KernelRouteTarget::Interface {
         interface,
         via: Some(via),
-        source: own_address(network, via),
+        source: network.overlay_address_for(via),
     };
     let destination = prefix;
     [neighbour, KernelEntry::Route { destination, way }]
@@ -235,7 +235,8 @@ fn pod_entries(inputs: &EntryInputs<'_>, this: &PodLink<'_>, entries: &mut Entry
                 interface,
                 via: None,
                 // The source address must be assigned, or the kernel rejects the route.
-                source: own_address(network, address)
+                source: network
+                    .overlay_address_for(address)
                     .filter(|own| own.is_ipv4() || inputs.device_v6),
             },
         });
@@ -283,11 +284,6 @@ fn subnet_gateways<'a>(
 pub(super) fn own_addresses(network: &NetworkOptions) -> impl Iterator<Item = IpAddr> {
     let v4 = network.overlay_v4().map(IpAddr::V4);
     v4.into_iter().chain(network.overlay_v6().map(IpAddr::V6))
-}
-
-/// Returns the node's overlay address in the same family as `peer`.
-fn own_address(network: &NetworkOptions, peer: IpAddr) -> Option<IpAddr> {
-    own_addresses(network).find(|address| address.is_ipv4() == peer.is_ipv4())
 }
 
 #[cfg(test)]

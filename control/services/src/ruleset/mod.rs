@@ -20,7 +20,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use viaduct_fib::{ExternalBackends, Frontend, NoBackendAction, Service, Services, changes};
+use viaduct_fib::{
+    ExternalBackends, Frontend, NoBackendAction, Protocol, RemoteBackends, Service, Services,
+    changes,
+};
 use viaduct_nftables::{Element, Family, Key, RefCountedSet, Table, Verdict};
 
 use self::backend_slots::{assign_slots, diff_lists};
@@ -40,6 +43,8 @@ pub struct ServiceRuleset {
     /// All Service sets and maps with their elements, and the load-balancing and source range
     /// chains. The table is complete only together with [`base_chains`].
     pub table: Table,
+    /// The same backends for the fast path. Empty unless the rules pick backends by a hash.
+    pub fast_path: RemoteBackends,
 }
 
 /// The nftables chains and set elements that DNAT Service traffic, updated incrementally.
@@ -58,6 +63,7 @@ pub struct ServiceRules {
     dsr: Option<DsrRules>,
     /// Whether a TCP connection's backend is picked by a hash, instead of at random.
     picks_by_hash: bool,
+    fast_path: RemoteBackends,
 }
 
 impl ServiceRules {
@@ -106,8 +112,11 @@ impl ServiceRules {
         if let Some(dsr) = &self.dsr {
             dsr.add_to(&mut table);
         }
-        let services = self.services.clone();
-        ServiceRuleset { services, table }
+        ServiceRuleset {
+            services: self.services.clone(),
+            table,
+            fast_path: self.fast_path.clone(),
+        }
     }
 
     /// Replaces the Service at one frontend, touching only the elements that differ.
@@ -144,6 +153,12 @@ impl ServiceRules {
         for (kind, element) in added {
             let set = self.sets.entry((kind, family)).or_default();
             set.add(&element);
+        }
+        if self.picks_by_hash {
+            match new.and_then(|service| remote_backends(frontend, service, &new_slots)) {
+                Some(backends) => self.fast_path.insert(frontend, backends),
+                None => self.fast_path.remove(&frontend),
+            };
         }
         if *new_slots != *new_backends {
             self.slots.insert(frontend, new_slots);
@@ -206,6 +221,19 @@ impl ServiceRules {
         }
         elements
     }
+}
+
+/// Returns a frontend's entry in [`RemoteBackends`], unless nftables does more for its external
+/// clients than pick one of `slots` by a hash.
+fn remote_backends(
+    frontend: Frontend,
+    service: &Service,
+    slots: &[SocketAddr],
+) -> Option<Arc<[Option<SocketAddr>]>> {
+    let is_plain = service.dsr_backends().is_some() && service.source_ranges.is_none();
+    let remote =
+        |backend: &SocketAddr| Some(*backend).filter(|it| !service.local_backends.contains(it));
+    (is_plain && frontend.protocol == Protocol::Tcp).then(|| slots.iter().map(remote).collect())
 }
 
 #[cfg(test)]
