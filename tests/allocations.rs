@@ -144,6 +144,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         flows: true,
         native_routing: false,
         fast_node_ports: false,
+        locks_all_pods: false,
         underlay,
         tc,
         workers,

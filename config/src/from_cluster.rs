@@ -24,9 +24,17 @@ impl Config {
     }
 
     /// Returns whether the agent must watch Services. It must do so if it load-balances Services,
-    /// serves DNS or manages LoadBalancer addresses.
+    /// serves DNS or manages LoadBalancer addresses. Required encryption needs the ClusterIPs too.
     pub fn watches_services(&self) -> bool {
-        self.services || self.dns.is_some() || self.load_balancer.is_some()
+        self.services
+            || self.dns.is_some()
+            || self.load_balancer.is_some()
+            || self.requires_encryption()
+    }
+
+    /// Returns whether plaintext between nodes is forbidden.
+    pub fn requires_encryption(&self) -> bool {
+        (self.encryption.as_ref()).is_some_and(|it| it.mode == crate::EncryptionMode::Required)
     }
 
     /// Returns whether Kubernetes objects come from an API server.

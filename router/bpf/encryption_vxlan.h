@@ -5,6 +5,8 @@
 #ifndef VIADUCT_ENCRYPTION_VXLAN_H
 #define VIADUCT_ENCRYPTION_VXLAN_H
 
+#include <linux/errno.h>
+
 #include "compat.h"
 #include "encryption_maps.h"
 
@@ -37,7 +39,7 @@ int viaduct_tc_vxlan_in(struct __sk_buff *skb)
 
 // Returns whether the kernel may route VXLAN for `vtep` through another interface than `own`.
 static __always_inline bool may_bypass_underlay(struct __sk_buff *skb, const struct underlay *own,
-						const struct ip_addr *vtep)
+						const struct ip_addr *vtep, __u32 mark)
 {
 	// Without a length, the helper would compare this packet with the route's MTU.
 	struct bpf_fib_lookup params = {
@@ -47,11 +49,12 @@ static __always_inline bool may_bypass_underlay(struct __sk_buff *skb, const str
 		.tot_len = sizeof(struct ipv6hdr),
 		.ifindex = own->ifindex,
 	};
+	__u32 flags = BPF_FIB_LOOKUP_OUTPUT | FIB_LOOKUP_SKIP_NEIGH | (mark ? FIB_LOOKUP_MARK : 0);
 
+	__builtin_memcpy(params.smac, &mark, sizeof(mark));
 	__builtin_memcpy(params.ipv6_src, &own->addresses[1], 16);
 	__builtin_memcpy(params.ipv6_dst, vtep, 16);
-	switch (bpf_fib_lookup(skb, &params, sizeof(params),
-			       BPF_FIB_LOOKUP_OUTPUT | FIB_LOOKUP_SKIP_NEIGH)) {
+	switch (bpf_fib_lookup(skb, &params, sizeof(params), flags)) {
 	case BPF_FIB_LKUP_RET_SUCCESS:
 		return params.ifindex != own->ifindex;
 	// The kernel drops these packets itself.
@@ -60,6 +63,9 @@ static __always_inline bool may_bypass_underlay(struct __sk_buff *skb, const str
 	case BPF_FIB_LKUP_RET_PROHIBIT:
 	case BPF_FIB_LKUP_RET_NOT_FWDED:
 		return false;
+	// The kernel lacks FIB_LOOKUP_MARK.
+	case -EINVAL:
+		return !mark;
 	default:
 		return true;
 	}
@@ -77,7 +83,9 @@ int viaduct_tc_vxlan_out(struct __sk_buff *skb)
 	if (!required || !own || bpf_skb_load_bytes(skb, 0, &mac, sizeof(mac)))
 		return TC_ACT_UNSPEC;
 	vtep = bpf_map_lookup_elem(&ipv6_vteps, &mac);
-	if (vtep && may_bypass_underlay(skb, own, vtep))
+	// A later program may clear the mark.
+	if (vtep && (may_bypass_underlay(skb, own, vtep, 0) ||
+		     (skb->mark && may_bypass_underlay(skb, own, vtep, skb->mark))))
 		return drop(skb, DROPPED_PLAINTEXT);
 	return TC_ACT_UNSPEC;
 }

@@ -14,6 +14,9 @@
 // and the table restores the type of allowed packets. But UDP to the host itself is delivered
 // whatever its type, and a VXLAN device resets the type. So the packet also gets another priority,
 // which the table clears. The program on the VXLAN device drops packets that still have it.
+//
+// If encryption is required, this direction applies to every pod. Without the DNAT rules, a packet
+// for a Service would follow the default route in plaintext.
 #ifndef VIADUCT_INTERLOCK_H
 #define VIADUCT_INTERLOCK_H
 
@@ -22,6 +25,9 @@
 #include "maps.h"
 #include "marks.h"
 #include "packet.h"
+
+// Set by the loader: 1 if the packets from all pods need the table.
+volatile const __u32 locks_all_pods;
 
 // The set of isolated pods' interfaces, keyed by ifindex.
 DEFINE_MAP(interlocked, BPF_MAP_TYPE_HASH, 4096, __u32, __u32);
@@ -40,10 +46,10 @@ static __always_inline bool bypassed_policy(const struct __sk_buff *skb)
 	return skb->ingress_ifindex && skb->priority != judged_priority && is_interlocked(skb);
 }
 
-// Keeps the kernel from forwarding an isolated pod's packet unless the table has evaluated it.
-static __always_inline void require_policy_evaluation(struct __sk_buff *skb)
+// Keeps the kernel from forwarding a pod's packet unless the table has evaluated it.
+static __always_inline void lock_packet(struct __sk_buff *skb)
 {
-	if (skb->protocol == bpf_htons(ETH_P_ARP) || !is_interlocked(skb))
+	if (skb->protocol == bpf_htons(ETH_P_ARP) || !(locks_all_pods || is_interlocked(skb)))
 		return;
 	skb->priority = UNEVALUATED_PRIORITY;
 	if (skb->pkt_type == PACKET_HOST)

@@ -47,7 +47,7 @@ volatile const __u32 cacheable_bit;
 
 // A packet to an isolated pod that nftables has evaluated and allowed.
 volatile const __u32 judged_priority;
-// A packet from an isolated pod that nftables has not evaluated yet.
+// A locked packet from a pod that nftables has not evaluated yet.
 #define UNEVALUATED_PRIORITY (judged_priority + 1)
 
 #endif

@@ -85,8 +85,9 @@ __noinline int tc_steer_from_pod(struct __sk_buff *skb, __u32 ifindex)
 	verdict = steer_from_pod(&view, dev, upcall_via_veth);
 	if (verdict == VERDICT_NAT_REPLY || verdict == VERDICT_MAYBE_NAT_REPLY)
 		skb->mark = verdict == VERDICT_NAT_REPLY ? answer_mark : maybe_mark;
-	if (dev->policy_enforced)
-		require_policy_evaluation(skb);
+	if (dev->policy_enforced ||
+	    (locks_all_pods && !dev->no_kernel_fallback && verdict != VERDICT_UPCALL))
+		lock_packet(skb);
 	return verdict;
 }
 
@@ -136,6 +137,8 @@ SEC("classifier")
 int viaduct_tc_passed(struct __sk_buff *skb)
 {
 	mark_nat_reply(skb);
+	if (locks_all_pods)
+		lock_packet(skb);
 	return TC_ACT_UNSPEC;
 }
 
@@ -143,7 +146,7 @@ int viaduct_tc_passed(struct __sk_buff *skb)
 SEC("classifier")
 int viaduct_tc_from_isolated(struct __sk_buff *skb)
 {
-	require_policy_evaluation(skb);
+	lock_packet(skb);
 	return TC_ACT_UNSPEC;
 }
 

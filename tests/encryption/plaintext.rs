@@ -8,7 +8,8 @@ use super::rig::{
     static_agent, static_pair, status, table,
 };
 use crate::common::{
-    AgentSetup, Namespace, NodePair, TestAgent, Testbed, Vxlan, vtep_mac, wait_for,
+    AgentSetup, Namespace, NodePair, TestAgent, TestAttachMode, Testbed, Vxlan, kernel_version,
+    vtep_mac, wait_for,
 };
 
 /// The peer is a VXLAN device, as on a node with flannel or with an older Viaduct.
@@ -166,8 +167,8 @@ fn nothing_leaves_in_plaintext_during_faults() {
         ping(&near.namespace, &far.v4()),
         ping(&near.namespace, &far.v6()),
         ping(&far.namespace, &near.v4()),
+        ping(&near.namespace, "192.0.2.2"),
     ];
-    let to_node = ping(&near.namespace, "192.0.2.2");
     let (pod, remote) = (near.namespace.clone(), [far.v4(), far.v6()]);
     let streams = pair.streams();
     // Each lost ping takes 0.3 s. So the heartbeats expire, and the kernel fallback gets packets.
@@ -204,8 +205,6 @@ fn nothing_leaves_in_plaintext_during_faults() {
     await_pings(&pair);
     wire.assert_only_wireguard();
 
-    // Only VXLAN waits until a new interface has the programs.
-    drop(to_node);
     // The agent is stopped meanwhile, so that it sends nothing before the monitor is in place.
     pair.agents[0].signal("-STOP");
     host.run("ip link delete eth0");
@@ -215,11 +214,41 @@ fn nothing_leaves_in_plaintext_during_faults() {
     pair.agents[0].signal("-CONT");
     pair.nodes[1].namespace.run("ip neighbour flush dev eth0");
     await_pings(&pair);
+    await_reply(&pod, "192.0.2.2");
     for stream in &streams {
         stream.await_progress();
     }
     assert!(probes.iter_mut().all(|it| !it.has_exited()));
     wire.assert_only_wireguard();
+}
+
+/// Links the nodes by a second interface, `eth1`. Returns a function that counts the UDP datagrams
+/// from node 1 there.
+fn second_link(pair: &NodePair) -> impl Fn() -> String + use<> {
+    let [host, peer] = pair.nodes.each_ref().map(|it| it.namespace.clone());
+    let mac = "02:00:00:00:02:02";
+    host.ip(&[
+        &format!(
+            "link add eth1 up type veth peer name eth1 address {mac} netns {}",
+            peer.name
+        ),
+        &format!("neighbour add 192.0.2.2 lladdr {mac} dev eth1"),
+        &format!("neighbour add fd00:99::2 lladdr {mac} dev eth1"),
+    ]);
+    peer.run("ip link set eth1 up");
+    peer.run("nft add table netdev other");
+    peer.run("nft add chain netdev other in { type filter hook ingress device eth1 priority 0 ; }");
+    peer.run("nft add rule netdev other in meta l4proto udp counter");
+    move || {
+        let rules = peer.run("nft list table netdev other");
+        let mut words = rules.split_whitespace().skip_while(|it| *it != "packets");
+        words.nth(1).expect("a count").to_owned()
+    }
+}
+
+fn send_datagram(from: &Namespace, to: &str) {
+    let sent = from.enter(|| UdpSocket::bind("[::]:0")?.send_to(&[], (to, 5000)));
+    sent.expect("a datagram");
 }
 
 #[test]
@@ -229,17 +258,8 @@ fn ipv6_vxlan_does_not_follow_a_route_through_another_interface() {
         ..fast_path()
     };
     let (mut pair, _wire) = static_pair(&setup);
-    let [host, peer] = pair.nodes.each_ref().map(|it| it.namespace.clone());
-    let far = pair.pods[1].v4();
-    let mac = "02:00:00:00:02:02";
-    host.ip(&[
-        &format!(
-            "link add eth1 up type veth peer name eth1 address {mac} netns {}",
-            peer.name
-        ),
-        &format!("neighbour add fd00:99::2 lladdr {mac} dev eth1"),
-    ]);
-    peer.run("ip link set eth1 up");
+    let (host, far) = (pair.nodes[0].namespace.clone(), pair.pods[1].v4());
+    let datagrams = second_link(&pair);
     await_confinement(&pair.bed, &pair.agents[0], "viaduct6.1");
     // The host's packets take the kernel fallback.
     await_reply(&host, &far);
@@ -247,17 +267,60 @@ fn ipv6_vxlan_does_not_follow_a_route_through_another_interface() {
     pair.agents[0].kill();
     host.run("nft flush ruleset");
     host.run("ip route add fd00:99::2 dev eth1 table 7");
+    if kernel_version() >= [6, 10] {
+        host.run("ip -6 rule add fwmark 9 table 7");
+        let ping = host
+            .command("ping")
+            .args(["-c1", "-W0.3", "-m9", &far])
+            .output();
+        assert_eq!(ping.expect("ping runs").status.code(), Some(1));
+    }
     // The rule matches VXLAN's port, and that of the datagram below.
     host.run("ip -6 rule add ipproto udp dport 5000-8472 table 7");
-    peer.run("nft add table netdev other");
-    peer.run("nft add chain netdev other in { type filter hook ingress device eth1 priority 0 ; }");
-    peer.run("nft add rule netdev other in meta l4proto udp counter");
     pings(&host, &far);
     // This datagram shows that the route is in use.
-    host.enter(|| UdpSocket::bind("[::]:0")?.send_to(&[], "[fd00:99::2]:5000"))
-        .expect("a datagram");
-    let rules = peer.run("nft list table netdev other");
-    assert!(rules.contains("counter packets 1 bytes 48"), "{rules}");
+    send_datagram(&host, "fd00:99::2");
+    assert_eq!(datagrams(), "1");
+}
+
+/// The default route uses another interface than the underlay, and 10.96.0.10 stands for a Service.
+#[test]
+fn pods_send_nothing_for_other_nodes_through_another_interface() {
+    for hooks in ["tc", "xsk"] {
+        let (mut pair, _wire) = static_pair(&AgentSetup {
+            hooks: Some(TestAttachMode::Tc),
+            ..fast_path()
+        });
+        if hooks == "xsk" {
+            pair.agents[0].edit_config("pods = \"tc\"", "pods = \"xsk\"");
+            pair.agents[0].stop();
+            pair.agents[0].start();
+        }
+        let (host, pod) = (
+            pair.nodes[0].namespace.clone(),
+            pair.pods[0].namespace.clone(),
+        );
+        let datagrams = second_link(&pair);
+        host.ip(&[
+            "route add 192.0.2.2 dev eth1",
+            "route add default via 192.0.2.2 dev eth1",
+            "route add default via fd00:99::2 dev eth1 onlink",
+        ]);
+        let services = ["::ffff:10.96.0.10", "fd00:96::10"];
+        let send_all = || {
+            send_datagram(&pod, "::ffff:192.0.2.2");
+            services.iter().for_each(|to| send_datagram(&pod, to));
+            // The reply follows the datagrams through the pod's queue.
+            await_reply(&pod, "10.244.1.0");
+        };
+        send_all();
+        assert_eq!(datagrams(), "2", "{hooks}");
+
+        pair.agents[0].kill();
+        host.run("nft flush ruleset");
+        send_all();
+        assert_eq!(datagrams(), "2", "{hooks}");
+    }
 }
 
 /// Another program's filter on the underlay sees decrypted packets before the VXLAN device does.

@@ -237,14 +237,16 @@ fn services_and_policies_apply_before_encryption() {
         !pings(&app.namespace, &far.v4()) && drops.contains("shop/closed")
     });
 
-    // Without DNAT rules, a packet for a Service would follow the default route.
+    // Without kube-proxy's DNAT rules, a packet for a Service would follow the default route.
     let host = &nodes[0].namespace;
     host.run("ip route replace default via 192.0.2.2");
-    agents[0].kill();
-    host.run("nft flush ruleset");
+    agents[0].edit_config("services = true\nforwarding = 'dsr'", "");
+    agents[0].stop();
+    agents[0].start();
     for from in [&app.namespace, host] {
         assert!(!pings(from, SERVICE[0]));
     }
+    await_drops(&agents[0], "not-encrypted", 2);
     wire.assert_only_wireguard();
 }
 

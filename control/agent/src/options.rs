@@ -120,6 +120,11 @@ impl UnderlayOptions {
         mtu.saturating_sub(self.overhead().into())
     }
 
+    /// Returns whether plaintext is forbidden.
+    pub(crate) fn requires_encryption(&self) -> bool {
+        self.encryption.as_ref().is_some_and(|it| it.required)
+    }
+
     /// Returns whether the interface `index` still lacks the encryption that it must have.
     pub(crate) fn awaits_encryption(&self, index: u32) -> bool {
         let encryption = self.encryption.as_ref();

@@ -61,6 +61,7 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
         clsact: config.hooks.tc == viaduct_config::TcAttachMode::Clsact,
         flows: config.flows.enabled,
         fast_node_ports: config.fast_node_ports,
+        locks_all_pods: config.requires_encryption(),
         native_routing: config.underlay.routing == RoutingMode::Auto,
     }
 }

@@ -186,6 +186,7 @@ mod tests {
             flows: true,
             native_routing: false,
             fast_node_ports: false,
+            locks_all_pods: false,
             workers,
             cpus: None,
             adaptive: true,

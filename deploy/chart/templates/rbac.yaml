@@ -1,4 +1,4 @@
-{{- $services := or .Values.services.enabled .Values.dns.enabled .Values.loadBalancer.enabled -}}
+{{- $services := or .Values.services.enabled .Values.dns.enabled .Values.loadBalancer.enabled .Values.encryption.enabled -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -125,6 +125,8 @@ pub(crate) struct BpfFeatures {
     pub(crate) native_routing: bool,
     /// Lets them open external clients' connections.
     pub(crate) node_ports: bool,
+    /// Lets the kernel forward no pod's packets without Viaduct's nftables table.
+    pub(crate) locks_all_pods: bool,
 }
 
 /// Load-time settings of the forwarding programs.
@@ -185,6 +187,11 @@ impl BpfLoadOptions<'_> {
             .override_global("has_5_13", &u32::from(kernel_at_least(5, 13)), true)
             .override_global("has_7_3", &u32::from(kernel_at_least(7, 3)), true)
             .override_global("has_nodeport", &u32::from(self.features.node_ports), true)
+            .override_global(
+                "locks_all_pods",
+                &u32::from(self.features.locks_all_pods),
+                true,
+            )
             .override_global("backend_hash_seed", &BACKEND_HASH_SEED, true)
             .override_global("first_snat_port", &u32::from(ports.start), true)
             .override_global("snat_port_count", &u32::from(ports.end - ports.start), true)

@@ -38,6 +38,7 @@ fn the_verifier_accepts_the_forwarding_programs() {
     let all = BpfFeatures {
         native_routing: true,
         node_ports: true,
+        locks_all_pods: true,
         ..usual
     };
     let closed = BpfFeatures {

@@ -108,6 +108,8 @@ pub struct RouterOptions {
     pub native_routing: bool,
     /// Whether the fast path may open external clients' connections to Services.
     pub fast_node_ports: bool,
+    /// Whether the kernel may forward pods' packets only while Viaduct's nftables table exists.
+    pub locks_all_pods: bool,
 }
 
 /// The role of the tc programs in the datapath.
@@ -238,6 +240,7 @@ impl Router {
                 fast_path: options.tc == TcRole::FastPath,
                 native_routing: options.native_routing,
                 node_ports: options.fast_node_ports,
+                locks_all_pods: options.locks_all_pods,
             },
             options.flows,
         )?;

@@ -74,7 +74,13 @@ impl Fallback {
         self.status.all_devices = all_names.iter().map(ToString::to_string).collect();
         self.status.adopted = planned.iter().any(|(_, device)| device.adopted());
         self.nodes.update(&options.routes);
-        let table = self.desired_table(options, fallback, network, &links, &planned);
+        let table = self.desired_table(
+            options,
+            fallback,
+            network,
+            (&links, underlay.index),
+            &planned,
+        );
         let probes = self.probes(options, network, &names);
         if !self.state.has_synced() {
             // Install the table before the kernel can forward any packet.
@@ -145,7 +151,7 @@ impl Fallback {
         options: &AgentOptions,
         fallback: &FallbackOptions,
         network: &NetworkOptions,
-        links: &[LinkInfo],
+        (links, underlay_index): (&[LinkInfo], u32),
         devices: &[(IpAddr, PlannedDevice<'_>)],
     ) -> Table {
         let names: Vec<&str> = devices.iter().map(|(_, it)| it.name.as_str()).collect();
@@ -155,6 +161,7 @@ impl Fallback {
             &self.nodes,
             network,
             RulesetInterfaces {
+                underlay_index,
                 overlay: &names,
                 nat_tracked: &self.nat_tracked_names(links, &options.underlay.name),
                 overlay_mtu: devices.iter().map(|(_, it)| it.mtu()).min().unwrap_or(0),
@@ -258,6 +265,7 @@ impl Fallback {
         let mut interfaces = SysctlInputs::new(&options.underlay.name, network, devices, pods)
             .with_services(self.services.is_some())
             .with_policies(self.policies.is_some());
+        interfaces.requires_encryption = options.underlay.requires_encryption();
         if options.fallback.as_ref().is_some_and(|it| it.masquerade) {
             interfaces.masqueraded = &network.pod_prefixes;
         }

@@ -35,6 +35,8 @@ pub(super) struct SysctlInputs<'a> {
     pub(super) services: bool,
     /// Whether the kernel enforces network policies.
     pub(super) policies: bool,
+    /// Whether encryption is required, which locks all pods' packets.
+    pub(super) requires_encryption: bool,
     /// The source prefixes whose traffic is masqueraded when it leaves the cluster.
     pub(super) masqueraded: &'a [IpNet],
 }
@@ -74,6 +76,7 @@ impl<'a> SysctlInputs<'a> {
             v6: network.overlay_v6().is_some(),
             services: false,
             policies: false,
+            requires_encryption: false,
             masqueraded: &[],
         }
     }
@@ -124,10 +127,12 @@ pub(super) fn plan_sysctls(
         // Proxy replies are otherwise delayed by up to 0.8 s.
         wanted.insert(format!("ipv4/neigh/{pod}/proxy_delay"), "0");
         wanted.insert(format!("ipv6/neigh/{pod}/proxy_delay"), "0");
-        // The interlock sets an isolated pod's packet type to broadcast, and IPv6 checks the type
+        // The interlock sets a locked packet's type to broadcast, and IPv6 checks the type
         // before nftables resets it.
         let strict = format!("ipv6/conf/{pod}/drop_unicast_in_l2_multicast");
-        if inputs.policies && read(&strict).is_some_and(|it| it != "0") {
+        if (inputs.policies || inputs.requires_encryption)
+            && read(&strict).is_some_and(|it| it != "0")
+        {
             wanted.insert(strict, "0");
         }
         // A pod must not change the host's routes with router advertisements (compare
@@ -351,6 +356,7 @@ mod tests {
             v6: true,
             services: true,
             policies: true,
+            requires_encryption: false,
             masqueraded: &[],
         };
         plan_sysctls(&interfaces, |name| {

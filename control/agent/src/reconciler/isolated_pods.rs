@@ -121,7 +121,12 @@ impl<D: DataPlane> Reconciler<D> {
     /// (`router/bpf/interlock.h`).
     pub(crate) fn sync_interlock(&mut self) {
         let ports = self.ports.values();
-        let isolated = ports.filter(|port| self.policies.isolates(&port.options));
+        // With encryption, an audited pod that has no other eBPF programs needs the interlock too.
+        let encrypts = self.options.underlay.requires_encryption();
+        let isolated = ports.filter(|port| {
+            self.policies.isolates(&port.options)
+                || (encrypts && self.policies.selects(&port.options))
+        });
         let interfaces: BTreeSet<u32> =
             isolated.filter_map(Port::policy_enforced_ifindex).collect();
         let done = self.data_plane.set_interlocked(&interfaces);

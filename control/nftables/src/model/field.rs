@@ -104,6 +104,8 @@ pub enum Field {
     PacketType,
     /// `iifname`: the name of the input interface.
     Iifname,
+    /// `oif`: the ifindex of the output interface.
+    Oif,
     /// `oifname`: the name of the output interface.
     Oifname,
     /// `meta iifkind`: the driver of the input interface, as a [`Value::interface`].
@@ -197,7 +199,8 @@ impl Field {
             Self::CtStatus => DataType::CtStatus,
             Self::CtDirection => DataType::CtDirection,
             Self::SaddrType | Self::DaddrType => DataType::RouteType,
-            Self::Random(_)
+            Self::Oif
+            | Self::Random(_)
             | Self::Constant(_)
             | Self::AddressHash { .. }
             | Self::SequenceHash { .. } => DataType::Index,

@@ -31,7 +31,7 @@ pub(super) fn mark_seen() -> Rule {
 /// type. The chains run before routing, because the kernel allows setting the type only there. The
 /// chains run after DNAT, because policies apply to a Service's backend.
 ///
-/// Even without policies, a previous agent's eBPF programs may still lock packets.
+/// Packets may be locked without policies: for encryption, or by a previous agent's programs.
 pub(super) fn fill(table: &mut Table, has_policies: bool) {
     let select_locked = Rule::new()
         .is(PacketType, Value::BROADCAST)

@@ -31,6 +31,8 @@ const LOOPBACK: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)
 /// The interfaces that the nftables rules refer to, and the overlay MTU.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RulesetInterfaces<'a> {
+    /// The ifindex of the underlay interface.
+    pub(super) underlay_index: u32,
     /// The VXLAN devices.
     pub(super) overlay: &'a [&'a str],
     /// The interfaces whose eBPF programs track kernel-NATed connections
@@ -79,7 +81,10 @@ pub(super) fn build_table(
     let mut table = Table::new(owner_comment(fallback.map_or("", |it| &*it.node)));
     antispoof::fill(&mut table, options, network, macs, nodes);
     pmtu_antispoof::fill(&mut table, cluster, &overlay, underlay);
-    encryption::fill(&mut table, options, network);
+    if options.underlay.requires_encryption() {
+        encryption::confine_vxlan(&mut table, network, underlay);
+        encryption::confine_pods(&mut table, network, nodes, &overlay, devices.underlay_index);
+    }
     host_ports::fill(&mut table, options);
     if fallback.is_some_and(|it| it.dns) {
         dns::fill(&mut table, network, nodes);
@@ -132,6 +137,7 @@ mod tests {
     use crate::testing;
 
     const NAMES: RulesetInterfaces<'_> = RulesetInterfaces {
+        underlay_index: 2,
         overlay: &["viaduct.1"],
         nat_tracked: &["viaduct.1", "pod-a"],
         overlay_mtu: 1450,

@@ -28,6 +28,8 @@ pub(in crate::fallback) struct NodeSets {
     routes: Arc<Vec<RouteOptions>>,
     /// The nodes' underlay addresses.
     underlay: AddressSets,
+    /// Those of them that are VTEPs.
+    vteps: AddressSets,
     /// The nodes' overlay addresses in the default network.
     overlay: AddressSets,
     /// The inner source prefixes that other nodes are allowed to use in the default network's VXLAN
@@ -89,7 +91,13 @@ impl NodeSets {
         self.overlay.set(family)
     }
 
+    /// Returns the set of the nodes' VTEP addresses of one family.
+    pub(super) fn vteps(&self, family: Family) -> Set {
+        self.vteps.set(family)
+    }
+
     fn add(&mut self, route: &RouteOptions) {
+        self.vteps.add(route.vtep);
         for &address in addresses(route) {
             self.underlay.add(address);
         }
@@ -104,6 +112,7 @@ impl NodeSets {
     }
 
     fn remove(&mut self, route: &RouteOptions) {
+        self.vteps.remove(route.vtep);
         for &address in addresses(route) {
             self.underlay.remove(address);
         }

@@ -13,7 +13,7 @@ use crate::options::AgentOptions;
 ///
 /// It describes a host that has both VXLAN devices with the MTU `overlay_mtu`, and tc programs on
 /// those devices and on every pod interface. Only configured pod MACs are known. The conntrack table
-/// has 262,144 entries.
+/// has 262,144 entries, and the underlay's ifindex is 2.
 pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
     let fallback_options = options.fallback.as_ref()?;
     let overlay = [&*fallback_options.device, &*fallback_options.device6];
@@ -31,6 +31,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
         &nodes,
         plan::default_network(options)?,
         RulesetInterfaces {
+            underlay_index: 2,
             overlay: &overlay,
             nat_tracked: &followed,
             overlay_mtu,
