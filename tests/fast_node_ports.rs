@@ -86,10 +86,14 @@ fn conntrack(cluster: &NatCluster, filter: &str) -> String {
 }
 
 fn await_handover(cluster: &NatCluster, client_port: u16) {
+    let filter = format!("--orig-port-src {client_port} --state ESTABLISHED");
+    let entry = || conntrack(cluster, &filter);
     wait_for("the hand-over", || {
-        let filter = format!("--orig-port-src {client_port} --state ESTABLISHED");
-        table_size(cluster) == 0 && conntrack(cluster, &filter).contains("ASSURED")
+        table_size(cluster) == 0 && entry().contains("ASSURED")
     });
+    // The kernel's SNAT uses the same addresses.
+    let own = [" dst=10.244.1.0 ", " dst=fd00:10:244:1:: "];
+    assert!(own.iter().any(|it| entry().contains(it)), "{}", entry());
 }
 
 /// A pod's connections show which backend the kernel picks for each sequence number. The first

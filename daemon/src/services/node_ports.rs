@@ -8,7 +8,7 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,7 @@ use crate::datapath::options::network_options;
 use crate::datapath::shared_router::SharedRouter;
 use crate::orchestrator::StateSnapshot;
 
+const DNS_PORT: u16 = 53;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(1);
@@ -32,6 +33,8 @@ const LEASE: Duration = Duration::from_secs(1);
 const HANDOVER_AGE: Duration = Duration::from_secs(1);
 /// The age at which an incomplete handshake is given up.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same while the table is more than half full, as during a scan.
+const BUSY_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often conntrack is listed, to find the source ports that are still in use.
 const PORT_SCAN_INTERVAL: Duration = Duration::from_secs(120);
 /// How long such a port stays reserved after a scan or a hand-over.
@@ -87,13 +90,12 @@ pub(crate) async fn run(
 }
 
 /// Returns the address to which nftables SNATs connections to `backend`, if that is another node's
-/// pod.
-fn snat_address(network: &NetworkOptions, backend: IpAddr) -> Option<IpAddr> {
+/// pod. Only nftables can tell a pod's port 53 from a node's DNS server, which it protects.
+fn snat_address(network: &NetworkOptions, backend: SocketAddr) -> Option<IpAddr> {
     let [in_cluster, is_local] = [&network.cluster_prefixes, &network.pod_prefixes]
-        .map(|prefixes| prefixes.iter().any(|it| it.contains(&backend)));
-    network
-        .overlay_address_for(backend)
-        .filter(|_| in_cluster && !is_local)
+        .map(|prefixes| prefixes.iter().any(|it| it.contains(&backend.ip())));
+    let own = network.overlay_address_for(backend.ip());
+    own.filter(|_| in_cluster && !is_local && backend.port() != DNS_PORT)
 }
 
 struct Handover {
@@ -111,8 +113,13 @@ impl Handover {
         let connections = self.table.list()?;
         self.table.recount(&connections)?;
         let mut result = Ok(connections.len());
-        for connection in connections.iter().filter(|it| is_due(it)) {
-            if let Err(error) = self.hand_over(connection).await {
+        let timeout = if connections.len() > NodePortTable::CAPACITY / 2 {
+            BUSY_HANDSHAKE_TIMEOUT
+        } else {
+            HANDSHAKE_TIMEOUT
+        };
+        for connection in connections.iter().filter(|it| is_due(it, timeout)) {
+            if let Err(error) = self.hand_over(connection, timeout).await {
                 result = Err(error);
             }
         }
@@ -131,8 +138,16 @@ impl Handover {
     }
 
     /// Moves a connection to conntrack, or forgets it if it has failed.
-    async fn hand_over(&mut self, listed: &NodePortConnection) -> io::Result<()> {
-        let Some(connection) = self.table.refresh(listed)?.filter(is_due) else {
+    async fn hand_over(
+        &mut self,
+        listed: &NodePortConnection,
+        handshake_timeout: Duration,
+    ) -> io::Result<()> {
+        let Some(connection) = self
+            .table
+            .refresh(listed)?
+            .filter(|it| is_due(it, handshake_timeout))
+        else {
             return Ok(());
         };
         let phase = match (connection.is_established(), connection.closed_ends()) {
@@ -181,11 +196,31 @@ impl Handover {
     }
 }
 
-fn is_due(connection: &NodePortConnection) -> bool {
+fn is_due(connection: &NodePortConnection, handshake_timeout: Duration) -> bool {
     let limit = if connection.is_established() {
         HANDOVER_AGE
     } else {
-        HANDSHAKE_TIMEOUT
+        handshake_timeout
     };
     connection.is_reset() || connection.is_urgent() || connection.age() >= limit
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_other_nodes_pods_are_fast_backends() {
+        let config = viaduct_config::Config::parse(
+            "node.name = 'a'\nunderlay.interface = 'eth0'\n[[networks]]\nname = 'default'\nvni = 1\n\
+             pod_prefixes = ['10.244.1.0/24']\ncluster_prefixes = ['10.244.0.0/16']",
+            "test",
+        );
+        let networks = network_options(&config.unwrap());
+        let source = |backend: &str| snat_address(&networks[0], backend.parse().unwrap());
+        assert_eq!(source("10.244.2.2:80"), Some([10, 244, 1, 0].into()));
+        for backend in ["10.244.1.2:80", "192.0.2.2:80", "10.244.2.0:53"] {
+            assert_eq!(source(backend), None, "{backend}");
+        }
+    }
 }

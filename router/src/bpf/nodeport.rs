@@ -33,8 +33,7 @@ pub(super) const MAPS: [&str; 6] = [
 ];
 /// The version of the pinned maps' layouts, which is part of each pin's name.
 const LAYOUT_VERSION: u32 = 1;
-/// `MAX_NODEPORT_CONNS`, `1 << PORT_HOLD_BITS` and `USAGE_BITS` in `nodeport.h`.
-const MAX_CONNECTIONS: usize = 4096;
+/// `1 << PORT_HOLD_BITS` and `USAGE_BITS` in `nodeport.h`.
 const HOLD_CELLS: u32 = 1 << 18;
 const USAGE_BITS: u32 = 8;
 
@@ -158,6 +157,9 @@ pub struct NodePortTable {
 }
 
 impl NodePortTable {
+    /// `MAX_NODEPORT_CONNS` in `nodeport.h`.
+    pub const CAPACITY: usize = 4096;
+
     pub(super) fn from_ebpf(ebpf: &mut Ebpf, pins: &Path) -> Result<Self, RouterError> {
         Ok(Self {
             backends: NodePortBackends::from_ebpf(ebpf)?,
@@ -176,7 +178,7 @@ impl NodePortTable {
     /// Returns the bpf(2) error, like the other methods.
     pub fn list(&self) -> io::Result<Vec<NodePortConnection>> {
         let (mut keys, mut entries) = (Vec::new(), Vec::new());
-        let (mode, limit) = (BatchMode::Keep, MAX_CONNECTIONS);
+        let (mode, limit) = (BatchMode::Keep, Self::CAPACITY);
         self.connections
             .read_batch(mode, &mut None, limit, &mut keys, &mut entries)?;
         let all = keys.into_iter().zip(entries);

@@ -45,7 +45,7 @@ impl NodePortBackends {
     pub fn set(
         &mut self,
         backends: &RemoteBackends,
-        snat_address: impl Fn(IpAddr) -> Option<IpAddr>,
+        snat_address: impl Fn(SocketAddr) -> Option<IpAddr>,
     ) {
         let before = std::mem::replace(&mut self.desired, backends.clone());
         for (frontend, _, slots) in changes(&before, backends) {
@@ -61,7 +61,7 @@ impl NodePortBackends {
                     None => count.map(|it| tuple(NO_ADDRESS, it, (NO_ADDRESS, 0).into())),
                     Some(index) => slots
                         .and_then(|it| *it.get(index)?)
-                        .and_then(|to| Some(tuple(snat_address(to.ip())?, 0, to))),
+                        .and_then(|to| Some(tuple(snat_address(to)?, 0, to))),
                 };
                 let key = tuple(NO_ADDRESS, slot, (frontend.address, frontend.port).into());
                 let _ = match value {
