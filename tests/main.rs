@@ -111,6 +111,7 @@ mod proxy_protocol;
 mod qos;
 mod queues;
 mod readiness;
+mod release_upgrade;
 mod reload;
 mod route_hijacking;
 mod runner;

@@ -92,6 +92,53 @@ fn one_pod_cannot_fill_the_conntrack_table() {
     );
 }
 
+/// A script that adds assured UDP entries to conntrack until the table is full. The kernel never
+/// evicts those.
+const FILL_CONNTRACK: &str = "import errno, socket, struct
+def attribute(kind, *parts):
+    data = b''.join(parts)
+    return struct.pack('HH', 4 + len(data), kind) + data + bytes(-len(data) % 4)
+def nested(kind, *parts):
+    return attribute(kind | 0x8000, *parts)
+def flow(kind, source, destination):
+    ports = attribute(1, b'\\x11'), attribute(2, b'ab'), attribute(3, b'ab')
+    return nested(kind, nested(1, attribute(1, source), attribute(2, destination)), nested(2, *ports))
+status, timeout = attribute(3, struct.pack('!I', 14)), attribute(7, struct.pack('!I', 900))
+body = bytes([2, 0, 0, 0]) + flow(1, b'XXXX', b'host') + flow(2, b'host', b'XXXX') + status + timeout
+request = struct.pack('IHHII', 16 + len(body), 0x100, 0x601, 0, 0) + body
+netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 12)
+for first in range(1 << 24, 1 << 25, 50):
+    netlink.send(b''.join(request.replace(b'XXXX', it.to_bytes(4, 'big')) for it in range(first, first + 50)))
+    try:
+        error = -struct.unpack_from('i', netlink.recv(999), 16)[0]
+    except BlockingIOError:
+        continue
+    assert error == errno.ENOMEM, error
+    break";
+
+#[test]
+fn a_full_conntrack_table_denies_only_new_connections() {
+    let cluster = ServiceTopology::new("");
+    let [app, _, far] = &cluster.pods;
+    set_only_backend(&cluster, far);
+    let (node, outside) = (&cluster.nodes[0].namespace, &cluster.outside);
+    let connects = || probe_addresses(outside, "192.0.2.1", 30080).is_some();
+    // The stream is DNATed, so it needs its conntrack entry.
+    node.run("nft add table ip test");
+    node.run("nft add chain ip test in { type nat hook prerouting priority -100 ; }");
+    node.run(&format!(
+        "nft add rule ip test in tcp dport 81 dnat to {}:8081",
+        far.v4()
+    ));
+    let stream = app.tcp_stream_via(("192.0.2.1", 81), far, 8081);
+    wait_for("a connection", connects);
+    wait_for("a denied connection", || {
+        run_ok(node.command(PYTHON).args(["-c", FILL_CONNTRACK]));
+        !connects() && cluster.agents[0].dropped("conntrack") > 0
+    });
+    stream.await_progress();
+}
+
 /// A script that connects from a given source port, sends that port number, and prints the peer's
 /// reply.
 const OPEN: &str = "import select, socket, sys

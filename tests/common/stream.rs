@@ -28,6 +28,16 @@ impl Pod {
         )
     }
 
+    /// Starts a TCP stream to a Service's `frontend`, whose backend is `port` in the pod `to`.
+    pub fn tcp_stream_via(&self, frontend: (&str, u16), to: &Pod, port: u16) -> Stream {
+        self.stream(
+            to,
+            frontend.0,
+            &format!("tcp-receive {} {port}", to.v4()),
+            &format!("tcp-send {} {}", frontend.0, frontend.1),
+        )
+    }
+
     /// Starts a stream of `rate` numbered datagrams per second to `address` in the pod `to`.
     pub fn udp_stream(&self, to: &Pod, address: &str, port: u16, rate: u32) -> Stream {
         self.stream(

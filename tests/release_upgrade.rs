@@ -1,0 +1,89 @@
+//! Upgrades running nodes from release 6af81c4. `./dev test mixed` builds that release.
+
+use viaduct_api::ports::PortState;
+
+use crate::common::{AgentSetup, Node, Pod, SERVICE, Testbed, VtepAnnotation, wait_for};
+
+/// Returns a Service with `far` as its backend, and a policy that denies pings to both pods.
+fn objects(bed: &Testbed, [app, far]: &[Pod; 2]) -> String {
+    let nodes = [1, 2].map(|n| bed.dual_stack_node(n, VtepAnnotation::Viaduct));
+    let (service, backend, node) = (SERVICE[0], far.v4(), bed.node_name(2));
+    let rest = format!(
+        "---
+apiVersion: v1
+kind: Service
+metadata: {{name: web, namespace: shop}}
+spec: {{clusterIP: {service}, ports: [{{name: a, port: 80}}, {{name: b, port: 81, nodePort: 30080}}]}}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {{name: web, namespace: shop, labels: {{kubernetes.io/service-name: web}}}}
+addressType: IPv4
+ports: [{{name: a, port: 8080}}, {{name: b, port: 8081}}]
+endpoints: [{{addresses: [{backend}], nodeName: {node}}}]
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{name: tcp, namespace: shop}}
+spec:
+  podSelector: {{}}
+  ingress: [{{ports: [{{port: 8000, endPort: 8100}}, {{protocol: UDP, port: 8000}}]}}]
+"
+    );
+    nodes.join("---\n") + &bed.pod_object(app, "app") + &bed.pod_object(far, "web") + &rest
+}
+
+#[test]
+#[ignore = "needs the binary of release 6af81c4: ./dev test mixed"]
+fn a_node_of_the_release_keeps_its_service_and_policy_connections() {
+    let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
+    let mut bed = Testbed::new();
+    let nodes = [1, 2].map(|n| bed.node(n, 1));
+    let pods = [bed.pod(&nodes[0], "app", 2), bed.pod(&nodes[1], "far", 2)];
+    let [app, far] = &pods;
+    let outside = Pod {
+        namespace: bed.node(50, 1).namespace,
+        interface: String::new(),
+        ..*app
+    };
+    bed.manifest("all.yaml", &objects(&bed, &pods));
+    let setup = AgentSetup {
+        more: &format!(
+            "[kubernetes]\nmanifests = '{}'\nservices = true\npolicies = true\n",
+            bed.manifests().display()
+        ),
+        program: Some(&released),
+        ..AgentSetup::default()
+    };
+    let mut agents = [0, 1].map(|it| bed.agent_with(&nodes[it], &[&pods[it]], &[], &setup));
+    nodes.iter().for_each(Node::add_default_routes);
+    let streams = [
+        app.tcp_stream(far, &far.v4(), 8001),
+        far.tcp_stream(app, &app.v6(), 8002),
+        app.udp_stream(far, &far.v4(), 8000, 100),
+        app.tcp_stream_via((SERVICE[0], 80), far, 8080),
+        outside.tcp_stream_via(("192.0.2.1", 30080), far, 8081),
+    ];
+    let check = || {
+        for stream in &streams {
+            stream.await_progress();
+        }
+        assert_eq!(app.namespace.ping(&far.v4(), 1, 56), 0);
+    };
+    check();
+    for agent in &mut agents {
+        agent.stop();
+        check();
+        agent.program = None;
+        agent.start();
+        wait_for("the pod to be attached", || {
+            agent
+                .ports()
+                .ports
+                .iter()
+                .any(|it| it.state == PortState::Kernel)
+        });
+        check();
+    }
+    assert_eq!(streams[2].lost(), 0);
+}
