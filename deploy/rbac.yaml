@@ -17,7 +17,7 @@ rules:
     resources: [configmaps]
     resourceNames: [kubeadm-config]
     verbs: [get]
-  # Only with `services = true` or [load_balancer].
+  # Only with `services = true`, [dns], [load_balancer] or [encryption].
   - apiGroups: [""]
     resources: [services]
     verbs: [list, watch]

@@ -32,6 +32,7 @@ SERVICES = SLICES | {"services list", "services watch"}
 AGENT_NEEDS = {
     "services.enabled=true": SERVICES,
     "dns.enabled=true": SERVICES,
+    "encryption.enabled=true": SERVICES,
     LOAD_BALANCER: SERVICES | {"services get", "services/status patch"},
     "ingress.enabled=true,gatewayAPI.enabled=true": set(),
     "gossip.enabled=true": set(),

@@ -283,13 +283,29 @@ fn ipv6_vxlan_does_not_follow_a_route_through_another_interface() {
     assert_eq!(datagrams(), "1");
 }
 
-/// The default route uses another interface than the underlay, and 10.96.0.10 stands for a Service.
+/// The default route uses another interface than the underlay. The Service is kube-proxy's, whose
+/// rules are missing.
 #[test]
 fn pods_send_nothing_for_other_nodes_through_another_interface() {
+    let service = |name: &str, address: &str| {
+        format!(
+            "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, namespace: shop}}\n\
+             spec: {{clusterIP: '{address}', ports: [{{protocol: UDP, port: 5000}}]}}\n"
+        )
+    };
     for hooks in ["tc", "xsk"] {
-        let (mut pair, _wire) = static_pair(&AgentSetup {
-            hooks: Some(TestAttachMode::Tc),
-            ..fast_path()
+        let (mut pair, _wire) = pair(|bed, node, pod| {
+            bed.manifest("first.yaml", &service("first", "10.96.0.10"));
+            let manifests = bed.manifests();
+            let setup = AgentSetup {
+                more: &format!(
+                    "[kubernetes]\nmanifests = '{}'\npolicies = false",
+                    manifests.display()
+                ),
+                hooks: Some(TestAttachMode::Tc),
+                ..fast_path()
+            };
+            static_agent(bed, node, &[pod], &[3 - node.n], &setup)
         });
         if hooks == "xsk" {
             pair.agents[0].edit_config("pods = \"tc\"", "pods = \"xsk\"");
@@ -306,21 +322,47 @@ fn pods_send_nothing_for_other_nodes_through_another_interface() {
             "route add default via 192.0.2.2 dev eth1",
             "route add default via fd00:99::2 dev eth1 onlink",
         ]);
-        let services = ["::ffff:10.96.0.10", "fd00:96::10"];
+        pair.bed
+            .manifest("second.yaml", &service("second", "fd00:96::10"));
+        wait_for("the second Service", || {
+            host.run("nft list table inet viaduct")
+                .contains("fd00:96::10")
+        });
         let send_all = || {
-            send_datagram(&pod, "::ffff:192.0.2.2");
-            services.iter().for_each(|to| send_datagram(&pod, to));
+            // Only the last address is external.
+            for to in [
+                "::ffff:192.0.2.2",
+                "::ffff:10.96.0.10",
+                "fd00:96::10",
+                "::ffff:203.0.113.1",
+            ] {
+                send_datagram(&pod, to);
+            }
             // The reply follows the datagrams through the pod's queue.
             await_reply(&pod, "10.244.1.0");
         };
         send_all();
-        assert_eq!(datagrams(), "2", "{hooks}");
+        assert_eq!(datagrams(), "1", "{hooks}");
 
         pair.agents[0].kill();
         host.run("nft flush ruleset");
         send_all();
-        assert_eq!(datagrams(), "2", "{hooks}");
+        assert_eq!(datagrams(), "1", "{hooks}");
     }
+}
+
+/// The second node encrypts the packets that its host sends.
+#[test]
+fn a_peer_may_use_only_its_own_pod_addresses() {
+    let (pair, wire) = static_pair(&fast_path());
+    let listener = pair.pods[0].namespace.listen_udp(&[&pair.pods[0].v4()]);
+    for (source, word) in [("10.244.3.2", "spoofed"), ("10.244.2.2", "own")] {
+        let inner = format!("{} 1 {source} 10.244.1.2", vtep_mac(1));
+        (pair.nodes[1].namespace).forge(&format!("tunnel 192.0.2.2 192.0.2.1 {inner} {word}"));
+    }
+    assert_eq!(listener.await_payloads(&["own".to_owned()]), [""; 0]);
+    wait_for("the drop", || pair.agents[0].dropped("unknown-vtep") == 1);
+    wire.assert_only_wireguard();
 }
 
 /// Another program's filter on the underlay sees decrypted packets before the VXLAN device does.

@@ -220,12 +220,30 @@ fn services_and_policies_apply_before_encryption() {
         wait_for(to, || probe_addresses(from, to, port).is_some());
     }
 
-    for agent in &mut agents {
-        agent.edit_config("services = true", "services = true\nforwarding = 'dsr'");
-        agent.stop();
-        agent.start();
+    let host = &nodes[0].namespace;
+    host.run("ip route replace default via 192.0.2.2");
+    let mut keys = "services = true";
+    for (next, client) in [
+        ("services = true\nfast_node_ports = true", "10.244.1.0"),
+        ("services = true\nforwarding = 'dsr'", "192.0.2.50"),
+    ] {
+        for agent in &mut agents {
+            agent.edit_config(keys, next);
+            agent.stop();
+            agent.start();
+        }
+        keys = next;
+        await_client(&outside, "192.0.2.1", 30080, client);
+        // The eBPF programs keep forwarding the client's packets for a while.
+        agents[0].kill();
+        host.run("nft flush ruleset");
+        probe_addresses(&outside, "192.0.2.1", 30080);
+        for from in [&app.namespace, host] {
+            assert!(!pings(from, SERVICE[0]));
+        }
+        agents[0].start();
     }
-    await_client(&outside, "192.0.2.1", 30080, "192.0.2.50");
+    await_reply(&app.namespace, &far.v4());
 
     bed.manifest(
         "policy.yaml",
@@ -236,17 +254,6 @@ fn services_and_policies_apply_before_encryption() {
         let drops = agents[1].query("drops").to_string();
         !pings(&app.namespace, &far.v4()) && drops.contains("shop/closed")
     });
-
-    // Without kube-proxy's DNAT rules, a packet for a Service would follow the default route.
-    let host = &nodes[0].namespace;
-    host.run("ip route replace default via 192.0.2.2");
-    agents[0].edit_config("services = true\nforwarding = 'dsr'", "");
-    agents[0].stop();
-    agents[0].start();
-    for from in [&app.namespace, host] {
-        assert!(!pings(from, SERVICE[0]));
-    }
-    await_drops(&agents[0], "not-encrypted", 2);
     wire.assert_only_wireguard();
 }
 

@@ -26,6 +26,7 @@ def parse_arguments():
     parser.add_argument("--fault", action="append", choices=KINDS, help="inject only this kind; repeatable")
     parser.add_argument("--logs", type=Path, metavar="DIRECTORY", help="keep the logs of agents and proxies")
     parser.add_argument("--encryption", action="store_true", help="require WireGuard, and fail on any plaintext")
+    parser.add_argument("--dsr", action="store_true", help="use direct server return for the NodePorts")
     parser.add_argument("--no-policy", action="store_true", help="omit the db policy: the run must fail")
     arguments = parser.parse_args()
     arguments.binaries = Path(os.environ.get("VIADUCT_BINARIES") or "target/debug").resolve()
@@ -54,7 +55,7 @@ def inject_faults(arguments, cluster, denied, load, faults):
 
 def soak(arguments):
     """Runs the test and prints its results, also after an interruption. Returns the exit code."""
-    cluster = Cluster(arguments.binaries, not arguments.no_policy, arguments.encryption)
+    cluster = Cluster(arguments.binaries, not arguments.no_policy, arguments.encryption, arguments.dsr)
     for node in cluster.nodes:
         serve(node.pods["web"])
         serve(node.pods["db"])

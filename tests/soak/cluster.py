@@ -24,7 +24,7 @@ node.name = "{name}"
 underlay.interface = "eth0"
 workers = {{ count = 1, max_ports = 16 }}
 runtime.directory = "{disk}/run"
-kubernetes = {{ kubeconfig = "{run}/kubeconfig", state = "{disk}/state", services = true }}
+kubernetes = {{ kubeconfig = "{run}/kubeconfig", state = "{disk}/state", services = true, forwarding = "{forwarding}" }}
 dns.upstreams = ["{gateway}"]
 ingress.access_log = false
 
@@ -43,14 +43,15 @@ def add_namespace(name):
 class Node:
     """A network namespace with an agent, an ingress proxy and a small disk."""
 
-    def __init__(self, name, number, binaries):
+    def __init__(self, name, number, binaries, forwarding):
         self.name, self.number, self.binaries = name, number, binaries
         self.ip, self.prefix = f"192.0.2.{number}", f"10.244.{number}.0/24"
         self.disk, self.config = RUN / name, RUN / f"{name}.toml"
         self.pods = {}
         self.disk.mkdir()
         run("mount", "--no-mtab", "-t", "tmpfs", "-o", "size=4m,mode=700", "tmpfs", self.disk)
-        self.config.write_text(CONFIGURATION.format(name=name, disk=self.disk, run=RUN, gateway=GATEWAY))
+        text = CONFIGURATION.format(name=name, disk=self.disk, run=RUN, gateway=GATEWAY, forwarding=forwarding)
+        self.config.write_text(text)
         add_namespace(name)
         run(*f"ip link add to-{name} up master br0 type veth peer eth0 netns {name}".split())
         self.run("ip", "address", "add", f"{self.ip}/24", "dev", "eth0")
@@ -126,13 +127,13 @@ class Cluster:
     | `db` | A server that admits only clients, behind a ClusterIP Service |
     """
 
-    def __init__(self, binaries, with_policy, encrypted=False):
+    def __init__(self, binaries, with_policy, encrypted=False, dsr=False):
         RUN.mkdir()
         (RUN / "kubeconfig").write_text(json.dumps(KUBECONFIG))
         run("ip", "link", "add", "br0", "up", "address", "02:00:00:00:00:fe", "type", "bridge")
         run("ip", "address", "add", f"{GATEWAY}/24", "dev", "br0")
         self.api = api = api_server.ApiServer()
-        self.nodes = [Node(name, number, binaries) for number, name in enumerate("abc", 1)]
+        self.nodes = [Node(name, number, binaries, "dsr" if dsr else "snat") for number, name in enumerate("abc", 1)]
         self.underlay = UnderlayCapture(self.nodes) if encrypted else None
         for node in self.nodes if encrypted else ():
             with node.config.open("a") as file:

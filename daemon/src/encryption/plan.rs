@@ -95,13 +95,15 @@ impl Plan {
         let (config, wanted) = (inputs.desired.config(), &inputs.merged.wanted);
         let configured = config.encryption.iter().flat_map(|it| &it.peers);
         let configured: BTreeMap<_, _> = configured.copied().collect();
-        let services = inputs.cluster.iter().flat_map(|it| it.services.values());
-        let services = services.filter(|it| !it.other_proxy);
         let mut plan = Self {
             nodes: BTreeMap::new(),
             local_prefixes: local_prefixes(config),
             ipv6_vteps: Vec::new(),
-            cluster_ips: services.flat_map(|it| &it.addresses).copied().collect(),
+            cluster_ips: inputs
+                .cluster
+                .iter()
+                .flat_map(|it| cluster_ips(it))
+                .collect(),
         };
         // A static route and a learned one may have the same VTEP.
         let mut names = BTreeMap::new();
@@ -172,6 +174,12 @@ impl Plan {
         });
         peers.collect()
     }
+}
+
+/// Returns the ClusterIPs, which must not appear as a destination outside the node.
+pub(crate) fn cluster_ips(cluster: &Cluster) -> impl Iterator<Item = IpAddr> {
+    let services = cluster.services.values().filter(|it| !it.other_proxy);
+    services.flat_map(|it| &it.addresses).copied()
 }
 
 fn local_prefixes(config: &Config) -> Vec<IpNet> {

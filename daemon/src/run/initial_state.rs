@@ -167,6 +167,7 @@ pub(super) fn initial_compile(
         let services = services.as_deref();
         slow_path.services = services.map(|it| compiled.service_ruleset(config, it));
         slow_path.dns_fallbacks = compiled.dns_fallbacks(config, state, services, own_dns);
+        slow_path.cluster_ips = (compiled.changed_cluster_ips(config, state)).unwrap_or_default();
         let policies = compiled.policies(desired, state);
         slow_path.policies = policies.map(|it| compiled.policy_ruleset(config, &it));
     }

@@ -142,8 +142,7 @@ impl Router {
             )?;
             attached.xdp_decap = self.can_decap_in_xdp(attached);
         }
-        self.track_nat_connections(attached);
-        Ok(())
+        self.track_nat_connections(attached)
     }
 
     /// Returns whether the XDP program is allowed to decapsulate VXLAN packets on this interface.
@@ -202,7 +201,7 @@ impl Router {
             self.unregister(port, &attached);
             return Err(e);
         }
-        self.track_nat_connections(&attached);
+        self.track_nat_connections(&attached)?;
         self.programs.remove_stale_on_device(ifindex);
         self.record_attached(port, &attached);
         self.steer_pods_if_underlay(port)?;

@@ -7,27 +7,38 @@ use viaduct_fib::PortId;
 use super::attached::AttachedInterface;
 use super::{Router, TcRole};
 use crate::bpf::{NatOffload, NodePortTable};
+use crate::error::RouterError;
 
 impl Router {
     /// Starts tracking the connections that the kernel NATs and forwards to a pod. If the pod uses
     /// AF_XDP, this also attaches a tc ingress program, which is needed to handle the pod's
     /// replies. Does nothing for a pod outside the default network, because other networks have no
     /// NAT.
-    pub(super) fn track_nat_connections(&mut self, attached: &AttachedInterface) {
+    ///
+    /// # Errors
+    /// Fails if that program cannot be attached, and has to lock the pod's packets too.
+    pub(super) fn track_nat_connections(
+        &mut self,
+        attached: &AttachedInterface,
+    ) -> Result<(), RouterError> {
         let pod = attached.pod.as_ref().filter(|pod| pod.kernel_fallback);
         let Some(pod) = pod.filter(|_| self.options.tc != TcRole::Disabled) else {
-            return;
+            return Ok(());
         };
-        let program = "viaduct_tc_passed";
         let (name, ifindex) = (&attached.interface, attached.ifindex);
-        let marked = !pod.af_xdp
-            || self
-                .programs
-                .attach_tc(program, name, ifindex, pod.container)
-                .is_ok();
-        if marked {
-            self.programs.track_kernel_nat(ifindex);
+        if pod.af_xdp
+            && let Err(error) =
+                self.programs
+                    .attach_tc("viaduct_tc_passed", name, ifindex, pod.container)
+        {
+            return if self.options.locks_all_pods {
+                Err(error)
+            } else {
+                Ok(())
+            };
         }
+        self.programs.track_kernel_nat(ifindex);
+        Ok(())
     }
 
     /// Returns the ifindexes of the pod interfaces on which the eBPF programs track connections

@@ -171,6 +171,7 @@ impl Fallback {
                 services: self.services.as_ref().map(|it| &it.table),
                 policies: self.policies.as_ref().map(|it| &it.table),
                 dns: Some(&self.dns),
+                cluster_ips: Some(&self.cluster_ips),
                 lacks_zones: self.lacks_zones,
                 conntrack_size: super::conntrack_size::current().filter(|_| !self.lacks_connlimit),
             },

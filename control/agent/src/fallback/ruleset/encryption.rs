@@ -1,10 +1,14 @@
 //! The nftables rules that keep pod traffic for other nodes on the underlay, where it is encrypted.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
 use viaduct_nftables::Field::{Daddr, Iifname, Oif, Oifname, Saddr, UdpDport};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 
-use super::node_sets::NodeSets;
-use super::of_family;
+use super::node_sets::{AddressSets, NodeSets};
+use super::{RulesetInterfaces, of_family};
 use crate::fallback::plan;
 use crate::options::NetworkOptions;
 
@@ -28,29 +32,69 @@ pub(super) fn confine_vxlan(table: &mut Table, network: &NetworkOptions, underla
     }
 }
 
-/// Adds the chain that drops pods' packets for another node's VTEP address, unless they leave
-/// through an `overlay` device or the underlay. It matches the underlay by ifindex, because a
-/// recreated interface has the same name but no eBPF programs.
+/// The nftables set elements for the ClusterIPs.
+#[derive(Debug, Default)]
+pub(crate) struct ClusterIpSets {
+    addresses: Arc<BTreeSet<IpAddr>>,
+    sets: AddressSets,
+}
+
+impl ClusterIpSets {
+    pub(in crate::fallback) fn new(addresses: &Arc<BTreeSet<IpAddr>>) -> Self {
+        let mut this = Self::default();
+        this.update(addresses);
+        this
+    }
+
+    /// Updates the sets incrementally.
+    pub(crate) fn update(&mut self, addresses: &Arc<BTreeSet<IpAddr>>) {
+        let old = std::mem::replace(&mut self.addresses, Arc::clone(addresses));
+        for &added in addresses.difference(&old) {
+            self.sets.add(added);
+        }
+        for &removed in old.difference(addresses) {
+            self.sets.remove(removed);
+        }
+    }
+}
+
+/// Adds the chain that drops two kinds of packets before they leave in plaintext:
+///
+/// - Packets for a ClusterIP, whose DNAT rule must be missing.
+/// - Pods' packets for another node's VTEP address, unless they leave through a VXLAN device or the
+///   underlay. The underlay is matched by ifindex, because a recreated interface has the same name
+///   but no eBPF programs.
+///
+/// IPVS bypasses the `forward` hook, so the chain runs after routing.
 pub(super) fn confine_pods(
     table: &mut Table,
     network: &NetworkOptions,
     nodes: &NodeSets,
-    overlay: &[Value],
-    underlay_index: u32,
+    cluster_ips: Option<&ClusterIpSets>,
+    devices: RulesetInterfaces<'_>,
 ) {
     let mut rules = Vec::new();
     for family in plan::own_addresses(network).map(Family::of) {
-        let vteps = format!("vteps{}", family.suffix());
+        let [vteps, services] =
+            ["vteps", "cluster_ips"].map(|it| format!("{it}{}", family.suffix()));
         table.add_set(&*vteps, nodes.vteps(family));
+        let overlay = devices.overlay.iter().copied().map(Value::interface);
         let elsewhere = Rule::new()
-            .is_not(Oif, underlay_index)
+            .is_not(Oif, devices.underlay_index)
             .in_set(Daddr(family), &*vteps)
             .is_any_of(Saddr(family), of_family(&network.cluster_prefixes, family))
-            .is_none_of(Oifname, overlay.iter().copied());
+            .is_none_of(Oifname, overlay);
         rules.push(elsewhere.counter().drop());
+        if let Some(cluster_ips) = cluster_ips {
+            table.add_set(&*services, cluster_ips.sets.set(family));
+            let untranslated = Rule::new()
+                .in_set(Daddr(family), &*services)
+                .is_not(Oifname, Value::interface("lo"));
+            rules.push(untranslated.counter().drop());
+        }
     }
     table.add_chain(
-        "plaintext_forward",
-        Chain::filter(Hook::Forward, priority::RAW, rules),
+        "plaintext_pods",
+        Chain::filter(Hook::Postrouting, priority::RAW, rules),
     );
 }

@@ -3,7 +3,7 @@
 pub(super) mod antispoof;
 pub(super) mod conntrack_quota;
 pub(super) mod dns;
-mod encryption;
+pub(super) mod encryption;
 mod host_ports;
 mod interlock;
 mod nat_tracking;
@@ -21,6 +21,7 @@ use viaduct_nftables::{Family, Table, Value, owner_comment};
 use viaduct_services::ruleset::base_chains;
 
 use self::antispoof::PodMacs;
+use self::encryption::ClusterIpSets;
 use self::node_sets::NodeSets;
 use self::source_nat::SourceNat;
 use crate::options::{AgentOptions, NetworkOptions};
@@ -51,6 +52,7 @@ pub(super) struct ClusterRules<'a> {
     /// All chains and sets of network policies.
     pub(super) policies: Option<&'a Table>,
     pub(super) dns: Option<&'a DnsFallbacks>,
+    pub(super) cluster_ips: Option<&'a ClusterIpSets>,
     /// Whether the kernel has no conntrack zones.
     pub(super) lacks_zones: bool,
     /// The size of the conntrack table, if pods get a quota in it.
@@ -83,7 +85,13 @@ pub(super) fn build_table(
     pmtu_antispoof::fill(&mut table, cluster, &overlay, underlay);
     if options.underlay.requires_encryption() {
         encryption::confine_vxlan(&mut table, network, underlay);
-        encryption::confine_pods(&mut table, network, nodes, &overlay, devices.underlay_index);
+        encryption::confine_pods(
+            &mut table,
+            network,
+            nodes,
+            cluster_rules.cluster_ips,
+            devices,
+        );
     }
     host_ports::fill(&mut table, options);
     if fallback.is_some_and(|it| it.dns) {

@@ -151,18 +151,18 @@ fn sources(route: &RouteOptions) -> impl Iterator<Item = IpNet> {
 
 /// Reference-counted IPs, in one set per family.
 #[derive(Debug, Default)]
-struct AddressSets([RefCountedSet; 2]);
+pub(super) struct AddressSets([RefCountedSet; 2]);
 
 impl AddressSets {
-    fn add(&mut self, address: IpAddr) {
+    pub(super) fn add(&mut self, address: IpAddr) {
         self.0[Family::of(address) as usize].add(&Element::new(address));
     }
 
-    fn remove(&mut self, address: IpAddr) {
+    pub(super) fn remove(&mut self, address: IpAddr) {
         self.0[Family::of(address) as usize].remove(&Element::new(address));
     }
 
-    fn set(&self, family: Family) -> Set {
+    pub(super) fn set(&self, family: Family) -> Set {
         Set::new([Saddr(family)]).with_elements(self.0[family as usize].elements().clone())
     }
 }

@@ -3,6 +3,7 @@
 use viaduct_nftables::Table;
 
 use super::antispoof::PodMacs;
+use super::encryption::ClusterIpSets;
 use super::node_sets::NodeSets;
 use super::{ClusterRules, RulesetInterfaces};
 use crate::fallback::plan;
@@ -43,6 +44,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
             services: fallback_options.services.as_ref().map(|it| &it.table),
             policies: fallback_options.policies.as_ref().map(|it| &it.table),
             dns: Some(&fallback_options.dns_fallbacks),
+            cluster_ips: Some(&ClusterIpSets::new(&fallback_options.cluster_ips)),
             lacks_zones: false,
             conntrack_size: Some(262_144),
         },
