@@ -32,31 +32,31 @@ pub const MAX_TUNNELS: u32 = 65_536;
 /// The packet mark of a VXLAN packet whose source and destination an eBPF program has validated.
 /// The program sets the mark when it passes the packet to the kernel's VXLAN device. Firewall rules
 /// need not validate a marked packet again.
-pub const CHECKED_MARK: u32 = 0x7664_7578;
+pub const VALIDATED_MARK: u32 = 0x7664_7578;
 
 /// The packet mark of a VXLAN packet that is addressed to this node itself. The mark is set after
 /// an eBPF program has validated the packet's sender, and decapsulation clears the mark.
-pub const KNOWN_MARK: u32 = 0x7664_0007;
+pub const KNOWN_SENDER_MARK: u32 = 0x7664_0007;
 
 /// The packet mark of a packet from a pod, set when the kernel has DNATed the packet to a Service
 /// backend in the cluster. An eBPF program records the flow of each packet with this mark.
 ///
 /// This mark and the following ones avoid kube-proxy's masquerade bit (14) and drop bit (15).
-pub const TRANSLATED_MARK: u32 = 0x7664_0001;
+pub const POD_DNAT_MARK: u32 = 0x7664_0001;
 /// The packet mark of a reply from a Service backend, set when an eBPF program passes the reply to
 /// the kernel for reverse NAT.
-pub const ANSWER_MARK: u32 = 0x7664_0002;
+pub const NAT_REPLY_MARK: u32 = 0x7664_0002;
 /// The packet mark of a fragment or an ICMP error that might be part of a Service backend's reply,
 /// and so might need reverse NAT.
-pub const MAYBE_ANSWER_MARK: u32 = 0x7664_0003;
+pub const MAYBE_NAT_REPLY_MARK: u32 = 0x7664_0003;
 
 /// The mark of a packet that the kernel has DNATed to a Service backend, in the cases where
-/// [`TRANSLATED_MARK`] does not apply. An eBPF program counts the packets of each flow with this
+/// [`POD_DNAT_MARK`] does not apply. An eBPF program counts the packets of each flow with this
 /// mark.
-pub const SERVED_MARK: u32 = 0x7664_0005;
+pub const DNAT_MARK: u32 = 0x7664_0005;
 /// The packet mark of a reply from a Service backend, set after the kernel has applied reverse NAT
 /// to the reply. An eBPF program learns from this mark that the kernel performs the reverse NAT.
-pub const RETURNED_MARK: u32 = 0x7664_0006;
+pub const REVERSE_NAT_MARK: u32 = 0x7664_0006;
 
 /// The packet mark that signals to the nftables rules that the agent's DNS server is alive. The
 /// agent sends packets with this mark over the loopback interface.
@@ -94,7 +94,7 @@ pub const POLICY_GENERATIONS: u32 = 1 << 12;
 /// value is set on packets whose destination pod is isolated by a network policy. An eBPF check
 /// (`router/bpf/interlock.h`) drops packets that are forwarded to such a pod without this value.
 /// Written as a tc class, the value is `7665:0`.
-pub const JUDGED_PRIORITY: u32 = 0x7665_0000;
+pub const ALLOWED_PRIORITY: u32 = 0x7665_0000;
 
 /// The packet mark of a client's packet to a local Service backend that replies by direct server
 /// return (DSR).

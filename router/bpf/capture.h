@@ -10,7 +10,7 @@
 #include "trace.h"
 
 // Set by the loader: 0 disables capture. benches/hooks.rs uses that to measure its idle cost.
-volatile const __u32 shows_packets = 1;
+volatile const __u32 captures_packets = 1;
 
 #define MAX_FILTER_ADDRESSES 16
 
@@ -25,9 +25,9 @@ struct sample_filter {
 	__u64 addresses[MAX_FILTER_ADDRESSES][2];
 };
 
-DEFINE_ARRAY(watched, 1, struct sample_filter);
+DEFINE_ARRAY(capture_filter, 1, struct sample_filter);
 // The number of samples lost because the ring buffer was full.
-DEFINE_ARRAY(unseen, 1, __u64);
+DEFINE_ARRAY(capture_lost, 1, __u64);
 
 // Each sample is a `struct trace_record`, truncated after the copied bytes of the frame.
 struct {
@@ -39,7 +39,7 @@ static __always_inline const struct sample_filter *get_capture_filter(void)
 {
 	__u32 zero = 0;
 
-	return shows_packets ? bpf_map_lookup_elem(&watched, &zero) : 0;
+	return captures_packets ? bpf_map_lookup_elem(&capture_filter, &zero) : 0;
 }
 
 static __always_inline bool capture_enabled(void)
@@ -109,7 +109,7 @@ static __always_inline void emit_sample(struct trace_record *trace)
 	if (!bpf_ringbuf_output(&sights, trace,
 				__builtin_offsetof(struct trace_record, frame) + copied, 0))
 		return;
-	lost = bpf_map_lookup_elem(&unseen, &zero);
+	lost = bpf_map_lookup_elem(&capture_lost, &zero);
 	if (lost)
 		__sync_fetch_and_add(lost, 1);
 }

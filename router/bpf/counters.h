@@ -25,12 +25,12 @@ struct port_counters {
 	struct traffic_counter counters[COUNTERS_PER_PORT];
 };
 
-DEFINE_PERCPU_ARRAY(carried, MAX_PORTS, struct port_counters);
+DEFINE_PERCPU_ARRAY(port_counters, MAX_PORTS, struct port_counters);
 
 static __always_inline void counter_add(__u32 port_id, enum port_counter counter, __u32 packets,
 					__u32 bytes)
 {
-	struct port_counters *port = bpf_map_lookup_elem(&carried, &port_id);
+	struct port_counters *port = bpf_map_lookup_elem(&port_counters, &port_id);
 
 	if (port) {
 		port->counters[counter].packets += packets;

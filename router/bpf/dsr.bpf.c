@@ -60,19 +60,21 @@ struct source_prefix_key {
 };
 
 // Maps a Service address to its Maglev table.
-DEFINE_MAP_NO_PREALLOC(fronts, BPF_MAP_TYPE_HASH, MAX_SERVICES, struct l4_addr,
+DEFINE_MAP_NO_PREALLOC(frontends, BPF_MAP_TYPE_HASH, MAX_SERVICES, struct l4_addr,
 		       struct maglev_table_ref);
 // The Maglev tables, keyed by group and chunk index.
-DEFINE_MAP_NO_PREALLOC(parts, BPF_MAP_TYPE_HASH, MAX_MAGLEV_CHUNKS, struct group_index_key,
+DEFINE_MAP_NO_PREALLOC(maglev_chunks, BPF_MAP_TYPE_HASH, MAX_MAGLEV_CHUNKS, struct group_index_key,
 		       struct maglev_chunk);
 // The underlay address of each group member's node. An all-zero address means this node.
 DEFINE_MAP_NO_PREALLOC(members, BPF_MAP_TYPE_HASH, MAX_MEMBERS, struct group_index_key,
 		       struct ip_addr);
 // The paths to other nodes, keyed by underlay address.
-DEFINE_MAP_NO_PREALLOC(ways, BPF_MAP_TYPE_HASH, MAX_NODES, struct ip_addr, struct tunnel_path);
+DEFINE_MAP_NO_PREALLOC(node_paths, BPF_MAP_TYPE_HASH, MAX_NODES, struct ip_addr,
+		       struct tunnel_path);
 // The prefixes of other nodes and of their pods. Packets from these sources get ordinary NAT on
 // this node, because a node would reject a tunnelled packet that has its own address as the source.
-DEFINE_MAP_NO_PREALLOC(inside, BPF_MAP_TYPE_LPM_TRIE, MAX_MEMBERS, struct source_prefix_key, __u32);
+DEFINE_MAP_NO_PREALLOC(node_prefixes, BPF_MAP_TYPE_LPM_TRIE, MAX_MEMBERS, struct source_prefix_key,
+		       __u32);
 // The node of each TCP connection. Only the program writes this map. It is pinned, so it survives
 // agent restarts.
 DEFINE_MAP(flows, BPF_MAP_TYPE_LRU_HASH, MAX_FLOWS, struct dsr_flow_key, struct ip_addr);
@@ -88,19 +90,19 @@ static __always_inline bool is_local_node(const struct ip_addr *node)
 static __always_inline bool maglev_lookup(const struct dsr_flow_key *flow, __u32 hash,
 					  struct ip_addr *node)
 {
-	struct maglev_table_ref *table = bpf_map_lookup_elem(&fronts, &flow->service);
+	struct maglev_table_ref *table = bpf_map_lookup_elem(&frontends, &flow->service);
 	struct source_prefix_key source = { .bits = 128, .address = flow->client };
 	struct ip_addr *member;
 	struct group_index_key key;
 	struct maglev_chunk *chunk;
 	__u32 slot;
 
-	if (!table || !table->slots || bpf_map_lookup_elem(&inside, &source))
+	if (!table || !table->slots || bpf_map_lookup_elem(&node_prefixes, &source))
 		return false;
 	slot = hash % table->slots;
 	key.group = table->group;
 	key.index = slot / MAGLEV_CHUNK_SLOTS;
-	chunk = bpf_map_lookup_elem(&parts, &key);
+	chunk = bpf_map_lookup_elem(&maglev_chunks, &key);
 	if (!chunk)
 		return false;
 	key.index = chunk->members[slot % MAGLEV_CHUNK_SLOTS];
@@ -129,7 +131,8 @@ static __always_inline bool select_node(const struct packet_info *pkt, bool is_s
 	__builtin_memcpy(&flow.service.address, &pkt->daddr, 16);
 	if (pkt->protocol == IPPROTO_TCP && !is_syn) {
 		tracked = bpf_map_lookup_elem(&flows, &flow);
-		if (tracked && (is_local_node(tracked) || bpf_map_lookup_elem(&ways, tracked))) {
+		if (tracked &&
+		    (is_local_node(tracked) || bpf_map_lookup_elem(&node_paths, tracked))) {
 			*node = *tracked;
 			return true;
 		}
@@ -192,7 +195,7 @@ static __always_inline int tunnel_to_node(struct __sk_buff *skb, struct packet_i
 					  const struct ip_addr *node)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
-	const struct tunnel_path *path = bpf_map_lookup_elem(&ways, node);
+	const struct tunnel_path *path = bpf_map_lookup_elem(&node_paths, node);
 	__u16 sport = vxlan_source_port(flow_hash(pkt));
 	__u32 wire_len;
 	__u8 tos;

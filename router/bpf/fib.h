@@ -12,7 +12,7 @@
 #include "steering.h"
 
 // Set by the loader: 0 turns the fast path off, so that the workers forward its packets.
-volatile const __u32 settled = 1;
+volatile const __u32 has_fast_path = 1;
 // Set by the loader: 1 turns native routing on (native.h).
 volatile const __u32 native_routing = 0;
 
@@ -94,9 +94,10 @@ DEFINE_ARRAY(lengths_in_use, 2, struct prefix_lengths);
 DEFINE_ARRAY(ports, MAX_PORTS, struct port);
 DEFINE_ARRAY(next_hops, MAX_NEXT_HOPS, struct next_hop);
 // The first path of each next hop. Few next hops have more than one.
-DEFINE_ARRAY(first_ways, MAX_NEXT_HOPS, struct tunnel_path);
+DEFINE_ARRAY(first_paths, MAX_NEXT_HOPS, struct tunnel_path);
 // The remaining ECMP paths.
-DEFINE_MAP_NO_PREALLOC(ways, BPF_MAP_TYPE_HASH, 131072, struct ecmp_path_key, struct tunnel_path);
+DEFINE_MAP_NO_PREALLOC(ecmp_paths, BPF_MAP_TYPE_HASH, 131072, struct ecmp_path_key,
+	   struct tunnel_path);
 
 enum route_type {
 	ROUTE_NONE,
@@ -130,7 +131,7 @@ struct fast_path_generation {
 };
 
 // The route cache.
-DEFINE_PERCPU_ARRAY(known, ROUTE_CACHE_SIZE, struct route_cache_entry);
+DEFINE_PERCPU_ARRAY(route_cache, ROUTE_CACHE_SIZE, struct route_cache_entry);
 DEFINE_ARRAY(generation, 1, struct fast_path_generation);
 
 static __always_inline const struct fast_path_generation *current_generation(void)
@@ -205,7 +206,7 @@ static __always_inline __u32 *lookup_remote(__u32 network, const struct ip_addr 
 // Looks up the address in one slot of the route cache, and stores the route there.
 __noinline int fill_route_cache(__u32 slot, __u32 vni)
 {
-	struct route_cache_entry *entry = bpf_map_lookup_elem(&known, &slot);
+	struct route_cache_entry *entry = bpf_map_lookup_elem(&route_cache, &slot);
 	struct route route = {};
 	struct local_address_key key;
 	const __u32 *to_worker;
@@ -248,7 +249,7 @@ static __always_inline struct route lookup_route(__u32 network, __u32 vni,
 	// last byte of the address.
 	slot = ((words[0] ^ network) * HASH_MULTIPLIER ^ words[1]) * HASH_MULTIPLIER >>
 	       (64 - ROUTE_CACHE_BITS);
-	entry = bpf_map_lookup_elem(&known, &slot);
+	entry = bpf_map_lookup_elem(&route_cache, &slot);
 	if (!gen || !entry)
 		return (struct route){};
 	current = *(volatile __u64 *)&gen->number;
@@ -276,8 +277,8 @@ static __always_inline struct tunnel_path *select_path(const struct next_hop *ho
 
 	if (!hop->path_count)
 		return 0;
-	return key.index ? bpf_map_lookup_elem(&ways, &key) :
-			   bpf_map_lookup_elem(&first_ways, &hop_id);
+	return key.index ? bpf_map_lookup_elem(&ecmp_paths, &key) :
+			   bpf_map_lookup_elem(&first_paths, &hop_id);
 }
 
 #endif

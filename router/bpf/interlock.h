@@ -43,7 +43,7 @@ static __always_inline bool is_interlocked(const struct __sk_buff *skb)
 // The host's own packets have no ingress interface, and are always allowed.
 static __always_inline bool bypassed_policy(const struct __sk_buff *skb)
 {
-	return skb->ingress_ifindex && skb->priority != judged_priority && is_interlocked(skb);
+	return skb->ingress_ifindex && skb->priority != allowed_priority && is_interlocked(skb);
 }
 
 // Keeps the kernel from forwarding a pod's packet unless the table has evaluated it.

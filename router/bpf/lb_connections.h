@@ -14,7 +14,7 @@
 #define MAX_COUNTED_BACKENDS 262144
 
 // Set by the loader: 1 counts connections, and prefers backends that have fewer.
-volatile const __u32 balances = 0;
+volatile const __u32 balances_by_load = 0;
 
 // The loader pins either both of these maps or neither.
 

@@ -19,23 +19,23 @@ volatile const __u32 dsr_mark;
 
 // A VXLAN packet whose source and destination are validated, on its way through the kernel's VXLAN
 // device. nftables need not validate it again, and the program on that device forwards it.
-volatile const __u32 checked_mark;
+volatile const __u32 validated_mark;
 // A VXLAN packet for this node's kernel, whose sender is validated.
-volatile const __u32 known_mark;
+volatile const __u32 known_sender_mark;
 // A backend's reply that needs reverse NAT in the kernel (kernel_nat.h).
-volatile const __u32 answer_mark;
+volatile const __u32 nat_reply_mark;
 // A fragment or an ICMP error that may need reverse NAT in the kernel.
-volatile const __u32 maybe_mark;
+volatile const __u32 maybe_nat_reply_mark;
 
 // Set by nftables, and consumed by the egress programs.
 
 // A local pod's packet that the kernel has DNATed to a backend. Its flow is recorded
 // (kernel_nat.h), and is a candidate for offload (nat_offload.h).
-volatile const __u32 translated_mark;
+volatile const __u32 pod_dnat_mark;
 // Any other packet that the kernel has DNATed to a backend. Its flow is a candidate for offload.
-volatile const __u32 served_mark;
+volatile const __u32 dnat_mark;
 // A backend's reply after the kernel's reverse NAT.
-volatile const __u32 returned_mark;
+volatile const __u32 reverse_nat_mark;
 // A packet of a connection that network policy allows (policy.h). The low bits are zero here. On a
 // packet, they hold the policy generation.
 volatile const __u32 permitted_mark;
@@ -46,9 +46,9 @@ volatile const __u32 cacheable_bit;
 // Priorities of the interlock (interlock.h).
 
 // A packet to an isolated pod that nftables has evaluated and allowed.
-volatile const __u32 judged_priority;
+volatile const __u32 allowed_priority;
 // A locked packet from a pod that nftables has not evaluated yet.
-#define UNEVALUATED_PRIORITY (judged_priority + 1)
+#define UNEVALUATED_PRIORITY (allowed_priority + 1)
 
 #endif
 

@@ -26,7 +26,7 @@
 #define CANDIDATE_BUCKETS 16384
 
 // 0 while no connection has NAT entries.
-DEFINE_ARRAY(translates, 1, __u32);
+DEFINE_ARRAY(nat_active, 1, __u32);
 
 // Counts the packets of a possibly busy flow. Among the flows that share a bucket, the busiest one
 // wins (Boyer-Moore majority vote), so that many short flows cannot hide it.
@@ -49,11 +49,11 @@ struct nat_candidate {
 struct {
 	__uint(type, BPF_MAP_TYPE_RINGBUF);
 	__uint(max_entries, 1 << 16);
-} lasting_flows SEC(".maps");
+} offload_events SEC(".maps");
 
 static __always_inline bool nat_offload_active(void)
 {
-	__u32 zero = 0, *active = bpf_map_lookup_elem(&translates, &zero);
+	__u32 zero = 0, *active = bpf_map_lookup_elem(&nat_active, &zero);
 
 	return active && *(volatile __u32 *)active;
 }
@@ -284,7 +284,7 @@ __noinline int nat_observe_egress(struct __sk_buff *skb, __u32 to_backend)
 	struct candidate_bucket *bucket = 0;
 	struct nat_candidate candidate = {};
 
-	if (!settled || !scratch || scratch->pkt.is_fragment || !is_tcp_or_udp(&scratch->pkt))
+	if (!has_fast_path || !scratch || scratch->pkt.is_fragment || !is_tcp_or_udp(&scratch->pkt))
 		return 0;
 	if (nat_offload_active())
 		nat_revalidate(scratch, skb->ifindex);
@@ -295,7 +295,7 @@ __noinline int nat_observe_egress(struct __sk_buff *skb, __u32 to_backend)
 	candidate.tuple = *build_tuple(scratch, false);
 	candidate.in_ifindex = skb->ingress_ifindex;
 	candidate.out_ifindex = skb->ifindex;
-	if (bpf_ringbuf_output(&lasting_flows, &candidate, sizeof(candidate), 0) && bucket)
+	if (bpf_ringbuf_output(&offload_events, &candidate, sizeof(candidate), 0) && bucket)
 		bucket->packets = 0;
 	return 0;
 }

@@ -26,7 +26,7 @@ static __always_inline int redirect_to_pod(struct __sk_buff *skb, const struct p
 	if (!port->by_veth)
 		return bpf_redirect_peer(port->ifindex, 0);
 	// This path crosses the interlock. The fast path forwards only flows that policy allows.
-	skb->priority = judged_priority;
+	skb->priority = allowed_priority;
 	return bpf_redirect(port->ifindex, 0);
 }
 

@@ -79,13 +79,13 @@ struct scratch {
 	} tcp;
 };
 
-DEFINE_PERCPU_ARRAY(desk, 1, struct scratch);
+DEFINE_PERCPU_ARRAY(scratch_space, 1, struct scratch);
 
 static __always_inline struct scratch *get_scratch(void)
 {
 	__u32 zero = 0;
 
-	return bpf_map_lookup_elem(&desk, &zero);
+	return bpf_map_lookup_elem(&scratch_space, &zero);
 }
 
 // Builds `scratch->tuple` from `scratch->pkt`, and returns it. `reverse` swaps the source and the

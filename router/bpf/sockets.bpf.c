@@ -57,7 +57,7 @@ struct socket_translation {
 };
 
 // Keyed by Service address.
-DEFINE_MAP_NO_PREALLOC(fronts, BPF_MAP_TYPE_HASH, MAX_SERVICES, struct l4_addr,
+DEFINE_MAP_NO_PREALLOC(frontends, BPF_MAP_TYPE_HASH, MAX_SERVICES, struct l4_addr,
 		       struct service_map_entry);
 
 DEFINE_MAP_NO_PREALLOC(backends, BPF_MAP_TYPE_HASH, MAX_BACKENDS, struct group_index_key,
@@ -134,11 +134,11 @@ static __always_inline void set_user_addr(struct bpf_sock_addr *ctx, bool is_ipv
 static __always_inline bool lookup_service(const struct l4_addr *service,
 					   struct service_map_entry *copy)
 {
-	struct service_map_entry *entry = bpf_map_lookup_elem(&fronts, service);
+	struct service_map_entry *entry = bpf_map_lookup_elem(&frontends, service);
 
 	for (int i = 0; entry && i < MAX_READ_ATTEMPTS; i++) {
 		*copy = *entry;
-		entry = bpf_map_lookup_elem(&fronts, service);
+		entry = bpf_map_lookup_elem(&frontends, service);
 		if (entry && entry->group == copy->group &&
 		    entry->backend_count == copy->backend_count &&
 		    entry->affinity_secs == copy->affinity_secs)
@@ -161,9 +161,9 @@ static __always_inline bool is_group_member(__u32 group, const struct l4_addr *b
 	return bpf_map_lookup_elem(&members, &key);
 }
 
-// Picks a random backend. With `balances`, picks two and takes the one with fewer connections from
-// this node. Two choices are enough to keep the load about even (Mitzenmacher, "The Power of Two
-// Choices in Randomized Load Balancing", IEEE TPDS 12, 2001).
+// Picks a random backend. With `balances_by_load`, picks two and takes the one with fewer
+// connections from this node. Two choices are enough to keep the load about even (Mitzenmacher,
+// "The Power of Two Choices in Randomized Load Balancing", IEEE TPDS 12, 2001).
 static __always_inline bool select_random_backend(const struct service_map_entry *entry,
 						  struct l4_addr *backend)
 {
@@ -175,7 +175,7 @@ static __always_inline bool select_random_backend(const struct service_map_entry
 
 	if (!best)
 		return false;
-	if (balances && entry->backend_count > 1) {
+	if (balances_by_load && entry->backend_count > 1) {
 		key.index += 1 + bpf_get_prandom_u32() % (entry->backend_count - 1);
 		key.index %= entry->backend_count;
 		other = bpf_map_lookup_elem(&backends, &key);

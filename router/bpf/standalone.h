@@ -22,11 +22,11 @@ static __always_inline enum fast_path_mode current_mode(void)
 	__u32 worker = 0;
 	struct upcall_entry *veth;
 
-	if (!settled)
+	if (!has_fast_path)
 		return MODE_OFF;
 	if (!fail_closed)
 		return worker_is_alive(worker) ? MODE_MANAGED : MODE_STANDALONE;
-	veth = bpf_map_lookup_elem(&trunks, &worker);
+	veth = bpf_map_lookup_elem(&upcall_veths, &worker);
 	return worker_is_alive(worker) && veth && bpf_map_lookup_elem(&xsks, &veth->xsk_slot) ?
 		       MODE_MANAGED :
 		       MODE_OFF;

@@ -50,7 +50,7 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 	if (bypassed_policy(skb))
 		return to_tc_action(drop(OUTCOME_NO_POLICY_RULES));
 	count_host_packet(skb);
-	if (mark != translated_mark && mark != served_mark && mark != returned_mark &&
+	if (mark != pod_dnat_mark && mark != dnat_mark && mark != reverse_nat_mark &&
 	    !policy_allowed)
 		return TC_ACT_UNSPEC;
 	skb->mark = 0;
@@ -64,9 +64,9 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 		policy_record(eth, end, scratch, mark);
 	} else if (parse_flow(eth + 1, end, eth->h_proto, &scratch->pkt) &&
 		   !scratch->pkt.is_later_fragment) {
-		if (mark == translated_mark)
+		if (mark == pod_dnat_mark)
 			kernel_nat_record(scratch);
-		nat_observe_egress(skb, mark != returned_mark);
+		nat_observe_egress(skb, mark != reverse_nat_mark);
 	}
 	return TC_ACT_UNSPEC;
 }
@@ -78,7 +78,7 @@ int viaduct_tc_left(struct __sk_buff *skb)
 	struct scratch *scratch;
 	struct ethhdr *eth;
 
-	if (skb->mark != returned_mark)
+	if (skb->mark != reverse_nat_mark)
 		return TC_ACT_UNSPEC;
 	skb->mark = 0;
 	scratch = get_scratch();

@@ -45,8 +45,8 @@ static __always_inline int fast_path_from_vxlan_device(struct __sk_buff *skb)
 	bool is_nat_reply;
 	__u32 *dst_id;
 
-	if (skb->mark != checked_mark) {
-		if (skb->mark == known_mark)
+	if (skb->mark != validated_mark) {
+		if (skb->mark == known_sender_mark)
 			skb->mark = 0;
 		mark_nat_reply(skb);
 		return TC_ACT_UNSPEC;

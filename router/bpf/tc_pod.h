@@ -84,7 +84,7 @@ __noinline int tc_steer_from_pod(struct __sk_buff *skb, __u32 ifindex)
 	view = skb_view(skb, ifindex);
 	verdict = steer_from_pod(&view, dev, upcall_via_veth);
 	if (verdict == VERDICT_NAT_REPLY || verdict == VERDICT_MAYBE_NAT_REPLY)
-		skb->mark = verdict == VERDICT_NAT_REPLY ? answer_mark : maybe_mark;
+		skb->mark = verdict == VERDICT_NAT_REPLY ? nat_reply_mark : maybe_nat_reply_mark;
 	if (dev->policy_enforced ||
 	    (locks_all_pods && !dev->no_kernel_fallback && verdict != VERDICT_UPCALL))
 		lock_packet(skb);
@@ -128,7 +128,7 @@ __noinline int mark_nat_reply(struct __sk_buff *skb)
 		return 0;
 	reply = match_nat_reply(eth + 1, (void *)(long)skb->data_end, eth->h_proto, false);
 	if (reply)
-		skb->mark = reply == REPLY_YES ? answer_mark : maybe_mark;
+		skb->mark = reply == REPLY_YES ? nat_reply_mark : maybe_nat_reply_mark;
 	return 0;
 }
 

@@ -20,7 +20,7 @@
 #define DECAP_FLAGS (BPF_F_ADJ_ROOM_FIXED_GSO | (has_7_3 ? DECAP_L4_UDP : 0))
 
 // The arrival time of each flow bucket's last GRO packet.
-DEFINE_ARRAY(merged_at, FLOW_BUCKETS, __u64);
+DEFINE_ARRAY(last_gro, FLOW_BUCKETS, __u64);
 
 // Additional results of `fast_path_from_underlay`. In both cases, the kernel's VXLAN device
 // decapsulates the packet.
@@ -56,7 +56,7 @@ static __always_inline bool needs_vxlan_device(struct __sk_buff *skb, const stru
 		return false;
 	bucket = flow_hash(pkt) % FLOW_BUCKETS;
 	now = coarse_now_ns();
-	last_gro_ns = bpf_map_lookup_elem(&merged_at, &bucket);
+	last_gro_ns = bpf_map_lookup_elem(&last_gro, &bucket);
 	if (!last_gro_ns)
 		return true;
 	if (skb->gso_size) {
@@ -80,7 +80,7 @@ static __always_inline int defer_to_vxlan_device(struct __sk_buff *skb,
 {
 	if (!has_vxlan_device(outer, network))
 		return TC_ACT_UNSPEC;
-	skb->mark = checked_mark;
+	skb->mark = validated_mark;
 	return VIA_VXLAN_DEVICE;
 }
 
@@ -128,14 +128,14 @@ static __always_inline int defer_nat_reply(struct __sk_buff *skb, const struct d
 
 	if (!decap->maybe_nat_reply || !has_vxlan_device(&decap->outer, DEFAULT_NETWORK))
 		return TC_ACT_UNSPEC;
-	skb->mark = known_mark;
+	skb->mark = known_sender_mark;
 	scratch = nat_offload_active() ? get_scratch() : 0;
 	if (!scratch)
 		return TC_ACT_UNSPEC;
 	scratch->pkt = decap->pkt;
 	if (!has_nat_entry(skb))
 		return TC_ACT_UNSPEC;
-	skb->mark = checked_mark;
+	skb->mark = validated_mark;
 	return NAT_VIA_VXLAN_DEVICE;
 }
 

@@ -75,13 +75,13 @@ struct trace_record {
 	struct flow_counts new_counts; // scratch space for a new flow, since the stack is too small
 };
 
-DEFINE_PERCPU_ARRAY(sight, 1, struct trace_record);
+DEFINE_PERCPU_ARRAY(trace_records, 1, struct trace_record);
 
 static __always_inline struct trace_record *get_trace(void)
 {
 	__u32 zero = 0;
 
-	return bpf_map_lookup_elem(&sight, &zero);
+	return bpf_map_lookup_elem(&trace_records, &zero);
 }
 
 static __always_inline void trace_set_outcome(__u32 outcome)

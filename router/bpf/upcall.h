@@ -50,10 +50,10 @@ struct upcall_entry {
 };
 
 // Keyed by worker.
-DEFINE_MAP(trunks, BPF_MAP_TYPE_HASH, MAX_WORKERS, __u32, struct upcall_entry);
+DEFINE_MAP(upcall_veths, BPF_MAP_TYPE_HASH, MAX_WORKERS, __u32, struct upcall_entry);
 
 // Maps the ifindex of a veth's worker end, in its own network namespace, to the slot in `xsks`.
-DEFINE_MAP(trunk_slots, BPF_MAP_TYPE_HASH, MAX_WORKERS, __u32, __u32);
+DEFINE_MAP(upcall_slots, BPF_MAP_TYPE_HASH, MAX_WORKERS, __u32, __u32);
 
 // The slots used in one round. Each packet or GSO segment uses one, or more if it is jumbo.
 struct slot_usage {
@@ -70,9 +70,9 @@ struct upcall_usage {
 };
 
 // Indexed by worker.
-DEFINE_ARRAY(trunk_used, MAX_WORKERS, struct upcall_usage);
+DEFINE_ARRAY(upcall_usage, MAX_WORKERS, struct upcall_usage);
 // Indexed by worker * MAX_PORTS + port ID. The loader sizes it for the actual number of workers.
-DEFINE_ARRAY(port_used, MAX_WORKERS * MAX_PORTS, struct slot_usage);
+DEFINE_ARRAY(upcall_shares, MAX_WORKERS * MAX_PORTS, struct slot_usage);
 
 // Resets the usage if a new round has begun. CPUs that race here may lose some of their counts.
 static __always_inline void advance_round(struct upcall_usage *usage, __u32 round)
@@ -94,8 +94,8 @@ static __always_inline bool reserve_slots(const struct upcall_entry *veth, __u32
 					  __u32 round, __u32 port_id, __u32 slots)
 {
 	__u32 key = worker * MAX_PORTS + port_id, shares = port_id ? 1 : 2, all_shares;
-	struct upcall_usage *usage = bpf_map_lookup_elem(&trunk_used, &worker);
-	struct slot_usage *own = bpf_map_lookup_elem(&port_used, &key);
+	struct upcall_usage *usage = bpf_map_lookup_elem(&upcall_usage, &worker);
+	struct slot_usage *own = bpf_map_lookup_elem(&upcall_shares, &key);
 
 	if (!usage || !own)
 		return false;
@@ -123,7 +123,7 @@ static __always_inline bool reserve_slots(const struct upcall_entry *veth, __u32
 #define ORDERING_WINDOW_NS 1000000000
 
 // The round in which each flow bucket last queued a packet on its worker's upcall veth.
-DEFINE_ARRAY(given, FLOW_BUCKETS, __u32);
+DEFINE_ARRAY(queued_rounds, FLOW_BUCKETS, __u32);
 
 static __always_inline __u32 select_worker(struct __sk_buff *skb, const struct device_entry *dev)
 {
@@ -144,7 +144,7 @@ static __always_inline bool flow_pending_on_upcall(struct __sk_buff *skb, __u32 
 		return false;
 	dev = bpf_map_lookup_elem(&devices, &ifindex);
 	bucket = bpf_get_hash_recalc(skb) % FLOW_BUCKETS;
-	last_round = bpf_map_lookup_elem(&given, &bucket);
+	last_round = bpf_map_lookup_elem(&queued_rounds, &bucket);
 	if (!dev || !last_round)
 		return false;
 	beat = lookup_heartbeat(select_worker(skb, dev));
@@ -173,7 +173,7 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 	    len > upcall_max_frame_len)
 		return VERDICT_PASS;
 	worker = select_worker(skb, dev);
-	veth = bpf_map_lookup_elem(&trunks, &worker);
+	veth = bpf_map_lookup_elem(&upcall_veths, &worker);
 	beat = lookup_heartbeat(worker);
 	// A missing socket reveals a crash before the heartbeat times out.
 	if (!veth || !heartbeat_is_fresh(beat) || !bpf_map_lookup_elem(&xsks, &veth->xsk_slot))
@@ -184,7 +184,7 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 		return VERDICT_DROP;
 	}
 	bucket = bpf_get_hash_recalc(skb) % FLOW_BUCKETS;
-	last_round = bpf_map_lookup_elem(&given, &bucket);
+	last_round = bpf_map_lookup_elem(&queued_rounds, &bucket);
 	if (last_round)
 		*last_round = beat->upcall_round;
 	mac.source_mac_valid = mac_equal(eth->h_source, dev->mac);

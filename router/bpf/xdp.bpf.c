@@ -323,7 +323,7 @@ SEC("xdp.frags")
 int viaduct_trunk(struct xdp_md *ctx)
 {
 	__u32 ifindex = ctx->ingress_ifindex;
-	__u32 *slot = bpf_map_lookup_elem(&trunk_slots, &ifindex);
+	__u32 *slot = bpf_map_lookup_elem(&upcall_slots, &ifindex);
 
 	return slot ? bpf_redirect_map(&xsks, *slot, XDP_DROP) : XDP_DROP;
 }

@@ -126,7 +126,7 @@ impl NodePair {
     }
 
     /// Returns the packets that the first node's fast path has forwarded from a port. They are the
-    /// first field of the BPF map `carried` (`router/bpf/counters.h`).
+    /// first field of the BPF map `port_counters` (`router/bpf/counters.h`).
     fn fast_path_rx_packets(&self, port: u32) -> u64 {
         let attachments = self.attachments(0).into_iter();
         let program = attachments
@@ -137,7 +137,7 @@ impl NodePair {
         let map = maps
             .map(ToString::to_string)
             .find(|id| {
-                bpftool(&["map", "show", "id", id]).is_some_and(|it| it["name"] == "carried")
+                bpftool(&["map", "show", "id", id]).is_some_and(|it| it["name"] == "port_counters")
             })
             .expect("the map");
         let [a, b, c, d] = port.to_le_bytes().map(|byte| byte.to_string());

@@ -142,8 +142,8 @@ impl SampleRing {
         let ring = ring.ok_or_else(|| RouterError::new(doing, "it is missing"))?;
         Ok(Self {
             ring: RingBuf::try_from(ring).map_err(|e| failed(doing)(format_error_chain(&e)))?,
-            filter: BpfMap::from_ebpf(ebpf, "watched")?,
-            overflows: BpfMap::from_ebpf(ebpf, "unseen")?,
+            filter: BpfMap::from_ebpf(ebpf, "capture_filter")?,
+            overflows: BpfMap::from_ebpf(ebpf, "capture_lost")?,
         })
     }
 

@@ -68,14 +68,14 @@ unsafe impl Pod for MaglevChunk {}
 /// The loaded DSR program and its maps.
 pub(crate) struct DsrProgram {
     ebpf: Ebpf,
-    pub(crate) fronts: MirroredHash<L4Addr, MaglevTableRef>,
-    pub(crate) parts: MirroredHash<GroupIndexKey, MaglevChunk>,
+    pub(crate) frontends: MirroredHash<L4Addr, MaglevTableRef>,
+    pub(crate) maglev_chunks: MirroredHash<GroupIndexKey, MaglevChunk>,
     /// Maps each backend to the underlay IP address of the node that hosts the backend. An all-zero
     /// address means that the backend is on this node.
     pub(crate) members: MirroredHash<GroupIndexKey, [u8; 16]>,
-    pub(crate) ways: MirroredHash<[u8; 16], TunnelPath>,
+    pub(crate) node_paths: MirroredHash<[u8; 16], TunnelPath>,
     /// The IP prefixes that cover the addresses of other nodes and of the pods on those nodes.
-    pub(crate) inside: MirroredHash<SourcePrefixKey, u32>,
+    pub(crate) node_prefixes: MirroredHash<SourcePrefixKey, u32>,
 }
 
 impl DsrProgram {
@@ -98,11 +98,17 @@ impl DsrProgram {
         let loaded = classifier(&mut ebpf, PROGRAM)?.load();
         loaded.map_err(|e| failed(doing)(format_error_chain(&e)))?;
         Ok(Self {
-            fronts: MirroredMap::new("fronts", BpfMap::from_ebpf(&mut ebpf, "fronts")?),
-            parts: MirroredMap::new("parts", BpfMap::from_ebpf(&mut ebpf, "parts")?),
+            frontends: MirroredMap::new("frontends", BpfMap::from_ebpf(&mut ebpf, "frontends")?),
+            maglev_chunks: MirroredMap::new(
+                "maglev_chunks",
+                BpfMap::from_ebpf(&mut ebpf, "maglev_chunks")?,
+            ),
             members: MirroredMap::new("members", BpfMap::from_ebpf(&mut ebpf, "members")?),
-            ways: MirroredMap::new("ways", BpfMap::from_ebpf(&mut ebpf, "ways")?),
-            inside: MirroredMap::new("inside", BpfMap::from_ebpf(&mut ebpf, "inside")?),
+            node_paths: MirroredMap::new("node_paths", BpfMap::from_ebpf(&mut ebpf, "node_paths")?),
+            node_prefixes: MirroredMap::new(
+                "node_prefixes",
+                BpfMap::from_ebpf(&mut ebpf, "node_prefixes")?,
+            ),
             ebpf,
         })
     }
@@ -132,11 +138,11 @@ impl DsrProgram {
     /// Returns the number of entries reverted.
     pub(crate) fn repair(&mut self) -> usize {
         let maps: [&mut dyn RepairMap; 5] = [
-            &mut self.inside,
-            &mut self.ways,
+            &mut self.node_prefixes,
+            &mut self.node_paths,
             &mut self.members,
-            &mut self.parts,
-            &mut self.fronts,
+            &mut self.maglev_chunks,
+            &mut self.frontends,
         ];
         maps.into_iter().map(RepairMap::repair).sum()
     }
@@ -144,11 +150,11 @@ impl DsrProgram {
     /// Returns a message for each BPF map whose contents differ from the desired contents.
     pub(crate) fn problems(&self) -> Vec<String> {
         let maps: [&dyn RepairMap; 5] = [
-            &self.inside,
-            &self.ways,
+            &self.node_prefixes,
+            &self.node_paths,
             &self.members,
-            &self.parts,
-            &self.fronts,
+            &self.maglev_chunks,
+            &self.frontends,
         ];
         maps.iter().filter_map(|map| map.problem()).collect()
     }

@@ -433,10 +433,10 @@ pub(super) struct SteeringMaps {
     /// to that prefix go to the userspace workers (1) or to the kernel (0).
     pub(super) cluster: MirroredHash<PrefixKey, u32>,
     /// The upcall veths, by worker.
-    pub(super) trunks: MirroredHash<u32, UpcallEntry>,
+    pub(super) upcall_veths: MirroredHash<u32, UpcallEntry>,
     /// Maps the ifindex of the worker's end of each upcall veth to the XSK map slot of the AF_XDP
     /// socket on that veth.
-    pub(super) trunk_slots: MirroredHash<u32, u32>,
+    pub(super) upcall_slots: MirroredHash<u32, u32>,
     /// The ifindexes of the kernel's VXLAN devices, keyed by the IP version of each device's outer
     /// headers.
     pub(super) overlays: MirroredHash<u32, u32>,
@@ -456,8 +456,14 @@ impl SteeringMaps {
             vteps: MirroredMap::new("vteps", BpfMap::from_ebpf(ebpf, "vteps")?),
             pods: MirroredMap::new("pods", BpfMap::from_ebpf(ebpf, "pods")?),
             cluster: MirroredMap::new("cluster", BpfMap::from_ebpf(ebpf, "cluster")?),
-            trunks: MirroredMap::new("trunks", BpfMap::from_ebpf(ebpf, "trunks")?),
-            trunk_slots: MirroredMap::new("trunk_slots", BpfMap::from_ebpf(ebpf, "trunk_slots")?),
+            upcall_veths: MirroredMap::new(
+                "upcall_veths",
+                BpfMap::from_ebpf(ebpf, "upcall_veths")?,
+            ),
+            upcall_slots: MirroredMap::new(
+                "upcall_slots",
+                BpfMap::from_ebpf(ebpf, "upcall_slots")?,
+            ),
             overlays: MirroredMap::new("overlays", BpfMap::from_ebpf(ebpf, "overlays")?),
             interlocked: MirroredMap::new("interlocked", BpfMap::from_ebpf(ebpf, "interlocked")?),
         })
@@ -474,8 +480,8 @@ impl SteeringMaps {
             &self.vteps,
             &self.pods,
             &self.cluster,
-            &self.trunks,
-            &self.trunk_slots,
+            &self.upcall_veths,
+            &self.upcall_slots,
             &self.overlays,
             &self.interlocked,
         ]
@@ -494,8 +500,8 @@ impl SteeringMaps {
             &mut self.vteps,
             &mut self.pods,
             &mut self.cluster,
-            &mut self.trunks,
-            &mut self.trunk_slots,
+            &mut self.upcall_veths,
+            &mut self.upcall_slots,
             &mut self.overlays,
             &mut self.interlocked,
         ];

@@ -39,9 +39,9 @@ use aya::programs::{Program, SchedClassifier, Xdp};
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 use viaduct_fib::{
-    ANSWER_MARK, BACKEND_HASH_SEED, CACHEABLE_BIT, CHECKED_MARK, FAST_PATH_SNAT_PORTS,
-    FIRST_CLIENT_PORT, JUDGED_PRIORITY, KNOWN_MARK, MAYBE_ANSWER_MARK, PERMITTED_MARK,
-    RETURNED_MARK, SERVED_MARK, TRANSLATED_MARK,
+    ALLOWED_PRIORITY, BACKEND_HASH_SEED, CACHEABLE_BIT, DNAT_MARK, FAST_PATH_SNAT_PORTS,
+    FIRST_CLIENT_PORT, KNOWN_SENDER_MARK, MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK, PERMITTED_MARK,
+    POD_DNAT_MARK, REVERSE_NAT_MARK, VALIDATED_MARK,
 };
 
 use self::attach::{AttachPoint, Attachment, egress_filter_devices};
@@ -165,7 +165,7 @@ impl BpfLoadOptions<'_> {
         loader
             .override_global("heartbeat_timeout_ns", &self.heartbeat_timeout_ns, true)
             .override_global("fail_closed", &u32::from(self.features.fail_closed), true)
-            .override_global("settled", &u32::from(self.features.fast_path), true)
+            .override_global("has_fast_path", &u32::from(self.features.fast_path), true)
             .override_global(
                 "native_routing",
                 &u32::from(self.features.native_routing),
@@ -177,7 +177,7 @@ impl BpfLoadOptions<'_> {
                 true,
             )
             .override_global(
-                "shows_packets",
+                "captures_packets",
                 &u32::from(self.observability >= ObservabilityLevel::Packets),
                 true,
             )
@@ -195,21 +195,21 @@ impl BpfLoadOptions<'_> {
             .override_global("backend_hash_seed", &BACKEND_HASH_SEED, true)
             .override_global("first_snat_port", &u32::from(ports.start), true)
             .override_global("snat_port_count", &u32::from(ports.end - ports.start), true)
-            .override_global("checked_mark", &CHECKED_MARK, true)
-            .override_global("known_mark", &KNOWN_MARK, true)
-            .override_global("translated_mark", &TRANSLATED_MARK, true)
-            .override_global("answer_mark", &ANSWER_MARK, true)
+            .override_global("validated_mark", &VALIDATED_MARK, true)
+            .override_global("known_sender_mark", &KNOWN_SENDER_MARK, true)
+            .override_global("pod_dnat_mark", &POD_DNAT_MARK, true)
+            .override_global("nat_reply_mark", &NAT_REPLY_MARK, true)
             .override_global("permitted_mark", &PERMITTED_MARK, true)
             .override_global("cacheable_bit", &CACHEABLE_BIT, true)
             .override_global("first_client_port", &u32::from(FIRST_CLIENT_PORT), true)
-            .override_global("judged_priority", &JUDGED_PRIORITY, true)
-            .override_global("maybe_mark", &MAYBE_ANSWER_MARK, true)
-            .override_global("served_mark", &SERVED_MARK, true)
-            .override_global("returned_mark", &RETURNED_MARK, true)
+            .override_global("allowed_priority", &ALLOWED_PRIORITY, true)
+            .override_global("maybe_nat_reply_mark", &MAYBE_NAT_REPLY_MARK, true)
+            .override_global("dnat_mark", &DNAT_MARK, true)
+            .override_global("reverse_nat_mark", &REVERSE_NAT_MARK, true)
             .map_max_entries("xsks", self.slots)
             .map_max_entries("native_peers", native_peers)
             .map_max_entries("native_leases", 2 * native_peers)
-            .map_max_entries("port_used", self.workers.saturating_mul(MAX_PORTS))
+            .map_max_entries("upcall_shares", self.workers.saturating_mul(MAX_PORTS))
             .map_max_entries("flows", self.observability.flow_capacity())
             .load(&object::forwarding_programs(has_multi_buffer()))
             .map_err(|e| failed("cannot load the BPF programs")(format_error_chain(&e)))
@@ -382,16 +382,16 @@ impl BpfDatapath {
         }
         // Only the programs use these maps, so close their descriptors.
         for own in [
-            "known",
-            "merged_at",
-            "given",
+            "route_cache",
+            "last_gro",
+            "queued_rounds",
             "handed",
-            "trunk_used",
-            "port_used",
-            "desk",
+            "upcall_usage",
+            "upcall_shares",
+            "scratch_space",
             "verdicts",
             "candidates",
-            "sight",
+            "trace_records",
         ] {
             drop(datapath.ebpf.take_map(own));
         }

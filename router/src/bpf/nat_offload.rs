@@ -136,13 +136,13 @@ pub struct NatOffload {
 impl NatOffload {
     pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
         let doing = "cannot use the BPF ring buffer of connections";
-        let ring = ebpf.take_map("lasting_flows");
+        let ring = ebpf.take_map("offload_events");
         let ring = ring.ok_or_else(|| RouterError::new(doing, "it is missing"))?;
         Ok(Self {
             candidates: RingBuf::try_from(ring)
                 .map_err(|e| failed(doing)(format_error_chain(&e)))?,
             connections: NatOffloadTable::new(BpfMap::from_ebpf(ebpf, conntrack::MAP)?),
-            active_flag: (BpfMap::from_ebpf(ebpf, "translates")?, false),
+            active_flag: (BpfMap::from_ebpf(ebpf, "nat_active")?, false),
         })
     }
 

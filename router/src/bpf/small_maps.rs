@@ -7,7 +7,7 @@ use aya::EbpfLoader;
 
 const LARGE_MAPS: [&str; 10] = [
     "conntrack",
-    "first_ways",
+    "first_paths",
     "next_hops",
     "nodes",
     "pods",
@@ -15,7 +15,7 @@ const LARGE_MAPS: [&str; 10] = [
     "sources",
     "translated_tcp",
     "translated_udp",
-    "ways",
+    "ecmp_paths",
 ];
 
 /// In debug builds, limits the large maps to `VIADUCT_TEST_MAP_ENTRIES` entries, if that

@@ -127,7 +127,7 @@ unsafe impl Pod for SocketPeerKey {}
 /// The loaded socket load balancing programs and their maps.
 pub(crate) struct SocketPrograms {
     ebpf: Ebpf,
-    pub(crate) fronts: MirroredHash<L4Addr, ServiceMapEntry>,
+    pub(crate) frontends: MirroredHash<L4Addr, ServiceMapEntry>,
     pub(crate) backends: MirroredHash<GroupIndexKey, L4Addr>,
     pub(crate) members: MirroredHash<GroupMemberKey, u32>,
     pub(crate) namespaces: MirroredHash<u64, u32>,
@@ -152,8 +152,8 @@ impl SocketPrograms {
         let balances = u32::from(balance);
         let mut loader = EbpfLoader::new();
         loader
-            .override_global("balances", &balances, true)
-            .map_max_entries("fronts", services)
+            .override_global("balances_by_load", &balances, true)
+            .map_max_entries("frontends", services)
             .map_max_entries("backends", backends)
             .map_max_entries("members", backends)
             .map_max_entries("connections", backends);
@@ -180,7 +180,7 @@ impl SocketPrograms {
             result.map_err(|e| failed(format!("cannot load {name}"))(format_error_chain(&e)))?;
         }
         Ok(Self {
-            fronts: MirroredMap::new("fronts", BpfMap::from_ebpf(&mut ebpf, "fronts")?),
+            frontends: MirroredMap::new("frontends", BpfMap::from_ebpf(&mut ebpf, "frontends")?),
             backends: MirroredMap::new("backends", BpfMap::from_ebpf(&mut ebpf, "backends")?),
             members: MirroredMap::new("members", BpfMap::from_ebpf(&mut ebpf, "members")?),
             namespaces: MirroredMap::new("namespaces", BpfMap::from_ebpf(&mut ebpf, "namespaces")?),
@@ -253,7 +253,7 @@ impl SocketPrograms {
         let maps: [&mut dyn RepairMap; 4] = [
             &mut self.backends,
             &mut self.members,
-            &mut self.fronts,
+            &mut self.frontends,
             &mut self.namespaces,
         ];
         maps.into_iter().map(RepairMap::repair).sum()
@@ -264,7 +264,7 @@ impl SocketPrograms {
         let maps: [&dyn RepairMap; 4] = [
             &self.backends,
             &self.members,
-            &self.fronts,
+            &self.frontends,
             &self.namespaces,
         ];
         maps.iter().filter_map(|map| map.problem()).collect()

@@ -48,15 +48,15 @@ impl BpfDatapath {
     ) -> Result<(), RouterError> {
         let doing = format_args!("cannot register the upcall veth of worker {worker}");
         self.maps
-            .trunk_slots
+            .upcall_slots
             .set(worker_ifindex, upcall.slot, doing)?;
-        self.maps.trunks.set(worker, upcall, doing)
+        self.maps.upcall_veths.set(worker, upcall, doing)
     }
 
     /// Stops the tc programs from sending packets to a worker.
     pub(crate) fn remove_upcall(&mut self, worker: u32) -> Result<(), RouterError> {
         let doing = "cannot unregister an upcall veth";
-        self.maps.trunks.unset(&worker, doing)
+        self.maps.upcall_veths.unset(&worker, doing)
     }
 
     /// Records the ifindex of the kernel VXLAN device for one outer IP version. `family` is 0 if

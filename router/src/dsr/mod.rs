@@ -98,7 +98,7 @@ impl BpfBackendGroup<DsrProgram> for DsrBackends {
         for (number, slots) in (0..).zip(self.table().chunks(MAGLEV_CHUNK_SLOTS as usize)) {
             let mut part = MaglevChunk([0; MAGLEV_CHUNK_SLOTS as usize]);
             part.0[..slots.len()].copy_from_slice(slots);
-            program.parts.set(
+            program.maglev_chunks.set(
                 GroupIndexKey {
                     group: group_id,
                     number,
@@ -119,7 +119,7 @@ impl BpfBackendGroup<DsrProgram> for DsrBackends {
             let _ = program.members.unset(&key(number), "");
         }
         for number in 0..maglev::table_size(self.0.len()).div_ceil(MAGLEV_CHUNK_SLOTS) {
-            let _ = program.parts.unset(&key(number), "");
+            let _ = program.maglev_chunks.unset(&key(number), "");
         }
     }
 }
@@ -165,9 +165,9 @@ impl DsrBalancer {
                 .map(|(node, tunnel)| (to_mapped_octets(*node), TunnelPath::from_tunnel(tunnel)));
             let doing = "cannot write the routes to all nodes to the DSR maps";
             // A failed write is retried, and reported as a problem until it succeeds.
-            let _ = self.program.ways.replace(paths.collect(), doing);
+            let _ = self.program.node_paths.replace(paths.collect(), doing);
             let inside = nodes.addresses().map(|prefix| (prefix.into(), 1));
-            let _ = self.program.inside.replace(inside.collect(), doing);
+            let _ = self.program.node_prefixes.replace(inside.collect(), doing);
             self.nodes = Arc::clone(nodes);
             self.install_all();
         }
@@ -200,7 +200,7 @@ impl DsrBalancer {
             (Some(members), Some(Ok(()))) => self.installed.insert(to, members),
             (_, written) => {
                 self.install_error = written.and_then(Result::err).or(self.install_error.take());
-                let _ = self.program.fronts.unset(&to, "");
+                let _ = self.program.frontends.unset(&to, "");
                 self.installed.remove(&to)
             }
         };
@@ -218,7 +218,7 @@ impl DsrBalancer {
         };
         let written =
             self.program
-                .fronts
+                .frontends
                 .set(address, table, "cannot write a Service to the DSR maps");
         written.inspect_err(|_| self.groups.release(members))
     }

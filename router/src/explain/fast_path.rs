@@ -113,8 +113,8 @@ pub(super) fn predict(
     let (has_checksum, paths) = match &parsed.outer {
         Some(outer) => (outer.udp_checksum != 0, 1),
         None if egress == PortId::UNDERLAY => {
-            parsed.tunnel(fib).map_or((false, 1), |(tunnel, ways)| {
-                (tunnel.computes_udp_checksum(), ways)
+            parsed.tunnel(fib).map_or((false, 1), |(tunnel, paths)| {
+                (tunnel.computes_udp_checksum(), paths)
             })
         }
         None => (false, 1),

@@ -215,7 +215,7 @@ impl SocketLb {
         };
         let written =
             self.programs
-                .fronts
+                .frontends
                 .set(address, front, "cannot write a Service to its BPF map");
         written.inspect_err(|_| self.groups.release(&entry.group))
     }
@@ -224,7 +224,7 @@ impl SocketLb {
     /// the entry that was removed, if any.
     fn withdraw(&mut self, address: &L4Addr) -> Option<SocketLbEntry> {
         // `repair` retries a failed removal.
-        let _ = self.programs.fronts.unset(address, "");
+        let _ = self.programs.frontends.unset(address, "");
         let old = self.installed.remove(address)?;
         self.groups.release(&old.group);
         Some(old)

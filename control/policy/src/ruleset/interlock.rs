@@ -9,7 +9,7 @@
 //! `net/netfilter/nf_tables_api.c`), so no policy appears to apply. A packet is therefore released
 //! by a map lookup, as the last step of the base chain that evaluated it.
 
-use viaduct_fib::JUDGED_PRIORITY;
+use viaduct_fib::ALLOWED_PRIORITY;
 use viaduct_nftables::Field::{IpFamily, Priority};
 use viaduct_nftables::{Expr, Family, Rule, Value};
 
@@ -17,6 +17,6 @@ use viaduct_nftables::{Expr, Family, Rule, Value};
 /// the eBPF program requires before it delivers the packet. Once the table is deleted, the map
 /// lookup fails and the priority is not set.
 pub(super) fn release_to_pod() -> Rule {
-    let priorities = Family::ALL.map(|family| (Value::from(family), Value::from(JUDGED_PRIORITY)));
+    let priorities = Family::ALL.map(|family| (Value::from(family), Value::from(ALLOWED_PRIORITY)));
     Rule::new().set(Priority, Expr::InlineMap(IpFamily, priorities.to_vec()))
 }

@@ -68,7 +68,7 @@ pub(super) struct RemotePrefixKey {
 pub(super) struct BpfNextHop {
     vtep: [u8; 16],
     /// The number of ECMP paths, or 0 if the next hop is unresolved.
-    ways: u32,
+    path_count: u32,
     /// 0 if this array entry is unused.
     present: u32,
 }
@@ -226,17 +226,17 @@ impl EcmpPathKey {
 
 impl BpfNextHop {
     pub(super) fn new(next_hop: &NextHop) -> Self {
-        let ways = ecmp_paths(next_hop).len();
+        let path_count = ecmp_paths(next_hop).len();
         Self {
             vtep: to_mapped_octets(next_hop.vtep),
-            ways: u32::try_from(ways).unwrap_or(0),
+            path_count: u32::try_from(path_count).unwrap_or(0),
             present: 1,
         }
     }
 
     /// Returns the number of ECMP paths.
     pub(super) const fn path_count(&self) -> u32 {
-        self.ways
+        self.path_count
     }
 }
 
@@ -245,7 +245,7 @@ impl BpfNextHop {
 pub(super) fn ecmp_paths(next_hop: &NextHop) -> &[Tunnel] {
     match &next_hop.state {
         NextHopState::Resolved(tunnel) => std::slice::from_ref(tunnel),
-        NextHopState::Multipath(ways) => ways,
+        NextHopState::Multipath(paths) => paths,
         NextHopState::Unresolved => &[],
     }
 }

@@ -94,8 +94,8 @@ struct FastPathMaps {
     locals: MirroredHash<LocalAddressKey, u32>,
     remotes: RemotePrefixMaps,
     next_hops: MirroredArray<BpfNextHop>,
-    first_ways: MirroredArray<TunnelPath>,
-    ways: MirroredHash<EcmpPathKey, TunnelPath>,
+    first_paths: MirroredArray<TunnelPath>,
+    ecmp_paths: MirroredHash<EcmpPathKey, TunnelPath>,
 }
 
 impl FastPathMaps {
@@ -107,8 +107,8 @@ impl FastPathMaps {
             locals: MirroredMap::new("locals", BpfMap::from_ebpf(ebpf, "locals")?),
             remotes: RemotePrefixMaps::from_ebpf(ebpf)?,
             next_hops: MirroredMap::new("next_hops", BpfArray::from_ebpf(ebpf, "next_hops")?),
-            first_ways: MirroredMap::new("first_ways", BpfArray::from_ebpf(ebpf, "first_ways")?),
-            ways: MirroredMap::new("ways", BpfMap::from_ebpf(ebpf, "ways")?),
+            first_paths: MirroredMap::new("first_paths", BpfArray::from_ebpf(ebpf, "first_paths")?),
+            ecmp_paths: MirroredMap::new("ecmp_paths", BpfMap::from_ebpf(ebpf, "ecmp_paths")?),
         })
     }
 
@@ -119,8 +119,8 @@ impl FastPathMaps {
             &self.vnis,
             &self.locals,
             &self.next_hops,
-            &self.first_ways,
-            &self.ways,
+            &self.first_paths,
+            &self.ecmp_paths,
         ];
         others.into_iter().chain(self.remotes.maps())
     }
@@ -132,8 +132,8 @@ impl FastPathMaps {
             &mut self.vnis,
             &mut self.locals,
             &mut self.next_hops,
-            &mut self.first_ways,
-            &mut self.ways,
+            &mut self.first_paths,
+            &mut self.ecmp_paths,
         ];
         others.into_iter().chain(self.remotes.maps_mut())
     }
@@ -143,7 +143,7 @@ impl FastPathFib {
     /// Takes ownership of the fast-path BPF maps in `ebpf`. The maps are still empty at this point.
     pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
         let doing = "cannot use the fast path's BPF maps";
-        let counters = ebpf.take_map("carried");
+        let counters = ebpf.take_map("port_counters");
         let counters = counters.ok_or_else(|| RouterError::new(doing, "it is missing"))?;
         let counters =
             PerCpuArray::try_from(counters).map_err(|e| failed(doing)(format_error_chain(&e)))?;
@@ -402,10 +402,10 @@ impl FastPathFib {
         for (number, tunnel) in (0..).zip(ecmp_paths(next_hop)) {
             let path = TunnelPath::from_tunnel(tunnel);
             result = result.and(match number {
-                0 => self.maps.first_ways.set(id.0, path, doing),
+                0 => self.maps.first_paths.set(id.0, path, doing),
                 _ => self
                     .maps
-                    .ways
+                    .ecmp_paths
                     .set(EcmpPathKey::new(id, number), path, doing),
             });
         }
@@ -417,8 +417,11 @@ impl FastPathFib {
         let doing = "cannot remove a next hop's path from the fast path";
         (from..to)
             .map(|number| match number {
-                0 => self.maps.first_ways.unset(&id.0, doing),
-                _ => self.maps.ways.unset(&EcmpPathKey::new(id, number), doing),
+                0 => self.maps.first_paths.unset(&id.0, doing),
+                _ => self
+                    .maps
+                    .ecmp_paths
+                    .unset(&EcmpPathKey::new(id, number), doing),
             })
             .fold(Ok(()), Result::and)
     }

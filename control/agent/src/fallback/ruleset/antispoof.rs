@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use viaduct_encap::MacAddr;
-use viaduct_fib::{CHECKED_MARK, DSR_VNI, KNOWN_MARK};
+use viaduct_fib::{DSR_VNI, KNOWN_SENDER_MARK, VALIDATED_MARK};
 use viaduct_nftables::Family::{V4, V6};
 use viaduct_nftables::Field::{
     Daddr, DaddrType, HopLimit, Icmpv6Type, Iifname, IpFamily, L4Proto, Mark, NextHeader, Payload,
@@ -95,7 +95,7 @@ pub(super) fn validated_match(network: &NetworkOptions) -> Rule {
     // The port comes first, as it rules out most packets.
     Rule::new()
         .is(UdpDport, network.udp_port)
-        .is_any_of(Mark, [KNOWN_MARK, CHECKED_MARK])
+        .is_any_of(Mark, [KNOWN_SENDER_MARK, VALIDATED_MARK])
 }
 
 /// Returns the name of the set of (pod interface, pod IP) pairs in the default network.

@@ -1,7 +1,9 @@
 //! The nftables rules that mark NATed packets, so that the eBPF programs track their connections
 //! (`router/bpf/kernel_nat.h`) and offload the long-lived ones (`router/bpf/nat_offload.h`).
 
-use viaduct_fib::{ANSWER_MARK, MAYBE_ANSWER_MARK, RETURNED_MARK, SERVED_MARK, TRANSLATED_MARK};
+use viaduct_fib::{
+    DNAT_MARK, MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK, POD_DNAT_MARK, REVERSE_NAT_MARK,
+};
 use viaduct_nftables::Field::{
     CtDirection, CtState, CtStatus, Daddr, Iifname, L4Proto, Mark, Oifname, Saddr,
 };
@@ -76,10 +78,10 @@ fn mark_requests(network: &NetworkOptions, has_services: bool) -> Chain {
             .accept(),
     ];
     for family in plan::own_addresses(network).map(Family::of) {
-        rules.push(local_pod_to_cluster(network, family).set(Mark, TRANSLATED_MARK));
+        rules.push(local_pod_to_cluster(network, family).set(Mark, POD_DNAT_MARK));
     }
     if has_services {
-        rules.push(Rule::new().is(Mark, 0_u32).set(Mark, SERVED_MARK));
+        rules.push(Rule::new().is(Mark, 0_u32).set(Mark, DNAT_MARK));
     }
     Chain::new(rules)
 }
@@ -88,8 +90,8 @@ fn mark_requests(network: &NetworkOptions, has_services: bool) -> Chain {
 /// `underlay`.
 fn mark_replies(underlay: Option<Value>) -> Chain {
     let mark = Rule::new()
-        .is_any_of(Mark, [0, ANSWER_MARK])
-        .set(Mark, RETURNED_MARK);
+        .is_any_of(Mark, [0, NAT_REPLY_MARK])
+        .set(Mark, REVERSE_NAT_MARK);
     let to_pods = Rule::new().in_set(Oifname, TRACKING_INTERFACES);
     let external = underlay.map(|it| Rule::new().is(Oifname, it));
     Chain::new(
@@ -107,8 +109,8 @@ fn mark_replies(underlay: Option<Value>) -> Chain {
 fn invalid_replies() -> Chain {
     let invalid = |mark: u32| Rule::new().is(Mark, mark).has_flag(CtState, Value::INVALID);
     let rules = [
-        invalid(ANSWER_MARK).counter().drop(),
-        invalid(MAYBE_ANSWER_MARK).notrack(),
+        invalid(NAT_REPLY_MARK).counter().drop(),
+        invalid(MAYBE_NAT_REPLY_MARK).notrack(),
     ];
     Chain::filter(Hook::Prerouting, priority::MANGLE, rules)
 }

@@ -6,7 +6,7 @@
 //! - VXLAN packets bypass conntrack in both directions. Otherwise each pod flow would create an
 //!   unreplied entry on the host.
 
-use viaduct_fib::{ANSWER_MARK, MAYBE_ANSWER_MARK};
+use viaduct_fib::{MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK};
 use viaduct_nftables::Field::{Daddr, DaddrType, Mark, Saddr, UdpDport};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 
@@ -31,10 +31,10 @@ pub(super) fn fill(table: &mut Table, network: &NetworkOptions, has_policies: bo
 /// for reverse NAT stay tracked.
 fn received(network: &NetworkOptions) -> Chain {
     // Both marks, in one comparison.
-    const { assert!(MAYBE_ANSWER_MARK == ANSWER_MARK | 1 && ANSWER_MARK & 1 == 0) };
+    const { assert!(MAYBE_NAT_REPLY_MARK == NAT_REPLY_MARK | 1 && NAT_REPLY_MARK & 1 == 0) };
     let mut rules = vec![
         antispoof::validated_match(network).notrack().accept(),
-        Rule::new().is(Mark.masked(!1_u32), ANSWER_MARK).accept(),
+        Rule::new().is(Mark.masked(!1_u32), NAT_REPLY_MARK).accept(),
     ];
     for family in plan::own_addresses(network).map(Family::of) {
         let cluster = || of_family(&network.cluster_prefixes, family);
