@@ -93,8 +93,8 @@ fn one_pod_cannot_fill_the_conntrack_table() {
 }
 
 /// A script that adds assured UDP entries to conntrack until the table is full. The kernel never
-/// evicts those.
-const FILL_CONNTRACK: &str = "import errno, socket, struct
+/// evicts those. Each run needs another number as its argument.
+const FILL_CONNTRACK: &str = "import errno, itertools, socket, struct, sys
 def attribute(kind, *parts):
     data = b''.join(parts)
     return struct.pack('HH', 4 + len(data), kind) + data + bytes(-len(data) % 4)
@@ -107,7 +107,7 @@ status, timeout = attribute(3, struct.pack('!I', 14)), attribute(7, struct.pack(
 body = bytes([2, 0, 0, 0]) + flow(1, b'XXXX', b'host') + flow(2, b'host', b'XXXX') + status + timeout
 request = struct.pack('IHHII', 16 + len(body), 0x100, 0x601, 0, 0) + body
 netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 12)
-for first in range(1 << 24, 1 << 25, 50):
+for first in itertools.count(int(sys.argv[1]) << 20, 50):
     netlink.send(b''.join(request.replace(b'XXXX', it.to_bytes(4, 'big')) for it in range(first, first + 50)))
     try:
         error = -struct.unpack_from('i', netlink.recv(999), 16)[0]
@@ -132,9 +132,12 @@ fn a_full_conntrack_table_denies_only_new_connections() {
     ));
     let stream = app.tcp_stream_via(("192.0.2.1", 81), far, 8081);
     wait_for("a connection", connects);
+    // A new connection can replace a closed one's entry.
+    let mut round = 0;
     wait_for("a denied connection", || {
-        run_ok(node.command(PYTHON).args(["-c", FILL_CONNTRACK]));
-        !connects() && cluster.agents[0].dropped("conntrack") > 0
+        round += 1;
+        run_ok((node.command(PYTHON)).args(["-c", FILL_CONNTRACK, &round.to_string()]));
+        !connects() && (cluster.agents[0].drops().drops.iter()).any(|it| it.reason == "conntrack")
     });
     stream.await_progress();
 }
