@@ -283,8 +283,8 @@ fn ipv6_vxlan_does_not_follow_a_route_through_another_interface() {
     assert_eq!(datagrams(), "1");
 }
 
-/// The default route uses another interface than the underlay. The Service is kube-proxy's, whose
-/// rules are missing.
+/// The Services are kube-proxy's, whose rules are missing. The default route uses first the underlay,
+/// and then another interface.
 #[test]
 fn pods_send_nothing_for_other_nodes_through_another_interface() {
     let service = |name: &str, address: &str| {
@@ -316,10 +316,14 @@ fn pods_send_nothing_for_other_nodes_through_another_interface() {
             pair.nodes[0].namespace.clone(),
             pair.pods[0].namespace.clone(),
         );
+        host.run("ip route add default via 192.0.2.2");
+        send_datagram(&pod, "::ffff:10.96.0.10");
+        await_drops(&pair.agents[0], "not-encrypted", 1);
+
         let datagrams = second_link(&pair);
         host.ip(&[
             "route add 192.0.2.2 dev eth1",
-            "route add default via 192.0.2.2 dev eth1",
+            "route replace default via 192.0.2.2 dev eth1",
             "route add default via fd00:99::2 dev eth1 onlink",
         ]);
         pair.bed

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use viaduct_nftables::Field::{Daddr, Iifname, Oif, Oifname, Saddr, UdpDport};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 
-use super::node_sets::{AddressSets, NodeSets};
+use super::node_sets::{AddressSets, NodeSets, node_set};
 use super::{RulesetInterfaces, of_family};
 use crate::fallback::plan;
 use crate::options::NetworkOptions;
@@ -58,13 +58,13 @@ impl ClusterIpSets {
     }
 }
 
-/// Adds the chain that drops two kinds of packets before they leave in plaintext:
+/// Adds the chain that drops two kinds of packets, unless they leave through the underlay, whose
+/// eBPF programs encrypt or drop them:
 ///
-/// - Packets for a ClusterIP, whose DNAT rule must be missing.
-/// - Pods' packets for another node's VTEP address, unless they leave through a VXLAN device or the
-///   underlay. The underlay is matched by ifindex, because a recreated interface has the same name
-///   but no eBPF programs.
+/// - Pods' packets for another node's VTEP address, outside the VXLAN devices.
+/// - Packets for a ClusterIP, whose DNAT rule must be missing. A node's address is never one.
 ///
+/// The underlay is matched by ifindex, because a recreated interface has its name but no programs.
 /// IPVS bypasses the `forward` hook, so the chain runs after routing.
 pub(super) fn confine_pods(
     table: &mut Table,
@@ -73,14 +73,13 @@ pub(super) fn confine_pods(
     cluster_ips: Option<&ClusterIpSets>,
     devices: RulesetInterfaces<'_>,
 ) {
-    let mut rules = Vec::new();
+    let mut rules = vec![Rule::new().is(Oif, devices.underlay_index).accept()];
     for family in plan::own_addresses(network).map(Family::of) {
         let [vteps, services] =
             ["vteps", "cluster_ips"].map(|it| format!("{it}{}", family.suffix()));
         table.add_set(&*vteps, nodes.vteps(family));
         let overlay = devices.overlay.iter().copied().map(Value::interface);
         let elsewhere = Rule::new()
-            .is_not(Oif, devices.underlay_index)
             .in_set(Daddr(family), &*vteps)
             .is_any_of(Saddr(family), of_family(&network.cluster_prefixes, family))
             .is_none_of(Oifname, overlay);
@@ -89,6 +88,7 @@ pub(super) fn confine_pods(
             table.add_set(&*services, cluster_ips.sets.set(family));
             let untranslated = Rule::new()
                 .in_set(Daddr(family), &*services)
+                .not_in_set(Daddr(family), node_set(family))
                 .is_not(Oifname, Value::interface("lo"));
             rules.push(untranslated.counter().drop());
         }
