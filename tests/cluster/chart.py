@@ -37,7 +37,6 @@ AGENT_NEEDS = {
     "ingress.enabled=true,gatewayAPI.enabled=true": set(),
     "gossip.enabled=true": set(),
     "nativeRouting.enabled=true": set(),
-    "encryption.enabled=true": set(),
     "flannelMigration.enabled=true": set(),
     "apiServers=null": SLICES,
     "clusterCIDRs=null": {"configmaps:kubeadm-config get"},

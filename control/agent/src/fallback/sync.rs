@@ -74,13 +74,7 @@ impl Fallback {
         self.status.all_devices = all_names.iter().map(ToString::to_string).collect();
         self.status.adopted = planned.iter().any(|(_, device)| device.adopted());
         self.nodes.update(&options.routes);
-        let table = self.desired_table(
-            options,
-            fallback,
-            network,
-            (&links, underlay.index),
-            &planned,
-        );
+        let table = self.desired_table(options, fallback, network, &links, &planned);
         let probes = self.probes(options, network, &names);
         if !self.state.has_synced() {
             // Install the table before the kernel can forward any packet.
@@ -151,17 +145,18 @@ impl Fallback {
         options: &AgentOptions,
         fallback: &FallbackOptions,
         network: &NetworkOptions,
-        (links, underlay_index): (&[LinkInfo], u32),
+        links: &[LinkInfo],
         devices: &[(IpAddr, PlannedDevice<'_>)],
     ) -> Table {
         let names: Vec<&str> = devices.iter().map(|(_, it)| it.name.as_str()).collect();
+        let underlay = links.iter().find(|it| it.name == options.underlay.name);
         ruleset::build_table(
             options,
             &self.macs,
             &self.nodes,
             network,
             RulesetInterfaces {
-                underlay_index,
+                underlay_index: underlay.map_or(0, |it| it.index),
                 overlay: &names,
                 nat_tracked: &self.nat_tracked_names(links, &options.underlay.name),
                 overlay_mtu: devices.iter().map(|(_, it)| it.mtu()).min().unwrap_or(0),

@@ -19,6 +19,7 @@ pub(super) struct SysctlPlan {
 }
 
 /// The interfaces and features that determine the required sysctls.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct SysctlInputs<'a> {
     pub(super) underlay: &'a str,
     pub(super) devices: &'a [&'a str],
