@@ -33,6 +33,8 @@ volatile const __u32 decrypted_mark;
 volatile const __u32 decrypted_priority;
 // The UDP port of the kernel's VXLAN devices, in host byte order.
 volatile const __u32 fallback_port;
+// The bytes of the DSR devices' MAC, followed by zeros.
+volatile const __u64 dsr_mac;
 
 struct underlay {
 	__u32 ifindex;

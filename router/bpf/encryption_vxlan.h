@@ -6,6 +6,7 @@
 #define VIADUCT_ENCRYPTION_VXLAN_H
 
 #include <linux/errno.h>
+#include <linux/if_packet.h>
 
 #include "compat.h"
 #include "encryption_maps.h"
@@ -30,10 +31,15 @@ int viaduct_vxlan_lookup(struct bpf_sk_lookup *ctx)
 SEC("classifier")
 int viaduct_tc_vxlan_in(struct __sk_buff *skb)
 {
-	if (skb->priority == decrypted_priority)
-		skb->priority = 0;
-	else if (required)
-		return drop(skb, DROPPED_PLAINTEXT);
+	__u64 destination = 0;
+
+	if (skb->priority != decrypted_priority)
+		return required ? drop(skb, DROPPED_PLAINTEXT) : TC_ACT_UNSPEC;
+	skb->priority = 0;
+	// Without its DNAT rule, a packet for direct server return would leave again, in plaintext.
+	// So it is locked until the table releases it (interlock.h).
+	if (required && !bpf_skb_load_bytes(skb, 0, &destination, ETH_ALEN) && destination == dsr_mac)
+		bpf_skb_change_type(skb, PACKET_BROADCAST);
 	return TC_ACT_UNSPEC;
 }
 

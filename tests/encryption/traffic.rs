@@ -12,6 +12,7 @@ use super::rig::{
     pings, static_agent, static_pair, status, table,
 };
 use crate::common::nat_cluster::set_endpoints;
+use crate::common::nftables::lock_table;
 use crate::common::{
     AgentSetup, LONG_HEARTBEAT, Namespace, Node, NodePair, Process, SERVICE, TestAttachMode,
     Testbed, VtepAnnotation, Vxlan, address_echo_server, kernel_version, probe_addresses, vtep_mac,
@@ -234,6 +235,10 @@ fn services_and_policies_apply_before_encryption() {
         }
         keys = next;
         await_client(&outside, "192.0.2.1", 30080, client);
+        // Without its rules, the backend's node would route the client's packet back.
+        let no_rules = lock_table(&nodes[1].namespace);
+        probe_addresses(&outside, "192.0.2.1", 30080);
+        drop(no_rules);
         // The eBPF programs keep forwarding the client's packets for a while.
         agents[0].kill();
         host.run("nft flush ruleset");

@@ -132,6 +132,7 @@ class Cluster:
         (RUN / "kubeconfig").write_text(json.dumps(KUBECONFIG))
         run("ip", "link", "add", "br0", "up", "address", "02:00:00:00:00:fe", "type", "bridge")
         run("ip", "address", "add", f"{GATEWAY}/24", "dev", "br0")
+        self.dsr = dsr
         self.api = api = api_server.ApiServer()
         self.nodes = [Node(name, number, binaries, "dsr" if dsr else "snat") for number, name in enumerate("abc", 1)]
         self.underlay = UnderlayCapture(self.nodes) if encrypted else None

@@ -161,12 +161,13 @@ class Flow:
                     self.count(pending.pop(key), "no reply")
 
 
-def echo_paths(node, peer):
+def echo_paths(node, peer, dsr):
     """Returns the paths from a node's client, and from outside through its NodePort."""
     client, both = node.pods["client"].name, frozenset({node.name, peer.name})
     here, there = frozenset({node.name}), frozenset({peer.name})
     web, db, local_db = peer.pods["web"], peer.pods["db"], node.pods["db"]
     node_port = (node.ip, 30000 + peer.number)
+    node_port_nat = there if dsr else here
     dnat = frozenset() if node.pods["client"].socket_lb else here
     return [
         Path(f"{client} > {web.name}", client, (web.ip, ECHO_PORT), both, frozenset(), both),
@@ -174,7 +175,7 @@ def echo_paths(node, peer):
         Path(f"{client} > {local_db.name}", client, (local_db.ip, ECHO_PORT), frozenset(), here, here),
         Path(f"{client} > Service {web.name}", client, (web.service_ip, ECHO_PORT), both, here, both, dnat),
         Path(f"{client} > Service {db.name}", client, (db.service_ip, ECHO_PORT), both, both, both, dnat),
-        Path(f"NodePort on {node.name} > {web.name}", None, node_port, both, here, both, here),
+        Path(f"NodePort on {node.name} > {web.name}", None, node_port, both, node_port_nat, both, node_port_nat),
     ]
 
 
@@ -184,7 +185,7 @@ class Load:
         self.stopping = threading.Event()
         self.flows, self.threads, self.losses = [], [], []
         for node, peer in cluster.pairs():
-            for path in echo_paths(node, peer):
+            for path in echo_paths(node, peer, cluster.dsr):
                 wait_for(path.name, lambda it=path: echo_once(it.namespace, it.address, 2))
                 self.add("stream", path, Flow.stream)
                 self.add("connection", path, Flow.connections, lambda it=path: echo_once(it.namespace, it.address))

@@ -4,7 +4,7 @@
 use aya::maps::{MapData, PerCpuArray};
 use aya::programs::{ProgramError, SchedClassifier, SkLookup};
 use aya::{Ebpf, EbpfLoader, Pod};
-use viaduct_fib::{DECRYPTED_MARK, DECRYPTED_PRIORITY};
+use viaduct_fib::{DECRYPTED_MARK, DECRYPTED_PRIORITY, DSR_MAC};
 
 use super::dsr::SourcePrefixKey;
 use super::maps::{BpfMap, MirroredHash, MirroredMap, RepairMap};
@@ -91,7 +91,10 @@ impl EncryptionPrograms {
         let cannot_load = |error: &dyn std::error::Error| {
             failed("cannot load the eBPF programs for encryption")(format_error_chain(error))
         };
+        let mut dsr_mac = [0_u8; 8];
+        dsr_mac[..6].copy_from_slice(&DSR_MAC.0);
         let mut ebpf = EbpfLoader::new()
+            .override_global("dsr_mac", &dsr_mac, true)
             .override_global("required", &u32::from(constants.required), true)
             .override_global("public_port", &u32::from(constants.public_port), true)
             .override_global("kernel_port", &u32::from(constants.kernel_port), true)

@@ -120,6 +120,18 @@ pub(super) fn plan_sysctls(
         wanted.insert(format!("ipv4/conf/{interface}/forwarding"), "1");
         wanted.insert(format!("ipv6/conf/{interface}/forwarding"), "1");
     }
+    // The interlock sets a locked packet's type to broadcast, and IPv6 checks the type before
+    // nftables resets it.
+    let pods = inputs
+        .pods()
+        .filter(|_| inputs.policies || inputs.requires_encryption);
+    let devices = inputs.devices.iter().filter(|_| inputs.requires_encryption);
+    for interface in pods.chain(devices.copied()) {
+        let strict = format!("ipv6/conf/{interface}/drop_unicast_in_l2_multicast");
+        if read(&strict).is_some_and(|it| it != "0") {
+            wanted.insert(strict, "0");
+        }
+    }
     for pod in inputs.pods() {
         // Pods with a /24 treat each other as on-link. The routes decide which addresses get proxy
         // replies.
@@ -128,14 +140,6 @@ pub(super) fn plan_sysctls(
         // Proxy replies are otherwise delayed by up to 0.8 s.
         wanted.insert(format!("ipv4/neigh/{pod}/proxy_delay"), "0");
         wanted.insert(format!("ipv6/neigh/{pod}/proxy_delay"), "0");
-        // The interlock sets a locked packet's type to broadcast, and IPv6 checks the type
-        // before nftables resets it.
-        let strict = format!("ipv6/conf/{pod}/drop_unicast_in_l2_multicast");
-        if (inputs.policies || inputs.requires_encryption)
-            && read(&strict).is_some_and(|it| it != "0")
-        {
-            wanted.insert(strict, "0");
-        }
         // A pod must not change the host's routes with router advertisements (compare
         // CVE-2020-13401).
         wanted.insert(format!("ipv6/conf/{pod}/accept_ra"), "0");
