@@ -27,7 +27,6 @@ use viaduct_wireguard::PublicKey;
 
 use self::datapath::Datapath;
 pub(crate) use self::plan::PlanInputs;
-pub(crate) use self::plan::cluster_ips;
 pub(crate) use self::status::EncryptionStatus;
 use crate::orchestrator::StateSnapshot;
 use crate::util::watch::wait_for_change;

@@ -14,6 +14,7 @@ use viaduct_model::Cluster;
 use viaduct_wireguard::{PeerConfig, PublicKey};
 
 use crate::gossip::wireguard_key;
+use crate::kubernetes::cluster::cluster_ips;
 use crate::state::desired::DesiredState;
 use crate::state::merge::MergeResult;
 
@@ -174,12 +175,6 @@ impl Plan {
         });
         peers.collect()
     }
-}
-
-/// Returns the ClusterIPs, which must not appear as a destination outside the node.
-pub(crate) fn cluster_ips(cluster: &Cluster) -> impl Iterator<Item = IpAddr> {
-    let services = cluster.services.values().filter(|it| !it.other_proxy);
-    services.flat_map(|it| &it.addresses).copied()
 }
 
 fn local_prefixes(config: &Config) -> Vec<IpNet> {

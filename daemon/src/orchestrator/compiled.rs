@@ -16,7 +16,7 @@ use viaduct_services::ruleset::{ServiceRules, ServiceRuleset};
 
 use super::node_ports::NodePortAddresses;
 use crate::datapath::options::accepts_dsr;
-use crate::encryption::cluster_ips;
+use crate::kubernetes::cluster::cluster_ips;
 use crate::kubernetes::dns_service::{self, DnsFailover};
 use crate::load_balancer::AddressAssigner;
 use crate::policy::{AddressReuseTracker, LocalPodAddresses};
