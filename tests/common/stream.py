@@ -2,6 +2,7 @@
 
 tcp-receive ADDRESS PORT    takes one connection; prints, every 100 ms, the bytes so far
 tcp-send ADDRESS PORT       sends numbers in order until it is ended, at most ~40 Mbit/s
+tcp-trickle ADDRESS PORT    the same, at 40 kB/s
 udp-receive ADDRESS PORT    prints, every 100 ms, "RECEIVED HIGHEST LATE" (numbers begin with 1; LATE came behind higher ones)
 udp-send ADDRESS PORT RATE  sends RATE numbered datagrams a second until it is ended, from one processor: what is sent from
                             another overtakes what is queued at the first
@@ -55,13 +56,13 @@ def tcp_receive(address, port):
             say(total)
 
 
-def tcp_send(address, port):
+def tcp_send(address, port, pause=0.0005):
     connection = socket.create_connection((address, port), timeout=100)
     number = 0
     while time.monotonic() < END:
         connection.sendall(block(number))
         number += 1
-        time.sleep(0.0005)
+        time.sleep(pause)
 
 
 def udp_receive(address, port):
@@ -107,6 +108,8 @@ if mode == "tcp-receive":
     tcp_receive(address, port)
 elif mode == "tcp-send":
     tcp_send(address, port)
+elif mode == "tcp-trickle":
+    tcp_send(address, port, 0.1)
 elif mode == "udp-receive":
     udp_receive(address, port)
 elif mode == "udp-send":

@@ -28,6 +28,12 @@ impl Pod {
         )
     }
 
+    /// Like [`Self::tcp_stream`], but slow enough to leave an emulated CPU idle.
+    pub fn slow_tcp_stream(&self, to: &Pod, address: &str, port: u16) -> Stream {
+        let [receive, send] = ["receive", "trickle"].map(|it| format!("tcp-{it} {address} {port}"));
+        self.stream(to, address, &receive, &send)
+    }
+
     /// Starts a TCP stream to a Service's `frontend`, whose backend is `port` in the pod `to`.
     pub fn tcp_stream_via(&self, frontend: (&str, u16), to: &Pod, port: u16) -> Stream {
         self.stream(

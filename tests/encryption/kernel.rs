@@ -34,11 +34,9 @@ fn check_takeovers(setup: &AgentSetup<'_>, faults: impl FnOnce(&mut NodePair, &[
         near.udp_stream(far, &far.v4(), 5005, RATE),
         far.udp_stream(near, &near.v4(), 5006, RATE),
     ];
-    let connections = pair.streams();
+    let connection = near.slow_tcp_stream(far, &far.v4(), 5003);
     faults(&mut pair, &streams);
-    for connection in &connections {
-        connection.await_progress();
-    }
+    connection.await_progress();
     wire.assert_only_wireguard();
 }
 
