@@ -2,7 +2,10 @@
 //! agent hands those that last over to conntrack. The backend can tell which path has opened a
 //! connection by its source port.
 
+mod parity;
+
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use viaduct_fib::FAST_PATH_SNAT_PORTS;
 
@@ -10,6 +13,7 @@ use crate::common::nat_cluster::{NODE, NatCluster, SERVICE, SERVICES};
 use crate::common::{Namespace, PYTHON, Process, TestAttachMode, script, wait_for};
 
 const KEY: &str = "fast_node_ports = true\n";
+const TABLE_CAPACITY: usize = 4096;
 /// Two client ports for which the fast path first tries the same source port.
 const TWIN_PORTS: [u16; 2] = [2000, 2000 + 32_768 - 1024];
 
@@ -300,6 +304,37 @@ fn stray_syns_break_no_connection() {
     assert_eq!(client.survey(20).len(), 20);
     client.must("echo 100000");
     Client::new(&cluster.outside, NODE[1]).open("fast", 2002);
+}
+
+/// A scan from several addresses fills the whole table, despite the quota for each client.
+#[test]
+fn a_full_table_evicts_no_connection_and_gives_up_handshakes_early() {
+    let Some(cluster) = cluster() else { return };
+    let mut client = Client::new(&cluster.outside, NODE[0]);
+    let backend = &cluster.pods[2].namespace;
+    backend.run("nft add table ip test");
+    backend.run("nft add chain ip test input { type filter hook input priority 0; }");
+    backend.run("nft add rule ip test input tcp flags syn @th,32,32 2000000 drop");
+    let mut began = Instant::now();
+    let mut ports = 2000..;
+    wait_for("a full table", || {
+        began = Instant::now();
+        client.open("fast", ports.next().expect("a port"));
+        for scanner in 1..=6 {
+            client.must(&format!("scan 203.0.113.{scanner} 1000"));
+        }
+        table_size(&cluster) >= TABLE_CAPACITY - 1
+    });
+    assert_eq!(client.survey(20).len(), 20);
+    client.must("echo 100000");
+
+    wait_for("room in the table", || {
+        table_size(&cluster) <= TABLE_CAPACITY / 2
+    });
+    // With a table that has room, a handshake may take 30 seconds.
+    assert!(began.elapsed() < Duration::from_secs(25));
+    client.open("fast", ports.next().expect("a port"));
+    client.must("echo 100000");
 }
 
 #[test]

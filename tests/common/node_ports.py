@@ -11,6 +11,7 @@ echo N              echoes N bytes on every kept connection
 close WHO           closes the kept connections, the client or the server first
 syn PORT COUNT      sends bare SYNs from COUNT ports
 spoof ADDRESS       sends a bare SYN from that IPv4 address
+scan ADDRESS COUNT  sends COUNT bare SYNs from that IPv4 address, with sequence number 2000000
 rst PORT            sends RSTs from PORT, with a sequence number far outside the window; prints "late"
                     if the last connection is too old for that
 """
@@ -125,6 +126,9 @@ class Client:
 
     def spoof(self, source):
         return self.send_bare([5000], SEQUENCE, SYN, source)
+
+    def scan(self, source, count):
+        return self.send_bare(range(5000, 5000 + int(count)), 2_000_000, SYN, source)
 
     def rst(self, port):
         # A delayed ACK would undo a single RST before the agent's sweep sees it.
