@@ -8,4 +8,5 @@ fn main() {
     compile::compile("bpf/sockets.bpf.c", "sockets.bpf.o");
     compile::compile("bpf/dsr.bpf.c", "dsr.bpf.o");
     compile::compile("bpf/encryption.bpf.c", "encryption.bpf.o");
+    compile::compile("bpf/confinement.bpf.c", "confinement.bpf.o");
 }

@@ -1,5 +1,6 @@
 //! Tests of WireGuard between nodes. A `Wire` at the switch lists whatever else the nodes exchange.
 
+mod confinement;
 mod kernel;
 mod operations;
 mod plaintext;

@@ -20,8 +20,6 @@ volatile const __u32 has_7_3 = 0;
 #define DECAP_L4_UDP (1ULL << 10)
 // BPF_FIB_LOOKUP_SKIP_NEIGH of Linux 6.3.
 #define FIB_LOOKUP_SKIP_NEIGH (1U << 2)
-// BPF_FIB_LOOKUP_MARK of Linux 6.10. The mark shares its place with `smac`.
-#define FIB_LOOKUP_MARK (1U << 5)
 
 // Returns CLOCK_MONOTONIC as of the last timer tick. That is milliseconds old, but much cheaper to
 // read than the precise clock.

@@ -134,14 +134,6 @@ static __always_inline enum parse_result parse(struct __sk_buff *skb, struct hea
 	return PARSED;
 }
 
-static __always_inline enum owner pod_owner(const struct ip_addr *address)
-{
-	struct address_prefix key = { .bits = 128, .address = *address };
-	const __u32 *owner = bpf_map_lookup_elem(&pod_prefixes, &key);
-
-	return owner ? *owner : OWNER_NONE;
-}
-
 // Returns whether an outgoing packet is VXLAN, or follows a first fragment that needed encryption.
 static __always_inline bool is_vxlan_or_tracked_fragment(const struct headers *hdr)
 {
@@ -260,9 +252,8 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 				    kernel_port, public_port);
 	}
 	device = bpf_map_lookup_elem(&peers, &hdr.daddr);
-	// A packet for another node's pod, or for a Service, follows the default route if the
-	// overlay's routes or the DNAT rules are gone.
-	if (!overlay && !device && required && pod_owner(&hdr.daddr) > OWNER_THIS_NODE)
+	// A packet for another node's pod follows the default route if the overlay's routes are gone.
+	if (!overlay && !device && required && pod_owner(&hdr.daddr) == OWNER_PEER)
 		return drop(skb, DROPPED_PLAINTEXT);
 	if (!overlay && !(device && has_pod_data(skb, &hdr)))
 		return TC_ACT_UNSPEC;

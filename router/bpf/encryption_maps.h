@@ -11,9 +11,10 @@
 #include "packet.h"
 
 #define MAX_PEER_ADDRESSES 262144
-#define MAX_IPV6_VTEPS 65536
+#define MAX_DESTINATIONS 2097152
 #define MAX_POD_PREFIXES 2097152
 #define MAX_VXLAN_PORTS 1024
+#define MAX_VXLAN_DEVICES 64
 
 // Set by the loader.
 
@@ -48,8 +49,9 @@ struct address_prefix {
 	struct ip_addr address;
 };
 
-struct mac_key {
-	__u8 bytes[ETH_ALEN];
+struct destination_key {
+	__u32 bits;
+	struct l4_addr to;
 };
 
 struct fragment_key {
@@ -57,7 +59,16 @@ struct fragment_key {
 	__u32 id;
 };
 
-enum owner { OWNER_NONE, OWNER_THIS_NODE, OWNER_PEER, OWNER_SERVICE };
+enum owner { OWNER_NONE, OWNER_THIS_NODE, OWNER_PEER };
+
+enum destination {
+	DESTINATION_UNDERLAY_ONLY, // another node's VTEP, or a frontend on one of its addresses
+	DESTINATION_NODE, // any other address of another node
+	DESTINATION_CLUSTER_IP,
+	// A Service's port on a load-balancer IP or an external IP. With the address ::, a NodePort.
+	DESTINATION_FRONTEND,
+	DESTINATION_FRONTEND_IP, // the other ports of such an address
+};
 
 enum counter {
 	DROPPED_NO_KEY,
@@ -73,12 +84,14 @@ DEFINE_ARRAY(deadline, 1, __u64);
 // Maps another node's address to the ifindex of the device that encrypts for that node. The value
 // is 0 if the node has no key.
 DEFINE_MAP_NO_PREALLOC(peers, BPF_MAP_TYPE_HASH, MAX_PEER_ADDRESSES, struct ip_addr, __u32);
-// Maps the ClusterIPs, and the pod prefixes of the default network, to an `enum owner`.
+// Maps the pod prefixes of the default network to an `enum owner`.
 DEFINE_MAP_NO_PREALLOC(pod_prefixes, BPF_MAP_TYPE_LPM_TRIE, MAX_POD_PREFIXES, struct address_prefix,
 		       __u32);
-// Maps a VTEP MAC in the default network to its node's underlay address, if that is IPv6.
-DEFINE_MAP_NO_PREALLOC(ipv6_vteps, BPF_MAP_TYPE_HASH, MAX_IPV6_VTEPS, struct mac_key,
-		       struct ip_addr);
+// Maps an address, or an address with a port and a protocol, to an `enum destination`.
+DEFINE_MAP_NO_PREALLOC(destinations, BPF_MAP_TYPE_LPM_TRIE, MAX_DESTINATIONS,
+		       struct destination_key, __u32);
+// The ifindexes of the kernel's VXLAN devices.
+DEFINE_MAP_NO_PREALLOC(vxlan_devices, BPF_MAP_TYPE_HASH, MAX_VXLAN_DEVICES, __u32, __u32);
 // The VXLAN UDP ports, in host byte order.
 DEFINE_MAP_NO_PREALLOC(vxlan_ports, BPF_MAP_TYPE_HASH, MAX_VXLAN_PORTS, __u32, __u32);
 // The fragmented outgoing packets that need encryption. Only the first fragment shows that.
@@ -107,6 +120,14 @@ static __always_inline const struct underlay *get_underlay(void)
 	__u32 zero = 0;
 
 	return bpf_map_lookup_elem(&underlay, &zero);
+}
+
+static __always_inline enum owner pod_owner(const struct ip_addr *address)
+{
+	struct address_prefix key = { .bits = 128, .address = *address };
+	const __u32 *owner = bpf_map_lookup_elem(&pod_prefixes, &key);
+
+	return owner ? *owner : OWNER_NONE;
 }
 
 static __always_inline bool is_vxlan_port(__u32 port)

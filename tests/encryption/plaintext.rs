@@ -8,8 +8,7 @@ use super::rig::{
     static_agent, static_pair, status, table,
 };
 use crate::common::{
-    AgentSetup, Namespace, NodePair, TestAgent, TestAttachMode, Testbed, Vxlan, kernel_version,
-    vtep_mac, wait_for,
+    AgentSetup, Namespace, NodePair, TestAgent, Testbed, Vxlan, vtep_mac, wait_for,
 };
 
 /// The peer is a VXLAN device, as on a node with flannel or with an older Viaduct.
@@ -87,7 +86,7 @@ fn await_confinement(bed: &Testbed, agent: &TestAgent, device: &str) {
     wait_for(&format!("the programs on {device}"), || {
         let link = agent.namespace.interface(&[], device);
         let index = link.split(':').next().unwrap_or_default();
-        let pin = format!("encryption-link-vxlan-egress-{index}");
+        let pin = format!("encryption-link-vxlan-ingress-{index}");
         bed.pins().join(&agent.name).join(pin).exists()
     });
 }
@@ -220,139 +219,6 @@ fn nothing_leaves_in_plaintext_during_faults() {
     }
     assert!(probes.iter_mut().all(|it| !it.has_exited()));
     wire.assert_only_wireguard();
-}
-
-/// Links the nodes by a second interface, `eth1`. Returns a function that counts the UDP datagrams
-/// from node 1 there.
-fn second_link(pair: &NodePair) -> impl Fn() -> String + use<> {
-    let [host, peer] = pair.nodes.each_ref().map(|it| it.namespace.clone());
-    let mac = "02:00:00:00:02:02";
-    host.ip(&[
-        &format!(
-            "link add eth1 up type veth peer name eth1 address {mac} netns {}",
-            peer.name
-        ),
-        &format!("neighbour add 192.0.2.2 lladdr {mac} dev eth1"),
-        &format!("neighbour add fd00:99::2 lladdr {mac} dev eth1"),
-    ]);
-    peer.run("ip link set eth1 up");
-    peer.run("nft add table netdev other");
-    peer.run("nft add chain netdev other in { type filter hook ingress device eth1 priority 0 ; }");
-    peer.run("nft add rule netdev other in meta l4proto udp counter");
-    move || {
-        let rules = peer.run("nft list table netdev other");
-        let mut words = rules.split_whitespace().skip_while(|it| *it != "packets");
-        words.nth(1).expect("a count").to_owned()
-    }
-}
-
-fn send_datagram(from: &Namespace, to: &str) {
-    let sent = from.enter(|| UdpSocket::bind("[::]:0")?.send_to(&[], (to, 5000)));
-    sent.expect("a datagram");
-}
-
-#[test]
-fn ipv6_vxlan_does_not_follow_a_route_through_another_interface() {
-    let setup = AgentSetup {
-        over_v6: &[1, 2],
-        ..fast_path()
-    };
-    let (mut pair, _wire) = static_pair(&setup);
-    let (host, far) = (pair.nodes[0].namespace.clone(), pair.pods[1].v4());
-    let datagrams = second_link(&pair);
-    await_confinement(&pair.bed, &pair.agents[0], "viaduct6.1");
-    // The host's packets take the kernel fallback.
-    await_reply(&host, &far);
-
-    pair.agents[0].kill();
-    host.run("nft flush ruleset");
-    host.run("ip route add fd00:99::2 dev eth1 table 7");
-    if kernel_version() >= [6, 10] {
-        host.run("ip -6 rule add fwmark 9 table 7");
-        let ping = host
-            .command("ping")
-            .args(["-c1", "-W0.3", "-m9", &far])
-            .output();
-        assert_eq!(ping.expect("ping runs").status.code(), Some(1));
-    }
-    // The rule matches VXLAN's port, and that of the datagram below.
-    host.run("ip -6 rule add ipproto udp dport 5000-8472 table 7");
-    pings(&host, &far);
-    // This datagram shows that the route is in use.
-    send_datagram(&host, "fd00:99::2");
-    assert_eq!(datagrams(), "1");
-}
-
-/// The Services are kube-proxy's, whose rules are missing. The default route uses first the underlay,
-/// and then another interface.
-#[test]
-fn pods_send_nothing_for_other_nodes_through_another_interface() {
-    let service = |name: &str, address: &str| {
-        format!(
-            "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, namespace: shop}}\n\
-             spec: {{clusterIP: '{address}', ports: [{{protocol: UDP, port: 5000}}]}}\n"
-        )
-    };
-    for hooks in ["tc", "xsk"] {
-        let (mut pair, _wire) = pair(|bed, node, pod| {
-            bed.manifest("first.yaml", &service("first", "10.96.0.10"));
-            let manifests = bed.manifests();
-            let setup = AgentSetup {
-                more: &format!(
-                    "[kubernetes]\nmanifests = '{}'\npolicies = false",
-                    manifests.display()
-                ),
-                hooks: Some(TestAttachMode::Tc),
-                ..fast_path()
-            };
-            static_agent(bed, node, &[pod], &[3 - node.n], &setup)
-        });
-        if hooks == "xsk" {
-            pair.agents[0].edit_config("pods = \"tc\"", "pods = \"xsk\"");
-            pair.agents[0].stop();
-            pair.agents[0].start();
-        }
-        let (host, pod) = (
-            pair.nodes[0].namespace.clone(),
-            pair.pods[0].namespace.clone(),
-        );
-        host.run("ip route add default via 192.0.2.2");
-        send_datagram(&pod, "::ffff:10.96.0.10");
-        await_drops(&pair.agents[0], "not-encrypted", 1);
-
-        let datagrams = second_link(&pair);
-        host.ip(&[
-            "route add 192.0.2.2 dev eth1",
-            "route replace default via 192.0.2.2 dev eth1",
-            "route add default via fd00:99::2 dev eth1 onlink",
-        ]);
-        pair.bed
-            .manifest("second.yaml", &service("second", "fd00:96::10"));
-        wait_for("the second Service", || {
-            host.run("nft list table inet viaduct")
-                .contains("fd00:96::10")
-        });
-        let send_all = || {
-            // Only the last address is external.
-            for to in [
-                "::ffff:192.0.2.2",
-                "::ffff:10.96.0.10",
-                "fd00:96::10",
-                "::ffff:203.0.113.1",
-            ] {
-                send_datagram(&pod, to);
-            }
-            // The reply follows the datagrams through the pod's queue.
-            await_reply(&pod, "10.244.1.0");
-        };
-        send_all();
-        assert_eq!(datagrams(), "1", "{hooks}");
-
-        pair.agents[0].kill();
-        host.run("nft flush ruleset");
-        send_all();
-        assert_eq!(datagrams(), "1", "{hooks}");
-    }
 }
 
 /// The second node encrypts the packets that its host sends.

@@ -327,7 +327,6 @@ fn main() {
         fast_node_ports: false,
         dns: false,
         dns_fallbacks: viaduct_fib::DnsFallbacks::new(),
-        cluster_ips: std::sync::Arc::default(),
         policies: None,
     };
     let options = AgentOptions {

@@ -20,7 +20,7 @@ const WIDE_V6: u8 = 31;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CidrOverlaps {
     /// Error messages for overlaps between a cluster CIDR and the host's networking that would make
-    /// nodes unreachable. The agent does not start if there is any such error.
+    /// nodes unreachable or defeat encryption. The agent does not start if there is any such error.
     pub errors: Vec<String>,
     /// Messages for overlaps that need an operator's attention.
     pub warnings: Vec<String>,
@@ -96,7 +96,32 @@ fn find_overlaps(host: &HostNetwork, options: &AgentOptions) -> CidrOverlaps {
             prefix.check_dependencies(&mut found, host);
         }
     }
+    if options.underlay.requires_encryption() {
+        found.errors.extend(encapsulating_routes(host, options));
+    }
     found
+}
+
+/// Reports the routes that would hide packets for pods or nodes from the encryption programs.
+fn encapsulating_routes(
+    host: &HostNetwork,
+    options: &AgentOptions,
+) -> impl Iterator<Item = String> {
+    let covers_cluster = |to: &IpNet| {
+        let mut pods = options.networks.iter().flat_map(|it| &it.cluster_prefixes);
+        let mut nodes =
+            (options.routes.iter()).flat_map(|it| it.addresses.iter().chain([&it.vtep]));
+        pods.any(|it| it.contains(to) || to.contains(it)) || nodes.any(|it| to.contains(it))
+    };
+    let routes =
+        (host.routes.iter()).filter(move |it| it.encapsulates && covers_cluster(&it.destination));
+    routes.map(|route| {
+        format!(
+            "the host's route to {} (table {}) has an `encap` option, so pod traffic on it would \
+             not be encrypted: remove that route",
+            route.destination, route.table
+        )
+    })
 }
 
 /// A cluster CIDR to check for overlaps with the host's networking. Also holds a function that
@@ -326,6 +351,7 @@ mod tests {
         ForeignRoute {
             destination: to.parse().unwrap(),
             table: 254,
+            encapsulates: false,
             interface: Some(interface),
             gateways: gateway.iter().map(|g| g.parse().unwrap()).collect(),
         }

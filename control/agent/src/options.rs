@@ -77,8 +77,6 @@ pub struct FallbackOptions {
     pub dns: bool,
     /// The initial servers that replace this node's DNS server while it is down.
     pub dns_fallbacks: DnsFallbacks,
-    /// The initial ClusterIPs, if encryption is required.
-    pub cluster_ips: Arc<BTreeSet<IpAddr>>,
     /// The initial network policy rules, or `None` if policies are not enforced.
     pub policies: Option<Arc<PolicyRuleset>>,
     /// Whether to remove the kernel's configuration for forwarding pod traffic when the agent shuts

@@ -21,6 +21,8 @@ pub struct ForeignRoute {
     pub interface: Option<u32>,
     /// The gateway addresses of the next hops.
     pub gateways: Vec<IpAddr>,
+    /// Whether a next hop has a lightweight tunnel, such as `encap mpls` or `encap seg6`.
+    pub encapsulates: bool,
 }
 
 impl Kernel {
@@ -60,6 +62,7 @@ fn foreign_route(message: &RouteMessage) -> Option<ForeignRoute> {
         table: header.table.into(),
         interface: None,
         gateways: Vec::new(),
+        encapsulates: has_encap(&message.attributes),
     };
     for attribute in &message.attributes {
         match attribute {
@@ -82,4 +85,11 @@ fn foreign_route(message: &RouteMessage) -> Option<ForeignRoute> {
     }
     route.destination = IpNet::new(destination, header.destination_prefix_length).ok()?;
     (route.table != u32::from(libc::RT_TABLE_LOCAL)).then_some(route)
+}
+
+fn has_encap(attributes: &[RouteAttribute]) -> bool {
+    attributes.iter().any(|attribute| match attribute {
+        RouteAttribute::MultiPath(hops) => hops.iter().any(|hop| has_encap(&hop.attributes)),
+        other => matches!(other, RouteAttribute::EncapType(_)),
+    })
 }

@@ -130,7 +130,9 @@ impl Datapath {
         }
         let mut table = SteeringTable {
             local_prefixes: plan.local_prefixes.clone(),
-            ipv6_vteps: plan.ipv6_vteps.clone(),
+            vteps: plan.vteps.clone(),
+            node_ports: plan.node_ports.clone(),
+            frontends: plan.frontends.clone(),
             cluster_ips: plan.cluster_ips.clone(),
             ..SteeringTable::default()
         };

@@ -16,9 +16,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context;
+use nix::net::if_::if_nametoindex;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
-use viaduct_agent::{AgentOptions, EncryptingInterface, StatusHandle};
+use viaduct_agent::{AgentOptions, AgentStatus, EncryptingInterface, StatusHandle};
 use viaduct_config::Config;
 use viaduct_gossip::GossipNodes;
 use viaduct_netlink::{Kernel, LinkInfo};
@@ -149,6 +150,16 @@ impl EncryptionManager {
         }
     }
 
+    /// Lets the VXLAN devices of a reconciler that has just started send to other nodes. The next
+    /// pass retries and reports a failure.
+    pub(crate) fn confine_vxlan_devices(&self, node: &AgentStatus) {
+        if let Some(datapath) = &mut *self.datapath() {
+            for name in vxlan_devices(node) {
+                let _ = datapath.steering.confine_vxlan_device(name);
+            }
+        }
+    }
+
     /// Runs one pass, and publishes the resulting state. Returns `false` if the agent must restart.
     fn apply(&self, pass: &Pass) -> bool {
         let mut guard = self.datapath();
@@ -192,7 +203,7 @@ impl EncryptionManager {
         &self,
         mut states: watch::Receiver<StateSnapshot>,
         mut gossip: Option<watch::Receiver<GossipNodes>>,
-        agent: StatusHandle,
+        mut agent: StatusHandle,
         kernel: &Kernel,
     ) -> String {
         if self.0.key_path.is_none() {
@@ -200,7 +211,7 @@ impl EncryptionManager {
         }
         let mut resync = tokio::time::interval(RESYNC_INTERVAL);
         resync.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut applied: Option<PlanInputs> = None;
+        let (mut applied, mut devices): (Option<PlanInputs>, _) = (None, Vec::new());
         loop {
             let (is_due, resumed) = tokio::select! {
                 biased;
@@ -208,27 +219,32 @@ impl EncryptionManager {
                 _ = resync.tick() => (true, false),
                 () = wait_for_change(Some(&mut states)) => (false, false),
                 () = wait_for_change(gossip.as_mut()) => (false, false),
+                true = agent.changed() => (false, false),
             };
             let state = states.borrow_and_update().clone();
             let inputs = PlanInputs {
                 desired: state.desired,
                 merged: state.merged,
                 cluster: state.cluster.map(|it| it.cluster),
+                services: state.services,
                 gossip: gossip.as_mut().map(|it| it.borrow_and_update().clone()),
             };
             let has_changed = applied.as_ref().is_none_or(|it| !it.is_same(&inputs));
             applied = Some(inputs);
-            if !is_due && !has_changed {
+            let node = agent.get();
+            // A new VXLAN device can send nothing before the next pass.
+            let indexes = vxlan_devices(&node)
+                .iter()
+                .map(|it| if_nametoindex(it.as_str()));
+            let before = std::mem::replace(&mut devices, indexes.collect());
+            if !is_due && !has_changed && devices == before {
                 continue;
             }
-            let node = agent.get();
             let pass = Pass {
                 inputs: applied.clone().filter(|_| has_changed),
                 underlay: kernel.link_by_name(&node.underlay_interface).await.ok(),
                 addresses: node.underlay_addresses.clone(),
-                vxlan_devices: (node.slow_path.iter())
-                    .flat_map(|it| it.all_devices.clone())
-                    .collect(),
+                vxlan_devices: vxlan_devices(&node).to_vec(),
                 resumed,
             };
             let this = self.clone();
@@ -277,4 +293,8 @@ impl EncryptionManager {
             );
         }
     }
+}
+
+fn vxlan_devices(node: &AgentStatus) -> &[String] {
+    node.slow_path.as_ref().map_or(&[], |it| &it.all_devices)
 }

@@ -1,20 +1,19 @@
 //! Derives the WireGuard peers from the routes, and from the keys that the nodes advertise.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_agent::RouteOptions;
 use viaduct_agent::sources::{RouteOrigin, Source};
 use viaduct_config::{Config, EncryptionConfig};
-use viaduct_encap::MacAddr;
+use viaduct_fib::{Frontend, Protocol, Services, changes};
 use viaduct_gossip::GossipNodes;
 use viaduct_model::Cluster;
 use viaduct_wireguard::{PeerConfig, PublicKey};
 
 use crate::gossip::wireguard_key;
-use crate::kubernetes::cluster::cluster_ips;
 use crate::state::desired::DesiredState;
 use crate::state::merge::MergeResult;
 
@@ -24,6 +23,8 @@ pub(crate) struct PlanInputs {
     pub(crate) desired: Arc<DesiredState>,
     pub(crate) merged: Arc<MergeResult>,
     pub(crate) cluster: Option<Arc<Cluster>>,
+    /// The compiled Services, if this node proxies them.
+    pub(crate) services: Option<Arc<Services>>,
     pub(crate) gossip: Option<GossipNodes>,
 }
 
@@ -34,7 +35,47 @@ impl PlanInputs {
             && Arc::ptr_eq(&self.merged, &other.merged)
             && self.cluster.as_ref().map(|it| (&it.nodes, &it.services))
                 == other.cluster.as_ref().map(|it| (&it.nodes, &it.services))
+            && match (&self.services, &other.services) {
+                // Backends do not matter.
+                (Some(old), Some(new)) => {
+                    changes(old, new).all(|it| it.1.is_some() && it.2.is_some())
+                }
+                (old, new) => old.is_none() && new.is_none(),
+            }
             && self.gossip == other.gossip
+    }
+
+    /// Returns the frontends that the Service proxy DNATs, apart from NodePorts. It may omit
+    /// ClusterIPs.
+    fn frontends(&self) -> Vec<Frontend> {
+        if self.desired.config().services {
+            let services = self.services.iter().flat_map(|it| it.iter());
+            let external = services.filter(|(_, it)| !it.node_port);
+            return external.map(|(frontend, _)| *frontend).collect();
+        }
+        let services = self.cluster.iter().flat_map(|it| it.services.values());
+        let mut frontends = Vec::new();
+        for service in services.filter(|it| !it.other_proxy) {
+            let has_family = |ip: &&IpAddr| {
+                service
+                    .addresses
+                    .iter()
+                    .any(|it| it.is_ipv4() == ip.is_ipv4())
+            };
+            for &address in service
+                .balanced
+                .iter()
+                .chain(&service.external)
+                .filter(has_family)
+            {
+                frontends.extend(service.ports.iter().map(|it| Frontend {
+                    address,
+                    protocol: it.protocol,
+                    port: it.port,
+                }));
+            }
+        }
+        frontends
     }
 
     /// Returns the key that comes from the same source as a route.
@@ -85,9 +126,11 @@ pub(super) struct Plan {
     pub(super) nodes: BTreeMap<String, Node>,
     /// The addresses of this node's pods in the default network.
     pub(super) local_prefixes: Vec<IpNet>,
-    /// The other nodes' VTEP MACs in the default network, where the underlay address is IPv6.
-    pub(super) ipv6_vteps: Vec<(MacAddr, Ipv6Addr)>,
+    pub(super) vteps: Vec<IpAddr>,
+    /// The ClusterIPs and the other frontends, for which a packet must not leave without DNAT.
     pub(super) cluster_ips: Vec<IpAddr>,
+    pub(super) frontends: Vec<Frontend>,
+    pub(super) node_ports: Vec<(Protocol, u16)>,
 }
 
 impl Plan {
@@ -97,14 +140,8 @@ impl Plan {
         let configured = config.encryption.iter().flat_map(|it| &it.peers);
         let configured: BTreeMap<_, _> = configured.copied().collect();
         let mut plan = Self {
-            nodes: BTreeMap::new(),
             local_prefixes: local_prefixes(config),
-            ipv6_vteps: Vec::new(),
-            cluster_ips: inputs
-                .cluster
-                .iter()
-                .flat_map(|it| cluster_ips(it))
-                .collect(),
+            ..Self::default()
         };
         // A static route and a learned one may have the same VTEP.
         let mut names = BTreeMap::new();
@@ -124,7 +161,26 @@ impl Plan {
             );
         }
         plan.reject_shared_keys(self, own_key);
+        plan.vteps = names.into_keys().collect();
+        plan.add_services(inputs);
+        // The orchestrator's first snapshot has no Services yet.
+        if config.services && inputs.services.is_none() {
+            plan.frontends.clone_from(&self.frontends);
+        }
         plan
+    }
+
+    /// Adds the Services' addresses. A ClusterIP cannot block a node's address.
+    fn add_services(&mut self, inputs: &PlanInputs) {
+        let nodes: BTreeSet<_> = self.nodes.values().flat_map(|it| &it.addresses).collect();
+        let services = || inputs.cluster.iter().flat_map(|it| it.services.values());
+        let cluster_ips = services().flat_map(|it| &it.addresses);
+        let cluster_ips: BTreeSet<_> = cluster_ips.filter(|it| !nodes.contains(it)).collect();
+        let ports = services().flat_map(|it| &it.ports);
+        self.node_ports = (ports.filter_map(|it| Some((it.protocol, it.node_port?)))).collect();
+        self.frontends = inputs.frontends();
+        (self.frontends).retain(|it| !cluster_ips.contains(&it.address));
+        self.cluster_ips = cluster_ips.into_iter().copied().collect();
     }
 
     fn add(&mut self, name: String, route: &RouteOptions, key: Result<PublicKey, String>) {
@@ -142,9 +198,6 @@ impl Plan {
             .extend([route.vtep].iter().chain(&route.addresses));
         if route.network == 0 {
             node.prefixes.extend(&route.prefixes);
-            if let IpAddr::V6(vtep) = route.vtep {
-                self.ipv6_vteps.push((route.vtep_mac, vtep));
-            }
         }
     }
 

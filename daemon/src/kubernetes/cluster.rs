@@ -44,12 +44,6 @@ pub(crate) fn manifest_cache(runtime: &RuntimeConfig, node: &str) -> PathBuf {
     runtime.directory.join(format!("{node}.manifests"))
 }
 
-/// Returns the ClusterIPs of all Services but those of another proxy.
-pub(crate) fn cluster_ips(cluster: &Cluster) -> impl Iterator<Item = IpAddr> {
-    let services = cluster.services.values().filter(|it| !it.other_proxy);
-    services.flat_map(|it| &it.addresses).copied()
-}
-
 /// Builds the options for watching the cluster. Returns `None` if the configuration has no
 /// `[kubernetes]` section.
 fn options(config: &Config) -> Option<WatchOptions> {

@@ -1,14 +1,13 @@
 //! Compiles the cluster's Services and network policies for this node, first into models and then
 //! into nftables rules. The work is incremental: its cost depends on the size of the change.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use viaduct_config::Config;
 use viaduct_fib::{DnsFallbacks, Isolation, Policies, Services};
 use viaduct_kubernetes::ClusterState;
-use viaduct_model::{ObjectName, Objects, Pod, PodSubset, Service};
+use viaduct_model::{ObjectName, Objects, Pod, PodSubset};
 use viaduct_policy::PolicyCompiler;
 use viaduct_policy::ruleset::{PolicyRules, PolicyRuleset};
 use viaduct_services::ServiceCompiler;
@@ -16,7 +15,6 @@ use viaduct_services::ruleset::{ServiceRules, ServiceRuleset};
 
 use super::node_ports::NodePortAddresses;
 use crate::datapath::options::accepts_dsr;
-use crate::kubernetes::cluster::cluster_ips;
 use crate::kubernetes::dns_service::{self, DnsFailover};
 use crate::load_balancer::AddressAssigner;
 use crate::policy::{AddressReuseTracker, LocalPodAddresses};
@@ -42,8 +40,6 @@ pub(crate) struct ClusterCompiler {
     former: AddressReuseTracker,
     local_pods: PodSubset,
     dns: DnsFailover,
-    /// The Services at the last call of [`Self::changed_cluster_ips`].
-    known_services: Objects<ObjectName, Service>,
 }
 
 impl ClusterCompiler {
@@ -104,18 +100,6 @@ impl ClusterCompiler {
         let rules = self.service_rules.get_or_insert_with(create);
         rules.update(services);
         Arc::new(rules.ruleset())
-    }
-
-    /// Returns the ClusterIPs if encryption is required, and a Service has changed since the last
-    /// call.
-    pub(crate) fn changed_cluster_ips(
-        &mut self,
-        config: &Config,
-        state: Option<&ClusterState>,
-    ) -> Option<Arc<BTreeSet<IpAddr>>> {
-        let cluster = &state.filter(|_| config.requires_encryption())?.cluster;
-        let before = std::mem::replace(&mut self.known_services, cluster.services.clone());
-        (before != cluster.services).then(|| Arc::new(cluster_ips(cluster).collect()))
     }
 
     /// Returns the DNS servers that receive queries while the node-local DNS server is down.

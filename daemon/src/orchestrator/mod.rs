@@ -480,16 +480,9 @@ impl Orchestrator {
             let (config, cluster) = (desired.config(), cluster.as_ref());
             let services = compiler.services(config, cluster, &dns);
             let fallbacks = compiler.dns_fallbacks(config, cluster, services.as_deref(), &dns);
-            (
-                services,
-                fallbacks,
-                compiler.changed_cluster_ips(config, cluster),
-            )
+            (services, fallbacks)
         });
-        let (services, fallbacks, cluster_ips) = compiled.await;
-        if let Some(cluster_ips) = cluster_ips {
-            let _ = self.agent.set_cluster_ips(cluster_ips).await;
-        }
+        let (services, fallbacks) = compiled.await;
         if self.dns_fallbacks.as_ref() != Some(&fallbacks) {
             self.dns_fallbacks = Some(fallbacks.clone());
             let _ = self.agent.set_dns_fallbacks(fallbacks).await;

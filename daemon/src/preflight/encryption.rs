@@ -13,7 +13,7 @@ pub(super) fn findings(config: &Config, running: bool) -> Vec<Finding> {
         return Vec::new();
     };
     let mut findings = Vec::from_iter(
-        check_encryption()
+        check_encryption(config.requires_encryption())
             .err()
             .map(|it| Finding::error(it.to_string())),
     );

@@ -106,14 +106,20 @@ pub(super) fn start_gossip(
 
 /// Collects the state from which the first WireGuard peers are derived.
 pub(super) fn initial_plan_inputs(
+    options: &AgentOptions,
     desired: &DesiredState,
     merged: &Arc<MergeResult>,
     (gossip, state): (Option<&Gossip>, Option<&ClusterState>),
 ) -> PlanInputs {
+    let ruleset = options
+        .fallback
+        .as_ref()
+        .and_then(|it| it.services.as_ref());
     PlanInputs {
         desired: Arc::new(desired.clone()),
         merged: Arc::clone(merged),
         cluster: state.map(|it| Arc::clone(&it.cluster)),
+        services: ruleset.map(|it| Arc::new(it.services.clone())),
         gossip: gossip.map(|it| it.handle().nodes().borrow().clone()),
     }
 }
@@ -167,7 +173,6 @@ pub(super) fn initial_compile(
         let services = services.as_deref();
         slow_path.services = services.map(|it| compiled.service_ruleset(config, it));
         slow_path.dns_fallbacks = compiled.dns_fallbacks(config, state, services, own_dns);
-        slow_path.cluster_ips = (compiled.changed_cluster_ips(config, state)).unwrap_or_default();
         let policies = compiled.policies(desired, state);
         slow_path.policies = policies.map(|it| compiled.policy_ruleset(config, &it));
     }

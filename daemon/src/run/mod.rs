@@ -178,7 +178,7 @@ async fn serve(
     let socket = ControlSocket::bind(&config.runtime.socket_path(&config.node.name));
     let socket = unless_full(socket)?;
     let had_fallback = has_fallback(&kernel).await?;
-    let inputs = initial_plan_inputs(&desired, &merged, sources);
+    let inputs = initial_plan_inputs(&options, &desired, &merged, sources);
     let starting = async {
         start_encryption(&encryption, inputs, &mut options, addresses).await?;
         Ok(Agent::start(options, publisher, data_plane(config, router.clone())).await?)
@@ -188,6 +188,7 @@ async fn serve(
         let parts = (router, &encryption);
         return abort_startup(config, &kernel, parts, had_fallback, started.err()).await;
     };
+    encryption.confine_vxlan_devices(&agent.status().get());
     let agent_handles = (agent.status(), agent.handle());
     let handle = gossip.as_ref().map(Gossip::handle);
     let cluster_states = cluster.as_ref().map(|it| it.states.clone());

@@ -1,15 +1,19 @@
 //! Loads the encryption programs, and defines their map types. Mirrors
 //! `router/bpf/encryption_maps.h`.
 
+use std::net::IpAddr;
+
 use aya::maps::{MapData, PerCpuArray};
 use aya::programs::{ProgramError, SchedClassifier, SkLookup};
 use aya::{Ebpf, EbpfLoader, Pod};
-use viaduct_fib::{DECRYPTED_MARK, DECRYPTED_PRIORITY, DSR_MAC};
+use libbpf_rs::Object;
+use viaduct_fib::{DECRYPTED_MARK, DECRYPTED_PRIORITY, DSR_MAC, Frontend, Protocol};
 
 use super::dsr::SourcePrefixKey;
+use super::libbpf::SharedMaps;
 use super::maps::{BpfMap, MirroredHash, MirroredMap, RepairMap};
 use super::mirror::MapOps;
-use super::{classifier, failed, format_error_chain};
+use super::{L4Addr, classifier, failed, format_error_chain};
 use crate::error::RouterError;
 
 /// The tc program on the underlay's egress.
@@ -20,14 +24,57 @@ pub(crate) const ADMIT: &str = "viaduct_tc_admit";
 pub(crate) const DECRYPTED: &str = "viaduct_tc_decrypted";
 /// The tc program on the ingress of the kernel's VXLAN devices.
 pub(crate) const VXLAN_IN: &str = "viaduct_tc_vxlan_in";
-/// The tc program on their egress.
-pub(crate) const VXLAN_OUT: &str = "viaduct_tc_vxlan_out";
 const LOOKUP: &str = "viaduct_vxlan_lookup";
 
 /// The values of `enum owner`.
 pub(crate) const OWNER_THIS_NODE: u32 = 1;
 pub(crate) const OWNER_PEER: u32 = 2;
-pub(crate) const OWNER_SERVICE: u32 = 3;
+
+/// The maps that `router/bpf/confinement.bpf.c` uses.
+const CONFINEMENT_MAPS: [&str; 6] = [
+    "counters",
+    "destinations",
+    "pod_prefixes",
+    "underlay",
+    "vxlan_devices",
+    "vxlan_ports",
+];
+
+/// `enum destination`.
+#[derive(Clone, Copy)]
+pub(crate) enum Destination {
+    UnderlayOnly,
+    Node,
+    ClusterIp,
+    Frontend,
+    FrontendIp,
+}
+
+/// `struct destination_key`.
+#[repr(C)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DestinationKey {
+    bits: u32,
+    to: L4Addr,
+}
+
+// SAFETY: the type is plain data without padding (24 bytes).
+unsafe impl Pod for DestinationKey {}
+
+impl From<IpAddr> for DestinationKey {
+    fn from(address: IpAddr) -> Self {
+        // The port and the protocol lie beyond the prefix.
+        let to = L4Addr::new((address, 0).into(), Protocol::Tcp);
+        Self { bits: 128, to }
+    }
+}
+
+impl From<Frontend> for DestinationKey {
+    fn from(frontend: Frontend) -> Self {
+        let to = L4Addr::new((frontend.address, frontend.port).into(), frontend.protocol);
+        Self { bits: 160, to }
+    }
+}
 
 /// The globals that the loader sets. The C file describes them.
 #[derive(Clone, Copy, Debug)]
@@ -55,10 +102,13 @@ unsafe impl Pod for UnderlayEntry {}
 /// The loaded encryption programs and their maps.
 pub(crate) struct EncryptionPrograms {
     ebpf: Ebpf,
+    /// The netfilter program, if encryption is required, until it is taken to be attached.
+    pub(crate) confinement: Option<Object>,
     underlay: BpfMap<u32, UnderlayEntry>,
     pub(crate) peers: MirroredHash<[u8; 16], u32>,
     pub(crate) pod_prefixes: MirroredHash<SourcePrefixKey, u32>,
-    pub(crate) ipv6_vteps: MirroredHash<[u8; 6], [u8; 16]>,
+    pub(crate) destinations: MirroredHash<DestinationKey, u32>,
+    pub(crate) vxlan_devices: MirroredHash<u32, u32>,
     pub(crate) vxlan_ports: MirroredHash<u32, u32>,
 }
 
@@ -107,12 +157,16 @@ impl EncryptionPrograms {
                 "/encryption.bpf.o"
             )))
             .map_err(|e| cannot_load(&e))?;
-        for name in [ENCRYPT, ADMIT, DECRYPTED, VXLAN_IN, VXLAN_OUT] {
+        for name in [ENCRYPT, ADMIT, DECRYPTED, VXLAN_IN] {
             let loaded = classifier(&mut ebpf, name)?.load();
             loaded.map_err(|e| cannot_load(&e))?;
         }
         let loaded = lookup_program(&mut ebpf).and_then(SkLookup::load);
         loaded.map_err(|e| cannot_load(&e))?;
+        let confinement = constants
+            .required
+            .then(|| load_confinement(&ebpf))
+            .transpose()?;
         let counters = ebpf.take_map("counters");
         let counters = counters.ok_or_else(|| cannot_load(&ProgramError::NotLoaded))?;
         let counters = PerCpuArray::try_from(counters).map_err(|e| cannot_load(&e))?;
@@ -121,8 +175,10 @@ impl EncryptionPrograms {
             underlay: BpfMap::from_ebpf(&mut ebpf, "underlay")?,
             peers: mirrored(&mut ebpf, "peers")?,
             pod_prefixes: mirrored(&mut ebpf, "pod_prefixes")?,
-            ipv6_vteps: mirrored(&mut ebpf, "ipv6_vteps")?,
+            destinations: mirrored(&mut ebpf, "destinations")?,
+            vxlan_devices: mirrored(&mut ebpf, "vxlan_devices")?,
             vxlan_ports: mirrored(&mut ebpf, "vxlan_ports")?,
+            confinement,
             ebpf,
         };
         Ok((programs, deadline, CounterMap(counters)))
@@ -145,10 +201,11 @@ impl EncryptionPrograms {
     /// Retries failed writes, and reverts changes that other processes made to the maps. Returns a
     /// message for each map that is still wrong.
     pub(crate) fn repair(&mut self) -> Vec<String> {
-        let maps: [&mut dyn RepairMap; 4] = [
+        let maps: [&mut dyn RepairMap; 5] = [
             &mut self.peers,
             &mut self.pod_prefixes,
-            &mut self.ipv6_vteps,
+            &mut self.destinations,
+            &mut self.vxlan_devices,
             &mut self.vxlan_ports,
         ];
         let problems = maps.into_iter().filter_map(|map| {
@@ -157,6 +214,15 @@ impl EncryptionPrograms {
         });
         problems.collect()
     }
+}
+
+fn load_confinement(ebpf: &Ebpf) -> Result<Object, RouterError> {
+    let elf = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/confinement.bpf.o"));
+    SharedMaps::new(ebpf, &CONFINEMENT_MAPS)
+        .and_then(|maps| maps.load(elf, |_| Ok(())))
+        .map_err(failed(
+            "cannot load the netfilter program for required encryption",
+        ))
 }
 
 fn mirrored<K: Pod + Ord, V: Pod + PartialEq>(

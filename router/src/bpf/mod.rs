@@ -12,6 +12,7 @@ mod flows;
 mod heartbeat;
 mod kernel_nat;
 mod keys;
+mod libbpf;
 mod link;
 mod lookup;
 mod maps;
@@ -146,6 +147,11 @@ struct BpfLoadOptions<'a> {
 /// enough.
 pub(crate) fn kernel_at_least(major: u8, minor: u8) -> bool {
     KernelVersion::current().map_or(true, |this| this >= KernelVersion::new(major, minor, 0))
+}
+
+/// Returns whether the kernel describes its own types.
+pub(crate) fn has_btf() -> bool {
+    Path::new("/sys/kernel/btf/vmlinux").exists()
 }
 
 impl BpfLoadOptions<'_> {
@@ -295,7 +301,7 @@ impl BpfDatapath {
         features.node_ports |= nodeport::is_pinned(pins);
         // XDP cannot see offloaded VLAN tags without BTF, or if lockdown forbids reading kernel
         // memory.
-        let reads_kernel = Path::new("/sys/kernel/btf/vmlinux").exists();
+        let reads_kernel = has_btf();
         let load = |reads_kernel| {
             let load = BpfLoadOptions {
                 pins: Some(pins),

@@ -1,6 +1,7 @@
 //! The kernel's side of encryption: the eBPF programs that steer the traffic between nodes through
 //! WireGuard, and the kernel's own WireGuard device. The `viaduct-wireguard` crate has the workers.
 
+mod confinement;
 mod heartbeat;
 mod kernel_device;
 mod steering;
@@ -12,18 +13,22 @@ pub use self::heartbeat::EncryptionHeartbeat;
 pub use self::kernel_device::{KernelPeer, KernelWireguard};
 pub use self::steering::{EncryptionSteering, SteeringCounters, SteeringOptions, SteeringTable};
 use crate::bpf::attach::has_tcx;
+use crate::bpf::has_btf;
 use crate::error::RouterError;
 use crate::pins::{ENCRYPTION_LINK, pins_with_prefix, remove_empty_dirs};
 
 /// Checks that this kernel can run the encryption programs.
 ///
 /// # Errors
-/// Fails if the kernel has no tcx.
-pub fn check_encryption() -> Result<(), RouterError> {
-    if has_tcx() {
+/// Fails if the kernel has no tcx, or has no BTF although encryption is `required`.
+pub fn check_encryption(required: bool) -> Result<(), RouterError> {
+    let why = if !has_tcx() {
+        "it needs Linux 6.6 (tcx); upgrade the kernel, or remove [encryption]"
+    } else if required && !has_btf() {
+        "mode = \"required\" needs /sys/kernel/btf/vmlinux; use a kernel with CONFIG_DEBUG_INFO_BTF"
+    } else {
         return Ok(());
-    }
-    let why = "it needs Linux 6.6 (tcx); upgrade the kernel, or remove [encryption]";
+    };
     Err(RouterError::new("cannot encrypt", why))
 }
 

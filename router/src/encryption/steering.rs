@@ -3,6 +3,7 @@
 //! The links are pinned, and the next agent replaces the program in each. So no packet passes the
 //! underlay unchecked while the agent is down or restarts.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fs::{self, File};
 use std::net::{IpAddr, Ipv6Addr};
@@ -16,11 +17,13 @@ use aya::programs::tc::TcAttachOptions;
 use ipnet::IpNet;
 use nix::net::if_::{if_indextoname, if_nametoindex};
 use viaduct_encap::MacAddr;
+use viaduct_fib::{Frontend, Protocol};
 
+use super::confinement::Confinement;
 use super::heartbeat::EncryptionHeartbeat;
 use crate::bpf::encryption::{
-    ADMIT, Constants, CounterMap, DECRYPTED, ENCRYPT, EncryptionPrograms, OWNER_PEER,
-    OWNER_SERVICE, OWNER_THIS_NODE, UnderlayEntry, VXLAN_IN, VXLAN_OUT,
+    ADMIT, Constants, CounterMap, DECRYPTED, Destination, DestinationKey, ENCRYPT,
+    EncryptionPrograms, OWNER_PEER, OWNER_THIS_NODE, UnderlayEntry, VXLAN_IN,
 };
 use crate::bpf::{format_error_chain, link_ifindex, replace_program, to_mapped_octets};
 use crate::error::RouterError;
@@ -28,11 +31,8 @@ use crate::pins::{ENCRYPTION_LINK, pins_with_prefix};
 
 type AttachResult<T> = Result<T, Box<dyn Error>>;
 
-/// The links on each VXLAN device. A link's name is the given prefix and the device's ifindex.
-const VXLAN_LINKS: [(&str, &str, TcAttachType); 2] = [
-    ("vxlan-ingress-", VXLAN_IN, Ingress),
-    ("vxlan-egress-", VXLAN_OUT, Egress),
-];
+/// The name of the link on a VXLAN device, without the ifindex at its end.
+const VXLAN_LINK: &str = "vxlan-ingress-";
 
 /// The settings of the encryption programs, which are fixed once the programs are loaded.
 #[derive(Clone, Debug)]
@@ -59,10 +59,53 @@ pub struct SteeringTable {
     pub local_prefixes: Vec<IpNet>,
     /// The other nodes' pod prefixes in the default network.
     pub remote_prefixes: Vec<IpNet>,
-    /// The other nodes' VTEP MACs in the default network, where the underlay address is IPv6.
-    pub ipv6_vteps: Vec<(MacAddr, Ipv6Addr)>,
+    /// The other nodes' VTEP addresses, which pods may reach only through the underlay.
+    pub vteps: Vec<IpAddr>,
     /// The ClusterIPs, to which no packet may leave the node.
     pub cluster_ips: Vec<IpAddr>,
+    /// The Services' other frontends, to which no pod's packet may leave in plaintext.
+    pub frontends: Vec<Frontend>,
+    /// The NodePorts, which pods may reach on other nodes only through the underlay.
+    pub node_ports: Vec<(Protocol, u16)>,
+}
+
+impl SteeringTable {
+    /// Returns the entries of the map `destinations`.
+    fn destinations(&self) -> BTreeMap<DestinationKey, u32> {
+        let mut all = BTreeMap::new();
+        let mut add = |key, destination: Destination| all.insert(key, destination as u32);
+        let nodes: BTreeSet<_> = self.nodes.iter().map(|it| it.0).collect();
+        for &frontend in &self.frontends {
+            if nodes.contains(&frontend.address) {
+                add(frontend.into(), Destination::UnderlayOnly);
+                continue;
+            }
+            add(frontend.into(), Destination::Frontend);
+            add(frontend.address.into(), Destination::FrontendIp);
+        }
+        for &(protocol, port) in &self.node_ports {
+            let address = Ipv6Addr::UNSPECIFIED.into();
+            add(
+                Frontend {
+                    address,
+                    protocol,
+                    port,
+                }
+                .into(),
+                Destination::Frontend,
+            );
+        }
+        for &address in &self.cluster_ips {
+            add(address.into(), Destination::ClusterIp);
+        }
+        for address in nodes {
+            add(address.into(), Destination::Node);
+        }
+        for &address in &self.vteps {
+            add(address.into(), Destination::UnderlayOnly);
+        }
+        all
+    }
 }
 
 /// The packet counters of the encryption programs. Clones share them.
@@ -94,6 +137,7 @@ impl SteeringCounters {
 /// The encryption programs. They stay attached to the underlay when this value is dropped.
 pub struct EncryptionSteering {
     programs: EncryptionPrograms,
+    confinement: Confinement,
     options: SteeringOptions,
     heartbeat: EncryptionHeartbeat,
     counters: SteeringCounters,
@@ -120,6 +164,7 @@ impl EncryptionSteering {
         let doing = "cannot write the VXLAN ports to the encryption maps";
         programs.vxlan_ports.replace(ports.collect(), doing)?;
         Ok(Self {
+            confinement: Confinement::new(programs.confinement.take()),
             programs,
             options,
             heartbeat: EncryptionHeartbeat::new(deadline),
@@ -144,18 +189,12 @@ impl EncryptionSteering {
         let nodes = table.nodes.iter();
         let nodes = nodes.map(|(ip, device)| (to_mapped_octets(*ip), device.unwrap_or(0)));
         let _ = self.programs.peers.replace(nodes.collect(), "");
-        let services = table
-            .cluster_ips
-            .iter()
-            .map(|it| ((*it).into(), OWNER_SERVICE));
         let remote = table.remote_prefixes.iter().map(|it| (*it, OWNER_PEER));
         let local = table.local_prefixes.iter().map(|it| (*it, OWNER_THIS_NODE));
-        let prefixes = services.chain(remote).chain(local);
+        let prefixes = remote.chain(local);
         let prefixes = prefixes.map(|(it, owner): (IpNet, _)| (it.into(), owner));
         let _ = self.programs.pod_prefixes.replace(prefixes.collect(), "");
-        let vteps = table.ipv6_vteps.iter();
-        let vteps = vteps.map(|(mac, address)| (mac.0, address.octets()));
-        let _ = self.programs.ipv6_vteps.replace(vteps.collect(), "");
+        let _ = (self.programs.destinations).replace(table.destinations(), "");
     }
 
     /// Repairs the maps, and returns a message for each that is still wrong. Call this once per
@@ -207,7 +246,8 @@ impl EncryptionSteering {
         self.attach_all(index).map_err(cannot_attach)?;
         self.programs.set_underlay(&entry);
         self.has_taken_over = true;
-        Ok(())
+        let confined = self.confinement.attach(&self.options.pins);
+        confined.map_err(cannot_attach)
     }
 
     fn attach_all(&mut self, underlay: u32) -> AttachResult<()> {
@@ -245,20 +285,24 @@ impl EncryptionSteering {
     /// Takes over a previous agent's links on the VXLAN devices, and removes those whose device is
     /// gone.
     fn adopt_vxlan_links(&mut self) -> AttachResult<()> {
-        for (prefix, program, _) in VXLAN_LINKS {
-            for pin in pins_with_prefix(&self.options.pins, &pin_name(prefix))? {
-                if is_attached(&pin, 0) {
-                    fs::remove_file(pin)?;
-                } else if !self.has_taken_over {
-                    replace_program(&pin, self.programs.classifier(program)?.fd()?.as_fd())?;
-                }
+        let mut devices = BTreeMap::new();
+        for pin in pins_with_prefix(&self.options.pins, &pin_name(VXLAN_LINK))? {
+            let index = link_ifindex(&pin)?;
+            if index == 0 {
+                fs::remove_file(pin)?;
+                continue;
             }
+            if !self.has_taken_over {
+                replace_program(&pin, self.programs.classifier(VXLAN_IN)?.fd()?.as_fd())?;
+            }
+            devices.insert(index, 1);
         }
+        let _ = self.programs.vxlan_devices.replace(devices, "");
         Ok(())
     }
 
-    /// Attaches the programs that confine one of the kernel's VXLAN devices to the underlay. Call
-    /// this after each [`attach`](Self::attach).
+    /// Lets one of the kernel's VXLAN devices send to other nodes, and receive only decrypted
+    /// packets. Call this after each [`attach`](Self::attach).
     ///
     /// # Errors
     /// Fails if the kernel rejects an attachment.
@@ -267,11 +311,10 @@ impl EncryptionSteering {
         let Ok(index) = if_nametoindex(name) else {
             return Ok(());
         };
-        for (prefix, program, direction) in VXLAN_LINKS {
-            let attached = self.ensure_link(&format!("{prefix}{index}"), program, index, direction);
-            if if_nametoindex(name) == Ok(index) {
-                attached.map_err(cannot_attach)?;
-            }
+        let attached = self.ensure_link(&format!("{VXLAN_LINK}{index}"), VXLAN_IN, index, Ingress);
+        if if_nametoindex(name) == Ok(index) {
+            attached.map_err(cannot_attach)?;
+            let _ = self.programs.vxlan_devices.set(index, 1, "");
         }
         Ok(())
     }

@@ -1,7 +1,5 @@
 //! Requests that update a running agent's pods, routes, Services and network policies.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -31,7 +29,6 @@ pub(super) enum AgentRequest {
     /// Replaces the fallback DNS servers, which receive queries while the agent's own DNS server is
     /// down.
     DnsFallbacks(DnsFallbacks),
-    ClusterIps(Arc<BTreeSet<IpAddr>>),
 }
 
 pub(super) type ReconfigureReply = oneshot::Sender<Result<(), AgentError>>;
@@ -82,16 +79,6 @@ impl AgentHandle {
         sent.map_err(|_| AgentError::Stopped)
     }
 
-    /// Replaces the ClusterIPs, to which no packet may leave the node if encryption is required.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`AgentError::Stopped`] if the agent has stopped.
-    pub async fn set_cluster_ips(&self, all: Arc<BTreeSet<IpAddr>>) -> Result<(), AgentError> {
-        let sent = self.0.send(AgentRequest::ClusterIps(all)).await;
-        sent.map_err(|_| AgentError::Stopped)
-    }
-
     /// Replaces the network policies. The new policies are applied to existing pods asynchronously.
     /// A pod that is added later is subject to them as soon as it is added. Has no effect if the
     /// agent was started without policy support.
@@ -126,14 +113,6 @@ impl<D: DataPlane> Agent<D> {
             AgentRequest::DnsFallbacks(fallbacks) => {
                 if let Some(fallback) = self.fallback.as_mut().filter(|it| it.dns != fallbacks) {
                     fallback.dns = fallbacks;
-                    self.fallback_sync_at = Some(now);
-                    self.reconcile_once().await;
-                }
-                return;
-            }
-            AgentRequest::ClusterIps(all) => {
-                if let Some(fallback) = &mut self.fallback {
-                    fallback.cluster_ips.update(&all);
                     self.fallback_sync_at = Some(now);
                     self.reconcile_once().await;
                 }

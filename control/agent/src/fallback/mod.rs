@@ -57,7 +57,6 @@ use self::overlap_watch::OverlapWatch;
 pub use self::plan::{GATEWAY_V4, GATEWAY_V6};
 pub use self::preflight::preflight_problems;
 use self::ruleset::antispoof::PodMacs;
-use self::ruleset::encryption::ClusterIpSets;
 use self::ruleset::node_sets::NodeSets;
 pub use self::ruleset::render::ruleset;
 use self::stale_conntrack::StaleConntrack;
@@ -95,8 +94,6 @@ pub(crate) struct Fallback {
     policies: Option<Arc<PolicyRuleset>>,
     /// The servers that replace the agent's DNS server while it is down.
     pub(crate) dns: DnsFallbacks,
-    /// The ClusterIPs, if encryption is required.
-    pub(crate) cluster_ips: ClusterIpSets,
     /// Whether the kernel lacks support for conntrack zones. If so, the nftables rules for DNS must
     /// not use zones.
     lacks_zones: bool,
@@ -145,7 +142,6 @@ impl Fallback {
             stale_conntrack,
             policies: options.policies.clone(),
             dns: options.dns_fallbacks.clone(),
-            cluster_ips: ClusterIpSets::new(&options.cluster_ips),
             lacks_zones: false,
             lacks_connlimit: false,
             state: RulesetState::Starting,

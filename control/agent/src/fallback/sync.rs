@@ -149,14 +149,12 @@ impl Fallback {
         devices: &[(IpAddr, PlannedDevice<'_>)],
     ) -> Table {
         let names: Vec<&str> = devices.iter().map(|(_, it)| it.name.as_str()).collect();
-        let underlay = links.iter().find(|it| it.name == options.underlay.name);
         ruleset::build_table(
             options,
             &self.macs,
             &self.nodes,
             network,
             RulesetInterfaces {
-                underlay_index: underlay.map_or(0, |it| it.index),
                 overlay: &names,
                 nat_tracked: &self.nat_tracked_names(links, &options.underlay.name),
                 overlay_mtu: devices.iter().map(|(_, it)| it.mtu()).min().unwrap_or(0),
@@ -166,7 +164,6 @@ impl Fallback {
                 services: self.services.as_ref().map(|it| &it.table),
                 policies: self.policies.as_ref().map(|it| &it.table),
                 dns: Some(&self.dns),
-                cluster_ips: Some(&self.cluster_ips),
                 lacks_zones: self.lacks_zones,
                 conntrack_size: super::conntrack_size::current().filter(|_| !self.lacks_connlimit),
             },

@@ -104,8 +104,6 @@ pub enum Field {
     PacketType,
     /// `iifname`: the name of the input interface.
     Iifname,
-    /// `oif`: the ifindex of the output interface.
-    Oif,
     /// `oifname`: the name of the output interface.
     Oifname,
     /// `meta iifkind`: the driver of the input interface, as a [`Value::interface`].
@@ -199,8 +197,7 @@ impl Field {
             Self::CtStatus => DataType::CtStatus,
             Self::CtDirection => DataType::CtDirection,
             Self::SaddrType | Self::DaddrType => DataType::RouteType,
-            Self::Oif
-            | Self::Random(_)
+            Self::Random(_)
             | Self::Constant(_)
             | Self::AddressHash { .. }
             | Self::SequenceHash { .. } => DataType::Index,

@@ -132,7 +132,6 @@ impl Display for Field {
             Self::Priority => "meta priority",
             Self::PacketType => "meta pkttype",
             Self::Iifname => "iifname",
-            Self::Oif => "oif",
             Self::Oifname => "oifname",
             Self::Iifkind => "meta iifkind",
             Self::CtState => "ct state",

@@ -279,7 +279,6 @@ impl RuleEncoder {
             Field::Payload { offset, .. } => (TRANSPORT_HEADER, offset.into()),
             Field::Priority => return self.load_meta(META_PRIORITY, to),
             Field::Mark => return self.load_meta(META_MARK, to),
-            Field::Oif => return self.load_meta(5, to),
             Field::Iifname => return self.load_meta(6, to),
             Field::Oifname => return self.load_meta(7, to),
             Field::IpFamily => return self.load_meta(15, to),

@@ -3,7 +3,7 @@
 pub(super) mod antispoof;
 pub(super) mod conntrack_quota;
 pub(super) mod dns;
-pub(super) mod encryption;
+mod encryption;
 mod host_ports;
 mod interlock;
 mod nat_tracking;
@@ -21,7 +21,6 @@ use viaduct_nftables::{Family, Table, Value, owner_comment};
 use viaduct_services::ruleset::base_chains;
 
 use self::antispoof::PodMacs;
-use self::encryption::ClusterIpSets;
 use self::node_sets::NodeSets;
 use self::source_nat::SourceNat;
 use crate::options::{AgentOptions, NetworkOptions};
@@ -32,8 +31,6 @@ const LOOPBACK: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)
 /// The interfaces that the nftables rules refer to, and the overlay MTU.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RulesetInterfaces<'a> {
-    /// The ifindex of the underlay interface.
-    pub(super) underlay_index: u32,
     /// The VXLAN devices.
     pub(super) overlay: &'a [&'a str],
     /// The interfaces whose eBPF programs track kernel-NATed connections
@@ -52,7 +49,6 @@ pub(super) struct ClusterRules<'a> {
     /// All chains and sets of network policies.
     pub(super) policies: Option<&'a Table>,
     pub(super) dns: Option<&'a DnsFallbacks>,
-    pub(super) cluster_ips: Option<&'a ClusterIpSets>,
     /// Whether the kernel has no conntrack zones.
     pub(super) lacks_zones: bool,
     /// The size of the conntrack table, if pods get a quota in it.
@@ -85,13 +81,6 @@ pub(super) fn build_table(
     pmtu_antispoof::fill(&mut table, cluster, &overlay, underlay);
     if options.underlay.requires_encryption() {
         encryption::confine_vxlan(&mut table, network, underlay);
-        encryption::confine_pods(
-            &mut table,
-            network,
-            nodes,
-            cluster_rules.cluster_ips,
-            devices,
-        );
     }
     host_ports::fill(&mut table, options);
     if fallback.is_some_and(|it| it.dns) {
@@ -145,7 +134,6 @@ mod tests {
     use crate::testing;
 
     const NAMES: RulesetInterfaces<'_> = RulesetInterfaces {
-        underlay_index: 2,
         overlay: &["viaduct.1"],
         nat_tracked: &["viaduct.1", "pod-a"],
         overlay_mtu: 1450,

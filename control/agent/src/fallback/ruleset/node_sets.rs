@@ -28,8 +28,6 @@ pub(in crate::fallback) struct NodeSets {
     routes: Arc<Vec<RouteOptions>>,
     /// The nodes' underlay addresses.
     underlay: AddressSets,
-    /// Those of them that are VTEPs.
-    vteps: AddressSets,
     /// The nodes' overlay addresses in the default network.
     overlay: AddressSets,
     /// The inner source prefixes that other nodes are allowed to use in the default network's VXLAN
@@ -91,13 +89,7 @@ impl NodeSets {
         self.overlay.set(family)
     }
 
-    /// Returns the set of the nodes' VTEP addresses of one family.
-    pub(super) fn vteps(&self, family: Family) -> Set {
-        self.vteps.set(family)
-    }
-
     fn add(&mut self, route: &RouteOptions) {
-        self.vteps.add(route.vtep);
         for &address in addresses(route) {
             self.underlay.add(address);
         }
@@ -112,7 +104,6 @@ impl NodeSets {
     }
 
     fn remove(&mut self, route: &RouteOptions) {
-        self.vteps.remove(route.vtep);
         for &address in addresses(route) {
             self.underlay.remove(address);
         }
@@ -151,18 +142,18 @@ fn sources(route: &RouteOptions) -> impl Iterator<Item = IpNet> {
 
 /// Reference-counted IPs, in one set per family.
 #[derive(Debug, Default)]
-pub(super) struct AddressSets([RefCountedSet; 2]);
+struct AddressSets([RefCountedSet; 2]);
 
 impl AddressSets {
-    pub(super) fn add(&mut self, address: IpAddr) {
+    fn add(&mut self, address: IpAddr) {
         self.0[Family::of(address) as usize].add(&Element::new(address));
     }
 
-    pub(super) fn remove(&mut self, address: IpAddr) {
+    fn remove(&mut self, address: IpAddr) {
         self.0[Family::of(address) as usize].remove(&Element::new(address));
     }
 
-    pub(super) fn set(&self, family: Family) -> Set {
+    fn set(&self, family: Family) -> Set {
         Set::new([Saddr(family)]).with_elements(self.0[family as usize].elements().clone())
     }
 }

@@ -3,7 +3,6 @@
 use viaduct_nftables::Table;
 
 use super::antispoof::PodMacs;
-use super::encryption::ClusterIpSets;
 use super::node_sets::NodeSets;
 use super::{ClusterRules, RulesetInterfaces};
 use crate::fallback::plan;
@@ -32,7 +31,6 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
         &nodes,
         plan::default_network(options)?,
         RulesetInterfaces {
-            underlay_index: 2,
             overlay: &overlay,
             nat_tracked: &followed,
             overlay_mtu,
@@ -44,7 +42,6 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
             services: fallback_options.services.as_ref().map(|it| &it.table),
             policies: fallback_options.policies.as_ref().map(|it| &it.table),
             dns: Some(&fallback_options.dns_fallbacks),
-            cluster_ips: Some(&ClusterIpSets::new(&fallback_options.cluster_ips)),
             lacks_zones: false,
             conntrack_size: Some(262_144),
         },
