@@ -5,6 +5,7 @@ mod compile;
 fn main() {
     println!("cargo:rerun-if-changed=bpf");
     compile::compile("bpf/hooks.bpf.c", "hooks.bpf.o");
+    compile::compile("bpf/udp_flows.bpf.c", "udp_flows.bpf.o");
     compile::compile("bpf/sockets.bpf.c", "sockets.bpf.o");
     compile::compile("bpf/dsr.bpf.c", "dsr.bpf.o");
     compile::compile("bpf/encryption.bpf.c", "encryption.bpf.o");

@@ -133,6 +133,7 @@ mod top;
 mod traffic;
 mod troubleshooting;
 mod trust;
+mod udp_flows;
 mod umem_growth;
 mod umem_leaks;
 mod underlay;

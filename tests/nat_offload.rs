@@ -1,8 +1,6 @@
 //! Tests NAT offload for long-lived Service connections. The fast path rewrites their packets, but
 //! conntrack and the firewall still decide whether a connection continues.
 
-use viaduct_api::ports::PortState;
-
 use crate::common::nat_cluster::{
     NODE, NatCluster, SERVICE, SERVICES, drop_forwarded, set_endpoints,
 };
@@ -308,31 +306,6 @@ fn offloaded_connections_outlive_the_agent() {
     }
 }
 
-/// Isolates all pods in both directions, except for traffic to `port`. Waits until that applies.
-fn allow_only_port(cluster: &NatCluster, port: u16) {
-    let pods = cluster
-        .pods
-        .iter()
-        .map(|pod| cluster.bed.pod_object(pod, "any"));
-    cluster.bed.manifest("pods.yaml", &pods.collect::<String>());
-    let rule = format!("[{{ports: [{{port: {port}}}, {{protocol: UDP, port: {port}}}]}}]");
-    let policy = format!(
-        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: one, namespace: shop}}\n\
-         spec: {{podSelector: {{}}, ingress: {rule}, egress: {rule}}}\n"
-    );
-    cluster.bed.manifest("policy.yaml", &policy);
-    wait_for("the policy", || {
-        let pods = cluster.agents[0].ports().ports.into_iter();
-        let table = cluster.nodes[0]
-            .namespace
-            .run("nft list table inet viaduct");
-        let mut rules = table.lines().filter(|it| !it.contains("10.244."));
-        pods.filter(|it| it.state == PortState::Kernel).count() == 2
-            && rules.any(|it| it.contains(&format!(" {port}")))
-    });
-    cluster.await_datapath();
-}
-
 /// One entry holds a connection's verdict and its NAT, whether Viaduct or kube-proxy has done that.
 #[test]
 fn offload_composes_with_policies() {
@@ -351,7 +324,7 @@ fn offload_composes_with_policies() {
         } else {
             origins.push((&cluster.outside, PORTS[0], NODE[0]));
         }
-        allow_only_port(&cluster, 8080);
+        cluster.allow_only_port(8080);
         let connect = |(from, port, to)| EchoClient::new(from, port, to);
         let mut clients: Vec<_> = origins.into_iter().map(connect).collect();
         for client in &mut clients {
@@ -359,7 +332,7 @@ fn offload_composes_with_policies() {
             cluster.assert_still_offloaded(client);
             client.begin_steady();
         }
-        allow_only_port(&cluster, 9099);
+        cluster.allow_only_port(9099);
         // An entry that only expired would forward these clients' packets for up to two seconds.
         let forwarded = cluster.fast_path_bytes();
         for client in &mut clients {

@@ -253,11 +253,21 @@ fn one_way_udp_is_offloaded_and_a_policy_change_stops_all_flows() {
 fn one_way_udp_is_offloaded(cluster: &Cluster) {
     const BATCH: u64 = 100;
     const CONNTRACK_TIMEOUT_S: u64 = 3;
-    for node in &cluster.nodes {
-        node.namespace.run(&format!(
-            "sysctl -qw net.netfilter.nf_conntrack_udp_timeout={CONNTRACK_TIMEOUT_S}"
-        ));
-    }
+    let set_timeout = |seconds| {
+        for node in &cluster.nodes {
+            node.namespace.run(&format!(
+                "sysctl -qw net.netfilter.nf_conntrack_udp_timeout={seconds}"
+            ));
+        }
+        // The agents leave new flows to the kernel once they have read the short timeout.
+        wait_for("the agents to read the timeout", || {
+            let before = cluster.kernel_packets(&cluster.db);
+            let Connection { client, server, .. } = cluster.open("udp", cluster.paths(9000)[0]);
+            cluster.run(&format!("transfer {client} {server} 1"));
+            (cluster.kernel_packets(&cluster.db) > before) == (seconds == CONNTRACK_TIMEOUT_S)
+        });
+    };
+    set_timeout(CONNTRACK_TIMEOUT_S);
     // The larger reply is fragmented.
     let flows = [100, 4000].map(|reply_size| {
         let paths = cluster.paths(9000);
@@ -292,6 +302,7 @@ fn one_way_udp_is_offloaded(cluster: &Cluster) {
             cluster.query(&format!("receive {client} 1")) == format!("{reply_size} bytes")
         });
     }
+    set_timeout(30);
 }
 
 fn policy_change_stops_offloaded_traffic(cluster: &Cluster) {

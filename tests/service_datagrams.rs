@@ -1,4 +1,4 @@
-//! Tests UDP and SCTP Services, which the kernel DNATs by the agent's nftables rules.
+//! Tests UDP and SCTP Services, which use DNAT instead of socket load balancing.
 
 use crate::common::{
     Namespace, PYTHON, Process, SERVICE, ServiceTopology, expected_source, run_ok, script, wait_for,

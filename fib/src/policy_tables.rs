@@ -1,7 +1,7 @@
 //! Network policies in the form that the eBPF programs evaluate (`router/bpf/policy_rules.h`).
 //!
-//! The tables cover TCP between pods, and have a bounded size. They never allow more than the
-//! [`Policies`](crate::Policies) that they come from. nftables evaluates what they leave out.
+//! The tables cover TCP and UDP between pods, and have a bounded size. They never allow more than
+//! the [`Policies`](crate::Policies) that they come from. nftables evaluates what they leave out.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -9,15 +9,17 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use crate::PolicyAction;
+use crate::{PolicyAction, Protocol};
 
-/// A rule with one range of peers and one range of TCP ports.
+/// A rule with one range of peers and one range of ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableRule {
     /// The peer's possible addresses.
     pub peers: RangeInclusive<IpAddr>,
     /// The pod set that the peer must also be in, or [`PolicyTables::ANY_PEER`].
     pub pod_set: u8,
+    /// The protocol, or `None` for both TCP and UDP.
+    pub protocol: Option<Protocol>,
     /// The server's possible ports.
     pub ports: RangeInclusive<u16>,
     /// The action. `Deny` leaves the connection to nftables, as the end of the list does.

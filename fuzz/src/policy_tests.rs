@@ -2,10 +2,12 @@
 //! policies and their pod sets change.
 
 use std::net::IpAddr;
+use std::process::Command;
 use std::sync::Arc;
 
 use etherparse::PacketBuilder;
 use ipnet::IpNet;
+use nix::sched::{CloneFlags, unshare};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -22,6 +24,7 @@ use crate::fixture::{GATEWAY, POD, updates, vtep_mac};
 use crate::forward::{FrameOrigin, FuzzInput};
 
 const SEED: u64 = 47;
+const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 /// The pod CIDRs. They end at host 7 of node 2, so host 8 is routed but is not a pod.
 const CLUSTER: [&str; 4] = [
     "10.244.1.0/24",
@@ -38,18 +41,37 @@ fn address(node: u8, host: u8, is_ipv6: bool) -> IpAddr {
     }
 }
 
-/// Returns node 1, whose first pod is under a policy.
+/// Returns node 1, whose first pod is under a policy. This thread gets a new network namespace for
+/// the node's conntrack entries.
 fn node() -> FuzzNode {
+    unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
+    // A NAT chain loads the modules that have the kfuncs.
+    let table = "table ip test { chain nat { type nat hook prerouting priority 0; }; }";
+    assert!(
+        Command::new("nft")
+            .arg(table)
+            .status()
+            .expect("nft")
+            .success()
+    );
     let mut updates = updates(1, true);
     for update in &mut updates {
         if let FibUpdate::PutPort { port, .. } = update {
             port.policy_enforced = true;
         }
     }
-    FuzzNode::new([192, 0, 2, 1].into(), updates, false)
+    let mut node = FuzzNode::new([192, 0, 2, 1].into(), updates, false);
+    node.trial.open_udp_flows().expect("the program");
+    node
 }
 
-fn forwards_syn(node: &mut FuzzNode, [client, server]: [IpAddr; 2], port: u16) -> bool {
+/// Returns whether the programs forward a first packet. Each `round` has its own source port.
+fn opens(
+    node: &mut FuzzNode,
+    [client, server]: [IpAddr; 2],
+    (protocol, port): (Protocol, u16),
+    round: u32,
+) -> bool {
     let (side, program, macs) = if client == address(1, 2, client.is_ipv6()) {
         (FrameOrigin::Pod, TestProgram::Pod, [POD, GATEWAY])
     } else {
@@ -70,8 +92,15 @@ fn forwards_syn(node: &mut FuzzNode, [client, server]: [IpAddr; 2], port: u16) -
         resolved: true,
         frame: Vec::new(),
     };
-    let syn = ip.tcp(40_000, port, 1, 1000).syn();
-    syn.write(&mut input.frame, &[]).expect("a frame");
+    let source_port = u16::try_from(40_000 + round).expect("a port");
+    let written = match protocol {
+        Protocol::Tcp => ip
+            .tcp(source_port, port, 1, 1000)
+            .syn()
+            .write(&mut input.frame, &[]),
+        _ => ip.udp(source_port, port).write(&mut input.frame, &[]),
+    };
+    written.expect("a frame");
     let mut frame = input.on_the_wire();
     if program == TestProgram::Underlay {
         // With an outer UDP checksum, the packet would need the VXLAN device.
@@ -91,7 +120,11 @@ fn pairs() -> impl Iterator<Item = [IpAddr; 2]> {
     })
 }
 
-fn model_allows(policies: &Policies, [client, server]: [IpAddr; 2], port: u16) -> bool {
+fn model_allows(
+    policies: &Policies,
+    [client, server]: [IpAddr; 2],
+    (protocol, port): (Protocol, u16),
+) -> bool {
     let egress = policies
         .isolated
         .get(&client)
@@ -100,8 +133,8 @@ fn model_allows(policies: &Policies, [client, server]: [IpAddr; 2], port: u16) -
         .isolated
         .get(&server)
         .and_then(|it| it.ingress.as_ref());
-    egress.is_none_or(|it| it.accepts(&policies.sets, server, Protocol::Tcp, port))
-        && ingress.is_none_or(|it| it.accepts(&policies.sets, client, Protocol::Tcp, port))
+    egress.is_none_or(|it| it.accepts(&policies.sets, server, protocol, port))
+        && ingress.is_none_or(|it| it.accepts(&policies.sets, client, protocol, port))
 }
 
 struct Generator {
@@ -140,7 +173,7 @@ impl Generator {
     fn ports(&mut self) -> PolicyPortRange {
         let first = self.rng.random_range(254..258);
         PolicyPortRange {
-            protocol: [Protocol::Tcp, Protocol::Udp][usize::from(self.rng.random_bool(0.3))],
+            protocol: PROTOCOLS[usize::from(self.rng.random_bool(0.3))],
             first,
             last: first + self.rng.random_range(0..2),
         }
@@ -200,9 +233,9 @@ impl Generator {
     }
 }
 
-/// Asserts that the programs forward only SYNs that they may. Returns how many they forwarded, and
-/// how many more they could have.
-fn compare(pod_sets: u32, max_rules_per_tier: usize) -> [u32; 2] {
+/// Asserts that the programs forward only first packets that they may. Returns how many they
+/// forwarded, and how many more they could have.
+fn compare(protocol: Protocol, pod_sets: u32, max_rules_per_tier: usize) -> [u32; 2] {
     let rng = StdRng::seed_from_u64(SEED);
     let mut generator = Generator {
         rng,
@@ -225,9 +258,13 @@ fn compare(pod_sets: u32, max_rules_per_tier: usize) -> [u32; 2] {
             let is_eligible = |end| {
                 cluster.iter().any(|it| it.contains(end)) && !policies.audited.contains_key(end)
             };
-            let allowed = pair.iter().all(is_eligible) && model_allows(&policies, pair, port);
-            if forwards_syn(&mut node, pair, port) {
-                assert!(allowed, "seed {SEED}, round {round}: {pair:?} port {port}");
+            let allowed =
+                pair.iter().all(is_eligible) && model_allows(&policies, pair, (protocol, port));
+            if opens(&mut node, pair, (protocol, port), round) {
+                assert!(
+                    allowed,
+                    "seed {SEED}, round {round}: {pair:?} {port}/{protocol}"
+                );
                 forwarded += 1;
             } else {
                 missed += u32::from(allowed);
@@ -239,14 +276,24 @@ fn compare(pod_sets: u32, max_rules_per_tier: usize) -> [u32; 2] {
 
 #[test]
 fn fast_path_opens_exactly_the_allowed_connections() {
-    let [forwarded, missed] = compare(250, 3);
-    assert!(forwarded > 2000 && missed == 0, "{forwarded}, {missed}");
+    for protocol in PROTOCOLS {
+        let [forwarded, missed] = compare(protocol, 250, 3);
+        assert!(
+            forwarded > 2000 && missed == 0,
+            "{protocol}: {forwarded}, {missed}"
+        );
+    }
 }
 
 #[test]
 fn policies_beyond_the_limits_allow_nothing_more() {
-    for [forwarded, missed] in [compare(500, 3), compare(10, 30)] {
-        assert!(forwarded > 1000 && missed > 0, "{forwarded}, {missed}");
+    for (protocol, least) in PROTOCOLS.into_iter().zip([1000, 300]) {
+        for [forwarded, missed] in [compare(protocol, 500, 3), compare(protocol, 10, 30)] {
+            assert!(
+                forwarded > least && missed > 0,
+                "{protocol}: {forwarded}, {missed}"
+            );
+        }
     }
 }
 
@@ -272,8 +319,8 @@ fn outdated_or_incomplete_tables_are_not_used() {
             .set_policies(generation, tables)
             .expect("written");
         assert_eq!(
-            forwards_syn(&mut node, pair, 80),
-            tables == Some(&allow_all),
+            PROTOCOLS.map(|it| opens(&mut node, pair, (it, 80), generation)),
+            [tables == Some(&allow_all); 2],
             "{generation}"
         );
     }

@@ -14,6 +14,8 @@ pub(crate) fn compile(source: &str, object: &str) {
         .args([
             "-O2", "-g", "-Wall", "-Werror", "-target", "bpf", "-mcpu=v3",
         ])
+        // The programs read addresses as bytes and as words.
+        .arg("-fno-strict-aliasing")
         // Debian keeps <asm/types.h> in an architecture-specific directory.
         .arg(format!("-I/usr/include/{arch}-linux-gnu"))
         .args(["-c", source, "-o"])

@@ -138,7 +138,7 @@ struct decap_info {
 
 // Parses the inner packet, and checks that the sending node owns its source. Returns true if the
 // packet can be delivered unchanged to the local pod `decap->dst`.
-static __always_inline bool validate_inner(struct decap_info *decap, void *end)
+static __always_inline bool validate_inner(struct decap_info *decap, void *end, bool in_tc)
 {
 	struct network_entry *network = bpf_map_lookup_elem(&vnis, &decap->outer.vni);
 	struct ethhdr *eth = decap->inner_eth;
@@ -168,13 +168,14 @@ static __always_inline bool validate_inner(struct decap_info *decap, void *end)
 		network->id == DEFAULT_NETWORK && needs_reverse_nat(&decap->pkt, false);
 	return !decap->maybe_nat_reply &&
 	       (!decap->dst.port->policy_enforced ||
-		policy_allows_fast_path(&decap->pkt, (void *)(eth + 1) + decap->pkt.ip_hlen, end));
+		policy_allows_fast_path(&decap->pkt, (void *)(eth + 1) + decap->pkt.ip_hlen, end,
+					in_tc));
 }
 
 // Parses and validates a frame from the underlay. Returns true if it is a VXLAN packet that the
 // fast path may deliver. `decap` must be zeroed.
 static __always_inline bool parse_tunnel_packet(void *data, void *end, __u32 frame_len,
-						struct decap_info *decap)
+						struct decap_info *decap, bool in_tc)
 {
 	struct ethhdr *eth = data;
 
@@ -195,7 +196,7 @@ static __always_inline bool parse_tunnel_packet(void *data, void *end, __u32 fra
 	}
 	return (void *)(decap->inner_eth + 1) <= end &&
 	       frame_len == decap->outer_len + decap->outer.inner_frame_len &&
-	       validate_inner(decap, end) &&
+	       validate_inner(decap, end, in_tc) &&
 	       decap_ecn(decap->outer.tos, decap->pkt.tos, &decap->ecn);
 }
 

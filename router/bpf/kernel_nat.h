@@ -13,6 +13,7 @@
 #ifndef VIADUCT_KERNEL_NAT_H
 #define VIADUCT_KERNEL_NAT_H
 
+#include "conntrack.h"
 #include "hash.h"
 #include "maps.h"
 #include "parse.h"
@@ -172,6 +173,20 @@ static __always_inline enum reply_match kernel_nat_refresh(struct kernel_nat_ent
 	return REPLY_YES;
 }
 
+// Sends the next packet that is DNATed to the tuple of `scratch->pkt` through the kernel, so that
+// its connection is recorded again.
+static __always_inline void expire_offloaded_request(struct scratch *scratch)
+{
+	struct ct_entry *entry = bpf_map_lookup_elem(&conntrack, build_tuple(scratch, true));
+
+	if (!has_nat(entry))
+		return;
+	reverse_tuple(&scratch->tuple, &entry->nat_tuple);
+	entry = bpf_map_lookup_elem(&conntrack, &scratch->tuple);
+	if (entry)
+		entry->validated_ns = 0;
+}
+
 // Looks up `scratch->pkt` as a reply. `from_pod` is nonzero if a local pod sent the packet.
 //
 // A pod may reuse the source port of a Service connection to contact the same backend directly.
@@ -188,8 +203,8 @@ __noinline int kernel_nat_lookup(__u32 walk, __u32 from_pod)
 		return prefilter_test(prefilter_client_cell(&pkt->daddr), walk) ? REPLY_MAYBE :
 										  REPLY_NO;
 	if (pkt->protocol != IPPROTO_TCP) {
-		if (from_pod)
-			bpf_map_delete_elem(&translated_udp, build_tuple(scratch, false));
+		if (from_pod && !bpf_map_delete_elem(&translated_udp, build_tuple(scratch, false)))
+			expire_offloaded_request(scratch);
 		return kernel_nat_refresh(
 			bpf_map_lookup_elem(&translated_udp, build_tuple(scratch, true)), 0, walk);
 	}

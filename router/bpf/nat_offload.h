@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Offloads the NAT of busy Service connections. The kernel makes every decision about a connection,
-// and the fast path repeats the kernel's rewrite.
+// Offloads the NAT of busy Service connections. The fast path repeats the rewrite in the kernel's
+// conntrack entry. It also forwards the flows that udp_flows.bpf.c has opened.
 //
 // nftables marks NATed packets (control/agent/src/fallback/ruleset/nat_tracking.rs). An egress
 // program counts each flow's packets to its backend, and reports busy flows to the agent. The agent
@@ -18,6 +18,7 @@
 
 #include "conntrack.h"
 #include "nat.h"
+#include "udp_flows.h"
 
 // A flow is busy once it has sent this many packets within this time.
 #define BUSY_FLOW_PACKETS 30
@@ -25,7 +26,7 @@
 // The number of flows that are counted at a time. A power of two.
 #define CANDIDATE_BUCKETS 16384
 
-// 0 while no connection has NAT entries.
+// 0 while the agent has installed no NAT entries.
 DEFINE_ARRAY(nat_active, 1, __u32);
 
 // Counts the packets of a possibly busy flow. Among the flows that share a bucket, the busiest one
@@ -56,6 +57,12 @@ static __always_inline bool nat_offload_active(void)
 	__u32 zero = 0, *active = bpf_map_lookup_elem(&nat_active, &zero);
 
 	return active && *(volatile __u32 *)active;
+}
+
+// Returns whether a local pod's connection may have NAT entries, which udp_flows.bpf.c adds too.
+static __always_inline bool pod_nat_active(void)
+{
+	return nat_offload_active() || has_udp_services();
 }
 
 // Returns whether `scratch->pkt` has a NAT entry.
@@ -214,6 +221,10 @@ static __always_inline void nat_revalidate(struct scratch *scratch, __u32 out_if
 
 	if (!has_nat(opposite))
 		return;
+	// A reply does not show its backend. Only recent requests prove that it is still the same one.
+	if (!opposite->is_reply && (opposite->probed_ns > opposite->validated_ns ||
+				    coarse_now_ns() - opposite->validated_ns >= OFFLOAD_EXPIRY_NS))
+		return;
 	// The packet's tuple before NAT is the reverse of the opposite direction's tuple after NAT.
 	reverse_tuple(&scratch->nat_tuple, &opposite->nat_tuple);
 	entry = bpf_map_lookup_elem(&conntrack, &scratch->nat_tuple);
@@ -286,7 +297,7 @@ __noinline int nat_observe_egress(struct __sk_buff *skb, __u32 to_backend)
 
 	if (!has_fast_path || !scratch || scratch->pkt.is_fragment || !is_tcp_or_udp(&scratch->pkt))
 		return 0;
-	if (nat_offload_active())
+	if (pod_nat_active())
 		nat_revalidate(scratch, skb->ifindex);
 	if (!to_backend || (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)) ||
 	    !flow_became_busy(&scratch->pkt, segment_count(skb), &bucket) ||

@@ -8,10 +8,11 @@
 //   them from SYN to FIN without further state. The ports show which end is the client, and nftables
 //   applies the same rule to any of their packets that reach the kernel.
 //
-// policy_rules.h creates and renews verdicts. nftables evaluates all other packets
-// (control/policy/src/ruleset), and marks those that it allows. An egress program on the pod's veth
-// or on the VXLAN device then records both kinds of entries, and conntrack.h describes their
-// revalidation. Entries of another policy generation are ignored.
+// policy_rules.h creates and renews verdicts, and udp_flows.bpf.c creates the entries of new UDP
+// flows. nftables evaluates all other packets (control/policy/src/ruleset), and marks those that it
+// allows. An egress program on the pod's veth or on the VXLAN device then records both kinds of
+// entries, and conntrack.h describes their revalidation. Entries of another policy generation are
+// ignored.
 #ifndef VIADUCT_POLICY_H
 #define VIADUCT_POLICY_H
 
@@ -22,6 +23,7 @@
 #include "parse.h"
 #include "policy_rules.h"
 #include "scratch.h"
+#include "udp_flows.h"
 
 // Set by the loader: the lowest client port.
 volatile const __u32 first_client_port;
@@ -125,9 +127,9 @@ __noinline int policy_lookup(__u32 has_results)
 }
 
 // Returns whether a packet from or to a pod that a policy selects may take the fast path. False
-// does not mean denied: the kernel evaluates the packet.
+// does not mean denied: the kernel evaluates the packet. Only tc can open UDP flows.
 static __always_inline bool policy_allows_fast_path(const struct packet_info *pkt, void *l4,
-						    void *end)
+						    void *end, bool in_tc)
 {
 	struct scratch *scratch = get_scratch();
 	bool is_pure_ack = false;
@@ -151,7 +153,11 @@ static __always_inline bool policy_allows_fast_path(const struct packet_info *pk
 		evaluate_rules(false);
 		result = policy_lookup(true);
 	}
-	return result == POLICY_FORWARD;
+	if (result == POLICY_FORWARD)
+		return true;
+	if (in_tc)
+		request_udp_flow(NO_SERVICE);
+	return false;
 }
 
 // Creates or refreshes the entry for one direction of the connection of `scratch->pkt`.

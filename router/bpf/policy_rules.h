@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Evaluates network policies for a TCP connection between pods. The agent compiles these maps and
+// Evaluates network policies for TCP and UDP between pods. The agent compiles these maps and
 // the nftables rules from one model (fib/src/policy_tables.rs). The maps can only allow a
 // connection. nftables evaluates all others, and counts the denials.
 #ifndef VIADUCT_POLICY_RULES_H
@@ -20,7 +20,8 @@ struct policy_rule {
 	__u64 first_peer[2], last_peer[2];
 	__u16 first_port, last_port;
 	__u8 pod_set; // the bit that the peer's identity must have
-	__u8 zero[3];
+	__u8 protocol; // 0 matches both TCP and UDP
+	__u8 zero[2];
 };
 
 // A pod's rules for one direction. In each mask, bit n stands for rule n.
@@ -57,7 +58,8 @@ static __always_inline bool is_at_most(const __u64 *a, const __u64 *b)
 static __always_inline bool rule_matches(const struct policy_rule *rule,
 					 const struct scratch *scratch)
 {
-	return rule->first_port <= scratch->tuple.ports[1] &&
+	return (!rule->protocol || rule->protocol == scratch->tuple.protocol) &&
+	       rule->first_port <= scratch->tuple.ports[1] &&
 	       scratch->tuple.ports[1] <= rule->last_port &&
 	       scratch->peer.identity.pod_sets[rule->pod_set / 64] >> rule->pod_set % 64 & 1 &&
 	       is_at_most(rule->first_peer, scratch->peer.address) &&

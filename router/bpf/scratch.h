@@ -71,6 +71,11 @@ struct scratch {
 		__u64 address[2]; // in host byte order
 		struct identity identity;
 	} peer;
+	// A request to open a flow (udp_flows.h).
+	struct {
+		struct packet_info pkt;
+		__u32 state, client_id, caller;
+	} udp;
 	// The remaining fields are for nodeport.h.
 	struct flow_tuple reply_tuple;
 	struct {

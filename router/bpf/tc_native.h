@@ -167,7 +167,7 @@ __noinline int native_from_underlay(struct __sk_buff *skb, __u32 mode)
 	    (mode == MODE_MANAGED && flow_pending_on_upcall(skb, skb->ifindex)))
 		return restore_tunnel(skb, src_route.id, pkt.length, mode);
 	if (dst.port->policy_enforced &&
-	    !policy_allows_fast_path(&pkt, (void *)(eth + 1) + pkt.ip_hlen, end)) {
+	    !policy_allows_fast_path(&pkt, (void *)(eth + 1) + pkt.ip_hlen, end, true)) {
 		ret = restore_tunnel(skb, src_route.id, pkt.length, mode);
 		return ret == TC_ACT_UNSPEC ? NATIVE_NEEDS_VERDICT : ret;
 	}

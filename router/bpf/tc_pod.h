@@ -16,14 +16,18 @@ static __always_inline int nat_from_pod(struct __sk_buff *skb, const struct pack
 					const struct port_ref *src, enum fast_path_mode mode)
 {
 	struct scratch *scratch;
+	int ret;
 
-	if (!nat_offload_active() || !port_allows_nat_offload(src->port))
+	if (!pod_nat_active() || !port_allows_nat_offload(src->port))
 		return TC_ACT_UNSPEC;
 	scratch = get_scratch();
 	if (!scratch)
 		return TC_ACT_UNSPEC;
 	scratch->pkt = *pkt;
-	return nat_forward(skb, src->id, mode);
+	ret = nat_forward(skb, src->id, mode);
+	if (ret == TC_ACT_UNSPEC)
+		request_udp_flow(src->id);
+	return ret;
 }
 
 // Validates a pod's packet, and forwards it if the fast path has a route for it.
@@ -56,7 +60,7 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 	if (!to_node && (dst_route.type == ROUTE_NONE || is_nat_reply))
 		return nat_from_pod(skb, &pkt, &src, mode);
 	if (src.port->policy_enforced &&
-	    !policy_allows_fast_path(&pkt, (void *)(eth + 1) + pkt.ip_hlen, end))
+	    !policy_allows_fast_path(&pkt, (void *)(eth + 1) + pkt.ip_hlen, end, true))
 		return TC_ACT_UNSPEC;
 	if (to_node)
 		return forward_to_node(skb, &pkt, &src, dst_route.id, wire_len, mode);
@@ -64,7 +68,7 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 	if (dst_route.type != ROUTE_LOCAL || !can_deliver(skb, dst.port, wire_len, mode))
 		return TC_ACT_UNSPEC;
 	if (dst.port->policy_enforced && !src.port->policy_enforced &&
-	    !policy_allows_fast_path(&pkt, (void *)(eth + 1) + pkt.ip_hlen, end))
+	    !policy_allows_fast_path(&pkt, (void *)(eth + 1) + pkt.ip_hlen, end, true))
 		return TC_ACT_UNSPEC;
 	return deliver(skb, &pkt, src.id, &dst);
 }
@@ -108,6 +112,7 @@ int viaduct_tc_pod(struct __sk_buff *skb)
 		trace_report_forwarded(skb);
 		return ret;
 	}
+	open_requested_udp_flow(skb, PROGRAM_POD);
 	trace_before_steering(skb, TRACE_FROM_POD);
 	verdict = tc_steer_from_pod(skb, ifindex);
 	trace_report_verdict(verdict);

@@ -129,7 +129,7 @@ static __always_inline int defer_nat_reply(struct __sk_buff *skb, const struct d
 	if (!decap->maybe_nat_reply || !has_vxlan_device(&decap->outer, DEFAULT_NETWORK))
 		return TC_ACT_UNSPEC;
 	skb->mark = known_sender_mark;
-	scratch = nat_offload_active() ? get_scratch() : 0;
+	scratch = pod_nat_active() ? get_scratch() : 0;
 	if (!scratch)
 		return TC_ACT_UNSPEC;
 	scratch->pkt = decap->pkt;
@@ -146,7 +146,7 @@ __noinline int fast_path_from_underlay(struct __sk_buff *skb, enum fast_path_mod
 	struct decap_info decap = {};
 	__u32 wire_len;
 
-	if (!parse_tunnel_packet(data, end, skb->len, &decap))
+	if (!parse_tunnel_packet(data, end, skb->len, &decap, true))
 		return decapsulate_nodeport_reply(skb, &decap) ? NODEPORT_REPLY :
 								 defer_nat_reply(skb, &decap);
 	wire_len = measure_wire_len(skb, decap.inner_eth + 1, end, &decap.pkt);
@@ -223,6 +223,8 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 	if (native_routing) {
 		ret = native_from_underlay(skb, mode);
 		if (ret == NATIVE_NEEDS_VERDICT) {
+			if (mode == MODE_MANAGED)
+				open_requested_udp_flow(skb, PROGRAM_UNDERLAY);
 			trace_begin_skb(skb, TRACE_UNDERLAY);
 			return tc_steer_from_underlay(skb);
 		}
@@ -256,6 +258,8 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 		trace_report(HANDLER_FAST_PATH);
 		return ret == VIA_VXLAN_DEVICE ? TC_ACT_UNSPEC : ret;
 	}
+	if (mode == MODE_MANAGED)
+		open_requested_udp_flow(skb, PROGRAM_UNDERLAY);
 	ret = nat_from_external(skb, mode);
 	if (ret != TC_ACT_UNSPEC)
 		return ret;

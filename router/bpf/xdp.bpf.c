@@ -252,7 +252,7 @@ static __always_inline int xdp_handle_underlay(struct xdp_md *ctx, const struct 
 	__u32 bucket;
 
 	if (!is_for_other_host(view->data, dev) &&
-	    parse_tunnel_packet(view->data, view->end, xdp_frame_len(ctx), &decap) &&
+	    parse_tunnel_packet(view->data, view->end, xdp_frame_len(ctx), &decap, false) &&
 	    !flow_pending_on_xsk(ctx, dev, flow_hash(&decap.pkt) % FLOW_BUCKETS) &&
 	    xdp_decapsulate(ctx, &decap)) {
 		decap.pkt.wire_packets = 1;

@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use viaduct_api::ports::PortState;
+
 pub use super::service_topology::SERVICE;
 use super::{Namespace, Node, Pod, Process, TestAgent, Testbed, VtepAnnotation, wait_for};
 
@@ -93,6 +95,26 @@ impl NatCluster {
     /// only after that.
     pub fn await_datapath(&self) {
         self.agents[0].reload(|text| text);
+    }
+
+    /// Isolates all pods in both directions, except for traffic to `port`. Waits until that applies.
+    pub fn allow_only_port(&self, port: u16) {
+        let pods = self.pods.iter().map(|pod| self.bed.pod_object(pod, "any"));
+        self.bed.manifest("pods.yaml", &pods.collect::<String>());
+        let rule = format!("[{{ports: [{{port: {port}}}, {{protocol: UDP, port: {port}}}]}}]");
+        let policy = format!(
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: one, namespace: shop}}\n\
+             spec: {{podSelector: {{}}, ingress: {rule}, egress: {rule}}}\n"
+        );
+        self.bed.manifest("policy.yaml", &policy);
+        wait_for("the policy", || {
+            let pods = self.agents[0].ports().ports.into_iter();
+            let table = self.nodes[0].namespace.run("nft list table inet viaduct");
+            let mut rules = table.lines().filter(|it| !it.contains("10.244."));
+            pods.filter(|it| it.state == PortState::Kernel).count() == 2
+                && rules.any(|it| it.contains(&format!(" {port}")))
+        });
+        self.await_datapath();
     }
 
     /// Adds a client behind the external host, which forwards at most 1,300 bytes to it.

@@ -59,7 +59,7 @@ impl RawPeer {
     }
 
     /// Waits for the segment with this sequence number, and checks its checksum. Returns its source
-    /// and its bytes, without the checksum and the port of the connection's `client` end.
+    /// and its bytes, without the checksum and the client's port. `sender` is `CLIENT` or `BACKEND`.
     fn receive(&self, sequence: u32, sender: usize) -> Option<(SocketAddr, Vec<u8>)> {
         let mut buffer = [0; 2000];
         loop {

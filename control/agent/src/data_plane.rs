@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::{FibUpdate, PolicyTables, PortId};
+use viaduct_fib::{FibUpdate, PolicyTables, PortId, Services};
 use viaduct_netlink::LinkInfo;
 
 use crate::options::UnderlayAddresses;
@@ -136,6 +136,16 @@ pub trait DataPlane: Send {
     /// Sets the number of completed nftables transactions. A new number invalidates the decisions
     /// about NATed connections that the datapath has cached.
     fn set_ruleset_epoch(&mut self, _epoch: u32) {}
+
+    /// Lets the fast path open UDP flows, under policies and to the Services that nftables has.
+    /// Those are `None` while the table is being updated.
+    fn sync_udp_flows(
+        &mut self,
+        _services: Option<&Services>,
+        _cluster: &[IpNet],
+        _host_addresses: &[IpAddr],
+    ) {
+    }
 
     /// Sets the pod interfaces whose traffic is blocked whenever Viaduct's nftables table is
     /// missing. The given set of ifindexes replaces the previous set. It can include interfaces

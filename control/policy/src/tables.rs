@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_fib::{
-    DirectionRules, PodSets, Policies, PolicyAction, PolicyPeers, PolicyPortRange, PolicyTables,
-    Protocol, RuleMatch, TableRule,
+    DirectionRules, PodSets, Policies, PolicyAction, PolicyPeers, PolicyTables, Protocol,
+    RuleMatch, TableRule,
 };
 
 use crate::address_ranges::AddressRanges;
@@ -83,10 +83,26 @@ impl TableCompiler {
 
     /// Compiles one direction for the address family of `pod`. `None` allows everything.
     fn compile(&self, pod: IpAddr, rules: Option<&DirectionRules>) -> Arc<[TableRule]> {
+        let both = self.compile_for(None, pod, rules);
+        if both.len() < PolicyTables::MAX_RULES {
+            return both;
+        }
+        // TCP gains more from the fast path, so it gets all of a full list.
+        self.compile_for(Some(Protocol::Tcp), pod, rules)
+    }
+
+    /// Like [`compile`](Self::compile), for one protocol, or for both TCP and UDP.
+    fn compile_for(
+        &self,
+        protocol: Option<Protocol>,
+        pod: IpAddr,
+        rules: Option<&DirectionRules>,
+    ) -> Arc<[TableRule]> {
         let family = IpNet::new_assert(pod, 0).trunc();
         let for_all_ports = |peers, action| TableRule {
             peers,
             pod_set: PolicyTables::ANY_PEER,
+            protocol,
             ports: ALL_PORTS,
             action,
             is_admin: false,
@@ -101,17 +117,18 @@ impl TableCompiler {
         external
             .map(|peers| for_all_ports(peers, PolicyAction::Deny))
             .chain(tiers.flat_map(|((action, rule), is_admin)| {
-                self.flatten(family, rule, *action, is_admin)
+                self.flatten(family, protocol, rule, *action, is_admin)
             }))
             .chain([for_all_ports(addresses(family), default_action)])
             .take(PolicyTables::MAX_RULES)
             .collect()
     }
 
-    /// Returns one table rule for each pair of a peer and a TCP port range of `rule`.
+    /// Returns one table rule for each pair of a peer and a port range of `rule`.
     fn flatten(
         &self,
         family: IpNet,
+        protocol: Option<Protocol>,
         rule: &RuleMatch,
         action: PolicyAction,
         is_admin: bool,
@@ -134,19 +151,29 @@ impl TableCompiler {
             };
             ranges.into_iter().map(move |it| (it, pod_set, action))
         });
-        let ports = rule.ports.as_ref().map_or(vec![ALL_PORTS], |all| {
-            let tcp = all.iter().filter(|it| it.protocol == Protocol::Tcp);
-            let tcp = tcp.take(PolicyTables::MAX_RULES);
-            tcp.map(PolicyPortRange::numbers).collect()
-        });
+        let is_covered = |it| it != Protocol::Sctp && protocol.is_none_or(|only| it == only);
+        let ports = rule
+            .ports
+            .as_ref()
+            .map_or(vec![(protocol, ALL_PORTS)], |all| {
+                let covered = all.iter().filter(|it| is_covered(it.protocol));
+                let covered = covered.take(PolicyTables::MAX_RULES);
+                covered
+                    .map(|it| (Some(it.protocol), it.numbers()))
+                    .collect()
+            });
         peers.flat_map(move |(peers, pod_set, action)| {
-            ports.clone().into_iter().map(move |ports| TableRule {
-                peers: peers.clone(),
-                pod_set,
-                ports,
-                action,
-                is_admin,
-            })
+            ports
+                .clone()
+                .into_iter()
+                .map(move |(protocol, ports)| TableRule {
+                    peers: peers.clone(),
+                    pod_set,
+                    protocol,
+                    ports,
+                    action,
+                    is_admin,
+                })
         })
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use ipnet::IpNet;
 use viaduct_agent::{DataPlane, DataPlaneError, PodAttachParams, UnderlayAddresses};
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::{FibUpdate, PolicyTables, PortId};
+use viaduct_fib::{FibUpdate, PolicyTables, PortId, Services};
 use viaduct_netlink::LinkInfo;
 use viaduct_router::{AttachedInterface, ClusterPrefix, NativeChange, Router, XdpMode};
 
@@ -175,6 +175,21 @@ impl DataPlane for RouterDataPlane {
 
     fn set_ruleset_epoch(&mut self, epoch: u32) {
         self.router.lock().set_ruleset_epoch(epoch);
+    }
+
+    fn sync_udp_flows(
+        &mut self,
+        services: Option<&Services>,
+        cluster: &[IpNet],
+        host_addresses: &[IpAddr],
+    ) {
+        let synced = self
+            .router
+            .lock()
+            .sync_udp_flows(services, cluster, host_addresses);
+        if let Err(error) = synced {
+            tracing::warn!(%error, "new UDP flows go through netfilter, which is slower");
+        }
     }
 
     fn set_interlocked(&mut self, interfaces: &BTreeSet<u32>) -> Result<(), DataPlaneError> {

@@ -176,7 +176,9 @@ impl EvaluatedCase<'_> {
         if let Some((_, ServiceTranslation::Kernel(_))) = &self.case.service {
             return (
                 ExplainedDatapath::Kernel,
-                Some("the Service address needs DNAT".to_owned()),
+                Some(
+                    "the Service address needs DNAT, which the fast path can take over".to_owned(),
+                ),
             );
         }
         match self.datapath {

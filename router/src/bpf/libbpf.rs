@@ -24,7 +24,12 @@ impl SharedMaps {
     pub(super) fn new(ebpf: &Ebpf, names: &[&'static str]) -> Result<Self, String> {
         let maps = names.iter().map(|name| {
             let Some(
-                Map::Array(map) | Map::PerCpuArray(map) | Map::HashMap(map) | Map::LpmTrie(map),
+                Map::Array(map)
+                | Map::PerCpuArray(map)
+                | Map::HashMap(map)
+                | Map::LruHashMap(map)
+                | Map::ProgramArray(map)
+                | Map::LpmTrie(map),
             ) = ebpf.map(name)
             else {
                 return Err(format!("the BPF map {name} is missing"));
@@ -35,8 +40,8 @@ impl SharedMaps {
         maps.collect::<Result<_, _>>().map(Self)
     }
 
-    /// Loads the object file `elf`, after `prepare` has configured it. Its programs may use only
-    /// these maps, and no globals.
+    /// Loads the object file `elf`, after `prepare` has configured it. Its programs may use no
+    /// globals, and only these maps and those that `prepare` enables.
     pub(super) fn load(
         &self,
         elf: &[u8],

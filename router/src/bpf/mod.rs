@@ -28,6 +28,8 @@ mod small_maps;
 mod socket_lb;
 mod steering;
 mod test_run;
+mod udp_flows;
+mod udp_services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -73,6 +75,7 @@ pub(crate) use self::socket_lb::{
 };
 pub use self::steering::ClusterPrefix;
 pub use self::test_run::{BpfTestRunner, TestProgram, TestRunVerdict};
+use self::udp_flows::UdpFlows;
 use crate::error::RouterError;
 use crate::pins::{owner, remove_unused};
 use crate::upcall;
@@ -217,7 +220,10 @@ impl BpfLoadOptions<'_> {
             .map_max_entries("native_leases", 2 * native_peers)
             .map_max_entries("upcall_shares", self.workers.saturating_mul(MAX_PORTS))
             .map_max_entries("flows", self.observability.flow_capacity())
-            .load(&object::forwarding_programs(has_multi_buffer()))
+            .load(&object::forwarding_programs(
+                has_multi_buffer(),
+                udp_flows::is_supported(),
+            ))
             .map_err(|e| failed("cannot load the BPF programs")(format_error_chain(&e)))
     }
 }
@@ -241,6 +247,7 @@ pub(crate) struct BpfDatapath {
     pub(crate) native: Option<NativeRouting>,
     nat_gc: KernelNatGc,
     pub(crate) policies: PolicyMaps,
+    udp_flows: UdpFlows,
     /// The BPF map of flow counters and the ring buffer of captured packets. This is `None` once
     /// both have been handed to the `Observer` that reads them.
     pub(crate) observed: Option<(FlowTable, SampleRing)>,
@@ -348,6 +355,7 @@ impl BpfDatapath {
             ));
         };
         let heartbeat = Arc::new(map_heartbeat(data)?);
+        let udp_flows = UdpFlows::from_ebpf(&mut ebpf)?;
         let native = load
             .features
             .native_routing
@@ -362,6 +370,7 @@ impl BpfDatapath {
             fast_path: FastPathFib::from_ebpf(&mut ebpf)?,
             nat_gc: KernelNatGc::from_ebpf(&mut ebpf)?,
             policies: PolicyMaps::from_ebpf(&mut ebpf)?,
+            udp_flows,
             observed: Some((
                 FlowTable::from_ebpf(&mut ebpf)?,
                 SampleRing::from_ebpf(&mut ebpf)?,
@@ -432,7 +441,7 @@ impl BpfDatapath {
         self.nat_gc.step();
         let native = self.native.as_mut().map_or(0, NativeRouting::repair);
         let maps = self.maps.repair() + self.fast_path.repair() + self.policies.repair();
-        maps + native + self.repair_filters()
+        maps + native + self.udp_flows.repair() + self.repair_filters()
     }
 
     /// Returns a message for each map that is full or out of sync.
@@ -441,6 +450,7 @@ impl BpfDatapath {
         problems.extend(self.fast_path.problems());
         problems.extend(self.native.iter().flat_map(NativeRouting::problems));
         problems.extend(self.policies.problems());
+        problems.extend(self.udp_flows.problems());
         problems.extend(self.nat_gc.problem());
         problems
     }

@@ -2,21 +2,40 @@
 
 use std::borrow::Cow;
 
-/// Returns the object, with XDP programs that accept multi-buffer packets or not.
+const XDP_SECTION: &[u8] = b"xdp.frags\0";
+/// The instructions `r4 = 0x76647463` and `call bpf_tail_call` (`router/bpf/udp_flows.h`).
+const TAIL_CALL: &[u8] = b"\xb7\x04\0\0ctdv\x85\0\0\0\x0c\0\0\0";
+
+/// Returns the object, without the features that the kernel would reject.
 ///
 /// aya derives `BPF_F_XDP_HAS_FRAGS` from the section name alone, and kernels before 5.18 reject
 /// that flag. Without `multi_buffer`, the name is therefore shortened in the string tables.
-pub(super) fn forwarding_programs(multi_buffer: bool) -> Cow<'static, [u8]> {
-    const SECTION: &[u8] = b"xdp.frags\0";
-    let object = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/hooks.bpf.o"));
-    if multi_buffer {
-        return Cow::Borrowed(object);
+/// Without `tail_calls`, the instruction before each tail call replaces it.
+pub(super) fn forwarding_programs(multi_buffer: bool, tail_calls: bool) -> Cow<'static, [u8]> {
+    let object: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/hooks.bpf.o"));
+    let find = |pattern: &'static [u8]| {
+        (0..object.len()).filter(move |at| object[*at..].starts_with(pattern))
+    };
+    let mut patched = Cow::Borrowed(object);
+    if !multi_buffer {
+        find(XDP_SECTION).for_each(|at| patched.to_mut()[at + "xdp".len()] = 0);
     }
-    let mut patched = object.to_vec();
-    for (at, window) in object.windows(SECTION.len()).enumerate() {
-        if window == SECTION {
-            patched[at + "xdp".len()] = 0;
-        }
+    if !tail_calls {
+        find(TAIL_CALL).for_each(|at| patched.to_mut().copy_within(at..at + 8, at + 8));
     }
-    Cow::Owned(patched)
+    patched
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tail_calls_are_found_and_removed() {
+        let has_tail_call = |enabled| {
+            let object = forwarding_programs(true, enabled);
+            object.windows(TAIL_CALL.len()).any(|it| it == TAIL_CALL)
+        };
+        assert_eq!([true, false].map(has_tail_call), [true, false]);
+    }
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use aya::{Ebpf, Pod};
 use imbl::OrdSet;
 use imbl::ordset::DiffItem;
-use viaduct_fib::{POLICY_GENERATIONS, PolicyAction, PolicyTables, TableRule, changes};
+use viaduct_fib::{POLICY_GENERATIONS, PolicyAction, PolicyTables, Protocol, TableRule, changes};
 
 use super::keys::to_mapped_octets;
 use super::maps::{BpfArray, BpfMap, MirroredHash, MirroredMap, RepairMap};
@@ -19,7 +19,8 @@ struct BpfRule {
     peers: [[u64; 2]; 2],
     ports: [u16; 2],
     pod_set: u8,
-    zero: [u8; 3],
+    protocol: u8,
+    zero: [u8; 2],
 }
 
 /// `struct rule_list`.
@@ -49,6 +50,7 @@ impl BpfRuleList {
             slot.peers = [*rule.peers.start(), *rule.peers.end()].map(address_words);
             slot.ports = [*rule.ports.start(), *rule.ports.end()];
             slot.pod_set = rule.pod_set;
+            slot.protocol = rule.protocol.map_or(0, Protocol::number);
             list.accept |= u64::from(rule.action == PolicyAction::Accept) << list.count;
             list.pass |= u64::from(rule.action == PolicyAction::Pass) << list.count;
             list.admin |= u64::from(rule.is_admin) << list.count;
@@ -115,6 +117,11 @@ impl PolicyMaps {
             self.publish();
         }
         Ok(())
+    }
+
+    /// Returns whether a policy selects any local pod.
+    pub(super) fn has_rules(&self) -> bool {
+        !self.tables.rules.is_empty()
     }
 
     /// Writes the differences to the maps. `problems` reports failed writes, and `repair` retries.

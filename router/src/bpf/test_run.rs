@@ -16,6 +16,7 @@ use super::maps::{BpfMap, MirroredHash, MirroredMap};
 use super::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
 use super::policy::PolicyMaps;
 use super::steering::vtep_entries;
+use super::udp_flows::UdpFlows;
 use super::{
     BpfDatapath, BpfFeatures, BpfLoadOptions, ClusterPrefix, FastPathFib, NativeRouting,
     ObservabilityLevel, classifier, failed, format_error_chain,
@@ -78,6 +79,7 @@ pub struct BpfTestRunner {
     nat_gc: KernelNatGc,
     nat_offload: NatOffload,
     policies: PolicyMaps,
+    udp_flows: UdpFlows,
     /// The fast-path entries that the programs read.
     pub fast_path: FastPathFib,
 }
@@ -134,6 +136,7 @@ impl BpfTestRunner {
         let loaded = xdp(&mut ebpf)?.load();
         loaded.map_err(|e| failed("cannot load viaduct_underlay")(format_error_chain(&e)))?;
         Ok(Self {
+            udp_flows: UdpFlows::from_ebpf(&mut ebpf)?,
             devices: MirroredMap::new("devices", BpfMap::from_ebpf(&mut ebpf, "devices")?),
             vteps: MirroredMap::new("vteps", BpfMap::from_ebpf(&mut ebpf, "vteps")?),
             cluster: MirroredMap::new("cluster", BpfMap::from_ebpf(&mut ebpf, "cluster")?),
@@ -185,6 +188,15 @@ impl BpfTestRunner {
         tables: Option<&PolicyTables>,
     ) -> Result<(), RouterError> {
         self.policies.set(generation, tables)
+    }
+
+    /// Lets the programs open UDP flows. Test runs then add entries to the conntrack table of their
+    /// thread's network namespace.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the program, or has not loaded `nf_nat`.
+    pub fn open_udp_flows(&mut self) -> Result<(), RouterError> {
+        self.udp_flows.start(&self.ebpf)
     }
 
     /// Sets this node's VTEP addresses and UDP ports.

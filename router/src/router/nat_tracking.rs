@@ -1,8 +1,10 @@
 //! Selects the interfaces on which the eBPF programs track connections that the kernel NATs.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
-use viaduct_fib::PortId;
+use ipnet::IpNet;
+use viaduct_fib::{PortId, Services};
 
 use super::attached::AttachedInterface;
 use super::{Router, TcRole};
@@ -72,6 +74,24 @@ impl Router {
     /// verdicts of NATed connections.
     pub fn set_ruleset_epoch(&mut self, epoch: u32) {
         self.programs.set_ruleset_epoch(epoch);
+    }
+
+    /// Lets the fast path open UDP flows, under policies and to `services`, which is `None` while
+    /// nftables lags behind. `cluster` holds the pod CIDRs, and must not change.
+    ///
+    /// # Errors
+    /// Fails once if the kernel rejects the program. The kernel then opens all UDP flows.
+    pub fn sync_udp_flows(
+        &mut self,
+        services: Option<&Services>,
+        cluster: &[IpNet],
+        host_addresses: &[IpAddr],
+    ) -> Result<(), RouterError> {
+        if !self.can_offload_connections() {
+            return Ok(());
+        }
+        self.programs
+            .sync_udp_flows(services, cluster, host_addresses)
     }
 
     /// If `ifindex` is the underlay interface, starts tracking the replies that the kernel

@@ -317,6 +317,7 @@ impl<D: DataPlane> Agent<D> {
         self.resync_or_retry(dirty).await;
         self.update_path_mtu_listener();
         self.sync_pod_state();
+        self.sync_udp_flows();
         self.reconciler.publish_due(Instant::now());
         self.reconciler.report();
         self.probe_neighbours().await;
@@ -349,6 +350,13 @@ impl<D: DataPlane> Agent<D> {
         let fallback = self.fallback.as_mut();
         if fallback.is_some_and(|it| it.set_macs(macs) | it.set_nat_tracked(followed)) {
             self.schedule_fallback_sync();
+        }
+    }
+
+    fn sync_udp_flows(&mut self) {
+        if let Some(fallback) = &self.fallback {
+            self.reconciler
+                .sync_udp_flows(fallback.installed_services());
         }
     }
 

@@ -108,6 +108,8 @@ impl<D: DataPlane> Agent<D> {
                     self.fallback_sync_at = Some(now);
                     self.reconcile_once().await;
                 }
+                // The fast path must stop picking a backend before its conntrack entries are deleted.
+                self.sync_udp_flows();
                 return;
             }
             AgentRequest::DnsFallbacks(fallbacks) => {

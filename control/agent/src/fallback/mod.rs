@@ -38,7 +38,7 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use tracing::{debug, info, warn};
-use viaduct_fib::DnsFallbacks;
+use viaduct_fib::{DnsFallbacks, Services};
 use viaduct_netlink::{
     EntryChange, Kernel, KernelEntry, KernelEntryKey, KernelError, LinkInfo, VxlanDevice,
 };
@@ -224,6 +224,12 @@ impl Fallback {
         }
         *current = ruleset;
         !self.state.has_synced()
+    }
+
+    /// Returns the Services, if the kernel's table has their rules.
+    pub(crate) fn installed_services(&self) -> Option<&Services> {
+        let ruleset = self.services.as_ref()?;
+        (self.state.has_synced() && self.firewall.table.is_in_sync()).then_some(&ruleset.services)
     }
 
     /// Updates the network policies, and returns whether they changed.

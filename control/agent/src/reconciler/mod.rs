@@ -26,7 +26,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tracing::warn;
 use viaduct_encap::MacAddr;
-use viaduct_fib::{FibPublisher, FibUpdate, FibUpdateError, NetworkId, PortId, ReaderStuck};
+use viaduct_fib::{
+    FibPublisher, FibUpdate, FibUpdateError, NetworkId, PortId, ReaderStuck, Services,
+};
 
 use crate::data_plane::DataPlane;
 use crate::error::AgentError;
@@ -209,6 +211,17 @@ impl<D: DataPlane> Reconciler<D> {
     pub(crate) fn observe_host(&mut self, addresses: &[IpAddr]) {
         addresses.clone_into(&mut self.host);
         self.sync_kernel_addresses();
+    }
+
+    /// Passes the Services to the fast path.
+    pub(crate) fn sync_udp_flows(&mut self, services: Option<&Services>) {
+        let cluster = self
+            .options
+            .networks
+            .first()
+            .map_or(&[][..], |it| &it.cluster_prefixes);
+        self.data_plane
+            .sync_udp_flows(services, cluster, &self.host);
     }
 
     /// Tells the datapath which destination addresses the kernel must handle. These are the

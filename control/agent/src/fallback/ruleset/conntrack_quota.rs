@@ -19,7 +19,8 @@ const LISTS: u32 = 256;
 /// Adds a set to `table`, and returns a rule that matches if a source has used up its quota in a
 /// conntrack table of `table_size` entries.
 fn over_quota(table: &mut Table, family: Family, table_size: u32) -> Rule {
-    // Three eighths per address, so that a dual-stack pod leaves a quarter of the table.
+    // Three eighths per address, so that a dual-stack pod leaves a quarter of the table. The fast
+    // path may use half of that quarter (`router/src/bpf/udp_flows.rs`).
     let per_list = (table_size / 8 * 3 / LISTS).max(1);
     // An element keeps the limit that it was created with, so a new limit needs a new set.
     let name = format!("connections{}_{per_list}", family.suffix());

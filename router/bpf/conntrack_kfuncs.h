@@ -1,0 +1,107 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Looks up and creates UDP entries in the kernel's conntrack table
+// (net/netfilter/nf_conntrack_bpf.c).
+#ifndef VIADUCT_CONNTRACK_KFUNCS_H
+#define VIADUCT_CONNTRACK_KFUNCS_H
+
+#include <linux/errno.h>
+#include <linux/netfilter/nf_conntrack_common.h>
+
+#include "scratch.h"
+
+// The kernel's types. The first two are opaque.
+struct nf_conn {};
+struct nf_conn___init {};
+
+struct bpf_ct_opts {
+	__s32 netns_id, error;
+	__u8 l4proto, dir, reserved[2];
+};
+
+union nf_inet_addr {
+	__u32 all[4];
+};
+
+enum nf_nat_manip_type { NF_NAT_MANIP_SRC, NF_NAT_MANIP_DST };
+
+struct nf_conn *bpf_skb_ct_lookup(struct __sk_buff *skb, struct bpf_sock_tuple *tuple, __u32 size,
+				  struct bpf_ct_opts *opts, __u32 opts_size) __ksym;
+struct nf_conn___init *bpf_skb_ct_alloc(struct __sk_buff *skb, struct bpf_sock_tuple *tuple,
+					__u32 size, struct bpf_ct_opts *opts, __u32 opts_size) __ksym;
+int bpf_ct_set_nat_info(struct nf_conn___init *entry, union nf_inet_addr *address, int port,
+			enum nf_nat_manip_type manip) __ksym;
+int bpf_ct_set_status(const struct nf_conn___init *entry, __u32 status) __ksym;
+void bpf_ct_set_timeout(struct nf_conn___init *entry, __u32 ms) __ksym;
+struct nf_conn *bpf_ct_insert_entry(struct nf_conn___init *entry) __ksym;
+void bpf_ct_release(struct nf_conn *entry) __ksym;
+
+#define UDP_CT_OPTS { .netns_id = BPF_F_CURRENT_NETNS, .l4proto = IPPROTO_UDP }
+
+// Converts a tuple, and returns the size that tells the kfuncs its address family.
+static __always_inline __u32 to_sock_tuple(struct bpf_sock_tuple *out,
+					   const struct flow_tuple *tuple)
+{
+	if (is_v4mapped((void *)tuple->saddr)) {
+		__builtin_memcpy(&out->ipv4.saddr, (void *)tuple->saddr + 12, 4);
+		__builtin_memcpy(&out->ipv4.daddr, (void *)tuple->daddr + 12, 4);
+		out->ipv4.sport = bpf_htons(tuple->ports[0]);
+		out->ipv4.dport = bpf_htons(tuple->ports[1]);
+		return sizeof(out->ipv4);
+	}
+	__builtin_memcpy(out->ipv6.saddr, tuple->saddr, 16);
+	__builtin_memcpy(out->ipv6.daddr, tuple->daddr, 16);
+	out->ipv6.sport = bpf_htons(tuple->ports[0]);
+	out->ipv6.dport = bpf_htons(tuple->ports[1]);
+	return sizeof(out->ipv6);
+}
+
+// Returns whether no conntrack entry has `tuple` in either direction.
+static __always_inline bool is_untracked(struct __sk_buff *skb, const struct flow_tuple *tuple)
+{
+	struct bpf_ct_opts opts = UDP_CT_OPTS;
+	struct bpf_sock_tuple key = {};
+	__u32 size = to_sock_tuple(&key, tuple);
+	struct nf_conn *entry = bpf_skb_ct_lookup(skb, &key, size, &opts, sizeof(opts));
+
+	if (!entry)
+		return opts.error == -ENOENT;
+	bpf_ct_release(entry);
+	return false;
+}
+
+// Creates an entry, with DNAT unless `backend` is NULL. Returns false if the table is full, or if
+// either direction clashes with another entry.
+static __always_inline bool insert_conntrack_entry(struct __sk_buff *skb,
+						   const struct flow_tuple *tuple,
+						   const struct l4_addr *backend, __u32 timeout_ms)
+{
+	struct bpf_ct_opts opts = UDP_CT_OPTS;
+	struct bpf_sock_tuple key = {};
+	__u32 size = to_sock_tuple(&key, tuple);
+	struct nf_conn___init *new = bpf_skb_ct_alloc(skb, &key, size, &opts, sizeof(opts));
+	union nf_inet_addr address = {};
+	struct nf_conn *entry;
+	int error = 0;
+
+	if (!new)
+		return false;
+	if (backend) {
+		if (is_v4mapped(&backend->address))
+			__builtin_memcpy(&address, backend->address.bytes + 12, 4);
+		else
+			__builtin_memcpy(&address, &backend->address, 16);
+		error = bpf_ct_set_nat_info(new, &address, bpf_ntohs(backend->port), NF_NAT_MANIP_DST);
+	}
+	// Conntrack misses the first replies, and would otherwise expire a two-way flow too early.
+	bpf_ct_set_status(new, IPS_SEEN_REPLY);
+	// An allocated entry must be inserted, so one without its DNAT expires at once.
+	bpf_ct_set_timeout(new, error ? 0 : timeout_ms);
+	entry = bpf_ct_insert_entry(new);
+	if (!entry)
+		return false;
+	bpf_ct_release(entry);
+	return !error;
+}
+
+#endif

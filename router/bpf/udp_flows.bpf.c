@@ -1,0 +1,197 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Decides the first datagram of a UDP flow between pods: picks a Service's backend, and evaluates
+// the policies. An allowed flow gets an entry in the kernel's conntrack table, so that fragments,
+// ICMP errors and the kernel fallback see the same flow and NAT. It also gets the fast path's
+// entries (conntrack.h), and continues like a flow that the kernel has opened.
+//
+// udp_flows.h describes how this program is called. It is a separate object because only libbpf can
+// link kfuncs, and older kernels lack them. It must read no globals.
+#include "conntrack_kfuncs.h"
+#include "fib.h"
+#include "policy.h"
+#include "redirect.h"
+
+// If the fast path cannot serve the backend that it has picked, the kernel picks again, which
+// favours the other backends. So the client's next flows to that frontend go to the kernel for this
+// long.
+#define BACKOFF_NS (10 * NS_PER_SECOND)
+
+// The end of each back-off. Keyed by the tuple to the frontend, with a source port of 0.
+DEFINE_MAP(udp_backoffs, BPF_MAP_TYPE_LRU_HASH, 4096, struct flow_tuple, __u64);
+// A ring of the flows that were opened here, and the number of attempts to add one.
+DEFINE_ARRAY(opened_flows, MAX_OPENED_FLOWS, struct flow_tuple);
+DEFINE_ARRAY(opened_cursor, 1, __u64);
+
+// Adds a flow to conntrack. nftables' per-pod quota does not count these entries, so the ring
+// bounds their number: a slot is reused only after conntrack has forgotten its flow.
+static __always_inline bool track_flow(struct __sk_buff *skb, const struct flow_tuple *tuple,
+				       const struct l4_addr *backend)
+{
+	const struct udp_config *config = get_udp_config();
+	__u32 index = 0;
+	__u64 *cursor = bpf_map_lookup_elem(&opened_cursor, &index);
+	struct flow_tuple *slot;
+
+	if (!config || !cursor)
+		return false;
+	index = __sync_fetch_and_add(cursor, 1) % config->max_flows;
+	slot = bpf_map_lookup_elem(&opened_flows, &index);
+	if (!slot || (slot->protocol && !is_untracked(skb, slot)))
+		return false;
+	*slot = *tuple;
+	return insert_conntrack_entry(skb, tuple, backend, config->timeout_ms);
+}
+
+// Returns whether the policies of `state` allow the flow that `scratch->pkt` opens.
+static __always_inline bool rules_allow(struct scratch *scratch, __u32 state)
+{
+	build_tuple(scratch, false);
+	scratch->policy.results = 0;
+	evaluate_rules(true);
+	evaluate_rules(false);
+	// If the state has changed, the rules may have been half written.
+	return scratch->policy.results == RULES_ALLOW && state > POLICY_GENERATION_MASK &&
+	       current_policy_state() == state;
+}
+
+static __always_inline bool open_to_pod(struct __sk_buff *skb, struct scratch *scratch)
+{
+	struct flow_tuple *tuple = build_tuple(scratch, false);
+	struct ct_entry *entry = &scratch->new_ct_entry;
+	__u32 state = current_policy_state();
+
+	if (!is_untracked(skb, tuple) || !rules_allow(scratch, state) || !track_flow(skb, tuple, 0))
+		return false;
+	*entry = (struct ct_entry){
+		.validated_ns = bpf_ktime_get_coarse_ns(),
+		.generation = state & POLICY_GENERATION_MASK,
+	};
+	bpf_map_update_elem(&conntrack, tuple, entry, BPF_ANY);
+	bpf_map_update_elem(&conntrack, build_tuple(scratch, true), entry, BPF_ANY);
+	return true;
+}
+
+// Returns the interface to which the kernel would forward `client`'s packets for a backend, or 0
+// if the flow may need SNAT. Sets `is_enforced` if a policy selects a local backend.
+static __always_inline __u32 route_to_backend(const struct port *client,
+					      const struct ip_addr *backend, bool *is_enforced)
+{
+	struct local_address_key key = { .network = DEFAULT_NETWORK, .address = *backend };
+	const __u32 *id = bpf_map_lookup_elem(&locals, &key), *in_cluster, *device;
+	const struct next_hop *hop;
+	__u32 over_ipv6;
+
+	if (id) {
+		const struct port *port = bpf_map_lookup_elem(&ports, id);
+
+		if (!port || !port->forward_to || port->by_veth || port->ifindex == client->ifindex)
+			return 0;
+		*is_enforced |= port->policy_enforced;
+		return port->ifindex;
+	}
+	in_cluster = lookup_cluster(client->vni, backend);
+	id = in_cluster && *in_cluster ? lookup_remote(DEFAULT_NETWORK, backend) : 0;
+	hop = id ? bpf_map_lookup_elem(&next_hops, id) : 0;
+	if (!hop)
+		return 0;
+	over_ipv6 = !is_v4mapped(&hop->vtep);
+	device = bpf_map_lookup_elem(&overlays, &over_ipv6);
+	return device ? *device : 0;
+}
+
+// Picks a backend for the destination of `pkt` at random. Returns false if it is no frontend.
+static __always_inline bool pick_backend(const struct packet_info *pkt, struct l4_addr *backend)
+{
+	const struct backend_list *list = lookup_udp_service(pkt);
+	__u64 slot;
+
+	if (!list)
+		return false;
+	slot = (__u64)bpf_get_prandom_u32() * list->count >> 32;
+	*backend = list->backends[slot % MAX_UDP_BACKENDS];
+	return true;
+}
+
+// Adds the fast path's entries for the flow that is DNATed from `request` to `scratch->pkt`.
+static __always_inline void cache_nat(struct scratch *scratch, const struct flow_tuple *request,
+				      __u32 in_ifindex, __u32 out_ifindex, __u32 epoch)
+{
+	struct ct_entry *entry = &scratch->new_ct_entry;
+
+	kernel_nat_record(scratch);
+	*entry = (struct ct_entry){
+		.nat_tuple = *build_tuple(scratch, false),
+		.validated_ns = bpf_ktime_get_coarse_ns(),
+		.in_ifindex = in_ifindex,
+		.out_ifindex = out_ifindex,
+		.generation = epoch,
+	};
+	bpf_map_update_elem(&conntrack, request, entry, BPF_ANY);
+	reverse_tuple(&entry->nat_tuple, request);
+	entry->in_ifindex = out_ifindex;
+	entry->out_ifindex = in_ifindex;
+	entry->is_reply = 1;
+	bpf_map_update_elem(&conntrack, build_tuple(scratch, true), entry, BPF_ANY);
+}
+
+static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratch *scratch,
+					    const struct port *client)
+{
+	struct flow_tuple request = *build_tuple(scratch, false), pair = request;
+	__u32 epoch = current_ruleset_epoch(), out_ifindex;
+	__u64 now = bpf_ktime_get_coarse_ns(), *backoff;
+	struct l4_addr backend;
+	bool is_enforced;
+
+	if (!client || !pick_backend(&scratch->pkt, &backend))
+		return false;
+	pair.ports[0] = 0;
+	backoff = bpf_map_lookup_elem(&udp_backoffs, &pair);
+	if ((backoff && now < *backoff) || !is_untracked(skb, &request))
+		return false;
+	scratch->pkt.daddr = backend.address;
+	scratch->pkt.ports[1] = bpf_ntohs(backend.port);
+	is_enforced = client->policy_enforced;
+	out_ifindex = route_to_backend(client, &backend.address, &is_enforced);
+	if (!out_ifindex || (is_enforced && !rules_allow(scratch, current_policy_state()))) {
+		__u64 until = now + BACKOFF_NS;
+
+		bpf_map_update_elem(&udp_backoffs, &pair, &until, BPF_ANY);
+		return false;
+	}
+	if (!track_flow(skb, &request, &backend))
+		return false;
+	// An unevaluated flow gets an outdated verdict, in case a policy is about to select an end.
+	cache_nat(scratch, &request, client->ifindex, out_ifindex, is_enforced ? epoch : epoch - 1);
+	return true;
+}
+
+static __always_inline bool open_flow(struct __sk_buff *skb, struct scratch *scratch)
+{
+	const struct packet_info *pkt = &scratch->udp.pkt;
+
+	// An IPv6 packet with IPv4-mapped addresses must not open an IPv4 flow.
+	if (pkt->is_ipv6 && (is_v4mapped(&pkt->saddr) || is_v4mapped(&pkt->daddr)))
+		return false;
+	scratch->pkt = *pkt;
+	if (scratch->udp.client_id == NO_SERVICE)
+		return open_to_pod(skb, scratch);
+	return open_to_service(skb, scratch, lookup_port(scratch->udp.client_id).port);
+}
+
+SEC("tc")
+int viaduct_tc_open_udp(struct __sk_buff *skb)
+{
+	struct scratch *scratch = get_scratch();
+
+	if (!scratch)
+		return TC_ACT_SHOT;
+	if (!open_flow(skb, scratch))
+		scratch->udp.state = UDP_DECLINED;
+	bpf_tail_call(skb, &udp_programs, scratch->udp.caller);
+	// The agent has exited during this call. The datagram must not skip the interlock.
+	return TC_ACT_SHOT;
+}
+
+char LICENSE[] SEC("license") = "Dual MIT/GPL";

@@ -1,0 +1,113 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// The interface between the tc programs and the program that opens UDP flows (udp_flows.bpf.c).
+//
+// A tc program that finds no entry for a validated datagram leaves a request in the scratch space,
+// and tail-calls that program. It tail-calls back, and the datagram is handled from the start.
+#ifndef VIADUCT_UDP_FLOWS_H
+#define VIADUCT_UDP_FLOWS_H
+
+#include "conntrack.h"
+#include "heartbeat.h"
+
+// These limits and types must match router/src/bpf/udp_flows.rs and udp_services.rs.
+#define MAX_OPENED_FLOWS 32768
+#define MAX_UDP_FRONTENDS 4096
+#define MAX_UDP_BACKENDS 64
+
+struct udp_config {
+	__u32 max_flows; // the number of conntrack entries that the fast path may hold; 0 if it is off
+	__u32 timeout_ms; // of a new conntrack entry
+	__u32 has_services; // 0 if `udp_services` is empty, or may differ from nftables
+};
+
+struct backend_list {
+	__u32 count;
+	struct l4_addr backends[MAX_UDP_BACKENDS];
+};
+
+DEFINE_ARRAY(udp_config, 1, struct udp_config);
+// Keyed by a ClusterIP and port.
+DEFINE_MAP_NO_PREALLOC(udp_services, BPF_MAP_TYPE_HASH, MAX_UDP_FRONTENDS, struct l4_addr,
+		       struct backend_list);
+
+static __always_inline const struct udp_config *get_udp_config(void)
+{
+	__u32 zero = 0;
+
+	return bpf_map_lookup_elem(&udp_config, &zero);
+}
+
+static __always_inline bool has_udp_services(void)
+{
+	const struct udp_config *config = get_udp_config();
+
+	return config && config->has_services;
+}
+
+// The slots of `udp_programs`. The kernel empties that map when the agent exits.
+enum udp_program { PROGRAM_OPEN_UDP, PROGRAM_POD, PROGRAM_UNDERLAY };
+
+DEFINE_MAP(udp_programs, BPF_MAP_TYPE_PROG_ARRAY, 3, __u32, __u32);
+
+enum udp_request_state {
+	UDP_IDLE,
+	UDP_REQUESTED,
+	UDP_DECLINED, // the datagram is on its second pass, and goes to the kernel
+};
+
+// The `client_id` of a flow between pod addresses. No pod has this port ID.
+#define NO_SERVICE 0
+
+static __always_inline const struct backend_list *lookup_udp_service(const struct packet_info *pkt)
+{
+	struct l4_addr frontend = { pkt->daddr, bpf_htons(pkt->ports[1]), IPPROTO_UDP };
+
+	return bpf_map_lookup_elem(&udp_services, &frontend);
+}
+
+// Requests a flow for `scratch->pkt`, which the fast path could not forward, if it may be a first
+// datagram. For a flow to a Service, `client_id` is the sending pod's port ID.
+__noinline int request_udp_flow(__u32 client_id)
+{
+	const struct udp_config *config = get_udp_config();
+	struct scratch *scratch = get_scratch();
+	const struct ct_entry *entry;
+
+	// A hung agent's maps may be outdated.
+	if (!config || !config->max_flows || !scratch || scratch->pkt.protocol != IPPROTO_UDP ||
+	    !worker_is_alive(0))
+		return 0;
+	if (scratch->udp.state == UDP_DECLINED) {
+		scratch->udp.state = UDP_IDLE;
+		return 0;
+	}
+	if (client_id != NO_SERVICE && !(config->has_services && lookup_udp_service(&scratch->pkt)))
+		return 0;
+	entry = bpf_map_lookup_elem(&conntrack, build_tuple(scratch, false));
+	if (entry && coarse_now_ns() - entry->validated_ns < OFFLOAD_EXPIRY_NS)
+		return 0;
+	scratch->udp.pkt = scratch->pkt;
+	scratch->udp.client_id = client_id;
+	scratch->udp.state = UDP_REQUESTED;
+	return 0;
+}
+
+// Serves the request, if there is one. The program `caller` then starts again.
+static __always_inline void open_requested_udp_flow(struct __sk_buff *skb, enum udp_program caller)
+{
+	struct scratch *scratch = get_scratch();
+
+	if (!scratch || scratch->udp.state != UDP_REQUESTED)
+		return;
+	scratch->udp.state = UDP_IDLE;
+	scratch->udp.caller = caller;
+	// This is bpf_tail_call(). Some kernels reject it beside function calls, even in dead code. So
+	// router/src/bpf/object.rs finds it by the number in r4, and removes it.
+	asm volatile("r1 = %0; r2 = %1; r3 = %2; r4 = 0x76647463; call 12"
+		     :
+		     : "r"(skb), "r"(&udp_programs), "i"(PROGRAM_OPEN_UDP)
+		     : "r0", "r1", "r2", "r3", "r4", "r5", "memory");
+}
+
+#endif

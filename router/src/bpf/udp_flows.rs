@@ -1,0 +1,200 @@
+//! Loads and configures the program that opens UDP flows (`router/bpf/udp_flows.bpf.c`).
+
+use std::fs;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, AsRawFd};
+
+use aya::{Ebpf, Pod};
+use ipnet::IpNet;
+use libbpf_rs::{MapCore, MapFlags};
+use viaduct_fib::Services;
+
+use super::libbpf::SharedMaps;
+use super::maps::{BpfArray, MirroredArray, MirroredMap, RepairMap};
+use super::udp_services::UdpServices;
+use super::{BpfDatapath, failed, has_btf, kernel_at_least};
+use crate::error::RouterError;
+
+/// The programs that call it, in the order of `enum udp_program`.
+const CALLERS: [&str; 2] = ["viaduct_tc_pod", "viaduct_tc_underlay"];
+const OWN_MAPS: [&str; 3] = ["opened_cursor", "opened_flows", "udp_backoffs"];
+const SHARED_MAPS: [&str; 21] = [
+    "cluster",
+    "conntrack",
+    "egress_rules",
+    "identities",
+    "ingress_rules",
+    "lengths_in_use",
+    "locals",
+    "next_hops",
+    "overlays",
+    "policies",
+    "ports",
+    "remotes",
+    "ruleset_epoch",
+    "scratch_space",
+    "translated_cells",
+    "translated_tcp",
+    "translated_udp",
+    "translated_walk",
+    "udp_config",
+    "udp_programs",
+    "udp_services",
+];
+/// `MAX_OPENED_FLOWS`.
+const MAX_FLOWS: u32 = 32_768;
+/// `OFFLOAD_EXPIRY_NS`, in seconds. A conntrack entry must outlive the fast path's entries.
+const OFFLOAD_EXPIRY: u32 = 3;
+
+/// `struct udp_config`.
+#[repr(C)]
+#[derive(Clone, Copy, Default, PartialEq)]
+struct UdpConfig {
+    max_flows: u32,
+    timeout_ms: u32,
+    has_services: u32,
+}
+
+// SAFETY: it is plain data without padding (12 bytes).
+unsafe impl Pod for UdpConfig {}
+
+impl UdpConfig {
+    /// Derives the limits from conntrack's sysctls. Returns `None` if they rule the fast path out.
+    fn from_sysctls() -> Option<Self> {
+        let read = |name: &str| -> Option<u32> {
+            let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
+            text.ok()?.trim().parse().ok()
+        };
+        let timeout = read("udp_timeout").filter(|it| *it > OFFLOAD_EXPIRY)?;
+        Some(Self {
+            // A dual-stack pod's quota leaves a quarter of the table.
+            max_flows: MAX_FLOWS.min(read("max")? / 8),
+            timeout_ms: timeout.saturating_mul(1000),
+            has_services: 0,
+        })
+    }
+}
+
+/// Returns whether the kernel may be able to run the program. Older kernels lack the kfuncs, or give
+/// a new entry the wrong status or timeout.
+pub(super) fn is_supported() -> bool {
+    let jit = fs::read_to_string("/proc/sys/net/core/bpf_jit_enable");
+    kernel_at_least(6, 6) && has_btf() && !jit.is_ok_and(|it| it.trim() == "0")
+}
+
+pub(super) struct UdpFlows {
+    /// `None` if the kernel is too old, and after the one attempt to load the program.
+    shared_maps: Option<SharedMaps>,
+    is_loaded: bool,
+    /// Whether nftables has the same Services.
+    services_are_current: bool,
+    /// `None` while the fast path opens no flows.
+    limits: Option<UdpConfig>,
+    config: MirroredArray<UdpConfig>,
+    services: UdpServices,
+}
+
+impl UdpFlows {
+    /// Call this before any map is taken out of `ebpf`.
+    pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
+        let shared_maps = is_supported().then(|| SharedMaps::new(ebpf, &SHARED_MAPS));
+        Ok(Self {
+            shared_maps: (shared_maps.transpose())
+                .map_err(failed("cannot load the BPF programs"))?,
+            is_loaded: false,
+            services_are_current: false,
+            limits: None,
+            config: MirroredMap::new("udp_config", BpfArray::from_ebpf(ebpf, "udp_config")?),
+            services: UdpServices::from_ebpf(ebpf)?,
+        })
+    }
+
+    /// Loads and attaches the program, if the kernel is new enough. Only the first call tries.
+    pub(super) fn start(&mut self, ebpf: &Ebpf) -> Result<(), RouterError> {
+        if let Some(maps) = self.shared_maps.take() {
+            attach(&maps, ebpf).map_err(failed("cannot load the program for UDP flows"))?;
+            self.is_loaded = true;
+            self.repair();
+        }
+        Ok(())
+    }
+
+    fn write_config(&mut self) {
+        let has_services = self.services_are_current
+            && !self.services.is_empty()
+            && self.services.map.problem().is_none();
+        let config = self.limits.map(|it| UdpConfig {
+            has_services: has_services.into(),
+            ..it
+        });
+        let _ = self.config.set(0, config.unwrap_or_default(), "");
+    }
+
+    /// Rereads the sysctls, and repairs the maps. Returns the number of entries restored.
+    pub(super) fn repair(&mut self) -> usize {
+        let repaired = self.config.repair() + self.services.map.repair();
+        if self.is_loaded {
+            self.limits = UdpConfig::from_sysctls();
+        }
+        self.write_config();
+        repaired
+    }
+
+    /// Returns a message for each map that is out of sync.
+    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
+        self.config
+            .problem()
+            .into_iter()
+            .chain(self.services.map.problem())
+    }
+}
+
+fn attach(maps: &SharedMaps, ebpf: &Ebpf) -> Result<(), String> {
+    let elf = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/udp_flows.bpf.o"));
+    let object = maps.load(elf, |object| {
+        (object.maps_mut())
+            .filter(|map| OWN_MAPS.iter().any(|it| map.name() == *it))
+            .try_for_each(|mut map| map.set_autocreate(true))
+    })?;
+    let slots = object.maps().find(|it| it.name() == "udp_programs");
+    let (slots, program) = slots
+        .zip(object.progs().next())
+        .ok_or("the object is incomplete")?;
+    let callers = (1_u32..).zip(CALLERS);
+    let callers =
+        callers.filter_map(|(slot, name)| Some((slot, ebpf.program(name)?.fd().ok()?.as_fd())));
+    // The program comes last, because it needs the others to return.
+    for (slot, fd) in callers.chain([(0, program.as_fd())]) {
+        let written = slots.update(
+            &slot.to_ne_bytes(),
+            &fd.as_raw_fd().to_ne_bytes(),
+            MapFlags::ANY,
+        );
+        written.map_err(|e| e.to_string())?;
+    }
+    Ok(())
+}
+
+impl BpfDatapath {
+    /// Sets the Services, and starts opening UDP flows once a Service or a policy needs that.
+    pub(crate) fn sync_udp_flows(
+        &mut self,
+        services: Option<&Services>,
+        cluster: &[IpNet],
+        host_addresses: &[IpAddr],
+    ) -> Result<(), RouterError> {
+        if let Some(services) = services {
+            self.udp_flows
+                .services
+                .set(services, cluster, host_addresses);
+        }
+        self.udp_flows.services_are_current = services.is_some();
+        self.udp_flows.write_config();
+        let is_needed = !self.udp_flows.services.is_empty() || self.policies.has_rules();
+        // The nftables table loads the modules that have the kfuncs.
+        if is_needed && self.has_ruleset() {
+            self.udp_flows.start(&self.ebpf)?;
+        }
+        Ok(())
+    }
+}
