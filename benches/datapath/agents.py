@@ -225,3 +225,15 @@ class NativeCluster(ViaductCluster):
             yield
             if not self.is_native():
                 fail(f"{self.name} has fallen back to VXLAN")
+
+
+class NetfilterUdpCluster(ViaductCluster):
+    """Two agents under policies that leave new UDP flows to netfilter, as on a kernel without kfuncs."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name, isolated=True)
+        for node in self.nodes:
+            run(node.name, "sysctl", "-qw", "net.netfilter.nf_conntrack_udp_timeout=3")
+        # The agents read the sysctl once a second.
+        with self.resumed():
+            time.sleep(1.5)

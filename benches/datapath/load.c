@@ -1,6 +1,8 @@
-// Generates TCP connections or one-way UDP between two network namespaces, and prints the rate.
+// Generates TCP connections, one-way UDP or UDP queries between two network namespaces, and prints
+// the rate.
 //
 // Usage: load connections|udp CLIENT_NETNS SERVER_NETNS ADDRESS PORT SERVER_PORT SECONDS
+//        load queries CLIENT_NETNS SERVER_NETNS ADDRESS PORT SERVER_PORT FIRST_SOURCE_PORT
 //
 // The client sends to ADDRESS:PORT, and the server listens on SERVER_PORT. Any socket error or
 // timeout ends the program with exit code 1.
@@ -22,6 +24,7 @@
 // The number of client threads for connections, and of server threads.
 #define THREADS 4
 #define UDP_PAYLOAD 64
+#define QUERIES 10000
 #define WARM_UP_SECONDS 0.2
 // The time that the last connections have to finish.
 #define TIMEOUT_SECONDS 5
@@ -137,6 +140,29 @@ static double sleep_for(double seconds)
 	return time.tv_sec + time.tv_nsec / 1e9;
 }
 
+// Sends each query from a new source port, and replies to it in the same thread. Returns the rate.
+static double run_queries(int first_port)
+{
+	char payload[UDP_PAYLOAD] = {};
+	double start = sleep_for(0);
+
+	for (int i = 0; i < QUERIES; i++) {
+		struct sockaddr_in client = {.sin_family = AF_INET, .sin_port = htons(first_port + i)};
+		int fd = check(socket(AF_INET, SOCK_DGRAM, 0), "socket");
+		struct sockaddr *address = (struct sockaddr *)&client;
+		socklen_t length = sizeof(client);
+
+		check(bind(fd, address, length), "bind");
+		check(connect(fd, (struct sockaddr *)&target, sizeof(target)), "connect");
+		check(send(fd, payload, sizeof(payload), 0), "send query");
+		check(recvfrom(server_socket, payload, sizeof(payload), 0, address, &length), "receive query");
+		check(sendto(server_socket, payload, sizeof(payload), 0, address, length), "send reply");
+		check(recv(fd, payload, sizeof(payload), 0), "receive reply");
+		close(fd);
+	}
+	return QUERIES / (sleep_for(0) - start);
+}
+
 static void stop_clients(const pthread_t *clients, int count)
 {
 	struct timespec deadline;
@@ -166,6 +192,11 @@ int main(int argc, char **argv)
 	target.sin_port = htons(atoi(argv[5]));
 	enter_netns(argv[3]);
 	open_server_socket(is_tcp, atoi(argv[6]));
+	if (strcmp(argv[1], "queries") == 0) {
+		enter_netns(argv[2]);
+		printf("%.1f\n", run_queries(atoi(argv[7])));
+		return 0;
+	}
 	for (int i = 0; i < threads; i++)
 		spawn(is_tcp ? tcp_server : udp_server);
 	enter_netns(argv[2]);

@@ -29,7 +29,10 @@ def pod(name: str, host: Node, app: str, address: str | None) -> Json:
 
 
 def service() -> Json:
-    ports = [{"port": SERVICE_PORT, "targetPort": TARGET_PORT, "nodePort": NODE_PORT}]
+    ports = [
+        {"name": "tcp", "port": SERVICE_PORT, "targetPort": TARGET_PORT, "nodePort": NODE_PORT},
+        {"name": "udp", "protocol": "UDP", "port": SERVICE_PORT, "targetPort": POD_PORT},
+    ]
     spec = {"type": "NodePort", "clusterIP": CLUSTER_IP, "selector": {"app": "server"}, "ports": ports}
     return resource("Service", "server", spec)
 

@@ -4,17 +4,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from agents import NativeCluster, ViaductCluster
+from agents import NativeCluster, NetfilterUdpCluster, ViaductCluster
 from encrypted import EncryptedCluster, WireguardGoCluster
 from minimal import MinimalCluster
 from topology import KernelCluster, System, VethPair
-from workloads import CLUSTER_IP_CONNECTIONS, CONNECTIONS, NODE_PORT_CONNECTIONS, PING, TCP, TCP_8, UDP, Workload
+from workloads import CLUSTER_IP_CONNECTIONS, CONNECTIONS, NODE_PORT_CONNECTIONS, PING, QUERIES, TCP, TCP_8, UDP, Workload
 
 SYSTEMS: dict[str, Callable[[str], System]] = {
     # The slowest start comes first, so that this system settles while the others start.
     "large": partial(ViaductCluster, pods_per_node=110, routes=10_000),
     "viaduct": ViaductCluster,
     "policy": partial(ViaductCluster, isolated=True),
+    "netfilter-udp": NetfilterUdpCluster,
     "no-flows": partial(ViaductCluster, settings="flows.enabled = false"),
     "native": NativeCluster,
     "viaduct-external": partial(ViaductCluster, external=True),
@@ -47,6 +48,7 @@ CASES = [
     *(Case(CONNECTIONS, it) for it in (*BOUNDS, "kernel", "no-flows", "viaduct", "policy", "large")),
     *(Case(CLUSTER_IP_CONNECTIONS, it) for it in ("kernel", "viaduct")),
     *(Case(NODE_PORT_CONNECTIONS, it) for it in ("fast-external", "kernel-external", "viaduct-external")),
+    *(Case(QUERIES, it) for it in ("veth", "kernel", "viaduct", "policy", "netfilter-udp")),
     *(Case(UDP, it) for it in (*BOUNDS, "kernel", "viaduct", "policy", "large")),
     *(Case(TCP, it) for it in (*BOUNDS, "kernel", "viaduct", "large")),
     *(Case(TCP, it) for it in ("encrypted", "wireguard-go")),
@@ -77,7 +79,7 @@ class Row:
         baseline = self.comparison.baseline
         kernel = baseline if baseline.startswith("kernel") else "kernel"
         # A veth pair has no Services.
-        direct = self.workload if self.workload in (UDP, TCP, TCP_8, PING) else CONNECTIONS
+        direct = self.workload if self.workload in (UDP, QUERIES, TCP, TCP_8, PING) else CONNECTIONS
         return {
             "viaduct": Case(self.workload, self.comparison.system),
             "baseline": Case(self.workload, baseline),
@@ -94,6 +96,7 @@ FLOWS = Comparison("Flow accounting on, against off", "viaduct", "no-flows")
 LARGE = Comparison("110 pods and 10,000 routes, against one of each", "large", "viaduct")
 NATIVE = Comparison("Native routing, against a veth pair", "native", "veth")
 ENCRYPTED = Comparison("Encryption, against wireguard-go", "encrypted", "wireguard-go")
+FIRST_DATAGRAM = Comparison("Under a policy: kfuncs against netfilter", "policy", "netfilter-udp")
 MINIMAL = Comparison("A minimal tc program, against a veth pair", "minimal", "veth")
 OVERHEAD = Comparison("Native routing, against the minimal program", "native", "minimal")
 KFUNCS = Comparison("The minimal program: kfuncs against a map", "minimal-kfuncs", "minimal-map")
@@ -123,4 +126,8 @@ DESIGN_ROWS = [
     Row(f"design-{name}-{workload.name}", title, workload, comparison)
     for name, comparison in (("minimal", MINIMAL), ("overhead", OVERHEAD), ("kfuncs", KFUNCS))
     for title, workload in (("New connections", CONNECTIONS), ("TCP, one flow", TCP), ("One-way UDP, 64 bytes", UDP))
+]
+DESIGN_ROWS += [
+    Row(f"design-queries-{name}", "New UDP flows to a ClusterIP", QUERIES, comparison)
+    for name, comparison in (("kernel", KERNEL), ("policy", POLICY), ("netfilter", FIRST_DATAGRAM))
 ]

@@ -1,6 +1,7 @@
 """The addresses and network namespaces of a system under test, and the two reference systems."""
 
 import contextlib
+import itertools
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -57,6 +58,8 @@ class System:
     def __init__(self, name: str) -> None:
         self.name = name
         self.client, self.server = f"{name}-client", f"{name}-server"
+        # The first source port of each burst of queries. The previous bursts may still be cached.
+        self.query_ports = itertools.cycle(range(2000, 62_000, 10_000))
         add_client_namespace(self.client)
         soak.add_namespace(self.server)
 
@@ -152,6 +155,7 @@ class KernelCluster(Cluster):
             "node_ip": node.ip,
             "node_port": NODE_PORT,
             "backend": self.server_ip,
+            "udp_port": POD_PORT,
             "target_port": TARGET_PORT,
         }
         definitions = "".join(f"define {key} = {value}\n" for key, value in variables.items())

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from harness import fail, sandbox, soak
-from topology import CLUSTER_IP, IPERF_PORT, NODE_PORT, POD_PORT, SERVICE_PORT, TARGET_PORT, Node, System, run
+from topology import CLUSTER_IP, IPERF_PORT, NODE_PORT, POD_PORT, SERVICE_PORT, TARGET_PORT, Cluster, Node, System, run
 
 GENERATOR = soak.RUN / "load"
 # Seconds that a generator may take beyond its measurement.
@@ -60,6 +60,17 @@ def node_port_connections(system: System, seconds: float) -> float:
     return generate("connections", system, (Node(system.name, 1).ip, NODE_PORT), TARGET_PORT, seconds)
 
 
+def cluster_ip_queries(system: System, seconds: float) -> float:
+    """Measures a burst of new UDP flows. A veth pair has no Service, so its client queries the server."""
+    nodes = system.nodes if isinstance(system, Cluster) else ()
+    for node in nodes:
+        run(node.name, "conntrack", "-F")
+    namespaces = (f"/run/netns/{it}" for it in (system.client, system.server))
+    target = (CLUSTER_IP, SERVICE_PORT) if nodes else (system.server_ip, POD_PORT)
+    command = (GENERATOR, "queries", *namespaces, *target, POD_PORT, next(system.query_ports))
+    return float(run_generator(list(map(str, command)), seconds))
+
+
 def received_packets(namespace: str) -> int:
     link = json.loads(run(namespace, "ip", "-json", "-statistics", "link", "show", "eth0"))[0]
     return int(link["stats64"]["rx"]["packets"])
@@ -101,6 +112,7 @@ def round_trips(system: System, seconds: float) -> float:
 CONNECTIONS = Workload("connections", "connections/s", pod_connections)
 CLUSTER_IP_CONNECTIONS = Workload("clusterip", "connections/s", cluster_ip_connections)
 NODE_PORT_CONNECTIONS = Workload("nodeport", "connections/s", node_port_connections)
+QUERIES = Workload("queries", "queries/s", cluster_ip_queries)
 UDP = Workload("udp", "packets/s", one_way_udp)
 TCP = Workload("tcp", "Gbit/s", tcp_throughput)
 TCP_8 = Workload("tcp8", "Gbit/s", partial(tcp_throughput, flows=8))
