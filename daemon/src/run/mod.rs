@@ -169,8 +169,8 @@ async fn serve(
     let merged = Arc::new(initial_merge(&mut options, &desired, addresses, sources));
     let remote_pods = initial_remote_pods(config, gossip.as_ref(), &merged);
     let cluster_state = cluster_state.map(|it| remote_pods.merge_into(it));
-    let dns_states = cluster.as_ref().map(|it| it.states.clone());
-    let dns = dns::start(config, &kernel, dns_states).await?;
+    let cluster_states = cluster.as_ref().map(|it| it.states.clone());
+    let dns = dns::start(config, &kernel, cluster_states.clone()).await?;
     let dns_addresses = dns::serving_addresses(dns.as_deref());
     let sources = (gossip.as_ref(), cluster_state.as_ref());
     let compiled = initial_compile(&mut options, &desired, sources, &dns_addresses.borrow());
@@ -191,7 +191,6 @@ async fn serve(
     encryption.confine_vxlan_devices(&agent.status().get());
     let agent_handles = (agent.status(), agent.handle());
     let handle = gossip.as_ref().map(Gossip::handle);
-    let cluster_states = cluster.as_ref().map(|it| it.states.clone());
     let others = (handle.clone(), cluster_states, dns_addresses);
     let found = (merged, compiled, remote_pods);
     let announcer = NodeAdvertiser::new(handle.clone(), addresses, encryption.public_keys());
