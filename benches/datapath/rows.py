@@ -8,7 +8,17 @@ from agents import NativeCluster, NetfilterUdpCluster, ViaductCluster
 from encrypted import EncryptedCluster, WireguardGoCluster
 from minimal import MinimalCluster
 from topology import KernelCluster, System, VethPair
-from workloads import CLUSTER_IP_CONNECTIONS, CONNECTIONS, NODE_PORT_CONNECTIONS, PING, QUERIES, TCP, TCP_8, UDP, Workload
+from workloads import (
+    CLUSTER_IP_CONNECTIONS,
+    CONNECTIONS,
+    NODE_PORT_CONNECTIONS,
+    PING,
+    QUERIES,
+    TCP,
+    TCP_8,
+    UDP,
+    Workload,
+)
 
 SYSTEMS: dict[str, Callable[[str], System]] = {
     # The slowest start comes first, so that this system settles while the others start.
