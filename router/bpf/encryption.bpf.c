@@ -178,15 +178,34 @@ static __always_inline bool is_forwarded(struct __sk_buff *skb, const struct hea
 					!is_kernel_message(skb, hdr));
 }
 
+// Returns false if a packet's source is another host's address, because the kernel routes to it.
+static __always_inline bool may_have_local_source(struct __sk_buff *skb, const struct headers *hdr)
+{
+	// Without a length, the helper would compare this packet with the route's MTU.
+	struct bpf_fib_lookup params = {
+		.family = hdr->is_ipv6 ? AF_INET6 : AF_INET,
+		.tot_len = sizeof(struct ipv6hdr),
+		.ifindex = skb->ifindex,
+	};
+
+	if (hdr->is_ipv6)
+		__builtin_memcpy(params.ipv6_dst, &hdr->saddr, 16);
+	else
+		__builtin_memcpy(&params.ipv4_dst, hdr->saddr.bytes + 12, 4);
+	return bpf_fib_lookup(skb, &params, sizeof(params), FIB_LOOKUP_SKIP_NEIGH) !=
+	       BPF_FIB_LKUP_RET_SUCCESS;
+}
+
 // Returns whether an unencapsulated packet may hold a pod's data. NAT may have replaced its source
-// with the node's address. An ICMP error may quote a decrypted packet.
+// with one of the node's addresses. An ICMP error may quote a decrypted packet.
 static __always_inline bool has_pod_data(struct __sk_buff *skb, const struct headers *hdr)
 {
 	const struct underlay *own = get_underlay();
 
 	if (own && (is_forwarded(skb, hdr) || hdr->is_icmp_error) &&
 	    (addr_equal(&hdr->saddr, &own->addresses[0]) ||
-	     addr_equal(&hdr->saddr, &own->addresses[1])))
+	     addr_equal(&hdr->saddr, &own->addresses[1]) ||
+	     (required && may_have_local_source(skb, hdr))))
 		return true;
 	return pod_owner(&hdr->saddr) == OWNER_THIS_NODE;
 }

@@ -261,3 +261,26 @@ fn an_encapsulating_route_to_a_node_is_reported_and_refused() {
     );
     assert!(!printed.contains("203.0.113"), "{printed}");
 }
+
+#[test]
+fn snat_to_a_secondary_address_does_not_evade_encryption() {
+    let (pair, wire) = static_pair(&fast_path());
+    let (host, pod) = (&pair.nodes[0].namespace, &pair.pods[0].namespace);
+    await_reply(pod, &pair.pods[1].v4());
+    host.ip(&[
+        "address add 192.0.2.101/24 dev eth0",
+        "address add fd00:99::101/128 dev eth0 nodad preferred_lft 0",
+    ]);
+    host.run(
+        "nft add table inet test ; \
+         add chain inet test out { type nat hook postrouting priority 50 ; } ; \
+         add rule inet test out udp dport 5000 snat ip to 192.0.2.101 ; \
+         add rule inet test out udp dport 5000 snat ip6 to fd00:99::101",
+    );
+    for (to, count) in ["::ffff:192.0.2.2", "fd00:99::2"].into_iter().zip(1..) {
+        send_datagram(pod, to, 5000);
+        // The peer does not know these addresses, and sees them only after decryption.
+        await_drops(&pair.agents[1], "wrong-source", count);
+    }
+    wire.assert_only_wireguard();
+}
