@@ -10,7 +10,7 @@ use super::rig::{
 use crate::common::{AgentSetup, Namespace, NodePair, TestAttachMode, wait_for};
 
 /// Links the nodes by a second interface, `eth1`. Returns a function that counts the UDP datagrams
-/// from node 1 there.
+/// from node 1 there, except for WireGuard's.
 fn second_link(pair: &NodePair) -> impl Fn() -> String + use<> {
     let [host, peer] = pair.nodes.each_ref().map(|it| it.namespace.clone());
     let mac = "02:00:00:00:02:02";
@@ -25,7 +25,7 @@ fn second_link(pair: &NodePair) -> impl Fn() -> String + use<> {
     peer.run("ip link set eth1 up");
     peer.run("nft add table netdev other");
     peer.run("nft add chain netdev other in { type filter hook ingress device eth1 priority 0 ; }");
-    peer.run("nft add rule netdev other in meta l4proto udp counter");
+    peer.run("nft add rule netdev other in udp dport != 7960 counter");
     move || {
         let rules = peer.run("nft list table netdev other");
         let mut words = rules.split_whitespace().skip_while(|it| *it != "packets");
@@ -159,7 +159,8 @@ fn nothing_for_other_nodes_leaves_through_another_interface() {
         host.ip(&[
             "route add 192.0.2.2 dev eth1",
             "route replace default via 192.0.2.2 dev eth1",
-            "route replace default via fd00:99::2 dev eth1 onlink",
+            "route add fd00:99::2 dev eth1",
+            "route replace default via fd00:99::2 dev eth1",
         ]);
         let send_all = || {
             for to in CLUSTER_IPS.into_iter().chain(["::ffff:10.244.2.2"]) {
