@@ -213,6 +213,16 @@ static __always_inline int nat_forward(struct __sk_buff *skb, __u32 src_id,
 	}
 }
 
+// Returns whether the entry `request` may belong to an earlier connection than a packet that matches
+// it after NAT. Such a packet does not show its frontend or, if it is a reply, its backend.
+static __always_inline bool may_be_stale(const struct ct_entry *request, bool is_reply)
+{
+	// The kernel has not sent the last request to this backend.
+	if (is_reply && request->probed_ns > request->validated_ns)
+		return true;
+	return request->is_unmanaged && coarse_now_ns() - request->validated_ns >= OFFLOAD_EXPIRY_NS;
+}
+
 // Revalidates a NAT entry if the kernel is sending `scratch->pkt` as that entry specifies.
 static __always_inline void nat_revalidate(struct scratch *scratch, __u32 out_ifindex)
 {
@@ -221,15 +231,12 @@ static __always_inline void nat_revalidate(struct scratch *scratch, __u32 out_if
 
 	if (!has_nat(opposite))
 		return;
-	// A reply does not show its backend. Only recent requests prove that it is still the same one.
-	if (!opposite->is_reply && (opposite->probed_ns > opposite->validated_ns ||
-				    coarse_now_ns() - opposite->validated_ns >= OFFLOAD_EXPIRY_NS))
-		return;
 	// The packet's tuple before NAT is the reverse of the opposite direction's tuple after NAT.
 	reverse_tuple(&scratch->nat_tuple, &opposite->nat_tuple);
 	entry = bpf_map_lookup_elem(&conntrack, &scratch->nat_tuple);
 	if (entry && entry->out_ifindex == out_ifindex &&
-	    tuple_equal(&entry->nat_tuple, build_tuple(scratch, false)))
+	    tuple_equal(&entry->nat_tuple, build_tuple(scratch, false)) &&
+	    !may_be_stale(entry->is_reply ? opposite : entry, entry->is_reply))
 		entry->validated_ns = coarse_now_ns();
 }
 

@@ -35,7 +35,8 @@ struct ct_entry {
 	// packet has another mark, so its entry holds the ruleset epoch.
 	__u32 generation;
 	__u16 is_reply; // with NAT, 1: from the backend to the client
-	__u16 closing; // without NAT, 1 after a FIN or RST: the kernel handles the remaining packets
+	__u8 is_unmanaged; // with NAT, 1: the agent will not remove the entry, so its expiry is final
+	__u8 closing; // without NAT, 1 after a FIN or RST: the kernel handles the remaining packets
 };
 
 // The pod sets that contain a pod, with one bit per set (policy_rules.h).

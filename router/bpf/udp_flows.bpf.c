@@ -126,6 +126,7 @@ static __always_inline void cache_nat(struct scratch *scratch, const struct flow
 		.in_ifindex = in_ifindex,
 		.out_ifindex = out_ifindex,
 		.generation = epoch,
+		.is_unmanaged = 1,
 	};
 	bpf_map_update_elem(&conntrack, request, entry, BPF_ANY);
 	reverse_tuple(&entry->nat_tuple, request);
@@ -139,7 +140,7 @@ static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratc
 					    const struct port *client)
 {
 	struct flow_tuple request = *build_tuple(scratch, false), pair = request;
-	__u32 epoch = current_ruleset_epoch(), out_ifindex;
+	__u32 epoch = current_ruleset_epoch(), state = current_policy_state(), out_ifindex;
 	__u64 now = bpf_ktime_get_coarse_ns(), *backoff;
 	struct l4_addr backend;
 	bool is_enforced;
@@ -154,10 +155,12 @@ static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratc
 	scratch->pkt.ports[1] = bpf_ntohs(backend.port);
 	is_enforced = client->policy_enforced;
 	out_ifindex = route_to_backend(client, &backend.address, &is_enforced);
-	if (!out_ifindex || (is_enforced && !rules_allow(scratch, current_policy_state()))) {
+	if (!out_ifindex || (is_enforced && !rules_allow(scratch, state))) {
 		__u64 until = now + BACKOFF_NS;
 
-		bpf_map_update_elem(&udp_backoffs, &pair, &until, BPF_ANY);
+		// The policy maps are off during each update, whatever the backend.
+		if (!out_ifindex || state > POLICY_GENERATION_MASK)
+			bpf_map_update_elem(&udp_backoffs, &pair, &until, BPF_ANY);
 		return false;
 	}
 	if (!track_flow(skb, &request, &backend))

@@ -97,10 +97,14 @@ __noinline int request_udp_flow(__u32 client_id)
 static __always_inline void open_requested_udp_flow(struct __sk_buff *skb, enum udp_program caller)
 {
 	struct scratch *scratch = get_scratch();
+	__u32 state;
 
-	if (!scratch || scratch->udp.state != UDP_REQUESTED)
+	if (!scratch)
 		return;
+	state = scratch->udp.state;
 	scratch->udp.state = UDP_IDLE;
+	if (state != UDP_REQUESTED)
+		return;
 	scratch->udp.caller = caller;
 	// This is bpf_tail_call(). Some kernels reject it beside function calls, even in dead code. So
 	// router/src/bpf/object.rs finds it by the number in r4, and removes it.

@@ -107,14 +107,16 @@ impl NatCluster {
              spec: {{podSelector: {{}}, ingress: {rule}, egress: {rule}}}\n"
         );
         self.bed.manifest("policy.yaml", &policy);
-        wait_for("the policy", || {
-            let pods = self.agents[0].ports().ports.into_iter();
-            let table = self.nodes[0].namespace.run("nft list table inet viaduct");
-            let mut rules = table.lines().filter(|it| !it.contains("10.244."));
-            pods.filter(|it| it.state == PortState::Kernel).count() == 2
-                && rules.any(|it| it.contains(&format!(" {port}")))
-        });
-        self.await_datapath();
+        for ((agent, node), count) in self.agents.iter().zip(&self.nodes).zip([2, 1]) {
+            wait_for("the policy", || {
+                let pods = agent.ports().ports.into_iter();
+                let table = node.namespace.run("nft list table inet viaduct");
+                let mut rules = table.lines().filter(|it| !it.contains("10.244."));
+                pods.filter(|it| it.state == PortState::Kernel).count() == count
+                    && rules.any(|it| it.contains(&format!(" {port}")))
+            });
+            agent.reload(|text| text);
+        }
     }
 
     /// Adds a client behind the external host, which forwards at most 1,300 bytes to it.

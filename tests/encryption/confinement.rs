@@ -278,10 +278,14 @@ fn snat_to_a_secondary_address_does_not_evade_encryption() {
          add rule inet test out udp dport 5000 snat ip to 192.0.2.101 ; \
          add rule inet test out udp dport 5000 snat ip6 to fd00:99::101",
     );
-    for (to, count) in ["::ffff:192.0.2.2", "fd00:99::2"].into_iter().zip(1..) {
-        send_datagram(pod, to, 5000);
-        // The peer does not know these addresses, and sees them only after decryption.
-        await_drops(&pair.agents[1], "wrong-source", count);
+    // The peer does not know these addresses, and sees them only after decryption.
+    let rejected = || status(&pair.agents[1]).drops["wrong-source"];
+    for to in ["::ffff:192.0.2.2", "fd00:99::2"] {
+        let before = rejected();
+        wait_for(&format!("an encrypted datagram for {to}"), || {
+            send_datagram(pod, to, 5000);
+            rejected() > before
+        });
     }
     wire.assert_only_wireguard();
 }

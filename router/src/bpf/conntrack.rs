@@ -22,7 +22,8 @@ pub(super) struct CtEntry {
     pub(super) out_ifindex: u32,
     pub(super) generation: u32,
     pub(super) is_reply: u16,
-    pub(super) closing: u16,
+    pub(super) is_unmanaged: u8,
+    pub(super) closing: u8,
 }
 
 // SAFETY: it is plain data without padding (72 bytes).

@@ -305,8 +305,9 @@ impl<T: NatMap> NatOffloadTable<T> {
         if let Some(connection) = self.all.get(&request) {
             let as_wanted = |nat: &CtEntry, now: Option<CtEntry>| {
                 now.is_some_and(|it| {
-                    (it.nat_tuple, it.in_ifindex, it.out_ifindex)
-                        == (nat.nat_tuple, nat.in_ifindex, nat.out_ifindex)
+                    it.is_unmanaged == 0
+                        && (it.nat_tuple, it.in_ifindex, it.out_ifindex)
+                            == (nat.nat_tuple, nat.in_ifindex, nat.out_ifindex)
                 })
             };
             if connection.reply == reply
