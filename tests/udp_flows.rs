@@ -130,6 +130,26 @@ fn the_kernel_knows_the_flows_that_the_fast_path_opens() {
 }
 
 #[test]
+fn natively_routed_flows_open_on_the_fast_path() {
+    let Some(mut cluster) = cluster() else { return };
+    for agent in &mut cluster.agents {
+        agent.edit_config("[underlay]", "[underlay]\nrouting = 'auto'");
+        agent.stop();
+        agent.start();
+    }
+    cluster.allow_only_port(8080);
+    wait_for("native routes", || {
+        (cluster.agents.iter()).all(|it| it.status().native_routes == Some(2))
+    });
+    let far = &cluster.pods[2];
+    let server = socket(far, 8080);
+    for address in [far.v4(), far.v6()] {
+        let client = open_on_fast_path(&cluster, (&address, 8080), &server);
+        assert!(replies(&server, &client, 4000, TIMEOUT), "{address}");
+    }
+}
+
+#[test]
 fn a_first_datagram_gets_its_icmp_error() {
     let Some(cluster) = cluster() else { return };
     cluster.allow_only_port(8080);
