@@ -4,6 +4,7 @@ import collections
 import ipaddress
 import re
 import subprocess
+import time
 from pathlib import Path
 
 import images
@@ -31,6 +32,8 @@ def cluster_policies(cluster, focus, _):
         for image in asked:
             node.run("ctr", "-n", "k8s.io", "images", "tag", "--force", images.latest("agnhost"), image)
     install(cluster, (source / "config/crd/experimental").glob("policy*.yaml"))
+    # Agents look for a missing CRD every 30 seconds, and the first spec waits only 10.
+    time.sleep(30)
     suite = programs.build(programs.POLICIES)["policies.test"]
     return run(cluster, "ClusterNetworkPolicy", [suite, "-all-features"], focus)
 
