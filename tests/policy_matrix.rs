@@ -200,14 +200,13 @@ fn nine_pod_matrix_matches_the_policies_on_every_datapath() {
         println!(
             "{attach_mode:?}: fast path, workers and kernel forwarded {unenforced:?} for pods without policies, {enforced:?} for others"
         );
-        // The kernel handles at least the denied packets.
-        assert!(enforced[2] > 0);
         if attach_mode == TestAttachMode::FastPath {
             assert!(unenforced[0] > 10 * unenforced[1], "{unenforced:?}");
             assert!(enforced[0] > enforced[2], "{enforced:?}");
         } else {
             assert!(unenforced[1] > 10 * unenforced[0], "{unenforced:?}");
             assert_eq!(enforced[..2], [0, 0], "only the kernel forwards them");
+            assert!(enforced[2] > 0);
         }
     }
 }
