@@ -148,8 +148,7 @@ fn with_nulls<S: Serializer>(ports: &[Port], serializer: S) -> Result<S::Ok, S::
 pub enum PortState {
     /// The datapath is attached and forwards the packets.
     Up,
-    /// The kernel forwards the pod's packets. This is intended, because a network policy selects
-    /// the pod.
+    /// A network policy selects the pod, so only the fast path and the kernel forward its packets.
     Kernel,
     /// The datapath is not attached, or a worker that serves the interface is unresponsive.
     Down,

@@ -174,12 +174,9 @@ impl EvaluatedCase<'_> {
     /// returns the reason why a faster one is not used.
     fn describe_datapath(&self) -> (ExplainedDatapath, Option<String>) {
         if let Some((_, ServiceTranslation::Kernel(_))) = &self.case.service {
-            return (
-                ExplainedDatapath::Kernel,
-                Some(
-                    "the Service address needs DNAT, which the fast path can take over".to_owned(),
-                ),
-            );
+            let why = "the Service address needs DNAT. The fast path can do that instead, for UDP and \
+                 for busy connections; `viaduct flows` shows a connection's actual datapath";
+            return (ExplainedDatapath::Kernel, Some(why.to_owned()));
         }
         match self.datapath {
             _ if self.is_native() => (ExplainedDatapath::FastPath, None),

@@ -70,8 +70,8 @@ impl fmt::Display for FallbackReason {
         f.write_str(match self {
             Self::NotAttached => "the interface has no eBPF program attached",
             Self::Policy => {
-                "a network policy selects one of the pods. Allowed TCP between pods usually takes \
-                 the fast path instead; `viaduct flows` shows a connection's actual datapath"
+                "a network policy selects one of the pods. Allowed TCP and UDP between pods usually \
+                 take the fast path instead; `viaduct flows` shows a connection's actual datapath"
             }
             Self::Host => "the kernel serves that address on this host",
             Self::Outside => "the destination is not in the cluster's prefixes",

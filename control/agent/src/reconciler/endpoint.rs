@@ -75,7 +75,7 @@ pub(crate) enum DownReason {
          gets no reply"
     )]
     NoMac,
-    #[error("a network policy selects it, and the kernel evaluates its connections")]
+    #[error("a network policy selects it, so only the fast path and the kernel serve it")]
     Isolated,
     #[error("network policies have started or stopped selecting it")]
     PolicyChanged,
