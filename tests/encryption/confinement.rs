@@ -7,7 +7,9 @@ use super::rig::{
     Wire, await_drops, await_reply, fast_path, pair, restart_with, static_agent, static_pair,
     status, table,
 };
-use crate::common::{AgentSetup, Namespace, NodePair, TestAttachMode, wait_for};
+use crate::common::{
+    AgentSetup, Namespace, NodePair, TestAttachMode, address_echo_server, observed_source, wait_for,
+};
 
 /// Links the nodes by a second interface, `eth1`. Returns a function that counts the UDP datagrams
 /// from node 1 there, except for WireGuard's.
@@ -288,4 +290,46 @@ fn snat_to_a_secondary_address_does_not_evade_encryption() {
         });
     }
     wire.assert_only_wireguard();
+}
+
+#[test]
+fn masqueraded_packets_reach_other_nodes_if_the_kernel_prefers_another_source() {
+    let (pair, wire) = pair(|bed, node, pod| {
+        let n = node.n;
+        // These addresses win the kernel's source selection.
+        node.namespace.ip(&[
+            &format!("address delete 192.0.2.{n}/24 dev eth0"),
+            &format!("address add 192.0.2.10{n}/24 dev eth0"),
+            &format!("address add 192.0.2.{n}/24 dev eth0"),
+            &format!("address add fd00:99::10{n}/64 dev eth0 nodad"),
+            &format!("address change fd00:99::{n}/64 dev eth0 nodad preferred_lft 0"),
+        ]);
+        let setup = AgentSetup {
+            underlay: &format!("address = '192.0.2.{n}'\naddress6 = 'fd00:99::{n}'"),
+            slow_path: "masquerade = true",
+            ..fast_path()
+        };
+        static_agent(bed, node, &[pod], &[3 - n], &setup)
+    });
+    let _server = address_echo_server(&pair.nodes[1].namespace);
+    // These rules imitate kube-proxy's, for a Service that maps port 80 to the other host's 8080.
+    pair.nodes[0].namespace.run(
+        "nft add table inet test ; \
+         add chain inet test in { type nat hook prerouting priority dstnat ; } ; \
+         add rule inet test in tcp dport 80 meta mark set mark | 0x4000 dnat ip to 192.0.2.2:8080 ; \
+         add rule inet test in tcp dport 80 meta mark set mark | 0x4000 dnat ip6 to [fd00:99::2]:8080 ; \
+         add chain inet test out { type nat hook postrouting priority 99 ; } ; \
+         add rule inet test out meta mark & 0x4000 != 0 masquerade",
+    );
+    for (to, vtep) in [("192.0.2.2", "192.0.2.1"), ("fd00:99::2", "fd00:99::1")] {
+        for port in [8080, 80] {
+            let source = observed_source(&pair.pods[0].namespace, to, port);
+            assert_eq!(source, vtep, "port {port}");
+        }
+    }
+    // The host's replies are not encrypted.
+    let plaintext = wire.take_plaintext();
+    let is_reply =
+        |it: &String| it.starts_with("[\"192.0.2.2\"") || it.starts_with("[\"fd00:99::2\"");
+    assert!(plaintext.iter().all(is_reply), "{plaintext:?}");
 }

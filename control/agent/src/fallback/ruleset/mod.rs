@@ -109,6 +109,7 @@ pub(super) fn build_table(
         network,
         overlay: &overlay,
         underlay,
+        encrypted_vteps: (options.underlay.encryption.as_ref()).map(|_| options.underlay.addresses),
         has_services,
         fast_node_ports: fallback.is_some_and(|it| it.fast_node_ports),
     };

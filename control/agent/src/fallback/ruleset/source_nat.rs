@@ -11,6 +11,8 @@
 //!   the same port could otherwise race for one conntrack tuple, and one would lose its packet.
 //! - Masqueraded pod traffic that leaves the cluster keeps its source port if possible, which NAT
 //!   traversal (STUN) relies on.
+//! - With encryption, packets for other nodes are SNATed to the VTEP address instead of being
+//!   masqueraded. The kernel could pick another address, which WireGuard peers would reject.
 
 use std::net::IpAddr;
 
@@ -20,9 +22,10 @@ use viaduct_nftables::Field::{CtStatus, Daddr, L4Proto, Mark, Oifname, Saddr, Sp
 use viaduct_nftables::{Chain, Family, Hook, Rule, SourcePort, Table, Value, priority};
 use viaduct_services::ruleset::dnat_matches;
 
+use super::node_sets::node_set;
 use super::{LOOPBACK, antispoof, nat_tracking, of_family};
 use crate::fallback::plan;
-use crate::options::NetworkOptions;
+use crate::options::{NetworkOptions, UnderlayAddresses};
 
 /// The mark bit with which kube-proxy requests masquerading (`--iptables-masquerade-bit`).
 const KUBE_PROXY_MASQUERADE_BIT: u32 = 1 << 14;
@@ -34,6 +37,8 @@ pub(super) struct SourceNat<'a> {
     pub(super) overlay: &'a [Value],
     /// The name of the underlay interface.
     pub(super) underlay: Value,
+    /// This node's VTEP addresses, if it encrypts.
+    pub(super) encrypted_vteps: Option<UnderlayAddresses>,
     /// Whether the agent implements Services.
     pub(super) has_services: bool,
     /// Whether the fast path SNATs connections too, with [`FAST_PATH_SNAT_PORTS`].
@@ -50,8 +55,10 @@ impl SourceNat<'_> {
             "translated",
             Chain::nat(Hook::Postrouting, priority::SRCNAT - 5, snat),
         );
-        let egress = own_addresses().filter_map(|own| {
-            masquerade.map(|exempt| self.masquerade_egress(Family::of(own), exempt))
+        let egress = own_addresses().flat_map(|own| {
+            let leaving = masquerade.map(|exempt| self.leaves_cluster(Family::of(own), exempt));
+            (leaving.into_iter())
+                .flat_map(move |it| self.masquerade(it, own, SourcePort::Preserved))
         });
         table.add_chain(
             "outside",
@@ -87,12 +94,15 @@ impl SourceNat<'_> {
         if self.has_services {
             // Masquerade if the backend is another node's host. It would otherwise reply directly
             // to the client, or see its own address as the source.
-            rules.extend(dnat_matches(family).map(|to_service| {
-                to_service
+            for to_service in dnat_matches(family) {
+                let to_host = to_service
                     .is(Oifname, self.underlay)
-                    .is_none_of(Daddr(family), cluster())
-                    .masquerade(SourcePort::Random)
-            }));
+                    .is_none_of(Daddr(family), cluster());
+                rules.extend(self.masquerade(to_host, own, SourcePort::Random));
+            }
+        } else {
+            let marked = dnated().is_not(Mark.masked(KUBE_PROXY_MASQUERADE_BIT), 0_u32);
+            rules.extend(self.snat_to_vtep(&marked, own, SourcePort::Random));
         }
         if family == Family::V4 {
             // A pod cannot reply to 127.0.0.1, so SNAT `hostPort` connections from loopback.
@@ -112,6 +122,27 @@ impl SourceNat<'_> {
         tcp.into_iter().chain([matches.snat(own, port)])
     }
 
+    /// Returns the rules that masquerade the packets of `matches`, in the family of `own`.
+    fn masquerade(
+        &self,
+        matches: Rule,
+        own: IpAddr,
+        port: SourcePort,
+    ) -> impl Iterator<Item = Rule> {
+        let to_node = self.snat_to_vtep(&matches, own, port);
+        to_node.into_iter().chain([matches.masquerade(port)])
+    }
+
+    /// Returns the rule that SNATs the packets of `matches` to the VTEP address in the family of
+    /// `own`, if they will be encrypted.
+    fn snat_to_vtep(&self, matches: &Rule, own: IpAddr, port: SourcePort) -> Option<Rule> {
+        let (vtep, family) = (self.encrypted_vteps?.same_family_as(own)?, Family::of(own));
+        let to_node = Rule::new()
+            .is(Oifname, self.underlay)
+            .in_set(Daddr(family), node_set(family));
+        Some(to_node.then(matches).snat(vtep, port))
+    }
+
     /// Returns the rule that skips SNAT for connections that the eBPF programs track, except for
     /// hairpin traffic and packets that kube-proxy marked for masquerading.
     fn keep_pod_source(&self, family: Family) -> Rule {
@@ -127,15 +158,14 @@ impl SourceNat<'_> {
         }
     }
 
-    /// Returns the rule that masquerades pod traffic to destinations outside the cluster and
-    /// outside `exempt`.
-    fn masquerade_egress(&self, family: Family, exempt: &[IpNet]) -> Rule {
+    /// Returns a rule that matches pod traffic to destinations outside the cluster and outside
+    /// `exempt`.
+    fn leaves_cluster(&self, family: Family, exempt: &[IpNet]) -> Rule {
         let cluster = of_family(&self.network.cluster_prefixes, family);
         Rule::new()
             .is_any_of(Saddr(family), of_family(&self.network.pod_prefixes, family))
             .is_none_of(Daddr(family), cluster.chain(of_family(exempt, family)))
             .is_none_of(Oifname, self.overlay.iter().copied())
-            .masquerade(SourcePort::Preserved)
     }
 }
 
