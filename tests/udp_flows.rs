@@ -1,5 +1,7 @@
 //! Tests the UDP flows that the fast path opens. See `router/bpf/udp_flows.bpf.c`.
 
+mod parity;
+
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -295,5 +297,7 @@ fn the_fast_path_holds_a_bounded_share_of_conntrack() {
         }
     });
     let opened = 50_000 - (kernel_datagrams(&cluster) - before);
-    assert!((1..=32_768).contains(&opened), "{opened}");
+    let size = (cluster.nodes[0].namespace).run("sysctl -n net.netfilter.nf_conntrack_max");
+    let limit = 32_768.min(size.trim().parse::<u32>().expect("a number") / 8);
+    assert!((1..=limit).contains(&opened), "{opened} of {limit}");
 }

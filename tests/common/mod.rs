@@ -28,6 +28,7 @@ mod ovs;
 mod pair;
 mod pod;
 mod programs;
+pub mod raw_peer;
 mod replies;
 mod request_stream;
 mod service_topology;

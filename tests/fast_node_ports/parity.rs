@@ -1,21 +1,17 @@
 //! A differential test. The same crafted connections go through the fast path and through the
 //! kernel's NAT, and both ends must receive the same bytes, apart from the client's port.
 
-use std::io::Read;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
-use etherparse::{
-    IpDscp, IpEcn, IpNumber, IpSlice, Ipv4Header, Ipv6FlowLabel, Ipv6Header, TcpHeader, TcpSlice,
-};
+use etherparse::{IpNumber, IpSlice, TcpHeader, TcpSlice};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use socket2::{Domain, Protocol, Socket, Type};
 use viaduct_fib::FAST_PATH_SNAT_PORTS;
 
 use super::{cluster, conntrack, table_size};
 use crate::common::nat_cluster::NODE;
-use crate::common::{Namespace, wait_for};
+use crate::common::raw_peer::RawPeer;
+use crate::common::wait_for;
 
 const CLIENT: usize = 0;
 const BACKEND: usize = 1;
@@ -34,57 +30,28 @@ const SCRIPT: [(usize, &str, usize); 9] = [
     (CLIENT, "A", 0),
 ];
 
-/// One end of the connections, which bypasses its namespace's TCP stack.
-struct RawPeer {
-    sender: Socket,
-    capture: Socket,
-}
-
-impl RawPeer {
-    fn new(at: &Namespace, address: IpAddr) -> Self {
-        let (domain, ethertype) = match address {
-            IpAddr::V4(_) => (Domain::IPV4, 0x0800_u16),
-            IpAddr::V6(_) => (Domain::IPV6, 0x86dd),
-        };
-        let open = |domain, kind, protocol: i32| {
-            at.enter(|| Socket::new(domain, kind, Some(Protocol::from(protocol))))
-                .expect("a socket")
-        };
-        let capture = open(Domain::PACKET, Type::DGRAM, ethertype.to_be().into());
-        let timeout = Some(Duration::from_secs(5));
-        capture.set_read_timeout(timeout).expect("a timeout");
-        // IPPROTO_RAW: the packets include their IP header.
-        let sender = open(domain, Type::RAW, 255);
-        Self { sender, capture }
-    }
-
-    /// Waits for the segment with this sequence number, and checks its checksum. Returns its source
-    /// and its bytes, without the checksum and the client's port. `sender` is `CLIENT` or `BACKEND`.
-    fn receive(&self, sequence: u32, sender: usize) -> Option<(SocketAddr, Vec<u8>)> {
-        let mut buffer = [0; 2000];
-        loop {
-            let length = (&self.capture).read(&mut buffer).ok()?;
-            let ip = IpSlice::from_slice(&buffer[..length]).expect("an IP packet");
-            let segment = ip.payload().payload;
-            let tcp = TcpSlice::from_slice(segment).ok();
-            let Some(tcp) = tcp.filter(|it| it.sequence_number() == sequence) else {
-                continue;
-            };
-            let source = SocketAddr::new(ip.source_addr(), tcp.source_port());
-            let sum = checksum(
-                &tcp.to_header(),
-                source.ip(),
-                ip.destination_addr(),
-                tcp.payload(),
-            );
-            assert_eq!(tcp.checksum(), sum, "the checksum from {source}");
-            let mut bytes = buffer[..length].to_vec();
-            for field in [2 * sender, 16] {
-                bytes[length - segment.len() + field..][..2].fill(0);
-            }
-            return Some((source, bytes));
+/// Waits for the segment with this sequence number, and checks its checksum. Returns its source and
+/// its bytes, without the checksum and the client's port. `sender` is `CLIENT` or `BACKEND`.
+fn receive(peer: &RawPeer, sequence: u32, sender: usize) -> Option<(SocketAddr, Vec<u8>)> {
+    peer.packets().find_map(|mut bytes| {
+        let ip = IpSlice::from_slice(&bytes).expect("an IP packet");
+        let segment = ip.payload().payload;
+        let tcp = TcpSlice::from_slice(segment).ok();
+        let tcp = tcp.filter(|it| it.sequence_number() == sequence)?;
+        let source = SocketAddr::new(ip.source_addr(), tcp.source_port());
+        let sum = checksum(
+            &tcp.to_header(),
+            source.ip(),
+            ip.destination_addr(),
+            tcp.payload(),
+        );
+        assert_eq!(tcp.checksum(), sum, "the checksum from {source}");
+        let offset = bytes.len() - segment.len();
+        for field in [2 * sender, 16] {
+            bytes[offset + field..][..2].fill(0);
         }
-    }
+        Some((source, bytes))
+    })
 }
 
 fn checksum(tcp: &TcpHeader, from: IpAddr, to: IpAddr, payload: &[u8]) -> u16 {
@@ -98,39 +65,6 @@ fn checksum(tcp: &TcpHeader, from: IpAddr, to: IpAddr, payload: &[u8]) -> u16 {
         _ => unreachable!("one family"),
     };
     sum.expect("a small payload")
-}
-
-/// Returns an IP header whose other fields are random.
-fn ip_header(rng: &mut StdRng, from: IpAddr, to: IpAddr, length: usize) -> Vec<u8> {
-    let length = length.try_into().expect("a small segment");
-    let (ttl, tos): (u8, u8) = (rng.random_range(3..=255), rng.random());
-    match (from, to) {
-        (IpAddr::V4(from), IpAddr::V4(to)) => {
-            let header = Ipv4Header {
-                dscp: IpDscp::try_new(tos >> 2).expect("six bits"),
-                ecn: IpEcn::try_new(tos & 3).expect("two bits"),
-                // The sender's kernel would replace an ID of 0.
-                identification: rng.random_range(1..=u16::MAX),
-                dont_fragment: rng.random(),
-                ..Ipv4Header::new(length, ttl, IpNumber::TCP, from.octets(), to.octets())
-                    .expect("a header")
-            };
-            header.to_bytes().to_vec()
-        }
-        (IpAddr::V6(from), IpAddr::V6(to)) => {
-            let header = Ipv6Header {
-                traffic_class: tos,
-                flow_label: Ipv6FlowLabel::try_new(rng.random_range(0..1 << 20)).expect("20 bits"),
-                payload_length: length,
-                next_header: IpNumber::TCP,
-                hop_limit: ttl,
-                source: from.octets(),
-                destination: to.octets(),
-            };
-            header.to_bytes().to_vec()
-        }
-        _ => unreachable!("one family"),
-    }
 }
 
 /// Plays `SCRIPT` with the random fields of `seed`. `ends` has each sender's source and destination;
@@ -156,12 +90,10 @@ fn converse(
         let no_operations = vec![1; 4 * rng.random_range(0..=10)];
         tcp.set_options_raw(&no_operations).expect("options");
         tcp.checksum = checksum(&tcp, from.ip(), to.ip(), &payload);
-        let ip = ip_header(&mut rng, from.ip(), to.ip(), tcp.header_len() + length);
-        let packet = [&ip[..], &tcp.to_bytes(), &payload].concat();
-        let target = SocketAddr::new(to.ip(), 0).into();
-        (peers[sender].sender.send_to(&packet, &target)).expect("a sent packet");
+        let segment = [&tcp.to_bytes(), &payload[..]].concat();
+        peers[sender].send(&mut rng, from.ip(), to.ip(), IpNumber::TCP, &segment);
 
-        let (source, bytes) = peers[1 - sender].receive(next[sender], sender)?;
+        let (source, bytes) = receive(&peers[1 - sender], next[sender], sender)?;
         if arrived.is_empty() {
             ends[BACKEND][1] = source;
         }
@@ -178,11 +110,6 @@ fn the_fast_path_and_the_kernel_deliver_the_same_bytes() {
     let Some(mut cluster) = cluster() else { return };
     let far = &cluster.pods[2];
     let hosts = [&cluster.outside, &far.namespace];
-    for host in hosts {
-        host.run("nft add table inet test");
-        host.run("nft add chain inet test input { type filter hook input priority 0; }");
-        host.run("nft add rule inet test input meta l4proto tcp drop");
-    }
     let families = [(0, far.v4()), (1, far.v6())].map(|(family, backend)| {
         let [client, node, backend] = [CLIENT_ADDRESSES[family], NODE[family], &backend]
             .map(|it| it.parse::<IpAddr>().expect("an address"));
