@@ -1,5 +1,8 @@
 //! Upgrades running nodes from release 6af81c4. `./dev test mixed` builds that release.
 
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
 use viaduct_api::ports::PortState;
 
 use crate::common::{AgentSetup, Node, Pod, SERVICE, Testbed, VtepAnnotation, wait_for};
@@ -13,13 +16,13 @@ fn objects(bed: &Testbed, [app, far]: &[Pod; 2]) -> String {
 apiVersion: v1
 kind: Service
 metadata: {{name: web, namespace: shop}}
-spec: {{clusterIP: {service}, ports: [{{name: a, port: 80}}, {{name: b, port: 81, nodePort: 30080}}]}}
+spec: {{clusterIP: {service}, ports: [{{name: a, port: 80}}, {{name: b, port: 81, nodePort: 30080}}, {{name: c, protocol: UDP, port: 82}}]}}
 ---
 apiVersion: discovery.k8s.io/v1
 kind: EndpointSlice
 metadata: {{name: web, namespace: shop, labels: {{kubernetes.io/service-name: web}}}}
 addressType: IPv4
-ports: [{{name: a, port: 8080}}, {{name: b, port: 8081}}]
+ports: [{{name: a, port: 8080}}, {{name: b, port: 8081}}, {{name: c, protocol: UDP, port: 8082}}]
 endpoints: [{{addresses: [{backend}], nodeName: {node}}}]
 ---
 apiVersion: networking.k8s.io/v1
@@ -27,10 +30,24 @@ kind: NetworkPolicy
 metadata: {{name: tcp, namespace: shop}}
 spec:
   podSelector: {{}}
-  ingress: [{{ports: [{{port: 8000, endPort: 8100}}, {{protocol: UDP, port: 8000}}]}}]
+  ingress: [{{ports: [{{port: 8000, endPort: 8100}}, {{protocol: UDP, port: 8000, endPort: 8100}}]}}]
 "
     );
     nodes.join("---\n") + &bed.pod_object(app, "app") + &bed.pod_object(far, "web") + &rest
+}
+
+/// Returns whether a request to the Service gets a reply from the Service's address.
+fn service_replies(client: &UdpSocket, backend: &UdpSocket) -> bool {
+    let frontend = SocketAddr::new(SERVICE[0].parse().expect("an address"), 82);
+    let sent = match client.peer_addr() {
+        Ok(_) => client.send(&[0]),
+        Err(_) => client.send_to(&[0], frontend),
+    };
+    let request = sent.and_then(|_| backend.recv_from(&mut [0]));
+    let reply = request.and_then(|(_, source)| backend.send_to(&[0], source));
+    reply
+        .and_then(|_| client.recv_from(&mut [0]))
+        .is_ok_and(|(_, source)| source == frontend)
 }
 
 #[test]
@@ -64,7 +81,17 @@ fn a_node_of_the_release_keeps_its_service_and_policy_connections() {
         app.tcp_stream_via((SERVICE[0], 80), far, 8080),
         outside.tcp_stream_via(("192.0.2.1", 30080), far, 8081),
     ];
+    let [connected, unconnected, backend] = [(app, 0), (app, 0), (far, 8082)].map(|(pod, port)| {
+        let socket = pod.namespace.enter(|| UdpSocket::bind(("0.0.0.0", port)));
+        let socket = socket.expect("a socket");
+        let timeout = Some(Duration::from_secs(10));
+        socket.set_read_timeout(timeout).expect("a timeout");
+        socket
+    });
+    connected.connect((SERVICE[0], 82)).expect("a route");
     let check = || {
+        assert!(service_replies(&connected, &backend));
+        assert!(service_replies(&unconnected, &backend));
         for stream in &streams {
             stream.await_progress();
         }
