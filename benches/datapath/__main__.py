@@ -16,7 +16,7 @@ import chart
 from encrypted import build_wireguard_go
 from harness import BINARIES, ROOT, Json, fail, run_confined, sandbox
 from results import format_rate, summarize, table
-from rows import CASES, DESIGN_ROWS, ROWS, SYSTEMS, Case, Row
+from rows import BASELINE_ROWS, CASES, DESIGN_ROWS, ROWS, SYSTEMS, Case, Row, baseline_systems
 from topology import System
 from workloads import compile_generator
 
@@ -25,29 +25,36 @@ MAX_BACKGROUND_CORES = 0.1
 
 
 def parse_arguments() -> argparse.Namespace:
+    names = ", ".join(it.name for it in ROWS + DESIGN_ROWS + BASELINE_ROWS)
     parser = argparse.ArgumentParser(
         prog="./dev bench",
         description=__doc__,
-        epilog=f"Rows: {', '.join(it.name for it in ROWS + DESIGN_ROWS)}. Cases: {', '.join(map(str, CASES))}.",
+        epilog=f"Rows: {names}. Cases: {', '.join(map(str, CASES))}.",
     )
     add = parser.add_argument
     add("--rounds", type=int, default=9, help="the number of interleaved rounds (default: 9)")
     add("--seconds", type=float, default=1, help="the length of one measurement; TCP rounds it up (default: 1)")
     add("--rows", default="", metavar="REGEX", help="measure only the rows whose names match")
+    add("--baseline", type=Path, metavar="DIRECTORY", help="compare with another build's binaries instead")
     add("--output", type=Path, default=ROOT / "target/bench", metavar="DIRECTORY", help="default: target/bench")
     add("--hold", choices=list(map(str, CASES)), metavar="CASE", help="run only this case, once, for --seconds")
     add("--during", metavar="COMMAND", help="with --hold: run this meanwhile, such as 'perf record -ag sleep 10'")
     options = parser.parse_args()
+    rows = BASELINE_ROWS if options.baseline else ROWS + DESIGN_ROWS
     try:
-        options.rows = [it for it in ROWS + DESIGN_ROWS if re.search(options.rows or "^(?!design)", it.name)]
+        options.rows = [it for it in rows if re.search(options.rows or "^(?!design)", it.name)]
     except re.error as error:
         parser.error(f"--rows: {error}")
     if not options.rows:
         parser.error("--rows matches no row")
+    if options.baseline and not all((options.baseline / it).exists() for it in ("viaduct", "viaduct-cni")):
+        parser.error(f"--baseline: {options.baseline} must contain viaduct and viaduct-cni")
     if options.rounds < 1 or not 0 < options.seconds <= 3600:
         parser.error("--rounds must be at least 1, and --seconds above 0 and at most 3600")
     if options.during and not options.hold:
         parser.error("--during needs --hold")
+    if options.hold and "/baseline" in options.hold and not options.baseline:
+        parser.error(f"{options.hold} needs --baseline")
     return options
 
 
@@ -131,6 +138,8 @@ def compare(rows: list[Row], rounds: int, seconds: float, output: Path) -> None:
 
 def benchmark(options: argparse.Namespace) -> None:
     compile_generator()
+    if options.baseline:
+        SYSTEMS.update(baseline_systems(options.baseline.resolve()))
     if options.hold:
         hold(next(it for it in CASES if str(it) == options.hold), options.seconds, options.during)
     else:

@@ -3,12 +3,14 @@
 import contextlib
 import json
 import os
+import re
 import select
 import signal
 import socket
 import subprocess
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from socket import SOCK_DGRAM, SOCK_STREAM
 
 import manifests
@@ -19,7 +21,8 @@ from topology import CLUSTER_IP, CLUSTER_PREFIX, NODE_PORT, POD_PORT, SERVICE_PO
 CONFIGURATION = """
 node.name = "{node.name}"
 underlay.interface = "eth0"
-kubernetes = {{ manifests = "{manifests}", services = true, fast_node_ports = {fast} }}
+kubernetes.manifests = "{manifests}"
+kubernetes.services = true
 {settings}
 
 [[networks]]
@@ -30,7 +33,9 @@ cluster_prefixes = {prefixes}
 """
 # The prefix of the static routes, and their number per remote node.
 ROUTES_PREFIX, ROUTES_PER_VTEP = "10.128.0.0/10", 10
-PROBE_TIMEOUT = 0.2
+# Seconds to wait for a probe that must arrive, even under emulation, and for one that must not.
+PROBE_TIMEOUT, DENIED_PROBE_TIMEOUT = 3, 0.2
+HAS_SOCKET_LB = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (5, 14)
 # Slightly more than the interval of native routing's probes, in seconds.
 PROBE_INTERVAL = 1.1
 
@@ -53,13 +58,13 @@ class ViaductCluster(Cluster):
         name: str,
         external: bool = False,
         isolated: bool = False,
-        fast_node_ports: bool = False,
         settings: str = "",
         pods_per_node: int = 1,
         routes: int = 1,
+        binaries: Path = BINARIES,
     ) -> None:
         super().__init__(name, external)
-        self.external, self.isolated, self.fast_node_ports = external, isolated, fast_node_ports
+        self.external, self.isolated, self.binaries = external, isolated, binaries
         self.pods_per_node, self.routes = pods_per_node, routes
         self.manifests = soak.RUN / f"{name}-manifests"
         self.manifests.mkdir()
@@ -95,12 +100,8 @@ class ViaductCluster(Cluster):
     def start_agent(self, node: Node, settings: str) -> subprocess.Popen[bytes]:
         path = soak.RUN / f"{node.name}.toml"
         prefixes = json.dumps([CLUSTER_PREFIX, ROUTES_PREFIX] if self.routes > 1 else [CLUSTER_PREFIX])
-        fast = json.dumps(self.fast_node_ports)
-        text = CONFIGURATION.format(
-            node=node, manifests=self.manifests, settings=settings, prefixes=prefixes, fast=fast
-        )
-        path.write_text(text)
-        command = sandbox.inside(node.name, BINARIES / "viaduct", "run", "--config", path)
+        path.write_text(CONFIGURATION.format(node=node, manifests=self.manifests, settings=settings, prefixes=prefixes))
+        command = sandbox.inside(node.name, self.binaries / "viaduct", "run", "--config", path)
         with path.with_suffix(".log").open("w") as log:
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
@@ -124,12 +125,10 @@ class ViaductCluster(Cluster):
 
         sandbox.wait_for(f"the network of {self.name}", is_verified)
 
-    @staticmethod
-    def status(node: Node) -> Json:
-        return dict(json.loads(sandbox.run(BINARIES / "viaduct", "status", "--json", "--node", node.name)))
+    def status(self, node: Node) -> Json:
+        return dict(json.loads(sandbox.run(self.binaries / "viaduct", "status", "--json", "--node", node.name)))
 
-    @staticmethod
-    def add_pod(pod: str, node: Node) -> str:
+    def add_pod(self, pod: str, node: Node) -> str:
         """Calls the CNI plugin as a container runtime does, and returns the pod's IP."""
         request = {"cniVersion": "1.1.0", "name": "bench", "type": "viaduct-cni", "node": node.name}
         environment = os.environ | {
@@ -139,7 +138,7 @@ class ViaductCluster(Cluster):
             "CNI_IFNAME": "eth0",
             "CNI_ARGS": f"K8S_POD_NAMESPACE={manifests.NAMESPACE};K8S_POD_NAME={pod}",
         }
-        command = sandbox.inside(node.name, BINARIES / "viaduct-cni")
+        command = sandbox.inside(node.name, self.binaries / "viaduct-cni")
         result = json.loads(sandbox.run(*command, input=json.dumps(request), env=environment))
         return str(result["ips"][0]["address"].partition("/")[0])
 
@@ -166,7 +165,9 @@ class ViaductCluster(Cluster):
             self.send_signal(signal.SIGSTOP)
 
     @contextlib.contextmanager
-    def probe(self, kind: socket.SocketKind, target: tuple[str, int], server_port: int) -> Iterator[bool]:
+    def probe(
+        self, kind: socket.SocketKind, target: tuple[str, int], server_port: int, timeout: float = PROBE_TIMEOUT
+    ) -> Iterator[bool]:
         """Sends a SYN or a datagram to `target`, and yields whether the server received it."""
         client = client_socket(self.client) if kind == SOCK_STREAM else sandbox.open_socket(self.client, kind)
         with client, sandbox.open_socket(self.server, kind) as server:
@@ -178,7 +179,7 @@ class ViaductCluster(Cluster):
                 client.connect_ex(target)
             else:
                 client.sendto(b"probe", target)
-            yield bool(select.select([server], [], [], PROBE_TIMEOUT)[0])
+            yield bool(select.select([server], [], [], timeout)[0])
 
     def verify(self) -> None:
         for node in self.pods:
@@ -190,10 +191,12 @@ class ViaductCluster(Cluster):
             return
         for kind in (SOCK_STREAM, SOCK_DGRAM):
             for port in (POD_PORT, EGRESS_DENIED_PORT, INGRESS_DENIED_PORT):
-                with self.probe(kind, (self.server_ip, port), port) as arrived:
-                    if arrived != (port == POD_PORT or not self.isolated):
+                is_allowed = port == POD_PORT or not self.isolated
+                timeout = PROBE_TIMEOUT if is_allowed else DENIED_PROBE_TIMEOUT
+                with self.probe(kind, (self.server_ip, port), port, timeout) as arrived:
+                    if arrived != is_allowed:
                         fail(f"{self.name} {'allows' if arrived else 'denies'} port {port} ({kind.name})")
-        if not self.isolated:
+        if HAS_SOCKET_LB and not self.isolated:
             self.verify_socket_lb()
 
     def verify_node_port(self) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 from agents import NativeCluster, NetfilterUdpCluster, ViaductCluster
 from encrypted import EncryptedCluster, WireguardGoCluster
@@ -29,7 +30,7 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "no-flows": partial(ViaductCluster, settings="flows.enabled = false"),
     "native": NativeCluster,
     "viaduct-external": partial(ViaductCluster, external=True),
-    "fast-external": partial(ViaductCluster, external=True, fast_node_ports=True),
+    "fast-external": partial(ViaductCluster, external=True, settings="kubernetes.fast_node_ports = true"),
     "encrypted": EncryptedCluster,
     "wireguard-go": WireguardGoCluster,
     "kernel": KernelCluster,
@@ -39,6 +40,15 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "minimal-map": partial(MinimalCluster, tracking="MAP"),
     "minimal-kfuncs": partial(MinimalCluster, tracking="KFUNCS"),
 }
+
+
+def baseline_systems(binaries: Path) -> dict[str, Callable[[str], System]]:
+    """Returns the systems that run another build of Viaduct."""
+    return {
+        "baseline": partial(ViaductCluster, binaries=binaries),
+        "baseline-policy": partial(ViaductCluster, isolated=True, binaries=binaries),
+        "baseline-external": partial(ViaductCluster, external=True, binaries=binaries),
+    }
 
 
 @dataclass(frozen=True)
@@ -53,14 +63,16 @@ class Case:
 
 
 BOUNDS = ("minimal-kfuncs", "minimal-map", "minimal", "native", "veth")
+PODS = ("baseline", "viaduct", "policy", "baseline-policy", "large")
+EXTERNAL_CLIENTS = ("fast-external", "kernel-external", "viaduct-external", "baseline-external")
 # The order of one round. Cases that form a ratio are close in time, so that drift cancels out.
 CASES = [
-    *(Case(CONNECTIONS, it) for it in (*BOUNDS, "kernel", "no-flows", "viaduct", "policy", "large")),
-    *(Case(CLUSTER_IP_CONNECTIONS, it) for it in ("kernel", "viaduct")),
-    *(Case(NODE_PORT_CONNECTIONS, it) for it in ("fast-external", "kernel-external", "viaduct-external")),
+    *(Case(CONNECTIONS, it) for it in (*BOUNDS, "kernel", "no-flows", *PODS)),
+    *(Case(CLUSTER_IP_CONNECTIONS, it) for it in ("kernel", "viaduct", "baseline")),
+    *(Case(NODE_PORT_CONNECTIONS, it) for it in EXTERNAL_CLIENTS),
     *(Case(QUERIES, it) for it in ("veth", "kernel", "viaduct", "policy", "netfilter-udp")),
-    *(Case(UDP, it) for it in (*BOUNDS, "kernel", "viaduct", "policy", "large")),
-    *(Case(TCP, it) for it in (*BOUNDS, "kernel", "viaduct", "large")),
+    *(Case(UDP, it) for it in (*BOUNDS, "kernel", *PODS)),
+    *(Case(TCP, it) for it in (*BOUNDS, "kernel", "baseline", "viaduct", "large")),
     *(Case(TCP, it) for it in ("encrypted", "wireguard-go")),
     *(Case(workload, it) for workload in (TCP_8, PING) for it in ("veth", "kernel", "encrypted", "wireguard-go")),
 ]
@@ -86,13 +98,12 @@ class Row:
     @property
     def cases(self) -> dict[str, Case]:
         """Returns the case behind each column."""
-        baseline = self.comparison.baseline
-        kernel = baseline if baseline.startswith("kernel") else "kernel"
+        kernel = "kernel-external" if self.workload == NODE_PORT_CONNECTIONS else "kernel"
         # A veth pair has no Services.
         direct = self.workload if self.workload in (UDP, QUERIES, TCP, TCP_8, PING) else CONNECTIONS
         return {
             "viaduct": Case(self.workload, self.comparison.system),
-            "baseline": Case(self.workload, baseline),
+            "baseline": Case(self.workload, self.comparison.baseline),
             "kernel": Case(self.workload, kernel),
             "veth": Case(direct, "veth"),
         }
@@ -110,6 +121,9 @@ FIRST_DATAGRAM = Comparison("Under a policy: kfuncs against netfilter", "policy"
 MINIMAL = Comparison("A minimal tc program, against a veth pair", "minimal", "veth")
 OVERHEAD = Comparison("Native routing, against the minimal program", "native", "minimal")
 KFUNCS = Comparison("The minimal program: kfuncs against a map", "minimal-kfuncs", "minimal-map")
+BASELINE = Comparison("Against another build", "viaduct", "baseline")
+BASELINE_EXTERNAL = Comparison(BASELINE.title, "viaduct-external", "baseline-external")
+BASELINE_POLICY = Comparison("Under a policy, against another build", "policy", "baseline-policy")
 
 ROWS = [
     Row("pod-connections", "New connections, pod to pod", CONNECTIONS, KERNEL, 1.6),
@@ -140,4 +154,14 @@ DESIGN_ROWS = [
 DESIGN_ROWS += [
     Row(f"design-queries-{name}", "New UDP flows to a ClusterIP", QUERIES, comparison)
     for name, comparison in (("kernel", KERNEL), ("policy", POLICY), ("netfilter", FIRST_DATAGRAM))
+]
+# The rows of --baseline.
+BASELINE_ROWS = [
+    Row("baseline-connections", "New connections, pod to pod", CONNECTIONS, BASELINE),
+    Row("baseline-clusterip", "New connections to a ClusterIP", CLUSTER_IP_CONNECTIONS, BASELINE),
+    Row("baseline-nodeport", "New connections to a NodePort", NODE_PORT_CONNECTIONS, BASELINE_EXTERNAL),
+    Row("baseline-tcp", "TCP, one flow", TCP, BASELINE),
+    Row("baseline-udp", "One-way UDP, 64 bytes", UDP, BASELINE),
+    Row("baseline-policy-connections", "New connections", CONNECTIONS, BASELINE_POLICY),
+    Row("baseline-policy-udp", "One-way UDP, 64 bytes", UDP, BASELINE_POLICY),
 ]
