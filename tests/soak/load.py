@@ -14,6 +14,8 @@ from sandbox import background, open_socket, wait_for
 
 # Seconds until a datagram counts as lost, a new connection as failed, and a stalled one as broken.
 DATAGRAM_TIMEOUT, CONNECT_TIMEOUT, STALL_TIMEOUT = 10, 30, 60
+# The destination IP and the time of the last successful echo, by namespace and source port.
+last_port_use = {}
 # Long-lived connections use source ports above the ephemeral range. Otherwise about one new connection
 # in 14,000 would meet the source port clash that docs/limits.md describes, with or without a fault.
 STREAM_PORTS = itertools.cycle(range(61_000, 65_000))
@@ -70,8 +72,21 @@ def exchange(sock, size=200):
 
 
 def echo_once(namespace, address, timeout=CONNECT_TIMEOUT):
-    with connect(namespace, address, timeout) as sock:
-        exchange(sock)
+    """Opens a connection and checks one echo. A timeout's message tells whether ports have clashed."""
+    with open_socket(namespace, socket.SOCK_STREAM) as sock:
+        sock.settimeout(timeout)
+        phase = "handshake"
+        try:
+            sock.connect(address)
+            phase = "echo"
+            exchange(sock)
+        except TimeoutError:
+            port = sock.getsockname()[1]
+            message = f"the {phase} timed out, from port {port}"
+            if other := last_port_use.get((namespace, port)):
+                message += f", which reached {other[0]} {time.monotonic() - other[1]:.1f} s earlier"
+            raise TimeoutError(message) from None
+        last_port_use[namespace, sock.getsockname()[1]] = address[0], time.monotonic()
     return True
 
 
