@@ -43,7 +43,7 @@ def add_namespace(name):
 class Node:
     """A network namespace with an agent, an ingress proxy and a small disk."""
 
-    def __init__(self, name, number, binaries, forwarding):
+    def __init__(self, name, number, binaries, forwarding="snat"):
         self.name, self.number, self.binaries = name, number, binaries
         self.ip, self.prefix = f"192.0.2.{number}", f"10.244.{number}.0/24"
         self.disk, self.config = RUN / name, RUN / f"{name}.toml"
