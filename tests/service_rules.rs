@@ -65,6 +65,12 @@ fn established_connections_survive_all_but_node_loss() {
     let _servers =
         [&*near, &*far].map(|pod| python(&pod.namespace, &format!("answer {} 8081", pod.v4())));
     set_backends(&[&*near, &*far]);
+    // An earlier SYN would leave a conntrack entry without DNAT, which a later connection from the
+    // same port would inherit.
+    wait_for("the Service's rules", || {
+        let backends = nodes[0].namespace.run("nft list map inet viaduct backends");
+        backends.contains(" . 8081")
+    });
     let targets = [
         (&app.namespace, "10.96.0.20", 80),
         (&*outside, "192.0.2.1", 30081),
