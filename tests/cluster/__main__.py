@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 
+import audit
 import bridge
 import chart
 import check
@@ -101,6 +102,8 @@ def arguments():
     commands.add_parser("helm", help="run Helm as its administrator, in the directory of its copy of deploy/")
     inside = commands.add_parser("exec", help="run a command in one of its machines: control, node-1, node-2...")
     inside.add_argument("machine")
+    audited = commands.add_parser("audit", help="restart an agent, and list its requests from the API server's audit log")
+    audited.add_argument("--minutes", type=float, default=10, help="how long it then idles (%(default)s)")
     specs = commands.add_parser("e2e", help="run a group of Kubernetes' own end-to-end specs")
     specs.add_argument("group", choices=[*e2e.GROUPS, *suites.SUITES])
     specs.add_argument("--focus", default="", help="only specs whose text matches this regular expression")
@@ -230,6 +233,8 @@ def main():
         case "exec":
             command = Machine(cluster.folder, said.machine).command(*said.words)
             os.execvp(command[0], command)
+        case "audit":
+            audit.report(cluster, said.minutes)
         case "test-chart":
             return e2e.summary(check.specs(chart.check()))
         case "test-cluster":

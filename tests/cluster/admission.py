@@ -3,7 +3,7 @@
 import json
 from typing import Any
 
-from control import ADDRESSES
+from control import API_SERVER
 
 POLICY = "viaduct-own-node"
 FLANNEL = "flannel.alpha.coreos.com/"
@@ -59,7 +59,7 @@ def send(cluster: Any, token: str, path: str, patch: object) -> str:
         *("--header", f"Authorization: Bearer {token}"),
         *("--header", "Content-Type: application/strategic-merge-patch+json"),
         *("--request", "PATCH", "--data", json.dumps(patch)),
-        f"https://{ADDRESSES[0]}:6443/api/v1/nodes/{path}?dryRun=All",
+        f"{API_SERVER}/api/v1/nodes/{path}?dryRun=All",
     )
     answer = json.loads(reply)
     if answer["kind"] == "Node":

@@ -10,6 +10,7 @@ import images
 import ingress
 import interrupted
 import migration_check
+import reboot
 import removal
 import restarts
 
@@ -80,5 +81,6 @@ def check(cluster, network, conformance):
     results = specs(results) + upstream
     if network == "viaduct":
         results += specs({"nobody changes the routers' firewall tables": disturbed(cluster)})
+        results += specs({"pods and Services work after a reboot without kube-proxy": reboot.check(cluster, deployment)})
         results += specs({"an uninstallation leaves nothing": removal.check(cluster)})
     return e2e.summary(results)

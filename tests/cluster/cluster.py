@@ -1,4 +1,4 @@
-"""A whole cluster: a machine for the control plane, which is the switch, too, and nodes."""
+"""A whole cluster: nodes that kubeadm sets up, and the machine `control`, which connects them."""
 
 import json
 import shutil
@@ -7,8 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import images
+import kubeadm
 import programs
-from control import DNS, SERVICES, Control, Keys
+from control import Control
 from machines import Failure, end_machines, first_processes, wait_for
 from nodes import Node
 
@@ -29,7 +30,6 @@ class Cluster:
         self.settings = []
         self.gossip = False
         self.all_features = False
-        self.keys = None
         self.images = None
 
     def up(self, nodes, network, proxy, dns="coredns", gossip=False, settings=()):
@@ -40,7 +40,9 @@ class Cluster:
         self.network = network
         if first_processes(self.folder):
             raise Failure(f"cluster {self.folder.name} is up already; ./dev cluster down ends it")
-        built, self.images = programs.build(programs.RUNNING), images.archive()
+        built = programs.build(programs.RUNNING)
+        self.images = [kubeadm.archive(built, kubeadm.ADDONS), images.archive()]
+        control_plane = kubeadm.archive(built, kubeadm.CONTROL_PLANE)
         network.prepare()
         self.down()  # What an interrupted one may have left.
         (self.folder / "bin").mkdir(parents=True)
@@ -52,36 +54,43 @@ class Cluster:
         def tell(what):
             print(f"{time.monotonic() - began:5.1f} s  {what}", flush=True)
 
-        self.keys = Keys(self.folder / "keys")
         self.control.start()
         for node in self.nodes:
-            node.connect(self.control)
-            node.start_containerd()
-        tell("machines run; starting the control plane")
-        self.control.start_programs(self.keys)
-        tell("the API server answers; starting nodes")
-        self._start_nodes(self.nodes)
-        for prefix, gateway in zip(SERVICES, self.nodes[0].addresses):
-            self.control.run("ip", "route", "add", prefix, "via", gateway)
-        tell("nodes have their prefixes; starting the network and services")
+            self._boot(node)
+        tell("machines run; starting kubeadm init")
+        first, *workers = self.nodes
+        first.import_images(control_plane)
+        with ThreadPoolExecutor() as beside:
+            imported = beside.map(self._import_images, self.nodes)
+            kubeadm.init(self, built)
+            list(imported)
+            tell("the control plane runs; starting kubeadm join")
+            list(beside.map(lambda node: kubeadm.join(self, node), workers))
+        for node in self.nodes:
+            self._await_pod_cidrs(node)
+        tell("nodes have their pod CIDRs; starting the network")
         network.start(self)
-        self._start_services()
         self.control.kubectl("wait", "--for=condition=Ready", "nodes", "--all", "--timeout=120s")
-        if self.dns == "coredns":
-            self.control.kubectl("-n", "kube-system", "rollout", "status", "deployment", "coredns", "--timeout=120s")
+        if self.proxy != "viaduct":
+            self.control.kubectl("-n", "kube-system", "rollout", "status", "daemonset", "kube-proxy", "--timeout=120s")
+        self.await_dns()
         tell("ready")
+
+    def await_dns(self):
+        """Waits for CoreDNS, if the cluster has it."""
+        if self.dns == "coredns":
+            self.control.kubectl("-n", "kube-system", "rollout", "status", "deployment", "coredns", "--timeout=180s")
 
     def join(self, number):
         """Starts one more node, of this number, and returns it when it is ready. Its image of the network is in the cluster's folder."""
         node = Node(self.folder, number)
         # It may have been there before, and is new all the same.
         shutil.rmtree(node.folder, ignore_errors=True)
-        node.connect(self.control)
-        node.start_containerd()
-        self._start_nodes([node])
+        self._boot(node)
+        self._import_images(node)
         node.import_images(self.folder / "deploy" / "image.tar")
-        if self.proxy != "viaduct":
-            node.start_proxy(self.keys, self.proxy)
+        kubeadm.join(self, node)
+        self._await_pod_cidrs(node)
         self.nodes.append(node)
         self.control.kubectl("wait", "--for=condition=Ready", f"node/{node.name}", "--timeout=120s")
         return node
@@ -91,42 +100,21 @@ class Cluster:
         end_machines(self.folder, node.name)
         self.nodes.remove(node)
         self.control.kubectl("delete", "node", node.name)
-        for prefix in node.pods:
-            self.control.run("ip", "route", "del", prefix)
 
-    def _start_nodes(self, nodes):
-        for node in nodes:
-            node.start_kubelet(self.keys)
-        with ThreadPoolExecutor() as beside:
-            list(beside.map(lambda node: node.import_images(self.images), nodes))
-        for node in nodes:
-            query = ("get", "node", node.name, "--ignore-not-found", "--output=jsonpath={.spec.podCIDRs}")
-            said = wait_for(
-                f"prefixes of {node.name}", lambda q=query: self.control.kubectl(*q), log=node.log("kubelet")
-            )
-            node.pods = json.loads(said)
-            self.route_to(node)
+    def _boot(self, node):
+        node.connect(self.control)
+        node.install()
+        node.start_containerd()
+        node.start_kubelet()
 
-    def route_to(self, node):
-        """The control plane reaches pods and services as what is outside of the cluster does: through nodes."""
-        for prefix, gateway in zip(node.pods, node.addresses):
-            self.control.run("ip", "route", "replace", prefix, "via", gateway)
+    def _import_images(self, node):
+        for archive in self.images:
+            node.import_images(archive)
 
-    def start_proxies(self):
-        """Starts kube-proxy, unless Viaduct replaces it or it is running."""
-        if self.proxy != "viaduct" and not Path(self.keys["kube-proxy.conf"]).exists():
-            self.keys.client("kube-proxy", "/CN=system:kube-proxy")
-            for node in self.nodes:
-                node.start_proxy(self.keys, self.proxy)
-
-    def _start_services(self):
-        self.start_proxies()
-        manifest = Path(__file__).with_name("dns.yaml").read_text()
-        manifest = manifest.replace("@IMAGE@", images.latest("agnhost")).replace("@ADDRESS@", DNS)
-        if self.dns == "viaduct":
-            # The service has its address, and no pods.
-            manifest = next(it for it in manifest.split("---\n") if "kind: Service\n" in it)
-        self.control.kubectl("apply", "-f", "-", input=manifest)
+    def _await_pod_cidrs(self, node):
+        query = ("get", "node", node.name, "--ignore-not-found", "--output=jsonpath={.spec.podCIDRs}")
+        said = wait_for(f"the pod CIDRs of {node.name}", lambda: self.control.kubectl(*query), log=node.log("kubelet"))
+        node.pods = json.loads(said)
 
     def stay(self):
         """From now on it outlives this process."""

@@ -5,13 +5,23 @@ cluster's folder and the machine's name, are there for others to find it by.
 """
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
-# Programs find these as the host has them. What they write is the machine's own, in memory, and ends with it.
-COPIED = ["etc", "opt", "var"]
+# Programs find these as the host has them. What they write goes to the machine's folder, and survives a reboot.
+COPIED = ["etc", "opt", "usr", "var"]
+# The kubelet writes these sysctls, which have no namespace. It gets copies, so that the host keeps its values.
+GLOBAL_SYSCTLS = [
+    "kernel/keys/root_maxbytes",
+    "kernel/keys/root_maxkeys",
+    "kernel/panic",
+    "kernel/panic_on_oops",
+    "vm/overcommit_memory",
+    "vm/panic_on_oom",
+]
 
 
 def mount(*arguments):
@@ -28,7 +38,7 @@ def control_groups():
             yield kind, Path(mounted.split(" ")[4]), [o for o in options.split(",") if o != "rw"]
 
 
-def lay_out():
+def lay_out(disk):
     """Mounts what is this machine's own, and starts its network."""
     # Volumes of pods are seen in their containers when they are mounted later.
     mount("--make-rshared", "/")
@@ -45,16 +55,23 @@ def lay_out():
     mount("-t", "bpf", "bpf", "/sys/fs/bpf")
     mount("-t", "tmpfs", "-o", "mode=755", "run", "/run")
     for name in COPIED:
-        own, work = Path("/run/own", name), Path("/run/own", name + ".work")
-        own.mkdir(parents=True)
+        own, work = disk / name, disk / f"{name}.work"
+        own.mkdir(parents=True, exist_ok=True)
+        # A volatile overlay never waits for the host's disk, and needs a new work directory for each mount.
+        shutil.rmtree(work, ignore_errors=True)
         work.mkdir()
-        mount("-t", "overlay", "-o", f"lowerdir=/{name},upperdir={own},workdir={work}", "overlay", f"/{name}")
+        mount("-t", "overlay", "-o", f"volatile,lowerdir=/{name},upperdir={own},workdir={work}", "overlay", f"/{name}")
+    for name in GLOBAL_SYSCTLS:
+        sysctl, copy = Path("/proc/sys", name), Path("/run", name.replace("/", "."))
+        if sysctl.exists():
+            copy.write_text(sysctl.read_text())
+            mount("--bind", copy, sysctl)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
 
 def main():
     """Lives."""
-    lay_out()
+    lay_out(Path(*sys.argv[1:3], "disk"))
     # Whose parent has ended is this process's child; the kernel forgets such a child when it ends.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     print("ready", flush=True)

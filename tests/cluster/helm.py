@@ -9,8 +9,6 @@ import viaduct
 from machines import Failure, wait_for
 from nodes import PLUGINS
 
-from control import PODS
-
 UPGRADED_TAG = "upgraded"
 
 
@@ -35,9 +33,8 @@ def run(cluster, verb, *arguments):
 
 
 def values(cluster):
-    """Returns values for the image and the features only: the agents detect everything else."""
-    repository, tag = viaduct.image(cluster).split(":")
-    chosen = {"image": {"repository": repository, "tag": tag}, "config": {}}
+    """Returns values for the features only: the agents detect everything else."""
+    chosen = {}
     switches = {
         "services": cluster.proxy == "viaduct",
         "ingress": cluster.proxy == "viaduct",
@@ -52,10 +49,10 @@ def values(cluster):
     for setting in cluster.settings:
         try:
             ((table, keys),) = tomllib.loads(setting).items()
-            chosen["config"].setdefault(table, {}).update(keys)
+            chosen.setdefault("config", {}).setdefault(table, {}).update(keys)
         except (ValueError, TypeError) as error:
             raise Failure(f"{setting!r} is not of the form TABLE.KEY=VALUE") from error
-    if "encryption" in chosen["config"]:
+    if "encryption" in chosen.get("config", {}):
         chosen["encryption"] = {"enabled": True, "mode": chosen["config"]["encryption"].pop("mode", "required")}
     return chosen
 
@@ -63,19 +60,15 @@ def values(cluster):
 def start(cluster):
     """Installs Viaduct with one `helm install`."""
     viaduct.provide_image(cluster)
-    # The agents reach the API server through kube-proxy, which a real cluster starts without a CNI.
-    cluster.start_proxies()
-    # kubeadm publishes the pod CIDRs like this.
-    published = f"--from-literal=ClusterConfiguration=networking:\n  podSubnet: {','.join(PODS)}\n"
-    cluster.control.kubectl("-n", "kube-system", "create", "configmap", "kubeadm-config", published)
-    # The last node has no bpffs, as on kind, and no loopback plugin, as on k3s.
+    # The last node has no bpffs, as on kind, and no CNI plugins, not even loopback, as on k3s.
     cluster.nodes[-1].run("umount", "/sys/fs/bpf")
-    cluster.nodes[-1].run("rm", PLUGINS / "loopback")
+    cluster.nodes[-1].run("rm", "-r", PLUGINS)
     if cluster.all_features:
         suites.install_gateway_api(cluster)
-    path = cluster.folder / "values.json"
-    path.write_text(json.dumps(values(cluster), indent=2))
-    run(cluster, "install", f"--values={path}")
+    # With the default options, this is the README's command.
+    path, chosen = cluster.folder / "values.json", values(cluster)
+    path.write_text(json.dumps(chosen, indent=2))
+    run(cluster, "install", *([f"--values={path}"] if chosen else []))
     viaduct.wait_for_agents(cluster)
     cluster.control.kubectl("-n", "viaduct", "exec", "ds/viaduct", "--", "viaduct", "status")
 
@@ -84,6 +77,11 @@ def apply(cluster, *arguments):
     """Upgrades the release, which also restores deleted objects, and waits for the agents."""
     run(cluster, "upgrade", "--reset-then-reuse-values", *arguments)
     viaduct.wait_for_agents(cluster)
+
+
+def enable_services(cluster):
+    """Makes the agents load-balance Services."""
+    apply(cluster, "--set=services.enabled=true")
 
 
 def gossip_keys(cluster):

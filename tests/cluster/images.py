@@ -11,7 +11,7 @@ from cache import CACHE, digest, missing, show
 from programs import IN_IMAGES, build, module
 
 DEBIAN = "bookworm"
-PACKAGES = "bind9-dnsutils conntrack curl iperf iperf3 iproute2 iptables iputils-ping netcat-openbsd nginx-light procps socat wget"
+PACKAGES = "bind9-dnsutils conntrack curl iperf iperf3 iproute2 iptables iputils-ping netcat-openbsd nftables nginx-light procps socat wget"
 # What images of the specs' registries are named after here.
 REGISTRY = "localhost/e2e"
 # What containerd holds a pod's namespaces with.
@@ -115,6 +115,21 @@ def small(programs, images):
                 for name, program in programs.items():
                     shutil.copy2(program, folder / "own" / name)
                 pack(folder, {image: ([f"/{name}"], None) for image, name in images.items()}, new)
+    return path
+
+
+def system(programs, images):
+    """Returns the path of an archive of Debian images with these programs in PATH. `images` maps each name to its program."""
+    path = CACHE / f"images-system-{digest(Path(__file__).read_bytes(), *programs.values(), *images.items())}.tar"
+    with missing(path) as new:
+        if new:
+            with tempfile.TemporaryDirectory(dir=CACHE) as folder:
+                folder = Path(folder)
+                (folder / "own/usr/local/bin").mkdir(parents=True)
+                for name, program in programs.items():
+                    shutil.copy2(program, folder / "own/usr/local/bin" / name)
+                (folder / "debian.tar").symlink_to(debian())
+                pack(folder, {image: ([name], None) for image, name in images.items()}, new)
     return path
 
 

@@ -15,8 +15,10 @@ def check(name):
     command = [sys.executable, Path(__file__).parent, "--name", name, "up"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as start:
         for line in start.stdout:
-            if "starting nodes" in line:
+            if "starting kubeadm init" in line:
                 start.send_signal(signal.SIGTERM)
     left = [f"process {pid} ({machine})" for machine, pid in first_processes(folder).items()]
     left += map(str, groups_of(folder))
+    if start.returncode != 128 + signal.SIGTERM:
+        left.append(f"the start was not interrupted: exit code {start.returncode}")
     return left + [str(folder)] * folder.exists()

@@ -65,8 +65,7 @@ def swap(cluster, one, other):
     other.set_addresses(addresses[0])
     one.set_addresses(addresses[1])
     for node in (one, other):
-        node.start_kubelet(cluster.keys)
-        cluster.route_to(node)
+        node.start_kubelet()
     query = "--output=jsonpath={.status.addresses[0].address}"
     for node in (one, other):
         wait_for(

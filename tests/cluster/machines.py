@@ -17,7 +17,9 @@ FIRST = Path(__file__).with_name("first.py")
 GROUPS = Path("/sys/fs/cgroup")
 
 # Entering leaves a process in the control groups of the one that enters.
-ENTER = 'for group in $(find /sys/fs/cgroup -path "*/programs/cgroup.procs"); do echo $$ >"$group"; done; exec "$@"'
+ENTER = """for group in /sys/fs/cgroup/programs /sys/fs/cgroup/*/programs; do
+    [ ! -d "$group" ] || echo $$ >"$group/cgroup.procs"
+done; exec "$@\""""
 DAEMON = 'name=$1; shift; echo $$ >"/run/$name.pid"; exec "$@"'
 
 
@@ -113,8 +115,8 @@ class Machine:
         return pid
 
     def start(self):
-        """Starts it. It ends with this process until `stay` is called."""
-        self.folder.mkdir(parents=True)
+        """Starts it. It ends with this process until `stay` is called. It keeps the files of an earlier boot."""
+        self.folder.mkdir(parents=True, exist_ok=True)
         groups = [self._make_group(line) for line in Path("/proc/self/cgroup").read_text().splitlines()]
 
         def join():
@@ -134,6 +136,10 @@ class Machine:
             )
         if self.first.stdout.readline() != "ready\n":
             raise Failure(f"machine {self.name} did not start:\n{self.log('first').read_text()}")
+        # cgroup v2 gives the kubelet's groups no controllers while their parent has processes.
+        for group in groups:
+            for pid in (self.first.pid, self.pid()):
+                (group / "programs/cgroup.procs").write_text(str(pid))
         self.run("hostname", self.name)
 
     def _make_group(self, line):
@@ -177,13 +183,15 @@ class Machine:
             command = self.command("setsid", "--fork", "sh", "-c", DAEMON, "sh", name, *command)
             subprocess.run(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=True)
 
-    def stop(self, name, signal="TERM"):
-        """Ends a program that `daemon` has started; returns its words."""
+    def stop(self, name):
+        """Ends a program that `daemon` has started."""
         pid = self.run("cat", f"/run/{name}.pid").strip()
-        words = self.run("cat", f"/proc/{pid}/cmdline").split("\0")[:-1]
-        self.run("kill", f"-{signal}", pid)
+        self.run("kill", pid)
         wait_for(f"the end of {name} of {self.name}", lambda: not self.succeeds("kill", "-0", pid))
-        return words
+
+    def write(self, path, text):
+        """Writes a file of the machine's own."""
+        self.run("sh", "-c", 'mkdir -p "$(dirname "$1")"; cat >"$1"', "sh", path, input=text)
 
     def program(self, name):
         """A program that the cluster was started with."""

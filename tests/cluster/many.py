@@ -8,6 +8,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from control import API_SERVER
+
 KEYS, KIND, COUNT = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3])
 AT_ONCE = 16
 ENDPOINTS = 10
@@ -71,7 +73,7 @@ def service(number):
 
 def make(numbers):
     """Makes what has these numbers over one connection."""
-    api = http.client.HTTPSConnection("127.0.0.1", 6443, context=TLS)
+    api = http.client.HTTPSConnection(API_SERVER.removeprefix("https://"), context=TLS)
     for number in numbers:
         for path, made in {"nodes": node, "pods": pod, "services": service}[KIND](number):
             api.request("POST", path, json.dumps(made), {"Content-Type": "application/json"})

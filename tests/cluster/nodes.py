@@ -1,14 +1,13 @@
-"""Nodes: machines with containerd, kubelet and kube-proxy."""
+"""Nodes: machines with containerd and the files of kubeadm's packages. There is no systemd, so this module starts the daemons."""
 
-import json
+import os
 import subprocess
 from pathlib import Path
 
-from control import ADDRESSES, DNS, PODS, flags
+from control import ADDRESSES
 from images import PAUSE
-from machines import Machine, wait_for
+from machines import Machine, end_machines, wait_for
 
-SOCKET = "/run/containerd/containerd.sock"
 # Where containerd looks for the network and its plugins, in each node.
 NETWORKS = Path("/etc/cni/net.d")
 PLUGINS = Path("/opt/cni/bin")
@@ -21,6 +20,13 @@ root = "{root}"
   # To lower it takes a privilege that not every machine gives.
   restrict_oom_score_adj = true
 """
+# The command of kubelet.service with kubeadm's drop-in. systemd retries it until kubeadm has written these files.
+KUBELET = """cd /var/lib/kubelet
+until [ -s config.yaml ] && [ -s kubeadm-flags.env ]; do sleep 0.2; done
+. ./kubeadm-flags.env
+exec kubelet --bootstrap-kubeconfig=/etc/kubernetes/bootstrap-kubelet.conf --kubeconfig=/etc/kubernetes/kubelet.conf \\
+    --config=/var/lib/kubelet/config.yaml $KUBELET_KUBEADM_ARGS "$@"
+"""
 
 
 class Node(Machine):
@@ -29,23 +35,15 @@ class Node(Machine):
     def __init__(self, cluster, number):
         super().__init__(cluster, f"node-{number}")
         self.addresses = (f"10.90.0.{number}", f"fd00:90::{number}")
+        self.mac = "02:" + os.urandom(5).hex(":")
 
     def connect(self, control):
         """Starts the machine, with eth0 at the switch."""
         self.start()
-        ends = [
-            self.name,
-            "netns",
-            str(control.pid()),
-            "type",
-            "veth",
-            "peer",
-            "name",
-            "eth0",
-            "netns",
-            str(self.pid()),
-        ]
-        subprocess.run(["ip", "link", "add", *ends], check=True)
+        # The kernel removes the link of an earlier boot only after a while.
+        control.succeeds("ip", "link", "delete", self.name)
+        ends = [self.name, "type", "veth", "peer", "name", "eth0", "address", self.mac, "netns", str(self.pid())]
+        subprocess.run(["nsenter", f"--target={control.pid()}", "--net", "ip", "link", "add", *ends], check=True)
         control.run("ip", "link", "set", self.name, "master", "switch", "up")
         self.run("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
         self.run("ip", "link", "set", "eth0", "up")
@@ -60,77 +58,35 @@ class Node(Machine):
         for gateway in ADDRESSES if addresses else ():
             self.run("ip", "route", "replace", "default", "via", gateway)
 
-    def write(self, path, text):
-        """Writes a file of the machine's own."""
-        self.run("sh", "-c", 'mkdir -p "$(dirname "$1")"; cat >"$1"', "sh", path, input=text)
+    def install(self):
+        """Installs and configures what kubeadm needs on a new machine."""
+        # The host's own runtimes and clusters are not this machine's.
+        kubernetes = ("/etc/kubernetes", "/var/lib/kubelet", "/var/lib/etcd")
+        self.run("rm", "-rf", NETWORKS, PLUGINS, *kubernetes, "/etc/resolv.conf", "/etc/machine-id")
+        self.run("mkdir", "-p", NETWORKS, PLUGINS, "/etc/kubernetes/manifests", "/var/lib/kubelet")
+        self.run("ln", "-sf", *map(self.program, ("kubeadm", "kubelet", "kubectl")), "/usr/local/bin")
+        # kubeadm's package depends on kubernetes-cni, which has the standard plugins.
+        self.run("ln", "-s", *DEBIANS_PLUGINS.iterdir(), PLUGINS)
+        self.write("/etc/resolv.conf", f"nameserver {ADDRESSES[0]}\n")
+        self.write("/etc/machine-id", os.urandom(16).hex() + "\n")
+        # What it unpacks lies below: layers cannot be stacked on this machine's /var, which is one itself.
+        self.write("/etc/containerd/config.toml", CONTAINERD.format(root=self.folder / "containerd", pause=PAUSE))
 
     def start_containerd(self):
-        """Starts the container runtime, with the standard plugins for networks."""
-        # Networks of the host's own runtimes are none of this one's.
-        self.run("rm", "-rf", NETWORKS)
-        self.run("mkdir", "-p", PLUGINS, NETWORKS)
-        self.run("sh", "-c", f"ln -s {DEBIANS_PLUGINS}/* {PLUGINS}")
-        # What it unpacks lies below: layers cannot be stacked on this machine's /var, which is one itself.
-        config = CONTAINERD.format(root=self.folder / "containerd", pause=PAUSE)
-        self.write("/etc/containerd/config.toml", config)
+        """Starts the container runtime, and waits for it: the kubelet exits without one."""
         self.daemon("containerd", "containerd")
-
-    def start_kubelet(self, keys):
-        """Starts the kubelet, as soon as containerd answers: it ends if nobody does."""
         wait_for(f"containerd of {self.name}", lambda: self.succeeds("ctr", "version"), log=self.log("containerd"))
-        names = [f"DNS:{self.name}", *(f"IP:{address}" for address in self.addresses)]
-        kubeconfig = keys.client(self.name, f"/O=system:nodes/CN=system:node:{self.name}", names)
-        said = {
-            "apiVersion": "kubelet.config.k8s.io/v1beta1",
-            "kind": "KubeletConfiguration",
-            "authentication": {
-                "anonymous": {"enabled": False},
-                "webhook": {"enabled": True},
-                "x509": {"clientCAFile": keys["ca.crt"]},
-            },
-            "authorization": {"mode": "Webhook"},
-            "tlsCertFile": keys[f"{self.name}.crt"],
-            "tlsPrivateKeyFile": keys[f"{self.name}.key"],
-            "containerRuntimeEndpoint": f"unix://{SOCKET}",
-            "clusterDomain": "cluster.local",
-            "clusterDNS": [DNS],
-            "resolvConf": "/etc/resolv.conf",
-            # Control groups are only what containers need: any host has them.
-            "cgroupDriver": "cgroupfs",
-            "cgroupsPerQOS": False,
-            "enforceNodeAllocatable": [],
-            "failCgroupV1": False,
-            "failSwapOn": False,
-            # The disk is the host's, and may be nearly full.
-            "imageGCHighThresholdPercent": 100,
-            "evictionHard": {"memory.available": "100Mi"},
-        }
-        self.write("/etc/resolv.conf", "")
-        # The path that kubeadm uses.
-        self.write("/etc/kubernetes/kubelet.conf", Path(kubeconfig).read_text())
-        self.write("/etc/kubernetes/kubelet.json", json.dumps(said))
-        options = {
-            "config": "/etc/kubernetes/kubelet.json",
-            "kubeconfig": kubeconfig,
-            "node-ip": ",".join(self.addresses),
-            "hostname-override": self.name,
-        }
-        self.daemon("kubelet", self.program("kubelet"), *flags(options))
 
-    def start_proxy(self, keys, mode):
-        """Starts kube-proxy, which carries connections to services."""
-        said = {
-            "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
-            "kind": "KubeProxyConfiguration",
-            "mode": mode,
-            "clientConnection": {"kubeconfig": keys["kube-proxy.conf"]},
-            "clusterCIDR": ",".join(PODS),
-            "hostnameOverride": self.name,
-            # The host's own limit stays.
-            "conntrack": {"maxPerCore": 0},
-        }
-        self.write("/etc/kubernetes/kube-proxy.json", json.dumps(said))
-        self.daemon("kube-proxy", self.program("kube-proxy"), "--config=/etc/kubernetes/kube-proxy.json")
+    def start_kubelet(self):
+        """Starts the kubelet, as soon as kubeadm has configured it. A dual-stack node needs --node-ip."""
+        self.daemon("kubelet", "sh", "-c", KUBELET, "sh", f"--node-ip={','.join(self.addresses)}")
+
+    def reboot(self, control):
+        """Kills the machine, and boots it with new namespaces, /run and bpffs. Only its files remain."""
+        end_machines(self.cluster, self.name)
+        self.connect(control)
+        self.start_containerd()
+        self.start_kubelet()
 
     def router(self):
         """The process of Viaduct's router. Its ingress is the same program."""

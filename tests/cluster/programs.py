@@ -1,10 +1,11 @@
-"""The programs of a cluster, built from their Go modules. go/*/go.mod pins the versions."""
+"""The programs of a cluster: from conda-forge, or built from the Go modules that go/*/go.mod pins."""
 
 import functools
 import json
 import os
 import shutil
 import subprocess
+import tempfile
 from pathlib import Path
 
 from cache import CACHE, digest, missing, show
@@ -35,13 +36,16 @@ RUNNING = {
     "kube-apiserver": ("kubernetes", "k8s.io/kubernetes/cmd/kube-apiserver"),
     "kube-controller-manager": ("kubernetes", "k8s.io/kubernetes/cmd/kube-controller-manager"),
     "kube-scheduler": ("kubernetes", "k8s.io/kubernetes/cmd/kube-scheduler"),
+    "kubeadm": ("kubernetes", "k8s.io/kubernetes/cmd/kubeadm"),
     "kubelet": ("kubernetes", "k8s.io/kubernetes/cmd/kubelet"),
     "kube-proxy": ("kubernetes", "k8s.io/kubernetes/cmd/kube-proxy"),
     "kubectl": ("kubernetes", "k8s.io/kubernetes/cmd/kubectl"),
     "coredns": ("coredns", "."),
 }
+# These packages have all of RUNNING except CoreDNS: conda-forge's is too old for kubeadm's Corefile.
+CONDA_PACKAGES = ("kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16")
+FROM_CONDA = RUNNING.keys() - {"coredns"}
 IN_IMAGES = {
-    "coredns": RUNNING["coredns"],
     "agnhost": ("kubernetes", "k8s.io/kubernetes/test/images/agnhost"),
     "regression-issue-74839": ("kubernetes", "k8s.io/kubernetes/test/images/regression-issue-74839"),
 }
@@ -105,7 +109,9 @@ class Module:
                     # With -v, Go names each package that it compiles; of a test it would not.
                     compile_all = ["go", "build", QUICK, "-v", *stale]
                     show(f"{program} {self.version}", compile_all, len(stale), cwd=self.folder, env=ENVIRONMENT)
-                flags = f"-s -w -X k8s.io/component-base/version.gitVersion={self.version}"
+                major, minor, *_ = self.version.removeprefix("v").split(".")
+                stamps = {"gitVersion": self.version, "gitMajor": major, "gitMinor": minor}
+                flags = "-s -w" + "".join(f" -X k8s.io/component-base/version.{key}={it}" for key, it in stamps.items())
                 self.go(*(["test", "-c", "-vet=off"] if test else ["build"]), QUICK, "-ldflags", flags, "-o", new, package)
         return path
 
@@ -113,6 +119,23 @@ class Module:
 module = functools.cache(Module)
 
 
+def conda():
+    """Installs conda-forge's programs unless they are cached, and returns their directory."""
+    path = CACHE / f"conda-forge-{digest(*CONDA_PACKAGES)}"
+    with missing(path) as new:
+        if new:
+            with tempfile.TemporaryDirectory(dir=CACHE) as folder:
+                create = ["micromamba", "create", "--yes", f"--prefix={folder}/prefix", "--override-channels"]
+                show("Kubernetes from conda-forge", [*create, "--channel=conda-forge", *CONDA_PACKAGES], 60)
+                shutil.rmtree(new, ignore_errors=True)
+                Path(folder, "prefix/bin").rename(new)
+    return path
+
+
 def build(programs):
-    """Builds what is missing of these; returns their paths."""
-    return {program: module(name).build(program, package) for program, (name, package) in programs.items()}
+    """Installs or builds what is missing of these; returns their paths."""
+    prebuilt = FROM_CONDA if shutil.which("micromamba") and not os.environ.get("VIADUCT_BUILD_KUBERNETES") else ()
+    return {
+        program: conda() / program if program in prebuilt else module(name).build(program, package)
+        for program, (name, package) in programs.items()
+    }

@@ -68,15 +68,15 @@ def alone(cluster, names):
     """Kills all routers while no API server answers; what pods lose until they are back, and after."""
     control = cluster.control
     with talks.talking(cluster, names) as lost:
-        # The others would end without it: something has to supervise them.
-        programs = ("kube-controller-manager", "kube-scheduler", "kube-apiserver")
-        words = {name: control.stop(name, "KILL") for name in programs}
+        # Without its manifest, the kubelet does not restart the API server.
+        first, manifest = cluster.nodes[0], "/etc/kubernetes/manifests/kube-apiserver.yaml"
+        server = first.run("pidof", "kube-apiserver").strip()
+        first.run("sh", "-c", f"mv {manifest} /run && kill -KILL {server}")
         for node in cluster.nodes:
             node.run("kill", "-KILL", node.router())
             status = (viaduct.built() / "viaduct", "status")
             wait_for(f"the router of {node.name}", lambda n=node, s=status: n.succeeds(*s))
-        for name in reversed(programs):
-            control.daemon(name, *words[name])
+        first.run("mv", "/run/kube-apiserver.yaml", manifest)
         wait_for("the API server", lambda: control.succeeds(*control.kubectl_command("get", "--raw", "/readyz")), 180)
     control.kubectl("wait", "--for=condition=Ready", "nodes", "--all", "--timeout=120s")
     return lost
@@ -92,10 +92,10 @@ def check(cluster):
 
     def restart_runtimes():
         for node in cluster.nodes:
-            for name in ("containerd", "kubelet"):
-                node.daemon(name, *node.stop(name))
-        for node in cluster.nodes:
-            wait_for(f"containerd of {node.name}", lambda n=node: n.succeeds("ctr", "version"), log=node.log("containerd"))
+            node.stop("containerd")
+            node.start_containerd()
+            node.stop("kubelet")
+            node.start_kubelet()
         kubectl("wait", "--for=condition=Ready", "nodes", "--all", "--timeout=120s")
 
     def remove():

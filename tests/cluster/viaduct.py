@@ -9,7 +9,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from control import ADDRESSES, PODS, POOL
+from control import API_SERVER, PODS, POOL
 from machines import Failure
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -32,6 +32,11 @@ class Version:
 
 
 TODAY = Version(ROOT, built(), "deploy")
+# The changes to viaduct.toml that replace kube-proxy.
+SERVICES = {
+    '#servers = ["https://192.0.2.1:6443"]': f'servers = ["{API_SERVER}"]',
+    "#services = true": "services = true",
+}
 
 
 def prepare(version=TODAY):
@@ -87,9 +92,7 @@ def provide(cluster, version=TODAY):
     """Gives nodes the image, and the cluster a copy of deploy/ with the prefixes of its pods."""
     provide_image(cluster, version)
     folder = cluster.folder / version.name
-    # Nodes have their network before kube-proxy runs.
-    server = {'#servers = ["https://192.0.2.1:6443"]': f'servers = ["https://{ADDRESSES[0]}:6443"]'}
-    chosen = {"#services = true": "services = true"} if cluster.proxy == "viaduct" else {}
+    chosen = dict(SERVICES) if cluster.proxy == "viaduct" else {}
     # Earlier versions of deploy/ have policies off.
     if "#policies = true" in (folder / "viaduct.toml").read_text():
         chosen |= {"#policies = true": "policies = true"}
@@ -99,7 +102,7 @@ def provide(cluster, version=TODAY):
         balancer += "[[load_balancer.pools]]\n" + "".join(f"{key} = {json.dumps(it)}\n" for key, it in pool.items())
     chosen |= {"#[ingress]": "[ingress]"} if cluster.proxy == "viaduct" else {}
     chosen |= {"[slow_path]": f"{balancer}\n[slow_path]"} if cluster.proxy == "viaduct" else {}
-    configure(cluster, "viaduct.toml", {'["10.244.0.0/16"]': json.dumps(PODS)} | server | chosen, version)
+    configure(cluster, "viaduct.toml", {'["10.244.0.0/16"]': json.dumps(PODS)} | chosen, version)
     if cluster.proxy == "viaduct":
         configure(cluster, "kustomization.yaml", {"#- ingress.yaml": "- ingress.yaml"}, version)
     for setting in cluster.settings:
@@ -156,6 +159,12 @@ def apply(cluster, version=TODAY):
     """Installs the network, and waits until all nodes have it."""
     cluster.control.kubectl("apply", "-k", cluster.folder / version.name)
     wait_for_agents(cluster)
+
+
+def enable_services(cluster):
+    """Makes the agents load-balance Services."""
+    configure(cluster, "viaduct.toml", SERVICES)
+    apply(cluster)
 
 
 def upgrade(cluster):

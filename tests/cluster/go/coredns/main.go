@@ -1,4 +1,4 @@
-// CoreDNS with the plugins that a cluster without an outside needs. With all of its plugins it takes twice as long to build.
+// CoreDNS with only the plugins that kubeadm's Corefile and the tests use, which halves its build time.
 package main
 
 import (
@@ -10,7 +10,11 @@ import (
 	_ "github.com/coredns/coredns/plugin/health"
 	_ "github.com/coredns/coredns/plugin/hosts"
 	_ "github.com/coredns/coredns/plugin/kubernetes"
+	_ "github.com/coredns/coredns/plugin/loadbalance"
 	_ "github.com/coredns/coredns/plugin/log"
+	_ "github.com/coredns/coredns/plugin/loop"
+	_ "github.com/coredns/coredns/plugin/metrics"
+	_ "github.com/coredns/coredns/plugin/ready"
 	_ "github.com/coredns/coredns/plugin/reload"
 	_ "github.com/coredns/coredns/plugin/whoami"
 )
