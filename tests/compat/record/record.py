@@ -12,7 +12,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ OUT = Path("/run/recorded")
 BOOT_ID = "00000000-0000-4000-8000-000000000001\n"
 # Released addresses expire by CLOCK_BOOTTIME. No machine that runs the tests is up for 31 years.
 UPTIME = "1000000000"
+IPV4 = b"\x08\x00"
 KUBECONFIG = """apiVersion: v1
 kind: Config
 current-context: compat
@@ -38,6 +39,8 @@ QUERIES = {
         "policy why 198.51.100.200 shop/web-1 9050/udp", "policy why shop/web-1 203.0.113.9 53/udp",
     ],
     "node-b": ["ports", "routes", "peers", "key list", "policy why 10.244.3.2 10.244.64.2 80"],
+    "node-e": ["routes"],
+    "node-g": ["routes", "peers", "services", "policy why 10.244.8.2 10.244.7.2 80"],
 }
 
 
@@ -75,14 +78,14 @@ class Node:
     """A network namespace on the bridge, and its agent."""
 
     def __init__(self, n: int, config: str, cluster_key: str) -> None:
-        self.name = f"node-{'abcd'[n - 1]}"
+        self.name = f"node-{'abcdefgh'[n - 1]}"
         self.directory = ROOT / self.name
         self.config = self.directory / "viaduct.toml"
         self.inside = f"nsenter --net=/run/netns/{self.name}"
         write(self.config, config.replace("@NAME@", self.name).replace("@N@", str(n)))
         write(self.directory / "cluster.key", cluster_key)
         run(f"ip netns add {self.name}")
-        run(f"ip link add u{n} master br0 up type veth peer name eth0 netns {self.name}")
+        run(f"ip link add u{n} master br0 up type veth peer eth0 address 02:00:00:00:00:0{n} netns {self.name}")
         for words in ["link set lo up", f"address add 192.0.2.{n}/24 dev eth0",
                       f"address add fd00:99::{n}/64 dev eth0 nodad", "link set eth0 up"]:
             run(f"{self.inside} ip {words}")
@@ -118,9 +121,9 @@ class Node:
     def save(self) -> None:
         """Copies every file, so that a new format shows up as a fixture without a test."""
         save_json(f"{self.name}/reports.json", {it: self.query(it) for it in QUERIES[self.name]})
-        for file in self.directory.iterdir():
+        for file in self.directory.rglob("*"):
             if file.is_file() and file.suffix != ".lock":
-                save_file(self.name, file)
+                save_file(str(file.parent.relative_to(ROOT)), file)
 
 
 def call_plugin(node: Node, name: str, environment: dict[str, str], config: dict[str, Any]) -> Any:
@@ -191,21 +194,36 @@ def record_cni(node: Node) -> None:
     call("8-status", "web", "", {"cniVersion": "1.1.0", "network": "storage"})
 
 
-def capture_gossip(lines: list[str]) -> None:
-    """Appends `SOURCE DESTINATION PAYLOAD` for gossip datagrams that enter the bridge.
+def received_frames() -> Iterator[bytes]:
+    """Yields the Ethernet frames that enter the bridge."""
+    frames = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+    while True:
+        frame, (interface, _, kind, *_) = frames.recvfrom(2048)
+        if interface != "br0" and kind != socket.PACKET_OUTGOING:
+            yield frame
 
-    Keeps all that go to node-a, and of the others the first of each length from each sender.
+
+def capture_gossip(lines: list[str], node: str) -> None:
+    """Appends `SOURCE DESTINATION PAYLOAD` for gossip datagrams.
+
+    Keeps all that go to the address `node`, and of the others the first of each length from each sender.
     """
     seen = set()
-    frames = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(3))
-    while True:
-        packet, (interface, protocol, kind, *_) = frames.recvfrom(2048)
-        received = interface != "br0" and kind != socket.PACKET_OUTGOING and protocol == 0x0800
-        if received and packet[9] == socket.IPPROTO_UDP and int.from_bytes(packet[22:24]) == 7950:
+    for packet in (it[14:] for it in received_frames() if it[12:14] == IPV4):
+        if packet[9] == socket.IPPROTO_UDP and int.from_bytes(packet[22:24]) == 7950:
             source, destination = socket.inet_ntoa(packet[12:16]), socket.inet_ntoa(packet[16:20])
-            if destination == "192.0.2.1" or (source, len(packet)) not in seen:
+            if destination == node or (source, len(packet)) not in seen:
                 seen.add((source, len(packet)))
                 lines.append(f"{source} {destination} {packet[28:].hex()}\n")
+
+
+def capture_probes(frames: dict[str, str]) -> None:
+    """Keeps the first native-routing probe of each family, sender and kind."""
+    for frame in received_frames():
+        family, udp = ("ipv4", frame[34:]) if frame[12:14] == IPV4 else ("ipv6", frame[54:])
+        kind = {(61000, 9): "probe", (9, 61000): "response"}.get((int.from_bytes(udp[:2]), int.from_bytes(udp[2:4])))
+        if kind:
+            frames.setdefault(f"{family} {kind} from {frame[11]}", frame.hex())
 
 
 def make_nodes() -> list[Node]:
@@ -235,7 +253,7 @@ def make_nodes() -> list[Node]:
 
 def record_state() -> None:
     datagrams: list[str] = []
-    threading.Thread(target=capture_gossip, args=[datagrams], daemon=True).start()
+    threading.Thread(target=capture_gossip, args=[datagrams, "192.0.2.1"], daemon=True).start()
     api_server.start("192.0.2.100", 6443)
     a, b, c, d = nodes = make_nodes()
     for node in nodes:
@@ -270,6 +288,67 @@ def record_state() -> None:
         node.stop()
 
 
+def record_native_routing() -> None:
+    """Records `.cidrs`, the Node annotation and the probes, on node-e and its peer node-f."""
+    probes: dict[str, str] = {}
+    threading.Thread(target=capture_probes, args=[probes], daemon=True).start()
+    api_server.OBJECTS["/api/v1/nodes"] = [
+        {"metadata": {"name": f"node-{letter}"},
+         "spec": {"podCIDRs": [f"10.244.{n}.0/24", f"fd00:10:244:{n}::/64"]},
+         "status": {"addresses": [{"type": "InternalIP", "address": f"192.0.2.{n}"}]}}
+        for n, letter in [(5, "e"), (6, "f")]
+    ]
+    e, f = nodes = [Node(n, (HERE / "native.toml").read_text(), "") for n in [5, 6]]
+    for node in nodes:
+        (node.directory / "cluster.key").unlink()
+        write(node.directory / "kubeconfig", KUBECONFIG)
+        node.start()
+    wait_for("probes and responses of both families from both nodes", lambda: len(probes) == 8)
+    time.sleep(3)  # `.cluster` is written after the annotations arrive.
+    e.save()
+    save_json("node-e/probes.json", dict(sorted(probes.items())))
+    save_json("node-e/annotations.json", api_server.OBJECTS["/api/v1/nodes"][0]["metadata"]["annotations"])
+    e.stop()
+    f.stop()
+
+
+def record_manifests() -> None:
+    """Records `.manifests`, `.leases`, `.wireguard` and the contents of bpffs, on node-g and its peer node-h."""
+    datagrams: list[str] = []
+    threading.Thread(target=capture_gossip, args=[datagrams, "192.0.2.7"], daemon=True).start()
+    key = run("viaduct key new")
+    g, h = nodes = [Node(n, (HERE / "manifests.toml").read_text(), key) for n in [7, 8]]
+    # DSR and fast NodePorts exclude each other, and each pins its own maps.
+    write(h.config, h.config.read_text().replace("fast_node_ports = true", 'forwarding = "dsr"'))
+    first = "{apiVersion: v1, kind: Service, metadata: {name: first}, spec: {type: LoadBalancer, ports: [{port: 1}]}}"
+
+    def serves(addresses: int) -> bool:
+        return all(it.command("services").count("198.51.100.") == addresses for it in nodes)
+
+    # A Service that is deleted leaves the other one an IP that a fresh allocation would not give it.
+    write(ROOT / "manifests/first.yaml", first)
+    for node in nodes:
+        node.start()
+    wait_for("the first lease", lambda: serves(1))
+    shutil.copy(HERE / "shop.yaml", ROOT / "manifests")
+    wait_for("the second lease", lambda: serves(2))
+    (ROOT / "manifests/first.yaml").unlink()
+    wait_for("the release", lambda: serves(1))
+    g.command("route add 10.244.9.0/24 --vtep 192.0.2.9 --peer node-i")
+    time.sleep(5)  # `.records` is written 2 seconds after a change.
+    g.save()
+    write(OUT / "node-g/public-key.txt", run(f"viaduct encryption key --config {g.config}"))
+    write(OUT / "node-g/datagrams.txt", "".join(datagrams))
+    pins = Path("/sys/fs/bpf/viaduct")
+    save_json("node-g/bpffs-commands.json", {it.name: str(it.readlink()) for it in (pins / "_node-g").iterdir()})
+    pinned = sorted(pins.glob("node-[gh]/*-map-*"))
+    maps = {it.name: json.loads(run(f"bpftool -j map show pinned {it}")) for it in pinned}
+    fields = ["type", "flags", "bytes_key", "bytes_value"]
+    save_json("pinned-maps.json", {name: {it: maps[name][it] for it in fields} for name in maps})
+    g.stop()
+    h.stop()
+
+
 def record_examples(revision: str) -> None:
     git = ["git", "-C", str(HERE.parents[2])]
     listing = [*git, "ls-tree", "-r", "--name-only", revision, "examples", "deploy"]
@@ -301,6 +380,8 @@ def main() -> None:
     run("ip address add 192.0.2.100/24 dev br0")
     record_examples(revision)
     record_state()
+    record_native_routing()
+    record_manifests()
     os.umask(0o022)
     for file in OUT.rglob("*"):
         if file.is_file():
