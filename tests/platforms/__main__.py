@@ -70,8 +70,7 @@ def main():
             print(f"ok  {step.__name__} ({time.monotonic() - began:.0f} s)", flush=True)
     finally:
         if options.keep:
-            for machine in cluster.machines():
-                machine.stay()
+            cluster.stay()
         else:
             cluster.down()
     print(f"{len(steps)} passed, 0 failed")

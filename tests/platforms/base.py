@@ -28,3 +28,9 @@ class Platform(Cluster):
         for name, path in built.items():
             self.control.program(name).symlink_to(path)
         self.control.start()
+
+    def stay(self):
+        """Lets the machines that have started outlive this process."""
+        for machine in (self.control, *self.nodes):
+            if machine.first:
+                machine.stay()

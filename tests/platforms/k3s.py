@@ -114,9 +114,6 @@ class K3sNode(Node):
 class K3s(Platform):
     """A server and an agent."""
 
-    def machines(self):
-        return [self.control, *self.nodes]
-
     def create(self):
         binaries = build()
         built = programs.build({name: programs.RUNNING[name] for name in ("kubectl", "coredns")})

@@ -122,7 +122,9 @@ def configuration(built, proxy):
 
 
 class Container:
-    """A node of kind."""
+    """A node of kind. It is not a machine, so it has no first process."""
+
+    first = None
 
     def __init__(self, cluster, name):
         self.cluster = cluster
@@ -137,9 +139,6 @@ class Container:
 
 class Kind(Platform):
     """A control-plane node and a worker, as containers in the machine `control`."""
-
-    def machines(self):
-        return [self.control]
 
     def kind(self, *arguments, **options):
         """Runs kind, without the caller's proxy settings, which it would pass to the nodes."""
