@@ -2,5 +2,5 @@
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {
-    viaduct_cli::main()
+    viaduct_cli::main(env!("VIADUCT_COMMIT"))
 }

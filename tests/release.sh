@@ -34,7 +34,7 @@ for architecture in amd64 arm64; do
         cpu=$(dpkg-architecture -a "$architecture" -q DEB_HOST_GNU_CPU 2>/dev/null)
         run=(env -C "$root" "qemu-$cpu" -L "$root")
     fi
-    [ "$("${run[@]}" usr/bin/viaduct --version)" = "viaduct ${image##*:}" ]
+    [ "$("${run[@]}" usr/bin/viaduct --version | cut -d' ' -f1,2)" = "viaduct ${image##*:}" ]
     "${run[@]}" usr/bin/viaduct-ingress --help >/dev/null
     # Under qemu-user, nft loads its libraries but gets no netfilter socket.
     [[ $("${run[@]}" usr/sbin/nft --version 2>&1) =~ ^nftables|Netlink\ socket ]]

@@ -20,6 +20,8 @@ pub struct Status {
     pub configuration: String,
     /// The agent's version.
     pub version: String,
+    /// The commit from which the agent was built, if it is known.
+    pub commit: Option<String>,
     /// Whether the node is ready, which means that no problem has `not_ready` set.
     pub ready: bool,
     /// The node's problems, starting with those that make it not ready.

@@ -8,3 +8,4 @@ pub mod http;
 pub mod log;
 pub mod rlimits;
 pub mod signals;
+pub mod version;

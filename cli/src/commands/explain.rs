@@ -8,7 +8,6 @@ use viaduct_api::request::Request;
 use viaduct_daemon::explain::parse_hex;
 use viaduct_gossip::encode_hex;
 
-use super::UsageError;
 use crate::client::{self, AgentClient};
 use crate::output;
 
@@ -66,16 +65,9 @@ pub(super) struct ExplainArgs {
 }
 
 impl ExplainArgs {
-    /// Returns the destination port of a packet, from `--port` or `--dport`.
-    fn destination_port(&self) -> Result<Option<u16>, UsageError> {
-        let Some(port) = &self.port else {
-            return Ok(self.destination_port);
-        };
-        port.parse().map(Some).map_err(|_| {
-            UsageError(format!(
-                "--port {port:?} is not a port number; it names an interface only with --frame"
-            ))
-        })
+    /// Returns the destination port of a packet: `--dport`, or else `--port` if that is a number.
+    fn destination_port(&self) -> Option<u16> {
+        (self.destination_port).or_else(|| self.port.as_ref()?.parse().ok())
     }
 
     /// Returns the source of the packet to explain, and the command-line arguments that run the
@@ -94,7 +86,7 @@ impl ExplainArgs {
         if self.spoken != ProtocolArg::Icmp {
             args.push(format!("--sport={}", self.source_port));
         }
-        args.extend(self.destination_port()?.map(|it| format!("--dport={it}")));
+        args.extend(self.destination_port().map(|it| format!("--dport={it}")));
         args.extend(self.size.map(|it| format!("--size={it}")));
         Ok((from.clone(), args))
     }
@@ -118,7 +110,7 @@ impl ExplainArgs {
                 port: port.clone(),
             },
             _ => ExplainRequest::Packet {
-                port: self.destination_port()?,
+                port: self.destination_port(),
                 from: self.from.unwrap_or_default(),
                 to: self.to.unwrap_or_default(),
                 protocol: self.spoken.into(),
@@ -175,13 +167,13 @@ mod tests {
 
     #[test]
     fn port_is_the_destination_port_of_a_packet() {
-        for flags in ["--port 5432", "--dport 5432"] {
+        for flags in ["--port 5432", "--dport 5432", "--port 1 --dport 5432"] {
             let expected = "--proto=tcp --sport=40000 --dport=5432";
             assert_eq!(forwarded(flags).expect(flags), expected);
         }
         assert_eq!(forwarded("--proto icmp").expect("valid"), "--proto=icmp");
         for flags in ["--port underlay", "--port 65536"] {
-            assert!(forwarded(flags).expect_err(flags).is::<UsageError>());
+            assert_eq!(forwarded(flags).expect(flags), "--proto=tcp --sport=40000");
         }
     }
 }

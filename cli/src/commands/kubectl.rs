@@ -28,7 +28,8 @@ const PLUGIN: &str = "kubectl-viaduct";
 
 /// The command line of the plugin.
 #[derive(Parser)]
-#[command(name = "kubectl viaduct", bin_name = "kubectl viaduct", version)]
+#[command(name = "kubectl viaduct", bin_name = "kubectl viaduct")]
+#[command(version = super::long_version())]
 #[command(about = "Query Viaduct on all nodes of a Kubernetes cluster")]
 pub(super) struct KubectlPlugin {
     #[command(flatten)]

@@ -24,6 +24,7 @@ mod usage;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 use anyhow::Context;
 use clap::builder::ArgPredicate;
@@ -39,6 +40,7 @@ use viaduct_daemon::preflight::{Finding, check_host};
 use viaduct_daemon::{bpffs, doctor};
 use viaduct_process::config::{ConfigArgs, load};
 use viaduct_process::log::{LogFormat, log_to_stderr};
+use viaduct_process::version;
 
 use self::check::CheckArgs;
 use self::cleanup::CleanupArgs;
@@ -58,7 +60,7 @@ use crate::{bugreport, client, output};
 #[derive(Parser)]
 #[command(
     name = "viaduct",
-    version,
+    version = long_version(),
     about = "A Kubernetes CNI: VXLAN overlay, eBPF fast path"
 )]
 struct Cli {
@@ -255,7 +257,7 @@ const EXIT_USAGE: u8 = 2;
 /// Exit code when no agent is running.
 const EXIT_NOT_RUNNING: u8 = 3;
 
-/// The error for a command line that parses but is contradictory. It results in exit code 2, like
+/// The error for a command line that parses but cannot be run. It results in exit code 2, like
 /// clap's own errors.
 #[derive(Debug)]
 struct UsageError(String);
@@ -268,8 +270,17 @@ impl fmt::Display for UsageError {
 
 impl std::error::Error for UsageError {}
 
-/// Parses the process's arguments, runs the subcommand and returns its exit code.
-pub fn main() -> ExitCode {
+/// Returns the text of `--version`.
+fn long_version() -> &'static str {
+    static TEXT: LazyLock<String> =
+        LazyLock::new(|| version::describe(version::VERSION, version::commit()));
+    &TEXT
+}
+
+/// Parses the process's arguments, runs the subcommand and returns its exit code. `commit` is the
+/// commit of this build, or empty if that is unknown.
+pub fn main(commit: &'static str) -> ExitCode {
+    version::set_commit(commit);
     match dispatch() {
         Ok(code) => code,
         Err(error) => {
@@ -287,9 +298,9 @@ pub fn main() -> ExitCode {
 
 fn dispatch() -> anyhow::Result<ExitCode> {
     if is_plugin() {
-        usage::parse::<KubectlPlugin>(KubectlPlugin::command())?.run()
+        usage::parse::<KubectlPlugin>(KubectlPlugin::command()).run()
     } else {
-        usage::parse::<Cli>(help::command())?.command.run()
+        usage::parse::<Cli>(help::command()).command.run()
     }
 }
 
@@ -423,14 +434,15 @@ fn write_bugreport(output: Option<PathBuf>, agent: &AgentClient) -> anyhow::Resu
     client::print(&report, agent, |_| format!("{}\n", report.file))
 }
 
-/// Loads the configuration file given to `doctor --config`. Fails if `--node` names a different
+/// Loads the configuration file given to `doctor --config`. Warns if `--node` names a different
 /// node than the file does. If `--directory` is given, it overrides the file's runtime directory.
 fn doctor_config(file: &Path, agent: &AgentClient) -> anyhow::Result<Config> {
     let mut config = load(file)?;
     if let Some(node) = agent.node.as_ref().filter(|it| **it != config.node.name) {
         let (file, name) = (file.display(), &config.node.name);
-        let text = format!("--node {node} contradicts {file}, which is for node {name}");
-        return Err(UsageError(text).into());
+        usage::warn(&format!(
+            "--node {node} has no effect: {file} is for node {name}"
+        ));
     }
     if let Some(directory) = &agent.directory {
         config.runtime.directory = std::path::absolute(directory).context("--directory")?;
@@ -485,11 +497,10 @@ mod tests {
         for (flags, expected) in [
             ("", "/own"),
             ("--node a --directory /other", "/other"),
+            ("--node b", "/own"),
             ("--directory /run/viaduct", "/run/viaduct"),
         ] {
             assert_eq!(directory(flags).expect(flags), Path::new(expected));
         }
-        let error = directory("--node b").expect_err("another node");
-        assert!(error.is::<UsageError>(), "{error}");
     }
 }

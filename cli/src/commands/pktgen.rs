@@ -58,10 +58,10 @@ pub(crate) struct PktgenArgs {
     /// Increment between destination addresses
     #[arg(long, default_value_t = 1)]
     step: u32,
-    /// Number of flows, sent round-robin; 1 means one flow per destination or per interface,
-    /// whichever gives more
-    #[arg(long, default_value_t = 1)]
-    flows: u32,
+    /// Number of flows, sent round-robin [default: one per destination or per interface, whichever
+    /// gives more]
+    #[arg(long)]
+    flows: Option<u32>,
     /// Frame size in bytes without the FCS, or `imix` for mixed sizes. IPv6 needs at least 82. With
     /// --tunnel, this is the size of the inner frame
     #[arg(long, default_value = "64")]
@@ -135,8 +135,8 @@ enum EngineName {
 impl PktgenArgs {
     /// Returns the number of flows. Each has one destination and one interface.
     fn flows(&self) -> u32 {
-        if self.flows != 1 {
-            return self.flows;
+        if let Some(flows) = self.flows {
+            return flows;
         }
         let interfaces = u32::try_from(self.interfaces.len()).unwrap_or(u32::MAX);
         self.destinations.max(interfaces).min(MAX_FLOWS)
@@ -394,6 +394,7 @@ mod tests {
             ("--destinations 5", 5),
             ("--interface b", 2),
             ("--destinations 5 --flows 20", 20),
+            ("--destinations 5 --flows 1", 1),
         ] {
             let command = PktgenArgs::augment_args(clap::Command::new("pktgen"));
             let matches = command.get_matches_from(format!("{base} {flags}").split_whitespace());

@@ -1,7 +1,5 @@
-//! Finds command-line flags that would have no effect, given the other flags on the command line.
-//!
-//! clap cannot express these rules. It waives `requires` when the required flag conflicts with one
-//! that is present, and it has no conditions on values.
+//! Warns about command-line flags that have no effect, given the other flags on the command line.
+//! They are not errors, because release 6af81c4 accepts them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -9,27 +7,28 @@ use std::ffi::OsStr;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, Parser};
 
-use super::UsageError;
 use crate::output::print::write_stderr;
 
-/// The names of the path flags that scripts commonly pass to every command. Passing one of them to
-/// a command that ignores it is harmless, and causes a warning instead of an error.
+/// The names of the path flags that scripts commonly pass to every command.
 const PATHS: [&str; 2] = ["directory", "bpffs"];
 
-/// Parses the process's arguments into `P`, using the clap definition `command`. Prints the
-/// warnings that [`check`] returns.
-pub(super) fn parse<P: Parser>(mut command: Command) -> Result<P, UsageError> {
+/// Parses the process's arguments into `P`, using the clap definition `command`, and prints the
+/// [`warnings`].
+pub(super) fn parse<P: Parser>(mut command: Command) -> P {
     let matches = command.get_matches_mut();
-    for warning in check(&command, &matches)? {
-        write_stderr(&format!("viaduct: warning: {warning}"));
+    for warning in warnings(&command, &matches) {
+        warn(&warning);
     }
-    Ok(P::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()))
+    P::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
-/// Rejects command-line flags that would have no effect, and flag values that contradict each
-/// other. An ineffective flag causes only a warning if it is set to its default value or is listed
-/// in [`PATHS`]. Returns the warnings.
-fn check(mut command: &Command, mut matches: &ArgMatches) -> Result<Vec<String>, UsageError> {
+/// Prints a warning about the command line on standard error.
+pub(super) fn warn(text: &str) {
+    write_stderr(&format!("viaduct: warning: {text}"));
+}
+
+/// Returns a warning for each flag that has no effect, and for values that contradict each other.
+fn warnings(mut command: &Command, mut matches: &ArgMatches) -> Vec<String> {
     let mut path = Vec::new();
     while let Some((name, inner)) = matches.subcommand()
         && let Some(subcommand) = command.find_subcommand(name)
@@ -45,17 +44,10 @@ fn check(mut command: &Command, mut matches: &ArgMatches) -> Result<Vec<String>,
         }
         let argument = command.get_arguments().find(|it| it.get_id() == id);
         let long = argument.and_then(Arg::get_long).unwrap_or(id);
-        let text = format!("--{long} has no effect {condition}");
-        let default = argument.and_then(|it| it.get_default_values().first());
-        if !PATHS.contains(&id) && default.and_then(|it| it.to_str()) != Some(flags.value(id)) {
-            return Err(UsageError(text));
-        }
-        warnings.push(text);
+        warnings.push(format!("--{long} has no effect {condition}"));
     }
-    match contradiction(&path, flags) {
-        Some(text) => Err(UsageError(text)),
-        None => Ok(warnings),
-    }
+    warnings.extend(contradiction(&path, flags));
+    warnings
 }
 
 /// The parsed arguments of one subcommand, looked up by clap ID (the field name).
@@ -79,7 +71,7 @@ impl<'a> Flags<'a> {
 }
 
 /// Returns the ID of each flag that would have no effect in this invocation. Each ID is paired with
-/// a phrase for the error message, such as "without --url".
+/// a phrase for the warning, such as "without --url".
 fn ignored_flags(path: &[&str], flags: Flags<'_>) -> Vec<(&'static str, &'static str)> {
     let mut found = Vec::new();
     let mut rule = |applies: bool, ids: &[&'static str], condition: &'static str| {
@@ -126,12 +118,17 @@ fn ignored_flags(path: &[&str], flags: Flags<'_>) -> Vec<(&'static str, &'static
     found
 }
 
-/// Returns an error message if two argument values contradict each other.
+/// Returns a warning if two argument values contradict each other.
 fn contradiction(path: &[&str], flags: Flags<'_>) -> Option<String> {
     match path {
-        [.., "explain"] if flags.has("port") && flags.has("destination_port") => {
+        [.., "explain"] if flags.has("port") && !flags.has("frame") => {
             let (port, dport) = (flags.value("port"), flags.value("destination_port"));
-            (port != dport).then(|| format!("--port {port} contradicts --dport {dport}"))
+            if flags.has("destination_port") {
+                (port != dport).then(|| format!("--port {port} has no effect with --dport {dport}"))
+            } else {
+                let text = "has no effect: it names an interface only with --frame";
+                (port.parse::<u16>().is_err()).then(|| format!("--port {port} {text}"))
+            }
         }
         ["pktgen"] if flags.has("flows") => {
             let number = |id| flags.value(id).parse::<usize>().unwrap_or(1);
@@ -146,7 +143,7 @@ fn contradiction(path: &[&str], flags: Flags<'_>) -> Option<String> {
             flags.values("labels").into_iter().find_map(|label| {
                 let (key, _) = label.split_once('=')?;
                 let first = seen.insert(key, label).filter(|first| *first != label)?;
-                Some(format!("--label {label} contradicts --label {first}"))
+                Some(format!("--label {label} overrides --label {first}"))
             })
         }
         _ => None,
@@ -160,21 +157,18 @@ mod tests {
     use super::*;
     use crate::commands::{Cli, KubectlPlugin};
 
-    /// Returns the warnings or the error for a command line.
+    /// Returns the warnings for a command line.
     fn outcome(line: &str) -> String {
         let pktgen = "pktgen --interface a --gateway 02:00:00:00:00:01 --destination 192.0.2.2";
         let line = line.replace("pktgen", pktgen);
         let line = line.replace("PACKET", "--from a --to b");
         let mut command = Cli::command().no_binary_name(true);
         let matches = command.try_get_matches_from_mut(line.split(' '));
-        match check(&command, &matches.expect(&line)) {
-            Ok(warnings) => warnings.join("; "),
-            Err(error) => format!("error: {error}"),
-        }
+        warnings(&command, &matches.expect(&line)).join("; ")
     }
 
     #[test]
-    fn a_flag_without_effect_is_an_error() {
+    fn a_flag_without_effect_is_a_warning() {
         for (line, flag) in [
             ("explain PACKET --method POST", "method"),
             ("explain --frame 00 --port a --header a:b", "header"),
@@ -182,6 +176,7 @@ mod tests {
             ("explain PACKET --proto icmp --sport 1", "sport"),
             ("explain PACKET --proto icmp --port 1", "port"),
             ("explain PACKET --port 1 --dport 2", "port"),
+            ("explain PACKET --port underlay", "port"),
             ("explain --url http://a --hex", "hex"),
             ("kubectl explain PACKET --json --hex", "hex"),
             ("kubectl explain PACKET --method POST", "method"),
@@ -200,16 +195,6 @@ mod tests {
                 "port add --interface a --address ::2 --label a=1 --label a=2",
                 "label",
             ),
-        ] {
-            let found = outcome(line);
-            let expected = format!("error: --{flag} ");
-            assert!(found.starts_with(&expected), "{line}: {found}");
-        }
-    }
-
-    #[test]
-    fn a_harmless_flag_is_a_warning() {
-        for (line, flag) in [
             // The plugin of release 6af81c4 sends this to the nodes.
             ("explain PACKET --proto=icmp --sport=40000", "sport"),
             ("pktgen --repeats 1", "repeats"),
@@ -219,7 +204,7 @@ mod tests {
             ("kubectl connectivity --directory d", "directory"),
         ] {
             let found = outcome(line);
-            let expected = format!("--{flag} has no effect");
+            let expected = format!("--{flag} ");
             assert!(found.starts_with(&expected), "{line}: {found}");
         }
     }

@@ -69,6 +69,7 @@ pub(crate) struct NodeStatus {
     pub(crate) node: String,
     pub(crate) ready: bool,
     pub(crate) version: String,
+    pub(crate) commit: Option<String>,
     pub(crate) pods: usize,
     pub(crate) peers: usize,
     /// The recent packet rate of all datapaths, or `None` if the agent has no sample yet.

@@ -90,17 +90,18 @@ pub(crate) fn cluster_status_text(report: &ClusterReport<ClusterStatus>) -> Stri
     let columns: [Column<'_, NodeStatus>; 8] = [
         ("NODE", |row| cell(&row.node)),
         ("READY", |row| cell(if row.ready { "yes" } else { "NO" })),
-        ("VERSION", |row| cell(&row.version)),
+        ("VERSION", |row| {
+            cell(viaduct_process::version::describe(
+                &row.version,
+                row.commit.as_deref(),
+            ))
+        }),
         ("PODS", |row| cell(row.pods)),
         ("PEERS", |row| cell(row.peers)),
         ("PACKETS/S", |row| optional(row.packets_per_s)),
         ("DROPS", |row| optional(row.drops)),
         ("PROBLEM", |row| optional(row.problem.as_ref())),
     ];
-    let mut columns = Vec::from(columns);
-    if nodes.iter().all(|it| it.version == nodes[0].version) {
-        columns.retain(|(title, _)| *title != "VERSION");
-    }
     let counts = NodeCounts {
         replied: nodes.len(),
         unhealthy: nodes.iter().filter(|it| !it.ready).count(),

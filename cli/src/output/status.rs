@@ -14,7 +14,8 @@ use super::table::{WIDTH, cell, optional, table, wrapped, write_labeled};
 
 pub(crate) fn status_text(reply: &Status) -> String {
     let mut out = readiness_text(reply);
-    let node = format!("{}, viaduct {}", reply.node, reply.version);
+    let version = viaduct_process::version::describe(&reply.version, reply.commit.as_deref());
+    let node = format!("{}, viaduct {version}", reply.node);
     write_labeled(&mut out, "node", &node);
     write_labeled(&mut out, "underlay", &underlay_text(&reply.underlay));
     if !reply.features.is_empty() {

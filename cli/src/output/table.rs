@@ -95,11 +95,13 @@ pub(super) fn table<'r, T: 'r>(
     if let Some(last) = columns.last_mut() {
         last.wrap(WIDTH.saturating_sub(before).max(MIN_LAST_COLUMN_WIDTH));
     }
+    let widths: Vec<usize> = columns.iter().map(ColumnLayout::width).collect();
     let mut out = String::new();
     for row in 0..=rows.len() {
         let height = columns.iter().map(|c| c.cells[row].len()).max();
         for line in 0..height.unwrap_or(0) {
-            let cells: Vec<_> = columns.iter().map(|c| c.line(row, line)).collect();
+            let cells = columns.iter().zip(&widths);
+            let cells: Vec<_> = cells.map(|(c, width)| c.line(row, line, *width)).collect();
             let _ = writeln!(out, "{}", cells.join("  ").trim_end());
         }
     }
@@ -144,9 +146,8 @@ impl ColumnLayout {
         }
     }
 
-    fn line(&self, row: usize, line: usize) -> String {
+    fn line(&self, row: usize, line: usize, width: usize) -> String {
         let text = self.cells[row].get(line).map_or("", String::as_str);
-        let width = self.width();
         if self.is_numeric {
             format!("{text:>width$}")
         } else {
@@ -205,6 +206,14 @@ mod tests {
             out.starts_with("title      word") && out.contains("\n           word"),
             "{out}"
         );
+    }
+
+    /// A cost that grows with the square of the rows would exceed the test runner's timeout.
+    #[test]
+    fn a_large_table_is_aligned_to_its_widest_row() {
+        let rows: Vec<u32> = (0..=100_000).collect();
+        let text = table(&rows, &[("N", |row| cell(row))]);
+        assert_eq!(text.lines().filter(|it| it.len() == 6).count(), 100_002);
     }
 
     #[test]

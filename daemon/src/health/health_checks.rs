@@ -44,11 +44,8 @@ impl HealthCheckState {
     /// Returns the response to a request for `path`, in kube-proxy's format.
     fn response(&self, path: &str) -> Response<String> {
         let (good, body) = match self {
-            Self::Node { healthy, .. } if path == LIVEZ_PATH => {
-                (*healthy, json!({ "healthy": healthy }))
-            }
             Self::Node { healthy, leaving } => (
-                *healthy && !leaving,
+                *healthy && (!leaving || path == LIVEZ_PATH),
                 json!({ "healthy": healthy, "nodeEligible": !leaving }),
             ),
             Self::Service {
@@ -204,6 +201,7 @@ mod tests {
             let leaving = true;
             let response = HealthCheckState::Node { healthy, leaving }.response("/livez");
             assert_eq!(response.status().as_u16(), expected);
+            assert!(response.body().contains(r#""nodeEligible":false"#));
         }
     }
 

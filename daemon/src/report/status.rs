@@ -10,6 +10,7 @@ use viaduct_api::status::{
     Status, Underlay, Worker, WorkerState,
 };
 use viaduct_fib::PortId;
+use viaduct_process::version;
 use viaduct_router::{BpfVerdictCounts, Router, WorkerLiveness};
 
 use super::dns::dns;
@@ -38,7 +39,8 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
     Status {
         node: config.node.name.clone(),
         configuration: config.file.display().to_string(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: version::VERSION.to_owned(),
+        commit: version::commit().map(str::to_owned),
         ready: !problems.iter().any(|problem| problem.not_ready),
         problems: problems.into_iter().map(Problem::from).collect(),
         features: features(config, config.policies && policies_off.is_none()),

@@ -38,6 +38,7 @@ fn summarize(node: &str, reply: Value) -> serde_json::Result<Summary> {
         node: node.to_owned(),
         ready: status.ready,
         version: status.version,
+        commit: status.commit,
         pods: status.pods,
         peers: status.peers,
         packets_per_s: recent.map(rate),
