@@ -9,6 +9,7 @@ use viaduct_fib::changes;
 use viaduct_model::{Cluster, Node, ObjectName, Problem};
 
 use crate::decode::StoredKind;
+use crate::watch::versions::HeldVersions;
 
 /// A store of the objects received from the API servers. It also tracks which watches have not yet
 /// completed their initial list request.
@@ -22,9 +23,18 @@ pub(crate) struct ObjectStore {
     unreadable: RefCell<BTreeMap<String, BTreeMap<ObjectName, Problem>>>,
     /// Notified when an object changes or a watch completes its initial list request.
     pub(crate) changed: Notify,
+    /// Notified like `changed`, for the task that watches the referenced ConfigMaps.
+    pub(crate) references_changed: Notify,
+    /// The resourceVersions of the stored objects.
+    pub(crate) versions: RefCell<HeldVersions>,
 }
 
 impl ObjectStore {
+    fn notify(&self) {
+        self.changed.notify_one();
+        self.references_changed.notify_one();
+    }
+
     /// Calls `f` with the stored objects and returns its result.
     pub(crate) fn with<T>(&self, f: impl FnOnce(&Cluster) -> T) -> T {
         f(&self.cluster.borrow())
@@ -47,7 +57,7 @@ impl ObjectStore {
                     Some(new) => all.insert(name.clone(), Arc::clone(new)),
                     None => all.remove(name),
                 };
-                self.changed.notify_one();
+                self.notify();
             }
         }
     }
@@ -59,7 +69,7 @@ impl ObjectStore {
         let stored = all.entry(watch.to_owned()).or_default();
         if *stored != problems {
             *stored = problems;
-            self.changed.notify_one();
+            self.notify();
         }
     }
 
@@ -73,7 +83,7 @@ impl ObjectStore {
                 Some(problem) => stored.insert(name, problem),
                 None => stored.remove(&name),
             };
-            self.changed.notify_one();
+            self.notify();
         }
     }
 
@@ -91,8 +101,22 @@ impl ObjectStore {
     /// Stops waiting for the named watch to complete its initial list request.
     pub(crate) fn clear_pending(&self, watch: &str) {
         if self.pending_lists.borrow_mut().remove(watch) {
-            self.changed.notify_one();
+            self.notify();
         }
+    }
+
+    /// Drops everything that is recorded about a watch that has ended, except its objects.
+    pub(crate) fn forget(&self, watch: &str) {
+        self.unreadable.borrow_mut().remove(watch);
+        self.versions.borrow_mut().remove(watch);
+        self.pending_lists.borrow_mut().remove(watch);
+        self.changed.notify_one();
+    }
+
+    /// Returns whether the initial list of a ConfigMap has not completed.
+    pub(crate) fn awaits_config_maps(&self) -> bool {
+        let awaited = self.pending_lists.borrow();
+        awaited.iter().any(|it| it.starts_with("configmaps"))
     }
 
     /// Returns a snapshot of the stored objects for publishing. Until Pods and Namespaces have been
@@ -130,7 +154,7 @@ impl ObjectStore {
     /// because an update from another caller could arrive after the object's deletion.
     pub(crate) fn add(&self, object: impl StoredKind) {
         if object.add(&mut self.cluster.borrow_mut()) {
-            self.changed.notify_one();
+            self.notify();
         }
     }
 
@@ -139,7 +163,7 @@ impl ObjectStore {
         let mut cluster = self.cluster.borrow_mut();
         let name = object.name();
         if name.is_some_and(|name| K::all(&mut cluster).remove(&name).is_some()) {
-            self.changed.notify_one();
+            self.notify();
         }
     }
 }

@@ -13,6 +13,7 @@ use serde_json::json;
 use server::{FakeApiServer, FakeObjectStore, Fault, NODES, PODS, RecordedRequest, WatchingAgent};
 use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep};
+use viaduct_kubernetes::{ClusterState, WatchScope};
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// The maximum number of API requests that the agent is allowed to send during an hour of failures.
@@ -274,7 +275,12 @@ async fn a_new_token_is_used_when_the_old_one_has_expired() {
 #[tokio::test(start_paused = true)]
 async fn paginated_list_restarts_when_its_token_expires() {
     local(async {
-        let daemon = WatchingAgent::start(&json!({})).await;
+        // A cache without resourceVersions needs a consistent list.
+        let cached = ClusterState {
+            synced: true,
+            ..ClusterState::default()
+        };
+        let daemon = WatchingAgent::with_scope(&json!({}), WatchScope::default(), cached).await;
         // Every `continue` token except the first is rejected as expired.
         let mut pages = 0;
         daemon.server.inject_faults(move |request| {
@@ -295,7 +301,7 @@ async fn paginated_list_restarts_when_its_token_expires() {
         assert_eq!(agent_nodes(&daemon).len(), 1700);
         let asked = daemon.server.requests_since(Instant::now() - MINUTE * 5);
         let lists = asked.iter().filter(|it| it.path == NODES && it.is_list());
-        assert!(lists.count() <= 8);
+        assert!((4..=8).contains(&lists.count()));
         daemon.server.clear_faults();
         daemon.server.change(FakeObjectStore::compact);
         wait_until_synced(&daemon).await;
@@ -317,6 +323,95 @@ async fn idle_watch_counts_as_healthy() {
         sleep(MINUTE).await;
         assert!(!named(), "{:?}", daemon.state.borrow().problems);
         assert!(daemon.state.borrow().stale_since.is_none());
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn bookmarks_are_optional() {
+    local(async {
+        let daemon = started().await;
+        daemon.server.change(|store| store.omits_bookmarks = true);
+        daemon.server.clear_faults();
+        let began = Instant::now();
+        for _ in 0..600 {
+            sleep(Duration::from_secs(1)).await;
+            let state = daemon.state.borrow();
+            assert!(
+                state.problems.is_empty() && state.stale_since.is_none(),
+                "{state:?}"
+            );
+        }
+        let requests = daemon.server.requests_since(began);
+        let of_nodes = requests.iter().filter(|it| it.path == NODES);
+        assert!(of_nodes.clone().all(RecordedRequest::is_watch) && of_nodes.count() < 12);
+        // A connection that dies is still noticed.
+        (daemon.server).inject_faults(|request| request.is_watch().then_some(Fault::Hang));
+        sleep(MINUTE * 2).await;
+        assert!(daemon.state.borrow().stale_since.is_some());
+        daemon.server.clear_faults();
+        wait_until_synced(&daemon).await;
+    })
+    .await;
+}
+
+/// Returns the `resourceVersion` of each list of Nodes since `since`.
+fn listed_versions(daemon: &WatchingAgent, since: Instant) -> Vec<Option<String>> {
+    let requests = daemon.server.requests_since(since);
+    let lists = requests
+        .iter()
+        .filter(|it| it.path == NODES && it.is_list());
+    lists
+        .map(|it| it.query_param("resourceVersion").map(str::to_owned))
+        .collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn lists_come_from_the_watch_cache_unless_it_lags() {
+    local(async {
+        let began = Instant::now();
+        let mut daemon = started().await;
+        assert_eq!(listed_versions(&daemon, began), [Some("0".to_owned())]);
+        for request in daemon.server.requests_since(began) {
+            assert_eq!(
+                request.user_agent,
+                concat!("viaduct/", env!("CARGO_PKG_VERSION"))
+            );
+            assert!(
+                request.is_watch() || request.accept_encoding == "gzip",
+                "{request:?}"
+            );
+        }
+        let held = Some("3".to_owned());
+        let stale = Fault::Body(json!({ "metadata": { "resourceVersion": "2" }, "items": [] }));
+        let version_2 = |text: String| {
+            let lines = text.lines().filter(|it| !it.contains("ResourceVersion"));
+            (lines.collect::<Vec<_>>().join("\n") + "\n").replace("\"Version\":3", "\"Version\":2")
+        };
+        for (fault, is_version_2, expected) in [
+            (None, false, vec![held.clone()]),
+            (Some(stale.clone()), false, vec![held.clone(), None]),
+            (
+                Some(Fault::Status(504, "")),
+                false,
+                vec![held.clone(), None],
+            ),
+            (Some(stale), true, vec![None]),
+        ] {
+            sleep(MINUTE).await;
+            let restarted = Instant::now();
+            daemon = daemon.restart(|text| if is_version_2 { version_2(text) } else { text });
+            daemon.server.inject_faults(move |it| {
+                let is_cached = it.is_list() && it.query_param("resourceVersion").is_some();
+                fault.clone().filter(|_| is_cached && it.path == NODES)
+            });
+            for _ in 0..1000 {
+                sleep(Duration::from_millis(10)).await;
+                assert_eq!(agent_nodes(&daemon).len(), 3);
+            }
+            wait_until_synced(&daemon).await;
+            assert_eq!(listed_versions(&daemon, restarted), expected);
+        }
     })
     .await;
 }

@@ -267,11 +267,111 @@ async fn an_ingress_reads_only_its_namespaces_and_survives_a_forbidden_one() {
         })
         .await;
         let requests = daemon.server.requests_since(began);
-        for kind in ["secrets", "configmaps"] {
-            let reads = |path: String| requests.iter().any(|it| it.path == path);
-            assert!(reads(format!("/api/v1/namespaces/shop/{kind}")));
-            assert!(!reads(format!("/api/v1/{kind}")));
-        }
+        let reads = |path: &str| requests.iter().any(|it| it.path == path);
+        assert!(reads("/api/v1/namespaces/shop/secrets") && !reads("/api/v1/secrets"));
+    };
+    LocalSet::new().run_until(test).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ingress_reads_only_the_referenced_config_maps() {
+    const TLS_POLICIES: &str = "/apis/gateway.networking.k8s.io/v1/backendtlspolicies";
+    const GATEWAYS: &str = "/apis/gateway.networking.k8s.io/v1/gateways";
+    let test = async {
+        let scope = WatchScope {
+            web: Some(web_scope(&[], true)),
+            ..WatchScope::default()
+        };
+        let began = Instant::now();
+        let daemon = WatchingAgent::with_scope(&json!({}), scope, ClusterState::default()).await;
+        let shop = json!({ "namespace": "shop" });
+        let references = |names: &[&str]| {
+            let all = names
+                .iter()
+                .map(|it| json!({ "kind": "ConfigMap", "name": it }));
+            json!({ "validation": { "caCertificateRefs": all.collect::<Vec<_>>() } })
+        };
+        daemon.server.change(|store| {
+            for name in ["backend", "client", "unused"] {
+                let object = json!({ "metadata": shop, "data": { "ca.crt": name } });
+                store.put("/api/v1/namespaces/shop/configmaps", name, object);
+            }
+            let spec = references(&["backend", "a,metadata.name!=b"]);
+            store.put(
+                TLS_POLICIES,
+                "tls",
+                json!({ "metadata": shop, "spec": spec }),
+            );
+        });
+        let held = |state: &ClusterState| {
+            let names = state
+                .cluster
+                .web
+                .authorities
+                .keys()
+                .map(|it| it.name.to_string());
+            names.collect::<Vec<_>>()
+        };
+        wait_for(&daemon, |state| state.synced).await;
+        assert_eq!(held(&daemon.state.borrow()), ["backend"]);
+        daemon.server.change(|store| {
+            store.delete(TLS_POLICIES, "tls");
+            let spec = json!({ "tls": { "frontend": { "default": references(&["client"]) } } });
+            store.put(GATEWAYS, "edge", json!({ "metadata": shop, "spec": spec }));
+        });
+        wait_for(&daemon, |state| held(state) == ["client"]).await;
+        let requests = daemon.server.requests_since(began);
+        let requests = requests
+            .iter()
+            .filter(|it| it.path.ends_with("/configmaps"));
+        let selectors: BTreeSet<_> = requests.map(|it| it.query_param("fieldSelector")).collect();
+        let expected = ["metadata.name%3Dbackend", "metadata.name%3Dclient"];
+        assert_eq!(selectors, expected.map(Some).into());
+    };
+    LocalSet::new().run_until(test).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn absent_crds_share_one_poll_and_are_noticed_within_30_seconds() {
+    const GROUP: &str = "/apis/policy.networking.k8s.io";
+    let test = async {
+        let daemon = start(PolicyUse::Enforce, ClusterState::default()).await;
+        daemon.server.inject_faults(refuse(GROUP, 404));
+        sleep(MINUTE).await;
+        let began = Instant::now();
+        sleep(MINUTE * 10).await;
+        let requests = daemon.server.requests_since(began);
+        let polls: Vec<_> = requests
+            .iter()
+            .filter(|it| it.path.starts_with(GROUP))
+            .collect();
+        assert!(
+            polls.iter().all(|it| it.path == GROUP) && polls.len() <= 24,
+            "{polls:?}"
+        );
+
+        let installed = Instant::now();
+        daemon
+            .server
+            .inject_faults(|request| match request.path.strip_prefix(GROUP)? {
+                "" => Some(Fault::Body(
+                    json!({ "versions": [{ "version": "v1alpha2" }] }),
+                )),
+                "/v1alpha2" => Some(Fault::Body(
+                    json!({ "resources": [{ "name": "clusternetworkpolicies" }] }),
+                )),
+                _ => (request.path != ALPHA).then_some(Fault::Status(404, "")),
+            });
+        let deny = cluster_policy(&json!({ "action": "Deny", "from": [{ "namespaces": {} }] }));
+        daemon
+            .server
+            .change(|store| store.put(ALPHA, "first", deny));
+        wait_for(&daemon, |state| state.cluster.cluster_policies.len() == 1).await;
+        assert!(
+            installed.elapsed() < MINUTE / 2,
+            "{:?}",
+            installed.elapsed()
+        );
     };
     LocalSet::new().run_until(test).await;
 }

@@ -50,6 +50,9 @@ pub struct Pod {
     /// Whether the pod's annotations allow socket load balancing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub socket_lb: SocketLbPreference,
+    /// Whether the pod is pending and needs an IP from the CNI plugin.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub awaits_ip: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

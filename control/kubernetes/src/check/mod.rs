@@ -13,7 +13,7 @@ use kube::{Api, Client};
 
 pub use self::policies::{list_policies, policy_warnings};
 use crate::client::health::error_message;
-use crate::client::list::{Listed, list};
+use crate::client::list::{Freshness, Listed, list};
 use crate::client::servers::ApiServerConfig;
 use crate::decode::NodeObject;
 use crate::watch::cluster_cidrs;
@@ -132,7 +132,13 @@ async fn check_nodes(
     expected: &ClusterExpectations,
     findings: &mut Vec<ClusterFinding>,
 ) -> Option<usize> {
-    match list(&Api::<NodeObject>::all(client.clone()), None).await {
+    match list(
+        &Api::<NodeObject>::all(client.clone()),
+        None,
+        Freshness::Consistent,
+    )
+    .await
+    {
         Ok(Listed { cluster, .. }) => {
             findings.extend(nodes::findings(&cluster.nodes, expected));
             Some(cluster.nodes.len())

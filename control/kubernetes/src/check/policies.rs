@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use viaduct_model::{Cluster, Problem};
 
 use crate::client::health::error_message;
-use crate::client::list::list;
+use crate::client::list::{Freshness, list};
 use crate::client::servers::ApiServerConfig;
 use crate::decode::{
     AdminPolicyObject, AlphaPolicyObject, BaselinePolicyObject, ClusterPolicyObject, PolicyObject,
@@ -75,7 +75,8 @@ pub(super) async fn readable(client: &Client) -> Cluster {
 }
 
 async fn add<K: Watchable>(client: &Client, cluster: &mut Cluster) {
-    if let Ok(mut listed) = list(&Api::<K>::all(client.clone()), None).await {
+    if let Ok(mut listed) = list(&Api::<K>::all(client.clone()), None, Freshness::Consistent).await
+    {
         K::all(cluster).clone_from(K::all(&mut listed.cluster));
     }
 }

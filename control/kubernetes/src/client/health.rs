@@ -63,8 +63,9 @@ impl HealthKey {
         let segments: Vec<&str> = path.split('/').skip(1).collect();
         match segments[..] {
             ["api", "v1", "namespaces", _, "services", _, "status"] => {
-                "the Service's load-balancer address cannot be written to its status; apply \
-                 deploy/rbac-load-balancer.yaml, or remove [load_balancer]"
+                "the permission to patch services/status is missing, so the Service's load-balancer \
+                 address cannot be written; apply deploy/rbac-load-balancer.yaml, or remove \
+                 [load_balancer]"
             }
             ["api", "v1", "namespaces", _, "secrets" | "configmaps"] => {
                 "the ingress has no RoleBinding to the ClusterRole viaduct-ingress-certificates in \
@@ -127,6 +128,13 @@ impl ApiHealth {
         if first || changed {
             self.changed.notify_one();
         }
+    }
+
+    /// Drops the problems of the requests for `path`, which are not retried.
+    pub(crate) fn forget_requests(&self, path: &str) {
+        let mut problems = self.problems.lock().unwrap_or_else(PoisonError::into_inner);
+        problems.retain(|key, _| !matches!(key, HealthKey::Request(_, it, _) if it == path));
+        self.changed.notify_one();
     }
 
     /// Returns the current problems, sorted and deduplicated.

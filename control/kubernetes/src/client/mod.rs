@@ -5,5 +5,6 @@ pub(crate) mod clock;
 pub(crate) mod counters;
 pub(crate) mod failover;
 pub(crate) mod health;
+mod items;
 pub(crate) mod list;
 pub(crate) mod servers;

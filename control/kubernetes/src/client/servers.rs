@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::{HeaderValue, header};
 use kube::Config;
 use kube::config::{InClusterError, KubeConfigOptions, Kubeconfig, KubeconfigError};
 use rand::seq::SliceRandom;
@@ -13,8 +14,10 @@ use super::failover::{ApiEndpoint, ServerPool};
 
 /// The timeout for connecting to a server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The read timeout. An idle watch receives a bookmark once a minute.
-pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(90);
+/// The read timeout. It exceeds the time for which a reflector lets a watch be idle.
+const READ_TIMEOUT: Duration = Duration::from_secs(90);
+/// The `User-Agent` of all requests, which audit logs and API server metrics show.
+const USER_AGENT: &str = concat!("viaduct/", env!("CARGO_PKG_VERSION"));
 /// The in-cluster DNS name, which is in every API server's certificate.
 const IN_CLUSTER_NAME: &str = "kubernetes.default.svc";
 /// Where a pod may have the kubelet's kubeconfig. Its server URL works without a Service proxy.
@@ -70,6 +73,7 @@ impl ApiServerConfig {
         base.connect_timeout = Some(CONNECT_TIMEOUT);
         base.read_timeout = Some(READ_TIMEOUT);
         base.reset_reader_on_write = true;
+        (base.headers).push((header::USER_AGENT, HeaderValue::from_static(USER_AGENT)));
         // Callers retry with their own backoff.
         base.default_retry = false;
         let mut configs = Vec::new();

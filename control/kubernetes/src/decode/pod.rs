@@ -98,6 +98,7 @@ impl StoredKind for PodObject {
     fn pruned(self) -> Pod {
         let status = self.status.unwrap_or_default();
         let ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+        let is_pending = status.phase.as_deref() == Some("Pending");
         let all = status.pod_ips.unwrap_or_default();
         let all = all.into_iter().map(|it| it.ip).chain(status.pod_ip);
         let mut addresses: Vec<IpAddr> = Vec::new();
@@ -109,13 +110,15 @@ impl StoredKind for PodObject {
         // Save memory: there may be 100,000 pods.
         addresses.shrink_to_fit();
         let spec = self.spec.unwrap_or_default();
+        let host_network = spec.host_network.unwrap_or(false);
         let annotations = self.metadata.annotations.as_ref();
         let mirrored = annotations.and_then(|it| it.get(MIRROR_ANNOTATION).cloned());
         Pod {
             socket_lb: socket_lb_preference(&self.metadata),
             uid: mirrored.or(self.metadata.uid),
+            awaits_ip: is_pending && addresses.is_empty() && !host_network,
             addresses,
-            host_network: spec.host_network.unwrap_or(false),
+            host_network,
             labels: intern(self.metadata.labels.unwrap_or_default().into()),
             ports: intern(spec.named_ports().into()),
             node: spec

@@ -39,6 +39,7 @@ pub(crate) use self::kinds::is_third_party;
 pub use self::listing::{Inventory, ListedObject};
 pub(crate) use self::listing::{is_decoded, is_recognised};
 use self::reader::ReadMode;
+pub(crate) use self::schema::{is_dns_label, is_subdomain};
 use self::store::ManifestStore;
 use self::tree::Finding;
 

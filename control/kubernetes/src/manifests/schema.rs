@@ -208,12 +208,12 @@ fn is_lower_case_word(text: &str) -> bool {
 }
 
 /// Returns whether `text` is an RFC 1123 label, as required for namespace names.
-pub(super) fn is_dns_label(text: &str) -> bool {
+pub(crate) fn is_dns_label(text: &str) -> bool {
     text.len() <= 63 && is_lower_case_word(text)
 }
 
 /// Returns whether `text` is an RFC 1123 subdomain, as required for object names.
-pub(super) fn is_subdomain(text: &str) -> bool {
+pub(crate) fn is_subdomain(text: &str) -> bool {
     text.len() <= 253 && text.split('.').all(is_lower_case_word)
 }
 

@@ -11,20 +11,22 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use viaduct_model::{Admission, Cluster};
 
-use super::cache::CacheFile;
+use super::cache::{self, CacheFile};
+use super::discovery::Discovery;
 use super::reflector::ReflectorFactory;
 use super::scope::{PolicyUse, WatchScope, WebScope};
-use super::server_discovery;
+use super::versions::HeldVersions;
+use super::{config_maps, server_discovery};
 use crate::client::clock::now;
 use crate::client::counters::ApiCounters;
 use crate::client::health::ApiHealth;
 use crate::client::servers::ApiServerConfig;
 use crate::decode::{
     AdminPolicyObject, AlphaPolicyObject, BackendTlsPolicyObject, BaselinePolicyObject,
-    ClassObject, ClusterPolicyObject, ConfigMapObject, GatewayClassObject, GatewayObject,
-    GrantObject, GrpcRouteObject, HttpRouteObject, IngressObject, ListenerSetObject,
-    NamespaceObject, NodeObject, PodObject, PolicyObject, SECRET_SELECTOR, SecretObject,
-    ServiceObject, SliceObject, TcpRouteObject, TlsRouteObject, UdpRouteObject,
+    ClassObject, ClusterPolicyObject, GatewayClassObject, GatewayObject, GrantObject,
+    GrpcRouteObject, HttpRouteObject, IngressObject, ListenerSetObject, NamespaceObject,
+    NodeObject, PodObject, PolicyObject, SECRET_SELECTOR, SecretObject, ServiceObject, SliceObject,
+    TcpRouteObject, TlsRouteObject, UdpRouteObject,
 };
 use crate::state::ClusterState;
 use crate::status::desired::DesiredStatus;
@@ -38,6 +40,9 @@ use crate::store::ObjectStore;
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay before publishing a change, so that related watch events are published together.
 const DEBOUNCE: Duration = Duration::from_millis(3);
+/// How long publishing waits for a newly referenced ConfigMap, so that a valid reference is not
+/// rejected for a moment.
+const CONFIG_MAP_WAIT: Duration = Duration::from_secs(1);
 /// The delay before retrying after the credentials could not be loaded.
 const CREDENTIALS_RETRY: Duration = Duration::from_secs(5);
 /// The problem that a node reports if it started from a cache without network policies and cannot
@@ -56,10 +61,17 @@ pub async fn watch_api_servers(
     desired: watch::Receiver<DesiredStatus>,
     state: watch::Sender<ClusterState>,
 ) {
+    let store = ObjectStore::default();
+    let enforces = scope.policies == PolicyUse::Enforce;
+    (store.cluster).replace(cacheable(&state.borrow().cluster, enforces));
+    let restored = file.as_deref().and_then(cache::read_versions);
+    if restored.is_some() || state.borrow().synced {
+        (store.versions).replace(HeldVersions::restored(restored.unwrap_or_default()));
+    }
+    let events = EventRecorder::default();
+    let shared = (&servers, &store, &events, &counters);
     // Connections die with their source address, and detecting that takes a while. So reconnect as
     // soon as the node loses an address.
-    let events = EventRecorder::default();
-    let shared = (&servers, &events, &counters);
     while Box::pin(run_session(
         shared,
         &node,
@@ -96,7 +108,12 @@ async fn address_lost(mut desired: watch::Receiver<DesiredStatus>) {
 /// Returns `true` if it stops because the node has lost an IP address, and `false` if it stops
 /// because `state` has no receiver.
 async fn run_session(
-    (servers, events, counters): (&ApiServerConfig, &EventRecorder, &Arc<ApiCounters>),
+    (servers, store, events, counters): (
+        &ApiServerConfig,
+        &ObjectStore,
+        &EventRecorder,
+        &Arc<ApiCounters>,
+    ),
     node: &str,
     scope: &WatchScope,
     file: Option<&Path>,
@@ -123,14 +140,15 @@ async fn run_session(
         }
     };
     let client = pool.client(Arc::clone(&health));
-    let store = ObjectStore::default();
     let enforces = scope.policies == PolicyUse::Enforce;
-    let cached = cacheable(&state.borrow().cluster, enforces);
-    store.cluster.replace(cached);
+    store.pending_lists.take();
+    // If discovery fails, the absent kinds are listed instead.
+    let discovery = Discovery::new(pool.client(Arc::default()));
     let watcher = ReflectorFactory {
         client: &client,
-        store: &store,
+        store,
         health: &health,
+        discovery: &discovery,
         required: true,
     };
     let local_pods = format!("spec.nodeName={node}");
@@ -142,9 +160,9 @@ async fn run_session(
     let unreported = Arc::<ApiHealth>::default();
     let optional = ReflectorFactory {
         client: &pool.client(Arc::clone(&unreported)),
-        store: &store,
         health: &unreported,
         required: false,
+        ..watcher
     };
     let policies = Box::pin(watch_policies(if enforces { watcher } else { optional }));
     let web = Box::pin(watch_web(watcher, scope.web.as_ref(), desired));
@@ -155,14 +173,14 @@ async fn run_session(
         () = watcher.all::<NamespaceObject>(None) => {}
         () = watcher.all::<ServiceObject>(None), if services => {}
         () = watcher.all::<SliceObject>(None), if services => {}
-        () = lb_status::run::<ServiceObject>(&client, &store, desired.clone()), if services => {}
+        () = lb_status::run::<ServiceObject>(&client, store, desired.clone()), if services => {}
         () = policies, if scope.policies != PolicyUse::Ignore => {}
         () = web => {}
         () = address_lost(desired.clone()) => return true,
         () = events.run(&event_pool, node, desired.clone()) => {}
-        () = server_discovery::discover(servers, [&pool, &event_pool], &store, services) => {}
-        () = sync_node_status(&nodes, node, &store, desired.clone()) => {}
-        () = publish(&store, &health, file, enforces, state) => {}
+        () = server_discovery::discover(servers, [&pool, &event_pool], watcher, services) => {}
+        () = sync_node_status(&nodes, node, store, desired.clone()) => {}
+        () = publish(store, &health, file, enforces, state) => {}
         () = state.closed() => {}
     }
     false
@@ -212,10 +230,10 @@ async fn watch_web(
         watcher.all::<ClassObject>(None),
         watcher.within::<IngressObject>(namespaces, None),
         watcher.within::<SecretObject>(namespaces, Some(SECRET_SELECTOR)),
-        watcher.within::<ConfigMapObject>(namespaces, None),
         watcher.within::<BackendTlsPolicyObject>(namespaces, None),
         lb_status::run::<IngressObject>(client, store, desired.clone()),
         gateways,
+        config_maps::watch_referenced(watcher, namespaces),
     );
 }
 
@@ -251,6 +269,10 @@ async fn publish(
             () = sleep_until(sync_at.unwrap_or(publish_at)), if sync_at.is_some() => {}
         }
         sleep_until(publish_at.max(Instant::now() + DEBOUNCE)).await;
+        let deadline = Instant::now() + CONFIG_MAP_WAIT;
+        while store.awaits_config_maps() && Instant::now() < deadline {
+            sleep(DEBOUNCE).await;
+        }
         publish_at = Instant::now() + BATCH_INTERVAL;
         let last = state.borrow().clone();
         let mut new = last.clone();
@@ -263,7 +285,10 @@ async fn publish(
             new.problems.push(POLICIES_NOT_LISTED.to_owned());
         }
         new.stale_since = (!health.is_healthy()).then(|| last.stale_since.unwrap_or_else(now));
-        new.synced |= store.pending_lists.borrow().is_empty();
+        if store.pending_lists.borrow().is_empty() {
+            new.synced = true;
+            store.versions.borrow_mut().mark_complete();
+        }
         let changed = *last.cluster != cluster || new.synced != last.synced;
         if changed {
             new.cluster = Arc::new(cluster);
@@ -271,6 +296,7 @@ async fn publish(
         // The next agent would treat a partial state as complete, and miss policies.
         if let Some(saved) = cache.as_mut().filter(|_| new.synced) {
             let at = new.stale_since.unwrap_or_else(now);
+            saved.versions = store.versions.borrow().cacheable();
             saved.update(&cacheable(&new.cluster, enforces), at, changed);
         }
         let other_problems =

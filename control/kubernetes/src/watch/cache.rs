@@ -6,7 +6,7 @@
 //! outgrows the snapshot.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +19,11 @@ use viaduct_model::{
     Pod, Service,
 };
 
-/// The version of the file format. A file of any other version is ignored.
-const VERSION: u32 = 2;
+use super::versions::VersionsByWatch;
+
+/// The version of the file format. Version 2 lacks `ResourceVersion` lines, and is read too. A file
+/// of any other version is ignored.
+const VERSION: u32 = 3;
 /// The minimum size, in bytes, for compacting the cache file. Changes are appended to the file, and
 /// it is compacted only after they exceed this size.
 const MIN_COMPACTION_BYTES: usize = 1 << 16;
@@ -40,6 +43,8 @@ enum CacheLine {
     /// A marker that commits the preceding lines of the cache file. It holds the Unix time, in
     /// seconds, at which an API server last confirmed that the cached objects were current.
     At(u64),
+    /// The name of a watch, and the resourceVersion that it has reached.
+    ResourceVersion(String, String),
     Node(String, Option<Node>),
     Pod(ObjectName, Option<Pod>),
     Namespace(String, Option<Namespace>),
@@ -76,7 +81,7 @@ pub fn read(file: &Path) -> Option<(Cluster, u64)> {
     let first = lines.next()?;
     if !matches!(
         serde_json::from_slice(first),
-        Ok(CacheLine::Version(VERSION))
+        Ok(CacheLine::Version(2 | VERSION))
     ) {
         return None;
     }
@@ -101,9 +106,28 @@ pub fn read(file: &Path) -> Option<(Cluster, u64)> {
     committed
 }
 
+/// Reads the resourceVersions of the cached objects. Returns `None` if there is no file, and no
+/// versions if the file does not hold all of them.
+pub(super) fn read_versions(file: &Path) -> Option<VersionsByWatch> {
+    let lines = BufReader::new(File::open(file).ok()?).split(b'\n');
+    let (mut versions, mut is_committed) = (VersionsByWatch::new(), false);
+    for line in lines.map_while(Result::ok) {
+        is_committed = line.starts_with(b"{\"At\"");
+        if line.starts_with(b"{\"ResourceVersion\"") {
+            let Ok(CacheLine::ResourceVersion(watch, version)) = serde_json::from_slice(&line)
+            else {
+                break;
+            };
+            versions.insert(watch, version);
+        }
+    }
+    versions.retain(|_, _| is_committed);
+    Some(versions)
+}
+
 fn apply_line(line: CacheLine, cluster: &mut Cluster) {
     match line {
-        CacheLine::Version(_) | CacheLine::At(_) => {}
+        CacheLine::Version(_) | CacheLine::At(_) | CacheLine::ResourceVersion(..) => {}
         CacheLine::Node(name, it) => put(&mut cluster.nodes, name, it),
         CacheLine::Pod(name, it) => put(&mut cluster.pods, name, it),
         CacheLine::Namespace(name, it) => put(&mut cluster.namespaces, name, it),
@@ -124,6 +148,8 @@ fn put<K: Ord + Clone, V>(all: &mut Objects<K, V>, name: K, object: Option<V>) {
 /// The writer of the cache file.
 pub struct CacheFile {
     file: PathBuf,
+    /// The resourceVersions to write with the next update.
+    pub(super) versions: VersionsByWatch,
     /// The open cache file and its content. `None` before the first write and after a failed write.
     current: Option<OpenCache>,
     /// The time of the next fsync. `None` until the first update.
@@ -135,6 +161,7 @@ pub struct CacheFile {
 struct OpenCache {
     open: File,
     cluster: Cluster,
+    versions: VersionsByWatch,
     /// The size in bytes of the snapshot at the start of the cache file. `log_bytes` is the size of
     /// the changes appended after the snapshot.
     snapshot_bytes: usize,
@@ -146,6 +173,7 @@ impl CacheFile {
     pub fn new(file: &Path) -> Self {
         Self {
             file: file.to_owned(),
+            versions: VersionsByWatch::new(),
             current: None,
             sync_at: None,
             failing: false,
@@ -184,6 +212,7 @@ impl CacheFile {
     fn write(&mut self, cluster: &Cluster, at: u64, sync: bool) -> io::Result<()> {
         if let Some(mut current) = self.current.take() {
             let mut text = Vec::new();
+            write_versions(&mut text, &current.versions, &self.versions)?;
             write_diff(&mut text, &current.cluster, cluster, at)?;
             current.log_bytes += text.len();
             // The file may have been deleted.
@@ -195,6 +224,7 @@ impl CacheFile {
                     current.open.sync_data()?;
                 }
                 current.cluster = cluster.clone();
+                current.versions.clone_from(&self.versions);
                 self.current = Some(current);
                 return Ok(());
             }
@@ -205,6 +235,7 @@ impl CacheFile {
         let new = self.file.with_extension("cluster.new");
         let mut written = BufWriter::new(File::create(&new)?);
         write_line(&mut written, &TaggedLine("Version", VERSION))?;
+        write_versions(&mut written, &VersionsByWatch::new(), &self.versions)?;
         write_diff(&mut written, &Cluster::default(), cluster, at)?;
         let written = written.into_inner()?;
         written.sync_all()?;
@@ -213,11 +244,23 @@ impl CacheFile {
         self.current = Some(OpenCache {
             open: OpenOptions::new().append(true).open(&self.file)?,
             cluster: cluster.clone(),
+            versions: self.versions.clone(),
             snapshot_bytes: usize::try_from(whole).unwrap_or(usize::MAX),
             log_bytes: 0,
         });
         Ok(())
     }
+}
+
+fn write_versions(
+    to: &mut impl Write,
+    before: &VersionsByWatch,
+    after: &VersionsByWatch,
+) -> io::Result<()> {
+    let mut new = after
+        .iter()
+        .filter(|(key, it)| before.get(*key) != Some(it));
+    new.try_for_each(|it| write_line(to, &TaggedLine("ResourceVersion", it)))
 }
 
 /// Writes the lines that turn `before` into `after`, followed by the `At` line that commits them.
@@ -270,6 +313,25 @@ mod tests {
         }
         cluster.nodes.insert("a".to_owned(), Arc::default());
         cluster
+    }
+
+    #[test]
+    fn version_3_holds_the_committed_resource_versions() {
+        let text = include_str!("../../../../tests/compat/version-3.cluster");
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("node.cluster");
+        assert_eq!(read_versions(&file), None);
+        fs::write(&file, text).expect("written");
+        let (cluster, at) = read(&file).expect("it can be read");
+        assert!(cluster.pods.values().map(|it| it.awaits_ip).eq([true]));
+        assert_eq!((cluster.namespaces.len(), at), (1, 1_798_710_320));
+        let versions = read_versions(&file).expect("a file");
+        assert_eq!(
+            format!("{versions:?}"),
+            r#"{"namespaces": "412", "pods": "420"}"#
+        );
+        fs::write(&file, format!("{text}{{\"Pod")).expect("written");
+        assert_eq!(read_versions(&file), Some(VersionsByWatch::new()));
     }
 
     #[test]

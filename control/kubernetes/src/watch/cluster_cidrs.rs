@@ -17,7 +17,7 @@ use crate::client::servers::ApiServerConfig;
 
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 const CONTROL_PLANE_PODS: &str =
-    "/api/v1/namespaces/kube-system/pods?labelSelector=tier%3Dcontrol-plane";
+    "/api/v1/namespaces/kube-system/pods?labelSelector=tier%3Dcontrol-plane&resourceVersion=0";
 const KUBEADM_CONFIG: &str = "/api/v1/namespaces/kube-system/configmaps/kubeadm-config";
 /// The cluster CIDR of a k3s server that has no `--cluster-cidr`.
 const K3S_DEFAULT: &str = "10.42.0.0/16";
@@ -39,8 +39,8 @@ pub enum ClusterCidrError {
     Unavailable(String),
     /// The cluster does not publish valid CIDRs.
     #[error(
-        "cannot discover the cluster CIDR: {0}; set `cluster_prefixes` in [[networks]] to the \
-         --cluster-cidr of kube-controller-manager"
+        "cannot discover the cluster CIDR: {0}; set `cluster_prefixes` in [[networks]] (chart \
+         value clusterCIDRs) to the --cluster-cidr of kube-controller-manager"
     )]
     Unpublished(String),
 }
@@ -79,7 +79,7 @@ impl ApiServerConfig {
 /// Reads the cluster CIDRs from one API server.
 pub(crate) async fn query(client: &Client) -> Result<ClusterCidrs, ClusterCidrError> {
     let unavailable = |error: kube::Error| ClusterCidrError::Unavailable(error_message(&error));
-    let path = format!("/api/v1/nodes?labelSelector={CONTROL_PLANE_LABEL}");
+    let path = format!("/api/v1/nodes?labelSelector={CONTROL_PLANE_LABEL}&resourceVersion=0");
     let nodes = get(client, &path).await.map_err(unavailable)?;
     let pods = get(client, CONTROL_PLANE_PODS).await.map_err(unavailable)?;
     let flags = controller_manager_flags(&nodes, &pods);
@@ -103,12 +103,12 @@ pub(crate) async fn query(client: &Client) -> Result<ClusterCidrs, ClusterCidrEr
     })
 }
 
-async fn get(client: &Client, path: &str) -> Result<Value, kube::Error> {
+pub(super) async fn get(client: &Client, path: &str) -> Result<Value, kube::Error> {
     let request = Request::get(path).body(Vec::new());
     Box::pin(client.request(request.map_err(kube::Error::HttpError)?)).await
 }
 
-fn elements(array: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn elements(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
 }
 

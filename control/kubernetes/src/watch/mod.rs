@@ -4,9 +4,12 @@
 mod api_server;
 mod cache;
 pub(crate) mod cluster_cidrs;
+mod config_maps;
+mod discovery;
 mod reflector;
 mod scope;
 mod server_discovery;
+pub(crate) mod versions;
 
 use std::io;
 use std::path::PathBuf;

@@ -2,8 +2,12 @@
 //!
 //! Stored objects stay until a server reports a change. A watch that ends is resumed from the last
 //! resourceVersion after a backoff. If that resourceVersion has expired, the kind is listed again.
+//!
+//! A dead connection looks like an idle one, and bookmarks are optional. A watch that stays idle is
+//! therefore replaced by short watches. A live server ends each of them, which proves that it lives.
 
 use std::fmt::Debug;
+use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -13,22 +17,28 @@ use k8s_openapi::NamespaceResourceScope;
 use kube::api::{WatchEvent, WatchParams};
 use kube::core::Request;
 use kube::{Api, Client, Error, Resource};
+use rand::RngExt;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 use viaduct_model::ObjectName;
 
+use super::discovery::Discovery;
 use crate::client::backoff::JitteredBackoff;
 use crate::client::health::{ApiHealth, HealthKey, error_message};
 use crate::client::list::{Listed, list};
-use crate::client::servers::READ_TIMEOUT;
 use crate::decode::{Decoded, RawObject, StoredKind};
 use crate::store::ObjectStore;
 
 /// The initial and the maximum backoff between requests.
 const BACKOFF_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
-/// The maximum delay before retrying the list request for a resource kind that the API server does
-/// not serve, or that the agent is forbidden to read.
-const MISSING_KIND_RETRY: Duration = Duration::from_secs(30);
+/// The maximum delay before retrying the list request for a kind that the agent may not read.
+const FORBIDDEN_RETRY: Duration = Duration::from_secs(30);
+/// The range of a watch's `timeoutSeconds`, as in client-go.
+const WATCH_SECONDS: Range<u32> = 300..600;
+/// The `timeoutSeconds` of a short watch.
+const SHORT_WATCH_SECONDS: u32 = 75;
+/// How long a watch may be idle. A server that sends bookmarks sends one per minute.
+const IDLE_LIMIT: Duration = Duration::from_secs(85);
 /// The minimum duration of a healthy watch request. A watch that ends sooner counts as failed.
 const MIN_HEALTHY_WATCH: Duration = Duration::from_secs(10);
 
@@ -49,6 +59,7 @@ pub(crate) struct ReflectorFactory<'a> {
     pub(crate) client: &'a Client,
     pub(crate) store: &'a ObjectStore,
     pub(crate) health: &'a ApiHealth,
+    pub(crate) discovery: &'a Discovery,
     /// Whether the store counts as incomplete until the reflectors started by this factory have
     /// listed their objects.
     pub(crate) required: bool,
@@ -69,19 +80,51 @@ impl<'a> ReflectorFactory<'a> {
         if namespaces.is_empty() {
             return self.all::<K>(fields).await;
         }
-        let mut reflectors = Vec::new();
-        for namespace in namespaces {
-            let key = format!("{} in {namespace}", K::plural(&()));
-            let api = Api::<K>::namespaced(self.client.clone(), namespace);
-            let reflector = KindReflector {
-                owns: Box::new(move |name: &ObjectName| *name.namespace == **namespace),
-                // A missing RoleBinding in one namespace must not block the others.
-                may_be_forbidden: true,
-                ..self.start(api, key, fields)
-            };
-            reflectors.push(reflector.run());
+        let reflectors = namespaces.iter();
+        join_all(reflectors.map(|it| self.namespaced::<K>(it, None, fields).run())).await;
+    }
+
+    /// Watches the object `name`, or all objects, in a namespace.
+    pub(crate) fn named<K>(
+        self,
+        namespace: &str,
+        name: Option<&str>,
+    ) -> impl Future<Output = ()> + use<'a, K>
+    where
+        K: Watchable + StoredKind<Name = ObjectName> + Resource<Scope = NamespaceResourceScope>,
+    {
+        let fields = name.map(|name| format!("metadata.name={name}"));
+        self.namespaced::<K>(namespace, name, fields.as_deref())
+            .run()
+    }
+
+    /// Drops the problems and the resourceVersion of a watch that [`Self::named`] started.
+    pub(crate) fn forget<K: Watchable>(self, namespace: &str, name: Option<&str>) {
+        let key = namespaced_key::<K>(namespace, name);
+        self.store.forget(&key);
+        self.health.record(HealthKey::Kind(key), None);
+    }
+
+    fn namespaced<K>(
+        self,
+        namespace: &str,
+        name: Option<&str>,
+        fields: Option<&str>,
+    ) -> KindReflector<'a, K>
+    where
+        K: Watchable + StoredKind<Name = ObjectName> + Resource<Scope = NamespaceResourceScope>,
+    {
+        let key = namespaced_key::<K>(namespace, name);
+        let api = Api::<K>::namespaced(self.client.clone(), namespace);
+        let (namespace, name) = (namespace.to_owned(), name.map(str::to_owned));
+        KindReflector {
+            owns: Box::new(move |it: &ObjectName| {
+                *it.namespace == *namespace && name.as_deref().is_none_or(|name| *it.name == *name)
+            }),
+            // A missing RoleBinding in one namespace must not block the others.
+            may_be_forbidden: true,
+            ..self.start(api, key, fields)
         }
-        join_all(reflectors).await;
     }
 
     /// Watches a kind in API version `New`, or in version `Old` if the API server serves only
@@ -92,12 +135,16 @@ impl<'a> ReflectorFactory<'a> {
         loop {
             // When a version is withdrawn, the objects stay until the other one has been tried.
             if !new.while_served().await && !old.while_served().await {
-                new.clear_and_wait().await;
+                new.clear();
+                tokio::select! {
+                    () = self.discovery.wait_for::<New>() => {}
+                    () = self.discovery.wait_for::<Old>() => {}
+                }
             }
         }
     }
 
-    fn reflector<K: Watchable>(self, fields: Option<&'a str>) -> KindReflector<'a, K> {
+    fn reflector<K: Watchable>(self, fields: Option<&str>) -> KindReflector<'a, K> {
         let key = K::plural(&()).into_owned();
         self.start(Api::all(self.client.clone()), key, fields)
     }
@@ -106,7 +153,7 @@ impl<'a> ReflectorFactory<'a> {
         self,
         api: Api<K>,
         key: String,
-        fields: Option<&'a str>,
+        fields: Option<&str>,
     ) -> KindReflector<'a, K> {
         if self.required {
             self.store.mark_pending(&key);
@@ -114,15 +161,23 @@ impl<'a> ReflectorFactory<'a> {
         KindReflector {
             api,
             key,
-            fields,
+            fields: fields.map(str::to_owned),
             owns: Box::new(|_| true),
             may_be_forbidden: K::OPTIONAL,
             store: self.store,
             health: self.health,
+            discovery: self.discovery,
             backoff: JitteredBackoff::new(BACKOFF_RANGE),
+            is_idle: false,
             timed_out: false,
         }
     }
+}
+
+/// Returns the name of the watch of the object `name`, or of all objects, in a namespace.
+fn namespaced_key<K: Watchable>(namespace: &str, name: Option<&str>) -> String {
+    let name = name.map(|it| format!("/{it}")).unwrap_or_default();
+    format!("{}{name} in {namespace}", K::plural(&()))
 }
 
 /// Selects objects by name.
@@ -134,7 +189,7 @@ struct KindReflector<'a, K: StoredKind> {
     /// The name of the watch, which contains the plural name of the resource kind. If the watch is
     /// limited to one namespace, the name also contains that namespace.
     key: String,
-    fields: Option<&'a str>,
+    fields: Option<String>,
     /// Selects the stored objects that belong to this watch.
     owns: NameFilter<'a, K>,
     /// Whether the store counts as complete even if the API server rejects this watch's list
@@ -142,8 +197,11 @@ struct KindReflector<'a, K: StoredKind> {
     may_be_forbidden: bool,
     store: &'a ObjectStore,
     health: &'a ApiHealth,
+    discovery: &'a Discovery,
     backoff: JitteredBackoff,
-    /// Whether the last watch request timed out before it received any event.
+    /// Whether a watch has reached [`IDLE_LIMIT`], and nothing has been received since.
+    is_idle: bool,
+    /// Whether the last watch was a short one, and the server did not end it.
     timed_out: bool,
 }
 
@@ -153,6 +211,8 @@ struct WatchOutcome {
     version: Option<String>,
     /// Whether the watch received any event or bookmark.
     received_event: bool,
+    /// Whether the watch reached [`IDLE_LIMIT`].
+    went_idle: bool,
     /// The reason why the watch ended, unless [`ApiHealth`] already reports it.
     end_reason: Option<String>,
     /// The resourceVersion that the watch had reached when an undecodable event ended it. `None` if
@@ -164,7 +224,8 @@ impl<K: Watchable> KindReflector<'_, K> {
     async fn run(mut self) {
         loop {
             self.while_served().await;
-            self.clear_and_wait().await;
+            self.clear();
+            self.discovery.wait_for::<K>().await;
         }
     }
 
@@ -173,10 +234,12 @@ impl<K: Watchable> KindReflector<'_, K> {
     async fn while_served(&mut self) -> bool {
         let mut served = false;
         loop {
-            match list(&self.api, self.fields).await {
+            let freshness = self.store.versions.borrow().freshness(&self.key);
+            match list(&self.api, self.fields.as_deref(), freshness).await {
                 Ok(listed) => {
                     served = true;
                     let version = listed.version.clone();
+                    self.store.versions.borrow_mut().set(&self.key, &version);
                     self.store_list(listed);
                     self.health.record_event();
                     let mut next = Some(version);
@@ -188,11 +251,12 @@ impl<K: Watchable> KindReflector<'_, K> {
                 // `ApiHealth` reports the 403, and the stored objects stay.
                 Err(Error::Api(status)) if self.may_be_forbidden && status.code == 403 => {
                     self.store.clear_pending(&self.key);
-                    JitteredBackoff::new([MISSING_KIND_RETRY; 2]).wait().await;
+                    JitteredBackoff::new([FORBIDDEN_RETRY; 2]).wait().await;
                 }
                 Err(error) => {
                     // `ApiHealth` reports all other errors.
-                    if let Error::SerdeError(why) = &error {
+                    if matches!(error, Error::SerdeError(_) | Error::ReadEvents(_)) {
+                        let why = error_message(&error);
                         self.set_problem(Some(format!("{} cannot be read: {why}", self.key)));
                     }
                     self.backoff.wait().await;
@@ -201,12 +265,10 @@ impl<K: Watchable> KindReflector<'_, K> {
         }
     }
 
-    /// Removes the stored objects of a kind that the API server does not serve, and waits before
-    /// the next attempt to list the kind.
-    async fn clear_and_wait(&self) {
+    /// Removes the stored objects of a kind that the API server does not serve.
+    fn clear(&self) {
         self.store_list(Listed::empty());
         self.set_problem(None);
-        JitteredBackoff::new([MISSING_KIND_RETRY; 2]).wait().await;
     }
 
     fn store_list(&self, mut listed: Listed<K>) {
@@ -250,15 +312,18 @@ impl<K: Watchable> KindReflector<'_, K> {
         }
         let WatchOutcome {
             version,
-            received_event: heard,
+            received_event,
+            went_idle,
             end_reason: why,
             ..
         } = outcome;
         let lasted = began.elapsed();
-        // A server sends a bookmark at least once a minute.
-        self.timed_out = !heard && lasted >= READ_TIMEOUT;
-        if lasted >= MIN_HEALTHY_WATCH && !self.timed_out {
+        let was_idle = self.is_idle && !received_event;
+        self.timed_out = was_idle && lasted >= IDLE_LIMIT;
+        self.is_idle = was_idle || went_idle;
+        if lasted >= MIN_HEALTHY_WATCH && !self.timed_out && why.is_some() {
             self.backoff.reset();
+            self.set_problem(None);
         } else if let Some(why) = why.filter(|_| self.timed_out || !self.backoff.is_first()) {
             let (kind, seconds) = (&self.key, lasted.as_secs());
             self.set_problem(Some(format!(
@@ -280,11 +345,17 @@ impl<K: Watchable> KindReflector<'_, K> {
         let mut outcome = WatchOutcome {
             version: Some(version),
             received_event: false,
+            went_idle: false,
             end_reason: Some("the server closed the stream".to_owned()),
             undecodable_after: None,
         };
         let from = WatchParams {
-            field_selector: self.fields.map(str::to_owned),
+            field_selector: self.fields.clone(),
+            timeout: Some(if self.is_idle {
+                SHORT_WATCH_SECONDS
+            } else {
+                rand::rng().random_range(WATCH_SECONDS)
+            }),
             ..WatchParams::default()
         };
         let version = outcome.version.as_deref().unwrap_or_default();
@@ -300,10 +371,17 @@ impl<K: Watchable> KindReflector<'_, K> {
         let began = Instant::now();
         let mut changes = pin!(changes);
         let mut healthy_after = pin!(sleep(MIN_HEALTHY_WATCH));
+        let mut idle = pin!(sleep(IDLE_LIMIT));
         let mut is_open = false;
         loop {
             let change = tokio::select! {
+                biased;
                 change = changes.next() => change,
+                () = &mut idle => {
+                    outcome.went_idle = true;
+                    outcome.end_reason = Some("it timed out".to_owned());
+                    break;
+                }
                 // A cluster can be idle for long, so a watch that stays open counts as healthy,
                 // unless the previous one timed out without events.
                 () = &mut healthy_after, if !is_open && !self.timed_out => {
@@ -333,6 +411,10 @@ impl<K: Watchable> KindReflector<'_, K> {
                     return outcome;
                 }
             };
+            if let Some(version) = &version {
+                self.store.versions.borrow_mut().set(&self.key, version);
+            }
+            idle.as_mut().reset(Instant::now() + IDLE_LIMIT);
             outcome.version = version;
             outcome.received_event = true;
             self.health.record_event();
@@ -378,8 +460,9 @@ impl WatchOutcome {
     /// that cannot be decoded also forces a relist, because a resumed watch would deliver that
     /// event again.
     fn record_error(&mut self, error: &Error) {
-        // A 404 means that the kind is no longer served.
-        let is_gone = matches!(error, Error::Api(status) if matches!(status.code, 404 | 410));
+        // A 404 means that the kind is no longer served. An event with 504 means that the server
+        // has not reached the resourceVersion, for example after a restore of etcd.
+        let is_gone = matches!(error, Error::Api(status) if matches!(status.code, 404 | 410 | 504));
         if is_gone || is_undecodable(error) {
             self.version = None;
         }

@@ -46,7 +46,7 @@ pub(crate) fn hosts(cluster: &Cluster) -> Vec<SocketAddr> {
 pub(crate) async fn discover(
     servers: &ApiServerConfig,
     pools: [&Arc<ServerPool>; 2],
-    store: &ObjectStore,
+    watcher: ReflectorFactory<'_>,
     services: bool,
 ) {
     if !servers.is_in_cluster() {
@@ -57,14 +57,14 @@ pub(crate) async fn discover(
     let client = pools[0].client(Arc::clone(&health));
     let watcher = ReflectorFactory {
         client: &client,
-        store,
         health: &health,
         required: false,
+        ..watcher
     };
     let selector = format!("metadata.name={SERVICE},metadata.namespace={NAMESPACE}");
     tokio::select! {
         () = watcher.all::<SliceObject>(Some(&selector)), if !services => {}
-        () = update_pools(servers, pools, store) => {}
+        () = update_pools(servers, pools, watcher.store) => {}
     }
 }
 

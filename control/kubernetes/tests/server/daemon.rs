@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::task::spawn_local;
-use viaduct_kubernetes::{ApiCounters, ClusterState, DesiredStatus, WatchScope, watch_api_servers};
+use viaduct_kubernetes::{
+    ApiCounters, ClusterState, DesiredStatus, WatchScope, read_cluster_cache, watch_api_servers,
+};
 
 use super::FakeApiServer;
 
@@ -41,8 +43,36 @@ impl WatchingAgent {
 
     /// Starts an agent that watches `scope`, with `cached` as its initial state.
     pub(crate) async fn with_scope(user: &Value, scope: WatchScope, cached: ClusterState) -> Self {
-        let directory = tempfile::tempdir().expect("a folder");
-        let server = FakeApiServer::start().await;
+        let directory = tempfile::tempdir().expect("a directory");
+        Self::spawn(FakeApiServer::start().await, directory, user, scope, cached)
+    }
+
+    /// Replaces the agent by one that starts from its cache file, after `edit` has changed the file.
+    pub(crate) fn restart(self, edit: impl FnOnce(String) -> String) -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("saved");
+        std::fs::write(&file, edit(self.cache())).expect("written");
+        let cached = ClusterState {
+            cluster: Arc::new(read_cluster_cache(&file).expect("a cache").0),
+            synced: true,
+            ..ClusterState::default()
+        };
+        Self::spawn(
+            self.server,
+            directory,
+            &json!({}),
+            WatchScope::default(),
+            cached,
+        )
+    }
+
+    fn spawn(
+        server: FakeApiServer,
+        directory: TempDir,
+        user: &Value,
+        scope: WatchScope,
+        cached: ClusterState,
+    ) -> Self {
         let servers = server.servers(directory.path(), user);
         let (own, own_receiver) = watch::channel(DesiredStatus::default());
         let (sender, state) = watch::channel(cached);

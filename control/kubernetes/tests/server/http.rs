@@ -16,6 +16,8 @@ pub(crate) struct RecordedRequest {
     pub(crate) query: String,
     /// The value of the `Authorization` header.
     pub(crate) authorization: String,
+    pub(crate) user_agent: String,
+    pub(crate) accept_encoding: String,
     pub(crate) body: Value,
 }
 
@@ -45,6 +47,8 @@ impl RecordedRequest {
             match name.to_ascii_lowercase().as_str() {
                 "content-length" => length = value.trim().parse().expect("a number"),
                 "authorization" => value.trim().clone_into(&mut request.authorization),
+                "user-agent" => value.trim().clone_into(&mut request.user_agent),
+                "accept-encoding" => value.trim().clone_into(&mut request.accept_encoding),
                 _ => {}
             }
         }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::{Instant, interval, sleep};
+use tokio::time::{Instant, interval, sleep, sleep_until};
 use viaduct_kubernetes::ApiServerConfig;
 
 pub(crate) use self::daemon::{NODE, WatchingAgent};
@@ -40,6 +40,8 @@ pub(crate) enum Fault {
     Truncate,
     /// Accepts the request, then hangs.
     Hang,
+    /// Responds with this body.
+    Body(Value),
 }
 
 type FaultInjector = Box<dyn FnMut(&RecordedRequest) -> Option<Fault> + Send>;
@@ -149,6 +151,7 @@ impl FakeApiServer {
             Some(Fault::Status(code, headers)) => {
                 http::respond(&mut stream, code, headers, &store::status(code)).await
             }
+            Some(Fault::Body(body)) => http::respond(&mut stream, 200, "", &body).await,
             Some(Fault::Hang) => {
                 if request.is_watch() {
                     http::begin_chunked(&mut stream).await?;
@@ -180,7 +183,7 @@ impl FakeApiServer {
     }
 
     /// Serves a watch request. Streams the changes, and sends a bookmark every minute, until the
-    /// watch is closed.
+    /// watch is closed or times out.
     async fn serve_watch(
         &self,
         stream: &mut http::Stream,
@@ -189,6 +192,8 @@ impl FakeApiServer {
         let (mut news, mut ends) = (self.changes.subscribe(), self.ends.subscribe());
         let mut minutes = interval(Duration::from_secs(60));
         minutes.tick().await;
+        let end = Instant::now() + Duration::from_secs(request.number("timeoutSeconds"));
+        let bookmarks = !self.state().store.omits_bookmarks;
         let mut known = request.number("resourceVersion");
         http::begin_chunked(stream).await?;
         loop {
@@ -201,7 +206,8 @@ impl FakeApiServer {
             tokio::select! {
                 Ok(()) = news.changed() => {}
                 Ok(()) = ends.changed() => return http::chunk(stream, "").await,
-                _ = minutes.tick() => http::chunk(stream, &store::bookmark(known)).await?,
+                () = sleep_until(end) => return http::chunk(stream, "").await,
+                _ = minutes.tick(), if bookmarks => http::chunk(stream, &store::bookmark(known)).await?,
             }
         }
     }

@@ -30,6 +30,8 @@ pub(crate) struct FakeObjectStore {
     pub(crate) denied: Vec<&'static str>,
     /// The value of the `Date` response header, if one is sent.
     pub(crate) date: Option<String>,
+    /// Whether watches get no bookmarks, as when etcd sends no progress notifications.
+    pub(crate) omits_bookmarks: bool,
 }
 
 pub(crate) fn status(code: u16) -> Value {
