@@ -48,6 +48,7 @@ spec:
           image: viaduct
           imagePullPolicy: IfNotPresent
           args: [run, --config=/etc/viaduct/viaduct.toml, --install-cni]
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             - name: NODE_NAME
               valueFrom:

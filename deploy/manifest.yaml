@@ -125,7 +125,7 @@ spec:
       terminationGracePeriodSeconds: 20
       initContainers:
         - name: mount-bpffs
-          image: "localhost/viaduct:0.1.0"
+          image: "localhost/viaduct:0.2.0"
           imagePullPolicy: IfNotPresent
           args: [mount-bpffs]
           securityContext:
@@ -138,9 +138,10 @@ spec:
               mountPropagation: Bidirectional
       containers:
         - name: viaduct
-          image: "localhost/viaduct:0.1.0"
+          image: "localhost/viaduct:0.2.0"
           imagePullPolicy: IfNotPresent
           args: [run, --config=/etc/viaduct/viaduct.toml, --install-cni]
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             - name: NODE_NAME
               valueFrom:

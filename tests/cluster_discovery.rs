@@ -210,6 +210,10 @@ fn node_ip_selects_the_underlay_and_a_mismatch_is_reported() {
         "{interface}: {problems}"
     );
 
+    // The InternalIP is not the first address of its interface.
+    a.namespace.run("ip -4 address flush dev eth0");
+    a.namespace.run("ip address add 192.0.2.101/24 dev eth0");
+    a.namespace.run("ip address add 192.0.2.1/24 dev eth0");
     let (interface, problems) = restart("interface = \"public\"", "");
     assert!(
         interface == "eth0" && !problems.contains("InternalIP"),
@@ -238,4 +242,8 @@ fn node_ip_selects_the_underlay_and_a_mismatch_is_reported() {
     agent.reload(|text| text);
     assert!(agent.log().contains("reloaded the configuration"));
     assert_eq!(agent.status().underlay.interface, "eth0");
+    assert_eq!(
+        agent.query("status")["underlay"]["addresses"][0],
+        "192.0.2.1"
+    );
 }

@@ -120,6 +120,45 @@ fn agent_killed_during_add_or_del_leaks_nothing() {
 }
 
 #[test]
+fn add_waits_for_a_restarting_agent() {
+    let mut bed = Testbed::new();
+    let (node, mut agent) = one_agent(&mut bed);
+    let mut runtime = Runtime::new(&agent);
+    runtime.waits = true;
+    let inside = bed.namespace("c");
+    agent.kill();
+    let add = runtime.start(plugin(), "ADD", &Container::new(&inside));
+    agent.start();
+    let result = Runtime::finish(add).ok();
+    node.namespace.await_ping(&addresses(&result)[0]);
+}
+
+/// The plugin completes a DEL by itself while the agent has no control socket. The agent may have
+/// restored the container by then.
+#[test]
+fn container_deleted_during_the_start_is_released_at_once() {
+    let mut bed = Testbed::new();
+    let (node, mut agent) = one_agent(&mut bed);
+    let container = Container::new(&bed.namespace("c"));
+    let result = Runtime::new(&agent).add(&container);
+    let interface = result["interfaces"][0]["name"].as_str().expect("a name");
+    let delete = format!("ip link delete {interface}");
+    let log = agent.directory.join(format!("{}.log", agent.name));
+    agent.stop();
+    fs::remove_file(&log).expect("a log");
+    std::thread::scope(|scope| {
+        scope.spawn(|| agent.start());
+        wait_for("the container to be restored", || {
+            fs::read_to_string(&log).is_ok_and(|it| it.contains("restored pods"))
+        });
+        node.namespace.run(&delete);
+    });
+    // `wait_for` gives up before the grace period of other containers ends.
+    wait_for("the release", || agent.ports().ports.len() == 1);
+    assert_eq!(agent.problems_text(), "[]");
+}
+
+#[test]
 fn gc_keeps_valid_attachments_and_status_reports_readiness() {
     let mut bed = Testbed::new();
     // 10.244.1.2 to .6.

@@ -1,7 +1,9 @@
 //! Tests of host sysctls that conflict with the agent's needs. The agent overrides those that it
 //! can. It reports each remaining sysctl with the command that fixes it.
 
-use crate::common::{AgentSetup, NodePair, SHORT_TIMERS, TestAgent, wait_for};
+use crate::common::{
+    AgentSetup, Container, NodePair, PYTHON, Runtime, SHORT_TIMERS, TestAgent, Testbed, wait_for,
+};
 
 const CONFLICTING_SYSCTLS: &str = "sysctl -qw net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.default.rp_filter=1 \
                     net.ipv4.conf.all.arp_ignore=2 net.ipv4.conf.all.arp_announce=2 \
@@ -120,4 +122,52 @@ fn host_wide_sysctl_conflicts_are_reported_with_fix() {
     });
     let addresses = host.run("ip -6 address show dev veth-web");
     assert!(addresses.contains("fe80::1/64"), "{addresses}");
+}
+
+/// Sends one router advertisement (RFC 4861, section 4.2) on the interface that is its argument.
+const ADVERTISE: &str = "import socket, struct, sys
+s = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
+s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+s.sendto(struct.pack('!BBHBBHII', 134, 0, 0, 64, 0, 1800, 0, 0), ('ff02::1', 0, 0, socket.if_nametoindex(sys.argv[1])))
+";
+
+/// Enabling IPv6 forwarding on any interface makes the kernel delete these routes on all of them.
+#[test]
+fn default_routes_from_router_advertisements_survive() {
+    let mut bed = Testbed::new();
+    let (node, router) = (bed.node(1, 1), bed.node(50, 1).namespace);
+    let host = &node.namespace;
+    host.run(&format!(
+        "ip link add eth1 up type veth peer name eth1 netns {}",
+        router.name
+    ));
+    router.run("ip link set eth1 up");
+    let count = || {
+        host.run("ip -6 route show default proto ra")
+            .lines()
+            .count()
+    };
+    let advertise = || {
+        wait_for("two default routes", || {
+            for interface in ["eth0", "eth1"] {
+                let sent = router
+                    .command(PYTHON)
+                    .args(["-c", ADVERTISE, interface])
+                    .output();
+                sent.expect("Python runs");
+            }
+            count() == 2
+        });
+    };
+    advertise();
+    let mut agent = bed.agent(&node, &[], &[], "");
+    assert_eq!(count(), 2, "after the start");
+    Runtime::new(&agent).add(&Container::new(&bed.namespace("c")));
+    assert_eq!(count(), 2, "after a new pod");
+    // Both interfaces still accept advertisements.
+    host.run("ip -6 route flush default");
+    advertise();
+    agent.stop();
+    agent.cleanup();
+    assert_eq!(count(), 2, "after cleanup");
 }

@@ -1,9 +1,12 @@
 //! Checks that the next hops to other nodes follow the kernel's routes and neighbour table.
 
+use std::net::Ipv4Addr;
+
 use viaduct_api::routes::{NextHop, Route};
 
 use crate::common::{
-    AgentSetup, LONG_HEARTBEAT, Namespace, Node, Pod, TestAgent, Testbed, vtep_mac, wait_for,
+    AgentSetup, LONG_HEARTBEAT, Namespace, Node, Pod, TestAgent, Testbed, rounds, vtep_mac,
+    wait_for,
 };
 
 fn first_route(agent: &TestAgent) -> Option<Route> {
@@ -33,6 +36,41 @@ fn next_hop_resolves_when_node_appears() {
     ra.await_first_route();
     rb.await_routes(&[1]);
     assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3);
+}
+
+/// `gc_thresh3` allows 1,024 ordinary neighbour entries by default, for the whole machine.
+#[test]
+fn thousands_of_on_link_nodes_need_no_larger_neighbour_table() {
+    let nodes = rounds(1_200, 5_000);
+    let mut bed = Testbed::new();
+    let (node, others) = (bed.node(1, 1), bed.node(2, 1).namespace);
+    let host = &node.namespace;
+    others.run("ip route add local 10.128.0.0/16 dev lo");
+    host.run("ip route add 10.128.0.0/16 dev eth0");
+    let routes = (0..nodes).map(|n| {
+        let prefix = Ipv4Addr::from_bits(0x0af4_0800 + 8 * n);
+        let vtep = Ipv4Addr::from_bits(0x0a80_0001 + n);
+        format!("[[routes]]\nprefixes = ['{prefix}/29']\nvtep = '{vtep}'\nnode = 'n{n}'\n")
+    });
+    let setup = AgentSetup {
+        workers: LONG_HEARTBEAT,
+        more: &routes.collect::<String>(),
+        ..AgentSetup::default()
+    };
+    let mut agent = bed.agent_with(&node, &[], &[], &setup);
+    wait_for("every route", || {
+        agent.resolved_prefixes().len() == nodes as usize
+    });
+    let entries = || host.run("ip neighbour show to 10.128.0.0/16");
+    let counted = entries()
+        .lines()
+        .filter(|it| !it.contains("extern_learn"))
+        .count();
+    assert_eq!(counted, 0);
+    assert_eq!(host.ping("192.0.2.2", 1, 56), 1, "another neighbour");
+    agent.stop();
+    agent.cleanup();
+    assert_eq!(entries(), "");
 }
 
 #[test]

@@ -33,7 +33,9 @@ VARIANTS = {
     "VIADUCT_TEST_FULL=1": [
         "agent_down::restarts_lose_no_fast_path_packets",
         "failover::clean_restarts_drop_nothing",
+        "next_hops::thousands_of_on_link_nodes",
         "policy_engines::kernel_enforces_the_compiled_policies",
+        "service_datagrams::moving_a_udp_flow_needs_no_memory",
         "control/gossip/tests/gossip",
         "control/policy/src::compiler",
         "fuzz/tests/hooks",

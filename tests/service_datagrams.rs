@@ -1,7 +1,11 @@
 //! Tests UDP and SCTP Services, which use DNAT instead of socket load balancing.
 
+use std::fs;
+use std::net::{Ipv4Addr, UdpSocket};
+
 use crate::common::{
-    Namespace, PYTHON, Process, SERVICE, ServiceTopology, expected_source, run_ok, script, wait_for,
+    Namespace, PYTHON, Process, SERVICE, ServiceTopology, expected_source, rounds, run_ok, script,
+    wait_for,
 };
 
 /// A script that listens on UDP port 8080, and replies to each datagram with the script's
@@ -31,17 +35,22 @@ fn datagram(from: &Namespace, to: &str) -> String {
     run_ok(from.command(PYTHON).args(["-c", CLIENT, to]))
 }
 
-#[test]
-fn udp_flow_moves_when_its_backend_is_removed() {
-    let cluster = ServiceTopology::new("");
-    let [app, near, far] = &cluster.pods;
-    let _servers = [(near, "near"), (far, "far")].map(|(pod, name)| {
+fn servers(cluster: &ServiceTopology) -> [Process; 2] {
+    let [_, near, far] = &cluster.pods;
+    [(near, "near"), (far, "far")].map(|(pod, name)| {
         let mut command = pod.namespace.command(PYTHON);
         command.args(["-c", SERVER, name]);
         let mut server = Process::start(command);
         assert_eq!(server.line(), "ready");
         server
-    });
+    })
+}
+
+#[test]
+fn udp_flow_moves_when_its_backend_is_removed() {
+    let cluster = ServiceTopology::new("");
+    let [app, near, far] = &cluster.pods;
+    let _servers = servers(&cluster);
     let probe = || datagram(&app.namespace, SERVICE[0]);
     wait_for("the service", || !probe().is_empty());
     let first = probe();
@@ -55,6 +64,41 @@ fn udp_flow_moves_when_its_backend_is_removed() {
     };
     cluster.set_backends(&[left]);
     wait_for("the backend that is left", || probe() == name);
+}
+
+#[test]
+fn moving_a_udp_flow_needs_no_memory_for_other_conntrack_entries() {
+    let cluster = ServiceTopology::new("");
+    let ([app, near, far], host) = (&cluster.pods, &cluster.nodes[0].namespace);
+    let _servers = servers(&cluster);
+    let move_to = |backend, name: &str| {
+        cluster.set_backends(&[backend]);
+        wait_for(name, || datagram(&app.namespace, SERVICE[0]) == name);
+        cluster.agents[0].memory("VmHWM")
+    };
+    move_to(far, "far");
+    move_to(near, "near");
+    host.run("sysctl -qw net.netfilter.nf_conntrack_udp_timeout=600");
+    // All namespaces share one limit, so a quick run leaves room for the other tests.
+    let entries = rounds(60_000, 200_000);
+    host.enter(|| {
+        let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
+        for n in 0..entries {
+            let to = Ipv4Addr::from_bits(0x7f01_0000 + n);
+            socket.send_to(b"", (to, 9)).expect("sent");
+        }
+    });
+    let count = host.run("sysctl -n net.netfilter.nf_conntrack_count");
+    assert!(
+        count.trim().parse::<u32>().expect("a number") >= entries,
+        "{count}"
+    );
+    // Resets the peak.
+    fs::write(format!("/proc/{}/clear_refs", cluster.agents[0].pid()), "5").expect("written");
+    let before = cluster.agents[0].memory("VmHWM");
+    let growth = move_to(far, "far").saturating_sub(before);
+    println!("the peak grew by {growth} kB with {entries} entries");
+    assert!(growth < 10_000, "{growth} kB");
 }
 
 #[test]

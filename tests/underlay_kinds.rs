@@ -1,6 +1,11 @@
 //! Tests underlay interfaces other than veth. In tc mode, any Ethernet interface works.
 
-use crate::common::{AgentSetup, Node, NodePair, Testbed, vtep_mac, wait_for};
+use serde_json::json;
+
+use crate::common::{
+    AgentSetup, Container, Node, NodePair, PYTHON, Runtime, TestAgent, Testbed, VtepAnnotation,
+    address_echo_server, observed_source, reaches, script, vtep_mac, wait_for,
+};
 
 /// Renames the node's `eth0` to `lower`, and runs the command `make` to create a new `eth0` with
 /// the same addresses.
@@ -53,15 +58,84 @@ fn bridge_and_macvlan_work_as_underlay() {
     }
 }
 
-/// Checks that the agent rejects an underlay interface that has no Ethernet header, and that the
-/// error names the kind of interface. WireGuard, PPP and TUN interfaces are examples.
+/// Tailscale's and WireGuard's interfaces have no Ethernet header either.
 #[test]
-fn non_ethernet_underlay_is_rejected_with_its_kind() {
+fn tun_works_as_underlay_through_the_kernel_fallback() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2].map(|n| bed.node(n, 1));
+    let mut link = nodes[0]
+        .switch
+        .spawn(&format!("{PYTHON} {}", script("tun_link.py")));
+    assert_eq!(link.line(), "ready");
+    for Node {
+        n,
+        namespace,
+        switch,
+        ..
+    } in &nodes
+    {
+        namespace.run("ip link delete eth0");
+        switch.run(&format!(
+            "ip link set tun{n} netns {} name eth0",
+            namespace.name
+        ));
+        namespace.run("ip link set eth0 mtu 1500 up");
+        namespace.run(&format!("ip address add 192.0.2.{n}/24 dev eth0"));
+    }
+    let objects = [1, 2].map(|n| bed.dual_stack_node(n, VtepAnnotation::Viaduct));
+    bed.manifest("nodes.yaml", &objects.join("---\n"));
+    let [web, far] = nodes.each_ref().map(|node| bed.pod(node, "web", 2));
+    let pods =
+        bed.pod_object(&web, "web") + &bed.pod_object(&far, "far").replace("veth-web", "far");
+    bed.manifest("pods.yaml", &pods);
+    bed.manifest(
+        "service.yaml",
+        "{apiVersion: v1, kind: Service, metadata: {name: far, namespace: shop}, spec: \
+         {clusterIP: 10.96.0.10, selector: {app: far}, ports: [{port: 80, targetPort: 8080}]}}",
+    );
+    let keys = "services = true\npolicies = true\n";
+    let mut agents =
+        [(0, &web), (1, &far)].map(|(n, pod)| bed.service_agent_with(&nodes[n], &[pod], keys));
+    let _server = address_echo_server(&far.namespace);
+    for address in [far.v4(), far.v6()] {
+        web.namespace.await_ping(&address);
+        web.tcp(&far, &address, 500_000);
+    }
+    assert_eq!(observed_source(&web.namespace, "10.96.0.10", 80), web.v4());
+    assert!(agents[0].status().ready);
+    assert_eq!(agents[0].problems_text(), "[]");
+
+    let limited = json!({ "runtimeConfig": { "bandwidth": { "egressRate": 1_000_000, "egressBurst": 100_000 } } });
+    let container = Container::new(&bed.namespace("c"));
+    let (_, why) = Runtime::new(&agents[0])
+        .with(limited)
+        .call("ADD", &container)
+        .failed();
+    assert!(why.contains("needs an Ethernet underlay"), "{why}");
+
+    bed.manifest(
+        "policy.yaml",
+        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed, \
+         namespace: shop}, spec: {podSelector: {matchLabels: {app: far}}, policyTypes: [Ingress]}}",
+    );
+    wait_for("the policy", || !reaches(&web.namespace, &far));
+    bed.remove_manifest("policy.yaml");
+    wait_for("its removal", || reaches(&web.namespace, &far));
+    agents.iter_mut().for_each(TestAgent::kill);
+    wait_for("the kernel", || reaches(&web.namespace, &far));
+}
+
+#[test]
+fn non_ethernet_underlay_needs_the_kernel_fallback() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
     let (web, app) = (bed.pod(&node, "web", 2), bed.pod(&node, "app", 3));
     replace_eth0(&node, "ip tuntap add mode tun name eth0");
-    let agent = bed.agent(&node, &[&web, &app], &[(2, &vtep_mac(2))], "count = 1");
+    let setup = AgentSetup {
+        slow_path: "enabled = false",
+        ..AgentSetup::default()
+    };
+    let agent = bed.agent_with(&node, &[&web, &app], &[(2, &vtep_mac(2))], &setup);
     let problem = || agent.status().underlay.problem;
     let reason = problem().expect("a problem");
     assert!(reason.contains("tun interfaces have no MAC"), "{reason}");

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use viaduct_api::change::{Change, Changed, ErrorReply};
 use viaduct_api::request::Request;
+use viaduct_daemon::run::describe_startup;
 
 use crate::output::print::{escaped, escaped_json, write_json, write_stdout};
 
@@ -136,6 +137,15 @@ impl AgentClient {
 
     /// Connects to the agent selected by `--node`, or else to the only running agent.
     fn connect(&self) -> anyhow::Result<(String, UnixStream)> {
+        self.connect_socket().map_err(|error| {
+            match describe_startup(self.directory(), self.node.as_deref()) {
+                Some(text) if error.is::<NotRunning>() => NotRunning(text).into(),
+                _ => error,
+            }
+        })
+    }
+
+    fn connect_socket(&self) -> anyhow::Result<(String, UnixStream)> {
         let known_nodes = self.nodes()?;
         let Some(node) = &self.node else {
             return self.connect_to_only_agent(&known_nodes);

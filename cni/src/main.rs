@@ -131,12 +131,9 @@ fn add(
         port_mappings: configuration.runtime.port_mappings.clone(),
         labels,
     };
-    let response = agent::call(
-        configuration,
-        &CniRequest::Add(Box::new(add_request)),
-        Some(&namespace),
-    );
-    let attached: AddResult = response.inspect_err(|_| {
+    let request = CniRequest::Add(Box::new(add_request));
+    let response = agent::add(configuration, (&environment.id, &request), &namespace);
+    let attached = response.inspect_err(|_| {
         // Release the delegated addresses. The agent's error is the one to report.
         let _ = delegate::forward_command(configuration, input);
     })?;

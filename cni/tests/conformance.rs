@@ -11,6 +11,8 @@ use serde_json::{Value, json};
 fn call(verb: &str, environment: &[(&str, &str)], input: &[u8]) -> (bool, Value) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_viaduct-cni"));
     command.env_clear().env("NETCONFPATH", "/nonexistent");
+    // ADD waits for an agent.
+    command.env("VIADUCT_TEST_TIMER_DIVISOR", "30000");
     if !verb.is_empty() {
         command.env("CNI_COMMAND", verb);
     }

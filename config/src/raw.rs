@@ -124,6 +124,7 @@ pub(crate) struct SlowPath {
     pub(crate) device6: Option<Text>,
     pub(crate) masquerade: Option<bool>,
     pub(crate) masquerade_exempt: Option<List<String>>,
+    pub(crate) accept_forward: Option<bool>,
     pub(crate) on_exit: Option<Text>,
 }
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # build.sh VIADUCT PLUGIN ARCHIVE NAME [ARCHITECTURE SYSROOT]: builds the container image NAME. It
-# holds VIADUCT, the viaduct-ingress beside it, PLUGIN, nft, their libraries and the CA certificates.
-# The plugin runs on hosts with other libraries, so it must be static. ARCHIVE has the format of
-# `docker save`, which all runtimes import. nft and the libraries come from this machine, or from
-# a SYSROOT that ../release/sysroot.sh has made.
+# holds VIADUCT, the viaduct-ingress beside it, PLUGIN, nft, iptables-legacy-save, their libraries
+# and the CA certificates. The plugin runs on hosts with other libraries, so it must be static.
+# ARCHIVE has the format of `docker save`, which all runtimes import. Debian's programs and
+# libraries come from this machine, or from a SYSROOT that ../release/sysroot.sh has made.
 set -euo pipefail
 viaduct=$1 plugin=$2 archive=$3 name=$4 architecture=${5:-$(dpkg --print-architecture)} sysroot=${6:-}
 here=$(dirname "$(readlink -f "$0")")
@@ -40,8 +40,15 @@ mkdir -p "$files/usr/bin" "$work/storage"
 for program in "$files"/usr/bin/*; do
     add_libraries "$program"
 done
-# Only the check of the host's firewall and bug reports run nft.
+# Only the check of the host's firewall and bug reports run these programs.
 add /usr/sbin/nft
+add /usr/sbin/xtables-legacy-multi
+for program in ip{,6}tables-legacy-save; do
+    ln -s xtables-legacy-multi "$files/usr/sbin/$program"
+done
+for extension in "$sysroot/usr/lib/$triplet"/xtables/lib{xt,ipt,ip6t}_*.so; do
+    add "${extension#"$sysroot"}"
+done
 cp --parents --dereference /etc/ssl/certs/ca-certificates.crt "$files"
 
 storage=(--root "$work/storage" --runroot "$work/run" --storage-driver vfs)

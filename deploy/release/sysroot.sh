@@ -5,7 +5,7 @@
 # DEBIAN_RELEASE names another. A DIRECTORY that already has these packages is left as it is.
 set -euo pipefail
 # The default is the image's needs: nft, and the libraries that Viaduct links.
-[ $# -gt 2 ] || set -- "$@" nftables libelf1 zlib1g libgcc-s1
+[ $# -gt 2 ] || set -- "$@" nftables iptables libelf1 zlib1g libgcc-s1
 architecture=$1 sysroot=$(realpath -m "$2")
 release=${DEBIAN_RELEASE:-$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)}
 contents="$release $architecture ${*:3}"

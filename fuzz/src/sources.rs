@@ -264,6 +264,7 @@ fn sources(data: &[u8]) -> Sources {
 fn options(sources: &Sources, wanted: &MergedState) -> AgentOptions {
     AgentOptions {
         underlay: UnderlayOptions {
+            preferred: UnderlayAddresses::default(),
             name: "eth0".to_owned(),
             fixed: UnderlayAddresses::default(),
             addresses: sources.own,

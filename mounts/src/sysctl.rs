@@ -58,12 +58,40 @@ pub fn read(name: &str) -> io::Result<String> {
     Ok(text.trim().to_owned())
 }
 
-/// Writes a network sysctl.
+/// Writes a network sysctl, without costing the host a route.
+///
+/// When any interface starts to forward IPv6, the kernel deletes the routes that all interfaces
+/// have learned from router advertisements (`rt6_purge_dflt_routers`). It spares those with
+/// `accept_ra` 2, so the interfaces that can have such routes get that value during the write.
 ///
 /// # Errors
 /// Returns the I/O error, with a suggested fix if the filesystem is read-only.
 pub fn write(name: &str, value: &str) -> io::Result<()> {
-    fs::write(path(name), value).map_err(add_mount_hint)
+    let purges = name.starts_with("ipv6/conf/") && name.ends_with("/forwarding") && value != "0";
+    let spared = if purges { accepting_ra() } else { Vec::new() };
+    let set_accept_ra = |value| {
+        for file in &spared {
+            // The interface may be gone.
+            let _ = fs::write(file, value);
+        }
+    };
+    set_accept_ra("2");
+    let written = fs::write(path(name), value).map_err(add_mount_hint);
+    set_accept_ra("1");
+    written
+}
+
+/// Returns the `accept_ra` file of each interface that accepts router advertisements only because
+/// it does not forward. For such an interface, the values 1 and 2 have the same effect.
+fn accepting_ra() -> Vec<PathBuf> {
+    let has = |file: &Path, value| fs::read(file).is_ok_and(|it| it.trim_ascii() == value);
+    let entries = fs::read_dir(path("ipv6/conf")).into_iter().flatten();
+    let interfaces = entries.flatten().map(|it| it.path());
+    interfaces
+        .filter(|it| !it.ends_with("all") && !it.ends_with("default"))
+        .filter(|it| has(&it.join("accept_ra"), b"1") && has(&it.join("forwarding"), b"0"))
+        .map(|it| it.join("accept_ra"))
+        .collect()
 }
 
 /// Checks that the network sysctls are writable.

@@ -251,6 +251,31 @@ static __always_inline int replace_port(struct __sk_buff *skb, const struct head
 	return TC_ACT_UNSPEC;
 }
 
+// Gives a message of the kernel's WireGuard device this node's VTEP address as its source. That
+// device takes the route's source until it has received a message. Returns false on failure.
+static __always_inline bool send_from_vtep(struct __sk_buff *skb, const struct headers *hdr)
+{
+	const struct underlay *own = get_underlay();
+	struct ip_addr vtep, unset = {};
+	__s64 diff;
+
+	// Later fragments have no port, and would keep the other source.
+	if (!own || hdr->is_first_fragment || hdr->has_vlan_tag ||
+	    !bpf_map_lookup_elem(&peers, &hdr->daddr))
+		return true;
+	vtep = hdr->is_ipv6 ? own->addresses[1] : own->addresses[0];
+	if (addr_equal(&vtep, &hdr->saddr) || addr_equal(&vtep, &unset))
+		return true;
+	diff = bpf_csum_diff((__be32 *)&hdr->saddr, sizeof(vtep), (__be32 *)&vtep, sizeof(vtep), 0);
+	if (bpf_l4_csum_replace(skb, hdr->udp_offset + __builtin_offsetof(struct udphdr, check), 0,
+				diff, BPF_F_PSEUDO_HDR | BPF_F_MARK_MANGLED_0))
+		return false;
+	if (hdr->is_ipv6)
+		return !bpf_skb_store_bytes(skb, ETH_HLEN + 8, &vtep, 16, 0);
+	return !bpf_l3_csum_replace(skb, ETH_HLEN + 10, 0, diff, 0) &&
+	       !bpf_skb_store_bytes(skb, ETH_HLEN + 12, vtep.bytes + 12, 4, 0);
+}
+
 // Egress of the underlay interface.
 SEC("classifier")
 int viaduct_tc_encrypt(struct __sk_buff *skb)
@@ -263,12 +288,13 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 	if (parse(skb, &hdr) == NOT_IP)
 		return TC_ACT_UNSPEC;
 	overlay = is_vxlan_or_tracked_fragment(&hdr);
-	// The standby appears at the public port, and stays silent while the workers run.
-	if (!overlay && has_standby() && hdr.sport == kernel_port && !is_forwarded(skb, &hdr)) {
-		if (!standby_is_active(&since))
+	if (!overlay && kernel_device && hdr.sport == kernel_port && !is_forwarded(skb, &hdr)) {
+		// The standby appears at the public port, and stays silent while the workers run.
+		if ((has_standby() && !standby_is_active(&since)) || !send_from_vtep(skb, &hdr))
 			return TC_ACT_SHOT;
-		return replace_port(skb, &hdr, __builtin_offsetof(struct udphdr, source),
-				    kernel_port, public_port);
+		if (has_standby())
+			return replace_port(skb, &hdr, __builtin_offsetof(struct udphdr, source),
+					    kernel_port, public_port);
 	}
 	device = bpf_map_lookup_elem(&peers, &hdr.daddr);
 	// A packet for another node's pod follows the default route if the overlay's routes are gone.

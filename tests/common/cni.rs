@@ -18,6 +18,8 @@ pub const PLUGINS: &str = "/usr/lib/cni";
 pub struct Runtime {
     host: Namespace,
     pub config: Value,
+    /// Whether ADD waits the full 30 seconds for an agent, instead of 30 milliseconds.
+    pub waits: bool,
 }
 
 /// The exit status and JSON output of a CNI plugin call.
@@ -78,6 +80,7 @@ impl Runtime {
     pub fn new(agent: &TestAgent) -> Self {
         Self {
             host: agent.namespace.clone(),
+            waits: false,
             config: json!({
                 "cniVersion": "1.1.0", "name": "pods", "type": "viaduct-cni",
                 "node": agent.name, "directory": agent.directory,
@@ -105,6 +108,10 @@ impl Runtime {
             .env("CNI_IFNAME", &container.interface)
             .env("CNI_ARGS", &container.arguments)
             .env("CNI_PATH", PLUGINS)
+            .env(
+                "VIADUCT_TEST_TIMER_DIVISOR",
+                if self.waits { "1" } else { "1000" },
+            )
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut child = command.spawn().expect("the plugin starts");

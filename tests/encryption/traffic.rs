@@ -62,6 +62,32 @@ fn gossiping_nodes_encrypt_all_pod_traffic() {
 }
 
 #[test]
+fn messages_are_sent_from_the_vtep_address() {
+    let (pair, _) = super::rig::pair(|bed, node, pod| {
+        let (host, n) = (&node.namespace, node.n);
+        // The kernel prefers an interface's first address as the source.
+        host.run("ip -4 address flush dev eth0");
+        host.run(&format!("ip address add 192.0.2.10{n}/24 dev eth0"));
+        host.run(&format!("ip address add 192.0.2.{n}/24 dev eth0"));
+        host.run("nft add table ip group");
+        host.run("nft add chain ip group in { type filter hook prerouting priority -400 ; }");
+        host.run(&format!(
+            "nft add rule ip group in ip saddr != 192.0.2.{} udp dport 7960 counter drop",
+            3 - n
+        ));
+        let setup = AgentSetup {
+            underlay: &format!("address = '192.0.2.{n}'"),
+            ..fast_path()
+        };
+        static_agent(bed, node, &[pod], &[3 - n], &setup)
+    });
+    for node in &pair.nodes {
+        let rules = node.namespace.run("nft list table ip group");
+        assert!(rules.contains("packets 0 "), "{rules}");
+    }
+}
+
+#[test]
 fn bulk_tcp_is_segmented_and_coalesced_by_the_workers() {
     let (pair, wire) = static_pair(&AgentSetup {
         workers: LONG_HEARTBEAT,

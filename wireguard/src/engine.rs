@@ -1,6 +1,7 @@
 //! Starts, configures and stops the workers.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
@@ -10,7 +11,7 @@ use crate::counters::{Counter, Counters};
 use crate::key::{PrivateKey, PublicKey};
 use crate::peers::{PeerConfig, PeerTable};
 use crate::session::{Identity, SessionStatus};
-use crate::socket::Sockets;
+use crate::socket::{ANY_SOURCES, Sockets};
 use crate::worker::{self, Shared, TapQueue, lock};
 
 /// A function that the workers call while they run, with the time since the slowest of them was
@@ -51,6 +52,7 @@ impl Engine {
         let mut engine = Self {
             shared: Arc::new(Shared {
                 table: Mutex::new(Arc::new(PeerTable::new(identity))),
+                sources: Mutex::new(ANY_SOURCES),
                 counters: (0..workers).map(|_| Counters::default()).collect(),
                 rounds: Mutex::new(vec![Instant::now(); workers]),
                 interval: options.interval,
@@ -74,6 +76,18 @@ impl Engine {
     pub fn set_peers(&mut self, peers: &[PeerConfig]) {
         let table = self.shared.table().with_peers(peers);
         *lock(&self.shared.table) = Arc::new(table);
+    }
+
+    /// Sets the source addresses of all messages, at most one per family.
+    pub fn set_sources(&mut self, addresses: &[IpAddr]) {
+        let mut sources = ANY_SOURCES;
+        for address in addresses {
+            match *address {
+                IpAddr::V4(v4) => sources.0 = v4,
+                IpAddr::V6(v6) => sources.1 = v6,
+            }
+        }
+        *lock(&self.shared.sources) = sources;
     }
 
     /// Replaces this node's key, which ends all sessions.

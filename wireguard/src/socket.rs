@@ -1,11 +1,13 @@
 //! A worker's UDP sockets, which send and receive many datagrams per system call (udp(7):
 //! `UDP_SEGMENT` and `UDP_GRO`).
 
+use std::cell::Cell;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 
 use nix::errno::Errno;
+use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
     sockopt,
@@ -19,12 +21,17 @@ pub(crate) const MAX_BATCH_LEN: usize = 65_507;
 /// The most datagrams in one system call (`UDP_MAX_SEGMENTS`, before Linux 6.9).
 pub(crate) const MAX_BATCH_DATAGRAMS: usize = 64;
 
+/// The source address of each family. With an unspecified one, the kernel's route selects it.
+pub(crate) type Sources = (Ipv4Addr, Ipv6Addr);
+pub(crate) const ANY_SOURCES: Sources = (Ipv4Addr::UNSPECIFIED, Ipv6Addr::UNSPECIFIED);
+
 /// One non-blocking socket per address family.
 #[derive(Debug)]
 pub(crate) struct Sockets {
     v4: UdpSocket,
     /// `None` if the kernel has no IPv6.
     v6: Option<UdpSocket>,
+    pub(crate) sources: Cell<Sources>,
 }
 
 /// Consecutive datagrams from one sender. All but the last have the same size.
@@ -58,7 +65,8 @@ impl Sockets {
             socket => Some(socket?),
         };
         let v4 = bind((Ipv4Addr::UNSPECIFIED, port).into(), is_shared)?;
-        Ok(Self { v4, v6 })
+        let sources = Cell::new(ANY_SOURCES);
+        Ok(Self { v4, v6, sources })
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &UdpSocket> {
@@ -76,30 +84,38 @@ impl Sockets {
         let Some(socket) = socket else {
             return datagrams.len();
         };
+        let (v4, v6) = self.sources.get();
+        let from_v4 = in_pktinfo {
+            ipi_ifindex: 0,
+            ipi_spec_dst: in_addr {
+                s_addr: v4.to_bits().to_be(),
+            },
+            ipi_addr: in_addr { s_addr: 0 },
+        };
+        let from_v6 = in6_pktinfo {
+            ipi6_ifindex: 0,
+            ipi6_addr: in6_addr {
+                s6_addr: v6.octets(),
+            },
+        };
+        let from = if to.is_ipv4() {
+            ControlMessage::Ipv4PacketInfo(&from_v4)
+        } else {
+            ControlMessage::Ipv6PacketInfo(&from_v6)
+        };
+        let to = SockaddrStorage::from(to);
+        let send = |data: &[u8], control: &[ControlMessage<'_>]| {
+            let (fd, data) = (socket.as_raw_fd(), [IoSlice::new(data)]);
+            sendmsg(fd, &data, control, MsgFlags::empty(), Some(&to)).is_ok()
+        };
         if let Ok(size) = u16::try_from(datagram_len)
             && datagrams.len() > 1
+            && send(bytes, &[from, ControlMessage::UdpGsoSegments(&size)])
         {
-            let (data, control) = (
-                [IoSlice::new(bytes)],
-                [ControlMessage::UdpGsoSegments(&size)],
-            );
-            let to = SockaddrStorage::from(to);
-            if sendmsg(
-                socket.as_raw_fd(),
-                &data,
-                &control,
-                MsgFlags::empty(),
-                Some(&to),
-            )
-            .is_ok()
-            {
-                return 0;
-            }
+            return 0;
         }
         // UDP GSO fails for datagrams above the path MTU, which the kernel fragments if sent singly.
-        datagrams
-            .filter(|it| socket.send_to(it, to).is_err())
-            .count()
+        datagrams.filter(|it| !send(it, &[from])).count()
     }
 }
 

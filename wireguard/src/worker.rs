@@ -14,7 +14,7 @@ use crate::encrypt::Encryptor;
 use crate::offload::{PLAIN_HEADER_LEN, TUNNEL_HEADER_LEN};
 use crate::peers::PeerTable;
 use crate::session::MAX_HANDSHAKE_LEN;
-use crate::socket::Sockets;
+use crate::socket::{Sockets, Sources};
 
 /// The scheduled handshakes that a worker starts in one timer round. More would delay its packets.
 const HANDSHAKES_PER_ROUND: usize = 32;
@@ -31,6 +31,7 @@ pub struct TapQueue {
 /// The state that the workers share with each other and with the engine.
 pub(crate) struct Shared {
     pub(crate) table: Mutex<Arc<PeerTable>>,
+    pub(crate) sources: Mutex<Sources>,
     pub(crate) counters: Vec<Counters>,
     /// The time of each worker's last timer round.
     pub(crate) rounds: Mutex<Vec<Instant>>,
@@ -93,6 +94,7 @@ pub(crate) fn run(
             continue;
         }
         let table = shared.table();
+        sockets.sources.set(*lock(&shared.sources));
         let context = Context {
             tap: &tap.file,
             sockets,

@@ -77,6 +77,14 @@ pub struct Endpoint {
     pub line: usize,
 }
 
+impl Endpoint {
+    /// Returns whether the pod has a bandwidth limit in either direction.
+    #[must_use]
+    pub const fn has_limit(&self) -> bool {
+        self.egress.is_some() || self.ingress.is_some()
+    }
+}
+
 /// The namespace and labels by which network policies select a pod when there is no API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodIdentityConfig {

@@ -116,6 +116,8 @@ pub struct UnderlayConfig {
     pub interface_is_default: bool,
     /// How the interface is selected if the file does not name it.
     pub select: UnderlaySelection,
+    /// The Node's `InternalIP`s, if they have selected the interface. The file cannot set them.
+    pub node_ips: Vec<IpAddr>,
     /// The IPv4 address to which other nodes send VXLAN packets, or `None` to detect it on the
     /// interface.
     pub address: Option<Ipv4Addr>,
@@ -382,6 +384,8 @@ pub struct SlowPathConfig {
     /// Additional destination prefixes for which traffic is not masqueraded. The prefixes have no
     /// host bits set.
     pub masquerade_exempt: Vec<IpNet>,
+    /// Whether to make the host's `FORWARD` chain accept pod traffic if its policy is `DROP`.
+    pub accept_forward: bool,
     /// What happens to pod traffic when the agent exits.
     pub on_exit: OnExit,
 }

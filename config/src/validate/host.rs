@@ -62,6 +62,7 @@ pub(super) fn underlay(
         interface: String::new(),
         interface_is_default: true,
         select: UnderlaySelection::default(),
+        node_ips: Vec::new(),
         address: None,
         address6: None,
         hook: None,
@@ -98,6 +99,7 @@ pub(super) fn underlay(
         // A default from the host has no position in the file.
         interface_is_default: raw.interface.as_ref().is_none_or(|it| it.span().is_empty()),
         select: selection(raw.select.as_ref(), has_kubernetes, problems),
+        node_ips: Vec::new(),
         hook: hook(raw, problems),
         xdp: choice(raw.xdp.as_ref(), "xdp", &modes, problems),
         zero_copy: raw.zero_copy.unwrap_or(none.zero_copy),
@@ -371,6 +373,7 @@ pub(super) fn slow_path(
         device6,
         masquerade: raw.masquerade.unwrap_or(false),
         masquerade_exempt: parse_masquerade_exempt(raw, problems),
+        accept_forward: raw.accept_forward.unwrap_or(true),
         on_exit: choice(raw.on_exit.as_ref(), "on_exit", &choices, problems),
     }
 }

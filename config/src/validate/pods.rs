@@ -100,7 +100,7 @@ pub(super) fn check_endpoint(
         );
     }
     if endpoint.attach == Some(Hook::Tc) {
-        let limited = endpoint.egress.is_some() || endpoint.ingress.is_some();
+        let limited = endpoint.has_limit();
         check_tc(limited, &at, host, problems);
     }
     if let Some(mac) = endpoint.mac {

@@ -319,6 +319,7 @@ fn main() {
         device6: "viaduct6.1".into(),
         masquerade: false,
         masquerade_exempt: Vec::new(),
+        accept_forward: true,
         remove_on_shutdown: true,
         saved_sysctls: saved.clone(),
         netns: NetnsId::in_current_boot(0),

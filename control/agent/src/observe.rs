@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use tracing::debug;
 use viaduct_encap::MacAddr;
 use viaduct_netlink::{
-    InterfaceAddress, Kernel, KernelError, KernelNextHop, LinkInfo, Neighbour, RouteMtu, UdpFlow,
-    XdpMode,
+    InterfaceAddress, Kernel, KernelError, KernelNextHop, LinkInfo, Neighbour, NeighbourState,
+    RouteMtu, UdpFlow, XdpMode,
 };
 
 use crate::options::{PortOptions, UnderlayOptions};
@@ -43,6 +43,20 @@ pub(crate) struct ObservedVtep {
     pub(crate) interfaces: Vec<u32>,
     /// The route MTU or cached path MTU, if the kernel has one.
     pub(crate) mtu: Option<RouteMtu>,
+}
+
+impl ObservedVtep {
+    /// Returns this route as an underlay without MACs uses it: no next hop needs to be resolved.
+    pub(crate) fn without_resolution(&self) -> Self {
+        let mut direct = self.clone();
+        for path in &mut direct.paths {
+            path.neighbour = Some(Neighbour {
+                mac: Some(MacAddr([0; 6])),
+                state: NeighbourState::Fixed,
+            });
+        }
+        direct
+    }
 }
 
 /// One path of the kernel's route to a remote VTEP.

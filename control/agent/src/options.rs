@@ -13,6 +13,7 @@ use viaduct_encap::{MacAddr, Vni, VtepMacs};
 use viaduct_fib::{
     BandwidthLimits, DnsFallbacks, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, Protocol, RateLimit,
 };
+use viaduct_netlink::InterfaceAddress;
 use viaduct_policy::ruleset::PolicyRuleset;
 use viaduct_services::ruleset::ServiceRuleset;
 
@@ -66,6 +67,8 @@ pub struct FallbackOptions {
     pub masquerade: bool,
     /// Destinations exempt from masquerading, in addition to the cluster CIDRs.
     pub masquerade_exempt: Vec<IpNet>,
+    /// Whether to make the host's `FORWARD` chain accept pod traffic if its policy is `DROP`.
+    pub accept_forward: bool,
     /// The initial Service rules, or `None` if another component implements Services.
     pub services: Option<Arc<ServiceRuleset>>,
     /// Whether this node's Service backends reply directly to clients whose packets another node
@@ -99,6 +102,8 @@ pub struct UnderlayOptions {
     /// The configured underlay addresses, which must be assigned to the interface. If no address is
     /// configured for an address family, the agent selects one.
     pub fixed: UnderlayAddresses,
+    /// The addresses to select while the interface has them, unless `fixed` has one of the family.
+    pub preferred: UnderlayAddresses,
     /// This node's current underlay addresses, which are the outer source addresses of its tunnel
     /// packets. Initially they equal the addresses in `fixed`.
     pub addresses: UnderlayAddresses,
@@ -110,6 +115,12 @@ pub struct UnderlayOptions {
 }
 
 impl UnderlayOptions {
+    /// Selects this node's addresses from `assigned`, the addresses of the underlay interface.
+    pub(crate) fn choose_addresses(&self, assigned: &[InterfaceAddress]) -> UnderlayAddresses {
+        let choose = |fixed| UnderlayAddresses::choose(fixed, self.addresses, assigned);
+        choose(self.fixed.or(self.preferred)).or(choose(self.fixed))
+    }
+
     /// Returns the bytes that encryption adds to a VXLAN packet.
     pub(crate) fn overhead(&self) -> u16 {
         self.encryption.as_ref().map_or(0, |it| it.overhead)

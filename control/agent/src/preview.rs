@@ -49,13 +49,13 @@ pub async fn preview(
     let wanted = &options.underlay;
     let underlay = observe::underlay(kernel, wanted, 0).await?;
     let assigned = &underlay.addresses;
-    let chosen = UnderlayAddresses::choose(wanted.fixed, wanted.addresses, assigned);
+    let chosen = wanted.choose_addresses(assigned);
     preview.addresses = chosen.or(wanted.addresses);
     let problem = match &underlay.link {
         None => Some(UnresolvedReason::UnderlayGone),
-        Some(link) => reconciler::check_underlay_link(link, options.mtu_limit(wanted.sockets))
-            .and_then(|()| reconciler::underlay_source_mac(link).map(drop))
-            .err(),
+        Some(link) => reconciler::check_underlay_link(link, options)
+            .err()
+            .or((!link.up).then_some(UnresolvedReason::UnderlayDown)),
     };
     let problem = problem.or_else(|| {
         let none = chosen == UnderlayAddresses::default();

@@ -34,6 +34,8 @@ pub struct AgentStatus {
 /// The status of a usable underlay interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnderlayStatus {
+    /// Whether the interface has Ethernet framing. If not, only the kernel forwards between nodes.
+    pub is_ethernet: bool,
     /// The ifindex.
     pub index: u32,
     /// The size limit of a VXLAN packet: the MTU, less the overhead of any encryption.

@@ -43,6 +43,7 @@ pub(crate) fn options() -> AgentOptions {
     };
     AgentOptions {
         underlay: UnderlayOptions {
+            preferred: UnderlayAddresses::default(),
             name: "eth1".into(),
             fixed: UnderlayAddresses::default(),
             addresses: UnderlayAddresses {

@@ -9,7 +9,9 @@ use std::net::SocketAddr;
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol as Number, Tuple,
 };
-use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
+};
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload, Nla,
 };
@@ -51,34 +53,48 @@ pub async fn delete_conntrack_entries(
 ) -> io::Result<()> {
     let mut first_error = None;
     for family in [NetfilterProtoFamily::IPv4, NetfilterProtoFamily::IPv6] {
-        let all = exchange(family, ConntrackMessage::Get(Vec::new()), NLM_F_DUMP).await?;
-        first_error = first_error.or(all.error);
-        for (original, reply) in all.messages.iter().filter_map(tuples) {
-            if !flow(protocol, original, reply).is_some_and(&stale) {
-                continue;
+        let mut dump =
+            Replies::request(family, ConntrackMessage::Get(Vec::new()), NLM_F_DUMP).await?;
+        while let Some(part) = dump.next().await? {
+            first_error = first_error.or(part.error);
+            for (original, reply) in part.messages.iter().filter_map(tuples) {
+                if !flow(protocol, original, reply).is_some_and(&stale) {
+                    continue;
+                }
+                let tuple = ConntrackAttribute::CtaTupleOrig(original.clone());
+                let deleted =
+                    exchange(family, ConntrackMessage::Delete(vec![tuple]), NLM_F_ACK).await?;
+                // The entry may have expired since the dump, which is not an error.
+                first_error = first_error.or(deleted.error.filter(|it| !is_missing_entry(it)));
             }
-            let tuple = ConntrackAttribute::CtaTupleOrig(original.clone());
-            let deleted =
-                exchange(family, ConntrackMessage::Delete(vec![tuple]), NLM_F_ACK).await?;
-            // The entry may have expired since the dump, which is not an error.
-            first_error = first_error.or(deleted.error.filter(|it| !is_missing_entry(it)));
         }
     }
     first_error.map_or(Ok(()), Err)
 }
 
-/// Lists the source and destination after any NAT of each conntrack entry of `protocol`.
+/// Lists the source and destination after any NAT of each conntrack entry of `protocol` for whose
+/// source `wanted` returns true.
 ///
 /// # Errors
 ///
 /// If netlink I/O fails or times out, or the kernel rejects the request.
-pub async fn translated_tuples(protocol: Protocol) -> io::Result<Vec<(SocketAddr, SocketAddr)>> {
+pub async fn translated_tuples(
+    protocol: Protocol,
+    wanted: impl Fn(SocketAddr) -> bool,
+) -> io::Result<Vec<(SocketAddr, SocketAddr)>> {
     let request = ConntrackMessage::Get(Vec::new());
-    let all = exchange(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP).await?;
-    let translated = (all.messages.iter().filter_map(tuples)).filter_map(|(original, reply)| {
-        destination(reply).zip(flow(protocol, original, reply).map(|it| it.answers))
-    });
-    all.error.map_or_else(|| Ok(translated.collect()), Err)
+    let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP).await?;
+    let mut found = Vec::new();
+    while let Some(part) = dump.next().await? {
+        part.error.map_or(Ok(()), Err)?;
+        found.extend(
+            (part.messages.iter().filter_map(tuples)).filter_map(|(original, reply)| {
+                let source = destination(reply).filter(|it| wanted(*it))?;
+                Some((source, flow(protocol, original, reply)?.answers))
+            }),
+        );
+    }
+    Ok(found)
 }
 
 pub(crate) const fn family_of(address: SocketAddr) -> NetfilterProtoFamily {
@@ -167,7 +183,8 @@ fn ports(tuple: &[Tuple]) -> impl Iterator<Item = &ProtoTuple> {
     })
 }
 
-/// The kernel's reply to a conntrack request.
+/// The kernel's reply to a conntrack request, or one datagram of that reply.
+#[derive(Default)]
 pub(crate) struct ConntrackReply {
     pub(crate) messages: Vec<ConntrackMessage>,
     /// The error that the kernel returned, if any. For example, a request fails if its conntrack
@@ -175,33 +192,59 @@ pub(crate) struct ConntrackReply {
     pub(crate) error: Option<io::Error>,
 }
 
-/// Sends a conntrack request and reads the complete reply. `flags` must contain `NLM_F_DUMP` or
+/// Sends a request about one conntrack entry, and reads the complete reply. `flags` must contain
 /// `NLM_F_ACK`, or the request times out.
 pub(crate) async fn exchange(
     family: NetfilterProtoFamily,
     message: ConntrackMessage,
     flags: u16,
 ) -> io::Result<ConntrackReply> {
-    let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
-    socket.socket_mut().bind_auto()?;
-    let mut header = NetlinkHeader::default();
-    header.flags = NLM_F_REQUEST | flags;
-    let message = NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), message);
-    let mut request = NetlinkMessage::new(header, NetlinkPayload::from(message));
-    request.finalize();
-    let mut bytes = vec![0; request.buffer_len()];
-    request.serialize(&mut bytes);
-    socket.send_to(&bytes, &sys::SocketAddr::new(0, 0)).await?;
-    tokio::time::timeout(REPLY_TIMEOUT, read_reply(&socket)).await?
+    let mut replies = Replies::request(family, message, flags).await?;
+    let mut whole = ConntrackReply::default();
+    while let Some(part) = replies.next().await? {
+        whole.messages.extend(part.messages);
+        whole.error = part.error;
+    }
+    Ok(whole)
 }
 
-/// Reads conntrack messages until the end of a dump, an ACK or an error.
-async fn read_reply(socket: &TokioSocket) -> io::Result<ConntrackReply> {
-    let mut all = Vec::new();
-    loop {
-        let (bytes, _) = socket.recv_from_full().await?;
-        let mut rest = &bytes[..];
-        while !rest.is_empty() {
+/// A reply that is read one datagram at a time, so that a dump needs no memory per entry.
+struct Replies {
+    socket: TokioSocket,
+    has_ended: bool,
+}
+
+impl Replies {
+    async fn request(
+        family: NetfilterProtoFamily,
+        message: ConntrackMessage,
+        flags: u16,
+    ) -> io::Result<Self> {
+        let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
+        socket.socket_mut().bind_auto()?;
+        let mut header = NetlinkHeader::default();
+        header.flags = NLM_F_REQUEST | flags;
+        let message = NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), message);
+        let mut request = NetlinkMessage::new(header, NetlinkPayload::from(message));
+        request.finalize();
+        let mut bytes = vec![0; request.buffer_len()];
+        request.serialize(&mut bytes);
+        socket.send_to(&bytes, &sys::SocketAddr::new(0, 0)).await?;
+        Ok(Self {
+            socket,
+            has_ended: false,
+        })
+    }
+
+    /// Reads the next datagram. Returns `None` after the end of a dump, an ACK or an error.
+    async fn next(&mut self) -> io::Result<Option<ConntrackReply>> {
+        if self.has_ended {
+            return Ok(None);
+        }
+        let (bytes, _) =
+            tokio::time::timeout(REPLY_TIMEOUT, self.socket.recv_from_full()).await??;
+        let (mut part, mut rest) = (ConntrackReply::default(), &bytes[..]);
+        while !rest.is_empty() && !self.has_ended {
             let message = NetlinkMessage::<NetfilterMessage>::deserialize(rest);
             let message = message.map_err(io::Error::other)?;
             let length = usize::try_from(message.header.length).unwrap_or(usize::MAX);
@@ -210,29 +253,28 @@ async fn read_reply(socket: &TokioSocket) -> io::Result<ConntrackReply> {
                 .unwrap_or_default();
             match message.payload {
                 NetlinkPayload::InnerMessage(message) => {
-                    if let netlink_packet_netfilter::NetfilterMessageInner::Conntrack(message) =
-                        message.inner
-                    {
-                        all.push(message);
+                    if let NetfilterMessageInner::Conntrack(message) = message.inner {
+                        part.messages.push(message);
                     }
                 }
                 // A dump that fails midway ends with a negative errno.
                 NetlinkPayload::Done(done) => {
-                    return Ok(ConntrackReply {
-                        messages: all,
-                        error: (done.code < 0).then(|| io::Error::from_raw_os_error(-done.code)),
-                    });
+                    part.error = (done.code < 0).then(|| io::Error::from_raw_os_error(-done.code));
+                    self.has_ended = true;
                 }
                 // An error message without a code is an ACK.
                 NetlinkPayload::Error(error) => {
-                    return Ok(ConntrackReply {
-                        messages: all,
-                        error: error.code.map(|_| error.to_io()),
-                    });
+                    part.error = error.code.map(|_| error.to_io());
+                    self.has_ended = true;
                 }
                 _ => {}
             }
         }
+        if part.messages.len() > 1 {
+            // A dump's socket is always readable, and would keep the thread from its other tasks.
+            tokio::task::yield_now().await;
+        }
+        Ok(Some(part))
     }
 }
 

@@ -4,15 +4,21 @@
 use std::net::IpAddr;
 
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_CREATE};
-use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState as Nud,
 };
+use rtnetlink::packet_route::route::RouteProtocol;
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use viaduct_encap::MacAddr;
 
+use crate::entries::{PROTOCOL, neighbour_address};
 use crate::links::mac;
 use crate::routes::family;
 use crate::{Kernel, KernelError};
+
+/// The attribute that tags an entry as Viaduct's.
+const OWN_PROTOCOL: NeighbourAttribute =
+    NeighbourAttribute::Protocol(RouteProtocol::Other(PROTOCOL));
 
 /// An entry of the kernel's neighbour (ARP or NDP) table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,8 +71,7 @@ impl Kernel {
                 RouteNetlinkMessage::NewNeighbour(message) => Some(parse_neighbour(message)),
                 _ => None,
             })),
-            // ENOENT: no such entry. ENODEV: no such interface.
-            Err(error) if matches!(error.errno(), Some(libc::ENOENT | libc::ENODEV)) => Ok(None),
+            Err(error) if is_missing(&error) => Ok(None),
             Err(error) => Err(self.with_interface_name(error, interface).await),
         }
     }
@@ -89,6 +94,54 @@ impl Kernel {
     ///
     /// If the netlink request fails, or the interface is down or missing.
     pub async fn probe(&self, interface: u32, address: IpAddr) -> Result<(), KernelError> {
+        self.use_neighbour(interface, address, false).await
+    }
+
+    /// Probes a next hop like [`probe`](Self::probe), and exempts its entry from the neighbour
+    /// table's limit, `gc_thresh3` (`NTF_EXT_LEARNED`). The kernel still revalidates the entry, but
+    /// only [`release_next_hops`](Self::release_next_hops) removes it.
+    ///
+    /// # Errors
+    ///
+    /// If the netlink request fails, or the interface is down or missing.
+    pub async fn probe_next_hop(&self, interface: u32, address: IpAddr) -> Result<(), KernelError> {
+        self.use_neighbour(interface, address, true).await
+    }
+
+    /// Removes the entries of [`probe_next_hop`](Self::probe_next_hop), except those for whose
+    /// ifindex and address `keep` returns true.
+    ///
+    /// # Errors
+    ///
+    /// If a netlink request fails.
+    pub async fn release_next_hops(
+        &self,
+        keep: impl Fn(u32, IpAddr) -> bool,
+    ) -> Result<(), KernelError> {
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            let mut request = NeighbourMessage::default();
+            request.header.family = family;
+            let request = RouteNetlinkMessage::GetNeighbour(request);
+            let entries = self.dump("list neighbours", request).await?;
+            let unused = entries.iter().filter_map(exempt_next_hop);
+            for (interface, address) in unused.filter(|it| !keep(it.0, it.1)) {
+                let request = RouteNetlinkMessage::DelNeighbour(message(interface, address));
+                let what = format!("remove neighbour {address}");
+                match self.request(&what, request, NLM_F_ACK).await {
+                    Err(error) if !is_missing(&error) => return Err(error),
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn use_neighbour(
+        &self,
+        interface: u32,
+        address: IpAddr,
+        is_exempt: bool,
+    ) -> Result<(), KernelError> {
         let known = self.neighbour(interface, address).await?;
         // NTF_USE clears the permanent state, which would destroy an operator's static entry
         // (`__neigh_update`).
@@ -97,6 +150,10 @@ impl Kernel {
         }
         let mut request = message(interface, address);
         request.header.flags = NeighbourFlags::Use;
+        if is_exempt {
+            request.header.flags |= NeighbourFlags::ExtLearned;
+            request.attributes.push(OWN_PROTOCOL);
+        }
         let what = format!("probe neighbour {address}");
         let request = RouteNetlinkMessage::NewNeighbour(request);
         match self.request(&what, request, NLM_F_CREATE | NLM_F_ACK).await {
@@ -104,6 +161,26 @@ impl Kernel {
             Err(error) => Err(self.with_interface_name(error, interface).await),
         }
     }
+}
+
+/// Returns whether a request failed because the entry or its interface does not exist.
+fn is_missing(error: &KernelError) -> bool {
+    matches!(error.errno(), Some(libc::ENOENT | libc::ENODEV))
+}
+
+/// Returns the ifindex and the address of an entry that [`Kernel::probe_next_hop`] has exempted.
+fn exempt_next_hop(message: &RouteNetlinkMessage) -> Option<(u32, IpAddr)> {
+    let RouteNetlinkMessage::NewNeighbour(message) = message else {
+        return None;
+    };
+    let is_ours = message.header.flags.contains(NeighbourFlags::ExtLearned)
+        && message.attributes.contains(&OWN_PROTOCOL);
+    message.attributes.iter().find_map(|it| match it {
+        NeighbourAttribute::Destination(address) if is_ours => {
+            Some((message.header.ifindex, neighbour_address(address)?))
+        }
+        _ => None,
+    })
 }
 
 fn message(interface: u32, address: IpAddr) -> NeighbourMessage {

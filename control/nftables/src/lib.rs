@@ -9,6 +9,7 @@
 mod backlog;
 mod commit;
 mod error;
+pub mod host_forward;
 mod model;
 mod netlink;
 pub mod query;

@@ -27,7 +27,7 @@ pub struct InstalledRule {
     pub verdict: Option<Verdict>,
 }
 
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     socket: NftSocket,
     request: impl FnOnce(&NftSocket) -> T + Send + 'static,
 ) -> io::Result<T> {

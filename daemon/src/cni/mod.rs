@@ -9,6 +9,7 @@ mod ipam;
 mod keyed_lock;
 mod naming;
 mod resize;
+mod unused;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,6 +25,7 @@ use viaduct_cni::protocol::{
     PortMappingProtocol, code,
 };
 use viaduct_config::{Config, Endpoint, EntryError, UnknownPodPolicy};
+use viaduct_model::ObjectName;
 use viaduct_netlink::{ConntrackFlow, Kernel, delete_conntrack_entries};
 use viaduct_router::netns_cookie_of;
 
@@ -36,9 +38,11 @@ use self::ipam::pool::IpamPool;
 use self::keyed_lock::KeyedLock;
 use self::naming::{alias, container_endpoint, derive_mac, network_index};
 pub(crate) use self::resize::resize_containers;
+use self::unused::PluginUse;
 use crate::datapath::options::{encryption_overhead, needs_xdp_sockets};
 use crate::orchestrator::{
-    ChangeRequest, ContainerRequest, OrchestratorHandle, is_interface_gone, since_boot,
+    ChangeRequest, ContainerRequest, OrchestratorHandle, StateSnapshot, is_interface_gone,
+    since_boot,
 };
 use crate::policy;
 use crate::state::checkpoint::{ContainerRecord, NetworkNamespace};
@@ -50,6 +54,7 @@ pub(crate) struct CniHandler {
     status: StatusHandle,
     pool: IpamPool,
     locks: KeyedLock,
+    plugin_use: Arc<PluginUse>,
 }
 
 impl CniHandler {
@@ -59,7 +64,13 @@ impl CniHandler {
             status,
             pool: IpamPool::default(),
             locks: KeyedLock::default(),
+            plugin_use: Arc::default(),
         }
+    }
+
+    /// Returns a pod that keeps waiting for an IP, if the runtime has never called the plugin.
+    pub(crate) fn overdue_pod(&self, state: &StateSnapshot) -> Option<ObjectName> {
+        self.plugin_use.overdue_pod(state)
     }
 
     /// Handles a CNI request. Returns a JSON reply, which the plugin converts to a CNI result or
@@ -86,6 +97,7 @@ impl CniHandler {
         request: &AddRequest,
         namespace: Option<OwnedFd>,
     ) -> Result<AddResult, CniError> {
+        self.plugin_use.record_add();
         let namespace = namespace.ok_or_else(no_namespace)?;
         let id = AttachmentId {
             container: request.container.clone(),
@@ -117,6 +129,11 @@ impl CniHandler {
             self.pool.reserve(network, &request.addresses)?
         };
         let endpoint = container_endpoint(config, request, &id, network, &reserved.addresses)?;
+        let underlay = self.status.get().underlay;
+        if endpoint.has_limit() && underlay.is_some_and(|it| !it.is_ethernet) {
+            let text = "a bandwidth limit needs an Ethernet underlay: remove the limit";
+            return Err(CniError::new(code::INVALID_CONFIGURATION, text));
+        }
         let veth = VethOptions {
             alias: alias(config, request, &id),
             host_mac: derive_mac(&id, "host"),

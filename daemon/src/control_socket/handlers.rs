@@ -86,6 +86,7 @@ impl ControlHandler {
             .concat(),
             metrics: self.metrics.get(),
             page: self.page.get(),
+            overdue_pod: self.containers.overdue_pod(state),
             dns: self.dns.as_ref().map(|dns| dns.status()),
             encryption: self.encryption.status(),
             learning: self.is_awaiting_routes(state),

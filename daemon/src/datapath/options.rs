@@ -98,7 +98,7 @@ pub(crate) fn port_options(
     pod: &Endpoint,
     default_hook: Option<viaduct_config::Hook>,
 ) -> PortOptions {
-    let limited = pod.egress.is_some() || pod.ingress.is_some();
+    let limited = pod.has_limit();
     PortOptions {
         endpoint: pod.clone(),
         // Workers enforce a bandwidth limit on the queues of the pod's own interface.
@@ -185,6 +185,7 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
         underlay: UnderlayOptions {
             name: config.underlay.interface.clone(),
             fixed,
+            preferred: config.underlay.node_ips.iter().copied().collect(),
             addresses: fixed,
             sockets: hook(config.underlay.hook) == AttachHook::Xdp,
             encryption: config.encryption.as_ref().map(|it| EncryptionOptions {
@@ -209,6 +210,7 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
             device6: config.slow_path.device6.clone(),
             masquerade: config.slow_path.masquerade,
             masquerade_exempt: config.slow_path.masquerade_exempt.clone(),
+            accept_forward: config.slow_path.accept_forward,
             services: None,
             dsr: accepts_dsr(config),
             fast_node_ports: config.fast_node_ports,

@@ -166,6 +166,9 @@ impl EncryptionManager {
         let Some(datapath) = &mut *guard else {
             return true;
         };
+        if let Some(workers) = &mut datapath.workers {
+            workers.set_sources(&pass.addresses);
+        }
         if let Some(inputs) = &pass.inputs {
             datapath.update(inputs);
         }

@@ -10,6 +10,7 @@ use anyhow::Context;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use viaduct_agent::sources::{ClusterNode, ClusterVtep, RejectedEntry, Source};
+use viaduct_cni::startup::StartupNote;
 use viaduct_config::{Config, KubernetesConfig, Mac, RuntimeConfig};
 use viaduct_encap::{MacAddr, VtepMacs};
 use viaduct_kubernetes::{
@@ -26,6 +27,12 @@ use super::{cluster_cidrs, node_ip};
 const POLICY_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long startup waits for this node's Node object before it logs a warning.
 const NODE_GRACE: Duration = Duration::from_secs(5);
+/// The fix for a Node without a podCIDR.
+const NO_POD_CIDR: &str = "start kube-controller-manager with --allocate-node-cidrs and a \
+    --cluster-cidr that has a free prefix (kubeadm init --pod-network-cidr); the chart value \
+    clusterCIDRs, if set, must match it";
+/// The fix for a missing Node.
+const NO_NODE: &str = "`name` in [node], or NODE_NAME, must be the Node's name";
 
 /// The channels for receiving the cluster's state and publishing this node's status.
 pub(crate) struct ClusterWatch {
@@ -101,22 +108,26 @@ impl ClusterWatch {
     ///
     /// Waits for these without a timeout, and briefly for the network policies. The previous
     /// agent's state stays in effect meanwhile.
-    pub(crate) async fn complete_config(&mut self, config: &Config) -> anyhow::Result<Config> {
+    pub(crate) async fn complete_config(
+        &mut self,
+        config: &Config,
+        note: &StartupNote,
+    ) -> anyhow::Result<Config> {
         let mut whole = config.clone();
         let mut own = Vec::new();
         if self.assigns_pod_cidrs {
             let known = |state: &ClusterState| !pod_cidrs(state, config).is_empty();
-            let state = self.await_node(config, "podCIDRs", known).await?;
+            let state = self.await_node(config, note, "podCIDRs", known).await?;
             own = pod_cidrs(&state, config).to_vec();
         }
         if node_ip::selects_underlay(config) {
             let name = &config.node.name;
             let known = |it: &ClusterState| it.synced || it.cluster.nodes.contains_key(name);
-            let state = self.await_node(config, "addresses", known).await?;
+            let state = self.await_node(config, note, "addresses", known).await?;
             node_ip::select_underlay(&mut whole, &state.cluster)?;
         }
         if config.lacks_cluster_prefixes() {
-            whole = Box::pin(cluster_cidrs::complete(&whole, &own, &self.states)).await?;
+            whole = Box::pin(cluster_cidrs::complete(&whole, &own, &self.states, note)).await?;
         }
         if self.assigns_pod_cidrs {
             whole = whole.with_pod_prefixes(&own)?;
@@ -136,10 +147,11 @@ impl ClusterWatch {
         Ok(whole)
     }
 
-    /// Waits for a state in which `known` holds, and logs why the Node's `fields` are missing.
+    /// Waits for a state in which `known` holds, and reports why the Node's `fields` are missing.
     async fn await_node(
         &mut self,
         config: &Config,
+        note: &StartupNote,
         fields: &str,
         known: impl Fn(&ClusterState) -> bool,
     ) -> anyhow::Result<ClusterState> {
@@ -161,9 +173,14 @@ impl ClusterWatch {
                 match problem.or_else(|| refused.next().map(ToString::to_string)) {
                     Some(problem) => problem,
                     None if !state.synced => "the cluster has not responded yet".to_owned(),
-                    None => format!("the cluster has no Node object {name} with {fields}"),
+                    None => {
+                        let exists = state.cluster.nodes.contains_key(name);
+                        let fix = if exists { NO_POD_CIDR } else { NO_NODE };
+                        format!("the cluster has no Node object {name} with {fields}; {fix}")
+                    }
                 }
             };
+            note.set(&format!("it waits for this node's {fields}: {why}"));
             if Instant::now() < warn_at {
                 tracing::debug!("this node's {fields} are not known yet: {why}");
                 if let Ok(changed) = timeout_at(warn_at, self.states.changed()).await {
@@ -183,20 +200,30 @@ impl ClusterWatch {
     }
 }
 
-/// Adds advice to a problem with the API servers if the agent may know only their ClusterIP, which
-/// it has to implement itself.
+/// Adds advice to a problem with the API servers if they are unreachable. The agent may know only
+/// their ClusterIP, which it has to implement itself.
 pub(crate) fn with_bootstrap_hint(config: &Config, problem: &str) -> String {
     let in_cluster = matches!(
         &config.kubernetes,
         Some(KubernetesConfig::Servers { urls, kubeconfig: None, .. }) if urls.is_empty()
     );
-    if in_cluster && config.services && problem.contains(" is unreachable: ") {
-        return format!(
-            "{problem}; without kube-proxy, the agent needs the address of an API server: mount \
-             the kubelet's kubeconfig at /run/kubelet.conf, or set `servers` in [kubernetes]"
-        );
+    if !problem.contains(" is unreachable: ") {
+        return problem.to_owned();
     }
-    problem.to_owned()
+    let servers = "set `servers` in [kubernetes] (chart value apiServers) to an address that this \
+                   node reaches";
+    match (in_cluster, config.services) {
+        (true, true) => format!(
+            "{problem}; without kube-proxy, the agent needs the address of an API server: mount \
+             the kubelet's kubeconfig at /run/kubelet.conf (chart value kubeletKubeconfig), or \
+             {servers}"
+        ),
+        (true, false) => format!(
+            "{problem}; if the cluster has no kube-proxy, set `services = true` in [kubernetes] \
+             (chart value services.enabled); otherwise {servers}"
+        ),
+        (false, _) => format!("{problem}; {servers}"),
+    }
 }
 
 /// Fills in the underlay interface and the cluster prefixes as the last agent did, without
@@ -286,6 +313,7 @@ fn cluster_node(name: &str, node: &Node, local_is_flannel: bool) -> ClusterNode 
     ClusterNode {
         name: name.to_owned(),
         since: node.created,
+        ready: node.ready,
         prefixes: node.prefixes.clone(),
         addresses: node.addresses.clone(),
         external_addresses: node.external_addresses.clone(),

@@ -9,6 +9,7 @@ use anyhow::{Context, anyhow};
 use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use viaduct_cni::startup::StartupNote;
 use viaduct_config::{Config, KubernetesConfig};
 use viaduct_kubernetes::{ApiServerConfig, ClusterState};
 
@@ -29,6 +30,7 @@ pub(super) async fn complete(
     config: &Config,
     pod_cidrs: &[IpNet],
     states: &watch::Receiver<ClusterState>,
+    note: &StartupNote,
 ) -> anyhow::Result<Config> {
     let (servers, file) = locate(config).context("`cluster_prefixes` is missing")?;
     let cached = read_cache(&file).and_then(|it| apply(config, it, pod_cidrs).ok());
@@ -63,6 +65,10 @@ pub(super) async fn complete(
         if error.to_string() != last_logged {
             last_logged = error.to_string();
             tracing::warn!("{error}; retrying");
+            note.set(&format!(
+                "{error}; set `cluster_prefixes` in [[networks]] (chart value clusterCIDRs), or \
+                 `servers` in [kubernetes] (chart value apiServers)"
+            ));
         }
         sleep(RETRY_INTERVAL).await;
     };

@@ -13,9 +13,9 @@ pub(super) fn selects_underlay(config: &Config) -> bool {
     config.underlay.interface_is_default && config.underlay.select == UnderlaySelection::NodeIp
 }
 
-/// Makes the interface with the node's `InternalIP` the underlay. If there is no such interface,
-/// that of the default route stays: a cloud controller may need the pod network before it can
-/// publish the address.
+/// Makes the interface with the node's `InternalIP` the underlay, and that IP the preferred VTEP
+/// address. If there is no such interface, that of the default route stays: a cloud controller may
+/// need the pod network before it can publish the address.
 ///
 /// # Errors
 /// If there is no default route either.
@@ -23,6 +23,7 @@ pub(super) fn select_underlay(config: &mut Config, cluster: &Cluster) -> anyhow:
     let addresses = internal_ips(config, cluster);
     if let Some((_, interface)) = locate(addresses, &config.underlay.interface) {
         config.underlay.interface = interface;
+        config.underlay.node_ips = addresses.to_vec();
         return Ok(());
     }
     let why = match addresses.first() {

@@ -26,6 +26,9 @@ struct PendingAttach {
 /// How long a container's record is kept after the container's interface has disappeared, so that
 /// the container runtime has time to send a CNI DEL.
 const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// How long after the start a restored container gets no grace period. The plugin completes a DEL
+/// by itself while the agent has no control socket, and the runtime does not repeat it.
+pub(super) const STARTUP_WINDOW: Duration = Duration::from_secs(5);
 
 impl Orchestrator {
     /// Removes the record of each container whose interface is gone and for which no CNI DEL has
@@ -45,7 +48,8 @@ impl Orchestrator {
         self.orphaned.retain(|id, _| missing.contains(id));
         for id in missing {
             let since = *self.orphaned.entry(id.clone()).or_insert_with(Instant::now);
-            if since.elapsed() >= ORPHAN_GRACE_PERIOD {
+            let was_deleted = self.restored.get(&id).is_some_and(|until| since < *until);
+            if was_deleted || since.elapsed() >= ORPHAN_GRACE_PERIOD {
                 tracing::info!(%id, "released: its interface is gone, and the runtime sent no DEL");
                 let (reply, _) = oneshot::channel();
                 self.apply_container_requests(vec![(ContainerRequest::Detach(id), reply)])

@@ -31,6 +31,7 @@ use viaduct_model::{ObjectName, Objects, Pod};
 
 use self::compile_thread::CompileThread;
 use self::compiled::ClusterCompiler;
+use self::containers::STARTUP_WINDOW;
 pub(crate) use self::containers::{is_interface_gone, since_boot};
 use self::handle::{ChangeReplySender, QueuedChange};
 pub(crate) use self::handle::{ChangeRequest, ContainerRequest, OrchestratorHandle, StateSnapshot};
@@ -90,6 +91,8 @@ pub(crate) struct Orchestrator {
     /// The containers whose interface is missing, each with the time at which the interface was
     /// first found to be missing.
     orphaned: HashMap<AttachmentId, Instant>,
+    /// The containers of the previous agent, each with the end of its [`STARTUP_WINDOW`].
+    restored: HashMap<AttachmentId, Instant>,
     /// The time at which a gossip peer first responded. It is recorded only while the agent still
     /// uses routes that a previous agent left in the kernel.
     joined: Option<Instant>,
@@ -124,6 +127,9 @@ impl Orchestrator {
             .as_ref()
             .filter(|_| !desired.config().has_api_servers());
         let pods = pod_gossip.map(GossipHandle::pods);
+        let restored = desired.containers().map(|(_, it)| it.id.clone());
+        let restored = restored.map(|id| (id, Instant::now() + STARTUP_WINDOW));
+        let restored = restored.collect();
         let state = StateSnapshot {
             services: compiled.services(desired.config(), cluster_state.as_ref(), &dns.borrow()),
             remote_backends: RemoteBackends::new(),
@@ -161,6 +167,7 @@ impl Orchestrator {
             policies: None,
             sighup: hang_up,
             orphaned: HashMap::new(),
+            restored,
             joined: None,
             missing_vteps: MissingVteps::default(),
         };

@@ -8,7 +8,7 @@ use super::finding::Finding;
 
 /// The required kernel modules. Each entry has a module's name and a description of what fails
 /// without the module.
-const NEEDED: [(&str, &str); 4] = [
+const NEEDED: [(&str, &str); 5] = [
     (
         "vxlan",
         "there is no kernel fallback for traffic between nodes",
@@ -16,6 +16,10 @@ const NEEDED: [(&str, &str); 4] = [
     (
         "nf_tables",
         "the kernel fallback does not drop spoofed packets, and network policies are not enforced",
+    ),
+    (
+        "nft_fib_inet",
+        "the nftables table cannot be written, so the node does not become ready",
     ),
     ("sch_ingress", FILTERS),
     ("cls_bpf", FILTERS),
@@ -84,11 +88,8 @@ mod tests {
         );
         write("modules.builtin", "kernel/net/netfilter/nf_tables.ko\n");
         let names = missing(directory.path()).into_iter().map(|it| it.0);
-        let expected = if Path::new("/sys/module/vxlan").exists() {
-            vec![]
-        } else {
-            vec!["vxlan"]
-        };
+        let mut expected = vec!["vxlan", "nft_fib_inet"];
+        expected.retain(|it| !Path::new("/sys/module").join(it).exists());
         assert_eq!(names.collect::<Vec<_>>(), expected);
     }
 }

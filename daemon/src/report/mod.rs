@@ -11,6 +11,7 @@ mod events;
 mod features;
 mod flows;
 mod gossip;
+mod installation;
 pub(crate) mod metrics;
 mod nodes;
 mod objects;
@@ -76,6 +77,8 @@ pub(crate) struct ReportView<'a> {
     pub(crate) metrics: Vec<String>,
     /// The problems of the status page's server.
     pub(crate) page: Vec<String>,
+    /// A pod that keeps waiting for an IP, if the runtime has never called the CNI plugin.
+    pub(crate) overdue_pod: Option<viaduct_model::ObjectName>,
     /// The DNS server's status, or `None` if it is off.
     pub(crate) dns: Option<viaduct_dns::DnsServerStatus>,
     /// The state of the encryption, or `None` if it is off.

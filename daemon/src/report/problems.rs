@@ -9,7 +9,7 @@ use viaduct_model::NotEnforced;
 
 use super::objects::object_problems;
 use super::problem::{MAX_NAMED, NodeProblem, summarize};
-use super::{ReportView, conntrack, datapath_health, encryption};
+use super::{ReportView, conntrack, datapath_health, encryption, installation};
 use crate::cni::capacity_error;
 use crate::gossip::peers::has_configured_peers;
 use crate::ipcache::PodLookup;
@@ -34,6 +34,7 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all.extend(gossip_status.flat_map(|it| super::gossip::problems(it, named)));
     let recovered = view.state.desired.recovered();
     all.extend(recovered.map(|(text, fix)| NodeProblem::minor("entry", text, Some(fix))));
+    all.extend(installation::problems(view));
     all.extend(pods(view));
     all.extend(full_networks(view));
     all.extend(routes(view));
@@ -50,6 +51,10 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all.extend(metrics.map(|text| NodeProblem::minor("metrics", text.clone(), None)));
     let page = view.page.iter();
     all.extend(page.map(|text| NodeProblem::minor("status_page", text.clone(), None)));
+    // The plugin is installed only once the node is ready.
+    if all.iter().all(|problem| !problem.not_ready) {
+        all.extend(installation::unused_plugin(view));
+    }
     all.sort_by_key(|problem| !problem.not_ready);
     all
 }

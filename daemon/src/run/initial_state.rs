@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use viaduct_agent::{AgentOptions, UnderlayAddresses, has_fallback};
+use viaduct_cni::startup::StartupNote;
 use viaduct_config::Config;
 use viaduct_gossip::{Gossip, NodeIdentity};
 use viaduct_kubernetes::ClusterState;
@@ -27,6 +28,7 @@ use crate::state::remote_pods::RemotePods;
 pub(super) async fn await_cluster(
     cluster: &mut ClusterWatch,
     config: &Config,
+    note: &StartupNote,
 ) -> anyhow::Result<Config> {
     let needed = config.has_api_servers() && (config.services || config.policies);
     let known = cluster.states.borrow().synced;
@@ -38,14 +40,18 @@ pub(super) async fn await_cluster(
         let mut logged = Vec::new();
         let synced = cluster.states.wait_for(|state| {
             for problem in state.problems.iter().filter(|it| !logged.contains(*it)) {
-                tracing::warn!("{}", with_bootstrap_hint(config, problem));
+                let problem = with_bootstrap_hint(config, problem);
+                tracing::warn!("{problem}");
+                note.set(&format!("it waits for an API server: {problem}"));
             }
             logged.clone_from(&state.problems);
             state.synced
         });
         synced.await.context("the cluster is not being watched")?;
     }
-    cluster.complete_config(config).await
+    let whole = cluster.complete_config(config, note).await;
+    note.set(StartupNote::BUSY);
+    whole
 }
 
 /// Loads the stored pods and routes. Anything that is missing from the state files is reconstructed

@@ -16,6 +16,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use viaduct_agent::{Agent, StatusHandle, has_fallback, preview};
 use viaduct_api::socket::ControlSocket;
+use viaduct_cni::startup::StartupNote;
+pub use viaduct_cni::startup::describe as describe_startup;
 use viaduct_config::Config;
 use viaduct_fib::FibPublisher;
 use viaduct_gossip::{Gossip, GossipHandle};
@@ -72,17 +74,24 @@ pub fn run(config: &Config, install_cni: bool) -> anyhow::Result<()> {
         fail_on_fatal(&preflight::findings(config, running))?;
         // Without the file, the namespace lock still excludes a second agent.
         let _lock = unless_full(lock(&config.runtime, node))?;
+        let startup = StartupNote::new(&config.runtime.directory, node);
         let mut cluster = cluster::start(config)?;
         let mut whole = match &mut cluster {
             None => config.clone(),
             Some(cluster) => tokio::select! {
                 biased;
                 () = stop.wait() => return Ok(()),
-                whole = await_cluster(cluster, config) => whole?,
+                whole = await_cluster(cluster, config, &startup) => whole?,
             },
         };
         cluster::adopt_vtep_macs(&mut whole).await?;
-        let result = Box::pin(serve(&whole, (cluster, install_cni), &mut stop, hang_up)).await;
+        let result = Box::pin(serve(
+            &whole,
+            (cluster, install_cni, startup),
+            &mut stop,
+            hang_up,
+        ))
+        .await;
         remove_runtime_files(&config.runtime, node);
         // The file records the network namespace of the attached programs, so keep it while any
         // remain.
@@ -122,8 +131,12 @@ async fn serve_control(
         }
         tokio::time::sleep(BIND_RETRY_INTERVAL).await;
         let _ = std::fs::create_dir_all(&config.runtime.directory);
-        socket = ControlSocket::bind(&config.runtime.socket_path(&config.node.name)).ok();
+        socket = bind_control_socket(config).ok();
     }
+}
+
+fn bind_control_socket(config: &Config) -> anyhow::Result<ControlSocket> {
+    ControlSocket::bind(&config.runtime.socket_path(&config.node.name))
 }
 
 /// Handles the findings of the startup checks. Warnings are logged. If any findings are fatal,
@@ -143,7 +156,7 @@ fn fail_on_fatal(findings: &[Finding]) -> anyhow::Result<()> {
 
 async fn serve(
     config: &Config,
-    (cluster, install_cni): (Option<ClusterWatch>, bool),
+    (cluster, install_cni, note): (Option<ClusterWatch>, bool, StartupNote),
     stop: &mut ShutdownSignals,
     hang_up: Signal,
 ) -> anyhow::Result<()> {
@@ -175,8 +188,8 @@ async fn serve(
     let sources = (gossip.as_ref(), cluster_state.as_ref());
     let compiled = initial_compile(&mut options, &desired, sources, &dns_addresses.borrow());
     // Bind before the pods can use up the file descriptors.
-    let socket = ControlSocket::bind(&config.runtime.socket_path(&config.node.name));
-    let socket = unless_full(socket)?;
+    let socket = unless_full(bind_control_socket(config))?;
+    drop(note);
     let had_fallback = has_fallback(&kernel).await?;
     let inputs = initial_plan_inputs(&options, &desired, &merged, sources);
     let starting = async {

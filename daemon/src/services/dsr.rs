@@ -172,6 +172,10 @@ impl DsrTunnelCache {
         let networks = network_options(state.desired.config());
         let network = networks.first().context("no network is configured")?;
         let underlay = agent.underlay.context("the underlay cannot be used")?;
+        anyhow::ensure!(
+            underlay.is_ethernet,
+            "DSR needs an Ethernet underlay, so this node NATs external traffic"
+        );
         let mtu = u16::try_from(underlay.mtu).unwrap_or(u16::MAX);
         let own = &agent.underlay_addresses;
         let routes = &state.merged.wanted.routes;

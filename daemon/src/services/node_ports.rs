@@ -186,10 +186,9 @@ impl Handover {
             return Ok(());
         }
         let started = Instant::now();
-        for (source, backend) in translated_tuples(Protocol::Tcp).await? {
-            if FAST_PATH_SNAT_PORTS.contains(&source.port()) {
-                self.table.hold_port((source, backend), PORT_HOLD)?;
-            }
+        let is_ours = |source: std::net::SocketAddr| FAST_PATH_SNAT_PORTS.contains(&source.port());
+        for tuple in translated_tuples(Protocol::Tcp, is_ours).await? {
+            self.table.hold_port(tuple, PORT_HOLD)?;
         }
         self.scanned_at = Some(started);
         Ok(())

@@ -59,6 +59,7 @@ spec:
         - name: viaduct
           {{- include "viaduct.image" . | nindent 10 }}
           args: [run, --config=/etc/viaduct/viaduct.toml, --install-cni]
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             - name: NODE_NAME
               valueFrom:

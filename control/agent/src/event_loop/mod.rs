@@ -24,7 +24,7 @@ use crate::error::AgentError;
 use crate::fallback::Fallback;
 use crate::interval::periodic;
 use crate::observe;
-use crate::options::{AgentOptions, UnderlayAddresses};
+use crate::options::AgentOptions;
 use crate::reconciler::Reconciler;
 use crate::status::StatusHandle;
 
@@ -155,8 +155,7 @@ impl<D: DataPlane> Agent<D> {
     ) -> Result<(Reconciler<D>, Option<Instant>), AgentError> {
         let underlay = observe::underlay(kernel, &options.underlay, 0).await?;
         let own = &mut options.underlay;
-        own.addresses = UnderlayAddresses::choose(own.fixed, own.addresses, &underlay.addresses)
-            .or(own.addresses);
+        own.addresses = own.choose_addresses(&underlay.addresses).or(own.addresses);
         let mut status = None;
         let mut overlay = [None; 2];
         let mut retry_at = None;
@@ -298,6 +297,7 @@ impl<D: DataPlane> Agent<D> {
             } else {
                 self.mark_periodic_resync();
             }
+            self.release_unused_next_hops().await;
         }
         if self.events.is_none() {
             self.subscribe_again(now);
@@ -402,11 +402,27 @@ impl<D: DataPlane> Agent<D> {
         }
     }
 
+    /// Removes the neighbour entries that no VTEP uses, because the kernel never expires them.
+    async fn release_unused_next_hops(&mut self) {
+        let (underlay, used) = (
+            self.reconciler.underlay_index(),
+            self.reconciler.next_hops(),
+        );
+        let keep = |interface, address| interface == underlay && used.contains(&address);
+        if let Err(error) = self.kernel.release_next_hops(keep).await {
+            debug!(%error, "cannot remove unused neighbour entries; will retry");
+        }
+    }
+
     /// Asks the kernel to resolve or revalidate each neighbour whose probe timer has expired. The
     /// results arrive as netlink events.
     async fn probe_neighbours(&mut self) {
         for probe in self.reconciler.due_probes(Instant::now()) {
-            if let Err(error) = self.kernel.probe(probe.interface, probe.address).await {
+            if let Err(error) = self
+                .kernel
+                .probe_next_hop(probe.interface, probe.address)
+                .await
+            {
                 debug!(%error, "neighbour probe failed; will retry");
             }
         }

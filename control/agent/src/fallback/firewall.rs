@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use viaduct_nftables::{ReconcileUrgency, Table, TableEvent, TableWriter, WRITE_WAIT_TIMEOUT};
 
-use super::host_firewall::{FirewallProbes, HostScan, ScanResult};
+use super::host_firewall::{FirewallProbes, ForwardRule, HostScan, ScanResult};
 use super::ruleset::antispoof;
 use crate::rules_first::PodRules;
 
@@ -19,12 +19,14 @@ pub(crate) struct FirewallEvent(FirewallEventKind);
 enum FirewallEventKind {
     Table(TableEvent),
     Scanned(ScanResult),
+    ForwardRule,
 }
 
 /// Writes Viaduct's nftables table, and scans the host's other firewall rules.
 #[derive(Debug)]
 pub(super) struct Firewall {
     pub(super) table: TableWriter,
+    pub(super) forward_rule: ForwardRule,
     scan: HostScan,
 }
 
@@ -32,6 +34,7 @@ impl Firewall {
     pub(super) fn new() -> Self {
         Self {
             table: TableWriter::open(),
+            forward_rule: ForwardRule::new(),
             scan: HostScan::new(),
         }
     }
@@ -43,6 +46,7 @@ impl Firewall {
             biased;
             event = self.table.next() => FirewallEventKind::Table(event),
             Some(result) = self.scan.next() => FirewallEventKind::Scanned(result),
+            Some(()) = self.forward_rule.changed() => FirewallEventKind::ForwardRule,
         })
     }
 
@@ -56,11 +60,16 @@ impl Firewall {
                 // The writer returns `None` for its own transactions.
                 if is_transaction && soon.is_some() {
                     self.scan.on_ruleset_change();
+                    self.forward_rule.request();
                 }
                 soon
             }
             FirewallEventKind::Scanned(result) => {
                 self.scan.record_result(result);
+                Some(ReconcileUrgency::Now)
+            }
+            FirewallEventKind::ForwardRule => {
+                self.scan.request();
                 Some(ReconcileUrgency::Now)
             }
         }
@@ -69,6 +78,7 @@ impl Firewall {
     /// Schedules a new scan of the host's firewall, because iptables-legacy sends no notifications.
     pub(super) fn request_resync(&mut self) {
         self.scan.request();
+        self.forward_rule.request();
     }
 
     /// Sets the desired nftables table. Starts writing the table if a write is due, and starts
@@ -135,7 +145,9 @@ impl Firewall {
 
     /// Returns the informational messages from the last scan of the host's firewall.
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
-        self.scan.findings.notes.iter().cloned()
+        let error = self.forward_rule.error();
+        let error = error.map(|it| format!("cannot update the host's FORWARD chain: {it}"));
+        self.scan.findings.notes.iter().cloned().chain(error)
     }
 
     /// Returns the next deadline for timer-driven work.

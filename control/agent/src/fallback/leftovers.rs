@@ -8,6 +8,7 @@ use tracing::info;
 use viaduct_netlink::{Kernel, KernelError};
 use viaduct_nftables::query;
 
+use super::host_firewall::ForwardRule;
 use super::sysctl_store::{self, SysctlFileOrigin, SysctlStore};
 use crate::netns_id::NetnsId;
 use crate::server_interface::{self, remove_server_interface};
@@ -134,6 +135,7 @@ impl Leftovers {
         if self.owns_entries {
             removed = super::sync_entries::remove_entries(kernel).await?;
             removed += usize::from(remove_server_interface(kernel).await?);
+            ForwardRule::new().remove().await;
         }
         if self.has_table {
             let removed = query::delete_table().await;

@@ -308,6 +308,11 @@ impl Fallback {
                  the conntrack table"
             );
         }
+        let accepts = options
+            .fallback
+            .as_ref()
+            .is_some_and(|it| it.accept_forward);
+        self.firewall.forward_rule.start(accepts).await;
         let result = self.reconcile(kernel, options).await;
         self.state = self.state.next(RulesetEvent::StartEnded);
         result
@@ -437,6 +442,7 @@ impl Fallback {
         if let Err(error) = self.firewall.table.remove().await {
             debug!(%error, "cannot remove the nftables table");
         }
+        self.firewall.forward_rule.remove().await;
         remove_entries(kernel).await?;
         self.sysctls.restore();
         Ok(())

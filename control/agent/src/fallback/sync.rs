@@ -103,7 +103,7 @@ impl Fallback {
         self.by_family = indexes;
         let numbers = links.iter().map(|link| (&*link.name, link.index));
         self.sysctls.update_links(numbers);
-        let (mut problems, v6) = self.sync_sysctls(options, network, &all_names, &pods);
+        let (mut problems, v6) = self.sync_sysctls(options, network, &links, &all_names, &pods);
         self.overlaps.start_if_due(options);
         problems.extend((unfit.iter().chain(&unfit_clients)).map(ToString::to_string));
         let small = ipv6_mtu_problem(&planned);
@@ -165,6 +165,7 @@ impl Fallback {
                 policies: self.policies.as_ref().map(|it| &it.table),
                 dns: Some(&self.dns),
                 lacks_zones: self.lacks_zones,
+                marks_forwarded: self.firewall.forward_rule.needs_mark(),
                 conntrack_size: super::conntrack_size::current().filter(|_| !self.lacks_connlimit),
             },
         )
@@ -197,6 +198,7 @@ impl Fallback {
         // they are not attached yet.
         let lacks_hooks = !self.state.is_starting() && !self.devices.is_empty();
         let mut probes = FirewallProbes::new(options, network, names);
+        probes.appends_rule &= self.firewall.forward_rule.error().is_none();
         probes.hides_clients =
             self.policies.is_some() && lacks_hooks && self.devices.is_disjoint(&self.nat_tracked);
         probes
@@ -251,6 +253,7 @@ impl Fallback {
         &mut self,
         options: &AgentOptions,
         network: &NetworkOptions,
+        links: &[LinkInfo],
         devices: &[&str],
         pods: &[PodLink<'_>],
     ) -> (Vec<String>, bool) {
@@ -258,6 +261,11 @@ impl Fallback {
         let mut interfaces = SysctlInputs::new(&options.underlay.name, network, devices, pods)
             .with_services(self.services.is_some())
             .with_policies(self.policies.is_some());
+        let own: BTreeSet<&str> = options.ports.iter().map(|it| &*it.interface).collect();
+        interfaces.host_interfaces = (links.iter().map(|link| &*link.name))
+            .filter(|name| !own.contains(name) && !devices.contains(name))
+            .filter(|name| !name.starts_with(ruleset::OWN_INTERFACE_PREFIX))
+            .collect();
         interfaces.requires_encryption = options.underlay.requires_encryption();
         if options.fallback.as_ref().is_some_and(|it| it.masquerade) {
             interfaces.masqueraded = &network.pod_prefixes;

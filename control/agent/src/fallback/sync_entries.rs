@@ -140,6 +140,7 @@ pub(super) async fn remove_entries(kernel: &Kernel) -> Result<usize, KernelError
     let (links, devices) = kernel.links().await?;
     let names = interface_names(&links);
     let found = kernel.entries(&BTreeSet::new()).await?;
+    kernel.release_next_hops(|_, _| false).await?;
     let mut removed = kernel.export_routes(None, &BTreeSet::new()).await?;
     for (entry, _) in found.iter().rev().filter(|(_, ours)| **ours) {
         kernel.remove(entry, &names).await?;

@@ -30,6 +30,8 @@ pub(super) struct SysctlInputs<'a> {
     pub(super) host_ports: Vec<&'a str>,
     /// The interfaces of pods in other networks.
     pub(super) other_network_pods: Vec<&'a str>,
+    /// The host's interfaces that are neither a pod's nor Viaduct's.
+    pub(super) host_interfaces: Vec<&'a str>,
     /// Whether the network has IPv6 addresses.
     pub(super) v6: bool,
     /// Whether the kernel DNATs connections to Services.
@@ -74,6 +76,7 @@ impl<'a> SysctlInputs<'a> {
             pods: default_pods,
             host_ports,
             other_network_pods: others,
+            host_interfaces: Vec::new(),
             v6: network.overlay_v6().is_some(),
             services: false,
             policies: false,
@@ -331,15 +334,22 @@ fn forward_v6(
     read: &impl Fn(&str) -> Option<String>,
 ) {
     let underlay = inputs.underlay;
-    // A forwarding host ignores router advertisements unless `accept_ra` is 2.
-    if read(&format!("ipv6/conf/{underlay}/accept_ra")).as_deref() == Some("1") {
-        wanted.insert(format!("ipv6/conf/{underlay}/accept_ra"), "2");
-    }
+    // An interface that forwards ignores router advertisements unless `accept_ra` is 2.
+    let keep_accepting_ra = |wanted: &mut DesiredSysctls, interface: &str| {
+        let name = format!("ipv6/conf/{interface}/accept_ra");
+        if read(&name).as_deref() == Some("1") {
+            wanted.insert(name, "2");
+        }
+    };
+    keep_accepting_ra(wanted, underlay);
     if read("ipv6/conf/all/forwarding").as_deref() != Some("0") {
         return;
     }
     if read(&format!("ipv6/conf/{underlay}/force_forwarding")).is_none() {
         wanted.insert("ipv6/conf/all/forwarding".into(), "1");
+        for interface in &inputs.host_interfaces {
+            keep_accepting_ra(wanted, interface);
+        }
         return;
     }
     for interface in inputs.forwarding_interfaces() {
@@ -358,6 +368,7 @@ mod tests {
             pods: vec![("veth-a", true)],
             host_ports: Vec::new(),
             other_network_pods: vec!["veth-x"],
+            host_interfaces: vec!["eth1"],
             v6: true,
             services: true,
             policies: true,
@@ -494,6 +505,15 @@ mod tests {
         assert_eq!(new.get("ipv6/conf/veth-a/force_forwarding"), Some(&"1"));
         let set = wanted_with(&[("ipv6/conf/all/forwarding", "1")]);
         assert_eq!(set.get("ipv6/conf/veth-a/force_forwarding"), None);
+    }
+
+    #[test]
+    fn host_wide_forwarding_leaves_other_interfaces_their_router_advertisements() {
+        let name = "ipv6/conf/eth1/accept_ra";
+        let old = [("ipv6/conf/all/forwarding", "0"), (name, "1")];
+        assert_eq!(wanted_with(&old).get(name), Some(&"2"));
+        let new = [old[0], old[1], ("ipv6/conf/eth0/force_forwarding", "0")];
+        assert_eq!(wanted_with(&new).get(name), None);
     }
 
     #[test]

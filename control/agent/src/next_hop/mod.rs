@@ -29,8 +29,9 @@ const MAX_SLOTS: u32 = 64;
 pub(crate) struct Underlay {
     /// The ifindex.
     pub(crate) index: u32,
-    /// The interface's MAC, used as the outer source MAC.
-    pub(crate) mac: MacAddr,
+    /// The interface's MAC, used as the outer source MAC. Without one, only the kernel builds
+    /// tunnel packets.
+    pub(crate) mac: Option<MacAddr>,
     /// This node's addresses on the interface, used as outer source addresses.
     pub(crate) addresses: UnderlayAddresses,
     /// The MTU, in bytes.
@@ -230,7 +231,7 @@ fn gcd(a: u32, b: u32) -> u32 {
 }
 
 /// Builds the tunnel header for one network's packets to `vtep`. Returns `None` if this node has no
-/// address in the family of `vtep`.
+/// address in the family of `vtep`, or no MAC.
 fn tunnel(
     underlay: &Underlay,
     vtep: IpAddr,
@@ -239,7 +240,7 @@ fn tunnel(
     mtu: u16,
 ) -> Option<Tunnel> {
     Some(Tunnel::new(&TunnelParams {
-        outer_source_mac: underlay.mac,
+        outer_source_mac: underlay.mac?,
         outer_destination_mac: first_hop.mac,
         source: underlay.addresses.same_family_as(vtep)?,
         destination: vtep,
@@ -383,7 +384,7 @@ mod tests {
         let vtep: IpAddr = "2001:db8::2".parse().unwrap();
         let underlay = Underlay {
             index: 3,
-            mac: MAC,
+            mac: Some(MAC),
             addresses: UnderlayAddresses::from_iter([vtep]),
             mtu: 1500,
         };

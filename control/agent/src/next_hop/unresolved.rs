@@ -22,8 +22,10 @@ pub(crate) enum UnresolvedReason {
     /// The underlay interface is down.
     #[error("it is down")]
     UnderlayDown,
-    /// The underlay is not an Ethernet interface. Holds its link kind.
-    #[error("{0} interfaces have no MAC, and Viaduct sends Ethernet frames")]
+    /// The configuration needs an Ethernet interface, and the underlay is none. Holds its link kind.
+    #[error(
+        "{0} interfaces have no MAC, which only the kernel fallback supports, and only without encryption"
+    )]
     UnderlayWithoutMac(String),
     /// This node has no underlay address in the VTEP's address family.
     #[error("this node's underlay interface has no address in that IP family")]
@@ -72,7 +74,8 @@ impl UnresolvedReason {
                 )
             }
             Self::UnderlayWithoutMac(_) => {
-                "set `interface` in [underlay] to the Ethernet interface below it".to_owned()
+                "enable [slow_path] and remove [encryption], or set `interface` in [underlay] to an \
+                 Ethernet interface".to_owned()
             }
             Self::NoOwnAddress => format!(
                 "give {underlay} an address of that family, or reach the other node by its address of the other family"

@@ -44,7 +44,7 @@ use route_status::RouteStatusTable;
 use tracked_link::TrackedLink;
 
 pub(crate) use endpoint::check_attachable;
-pub(crate) use underlay::{check_underlay_link, no_address_reason, underlay_source_mac};
+pub(crate) use underlay::{check_underlay_link, no_address_reason};
 
 /// The delay before trying again to publish the FIB to the datapath's worker threads, after a stuck
 /// worker has blocked the previous attempt.
@@ -65,9 +65,9 @@ pub(crate) struct Reconciler<D> {
     /// FIB updates that are not yet published.
     staged: Vec<FibUpdate>,
     data_plane: D,
-    /// The ifindex of the attached underlay interface, or 0 if none is attached.
+    /// The ifindex of the underlay interface, or 0 if none is in use.
     underlay_index: u32,
-    /// The underlay MAC that the datapath uses.
+    /// The underlay MAC that the datapath uses, or `None` if the datapath is not attached.
     underlay_mac: Option<MacAddr>,
     /// The last observed ifindex and name of the underlay interface, whether or not the datapath is
     /// attached to it.

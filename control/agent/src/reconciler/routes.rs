@@ -127,6 +127,8 @@ impl<D: DataPlane> Reconciler<D> {
     /// Updates the tunnels to `vtep` from `observed`, the kernel's route to that VTEP.
     pub(crate) fn observe_vtep(&mut self, vtep: IpAddr, observed: &ObservedVtep, now: Instant) {
         let index = self.underlay_index;
+        let direct = self.is_kernel_only().then(|| observed.without_resolution());
+        let observed = direct.as_ref().unwrap_or(observed);
         let Some(before) = self.route_index.observe(index, vtep, observed, now) else {
             return;
         };
@@ -208,6 +210,12 @@ impl<D: DataPlane> Reconciler<D> {
         self.route_index.vteps_via_neighbour(neighbour)
     }
 
+    /// Returns the addresses of all VTEPs' next hops on the underlay.
+    pub(crate) fn next_hops(&self) -> BTreeSet<IpAddr> {
+        let vteps = self.route_index.vteps.values();
+        vteps.flat_map(|it| it.neighbours.iter().copied()).collect()
+    }
+
     /// Returns the VTEPs whose path MTU has expired, and clears their timers. The caller must look
     /// up the kernel's routes to these VTEPs again.
     pub(crate) fn due_vteps(&mut self, now: Instant) -> Vec<IpAddr> {
@@ -260,6 +268,9 @@ impl<D: DataPlane> Reconciler<D> {
                 probes.extend(neighbours.map(|&address| NeighbourProbe { interface, address }));
             }
         });
+        if self.is_kernel_only() {
+            probes.clear();
+        }
         probes.sort_unstable();
         probes.dedup();
         probes

@@ -33,6 +33,7 @@ impl<D: DataPlane> Reconciler<D> {
             underlay_addresses: self.options.underlay.addresses.iter().collect(),
             underlay: self.underlay.as_ref().ok().map(|it| UnderlayStatus {
                 index: it.index,
+                is_ethernet: it.mac.is_some(),
                 mtu: self.options.underlay.vxlan_mtu(it.mtu),
             }),
             underlay_problem: self.underlay.as_ref().err().map(ToString::to_string),

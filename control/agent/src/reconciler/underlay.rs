@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use tracing::{info, warn};
-use viaduct_encap::MacAddr;
 use viaduct_fib::PortId;
 use viaduct_netlink::{InterfaceAddress, LinkInfo};
 
@@ -14,6 +13,7 @@ use crate::data_plane::DataPlane;
 use crate::local_addresses::{UnderlayAddresses, unready_addresses};
 use crate::next_hop::{Underlay, UnresolvedReason};
 use crate::observe::ObservedUnderlay;
+use crate::options::AgentOptions;
 
 impl<D: DataPlane> Reconciler<D> {
     /// Reconciles the underlay with the observed state of its interface.
@@ -39,7 +39,13 @@ impl<D: DataPlane> Reconciler<D> {
         self.set_underlay(Err(UnresolvedReason::UnderlayGone), now);
     }
 
-    /// Returns the ifindex of the attached underlay interface, or 0 if none is attached.
+    /// Returns whether the underlay has no Ethernet framing, like TUN and WireGuard devices. The
+    /// datapath is then not attached to it, and the kernel forwards all traffic between nodes.
+    pub(super) fn is_kernel_only(&self) -> bool {
+        self.underlay_index != 0 && self.underlay_mac.is_none()
+    }
+
+    /// Returns the ifindex of the underlay interface, or 0 if none is in use.
     pub(crate) fn underlay_index(&self) -> u32 {
         self.underlay_index
     }
@@ -59,7 +65,11 @@ impl<D: DataPlane> Reconciler<D> {
             return;
         }
         match &underlay {
-            Ok(underlay) => info!(mac = %underlay.mac, mtu = underlay.mtu, "the underlay changed"),
+            Ok(underlay) => info!(
+                mac = underlay.mac.map(display),
+                mtu = underlay.mtu,
+                "the underlay changed"
+            ),
             Err(reason) => warn!(%reason, "the underlay cannot be used"),
         }
         self.underlay = underlay;
@@ -79,8 +89,7 @@ impl<D: DataPlane> Reconciler<D> {
             self.release_underlay();
             return Err(UnresolvedReason::UnderlayGone);
         };
-        let max_mtu = self.options.mtu_limit(self.options.underlay.sockets);
-        if let Err(reason) = check_underlay_link(link, max_mtu) {
+        if let Err(reason) = check_underlay_link(link, &self.options) {
             // As with pods, leave an unsupported interface to the kernel.
             self.release_underlay();
             return Err(reason);
@@ -90,12 +99,19 @@ impl<D: DataPlane> Reconciler<D> {
             let why = "it does not have the eBPF programs for encryption yet";
             return Err(UnresolvedReason::UnderlayNotAttached(why.to_owned()));
         }
-        self.ensure_underlay_attached(link, now)?;
-        let mac = underlay_source_mac(link)?;
+        if link.mac.is_some() {
+            self.ensure_underlay_attached(link, now)?;
+        } else {
+            self.release_underlay();
+            self.underlay_index = link.index;
+        }
+        if !link.up {
+            return Err(UnresolvedReason::UnderlayDown);
+        }
         let addresses = self.choose_addresses(observed)?;
         Ok(Underlay {
             index: link.index,
-            mac,
+            mac: link.mac,
             addresses,
             mtu: link.mtu,
         })
@@ -109,7 +125,7 @@ impl<D: DataPlane> Reconciler<D> {
         link: &LinkInfo,
         now: Instant,
     ) -> Result<(), UnresolvedReason> {
-        if self.underlay_index == link.index {
+        if self.underlay_index == link.index && !self.is_kernel_only() {
             if self.data_plane.underlay_queues_match() {
                 self.sync_underlay_mac(link);
                 return Ok(());
@@ -149,10 +165,10 @@ impl<D: DataPlane> Reconciler<D> {
     }
 
     pub(super) fn release_underlay(&mut self) {
-        if self.underlay_index == 0 {
+        self.underlay_index = 0;
+        if self.underlay_mac.take().is_none() {
             return;
         }
-        self.underlay_index = 0;
         if let Err(error) = self.data_plane.detach_underlay() {
             warn!(%error, "cannot detach completely from the underlay");
         }
@@ -167,7 +183,7 @@ impl<D: DataPlane> Reconciler<D> {
     ) -> Result<UnderlayAddresses, UnresolvedReason> {
         let options = &mut self.options.underlay;
         let assigned = &observed.addresses;
-        let chosen = UnderlayAddresses::choose(options.fixed, options.addresses, assigned);
+        let chosen = options.choose_addresses(assigned);
         let all = chosen.or(options.addresses);
         if all != options.addresses {
             info!(from = ?options.addresses, to = ?all, "the node's addresses changed");
@@ -205,27 +221,19 @@ pub(crate) fn no_address_reason(
     UnresolvedReason::AddressesGone(reasons.join("; "))
 }
 
-/// Checks that `link` can be the underlay: it is an Ethernet interface with an MTU of at most
-/// `max_mtu`.
-pub(crate) fn check_underlay_link(link: &LinkInfo, max_mtu: u32) -> Result<(), UnresolvedReason> {
-    mac_of(link)?;
-    let mtu = link.mtu;
-    if mtu > max_mtu {
-        return Err(UnresolvedReason::UnderlayMtuTooLarge { mtu, most: max_mtu });
+/// Checks that `link` can be the underlay. An Ethernet interface needs an MTU that the datapath
+/// supports. Any other interface needs the kernel fallback, and excludes encryption.
+pub(crate) fn check_underlay_link(
+    link: &LinkInfo,
+    options: &AgentOptions,
+) -> Result<(), UnresolvedReason> {
+    let (mtu, most) = (link.mtu, options.mtu_limit(options.underlay.sockets));
+    match link.mac {
+        Some(_) if mtu > most => Err(UnresolvedReason::UnderlayMtuTooLarge { mtu, most }),
+        None if options.fallback.is_none() || options.underlay.encryption.is_some() => {
+            let kind = link.kind.clone().unwrap_or_else(|| "such".to_owned());
+            Err(UnresolvedReason::UnderlayWithoutMac(kind))
+        }
+        _ => Ok(()),
     }
-    Ok(())
-}
-
-fn mac_of(link: &LinkInfo) -> Result<MacAddr, UnresolvedReason> {
-    let kind = || link.kind.clone().unwrap_or_else(|| "such".to_owned());
-    link.mac
-        .ok_or_else(|| UnresolvedReason::UnderlayWithoutMac(kind()))
-}
-
-/// Returns the underlay's MAC, or an error if the link is down or has no MAC.
-pub(crate) fn underlay_source_mac(link: &LinkInfo) -> Result<MacAddr, UnresolvedReason> {
-    if !link.up {
-        return Err(UnresolvedReason::UnderlayDown);
-    }
-    mac_of(link)
 }

@@ -5,11 +5,12 @@
 //! allowlist permits them. If several nodes claim one address, these criteria decide, in order:
 //!
 //! 1. The node's own allowlist contains the address.
-//! 2. It is the node's gossip address rather than an additional one.
-//! 3. The node is reachable, and its datagrams come from that address.
-//! 4. The node has the oldest prefix claim.
+//! 2. Its Node object is ready, or it meets criterion 4. A dead Node may outlive its machine.
+//! 3. It is the node's gossip address rather than an additional one.
+//! 4. The node is reachable, and its datagrams come from that address.
+//! 5. The node has the oldest prefix claim.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use viaduct_encap::MacAddr;
@@ -50,7 +51,7 @@ impl NetworkMember<'_> {
 
 /// The sort key that ranks nodes that claim the same address. The node with the lowest key gets the
 /// address.
-type AddressRank<'a> = (bool, bool, bool, u64, &'a str);
+type AddressRank<'a> = (bool, bool, bool, bool, u64, &'a str);
 
 /// Returns the timestamp of the oldest claim that `node` has made to a prefix, or `u64::MAX` if the
 /// node claims no prefix.
@@ -229,6 +230,10 @@ impl<'a> Merger<'a> {
         allowed: &Allowlist<'_>,
     ) -> BTreeMap<IpAddr, usize> {
         let sources = self.sources;
+        let not_ready: BTreeSet<&str> = (sources.cluster.iter().flatten())
+            .filter(|node| node.ready == Some(false))
+            .map(|node| &*node.name)
+            .collect();
         let mut claims: BTreeMap<IpAddr, Vec<(AddressRank<'_>, usize)>> = BTreeMap::new();
         for (index, node) in sources.announced.iter().enumerate() {
             let Some((gossip, vteps)) = node.addresses() else {
@@ -252,6 +257,7 @@ impl<'a> Merger<'a> {
                 let direct = node.reachable && node.last_source_ip == Some(address);
                 let rank = (
                     !allowed.grants_address(name, address),
+                    not_ready.contains(name) && !direct,
                     address != gossip,
                     !direct,
                     oldest_claim(node),

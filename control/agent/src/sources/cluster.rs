@@ -24,6 +24,8 @@ pub struct ClusterNode {
     pub name: String,
     /// When the node joined the cluster, in seconds since the Unix epoch.
     pub since: u64,
+    /// Whether the Node's `Ready` condition is `True`. `None` if the condition is absent.
+    pub ready: Option<bool>,
     /// The node's podCIDRs, which are reserved for it.
     pub prefixes: Vec<IpNet>,
     /// The node's underlay addresses.

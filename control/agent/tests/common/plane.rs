@@ -18,6 +18,7 @@ use viaduct_netlink::LinkInfo;
 pub(crate) fn options(pods: &str, cluster: &str) -> AgentOptions {
     AgentOptions {
         underlay: UnderlayOptions {
+            preferred: UnderlayAddresses::default(),
             name: "eth1".into(),
             fixed: UnderlayAddresses::default(),
             addresses: UnderlayAddresses {

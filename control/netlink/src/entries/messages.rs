@@ -243,7 +243,7 @@ pub(super) fn neighbour(message: &NeighbourMessage) -> Option<(KernelEntry, bool
 
 /// Extracts the IP address of a neighbour. An FDB entry has family `AF_BRIDGE`, so its IP version
 /// is inferred from the length of the address.
-fn neighbour_address(address: &NeighbourAddress) -> Option<IpAddr> {
+pub(crate) fn neighbour_address(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(address) => Some((*address).into()),
         NeighbourAddress::Inet6(address) => Some((*address).into()),

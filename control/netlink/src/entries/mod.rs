@@ -22,7 +22,7 @@ use self::messages::{
 pub use self::model::{EntryChange, IfindexNames, KernelEntry, KernelEntryKey, KernelRouteTarget};
 use crate::{Kernel, KernelError};
 
-pub(super) use self::messages::change;
+pub(super) use self::messages::{change, neighbour_address};
 
 /// The protocol number that tags Viaduct's routes, addresses and neighbours. It lies in the range
 /// that the kernel leaves to routing daemons, and is unassigned in iproute2's `rt_protos`.

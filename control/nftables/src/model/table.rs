@@ -20,6 +20,11 @@ pub mod priority {
     pub const DSTNAT: i32 = -100;
     /// Filtering.
     pub const FILTER: i32 = 0;
+    /// The priority of forward chains that replace the packet's mark. They run before
+    /// [`HOST_FORWARD`].
+    pub const FORWARD_MARKS: i32 = FILTER - 20;
+    /// The priority at which a packet is marked for the [host's firewall](crate::host_forward).
+    pub const HOST_FORWARD: i32 = FILTER - 10;
     /// Source NAT.
     pub const SRCNAT: i32 = 100;
 }

@@ -14,10 +14,10 @@ const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
 // `NFTA_TABLE_*`, `NFTA_CHAIN_*`, `NFTA_HOOK_*` and `NFTA_RULE_*`.
 pub(crate) const TABLE_USERDATA: u16 = 6;
-const CHAIN_NAME: u16 = 3;
-const CHAIN_HOOK: u16 = 4;
+pub(crate) const CHAIN_NAME: u16 = 3;
+pub(crate) const CHAIN_HOOK: u16 = 4;
 const CHAIN_TYPE: u16 = 7;
-const HOOK_NUMBER: u16 = 1;
+pub(crate) const HOOK_NUMBER: u16 = 1;
 const HOOK_PRIORITY: u16 = 2;
 pub(crate) const RULE_CHAIN: u16 = 2;
 pub(crate) const RULE_EXPRESSIONS: u16 = 4;
@@ -86,7 +86,22 @@ impl<'a> Batch<'a> {
         }
     }
 
+    /// Starts a message about a rule in `chain`, in a table of any family.
+    pub(crate) fn rule_message(
+        &mut self,
+        kind: MessageType,
+        family: u8,
+        chain: &'a str,
+    ) -> &mut Encoder {
+        let message = self.message_in(family, kind, Subject::Chain(chain));
+        message.string(RULE_CHAIN, chain)
+    }
+
     fn message(&mut self, kind: MessageType, subject: Subject<'a>) -> &mut Encoder {
+        self.message_in(INET, kind, subject)
+    }
+
+    fn message_in(&mut self, family: u8, kind: MessageType, subject: Subject<'a>) -> &mut Encoder {
         let flags = match kind {
             MessageType::NewRule => NLM_F_CREATE | NLM_F_APPEND,
             MessageType::NewTable
@@ -97,7 +112,7 @@ impl<'a> Batch<'a> {
         };
         let sequence = u32::try_from(self.subjects.len()).unwrap_or(0);
         self.subjects.push(subject);
-        let message = self.encoder.message(kind.code(), flags, INET, sequence);
+        let message = self.encoder.message(kind.code(), flags, family, sequence);
         message.string(TABLE_NAME, self.table)
     }
 

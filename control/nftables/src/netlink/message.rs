@@ -36,6 +36,7 @@ pub(crate) enum MessageType {
     GetTable = 1,
     DeleteTable = 2,
     NewChain = 3,
+    GetChain = 4,
     DeleteChain = 5,
     NewRule = 6,
     GetRule = 7,

@@ -8,4 +8,7 @@ pub(crate) mod monitor;
 pub(crate) mod sets;
 pub(crate) mod socket;
 
-pub(crate) use self::batch::{Batch, RULE_CHAIN, RULE_EXPRESSIONS, RULE_USERDATA, TABLE_USERDATA};
+pub(crate) use self::batch::{
+    Batch, CHAIN_HOOK, CHAIN_NAME, HOOK_NUMBER, RULE_CHAIN, RULE_EXPRESSIONS, RULE_USERDATA,
+    TABLE_USERDATA,
+};

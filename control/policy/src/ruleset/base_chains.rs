@@ -161,7 +161,7 @@ fn delivered() -> Chain {
 fn forward_hook() -> Chain {
     let to_pod = goto_if_selected(Daddr, TO_POD).into_iter();
     let rules = to_pod.chain(goto_if_selected(Saddr, FORWARDED));
-    Chain::filter(Hook::Forward, priority::FILTER, rules)
+    Chain::filter(Hook::Forward, priority::FORWARD_MARKS, rules)
 }
 
 fn input_hook() -> Chain {

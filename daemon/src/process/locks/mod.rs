@@ -110,6 +110,7 @@ fn lockers(locks: &str, inode: u64) -> Vec<&str> {
 pub(crate) fn remove_runtime_files(runtime: &RuntimeConfig, node: &str) {
     let _ = fs::remove_file(runtime.socket_path(node));
     let _ = fs::remove_file(runtime.lock_path(node));
+    let _ = fs::remove_file(viaduct_cni::startup::path(&runtime.directory, node));
 }
 
 /// Checks whether this node's agent accepts connections on its control socket.

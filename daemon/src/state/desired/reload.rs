@@ -61,6 +61,7 @@ fn without_reloadable(config: &Config) -> Config {
     }
     config.underlay.line = 0;
     config.underlay.interface_is_default = false;
+    config.underlay.node_ips.clear();
     for network in &mut config.networks {
         network.line = 0;
     }

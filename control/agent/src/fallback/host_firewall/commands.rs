@@ -50,18 +50,24 @@ pub(super) async fn nft_ruleset() -> Result<String, CommandError> {
     run("nft", &["-j", "-t", "list", "ruleset"]).await
 }
 
+/// Returns whether this network namespace has IPv4, or IPv6, tables of iptables-legacy.
+pub(super) fn has_legacy_tables(v4: bool) -> bool {
+    let family = if v4 { "ip" } else { "ip6" };
+    let tables = std::fs::read_to_string(format!("/proc/thread-self/net/{family}_tables_names"));
+    tables.is_ok_and(|names| !names.is_empty())
+}
+
 /// Dumps the IPv4 or IPv6 tables of iptables-legacy in iptables-save(8) format. Returns `None` if
 /// this network namespace has none.
 pub(super) async fn iptables_legacy_rules(v4: bool) -> Result<Option<String>, CommandError> {
-    let (names, program) = if v4 {
-        ("ip_tables_names", "iptables-legacy-save")
-    } else {
-        ("ip6_tables_names", "ip6tables-legacy-save")
-    };
-    let tables = std::fs::read_to_string(format!("/proc/thread-self/net/{names}"));
-    if tables.unwrap_or_default().is_empty() {
+    if !has_legacy_tables(v4) {
         return Ok(None);
     }
+    let program = if v4 {
+        "iptables-legacy-save"
+    } else {
+        "ip6tables-legacy-save"
+    };
     run(program, &[]).await.map(Some)
 }
 

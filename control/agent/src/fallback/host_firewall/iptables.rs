@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use viaduct_nftables::host_forward::COMMENT;
+
 use super::model::{
     HostAction, HostChain, HostFirewallRule, HostMatch, HostTable, MatchField, MatchValue,
     NetfilterHook, protocol_number, states,
@@ -39,7 +41,11 @@ pub(super) fn parse_tables(text: &str, v4: bool) -> Vec<HostTable> {
             let mut words = words.iter().map(String::as_str);
             let chain = words.next().unwrap_or_default();
             if let Some(chain) = table.chains.get_mut(chain) {
-                chain.rules.push(parse_rule(words));
+                chain.rules.push(if rest.contains(COMMENT) {
+                    HostFirewallRule::accept_marked()
+                } else {
+                    parse_rule(words)
+                });
             }
         }
     }
@@ -86,6 +92,7 @@ fn parse_rule<'a>(words: impl Iterator<Item = &'a str>) -> HostFirewallRule {
     let mut negated = false;
     let mut words = words.peekable();
     while let Some(option) = words.next() {
+        let is_kube_proxy_mark = words.peek() == Some(&"0x4000/0x4000");
         let mut argument = || words.next().unwrap_or_default();
         let (field, values) = match option {
             "!" => {
@@ -101,6 +108,11 @@ fn parse_rule<'a>(words: impl Iterator<Item = &'a str>) -> HostFirewallRule {
             "-m" | "--comment" => {
                 argument();
                 continue;
+            }
+            // kube-proxy's accept rule matches only connections that kube-proxy has DNATed.
+            "--mark" if is_kube_proxy_mark => {
+                argument();
+                (MatchField::State, vec![MatchValue::Word("dnat".into())])
             }
             "-s" => (MatchField::Source, nets(argument())),
             "-d" => (MatchField::Destination, nets(argument())),

@@ -1,10 +1,12 @@
-//! Predicts whether the host's own firewall drops VXLAN, WireGuard, gossip or pod-to-pod packets.
+//! Predicts whether the host's own firewall drops VXLAN, WireGuard, gossip or pod packets.
+//! [`ForwardRule`] lets pod traffic through a `FORWARD` chain whose policy is `DROP`.
 //!
 //! The rules are evaluated statically, because a test packet would not arrive on the interfaces
 //! that matter. Set elements, marks, limits and iptables modules are not evaluated. A verdict that
 //! depends on them becomes a note rather than a problem.
 
 mod commands;
+mod forward_rule;
 mod iptables;
 mod model;
 mod nft_json;
@@ -15,9 +17,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use viaduct_nftables::TABLE;
+use viaduct_nftables::host_forward::COMMENT;
 
+pub(super) use self::forward_rule::ForwardRule;
 use self::model::{ChainVerdict, HostTable, NetfilterHook, PacketClass};
 pub(super) use self::scan::{HostScan, ScanResult, host_problems};
+use super::ruleset::host_forward::MARK_BIT;
 use crate::options::{AgentOptions, NetworkOptions};
 
 /// The host's firewall rules are evaluated against sample packets. This constant limits how many
@@ -25,6 +30,8 @@ use crate::options::{AgentOptions, NetworkOptions};
 const MAX_SAMPLES: usize = 64;
 /// The IP protocol number of UDP.
 const UDP: u8 = 17;
+/// The IP protocol number of TCP.
+const TCP: u8 = 6;
 
 /// The findings of a scan of the host's own firewall rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,6 +53,8 @@ pub(super) struct FirewallProbes {
     /// Whether kube-proxy's SNAT would hide client IPs from the network policies that this node
     /// enforces.
     pub(super) hides_clients: bool,
+    /// Whether the agent appends its accept rule to iptables-nft's `FORWARD` chains.
+    pub(super) appends_rule: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +64,8 @@ enum TrafficKind {
     Wireguard,
     Standby,
     Pods,
+    /// Connections from pods to destinations outside the cluster.
+    Outbound,
 }
 
 /// The host's firewall rules, as the unparsed output of `nft` and of iptables-legacy. The output of
@@ -86,8 +97,8 @@ fn evaluate(listings: &RuleListings, probes: &FirewallProbes) -> FirewallFinding
     for table in &tables {
         if probes.services && has_kube_proxy_rules(table) {
             found.problems.push(format!(
-                "table {} has kube-proxy rules: they send connections to the backends that \
-                 Services had when kube-proxy stopped; run `kube-proxy --cleanup` on this node",
+                "table {} has kube-proxy rules, which can send connections to outdated backends; \
+                 remove kube-proxy if it runs, and then run `kube-proxy --cleanup` on this node",
                 table.name
             ));
         } else if probes.hides_clients && has_kube_proxy_rules(table) {
@@ -101,7 +112,17 @@ fn evaluate(listings: &RuleListings, probes: &FirewallProbes) -> FirewallFinding
         }
         for (probe, kind) in &probes.packets {
             for (chain, fate) in table.verdicts(probe) {
-                report_verdict(&mut found, table, chain, fate, (probe, *kind));
+                let Some(command) = accept_command(table, chain, probe) else {
+                    report_verdict(&mut found, table, chain, fate, (probe, *kind));
+                    continue;
+                };
+                if !(probes.appends_rule && table.is_iptables_nft_forward(chain)) {
+                    let probe = PacketClass {
+                        fix: format!("accept them with: {command}"),
+                        ..probe.clone()
+                    };
+                    report_verdict(&mut found, table, chain, fate, (&probe, *kind));
+                }
             }
         }
     }
@@ -110,6 +131,31 @@ fn evaluate(listings: &RuleListings, probes: &FirewallProbes) -> FirewallFinding
         all.retain(|one| seen.insert(one.clone()));
     }
     found
+}
+
+/// Returns the command that appends the rule for marked packets to `chain`, if the packets of
+/// `probe` are marked and can reach the drop policy of that forward chain.
+fn accept_command(table: &HostTable, chain: &str, probe: &PacketClass) -> Option<String> {
+    if !probe.is_marked || !table.reaches_forward_policy(probe, chain) {
+        return None;
+    }
+    let iptables = if probe.is_v4() {
+        "iptables"
+    } else {
+        "ip6tables"
+    };
+    let rule = format!(
+        "-A FORWARD -m mark --mark {MARK_BIT:#x}/{MARK_BIT:#x} -m comment --comment {COMMENT} -j ACCEPT"
+    );
+    let mut name = table.name.split(' ');
+    Some(match (name.next()?, name.next()?, name.next()) {
+        (_, "filter", Some(_)) => format!("{iptables}-legacy {rule}"),
+        (_, name, Some(_)) => format!("{iptables}-legacy -t {name} {rule}"),
+        _ if table.is_iptables_nft_forward(chain) => format!("{iptables}-nft {rule}"),
+        (family, name, None) => format!(
+            "nft add rule {family} {name} {chain} mark and {MARK_BIT:#x} != 0 accept comment {COMMENT}"
+        ),
+    })
 }
 
 /// Returns whether `table` holds kube-proxy's NAT rules, from either its nftables or its iptables
@@ -159,6 +205,11 @@ fn report_verdict(
             "firewall chain {chain} drops {what} in the kernel fallback, while the workers \
              forward them; {mend}"
         )),
+        (ChainVerdict::Dropped, TrafficKind::Outbound) => found
+            .problems
+            .push(format!("firewall chain {chain} drops {what}; {mend}")),
+        // Only a drop policy is worth a note, because most firewalls drop some packets.
+        (ChainVerdict::MayBeDropped, TrafficKind::Outbound) if !mend.contains(COMMENT) => {}
         (ChainVerdict::MayBeDropped, TrafficKind::Pods) => found.notes.push(format!(
             "firewall chain {chain} may drop some or all {what}: it applies only to the kernel \
              fallback, and the workers forward them"
@@ -179,6 +230,10 @@ impl FirewallProbes {
                 .fallback
                 .as_ref()
                 .is_some_and(|it| it.services.is_some()),
+            appends_rule: options
+                .fallback
+                .as_ref()
+                .is_some_and(|it| it.accept_forward),
             ..Self::default()
         };
         let underlay = &options.underlay.name;
@@ -231,9 +286,7 @@ impl FirewallProbes {
         let states = match kind {
             // Viaduct's table exempts these packets from conntrack.
             TrafficKind::Vxlan | TrafficKind::Pods => vec!["untracked"],
-            TrafficKind::Gossip | TrafficKind::Wireguard | TrafficKind::Standby => {
-                vec!["new", "established"]
-            }
+            _ => vec!["new", "established"],
         };
         let inbound = PacketClass {
             description: format!("other nodes' {what}"),
@@ -251,6 +304,7 @@ impl FirewallProbes {
             port: Some(port),
             states,
             local: true,
+            is_marked: false,
         };
         let outbound = PacketClass {
             description: format!("this node's {what}"),
@@ -287,30 +341,48 @@ impl FirewallProbes {
             if own.is_empty() || cluster.is_empty() {
                 continue;
             }
+            let between_pods = PacketClass {
+                description: "packets between pods".into(),
+                fix: "accept traffic from and to pods in that chain".into(),
+                hooks: vec![
+                    NetfilterHook::Prerouting,
+                    NetfilterHook::Forward,
+                    NetfilterHook::Postrouting,
+                ],
+                iif: links.clone(),
+                oif: links.clone(),
+                source: own.clone(),
+                destination: own.clone(),
+                protocol: None,
+                port: None,
+                states: vec!["untracked"],
+                local: false,
+                is_marked: self.appends_rule,
+            };
+            let outbound = PacketClass {
+                description: "pods' connections to the outside".into(),
+                hooks: vec![NetfilterHook::Forward],
+                oif: vec![options.underlay.name.clone()],
+                destination: non_loopback_prefixes(own[0].addr()),
+                protocol: Some(TCP),
+                states: vec!["new"],
+                ..between_pods.clone()
+            };
             for (iif, oif, source, destination) in [
                 (&links, &devices, &own, &cluster),
                 (&devices, &links, &cluster, &own),
                 (&links, &links, &own, &own),
             ] {
                 let probe = PacketClass {
-                    description: "packets between pods".into(),
-                    fix: "accept traffic from and to pods in that chain".into(),
-                    hooks: vec![
-                        NetfilterHook::Prerouting,
-                        NetfilterHook::Forward,
-                        NetfilterHook::Postrouting,
-                    ],
                     iif: iif.clone(),
                     oif: oif.clone(),
                     source: source.clone(),
                     destination: destination.clone(),
-                    protocol: None,
-                    port: None,
-                    states: vec!["untracked"],
-                    local: false,
+                    ..between_pods.clone()
                 };
                 self.packets.push((probe, TrafficKind::Pods));
             }
+            self.packets.push((outbound, TrafficKind::Outbound));
         }
     }
 }

@@ -8,6 +8,16 @@ use ipnet::IpNet;
 
 /// The maximum nesting of chain jumps, as in the kernel (`NFT_JUMP_STACK_SIZE`).
 const MAX_JUMP_DEPTH: usize = 16;
+/// The filter chains of kube-proxy and the kubelet, which are not evaluated. They drop only invalid
+/// packets and traffic that a Service rejects, but `nft` does not show their iptables matches.
+const KUBERNETES_CHAINS: [&str; 6] = [
+    "KUBE-EXTERNAL-SERVICES",
+    "KUBE-FIREWALL",
+    "KUBE-FORWARD",
+    "KUBE-NODEPORTS",
+    "KUBE-PROXY-FIREWALL",
+    "KUBE-SERVICES",
+];
 
 /// A three-valued boolean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +87,8 @@ pub(super) struct PacketClass {
     pub(super) states: Vec<&'static str>,
     /// Whether the packets are addressed to this host.
     pub(super) local: bool,
+    /// Whether Viaduct's table marks the packets for the accept rule of a forward chain.
+    pub(super) is_marked: bool,
 }
 
 impl PacketClass {
@@ -122,6 +134,8 @@ pub(super) enum HostMatch {
         values: Vec<MatchValue>,
         negated: bool,
     },
+    /// The condition of Viaduct's accept rule, which its comment identifies.
+    MarkedByViaduct,
     /// A condition that is not modelled.
     Unknown,
 }
@@ -144,6 +158,16 @@ pub(super) enum HostAction {
 pub(super) struct HostFirewallRule {
     pub(super) matches: Vec<HostMatch>,
     pub(super) action: HostAction,
+}
+
+impl HostFirewallRule {
+    /// Returns the rule that accepts the packets that Viaduct has marked.
+    pub(super) fn accept_marked() -> Self {
+        Self {
+            matches: vec![HostMatch::MarkedByViaduct],
+            action: HostAction::Accept,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -213,6 +237,20 @@ impl HostTable {
         fates.collect()
     }
 
+    /// Returns whether `chain` is iptables-nft's `FORWARD` chain.
+    pub(super) fn is_iptables_nft_forward(&self, chain: &str) -> bool {
+        matches!(&*self.name, "ip filter" | "ip6 filter") && chain == "FORWARD"
+    }
+
+    /// Returns whether `chain` is a forward chain with a drop policy, and no explicit rule drops all
+    /// packets of `probe` before that.
+    pub(super) fn reaches_forward_policy(&self, probe: &PacketClass, chain: &str) -> bool {
+        let hook = self.chains.get(chain).and_then(|it| it.hook);
+        hook == Some((NetfilterHook::Forward, true))
+            && self.verdict(probe, chain, false) != ChainVerdict::Dropped
+            && self.verdict(probe, chain, true) != ChainVerdict::Passes
+    }
+
     fn verdict(&self, probe: &PacketClass, base: &str, drops: bool) -> ChainVerdict {
         let mut walk = ChainWalk {
             table: self,
@@ -257,6 +295,7 @@ impl ChainWalk<'_> {
                 HostAction::Return if certain => return ChainOutcome::Returned,
                 // After an uncertain return, the remaining packets continue.
                 HostAction::Return | HostAction::Continue => continue,
+                HostAction::Jump(target) if KUBERNETES_CHAINS.contains(&&**target) => continue,
                 HostAction::Jump(target) => match self.chain(target, depth + 1) {
                     ChainOutcome::Returned => continue,
                     end => end,
@@ -285,7 +324,10 @@ impl PacketClass {
             negated,
         } = rule
         else {
-            return Tristate::Maybe;
+            return match rule {
+                HostMatch::MarkedByViaduct => Tristate::from_bool(self.is_marked),
+                _ => Tristate::Maybe,
+            };
         };
         let is = match field {
             MatchField::Iif => match_names(&self.iif, values),

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::Value as Json;
+use viaduct_nftables::host_forward::COMMENT;
 
 use super::model::{
     HostAction, HostChain, HostFirewallRule, HostMatch, HostTable, MatchField, MatchValue,
@@ -43,6 +44,7 @@ struct RuleItem {
     chain: String,
     #[serde(default)]
     expr: Vec<Json>,
+    comment: Option<String>,
 }
 
 /// Parses all tables except the one named `own`.
@@ -70,7 +72,11 @@ pub(super) fn parse_tables(text: &str, own: &str) -> Result<Vec<HostTable>, serd
         if let Some(of) = item.rule.filter(|rule| rule.table != own) {
             let table = tables.get_mut(&(of.family, of.table));
             if let Some(chain) = table.and_then(|table| table.chains.get_mut(&of.chain)) {
-                parse_rule(&mut chain.rules, &of.expr);
+                if of.comment.as_deref() == Some(COMMENT) {
+                    chain.rules.push(HostFirewallRule::accept_marked());
+                } else {
+                    parse_rule(&mut chain.rules, &of.expr);
+                }
             }
         }
     }

@@ -352,3 +352,18 @@ fn conflicting_kube_proxy_rules_are_reported() {
         assert!(said.contains(part), "{part}: {said}");
     }
 }
+
+#[test]
+fn filter_chains_of_kube_proxy_are_not_suspected() {
+    let rules = "*filter\n:FORWARD ACCEPT [0:0]\n:KUBE-FORWARD - [0:0]\n-A FORWARD -j KUBE-FORWARD\n\
+                 -A KUBE-FORWARD -m nfacct --nfacct-name invalid -j DROP\nCOMMIT\n";
+    let notes = |rules: String| {
+        let listings = RuleListings {
+            nft: None,
+            legacy: [Some(rules), None],
+        };
+        evaluate(&listings, &probes()).notes.len()
+    };
+    assert_eq!(notes(rules.to_owned()), 0);
+    assert_ne!(notes(rules.replace("KUBE-FORWARD", "OTHER")), 0);
+}

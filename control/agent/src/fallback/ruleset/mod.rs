@@ -4,6 +4,7 @@ pub(super) mod antispoof;
 pub(super) mod conntrack_quota;
 pub(super) mod dns;
 mod encryption;
+pub(super) mod host_forward;
 mod host_ports;
 mod interlock;
 mod nat_tracking;
@@ -25,6 +26,8 @@ use self::node_sets::NodeSets;
 use self::source_nat::SourceNat;
 use crate::options::{AgentOptions, NetworkOptions};
 
+/// The start of the names of Viaduct's own interfaces. A VXLAN device can have any name.
+pub(super) const OWN_INTERFACE_PREFIX: &str = "viaduct";
 /// The IPv4 loopback prefix.
 const LOOPBACK: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
 
@@ -51,6 +54,8 @@ pub(super) struct ClusterRules<'a> {
     pub(super) dns: Option<&'a DnsFallbacks>,
     /// Whether the kernel has no conntrack zones.
     pub(super) lacks_zones: bool,
+    /// Whether forwarded pod traffic is marked for the host's firewall.
+    pub(super) marks_forwarded: bool,
     /// The size of the conntrack table, if pods get a quota in it.
     pub(super) conntrack_size: Option<u32>,
 }
@@ -102,6 +107,9 @@ pub(super) fn build_table(
     }
     if let Some(size) = cluster_rules.conntrack_size {
         conntrack_quota::fill(&mut table, network, nodes, size);
+    }
+    if cluster_rules.marks_forwarded {
+        host_forward::fill(&mut table, network, &overlay, has_services);
     }
     interlock::fill(&mut table, has_policies);
     notrack::fill(&mut table, network, has_policies);

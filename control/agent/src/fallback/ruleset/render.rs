@@ -11,9 +11,9 @@ use crate::options::AgentOptions;
 /// Returns Viaduct's whole nftables table. Returns `None` if
 /// `options` disables the kernel fallback, in which the kernel forwards pod traffic.
 ///
-/// It describes a host that has both VXLAN devices with the MTU `overlay_mtu`, and tc programs on
-/// those devices and on every pod interface. Only configured pod MACs are known. The conntrack table
-/// has 262,144 entries, and the underlay's ifindex is 2.
+/// It describes a host that has a firewall, both VXLAN devices with the MTU `overlay_mtu`, and tc
+/// programs on those devices and on every pod interface. Only configured pod MACs are known. The
+/// conntrack table has 262,144 entries, and the underlay's ifindex is 2.
 pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
     let fallback_options = options.fallback.as_ref()?;
     let overlay = [&*fallback_options.device, &*fallback_options.device6];
@@ -43,6 +43,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
             policies: fallback_options.policies.as_ref().map(|it| &it.table),
             dns: Some(&fallback_options.dns_fallbacks),
             lacks_zones: false,
+            marks_forwarded: fallback_options.accept_forward,
             conntrack_size: Some(262_144),
         },
     ))

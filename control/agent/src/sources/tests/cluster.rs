@@ -10,6 +10,7 @@ fn cluster_node(name: &str, prefixes: &[&str], vtep: Option<u8>) -> ClusterNode 
     ClusterNode {
         name: name.to_owned(),
         since: 7,
+        ready: None,
         prefixes: nets(prefixes),
         addresses: vtep
             .iter()
@@ -279,5 +280,24 @@ fn per_family_vteps_split_the_routes() {
         let routes: Vec<_> = routes.map(|it| (it.vtep, it.prefixes.clone())).collect();
         let expected = expected.iter().map(|(vtep, all)| (ip(vtep), nets(all)));
         assert_eq!(routes, expected.collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn a_ready_node_takes_its_address_from_an_older_node_that_is_not_ready() {
+    for (old_is_ready, new_is_ready, winner) in [
+        (Some(false), Some(true), "new"),
+        (Some(false), None, "new"),
+        (Some(true), Some(true), "dead"),
+        (Some(true), Some(false), "dead"),
+    ] {
+        let mut old = cluster_node("dead", &["10.244.3.0/24"], Some(3));
+        let mut new = cluster_node("new", &["10.244.4.0/24"], Some(3));
+        (old.ready, new.ready, new.since) = (old_is_ready, new_is_ready, old.since + 1);
+        let routes = origins(&merged_of(&in_cluster(vec![old, new], Vec::new())));
+        assert!(
+            matches!(&routes[..], [only] if only.starts_with(winner)),
+            "{routes:?}"
+        );
     }
 }

@@ -1,0 +1,52 @@
+//! Marks pod traffic while it passes other programs' forward chains, so that one rule there can
+//! accept it ([`viaduct_nftables::host_forward`]).
+
+use viaduct_nftables::Field::{CtDirection, CtStatus, Daddr, Iifname, Mark, Saddr};
+use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
+use viaduct_services::ruleset::dnat_matches;
+
+use super::{OWN_INTERFACE_PREFIX, antispoof, of_family};
+use crate::fallback::plan;
+use crate::options::NetworkOptions;
+
+/// The mark bit. No other mark of Viaduct has it, and neither do those of kube-proxy, the CNI
+/// plugins, Istio or Tailscale.
+pub(in crate::fallback) const MARK_BIT: u32 = 1 << 24;
+/// The priority at which the bit is cleared, because the eBPF programs compare whole marks.
+const AFTER_FIREWALLS: i32 = priority::FILTER + 1000;
+
+/// Marks packets from a pod's or Viaduct's interface, replies to pods, and connections that are
+/// DNATed to a pod or to a Service's backend.
+pub(super) fn fill(
+    table: &mut Table,
+    network: &NetworkOptions,
+    overlay: &[Value],
+    has_services: bool,
+) {
+    let mut matches = vec![
+        Rule::new().is_any_of(Iifname, overlay.iter().copied()),
+        Rule::new().is(Iifname, Value::interface_prefix(OWN_INTERFACE_PREFIX)),
+    ];
+    for family in plan::own_addresses(network).map(Family::of) {
+        let to_pod =
+            Rule::new().is_any_of(Daddr(family), of_family(&network.cluster_prefixes, family));
+        matches.extend([
+            Rule::new().in_set([Iifname, Saddr(family)], antispoof::pod_set(family)),
+            to_pod.clone().is(CtDirection, Value::REPLY),
+            to_pod.has_flag(CtStatus, Value::DNAT),
+        ]);
+        matches.extend(dnat_matches(family).into_iter().filter(|_| has_services));
+    }
+    let mark = |it: Rule| it.set(Mark, Mark.with_bits(MARK_BIT)).accept();
+    let mark = Chain::filter(
+        Hook::Forward,
+        priority::HOST_FORWARD,
+        matches.into_iter().map(mark),
+    );
+    table.add_chain("host_forward_mark", mark);
+    let unmark = [Rule::new().set(Mark, Mark.masked(!MARK_BIT))];
+    table.add_chain(
+        "host_forward_unmark",
+        Chain::filter(Hook::Forward, AFTER_FIREWALLS, unmark),
+    );
+}
