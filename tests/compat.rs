@@ -8,11 +8,12 @@ mod fixtures;
 mod gossip;
 mod json;
 mod keys;
+mod manifests;
+mod native;
 mod restart;
 
 /// Defines a test for each listed check function. The test calls the function once for every
-/// release that has recorded fixtures. Each function is listed with a path prefix, and must read
-/// every fixture under that prefix.
+/// release that has fixtures under the function's path prefix. The function must read all of them.
 macro_rules! checks {
     ($($name:ident: $prefix:literal => $check:expr,)*) => {
         const PREFIXES: &[&str] = &[$($prefix),*];
@@ -20,10 +21,9 @@ macro_rules! checks {
             #[test]
             fn $name() {
                 let check: fn(&fixtures::Release) = $check;
-                for release in fixtures::releases() {
-                    check(&release);
-                    release.assert_read($prefix);
-                }
+                let releases = fixtures::releases().filter(|it| !it.files($prefix).is_empty());
+                let checked = releases.inspect(check).inspect(|it| it.assert_read($prefix));
+                assert_ne!(checked.count(), 0, "no fixture starts with {}", $prefix);
             }
         )*
     };
@@ -33,6 +33,9 @@ checks! {
     example_configurations_keep_their_meaning: "config/" => config::examples,
     a_kubernetes_node_restarts_on_old_state: "node-a/" => |it| restart::node(it, "node-a"),
     a_gossip_node_restarts_on_old_state: "node-b/" => |it| restart::node(it, "node-b"),
+    a_native_routing_node_restarts_and_probes_an_old_peer: "node-e/" => native::node,
+    a_manifest_node_restarts_on_old_state: "node-g/" => manifests::node,
+    pinned_maps_keep_their_layout: "pinned-maps.json" => manifests::pinned_maps,
     cached_objects_keep_every_field: "node-a/node-a.cluster" => restart::cluster_cache,
     keys_and_certificates_keep_their_identity: "identities.json" => keys::identities,
     the_agent_serves_an_old_plugin: "cni/call-" => cni::old_plugin,

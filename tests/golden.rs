@@ -15,11 +15,14 @@ use std::fs;
 
 use self::topology::Topology;
 
-/// Returns the names of the first agent's pinned BPF maps. Pinned links are left out, because they
-/// vary with the kernel.
+/// Returns the names of the agents' pinned BPF maps. Pinned links are left out, because they vary
+/// with the kernel.
 fn pinned_maps(topology: &Topology) -> String {
-    let directory = topology.bed.pins().join(&topology.agents[0].name);
-    let pins = fs::read_dir(directory).expect("the agent's pins");
+    let directories = topology
+        .agents
+        .iter()
+        .map(|it| topology.bed.pins().join(&it.name));
+    let pins = directories.flat_map(|it| fs::read_dir(it).expect("the agent's pins"));
     let names = pins.map(|pin| pin.expect("a pin").file_name().display().to_string() + "\n");
     let maps: BTreeSet<_> = names.filter(|name| !name.contains("link-")).collect();
     maps.into_iter().collect()

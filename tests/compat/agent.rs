@@ -42,7 +42,9 @@ impl CompatAgent {
     /// `release`.
     pub(super) fn prepare(release: &Release, name: &'static str) -> Self {
         let mut bed = Testbed::new();
-        let host = bed.node(if name == "node-a" { 1 } else { 2 }, 1).namespace;
+        let host = bed
+            .node(name.as_bytes()["node-".len()] - b'a' + 1, 1)
+            .namespace;
         let root = bed.directory.path().display().to_string();
         fs::create_dir(bed.directory.path().join(name)).expect("a directory");
         let agent = Self {
@@ -59,6 +61,12 @@ impl CompatAgent {
         for file in ["cluster.key", "kubeconfig", &certificate, &cache] {
             if release.has(&fixture(file)) {
                 agent.write(file, release.text(&fixture(file)));
+            }
+        }
+        if release.has(&fixture(&format!("{name}.manifests"))) {
+            fs::create_dir(agent.file("manifests")).expect("a directory");
+            for file in release.files(&fixture(&format!("{name}.manifests/"))) {
+                agent.write(&file[name.len() + 1..], release.text(&file));
             }
         }
         for file in ["authority.key", &format!("{name}.key")] {

@@ -15,7 +15,8 @@ pub(super) fn examples(release: &Release) {
         let text = release.text(&format!("config/examples/three-nodes/node-{letter}.toml"));
         demo_node(&load(&text), n, letter);
     }
-    daemon_set(&load(&release.text("config/deploy/viaduct.toml")));
+    let text = release.text("config/deploy/viaduct.toml");
+    daemon_set(&load(&text), text.contains("\npolicies = true"));
 }
 
 fn load(text: &str) -> Config {
@@ -68,7 +69,7 @@ fn single_node(config: &Config) {
 /// Uncomments and loads every configuration key in a release's single-node.toml, which lists all
 /// keys as comments. The keys are loaded in two sets, because some are mutually exclusive.
 fn every_key(example: &str) {
-    let enable = |except: &[&str]| {
+    let enable = |example: &str, except: &[&str]| {
         let lines = example.lines().map(|line| match line.strip_prefix('#') {
             Some(key) if !key.starts_with(' ') && !except.iter().any(|it| key.starts_with(it)) => {
                 key
@@ -79,7 +80,21 @@ fn every_key(example: &str) {
         load(&text.replace("services = false", "services = true"))
     };
     let (mac, labels) = ("vtep_mac = \"02", "labels = { app");
-    let config = enable(&["authority_key", "manifests", "namespace =", mac, labels]);
+    let config = enable(
+        example,
+        &[
+            "authority_key",
+            "manifests",
+            "service_prefixes",
+            "namespace =",
+            mac,
+            labels,
+            "hook =",
+            "xdp =",
+            "zero_copy",
+            "queues =",
+        ],
+    );
     let gossip = config.gossip.expect("[gossip]");
     assert_eq!((&*gossip.cluster, gossip.peers.len()), ("production", 2));
     assert!(matches!(gossip.trust, GossipTrust::Authority { .. }));
@@ -91,18 +106,29 @@ fn every_key(example: &str) {
         (10_000_000, 500_000)
     );
 
-    let config = enable(&[
-        "authority =",
-        "certificate",
-        "servers = [\"https",
-        "kubeconfig",
-        "state",
-        "flannel",
-        "node =",
-        "[[delegations",
-        "network =",
-        "prefix =",
-    ]);
+    // Encryption excludes XDP on the underlay.
+    let encryption = example
+        .find("\n#[encryption]")
+        .zip(example.find("\n[slow_path]"));
+    let example = example.replace(
+        encryption.map_or("", |(start, end)| &example[start..end]),
+        "",
+    );
+    let config = enable(
+        &example,
+        &[
+            "authority =",
+            "certificate",
+            "servers = [\"https",
+            "kubeconfig",
+            "state",
+            "flannel",
+            "node =",
+            "[[delegations",
+            "network =",
+            "prefix =",
+        ],
+    );
     let gossip = config.gossip.expect("[gossip]");
     assert!(matches!(gossip.trust, GossipTrust::SharedAuthority { .. }));
     assert_eq!(config.routes[0].vtep_mac.to_string(), "02:00:00:00:00:02");
@@ -143,7 +169,7 @@ fn demo_node(config: &Config, n: u8, letter: char) {
     assert_eq!((&*pool.name, &pool.addresses[..]), ("demo", &[range][..]));
 }
 
-fn daemon_set(config: &Config) {
+fn daemon_set(config: &Config, policies: bool) {
     assert_eq!(config.node.name, "from-host");
     assert_eq!(config.underlay.interface, "ens1");
     assert_network(config, "", "10.244.0.0/16");
@@ -154,7 +180,8 @@ fn daemon_set(config: &Config) {
         flannel: false,
     };
     assert_eq!(config.kubernetes, Some(in_cluster));
-    assert!(config.slow_path.masquerade && !config.services && !config.policies);
+    assert!(config.slow_path.masquerade && !config.services);
+    assert_eq!(config.policies, policies);
     let metrics = config.metrics.as_ref().expect("[metrics]");
     assert_eq!(list(&metrics.listen), "[::]:7951");
 }

@@ -41,8 +41,7 @@ fn entries(directory: &Path) -> Vec<PathBuf> {
 }
 
 impl Release {
-    /// Lists the fixtures whose path starts with `prefix`, in sorted order. The result is never
-    /// empty.
+    /// Lists the fixtures whose path starts with `prefix`, in sorted order.
     pub(super) fn files(&self, prefix: &str) -> BTreeSet<String> {
         let mut files = BTreeSet::new();
         let mut pending = vec![self.directory.clone()];
@@ -54,7 +53,6 @@ impl Release {
             }
         }
         files.retain(|it| it.starts_with(prefix));
-        assert!(!files.is_empty(), "no fixture starts with {prefix}");
         files
     }
 

@@ -17,6 +17,7 @@ use super::json::{array, string};
 use crate::common::wait_for;
 
 const PORT: u16 = 7950;
+const DATAGRAMS: &str = "gossip/datagrams.txt";
 const NODE_A: &str = "192.0.2.1";
 
 struct Datagram {
@@ -25,7 +26,7 @@ struct Datagram {
     payload: Vec<u8>,
 }
 
-fn datagrams(release: &Release) -> Vec<Datagram> {
+fn datagrams(release: &Release, file: &str) -> Vec<Datagram> {
     let datagram = |line: &str| {
         let mut words = line.split(' ');
         Some(Datagram {
@@ -34,21 +35,35 @@ fn datagrams(release: &Release) -> Vec<Datagram> {
             payload: unhex(words.next()?),
         })
     };
-    let text = release.text("gossip/datagrams.txt");
+    let text = release.text(file);
     let all: Option<_> = text.lines().map(datagram).collect();
     all.expect("lines of source, destination and payload")
 }
 
-/// Decrypts and decodes every recorded datagram. Encoding each message again must give the same
-/// bytes, because nodes that run `release` have to read what the current code sends.
 pub(super) fn decode(release: &Release) {
-    let secrets = release.text("node-a/cluster.key");
+    let (keys, members, records) = round_trip(release, "node-a", DATAGRAMS);
+    let authors = assert_records_reproduced(release, &records);
+    let identities = release.json("identities.json");
+    let nodes = identities["nodes"].as_object().expect("nodes").iter();
+    let nodes = nodes.map(|(node, key)| (node.clone(), unhex(string(key))));
+    assert_eq!(authors, nodes.collect());
+    assert_swim_understood(release, keys, &members["node-a"]);
+}
+
+/// Decrypts the datagrams in `file` with the keys of `node`, and decodes them. Encoding each message
+/// again must give the same bytes, because `release` has to read what the current code sends.
+pub(super) fn round_trip(
+    release: &Release,
+    node: &str,
+    file: &str,
+) -> (KeyRing, BTreeMap<String, Member>, Vec<SignedRecord>) {
+    let secrets = release.text(&format!("{node}/cluster.key"));
     let secrets: Vec<_> = secrets.lines().filter_map(parse_hex_key).collect();
     let keys = KeyRing::new(CLUSTER, &secrets);
     let mut seal = DatagramCipher::new(keys.clone(), [0; 16]);
     let mut members = BTreeMap::new();
     let mut records = Vec::new();
-    for Datagram { mut payload, .. } in datagrams(release) {
+    for Datagram { mut payload, .. } in datagrams(release, file) {
         let (_, plaintext) = seal.decrypt(&mut payload).expect("the datagram decrypts");
         let message = GossipMessage::from_bytes(plaintext).expect("the message decodes");
         assert_eq!(message.to_bytes(), plaintext, "{message:?}");
@@ -60,8 +75,7 @@ pub(super) fn decode(release: &Release) {
             _ => {}
         }
     }
-    assert_records_reproduced(release, &records);
-    assert_swim_understood(release, keys, &members["node-a"]);
+    (keys, members, records)
 }
 
 fn key(release: &Release, node: &str) -> Ed25519KeyPair {
@@ -71,23 +85,24 @@ fn key(release: &Release, node: &str) -> Ed25519KeyPair {
 
 /// Verifies the signature of each gossip record. If the fixtures include the signing node's key,
 /// the record is also signed again and compared with the original. Ed25519 is deterministic, so a
-/// field lost in decoding would change the signature.
-fn assert_records_reproduced(release: &Release, records: &[SignedRecord]) {
-    let identities = release.json("identities.json");
-    let mut authors = BTreeSet::new();
+/// field lost in decoding would change the signature. Returns the public key of each author.
+pub(super) fn assert_records_reproduced(
+    release: &Release,
+    records: &[SignedRecord],
+) -> BTreeMap<String, Vec<u8>> {
+    let mut authors = BTreeMap::new();
     for signed in records {
         signed.verify(CLUSTER).expect("a valid signature");
         let record = signed.decode().expect("the record decodes");
         let node = &record.name;
-        assert_eq!(signed.key[..], unhex(string(&identities["nodes"][node])));
         if release.has(node) {
             let again = SignedRecord::new(&record, CLUSTER, &key(release, node));
             assert_eq!(again.as_ref(), Ok(signed), "{record:?}");
         }
-        authors.insert(record.name);
+        let known = authors.entry(record.name).or_insert(signed.key.to_vec());
+        assert_eq!(known[..], signed.key[..]);
     }
-    let nodes = identities["nodes"].as_object().expect("nodes");
-    assert_eq!(authors, nodes.keys().cloned().collect());
+    authors
 }
 
 /// Feeds the recorded datagrams to a gossip engine, and asserts that it learns the other members.
@@ -106,7 +121,10 @@ fn assert_swim_understood(release: &Release, keys: KeyRing, member: &Member) {
     };
     let mut engine = Engine::new(options, key(release, "node-a"), Duration::ZERO);
     engine.set_clock(member.incarnation);
-    for mut it in datagrams(release).into_iter().filter(|it| it.to_node_a) {
+    for mut it in datagrams(release, DATAGRAMS)
+        .into_iter()
+        .filter(|it| it.to_node_a)
+    {
         engine.handle_datagram(it.source, &mut it.payload, Duration::ZERO);
     }
     let mut members = BTreeSet::new();
@@ -150,7 +168,9 @@ pub(super) fn replay(release: &Release) {
     agent.start();
     // The node advertises the address of a moved pod. The reply also shows that gossip runs.
     agent.query("port add --interface veth-moved --network storage --address 10.245.2.7 --moved");
-    let received = datagrams(release).into_iter().filter(|it| it.to_node_a);
+    let received = datagrams(release, DATAGRAMS)
+        .into_iter()
+        .filter(|it| it.to_node_a);
     for (n, it) in received.enumerate() {
         // The whole recording can overflow the socket buffer of a stalled agent.
         if n.is_multiple_of(32) {

@@ -18,46 +18,24 @@ use crate::common::wait_for;
 pub(super) fn node(release: &Release, name: &'static str) {
     let mut agent = CompatAgent::prepare(release, name);
     let text = |extension: &str| release.text(&format!("{name}/{name}.{extension}"));
-    for extension in ["commands", "claims"] {
-        agent.install(extension, text(extension));
-    }
-    // The agent takes the later of the clock and the file, so the file has to be ahead to count.
-    let (incarnation, ahead) = (text("incarnation"), unix_seconds() + 3600);
-    let incarnation = incarnation.replace(incarnation.trim(), &ahead.to_string());
-    agent.install("incarnation", incarnation);
-    let records = release.binary(&format!("{name}/{name}.records"));
-    agent.install("records", written_now(records));
-    let mut settings = parse(&text("settings"));
-    let cookie = viaduct_router::netns_cookie_of(open(&agent.host));
-    settings["place"]["namespace"] = cookie.expect("a namespace cookie").into();
-    agent.install("settings", settings.to_string());
+    agent.install("commands", text("commands"));
+    let ahead = install_gossip_state(release, &agent);
     let commands = checkpoint(&text("commands"));
     let reports = release.json(&format!("{name}/reports.json"));
     create_interfaces(&mut agent, &commands, array(&reports["ports"]["ports"]));
-    let originals = apply_sysctls(&agent, &settings);
+    let originals = install_sysctls(release, &agent);
 
     agent.start();
-    for (words, recorded) in reports.as_object().expect("reports") {
-        agent.assert_reports(words, recorded);
-    }
-    let peers = agent.query("peers");
-    let own = array(&peers["peers"]).iter().find(|it| it["node"] == name);
-    assert_eq!(own.expect("the node itself")["incarnation"], ahead + 1);
+    assert_gossip_node_reports(release, &agent, ahead);
     wait_for("every interface to be attached", || {
         let reply = agent.query("ports");
         let ports = array(&reply["ports"]);
         ports.iter().all(|port| port["state"] != "down")
     });
     assert_checkpoint_rewritten(&agent, &commands);
-    assert_claims_kept(&agent, &text("claims"));
     let certificate = fs::read_to_string(agent.file("cert")).expect("a certificate");
     assert_eq!(certificate, text("cert"), "the certificate was reissued");
-
-    agent.remove();
-    for (path, original) in originals {
-        let value = agent.host.run(&format!("cat {path}"));
-        assert_eq!(value.trim(), original, "{path} after cleanup");
-    }
+    assert_cleanup_restores(&mut agent, &originals);
 
     // The agent falls back to the previous `.commands` when the last one is damaged.
     if release.has(&format!("{name}/{name}.commands.before")) {
@@ -73,6 +51,41 @@ pub(super) fn node(release: &Release, name: &'static str) {
         }
         agent.start();
         assert_checkpoint_rewritten(&agent, &before);
+    }
+}
+
+/// Installs `.claims`, `.records` and `.incarnation`. Returns the stored incarnation.
+pub(super) fn install_gossip_state(release: &Release, agent: &CompatAgent) -> u64 {
+    let fixture = |extension: &str| format!("{0}/{0}.{extension}", agent.name);
+    agent.install("claims", release.text(&fixture("claims")));
+    agent.install("records", written_now(release.binary(&fixture("records"))));
+    // The agent takes the later of the clock and the file, so the file has to be ahead to count.
+    let (text, ahead) = (release.text(&fixture("incarnation")), unix_seconds() + 3600);
+    agent.install("incarnation", text.replace(text.trim(), &ahead.to_string()));
+    ahead
+}
+
+/// Checks the recorded reports, the claims, and that the node has advanced its `incarnation`.
+pub(super) fn assert_gossip_node_reports(release: &Release, agent: &CompatAgent, incarnation: u64) {
+    let name = agent.name;
+    let reports = release.json(&format!("{name}/reports.json"));
+    for (words, recorded) in reports.as_object().expect("reports") {
+        agent.assert_reports(words, recorded);
+    }
+    let peers = agent.query("peers");
+    let own = array(&peers["peers"]).iter().find(|it| it["node"] == name);
+    assert_eq!(
+        own.expect("the node itself")["incarnation"],
+        incarnation + 1
+    );
+    assert_claims_kept(agent, &release.text(&format!("{name}/{name}.claims")));
+}
+
+pub(super) fn assert_cleanup_restores(agent: &mut CompatAgent, sysctls: &[(String, String)]) {
+    agent.remove();
+    for (path, original) in sysctls {
+        let value = agent.host.run(&format!("cat {path}"));
+        assert_eq!(value.trim(), original, "{path} after cleanup");
     }
 }
 
@@ -112,9 +125,13 @@ fn create_interfaces(agent: &mut CompatAgent, commands: &Value, reported: &[Valu
     }
 }
 
-/// Sets the sysctls to the values that the old release's agent had set. The original values then
-/// exist only in that agent's state file. Returns each sysctl's path and original value.
-fn apply_sysctls(agent: &CompatAgent, settings: &Value) -> Vec<(String, String)> {
+/// Installs `.settings`, and sets the sysctls to the values that the release had set. The original
+/// values then exist only in that file. Returns each sysctl's path and original value.
+pub(super) fn install_sysctls(release: &Release, agent: &CompatAgent) -> Vec<(String, String)> {
+    let mut settings = release.json(&format!("{0}/{0}.settings", agent.name));
+    let cookie = viaduct_router::netns_cookie_of(open(&agent.host));
+    settings["place"]["namespace"] = cookie.expect("a namespace cookie").into();
+    agent.install("settings", settings.to_string());
     let mut originals = Vec::new();
     for (name, change) in settings["changed"].as_object().expect("sysctls") {
         // The agent's own devices do not exist yet, and older kernels lack some sysctls.

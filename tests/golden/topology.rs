@@ -4,7 +4,7 @@
 //! | Node | Objects from | Particulars |
 //! |---|---|---|
 //! | 1 | manifests | every feature, the ingress, a pod without an interface |
-//! | 2 | manifests | no gossip; optional encryption, with a key for node 4 only |
+//! | 2 | manifests | no gossip; fast NodePorts; optional encryption, with a key for node 4 only |
 //! | 3 | an API server | gossips with node 1, but rejects its record and has no route to it |
 //! | 4 | | only a Node object, so its routes stay unresolved |
 //! | 5 | | only a Node object, which is rejected for its prefix |
@@ -51,6 +51,7 @@ addresses = ["10.244.1.99"]
 "#;
 
 const SECOND_NODE: &str = r#"
+fast_node_ports = true
 [metrics]
 listen = ["127.0.0.1"]
 [[encryption.peers]]
