@@ -26,6 +26,7 @@ mod manifests;
 mod state;
 mod status;
 mod store;
+mod versions;
 mod watch;
 
 pub use check::{

@@ -9,7 +9,7 @@ use viaduct_fib::changes;
 use viaduct_model::{Cluster, Node, ObjectName, Problem};
 
 use crate::decode::StoredKind;
-use crate::watch::versions::HeldVersions;
+use crate::versions::HeldVersions;
 
 /// A store of the objects received from the API servers. It also tracks which watches have not yet
 /// completed their initial list request.

@@ -15,7 +15,6 @@ use super::cache::{self, CacheFile};
 use super::discovery::Discovery;
 use super::reflector::ReflectorFactory;
 use super::scope::{PolicyUse, WatchScope, WebScope};
-use super::versions::HeldVersions;
 use super::{config_maps, server_discovery};
 use crate::client::clock::now;
 use crate::client::counters::ApiCounters;
@@ -34,6 +33,7 @@ use crate::status::events::EventRecorder;
 use crate::status::node_status::sync_node_status;
 use crate::status::{gateway_status, lb_status};
 use crate::store::ObjectStore;
+use crate::versions::HeldVersions;
 
 /// The minimum interval between two published cluster states. Changes within this interval are
 /// published together.

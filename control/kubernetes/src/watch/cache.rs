@@ -19,7 +19,7 @@ use viaduct_model::{
     Pod, Service,
 };
 
-use super::versions::VersionsByWatch;
+use crate::versions::VersionsByWatch;
 
 /// The version of the file format. Version 2 lacks `ResourceVersion` lines, and is read too. A file
 /// of any other version is ignored.

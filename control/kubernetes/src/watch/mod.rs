@@ -9,7 +9,6 @@ mod discovery;
 mod reflector;
 mod scope;
 mod server_discovery;
-pub(crate) mod versions;
 
 use std::io;
 use std::path::PathBuf;
