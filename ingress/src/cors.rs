@@ -71,22 +71,30 @@ fn is_allowed(origin: &str, allowed: &str) -> bool {
 impl CorsPolicy {
     /// Returns the request's `Origin` header if the policy allows it.
     fn origin<'a>(&self, request_headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
+        let allows_all = self.origins.iter().any(|it| it == "*");
         let value = request_headers.get(ORIGIN)?;
-        let origin = value.to_str().ok()?.to_ascii_lowercase();
-        let mut allowed = self.origins.iter();
-        let labels = |it: &str| it.matches('.').count();
-        let is_too_deep = |it: &str| {
-            self.has_single_label_wildcards && it != "*" && labels(it) != labels(&origin)
+        (allows_all || self.lists_origin(request_headers)).then_some(value)
+    }
+
+    /// Returns whether a pattern other than `*` matches the request's `Origin` header.
+    fn lists_origin(&self, request_headers: &HeaderMap) -> bool {
+        let Some(Ok(origin)) = request_headers.get(ORIGIN).map(HeaderValue::to_str) else {
+            return false;
         };
-        allowed
-            .any(|it| is_allowed(&origin, it) && !is_too_deep(it))
-            .then_some(value)
+        let origin = origin.to_ascii_lowercase();
+        let labels = |it: &str| it.matches('.').count();
+        let is_too_deep = |it| self.has_single_label_wildcards && labels(it) != labels(&origin);
+        let mut listed = self.origins.iter().filter(|it| *it != "*");
+        listed.any(|it| is_allowed(&origin, it) && !is_too_deep(it))
     }
 
     /// Adds the CORS headers to a response. If the request's origin is not allowed, only the `Vary`
-    /// header is added.
+    /// header is added. A backend can allow credentials only for a listed origin.
     pub(crate) fn add_headers(&self, request_headers: &HeaderMap, response: &mut HeaderMap) {
         response.append(VARY, HeaderValue::from_static("Origin"));
+        if !self.lists_origin(request_headers) {
+            response.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
+        }
         let Some(origin) = self.origin(request_headers) else {
             return;
         };
@@ -143,6 +151,28 @@ impl CorsPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_backend_allows_credentials_only_for_a_listed_origin() {
+        for (origins, origin, expected) in [
+            ("*", "https://other.example", false),
+            ("https://ui.example", "https://other.example", false),
+            ("* https://ui.example", "https://other.example", false),
+            ("* https://ui.example", "https://ui.example", true),
+            ("https://*.example", "https://ui.example", true),
+        ] {
+            let policy = CorsPolicy {
+                origins: origins.split(' ').map(str::to_owned).collect(),
+                ..CorsPolicy::default()
+            };
+            let header =
+                |name, value| HeaderMap::from_iter([(name, HeaderValue::from_static(value))]);
+            let mut response = header(ACCESS_CONTROL_ALLOW_CREDENTIALS, "true");
+            policy.add_headers(&header(ORIGIN, origin), &mut response);
+            let allowed = response.contains_key(ACCESS_CONTROL_ALLOW_CREDENTIALS);
+            assert_eq!(allowed, expected, "{origins}: {origin}");
+        }
+    }
 
     #[test]
     fn origins_match_as_documented() {
