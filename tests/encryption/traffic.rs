@@ -209,7 +209,15 @@ fn services_and_policies_apply_before_encryption() {
         install_key(&bed, n);
         let field = format!("\"wireguard_key\":\"{}\",\"mac\"", key(n).public_key());
         let node = bed.dual_stack_node(n, VtepAnnotation::Viaduct);
-        node.replace("\"mac\"", &field)
+        nodes[usize::from(n) - 1]
+            .namespace
+            .run(&format!("ip address add 192.0.2.20{n}/24 dev eth0"));
+        // The last address exceeds the limit of 16 secondary ones.
+        let secondary = [format!("192.0.2.20{n}")]
+            .into_iter()
+            .chain((1..=16).map(|it| format!("198.18.{n}.{it}")));
+        let lines = secondary.map(|it| format!("  - {{type: InternalIP, address: {it}}}\n"));
+        node.replace("\"mac\"", &field) + &lines.collect::<String>()
     });
     let service = format!(
         "apiVersion: v1\nkind: Service\nmetadata: {{name: web, namespace: shop}}\n\
@@ -243,9 +251,15 @@ fn services_and_policies_apply_before_encryption() {
     for (from, to, port) in [
         (&nodes[0].namespace, SERVICE[0], 80),
         (&app.namespace, "192.0.2.2", 30080),
+        (&app.namespace, "192.0.2.202", 30080),
     ] {
         wait_for(to, || probe_addresses(from, to, port).is_some());
     }
+    nodes[0]
+        .namespace
+        .run("ip route add 198.18.2.16 via 192.0.2.2");
+    assert_eq!(probe_addresses(&app.namespace, "198.18.2.16", 30080), None);
+    await_drops(&agents[0], "no-key", 1);
 
     let host = &nodes[0].namespace;
     host.run("ip route replace default via 192.0.2.2");

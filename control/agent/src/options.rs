@@ -266,6 +266,19 @@ pub struct RouteOptions {
     pub vtep_mac: MacAddr,
 }
 
+impl RouteOptions {
+    /// Returns the addresses that identify the remote node: `vtep` and `addresses`.
+    pub fn own_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().copied().chain([self.vtep])
+    }
+
+    /// Returns every known address of the remote node.
+    pub fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let secondary = self.secondary_addresses.iter().copied();
+        self.own_addresses().chain(secondary)
+    }
+}
+
 /// An inconsistency in the agent's options.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {

@@ -57,8 +57,7 @@ impl AllowedClients {
 
 fn addresses(node: &Node) -> impl Iterator<Item = &IpAddr> {
     let vtep = node.vtep.iter().flat_map(|vtep| &vtep.addresses);
-    let reported = node.addresses.iter().chain(&node.external_addresses);
-    reported.chain(vtep)
+    node.listed_addresses().chain(vtep)
 }
 
 #[cfg(test)]

@@ -46,6 +46,11 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns the node's `InternalIP` and `ExternalIP` addresses.
+    pub fn listed_addresses(&self) -> impl Iterator<Item = &IpAddr> {
+        self.addresses.iter().chain(&self.external_addresses)
+    }
+
     /// Returns the node's `InternalIP` addresses, or its `ExternalIP` addresses if it has none.
     ///
     /// Unlike in kube-proxy, the fallback is not per IP family. A node with a private IPv4 address

@@ -542,7 +542,7 @@ fn node_addresses(nodes: &Objects<String, Node>, selector: &Selector) -> OrdSet<
     let nodes = nodes
         .values()
         .filter(|it| selector.selects(&it.labels, false));
-    let all = nodes.flat_map(|it| it.addresses.iter().chain(&it.external_addresses));
+    let all = nodes.flat_map(|it| it.listed_addresses());
     all.copied().collect()
 }
 

@@ -147,6 +147,9 @@ impl Datapath {
                 .extend(node.addresses.iter().map(|it| (*it, device)));
             table.remote_prefixes.extend(&node.prefixes);
         }
+        table
+            .nodes
+            .extend(plan.blocked.iter().map(|it| (*it, None)));
         self.steering.set(&table);
         self.plan = plan;
     }

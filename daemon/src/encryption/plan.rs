@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_agent::RouteOptions;
-use viaduct_agent::sources::{RouteOrigin, Source};
+use viaduct_agent::sources::{MAX_ADDED_ADDRESSES, RouteOrigin, Source};
 use viaduct_config::{Config, EncryptionConfig};
 use viaduct_fib::{Frontend, Protocol, Services, changes};
 use viaduct_gossip::GossipNodes;
@@ -16,6 +16,9 @@ use viaduct_wireguard::{PeerConfig, PublicKey};
 use crate::gossip::wireguard_key;
 use crate::state::desired::DesiredState;
 use crate::state::merge::MergeResult;
+
+/// The number of a node's addresses that are blocked, beyond those that are encrypted.
+const MAX_BLOCKED_ADDRESSES: usize = 256;
 
 /// The state from which a [`Plan`] is derived.
 #[derive(Clone)]
@@ -78,6 +81,14 @@ impl PlanInputs {
         frontends
     }
 
+    /// Returns the addresses at which the node of a route serves NodePorts. Its other `ExternalIP`s
+    /// are often NATed outside the host, which could not receive packets for them from a tunnel.
+    fn node_port_addresses(&self, origin: &RouteOrigin) -> &[IpAddr] {
+        let cluster = self.cluster.as_ref().zip(origin.node.as_ref());
+        let node = cluster.and_then(|(it, name)| it.nodes.get(name));
+        node.map_or(&[], |it| it.primary_addresses())
+    }
+
     /// Returns the key that comes from the same source as a route.
     fn advertised_key(&self, origin: &RouteOrigin) -> Result<PublicKey, String> {
         let missing = || "it advertises no key".to_owned();
@@ -127,6 +138,9 @@ pub(super) struct Plan {
     /// The addresses of this node's pods in the default network.
     pub(super) local_prefixes: Vec<IpNet>,
     pub(super) vteps: Vec<IpAddr>,
+    /// The addresses of nodes that have too many. They are treated like those of a node without a
+    /// key.
+    pub(super) blocked: Vec<IpAddr>,
     /// The ClusterIPs and the other frontends, for which a packet must not leave without DNAT.
     pub(super) cluster_ips: Vec<IpAddr>,
     pub(super) frontends: Vec<Frontend>,
@@ -156,11 +170,14 @@ impl Plan {
             let key = configured.get(&route.vtep).map(|it| PublicKey(*it));
             plan.add(
                 name,
-                route,
+                (route, inputs.node_port_addresses(origin)),
                 key.map_or_else(|| inputs.advertised_key(origin), Ok),
             );
         }
         plan.reject_shared_keys(self, own_key);
+        // A node cannot block another one's address.
+        let known: BTreeSet<_> = plan.nodes.values().flat_map(|it| &it.addresses).collect();
+        plan.blocked.retain(|it| !known.contains(it));
         plan.vteps = names.into_keys().collect();
         plan.add_services(inputs);
         // The orchestrator's first snapshot has no Services yet.
@@ -183,7 +200,12 @@ impl Plan {
         self.cluster_ips = cluster_ips.into_iter().copied().collect();
     }
 
-    fn add(&mut self, name: String, route: &RouteOptions, key: Result<PublicKey, String>) {
+    fn add(
+        &mut self,
+        name: String,
+        (route, node_port_addresses): (&RouteOptions, &[IpAddr]),
+        key: Result<PublicKey, String>,
+    ) {
         let node = self.nodes.entry(name).or_insert_with(|| Node {
             key: key.clone(),
             vtep: route.vtep,
@@ -194,8 +216,16 @@ impl Plan {
             node.key = key;
         }
         node.vtep = node.vtep.min(route.vtep);
+        let secondary = route.secondary_addresses.iter().copied();
+        let secondary = secondary.filter(|it| node_port_addresses.contains(it));
         node.addresses
-            .extend([route.vtep].iter().chain(&route.addresses));
+            .extend(route.own_addresses().chain(secondary));
+        if route.secondary_addresses.len() == MAX_ADDED_ADDRESSES {
+            let rest = node_port_addresses
+                .iter()
+                .filter(|it| !node.addresses.contains(it));
+            self.blocked.extend(rest.take(MAX_BLOCKED_ADDRESSES));
+        }
         if route.network == 0 {
             node.prefixes.extend(&route.prefixes);
         }

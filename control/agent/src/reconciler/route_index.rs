@@ -105,12 +105,6 @@ fn key(route: &RouteOptions) -> TunnelKey {
     )
 }
 
-/// Returns all addresses of the node to which `route` points.
-fn node_addresses(route: &RouteOptions) -> impl Iterator<Item = IpAddr> {
-    let others = route.addresses.iter().chain(&route.secondary_addresses);
-    others.copied().chain([route.vtep])
-}
-
 /// Returns the prefixes that a route claims. In the default network, these include the remote
 /// node's own addresses. The datapath's source address check must accept those addresses, because
 /// the remote node uses them as the source of its own replies and of replies from the Services that
@@ -119,7 +113,9 @@ fn claims(route: &RouteOptions) -> impl Iterator<Item = (NetworkPrefix, RouteCla
     let key = key(route);
     let network = network_id(route.network);
     let of = move |implied| move |prefix| Some(((network?, prefix), RouteClaim { implied, key }));
-    let own = node_addresses(route).filter(move |_| network == Some(NetworkId(0)));
+    let own = route
+        .all_addresses()
+        .filter(move |_| network == Some(NetworkId(0)));
     let named = route.prefixes.iter().copied().filter_map(of(false));
     named.chain(own.map(IpNet::from).filter_map(of(true)))
 }
@@ -247,7 +243,7 @@ impl RouteIndex {
         for (routes, sign) in [(removed, -1), (added, 1)] {
             for route in routes {
                 *plan.users.entry(key(route)).or_default() += sign;
-                for node in node_addresses(route) {
+                for node in route.all_addresses() {
                     *plan.nodes.entry(node).or_default() += sign;
                 }
                 for (prefix, claim) in claims(route) {

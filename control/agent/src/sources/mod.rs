@@ -32,6 +32,7 @@ use viaduct_gossip::{ClaimAges, GossipNodeState, NodeRecord, PrefixClaim, Record
 
 use crate::options::{NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses};
 
+pub use self::node_addresses::MAX_ADDED_ADDRESSES;
 pub use cluster::{ClusterNode, ClusterVtep};
 
 /// The source of a pod, route or announcement.

@@ -11,15 +11,11 @@ use crate::options::{RouteOptions, unusable_vtep};
 
 /// The maximum number of addresses that are copied from one Kubernetes Node object into the routes
 /// to that node.
-const MAX_ADDED_ADDRESSES: usize = 16;
+pub const MAX_ADDED_ADDRESSES: usize = 16;
 
 fn listed_addresses(node: &ClusterNode) -> impl Iterator<Item = IpAddr> {
     let all = node.addresses.iter().chain(&node.external_addresses);
     all.copied()
-}
-
-fn route_addresses(route: &RouteOptions) -> impl Iterator<Item = IpAddr> {
-    route.addresses.iter().copied().chain([route.vtep])
 }
 
 impl Merger<'_> {
@@ -33,7 +29,11 @@ impl Merger<'_> {
         let Some(nodes) = &sources.cluster else {
             return;
         };
-        let routed = self.merged.routes.iter().flat_map(route_addresses);
+        let routed = self
+            .merged
+            .routes
+            .iter()
+            .flat_map(RouteOptions::own_addresses);
         let mut taken: BTreeSet<IpAddr> = routed.chain(sources.own.iter()).collect();
         let mut first_listed_by = BTreeMap::new();
         for node in nodes {

@@ -90,7 +90,7 @@ impl NodeSets {
     }
 
     fn add(&mut self, route: &RouteOptions) {
-        for &address in addresses(route) {
+        for address in route.own_addresses() {
             self.underlay.add(address);
         }
         for address in overlay_addresses(route) {
@@ -104,7 +104,7 @@ impl NodeSets {
     }
 
     fn remove(&mut self, route: &RouteOptions) {
-        for &address in addresses(route) {
+        for address in route.own_addresses() {
             self.underlay.remove(address);
         }
         for address in overlay_addresses(route) {
@@ -116,10 +116,6 @@ impl NodeSets {
             }
         }
     }
-}
-
-fn addresses(route: &RouteOptions) -> impl Iterator<Item = &IpAddr> {
-    route.addresses.iter().chain([&route.vtep])
 }
 
 /// Returns a remote node's overlay addresses, which are the first address of each prefix in
@@ -134,8 +130,7 @@ fn overlay_addresses(route: &RouteOptions) -> impl Iterator<Item = IpAddr> {
 /// Returns the inner source prefixes that a remote node is allowed to use in the default network's
 /// VXLAN packets. They are the node's pod prefixes and its own addresses.
 fn sources(route: &RouteOptions) -> impl Iterator<Item = IpNet> {
-    let own = addresses(route).chain(&route.secondary_addresses);
-    let own = own.map(|&address| IpNet::from(address));
+    let own = route.all_addresses().map(IpNet::from);
     let all = route.prefixes.iter().copied().chain(own);
     all.filter(|_| route.network == 0)
 }
