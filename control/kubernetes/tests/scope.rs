@@ -113,17 +113,30 @@ async fn unsupported_kinds_and_fields_are_problems() {
             store.put(ADMIN, "closed", json!({ "metadata": { "uid": "1" } }));
             store.put(BASELINE, "default", json!({}));
             store.put(BETA, "web", cluster_policy(&rule));
+            let shop = json!({ "metadata": { "namespace": "shop" } });
+            store.put(
+                "/apis/cilium.io/v2/ciliumnetworkpolicies",
+                "l7",
+                shop.clone(),
+            );
+            store.put(
+                "/apis/crd.projectcalico.org/v1/networkpolicies",
+                "calico",
+                shop,
+            );
         });
         let expected = [
             "AdminNetworkPolicy closed",
             "BaselineAdminNetworkPolicy default",
+            "CiliumNetworkPolicy shop/l7",
+            "NetworkPolicy shop/calico",
             "ClusterNetworkPolicy web",
         ];
         wait_for(&daemon, |state| problems(state, true) == expected).await;
         let cluster = Arc::clone(&daemon.state.borrow().cluster);
         let all = cluster.policy_problems(true);
         assert_eq!(all[0].object.uid.as_deref(), Some("1"));
-        assert_eq!(all[2].field, "spec.ingress[0]");
+        assert_eq!(all[4].field, "spec.ingress[0]");
         let ports = &cluster.cluster_policies["web"].ingress[0].about.ports;
         assert_eq!(*ports, Some(Vec::new()), "the rule accepts no port");
     };
@@ -336,31 +349,38 @@ async fn absent_crds_share_one_poll_and_are_noticed_within_30_seconds() {
     const GROUP: &str = "/apis/policy.networking.k8s.io";
     let test = async {
         let daemon = start(PolicyUse::Enforce, ClusterState::default()).await;
-        daemon.server.inject_faults(refuse(GROUP, 404));
+        daemon
+            .server
+            .inject_faults(|request| match &request.path[..] {
+                "/apis" => Some(Fault::Body(json!({ "groups": [] }))),
+                path => path.starts_with(GROUP).then_some(Fault::Status(404, "")),
+            });
         sleep(MINUTE).await;
         let began = Instant::now();
         sleep(MINUTE * 10).await;
         let requests = daemon.server.requests_since(began);
-        let polls: Vec<_> = requests
-            .iter()
-            .filter(|it| it.path.starts_with(GROUP))
-            .collect();
+        let polls: Vec<_> = requests.iter().filter(|it| it.is_list()).collect();
         assert!(
-            polls.iter().all(|it| it.path == GROUP) && polls.len() <= 24,
+            polls.iter().all(|it| it.path == "/apis") && polls.len() <= 24,
             "{polls:?}"
         );
 
         let installed = Instant::now();
         daemon
             .server
-            .inject_faults(|request| match request.path.strip_prefix(GROUP)? {
-                "" => Some(Fault::Body(
-                    json!({ "versions": [{ "version": "v1alpha2" }] }),
-                )),
-                "/v1alpha2" => Some(Fault::Body(
+            .inject_faults(|request| match request.path.strip_prefix(GROUP) {
+                None if request.path == "/apis" => {
+                    let version = json!({ "groupVersion": "policy.networking.k8s.io/v1alpha2" });
+                    Some(Fault::Body(
+                        json!({ "groups": [{ "versions": [version] }] }),
+                    ))
+                }
+                Some("/v1alpha2") => Some(Fault::Body(
                     json!({ "resources": [{ "name": "clusternetworkpolicies" }] }),
                 )),
-                _ => (request.path != ALPHA).then_some(Fault::Status(404, "")),
+                other => other
+                    .filter(|_| request.path != ALPHA)
+                    .map(|_| Fault::Status(404, "")),
             });
         let deny = cluster_policy(&json!({ "action": "Deny", "from": [{ "namespaces": {} }] }));
         daemon

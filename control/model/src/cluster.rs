@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::cluster_network_policy::{ClusterPolicy, UnsupportedPolicies};
+use crate::cluster_network_policy::ClusterPolicy;
 use crate::endpoint_slice::EndpointSlice;
 use crate::ingress::IngressObjects;
 use crate::namespace::Namespace;
@@ -14,6 +14,7 @@ use crate::object::{ObjectName, Objects};
 use crate::pod::Pod;
 use crate::problem::NotEnforced;
 use crate::service::Service;
+use crate::unsupported_policies::UnsupportedPolicies;
 
 /// A snapshot of the cluster's objects, keyed by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

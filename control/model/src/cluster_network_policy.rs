@@ -78,12 +78,3 @@ enum ActionText {
     Deny,
     Pass,
 }
-
-/// The policies of kinds that Viaduct does not enforce. Each field maps policy names to UIDs.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UnsupportedPolicies {
-    /// The `AdminNetworkPolicy` objects.
-    pub admin: Objects<String, Option<String>>,
-    /// The `BaselineAdminNetworkPolicy` objects.
-    pub baseline: Objects<String, Option<String>>,
-}

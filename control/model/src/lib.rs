@@ -31,11 +31,12 @@ mod problem;
 pub mod protocol;
 mod selector;
 mod service;
+mod unsupported_policies;
 mod vtep;
 
 pub use admission::Admission;
 pub use cluster::Cluster;
-pub use cluster_network_policy::{ClusterPolicy, ClusterRule, Tier, UnsupportedPolicies};
+pub use cluster_network_policy::{ClusterPolicy, ClusterRule, Tier};
 pub use endpoint_index::{EndpointIndex, ServicePortEndpoints};
 pub use endpoint_slice::{Endpoint, EndpointPort, EndpointSlice};
 pub use gateway::{
@@ -68,5 +69,6 @@ pub use service::{
     GATEWAY_GENERATION_ANNOTATION, GATEWAY_NAME_ANNOTATION, LoadBalancerRequest, POOL_ANNOTATION,
     ProxyProtocol, Service, ServiceDnsTarget, ServicePort,
 };
+pub use unsupported_policies::{UNSUPPORTED_KINDS, UnsupportedKind, UnsupportedPolicies};
 pub use viaduct_fib::Protocol;
 pub use vtep::{FLANNEL_ANNOTATION_PREFIX, VTEP_ANNOTATION, Vtep};

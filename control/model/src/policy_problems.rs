@@ -20,7 +20,7 @@ impl Cluster {
     /// `policies` key in the node's configuration enables enforcement.
     #[must_use]
     pub fn policy_problems(&self, configured: bool) -> Vec<Problem> {
-        let mut all = self.unsupported_kinds();
+        let mut all: Vec<_> = self.unsupported_policies.problems().collect();
         let Some(NotEnforced { cause, fix }) = self.not_enforced(configured) else {
             all.extend(self.unsupported_fields());
             all.extend(self.refused_policies());
@@ -33,27 +33,6 @@ impl Cluster {
         let cluster_wide = (self.cluster_policies.iter()).map(|(name, it)| reference(name, it));
         let ignored = cluster_wide.chain(namespaced);
         all.extend(ignored.map(|it| Problem::new(it, "", &cause, NotEnforced::EFFECT, &fix)));
-        all
-    }
-
-    fn unsupported_kinds(&self) -> Vec<Problem> {
-        let policies = &self.unsupported_policies;
-        let mut all = Vec::new();
-        for (kind, tier, objects) in [
-            ("AdminNetworkPolicy", "Admin", &policies.admin),
-            ("BaselineAdminNetworkPolicy", "Baseline", &policies.baseline),
-        ] {
-            for (name, uid) in objects {
-                let version = "policy.networking.k8s.io/v1alpha1";
-                all.push(Problem::new(
-                    ObjectRef::cluster_scoped(version, kind, name).with_uid(Option::clone(uid)),
-                    "",
-                    "Viaduct does not support this kind",
-                    NotEnforced::EFFECT,
-                    format!("rewrite it as a ClusterNetworkPolicy with `tier: {tier}`"),
-                ));
-            }
-        }
         all
     }
 

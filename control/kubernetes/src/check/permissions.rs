@@ -72,7 +72,7 @@ const fn list_and_watch(
 }
 
 /// Every permission that the agent needs. The manifests in `deploy/` grant exactly these.
-const REQUIREMENTS: [RbacRequirement; 16] = [
+const REQUIREMENTS: [RbacRequirement; 22] = [
     core_api("nodes", &["list", "watch", "patch"]),
     core_api("pods", &["list", "watch"]),
     core_api("namespaces", &["list", "watch"]),
@@ -90,8 +90,14 @@ const REQUIREMENTS: [RbacRequirement; 16] = [
     },
     list_and_watch(NeededBy::Policies, "networking.k8s.io", "networkpolicies"),
     policy_api("clusternetworkpolicies"),
-    policy_api("adminnetworkpolicies"),
-    policy_api("baselineadminnetworkpolicies"),
+    unsupported(0),
+    unsupported(1),
+    unsupported(2),
+    unsupported(3),
+    unsupported(4),
+    unsupported(5),
+    unsupported(6),
+    unsupported(7),
     RbacRequirement {
         needed_by: NeededBy::Discovery,
         ..core_api("configmaps", &["get"])
@@ -113,6 +119,14 @@ const fn policy_api(resource: &'static str) -> RbacRequirement {
     RbacRequirement {
         serious: false,
         ..list_and_watch(NeededBy::Policies, "policy.networking.k8s.io", resource)
+    }
+}
+
+const fn unsupported(index: usize) -> RbacRequirement {
+    let kind = viaduct_model::UNSUPPORTED_KINDS[index];
+    RbacRequirement {
+        group: kind.group,
+        ..policy_api(kind.plural)
     }
 }
 

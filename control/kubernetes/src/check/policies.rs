@@ -2,18 +2,16 @@
 
 use std::time::Duration;
 
-use futures::future::select_ok;
+use futures::future::{join_all, select_ok};
 use kube::api::ListParams;
 use kube::{Api, Client};
 use tokio::time::timeout;
-use viaduct_model::{Cluster, Problem};
+use viaduct_model::{Cluster, Objects, Problem};
 
 use crate::client::health::error_message;
 use crate::client::list::{Freshness, list};
 use crate::client::servers::ApiServerConfig;
-use crate::decode::{
-    AdminPolicyObject, AlphaPolicyObject, BaselinePolicyObject, ClusterPolicyObject, PolicyObject,
-};
+use crate::decode::{AlphaPolicyObject, ClusterPolicyObject, PolicyObject, for_unsupported_kinds};
 use crate::watch::Watchable;
 
 /// How long a host's preflight check waits for the API servers to list the network policies.
@@ -69,14 +67,23 @@ pub(super) async fn readable(client: &Client) -> Cluster {
     if cluster.cluster_policies.is_empty() {
         add::<AlphaPolicyObject>(client, &mut cluster).await;
     }
-    add::<AdminPolicyObject>(client, &mut cluster).await;
-    add::<BaselinePolicyObject>(client, &mut cluster).await;
+    let lists = for_unsupported_kinds!(Kind => objects::<Kind>(client));
+    for (held, listed) in cluster
+        .unsupported_policies
+        .0
+        .iter_mut()
+        .zip(join_all(lists).await)
+    {
+        *held = listed;
+    }
     cluster
 }
 
 async fn add<K: Watchable>(client: &Client, cluster: &mut Cluster) {
-    if let Ok(mut listed) = list(&Api::<K>::all(client.clone()), None, Freshness::Consistent).await
-    {
-        K::all(cluster).clone_from(K::all(&mut listed.cluster));
-    }
+    *K::all(cluster) = objects::<K>(client).await;
+}
+
+async fn objects<K: Watchable>(client: &Client) -> Objects<K::Name, K::Plain> {
+    let listed = list(&Api::<K>::all(client.clone()), None, Freshness::Consistent).await;
+    listed.map_or_else(|_| Objects::new(), |mut it| K::all(&mut it.cluster).clone())
 }

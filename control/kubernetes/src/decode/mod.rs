@@ -3,7 +3,6 @@
 //! Any field may be missing and unknown fields are ignored, because the API server may be older or
 //! newer than this code.
 
-mod admin_network_policy;
 mod cluster_network_policy;
 mod endpoint_slice;
 mod gateway;
@@ -16,6 +15,7 @@ mod node;
 mod pod;
 mod resources;
 mod service;
+mod unsupported_policy;
 
 use std::sync::Arc;
 
@@ -23,7 +23,6 @@ use kube::core::ObjectMeta;
 use viaduct_model::intern::intern;
 use viaduct_model::{Cluster, ObjectName, Objects};
 
-pub(crate) use self::admin_network_policy::{AdminPolicyObject, BaselinePolicyObject};
 pub(crate) use self::cluster_network_policy::{AlphaPolicyObject, ClusterPolicyObject};
 pub(crate) use self::endpoint_slice::SliceObject;
 pub(crate) use self::gateway::{
@@ -39,6 +38,7 @@ pub(crate) use self::network_policy::PolicyObject;
 pub(crate) use self::node::{NETWORK_UNAVAILABLE, NodeObject};
 pub(crate) use self::pod::PodObject;
 pub(crate) use self::service::{ServiceObject, valid_ports};
+pub(crate) use self::unsupported_policy::{UnsupportedObject, for_unsupported_kinds};
 
 /// A kind of API object that is decoded and stored in a `Cluster`.
 pub(crate) trait StoredKind: Sized {
@@ -48,6 +48,8 @@ pub(crate) trait StoredKind: Sized {
     type Plain: PartialEq;
     /// Whether a cluster might not serve this kind, for example because the CRD is not installed.
     const OPTIONAL: bool = false;
+    /// Whether few clusters serve this kind, so that API discovery precedes its first list.
+    const IS_RARE: bool = false;
 
     /// Returns the map of `cluster` that stores this kind.
     fn all(cluster: &mut Cluster) -> &mut Objects<Self::Name, Self::Plain>;

@@ -6,7 +6,6 @@ use k8s_openapi::{ClusterResourceScope, NamespaceResourceScope};
 use kube::Resource;
 use kube::core::ObjectMeta;
 
-use super::admin_network_policy::{AdminPolicyObject, BaselinePolicyObject};
 use super::cluster_network_policy::{AlphaPolicyObject, ClusterPolicyObject};
 use super::endpoint_slice::SliceObject;
 use super::gateway::{
@@ -108,24 +107,6 @@ resource!(
     "v1alpha2",
     "ClusterNetworkPolicy",
     "clusternetworkpolicies",
-    ClusterResourceScope
-);
-
-resource!(
-    AdminPolicyObject,
-    "policy.networking.k8s.io",
-    "v1alpha1",
-    "AdminNetworkPolicy",
-    "adminnetworkpolicies",
-    ClusterResourceScope
-);
-
-resource!(
-    BaselinePolicyObject,
-    "policy.networking.k8s.io",
-    "v1alpha1",
-    "BaselineAdminNetworkPolicy",
-    "baselineadminnetworkpolicies",
     ClusterResourceScope
 );
 

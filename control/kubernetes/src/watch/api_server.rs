@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use kube::Api;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -21,11 +22,11 @@ use crate::client::counters::ApiCounters;
 use crate::client::health::ApiHealth;
 use crate::client::servers::ApiServerConfig;
 use crate::decode::{
-    AdminPolicyObject, AlphaPolicyObject, BackendTlsPolicyObject, BaselinePolicyObject,
-    ClassObject, ClusterPolicyObject, GatewayClassObject, GatewayObject, GrantObject,
-    GrpcRouteObject, HttpRouteObject, IngressObject, ListenerSetObject, NamespaceObject,
-    NodeObject, PodObject, PolicyObject, SECRET_SELECTOR, SecretObject, ServiceObject, SliceObject,
-    TcpRouteObject, TlsRouteObject, UdpRouteObject,
+    AlphaPolicyObject, BackendTlsPolicyObject, ClassObject, ClusterPolicyObject,
+    GatewayClassObject, GatewayObject, GrantObject, GrpcRouteObject, HttpRouteObject,
+    IngressObject, ListenerSetObject, NamespaceObject, NodeObject, PodObject, PolicyObject,
+    SECRET_SELECTOR, SecretObject, ServiceObject, SliceObject, TcpRouteObject, TlsRouteObject,
+    UdpRouteObject, for_unsupported_kinds,
 };
 use crate::state::ClusterState;
 use crate::status::desired::DesiredStatus;
@@ -164,7 +165,10 @@ async fn run_session(
         required: false,
         ..watcher
     };
-    let policies = Box::pin(watch_policies(if enforces { watcher } else { optional }));
+    let policies = Box::pin(watch_policies(
+        if enforces { watcher } else { optional },
+        optional,
+    ));
     let web = Box::pin(watch_web(watcher, scope.web.as_ref(), desired));
     let services = scope.services;
     tokio::select! {
@@ -186,17 +190,12 @@ async fn run_session(
     false
 }
 
-/// Watches all kinds of network policies.
-async fn watch_policies(watcher: ReflectorFactory<'_>) {
-    let unsupported = ReflectorFactory {
-        required: false,
-        ..watcher
-    };
+/// Watches all kinds of network policies. `unsupported` watches those that are only reported.
+async fn watch_policies(watcher: ReflectorFactory<'_>, unsupported: ReflectorFactory<'_>) {
     tokio::join!(
         watcher.all::<PolicyObject>(None),
         watcher.either::<ClusterPolicyObject, AlphaPolicyObject>(),
-        unsupported.all::<AdminPolicyObject>(None),
-        unsupported.all::<BaselinePolicyObject>(None),
+        join_all(for_unsupported_kinds!(Kind => unsupported.all::<Kind>(None))),
     );
 }
 

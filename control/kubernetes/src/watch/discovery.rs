@@ -1,11 +1,11 @@
-//! Waits for absent CRDs by polling API discovery, with one request for all kinds of an API group.
+//! Waits for absent CRDs by polling API discovery, with one request for all absent API groups.
 //!
 //! Every authenticated client may read discovery, whereas watching CRDs would need a permission.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use kube::{Client, Error, Resource};
+use kube::{Client, Resource};
 use rand::RngExt;
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -40,47 +40,47 @@ impl Discovery {
 
     /// Waits for the first poll that does not rule out that the API server serves `K`.
     pub(crate) async fn wait_for<K: Resource<DynamicType = ()>>(&self) {
-        let (version, plural) = (K::version(&()), K::plural(&()));
-        let group = format!("/apis/{}", K::group(&()));
-        let resources = format!("{group}/{version}");
         loop {
-            let polls = self.started.elapsed().as_millis() / self.interval.as_millis() + 1;
-            let poll = self.started + self.interval * u32::try_from(polls).unwrap_or(u32::MAX);
-            sleep_until(poll).await;
-            if self
-                .may_list(poll, &group, ["versions", "version"], &version)
-                .await
-                && self
-                    .may_list(poll, &resources, ["resources", "name"], &plural)
-                    .await
-            {
+            sleep_until(self.last_poll() + self.interval).await;
+            if self.may_serve::<K>().await {
                 return;
             }
         }
     }
 
-    /// Returns `false` if the document at `path` is missing, or if no element of its `array` has
-    /// `name` in its `field`.
-    async fn may_list(
-        &self,
-        poll: Instant,
-        path: &str,
-        [array, field]: [&str; 2],
-        name: &str,
-    ) -> bool {
+    /// Returns `false` if the current poll shows that the API server does not serve `K`.
+    pub(crate) async fn may_serve<K: Resource<DynamicType = ()>>(&self) -> bool {
+        let version = K::api_version(&());
+        self.may_list("/apis", &version).await
+            && self
+                .may_list(&format!("/apis/{version}"), &K::plural(&()))
+                .await
+    }
+
+    fn last_poll(&self) -> Instant {
+        let polls = self.started.elapsed().as_millis() / self.interval.as_millis();
+        self.started + self.interval * u32::try_from(polls).unwrap_or(u32::MAX)
+    }
+
+    /// Returns `false` if the discovery document at `path` does not list `name`.
+    async fn may_list(&self, path: &str, name: &str) -> bool {
+        let poll = self.last_poll();
         let mut responses = self.responses.lock().await;
         if responses.get(path).is_none_or(|(at, _)| *at < poll) {
-            let names = match get(&self.client, path).await {
-                Ok(document) if document[array].is_array() => {
-                    let names = elements(&document[array]).map(|it| &it[field]);
-                    Some(names.filter_map(Value::as_str).map(str::to_owned).collect())
-                }
-                Err(Error::Api(status)) if status.code == 404 => Some(Vec::new()),
-                Ok(_) | Err(_) => None,
-            };
-            responses.insert(path.to_owned(), (poll, names));
+            let document = get(&self.client, path).await.ok();
+            responses.insert(path.to_owned(), (poll, document.as_ref().and_then(names)));
         }
         let names = responses.get(path).and_then(|(_, names)| names.as_ref());
         names.is_none_or(|names| names.iter().any(|it| it == name))
     }
+}
+
+/// Returns the group versions of an `APIGroupList`, or the resources of an `APIResourceList`.
+fn names(document: &Value) -> Names {
+    let (groups, resources) = (&document["groups"], &document["resources"]);
+    let versions = elements(groups).flat_map(|it| elements(&it["versions"]));
+    let names =
+        (versions.map(|it| &it["groupVersion"])).chain(elements(resources).map(|it| &it["name"]));
+    let names = names.filter_map(Value::as_str).map(str::to_owned);
+    (groups.is_array() || resources.is_array()).then(|| names.collect())
 }

@@ -145,7 +145,11 @@ impl<'a> ReflectorFactory<'a> {
     }
 
     fn reflector<K: Watchable>(self, fields: Option<&str>) -> KindReflector<'a, K> {
-        let key = K::plural(&()).into_owned();
+        let mut key = K::plural(&()).into_owned();
+        // Other networks reuse the names of Kubernetes' own resources.
+        if K::IS_RARE {
+            key = format!("{key}.{}", K::group(&()));
+        }
         self.start(Api::all(self.client.clone()), key, fields)
     }
 
@@ -222,6 +226,10 @@ struct WatchOutcome {
 
 impl<K: Watchable> KindReflector<'_, K> {
     async fn run(mut self) {
+        if K::IS_RARE && !self.discovery.may_serve::<K>().await {
+            self.clear();
+            self.discovery.wait_for::<K>().await;
+        }
         loop {
             self.while_served().await;
             self.clear();
