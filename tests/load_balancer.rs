@@ -306,6 +306,20 @@ fn dsr_preserves_client_address_across_nodes() {
     }
 }
 
+#[test]
+fn dsr_works_with_reverse_path_filtering() {
+    let mut cluster = LoadBalancerRig::with_config(2, ADDRESSES, "", DSR_CONFIG);
+    for mode in [2, 1] {
+        for (agent, node) in cluster.agents.iter_mut().zip(&cluster.nodes) {
+            agent.stop();
+            node.namespace
+                .run(&format!("sysctl -qw net.ipv4.conf.all.rp_filter={mode}"));
+            agent.start();
+        }
+        cluster.await_dsr(30080);
+    }
+}
+
 /// Checks that connections which use direct server return (DSR) survive when another node takes
 /// over the load-balancer IP.
 #[test]

@@ -21,6 +21,7 @@ use crate::route_diff::{RouteDiff, diff_routes};
 struct InputSnapshot {
     network: NetworkOptions,
     devices: VxlanIfindexes,
+    dsr_devices: VxlanIfindexes,
     v6: bool,
     device_v6: bool,
     pods: Vec<(u32, PortOptions)>,
@@ -38,6 +39,7 @@ impl InputSnapshot {
         Self {
             network: inputs.network.clone(),
             devices: inputs.devices,
+            dsr_devices: inputs.dsr_devices,
             v6: inputs.v6,
             device_v6: inputs.device_v6,
             pods: pods.map(|it| (it.index, it.pod.clone())).collect(),
@@ -270,35 +272,36 @@ mod tests {
     }
 
     proptest::proptest! {
-        #[test]
-        fn incremental_updates_match_a_rebuild(
-            lists in proptest::collection::vec(testing::route_lists(), 1..6),
-            v6: bool,
-        ) {
-            let options = testing::options();
-            let mut wanted = DesiredEntries::default();
-            for routes in lists {
-                let devices = VxlanIfindexes { v4: Some(9), v6: Some(10) };
-                let inputs = EntryInputs {
-                    network: &options.networks[0],
-                    routes: &Arc::new(routes),
-                    devices,
-                    pods: &[],
-                    v6,
-                    device_v6: true,
-                    spared: &BTreeSet::new(),
-                };
-                let before = all(&wanted);
-                let changed = wanted.update(&inputs);
-                let mut anew = DesiredEntries::default();
-                anew.update(&inputs);
-                proptest::prop_assert_eq!(all(&wanted), all(&anew));
-                proptest::prop_assert_eq!(wanted.conflicts(), anew.conflicts());
-                let others = changed_keys(&before, &all(&wanted));
-                proptest::prop_assert!(others.is_subset(&changed));
+            #[test]
+            fn incremental_updates_match_a_rebuild(
+                lists in proptest::collection::vec(testing::route_lists(), 1..6),
+                v6: bool,
+            ) {
+                let options = testing::options();
+                let mut wanted = DesiredEntries::default();
+                for routes in lists {
+                    let devices = VxlanIfindexes { v4: Some(9), v6: Some(10) };
+                    let inputs = EntryInputs {
+    dsr_devices: VxlanIfindexes::default(),
+                        network: &options.networks[0],
+                        routes: &Arc::new(routes),
+                        devices,
+                        pods: &[],
+                        v6,
+                        device_v6: true,
+                        spared: &BTreeSet::new(),
+                    };
+                    let before = all(&wanted);
+                    let changed = wanted.update(&inputs);
+                    let mut anew = DesiredEntries::default();
+                    anew.update(&inputs);
+                    proptest::prop_assert_eq!(all(&wanted), all(&anew));
+                    proptest::prop_assert_eq!(wanted.conflicts(), anew.conflicts());
+                    let others = changed_keys(&before, &all(&wanted));
+                    proptest::prop_assert!(others.is_subset(&changed));
+                }
             }
         }
-    }
 
     #[test]
     fn one_route_changes_its_own_entries_only() {
@@ -311,6 +314,7 @@ mod tests {
                 v6: None,
             };
             let changed = wanted.update(&EntryInputs {
+                dsr_devices: VxlanIfindexes::default(),
                 network: &options.networks[0],
                 routes: &Arc::new(routes.to_vec()),
                 devices,

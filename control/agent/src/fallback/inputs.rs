@@ -13,6 +13,8 @@ pub(super) struct EntryInputs<'a> {
     pub(super) network: &'a NetworkOptions,
     pub(super) routes: &'a Arc<Vec<RouteOptions>>,
     pub(super) devices: VxlanIfindexes,
+    /// The VXLAN devices for direct server return.
+    pub(super) dsr_devices: VxlanIfindexes,
     pub(super) pods: &'a [PodLink<'a>],
     /// Whether the host has IPv6.
     pub(super) v6: bool,

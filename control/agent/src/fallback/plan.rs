@@ -161,6 +161,14 @@ pub(super) fn own_entries(
             address: IpNet::from(address),
         }));
     }
+    // With any `rp_filter`, a device without an IPv4 address drops the packets whose source is
+    // routed elsewhere (`__fib_validate_source`).
+    for interface in inputs.devices.iter().chain(inputs.dsr_devices.iter()) {
+        let own = own_addresses(network)
+            .filter(IpAddr::is_ipv4)
+            .map(IpNet::from);
+        entries.extend(own.map(|address| KernelEntry::Address { interface, address }));
+    }
     for &destination in &network.cluster_prefixes {
         if !routed.contains(&destination) && !inputs.spared.contains(&destination) {
             let way = KernelRouteTarget::Unreachable;

@@ -88,7 +88,10 @@ impl Fallback {
             }
         }
         let indexes = self.sync_devices(kernel, &planned).await?;
-        unfit_clients.extend(self.sync_devices(kernel, &clients).await.err());
+        let dsr_devices = self.sync_devices(kernel, &clients).await;
+        let dsr_devices = dsr_devices
+            .map_err(|it| unfit_clients.push(it))
+            .unwrap_or_default();
         if unfit.is_empty() {
             remove_stale(kernel, &devices, &all_names).await?;
         }
@@ -115,6 +118,7 @@ impl Fallback {
             network,
             routes: &options.routes,
             devices: indexes,
+            dsr_devices,
             pods: &pods,
             v6,
             device_v6,

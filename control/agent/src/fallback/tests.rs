@@ -24,6 +24,7 @@ fn desired_entries(
         v6: None,
     };
     wanted.update(&EntryInputs {
+        dsr_devices: VxlanIfindexes::default(),
         network: &options.networks[0],
         routes: &options.routes,
         devices,
@@ -117,6 +118,7 @@ fn device_without_ipv6_gets_no_ipv6_entries() {
     let mut wanted = DesiredEntries::default();
     let mut update = |device_v6| {
         wanted.update(&EntryInputs {
+            dsr_devices: VxlanIfindexes::default(),
             network: &options.networks[0],
             routes: &options.routes,
             devices: VxlanIfindexes {
