@@ -247,6 +247,37 @@ fn one_node_announces_and_another_takes_over() {
 }
 
 #[test]
+fn a_stopped_agent_keeps_its_ip_until_its_host_is_gone() {
+    let mut cluster = LoadBalancerRig::new(3, ADDRESSES, "", POOL);
+    let address = ADDRESSES[0];
+    let first = cluster.await_elected(address);
+    let await_successor = |cluster: &LoadBalancerRig| {
+        let others = (0..3)
+            .filter(|it| *it != first)
+            .map(|it| &cluster.agents[it]);
+        wait_for("another node to be elected", || {
+            let mut roles = others.clone().filter_map(|it| it.status().load_balancer);
+            roles.any(|it| it.announced.iter().any(|ip| ip.to_string() == address))
+        });
+    };
+    cluster.await_reachable(address);
+    cluster.agents[first].stop();
+    await_successor(&cluster);
+    // Each query lasts longer than a host may leave probes unanswered.
+    for _ in 0..2 {
+        assert_eq!(cluster.announcing_nodes(address), [first]);
+        assert_eq!(cluster.cached_announcer(address), Some(first));
+    }
+    cluster.await_reachable(address);
+    cluster.nodes[first].namespace.run("ip link set eth0 down");
+    let begun = Instant::now();
+    while cluster.cached_announcer(address) == Some(first) {
+        // After a minute the IP would move anyway.
+        assert!(begun.elapsed().as_secs() < 40, "the IP did not move");
+    }
+}
+
+#[test]
 fn local_traffic_policy_announces_only_from_nodes_with_backends() {
     let cluster = LoadBalancerRig::new(3, ADDRESSES, "externalTrafficPolicy: Local, ", POOL);
     let [one, two] = &cluster.pods;

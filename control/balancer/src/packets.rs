@@ -178,6 +178,33 @@ pub(crate) fn stop_notice(address: IpAddr, mac: Mac) -> Vec<u8> {
     }
 }
 
+/// Builds a unicast ARP request or neighbour solicitation for the address in `to`. Returns `None` if
+/// the address in `from` has the other family.
+pub(crate) fn probe(from: (IpAddr, Mac), to: (IpAddr, Mac)) -> Option<Vec<u8>> {
+    match (from.0, to.0) {
+        (IpAddr::V4(source), IpAddr::V4(target)) => {
+            let packet = ArpEthIpv4Packet {
+                operation: ArpOperation::REQUEST,
+                sender_mac: from.1,
+                sender_ipv4: source.octets(),
+                target_mac: [0; 6],
+                target_ipv4: target.octets(),
+            };
+            Some(arp_frame(packet, to.1))
+        }
+        (IpAddr::V6(source), IpAddr::V6(target)) => {
+            // The target address, then a source link-layer address option.
+            let payload = [&target.octets()[..], &[1, 1], &from.1].concat();
+            let mut frame = Vec::new();
+            let builder = PacketBuilder::ethernet2(from.1, to.1)
+                .ipv6(source.octets(), target.octets(), HOP_LIMIT)
+                .icmpv6(Icmpv6Type::NeighborSolicitation);
+            builder.write(&mut frame, &payload).ok().map(|()| frame)
+        }
+        _ => None,
+    }
+}
+
 /// Sets the Ethernet source of `frame`.
 pub(crate) fn set_source(frame: &mut [u8], mac: Mac) {
     if let Some(source) = frame.get_mut(6..12) {

@@ -16,7 +16,7 @@ use viaduct_balancer::{
     elect,
 };
 use viaduct_config::{Config, LoadBalancerConfig, PoolConfig};
-use viaduct_gossip::GossipNodes;
+use viaduct_gossip::{GossipNodes, RecordContent};
 use viaduct_model::{
     Cluster, INGRESS_SERVICE, LoadBalancerRequest, ObjectName, ObjectRef, Objects, Problem, Service,
 };
@@ -135,6 +135,9 @@ pub(crate) struct LiveNodes {
     pub(crate) eligible: BTreeSet<String>,
     /// The nodes that are not allowed to announce load-balancer IPs, because a label excludes them.
     excluded: BTreeSet<String>,
+    /// The otherwise eligible nodes that have just stopped responding to gossip, with their
+    /// addresses.
+    absent: BTreeMap<String, IpAddr>,
 }
 
 /// Returns the live nodes. With gossip, these are the nodes that gossip considers alive. Without
@@ -159,7 +162,18 @@ pub(crate) fn live_nodes(
     let has_label = |name: &str| cluster.nodes.get(name).is_some_and(|it| it.excluded);
     let all = names.into_iter().chain([&config.node.name]).cloned();
     let (eligible, excluded) = all.partition(|name: &String| ignores_label || !has_label(name));
-    LiveNodes { eligible, excluded }
+    let absent = gossip.into_iter().flatten().filter_map(|(name, node)| {
+        let RecordContent::Here { gossip, .. } = &node.record.content else {
+            return None;
+        };
+        let is_recent = !node.answers && !node.overdue;
+        (is_recent && (ignores_label || !has_label(name))).then(|| (name.clone(), gossip.ip()))
+    });
+    LiveNodes {
+        eligible,
+        excluded,
+        absent: absent.collect(),
+    }
 }
 
 /// Builds the problem report for a Service whose load-balancer IP is not announced, because every
@@ -190,6 +204,8 @@ pub(crate) struct NodeAssignment {
     /// The load-balancer IPs that another node is elected to announce, but for which this node
     /// answers ARP and NDP requests while the elected node's agent restarts.
     pub(crate) standby: BTreeSet<IpAddr>,
+    /// The elected IPs that would belong to an absent node, each with that node's address.
+    pub(crate) inherited: BTreeMap<IpAddr, IpAddr>,
     /// The IPs whose traffic the node can deliver to a backend.
     pub(crate) reachable: BTreeSet<IpAddr>,
     /// The Services that have an unannounced load-balancer IP, because every node that could
@@ -218,6 +234,8 @@ pub(crate) fn node_assignment(
     let excluded: Vec<_> = (live.excluded.iter())
         .map(|name| ElectionCandidate::new(name))
         .collect();
+    let with_absent = live.absent.keys().map(String::as_str).chain([me]);
+    let with_absent: Vec<_> = with_absent.map(ElectionCandidate::new).collect();
     let is_local = |name: &ObjectName| {
         cluster
             .services
@@ -236,6 +254,9 @@ pub(crate) fn node_assignment(
         let elected = elect(address, able);
         if elected == Some(me) {
             share.elected.insert(address);
+            let owner = elect(address, with_absent.iter().filter(|it| can(it.name())));
+            let host = owner.and_then(|it| live.absent.get(it));
+            share.inherited.extend(host.map(|it| (address, *it)));
         }
         // A standby attracts no traffic, so it needs no endpoint and may be an excluded node. Some
         // node must have an endpoint, though its agent may be down.
@@ -288,6 +309,7 @@ mod tests {
         let live = LiveNodes {
             eligible: ["b".to_owned()].into(),
             excluded: BTreeSet::new(),
+            absent: BTreeMap::new(),
         };
         for (endpoints, expected) in [("{addresses: [10.244.1.2], nodeName: a}", 1), ("", 0)] {
             let text = format!(

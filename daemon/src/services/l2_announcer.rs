@@ -222,6 +222,7 @@ impl L2Controller {
             self.roles.reachable.clone_from(&share.reachable);
             if inputs.joined {
                 self.roles.elected = share.elected;
+                self.roles.inherited = share.inherited;
             }
         }
         self.reachable = share.reachable;

@@ -14,7 +14,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep_until};
 
 use super::schedule::{AnnouncementSchedule, AnnouncerRoles};
-use crate::packets::{Mac, announcements, build_reply, parse_frame, set_source, stop_notice};
+use crate::packets::{
+    Mac, announcements, build_reply, parse_frame, probe, set_source, stop_notice,
+};
 
 /// The EtherType of ARP.
 const ARP: u16 = 0x0806;
@@ -128,6 +130,7 @@ impl LinkResponder {
                         }
                     }
                 }
+                () = until(self.schedule.next_probe()) => self.send_probes().await?,
                 _ = look.tick() => {
                     self.schedule.expire(Instant::now());
                     if find_interface(&self.name)?.0 != self.identity {
@@ -143,6 +146,7 @@ impl LinkResponder {
             return;
         };
         let (now, own) = (Instant::now(), self.identity.mac);
+        self.schedule.note_sender(message.sender_mac, now);
         if let Some(address) = message.requested_ip
             && let Some(mac) = self.schedule.resolve(address, now)
         {
@@ -157,6 +161,25 @@ impl LinkResponder {
                 self.schedule.note_stop(address, message.sender_mac, now);
             }
         }
+    }
+
+    async fn send_probes(&mut self) -> io::Result<()> {
+        let own = getifaddrs()?.filter(|it| it.interface_name == self.name);
+        let own = own.filter_map(|it| {
+            let address = it.address?;
+            let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
+            v4.or_else(|| address.as_sockaddr_in6().map(|it| it.ip().into()))
+        });
+        let own: Vec<_> = own.collect();
+        for host in self.schedule.take_probes(Instant::now()) {
+            if let Some(frame) = own
+                .iter()
+                .find_map(|it| probe((*it, self.identity.mac), host))
+            {
+                self.send(host.0, &frame).await;
+            }
+        }
+        Ok(())
     }
 
     async fn send_stop_notices(&self) {

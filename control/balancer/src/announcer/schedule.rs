@@ -1,9 +1,11 @@
 //! The IPs for which a node answers ARP and NDP requests, and when it announces them.
 //!
-//! Two rules keep an IP resolvable while agents restart:
+//! Three rules keep an IP resolvable while agents restart:
 //!
 //! - A stopping agent sends a stop notice for each of its IPs. The IP's standby node then stands
 //!   in: it answers with the stopped node's MAC. Traffic stays on the node that has its NAT state.
+//! - Gossip soon elects another node. That node stands in too, for as long as the stopped node's
+//!   kernel answers its probes.
 //! - A node that loses the election for an IP keeps answering until the new node announces it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +40,11 @@ const STAND_IN_TIMEOUT: Duration = Duration::from_secs(300);
 /// has been elected to announce that IP.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The interval between probes of a host whose agent has stopped.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// How long that host may be unresponsive before its IPs move.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The load-balancer IPs for which a node is the announcing node or the standby, and the node's
 /// ability to forward traffic for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,6 +54,9 @@ pub struct AnnouncerRoles {
     /// The IPs for which this node answers ARP and NDP requests on behalf of the announcing node if
     /// that node's agent stops.
     pub standby: BTreeSet<IpAddr>,
+    /// The elected IPs that belong to a node whose agent has just gone, each with that node's
+    /// underlay address.
+    pub inherited: BTreeMap<IpAddr, IpAddr>,
     /// The IPs whose traffic the node can deliver to a backend.
     pub reachable: BTreeSet<IpAddr>,
     /// Whether the node keeps forwarding traffic after its agent exits. If `false`, the stopping
@@ -60,9 +70,18 @@ pub(super) struct AnnouncementSchedule {
     interface: u32,
     mac: Mac,
     announced: BTreeMap<IpAddr, AnnouncedAddress>,
-    standby: BTreeSet<IpAddr>,
+    roles: AnnouncerRoles,
     temporary: BTreeMap<IpAddr, TemporaryAnswer>,
-    forwards_after_exit: bool,
+    /// The IPs whose last announcement was a stop notice.
+    stopped: BTreeMap<IpAddr, StoppedAgent>,
+    next_probe: Option<Instant>,
+}
+
+struct StoppedAgent {
+    mac: Mac,
+    /// The time of the host's last response, or of the first probe. `None` unless this node has
+    /// inherited the IP.
+    heard: Option<Instant>,
 }
 
 /// The state of an IP for which this node temporarily answers ARP and NDP requests, without sending
@@ -72,6 +91,16 @@ struct TemporaryAnswer {
     until: Instant,
     /// The membership of the IP's solicited-node multicast group.
     _group: Option<Socket>,
+}
+
+impl TemporaryAnswer {
+    fn stand_in(address: IpAddr, mac: Mac, interface: u32, now: Instant) -> Self {
+        Self {
+            mac,
+            until: now + STAND_IN_TIMEOUT,
+            _group: join_solicited_group(address, interface),
+        }
+    }
 }
 
 struct AnnouncedAddress {
@@ -94,15 +123,18 @@ impl AnnouncementSchedule {
             interface,
             mac,
             announced: BTreeMap::new(),
-            standby: BTreeSet::new(),
+            roles: AnnouncerRoles::default(),
             temporary: BTreeMap::new(),
-            forwards_after_exit: false,
+            stopped: BTreeMap::new(),
+            next_probe: None,
         }
     }
 
     /// Updates the IPs for which this node is the announcing node or the standby. Schedules an
     /// immediate announcement of each IP that this node is newly elected for.
     pub(super) fn set(&mut self, roles: &AnnouncerRoles, now: Instant) {
+        self.roles.clone_from(roles);
+        let roles = &self.defer_inherited(now);
         let (interface, own) = (self.interface, self.mac);
         let lost = (self.announced.iter())
             .filter(|(address, it)| !roles.elected.contains(*address) && !it.is_claimed);
@@ -127,19 +159,62 @@ impl AnnouncementSchedule {
                     _group: join_solicited_group(*address, interface),
                 });
         }
-        self.standby.clone_from(&roles.standby);
-        self.forwards_after_exit = roles.forwards_after_exit;
         self.temporary.retain(|address, it| {
             let stands_in = it.mac != own && roles.standby.contains(address);
             !roles.elected.contains(address) && (stands_in || roles.reachable.contains(address))
         });
     }
 
+    /// Returns the roles in effect. This node is only the standby of an inherited IP while the IP's
+    /// previous host responds.
+    fn defer_inherited(&mut self, now: Instant) -> AnnouncerRoles {
+        let mut roles = self.roles.clone();
+        self.stopped.retain(|address, it| {
+            it.heard = (roles.inherited.contains_key(address)).then(|| it.heard.unwrap_or(now));
+            match it.heard {
+                Some(heard) => now < heard + PROBE_TIMEOUT,
+                None => roles.reachable.contains(address) && !roles.elected.contains(address),
+            }
+        });
+        let mut next_probe = None;
+        for (address, stopped) in self.stopped.iter().filter(|(_, it)| it.heard.is_some()) {
+            roles.elected.remove(address);
+            roles.standby.insert(*address);
+            let stand_in = || TemporaryAnswer::stand_in(*address, stopped.mac, self.interface, now);
+            self.temporary.entry(*address).or_insert_with(stand_in);
+            next_probe = Some(self.next_probe.unwrap_or(now));
+        }
+        self.next_probe = next_probe;
+        roles
+    }
+
+    /// Returns the time of the next call of [`Self::take_probes`].
+    pub(super) const fn next_probe(&self) -> Option<Instant> {
+        self.next_probe
+    }
+
+    /// Takes over the IPs of unresponsive hosts. Returns the address and MAC of each other host
+    /// whose agent has stopped.
+    pub(super) fn take_probes(&mut self, now: Instant) -> BTreeSet<(IpAddr, Mac)> {
+        self.next_probe = Some(now + PROBE_INTERVAL);
+        self.set(&self.roles.clone(), now);
+        let hosts = self.stopped.iter();
+        let hosts = hosts.filter_map(|(ip, it)| Some((*self.roles.inherited.get(ip)?, it.mac)));
+        hosts.collect()
+    }
+
+    /// Records an ARP or NDP message from the host with `mac`.
+    pub(super) fn note_sender(&mut self, mac: Mac, now: Instant) {
+        for stopped in self.stopped.values_mut().filter(|it| it.mac == mac) {
+            stopped.heard = stopped.heard.and(Some(now));
+        }
+    }
+
     /// Returns the IPs for which a standby node should answer ARP and NDP requests when this agent
     /// stops.
     pub(super) fn needing_stand_in(&self) -> impl Iterator<Item = IpAddr> {
         let announced = self.announced.keys().copied();
-        announced.filter(move |_| self.forwards_after_exit)
+        announced.filter(move |_| self.roles.forwards_after_exit)
     }
 
     /// Returns the MAC with which to answer an ARP or NDP request for `address`. Returns `None` if
@@ -162,13 +237,15 @@ impl AnnouncementSchedule {
         if let Some(it) = self.announced.get_mut(&address) {
             let soon = (it.last + CORRECTION_INTERVAL).max(now);
             it.next = Some(it.next.map_or(soon, |next| next.min(soon)));
-        } else if self.standby.contains(&address) {
-            let answer = TemporaryAnswer {
-                mac,
-                until: now + STAND_IN_TIMEOUT,
-                _group: join_solicited_group(address, self.interface),
-            };
+            return;
+        }
+        if self.roles.standby.contains(&address) {
+            let answer = TemporaryAnswer::stand_in(address, mac, self.interface, now);
             self.temporary.insert(address, answer);
+        }
+        if self.roles.reachable.contains(&address) {
+            self.stopped
+                .insert(address, StoppedAgent { mac, heard: None });
         }
     }
 
@@ -205,6 +282,7 @@ impl AnnouncementSchedule {
     /// any message, so only this node can correct the neighbour caches on the LAN.
     pub(super) fn note_claim(&mut self, address: IpAddr, now: Instant) {
         self.temporary.remove(&address);
+        self.stopped.remove(&address);
         if let Some(it) = self.announced.get_mut(&address) {
             it.is_claimed = true;
             it.next.get_or_insert((it.last + DEFEND_INTERVAL).max(now));
@@ -242,6 +320,7 @@ mod tests {
         AnnouncerRoles {
             elected: set(elected),
             standby: set(standby),
+            inherited: BTreeMap::new(),
             reachable: set(reachable),
             forwards_after_exit: true,
         }
@@ -272,6 +351,32 @@ mod tests {
         schedule.note_claim(ip(), now);
         schedule.note_stop(ip(), OTHER, now);
         assert_eq!(schedule.next_deadline(), Some(now + CORRECTION_INTERVAL));
+    }
+
+    #[test]
+    fn an_inherited_ip_moves_only_when_its_host_is_gone() {
+        let host = IpAddr::from([192, 0, 2, 2]);
+        let mut inherited = roles([true, false, true]);
+        inherited.inherited.insert(ip(), host);
+        let (mut schedule, mut now) = (AnnouncementSchedule::new(1, OWN), Instant::now());
+        schedule.set(&roles([false, false, true]), now);
+        schedule.note_stop(ip(), OTHER, now);
+        schedule.set(&inherited, now);
+        for _ in 0..20 {
+            now = schedule.next_probe().expect("a probe");
+            assert_eq!(schedule.take_probes(now), [(host, OTHER)].into());
+            assert_eq!(schedule.resolve(ip(), now), Some(OTHER));
+            assert_eq!(schedule.next_deadline(), None);
+            schedule.note_sender(OTHER, now);
+        }
+        now += PROBE_TIMEOUT;
+        assert!(schedule.take_probes(now).is_empty() && schedule.next_probe().is_none());
+        assert_eq!(schedule.take_due(now), [ip()]);
+
+        // A crashed agent sends no notice.
+        let mut schedule = AnnouncementSchedule::new(1, OWN);
+        schedule.set(&inherited, now);
+        assert_eq!(schedule.take_due(now), [ip()]);
     }
 
     #[test]
