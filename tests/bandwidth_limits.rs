@@ -1,9 +1,15 @@
-//! Tests of pod bandwidth limits. The workers enforce the limits themselves, so the limited packets
-//! are not visible to tc(8) or to any qdisc.
+//! Tests of pod bandwidth limits. The workers enforce them on their own packets, and qdiscs on
+//! those that the kernel forwards.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::common::{self, AgentSetup, NodePair, Pod, Testbed, vtep_mac};
+use crate::common::{
+    self, AgentSetup, Namespace, NodePair, Pod, Testbed, VtepAnnotation, vtep_mac, wait_for,
+};
 
 const RATE: f64 = 20_000_000.0;
 /// Header bytes before a UDP or TCP payload, including Ethernet and TCP timestamps.
@@ -130,4 +136,84 @@ fn workers_keep_one_rate_together() {
         assert!(worker.rx_packets > 1000, "{workers:?}");
     }
     assert!((udp / RATE - 1.0).abs() < 0.06, "{udp}");
+}
+
+/// Asserts that a TCP transfer to `address` in `to` arrives, and is no faster than [`RATE`]. A slow
+/// machine cannot make this fail.
+#[track_caller]
+pub(crate) fn assert_capped(from: &Namespace, to: &Namespace, address: &str) {
+    const BYTES: u32 = 1_000_000;
+    let listener = to.enter(|| TcpListener::bind((address, 0)).expect("a port"));
+    let target = listener.local_addr().expect("an address");
+    let mut client = from.enter(|| TcpStream::connect(target).expect("a connection"));
+    let (mut server, _) = listener.accept().expect("a client");
+    let began = Instant::now();
+    std::thread::scope(|scope| {
+        scope.spawn(move || client.write_all(&vec![0; BYTES as usize]).expect("sent"));
+        server
+            .read_exact(&mut vec![0; BYTES as usize])
+            .expect("received");
+    });
+    // The first 50 ms of traffic are a burst.
+    let rate = f64::from(BYTES) * 8.0 / (began.elapsed().as_secs_f64() + 0.05);
+    assert!(rate < 1.1 * RATE, "{} to {address}: {rate}", from.name);
+}
+
+#[test]
+fn limits_hold_with_the_host_under_a_policy_and_without_the_agent() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let (slow, free) = (bed.pod(&node, "slow", 2), bed.pod(&node, "free", 3));
+    let host = &node.namespace;
+    bed.manifest(
+        "node.yaml",
+        &bed.dual_stack_node(1, VtepAnnotation::Viaduct),
+    );
+    bed.manifest("pod.yaml", &bed.pod_object(&slow, "slow"));
+    let mut agent = bed.service_agent_with(&node, &[&slow, &free], "policies = true\n");
+    let unlimited = "interface = \"veth-slow\"";
+    let limited = "interface = 'veth-slow'\negress_rate = 20000000\ningress_rate = 20000000";
+    let shaping = || host.run("tc qdisc").matches("tbf").count();
+    agent.reload(|it| it.replace(unlimited, limited));
+    wait_for("the qdiscs", || shaping() == 2);
+    let assert_both_capped = |other: &Namespace, address: &str| {
+        slow.namespace.await_ping(address);
+        assert_capped(&slow.namespace, other, address);
+        assert_capped(other, &slow.namespace, &slow.v6());
+    };
+    assert_both_capped(host, "192.0.2.1");
+
+    bed.manifest(
+        "policy.yaml",
+        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: open, \
+         namespace: shop}, spec: {podSelector: {}, ingress: [{}]}}",
+    );
+    wait_for("the policy", || agent.status().isolated == 1);
+    assert_both_capped(&free.namespace, &free.v4());
+
+    let ifb = host.run("ip -brief link show type ifb");
+    host.run(&format!(
+        "ip link delete {}",
+        ifb.split(' ').next().expect("a name")
+    ));
+    wait_for("the repair", || shaping() == 2);
+    bed.remove_manifest("policy.yaml");
+    wait_for("no policy", || agent.status().isolated == 0);
+    agent.stop();
+    assert_both_capped(&free.namespace, &free.v4());
+
+    agent.start();
+    agent.reload(|it| it.replace(limited, unlimited));
+    wait_for("no qdisc", || shaping() == 0);
+    slow.namespace.await_ping("192.0.2.1");
+    agent.reload(|it| it.replace(unlimited, limited));
+    wait_for("the qdiscs again", || shaping() == 2);
+    agent.stop();
+    agent.cleanup();
+    assert_eq!(shaping(), 0);
+    assert!(
+        !host
+            .run("tc filter show dev veth-slow ingress")
+            .contains("mirred")
+    );
 }

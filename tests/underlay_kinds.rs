@@ -1,10 +1,8 @@
 //! Tests underlay interfaces other than veth. In tc mode, any Ethernet interface works.
 
-use serde_json::json;
-
 use crate::common::{
-    AgentSetup, Container, Node, NodePair, PYTHON, Runtime, TestAgent, Testbed, VtepAnnotation,
-    address_echo_server, observed_source, reaches, script, vtep_mac, wait_for,
+    AgentSetup, Node, NodePair, PYTHON, TestAgent, Testbed, VtepAnnotation, address_echo_server,
+    observed_source, reaches, script, vtep_mac, wait_for,
 };
 
 /// Renames the node's `eth0` to `lower`, and runs the command `make` to create a new `eth0` with
@@ -105,13 +103,14 @@ fn tun_works_as_underlay_through_the_kernel_fallback() {
     assert!(agents[0].status().ready);
     assert_eq!(agents[0].problems_text(), "[]");
 
-    let limited = json!({ "runtimeConfig": { "bandwidth": { "egressRate": 1_000_000, "egressBurst": 100_000 } } });
-    let container = Container::new(&bed.namespace("c"));
-    let (_, why) = Runtime::new(&agents[0])
-        .with(limited)
-        .call("ADD", &container)
-        .failed();
-    assert!(why.contains("needs an Ethernet underlay"), "{why}");
+    agents[0].reload(|it| {
+        it.replace(
+            "interface = \"veth-web\"",
+            "interface = 'veth-web'\negress_rate = 20000000",
+        )
+    });
+    web.namespace.await_ping(&far.v4());
+    crate::bandwidth_limits::assert_capped(&web.namespace, &far.namespace, &far.v4());
 
     bed.manifest(
         "policy.yaml",

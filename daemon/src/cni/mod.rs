@@ -129,11 +129,6 @@ impl CniHandler {
             self.pool.reserve(network, &request.addresses)?
         };
         let endpoint = container_endpoint(config, request, &id, network, &reserved.addresses)?;
-        let underlay = self.status.get().underlay;
-        if endpoint.has_limit() && underlay.is_some_and(|it| !it.is_ethernet) {
-            let text = "a bandwidth limit needs an Ethernet underlay: remove the limit";
-            return Err(CniError::new(code::INVALID_CONFIGURATION, text));
-        }
         let veth = VethOptions {
             alias: alias(config, request, &id),
             host_mac: derive_mac(&id, "host"),

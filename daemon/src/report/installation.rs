@@ -43,20 +43,16 @@ fn kube_proxy(view: &ReportView<'_>) -> Option<NodeProblem> {
     )
 }
 
-/// Reports the configured features that the kernel fallback alone does not provide.
+/// Reports additional networks, which the kernel fallback does not forward.
 fn needs_ethernet(view: &ReportView<'_>) -> Option<NodeProblem> {
-    view.agent.underlay.filter(|it| !it.is_ethernet)?;
     let config = view.config();
-    let mut missing = Vec::new();
-    if config.pods.iter().any(viaduct_config::Endpoint::has_limit) {
-        missing.push("bandwidth limits are not enforced");
-    }
-    if config.networks.len() > 1 {
-        missing.push("additional networks do not reach other nodes");
-    }
-    let (name, effects) = (&config.underlay.interface, missing.join(", and "));
-    let text = format!("the underlay {name} has no Ethernet framing, so {effects}");
-    let fix =
-        "set `interface` in [underlay] to an Ethernet interface, or do without these features";
-    (!missing.is_empty()).then(|| NodeProblem::minor("underlay", text, Some(fix.to_owned())))
+    view.agent
+        .underlay
+        .filter(|it| !it.is_ethernet && config.networks.len() > 1)?;
+    let text = format!(
+        "the underlay {} has no Ethernet framing, so additional networks do not reach other nodes",
+        config.underlay.interface
+    );
+    let fix = "set `interface` in [underlay] to an Ethernet interface";
+    Some(NodeProblem::minor("underlay", text, Some(fix.to_owned())))
 }

@@ -24,6 +24,7 @@ mod overlap_watch;
 mod plan;
 mod preflight;
 mod ruleset;
+mod shaping;
 mod stale_conntrack;
 mod sync;
 mod sync_entries;
@@ -90,6 +91,7 @@ pub(crate) struct Fallback {
     /// The Service rules, if this node implements Services.
     services: Option<Arc<ServiceRuleset>>,
     stale_conntrack: StaleConntrack,
+    shaping: shaping::Shaping,
     /// The network policy rules, if policies are enforced.
     policies: Option<Arc<PolicyRuleset>>,
     /// The servers that replace the agent's DNS server while it is down.
@@ -133,6 +135,7 @@ impl Fallback {
             node: options.node.clone(),
             sysctls: SysctlStore::load(options.saved_sysctls.clone(), options.netns.clone()),
             devices: BTreeSet::new(),
+            shaping: shaping::Shaping::default(),
             by_family: inputs::VxlanIfindexes::default(),
             interfaces: BTreeSet::new(),
             desired: DesiredEntries::default(),

@@ -108,6 +108,10 @@ impl Fallback {
         self.sysctls.update_links(numbers);
         let (mut problems, v6) = self.sync_sysctls(options, network, &links, &all_names, &pods);
         self.overlaps.start_if_due(options);
+        match self.shaping.sync(kernel, &options.ports, &links).await {
+            Ok(unshaped) => problems.extend_from_slice(unshaped),
+            Err(error) => problems.push(error.to_string()),
+        }
         problems.extend((unfit.iter().chain(&unfit_clients)).map(ToString::to_string));
         let small = ipv6_mtu_problem(&planned);
         let device_v6 = small.is_none();
