@@ -35,7 +35,13 @@ fn masked(word: &str) -> &str {
 }
 
 fn words<'a>(lines: impl Iterator<Item = &'a str>) -> String {
-    let words = lines.flat_map(str::split_whitespace).map(masked);
+    // The commit varies, and a source archive has none.
+    let is_commit = |word: &str| {
+        let inner = word.strip_prefix('(').and_then(|it| it.strip_suffix(')'));
+        inner.is_some_and(|it| it.len() >= 8 && it.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    };
+    let words = lines.flat_map(str::split_whitespace);
+    let words = words.filter(|it| !is_commit(it)).map(masked);
     words.fold(" ".to_owned(), |text, word| text + word + " ")
 }
 
