@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use viaduct_fib::PolicyAction;
 
 use crate::network_policy::PolicyRule;
-use crate::object::{InvalidField, Objects};
+use crate::object::InvalidField;
 use crate::selector::Selector;
 
 /// A `ClusterNetworkPolicy`.

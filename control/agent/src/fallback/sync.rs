@@ -89,29 +89,18 @@ impl Fallback {
         }
         let indexes = self.sync_devices(kernel, &planned).await?;
         let dsr_devices = self.sync_devices(kernel, &clients).await;
-        let dsr_devices = dsr_devices
-            .map_err(|it| unfit_clients.push(it))
-            .unwrap_or_default();
+        let dsr_devices = dsr_devices.map_err(|it| unfit_clients.push(it));
         if unfit.is_empty() {
             remove_stale(kernel, &devices, &all_names).await?;
         }
         let pods = self.routable_pods(options, &links);
-        let devices: BTreeSet<u32> = indexes.iter().collect();
-        if devices != self.devices {
-            self.cache.invalidate();
-        }
-        self.interfaces = pods.iter().map(|pod| pod.index).collect();
-        self.interfaces.extend(&devices);
-        self.devices = devices;
-        self.by_family = indexes;
+        self.record_interfaces(indexes, &pods);
         let numbers = links.iter().map(|link| (&*link.name, link.index));
         self.sysctls.update_links(numbers);
         let (mut problems, v6) = self.sync_sysctls(options, network, &links, &all_names, &pods);
         self.overlaps.start_if_due(options);
-        match self.shaping.sync(kernel, &options.ports, &links).await {
-            Ok(unshaped) => problems.extend_from_slice(unshaped),
-            Err(error) => problems.push(error.to_string()),
-        }
+        let shaped = self.shaping.sync(kernel, &options.ports, &links).await;
+        problems.extend(shaped.map_or_else(|it| vec![it.to_string()], <[_]>::to_vec));
         problems.extend((unfit.iter().chain(&unfit_clients)).map(ToString::to_string));
         let small = ipv6_mtu_problem(&planned);
         let device_v6 = small.is_none();
@@ -122,7 +111,7 @@ impl Fallback {
             network,
             routes: &options.routes,
             devices: indexes,
-            dsr_devices,
+            dsr_devices: dsr_devices.unwrap_or_default(),
             pods: &pods,
             v6,
             device_v6,
@@ -145,6 +134,18 @@ impl Fallback {
             self.stale_conntrack.flush();
         }
         Ok(problems)
+    }
+
+    /// Records the interfaces whose kernel entries the fallback maintains.
+    fn record_interfaces(&mut self, indexes: VxlanIfindexes, pods: &[PodLink<'_>]) {
+        let devices: BTreeSet<u32> = indexes.iter().collect();
+        if devices != self.devices {
+            self.cache.invalidate();
+        }
+        self.interfaces = pods.iter().map(|pod| pod.index).collect();
+        self.interfaces.extend(&devices);
+        self.devices = devices;
+        self.by_family = indexes;
     }
 
     /// Builds the desired nftables table for the given VXLAN devices.

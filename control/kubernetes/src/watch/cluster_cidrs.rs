@@ -5,12 +5,12 @@
 //! label. Only control-plane Nodes and their pods are therefore trusted.
 
 use futures::future::select_ok;
-use http::Request;
 use ipnet::IpNet;
 use kube::Client;
 use serde_json::Value;
 use viaduct_model::Cluster;
 
+use super::discovery::{elements, get};
 use super::server_discovery;
 use crate::client::health::error_message;
 use crate::client::servers::ApiServerConfig;
@@ -101,15 +101,6 @@ pub(crate) async fn query(client: &Client) -> Result<ClusterCidrs, ClusterCidrEr
              ConfigMap kube-system/kubeadm-config{denied}, and no k3s server"
         ))
     })
-}
-
-pub(super) async fn get(client: &Client, path: &str) -> Result<Value, kube::Error> {
-    let request = Request::get(path).body(Vec::new());
-    Box::pin(client.request(request.map_err(kube::Error::HttpError)?)).await
-}
-
-pub(super) fn elements(array: &Value) -> impl Iterator<Item = &Value> {
-    array.as_array().into_iter().flatten()
 }
 
 /// Returns the metadata of the control-plane Nodes in a list of Nodes.

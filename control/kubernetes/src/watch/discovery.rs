@@ -5,13 +5,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use http::Request;
 use kube::{Client, Resource};
 use rand::RngExt;
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
-
-use super::cluster_cidrs::{elements, get};
 
 /// The range of the polling interval, in milliseconds. A new CRD is noticed within 30 seconds.
 const INTERVAL: std::ops::Range<u64> = 25_000..28_000;
@@ -83,4 +82,14 @@ fn names(document: &Value) -> Names {
         (versions.map(|it| &it["groupVersion"])).chain(elements(resources).map(|it| &it["name"]));
     let names = names.filter_map(Value::as_str).map(str::to_owned);
     (groups.is_array() || resources.is_array()).then(|| names.collect())
+}
+
+/// Requests the JSON document at `path`.
+pub(super) async fn get(client: &Client, path: &str) -> Result<Value, kube::Error> {
+    let request = Request::get(path).body(Vec::new());
+    Box::pin(client.request(request.map_err(kube::Error::HttpError)?)).await
+}
+
+pub(super) fn elements(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
 }
