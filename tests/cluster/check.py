@@ -1,6 +1,7 @@
 """./dev test cluster: a Deployment whose pods talk to each other, then ten of the end-to-end specs."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import admission
@@ -26,8 +27,8 @@ def deployment(cluster):
     names = {pod["metadata"]["name"] for pod in pods}
     nodes = {pod["spec"]["nodeName"] for pod in pods}
     print(f"Deployment: {len(pods)} pods on {len(nodes)} nodes", flush=True)
-    bad = []
-    for pod in pods:
+
+    def probe(pod):
         addresses = [ip["ip"] for other in pods for ip in other["status"]["podIPs"]]
         urls = [f"http://[{ip}]:8080/hostname" if ":" in ip else f"http://{ip}:8080/hostname" for ip in addresses]
         # By name, in the family that is asked for.
@@ -36,11 +37,15 @@ def deployment(cluster):
         ask = "curl --silent --max-time 5"
         script = "".join(f"{ask} {url} || {ask} --write-out '%{{errormsg}}' {url}; echo;" for url in urls)
         answers = kubectl("exec", pod["metadata"]["name"], "--", "sh", "-c", script).splitlines()
-        bad += [
+        return [
             f"{pod['metadata']['name']}: {url}: {answer}"
             for url, answer in zip(urls, answers, strict=True)
             if answer not in names
         ]
+
+    # A pod without Services needs minutes to give up.
+    with ThreadPoolExecutor(len(pods)) as beside:
+        bad = [line for lines in beside.map(probe, pods) for line in lines]
     kubectl("delete", "deployment,service", "hello")
     if len(nodes) != len(cluster.nodes):
         bad.append(f"pods run on {len(nodes)} of {len(cluster.nodes)} nodes only")
