@@ -46,6 +46,15 @@ fn only_pod_traffic_passes_a_drop_policy() {
         }
     }
     assert!(!connects(&outside, &cluster.pods[1].v4(), 8080), "no DNAT");
+    // Another program's DNAT of the node's address stays subject to the policy.
+    host.run("iptables-nft -t nat -A PREROUTING -p tcp --dport 2222 -j DNAT --to 192.0.2.2:8080");
+    host.run("iptables-nft -t nat -A POSTROUTING -p tcp -d 192.0.2.2 -j MASQUERADE");
+    let _host_server = address_echo_server(&cluster.nodes[1].namespace);
+    assert!(!connects(&outside, "192.0.2.1", 2222));
+    cluster.set_endpoints(&[(["192.0.2.2".to_owned(), "fd00:99::2".to_owned()], 2)]);
+    wait_for("a backend in the host's network", || {
+        probe_addresses(&outside, "192.0.2.1", 30080).is_some_and(|it| it.0 == "192.0.2.2")
+    });
     assert!(!cluster.agents[0].problems_text().contains("firewall"));
 
     // A rule that the administrator appends later still comes first.

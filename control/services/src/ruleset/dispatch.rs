@@ -2,7 +2,9 @@
 //! and thereby filter it, send it to a load-balancing chain, or reject it.
 
 use ipnet::IpNet;
-use viaduct_nftables::Field::{CtDaddr, CtState, CtStatus, Daddr, L4Proto, Saddr, SaddrType};
+use viaduct_nftables::Field::{
+    CtDaddr, CtDport, CtState, CtStatus, Daddr, L4Proto, Saddr, SaddrType,
+};
 use viaduct_nftables::{Chain, Direction, Family, Hook, Rule, Table, Value, priority};
 
 use super::dsr;
@@ -57,6 +59,21 @@ pub fn dnat_matches(family: Family) -> [Rule; 2] {
             .has_flag(CtStatus, Value::DNAT)
             .in_set(CtDaddr(Direction::Original, family), addresses.name(family))
     })
+}
+
+/// Like [`dnat_matches`], but the rules do not match another program's DNAT of a node's address.
+pub fn frontend_dnat_matches(family: Family) -> [Rule; 4] {
+    let [cluster_ips, _] = dnat_matches(family);
+    let original = Direction::Original;
+    let frontend = [CtDaddr(original, family), L4Proto, CtDport(original)];
+    // `nft` needs the protocol to know the type of the port.
+    let [tcp, udp, sctp] = [Value::TCP, Value::UDP, Value::SCTP].map(|protocol| {
+        Rule::new()
+            .has_flag(CtStatus, Value::DNAT)
+            .is(L4Proto, protocol)
+            .in_set(frontend, ServiceSetKind::ExternalFrontends.name(family))
+    });
+    [cluster_ips, tcp, udp, sctp]
 }
 
 /// Returns the rule that exempts established connections from filtering, so that they survive

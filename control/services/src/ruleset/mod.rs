@@ -29,7 +29,7 @@ use viaduct_nftables::{Element, Family, Key, RefCountedSet, Table, Verdict};
 use self::backend_slots::{assign_slots, diff_lists};
 use self::counted_chains::RefCountedChains;
 use self::dispatch::REFUSE;
-pub use self::dispatch::{base_chains, dnat_matches};
+pub use self::dispatch::{base_chains, dnat_matches, frontend_dnat_matches};
 use self::dsr::DsrRules;
 use self::lb_chains::LbChain;
 use self::sets::{ServiceSetKind, fill};
@@ -202,6 +202,9 @@ impl ServiceRules {
             ServiceSetKind::ExternalAddresses
         };
         let mut elements = vec![(addresses, Element::new(frontend.address))];
+        if !service.virtual_address {
+            elements.push((ServiceSetKind::ExternalFrontends, key.element()));
+        }
         if let Some(ranges) = &service.source_ranges {
             let verdict = self.source_filters.verdict(ranges, family);
             elements.push((ServiceSetKind::SourceFilters, key.with_verdict(&verdict)));

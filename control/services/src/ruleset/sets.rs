@@ -29,10 +29,12 @@ pub(super) enum ServiceSetKind {
     /// The frontend addresses other than ClusterIPs: load-balancer IPs, external IPs and the node's
     /// NodePort addresses.
     ExternalAddresses,
+    /// The frontends on those addresses, whose other ports may have another program's DNAT.
+    ExternalFrontends,
 }
 
 impl ServiceSetKind {
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::Services,
         Self::External,
         Self::Backends,
@@ -45,6 +47,7 @@ impl ServiceSetKind {
         Self::NoBackends,
         Self::ClusterIps,
         Self::ExternalAddresses,
+        Self::ExternalFrontends,
     ];
 
     /// Returns the name of the set or map of this kind for `family`.
@@ -62,6 +65,7 @@ impl ServiceSetKind {
             Self::NoBackends => "services_unanswered",
             Self::ClusterIps => "services_addresses",
             Self::ExternalAddresses => "services_outer_addresses",
+            Self::ExternalFrontends => "services_outer_frontends",
         };
         format!("{name}{}", family.suffix()).into()
     }
@@ -84,6 +88,7 @@ impl ServiceSetKind {
                 Set::map(frontend_and(Mark), backend_fields(family))
             }
             Self::ClusterIps | Self::ExternalAddresses => Set::new([Daddr(family)]),
+            Self::ExternalFrontends => Set::new(frontend),
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use viaduct_nftables::Field::{CtDirection, CtStatus, Daddr, Iifname, Mark, Saddr};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
-use viaduct_services::ruleset::dnat_matches;
+use viaduct_services::ruleset::frontend_dnat_matches;
 
 use super::{OWN_INTERFACE_PREFIX, antispoof, of_family};
 use crate::fallback::plan;
@@ -35,18 +35,27 @@ pub(super) fn fill(
             to_pod.clone().is(CtDirection, Value::REPLY),
             to_pod.has_flag(CtStatus, Value::DNAT),
         ]);
-        matches.extend(dnat_matches(family).into_iter().filter(|_| has_services));
+        matches.extend(
+            frontend_dnat_matches(family)
+                .into_iter()
+                .filter(|_| has_services),
+        );
     }
-    let mark = |it: Rule| it.set(Mark, Mark.with_bits(MARK_BIT)).accept();
-    let mark = Chain::filter(
-        Hook::Forward,
-        priority::HOST_FORWARD,
-        matches.into_iter().map(mark),
-    );
-    table.add_chain("host_forward_mark", mark);
-    let unmark = [Rule::new().set(Mark, Mark.masked(!MARK_BIT))];
-    table.add_chain(
-        "host_forward_unmark",
-        Chain::filter(Hook::Forward, AFTER_FIREWALLS, unmark),
-    );
+    for (name, priority, mark) in [
+        (
+            "host_forward_mark",
+            priority::HOST_FORWARD,
+            Mark.with_bits(MARK_BIT),
+        ),
+        (
+            "host_forward_unmark",
+            AFTER_FIREWALLS,
+            Mark.masked(!MARK_BIT),
+        ),
+    ] {
+        let rules = matches
+            .iter()
+            .map(|it| it.clone().set(Mark, mark.clone()).accept());
+        table.add_chain(name, Chain::filter(Hook::Forward, priority, rules));
+    }
 }
