@@ -62,6 +62,11 @@ impl ObjectStore {
         }
     }
 
+    /// Returns whether `owns` selects any stored object of kind `K`.
+    pub(crate) fn holds<K: StoredKind>(&self, owns: &dyn Fn(&K::Name) -> bool) -> bool {
+        K::all(&mut self.cluster.borrow_mut()).keys().any(owns)
+    }
+
     /// Replaces the problems recorded for the named watch. Each problem describes an object that
     /// could not be decoded.
     pub(crate) fn replace_unreadable(&self, watch: &str, problems: BTreeMap<ObjectName, Problem>) {

@@ -50,7 +50,7 @@ pub struct Pod {
     /// Whether the pod's annotations allow socket load balancing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub socket_lb: SocketLbPreference,
-    /// Whether the pod is pending and needs an IP from the CNI plugin.
+    /// Whether the pod is pending, needs an IP from the CNI plugin, and has no slow volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub awaits_ip: bool,
 }

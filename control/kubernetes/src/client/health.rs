@@ -9,6 +9,7 @@ use std::time::Duration;
 use http::{Method, Request, StatusCode};
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use viaduct_model::UNSUPPORTED_KINDS;
 
 use super::counters::ApiCounters;
 
@@ -37,12 +38,14 @@ impl HealthKey {
     }
 
     /// Returns whether this key identifies a read operation whose failure makes the local copy of
-    /// the cluster's objects stale. Failed requests for the optional `policy.networking.k8s.io` API
-    /// do not make the copy stale.
+    /// the cluster's objects stale. Failed requests for optional policy APIs do not.
     fn is_read(&self) -> bool {
         match self {
             Self::Request(method, path, _) => {
-                *method == Method::GET && !path.starts_with("/apis/policy.networking.k8s.io/")
+                let group = path
+                    .strip_prefix("/apis/")
+                    .and_then(|it| it.split('/').next());
+                *method == Method::GET && UNSUPPORTED_KINDS.iter().all(|it| Some(it.group) != group)
             }
             Self::Kind(_) => true,
             Self::Clock => false,

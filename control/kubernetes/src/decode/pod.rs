@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use kube::core::ObjectMeta;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use viaduct_model::intern::intern;
 use viaduct_model::{
     Cluster, NamedPort, ObjectName, Objects, Pod, SOCKET_LB_ANNOTATION, SocketLbPreference,
@@ -49,6 +50,17 @@ struct PodSpec {
     host_network: Option<bool>,
     containers: Option<Vec<Container>>,
     init_containers: Option<Vec<Container>>,
+    volumes: Option<Vec<Volume>>,
+}
+
+/// The sources of a volume that can keep the kubelet from creating the pod's sandbox for long.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Volume {
+    persistent_volume_claim: Option<IgnoredAny>,
+    ephemeral: Option<IgnoredAny>,
+    csi: Option<IgnoredAny>,
+    secret: Option<IgnoredAny>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -116,7 +128,10 @@ impl StoredKind for PodObject {
         Pod {
             socket_lb: socket_lb_preference(&self.metadata),
             uid: mirrored.or(self.metadata.uid),
-            awaits_ip: is_pending && addresses.is_empty() && !host_network,
+            awaits_ip: is_pending
+                && addresses.is_empty()
+                && !host_network
+                && !spec.may_await_volumes(),
             addresses,
             host_network,
             labels: intern(self.metadata.labels.unwrap_or_default().into()),
@@ -151,6 +166,17 @@ fn socket_lb_preference(metadata: &ObjectMeta) -> SocketLbPreference {
 }
 
 impl PodSpec {
+    fn may_await_volumes(&self) -> bool {
+        let mut volumes = self.volumes.iter().flatten();
+        volumes.any(|it| {
+            it.persistent_volume_claim
+                .or(it.ephemeral)
+                .or(it.csi)
+                .or(it.secret)
+                .is_some()
+        })
+    }
+
     /// Returns the named ports of the regular containers and sidecars.
     fn named_ports(&self) -> Vec<NamedPort> {
         let sidecars = self.init_containers.iter().flatten();
@@ -173,6 +199,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_pod_that_may_wait_for_a_volume_does_not_await_an_ip() {
+        for (source, expected) in [("projected", true), ("persistentVolumeClaim", false)] {
+            let spec = json!({ "volumes": [{ source: {} }] });
+            let pod = json!({ "spec": spec, "status": { "phase": "Pending" } });
+            let pod: PodObject = serde_json::from_value(pod).expect("a Pod");
+            assert_eq!(pod.pruned().awaits_ip, expected, "{source}");
+        }
+    }
 
     #[test]
     fn annotations_and_mesh_labels_set_the_socket_lb_preference() {

@@ -165,10 +165,7 @@ async fn run_session(
         required: false,
         ..watcher
     };
-    let policies = Box::pin(watch_policies(
-        if enforces { watcher } else { optional },
-        optional,
-    ));
+    let policies = Box::pin(watch_policies(if enforces { watcher } else { optional }));
     let web = Box::pin(watch_web(watcher, scope.web.as_ref(), desired));
     let services = scope.services;
     tokio::select! {
@@ -190,8 +187,12 @@ async fn run_session(
     false
 }
 
-/// Watches all kinds of network policies. `unsupported` watches those that are only reported.
-async fn watch_policies(watcher: ReflectorFactory<'_>, unsupported: ReflectorFactory<'_>) {
+/// Watches all kinds of network policies.
+async fn watch_policies(watcher: ReflectorFactory<'_>) {
+    let unsupported = ReflectorFactory {
+        required: false,
+        ..watcher
+    };
     tokio::join!(
         watcher.all::<PolicyObject>(None),
         watcher.either::<ClusterPolicyObject, AlphaPolicyObject>(),
@@ -260,6 +261,7 @@ async fn publish(
     let mut cache = file.map(CacheFile::new);
     let mut admission = Admission::default();
     let mut publish_at = Instant::now();
+    let mut config_maps_due = None;
     loop {
         let sync_at = cache.as_ref().and_then(CacheFile::sync_at);
         tokio::select! {
@@ -268,10 +270,11 @@ async fn publish(
             () = sleep_until(sync_at.unwrap_or(publish_at)), if sync_at.is_some() => {}
         }
         sleep_until(publish_at.max(Instant::now() + DEBOUNCE)).await;
-        let deadline = Instant::now() + CONFIG_MAP_WAIT;
+        let deadline = *config_maps_due.get_or_insert(Instant::now() + CONFIG_MAP_WAIT);
         while store.awaits_config_maps() && Instant::now() < deadline {
             sleep(DEBOUNCE).await;
         }
+        config_maps_due = config_maps_due.filter(|_| store.awaits_config_maps());
         publish_at = Instant::now() + BATCH_INTERVAL;
         let last = state.borrow().clone();
         let mut new = last.clone();

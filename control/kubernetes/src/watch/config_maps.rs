@@ -12,11 +12,11 @@ use crate::manifests::{is_dns_label, is_subdomain};
 
 /// The name under which the store waits for the objects that refer to ConfigMaps.
 const REFERENCES: &str = "references to configmaps";
-/// The maximum number of watches per namespace. Each has its own connection, so a namespace with
-/// more referenced ConfigMaps gets a single watch of all its ConfigMaps.
-const MAX_WATCHES: usize = 16;
+/// The maximum number of ConfigMaps that get their own watch, each with its own connection. Beyond
+/// it, all ConfigMaps are watched.
+const MAX_WATCHES: usize = 64;
 
-/// A namespace, and the name of one ConfigMap or `None` for all.
+/// A namespace, and the name of one ConfigMap or `None` for all. The empty namespace stands for all.
 type Selection = (String, Option<String>);
 
 /// Runs one watch for each referenced ConfigMap in `namespaces`, or anywhere if that is empty.
@@ -35,7 +35,10 @@ pub(super) async fn watch_referenced(watcher: ReflectorFactory<'_>, namespaces: 
                     watcher.forget::<ConfigMapObject>(namespace, name.as_deref());
                 }
                 if !wanted.iter().any(|(it, _)| it == namespace) {
-                    let path = ConfigMapObject::url_path(&(), Some(namespace));
+                    let path = ConfigMapObject::url_path(
+                        &(),
+                        Some(&**namespace).filter(|it| !it.is_empty()),
+                    );
                     watcher.health.forget_requests(&path);
                 }
                 keep
@@ -67,29 +70,26 @@ pub(super) async fn watch_referenced(watcher: ReflectorFactory<'_>, namespaces: 
 }
 
 fn selects((namespace, name): &Selection, object: &ObjectName) -> bool {
-    **namespace == *object.namespace && name.as_ref().is_none_or(|it| **it == *object.name)
+    (namespace.is_empty() || **namespace == *object.namespace)
+        && name.as_ref().is_none_or(|it| **it == *object.name)
 }
 
 /// Returns the watches that cover the referenced ConfigMaps.
 fn selections(cluster: &Cluster, namespaces: &[String]) -> BTreeSet<Selection> {
-    let mut names = BTreeMap::<&str, BTreeSet<&str>>::new();
-    for (namespace, name) in references(cluster) {
-        // Both become part of a URL, and no object has an invalid name.
-        let is_valid = is_dns_label(namespace) && is_subdomain(name);
-        if is_valid && (namespaces.is_empty() || namespaces.iter().any(|it| it == namespace)) {
-            names.entry(namespace).or_default().insert(name);
-        }
+    // Both become part of a URL, and no object has an invalid name.
+    let valid = references(cluster).into_iter().filter(|(namespace, name)| {
+        let is_served = namespaces.is_empty() || namespaces.iter().any(|it| it == namespace);
+        is_served && is_dns_label(namespace) && is_subdomain(name)
+    });
+    let named = valid.map(|(namespace, name)| (namespace.to_owned(), Some(name.to_owned())));
+    let named: BTreeSet<_> = named.collect();
+    if named.len() <= MAX_WATCHES {
+        named
+    } else if namespaces.is_empty() {
+        [(String::new(), None)].into()
+    } else {
+        named.into_iter().map(|(it, _)| (it, None)).collect()
     }
-    let mut all = BTreeSet::new();
-    for (namespace, names) in names {
-        if names.len() > MAX_WATCHES {
-            all.insert((namespace.to_owned(), None));
-        } else {
-            let names = names.into_iter();
-            all.extend(names.map(|name| (namespace.to_owned(), Some(name.to_owned()))));
-        }
-    }
-    all
 }
 
 /// Returns the namespace and the name of each reference to a ConfigMap.

@@ -25,7 +25,7 @@ use viaduct_model::ObjectName;
 use super::discovery::Discovery;
 use crate::client::backoff::JitteredBackoff;
 use crate::client::health::{ApiHealth, HealthKey, error_message};
-use crate::client::list::{Listed, list};
+use crate::client::list::{Freshness, Listed, list};
 use crate::decode::{Decoded, RawObject, StoredKind};
 use crate::store::ObjectStore;
 
@@ -84,7 +84,7 @@ impl<'a> ReflectorFactory<'a> {
         join_all(reflectors.map(|it| self.namespaced::<K>(it, None, fields).run())).await;
     }
 
-    /// Watches the object `name`, or all objects, in a namespace.
+    /// Watches the object `name`, or all objects, in a namespace. The empty namespace stands for all.
     pub(crate) fn named<K>(
         self,
         namespace: &str,
@@ -115,11 +115,15 @@ impl<'a> ReflectorFactory<'a> {
         K: Watchable + StoredKind<Name = ObjectName> + Resource<Scope = NamespaceResourceScope>,
     {
         let key = namespaced_key::<K>(namespace, name);
-        let api = Api::<K>::namespaced(self.client.clone(), namespace);
+        let api = match namespace {
+            "" => Api::<K>::all(self.client.clone()),
+            _ => Api::<K>::namespaced(self.client.clone(), namespace),
+        };
         let (namespace, name) = (namespace.to_owned(), name.map(str::to_owned));
         KindReflector {
             owns: Box::new(move |it: &ObjectName| {
-                *it.namespace == *namespace && name.as_deref().is_none_or(|name| *it.name == *name)
+                (namespace.is_empty() || *it.namespace == *namespace)
+                    && name.as_deref().is_none_or(|name| *it.name == *name)
             }),
             // A missing RoleBinding in one namespace must not block the others.
             may_be_forbidden: true,
@@ -181,6 +185,11 @@ impl<'a> ReflectorFactory<'a> {
 /// Returns the name of the watch of the object `name`, or of all objects, in a namespace.
 fn namespaced_key<K: Watchable>(namespace: &str, name: Option<&str>) -> String {
     let name = name.map(|it| format!("/{it}")).unwrap_or_default();
+    let namespace = if namespace.is_empty() {
+        "all namespaces"
+    } else {
+        namespace
+    };
     format!("{}{name} in {namespace}", K::plural(&()))
 }
 
@@ -242,7 +251,11 @@ impl<K: Watchable> KindReflector<'_, K> {
     async fn while_served(&mut self) -> bool {
         let mut served = false;
         loop {
-            let freshness = self.store.versions.borrow().freshness(&self.key);
+            let mut freshness = self.store.versions.borrow().freshness(&self.key);
+            // Another watch may have stored these objects.
+            if freshness == Freshness::Any && self.store.holds::<K>(&self.owns) {
+                freshness = Freshness::Consistent;
+            }
             match list(&self.api, self.fields.as_deref(), freshness).await {
                 Ok(listed) => {
                     served = true;
