@@ -226,6 +226,12 @@ impl<D: DataPlane> Agent<D> {
         let remove = self.reconciler.options().fallback.as_ref();
         let remove = remove.is_some_and(|options| options.remove_on_shutdown);
         let data_plane = self.reconciler.shut_down();
+        // Without a fallback, no cleanup would find these entries.
+        if self.fallback.is_none()
+            && let Err(error) = self.kernel.release_next_hops(|_, _| false).await
+        {
+            warn!(%error, "cannot remove the neighbour entries of next hops");
+        }
         if let Some(fallback) = self.fallback.filter(|_| remove)
             && let Err(error) = fallback.remove(&self.kernel).await
         {

@@ -22,6 +22,7 @@ const LINK_HEADER: u64 = 18;
 /// The limits of one pod interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PodLimits {
+    pod: String,
     link: LinkInfo,
     to_pod: Option<TokenBucket>,
     from_pod: Option<TokenBucket>,
@@ -32,6 +33,8 @@ struct PodLimits {
 #[derive(Debug, Default)]
 pub(super) struct Shaping {
     applied: BTreeMap<u32, PodLimits>,
+    /// The interfaces in `applied` whose limits could not be applied.
+    failed: BTreeSet<u32>,
     checked: Option<Instant>,
     problems: Vec<String>,
 }
@@ -70,6 +73,7 @@ impl Shaping {
         let wanted = limited.filter_map(|pod| {
             let link = links.iter().find(|it| it.name == pod.interface)?;
             let limits = PodLimits {
+                pod: pod.name.clone(),
                 link: link.clone(),
                 to_pod: pod.ingress.map(|it| bucket(it, link.mtu)),
                 from_pod: pod.egress.map(|it| bucket(it, link.mtu)),
@@ -84,13 +88,15 @@ impl Shaping {
         }
         let shaped = kernel.shaped_interfaces().await?;
         self.problems.clear();
+        let failed = std::mem::take(&mut self.failed);
         for (index, limits) in &wanted {
-            let is_known = self.applied.get(index) == Some(limits);
+            let is_known = self.applied.get(index) == Some(limits) && !failed.contains(index);
             if let Err(error) = apply(kernel, limits, &shaped, is_known).await {
+                self.failed.insert(*index);
                 self.problems.push(format!(
-                    "the bandwidth limit of {} misses the packets that the kernel forwards: \
+                    "the bandwidth limit of pod {} misses the packets that the kernel forwards: \
                      {error}; it needs the modules sch_tbf, ifb, cls_u32 and act_mirred",
-                    limits.link.name
+                    limits.pod
                 ));
             }
         }

@@ -36,8 +36,18 @@ impl Merger<'_> {
             .flat_map(RouteOptions::own_addresses);
         let mut taken: BTreeSet<IpAddr> = routed.chain(sources.own.iter()).collect();
         let mut first_listed_by = BTreeMap::new();
+        // A dead Node may outlive its machine, whose successor lists the same addresses.
+        let is_dead = |node: &ClusterNode| node.ready == Some(false);
+        let living = nodes.iter().filter(|it| !is_dead(it));
+        let living: BTreeSet<IpAddr> = living.flat_map(listed_addresses).collect();
+        let claimed = |node: &ClusterNode| {
+            let addresses = listed_addresses(node);
+            addresses
+                .filter(|it| !is_dead(node) || !living.contains(it))
+                .collect::<Vec<_>>()
+        };
         for node in nodes {
-            for address in listed_addresses(node) {
+            for address in claimed(node) {
                 if *first_listed_by.entry(address).or_insert(&node.name) != &node.name {
                     taken.insert(address);
                 }
@@ -45,7 +55,8 @@ impl Merger<'_> {
         }
         let mut by_node = BTreeMap::new();
         for node in nodes.iter().filter(|it| it.name != sources.node) {
-            let mut added: Vec<IpAddr> = listed_addresses(node)
+            let mut added: Vec<IpAddr> = claimed(node)
+                .into_iter()
                 .filter(|it| taken.insert(*it) && self.may_use(node, *it))
                 .collect();
             if let Some(first_ignored) = added.get(MAX_ADDED_ADDRESSES) {
