@@ -123,6 +123,7 @@ mod service_datagrams;
 mod service_limits;
 mod service_meshes;
 mod service_modes;
+mod service_retries;
 mod service_rules;
 mod service_sockets;
 mod services;

@@ -110,12 +110,17 @@ impl Service {
     /// Also returns `true` for a backend that is draining.
     #[must_use]
     pub fn has_backend(&self, backend: SocketAddr) -> bool {
+        self.all_backends().any(|it| it == backend)
+    }
+
+    /// Returns the backends for which [`Self::has_backend`] is `true`, some of them twice.
+    pub fn all_backends(&self) -> impl Iterator<Item = SocketAddr> {
         let outside = match &self.external {
             ExternalBackends::Same => &[][..],
             ExternalBackends::Only(backends) => backends,
         };
         let lists = [&*self.backends, outside, &*self.draining];
-        lists.iter().any(|it| it.contains(&backend))
+        lists.into_iter().flatten().copied()
     }
 }
 

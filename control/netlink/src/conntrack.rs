@@ -7,13 +7,14 @@ use std::io;
 use std::net::SocketAddr;
 
 use netlink_packet_netfilter::conntrack::{
-    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol as Number, Tuple,
+    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol as Number, Status, Tuple,
 };
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload, Nla,
+    DefaultNla, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
+    NetlinkPayload, Nla,
 };
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{self, AsyncSocket, AsyncSocketExt, TokioSocket};
@@ -24,6 +25,8 @@ use crate::socket::REPLY_TIMEOUT;
 /// The `CTA_TUPLE_ZONE` attribute, which holds a conntrack zone that applies to only one direction
 /// of a connection.
 const TUPLE_ZONE: u16 = 3;
+/// The `CTA_STATUS_MASK` attribute, which selects the status bits by which a dump is filtered.
+const STATUS_MASK: u16 = 26;
 
 /// The addresses of a TCP or UDP conntrack entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,13 +54,47 @@ pub async fn delete_conntrack_entries(
     protocol: Protocol,
     stale: impl Fn(ConntrackFlow) -> bool,
 ) -> io::Result<()> {
+    delete_matching(protocol, [Status::empty(); 2], stale).await
+}
+
+/// Deletes the entries of DNATed TCP connections that have had no reply, if `is_gone` returns true
+/// for their backend. The client's next SYN then gets another backend.
+///
+/// # Errors
+///
+/// As for [`delete_conntrack_entries`].
+pub async fn delete_unanswered_connections(is_gone: impl Fn(SocketAddr) -> bool) -> io::Result<()> {
+    let status = [Status::DstNat, Status::DstNat | Status::SeenReply];
+    delete_matching(Protocol::Tcp, status, |flow| is_gone(flow.answers)).await
+}
+
+/// Deletes the `stale` entries whose status bits in `mask` equal `status`.
+async fn delete_matching(
+    protocol: Protocol,
+    [status, mask]: [Status; 2],
+    stale: impl Fn(ConntrackFlow) -> bool,
+) -> io::Result<()> {
+    let mut filter = Vec::new();
+    if !mask.is_empty() {
+        let mask = DefaultNla::new(STATUS_MASK, mask.bits().to_be_bytes().into());
+        filter = vec![
+            ConntrackAttribute::CtaStatus(status),
+            ConntrackAttribute::Other(mask),
+        ];
+    }
+    // Kernels before 5.15 ignore the filter.
+    let has_status = |message: &&ConntrackMessage| {
+        let matches =
+            |it: &_| matches!(it, ConntrackAttribute::CtaStatus(it) if *it & mask == status);
+        matches!(message, ConntrackMessage::New(attributes) if attributes.iter().any(matches))
+    };
     let mut first_error = None;
     for family in [NetfilterProtoFamily::IPv4, NetfilterProtoFamily::IPv6] {
         let mut dump =
-            Replies::request(family, ConntrackMessage::Get(Vec::new()), NLM_F_DUMP).await?;
+            Replies::request(family, ConntrackMessage::Get(filter.clone()), NLM_F_DUMP).await?;
         while let Some(part) = dump.next().await? {
             first_error = first_error.or(part.error);
-            for (original, reply) in part.messages.iter().filter_map(tuples) {
+            for (original, reply) in part.messages.iter().filter(has_status).filter_map(tuples) {
                 if !flow(protocol, original, reply).is_some_and(&stale) {
                     continue;
                 }

@@ -35,6 +35,8 @@ const HANDOVER_AGE: Duration = Duration::from_secs(1);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same while the table is more than half full, as during a scan.
 const BUSY_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The age at which an unanswered SYN is forgotten, so that its retry can get another backend.
+const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often conntrack is listed, to find the source ports that are still in use.
 const PORT_SCAN_INTERVAL: Duration = Duration::from_secs(120);
 /// How long such a port stays reserved after a scan or a hand-over.
@@ -198,8 +200,10 @@ impl Handover {
 fn is_due(connection: &NodePortConnection, handshake_timeout: Duration) -> bool {
     let limit = if connection.is_established() {
         HANDOVER_AGE
-    } else {
+    } else if connection.is_answered() {
         handshake_timeout
+    } else {
+        handshake_timeout.min(UNANSWERED_TIMEOUT)
     };
     connection.is_reset() || connection.is_urgent() || connection.age() >= limit
 }

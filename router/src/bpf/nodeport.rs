@@ -99,6 +99,12 @@ impl NodePortConnection {
         self.entry.established != 0
     }
 
+    /// Returns whether the backend has sent a SYN.
+    #[must_use]
+    pub const fn is_answered(&self) -> bool {
+        self.entry.answered != 0
+    }
+
     /// Returns whether the last packet was a plausible RST.
     pub const fn is_reset(&self) -> bool {
         self.entry.reset != 0

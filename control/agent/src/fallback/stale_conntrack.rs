@@ -2,13 +2,22 @@
 //!
 //! An entry is stale if its backend has stopped serving, or if it was created before the Service
 //! had a backend. UDP has no teardown, so an active flow would keep the entry indefinitely.
+//!
+//! The same goes for an unanswered TCP SYN to a removed backend. Its entry lasts two minutes, and
+//! catches every retry of a client that has a fixed source port.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
+use tokio::sync::mpsc;
 use tracing::warn;
 use viaduct_fib::{Frontend, Protocol, Services, changes};
-use viaduct_netlink::{ConntrackFlow, delete_conntrack_entries};
+use viaduct_netlink::{ConntrackFlow, delete_conntrack_entries, delete_unanswered_connections};
+
+/// The shortest pause between two searches for unanswered connections, each of which makes the
+/// kernel walk the whole conntrack table. The pause is also at least 50 times as long as the search.
+const MIN_SEARCH_PAUSE: Duration = Duration::from_secs(3);
 
 /// Tracks the UDP Service frontends that may have stale conntrack entries.
 #[derive(Debug, Default)]
@@ -17,6 +26,10 @@ pub(super) struct StaleConntrack {
     /// The UDP frontends that have changed since stale entries were last deleted. Each value is
     /// `true` if the frontend is a `NodePort`.
     changed: BTreeMap<Frontend, bool>,
+    /// The TCP backends that have been removed since then.
+    removed: Vec<SocketAddr>,
+    /// The queue of the task that deletes the unanswered connections to such backends.
+    searches: Option<mpsc::UnboundedSender<Vec<SocketAddr>>>,
 }
 
 impl StaleConntrack {
@@ -26,6 +39,10 @@ impl StaleConntrack {
             if frontend.protocol == Protocol::Udp {
                 let node_port = new.or(old).is_some_and(|it| it.node_port);
                 self.changed.insert(*frontend, node_port);
+            } else if let (Protocol::Tcp, Some(old)) = (frontend.protocol, old) {
+                let kept: BTreeSet<_> = new.iter().flat_map(|it| it.all_backends()).collect();
+                self.removed
+                    .extend(old.all_backends().filter(|it| !kept.contains(it)));
             }
         }
         self.services.clone_from(services);
@@ -34,6 +51,15 @@ impl StaleConntrack {
     /// Starts a background task that deletes the stale entries of the changed frontends. Call this
     /// after the nftables table has been written.
     pub(super) fn flush(&mut self) {
+        if !self.removed.is_empty() {
+            let searches = self.searches.get_or_insert_with(|| {
+                let (sender, queue) = mpsc::unbounded_channel();
+                tokio::spawn(delete_unanswered(queue));
+                sender
+            });
+            // The task ends only when the sender is dropped.
+            let _ = searches.send(std::mem::take(&mut self.removed));
+        }
         let Some(is_stale) = self.take_filter() else {
             return;
         };
@@ -75,6 +101,19 @@ impl StaleConntrack {
                 !service.as_ref().is_some_and(|it| it.has_backend(reply_src))
             },
         )
+    }
+}
+
+/// Deletes the unanswered TCP connections to the backends in `queue`, in batches.
+async fn delete_unanswered(mut queue: mpsc::UnboundedReceiver<Vec<SocketAddr>>) {
+    let mut batch = Vec::new();
+    while queue.recv_many(&mut batch, usize::MAX).await > 0 {
+        let removed: BTreeSet<_> = batch.drain(..).flatten().collect();
+        let began = Instant::now();
+        if let Err(error) = delete_unanswered_connections(|it| removed.contains(&it)).await {
+            warn!(%error, "cannot delete the unanswered connections to removed backends");
+        }
+        tokio::time::sleep(MIN_SEARCH_PAUSE.max(began.elapsed() * 50)).await;
     }
 }
 

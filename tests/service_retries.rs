@@ -1,0 +1,48 @@
+//! Tests that a client's retry reaches a Service's new backend.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
+
+use crate::common::{Namespace, ServiceTopology, probe_addresses, wait_for};
+
+/// Connects from port 900, as an NFS client does.
+fn connects(from: &Namespace, to: &str, port: u16) -> bool {
+    let target = SocketAddr::new(to.parse().expect("an address"), port);
+    let socket = from.enter(|| Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket"));
+    socket.set_reuse_address(true).expect("an option");
+    socket
+        .bind(&SocketAddr::from(([0; 4], 900)).into())
+        .expect("a free port");
+    socket
+        .connect_timeout(&target.into(), Duration::from_millis(500))
+        .is_ok()
+}
+
+/// `wait_for` gives up before conntrack would forget an unanswered SYN.
+#[test]
+fn a_client_with_a_fixed_port_leaves_a_removed_backend() {
+    let cluster = ServiceTopology::new("");
+    let [_, near, far] = &cluster.pods;
+    let paths = [
+        (&cluster.outside, "192.0.2.1", 30080),
+        (&cluster.nodes[0].namespace, "192.0.2.1", 30080),
+    ];
+    cluster.set_backends(&[far]);
+    wait_for("only the first backend", || {
+        (0..10).all(|_| {
+            probe_addresses(&cluster.outside, "192.0.2.1", 30080).is_some_and(|it| it.0 == far.v4())
+        })
+    });
+    far.namespace.run("nft add table ip dead");
+    far.namespace
+        .run("nft add chain ip dead in { type filter hook input priority 0 ; policy drop ; }");
+    for (from, to, port) in paths {
+        assert!(!connects(from, to, port));
+    }
+    cluster.set_backends(&[near]);
+    for (from, to, port) in paths {
+        wait_for("the new backend", || connects(from, to, port));
+    }
+}
