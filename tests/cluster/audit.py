@@ -4,7 +4,7 @@ import collections
 import json
 import time
 from datetime import datetime
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
 import suites
 from conformance import table
@@ -20,11 +20,14 @@ def row(event):
     """Returns the verb, resource, resourceVersion, status code and User-Agent of a request."""
     url, target = urlsplit(event["requestURI"]), event.get("objectRef", {})
     resource = "/".join(target[key] for key in ("resource", "subresource") if key in target) or url.path
-    version = parse_qs(url.query).get("resourceVersion", ["unset"])[0]
+    query = dict(parse_qsl(url.query))
+    version = query.get("resourceVersion", "unset")
     if event["verb"] not in ("list", "watch"):
         version = ""
     elif version not in ("unset", "0"):
         version = "last seen"
+    if "resourceVersionMatch" in query:
+        version += f", {query['resourceVersionMatch']}"
     return event["verb"], resource, version, event["responseStatus"]["code"], event.get("userAgent", "none")
 
 

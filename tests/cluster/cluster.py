@@ -61,11 +61,15 @@ class Cluster:
         first, *workers = self.nodes
         first.import_images(control_plane)
         with ThreadPoolExecutor() as beside:
-            imported = beside.map(self._import_images, self.nodes)
+            # kubeadm spends much of its time waiting.
+            jobs = [beside.submit(self._import_images, node) for node in self.nodes]
+            if hasattr(network, "build_image"):
+                jobs.append(beside.submit(network.build_image, self))
             kubeadm.init(self, built)
-            list(imported)
             tell("the control plane runs; starting kubeadm join")
             list(beside.map(lambda node: kubeadm.join(self, node), workers))
+            for job in jobs:
+                job.result()
         for node in self.nodes:
             self._await_pod_cidrs(node)
         tell("nodes have their pod CIDRs; starting the network")

@@ -10,6 +10,7 @@ from machines import Failure, wait_for
 from nodes import PLUGINS
 
 UPGRADED_TAG = "upgraded"
+build_image = viaduct.build_image
 
 
 def program():

@@ -42,7 +42,7 @@ def check_moves(cluster):
     for move, name in ((to_viaduct, "Viaduct"), (to_flannel, "flannel")):
         for node in cluster.nodes:
             with talks.talking(cluster, names) as lost:
-                moved = restarts.connections(cluster, names, 30, lambda n=node, m=move: m(n))
+                moved = restarts.connections(cluster, names, lambda n=node, m=move: m(n), 15)
             print(f"{node.name} has moved to {name}; of 50 pings a second were lost: {lost or 'none'}", flush=True)
             results[f"200 connections outlive the move of {node.name} to {name}"] = moved
             results[f"pods are apart for less than two seconds while {node.name} moves to {name}"] = [

@@ -1,15 +1,19 @@
 """Connections between pods while their network, or what runs them, is restarted, and after the network has been removed."""
 
+import collections
 import json
-import time
+import re
+import subprocess
 
 import images
 import talks
 import viaduct
-from machines import wait_for
+from machines import Failure, wait_for
 
 # iperf3 has at most 128 streams.
 STREAMS = 100
+# A line of iperf3's report: the start and end of one stream's interval, and the amount transferred.
+INTERVAL = re.compile(r"^\[ *\d+\]\[[RT]X-C\] +([\d.]+)-([\d.]+) +sec +([\d.]+) ", re.MULTILINE)
 POD = """apiVersion: v1
 kind: Pod
 metadata: {{name: {name}, labels: {{talks: "yes"}}}}
@@ -23,28 +27,42 @@ spec:
 """
 
 
-def connections(cluster, names, seconds, during):
-    """Holds two hundred connections from the first pod to the second while `during` runs; returns what went wrong."""
-    kubectl = cluster.control.kubectl
+def connections(cluster, names, during, after=5):
+    """Holds two hundred connections from the first pod to the second while `during` runs, and for `after` more seconds; returns
+    what went wrong."""
+    control = cluster.control
     client, server = names
-    address = kubectl("get", "pod", server, "--output=jsonpath={.status.podIP}")
-    ask = f"iperf3 --json -c {address} -P {STREAMS} -b 200k -l 1K -t {seconds} --bidir"
+    address = control.kubectl("get", "pod", server, "--output=jsonpath={.status.podIP}")
+    ask = f"iperf3 --forceflush -c {address} -P {STREAMS} -b 200k -l 1K -t 3600 --bidir"
     # In the background: the kubelet, by which commands come into pods, may be what is restarted.
-    script = f"cd /tmp; rm -f report; ({ask} >new 2>&1; mv new report) </dev/null >/dev/null 2>&1 &"
-    kubectl("exec", client, "--", "sh", "-c", script)
-    time.sleep(2)
-    during()
-    done = cluster.control.kubectl_command("exec", client, "--", "test", "-e", "/tmp/report")
-    wait_for("iperf3 to end", lambda: cluster.control.succeeds(*done), seconds=seconds + 60)
-    report = json.loads(kubectl("exec", client, "--", "cat", "/tmp/report"))
-    # iperf3 resets some of its own streams when it ends, so only an earlier error counts.
-    lasted = len(report.get("intervals", []))
-    if "error" in report and lasted < seconds - 1:
-        return [f"iperf3, after {lasted} of {seconds} seconds: {report['error']}"]
-    # In the last second each of them carries.
-    streams = report["intervals"][-2]["streams"]
-    silent = [stream["socket"] for stream in streams if stream["bytes"] == 0]
-    return [f"{len(silent)} of {len(streams)} streams are silent"] if silent or len(streams) < 2 * STREAMS else []
+    control.kubectl("exec", client, "--", "sh", "-c", f"{ask} </dev/null >/tmp/report 2>&1 &")
+
+    def latest(second):
+        """Waits for a complete report of this second or a later one; returns that second, and each stream's amount."""
+
+        def reported():
+            tail = control.kubectl_command("exec", client, "--", "tail", "-n", 6 * STREAMS, "/tmp/report")
+            report = subprocess.run(control.command(*tail), text=True, capture_output=True, check=False).stdout
+            if error := re.search("iperf3: .*", report):
+                raise Failure(error[0])
+            amounts = collections.defaultdict(list)
+            for start, end, amount in INTERVAL.findall(report):
+                # After a stall, iperf3 catches up with intervals that are too short for any data.
+                if float(end) - float(start) > 0.5:
+                    amounts[round(float(start))].append(float(amount))
+            return max((it for it in amounts.items() if it[0] >= second and len(it[1]) >= 2 * STREAMS), default=None)
+
+        return wait_for(f"iperf3's report of second {second}", reported)
+
+    try:
+        latest(1)
+        during()
+        _, amounts = latest(latest(0)[0] + after)
+    except Failure as failure:
+        return [str(failure)]
+    finally:
+        control.succeeds(*control.kubectl_command("exec", client, "--", "pkill", "-KILL", "--full", "^iperf3 .* -c "))
+    return [f"{amounts.count(0)} of {len(amounts)} streams are silent"] if 0 in amounts else []
 
 
 def pods(cluster):
@@ -102,8 +120,8 @@ def check(cluster):
         kubectl("-n", "viaduct", "delete", "daemonset", "viaduct", "--cascade=foreground")
 
     results = {
-        "200 connections outlive an upgrade of all agents": connections(cluster, names, 40, upgrade),
-        "200 connections outlive a restart of containerd and kubelets": connections(cluster, names, 30, restart_runtimes),
+        "200 connections outlive an upgrade of all agents": connections(cluster, names, upgrade),
+        "200 connections outlive a restart of containerd and kubelets": connections(cluster, names, restart_runtimes, 10),
         "containers outlive it": restarted(cluster, names),
     }
     status = json.loads(cluster.nodes[0].run(viaduct.built() / "viaduct", "status", "--json"))
@@ -113,10 +131,10 @@ def check(cluster):
         return results
     results |= {
         "pods lose nothing while routers are killed and no API server answers": alone(cluster, names),
-        "200 connections outlive the removal of all routers": connections(cluster, names, 20, remove),
-        "new connections pass without a router": connections(cluster, names, 5, lambda: None),
+        "200 connections outlive the removal of all routers": connections(cluster, names, remove),
+        "new connections pass without a router": connections(cluster, names, lambda: None, 2),
     }
-    install = connections(cluster, names, 20, lambda: cluster.network.apply(cluster))
+    install = connections(cluster, names, lambda: cluster.network.apply(cluster))
     results["200 connections outlive an installation"] = install
     kubectl("delete", "pod", *names, "--wait=false")
     return results

@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -63,19 +64,27 @@ def image(cluster, version=TODAY):
     return "localhost/viaduct:" + re.search(r"newTag: (\S+)", said)[1]
 
 
-def provide_image(cluster, version=TODAY):
-    """Gives the cluster a copy of deploy/, and its nodes the image."""
+def build_image(cluster, version=TODAY):
+    """Gives the cluster a copy of deploy/ with the image in it, unless it has one. Returns the image's archive."""
     folder = cluster.folder / version.name
+    archive = folder / "image.tar"
+    if archive.exists():
+        return archive
     shutil.copytree(version.files / "deploy", folder, ignore=shutil.ignore_patterns("*.key"))
     if version != TODAY:
         # Both may have one number.
         number = image(cluster, version).split(":")[1]
         configure(cluster, "kustomization.yaml", {f"newTag: {number}": f"newTag: {version.name}"}, version)
-    archive = folder / "image.tar"
     programs = [version.programs / "viaduct", version.programs / "viaduct-cni"]
     subprocess.run([folder / "image/build.sh", *programs, archive, image(cluster, version)], check=True)
-    for node in cluster.nodes:
-        node.import_images(archive)
+    return archive
+
+
+def provide_image(cluster, version=TODAY):
+    """Gives the cluster a copy of deploy/, and its nodes the image."""
+    archive = build_image(cluster, version)
+    with ThreadPoolExecutor() as beside:
+        list(beside.map(lambda node: node.import_images(archive), cluster.nodes))
 
 
 def pools():
