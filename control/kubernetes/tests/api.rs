@@ -354,8 +354,7 @@ fn normalized(cluster: &Cluster) -> Cluster {
         namespace.labels.remove("kubernetes.io/metadata.name");
         name == "shop"
     });
-    // The server creates its own Service and ConfigMaps.
-    plain.web.authorities = each(&plain.web.authorities, |name, _| &*name.namespace == "shop");
+    // The server creates its own Service.
     plain.services = each(&plain.services, |name, service| {
         service.created = None;
         &*name.namespace == "shop"
@@ -517,6 +516,7 @@ const SERVICE: &str = "apiVersion: v1\nkind: Service\nmetadata: {name: web, name
 const SLICE: &str = "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
     metadata: {name: web-1, namespace: shop, labels: {kubernetes.io/service-name: web}}\naddressType: IPv4\n\
     ports: [{name: http, port: 8080}]\nendpoints: [{addresses: [10.244.1.2], nodeName: node-a, conditions: {ready: true}}]\n";
+/// Nothing refers to this ConfigMap, so the watcher must not read it.
 const AUTHORITIES: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: web, namespace: shop}\ndata: {ca.crt: some}\n";
 const POLICY: &str = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: web, namespace: shop}\n\
     spec:\n  podSelector: {matchLabels: {app: web}}\n  policyTypes: [Ingress]\n  ingress:\n  \
@@ -542,7 +542,7 @@ fn services_and_policies_match_between_api_and_manifests() {
         control.create(path, object);
     }
     let manifests = tempfile::tempdir().expect("a folder");
-    let all = [NAMESPACE, SERVICE, SLICE, POLICY, AUTHORITIES].join("---\n");
+    let all = [NAMESPACE, SERVICE, SLICE, POLICY].join("---\n");
     fs::write(manifests.path().join("all.yaml"), all).expect("written");
     let (files, _own) = start_watcher(
         ObjectSource::Manifests(manifests.path().to_owned().into()),
@@ -554,9 +554,8 @@ fn services_and_policies_match_between_api_and_manifests() {
             expected.services.len(),
             expected.slices.len(),
             expected.policies.len(),
-            expected.web.authorities.len()
         ],
-        [1; 4]
+        [1; 3]
     );
     let (state, _own) = control.start_watcher(true);
     assert_lists(&state, &expected);
