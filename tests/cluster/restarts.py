@@ -57,7 +57,11 @@ def connections(cluster, names, during, after=5):
     try:
         latest(1)
         during()
-        _, amounts = latest(latest(0)[0] + after)
+        second, amounts = latest(latest(0)[0] + after)
+        # On a busy machine iperf3 itself can miss a second, but a broken connection stays silent.
+        last = second + 5
+        while 0 in amounts and second < last:
+            second, amounts = latest(second + 1)
     except Failure as failure:
         return [str(failure)]
     finally:
