@@ -97,8 +97,6 @@ def arguments():
             metavar="TABLE.KEY=VALUE",
             help="a setting of Viaduct's configuration, like kubernetes.forwarding=\"dsr\"; may be repeated",
         )
-    # One of its faults is a Service without endpoints, and beside kube-proxy the agents know no Services.
-    whole_view.set_defaults(proxy="viaduct")
     commands.add_parser("down", help="end it, and remove all that it was")
     commands.add_parser("kubectl", help="call kubectl as its administrator")
     commands.add_parser("helm", help="run Helm as its administrator, in the directory of its copy of deploy/")

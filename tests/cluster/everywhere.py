@@ -99,15 +99,21 @@ def check(cluster):
     hook = f"ingress device {first.name} priority 0"
     with rules(control, "netdev broken", hook, f"udp dport {TUNNEL} meta length > 1400"):
         results["fault: long packets are lost"] = says(cluster, "bytes too small", "connectivity")
-    with applied(cluster, EMPTY):
-        results["fault: a service without endpoints"] = says(cluster, "default/empty has no endpoints", *explain, "default/empty", code=0)
+    if cluster.proxy == "viaduct":
+        with applied(cluster, EMPTY):
+            results["fault: a service without endpoints"] = says(cluster, "default/empty has no endpoints", *explain, "default/empty", code=0)
+    else:
+        print("NOT RUN: a Service without endpoints, which needs --proxy viaduct")
     with applied(cluster, CLOSED):
         words = ("policy", "why", one, other, "8080")
         results["fault: a policy forbids it"] = says(cluster, "default/closed does not allow it", *words, code=0)
-    with contextlib.ExitStack() as stack:
-        for node in cluster.nodes:
-            stack.enter_context(rules(node, "inet broken", "prerouting priority -500", "udp dport 53"))
-        results["fault: DNS is dead"] = says(cluster, "cluster DNS does not respond", "connectivity")
+    if cluster.proxy == "viaduct":
+        print("NOT RUN: dead DNS, which needs kube-proxy: Viaduct's Services bypass the rule that drops the queries")
+    else:
+        with contextlib.ExitStack() as stack:
+            for node in cluster.nodes:
+                stack.enter_context(rules(node, "inet broken", "prerouting priority -500", "udp dport 53"))
+            results["fault: DNS is dead"] = says(cluster, "cluster DNS does not respond", "connectivity")
     results["fault: a router is killed"] = killed(cluster)
     names = ("get", "namespaces", "--output=name")
     wait_for("test namespaces to go", lambda: "connectivity" not in control.kubectl(*names))
