@@ -63,7 +63,7 @@ fn gossiping_nodes_encrypt_all_pod_traffic() {
 
 #[test]
 fn messages_are_sent_from_the_vtep_address() {
-    let (pair, _) = super::rig::pair(|bed, node, pod| {
+    let (mut pair, _) = super::rig::pair(|bed, node, pod| {
         let (host, n) = (&node.namespace, node.n);
         // The kernel prefers an interface's first address as the source.
         host.run("ip -4 address flush dev eth0");
@@ -81,6 +81,10 @@ fn messages_are_sent_from_the_vtep_address() {
         };
         static_agent(bed, node, &[pod], &[3 - n], &setup)
     });
+    if super::rig::has_kernel_wireguard(&pair.nodes[0].namespace) {
+        pair.agents[0].stop();
+        await_pings(&pair);
+    }
     for node in &pair.nodes {
         let rules = node.namespace.run("nft list table ip group");
         assert!(rules.contains("packets 0 "), "{rules}");

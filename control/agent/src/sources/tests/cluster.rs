@@ -130,6 +130,25 @@ fn a_route_has_the_addresses_that_only_its_node_lists() {
 }
 
 #[test]
+fn a_dead_node_does_not_take_a_secondary_address_from_its_successor() {
+    let mut dead = cluster_node("a", &["10.244.1.0/24"], Some(1));
+    let mut successor = cluster_node("c", &["10.244.3.0/24"], Some(3));
+    (dead.ready, successor.ready) = (Some(false), Some(true));
+    for node in [&mut dead, &mut successor] {
+        node.addresses.push(ip("192.0.2.50"));
+    }
+    let (merged, _) = merged_of(&in_cluster(vec![dead, successor], Vec::new()));
+    let holders = merged
+        .routes
+        .iter()
+        .filter(|it| !it.secondary_addresses.is_empty());
+    assert_eq!(
+        holders.map(|it| it.vtep).collect::<Vec<_>>(),
+        [ip("192.0.2.3")]
+    );
+}
+
+#[test]
 fn claims_are_limited_to_pod_cidrs() {
     let announced = vec![
         since(
