@@ -283,6 +283,11 @@ fn dns_fails_over_to_another_node() {
         (0..8).for_each(|_| resolves(&cluster));
         query_count(&second, "cluster") == before
     });
+    wait_for("the other node to become a fallback server", || {
+        let host = &cluster.node.namespace;
+        let servers = host.run("nft list map inet viaduct dns_backends_ip");
+        servers.contains("10.244.2.0")
+    });
     cluster.agent.kill();
     resolves(&cluster);
     assert!(query_count(&second, "cluster") > before);
