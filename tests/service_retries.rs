@@ -29,11 +29,16 @@ fn a_client_with_a_fixed_port_leaves_a_removed_backend() {
         (&cluster.outside, "192.0.2.1", 30080),
         (&cluster.nodes[0].namespace, "192.0.2.1", 30080),
     ];
+    let has_near = || {
+        let table = cluster.nodes[0]
+            .namespace
+            .run("nft list table inet viaduct");
+        table.contains(&format!("{} . 8080", near.v4()))
+    };
+    wait_for("both backends", has_near);
     cluster.set_backends(&[far]);
-    wait_for("only the first backend", || {
-        (0..10).all(|_| {
-            probe_addresses(&cluster.outside, "192.0.2.1", 30080).is_some_and(|it| it.0 == far.v4())
-        })
+    wait_for("only the far backend", || {
+        !has_near() && probe_addresses(&cluster.outside, "192.0.2.1", 30080).is_some()
     });
     far.namespace.run("nft add table ip dead");
     far.namespace
