@@ -31,11 +31,11 @@ CORE = ["overlay", "antispoof", "exceptions", "failover"]
 VARIANTS = {
     # Randomised and repetitive tests with all their cases and rounds.
     "VIADUCT_TEST_FULL=1": [
-        "agent_down::restarts_lose_no_fast_path_packets",
-        "failover::clean_restarts_drop_nothing",
-        "next_hops::thousands_of_on_link_nodes",
-        "policy_engines::kernel_enforces_the_compiled_policies",
-        "service_datagrams::moving_a_udp_flow_needs_no_memory",
+        "agent::agent_down::restarts_lose_no_fast_path_packets",
+        "agent::failover::clean_restarts_drop_nothing",
+        "tunnels::next_hops::thousands_of_on_link_nodes",
+        "policies::policy_engines::kernel_enforces_the_compiled_policies",
+        "services::service_datagrams::moving_a_udp_flow_needs_no_memory",
         "control/gossip/tests/gossip",
         "control/policy/src::compiler",
         "fuzz/tests/hooks",
@@ -49,65 +49,65 @@ VARIANTS = {
 # The tests that only `all` runs. Here and in EXCLUSIVE, an entry is the start of a name.
 SLOW_TESTS = (
     # They repeat an operation hundreds of times, flood a node, or are large.
-    "cni_lifetimes::container_churn_leaks_nothing",
-    "cni_lifetimes::fifty_concurrent_adds_and_dels_succeed",
+    "pods::cni_lifetimes::container_churn_leaks_nothing",
+    "pods::cni_lifetimes::fifty_concurrent_adds_and_dels_succeed",
     "control/agent/src::reconciler::tests::updates::more_nodes_than_the_table_holds",
     "control/gossip/tests/gossip::more_scenarios_of_twenty",
     "control/gossip/tests/gossip::pods::pod_records_converge_after_random_faults",
     "control/gossip/tests/gossip::scenarios_of_a_hundred",
     "control/kubernetes/tests/faults::error_responses_leave_the_state_unchanged",
-    "fairness::many_flooding_pods",
-    "fairness::one_flooding_pod_starves_no_other_with_xdp",
+    "af_xdp::fairness::many_flooding_pods",
+    "af_xdp::fairness::one_flooding_pod_starves_no_other_with_xdp",
     "fib/tests/scale::a_million_prefixes",
-    "gossip::eight_nodes_converge_from_one_seed",
-    "live_updates::five_hundred_ports_come_and_go_under_traffic",
+    "gossip::membership::eight_nodes_converge_from_one_seed",
+    "agent::live_updates::five_hundred_ports_come_and_go_under_traffic",
     "pktgen/src::traffic::tests::no_two_flows_are_the_same",
-    "policy_races::a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before",
-    "service_limits::clients_without_a_free_source_port_are_counted",
-    "service_limits::one_pod_cannot_fill_the_conntrack_table",
-    "service_rules::a_flood_of_clients_does_no_harm_to_other_services",
-    "umem_leaks::no_umem_frame_leaks_under_traffic_and_port_churn",
+    "policies::policy_races::a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before",
+    "services::service_limits::clients_without_a_free_source_port_are_counted",
+    "services::service_limits::one_pod_cannot_fill_the_conntrack_table",
+    "services::service_rules::a_flood_of_clients_does_no_harm_to_other_services",
+    "af_xdp::umem_leaks::no_umem_frame_leaks_under_traffic_and_port_churn",
     # They need the whole machine.
-    "bandwidth_limits::pods_send_and_receive_at_their_rates",
+    "pods::bandwidth_limits::pods_send_and_receive_at_their_rates",
     "benches/compare/tests/compare::",
-    "demo::",
-    "pktgen::all_that",
-    "pktgen::ipv6_packets",
-    "pktgen::packets_are",
+    "tooling::demo::",
+    "tooling::pktgen::all_that",
+    "tooling::pktgen::ipv6_packets",
+    "tooling::pktgen::packets_are",
     # They start a large program of another project.
-    "captures::tshark_reads_captures_with_verdicts",
+    "monitoring::captures::tshark_reads_captures_with_verdicts",
     "ingress::browser_connects",
-    "interop::open_vswitch_with_af_xdp",
-    "interop::viaduct_flannel_and_open_vswitch_together",
-    "prometheus::every_expression_yields_a_series",
-    "status_page::page_shows",
+    "tunnels::interop::open_vswitch_with_af_xdp",
+    "tunnels::interop::viaduct_flannel_and_open_vswitch_together",
+    "monitoring::prometheus::every_expression_yields_a_series",
+    "monitoring::status_page::page_shows",
     # They are slow, and a default test covers the same feature.
-    "captures::stalled_trace_reports_lost_packets",
+    "monitoring::captures::stalled_trace_reports_lost_packets",
     "encryption::operations::a_running_cluster_turns_encryption_on_and_off",
-    "gossip_diagnostics::reinstalled_node_rejoins_after_one_forget_command",
-    "gossip_underlay::converges_with_ipv6_path_mtu_1280",
-    "gossip_underlay::converges_with_path_mtu_1240",
-    "gossip_underlay::converges_with_path_mtu_1300",
-    "kubectl::commands_query_agents_and_merge_replies",
-    "nat_offload::long_lived_connections_are_offloaded",
-    "qos::dscp_over_ipv6",
-    "route_hijacking::trusted_node_cannot_take_over_older_claims",
+    "gossip::gossip_diagnostics::reinstalled_node_rejoins_after_one_forget_command",
+    "gossip::gossip_underlay::converges_with_ipv6_path_mtu_1280",
+    "gossip::gossip_underlay::converges_with_path_mtu_1240",
+    "gossip::gossip_underlay::converges_with_path_mtu_1300",
+    "diagnostics::kubectl::commands_query_agents_and_merge_replies",
+    "services::nat_offload::long_lived_connections_are_offloaded",
+    "datapath::qos::dscp_over_ipv6",
+    "gossip::route_hijacking::trusted_node_cannot_take_over_older_claims",
 )
 # Tests that run while no other does, because their result depends on a worker or a sender getting
 # the CPU: packet order, rates, shares, and the loss during a restart.
 EXCLUSIVE = (
     "benches/compare/tests/compare::",
-    "demo::",
-    "failover::a_steady_stream_loses_little",
-    "failover::clean_restarts",
-    "fairness::",
-    "bandwidth_limits::pods_send_and_receive_at_their_rates",
-    "bandwidth_limits::workers_keep_one_rate_together",
-    "packet_order::",
-    "pktgen::all_that",
-    "pktgen::ipv6_packets",
-    "pktgen::packets_are",
-    "pktgen::through",
+    "tooling::demo::",
+    "agent::failover::a_steady_stream_loses_little",
+    "agent::failover::clean_restarts",
+    "af_xdp::fairness::",
+    "pods::bandwidth_limits::pods_send_and_receive_at_their_rates",
+    "pods::bandwidth_limits::workers_keep_one_rate_together",
+    "datapath::packet_order::",
+    "tooling::pktgen::all_that",
+    "tooling::pktgen::ipv6_packets",
+    "tooling::pktgen::packets_are",
+    "tooling::pktgen::through",
 )
 # Checks that need a build of their own.
 SLOW_CHECKS = ["./dev fuzz 3", "./dev bench counts"]
@@ -217,8 +217,11 @@ def schedule(tests: list[Test], jobs: int, timeout: float) -> Iterator[Result]:
 
 
 def is_e2e(name: str) -> bool:
-    """Tells whether a name starts with an end-to-end module."""
-    return f"\nmod {name.split('::')[0]};" in (ROOT / "tests" / "main.rs").read_text()
+    """Tells whether a name starts with an end-to-end directory, or with one of its modules."""
+    first, tests = name.split("::")[0], ROOT / "tests"
+    return f"\nmod {first};" in (tests / "main.rs").read_text() or (
+        first.isidentifier() and any(tests.glob(f"*/{first}.rs"))
+    )
 
 
 def build(e2e_only: bool, ignored: bool) -> list[Test] | None:
@@ -259,8 +262,9 @@ def list_tests(binary: str, *flags: str) -> set[str]:
 
 
 def named(tests: list[Test], name: str) -> list[Test]:
-    """Returns the test of exactly this name, or the tests of this module."""
-    return [test for test in tests if f"{test.name}::".startswith(f"{name}::")]
+    """Returns the test of exactly this name, or the tests of this module. The directory is optional."""
+    pattern = re.compile(rf"(\w+::)?{re.escape(name)}(::|$)")
+    return [test for test in tests if pattern.match(test.name)]
 
 
 def select(tests: list[Test], names: list[str]) -> list[Test]:

@@ -1,5 +1,5 @@
 //! Tests of the plugin without an agent: invalid input, versions and error codes. The workspace's
-//! tests/cni.rs covers the rest.
+//! tests/pods/cni.rs covers the rest.
 
 use std::io::Write;
 use std::process::{Command, Stdio};

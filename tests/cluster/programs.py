@@ -51,7 +51,7 @@ IN_IMAGES = {
 }
 # Says what kubelets would say of nodes that have no machine, and of their pods.
 KWOK = {"kwok": ("kwok", "sigs.k8s.io/kwok/cmd/kwok")}
-# What calls plugins without a cluster: tests/runtimes.rs has them.
+# What calls plugins without a cluster: tests/pods/runtimes.rs has them.
 RUNTIMES = {
     "crictl": ("crictl", "sigs.k8s.io/cri-tools/cmd/crictl"),
     "cnitool": ("cnitool", "github.com/containernetworking/cni/cnitool"),

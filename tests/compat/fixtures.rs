@@ -20,7 +20,7 @@ pub(super) struct Release {
 }
 
 /// Returns every release that has recorded fixtures. The fixtures of release a9f2b56 are read
-/// separately, by `tests/first_release.rs`.
+/// separately, by `tests/compat/first_release.rs`.
 pub(super) fn releases() -> impl Iterator<Item = Release> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat");
     let mut directories = entries(&root);

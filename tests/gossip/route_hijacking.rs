@@ -318,7 +318,7 @@ fn start_liar_gossip(
     command
         .args([
             "--exact",
-            "route_hijacking::the_liar",
+            "gossip::route_hijacking::the_liar",
             "--ignored",
             "--nocapture",
         ])

@@ -5,11 +5,11 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::api_servers::local_api_config;
 use crate::common::{
     AgentSetup, Container, PYTHON, Process, Runtime, TestAgent, Testbed, one_agent, one_agent_with,
     pod_prefixes, run_ok, script, wait_for,
 };
+use crate::kubernetes::api_servers::local_api_config;
 
 const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
 

@@ -3,7 +3,7 @@
 use viaduct_api::explain::{Explanation, PacketVerdict, StepKind};
 
 use crate::common::{ServiceTopology, probe_addresses, wait_for};
-use crate::explain::{explain, explain_error};
+use crate::diagnostics::explain::{explain, explain_error};
 
 /// The address of the external client.
 const CLIENT: &str = "192.0.2.50";

@@ -9,7 +9,7 @@ use crate::common::{
     Container, Namespace, PYTHON, Pod, Process, Runtime, SERVICE, TestAgent, TestAttachMode,
     Testbed, VtepAnnotation, addresses, script, wait_for,
 };
-use crate::explain::explain;
+use crate::diagnostics::explain::explain;
 
 const READY: &str = "{ready: true}";
 const TERMINATING: &str = "{ready: false, serving: true, terminating: true}";

@@ -5,8 +5,14 @@
 
 mod annotation_options;
 mod annotations;
+mod backend_tls;
 mod client_certificates;
+mod gateway;
+mod gateway_listeners;
 mod http;
+mod ingress_protections;
+mod proxy_protocol;
+mod slow_clients;
 
 use std::fmt::Write as _;
 use std::fs;

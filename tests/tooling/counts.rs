@@ -1,6 +1,6 @@
 //! Tests when the instruction count check fails, and what it reports.
 
-#[path = "../benches/counts/baseline.rs"]
+#[path = "../../benches/counts/baseline.rs"]
 mod baseline;
 
 use baseline::{BuildEnvironment, CountChange, InstructionCounts, compare_count};

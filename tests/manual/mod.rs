@@ -6,9 +6,11 @@
 mod golden;
 mod links;
 mod markdown;
+mod operations;
 mod reference;
 mod shell;
 mod snippets;
+mod troubleshooting;
 
 use std::process::Command;
 

@@ -202,7 +202,7 @@ fn ips_mac_and_bandwidth_capabilities_are_applied() {
         link.contains("02:00:00:00:07:07") && link.contains("mtu 1400"),
         "{link}"
     );
-    // A rate-limited pod is attached with XDP. tests/bandwidth_limits.rs tests the limit itself.
+    // A rate-limited pod is attached with XDP. tests/pods/bandwidth_limits.rs tests the limit itself.
     let ports = agent.ports().ports;
     let pods = ports.iter().filter(|port| port.name != "underlay");
     let mut devices = pods.filter_map(|port| port.device.as_ref());

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::common::{
     Namespace, Node, PYTHON, Process, Testbed, VtepAnnotation, run_ok, script, vtep_mac, wait_for,
 };
-use crate::package::build_package;
+use crate::tooling::package::build_package;
 
 const REPO_ROOT: &str = env!("CARGO_MANIFEST_DIR");
 

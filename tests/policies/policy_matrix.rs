@@ -12,7 +12,7 @@ use crate::common::{
     AgentSetup, Node, Pod, TestAgent, TestAttachMode, Testbed, TrafficPeer, VtepAnnotation,
     wait_for,
 };
-use crate::policy_engines::{allows, list};
+use crate::policies::policy_engines::{allows, list};
 
 /// Nine pods in three namespaces on two nodes. Each pod tries to connect to all others.
 struct PolicyMatrix {

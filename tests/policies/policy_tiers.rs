@@ -3,7 +3,7 @@
 use viaduct_api::drops::DropVerdict;
 
 use crate::common::{reaches, wait_for};
-use crate::policies::PolicyCluster;
+use crate::policies::enforcement::PolicyCluster;
 
 /// Returns a `ClusterNetworkPolicy` in `tier` that selects pods labelled `app: db`. Each entry of
 /// `rules` becomes an ingress rule, and holds the rule's action and the `app` label of the clients

@@ -54,7 +54,7 @@ impl Checkout {
 SLOW_TESTS, EXCLUSIVE, SLOW_CHECKS = ("good",), (), ["echo slow"]
 VARIANTS = {"VIADUCT_TEST_HOOKS=tc": ["overlay"]}
 if __name__"#;
-        let runner = include_str!("runner.py").replace("\nif __name__", tables);
+        let runner = include_str!("../runner.py").replace("\nif __name__", tables);
         fs::write(root.join("tests/runner.py"), runner).expect("the runner");
         fs::write(root.join("tests/main.rs"), "\nmod overlay;").expect("a file");
         script(&root.join("binary"), BINARY);

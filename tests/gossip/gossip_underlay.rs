@@ -6,7 +6,7 @@ use std::fs;
 use viaduct_api::peers::PeerState;
 
 use crate::common::{AgentSetup, CLUSTER, Testbed, wait_for};
-use crate::gossip_diagnostics::problems;
+use crate::gossip::gossip_diagnostics::problems;
 
 #[test]
 fn port_in_use_is_reported_and_retried() {

@@ -25,7 +25,7 @@ impl DiscoveringNode {
     fn new(more: &str) -> Self {
         let mut bed = Testbed::new();
         let node = bed.node(1, 1);
-        let more = crate::api_servers::local_api_config(bed.directory.path()) + more;
+        let more = crate::kubernetes::api_servers::local_api_config(bed.directory.path()) + more;
         let setup = AgentSetup {
             more: &more,
             ..AgentSetup::default()

@@ -4,12 +4,14 @@
 mod agent;
 mod cni;
 mod config;
+mod first_release;
 mod fixtures;
 mod gossip;
 mod json;
 mod keys;
 mod manifests;
 mod native;
+mod release_upgrade;
 mod restart;
 
 /// Defines a test for each listed check function. The test calls the function once for every

@@ -7,7 +7,7 @@ use crate::common::{
     Container, Namespace, PYTHON, Runtime, SERVICE, ServiceTopology, TestAgent, addresses,
     probe_addresses, script, wait_for,
 };
-use crate::explain::explain;
+use crate::diagnostics::explain::explain;
 
 /// A pod of the first node that was added through CNI.
 struct CniPod {

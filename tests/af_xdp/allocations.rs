@@ -84,7 +84,7 @@ fn assert_no_allocations(workers: u8, hook: AttachHook) {
         .arg(std::env::current_exe().expect("this program"))
         .args([
             "--exact",
-            "allocations::counted_turns",
+            "af_xdp::allocations::counted_turns",
             "--ignored",
             "--nocapture",
         ])

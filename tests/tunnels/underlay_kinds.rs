@@ -110,7 +110,7 @@ fn tun_works_as_underlay_through_the_kernel_fallback() {
         )
     });
     web.namespace.await_ping(&far.v4());
-    crate::bandwidth_limits::assert_capped(&web.namespace, &far.namespace, &far.v4());
+    crate::pods::bandwidth_limits::assert_capped(&web.namespace, &far.namespace, &far.v4());
 
     bed.manifest(
         "policy.yaml",

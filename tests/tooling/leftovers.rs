@@ -36,7 +36,7 @@ fn spawn_test_run(input: Stdio) -> Process {
     command
         .args([
             "--exact",
-            "leftovers::a_test_run",
+            "tooling::leftovers::a_test_run",
             "--ignored",
             "--nocapture",
         ])

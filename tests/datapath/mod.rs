@@ -1,0 +1,19 @@
+//! Tests of forwarding between pods: the fast path, the workers and the kernel fallback.
+
+mod antispoof;
+mod burst;
+mod clsact;
+mod exceptions;
+mod jumbo;
+mod kernel_fallback;
+mod maps;
+mod nested_tunnels;
+mod networks;
+mod offloads;
+mod overlay;
+mod packet_order;
+mod parity;
+mod qos;
+mod tc_programs;
+mod traffic;
+mod vxlan_validation;

@@ -1,0 +1,12 @@
+//! Tests of the commands that check and explain a node.
+
+mod bugreport;
+mod check;
+mod check_kubernetes;
+mod check_migrate;
+mod commands;
+mod doctor;
+pub(crate) mod explain;
+mod explain_external;
+mod kubectl;
+mod name_escaping;

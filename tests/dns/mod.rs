@@ -1,0 +1,4 @@
+//! Tests of cluster DNS.
+
+mod dns_restarts;
+mod queries;

@@ -1,0 +1,9 @@
+//! Tests of gossip: membership, claims and trust.
+
+mod certificates;
+mod claims;
+mod gossip_diagnostics;
+mod gossip_underlay;
+mod membership;
+mod route_hijacking;
+mod trust;

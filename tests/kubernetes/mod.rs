@@ -1,0 +1,9 @@
+//! Tests of the objects that an agent reads from an API server or from manifest files.
+
+mod api_servers;
+mod cluster_discovery;
+mod installation;
+mod large_cluster;
+mod manifest_files;
+mod nodes;
+mod object_limits;

@@ -1,0 +1,8 @@
+//! Tests of flows, captures, metrics and live views.
+
+mod captures;
+mod flows;
+mod metrics;
+mod prometheus;
+mod status_page;
+mod top;

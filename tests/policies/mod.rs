@@ -1,0 +1,13 @@
+//! Tests of network policies.
+
+mod enforcement;
+mod policies_by_gossip;
+mod policy_engines;
+mod policy_evasion;
+mod policy_fast_path;
+mod policy_interlock;
+mod policy_matrix;
+mod policy_races;
+mod policy_tiers;
+mod policy_transactions;
+mod unenforced_policies;

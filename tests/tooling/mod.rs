@@ -1,0 +1,11 @@
+//! Tests of the project's own tools: the runner, the demo, packages and packet generators.
+
+mod architecture;
+mod counts;
+mod demo;
+mod installed;
+mod kernel_pktgen;
+mod leftovers;
+mod package;
+mod pktgen;
+mod runner;
