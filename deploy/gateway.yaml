@@ -1,4 +1,4 @@
-# The GatewayClass of viaduct-ingress. Install the Gateway API CRDs first: docs/gateway-api.md.
+# The GatewayClass of viaduct-ingress. Install the Gateway API CRDs first: docs/ingress.md.
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
 metadata:

@@ -19,7 +19,7 @@ configMapGenerator:
     namespace: viaduct
     files:
       - viaduct.toml
-# Only with [gossip]. docs/gossip.md has the commands that create the key files.
+# Only with [gossip]. docs/standalone.md has the commands that create the key files.
 #secretGenerator:
 #  - name: viaduct-gossip
 #    namespace: viaduct

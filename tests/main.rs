@@ -1,4 +1,4 @@
-//! The end-to-end tests: one directory per feature, in one binary. See docs/testing.md.
+//! The end-to-end tests: one directory per feature, in one binary. See docs/internals/testing.md.
 
 mod af_xdp;
 mod agent;

@@ -339,7 +339,9 @@ def positive(text: str) -> int:
 
 
 def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="./dev test", description="Builds and runs tests. See docs/testing.md.")
+    parser = argparse.ArgumentParser(
+        prog="./dev test", description="Builds and runs tests. See docs/internals/testing.md."
+    )
     add = parser.add_argument
     add("names", nargs="*", metavar="NAME", help="a test, a module or part of a name; `all` adds the slow checks")
     add("--skip-default", action="store_true", help="with `all`: run only what a plain ./dev test leaves out")

@@ -13,6 +13,12 @@
 // backend, another route or a lost conntrack entry takes effect within three seconds. If a policy
 // selects a local end of the connection, each change of Viaduct's rules forces such a check at
 // once. SYN, FIN and RST packets always go through the kernel.
+//
+// A connection is busy after 30 packets within 3 seconds, and a UDP flow must then stay active for
+// 2 more. A node offloads up to 32,768 connections, and 4,096 per client. A connection stays in the
+// kernel if a pod has a bandwidth limit, if it enters on another NIC than the underlay, if it has a
+// conntrack helper, a SYN proxy or a foreign mark, or if its client is external and the node has
+// IPsec policies. With XDP on the underlay, so do the replies from remote pods.
 #ifndef VIADUCT_NAT_OFFLOAD_H
 #define VIADUCT_NAT_OFFLOAD_H
 

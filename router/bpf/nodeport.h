@@ -13,6 +13,9 @@
 // over (daemon/src/services/node_ports.rs). Until then the kernel would mistake the connection's
 // packets for another one's, so those that the fast path cannot forward are dropped. That makes the
 // hand-over urgent, and TCP retransmits them.
+//
+// The table holds 4,096 connections, and 1,024 per client. The map omits backends on port 53, and
+// frontends with over 4,096 backends.
 #ifndef VIADUCT_NODEPORT_H
 #define VIADUCT_NODEPORT_H
 

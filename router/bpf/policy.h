@@ -13,6 +13,10 @@
 // allows. An egress program on the pod's veth or on the VXLAN device then records both kinds of
 // entries, and conntrack.h describes their revalidation. Entries of another policy generation are
 // ignored.
+//
+// A verdict needs a client port of 32768 or above, a server port below that, and no audited policy
+// on either pod. ICMP, fragments and SCTP always go through the kernel. So does all traffic of a
+// selected pod that has a bandwidth limit, or whose node is XDP-only or lacks cls_bpf.
 #ifndef VIADUCT_POLICY_H
 #define VIADUCT_POLICY_H
 

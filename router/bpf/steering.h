@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
 // The steering filter, shared by the tc and XDP programs. It decides whether a packet that the fast
-// path did not forward goes to a worker, goes to the kernel or is dropped. docs/datapath.md lists
-// the rules under "Packet handling", and router/src/bpf/keys.rs mirrors the map keys.
+// path did not forward goes to a worker, goes to the kernel or is dropped.
+// docs/internals/datapath.md lists the counters under "Packet handling", and router/src/bpf/keys.rs
+// mirrors the map keys.
 #ifndef VIADUCT_STEERING_H
 #define VIADUCT_STEERING_H
 

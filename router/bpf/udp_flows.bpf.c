@@ -7,6 +7,11 @@
 //
 // udp_flows.h describes how this program is called. It is a separate object because only libbpf can
 // link kfuncs, and older kernels lack them. It must read no globals.
+//
+// The kernel opens the flow instead before Linux 6.6, without BTF or the JIT, while the agent is
+// down, after XDP, or if `nf_conntrack_udp_timeout` is 3 seconds or less. It also does once this
+// program holds 32,768 conntrack entries or an eighth of the table, and for a Service with session
+// affinity, over 64 backends or a backend outside the pod network.
 #include "conntrack_kfuncs.h"
 #include "fib.h"
 #include "policy.h"

@@ -7,7 +7,7 @@
 //! [`EncryptionSteering`] passes the traffic between nodes to WireGuard.
 //!
 //! Start reading at `forward/` for packet handling, and at `router/` for the control plane's API.
-//! `docs/datapath.md` describes the design.
+//! `docs/internals/datapath.md` describes the design.
 #![deny(unsafe_code)]
 #![expect(
     clippy::vec_box,

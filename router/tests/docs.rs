@@ -1,4 +1,5 @@
-//! Checks that docs/datapath.md covers every drop reason, and quotes its description exactly.
+//! Checks that docs/internals/datapath.md covers every drop reason, and quotes its description
+//! exactly.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -18,8 +19,8 @@ fn table() -> String {
 
 #[test]
 fn every_drop_reason_is_documented() {
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/datapath.md");
-    let text = fs::read_to_string(file).expect("docs/datapath.md");
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/datapath.md");
+    let text = fs::read_to_string(file).expect("docs/internals/datapath.md");
     let (before, rest) = text.split_once(BEGIN).expect("the start marker");
     let (reasons, after) = rest.split_once(END).expect("the end marker");
     for reason in DropReason::ALL {

@@ -72,7 +72,7 @@ fn relative_links_resolve() {
 #[test]
 fn pages_named_in_code_exist() {
     // The pattern skips URLs and the paths of other projects, which have a prefix before `docs/`.
-    let pattern = r"(?<![\w-]/)\bdocs/[a-zA-Z][\w-]*\.md(#[\w-]+)?";
+    let pattern = r"(?<![\w-]/)\bdocs/(internals/)?[a-zA-Z][\w-]*\.md(#[\w-]+)?";
     // tests/compat/ holds unchanged files of earlier releases.
     let files = [".", ":!tests/compat"];
     let mut grep = Command::new("git");

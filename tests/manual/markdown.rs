@@ -6,13 +6,17 @@ use std::path::Path;
 
 use super::shell;
 
-/// The manual's pages that are outside `docs/`.
-const OTHER_PAGES: [&str; 5] = [
+/// The manual's pages that are not directly in `docs/`.
+const OTHER_PAGES: [&str; 9] = [
     "README.md",
     "CHANGELOG.md",
     "SECURITY.md",
     "CONTRIBUTING.md",
     "examples/README.md",
+    "docs/internals/architecture.md",
+    "docs/internals/datapath.md",
+    "docs/internals/gossip-protocol.md",
+    "docs/internals/testing.md",
 ];
 
 /// A part of a Markdown page: either a fenced code block, or the prose between two code blocks.

@@ -9,10 +9,8 @@ use serde_json::Value;
 use crate::common::{AgentSetup, DocPage, Node, Pod, TestAgent, Testbed, VtepAnnotation, wait_for};
 
 const PAGE: DocPage = DocPage(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations.md"));
-const TROUBLESHOOTING: DocPage = DocPage(concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/docs/troubleshooting.md"
-));
+const TROUBLESHOOTING: DocPage =
+    DocPage(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/monitoring.md"));
 
 /// Nodes `a` and `b` with the pods `shop/web-1` and `shop/db-0`. A network policy allows the first
 /// pod to connect to the second.

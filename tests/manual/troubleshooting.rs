@@ -1,4 +1,4 @@
-//! Tests `docs/troubleshooting.md`. Each fault is injected, and the page's command must print the
+//! Tests `docs/monitoring.md`. Each fault is injected, and the page's command must print the
 //! output that the page shows.
 //!
 //! `UPDATE_DOCS=1` writes the actual output into the page, except for parts that the page elides
@@ -13,10 +13,7 @@ use crate::common::{
     TestAgent, Testbed, VtepAnnotation, run_ok, script,
 };
 
-const PAGE: DocPage = DocPage(concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/docs/troubleshooting.md"
-));
+const PAGE: DocPage = DocPage(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/monitoring.md"));
 
 const NETWORK_FAULTS: [&str; 5] = [
     "Large packets are lost",

@@ -1,4 +1,4 @@
-"""Runs three nodes under steady load, object churn and random faults. See docs/testing.md."""
+"""Runs three nodes under steady load, object churn and random faults. See docs/internals/testing.md."""
 
 import argparse
 import os

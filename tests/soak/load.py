@@ -17,7 +17,7 @@ DATAGRAM_TIMEOUT, CONNECT_TIMEOUT, STALL_TIMEOUT = 10, 30, 60
 # The destination IP and the time of the last successful echo, by namespace and source port.
 last_port_use = {}
 # Long-lived connections use source ports above the ephemeral range. Otherwise about one new connection
-# in 14,000 would meet the source port clash that docs/limits.md describes, with or without a fault.
+# in 14,000 would meet the source port clash that docs/services.md describes, with or without a fault.
 STREAM_PORTS = itertools.cycle(range(61_000, 65_000))
 
 

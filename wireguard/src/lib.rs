@@ -2,7 +2,8 @@
 //! sockets. boringtun implements the protocol (<https://www.wireguard.com/papers/wireguard.pdf>).
 //!
 //! Start reading at [`Engine`], then at `worker`. `encrypt` and `decrypt` are the two directions,
-//! and `offload` lets both handle bulk TCP 64 kB at a time. `docs/datapath.md` describes the design.
+//! and `offload` lets both handle bulk TCP 64 kB at a time. `docs/internals/datapath.md` describes
+//! the design.
 #![forbid(unsafe_code)]
 
 mod counters;

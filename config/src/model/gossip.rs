@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 /// The default UDP port for gossip. IANA has not assigned this port, and it does not conflict with
 /// other software that commonly runs on nodes. The ports of that software are listed in
-/// docs/gossip-protocol.md.
+/// docs/internals/gossip-protocol.md.
 pub const DEFAULT_GOSSIP_PORT: u16 = 7950;
 
 /// The `[gossip]` table: node discovery without an API server.

@@ -1,5 +1,5 @@
 //! Computes the effective age of other nodes' prefix claims (prefixes advertised as a node's own).
-//! See "Claim age" in docs/gossip-protocol.md.
+//! See "Claim age" in docs/internals/gossip-protocol.md.
 //!
 //! A claim's timestamp comes from its node's clock, which may be wrong. The time at which this node
 //! first saw the claim therefore bounds its age. A new claim is also on probation, during which it

@@ -1,6 +1,6 @@
 //! The gossip protocol. Starting from the address of one peer, a node uses it to discover all other
-//! nodes, and to exchange signed records of their VTEPs and prefixes. docs/gossip-protocol.md is
-//! the specification.
+//! nodes, and to exchange signed records of their VTEPs and prefixes.
+//! docs/internals/gossip-protocol.md is the specification.
 //!
 //! Start reading at [`Engine`], the protocol's state machine, which keeps each node's
 //! [`NodeRecord`] in a [`RecordStore`]. The engine takes time and randomness as arguments and does

@@ -43,7 +43,7 @@ use crate::preflight::Finding;
 /// because the command waits only 30 seconds for the agent's reply.
 const MAX_PROBED_NODES: usize = 256;
 /// The largest tolerated clock skew between nodes. A larger skew makes it unclear which node
-/// claimed a prefix first (docs/gossip-protocol.md).
+/// claimed a prefix first (docs/internals/gossip-protocol.md).
 const MAX_CLOCK_SKEW_MS: u64 = 10_000;
 /// The maximum number of nodes that a message lists by name. Any further nodes are only counted.
 const MAX_NAMED: usize = 5;

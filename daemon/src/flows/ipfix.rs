@@ -1,4 +1,4 @@
-//! Exports flows to an IPFIX collector over UDP (RFC 7011). docs/monitoring.md lists the fields.
+//! Exports flows to an IPFIX collector over UDP (RFC 7011).
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};

@@ -8,7 +8,7 @@
 //! `AgentOptions::check`, and no entry takes over another's addresses.
 //!
 //! The precedence is: this node's own prefixes and pods, the file, commands, then announcements as
-//! ranked in `claims` and `addresses`. docs/gossip-protocol.md describes the rules, and
+//! ranked in `claims` and `addresses`. docs/internals/gossip-protocol.md describes the rules, and
 //! docs/operations.md how Kubernetes changes them.
 
 mod addresses;

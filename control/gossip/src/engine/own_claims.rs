@@ -1,7 +1,7 @@
 //! Makes this node's prefix claims yield to overlapping claims of other nodes. This applies when
 //! this node's claims are new, or when this node was absent (unreachable for a long time, or
-//! removed from the cluster). See rules 5 to 7 of "Claim age" in docs/gossip-protocol.md. A claim
-//! is a prefix that a node advertises as its own.
+//! removed from the cluster). See rules 5 to 7 of "Claim age" in docs/internals/gossip-protocol.md.
+//! A claim is a prefix that a node advertises as its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
