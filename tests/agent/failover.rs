@@ -17,7 +17,7 @@ fn connections_survive_agent_kill_and_restart() {
     // In tc mode the kernel's VXLAN device also has a program. With XDP on the underlay only, that
     // device has a tc program too.
     let each = match TestAttachMode::from_env() {
-        TestAttachMode::Xdp => 2,
+        TestAttachMode::Xdp | TestAttachMode::XskPods => 2,
         TestAttachMode::Tc | TestAttachMode::FastPath => 3,
         TestAttachMode::XdpUnderlay => 4,
     };

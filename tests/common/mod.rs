@@ -26,6 +26,7 @@ pub mod nat_cluster;
 pub mod nftables;
 mod ovs;
 mod pair;
+mod peer;
 mod pod;
 mod programs;
 pub mod raw_peer;
@@ -35,6 +36,7 @@ mod service_topology;
 mod shop_topology;
 mod spoofing;
 mod stream;
+mod topology;
 mod traffic;
 mod traffic_peer;
 mod watchdog;
@@ -66,6 +68,7 @@ pub use kernel_peer::Vxlan;
 pub use namespace::{Namespace, Process};
 pub use ovs::OpenVswitch;
 pub use pair::{NodePair, bpftool};
+pub use peer::{Flow, Reply, SMALL, Server, Transport};
 pub use pod::{Node, Pod};
 pub use programs::{ingress, plugin};
 pub use replies::decode;
@@ -74,6 +77,7 @@ pub use service_topology::{SERVICE, ServiceTopology, expected_source};
 pub use shop_topology::ShopTopology;
 pub use spoofing::PayloadListener;
 pub use stream::Stream;
+pub use topology::{Topology, TopologyBuilder};
 pub use traffic::{PYTHON, capture, captured, captured_lengths, crowd, script};
 pub use traffic_peer::TrafficPeer;
 pub use watchdog::prefix_of;
@@ -272,17 +276,24 @@ impl Testbed {
     }
 
     fn pod_with(&mut self, node: &Node, name: &str, host: u8, queues: u8, on_subnet: bool) -> Pod {
-        let namespace = self.namespace(&format!("n{}{name}", node.n));
         let pod = Pod {
-            namespace,
-            interface: format!("veth-{name}"),
-            n: node.n,
-            host,
             queues,
             on_subnet,
+            ..self.unplugged_pod(node, name, host)
         };
         pod.plug(node);
         pod
+    }
+
+    fn unplugged_pod(&mut self, node: &Node, name: &str, host: u8) -> Pod {
+        Pod {
+            namespace: self.namespace(&format!("n{}{name}", node.n)),
+            interface: format!("veth-{name}"),
+            n: node.n,
+            host,
+            queues: node.queues,
+            on_subnet: false,
+        }
     }
 
     /// Starts an agent on a node, with static pods and a static route to each peer. Each entry of
@@ -432,6 +443,8 @@ pub enum TestAttachMode {
     /// The programs attach at XDP on the underlay interface, and at tc on pod interfaces. The tc
     /// programs have the fast path enabled.
     XdpUnderlay,
+    /// The programs attach at tc on the underlay interface, and pods have AF_XDP sockets.
+    XskPods,
 }
 
 impl TestAttachMode {
@@ -458,11 +471,12 @@ impl TestAttachMode {
     }
 
     /// Returns the configuration lines for `[underlay]` and for `[hooks]`.
-    const fn config_lines(self) -> [&'static str; 2] {
+    pub const fn config_lines(self) -> [&'static str; 2] {
         match self {
             Self::Xdp => ["hook = \"xdp\"", "pods = \"xsk\""],
             Self::Tc => ["hook = \"tc\"", "pods = \"tc\"\nsettled = false"],
             Self::FastPath => ["", ""],
+            Self::XskPods => ["", "pods = \"xsk\""],
             Self::XdpUnderlay => ["hook = \"xdp\"", ""],
         }
     }

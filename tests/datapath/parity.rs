@@ -142,9 +142,10 @@ fn workers_and_kernel_deliver_the_same_packets() {
     // The fast path leaves outer checksum validation to the kernel's VXLAN device.
     let bad_checksums = match TestAttachMode::from_env() {
         TestAttachMode::FastPath => pair.nodes[0].udp_count("InCsumErrors"),
-        TestAttachMode::Tc | TestAttachMode::Xdp | TestAttachMode::XdpUnderlay => {
-            agent.dropped("bad-outer-checksum")
-        }
+        TestAttachMode::Tc
+        | TestAttachMode::Xdp
+        | TestAttachMode::XskPods
+        | TestAttachMode::XdpUnderlay => agent.dropped("bad-outer-checksum"),
     };
     assert!(bad_checksums > 0);
     assert_eq!(agent.port("veth-web").punts, punted);
