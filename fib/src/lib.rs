@@ -14,6 +14,7 @@ mod fib;
 mod ids;
 mod lpm;
 mod modify;
+mod node_ips;
 mod policies;
 mod policy_tables;
 mod publisher;
@@ -31,6 +32,7 @@ pub use ids::{
     MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK, NetworkId, PERMITTED_MARK, POD_DNAT_MARK,
     POLICY_GENERATIONS, PortId, REVERSE_NAT_MARK, TunnelId, VALIDATED_MARK,
 };
+pub use node_ips::NodeIps;
 pub use policies::{
     DirectionRules, Isolation, PodSets, Policies, PolicyAction, PolicyPeers, PolicyPortRange,
     RuleMatch,

@@ -170,8 +170,7 @@ impl ClusterCidrCheck<'_> {
         }
         let mut vteps = BTreeSet::new();
         for route in &*options.routes {
-            let own = route.addresses.iter().chain([&route.vtep]);
-            vteps.extend(own.copied());
+            vteps.extend(route.ips().identifying());
         }
         for vtep in vteps {
             refuse(vtep, "another node's underlay address".to_owned());

@@ -11,7 +11,8 @@ use viaduct_config::{Endpoint, RateConfig};
 use viaduct_encap::ecn::Dscp;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
 use viaduct_fib::{
-    BandwidthLimits, DnsFallbacks, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, Protocol, RateLimit,
+    BandwidthLimits, DnsFallbacks, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, NodeIps, Protocol,
+    RateLimit,
 };
 use viaduct_netlink::InterfaceAddress;
 use viaduct_policy::ruleset::PolicyRuleset;
@@ -253,11 +254,11 @@ pub struct RouteOptions {
     pub prefixes: Vec<IpNet>,
     /// The remote node's own addresses, other than `vtep`.
     pub addresses: Vec<IpAddr>,
-    /// Additional addresses from the remote node's Kubernetes Node object. The node is allowed to
-    /// use them as the inner source IP of VXLAN packets. These addresses do not identify the node,
-    /// and traffic to them is not sent through the tunnel, because an `ExternalIP` is often NATed
-    /// outside the host.
-    pub secondary_addresses: Vec<IpAddr>,
+    /// The further [primary](NodeIps::primary) addresses in the remote node's Node object. The node
+    /// may use them as the inner source IP of VXLAN packets, but traffic to them is not tunnelled.
+    pub primary_ips: Vec<IpAddr>,
+    /// The further [external](NodeIps::external) addresses, which the node may use in the same way.
+    pub external_ips: Vec<IpAddr>,
     /// The other node's underlay address.
     pub vtep: IpAddr,
     /// Whether to compute outer UDP checksums, if `vtep` is an IPv6 address.
@@ -267,15 +268,14 @@ pub struct RouteOptions {
 }
 
 impl RouteOptions {
-    /// Returns the addresses that identify the remote node: `vtep` and `addresses`.
-    pub fn own_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.addresses.iter().copied().chain([self.vtep])
-    }
-
-    /// Returns every known address of the remote node.
-    pub fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let secondary = self.secondary_addresses.iter().copied();
-        self.own_addresses().chain(secondary)
+    /// Returns all addresses of the remote node.
+    pub fn ips(&self) -> NodeIps<'_> {
+        NodeIps {
+            vtep: Some(self.vtep),
+            announced: &self.addresses,
+            primary: &self.primary_ips,
+            external: &self.external_ips,
+        }
     }
 }
 

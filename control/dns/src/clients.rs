@@ -33,14 +33,14 @@ impl AllowedClients {
     pub(crate) fn set_nodes(&mut self, nodes: &Objects<String, Node>) {
         let before = std::mem::replace(&mut self.nodes, nodes.clone());
         for (_, old, new) in changes(&before, nodes) {
-            for address in new.into_iter().flat_map(|node| addresses(node)) {
-                *self.node_addresses.entry(*address).or_default() += 1;
+            for address in new.into_iter().flat_map(|node| node.ips().all()) {
+                *self.node_addresses.entry(address).or_default() += 1;
             }
-            for address in old.into_iter().flat_map(|node| addresses(node)) {
-                match self.node_addresses.get_mut(address) {
+            for address in old.into_iter().flat_map(|node| node.ips().all()) {
+                match self.node_addresses.get_mut(&address) {
                     Some(count) if *count > 1 => *count -= 1,
                     _ => {
-                        self.node_addresses.remove(address);
+                        self.node_addresses.remove(&address);
                     }
                 }
             }
@@ -53,11 +53,6 @@ impl AllowedClients {
             || self.node_addresses.contains_key(&client)
             || self.local.contains(&client)
     }
-}
-
-fn addresses(node: &Node) -> impl Iterator<Item = &IpAddr> {
-    let vtep = node.vtep.iter().flat_map(|vtep| &vtep.addresses);
-    node.listed_addresses().chain(vtep)
 }
 
 #[cfg(test)]

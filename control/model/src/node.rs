@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use viaduct_fib::NodeIps;
 
 use crate::object::InvalidField;
 use crate::selector::Labels;
@@ -46,21 +47,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the node's `InternalIP` and `ExternalIP` addresses.
-    pub fn listed_addresses(&self) -> impl Iterator<Item = &IpAddr> {
-        self.addresses.iter().chain(&self.external_addresses)
-    }
-
-    /// Returns the node's `InternalIP` addresses, or its `ExternalIP` addresses if it has none.
-    ///
-    /// Unlike in kube-proxy, the fallback is not per IP family. A node with a private IPv4 address
-    /// would otherwise expose its NodePorts on its public IPv6 address.
-    #[must_use]
-    pub fn primary_addresses(&self) -> &[IpAddr] {
-        if self.addresses.is_empty() {
-            &self.external_addresses
-        } else {
-            &self.addresses
-        }
+    /// Returns all addresses of the node.
+    pub fn ips(&self) -> NodeIps<'_> {
+        let announced = self.vtep.as_ref().map_or(&[][..], |it| &it.addresses);
+        NodeIps::of_object(announced, &self.addresses, &self.external_addresses)
     }
 }

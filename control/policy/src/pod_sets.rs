@@ -542,8 +542,7 @@ fn node_addresses(nodes: &Objects<String, Node>, selector: &Selector) -> OrdSet<
     let nodes = nodes
         .values()
         .filter(|it| selector.selects(&it.labels, false));
-    let all = nodes.flat_map(|it| it.listed_addresses());
-    all.copied().collect()
+    nodes.flat_map(|it| it.ips().listed()).collect()
 }
 
 /// Adds the `kubernetes.io/metadata.name` label to a namespace's labels.

@@ -63,7 +63,7 @@ impl ServiceCompiler {
     /// Recompiles the Services that changed since the last call, and returns the complete result.
     pub fn update(&mut self, cluster: &Cluster, node: &str, external_ips: bool) -> &Services {
         let own = cluster.nodes.get(node);
-        let primary = own.into_iter().flat_map(|it| it.primary_addresses());
+        let primary = own.into_iter().flat_map(|it| it.ips().primary);
         let addresses: BTreeSet<IpAddr> = primary.chain(&self.extra_addresses).copied().collect();
         let own = LocalNodeFacts {
             zone: own.and_then(|it| it.zone.clone()),

@@ -81,12 +81,11 @@ impl PlanInputs {
         frontends
     }
 
-    /// Returns the addresses at which the node of a route serves NodePorts. Its other `ExternalIP`s
-    /// are often NATed outside the host, which could not receive packets for them from a tunnel.
+    /// Returns the addresses at which the node of a route serves NodePorts.
     fn node_port_addresses(&self, origin: &RouteOrigin) -> &[IpAddr] {
         let cluster = self.cluster.as_ref().zip(origin.node.as_ref());
         let node = cluster.and_then(|(it, name)| it.nodes.get(name));
-        node.map_or(&[], |it| it.primary_addresses())
+        node.map_or(&[], |it| it.ips().primary)
     }
 
     /// Returns the key that comes from the same source as a route.
@@ -216,11 +215,8 @@ impl Plan {
             node.key = key;
         }
         node.vtep = node.vtep.min(route.vtep);
-        let secondary = route.secondary_addresses.iter().copied();
-        let secondary = secondary.filter(|it| node_port_addresses.contains(it));
-        node.addresses
-            .extend(route.own_addresses().chain(secondary));
-        if route.secondary_addresses.len() == MAX_ADDED_ADDRESSES {
+        node.addresses.extend(route.ips().in_cluster());
+        if route.ips().listed().count() == MAX_ADDED_ADDRESSES {
             let rest = node_port_addresses
                 .iter()
                 .filter(|it| !node.addresses.contains(it));

@@ -44,8 +44,7 @@ impl CachedRoutes {
             let number = node_number(route.vtep);
             network.nodes.insert(number, Arc::clone(&node));
             // The remote host sends from these addresses.
-            let own = route.addresses.iter().chain([&route.vtep]);
-            let own = own.copied().map(IpNet::from);
+            let own = route.ips().in_cluster().map(IpNet::from);
             for prefix in route.prefixes.iter().copied().chain(own) {
                 let route = CachedRoute {
                     prefix,

@@ -105,8 +105,7 @@ impl AddressAssigner {
         for (route, origin) in merged.wanted.routes.iter().zip(&merged.wanted.origins) {
             let node = origin.node.clone();
             let node = node.unwrap_or_else(|| route.vtep.to_string());
-            let addresses = route.addresses.iter().chain([&route.vtep]);
-            routed.extend(addresses.map(|it| (*it, node.clone())));
+            routed.extend(route.ips().all().map(|it| (it, node.clone())));
         }
         routed.extend(own.iter().map(|it| (it, config.node.name.clone())));
         if routed != self.routed {

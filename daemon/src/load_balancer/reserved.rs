@@ -45,8 +45,7 @@ impl<'a> ReservedAddresses<'a> {
                 .map(|(it, node)| (*it, ReservedBy::Node(node))),
         );
         for (name, node) in &cluster.nodes {
-            let addresses = node.listed_addresses();
-            holders.extend(addresses.map(|it| (*it, ReservedBy::Node(name))));
+            holders.extend(node.ips().listed().map(|it| (it, ReservedBy::Node(name))));
         }
         let mut node_ports = BTreeSet::new();
         for (name, service) in &cluster.services {

@@ -55,8 +55,7 @@ impl NodeAddresses {
     pub(crate) fn from_cluster(cluster: &Cluster) -> Self {
         let mut all = Self::default();
         for (name, node) in &cluster.nodes {
-            let vteps = node.vtep.iter().flat_map(|it| &it.addresses);
-            all.add(name, node.addresses.iter().chain(vteps), &node.prefixes);
+            all.add(name, node.ips().in_cluster(), &node.prefixes);
         }
         all
     }
@@ -71,22 +70,13 @@ impl NodeAddresses {
             // A host route belongs to a pod that has moved there.
             let mut prefixes = route.prefixes.clone();
             prefixes.retain(|it| it.prefix_len() < it.max_prefix_len());
-            self.add(
-                &name,
-                route.addresses.iter().chain([&route.vtep]),
-                &prefixes,
-            );
+            self.add(&name, route.ips().in_cluster(), &prefixes);
         }
     }
 
     /// Adds a node. The node's overlay and gateway addresses are derived from its pod `prefixes`,
     /// and are added too.
-    fn add<'a>(
-        &mut self,
-        name: &str,
-        addresses: impl Iterator<Item = &'a IpAddr>,
-        prefixes: &[IpNet],
-    ) {
+    fn add(&mut self, name: &str, addresses: impl Iterator<Item = IpAddr>, prefixes: &[IpNet]) {
         let host = self.nodes.entry(name.to_owned()).or_default();
         host.addresses.extend(addresses);
         host.prefixes.extend(prefixes);
@@ -205,7 +195,8 @@ status: {podIPs: [{ip: 10.244.2.2}, {ip: 'fd00:2::2'}]}
                     "10.244.3.0/24".parse().expect("a prefix"),
                 ],
                 addresses: Vec::new(),
-                secondary_addresses: Vec::new(),
+                primary_ips: Vec::new(),
+                external_ips: Vec::new(),
                 vtep: ip("192.0.2.3"),
                 udp_checksum6: true,
                 vtep_mac: MacAddr([2; 6]),

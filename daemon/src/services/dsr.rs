@@ -223,7 +223,7 @@ fn backend_nodes(
             dscp: network.dscp,
             mtu: *mtu,
         });
-        let hosts = route.addresses.iter().copied().map(ipnet::IpNet::from);
+        let hosts = route.ips().in_cluster().map(ipnet::IpNet::from);
         nodes.add(
             route.vtep,
             tunnel,

@@ -146,9 +146,7 @@ fn with_inherited(
     let routes = || confirmed.routes.iter().filter(|it| it.network == 0);
     let macs: HashSet<_> = routes().map(|it| it.vtep_mac).collect();
     let prefixes: HashSet<_> = routes().flat_map(|it| &it.prefixes).collect();
-    let addresses: HashSet<_> = routes()
-        .flat_map(viaduct_agent::RouteOptions::own_addresses)
-        .collect();
+    let addresses: HashSet<_> = routes().flat_map(|it| it.ips().identifying()).collect();
     let mut vteps = HashSet::new();
     for route in desired.inherited() {
         if !macs.contains(&route.vtep_mac) && !addresses.contains(&route.vtep) {

@@ -114,7 +114,8 @@ fn claims(route: &RouteOptions) -> impl Iterator<Item = (NetworkPrefix, RouteCla
     let network = network_id(route.network);
     let of = move |implied| move |prefix| Some(((network?, prefix), RouteClaim { implied, key }));
     let own = route
-        .all_addresses()
+        .ips()
+        .all()
         .filter(move |_| network == Some(NetworkId(0)));
     let named = route.prefixes.iter().copied().filter_map(of(false));
     named.chain(own.map(IpNet::from).filter_map(of(true)))
@@ -243,7 +244,7 @@ impl RouteIndex {
         for (routes, sign) in [(removed, -1), (added, 1)] {
             for route in routes {
                 *plan.users.entry(key(route)).or_default() += sign;
-                for node in route.all_addresses() {
+                for node in route.ips().all() {
                     *plan.nodes.entry(node).or_default() += sign;
                 }
                 for (prefix, claim) in claims(route) {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_encap::VtepMacs;
+use viaduct_fib::NodeIps;
 use viaduct_gossip::{
     ClaimAges, NetworkPart, NodeRecord, PrefixClaim, RecordContent, RecordVersion,
 };
@@ -34,6 +35,13 @@ pub struct ClusterNode {
     pub external_addresses: Vec<IpAddr>,
     /// The node's VTEP, if it is known from Kubernetes.
     pub vtep: Option<ClusterVtep>,
+}
+
+impl ClusterNode {
+    pub(super) fn ips(&self) -> NodeIps<'_> {
+        let announced = self.vtep.as_ref().map_or(&[][..], |it| &it.addresses);
+        NodeIps::of_object(announced, &self.addresses, &self.external_addresses)
+    }
 }
 
 /// The VTEP of a Kubernetes node.

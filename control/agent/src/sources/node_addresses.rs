@@ -7,16 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::{ClusterNode, Merger, RejectedEntry, Source};
-use crate::options::{RouteOptions, unusable_vtep};
+use crate::options::unusable_vtep;
 
 /// The maximum number of addresses that are copied from one Kubernetes Node object into the routes
 /// to that node.
 pub const MAX_ADDED_ADDRESSES: usize = 16;
-
-fn listed_addresses(node: &ClusterNode) -> impl Iterator<Item = IpAddr> {
-    let all = node.addresses.iter().chain(&node.external_addresses);
-    all.copied()
-}
 
 impl Merger<'_> {
     /// Adds the `InternalIP` and `ExternalIP` addresses of each Kubernetes Node to the route to
@@ -33,15 +28,15 @@ impl Merger<'_> {
             .merged
             .routes
             .iter()
-            .flat_map(RouteOptions::own_addresses);
+            .flat_map(|it| it.ips().identifying());
         let mut taken: BTreeSet<IpAddr> = routed.chain(sources.own.iter()).collect();
         let mut first_listed_by = BTreeMap::new();
         // A dead Node may outlive its machine, whose successor lists the same addresses.
         let is_dead = |node: &ClusterNode| node.ready == Some(false);
         let living = nodes.iter().filter(|it| !is_dead(it));
-        let living: BTreeSet<IpAddr> = living.flat_map(listed_addresses).collect();
+        let living: BTreeSet<IpAddr> = living.flat_map(|it| it.ips().listed()).collect();
         let claimed = |node: &ClusterNode| {
-            let addresses = listed_addresses(node);
+            let addresses = node.ips().listed();
             addresses
                 .filter(|it| !is_dead(node) || !living.contains(it))
                 .collect::<Vec<_>>()
@@ -73,13 +68,14 @@ impl Merger<'_> {
                 });
                 added.truncate(MAX_ADDED_ADDRESSES);
             }
-            by_node.insert(&node.name, added);
+            let is_primary = |it: &IpAddr| node.ips().primary.contains(it);
+            by_node.insert(&node.name, added.into_iter().partition(is_primary));
         }
         for (route, origin) in self.merged.routes.iter_mut().zip(&self.merged.origins) {
             if route.network == 0
                 && let Some(added) = origin.node.as_ref().and_then(|it| by_node.remove(it))
             {
-                route.secondary_addresses = added;
+                (route.primary_ips, route.external_ips) = added;
             }
         }
     }

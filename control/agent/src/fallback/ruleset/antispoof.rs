@@ -334,15 +334,17 @@ mod tests {
         }
     }
 
-    /// Checks that a node's secondary address, such as an `ExternalIP`, is allowed as the inner
+    /// Checks that a node's `ExternalIP`, unlike its further `InternalIP`s, is allowed as the inner
     /// source of VXLAN packets but is not added to the nftables set `nodes_ip`. The rules for
     /// direct server return drop packets from clients in that set, and a hairpinned client can have
     /// an `ExternalIP` as its source address.
     #[test]
-    fn a_secondary_address_is_only_an_inner_source() {
+    fn an_external_ip_is_only_an_inner_source() {
         let mut options = testing::options();
-        Arc::make_mut(&mut options.routes)[0].secondary_addresses = vec![[203, 0, 113, 2].into()];
+        Arc::make_mut(&mut options.routes)[0].external_ips = vec![[203, 0, 113, 2].into()];
+        Arc::make_mut(&mut options.routes)[0].primary_ips = vec![[198, 51, 100, 2].into()];
         let text = filled(&options, &PodMacs::new());
+        assert!(text.contains("198.51.100.2"), "{text}");
         assert!(text.contains("192.0.2.2 . 0xcb007102,"), "{text}");
         assert!(!text.contains("203.0.113.2"), "{text}");
     }

@@ -90,7 +90,7 @@ impl NodeSets {
     }
 
     fn add(&mut self, route: &RouteOptions) {
-        for address in route.own_addresses() {
+        for address in route.ips().in_cluster() {
             self.underlay.add(address);
         }
         for address in overlay_addresses(route) {
@@ -104,7 +104,7 @@ impl NodeSets {
     }
 
     fn remove(&mut self, route: &RouteOptions) {
-        for address in route.own_addresses() {
+        for address in route.ips().in_cluster() {
             self.underlay.remove(address);
         }
         for address in overlay_addresses(route) {
@@ -130,7 +130,7 @@ fn overlay_addresses(route: &RouteOptions) -> impl Iterator<Item = IpAddr> {
 /// Returns the inner source prefixes that a remote node is allowed to use in the default network's
 /// VXLAN packets. They are the node's pod prefixes and its own addresses.
 fn sources(route: &RouteOptions) -> impl Iterator<Item = IpNet> {
-    let own = route.all_addresses().map(IpNet::from);
+    let own = route.ips().all().map(IpNet::from);
     let all = route.prefixes.iter().copied().chain(own);
     all.filter(|_| route.network == 0)
 }

@@ -118,7 +118,7 @@ fn a_route_has_the_addresses_that_only_its_node_lists() {
             let route = merged.routes.iter().find(|it| it.vtep == ip(vtep));
             let route = route.expect("a route");
             assert!(route.addresses.is_empty(), "{route:?}");
-            route.secondary_addresses.clone()
+            route.ips().listed().collect::<Vec<_>>()
         };
         assert_eq!(
             addresses("192.0.2.1"),
@@ -138,10 +138,7 @@ fn a_dead_node_does_not_take_a_secondary_address_from_its_successor() {
         node.addresses.push(ip("192.0.2.50"));
     }
     let (merged, _) = merged_of(&in_cluster(vec![dead, successor], Vec::new()));
-    let holders = merged
-        .routes
-        .iter()
-        .filter(|it| !it.secondary_addresses.is_empty());
+    let holders = merged.routes.iter().filter(|it| !it.primary_ips.is_empty());
     assert_eq!(
         holders.map(|it| it.vtep).collect::<Vec<_>>(),
         [ip("192.0.2.3")]
