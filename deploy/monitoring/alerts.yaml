@@ -39,7 +39,7 @@ groups:
         annotations:
           summary: Worker {{ $labels.worker }} of {{ $labels.instance }} is not responding.
           description: >-
-            The kernel fallback forwards its packets, and pod bandwidth limits are not enforced.
+            The kernel fallback forwards its packets.
             Restart the agent if the worker does not recover.
       - alert: ViaductWorkerBusy
         # Not for nodes with `polling = "busy"`, whose workers never rest.

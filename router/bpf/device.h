@@ -20,7 +20,7 @@ struct device_entry {
 	__u8 native_veth; // 1: a veth with native XDP
 	__u16 port_id;
 	__u8 xdp_decap; // underlay only; 1: XDP decapsulates, and a tc program delivers
-	__u8 policy_enforced; // 1: a policy selects the pod, so its packets never go to a worker
+	__u8 bypasses_workers; // 1: the kernel enforces the pod's policies or bandwidth limit
 };
 
 // Keyed by ifindex.

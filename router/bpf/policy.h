@@ -16,7 +16,7 @@
 //
 // A verdict needs a client port of 32768 or above, a server port below that, and no audited policy
 // on either pod. ICMP, fragments and SCTP always go through the kernel. So does all traffic of a
-// selected pod that has a bandwidth limit, or whose node is XDP-only or lacks cls_bpf.
+// selected pod that has AF_XDP sockets, or whose node is XDP-only or lacks cls_bpf.
 #ifndef VIADUCT_POLICY_H
 #define VIADUCT_POLICY_H
 

@@ -25,8 +25,8 @@ DEFINE_MAP(vteps, BPF_MAP_TYPE_HASH, 1024, struct vtep_key, __u32);
 // The set of local pod addresses whose packets from the underlay are steered to the workers.
 DEFINE_MAP(pods, BPF_MAP_TYPE_HASH, 65536, struct pod_key, __u32);
 
-// The cluster's prefixes, per VNI. The value is 1 to steer to the workers, or 0 for one of the
-// host's own addresses, which goes to the kernel.
+// The cluster's prefixes, per VNI. The value is 1 to steer to the workers, or 0 for an address
+// that the kernel serves: the host's own, or that of a pod that bypasses the workers.
 DEFINE_MAP_NO_PREALLOC(cluster, BPF_MAP_TYPE_LPM_TRIE, 65536, struct prefix_key, __u32);
 
 // Viaduct's networks, keyed by VNI. The value is 1 if the network has a kernel fallback.
@@ -178,7 +178,8 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 {
 	struct prefix_key dst = { .bits = 32 + 128 };
 	struct ethhdr *eth = view->data;
-	__u32 *to_worker = 0, vni;
+	__u32 *in_cluster, vni;
+	bool to_worker = false;
 	void *end = view->end;
 	struct antispoof_info info = {};
 	enum verdict verdict;
@@ -212,10 +213,11 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 	if (!ndisc_type) {
 		vni = bpf_htonl(dev->vni);
 		__builtin_memcpy(dst.network, &vni, 4);
-		to_worker = dev->policy_enforced ? 0 : bpf_map_lookup_elem(&cluster, &dst);
-		if (to_worker && *to_worker && !dev->no_kernel_fallback)
+		in_cluster = bpf_map_lookup_elem(&cluster, &dst);
+		to_worker = in_cluster && *in_cluster && !dev->bypasses_workers;
+		if (in_cluster && !dev->no_kernel_fallback)
 			reply = match_nat_reply(ip4, end, ethertype, true);
-		verdict = to_worker && *to_worker && !reply ? upcall(view, dev) : VERDICT_PASS;
+		verdict = to_worker && !reply ? upcall(view, dev) : VERDICT_PASS;
 		if (verdict != VERDICT_PASS)
 			return verdict;
 	}
@@ -236,7 +238,7 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 		count_outcome(OUTCOME_PASSED);
 		return reply == REPLY_YES ? VERDICT_NAT_REPLY : VERDICT_MAYBE_NAT_REPLY;
 	}
-	return to_worker && *to_worker ? no_worker_verdict() : pass();
+	return to_worker ? no_worker_verdict() : pass();
 }
 
 #endif

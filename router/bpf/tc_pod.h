@@ -89,7 +89,7 @@ __noinline int tc_steer_from_pod(struct __sk_buff *skb, __u32 ifindex)
 	verdict = steer_from_pod(&view, dev, upcall_via_veth);
 	if (verdict == VERDICT_NAT_REPLY || verdict == VERDICT_MAYBE_NAT_REPLY)
 		skb->mark = verdict == VERDICT_NAT_REPLY ? nat_reply_mark : maybe_nat_reply_mark;
-	if (dev->policy_enforced ||
+	if (dev->bypasses_workers ||
 	    (locks_all_pods && !dev->no_kernel_fallback && verdict != VERDICT_UPCALL))
 		lock_packet(skb);
 	return verdict;

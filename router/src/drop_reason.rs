@@ -35,7 +35,7 @@ reasons! {
     Multicast "multicast" "Multicast and broadcast are not forwarded between pods.",
     SpoofedSource "spoofed-source" "A pod sent a packet whose source is not one of its addresses.",
     SpoofedMac "spoofed-mac" "A pod sent a frame whose source is not its MAC.",
-    RateFromPod "rate-from-pod" "The pod exceeded its egress bandwidth limit, on several workers at once.",
+    RateFromPod "rate-from-pod" "The pod exceeded its egress bandwidth limit.",
     RateToPod "rate-to-pod" "Traffic to the pod exceeded its ingress bandwidth limit, and the queue was full.",
     HopLimitExceeded "hop-limit-exceeded" "The TTL or hop limit expired at this node.",
     NoRoute "no-route" "No known node owns the destination address.",

@@ -189,7 +189,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
             mac: macs[usize::from(n) - 1],
             addresses: vec![[10, 244, 1, 1 + u8::try_from(n).expect("small")].into()],
             kernel_fallback: true,
-            policy_enforced: false,
+            bypasses_workers: false,
         };
         router
             .attach(PortId(n), name, index(name), Some(pod))

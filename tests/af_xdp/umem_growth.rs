@@ -18,7 +18,7 @@ fn cluster(slow_path: &str) -> (NodePair, Pod) {
         slow_path,
         ..AgentSetup::default()
     });
-    let pod = pair.bed.pod_with_queues(&pair.nodes[0], "limited", 3, 2);
+    let pod = pair.bed.pod_with_queues(&pair.nodes[0], "xsk", 3, 2);
     (pair, pod)
 }
 
@@ -28,11 +28,11 @@ fn have_grown(agent: &TestAgent) -> Vec<bool> {
     workers.iter().map(|it| it.frames > FEW_FRAMES).collect()
 }
 
-/// Adds a pod with a bandwidth limit, which needs AF_XDP.
-fn add_limited(agent: &TestAgent, pod: &Pod) -> (bool, String) {
+/// Adds a pod with AF_XDP sockets.
+fn add_xsk_pod(agent: &TestAgent, pod: &Pod) -> (bool, String) {
     let (interface, address) = (&pod.interface, pod.v4());
     agent.command(&format!(
-        "port add --interface {interface} --address {address} --egress-rate 1000000000"
+        "port add --interface {interface} --address {address} --attach xsk"
     ))
 }
 
@@ -53,37 +53,37 @@ fn await_upcalls(pair: &NodePair, pod: &Pod) {
 
 #[test]
 fn the_first_af_xdp_pod_grows_the_buffers_and_connections_survive() {
-    let (pair, limited) = cluster("");
+    let (pair, xsk) = cluster("");
     let ([agent, _], [web, far]) = (&pair.agents, &pair.pods);
     assert_eq!(have_grown(agent), [false; 2]);
     web.namespace.await_ping(&far.v4());
     let stream = web.tcp_stream(far, &far.v4(), 5005);
 
-    let (ok, output) = add_limited(agent, &limited);
+    let (ok, output) = add_xsk_pod(agent, &xsk);
     assert!(ok, "{output}");
     wait_for("larger buffers", || have_grown(agent) == [true; 2]);
     stream.await_progress();
     drop(stream);
-    await_upcalls(&pair, &limited);
+    await_upcalls(&pair, &xsk);
     let links = pair.nodes[0].namespace.run("ip -brief link");
     assert_eq!(links.matches("viaduct-t").count(), 2, "{links}");
 }
 
 #[test]
 fn no_worker_grows_while_one_is_unresponsive() {
-    let (pair, limited) = cluster("");
+    let (pair, xsk) = cluster("");
     let agent = &pair.agents[0];
     let stalled = agent.stall_thread("worker-1");
     // A worker counts as unresponsive after 2 seconds.
     sleep(Duration::from_millis(2100));
-    add_limited(agent, &limited);
+    add_xsk_pod(agent, &xsk);
     assert_eq!(have_grown(agent), [false; 2]);
     drop(stalled);
     wait_for("the pod to be attached", || {
-        add_limited(agent, &limited).0 && agent.port(&limited.interface).state == PortState::Up
+        add_xsk_pod(agent, &xsk).0 && agent.port(&xsk.interface).state == PortState::Up
     });
     assert_eq!(have_grown(agent), [true; 2]);
-    await_upcalls(&pair, &limited);
+    await_upcalls(&pair, &xsk);
 }
 
 /// Without the kernel fallback, replacing the buffers would drop packets.

@@ -22,7 +22,12 @@ fn jumbo_pair(hooks: TestAttachMode) -> NodePair {
 /// Builds a pair with this underlay MTU. Each pod has a queue for each of the `workers`, and the
 /// underlay has one queue.
 fn pair_with(hooks: TestAttachMode, mtu: u32, workers: u8) -> NodePair {
+    pair_with_fallback(hooks, mtu, workers, "")
+}
+
+fn pair_with_fallback(hooks: TestAttachMode, mtu: u32, workers: u8, slow_path: &str) -> NodePair {
     let setup = AgentSetup {
+        slow_path,
         hooks: Some(hooks),
         workers: &format!("count = {workers}\n{LONG_HEARTBEAT}"),
         ..AgentSetup::default()
@@ -174,12 +179,14 @@ fn a_worker_fragments_a_jumbo_packet_into_jumbo_fragments() {
     assert_eq!(pair.kernel_packets(), kernel);
 }
 
-/// Checks that a bandwidth limit delays jumbo packets in both directions, and loses none. The
+/// Checks that the workers' limit delays jumbo packets in both directions, and loses none. The
 /// underlay is at tc, so the packets also cross the upcall veth.
 #[test]
 fn bandwidth_limits_apply_to_jumbo_packets() {
-    let pair = jumbo_pair(TestAttachMode::FastPath);
+    let pair = pair_with_fallback(TestAttachMode::FastPath, UNDERLAY_MTU, 1, "enabled = false");
     let [web, far] = &pair.pods;
+    web.add_host_routes(&pair.nodes[0]);
+    far.add_host_routes(&pair.nodes[1]);
     let interface = "interface = \"veth-web\"";
     for key in ["egress_rate", "ingress_rate"] {
         let limit = format!("{interface}\n{key} = 2000000");

@@ -1,14 +1,16 @@
-//! Tests of pod bandwidth limits. The workers enforce them on their own packets, and qdiscs on
-//! those that the kernel forwards.
+//! Tests of pod bandwidth limits. Qdiscs enforce them, or the workers if there is no kernel
+//! fallback.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Instant;
 
 use serde_json::Value;
+use viaduct_api::ports::Hook;
 
 use crate::common::{
-    self, AgentSetup, Namespace, NodePair, Pod, Testbed, VtepAnnotation, vtep_mac, wait_for,
+    self, AgentSetup, Namespace, Node, NodePair, Pod, SHORT_TIMERS, TestAgent, Testbed,
+    VtepAnnotation, vtep_mac, wait_for,
 };
 
 const RATE: f64 = 20_000_000.0;
@@ -16,18 +18,35 @@ const RATE: f64 = 20_000_000.0;
 const UDP_HEADERS: f64 = 14.0 + 20.0 + 8.0;
 const TCP_HEADERS: f64 = 14.0 + 20.0 + 32.0;
 
+/// Starts an agent without the kernel fallback on node 1, and adds the gateway for `pods`.
+fn agent_without_fallback(bed: &Testbed, node: &Node, pods: &[&Pod]) -> TestAgent {
+    for pod in pods {
+        pod.add_host_routes(node);
+    }
+    let setup = AgentSetup {
+        workers: "count = 1",
+        slow_path: "enabled = false",
+        ..AgentSetup::default()
+    };
+    bed.agent_with(node, &[], &[(2, &vtep_mac(2))], &setup)
+}
+
 /// Runs `iperf3` for five seconds and returns the received rate in bit/s, counting whole Ethernet
 /// frames.
 fn received_rate(from: &Pod, to: &Pod, args: &str, payload: f64, headers: f64) -> f64 {
-    let address = to.v4();
-    let mut server = to.namespace.spawn("iperf3 --server --one-off --forceflush");
+    goodput(&from.namespace, &to.namespace, &to.v4(), args) * (payload + headers) / payload
+}
+
+/// Runs `iperf3` for five seconds, and returns the received payload in bit/s.
+fn goodput(from: &Namespace, to: &Namespace, address: &str, args: &str) -> f64 {
+    let mut server = to.spawn("iperf3 --server --one-off --forceflush");
     while !server.line().contains("listening") {}
-    let output = from.namespace.run(&format!(
+    let output = from.run(&format!(
         "timeout 20 iperf3 --client {address} --json --time 5 {args}"
     ));
     let report: Value = serde_json::from_str(&output).expect("JSON");
     let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
-    bits.unwrap_or_else(|| panic!("{report}")) * (payload + headers) / payload
+    bits.unwrap_or_else(|| panic!("{report}"))
 }
 
 /// Asserts that `RATE` is enforced for UDP sent at twice that rate, and for unthrottled TCP.
@@ -55,7 +74,7 @@ fn pods_send_and_receive_at_their_rates() {
     let (a, b) = (bed.node(1, 1), bed.node(2, 1));
     let far = bed.pod(&b, "far", 2);
     let (sends, receives) = (bed.pod(&a, "sends", 3), bed.pod(&a, "receives", 4));
-    let ra = bed.agent(&a, &[], &[(2, &vtep_mac(2))], "count = 1");
+    let ra = agent_without_fallback(&bed, &a, &[&sends, &receives]);
     let _rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
     for (pod, limit) in [(&sends, "egress"), (&receives, "ingress")] {
         let (ok, output) = ra.command(&format!(
@@ -91,7 +110,7 @@ fn removing_limited_pod_flushes_queued_packets() {
     let mut bed = Testbed::new();
     let (a, b) = (bed.node(1, 1), bed.node(2, 1));
     let (far, web) = (bed.pod(&b, "far", 2), bed.pod(&a, "web", 3));
-    let ra = bed.agent(&a, &[], &[(2, &vtep_mac(2))], "count = 1");
+    let ra = agent_without_fallback(&bed, &a, &[&web]);
     let rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
     let (ok, output) = ra.command(&format!(
         "port add --interface {} --address {} --egress-rate 1000000",
@@ -119,10 +138,13 @@ fn removing_limited_pod_flushes_queued_packets() {
 fn workers_keep_one_rate_together() {
     let setup = AgentSetup {
         workers: "count = 2",
+        slow_path: "enabled = false",
         ..AgentSetup::default()
     };
     let pair = NodePair::with_queues(&setup, 2, 2, |_| {});
     let [web, far] = &pair.pods;
+    web.add_host_routes(&pair.nodes[0]);
+    far.add_host_routes(&pair.nodes[1]);
     pair.agents[0].reload(|text| {
         text.replace(
             "interface = \"veth-web\"",
@@ -216,4 +238,91 @@ fn limits_hold_with_the_host_under_a_policy_and_without_the_agent() {
             .run("tc filter show dev veth-slow ingress")
             .contains("mirred")
     );
+}
+
+/// Builds a pair whose first pod has `rate` as both of its limits, and this `attach` mode.
+fn limited_pair(rate: f64, attach: &str) -> NodePair {
+    let pair = NodePair::new(&AgentSetup {
+        environment: SHORT_TIMERS,
+        ..AgentSetup::default()
+    });
+    let keys =
+        format!("[[pods]]\nattach = '{attach}'\negress_rate = {rate}\ningress_rate = {rate}");
+    pair.agents[0].reload(|it| it.replace("[[pods]]", &keys));
+    pair.pods[0].namespace.await_ping(&pair.pods[1].v4());
+    pair
+}
+
+#[test]
+fn one_qdisc_per_direction_shapes_and_counts_without_the_workers() {
+    for (attach, hook) in [("tc", Hook::Tc), ("xsk", Hook::Xdp)] {
+        let pair = limited_pair(100_000.0, attach);
+        let ([agent, _], [web, far]) = (&pair.agents, &pair.pods);
+        let before = agent.port(&web.interface);
+        assert_eq!(before.device.map(|it| it.hook), Some(hook));
+        for (from, to, reason) in [(web, far, "rate-from-pod"), (far, web, "rate-to-pod")] {
+            let (_, explained) =
+                agent.command(&format!("explain --from {} --to {}", from.v4(), to.v4()));
+            assert!(explained.contains("qdisc"), "{explained}");
+            wait_for(reason, || {
+                // A queued packet counts against its socket's buffer, so one socket would only wait.
+                let send = |_| {
+                    UdpSocket::bind("0.0.0.0:0")?
+                        .send_to(&[0; 1400], (to.v4(), 9))
+                        .map(drop)
+                };
+                from.namespace
+                    .enter(|| (0..200).try_for_each(send))
+                    .expect("sent");
+                agent.drops().drops.iter().any(|it| it.reason == reason)
+            });
+        }
+        let after = agent.port(&web.interface);
+        assert_eq!(
+            (after.workers, after.fast_path),
+            (before.workers, before.fast_path)
+        );
+    }
+}
+
+#[test]
+fn a_pod_is_blocked_while_its_limit_cannot_be_applied() {
+    let pair = limited_pair(RATE, "tc");
+    let ([agent, _], [web, far]) = (&pair.agents, &pair.pods);
+    let host = &pair.nodes[0].namespace;
+    host.run("tc qdisc replace dev veth-web root handle 1: pfifo");
+    wait_for("the problem", || {
+        agent.problems_text().contains("pod veth-web is blocked")
+    });
+    wait_for("the block", || far.namespace.ping(&web.v4(), 1, 56) == 0);
+    assert_eq!(host.ping(&web.v6(), 1, 56), 0);
+    assert!(agent.status().ready);
+    host.run("tc qdisc delete dev veth-web root");
+    far.namespace.await_ping(&web.v4());
+    assert_capped(&far.namespace, &web.namespace, &web.v4());
+}
+
+#[test]
+#[ignore = "a measurement: ./dev bench bandwidth"]
+fn tcp_goodput_against_the_limit() {
+    println!(
+        "\nTCP payload as a share of the limit\nMbit/s  attach  to pod  from pod  to host  from host"
+    );
+    for (rate, attach) in [(1e7, "tc"), (1e8, "tc"), (1e9, "tc"), (1e8, "xsk")] {
+        let pair = limited_pair(rate, attach);
+        let [web, far] = &pair.pods;
+        print!("{:6}  {attach:6}", rate / 1e6);
+        for (peer, address) in [
+            (&far.namespace, &*far.v4()),
+            (&pair.nodes[0].namespace, "192.0.2.1"),
+        ] {
+            for args in ["", "--reverse"] {
+                print!(
+                    "{:9.2}",
+                    goodput(&web.namespace, peer, address, args) / rate
+                );
+            }
+        }
+        println!();
+    }
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use viaduct_api::ports::{Hook, PortState};
+use viaduct_api::ports::PortState;
 
 use crate::common::{
     Container, Runtime, Testbed, addresses, assert_no_container_state, container_state, one_agent,
@@ -202,11 +202,12 @@ fn ips_mac_and_bandwidth_capabilities_are_applied() {
         link.contains("02:00:00:00:07:07") && link.contains("mtu 1400"),
         "{link}"
     );
-    // A rate-limited pod is attached with XDP. tests/pods/bandwidth_limits.rs tests the limit itself.
-    let ports = agent.ports().ports;
-    let pods = ports.iter().filter(|port| port.name != "underlay");
-    let mut devices = pods.filter_map(|port| port.device.as_ref());
-    assert!(devices.any(|device| device.hook == Hook::Xdp), "{ports:?}");
+    // tests/pods/bandwidth_limits.rs tests the limit itself.
+    let qdiscs = node.namespace.run("tc qdisc");
+    assert!(
+        qdiscs.contains("rate 8Mbit") && qdiscs.contains("rate 4Mbit"),
+        "{qdiscs}"
+    );
     runtime.del(&container);
     let by_arguments = Container {
         arguments: "IgnoreUnknown=1;IP=10.244.1.78".into(),

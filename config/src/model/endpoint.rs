@@ -78,6 +78,13 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// Returns whether qdiscs enforce a bandwidth limit of the pod. They need the kernel fallback,
+    /// which serves the default network. The workers enforce any other limit.
+    #[must_use]
+    pub const fn is_shaped(&self, has_fallback: bool) -> bool {
+        self.has_limit() && has_fallback && self.network == 0
+    }
+
     /// Returns whether the pod has a bandwidth limit in either direction.
     #[must_use]
     pub const fn has_limit(&self) -> bool {

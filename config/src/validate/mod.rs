@@ -62,9 +62,12 @@ fn without_encryption(root: &Root, file: &Path, problems: &mut ErrorCollector<'_
         networks.first().map(|checked| &checked.network),
         problems,
     );
+    let vni = networks.first().map_or(0, |checked| checked.network.vni);
+    let slow_path = host::slow_path(&root.slow_path, vni, problems);
     let host = pods::NodeSettings {
         underlay: &underlay,
         hooks: &hooks,
+        has_fallback: slow_path.enabled,
         kubernetes: kubernetes.as_ref(),
     };
     let pods = pods::pods(&root.pods, &networks, host, workers.max_ports, problems);
@@ -78,8 +81,6 @@ fn without_encryption(root: &Root, file: &Path, problems: &mut ErrorCollector<'_
         problems,
     );
     // The kernel fallback handles only the default network.
-    let vni = networks.first().map_or(0, |checked| checked.network.vni);
-    let slow_path = host::slow_path(&root.slow_path, vni, problems);
     let table = root.kubernetes.as_ref();
     let (services, services_at_connect) = kubernetes::services(table, slow_path.enabled, problems);
     let socket_lb_host_only = kubernetes::host_only(table, services_at_connect, problems);

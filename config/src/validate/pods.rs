@@ -28,6 +28,7 @@ const ADDRESSES_EXAMPLE: &str = "addresses = [\"10.244.1.2\"]";
 pub(super) struct NodeSettings<'a> {
     pub(super) underlay: &'a UnderlayConfig,
     pub(super) hooks: &'a HooksConfig,
+    pub(super) has_fallback: bool,
     pub(super) kubernetes: Option<&'a KubernetesConfig>,
 }
 
@@ -36,6 +37,7 @@ impl<'a> NodeSettings<'a> {
         Self {
             underlay: &config.underlay,
             hooks: &config.hooks,
+            has_fallback: config.slow_path.enabled,
             kubernetes: config.kubernetes.as_ref(),
         }
     }
@@ -100,8 +102,7 @@ pub(super) fn check_endpoint(
         );
     }
     if endpoint.attach == Some(Hook::Tc) {
-        let limited = endpoint.has_limit();
-        check_tc(limited, &at, host, problems);
+        check_tc(endpoint, &at, host, problems);
     }
     if let Some(mac) = endpoint.mac {
         check_unicast(mac, &at, problems);
@@ -193,8 +194,8 @@ fn pod<'a>(
     let name = own_name.or_else(|| device.clone());
     let network = resolve(raw.network.as_ref(), networks, &at, problems);
     let addresses = addresses(raw, &at, network, &mut seen.owners, problems);
-    let attach = attach(raw, host, problems);
-    Endpoint {
+    let attach = choice(raw.attach.as_ref(), "attach", &ATTACH, problems);
+    let endpoint = Endpoint {
         name: name.map_or("", |(name, _)| name).to_owned(),
         interface: device.as_ref().map_or("", |(device, _)| device).to_string(),
         network: network.map_or(0, |(index, _)| index),
@@ -219,7 +220,11 @@ fn pod<'a>(
             problems,
         ),
         line: problems.line(&device.map_or(at, |(_, at)| at)),
+    };
+    if let (Some(Hook::Tc), Some(text)) = (attach, &raw.attach) {
+        check_tc(&endpoint, &text.span(), host, problems);
     }
+    endpoint
 }
 
 /// Validates the name of a pod and the name of the pod's interface. Each name is passed with its
@@ -257,27 +262,16 @@ fn check_names<'a>(
     }
 }
 
-/// Validates a pod's `attach` key. Returns `None` if it is omitted.
-fn attach(raw: &Pod, host: NodeSettings<'_>, problems: &mut ErrorCollector<'_>) -> Option<Hook> {
-    let configured = choice(raw.attach.as_ref(), "attach", &ATTACH, problems);
-    if let (Some(Hook::Tc), Some(text)) = (configured, &raw.attach) {
-        let limited = raw.egress_rate.is_some() || raw.ingress_rate.is_some();
-        check_tc(limited, &text.span(), host, problems);
-    }
-    configured
-}
-
-/// Checks that the eBPF program for a pod's interface can be attached at tc. `limited` is `true` if
-/// the pod has a bandwidth limit.
+/// Checks that the eBPF program for a pod's interface can be attached at tc.
 fn check_tc(
-    limited: bool,
+    pod: &Endpoint,
     at: &Range<usize>,
     host: NodeSettings<'_>,
     problems: &mut ErrorCollector<'_>,
 ) {
-    if limited {
-        let message = "a pod with a bandwidth limit needs its own AF_XDP sockets; remove `attach` or the \
-             rate";
+    if pod.has_limit() && !pod.is_shaped(host.has_fallback) {
+        let message = "without the kernel fallback, a pod with a bandwidth limit needs its own AF_XDP \
+             sockets; remove `attach` or the rate";
         problems.report(at, message.into());
     }
     let xdp = Some(Hook::Xdp);

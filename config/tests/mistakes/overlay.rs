@@ -166,9 +166,9 @@ fn pods() {
             &["`attach` cannot be \"xdp\"", "tc, xsk"],
         ),
         MistakeCase(
-            29,
-            "mac = \"0a:00:00:00:00:01\"",
-            "attach = \"tc\"\ningress_rate = 1000000",
+            33,
+            "addresses = [\"10.244.1.2\"]",
+            "attach = \"tc\"\ningress_rate = 1000000\naddresses = [\"10.244.1.2\"]",
             &["a pod with a bandwidth limit needs its own AF_XDP sockets"],
         ),
         MistakeCase(

@@ -221,8 +221,9 @@ pub struct PodAttachParams<'a> {
     /// Whether the kernel is also configured to forward the traffic of the pod's network, as a
     /// fallback for the datapath.
     pub has_fallback: bool,
-    /// Whether a network policy selects the pod. If so, workers never receive the pod's packets.
-    pub policy_enforced: bool,
+    /// Whether the workers never receive the pod's packets, because the kernel enforces its network
+    /// policies or its bandwidth limit.
+    pub bypasses_workers: bool,
     /// Whether the workers bind `AF_XDP` sockets directly to the queues of the pod's interface. If
     /// not, the interface's eBPF program is attached at tc.
     pub sockets: bool,

@@ -53,6 +53,6 @@ pub use server_interface::{
 };
 pub use status::{
     AgentStatus, FallbackStatus, MtuSource, NextHopStatus, PortState, PortStatus, RouteList,
-    RouteState, RouteStatus, StatusHandle,
+    RouteState, RouteStatus, ShapingDrops, StatusHandle,
 };
 pub use viaduct_config::Endpoint;

@@ -1,5 +1,6 @@
 //! The agent's status, as plain data.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -67,6 +68,17 @@ pub struct FallbackStatus {
     /// count includes objects for new pods and routes, and objects that the agent restored after
     /// another program removed them.
     pub added: u64,
+    /// The drops of each limited pod's qdiscs, by the pod's name.
+    pub shaping_drops: BTreeMap<String, ShapingDrops>,
+}
+
+/// The packets that exceeded a pod's bandwidth limits while the queue was full.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ShapingDrops {
+    /// The packets over the ingress limit.
+    pub to_pod: u64,
+    /// The packets over the egress limit.
+    pub from_pod: u64,
 }
 
 /// The status of a local pod.

@@ -3,7 +3,7 @@
 //! A qdisc shapes only outgoing packets. Incoming ones are redirected to an IFB device, whose qdisc
 //! delays them and then returns them to the interface's ingress, behind its tc programs.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use rtnetlink::packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage;
@@ -88,17 +88,22 @@ fn unless_absent<T>(result: Result<T, KernelError>) -> Result<(), KernelError> {
 }
 
 impl Kernel {
-    /// Returns the ifindexes of the interfaces that have Viaduct's token bucket filter.
+    /// Returns the ifindexes of the interfaces that have Viaduct's token bucket filter, each with
+    /// the number of packets that the filter has dropped.
     ///
     /// # Errors
     ///
     /// If the netlink request fails.
-    pub async fn shaped_interfaces(&self) -> Result<BTreeSet<u32>, KernelError> {
+    pub async fn shaped_interfaces(&self) -> Result<BTreeMap<u32, u32>, KernelError> {
         let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
         let all = self.dump("list qdiscs", request).await?;
         let ours = all.iter().filter_map(|answer| match answer {
             RouteNetlinkMessage::NewQueueDiscipline(it) if it.header.handle == HANDLE => {
-                Some(it.header.index.cast_unsigned())
+                let drops = it.attributes.iter().find_map(|it| match it {
+                    TcAttribute::Stats(stats) => Some(stats.drops),
+                    _ => None,
+                });
+                Some((it.header.index.cast_unsigned(), drops.unwrap_or(0)))
             }
             _ => None,
         });

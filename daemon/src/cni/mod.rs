@@ -133,7 +133,7 @@ impl CniHandler {
             alias: alias(config, request, &id),
             host_mac: derive_mac(&id, "host"),
             name: id.interface.clone(),
-            mtu: self.mtu(config, request).await?,
+            mtu: self.mtu(config, request, &endpoint).await?,
             prefixes: config.networks[network].cluster_prefixes.clone(),
         };
         // Kernels before 5.14 have no netns cookies. `connect` reports any other error.
@@ -224,7 +224,12 @@ impl CniHandler {
 
     /// Returns the MTU for a container's interface. This is the MTU in `request` if it has one, and
     /// otherwise the largest MTU that the overlay supports.
-    async fn mtu(&self, config: &Config, request: &AddRequest) -> Result<u32, CniError> {
+    async fn mtu(
+        &self,
+        config: &Config,
+        request: &AddRequest,
+        pod: &viaduct_config::Endpoint,
+    ) -> Result<u32, CniError> {
         let later = |error: String| CniError::new(code::TRY_AGAIN_LATER, error);
         let status = self.status.get();
         let name = &status.underlay_interface;
@@ -235,7 +240,7 @@ impl CniHandler {
         let own = own.ok_or_else(|| later(format!("the underlay {name} has no address yet")))?;
         let vxlan_mtu = underlay.mtu.saturating_sub(encryption_overhead(config));
         let mut max_mtu = u32::from(overlay_mtu(vxlan_mtu, own));
-        if needs_xdp_sockets(config, request.bandwidth.is_some()) {
+        if needs_xdp_sockets(config, pod) {
             max_mtu = max_mtu.min(viaduct_router::max_mtu());
         }
         match request.mtu {

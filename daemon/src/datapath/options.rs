@@ -52,7 +52,7 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
         fail_closed: config.slow_path.on_exit == OnExit::FailClosed,
         pins: config.runtime.pin_directory(&config.node.name),
         underlay: hook(config.underlay.hook),
-        preallocate: needs_xdp_sockets(config, false)
+        preallocate: hook(config.hooks.pods) == AttachHook::Xdp
             || ports(config).iter().any(|it| it.sockets)
             // Pods without the kernel fallback would lose packets while the buffers are replaced.
             || !config.slow_path.enabled
@@ -85,24 +85,18 @@ pub(crate) fn tc_role(config: &Config) -> TcRole {
     }
 }
 
-/// Returns whether a pod needs AF_XDP sockets on its own interface, assuming that the pod uses the
-/// default eBPF attachment point. `limited` is set if the pod has a bandwidth limit. A pod with a
-/// limit always needs the sockets, because the userspace workers use them to enforce the limit.
-pub(crate) fn needs_xdp_sockets(config: &Config, limited: bool) -> bool {
-    limited || hook(config.hooks.pods) == AttachHook::Xdp
+/// Returns whether a pod gets AF_XDP sockets on its own interface. The workers need them to enforce
+/// a bandwidth limit.
+pub(crate) fn needs_xdp_sockets(config: &Config, pod: &Endpoint) -> bool {
+    (pod.has_limit() && !pod.is_shaped(config.slow_path.enabled))
+        || hook(pod.attach.or(config.hooks.pods)) == AttachHook::Xdp
 }
 
-/// Adds the attachment options to a pod's endpoint. `default_hook` applies if the pod specifies no
-/// attachment point.
-pub(crate) fn port_options(
-    pod: &Endpoint,
-    default_hook: Option<viaduct_config::Hook>,
-) -> PortOptions {
-    let limited = pod.has_limit();
+/// Adds the attachment options to a pod's endpoint.
+pub(crate) fn port_options(pod: &Endpoint, config: &Config) -> PortOptions {
     PortOptions {
         endpoint: pod.clone(),
-        // Workers enforce a bandwidth limit on the queues of the pod's own interface.
-        sockets: limited || hook(pod.attach.or(default_hook)) == AttachHook::Xdp,
+        sockets: needs_xdp_sockets(config, pod),
         container: false,
         host_ports: Vec::new(),
         binding: InterfaceBinding::Name,
@@ -144,8 +138,7 @@ pub(crate) fn network_options(config: &Config) -> Vec<NetworkOptions> {
 /// Converts the configured pods to the reconciler's options.
 fn ports(config: &Config) -> Vec<PortOptions> {
     let pods = config.pods.iter();
-    pods.map(|pod| port_options(pod, config.hooks.pods))
-        .collect()
+    pods.map(|pod| port_options(pod, config)).collect()
 }
 
 /// Returns the entries of `gossip.peers` that are IP addresses. Host names are not resolved.

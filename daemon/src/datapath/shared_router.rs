@@ -130,7 +130,7 @@ impl DataPlane for RouterDataPlane {
             mac: pod.mac,
             addresses: pod.addresses.to_vec(),
             kernel_fallback: pod.has_fallback,
-            policy_enforced: pod.policy_enforced,
+            bypasses_workers: pod.bypasses_workers,
             af_xdp: pod.sockets,
             container: pod.container,
         };

@@ -89,6 +89,12 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<DropRow> {
             let (reason, meaning) = TRUNK_FULL;
             list.push(row(port, DropVerdict::Hook, reason, refused, meaning));
         }
+        for (reason, packets) in shaping_drops(view, port.name) {
+            let (label, meaning) = (reason.label(), reason.sentence());
+            list.extend(
+                (packets > 0).then(|| row(port, DropVerdict::Kernel, label, packets, meaning)),
+            );
+        }
         let counts = socket_drops(router.socket_totals(*id)).into_iter();
         let counts = counts.filter(|(_, _, packets, _)| *packets > 0);
         list.extend(
@@ -105,6 +111,17 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<DropRow> {
     let untracked = Some(conntrack::dropped()).filter(|packets| *packets > 0);
     list.extend(untracked.map(|packets| row(&all, DropVerdict::Kernel, reason, packets, meaning)));
     list
+}
+
+/// Returns the packets that the qdiscs of the named port have dropped.
+pub(super) fn shaping_drops(view: &ReportView<'_>, port: &str) -> [(DropReason, u64); 2] {
+    let fallback = view.agent.slow_path.as_ref();
+    let drops = fallback.and_then(|it| it.shaping_drops.get(port).copied());
+    let drops = drops.unwrap_or_default();
+    [
+        (DropReason::RateFromPod, drops.from_pod),
+        (DropReason::RateToPod, drops.to_pod),
+    ]
 }
 
 /// Returns the current packet, drop and worker counters. Omits policy denials, which are slow to

@@ -220,10 +220,7 @@ fn entries(config: &Config, pods: &[Endpoint], routes: &[RouteConfig]) -> Static
         route: route_options(route),
     });
     StaticEntries {
-        ports: pods
-            .iter()
-            .map(|pod| port_options(pod, config.hooks.pods))
-            .collect(),
+        ports: pods.iter().map(|pod| port_options(pod, config)).collect(),
         routes: routes.collect(),
         delegations: Vec::new(),
     }

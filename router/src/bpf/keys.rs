@@ -31,9 +31,8 @@ pub(crate) struct DeviceEntry {
     pub(crate) port: u16,
     /// 1 if XDP decapsulates fast-path packets and a tc program then delivers them.
     pub(crate) pulls: u8,
-    /// 1 if a network policy selects the pod. Such a pod's packets are never sent to the userspace
-    /// workers.
-    pub(crate) policed: u8,
+    /// 1 if the pod's packets are never sent to the workers.
+    pub(crate) bypasses_workers: u8,
 }
 
 /// A map entry that describes a worker's upcall veth, which passes packets between the tc programs

@@ -305,7 +305,7 @@ impl BpfTestRunner {
             native_veth: 0,
             port: 0,
             pulls: 1,
-            policed: 0,
+            bypasses_workers: 0,
         };
         self.devices.set(LOOPBACK, device, doing)?;
         let mut out = vec![0; MAX_FRAME_LEN];

@@ -63,7 +63,7 @@ impl fmt::Display for FastPathMiss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NotForwarded => "the fast path cannot forward this packet",
-            Self::RateLimited => "a pod has a bandwidth limit, which only workers enforce",
+            Self::RateLimited => "a pod has a bandwidth limit, which the workers enforce",
             Self::Policy => "a network policy selects one of the pods",
             Self::VlanTag => "the fast path does not forward frames with VLAN tags",
             Self::Options => {
@@ -78,8 +78,7 @@ impl fmt::Display for FastPathMiss {
                  example)"
             }
             Self::AfXdp => {
-                "the device has AF_XDP sockets (`attach`, or a bandwidth limit), so workers \
-                 receive its packets"
+                "the device has AF_XDP sockets (`attach`), so workers receive its packets"
             }
             Self::Disabled => "the fast path is disabled in the configuration ([hooks])",
         })

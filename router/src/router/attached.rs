@@ -106,11 +106,11 @@ pub struct PodAttachment {
     pub addresses: Vec<IpAddr>,
     /// Whether the pod's network has a kernel fallback.
     pub kernel_fallback: bool,
-    /// Whether a network policy selects the pod. If so, the kernel checks the pod's connections
-    /// against the policy, and the fast path forwards only the allowed connections.
-    pub policy_enforced: bool,
+    /// Whether the kernel gets the pod's packets that the fast path does not forward, because it
+    /// enforces the pod's network policies or bandwidth limit.
+    pub bypasses_workers: bool,
     /// Whether workers bind AF_XDP sockets to the pod's veth ([`AttachHook::Xdp`]). This must be
-    /// true if the pod has a bandwidth limit.
+    /// true if they enforce the pod's bandwidth limit.
     pub af_xdp: bool,
     /// Whether the interface belongs to a container whose startup is blocked until the interface
     /// has been attached to the datapath.

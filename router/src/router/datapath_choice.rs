@@ -44,6 +44,8 @@ pub enum FallbackReason {
     NotAttached,
     /// A network policy selects the source or destination pod.
     Policy,
+    /// The source or destination pod has a bandwidth limit.
+    BandwidthLimit,
     /// Only the kernel can deliver packets to the destination. The destination is either a host
     /// address or a pod whose traffic is always forwarded by the kernel.
     Host,
@@ -73,6 +75,7 @@ impl fmt::Display for FallbackReason {
                 "a network policy selects one of the pods. Allowed TCP and UDP between pods usually \
                  take the fast path instead; `viaduct flows` shows a connection's actual datapath"
             }
+            Self::BandwidthLimit => "a pod has a bandwidth limit, which a qdisc enforces",
             Self::Host => "the kernel serves that address on this host",
             Self::Outside => "the destination is not in the cluster's prefixes",
             Self::LinkLocal => "it is for the pod's gateway, which is the kernel",
@@ -194,7 +197,7 @@ impl Router {
             None => {}
         }
         let for_workers = self.programs.is_for_workers(pod.vni, to);
-        if !pod.policy_enforced && for_workers == Some(true) {
+        if !pod.bypasses_workers && for_workers == Some(true) {
             return None;
         }
         let spoofed = [
@@ -214,6 +217,10 @@ impl Router {
             }
             _ if explained.fast_path == Err(FastPathMiss::Policy) => {
                 DatapathChoice::Kernel(FallbackReason::Policy)
+            }
+            // A worker could forward the packet, so one of its pods bypasses the workers.
+            Verdict::Send(egress) if for_workers == Some(true) || egress != PortId::UNDERLAY => {
+                DatapathChoice::Kernel(FallbackReason::BandwidthLimit)
             }
             _ if for_workers.is_some() => DatapathChoice::Kernel(FallbackReason::Host),
             _ => DatapathChoice::Kernel(FallbackReason::Outside),
@@ -253,6 +260,7 @@ impl Router {
             _ if explained.fast_path == Err(FastPathMiss::Policy) => {
                 DatapathChoice::Kernel(FallbackReason::Policy)
             }
+            Verdict::Send(_) => DatapathChoice::Kernel(FallbackReason::BandwidthLimit),
             _ => DatapathChoice::Kernel(FallbackReason::NoPod),
         })
     }

@@ -301,7 +301,7 @@ impl Router {
             native_veth: u8::from(attached.native_veth),
             port: port.0,
             pulls: u8::from(attached.xdp_decap),
-            policed: pod.map_or(0, |pod| u8::from(pod.policy_enforced)),
+            bypasses_workers: pod.map_or(0, |pod| u8::from(pod.bypasses_workers)),
         };
         self.programs
             .set_device((&attached.interface, attached.ifindex), device)

@@ -312,6 +312,10 @@ impl<D: DataPlane> Agent<D> {
             self.underlay_at = now + UNDERLAY_INTERVAL;
             self.dirty.underlay = true;
             self.reconciler.maintain();
+            if let Some(fallback) = &mut self.fallback {
+                fallback.read_shaping_drops(&self.kernel).await;
+                self.reconciler.set_fallback_status(fallback.status());
+            }
         }
         let due = self.reconciler.due_ports(now);
         self.dirty.ports.extend(due);

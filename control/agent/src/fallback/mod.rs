@@ -275,6 +275,13 @@ impl Fallback {
         &self.status
     }
 
+    /// Updates the status with the drop counters of the pods' bandwidth limits.
+    pub(crate) async fn read_shaping_drops(&mut self, kernel: &Kernel) {
+        if let Ok(drops) = self.shaping.drops(kernel).await {
+            self.status.shaping_drops = drops;
+        }
+    }
+
     /// Returns whether the kernel already has devices or entries that an agent created.
     pub(crate) async fn exists(kernel: &Kernel) -> Result<bool, KernelError> {
         let (_, devices) = kernel.links().await?;

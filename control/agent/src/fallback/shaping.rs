@@ -1,14 +1,18 @@
-//! Enforces pods' bandwidth limits on the packets that the kernel forwards. The workers enforce
-//! them on their own packets, which pass no qdisc.
+//! Enforces the bandwidth limits of the default network's pods with qdiscs.
+//!
+//! Neither the fast path nor a worker forwards a packet in a limited direction, so one bucket sees
+//! all of them, with or without the agent. nftables blocks a pod whose qdiscs cannot be added.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use tracing::warn;
 use viaduct_config::RateConfig;
 use viaduct_netlink::{Kernel, KernelError, LinkInfo, TokenBucket};
 
 use crate::interval::periodic;
 use crate::options::PortOptions;
+use crate::status::ShapingDrops;
 
 /// An IFB device has this prefix, followed by the pod interface's ifindex in hexadecimal.
 const IFB_PREFIX: &str = "viaductb";
@@ -29,14 +33,13 @@ struct PodLimits {
     ifb: Option<LinkInfo>,
 }
 
-/// The limits of the last pass, by the pod interface's ifindex, and the problems of that pass.
+/// The limits of the last pass, by the pod interface's ifindex.
 #[derive(Debug, Default)]
 pub(super) struct Shaping {
     applied: BTreeMap<u32, PodLimits>,
-    /// The interfaces in `applied` whose limits could not be applied.
-    failed: BTreeSet<u32>,
+    /// The interfaces in `applied` whose limits could not be applied, each with the problem.
+    failed: BTreeMap<u32, String>,
     checked: Option<Instant>,
-    problems: Vec<String>,
 }
 
 /// Returns a bucket that passes a full-sized frame, and queues 50 ms of traffic.
@@ -60,16 +63,10 @@ fn ifb_devices(links: &[LinkInfo]) -> BTreeMap<u32, &LinkInfo> {
 }
 
 impl Shaping {
-    /// Applies the limits of the default network's `pods`, and removes all others. Returns the
-    /// problems.
-    pub(super) async fn sync(
-        &mut self,
-        kernel: &Kernel,
-        pods: &[PortOptions],
-        links: &[LinkInfo],
-    ) -> Result<&[String], KernelError> {
+    /// Applies the limits of the default network's `pods`, and removes all others.
+    pub(super) async fn sync(&mut self, kernel: &Kernel, pods: &[PortOptions], links: &[LinkInfo]) {
         let ifbs = ifb_devices(links);
-        let limited = pods.iter().filter(|it| it.network == 0 && it.has_limit());
+        let limited = pods.iter().filter(|it| it.is_shaped(true));
         let wanted = limited.filter_map(|pod| {
             let link = links.iter().find(|it| it.name == pod.interface)?;
             let limits = PodLimits {
@@ -84,26 +81,63 @@ impl Shaping {
         let wanted: BTreeMap<_, _> = wanted.collect();
         let is_recent = |at: Instant| wanted.is_empty() || at.elapsed() < periodic(CHECK_INTERVAL);
         if wanted == self.applied && self.checked.is_some_and(is_recent) {
-            return Ok(&self.problems);
+            return;
         }
-        let shaped = kernel.shaped_interfaces().await?;
-        self.problems.clear();
+        // Without the list, all qdiscs are rewritten.
+        let shaped = kernel.shaped_interfaces().await.unwrap_or_default();
         let failed = std::mem::take(&mut self.failed);
         for (index, limits) in &wanted {
-            let is_known = self.applied.get(index) == Some(limits) && !failed.contains(index);
+            let is_known = self.applied.get(index) == Some(limits) && !failed.contains_key(index);
             if let Err(error) = apply(kernel, limits, &shaped, is_known).await {
-                self.failed.insert(*index);
-                self.problems.push(format!(
-                    "the bandwidth limit of pod {} misses the packets that the kernel forwards: \
-                     {error}; it needs the modules sch_tbf, ifb, cls_u32 and act_mirred",
-                    limits.pod
-                ));
+                let problem = format!(
+                    "pod {} is blocked, because its bandwidth limit cannot be applied: {error}; \
+                     load the modules sch_tbf, ifb, cls_u32 and act_mirred, and remove any other \
+                     root qdisc from {}",
+                    limits.pod, limits.link.name
+                );
+                self.failed.insert(*index, problem);
             }
         }
-        remove_unwanted(kernel, &wanted, &ifbs, &shaped).await?;
-        (self.applied, self.checked) = (wanted, Some(Instant::now()));
-        Ok(&self.problems)
+        let removed = remove_unwanted(kernel, &wanted, &ifbs, &shaped).await;
+        if let Err(error) = &removed {
+            warn!(%error, "cannot remove an unused bandwidth limit; will retry");
+        }
+        (self.applied, self.checked) = (wanted, removed.is_ok().then(Instant::now));
     }
+
+    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
+        self.failed.values().cloned()
+    }
+
+    /// Returns the interfaces of the pods whose limits could not be applied.
+    pub(super) fn failed_interfaces(&self) -> Vec<&str> {
+        let failed = self.failed.keys().filter_map(|it| self.applied.get(it));
+        failed.map(|it| &*it.link.name).collect()
+    }
+
+    /// Reads the qdiscs' drop counters, by pod name.
+    pub(super) async fn drops(
+        &self,
+        kernel: &Kernel,
+    ) -> Result<BTreeMap<String, ShapingDrops>, KernelError> {
+        if self.applied.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let shaped = kernel.shaped_interfaces().await?;
+        let count = |link: &LinkInfo| shaped.get(&link.index).copied().map_or(0, u64::from);
+        let drops = |it: &PodLimits| ShapingDrops {
+            to_pod: count(&it.link),
+            from_pod: it.ifb.as_ref().map_or(0, count),
+        };
+        let pods = self.applied.values();
+        Ok(pods.map(|it| (it.pod.clone(), drops(it))).collect())
+    }
+}
+
+/// Removes the qdiscs, filters and IFB devices of all limits.
+pub(super) async fn remove_all(kernel: &Kernel, links: &[LinkInfo]) -> Result<(), KernelError> {
+    let shaped = kernel.shaped_interfaces().await?;
+    remove_unwanted(kernel, &BTreeMap::new(), &ifb_devices(links), &shaped).await
 }
 
 /// Adds what is missing of one pod's limits. Unless they are unchanged, as `is_known` says, also
@@ -111,10 +145,10 @@ impl Shaping {
 async fn apply(
     kernel: &Kernel,
     limits: &PodLimits,
-    shaped: &BTreeSet<u32>,
+    shaped: &BTreeMap<u32, u32>,
     is_known: bool,
 ) -> Result<(), KernelError> {
-    let is_current = |link: &LinkInfo| is_known && shaped.contains(&link.index);
+    let is_current = |link: &LinkInfo| is_known && shaped.contains_key(&link.index);
     let pod = &limits.link;
     if let Some(bucket) = limits.to_pod.filter(|_| !is_current(pod)) {
         kernel.set_token_bucket(pod, bucket).await?;
@@ -147,7 +181,7 @@ async fn remove_unwanted(
     kernel: &Kernel,
     wanted: &BTreeMap<u32, PodLimits>,
     ifbs: &BTreeMap<u32, &LinkInfo>,
-    shaped: &BTreeSet<u32>,
+    shaped: &BTreeMap<u32, u32>,
 ) -> Result<(), KernelError> {
     for (pod, ifb) in ifbs {
         if wanted.get(pod).is_none_or(|it| it.from_pod.is_none()) {
@@ -156,7 +190,7 @@ async fn remove_unwanted(
         }
     }
     let is_ifb = |index| ifbs.values().any(|it| it.index == index);
-    for &index in shaped.iter().filter(|it| !is_ifb(**it)) {
+    for &index in shaped.keys().filter(|it| !is_ifb(**it)) {
         if wanted.get(&index).is_none_or(|it| it.to_pod.is_none()) {
             kernel.remove_token_bucket(index).await?;
         }

@@ -74,6 +74,7 @@ impl Fallback {
         self.status.all_devices = all_names.iter().map(ToString::to_string).collect();
         self.status.adopted = planned.iter().any(|(_, device)| device.adopted());
         self.nodes.update(&options.routes);
+        self.shaping.sync(kernel, &options.ports, &links).await;
         let table = self.desired_table(options, fallback, network, &links, &planned);
         let probes = self.probes(options, network, &names);
         if !self.state.has_synced() {
@@ -99,8 +100,7 @@ impl Fallback {
         self.sysctls.update_links(numbers);
         let (mut problems, v6) = self.sync_sysctls(options, network, &links, &all_names, &pods);
         self.overlaps.start_if_due(options);
-        let shaped = self.shaping.sync(kernel, &options.ports, &links).await;
-        problems.extend(shaped.map_or_else(|it| vec![it.to_string()], <[_]>::to_vec));
+        problems.extend(self.shaping.problems());
         problems.extend((unfit.iter().chain(&unfit_clients)).map(ToString::to_string));
         let small = ipv6_mtu_problem(&planned);
         let device_v6 = small.is_none();
@@ -166,6 +166,7 @@ impl Fallback {
             RulesetInterfaces {
                 overlay: &names,
                 nat_tracked: &self.nat_tracked_names(links, &options.underlay.name),
+                unshaped: &self.shaping.failed_interfaces(),
                 overlay_mtu: devices.iter().map(|(_, it)| it.mtu()).min().unwrap_or(0),
             },
             fallback.masquerade.then_some(&*fallback.masquerade_exempt),

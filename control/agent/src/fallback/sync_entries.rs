@@ -9,7 +9,7 @@ use viaduct_netlink::{
 };
 
 use super::Fallback;
-use super::shaping::Shaping;
+use super::shaping;
 
 impl Fallback {
     /// Updates the kernel entries, such as routes and addresses, whose keys are marked as dirty.
@@ -142,7 +142,7 @@ pub(super) async fn remove_entries(kernel: &Kernel) -> Result<usize, KernelError
     let names = interface_names(&links);
     let found = kernel.entries(&BTreeSet::new()).await?;
     kernel.release_next_hops(|_, _| false).await?;
-    Shaping::default().sync(kernel, &[], &links).await?;
+    shaping::remove_all(kernel, &links).await?;
     let mut removed = kernel.export_routes(None, &BTreeSet::new()).await?;
     for (entry, _) in found.iter().rev().filter(|(_, ours)| **ours) {
         kernel.remove(entry, &names).await?;

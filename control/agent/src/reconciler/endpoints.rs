@@ -354,6 +354,8 @@ impl<D: DataPlane> Reconciler<D> {
         let carried = options.network == 0;
         let addresses = options.addresses.clone();
         let (sockets, container) = (options.sockets, options.container);
+        let bypasses_workers =
+            port.policy_enforced || options.is_shaped(self.options.fallback.is_some());
         self.stage(FibUpdate::PutPort { id, port })?;
         for &address in &addresses {
             self.stage(FibUpdate::PutLocal {
@@ -368,15 +370,14 @@ impl<D: DataPlane> Reconciler<D> {
             mac: port.mac,
             addresses: &addresses,
             has_fallback: carried,
-            policy_enforced: port.policy_enforced,
+            bypasses_workers,
             sockets,
             container,
         };
         self.data_plane.attach_port(id, pod, link)?;
         progress.attached = true;
-        // A policy-enforced pod gets no steering filters: the kernel receives its packets from
-        // other nodes.
-        let admitted = addresses.iter().filter(|_| !port.policy_enforced);
+        // Without steering filters, the kernel receives the pod's packets from other nodes.
+        let admitted = addresses.iter().filter(|_| !bypasses_workers);
         for &address in admitted {
             self.data_plane.add_steering_filter(vni, address)?;
             progress.filters_added += 1;

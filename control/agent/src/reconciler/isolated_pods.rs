@@ -38,8 +38,7 @@ impl PolicyEnforcement {
     /// Returns whether a policy selects `pod`. Policies apply only in the default network.
     pub(super) fn selects(&self, pod: &PortOptions) -> bool {
         let mut addresses = pod.addresses.iter();
-        // Workers enforce bandwidth limits, so an audit-only policy does not take a pod away from
-        // them.
+        // An audit-only policy does not take a pod with AF_XDP sockets away from the workers.
         let is_selected = |address| {
             if pod.sockets {
                 self.policies.isolated.contains_key(address)
@@ -158,8 +157,7 @@ impl<D: DataPlane> Reconciler<D> {
         if policed == was || (policed && attached && !self.policies.ruleset.is_installed()) {
             return false;
         }
-        // Only tc programs can offload accepted flows, and pods with sockets use the workers for
-        // bandwidth limits.
+        // Only tc programs can offload accepted flows.
         if policed && (port.options.sockets || !self.data_plane.can_offload_policy_flows()) {
             self.isolate(id, observed, now);
             return true;

@@ -225,14 +225,21 @@ impl<D: DataPlane> Reconciler<D> {
     }
 
     /// Tells the datapath which destination addresses the kernel must handle. These are the
-    /// addresses of this host, and the addresses of the pods that a network policy selects.
+    /// addresses of this host, and of the pods whose policies or bandwidth limits it enforces.
     fn sync_kernel_addresses(&mut self) {
         let host = self.host.iter().copied();
-        let all: Vec<IpAddr> = host.chain(self.policies.addresses()).collect();
+        let pods = self.policies.addresses().chain(self.shaped_addresses());
+        let all: Vec<IpAddr> = host.chain(pods).collect();
         if let Err(error) = self.data_plane.set_host_addresses(&all) {
             warn!(%error, "cannot update host addresses in the datapath; packets to some of them may be \
                  misrouted");
         }
+    }
+
+    fn shaped_addresses(&self) -> Vec<IpAddr> {
+        let pods = self.options.ports.iter();
+        let shaped = pods.filter(|it| it.is_shaped(self.options.fallback.is_some()));
+        shaped.flat_map(|it| it.addresses.clone()).collect()
     }
 
     /// Replaces the desired pods and routes atomically. Returns the newly added pods and VTEPs. The
@@ -252,7 +259,11 @@ impl<D: DataPlane> Reconciler<D> {
         // This is the last fallible step, and it is atomic.
         let vteps = self.set_routes(routes, now)?;
         let ids = self.set_ports(&ports, now);
+        let shaped = self.shaped_addresses();
         self.options.ports = ports;
+        if shaped != self.shaped_addresses() {
+            self.sync_kernel_addresses();
+        }
         self.publish_soon(now);
         self.status_stale = true;
         Ok((ids, vteps))

@@ -11,7 +11,9 @@ use crate::ipcache::PodLookup;
 use crate::process::procfs::NetDevCounters;
 use crate::report::conntrack::{self, CONNTRACK};
 use crate::report::datapath_health;
-use crate::report::drops::{PolicyDenials, SEVERAL, TRUNK_FULL, bpf_drops, socket_drops};
+use crate::report::drops::{
+    PolicyDenials, SEVERAL, TRUNK_FULL, bpf_drops, shaping_drops, socket_drops,
+};
 
 /// The traffic counts for the receive and the transmit direction. Each entry holds the direction's
 /// label, a packet count and a byte count.
@@ -184,8 +186,15 @@ pub(super) fn drops(
         [("by", "kernel"), ("reason", CONNTRACK.0)],
         conntrack::dropped(),
     );
-    // The kernel's counters restart at zero with each new socket.
+    // The kernel's counters restart at zero with each new socket or qdisc.
     for (name, totals) in sockets {
+        for (reason, count) in shaping_drops(view, name) {
+            counters.add(
+                family,
+                [("by", "kernel"), ("reason", reason.label())],
+                (name, count),
+            );
+        }
         for (verdict, reason, count, _) in socket_drops(totals) {
             // The other counter is a cause of drops, not a drop.
             if verdict == DropVerdict::Kernel {

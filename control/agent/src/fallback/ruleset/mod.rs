@@ -13,6 +13,7 @@ mod notrack;
 mod pmtu_antispoof;
 pub(super) mod render;
 mod source_nat;
+mod unshaped;
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -40,6 +41,8 @@ pub(super) struct RulesetInterfaces<'a> {
     /// (`router/bpf/kernel_nat.h`). A Service backend that is reached through one of these
     /// interfaces sees the client pod's real IP.
     pub(super) nat_tracked: &'a [&'a str],
+    /// The interfaces of the pods whose bandwidth limits cannot be applied.
+    pub(super) unshaped: &'a [&'a str],
     /// The largest packet that fits into the tunnels to other nodes, in bytes.
     pub(super) overlay_mtu: u32,
 }
@@ -87,6 +90,7 @@ pub(super) fn build_table(
     if options.underlay.requires_encryption() {
         encryption::confine_vxlan(&mut table, network, underlay);
     }
+    unshaped::fill(&mut table, devices.unshaped);
     host_ports::fill(&mut table, options);
     if fallback.is_some_and(|it| it.dns) {
         dns::fill(&mut table, network, nodes);
@@ -145,6 +149,7 @@ mod tests {
     const NAMES: RulesetInterfaces<'_> = RulesetInterfaces {
         overlay: &["viaduct.1"],
         nat_tracked: &["viaduct.1", "pod-a"],
+        unshaped: &[],
         overlay_mtu: 1450,
     };
 

@@ -33,6 +33,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
         RulesetInterfaces {
             overlay: &overlay,
             nat_tracked: &followed,
+            unshaped: &[],
             overlay_mtu,
         },
         fallback_options

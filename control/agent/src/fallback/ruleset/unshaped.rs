@@ -1,0 +1,19 @@
+//! The nftables rules that block a pod whose bandwidth limit cannot be applied.
+
+use viaduct_nftables::Field::{Iifname, Oifname};
+use viaduct_nftables::{Chain, Hook, Rule, Table, Value, priority};
+
+/// Adds the chains that drop the packets from and to `interfaces`, if there are any.
+pub(super) fn fill(table: &mut Table, interfaces: &[&str]) {
+    if interfaces.is_empty() {
+        return;
+    }
+    for (name, hook, field) in [
+        ("unshaped_in", Hook::Prerouting, Iifname),
+        ("unshaped_out", Hook::Postrouting, Oifname),
+    ] {
+        let names = interfaces.iter().copied().map(Value::interface);
+        let rule = Rule::new().is_any_of(field, names).counter().drop();
+        table.add_chain(name, Chain::filter(hook, priority::RAW, [rule]));
+    }
+}
