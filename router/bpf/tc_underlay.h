@@ -8,6 +8,7 @@
 #include "flows.h"
 #include "marks.h"
 #include "nat_offload.h"
+#include "node_clients.h"
 #include "tc_native.h"
 #include "nodeport.h"
 #include "tc_skb.h"
@@ -182,6 +183,7 @@ static __always_inline int nat_from_external(struct __sk_buff *skb, enum fast_pa
 	bool offloads = mode != MODE_OFF && nat_offload_active();
 	int ret = TC_ACT_UNSPEC;
 
+	allow_fragments_from_node(skb);
 	if (!has_nodeport && !offloads)
 		return TC_ACT_UNSPEC;
 	if (!parse_plain_packet(skb))

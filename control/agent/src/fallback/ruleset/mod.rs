@@ -8,6 +8,7 @@ pub(super) mod host_forward;
 mod host_ports;
 mod interlock;
 mod nat_tracking;
+mod node_clients;
 pub(super) mod node_sets;
 mod notrack;
 mod pmtu_antispoof;
@@ -90,6 +91,7 @@ pub(super) fn build_table(
     if options.underlay.requires_encryption() {
         encryption::confine_vxlan(&mut table, network, underlay);
     }
+    node_clients::fill(&mut table, options, &overlay, devices.overlay_mtu);
     unshaped::fill(&mut table, devices.unshaped);
     host_ports::fill(&mut table, options);
     if fallback.is_some_and(|it| it.dns) {
