@@ -2,6 +2,7 @@
 
 mod dual_stack;
 mod interop;
+mod narrow_path;
 mod native_routing;
 mod next_hops;
 mod outer_ipv6;

@@ -8,6 +8,9 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 use viaduct_encap::MacAddr;
 
+/// The largest pod packet for each VTEP whose path is narrower than the underlay interface.
+pub type NarrowPaths = Arc<BTreeMap<IpAddr, u16>>;
+
 /// A snapshot of the agent's pods, routes, underlay and kernel fallback.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentStatus {
@@ -15,6 +18,8 @@ pub struct AgentStatus {
     pub ports: Vec<PortStatus>,
     /// The routes to other nodes, in the order in which the agent's options list them.
     pub routes: RouteList,
+    /// The paths that are narrower than the underlay interface.
+    pub narrow_paths: NarrowPaths,
     /// The epoch of the most recently published FIB.
     pub epoch: u64,
     /// The current name of the underlay interface. It differs from the configured name after a

@@ -7,7 +7,7 @@
 //! `vxlan_err_lookup`), which not every network has.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
@@ -16,15 +16,18 @@ use tracing::debug;
 use viaduct_encap::{Vni, checksum, vxlan};
 use viaduct_mounts::sysctl;
 
+use crate::UdpFlow;
+
 /// The size of the receive buffer, in bytes. It is larger than any ICMP error message (RFC 1812
 /// section 4.3.2.3, RFC 4443 section 2.4).
 const BUFFER_LEN: usize = 2048;
 /// The delay before retrying after a socket error.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const UDP: u8 = 17;
+const IPV4_HEADER_LEN: usize = 20;
 const UDP_HEADER_LEN: usize = 8;
 
-/// A parsed ICMP error that reports a tunnel packet as too large for a link on its path.
+/// A parsed ICMP error that reports a UDP packet as too large for a link on its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PathMtuReport {
     /// The outer source address of the dropped packet.
@@ -33,7 +36,7 @@ pub struct PathMtuReport {
     pub destination: IpAddr,
     /// The UDP destination port of the dropped packet.
     pub port: u16,
-    /// The VNI of the dropped packet, or `None` if the error does not quote the VXLAN header.
+    /// The VNI of the dropped packet, or `None` if the error does not quote a VXLAN header.
     pub vni: Option<Vni>,
     /// The next-hop MTU in bytes, or 0 if the router does not report it.
     pub mtu: u32,
@@ -44,6 +47,8 @@ pub struct PathMtuReport {
 pub struct PathMtuListener {
     v4: UdpSocket,
     v6: Option<UdpSocket>,
+    /// The socket of the probes, and its address. The kernel needs it to match their errors.
+    prober: Option<(IpAddr, Socket)>,
 }
 
 impl PathMtuListener {
@@ -57,7 +62,30 @@ impl PathMtuListener {
         Ok(Self {
             v4: listen(interface, Domain::IPV4, Protocol::ICMPV4, &FILTER_V4)?,
             v6: listen(interface, Domain::IPV6, Protocol::ICMPV6, &FILTER_V6).ok(),
+            prober: None,
         })
+    }
+
+    /// Sends a packet of `mtu` bytes with DF on an IPv4 tunnel's `flow`. A router on a narrower
+    /// path reports its MTU. The other node ignores the packet, which has no valid VXLAN header.
+    ///
+    /// # Errors
+    ///
+    /// If the packet cannot be sent.
+    pub fn probe(&mut self, flow: &UdpFlow, mtu: u16) -> io::Result<()> {
+        let source = flow.source.ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let (_, socket) = match &mut self.prober {
+            Some(prober) if prober.0 == source => prober,
+            slot => {
+                let socket = Socket::new(Domain::IPV4, Type::DGRAM.nonblocking(), None)?;
+                socket.set_recv_buffer_size(0)?;
+                socket.bind(&SocketAddr::new(source, 0).into())?;
+                slot.insert((source, socket))
+            }
+        };
+        let payload = vec![0; usize::from(mtu).saturating_sub(IPV4_HEADER_LEN + UDP_HEADER_LEN)];
+        let to = SocketAddr::new(flow.destination, flow.port);
+        socket.send_to(&payload, &to.into()).map(drop)
     }
 
     /// Waits for the next valid ICMP error about a UDP packet. Cancel-safe.
@@ -200,8 +228,7 @@ fn parse_v6(icmp: &[u8]) -> Option<PathMtuReport> {
 }
 
 /// Builds a path MTU report from the UDP datagram quoted in an ICMP error. Returns `None` if the
-/// datagram is not VXLAN. Also returns `None` if the dropped packet fits the reported MTU, because
-/// such a packet cannot have been too large.
+/// dropped packet fits the reported MTU, because such a packet cannot have been too large.
 fn build_report(
     source: IpAddr,
     destination: IpAddr,
@@ -211,10 +238,7 @@ fn build_report(
 ) -> Option<PathMtuReport> {
     let &[_, _, p0, p1] = udp.first_chunk::<4>()?;
     let vxlan = udp.get(UDP_HEADER_LEN..).and_then(<[u8]>::first_chunk);
-    let vni = match vxlan {
-        Some(header) => Some(vxlan::parse(*header)?),
-        None => None,
-    };
+    let vni = vxlan.and_then(|header| vxlan::parse(*header));
     (length > mtu).then_some(PathMtuReport {
         source,
         destination,
@@ -293,6 +317,9 @@ mod tests {
         let mut short = v6();
         short.truncate(8 + 40 + 8);
         assert_eq!(parse_v6(&short).map(|news| news.vni), Some(None));
+        let mut probe = v6();
+        probe[56] = 0;
+        assert_eq!(parse_v6(&probe).map(|news| news.vni), Some(None));
     }
 
     #[test]
@@ -307,9 +334,6 @@ mod tests {
         let mut other = v6();
         other[14] = 6;
         assert_eq!(parse_v6(&other), None, "TCP");
-        let mut not_vxlan = v6();
-        not_vxlan[56] = 0;
-        assert_eq!(parse_v6(&not_vxlan), None, "no VNI");
     }
 
     proptest! {

@@ -15,7 +15,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use viaduct_agent::{AgentStatus, NetworkOptions, RouteOptions, StatusHandle};
+use viaduct_agent::{
+    AgentStatus, NarrowPaths, NetworkOptions, RouteOptions, StatusHandle, overlay_mtu,
+};
 use viaduct_config::{Config, ForwardingMode};
 use viaduct_encap::{MacAddr, Tunnel, TunnelParams};
 use viaduct_fib::{DSR_MAC, DSR_VNI, Services};
@@ -155,10 +157,10 @@ fn sync_program(program: &mut DsrProgramState, wanted: &DsrDesiredState) -> Vec<
 }
 
 /// A cache of the tunnels to other nodes. The cache is valid until the routes, the underlay
-/// addresses or the MTU change.
+/// addresses or the MTUs change.
 #[derive(Default)]
 struct DsrTunnelCache {
-    inputs: (Vec<RouteOptions>, Vec<IpAddr>, u16),
+    inputs: (Vec<RouteOptions>, Vec<IpAddr>, u16, NarrowPaths),
     nodes: Arc<BackendNodes>,
 }
 
@@ -179,8 +181,9 @@ impl DsrTunnelCache {
         let mtu = u16::try_from(underlay.mtu).unwrap_or(u16::MAX);
         let own = &agent.underlay_addresses;
         let routes = &state.merged.wanted.routes;
-        if (&self.inputs.0, &self.inputs.1, self.inputs.2) != (routes, own, mtu) {
-            self.inputs = (routes.clone(), own.clone(), mtu);
+        let (known, paths) = (&self.inputs, &agent.narrow_paths);
+        if (&known.0, &known.1, known.2, &known.3) != (routes, own, mtu, paths) {
+            self.inputs = (routes.clone(), own.clone(), mtu, Arc::clone(paths));
             self.nodes = Arc::new(backend_nodes(network, &self.inputs));
         }
         Ok(DsrDesiredState {
@@ -198,7 +201,7 @@ impl DsrTunnelCache {
 
 fn backend_nodes(
     network: &NetworkOptions,
-    (routes, own, mtu): &(Vec<RouteOptions>, Vec<IpAddr>, u16),
+    (routes, own, mtu, paths): &(Vec<RouteOptions>, Vec<IpAddr>, u16, NarrowPaths),
 ) -> BackendNodes {
     let mut nodes = BackendNodes::default();
     for route in routes.iter().filter(|route| route.network == 0) {
@@ -206,6 +209,7 @@ fn backend_nodes(
         let Some(source) = own.iter().find(like) else {
             continue;
         };
+        let headers = mtu - overlay_mtu((*mtu).into(), *source);
         let tunnel = Tunnel::new(&TunnelParams {
             // The kernel fills in the outer MACs.
             outer_source_mac: MacAddr([0; 6]),
@@ -221,7 +225,7 @@ fn backend_nodes(
             inner_destination_mac: DSR_MAC,
             hop_limit: HOP_LIMIT,
             dscp: network.dscp,
-            mtu: *mtu,
+            mtu: paths.get(&route.vtep).map_or(*mtu, |it| it + headers),
         });
         let hosts = route.ips().in_cluster().map(ipnet::IpNet::from);
         nodes.add(

@@ -283,7 +283,11 @@ impl<D: DataPlane> Agent<D> {
         }
         let wanted = &self.reconciler.options().underlay.name;
         match PathMtuListener::open(self.reconciler.underlay_link().name(wanted)) {
-            Ok(path_mtus) => self.path_mtus = Some(path_mtus),
+            Ok(path_mtus) => {
+                self.path_mtus = Some(path_mtus);
+                // Each lookup of a route is followed by a probe.
+                self.dirty.all_vteps = true;
+            }
             Err(error) => warn!(
                 %error,
                 "cannot receive ICMP errors on the underlay: path MTU changes are detected late; \
@@ -327,6 +331,14 @@ impl<D: DataPlane> Agent<D> {
         self.resync_or_retry(dirty).await;
         self.update_path_mtu_listener();
         self.sync_pod_state();
+        let paths = self.reconciler.narrow_paths();
+        if self
+            .fallback
+            .as_mut()
+            .is_some_and(|it| it.set_narrow_paths(paths))
+        {
+            self.schedule_fallback_sync();
+        }
         self.sync_udp_flows();
         self.reconciler.publish_due(Instant::now());
         self.reconciler.report();

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use tracing::warn;
+use tracing::{debug, warn};
 use viaduct_fib::PortId;
 use viaduct_netlink::{Kernel, KernelError, UdpFlow};
 
@@ -81,6 +81,12 @@ impl<D: DataPlane> Agent<D> {
             match observe::vtep(kernel, reconciler.underlay_index(), &flow).await {
                 Ok(seen) => reconciler.observe_vtep(vtep, &seen, Instant::now()),
                 Err(error) => result = Err(error),
+            }
+            if let Some(listener) = &mut self.path_mtus
+                && let Some(mtu) = reconciler.take_mtu_probe(vtep, Instant::now())
+                && let Err(error) = listener.probe(&flow, mtu)
+            {
+                debug!(%vtep, %error, "cannot send a path MTU probe");
             }
         }
         result

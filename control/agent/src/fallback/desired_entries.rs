@@ -14,6 +14,7 @@ use super::inputs::{EntryInputs, VxlanIfindexes};
 use super::plan;
 use crate::options::{NetworkOptions, PortOptions, RouteOptions};
 use crate::route_diff::{RouteDiff, diff_routes};
+use crate::status::NarrowPaths;
 
 /// An owned copy of [`EntryInputs`], used to detect changes in the inputs. The copy omits the
 /// routes to other nodes.
@@ -125,6 +126,7 @@ fn changed_keys<V: PartialEq>(
 #[derive(Debug, Default)]
 struct NodeEntries {
     routes: Arc<Vec<RouteOptions>>,
+    narrow_paths: NarrowPaths,
     entries: BTreeMap<KernelEntryKey, (KernelEntry, u32)>,
     conflicts: Vec<String>,
     /// Whether two routes have produced different kernel entries with the same key. If so, the
@@ -146,7 +148,20 @@ impl NodeEntries {
             return false;
         }
         let old = std::mem::replace(&mut self.routes, Arc::clone(inputs.routes));
-        let RouteDiff { removed, added, .. } = diff_routes(&old, inputs.routes);
+        let RouteDiff {
+            mut removed,
+            mut added,
+            ..
+        } = diff_routes(&old, inputs.routes);
+        let old_paths = std::mem::replace(&mut self.narrow_paths, Arc::clone(inputs.narrow_paths));
+        if old_paths != self.narrow_paths {
+            let is_resized =
+                |it: &&RouteOptions| old_paths.get(&it.vtep) != inputs.narrow_paths.get(&it.vtep);
+            for (list, routes) in [(&mut removed, &old), (&mut added, inputs.routes)] {
+                list.retain(|it| !is_resized(it));
+                list.extend(routes.iter().filter(is_resized));
+            }
+        }
         for route in removed {
             for entry in node_entries(inputs, route) {
                 self.release(&entry.key());
@@ -167,6 +182,7 @@ impl NodeEntries {
             self.add(inputs, route);
         }
         self.routes = Arc::clone(inputs.routes);
+        self.narrow_paths = Arc::clone(inputs.narrow_paths);
         let entries = |all: &BTreeMap<KernelEntryKey, (KernelEntry, u32)>| -> BTreeMap<KernelEntryKey, KernelEntry> {
             all.iter().map(|(key, (entry, _))| (*key, *entry)).collect()
         };
@@ -190,7 +206,7 @@ impl NodeEntries {
             return;
         }
         for &prefix in &route.prefixes {
-            let prefix_entries = plan::prefix_entries(inputs.network, prefix, mac, interface);
+            let prefix_entries = plan::prefix_entries(inputs, prefix, route, interface);
             if prefix_entries
                 .iter()
                 .any(|entry| !inputs.overlay_has_v6() && !entry.is_v4())
@@ -253,9 +269,8 @@ fn node_entries(
 ) -> impl Iterator<Item = KernelEntry> {
     let of = device(inputs, route).into_iter().flat_map(move |device| {
         let prefixes = route.prefixes.iter();
-        let ways = prefixes.flat_map(move |&prefix| {
-            plan::prefix_entries(inputs.network, prefix, route.vtep_mac, device)
-        });
+        let ways =
+            prefixes.flat_map(move |&prefix| plan::prefix_entries(inputs, prefix, route, device));
         [plan::fdb_entry(route, device)].into_iter().chain(ways)
     });
     of.filter(|entry| inputs.overlay_has_v6() || entry.is_v4())
@@ -272,36 +287,37 @@ mod tests {
     }
 
     proptest::proptest! {
-            #[test]
-            fn incremental_updates_match_a_rebuild(
-                lists in proptest::collection::vec(testing::route_lists(), 1..6),
-                v6: bool,
-            ) {
-                let options = testing::options();
-                let mut wanted = DesiredEntries::default();
-                for routes in lists {
-                    let devices = VxlanIfindexes { v4: Some(9), v6: Some(10) };
-                    let inputs = EntryInputs {
-    dsr_devices: VxlanIfindexes::default(),
-                        network: &options.networks[0],
-                        routes: &Arc::new(routes),
-                        devices,
-                        pods: &[],
-                        v6,
-                        device_v6: true,
-                        spared: &BTreeSet::new(),
-                    };
-                    let before = all(&wanted);
-                    let changed = wanted.update(&inputs);
-                    let mut anew = DesiredEntries::default();
-                    anew.update(&inputs);
-                    proptest::prop_assert_eq!(all(&wanted), all(&anew));
-                    proptest::prop_assert_eq!(wanted.conflicts(), anew.conflicts());
-                    let others = changed_keys(&before, &all(&wanted));
-                    proptest::prop_assert!(others.is_subset(&changed));
+                #[test]
+                fn incremental_updates_match_a_rebuild(
+                    lists in proptest::collection::vec(testing::route_lists(), 1..6),
+                    v6: bool,
+                ) {
+                    let options = testing::options();
+                    let mut wanted = DesiredEntries::default();
+                    for routes in lists {
+                        let devices = VxlanIfindexes { v4: Some(9), v6: Some(10) };
+                        let inputs = EntryInputs {
+    narrow_paths: &std::sync::Arc::default(),
+        dsr_devices: VxlanIfindexes::default(),
+                            network: &options.networks[0],
+                            routes: &Arc::new(routes),
+                            devices,
+                            pods: &[],
+                            v6,
+                            device_v6: true,
+                            spared: &BTreeSet::new(),
+                        };
+                        let before = all(&wanted);
+                        let changed = wanted.update(&inputs);
+                        let mut anew = DesiredEntries::default();
+                        anew.update(&inputs);
+                        proptest::prop_assert_eq!(all(&wanted), all(&anew));
+                        proptest::prop_assert_eq!(wanted.conflicts(), anew.conflicts());
+                        let others = changed_keys(&before, &all(&wanted));
+                        proptest::prop_assert!(others.is_subset(&changed));
+                    }
                 }
             }
-        }
 
     #[test]
     fn one_route_changes_its_own_entries_only() {
@@ -314,6 +330,7 @@ mod tests {
                 v6: None,
             };
             let changed = wanted.update(&EntryInputs {
+                narrow_paths: &std::sync::Arc::default(),
                 dsr_devices: VxlanIfindexes::default(),
                 network: &options.networks[0],
                 routes: &Arc::new(routes.to_vec()),

@@ -234,6 +234,7 @@ mod tests {
             v6: None,
         };
         wanted.update(&EntryInputs {
+            narrow_paths: &std::sync::Arc::default(),
             dsr_devices: VxlanIfindexes::default(),
             network: &options.networks[0],
             routes: &options.routes,

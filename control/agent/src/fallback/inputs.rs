@@ -7,11 +7,13 @@ use std::sync::Arc;
 use ipnet::IpNet;
 
 use crate::options::{NetworkOptions, PortOptions, RouteOptions};
+use crate::status::NarrowPaths;
 
 /// The inputs from which the desired addresses, routes, neighbours and FDB entries are computed.
 pub(super) struct EntryInputs<'a> {
     pub(super) network: &'a NetworkOptions,
     pub(super) routes: &'a Arc<Vec<RouteOptions>>,
+    pub(super) narrow_paths: &'a NarrowPaths,
     pub(super) devices: VxlanIfindexes,
     /// The VXLAN devices for direct server return.
     pub(super) dsr_devices: VxlanIfindexes,

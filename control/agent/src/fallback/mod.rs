@@ -67,7 +67,7 @@ pub use self::sysctl_store::record_netns;
 use crate::cidr_overlaps::CidrOverlaps;
 use crate::options::{AgentOptions, FallbackOptions};
 use crate::rules_first::{PodGate, RulesetEvent, RulesetState};
-use crate::status::FallbackStatus;
+use crate::status::{FallbackStatus, NarrowPaths};
 
 /// Maintains the VXLAN devices, routes, sysctls and nftables table that the kernel needs to forward
 /// the traffic of the default pod network.
@@ -86,6 +86,7 @@ pub(crate) struct Fallback {
     /// field holds the ones that the kernel actually has.
     desired: DesiredEntries,
     cache: EntryCache,
+    narrow_paths: NarrowPaths,
     /// The nftables set elements for other nodes.
     nodes: NodeSets,
     /// The Service rules, if this node implements Services.
@@ -140,6 +141,7 @@ impl Fallback {
             interfaces: BTreeSet::new(),
             desired: DesiredEntries::default(),
             cache: EntryCache::new(),
+            narrow_paths: NarrowPaths::default(),
             nodes: NodeSets::default(),
             services: options.services.clone(),
             stale_conntrack,
@@ -196,6 +198,11 @@ impl Fallback {
         self.cache.invalidate();
         self.firewall.request_resync();
         self.sysctls.clear_cache();
+    }
+
+    /// Sets the MTUs of the routes to other nodes, and returns whether they changed.
+    pub(crate) fn set_narrow_paths(&mut self, paths: &NarrowPaths) -> bool {
+        std::mem::replace(&mut self.narrow_paths, Arc::clone(paths)) != *paths
     }
 
     /// Sets the pods' MACs, and returns whether they changed.

@@ -6,14 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use viaduct_encap::MacAddr;
 use viaduct_encap::ecn::Dscp;
 use viaduct_netlink::{
     KernelEntry, KernelEntryKey, KernelRouteTarget, LinkInfo, LinkState, VxlanDevice, VxlanSettings,
 };
 
 use super::inputs::{EntryInputs, PodLink};
-use crate::next_hop::overlay_mtu;
+use crate::next_hop::{IPV6_MIN_MTU, overlay_mtu};
 use crate::options::{AgentOptions, NetworkOptions, RouteOptions};
 
 /// The IPv4 gateway of pods with /32 addresses. It is assigned to every pod interface.
@@ -194,15 +193,18 @@ pub(super) fn fdb_entry(route: &RouteOptions, interface: u32) -> KernelEntry {
     KernelEntry::Fdb { interface, mac, to }
 }
 
-/// Returns the neighbour entry and the route that send traffic for `prefix` to the remote node
-/// whose VTEP MAC is `mac`.
+/// Returns the neighbour entry and the route that send traffic for `prefix` to the node of `route`.
+///
+/// A narrow path needs the MTU on the route, because forwarding ignores a learned path MTU.
 pub(super) fn prefix_entries(
-    network: &NetworkOptions,
+    inputs: &EntryInputs<'_>,
     prefix: IpNet,
-    mac: MacAddr,
+    route: &RouteOptions,
     interface: u32,
 ) -> [KernelEntry; 2] {
-    let via = prefix.network();
+    let (via, mac) = (prefix.network(), route.vtep_mac);
+    let least = if via.is_ipv6() { IPV6_MIN_MTU } else { 0 };
+    let mtu = inputs.narrow_paths.get(&route.vtep);
     let neighbour = KernelEntry::Neighbour {
         interface,
         address: via,
@@ -211,7 +213,8 @@ pub(super) fn prefix_entries(
     let way = KernelRouteTarget::Interface {
         interface,
         via: Some(via),
-        source: network.overlay_address_for(via),
+        source: inputs.network.overlay_address_for(via),
+        mtu: mtu.map(|it| least.max((*it).into())),
     };
     let destination = prefix;
     [neighbour, KernelEntry::Route { destination, way }]
@@ -242,6 +245,7 @@ fn pod_entries(inputs: &EntryInputs<'_>, this: &PodLink<'_>, entries: &mut Entry
             way: KernelRouteTarget::Interface {
                 interface,
                 via: None,
+                mtu: None,
                 // The source address must be assigned, or the kernel rejects the route.
                 source: network
                     .overlay_address_for(address)

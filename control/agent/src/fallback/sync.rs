@@ -110,6 +110,7 @@ impl Fallback {
         let changed = self.desired.update(&EntryInputs {
             network,
             routes: &options.routes,
+            narrow_paths: &self.narrow_paths,
             devices: indexes,
             dsr_devices: dsr_devices.unwrap_or_default(),
             pods: &pods,

@@ -24,6 +24,7 @@ fn desired_entries(
         v6: None,
     };
     wanted.update(&EntryInputs {
+        narrow_paths: &std::sync::Arc::default(),
         dsr_devices: VxlanIfindexes::default(),
         network: &options.networks[0],
         routes: &options.routes,
@@ -118,6 +119,7 @@ fn device_without_ipv6_gets_no_ipv6_entries() {
     let mut wanted = DesiredEntries::default();
     let mut update = |device_v6| {
         wanted.update(&EntryInputs {
+            narrow_paths: &std::sync::Arc::default(),
             dsr_devices: VxlanIfindexes::default(),
             network: &options.networks[0],
             routes: &options.routes,
@@ -176,6 +178,7 @@ fn node_entries_match_flannel() {
     assert!(entries.contains(&KernelEntry::Route {
         destination: "10.42.2.0/24".parse().unwrap(),
         way: KernelRouteTarget::Interface {
+            mtu: None,
             interface: 9,
             via: Some(via),
             source: Some("10.42.1.0".parse().unwrap())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::status::{NodeRoute, NodeRoutes, RouteList, RouteState};
+use crate::status::{MtuSource, NarrowPaths, NodeRoute, NodeRoutes, RouteList, RouteState};
 
 /// The status entry of each desired route, in the order in which the agent's options list the
 /// routes.
@@ -13,9 +13,24 @@ pub(super) struct RouteStatusTable {
     entries: Arc<Vec<NodeRoutes>>,
     /// Maps each VTEP to the positions of its routes in `entries`.
     indexes: BTreeMap<IpAddr, Vec<usize>>,
+    narrow_paths: NarrowPaths,
+}
+
+/// Returns the largest pod packet on a path that is narrower than the underlay interface.
+fn narrow_mtu(state: &RouteState) -> Option<u16> {
+    match *state {
+        RouteState::Resolved {
+            mtu_by, pod_mtu, ..
+        } if mtu_by != MtuSource::Interface => Some(pod_mtu),
+        _ => None,
+    }
 }
 
 impl RouteStatusTable {
+    pub(super) const fn narrow_paths(&self) -> &NarrowPaths {
+        &self.narrow_paths
+    }
+
     /// Returns a snapshot that later changes do not affect.
     pub(super) fn list(&self) -> RouteList {
         RouteList::new(&self.entries)
@@ -41,6 +56,8 @@ impl RouteStatusTable {
             let indexes = self.indexes.entry(entry.route.vtep).or_default();
             indexes.push(index);
         }
+        let narrow = |it: &NodeRoutes| Some((it.route.vtep, narrow_mtu(&it.state)?));
+        self.narrow_paths = Arc::new(entries.iter().filter_map(narrow).collect());
     }
 
     /// Returns whether any route to `vtep` has an IPv6 prefix.
@@ -56,6 +73,9 @@ impl RouteStatusTable {
         let Some(indexes) = self.indexes.get(&vtep) else {
             return;
         };
+        let paths = Arc::make_mut(&mut self.narrow_paths);
+        paths.remove(&vtep);
+        paths.extend(narrow_mtu(state).map(|mtu| (vtep, mtu)));
         let entries = Arc::make_mut(&mut self.entries);
         for &index in indexes {
             if let Some(entry) = entries.get_mut(index) {

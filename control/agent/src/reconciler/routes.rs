@@ -20,6 +20,7 @@ use crate::next_hop::{self, FirstHop, TunnelMtu};
 use crate::observe::ObservedVtep;
 use crate::options::{NetworkOptions, RouteOptions};
 use crate::route_diff::diff_routes;
+use crate::status::NarrowPaths;
 
 /// A neighbour that the kernel should resolve or revalidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -230,10 +231,12 @@ impl<D: DataPlane> Reconciler<D> {
     }
 
     /// Records the path MTU that an ICMP error reports. The report is ignored unless it concerns
-    /// one of this node's tunnels and is below that tunnel's current MTU. Returns whether the
-    /// kernel's route to the tunnel's VTEP must be looked up again. If the kernel has cached a path
-    /// MTU, the kernel's value takes precedence. Otherwise the reported value is used for the
+    /// one of this node's tunnels and is below that tunnel's current MTU. If the kernel has cached a
+    /// path MTU, the kernel's value takes precedence. Otherwise the reported value is used for the
     /// duration `lifetime`.
+    ///
+    /// Returns whether the kernel's route to the VTEP must be looked up again. The kernel also
+    /// learns from errors about other packets, such as WireGuard messages.
     pub(crate) fn record_path_mtu(
         &mut self,
         report: &PathMtuReport,
@@ -241,7 +244,9 @@ impl<D: DataPlane> Reconciler<D> {
         now: Instant,
     ) -> bool {
         let vtep = report.destination;
-        let ours = self.route_index.has_tunnel(vtep, report.port, report.vni);
+        // Direct server return uses the default network's port.
+        let vni = report.vni.filter(|it| *it != viaduct_fib::DSR_VNI);
+        let ours = self.route_index.has_tunnel(vtep, report.port, vni);
         let (Ok(underlay), Some(state)) = (&self.underlay, self.route_index.vteps.get_mut(&vtep))
         else {
             return false;
@@ -249,11 +254,34 @@ impl<D: DataPlane> Reconciler<D> {
         let ours = ours && underlay.addresses.same_family_as(vtep) == Some(report.source);
         let bytes = report.mtu.max(next_hop::min_path_mtu(vtep));
         let known = next_hop::tunnel_mtu(underlay.mtu, state.limits());
-        if !ours || bytes >= u32::from(known.bytes) {
-            return false;
+        let is_lower = bytes < u32::from(known.bytes);
+        if ours && is_lower {
+            state.report_mtu(bytes, now + lifetime);
         }
-        state.report_mtu(bytes, now + lifetime);
-        true
+        is_lower
+    }
+
+    /// Returns the size of the path MTU probe to send to `vtep`, if one is due.
+    ///
+    /// The kernel's VXLAN device does not set DF, so its IPv4 packets discover nothing. With DF, it
+    /// would drop the packets for a path that narrows while the agent is down.
+    pub(crate) fn take_mtu_probe(&mut self, vtep: IpAddr, now: Instant) -> Option<u16> {
+        if vtep.is_ipv6()
+            || self.options.fallback.is_none()
+            || self.options.underlay.requires_encryption()
+        {
+            return None;
+        }
+        let mtu = self
+            .route_index
+            .vteps
+            .get_mut(&vtep)?
+            .take_mtu_probe(vtep, now)?;
+        Some(mtu.saturating_sub(self.options.underlay.overhead()))
+    }
+
+    pub(crate) const fn narrow_paths(&self) -> &NarrowPaths {
+        self.route_statuses.narrow_paths()
     }
 
     /// Returns the neighbours that are due for an ARP or NDP probe, without duplicates, and

@@ -28,6 +28,7 @@ impl<D: DataPlane> Reconciler<D> {
         let status = AgentStatus {
             ports: self.port_statuses(),
             routes: self.route_statuses.list(),
+            narrow_paths: Arc::clone(self.narrow_paths()),
             epoch: self.epoch,
             underlay_interface: name.to_owned(),
             underlay_addresses: self.options.underlay.addresses.iter().collect(),

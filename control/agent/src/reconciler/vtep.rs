@@ -17,6 +17,8 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between ARP or NDP probes of a resolved neighbour. The datapath's packets bypass
 /// the kernel, so without probes the kernel's neighbour entry would expire.
 const REVALIDATE_INTERVAL: Duration = Duration::from_secs(15);
+/// The shortest interval between two path MTU probes of the same size.
+const MTU_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long to wait after a VTEP's path MTU has expired. When this delay ends, the kernel's route
 /// to the VTEP is looked up again.
 const PMTU_EXPIRY_DELAY: Duration = Duration::from_millis(50);
@@ -34,6 +36,8 @@ pub(super) struct Vtep {
     /// A path MTU from a newly received ICMP error. The value takes effect at the next route
     /// lookup, unless the kernel has cached that MTU itself.
     pending_mtu: Option<ReportedMtu>,
+    /// The size and time of the last path MTU probe.
+    mtu_probe: Option<(u16, Instant)>,
     /// The VTEP's next-hop addresses on the underlay.
     pub(super) neighbours: Vec<IpAddr>,
     /// The tunnels to the VTEP, usually one per network.
@@ -70,6 +74,7 @@ impl Vtep {
             lookup_at: None,
             reported_mtu: None,
             pending_mtu: None,
+            mtu_probe: None,
             neighbours: Vec::new(),
             tunnels: BTreeSet::new(),
         }
@@ -171,6 +176,19 @@ impl Vtep {
     /// to the VTEP is looked up.
     pub(super) fn report_mtu(&mut self, bytes: u32, until: Instant) {
         self.pending_mtu = Some(ReportedMtu { bytes, until });
+    }
+
+    /// Returns the size of a path MTU probe, if one is due. A path without a router needs none.
+    pub(super) fn take_mtu_probe(&mut self, vtep: IpAddr, now: Instant) -> Option<u16> {
+        let RouteState::Resolved { mtu, .. } = *self.state else {
+            return None;
+        };
+        let is_recent = |(size, at)| size == mtu && now < at + periodic(MTU_PROBE_INTERVAL);
+        if self.neighbours == [vtep] || self.mtu_probe.is_some_and(is_recent) {
+            return None;
+        }
+        self.mtu_probe = Some((mtu, now));
+        Some(mtu)
     }
 
     /// Returns the time of the next neighbour probe or route lookup.

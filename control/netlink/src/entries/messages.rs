@@ -11,7 +11,8 @@ use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{
-    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
+    RouteType,
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
@@ -21,6 +22,8 @@ use crate::routes::{family, ip};
 
 /// The metric of unreachable routes. It is very high, so any other route to the prefix wins.
 const UNREACHABLE_METRIC: u32 = u32::MAX - 1;
+/// The bit of `RTAX_MTU` among a route's locked metrics.
+const MTU_LOCK: u32 = 1 << 2;
 
 /// Converts a netlink notification to the change that it makes to an address, route, neighbour or
 /// FDB entry. Returns `None` if Viaduct does not manage that kind of entry for kernel forwarding.
@@ -116,6 +119,7 @@ pub(super) fn route_message(destination: IpNet, target: KernelRouteTarget) -> Ro
             interface,
             via,
             source,
+            mtu,
         } => {
             attributes.push(RouteAttribute::Oif(interface));
             match via {
@@ -127,6 +131,13 @@ pub(super) fn route_message(destination: IpNet, target: KernelRouteTarget) -> Ro
                 None => {}
             }
             attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
+            // IPv6 forwarding heeds only a locked MTU. In IPv4, a lock would turn off DF.
+            let lock = destination
+                .addr()
+                .is_ipv6()
+                .then_some(RouteMetric::Lock(MTU_LOCK));
+            let metrics = |mtu| lock.into_iter().chain([RouteMetric::Mtu(mtu)]).collect();
+            attributes.extend(mtu.map(metrics).map(RouteAttribute::Metrics));
         }
         KernelRouteTarget::Unreachable => {
             message.header.kind = RouteType::Unreachable;
@@ -144,13 +155,19 @@ pub(super) fn own_route(message: &RouteMessage) -> Option<KernelEntry> {
         return None;
     }
     let mut destination = None;
-    let (mut interface, mut via, mut source) = (None, None, None);
+    let (mut interface, mut via, mut source, mut mtu) = (None, None, None, None);
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(address) => destination = ip(address),
             RouteAttribute::Oif(index) => interface = Some(*index),
             RouteAttribute::Gateway(address) => via = ip(address),
             RouteAttribute::PrefSource(address) => source = ip(address),
+            RouteAttribute::Metrics(all) => {
+                mtu = all.iter().find_map(|it| match it {
+                    RouteMetric::Mtu(mtu) => Some(*mtu),
+                    _ => None,
+                });
+            }
             _ => {}
         }
     }
@@ -160,6 +177,7 @@ pub(super) fn own_route(message: &RouteMessage) -> Option<KernelEntry> {
             interface: interface?,
             via,
             source,
+            mtu,
         },
     };
     Some(KernelEntry::Route {

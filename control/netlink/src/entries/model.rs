@@ -64,6 +64,8 @@ pub enum KernelRouteTarget {
         via: Option<IpAddr>,
         /// The preferred source address for packets that this host sends.
         source: Option<IpAddr>,
+        /// The MTU, if it is below the interface's.
+        mtu: Option<u32>,
     },
     /// Rejects packets with a destination unreachable error.
     Unreachable,
