@@ -119,7 +119,12 @@ impl SourceNat<'_> {
     /// Returns the rules that SNAT the packets of `matches` to the overlay address `own`.
     fn snat(&self, matches: Rule, own: IpAddr, port: SourcePort) -> impl Iterator<Item = Rule> {
         let tcp = (self.fast_node_ports).then(|| snat_above_fast_path(&matches, own, port));
-        tcp.into_iter().chain([matches.snat(own, port)])
+        // Replies to the VXLAN port would be dropped as tunnel packets. Above a high port, too few
+        // others would remain.
+        let vxlan_port = self.network.udp_port;
+        let udp = (port == SourcePort::Random && FAST_PATH_SNAT_PORTS.contains(&vxlan_port))
+            .then(|| snat_from(Value::UDP, vxlan_port + 1, &matches, own, port));
+        tcp.into_iter().chain(udp).chain([matches.snat(own, port)])
     }
 
     /// Returns the rules that masquerade the packets of `matches`, in the family of `own`.
@@ -169,12 +174,17 @@ impl SourceNat<'_> {
     }
 }
 
-/// Returns the rule that SNATs TCP to a port that the fast path does not use. The kernel maps
-/// privileged ports to other privileged ports, so they need no such rule.
+/// Returns the rule that SNATs TCP to a port that the fast path does not use.
 fn snat_above_fast_path(matches: &Rule, own: IpAddr, port: SourcePort) -> Rule {
+    snat_from(Value::TCP, FAST_PATH_SNAT_PORTS.end, matches, own, port)
+}
+
+/// Returns the rule that SNATs a protocol to the ports from `first` on. The kernel maps privileged
+/// ports to other privileged ports, so they need no such rule.
+fn snat_from(protocol: Value, first: u16, matches: &Rule, own: IpAddr, port: SourcePort) -> Rule {
     Rule::new()
-        .is(L4Proto, Value::TCP)
+        .is(L4Proto, protocol)
         .is_at_least(Sport, FAST_PATH_SNAT_PORTS.start)
         .then(matches)
-        .snat_from_port(own, port, FAST_PATH_SNAT_PORTS.end)
+        .snat_from_port(own, port, first)
 }
