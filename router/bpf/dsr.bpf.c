@@ -5,12 +5,13 @@
 // and replies directly to the client.
 //
 // Every node selects the same node for a flow, from a Maglev table. A connection therefore survives
-// when the Service's address moves to another node. When a table changes, tracked TCP connections
-// keep their node (docs/services.md). router/src/bpf/dsr.rs mirrors the map types.
+// when the Service's address moves to another node. When a table changes, tracked flows keep their
+// node (docs/services.md). router/src/bpf/dsr.rs mirrors the map types.
 #define DSR_OBJECT // for marks.h
 
 #include <linux/if_packet.h>
 
+#include "dsr_fragments.h"
 #include "encap.h"
 #include "hash.h"
 #include "maps.h"
@@ -42,6 +43,11 @@ struct group_index_key {
 	__u32 index;
 };
 
+struct group_node_key {
+	__u32 group;
+	struct ip_addr node;
+};
+
 // A chunk of a Maglev table. Each slot holds the index of a group member.
 struct maglev_chunk {
 	__u16 members[MAGLEV_CHUNK_SLOTS];
@@ -68,6 +74,8 @@ DEFINE_MAP_NO_PREALLOC(maglev_chunks, BPF_MAP_TYPE_HASH, MAX_MAGLEV_CHUNKS, stru
 // The underlay address of each group member's node. An all-zero address means this node.
 DEFINE_MAP_NO_PREALLOC(members, BPF_MAP_TYPE_HASH, MAX_MEMBERS, struct group_index_key,
 		       struct ip_addr);
+// The set of the nodes in each group.
+DEFINE_MAP_NO_PREALLOC(group_nodes, BPF_MAP_TYPE_HASH, MAX_MEMBERS, struct group_node_key, __u32);
 // The paths to other nodes, keyed by underlay address.
 DEFINE_MAP_NO_PREALLOC(node_paths, BPF_MAP_TYPE_HASH, MAX_NODES, struct ip_addr,
 		       struct tunnel_path);
@@ -75,8 +83,8 @@ DEFINE_MAP_NO_PREALLOC(node_paths, BPF_MAP_TYPE_HASH, MAX_NODES, struct ip_addr,
 // this node, because a node would reject a tunnelled packet that has its own address as the source.
 DEFINE_MAP_NO_PREALLOC(node_prefixes, BPF_MAP_TYPE_LPM_TRIE, MAX_MEMBERS, struct source_prefix_key,
 		       __u32);
-// The node of each TCP connection. Only the program writes this map. It is pinned, so it survives
-// agent restarts.
+// The node of each flow. Only the program writes this map. It is pinned, so it survives agent
+// restarts.
 DEFINE_MAP(flows, BPF_MAP_TYPE_LRU_HASH, MAX_FLOWS, struct dsr_flow_key, struct ip_addr);
 
 static __always_inline bool is_local_node(const struct ip_addr *node)
@@ -113,8 +121,23 @@ static __always_inline bool maglev_lookup(const struct dsr_flow_key *flow, __u32
 	return true;
 }
 
-// Selects the node for a client's packet. A tracked TCP connection keeps its node, unless that node
-// has left the cluster. Returns false if DSR does not apply.
+// Returns whether a tracked flow keeps its node. A TCP connection does while the node is in the
+// cluster, and a UDP flow while the node has a backend.
+static __always_inline bool keeps_node(const struct dsr_flow_key *flow, const struct ip_addr *node)
+{
+	struct group_node_key key = { .node = *node };
+	const struct maglev_table_ref *table;
+
+	if (flow->service.protocol == IPPROTO_TCP)
+		return is_local_node(node) || bpf_map_lookup_elem(&node_paths, node);
+	table = bpf_map_lookup_elem(&frontends, &flow->service);
+	if (!table)
+		return false;
+	key.group = table->group;
+	return bpf_map_lookup_elem(&group_nodes, &key);
+}
+
+// Selects the node for a client's packet. Returns false if DSR does not apply.
 static __always_inline bool select_node(const struct packet_info *pkt, bool is_syn,
 					struct ip_addr *node)
 {
@@ -129,13 +152,10 @@ static __always_inline bool select_node(const struct packet_info *pkt, bool is_s
 	struct ip_addr *tracked;
 
 	__builtin_memcpy(&flow.service.address, &pkt->daddr, 16);
-	if (pkt->protocol == IPPROTO_TCP && !is_syn) {
-		tracked = bpf_map_lookup_elem(&flows, &flow);
-		if (tracked &&
-		    (is_local_node(tracked) || bpf_map_lookup_elem(&node_paths, tracked))) {
-			*node = *tracked;
-			return true;
-		}
+	tracked = is_syn ? 0 : bpf_map_lookup_elem(&flows, &flow);
+	if (tracked && keeps_node(&flow, tracked)) {
+		*node = *tracked;
+		return true;
 	}
 	if (!maglev_lookup(&flow, flow_hash(pkt), node)) {
 		// An earlier connection may have left an entry for the same tuple.
@@ -143,8 +163,7 @@ static __always_inline bool select_node(const struct packet_info *pkt, bool is_s
 			bpf_map_delete_elem(&flows, &flow);
 		return false;
 	}
-	if (pkt->protocol == IPPROTO_TCP)
-		bpf_map_update_elem(&flows, &flow, node, BPF_ANY);
+	bpf_map_update_elem(&flows, &flow, node, BPF_ANY);
 	return true;
 }
 
@@ -188,9 +207,8 @@ static __always_inline bool parse_icmp_error(void *ip, void *end, const struct p
 	return flow->protocol == IPPROTO_TCP || flow->protocol == IPPROTO_UDP;
 }
 
-// Tunnels a packet to another node. A packet over the tunnel's MTU goes to the kernel, which sends
-// the ICMP error. A GRO packet that is too long for the outer length field is dropped: the client
-// retransmits its segments, and GRO then merges them differently.
+// Tunnels a packet to another node. A GRO packet that is too long for the outer length field is
+// dropped: the client retransmits its segments, and GRO then merges them differently.
 static __always_inline int tunnel_to_node(struct __sk_buff *skb, struct packet_info *pkt,
 					  const struct ip_addr *node)
 {
@@ -208,7 +226,8 @@ static __always_inline int tunnel_to_node(struct __sk_buff *skb, struct packet_i
 	tos = path->copies_dscp ? pkt->tos : path->tos | (pkt->tos & ECN_MASK);
 	wire_len = measure_wire_len(skb, data + ETH_HLEN, end, pkt);
 	if (wire_len > path->inner_mtu)
-		return TC_ACT_UNSPEC;
+		return is_icmp_error(pkt) ? TC_ACT_UNSPEC :
+					    fragment_or_reply(skb, pkt, path->inner_mtu);
 	if (path->header_len == ENCAP_LEN_V4)
 		ret = encapsulate(skb, pkt, path, tos, sport, false);
 	else
@@ -221,12 +240,12 @@ SEC("classifier")
 int viaduct_dsr(struct __sk_buff *skb)
 {
 	struct packet_info pkt = {}, quoted_flow = {};
+	struct datagram_key datagram = {};
 	struct ip_addr node = {};
 	struct ethhdr *eth;
-	bool is_syn = false;
-	__u32 linear;
+	bool is_dsr = false;
+	__u32 linear, held;
 	void *end;
-	__u8 *tcp_flags;
 
 	if (skb->pkt_type != PACKET_HOST || skb->vlan_present)
 		return TC_ACT_UNSPEC;
@@ -235,28 +254,29 @@ int viaduct_dsr(struct __sk_buff *skb)
 		bpf_skb_pull_data(skb, skb->len < DSR_HEADERS_LEN ? skb->len : DSR_HEADERS_LEN);
 	eth = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
-	if ((void *)(eth + 1) > end || !parse_packet(eth, end, &pkt) ||
-	    (pkt.protocol == IPPROTO_UDP && pkt.ports[1] == tunnel_port))
+	if ((void *)(eth + 1) > end ||
+	    !(parse_packet(eth, end, &pkt) || parse_fragment(eth, end, &pkt, &datagram)))
 		return TC_ACT_UNSPEC;
-	if (is_icmp_error(&pkt)) {
-		if (!parse_icmp_error(eth + 1, end, &pkt, &quoted_flow) ||
-		    !select_node(&quoted_flow, false, &node))
-			return TC_ACT_UNSPEC;
-	} else {
-		if (pkt.protocol == IPPROTO_TCP) {
-			tcp_flags = (void *)(eth + 1) + pkt.ip_hlen + 13;
-			if ((void *)(tcp_flags + 1) > end)
-				return TC_ACT_UNSPEC;
-			is_syn = (*tcp_flags & (TCP_SYN | TCP_ACK)) == TCP_SYN;
-		} else if (pkt.protocol != IPPROTO_UDP) {
-			return TC_ACT_UNSPEC;
-		}
-		if (!select_node(&pkt, is_syn, &node))
-			return TC_ACT_UNSPEC;
+	if (pkt.is_later_fragment)
+		follow_first_fragment(skb, &datagram, &node);
+	else if (is_icmp_error(&pkt))
+		is_dsr = parse_icmp_error(eth + 1, end, &pkt, &quoted_flow) &&
+			 select_node(&quoted_flow, false, &node);
+	else if (pkt.protocol == IPPROTO_TCP ||
+		 (pkt.protocol == IPPROTO_UDP && pkt.ports[1] != tunnel_port))
+		is_dsr = select_node(&pkt, is_initial_syn(&pkt), &node);
+	if (pkt.is_fragment && !pkt.is_later_fragment) {
+		held = record_first_fragment(&datagram, &node);
+		if (held && !is_local_node(&node))
+			return replay_fragments(skb, &datagram, held);
+		// All fragments get the same outer source port, and so the same path.
+		pkt.ports[0] = pkt.ports[1] = 0;
 	}
 	if (!is_local_node(&node))
 		return tunnel_to_node(skb, &pkt, &node);
-	skb->mark = dsr_mark;
+	// A reassembled packet has the mark of its first fragment.
+	if (is_dsr)
+		skb->mark = dsr_mark;
 	return TC_ACT_UNSPEC;
 }
 

@@ -15,7 +15,6 @@
 
 // A packet with more VLAN tags or IPv6 extension headers than this cannot be classified.
 #define MAX_HEADERS 8
-#define IP_MF 0x2000
 #define IP6_OFFSET 0xfff8
 #define IP6_MF 1
 // The type of a transport data message (WireGuard whitepaper, section 5.4.6).

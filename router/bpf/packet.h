@@ -24,6 +24,8 @@
 
 // The first byte of an IPv4 header without options: version 4, IHL 5.
 #define IPV4_NO_OPTIONS 0x45
+#define IP_DF 0x4000
+#define IP_MF 0x2000
 #define IP_MF_OR_OFFSET 0x3fff
 #define IP_OFFSET 0x1fff
 #define ECN_MASK 3

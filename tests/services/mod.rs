@@ -1,5 +1,6 @@
 //! Tests of Services and load-balancer IPs.
 
+mod dsr_fragments;
 mod fast_node_ports;
 mod foreign_dnat;
 mod load_balancer;

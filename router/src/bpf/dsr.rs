@@ -1,6 +1,7 @@
 //! Loads the direct server return (DSR) program, and defines its map types. Mirrors
 //! `router/bpf/dsr.bpf.c`.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use aya::programs::links::{FdLink, LinkOrder};
@@ -40,6 +41,21 @@ pub(crate) struct MaglevTableRef {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MaglevChunk(pub(crate) [u16; MAGLEV_CHUNK_SLOTS as usize]);
 
+/// A node of a backend group (`struct group_node_key`).
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct GroupNodeKey {
+    group: u32,
+    node: [u8; 16],
+}
+
+impl From<(u32, IpAddr)> for GroupNodeKey {
+    fn from((group, node): (u32, IpAddr)) -> Self {
+        let node = to_mapped_octets(node);
+        Self { group, node }
+    }
+}
+
 /// An LPM trie key for IP addresses (`struct source_prefix_key`, `struct address_prefix`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,7 +74,9 @@ impl From<IpNet> for SourcePrefixKey {
     }
 }
 
-// SAFETY: all three are plain data without padding (20, 8 and 128 bytes).
+// SAFETY: all four are plain data without padding (20, 20, 8 and 128 bytes).
+unsafe impl Pod for GroupNodeKey {}
+// SAFETY: as above.
 unsafe impl Pod for SourcePrefixKey {}
 // SAFETY: as above.
 unsafe impl Pod for MaglevTableRef {}
@@ -73,6 +91,7 @@ pub(crate) struct DsrProgram {
     /// Maps each backend to the underlay IP address of the node that hosts the backend. An all-zero
     /// address means that the backend is on this node.
     pub(crate) members: MirroredHash<GroupIndexKey, [u8; 16]>,
+    pub(crate) group_nodes: MirroredHash<GroupNodeKey, u32>,
     pub(crate) node_paths: MirroredHash<[u8; 16], TunnelPath>,
     /// The IP prefixes that cover the addresses of other nodes and of the pods on those nodes.
     pub(crate) node_prefixes: MirroredHash<SourcePrefixKey, u32>,
@@ -104,6 +123,10 @@ impl DsrProgram {
                 BpfMap::from_ebpf(&mut ebpf, "maglev_chunks")?,
             ),
             members: MirroredMap::new("members", BpfMap::from_ebpf(&mut ebpf, "members")?),
+            group_nodes: MirroredMap::new(
+                "group_nodes",
+                BpfMap::from_ebpf(&mut ebpf, "group_nodes")?,
+            ),
             node_paths: MirroredMap::new("node_paths", BpfMap::from_ebpf(&mut ebpf, "node_paths")?),
             node_prefixes: MirroredMap::new(
                 "node_prefixes",
@@ -137,10 +160,11 @@ impl DsrProgram {
     /// Retries failed BPF map writes, and reverts changes that other processes made to the maps.
     /// Returns the number of entries reverted.
     pub(crate) fn repair(&mut self) -> usize {
-        let maps: [&mut dyn RepairMap; 5] = [
+        let maps: [&mut dyn RepairMap; 6] = [
             &mut self.node_prefixes,
             &mut self.node_paths,
             &mut self.members,
+            &mut self.group_nodes,
             &mut self.maglev_chunks,
             &mut self.frontends,
         ];
@@ -149,10 +173,11 @@ impl DsrProgram {
 
     /// Returns a message for each BPF map whose contents differ from the desired contents.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let maps: [&dyn RepairMap; 5] = [
+        let maps: [&dyn RepairMap; 6] = [
             &self.node_prefixes,
             &self.node_paths,
             &self.members,
+            &self.group_nodes,
             &self.maglev_chunks,
             &self.frontends,
         ];

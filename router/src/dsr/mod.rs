@@ -94,6 +94,9 @@ impl BpfBackendGroup<DsrProgram> for DsrBackends {
                 number,
             };
             program.members.set(key, to_mapped_octets(*node), doing)?;
+            program
+                .group_nodes
+                .set((group_id, *node).into(), 1, doing)?;
         }
         for (number, slots) in (0..).zip(self.table().chunks(MAGLEV_CHUNK_SLOTS as usize)) {
             let mut part = MaglevChunk([0; MAGLEV_CHUNK_SLOTS as usize]);
@@ -115,7 +118,8 @@ impl BpfBackendGroup<DsrProgram> for DsrBackends {
             group: group_id,
             number,
         };
-        for (number, _) in (0..).zip(&*self.0) {
+        for (number, (_, node)) in (0..).zip(&*self.0) {
+            let _ = program.group_nodes.unset(&(group_id, *node).into(), "");
             let _ = program.members.unset(&key(number), "");
         }
         for number in 0..maglev::table_size(self.0.len()).div_ceil(MAGLEV_CHUNK_SLOTS) {
