@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Drops the packets that would evade required encryption. Only the underlay's tc program encrypts
-// (encryption.bpf.c), so pod traffic must reach that interface, and must be DNATed by then.
+// Drops the packets that would evade required encryption. Only a tc program encrypts
+// (encryption.bpf.c), so pod traffic must reach one of its interfaces, and must be DNATed by then.
 //
 // This is a netfilter program at POSTROUTING, before SNAT. It sees the result of every route and
 // `ip rule`, on every interface, and `nft flush ruleset` does not remove it.
@@ -94,6 +94,7 @@ static __always_inline bool evades_encryption(const struct bpf_nf_ctx *ctx)
 	__u32 out = ctx->state->out->ifindex;
 	const __u32 *destination;
 	struct ip_addr saddr;
+	bool from_pod;
 
 	if (out == LOOPBACK_IFINDEX)
 		return false;
@@ -111,17 +112,17 @@ static __always_inline bool evades_encryption(const struct bpf_nf_ctx *ctx)
 		return false;
 	if (out != own->ifindex && pod_owner(&key.to.address) == OWNER_PEER)
 		return true;
-	// The host may depend on a load balancer to reach the API server, before it has DNAT rules.
-	if (!destination || pod_owner(&saddr) == OWNER_NONE)
+	if (!destination || *destination == DESTINATION_THIS_NODE)
 		return false;
-	if (*destination == DESTINATION_UNDERLAY_ONLY)
-		return out != own->ifindex;
-	if (*destination == DESTINATION_NODE) {
-		key.to.address = (struct ip_addr){};
-		return out != own->ifindex &&
-		       (!key.to.protocol || bpf_map_lookup_elem(&destinations, &key));
-	}
-	return *destination == DESTINATION_FRONTEND || !key.to.protocol;
+	from_pod = pod_owner(&saddr) != OWNER_NONE;
+	// The host may depend on a load balancer to reach the API server, before it has DNAT rules.
+	if (*destination == DESTINATION_FRONTEND || *destination == DESTINATION_FRONTEND_IP)
+		return from_pod && (*destination == DESTINATION_FRONTEND || !key.to.protocol);
+	if (out == own->ifindex || bpf_map_lookup_elem(&other_nics, &out))
+		return false;
+	if (from_pod && (*destination == DESTINATION_VTEP || !key.to.protocol))
+		return true;
+	return (from_pod || is_own_address(&saddr)) && is_node_frontend(&key.to);
 }
 
 SEC("netfilter")

@@ -24,7 +24,9 @@ struct headers {
 	struct ip_addr saddr, daddr;
 	__u32 fragment_id;
 	__u32 udp_offset; // 0 unless the packet has a UDP header
-	__u16 sport, dport; // host byte order
+	__u16 sport, dport; // of UDP, in host byte order
+	__be16 any_dport; // of TCP, UDP or SCTP
+	__u8 protocol;
 	bool is_ipv6, is_first_fragment, is_later_fragment;
 	bool has_vlan_tag, is_icmp_error;
 };
@@ -123,6 +125,8 @@ static __always_inline enum parse_result parse(struct __sk_buff *skb, struct hea
 	if (hdr->is_later_fragment)
 		return PARSED;
 	hdr->is_icmp_error = is_icmp_error(skb, offset, protocol);
+	hdr->protocol = protocol;
+	bpf_skb_load_bytes(skb, offset + 2, &hdr->any_dport, sizeof(hdr->any_dport));
 	if (protocol != IPPROTO_UDP)
 		return PARSED;
 	if (bpf_skb_load_bytes(skb, offset, ports, sizeof(ports)))
@@ -209,6 +213,17 @@ static __always_inline bool has_pod_data(struct __sk_buff *skb, const struct hea
 	return pod_owner(&hdr->saddr) == OWNER_THIS_NODE;
 }
 
+// Returns whether this host sends a packet to a NodePort or a hostPort of a peer. WireGuard's own
+// messages never count, whatever hostPort a pod declares.
+static __always_inline bool is_host_to_frontend(const struct headers *hdr)
+{
+	struct l4_addr to = { .address = hdr->daddr, .port = hdr->any_dport };
+
+	to.protocol = hdr->protocol;
+	return required && hdr->sport != public_port && is_node_frontend(&to) &&
+	       is_own_address(&hdr->saddr);
+}
+
 static __always_inline bool has_standby(void)
 {
 	return kernel_device && kernel_port != public_port;
@@ -275,16 +290,20 @@ static __always_inline bool send_from_vtep(struct __sk_buff *skb, const struct h
 	       !bpf_skb_store_bytes(skb, ETH_HLEN + 12, vtep.bytes + 12, 4, 0);
 }
 
-// Egress of the underlay interface.
+// Egress of the underlay interface, and of those in `other_nics`.
 SEC("classifier")
 int viaduct_tc_encrypt(struct __sk_buff *skb)
 {
 	struct headers hdr = {};
 	const __u32 *device;
+	__u32 ifindex = skb->ifindex;
 	__u64 since = 0;
 	bool overlay;
 
 	if (parse(skb, &hdr) == NOT_IP)
+		return TC_ACT_UNSPEC;
+	// A VLAN is an interface of its own, and may be the underlay.
+	if (hdr.has_vlan_tag && bpf_map_lookup_elem(&other_nics, &ifindex))
 		return TC_ACT_UNSPEC;
 	overlay = is_vxlan_or_tracked_fragment(&hdr);
 	if (!overlay && kernel_device && hdr.sport == kernel_port && !is_forwarded(skb, &hdr)) {
@@ -299,7 +318,7 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 	// A packet for another node's pod follows the default route if the overlay's routes are gone.
 	if (!overlay && !device && required && pod_owner(&hdr.daddr) == OWNER_PEER)
 		return drop(skb, DROPPED_PLAINTEXT);
-	if (!overlay && !(device && has_pod_data(skb, &hdr)))
+	if (!overlay && !(device && (has_pod_data(skb, &hdr) || is_host_to_frontend(&hdr))))
 		return TC_ACT_UNSPEC;
 	track_fragments(&hdr);
 	if (!device || !*device || hdr.has_vlan_tag) {

@@ -15,6 +15,7 @@
 #define MAX_POD_PREFIXES 2097152
 #define MAX_VXLAN_PORTS 1024
 #define MAX_VXLAN_DEVICES 64
+#define MAX_OTHER_NICS 512
 
 // Set by the loader.
 
@@ -62,12 +63,14 @@ struct fragment_key {
 enum owner { OWNER_NONE, OWNER_THIS_NODE, OWNER_PEER };
 
 enum destination {
-	DESTINATION_UNDERLAY_ONLY, // another node's VTEP, or a frontend on one of its addresses
+	DESTINATION_VTEP, // of another node
 	DESTINATION_NODE, // any other address of another node
 	DESTINATION_CLUSTER_IP,
 	// A Service's port on a load-balancer IP or an external IP. With the address ::, a NodePort.
 	DESTINATION_FRONTEND,
 	DESTINATION_FRONTEND_IP, // the other ports of such an address
+	DESTINATION_NODE_FRONTEND, // a hostPort or a Service's port, on another node's address
+	DESTINATION_THIS_NODE, // an address that the peers accept as this node's
 };
 
 enum counter {
@@ -92,6 +95,8 @@ DEFINE_MAP_NO_PREALLOC(destinations, BPF_MAP_TYPE_LPM_TRIE, MAX_DESTINATIONS,
 		       struct destination_key, __u32);
 // The ifindexes of the kernel's VXLAN devices.
 DEFINE_MAP_NO_PREALLOC(vxlan_devices, BPF_MAP_TYPE_HASH, MAX_VXLAN_DEVICES, __u32, __u32);
+// The ifindexes of the interfaces besides the underlay that have an InternalIP, and encrypt too.
+DEFINE_MAP_NO_PREALLOC(other_nics, BPF_MAP_TYPE_HASH, MAX_OTHER_NICS, __u32, __u32);
 // The VXLAN UDP ports, in host byte order.
 DEFINE_MAP_NO_PREALLOC(vxlan_ports, BPF_MAP_TYPE_HASH, MAX_VXLAN_PORTS, __u32, __u32);
 // The fragmented outgoing packets that need encryption. Only the first fragment shows that.
@@ -133,6 +138,29 @@ static __always_inline enum owner pod_owner(const struct ip_addr *address)
 static __always_inline bool is_vxlan_port(__u32 port)
 {
 	return port && bpf_map_lookup_elem(&vxlan_ports, &port);
+}
+
+static __always_inline bool is_destination(const struct l4_addr *to, __u32 bits,
+					   enum destination kind)
+{
+	struct destination_key key = { .bits = bits, .to = *to };
+	const __u32 *destination = bpf_map_lookup_elem(&destinations, &key);
+
+	return destination && *destination == kind;
+}
+
+static __always_inline bool is_own_address(const struct ip_addr *address)
+{
+	return is_destination(&(struct l4_addr){ .address = *address }, 128, DESTINATION_THIS_NODE);
+}
+
+// Returns whether a port on another node's address is DNATed there, like a NodePort or a hostPort.
+static __always_inline bool is_node_frontend(const struct l4_addr *to)
+{
+	struct l4_addr any_node = { .port = to->port, .protocol = to->protocol };
+
+	return is_destination(to, 8 * sizeof(*to), DESTINATION_NODE_FRONTEND) ||
+	       is_destination(&any_node, 8 * sizeof(*to), DESTINATION_FRONTEND);
 }
 
 #endif

@@ -194,6 +194,7 @@ pub(super) fn cluster_cache(release: &Release) {
         policies: true,
         web: None,
         counters: Arc::default(),
+        all_pods: false,
     };
     let (_own, own) = tokio::sync::watch::channel(DesiredStatus::default());
     let state = watch(options, own).expect("a watcher").borrow().clone();

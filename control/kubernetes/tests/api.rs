@@ -297,6 +297,7 @@ fn start_watcher(
         node: NODE.to_owned(),
         source: origin,
         counters: Arc::default(),
+        all_pods: false,
     };
     (watch(options, own_receiver).expect("a thread"), own)
 }

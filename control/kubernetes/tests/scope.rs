@@ -420,6 +420,7 @@ fn an_ingress_ignores_manifests_outside_its_scope() {
             policies: false,
             web: Some(web_scope(&["shop"], gateways)),
             counters: Arc::default(),
+            all_pods: false,
         };
         let (_, own) = tokio::sync::watch::channel(DesiredStatus::default());
         let state = watch(options, own).expect("a thread").borrow().clone();

@@ -61,7 +61,7 @@ pub use namespace::Namespace;
 pub use network_policy::{NetworkPolicy, PolicyRule, PortMatch, RulePeer, RulePort};
 pub use node::Node;
 pub use object::{InvalidField, ObjectName, Objects};
-pub use pod::{Pod, SOCKET_LB_ANNOTATION, SocketLbPreference};
+pub use pod::{HostPort, Pod, SOCKET_LB_ANNOTATION, SocketLbPreference};
 pub use pod_subset::PodSubset;
 pub use problem::{NotEnforced, ObjectRef, Problem};
 pub use selector::{Labels, Operator, Requirement, Selector, SelectorSpec};

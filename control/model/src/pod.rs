@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use viaduct_fib::Protocol;
 
 use crate::intern;
 use crate::named_port::NamedPort;
@@ -28,6 +29,18 @@ pub enum SocketLbPreference {
     Meshed,
 }
 
+/// A port of the node that is forwarded to a pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostPort {
+    /// The `hostIP`, or `None` for all addresses of the node.
+    pub address: Option<IpAddr>,
+    /// The transport protocol.
+    #[serde(with = "crate::protocol")]
+    pub protocol: Protocol,
+    /// The `hostPort` number.
+    pub port: u16,
+}
+
 /// A Pod, reduced to the fields that Viaduct uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pod {
@@ -47,6 +60,9 @@ pub struct Pod {
     /// The named ports of the pod's containers.
     #[serde(deserialize_with = "intern::read")]
     pub ports: Arc<Vec<NamedPort>>,
+    /// The pod's hostPorts, unless it has terminated or uses the node's network namespace.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub host_ports: Box<[HostPort]>,
     /// Whether the pod's annotations allow socket load balancing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub socket_lb: SocketLbPreference,

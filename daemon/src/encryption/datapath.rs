@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use nix::ifaddrs::getifaddrs;
+use nix::libc::ARPHRD_ETHER;
 use tokio::sync::Notify;
 use viaduct_config::{Config, EncryptionConfig, EncryptionEngine, EncryptionMode};
 use viaduct_netlink::LinkInfo;
@@ -130,9 +132,10 @@ impl Datapath {
         }
         let mut table = SteeringTable {
             local_prefixes: plan.local_prefixes.clone(),
+            own_addresses: plan.own_addresses.clone(),
             vteps: plan.vteps.clone(),
             node_ports: plan.node_ports.clone(),
-            frontends: plan.frontends.clone(),
+            frontends: [&plan.frontends[..], &plan.host_ports].concat(),
             cluster_ips: plan.cluster_ips.clone(),
             ..SteeringTable::default()
         };
@@ -175,7 +178,7 @@ impl Datapath {
             .context(doing)
     }
 
-    /// Attaches the programs to the underlay.
+    /// Attaches the programs to the underlay, and to the other NICs that have an `InternalIP`.
     pub(super) fn attach(
         &mut self,
         underlay: &LinkInfo,
@@ -184,7 +187,37 @@ impl Datapath {
         let mac = underlay
             .mac
             .context("the underlay is not an Ethernet interface")?;
-        Ok(self.steering.attach(underlay.index, mac, addresses)?)
+        let mut other_nics = self
+            .nics_with_own_addresses()
+            .context("cannot list the host's addresses")?;
+        other_nics.retain(|it| *it != underlay.index);
+        Ok(self
+            .steering
+            .attach(underlay.index, mac, addresses, &other_nics)?)
+    }
+
+    /// Returns the Ethernet interfaces with one of this node's addresses, if encryption is required.
+    fn nics_with_own_addresses(&self) -> nix::Result<Vec<u32>> {
+        if self.config.mode != EncryptionMode::Required || self.plan.own_addresses.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (mut ethernet, mut holders) = (BTreeMap::new(), BTreeSet::new());
+        for (name, address) in getifaddrs()?.filter_map(|it| Some((it.interface_name, it.address?)))
+        {
+            let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
+            let ip = v4.or_else(|| address.as_sockaddr_in6().map(|it| it.ip().into()));
+            if let Some(link) = address
+                .as_link_addr()
+                .filter(|it| it.hatype() == ARPHRD_ETHER)
+            {
+                ethernet.insert(name, link.ifindex());
+            } else if ip.is_some_and(|it| self.plan.own_addresses.contains(&it)) {
+                // An IPv4 address can have a label, such as `eth1:0`.
+                holders.extend(name.split(':').next().map(str::to_owned));
+            }
+        }
+        let index = |name| u32::try_from(*ethernet.get(name)?).ok();
+        Ok(holders.iter().filter_map(index).collect())
     }
 
     /// Starts the handshakes with new peers.

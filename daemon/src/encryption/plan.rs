@@ -46,6 +46,11 @@ impl PlanInputs {
                 (old, new) => old.is_none() && new.is_none(),
             }
             && self.gossip == other.gossip
+            && (self.cluster.iter().zip(&other.cluster)).all(|(old, new)| {
+                let mut pods =
+                    changes(&old.pods, &new.pods).flat_map(|it| it.1.into_iter().chain(it.2));
+                pods.all(|it| it.host_ports.is_empty())
+            })
     }
 
     /// Returns the frontends that the Service proxy DNATs, apart from NodePorts. It may omit
@@ -136,6 +141,8 @@ pub(super) struct Plan {
     pub(super) nodes: BTreeMap<String, Node>,
     /// The addresses of this node's pods in the default network.
     pub(super) local_prefixes: Vec<IpNet>,
+    /// The addresses that the peers accept as this node's.
+    pub(super) own_addresses: Vec<IpAddr>,
     pub(super) vteps: Vec<IpAddr>,
     /// The addresses of nodes that have too many. They are treated like those of a node without a
     /// key.
@@ -144,6 +151,8 @@ pub(super) struct Plan {
     pub(super) cluster_ips: Vec<IpAddr>,
     pub(super) frontends: Vec<Frontend>,
     pub(super) node_ports: Vec<(Protocol, u16)>,
+    /// The hostPorts of the other nodes' pods.
+    pub(super) host_ports: Vec<Frontend>,
 }
 
 impl Plan {
@@ -179,6 +188,11 @@ impl Plan {
         plan.blocked.retain(|it| !known.contains(it));
         plan.vteps = names.into_keys().collect();
         plan.add_services(inputs);
+        if let Some(cluster) = &inputs.cluster {
+            let own = cluster.nodes.get(&config.node.name).into_iter();
+            plan.own_addresses = own.flat_map(|it| it.ips().in_cluster()).collect();
+            plan.add_host_ports(cluster);
+        }
         // The orchestrator's first snapshot has no Services yet.
         if config.services && inputs.services.is_none() {
             plan.frontends.clone_from(&self.frontends);
@@ -197,6 +211,23 @@ impl Plan {
         self.frontends = inputs.frontends();
         (self.frontends).retain(|it| !cluster_ips.contains(&it.address));
         self.cluster_ips = cluster_ips.into_iter().copied().collect();
+    }
+
+    fn add_host_ports(&mut self, cluster: &Cluster) {
+        for pod in cluster.pods.values().filter(|it| !it.host_ports.is_empty()) {
+            let node = pod.node.as_deref().and_then(|it| self.nodes.get(it));
+            for &address in node.iter().flat_map(|it| &it.addresses) {
+                let ports = pod
+                    .host_ports
+                    .iter()
+                    .filter(|it| it.address.is_none_or(|it| it == address));
+                self.host_ports.extend(ports.map(|it| Frontend {
+                    address,
+                    protocol: it.protocol,
+                    port: it.port,
+                }));
+            }
+        }
     }
 
     fn add(

@@ -78,6 +78,8 @@ fn options(config: &Config) -> Option<WatchOptions> {
         node,
         source: origin,
         services: config.watches_services(),
+        // Their hostPorts need encryption.
+        all_pods: config.requires_encryption(),
         policies: config.policies,
         web: None,
         counters: Arc::default(),

@@ -31,9 +31,10 @@ pub(crate) const OWNER_THIS_NODE: u32 = 1;
 pub(crate) const OWNER_PEER: u32 = 2;
 
 /// The maps that `router/bpf/confinement.bpf.c` uses.
-const CONFINEMENT_MAPS: [&str; 6] = [
+const CONFINEMENT_MAPS: [&str; 7] = [
     "counters",
     "destinations",
+    "other_nics",
     "pod_prefixes",
     "underlay",
     "vxlan_devices",
@@ -43,11 +44,13 @@ const CONFINEMENT_MAPS: [&str; 6] = [
 /// `enum destination`.
 #[derive(Clone, Copy)]
 pub(crate) enum Destination {
-    UnderlayOnly,
+    Vtep,
     Node,
     ClusterIp,
     Frontend,
     FrontendIp,
+    NodeFrontend,
+    ThisNode,
 }
 
 /// `struct destination_key`.
@@ -108,6 +111,7 @@ pub(crate) struct EncryptionPrograms {
     pub(crate) peers: MirroredHash<[u8; 16], u32>,
     pub(crate) pod_prefixes: MirroredHash<SourcePrefixKey, u32>,
     pub(crate) destinations: MirroredHash<DestinationKey, u32>,
+    pub(crate) other_nics: MirroredHash<u32, u32>,
     pub(crate) vxlan_devices: MirroredHash<u32, u32>,
     pub(crate) vxlan_ports: MirroredHash<u32, u32>,
 }
@@ -176,6 +180,7 @@ impl EncryptionPrograms {
             peers: mirrored(&mut ebpf, "peers")?,
             pod_prefixes: mirrored(&mut ebpf, "pod_prefixes")?,
             destinations: mirrored(&mut ebpf, "destinations")?,
+            other_nics: mirrored(&mut ebpf, "other_nics")?,
             vxlan_devices: mirrored(&mut ebpf, "vxlan_devices")?,
             vxlan_ports: mirrored(&mut ebpf, "vxlan_ports")?,
             confinement,
@@ -201,8 +206,9 @@ impl EncryptionPrograms {
     /// Retries failed writes, and reverts changes that other processes made to the maps. Returns a
     /// message for each map that is still wrong.
     pub(crate) fn repair(&mut self) -> Vec<String> {
-        let maps: [&mut dyn RepairMap; 5] = [
+        let maps: [&mut dyn RepairMap; 6] = [
             &mut self.peers,
+            &mut self.other_nics,
             &mut self.pod_prefixes,
             &mut self.destinations,
             &mut self.vxlan_devices,

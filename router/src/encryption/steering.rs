@@ -33,6 +33,9 @@ type AttachResult<T> = Result<T, Box<dyn Error>>;
 
 /// The name of the link on a VXLAN device, without the ifindex at its end.
 const VXLAN_LINK: &str = "vxlan-ingress-";
+/// The name of the link on another NIC, without the ifindex. With this prefix, release 3883fc4f
+/// removes the link after a rollback.
+const NIC_LINK: &str = "underlay-nic-";
 
 /// The settings of the encryption programs, which are fixed once the programs are loaded.
 #[derive(Clone, Debug)]
@@ -55,17 +58,20 @@ pub struct SteeringTable {
     /// The other nodes' addresses, each with the ifindex of the device that encrypts for the node.
     /// The ifindex is `None` if the node has no key.
     pub nodes: Vec<(IpAddr, Option<u32>)>,
+    /// The addresses that the peers accept as this node's.
+    pub own_addresses: Vec<IpAddr>,
     /// This node's pod prefixes in the default network.
     pub local_prefixes: Vec<IpNet>,
     /// The other nodes' pod prefixes in the default network.
     pub remote_prefixes: Vec<IpNet>,
-    /// The other nodes' VTEP addresses, which pods may reach only through the underlay.
+    /// The other nodes' VTEP addresses, which pods may reach only with encryption.
     pub vteps: Vec<IpAddr>,
     /// The ClusterIPs, to which no packet may leave the node.
     pub cluster_ips: Vec<IpAddr>,
-    /// The Services' other frontends, to which no pod's packet may leave in plaintext.
+    /// The Services' other frontends and the other nodes' hostPorts, to which no pod's packet may
+    /// leave in plaintext.
     pub frontends: Vec<Frontend>,
-    /// The NodePorts, which pods may reach on other nodes only through the underlay.
+    /// The NodePorts, which may be reached on other nodes only with encryption.
     pub node_ports: Vec<(Protocol, u16)>,
 }
 
@@ -77,7 +83,7 @@ impl SteeringTable {
         let nodes: BTreeSet<_> = self.nodes.iter().map(|it| it.0).collect();
         for &frontend in &self.frontends {
             if nodes.contains(&frontend.address) {
-                add(frontend.into(), Destination::UnderlayOnly);
+                add(frontend.into(), Destination::NodeFrontend);
                 continue;
             }
             add(frontend.into(), Destination::Frontend);
@@ -102,7 +108,10 @@ impl SteeringTable {
             add(address.into(), Destination::Node);
         }
         for &address in &self.vteps {
-            add(address.into(), Destination::UnderlayOnly);
+            add(address.into(), Destination::Vtep);
+        }
+        for &address in &self.own_addresses {
+            add(address.into(), Destination::ThisNode);
         }
         all
     }
@@ -215,7 +224,7 @@ impl EncryptionSteering {
 
     /// Attaches the programs to the underlay interface `index`, or takes over a previous agent's
     /// links. Call this once per second, to follow changes of the interface and to restore a link
-    /// that was removed.
+    /// that was removed. The interfaces `other_nics` encrypt their packets for other nodes too.
     ///
     /// # Errors
     /// Fails if the kernel rejects an attachment.
@@ -224,6 +233,7 @@ impl EncryptionSteering {
         index: u32,
         mac: MacAddr,
         addresses: &[IpAddr],
+        other_nics: &[u32],
     ) -> Result<(), RouterError> {
         let mut entry = UnderlayEntry {
             ifindex: index,
@@ -245,6 +255,7 @@ impl EncryptionSteering {
             .set_underlay(&UnderlayEntry { ifindex, ..entry });
         self.attach_all(index).map_err(cannot_attach)?;
         self.programs.set_underlay(&entry);
+        self.attach_other_nics(other_nics).map_err(cannot_attach)?;
         self.has_taken_over = true;
         let confined = self.confinement.attach(&self.options.pins);
         confined.map_err(cannot_attach)
@@ -273,13 +284,36 @@ impl EncryptionSteering {
         // has started.
         if self.has_taken_over {
             let pins = |name: &str| pins_with_prefix(&self.options.pins, &pin_name(name));
-            let current = pins(&underlay_link(underlay, ""))?;
+            let current = [pins(&underlay_link(underlay, ""))?, pins(NIC_LINK)?].concat();
             for pin in pins("underlay-")?.iter().filter(|it| !current.contains(it)) {
                 fs::remove_file(pin)?;
             }
         }
         self.adopt_vxlan_links()?;
         self.ensure_lookup_link()
+    }
+
+    /// Makes exactly these interfaces encrypt. The confinement trusts one only while it does.
+    fn attach_other_nics(&mut self, nics: &[u32]) -> AttachResult<()> {
+        for &index in nics {
+            self.ensure_link(&format!("{NIC_LINK}{index}"), ENCRYPT, index, Egress)?;
+        }
+        let entries = nics.iter().map(|it| (*it, 1)).collect();
+        self.programs
+            .other_nics
+            .replace(entries, "cannot list the interfaces that encrypt")?;
+        for pin in pins_with_prefix(&self.options.pins, &pin_name(NIC_LINK))? {
+            if nics.contains(&link_ifindex(&pin)?) {
+                continue;
+            }
+            if self.has_taken_over {
+                fs::remove_file(pin)?;
+            } else {
+                // The previous agent's confinement still trusts the interface, unless that is gone.
+                let _ = replace_program(&pin, self.programs.classifier(ENCRYPT)?.fd()?.as_fd());
+            }
+        }
+        Ok(())
     }
 
     /// Takes over a previous agent's links on the VXLAN devices, and removes those whose device is

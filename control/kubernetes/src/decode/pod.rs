@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use viaduct_model::intern::intern;
 use viaduct_model::{
-    Cluster, NamedPort, ObjectName, Objects, Pod, SOCKET_LB_ANNOTATION, SocketLbPreference,
-    protocol,
+    Cluster, HostPort, NamedPort, ObjectName, Objects, Pod, SOCKET_LB_ANNOTATION,
+    SocketLbPreference, protocol,
 };
 
 use super::{StoredKind, metadata, namespaced_name};
@@ -77,6 +77,10 @@ struct ContainerPort {
     protocol: Option<String>,
     #[serde(rename = "containerPort")]
     number: u16,
+    // A manifest may have any type in these two.
+    host_port: serde_json::Value,
+    #[serde(rename = "hostIP")]
+    host_ip: serde_json::Value,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -134,6 +138,10 @@ impl StoredKind for PodObject {
                 && !spec.may_await_volumes(),
             addresses,
             host_network,
+            host_ports: spec
+                .host_ports()
+                .filter(|_| !ended && !host_network)
+                .collect(),
             labels: intern(self.metadata.labels.unwrap_or_default().into()),
             ports: intern(spec.named_ports().into()),
             node: spec
@@ -177,13 +185,29 @@ impl PodSpec {
         })
     }
 
-    /// Returns the named ports of the regular containers and sidecars.
-    fn named_ports(&self) -> Vec<NamedPort> {
+    /// Returns the ports of the regular containers and sidecars.
+    fn ports(&self) -> impl Iterator<Item = &ContainerPort> {
         let sidecars = self.init_containers.iter().flatten();
         let sidecars = sidecars.filter(|it| it.restart_policy.as_deref() == Some("Always"));
         let containers = self.containers.iter().flatten().chain(sidecars);
-        let ports = containers.flat_map(|it| it.ports.iter().flatten());
-        let named = ports.filter_map(|it| {
+        containers.flat_map(|it| it.ports.iter().flatten())
+    }
+
+    fn host_ports(&self) -> impl Iterator<Item = HostPort> {
+        self.ports().filter_map(|it| {
+            let address = it.host_ip.as_str().and_then(|it| it.parse::<IpAddr>().ok());
+            Some(HostPort {
+                address: address.filter(|it| !it.is_unspecified()),
+                protocol: protocol::from_name(it.protocol.as_deref())?,
+                port: u16::try_from(it.host_port.as_u64()?)
+                    .ok()
+                    .filter(|port| *port != 0)?,
+            })
+        })
+    }
+
+    fn named_ports(&self) -> Vec<NamedPort> {
+        let named = self.ports().filter_map(|it| {
             Some(NamedPort {
                 name: it.name.clone().filter(|name| !name.is_empty())?,
                 protocol: protocol::from_name(it.protocol.as_deref())?,

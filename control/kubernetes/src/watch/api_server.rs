@@ -153,7 +153,7 @@ async fn run_session(
         required: true,
     };
     let local_pods = format!("spec.nodeName={node}");
-    let pods_of = (!enforces).then_some(&local_pods[..]);
+    let pods_of = (!enforces && !scope.all_pods).then_some(&local_pods[..]);
     let nodes = Api::<NodeObject>::all(client.clone());
     // A `Retry-After` on Event writes must not delay other requests.
     let event_pool = pool.fork();

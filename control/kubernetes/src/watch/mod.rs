@@ -41,6 +41,8 @@ pub struct WatchOptions {
     pub source: ObjectSource,
     /// Whether to watch Services and `EndpointSlice`s.
     pub services: bool,
+    /// Whether to watch the Pods of all nodes, even without policies.
+    pub all_pods: bool,
     /// Whether network policies are enforced, which requires watching the Pods of all nodes.
     pub policies: bool,
     /// The objects that the ingress proxy watches, or `None` in any other process.
@@ -88,12 +90,14 @@ pub fn watch(
         node,
         source: origin,
         services,
+        all_pods,
         policies,
         web,
         counters: contact,
     } = options;
     let scope = WatchScope {
         services,
+        all_pods,
         policies: match (policies, web.is_some()) {
             (true, _) => PolicyUse::Enforce,
             (false, false) => PolicyUse::Report,

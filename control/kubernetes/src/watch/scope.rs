@@ -9,6 +9,8 @@ use viaduct_model::{Cluster, GatewayApiObjects, ObjectName, Objects};
 pub struct WatchScope {
     /// Whether to watch Services and their `EndpointSlice`s.
     pub services: bool,
+    /// Whether to watch the Pods of all nodes, even without policies.
+    pub all_pods: bool,
     /// How the process uses network policies.
     pub policies: PolicyUse,
     /// The objects that the ingress proxy watches, or `None` in any other process.

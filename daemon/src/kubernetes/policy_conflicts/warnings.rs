@@ -93,6 +93,7 @@ fn read(config: &Config, directory: &Path) -> anyhow::Result<ClusterState> {
         policies: false,
         web: None,
         counters: Arc::default(),
+        all_pods: false,
     };
     let (_, own) = tokio::sync::watch::channel(DesiredStatus::default());
     Ok(watch(options, own)?.borrow().clone())

@@ -59,6 +59,7 @@ pub(crate) fn run(config: &Config) -> anyhow::Result<()> {
                 gateways: ingress_config.gateway_api,
             }),
             counters: Arc::default(),
+            all_pods: false,
         },
         own_rx,
     )?;
