@@ -166,10 +166,13 @@ static __always_inline bool validate_inner(struct decap_info *decap, void *end, 
 		return false;
 	decap->maybe_nat_reply =
 		network->id == DEFAULT_NETWORK && needs_reverse_nat(&decap->pkt, false);
-	return !decap->maybe_nat_reply &&
-	       (!decap->dst.port->policy_enforced ||
-		policy_allows_fast_path(&decap->pkt, (void *)(eth + 1) + decap->pkt.ip_hlen, end,
-					in_tc));
+	if (decap->maybe_nat_reply)
+		return false;
+	// Conntrack needs a node's TCP replies (steering.h).
+	if (!decap->dst.port->policy_enforced)
+		return src_route.in_cluster || decap->pkt.protocol != IPPROTO_TCP;
+	return policy_allows_fast_path(&decap->pkt, (void *)(eth + 1) + decap->pkt.ip_hlen, end,
+				       in_tc);
 }
 
 // Parses and validates a frame from the underlay. Returns true if it is a VXLAN packet that the

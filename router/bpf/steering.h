@@ -111,7 +111,7 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	enum reply_match reply;
 	enum verdict verdict;
 	struct udphdr *udp;
-	bool is_local;
+	bool is_local, is_tcp;
 	__u8 *vxlan;
 
 	if ((void *)(eth + 1) > end)
@@ -143,18 +143,25 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 			return drop(OUTCOME_MALFORMED);
 		set_v4mapped(&pod.address, ip4->daddr);
 		set_v4mapped(&inner_src.address, ip4->saddr);
+		is_tcp = ip4->protocol == IPPROTO_TCP;
 	} else if (inner->h_proto == bpf_htons(ETH_P_IPV6)) {
 		struct ipv6hdr *ip6 = (void *)(inner + 1);
 		if ((void *)(ip6 + 1) > end)
 			return drop(OUTCOME_MALFORMED);
 		__builtin_memcpy(&pod.address, &ip6->daddr, 16);
 		__builtin_memcpy(&inner_src.address, &ip6->saddr, 16);
+		is_tcp = ip6->nexthdr == IPPROTO_TCP;
 	} else {
 		// The overlay forwards only IP.
 		return drop(is_vlan_ethertype(inner->h_proto) ? OUTCOME_VLAN_TAGGED :
 								OUTCOME_MALFORMED);
 	}
-	is_local = bpf_map_lookup_elem(&pods, &pod);
+	vni = bpf_htonl(pod.vni);
+	__builtin_memcpy(inner_src.network, &vni, 4);
+	// Without masquerading, a node's replies to a pod use the tunnel. The requests go through the
+	// kernel, whose conntrack would take a TCP connection without replies for invalid.
+	is_local = bpf_map_lookup_elem(&pods, &pod) &&
+		   !(is_tcp && *has_kernel_fallback && !bpf_map_lookup_elem(&cluster, &inner_src));
 	reply = is_local && *has_kernel_fallback ?
 			match_nat_reply(inner + 1, end, inner->h_proto, false) :
 			REPLY_NO;
@@ -163,8 +170,6 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 		return verdict;
 	if (!*has_kernel_fallback)
 		return drop(OUTCOME_NO_SLOW_PATH);
-	vni = bpf_htonl(pod.vni);
-	__builtin_memcpy(inner_src.network, &vni, 4);
 	owner = bpf_map_lookup_elem(&origins, &inner_src);
 	if (!owner || !addr_equal(owner, &outer_src))
 		return drop(OUTCOME_UNKNOWN_VTEP);
