@@ -133,6 +133,15 @@ impl Fallback {
         problems.extend(self.firewall.problems());
         if self.firewall.table.is_settled() {
             self.stale_conntrack.flush();
+            if let Some(ruleset) = &self.policies {
+                let pods = pods.iter().filter(|it| it.pod.network == 0);
+                let addresses = pods.flat_map(|it| it.pod.addresses.iter().copied());
+                self.stale_conntrack.flush_newly_selected(
+                    &ruleset.policies,
+                    addresses,
+                    &network.cluster_prefixes,
+                );
+            }
         }
         Ok(problems)
     }
