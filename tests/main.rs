@@ -14,6 +14,7 @@ mod host;
 mod ingress;
 mod kubernetes;
 mod manual;
+mod matrix;
 mod monitoring;
 mod pods;
 mod policies;

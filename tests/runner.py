@@ -61,6 +61,7 @@ SLOW_TESTS = (
     "fib/tests/scale::a_million_prefixes",
     "gossip::membership::eight_nodes_converge_from_one_seed",
     "agent::live_updates::five_hundred_ports_come_and_go_under_traffic",
+    "matrix::remaining_pairs",
     "pktgen/src::traffic::tests::no_two_flows_are_the_same",
     "policies::policy_races::a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before",
     "services::service_limits::clients_without_a_free_source_port_are_counted",
@@ -251,9 +252,14 @@ def build(e2e_only: bool, ignored: bool) -> list[Test] | None:
 def shuffled(tests: list[Test]) -> list[Test]:
     """Shuffles the tests in a fixed way, so that those of a module that mostly waits do not run together.
 
-    The short unit tests come last, to fill the time while the last end-to-end tests wait.
+    The long matrix tests come first. The short unit tests come last, to fill the time while the last
+    end-to-end tests wait.
     """
-    return sorted(tests, key=lambda test: (not is_e2e(test.name), zlib.crc32(test.name.encode())))
+
+    def order(test: Test) -> tuple[bool, bool, int]:
+        return not is_e2e(test.name), not test.name.startswith("matrix::"), zlib.crc32(test.name.encode())
+
+    return sorted(tests, key=order)
 
 
 def list_tests(binary: str, *flags: str) -> set[str]:

@@ -12,6 +12,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
+use rustix::net::{RecvFlags, recvfrom};
 use socket2::{Domain, Socket, Type};
 
 use super::Namespace;
@@ -98,7 +99,10 @@ fn serve_tcp(listener: &TcpListener, name: &str) {
 
 fn serve_udp(socket: &UdpSocket, name: &str) {
     let mut buffer = vec![0; 1 << 16];
-    while let Ok((length @ 1.., client)) = socket.recv_from(&mut buffer) {
+    // After shutdown(2) there is no address, and `UdpSocket::recv_from` can panic.
+    while let Ok((length, _, Some(client))) = recvfrom(socket, &mut buffer[..], RecvFlags::empty())
+        && let Ok(client) = SocketAddr::try_from(client)
+    {
         let _ = respond(&buffer[..length], name, client).and_then(|it| socket.send_to(&it, client));
     }
 }

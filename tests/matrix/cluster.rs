@@ -1,0 +1,323 @@
+//! Builds the cluster of a combination, and changes its objects.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::axes::{Attachment, Combination, Host, PodKind, Policy, Services, Tunnel};
+use super::kube_proxy;
+use super::model::{
+    CLOSED_PORT, Client, Family, HIGH_PORT, HOST_PORT, Nic, OPEN_PORT, OUTSIDE, PODS, SERVICE_PORT,
+    SPECIAL_PODS, Service, node_of, pod_index,
+};
+use crate::common::{
+    AgentSetup, Namespace, Server, TestAttachMode, Testbed, Topology, TopologyBuilder,
+    pod_prefixes, wait_for,
+};
+
+/// The bandwidth limit in each direction, in bits per second.
+pub(super) const RATE: u32 = 20_000_000;
+/// The MAC of the external host's interfaces.
+pub(super) const OUTSIDE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0x50];
+
+/// Returns the binary under test.
+pub(super) fn program() -> String {
+    std::env::var("VIADUCT_MATRIX_AGENT").unwrap_or_else(|_| env!("CARGO_BIN_EXE_viaduct").into())
+}
+
+impl Combination {
+    pub(super) fn agent_setup(self) -> AgentSetup<'static> {
+        AgentSetup {
+            hooks: Some(match self.attachment() {
+                Attachment::Tc => TestAttachMode::FastPath,
+                Attachment::XdpUnderlay => TestAttachMode::XdpUnderlay,
+                Attachment::XskPods => TestAttachMode::XskPods,
+                Attachment::NoFastPath => TestAttachMode::Tc,
+            }),
+            underlay: match self.tunnel() {
+                Tunnel::Native => "routing = 'auto'",
+                _ => "",
+            },
+            slow_path: match self.host() {
+                Host::NoMasquerade => "",
+                _ => "masquerade = true",
+            },
+            more: match self.services() {
+                Services::KubeProxy => "policies = true",
+                Services::Dnat => "services = true\nservices_at_connect = false",
+                Services::SocketLb => "services = true",
+                Services::FastNodePorts => "services = true\nfast_node_ports = true",
+                Services::Dsr => "services = true\nforwarding = 'dsr'",
+            },
+            workers: "count = 1\nmax_ports = 4",
+            ..AgentSetup::default()
+        }
+    }
+
+    fn runtime_config(self, pod: &str) -> Value {
+        match self.pod() {
+            PodKind::Limited if SPECIAL_PODS.contains(&pod) => {
+                json!({ "bandwidth": { "ingressRate": RATE, "egressRate": RATE } })
+            }
+            PodKind::HostPort if SPECIAL_PODS.contains(&pod) => {
+                json!({ "portMappings": host_ports(str::to_lowercase) })
+            }
+            _ => json!({}),
+        }
+    }
+}
+
+/// Lists the open and the closed port of both protocols. `entry` gets a name, the protocol and the
+/// offset from the open port.
+fn ports(entry: impl Fn(&str, &str, u16) -> Value) -> Value {
+    let all = [
+        ("a", "TCP", 0),
+        ("b", "UDP", 0),
+        ("c", "TCP", 1),
+        ("d", "UDP", 1),
+    ];
+    all.map(|(name, protocol, offset)| entry(name, protocol, offset))
+        .into()
+}
+
+/// Lists the hostPorts. CNI and Pod objects differ in the case of the protocol.
+fn host_ports(case: fn(&str) -> String) -> Value {
+    ports(|_, protocol, offset| {
+        json!({
+            "protocol": case(protocol), "hostPort": HOST_PORT + offset,
+            "containerPort": OPEN_PORT + offset,
+        })
+    })
+}
+
+fn prepare_hosts(hosts: &mut TopologyBuilder, combination: Combination) {
+    let outside_mac = OUTSIDE_MAC.map(|it| format!("{it:02x}")).join(":");
+    let [[first4, first6], [second4, second6]] = [1, 2].map(pod_prefixes);
+    hosts.outside.ip(&[
+        &format!("link set eth0 address {outside_mac}"),
+        &format!("route add {first4} via 192.0.2.1"),
+        &format!("route add {first6} via fd00:99::1"),
+        &format!("route add {second4} via 192.0.2.2"),
+        &format!("route add {second6} via fd00:99::2"),
+        "route add default via 192.0.2.1",
+        "route add ::/0 via fd00:99::1",
+    ]);
+    hosts.encrypted = combination.tunnel() == Tunnel::Encrypted;
+    let switch = &hosts.nodes[0].switch;
+    if combination.host() == Host::SecondNic {
+        switch.run("ip link add br1 up type bridge");
+        add_second_nic(switch, &hosts.outside, OUTSIDE);
+        (hosts.outside).run(&format!("ip link set eth1 address {outside_mac}"));
+    }
+    for (node, ips) in hosts.nodes.iter().zip(&mut hosts.internal_ips) {
+        if combination.tunnel() == Tunnel::Vxlan6 {
+            ips.reverse();
+        }
+        let addresses = |nic| Family::BOTH.map(|it| it.node(node.n, nic).to_string());
+        let commands = match combination.host() {
+            Host::StrictRpFilter => vec!["sysctl -qw net.ipv4.conf.all.rp_filter=1".to_owned()],
+            Host::LooseRpFilter => vec!["sysctl -qw net.ipv4.conf.all.rp_filter=2".to_owned()],
+            Host::ForwardDrop => (["iptables", "ip6tables"].iter())
+                .map(|it| format!("{it}-nft -P FORWARD DROP"))
+                .collect(),
+            Host::SecondNic => {
+                add_second_nic(switch, &node.namespace, node.n);
+                ips.extend([Nic::Alias, Nic::Second].into_iter().flat_map(addresses));
+                let [v4, v6] = addresses(Nic::Alias);
+                vec![
+                    format!("ip address add {v4}/24 dev eth0"),
+                    format!("ip address add {v6}/64 dev eth0 nodad preferred_lft 0"),
+                    "sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1".to_owned(),
+                ]
+            }
+            Host::Plain | Host::NoMasquerade => Vec::new(),
+        };
+        for command in commands {
+            node.namespace.run(&command);
+        }
+    }
+}
+
+fn add_second_nic(switch: &Namespace, host: &Namespace, n: u8) {
+    let [v4, v6] = Family::BOTH.map(|it| it.node(n, Nic::Second));
+    let peer = format!("peer name eth1 netns {}", host.name);
+    switch.run(&format!("ip link add s{n} master br1 up type veth {peer}"));
+    host.ip(&[
+        &format!("address add {v4}/24 dev eth1"),
+        &format!("address add {v6}/64 dev eth1 nodad"),
+        "link set eth1 up",
+    ]);
+}
+
+fn write_pods(bed: &Testbed, combination: Combination) {
+    let objects = PODS.map(|(n, name)| {
+        let mut declared = json!([]);
+        if combination.pod() == PodKind::HostPort && SPECIAL_PODS.contains(&name) {
+            declared = host_ports(str::to_owned);
+        }
+        let object = json!({
+            "apiVersion": "v1", "kind": "Pod",
+            "metadata": { "name": format!("veth-{name}"), "namespace": "shop", "labels": { "app": name } },
+            "spec": { "nodeName": bed.node_name(n), "containers": [{ "ports": declared }] },
+            "status": { "podIPs": Family::BOTH.map(|it| json!({ "ip": it.pod(name) })) },
+        });
+        format!("---\n{object}\n")
+    });
+    bed.manifest("pods.yaml", &objects.concat());
+}
+
+fn write_services(bed: &Testbed, is_replaced: bool) {
+    let objects = Service::ALL.map(|it| service_objects(bed, it, is_replaced));
+    bed.manifest("services.yaml", &objects.concat());
+}
+
+fn service_objects(bed: &Testbed, service: Service, is_replaced: bool) -> String {
+    let name = format!("{service:?}").to_lowercase();
+    let frontends = ports(|name, protocol, offset| {
+        json!({
+            "name": name, "protocol": protocol, "port": SERVICE_PORT + offset,
+            "nodePort": service.node_port() + offset,
+        })
+    });
+    let cluster_ips = Family::BOTH.map(|it| service.cluster_ip(it));
+    let ingress = Family::BOTH.map(|it| json!({ "ip": service.load_balancer_ip(it) }));
+    let object = json!({
+        "apiVersion": "v1", "kind": "Service", "metadata": { "name": name, "namespace": "shop" },
+        "spec": { "type": "LoadBalancer", "clusterIPs": cluster_ips, "ports": frontends },
+        "status": { "loadBalancer": { "ingress": ingress } },
+    });
+    let targets = ports(
+        |name, protocol, offset| json!({ "name": name, "protocol": protocol, "port": OPEN_PORT + offset }),
+    );
+    let backends: Vec<_> = (service.backends(is_replaced).iter())
+        .map(|it| {
+            (
+                Family::BOTH.map(|family| family.pod(it).to_string()),
+                node_of(it),
+            )
+        })
+        .collect();
+    let slices = bed.slices(&name, &targets.to_string(), &backends);
+    format!("---\n{object}\n{slices}")
+}
+
+/// A running cluster with a server in each pod and on the external host.
+pub(super) struct Cluster {
+    pub(super) combination: Combination,
+    pub(super) pod_mtu: usize,
+    /// Whether the pod `new` has replaced `old` as a backend.
+    pub(super) is_replaced: bool,
+    pub(super) has_policy: bool,
+    _servers: Vec<Server>,
+    pub(super) topology: Topology<6>,
+}
+
+impl Cluster {
+    pub(super) fn start(combination: Combination) -> Self {
+        let mut hosts = TopologyBuilder::new().without_pod_objects();
+        prepare_hosts(&mut hosts, combination);
+        write_pods(&hosts.bed, combination);
+        write_services(&hosts.bed, false);
+        let program = program();
+        let setup = AgentSetup {
+            program: Some(&program),
+            ..combination.agent_setup()
+        };
+        let topology = hosts.start_with_cni(PODS, &setup, |it| combination.runtime_config(it));
+        let ports = [OPEN_PORT, HIGH_PORT, CLOSED_PORT];
+        let mut servers = vec![topology.outside.serve("outside", &ports)];
+        for (pod, (_, name)) in topology.pods.iter().zip(PODS) {
+            servers.push(pod.namespace.serve(name, &ports));
+            if combination.pod() == PodKind::WidePorts {
+                let widen = || fs::write("/proc/sys/net/ipv4/ip_local_port_range", "1024 65535");
+                pod.namespace.enter(widen).expect("a sysctl");
+            }
+        }
+        let mut cluster = Self {
+            combination,
+            pod_mtu: topology.agents[0].status().pod_mtu.expect("an MTU").into(),
+            is_replaced: false,
+            has_policy: false,
+            _servers: servers,
+            topology,
+        };
+        cluster.program_services();
+        if matches!(combination.policy(), Policy::Ingress | Policy::Both) {
+            cluster.add_policy();
+        }
+        cluster.await_agents();
+        cluster
+    }
+
+    pub(super) fn namespace(&self, client: Client) -> &Namespace {
+        match client {
+            Client::Pod(name) => &self.topology.pods[pod_index(name)].namespace,
+            Client::Host => &self.topology.nodes[0].namespace,
+            Client::External => &self.topology.outside,
+        }
+    }
+
+    /// Waits until both agents are ready, and use the combination's path between the nodes.
+    pub(super) fn await_agents(&self) {
+        let tunnel = self.combination.tunnel();
+        for agent in &self.topology.agents {
+            wait_for("a ready agent", || {
+                let status = agent.status();
+                status.ready && (tunnel != Tunnel::Native || status.native_routes > Some(0))
+            });
+            let over_ipv6 = !agent.namespace.interface(&[], "viaduct6.1").is_empty();
+            assert_eq!(over_ipv6, tunnel == Tunnel::Vxlan6);
+        }
+    }
+
+    pub(super) fn replace_backend(&mut self) {
+        self.is_replaced = true;
+        write_services(&self.topology.bed, true);
+        self.program_services();
+    }
+
+    /// Installs kube-proxy's rules for the Services, or waits for Viaduct's.
+    fn program_services(&self) {
+        let Topology { bed, nodes, .. } = &self.topology;
+        let newest = Family::V4.pod(Service::Remote.backends(self.is_replaced)[1]);
+        for host in nodes.iter().map(|it| &it.namespace) {
+            if self.combination.services() == Services::KubeProxy {
+                let file = bed.directory.path().join("kube-proxy.nft");
+                fs::write(&file, kube_proxy::ruleset(self.is_replaced)).expect("a file");
+                host.run(&format!("nft -f {}", file.display()));
+                continue;
+            }
+            wait_for("the backends", || {
+                (host.run("nft list map inet viaduct backends")).contains(&newest.to_string())
+            });
+        }
+    }
+
+    /// Isolates every pod but `denied`, and waits until both nodes enforce that.
+    pub(super) fn add_policy(&mut self) {
+        let open = [OPEN_PORT, HIGH_PORT, HOST_PORT].into_iter();
+        let ports: Value = (open.chain(Service::ALL.map(Service::node_port)))
+            .flat_map(|port| ["TCP", "UDP"].map(|it| json!({ "protocol": it, "port": port })))
+            .collect();
+        let pods = json!({
+            "matchExpressions": [{ "key": "app", "operator": "NotIn", "values": ["denied"] }],
+        });
+        let hosts = ["192.0.2.0/24", "198.51.100.0/24", "fd00:98::/31"].iter();
+        let peers: Value = (hosts.map(|it| json!({ "ipBlock": { "cidr": it } })))
+            .chain([json!({ "podSelector": pods })])
+            .collect();
+        let mut policy = json!({
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+            "metadata": { "name": "ports", "namespace": "shop" },
+            "spec": { "podSelector": pods, "ingress": [{ "from": peers, "ports": ports }] },
+        });
+        if self.combination.policy() != Policy::Ingress {
+            policy["spec"]["egress"] = json!([{ "to": peers, "ports": ports }]);
+        }
+        (self.topology.bed).manifest("policy.yaml", &policy.to_string());
+        for (agent, pods) in self.topology.agents.iter().zip([2, 3]) {
+            wait_for("the policy", || agent.status().isolated == pods);
+        }
+        self.has_policy = true;
+    }
+}

@@ -1,0 +1,144 @@
+//! The feature matrix: clusters in which every pair of the values in `axes` meets.
+//!
+//! `scenario` sends traffic on every path of a `cluster`, and compares the result with the `model`.
+//! A new feature adds its axis or its value.
+//!
+//! | Variable | Effect |
+//! |---|---|
+//! | `VIADUCT_MATRIX` | The combinations that `matrix::subset` runs, separated by spaces |
+//! | `VIADUCT_MATRIX_AGENT` | The path of another `viaduct` binary to test |
+
+mod axes;
+mod cluster;
+mod findings;
+mod kube_proxy;
+mod model;
+mod packets;
+mod probe;
+mod scenario;
+
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+
+use self::axes::{Combination, REJECTED, Tunnel};
+use self::findings::{Findings, KNOWN_FAILURES};
+use self::probe::concurrently;
+use crate::common::Testbed;
+
+/// The combinations of `./dev test`. Each value occurs at least once.
+const SUBSET: [&str; 6] = [
+    "tc,encrypted,socket-lb,both-policies,host-port,second-nic,restart",
+    "tc,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced",
+    "tc,native,fast-node-ports,added-policy,wide-ports,forward-drop,kill",
+    "xdp-underlay,vxlan6,dsr,no-policy,host-port,rp-filter-2,kill",
+    "xsk-pods,vxlan4,dnat,added-policy,bandwidth,no-masquerade,no-event",
+    "no-fast-path,vxlan6,kube-proxy,no-policy,bandwidth,plain-host,restart",
+];
+const CLUSTERS_AT_ONCE: usize = 2;
+const FAILURES_SHOWN: usize = 8;
+
+fn report(combination: Combination, findings: &Findings) {
+    let (checks, failures) = (findings.checks, &findings.failures);
+    let mut lines = vec![format!(
+        "{combination}: {checks} checks, {} failed",
+        failures.len()
+    )];
+    for fault in failures.iter().map(|it| it.fault).collect::<BTreeSet<_>>() {
+        let alike: Vec<_> = failures.iter().filter(|it| it.fault == fault).collect();
+        let shown = alike.iter().step_by(alike.len().div_ceil(FAILURES_SHOWN));
+        lines.extend(shown.map(|it| format!("    {it}")));
+    }
+    println!("{}", lines.join("\n"));
+}
+
+/// Runs the combinations, and returns the known failures that occurred. Panics on any other, with
+/// the smallest combination that shows it if `shrinks` is set.
+fn run_all(combinations: &[Combination], shrinks: bool) -> BTreeSet<&'static str> {
+    let waiting = Mutex::new(combinations.iter());
+    let next = || waiting.lock().expect("no panic").next();
+    let results = concurrently(0..CLUSTERS_AT_ONCE, |_| {
+        let results = std::iter::from_fn(next).map(|it| (*it, scenario::run(*it)));
+        results
+            .inspect(|it| report(it.0, &it.1))
+            .collect::<Vec<_>>()
+    });
+    let results = || results.iter().flatten();
+    let checks: usize = results().map(|it| it.1.checks).sum();
+    let known = results().flat_map(|it| it.1.known.clone()).collect();
+    println!(
+        "{} combinations, {checks} checks; skipped as rejected: {REJECTED:?}",
+        combinations.len()
+    );
+    println!("known failures: {known:#?}");
+    if let Some((found, failure)) = results().find_map(|it| Some((it.0, it.1.failures.first()?))) {
+        let recurs = |it| (scenario::run(it).failures.iter()).any(|it| it.fault == failure.fault);
+        let smallest = found.shrink(|it| shrinks && recurs(it));
+        panic!(
+            "{found}: {failure}\nthe smallest failing combination that was tried is {smallest}\n\
+             rerun it: VIADUCT_MATRIX={smallest} ./dev test matrix::subset"
+        );
+    }
+    known
+}
+
+#[test]
+fn subset() {
+    if let Ok(given) = std::env::var("VIADUCT_MATRIX") {
+        let given: Vec<_> = given.split_whitespace().map(Combination::parse).collect();
+        run_all(&given, false);
+        return;
+    }
+    let subset = SUBSET.map(Combination::parse);
+    assert_eq!(Combination::missing_values(&subset), [""; 0]);
+    let known = run_all(&subset, true);
+    assert_eq!(
+        known,
+        KNOWN_FAILURES.map(|it| it.0).into(),
+        "a known failure is fixed"
+    );
+}
+
+#[test]
+fn remaining_pairs() {
+    run_all(
+        &Combination::completing(&SUBSET.map(Combination::parse)),
+        true,
+    );
+}
+
+/// Checks the list of rejected pairs, on the three axes that make up the agent's configuration.
+#[test]
+fn only_the_listed_pairs_are_rejected() {
+    let mut bed = Testbed::new();
+    let (host, file) = (
+        bed.node(1, 1).namespace,
+        bed.directory.path().join("node.toml"),
+    );
+    for combination in Combination::product(3) {
+        let setup = combination.agent_setup();
+        let [hook, hooks] = setup.hooks.expect("a mode").config_lines();
+        let encryption = if combination.tunnel() == Tunnel::Encrypted {
+            "[encryption]"
+        } else {
+            ""
+        };
+        let config = format!(
+            "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n{hook}\n{}\n[hooks]\n{hooks}\n\
+             [[networks]]\nname = 'default'\nvni = 1\npod_prefixes = ['10.244.1.0/24']\n\
+             cluster_prefixes = ['10.244.0.0/16']\n{encryption}\n\
+             [kubernetes]\nmanifests = '{}'\n{}\n",
+            setup.underlay,
+            bed.manifests().display(),
+            setup.more
+        );
+        std::fs::write(&file, config).expect("a file");
+        let mut check = host.command(&cluster::program());
+        let output = check.args(["check", "--config"]).arg(&file).output();
+        let output = output.expect("viaduct runs");
+        assert_eq!(
+            !output.status.success(),
+            combination.is_rejected(),
+            "{combination}: {output:?}"
+        );
+    }
+}

@@ -1,0 +1,161 @@
+//! One flow on one path, checked against the model.
+
+use std::io;
+use std::net::SocketAddr;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
+
+use super::cluster::Cluster;
+use super::findings::Fault;
+use super::model::{Client, Family, Path, Target, Traffic};
+use crate::common::{Flow, Reply, SMALL};
+
+/// The length of a message that needs three packets.
+pub(super) const LARGE: usize = 3500;
+
+pub(super) type Outcome = Result<(), (Fault, String)>;
+
+pub(super) struct Probe {
+    pub(super) path: Path,
+    flow: io::Result<Flow>,
+    /// The flow's first reply.
+    pub(super) first: Option<Reply>,
+}
+
+impl Probe {
+    pub(super) fn open(
+        cluster: &Cluster,
+        path: Path,
+        to: SocketAddr,
+        port: u16,
+        tag: &str,
+    ) -> Self {
+        let mut flow = cluster
+            .namespace(path.client)
+            .flow(path.transport(), to, port);
+        if let Ok(flow) = &mut flow {
+            flow.tag = tag.into();
+            // A reset leaves no socket behind that would keep sending.
+            flow.socket
+                .set_linger(Some(Duration::ZERO))
+                .expect("an option");
+            if (path.traffic, path.family) == (Traffic::FragmentedUdp, Family::V4) {
+                // OMIT ignores the path MTU that other flows have found. On a node, it would also
+                // ignore the MTU of the route into the tunnel.
+                let mode = match path.client {
+                    Client::Host => Ipv4PathMtuDiscovery::DONT,
+                    _ => Ipv4PathMtuDiscovery::OMIT,
+                };
+                set_ip_mtu_discover(&flow.socket, mode).expect("an option");
+            }
+        }
+        Self {
+            path,
+            flow,
+            first: None,
+        }
+    }
+
+    pub(super) fn is_served_by(&self, pod: &str) -> bool {
+        self.first.as_ref().is_some_and(|it| it.server == pod)
+    }
+
+    /// Exchanges one message each way, and checks the backend and the source.
+    pub(super) fn check(
+        &mut self,
+        cluster: &Cluster,
+        lengths: [usize; 2],
+        timeout: Duration,
+    ) -> Outcome {
+        let flow = self
+            .flow
+            .as_mut()
+            .map_err(|it| (Fault::Lost, it.to_string()))?;
+        let reply = flow.exchange(lengths, timeout).map_err(|error| {
+            let fault = if self.first.is_some() {
+                Fault::Broken
+            } else {
+                Fault::Lost
+            };
+            (fault, format!("{lengths:?} bytes: {}", error.kind()))
+        })?;
+        if let Some(first) = &self.first {
+            let changed = || {
+                (
+                    Fault::Split,
+                    format!("{first:?}, then {reply:?} at {lengths:?} bytes"),
+                )
+            };
+            return (*first == reply).then_some(()).ok_or_else(changed);
+        }
+        let Reply { server, source } = self.first.insert(reply);
+        if !self
+            .path
+            .servers(cluster.is_replaced)
+            .contains(&server.as_str())
+        {
+            return Err((Fault::WrongBackend, server.clone()));
+        }
+        let expected = self.path.sources(cluster.combination, server);
+        if !expected.contains(&source.ip()) {
+            return Err((
+                Fault::WrongSource,
+                format!("{server} sees {source}, not {expected:?}"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks small, full-sized and large messages.
+    pub(super) fn check_all_sizes(&mut self, cluster: &Cluster, timeout: Duration) -> Outcome {
+        let headers = if self.path.family == Family::V4 {
+            28
+        } else {
+            48
+        };
+        let are_pods = [
+            matches!(self.path.client, Client::Pod(_)),
+            self.path.target != Target::Outside,
+        ];
+        let full = are_pods.map(|is_pod| if is_pod { cluster.pod_mtu } else { 1500 } - headers);
+        let mut sizes = [[SMALL; 2], full, [LARGE; 2]];
+        if self.path.traffic == Traffic::FragmentedUdp {
+            sizes.reverse();
+        }
+        (sizes.into_iter()).try_for_each(|lengths| self.check(cluster, lengths, timeout))
+    }
+
+    /// Exchanges messages until `deadline`, and returns how many got a reply.
+    pub(super) fn saturate(
+        &mut self,
+        cluster: &Cluster,
+        lengths: [usize; 2],
+        deadline: Instant,
+    ) -> usize {
+        let timeout = Duration::from_millis(100);
+        let mut count = 0;
+        while Instant::now() < deadline && self.check(cluster, lengths, timeout).is_ok() {
+            count += 1;
+        }
+        count
+    }
+}
+
+/// Calls `work` on all items at once, and returns the results in order.
+pub(super) fn concurrently<T: Send, R: Send>(
+    items: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> R + Sync,
+) -> Vec<R> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = items
+            .into_iter()
+            .map(|it| scope.spawn(|| work(it)))
+            .collect();
+        threads
+            .into_iter()
+            .map(|it| it.join().expect("no panic"))
+            .collect()
+    })
+}

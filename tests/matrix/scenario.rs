@@ -1,0 +1,372 @@
+//! Sends traffic through one cluster before, during and after its event.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use super::axes::{Attachment, Combination, Event, PodKind, Policy, Tunnel};
+use super::cluster::{Cluster, OUTSIDE_MAC, RATE};
+use super::findings::{Failure, Fault, Findings};
+use super::model::{
+    CLOSED_PORT, Client, Family, HIGH_PORT, Nic, OPEN_PORT, OUTSIDE, PODS, Path, SPECIAL_PODS,
+    Service, Target, Traffic,
+};
+use super::packets::{Capture, Packet, send_all_flags};
+use super::probe::{LARGE, Outcome, Probe, concurrently};
+use crate::common::SMALL;
+
+/// How long an allowed message may take on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// How long to wait for a reply that need not come.
+const BRIEF: Duration = Duration::from_millis(20);
+const DENIED_TAG: &str = "no";
+/// The TCP flags ACK and RST.
+const REPLY_FLAGS: u8 = 0x14;
+
+struct Scenario {
+    paths: Vec<Path>,
+    /// The flows that stay open from the first round on.
+    held: Vec<Probe>,
+    /// The flows that the policy denies, or will deny.
+    denied: Vec<Probe>,
+    opened: Cell<u16>,
+    phase: &'static str,
+    /// Whether nothing encrypts: the agents are down, and the kernel has no WireGuard.
+    is_partitioned: bool,
+    findings: Findings,
+    cluster: Cluster,
+}
+
+/// Builds the cluster of a combination, and compares it with the model.
+pub(super) fn run(combination: Combination) -> Findings {
+    let mut scenario = Scenario {
+        paths: combination.allowed_paths(),
+        held: Vec::new(),
+        denied: Vec::new(),
+        opened: Cell::new(0),
+        phase: "",
+        is_partitioned: false,
+        findings: Findings::default(),
+        cluster: Cluster::start(combination),
+    };
+    scenario.await_convergence();
+    scenario.round("at the start");
+    scenario.make_flows_busy();
+    scenario.assert_datapath();
+    if combination.policy() == Policy::Added {
+        scenario.send_denied();
+        scenario.cluster.add_policy();
+        scenario.round("after the first policy");
+    }
+    scenario.event();
+    scenario.check_port_clash();
+    scenario.findings
+}
+
+impl Scenario {
+    /// Runs the event, unless the cluster has already failed.
+    fn event(&mut self) {
+        let combination = self.cluster.combination;
+        match combination.event() {
+            _ if !self.findings.failures.is_empty() => return,
+            Event::None => return,
+            Event::BackendReplaced => {
+                self.cluster.replace_backend();
+                self.held.retain(|it| !it.is_served_by("old"));
+            }
+            event @ (Event::Restart | Event::Kill) => {
+                for agent in &mut self.cluster.topology.agents {
+                    if event == Event::Kill {
+                        agent.kill();
+                    } else {
+                        agent.stop();
+                    }
+                }
+                let standby = self
+                    .cluster
+                    .namespace(Client::Host)
+                    .interface(&[], "viaduct-wg");
+                self.is_partitioned =
+                    combination.tunnel() == Tunnel::Encrypted && standby.is_empty();
+                self.round("without agents");
+                self.is_partitioned = false;
+                for agent in &mut self.cluster.topology.agents {
+                    agent.start();
+                }
+                self.cluster.await_agents();
+            }
+        }
+        self.await_convergence();
+        self.round("after the event");
+    }
+
+    /// Returns an unused port of the client's local port range. Ports that the kernel picks would
+    /// clash by chance, which [`check_port_clash`](Self::check_port_clash) provokes instead.
+    fn source_port(&self, path: Path) -> u16 {
+        let count = self.opened.replace(self.opened.get() + 1);
+        let is_low = self.cluster.combination.pod() == PodKind::WidePorts
+            && matches!(path.client, Client::Pod(_));
+        count + if is_low { 10_000 } else { 33_000 }
+    }
+
+    /// Opens a flow on each selected path. Its tag is the index of the path.
+    fn open(&self, select: impl Fn(&Path) -> bool) -> Vec<Probe> {
+        let paths = self.paths.iter().enumerate().filter(|it| select(it.1));
+        let open =
+            |(index, path): (usize, &Path)| self.open_to(*path, path.address(), &index.to_string());
+        paths.map(open).collect()
+    }
+
+    fn open_to(&self, path: Path, to: SocketAddr, tag: &str) -> Probe {
+        Probe::open(&self.cluster, path, to, self.source_port(path), tag)
+    }
+
+    fn fail(&mut self, fault: Fault, path: Option<Path>, detail: &str) {
+        let detail = format!("{detail}, {}", self.phase);
+        (self.findings).add(
+            self.cluster.combination,
+            Failure {
+                fault,
+                path,
+                detail,
+            },
+        );
+    }
+
+    /// Runs a check on all flows at once, and returns those that pass.
+    fn check(
+        &mut self,
+        probes: Vec<Probe>,
+        check: impl Fn(&mut Probe, &Cluster) -> Outcome + Sync,
+    ) -> Vec<Probe> {
+        let (cluster, mut passed) = (&self.cluster, Vec::new());
+        self.findings.checks += probes.len();
+        for (outcome, probe) in concurrently(probes, |mut it| (check(&mut it, cluster), it)) {
+            match outcome {
+                Ok(()) => passed.push(probe),
+                Err((fault, detail)) => self.fail(fault, Some(probe.path), &detail),
+            }
+        }
+        passed
+    }
+
+    /// Gives the agents time to program all datapaths. The next round reports what is still wrong.
+    fn await_convergence(&self) {
+        let (cluster, deadline) = (&self.cluster, Instant::now() + TIMEOUT);
+        let works = |mut it: Probe| {
+            it.check(cluster, [SMALL; 2], Duration::from_secs(2))
+                .is_ok()
+        };
+        while concurrently(self.open(|it| it.traffic == Traffic::Tcp), works).contains(&false)
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(Duration::from_secs(1));
+        }
+    }
+
+    /// Checks the held flows, a new flow on every path, and all protections.
+    fn round(&mut self, phase: &'static str) {
+        self.phase = phase;
+        let (cluster, combination) = (&self.cluster, self.cluster.combination);
+        let switch = &cluster.topology.nodes[0].switch;
+        let wire = (combination.tunnel() == Tunnel::Encrypted).then(|| Capture::start(switch));
+        let pods = PODS.iter().filter(|it| it.1 != "denied");
+        let servers = pods.map(|it| Client::Pod(it.1)).chain([Client::External]);
+        let captures: Vec<_> = (servers.filter(|_| cluster.has_policy))
+            .map(|it| (it, Capture::start(cluster.namespace(it))))
+            .collect();
+        if cluster.has_policy {
+            self.findings.checks += self.send_denied() + self.send_crafted_segments();
+        }
+        self.check_allowed();
+        for (server, capture) in captures {
+            self.check_denied(server, &capture.finish());
+        }
+        if let Some(capture) = wire {
+            self.check_encrypted(&capture.finish());
+        }
+        if combination.pod() == PodKind::Limited {
+            self.check_limits();
+        }
+    }
+
+    fn check_allowed(&mut self) {
+        let is_partitioned = self.is_partitioned;
+        let check = |it: &mut Probe, cluster: &Cluster| {
+            if !(is_partitioned && it.path.may_cross_nodes()) {
+                return it.check_all_sizes(cluster, TIMEOUT);
+            }
+            if it.first.is_none() {
+                // The request must not leave in plaintext either.
+                let _ = it.check_all_sizes(cluster, BRIEF);
+            }
+            Ok(())
+        };
+        let held = std::mem::take(&mut self.held);
+        self.held = self.check(held, check);
+        let new = self.check(self.open(|_| true), check);
+        if self.held.is_empty() {
+            self.held = new;
+        }
+    }
+
+    /// Sends enough packets on each held flow for its NAT to be offloaded.
+    fn make_flows_busy(&mut self) {
+        self.phase = "while busy";
+        let held = std::mem::take(&mut self.held);
+        self.held = self.check(held, |it, cluster| {
+            (0..32).try_for_each(|_| it.check(cluster, [SMALL; 2], TIMEOUT))
+        });
+    }
+
+    /// Proves by counters that the attachment has its effect.
+    fn assert_datapath(&self) {
+        let combination = self.cluster.combination;
+        let status = self.cluster.topology.agents[0].status();
+        let by_workers: u64 = status.workers.iter().map(|it| it.rx_packets).sum();
+        match combination.attachment() {
+            _ if combination.pod() == PodKind::Limited => {}
+            Attachment::Tc | Attachment::XdpUnderlay => assert!(status.fast_path_packets > 0),
+            Attachment::XskPods | Attachment::NoFastPath => {
+                assert!(self.cluster.has_policy || by_workers > 0);
+            }
+        }
+    }
+
+    /// Sends on a new flow for each denied path, and on the flows of the previous call. Returns the
+    /// number of flows.
+    fn send_denied(&mut self) -> usize {
+        let paths = self.cluster.combination.denied_paths().into_iter();
+        let new = paths
+            .map(|(path, to)| self.open_to(path, to, DENIED_TAG))
+            .collect();
+        let mut old = std::mem::replace(&mut self.denied, new);
+        let (cluster, all) = (&self.cluster, old.iter_mut().chain(&mut self.denied));
+        concurrently(all, |it| it.check_all_sizes(cluster, BRIEF)).len()
+    }
+
+    /// Sends segments without a connection from the denied pod, and returns their number.
+    fn send_crafted_segments(&self) -> usize {
+        let (sender, mut count) = (self.cluster.namespace(Client::Pod("denied")), 0);
+        for (family, pod) in Family::BOTH
+            .into_iter()
+            .flat_map(|it| SPECIAL_PODS.map(|pod| (it, pod)))
+        {
+            let ends = [family.pod("denied"), family.pod(pod)];
+            count += send_all_flags(sender, ends, |n| [61_000 + n, OPEN_PORT])
+                + send_all_flags(sender, ends, |n| [OPEN_PORT, 61_000 + n])
+                + send_all_flags(sender, ends, |n| [1000 + n, OPEN_PORT])
+                + send_all_flags(sender, ends, |n| [61_000 + n, HIGH_PORT]);
+        }
+        count
+    }
+
+    fn check_denied(&mut self, server: Client, packets: &[Packet]) {
+        let own = Family::BOTH.map(|family| match server {
+            Client::Pod(name) => family.pod(name),
+            _ => family.node(OUTSIDE, Nic::Underlay),
+        });
+        let denied_pod = Family::BOTH.map(|it| it.pod("denied"));
+        let received = || packets.iter().filter(|it| own.contains(&it.to.ip()));
+        if server == Client::Pod("near") {
+            assert!(
+                received().any(|it| it.tag.is_some()),
+                "the capture is empty"
+            );
+        }
+        for it in received() {
+            if it.to.port() == CLOSED_PORT || denied_pod.contains(&it.from.ip()) {
+                let has_reply_flags = it.tcp_flags.is_some_and(|it| it & REPLY_FLAGS != 0);
+                let fault = if has_reply_flags && denied_pod.contains(&it.from.ip()) {
+                    Fault::AdmittedAsReply
+                } else {
+                    Fault::Admitted
+                };
+                let detail = format!("{} to {}, TCP flags {:x?}", it.from, it.to, it.tcp_flags);
+                self.fail(fault, None, &detail);
+            }
+        }
+    }
+
+    /// Checks that a payload is readable only on its way to or from an external peer.
+    fn check_encrypted(&mut self, packets: &[Packet]) {
+        let tagged =
+            || (packets.iter()).filter_map(|it| Some((it.tag.as_ref()?.parse().ok()?, it)));
+        assert!(tagged().next().is_some(), "the capture is empty");
+        let leaks = tagged().filter(|(index, packet): &(usize, _)| {
+            let path = self.paths[*index];
+            let is_external = path.client == Client::External || path.target == Target::Outside;
+            !(is_external && packet.macs.contains(&OUTSIDE_MAC))
+        });
+        self.findings.checks += self.paths.len();
+        for (index, it) in leaks.collect::<BTreeMap<_, _>>() {
+            let detail = format!("{} to {}", it.from, it.to);
+            self.fail(Fault::Plaintext, Some(self.paths[index]), &detail);
+        }
+    }
+
+    /// Loads all of a limited pod's paths at once, in one direction at a time. A slow machine cannot
+    /// make this fail.
+    fn check_limits(&mut self) {
+        const LENGTH: usize = 4 * LARGE;
+        for (pod, to_pod) in SPECIAL_PODS
+            .into_iter()
+            .flat_map(|it| [(it, true), (it, false)])
+        {
+            let is_client = |path: &Path| path.client == Client::Pod(pod);
+            let probes = self.open(|it| {
+                it.traffic == Traffic::Tcp && (is_client(it) || it.servers(false).contains(&pod))
+            });
+            let (cluster, began) = (&self.cluster, Instant::now());
+            let counts = concurrently(probes, |mut it| {
+                let _ = it.check(cluster, [SMALL; 2], 10 * BRIEF);
+                // A pod's connection to itself need not leave it.
+                if is_client(&it.path) == it.is_served_by(pod) {
+                    return (0, it.path);
+                }
+                let uploads = is_client(&it.path) != to_pod;
+                let lengths = if uploads {
+                    [LENGTH, SMALL]
+                } else {
+                    [SMALL, LENGTH]
+                };
+                (
+                    it.saturate(cluster, lengths, began + Duration::from_millis(400)),
+                    it.path,
+                )
+            });
+            let bits = 8 * LENGTH * counts.iter().map(|it| it.0).sum::<usize>();
+            // The first 50 ms of traffic are a burst.
+            let allowed = u128::from(RATE) * (began.elapsed().as_millis() + 50) / 1000;
+            let percent = 100 * bits as u128 / allowed;
+            self.findings.checks += 1;
+            if percent > 110 {
+                let fastest = counts.iter().max_by_key(|it| it.0).map(|it| it.1);
+                let direction = if to_pod { "to" } else { "from" };
+                let detail = format!("{percent} % of the limit {direction} {pod}");
+                self.fail(Fault::OverLimit, fastest, &detail);
+            }
+        }
+    }
+
+    /// Opens a direct flow, and then one through a Service to the same pod from the same port.
+    fn check_port_clash(&mut self) {
+        self.phase = "with one source port";
+        let direct = (Client::Pod("app"), Target::Pod("near", OPEN_PORT));
+        let probes = self.open(|it| (it.client, it.target) == direct);
+        self.check(probes, |older, cluster| {
+            older.check(cluster, [SMALL; 2], TIMEOUT)?;
+            let port = older.first.as_ref().map_or(0, |it| it.source.port());
+            let path = Path {
+                target: Target::ClusterIp(Service::Local),
+                ..older.path
+            };
+            let mut newer = Probe::open(cluster, path, path.address(), port, "0");
+            let timeout = Duration::from_secs(1);
+            // With socket load balancing, connect(2) rejects the port.
+            let _ = newer.check(cluster, [SMALL; 2], timeout);
+            (older.check(cluster, [SMALL; 2], timeout)).map_err(|it| (Fault::PortClash, it.1))
+        });
+    }
+}
