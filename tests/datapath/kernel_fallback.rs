@@ -2,38 +2,12 @@
 //! repairs and removes the fallback's kernel state.
 
 use crate::common::{
-    self, AgentSetup, LONG_HEARTBEAT, Node, Pod, TestAgent, Testbed, vtep_mac, wait_for,
+    self, AgentSetup, LONG_HEARTBEAT, Node, NodePair, Pod, Testbed, vtep_mac, wait_for,
 };
-
-/// Two nodes, each with an agent and a pod.
-struct FallbackPair {
-    bed: Testbed,
-    nodes: [Node; 2],
-    pods: [Pod; 2],
-    agents: [TestAgent; 2],
-}
-
-impl FallbackPair {
-    fn new(setup: &AgentSetup<'_>) -> Self {
-        let mut bed = Testbed::new();
-        let (a, b) = (bed.node(1, 1), bed.node(2, 1));
-        let (web, far) = (bed.pod(&a, "web", 2), bed.pod(&b, "web", 2));
-        let ra = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], setup);
-        let rb = bed.agent_with(&b, &[&far], &[(1, &vtep_mac(1))], setup);
-        ra.await_routes(&[2]);
-        rb.await_routes(&[1]);
-        Self {
-            bed,
-            nodes: [a, b],
-            pods: [web, far],
-            agents: [ra, rb],
-        }
-    }
-}
 
 #[test]
 fn host_traffic_takes_the_kernel_fallback() {
-    let pair = FallbackPair::new(&AgentSetup {
+    let pair = NodePair::new(&AgentSetup {
         workers: LONG_HEARTBEAT,
         ..AgentSetup::default()
     });
@@ -108,7 +82,7 @@ fn without_ifindex(line: &str) -> String {
 
 #[test]
 fn removed_kernel_state_is_restored_promptly() {
-    let pair = FallbackPair::new(&AgentSetup::default());
+    let pair = NodePair::new(&AgentSetup::default());
     let node = &pair.nodes[0];
     let whole = fallback_snapshot(node);
     let mac = vtep_mac(2);
@@ -156,7 +130,7 @@ fn removed_kernel_state_is_restored_promptly() {
 
 #[test]
 fn clean_stop_keeps_forwarding_and_cleanup_removes_everything() {
-    let mut pair = FallbackPair::new(&AgentSetup::default());
+    let mut pair = NodePair::new(&AgentSetup::default());
     let before = pair.nodes[0]
         .namespace
         .run("sysctl -n net.ipv4.conf.veth-web.forwarding");
@@ -189,7 +163,7 @@ fn clean_stop_keeps_forwarding_and_cleanup_removes_everything() {
 
 #[test]
 fn on_exit_remove_leaves_nothing_after_a_clean_stop() {
-    let mut pair = FallbackPair::new(&AgentSetup {
+    let mut pair = NodePair::new(&AgentSetup {
         slow_path: "on_exit = \"remove\"",
         ..AgentSetup::default()
     });

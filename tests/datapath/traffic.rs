@@ -1,43 +1,17 @@
 //! Tests UDP, fragments and SCTP between pods on two nodes, over both IP families and all queues.
 
 use crate::common::{
-    AgentSetup, LONG_HEARTBEAT, Node, Pod, TestAgent, TestAttachMode, Testbed, captured, vtep_mac,
-    wait_for,
+    AgentSetup, LONG_HEARTBEAT, NodePair, TestAgent, TestAttachMode, captured, wait_for,
 };
 
-/// Two nodes with a pod each.
-struct TrafficPair {
-    bed: Testbed,
-    nodes: [Node; 2],
-    pods: [Pod; 2],
-}
-
-impl TrafficPair {
-    fn new(queues: u8) -> Self {
-        let mut bed = Testbed::new();
-        let nodes = [bed.node(1, queues), bed.node(2, queues)];
-        let pods = [bed.pod(&nodes[0], "web", 2), bed.pod(&nodes[1], "web", 2)];
-        Self { bed, nodes, pods }
-    }
-
-    fn agents(&self, workers: &str) -> [TestAgent; 2] {
-        self.agents_with(&AgentSetup {
-            workers,
-            ..AgentSetup::default()
-        })
-    }
-
-    fn agents_with(&self, setup: &AgentSetup<'_>) -> [TestAgent; 2] {
-        let [a, b] = &self.nodes;
-        let agent = |node, pod, peer| {
-            let mac = vtep_mac(peer);
-            self.bed.agent_with(node, &[pod], &[(peer, &mac)], setup)
-        };
-        let agents = [agent(a, &self.pods[0], 2), agent(b, &self.pods[1], 1)];
-        agents[0].await_routes(&[2]);
-        agents[1].await_routes(&[1]);
-        agents
-    }
+/// Starts two nodes with `queues` queues on every interface.
+fn start_pair(queues: u8, workers: &str, hooks: Option<TestAttachMode>) -> NodePair {
+    let setup = AgentSetup {
+        workers,
+        hooks,
+        ..AgentSetup::default()
+    };
+    NodePair::with_queues(&setup, queues, queues, |_| {})
 }
 
 /// Returns the payload sizes to test: every size from 1 to 64, a sample of larger sizes, and the
@@ -49,17 +23,13 @@ fn sizes(largest: usize) -> Vec<usize> {
 
 #[test]
 fn udp_and_sctp_arrive_intact() {
-    let pair = TrafficPair::new(1);
-    let agents = pair.agents(LONG_HEARTBEAT);
+    let pair = start_pair(1, LONG_HEARTBEAT, None);
     // This check runs first, because it reads counters that must start at zero.
-    udp_of_every_size_arrives_byte_for_byte_in_both_directions(&pair, &agents);
-    sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched(&pair, &agents);
+    udp_of_every_size_arrives_byte_for_byte_in_both_directions(&pair);
+    sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched(&pair);
 }
 
-fn udp_of_every_size_arrives_byte_for_byte_in_both_directions(
-    pair: &TrafficPair,
-    agents: &[TestAgent; 2],
-) {
+fn udp_of_every_size_arrives_byte_for_byte_in_both_directions(pair: &NodePair) {
     let [web, far] = &pair.pods;
     let mut datagrams = 0;
     // The largest payloads that fit the overlay MTU of 1450 with IP and UDP headers.
@@ -72,7 +42,7 @@ fn udp_of_every_size_arrives_byte_for_byte_in_both_directions(
             datagrams += 2 * echo.answered;
         }
     }
-    for agent in agents {
+    for agent in &pair.agents {
         let fast_path = agent.status().fast_path_packets;
         let forwarded = worker_rx_packets(agent)[0] + fast_path;
         assert!(forwarded >= datagrams, "{forwarded} of {datagrams}");
@@ -84,8 +54,7 @@ fn udp_of_every_size_arrives_byte_for_byte_in_both_directions(
 /// exceed the pod's MTU, and only the first fragment contains the UDP ports.
 #[test]
 fn pod_fragments_pass_unchanged() {
-    let pair = TrafficPair::new(2);
-    let agents = pair.agents("count = 2");
+    let pair = start_pair(2, "count = 2", None);
     let [web, far] = &pair.pods;
     for address in [far.v4(), far.v6()] {
         for size in [1500, 3000, 9000] {
@@ -93,7 +62,7 @@ fn pod_fragments_pass_unchanged() {
             assert_eq!(replies, 5, "{address} with {size} bytes");
         }
     }
-    for agent in &agents {
+    for agent in &pair.agents {
         agent.assert_no_worker_drops();
     }
 }
@@ -112,12 +81,8 @@ fn many_flows_use_every_queue_of_pod_and_underlay() {
     const FLOWS: u32 = 192;
     const PACKETS_PER_FLOW: u32 = 16;
     const TOTAL_PACKETS: u64 = (FLOWS * PACKETS_PER_FLOW) as u64;
-    let pair = TrafficPair::new(2);
-    let agents = pair.agents_with(&AgentSetup {
-        workers: &format!("count = 2\n{LONG_HEARTBEAT}"),
-        hooks: Some(TestAttachMode::Xdp),
-        ..AgentSetup::default()
-    });
+    let workers = format!("count = 2\n{LONG_HEARTBEAT}");
+    let pair = start_pair(2, &workers, Some(TestAttachMode::Xdp));
     for (from, address) in [(0, pair.pods[1].v4()), (1, pair.pods[0].v6())] {
         let to = 1 - from;
         let queues = || {
@@ -127,8 +92,8 @@ fn many_flows_use_every_queue_of_pod_and_underlay() {
                     seen.push(pair.nodes[node].redirected(interface, queue));
                 }
             }
-            seen.extend(worker_rx_packets(&agents[from]));
-            seen.extend(worker_rx_packets(&agents[to]));
+            seen.extend(worker_rx_packets(&pair.agents[from]));
+            seen.extend(worker_rx_packets(&pair.agents[to]));
             seen
         };
         let before = queues();
@@ -147,14 +112,11 @@ fn many_flows_use_every_queue_of_pod_and_underlay() {
 /// Checks that SCTP packets leave with a correct CRC32c, and that a CRC32c which is already filled
 /// in is not changed. A veth offers CRC32c offload, so a pod's SCTP packets have a zero checksum
 /// field. The test crafts its packets, because the kernel might lack SCTP support.
-fn sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched(
-    pair: &TrafficPair,
-    agents: &[TestAgent; 2],
-) {
+fn sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched(pair: &NodePair) {
     let [web, far] = &pair.pods;
     let file = pair.bed.directory.path().join("sctp.pcap");
     let mut capture = far.capture(&file, 6, "sctp");
-    let finished = || agents[0].status().workers[0].checksums_finished;
+    let finished = || pair.agents[0].status().workers[0].checksums_finished;
     let before = finished();
     let mut sent = Vec::new();
     let families = [(web.v4(), far.v4()), (web.v6(), far.v6())];
