@@ -1,77 +1,34 @@
 //! A topology for tests of NAT on the fast path.
 
-use std::fmt::Write as _;
-
 use viaduct_api::ports::PortState;
 
-pub use super::service_topology::SERVICE;
-use super::{Namespace, Node, Pod, Process, TestAgent, Testbed, VtepAnnotation, wait_for};
+use super::service_topology::{PODS, backend, write_service, write_slices};
+pub use super::service_topology::{SERVICE, set_endpoints};
+use super::{Namespace, Node, Pod, Process, Topology, TopologyBuilder, wait_for};
 
 /// The first node's addresses.
 pub const NODE: [&str; 2] = ["192.0.2.1", "fd00:99::1"];
 /// The keys that turn Services on, with DNAT for all clients.
 pub const SERVICES: &str = "services = true\nservices_at_connect = false\n";
 
-/// Two nodes with the NodePort Service `shop/web`, and an external host.
-pub struct NatCluster {
-    pub bed: Testbed,
-    pub nodes: [Node; 2],
-    /// Two pods on the first node, and one on the second.
-    pub pods: [Pod; 3],
-    pub agents: [TestAgent; 2],
-    pub outside: Namespace,
-    /// The servers in the last two pods.
-    pub servers: [Process; 2],
-}
+impl Topology<3> {
+    /// Starts two nodes with [`PODS`] and the NodePort Service `shop/web`. The second pod is the
+    /// backend, and runs no server. `keys` are the agents' lines in `[kubernetes]`.
+    pub fn nat(keys: &str) -> Self {
+        let hosts = TopologyBuilder::new().without_pod_objects();
+        write_service(&hosts.bed, "", "nodePort: 30081, ");
+        write_slices(&hosts.bed, &[backend(1, 3)]);
+        hosts.start_with_keys(PODS, keys)
+    }
 
-impl NatCluster {
-    /// Builds the cluster, with the second pod as the backend. `keys` are the agents' lines in
-    /// `[kubernetes]`, and `serve` starts a server in a pod of the given name.
-    pub fn new(keys: &str, serve: impl Fn(&Namespace, &str) -> Process) -> Self {
-        let mut bed = Testbed::new();
-        let nodes = [bed.node(1, 1), bed.node(2, 1)];
-        let [a, b] = &nodes;
-        let pods = [
-            bed.pod(a, "app", 2),
-            bed.pod(a, "near", 3),
-            bed.pod(b, "far", 2),
-        ];
-        let outside = bed.node(50, 1).namespace;
-        let objects = [1, 2].map(|n| {
-            bed.dual_stack_node(n, VtepAnnotation::Viaduct)
-                + &format!("  - {{type: InternalIP, address: 'fd00:99::{n}'}}\n")
-        });
-        bed.manifest("nodes.yaml", &objects.join("---\n"));
-        let [v4, v6] = SERVICE;
-        bed.manifest(
-            "service.yaml",
-            &format!(
-                "apiVersion: v1\nkind: Service\nmetadata: {{name: web, namespace: shop}}\n\
-                 spec: {{clusterIPs: [{v4}, '{v6}'], ports: [{{name: tcp, port: 80, nodePort: 30080}}, \
-                 {{name: udp, protocol: UDP, port: 80, nodePort: 30081}}]}}\n"
-            ),
-        );
-        set_endpoints(&bed, &[&pods[1]]);
-        let servers = [(&pods[1], "near"), (&pods[2], "far")].map(|(pod, name)| {
-            let mut server = serve(&pod.namespace, name);
+    /// Starts a script in the last two pods, and waits until both are ready. `serve` gets a pod's
+    /// namespace and name.
+    pub fn start_backends(&self, serve: impl Fn(&Namespace, &str) -> Process) -> [Process; 2] {
+        [1, 2].map(|pod| {
+            let mut server = serve(&self.pods[pod].namespace, PODS[pod].1);
             assert_eq!(server.line(), "ready");
             server
-        });
-        let agents = [
-            bed.service_agent_with(a, &[&pods[0], &pods[1]], keys),
-            bed.service_agent_with(b, &[&pods[2]], keys),
-        ];
-        agents[0].await_routes(&[2]);
-        agents[1].await_routes(&[1]);
-        nodes.iter().for_each(Node::add_default_routes);
-        Self {
-            bed,
-            nodes,
-            pods,
-            agents,
-            outside,
-            servers,
-        }
+        })
     }
 
     /// Makes these pods the Service's backends, and waits until the first node uses them.
@@ -127,27 +84,6 @@ impl NatCluster {
             .run("ip route add 198.51.100.0/24 via 192.0.2.50");
         home
     }
-}
-
-/// Makes these pods the Service's backends.
-pub fn set_endpoints(bed: &Testbed, pods: &[&Pod]) {
-    let mut text = String::new();
-    for (family, of) in [("IPv4", Pod::v4 as fn(&Pod) -> String), ("IPv6", Pod::v6)] {
-        let all = pods.iter().map(|pod| {
-            let node = bed.node_name(pod.n);
-            format!("{{addresses: ['{}'], nodeName: {node}}}", of(pod))
-        });
-        let all: Vec<_> = all.collect();
-        let _ = write!(
-            text,
-            "---\napiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
-             metadata: {{name: web-{}, namespace: shop, labels: {{kubernetes.io/service-name: web}}}}\n\
-             addressType: {family}\nports: [{{name: tcp, port: 8080}}, {{name: udp, protocol: UDP, port: 8080}}]\nendpoints: [{}]\n",
-            family.to_lowercase(),
-            all.join(", ")
-        );
-    }
-    bed.manifest("slices.yaml", &text);
 }
 
 /// Adds an nftables table to the node that drops forwarded packets which match `matches`.

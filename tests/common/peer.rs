@@ -19,6 +19,8 @@ use super::Namespace;
 
 /// The length of a small message. Any first line fits.
 pub const SMALL: usize = 128;
+/// How long a probe waits for its reply.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(300);
 const WILDCARDS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -29,6 +31,10 @@ const WILDCARDS: [IpAddr; 2] = [
 pub enum Transport {
     Tcp,
     Udp,
+}
+
+pub fn socket_address(ip: &str, port: u16) -> SocketAddr {
+    SocketAddr::new(ip.parse().expect("an IP address"), port)
 }
 
 fn bind(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
@@ -162,6 +168,23 @@ impl Namespace {
             number: 0,
         })
     }
+
+    /// Returns whether a [`Server`] replies on a new flow.
+    pub fn gets_reply(&self, transport: Transport, to: &str, port: u16) -> bool {
+        let flow = self.flow(transport, socket_address(to, port), 0);
+        flow.is_ok_and(|mut it| it.responder().is_some())
+    }
+
+    /// Opens `count` TCP connections to a [`Server`], one after another. Each must get a reply.
+    pub fn connections(&self, to: &str, port: u16, count: usize) -> Vec<Flow> {
+        let connect = |n| {
+            let flow = self.flow(Transport::Tcp, socket_address(to, port), 0);
+            let mut flow = flow.expect("a route");
+            assert!(flow.responder().is_some(), "connection {n} to {to}");
+            flow
+        };
+        (0..count).map(connect).collect()
+    }
 }
 
 /// A server's reply.
@@ -199,6 +222,11 @@ impl Flow {
         }
     }
 
+    /// Sends a small request. Returns the name of the server that replies, if any does.
+    pub fn responder(&mut self) -> Option<String> {
+        Some(self.exchange([SMALL; 2], PROBE_TIMEOUT).ok()?.server)
+    }
+
     fn attempt(&self, [request, reply]: [usize; 2], timeout: Duration) -> io::Result<Reply> {
         let (number, tag, mut socket) = (self.number.to_string(), &self.tag, &self.socket);
         socket.set_read_timeout(Some(timeout))?;
@@ -216,6 +244,15 @@ impl Flow {
             }
         }
     }
+}
+
+/// Returns each flow's [`responder`](Flow::responder). The flows wait concurrently.
+pub fn responders(flows: &mut [Flow]) -> Vec<Option<String>> {
+    thread::scope(|scope| {
+        let probes = flows.iter_mut().map(|it| scope.spawn(|| it.responder()));
+        let probes = probes.collect::<Vec<_>>().into_iter();
+        probes.map(|it| it.join().expect("a probe")).collect()
+    })
 }
 
 /// Returns whether a datagram timed out, or was lost to path MTU discovery.

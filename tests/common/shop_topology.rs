@@ -8,74 +8,37 @@ use viaduct_api::flows::{FlowRecord, Flows};
 use viaduct_api::ports::PortState;
 
 use super::{
-    AgentSetup, LONG_HEARTBEAT, Node, Pod, Process, TestAgent, TestAttachMode, Testbed,
-    VtepAnnotation, decode, wait_for,
+    AgentSetup, LONG_HEARTBEAT, Process, TestAgent, TestAttachMode, Topology, TopologyBuilder,
+    decode, wait_for,
 };
 
-/// Two nodes with pods in the namespace `shop`. Each pod is named after its interface.
-pub struct ShopTopology {
-    // Field order is drop order: the agents log to the testbed's directory.
-    pub agents: [TestAgent; 2],
-    pub nodes: [Node; 2],
-    /// `veth-web` and `veth-db` on the first node, `veth-far` on the second.
-    pub pods: [Pod; 3],
-    pub bed: Testbed,
-}
-
-impl ShopTopology {
-    /// Builds the topology, with agents that use the eBPF attach mode `hooks`. `more` holds extra
-    /// tables for the first node's configuration.
-    pub fn new(hooks: TestAttachMode, more: &str) -> Self {
-        Self::build(hooks, more, "")
+impl Topology<3> {
+    /// Starts two nodes with Services and policies, in the attach mode `hooks`. `veth-web` and
+    /// `veth-db` are on the first node, `veth-far` on the second. `more` holds extra tables for the
+    /// agents' configuration.
+    pub fn shop(hooks: TestAttachMode, more: &str) -> Self {
+        Self::start_shop(hooks, more, "")
     }
 
-    /// Builds the topology, with agents that use [`LONG_HEARTBEAT`].
-    pub fn with_long_heartbeat(hooks: TestAttachMode) -> Self {
-        Self::build(hooks, "", LONG_HEARTBEAT)
+    /// Like [`shop`](Self::shop), with agents that use [`LONG_HEARTBEAT`].
+    pub fn shop_with_long_heartbeat(hooks: TestAttachMode) -> Self {
+        Self::start_shop(hooks, "", LONG_HEARTBEAT)
     }
 
-    fn build(hooks: TestAttachMode, more: &str, workers: &str) -> Self {
-        let mut bed = Testbed::new();
-        let nodes = [bed.node(1, 1), bed.node(2, 1)];
-        let [a, b] = &nodes;
-        let pods = [
-            bed.pod(a, "web", 2),
-            bed.pod(a, "db", 3),
-            bed.pod(b, "far", 2),
-        ];
-        let objects = [1, 2].map(|n| bed.dual_stack_node(n, VtepAnnotation::Viaduct));
-        bed.manifest("nodes.yaml", &objects.join("---\n"));
-        let apps = ["web", "db", "far"];
-        let objects = pods.iter().zip(apps);
-        let objects: String = objects.map(|(pod, app)| bed.pod_object(pod, app)).collect();
-        bed.manifest("pods.yaml", &objects);
-        let start_agent = |node: &Node, pods: &[&Pod], more: &str| {
-            let manifests = bed.manifests();
-            let more = format!(
-                "{more}[kubernetes]\nmanifests = \"{}\"\nservices = true\npolicies = true\n",
-                manifests.display()
-            );
-            let setup = AgentSetup {
-                hooks: Some(hooks),
-                workers,
-                more: &more,
-                ..AgentSetup::default()
-            };
-            bed.agent_with(node, pods, &[], &setup)
+    fn start_shop(hooks: TestAttachMode, more: &str, workers: &str) -> Self {
+        let setup = AgentSetup {
+            hooks: Some(hooks),
+            workers,
+            more: &format!("services = true\npolicies = true\n{more}"),
+            ..AgentSetup::default()
         };
-        let [web, db, far] = &pods;
-        let agents = [start_agent(a, &[web, db], more), start_agent(b, &[far], "")];
-        agents[0].await_routes(&[2]);
-        agents[1].await_routes(&[1]);
+        let hosts = TopologyBuilder::new().without_ipv6_internal_ips();
+        let shop = hosts.start([(1, "web"), (1, "db"), (2, "far")], &setup);
+        let [web, db, far] = &shop.pods;
         wait_for("the pods' network", || {
             web.namespace.ping(&far.v4(), 1, 56) == 1 && web.namespace.ping(&db.v4(), 1, 56) == 1
         });
-        Self {
-            agents,
-            nodes,
-            pods,
-            bed,
-        }
+        shop
     }
 
     /// Writes a NetworkPolicy with these annotations and spec fields to `policy.yaml`, and waits

@@ -1,6 +1,7 @@
 //! The topology builder: nodes with agents that read manifest files, their pods, and an external
 //! host.
 
+use std::any::Any;
 use std::array;
 
 use data_encoding::BASE64;
@@ -20,7 +21,16 @@ pub struct Topology<const PODS: usize, const NODES: usize = 2> {
     pub pods: [Pod; PODS],
     /// The host 192.0.2.50 and fd00:99::50, which is the nodes' default gateway.
     pub outside: Namespace,
+    servers: Vec<Box<dyn Any + Send + Sync>>,
     pub bed: Testbed,
+}
+
+impl<const PODS: usize, const NODES: usize> Topology<PODS, NODES> {
+    /// Keeps `servers` running until the topology is dropped.
+    pub fn with_servers(mut self, servers: impl Any + Send + Sync) -> Self {
+        self.servers.push(Box::new(servers));
+        self
+    }
 }
 
 /// The hosts of a cluster whose agents have not started. A test may change them, and add manifests.
@@ -31,6 +41,8 @@ pub struct TopologyBuilder<const NODES: usize = 2> {
     pub internal_ips: [Vec<String>; NODES],
     /// Whether the nodes require encryption.
     pub encrypted: bool,
+    ipv6_internal_ips: bool,
+    pod_objects: bool,
     pub bed: Testbed,
 }
 
@@ -51,15 +63,42 @@ impl<const NODES: usize> TopologyBuilder<NODES> {
             nodes,
             outside: bed.node(50, 1).namespace,
             encrypted: false,
+            ipv6_internal_ips: true,
+            pod_objects: true,
             bed,
         }
+    }
+
+    /// Omits IPv6 addresses from the status of the Node objects. The VTEPs keep theirs.
+    pub fn without_ipv6_internal_ips(mut self) -> Self {
+        self.ipv6_internal_ips = false;
+        self
+    }
+
+    /// Leaves it to the test to write Pod objects.
+    pub fn without_pod_objects(mut self) -> Self {
+        self.pod_objects = false;
+        self
+    }
+
+    /// Like [`start`](Self::start), for agents whose only settings are `keys` in `[kubernetes]`.
+    pub fn start_with_keys<const PODS: usize>(
+        self,
+        pods: [(u8, &str); PODS],
+        keys: &str,
+    ) -> Topology<PODS, NODES> {
+        let setup = AgentSetup {
+            more: keys,
+            ..AgentSetup::default()
+        };
+        self.start(pods, &setup)
     }
 
     /// Starts the agents with `pods` in their configuration, and waits for their routes.
     /// `setup.more` continues the `[kubernetes]` table.
     ///
     /// A pod is a node number and a name. It gets its node's next address from `.2` on, and the Pod
-    /// object `shop/veth-NAME` with the label `app: NAME`.
+    /// object `shop/veth-NAME` with the label `app: NAME`. The name `NAME=APP` sets another label.
     pub fn start<const PODS: usize>(
         mut self,
         pods: [(u8, &str); PODS],
@@ -104,11 +143,14 @@ impl<const NODES: usize> TopologyBuilder<NODES> {
         let pods = names.map(|(n, name)| {
             let index = usize::from(n) - 1;
             last_host[index] += 1;
+            let (name, app) = name.split_once('=').unwrap_or((name, name));
             let pod = (self.bed).unplugged_pod(&self.nodes[index], name, last_host[index]);
-            objects += &self.bed.pod_object(&pod, name);
+            objects += &self.bed.pod_object(&pod, app);
             pod
         });
-        self.bed.manifest("pods.yaml", &objects);
+        if self.pod_objects {
+            self.bed.manifest("pods.yaml", &objects);
+        }
         pods
     }
 
@@ -122,7 +164,8 @@ impl<const NODES: usize> TopologyBuilder<NODES> {
         if self.encrypted {
             vtep["wireguard_key"] = self.bed.install_wireguard_key(n).into();
         }
-        let addresses = (ips.iter()).map(|it| json!({ "type": "InternalIP", "address": it }));
+        let listed = (ips.iter()).filter(|it| self.ipv6_internal_ips || !it.contains(':'));
+        let addresses = listed.map(|it| json!({ "type": "InternalIP", "address": it }));
         let object = json!({
             "apiVersion": "v1", "kind": "Node",
             "metadata": { "name": name, "annotations": { "viaduct/vtep": vtep.to_string() } },
@@ -168,6 +211,7 @@ impl<const NODES: usize> TopologyBuilder<NODES> {
             nodes: self.nodes,
             pods,
             outside: self.outside,
+            servers: Vec::new(),
             bed: self.bed,
         }
     }

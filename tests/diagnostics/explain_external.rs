@@ -2,7 +2,7 @@
 
 use viaduct_api::explain::{Explanation, PacketVerdict, StepKind};
 
-use crate::common::{ServiceTopology, probe_addresses, wait_for};
+use crate::common::{Topology, probe_addresses, wait_for};
 use crate::diagnostics::explain::{explain, explain_error};
 
 /// The address of the external client.
@@ -12,11 +12,11 @@ const NODE_PORT: (&str, u16) = ("192.0.2.1", 30080);
 const LOAD_BALANCER: (&str, u16) = ("198.51.100.7", 80);
 
 /// Makes `shop/web` a LoadBalancer Service, with `extra` added to its spec.
-fn write_service(cluster: &ServiceTopology, extra: &str) {
+fn write_service(cluster: &Topology<3>, extra: &str) {
     let text = format!(
         "apiVersion: v1\nkind: Service\nmetadata: {{name: web, namespace: shop}}\n\
          spec: {{type: LoadBalancer, clusterIP: 10.96.0.10, {extra}\
-         ports: [{{name: web, port: 80, nodePort: 30080}}]}}\n\
+         ports: [{{name: tcp, port: 80, nodePort: 30080}}]}}\n\
          status: {{loadBalancer: {{ingress: [{{ip: {}}}]}}}}\n",
         LOAD_BALANCER.0
     );
@@ -28,7 +28,7 @@ fn write_service(cluster: &ServiceTopology, extra: &str) {
 /// reach the predicted backend from the predicted source address, or must fail if a failure is
 /// predicted. Returns the explanation.
 fn await_agreement(
-    cluster: &ServiceTopology,
+    cluster: &Topology<3>,
     (address, port): (&str, u16),
     verdict: PacketVerdict,
     denied_remotely: bool,
@@ -58,7 +58,7 @@ fn assert_step(report: &Explanation, kind: StepKind, words: &str) {
 
 #[test]
 fn explain_predicts_nat_for_external_clients() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [_, near, far] = &cluster.pods;
     let expect = |frontend, verdict| await_agreement(&cluster, frontend, verdict, false);
     cluster
@@ -110,7 +110,7 @@ fn explain_predicts_nat_for_external_clients() {
 
 #[test]
 fn explain_evaluates_policies_for_the_source_that_the_backend_sees() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [_, near, far] = &cluster.pods;
     let pods = [near, far].map(|pod| cluster.bed.pod_object(pod, "web"));
     cluster.bed.manifest("pods.yaml", &pods.concat());

@@ -1,6 +1,8 @@
 //! Tests of DNS while the node's agent is down.
 
-use crate::common::{PYTHON, Process, RequestStream, TestAgent, Testbed, VtepAnnotation, wait_for};
+use crate::common::{
+    PYTHON, Process, RequestStream, TestAgent, Topology, TopologyBuilder, wait_for,
+};
 
 /// A DNS client script that keeps one UDP socket per server. For each input line, the script sends
 /// one query on every socket and prints the number of positive responses.
@@ -34,24 +36,15 @@ fn answered(agent: &TestAgent) -> u64 {
 /// Also checks that a clean restart loses no query to 169.254.20.10, from a pod or from the host.
 #[test]
 fn open_udp_sockets_fall_back_to_another_node_and_return() {
-    let mut bed = Testbed::new();
-    let nodes = [bed.node(1, 1), bed.node(2, 1)];
-    let app = bed.pod(&nodes[0], "app", 2);
-    let objects = [1, 2].map(|n| bed.dual_stack_node(n, VtepAnnotation::Viaduct));
-    bed.manifest("nodes.yaml", &objects.join("---\n"));
-    bed.manifest(
+    let hosts = TopologyBuilder::new().without_ipv6_internal_ips();
+    hosts.bed.manifest(
         "dns.yaml",
         "apiVersion: v1\nkind: Service\nmetadata: {name: kube-dns, namespace: kube-system}\n\
          spec: {clusterIP: 10.96.0.10, ports: [{name: dns, protocol: UDP, port: 53}]}\n",
     );
     let keys = "services = true\n[dns]\nupstreams = [\"192.0.2.250\"]\n";
-    let mut agent = bed.service_agent_with(&nodes[0], &[&app], keys);
-    let other = bed.service_agent_with(&nodes[1], &[], keys);
-    for node in &nodes {
-        node.add_default_routes();
-    }
-    agent.await_routes(&[2]);
-    other.await_routes(&[1]);
+    let mut cluster: Topology<1> = hosts.start_with_keys([(1, "app")], keys);
+    let ([agent, other], [app], nodes) = (&mut cluster.agents, &cluster.pods, &cluster.nodes);
     app.namespace.await_ping("10.244.2.0");
     app.namespace.await_ping("fd00:10:244:2::");
     let mut clients = [&app.namespace, &nodes[0].namespace].map(|at| {
@@ -76,8 +69,8 @@ fn open_udp_sockets_fall_back_to_another_node_and_return() {
     }
     agent.start();
     wait_for("the other node to get no more queries", || {
-        let before = answered(&other);
-        all_resolve() && answered(&other) == before
+        let before = answered(other);
+        all_resolve() && answered(other) == before
     });
     for mut stream in streams {
         stream.assert_no_loss("after the start");

@@ -1,7 +1,7 @@
 //! Tests hosts whose `FORWARD` chain has the policy `DROP`, as Docker and ufw set it.
 
 use crate::common::{
-    AgentSetup, Namespace, SERVICE, SHORT_TIMERS, ServiceTopology, Testbed, address_echo_server,
+    AgentSetup, Namespace, SERVICE, SHORT_TIMERS, Testbed, Topology, address_echo_server,
     probe_addresses, wait_for,
 };
 
@@ -26,7 +26,7 @@ fn route_pods(outside: &Namespace) {
 
 #[test]
 fn only_pod_traffic_passes_a_drop_policy() {
-    let mut cluster = ServiceTopology::new("type: NodePort, ");
+    let mut cluster = Topology::web_service("type: NodePort, ");
     let host = cluster.nodes[0].namespace.clone();
     let (app, outside) = (cluster.pods[0].namespace.clone(), cluster.outside.clone());
     let _server = address_echo_server(&outside);

@@ -1,7 +1,7 @@
 //! Tests NodePorts and host processes on a node's secondary addresses.
 
 use crate::common::{
-    PYTHON, ServiceTopology, VtepAnnotation, address_echo_server, probe_addresses, wait_for,
+    PYTHON, Topology, VtepAnnotation, address_echo_server, probe_addresses, wait_for,
 };
 
 const EXTERNAL_IP: &str = "192.0.2.77";
@@ -36,7 +36,7 @@ assert segment()[13] == ACK and echoes()
 
 #[test]
 fn secondary_addresses_serve_pods_and_selected_node_ports() {
-    let mut cluster = ServiceTopology::new("");
+    let mut cluster = Topology::web_service("");
     let [app, near, far] = &cluster.pods;
     let host = &cluster.nodes[0].namespace;
     let _servers = address_echo_server(host);

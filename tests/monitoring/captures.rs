@@ -10,9 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 use viaduct_api::flows::{Datapath, FlowVerdict, Flows, PacketRecord, WatchEvent};
 
-use crate::common::{
-    Namespace, Pod, Process, ShopTopology, TestAttachMode, decode, run_ok, wait_for,
-};
+use crate::common::{Namespace, Pod, Process, TestAttachMode, Topology, decode, run_ok, wait_for};
 
 /// Returns tshark's `fields` for every packet in a capture. Panics if the file is truncated.
 fn read(file: &Path, fields: &[&str]) -> Vec<String> {
@@ -31,7 +29,7 @@ fn trace_shows_each_packet_with_its_verdict() {
         (TestAttachMode::FastPath, Datapath::FastPath),
         (TestAttachMode::Tc, Datapath::Workers),
     ] {
-        let shop = ShopTopology::with_long_heartbeat(mode);
+        let shop = Topology::shop_with_long_heartbeat(mode);
         let [web, db, far] = &shop.pods;
         let [agent, _] = &shop.agents;
         let mut trace =
@@ -80,7 +78,7 @@ fn trace_shows_each_packet_with_its_verdict() {
 #[test]
 fn stalled_trace_reports_lost_packets() {
     const ENOUGH: u64 = 20_000;
-    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::FastPath);
+    let shop = Topology::shop_with_long_heartbeat(TestAttachMode::FastPath);
     let [web, _, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     // The sink receives the datagrams, so nothing is sent back.
@@ -133,7 +131,7 @@ fn stalled_trace_reports_lost_packets() {
 #[test]
 fn capture_records_drop_reason() {
     // In this mode the workers drop the packet.
-    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::Tc);
+    let shop = Topology::shop_with_long_heartbeat(TestAttachMode::Tc);
     let [web, db, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     let file = shop.bed.directory.path().join("dropped.pcapng");
@@ -159,7 +157,7 @@ fn capture_records_drop_reason() {
 
 #[test]
 fn capture_streams_to_standard_output() {
-    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::FastPath);
+    let shop = Topology::shop_with_long_heartbeat(TestAttachMode::FastPath);
     let [web, _, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     let ping = format!("ping -q -i 0.1 {}", far.v4());
@@ -187,7 +185,7 @@ fn exchange_datagrams(from: &Pod, to: &Pod) -> usize {
 
 #[test]
 fn tshark_reads_captures_with_verdicts() {
-    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::FastPath);
+    let shop = Topology::shop_with_long_heartbeat(TestAttachMode::FastPath);
     let [web, _, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     let file = |name: &str| shop.bed.directory.path().join(name);
@@ -318,7 +316,7 @@ fn sum(records: &[Value], from: &str) -> (u64, u64) {
 #[test]
 fn ipfix_counters_match_sent_traffic() {
     let ipfix = "[ipfix]\ncollector = \"127.0.0.1\"\ninterval_s = 1\ntemplate_interval_s = 1\n";
-    let mut shop = ShopTopology::new(TestAttachMode::FastPath, ipfix);
+    let mut shop = Topology::shop(TestAttachMode::FastPath, ipfix);
     let [web, db, far] = &shop.pods;
     let node = &shop.nodes[0].namespace;
     let directory = shop.bed.directory.path().join("flows");

@@ -9,8 +9,8 @@ use viaduct_api::flows::{Datapath, FlowRecord, FlowVerdict, Flows};
 use viaduct_api::policy::{RecordedConnection, TrafficCheck};
 
 use crate::common::{
-    PYTHON, Pod, ShopTopology, TestAgent, TestAttachMode, address_echo_server, decode,
-    probe_addresses, run_ok, wait_for,
+    PYTHON, Pod, TestAgent, TestAttachMode, Topology, address_echo_server, decode, probe_addresses,
+    run_ok, wait_for,
 };
 
 /// The combined length in bytes of the IPv4 and UDP headers. The next two constants are the length
@@ -73,7 +73,7 @@ fn each_packet_is_counted_once_on_every_datapath() {
         (TestAttachMode::FastPath, Datapath::FastPath),
         (TestAttachMode::Tc, Datapath::Workers),
     ] {
-        let shop = ShopTopology::with_long_heartbeat(mode);
+        let shop = Topology::shop_with_long_heartbeat(mode);
         let [web, db, far] = &shop.pods;
         let [a, b] = &shop.agents;
         for v6 in [false, true] {
@@ -100,7 +100,7 @@ fn each_packet_is_counted_once_on_every_datapath() {
 fn a_full_flow_map_counts_its_overflow_and_recovers() {
     const CAPACITY: u64 = 16_384;
     const FLOWS: u64 = 20_000;
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = Topology::shop(TestAttachMode::FastPath, "");
     let ([web, db, far], [agent, _]) = (&shop.pods, &shop.agents);
     let overflow =
         || decode::<Flows>(&agent.command("flows --json --peer veth-far").1).overflow_packets;
@@ -128,7 +128,7 @@ fn a_full_flow_map_counts_its_overflow_and_recovers() {
 #[test]
 fn gso_packets_are_counted_by_segment() {
     const BYTES: usize = 3_000_000;
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = Topology::shop(TestAttachMode::FastPath, "");
     let [web, _, far] = &shop.pods;
     web.tcp(far, &far.v4(), BYTES);
     let all = BYTES as u64;
@@ -158,7 +158,7 @@ fn policy(name: &str, app: &str, from: &str) -> String {
 
 #[test]
 fn denying_policies_are_named_and_changes_checked_against_traffic() {
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = Topology::shop(TestAttachMode::FastPath, "");
     let [web, db, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     let _servers = [
@@ -227,7 +227,7 @@ fn denying_policies_are_named_and_changes_checked_against_traffic() {
 
 #[test]
 fn unknown_filter_names_are_reported() {
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = Topology::shop(TestAttachMode::FastPath, "");
     let [agent, _] = &shop.agents;
     for (filter, expected) in [
         ("--pod shop/wbe", "unknown pod shop/wbe"),
@@ -268,7 +268,7 @@ fn unknown_filter_names_are_reported() {
 #[test]
 fn spoofed_packets_are_attributed_to_real_sender() {
     // In this mode the workers drop the packets.
-    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::Tc);
+    let shop = Topology::shop_with_long_heartbeat(TestAttachMode::Tc);
     let [web, db, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     // Spoof the address of the other pod on this node.
@@ -297,7 +297,7 @@ fn spoofed_packets_are_attributed_to_real_sender() {
 
 #[test]
 fn follow_prints_only_updated_flows() {
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = Topology::shop(TestAttachMode::FastPath, "");
     let [web, _, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     let _server = address_echo_server(&far.namespace);
@@ -347,11 +347,10 @@ fn follow_prints_only_updated_flows() {
 
 #[test]
 fn flows_name_services_and_killed_tracers_are_removed() {
-    let shop = ShopTopology::with_long_heartbeat(TestAttachMode::FastPath);
+    let shop = Topology::shop_with_long_heartbeat(TestAttachMode::FastPath);
     let [web, _, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     let _server = address_echo_server(&far.namespace);
-    shop.nodes[0].add_default_routes();
     shop.bed.manifest(
         "service.yaml",
         &format!(

@@ -10,59 +10,26 @@ use viaduct_api::drops::DropVerdict;
 use viaduct_api::ports::PortState;
 
 use crate::common::{
-    AddressEchoServer, Namespace, Node, PYTHON, Pod, Process, TestAgent, TestAttachMode, Testbed,
-    VtepAnnotation, address_echo_server, probe_addresses, reaches, script, wait_for,
+    Namespace, PYTHON, Pod, Process, TestAttachMode, Testbed, Topology, TopologyBuilder,
+    address_echo_server, probe_addresses, reaches, script, wait_for,
 };
-
-/// Two nodes with pods in the namespace `shop`. Every pod except `web` listens on port 8080, which
-/// has the port name `http`.
-pub(crate) struct PolicyCluster {
-    pub(crate) bed: Testbed,
-    nodes: [Node; 2],
-    /// `web` and `db` on the first node, `far` and `other` on the second.
-    pub(crate) pods: [Pod; 4],
-    pub(crate) agents: [TestAgent; 2],
-    _servers: Vec<AddressEchoServer>,
-}
 
 const APPS: [&str; 4] = ["web", "db", "web", "other"];
 const PREFIXES: [&str; 2] = ["10.244", "fd00:10:244"];
 
-impl PolicyCluster {
-    pub(crate) fn new() -> Self {
-        let mut bed = Testbed::new();
-        let nodes = [bed.node(1, 1), bed.node(2, 1)];
-        let [a, b] = &nodes;
-        let pods = [
-            bed.pod(a, "web", 2),
-            bed.pod(a, "db", 3),
-            bed.pod(b, "far", 2),
-            bed.pod(b, "other", 3),
-        ];
-        let objects = [1, 2].map(|n| bed.dual_stack_node(n, VtepAnnotation::Viaduct));
-        bed.manifest("nodes.yaml", &objects.join("---\n"));
-        set_app_labels(&bed, &pods, APPS);
-        let servers = pods[1..]
-            .iter()
-            .map(|it| address_echo_server(&it.namespace));
-        let servers = servers.chain([address_echo_server(&a.namespace)]).collect();
-        let [web, db, far, other] = &pods;
-        let agents = [
-            bed.service_agent_with(a, &[web, db], "policies = true\n"),
-            bed.service_agent_with(b, &[far, other], "policies = true\n"),
-        ];
-        agents[0].await_routes(&[2]);
-        agents[1].await_routes(&[1]);
-        for pod in [db, far, other] {
-            wait_for("the pods' network", || reaches(&web.namespace, pod));
+impl Topology<4> {
+    /// Starts two nodes that enforce policies, with pods labelled as in [`APPS`]. The first node
+    /// and every pod except `web` listen on port 8080, which has the port name `http`.
+    pub(crate) fn policies() -> Self {
+        let hosts = TopologyBuilder::new().without_ipv6_internal_ips();
+        let pods = [(1, "web"), (1, "db"), (2, "far=web"), (2, "other")];
+        let cluster = hosts.start_with_keys(pods, "policies = true\n");
+        let [web, db, far, other] = cluster.pods.each_ref().map(|it| &it.namespace);
+        let servers = [db, far, other, &cluster.nodes[0].namespace].map(address_echo_server);
+        for pod in &cluster.pods[1..] {
+            wait_for("the pods' network", || reaches(web, pod));
         }
-        Self {
-            bed,
-            nodes,
-            pods,
-            agents,
-            _servers: servers,
-        }
+        cluster.with_servers(servers)
     }
 
     /// Replaces the network policy with one that selects the pods whose `app` label equals `app`.
@@ -116,7 +83,7 @@ fn set_app_labels(bed: &Testbed, pods: &[Pod], apps: [&str; 4]) {
 
 #[test]
 fn isolated_pod_is_reachable_only_from_its_host() {
-    let cluster = PolicyCluster::new();
+    let cluster = Topology::policies();
     let [web, db, far, _] = &cluster.pods;
     let [a, b] = &cluster.nodes;
     assert!(reaches(&far.namespace, db) && reaches(&db.namespace, far));
@@ -162,7 +129,7 @@ fn isolated_pod_is_reachable_only_from_its_host() {
 
 #[test]
 fn ingress_rules_match_labels_and_ports() {
-    let cluster = PolicyCluster::new();
+    let cluster = Topology::policies();
     let [web, db, far, other] = &cluster.pods;
     let from = |port: &str| {
         format!(
@@ -195,7 +162,7 @@ fn ingress_rules_match_labels_and_ports() {
 
 #[test]
 fn egress_rules_match_ip_blocks_minus_exceptions() {
-    let cluster = PolicyCluster::new();
+    let cluster = Topology::policies();
     let [web, db, far, other] = &cluster.pods;
     let [v4, v6] = PREFIXES;
     let to = format!(
@@ -220,7 +187,7 @@ fn egress_rules_match_ip_blocks_minus_exceptions() {
 /// `ipBlock` that contains the node's underlay address must still match that traffic.
 #[test]
 fn ip_block_matches_a_node_by_its_underlay_address() {
-    let cluster = PolicyCluster::new();
+    let cluster = Topology::policies();
     let [web, db, _, _] = &cluster.pods;
     let b = &cluster.nodes[1].namespace;
     let from = |block: &str| format!("ingress: [{{from: [{{ipBlock: {{cidr: {block}}}}}]}}]");
@@ -243,7 +210,7 @@ fn ip_block_matches_a_node_by_its_underlay_address() {
 
 #[test]
 fn audit_mode_counts_but_denies_nothing() {
-    let cluster = PolicyCluster::new();
+    let cluster = Topology::policies();
     let [web, db, far, other] = &cluster.pods;
     let open = far.tcp_stream(db, &db.v4(), 9001);
     let denied = other.tcp_stream(db, &db.v4(), 9002);
@@ -300,7 +267,7 @@ fn audit_mode_counts_but_denies_nothing() {
 
 #[test]
 fn denied_connections_stop_and_stay_blocked_without_an_agent() {
-    let mut cluster = PolicyCluster::new();
+    let mut cluster = Topology::policies();
     let [web, db, far, _] = &cluster.pods;
     cluster.apply_policy("db", "ingress: [{}]");
     let streams = [
@@ -342,7 +309,7 @@ fn allowed_connections_take_the_fast_path() {
     if !TestAttachMode::from_env().has_fast_path() {
         return;
     }
-    let cluster = PolicyCluster::new();
+    let cluster = Topology::policies();
     let [web, db, far, _] = &cluster.pods;
     cluster.apply_policy(
         "db",
@@ -415,7 +382,7 @@ fn server_first_connection(server: &Pod, client: &Pod, port: u16) -> [Process; 2
 /// whichever side opened them. All other existing connections stop.
 #[test]
 fn first_policy_stops_only_the_connections_it_denies() {
-    let cluster = PolicyCluster::new();
+    let cluster = Topology::policies();
     let [web, db, far, other] = &cluster.pods;
     let mut greetings = [
         server_first_connection(db, far, 9010),
@@ -462,7 +429,7 @@ fn first_policy_stops_only_the_connections_it_denies() {
 #[ignore = "a measurement: ./dev bench policies"]
 fn measure_policy_overhead() {
     const ROUNDS: usize = 5;
-    let cluster = PolicyCluster::new();
+    let cluster = Topology::policies();
     let [_, db, far, _] = &cluster.pods;
     let to = db.v4();
     let python = |at: &Namespace, args: &str| {

@@ -14,7 +14,7 @@ use viaduct_fib::{Policies, Protocol};
 use viaduct_policy::policies;
 
 use crate::common::{
-    AgentSetup, Namespace, Node, PYTHON, Process, ShopTopology, TestAgent, TestAttachMode, Testbed,
+    AgentSetup, Namespace, Node, PYTHON, Process, TestAgent, TestAttachMode, Testbed, Topology,
     VtepAnnotation, decode, script, wait_for,
 };
 
@@ -331,7 +331,7 @@ fn tools_and_datapath_agree_about_the_traffic_of_nodes() {
         let parsed = texts.iter().map(|it| it.parse().expect("an address"));
         parsed.collect()
     };
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = Topology::shop(TestAttachMode::FastPath, "");
     let ([web, db, far], [near_node, far_node]) = (&shop.pods, &shop.nodes);
     let [agent, far_agent] = &shop.agents;
     near_node

@@ -7,8 +7,8 @@ use serde_json::json;
 use viaduct_api::ports::PortState;
 
 use crate::common::{
-    Container, Namespace, PYTHON, PayloadListener, Pod, Process, Runtime, ShopTopology,
-    TestAttachMode, run_ok, script, vtep_mac, wait_for,
+    Container, Namespace, PYTHON, PayloadListener, Pod, Process, Runtime, TestAttachMode, Topology,
+    run_ok, script, vtep_mac, wait_for,
 };
 
 /// A script that sends one TCP data segment without a preceding SYN. The segment goes from a low
@@ -31,7 +31,7 @@ s.send(tcp(~(sum + (sum >> 16)) & 0xffff))
 /// both ends are pods, because only such a connection can have been opened before tracking began.
 #[test]
 fn a_pretended_answer_does_not_leave_the_cluster() {
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = Topology::shop(TestAttachMode::FastPath, "");
     let [_, db, _] = &shop.pods;
     let [node, _] = &shop.nodes;
     shop.isolate_db("", "policyTypes: [Egress]");
@@ -55,7 +55,7 @@ fn a_pretended_answer_does_not_leave_the_cluster() {
 /// address.
 #[test]
 fn nobody_reaches_the_host_by_link_local_addresses() {
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = Topology::shop(TestAttachMode::FastPath, "");
     let [_, db, _] = &shop.pods;
     let code = "import socket\ns = socket.create_server(('::', 8080), family=socket.AF_INET6, dualstack_ipv6=True)\nprint('ready', flush=True)\nwhile True: s.accept()";
     let mut server = shop.nodes[0].namespace.command(PYTHON);
@@ -112,7 +112,7 @@ const REUSED_ADDRESS: &str = "10.244.1.77";
 type Attack = fn(&EvasionTestbed);
 
 struct EvasionTestbed {
-    shop: ShopTopology,
+    shop: Topology<3>,
     /// Records the payloads that arrive at `db`.
     receiver: PayloadListener,
     outside: Namespace,
@@ -122,11 +122,11 @@ struct EvasionTestbed {
 
 impl EvasionTestbed {
     fn new() -> Self {
-        let mut shop = ShopTopology::new(
+        let mut shop = Topology::shop(
             TestAttachMode::from_env(),
             "[containers]\ncool_down_s = 0\n",
         );
-        let outside = shop.bed.node(50, 1).namespace;
+        let outside = shop.outside.clone();
         outside.run("ip address add 192.0.2.60/24 dev eth0");
         let [friend, stranger] = ["friend", "stranger"].map(|name| shop.bed.namespace(name));
         let node = shop.bed.node_name(1);

@@ -7,13 +7,13 @@ use std::time::Duration;
 use viaduct_api::drops::DropVerdict;
 
 use crate::common::{
-    Namespace, PYTHON, ShopTopology, TestAttachMode, crowd, run_ok, script, vtep_mac, wait_for,
+    Namespace, PYTHON, TestAttachMode, Topology, crowd, run_ok, script, vtep_mac, wait_for,
 };
 
 /// Creates three pods and a host outside the cluster.
-fn shop_with_external_host(mode: TestAttachMode) -> (ShopTopology, Namespace) {
-    let mut shop = ShopTopology::new(mode, "");
-    let outside = shop.bed.node(50, 1).namespace;
+fn shop_with_external_host(mode: TestAttachMode) -> (Topology<3>, Namespace) {
+    let shop = Topology::shop(mode, "");
+    let outside = shop.outside.clone();
     outside.run("ip route add 10.244.1.0/24 via 192.0.2.1");
     (shop, outside)
 }
@@ -100,7 +100,7 @@ fn pod_stays_isolated_in_xdp_mode() {
 
 #[test]
 fn audited_pod_stays_reachable() {
-    let mut shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let mut shop = Topology::shop(TestAttachMode::FastPath, "");
     shop.isolate_db("viaduct/audit: 'true'", "policyTypes: [Ingress, Egress]");
     shop.agents[0].kill();
     shop.nodes[0].namespace.run("nft flush ruleset");
@@ -114,7 +114,7 @@ fn audited_pod_stays_reachable() {
 /// program.
 #[test]
 fn allowed_packets_pass_the_interlock() {
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = Topology::shop(TestAttachMode::FastPath, "");
     let [web, db, far] = &shop.pods;
     let mut program = db
         .namespace
@@ -154,7 +154,7 @@ socket.socket(type=socket.SOCK_DGRAM).sendto(bytes.fromhex(inner), ('10.244.1.0'
 #[test]
 fn vxlan_does_not_bypass_the_interlock() {
     for mode in [TestAttachMode::FastPath, TestAttachMode::Tc] {
-        let shop = ShopTopology::new(mode, "");
+        let shop = Topology::shop(mode, "");
         shop.isolate_db("", "policyTypes: [Egress]");
         let [web, db, _] = &shop.pods;
         let (host, agent) = (&shop.nodes[0].namespace, &shop.agents[0]);
@@ -181,7 +181,7 @@ fn vxlan_does_not_bypass_the_interlock() {
 /// to the ingress side. The agent must log a warning and leave the pod reachable.
 #[test]
 fn ingress_qdisc_is_reported_and_blocks_no_pod() {
-    let mut shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let mut shop = Topology::shop(TestAttachMode::FastPath, "");
     let host = &shop.nodes[0].namespace;
     shop.agents[0].stop();
     host.run("tc qdisc delete dev veth-db clsact");

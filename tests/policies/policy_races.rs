@@ -8,8 +8,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::common::{
-    AgentSetup, Container, LONG_HEARTBEAT, Pod, Runtime, ShopTopology, TestAgent, TestAttachMode,
-    Testbed, VtepAnnotation, crowd, plugin, wait_for,
+    AgentSetup, Container, LONG_HEARTBEAT, Pod, Runtime, TestAgent, TestAttachMode, Topology,
+    TopologyBuilder, crowd, plugin, wait_for,
 };
 
 /// The kubelet's default limit of pods per node.
@@ -21,14 +21,13 @@ const CONCURRENT_ADDS: usize = 10;
 /// before the new pods exist.
 #[test]
 fn a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before() {
-    let mut bed = Testbed::new();
-    let nodes = [bed.node(1, 1), bed.node(2, 1)];
-    let others = [bed.pod(&nodes[0], "web", 2), bed.pod(&nodes[1], "far", 2)];
+    let mut hosts = TopologyBuilder::new()
+        .without_ipv6_internal_ips()
+        .without_pod_objects();
+    let bed = &mut hosts.bed;
     let namespaces = bed.namespaces("c", PODS);
     let addresses: Vec<_> = (0..PODS).map(|n| format!("10.244.1.{}", 20 + n)).collect();
-    let mut objects = [1, 2]
-        .map(|n| bed.dual_stack_node(n, VtepAnnotation::Viaduct))
-        .join("---\n");
+    let mut objects = String::new();
     for n in 0..PODS {
         let node = bed.node_name(1);
         let _ = write!(
@@ -42,18 +41,13 @@ fn a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before() {
         "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: closed, namespace: shop}\n\
          spec: {podSelector: {matchLabels: {app: new}}, policyTypes: [Ingress]}\n",
     );
-    let more = format!(
-        "[kubernetes]\nmanifests = \"{}\"\npolicies = true\n",
-        bed.manifests().display()
-    );
     let setup = AgentSetup {
         workers: "max_ports = 128",
-        more: &more,
+        more: "policies = true\n",
         ..AgentSetup::default()
     };
-    let agents = [0, 1].map(|it| bed.agent_with(&nodes[it], &[&others[it]], &[], &setup));
-    agents[0].await_routes(&[2]);
-    agents[1].await_routes(&[1]);
+    let cluster: Topology<2> = hosts.start([(1, "web"), (2, "far")], &setup);
+    let (nodes, agents, others) = (&cluster.nodes, &cluster.agents, &cluster.pods);
     let names = namespaces.iter().map(|it| &*it.name);
     let mut receiver = crowd(
         &nodes[0].namespace,
@@ -98,7 +92,7 @@ fn a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before() {
     };
     sleep(Duration::from_secs(1));
     assert_eq!(arrivals(), "0", "pods received denied packets");
-    bed.remove_manifest("policy.yaml");
+    cluster.bed.remove_manifest("policy.yaml");
     let all = PODS.to_string();
     wait_for("all pods to receive packets", || arrivals() == all);
 }
@@ -117,7 +111,7 @@ fn rx_packets_by_datapath(agent: &TestAgent, pod: &Pod) -> [u64; 2] {
 /// allowed connections open while it repeatedly attempts denied connections.
 #[test]
 fn verdicts_are_the_same_on_every_datapath() {
-    let mut shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let mut shop = Topology::shop(TestAttachMode::FastPath, "");
     let [web, db, far] = &shop.pods;
     let [open, closed] = PORTS;
     shop.isolate_db("", &format!("ingress: [{{ports: [{{port: {open}}}]}}]"));
@@ -197,7 +191,7 @@ fn verdicts_are_the_same_on_every_datapath() {
 /// the agent on its node hangs, stops and restarts, and while the agent's bpffs pins are deleted.
 #[test]
 fn denied_stream_never_arrives() {
-    let mut shop = ShopTopology::new(TestAttachMode::from_env(), "");
+    let mut shop = Topology::shop(TestAttachMode::from_env(), "");
     let [web, db, far] = &shop.pods;
     shop.isolate_db("", "policyTypes: [Ingress]");
     let agent = &mut shop.agents[0];
@@ -241,7 +235,7 @@ fn denied_stream_never_arrives() {
 /// ICMP errors caused by allowed egress packets reach a pod that denies all ingress.
 #[test]
 fn icmp_errors_for_allowed_packets_arrive() {
-    let shop = ShopTopology::new(TestAttachMode::from_env(), "");
+    let shop = Topology::shop(TestAttachMode::from_env(), "");
     let [web, db, far] = &shop.pods;
     shop.bed.manifest(
         "policy.yaml",

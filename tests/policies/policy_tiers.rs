@@ -2,8 +2,7 @@
 
 use viaduct_api::drops::DropVerdict;
 
-use crate::common::{reaches, wait_for};
-use crate::policies::enforcement::PolicyCluster;
+use crate::common::{Topology, reaches, wait_for};
 
 /// Returns a `ClusterNetworkPolicy` in `tier` that selects pods labelled `app: db`. Each entry of
 /// `rules` becomes an ingress rule, and holds the rule's action and the `app` label of the clients
@@ -32,7 +31,7 @@ fn cluster_policy_manifest(tier: &str, rules: &[(&str, &str)]) -> String {
 
 #[test]
 fn admin_tier_precedes_and_baseline_tier_follows_network_policies() {
-    let cluster = PolicyCluster::new();
+    let cluster = Topology::policies();
     let [web, db, _, other] = &cluster.pods;
     let reachability = || [web, other].map(|it| reaches(&it.namespace, db));
     let becomes = |what: &str, wanted: [bool; 2]| wait_for(what, || reachability() == wanted);

@@ -3,21 +3,19 @@
 
 use std::fs;
 
-use crate::common::{Namespace, Process, ShopTopology, TestAttachMode, crowd, wait_for};
+use crate::common::{Namespace, Process, TestAttachMode, Topology, crowd, wait_for};
 
 /// Four UDP floods. Two go from `veth-web` to `veth-db`, one goes from `veth-db` to `veth-web`, and
 /// one goes from `veth-db` to an external host.
 struct Floods {
     receiver: Process,
     _senders: [Process; 2],
-    _outside: Namespace,
 }
 
 impl Floods {
-    fn start(shop: &mut ShopTopology) -> Self {
-        let outside = shop.bed.node(50, 1).namespace;
+    fn start(shop: &Topology<3>) -> Self {
         let [web, db, _] = &shop.pods;
-        let names = [&web.namespace, &db.namespace, &outside].map(|it| &*it.name);
+        let names = [&web.namespace, &db.namespace, &shop.outside].map(|it| &*it.name);
         let words = [&["hear", "9000"][..], &names].concat();
         let mut receiver = crowd(&shop.nodes[0].namespace, &words);
         assert_eq!(receiver.line(), "ready");
@@ -31,7 +29,6 @@ impl Floods {
         Self {
             receiver,
             _senders: senders,
-            _outside: outside,
         }
     }
 
@@ -64,7 +61,7 @@ fn nft_monitor_count(host: &Namespace) -> usize {
 /// changes, so this test checks the order of the transactions instead.
 #[test]
 fn chain_is_filled_before_an_element_jumps_to_it() {
-    let shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let shop = Topology::shop(TestAttachMode::FastPath, "");
     shop.isolate_db("", &allow_only_port(20_000));
     let host = &shop.nodes[0].namespace;
     let before = nft_monitor_count(host);
@@ -92,9 +89,9 @@ fn chain_is_filled_before_an_element_jumps_to_it() {
 /// floods keep packets in flight during many of these transactions.
 #[test]
 fn no_packet_passes_while_the_table_comes_and_goes() {
-    let mut shop = ShopTopology::new(TestAttachMode::FastPath, "");
+    let mut shop = Topology::shop(TestAttachMode::FastPath, "");
     shop.isolate_db("", &allow_only_port(20_000));
-    let mut floods = Floods::start(&mut shop);
+    let mut floods = Floods::start(&shop);
     shop.agents[0].kill();
     let host = &shop.nodes[0].namespace;
     let file = shop.bed.manifests().with_file_name("ruleset.nft");

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use viaduct_fib::FAST_PATH_SNAT_PORTS;
 
-use crate::common::nat_cluster::{NODE, NatCluster, SERVICE, SERVICES};
-use crate::common::{Namespace, PYTHON, Process, TestAttachMode, script, wait_for};
+use crate::common::nat_cluster::{NODE, SERVICE, SERVICES};
+use crate::common::{Namespace, PYTHON, Process, TestAttachMode, Topology, script, wait_for};
 
 const KEY: &str = "fast_node_ports = true\n";
 const TABLE_CAPACITY: usize = 4096;
@@ -59,23 +59,23 @@ impl Client {
 
 /// Builds a cluster whose Service has one backend, on the second node. Returns `None` in the attach
 /// modes without this feature.
-fn cluster() -> Option<NatCluster> {
+fn cluster() -> Option<Topology<3>> {
     if TestAttachMode::from_env() != TestAttachMode::FastPath {
         return None;
     }
-    let serve = |pod: &Namespace, name: &str| python(pod, &["serve", name]);
-    let cluster = NatCluster::new(&format!("{SERVICES}{KEY}"), serve);
+    let cluster = Topology::nat(&format!("{SERVICES}{KEY}"));
+    let servers = cluster.start_backends(|pod, name| python(pod, &["serve", name]));
     cluster.use_backends(&[&cluster.pods[2]]);
-    Some(cluster)
+    Some(cluster.with_servers(servers))
 }
 
-fn table_pin(cluster: &NatCluster) -> PathBuf {
+fn table_pin(cluster: &Topology<3>) -> PathBuf {
     let pins = cluster.bed.pins().join(&cluster.agents[0].name);
     pins.join("hooks-map-nodeport_conns-1")
 }
 
 /// Returns the number of connections that only the fast path knows.
-fn table_size(cluster: &NatCluster) -> usize {
+fn table_size(cluster: &Topology<3>) -> usize {
     let mut dump = std::process::Command::new("bpftool");
     dump.args(["-j", "map", "dump", "pinned"]);
     let output = dump.arg(table_pin(cluster)).output().expect("bpftool");
@@ -84,12 +84,12 @@ fn table_size(cluster: &NatCluster) -> usize {
 }
 
 /// Lists the first node's conntrack entries for the NodePort.
-fn conntrack(cluster: &NatCluster, filter: &str) -> String {
+fn conntrack(cluster: &Topology<3>, filter: &str) -> String {
     let list = format!("conntrack -L -p tcp --orig-port-dst 30080 {filter}");
     cluster.nodes[0].namespace.run(list.trim())
 }
 
-fn await_handover(cluster: &NatCluster, client_port: u16) {
+fn await_handover(cluster: &Topology<3>, client_port: u16) {
     let filter = format!("--orig-port-src {client_port} --state ESTABLISHED");
     let entry = || conntrack(cluster, &filter);
     wait_for("the hand-over", || {

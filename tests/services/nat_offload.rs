@@ -1,10 +1,8 @@
 //! Tests NAT offload for long-lived Service connections. The fast path rewrites their packets, but
 //! conntrack and the firewall still decide whether a connection continues.
 
-use crate::common::nat_cluster::{
-    NODE, NatCluster, SERVICE, SERVICES, drop_forwarded, set_endpoints,
-};
-use crate::common::{Namespace, PYTHON, Process, TestAttachMode, script, wait_for};
+use crate::common::nat_cluster::{NODE, SERVICE, SERVICES, drop_forwarded, set_endpoints};
+use crate::common::{Namespace, PYTHON, Process, TestAttachMode, Topology, script, wait_for};
 
 /// The Service's NodePort for each protocol.
 const PORTS: [(&str, u16); 2] = [("tcp", 30080), ("udp", 30081)];
@@ -13,11 +11,13 @@ const WARMUP_BYTES: u64 = 1_000_000;
 const BULK_BYTES: u64 = 40_000_000;
 
 /// Builds a cluster with echo servers. `keys` are the agents' lines in `[kubernetes]`.
-fn echo_cluster(keys: &str) -> NatCluster {
-    NatCluster::new(keys, |pod, _| python(pod, "serve 8080"))
+fn echo_cluster(keys: &str) -> Topology<3> {
+    let cluster = Topology::nat(keys);
+    let servers = cluster.start_backends(|pod, _| python(pod, "serve 8080"));
+    cluster.with_servers(servers)
 }
 
-impl NatCluster {
+impl Topology<3> {
     /// Returns the bytes that the first node's fast path has forwarded.
     fn fast_path_bytes(&self) -> u64 {
         let ports = self.agents[0].ports().ports;
@@ -191,7 +191,8 @@ fn long_lived_connections_are_offloaded() {
 /// the client's port is immediately reusable.
 #[test]
 fn offloaded_connections_close_normally() {
-    let mut cluster = echo_cluster(SERVICES);
+    let cluster = Topology::nat(SERVICES);
+    let mut servers = cluster.start_backends(|pod, _| python(pod, "serve 8080"));
     for address in NODE {
         let mut client = EchoClient::with_source_port(40_000, &cluster.outside, PORTS[0], address);
         for end in ["leave", "reset", "leave"] {
@@ -200,12 +201,12 @@ fn offloaded_connections_close_normally() {
             }
             let seen = if end == "reset" { "reset" } else { "end" };
             assert_eq!(client.command(end), seen, "{address} {end}");
-            assert_eq!(cluster.servers[0].line(), seen, "{address} {end}");
+            assert_eq!(servers[0].line(), seen, "{address} {end}");
             assert_eq!(client.command("again"), "ready", "{address} {end}");
             assert_eq!(client.send(WARMUP_BYTES), WARMUP_BYTES);
         }
         assert_eq!(client.command("end"), "end");
-        assert_eq!(cluster.servers[0].line(), "end");
+        assert_eq!(servers[0].line(), "end");
     }
 }
 

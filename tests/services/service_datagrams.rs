@@ -4,7 +4,7 @@ use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
 
 use crate::common::{
-    Namespace, PYTHON, Process, SERVICE, ServiceTopology, expected_source, rounds, run_ok, script,
+    Namespace, PYTHON, Process, SERVICE, Topology, expected_source, rounds, run_ok, script,
     wait_for,
 };
 
@@ -35,7 +35,7 @@ fn datagram(from: &Namespace, to: &str) -> String {
     run_ok(from.command(PYTHON).args(["-c", CLIENT, to]))
 }
 
-fn servers(cluster: &ServiceTopology) -> [Process; 2] {
+fn servers(cluster: &Topology<3>) -> [Process; 2] {
     let [_, near, far] = &cluster.pods;
     [(near, "near"), (far, "far")].map(|(pod, name)| {
         let mut command = pod.namespace.command(PYTHON);
@@ -48,7 +48,7 @@ fn servers(cluster: &ServiceTopology) -> [Process; 2] {
 
 #[test]
 fn udp_flow_moves_when_its_backend_is_removed() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [app, near, far] = &cluster.pods;
     let _servers = servers(&cluster);
     let probe = || datagram(&app.namespace, SERVICE[0]);
@@ -68,7 +68,7 @@ fn udp_flow_moves_when_its_backend_is_removed() {
 
 #[test]
 fn moving_a_udp_flow_needs_no_memory_for_other_conntrack_entries() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let ([app, near, far], host) = (&cluster.pods, &cluster.nodes[0].namespace);
     let _servers = servers(&cluster);
     let move_to = |backend, name: &str| {
@@ -103,7 +103,7 @@ fn moving_a_udp_flow_needs_no_memory_for_other_conntrack_entries() {
 
 #[test]
 fn udp_without_a_backend_is_refused() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     cluster.set_backends(&[]);
     let clients = [&cluster.pods[0].namespace, &cluster.nodes[0].namespace];
     for (from, to) in clients
@@ -122,21 +122,15 @@ fn udp_without_a_backend_is_refused() {
 /// Sends hand-crafted SCTP packets, because the test kernel might not support SCTP sockets.
 #[test]
 fn sctp_reaches_a_backend() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [app, _, far] = &cluster.pods;
-    let slices = [("ipv4", "IPv4", far.v4()), ("ipv6", "IPv6", far.v6())].map(|(name, family, address)| {
-        format!(
-            "---\napiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
-             metadata: {{name: calls-{name}, namespace: shop, labels: {{kubernetes.io/service-name: calls}}}}\n\
-             addressType: {family}\nports: [{{protocol: SCTP, port: 5001}}]\nendpoints: [{{addresses: ['{address}']}}]\n"
-        )
-    });
+    let ports = "[{protocol: SCTP, port: 5001}]";
     cluster.bed.manifest(
         "calls.yaml",
         &format!(
             "apiVersion: v1\nkind: Service\nmetadata: {{name: calls, namespace: shop}}\n\
              spec: {{clusterIPs: [10.96.0.30, 'fd00:96::30'], ports: [{{protocol: SCTP, port: 5000, nodePort: 5000}}]}}\n{}",
-            slices.concat()
+            cluster.bed.slices("calls", ports, &[far.backend()])
         ),
     );
     wait_for("the service", || {

@@ -2,8 +2,7 @@
 //! of SNAT ports and of conntrack.
 
 use crate::common::{
-    Namespace, PYTHON, Pod, Process, SERVICE, ServiceTopology, probe_addresses, run_ok, script,
-    wait_for,
+    Namespace, PYTHON, Pod, Process, SERVICE, Topology, probe_addresses, run_ok, script, wait_for,
 };
 
 /// Checks that `viaduct drops` counts packets under the reason `conntrack` when SNAT has no free
@@ -11,7 +10,7 @@ use crate::common::{
 /// receiving node's address, so the clients share its 64,512 source ports.
 #[test]
 fn clients_without_a_free_source_port_are_counted() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [app, _, far] = &cluster.pods;
     let node = &cluster.nodes[0].namespace;
     set_only_backend(&cluster, far);
@@ -57,7 +56,7 @@ while True:
 
 #[test]
 fn one_pod_cannot_fill_the_conntrack_table() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [app, near, _] = &cluster.pods;
     let node = &cluster.nodes[0].namespace;
     let python = |at: &Namespace, text: &str| {
@@ -118,7 +117,7 @@ for first in itertools.count(int(sys.argv[1]) << 20, 50):
 
 #[test]
 fn a_full_conntrack_table_denies_only_new_connections() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [app, _, far] = &cluster.pods;
     set_only_backend(&cluster, far);
     let (node, outside) = (&cluster.nodes[0].namespace, &cluster.outside);
@@ -162,7 +161,7 @@ sys.stdin.read()
 /// ends send a SYN and neither listens (RFC 9293, section 3.5; RFC 5382, REQ-2).
 #[test]
 fn a_simultaneous_open_is_translated() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [app, _, far] = &cluster.pods;
     set_only_backend(&cluster, far);
     let slices = cluster.bed.manifests().join("slices.yaml");
@@ -193,7 +192,7 @@ fn a_simultaneous_open_is_translated() {
 }
 
 /// Makes a pod the Service's only backend, and waits until that takes effect.
-fn set_only_backend(cluster: &ServiceTopology, pod: &Pod) {
+fn set_only_backend(cluster: &Topology<3>, pod: &Pod) {
     cluster.set_backends(&[pod]);
     let client = &cluster.pods[0];
     let ends = Some((pod.v4(), client.v4()));
@@ -215,13 +214,13 @@ fn drop_incoming(pod: &Pod, matches: &str) {
 
 #[test]
 fn a_load_balancer_admits_only_its_source_ranges() {
-    let mut cluster = ServiceTopology::new("");
+    let mut cluster = Topology::web_service("");
     let denied_client = cluster.bed.node(51, 1).namespace;
     cluster.bed.manifest(
         "service.yaml",
         "apiVersion: v1\nkind: Service\nmetadata: {name: web, namespace: shop}\n\
          spec: {type: LoadBalancer, clusterIP: 10.96.0.10, loadBalancerSourceRanges: [192.0.2.48/31, 192.0.2.50/32], \
-         ports: [{name: web, port: 80, nodePort: 30080}]}\nstatus: {loadBalancer: {ingress: [{ip: 198.51.100.7}]}}\n",
+         ports: [{name: tcp, port: 80, nodePort: 30080}]}\nstatus: {loadBalancer: {ingress: [{ip: 198.51.100.7}]}}\n",
     );
     for client in [&cluster.outside, &denied_client] {
         client.run("ip route add 198.51.100.7 via 192.0.2.1");
@@ -257,7 +256,7 @@ fn unusual_services_do_not_block_the_others() {
         format!("externalTrafficPolicy: Local, {}", sticky(86_400)),
         "externalIPs: [10.96.0.10, 0.0.0.0, 127.0.0.1, 224.0.0.1]".to_owned(),
     ];
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [app, near, far] = &cluster.pods;
     let endpoints = [
         near.v4(),

@@ -4,7 +4,7 @@
 use viaduct_api::explain::LbMechanism;
 
 use crate::common::{
-    Container, Namespace, PYTHON, Runtime, SERVICE, ServiceTopology, TestAgent, addresses,
+    Container, Namespace, PYTHON, Runtime, SERVICE, TestAgent, Topology, addresses,
     probe_addresses, script, wait_for,
 };
 use crate::diagnostics::explain::explain;
@@ -17,7 +17,7 @@ struct CniPod {
 
 impl CniPod {
     /// Adds the pod `shop/NAME`, whose Pod object has these annotations.
-    fn add(cluster: &mut ServiceTopology, name: &str, annotations: &str) -> Self {
+    fn add(cluster: &mut Topology<3>, name: &str, annotations: &str) -> Self {
         let node = cluster.bed.node_name(1);
         let object = format!(
             "apiVersion: v1\nkind: Pod\n\
@@ -56,7 +56,7 @@ fn reaches_service(namespace: &Namespace) -> bool {
 
 #[test]
 fn a_sidecar_sees_the_service_as_the_original_destination() {
-    let mut cluster = ServiceTopology::new("");
+    let mut cluster = Topology::web_service("");
     let plain = CniPod::add(&mut cluster, "plain", "");
     plain.namespace.run(
         "nft add table ip own ; add chain ip own out { type filter hook output priority 0 ; } ; \
@@ -92,7 +92,7 @@ fn a_sidecar_sees_the_service_as_the_original_destination() {
 
 #[test]
 fn annotations_and_host_only_mode_leave_pods_to_nat() {
-    let mut cluster = ServiceTopology::new("");
+    let mut cluster = Topology::web_service("");
     let assert_dnat = |pod: &CniPod, agent: &TestAgent, reason: &str| {
         pod.await_dnat(agent, reason);
         wait_for("the Service", || reaches_service(&pod.namespace));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
 
-use crate::common::{Namespace, ServiceTopology, probe_addresses, wait_for};
+use crate::common::{Namespace, Topology, probe_addresses, wait_for};
 
 /// Connects from port 900, as an NFS client does.
 fn connects(from: &Namespace, to: &str, port: u16) -> bool {
@@ -23,7 +23,7 @@ fn connects(from: &Namespace, to: &str, port: u16) -> bool {
 /// `wait_for` gives up before conntrack would forget an unanswered SYN.
 #[test]
 fn a_client_with_a_fixed_port_leaves_a_removed_backend() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [_, near, far] = &cluster.pods;
     let paths = [
         (&cluster.outside, "192.0.2.1", 30080),

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::time::Instant;
+use std::io::ErrorKind;
+use std::time::{Duration, Instant};
 
-use serde_json::Value;
 use viaduct_api::services::{BackendPod, Services};
 
 use crate::common::{
-    Container, Namespace, PYTHON, Pod, Process, Runtime, SERVICE, ServiceTopology, TestAttachMode,
-    VtepAnnotation, address_echo_server, addresses, decode, probe_addresses, run_ok, script,
-    wait_for,
+    Container, Namespace, PYTHON, Pod, Runtime, SERVICE, SMALL, TestAttachMode, Topology,
+    Transport, VtepAnnotation, address_echo_server, addresses, decode, probe_addresses, responders,
+    script, socket_address, wait_for,
 };
 
 /// Opens 30 connections, which must all succeed, and returns the backends that replied.
@@ -21,21 +21,24 @@ fn responding_backends(from: &Namespace, to: &str, port: u16) -> BTreeSet<String
     all.into_iter().flatten().collect()
 }
 
-/// Returns whether a connection fails with an error, as opposed to a timeout.
+/// Returns the error with which a new connection fails. A timeout is `WouldBlock`.
+fn connection_error(from: &Namespace, to: &str, port: u16) -> Option<ErrorKind> {
+    let flow = from.flow(Transport::Tcp, socket_address(to, port), 0);
+    let reply = flow.and_then(|mut it| it.exchange([SMALL; 2], Duration::from_millis(2500)));
+    reply.err().map(|error| error.kind())
+}
+
+/// Returns whether a connection is refused. "No route" from the default gateway does not count.
 fn refuses(from: &Namespace, to: &str, port: u16) -> bool {
-    let code = format!(
-        "import socket\ntry: socket.create_connection(('{to}', {port}), 2.5)\n\
-         except TimeoutError: pass\nexcept OSError: print('refused')"
-    );
-    run_ok(from.command(PYTHON).args(["-c", &code])) == "refused\n"
+    connection_error(from, to, port) == Some(ErrorKind::ConnectionRefused)
 }
 
 /// Keeps 200 connections open, from a pod and from outside the cluster, while the test takes down
 /// the agent, a worker, a backend and a node. Only the connections to the failed node end.
 #[test]
 fn established_connections_survive_all_but_node_loss() {
-    let mut cluster = ServiceTopology::new("");
-    let ServiceTopology {
+    let mut cluster = Topology::web_service("");
+    let Topology {
         bed,
         nodes,
         pods: [app, near, far],
@@ -55,15 +58,7 @@ fn established_connections_survive_all_but_node_loss() {
         }
         bed.manifest("crowd.yaml", &text);
     };
-    let python = |at: &Namespace, args: &str| {
-        let mut command = at.command(PYTHON);
-        command.arg(script("asking.py")).args(args.split(' '));
-        let mut process = Process::start_with_input(command);
-        assert_eq!(process.line(), "ready");
-        process
-    };
-    let _servers =
-        [&*near, &*far].map(|pod| python(&pod.namespace, &format!("answer {} 8081", pod.v4())));
+    let _servers = [&*near, &*far].map(|pod| pod.namespace.serve(&pod.v4(), &[8081]));
     set_backends(&[&*near, &*far]);
     // An earlier SYN would leave a conntrack entry without DNAT, which a later connection from the
     // same port would inherit.
@@ -75,36 +70,25 @@ fn established_connections_survive_all_but_node_loss() {
         (&app.namespace, "10.96.0.20", 80),
         (&*outside, "192.0.2.1", 30081),
     ];
-    for (from, to, port) in targets {
-        let connect = format!("import socket; socket.create_connection(('{to}', {port}), 1)");
-        wait_for(to, || {
-            let mut command = from.command(PYTHON);
-            let output = command.args(["-c", &connect]).output();
-            output.expect("python3 runs").status.success()
-        });
-    }
-    let mut all = targets.map(|(from, to, port)| python(from, &format!("crowd {to} {port} 100")));
-    let mut count_replies = || {
-        all.each_mut().map(|crowd| {
-            crowd.write("now\n");
-            let replies: Value = serde_json::from_str(&crowd.line()).expect("JSON");
-            [near.v4(), far.v4(), "nobody".to_owned()]
-                .map(|who| replies[&who].as_u64().unwrap_or(0))
-        })
-    };
-    let begun = count_replies();
-    for [near, far, nobody] in begun {
-        assert!(near > 0 && far > 0 && nobody == 0, "{begun:?}");
+    let mut all = targets.map(|(from, to, port)| {
+        wait_for(to, || from.gets_reply(Transport::Tcp, to, port));
+        from.connections(to, port, 100)
+    });
+    let mut backends = || all.each_mut().map(|flows| responders(flows));
+    let mut begun = backends();
+    for names in &begun {
+        let names: BTreeSet<_> = names.iter().cloned().collect();
+        assert_eq!(names, [Some(near.v4()), Some(far.v4())].into());
     }
 
     // Disrupt the agent on the clients' node.
     agent.kill();
-    assert_eq!(count_replies(), begun, "without an agent");
+    assert_eq!(backends(), begun, "without an agent");
     agent.start();
     agent.await_routes(&[2]);
-    assert_eq!(count_replies(), begun, "with its successor");
+    assert_eq!(backends(), begun, "with its successor");
     let stuck = agent.stall_thread("worker-0");
-    assert_eq!(count_replies(), begun, "with a stuck worker");
+    assert_eq!(backends(), begun, "with a stuck worker");
     drop(stuck);
 
     // A removed backend keeps its established connections.
@@ -113,22 +97,21 @@ fn established_connections_survive_all_but_node_loss() {
         let (_, output) = agent.command("services crowd");
         !output.contains(&near.v4())
     });
-    assert_eq!(count_replies(), begun, "with one backend");
+    assert_eq!(backends(), begun, "with one backend");
 
     // Disconnect the other backend's node.
     nodes[1].namespace.run("ip link set eth0 down");
-    assert_eq!(
-        count_replies(),
-        begun.map(|[near, far, _]| [near, 0, far]),
-        "without a node"
-    );
+    for backend in begun.iter_mut().flatten() {
+        backend.take_if(|it| *it == far.v4());
+    }
+    assert_eq!(backends(), begun, "without a node");
 }
 
 /// Each backend is listed with the correct pod, even if several `hostNetwork` pods share the node's
 /// address. The API server's endpoints are listed without a pod.
 #[test]
 fn backends_are_listed_with_their_pods() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let (bed, [_, near, far]) = (&cluster.bed, &cluster.pods);
     let (a, b) = (bed.node_name(1), bed.node_name(2));
     let pod = |name: &str, node: &str, host: bool, address: &str| {
@@ -188,7 +171,7 @@ fn backends_are_listed_with_their_pods() {
 
 #[test]
 fn pods_hosts_and_the_outside_reach_all_backends() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [app, near, far] = &cluster.pods;
     let [a, b] = &cluster.nodes;
     let both = |of: fn(&Pod) -> String| BTreeSet::from([of(near), of(far)]);
@@ -236,7 +219,7 @@ fn pods_hosts_and_the_outside_reach_all_backends() {
 /// on the backend's node.
 #[test]
 fn backend_may_be_another_nodes_address() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [app, _, far] = &cluster.pods;
     let _servers = address_echo_server(&cluster.nodes[1].namespace);
     // The nodes are dual-stack and forward both families, as Kubernetes sets them up.
@@ -262,7 +245,7 @@ fn backend_may_be_another_nodes_address() {
 
 #[test]
 fn connections_follow_the_backends() {
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [app, near, far] = &cluster.pods;
     let [address, _] = SERVICE;
     let from = [&app.namespace, &cluster.nodes[1].namespace];
@@ -285,7 +268,7 @@ fn connections_follow_the_backends() {
 
 #[test]
 fn session_affinity_keeps_a_client_on_its_backend() {
-    let cluster = ServiceTopology::new("sessionAffinity: ClientIP, ");
+    let cluster = Topology::web_service("sessionAffinity: ClientIP, ");
     let [app, near, far] = &cluster.pods;
     for (address, of) in SERVICE
         .into_iter()
@@ -311,7 +294,8 @@ fn session_affinity_keeps_a_client_on_its_backend() {
 
 #[test]
 fn session_affinity_keeps_an_external_client_on_a_local_backend() {
-    let cluster = ServiceTopology::new("sessionAffinity: ClientIP, externalTrafficPolicy: Local, ");
+    let cluster =
+        Topology::web_service("sessionAffinity: ClientIP, externalTrafficPolicy: Local, ");
     let [app, near, far] = &cluster.pods;
     let _server = address_echo_server(&app.namespace);
     let probe = || probe_addresses(&cluster.outside, "192.0.2.1", 30080);
@@ -337,7 +321,7 @@ fn session_affinity_keeps_an_external_client_on_a_local_backend() {
 #[test]
 fn local_traffic_policy_keeps_external_clients_on_their_node() {
     let cluster =
-        ServiceTopology::new("externalTrafficPolicy: Local, healthCheckNodePort: 30999, ");
+        Topology::web_service("externalTrafficPolicy: Local, healthCheckNodePort: 30999, ");
     let [app, near, far] = &cluster.pods;
     let outside = &cluster.outside;
     wait_for("the service", || {
@@ -357,8 +341,9 @@ fn local_traffic_policy_keeps_external_clients_on_their_node() {
     wait_for("the second node to drop connections", || {
         probe_addresses(outside, "192.0.2.2", 30080).is_none()
     });
-    assert!(
-        !refuses(outside, "192.0.2.2", 30080),
+    assert_eq!(
+        connection_error(outside, "192.0.2.2", 30080),
+        Some(ErrorKind::WouldBlock),
         "dropped, so that a load balancer tries another node"
     );
     assert_eq!(
@@ -383,7 +368,7 @@ fn local_traffic_policy_keeps_external_clients_on_their_node() {
 /// backend also sees that address if the agent attaches its eBPF programs at tc.
 #[test]
 fn backends_see_the_containers_own_address() {
-    let mut cluster = ServiceTopology::new("");
+    let mut cluster = Topology::web_service("");
     let inside = cluster.bed.namespace("container");
     let result = Runtime::new(&cluster.agents[0]).add(&Container::new(&inside));
     let own = addresses(&result);
@@ -426,26 +411,14 @@ fn backends_see_the_containers_own_address() {
 #[test]
 fn a_flood_of_clients_does_no_harm_to_other_services() {
     let clients = std::env::var("VIADUCT_CLIENTS").unwrap_or("80000".into());
-    let cluster = ServiceTopology::new("");
+    let cluster = Topology::web_service("");
     let [app, near, _] = &cluster.pods;
     let [a, _] = &cluster.nodes;
     let _server = address_echo_server(&app.namespace);
-    let node = cluster.bed.node_name(1);
-    cluster.bed.manifest(
-        "other.yaml",
-        &format!(
-            "apiVersion: v1\nkind: Service\nmetadata: {{name: other, namespace: shop}}\n\
-             spec: {{clusterIP: 10.96.0.11, ports: [{{port: 80, nodePort: 30081}}]}}\n---\n\
-             apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
-             metadata: {{name: other-1, namespace: shop, labels: {{kubernetes.io/service-name: other}}}}\n\
-             addressType: IPv4\nports: [{{port: 8080}}]\nendpoints: [{{addresses: ['{}'], nodeName: {node}}}]\n",
-            app.v4()
-        ),
-    );
-    // Replies to the flood end at this address.
-    cluster
-        .outside
-        .run("ip address add 192.0.2.254/32 dev eth0");
+    let service = "apiVersion: v1\nkind: Service\nmetadata: {name: other, namespace: shop}\n\
+        spec: {clusterIP: 10.96.0.11, ports: [{port: 80, nodePort: 30081}]}\n";
+    let slices = (cluster.bed).slices("other", "[{port: 8080}]", &[app.backend()]);
+    (cluster.bed).manifest("other.yaml", &format!("{service}{slices}"));
     let others = || {
         let by_node = probe_addresses(&cluster.outside, "192.0.2.1", 30081).is_some();
         by_node && probe_addresses(&near.namespace, "10.96.0.11", 80).is_some()

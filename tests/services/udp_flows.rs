@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::common::nat_cluster::{NatCluster, SERVICE, SERVICES};
-use crate::common::{Namespace, Pod, TestAgent, TestAttachMode, wait_for};
+use crate::common::nat_cluster::{SERVICE, SERVICES};
+use crate::common::{Namespace, Pod, TestAgent, TestAttachMode, Topology, wait_for};
 
 /// A time after which the fast path's entries have expired (`OFFLOAD_EXPIRY_NS`).
 const EXPIRY: Duration = Duration::from_millis(3200);
@@ -17,10 +17,10 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Returns `None` unless the fast path runs at tc on every interface.
-fn cluster() -> Option<NatCluster> {
+fn cluster() -> Option<Topology<3>> {
     (TestAttachMode::from_env() == TestAttachMode::FastPath).then(|| {
         let keys = format!("{SERVICES}policies = true\n");
-        let cluster = NatCluster::new(&keys, |pod, _| pod.spawn("echo ready"));
+        let cluster = Topology::nat(&keys);
         for node in &cluster.nodes {
             node.namespace.run(
                 "nft add table inet test ; \
@@ -44,7 +44,7 @@ fn test_counter(at: &Namespace) -> u32 {
 }
 
 /// Returns the number of datagrams that the nodes' kernels have forwarded.
-fn kernel_datagrams(cluster: &NatCluster) -> u32 {
+fn kernel_datagrams(cluster: &Topology<3>) -> u32 {
     cluster
         .nodes
         .iter()
@@ -88,7 +88,7 @@ fn replies(server: &UdpSocket, client: &UdpSocket, size: usize, timeout: Duratio
 
 /// Opens a flow from the first pod, whose request and reply both skip the kernel. A starved agent
 /// counts as hung, so that can take several attempts.
-fn open_on_fast_path(cluster: &NatCluster, to: (&str, u16), server: &UdpSocket) -> UdpSocket {
+fn open_on_fast_path(cluster: &Topology<3>, to: (&str, u16), server: &UdpSocket) -> UdpSocket {
     let mut client = None;
     wait_for(&format!("the fast path to open a flow to {to:?}"), || {
         let before = kernel_datagrams(cluster);

@@ -7,8 +7,8 @@ use serde_json::Value;
 use viaduct_api::explain::{ExplainedDatapath, Explanation, PacketVerdict};
 
 use crate::common::{
-    AgentSetup, LONG_HEARTBEAT, Node, NodePair, Pod, SERVICE, ServiceTopology, TestAgent,
-    TestAttachMode, Testbed, decode, observed_source, probe_addresses, reaches, vtep_mac, wait_for,
+    AgentSetup, LONG_HEARTBEAT, Node, NodePair, Pod, SERVICE, TestAgent, TestAttachMode, Testbed,
+    Topology, decode, observed_source, probe_addresses, reaches, vtep_mac, wait_for,
 };
 
 const AUTO: &str = "routing = \"auto\"";
@@ -392,7 +392,7 @@ fn services_and_policies_apply_to_native_packets() {
     if TestAttachMode::from_env() != TestAttachMode::FastPath {
         return;
     }
-    let mut shop = ServiceTopology::new("type: NodePort, ");
+    let mut shop = Topology::web_service("type: NodePort, ");
     for agent in &mut shop.agents {
         agent.stop();
         agent.edit_config("[underlay]\n", &format!("[underlay]\n{AUTO}\n"));

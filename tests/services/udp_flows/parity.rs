@@ -9,9 +9,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::{EXPIRY, cluster, kernel_datagrams};
-use crate::common::nat_cluster::{NatCluster, SERVICE};
+use crate::common::nat_cluster::SERVICE;
 use crate::common::raw_peer::RawPeer;
-use crate::common::{TestAgent, wait_for};
+use crate::common::{TestAgent, Topology, wait_for};
 
 const FLOWS: usize = 10;
 
@@ -64,7 +64,7 @@ fn random_datagram(rng: &mut StdRng, from: SocketAddr, to: SocketAddr) -> Vec<u8
 }
 
 /// Returns the addresses and ports of both directions of the first node's conntrack entry.
-fn tuples(cluster: &NatCluster, client: IpAddr, port: u16) -> Vec<String> {
+fn tuples(cluster: &Topology<3>, client: IpAddr, port: u16) -> Vec<String> {
     let command = format!("conntrack -L -p udp --src {client} --sport {port}");
     let entry = cluster.nodes[0].namespace.run(&command);
     let is_tuple = |word: &&str| {
