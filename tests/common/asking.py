@@ -4,17 +4,13 @@
   ask ADDRESS PORT SECONDS   asks one question after the other; says how many were answered in a second
   greet ADDRESS PORT         says one byte over each connection, and ends it
   meet ADDRESS PORT SECONDS  opens one such connection after the other; says how many in a second
-  crowd ADDRESS PORT COUNT   opens so many connections. For each line of its input it asks over all, and says in JSON how many
-                             were answered by whom; a connection without an answer is given up, and counts for "nobody"
 """
 
-import json
 import socket
 import socketserver
 import struct
 import sys
 import time
-from collections import Counter
 
 
 class Answers(socketserver.BaseRequestHandler):
@@ -81,14 +77,3 @@ elif role == "ask":
         send(connection)
         count += bool(answer(connection, now + 5))
     print(round(count / (now - begin)), flush=True)
-else:
-    connections, lost = [connect() for _ in range(int(sys.argv[4]))], 0
-    print("ready", flush=True)
-    for _ in sys.stdin:
-        for connection in connections:
-            send(connection)
-        until = time.monotonic() + 5
-        answers = [(connection, answer(connection, until)) for connection in connections]
-        connections = [connection for connection, who in answers if who]
-        lost += len(answers) - len(connections)
-        print(json.dumps(Counter(who for _, who in answers if who) | Counter({"nobody": lost})), flush=True)

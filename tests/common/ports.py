@@ -2,11 +2,8 @@
 
 ports.py serve PORT               says back what it hears
 ports.py ask tcp|udp ADDRESS PORT fails unless it is answered
-ports.py tell PORT TEXT           answers each datagram with a text
-ports.py follow ADDRESS PORT      asks for it with each line of standard input, always from the same port
 """
 
-import contextlib
 import socket
 import sys
 import threading
@@ -53,41 +50,8 @@ def ask(protocol, address, port):
     return False
 
 
-def tell(port, text):
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as s:
-        s.bind(("", port))
-        print("ready", flush=True)
-        while True:
-            s.sendto(text.encode(), s.recvfrom(99)[1])
-
-
-def follow(address, port):
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as s:
-        s.bind(("", 4000))
-        for _ in sys.stdin:
-            # What was late before is no answer now.
-            s.setblocking(False)
-            with contextlib.suppress(OSError):
-                while s.recv(99):
-                    pass
-            s.settimeout(0.7)
-            said = b"nobody"
-            for _ in range(3):
-                try:
-                    s.sendto(b"who", (address, port))
-                    said = s.recv(99)
-                    break
-                except OSError:
-                    pass
-            print(said.decode(), flush=True)
-
-
 match sys.argv[1:]:
     case ["serve", port]:
         serve(int(port))
-    case ["tell", port, text]:
-        tell(int(port), text)
-    case ["follow", address, port]:
-        follow(address, int(port))
     case ["ask", protocol, address, port]:
         sys.exit(0 if ask(protocol, address, int(port)) else 1)

@@ -4,9 +4,10 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
+use crate::common::Transport::{Tcp, Udp};
 use crate::common::{
-    Container, Namespace, Node, PLUGINS, PYTHON, Process, Runtime, Testbed, addresses,
-    assert_no_container_state, one_agent, script, two_agents,
+    Container, Node, PLUGINS, PYTHON, Runtime, Testbed, addresses, assert_no_container_state,
+    one_agent, script, socket_address, two_agents,
 };
 
 /// Returns a copy of the mock container runtime `runtime` that requests the hostPort `mappings` in
@@ -17,20 +18,6 @@ fn with_port_mappings(runtime: &Runtime, mappings: &Value) -> Runtime {
 
 fn mapping(port: u16, protocol: &str, host: Option<&str>) -> Value {
     json!({ "hostPort": port, "containerPort": 80, "protocol": protocol, "hostIP": host })
-}
-
-/// Returns whether a server at `to` and `port` responds over TCP or UDP.
-fn is_reachable(from: &Namespace, to: &str, port: u16, protocol: &str) -> bool {
-    let mut command = from.command(PYTHON);
-    let script = script("ports.py");
-    let words = [&script, "ask", protocol, to, &port.to_string()];
-    command.args(words).status().expect("python runs").success()
-}
-
-fn start_server(namespace: &Namespace, port: u16) -> Process {
-    let mut server = namespace.spawn(&format!("{PYTHON} {} serve {port}", script("ports.py")));
-    assert_eq!(server.line(), "ready");
-    server
 }
 
 #[test]
@@ -50,7 +37,7 @@ fn host_ports_forward_to_containers() {
     runtime.add(&Container::new(&client));
     let far_client = bed.namespace("far");
     Runtime::new(&other).add(&Container::new(&far_client));
-    let _server = start_server(&web, 80);
+    let _server = web.serve("server", &[80]);
     for (client_name, from) in [
         ("the node", &node.namespace),
         ("another node", &far.namespace),
@@ -60,31 +47,31 @@ fn host_ports_forward_to_containers() {
         ("itself", &web),
     ] {
         for (to, protocol) in [
-            ("192.0.2.1", "tcp"),
-            ("192.0.2.1", "udp"),
-            ("fd00:99::1", "tcp"),
-            ("fd00:99::1", "udp"),
+            ("192.0.2.1", Tcp),
+            ("192.0.2.1", Udp),
+            ("fd00:99::1", Tcp),
+            ("fd00:99::1", Udp),
         ] {
             assert!(
-                is_reachable(from, to, 8080, protocol),
-                "{client_name} to {to} by {protocol}"
+                from.gets_reply(protocol, to, 8080),
+                "{client_name} to {to} by {protocol:?}"
             );
         }
         assert!(
-            is_reachable(from, "192.0.2.1", 8081, "tcp"),
+            from.gets_reply(Tcp, "192.0.2.1", 8081),
             "{client_name} to hostIP"
         );
         assert!(
-            !is_reachable(from, "192.0.2.1", 8082, "tcp"),
+            !from.gets_reply(Tcp, "192.0.2.1", 8082),
             "{client_name} to another hostIP"
         );
     }
-    for protocol in ["tcp", "udp"] {
-        assert!(is_reachable(&node.namespace, "127.0.0.1", 8080, protocol));
+    for protocol in [Tcp, Udp] {
+        assert!(node.namespace.gets_reply(protocol, "127.0.0.1", 8080));
     }
     // In the other direction, a pod must not reach the host's loopback address.
-    let _local = start_server(&node.namespace, 9000);
-    assert!(is_reachable(&web, "192.0.2.1", 9000, "tcp"));
+    let _local = node.namespace.serve("server", &[9000]);
+    assert!(web.gets_reply(Tcp, "192.0.2.1", 9000));
     for words in [
         "ip address flush dev lo",
         "ip route add 127.0.0.0/8 via 169.254.1.1 dev eth0 onlink",
@@ -92,7 +79,7 @@ fn host_ports_forward_to_containers() {
     ] {
         web.run(words);
     }
-    assert!(!is_reachable(&web, "127.0.0.1", 9000, "tcp"));
+    assert!(!web.gets_reply(Tcp, "127.0.0.1", 9000));
     let taken = with_port_mappings(&runtime, &json!([mapping(8081, "tcp", None)]));
     let (code, why) = taken.call("ADD", &Container::new(&second)).failed();
     assert!(
@@ -106,7 +93,7 @@ fn host_ports_forward_to_containers() {
     ];
     with_port_mappings(&runtime, &json!(others)).add(&Container::new(&second));
     runtime.del(&Container::new(&web));
-    assert!(!is_reachable(&far.namespace, "192.0.2.1", 8080, "tcp"));
+    assert!(!far.namespace.gets_reply(Tcp, "192.0.2.1", 8080));
     for gone in [&client, &second] {
         runtime.del(&Container::new(gone));
     }
@@ -129,10 +116,10 @@ fn mapping_matches_only_its_address_and_protocol() {
         { "hostPort": 5000, "containerPort": 5001, "protocol": "sctp" },
     ]);
     let result = with_port_mappings(&runtime, &all).add(&Container::new(&inside));
-    let _server = start_server(&inside, 80);
-    assert!(is_reachable(&outside, "fd00:99::1", 8083, "tcp"));
-    assert!(!is_reachable(&outside, "192.0.2.1", 8083, "tcp"));
-    assert!(is_reachable(&outside, "fd00:99::1", 8084, "udp"));
+    let _server = inside.serve("server", &[80]);
+    assert!(outside.gets_reply(Tcp, "fd00:99::1", 8083));
+    assert!(!outside.gets_reply(Tcp, "192.0.2.1", 8083));
+    assert!(outside.gets_reply(Udp, "fd00:99::1", 8084));
     let addresses = addresses(&result);
     for (source, host, pod) in [
         ("192.0.2.3", "192.0.2.1", &addresses[0]),
@@ -157,25 +144,17 @@ fn udp_flow_follows_host_port_to_new_container() {
     let (node, agent) = one_agent(&mut bed);
     let outside = bed.node(3, 1).namespace;
     let runtime = with_port_mappings(&Runtime::new(&agent), &json!([mapping(8080, "udp", None)]));
-    let script = script("ports.py");
-    let mut command = outside.command(PYTHON);
-    command.args([&script, "follow", "192.0.2.1", "8080"]);
-    let mut client = Process::start_with_input(command);
-    let mut query = || {
-        client.write("?\n");
-        client.line()
-    };
-    assert_eq!(query(), "nobody");
+    let flow = outside.flow(Udp, socket_address("192.0.2.1", 8080), 4000);
+    let mut flow = flow.expect("a route");
+    assert_eq!(flow.responder(), None);
     for name in ["first", "second"] {
         let inside = bed.namespace(name);
         let container = Container::new(&inside);
         runtime.add(&container);
-        let mut server = inside.spawn(&format!("{PYTHON} {script} tell 80 {name}"));
-        assert_eq!(server.line(), "ready");
-        // The second query allows for a stalled server.
-        assert!(query() == name || query() == name, "{name}");
+        let _server = inside.serve(name, &[80]);
+        assert_eq!(flow.responder().as_deref(), Some(name));
         runtime.del(&container);
-        assert_eq!(query(), "nobody");
+        assert_eq!(flow.responder(), None);
     }
     assert_no_container_state(&node);
 }
@@ -191,19 +170,19 @@ fn chained_portmap_plugin_works() {
     let container = Container::new(&inside);
     let runtime = Runtime::new(&agent).with(json!({ "cniVersion": "1.0.0" }));
     let result = runtime.add(&container);
-    let _server = start_server(&inside, 80);
+    let _server = inside.serve("server", &[80]);
     let chained = with_port_mappings(&runtime, &json!([mapping(8080, "tcp", None)]));
     let chained = chained.with(json!({ "type": "portmap", "snat": true, "prevResult": result }));
     let portmap = Path::new(PLUGINS).join("portmap");
     let chained_result = Runtime::finish(chained.start(&portmap, "ADD", &container)).ok();
     assert_eq!(addresses(&chained_result), addresses(&result));
     let is_mapped = |node: &Node| {
-        is_reachable(&outside, "192.0.2.1", 8080, "tcp")
-            && is_reachable(&node.namespace, "192.0.2.1", 8080, "tcp")
+        outside.gets_reply(Tcp, "192.0.2.1", 8080)
+            && node.namespace.gets_reply(Tcp, "192.0.2.1", 8080)
     };
     assert!(is_mapped(&node));
     Runtime::finish(chained.start(&portmap, "DEL", &container)).ok();
-    assert!(!is_reachable(&outside, "192.0.2.1", 8080, "tcp"));
+    assert!(!outside.gets_reply(Tcp, "192.0.2.1", 8080));
     runtime.del(&container);
     assert_no_container_state(&node);
 }

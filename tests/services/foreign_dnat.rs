@@ -2,10 +2,15 @@
 //! and hostPorts. Also tests the source address that external hosts see for pods.
 
 use std::fmt::Write as _;
+use std::iter::repeat_with;
+use std::sync::mpsc::{Receiver, channel};
+use std::thread;
+use std::time::Duration;
 
 use crate::common::{
-    AgentSetup, Namespace, Node, PYTHON, Pod, Process, TestAgent, TestAttachMode, Testbed,
-    address_echo_server, expected_source, observed_source, script, vtep_mac,
+    AgentSetup, Flow, Namespace, Node, PYTHON, Pod, SMALL, Server, TestAgent, TestAttachMode,
+    Testbed, Transport, address_echo_server, expected_source, observed_source, script,
+    socket_address, vtep_mac,
 };
 
 struct DnatCluster {
@@ -246,16 +251,33 @@ fn install_services(cluster: &DnatCluster) -> [String; 4] {
     rules.map(|(_, from, _)| from)
 }
 
-fn python(at: &Namespace, args: &str) -> Process {
-    at.spawn(&format!("{PYTHON} {} {args}", script("service.py")))
+fn servers(cluster: &DnatCluster) -> [Server; 2] {
+    [1, 2].map(|pod| cluster.pods[pod].namespace.serve("backend", &[8080]))
 }
 
-fn servers(cluster: &DnatCluster) -> [Process; 2] {
-    [1, 2].map(|pod| {
-        let mut server = python(&cluster.pods[pod].namespace, "serve 8080");
-        assert_eq!(server.line(), "ready");
-        server
-    })
+fn connect(from: &Namespace, to: &str, port: u16, source_port: u16) -> Flow {
+    let flow = from.flow(Transport::Tcp, socket_address(to, port), source_port);
+    flow.expect("a route")
+}
+
+/// Returns the client address that the server sees, or the error.
+fn source(flow: &mut Flow, timeout_s: u64) -> String {
+    let reply = flow.exchange([SMALL; 2], Duration::from_secs(timeout_s));
+    reply.map_or_else(|error| error.to_string(), |it| it.source.ip().to_string())
+}
+
+/// Takes the `results` on another thread, with a pause after each, until the receiver is dropped.
+fn in_background(
+    pause_ms: u64,
+    mut results: impl Iterator<Item = String> + Send + 'static,
+) -> Receiver<String> {
+    let (sender, receiver) = channel();
+    thread::spawn(move || {
+        while results.next().is_some_and(|it| sender.send(it).is_ok()) {
+            thread::sleep(Duration::from_millis(pause_ms));
+        }
+    });
+    receiver
 }
 
 #[test]
@@ -264,18 +286,19 @@ fn service_connections_outlive_the_agent() {
     let services = install_services(&cluster);
     let _servers = servers(&cluster);
     let web = &cluster.pods[0];
-    let mut again = python(&web.namespace, &format!("again {} 80 600", services[0]));
-    let own = expected_source(web, &services[0]);
-    let mut connections = services.map(|service| {
-        let client = expected_source(web, &service);
-        let talk = python(&web.namespace, &format!("talk {service} 80"));
-        (talk, client, 0)
+    let (from, to) = (web.namespace.clone(), services[0].clone());
+    let own = expected_source(web, &to);
+    let reconnect = move || source(&mut connect(&from, &to, 80, 0), 30);
+    let again = in_background(10, repeat_with(reconnect).take(600));
+    let connections = services.map(|service| {
+        let mut flow = connect(&web.namespace, &service, 80, 0);
+        let sources = in_background(50, repeat_with(move || source(&mut flow, 30)));
+        (sources, expected_source(web, &service))
     });
-    let mut assert_progress = |state: &str| {
-        for (talk, client, sequence) in &mut connections {
+    let assert_progress = |state: &str| {
+        for (sources, client) in &connections {
             for _ in 0..10 {
-                assert_eq!(talk.line(), format!("{client} {sequence}"), "{state}");
-                *sequence += 1;
+                assert_eq!(sources.recv().as_ref(), Ok(client), "{state}");
             }
         }
     };
@@ -290,7 +313,7 @@ fn service_connections_outlive_the_agent() {
     assert_progress("started once more");
     // New connections also keep the same source address across the restarts.
     for n in 0..600 {
-        assert_eq!(again.line(), format!("{own} {n}"));
+        assert_eq!(again.recv().as_ref(), Ok(&own), "connection {n}");
     }
 }
 
@@ -298,10 +321,11 @@ fn service_connections_outlive_the_agent() {
 fn services_and_direct_traffic_coexist() {
     let cluster = cluster(&AgentSetup::default());
     let services = install_services(&cluster);
-    let _servers = servers(&cluster);
+    let servers = servers(&cluster);
     // This check runs first, because another connection could take its fixed source port.
     source_port_alternates_between_a_service_and_its_backend(&cluster, &services);
     direct_traffic_stays_on_the_fast_path(&cluster, &services);
+    drop(servers);
     service_datagrams_of_any_size_get_replies(&cluster, &services);
 }
 
@@ -333,21 +357,15 @@ fn direct_traffic_stays_on_the_fast_path(cluster: &DnatCluster, services: &[Stri
         let port = cluster.agents[0].port(&web.interface);
         port.fast_path.forwarded.tx_packets
     };
-    let connect = |address: &str, port: u16| {
-        let mut client = python(&web.namespace, &format!("again {address} {port} 10"));
-        for _ in 0..10 {
-            assert!(!client.line().is_empty(), "{address}");
-        }
-    };
     for service in services {
-        connect(service, 80);
+        web.namespace.connections(service, 80, 10);
     }
     if !TestAttachMode::from_env().has_fast_path() {
         return;
     }
     for backend in [far.v4(), far.v6(), app.v4(), app.v6()] {
         let before = fast_path_packets();
-        connect(&backend, 8080);
+        web.namespace.connections(&backend, 8080, 10);
         assert_eq!(web.namespace.ping(&backend, 5, 56), 5);
         // Five pings, and at least two packets for each of ten connections.
         assert!(fast_path_packets() >= before + 25, "{backend}");
@@ -364,20 +382,18 @@ fn source_port_alternates_between_a_service_and_its_backend(
     let [web, app, far] = &cluster.pods;
     let direct = [far.v4(), far.v6(), app.v4(), app.v6()];
     for (service, backend) in services.iter().zip(&direct) {
-        let targets = [(service, 80), (backend, 8080)];
-        let targets = targets.map(|(address, port)| format!("{address},{port}"));
-        let all = [&targets[0], &targets[1], &targets[0], &targets[1]];
-        let list = all.map(String::as_str).join(" ");
-        let mut process = python(&web.namespace, &format!("port 40000 {list}"));
-        for target in all {
-            let client = if target == &targets[0] {
+        for (to, port) in [(service, 80), (backend, 8080)].repeat(2) {
+            let client = if to == service {
                 expected_source(web, service)
             } else if service.contains(':') {
                 web.v6()
             } else {
                 web.v4()
             };
-            assert_eq!(process.line(), format!("{client} {target}"));
+            let mut flow = connect(&web.namespace, to, port, 40000);
+            assert_eq!(source(&mut flow, 5), client, "{to}");
+            // Closing with a reset frees the port at once.
+            (flow.socket.set_linger(Some(Duration::ZERO))).expect("SO_LINGER");
         }
     }
 }

@@ -9,8 +9,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use crate::common::{
-    AddressEchoServer, Namespace, Node, PYTHON, Pod, Process, TestAgent, Testbed, VtepAnnotation,
-    address_echo_server, observed_source, probe_addresses, run_ok, script, wait_for,
+    AddressEchoServer, Namespace, Node, Pod, Process, TestAgent, Testbed, Transport,
+    VtepAnnotation, address_echo_server, observed_source, probe_addresses, responders, run_ok,
+    wait_for,
 };
 
 const ADDRESSES: [&str; 2] = ["192.0.2.100", "fd00:99::100"];
@@ -176,21 +177,8 @@ impl LoadBalancerRig {
 
 /// Sets the Service's endpoints to `pods`.
 fn set_endpoints(bed: &Testbed, pods: &[&Pod]) {
-    let mut text = String::new();
-    for (family, of) in [("IPv4", Pod::v4 as fn(&Pod) -> String), ("IPv6", Pod::v6)] {
-        let endpoint = |pod: &&Pod| {
-            let node = bed.node_name(pod.n);
-            format!("- {{addresses: ['{}'], nodeName: {node}}}\n", of(pod))
-        };
-        let endpoints: String = pods.iter().map(endpoint).collect();
-        let _ = write!(
-            text,
-            "---\napiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
-             metadata: {{name: web-{}, namespace: shop, labels: {{kubernetes.io/service-name: web}}}}\n\
-             addressType: {family}\nports: [{{port: 8080}}]\nendpoints:\n{endpoints}",
-            family.to_lowercase()
-        );
-    }
+    let backends: Vec<_> = pods.iter().map(|it| it.backend()).collect();
+    let text = bed.slices("web", "[{port: 8080}]", &backends);
     bed.manifest("slices.yaml", &text);
 }
 
@@ -361,15 +349,10 @@ fn dsr_connections_survive_announcer_failover() {
         "apiVersion: v1\nkind: Service\n\
          metadata: {{name: crowd, namespace: shop, annotations: {{viaduct/addresses: '{address}'}}}}\n\
          spec: {{type: LoadBalancer, clusterIPs: [10.96.0.20], \
-         ports: [{{name: crowd, port: 80}}, {{name: echo, port: 81, nodePort: 30081}}]}}\n---\n\
-         apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
-         metadata: {{name: crowd, namespace: shop, labels: {{kubernetes.io/service-name: crowd}}}}\n\
-         addressType: IPv4\nports: [{{name: crowd, port: 8081}}, {{name: echo, port: 8080}}]\nendpoints:\n"
+         ports: [{{name: crowd, port: 80}}, {{name: echo, port: 81, nodePort: 30081}}]}}\n"
     );
-    for pod in &cluster.pods {
-        let node = cluster.bed.node_name(pod.n);
-        let _ = writeln!(text, "- {{addresses: [{}], nodeName: {node}}}", pod.v4());
-    }
+    let ports = "[{name: crowd, port: 8081}, {name: echo, port: 8080}]";
+    text += &(cluster.bed).slices("crowd", ports, &cluster.pods.each_ref().map(Pod::backend));
     cluster.bed.manifest("crowd.yaml", &text);
     for agent in &cluster.agents {
         wait_for("the Service on every node", || {
@@ -379,31 +362,16 @@ fn dsr_connections_survive_announcer_failover() {
     }
     // A node uses SNAT until its DSR program has the Service, and a failover ends such connections.
     cluster.await_dsr(30081);
-    let python = |at: &Namespace, words: String| {
-        let mut command = at.command(PYTHON);
-        command.arg(script("asking.py")).args(words.split(' '));
-        let mut process = Process::start_with_input(command);
-        assert_eq!(process.line(), "ready");
-        process
-    };
-    let _servers = (cluster.pods.each_ref())
-        .map(|pod| python(&pod.namespace, format!("answer {} 8081", pod.v4())));
+    let _servers = (cluster.pods.each_ref()).map(|pod| pod.namespace.serve(&pod.v4(), &[8081]));
     let first = cluster.await_elected(address);
-    let connect = format!("import socket; socket.create_connection(('{address}', 80), 1)");
     wait_for("connections", || {
-        let mut command = cluster.client.command(PYTHON);
-        let output = command.args(["-c", &connect]).output();
-        output.expect("python3 runs").status.success()
+        cluster.client.gets_reply(Transport::Tcp, address, 80)
     });
-    let mut crowd = python(&cluster.client, format!("crowd {address} 80 100"));
-    let mut query_backends = || {
-        crowd.write("now\n");
-        crowd.line()
-    };
-    let initial = query_backends();
-    assert!(!initial.contains("nobody"), "{initial}");
+    let mut flows = cluster.client.connections(address, 80, 100);
+    let initial = responders(&mut flows);
+    assert!(!initial.contains(&None), "{initial:?}");
     for pod in &cluster.pods {
-        assert!(initial.contains(&pod.v4()), "{initial}");
+        assert!(initial.contains(&Some(pod.v4())), "{initial:?}");
     }
     cluster.agents[first].kill();
     wait_for("another node to announce the address", || {
@@ -411,13 +379,13 @@ fn dsr_connections_survive_announcer_failover() {
             .cached_announcer(address)
             .is_some_and(|now| now != first)
     });
-    assert_eq!(query_backends(), initial, "by another node");
+    assert_eq!(responders(&mut flows), initial, "by another node");
     // The first node's eBPF programs keep running, but the client has stopped sending to it.
     cluster.agents[first].start();
     wait_for("the address to come back", || {
         cluster.cached_announcer(address) == Some(first)
     });
-    assert_eq!(query_backends(), initial, "by the first node again");
+    assert_eq!(responders(&mut flows), initial, "by the first node again");
 }
 
 /// A router reports a small path MTU by ICMP. The node that receives the ICMP error has no backend,
