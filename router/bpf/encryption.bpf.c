@@ -25,7 +25,7 @@ struct headers {
 	__u32 fragment_id;
 	__u32 udp_offset; // 0 unless the packet has a UDP header
 	__u16 sport, dport; // of UDP, in host byte order
-	__be16 any_dport; // of TCP, UDP or SCTP
+	__be16 any_ports[2]; // of TCP, UDP or SCTP
 	__u8 protocol;
 	bool is_ipv6, is_first_fragment, is_later_fragment;
 	bool has_vlan_tag, is_icmp_error;
@@ -126,7 +126,7 @@ static __always_inline enum parse_result parse(struct __sk_buff *skb, struct hea
 		return PARSED;
 	hdr->is_icmp_error = is_icmp_error(skb, offset, protocol);
 	hdr->protocol = protocol;
-	bpf_skb_load_bytes(skb, offset + 2, &hdr->any_dport, sizeof(hdr->any_dport));
+	bpf_skb_load_bytes(skb, offset, hdr->any_ports, sizeof(hdr->any_ports));
 	if (protocol != IPPROTO_UDP)
 		return PARSED;
 	if (bpf_skb_load_bytes(skb, offset, ports, sizeof(ports)))
@@ -217,11 +217,24 @@ static __always_inline bool has_pod_data(struct __sk_buff *skb, const struct hea
 // messages never count, whatever hostPort a pod declares.
 static __always_inline bool is_host_to_frontend(const struct headers *hdr)
 {
-	struct l4_addr to = { .address = hdr->daddr, .port = hdr->any_dport };
+	struct l4_addr to = { .address = hdr->daddr, .port = hdr->any_ports[1] };
 
 	to.protocol = hdr->protocol;
 	return required && hdr->sport != public_port && is_node_frontend(&to) &&
 	       is_own_address(&hdr->saddr);
+}
+
+// Returns whether a packet in `other_nics` is masqueraded, and for a process of the peer's host, such
+// as the API server. It stays in plaintext, because the peer may not accept its source in the tunnel.
+static __always_inline bool is_masqueraded_to_host(const struct headers *hdr)
+{
+	struct l4_addr from = { .address = hdr->saddr, .port = hdr->any_ports[0] };
+	struct l4_addr to = { .address = hdr->daddr, .port = hdr->any_ports[1] };
+
+	from.protocol = to.protocol = hdr->protocol;
+	return (hdr->protocol || hdr->is_later_fragment) && !hdr->is_icmp_error &&
+	       pod_owner(&hdr->saddr) == OWNER_NONE && is_destination(&to, 128, DESTINATION_NODE) &&
+	       !is_node_frontend(&to) && !is_node_frontend(&from);
 }
 
 static __always_inline bool has_standby(void)
@@ -319,6 +332,8 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 	if (!overlay && !device && required && pod_owner(&hdr.daddr) == OWNER_PEER)
 		return drop(skb, DROPPED_PLAINTEXT);
 	if (!overlay && !(device && (has_pod_data(skb, &hdr) || is_host_to_frontend(&hdr))))
+		return TC_ACT_UNSPEC;
+	if (!overlay && bpf_map_lookup_elem(&other_nics, &ifindex) && is_masqueraded_to_host(&hdr))
 		return TC_ACT_UNSPEC;
 	track_fragments(&hdr);
 	if (!device || !*device || hdr.has_vlan_tag) {

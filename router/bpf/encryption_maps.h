@@ -69,7 +69,7 @@ enum destination {
 	// A Service's port on a load-balancer IP or an external IP. With the address ::, a NodePort.
 	DESTINATION_FRONTEND,
 	DESTINATION_FRONTEND_IP, // the other ports of such an address
-	DESTINATION_NODE_FRONTEND, // a hostPort or a Service's port, on another node's address
+	DESTINATION_NODE_FRONTEND, // a hostPort or a Service's port, on a node's address
 	DESTINATION_THIS_NODE, // an address that the peers accept as this node's
 };
 
@@ -154,7 +154,7 @@ static __always_inline bool is_own_address(const struct ip_addr *address)
 	return is_destination(&(struct l4_addr){ .address = *address }, 128, DESTINATION_THIS_NODE);
 }
 
-// Returns whether a port on another node's address is DNATed there, like a NodePort or a hostPort.
+// Returns whether a port on a node's address is DNATed there, like a NodePort or a hostPort.
 static __always_inline bool is_node_frontend(const struct l4_addr *to)
 {
 	struct l4_addr any_node = { .port = to->port, .protocol = to->protocol };

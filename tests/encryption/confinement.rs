@@ -8,7 +8,8 @@ use super::rig::{
     status, table,
 };
 use crate::common::{
-    AgentSetup, Namespace, NodePair, TestAttachMode, address_echo_server, observed_source, wait_for,
+    AgentSetup, Namespace, NodePair, TestAttachMode, TopologyBuilder, Transport,
+    address_echo_server, observed_source, wait_for,
 };
 
 /// Links the nodes by a second interface, `eth1`. Returns a function that counts the UDP datagrams
@@ -332,4 +333,36 @@ fn masqueraded_packets_reach_other_nodes_if_the_kernel_prefers_another_source() 
     let is_reply =
         |it: &String| it.starts_with("[\"192.0.2.2\"") || it.starts_with("[\"fd00:99::2\"");
     assert!(plaintext.iter().all(is_reply), "{plaintext:?}");
+}
+
+/// The peer would drop the masqueraded source if it came through the tunnel.
+#[test]
+fn a_pod_reaches_another_host_over_a_second_nic_with_an_unlisted_address() {
+    let mut hosts = TopologyBuilder::new();
+    hosts.encrypted = true;
+    let [host, peer] = hosts.nodes.each_ref().map(|it| it.namespace.clone());
+    host.ip(&[
+        &format!(
+            "link add eth1 up type veth peer name eth1 netns {}",
+            peer.name
+        ),
+        "address add 198.51.100.101/24 dev eth1",
+        "address add 198.51.100.1/24 dev eth1",
+    ]);
+    host.run("sysctl -qw net.ipv4.ip_forward=1");
+    peer.ip(&["link set eth1 up", "address add 198.51.100.2/24 dev eth1"]);
+    hosts.internal_ips[0].push("198.51.100.1".into());
+    hosts.internal_ips[1].push("198.51.100.2".into());
+    let setup = AgentSetup {
+        slow_path: "masquerade = true",
+        ..fast_path()
+    };
+    let cluster = hosts.start([(1, "app"), (2, "far")], &setup);
+    let [app, far] = &cluster.pods;
+    app.namespace.await_ping(&far.v4());
+    let _server = peer.serve("host", &[6443]);
+    assert!(
+        app.namespace
+            .gets_reply(Transport::Tcp, "198.51.100.2", 6443)
+    );
 }

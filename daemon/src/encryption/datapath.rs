@@ -187,13 +187,12 @@ impl Datapath {
         let mac = underlay
             .mac
             .context("the underlay is not an Ethernet interface")?;
-        let mut other_nics = self
-            .nics_with_own_addresses()
-            .context("cannot list the host's addresses")?;
+        // Without the list, traffic that needs encryption is dropped on the other NICs.
+        let listed = self.nics_with_own_addresses();
+        let mut other_nics = listed.clone().unwrap_or_default();
         other_nics.retain(|it| *it != underlay.index);
-        Ok(self
-            .steering
-            .attach(underlay.index, mac, addresses, &other_nics)?)
+        (self.steering).attach(underlay.index, mac, addresses, &other_nics)?;
+        listed.map(drop).context("cannot list the host's addresses")
     }
 
     /// Returns the Ethernet interfaces with one of this node's addresses, if encryption is required.

@@ -10,7 +10,7 @@ use viaduct_agent::sources::{MAX_ADDED_ADDRESSES, RouteOrigin, Source};
 use viaduct_config::{Config, EncryptionConfig};
 use viaduct_fib::{Frontend, Protocol, Services, changes};
 use viaduct_gossip::GossipNodes;
-use viaduct_model::Cluster;
+use viaduct_model::{Cluster, Pod};
 use viaduct_wireguard::{PeerConfig, PublicKey};
 
 use crate::gossip::wireguard_key;
@@ -19,6 +19,9 @@ use crate::state::merge::MergeResult;
 
 /// The number of a node's addresses that are blocked, beyond those that are encrypted.
 const MAX_BLOCKED_ADDRESSES: usize = 256;
+/// The number of hostPorts that are listed with their addresses. Any further one counts as open on
+/// all nodes, like a NodePort, so that no number of hostPorts can fill the map.
+const MAX_HOST_PORTS: usize = 65_536;
 
 /// The state from which a [`Plan`] is derived.
 #[derive(Clone)]
@@ -47,9 +50,13 @@ impl PlanInputs {
             }
             && self.gossip == other.gossip
             && (self.cluster.iter().zip(&other.cluster)).all(|(old, new)| {
-                let mut pods =
-                    changes(&old.pods, &new.pods).flat_map(|it| it.1.into_iter().chain(it.2));
-                pods.all(|it| it.host_ports.is_empty())
+                changes(&old.pods, &new.pods).all(|(_, old, new)| {
+                    let [old, new] = [old, new].map(|pod| {
+                        let pod = pod.filter(|it| !it.host_ports.is_empty());
+                        pod.map(|it| (&it.node, &it.host_ports))
+                    });
+                    old == new
+                })
             })
     }
 
@@ -151,7 +158,7 @@ pub(super) struct Plan {
     pub(super) cluster_ips: Vec<IpAddr>,
     pub(super) frontends: Vec<Frontend>,
     pub(super) node_ports: Vec<(Protocol, u16)>,
-    /// The hostPorts of the other nodes' pods.
+    /// The hostPorts of all nodes' pods.
     pub(super) host_ports: Vec<Frontend>,
 }
 
@@ -191,7 +198,7 @@ impl Plan {
         if let Some(cluster) = &inputs.cluster {
             let own = cluster.nodes.get(&config.node.name).into_iter();
             plan.own_addresses = own.flat_map(|it| it.ips().in_cluster()).collect();
-            plan.add_host_ports(cluster);
+            plan.add_host_ports(cluster.pods.values().map(|it| &**it), &config.node.name);
         }
         // The orchestrator's first snapshot has no Services yet.
         if config.services && inputs.services.is_none() {
@@ -213,10 +220,20 @@ impl Plan {
         self.cluster_ips = cluster_ips.into_iter().copied().collect();
     }
 
-    fn add_host_ports(&mut self, cluster: &Cluster) {
-        for pod in cluster.pods.values().filter(|it| !it.host_ports.is_empty()) {
-            let node = pod.node.as_deref().and_then(|it| self.nodes.get(it));
-            for &address in node.iter().flat_map(|it| &it.addresses) {
+    fn add_host_ports<'a>(&mut self, pods: impl Iterator<Item = &'a Pod>, own_name: &str) {
+        let own: BTreeSet<_> = self.own_addresses.iter().copied().collect();
+        let mut everywhere = BTreeSet::new();
+        for pod in pods.filter(|it| !it.host_ports.is_empty()) {
+            let name = pod.node.as_deref().unwrap_or_default();
+            let of_peer = self.nodes.get(name).map(|it| &it.addresses);
+            let Some(addresses) = of_peer.or((name == own_name).then_some(&own)) else {
+                continue;
+            };
+            if self.host_ports.len() + pod.host_ports.len() * addresses.len() > MAX_HOST_PORTS {
+                everywhere.extend(pod.host_ports.iter().map(|it| (it.protocol, it.port)));
+                continue;
+            }
+            for &address in addresses {
                 let ports = pod
                     .host_ports
                     .iter()
@@ -228,6 +245,7 @@ impl Plan {
                 }));
             }
         }
+        self.node_ports.extend(everywhere);
     }
 
     fn add(
@@ -318,6 +336,27 @@ mod tests {
             nodes: nodes.collect(),
             ..Plan::default()
         }
+    }
+
+    #[test]
+    fn excess_host_ports_count_as_open_on_all_nodes() {
+        let pod = |ports: std::ops::Range<u16>| Pod {
+            node: Some("a".into()),
+            host_ports: (ports.map(|port| viaduct_model::HostPort {
+                address: None,
+                protocol: Protocol::Tcp,
+                port,
+            }))
+            .collect(),
+            ..Pod::default()
+        };
+        let mut plan = Plan {
+            own_addresses: vec![[192, 0, 2, 1].into(), [198, 51, 100, 1].into()],
+            ..Plan::default()
+        };
+        let pods = [pod(10_000..50_000), pod(10_000..50_000), pod(80..81)];
+        plan.add_host_ports(pods.iter(), "a");
+        assert_eq!((plan.node_ports.len(), plan.host_ports.len()), (40_000, 2));
     }
 
     #[test]

@@ -68,7 +68,7 @@ pub struct SteeringTable {
     pub vteps: Vec<IpAddr>,
     /// The ClusterIPs, to which no packet may leave the node.
     pub cluster_ips: Vec<IpAddr>,
-    /// The Services' other frontends and the other nodes' hostPorts, to which no pod's packet may
+    /// The Services' other frontends and the nodes' hostPorts, to which no pod's packet may
     /// leave in plaintext.
     pub frontends: Vec<Frontend>,
     /// The NodePorts, which may be reached on other nodes only with encryption.
@@ -82,7 +82,7 @@ impl SteeringTable {
         let mut add = |key, destination: Destination| all.insert(key, destination as u32);
         let nodes: BTreeSet<_> = self.nodes.iter().map(|it| it.0).collect();
         for &frontend in &self.frontends {
-            if nodes.contains(&frontend.address) {
+            if nodes.contains(&frontend.address) || self.own_addresses.contains(&frontend.address) {
                 add(frontend.into(), Destination::NodeFrontend);
                 continue;
             }
