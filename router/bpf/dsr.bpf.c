@@ -24,6 +24,7 @@
 #define MAX_NODES 65536
 // The number of tracked connections, with 56 bytes of key and value each.
 #define MAX_FLOWS 262144
+#define MAX_UDP_FLOWS 65536
 // The number of Maglev table slots in one map entry.
 #define MAGLEV_CHUNK_SLOTS 64
 // The most bytes that are parsed: an ICMP error, with the headers of the packet that it quotes.
@@ -83,9 +84,11 @@ DEFINE_MAP_NO_PREALLOC(node_paths, BPF_MAP_TYPE_HASH, MAX_NODES, struct ip_addr,
 // this node, because a node would reject a tunnelled packet that has its own address as the source.
 DEFINE_MAP_NO_PREALLOC(node_prefixes, BPF_MAP_TYPE_LPM_TRIE, MAX_MEMBERS, struct source_prefix_key,
 		       __u32);
-// The node of each flow. Only the program writes this map. It is pinned, so it survives agent
-// restarts.
+// The node of each TCP connection, and of each UDP flow. They are separate so that short UDP flows
+// evict no idle connection. Only the program writes these maps. They are pinned, so they survive
+// agent restarts.
 DEFINE_MAP(flows, BPF_MAP_TYPE_LRU_HASH, MAX_FLOWS, struct dsr_flow_key, struct ip_addr);
+DEFINE_MAP(udp_flows, BPF_MAP_TYPE_LRU_HASH, MAX_UDP_FLOWS, struct dsr_flow_key, struct ip_addr);
 
 static __always_inline bool is_local_node(const struct ip_addr *node)
 {
@@ -149,10 +152,11 @@ static __always_inline bool select_node(const struct packet_info *pkt, bool is_s
 		.client = pkt->saddr,
 		.client_port = bpf_htons(pkt->ports[0]),
 	};
+	void *map = pkt->protocol == IPPROTO_TCP ? (void *)&flows : &udp_flows;
 	struct ip_addr *tracked;
 
 	__builtin_memcpy(&flow.service.address, &pkt->daddr, 16);
-	tracked = is_syn ? 0 : bpf_map_lookup_elem(&flows, &flow);
+	tracked = is_syn ? 0 : bpf_map_lookup_elem(map, &flow);
 	if (tracked && keeps_node(&flow, tracked)) {
 		*node = *tracked;
 		return true;
@@ -163,7 +167,7 @@ static __always_inline bool select_node(const struct packet_info *pkt, bool is_s
 			bpf_map_delete_elem(&flows, &flow);
 		return false;
 	}
-	bpf_map_update_elem(&flows, &flow, node, BPF_ANY);
+	bpf_map_update_elem(map, &flow, node, BPF_ANY);
 	return true;
 }
 

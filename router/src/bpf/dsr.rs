@@ -20,9 +20,7 @@ use crate::error::RouterError;
 use crate::pins::DSR_MAP;
 
 const PROGRAM: &str = "viaduct_dsr";
-/// The name of the BPF map that holds direct server return (DSR) flows. The map is pinned so that
-/// it survives agent restarts. The name of the pin ends in the version of the map's layout.
-const FLOWS_MAP: &str = "flows";
+/// The layout version of the pinned flow maps, with which the names of their pins end.
 const LAYOUT_VERSION: u32 = 1;
 /// The number of Maglev table slots in one map entry.
 pub(crate) const MAGLEV_CHUNK_SLOTS: u32 = 64;
@@ -102,13 +100,12 @@ impl DsrProgram {
     /// port.
     pub(crate) fn load(pins: &Path, tunnel_port: u16) -> Result<Self, RouterError> {
         let doing = "cannot load the BPF program for direct server return";
+        let pin = |name| pins.join(format!("{DSR_MAP}{name}-{LAYOUT_VERSION}"));
         let mut ebpf = EbpfLoader::new()
             .override_global("dsr_mark", &DSR_MARK, true)
             .override_global("tunnel_port", &u32::from(tunnel_port), true)
-            .map_pin_path(
-                FLOWS_MAP,
-                pins.join(format!("{DSR_MAP}{FLOWS_MAP}-{LAYOUT_VERSION}")),
-            )
+            .map_pin_path("flows", pin("flows"))
+            .map_pin_path("udp_flows", pin("udp_flows"))
             .load(aya::include_bytes_aligned!(concat!(
                 env!("OUT_DIR"),
                 "/dsr.bpf.o"
