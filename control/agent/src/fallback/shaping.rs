@@ -171,7 +171,9 @@ async fn apply(
         // A filter for a deleted device drops every packet.
         kernel.remove_ingress_redirect(pod.index).await?;
     }
-    if !kernel.redirects_ingress(pod.index).await? {
+    // A failed read must not block a pod whose filter was in place.
+    let redirects = kernel.redirects_ingress(pod.index).await;
+    if !redirects.unwrap_or(is_known && limits.ifb.is_some()) {
         kernel.redirect_ingress(pod, ifb.index).await?;
     }
     Ok(())
