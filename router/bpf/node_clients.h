@@ -34,6 +34,11 @@ __noinline int allow_fragments_from_node(struct __sk_buff *skb)
 		return 0;
 	ip->frag_off = 0;
 	ipv4_csum_replace(ip, bpf_htons(IP_DF), 0);
+	// With DF, a sender may give all packets the ID 0 (RFC 6864).
+	if (!ip->id) {
+		ip->id = bpf_get_prandom_u32();
+		ipv4_csum_replace(ip, 0, ip->id);
+	}
 	return 0;
 }
 

@@ -1,6 +1,8 @@
 //! The nftables rules for the path MTU of a node's own connections to NodePorts and hostPorts.
 
-use viaduct_nftables::Field::{CtDaddr, CtStatus, Daddr, Iifname, Oifname, Payload, TcpFlags};
+use viaduct_nftables::Field::{
+    self, CtDaddr, CtSaddr, CtStatus, Daddr, Iifname, Oifname, Payload, TcpFlags,
+};
 use viaduct_nftables::{Chain, Direction, Family, Hook, Rule, Table, Value, priority};
 
 use super::node_sets::node_set;
@@ -16,7 +18,8 @@ const SMALL_MSS: u16 = 1220;
 
 /// Adds the chains. `overlay` and `overlay_mtu` describe the VXLAN devices.
 pub(super) fn fill(table: &mut Table, options: &AgentOptions, overlay: &[Value], overlay_mtu: u32) {
-    let clamps = Family::ALL.map(|family| clamp_mss(family, overlay));
+    // The kernel learns no path MTU for a local address, such as that of the host's own NodePort.
+    let clamps = Family::ALL.map(|family| clamp_mss(CtDaddr, family, overlay));
     table.add_chain(
         "node_clients_in",
         Chain::filter(Hook::Input, priority::MANGLE, clamps),
@@ -27,17 +30,23 @@ pub(super) fn fill(table: &mut Table, options: &AgentOptions, overlay: &[Value],
             "node_clients_out",
             Chain::filter(Hook::Output, priority::MANGLE, floor),
         );
+        // Because of the floor, another node cannot learn of a narrow path to the backend.
+        let clamp = [clamp_mss(CtSaddr, Family::V6, overlay)];
+        table.add_chain(
+            "node_clients_forward",
+            Chain::filter(Hook::Forward, priority::MANGLE, clamp),
+        );
     }
 }
 
-/// Returns the rule that keeps this host's segments to its own NodePort small, if the backend is
-/// remote. The kernel learns no path MTU for a local address, so a narrow path would stall them.
-fn clamp_mss(family: Family, overlay: &[Value]) -> Rule {
+/// Returns the rule that keeps a client's segments to a remote backend small, if the connection's
+/// original `end` is a node.
+fn clamp_mss(end: fn(Direction, Family) -> Field, family: Family, overlay: &[Value]) -> Rule {
     Rule::new()
         .has_flag(CtStatus, Value::DNAT)
         .has_flag(TcpFlags, Value::SYN)
         .is_any_of(Iifname, overlay.iter().copied())
-        .in_set(CtDaddr(Direction::Original, family), node_set(family))
+        .in_set(end(Direction::Original, family), node_set(family))
         .clamp_mss(SMALL_MSS)
 }
 
