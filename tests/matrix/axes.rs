@@ -36,7 +36,8 @@ axes! {
         None "no-policy", Ingress "ingress-policy", Both "both-policies", Added "added-policy"
     }
     4 pod: PodKind {
-        Plain "plain-pod", Limited "bandwidth", HostPort "host-port", WidePorts "wide-ports"
+        Plain "plain-pod", Limited "bandwidth", OneWayLimit "one-way-bandwidth",
+        HostPort "host-port", WidePorts "wide-ports"
     }
     5 host: Host {
         Plain "plain-host", StrictRpFilter "rp-filter-1", LooseRpFilter "rp-filter-2",

@@ -54,16 +54,30 @@ impl Combination {
         }
     }
 
-    fn runtime_config(self, pod: &str) -> Value {
+    /// Lists the bandwidth limits, as a pod and whether the limit is on traffic to it.
+    pub(super) fn limits(self) -> Vec<(&'static str, bool)> {
+        let [first, second] = SPECIAL_PODS;
         match self.pod() {
-            PodKind::Limited if SPECIAL_PODS.contains(&pod) => {
-                json!({ "bandwidth": { "ingressRate": RATE, "egressRate": RATE } })
-            }
-            PodKind::HostPort if SPECIAL_PODS.contains(&pod) => {
-                json!({ "portMappings": host_ports(str::to_lowercase) })
-            }
-            _ => json!({}),
+            PodKind::Limited => vec![
+                (first, true),
+                (first, false),
+                (second, true),
+                (second, false),
+            ],
+            PodKind::OneWayLimit => vec![(first, true), (second, false)],
+            _ => Vec::new(),
         }
+    }
+
+    fn runtime_config(self, pod: &str) -> Value {
+        let mut config = json!({});
+        for (_, to_pod) in self.limits().into_iter().filter(|it| it.0 == pod) {
+            config["bandwidth"][if to_pod { "ingressRate" } else { "egressRate" }] = RATE.into();
+        }
+        if self.pod() == PodKind::HostPort && SPECIAL_PODS.contains(&pod) {
+            config["portMappings"] = host_ports(str::to_lowercase);
+        }
+        config
     }
 }
 

@@ -30,7 +30,7 @@ const SUBSET: [&str; 6] = [
     "tc,encrypted,socket-lb,both-policies,host-port,second-nic,restart",
     "tc,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced",
     "tc,native,fast-node-ports,added-policy,wide-ports,forward-drop,kill",
-    "xdp-underlay,vxlan6,dsr,no-policy,host-port,rp-filter-2,kill",
+    "xdp-underlay,vxlan6,dsr,no-policy,one-way-bandwidth,rp-filter-2,kill",
     "xsk-pods,vxlan4,dnat,added-policy,bandwidth,no-masquerade,no-event",
     "no-fast-path,vxlan6,kube-proxy,no-policy,bandwidth,plain-host,restart",
 ];

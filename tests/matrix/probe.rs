@@ -62,13 +62,8 @@ impl Probe {
         self.first.as_ref().is_some_and(|it| it.server == pod)
     }
 
-    /// Exchanges one message each way, and checks the backend and the source.
-    pub(super) fn check(
-        &mut self,
-        cluster: &Cluster,
-        lengths: [usize; 2],
-        timeout: Duration,
-    ) -> Outcome {
+    /// Exchanges one message each way, and checks that the backend and the source stay the same.
+    pub(super) fn exchange(&mut self, lengths: [usize; 2], timeout: Duration) -> Outcome {
         let flow = self
             .flow
             .as_mut()
@@ -81,16 +76,25 @@ impl Probe {
             };
             (fault, format!("{lengths:?} bytes: {}", error.kind()))
         })?;
-        if let Some(first) = &self.first {
-            let changed = || {
-                (
-                    Fault::Split,
-                    format!("{first:?}, then {reply:?} at {lengths:?} bytes"),
-                )
-            };
-            return (*first == reply).then_some(()).ok_or_else(changed);
-        }
-        let Reply { server, source } = self.first.insert(reply);
+        let first = self.first.get_or_insert_with(|| reply.clone());
+        let change = || format!("{first:?}, then {reply:?} at {lengths:?} bytes");
+        (*first == reply)
+            .then_some(())
+            .ok_or_else(|| (Fault::Split, change()))
+    }
+
+    /// Like [`exchange`](Self::exchange), and compares a first reply with the model.
+    pub(super) fn check(
+        &mut self,
+        cluster: &Cluster,
+        lengths: [usize; 2],
+        timeout: Duration,
+    ) -> Outcome {
+        let is_new = self.first.is_none();
+        self.exchange(lengths, timeout)?;
+        let Some(Reply { server, source }) = self.first.as_ref().filter(|_| is_new) else {
+            return Ok(());
+        };
         if !self
             .path
             .servers(cluster.is_replaced)
@@ -127,16 +131,10 @@ impl Probe {
         (sizes.into_iter()).try_for_each(|lengths| self.check(cluster, lengths, timeout))
     }
 
-    /// Exchanges messages until `deadline`, and returns how many got a reply.
-    pub(super) fn saturate(
-        &mut self,
-        cluster: &Cluster,
-        lengths: [usize; 2],
-        deadline: Instant,
-    ) -> usize {
-        let timeout = Duration::from_millis(100);
-        let mut count = 0;
-        while Instant::now() < deadline && self.check(cluster, lengths, timeout).is_ok() {
+    /// Exchanges messages for a while, and returns how many got a reply.
+    pub(super) fn saturate(&mut self, lengths: [usize; 2], duration: Duration) -> usize {
+        let (began, mut count) = (Instant::now(), 0);
+        while began.elapsed() < duration && self.exchange(lengths, duration).is_ok() {
             count += 1;
         }
         count

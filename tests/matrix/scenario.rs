@@ -3,6 +3,8 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::mpsc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use super::axes::{Attachment, Combination, Event, PodKind, Policy, Tunnel};
@@ -14,7 +16,7 @@ use super::model::{
 };
 use super::packets::{Capture, Packet, send_all_flags};
 use super::probe::{LARGE, Outcome, Probe, concurrently};
-use crate::common::SMALL;
+use crate::common::{SMALL, TestAgent, wait_for};
 
 /// How long an allowed message may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -76,29 +78,51 @@ impl Scenario {
                 self.held.retain(|it| !it.is_served_by("old"));
             }
             event @ (Event::Restart | Event::Kill) => {
-                for agent in &mut self.cluster.topology.agents {
+                let host = self.cluster.namespace(Client::Host);
+                self.is_partitioned = combination.tunnel() == Tunnel::Encrypted
+                    && host.interface(&[], "viaduct-wg").is_empty();
+                self.with_traffic("while the agents end", |agent| {
                     if event == Event::Kill {
                         agent.kill();
                     } else {
                         agent.stop();
                     }
-                }
-                let standby = self
-                    .cluster
-                    .namespace(Client::Host)
-                    .interface(&[], "viaduct-wg");
-                self.is_partitioned =
-                    combination.tunnel() == Tunnel::Encrypted && standby.is_empty();
+                });
                 self.round("without agents");
+                self.with_traffic("while the agents start", TestAgent::start);
                 self.is_partitioned = false;
-                for agent in &mut self.cluster.topology.agents {
-                    agent.start();
-                }
                 self.cluster.await_agents();
             }
         }
         self.await_convergence();
         self.round("after the event");
+    }
+
+    /// Changes each agent in turn, while the held flows keep exchanging messages.
+    fn with_traffic(&mut self, phase: &'static str, change: impl Fn(&mut TestAgent)) {
+        self.phase = phase;
+        let (is_partitioned, flows) = (self.is_partitioned, self.held.iter_mut());
+        let mut flows: Vec<_> = flows
+            .filter(|it| !(is_partitioned && it.path.may_cross_nodes()))
+            .collect();
+        self.findings.checks += flows.len();
+        let failure = thread::scope(|scope| {
+            let (running, ended) = mpsc::channel::<()>();
+            let traffic = scope.spawn(move || {
+                while ended.recv_timeout(BRIEF) == Err(mpsc::RecvTimeoutError::Timeout) {
+                    for it in &mut flows {
+                        (it.exchange([SMALL; 2], TIMEOUT)).map_err(|error| (it.path, error))?;
+                    }
+                }
+                Ok(())
+            });
+            self.cluster.topology.agents.iter_mut().for_each(change);
+            drop(running);
+            traffic.join().expect("no panic")
+        });
+        if let Err((path, (fault, detail))) = failure {
+            self.fail(fault, Some(path), &detail);
+        }
     }
 
     /// Returns an unused port of the client's local port range. Ports that the kernel picks would
@@ -161,7 +185,7 @@ impl Scenario {
         while concurrently(self.open(|it| it.traffic == Traffic::Tcp), works).contains(&false)
             && Instant::now() < deadline
         {
-            std::thread::sleep(Duration::from_secs(1));
+            thread::sleep(Duration::from_secs(1));
         }
     }
 
@@ -186,8 +210,8 @@ impl Scenario {
         if let Some(capture) = wire {
             self.check_encrypted(&capture.finish());
         }
-        if combination.pod() == PodKind::Limited {
-            self.check_limits();
+        for (pod, to_pod) in combination.limits() {
+            wait_for("traffic at the limit", || self.check_limit(pod, to_pod));
         }
     }
 
@@ -226,7 +250,7 @@ impl Scenario {
         let status = self.cluster.topology.agents[0].status();
         let by_workers: u64 = status.workers.iter().map(|it| it.rx_packets).sum();
         match combination.attachment() {
-            _ if combination.pod() == PodKind::Limited => {}
+            _ if !combination.limits().is_empty() => {}
             Attachment::Tc | Attachment::XdpUnderlay => assert!(status.fast_path_packets > 0),
             Attachment::XskPods | Attachment::NoFastPath => {
                 assert!(self.cluster.has_policy || by_workers > 0);
@@ -306,48 +330,40 @@ impl Scenario {
         }
     }
 
-    /// Loads all of a limited pod's paths at once, in one direction at a time. A slow machine cannot
-    /// make this fail.
-    fn check_limits(&mut self) {
+    /// Loads all of a limited pod's paths at once, in one direction. A slow machine cannot make this
+    /// fail. Returns false if it was too slow to send anything.
+    fn check_limit(&mut self, pod: &'static str, to_pod: bool) -> bool {
         const LENGTH: usize = 4 * LARGE;
-        for (pod, to_pod) in SPECIAL_PODS
-            .into_iter()
-            .flat_map(|it| [(it, true), (it, false)])
-        {
-            let is_client = |path: &Path| path.client == Client::Pod(pod);
-            let probes = self.open(|it| {
-                it.traffic == Traffic::Tcp && (is_client(it) || it.servers(false).contains(&pod))
-            });
-            let (cluster, began) = (&self.cluster, Instant::now());
-            let counts = concurrently(probes, |mut it| {
-                let _ = it.check(cluster, [SMALL; 2], 10 * BRIEF);
-                // A pod's connection to itself need not leave it.
-                if is_client(&it.path) == it.is_served_by(pod) {
-                    return (0, it.path);
-                }
-                let uploads = is_client(&it.path) != to_pod;
-                let lengths = if uploads {
-                    [LENGTH, SMALL]
-                } else {
-                    [SMALL, LENGTH]
-                };
-                (
-                    it.saturate(cluster, lengths, began + Duration::from_millis(400)),
-                    it.path,
-                )
-            });
-            let bits = 8 * LENGTH * counts.iter().map(|it| it.0).sum::<usize>();
-            // The first 50 ms of traffic are a burst.
-            let allowed = u128::from(RATE) * (began.elapsed().as_millis() + 50) / 1000;
-            let percent = 100 * bits as u128 / allowed;
-            self.findings.checks += 1;
-            if percent > 110 {
-                let fastest = counts.iter().max_by_key(|it| it.0).map(|it| it.1);
-                let direction = if to_pod { "to" } else { "from" };
-                let detail = format!("{percent} % of the limit {direction} {pod}");
-                self.fail(Fault::OverLimit, fastest, &detail);
+        let is_client = |path: &Path| path.client == Client::Pod(pod);
+        let mut probes = self.open(|it| {
+            it.traffic == Traffic::Tcp
+                && (is_client(it) || it.servers(false).contains(&pod))
+                && !(self.is_partitioned && it.may_cross_nodes())
+        });
+        let (cluster, timeout) = (&self.cluster, Duration::from_secs(2));
+        concurrently(&mut probes, |it| it.check(cluster, [SMALL; 2], timeout));
+        // A pod's connection to itself need not leave it.
+        probes.retain(|it| it.first.is_some() && is_client(&it.path) != it.is_served_by(pod));
+        let began = Instant::now();
+        let counts = concurrently(probes, |mut it| {
+            let mut lengths = [LENGTH, SMALL];
+            if is_client(&it.path) == to_pod {
+                lengths.reverse();
             }
+            (it.saturate(lengths, Duration::from_millis(400)), it.path)
+        });
+        let bits = 8 * LENGTH * counts.iter().map(|it| it.0).sum::<usize>();
+        // The first 50 ms of traffic are a burst.
+        let allowed = u128::from(RATE) * (began.elapsed().as_millis() + 50) / 1000;
+        let percent = 100 * bits as u128 / allowed;
+        self.findings.checks += usize::from(bits > 0);
+        if percent > 110 {
+            let fastest = counts.iter().max_by_key(|it| it.0).map(|it| it.1);
+            let direction = if to_pod { "to" } else { "from" };
+            let detail = format!("{percent} % of the limit {direction} {pod}");
+            self.fail(Fault::OverLimit, fastest, &detail);
         }
+        bits > 0 || (self.is_partitioned && counts.is_empty())
     }
 
     /// Opens a direct flow, and then one through a Service to the same pod from the same port.
