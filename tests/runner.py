@@ -105,6 +105,8 @@ EXCLUSIVE = (
     "pods::bandwidth_limits::pods_send_and_receive_at_their_rates",
     "pods::bandwidth_limits::workers_keep_one_rate_together",
     "datapath::packet_order::",
+    "matrix::remaining_pairs",
+    "matrix::subset",
     "tooling::pktgen::all_that",
     "tooling::pktgen::ipv6_packets",
     "tooling::pktgen::packets_are",

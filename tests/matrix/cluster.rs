@@ -146,6 +146,9 @@ fn prepare_hosts(hosts: &mut TopologyBuilder, combination: Combination) {
             }
             Host::Plain | Host::NoMasquerade => Vec::new(),
         };
+        // On a slow machine, a held UDP flow can be idle for longer than conntrack's default.
+        let timeout = "net.netfilter.nf_conntrack_udp_timeout";
+        (node.namespace).run(&format!("sysctl -eqw {timeout}=600 {timeout}_stream=600"));
         for command in commands {
             node.namespace.run(&command);
         }
