@@ -265,7 +265,6 @@ mod tests {
             mac: Some(Mac([1, 0, 0, 0, 0, 1])),
             egress: Some(RateConfig::new(1, None)),
             ingress: Some(RateConfig::new(1, Some(1))),
-            attach: Some(Hook::Tc),
             identity: Some(identity("Shop", "-api")),
             ..Endpoint::default()
         };
@@ -274,7 +273,7 @@ mod tests {
             ..valid.clone()
         };
         let empty = Endpoint::default();
-        for (endpoint, errors) in [(valid, 0), (invalid, 13), (not_moved, 1), (empty, 3)] {
+        for (endpoint, errors) in [(valid, 0), (invalid, 12), (not_moved, 1), (empty, 3)] {
             let stored = ConfigEntry::Port(PodEntry::from_endpoint(&endpoint, Some("default")));
             let (mut typed, mut parsed) = (config(), config());
             let result = typed.add_endpoint(endpoint);

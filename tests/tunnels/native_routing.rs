@@ -127,13 +127,13 @@ fn explain(agent: &TestAgent, arguments: &str) -> Explanation {
 /// Checks each kind of receiver: the fast path, a worker and the host's kernel.
 fn check_native_pair(setup: &AgentSetup<'_>) -> NodePair {
     let mut pair = NodePair::new(setup);
-    let limited = pair.bed.pod(&pair.nodes[1], "limited", 3);
+    let xsk_pod = pair.bed.pod(&pair.nodes[1], "xsk", 3);
     let ([near, far], [sender, receiver]) = (&pair.pods, &pair.agents);
     receiver.assert_command(&format!(
-        "port add --interface {} --address {} --address {} --ingress-rate 1000000000",
-        limited.interface,
-        limited.v4(),
-        limited.v6(),
+        "port add --interface {} --address {} --address {} --attach xsk",
+        xsk_pod.interface,
+        xsk_pod.v4(),
+        xsk_pod.v6(),
     ));
     let [out, back] = pair.nodes.each_ref().map(SwitchPort::new);
     for agent in &pair.agents {
@@ -158,11 +158,11 @@ fn check_native_pair(setup: &AgentSetup<'_>) -> NodePair {
             sent.native == 0 && sent.vxlan > 0
         });
     }
-    for to in [limited.v4(), limited.v6()] {
-        let delivered = || receiver.port(&limited.interface).workers.tx_bytes;
+    for to in [xsk_pod.v4(), xsk_pod.v6()] {
+        let delivered = || receiver.port(&xsk_pod.interface).workers.tx_bytes;
         let before = delivered();
         wait_for("a worker to deliver native GSO packets", || {
-            out.await_only_native(|| near.tcp(&limited, &to, 1 << 18));
+            out.await_only_native(|| near.tcp(&xsk_pod, &to, 1 << 18));
             delivered() - before > 1 << 18
         });
     }

@@ -123,7 +123,9 @@ fn foreign_reports_are_ignored_and_small_mtus_clamped() {
             ..icmp_report(1300)
         },
     ] {
-        assert!(!node.report_mtu(lie), "{lie:?}");
+        node.report_mtu(lie);
+        node.see_vtep(&vtep(NeighbourState::Valid, mac(0xb2)));
+        assert_eq!(node.mtu().0, 1500, "{lie:?}");
     }
     assert!(node.report_mtu(PathMtuReport {
         vni: None,
