@@ -196,12 +196,11 @@ impl PodSpec {
     fn host_ports(&self) -> impl Iterator<Item = HostPort> {
         self.ports().filter_map(|it| {
             let address = it.host_ip.as_str().and_then(|it| it.parse::<IpAddr>().ok());
+            let port = (it.host_port.as_u64()).or_else(|| it.host_port.as_str()?.parse().ok())?;
             Some(HostPort {
                 address: address.filter(|it| !it.is_unspecified()),
                 protocol: protocol::from_name(it.protocol.as_deref())?,
-                port: u16::try_from(it.host_port.as_u64()?)
-                    .ok()
-                    .filter(|port| *port != 0)?,
+                port: u16::try_from(port).ok().filter(|port| *port != 0)?,
             })
         })
     }
@@ -232,6 +231,15 @@ mod tests {
             let pod: PodObject = serde_json::from_value(pod).expect("a Pod");
             assert_eq!(pod.pruned().awaits_ip, expected, "{source}");
         }
+    }
+
+    #[test]
+    fn a_host_port_may_be_quoted() {
+        let ports = json!([{ "hostPort": 80 }, { "hostPort": "81" }, { "hostPort": 0 }, {}]);
+        let pod = json!({ "spec": { "containers": [{ "ports": ports }] } });
+        let pod: PodObject = serde_json::from_value(pod).expect("a Pod");
+        let ports: Vec<_> = pod.pruned().host_ports.iter().map(|it| it.port).collect();
+        assert_eq!(ports, [80, 81]);
     }
 
     #[test]
