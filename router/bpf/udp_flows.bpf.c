@@ -105,19 +105,6 @@ static __always_inline __u32 route_to_backend(const struct port *client,
 	return device ? *device : 0;
 }
 
-// Picks a backend for the destination of `pkt` at random. Returns false if it is no frontend.
-static __always_inline bool pick_backend(const struct packet_info *pkt, struct l4_addr *backend)
-{
-	const struct backend_list *list = lookup_udp_service(pkt);
-	__u64 slot;
-
-	if (!list)
-		return false;
-	slot = (__u64)bpf_get_prandom_u32() * list->count >> 32;
-	*backend = list->backends[slot % MAX_UDP_BACKENDS];
-	return true;
-}
-
 // Adds the fast path's entries for the flow that is DNATed from `request` to `scratch->pkt`.
 static __always_inline void cache_nat(struct scratch *scratch, const struct flow_tuple *request,
 				      __u32 in_ifindex, __u32 out_ifindex, __u32 epoch)

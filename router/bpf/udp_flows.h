@@ -7,13 +7,12 @@
 #ifndef VIADUCT_UDP_FLOWS_H
 #define VIADUCT_UDP_FLOWS_H
 
+#include "backends.h"
 #include "conntrack.h"
 #include "heartbeat.h"
 
-// These limits and types must match router/src/bpf/udp_flows.rs and udp_services.rs.
+// These limits and types must match router/src/bpf/udp_flows.rs.
 #define MAX_OPENED_FLOWS 32768
-#define MAX_UDP_FRONTENDS 4096
-#define MAX_UDP_BACKENDS 64
 
 struct udp_config {
 	__u32 max_flows; // the number of conntrack entries that the fast path may hold; 0 if it is off
@@ -21,15 +20,7 @@ struct udp_config {
 	__u32 has_services; // 0 if `udp_services` is empty, or may differ from nftables
 };
 
-struct backend_list {
-	__u32 count;
-	struct l4_addr backends[MAX_UDP_BACKENDS];
-};
-
 DEFINE_ARRAY(udp_config, 1, struct udp_config);
-// Keyed by a ClusterIP and port.
-DEFINE_MAP_NO_PREALLOC(udp_services, BPF_MAP_TYPE_HASH, MAX_UDP_FRONTENDS, struct l4_addr,
-		       struct backend_list);
 
 static __always_inline const struct udp_config *get_udp_config(void)
 {
@@ -58,13 +49,6 @@ enum udp_request_state {
 
 // The `client_id` of a flow between pod addresses. No pod has this port ID.
 #define NO_SERVICE 0
-
-static __always_inline const struct backend_list *lookup_udp_service(const struct packet_info *pkt)
-{
-	struct l4_addr frontend = { pkt->daddr, bpf_htons(pkt->ports[1]), IPPROTO_UDP };
-
-	return bpf_map_lookup_elem(&udp_services, &frontend);
-}
 
 // Requests a flow for `scratch->pkt`, which the fast path could not forward, if it may be a first
 // datagram. For a flow to a Service, `client_id` is the sending pod's port ID.

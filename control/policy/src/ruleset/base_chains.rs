@@ -7,17 +7,14 @@
 //! The `forward` and `input` hooks evaluate them again, because not every pod is interlocked.
 
 use ipnet::IpNet;
-use viaduct_fib::FIRST_CLIENT_PORT;
-use viaduct_nftables::Direction::{Original, Reply};
-use viaduct_nftables::Field::{
-    CtDirection, CtSaddr, CtState, Daddr, DaddrType, Icmpv6Type, L4Proto, Saddr, Sport,
-};
+use viaduct_nftables::Field::{Daddr, DaddrType, Icmpv6Type, Saddr};
 use viaduct_nftables::{Chain, Family, Field, Hook, Rule, Table, Value, priority};
 
 use super::connection_state::{
-    self, CHECK_STATE, clear_reversal, has_no_entry, is_ambiguous, is_new, is_not_syn, is_reversed,
+    self, CHECK_STATE, clear_reversal, is_ambiguous, is_new, is_not_syn,
 };
-use super::names::{SELECTED, SELF_PAIRS, for_family};
+use super::in_transit::{self, IN_TRANSIT, allow_icmp_errors, allow_pod_to_itself, is_reply};
+use super::names::{SELECTED, for_family};
 use super::variant::{ChainVariant, PeerRole};
 use super::{interlock, offload};
 
@@ -25,11 +22,7 @@ use super::{interlock, offload};
 /// isolated pod. The chain returns to its caller if the packet is allowed.
 pub const FROM_POD: &str = "policies_from_pod";
 
-const FROM_CLIENT: &str = "policies_from_client";
-const FROM_SERVER: &str = "policies_from_server";
-const TRY_REVERSED: &str = "policies_try_reversed";
 const AUDIT: &str = "policies_audited";
-const IN_TRANSIT: &str = "policies_between";
 const TO_HOST: &str = "policies_to_host";
 const FORWARDED: &str = "policies_forwarded";
 const TO_POD: &str = "policies_to_pod";
@@ -39,13 +32,9 @@ const DELIVERED: &str = "policies_delivered";
 pub(super) fn base_chains(cluster: &[IpNet]) -> Table {
     let mut table = Table::default();
     connection_state::fill(&mut table, cluster);
-    offload::fill(&mut table, cluster);
+    in_transit::fill(&mut table, cluster);
     for (name, chain) in [
-        (FROM_CLIENT, enforce(ChainVariant::Request)),
-        (FROM_SERVER, enforce(ChainVariant::Reply)),
-        (TRY_REVERSED, try_reversed()),
         (AUDIT, audit()),
-        (IN_TRANSIT, in_transit()),
         (TO_HOST, to_host()),
         (FROM_POD, from_pod()),
         (FORWARDED, forwarded()),
@@ -59,49 +48,12 @@ pub(super) fn base_chains(cluster: &[IpNet]) -> Table {
     table
 }
 
-/// Returns the chain that evaluates a packet with one variant of the policy chains.
-fn enforce(variant: ChainVariant) -> Chain {
-    let mark = [offload::mark_cacheable(variant)];
-    Chain::new(mark.into_iter().chain(variant.dispatch()))
-}
-
-/// Returns the chain that tests whether policies allow an ambiguous connection in reverse. It drops
-/// nothing: a denial only clears the connection's reversal ([`ChainVariant::deny`]).
-fn try_reversed() -> Chain {
-    let variants = [
-        (Value::ORIGINAL, ChainVariant::Reply),
-        (Value::REPLY, ChainVariant::Request),
-    ];
-    Chain::new(variants.into_iter().flat_map(|(direction, variant)| {
-        let applies = is_ambiguous().is(CtDirection, direction);
-        variant.dispatch().map(move |it| applies.clone().then(&it))
-    }))
-}
-
 /// Returns the chain that evaluates audit-only policies. They count the first packet of each
 /// connection that the enforced policies allow.
 fn audit() -> Chain {
     let mut rules = vec![is_not_syn().return_to_caller()];
     rules.extend(allow_pod_to_itself());
     rules.extend(ChainVariant::Audited.dispatch());
-    Chain::new(rules)
-}
-
-/// Returns the chain that enforces policies on a packet that is not addressed to this host. Its
-/// last rule is unconditional, so that no packet escapes evaluation.
-fn in_transit() -> Chain {
-    let mut rules = vec![allow_icmp_errors(), Rule::new().jump(CHECK_STATE)];
-    rules.extend(allow_pod_to_itself());
-    rules.extend([
-        is_ambiguous().jump(TRY_REVERSED),
-        is_reversed().then(&is_reply()).goto(FROM_CLIENT),
-        is_reversed().goto(FROM_SERVER),
-        is_reply().goto(FROM_SERVER),
-        has_no_entry()
-            .is_below(Sport, FIRST_CLIENT_PORT)
-            .goto(FROM_SERVER),
-        Rule::new().goto(FROM_CLIENT),
-    ]);
     Chain::new(rules)
 }
 
@@ -175,24 +127,4 @@ fn goto_if_selected(end: fn(Family) -> Field, chain: &str) -> [Rule; 2] {
         let selected = for_family(SELECTED, family);
         Rule::new().in_set(end(family), selected).goto(chain)
     })
-}
-
-fn allow_pod_to_itself() -> [Rule; 2] {
-    Family::ALL.map(|family| {
-        let ends = [CtSaddr(Original, family), CtSaddr(Reply, family)];
-        Rule::new()
-            .in_set(ends, for_family(SELF_PAIRS, family))
-            .return_to_caller()
-    })
-}
-
-fn allow_icmp_errors() -> Rule {
-    Rule::new()
-        .is_any_of(L4Proto, [Value::ICMP, Value::ICMPV6])
-        .has_flag(CtState, Value::RELATED)
-        .return_to_caller()
-}
-
-fn is_reply() -> Rule {
-    Rule::new().is(CtDirection, Value::REPLY)
 }

@@ -10,6 +10,7 @@
 
 mod base_chains;
 mod connection_state;
+mod in_transit;
 mod interlock;
 mod ip_blocks;
 mod names;
