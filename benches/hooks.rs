@@ -11,9 +11,7 @@ use std::time::Duration;
 use lane::{Case, scattered, updates};
 use viaduct_encap::{MacAddr, Vni};
 use viaduct_fib::{FibUpdate, PortId};
-use viaduct_router::{
-    BpfTestRunner, ClusterPrefix, ObservabilityLevel, SimulatedNatLoad, TestProgram,
-};
+use viaduct_router::{BpfTestRunner, ClusterPrefix, ObservabilityLevel, TestProgram};
 
 const ROUTES: [u32; 3] = [10, 10_000, 1_000_000];
 const FLOWS: [u32; 3] = [1, 1_000, 65_536];
@@ -101,7 +99,6 @@ fn main() {
             routes,
         );
     }
-    bench_reverse_nat_check();
     bench_flow_accounting();
     bench_policy();
 }
@@ -199,32 +196,4 @@ fn bench_flow_accounting() {
 fn median_of(mut times: Vec<u128>) -> u128 {
     times.sort_unstable();
     times[times.len() / 2]
-}
-
-/// Measures the cost of checking whether a packet needs reverse NAT, for a flow that is not NATed.
-/// The tc programs run this check whenever the kernel applies NAT to some flows. Because the cost
-/// is small, the runs being compared are interleaved.
-fn bench_reverse_nat_check() {
-    println!("\nns a packet of one flow in the hook, {ROUNDS} medians in turn");
-    let states = [
-        SimulatedNatLoad::None,
-        SimulatedNatLoad::Some,
-        SimulatedNatLoad::Crowd,
-    ];
-    let mut trial = load_programs(ROUTES[0], ObservabilityLevel::Packets);
-    for (case, program) in DIRECTIONS {
-        let frames = [case.packet(64, scattered(0, ROUTES[0]))];
-        let mut all = [const { Vec::new() }; 3];
-        for _ in 0..ROUNDS {
-            for (state, times) in states.into_iter().zip(&mut all) {
-                trial.simulate_nat_load(state).expect("written");
-                times.push(median_run_ns(&mut trial, program, &frames, FRAMES));
-            }
-        }
-        let [none, some, crowd] = all.map(median_of);
-        let name = format!("{case:?}").to_lowercase();
-        println!(
-            "{name:12} {none} without translated flows, {some} with some, {crowd} with 100,000s"
-        );
-    }
 }

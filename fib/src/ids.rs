@@ -46,8 +46,7 @@ pub const POD_DNAT_MARK: u32 = 0x7664_0001;
 /// The packet mark of a reply from a Service backend, set when an eBPF program passes the reply to
 /// the kernel for reverse NAT.
 pub const NAT_REPLY_MARK: u32 = 0x7664_0002;
-/// The packet mark of a fragment or an ICMP error that might be part of a Service backend's reply,
-/// and so might need reverse NAT.
+/// The packet mark of any other packet between pods that conntrack has to track.
 pub const MAYBE_NAT_REPLY_MARK: u32 = 0x7664_0003;
 
 /// The mark of a packet that the kernel has DNATed to a Service backend, in the cases where
@@ -71,16 +70,20 @@ pub const DECRYPTED_MARK: u32 = 0x7664_000a;
 /// The `skb->priority` of a decrypted VXLAN packet, until it reaches the kernel's VXLAN device.
 pub const DECRYPTED_PRIORITY: u32 = 0x7666_0000;
 
-/// The packet mark for traffic from or to a pod that a network policy selects. The mark is set just
-/// before evaluation, and an eBPF program records the flow of each marked packet that is not
-/// dropped. The low 12 bits of the mark hold the generation (version number) of the policies
-/// that accepted the connection.
-pub const PERMITTED_MARK: u32 = 0x7665_0000;
-/// The bit that is added to [`PERMITTED_MARK`] if the verdict holds for every TCP connection from
-/// the same client to the same server port. An eBPF program then caches the verdict.
-pub const CACHEABLE_BIT: u32 = 1 << 12;
-/// The lowest port that Linux allocates to clients by default (`ip_local_port_range`). If only one
-/// end of a TCP connection between pods has such a port, that end is taken to be the client.
+/// The mark with which an eBPF program passes a TCP or UDP packet between pods to the kernel
+/// (`router/bpf/flow_marks.h`). The next three bits may be added to it.
+pub const FLOW_MARK: u32 = 0x7666_0000;
+/// The flow table knows the packet's direction.
+pub const KNOWN_BIT: u32 = 1 << 13;
+/// The packet is a reply.
+pub const REPLY_BIT: u32 = 1 << 12;
+/// nftables evaluates the packet, with the policy generation in the mark's low 12 bits.
+pub const PERMITTED_BIT: u32 = 1 << 16;
+/// The mark of an ICMP error about a flow that the flow table knows.
+pub const RELATED_MARK: u32 = FLOW_MARK | KNOWN_BIT | 1;
+/// The bits that all variants of [`FLOW_MARK`] have in common.
+pub const FLOW_MARK_MASK: u32 = 0xfffe_0000;
+/// The lowest port that Linux allocates to clients by default (`ip_local_port_range`).
 pub const FIRST_CLIENT_PORT: u16 = 32768;
 /// The source ports with which the fast path SNATs the connections that it opens for external
 /// clients. The kernel's SNAT then uses only the ports above them.

@@ -2,12 +2,10 @@
 //! policies and their pod sets change.
 
 use std::net::IpAddr;
-use std::process::Command;
 use std::sync::Arc;
 
 use etherparse::PacketBuilder;
 use ipnet::IpNet;
-use nix::sched::{CloneFlags, unshare};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -41,28 +39,15 @@ fn address(node: u8, host: u8, is_ipv6: bool) -> IpAddr {
     }
 }
 
-/// Returns node 1, whose first pod is under a policy. This thread gets a new network namespace for
-/// the node's conntrack entries.
+/// Returns node 1, whose first pod is under a policy.
 fn node() -> FuzzNode {
-    unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
-    // A NAT chain loads the modules that have the kfuncs.
-    let table = "table ip test { chain nat { type nat hook prerouting priority 0; }; }";
-    assert!(
-        Command::new("nft")
-            .arg(table)
-            .status()
-            .expect("nft")
-            .success()
-    );
     let mut updates = updates(1, true);
     for update in &mut updates {
         if let FibUpdate::PutPort { port, .. } = update {
             port.policy_enforced = true;
         }
     }
-    let mut node = FuzzNode::new([192, 0, 2, 1].into(), updates, false);
-    node.trial.open_udp_flows().expect("the program");
-    node
+    FuzzNode::new([192, 0, 2, 1].into(), updates, false)
 }
 
 /// Returns whether the programs forward a first packet. Each `round` has its own source port.

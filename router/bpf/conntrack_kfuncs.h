@@ -70,7 +70,7 @@ static __always_inline bool is_untracked(struct __sk_buff *skb, const struct flo
 	return false;
 }
 
-// Creates an entry, with DNAT unless `backend` is NULL. Returns false if the table is full, or if
+// Creates an entry with DNAT. Returns false if the table is full, or if
 // either direction clashes with another entry.
 static __always_inline bool insert_conntrack_entry(struct __sk_buff *skb,
 						   const struct flow_tuple *tuple,
@@ -82,17 +82,15 @@ static __always_inline bool insert_conntrack_entry(struct __sk_buff *skb,
 	struct nf_conn___init *new = bpf_skb_ct_alloc(skb, &key, size, &opts, sizeof(opts));
 	union nf_inet_addr address = {};
 	struct nf_conn *entry;
-	int error = 0;
+	int error;
 
 	if (!new)
 		return false;
-	if (backend) {
-		if (is_v4mapped(&backend->address))
-			__builtin_memcpy(&address, backend->address.bytes + 12, 4);
-		else
-			__builtin_memcpy(&address, &backend->address, 16);
-		error = bpf_ct_set_nat_info(new, &address, bpf_ntohs(backend->port), NF_NAT_MANIP_DST);
-	}
+	if (is_v4mapped(&backend->address))
+		__builtin_memcpy(&address, backend->address.bytes + 12, 4);
+	else
+		__builtin_memcpy(&address, &backend->address, 16);
+	error = bpf_ct_set_nat_info(new, &address, bpf_ntohs(backend->port), NF_NAT_MANIP_DST);
 	// Conntrack misses the first replies, and would otherwise expire a two-way flow too early.
 	bpf_ct_set_status(new, IPS_SEEN_REPLY);
 	// An allocated entry must be inserted, so one without its DNAT expires at once.

@@ -6,8 +6,7 @@
 #define VIADUCT_DECAP_H
 
 #include "fib.h"
-#include "kernel_nat.h"
-#include "policy.h"
+#include "flow_track.h"
 
 #define UDP_VXLAN_HLEN (sizeof(struct udphdr) + sizeof(struct vxlanhdr))
 
@@ -123,10 +122,9 @@ static __always_inline bool has_xdp_decap_tag(const struct ethhdr *eth)
 	return mac_equal(eth->h_source, source_mac);
 }
 
-// A parsed VXLAN packet, and its destination.
+// A parsed VXLAN packet, and its destination. The inner packet is in `scratch->pkt`.
 struct decap_info {
 	struct outer_info outer;
-	struct packet_info pkt;
 	struct port_ref dst;
 	struct ethhdr *inner_eth;
 	__u32 outer_len; // the bytes to remove
@@ -138,7 +136,8 @@ struct decap_info {
 
 // Parses the inner packet, and checks that the sending node owns its source. Returns true if the
 // packet can be delivered unchanged to the local pod `decap->dst`.
-static __always_inline bool validate_inner(struct decap_info *decap, void *end, bool in_tc)
+static __always_inline bool validate_inner(struct decap_info *decap, struct scratch *scratch,
+					   void *end, __u32 gso_size)
 {
 	struct network_entry *network = bpf_map_lookup_elem(&vnis, &decap->outer.vni);
 	struct ethhdr *eth = decap->inner_eth;
@@ -150,38 +149,43 @@ static __always_inline bool validate_inner(struct decap_info *decap, void *end, 
 		return false;
 	if (!mac_equal(eth->h_dest,
 		       decap->outer.is_ipv6 ? network->vtep_mac6 : network->vtep_mac) ||
-	    (eth->h_dest[0] & 1) || !parse_packet(eth, end, &decap->pkt) ||
-	    decap->outer.inner_frame_len != sizeof(*eth) + decap->pkt.length || decap->pkt.ttl <= 1)
+	    (eth->h_dest[0] & 1) || !parse_packet(eth, end, &scratch->pkt) ||
+	    decap->outer.inner_frame_len != sizeof(*eth) + scratch->pkt.length || scratch->pkt.ttl <= 1)
 		return false;
-	src_route = lookup_route(network->id, decap->outer.vni, &decap->pkt.saddr);
+	src_route = lookup_route(network->id, decap->outer.vni, &scratch->pkt.saddr);
 	owner = bpf_map_lookup_elem(&next_hops, &src_route.id);
 	if (src_route.type != ROUTE_REMOTE || !owner || !owner->present ||
 	    !addr_equal(&owner->vtep, &decap->outer.saddr))
 		return false;
-	dst_route = lookup_route(network->id, decap->outer.vni, &decap->pkt.daddr);
+	dst_route = lookup_route(network->id, decap->outer.vni, &scratch->pkt.daddr);
 	decap->dst = lookup_port(dst_route.id);
 	// A packet for this node itself may be a reply to an external client that was SNATed.
 	decap->maybe_nat_reply = network->id == DEFAULT_NETWORK && dst_route.type == ROUTE_NONE;
 	if (dst_route.type != ROUTE_LOCAL || !decap->dst.port)
 		return false;
-	decap->maybe_nat_reply =
-		network->id == DEFAULT_NETWORK && needs_reverse_nat(&decap->pkt, false);
-	if (decap->maybe_nat_reply)
-		return false;
 	// Conntrack needs a node's TCP replies (steering.h).
-	if (!decap->dst.port->policy_enforced)
-		return src_route.in_cluster || decap->pkt.protocol != IPPROTO_TCP;
-	return policy_allows_fast_path(&decap->pkt, (void *)(eth + 1) + decap->pkt.ip_hlen, end,
-				       in_tc);
+	if (!src_route.in_cluster && scratch->pkt.protocol == IPPROTO_TCP)
+		return false;
+	scratch->wire_len = measure_segments(&scratch->pkt, gso_size);
+	set_flow_origin(scratch, network->id, node_number(&decap->outer.saddr), decap->outer.vni,
+			HANDLER_FAST_PATH);
+	if (track_on_fast_path(scratch, src_route.in_cluster * TRACK_BETWEEN_PODS |
+						decap->dst.port->policy_enforced * TRACK_ENFORCED) ==
+	    FLOW_FORWARD)
+		return true;
+	decap->maybe_nat_reply = scratch->flow.action == FLOW_NAT_REPLY;
+	return false;
 }
 
 // Parses and validates a frame from the underlay. Returns true if it is a VXLAN packet that the
 // fast path may deliver. `decap` must be zeroed.
 static __always_inline bool parse_tunnel_packet(void *data, void *end, __u32 frame_len,
-						struct decap_info *decap, bool in_tc)
+						__u32 gso_size, struct decap_info *decap,
+						struct scratch *scratch)
 {
 	struct ethhdr *eth = data;
 
+	scratch->pkt = (struct packet_info){};
 	if ((void *)(eth + 1) > end)
 		return false;
 	if (eth->h_proto == bpf_htons(ETH_P_IP)) {
@@ -199,8 +203,8 @@ static __always_inline bool parse_tunnel_packet(void *data, void *end, __u32 fra
 	}
 	return (void *)(decap->inner_eth + 1) <= end &&
 	       frame_len == decap->outer_len + decap->outer.inner_frame_len &&
-	       validate_inner(decap, end, in_tc) &&
-	       decap_ecn(decap->outer.tos, decap->pkt.tos, &decap->ecn);
+	       validate_inner(decap, scratch, end, gso_size) &&
+	       decap_ecn(decap->outer.tos, scratch->pkt.tos, &decap->ecn);
 }
 
 #endif

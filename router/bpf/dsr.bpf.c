@@ -216,7 +216,6 @@ static __always_inline bool parse_icmp_error(void *ip, void *end, const struct p
 static __always_inline int tunnel_to_node(struct __sk_buff *skb, struct packet_info *pkt,
 					  const struct ip_addr *node)
 {
-	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	const struct tunnel_path *path = bpf_map_lookup_elem(&node_paths, node);
 	__u16 sport = vxlan_source_port(flow_hash(pkt));
 	__u32 wire_len;
@@ -228,7 +227,7 @@ static __always_inline int tunnel_to_node(struct __sk_buff *skb, struct packet_i
 	if (pkt->length > MAX_INNER_LEN)
 		return skb->gso_size ? TC_ACT_SHOT : TC_ACT_UNSPEC;
 	tos = path->copies_dscp ? pkt->tos : path->tos | (pkt->tos & ECN_MASK);
-	wire_len = measure_wire_len(skb, data + ETH_HLEN, end, pkt);
+	wire_len = measure_segments(pkt, skb->gso_size);
 	if (wire_len > path->inner_mtu)
 		return is_icmp_error(pkt) ? TC_ACT_UNSPEC :
 					    fragment_or_reply(skb, pkt, path->inner_mtu);

@@ -51,9 +51,8 @@ static __always_inline bool parse_fragment(struct ethhdr *eth, void *end, struct
 	if (!parse_flow(eth + 1, end, eth->h_proto, pkt) || !pkt->is_fragment || !is_tcp_or_udp(pkt))
 		return false;
 	if (pkt->is_ipv6) {
-		if ((void *)(frag + 1) > end)
+		if ((void *)(frag + 1) > end || ip6->nexthdr != IPPROTO_FRAGMENT)
 			return false;
-		pkt->length = bpf_ntohs(ip6->payload_len) + sizeof(*ip6);
 		pkt->tos = ipv6_traffic_class(ip6);
 		pkt->ttl = ip6->hop_limit;
 		key->id = frag->identification;
@@ -61,7 +60,6 @@ static __always_inline bool parse_fragment(struct ethhdr *eth, void *end, struct
 		if ((void *)(ip4 + 1) > end || *(__u8 *)ip4 != IPV4_NO_OPTIONS ||
 		    csum_fold16(ipv4_header_sum(ip4)) != 0xffff)
 			return false;
-		pkt->length = bpf_ntohs(ip4->tot_len);
 		pkt->tos = ip4->tos;
 		pkt->ttl = ip4->ttl;
 		key->id = ip4->id;

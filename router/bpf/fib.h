@@ -105,11 +105,14 @@ enum route_type {
 	ROUTE_REMOTE, // a prefix of another node; `id` is the next hop ID
 };
 
+#define FOR_WORKERS 1
+#define FOR_KERNEL 2
+
 struct route {
 	__u32 type;
 	__u32 id;
-	// With ROUTE_REMOTE, 0 means that packets to this address go to the kernel. With ROUTE_NONE
-	// and native routing, 1 means that the address is in one of the cluster's prefixes.
+	// With ROUTE_REMOTE, 0 means that packets to this address go to the kernel. With ROUTE_NONE,
+	// an address in the cluster's prefixes has FOR_WORKERS or FOR_KERNEL.
 	__u32 in_cluster;
 };
 
@@ -222,13 +225,13 @@ __noinline int fill_route_cache(__u32 slot, __u32 vni)
 		route.id = *id;
 	} else {
 		id = lookup_remote(key.network, &key.address);
-		to_worker = id || native_routing ? lookup_cluster(vni, &key.address) : 0;
+		to_worker = lookup_cluster(vni, &key.address);
 		if (id) {
 			route.type = ROUTE_REMOTE;
 			route.id = *id;
 		}
 		if (to_worker)
-			route.in_cluster = !id || *to_worker;
+			route.in_cluster = *to_worker ? FOR_WORKERS : id ? 0 : FOR_KERNEL;
 	}
 	entry->route = route;
 	return 0;

@@ -8,6 +8,7 @@
 #include <stdbool.h>
 
 #include "compat.h"
+#include "scratch.h"
 
 // Set by the loader.
 volatile const __u64 heartbeat_timeout_ns = 500000000;
@@ -40,7 +41,7 @@ static __always_inline const struct worker_heartbeat *lookup_heartbeat(__u32 wor
 static __always_inline bool heartbeat_is_fresh(const struct worker_heartbeat *beat)
 {
 	// The comparison is signed, because most heartbeats are newer than the coarse clock.
-	return beat && (__s64)(coarse_now_ns() - beat->timestamp_ns) <= (__s64)heartbeat_timeout_ns;
+	return beat && (__s64)(packet_time_ns() - beat->timestamp_ns) <= (__s64)heartbeat_timeout_ns;
 }
 
 static __always_inline bool worker_is_alive(__u32 worker)

@@ -1,269 +1,139 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Tracks the connections of local pods that the kernel DNATs, for example by kube-proxy's rules.
-// The backend sees the pod's own address and replies to it. The fast path or a worker could deliver
-// that reply, but it must go through the kernel for reverse NAT.
+// Records the flows between pods that conntrack owns, as they leave the kernel. Most are local pods'
+// connections that the kernel DNATs, for example by kube-proxy's rules. The backend replies to the
+// pod's own address, and that reply must go through the kernel for reverse NAT.
 //
-// nftables marks DNATed packets (control/agent/src/fallback/ruleset/nat_tracking.rs), and an egress
-// program records their connections here. The ingress programs must check every packet to a pod,
-// so a prefilter rules out most packets with one array read.
+// A DNATed flow and a direct one can have the same tuple. The newer one gets another source port:
 //
-// The agent removes finished connections in a garbage collection pass, called a walk, once a minute
-// (router/src/bpf/kernel_nat.rs). The maps are pinned, so tracking continues without the agent.
+// - A newer direct flow goes through the kernel, whose NAT sees the clash.
+// - Conntrack does not know an older direct flow. So the egress program gives the DNATed packets an
+//   alias port, and the ingress program restores the port in their replies (flow_marks.h).
 #ifndef VIADUCT_KERNEL_NAT_H
 #define VIADUCT_KERNEL_NAT_H
 
-#include "conntrack.h"
-#include "hash.h"
-#include "maps.h"
-#include "parse.h"
-#include "scratch.h"
-#include "trace.h"
+#include "flow_table.h"
 
-#define MAX_KERNEL_NAT_FLOWS 65536
-#define PREFILTER_BITS 18
-// The number of walks for which a prefilter cell stays valid. Each walk refreshes the cells of live
-// connections.
-#define PREFILTER_TTL_WALKS 2
+// Aliases stay below Linux's ephemeral ports, where a further clash is unlikely.
+#define FIRST_ALIAS_PORT 16384
+#define ALIAS_PORTS 16384
+#define ALIAS_ATTEMPTS 8
+// The share of all aliases. They need an entry even if their client's share is full.
+#define ALIAS_SHARE 2
 
-// The TCP events in `kernel_nat_entry.seen`.
-#define SEEN_ESTABLISHED 1 // the client has sent a packet after its SYN
-#define SEEN_CLIENT_FIN 2
-#define SEEN_BACKEND_FIN 4
-#define SEEN_RST 8
-
-// The maps are separate so that many short UDP queries cannot evict TCP connections. The UDP map
-// also holds SCTP.
-DEFINE_MAP(translated_tcp, BPF_MAP_TYPE_LRU_HASH, MAX_KERNEL_NAT_FLOWS, struct flow_tuple,
-	   struct kernel_nat_entry);
-DEFINE_MAP(translated_udp, BPF_MAP_TYPE_LRU_HASH, MAX_KERNEL_NAT_FLOWS, struct flow_tuple,
-	   struct kernel_nat_entry);
-
-// The prefilter. Each cell holds the last walk in which a connection that hashes to it was active,
-// or 0 if none ever was.
-DEFINE_ARRAY(translated_cells, 1 << PREFILTER_BITS, __u32);
-
-// The number of the current walk, or 0 until the first connection is recorded.
-DEFINE_ARRAY(translated_walk, 1, __u32);
-
-static __always_inline __u32 current_walk(void)
+// Returns whether `scratch->pkt`, a packet that conntrack tracks, has found another flow's entry.
+static __always_inline bool clashes(struct flow_entry *entry, const struct scratch *scratch)
 {
-	__u32 zero = 0, *walk = bpf_map_lookup_elem(&translated_walk, &zero);
+	const struct flow_end *own = own_end(entry, &scratch->ref);
 
-	return walk ? *(volatile __u32 *)walk : 0;
+	if (own->alias_port)
+		return true;
+	if (entry->real_port ? entry->client != scratch->ref.end : entry->owner != OWNER_FLOW_TABLE)
+		return false;
+	if (scratch->pkt.protocol == IPPROTO_TCP)
+		return is_initial_syn(&scratch->pkt) && !is_closed(entry);
+	// If this end is silent, the entry comes from a late reply to the packet's own flow.
+	return own->state != END_SILENT && !has_lapsed(entry, scratch);
 }
 
-// Like `current_walk`, but starts the first walk if there is none.
-static __always_inline __u32 current_or_first_walk(void)
+// Records `scratch->pkt` as a packet of a flow of `owner`. `entry` is the result of its lookup.
+// Returns NULL if there is no room.
+static __always_inline struct flow_entry *claim_flow(struct flow_entry *entry,
+						     struct scratch *scratch, __u32 owner)
 {
-	__u32 zero = 0, *walk = bpf_map_lookup_elem(&translated_walk, &zero);
-
-	if (!walk)
-		return 0;
-	if (!*walk)
-		*walk = 1;
-	return *walk;
-}
-
-// Callers must use the high bits, because only those depend on the whole input.
-static __always_inline __u64 hash_addr_port(const struct ip_addr *addr, __u16 port)
-{
-	__u64 words[2];
-
-	__builtin_memcpy(words, addr, 16);
-	return (words[0] ^ swap_halves(words[1]) ^ (__u64)port << 32) * HASH_MULTIPLIER;
-}
-
-// Returns a connection's prefilter cell, which is the same for both directions.
-static __always_inline __u32 prefilter_flow_cell(const struct packet_info *pkt)
-{
-	return (hash_addr_port(&pkt->saddr, pkt->ports[0]) ^
-		hash_addr_port(&pkt->daddr, pkt->ports[1])) >>
-	       (64 - PREFILTER_BITS);
-}
-
-// Returns the prefilter cell that all of a pod's connections share, for packets without ports.
-static __always_inline __u32 prefilter_client_cell(const struct ip_addr *client)
-{
-	return hash_addr_port(client, 0) >> (64 - PREFILTER_BITS);
-}
-
-// Returns the prefilter cell that all of a pod's connections to one backend port share.
-static __always_inline __u32 prefilter_pair_cell(const struct packet_info *pkt, bool from_client)
-{
-	return (hash_addr_port(&pkt->saddr, from_client ? 0 : pkt->ports[0]) ^
-		hash_addr_port(&pkt->daddr, from_client ? pkt->ports[1] : 0)) >>
-	       (64 - PREFILTER_BITS);
-}
-
-static __always_inline bool prefilter_test(__u32 cell, __u32 walk)
-{
-	__u32 *last = bpf_map_lookup_elem(&translated_cells, &cell);
-
-	return last && *last && walk - *last <= PREFILTER_TTL_WALKS;
-}
-
-static __always_inline void prefilter_set(__u32 cell, __u32 walk)
-{
-	__u32 *last = bpf_map_lookup_elem(&translated_cells, &cell);
-
-	if (last && *last != walk)
-		*last = walk;
-}
-
-// Returns a connection's SEEN_* flags after a packet from the client. A SYN clears them.
-static __always_inline __u32 update_seen_flags(const struct packet_info *pkt, __u32 seen)
-{
-	if (pkt->protocol != IPPROTO_TCP)
-		return 0;
-	if (pkt->tcp_flags & TCP_SYN)
-		return 0;
-	if (pkt->tcp_flags & TCP_RST)
-		return seen | SEEN_RST;
-	return seen | SEEN_ESTABLISHED | (pkt->tcp_flags & TCP_FIN ? SEEN_CLIENT_FIN : 0);
-}
-
-// Records the connection of `scratch->pkt`, a client's packet that the kernel has DNATed.
-static __always_inline void kernel_nat_record(struct scratch *scratch)
-{
-	struct kernel_nat_entry *entry, *new = &scratch->new_entry;
-	struct flow_tuple *tuple = build_tuple(scratch, false);
-	const struct packet_info *pkt = &scratch->pkt;
-	bool is_tcp = pkt->protocol == IPPROTO_TCP;
-
-	new->walk = current_or_first_walk();
-	new->cells[0] = prefilter_flow_cell(pkt);
-	new->cells[1] = prefilter_client_cell(&pkt->saddr);
-	prefilter_set(new->cells[0], new->walk);
-	prefilter_set(new->cells[1], new->walk);
-	if (is_tcp)
-		prefilter_set(prefilter_pair_cell(pkt, true), new->walk);
-	entry = is_tcp ? bpf_map_lookup_elem(&translated_tcp, tuple) :
-			 bpf_map_lookup_elem(&translated_udp, tuple);
 	if (!entry) {
-		new->seen = update_seen_flags(pkt, 0);
-		if (is_tcp)
-			bpf_map_update_elem(&translated_tcp, tuple, new, BPF_ANY);
-		else
-			bpf_map_update_elem(&translated_udp, tuple, new, BPF_ANY);
-	} else {
-		entry->walk = new->walk;
-		entry->seen = update_seen_flags(pkt, entry->seen);
+		scratch->new_flow.owner = OWNER_NONE;
+		scratch->new_flow.share = share_index(&scratch->pkt.saddr, scratch->pkt.protocol);
+		entry = insert_flow(&scratch->ref, &scratch->new_flow);
 	}
+	if (!entry) {
+		record_overflow(scratch);
+		return 0;
+	}
+	// The packet belongs to the direct flow that shares this entry.
+	if (entry->owner > owner)
+		return entry;
+	if (is_initial_syn(&scratch->pkt) || has_lapsed(entry, scratch))
+		reopen_flow(entry, &scratch->ref, OWNER_NONE);
+	if (entry->owner != owner) {
+		if (owner == OWNER_DNAT)
+			entry->client = scratch->ref.end;
+		entry->owner = owner;
+		set_uses_conntrack(&scratch->pkt.saddr);
+	}
+	advance_flow(entry, &scratch->ref, scratch);
+	return entry;
 }
 
-// Whether a packet to a local pod needs reverse NAT in the kernel.
-enum reply_match {
-	REPLY_NO,
-	REPLY_YES,
-	REPLY_MAYBE, // a fragment or an ICMP error, to a pod that has NATed connections
-};
-
-// Refreshes the entry that a reply has matched. `entry` is NULL if there was no match.
-static __always_inline enum reply_match kernel_nat_refresh(struct kernel_nat_entry *entry,
-							   __u8 tcp_flags, __u32 walk)
+// Replaces the port at `offset`, and updates the checksum of `protocol`'s header at `l4_offset`.
+// Invalidates packet pointers. Returns false if that fails.
+static __always_inline bool replace_port(struct __sk_buff *skb, __u8 protocol, __u32 l4_offset,
+					 __u32 offset, __u16 old, __u16 new)
 {
-	if (!entry)
-		return REPLY_NO;
-	// The reply is counted after reverse NAT, when it has the Service's address as its source.
-	trace_set_accountable(false);
-	entry->walk = walk;
-	if (tcp_flags & (TCP_FIN | TCP_RST))
-		entry->seen |= tcp_flags & TCP_RST ? SEEN_RST : SEEN_BACKEND_FIN;
-	return REPLY_YES;
+	__u32 csum = l4_offset + (protocol == IPPROTO_TCP ? 16 : protocol == IPPROTO_UDP ? 6 : 2);
+	__u64 flags = sizeof(new) | (protocol == IPPROTO_UDP ? BPF_F_MARK_MANGLED_0 : 0);
+	__be16 port = bpf_htons(new);
+
+	return !bpf_l4_csum_replace(skb, csum, bpf_htons(old), port, flags) &&
+	       !bpf_skb_store_bytes(skb, offset, &port, sizeof(port), 0);
 }
 
-// Sends the next packet that is DNATed to the tuple of `scratch->pkt` through the kernel, so that
-// its connection is recorded again.
-static __always_inline void expire_offloaded_request(struct scratch *scratch)
-{
-	struct ct_entry *entry = bpf_map_lookup_elem(&conntrack, build_tuple(scratch, true));
-
-	if (!has_nat(entry))
-		return;
-	reverse_tuple(&scratch->tuple, &entry->nat_tuple);
-	entry = bpf_map_lookup_elem(&conntrack, &scratch->tuple);
-	if (entry)
-		entry->validated_ns = 0;
-}
-
-// Looks up `scratch->pkt` as a reply. `from_pod` is nonzero if a local pod sent the packet.
-//
-// A pod may reuse the source port of a Service connection to contact the same backend directly.
-// That deletes the old entry, because the replies must not be NATed.
-__noinline int kernel_nat_lookup(__u32 walk, __u32 from_pod)
+// Returns whether the source port of `scratch->pkt` is, or has become, an alias for `real_port`.
+__noinline int reserve_alias(__u32 real_port)
 {
 	struct scratch *scratch = get_scratch();
-	struct packet_info *pkt;
+	struct flow_entry *entry;
 
 	if (!scratch)
-		return REPLY_NO;
-	pkt = &scratch->pkt;
-	if (is_fragment_or_icmp_error(pkt))
-		return prefilter_test(prefilter_client_cell(&pkt->daddr), walk) ? REPLY_MAYBE :
-										  REPLY_NO;
-	if (pkt->protocol != IPPROTO_TCP) {
-		if (from_pod && !bpf_map_delete_elem(&translated_udp, build_tuple(scratch, false)))
-			expire_offloaded_request(scratch);
-		return kernel_nat_refresh(
-			bpf_map_lookup_elem(&translated_udp, build_tuple(scratch, true)), 0, walk);
+		return false;
+	entry = lookup_packet_flow(&scratch->ref, &scratch->pkt);
+	if (!entry) {
+		scratch->new_flow.owner = OWNER_CONNTRACK;
+		scratch->new_flow.share = ALIAS_SHARE;
+		scratch->new_flow.real_port = real_port;
+		entry = insert_flow(&scratch->ref, &scratch->new_flow);
+		scratch->new_flow.real_port = 0;
 	}
-	if (from_pod && is_initial_syn(pkt))
-		bpf_map_delete_elem(&translated_tcp, build_tuple(scratch, false));
-	return kernel_nat_refresh(bpf_map_lookup_elem(&translated_tcp, build_tuple(scratch, true)),
-				  pkt->tcp_flags, walk);
+	return entry && entry->real_port == real_port;
 }
 
-// Returns false if the prefilter rules out that the packet belongs to a NATed connection.
-static __always_inline bool prefilter_matches(const struct packet_info *pkt, __u32 walk)
+// Gives the packet and `scratch->pkt` the alias port of `own`. Returns false if there is none.
+static __always_inline bool apply_alias(struct __sk_buff *skb, struct scratch *scratch,
+					struct flow_end *own)
 {
-	if (pkt->is_fragment || !protocol_has_ports(pkt))
-		return true;
-	return prefilter_test(prefilter_flow_cell(pkt), walk);
+	struct packet_info *pkt = &scratch->pkt;
+	__u16 real_port = pkt->ports[0];
+
+	pkt->ports[0] = own->alias_port;
+	for (int i = 0; !pkt->ports[0] || !reserve_alias(real_port); i++) {
+		if (i == ALIAS_ATTEMPTS)
+			return false;
+		pkt->ports[0] = FIRST_ALIAS_PORT + bpf_get_prandom_u32() % ALIAS_PORTS;
+	}
+	own->alias_port = pkt->ports[0];
+	return replace_port(skb, pkt->protocol, ETH_HLEN + pkt->ip_hlen, ETH_HLEN + pkt->ip_hlen,
+			    real_port, pkt->ports[0]);
 }
 
-// Returns whether a direct TCP connection could have the same ports as a DNATed one, because its
-// client also reaches that backend port through DNAT. Only conntrack can keep the two apart.
-static __always_inline bool may_clash_with_nat(const struct packet_info *pkt, bool from_client)
+// Records the flow of `scratch->pkt` for an `enum flow_owner`. Returns false if the packet must be
+// dropped, because it would break another flow.
+__noinline int record_kernel_flow(struct __sk_buff *skb, __u32 owner)
 {
-	__u32 walk = current_walk();
+	struct scratch *scratch = get_scratch();
+	struct flow_entry *entry;
 
-	return walk && (prefilter_test(prefilter_pair_cell(pkt, from_client), walk) ||
-			prefilter_test(prefilter_flow_cell(pkt), walk));
-}
-
-// Returns whether a parsed packet needs, or may need, reverse NAT.
-static __always_inline bool needs_reverse_nat(const struct packet_info *pkt, bool from_pod)
-{
-	__u32 walk = current_walk();
-	struct scratch *scratch;
-
-	if (!walk || !prefilter_matches(pkt, walk))
-		return false;
-	scratch = get_scratch();
 	if (!scratch)
 		return false;
-	scratch->pkt = *pkt;
-	return kernel_nat_lookup(walk, from_pod) != REPLY_NO;
-}
-
-// Like `needs_reverse_nat`, for a packet that the fast path has not parsed.
-static __always_inline enum reply_match match_nat_reply(void *ip, void *end, __be16 ethertype,
-							bool from_pod)
-{
-	__u32 walk = current_walk();
-	struct scratch *scratch;
-
-	if (!walk)
-		return REPLY_NO;
-	scratch = get_scratch();
-	if (!scratch)
-		return REPLY_NO;
-	__builtin_memset(&scratch->pkt, 0, sizeof(scratch->pkt));
-	if (!parse_flow(ip, end, ethertype, &scratch->pkt) ||
-	    !prefilter_matches(&scratch->pkt, walk))
-		return REPLY_NO;
-	return kernel_nat_lookup(walk, from_pod);
+	entry = lookup_packet_flow(&scratch->ref, &scratch->pkt);
+	if (entry && clashes(entry, scratch)) {
+		if (!apply_alias(skb, scratch, own_end(entry, &scratch->ref)))
+			return false;
+		entry = bpf_map_lookup_elem(&flow_table, &scratch->ref.key);
+	} else if (entry && entry->client == scratch->ref.end) {
+		entry->real_port = 0;
+	}
+	claim_flow(entry, scratch, owner);
+	return true;
 }
 
 #endif

@@ -31,4 +31,12 @@
 #define DEFINE_PERCPU_ARRAY(name, capacity, value_type) \
 	DEFINE_MAP(name, BPF_MAP_TYPE_PERCPU_ARRAY, capacity, __u32, value_type)
 
+// Returns the value of an array that has one entry.
+static __always_inline void *lookup_first(void *array)
+{
+	__u32 zero = 0;
+
+	return bpf_map_lookup_elem(array, &zero);
+}
+
 #endif

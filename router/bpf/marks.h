@@ -24,8 +24,20 @@ volatile const __u32 validated_mark;
 volatile const __u32 known_sender_mark;
 // A backend's reply that needs reverse NAT in the kernel (kernel_nat.h).
 volatile const __u32 nat_reply_mark;
-// A fragment or an ICMP error that may need reverse NAT in the kernel.
-volatile const __u32 maybe_nat_reply_mark;
+// Any other packet of a flow that conntrack owns.
+volatile const __u32 conntrack_mark;
+// A TCP or UDP packet between pods (flow_marks.h). The offsets and bits must match fib/src/ids.rs.
+volatile const __u32 flow_mark;
+#define KNOWN_BIT (1 << 13) // the flow table knows the direction
+#define REPLY_BIT (1 << 12)
+// nftables adds this bit and the policy generation to a packet that it evaluates.
+#define PERMITTED_BIT (1 << 16)
+#define POLICY_GENERATION_MASK 0xfff
+#define FLOW_MARK_MASK 0xfffe0000
+// A packet whose flow the table will not take over.
+#define NO_FLOW_MARK (flow_mark + 1)
+// An ICMP error about a flow that the table knows.
+#define RELATED_MARK (flow_mark + KNOWN_BIT + 1)
 
 // Set by nftables, and consumed by the egress programs.
 
@@ -36,12 +48,6 @@ volatile const __u32 pod_dnat_mark;
 volatile const __u32 dnat_mark;
 // A backend's reply after the kernel's reverse NAT.
 volatile const __u32 reverse_nat_mark;
-// A packet of a connection that network policy allows (policy.h). The low bits are zero here. On a
-// packet, they hold the policy generation.
-volatile const __u32 permitted_mark;
-#define POLICY_GENERATION_MASK 0xfff
-// Added to `permitted_mark` if the verdict holds for all of the client's ports.
-volatile const __u32 cacheable_bit;
 
 // Priorities of the interlock (interlock.h).
 

@@ -107,11 +107,11 @@ static __always_inline bool kernel_routes_to_external(struct __sk_buff *skb,
 
 // Traces `scratch->pkt` as a packet from the host. This is for packets that bypass the egress
 // program that would count them, and have not been counted yet.
-static __always_inline void trace_as_host_packet(struct __sk_buff *skb,
-						 const struct scratch *scratch)
+static __always_inline void trace_as_host_packet(struct __sk_buff *skb, struct scratch *scratch)
 {
 	if (!counts_flows)
 		return;
+	scratch->flow.action = FLOW_UNTRACKED;
 	trace_reset(TRACE_FROM_HOST);
 	if (capture_enabled())
 		trace_load_skb(skb, TRACE_FROM_HOST);

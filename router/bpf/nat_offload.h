@@ -5,24 +5,24 @@
 //
 // nftables marks NATed packets (control/agent/src/fallback/ruleset/nat_tracking.rs). An egress
 // program counts each flow's packets to its backend, and reports busy flows to the agent. The agent
-// reads the NAT from conntrack (daemon/src/services/nat_offload.rs), and installs an entry for each
-// direction. The ingress programs then rewrite and forward the connection's packets.
+// reads the NAT from conntrack (daemon/src/services/nat_offload.rs), and adds it to the flow's two
+// entries. The ingress programs then rewrite and forward the connection's packets.
 //
-// A packet periodically goes through the kernel (conntrack.h). The entry stays valid only if that
+// A packet periodically goes through the kernel (revalidation.h). The entry stays valid only if that
 // packet leaves the kernel as the fast path would have sent it. So a new firewall rule, another
 // backend, another route or a lost conntrack entry takes effect within three seconds. If a policy
 // selects a local end of the connection, each change of Viaduct's rules forces such a check at
 // once. SYN, FIN and RST packets always go through the kernel.
 //
 // A connection is busy after 30 packets within 3 seconds, and a UDP flow must then stay active for
-// 2 more. A node offloads up to 32,768 connections, and 4,096 per client. A connection stays in the
-// kernel if a pod has a bandwidth limit, if it enters on another NIC than the underlay, if it has a
-// conntrack helper, a SYN proxy or a foreign mark, or if its client is external and the node has
-// IPsec policies. With XDP on the underlay, so do the replies from remote pods.
+// 2 more. A connection stays in the kernel if a pod has a bandwidth limit, if it enters on another
+// NIC than the underlay, if it has a conntrack helper, a SYN proxy, an alias port or a foreign mark,
+// or if its client is external and the node has IPsec policies. With XDP on the underlay, so do the
+// replies from remote pods.
 #ifndef VIADUCT_NAT_OFFLOAD_H
 #define VIADUCT_NAT_OFFLOAD_H
 
-#include "conntrack.h"
+#include "revalidation.h"
 #include "nat.h"
 #include "udp_flows.h"
 
@@ -32,8 +32,8 @@
 // The number of flows that are counted at a time. A power of two.
 #define CANDIDATE_BUCKETS 16384
 
-// 0 while the agent has installed no NAT entries.
-DEFINE_ARRAY(nat_active, 1, __u32);
+// When a NAT was last set or revalidated, or 0 while external clients' NAT is off.
+DEFINE_ARRAY(external_nat, 1, __u64);
 
 // Counts the packets of a possibly busy flow. Among the flows that share a bucket, the busiest one
 // wins (Boyer-Moore majority vote), so that many short flows cannot hide it.
@@ -58,46 +58,45 @@ struct {
 	__uint(max_entries, 1 << 16);
 } offload_events SEC(".maps");
 
-static __always_inline bool nat_offload_active(void)
+// Returns whether external clients' packets are worth a lookup.
+static __always_inline bool offloads_external_nat(void)
 {
-	__u32 zero = 0, *active = bpf_map_lookup_elem(&nat_active, &zero);
+	volatile __u64 *used_ns = lookup_first(&external_nat);
 
-	return active && *(volatile __u32 *)active;
+	return used_ns && *used_ns && !is_older(*used_ns, packet_time_ns(), NAT_TIMEOUT);
 }
 
-// Returns whether a local pod's connection may have NAT entries, which udp_flows.bpf.c adds too.
-static __always_inline bool pod_nat_active(void)
-{
-	return nat_offload_active() || has_udp_services();
-}
-
-// Returns whether `scratch->pkt` has a NAT entry.
-__noinline int has_nat_entry(struct __sk_buff *skb)
+// Returns whether the reply in `scratch->pkt` has a NAT entry.
+__noinline int has_nat_entry(void)
 {
 	struct scratch *scratch = get_scratch();
 
-	// `skb` must be used. Otherwise the verifier reports that there is no such argument.
-	return skb && scratch && is_tcp_or_udp(&scratch->pkt) &&
-	       has_nat(bpf_map_lookup_elem(&conntrack, build_tuple(scratch, false)));
+	if (!scratch)
+		return false;
+	if (scratch->flow.action == FLOW_NAT_REPLY)
+		return scratch->flow.has_nat;
+	return lookup_nat(scratch, build_tuple(scratch, false)) != 0;
 }
 
 // Returns the NAT entry for `scratch->pkt`, and sets `scratch->nat_tuple`. Returns NULL if the
 // packet has to go through the kernel.
-static __always_inline struct ct_entry *lookup_nat_entry(struct scratch *scratch, __u32 ifindex,
-							 bool is_pure_ack)
+static __always_inline struct flow_entry *lookup_nat_entry(struct scratch *scratch, __u32 ifindex)
 {
-	struct ct_entry *entry = bpf_map_lookup_elem(&conntrack, build_tuple(scratch, false));
+	struct flow_entry *entry = lookup_nat(scratch, build_tuple(scratch, false));
 
 	if (!entry || entry->in_ifindex != ifindex)
 		return 0;
+	own_end(entry, &scratch->ref)->last_ns = scratch->now_ns;
 	if (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)) {
 		// The connection is closing, or a new one reuses its tuple.
+		entry->has_nat = 0;
 		reverse_tuple(&scratch->nat_tuple, &entry->nat_tuple);
-		bpf_map_delete_elem(&conntrack, &scratch->nat_tuple);
-		bpf_map_delete_elem(&conntrack, &scratch->tuple);
+		entry = lookup_nat(scratch, &scratch->nat_tuple);
+		if (entry)
+			entry->has_nat = 0;
 		return 0;
 	}
-	if (!may_skip_kernel(entry->validated_ns, &entry->probed_ns, is_pure_ack))
+	if (!may_skip_kernel(entry, scratch))
 		return 0;
 	scratch->nat_tuple = entry->nat_tuple;
 	return entry;
@@ -112,7 +111,7 @@ static __always_inline bool port_allows_nat_offload(const struct port *port)
 
 // Returns whether an entry may be used for a packet from or to `port`. A policy's verdict lapses
 // when the ruleset changes, until the kernel has forwarded another packet.
-static __always_inline bool verdict_holds(struct ct_entry *entry, const struct port *port)
+static __always_inline bool verdict_holds(struct flow_entry *entry, const struct port *port)
 {
 	__u32 epoch;
 
@@ -139,32 +138,21 @@ enum nat_action {
 // is the port ID of the ingress interface.
 __noinline int select_nat_action(struct __sk_buff *skb, __u32 src_id, __u32 mode)
 {
-	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct scratch *scratch = get_scratch();
 	__u32 underlay_id = UNDERLAY_PORT, *id;
 	struct route route;
 	struct port *port;
-	struct ct_entry *entry;
-	void *l4;
-	bool is_pure_ack = false;
+	struct flow_entry *entry;
 
 	if (!scratch || mode == MODE_OFF || !is_tcp_or_udp(&scratch->pkt))
 		return NAT_PASS;
-	l4 = data + ETH_HLEN +
-	     (scratch->pkt.is_ipv6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr));
-	// The bounds check and the read share one branch, so the verifier need not relate two tests
-	// of the protocol.
-	if (scratch->pkt.protocol == IPPROTO_TCP) {
-		if (l4 + TCP_HLEN > end)
-			return NAT_PASS;
-		is_pure_ack = tcp_payload_is_empty(&scratch->pkt, l4);
-	} else if (l4 + UDP_HLEN > end) {
+	// The flags of a truncated TCP header are unknown.
+	if (scratch->pkt.protocol == IPPROTO_TCP && scratch->pkt.l4_hlen < TCP_HLEN)
 		return NAT_PASS;
-	}
-	entry = lookup_nat_entry(scratch, skb->ifindex, is_pure_ack);
+	entry = lookup_nat_entry(scratch, skb->ifindex);
 	if (!entry || !verdict_holds(entry, lookup_port(src_id).port))
 		return NAT_PASS;
-	scratch->wire_len = measure_wire_len(skb, data + ETH_HLEN, end, &scratch->pkt);
+	scratch->wire_len = measure_segments(&scratch->pkt, skb->gso_size);
 	scratch->target = entry->out_ifindex;
 	id = bpf_map_lookup_elem(&links, &scratch->target);
 	if (id) {
@@ -179,7 +167,7 @@ __noinline int select_nat_action(struct __sk_buff *skb, __u32 src_id, __u32 mode
 	if (!port)
 		return NAT_PASS;
 	if (port->ifindex == scratch->target)
-		return NAT_TO_EXTERNAL;
+		return offloads_external_nat() ? NAT_TO_EXTERNAL : NAT_PASS;
 	if (src_id == UNDERLAY_PORT) {
 		// This is an external client's packet, which the kernel sends to its VXLAN device.
 		id = lookup_remote(DEFAULT_NETWORK, (void *)scratch->nat_tuple.daddr);
@@ -221,29 +209,37 @@ static __always_inline int nat_forward(struct __sk_buff *skb, __u32 src_id,
 
 // Returns whether the entry `request` may belong to an earlier connection than a packet that matches
 // it after NAT. Such a packet does not show its frontend or, if it is a reply, its backend.
-static __always_inline bool may_be_stale(const struct ct_entry *request, bool is_reply)
+static __always_inline bool may_be_stale(const struct flow_entry *request, bool is_reply)
 {
 	// The kernel has not sent the last request to this backend.
 	if (is_reply && request->probed_ns > request->validated_ns)
 		return true;
-	return request->is_unmanaged && coarse_now_ns() - request->validated_ns >= OFFLOAD_EXPIRY_NS;
+	return request->is_unmanaged &&
+	       is_older(request->validated_ns, packet_time_ns(), OFFLOAD_EXPIRY);
 }
 
 // Revalidates a NAT entry if the kernel is sending `scratch->pkt` as that entry specifies.
 static __always_inline void nat_revalidate(struct scratch *scratch, __u32 out_ifindex)
 {
-	struct ct_entry *opposite = bpf_map_lookup_elem(&conntrack, build_tuple(scratch, true));
-	struct ct_entry *entry;
+	struct flow_entry *opposite = lookup_nat(scratch, build_tuple(scratch, true));
+	struct flow_entry *entry;
+	__u64 *used_ns;
 
-	if (!has_nat(opposite))
+	if (!opposite)
 		return;
 	// The packet's tuple before NAT is the reverse of the opposite direction's tuple after NAT.
 	reverse_tuple(&scratch->nat_tuple, &opposite->nat_tuple);
-	entry = bpf_map_lookup_elem(&conntrack, &scratch->nat_tuple);
-	if (entry && entry->out_ifindex == out_ifindex &&
-	    tuple_equal(&entry->nat_tuple, build_tuple(scratch, false)) &&
-	    !may_be_stale(entry->is_reply ? opposite : entry, entry->is_reply))
-		entry->validated_ns = coarse_now_ns();
+	entry = lookup_nat(scratch, &scratch->nat_tuple);
+	if (!entry || entry->out_ifindex != out_ifindex ||
+	    !tuple_equal(&entry->nat_tuple, build_tuple(scratch, false)) ||
+	    may_be_stale(entry->is_reply ? opposite : entry, entry->is_reply))
+		return;
+	entry->validated_ns = scratch->now_ns;
+	// Both entries of a one-way flow must stay.
+	opposite->ends[opposite->has_nat & 1].last_ns = scratch->now_ns;
+	used_ns = lookup_first(&external_nat);
+	if (used_ns && *used_ns)
+		*used_ns = scratch->now_ns;
 }
 
 // Counts a flow's packets, and stores its bucket in `bucket_out`. Returns true only when the count
@@ -253,7 +249,7 @@ static __always_inline bool flow_became_busy(const struct packet_info *pkt, __u3
 {
 	__u32 hash = flow_hash(pkt), index = hash % CANDIDATE_BUCKETS, before;
 	struct candidate_bucket *bucket = bpf_map_lookup_elem(&candidates, &index);
-	__u64 now = coarse_now_ns();
+	__u64 now = packet_time_ns();
 
 	if (!bucket)
 		return false;
@@ -308,12 +304,11 @@ __noinline int nat_observe_egress(struct __sk_buff *skb, __u32 to_backend)
 	struct candidate_bucket *bucket = 0;
 	struct nat_candidate candidate = {};
 
-	if (!has_fast_path || !scratch || scratch->pkt.is_fragment || !is_tcp_or_udp(&scratch->pkt))
+	if (!has_fast_path || !scratch || scratch->pkt.is_fragment || !is_tcp_or_udp(&scratch->pkt) ||
+	    (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)))
 		return 0;
-	if (pod_nat_active())
-		nat_revalidate(scratch, skb->ifindex);
-	if (!to_backend || (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)) ||
-	    !flow_became_busy(&scratch->pkt, segment_count(skb), &bucket) ||
+	nat_revalidate(scratch, skb->ifindex);
+	if (!to_backend || !flow_became_busy(&scratch->pkt, segment_count(skb), &bucket) ||
 	    !can_offload(skb->ingress_ifindex, skb->ifindex))
 		return 0;
 	candidate.tuple = *build_tuple(scratch, false);

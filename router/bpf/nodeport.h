@@ -21,7 +21,7 @@
 
 #include <linux/tcp.h>
 
-#include "conntrack.h"
+#include "revalidation.h"
 #include "nat.h"
 
 // Set by the loader: 1 if the feature is on, or if a previous agent has left connections.
@@ -399,8 +399,7 @@ __noinline int nodeport_route(struct __sk_buff *skb)
 
 	if (!scratch)
 		return -1;
-	scratch->wire_len = measure_wire_len(skb, (void *)(long)skb->data + ETH_HLEN,
-					     (void *)(long)skb->data_end, &scratch->pkt);
+	scratch->wire_len = measure_segments(&scratch->pkt, skb->gso_size);
 	hop_id = lookup_remote(DEFAULT_NETWORK, (void *)scratch->nat_tuple.daddr);
 	return hop_id ? *hop_id : -1;
 }
@@ -432,8 +431,7 @@ __noinline int nodeport_prepare_reply(struct __sk_buff *skb)
 	if (!scratch)
 		return 0;
 	build_tuple(scratch, false);
-	scratch->wire_len = measure_wire_len(skb, (void *)(long)skb->data + ETH_HLEN,
-					     (void *)(long)skb->data_end, &scratch->pkt);
+	scratch->wire_len = measure_segments(&scratch->pkt, skb->gso_size);
 	return 0;
 }
 

@@ -18,6 +18,8 @@
 #define AF_INET 2
 #define AF_INET6 10
 
+#define MAX(a, b) ((a) > (b) ? (a) : (b))
+
 #define VLAN_VID_MASK 0x0fff
 // Frames with more VLAN tags than this are rejected.
 #define MAX_VLAN_TAGS 2
@@ -96,13 +98,15 @@ struct packet_info {
 	struct ip_addr saddr, daddr;
 	__u32 length; // including the IP header
 	__u8 tos, ttl, protocol;
-	__u8 ip_hlen; // bytes
+	__u8 ip_hlen; // bytes, up to the transport header
 	__u16 ports[2]; // source and destination, in host byte order
 	__u8 icmp_type;
 	__u8 tcp_flags; // 0 if the TCP header is truncated
 	bool is_fragment; // the fast path does not forward fragments
 	bool is_later_fragment; // not the first fragment, so it has no ports
 	bool is_ipv6;
+	__u8 l4_hlen; // bytes; 0 if the packet has no ports
+	bool is_pure_ack; // a TCP segment without payload
 	// Packets and IP bytes on the wire. A GSO or GRO packet counts once per segment.
 	__u32 wire_packets, wire_bytes;
 } __attribute__((aligned(8)));
@@ -154,6 +158,12 @@ static __always_inline __u8 ipv6_traffic_class(const struct ipv6hdr *ip)
 static __always_inline __u16 ethertype_of(const struct packet_info *pkt)
 {
 	return pkt->is_ipv6 ? bpf_htons(ETH_P_IPV6) : bpf_htons(ETH_P_IP);
+}
+
+// Returns the length of the family's IP header without options or extension headers.
+static __always_inline __u32 basic_ip_hlen(const struct packet_info *pkt)
+{
+	return pkt->is_ipv6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr);
 }
 
 static __always_inline bool protocol_has_ports(const struct packet_info *pkt)

@@ -10,6 +10,8 @@
 
 // The most bytes that are parsed: a VXLAN packet's headers, through the inner transport header.
 #define MAX_HEADERS_LEN 160
+// The longest IPv6 options header that is skipped.
+#define MAX_OPTIONS_LEN 64
 
 // Pulls the headers into the skb's linear area, unless `needed` bytes are already there. Pulling
 // costs an allocation, and slows down the receiver's copy of the remaining data.
@@ -51,8 +53,12 @@ static __always_inline bool parse_l4(void *l4, void *end, struct packet_info *pk
 	if (protocol_has_ports(pkt)) {
 		pkt->ports[0] = bpf_ntohs(ports[0]);
 		pkt->ports[1] = bpf_ntohs(ports[1]);
-		if (pkt->protocol == IPPROTO_TCP && l4 + TCP_HLEN <= end)
+		pkt->l4_hlen = UDP_HLEN;
+		if (pkt->protocol == IPPROTO_TCP && l4 + TCP_HLEN <= end) {
 			pkt->tcp_flags = bytes[13];
+			pkt->l4_hlen = MAX(TCP_HLEN, (bytes[12] >> 4) * 4);
+			pkt->is_pure_ack = pkt->length == pkt->ip_hlen + pkt->l4_hlen;
+		}
 		return true;
 	}
 	pkt->icmp_type = *bytes;
@@ -129,7 +135,6 @@ static __always_inline bool parse_flow(void *ip, void *end, __be16 ethertype,
 	struct ipv6hdr *ip6 = ip;
 	struct iphdr *ip4 = ip;
 	struct frag_hdr *frag;
-	void *l4;
 
 	if (ethertype == bpf_htons(ETH_P_IP)) {
 		if ((void *)(ip4 + 1) > end)
@@ -139,7 +144,8 @@ static __always_inline bool parse_flow(void *ip, void *end, __be16 ethertype,
 		pkt->protocol = ip4->protocol;
 		pkt->is_fragment = ip4->frag_off & bpf_htons(IP_MF_OR_OFFSET);
 		pkt->is_later_fragment = ip4->frag_off & bpf_htons(IP_OFFSET);
-		l4 = ip + ip4->ihl * 4;
+		pkt->length = bpf_ntohs(ip4->tot_len);
+		pkt->ip_hlen = ip4->ihl * 4;
 	} else {
 		if (ethertype != bpf_htons(ETH_P_IPV6) || (void *)(ip6 + 1) > end)
 			return false;
@@ -147,20 +153,29 @@ static __always_inline bool parse_flow(void *ip, void *end, __be16 ethertype,
 		__builtin_memcpy(&pkt->saddr, &ip6->saddr, 16);
 		__builtin_memcpy(&pkt->daddr, &ip6->daddr, 16);
 		pkt->protocol = ip6->nexthdr;
-		l4 = ip6 + 1;
-		if (ip6->nexthdr == IPPROTO_FRAGMENT) {
-			frag = l4;
+		pkt->length = bpf_ntohs(ip6->payload_len) + sizeof(*ip6);
+		pkt->ip_hlen = sizeof(*ip6);
+		if (pkt->protocol == IPPROTO_HOPOPTS || pkt->protocol == IPPROTO_DSTOPTS) {
+			struct ipv6_opt_hdr *options = (void *)(ip6 + 1);
+
+			if ((void *)(options + 1) > end || options->hdrlen >= MAX_OPTIONS_LEN / 8)
+				return false;
+			pkt->protocol = options->nexthdr;
+			pkt->ip_hlen += 8 + 8 * options->hdrlen;
+		}
+		if (pkt->protocol == IPPROTO_FRAGMENT) {
+			frag = ip + *(volatile __u8 *)&pkt->ip_hlen;
 			if ((void *)(frag + 1) > end)
 				return false;
 			pkt->is_fragment = true;
 			pkt->is_later_fragment = frag->frag_off & bpf_htons(0xfff8);
 			pkt->protocol = frag->nexthdr;
-			l4 = frag + 1;
+			pkt->ip_hlen += sizeof(*frag);
 		}
 	}
 	if (pkt->is_later_fragment)
 		return true;
-	return parse_l4(l4, end, pkt) || pkt->is_fragment;
+	return parse_l4(ip + *(volatile __u8 *)&pkt->ip_hlen, end, pkt) || pkt->is_fragment;
 }
 
 // Such packets cannot be matched by their own ports. The ICMP error types are those of RFC 792 and
@@ -179,7 +194,7 @@ static __always_inline bool parse_flow_or_quoted(struct __sk_buff *skb, struct p
 {
 	struct ethhdr *eth = (void *)(long)skb->data;
 	void *end = (void *)(long)skb->data_end;
-	__u32 quoted;
+	struct ip_addr daddr;
 
 	__builtin_memset(pkt, 0, sizeof(*pkt));
 	if ((void *)(eth + 1) > end || !parse_flow(eth + 1, end, eth->h_proto, pkt))
@@ -187,42 +202,32 @@ static __always_inline bool parse_flow_or_quoted(struct __sk_buff *skb, struct p
 	*is_quoted = !pkt->is_fragment && is_fragment_or_icmp_error(pkt);
 	if (!*is_quoted)
 		return true;
-	quoted = ETH_HLEN + ICMP_HLEN +
-		 (pkt->is_ipv6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr));
+	if (pkt->ip_hlen != basic_ip_hlen(pkt))
+		return false;
+	daddr = pkt->daddr;
 	pull_headers(skb, MAX_HEADERS_LEN);
-	return parse_flow((void *)(long)skb->data + quoted, (void *)(long)skb->data_end,
-			  ethertype_of(pkt), pkt);
-}
-
-// Returns whether a TCP segment has no payload. The caller has checked the TCP header's bounds.
-static __always_inline bool tcp_payload_is_empty(const struct packet_info *pkt, const __u8 *tcp)
-{
-	return pkt->length == pkt->ip_hlen + (tcp[12] >> 4) * 4;
+	// An error goes to the sender of the packet that caused it.
+	return parse_flow((void *)(long)skb->data + ETH_HLEN + basic_ip_hlen(pkt) + ICMP_HLEN,
+			  (void *)(long)skb->data_end, ethertype_of(pkt), pkt) &&
+	       addr_equal(&daddr, &pkt->saddr);
 }
 
 // Returns the length to check against the MTU: that of the IP packet, or of its longest segment if
 // it is a GSO packet. Also sets `wire_packets` and `wire_bytes`, because `bpf_skb_adjust_room`
 // resets the skb's segment count.
-static __always_inline __u32 measure_wire_len(struct __sk_buff *skb, void *ip, void *end,
-					      struct packet_info *pkt)
+static __always_inline __u32 measure_segments(struct packet_info *pkt, __u32 gso_size)
 {
-	__u8 *tcp_doff = ip + pkt->ip_hlen + 12;
-	__u32 headers = pkt->ip_hlen + UDP_HLEN;
+	__u32 headers = pkt->ip_hlen + pkt->l4_hlen;
 
 	pkt->wire_packets = 1;
 	pkt->wire_bytes = pkt->length;
-	if (!skb->gso_size)
+	if (!gso_size)
 		return pkt->length;
-	if (pkt->protocol == IPPROTO_TCP) {
-		if ((void *)(tcp_doff + 1) > end)
-			return pkt->length;
-		headers = pkt->ip_hlen + (*tcp_doff >> 4) * 4;
-	}
-	if (pkt->length > headers + skb->gso_size) {
-		pkt->wire_packets = (pkt->length - headers - 1) / skb->gso_size + 1;
+	if (pkt->length > headers + gso_size) {
+		pkt->wire_packets = (pkt->length - headers - 1) / gso_size + 1;
 		pkt->wire_bytes += (pkt->wire_packets - 1) * headers;
 	}
-	return headers + skb->gso_size;
+	return headers + gso_size;
 }
 
 // Returns the number of segments in an skb. The result is an estimate if `gso_segs` is not set.

@@ -9,7 +9,7 @@
 
 #include "antispoof.h"
 #include "device.h"
-#include "kernel_nat.h"
+#include "flow_track.h"
 #include "maps.h"
 #include "trace.h"
 #include "verdict.h"
@@ -40,6 +40,7 @@ struct packet_view {
 	void *ctx; // a `struct __sk_buff` or a `struct xdp_md`
 	void *data, *end;
 	__u32 ifindex;
+	__u32 gso_size;
 };
 
 // Redirects a packet to a worker. Returns VERDICT_UPCALL, VERDICT_DROP if the queue has no room, or
@@ -95,6 +96,53 @@ static __always_inline void *find_network_header(struct ethhdr *eth, void *end, 
 	return is_vlan_ethertype(*ethertype) ? 0 : tag;
 }
 
+// Returns whether the sender of `scratch->pkt` owns its source address.
+__noinline int source_is_valid(void)
+{
+	struct scratch *scratch = get_scratch();
+	struct prefix_key *prefix;
+	struct ip_addr *owner;
+
+	if (!scratch)
+		return false;
+	if (!scratch->flow.vni) {
+		struct source_key source = { scratch->flow.sender, scratch->pkt.saddr };
+
+		return !!bpf_map_lookup_elem(&sources, &source);
+	}
+	prefix = &scratch->origin.prefix;
+	prefix->bits = 32 + 128;
+	*(__be32 *)prefix->network = bpf_htonl(scratch->flow.vni);
+	prefix->address = scratch->pkt.saddr;
+	owner = bpf_map_lookup_elem(&origins, prefix);
+	return owner && addr_equal(owner, &scratch->origin.vtep);
+}
+
+// Tracks a packet of the default network, unless the fast path has done so. Returns whether the
+// packet has to go to the kernel.
+static __always_inline bool track_steered(const struct packet_view *view, struct scratch *scratch,
+					  void *ip, __be16 ethertype, __u32 sender, __u32 vni,
+					  bool to_worker)
+{
+	struct packet_info *pkt = &scratch->pkt;
+
+	if (scratch->flow.action == FLOW_UNTRACKED) {
+		set_flow_origin(scratch, 0, sender, vni, to_worker ? HANDLER_WORKERS : HANDLER_KERNEL);
+		*pkt = (struct packet_info){};
+		if (!parse_flow(ip, view->end, ethertype, pkt))
+			return false;
+		measure_segments(pkt, view->gso_size);
+		if (pkt->l4_hlen && !flow_track(scratch->flow.to_cluster | TRACK_UNVERIFIED) &&
+		    source_is_valid())
+			flow_track(scratch->flow.to_cluster);
+		if (may_need_conntrack(pkt))
+			return true;
+	}
+	// A full table must not open a node that fails closed.
+	return scratch->flow.action == FLOW_NAT_REPLY ||
+	       (scratch->flow.action == FLOW_NEEDS_CONNTRACK && (!fail_closed || worker_is_alive(0)));
+}
+
 // Steers a packet from the underlay. VXLAN to a local VTEP, for a local pod, goes to a worker.
 // `dev` is NULL if the interface is not attached.
 static __always_inline enum verdict steer_from_underlay(const struct packet_view *view,
@@ -107,16 +155,16 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	__u32 vni, *has_kernel_fallback;
 	struct vtep_key vtep = {};
 	struct pod_key pod = {};
-	struct ip_addr outer_src, *owner;
-	enum reply_match reply;
+	struct scratch *scratch = get_scratch();
+	struct ip_addr *owner;
 	enum verdict verdict;
 	struct udphdr *udp;
 	bool is_local, is_tcp;
 	__u8 *vxlan;
 
-	if ((void *)(eth + 1) > end)
+	if (!scratch || (void *)(eth + 1) > end)
 		return pass();
-	udp = find_outer_udp(eth, end, &vtep, &outer_src);
+	udp = find_outer_udp(eth, end, &vtep, &scratch->origin.vtep);
 	if (!udp)
 		return pass();
 	vxlan = (void *)(udp + 1);
@@ -162,18 +210,20 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	// kernel, whose conntrack would take a TCP connection without replies for invalid.
 	is_local = bpf_map_lookup_elem(&pods, &pod) &&
 		   !(is_tcp && *has_kernel_fallback && !bpf_map_lookup_elem(&cluster, &inner_src));
-	reply = is_local && *has_kernel_fallback ?
-			match_nat_reply(inner + 1, end, inner->h_proto, false) :
-			REPLY_NO;
-	verdict = is_local && !reply ? upcall(view, dev) : VERDICT_PASS;
+	scratch->flow.to_cluster = TRACK_BETWEEN_PODS;
+	if (*has_kernel_fallback &&
+	    track_steered(view, scratch, inner + 1, inner->h_proto, node_number(&scratch->origin.vtep),
+			  pod.vni, is_local))
+		is_local = false;
+	verdict = is_local ? upcall(view, dev) : VERDICT_PASS;
 	if (verdict != VERDICT_PASS)
 		return verdict;
 	if (!*has_kernel_fallback)
 		return drop(OUTCOME_NO_SLOW_PATH);
 	owner = bpf_map_lookup_elem(&origins, &inner_src);
-	if (!owner || !addr_equal(owner, &outer_src))
+	if (!owner || !addr_equal(owner, &scratch->origin.vtep))
 		return drop(OUTCOME_UNKNOWN_VTEP);
-	return is_local && !reply ? no_worker_verdict() : pass();
+	return is_local ? no_worker_verdict() : pass();
 }
 
 // Steers a packet from a pod. A packet to one of the cluster's prefixes goes to a worker, which
@@ -190,12 +240,13 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 	enum verdict verdict;
 	struct ipv6hdr *ip6;
 	struct iphdr *ip4;
-	enum reply_match reply = REPLY_NO;
+	struct scratch *scratch = get_scratch();
 	__u8 ndisc_type = 0;
 	__be16 ethertype;
 
-	if ((void *)(eth + 1) > end)
+	if (!scratch || (void *)(eth + 1) > end)
 		return pass();
+	scratch->flow.to_cluster = TRACK_BETWEEN_PODS;
 	ip4 = find_network_header(eth, end, &ethertype);
 	ip6 = (void *)ip4;
 	if (!ip4)
@@ -220,9 +271,12 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 		__builtin_memcpy(dst.network, &vni, 4);
 		in_cluster = bpf_map_lookup_elem(&cluster, &dst);
 		to_worker = in_cluster && *in_cluster && !dev->bypasses_workers;
-		if (in_cluster && !dev->no_kernel_fallback)
-			reply = match_nat_reply(ip4, end, ethertype, true);
-		verdict = to_worker && !reply ? upcall(view, dev) : VERDICT_PASS;
+		if (!in_cluster)
+			scratch->flow.to_cluster = 0;
+		if (!dev->no_kernel_fallback &&
+		    track_steered(view, scratch, ip4, ethertype, view->ifindex, 0, to_worker))
+			to_worker = false;
+		verdict = to_worker ? upcall(view, dev) : VERDICT_PASS;
 		if (verdict != VERDICT_PASS)
 			return verdict;
 	}
@@ -239,10 +293,6 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 	}
 	if (!antispoof_allows(&info, dev, eth))
 		return VERDICT_DROP;
-	if (reply) {
-		count_outcome(OUTCOME_PASSED);
-		return reply == REPLY_YES ? VERDICT_NAT_REPLY : VERDICT_MAYBE_NAT_REPLY;
-	}
 	return to_worker ? no_worker_verdict() : pass();
 }
 

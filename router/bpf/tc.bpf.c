@@ -7,6 +7,7 @@
 //
 // TC_ACT_UNSPEC, which equals TCX_NEXT, passes a packet to the next program or to the stack. The
 // fast-path functions return it for a packet that they did not forward.
+#include "flow_control.h"
 #include "tc_egress.h"
 #include "tc_overlay.h"
 #include "tc_pod.h"
@@ -35,6 +36,7 @@ int viaduct_tc_trunk(struct __sk_buff *skb)
 	copy_mac(eth->h_source, port->gateway_mac);
 	if (port_id == UNDERLAY_PORT) {
 		if (capture_tx_enabled()) {
+			begin_packet();
 			trace_reset(TRACE_UNDERLAY);
 			trace_load_skb(skb, TRACE_UNDERLAY);
 			trace_set_accountable(true);

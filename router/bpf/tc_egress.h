@@ -5,6 +5,7 @@
 #ifndef VIADUCT_TC_EGRESS_H
 #define VIADUCT_TC_EGRESS_H
 
+#include "flow_marks.h"
 #include "flows.h"
 #include "interlock.h"
 #include "marks.h"
@@ -19,21 +20,35 @@ int viaduct_tc_to_isolated(struct __sk_buff *skb)
 }
 
 // Counts packets from the host itself and from external clients, which no other program counts.
-static __always_inline void count_host_packet(struct __sk_buff *skb)
+static __always_inline void count_host_packet(struct __sk_buff *skb, struct scratch *scratch,
+					      bool has_ports)
 {
 	__u32 underlay_id = UNDERLAY_PORT;
 	const struct port *underlay;
 
-	if (!counts_flows)
-		return;
 	trace_reset(TRACE_FROM_HOST);
-	trace_load_skb(skb, TRACE_FROM_HOST);
+	if (has_ports && !capture_enabled())
+		trace_set_flow(&scratch->pkt, 0, 0);
+	else
+		trace_load_skb(skb, TRACE_FROM_HOST);
 	underlay = bpf_map_lookup_elem(&ports, &underlay_id);
 	// A packet that arrived unencapsulated, as for a NodePort, has not been counted. That holds
 	// even if its source is another node's address.
 	if (!underlay || !underlay->ifindex || skb->ingress_ifindex != underlay->ifindex)
 		trace_skip_if_counted(DEFAULT_NETWORK);
-	trace_finish(HANDLER_KERNEL);
+	trace_report(HANDLER_KERNEL);
+}
+
+// Records the flow of `scratch->pkt` by its mark. Returns false if the packet must be dropped.
+static __always_inline bool record_marked_flow(struct __sk_buff *skb, __u32 mark)
+{
+	if (mark == pod_dnat_mark && !record_kernel_flow(skb, OWNER_DNAT))
+		return false;
+	if (mark == pod_dnat_mark || mark == dnat_mark || mark == reverse_nat_mark)
+		nat_observe_egress(skb, mark != reverse_nat_mark);
+	else if (mark == conntrack_mark || (mark != NO_FLOW_MARK && !confirm_flow(mark)))
+		return record_kernel_flow(skb, OWNER_CONNTRACK);
+	return true;
 }
 
 // Egress of a pod's host-side veth, and of the kernel's VXLAN device. Records the connections that
@@ -43,31 +58,20 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
 	__u32 mark = skb->mark;
-	bool policy_allowed = (mark & ~(POLICY_GENERATION_MASK | cacheable_bit)) == permitted_mark;
-	struct ethhdr *eth;
-	void *end;
+	bool has_ports;
 
 	if (bypassed_policy(skb))
 		return to_tc_action(drop(OUTCOME_NO_POLICY_RULES));
-	count_host_packet(skb);
-	if (mark != pod_dnat_mark && mark != dnat_mark && mark != reverse_nat_mark &&
-	    !policy_allowed)
-		return TC_ACT_UNSPEC;
-	skb->mark = 0;
-	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
-	eth = (void *)(long)skb->data;
-	end = (void *)(long)skb->data_end;
-	if (!scratch || (void *)(eth + 1) > end)
-		return TC_ACT_UNSPEC;
-	__builtin_memset(&scratch->pkt, 0, sizeof(scratch->pkt));
-	if (policy_allowed) {
-		policy_record(eth, end, scratch, mark);
-	} else if (parse_flow(eth + 1, end, eth->h_proto, &scratch->pkt) &&
-		   !scratch->pkt.is_later_fragment) {
-		if (mark == pod_dnat_mark)
-			kernel_nat_record(scratch);
-		nat_observe_egress(skb, mark != reverse_nat_mark);
+	begin_packet();
+	has_ports = load_flow(skb);
+	if (mark == pod_dnat_mark || mark == dnat_mark || mark == reverse_nat_mark ||
+	    mark == conntrack_mark || (mark & FLOW_MARK_MASK) == flow_mark) {
+		skb->mark = 0;
+		if (has_ports && !record_marked_flow(skb, mark))
+			return to_tc_action(drop(OUTCOME_AWAITS_CONNTRACK));
 	}
+	if (counts_flows && scratch)
+		count_host_packet(skb, scratch, has_ports);
 	return TC_ACT_UNSPEC;
 }
 
@@ -75,20 +79,11 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 SEC("classifier")
 int viaduct_tc_left(struct __sk_buff *skb)
 {
-	struct scratch *scratch;
-	struct ethhdr *eth;
-
 	if (skb->mark != reverse_nat_mark)
 		return TC_ACT_UNSPEC;
 	skb->mark = 0;
-	scratch = get_scratch();
-	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
-	eth = (void *)(long)skb->data;
-	if (!scratch || (void *)(eth + 1) > (void *)(long)skb->data_end)
-		return TC_ACT_UNSPEC;
-	__builtin_memset(&scratch->pkt, 0, sizeof(scratch->pkt));
-	if (parse_flow(eth + 1, (void *)(long)skb->data_end, eth->h_proto, &scratch->pkt) &&
-	    !scratch->pkt.is_later_fragment)
+	begin_packet();
+	if (load_flow(skb))
 		nat_observe_egress(skb, false);
 	return TC_ACT_UNSPEC;
 }

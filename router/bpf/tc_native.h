@@ -12,13 +12,8 @@
 
 #include "flows.h"
 #include "native.h"
-#include "policy.h"
 #include "tc_skb.h"
 #include "upcall.h"
-
-// An additional result of `native_from_underlay`. The packet is encapsulated, and the kernel has to
-// evaluate its policy. A second lookup could skip that (see `may_skip_kernel`).
-#define NATIVE_NEEDS_VERDICT (-4)
 
 // Reads the addresses of any IP packet, including those that `parse_packet` rejects.
 static __always_inline bool parse_addresses(struct ethhdr *eth, void *end, struct packet_info *pkt)
@@ -49,7 +44,7 @@ static __always_inline bool is_own_vtep(const struct ip_addr *addr, __be16 udp_p
 	return bpf_map_lookup_elem(&vteps, &key);
 }
 
-// Returns the `sender` of a flow from this node, like `trace_set_tunnel_flow`.
+// Returns the `sender` of a flow from this node.
 static __always_inline __u32 peer_node_number(const struct tunnel_path *peer)
 {
 	const void *ip = peer->header + ETH_HLEN;
@@ -125,6 +120,7 @@ __noinline int restore_tunnel(struct __sk_buff *skb, __u32 hop_id, __u32 length,
 __noinline int native_from_underlay(struct __sk_buff *skb, __u32 mode)
 {
 	const struct native_config *config = get_native_config();
+	struct scratch *scratch = get_scratch();
 	const struct tunnel_path *peer;
 	struct route src_route, dst_route;
 	struct packet_info pkt = {};
@@ -134,7 +130,7 @@ __noinline int native_from_underlay(struct __sk_buff *skb, __u32 mode)
 	void *end;
 	int ret;
 
-	if (!config || skb->pkt_type == PACKET_OTHERHOST)
+	if (!config || !scratch || skb->pkt_type == PACKET_OTHERHOST)
 		return TC_ACT_UNSPEC;
 	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	eth = (void *)(long)skb->data;
@@ -160,20 +156,22 @@ __noinline int native_from_underlay(struct __sk_buff *skb, __u32 mode)
 		pull_headers(skb, MAX_HEADERS_LEN);
 		return handle_probe(skb, src_route.id, mode);
 	}
-	wire_len = measure_wire_len(skb, eth + 1, end, &pkt);
+	wire_len = measure_segments(&pkt, skb->gso_size);
 	dst = lookup_port(dst_route.id);
 	if (mode == MODE_OFF || dst_route.type != ROUTE_LOCAL || pkt.ttl <= 1 ||
-	    !can_deliver(skb, dst.port, wire_len, mode) || needs_reverse_nat(&pkt, false) ||
+	    !can_deliver(skb, dst.port, wire_len, mode) ||
 	    (mode == MODE_MANAGED && flow_pending_on_upcall(skb, skb->ifindex)))
 		return restore_tunnel(skb, src_route.id, pkt.length, mode);
-	if (dst.port->policy_enforced &&
-	    !policy_allows_fast_path(&pkt, (void *)(eth + 1) + pkt.ip_hlen, end, true)) {
-		ret = restore_tunnel(skb, src_route.id, pkt.length, mode);
-		return ret == TC_ACT_UNSPEC ? NATIVE_NEEDS_VERDICT : ret;
-	}
+	scratch->pkt = pkt;
+	set_flow_origin(scratch, DEFAULT_NETWORK, peer_node_number(peer), config->vni,
+			HANDLER_FAST_PATH);
+	if (track_on_fast_path(scratch, TRACK_BETWEEN_PODS | dst.port->policy_enforced *
+								     TRACK_ENFORCED) != FLOW_FORWARD)
+		return restore_tunnel(skb, src_route.id, pkt.length, mode);
 	// The frame has no outer headers, like one from the host.
 	trace_begin_skb(skb, TRACE_FROM_HOST);
-	trace_set_flow(&pkt, peer_node_number(peer), config->vni);
+	if (capture_enabled())
+		trace_set_flow(&pkt, scratch->flow.sender, config->vni);
 	ret = deliver(skb, &pkt, UNDERLAY_PORT, &dst);
 	trace_report(HANDLER_FAST_PATH);
 	return ret;

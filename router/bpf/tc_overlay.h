@@ -10,23 +10,16 @@
 #include "nodeport.h"
 #include "tc_pod.h"
 
-// Applies reverse NAT to a decapsulated reply and forwards it, or else leaves it to the kernel.
-// `to_pod` is true if the client is a local pod, and false if it is external.
-static __always_inline int forward_nat_reply(struct __sk_buff *skb, const struct packet_info *pkt,
+// Applies reverse NAT to the decapsulated reply in `scratch->pkt` and forwards it, or else leaves it
+// to the kernel. `to_pod` is true if the client is a local pod, and false if it is external.
+static __always_inline int forward_nat_reply(struct __sk_buff *skb, struct scratch *scratch,
 					     bool to_pod)
 {
-	struct scratch *scratch = nat_offload_active() || to_pod ? get_scratch() : 0;
-	int ret;
+	int ret = nat_forward(skb, UNDERLAY_PORT, current_mode());
 
-	if (!scratch)
-		return TC_ACT_UNSPEC;
-	scratch->pkt = *pkt;
-	ret = nat_forward(skb, UNDERLAY_PORT, current_mode());
 	if (ret != TC_ACT_UNSPEC) {
 		trace_report(HANDLER_FAST_PATH);
-	} else if (to_pod) {
-		mark_nat_reply(skb);
-	} else {
+	} else if (!to_pod) {
 		// No other program counts this packet.
 		trace_as_host_packet(skb, scratch);
 		trace_report(HANDLER_KERNEL);
@@ -38,35 +31,33 @@ static __always_inline int forward_nat_reply(struct __sk_buff *skb, const struct
 static __always_inline int fast_path_from_vxlan_device(struct __sk_buff *skb)
 {
 	struct local_address_key key = { .network = DEFAULT_NETWORK };
-	void *data, *end;
-	struct packet_info pkt = {};
+	struct scratch *scratch = get_scratch();
+	const struct flow_entry *entry;
 	struct port_ref dst;
 	struct ethhdr *eth;
-	bool is_nat_reply;
 	__u32 *dst_id;
+	void *end;
 
-	if (skb->mark != validated_mark) {
-		if (skb->mark == known_sender_mark)
-			skb->mark = 0;
-		mark_nat_reply(skb);
+	if (!scratch || skb->mark != validated_mark)
 		return TC_ACT_UNSPEC;
-	}
 	skb->mark = 0;
 	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
-	data = (void *)(long)skb->data;
+	eth = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
-	eth = data;
-	if ((void *)(eth + 1) > end || !parse_packet(eth, end, &pkt) || pkt.ttl <= 1)
+	scratch->pkt = (struct packet_info){};
+	if ((void *)(eth + 1) > end || !parse_packet(eth, end, &scratch->pkt) || scratch->pkt.ttl <= 1)
 		return TC_ACT_UNSPEC;
-	is_nat_reply = needs_reverse_nat(&pkt, false);
-	key.address = pkt.daddr;
-	dst_id = is_nat_reply ? 0 : bpf_map_lookup_elem(&locals, &key);
-	if (!dst_id)
-		return forward_nat_reply(skb, &pkt, is_nat_reply);
+	scratch->wire_len = measure_segments(&scratch->pkt, skb->gso_size);
+	key.address = scratch->pkt.daddr;
+	entry = lookup_packet_flow(&scratch->ref, &scratch->pkt);
+	dst_id = bpf_map_lookup_elem(&locals, &key);
+	if (!dst_id || (entry && entry->owner >= OWNER_CONNTRACK))
+		return forward_nat_reply(skb, scratch, dst_id);
 	dst = lookup_port(*dst_id);
-	if (!can_deliver(skb, dst.port, measure_wire_len(skb, eth + 1, end, &pkt), current_mode()))
+	if (!can_deliver(skb, dst.port, scratch->wire_len, current_mode()) ||
+	    (dst.port->policy_enforced && (!entry || entry->owner != OWNER_FLOW_TABLE)))
 		return TC_ACT_UNSPEC;
-	return deliver(skb, &pkt, UNDERLAY_PORT, &dst);
+	return deliver(skb, &scratch->pkt, UNDERLAY_PORT, &dst);
 }
 
 // Forwards a backend's reply on a connection of nodeport.h. The sender has been validated, by the
@@ -86,6 +77,7 @@ int viaduct_tc_overlay(struct __sk_buff *skb)
 
 	if (skb->priority == UNEVALUATED_PRIORITY)
 		return to_tc_action(drop(OUTCOME_TUNNEL_FROM_POD));
+	begin_packet();
 	ret = has_nodeport ? nodeport_from_vxlan_device(skb) : TC_ACT_UNSPEC;
 	if (ret == TC_ACT_UNSPEC)
 		ret = fast_path_from_vxlan_device(skb);
@@ -93,7 +85,7 @@ int viaduct_tc_overlay(struct __sk_buff *skb)
 		return ret;
 	counter_add(UNDERLAY_PORT, COUNTER_VXLAN_PASSED, skb->gso_segs ? skb->gso_segs : 1,
 		    skb->len - ETH_HLEN);
-	policy_handle_icmp_error(skb);
+	mark_for_kernel(skb, flow_mark);
 	return TC_ACT_UNSPEC;
 }
 

@@ -4,6 +4,7 @@
 #ifndef VIADUCT_TC_POD_H
 #define VIADUCT_TC_POD_H
 
+#include "flow_marks.h"
 #include "flows.h"
 #include "interlock.h"
 #include "marks.h"
@@ -12,19 +13,15 @@
 #include "upcall.h"
 
 // Forwards a pod's packet that would otherwise go to the kernel, if its NAT is offloaded.
-static __always_inline int nat_from_pod(struct __sk_buff *skb, const struct packet_info *pkt,
+static __always_inline int nat_from_pod(struct __sk_buff *skb, struct scratch *scratch,
 					const struct port_ref *src, enum fast_path_mode mode)
 {
-	struct scratch *scratch;
-	int ret;
+	int ret = TC_ACT_UNSPEC;
 
-	if (!pod_nat_active() || !port_allows_nat_offload(src->port))
+	if (!port_allows_nat_offload(src->port))
 		return TC_ACT_UNSPEC;
-	scratch = get_scratch();
-	if (!scratch)
-		return TC_ACT_UNSPEC;
-	scratch->pkt = *pkt;
-	ret = nat_forward(skb, src->id, mode);
+	if (scratch->flow.has_nat)
+		ret = nat_forward(skb, src->id, mode);
 	if (ret == TC_ACT_UNSPEC)
 		request_udp_flow(src->id);
 	return ret;
@@ -38,39 +35,45 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 	struct port_ref src = lookup_port_by_ifindex(ifindex), dst;
 	struct ethhdr *eth = data;
 	struct route src_route, dst_route;
-	struct packet_info pkt = {};
-	bool is_nat_reply, to_node;
-	__u32 wire_len;
+	struct scratch *scratch = get_scratch();
+	struct packet_info *pkt;
+	__u32 flags;
 
 	// A redirect would lose an offloaded VLAN tag, or apply it to the outer frame.
-	if (!src.port || !src.port->forward_from || skb->vlan_present || (void *)(eth + 1) > end)
+	if (!scratch || !src.port || !src.port->forward_from || skb->vlan_present ||
+	    (void *)(eth + 1) > end)
 		return TC_ACT_UNSPEC;
+	pkt = &scratch->pkt;
+	*pkt = (struct packet_info){};
 	if (!mac_equal(eth->h_source, src.port->mac) ||
-	    !mac_equal(eth->h_dest, src.port->gateway_mac) || !parse_packet(eth, end, &pkt) ||
-	    skb->len != sizeof(*eth) + pkt.length || pkt.ttl <= 1)
+	    !mac_equal(eth->h_dest, src.port->gateway_mac) || !parse_packet(eth, end, pkt) ||
+	    skb->len != sizeof(*eth) + pkt->length || pkt->ttl <= 1)
 		return TC_ACT_UNSPEC;
-	src_route = lookup_route(src.port->network, src.port->vni, &pkt.saddr);
+	src_route = lookup_route(src.port->network, src.port->vni, &pkt->saddr);
 	if (src_route.type != ROUTE_LOCAL || src_route.id != src.id)
 		return TC_ACT_UNSPEC;
-	is_nat_reply = src.port->network == DEFAULT_NETWORK && needs_reverse_nat(&pkt, true);
-	wire_len = measure_wire_len(skb, eth + 1, end, &pkt);
-	trace_set_flow(&pkt, ifindex, 0);
-	dst_route = lookup_route(src.port->network, src.port->vni, &pkt.daddr);
-	to_node = dst_route.type == ROUTE_REMOTE && dst_route.in_cluster;
-	if (!to_node && (dst_route.type == ROUTE_NONE || is_nat_reply))
-		return nat_from_pod(skb, &pkt, &src, mode);
-	if (src.port->policy_enforced &&
-	    !policy_allows_fast_path(&pkt, (void *)(eth + 1) + pkt.ip_hlen, end, true))
+	scratch->wire_len = measure_segments(pkt, skb->gso_size);
+	dst_route = lookup_route(src.port->network, src.port->vni, &pkt->daddr);
+	if (dst_route.type != ROUTE_LOCAL && !(dst_route.type == ROUTE_REMOTE && dst_route.in_cluster)) {
+		// Steering tracks the packets to pods that have no route here.
+		if (dst_route.type != ROUTE_NONE || !is_tcp_or_udp(pkt) ||
+		    dst_route.in_cluster == FOR_WORKERS)
+			return TC_ACT_UNSPEC;
+		set_flow_origin(scratch, src.port->network, ifindex, 0, HANDLER_KERNEL);
+		flow_track(TRACK_FOR_NAT | (dst_route.in_cluster ? TRACK_BETWEEN_PODS : 0));
+		return nat_from_pod(skb, scratch, &src, mode);
+	}
+	dst = lookup_port(dst_route.type == ROUTE_LOCAL ? dst_route.id : UNDERLAY_PORT);
+	if (!dst.port || (dst.id != UNDERLAY_PORT && !can_deliver(skb, dst.port, scratch->wire_len, mode)))
 		return TC_ACT_UNSPEC;
-	if (to_node)
-		return forward_to_node(skb, &pkt, &src, dst_route.id, wire_len, mode);
-	dst = lookup_port(dst_route.id);
-	if (dst_route.type != ROUTE_LOCAL || !can_deliver(skb, dst.port, wire_len, mode))
-		return TC_ACT_UNSPEC;
-	if (dst.port->policy_enforced && !src.port->policy_enforced &&
-	    !policy_allows_fast_path(&pkt, (void *)(eth + 1) + pkt.ip_hlen, end, true))
-		return TC_ACT_UNSPEC;
-	return deliver(skb, &pkt, src.id, &dst);
+	flags = (src.port->policy_enforced | dst.port->policy_enforced) * TRACK_ENFORCED;
+	set_flow_origin(scratch, src.port->network, ifindex, 0, HANDLER_FAST_PATH);
+	if (track_on_fast_path(scratch, flags | TRACK_BETWEEN_PODS) != FLOW_FORWARD)
+		return scratch->flow.action == FLOW_NAT_REPLY ? nat_from_pod(skb, scratch, &src, mode) :
+								TC_ACT_UNSPEC;
+	if (dst.id == UNDERLAY_PORT)
+		return forward_to_node(skb, pkt, &src, dst_route.id, scratch->wire_len, mode);
+	return deliver(skb, pkt, src.id, &dst);
 }
 
 // Steers a pod's packet that the fast path did not forward. Returns an `enum verdict`.
@@ -87,8 +90,6 @@ __noinline int tc_steer_from_pod(struct __sk_buff *skb, __u32 ifindex)
 	pull_headers(skb, MAX_HEADERS_LEN);
 	view = skb_view(skb, ifindex);
 	verdict = steer_from_pod(&view, dev, upcall_via_veth);
-	if (verdict == VERDICT_NAT_REPLY || verdict == VERDICT_MAYBE_NAT_REPLY)
-		skb->mark = verdict == VERDICT_NAT_REPLY ? nat_reply_mark : maybe_nat_reply_mark;
 	if (dev->bypasses_workers ||
 	    (locks_all_pods && !dev->no_kernel_fallback && verdict != VERDICT_UPCALL))
 		lock_packet(skb);
@@ -100,10 +101,13 @@ SEC("classifier")
 int viaduct_tc_pod(struct __sk_buff *skb)
 {
 	__u32 ifindex = skb->ifindex;
-	enum fast_path_mode mode = current_mode();
+	const struct scratch *scratch;
+	enum fast_path_mode mode;
 	int ret = TC_ACT_UNSPEC;
 	enum verdict verdict;
 
+	begin_packet();
+	mode = current_mode();
 	trace_begin_skb(skb, TRACE_FROM_POD);
 	if (mode == MODE_STANDALONE ||
 	    (mode == MODE_MANAGED && !flow_pending_on_upcall(skb, ifindex)))
@@ -112,45 +116,41 @@ int viaduct_tc_pod(struct __sk_buff *skb)
 		trace_report_forwarded(skb);
 		return ret;
 	}
-	open_requested_udp_flow(skb, PROGRAM_POD);
-	trace_before_steering(skb, TRACE_FROM_POD);
+	open_requested_udp_flow(skb);
 	verdict = tc_steer_from_pod(skb, ifindex);
+	if (needs_trace(verdict))
+		trace_load_skb(skb, TRACE_FROM_POD);
 	trace_report_verdict(verdict);
+	scratch = get_scratch();
+	if (verdict == VERDICT_PASS && scratch && scratch->flow.to_cluster)
+		mark_for_kernel(skb, flow_mark);
 	return to_tc_action(verdict);
-}
-
-// Marks a reply that needs reverse NAT. Conntrack skips pod-to-pod packets without such a mark.
-__noinline int mark_nat_reply(struct __sk_buff *skb)
-{
-	enum reply_match reply;
-	struct ethhdr *eth;
-
-	if (!current_walk())
-		return 0;
-	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
-	eth = (void *)(long)skb->data;
-	if ((void *)(eth + 1) > (void *)(long)skb->data_end)
-		return 0;
-	reply = match_nat_reply(eth + 1, (void *)(long)skb->data_end, eth->h_proto, false);
-	if (reply)
-		skb->mark = reply == REPLY_YES ? nat_reply_mark : maybe_nat_reply_mark;
-	return 0;
 }
 
 // Ingress of a pod's host-side veth, behind the XDP program. XDP cannot mark the packets it passes.
 SEC("classifier")
 int viaduct_tc_passed(struct __sk_buff *skb)
 {
-	mark_nat_reply(skb);
+	begin_packet();
+	mark_for_kernel(skb, flow_mark);
 	if (locks_all_pods)
 		lock_packet(skb);
 	return TC_ACT_UNSPEC;
 }
 
-// Ingress of the host-side veth of an isolated pod that uses only the kernel fallback.
+// Ingress of the host-side veth of an isolated pod that uses only the kernel fallback. Conntrack
+// tracks its new flows. Those from before its isolation stay in the flow table.
 SEC("classifier")
 int viaduct_tc_from_isolated(struct __sk_buff *skb)
 {
+	struct scratch *scratch = get_scratch();
+
+	begin_packet();
+	if (scratch && load_flow(skb)) {
+		set_flow_origin(scratch, DEFAULT_NETWORK, skb->ifindex, 0, HANDLER_KERNEL);
+		flow_track(TRACK_UNVERIFIED);
+	}
+	mark_for_kernel(skb, NO_FLOW_MARK);
 	lock_packet(skb);
 	return TC_ACT_UNSPEC;
 }

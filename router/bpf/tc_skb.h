@@ -21,7 +21,27 @@ static __always_inline struct packet_view skb_view(struct __sk_buff *skb, __u32 
 		.data = (void *)(long)skb->data,
 		.end = (void *)(long)skb->data_end,
 		.ifindex = ifindex,
+		.gso_size = skb->gso_size,
 	};
+}
+
+// Parses an skb's flow into `scratch->pkt`. Returns false if the packet has no ports.
+__noinline int load_flow(struct __sk_buff *skb)
+{
+	struct scratch *scratch = get_scratch();
+	struct ethhdr *eth;
+	void *end;
+
+	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
+	eth = (void *)(long)skb->data;
+	end = (void *)(long)skb->data_end;
+	if (!scratch || (void *)(eth + 1) > end)
+		return false;
+	scratch->pkt = (struct packet_info){};
+	if (!parse_flow(eth + 1, end, eth->h_proto, &scratch->pkt))
+		return false;
+	measure_segments(&scratch->pkt, skb->gso_size);
+	return scratch->pkt.l4_hlen;
 }
 
 // Removes offloaded priority tags (VID 0). Returns false if the packet is in a VLAN.

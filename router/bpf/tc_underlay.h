@@ -86,10 +86,10 @@ static __always_inline int defer_to_vxlan_device(struct __sk_buff *skb,
 }
 
 // Removes the outer headers, and delivers the packet.
-static __always_inline int decapsulate(struct __sk_buff *skb, struct decap_info *decap)
+static __always_inline int decapsulate(struct __sk_buff *skb, struct decap_info *decap,
+				       struct packet_info *pkt)
 {
 	__u64 flags = DECAP_FLAGS;
-	struct packet_info *pkt = &decap->pkt;
 	void *data, *end;
 
 	// Kernels before 6.4 reject these flags, so the VXLAN device handles a change of family.
@@ -112,11 +112,10 @@ static __always_inline bool decapsulate_nodeport_reply(struct __sk_buff *skb,
 {
 	struct scratch *scratch = has_nodeport && decap->maybe_nat_reply ? get_scratch() : 0;
 
-	if (!scratch || decap->outer.has_udp_csum || decap->outer.is_ipv6 != decap->pkt.is_ipv6 ||
-	    ((decap->outer.tos ^ decap->pkt.tos) & ECN_MASK))
+	if (!scratch || decap->outer.has_udp_csum || decap->outer.is_ipv6 != scratch->pkt.is_ipv6 ||
+	    ((decap->outer.tos ^ scratch->pkt.tos) & ECN_MASK))
 		return false;
-	scratch->pkt = decap->pkt;
-	return nodeport_has_reply() && !needs_vxlan_device(skb, &decap->pkt) &&
+	return nodeport_has_reply() && !needs_vxlan_device(skb, &scratch->pkt) &&
 	       !bpf_skb_adjust_room(skb, -(__s32)decap->outer_len, BPF_ADJ_ROOM_MAC, DECAP_FLAGS);
 }
 
@@ -125,16 +124,10 @@ static __always_inline bool decapsulate_nodeport_reply(struct __sk_buff *skb,
 // mark that saves nftables from validating the sender again.
 static __always_inline int defer_nat_reply(struct __sk_buff *skb, const struct decap_info *decap)
 {
-	struct scratch *scratch;
-
 	if (!decap->maybe_nat_reply || !has_vxlan_device(&decap->outer, DEFAULT_NETWORK))
 		return TC_ACT_UNSPEC;
 	skb->mark = known_sender_mark;
-	scratch = pod_nat_active() ? get_scratch() : 0;
-	if (!scratch)
-		return TC_ACT_UNSPEC;
-	scratch->pkt = decap->pkt;
-	if (!has_nat_entry(skb))
+	if (!has_nat_entry())
 		return TC_ACT_UNSPEC;
 	skb->mark = validated_mark;
 	return NAT_VIA_VXLAN_DEVICE;
@@ -145,19 +138,19 @@ __noinline int fast_path_from_underlay(struct __sk_buff *skb, enum fast_path_mod
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct decap_info decap = {};
-	__u32 wire_len;
+	struct scratch *scratch = get_scratch();
 
-	if (!parse_tunnel_packet(data, end, skb->len, &decap, true))
+	if (!scratch)
+		return TC_ACT_UNSPEC;
+	if (!parse_tunnel_packet(data, end, skb->len, skb->gso_size, &decap, scratch))
 		return decapsulate_nodeport_reply(skb, &decap) ? NODEPORT_REPLY :
 								 defer_nat_reply(skb, &decap);
-	wire_len = measure_wire_len(skb, decap.inner_eth + 1, end, &decap.pkt);
-	if (!can_deliver(skb, decap.dst.port, wire_len, mode))
+	if (!can_deliver(skb, decap.dst.port, scratch->wire_len, mode))
 		return TC_ACT_UNSPEC;
-	trace_set_tunnel_flow(&decap);
 	// Verifying an outer UDP checksum is left to the kernel.
-	if (decap.outer.has_udp_csum || needs_vxlan_device(skb, &decap.pkt))
+	if (decap.outer.has_udp_csum || needs_vxlan_device(skb, &scratch->pkt))
 		return defer_to_vxlan_device(skb, &decap.outer, decap.dst.port->network);
-	return decapsulate(skb, &decap);
+	return decapsulate(skb, &decap, &scratch->pkt);
 }
 
 // Returns false if the linear data shows that a packet is not UDP. Does not pull any data.
@@ -180,7 +173,7 @@ static __always_inline bool may_be_vxlan(const struct __sk_buff *skb)
 // Forwards an external client's packet to a Service backend, if the fast path does its NAT.
 static __always_inline int nat_from_external(struct __sk_buff *skb, enum fast_path_mode mode)
 {
-	bool offloads = mode != MODE_OFF && nat_offload_active();
+	bool offloads = mode != MODE_OFF && offloads_external_nat();
 	int ret = TC_ACT_UNSPEC;
 
 	allow_fragments_from_node(skb);
@@ -203,10 +196,11 @@ __noinline int tc_steer_from_underlay(struct __sk_buff *skb)
 	enum verdict verdict;
 	struct packet_view view;
 
-	trace_before_steering(skb, TRACE_UNDERLAY);
 	view = skb_view(skb, skb->ifindex);
 	verdict = steer_from_underlay(&view, bpf_map_lookup_elem(&devices, &view.ifindex),
 				      upcall_via_veth);
+	if (needs_trace(verdict))
+		trace_load_skb(skb, TRACE_UNDERLAY);
 	trace_report_verdict(verdict);
 	return to_tc_action(verdict);
 }
@@ -224,12 +218,6 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 		return TC_ACT_UNSPEC;
 	if (native_routing) {
 		ret = native_from_underlay(skb, mode);
-		if (ret == NATIVE_NEEDS_VERDICT) {
-			if (mode == MODE_MANAGED)
-				open_requested_udp_flow(skb, PROGRAM_UNDERLAY);
-			trace_begin_skb(skb, TRACE_UNDERLAY);
-			return tc_steer_from_underlay(skb);
-		}
 		if (ret != TC_ACT_UNSPEC)
 			return ret;
 	}
@@ -260,9 +248,8 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 		trace_report(HANDLER_FAST_PATH);
 		return ret == VIA_VXLAN_DEVICE ? TC_ACT_UNSPEC : ret;
 	}
-	if (mode == MODE_MANAGED)
-		open_requested_udp_flow(skb, PROGRAM_UNDERLAY);
-	ret = nat_from_external(skb, mode);
+	if (!is_tracked())
+		ret = nat_from_external(skb, mode);
 	if (ret != TC_ACT_UNSPEC)
 		return ret;
 	return dev ? tc_steer_from_underlay(skb) : TC_ACT_UNSPEC;
@@ -272,6 +259,7 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 SEC("classifier")
 int viaduct_tc_underlay(struct __sk_buff *skb)
 {
+	begin_packet();
 	return handle_underlay(skb, current_mode());
 }
 
@@ -297,7 +285,7 @@ static __always_inline int deliver_from_xdp(struct __sk_buff *skb)
 		return to_tc_action(drop(OUTCOME_PORT_GONE));
 	copy_mac(eth->h_dest, dst.port->mac);
 	copy_mac(eth->h_source, dst.port->gateway_mac);
-	measure_wire_len(skb, eth + 1, end, &pkt);
+	measure_segments(&pkt, skb->gso_size);
 	count_packet(UNDERLAY_PORT, COUNTER_RX, &pkt);
 	count_packet(dst.id, COUNTER_TX, &pkt);
 	// If the NIC has verified a checksum, it may have been only the outer one.
@@ -316,6 +304,7 @@ int viaduct_tc_behind(struct __sk_buff *skb)
 
 	if ((void *)(eth + 1) <= (void *)(long)skb->data_end && has_xdp_decap_tag(eth))
 		return deliver_from_xdp(skb);
+	begin_packet();
 	mode = current_mode();
 	return mode == MODE_STANDALONE ? handle_underlay(skb, mode) : nat_from_external(skb, mode);
 }

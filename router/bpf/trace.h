@@ -3,8 +3,8 @@
 // The trace record: per-CPU state that describes the current packet, for flow accounting (flows.h)
 // and packet capture (capture.h).
 //
-// The fast path fills the record from the headers that it has already parsed. For other packets,
-// and for all packets during a capture, the first bytes are copied into the record and parsed here.
+// The first bytes of a packet are copied into the record and parsed here if a capture is running, if
+// the packet is dropped, or if flow_track.h has not counted it.
 #ifndef VIADUCT_TRACE_H
 #define VIADUCT_TRACE_H
 
@@ -46,17 +46,6 @@ struct flow_key {
 	__u8 zero[2];
 };
 
-// The counters of a unidirectional flow. Times are CLOCK_MONOTONIC in nanoseconds.
-struct flow_counts {
-	__u64 packets, bytes; // IP packets and bytes on the wire
-	__u64 first_ns, last_ns;
-	__u64 syn_ns; // the time of the last packet if that was a SYN, otherwise 0
-	__u32 rtt_us; // from the SYN to the flow's next packet; 0 if unknown
-	__u8 tcp_flags; // the union over all packets
-	__u8 handler; // of the last packet
-	__u8 zero[2];
-};
-
 // `PacketSample::parse` in router/src/bpf/capture.rs reads the fields before `frame` by offset.
 struct trace_record {
 	__u64 timestamp_ns; // CLOCK_MONOTONIC
@@ -72,7 +61,6 @@ struct trace_record {
 	__u8 matches_filter; // of the capture
 	__u8 done; // the packet has been reported, or is not to be reported
 	__u8 frame[MAX_SAMPLE_LEN];
-	struct flow_counts new_counts; // scratch space for a new flow, since the stack is too small
 };
 
 DEFINE_PERCPU_ARRAY(trace_records, 1, struct trace_record);
@@ -145,13 +133,12 @@ static __always_inline void set_key_ipv6(__u64 *dst, const struct in6_addr *addr
 	words[3] = addr->s6_addr32[3];
 }
 
-// Folds a node's IPv6 address into 32 bits. Collisions are acceptable, because anti-spoofing does
-// not use this number.
-static __always_inline __u32 node_number(const struct in6_addr *addr)
+// Folds a node's 16-byte address into 32 bits.
+static __always_inline __u32 node_number(const void *addr)
 {
-	const __be32 *words = addr->s6_addr32;
+	const __be32 *words = addr;
 
-	return words[0] ^ words[1] ^ words[2] ^ words[3];
+	return is_v4mapped(addr) ? words[3] : words[0] ^ words[1] ^ words[2] ^ words[3];
 }
 
 // The fields of an IP header that are needed to parse and count its payload.

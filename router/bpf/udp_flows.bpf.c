@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Decides the first datagram of a UDP flow between pods: picks a Service's backend, and evaluates
-// the policies. An allowed flow gets an entry in the kernel's conntrack table, so that fragments,
-// ICMP errors and the kernel fallback see the same flow and NAT. It also gets the fast path's
-// entries (conntrack.h), and continues like a flow that the kernel has opened.
+// Decides the first datagram of a pod's UDP flow to a Service: picks a backend, and evaluates the
+// policies. An allowed flow gets an entry in the kernel's conntrack table, so that fragments, ICMP
+// errors and the kernel fallback see the same NAT. It also gets that NAT in the flow table, and
+// continues like a flow that the kernel has opened.
 //
 // udp_flows.h describes how this program is called. It is a separate object because only libbpf can
 // link kfuncs, and older kernels lack them. It must read no globals.
@@ -14,8 +14,9 @@
 // affinity, over 64 backends or a backend outside the pod network.
 #include "conntrack_kfuncs.h"
 #include "fib.h"
-#include "policy.h"
+#include "kernel_nat.h"
 #include "redirect.h"
+#include "udp_flows.h"
 
 // If the fast path cannot serve the backend that it has picked, the kernel picks again, which
 // favours the other backends. So the client's next flows to that frontend go to the kernel for this
@@ -60,23 +61,6 @@ static __always_inline bool rules_allow(struct scratch *scratch, __u32 state)
 	       current_policy_state() == state;
 }
 
-static __always_inline bool open_to_pod(struct __sk_buff *skb, struct scratch *scratch)
-{
-	struct flow_tuple *tuple = build_tuple(scratch, false);
-	struct ct_entry *entry = &scratch->new_ct_entry;
-	__u32 state = current_policy_state();
-
-	if (!is_untracked(skb, tuple) || !rules_allow(scratch, state) || !track_flow(skb, tuple, 0))
-		return false;
-	*entry = (struct ct_entry){
-		.validated_ns = bpf_ktime_get_coarse_ns(),
-		.generation = state & POLICY_GENERATION_MASK,
-	};
-	bpf_map_update_elem(&conntrack, tuple, entry, BPF_ANY);
-	bpf_map_update_elem(&conntrack, build_tuple(scratch, true), entry, BPF_ANY);
-	return true;
-}
-
 // Returns the interface to which the kernel would forward `client`'s packets for a backend, or 0
 // if the flow may need SNAT. Sets `is_enforced` if a policy selects a local backend.
 static __always_inline __u32 route_to_backend(const struct port *client,
@@ -105,27 +89,17 @@ static __always_inline __u32 route_to_backend(const struct port *client,
 	return device ? *device : 0;
 }
 
-// Adds the fast path's entries for the flow that is DNATed from `request` to `scratch->pkt`.
-static __always_inline void cache_nat(struct scratch *scratch, const struct flow_tuple *request,
-				      __u32 in_ifindex, __u32 out_ifindex, __u32 epoch)
+// Turns on the NAT of a flow whose client is `ref`. The entry has the tuple after NAT already.
+static __always_inline void enable_nat(struct flow_entry *entry, const struct flow_ref *ref,
+				       bool is_reply, __u32 in_ifindex, __u32 out_ifindex, __u32 epoch)
 {
-	struct ct_entry *entry = &scratch->new_ct_entry;
-
-	kernel_nat_record(scratch);
-	*entry = (struct ct_entry){
-		.nat_tuple = *build_tuple(scratch, false),
-		.validated_ns = bpf_ktime_get_coarse_ns(),
-		.in_ifindex = in_ifindex,
-		.out_ifindex = out_ifindex,
-		.generation = epoch,
-		.is_unmanaged = 1,
-	};
-	bpf_map_update_elem(&conntrack, request, entry, BPF_ANY);
-	reverse_tuple(&entry->nat_tuple, request);
-	entry->in_ifindex = out_ifindex;
-	entry->out_ifindex = in_ifindex;
-	entry->is_reply = 1;
-	bpf_map_update_elem(&conntrack, build_tuple(scratch, true), entry, BPF_ANY);
+	entry->validated_ns = packet_time_ns();
+	entry->in_ifindex = in_ifindex;
+	entry->out_ifindex = out_ifindex;
+	entry->generation = epoch;
+	entry->is_reply = is_reply;
+	entry->is_unmanaged = 1;
+	entry->has_nat = (ref->end ^ is_reply) + 1;
 }
 
 static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratch *scratch,
@@ -133,7 +107,8 @@ static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratc
 {
 	struct flow_tuple request = *build_tuple(scratch, false), pair = request;
 	__u32 epoch = current_ruleset_epoch(), state = current_policy_state(), out_ifindex;
-	__u64 now = bpf_ktime_get_coarse_ns(), *backoff;
+	__u64 now = scratch->now_ns, *backoff;
+	struct flow_entry *before, *after;
 	struct l4_addr backend;
 	bool is_enforced;
 
@@ -155,23 +130,30 @@ static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratc
 			bpf_map_update_elem(&udp_backoffs, &pair, &until, BPF_ANY);
 		return false;
 	}
-	if (!track_flow(skb, &request, &backend))
+	before = bpf_map_lookup_elem(&flow_table, &scratch->flow.ref.key);
+	after = lookup_packet_flow(&scratch->ref, &scratch->pkt);
+	if (!before || (after && (after->real_port || clashes(after, scratch))))
+		return false;
+	after = claim_flow(after, scratch, OWNER_DNAT);
+	if (!after || !track_flow(skb, &request, &backend))
 		return false;
 	// An unevaluated flow gets an outdated verdict, in case a policy is about to select an end.
-	cache_nat(scratch, &request, client->ifindex, out_ifindex, is_enforced ? epoch : epoch - 1);
+	epoch -= !is_enforced;
+	reverse_tuple(&after->nat_tuple, &request);
+	enable_nat(after, &scratch->ref, true, out_ifindex, client->ifindex, epoch);
+	before->nat_tuple = *build_tuple(scratch, false);
+	enable_nat(before, &scratch->flow.ref, false, client->ifindex, out_ifindex, epoch);
+	scratch->flow.has_nat = true;
 	return true;
 }
 
 static __always_inline bool open_flow(struct __sk_buff *skb, struct scratch *scratch)
 {
-	const struct packet_info *pkt = &scratch->udp.pkt;
+	const struct packet_info *pkt = &scratch->pkt;
 
 	// An IPv6 packet with IPv4-mapped addresses must not open an IPv4 flow.
 	if (pkt->is_ipv6 && (is_v4mapped(&pkt->saddr) || is_v4mapped(&pkt->daddr)))
 		return false;
-	scratch->pkt = *pkt;
-	if (scratch->udp.client_id == NO_SERVICE)
-		return open_to_pod(skb, scratch);
 	return open_to_service(skb, scratch, lookup_port(scratch->udp.client_id).port);
 }
 
@@ -184,7 +166,9 @@ int viaduct_tc_open_udp(struct __sk_buff *skb)
 		return TC_ACT_SHOT;
 	if (!open_flow(skb, scratch))
 		scratch->udp.state = UDP_DECLINED;
-	bpf_tail_call(skb, &udp_programs, scratch->udp.caller);
+	scratch->udp.is_second_pass = true;
+	bpf_tail_call(skb, &udp_programs, PROGRAM_POD);
+	scratch->udp.is_second_pass = false;
 	// The agent has exited during this call. The datagram must not skip the interlock.
 	return TC_ACT_SHOT;
 }

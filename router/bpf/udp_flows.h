@@ -2,13 +2,13 @@
 //
 // The interface between the tc programs and the program that opens UDP flows (udp_flows.bpf.c).
 //
-// A tc program that finds no entry for a validated datagram leaves a request in the scratch space,
+// A pod's program that finds no NAT for a validated datagram leaves a request in the scratch space,
 // and tail-calls that program. It tail-calls back, and the datagram is handled from the start.
 #ifndef VIADUCT_UDP_FLOWS_H
 #define VIADUCT_UDP_FLOWS_H
 
 #include "backends.h"
-#include "conntrack.h"
+#include "revalidation.h"
 #include "heartbeat.h"
 
 // These limits and types must match router/src/bpf/udp_flows.rs.
@@ -29,17 +29,10 @@ static __always_inline const struct udp_config *get_udp_config(void)
 	return bpf_map_lookup_elem(&udp_config, &zero);
 }
 
-static __always_inline bool has_udp_services(void)
-{
-	const struct udp_config *config = get_udp_config();
-
-	return config && config->has_services;
-}
-
 // The slots of `udp_programs`. The kernel empties that map when the agent exits.
-enum udp_program { PROGRAM_OPEN_UDP, PROGRAM_POD, PROGRAM_UNDERLAY };
+enum udp_program { PROGRAM_OPEN_UDP, PROGRAM_POD };
 
-DEFINE_MAP(udp_programs, BPF_MAP_TYPE_PROG_ARRAY, 3, __u32, __u32);
+DEFINE_MAP(udp_programs, BPF_MAP_TYPE_PROG_ARRAY, 2, __u32, __u32);
 
 enum udp_request_state {
 	UDP_IDLE,
@@ -47,16 +40,13 @@ enum udp_request_state {
 	UDP_DECLINED, // the datagram is on its second pass, and goes to the kernel
 };
 
-// The `client_id` of a flow between pod addresses. No pod has this port ID.
-#define NO_SERVICE 0
-
 // Requests a flow for `scratch->pkt`, which the fast path could not forward, if it may be a first
-// datagram. For a flow to a Service, `client_id` is the sending pod's port ID.
+// datagram. `client_id` is the sending pod's port ID.
 __noinline int request_udp_flow(__u32 client_id)
 {
 	const struct udp_config *config = get_udp_config();
 	struct scratch *scratch = get_scratch();
-	const struct ct_entry *entry;
+	const struct flow_entry *entry;
 
 	// A hung agent's maps may be outdated.
 	if (!config || !config->max_flows || !scratch || scratch->pkt.protocol != IPPROTO_UDP ||
@@ -66,19 +56,18 @@ __noinline int request_udp_flow(__u32 client_id)
 		scratch->udp.state = UDP_IDLE;
 		return 0;
 	}
-	if (client_id != NO_SERVICE && !(config->has_services && lookup_udp_service(&scratch->pkt)))
+	if (!config->has_services || !lookup_udp_service(&scratch->pkt))
 		return 0;
-	entry = bpf_map_lookup_elem(&conntrack, build_tuple(scratch, false));
-	if (entry && coarse_now_ns() - entry->validated_ns < OFFLOAD_EXPIRY_NS)
+	entry = scratch->flow.has_nat ? lookup_nat(scratch, build_tuple(scratch, false)) : 0;
+	if (entry && !is_older(entry->validated_ns, scratch->now_ns, OFFLOAD_EXPIRY))
 		return 0;
-	scratch->udp.pkt = scratch->pkt;
 	scratch->udp.client_id = client_id;
 	scratch->udp.state = UDP_REQUESTED;
 	return 0;
 }
 
-// Serves the request, if there is one. The program `caller` then starts again.
-static __always_inline void open_requested_udp_flow(struct __sk_buff *skb, enum udp_program caller)
+// Serves the request, if there is one. The pod's program then starts again.
+static __always_inline void open_requested_udp_flow(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
 	__u32 state;
@@ -89,7 +78,6 @@ static __always_inline void open_requested_udp_flow(struct __sk_buff *skb, enum 
 	scratch->udp.state = UDP_IDLE;
 	if (state != UDP_REQUESTED)
 		return;
-	scratch->udp.caller = caller;
 	// This is bpf_tail_call(). Some kernels reject it beside function calls, even in dead code. So
 	// router/src/bpf/object.rs finds it by the number in r4, and removes it.
 	asm volatile("r1 = %0; r2 = %1; r3 = %2; r4 = 0x76647463; call 12"

@@ -52,8 +52,6 @@ enum verdict {
 	VERDICT_PASS, // pass to the kernel
 	VERDICT_DROP,
 	VERDICT_UPCALL, // redirected to a worker
-	VERDICT_NAT_REPLY, // pass to the kernel for reverse NAT (kernel_nat.h)
-	VERDICT_MAYBE_NAT_REPLY, // pass to the kernel, which may have to apply reverse NAT
 };
 
 static __always_inline enum verdict pass(void)

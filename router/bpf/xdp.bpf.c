@@ -114,7 +114,7 @@ static __always_inline bool copy_frame(struct xdp_md *ctx, struct trace_record *
 }
 
 // The XDP version of `trace_load_skb`. Without `reads_kernel` it cannot copy packets, so none are
-// captured and only fast-path packets are counted for their flows.
+// captured, and only those that flow_track.h sees are counted.
 __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
 {
 	__u32 linear = (long)ctx->data_end - (long)ctx->data;
@@ -154,8 +154,11 @@ static __always_inline void trace_begin_xdp(struct xdp_md *ctx, enum trace_point
 }
 
 // Reports the packet with its verdict, and returns the XDP action.
-static __always_inline int xdp_finish(enum verdict verdict)
+static __always_inline int xdp_finish(struct xdp_md *ctx, enum trace_point point,
+				      enum verdict verdict)
 {
+	if (needs_trace(verdict))
+		trace_load_xdp(ctx, point);
 	trace_report_verdict(verdict);
 	return to_xdp_action(verdict);
 }
@@ -192,7 +195,7 @@ static __always_inline bool flow_pending_on_xsk(struct xdp_md *ctx, const struct
 	struct xsk_redirect *last;
 
 	// The comparison is signed, because the coarse clock may be behind `changed_ns`.
-	if (!gen || (__s64)(coarse_now_ns() - gen->changed_ns) > ORDERING_WINDOW_NS)
+	if (!gen || (__s64)(packet_time_ns() - gen->changed_ns) > ORDERING_WINDOW_NS)
 		return false;
 	last = bpf_map_lookup_elem(&handed, &bucket);
 	beat = lookup_queue_heartbeat(ctx, dev);
@@ -215,7 +218,8 @@ static __always_inline void record_xsk_redirect(struct xdp_md *ctx, const struct
 
 // Removes the outer headers, and tags the packet for the tc program. Returns false if the packet is
 // unchanged.
-static __always_inline bool xdp_decapsulate(struct xdp_md *ctx, const struct decap_info *decap)
+static __always_inline bool xdp_decapsulate(struct xdp_md *ctx, const struct decap_info *decap,
+					    const struct packet_info *pkt)
 {
 	struct xdp_decap_tag tag = {
 		.dest_prefix = XDP_DECAP_DEST_PREFIX,
@@ -227,7 +231,7 @@ static __always_inline bool xdp_decapsulate(struct xdp_md *ctx, const struct dec
 
 	// Verifying an outer UDP checksum is left to the workers.
 	if (decap->outer.has_udp_csum || !port || !port->forward_to ||
-	    decap->pkt.length > port->mtu || bpf_xdp_adjust_head(ctx, decap->outer_len))
+	    pkt->length > port->mtu || bpf_xdp_adjust_head(ctx, decap->outer_len))
 		return false;
 	eth = (void *)(long)ctx->data;
 	end = (void *)(long)ctx->data_end;
@@ -236,9 +240,9 @@ static __always_inline bool xdp_decapsulate(struct xdp_md *ctx, const struct dec
 		return true;
 	__builtin_memcpy(tag.ifindex, &port->ifindex, sizeof(tag.ifindex));
 	__builtin_memcpy(eth, &tag, sizeof(tag));
-	eth->h_proto = ethertype_of(&decap->pkt);
-	set_ecn(&decap->pkt, eth + 1, decap->ecn);
-	decrement_ttl(&decap->pkt, eth + 1);
+	eth->h_proto = ethertype_of(pkt);
+	set_ecn(pkt, eth + 1, decap->ecn);
+	decrement_ttl(pkt, eth + 1);
 	return true;
 }
 
@@ -246,29 +250,25 @@ static __always_inline bool xdp_decapsulate(struct xdp_md *ctx, const struct dec
 static __always_inline int xdp_handle_underlay(struct xdp_md *ctx, const struct packet_view *view,
 					       const struct device_entry *dev)
 {
+	struct scratch *scratch = get_scratch();
 	struct packet_view reloaded;
 	struct decap_info decap = {};
 	enum verdict verdict;
-	__u32 bucket;
 
+	if (!scratch)
+		return XDP_PASS;
 	if (!is_for_other_host(view->data, dev) &&
-	    parse_tunnel_packet(view->data, view->end, xdp_frame_len(ctx), &decap, false) &&
-	    !flow_pending_on_xsk(ctx, dev, flow_hash(&decap.pkt) % FLOW_BUCKETS) &&
-	    xdp_decapsulate(ctx, &decap)) {
-		decap.pkt.wire_packets = 1;
-		decap.pkt.wire_bytes = decap.pkt.length;
-		trace_set_tunnel_flow(&decap);
+	    parse_tunnel_packet(view->data, view->end, xdp_frame_len(ctx), 0, &decap, scratch) &&
+	    !flow_pending_on_xsk(ctx, dev, flow_hash(&scratch->pkt) % FLOW_BUCKETS) &&
+	    xdp_decapsulate(ctx, &decap, &scratch->pkt)) {
 		trace_report(HANDLER_FAST_PATH);
 		return XDP_PASS;
 	}
-	if (counts_flows)
-		trace_load_xdp(ctx, TRACE_UNDERLAY);
-	bucket = flow_hash(&decap.pkt) % FLOW_BUCKETS;
 	reloaded = xdp_view(ctx);
 	verdict = steer_from_underlay(&reloaded, dev, upcall_via_xsk);
 	if (verdict == VERDICT_UPCALL)
-		record_xsk_redirect(ctx, dev, bucket);
-	return xdp_finish(verdict);
+		record_xsk_redirect(ctx, dev, flow_hash(&scratch->pkt) % FLOW_BUCKETS);
+	return xdp_finish(ctx, TRACE_UNDERLAY, verdict);
 }
 
 // Runs on the underlay interface.
@@ -287,6 +287,7 @@ int viaduct_underlay(struct xdp_md *ctx)
 	// A VLAN on this interface is another network.
 	if (dev && has_offloaded_vlan_tag(ctx, dev))
 		return to_xdp_action(pass());
+	begin_packet();
 	mode = dev && dev->xdp_decap ? current_mode() : MODE_OFF;
 	// Without the agent, the tc program forwards, using the kernel's neighbours and devices.
 	if (mode == MODE_STANDALONE)
@@ -294,9 +295,7 @@ int viaduct_underlay(struct xdp_md *ctx)
 	trace_begin_xdp(ctx, TRACE_UNDERLAY);
 	if (mode == MODE_MANAGED)
 		return xdp_handle_underlay(ctx, &view, dev);
-	if (counts_flows)
-		trace_load_xdp(ctx, TRACE_UNDERLAY);
-	return xdp_finish(steer_from_underlay(&view, dev, upcall_via_xsk));
+	return xdp_finish(ctx, TRACE_UNDERLAY, steer_from_underlay(&view, dev, upcall_via_xsk));
 }
 
 // Runs on a pod's host-side veth.
@@ -308,13 +307,11 @@ int viaduct_pod(struct xdp_md *ctx)
 
 	if (!dev)
 		return to_xdp_action(pass());
-	if (counts_flows) {
-		trace_reset(TRACE_FROM_POD);
-		trace_load_xdp(ctx, TRACE_FROM_POD);
-	}
+	begin_packet();
+	trace_begin_xdp(ctx, TRACE_FROM_POD);
 	if (has_offloaded_vlan_tag(ctx, dev))
-		return xdp_finish(drop(OUTCOME_VLAN_TAGGED));
-	return xdp_finish(steer_from_pod(&view, dev, upcall_via_xsk));
+		return xdp_finish(ctx, TRACE_FROM_POD, drop(OUTCOME_VLAN_TAGGED));
+	return xdp_finish(ctx, TRACE_FROM_POD, steer_from_pod(&view, dev, upcall_via_xsk));
 }
 
 // Runs on the worker's end of an upcall veth. Redirects every packet to the worker's socket, or

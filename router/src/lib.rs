@@ -29,11 +29,13 @@ mod flow_tuple;
 mod forward;
 mod frame;
 mod genetlink;
+mod netns;
 mod observer;
 mod pins;
 mod rate_limit;
 mod router;
 mod rtnetlink;
+mod sock_diag;
 mod socket_lb;
 mod sys;
 mod tap;
@@ -47,8 +49,8 @@ pub use bpf::{
     BpfTestRunner, BpfVerdictCounts, ClusterPrefix, FastPathCounters, FastPathFib, FlowCounts,
     FlowKey, FlowOrigin, MAX_SAMPLE_LEN, NatCandidate, NatOffload, NativeChange, NativePath,
     NativeState, NodePortBackends, NodePortConnection, NodePortTable, ObservabilityLevel,
-    OriginalTuple, PacketHandler, PacketSample, SampleFilter, SimulatedNatLoad, TestProgram,
-    TestRunVerdict, XdpMode, node_number,
+    OriginalTuple, PacketHandler, PacketSample, SampleFilter, TestProgram, TestRunVerdict, XdpMode,
+    node_number,
 };
 pub use counters::{PortTotals, SocketTotals, WorkerTotals};
 pub use drop_reason::DropReason;

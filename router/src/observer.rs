@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::bpf::{FlowCounts, FlowKey, FlowTable, PacketSample, SampleFilter, SampleRing};
+use crate::bpf::{FlowCounts, FlowKey, FlowSweeper, PacketSample, SampleFilter, SampleRing};
 use crate::sys::{self, Sleeper};
 use crate::worker::WorkerShared;
 use crate::worker::drop_samples::DropSample;
@@ -13,7 +13,7 @@ use crate::worker::drop_samples::DropSample;
 /// A reader for flow counters, captured packets, and records of the packets that workers dropped.
 /// Only one thread uses this reader.
 pub struct Observer {
-    flows: FlowTable,
+    flows: FlowSweeper,
     samples: SampleRing,
     workers: Vec<Arc<WorkerShared>>,
     sleeper: Arc<Sleeper>,
@@ -61,7 +61,7 @@ impl WallClock {
 
 impl Observer {
     pub(crate) fn new(
-        (flows, samples): (FlowTable, SampleRing),
+        (flows, samples): (FlowSweeper, SampleRing),
         workers: Vec<Arc<WorkerShared>>,
     ) -> io::Result<Self> {
         let sleeper = Sleeper::new()?;
@@ -85,14 +85,14 @@ impl Observer {
             .wait(i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX));
     }
 
-    /// Empties the flow map, and calls `each` with the counters that every flow has accumulated
+    /// Sweeps the flow table, and calls `each` with the counters that every flow has accumulated
     /// since the previous call. Returns the total number of packets whose flow did not fit into the
-    /// map.
+    /// table.
     ///
     /// # Errors
     /// Returns the bpf(2) error. Some flows may already have been drained.
     pub fn drain_flows(&mut self, each: impl FnMut(&FlowKey, &FlowCounts)) -> io::Result<u64> {
-        self.flows.drain(each)?;
+        self.flows.sweep(each)?;
         self.flows.overflow_packets()
     }
 

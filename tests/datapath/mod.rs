@@ -4,6 +4,7 @@ mod antispoof;
 mod burst;
 mod clsact;
 mod exceptions;
+mod flow_table;
 mod jumbo;
 mod kernel_fallback;
 mod maps;

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use self::axes::{Combination, REJECTED, Tunnel};
-use self::findings::{Findings, KNOWN_FAILURES};
+use self::findings::Findings;
 use self::probe::concurrently;
 use crate::common::Testbed;
 
@@ -51,9 +51,9 @@ fn report(combination: Combination, findings: &Findings) {
     println!("{}", lines.join("\n"));
 }
 
-/// Runs the combinations, and returns the known failures that occurred. Panics on any other, with
-/// the smallest combination that shows it if `shrinks` is set.
-fn run_all(combinations: &[Combination], shrinks: bool) -> BTreeSet<&'static str> {
+/// Runs the combinations. Panics on a failure, with the smallest combination that shows it if
+/// `shrinks` is set.
+fn run_all(combinations: &[Combination], shrinks: bool) {
     let waiting = Mutex::new(combinations.iter());
     let next = || waiting.lock().expect("no panic").next();
     let results = concurrently(0..CLUSTERS_AT_ONCE, |_| {
@@ -64,12 +64,10 @@ fn run_all(combinations: &[Combination], shrinks: bool) -> BTreeSet<&'static str
     });
     let results = || results.iter().flatten();
     let checks: usize = results().map(|it| it.1.checks).sum();
-    let known = results().flat_map(|it| it.1.known.clone()).collect();
     println!(
         "{} combinations, {checks} checks; skipped as rejected: {REJECTED:?}",
         combinations.len()
     );
-    println!("known failures: {known:#?}");
     if let Some((found, failure)) = results().find_map(|it| Some((it.0, it.1.failures.first()?))) {
         let recurs = |it| (scenario::run(it).failures.iter()).any(|it| it.fault == failure.fault);
         let smallest = found.shrink(|it| shrinks && recurs(it));
@@ -78,7 +76,6 @@ fn run_all(combinations: &[Combination], shrinks: bool) -> BTreeSet<&'static str
              rerun it: VIADUCT_MATRIX={smallest} ./dev test matrix::subset"
         );
     }
-    known
 }
 
 #[test]
@@ -90,12 +87,7 @@ fn subset() {
     }
     let subset = SUBSET.map(Combination::parse);
     assert_eq!(Combination::missing_values(&subset), [""; 0]);
-    let known = run_all(&subset, true);
-    assert_eq!(
-        known,
-        KNOWN_FAILURES.map(|it| it.0).into(),
-        "a known failure is fixed"
-    );
+    run_all(&subset, true);
 }
 
 #[test]

@@ -23,8 +23,6 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a reply that need not come.
 const BRIEF: Duration = Duration::from_millis(20);
 const DENIED_TAG: &str = "no";
-/// The TCP flags ACK and RST.
-const REPLY_FLAGS: u8 = 0x14;
 
 struct Scenario {
     paths: Vec<Path>,
@@ -125,8 +123,8 @@ impl Scenario {
         }
     }
 
-    /// Returns an unused port of the client's local port range. Ports that the kernel picks would
-    /// clash by chance, which [`check_port_clash`](Self::check_port_clash) provokes instead.
+    /// Returns an unused port of the client's local port range. A low port tests that nothing
+    /// takes it for a server's.
     fn source_port(&self, path: Path) -> u16 {
         let count = self.opened.replace(self.opened.get() + 1);
         let is_low = self.cluster.combination.pod() == PodKind::WidePorts
@@ -148,14 +146,11 @@ impl Scenario {
 
     fn fail(&mut self, fault: Fault, path: Option<Path>, detail: &str) {
         let detail = format!("{detail}, {}", self.phase);
-        (self.findings).add(
-            self.cluster.combination,
-            Failure {
-                fault,
-                path,
-                detail,
-            },
-        );
+        self.findings.failures.push(Failure {
+            fault,
+            path,
+            detail,
+        });
     }
 
     /// Runs a check on all flows at once, and returns those that pass.
@@ -301,14 +296,8 @@ impl Scenario {
         }
         for it in received() {
             if it.to.port() == CLOSED_PORT || denied_pod.contains(&it.from.ip()) {
-                let has_reply_flags = it.tcp_flags.is_some_and(|it| it & REPLY_FLAGS != 0);
-                let fault = if has_reply_flags && denied_pod.contains(&it.from.ip()) {
-                    Fault::AdmittedAsReply
-                } else {
-                    Fault::Admitted
-                };
                 let detail = format!("{} to {}, TCP flags {:x?}", it.from, it.to, it.tcp_flags);
-                self.fail(fault, None, &detail);
+                self.fail(Fault::Admitted, None, &detail);
             }
         }
     }
@@ -379,10 +368,11 @@ impl Scenario {
                 ..older.path
             };
             let mut newer = Probe::open(cluster, path, path.address(), port, "0");
-            let timeout = Duration::from_secs(1);
             // With socket load balancing, connect(2) rejects the port.
-            let _ = newer.check(cluster, [SMALL; 2], timeout);
-            (older.check(cluster, [SMALL; 2], timeout)).map_err(|it| (Fault::PortClash, it.1))
+            let newer = newer.check(cluster, [SMALL; 2], TIMEOUT).err();
+            let newer = newer.filter(|it| !it.1.contains("Cannot assign requested address"));
+            let failure = newer.or_else(|| older.check(cluster, [SMALL; 2], TIMEOUT).err());
+            failure.map_or(Ok(()), |it| Err((Fault::PortClash, it.1)))
         });
     }
 }

@@ -5,12 +5,12 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
-use viaduct_api::flows::{Datapath, FlowRecord, FlowVerdict, Flows};
+use viaduct_api::flows::{Datapath, FlowRecord, FlowVerdict};
 use viaduct_api::policy::{RecordedConnection, TrafficCheck};
 
 use crate::common::{
-    PYTHON, Pod, TestAgent, TestAttachMode, Topology, address_echo_server, decode, probe_addresses,
-    run_ok, wait_for,
+    Pod, TestAgent, TestAttachMode, Topology, address_echo_server, decode, probe_addresses, run_ok,
+    wait_for,
 };
 
 /// The combined length in bytes of the IPv4 and UDP headers. The next two constants are the length
@@ -94,35 +94,6 @@ fn each_packet_is_counted_once_on_every_datapath() {
         await_node_totals(a, &b.name);
         await_node_totals(b, &a.name);
     }
-}
-
-#[test]
-fn a_full_flow_map_counts_its_overflow_and_recovers() {
-    const CAPACITY: u64 = 16_384;
-    const FLOWS: u64 = 20_000;
-    let shop = Topology::shop(TestAttachMode::FastPath, "");
-    let ([web, db, far], [agent, _]) = (&shop.pods, &shop.agents);
-    let overflow =
-        || decode::<Flows>(&agent.command("flows --json --peer veth-far").1).overflow_packets;
-    exchange_datagrams(agent, web, db, false);
-    assert_eq!(overflow(), 0);
-
-    // A stopped agent does not drain the map.
-    agent.signal("-STOP");
-    let send = format!(
-        "import socket; s = socket.socket(type=socket.SOCK_DGRAM)\n\
-         for port in range({FLOWS}): s.sendto(b'x', ('{}', 10000 + port))",
-        db.v4()
-    );
-    run_ok(web.namespace.command(PYTHON).args(["-c", &send]));
-    agent.signal("-CONT");
-    wait_for("the overflow", || overflow() > 0);
-    // A few entries belong to ICMP errors and neighbour discovery.
-    let (packets, expected) = (overflow(), FLOWS - CAPACITY);
-    assert!((expected..expected + 100).contains(&packets), "{packets}");
-    let (_, text) = agent.command("flows --peer veth-far");
-    assert!(text.contains("packets were not counted"), "{text}");
-    exchange_datagrams(agent, web, far, false);
 }
 
 #[test]

@@ -302,8 +302,7 @@ fn denied_connections_stop_and_stay_blocked_without_an_agent() {
     assert_eq!(arrived(), before, "with its successor");
 }
 
-/// The kernel evaluates a connection to a high port, and the fast path then forwards it. Every
-/// second, a few of the connection's packets still pass through the kernel.
+/// The ports of these connections do not show which end is the client.
 #[test]
 fn allowed_connections_take_the_fast_path() {
     if !TestAttachMode::from_env().has_fast_path() {
@@ -316,9 +315,6 @@ fn allowed_connections_take_the_fast_path() {
         "policyTypes: [Ingress, Egress], ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]",
     );
     let [node, _] = &cluster.nodes;
-    // Expire a conntrack entry after 7 seconds without packets.
-    node.namespace
-        .run("sysctl -qw net.netfilter.nf_conntrack_tcp_timeout_established=7");
     let streams = [
         web.tcp_stream(db, &db.v4(), 61001),
         far.tcp_stream(db, &db.v6(), 61002),
@@ -330,7 +326,7 @@ fn allowed_connections_take_the_fast_path() {
         [forwarded.rx_bytes, forwarded.tx_bytes]
     };
     let ([rx, tx], kernel) = (by_fast_path(), by_kernel());
-    for _ in 0..10 {
+    for _ in 0..5 {
         sleep(Duration::from_secs(1));
         for stream in &streams {
             stream.await_progress();
@@ -344,10 +340,6 @@ fn allowed_connections_take_the_fast_path() {
     );
     // The pod's replies are small.
     assert!(fast_path[0] > 0, "{fast_path:?}");
-    let tracked = node.namespace.run("cat /proc/net/nf_conntrack");
-    for port in [61001, 61002] {
-        assert!(tracked.contains(&format!("dport={port}")), "{tracked}");
-    }
 }
 
 /// Opens a TCP connection on which the server is the first to send data. The server sends when it

@@ -28,7 +28,7 @@ fn verdicts_forward_only_allowed_connections_with_and_without_agents() {
         .for_each(TestAgent::kill);
     // The kernel has to renew the verdicts.
     sleep(EXPIRY);
-    short_connections_bypass_conntrack(&cluster);
+    only_the_syn_needs_the_kernel(&cluster);
     verdicts_allow_nothing_else(&cluster, 1);
 }
 
@@ -52,25 +52,14 @@ fn first_connections_bypass_conntrack(cluster: &Cluster) {
     });
 }
 
-fn short_connections_bypass_conntrack(cluster: &Cluster) {
+fn only_the_syn_needs_the_kernel(cluster: &Cluster) {
     const CONNECTIONS: u64 = 200;
     for (path, port) in cluster.paths(0).into_iter().zip(9001..) {
         let path = path.with_ports(0, port);
-        let (start, before) = (Instant::now(), cluster.kernel_packets(&cluster.db));
+        let before = cluster.kernel_packets(&cluster.db);
         cluster.run(&format!("requests {path} {CONNECTIONS}"));
-        // About one connection per second revalidates the verdict.
-        let limit = 5 + 2 * usize::try_from(start.elapsed().as_secs()).expect("a short time");
         let by_kernel = cluster.kernel_packets(&cluster.db) - before;
-        assert!(by_kernel < CONNECTIONS, "{path}: {by_kernel} packets");
-        let pattern = format!("dport={port} ");
-        for node in &cluster.nodes[..usize::from(path.client.n)] {
-            let entries = conntrack(node, &pattern);
-            assert!((1..=limit).contains(&entries.len()), "{path}: {entries:#?}");
-            wait_for(&format!("conntrack to see {path} close"), || {
-                let entries = conntrack(node, &pattern);
-                !entries.iter().any(|it| it.contains("ESTABLISHED"))
-            });
-        }
+        assert_eq!(by_kernel / CONNECTIONS, 1, "{path}: {by_kernel} packets");
     }
 }
 
@@ -78,7 +67,6 @@ fn short_connections_bypass_conntrack(cluster: &Cluster) {
 /// `round` uses its own fixed ports.
 fn verdicts_allow_nothing_else(cluster: &Cluster, round: u16) {
     for path in cluster.paths(9000) {
-        cluster.open_on_fast_path(path);
         wait_for("an allowed SYN", || cluster.syn_arrives(path, 0.1));
         let other_port = path.with_ports(0, 9100);
         let other_client = Path {
@@ -130,11 +118,10 @@ fn kernel_takes_over_idle_connections_at_any_segment() {
     }
     cluster.await_routes();
     cluster.await_isolation();
-    assert_kernel_takes_over(&cluster, &idle);
+    cluster.without_verdicts(|| assert_kernel_takes_over(&cluster, &idle));
 }
 
-/// Opens a connection for each path, segment and direction. Connections on one path have different
-/// server ports, because the first segment through the kernel renews the port's verdict.
+/// Opens a connection for each path, segment and direction.
 fn idle_connections(cluster: &Cluster) -> Vec<IdleConnection<'_>> {
     let segments = [Segment::Data, Segment::Fin, Segment::Rst].into_iter();
     let cases = segments.flat_map(|segment| Direction::ALL.map(|direction| (segment, direction)));
@@ -222,7 +209,6 @@ fn direct_connection_spares_a_dnated_one(cluster: &Cluster) {
     cluster.run(&format!("transfer {} {} 1", ends[1], ends[0]));
 }
 
-/// Other connections keep the verdict fresh, so no retransmission reaches the kernel by expiry.
 fn path_mtu_discovery_works(cluster: &Cluster) {
     let [_, _, paths @ ..] = cluster.paths(9013);
     let connections = paths.map(|it| cluster.open_on_fast_path(it));
@@ -252,22 +238,6 @@ fn one_way_udp_is_offloaded_and_a_policy_change_stops_all_flows() {
 
 fn one_way_udp_is_offloaded(cluster: &Cluster) {
     const BATCH: u64 = 100;
-    const CONNTRACK_TIMEOUT_S: u64 = 3;
-    let set_timeout = |seconds| {
-        for node in &cluster.nodes {
-            node.namespace.run(&format!(
-                "sysctl -qw net.netfilter.nf_conntrack_udp_timeout={seconds}"
-            ));
-        }
-        // The agents leave new flows to the kernel once they have read the short timeout.
-        wait_for("the agents to read the timeout", || {
-            let before = cluster.kernel_packets(&cluster.db);
-            let Connection { client, server, .. } = cluster.open("udp", cluster.paths(9000)[0]);
-            cluster.run(&format!("transfer {client} {server} 1"));
-            (cluster.kernel_packets(&cluster.db) > before) == (seconds == CONNTRACK_TIMEOUT_S)
-        });
-    };
-    set_timeout(CONNTRACK_TIMEOUT_S);
     // The larger reply is fragmented.
     let flows = [100, 4000].map(|reply_size| {
         let paths = cluster.paths(9000);
@@ -279,13 +249,12 @@ fn one_way_udp_is_offloaded(cluster: &Cluster) {
         [cluster.fast_path_packets(), kernel]
     };
     let (before, start, mut sent) = (counters(), Instant::now(), 0);
-    // The flows outlast their conntrack entries, unless revalidation refreshes those.
-    wait_for("the conntrack timeout to pass", || {
+    wait_for("the verdicts to need renewal", || {
         for (Connection { client, server, .. }, _) in flows {
             cluster.run(&format!("transfer {client} {server} {BATCH}"));
             sent += BATCH;
         }
-        start.elapsed().as_secs() > CONNTRACK_TIMEOUT_S
+        start.elapsed() > EXPIRY
     });
     let after = counters();
     let [fast_path, kernel] = [0, 1].map(|n| after[n] - before[n]);
@@ -295,14 +264,10 @@ fn one_way_udp_is_offloaded(cluster: &Cluster) {
     );
     for (flow, reply_size) in flows {
         let (client, server) = (flow.client, flow.server);
-        // A stall lets the conntrack entry expire, so each attempt starts with a datagram.
-        wait_for(&format!("a reply of {reply_size} on {}", flow.path), || {
-            cluster.run(&format!("transfer {client} {server} 1"));
-            cluster.run(&format!("send {server} {reply_size}"));
-            cluster.query(&format!("receive {client} 1")) == format!("{reply_size} bytes")
-        });
+        cluster.run(&format!("send {server} {reply_size}"));
+        let reply = cluster.query(&format!("receive {client} 20"));
+        assert_eq!(reply, format!("{reply_size} bytes"), "{}", flow.path);
     }
-    set_timeout(30);
 }
 
 fn policy_change_stops_offloaded_traffic(cluster: &Cluster) {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::common::nat_cluster::{SERVICE, SERVICES};
 use crate::common::{Namespace, Pod, TestAgent, TestAttachMode, Topology, wait_for};
 
-/// A time after which the fast path's entries have expired (`OFFLOAD_EXPIRY_NS`).
+/// A time after which the fast path's entries have expired (`OFFLOAD_EXPIRY`).
 const EXPIRY: Duration = Duration::from_millis(3200);
 const TIMEOUT: Duration = Duration::from_secs(20);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -252,8 +252,9 @@ fn one_socket_reaches_a_backend_directly_and_through_its_service() {
     for to in [(&*near.v4(), 8080), (SERVICE[0], 80)] {
         client.connect(to).expect("a route");
         client.send(&[0]).expect("a datagram");
-        receive(&server, TIMEOUT).expect("the request");
-        assert!(replies(&server, &client, 1, TIMEOUT), "{to:?}");
+        let (_, source) = receive(&server, TIMEOUT).expect("the request");
+        server.send_to(&[0], source).expect("a datagram");
+        assert!(receive(&client, TIMEOUT).is_ok(), "{to:?}");
     }
 }
 

@@ -16,9 +16,6 @@ from sandbox import background, open_socket, wait_for
 DATAGRAM_TIMEOUT, CONNECT_TIMEOUT, STALL_TIMEOUT = 10, 30, 60
 # The destination IP and the time of the last successful echo, by namespace and source port.
 last_port_use = {}
-# Long-lived connections use source ports above the ephemeral range. Otherwise about one new connection
-# in 14,000 would meet the source port clash that docs/services.md describes, with or without a fault.
-STREAM_PORTS = itertools.cycle(range(61_000, 65_000))
 
 
 @dataclass(frozen=True)
@@ -48,12 +45,10 @@ class Loss:
     reason: str
 
 
-def connect(namespace, address, timeout, source_port=0):
+def connect(namespace, address, timeout):
     sock = open_socket(namespace, socket.SOCK_STREAM)
     try:
         sock.settimeout(timeout)
-        if source_port:
-            sock.bind(("", source_port))
         sock.connect(address)
     except OSError:
         sock.close()
@@ -128,7 +123,7 @@ class Flow:
         while not self.load.stopping.is_set():
             since = time.monotonic()
             try:
-                sock = connect(self.path.namespace, self.path.address, STALL_TIMEOUT, next(STREAM_PORTS))
+                sock = connect(self.path.namespace, self.path.address, STALL_TIMEOUT)
             except OSError:
                 # The `connection` flow of this path counts such failures.
                 time.sleep(0.25)

@@ -9,10 +9,8 @@ use viaduct_router::{FlowCounts, PacketHandler, WallClock};
 use super::endpoint::{BiflowKey, FlowEndpoint, ResolvedEndpoints};
 use super::policy_verdict::FlowPolicyVerdict;
 
-const TCP: u8 = 6;
 /// Flags of TCP (RFC 9293, section 3.1).
 const FIN: u8 = 1;
-const SYN: u8 = 2;
 const RST: u8 = 4;
 
 /// The threshold, in nanoseconds, for treating a flow as unanswered. A flow is unanswered if the
@@ -28,8 +26,8 @@ pub(super) struct FlowDirection {
     pub(super) first: u64,
     pub(super) last: u64,
     flags: u8,
-    /// The time of the last SYN, if no packet has followed it yet.
-    pending_syn: Option<u64>,
+    /// Whether the flow table had the other end as the client when this end was first counted.
+    is_reply: bool,
     round_trip: Option<Duration>,
     datapath: PacketHandler,
     /// The number of packets known to have been dropped.
@@ -41,18 +39,13 @@ impl FlowDirection {
     /// Adds the packets and bytes that were counted since the flow counters were last polled.
     pub(super) fn add(&mut self, counts: &FlowCounts) {
         if self.packets == 0 || counts.first < self.first {
-            self.first = counts.first;
+            (self.first, self.is_reply) = (counts.first, counts.is_reply);
         }
         self.packets += counts.packets;
         self.bytes += counts.bytes;
         self.last = self.last.max(counts.last);
         self.flags |= counts.flags;
-        // If a poll falls between a SYN and the next packet, the eBPF programs no longer know the
-        // SYN's time.
-        let since = self.pending_syn.take().filter(|_| counts.flags & SYN == 0);
-        let across = since.map(|it| Duration::from_nanos(counts.first.saturating_sub(it)));
-        self.round_trip = counts.round_trip.or(across).or(self.round_trip);
-        self.pending_syn = counts.opened;
+        self.round_trip = counts.round_trip.or(self.round_trip);
         self.datapath = counts.carrier;
     }
 
@@ -105,18 +98,12 @@ impl Flow {
             && same(&self.ends[1 - direction], &resolved.destination)
     }
 
-    /// Returns the index of the end that initiated the flow, which is the end that was first seen
-    /// sending. For a TCP connection whose SYN was not seen, the end with the lower port is taken
-    /// as the server.
+    /// Returns the index of the end that initiated the flow. If several entries of the flow table
+    /// disagree, the oldest decides.
     fn initiator(&self) -> usize {
         let [one, other] = &self.directions;
-        let is_old = self.key.protocol == TCP && (one.flags | other.flags) & SYN == 0;
-        let second = if is_old {
-            self.ends[1].port > self.ends[0].port
-        } else {
-            one.packets == 0 || (other.packets > 0 && other.first < one.first)
-        };
-        usize::from(second)
+        let oldest = one.packets == 0 || (other.packets > 0 && other.first < one.first);
+        usize::from(oldest != self.directions[usize::from(oldest)].is_reply)
     }
 
     pub(super) fn is_initiated_by(&self, end: usize) -> bool {
@@ -242,33 +229,5 @@ pub(super) fn protocol_name(number: u8) -> String {
         58 => "icmpv6".to_owned(),
         132 => "sctp".to_owned(),
         other => other.to_string(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn round_trip_is_measured_across_polls() {
-        let counts = |flags, first, opened| FlowCounts {
-            packets: 1,
-            flags,
-            first,
-            opened,
-            ..FlowCounts::default()
-        };
-        let mut direction = FlowDirection::default();
-        direction.add(&counts(SYN, 1_000, Some(1_000)));
-        assert_eq!(direction.round_trip, None);
-        direction.add(&counts(FIN, 251_000, None));
-        assert_eq!(direction.round_trip, Some(Duration::from_micros(250)));
-        direction.add(&counts(FIN, 900_000, None));
-        assert_eq!(direction.round_trip, Some(Duration::from_micros(250)));
-        // A retransmitted SYN restarts the measurement.
-        direction.add(&counts(SYN, 1_000_000, Some(1_000_000)));
-        direction.add(&counts(SYN, 2_000_000, Some(2_000_000)));
-        direction.add(&counts(FIN, 2_100_000, None));
-        assert_eq!(direction.round_trip, Some(Duration::from_micros(100)));
     }
 }

@@ -6,6 +6,7 @@ use viaduct_router::{ClusterPrefix, Router, TcRole, attached_program_ids};
 
 use crate::datapath::options::{current_netns, tc_role, vni};
 use crate::datapath::shared_router::{RouterDataPlane, SharedRouter};
+use crate::orchestrator::StateSnapshot;
 
 /// Logs how many eBPF programs were inherited from the previous agent, and records which network
 /// namespace the objects pinned in bpffs belong to.
@@ -39,11 +40,14 @@ pub(super) fn data_plane(config: &Config, router: SharedRouter) -> RouterDataPla
 
 /// Completes the takeover from the previous agent, by detaching that agent's eBPF programs from the
 /// interfaces that this agent does not manage.
-pub(super) fn finish_takeover(router: &SharedRouter) {
-    let (foreign, failed) = router.lock().finish_startup();
+pub(super) fn finish_takeover(router: &SharedRouter, state: &StateSnapshot) {
+    let containers = state.desired.containers();
+    let namespaces = containers.filter_map(|(_, it)| it.namespace.as_ref()?.path.as_deref());
+    let network = state.desired.config().networks.first();
+    let cluster = network.map_or(&[][..], |it| &it.cluster_prefixes);
+    let (foreign, failed) = (router.lock()).finish_startup(&Vec::from_iter(namespaces), cluster);
     for error in failed {
-        tracing::error!(%error, "cannot take over the previous agent's eBPF program, which keeps running with stale \
-             state");
+        tracing::error!(%error, "cannot take over all of the previous agent's eBPF state");
     }
     if foreign > 0 {
         tracing::info!(

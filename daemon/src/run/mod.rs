@@ -236,7 +236,7 @@ async fn serve(
         flows: flow_thread.as_ref().map(flows::FlowThread::flows),
     };
     let _http = http::HttpThread::start(serve_http(handler.clone()))?;
-    finish_takeover(&router);
+    finish_takeover(&router, &handler.orchestrator.states().borrow());
     let supervisor = notify_ready(config);
 
     let mut failure = None;

@@ -84,7 +84,12 @@ pub(super) async fn apply_exit_policy(
                 encryption.remove();
             }
         }
-        OnExit::Kernel | OnExit::FailClosed => router.lock().leave_attached(),
+        OnExit::Kernel | OnExit::FailClosed => {
+            router.lock().leave_attached();
+            if let Err(error) = router.lock().export_connections() {
+                tracing::warn!(%error, "cannot export the open connections; a rollback may break some");
+            }
+        }
     }
 }
 

@@ -15,8 +15,8 @@ use viaduct_router::{NatCandidate, NatOffload, OriginalTuple};
 
 use crate::datapath::shared_router::SharedRouter;
 
-/// The interval between sweeps for connections that have ended.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between checks whether external clients' connections may stay offloaded.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between processing two batches of connections that the eBPF programs have reported as
 /// candidates for NAT offload. Together with `BATCH_SIZE`, the pause keeps thousands of new
 /// connections from monopolizing the control thread. A connection that waits too long is reported
@@ -53,27 +53,26 @@ struct NatOffloadTask {
 
 impl NatOffloadTask {
     async fn run(mut self) -> Infallible {
-        let mut next_sweep = Instant::now();
+        let mut next_check = Instant::now();
         loop {
-            if next_sweep <= Instant::now() {
-                next_sweep = Instant::now() + SWEEP_INTERVAL;
-                self.sweep().await;
+            if next_check <= Instant::now() {
+                next_check = Instant::now() + CHECK_INTERVAL;
+                self.check_underlay().await;
             }
             self.offload_batch().await;
             sleep(BATCH_INTERVAL).await;
         }
     }
 
-    async fn sweep(&mut self) {
-        self.translations.expire();
-        let underlay = self.underlay.filter(|_| self.translations.count() > 0);
-        let Some(underlay) = underlay else {
+    async fn check_underlay(&mut self) {
+        let Some(underlay) = self.underlay else {
             return;
         };
         // The underlay may have been re-attached.
         self.router.lock().track_external_replies(underlay);
         if self.ipsec.may_encrypt().await {
-            self.translations.remove_external_clients(underlay);
+            // The next check retries.
+            let _ = self.translations.serve_external_clients(false);
         }
     }
 
@@ -103,6 +102,7 @@ impl NatOffloadTask {
             if self.ipsec.may_encrypt().await {
                 return Ok("NAT not offloaded: the kernel may encrypt this connection".to_owned());
             }
+            self.translations.serve_external_clients(true)?;
         }
         let original =
             match prepare_nat_offload(candidate.protocol, candidate.client, candidate.backend)

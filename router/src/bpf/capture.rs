@@ -115,7 +115,7 @@ impl PacketSample {
         let tier = header[74];
         Some(Self {
             at: u64::from_ne_bytes(*header.first_chunk()?),
-            key: FlowKey::from_bytes(header[8..].first_chunk()?),
+            key: zerocopy::FromBytes::read_from_prefix(&header[8..]).ok()?.0,
             carrier: PacketHandler::from_raw(tier),
             sent: tier == SENT_BY_WORKER,
             length: word(56),

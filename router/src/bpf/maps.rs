@@ -24,6 +24,7 @@ const REPAIR_BATCH: usize = 1024;
 #[derive(Debug)]
 pub(crate) struct BpfMap<K, V> {
     map: MapData,
+    pub(super) capacity: u32,
     types: PhantomData<(K, V)>,
 }
 
@@ -61,14 +62,6 @@ enum MapCommand {
     Delete = 3,
     NextKey = 4,
     LookupBatch = 24,
-    LookupAndDeleteBatch = 25,
-}
-
-/// Selects whether a batch read also deletes the entries.
-#[derive(Clone, Copy)]
-pub(super) enum BatchMode {
-    Keep,
-    Delete,
 }
 
 fn address<T>(of: Option<*const T>) -> u64 {
@@ -121,7 +114,7 @@ impl<K: Pod, V: Pod + PartialEq> MapOps<K, V> for BpfMap<K, V> {
     fn has_entry(&mut self, key: &K, value: &V) -> io::Result<bool> {
         let mut found = *value;
         let at = (&raw mut found).cast_const();
-        // SAFETY: the key and value sizes match the map's (checked in `BpfMap::from_ebpf`), and
+        // SAFETY: the key and value sizes match the map's (checked in `BpfMap::new`), and
         // `found` is writable.
         let result =
             unsafe { map_elem_syscall(MapCommand::Lookup, self.fd(), Some(key), Some(at)) };
@@ -129,8 +122,7 @@ impl<K: Pod, V: Pod + PartialEq> MapOps<K, V> for BpfMap<K, V> {
     }
 
     fn put(&mut self, key: &K, value: &V) -> io::Result<()> {
-        // SAFETY: the key and value sizes match the map's, and both are only read.
-        unsafe { map_elem_syscall(MapCommand::Update, self.fd(), Some(key), Some(value)) }
+        self.write(key, value)
     }
 
     fn delete(&mut self, key: &K) -> io::Result<()> {
@@ -222,8 +214,7 @@ pub(super) type MirroredArray<V> = MirroredMap<u32, V, BpfArray<V>>;
 pub(crate) type MirroredHash<K, V> = MirroredMap<K, V, BpfMap<K, V>>;
 
 impl<K: Pod, V: Pod> BpfMap<K, V> {
-    /// Takes the named map out of `ebpf`, so that only one descriptor refers to the map. Also
-    /// checks the map's key and value sizes.
+    /// Takes the named map out of `ebpf`, so that only one descriptor refers to the map.
     pub(super) fn from_ebpf(ebpf: &mut Ebpf, name: &str) -> Result<Self, RouterError> {
         let doing = || format!("cannot use the BPF map {name}");
         let Some(
@@ -237,20 +228,27 @@ impl<K: Pod, V: Pod> BpfMap<K, V> {
             let why = "it is missing or of another type";
             return Err(RouterError::new(doing(), why));
         };
-        let info = map
-            .info()
-            .map_err(|e| RouterError::new(doing(), format_error_chain(&e)))?;
+        Self::new(map).map_err(|why| RouterError::new(doing(), why))
+    }
+
+    /// Checks the map's key and value sizes.
+    pub(super) fn new(map: MapData) -> Result<Self, String> {
+        let info = map.info().map_err(|e| format_error_chain(&e))?;
         let sizes = (info.key_size() as usize, info.value_size() as usize);
         if sizes != (size_of::<K>(), size_of::<V>()) {
-            return Err(RouterError::new(
-                doing(),
-                format!("unexpected key and value sizes: {sizes:?} bytes"),
-            ));
+            return Err(format!("unexpected key and value sizes: {sizes:?} bytes"));
         }
         Ok(Self {
             map,
+            capacity: info.max_entries(),
             types: PhantomData,
         })
+    }
+
+    /// Adds or replaces an entry.
+    pub(super) fn write(&self, key: &K, value: &V) -> io::Result<()> {
+        // SAFETY: the key and value sizes match the map's, and both are only read.
+        unsafe { map_elem_syscall(MapCommand::Update, self.fd(), Some(key), Some(value)) }
     }
 
     fn fd(&self) -> RawFd {
@@ -264,7 +262,7 @@ impl<K: Pod, V: Pod> BpfMap<K, V> {
     pub(crate) fn get(&self, key: &K) -> io::Result<Option<V>> {
         let mut value = std::mem::MaybeUninit::<V>::uninit();
         let at = value.as_mut_ptr().cast_const();
-        // SAFETY: the key and value sizes match the map's (checked in `BpfMap::from_ebpf`), and
+        // SAFETY: the key and value sizes match the map's (checked in `BpfMap::new`), and
         // `value` is writable.
         let found = unsafe { map_elem_syscall(MapCommand::Lookup, self.fd(), Some(key), Some(at)) };
         // SAFETY: on success the kernel has written the whole value, and any bit pattern is a valid
@@ -272,24 +270,27 @@ impl<K: Pod, V: Pod> BpfMap<K, V> {
         Ok(none_if_missing(found)?.map(|()| unsafe { value.assume_init() }))
     }
 
-    /// Reads up to `limit` entries of a hash map into `keys` and `values`. `mode` selects whether
-    /// the entries are also deleted. `cursor` must be `None` on the first call. Returns whether
-    /// more entries remain.
-    ///
-    /// # Errors
-    /// Returns the bpf(2) error.
-    pub(super) fn read_batch(
+    /// Calls `each` with all keys and values of a hash map, up to `limit` at a time.
+    pub(super) fn read_batches(
         &self,
-        mode: BatchMode,
+        limit: usize,
+        mut each: impl FnMut(&[K], &[V]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (mut cursor, mut keys, mut values) = (None, Vec::new(), Vec::new());
+        while self.read_batch(&mut cursor, limit, &mut keys, &mut values)? {
+            each(&keys, &values)?;
+        }
+        each(&keys, &values)
+    }
+
+    /// Reads one batch, and returns whether more entries remain.
+    fn read_batch(
+        &self,
         cursor: &mut Option<u32>,
         limit: usize,
         keys: &mut Vec<K>,
         values: &mut Vec<V>,
     ) -> io::Result<bool> {
-        let call = match mode {
-            BatchMode::Keep => MapCommand::LookupBatch,
-            BatchMode::Delete => MapCommand::LookupAndDeleteBatch,
-        };
         keys.clear();
         values.clear();
         keys.reserve(limit);
@@ -307,11 +308,11 @@ impl<K: Pod, V: Pod> BpfMap<K, V> {
         };
         // SAFETY: bpf(2) accesses only the given size of the attributes. It writes a 4-byte cursor
         // and at most `count` keys and values. Their sizes match the map's (checked in
-        // `BpfMap::from_ebpf`), and both vectors have enough capacity.
+        // `BpfMap::new`), and both vectors have enough capacity.
         let result = unsafe {
             libc::syscall(
                 libc::SYS_bpf,
-                call as libc::c_long,
+                MapCommand::LookupBatch as libc::c_long,
                 &raw mut batch,
                 size_of::<MapBatchAttr>(),
             )

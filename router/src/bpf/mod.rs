@@ -4,14 +4,15 @@
 #[deny(unsafe_code)]
 pub(crate) mod attach;
 mod capture;
-mod conntrack;
 mod dsr;
 pub(crate) mod encryption;
 mod fast_path;
+mod flow_sweep;
+mod flow_table;
 mod flows;
 mod heartbeat;
-mod kernel_nat;
 mod keys;
+mod layout1;
 mod libbpf;
 mod link;
 mod lookup;
@@ -24,6 +25,7 @@ mod nodeport_backends;
 mod object;
 mod outcomes;
 mod policy;
+mod ruleset_epoch;
 mod small_maps;
 mod socket_lb;
 mod steering;
@@ -42,9 +44,9 @@ use aya::programs::{Program, SchedClassifier, Xdp};
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 use viaduct_fib::{
-    ALLOWED_PRIORITY, BACKEND_HASH_SEED, CACHEABLE_BIT, DNAT_MARK, FAST_PATH_SNAT_PORTS,
-    FIRST_CLIENT_PORT, KNOWN_SENDER_MARK, MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK, PERMITTED_MARK,
-    POD_DNAT_MARK, REVERSE_NAT_MARK, VALIDATED_MARK,
+    ALLOWED_PRIORITY, BACKEND_HASH_SEED, DNAT_MARK, FAST_PATH_SNAT_PORTS, FLOW_MARK,
+    KNOWN_SENDER_MARK, MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK, POD_DNAT_MARK, REVERSE_NAT_MARK,
+    VALIDATED_MARK,
 };
 
 use self::attach::{AttachPoint, Attachment, egress_filter_devices};
@@ -53,12 +55,11 @@ pub use self::capture::{MAX_SAMPLE_LEN, PacketSample, SampleFilter};
 pub(crate) use self::dsr::{DsrProgram, MAGLEV_CHUNK_SLOTS, MaglevChunk, MaglevTableRef};
 pub(crate) use self::fast_path::TunnelPath;
 pub use self::fast_path::{FastPathCounters, FastPathFib};
-pub(crate) use self::flows::FlowTable;
+pub(crate) use self::flow_sweep::FlowSweeper;
+use self::flow_table::FlowTable;
 pub use self::flows::{FlowCounts, FlowKey, FlowOrigin, PacketHandler, node_number};
 use self::heartbeat::{HeartbeatMap, map_heartbeat};
 pub(crate) use self::heartbeat::{MAX_WORKERS, WorkerHeartbeat};
-use self::kernel_nat::KernelNatGc;
-pub use self::kernel_nat::SimulatedNatLoad;
 pub(crate) use self::keys::{DeviceEntry, UpcallEntry, to_mapped_octets};
 pub(crate) use self::link::{link_ifindex, replace_program};
 use self::maps::{BpfArray, SteeringMaps};
@@ -107,16 +108,6 @@ pub enum ObservabilityLevel {
     Packets,
 }
 
-impl ObservabilityLevel {
-    /// Returns the capacity of the flow map.
-    const fn flow_capacity(self) -> u32 {
-        match self {
-            Self::Off => 1,
-            Self::Flows | Self::Packets => flows::MAX_FLOWS,
-        }
-    }
-}
-
 /// The optional behaviour of the forwarding programs.
 #[derive(Clone, Copy, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
@@ -162,7 +153,7 @@ impl BpfLoadOptions<'_> {
         let mut loader = EbpfLoader::new();
         small_maps::configure(&mut loader);
         if let Some(pins) = self.pins {
-            kernel_nat::pin_maps(&mut loader, pins);
+            flow_table::pin_maps(&mut loader, pins);
         }
         nodeport::configure_maps(&mut loader, self.pins.filter(|_| self.features.node_ports));
         let native_peers = if self.features.native_routing {
@@ -208,18 +199,15 @@ impl BpfLoadOptions<'_> {
             .override_global("known_sender_mark", &KNOWN_SENDER_MARK, true)
             .override_global("pod_dnat_mark", &POD_DNAT_MARK, true)
             .override_global("nat_reply_mark", &NAT_REPLY_MARK, true)
-            .override_global("permitted_mark", &PERMITTED_MARK, true)
-            .override_global("cacheable_bit", &CACHEABLE_BIT, true)
-            .override_global("first_client_port", &u32::from(FIRST_CLIENT_PORT), true)
+            .override_global("flow_mark", &FLOW_MARK, true)
             .override_global("allowed_priority", &ALLOWED_PRIORITY, true)
-            .override_global("maybe_nat_reply_mark", &MAYBE_NAT_REPLY_MARK, true)
+            .override_global("conntrack_mark", &MAYBE_NAT_REPLY_MARK, true)
             .override_global("dnat_mark", &DNAT_MARK, true)
             .override_global("reverse_nat_mark", &REVERSE_NAT_MARK, true)
             .map_max_entries("xsks", self.slots)
             .map_max_entries("native_peers", native_peers)
             .map_max_entries("native_leases", 2 * native_peers)
             .map_max_entries("upcall_shares", self.workers.saturating_mul(MAX_PORTS))
-            .map_max_entries("flows", self.observability.flow_capacity())
             .load(&object::forwarding_programs(
                 has_multi_buffer(),
                 udp_flows::is_supported(),
@@ -245,12 +233,14 @@ pub(crate) struct BpfDatapath {
     pub(crate) fast_path: FastPathFib,
     /// `None` if native routing is off.
     pub(crate) native: Option<NativeRouting>,
-    nat_gc: KernelNatGc,
+    flows: Arc<FlowTable>,
+    /// Whether the previous programs had no flow table.
+    is_upgrade: bool,
     pub(crate) policies: PolicyMaps,
     udp_flows: UdpFlows,
-    /// The BPF map of flow counters and the ring buffer of captured packets. This is `None` once
+    /// The sweeper of the flow table and the ring buffer of captured packets. This is `None` once
     /// both have been handed to the `Observer` that reads them.
-    pub(crate) observed: Option<(FlowTable, SampleRing)>,
+    pub(crate) observed: Option<(FlowSweeper, SampleRing)>,
     /// The BPF maps for offloading NAT to the fast path. This is `None` once the maps have been
     /// handed to the task that manages NAT offload.
     pub(crate) translations: Option<NatOffload>,
@@ -347,6 +337,7 @@ impl BpfDatapath {
                 format!("{e}; is a BPF filesystem mounted there? (mount -t bpf bpf /sys/fs/bpf)"),
             )
         })?;
+        let is_upgrade = layout1::prepare_upgrade(pins);
         let mut ebpf = load.load()?;
         let Some(Map::Array(data)) = ebpf.map("heartbeat") else {
             return Err(RouterError::new(
@@ -356,6 +347,7 @@ impl BpfDatapath {
         };
         let heartbeat = Arc::new(map_heartbeat(data)?);
         let udp_flows = UdpFlows::from_ebpf(&mut ebpf)?;
+        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf)?);
         let native = load
             .features
             .native_routing
@@ -368,14 +360,15 @@ impl BpfDatapath {
             native: native.transpose()?,
             maps: SteeringMaps::from_ebpf(&mut ebpf)?,
             fast_path: FastPathFib::from_ebpf(&mut ebpf)?,
-            nat_gc: KernelNatGc::from_ebpf(&mut ebpf)?,
             policies: PolicyMaps::from_ebpf(&mut ebpf)?,
             udp_flows,
             observed: Some((
-                FlowTable::from_ebpf(&mut ebpf)?,
+                FlowSweeper::from_ebpf(&mut ebpf, &flows)?,
                 SampleRing::from_ebpf(&mut ebpf)?,
             )),
-            translations: Some(NatOffload::from_ebpf(&mut ebpf)?),
+            translations: Some(NatOffload::from_ebpf(&mut ebpf, &flows)?),
+            flows,
+            is_upgrade,
             ebpf,
             heartbeat,
             pins: pins.to_owned(),
@@ -388,7 +381,7 @@ impl BpfDatapath {
         };
         for (name, program) in datapath.ebpf.programs_mut() {
             let loaded = match program {
-                _ if unused.contains(&name) => Ok(()),
+                _ if unused.contains(&name) || name == flow_table::CONTROL_PROGRAM => Ok(()),
                 Program::Xdp(program) => program.load(),
                 Program::SchedClassifier(program) => program.load(),
                 _ => Ok(()),
@@ -404,7 +397,7 @@ impl BpfDatapath {
             "upcall_usage",
             "upcall_shares",
             "scratch_space",
-            "verdicts",
+            "flow_usage",
             "candidates",
             "trace_records",
         ] {
@@ -438,7 +431,10 @@ impl BpfDatapath {
     /// tc filters. Returns the number of entries and filters restored.
     pub(crate) fn repair(&mut self) -> usize {
         self.convert_filter_to_link();
-        self.nat_gc.step();
+        // Without flow accounting, no observer sweeps the table. The next call retries.
+        if let Some((flows, _)) = &mut self.observed {
+            let _ = flows.sweep(|_, _| {});
+        }
         let native = self.native.as_mut().map_or(0, NativeRouting::repair);
         let maps = self.maps.repair() + self.fast_path.repair() + self.policies.repair();
         maps + native + self.udp_flows.repair() + self.repair_filters()
@@ -451,7 +447,6 @@ impl BpfDatapath {
         problems.extend(self.native.iter().flat_map(NativeRouting::problems));
         problems.extend(self.policies.problems());
         problems.extend(self.udp_flows.problems());
-        problems.extend(self.nat_gc.problem());
         problems
     }
 }

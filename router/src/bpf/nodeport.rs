@@ -10,13 +10,11 @@ use std::time::Duration;
 use aya::{Ebpf, EbpfLoader, Pod};
 use viaduct_fib::Protocol;
 
-use super::kernel_nat::BpfFlowTuple;
-use super::maps::{BatchMode, BpfArray, BpfMap};
+use super::flow_table::FlowTuple;
+use super::maps::{BpfArray, BpfMap};
 use super::mirror::MapOps;
-use super::nat_offload::flow_tuple;
 use super::nodeport_backends::NodePortBackends;
 use crate::error::RouterError;
-use crate::flow_tuple::from_mapped_octets;
 use crate::pins::HOOK_MAP;
 use crate::sys::now;
 
@@ -44,7 +42,7 @@ type ClientUsage = [i32; 1 << USAGE_BITS];
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Entry {
-    nat_tuple: BpfFlowTuple,
+    nat_tuple: FlowTuple,
     opened_ns: u64,
     first_ack: u32,
     fin_ack: [u32; 2],
@@ -74,19 +72,19 @@ unsafe impl Pod for PortHold {}
 /// A snapshot of a TCP connection that only the fast path knows.
 #[derive(Clone, Copy, Debug)]
 pub struct NodePortConnection {
-    key: BpfFlowTuple,
+    key: FlowTuple,
     entry: Entry,
 }
 
 impl NodePortConnection {
     /// Returns the client and the frontend.
     pub fn original(&self) -> (SocketAddr, SocketAddr) {
-        ends(&self.key)
+        self.key.ends()
     }
 
     /// Returns the source after SNAT, and the backend.
     pub fn translated(&self) -> (SocketAddr, SocketAddr) {
-        ends(&self.entry.nat_tuple)
+        self.entry.nat_tuple.ends()
     }
 
     /// Returns the time since the first SYN.
@@ -121,12 +119,6 @@ impl NodePortConnection {
     }
 }
 
-fn ends(tuple: &BpfFlowTuple) -> (SocketAddr, SocketAddr) {
-    let end = |address, port| SocketAddr::new(from_mapped_octets(address), port);
-    let [source, destination] = tuple.ports;
-    (end(tuple.client, source), end(tuple.backend, destination))
-}
-
 fn pin_paths(pins: &Path) -> [PathBuf; 2] {
     PINNED_MAPS.map(|map| pins.join(format!("{HOOK_MAP}{map}-{LAYOUT_VERSION}")))
 }
@@ -154,8 +146,8 @@ pub(super) fn configure_maps(loader: &mut EbpfLoader<'_>, pins: Option<&Path>) {
 pub struct NodePortTable {
     /// The backends to which the fast path opens connections.
     pub backends: NodePortBackends,
-    connections: BpfMap<BpfFlowTuple, Entry>,
-    replies: BpfMap<BpfFlowTuple, BpfFlowTuple>,
+    connections: BpfMap<FlowTuple, Entry>,
+    replies: BpfMap<FlowTuple, FlowTuple>,
     holds: BpfArray<PortHold>,
     usage: BpfMap<u32, ClientUsage>,
     lease: BpfArray<u64>,
@@ -183,14 +175,13 @@ impl NodePortTable {
     /// # Errors
     /// Returns the bpf(2) error, like the other methods.
     pub fn list(&self) -> io::Result<Vec<NodePortConnection>> {
-        let (mut keys, mut entries) = (Vec::new(), Vec::new());
-        let (mode, limit) = (BatchMode::Keep, Self::CAPACITY);
-        self.connections
-            .read_batch(mode, &mut None, limit, &mut keys, &mut entries)?;
-        let all = keys.into_iter().zip(entries);
-        Ok(all
-            .map(|(key, entry)| NodePortConnection { key, entry })
-            .collect())
+        let mut all = Vec::new();
+        (self.connections).read_batches(Self::CAPACITY, |keys, entries| {
+            let batch = keys.iter().zip(entries);
+            all.extend(batch.map(|(&key, &entry)| NodePortConnection { key, entry }));
+            Ok(())
+        })?;
+        Ok(all)
     }
 
     /// Sets each client's use of its quota from a fresh list. The fast path's own count misses the
@@ -201,7 +192,7 @@ impl NodePortTable {
     pub fn recount(&mut self, connections: &[NodePortConnection]) -> io::Result<()> {
         let mut usage: ClientUsage = [0; _];
         for connection in connections {
-            let cell = mix(0, fold(connection.key.client)) >> (u64::BITS - USAGE_BITS);
+            let cell = mix(0, fold(connection.key.saddr)) >> (u64::BITS - USAGE_BITS);
             usage[usize::try_from(cell).unwrap_or_default()] += 1;
         }
         self.usage.put(&0, &usage)
@@ -227,7 +218,7 @@ impl NodePortTable {
             return Ok(false);
         }
         let (source, backend) = connection.translated();
-        let reply = flow_tuple(Protocol::Tcp, backend, source);
+        let reply = FlowTuple::new(Protocol::Tcp, backend, source);
         let removed = self.replies.delete(&reply);
         match self.connections.delete(&connection.key).and(removed) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -249,7 +240,7 @@ impl NodePortTable {
             until_seconds: u32::try_from(until.as_secs()).unwrap_or(u32::MAX),
             owner: 0,
         };
-        let cell = hold_cell(&flow_tuple(Protocol::Tcp, source, backend));
+        let cell = hold_cell(&FlowTuple::new(Protocol::Tcp, source, backend));
         self.holds.put(&cell, &hold)
     }
 
@@ -271,19 +262,19 @@ impl NodePortTable {
     }
 }
 
-const fn mix(hash: u64, word: u64) -> u64 {
+pub(super) const fn mix(hash: u64, word: u64) -> u64 {
     (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-fn fold(address: [u8; 16]) -> u64 {
+pub(super) fn fold(address: [u8; 16]) -> u64 {
     let word = |bytes: Option<&[u8; 8]>| bytes.map_or(0, |it| u64::from_ne_bytes(*it));
     word(address.first_chunk()) ^ word(address.last_chunk()).rotate_left(32)
 }
 
 /// Returns the index that `lookup_port_hold` in `nodeport.h` computes.
-fn hold_cell(tuple: &BpfFlowTuple) -> u32 {
+fn hold_cell(tuple: &FlowTuple) -> u32 {
     let [source_port, backend_port] = tuple.ports;
-    let words = [fold(tuple.client), fold(tuple.backend), backend_port.into()];
+    let words = [fold(tuple.saddr), fold(tuple.daddr), backend_port.into()];
     let hash = (words.into_iter().fold(0, mix) >> 32) as u32;
     hash.wrapping_add(source_port.into()) % HOLD_CELLS
 }

@@ -7,9 +7,8 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use aya::Ebpf;
 use viaduct_fib::{Frontend, RemoteBackends, changes};
 
-use super::kernel_nat::BpfFlowTuple;
+use super::flow_table::FlowTuple;
 use super::maps::{BpfMap, MirroredHash, MirroredMap, RepairMap};
-use super::nat_offload::flow_tuple;
 use crate::error::RouterError;
 
 const NAME: &str = "nodeport_backends";
@@ -21,7 +20,7 @@ const NO_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
 /// The backends of the frontends that the fast path load-balances.
 pub struct NodePortBackends {
-    map: MirroredHash<BpfFlowTuple, BpfFlowTuple>,
+    map: MirroredHash<FlowTuple, FlowTuple>,
     desired: RemoteBackends,
     /// The number of keys that each frontend has in the map: one per slot, and one for the count.
     key_counts: BTreeMap<Frontend, u16>,
@@ -54,8 +53,9 @@ impl NodePortBackends {
             let slots = slots.filter(|it| it.len() < self.room && it.len() <= MAX_SLOTS.into());
             let count = slots.and_then(|it| u16::try_from(it.len()).ok());
             let keys = count.map_or(0, |it| it + 1);
-            let tuple =
-                |source, port, to| flow_tuple(frontend.protocol, SocketAddr::new(source, port), to);
+            let tuple = |source, port, to| {
+                FlowTuple::new(frontend.protocol, SocketAddr::new(source, port), to)
+            };
             for slot in 0..keys.max(old_keys) {
                 let value = match usize::from(slot).checked_sub(1) {
                     None => count.map(|it| tuple(NO_ADDRESS, it, (NO_ADDRESS, 0).into())),

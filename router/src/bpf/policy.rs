@@ -119,11 +119,6 @@ impl PolicyMaps {
         Ok(())
     }
 
-    /// Returns whether a policy selects any local pod.
-    pub(super) fn has_rules(&self) -> bool {
-        !self.tables.rules.is_empty()
-    }
-
     /// Writes the differences to the maps. `problems` reports failed writes, and `repair` retries.
     fn write(&mut self, tables: &PolicyTables) {
         let before = std::mem::replace(&mut self.tables, tables.clone());

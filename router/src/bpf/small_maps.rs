@@ -5,16 +5,14 @@
 
 use aya::EbpfLoader;
 
-const LARGE_MAPS: [&str; 10] = [
-    "conntrack",
+const LARGE_MAPS: [&str; 8] = [
+    "flow_table",
     "first_paths",
     "next_hops",
     "nodes",
     "pods",
     "remotes",
     "sources",
-    "translated_tcp",
-    "translated_udp",
     "ecmp_paths",
 ];
 

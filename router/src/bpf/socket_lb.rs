@@ -14,7 +14,7 @@ use viaduct_fib::Protocol;
 
 use super::keys::to_mapped_octets;
 use super::link::replace_program;
-use super::maps::{BatchMode, BpfMap, MirroredHash, MirroredMap, RepairMap};
+use super::maps::{BpfMap, MirroredHash, MirroredMap, RepairMap};
 use super::mirror::MapOps;
 use super::{failed, format_error_chain};
 use crate::error::RouterError;
@@ -193,22 +193,12 @@ impl SocketPrograms {
     /// Returns the number of connections from this node to each backend. Backends whose connections
     /// have all closed are listed with 0.
     pub(crate) fn connections(&self) -> io::Result<BTreeMap<L4Addr, u32>> {
-        let (mut all, mut cursor) = (BTreeMap::new(), None);
-        let (mut backends, mut counts) = (Vec::new(), Vec::new());
-        loop {
-            let map = &self.connections;
-            let more = map.read_batch(
-                BatchMode::Keep,
-                &mut cursor,
-                BATCH_SIZE,
-                &mut backends,
-                &mut counts,
-            )?;
+        let mut all = BTreeMap::new();
+        (self.connections).read_batches(BATCH_SIZE, |backends, counts| {
             all.extend(backends.iter().copied().zip(counts.iter().copied()));
-            if !more {
-                return Ok(all);
-            }
-        }
+            Ok(())
+        })?;
+        Ok(all)
     }
 
     /// Deletes a backend's connection counter. The caller must ensure that the backend has no

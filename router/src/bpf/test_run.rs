@@ -4,24 +4,25 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use aya::Ebpf;
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions, Xdp};
-use viaduct_fib::{FibUpdate, PolicyTables, PortId};
+use viaduct_fib::{FibUpdate, PolicyTables, PortId, Protocol};
 
-use super::kernel_nat::{KernelNatGc, SimulatedNatLoad};
+use super::flow_table::{FlowEntry, FlowOperation, FlowTable, FlowTuple, OWNER_FLOW_TABLE};
 use super::keys::{DeviceEntry, PrefixKey, VtepKey};
 use super::maps::{BpfMap, MirroredHash, MirroredMap};
 use super::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
 use super::policy::PolicyMaps;
 use super::steering::vtep_entries;
-use super::udp_flows::UdpFlows;
 use super::{
     BpfDatapath, BpfFeatures, BpfLoadOptions, ClusterPrefix, FastPathFib, NativeRouting,
     ObservabilityLevel, classifier, failed, format_error_chain,
 };
 use crate::error::RouterError;
+use crate::sys::coarse_now;
 
 /// The maximum length of a frame returned by [`BpfTestRunner::run_frame`], in bytes.
 const MAX_FRAME_LEN: usize = 4096;
@@ -76,10 +77,9 @@ pub struct BpfTestRunner {
     vteps: MirroredHash<VtepKey, u32>,
     cluster: MirroredHash<PrefixKey, u32>,
     devices: MirroredHash<u32, DeviceEntry>,
-    nat_gc: KernelNatGc,
+    flows: Arc<FlowTable>,
     nat_offload: NatOffload,
     policies: PolicyMaps,
-    udp_flows: UdpFlows,
     /// The fast-path entries that the programs read.
     pub fast_path: FastPathFib,
 }
@@ -135,26 +135,17 @@ impl BpfTestRunner {
         }
         let loaded = xdp(&mut ebpf)?.load();
         loaded.map_err(|e| failed("cannot load viaduct_underlay")(format_error_chain(&e)))?;
+        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf)?);
         Ok(Self {
-            udp_flows: UdpFlows::from_ebpf(&mut ebpf)?,
             devices: MirroredMap::new("devices", BpfMap::from_ebpf(&mut ebpf, "devices")?),
             vteps: MirroredMap::new("vteps", BpfMap::from_ebpf(&mut ebpf, "vteps")?),
             cluster: MirroredMap::new("cluster", BpfMap::from_ebpf(&mut ebpf, "cluster")?),
             fast_path: FastPathFib::from_ebpf(&mut ebpf)?,
-            nat_gc: KernelNatGc::from_ebpf(&mut ebpf)?,
-            nat_offload: NatOffload::from_ebpf(&mut ebpf)?,
+            nat_offload: NatOffload::from_ebpf(&mut ebpf, &flows)?,
+            flows,
             policies: PolicyMaps::from_ebpf(&mut ebpf)?,
             ebpf,
         })
-    }
-
-    /// Sets up the BPF maps as if the kernel had NATed flows. `load` selects how many flows are
-    /// simulated.
-    ///
-    /// # Errors
-    /// Fails if a map entry cannot be written.
-    pub fn simulate_nat_load(&mut self, load: SimulatedNatLoad) -> io::Result<()> {
-        self.nat_gc.simulate(load)
     }
 
     /// Offloads a connection's NAT, as if the kernel had just NATed a packet in each direction.
@@ -166,16 +157,23 @@ impl BpfTestRunner {
         candidate: &NatCandidate,
         original: OriginalTuple,
     ) -> io::Result<()> {
-        self.nat_offload.simulate(candidate, original)
+        (self.nat_offload).set_nat(candidate, original, coarse_now().0)?;
+        self.nat_offload.serve_external_clients(true)
     }
 
-    /// Lets the fast path forward one direction of a UDP flow for two seconds, as if the kernel had
+    /// Lets the fast path forward a UDP flow for two seconds, as if the kernel had
     /// just found that a network policy allows the flow.
     ///
     /// # Errors
     /// Fails if the map entry cannot be written.
     pub fn permit(&mut self, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
-        self.nat_offload.simulate_allow(from, to)
+        let entry = FlowEntry {
+            owner: OWNER_FLOW_TABLE,
+            validated_ns: coarse_now().0,
+            ..FlowEntry::default()
+        };
+        let command = FlowOperation::Import.on(FlowTuple::new(Protocol::Udp, from, to), &entry);
+        self.flows.run(&[command]).map(drop)
     }
 
     /// Sets the network policies, like [`Router::set_policies`](crate::Router::set_policies).
@@ -188,15 +186,6 @@ impl BpfTestRunner {
         tables: Option<&PolicyTables>,
     ) -> Result<(), RouterError> {
         self.policies.set(generation, tables)
-    }
-
-    /// Lets the programs open UDP flows. Test runs then add entries to the conntrack table of their
-    /// thread's network namespace.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the program, or has not loaded `nf_nat`.
-    pub fn open_udp_flows(&mut self) -> Result<(), RouterError> {
-        self.udp_flows.start(&self.ebpf)
     }
 
     /// Sets this node's VTEP addresses and UDP ports.

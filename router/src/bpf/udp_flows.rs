@@ -9,19 +9,20 @@ use ipnet::IpNet;
 use libbpf_rs::{MapCore, MapFlags};
 use viaduct_fib::Services;
 
+use super::flow_table::conntrack_sysctl;
 use super::libbpf::SharedMaps;
 use super::maps::{BpfArray, MirroredArray, MirroredMap, RepairMap};
 use super::udp_services::UdpServices;
 use super::{BpfDatapath, failed, has_btf, kernel_at_least};
 use crate::error::RouterError;
 
-/// The programs that call it, in the order of `enum udp_program`.
-const CALLERS: [&str; 2] = ["viaduct_tc_pod", "viaduct_tc_underlay"];
 const OWN_MAPS: [&str; 3] = ["opened_cursor", "opened_flows", "udp_backoffs"];
-const SHARED_MAPS: [&str; 21] = [
+const SHARED_MAPS: [&str; 19] = [
     "cluster",
-    "conntrack",
     "egress_rules",
+    "flow_config",
+    "flow_table",
+    "flow_usage",
     "identities",
     "ingress_rules",
     "lengths_in_use",
@@ -33,17 +34,13 @@ const SHARED_MAPS: [&str; 21] = [
     "remotes",
     "ruleset_epoch",
     "scratch_space",
-    "translated_cells",
-    "translated_tcp",
-    "translated_udp",
-    "translated_walk",
     "udp_config",
     "udp_programs",
     "udp_services",
 ];
 /// `MAX_OPENED_FLOWS`.
 const MAX_FLOWS: u32 = 32_768;
-/// `OFFLOAD_EXPIRY_NS`, in seconds. A conntrack entry must outlive the fast path's entries.
+/// In seconds. A conntrack entry must outlive the fast path's entries.
 const OFFLOAD_EXPIRY: u32 = 3;
 
 /// `struct udp_config`.
@@ -61,14 +58,10 @@ unsafe impl Pod for UdpConfig {}
 impl UdpConfig {
     /// Derives the limits from conntrack's sysctls. Returns `None` if they rule the fast path out.
     fn from_sysctls() -> Option<Self> {
-        let read = |name: &str| -> Option<u32> {
-            let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
-            text.ok()?.trim().parse().ok()
-        };
-        let timeout = read("udp_timeout").filter(|it| *it > OFFLOAD_EXPIRY)?;
+        let timeout = conntrack_sysctl("udp_timeout").filter(|it| *it > OFFLOAD_EXPIRY)?;
         Some(Self {
             // A dual-stack pod's quota leaves a quarter of the table.
-            max_flows: MAX_FLOWS.min(read("max")? / 8),
+            max_flows: MAX_FLOWS.min(conntrack_sysctl("max")? / 8),
             timeout_ms: timeout.saturating_mul(1000),
             has_services: 0,
         })
@@ -160,11 +153,10 @@ fn attach(maps: &SharedMaps, ebpf: &Ebpf) -> Result<(), String> {
     let (slots, program) = slots
         .zip(object.progs().next())
         .ok_or("the object is incomplete")?;
-    let callers = (1_u32..).zip(CALLERS);
-    let callers =
-        callers.filter_map(|(slot, name)| Some((slot, ebpf.program(name)?.fd().ok()?.as_fd())));
-    // The program comes last, because it needs the others to return.
-    for (slot, fd) in callers.chain([(0, program.as_fd())]) {
+    let caller = ebpf.program("viaduct_tc_pod").and_then(|it| it.fd().ok());
+    let caller = caller.ok_or("the pods' program is not loaded")?;
+    // The slots of `enum udp_program`. The program comes last, because it needs its caller.
+    for (slot, fd) in [(1_u32, caller.as_fd()), (0, program.as_fd())] {
         let written = slots.update(
             &slot.to_ne_bytes(),
             &fd.as_raw_fd().to_ne_bytes(),
@@ -176,7 +168,7 @@ fn attach(maps: &SharedMaps, ebpf: &Ebpf) -> Result<(), String> {
 }
 
 impl BpfDatapath {
-    /// Sets the Services, and starts opening UDP flows once a Service or a policy needs that.
+    /// Sets the Services, and starts opening UDP flows once a Service needs that.
     pub(crate) fn sync_udp_flows(
         &mut self,
         services: Option<&Services>,
@@ -190,7 +182,7 @@ impl BpfDatapath {
         }
         self.udp_flows.services_are_current = services.is_some();
         self.udp_flows.write_config();
-        let is_needed = !self.udp_flows.services.is_empty() || self.policies.has_rules();
+        let is_needed = !self.udp_flows.services.is_empty();
         // The nftables table loads the modules that have the kfuncs.
         if is_needed && self.has_ruleset() {
             self.udp_flows.start(&self.ebpf)?;

@@ -17,7 +17,7 @@ mod zero_copy;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::RawFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use aya::programs::links::FdLink;
 use crossbeam::queue::ArrayQueue;
+use ipnet::IpNet;
 use viaduct_encap::Vni;
 use viaduct_fib::{FibReaderFactory, FibUpdate, PolicyTables, PortId};
 
@@ -497,11 +498,15 @@ impl Router {
     ///
     /// Replaces the previous agent's programs, which have kept forwarding until now, and removes
     /// its links from other interfaces. Returns the number of links removed, and any takeover
-    /// errors.
-    pub fn finish_startup(&mut self) -> (usize, Vec<RouterError>) {
+    /// errors. `namespaces` are those of the containers, and `cluster` holds the pod CIDRs.
+    pub fn finish_startup(
+        &mut self,
+        namespaces: &[&Path],
+        cluster: &[IpNet],
+    ) -> (usize, Vec<RouterError>) {
         // Use the shorter timeout from now on.
         self.busy_timeout = BUSY_TIMEOUT;
-        let mut failed = self.programs.take_over();
+        let mut failed = self.programs.take_over_connections(namespaces, cluster);
         failed.extend(self.enable_xdp_decap().err());
         (self.programs.remove_stale_attachments(), failed)
     }

@@ -51,6 +51,14 @@ impl Router {
         self.programs.nat_tracked_devices()
     }
 
+    /// Prepares for a rollback to a release that has no flow table. Call this at a clean exit.
+    ///
+    /// # Errors
+    /// Fails if a map or a conntrack entry cannot be written.
+    pub fn export_connections(&self) -> std::io::Result<()> {
+        self.programs.export_connections()
+    }
+
     /// Takes the handle that offloads NATed connections to the fast path. Returns `None` if the
     /// handle was already taken, or if
     /// [`Router::can_offload_connections`] is false.

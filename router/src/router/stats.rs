@@ -20,8 +20,7 @@ impl Router {
     /// Fails if the file descriptors that the observer waits on cannot be created.
     pub fn take_observer(&mut self) -> io::Result<Option<Observer>> {
         let workers = self.workers.iter().map(|it| Arc::clone(&it.shared));
-        let observed = self.programs.observed.take();
-        let observed = observed.filter(|_| self.options.flows);
+        let observed = self.programs.observed.take_if(|_| self.options.flows);
         observed
             .map(|maps| Observer::new(maps, workers.collect()))
             .transpose()

@@ -9,7 +9,6 @@ mod cgroup;
 mod desired;
 mod groups;
 mod links;
-mod netns;
 mod redirects;
 mod udp_diag;
 
@@ -25,11 +24,11 @@ use viaduct_fib::Services;
 
 pub use self::desired::uses_socket_lb;
 use self::desired::{BackendGroup, SocketLbEntry, desired_entry, frontend_key};
-pub use self::netns::netns_cookie_of;
 pub use self::redirects::find_redirect_rules;
 use crate::backend_groups::BackendGroupRegistry;
 use crate::bpf::{L4Addr, ServiceMapEntry, SocketPrograms};
 use crate::error::RouterError;
+pub use crate::netns::netns_cookie_of;
 use crate::pins::{remove_empty_dirs, socket_pins};
 
 /// The interval at which the connection counters of removed backends are deleted.

@@ -8,7 +8,7 @@ use std::path::Path;
 use nix::sched::{CloneFlags, setns};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::netns::on_temporary_thread;
+use crate::netns::on_temporary_thread;
 use crate::rtnetlink::{RawNetlinkRequest, attribute, attributes};
 
 /// `NFT_MSG_GETRULE` in `NFNL_SUBSYS_NFTABLES`.

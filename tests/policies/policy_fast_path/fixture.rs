@@ -12,7 +12,7 @@ use crate::common::{
     wait_for,
 };
 
-/// A time after which an idle verdict has expired (`OFFLOAD_EXPIRY_NS`).
+/// A time after which an idle verdict has expired (`OFFLOAD_EXPIRY`).
 pub(super) const EXPIRY: Duration = Duration::from_millis(3200);
 /// The ports of `db` that the policies allow at first.
 const ALLOWED_PORTS: &str =

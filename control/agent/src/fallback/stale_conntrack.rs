@@ -5,18 +5,14 @@
 //!
 //! An unanswered TCP SYN to a removed backend leaves a stale entry too. It lasts two minutes, and
 //! catches every retry of a client that has a fixed source port.
-//!
-//! Conntrack sees only some fragments of a UDP flow between pods that no policy selects, and may
-//! take the server for the client. Such an entry is stale once a policy selects one of the pods.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
 use tokio::sync::mpsc;
 use tracing::warn;
-use viaduct_fib::{Frontend, Policies, Protocol, Services, changes};
+use viaduct_fib::{Frontend, Protocol, Services, changes};
 use viaduct_netlink::{ConntrackFlow, delete_conntrack_entries, delete_unanswered_connections};
 
 /// The shortest pause between two searches for unanswered connections, each of which makes the
@@ -34,8 +30,6 @@ pub(super) struct StaleConntrack {
     removed: Vec<SocketAddr>,
     /// The queue of the task that deletes the unanswered connections to such backends.
     searches: Option<mpsc::UnboundedSender<Vec<SocketAddr>>>,
-    /// The addresses of the local pods, each with whether the installed policies select the pod.
-    selected: BTreeMap<IpAddr, bool>,
 }
 
 impl StaleConntrack {
@@ -69,35 +63,6 @@ impl StaleConntrack {
         if let Some(is_stale) = self.take_filter() {
             spawn_deletion(move |flow| is_stale(flow.to, flow.answers));
         }
-    }
-
-    /// Deletes the entries of UDP flows within the `cluster` prefixes that get their first policy.
-    /// Call this after the rules of `policies` have been written. `pods` are the local pods' IPs.
-    pub(super) fn flush_newly_selected(
-        &mut self,
-        policies: &Policies,
-        pods: impl Iterator<Item = IpAddr>,
-        cluster: &[IpNet],
-    ) {
-        let now = pods.map(|it| (it, policies.selects(&it))).collect();
-        let before = std::mem::replace(&mut self.selected, now);
-        let new = before
-            .iter()
-            .filter(|(ip, was)| !**was && policies.selects(ip));
-        let new: BTreeSet<IpAddr> = new.map(|it| *it.0).collect();
-        if new.is_empty() {
-            return;
-        }
-        let cluster = cluster.to_vec();
-        let was_untracked = move |ip: &IpAddr| {
-            before.get(ip) != Some(&true) && cluster.iter().any(|it| it.contains(ip))
-        };
-        spawn_deletion(move |flow| {
-            let ends = [flow.client.ip(), flow.to.ip()];
-            flow.to == flow.answers
-                && ends.iter().any(|it| new.contains(it))
-                && ends.iter().all(&was_untracked)
-        });
     }
 
     /// Returns a predicate that matches stale entries, or `None` if no UDP frontend has changed

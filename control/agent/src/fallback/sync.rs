@@ -132,23 +132,9 @@ impl Fallback {
         self.state = self.state.next(RulesetEvent::PassCompleted);
         problems.extend(self.firewall.problems());
         if self.firewall.table.is_settled() {
-            self.flush_conntrack(network, &pods);
+            self.stale_conntrack.flush();
         }
         Ok(problems)
-    }
-
-    /// Deletes the conntrack entries that the installed rules have made stale.
-    fn flush_conntrack(&mut self, network: &NetworkOptions, pods: &[PodLink<'_>]) {
-        self.stale_conntrack.flush();
-        if let Some(ruleset) = &self.policies {
-            let pods = pods.iter().filter(|it| it.pod.network == 0);
-            let addresses = pods.flat_map(|it| it.pod.addresses.iter().copied());
-            self.stale_conntrack.flush_newly_selected(
-                &ruleset.policies,
-                addresses,
-                &network.cluster_prefixes,
-            );
-        }
     }
 
     /// Records the interfaces whose kernel entries the fallback maintains.

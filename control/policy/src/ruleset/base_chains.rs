@@ -32,7 +32,7 @@ const DELIVERED: &str = "policies_delivered";
 pub(super) fn base_chains(cluster: &[IpNet]) -> Table {
     let mut table = Table::default();
     connection_state::fill(&mut table, cluster);
-    in_transit::fill(&mut table, cluster);
+    in_transit::fill(&mut table);
     for (name, chain) in [
         (AUDIT, audit()),
         (TO_HOST, to_host()),

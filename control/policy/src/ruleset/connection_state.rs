@@ -1,8 +1,8 @@
-//! The nftables chains that determine which end of a connection is the client.
+//! The nftables chains that find the client of a connection that the flow table does not know.
 //!
-//! Conntrack knows that if it saw the first packet. It misses the start of TCP connections that
-//! the fast path opened, and of those between pods that no policy selected yet. For such
-//! connections, the ports identify the client.
+//! Conntrack knows the client if it saw the first packet. Otherwise the sender is the client. The
+//! exception is a packet between pods that has passed no tc program, as on an XDP-only node. Nothing
+//! has recorded the connections from before its pod's first policy, so the ports identify the client.
 
 use ipnet::IpNet;
 use viaduct_fib::FIRST_CLIENT_PORT;
@@ -12,7 +12,8 @@ use viaduct_nftables::Field::{
 };
 use viaduct_nftables::{Chain, Direction, Expr, Family, Field, Hook, Rule, Table, Value, priority};
 
-use super::names::{ISOLATED, REFUSED, for_family};
+use super::names::{ISOLATED, for_family};
+use super::offload::passed_tc;
 
 /// The chain that infers the client if necessary, and drops the packet if that is impossible.
 pub(super) const CHECK_STATE: &str = "policies_known";
@@ -32,7 +33,6 @@ const BOTH_BITS: u32 = REVERSED_BIT | AMBIGUOUS_BIT;
 /// Adds the chains to `table`. `cluster` holds the cluster's pod CIDRs.
 pub(super) fn fill(table: &mut Table, cluster: &[IpNet]) {
     for (name, chain) in [
-        (REFUSED, refused()),
         (UNTRACKED, untracked(cluster)),
         (EXTERNAL_MIDSTREAM, external_midstream()),
         (INFER_CLIENT, infer_client()),
@@ -44,21 +44,15 @@ pub(super) fn fill(table: &mut Table, cluster: &[IpNet]) {
     }
 }
 
-/// Returns the chain that discards a denied packet. A TCP segment that conntrack has picked up
-/// mid-stream gets a reset.
-fn refused() -> Chain {
-    Chain::new([is_midstream().reject_with_tcp_reset(), Rule::new().drop()])
-}
-
 /// Returns the chain that drops an isolated pod's packets that have no conntrack entry, unless they
-/// can be evaluated by their ports.
+/// can be evaluated without one.
 fn untracked(cluster: &[IpNet]) -> Chain {
     let evaluated = stateless_segments(cluster).map(Rule::return_to_caller);
     Chain::new(evaluated.chain(either_end_is_isolated().map(|rule| rule.counter().drop())))
 }
 
 /// Returns the base chain that keeps other firewalls, such as kube-proxy's, from dropping the
-/// segments that are evaluated by their ports as invalid.
+/// segments that are evaluated without an entry as invalid.
 fn untrack_invalid(cluster: &[IpNet]) -> Chain {
     let rules = stateless_segments(cluster).map(|segment| {
         let invalid = Rule::new().has_flag(CtState, Value::INVALID).then(&segment);
@@ -76,7 +70,12 @@ fn untrack_invalid(cluster: &[IpNet]) -> Chain {
 fn stateless_segments(cluster: &[IpNet]) -> impl Iterator<Item = Rule> {
     between_pods(cluster).flat_map(|pods| {
         let reply = ports_show_client(Dport, Sport).has_flag(TcpFlags, Value::RST | Value::ACK);
-        [ports_show_client(Sport, Dport), reply].map(|segment| segment.then(&pods))
+        [
+            passed_tc(true).then(&is_tcp()),
+            ports_show_client(Sport, Dport),
+            reply,
+        ]
+        .map(|segment| segment.then(&pods))
     })
 }
 
@@ -97,6 +96,8 @@ fn external_midstream() -> Chain {
 fn infer_client() -> Chain {
     let (sender, receiver) = (CtSport(Direction::Original), CtDport(Direction::Original));
     Chain::new([
+        passed_tc(true).return_to_caller(),
+        (Rule::new().has_flag(CtStatus, Value::DNAT)).return_to_caller(),
         ports_show_client(sender, receiver).return_to_caller(),
         ports_show_client(receiver, sender)
             .set(CtMark, CtMark.with_bits(REVERSED_BIT))
@@ -120,8 +121,7 @@ fn midstream(cluster: &[IpNet]) -> Chain {
 fn check_state() -> Chain {
     Chain::new([
         has_no_entry().goto(UNTRACKED),
-        Rule::new()
-            .is(handshake_flags(), Value::SYN)
+        is_syn()
             .is_not(CtMark.masked(BOTH_BITS), 0_u32)
             .then(&clear_reversal()),
         is_ambiguous()
@@ -152,7 +152,7 @@ pub(super) fn between_pods(cluster: &[IpNet]) -> impl Iterator<Item = Rule> {
 }
 
 /// Matches a TCP segment in which the field `client` has a client port, and `server` does not.
-pub(super) fn ports_show_client(client: Field, server: Field) -> Rule {
+fn ports_show_client(client: Field, server: Field) -> Rule {
     is_tcp()
         .is_at_least(client, FIRST_CLIENT_PORT)
         .is_below(server, FIRST_CLIENT_PORT)
@@ -180,6 +180,10 @@ pub(super) fn clear_reversal() -> Rule {
 
 pub(super) fn is_new() -> Rule {
     Rule::new().has_flag(CtState, Value::NEW)
+}
+
+pub(super) fn is_syn() -> Rule {
+    Rule::new().is(handshake_flags(), Value::SYN)
 }
 
 /// Matches a TCP segment that does not open a connection.

@@ -1,29 +1,29 @@
 //! The nftables chains that evaluate a packet that is not addressed to this host, either as its
 //! connection's request or as its reply.
 
-use ipnet::IpNet;
-use viaduct_fib::FIRST_CLIENT_PORT;
+use viaduct_fib::{FIRST_CLIENT_PORT, KNOWN_BIT, RELATED_MARK, REPLY_BIT};
 use viaduct_nftables::Direction::{Original, Reply};
-use viaduct_nftables::Field::{CtDirection, CtSaddr, CtState, L4Proto, Sport};
+use viaduct_nftables::Field::{CtDirection, CtSaddr, CtState, L4Proto, Mark, Sport};
 use viaduct_nftables::{Chain, Family, Rule, Table, Value};
 
-use super::connection_state::{CHECK_STATE, has_no_entry, is_ambiguous, is_reversed};
+use super::connection_state::{CHECK_STATE, has_no_entry, is_ambiguous, is_reversed, is_syn};
 use super::names::{SELF_PAIRS, for_family};
-use super::offload;
+use super::offload::{has_flow_mark, mark_direction, passed_tc};
 use super::variant::ChainVariant;
 
 /// The chain that returns to its caller if the packet is allowed.
 pub(super) const IN_TRANSIT: &str = "policies_between";
 const FROM_CLIENT: &str = "policies_from_client";
 const FROM_SERVER: &str = "policies_from_server";
+const KNOWN: &str = "policies_known_flow";
 const TRY_REVERSED: &str = "policies_try_reversed";
 
-/// Adds the chains to `table`. `cluster` holds the cluster's pod CIDRs.
-pub(super) fn fill(table: &mut Table, cluster: &[IpNet]) {
-    offload::fill(table, cluster);
+/// Adds the chains to `table`.
+pub(super) fn fill(table: &mut Table) {
     for (name, chain) in [
         (FROM_CLIENT, enforce(ChainVariant::Request)),
         (FROM_SERVER, enforce(ChainVariant::Reply)),
+        (KNOWN, known_flow()),
         (TRY_REVERSED, try_reversed()),
         (IN_TRANSIT, in_transit()),
     ] {
@@ -33,8 +33,19 @@ pub(super) fn fill(table: &mut Table, cluster: &[IpNet]) {
 
 /// Returns the chain that evaluates a packet with one variant of the policy chains.
 fn enforce(variant: ChainVariant) -> Chain {
-    let mark = [offload::mark_cacheable(variant)];
+    let mark = [mark_direction(variant)];
     Chain::new(mark.into_iter().chain(variant.dispatch()))
+}
+
+/// Returns the chain for the packets whose direction the flow table knows. A SYN is never a reply,
+/// even if fragments have hidden its flags from the eBPF programs.
+fn known_flow() -> Chain {
+    Chain::new([
+        Rule::new().is(Mark, RELATED_MARK).return_to_caller(),
+        is_syn().goto(FROM_CLIENT),
+        has_flow_mark(REPLY_BIT).goto(FROM_SERVER),
+        Rule::new().goto(FROM_CLIENT),
+    ])
 }
 
 /// Returns the chain that tests whether policies allow an ambiguous connection in reverse. It drops
@@ -53,14 +64,21 @@ fn try_reversed() -> Chain {
 /// Returns the chain that enforces policies on a packet that is not addressed to this host. Its
 /// last rule is unconditional, so that no packet escapes evaluation.
 fn in_transit() -> Chain {
-    let mut rules = vec![allow_icmp_errors(), Rule::new().jump(CHECK_STATE)];
+    let mut rules = vec![
+        has_flow_mark(KNOWN_BIT).goto(KNOWN),
+        allow_icmp_errors(),
+        Rule::new().jump(CHECK_STATE),
+    ];
     rules.extend(allow_pod_to_itself());
     rules.extend([
+        // Conntrack may have seen only the SYN of an earlier connection from the other end.
+        has_flow_mark(0).then(&is_syn()).goto(FROM_CLIENT),
         is_ambiguous().jump(TRY_REVERSED),
         is_reversed().then(&is_reply()).goto(FROM_CLIENT),
         is_reversed().goto(FROM_SERVER),
         is_reply().goto(FROM_SERVER),
         has_no_entry()
+            .then(&passed_tc(false))
             .is_below(Sport, FIRST_CLIENT_PORT)
             .goto(FROM_SERVER),
         Rule::new().goto(FROM_CLIENT),

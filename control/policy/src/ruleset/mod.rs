@@ -1,9 +1,9 @@
 //! Renders network policies as rules in Viaduct's nftables table. The kernel evaluates the rules,
 //! so policies stay enforced while the agent is down.
 //!
-//! Every packet that the kernel sees is evaluated, by its own addresses and ports. Conntrack only
-//! tells which end is the client. A connection that is no longer allowed therefore ends with its
-//! next packet, without a scan of the conntrack table.
+//! Every packet that the kernel sees is evaluated, by its own addresses and ports. The flow table
+//! or conntrack only tells which end is the client. A connection that is no longer allowed therefore
+//! ends with its next packet, without a scan of either table.
 //!
 //! Allowed packets get a mark, which lets the fast path take over ([`offload`]). The mark contains
 //! a generation number, which changes whenever the policies may have become stricter.
@@ -35,7 +35,7 @@ use viaduct_nftables::{Element, Family, Key, Set, Table};
 
 pub use self::base_chains::FROM_POD;
 use self::base_chains::base_chains;
-use self::names::{AUDITED, ISOLATED, PERMITTED, SELECTED, SELF_PAIRS, for_family};
+use self::names::{ISOLATED, PERMITTED, SELECTED, SELF_PAIRS, for_family};
 use self::pod_chains::PodChains;
 use self::rule_chains::RuleSets;
 use self::variant::ChainVariant;
@@ -50,8 +50,7 @@ pub struct PolicyRuleset {
     /// A counter that advances when policies might have become stricter. The eBPF programs use it
     /// to detect stale verdicts.
     pub generation: u32,
-    /// The part of the nftables table that enforces the policies, including its base chains. It
-    /// refers to the agent's set `followed`.
+    /// The part of the nftables table that enforces the policies, including its base chains.
     pub table: Table,
     /// The contents of the eBPF policy maps, compiled from `policies`.
     pub fast_path: PolicyTables,
@@ -138,9 +137,7 @@ impl PolicyRules {
         // other isolated pods may have connections to it.
         let mut isolated = policies.isolated.iter();
         let mut stricter = isolated.any(|(pod, by)| self.policies.isolated.get(pod) != Some(by));
-        // Cached verdicts would hide a newly audited pod's connections from the audit.
         let audits_changed = self.policies.audited != policies.audited;
-        stricter |= audits_changed;
         if self.policies.isolated != policies.isolated || audits_changed {
             self.update_local_pods(policies);
         }
@@ -176,7 +173,7 @@ fn selected_pod_sets(policies: &Policies) -> Table {
     for family in Family::ALL {
         let pairs = Set::new([Saddr(family), Daddr(family)]);
         table.add_set(for_family(SELF_PAIRS, family), pairs);
-        for set in [SELECTED, ISOLATED, AUDITED] {
+        for set in [SELECTED, ISOLATED] {
             table.add_set(for_family(set, family), Set::new([Saddr(family)]));
         }
     }
@@ -186,10 +183,9 @@ fn selected_pod_sets(policies: &Policies) -> Table {
         table.insert(&for_family(SELF_PAIRS, family), pair);
         table.insert(&for_family(SELECTED, family), Element::new(address));
     }
-    for (set, pods) in [(ISOLATED, &policies.isolated), (AUDITED, &policies.audited)] {
-        for &address in pods.keys() {
-            table.insert(&for_family(set, Family::of(address)), Element::new(address));
-        }
+    for &address in policies.isolated.keys() {
+        let set = for_family(ISOLATED, Family::of(address));
+        table.insert(&set, Element::new(address));
     }
     table
 }

@@ -11,16 +11,12 @@ pub(super) const SELECTED: &str = "policed";
 pub(super) const SELF_PAIRS: &str = "policed_itself";
 /// The set of the pod IPs that an enforced policy selects.
 pub(super) const ISOLATED: &str = "policies_hold";
-/// The set of the pod IPs that an audit-only policy selects.
-pub(super) const AUDITED: &str = "audited";
 /// The set of the lists of pod IPs that rules select as peers.
 pub(super) const PEER_PODS: &str = "policy_pods";
 /// The set of the rules' port lists.
 pub(super) const PORTS: &str = "policy_ports";
-/// The map from a transport protocol to the packet mark that contains the policy generation.
+/// The map from a flow mark to the one that contains the policy generation.
 pub(super) const PERMITTED: &str = "permitted";
-/// The chain that drops or rejects a denied packet.
-pub(super) const REFUSED: &str = "policies_refused";
 
 /// Returns the name of the IPv4 or the IPv6 twin of `set`.
 pub(super) fn for_family(set: &str, family: Family) -> String {

@@ -7,7 +7,6 @@ use viaduct_nftables::Field::{Daddr, Dport, Saddr, Sport};
 use viaduct_nftables::{Family, Field, Rule};
 
 use super::connection_state::{clear_reversal, is_ambiguous};
-use super::names::REFUSED;
 
 /// The end of a connection that a rule's peers are matched against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -79,7 +78,7 @@ impl ChainVariant {
         match self {
             Self::Request | Self::Reply => vec![
                 is_ambiguous().then(&clear_reversal()).return_to_caller(),
-                Rule::new().counter().goto(REFUSED),
+                Rule::new().counter().drop(),
             ],
             Self::Audited => vec![Rule::new().counter().return_to_caller()],
         }

@@ -2,11 +2,13 @@
 //!
 //! - Pod-to-pod packets bypass conntrack. The kernel sees only those that the workers leave to it,
 //!   and would consider such partial connections invalid. Packets of policy-enforced pods are
-//!   tracked, because their verdict depends on which side opened the connection.
+//!   tracked, unless the flow table knows which side opened the connection.
 //! - VXLAN packets bypass conntrack in both directions. Otherwise each pod flow would create an
 //!   unreplied entry on the host.
 
-use viaduct_fib::{MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK};
+use viaduct_fib::{
+    FLOW_MARK, FLOW_MARK_MASK, KNOWN_BIT, MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK, RELATED_MARK,
+};
 use viaduct_nftables::Field::{Daddr, DaddrType, Mark, Saddr, UdpDport};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 
@@ -15,10 +17,12 @@ use crate::fallback::plan;
 use crate::options::NetworkOptions;
 
 const BETWEEN_PODS: &str = "between_pods";
+const FLOW_MARKS: &str = "flow_marks";
 
 /// Adds the chains that exempt VXLAN and pod-to-pod packets from conntrack.
 pub(super) fn fill(table: &mut Table, network: &NetworkOptions, has_policies: bool) {
     table.add_chain(BETWEEN_PODS, between_pods(has_policies));
+    table.add_chain(FLOW_MARKS, flow_marks(network));
     table.add_chain("untracked", received(network));
     let sent_vxlan = Rule::new().is(UdpDport, network.udp_port).notrack();
     table.add_chain(
@@ -35,16 +39,9 @@ fn received(network: &NetworkOptions) -> Chain {
     let mut rules = vec![
         antispoof::validated_match(network).notrack().accept(),
         Rule::new().is(Mark.masked(!1_u32), NAT_REPLY_MARK).accept(),
+        (Rule::new().is(Mark.masked(FLOW_MARK_MASK), FLOW_MARK)).goto(FLOW_MARKS),
     ];
-    for family in plan::own_addresses(network).map(Family::of) {
-        let cluster = || of_family(&network.cluster_prefixes, family);
-        rules.push(
-            Rule::new()
-                .is_any_of(Saddr(family), cluster())
-                .is_any_of(Daddr(family), cluster())
-                .goto(BETWEEN_PODS),
-        );
-    }
+    rules.extend(within_cluster(network).map(|it| it.goto(BETWEEN_PODS)));
     rules.push(
         Rule::new()
             .is(UdpDport, network.udp_port)
@@ -54,10 +51,31 @@ fn received(network: &NetworkOptions) -> Chain {
     Chain::filter(Hook::Prerouting, priority::RAW, rules)
 }
 
+/// Returns one match per family for the packets that have both addresses in the cluster's prefixes.
+fn within_cluster(network: &NetworkOptions) -> impl Iterator<Item = Rule> {
+    plan::own_addresses(network).map(Family::of).map(|family| {
+        let cluster = || of_family(&network.cluster_prefixes, family);
+        (Rule::new().is_any_of(Saddr(family), cluster())).is_any_of(Daddr(family), cluster())
+    })
+}
+
+/// Returns the chain that lets only the packets between pods keep their flow marks.
+fn flow_marks(network: &NetworkOptions) -> Chain {
+    let mut rules = vec![Rule::new().is(Mark, RELATED_MARK).notrack().accept()];
+    let forwarded = within_cluster(network).map(|it| it.is_not(DaddrType, Value::LOCAL));
+    rules.extend(forwarded.map(|it| it.goto(BETWEEN_PODS)));
+    rules.push(Rule::new().set(Mark, 0_u32));
+    Chain::new(rules)
+}
+
 /// Returns the chain that exempts pod-to-pod packets from conntrack. Packets of pods that a network
-/// policy selects are still tracked.
+/// policy selects are tracked until the flow table knows their flow.
 fn between_pods(has_policies: bool) -> Chain {
-    let mut rules = Vec::new();
+    let known = Rule::new().is(
+        Mark.masked(FLOW_MARK_MASK | KNOWN_BIT),
+        FLOW_MARK | KNOWN_BIT,
+    );
+    let mut rules = vec![known.notrack().accept()];
     if has_policies {
         for family in Family::ALL {
             let selected_pods = format!("policed{}", family.suffix());

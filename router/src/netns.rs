@@ -10,7 +10,7 @@ use crate::sys::netns_cookie;
 
 /// Runs `task` on a temporary thread that enters the given network namespace and stays there until
 /// the thread exits.
-pub(super) fn run_in_netns<T: Send>(
+pub(crate) fn run_in_netns<T: Send>(
     namespace: BorrowedFd<'_>,
     task: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
@@ -22,7 +22,7 @@ pub(super) fn run_in_netns<T: Send>(
 
 /// Runs `work` on a temporary thread. The thread exits afterwards, so `work` can safely enter other
 /// network namespaces.
-pub(super) fn on_temporary_thread<T: Send>(
+pub(crate) fn on_temporary_thread<T: Send>(
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
     thread::scope(|scope| {

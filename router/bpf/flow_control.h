@@ -1,0 +1,148 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Changes the flow table for the agent. bpf(2) can only replace or delete a whole entry, which would
+// undo the changes that packets make meanwhile. So the agent runs this program, with a batch of
+// commands as its packet.
+#ifndef VIADUCT_FLOW_CONTROL_H
+#define VIADUCT_FLOW_CONTROL_H
+
+#include "policy.h"
+
+// These constants and types must match router/src/bpf/flow_table.rs.
+#define MAX_COMMANDS 15
+
+enum flow_operation {
+	FLOW_SWEEP, // subtracts the counters of `entry`, and deletes the flow if it has expired
+	FLOW_DELETE, // likewise, but deletes the flow if it is idle
+	FLOW_IMPORT, // adds an open flow from the source of `tuple`, with the owner of `entry`
+	FLOW_SET_NAT, // copies the NAT of `entry` for the packets with `tuple`
+};
+
+struct flow_command {
+	__u64 operation;
+	struct flow_tuple tuple;
+	struct flow_entry entry;
+};
+
+// Drains one end, and forgets its alias once that has no entry.
+static __always_inline void sweep_end(struct flow_entry *entry, const struct flow_command *command,
+				      const int index)
+{
+	const struct flow_end *read = &command->entry.ends[index];
+	struct flow_end *end = &entry->ends[index];
+	struct flow_tuple alias = command->tuple;
+
+	__sync_fetch_and_add(&end->packets, -read->packets);
+	__sync_fetch_and_add(&end->bytes, -read->bytes);
+	if (read->packets)
+		end->tcp_flags &= ~read->tcp_flags | (end->packets ? TCP_ACK : 0);
+	alias.ports[index] = end->alias_port;
+	if (end->alias_port && !bpf_map_lookup_elem(&flow_table, &alias))
+		end->alias_port = 0;
+}
+
+static __always_inline void sweep_flow(struct flow_entry *entry, const struct flow_command *command)
+{
+	struct flow_usage *usage = lookup_first(&flow_usage);
+	__u32 timeout = CLOSED_TIMEOUT, share = entry->share;
+	__u64 now = coarse_now_ns();
+
+	sweep_end(entry, command, 0);
+	sweep_end(entry, command, 1);
+	if (command->operation == FLOW_SWEEP)
+		timeout = command->tuple.protocol == IPPROTO_TCP ?
+				  tcp_timeout(entry) :
+				  datagram_timeout(entry, command->tuple.protocol);
+	if (!usage || entry->ends[0].alias_port || entry->ends[1].alias_port ||
+	    !is_older(last_active_ns(entry), now, timeout) ||
+	    (int)bpf_map_delete_elem(&flow_table, &command->tuple))
+		return;
+	__sync_fetch_and_add(&get_share(usage, share)->entries, -1);
+	__sync_fetch_and_add(&usage->entries, -1);
+}
+
+static __always_inline void import_flow(struct flow_entry *entry, const struct flow_command *command,
+					__u32 client)
+{
+	if (entry->owner > command->entry.owner)
+		return;
+	entry->owner = command->entry.owner;
+	entry->client = client;
+	if (!is_closed(entry))
+		entry->ends[0].state = entry->ends[1].state = END_OPEN;
+	// A UDP flow may be a stream.
+	entry->ends[0].last_ns = coarse_now_ns();
+	entry->opened_ns -= 2 * UDP_STREAM_NS;
+	if (command->entry.validated_ns)
+		store_verdict(entry, 0, client, command->entry.validated_ns);
+	if (entry->owner == OWNER_DNAT)
+		set_uses_conntrack(command->tuple.saddr);
+}
+
+static __always_inline void set_nat(struct flow_entry *entry, const struct flow_entry *nat, __u32 end)
+{
+	// Such an entry belongs to another flow than conntrack's (kernel_nat.h).
+	if (entry->owner == OWNER_FLOW_TABLE || entry->real_port)
+		return;
+	if (entry->has_nat == end + 1 && !entry->is_unmanaged && !nat->validated_ns &&
+	    entry->in_ifindex == nat->in_ifindex && entry->out_ifindex == nat->out_ifindex &&
+	    tuple_equal(&entry->nat_tuple, &nat->nat_tuple))
+		return;
+	*(volatile __u64 *)&entry->validated_ns = nat->validated_ns;
+	entry->probed_ns = nat->validated_ns;
+	entry->generation = entry->is_unmanaged = 0;
+	entry->nat_tuple = nat->nat_tuple;
+	entry->in_ifindex = nat->in_ifindex;
+	entry->out_ifindex = nat->out_ifindex;
+	entry->is_reply = nat->is_reply;
+	entry->has_nat = end + 1;
+}
+
+// Runs a command, if the batch has one at `offset`. Returns 1 if its flow finds no room. A softirq
+// can interrupt this function, so it must not use the scratch space.
+__noinline int run_flow_command(struct __sk_buff *skb, __u32 offset)
+{
+	struct flow_command command;
+	struct flow_entry *entry;
+	struct flow_ref ref = {};
+
+	if (bpf_skb_load_bytes(skb, offset, &command, sizeof(command)))
+		return 0;
+	// Older verifiers allow no variable offsets into the stack, so `lookup_flow` does not do.
+	ref.key = command.tuple;
+	if (command.operation >= FLOW_IMPORT) {
+		ref.end = is_descending((void *)&command.tuple, command.tuple.ports);
+		if (ref.end)
+			reverse_tuple(&ref.key, &command.tuple);
+	}
+	entry = bpf_map_lookup_elem(&flow_table, &ref.key);
+	if (command.operation < FLOW_IMPORT) {
+		if (entry)
+			sweep_flow(entry, &command);
+		return 0;
+	}
+	// External clients get the host's share.
+	if (command.operation == FLOW_IMPORT)
+		command.entry.share = share_index(command.tuple.saddr, command.tuple.protocol);
+	entry = entry ?: insert_flow(&ref, &command.entry);
+	if (!entry)
+		return 1;
+	if (command.operation == FLOW_IMPORT)
+		import_flow(entry, &command, ref.end);
+	else
+		set_nat(entry, &command.entry, ref.end);
+	return 0;
+}
+
+// Returns the number of commands that found no room. It is never attached.
+SEC("classifier")
+int viaduct_flow_control(struct __sk_buff *skb)
+{
+	int failed = 0;
+
+	for (int i = 0; i < MAX_COMMANDS; i++)
+		failed += run_flow_command(skb, ETH_HLEN + i * sizeof(struct flow_command));
+	return failed;
+}
+
+#endif

@@ -1,0 +1,256 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// The flow table: one entry for both directions of each flow, with its client, TCP state, policy
+// verdict, NAT and counters. This header has the life cycle of an entry.
+//
+// - flow_track.h looks each packet up, and counts it.
+// - policy.h and nat_offload.h keep the verdict and the NAT.
+// - flow_marks.h tells nftables the direction, and kernel_nat.h records the flows that conntrack owns.
+// - flow_control.h drains and expires entries for the agent.
+//
+// Nothing is evicted. Each client has a share, which may grow while it is smaller than the free
+// space. So one client gets half of the table, and a new client always finds room. A flow between
+// pods that gets no entry goes to the kernel, and conntrack tracks it.
+#ifndef VIADUCT_FLOW_TABLE_H
+#define VIADUCT_FLOW_TABLE_H
+
+#include "hash.h"
+#include "maps.h"
+#include "scratch.h"
+
+#define NS_PER_SECOND 1000000000LL
+
+// Idle timeouts in seconds. The long ones are conntrack's defaults, as kube-proxy adjusts them.
+#define CLOSED_TIMEOUT 2
+#define UNOWNED_TIMEOUT 4
+#define HANDSHAKE_TIMEOUT 60
+#define NAT_TIMEOUT 60
+#define CLOSING_TIMEOUT 120
+#define SCTP_TIMEOUT 210
+#define HALF_CLOSED_TIMEOUT 3600
+#define ESTABLISHED_TIMEOUT (5 * 24 * 3600)
+// The duration after which conntrack takes a UDP flow for a stream.
+#define UDP_STREAM_NS (2 * NS_PER_SECOND)
+
+DEFINE_MAP(flow_table, BPF_MAP_TYPE_HASH, 131072, struct flow_tuple, struct flow_entry);
+
+#define SHARE_BITS 12
+
+// Clients with the same hash have one share.
+struct flow_share {
+	__s32 entries;
+	__u32 uses_conntrack; // 1 once conntrack has owned a flow of this client; in its UDP share
+	__u64 overflow_ns; // when a flow between pods last got no entry; 0 if never
+};
+
+struct flow_usage {
+	__s64 entries;
+	struct flow_share shares[1 << SHARE_BITS];
+};
+
+// Pinned together with the table.
+DEFINE_ARRAY(flow_usage, 1, struct flow_usage);
+
+struct flow_config {
+	__u32 capacity;
+	__u32 udp_timeout, udp_stream_timeout; // conntrack's, in seconds
+};
+
+DEFINE_ARRAY(flow_config, 1, struct flow_config);
+
+// Returns the index of an address's share. TCP has its own, so that UDP queries cannot use it up.
+static __always_inline __u32 share_index(const void *addr, __u8 protocol)
+{
+	const __u64 *words = addr;
+
+	return ((words[0] + protocol) * HASH_MULTIPLIER ^ swap_halves(words[1])) * HASH_MULTIPLIER >>
+	       (64 - SHARE_BITS);
+}
+
+static __always_inline struct flow_share *get_share(struct flow_usage *usage, __u64 index)
+{
+	barrier_var(index);
+	return &usage->shares[index % (1 << SHARE_BITS)];
+}
+
+// Looks up the flow of `tuple`, and points `ref` to its source.
+static __always_inline struct flow_entry *lookup_flow(struct flow_ref *ref,
+						      const struct flow_tuple *tuple)
+{
+	set_flow_ref(ref, (const void *)tuple, tuple->ports, tuple->protocol);
+	return bpf_map_lookup_elem(&flow_table, &ref->key);
+}
+
+static __always_inline struct flow_entry *lookup_packet_flow(struct flow_ref *ref,
+							     const struct packet_info *pkt)
+{
+	set_flow_ref(ref, (const void *)pkt, pkt->ports, pkt->protocol);
+	return bpf_map_lookup_elem(&flow_table, &ref->key);
+}
+
+// Adds `new`, whose share is set, as a flow that the end `ref` opens. Returns NULL if there is no
+// room.
+static __always_inline struct flow_entry *insert_flow(const struct flow_ref *ref,
+						      struct flow_entry *new)
+{
+	const struct flow_config *config = lookup_first(&flow_config);
+	struct flow_usage *usage = lookup_first(&flow_usage);
+
+	if (!config || !usage ||
+	    get_share(usage, new->share)->entries + usage->entries >= config->capacity)
+		return 0;
+	new->client = ref->end;
+	new->opened_ns = bpf_ktime_get_ns();
+	if (!(int)bpf_map_update_elem(&flow_table, &ref->key, new, BPF_NOEXIST)) {
+		__sync_fetch_and_add(&get_share(usage, new->share)->entries, 1);
+		__sync_fetch_and_add(&usage->entries, 1);
+	}
+	return bpf_map_lookup_elem(&flow_table, &ref->key);
+}
+
+// Reuses an entry for a new flow that the end `ref` opens. The counters continue.
+static __always_inline void reopen_flow(struct flow_entry *entry, const struct flow_ref *ref,
+					enum flow_owner owner)
+{
+	entry->owner = owner;
+	entry->client = ref->end;
+	entry->has_nat = 0;
+	entry->generation = 0;
+	entry->ends[0].state = entry->ends[1].state = END_SILENT;
+	entry->opened_ns = bpf_ktime_get_ns();
+}
+
+// Records a packet from the end `ref`.
+static __always_inline void advance_flow(struct flow_entry *entry, const struct flow_ref *ref,
+					 const struct scratch *scratch)
+{
+	struct flow_end *own = own_end(entry, ref), *other;
+	__u8 flags = scratch->pkt.tcp_flags;
+
+	own->last_ns = scratch->now_ns;
+	if (own->state == END_OPEN && !(flags & (TCP_FIN | TCP_RST)))
+		return;
+	other = other_end(entry, ref);
+	if (flags & TCP_RST) {
+		own->state = END_RESET;
+	} else if (flags & TCP_SYN) {
+		own->state = END_SYN;
+	} else if (!(flags & TCP_FIN) && own->state != END_FIN && own->state != END_DONE) {
+		if (own->state == END_SYN && entry->client == ref->end)
+			entry->rtt_us = (bpf_ktime_get_ns() - entry->opened_ns) / 1000;
+		own->state = END_OPEN;
+	} else if ((flags & TCP_FIN) || !scratch->pkt.is_pure_ack) {
+		// A retransmission shows that the other end's ACK was not the last one.
+		own->state = END_FIN;
+		if (other->state == END_DONE)
+			other->state = END_FIN;
+	} else if (other->state >= END_FIN) {
+		own->state = END_DONE;
+	}
+}
+
+static __always_inline bool is_closed(const struct flow_entry *entry)
+{
+	return entry->ends[0].state >= END_DONE || entry->ends[1].state >= END_DONE;
+}
+
+static __always_inline __u64 last_active_ns(const struct flow_entry *entry)
+{
+	return MAX(entry->opened_ns, MAX(entry->ends[0].last_ns, entry->ends[1].last_ns));
+}
+
+static __always_inline __u32 unowned_timeout(const struct flow_entry *entry)
+{
+	return entry->has_nat && !entry->is_unmanaged ? NAT_TIMEOUT : UNOWNED_TIMEOUT;
+}
+
+static __always_inline __u32 tcp_timeout(const struct flow_entry *entry)
+{
+	__u8 first = entry->ends[0].state, second = entry->ends[1].state;
+
+	if (entry->direct_state == END_OPEN)
+		return ESTABLISHED_TIMEOUT;
+	if (is_closed(entry))
+		return entry->direct_state ? CLOSING_TIMEOUT : CLOSED_TIMEOUT;
+	if (first == END_SILENT || second == END_SILENT || MAX(first, second) == END_SYN)
+		return entry->owner ? HANDSHAKE_TIMEOUT : unowned_timeout(entry);
+	if (MAX(first, second) == END_FIN)
+		return first == second ? CLOSING_TIMEOUT : HALF_CLOSED_TIMEOUT;
+	return ESTABLISHED_TIMEOUT;
+}
+
+static __always_inline __u32 datagram_timeout(const struct flow_entry *entry, __u8 protocol)
+{
+	const struct flow_config *config;
+
+	if (!entry->owner)
+		return unowned_timeout(entry);
+	config = lookup_first(&flow_config);
+	if (!config || protocol == IPPROTO_SCTP)
+		return SCTP_TIMEOUT;
+	// The additional second lets conntrack's entry expire first.
+	return 1 + (last_active_ns(entry) - entry->opened_ns > UDP_STREAM_NS ?
+			    config->udp_stream_timeout :
+			    config->udp_timeout);
+}
+
+// The comparison is signed, because another CPU may have read the clock later.
+static __always_inline bool is_older(__u64 then_ns, __u64 now_ns, __s64 seconds)
+{
+	return (__s64)(now_ns - then_ns) > seconds * NS_PER_SECOND;
+}
+
+// Returns whether `scratch->pkt` finds an expired entry that the agent has not removed yet. A TCP
+// entry holds until a SYN replaces it.
+static __always_inline bool has_lapsed(const struct flow_entry *entry, const struct scratch *scratch)
+{
+	return scratch->pkt.protocol != IPPROTO_TCP &&
+	       is_older(entry->ends[entry->client & 1].last_ns, scratch->now_ns, CLOSED_TIMEOUT) &&
+	       is_older(last_active_ns(entry), scratch->now_ns,
+			datagram_timeout(entry, scratch->pkt.protocol));
+}
+
+// Notes that conntrack owns a flow of `client`.
+static __always_inline void set_uses_conntrack(const void *client)
+{
+	struct flow_usage *usage = lookup_first(&flow_usage);
+
+	if (usage)
+		get_share(usage, share_index(client, IPPROTO_UDP))->uses_conntrack = 1;
+}
+
+// Notes that the flow of `scratch->pkt` has found no room in the share of `scratch->new_flow`.
+static __always_inline void record_overflow(const struct scratch *scratch)
+{
+	struct flow_usage *usage = lookup_first(&flow_usage);
+
+	if (usage)
+		get_share(usage, scratch->new_flow.share)->overflow_ns = scratch->now_ns;
+	set_uses_conntrack(&scratch->pkt.saddr);
+}
+
+// Returns whether conntrack may still have a flow like `scratch->pkt` that `client` opened while
+// its share was full.
+static __always_inline bool has_overflowed(const struct scratch *scratch, const void *client)
+{
+	struct flow_usage *usage = lookup_first(&flow_usage);
+	const struct flow_config *config;
+	__u64 at;
+
+	at = usage ? get_share(usage, share_index(client, scratch->pkt.protocol))->overflow_ns : 0;
+	config = at ? lookup_first(&flow_config) : 0;
+	return config && !is_older(at, scratch->now_ns,
+				   scratch->pkt.protocol == IPPROTO_UDP ? config->udp_stream_timeout :
+									  ESTABLISHED_TIMEOUT);
+}
+
+// Returns whether a packet that has no ports of its own may belong to a flow that conntrack owns.
+static __always_inline bool may_need_conntrack(const struct packet_info *pkt)
+{
+	struct flow_usage *usage = is_fragment_or_icmp_error(pkt) ? lookup_first(&flow_usage) : 0;
+
+	return usage && (get_share(usage, share_index(&pkt->saddr, IPPROTO_UDP))->uses_conntrack ||
+			 get_share(usage, share_index(&pkt->daddr, IPPROTO_UDP))->uses_conntrack);
+}
+
+#endif

@@ -1,0 +1,220 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// The one lookup of a packet in the flow table, where the packet enters this node's part of the
+// overlay. It advances the flow's state, counts the packet, and decides whether the packet may
+// bypass the kernel.
+#ifndef VIADUCT_FLOW_TRACK_H
+#define VIADUCT_FLOW_TRACK_H
+
+#include "policy.h"
+#include "trace.h"
+
+// Set by the loader: 0 disables flow accounting.
+volatile const __u32 counts_flows = 1;
+
+// The number of packets whose flow got no entry.
+DEFINE_PERCPU_ARRAY(flow_overflows, 1, __u64);
+
+// The flags of `flow_track`.
+#define TRACK_BETWEEN_PODS 1 // both addresses are in the default network's cluster prefixes
+#define TRACK_ENFORCED 2 // a policy selects a local end
+#define TRACK_UNVERIFIED 4 // the source address may be spoofed
+#define TRACK_FOR_NAT 8 // the fast path will forward the packet if the entry has a NAT
+
+// Starts the handling of a packet. Each program calls this first.
+static __always_inline void begin_packet(void)
+{
+	struct scratch *scratch = get_scratch();
+
+	if (!scratch)
+		return;
+	scratch->now_ns = coarse_now_ns();
+	// A datagram that returns from udp_flows.bpf.c is already tracked.
+	if (!scratch->udp.is_second_pass)
+		scratch->flow.action = scratch->flow.handler = 0;
+	scratch->udp.is_second_pass = false;
+}
+
+static __always_inline bool is_tracked(void)
+{
+	const struct scratch *scratch = get_scratch();
+
+	return scratch && scratch->flow.action != FLOW_UNTRACKED;
+}
+
+// Describes `scratch->pkt` for `flow_track`. `handler` is the datapath that is expected to forward
+// it, and `sender` and `vni` are as in `struct flow_key`.
+static __always_inline void set_flow_origin(struct scratch *scratch, __u32 zone, __u32 sender,
+					    __u32 vni, enum packet_handler handler)
+{
+	scratch->flow.ref.key.zone = zone;
+	scratch->flow.ref.key.drop_reason = 0;
+	scratch->flow.sender = sender;
+	scratch->flow.vni = vni;
+	scratch->flow.handler = handler;
+}
+
+// Sets the share and the owner of `scratch->new_flow`.
+static __always_inline void classify_new_flow(struct scratch *scratch)
+{
+	const struct packet_info *pkt = &scratch->pkt;
+	struct flow_entry *new = &scratch->new_flow;
+
+	new->owner = OWNER_NONE;
+	if (!(scratch->flow.flags & TRACK_BETWEEN_PODS)) {
+		// These sources can be spoofed, so the share is that of the interface.
+		new->share = scratch->flow.vni ? 1 : scratch->flow.sender;
+		return;
+	}
+	new->share = share_index(&pkt->saddr, pkt->protocol);
+	if (is_initial_syn(pkt))
+		return;
+	if (has_overflowed(scratch, &pkt->daddr)) {
+		// The replies to a flood must not use up the victim's share.
+		new->share = share_index(&pkt->daddr, pkt->protocol);
+		new->owner = OWNER_CONNTRACK;
+	} else if (has_overflowed(scratch, &pkt->saddr)) {
+		new->owner = OWNER_CONNTRACK;
+	}
+}
+
+// Returns whether a SYN ends the flow that `entry` holds. Otherwise it is a retransmission, or
+// conntrack has to tell the two flows apart.
+static __always_inline bool syn_replaces_flow(const struct flow_entry *entry, __u32 end)
+{
+	if (entry->owner == OWNER_NONE || is_closed(entry))
+		return entry->direct_state != END_OPEN;
+	return entry->owner == OWNER_FLOW_TABLE && entry->client != end;
+}
+
+// Returns the entry for `scratch->pkt`, given the one that the lookup found.
+static __always_inline struct flow_entry *open_if_new(struct flow_entry *entry,
+						      struct scratch *scratch)
+{
+	const struct flow_ref *ref = &scratch->flow.ref;
+
+	if (entry && !is_initial_syn(&scratch->pkt)) {
+		if (!has_lapsed(entry, scratch))
+			return entry;
+	} else if (entry && !syn_replaces_flow(entry, ref->end)) {
+		if (entry->owner != OWNER_DNAT)
+			reopen_flow(entry, ref, entry->owner);
+		return entry;
+	}
+	classify_new_flow(scratch);
+	if (!entry)
+		return insert_flow(ref, &scratch->new_flow);
+	entry->direct_state = entry->real_port = 0;
+	reopen_flow(entry, ref, scratch->new_flow.owner);
+	return entry;
+}
+
+static __always_inline enum flow_action handle_overflow(struct scratch *scratch)
+{
+	__u64 *packets = lookup_first(&flow_overflows);
+
+	if (packets)
+		*packets += scratch->pkt.wire_packets;
+	if (scratch->flow.flags & TRACK_BETWEEN_PODS) {
+		record_overflow(scratch);
+		return FLOW_NEEDS_CONNTRACK;
+	}
+	return scratch->flow.flags & TRACK_ENFORCED ? FLOW_NEEDS_VERDICT : FLOW_FORWARD;
+}
+
+// Handles a client's direct packet that has the tuple of one of its DNATed flows (kernel_nat.h).
+static __always_inline void track_direct_flow(struct flow_entry *entry, struct scratch *scratch)
+{
+	own_end(entry, &scratch->flow.ref)->last_ns = scratch->now_ns;
+	if (is_initial_syn(&scratch->pkt))
+		entry->direct_state = END_OPEN;
+	else if (scratch->pkt.tcp_flags & (TCP_FIN | TCP_RST))
+		entry->direct_state = END_FIN;
+}
+
+static __always_inline enum flow_action select_action(struct flow_entry *entry,
+						      struct scratch *scratch)
+{
+	bool can_own = (scratch->flow.flags & TRACK_BETWEEN_PODS) && is_tcp_or_udp(&scratch->pkt);
+
+	if (entry->owner >= OWNER_CONNTRACK)
+		return FLOW_NEEDS_CONNTRACK;
+	if (scratch->flow.flags & TRACK_ENFORCED)
+		return can_own ? check_verdict(entry, scratch) : FLOW_NEEDS_VERDICT;
+	// The kernel may deny the packet, so an egress program confirms its flow.
+	if (entry->owner == OWNER_NONE && can_own && !entry->has_nat &&
+	    scratch->flow.handler != HANDLER_KERNEL)
+		entry->owner = OWNER_FLOW_TABLE;
+	return FLOW_FORWARD;
+}
+
+static __always_inline enum flow_action track_and_count(struct scratch *scratch)
+{
+	struct flow_ref *ref = &scratch->flow.ref;
+	struct flow_entry *entry = lookup_packet_flow(ref, &scratch->pkt);
+	struct flow_end *own;
+
+	// The source of this sender's earlier packets has been verified.
+	if ((scratch->flow.flags & TRACK_UNVERIFIED) &&
+	    (!entry || own_end(entry, ref)->sender != scratch->flow.sender ||
+	     own_end(entry, ref)->vni != scratch->flow.vni))
+		return FLOW_UNTRACKED;
+	scratch->flow.has_nat = false;
+	entry = open_if_new(entry, scratch);
+	if (!entry)
+		return handle_overflow(scratch);
+	scratch->flow.has_nat = entry->has_nat;
+	if (entry->has_nat && (scratch->flow.flags & TRACK_FOR_NAT))
+		scratch->flow.handler = HANDLER_FAST_PATH;
+	if (entry->owner == OWNER_DNAT && entry->client == ref->end)
+		track_direct_flow(entry, scratch);
+	else
+		advance_flow(entry, ref, scratch);
+	own = own_end(entry, ref);
+	own->sender = scratch->flow.sender;
+	own->vni = scratch->flow.vni;
+	// Such a reply is counted after reverse NAT, when it has the Service's address as its source.
+	if (entry->owner == OWNER_DNAT && entry->client != ref->end)
+		return FLOW_NAT_REPLY;
+	if (counts_flows) {
+		own->tcp_flags |= scratch->pkt.tcp_flags;
+		own->handler = scratch->flow.handler;
+		__sync_fetch_and_add(&own->bytes, scratch->pkt.wire_bytes);
+		__sync_fetch_and_add(&own->packets, scratch->pkt.wire_packets);
+	}
+	return select_action(entry, scratch);
+}
+
+// Tracks `scratch->pkt`, unless that has been done. Returns an `enum flow_action`.
+__noinline int flow_track(__u32 flags)
+{
+	struct scratch *scratch = get_scratch();
+
+	if (!scratch)
+		return FLOW_NEEDS_CONNTRACK;
+	if (scratch->flow.action == FLOW_UNTRACKED) {
+		scratch->flow.flags = flags;
+		scratch->flow.action = track_and_count(scratch);
+	}
+	return scratch->flow.action;
+}
+
+// Tracks a packet that the fast path has parsed into `scratch->pkt` and validated.
+static __always_inline enum flow_action track_on_fast_path(struct scratch *scratch, __u32 flags)
+{
+	if (scratch->flow.ref.key.zone || !is_tcp_or_udp(&scratch->pkt))
+		flags &= ~TRACK_BETWEEN_PODS;
+	// These calls are in sequence, because on Linux 6.1 the stack has no room for nested ones.
+	if (flow_track(flags) == FLOW_NEEDS_RULES) {
+		if (begin_evaluation()) {
+			evaluate_rules(true);
+			evaluate_rules(false);
+		}
+		scratch->flow.action = finish_evaluation();
+	}
+	if (!scratch->flow.ref.key.zone && may_need_conntrack(&scratch->pkt))
+		scratch->flow.action = FLOW_NEEDS_CONNTRACK;
+	return scratch->flow.action;
+}
+
+#endif

@@ -1,0 +1,249 @@
+//! The agent's access to the pinned flow table (`router/bpf/flow_table.h`). It reads entries with
+//! bpf(2), and changes them through a program (`router/bpf/flow_control.h`).
+
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use aya::{Ebpf, EbpfLoader, Pod};
+use libbpf_rs::libbpf_sys::{bpf_prog_test_run_opts, bpf_test_run_opts};
+use viaduct_encap::ethernet;
+use viaduct_fib::Protocol;
+use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+use super::keys::to_mapped_octets;
+use super::maps::BpfMap;
+use super::{classifier, failed, format_error_chain};
+use crate::error::RouterError;
+use crate::flow_tuple::from_mapped_octets;
+use crate::pins::HOOK_MAP;
+
+pub(super) const CONTROL_PROGRAM: &str = "viaduct_flow_control";
+const PINNED_MAPS: [&str; 2] = ["flow_table", "flow_usage"];
+/// The version of those maps' layouts, which is part of each pin's name.
+const LAYOUT_VERSION: u32 = 2;
+/// `MAX_COMMANDS`.
+const MAX_COMMANDS: usize = 15;
+/// The number of entries read per system call.
+const BATCH_SIZE: usize = 512;
+
+/// The values of `enum flow_owner` and `enum end_state` that the agent uses.
+pub(super) const OWNER_FLOW_TABLE: u8 = 1;
+pub(super) const OWNER_DNAT: u8 = 3;
+pub(super) const END_DONE: u8 = 4;
+
+/// `struct flow_tuple`.
+#[repr(C)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, FromBytes, Immutable, IntoBytes,
+)]
+pub(super) struct FlowTuple {
+    pub(super) saddr: [u8; 16],
+    pub(super) daddr: [u8; 16],
+    pub(super) ports: [u16; 2],
+    pub(super) protocol: u8,
+    pub(super) drop_reason: u8,
+    pub(super) zone: u16,
+}
+
+impl FlowTuple {
+    pub(super) fn new(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Self {
+        Self {
+            saddr: to_mapped_octets(from.ip()),
+            daddr: to_mapped_octets(to.ip()),
+            ports: [from.port(), to.port()],
+            protocol: protocol.number(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the source and the destination.
+    pub(super) fn ends(&self) -> (SocketAddr, SocketAddr) {
+        let end = |address, port| SocketAddr::new(from_mapped_octets(address), port);
+        let [source, destination] = self.ports;
+        (end(self.saddr, source), end(self.daddr, destination))
+    }
+
+    pub(super) const fn reversed(self) -> Self {
+        Self {
+            saddr: self.daddr,
+            daddr: self.saddr,
+            ports: [self.ports[1], self.ports[0]],
+            ..self
+        }
+    }
+
+    /// Returns the tuple of the packets from one end of this key.
+    pub(super) const fn sent_by(self, end: u8) -> Self {
+        if end == 0 { self } else { self.reversed() }
+    }
+}
+
+/// `struct flow_end`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, Immutable, IntoBytes)]
+pub(super) struct FlowEnd {
+    pub(super) packets: u64,
+    pub(super) bytes: u64,
+    pub(super) last_ns: u64,
+    pub(super) sender: u32,
+    pub(super) vni: u32,
+    pub(super) alias_port: u16,
+    pub(super) state: u8,
+    pub(super) tcp_flags: u8,
+    pub(super) handler: u8,
+    pub(super) zero: [u8; 3],
+}
+
+/// `struct flow_entry`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, Immutable, IntoBytes)]
+pub(super) struct FlowEntry {
+    pub(super) client: u8,
+    pub(super) owner: u8,
+    pub(super) has_nat: u8,
+    pub(super) direct_state: u8,
+    pub(super) generation: u32,
+    pub(super) validated_ns: u64,
+    pub(super) ends: [FlowEnd; 2],
+    pub(super) probed_ns: u64,
+    pub(super) opened_ns: u64,
+    pub(super) rtt_us: u32,
+    pub(super) share: u16,
+    pub(super) real_port: u16,
+    pub(super) nat_tuple: FlowTuple,
+    pub(super) in_ifindex: u32,
+    pub(super) out_ifindex: u32,
+    pub(super) is_reply: u32,
+    pub(super) is_unmanaged: u32,
+}
+
+/// `struct flow_config`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Immutable, IntoBytes)]
+struct FlowConfig {
+    capacity: u32,
+    udp_timeout: u32,
+    udp_stream_timeout: u32,
+}
+
+// SAFETY: all three consist of integers, and `IntoBytes` rules out padding.
+unsafe impl Pod for FlowTuple {}
+// SAFETY: as above.
+unsafe impl Pod for FlowEntry {}
+// SAFETY: as above.
+unsafe impl Pod for FlowConfig {}
+
+/// `enum flow_operation`.
+#[repr(u64)]
+#[derive(Clone, Copy, Immutable, IntoBytes)]
+pub(super) enum FlowOperation {
+    Sweep,
+    Delete,
+    Import,
+    SetNat,
+}
+
+impl FlowOperation {
+    pub(super) const fn on(self, tuple: FlowTuple, entry: &FlowEntry) -> FlowCommand {
+        FlowCommand {
+            operation: self,
+            tuple,
+            entry: *entry,
+        }
+    }
+}
+
+/// `struct flow_command`.
+#[repr(C)]
+#[derive(Clone, Copy, Immutable, IntoBytes)]
+pub(super) struct FlowCommand {
+    operation: FlowOperation,
+    pub(super) tuple: FlowTuple,
+    entry: FlowEntry,
+}
+
+/// Returns the pins of the table and of its usage counts.
+pub(super) fn pin_paths(pins: &Path) -> [PathBuf; 2] {
+    PINNED_MAPS.map(|map| pins.join(format!("{HOOK_MAP}{map}-{LAYOUT_VERSION}")))
+}
+
+/// Configures the loader to pin the table in `pins`, or to reuse the one there.
+pub(super) fn pin_maps(loader: &mut EbpfLoader<'_>, pins: &Path) {
+    for (map, path) in PINNED_MAPS.into_iter().zip(pin_paths(pins)) {
+        loader.map_pin_path(map, path);
+    }
+}
+
+/// Reads the sysctl `nf_conntrack_NAME`.
+pub(super) fn conntrack_sysctl(name: &str) -> Option<u32> {
+    let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
+    text.ok()?.trim().parse().ok()
+}
+
+/// The flow table. Several threads may use it at once.
+pub(super) struct FlowTable {
+    entries: BpfMap<FlowTuple, FlowEntry>,
+    config: BpfMap<u32, FlowConfig>,
+    control: OwnedFd,
+}
+
+impl FlowTable {
+    pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
+        let fail = |e: &dyn std::error::Error| {
+            failed("cannot set up the flow table")(format_error_chain(e))
+        };
+        let program = classifier(ebpf, CONTROL_PROGRAM)?;
+        program.load().map_err(|e| fail(&e))?;
+        let control = program.fd().map_err(|e| fail(&e))?.as_fd();
+        let table = Self {
+            control: control.try_clone_to_owned().map_err(|e| fail(&e))?,
+            entries: BpfMap::from_ebpf(ebpf, "flow_table")?,
+            config: BpfMap::from_ebpf(ebpf, "flow_config")?,
+        };
+        table.sync_timeouts().map_err(|e| fail(&e))?;
+        Ok(table)
+    }
+
+    /// Gives UDP flows the timeouts that conntrack has.
+    pub(super) fn sync_timeouts(&self) -> io::Result<()> {
+        let config = FlowConfig {
+            capacity: self.entries.capacity,
+            udp_timeout: conntrack_sysctl("udp_timeout").unwrap_or(30),
+            udp_stream_timeout: conntrack_sysctl("udp_timeout_stream").unwrap_or(120),
+        };
+        self.config.write(&0, &config)
+    }
+
+    /// Calls `each` with every entry, and runs the commands that it returns.
+    pub(super) fn visit(
+        &self,
+        mut each: impl FnMut(&FlowTuple, &FlowEntry) -> Option<FlowCommand>,
+    ) -> io::Result<()> {
+        self.entries.read_batches(BATCH_SIZE, |keys, entries| {
+            let commands = (keys.iter().zip(entries)).filter_map(|(key, entry)| each(key, entry));
+            self.run(&commands.collect::<Vec<_>>()).map(drop)
+        })
+    }
+
+    /// Runs commands, and returns the number whose flow found no room.
+    pub(super) fn run(&self, commands: &[FlowCommand]) -> io::Result<u32> {
+        let batches = commands.chunks(MAX_COMMANDS).map(|batch| {
+            let packet = [&[0; ethernet::HEADER_LEN], batch.as_bytes()].concat();
+            let mut run = bpf_test_run_opts {
+                sz: size_of::<bpf_test_run_opts>() as _,
+                data_in: packet.as_ptr().cast(),
+                data_size_in: u32::try_from(packet.len()).map_err(io::Error::other)?,
+                ..Default::default()
+            };
+            // SAFETY: the only pointer in `run` is to `packet`, which has that length and outlives
+            // the call.
+            match unsafe { bpf_prog_test_run_opts(self.control.as_raw_fd(), &raw mut run) } {
+                0 => Ok(run.retval),
+                error => Err(io::Error::from_raw_os_error(-error)),
+            }
+        });
+        batches.sum()
+    }
+}

@@ -1,0 +1,280 @@
+//! Tests the flow table (`router/bpf/flow_table.h`): clashing ports, a full table, expiry, and
+//! upgrades from the releases without it.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::path::PathBuf;
+use std::process::Command;
+use std::thread::sleep;
+use std::time::Duration;
+
+use socket2::Socket;
+use viaduct_api::flows::Flows;
+
+use crate::common::Transport::{Tcp, Udp};
+use crate::common::{
+    AgentSetup, Pod, SMALL, TestAttachMode, Topology, TopologyBuilder, Transport, decode, run_ok,
+    socket_address, wait_for,
+};
+
+const PORT: u16 = 9000;
+/// The ClusterIPs of the pods `near` and `far`.
+const SERVICES: [[&str; 2]; 2] = [["10.96.0.1", "fd00:96::1"], ["10.96.0.2", "fd00:96::2"]];
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// More flows than a share of the tests' table holds.
+const FLOOD: u16 = 6000;
+
+/// The pods `client`, `other` and `near` on the first node, and `far` on the second.
+struct Cluster(Topology<4>);
+
+impl Cluster {
+    fn start(program: Option<&str>) -> Self {
+        let setup = AgentSetup {
+            more: "services = true\npolicies = true\nservices_at_connect = false",
+            hooks: Some(TestAttachMode::FastPath),
+            program,
+            ..AgentSetup::default()
+        };
+        let pods = [(1, "client"), (1, "other"), (1, "near"), (2, "far")];
+        let cluster = Self(TopologyBuilder::new().start(pods, &setup));
+        let ports =
+            format!("[{{name: t, port: {PORT}}}, {{name: u, protocol: UDP, port: {PORT}}}]");
+        for (pod, [v4, v6]) in cluster.0.pods[2..].iter().zip(SERVICES) {
+            let (bed, name) = (&cluster.0.bed, &pod.interface);
+            let service = format!(
+                "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, namespace: shop}}\n\
+                 spec: {{clusterIPs: [{v4}, '{v6}'], ports: {ports}}}\n"
+            );
+            let slices = bed.slices(name, &ports, &[pod.backend()]);
+            bed.manifest(&format!("{name}.yaml"), &(service + &slices));
+            let _server = pod.namespace.serve("server", &[PORT]);
+            wait_for("the Service", || {
+                cluster.0.pods[0].namespace.gets_reply(Tcp, v4, PORT)
+            });
+        }
+        cluster
+    }
+
+    /// Returns each server with its own address and its ClusterIP, in both families.
+    fn targets(&self) -> impl Iterator<Item = (&Pod, [SocketAddr; 2])> {
+        (self.0.pods[2..].iter().zip(SERVICES)).flat_map(|(pod, [v4, v6])| {
+            let addresses =
+                |own: String, service| [&*own, service].map(|it| socket_address(it, PORT));
+            [
+                (pod, addresses(pod.v4(), v4)),
+                (pod, addresses(pod.v6(), v6)),
+            ]
+        })
+    }
+
+    /// Allows only connections to [`PORT`], so that no server can pass for a client.
+    fn isolate(&self) {
+        let policy = format!(
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: all, namespace: shop}}\n\
+             spec: {{podSelector: {{}}, ingress: [{{ports: [{{port: {PORT}}}, {{protocol: UDP, port: {PORT}}}]}}]}}\n"
+        );
+        self.0.bed.manifest("policy.yaml", &policy);
+        for pod in &self.0.pods[2..] {
+            wait_for("the policy", || {
+                self.0.pods[1].namespace.ping(&pod.v4(), 1, 56) == 0
+            });
+        }
+    }
+
+    /// Opens a direct and a DNATed flow from `client` to each target, from consecutive ports.
+    fn open_all(&self, transport: Transport, first_port: u16) -> Vec<Pair> {
+        let all = (self.targets()).flat_map(|(pod, both)| both.map(|to| (pod, both[0], to)));
+        let pairs = all.zip(first_port..).map(|((server, own, to), port)| {
+            Pair::open(transport, (&self.0.pods[0], port), (server, own), to)
+        });
+        pairs.collect()
+    }
+
+    fn table_pin(&self, node: u8) -> PathBuf {
+        let pins = self.0.bed.pins().join(self.0.bed.node_name(node));
+        pins.join("hooks-map-flow_table-2")
+    }
+
+    fn is_in_conntrack(&self, client_port: u16) -> bool {
+        let table = self.0.nodes[0].namespace.run("cat /proc/net/nf_conntrack");
+        table.contains(&format!("sport={client_port} dport={PORT} "))
+    }
+}
+
+/// The server's and the client's socket of a flow.
+struct Pair([Socket; 2]);
+
+impl Pair {
+    fn open(
+        transport: Transport,
+        (client, port): (&Pod, u16),
+        (server, own): (&Pod, SocketAddr),
+        to: SocketAddr,
+    ) -> Self {
+        let connect = || client.namespace.flow(transport, to, port).unwrap().socket;
+        let pair = if transport == Tcp {
+            let listener = Socket::from(listen(server, own));
+            listener.set_read_timeout(Some(TIMEOUT)).unwrap();
+            let client = connect();
+            Self([listener.accept().expect("a connection").0, client])
+        } else {
+            let peer = if to.is_ipv4() {
+                client.v4()
+            } else {
+                client.v6()
+            };
+            let server = (server.namespace).flow(Udp, socket_address(&peer, port), PORT);
+            Self([server.unwrap().socket, connect()])
+        };
+        pair.send_from(1);
+        pair.check();
+        pair
+    }
+
+    #[track_caller]
+    fn send_from(&self, end: usize) {
+        let (mut from, mut to) = (&self.0[end], &self.0[1 - end]);
+        let ends = [from.local_addr(), from.peer_addr()].map(|it| it.ok()?.as_socket());
+        to.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let result = from.write_all(b"x").and_then(|()| to.read_exact(&mut [0]));
+        assert!(result.is_ok(), "{:?} {ends:?}: {result:?}", from.r#type());
+    }
+
+    /// Sends a byte each way. The server sends first.
+    fn check(&self) {
+        self.send_from(0);
+        self.send_from(1);
+    }
+}
+
+fn listen(server: &Pod, address: SocketAddr) -> TcpListener {
+    let listener = server.namespace.enter(|| TcpListener::bind(address));
+    listener.expect("a free port")
+}
+
+#[test]
+fn a_direct_and_a_dnated_flow_can_share_a_source_port() {
+    let cluster = Cluster::start(None);
+    let _servers = [2, 3].map(|it| cluster.0.pods[it].namespace.serve("server", &[PORT]));
+    let mut ports = 10_000..;
+    for is_isolated in [false, true] {
+        if is_isolated {
+            cluster.isolate();
+        }
+        let orders = (cluster.targets()).flat_map(|(_, [own, vip])| [[own, vip], [vip, own]]);
+        let mut flows = Vec::new();
+        for ((order, transport), port) in
+            orders.flat_map(|it| [(it, Tcp), (it, Udp)]).zip(&mut ports)
+        {
+            for to in order {
+                let name = format!("{transport:?} to {to} of {order:?}, isolated: {is_isolated}");
+                let mut flow = (cluster.0.pods[0].namespace.flow(transport, to, port)).unwrap();
+                let first = flow.exchange([SMALL; 2], TIMEOUT).expect(&name);
+                assert_eq!(first.source.port() == port, to == order[0], "{name}");
+                flows.push((flow, first, name));
+            }
+        }
+        // The flows become busy enough for NAT offload, outlast a sweep, and have fragments.
+        for round in 0..60 {
+            for (flow, first, name) in &mut flows {
+                let size = if round % 10 == 0 { 4000 } else { SMALL };
+                assert_eq!(
+                    flow.exchange([size; 2], TIMEOUT).expect(name),
+                    *first,
+                    "{name}"
+                );
+            }
+            sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+#[test]
+fn a_full_table_costs_only_the_speed_of_the_flooding_pod() {
+    let cluster = Cluster::start(None);
+    let ([client, other, _, far], agent) = (&cluster.0.pods, &cluster.0.agents[0]);
+    let mut pairs = cluster.open_all(Tcp, 10_000);
+    // Nothing answers at these addresses, so the entries stay.
+    client.namespace.enter(|| {
+        for (own, absent) in [("0.0.0.0", "10.244.2.99"), ("::", "fd00:10:244:2::99")] {
+            let udp = UdpSocket::bind((own, 0)).unwrap();
+            for to in (20_000..20_000 + FLOOD).map(|port| socket_address(absent, port)) {
+                udp.send_to(b"x", to).unwrap();
+                let _ = std::net::TcpStream::connect_timeout(&to, Duration::from_nanos(1));
+            }
+        }
+    });
+    wait_for("the overflow", || {
+        decode::<Flows>(&agent.command("flows --json --pod veth-other").1).overflow_packets > 0
+    });
+    let (_, text) = agent.command("flows --pod veth-other");
+    assert!(text.contains("packets were not counted"), "{text}");
+
+    pairs.extend(cluster.open_all(Tcp, 11_000));
+    pairs.extend(cluster.open_all(Udp, 12_000));
+    let to = socket_address(&far.v4(), PORT);
+    pairs.push(Pair::open(Tcp, (other, 13_000), (far, to), to));
+    pairs.iter().for_each(Pair::check);
+    let tracked = [10_000, 11_000, 12_000, 13_000].map(|it| cluster.is_in_conntrack(it));
+    assert_eq!(tracked, [false, true, true, false]);
+
+    cluster.isolate();
+    pairs.iter().for_each(Pair::check);
+    let _server = far.namespace.serve("server", &[8080]);
+    assert!(!client.namespace.gets_reply(Tcp, &far.v4(), 8080));
+}
+
+#[test]
+fn closed_connections_leave_the_table_and_idle_ones_stay() {
+    let cluster = Cluster::start(None);
+    cluster.isolate();
+    let idle = cluster.open_all(Tcp, 10_000);
+    let has_port = |port: u16| {
+        let mut dump = Command::new("bpftool");
+        dump.args(["map", "dump", "pinned"])
+            .arg(cluster.table_pin(1));
+        let dump: Vec<serde_json::Value> = decode(&run_ok(&mut dump));
+        (dump.iter()).any(|it| [0, 1].iter().any(|end| it["key"]["ports"][end] == port))
+    };
+    let closed = cluster.open_all(Tcp, 11_000);
+    assert!(has_port(11_000));
+    drop(closed);
+    wait_for("the sweep", || !(11_000..11_008).any(has_port));
+    idle.iter().for_each(Pair::check);
+}
+
+/// Restarts the agents as each of `programs` in turn. `None` is this build.
+fn idle_flows_survive(programs: &[Option<&str>], while_stopped: impl Fn(PathBuf)) {
+    let mut cluster = Cluster::start(programs[0]);
+    cluster.isolate();
+    let mut pairs = Vec::new();
+    for (program, ports) in programs[1..].iter().zip((0..).step_by(10)) {
+        for (transport, first) in [(Tcp, 10_000), (Tcp, 61_000), (Udp, 11_000)] {
+            pairs.extend(cluster.open_all(transport, first + ports));
+        }
+        let _listeners = Vec::from_iter(cluster.targets().map(|(pod, [own, _])| listen(pod, own)));
+        for node in [1, 2] {
+            let table = cluster.table_pin(node);
+            let agent = &mut cluster.0.agents[usize::from(node) - 1];
+            agent.stop();
+            while_stopped(table);
+            agent.program = program.map(Into::into);
+            agent.start();
+        }
+        pairs.iter().for_each(Pair::check);
+    }
+}
+
+/// Without its table, the agent takes the attached programs for those of an earlier release.
+#[test]
+fn an_agent_without_the_table_imports_the_open_connections() {
+    idle_flows_survive(&[None; 2], |table| fs::remove_file(table).unwrap());
+}
+
+#[test]
+#[ignore = "needs the binary of release 3883fc4f: ./dev test mixed"]
+fn idle_flows_survive_upgrades_and_a_rollback() {
+    let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
+    idle_flows_survive(&[Some(&released), None, Some(&released), None], drop);
+}
