@@ -50,7 +50,8 @@ def table(results: list[Result]) -> str:
     for group, members in groups(results):
         lines.append(group)
         for it in members:
-            rates = (format_rate(it.rates[column]) for column in ("viaduct", "baseline", "kernel", "veth"))
+            columns = ("viaduct", "baseline", "kernel", "veth")
+            rates = (format_rate(it.rates[column]) if column in it.rates else "" for column in columns)
             ratios = f"{it.ratio:.2f}", f"{it.min_ratio:.2f} to {it.max_ratio:.2f}"
             aim = (f"{it.aim:.2f}", "met" if it.met else "MISSED") if it.aim else ("", "")
             lines.append(line(f"  {it.title}", it.unit, *rates, *ratios, *aim))

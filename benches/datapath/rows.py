@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from agents import NativeCluster, NetfilterUdpCluster, ViaductCluster
+from bpf_time import BPF_CONNECTIONS, BPF_UDP
 from encrypted import EncryptedCluster, WireguardGoCluster
 from minimal import MinimalCluster
 from topology import KernelCluster, System, VethPair
@@ -28,6 +29,7 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "policy": partial(ViaductCluster, isolated=True),
     "netfilter-udp": NetfilterUdpCluster,
     "no-flows": partial(ViaductCluster, settings="flows.enabled = false"),
+    "big-tcp": partial(ViaductCluster, settings="underlay.big_tcp = true"),
     "native": NativeCluster,
     "viaduct-external": partial(ViaductCluster, external=True),
     "fast-external": partial(ViaductCluster, external=True, settings="kubernetes.fast_node_ports = true"),
@@ -72,7 +74,8 @@ CASES = [
     *(Case(NODE_PORT_CONNECTIONS, it) for it in EXTERNAL_CLIENTS),
     *(Case(QUERIES, it) for it in ("veth", "kernel", "viaduct", "policy", "netfilter-udp")),
     *(Case(UDP, it) for it in (*BOUNDS, "kernel", *PODS)),
-    *(Case(TCP, it) for it in (*BOUNDS, "kernel", "baseline", "viaduct", "large")),
+    *(Case(TCP, it) for it in (*BOUNDS, "kernel", "baseline", "viaduct", "big-tcp", "large")),
+    *(Case(workload, it) for workload in (BPF_CONNECTIONS, BPF_UDP) for it in ("baseline", "viaduct")),
     *(Case(TCP, it) for it in ("encrypted", "wireguard-go")),
     *(Case(workload, it) for workload in (TCP_8, PING) for it in ("veth", "kernel", "encrypted", "wireguard-go")),
 ]
@@ -101,12 +104,13 @@ class Row:
         kernel = "kernel-external" if self.workload == NODE_PORT_CONNECTIONS else "kernel"
         # A veth pair has no Services.
         direct = self.workload if self.workload in (UDP, QUERIES, TCP, TCP_8, PING) else CONNECTIONS
-        return {
+        compared = {
             "viaduct": Case(self.workload, self.comparison.system),
             "baseline": Case(self.workload, self.comparison.baseline),
-            "kernel": Case(self.workload, kernel),
-            "veth": Case(direct, "veth"),
         }
+        if self.workload in (BPF_CONNECTIONS, BPF_UDP):
+            return compared
+        return compared | {"kernel": Case(self.workload, kernel), "veth": Case(direct, "veth")}
 
 
 KERNEL = Comparison("Against the kernel", "viaduct", "kernel")
@@ -114,6 +118,7 @@ EXTERNAL = Comparison(KERNEL.title, "viaduct-external", "kernel-external")
 FAST_EXTERNAL = Comparison(KERNEL.title, "fast-external", "kernel-external")
 POLICY = Comparison("Under a policy, against none", "policy", "viaduct")
 FLOWS = Comparison("Flow accounting on, against off", "viaduct", "no-flows")
+BIG_TCP = Comparison("BIG TCP on, against off", "big-tcp", "viaduct")
 LARGE = Comparison("110 pods and 10,000 routes, against one of each", "large", "viaduct")
 NATIVE = Comparison("Native routing, against a veth pair", "native", "veth")
 ENCRYPTED = Comparison("Encryption, against wireguard-go", "encrypted", "wireguard-go")
@@ -132,9 +137,10 @@ ROWS = [
     Row("nodeport-fast", "The same, with fast_node_ports", NODE_PORT_CONNECTIONS, FAST_EXTERNAL, 1.3),
     Row("pod-tcp", "TCP, one flow", TCP, KERNEL, 1.25),
     Row("pod-udp", "One-way UDP, 64 bytes", UDP, KERNEL, 1.9),
-    Row("policy-connections", "New connections", CONNECTIONS, POLICY, 0.9),
-    Row("policy-udp", "One-way UDP, 64 bytes", UDP, POLICY, 0.9),
+    Row("policy-connections", "New connections", CONNECTIONS, POLICY, 0.95),
+    Row("policy-udp", "One-way UDP, 64 bytes", UDP, POLICY, 0.95),
     Row("flows-connections", "New connections", CONNECTIONS, FLOWS, 0.97),
+    Row("big-tcp", "TCP, one flow", TCP, BIG_TCP, 1.1),
     Row("large-connections", "New connections", CONNECTIONS, LARGE, 0.9),
     Row("large-tcp", "TCP, one flow", TCP, LARGE, 0.9),
     Row("large-udp", "One-way UDP, 64 bytes", UDP, LARGE, 0.9),
@@ -162,6 +168,8 @@ BASELINE_ROWS = [
     Row("baseline-nodeport", "New connections to a NodePort", NODE_PORT_CONNECTIONS, BASELINE_EXTERNAL),
     Row("baseline-tcp", "TCP, one flow", TCP, BASELINE),
     Row("baseline-udp", "One-way UDP, 64 bytes", UDP, BASELINE),
+    Row("baseline-bpf-connections", "eBPF speed, new connections", BPF_CONNECTIONS, BASELINE),
+    Row("baseline-bpf-udp", "eBPF speed, one-way UDP", BPF_UDP, BASELINE),
     Row("baseline-policy-connections", "New connections", CONNECTIONS, BASELINE_POLICY),
     Row("baseline-policy-udp", "One-way UDP, 64 bytes", UDP, BASELINE_POLICY),
 ]

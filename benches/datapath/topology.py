@@ -12,7 +12,7 @@ from harness import ip, sandbox, soak
 MTU = 1450
 CLUSTER_PREFIX = "10.244.0.0/16"
 CLUSTER_IP, SERVICE_PORT, NODE_PORT = "10.96.0.20", 80, 30080
-# Linux's default. Under a policy, lower client ports keep their handshakes in the kernel.
+# Linux's default.
 CLIENT_PORTS = os.environ.get("VIADUCT_CLIENT_PORTS", "32768 60999")
 # The server's ports for direct traffic, for the Service and for iperf3.
 POD_PORT, TARGET_PORT, IPERF_PORT = 8080, 8081, 5201

@@ -1,5 +1,6 @@
 """Measures the resident memory of an idle agent with default settings and 110 pods."""
 
+import json
 import re
 import time
 from pathlib import Path
@@ -27,6 +28,15 @@ def resident_mb(pid: int) -> float:
     return int(re.findall(r"VmRSS:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) * 1024 / 1e6
 
 
+def maps_mb(pid: int) -> float:
+    """Returns the kernel memory of the maps that the agent's programs use."""
+    infos = sandbox.run("sh", "-c", f"cat /proc/{pid}/fdinfo/* || true")
+    own = set(map(int, re.findall(r"prog_id:\s+(\d+)", infos)))
+    programs, maps = (json.loads(sandbox.run("bpftool", "--json", it)) for it in ("prog", "map"))
+    used = {number for it in programs if it["id"] in own for number in it.get("map_ids", [])}
+    return sum(int(it["bytes_memlock"]) for it in maps if it["id"] in used) / 1e6
+
+
 def benchmark() -> None:
     node = soak.Node("idle", 1, BINARIES)
     node.config.write_text(CONFIGURATION.format(**vars(node)))
@@ -38,6 +48,7 @@ def benchmark() -> None:
     idle = resident_mb(node.agent.pid)
     workers = len(node.query("status")["workers"])
     print(f"{PODS} pods, workers: {workers}: {idle:.0f} MB (aim {AIM_MB}: {verdict(idle, AIM_MB)})")
+    print(f"Its BPF maps: {maps_mb(node.agent.pid):.0f} MB")
 
     node.cni("DEL", "pod-0")
     node.run("ip", "link", "add", "limited", "up", "type", "veth", "peer", "eth0", "netns", "pod-0")
