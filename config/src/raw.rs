@@ -65,6 +65,7 @@ pub(crate) struct Underlay {
     pub(crate) zero_copy: Option<bool>,
     pub(crate) queues: Option<Number>,
     pub(crate) routing: Option<Text>,
+    pub(crate) big_tcp: Option<Spanned<bool>>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -9,7 +9,7 @@
 
 // Set by the loader: 1 if the kernel has the helpers and helper flags of Linux 5.13.
 volatile const __u32 has_5_13 = 1;
-// Set by the loader: 1 if the kernel has DECAP_L4_UDP.
+// Set by the loader: 1 if the kernel has DECAP_L4_UDP, and tunnels GSO packets above 64 kB.
 volatile const __u32 has_7_3 = 0;
 
 // BPF_F_ADJ_ROOM_DECAP_L3_* of Linux 6.4 (include/uapi/linux/bpf.h). The installed headers may be

@@ -35,7 +35,7 @@ static __always_inline bool parse_vxlan(struct udphdr *udp, void *end, __u32 ip_
 	if ((void *)(vxlan + 1) > end || vxlan->flags != VXLAN_VNI_VALID || vxlan->reserved[0] ||
 	    vxlan->reserved[1] || vxlan->reserved[2] || vxlan->reserved2)
 		return false;
-	length = bpf_ntohs(udp->len);
+	length = ip_payload_len > 0xffff ? ip_payload_len : bpf_ntohs(udp->len);
 	// Trailing bytes after the datagram are left to a worker or the kernel.
 	if (length != ip_payload_len || length < UDP_VXLAN_HLEN + ETH_HLEN)
 		return false;
@@ -46,19 +46,20 @@ static __always_inline bool parse_vxlan(struct udphdr *udp, void *end, __u32 ip_
 	return true;
 }
 
-static __always_inline bool parse_outer_ipv4(struct iphdr *ip, void *end, struct outer_info *outer)
+static __always_inline bool parse_outer_ipv4(struct iphdr *ip, void *end, __u32 gso_len,
+					     struct outer_info *outer)
 {
 	if ((void *)(ip + 1) > end || *(__u8 *)ip != IPV4_NO_OPTIONS ||
 	    ip->protocol != IPPROTO_UDP || (ip->frag_off & bpf_htons(IP_MF_OR_OFFSET)) ||
-	    csum_fold16(ipv4_header_sum(ip)) != 0xffff || bpf_ntohs(ip->tot_len) < sizeof(*ip))
+	    csum_fold16(ipv4_header_sum(ip)) != 0xffff || ipv4_length(ip, gso_len) < sizeof(*ip))
 		return false;
 	outer->tos = ip->tos;
 	set_v4mapped(&outer->saddr, ip->saddr);
 	set_v4mapped(&outer->dst.address, ip->daddr);
-	return parse_vxlan((void *)(ip + 1), end, bpf_ntohs(ip->tot_len) - sizeof(*ip), outer);
+	return parse_vxlan((void *)(ip + 1), end, ipv4_length(ip, gso_len) - sizeof(*ip), outer);
 }
 
-static __always_inline bool parse_outer_ipv6(struct ipv6hdr *ip, void *end,
+static __always_inline bool parse_outer_ipv6(struct ipv6hdr *ip, void *end, __u32 gso_len,
 					     struct outer_info *outer)
 {
 	if ((void *)(ip + 1) > end || ip->version != 6 || ip->nexthdr != IPPROTO_UDP)
@@ -67,7 +68,7 @@ static __always_inline bool parse_outer_ipv6(struct ipv6hdr *ip, void *end,
 	outer->tos = ipv6_traffic_class(ip);
 	__builtin_memcpy(&outer->saddr, &ip->saddr, 16);
 	__builtin_memcpy(&outer->dst.address, &ip->daddr, 16);
-	return parse_vxlan((void *)(ip + 1), end, bpf_ntohs(ip->payload_len), outer);
+	return parse_vxlan((void *)(ip + 1), end, ipv6_length(ip, gso_len) - sizeof(*ip), outer);
 }
 
 // Computes the inner ECN field after decapsulation (RFC 6040, figure 4). Returns false if the
@@ -144,6 +145,7 @@ static __always_inline bool validate_inner(struct decap_info *decap, struct scra
 	struct route src_route, dst_route;
 	struct next_hop *owner;
 
+	scratch->pkt = (struct packet_info){ .length = big_tcp_len(decap->outer.inner_frame_len) };
 	if (!network || network->udp_port != decap->outer.dst.port ||
 	    !bpf_map_lookup_elem(&vteps, &decap->outer.dst))
 		return false;
@@ -185,17 +187,16 @@ static __always_inline bool parse_tunnel_packet(void *data, void *end, __u32 fra
 {
 	struct ethhdr *eth = data;
 
-	scratch->pkt = (struct packet_info){};
 	if ((void *)(eth + 1) > end)
 		return false;
 	if (eth->h_proto == bpf_htons(ETH_P_IP)) {
 		decap->outer_len = ENCAP_LEN_V4 - ETH_HLEN;
-		if (!parse_outer_ipv4((void *)(eth + 1), end, &decap->outer))
+		if (!parse_outer_ipv4((void *)(eth + 1), end, big_tcp_len(frame_len), &decap->outer))
 			return false;
 		decap->inner_eth = data + ENCAP_LEN_V4 - ETH_HLEN;
 	} else if (eth->h_proto == bpf_htons(ETH_P_IPV6)) {
 		decap->outer_len = ENCAP_LEN_V6 - ETH_HLEN;
-		if (!parse_outer_ipv6((void *)(eth + 1), end, &decap->outer))
+		if (!parse_outer_ipv6((void *)(eth + 1), end, big_tcp_len(frame_len), &decap->outer))
 			return false;
 		decap->inner_eth = data + ENCAP_LEN_V6 - ETH_HLEN;
 	} else {

@@ -55,6 +55,12 @@ static __always_inline __u8 outer_tos(const struct packet_info *pkt, const struc
 	return path->copies_dscp ? pkt->tos : path->tos | (pkt->tos & ECN_MASK);
 }
 
+// Encodes a length. That of a GSO packet above 64 kB is 0.
+static __always_inline __be16 length_field(__u32 length)
+{
+	return length > 0xffff ? 0 : bpf_htons(length);
+}
+
 // Fills in the per-packet fields of the outer IPv4 and UDP headers, like encap/src/tunnel.rs.
 static __always_inline void fill_outer_ipv4(void *header, const struct packet_info *pkt, __u8 tos,
 					    __u16 sport)
@@ -64,11 +70,11 @@ static __always_inline void fill_outer_ipv4(void *header, const struct packet_in
 	__u32 length = pkt->length + ENCAP_LEN_V4 - ETH_HLEN;
 
 	ip->tos = tos;
-	ip->tot_len = bpf_htons(length);
+	ip->tot_len = length_field(length);
 	ip->check = 0;
 	ip->check = ~csum_fold16(ipv4_header_sum(ip));
 	udp->source = bpf_htons(sport);
-	udp->len = bpf_htons(length - sizeof(*ip));
+	udp->len = length_field(length - sizeof(*ip));
 }
 
 // The IPv6 version. The flow label repeats the source port, which holds the flow hash (RFC 6438).
@@ -80,9 +86,9 @@ static __always_inline void fill_outer_ipv6(void *header, const struct packet_in
 	__u32 length = pkt->length + ENCAP_LEN_V6 - ETH_HLEN - sizeof(*ip);
 
 	*(__be32 *)ip = bpf_htonl(0x60000000 | (__u32)tos << 20 | sport);
-	ip->payload_len = bpf_htons(length);
+	ip->payload_len = length_field(length);
 	udp->source = bpf_htons(sport);
-	udp->len = bpf_htons(length);
+	udp->len = length_field(length);
 }
 
 // Adds the outer headers. `over_ipv6` must be a constant, so that the header length is one too.

@@ -207,7 +207,7 @@ __noinline int parse_plain_packet(struct __sk_buff *skb)
 	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	eth = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
-	__builtin_memset(&scratch->pkt, 0, sizeof(scratch->pkt));
+	scratch->pkt = (struct packet_info){ .length = big_tcp_len(skb->len) };
 	// Ethernet padding can make the frame longer than the packet.
 	return (void *)(eth + 1) <= end && parse_packet(eth, end, &scratch->pkt) &&
 	       skb->len >= sizeof(*eth) + scratch->pkt.length && scratch->pkt.ttl > 1 &&

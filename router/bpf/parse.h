@@ -41,6 +41,24 @@ static __always_inline bool ip_header_in_bounds(void *ip, void *end)
 	return ip + sizeof(struct iphdr) <= end;
 }
 
+// The length fields of a GSO packet above 64 kB are 0 (BIG TCP). These functions then return
+// `gso_len`, which is 0 for other packets.
+static __always_inline __u32 ipv4_length(const struct iphdr *ip, __u32 gso_len)
+{
+	return bpf_ntohs(ip->tot_len) ?: gso_len;
+}
+
+static __always_inline __u32 ipv6_length(const struct ipv6hdr *ip, __u32 gso_len)
+{
+	return ip->payload_len || gso_len <= 0xffff ? bpf_ntohs(ip->payload_len) + sizeof(*ip) : gso_len;
+}
+
+// Returns the `gso_len` of a frame. The parsers expect it in `pkt->length`.
+static __always_inline __u32 big_tcp_len(__u32 frame_len)
+{
+	return frame_len > ETH_HLEN + 0xffff ? frame_len - ETH_HLEN : 0;
+}
+
 // Reads the ports and TCP flags, or the ICMP type. Returns false for a truncated header, for
 // neighbour discovery, and for protocols other than TCP, UDP, SCTP and the family's own ICMP.
 static __always_inline bool parse_l4(void *l4, void *end, struct packet_info *pkt)
@@ -86,7 +104,7 @@ static __always_inline bool parse_ipv4(struct iphdr *ip, void *end, struct packe
 	    (ip->frag_off & bpf_htons(IP_MF_OR_OFFSET)) ||
 	    csum_fold16(ipv4_header_sum(ip)) != 0xffff)
 		return false;
-	pkt->length = bpf_ntohs(ip->tot_len);
+	pkt->length = ipv4_length(ip, pkt->length);
 	pkt->ip_hlen = sizeof(*ip);
 	if (pkt->length < sizeof(*ip))
 		return false;
@@ -104,7 +122,7 @@ static __always_inline bool parse_ipv6(struct ipv6hdr *ip, void *end, struct pac
 {
 	if ((void *)(ip + 1) > end || ip->version != 6)
 		return false;
-	pkt->length = bpf_ntohs(ip->payload_len) + sizeof(*ip);
+	pkt->length = ipv6_length(ip, pkt->length);
 	pkt->ip_hlen = sizeof(*ip);
 	pkt->is_ipv6 = true;
 	pkt->tos = ipv6_traffic_class(ip);
@@ -144,7 +162,7 @@ static __always_inline bool parse_flow(void *ip, void *end, __be16 ethertype,
 		pkt->protocol = ip4->protocol;
 		pkt->is_fragment = ip4->frag_off & bpf_htons(IP_MF_OR_OFFSET);
 		pkt->is_later_fragment = ip4->frag_off & bpf_htons(IP_OFFSET);
-		pkt->length = bpf_ntohs(ip4->tot_len);
+		pkt->length = ipv4_length(ip4, pkt->length);
 		pkt->ip_hlen = ip4->ihl * 4;
 	} else {
 		if (ethertype != bpf_htons(ETH_P_IPV6) || (void *)(ip6 + 1) > end)
@@ -153,7 +171,7 @@ static __always_inline bool parse_flow(void *ip, void *end, __be16 ethertype,
 		__builtin_memcpy(&pkt->saddr, &ip6->saddr, 16);
 		__builtin_memcpy(&pkt->daddr, &ip6->daddr, 16);
 		pkt->protocol = ip6->nexthdr;
-		pkt->length = bpf_ntohs(ip6->payload_len) + sizeof(*ip6);
+		pkt->length = ipv6_length(ip6, pkt->length);
 		pkt->ip_hlen = sizeof(*ip6);
 		if (pkt->protocol == IPPROTO_HOPOPTS || pkt->protocol == IPPROTO_DSTOPTS) {
 			struct ipv6_opt_hdr *options = (void *)(ip6 + 1);

@@ -96,7 +96,7 @@ static __always_inline bool lookup_egress(const struct packet_info *pkt, __u32 h
 	egress->hop = bpf_map_lookup_elem(&next_hops, &hop_id);
 	egress->underlay = bpf_map_lookup_elem(&ports, &underlay_id);
 	if (!egress->hop || !egress->underlay || !egress->underlay->ifindex ||
-	    pkt->length > MAX_INNER_LEN)
+	    (!has_7_3 && pkt->length > MAX_INNER_LEN))
 		return false;
 	egress->path = select_path(egress->hop, hop_id, egress->hash);
 	return egress->path && wire_len <= egress->path->inner_mtu;

@@ -40,7 +40,7 @@ struct packet_view {
 	void *ctx; // a `struct __sk_buff` or a `struct xdp_md`
 	void *data, *end;
 	__u32 ifindex;
-	__u32 gso_size;
+	__u32 gso_size, len; // 0 in XDP
 };
 
 // Redirects a packet to a worker. Returns VERDICT_UPCALL, VERDICT_DROP if the queue has no room, or
@@ -129,6 +129,8 @@ static __always_inline bool track_steered(const struct packet_view *view, struct
 	if (scratch->flow.action == FLOW_UNTRACKED) {
 		set_flow_origin(scratch, 0, sender, vni, to_worker ? HANDLER_WORKERS : HANDLER_KERNEL);
 		*pkt = (struct packet_info){};
+		if (view->len > 0xffff)
+			pkt->length = view->len - (ip - view->data);
 		if (!parse_flow(ip, view->end, ethertype, pkt))
 			return false;
 		measure_segments(pkt, view->gso_size);
@@ -138,9 +140,11 @@ static __always_inline bool track_steered(const struct packet_view *view, struct
 		if (may_need_conntrack(pkt))
 			return true;
 	}
-	// A full table must not open a node that fails closed.
-	return scratch->flow.action == FLOW_NAT_REPLY ||
-	       (scratch->flow.action == FLOW_NEEDS_CONNTRACK && (!fail_closed || worker_is_alive(0)));
+	if (scratch->flow.action == FLOW_NAT_REPLY)
+		return true;
+	// A worker would get a BIG TCP packet in segments. Neither case may open a node that fails closed.
+	return (scratch->flow.action == FLOW_NEEDS_CONNTRACK || pkt->length > 0xffff) &&
+	       (!fail_closed || worker_is_alive(0));
 }
 
 // Steers a packet from the underlay. VXLAN to a local VTEP, for a local pod, goes to a worker.

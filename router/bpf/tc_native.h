@@ -123,7 +123,7 @@ __noinline int native_from_underlay(struct __sk_buff *skb, __u32 mode)
 	struct scratch *scratch = get_scratch();
 	const struct tunnel_path *peer;
 	struct route src_route, dst_route;
-	struct packet_info pkt = {};
+	struct packet_info pkt = { .length = big_tcp_len(skb->len) };
 	struct port_ref dst;
 	struct ethhdr *eth;
 	__u32 wire_len;

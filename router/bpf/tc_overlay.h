@@ -44,7 +44,7 @@ static __always_inline int fast_path_from_vxlan_device(struct __sk_buff *skb)
 	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	eth = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
-	scratch->pkt = (struct packet_info){};
+	scratch->pkt = (struct packet_info){ .length = big_tcp_len(skb->len) };
 	if ((void *)(eth + 1) > end || !parse_packet(eth, end, &scratch->pkt) || scratch->pkt.ttl <= 1)
 		return TC_ACT_UNSPEC;
 	scratch->wire_len = measure_segments(&scratch->pkt, skb->gso_size);

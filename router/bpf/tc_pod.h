@@ -44,7 +44,7 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 	    (void *)(eth + 1) > end)
 		return TC_ACT_UNSPEC;
 	pkt = &scratch->pkt;
-	*pkt = (struct packet_info){};
+	*pkt = (struct packet_info){ .length = big_tcp_len(skb->len) };
 	if (!mac_equal(eth->h_source, src.port->mac) ||
 	    !mac_equal(eth->h_dest, src.port->gateway_mac) || !parse_packet(eth, end, pkt) ||
 	    skb->len != sizeof(*eth) + pkt->length || pkt->ttl <= 1)

@@ -22,6 +22,7 @@ static __always_inline struct packet_view skb_view(struct __sk_buff *skb, __u32 
 		.end = (void *)(long)skb->data_end,
 		.ifindex = ifindex,
 		.gso_size = skb->gso_size,
+		.len = skb->len,
 	};
 }
 
@@ -37,7 +38,7 @@ __noinline int load_flow(struct __sk_buff *skb)
 	end = (void *)(long)skb->data_end;
 	if (!scratch || (void *)(eth + 1) > end)
 		return false;
-	scratch->pkt = (struct packet_info){};
+	scratch->pkt = (struct packet_info){ .length = big_tcp_len(skb->len) };
 	if (!parse_flow(eth + 1, end, eth->h_proto, &scratch->pkt))
 		return false;
 	measure_segments(&scratch->pkt, skb->gso_size);

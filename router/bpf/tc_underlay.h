@@ -266,7 +266,7 @@ int viaduct_tc_underlay(struct __sk_buff *skb)
 // Delivers a packet that XDP has validated, decapsulated and tagged with its target interface.
 static __always_inline int deliver_from_xdp(struct __sk_buff *skb)
 {
-	struct packet_info pkt = {};
+	struct packet_info pkt = { .length = big_tcp_len(skb->len) };
 	struct port_ref dst;
 	struct ethhdr *eth;
 	__u32 ifindex;

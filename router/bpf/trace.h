@@ -157,7 +157,7 @@ static __always_inline bool trace_parse_ipv4(struct trace_record *trace, const s
 	set_key_ipv4(trace->flow.daddr, ip->daddr);
 	trace->flow.protocol = ip->protocol;
 	l3->hlen = ip->ihl * 4;
-	l3->length = bpf_ntohs(ip->tot_len);
+	l3->length = ipv4_length(ip, l3->length);
 	l3->is_later_fragment = ip->frag_off & bpf_htons(IP_OFFSET);
 	return true;
 }
@@ -181,7 +181,7 @@ static __always_inline bool trace_parse_ipv6(struct trace_record *trace, const s
 	set_key_ipv6(trace->flow.daddr, &ip->daddr);
 	trace->flow.protocol = ip->nexthdr;
 	l3->hlen = sizeof(*ip);
-	l3->length = bpf_ntohs(ip->payload_len) + sizeof(*ip);
+	l3->length = ipv6_length(ip, l3->length);
 	l3->is_later_fragment = false;
 	if (ip->nexthdr == IPPROTO_FRAGMENT) {
 		// RFC 8200, section 4.5.
@@ -197,7 +197,7 @@ static __always_inline bool trace_parse_ip(struct trace_record *trace, __u32 off
 					   __be16 ethertype, __u32 gso_size)
 {
 	struct flow_key *flow = &trace->flow;
-	struct l3_info l3 = {};
+	struct l3_info l3 = { .length = big_tcp_len(trace->frame_len + ETH_HLEN - offset) };
 	__u32 headers, l4_copied;
 	const __u8 *l4;
 

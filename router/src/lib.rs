@@ -50,7 +50,7 @@ pub use bpf::{
     FlowKey, FlowOrigin, MAX_SAMPLE_LEN, NatCandidate, NatOffload, NativeChange, NativePath,
     NativeState, NodePortBackends, NodePortConnection, NodePortTable, ObservabilityLevel,
     OriginalTuple, PacketHandler, PacketSample, SampleFilter, TestProgram, TestRunVerdict, XdpMode,
-    node_number,
+    node_number, tunnels_big_tcp,
 };
 pub use counters::{PortTotals, SocketTotals, WorkerTotals};
 pub use drop_reason::DropReason;

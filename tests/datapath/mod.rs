@@ -1,6 +1,7 @@
 //! Tests of forwarding between pods: the fast path, the workers and the kernel fallback.
 
 mod antispoof;
+mod big_tcp;
 mod burst;
 mod clsact;
 mod exceptions;

@@ -134,6 +134,8 @@ pub struct UnderlayConfig {
     pub queues: Option<usize>,
     /// Whether pod traffic may skip encapsulation.
     pub routing: RoutingMode,
+    /// Whether new containers may send TCP packets above 64 kB.
+    pub big_tcp: bool,
     /// The line number of the `interface` key, starting at 1.
     pub line: usize,
 }

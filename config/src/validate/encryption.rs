@@ -67,6 +67,10 @@ fn conflicts(config: &Config) -> impl Iterator<Item = &'static str> {
             "cannot encrypt the packets that routing = \"auto\" sends without VXLAN",
         ),
         (
+            config.underlay.big_tcp,
+            "cannot take the large packets of big_tcp = true",
+        ),
+        (
             !config.slow_path.enabled,
             "needs the kernel fallback's routes, but slow_path.enabled is false",
         ),

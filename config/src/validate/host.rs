@@ -70,6 +70,7 @@ pub(super) fn underlay(
         zero_copy: true,
         queues: None,
         routing: RoutingMode::Vxlan,
+        big_tcp: false,
         line: 1,
     };
     let Some(raw) = raw else {
@@ -105,6 +106,7 @@ pub(super) fn underlay(
         zero_copy: raw.zero_copy.unwrap_or(none.zero_copy),
         queues: number(raw.queues.as_ref(), "queues", &(1..=1024), problems),
         routing: choice(raw.routing.as_ref(), "routing", &routings, problems),
+        big_tcp: raw.big_tcp.as_ref().is_some_and(|it| *it.get_ref()),
         ..none
     };
     if raw.interface.is_none() && underlay.select == UnderlaySelection::NodeIp {
@@ -151,6 +153,24 @@ pub(super) fn check_routing(
     for (_, why) in conflicts.into_iter().filter(|(applies, _)| *applies) {
         let message = format!("routing = \"auto\" {why}; remove one of the two");
         problems.report(&key.span(), message);
+    }
+}
+
+/// Reports the settings that conflict with `big_tcp = true`.
+pub(super) fn check_big_tcp(
+    raw: Option<&Spanned<Underlay>>,
+    has_fast_path: bool,
+    forwarding: crate::ForwardingMode,
+    problems: &mut ErrorCollector<'_>,
+) {
+    let why = match forwarding {
+        _ if !has_fast_path => "needs the fast path at the underlay's tc hook",
+        crate::ForwardingMode::Dsr => "makes packets too large for forwarding = \"dsr\"",
+        _ => return,
+    };
+    let key = raw.and_then(|raw| raw.get_ref().big_tcp.as_ref());
+    if let Some(key) = key.filter(|it| *it.get_ref()) {
+        problems.report(&key.span(), format!("big_tcp = true {why}; remove it"));
     }
 }
 

@@ -88,6 +88,7 @@ fn without_encryption(root: &Root, file: &Path, problems: &mut ErrorCollector<'_
     let vnis = networks.iter().map(|checked| checked.network.vni);
     let forwarding = kubernetes::forwarding(table, services, vnis, problems);
     let has_fast_path = hooks.settled && underlay.hook != Some(crate::Hook::Xdp);
+    host::check_big_tcp(root.underlay.as_ref(), has_fast_path, forwarding, problems);
     let fast_node_ports = kubernetes::fast_node_ports(table, services && has_fast_path, problems);
     let policies = kubernetes::policies(table, services, slow_path.enabled, problems);
     let service_prefixes =

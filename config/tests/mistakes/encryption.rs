@@ -47,6 +47,7 @@ fn invalid_values_are_reported() {
 fn settings_that_cannot_be_encrypted_are_refused() {
     for (line, with, why) in [
         ("[underlay]", "[underlay]\nhook = 'xdp'", "XDP"),
+        ("[underlay]", "[underlay]\nbig_tcp = true", "big_tcp"),
         ("[underlay]", "[underlay]\nrouting = 'auto'", "routing"),
         (
             "[runtime]",

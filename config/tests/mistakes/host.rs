@@ -132,6 +132,7 @@ fn node_and_underlay() {
 fn native_routing() {
     let address = "address = \"192.0.2.1\"";
     check(&[
+        MistakeCase(5, address, "big_tcp = true\nhook = 'xdp'", &["fast path"]),
         MistakeCase(5, address, "routing = \"native\"", &["vxlan, auto"]),
         MistakeCase(
             5,

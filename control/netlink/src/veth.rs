@@ -119,6 +119,25 @@ impl Kernel {
         self.request(&what, request, NLM_F_ACK).await.map(drop)
     }
 
+    /// Sets an interface's GSO and GRO limits for both IP versions, in bytes.
+    ///
+    /// # Errors
+    ///
+    /// If the netlink request fails, as it does above the device's `tso_max_size`.
+    pub async fn set_offload_limit(&self, name: &str, limit: u32) -> Result<(), KernelError> {
+        let mut request = LinkMessage::default();
+        request.attributes = vec![
+            LinkAttribute::IfName(name.into()),
+            LinkAttribute::GsoMaxSize(limit),
+            LinkAttribute::GroMaxSize(limit),
+            LinkAttribute::GsoIpv4MaxSize(limit),
+            LinkAttribute::GroIpv4MaxSize(limit),
+        ];
+        let what = format!("set the GSO and GRO limits of {name} to {limit} bytes");
+        let request = RouteNetlinkMessage::SetLink(request);
+        self.request(&what, request, NLM_F_ACK).await.map(drop)
+    }
+
     /// Returns an interface's alias (`IFLA_IFALIAS`), which is empty if it has none.
     ///
     /// # Errors

@@ -4,6 +4,7 @@
 //! `viaduct port add`.
 
 mod adoption;
+mod big_tcp;
 mod container;
 mod ipam;
 mod keyed_lock;
@@ -134,6 +135,12 @@ impl CniHandler {
             host_mac: derive_mac(&id, "host"),
             name: id.interface.clone(),
             mtu: self.mtu(config, request, &endpoint).await?,
+            // AF_XDP sockets receive only segments.
+            offload_limit: if config.underlay.big_tcp && !needs_xdp_sockets(config, &endpoint) {
+                big_tcp::offload_limit(&self.status.get()).await
+            } else {
+                None
+            },
             prefixes: config.networks[network].cluster_prefixes.clone(),
         };
         // Kernels before 5.14 have no netns cookies. `connect` reports any other error.

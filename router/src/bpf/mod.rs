@@ -143,6 +143,11 @@ pub(crate) fn kernel_at_least(major: u8, minor: u8) -> bool {
     KernelVersion::current().map_or(true, |this| this >= KernelVersion::new(major, minor, 0))
 }
 
+/// Returns whether the kernel can tunnel GSO packets above 64 kB.
+pub fn tunnels_big_tcp() -> bool {
+    kernel_at_least(7, 3)
+}
+
 /// Returns whether the kernel describes its own types.
 pub(crate) fn has_btf() -> bool {
     Path::new("/sys/kernel/btf/vmlinux").exists()

@@ -50,6 +50,10 @@ pub(super) async fn create(
             tracing::debug!(%error, "cannot add the clsact qdisc; attaching the container's eBPF program will be \
                  slower");
         }
+        if let Some(limit) = veth.offload_limit {
+            host.set_offload_limit(&end.name, limit).await?;
+            kernel.set_offload_limit(&link.name, limit).await?;
+        }
         host.bring_up_with_alias(&endpoint.interface, veth.alias.clone())
             .await?;
         configure(kernel, &link, endpoint, veth).await
