@@ -233,7 +233,10 @@ pub struct ServiceDecision {
     /// The mechanism that rewrites the Service's address to the address of a backend.
     #[serde(rename = "translated_by")]
     pub mechanism: LbMechanism,
-    /// The reason why socket load balancing does not apply, or `None` if it does.
+    /// The mechanism that picks the backend: `socket-lb`, `udp-flows`, `fast-node-ports`, `dsr` or
+    /// `nftables`.
+    pub served_by: String,
+    /// The reason for that mechanism, or `None` for socket load balancing.
     #[serde(rename = "why")]
     pub dnat_reason: Option<String>,
 }

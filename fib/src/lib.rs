@@ -42,8 +42,8 @@ pub use policy_tables::{PolicyTables, TableRule};
 pub use publisher::{FibPublisher, ReaderStuck};
 pub use reader::{FibReader, FibReaderFactory, FibSnapshot};
 pub use services::{
-    DnsFallbacks, ExternalBackends, Frontend, NoBackendAction, Protocol, RemoteBackends, Service,
-    Services,
+    BackendOrder, DnsFallbacks, ExternalBackends, FastPathBackends, Frontend, NoBackendAction,
+    Protocol, Service, Services,
 };
 pub use shared::changes;
 pub use update::{FibUpdate, FibUpdateError};

@@ -97,15 +97,6 @@ pub struct Service {
 }
 
 impl Service {
-    /// Returns the backends if the frontend is eligible for direct server return. Eligibility has
-    /// three conditions: `virtual_address` is `false`, the frontend has no session affinity, and
-    /// external and internal clients share the same non-empty list of backends.
-    #[must_use]
-    pub fn dsr_backends(&self) -> Option<&[SocketAddr]> {
-        let any = self.external == ExternalBackends::Same && self.affinity.is_none();
-        (any && !self.virtual_address && !self.backends.is_empty()).then_some(&*self.backends)
-    }
-
     /// Returns whether `backend` serves this frontend, for either internal or external clients.
     /// Also returns `true` for a backend that is draining.
     #[must_use]
@@ -146,9 +137,12 @@ pub enum NoBackendAction {
 /// All Services, keyed by frontend.
 pub type Services = OrdMap<Frontend, Arc<Service>>;
 
-/// The TCP frontends whose external clients the fast path can load-balance, each with its backends
-/// in the order of their nftables slots. A backend on this node is `None`.
-pub type RemoteBackends = OrdMap<Frontend, Arc<[Option<SocketAddr>]>>;
+/// The backends of frontends, in the order of their nftables slots.
+pub type BackendOrder = OrdMap<Frontend, Arc<[SocketAddr]>>;
+
+/// The frontends that the fast path load-balances, with their nftables slots. A slot has a backend
+/// and an optional SNAT address, or is `None` if its backend needs the kernel.
+pub type FastPathBackends = OrdMap<Frontend, Arc<[Option<(SocketAddr, Option<IpAddr>)>]>>;
 
 /// Maps each frontend of the agent's DNS server to the DNS servers that take over while the agent's
 /// server is down.

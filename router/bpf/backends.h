@@ -1,42 +1,58 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// The Service backends that the tc programs pick from.
+// The Service backends that the tc programs pick from, for pods' UDP flows and for fast NodePorts.
+// The kernel serves the frontends that are not in the map.
 #ifndef VIADUCT_BACKENDS_H
 #define VIADUCT_BACKENDS_H
 
 #include "maps.h"
 #include "packet.h"
 
-// These limits and types must match router/src/bpf/udp_services.rs.
-#define MAX_UDP_FRONTENDS 4096
-#define MAX_UDP_BACKENDS 64
+// This limit and these types must match router/src/bpf/backend_slots.rs.
+#define MAX_BACKEND_SLOTS 65536
 
-struct backend_list {
-	__u32 count;
-	struct l4_addr backends[MAX_UDP_BACKENDS];
+struct backend_slot_key {
+	struct l4_addr frontend;
+	__u32 slot; // the backend's index in the nftables map
 };
 
-// Keyed by a ClusterIP and port.
-DEFINE_MAP_NO_PREALLOC(udp_services, BPF_MAP_TYPE_HASH, MAX_UDP_FRONTENDS, struct l4_addr,
-		       struct backend_list);
+struct backend_slot {
+	struct ip_addr snat_address; // only for fast NodePorts
+	struct l4_addr backend; // all zero if the backend needs the kernel
+	__u32 count; // only in slot 0: the frontend's number of slots
+};
 
-static __always_inline const struct backend_list *lookup_udp_service(const struct packet_info *pkt)
+DEFINE_MAP_NO_PREALLOC(backend_slots, BPF_MAP_TYPE_HASH, MAX_BACKEND_SLOTS, struct backend_slot_key,
+		       struct backend_slot);
+
+// Returns the slot that `hash` selects for the destination of `pkt`, or 0 if that needs the kernel.
+static __always_inline const struct backend_slot *lookup_backend(const struct packet_info *pkt,
+								 __u8 protocol, __u32 hash)
 {
-	struct l4_addr frontend = { pkt->daddr, bpf_htons(pkt->ports[1]), IPPROTO_UDP };
+	struct backend_slot_key key = { { pkt->daddr, bpf_htons(pkt->ports[1]), protocol } };
+	const struct backend_slot *slot = bpf_map_lookup_elem(&backend_slots, &key);
 
-	return bpf_map_lookup_elem(&udp_services, &frontend);
+	if (!slot)
+		return 0;
+	key.slot = (__u64)hash * slot->count >> 32;
+	if (key.slot)
+		slot = bpf_map_lookup_elem(&backend_slots, &key);
+	return slot && slot->backend.protocol ? slot : 0;
+}
+
+static __always_inline bool lookup_udp_service(const struct packet_info *pkt)
+{
+	return lookup_backend(pkt, IPPROTO_UDP, 0);
 }
 
 // Picks a backend for the destination of `pkt` at random. Returns false if it is no frontend.
 static __always_inline bool pick_backend(const struct packet_info *pkt, struct l4_addr *backend)
 {
-	const struct backend_list *list = lookup_udp_service(pkt);
-	__u64 slot;
+	const struct backend_slot *slot = lookup_backend(pkt, IPPROTO_UDP, bpf_get_prandom_u32());
 
-	if (!list)
+	if (!slot)
 		return false;
-	slot = (__u64)bpf_get_prandom_u32() * list->count >> 32;
-	*backend = list->backends[slot % MAX_UDP_BACKENDS];
+	*backend = slot->backend;
 	return true;
 }
 

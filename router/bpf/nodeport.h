@@ -14,14 +14,13 @@
 // packets for another one's, so those that the fast path cannot forward are dropped. That makes the
 // hand-over urgent, and TCP retransmits them.
 //
-// The table holds 4,096 connections, and 1,024 per client. The map omits backends on port 53, and
-// frontends with over 4,096 backends.
+// The table holds 4,096 connections, and 1,024 per client.
 #ifndef VIADUCT_NODEPORT_H
 #define VIADUCT_NODEPORT_H
 
 #include <linux/tcp.h>
 
-#include "revalidation.h"
+#include "backends.h"
 #include "nat.h"
 
 // Set by the loader: 1 if the feature is on, or if a previous agent has left connections.
@@ -30,8 +29,7 @@ volatile const __u32 has_nodeport = 1;
 volatile const __u32 backend_hash_seed;
 volatile const __u32 first_snat_port = 1024, snat_port_count = 31744;
 
-// The next four constants must match router/src/bpf/nodeport.rs and nodeport_backends.rs.
-#define MAX_NODEPORT_BACKENDS 65536
+// The next three constants must match router/src/bpf/nodeport.rs.
 #define MAX_NODEPORT_CONNS 4096
 #define PORT_HOLD_BITS 18
 #define USAGE_BITS 8
@@ -79,12 +77,6 @@ DEFINE_MAP_NO_PREALLOC(nodeport_conns, BPF_MAP_TYPE_HASH, MAX_NODEPORT_CONNS, st
 // Maps the tuple of the backend's packets to the key of `nodeport_conns`.
 DEFINE_MAP_NO_PREALLOC(nodeport_replies, BPF_MAP_TYPE_HASH, MAX_NODEPORT_CONNS, struct flow_tuple,
 		       struct flow_tuple);
-
-// Maps a frontend and a slot to the tuple from this node to a backend. The key is a client's tuple
-// without a source address, and has the slot as its source port. Slots start at 1. The value for
-// slot 0 has only a source port, which is the number of slots.
-DEFINE_MAP_NO_PREALLOC(nodeport_backends, BPF_MAP_TYPE_HASH, MAX_NODEPORT_BACKENDS,
-		       struct flow_tuple, struct flow_tuple);
 
 // A source port that has no entry but is still in use, by conntrack or by a backend in TIME_WAIT.
 // Ports of different backends can share a cell, which only makes both unavailable.
@@ -193,19 +185,16 @@ static __always_inline bool has_routable_addresses(const struct packet_info *pkt
 // source port. Returns false if the kernel has to handle the SYN.
 static __always_inline bool select_backend(struct __sk_buff *skb, struct scratch *scratch)
 {
-	struct flow_tuple *key = &scratch->reply_tuple, *reply = key;
-	const struct flow_tuple *slots, *backend;
+	struct flow_tuple *reply = &scratch->reply_tuple, *backend = &scratch->nat_tuple;
+	const struct backend_slot *slot =
+		lookup_backend(&scratch->pkt, IPPROTO_TCP, hash_sequence_number(scratch->tcp.seq));
 
-	*key = scratch->tuple;
-	key->saddr[0] = key->saddr[1] = key->ports[0] = 0;
-	slots = bpf_map_lookup_elem(&nodeport_backends, key);
-	if (!slots || !has_routable_addresses(&scratch->pkt))
+	if (!slot || !has_routable_addresses(&scratch->pkt))
 		return false;
-	key->ports[0] = 1 + ((__u64)hash_sequence_number(scratch->tcp.seq) * slots->ports[0] >> 32);
-	backend = bpf_map_lookup_elem(&nodeport_backends, key);
-	if (!backend)
-		return false;
-	scratch->nat_tuple = *backend;
+	*backend = (struct flow_tuple){ .protocol = IPPROTO_TCP };
+	__builtin_memcpy(backend->saddr, &slot->snat_address, sizeof(backend->saddr));
+	__builtin_memcpy(backend->daddr, &slot->backend.address, sizeof(backend->daddr));
+	backend->ports[1] = bpf_ntohs(slot->backend.port);
 	// The fast path can send replies only through the underlay. That also rules out pods as
 	// clients, which the kernel does not SNAT.
 	reverse_tuple(reply, &scratch->tuple);

@@ -17,7 +17,7 @@
 struct udp_config {
 	__u32 max_flows; // the number of conntrack entries that the fast path may hold; 0 if it is off
 	__u32 timeout_ms; // of a new conntrack entry
-	__u32 has_services; // 0 if `udp_services` is empty, or may differ from nftables
+	__u32 has_services; // 0 if `backend_slots` has no UDP frontend, or may differ from nftables
 };
 
 DEFINE_ARRAY(udp_config, 1, struct udp_config);

@@ -1,27 +1,36 @@
-//! Reference-counted backend groups in BPF maps. A group is immutable: changing the backends
-//! creates a new group.
+//! The backend layout of socket load balancing and DSR: a frontend maps to a reference-counted
+//! group of backends. A group is immutable: changing the backends creates a new group.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use crate::bpf::L4Addr;
 use crate::error::RouterError;
 
 /// How long an unused backend group stays in the BPF maps. The delay is needed because a running
 /// eBPF program may have just read the group's ID.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// A group of Service backends that can be stored in the BPF maps of the eBPF programs of type
-/// `Programs`.
-pub(crate) trait BpfBackendGroup<Programs>: Clone + Ord {
+/// A group of Service backends that can be stored in BPF maps.
+pub(crate) trait BpfBackendGroup: Clone + Ord {
+    /// The eBPF programs that have the maps.
+    type Programs;
+
     /// Writes the group to the maps under a unique ID.
     ///
     /// # Errors
     /// Fails if the maps cannot hold the whole group.
-    fn write(&self, id: u32, programs: &mut Programs) -> Result<(), RouterError>;
+    fn write(&self, id: u32, programs: &mut Self::Programs) -> Result<(), RouterError>;
 
     /// Removes the group from the BPF maps. If the removal fails, the periodic map repair retries
     /// it.
-    fn remove(&self, id: u32, programs: &mut Programs);
+    fn remove(&self, id: u32, programs: &mut Self::Programs);
+
+    /// Maps a frontend to the group.
+    fn link(&self, id: u32, at: L4Addr, programs: &mut Self::Programs) -> Result<(), RouterError>;
+
+    /// Removes a frontend. The periodic map repair retries a failure.
+    fn unlink(at: L4Addr, programs: &mut Self::Programs);
 }
 
 struct GroupUsage {
@@ -32,6 +41,10 @@ struct GroupUsage {
 
 /// Assigns IDs to backend groups, and counts how many Service addresses use each group.
 pub(crate) struct BackendGroupRegistry<G> {
+    /// The frontends that are in the maps.
+    pub(crate) installed: BTreeMap<L4Addr, G>,
+    /// The frontends that did not fit, each with its error.
+    pub(crate) overflowed: BTreeMap<L4Addr, (G, RouterError)>,
     last_id: u32,
     used: BTreeMap<G, GroupUsage>,
     /// The unused groups, oldest first. Each is stored with the time of its release and its ID.
@@ -41,6 +54,8 @@ pub(crate) struct BackendGroupRegistry<G> {
 impl<G> Default for BackendGroupRegistry<G> {
     fn default() -> Self {
         Self {
+            installed: BTreeMap::new(),
+            overflowed: BTreeMap::new(),
             last_id: 0,
             used: BTreeMap::new(),
             retired: VecDeque::new(),
@@ -48,13 +63,42 @@ impl<G> Default for BackendGroupRegistry<G> {
     }
 }
 
-impl<G: Ord> BackendGroupRegistry<G> {
+impl<G: BpfBackendGroup> BackendGroupRegistry<G> {
+    /// Sets or removes a frontend's group. The whole group is written first, so the frontend always
+    /// has backends. A frontend that does not fit is removed, and the kernel NATs its packets.
+    pub(crate) fn set(&mut self, at: L4Addr, group: Option<G>, programs: &mut G::Programs) {
+        self.overflowed.remove(&at);
+        if self.installed.get(&at) == group.as_ref() {
+            return;
+        }
+        let old = self.installed.remove(&at);
+        if let Some(group) = group {
+            let id = self.acquire(&group, programs);
+            let link = |id| (group.link(id, at, programs)).inspect_err(|_| self.release(&group));
+            match id.and_then(link) {
+                Ok(()) => drop(self.installed.insert(at, group)),
+                Err(why) => drop(self.overflowed.insert(at, (group, why))),
+            }
+        }
+        if !self.installed.contains_key(&at) {
+            G::unlink(at, programs);
+        }
+        if let Some(old) = old {
+            self.release(&old);
+        }
+    }
+
+    /// Frees the unused groups, and retries the frontends that did not fit.
+    pub(crate) fn repair(&mut self, programs: &mut G::Programs) {
+        self.remove_retired(programs);
+        for (at, (group, _)) in std::mem::take(&mut self.overflowed) {
+            self.set(at, Some(group), programs);
+        }
+    }
+
     /// Increments the reference count of a backend group and returns the group's ID. If the group
     /// is new, it is first written to the BPF maps.
-    pub(crate) fn acquire<P>(&mut self, group: &G, programs: &mut P) -> Result<u32, RouterError>
-    where
-        G: BpfBackendGroup<P>,
-    {
+    fn acquire(&mut self, group: &G, programs: &mut G::Programs) -> Result<u32, RouterError> {
         if let Some(used) = self.used.get_mut(group) {
             used.references += 1;
             return Ok(used.id);
@@ -70,7 +114,7 @@ impl<G: Ord> BackendGroupRegistry<G> {
 
     /// Drops a reference to a backend group. If that was the last reference, the group is scheduled
     /// for removal from the BPF maps.
-    pub(crate) fn release(&mut self, group: &G) {
+    fn release(&mut self, group: &G) {
         let Some(used) = self.used.get_mut(group) else {
             return;
         };
@@ -92,10 +136,7 @@ impl<G: Ord> BackendGroupRegistry<G> {
     }
 
     /// Removes from the BPF maps every group that has been unused for longer than the grace period.
-    pub(crate) fn remove_retired<P>(&mut self, programs: &mut P)
-    where
-        G: BpfBackendGroup<P>,
-    {
+    pub(crate) fn remove_retired(&mut self, programs: &mut G::Programs) {
         while let Some((since, number, group)) = self.retired.front() {
             if since.elapsed() < GRACE_PERIOD {
                 return;

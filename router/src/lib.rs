@@ -48,9 +48,9 @@ pub mod xsk;
 pub use bpf::{
     BpfTestRunner, BpfVerdictCounts, ClusterPrefix, FastPathCounters, FastPathFib, FlowCounts,
     FlowKey, FlowOrigin, MAX_SAMPLE_LEN, NatCandidate, NatOffload, NativeChange, NativePath,
-    NativeState, NodePortBackends, NodePortConnection, NodePortTable, ObservabilityLevel,
-    OriginalTuple, PacketHandler, PacketSample, SampleFilter, TestProgram, TestRunVerdict, XdpMode,
-    node_number, tunnels_big_tcp,
+    NativeState, NodePortConnection, NodePortTable, ObservabilityLevel, OriginalTuple,
+    PacketHandler, PacketSample, SampleFilter, TestProgram, TestRunVerdict, XdpMode, node_number,
+    tunnels_big_tcp,
 };
 pub use counters::{PortTotals, SocketTotals, WorkerTotals};
 pub use drop_reason::DropReason;
@@ -76,7 +76,6 @@ pub use router::{
 };
 pub use socket_lb::{
     SocketLb, SocketLbChanges, SocketLbOptions, find_redirect_rules, netns_cookie_of,
-    uses_socket_lb,
 };
 pub use sys::{DeviceDriverInfo, device_driver_info, netns_cookie};
 pub use tap::Tap;

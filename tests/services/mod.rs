@@ -5,6 +5,7 @@ mod fast_node_ports;
 mod foreign_dnat;
 mod load_balancer;
 mod load_balancer_lan;
+mod mechanisms;
 mod metallb;
 mod nat_offload;
 mod service_addresses;

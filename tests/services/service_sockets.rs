@@ -208,7 +208,6 @@ fn a_translated_udp_socket_keeps_its_backend_while_that_serves() {
     sockets.set(&with_fallback(1));
     inherit_backend(&bed, &socket, SERVICE[0], 1);
     assert!(socket.send_to(&[0], at).is_err() && socket.connect(at).is_err());
-    assert!(!is_load_balanced(&pod));
 }
 
 #[test]

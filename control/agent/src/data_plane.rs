@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::{FibUpdate, PolicyTables, PortId, Services};
+use viaduct_fib::{FibUpdate, PolicyTables, PortId};
 use viaduct_netlink::LinkInfo;
+use viaduct_services::ruleset::ServiceRuleset;
 
 use crate::options::UnderlayAddresses;
 
@@ -137,15 +139,9 @@ pub trait DataPlane: Send {
     /// about NATed connections that the datapath has cached.
     fn set_ruleset_epoch(&mut self, _epoch: u32) {}
 
-    /// Lets the fast path open UDP flows, under policies and to the Services that nftables has.
-    /// Those are `None` while the table is being updated.
-    fn sync_udp_flows(
-        &mut self,
-        _services: Option<&Services>,
-        _cluster: &[IpNet],
-        _host_addresses: &[IpAddr],
-    ) {
-    }
+    /// Sets the Services, whether nftables has them, and the host's addresses. Once this returns,
+    /// the datapath must open no UDP flow to a removed backend.
+    fn set_services(&mut self, _rules: &Arc<ServiceRuleset>, _installed: bool, _host: &[IpAddr]) {}
 
     /// Sets the pod interfaces whose traffic is blocked whenever Viaduct's nftables table is
     /// missing. The given set of ifindexes replaces the previous set. It can include interfaces

@@ -204,7 +204,7 @@ impl ControlHandler {
                 tables: &handler.tables,
                 routes: &routes,
                 policy_view: policies.as_ref().ok(),
-                socket_lb: handler.socket_lb.coverage(),
+                services: &handler.services,
             };
             explain::explain_request(&inputs, &request)
         });

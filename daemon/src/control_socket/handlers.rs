@@ -24,9 +24,8 @@ use crate::process::liveness::ControlHeartbeat;
 use crate::process::procfs::{ProcessUsage, interface_counters};
 use crate::report::metrics::exposition::{Metrics, MonotonicCounters};
 use crate::report::{self, MetricsInputs, ReportView};
-use crate::services::dsr::DsrManager;
 use crate::services::l2_announcer::L2AnnouncerStatus;
-use crate::services::socket_lb::SocketLbManager;
+use crate::services::maps::ServiceMaps;
 use crate::util::problem_list::ProblemList;
 
 /// The handler for control socket requests. It holds handles to all of the agent's components, and
@@ -39,8 +38,7 @@ pub(crate) struct ControlHandler {
     pub(crate) containers: CniHandler,
     /// The handle to the gossip task, or `None` if the configuration has no `[gossip]` section.
     pub(crate) gossip: Option<GossipHandle>,
-    pub(crate) socket_lb: SocketLbManager,
-    pub(crate) dsr: DsrManager,
+    pub(crate) services: ServiceMaps,
     pub(crate) encryption: EncryptionManager,
     /// The current problems of the servers that answer the health checks of external load
     /// balancers.
@@ -78,12 +76,7 @@ impl ControlHandler {
             router: &self.router,
             agent: self.agent.get(),
             gossip: None,
-            services: [
-                self.socket_lb.problems(),
-                self.dsr.problems(),
-                self.health.get(),
-            ]
-            .concat(),
+            services: [self.services.problems.get(), self.health.get()].concat(),
             metrics: self.metrics.get(),
             page: self.page.get(),
             overdue_pod: self.containers.overdue_pod(state),

@@ -5,11 +5,14 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ipnet::IpNet;
+use tokio::sync::watch;
 use viaduct_agent::{DataPlane, DataPlaneError, PodAttachParams, UnderlayAddresses};
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::{FibUpdate, PolicyTables, PortId, Services};
+use viaduct_fib::{FibUpdate, PolicyTables, PortId};
 use viaduct_netlink::LinkInfo;
 use viaduct_router::{AttachedInterface, ClusterPrefix, NativeChange, Router, XdpMode};
+use viaduct_services::ServiceNode;
+use viaduct_services::ruleset::ServiceRuleset;
 
 /// The [`Router`] behind a mutex, shared by the control plane's tasks. Workers never take the lock.
 #[derive(Clone)]
@@ -25,9 +28,19 @@ impl SharedRouter {
     }
 }
 
+/// The reconciler's Services, for the task that writes their BPF maps.
+#[derive(Clone, Default)]
+pub(crate) struct ServiceInput {
+    pub(crate) node: ServiceNode,
+    pub(crate) ruleset: Arc<ServiceRuleset>,
+    /// Whether nftables has `ruleset`.
+    pub(crate) is_installed: bool,
+}
+
 /// The implementation of [`DataPlane`] through which the reconciler programs the [`Router`].
 pub(crate) struct RouterDataPlane {
     pub(crate) router: SharedRouter,
+    pub(crate) services: watch::Sender<ServiceInput>,
     /// The configured IP prefixes of the cluster. Packets that pods send to these prefixes are
     /// redirected to the userspace workers.
     pub(crate) cluster: Vec<ClusterPrefix>,
@@ -177,18 +190,18 @@ impl DataPlane for RouterDataPlane {
         self.router.lock().set_ruleset_epoch(epoch);
     }
 
-    fn sync_udp_flows(
-        &mut self,
-        services: Option<&Services>,
-        cluster: &[IpNet],
-        host_addresses: &[IpAddr],
-    ) {
-        let synced = self
-            .router
-            .lock()
-            .sync_udp_flows(services, cluster, host_addresses);
-        if let Err(error) = synced {
-            tracing::warn!(%error, "new UDP flows go through netfilter, which is slower");
+    fn set_services(&mut self, rules: &Arc<ServiceRuleset>, installed: bool, host: &[IpAddr]) {
+        let host = host.iter().copied().collect();
+        let has_changed = self.services.send_if_modified(|it| {
+            let is_same = Arc::ptr_eq(&it.ruleset, rules)
+                && (it.is_installed, &it.node.host_addresses) == (installed, &host);
+            (it.ruleset, it.is_installed) = (Arc::clone(rules), installed);
+            it.node.host_addresses = host;
+            !is_same
+        });
+        // The task resumes the UDP Services once it has written the change.
+        if has_changed {
+            self.router.lock().pause_udp_services();
         }
     }
 

@@ -6,11 +6,12 @@ use viaduct_api::explain::ProbeProtocol;
 use viaduct_api::policy::PolicyWhy;
 use viaduct_fib::PortId;
 use viaduct_router::{DatapathChoice, ForwardingPrediction};
+use viaduct_services::Mechanism;
 
 use super::ExplainInputs;
 use super::directory::{EndpointDirectory, EndpointLocation};
 use super::packet::{SyntheticPacket, transport_protocol};
-use super::service::{ServiceMatch, ServiceTranslation};
+use super::service::ServiceMatch;
 
 /// The packet to explain, its ingress interface, and the node's state.
 pub(super) struct ExplainCase<'a> {
@@ -19,7 +20,7 @@ pub(super) struct ExplainCase<'a> {
     pub(super) network: &'a str,
     pub(super) ingress: PortId,
     pub(super) packet: Option<PacketSummary>,
-    pub(super) service: Option<(ServiceMatch, ServiceTranslation)>,
+    pub(super) service: Option<(ServiceMatch, Mechanism)>,
 }
 
 /// The addresses, protocol, ports and size of a packet.
@@ -73,10 +74,7 @@ impl<'a> ExplainCase<'a> {
         self
     }
 
-    pub(super) fn with_service(
-        mut self,
-        service: Option<(ServiceMatch, ServiceTranslation)>,
-    ) -> Self {
+    pub(super) fn with_service(mut self, service: Option<(ServiceMatch, Mechanism)>) -> Self {
         self.service = service;
         self
     }

@@ -1,6 +1,6 @@
 //! Explains a packet that a client outside the cluster sends to a Service through this node.
 //!
-//! The kernel or the direct server return (DSR) program handles such a packet, so no frame is
+//! nftables, fast NodePorts or direct server return (DSR) handle such a packet, so no frame is
 //! simulated. This module mirrors the DNAT rules of `control/services/src/ruleset/`, the SNAT rules
 //! of `control/agent/src/fallback/ruleset/source_nat.rs`, and `router/bpf/dsr.bpf.c`.
 
@@ -10,13 +10,14 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail, ensure};
 use ipnet::IpNet;
 use viaduct_api::explain::{ExplainedDatapath, Explanation, PacketVerdict, Step, StepKind};
-use viaduct_config::{ForwardingMode, NetworkConfig};
-use viaduct_fib::{ExternalBackends, PortId, Protocol};
+use viaduct_config::NetworkConfig;
+use viaduct_fib::{ExternalBackends, PortId};
 use viaduct_router::{DatapathChoice, FallbackReason};
+use viaduct_services::{Client, Mechanism};
 
 use super::context::ExplainCase;
 use super::directory::{EndpointDirectory, EndpointLocation};
-use super::service::{ServiceMatch, ServiceTranslation};
+use super::service::ServiceMatch;
 use super::{ExplainInputs, ExplainTarget, FrameSimulation, INITIAL_TTL, PacketTemplate};
 
 /// Explains the first packet of an external client's connection to a Service.
@@ -71,10 +72,10 @@ struct ExternalCase<'a> {
 
 impl ExternalCase<'_> {
     fn explain(&self, mut found: ServiceMatch) -> anyhow::Result<Explanation> {
-        let dsr_eligible = self.narrow_backends(&mut found);
+        let by = self.narrow_backends(&mut found);
         let Some(backend) = found.backend().filter(|_| found.admits(self.client)) else {
             let frontend = (found.frontend.address, found.frontend.port);
-            let mut reply = self.forward(&found, self.client, frontend)?;
+            let mut reply = self.forward(&found, by, self.client, frontend)?;
             let (verdict, text) = self.rejection(&found);
             reply.steps.clear();
             reply.policy = None;
@@ -91,20 +92,19 @@ impl ExternalCase<'_> {
         let is_outside = matches!(location, EndpointLocation::Outside);
         let is_remote = is_outside || matches!(location, EndpointLocation::Remote(_));
         // The DSR program leaves local backends and oversized packets to the kernel.
-        let dsr = dsr_eligible && is_remote && exceeded_mtu.is_none();
+        let dsr = by == Mechanism::Dsr && is_remote && exceeded_mtu.is_none();
         let (source, source_text) = self.source_nat(address, location, dsr)?;
-        let mut reply = self.forward(&found, source, (address, backend.port()))?;
-        let among = match found.service.backends.len() {
-            1 => format!("its only backend, {backend}"),
-            count => format!("one of {count} backends, for example {backend}"),
-        };
-        let service_text = format!("{}: DNAT to {among}", self.frontend_text(&found));
+        let mut reply = self.forward(&found, by, source, (address, backend.port()))?;
+        let how = found.backend_text(by).unwrap_or_default();
+        let service_text = format!("{}: {how}", self.frontend_text(&found));
         reply
             .steps
             .insert(0, passed(StepKind::Service, service_text));
         reply.steps.insert(1, passed(StepKind::Source, source_text));
-        if dsr {
-            reply.verdict = PacketVerdict::Sent;
+        if dsr || (by == Mechanism::FastNodePort && exceeded_mtu.is_none()) {
+            if dsr {
+                reply.verdict = PacketVerdict::Sent;
+            }
             reply.datapath = ExplainedDatapath::FastPath;
             reply.datapath_reason = None;
             // The kernel's routes do not apply to a `hostNetwork` backend either.
@@ -122,25 +122,29 @@ impl ExternalCase<'_> {
     }
 
     /// Removes the Service backends in `found` that cannot be selected for this external client.
-    /// Returns whether the backend is selected by the eBPF program for direct server return (DSR).
-    fn narrow_backends(&self, found: &mut ServiceMatch) -> bool {
+    /// Returns the mechanism that selects the first of the others.
+    fn narrow_backends(&self, found: &mut ServiceMatch) -> Mechanism {
+        let by = found.mechanism(self.inputs, Client::External);
+        let (node, example) = (self.inputs.services.node(), found.backend());
         let service = Arc::make_mut(&mut found.service);
         if let ExternalBackends::Only(local) = &service.external {
             service.backends = Arc::clone(local);
         }
-        let eligible = self.inputs.view.state.desired.config().forwarding == ForwardingMode::Dsr
-            && found.frontend.protocol != Protocol::Sctp
-            && self.node_of(self.client).is_none();
-        let backends = service.dsr_backends().filter(|_| eligible);
-        let backends = backends.into_iter().flatten().copied();
-        let on_nodes: Vec<_> = backends
-            .filter(|it| self.node_of(it.ip()).is_some())
-            .collect();
-        if on_nodes.is_empty() {
-            return false;
+        let snat = example.and_then(|it| node.snat_address(service, it));
+        match by {
+            Mechanism::FastNodePort if snat.is_none() => {
+                Mechanism::Nftables("fast NodePorts serve only the backends on other nodes")
+            }
+            Mechanism::Dsr if self.node_of(self.client).is_some() => {
+                Mechanism::Nftables("the client is a node")
+            }
+            Mechanism::Dsr => {
+                let all = service.backends.iter().copied();
+                service.backends = all.filter(|it| self.node_of(it.ip()).is_some()).collect();
+                by
+            }
+            _ => by,
         }
-        service.backends = on_nodes.into();
-        true
     }
 
     /// Returns the verdict, and a text that explains it, for a packet whose client is not given any
@@ -202,8 +206,7 @@ impl ExternalCase<'_> {
             _ if dsr => {
                 let text = format!(
                     "no SNAT: direct server return tunnels the packet to the backend's node, which \
-                     applies the DNAT, so the backend sees {client}. SNAT applies instead while \
-                     `viaduct status` reports that DSR cannot start"
+                     applies the DNAT, so the backend sees {client}"
                 );
                 (client, text)
             }
@@ -235,6 +238,7 @@ impl ExternalCase<'_> {
     fn forward(
         &self,
         found: &ServiceMatch,
+        by: Mechanism,
         source: IpAddr,
         (address, port): (IpAddr, u16),
     ) -> anyhow::Result<Explanation> {
@@ -246,9 +250,8 @@ impl ExternalCase<'_> {
             frame: None,
             datapath: DatapathChoice::Kernel(FallbackReason::NotAttached),
         });
-        let why = "the client is outside the cluster".to_owned();
-        reply.datapath_reason = Some(why.clone());
-        reply.service = Some(found.decision(&ServiceTranslation::Kernel(why)));
+        reply.datapath_reason = Some("the client is outside the cluster".to_owned());
+        reply.service = Some(found.decision(by));
         Ok(reply)
     }
 

@@ -34,7 +34,7 @@ pub(crate) use self::packet::{SyntheticPacket, frame};
 use self::service::ServiceMatch;
 use crate::policy::PolicyView;
 use crate::report::ReportView;
-use crate::services::socket_lb::SocketLbCoverage;
+use crate::services::maps::ServiceMaps;
 
 /// The initial TTL or hop limit of a pod's packets.
 const INITIAL_TTL: u8 = 64;
@@ -50,8 +50,7 @@ pub(crate) struct ExplainInputs<'a> {
     pub(crate) routes: &'a Routes,
     /// The cluster state for policy evaluation, or `None` if policies are not enforced.
     pub(crate) policy_view: Option<&'a PolicyView>,
-    /// The pods to which socket load balancing applies.
-    pub(crate) socket_lb: SocketLbCoverage,
+    pub(crate) services: &'a ServiceMaps,
 }
 
 /// Explains how this node would handle a packet.
@@ -205,7 +204,7 @@ impl PacketTemplate {
         let mut to = (target.address(), self.port.unwrap_or(DEFAULT_PORT));
         let mut service = None;
         if let ExplainTarget::Service(found) = target {
-            let by = found.translation(inputs.view, port, &inputs.socket_lb);
+            let by = found.mechanism_for_pod(inputs, port, source);
             let backend = found.backend().filter(|_| found.admits(source));
             to = backend.map_or((found.frontend.address, found.frontend.port), |it| {
                 (it.ip(), it.port())

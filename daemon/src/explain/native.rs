@@ -7,10 +7,10 @@ use viaduct_encap::ethernet::{self, Ethernet};
 use viaduct_encap::{IpPacket, OuterHeaders};
 use viaduct_fib::Fib;
 use viaduct_router::{DEFAULT_NETWORK, DatapathChoice};
+use viaduct_services::Mechanism;
 
 use super::context::EvaluatedCase;
 use super::directory::{EndpointDirectory, EndpointLocation};
-use super::service::ServiceTranslation;
 use super::{ExplainInputs, encapsulate};
 
 impl EvaluatedCase<'_> {
@@ -21,7 +21,7 @@ impl EvaluatedCase<'_> {
         matches!((outer, inner), (Some(Ok(outer)), Some(inner)) if outer.tos == inner.tos)
             && matches!(self.to, Some(EndpointLocation::Remote(it)) if it.native == Some(true))
             && matches!(self.datapath, DatapathChoice::FastPath(_))
-            && !matches!(self.case.service, Some((_, ServiceTranslation::Kernel(_))))
+            && matches!(self.case.service, None | Some((_, Mechanism::Socket)))
     }
 
     /// Returns the frame that leaves the node, if it is not encapsulated.

@@ -9,7 +9,7 @@ use viaduct_router::{Exception, Verdict};
 
 use super::context::EvaluatedCase;
 use super::directory::EndpointLocation;
-use super::service::{self, ServiceTranslation};
+use super::service;
 
 impl EvaluatedCase<'_> {
     /// Describes a step that the packet passes. Returns `None` if the step has nothing to report.
@@ -32,20 +32,7 @@ impl EvaluatedCase<'_> {
     fn service(&self) -> Option<String> {
         let (found, by) = self.case.service.as_ref()?;
         let at = SocketAddr::new(found.frontend.address, found.frontend.port);
-        let backends = found.service.backends.len();
-        let backend = found.backend()?;
-        let among = match backends {
-            1 => format!("its only backend, {backend}"),
-            _ => format!("one of {backends} backends, for example {backend}"),
-        };
-        let how = match by {
-            ServiceTranslation::Socket => format!("the pod's socket connects to {among}"),
-            ServiceTranslation::Kernel(why) => {
-                format!(
-                    "the kernel sends it to {among}. It applies DNAT to each packet, because {why}"
-                )
-            }
-        };
+        let how = found.backend_text(*by)?;
         Some(format!("{at} is {}: {how}", found.service.name))
     }
 

@@ -12,13 +12,13 @@ use viaduct_encap::{OuterHeaders, ethernet};
 use viaduct_fib::PortId;
 use viaduct_gossip::encode_hex;
 use viaduct_router::{DatapathChoice, Exception, FallbackReason, FastPathMode, Verdict};
+use viaduct_services::Mechanism;
 
 use super::FrameSimulation;
 use super::advice::advice;
 use super::context::{EvaluatedCase, ExplainCase, PacketSummary};
 use super::directory::EndpointLocation;
 use super::packet::{protocol_from_number, transport_protocol};
-use super::service::ServiceTranslation;
 use crate::report::explain_policy;
 
 /// The steps of packet processing, in order.
@@ -124,7 +124,7 @@ impl EvaluatedCase<'_> {
             datapath,
             datapath_reason,
             steps,
-            service: service.map(|(found, by)| found.decision(by)),
+            service: service.map(|(found, by)| found.decision(*by)),
             policy: self.policy.clone(),
             route: match self.to {
                 Some(EndpointLocation::Remote(route)) => Some(route.clone()),
@@ -173,9 +173,14 @@ impl EvaluatedCase<'_> {
     /// Returns the datapath that handles the packet. If that is not the fastest datapath, also
     /// returns the reason why a faster one is not used.
     fn describe_datapath(&self) -> (ExplainedDatapath, Option<String>) {
-        if let Some((_, ServiceTranslation::Kernel(_))) = &self.case.service {
-            let why = "the Service address needs DNAT. The fast path can do that instead, for UDP and \
-                 for busy connections; `viaduct flows` shows a connection's actual datapath";
+        let by = self.case.service.as_ref().map(|it| it.1);
+        let is_fast = matches!(self.datapath, DatapathChoice::FastPath(_));
+        if matches!(
+            (by, is_fast),
+            (Some(Mechanism::Nftables(_)), _) | (Some(Mechanism::UdpFlows), false)
+        ) {
+            let why = "the Service address needs DNAT. The fast path can take over a busy \
+                 connection; `viaduct flows` shows a connection's actual datapath";
             return (ExplainedDatapath::Kernel, Some(why.to_owned()));
         }
         match self.datapath {

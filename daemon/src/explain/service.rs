@@ -9,11 +9,11 @@ use anyhow::{Context as _, bail};
 use viaduct_agent::PortStatus;
 use viaduct_api::explain::{LbMechanism, ServiceDecision};
 use viaduct_fib::{Frontend, NoBackendAction, Protocol, Service, Services};
-use viaduct_router::uses_socket_lb;
+use viaduct_services::{Client, Mechanism, mechanism};
 
+use super::ExplainInputs;
 use crate::ipcache::service_matches;
 use crate::report::ReportView;
-use crate::services::socket_lb::SocketLbCoverage;
 
 /// A Service and one of its frontends.
 pub(super) struct ServiceMatch {
@@ -21,12 +21,15 @@ pub(super) struct ServiceMatch {
     pub(super) service: Arc<Service>,
 }
 
-/// The mechanism that replaces a Service's address with a backend's.
-pub(super) enum ServiceTranslation {
-    /// Socket load balancing, when the client connects.
-    Socket,
-    /// Per-packet DNAT in the kernel. Holds the reason why socket load balancing does not apply.
-    Kernel(String),
+/// Returns a mechanism's name in JSON, its name in text, and the reason why it applies.
+const fn describe(by: Mechanism) -> [&'static str; 3] {
+    match by {
+        Mechanism::Socket => ["socket-lb", "socket load balancing", ""],
+        Mechanism::UdpFlows => ["udp-flows", "the fast path", "it is UDP to a ClusterIP"],
+        Mechanism::FastNodePort => ["fast-node-ports", "the fast path", "fast_node_ports is on"],
+        Mechanism::Dsr => ["dsr", "direct server return", "forwarding is \"dsr\""],
+        Mechanism::Nftables(why) => ["nftables", "nftables", why],
+    }
 }
 
 /// Returns the Services that this node knows, even if another proxy, such as kube-proxy,
@@ -146,47 +149,54 @@ fn at_port<'a>(
 }
 
 impl ServiceMatch {
-    /// Returns how a local pod's traffic to this Service is load-balanced.
-    pub(super) fn translation(
+    /// Returns the mechanism that serves `client`, given the programs that this node runs.
+    pub(super) fn mechanism(&self, inputs: &ExplainInputs<'_>, client: Client) -> Mechanism {
+        let (maps, view) = (inputs.services, inputs.view);
+        match mechanism(&maps.node(), client, &self.frontend, &self.service) {
+            _ if view.state.services.is_none() => {
+                Mechanism::Nftables("another proxy handles Services on this node")
+            }
+            by if maps.serves(view.router, by, &self.frontend) => by,
+            _ => Mechanism::Nftables(
+                "the eBPF program is not loaded, or lacks this frontend (see `viaduct status`)",
+            ),
+        }
+    }
+
+    /// Returns the mechanism that serves a local pod, which sends from `source`.
+    pub(super) fn mechanism_for_pod(
         &self,
-        view: &ReportView<'_>,
+        inputs: &ExplainInputs<'_>,
         port: &PortStatus,
-        socket_lb: &SocketLbCoverage,
-    ) -> ServiceTranslation {
-        let config = view.state.desired.config();
-        let by_kernel = |why: &str| ServiceTranslation::Kernel(why.to_owned());
-        if view.state.services.is_none() {
-            return by_kernel("another proxy handles Services on this node");
-        }
-        if !config.services_at_connect {
-            return by_kernel("the configuration has services_at_connect = false");
-        }
-        let containers = view.state.desired.containers();
+        source: IpAddr,
+    ) -> Mechanism {
+        let by = self.mechanism(inputs, Client::Pod);
+        let containers = inputs.view.state.desired.containers();
         let mut own = containers.filter(|(pod, _)| pod.name.as_deref() == Some(&*port.name));
-        let Some(namespace) = own.find_map(|(_, it)| it.namespace.as_ref()) else {
-            return by_kernel("no container runtime has reported the pod's network namespace");
+        let exclusion = match (by, own.find_map(|(_, it)| it.namespace.as_ref())) {
+            (Mechanism::Socket, Some(it)) => inputs.services.socket_lb_exclusion(it.cookie),
+            (Mechanism::Socket, None) => {
+                Some("no container runtime has reported the pod's network namespace")
+            }
+            (Mechanism::UdpFlows, _) if self.backend().is_some_and(|it| it.ip() == source) => {
+                Some("a pod's flow to itself needs SNAT")
+            }
+            _ => None,
         };
-        if let Some(&reason) = socket_lb.exclusions.get(&namespace.cookie) {
-            return by_kernel(reason);
-        }
-        if !self.service.fallback.is_empty() {
-            return by_kernel(
-                "DNS queries must reach the fallback servers while the agent is down",
-            );
-        }
-        if !uses_socket_lb(&self.frontend, &self.service) {
-            return by_kernel(
-                "socket load balancing applies only to TCP Services that have backends of the \
-                 same address family, and no loadBalancerSourceRanges",
-            );
-        }
-        if !socket_lb.loaded {
-            return by_kernel(
-                "the eBPF programs for socket load balancing are not loaded (`viaduct status` \
-                 shows why)",
-            );
-        }
-        ServiceTranslation::Socket
+        exclusion.map_or(by, Mechanism::Nftables)
+    }
+
+    /// Describes the example backend and the mechanism that picks it, if there is a backend.
+    pub(super) fn backend_text(&self, by: Mechanism) -> Option<String> {
+        let (backend, [_, name, why]) = (self.backend()?, describe(by));
+        let among = match self.service.backends.len() {
+            1 => format!("its only backend, {backend}"),
+            count => format!("one of {count} backends, for example {backend}"),
+        };
+        Some(match by {
+            Mechanism::Socket => format!("the pod's socket connects to {among}, by {name}"),
+            _ => format!("DNAT to {among}, by {name}, because {why}"),
+        })
     }
 
     /// Returns whether the Service's `loadBalancerSourceRanges` allow this client.
@@ -202,12 +212,13 @@ impl ServiceMatch {
 
     /// Describes how the packet is load-balanced, in the form that the reply to `viaduct explain`
     /// uses.
-    pub(super) fn decision(&self, translation: &ServiceTranslation) -> ServiceDecision {
+    pub(super) fn decision(&self, by: Mechanism) -> ServiceDecision {
         let frontend = SocketAddr::new(self.frontend.address, self.frontend.port);
         let backends = self.service.backends.iter().map(ToString::to_string);
-        let (mechanism, dnat_reason) = match translation {
-            ServiceTranslation::Socket => (LbMechanism::Socket, None),
-            ServiceTranslation::Kernel(why) => (LbMechanism::Dnat, Some(why.clone())),
+        let [served_by, _, why] = describe(by).map(str::to_owned);
+        let (mechanism, dnat_reason) = match by {
+            Mechanism::Socket => (LbMechanism::Socket, None),
+            _ => (LbMechanism::Dnat, Some(why)),
         };
         ServiceDecision {
             service: self.service.name.to_string(),
@@ -216,6 +227,7 @@ impl ServiceMatch {
             backends: backends.collect(),
             backend: self.backend().map(|it| it.to_string()),
             mechanism,
+            served_by,
             dnat_reason,
         }
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 use viaduct_cni::protocol::AttachmentId;
 use viaduct_config::Endpoint;
-use viaduct_fib::{RemoteBackends, Services};
+use viaduct_fib::Services;
 use viaduct_model::{ObjectName, Objects, Pod};
 
 use crate::load_balancer::AssignedServices;
@@ -28,8 +28,6 @@ pub(crate) struct StateSnapshot {
     pub(crate) pods: Objects<ObjectName, Pod>,
     /// The compiled Services. `None` if this node does not proxy Services.
     pub(crate) services: Option<Arc<Services>>,
-    /// The Services' backends for the fast path, with `fast_node_ports`.
-    pub(crate) remote_backends: RemoteBackends,
     /// The cluster's Services, each with only the IP addresses that it is allowed to use.
     pub(crate) assigned: Arc<AssignedServices>,
     /// The error that prevents updates from other nodes from being applied, if any.

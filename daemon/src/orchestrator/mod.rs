@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, watch};
 use viaduct_agent::sources::{RejectedEntry, Source};
 use viaduct_agent::{AgentHandle, StatusHandle};
 use viaduct_cni::protocol::AttachmentId;
-use viaduct_fib::{DnsFallbacks, Policies, RemoteBackends};
+use viaduct_fib::{DnsFallbacks, Policies};
 use viaduct_gossip::{GossipHandle, GossipNodes, PodsByNode};
 use viaduct_model::{ObjectName, Objects, Pod};
 
@@ -132,7 +132,6 @@ impl Orchestrator {
         let restored = restored.collect();
         let state = StateSnapshot {
             services: compiled.services(desired.config(), cluster_state.as_ref(), &dns.borrow()),
-            remote_backends: RemoteBackends::new(),
             assigned: compiled.assigner.assigned(),
             pods: compiled.pods(&desired, cluster_state.as_ref()),
             desired: Arc::new(desired),
@@ -507,10 +506,6 @@ impl Orchestrator {
             let desired = Arc::clone(&self.state.desired);
             let ruleset = self.compile(move |it| it.service_ruleset(desired.config(), &services));
             let ruleset = ruleset.await;
-            if self.state.desired.config().fast_node_ports {
-                self.state.remote_backends = ruleset.fast_path.clone();
-                (self.published).send_modify(|it| it.remote_backends = ruleset.fast_path.clone());
-            }
             // This fails only if the reconciler has exited, and then the agent exits too.
             let _ = self.agent.set_services(ruleset).await;
         }

@@ -7,6 +7,7 @@ use viaduct_router::{ClusterPrefix, Router, TcRole, attached_program_ids};
 use crate::datapath::options::{current_netns, tc_role, vni};
 use crate::datapath::shared_router::{RouterDataPlane, SharedRouter};
 use crate::orchestrator::StateSnapshot;
+use crate::services::maps::ServiceMaps;
 
 /// Logs how many eBPF programs were inherited from the previous agent, and records which network
 /// namespace the objects pinned in bpffs belong to.
@@ -26,9 +27,14 @@ pub(super) fn record_pin_ownership(config: &Config) {
 }
 
 /// Builds the interface through which the reconciler programs the datapath.
-pub(super) fn data_plane(config: &Config, router: SharedRouter) -> RouterDataPlane {
+pub(super) fn data_plane(
+    config: &Config,
+    router: SharedRouter,
+    services: &ServiceMaps,
+) -> RouterDataPlane {
     RouterDataPlane {
         router,
+        services: services.input.clone(),
         cluster: cluster_prefixes(config),
         host: config.networks.first().map(|n| vni(n.vni)),
         ports: config.networks.iter().map(|n| n.port).collect(),

@@ -47,9 +47,8 @@ use crate::preflight::{self, Finding};
 use crate::process::liveness::ControlHeartbeat;
 use crate::process::locks::{NamespaceLock, is_running, lock, remove_runtime_files};
 use crate::process::{panics, runtime};
-use crate::services::dsr::DsrManager;
 use crate::services::l2_announcer::{self, L2AnnouncerStatus};
-use crate::services::socket_lb::SocketLbManager;
+use crate::services::maps::ServiceMaps;
 use crate::services::{nat_offload, node_ports};
 use crate::util::problem_list::ProblemList;
 use crate::{dns, flows, metrics, status_page};
@@ -171,8 +170,7 @@ async fn serve(
     let encryption = EncryptionManager::new(config)?;
     let gossip = start_gossip(&desired, addresses, &encryption, cluster_state.as_ref())?;
 
-    let socket_lb = SocketLbManager::new(config);
-    let dsr = DsrManager::new(config);
+    let services = ServiceMaps::new(config);
     let (publisher, readers) = FibPublisher::new();
     let mut router = Router::start(router_options(config), &readers)?;
     install_steering_filters(&mut router, config)?;
@@ -194,7 +192,8 @@ async fn serve(
     let inputs = initial_plan_inputs(&options, &desired, &merged, sources);
     let starting = async {
         start_encryption(&encryption, inputs, &mut options, addresses).await?;
-        Ok(Agent::start(options, publisher, data_plane(config, router.clone())).await?)
+        let plane = data_plane(config, router.clone(), &services);
+        Ok(Agent::start(options, publisher, plane).await?)
     };
     let started = unless_stopped(stop, Box::pin(starting)).await;
     let Ok(Some(agent)) = started else {
@@ -220,8 +219,7 @@ async fn serve(
         agent: agent.status(),
         orchestrator: changes,
         gossip: handle,
-        socket_lb: socket_lb.clone(),
-        dsr: dsr.clone(),
+        services: services.clone(),
         encryption: encryption.clone(),
         health: ProblemList::default(),
         metrics: ProblemList::default(),
@@ -252,15 +250,15 @@ async fn serve(
     let plane = tokio::select! {
         plane = agent.run(stop) => plane,
         never = orchestrator.run() => match never {},
-        never = background_tasks((&socket_lb, &dsr), &handler, &supervisor) => match never {},
+        never = background_tasks(&handler, &supervisor) => match never {},
         never = nat_offload::run(router.clone()) => match never {},
-        never = node_ports::run(router.clone(), handler.orchestrator.states()) => match never {},
+        never = node_ports::run(router.clone(), config) => match never {},
         never = balancer => match never {},
         never = serve_control(socket, config, handler.clone()) => match never {},
         never = async { match &dns { Some(dns) => dns.maintain(&kernel).await, None => pending().await } } => match never {},
         never = async { match gossip { Some(gossip) => gossip.run().await, None => pending().await } } => match never {},
     };
-    apply_exit_policy(config, &kernel, &router, (&socket_lb, &dsr, &encryption)).await;
+    apply_exit_policy(config, &kernel, &router, (&services, &encryption)).await;
     drop(plane);
     exit_result(failure)
 }
@@ -298,17 +296,12 @@ fn start_flow_thread(
     thread.transpose()
 }
 
-/// Runs the control thread's background tasks: socket load balancing, DSR, counter sampling,
+/// Runs the control thread's background tasks: the Services' BPF maps, counter sampling,
 /// problem logging, the heartbeat and the systemd watchdog.
-async fn background_tasks(
-    (socket_lb, dsr): (&SocketLbManager, &DsrManager),
-    handler: &ControlHandler,
-    supervisor: &SystemdNotifier,
-) -> Infallible {
+async fn background_tasks(handler: &ControlHandler, supervisor: &SystemdNotifier) -> Infallible {
     let states = handler.orchestrator.states();
     tokio::select! {
-        never = socket_lb.run(states.clone()) => never,
-        never = dsr.run(states, handler.agent.clone()) => never,
+        never = handler.services.run(&handler.router, states, &handler.agent) => never,
         never = handler.sample_counters() => never,
         never = handler.log_object_problems() => never,
         never = handler.heartbeat.beat(&handler.orchestrator.compiling_since) => never,

@@ -16,8 +16,7 @@ use crate::datapath::shared_router::SharedRouter;
 use crate::dns;
 use crate::encryption::EncryptionManager;
 use crate::process::panics;
-use crate::services::dsr::DsrManager;
-use crate::services::socket_lb::SocketLbManager;
+use crate::services::maps::ServiceMaps;
 use crate::state::checkpoint::Checkpoint;
 
 /// The timeout for cleaning up after an interrupted startup.
@@ -61,7 +60,7 @@ pub(super) async fn apply_exit_policy(
     config: &Config,
     kernel: &Kernel,
     router: &SharedRouter,
-    (socket_lb, dsr, encryption): (&SocketLbManager, &DsrManager, &EncryptionManager),
+    (services, encryption): (&ServiceMaps, &EncryptionManager),
 ) {
     encryption.hand_over();
     router.lock().revoke_native_paths();
@@ -69,15 +68,7 @@ pub(super) async fn apply_exit_policy(
         OnExit::Remove => {
             Checkpoint::new(&config.runtime, &config.node.name).remove_mirror();
             router.lock().detach_all();
-            if let Err(error) = socket_lb.remove() {
-                tracing::error!("cannot remove socket load balancing, so it stays active: {error}");
-            }
-            if let Err(error) = dsr.remove() {
-                tracing::error!(
-                    "cannot remove the DSR program, so it still forwards to backends' nodes: \
-                     {error}"
-                );
-            }
+            services.remove();
             dns::remove(kernel).await;
             // A VXLAN device that could not be removed must not send plaintext.
             if has_fallback(kernel).await.is_ok_and(|it| !it) {

@@ -3,6 +3,7 @@
 
 #[deny(unsafe_code)]
 pub(crate) mod attach;
+mod backend_slots;
 mod capture;
 mod dsr;
 pub(crate) mod encryption;
@@ -21,7 +22,6 @@ mod mirror;
 mod nat_offload;
 mod native;
 mod nodeport;
-mod nodeport_backends;
 mod object;
 mod outcomes;
 mod policy;
@@ -31,7 +31,6 @@ mod socket_lb;
 mod steering;
 mod test_run;
 mod udp_flows;
-mod udp_services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -67,7 +66,6 @@ pub use self::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
 pub use self::native::{NativeChange, NativePath, NativeState};
 pub(crate) use self::native::{NativeRouting, ProbeLink};
 pub use self::nodeport::{NodePortConnection, NodePortTable};
-pub use self::nodeport_backends::NodePortBackends;
 pub use self::outcomes::BpfVerdictCounts;
 use self::policy::PolicyMaps;
 pub(crate) use self::socket_lb::{

@@ -13,7 +13,6 @@ use viaduct_fib::Protocol;
 use super::flow_table::FlowTuple;
 use super::maps::{BpfArray, BpfMap};
 use super::mirror::MapOps;
-use super::nodeport_backends::NodePortBackends;
 use crate::error::RouterError;
 use crate::pins::HOOK_MAP;
 use crate::sys::now;
@@ -21,10 +20,9 @@ use crate::sys::now;
 /// The maps that hold the connections, which must survive agent restarts.
 const PINNED_MAPS: [&str; 2] = ["nodeport_conns", "nodeport_replies"];
 /// All maps of `nodeport.h`.
-pub(super) const MAPS: [&str; 6] = [
+pub(super) const MAPS: [&str; 5] = [
     "nodeport_conns",
     "nodeport_replies",
-    "nodeport_backends",
     "nodeport_holds",
     "nodeport_usage",
     "nodeport_lease",
@@ -144,8 +142,6 @@ pub(super) fn configure_maps(loader: &mut EbpfLoader<'_>, pins: Option<&Path>) {
 
 /// The table of connections that the fast path has opened and conntrack does not know.
 pub struct NodePortTable {
-    /// The backends to which the fast path opens connections.
-    pub backends: NodePortBackends,
     connections: BpfMap<FlowTuple, Entry>,
     replies: BpfMap<FlowTuple, FlowTuple>,
     holds: BpfArray<PortHold>,
@@ -160,7 +156,6 @@ impl NodePortTable {
 
     pub(super) fn from_ebpf(ebpf: &mut Ebpf, pins: &Path) -> Result<Self, RouterError> {
         Ok(Self {
-            backends: NodePortBackends::from_ebpf(ebpf)?,
             connections: BpfMap::from_ebpf(ebpf, "nodeport_conns")?,
             replies: BpfMap::from_ebpf(ebpf, "nodeport_replies")?,
             holds: BpfArray::from_ebpf(ebpf, "nodeport_holds")?,

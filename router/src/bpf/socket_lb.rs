@@ -10,7 +10,7 @@ use std::path::Path;
 use aya::programs::links::FdLink;
 use aya::programs::{CgroupAttachMode, CgroupSockAddr, Program, ProgramError};
 use aya::{Ebpf, EbpfLoader, Pod};
-use viaduct_fib::Protocol;
+use viaduct_fib::{Frontend, Protocol};
 
 use super::keys::to_mapped_octets;
 use super::link::replace_program;
@@ -42,12 +42,18 @@ pub(crate) fn counting_pins() -> [String; 2] {
 
 /// The IP address, port and protocol of a Service or backend (`struct l4_addr`).
 #[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct L4Addr {
     address: [u8; 16],
     port: [u8; 2],
     protocol: u8,
     zero: u8,
+}
+
+impl From<&Frontend> for L4Addr {
+    fn from(at: &Frontend) -> Self {
+        Self::new(SocketAddr::new(at.address, at.port), at.protocol)
+    }
 }
 
 impl L4Addr {

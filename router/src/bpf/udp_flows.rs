@@ -1,23 +1,22 @@
 //! Loads and configures the program that opens UDP flows (`router/bpf/udp_flows.bpf.c`).
 
 use std::fs;
-use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
 
 use aya::{Ebpf, Pod};
-use ipnet::IpNet;
 use libbpf_rs::{MapCore, MapFlags};
-use viaduct_fib::Services;
+use viaduct_fib::{FastPathBackends, Frontend, Protocol};
 
+use super::backend_slots::BackendSlots;
 use super::flow_table::conntrack_sysctl;
 use super::libbpf::SharedMaps;
 use super::maps::{BpfArray, MirroredArray, MirroredMap, RepairMap};
-use super::udp_services::UdpServices;
 use super::{BpfDatapath, failed, has_btf, kernel_at_least};
 use crate::error::RouterError;
 
 const OWN_MAPS: [&str; 3] = ["opened_cursor", "opened_flows", "udp_backoffs"];
 const SHARED_MAPS: [&str; 19] = [
+    "backend_slots",
     "cluster",
     "egress_rules",
     "flow_config",
@@ -36,7 +35,6 @@ const SHARED_MAPS: [&str; 19] = [
     "scratch_space",
     "udp_config",
     "udp_programs",
-    "udp_services",
 ];
 /// `MAX_OPENED_FLOWS`.
 const MAX_FLOWS: u32 = 32_768;
@@ -84,7 +82,7 @@ pub(super) struct UdpFlows {
     /// `None` while the fast path opens no flows.
     limits: Option<UdpConfig>,
     config: MirroredArray<UdpConfig>,
-    services: UdpServices,
+    services: BackendSlots,
 }
 
 impl UdpFlows {
@@ -98,7 +96,7 @@ impl UdpFlows {
             services_are_current: false,
             limits: None,
             config: MirroredMap::new("udp_config", BpfArray::from_ebpf(ebpf, "udp_config")?),
-            services: UdpServices::from_ebpf(ebpf)?,
+            services: BackendSlots::from_ebpf(ebpf)?,
         })
     }
 
@@ -114,7 +112,7 @@ impl UdpFlows {
 
     fn write_config(&mut self) {
         let has_services = self.services_are_current
-            && !self.services.is_empty()
+            && self.services.used_by_udp > 0
             && self.services.map.problem().is_none();
         let config = self.limits.map(|it| UdpConfig {
             has_services: has_services.into(),
@@ -168,21 +166,30 @@ fn attach(maps: &SharedMaps, ebpf: &Ebpf) -> Result<(), String> {
 }
 
 impl BpfDatapath {
-    /// Sets the Services, and starts opening UDP flows once a Service needs that.
-    pub(crate) fn sync_udp_flows(
-        &mut self,
-        services: Option<&Services>,
-        cluster: &[IpNet],
-        host_addresses: &[IpAddr],
-    ) -> Result<(), RouterError> {
-        if let Some(services) = services {
-            self.udp_flows
-                .services
-                .set(services, cluster, host_addresses);
-        }
-        self.udp_flows.services_are_current = services.is_some();
+    /// Returns whether the map of backends has no failed write, and so no stale entry.
+    pub(crate) fn backends_are_in_sync(&self) -> bool {
+        self.udp_flows.services.map.problem().is_none()
+    }
+
+    /// Returns whether a frontend is in the map and, for UDP, whether flows are opened.
+    pub(crate) fn has_frontend(&self, at: &Frontend) -> bool {
+        let flows = &self.udp_flows;
+        flows.services.counts.contains_key(at)
+            && (at.protocol != Protocol::Udp || flows.limits.is_some())
+    }
+
+    pub(crate) fn allow_udp_services(&mut self, is_allowed: bool) {
+        self.udp_flows.services_are_current = is_allowed;
         self.udp_flows.write_config();
-        let is_needed = !self.udp_flows.services.is_empty();
+    }
+
+    /// Writes the backends, and starts opening UDP flows once a Service needs that.
+    pub(crate) fn write_backends(
+        &mut self,
+        backends: &FastPathBackends,
+    ) -> Result<(), RouterError> {
+        self.udp_flows.services.set(backends);
+        let is_needed = self.udp_flows.services.used_by_udp > 0;
         // The nftables table loads the modules that have the kfuncs.
         if is_needed && self.has_ruleset() {
             self.udp_flows.start(&self.ebpf)?;

@@ -9,7 +9,6 @@
 mod maglev;
 mod nodes;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -52,11 +51,7 @@ pub struct DsrBalancer {
     options: DsrOptions,
     services: Services,
     nodes: Arc<BackendNodes>,
-    installed: BTreeMap<L4Addr, DsrBackends>,
     groups: BackendGroupRegistry<DsrBackends>,
-    /// The error that prevented some Services from being written to the BPF maps, for example
-    /// because a map was full.
-    install_error: Option<RouterError>,
 }
 
 /// The backends of a Service, as pairs of backend address and node address.
@@ -65,16 +60,15 @@ struct DsrBackends(Arc<[(IpAddr, IpAddr)]>);
 
 impl DsrBackends {
     /// Returns a Service's backends, omitting any backend whose node is unknown. Returns `None` if
-    /// no backends remain, or if the Service does not use DSR.
+    /// no backends remain.
     fn from_service(service: &Service, nodes: &BackendNodes) -> Option<Self> {
-        let backends = service.dsr_backends()?;
         let node = |backend: &SocketAddr| {
             if service.local_backends.contains(backend) {
                 return Some((backend.ip(), LOCAL_NODE));
             }
             Some((backend.ip(), nodes.node_for(backend.ip())?))
         };
-        let mut members: Vec<_> = backends.iter().filter_map(node).collect();
+        let mut members: Vec<_> = service.backends.iter().filter_map(node).collect();
         members.dedup();
         (!members.is_empty()).then(|| Self(members.into()))
     }
@@ -85,7 +79,9 @@ impl DsrBackends {
     }
 }
 
-impl BpfBackendGroup<DsrProgram> for DsrBackends {
+impl BpfBackendGroup for DsrBackends {
+    type Programs = DsrProgram;
+
     fn write(&self, group_id: u32, program: &mut DsrProgram) -> Result<(), RouterError> {
         let doing = "cannot write a Service's backend nodes to the DSR maps";
         for (number, (_, node)) in (0..).zip(&*self.0) {
@@ -126,6 +122,16 @@ impl BpfBackendGroup<DsrProgram> for DsrBackends {
             let _ = program.maglev_chunks.unset(&key(number), "");
         }
     }
+
+    fn link(&self, group: u32, at: L4Addr, program: &mut DsrProgram) -> Result<(), RouterError> {
+        let slots = maglev::table_size(self.0.len());
+        let doing = "cannot write a Service to the DSR maps";
+        (program.frontends).set(at, MaglevTableRef { group, slots }, doing)
+    }
+
+    fn unlink(at: L4Addr, program: &mut DsrProgram) {
+        let _ = program.frontends.unset(&at, "");
+    }
 }
 
 impl DsrBalancer {
@@ -146,9 +152,7 @@ impl DsrBalancer {
             options,
             services: Services::new(),
             nodes: Arc::default(),
-            installed: BTreeMap::new(),
             groups: BackendGroupRegistry::default(),
-            install_error: None,
         })
     }
 
@@ -173,58 +177,24 @@ impl DsrBalancer {
             let inside = nodes.addresses().map(|prefix| (prefix.into(), 1));
             let _ = self.program.node_prefixes.replace(inside.collect(), doing);
             self.nodes = Arc::clone(nodes);
-            self.install_all();
+            for (at, service) in &self.services.clone() {
+                self.install(at, Some(service));
+            }
         }
         let previous = std::mem::replace(&mut self.services, services.clone());
         for (at, _, now) in changes(&previous, services) {
-            self.install(*at, now.map(|it| &**it));
+            self.install(at, now.map(|it| &**it));
         }
     }
 
-    fn install_all(&mut self) {
-        self.install_error = None;
-        for (at, service) in &self.services.clone() {
-            self.install(*at, Some(service));
-        }
+    fn install(&mut self, frontend: &Frontend, service: Option<&Service>) {
+        let group = service.and_then(|it| DsrBackends::from_service(it, &self.nodes));
+        self.groups.set(frontend.into(), group, &mut self.program);
     }
 
-    /// Installs the backends for a Service address in the DSR maps, or removes the address from the
-    /// maps so that the kernel handles its traffic.
-    fn install(&mut self, frontend: Frontend, service: Option<&Service>) {
-        let to = L4Addr::new(
-            SocketAddr::new(frontend.address, frontend.port),
-            frontend.protocol,
-        );
-        let members = service.and_then(|it| DsrBackends::from_service(it, &self.nodes));
-        if self.installed.get(&to) == members.as_ref() {
-            return;
-        }
-        let written = members.as_ref().map(|members| self.write(to, members));
-        let old = match (members, written) {
-            (Some(members), Some(Ok(()))) => self.installed.insert(to, members),
-            (_, written) => {
-                self.install_error = written.and_then(Result::err).or(self.install_error.take());
-                let _ = self.program.frontends.unset(&to, "");
-                self.installed.remove(&to)
-            }
-        };
-        if let Some(old) = old {
-            self.groups.release(&old);
-        }
-    }
-
-    /// Writes the whole Maglev table for `members`, and only then maps the Service address to that
-    /// table.
-    fn write(&mut self, address: L4Addr, members: &DsrBackends) -> Result<(), RouterError> {
-        let table = MaglevTableRef {
-            group: self.groups.acquire(members, &mut self.program)?,
-            slots: maglev::table_size(members.0.len()),
-        };
-        let written =
-            self.program
-                .frontends
-                .set(address, table, "cannot write a Service to the DSR maps");
-        written.inspect_err(|_| self.groups.release(members))
+    /// Returns whether a frontend is in the maps.
+    pub fn has(&self, frontend: &Frontend) -> bool {
+        self.groups.installed.contains_key(&frontend.into())
     }
 
     /// Attaches the DSR program, or replaces the one that a previous agent attached. The program
@@ -261,18 +231,14 @@ impl DsrBalancer {
     /// Retries failed BPF map writes, and reverts changes that other processes made to the maps.
     /// Call this once per second. Returns the number of entries reverted.
     pub fn repair(&mut self) -> usize {
-        self.groups.remove_retired(&mut self.program);
-        let repaired = self.program.repair();
-        if self.install_error.is_some() {
-            self.install_all();
-        }
-        repaired
+        self.groups.repair(&mut self.program);
+        self.program.repair()
     }
 
     /// Returns a message for the operator about each current DSR problem.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = self.program.problems();
-        if let Some(why) = &self.install_error {
+        if let Some((_, why)) = self.groups.overflowed.values().next() {
             problems.push(format!(
                 "some Services use NAT on this node instead of direct server return: {why}"
             ));

@@ -1,10 +1,8 @@
 //! Selects the interfaces on which the eBPF programs track connections that the kernel NATs.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
-use ipnet::IpNet;
-use viaduct_fib::{PortId, Services};
+use viaduct_fib::{FastPathBackends, Frontend, PortId};
 
 use super::attached::AttachedInterface;
 use super::{Router, TcRole};
@@ -75,7 +73,9 @@ impl Router {
     /// Returns whether the fast path may open connections. That needs this agent's nftables rules,
     /// which keep the kernel's SNAT away from the fast path's source ports.
     pub fn may_open_node_ports(&self) -> bool {
-        self.can_offload_connections() && self.programs.has_ruleset()
+        self.can_offload_connections()
+            && self.programs.has_ruleset()
+            && self.programs.backends_are_in_sync()
     }
 
     /// Sets the number of completed nftables transactions. A new number invalidates the policy
@@ -84,22 +84,31 @@ impl Router {
         self.programs.set_ruleset_epoch(epoch);
     }
 
-    /// Lets the fast path open UDP flows, under policies and to `services`, which is `None` while
-    /// nftables lags behind. `cluster` holds the pod CIDRs, and must not change.
+    /// Sets the backends of UDP flows and fast NodePorts. UDP flows need nftables to have the same
+    /// backends, which `in_nftables` confirms.
     ///
     /// # Errors
-    /// Fails once if the kernel rejects the program. The kernel then opens all UDP flows.
-    pub fn sync_udp_flows(
+    /// Fails once if the kernel rejects the program for UDP flows, and then opens them itself.
+    pub fn set_backends(
         &mut self,
-        services: Option<&Services>,
-        cluster: &[IpNet],
-        host_addresses: &[IpAddr],
+        backends: &FastPathBackends,
+        in_nftables: bool,
     ) -> Result<(), RouterError> {
-        if !self.can_offload_connections() {
-            return Ok(());
+        if self.can_offload_connections() {
+            self.programs.write_backends(backends)?;
+            self.programs.allow_udp_services(in_nftables);
         }
-        self.programs
-            .sync_udp_flows(services, cluster, host_addresses)
+        Ok(())
+    }
+
+    /// Leaves new UDP flows to Services to the kernel, until the next [`Self::set_backends`].
+    pub fn pause_udp_services(&mut self) {
+        self.programs.allow_udp_services(false);
+    }
+
+    /// Returns whether the fast path opens connections to a frontend.
+    pub fn serves_frontend(&self, frontend: &Frontend) -> bool {
+        self.may_open_node_ports() && self.programs.has_frontend(frontend)
     }
 
     /// If `ifindex` is the underlay interface, starts tracking the replies that the kernel

@@ -2,8 +2,7 @@
 //!
 //! Programs on the root cgroup see every connect(2) and datagram on the machine. In registered
 //! network namespaces they replace a TCP Service's address with a backend's, while the process
-//! still sees the Service address. Kernel NAT handles the rest: UDP (see `sockets.bpf.c` for the
-//! exception), SCTP, Services without backends, and Services that do not fit in the maps.
+//! still sees the Service address. Kernel NAT handles the frontends that are not in the maps.
 
 mod cgroup;
 mod desired;
@@ -20,13 +19,12 @@ use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use viaduct_fib::Services;
+use viaduct_fib::{Frontend, Services};
 
-pub use self::desired::uses_socket_lb;
-use self::desired::{BackendGroup, SocketLbEntry, desired_entry, frontend_key};
+use self::desired::BackendGroup;
 pub use self::redirects::find_redirect_rules;
 use crate::backend_groups::BackendGroupRegistry;
-use crate::bpf::{L4Addr, ServiceMapEntry, SocketPrograms};
+use crate::bpf::{L4Addr, SocketPrograms};
 use crate::error::RouterError;
 pub use crate::netns::netns_cookie_of;
 use crate::pins::{remove_empty_dirs, socket_pins};
@@ -69,8 +67,6 @@ impl SocketLbOptions {
 pub struct SocketLbChanges {
     /// The number of Service addresses that were added or whose backends changed.
     pub written: usize,
-    /// The number of Service addresses that were removed.
-    pub removed: usize,
     /// The number of Service addresses that did not fit in the maps and fall back to kernel NAT.
     pub overflowed: usize,
     /// Whether a UDP backend was removed. If so, the caller must call [`SocketLb::close_stale`] for
@@ -89,11 +85,6 @@ pub struct SocketLb {
     pins: PathBuf,
     /// The Services last passed to `set`.
     services: Services,
-    /// The Service addresses that are in the maps.
-    installed: BTreeMap<L4Addr, SocketLbEntry>,
-    /// The Service addresses that did not fit in the maps.
-    overflowed: BTreeMap<L4Addr, SocketLbEntry>,
-    install_error: Option<RouterError>,
     groups: BackendGroupRegistry<BackendGroup>,
     /// Whether connections to each backend are being counted, or the error that prevents counting
     /// them.
@@ -125,9 +116,6 @@ impl SocketLb {
             programs: programs.inspect_err(|_| links::remove_unused_pins(pins))?,
             pins: pins.clone(),
             services: Services::new(),
-            installed: BTreeMap::new(),
-            overflowed: BTreeMap::new(),
-            install_error: None,
             groups: BackendGroupRegistry::default(),
             counts,
             last_counter_gc: Instant::now(),
@@ -154,79 +142,25 @@ impl SocketLb {
     pub fn set(&mut self, services: &Services) -> SocketLbChanges {
         self.groups.remove_retired(&mut self.programs);
         let previous = std::mem::replace(&mut self.services, services.clone());
-        // Retry the addresses that did not fit.
-        let mut new = std::mem::take(&mut self.overflowed);
-        self.install_error = None;
         let mut changes = SocketLbChanges::default();
         for (frontend, _, now) in viaduct_fib::changes(&previous, services) {
-            let address = frontend_key(frontend);
-            if let Some(entry) = now.and_then(|it| desired_entry(frontend, it)) {
-                new.insert(address, entry);
+            let at = frontend.into();
+            let new = now.map(|it| BackendGroup::new(frontend.protocol, it));
+            let old = self.groups.installed.get(&at);
+            if old.is_some_and(|old| Some(old) == new.as_ref()) {
                 continue;
             }
-            new.remove(&address);
-            if let Some(old) = self.withdraw(&address) {
-                changes.stale |= old.loses_udp_backend(None);
-                changes.removed += 1;
-            }
+            changes.stale |= old.is_some_and(|old| old.loses_udp_backend(new.as_ref()));
+            self.groups.set(at, new, &mut self.programs);
+            changes.written += usize::from(self.has(frontend));
         }
-        for (address, entry) in new {
-            let old = self.installed.get(&address);
-            if old == Some(&entry) {
-                continue;
-            }
-            changes.stale |= old.is_some_and(|old| old.loses_udp_backend(Some(&entry)));
-            if self.install(address, entry) {
-                changes.written += 1;
-            } else {
-                changes.overflowed += 1;
-            }
-        }
+        changes.overflowed = self.groups.overflowed.len();
         changes
     }
 
-    /// Installs the backends for a Service address. Returns `false` if they do not fit in the BPF
-    /// maps, in which case kernel NAT handles the address.
-    fn install(&mut self, address: L4Addr, entry: SocketLbEntry) -> bool {
-        match self.write(address, &entry) {
-            Ok(()) => {
-                if let Some(old) = self.installed.insert(address, entry) {
-                    self.groups.release(&old.group);
-                }
-                true
-            }
-            Err(why) => {
-                self.withdraw(&address);
-                self.overflowed.insert(address, entry);
-                self.install_error = Some(why);
-                false
-            }
-        }
-    }
-
-    /// Writes all of a Service address's backends to the BPF maps, and only then maps the address
-    /// to those backends.
-    fn write(&mut self, address: L4Addr, entry: &SocketLbEntry) -> Result<(), RouterError> {
-        let front = ServiceMapEntry {
-            group: self.groups.acquire(&entry.group, &mut self.programs)?,
-            backends: entry.group.size(),
-            affinity: entry.affinity,
-        };
-        let written =
-            self.programs
-                .frontends
-                .set(address, front, "cannot write a Service to its BPF map");
-        written.inspect_err(|_| self.groups.release(&entry.group))
-    }
-
-    /// Removes a Service address from the BPF maps, so that kernel NAT handles the address. Returns
-    /// the entry that was removed, if any.
-    fn withdraw(&mut self, address: &L4Addr) -> Option<SocketLbEntry> {
-        // `repair` retries a failed removal.
-        let _ = self.programs.frontends.unset(address, "");
-        let old = self.installed.remove(address)?;
-        self.groups.release(&old.group);
-        Some(old)
+    /// Returns whether a frontend is in the maps.
+    pub fn has(&self, frontend: &Frontend) -> bool {
+        self.groups.installed.contains_key(&frontend.into())
     }
 
     /// Attaches the socket load balancing programs, or replaces those that a previous agent
@@ -244,20 +178,13 @@ impl SocketLb {
     /// Retries failed BPF map writes, and reverts changes that other processes made to the maps.
     /// Call this once per second. Returns the number of entries reverted.
     pub fn repair(&mut self) -> usize {
-        self.groups.remove_retired(&mut self.programs);
+        self.groups.repair(&mut self.programs);
         if self.last_counter_gc.elapsed() >= COUNTER_GC_INTERVAL {
             self.last_counter_gc = Instant::now();
             // A failure is retried at the next interval.
             let _ = self.remove_idle_counters();
         }
-        let repaired = self.programs.repair();
-        while let Some((address, entry)) = self.overflowed.pop_first() {
-            if !self.install(address, entry) {
-                return repaired;
-            }
-        }
-        self.install_error = None;
-        repaired
+        self.programs.repair()
     }
 
     /// Deletes the connection counters of backends that have been removed and have no connections
@@ -299,10 +226,10 @@ impl SocketLb {
                  connections to Service backends: {why}"
             ));
         }
-        if let Some(why) = &self.install_error {
+        if let Some((_, why)) = self.groups.overflowed.values().next() {
             problems.push(format!(
                 "{} Service addresses use per-packet NAT instead of socket load balancing: {why}",
-                self.overflowed.len()
+                self.groups.overflowed.len()
             ));
         }
         problems
@@ -323,8 +250,8 @@ impl SocketLb {
             let Some(service) = service else {
                 return Ok(false);
             };
-            let answer = self.installed.get(&service);
-            Ok(!answer.is_some_and(|answer| answer.group.contains(peer)))
+            let answer = self.groups.installed.get(&service);
+            Ok(!answer.is_some_and(|answer| answer.contains(peer)))
         };
         udp_diag::close(namespace, is_stale)
     }

@@ -137,6 +137,7 @@ impl<D: DataPlane> Agent<D> {
         agent.update_path_mtu_listener();
         agent.fallback_sync_at = agent.fallback_sync_at.map(|_| Instant::now());
         agent.sync_fallback().await;
+        agent.publish_services();
         agent.reconciler.report();
         agent.probe_neighbours().await;
         Ok(agent)
@@ -339,7 +340,7 @@ impl<D: DataPlane> Agent<D> {
         {
             self.schedule_fallback_sync();
         }
-        self.sync_udp_flows();
+        self.publish_services();
         self.reconciler.publish_due(Instant::now());
         self.reconciler.report();
         self.probe_neighbours().await;
@@ -375,10 +376,9 @@ impl<D: DataPlane> Agent<D> {
         }
     }
 
-    fn sync_udp_flows(&mut self) {
-        if let Some(fallback) = &self.fallback {
-            self.reconciler
-                .sync_udp_flows(fallback.installed_services());
+    fn publish_services(&mut self) {
+        if let Some((ruleset, installed)) = self.fallback.as_ref().and_then(Fallback::services) {
+            self.reconciler.set_services(ruleset, installed);
         }
     }
 

@@ -109,7 +109,7 @@ impl<D: DataPlane> Agent<D> {
                     self.reconcile_once().await;
                 }
                 // The fast path must stop picking a backend before its conntrack entries are deleted.
-                self.sync_udp_flows();
+                self.publish_services();
                 return;
             }
             AgentRequest::DnsFallbacks(fallbacks) => {

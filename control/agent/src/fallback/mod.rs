@@ -39,7 +39,7 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use tracing::{debug, info, warn};
-use viaduct_fib::{DnsFallbacks, Services};
+use viaduct_fib::DnsFallbacks;
 use viaduct_netlink::{
     EntryChange, Kernel, KernelEntry, KernelEntryKey, KernelError, LinkInfo, VxlanDevice,
 };
@@ -236,10 +236,10 @@ impl Fallback {
         !self.state.has_synced()
     }
 
-    /// Returns the Services, if the kernel's table has their rules.
-    pub(crate) fn installed_services(&self) -> Option<&Services> {
-        let ruleset = self.services.as_ref()?;
-        (self.state.has_synced() && self.firewall.table.is_in_sync()).then_some(&ruleset.services)
+    /// Returns the Services' rules, and whether the kernel's table has them.
+    pub(crate) fn services(&self) -> Option<(&Arc<ServiceRuleset>, bool)> {
+        let is_installed = self.state.has_synced() && self.firewall.table.is_in_sync();
+        Some((self.services.as_ref()?, is_installed))
     }
 
     /// Updates the network policies, and returns whether they changed.

@@ -26,9 +26,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tracing::warn;
 use viaduct_encap::MacAddr;
-use viaduct_fib::{
-    FibPublisher, FibUpdate, FibUpdateError, NetworkId, PortId, ReaderStuck, Services,
-};
+use viaduct_fib::{FibPublisher, FibUpdate, FibUpdateError, NetworkId, PortId, ReaderStuck};
+use viaduct_services::ruleset::ServiceRuleset;
 
 use crate::data_plane::DataPlane;
 use crate::error::AgentError;
@@ -213,15 +212,9 @@ impl<D: DataPlane> Reconciler<D> {
         self.sync_kernel_addresses();
     }
 
-    /// Passes the Services to the fast path.
-    pub(crate) fn sync_udp_flows(&mut self, services: Option<&Services>) {
-        let cluster = self
-            .options
-            .networks
-            .first()
-            .map_or(&[][..], |it| &it.cluster_prefixes);
-        self.data_plane
-            .sync_udp_flows(services, cluster, &self.host);
+    /// Passes the Services to the datapath, with the host's addresses.
+    pub(crate) fn set_services(&mut self, ruleset: &Arc<ServiceRuleset>, installed: bool) {
+        self.data_plane.set_services(ruleset, installed, &self.host);
     }
 
     /// Tells the datapath which destination addresses the kernel must handle. These are the

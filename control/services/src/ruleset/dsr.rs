@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use viaduct_fib::{DSR_MARK, Frontend, Service};
+use viaduct_fib::{DSR_MARK, Frontend, Protocol, Service};
 use viaduct_nftables::Field::{
     self, CtDirection, CtStatus, Daddr, Dport, Iifname, IpFamily, L4Proto, Mark, Saddr, TcpFlags,
 };
@@ -20,6 +20,7 @@ use viaduct_nftables::{
 
 use super::counted_chains::RefCountedChains;
 use super::sets::{ServiceSetKind, backend_fields, fill, frontend_key, prefixes_of, random_slot};
+use crate::{Client, Mechanism, ServiceNode, mechanism};
 
 /// The names of the DSR VXLAN devices, for IPv4 and IPv6.
 pub const DEVICES: [&str; 2] = ["viaduct-dsr", "viaduct-dsr6"];
@@ -58,7 +59,17 @@ impl FrontendClass {
     /// Returns the class of a frontend, or `None` unless its Service uses DSR and has backends on
     /// this node.
     fn of(frontend: Frontend, service: &Service) -> Option<Self> {
-        let is_served = service.dsr_backends().is_some() && !service.local_backends.is_empty();
+        // The rules accept whatever another node may send, regardless of protocol and own setting.
+        let frontend = Frontend {
+            protocol: Protocol::Tcp,
+            ..frontend
+        };
+        let sender = ServiceNode {
+            dsr: true,
+            ..ServiceNode::default()
+        };
+        let is_served = mechanism(&sender, Client::External, &frontend, service) == Mechanism::Dsr
+            && !service.local_backends.is_empty();
         is_served.then_some(Self {
             family: Family::of(frontend.address),
             node_port: service.node_port,

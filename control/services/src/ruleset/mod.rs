@@ -16,13 +16,12 @@ mod lb_chains;
 mod sets;
 mod source_ranges;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use viaduct_fib::{
-    ExternalBackends, Frontend, NoBackendAction, Protocol, RemoteBackends, Service, Services,
-    changes,
+    BackendOrder, ExternalBackends, Frontend, NoBackendAction, Service, Services, changes,
 };
 use viaduct_nftables::{Element, Family, Key, RefCountedSet, Table, Verdict};
 
@@ -43,8 +42,8 @@ pub struct ServiceRuleset {
     /// All Service sets and maps with their elements, and the load-balancing and source range
     /// chains. The table is complete only together with [`base_chains`].
     pub table: Table,
-    /// The same backends for the fast path. Empty unless the rules pick backends by a hash.
-    pub fast_path: RemoteBackends,
+    /// The backends of each frontend whose slots are not in the order of `services`.
+    pub slots: BackendOrder,
 }
 
 /// The nftables chains and set elements that DNAT Service traffic, updated incrementally.
@@ -54,7 +53,7 @@ pub struct ServiceRules {
     /// The backends of each Service frontend, ordered by their index in the nftables map. A
     /// frontend has an entry here only if its compiled Service lists the backends in a different
     /// order.
-    slots: HashMap<Frontend, Box<[SocketAddr]>>,
+    slots: BackendOrder,
     sets: BTreeMap<(ServiceSetKind, Family), RefCountedSet>,
     /// The load-balancing chains that at least one frontend uses.
     lb_chains: RefCountedChains,
@@ -63,7 +62,6 @@ pub struct ServiceRules {
     dsr: Option<DsrRules>,
     /// Whether a TCP connection's backend is picked by a hash, instead of at random.
     picks_by_hash: bool,
-    fast_path: RemoteBackends,
 }
 
 impl ServiceRules {
@@ -115,7 +113,7 @@ impl ServiceRules {
         ServiceRuleset {
             services: self.services.clone(),
             table,
-            fast_path: self.fast_path.clone(),
+            slots: self.slots.clone(),
         }
     }
 
@@ -154,14 +152,8 @@ impl ServiceRules {
             let set = self.sets.entry((kind, family)).or_default();
             set.add(&element);
         }
-        if self.picks_by_hash {
-            match new.and_then(|service| remote_backends(frontend, service, &new_slots)) {
-                Some(backends) => self.fast_path.insert(frontend, backends),
-                None => self.fast_path.remove(&frontend),
-            };
-        }
         if *new_slots != *new_backends {
-            self.slots.insert(frontend, new_slots);
+            self.slots.insert(frontend, new_slots.into());
         }
     }
 
@@ -224,19 +216,6 @@ impl ServiceRules {
         }
         elements
     }
-}
-
-/// Returns a frontend's entry in [`RemoteBackends`], unless nftables does more for its external
-/// clients than pick one of `slots` by a hash.
-fn remote_backends(
-    frontend: Frontend,
-    service: &Service,
-    slots: &[SocketAddr],
-) -> Option<Arc<[Option<SocketAddr>]>> {
-    let is_plain = service.dsr_backends().is_some() && service.source_ranges.is_none();
-    let remote =
-        |backend: &SocketAddr| Some(*backend).filter(|it| !service.local_backends.contains(it));
-    (is_plain && frontend.protocol == Protocol::Tcp).then(|| slots.iter().map(remote).collect())
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ fn service(backends: &[&str], affinity: Option<u64>) -> Arc<Service> {
 fn at(address: &str) -> Frontend {
     Frontend {
         address: address.parse().expect("an address"),
-        protocol: Protocol::Tcp,
+        protocol: viaduct_fib::Protocol::Tcp,
         port: 80,
     }
 }
@@ -215,31 +215,5 @@ fn client_keeps_its_backend_while_other_backends_change() {
         let script = after.script_from(&before).expect("no other table");
         assert!(!script.contains("delete set"), "{script}");
         before = after;
-    }
-}
-
-#[test]
-fn fast_path_gets_only_plain_external_frontends() {
-    let mut plain = Service::clone(&service(&["10.244.1.2:80", "10.244.2.2:80"], None));
-    plain.virtual_address = false;
-    plain.local_backends = plain.backends[..1].into();
-    let (tcp, mut rules) = (at("192.0.2.1"), ServiceRules::empty(false, true));
-    let mut compile = |frontend, service: &Service| {
-        rules.update(&Services::unit(frontend, service.clone().into()));
-        rules.ruleset().fast_path
-    };
-    let changes: [fn(&mut Frontend, &mut Service); 6] = [
-        |frontend, _| frontend.protocol = Protocol::Udp,
-        |_, it| it.source_ranges = Some(Arc::default()),
-        |_, it| it.affinity = Some(Duration::from_secs(1)),
-        |_, it| it.external = ExternalBackends::Only(Arc::clone(&it.local_backends)),
-        |_, it| it.backends = Arc::default(),
-        |_, it| it.virtual_address = true,
-    ];
-    for change in changes {
-        assert_eq!(*compile(tcp, &plain)[&tcp], [None, Some(plain.backends[1])]);
-        let (mut frontend, mut service) = (tcp, plain.clone());
-        change(&mut frontend, &mut service);
-        assert!(compile(frontend, &service).is_empty(), "{service:?}");
     }
 }
