@@ -8,6 +8,10 @@
 //! finds the highest rate within a loss limit.
 #![deny(unsafe_code)]
 
+#[macro_use]
+#[path = "../../router/bpf/layout.rs"]
+mod layout;
+
 mod af_xdp;
 mod namespace;
 mod programs;

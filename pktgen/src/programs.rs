@@ -9,7 +9,7 @@ use aya::programs::tc::TcAttachOptions;
 use aya::programs::{
     LinkOrder, SchedClassifier, TcAttachType, TestRunAttrs, TestRunOptions, Xdp, XdpMode,
 };
-use aya::{Ebpf, EbpfLoader, Pod, TestRun as _};
+use aya::{Ebpf, EbpfLoader, TestRun as _};
 
 use crate::ReceiveHook;
 use crate::namespace::PktgenNetns;
@@ -39,6 +39,9 @@ pub(crate) struct GeneratorState {
     turn: u32,
     pattern: [u8; PATTERN],
 }
+bpf_struct! { GeneratorState = generator {
+    next, interval, backlog, sent, bytes, first, last, flow, turn, pattern
+} }
 
 /// The receivers' counters. Mirrors `struct arrivals` in `pktgen.bpf.c`.
 #[repr(C)]
@@ -49,15 +52,7 @@ pub(crate) struct ArrivalCounts {
     pub(crate) reordered: u64,
     pub(crate) foreign: u64,
 }
-
-// SAFETY: plain data without padding: 7 x 8 + 2 x 4 + 16 bytes.
-unsafe impl Pod for GeneratorState {}
-// SAFETY: plain data without padding: 4 x 8 bytes.
-unsafe impl Pod for ArrivalCounts {}
-// SAFETY: plain data without padding: 96 + 2 x 4 bytes.
-unsafe impl Pod for HeaderTemplate {}
-// SAFETY: plain data without padding: 4 + 4 x 2 + 4 bytes.
-unsafe impl Pod for FlowFields {}
+bpf_struct! { ArrivalCounts = arrivals { packets, bytes, reordered, foreign } }
 
 /// The receivers' latency histogram, as a packet count per bucket.
 pub(crate) type Latencies = Vec<u64>;

@@ -136,6 +136,7 @@ pub(crate) struct HeaderTemplate {
     /// 32 bits of the destination. The words are added in native byte order.
     pub(crate) sum: u32,
 }
+bpf_struct! { HeaderTemplate = header { bytes, length, sum } }
 
 /// The header fields that differ between flows. Addresses and ports are in network byte order.
 /// Mirrors `struct flow` in `pktgen.bpf.c`.
@@ -150,6 +151,9 @@ pub(crate) struct FlowFields {
     pub(crate) interface: u16,
     pub(crate) sequence: u32,
 }
+bpf_struct! { FlowFields = flow {
+    destination, source_port, destination_port, outer_port, interface, sequence
+} }
 
 impl TrafficSpec {
     /// Checks that the traffic is valid and can be sent on these interfaces.

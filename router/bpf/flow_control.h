@@ -24,6 +24,8 @@ struct flow_command {
 	struct flow_entry entry;
 };
 
+EXPORT_STRUCT(flow_command);
+
 // Drains one end, and forgets its alias once that has no entry.
 static __always_inline void sweep_end(struct flow_entry *entry, const struct flow_command *command,
 				      const int index)

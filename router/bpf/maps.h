@@ -31,6 +31,9 @@
 #define DEFINE_PERCPU_ARRAY(name, capacity, value_type) \
 	DEFINE_MAP(name, BPF_MAP_TYPE_PERCPU_ARRAY, capacity, __u32, value_type)
 
+// Puts a struct that no map has into the BTF, for the check of its layout (layout.rs).
+#define EXPORT_STRUCT(name) volatile const struct name exported_##name
+
 // Returns the value of an array that has one entry.
 static __always_inline void *lookup_first(void *array)
 {

@@ -52,6 +52,8 @@ struct nat_candidate {
 	__u32 out_ifindex;
 };
 
+EXPORT_STRUCT(nat_candidate);
+
 // Holds `struct nat_candidate` records. If it is full, the flow is reported again later.
 struct {
 	__uint(type, BPF_MAP_TYPE_RINGBUF);

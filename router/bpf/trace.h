@@ -46,7 +46,7 @@ struct flow_key {
 	__u8 zero[2];
 };
 
-// `PacketSample::parse` in router/src/bpf/capture.rs reads the fields before `frame` by offset.
+// router/src/bpf/capture.rs mirrors this type.
 struct trace_record {
 	__u64 timestamp_ns; // CLOCK_MONOTONIC
 	struct flow_key flow;

@@ -14,6 +14,10 @@
     reason = "a boxed link crosses to its worker and back in one word, and is not moved among the others"
 )]
 
+#[macro_use]
+#[path = "../bpf/layout.rs"]
+mod layout;
+
 mod backend_groups;
 mod bpf;
 mod clsact;

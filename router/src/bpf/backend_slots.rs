@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use aya::{Ebpf, Pod};
+use aya::Ebpf;
 use viaduct_fib::{FastPathBackends, Frontend, Protocol, changes};
 
 use super::maps::{BpfMap, MirroredHash, MirroredMap};
@@ -20,6 +20,7 @@ pub(super) struct BackendSlotKey {
     frontend: L4Addr,
     slot: u32,
 }
+bpf_struct! { BackendSlotKey = backend_slot_key { frontend, slot } }
 
 /// `struct backend_slot`.
 #[repr(C)]
@@ -29,11 +30,7 @@ pub(super) struct BackendSlot {
     backend: L4Addr,
     count: u32,
 }
-
-// SAFETY: both are plain data without padding (24 and 40 bytes).
-unsafe impl Pod for BackendSlotKey {}
-// SAFETY: as above.
-unsafe impl Pod for BackendSlot {}
+bpf_struct! { BackendSlot = backend_slot { snat_address, backend, count } }
 
 /// The backends of the frontends that the fast path load-balances.
 pub(super) struct BackendSlots {

@@ -5,8 +5,9 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, RawFd};
 
+use aya::Ebpf;
 use aya::maps::{MapData, RingBuf};
-use aya::{Ebpf, Pod};
+use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::flows::{FlowKey, PacketHandler};
 use super::keys::to_mapped_octets;
@@ -15,9 +16,6 @@ use super::mirror::MapOps;
 use super::{failed, format_error_chain};
 use crate::error::RouterError;
 
-/// The size of the metadata that precedes each sampled frame (`struct trace_record` in
-/// `router/bpf/trace.h`).
-const HEADER_LEN: usize = 80;
 /// The marker for a captured packet that a worker thread sent. It is one of the values of
 /// `enum packet_handler` in the eBPF programs.
 const SENT_BY_WORKER: u8 = 4;
@@ -55,9 +53,10 @@ struct RawSampleFilter {
     zero: u32,
     addresses: [[u8; 16]; MAX_ADDRESSES],
 }
-
-// SAFETY: it is plain data without padding (280 bytes).
-unsafe impl Pod for RawSampleFilter {}
+bpf_struct! { RawSampleFilter = sample_filter {
+    on: enabled, drops: drops_only, bytes: snap_len, count: address_count, sent: capture_tx, zero,
+    addresses
+} }
 
 impl From<&SampleFilter> for RawSampleFilter {
     fn from(filter: &SampleFilter) -> Self {
@@ -105,25 +104,45 @@ pub struct PacketSample {
     pub frame: Vec<u8>,
 }
 
+/// `struct trace_record`. A sample ends after the copied bytes of the frame.
+#[repr(C)]
+#[derive(Clone, Copy, FromBytes, IntoBytes)]
+struct TraceRecord {
+    timestamp_ns: u64,
+    flow: FlowKey,
+    frame_len: u32,
+    copied_len: u32,
+    wire_packets: u32,
+    wire_bytes: u32,
+    ip_offset: u16,
+    handler: u8,
+    tcp_flags: u8,
+    outcome: u8,
+    accountable: u8,
+    matches_filter: u8,
+    done: u8,
+    frame: [u8; MAX_SAMPLE_LEN as usize],
+}
+bpf_struct! { TraceRecord = trace_record {
+    timestamp_ns, flow, frame_len, copied_len, wire_packets, wire_bytes, ip_offset, handler,
+    tcp_flags, outcome, accountable, matches_filter, done, frame
+} }
+
 impl PacketSample {
     fn parse(bytes: &[u8]) -> Option<Self> {
-        let (header, frame) = bytes.split_first_chunk::<HEADER_LEN>()?;
-        let word = |at: usize| {
-            let word = header[at..].first_chunk::<4>();
-            word.map_or(0, |it| u32::from_ne_bytes(*it))
-        };
-        let tier = header[74];
+        let mut record = TraceRecord::new_zeroed();
+        (record.as_mut_bytes().get_mut(..bytes.len())?).copy_from_slice(bytes);
         Some(Self {
-            at: u64::from_ne_bytes(*header.first_chunk()?),
-            key: zerocopy::FromBytes::read_from_prefix(&header[8..]).ok()?.0,
-            carrier: PacketHandler::from_raw(tier),
-            sent: tier == SENT_BY_WORKER,
-            length: word(56),
-            packets: word(64),
-            bytes: word(68),
-            flags: header[75],
-            ip: usize::from(u16::from_ne_bytes(*header[72..].first_chunk()?)),
-            frame: frame.to_vec(),
+            at: record.timestamp_ns,
+            key: record.flow,
+            carrier: PacketHandler::from_raw(record.handler),
+            sent: record.handler == SENT_BY_WORKER,
+            length: record.frame_len,
+            packets: record.wire_packets,
+            bytes: record.wire_bytes,
+            flags: record.tcp_flags,
+            ip: record.ip_offset.into(),
+            frame: record.frame.get(..record.copied_len as usize)?.to_vec(),
         })
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use aya::programs::links::{FdLink, LinkOrder};
 use aya::programs::tc::TcAttachOptions;
 use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
-use aya::{Ebpf, EbpfLoader, Pod};
+use aya::{Ebpf, EbpfLoader};
 use ipnet::IpNet;
 use viaduct_fib::DSR_MARK;
 
@@ -33,11 +33,13 @@ pub(crate) struct MaglevTableRef {
     pub(crate) group: u32,
     pub(crate) slots: u32,
 }
+bpf_struct! { MaglevTableRef = maglev_table_ref { group, slots } }
 
 /// A chunk of a Maglev table, with one backend index per slot (`struct maglev_chunk`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MaglevChunk(pub(crate) [u16; MAGLEV_CHUNK_SLOTS as usize]);
+bpf_struct! { MaglevChunk = maglev_chunk { 0: members } }
 
 /// A node of a backend group (`struct group_node_key`).
 #[repr(C)]
@@ -46,6 +48,7 @@ pub(crate) struct GroupNodeKey {
     group: u32,
     node: [u8; 16],
 }
+bpf_struct! { GroupNodeKey = group_node_key { group, node } }
 
 impl From<(u32, IpAddr)> for GroupNodeKey {
     fn from((group, node): (u32, IpAddr)) -> Self {
@@ -61,6 +64,7 @@ pub(crate) struct SourcePrefixKey {
     bits: u32,
     address: [u8; 16],
 }
+bpf_struct! { SourcePrefixKey = source_prefix_key { bits, address } }
 
 impl From<IpNet> for SourcePrefixKey {
     fn from(prefix: IpNet) -> Self {
@@ -71,15 +75,6 @@ impl From<IpNet> for SourcePrefixKey {
         }
     }
 }
-
-// SAFETY: all four are plain data without padding (20, 20, 8 and 128 bytes).
-unsafe impl Pod for GroupNodeKey {}
-// SAFETY: as above.
-unsafe impl Pod for SourcePrefixKey {}
-// SAFETY: as above.
-unsafe impl Pod for MaglevTableRef {}
-// SAFETY: as above.
-unsafe impl Pod for MaglevChunk {}
 
 /// The loaded DSR program and its maps.
 pub(crate) struct DsrProgram {

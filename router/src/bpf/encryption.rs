@@ -60,9 +60,7 @@ pub(crate) struct DestinationKey {
     bits: u32,
     to: L4Addr,
 }
-
-// SAFETY: the type is plain data without padding (24 bytes).
-unsafe impl Pod for DestinationKey {}
+bpf_struct! { DestinationKey = destination_key { bits, to } }
 
 impl From<IpAddr> for DestinationKey {
     fn from(address: IpAddr) -> Self {
@@ -98,9 +96,7 @@ pub(crate) struct UnderlayEntry {
     pub(crate) zero: u16,
     pub(crate) addresses: [[u8; 16]; 2],
 }
-
-// SAFETY: the type is plain data without padding (44 bytes).
-unsafe impl Pod for UnderlayEntry {}
+bpf_struct! { UnderlayEntry = underlay { ifindex, mac, zero, addresses } }
 
 /// The loaded encryption programs and their maps.
 pub(crate) struct EncryptionPrograms {

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use aya::{Ebpf, EbpfLoader, Pod};
+use aya::{Ebpf, EbpfLoader};
 use libbpf_rs::libbpf_sys::{bpf_prog_test_run_opts, bpf_test_run_opts};
 use viaduct_encap::ethernet;
 use viaduct_fib::Protocol;
@@ -46,6 +46,7 @@ pub(super) struct FlowTuple {
     pub(super) drop_reason: u8,
     pub(super) zone: u16,
 }
+bpf_struct! { FlowTuple = flow_tuple { saddr, daddr, ports, protocol, drop_reason, zone } }
 
 impl FlowTuple {
     pub(super) fn new(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Self {
@@ -95,6 +96,9 @@ pub(super) struct FlowEnd {
     pub(super) handler: u8,
     pub(super) zero: [u8; 3],
 }
+bpf_struct! { FlowEnd = flow_end {
+    packets, bytes, last_ns, sender, vni, alias_port, state, tcp_flags, handler, zero
+} }
 
 /// `struct flow_entry`.
 #[repr(C)]
@@ -118,26 +122,23 @@ pub(super) struct FlowEntry {
     pub(super) is_reply: u32,
     pub(super) is_unmanaged: u32,
 }
+bpf_struct! { FlowEntry = flow_entry {
+    client, owner, has_nat, direct_state, generation, validated_ns, ends, probed_ns, opened_ns,
+    rtt_us, share, real_port, nat_tuple, in_ifindex, out_ifindex, is_reply, is_unmanaged
+} }
 
 /// `struct flow_config`.
 #[repr(C)]
-#[derive(Clone, Copy, Debug, Immutable, IntoBytes)]
+#[derive(Clone, Copy, Debug)]
 struct FlowConfig {
     capacity: u32,
     udp_timeout: u32,
     udp_stream_timeout: u32,
 }
-
-// SAFETY: all three consist of integers, and `IntoBytes` rules out padding.
-unsafe impl Pod for FlowTuple {}
-// SAFETY: as above.
-unsafe impl Pod for FlowEntry {}
-// SAFETY: as above.
-unsafe impl Pod for FlowConfig {}
+bpf_struct! { FlowConfig = flow_config { capacity, udp_timeout, udp_stream_timeout } }
 
 /// `enum flow_operation`.
-#[repr(u64)]
-#[derive(Clone, Copy, Immutable, IntoBytes)]
+#[derive(Clone, Copy)]
 pub(super) enum FlowOperation {
     Sweep,
     Delete,
@@ -148,7 +149,7 @@ pub(super) enum FlowOperation {
 impl FlowOperation {
     pub(super) const fn on(self, tuple: FlowTuple, entry: &FlowEntry) -> FlowCommand {
         FlowCommand {
-            operation: self,
+            operation: self as u64,
             tuple,
             entry: *entry,
         }
@@ -159,10 +160,11 @@ impl FlowOperation {
 #[repr(C)]
 #[derive(Clone, Copy, Immutable, IntoBytes)]
 pub(super) struct FlowCommand {
-    operation: FlowOperation,
+    operation: u64,
     pub(super) tuple: FlowTuple,
     entry: FlowEntry,
 }
+bpf_struct! { FlowCommand = flow_command { operation, tuple, entry } }
 
 /// Returns the pins of the table and of its usage counts.
 pub(super) fn pin_paths(pins: &Path) -> [PathBuf; 2] {

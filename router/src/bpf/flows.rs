@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use zerocopy::FromBytes;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::flow_table::{FlowEnd, FlowTuple};
 use crate::flow_tuple::{FiveTuple, from_mapped_octets};
@@ -31,7 +31,7 @@ const OUTCOMES: [&str; 16] = [
 
 /// Identifies a unidirectional flow. Mirrors `struct flow_key` in `router/bpf/trace.h`.
 #[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, FromBytes)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, FromBytes, IntoBytes)]
 pub struct FlowKey {
     source: [u8; 16],
     destination: [u8; 16],
@@ -42,6 +42,9 @@ pub struct FlowKey {
     reason: u8,
     zero: [u8; 2],
 }
+bpf_struct! { FlowKey = flow_key {
+    source: saddr, destination: daddr, ports, sender, vni, protocol, reason: drop_reason, zero
+} }
 
 /// The origin of a flow, determined by where the flow's packets entered this node's datapath.
 /// Unlike the source address, the origin cannot be spoofed.

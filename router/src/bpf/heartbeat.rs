@@ -132,3 +132,15 @@ pub(super) fn map_heartbeat(data: &MapData) -> Result<HeartbeatMap, RouterError>
         )
     })
 }
+
+#[test]
+fn a_slot_matches_the_btf() {
+    let fields = [
+        ("timestamp_ns", 0),
+        ("timestamp_pad", 8),
+        ("upcall_round", UPCALL_ROUND_OFFSET),
+        ("underlay_round", UNDERLAY_ROUND_OFFSET),
+        ("round_pad", 72),
+    ];
+    crate::layout::assert_layout("worker_heartbeat", SLOT_BYTES, &fields);
+}

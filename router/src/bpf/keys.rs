@@ -4,7 +4,6 @@
 
 use std::net::IpAddr;
 
-use aya::Pod;
 use viaduct_encap::Vni;
 
 /// The settings of an attached device (`struct device_entry`).
@@ -34,6 +33,10 @@ pub(crate) struct DeviceEntry {
     /// 1 if the pod's packets are never sent to the workers.
     pub(crate) bypasses_workers: u8,
 }
+bpf_struct! { DeviceEntry = device_entry {
+    base: xsk_base, queues, workers, vni, mac, no_slow_path: no_kernel_fallback, native_veth,
+    port: port_id, pulls: xdp_decap, bypasses_workers
+} }
 
 /// A map entry that describes a worker's upcall veth, which passes packets between the tc programs
 /// and that worker (`struct upcall_entry`).
@@ -49,6 +52,7 @@ pub(crate) struct UpcallEntry {
     /// queued when the round began.
     pub(crate) places: u32,
 }
+bpf_struct! { UpcallEntry = upcall_entry { ifindex, slot: xsk_slot, places: slots_per_round } }
 
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +61,7 @@ pub(super) struct VtepKey {
     pub(super) port: [u8; 2],
     pub(super) zero: [u8; 2],
 }
+bpf_struct! { VtepKey = vtep_key { address, port, zero } }
 
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,6 +69,7 @@ pub(super) struct PodKey {
     pub(super) vni: u32,
     pub(super) address: [u8; 16],
 }
+bpf_struct! { PodKey = pod_key { vni, address } }
 
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,6 +79,7 @@ pub(super) struct PrefixKey {
     pub(super) vni: [u8; 4],
     pub(super) address: [u8; 16],
 }
+bpf_struct! { PrefixKey = prefix_key { bits, vni: network, address } }
 
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,19 +87,7 @@ pub(super) struct SourceKey {
     pub(super) ifindex: u32,
     pub(super) address: [u8; 16],
 }
-
-// SAFETY: all six are plain data without padding (28, 12, 20, 20, 24 and 20 bytes).
-unsafe impl Pod for DeviceEntry {}
-// SAFETY: as above.
-unsafe impl Pod for UpcallEntry {}
-// SAFETY: as above.
-unsafe impl Pod for SourceKey {}
-// SAFETY: as above.
-unsafe impl Pod for VtepKey {}
-// SAFETY: as above.
-unsafe impl Pod for PodKey {}
-// SAFETY: as above.
-unsafe impl Pod for PrefixKey {}
+bpf_struct! { SourceKey = source_key { ifindex, address } }
 
 /// Converts an address to the 16-byte form used in BPF maps. An IPv4 address becomes an IPv4-mapped
 /// IPv6 address.

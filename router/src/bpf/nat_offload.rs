@@ -19,12 +19,13 @@ use crate::sys::coarse_now;
 
 /// `struct nat_candidate`.
 #[repr(C)]
-#[derive(FromBytes)]
+#[derive(Clone, Copy, FromBytes)]
 struct RawCandidate {
     tuple: FlowTuple,
     in_ifindex: u32,
     out_ifindex: u32,
 }
+bpf_struct! { RawCandidate = nat_candidate { tuple, in_ifindex, out_ifindex } }
 
 /// A busy Service connection whose NAT could be offloaded to the fast path. Its addresses and ports
 /// are those after the kernel has applied NAT.

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use aya::{Ebpf, EbpfLoader, Pod};
+use aya::{Ebpf, EbpfLoader};
 use viaduct_fib::Protocol;
 
 use super::flow_table::FlowTuple;
@@ -53,6 +53,10 @@ struct Entry {
     zero: u8,
     backend_ack: u32,
 }
+bpf_struct! { Entry = nodeport_conn {
+    nat_tuple, opened_ns, first_ack, fin_ack, fin, answered, established, reset, urgent,
+    backend_closed_first, zero, backend_ack
+} }
 
 /// `struct port_hold`.
 #[repr(C)]
@@ -61,11 +65,7 @@ struct PortHold {
     until_seconds: u32,
     owner: u32,
 }
-
-// SAFETY: both are plain data without padding (72 and 8 bytes).
-unsafe impl Pod for Entry {}
-// SAFETY: as above.
-unsafe impl Pod for PortHold {}
+bpf_struct! { PortHold = port_hold { until_seconds, owner } }
 
 /// A snapshot of a TCP connection that only the fast path knows.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use aya::{Ebpf, Pod};
+use aya::Ebpf;
 use imbl::OrdSet;
 use imbl::ordset::DiffItem;
 use viaduct_fib::{POLICY_GENERATIONS, PolicyAction, PolicyTables, Protocol, TableRule, changes};
@@ -16,12 +16,17 @@ use crate::error::RouterError;
 #[repr(C)]
 #[derive(Clone, Copy, Default, PartialEq)]
 struct BpfRule {
-    peers: [[u64; 2]; 2],
-    ports: [u16; 2],
+    first_peer: [u64; 2],
+    last_peer: [u64; 2],
+    first_port: u16,
+    last_port: u16,
     pod_set: u8,
     protocol: u8,
     zero: [u8; 2],
 }
+bpf_struct! { BpfRule = policy_rule {
+    first_peer, last_peer, first_port, last_port, pod_set, protocol, zero
+} }
 
 /// `struct rule_list`.
 #[repr(C)]
@@ -33,9 +38,7 @@ struct BpfRuleList {
     admin: u64,
     rules: [BpfRule; PolicyTables::MAX_RULES],
 }
-
-// SAFETY: it is plain data without padding (32 bytes, and 40 per rule).
-unsafe impl Pod for BpfRuleList {}
+bpf_struct! { BpfRuleList = rule_list { count, accept, pass, admin, rules } }
 
 impl BpfRuleList {
     fn new(rules: &[TableRule]) -> Self {
@@ -47,8 +50,9 @@ impl BpfRuleList {
             rules: [BpfRule::default(); PolicyTables::MAX_RULES],
         };
         for (slot, rule) in list.rules.iter_mut().zip(rules) {
-            slot.peers = [*rule.peers.start(), *rule.peers.end()].map(address_words);
-            slot.ports = [*rule.ports.start(), *rule.ports.end()];
+            [slot.first_peer, slot.last_peer] =
+                [*rule.peers.start(), *rule.peers.end()].map(address_words);
+            [slot.first_port, slot.last_port] = [*rule.ports.start(), *rule.ports.end()];
             slot.pod_set = rule.pod_set;
             slot.protocol = rule.protocol.map_or(0, Protocol::number);
             list.accept |= u64::from(rule.action == PolicyAction::Accept) << list.count;

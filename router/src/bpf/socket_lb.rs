@@ -9,7 +9,7 @@ use std::path::Path;
 
 use aya::programs::links::FdLink;
 use aya::programs::{CgroupAttachMode, CgroupSockAddr, Program, ProgramError};
-use aya::{Ebpf, EbpfLoader, Pod};
+use aya::{Ebpf, EbpfLoader};
 use viaduct_fib::{Frontend, Protocol};
 
 use super::keys::to_mapped_octets;
@@ -49,6 +49,7 @@ pub(crate) struct L4Addr {
     protocol: u8,
     zero: u8,
 }
+bpf_struct! { L4Addr = l4_addr { address, port, protocol, zero } }
 
 impl From<&Frontend> for L4Addr {
     fn from(at: &Frontend) -> Self {
@@ -82,6 +83,9 @@ pub(crate) struct ServiceMapEntry {
     /// The session affinity timeout in seconds, or 0 for none.
     pub(crate) affinity: u32,
 }
+bpf_struct! { ServiceMapEntry = service_map_entry {
+    group, backends: backend_count, affinity: affinity_secs
+} }
 
 /// A map key made of a backend group ID and an index within the group (`struct group_index_key`).
 #[repr(C)]
@@ -90,6 +94,7 @@ pub(crate) struct GroupIndexKey {
     pub(crate) group: u32,
     pub(crate) number: u32,
 }
+bpf_struct! { GroupIndexKey = group_index_key { group, number: index } }
 
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,6 +102,7 @@ pub(crate) struct GroupMemberKey {
     pub(crate) group: u32,
     pub(crate) backend: L4Addr,
 }
+bpf_struct! { GroupMemberKey = group_member_key { group, backend } }
 
 /// A map key made of a socket cookie and the address that the socket sent to
 /// (`struct socket_peer_key`).
@@ -107,6 +113,7 @@ pub(crate) struct SocketPeerKey {
     whom: L4Addr,
     zero: u32,
 }
+bpf_struct! { SocketPeerKey = socket_peer_key { by: cookie, whom: peer, zero } }
 
 impl SocketPeerKey {
     /// Creates a key from a socket's cookie and its peer.
@@ -118,17 +125,6 @@ impl SocketPeerKey {
         }
     }
 }
-
-// SAFETY: all five are plain data without padding (20, 12, 8, 24 and 32 bytes).
-unsafe impl Pod for L4Addr {}
-// SAFETY: as above.
-unsafe impl Pod for ServiceMapEntry {}
-// SAFETY: as above.
-unsafe impl Pod for GroupIndexKey {}
-// SAFETY: as above.
-unsafe impl Pod for GroupMemberKey {}
-// SAFETY: as above.
-unsafe impl Pod for SocketPeerKey {}
 
 /// The loaded socket load balancing programs and their maps.
 pub(crate) struct SocketPrograms {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd};
 
-use aya::{Ebpf, Pod};
+use aya::Ebpf;
 use libbpf_rs::{MapCore, MapFlags};
 use viaduct_fib::{FastPathBackends, Frontend, Protocol};
 
@@ -49,9 +49,7 @@ struct UdpConfig {
     timeout_ms: u32,
     has_services: u32,
 }
-
-// SAFETY: it is plain data without padding (12 bytes).
-unsafe impl Pod for UdpConfig {}
+bpf_struct! { UdpConfig = udp_config { max_flows, timeout_ms, has_services } }
 
 impl UdpConfig {
     /// Derives the limits from conntrack's sysctls. Returns `None` if they rule the fast path out.

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use aya::Pod;
 use ipnet::IpNet;
 use viaduct_encap::Tunnel;
 use viaduct_encap::ecn::Dscp;
@@ -35,6 +34,10 @@ pub(super) struct Port {
     /// policy has allowed (`router/bpf/policy.h`).
     pub(super) policed: u8,
 }
+bpf_struct! { Port = port {
+    ifindex, vni, network, mtu, mac, gateway_mac, from: forward_from, to: forward_to, by_veth,
+    policed: policy_enforced
+} }
 
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +47,7 @@ pub(super) struct BpfNetworkEntry {
     pub(super) vtep_mac: [u8; 6],
     pub(super) vtep_mac6: [u8; 6],
 }
+bpf_struct! { BpfNetworkEntry = network_entry { id, udp_port, vtep_mac, vtep_mac6 } }
 
 /// A map key made of a network ID and a local pod's address (`struct local_address_key`).
 #[repr(C)]
@@ -52,6 +56,7 @@ pub(super) struct LocalAddressKey {
     network: u32,
     address: [u8; 16],
 }
+bpf_struct! { LocalAddressKey = local_address_key { network, address } }
 
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +67,7 @@ pub(super) struct RemotePrefixKey {
     network: [u8; 4],
     address: [u8; 16],
 }
+bpf_struct! { RemotePrefixKey = prefix_key { bits, network, address } }
 
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,6 +78,7 @@ pub(super) struct BpfNextHop {
     /// 0 if this array entry is unused.
     present: u32,
 }
+bpf_struct! { BpfNextHop = next_hop { vtep, path_count, present } }
 
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,6 +86,7 @@ pub(super) struct EcmpPathKey {
     next_hop: u32,
     number: u32,
 }
+bpf_struct! { EcmpPathKey = ecmp_path_key { next_hop, number: index } }
 
 /// One path to another node, with its prebuilt encapsulation header (`struct tunnel_path`).
 #[repr(C)]
@@ -95,6 +103,9 @@ pub(crate) struct TunnelPath {
     zero: [u8; 2],
     header: [u8; MAX_HEADER_LEN],
 }
+bpf_struct! { TunnelPath = tunnel_path {
+    room: inner_mtu, length: header_len, copies_dscp, tos, summed: needs_udp_csum, zero, header
+} }
 
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -102,6 +113,7 @@ pub(super) struct BpfTrafficCounter {
     pub(super) packets: u64,
     pub(super) bytes: u64,
 }
+bpf_struct! { BpfTrafficCounter = traffic_counter { packets, bytes } }
 
 /// The version of the fast-path BPF maps. The version changes whenever an entry in those maps
 /// changes.
@@ -112,27 +124,7 @@ pub(super) struct FastPathGeneration {
     /// The time at which the version last changed, in `CLOCK_MONOTONIC` nanoseconds.
     pub(super) since: u64,
 }
-
-// SAFETY: all are plain data without padding (28, 16, 20, 24, 24, 8, 92, 16 and 16 bytes).
-unsafe impl Pod for Port {}
-// SAFETY: as above.
-unsafe impl Pod for BpfNetworkEntry {}
-// SAFETY: as above.
-unsafe impl Pod for LocalAddressKey {}
-// SAFETY: as above.
-unsafe impl Pod for RemotePrefixKey {}
-// SAFETY: as above.
-unsafe impl Pod for BpfNextHop {}
-// SAFETY: as above.
-unsafe impl Pod for EcmpPathKey {}
-// SAFETY: as above.
-unsafe impl Pod for TunnelPath {}
-// SAFETY: as above.
-unsafe impl Pod for BpfTrafficCounter {}
-// SAFETY: as above.
-unsafe impl Pod for FastPathGeneration {}
-// SAFETY: 16 times 24 bytes, without padding.
-unsafe impl Pod for PrefixLengths {}
+bpf_struct! { FastPathGeneration = fast_path_generation { number, since: changed_ns } }
 
 impl LocalAddressKey {
     pub(super) fn new(network: NetworkId, address: IpAddr) -> Self {
@@ -166,11 +158,13 @@ struct PrefixLengthEntry {
     bits: u64,
     mask: [u8; 16],
 }
+bpf_struct! { PrefixLengthEntry = prefix_length_entry { bits, mask } }
 
 /// The distinct prefix lengths in the routes to other nodes, for one address family, longest first.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct PrefixLengths([PrefixLengthEntry; MAX_PREFIX_LENGTHS]);
+bpf_struct! { PrefixLengths = prefix_lengths { 0: entries } }
 
 impl PrefixLengths {
     /// Builds a list of prefix lengths from `lengths`, which must be in ascending order. If there

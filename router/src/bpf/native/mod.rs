@@ -9,7 +9,7 @@ mod probe;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use aya::{Ebpf, Pod};
+use aya::Ebpf;
 use ipnet::IpNet;
 use socket2::{Domain, Socket, Type};
 use viaduct_encap::Vni;
@@ -38,9 +38,7 @@ struct NativeConfig {
     udp_port: [u8; 2],
     probing: [u8; 2],
 }
-
-// SAFETY: 8 bytes of plain data, without padding.
-unsafe impl Pod for NativeConfig {}
+bpf_struct! { NativeConfig = native_config { vni, udp_port, probing } }
 
 /// The direct path to another node for one address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
