@@ -66,7 +66,11 @@ static __always_inline void sweep_flow(struct flow_entry *entry, const struct fl
 static __always_inline void import_flow(struct flow_entry *entry, const struct flow_command *command,
 					__u32 client)
 {
-	if (entry->owner > command->entry.owner)
+	if (command->entry.validated_ns)
+		store_verdict(entry, 0, client, command->entry.validated_ns);
+	// The programs or an earlier pass have recorded this flow.
+	if ((entry->ends[0].state || entry->ends[1].state) &&
+	    (entry->owner == OWNER_DNAT || entry->owner == command->entry.owner))
 		return;
 	entry->owner = command->entry.owner;
 	entry->client = client;
@@ -75,9 +79,7 @@ static __always_inline void import_flow(struct flow_entry *entry, const struct f
 	// A UDP flow may be a stream.
 	entry->ends[0].last_ns = coarse_now_ns();
 	entry->opened_ns -= 2 * UDP_STREAM_NS;
-	if (command->entry.validated_ns)
-		store_verdict(entry, 0, client, command->entry.validated_ns);
-	if (entry->owner == OWNER_DNAT)
+	if (entry->owner >= OWNER_CONNTRACK)
 		set_uses_conntrack(command->tuple.saddr);
 }
 

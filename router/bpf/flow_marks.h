@@ -25,9 +25,9 @@ static __always_inline void restore_port(struct __sk_buff *skb, const struct pac
 		replace_port(skb, pkt->protocol, l4, l4 + sizeof(__be16), pkt->ports[1], real_port);
 }
 
-static __always_inline __u32 select_mark(struct __sk_buff *skb, struct scratch *scratch,
-					 __u32 unknown_mark)
+static __always_inline __u32 select_mark(struct __sk_buff *skb, struct scratch *scratch)
 {
+	__u32 unknown_mark = flow_mark;
 	struct packet_info *pkt = &scratch->pkt;
 	bool is_quoted, from_client;
 	struct flow_entry *entry;
@@ -59,14 +59,14 @@ static __always_inline __u32 select_mark(struct __sk_buff *skb, struct scratch *
 	return may_be_reply(pkt) ? flow_mark | KNOWN_BIT | REPLY_BIT : NO_FLOW_MARK;
 }
 
-// Marks a packet that goes to the kernel. A TCP or UDP packet of an unknown flow gets `unknown_mark`.
-__noinline int mark_for_kernel(struct __sk_buff *skb, __u32 unknown_mark)
+// Marks a packet that goes to the kernel.
+__noinline int mark_for_kernel(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
 
 	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	if (scratch)
-		skb->mark = select_mark(skb, scratch, unknown_mark);
+		skb->mark = select_mark(skb, scratch);
 	return 0;
 }
 
@@ -79,6 +79,9 @@ __noinline int confirm_flow(__u32 mark)
 
 	if (!entry || entry->owner >= OWNER_CONNTRACK)
 		return mark & KNOWN_BIT;
+	if (!(mark & KNOWN_BIT) && has_lapsed(entry, scratch))
+		reopen_flow(entry, &scratch->ref, OWNER_NONE);
+	advance_flow(entry, &scratch->ref, scratch);
 	if (mark & PERMITTED_BIT)
 		store_verdict(entry, mark, scratch->ref.end ^ !!(mark & REPLY_BIT), scratch->now_ns);
 	entry->owner = OWNER_FLOW_TABLE;

@@ -8,8 +8,8 @@
 // - flow_marks.h tells nftables the direction, and kernel_nat.h records the flows that conntrack owns.
 // - flow_control.h drains and expires entries for the agent.
 //
-// Nothing is evicted. Each client has a share, which may grow while it is smaller than the free
-// space. So one client gets half of the table, and a new client always finds room. A flow between
+// Nothing is evicted. Each client has a share. Once the table is half full, a share grows only while
+// it is smaller than a quarter of the free space, so a new client always finds room. A flow between
 // pods that gets no entry goes to the kernel, and conntrack tracks it.
 #ifndef VIADUCT_FLOW_TABLE_H
 #define VIADUCT_FLOW_TABLE_H
@@ -54,6 +54,7 @@ DEFINE_ARRAY(flow_usage, 1, struct flow_usage);
 struct flow_config {
 	__u32 capacity;
 	__u32 udp_timeout, udp_stream_timeout; // conntrack's, in seconds
+	__u32 is_importing; // 1 during an upgrade, while only conntrack may know a TCP connection
 };
 
 DEFINE_ARRAY(flow_config, 1, struct flow_config);
@@ -62,9 +63,9 @@ DEFINE_ARRAY(flow_config, 1, struct flow_config);
 static __always_inline __u32 share_index(const void *addr, __u8 protocol)
 {
 	const __u64 *words = addr;
+	__u64 hash = (words[0] * HASH_MULTIPLIER ^ swap_halves(words[1])) * HASH_MULTIPLIER;
 
-	return ((words[0] + protocol) * HASH_MULTIPLIER ^ swap_halves(words[1])) * HASH_MULTIPLIER >>
-	       (64 - SHARE_BITS);
+	return hash >> (64 - SHARE_BITS) ^ (protocol == IPPROTO_TCP);
 }
 
 static __always_inline struct flow_share *get_share(struct flow_usage *usage, __u64 index)
@@ -97,7 +98,8 @@ static __always_inline struct flow_entry *insert_flow(const struct flow_ref *ref
 	struct flow_usage *usage = lookup_first(&flow_usage);
 
 	if (!config || !usage ||
-	    get_share(usage, new->share)->entries + usage->entries >= config->capacity)
+	    get_share(usage, new->share)->entries * (usage->entries < config->capacity / 2 ? 1 : 4) >=
+		    config->capacity - usage->entries)
 		return 0;
 	new->client = ref->end;
 	new->opened_ns = bpf_ktime_get_ns();
@@ -234,14 +236,17 @@ static __always_inline void record_overflow(const struct scratch *scratch)
 static __always_inline bool has_overflowed(const struct scratch *scratch, const void *client)
 {
 	struct flow_usage *usage = lookup_first(&flow_usage);
-	const struct flow_config *config;
+	const struct flow_config *config = lookup_first(&flow_config);
+	__u8 protocol = scratch->pkt.protocol;
 	__u64 at;
 
-	at = usage ? get_share(usage, share_index(client, scratch->pkt.protocol))->overflow_ns : 0;
-	config = at ? lookup_first(&flow_config) : 0;
-	return config && !is_older(at, scratch->now_ns,
-				   scratch->pkt.protocol == IPPROTO_UDP ? config->udp_stream_timeout :
-									  ESTABLISHED_TIMEOUT);
+	if (!usage || !config)
+		return false;
+	if (config->is_importing && protocol == IPPROTO_TCP)
+		return true;
+	at = get_share(usage, share_index(client, protocol))->overflow_ns;
+	return at && !is_older(at, scratch->now_ns, protocol == IPPROTO_TCP ? ESTABLISHED_TIMEOUT :
+									      config->udp_stream_timeout);
 }
 
 // Returns whether a packet that has no ports of its own may belong to a flow that conntrack owns.

@@ -78,6 +78,17 @@ static __always_inline void classify_new_flow(struct scratch *scratch)
 	}
 }
 
+// Returns whether the policies may have revoked a flow. Its packets then change its state only once
+// they are allowed. Otherwise a denied client could close the entry, and the server's next packet
+// would reopen it in the other direction.
+static __always_inline bool may_be_revoked(const struct flow_entry *entry,
+					   const struct scratch *scratch)
+{
+	return ((scratch->flow.flags & TRACK_ENFORCED) || scratch->flow.handler == HANDLER_KERNEL) &&
+	       entry->owner == OWNER_FLOW_TABLE &&
+	       entry->generation != verdict_tag(current_policy_state(), entry->client);
+}
+
 // Returns whether a SYN ends the flow that `entry` holds. Otherwise it is a retransmission, or
 // conntrack has to tell the two flows apart.
 static __always_inline bool syn_replaces_flow(const struct flow_entry *entry, __u32 end)
@@ -97,7 +108,7 @@ static __always_inline struct flow_entry *open_if_new(struct flow_entry *entry,
 		if (!has_lapsed(entry, scratch))
 			return entry;
 	} else if (entry && !syn_replaces_flow(entry, ref->end)) {
-		if (entry->owner != OWNER_DNAT)
+		if (entry->owner != OWNER_DNAT && !may_be_revoked(entry, scratch))
 			reopen_flow(entry, ref, entry->owner);
 		return entry;
 	}
@@ -127,9 +138,11 @@ static __always_inline void track_direct_flow(struct flow_entry *entry, struct s
 {
 	own_end(entry, &scratch->flow.ref)->last_ns = scratch->now_ns;
 	if (is_initial_syn(&scratch->pkt))
-		entry->direct_state = END_OPEN;
+		entry->direct_state = END_SYN;
 	else if (scratch->pkt.tcp_flags & (TCP_FIN | TCP_RST))
 		entry->direct_state = END_FIN;
+	else if (entry->direct_state == END_SYN)
+		entry->direct_state = END_OPEN;
 }
 
 static __always_inline enum flow_action select_action(struct flow_entry *entry,
@@ -168,7 +181,7 @@ static __always_inline enum flow_action track_and_count(struct scratch *scratch)
 		scratch->flow.handler = HANDLER_FAST_PATH;
 	if (entry->owner == OWNER_DNAT && entry->client == ref->end)
 		track_direct_flow(entry, scratch);
-	else
+	else if (!may_be_revoked(entry, scratch))
 		advance_flow(entry, ref, scratch);
 	own = own_end(entry, ref);
 	own->sender = scratch->flow.sender;

@@ -140,9 +140,10 @@ __noinline int trace_finish(__u32 handler)
 	struct trace_record *trace = get_trace();
 	struct scratch *scratch = get_scratch();
 
-	if (!trace || !scratch || scratch->flow.action == FLOW_NAT_REPLY)
+	if (!trace || !scratch || (scratch->flow.action == FLOW_NAT_REPLY && handler != HANDLER_NONE))
 		return false;
-	if (scratch->flow.action != FLOW_UNTRACKED && scratch->flow.handler != handler)
+	if (scratch->flow.action != FLOW_UNTRACKED && scratch->flow.action != FLOW_NAT_REPLY &&
+	    scratch->flow.handler != handler)
 		correct_count(scratch, handler);
 	if (trace->done || (handler != HANDLER_FAST_PATH && !trace->accountable))
 		return false;

@@ -42,7 +42,8 @@ static __always_inline struct flow_entry *claim_flow(struct flow_entry *entry,
 						     struct scratch *scratch, __u32 owner)
 {
 	if (!entry) {
-		scratch->new_flow.owner = OWNER_NONE;
+		set_uses_conntrack(&scratch->pkt.saddr);
+		scratch->new_flow.owner = owner;
 		scratch->new_flow.share = share_index(&scratch->pkt.saddr, scratch->pkt.protocol);
 		entry = insert_flow(&scratch->ref, &scratch->new_flow);
 	}
@@ -51,16 +52,18 @@ static __always_inline struct flow_entry *claim_flow(struct flow_entry *entry,
 		return 0;
 	}
 	// The packet belongs to the direct flow that shares this entry.
-	if (entry->owner > owner)
+	if (entry->owner > owner) {
+		if (entry->direct_state && (scratch->pkt.tcp_flags & TCP_RST))
+			entry->direct_state = END_FIN;
 		return entry;
-	if (is_initial_syn(&scratch->pkt) || has_lapsed(entry, scratch))
-		reopen_flow(entry, &scratch->ref, OWNER_NONE);
-	if (entry->owner != owner) {
-		if (owner == OWNER_DNAT)
-			entry->client = scratch->ref.end;
-		entry->owner = owner;
-		set_uses_conntrack(&scratch->pkt.saddr);
 	}
+	if (entry->owner != owner || entry->real_port)
+		set_uses_conntrack(&scratch->pkt.saddr);
+	if (is_initial_syn(&scratch->pkt) || has_lapsed(entry, scratch))
+		reopen_flow(entry, &scratch->ref, owner);
+	if (owner == OWNER_DNAT)
+		entry->client = scratch->ref.end;
+	entry->owner = owner;
 	advance_flow(entry, &scratch->ref, scratch);
 	return entry;
 }
@@ -132,7 +135,10 @@ __noinline int record_kernel_flow(struct __sk_buff *skb, __u32 owner)
 	} else if (entry && entry->client == scratch->ref.end) {
 		entry->real_port = 0;
 	}
-	claim_flow(entry, scratch, owner);
+	entry = claim_flow(entry, scratch, owner);
+	// The entry ends with this pod's interface.
+	if (entry && owner == OWNER_DNAT)
+		own_end(entry, &scratch->ref)->sender = skb->ingress_ifindex;
 	return true;
 }
 

@@ -88,8 +88,10 @@ __noinline int finish_evaluation(void)
 	if (!entry)
 		return FLOW_NEEDS_VERDICT;
 	// If the state has changed, the rules may have been half written.
-	if (scratch->policy.results == RULES_ALLOW && scratch->policy.state == state)
+	if (scratch->policy.results == RULES_ALLOW && scratch->policy.state == state) {
 		store_verdict(entry, state, scratch->policy.client, scratch->now_ns);
+		advance_flow(entry, &scratch->flow.ref, scratch);
+	}
 	return entry->generation == verdict_tag(state, scratch->policy.client) &&
 			       may_skip_kernel(entry, scratch) ?
 		       FLOW_FORWARD :

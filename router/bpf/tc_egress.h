@@ -12,13 +12,6 @@
 #include "nat_offload.h"
 #include "tc_skb.h"
 
-// Egress of the host-side veth of an isolated pod that uses only the kernel fallback.
-SEC("classifier")
-int viaduct_tc_to_isolated(struct __sk_buff *skb)
-{
-	return bypassed_policy(skb) ? to_tc_action(drop(OUTCOME_NO_POLICY_RULES)) : TC_ACT_UNSPEC;
-}
-
 // Counts packets from the host itself and from external clients, which no other program counts.
 static __always_inline void count_host_packet(struct __sk_buff *skb, struct scratch *scratch,
 					      bool has_ports)
@@ -51,10 +44,8 @@ static __always_inline bool record_marked_flow(struct __sk_buff *skb, __u32 mark
 	return true;
 }
 
-// Egress of a pod's host-side veth, and of the kernel's VXLAN device. Records the connections that
-// the kernel has NATed, and those that network policy allows.
-SEC("classifier")
-int viaduct_tc_sent(struct __sk_buff *skb)
+// Records the connections that the kernel has NATed, and those that network policy allows.
+static __always_inline int handle_egress(struct __sk_buff *skb, bool counts_packets)
 {
 	struct scratch *scratch = get_scratch();
 	__u32 mark = skb->mark;
@@ -70,9 +61,23 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 		if (has_ports && !record_marked_flow(skb, mark))
 			return to_tc_action(drop(OUTCOME_AWAITS_CONNTRACK));
 	}
-	if (counts_flows && scratch)
+	if (counts_packets && scratch)
 		count_host_packet(skb, scratch, has_ports);
 	return TC_ACT_UNSPEC;
+}
+
+// Egress of a pod's host-side veth, and of the kernel's VXLAN device.
+SEC("classifier")
+int viaduct_tc_sent(struct __sk_buff *skb)
+{
+	return handle_egress(skb, counts_flows);
+}
+
+// Egress of the host-side veth of an isolated pod that uses only the kernel fallback.
+SEC("classifier")
+int viaduct_tc_to_isolated(struct __sk_buff *skb)
+{
+	return handle_egress(skb, false);
 }
 
 // Egress of the underlay interface. A reply to an external client revalidates its NAT entry.

@@ -85,7 +85,7 @@ int viaduct_tc_overlay(struct __sk_buff *skb)
 		return ret;
 	counter_add(UNDERLAY_PORT, COUNTER_VXLAN_PASSED, skb->gso_segs ? skb->gso_segs : 1,
 		    skb->len - ETH_HLEN);
-	mark_for_kernel(skb, flow_mark);
+	mark_for_kernel(skb);
 	return TC_ACT_UNSPEC;
 }
 

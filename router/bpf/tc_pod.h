@@ -123,7 +123,7 @@ int viaduct_tc_pod(struct __sk_buff *skb)
 	trace_report_verdict(verdict);
 	scratch = get_scratch();
 	if (verdict == VERDICT_PASS && scratch && scratch->flow.to_cluster)
-		mark_for_kernel(skb, flow_mark);
+		mark_for_kernel(skb);
 	return to_tc_action(verdict);
 }
 
@@ -132,25 +132,18 @@ SEC("classifier")
 int viaduct_tc_passed(struct __sk_buff *skb)
 {
 	begin_packet();
-	mark_for_kernel(skb, flow_mark);
+	mark_for_kernel(skb);
 	if (locks_all_pods)
 		lock_packet(skb);
 	return TC_ACT_UNSPEC;
 }
 
-// Ingress of the host-side veth of an isolated pod that uses only the kernel fallback. Conntrack
-// tracks its new flows. Those from before its isolation stay in the flow table.
+// Ingress of the host-side veth of an isolated pod that uses only the kernel fallback.
 SEC("classifier")
 int viaduct_tc_from_isolated(struct __sk_buff *skb)
 {
-	struct scratch *scratch = get_scratch();
-
 	begin_packet();
-	if (scratch && load_flow(skb)) {
-		set_flow_origin(scratch, DEFAULT_NETWORK, skb->ifindex, 0, HANDLER_KERNEL);
-		flow_track(TRACK_UNVERIFIED);
-	}
-	mark_for_kernel(skb, NO_FLOW_MARK);
+	mark_for_kernel(skb);
 	lock_packet(skb);
 	return TC_ACT_UNSPEC;
 }

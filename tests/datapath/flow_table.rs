@@ -96,6 +96,13 @@ impl Cluster {
         pins.join("hooks-map-flow_table-2")
     }
 
+    fn is_in_table(&self, port: u16) -> bool {
+        let mut dump = Command::new("bpftool");
+        dump.args(["map", "dump", "pinned"]).arg(self.table_pin(1));
+        let dump: Vec<serde_json::Value> = decode(&run_ok(&mut dump));
+        (dump.iter()).any(|it| [0, 1].iter().any(|end| it["key"]["ports"][end] == port))
+    }
+
     fn is_in_conntrack(&self, client_port: u16) -> bool {
         let table = self.0.nodes[0].namespace.run("cat /proc/net/nf_conntrack");
         table.contains(&format!("sport={client_port} dport={PORT} "))
@@ -230,18 +237,45 @@ fn closed_connections_leave_the_table_and_idle_ones_stay() {
     let cluster = Cluster::start(None);
     cluster.isolate();
     let idle = cluster.open_all(Tcp, 10_000);
-    let has_port = |port: u16| {
-        let mut dump = Command::new("bpftool");
-        dump.args(["map", "dump", "pinned"])
-            .arg(cluster.table_pin(1));
-        let dump: Vec<serde_json::Value> = decode(&run_ok(&mut dump));
-        (dump.iter()).any(|it| [0, 1].iter().any(|end| it["key"]["ports"][end] == port))
-    };
+    let has_port = |port| cluster.is_in_table(port);
     let closed = cluster.open_all(Tcp, 11_000);
     assert!(has_port(11_000));
     drop(closed);
     wait_for("the sweep", || !(11_000..11_008).any(has_port));
     idle.iter().for_each(Pair::check);
+    cluster.0.pods[0].namespace.run("ip link delete eth0");
+    wait_for("the pod's flows to go", || !(10_000..10_008).any(has_port));
+}
+
+/// The server may connect to the client, so its next segment would be allowed as a new flow.
+#[test]
+fn a_revoked_client_cannot_turn_its_connection_around() {
+    let cluster = Cluster::start(None);
+    let [client, _, near, _] = &cluster.0.pods;
+    let to = socket_address(&near.v4(), PORT);
+    let Pair([server, socket]) = Pair::open(Tcp, (client, 10_000), (near, to), to);
+    cluster.0.bed.manifest(
+        "policy.yaml",
+        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: near, namespace: shop}\n\
+         spec: {podSelector: {matchLabels: {app: near}}}\n",
+    );
+    wait_for("the policy", || {
+        client.namespace.ping(&near.v4(), 1, 56) == 0
+    });
+    let open = || Socket::new(socket2::Domain::IPV4, socket2::Type::RAW, Some(6.into()));
+    let raw = client.namespace.enter(open).unwrap();
+    // An RST, and then a SYN.
+    for flags in [4, 2] {
+        let header = [10_000, PORT, 0, 0, 0, 0, 0x5000 | flags, 0, 0, 0].map(u16::to_be_bytes);
+        raw.send_to(header.as_flattened(), &to.into()).unwrap();
+    }
+    for mut end in [&server, &socket] {
+        end.write_all(b"x").unwrap();
+    }
+    server
+        .set_read_timeout(Some(Duration::from_secs(2)))
+        .unwrap();
+    assert!((&server).read(&mut [0]).is_err());
 }
 
 /// Restarts the agents as each of `programs` in turn. `None` is this build.

@@ -1,14 +1,14 @@
 //! Sweeps the flow table once a second: drains the counters, and removes the flows that have ended.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aya::Ebpf;
 use aya::maps::{MapData, PerCpuArray};
-use nix::errno::Errno;
-use nix::net::if_::if_indextoname;
+use nix::net::if_::{Interface, if_nameindex};
 
 use super::flow_table::{FlowEnd, FlowEntry, FlowOperation, FlowTable};
 use super::flows::{FlowCounts, FlowKey, PacketHandler};
@@ -51,13 +51,16 @@ impl FlowSweeper {
     pub(crate) fn sweep(&mut self, mut each: impl FnMut(&FlowKey, &FlowCounts)) -> io::Result<()> {
         let since = std::mem::replace(&mut self.swept_ns, now().0);
         self.sweeps += 1;
-        let mut deleted = BTreeMap::new();
-        let mut is_deleted_pod = |end: &FlowEnd| {
-            let is_gone = || matches!(if_indextoname(end.sender), Err(Errno::ENXIO));
-            end.vni == 0 && end.sender != 0 && *deleted.entry(end.sender).or_insert_with(is_gone)
+        let checks_idle = self.sweeps.is_multiple_of(IDLE_CHECK_SECONDS);
+        let interfaces = LazyCell::new(|| {
+            if_nameindex().map(|all| all.iter().map(Interface::index).collect::<BTreeSet<_>>())
+        });
+        let is_deleted_pod = |end: &FlowEnd| {
+            (checks_idle && end.vni == 0 && end.sender != 0 && end.last_ns < since)
+                && (interfaces.as_ref()).is_ok_and(|it| !it.contains(&end.sender))
         };
         self.table.visit(|tuple, entry| {
-            let mut is_due = self.sweeps.is_multiple_of(IDLE_CHECK_SECONDS);
+            let mut is_due = checks_idle;
             for (index, end) in (0..).zip(&entry.ends) {
                 let idle = Duration::from_nanos(since.saturating_sub(end.last_ns));
                 is_due |= end.packets != 0 || idle.as_secs() < IDLE_CHECK_SECONDS;
@@ -67,14 +70,14 @@ impl FlowSweeper {
                     each(&key, &counts(entry, end, index != entry.client, since));
                 }
             }
-            let operation = if entry.ends.iter().any(&mut is_deleted_pod) {
+            let operation = if entry.ends.iter().any(is_deleted_pod) {
                 FlowOperation::Delete
             } else {
                 FlowOperation::Sweep
             };
             is_due.then(|| operation.on(*tuple, entry))
         })?;
-        self.table.sync_timeouts()
+        self.table.write_config()
     }
 }
 

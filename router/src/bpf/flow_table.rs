@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
 use aya::{Ebpf, EbpfLoader};
@@ -30,7 +31,9 @@ const BATCH_SIZE: usize = 512;
 
 /// The values of `enum flow_owner` and `enum end_state` that the agent uses.
 pub(super) const OWNER_FLOW_TABLE: u8 = 1;
+pub(super) const OWNER_CONNTRACK: u8 = 2;
 pub(super) const OWNER_DNAT: u8 = 3;
+pub(super) const END_OPEN: u8 = 2;
 pub(super) const END_DONE: u8 = 4;
 
 /// `struct flow_tuple`.
@@ -134,8 +137,11 @@ struct FlowConfig {
     capacity: u32,
     udp_timeout: u32,
     udp_stream_timeout: u32,
+    is_importing: u32,
 }
-bpf_struct! { FlowConfig = flow_config { capacity, udp_timeout, udp_stream_timeout } }
+bpf_struct! { FlowConfig = flow_config {
+    capacity, udp_timeout, udp_stream_timeout, is_importing
+} }
 
 /// `enum flow_operation`.
 #[derive(Clone, Copy)]
@@ -189,10 +195,12 @@ pub(super) struct FlowTable {
     entries: BpfMap<FlowTuple, FlowEntry>,
     config: BpfMap<u32, FlowConfig>,
     control: OwnedFd,
+    /// Whether the table still lacks the connections of a release without one.
+    pub(super) is_importing: AtomicBool,
 }
 
 impl FlowTable {
-    pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
+    pub(super) fn from_ebpf(ebpf: &mut Ebpf, is_importing: bool) -> Result<Self, RouterError> {
         let fail = |e: &dyn std::error::Error| {
             failed("cannot set up the flow table")(format_error_chain(e))
         };
@@ -201,19 +209,21 @@ impl FlowTable {
         let control = program.fd().map_err(|e| fail(&e))?.as_fd();
         let table = Self {
             control: control.try_clone_to_owned().map_err(|e| fail(&e))?,
+            is_importing: is_importing.into(),
             entries: BpfMap::from_ebpf(ebpf, "flow_table")?,
             config: BpfMap::from_ebpf(ebpf, "flow_config")?,
         };
-        table.sync_timeouts().map_err(|e| fail(&e))?;
+        table.write_config().map_err(|e| fail(&e))?;
         Ok(table)
     }
 
-    /// Gives UDP flows the timeouts that conntrack has.
-    pub(super) fn sync_timeouts(&self) -> io::Result<()> {
+    /// Writes the table's settings. UDP flows get the timeouts that conntrack has.
+    pub(super) fn write_config(&self) -> io::Result<()> {
         let config = FlowConfig {
             capacity: self.entries.capacity,
             udp_timeout: conntrack_sysctl("udp_timeout").unwrap_or(30),
             udp_stream_timeout: conntrack_sysctl("udp_timeout_stream").unwrap_or(120),
+            is_importing: self.is_importing.load(Ordering::SeqCst).into(),
         };
         self.config.write(&0, &config)
     }

@@ -237,8 +237,8 @@ pub(crate) struct BpfDatapath {
     /// `None` if native routing is off.
     pub(crate) native: Option<NativeRouting>,
     flows: Arc<FlowTable>,
-    /// Whether the previous programs had no flow table.
-    is_upgrade: bool,
+    /// The conntrack entries that the takeover removes.
+    exported_flows: Vec<flow_table::FlowTuple>,
     pub(crate) policies: PolicyMaps,
     udp_flows: UdpFlows,
     /// The sweeper of the flow table and the ring buffer of captured packets. This is `None` once
@@ -350,7 +350,7 @@ impl BpfDatapath {
         };
         let heartbeat = Arc::new(map_heartbeat(data)?);
         let udp_flows = UdpFlows::from_ebpf(&mut ebpf)?;
-        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf)?);
+        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, is_upgrade)?);
         let native = load
             .features
             .native_routing
@@ -370,8 +370,8 @@ impl BpfDatapath {
                 SampleRing::from_ebpf(&mut ebpf)?,
             )),
             translations: Some(NatOffload::from_ebpf(&mut ebpf, &flows)?),
+            exported_flows: layout1::exported_flows(&flows),
             flows,
-            is_upgrade,
             ebpf,
             heartbeat,
             pins: pins.to_owned(),

@@ -1,0 +1,81 @@
+//! Finds the local pods' open TCP connections, and their clients.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, AsRawFd};
+use std::path::{Path, PathBuf};
+
+use ipnet::IpNet;
+use viaduct_fib::Protocol;
+
+use super::conntrack::Conntrack;
+use super::ports_show_client;
+use crate::bpf::flow_table::{FlowTuple, OWNER_CONNTRACK, OWNER_FLOW_TABLE};
+use crate::rtnetlink::{GET, RawNetlinkRequest, attribute, read_u32, rtnetlink};
+use crate::sock_diag::{ESTABLISHED, HALF_CLOSED, LISTENING, SockDiag};
+
+/// Adds the connections within `cluster` to `found`, as the client's tuple and the flow's owner. It
+/// omits those whose client is unclear. An error in one namespace does not affect the others.
+pub(super) fn find_connections(
+    containers: &[&Path],
+    cluster: &[IpNet],
+    found: &mut BTreeSet<(FlowTuple, u8)>,
+) -> io::Result<()> {
+    let named = fs::read_dir("/var/run/netns").into_iter().flatten();
+    let mut paths: BTreeSet<PathBuf> = named.flatten().map(|it| it.path()).collect();
+    paths.extend(containers.iter().map(PathBuf::from));
+    let in_cluster = |end: SocketAddr| cluster.iter().any(|it| it.contains(&end.ip()));
+    let mut conntrack = Conntrack::open()?;
+    let namespaces = paths.iter().flat_map(File::open).filter(is_peer_namespace);
+    let results = namespaces.map(|namespace| {
+        let mut sockets = SockDiag::open(namespace.as_fd(), Protocol::Tcp)?;
+        let listeners = sockets.list(LISTENING)?;
+        let ports: BTreeSet<u16> = listeners.iter().map(|it| it.local.port()).collect();
+        for it in sockets.list(ESTABLISHED | HALF_CLOSED)? {
+            if in_cluster(it.local) && in_cluster(it.peer) {
+                let sent = FlowTuple::new(Protocol::Tcp, it.local, it.peer);
+                found.extend(classify(
+                    sent,
+                    ports.contains(&it.local.port()),
+                    &mut conntrack,
+                ));
+            }
+        }
+        Ok(())
+    });
+    let errors: Vec<io::Error> = results.filter_map(Result::err).collect();
+    let all = found.clone();
+    found.retain(|(tuple, owner)| !all.contains(&(tuple.reversed(), *owner)));
+    errors.into_iter().next().map_or(Ok(()), Err)
+}
+
+/// Returns the entries for a socket that sends with the tuple `sent`.
+fn classify(sent: FlowTuple, listens: bool, conntrack: &mut Conntrack) -> Vec<(FlowTuple, u8)> {
+    let is_server = match conntrack.get(&sent) {
+        Some(it) if it.source_ports[0] != it.source_ports[1] => {
+            // The kernel has resolved a clash of source ports.
+            let request = sent.sent_by((it.source_ports[0] != sent.ports[0]).into());
+            let ports = it.source_ports.map(|port| [port, request.ports[1]]);
+            return (ports.map(|ports| (FlowTuple { ports, ..request }, OWNER_CONNTRACK))).into();
+        }
+        _ if listens => true,
+        Some(it) => (it.source_ports[0] == sent.ports[0]) == it.is_reversed,
+        // The release took this end for the server, which may have closed its listener.
+        None if ports_show_client(&sent.reversed()) => return Vec::new(),
+        None => false,
+    };
+    vec![(sent.sent_by(is_server.into()), OWNER_FLOW_TABLE)]
+}
+
+/// Returns whether a namespace has an ID in this one, as it does if a veth pair joins the two.
+fn is_peer_namespace(namespace: &File) -> bool {
+    // `NETNSA_NSID` and `NETNSA_FD`.
+    let (id, fd) = (1, 3);
+    let request = RawNetlinkRequest::new(libc::RTM_GETNSID, GET, &[0; 4])
+        .attribute(fd, &namespace.as_raw_fd().to_ne_bytes());
+    let reply = rtnetlink().and_then(|mut socket| request.query(&mut socket));
+    let id = reply.map(|it| read_u32(attribute(it.get(4..)?, id)?));
+    matches!(id, Ok(Some(id)) if id.cast_signed() >= 0)
+}
