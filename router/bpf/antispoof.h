@@ -10,13 +10,6 @@
 #include "packet.h"
 #include "verdict.h"
 
-// A VXLAN tunnel endpoint.
-struct vtep_key {
-	struct ip_addr address;
-	__u16 port; // UDP, network byte order
-	__u16 zero;
-};
-
 struct source_key {
 	__u32 ifindex;
 	struct ip_addr address;

@@ -135,19 +135,42 @@ struct decap_info {
 	bool maybe_nat_reply;
 };
 
+// Returns the network of a VXLAN packet, or NULL if its tunnel does not end here. The result is cached
+// until the clock ticks or the FIB changes.
+static __always_inline const struct network_entry *lookup_network(struct scratch *scratch,
+								  const struct outer_info *outer)
+{
+	const struct fast_path_generation *gen = current_generation();
+	__u64 stamp = scratch->now_ns + (gen ? gen->number : 0);
+	const struct network_entry *network;
+
+	if (scratch->tunnel.stamp != stamp || scratch->tunnel.vni != outer->vni ||
+	    scratch->tunnel.vtep.port != outer->dst.port ||
+	    !addr_equal(&scratch->tunnel.vtep.address, &outer->dst.address)) {
+		network = bpf_map_lookup_elem(&vnis, &outer->vni);
+		if (!network || network->udp_port != outer->dst.port ||
+		    !bpf_map_lookup_elem(&vteps, &outer->dst))
+			return 0;
+		scratch->tunnel.stamp = stamp;
+		scratch->tunnel.vni = outer->vni;
+		scratch->tunnel.vtep = outer->dst;
+		scratch->tunnel.network = *network;
+	}
+	return &scratch->tunnel.network;
+}
+
 // Parses the inner packet, and checks that the sending node owns its source. Returns true if the
 // packet can be delivered unchanged to the local pod `decap->dst`.
 static __always_inline bool validate_inner(struct decap_info *decap, struct scratch *scratch,
 					   void *end, __u32 gso_size)
 {
-	struct network_entry *network = bpf_map_lookup_elem(&vnis, &decap->outer.vni);
+	const struct network_entry *network = lookup_network(scratch, &decap->outer);
 	struct ethhdr *eth = decap->inner_eth;
 	struct route src_route, dst_route;
 	struct next_hop *owner;
 
 	scratch->pkt = (struct packet_info){ .length = big_tcp_len(decap->outer.inner_frame_len) };
-	if (!network || network->udp_port != decap->outer.dst.port ||
-	    !bpf_map_lookup_elem(&vteps, &decap->outer.dst))
+	if (!network)
 		return false;
 	if (!mac_equal(eth->h_dest,
 		       decap->outer.is_ipv6 ? network->vtep_mac6 : network->vtep_mac) ||

@@ -40,13 +40,6 @@ struct port {
 	__u8 policy_enforced; // 1: a network policy selects the pod (policy.h)
 };
 
-struct network_entry {
-	__u16 id;
-	__be16 udp_port;
-	__u8 vtep_mac[6]; // for an IPv4 underlay
-	__u8 vtep_mac6[6]; // for an IPv6 underlay
-};
-
 struct local_address_key {
 	__u32 network;
 	struct ip_addr address;
@@ -133,9 +126,27 @@ struct fast_path_generation {
 	__u64 changed_ns; // CLOCK_MONOTONIC
 };
 
-// The route cache.
-DEFINE_PERCPU_ARRAY(route_cache, ROUTE_CACHE_SIZE, struct route_cache_entry);
+// A per-CPU array holds a pointer per value, and few large values keep those in one cache line.
+#define ROUTE_CHUNK_SIZE 512
+
+struct route_cache_chunk {
+	struct route_cache_entry entries[ROUTE_CHUNK_SIZE];
+};
+
+DEFINE_PERCPU_ARRAY(route_cache, ROUTE_CACHE_SIZE / ROUTE_CHUNK_SIZE, struct route_cache_chunk);
 DEFINE_ARRAY(generation, 1, struct fast_path_generation);
+
+static __always_inline struct route_cache_entry *lookup_route_slot(__u32 slot)
+{
+	__u32 index = slot / ROUTE_CHUNK_SIZE;
+	struct route_cache_chunk *chunk = bpf_map_lookup_elem(&route_cache, &index);
+
+	if (!chunk)
+		return 0;
+	// Keeps the compiler from computing the address before the check.
+	barrier_var(chunk);
+	return &chunk->entries[slot % ROUTE_CHUNK_SIZE];
+}
 
 static __always_inline const struct fast_path_generation *current_generation(void)
 {
@@ -163,6 +174,19 @@ static __always_inline struct port_ref lookup_port_by_ifindex(__u32 ifindex)
 	struct port_ref none = {};
 
 	return id ? lookup_port(*id) : none;
+}
+
+// The same for the ingress interface. The ID that this CPU last found saves the hash lookup.
+static __always_inline struct port_ref lookup_ingress_port(struct scratch *scratch, __u32 ifindex)
+{
+	__u16 *hint = &scratch->port_ids[ifindex % PORT_ID_HINTS];
+	struct port_ref ref = lookup_port(*hint);
+
+	if (ref.id == UNDERLAY_PORT || !ref.port || ref.port->ifindex != ifindex) {
+		ref = lookup_port_by_ifindex(ifindex);
+		*hint = ref.id;
+	}
+	return ref;
 }
 
 // Returns an address's entry in `cluster`, or NULL if it is outside the cluster's prefixes.
@@ -209,7 +233,7 @@ static __always_inline __u32 *lookup_remote(__u32 network, const struct ip_addr 
 // Looks up the address in one slot of the route cache, and stores the route there.
 __noinline int fill_route_cache(__u32 slot, __u32 vni)
 {
-	struct route_cache_entry *entry = bpf_map_lookup_elem(&route_cache, &slot);
+	struct route_cache_entry *entry = lookup_route_slot(slot);
 	struct route route = {};
 	struct local_address_key key;
 	const __u32 *to_worker;
@@ -252,7 +276,7 @@ static __always_inline struct route lookup_route(__u32 network, __u32 vni,
 	// last byte of the address.
 	slot = ((words[0] ^ network) * HASH_MULTIPLIER ^ words[1]) * HASH_MULTIPLIER >>
 	       (64 - ROUTE_CACHE_BITS);
-	entry = bpf_map_lookup_elem(&route_cache, &slot);
+	entry = lookup_route_slot(slot);
 	if (!gen || !entry)
 		return (struct route){};
 	current = *(volatile __u64 *)&gen->number;

@@ -86,6 +86,21 @@ struct l4_addr {
 	__u8 zero;
 };
 
+// A VXLAN tunnel endpoint.
+struct vtep_key {
+	struct ip_addr address;
+	__u16 port; // UDP, network byte order
+	__u16 zero;
+};
+
+// An overlay network, as its VXLAN packets show it.
+struct network_entry {
+	__u16 id;
+	__be16 udp_port;
+	__u8 vtep_mac[6]; // for an IPv4 underlay
+	__u8 vtep_mac6[6]; // for an IPv6 underlay
+};
+
 // An IP prefix within one overlay network, in the layout of an LPM trie key.
 struct prefix_key {
 	__u32 bits; // the prefix length, including the 32 bits of `network`

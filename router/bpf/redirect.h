@@ -53,7 +53,8 @@ static __always_inline int deliver(struct __sk_buff *skb, struct packet_info *pk
 	count_packet(src_id, COUNTER_RX, pkt);
 	count_packet(dst->id, COUNTER_TX, pkt);
 	// The original destination MAC may have made the packet PACKET_OTHERHOST.
-	bpf_skb_change_type(skb, PACKET_HOST);
+	if (skb->pkt_type != PACKET_HOST)
+		bpf_skb_change_type(skb, PACKET_HOST);
 	return redirect_to_pod(skb, dst->port);
 }
 

@@ -24,6 +24,8 @@ struct identity {
 	__u64 pod_sets[4];
 };
 
+#define PORT_ID_HINTS 256
+
 struct scratch {
 	struct packet_info pkt;
 	__u64 now_ns; // the coarse time at which the program started
@@ -39,6 +41,14 @@ struct scratch {
 		bool is_second_pass;
 		__u32 state, client_id;
 	} udp;
+	// The last VXLAN packet's network (decap.h).
+	struct {
+		__u64 stamp;
+		__u32 vni;
+		struct vtep_key vtep;
+		struct network_entry network;
+	} tunnel;
+	__u16 port_ids[PORT_ID_HINTS]; // by ifindex (fib.h)
 	struct flow_ref ref; // for all other lookups, which are in the default network
 	struct flow_tuple tuple;
 	// The next three fields are for nat.h.

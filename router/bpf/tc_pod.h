@@ -32,16 +32,18 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 					      enum fast_path_mode mode)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
-	struct port_ref src = lookup_port_by_ifindex(ifindex), dst;
+	struct port_ref src, dst;
 	struct ethhdr *eth = data;
 	struct route src_route, dst_route;
 	struct scratch *scratch = get_scratch();
 	struct packet_info *pkt;
 	__u32 flags;
 
+	if (!scratch)
+		return TC_ACT_UNSPEC;
+	src = lookup_ingress_port(scratch, ifindex);
 	// A redirect would lose an offloaded VLAN tag, or apply it to the outer frame.
-	if (!scratch || !src.port || !src.port->forward_from || skb->vlan_present ||
-	    (void *)(eth + 1) > end)
+	if (!src.port || !src.port->forward_from || skb->vlan_present || (void *)(eth + 1) > end)
 		return TC_ACT_UNSPEC;
 	pkt = &scratch->pkt;
 	*pkt = (struct packet_info){ .length = big_tcp_len(skb->len) };

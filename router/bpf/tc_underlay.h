@@ -205,11 +205,22 @@ __noinline int tc_steer_from_underlay(struct __sk_buff *skb)
 	return to_tc_action(verdict);
 }
 
+// The kernel has already compared a unicast frame's MAC, which saves a lookup.
+static __always_inline bool is_for_this_host(struct __sk_buff *skb, const struct ethhdr *eth)
+{
+	__u32 ifindex = skb->ifindex;
+	const struct device_entry *dev;
+
+	if (skb->pkt_type == PACKET_HOST)
+		return true;
+	dev = bpf_map_lookup_elem(&devices, &ifindex);
+	return !dev || !is_for_other_host(eth, dev);
+}
+
 // Forwards a packet from the underlay on the fast path, or steers it.
 static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path_mode mode)
 {
 	__u32 ifindex = skb->ifindex;
-	struct device_entry *dev = bpf_map_lookup_elem(&devices, &ifindex);
 	int ret = TC_ACT_UNSPEC;
 	struct packet_view view;
 
@@ -226,7 +237,7 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 		ret = nat_from_external(skb, mode);
 		if (ret != TC_ACT_UNSPEC)
 			return ret;
-		return dev ? to_tc_action(pass()) : TC_ACT_UNSPEC;
+		return bpf_map_lookup_elem(&devices, &ifindex) ? to_tc_action(pass()) : TC_ACT_UNSPEC;
 	}
 	pull_headers(skb, tunnel_headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	view = skb_view(skb, ifindex);
@@ -235,7 +246,7 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 	trace_begin_skb(skb, TRACE_UNDERLAY);
 	if ((mode == MODE_STANDALONE ||
 	     (mode == MODE_MANAGED && !flow_pending_on_upcall(skb, ifindex))) &&
-	    !(dev && is_for_other_host(view.data, dev)))
+	    is_for_this_host(skb, view.data))
 		ret = fast_path_from_underlay(skb, mode);
 	if (has_nodeport && ret == NODEPORT_REPLY) {
 		ret = nodeport_from_backend(skb, mode);
@@ -252,7 +263,7 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 		ret = nat_from_external(skb, mode);
 	if (ret != TC_ACT_UNSPEC)
 		return ret;
-	return dev ? tc_steer_from_underlay(skb) : TC_ACT_UNSPEC;
+	return bpf_map_lookup_elem(&devices, &ifindex) ? tc_steer_from_underlay(skb) : TC_ACT_UNSPEC;
 }
 
 // Ingress of the underlay interface.
