@@ -15,6 +15,9 @@
 // whatever its type, and a VXLAN device resets the type. So the packet also gets another priority,
 // which the table clears. The program on the VXLAN device drops packets that still have it.
 //
+// IPVS picks a backend only after the type has been restored, and a flowtable ignores the type. Their
+// packets have that priority until they are evaluated, so the egress programs drop it too.
+//
 // If encryption is required, this direction applies to every pod. Without the DNAT rules, a packet
 // for a Service would follow the default route in plaintext.
 #ifndef VIADUCT_INTERLOCK_H
@@ -39,11 +42,13 @@ static __always_inline bool is_interlocked(const struct __sk_buff *skb)
 	return bpf_map_lookup_elem(&interlocked, &ifindex);
 }
 
-// Returns whether the kernel has forwarded a packet to an isolated pod without evaluating policy.
-// The host's own packets have no ingress interface, and are always allowed.
+// Returns whether the kernel has forwarded a packet to or from an isolated pod without evaluating
+// policy. The host's own packets have no ingress interface, and are always allowed.
 static __always_inline bool bypassed_policy(const struct __sk_buff *skb)
 {
-	return skb->ingress_ifindex && skb->priority != allowed_priority && is_interlocked(skb);
+	if (!skb->ingress_ifindex || skb->priority == allowed_priority)
+		return false;
+	return skb->priority == UNEVALUATED_PRIORITY || is_interlocked(skb);
 }
 
 // Keeps the kernel from forwarding a pod's packet unless the table has evaluated it.

@@ -87,8 +87,8 @@ impl TestAgent {
             .stdout(Stdio::null())
             .stderr(log);
         self.child = Some(command.spawn().expect("the agent starts"));
-        // The kernel verifies the eBPF programs meanwhile, which takes seconds on a busy machine.
-        let until = Instant::now() + Duration::from_secs(60);
+        // The kernel verifies the eBPF programs meanwhile, which can take a minute in an emulator.
+        let until = Instant::now() + Duration::from_secs(150);
         while self.try_query("status").is_none() {
             let ended = self
                 .child

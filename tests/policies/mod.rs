@@ -1,6 +1,7 @@
 //! Tests of network policies.
 
 mod enforcement;
+mod ipvs_and_flowtables;
 mod policies_by_gossip;
 mod policy_engines;
 mod policy_evasion;

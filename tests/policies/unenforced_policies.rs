@@ -2,10 +2,7 @@
 
 use viaduct_api::status::Status;
 
-use crate::common::{
-    Node, Pod, TestAgent, Testbed, VtepAnnotation, address_echo_server, probe_addresses, reaches,
-    run_ok, wait_for,
-};
+use crate::common::{Node, Pod, TestAgent, Testbed, VtepAnnotation, run_ok, wait_for};
 
 const DENY_ALL: &str = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\n\
     metadata: {name: closed, namespace: shop}\nspec: {podSelector: {}, policyTypes: [Ingress]}\n";
@@ -66,42 +63,4 @@ fn status_check_and_doctor_report_policies_that_are_turned_off() {
     assert!(status.contains("\npolicies: not enforced"), "{status}");
     let checked = check(&node, &agent);
     assert!(!checked.contains("not enforced"), "{checked}");
-}
-
-#[test]
-fn enforcement_pauses_while_kube_proxy_uses_ipvs() {
-    const IPVS: &str = "ip link add kube-ipvs0 type bridge";
-    let mut bed = Testbed::new();
-    let (node, [web, db]) = isolated_pods(&mut bed);
-    let _server = address_echo_server(&db.namespace);
-    node.namespace.run(IPVS);
-    let agent = bed.service_agent_with(&node, &[&web, &db], "policies = true\n");
-    let status = agent.status();
-    assert!(reports_policy(&status, "IPVS"), "{status:?}");
-    assert!(status.policies.is_none(), "{status:?}");
-    wait_for("the connection", || {
-        probe_addresses(&web.namespace, &db.v4(), 8080).is_some()
-    });
-    let (_, why) = agent.command(&format!("policy why {} {} 8080", web.v4(), db.v4()));
-    assert!(
-        why.contains("not enforced") && why.contains("IPVS"),
-        "{why}"
-    );
-    let checked = check(&node, &agent);
-    assert!(checked.contains("IPVS"), "{checked}");
-
-    node.namespace.run("ip link delete kube-ipvs0");
-    wait_for("isolation", || agent.status().isolated == 2);
-    assert!(!reaches(&web.namespace, &db));
-    let status = agent.status();
-    assert!(
-        status.policies == Some(1) && !reports_policy(&status, ""),
-        "{status:?}"
-    );
-
-    node.namespace.run(IPVS);
-    wait_for("the end of isolation", || agent.status().isolated == 0);
-    wait_for("the connection", || {
-        probe_addresses(&web.namespace, &db.v4(), 8080).is_some()
-    });
 }

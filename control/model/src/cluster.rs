@@ -12,7 +12,6 @@ use crate::network_policy::NetworkPolicy;
 use crate::node::Node;
 use crate::object::{ObjectName, Objects};
 use crate::pod::Pod;
-use crate::problem::NotEnforced;
 use crate::service::Service;
 use crate::unsupported_policies::UnsupportedPolicies;
 
@@ -40,9 +39,6 @@ pub struct Cluster {
     /// The DNS servers that this node's pods query instead of the cluster's DNS pods. These
     /// addresses do not come from any Kubernetes API object.
     pub name_servers: Arc<[IpAddr]>,
-    /// The host feature that conflicts with network policies, if there is one. Policies are not
-    /// enforced while the conflict lasts. The agent sets this field.
-    pub policy_conflict: Option<NotEnforced>,
 }
 
 fn filtered<K: Ord + Clone, V>(

@@ -5,27 +5,17 @@ use crate::cluster_network_policy::ClusterPolicy;
 use crate::problem::{NotEnforced, ObjectRef, Problem};
 
 impl Cluster {
-    /// Returns the reason why this node enforces no network policies, or `None` if it enforces
-    /// them. `configured` is whether the `policies` key in the node's configuration enables them.
-    #[must_use]
-    pub fn not_enforced(&self, configured: bool) -> Option<NotEnforced> {
-        if configured {
-            self.policy_conflict.clone()
-        } else {
-            Some(NotEnforced::turned_off())
-        }
-    }
-
     /// Returns the problems with the cluster's network policies. `configured` is whether the
     /// `policies` key in the node's configuration enables enforcement.
     #[must_use]
     pub fn policy_problems(&self, configured: bool) -> Vec<Problem> {
         let mut all: Vec<_> = self.unsupported_policies.problems().collect();
-        let Some(NotEnforced { cause, fix }) = self.not_enforced(configured) else {
+        if configured {
             all.extend(self.unsupported_fields());
             all.extend(self.refused_policies());
             return all;
-        };
+        }
+        let NotEnforced { cause, fix } = NotEnforced::turned_off();
         let namespaced = self.policies.iter().map(|(name, policy)| {
             ObjectRef::new("networking.k8s.io/v1", "NetworkPolicy", name.clone())
                 .with_uid(policy.uid.clone())

@@ -116,7 +116,7 @@ impl fmt::Display for Problem {
 /// fragment of a message, without a final full stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotEnforced {
-    /// The setting or the conflict that prevents enforcement.
+    /// The setting that prevents enforcement.
     pub cause: String,
     /// The change that resolves the problem.
     pub fix: String,

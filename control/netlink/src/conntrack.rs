@@ -4,7 +4,7 @@
 //! until its entry is deleted.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol as Number, Status, Tuple,
@@ -66,6 +66,18 @@ pub async fn delete_conntrack_entries(
 pub async fn delete_unanswered_connections(is_gone: impl Fn(SocketAddr) -> bool) -> io::Result<()> {
     let status = [Status::DstNat, Status::DstNat | Status::SeenReply];
     delete_matching(Protocol::Tcp, status, |flow| is_gone(flow.answers)).await
+}
+
+/// Deletes the entries of the connections in a flowtable whose client or backend is `selected`. The
+/// kernel then removes them from the flowtable within a second.
+///
+/// # Errors
+///
+/// As for [`delete_conntrack_entries`].
+pub async fn delete_flowtable_entries(selected: impl Fn(IpAddr) -> bool) -> io::Result<()> {
+    let stale = |flow: ConntrackFlow| selected(flow.client.ip()) || selected(flow.answers.ip());
+    let tcp = delete_matching(Protocol::Tcp, [Status::Offload; 2], stale).await;
+    tcp.and(delete_matching(Protocol::Udp, [Status::Offload; 2], stale).await)
 }
 
 /// Deletes the `stale` entries whose status bits in `mask` equal `status`.

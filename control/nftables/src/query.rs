@@ -94,40 +94,15 @@ pub async fn is_unsupported(table: Table) -> bool {
     matches!(checked, Ok(Err(NftError::Rejected { errno, .. })) if unsupported.contains(&errno))
 }
 
-/// Returns the first flowtable that has a device, as `FAMILY TABLE NAME`. A flowtable without
-/// devices receives no packets.
+/// Returns whether any table has a flowtable.
 ///
 /// # Errors
 ///
 /// If the kernel cannot be queried.
-pub async fn active_flowtable() -> Result<Option<String>, NftError> {
-    let found = read(|socket| {
-        socket.dump(
-            MessageType::GetFlowtable,
-            0,
-            |it| it,
-            |message, found| {
-                found.extend(describe_flowtable(message.family(), message.attributes()));
-            },
-        )
-    });
-    Ok(found.await?.into_iter().next())
-}
-
-fn describe_flowtable(family: Option<u8>, flowtable: Attributes<'_>) -> Option<String> {
-    // `NFTA_FLOWTABLE_*`.
-    let (name, hook, devices) = (2, 3, 3);
-    flowtable.nested(hook)?.list(devices).next()?;
-    let family = match family? {
-        INET => "inet",
-        2 => "ip",
-        3 => "arp",
-        5 => "netdev",
-        7 => "bridge",
-        _ => "ip6",
-    };
-    let (table, name) = (flowtable.string(TABLE_NAME)?, flowtable.string(name)?);
-    Some(format!("{family} {table} {name}"))
+pub async fn has_flowtable() -> Result<bool, NftError> {
+    let kind = MessageType::GetFlowtable;
+    let found = read(move |socket| socket.dump(kind, 0, |it| it, |_, found| found.push(())));
+    Ok(!found.await?.is_empty())
 }
 
 /// Returns all rules of Viaduct's table, or none if there is no table.
@@ -203,29 +178,4 @@ pub async fn address_verdicts(map: &str) -> Result<Vec<(IpAddr, Verdict)>, NftEr
         )
     })
     .await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::netlink::message::{Encoder, messages};
-
-    #[test]
-    fn only_flowtables_with_devices_are_active() {
-        for (devices, expected) in [(&["eth0"][..], Some("inet filter fast")), (&[], None)] {
-            let mut reply = Encoder::default();
-            let message = reply.message(0, 0, INET, 0);
-            message.string(TABLE_NAME, "filter").string(2, "fast");
-            message.nested(3, |hook| {
-                hook.u32(1, 0).nested(3, |list| {
-                    for device in devices {
-                        list.string(1, device);
-                    }
-                });
-            });
-            let reply = messages(reply.as_bytes()).next().expect("a message");
-            let found = describe_flowtable(reply.family(), reply.attributes());
-            assert_eq!(found.as_deref(), expected);
-        }
-    }
 }

@@ -20,7 +20,6 @@ use viaduct_kubernetes::{
 use viaduct_model::{Cluster, Node, ObjectName, Objects, Pod, Vtep};
 use viaduct_netlink::{Kernel, VxlanDevice};
 
-use super::policy_conflicts::with_conflicts;
 use super::{cluster_cidrs, node_ip};
 
 /// How long startup waits for the network policies to sync.
@@ -142,9 +141,6 @@ impl ClusterWatch {
                      isolated until they are"
                 );
             }
-        }
-        if config.policies {
-            self.states = with_conflicts(config, self.states.clone()).await?;
         }
         Ok(whole)
     }

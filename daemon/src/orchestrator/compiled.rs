@@ -130,10 +130,6 @@ impl ClusterCompiler {
     ) -> Option<Arc<Policies>> {
         let config = desired.config();
         let state = state.filter(|_| config.policies)?;
-        if state.cluster.policy_conflict.is_some() {
-            // The chains stay in place, so that enforcement can resume.
-            return Some(Arc::default());
-        }
         let containers = LocalPodAddresses::new(desired, &state.cluster);
         let former = (self.former).update(config, &state.cluster, &containers.addresses);
         let mut cluster = containers.apply_to(&state.cluster, &former);

@@ -211,12 +211,6 @@ pub(crate) fn policy_view(
         "network policies are not enforced on this node: its configuration has neither `policies \
          = true` nor `services = true` in [kubernetes]"
     );
-    if let Some(conflict) = &state.cluster.policy_conflict {
-        anyhow::bail!(
-            "network policies are not enforced on this node: {}",
-            conflict.cause
-        );
-    }
     let containers = LocalPodAddresses::new(desired, &state.cluster);
     let mut former = AddressReuseTracker::default();
     let former = former.update(desired.config(), &state.cluster, &containers.addresses);

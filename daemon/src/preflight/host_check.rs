@@ -11,7 +11,7 @@ use super::interfaces;
 use crate::datapath::options::agent_options;
 use crate::gossip::trust::{load_ca_key, load_certificate};
 use crate::kubernetes::cluster;
-use crate::kubernetes::policy_conflicts::{oversized_manifests, unenforced_policies};
+use crate::kubernetes::warnings::{oversized_manifests, unenforced_policies};
 use crate::preflight;
 use crate::process::{locks, runtime};
 

@@ -11,10 +11,9 @@ use std::thread;
 
 /// The names of the threads that must run for as long as the agent does. A panic in any other
 /// thread reaches the code that waits for the thread's result.
-const ESSENTIAL_THREADS: [&str; 7] = [
+const ESSENTIAL_THREADS: [&str; 6] = [
     "announcer",
     "dns",
-    "enforcement",
     "flows",
     "http",
     "kubernetes",

@@ -7,9 +7,8 @@ use viaduct_router::TcRole;
 
 use crate::datapath::options::tc_role;
 
-/// Returns whether each optional feature is on. Policies count as on only if `enforces_policies`
-/// is set, because the host can prevent their enforcement.
-pub(super) fn features(config: &Config, enforces_policies: bool) -> BTreeMap<String, bool> {
+/// Returns whether each optional feature is on.
+pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
     let all = [
         ("dns", config.dns.is_some()),
         ("dsr", config.forwarding == ForwardingMode::Dsr),
@@ -29,7 +28,7 @@ pub(super) fn features(config: &Config, enforces_policies: bool) -> BTreeMap<Str
             "native_routing",
             config.underlay.routing == RoutingMode::Auto,
         ),
-        ("policies", enforces_policies),
+        ("policies", config.policies),
         ("services", config.services),
         ("socket_lb", config.services_at_connect),
         ("status_page", config.status_page.is_some()),

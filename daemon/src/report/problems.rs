@@ -26,7 +26,6 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all.extend(node_ip_mismatch(view));
     all.extend(state_problems(view));
     all.extend(cluster(view));
-    all.extend(policy_conflict(view));
     all.extend(objects(view));
     all.extend(view.gossip.as_ref().and_then(duplicate_name));
     let named = has_configured_peers(view.config());
@@ -166,16 +165,6 @@ fn cluster(view: &ReportView<'_>) -> Vec<NodeProblem> {
         all.push(NodeProblem::minor("kubernetes", text, Some(fix.to_owned())));
     }
     all
-}
-
-/// Reports a host feature that prevents network policies from being enforced. The problem is
-/// attributed to this node, because other nodes might not have the feature.
-fn policy_conflict(view: &ReportView<'_>) -> Option<NodeProblem> {
-    let cluster = &view.state.cluster.as_ref()?.cluster;
-    let conflict = cluster.policy_conflict.as_ref()?;
-    let matters = !cluster.policies.is_empty() || !cluster.cluster_policies.is_empty();
-    let text = format!("network policies are not enforced: {}", conflict.cause);
-    matters.then(|| NodeProblem::minor("kernel", text, Some(conflict.fix.clone())))
 }
 
 fn objects(view: &ReportView<'_>) -> Vec<NodeProblem> {

@@ -10,6 +10,7 @@ use viaduct_api::status::{
     Status, Underlay, Worker, WorkerState,
 };
 use viaduct_fib::PortId;
+use viaduct_model::NotEnforced;
 use viaduct_process::version;
 use viaduct_router::{BpfVerdictCounts, Router, WorkerLiveness};
 
@@ -22,7 +23,6 @@ use super::routes::count_native;
 use super::{ReportView, nodes};
 use crate::cni::prefix_usage;
 use crate::datapath::counter_history::CounterSample;
-use crate::kubernetes::policy_conflicts::not_enforced;
 use crate::process::procfs::worker_stats;
 
 pub(crate) fn status(view: &ReportView<'_>) -> Status {
@@ -33,7 +33,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
     let router = view.router.lock();
     let agent = &view.agent;
     let config = view.config();
-    let policies_off = not_enforced(config, view.state.cluster.as_ref());
+    let enforces = config.policies && view.state.cluster.is_some();
     let pods = agent.ports.iter();
     let isolated = pods.filter(|port| matches!(port.state, PortState::Kernel { .. }));
     Status {
@@ -43,7 +43,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
         commit: version::commit().map(str::to_owned),
         ready: !problems.iter().any(|problem| problem.not_ready),
         problems: problems.into_iter().map(Problem::from).collect(),
-        features: features(config, config.policies && policies_off.is_none()),
+        features: features(config),
         underlay: Underlay {
             interface: config.underlay.interface.clone(),
             problem: agent.underlay_problem.clone(),
@@ -71,8 +71,8 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
         known_peers,
         bad_peers,
         services: services(view),
-        policies: policies(view).filter(|_| policies_off.is_none()),
-        policies_not_enforced: policies_off.map(|it| it.cause),
+        policies: policies(view).filter(|_| enforces),
+        policies_not_enforced: (!enforces).then(|| NotEnforced::turned_off().cause),
         pod_mtu: pod_mtu(agent),
         rejected: view.state.merged.rejected_count(),
         kernel_fallback: agent.slow_path.as_ref().map(kernel_fallback),

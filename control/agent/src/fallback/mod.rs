@@ -15,6 +15,7 @@ pub(crate) mod device;
 mod entry_cache;
 mod error;
 mod firewall;
+mod flowtables;
 mod host_firewall;
 mod inputs;
 #[cfg(test)]
@@ -53,6 +54,7 @@ use self::entry_cache::EntryCache;
 pub use self::error::FallbackError;
 use self::firewall::Firewall;
 pub(crate) use self::firewall::FirewallEvent;
+use self::flowtables::Flowtables;
 pub use self::leftovers::{Leftovers, LeftoversError};
 use self::overlap_watch::OverlapWatch;
 pub use self::plan::{GATEWAY_V4, GATEWAY_V6};
@@ -107,6 +109,8 @@ pub(crate) struct Fallback {
     /// Tracks the host's routes and addresses that overlap the cluster prefixes.
     overlaps: OverlapWatch,
     firewall: Box<Firewall>,
+    /// Watches the host's flowtables, if policies are enforced.
+    flowtables: Option<Flowtables>,
     /// Records for each pod interface whether the agent is allowed to install kernel routes to it.
     /// The map is keyed by ifindex, so a renamed interface keeps its routes.
     gates: BTreeMap<u32, PodGate>,
@@ -152,6 +156,7 @@ impl Fallback {
             state: RulesetState::Starting,
             overlaps: OverlapWatch::new(overlaps),
             firewall: Box::new(Firewall::new()),
+            flowtables: None,
             gates: BTreeMap::new(),
             macs: PodMacs::new(),
             nat_tracked: BTreeSet::new(),
@@ -325,6 +330,9 @@ impl Fallback {
                  the conntrack table"
             );
         }
+        if self.policies.is_some() {
+            self.flowtables = Some(Flowtables::start().await);
+        }
         let accepts = options
             .fallback
             .as_ref()
@@ -391,13 +399,15 @@ impl Fallback {
     }
 
     /// Waits for the next firewall event and returns it. This function also wakes up, and returns
-    /// `None`, when a CIDR overlap check finishes or becomes due. That check compares the host's
-    /// networks with the cluster CIDRs. Cancel-safe.
+    /// `None`, when a flowtable appears, or when a CIDR overlap check finishes or becomes due. That
+    /// check compares the host's networks with the cluster CIDRs. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<FirewallEvent> {
+        let flowtables = self.flowtables.as_mut();
         tokio::select! {
             biased;
             event = self.firewall.next() => Some(event),
             () = self.overlaps.next() => None,
+            Some(()) = async { flowtables?.found.changed().await.ok() } => None,
         }
     }
 

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use tracing::info;
@@ -132,9 +133,17 @@ impl Fallback {
         self.state = self.state.next(RulesetEvent::PassCompleted);
         problems.extend(self.firewall.problems());
         if self.firewall.table.is_settled() {
-            self.stale_conntrack.flush();
+            self.flush_conntrack();
         }
         Ok(problems)
+    }
+
+    /// Deletes the conntrack entries that the installed rules have made stale.
+    fn flush_conntrack(&mut self) {
+        self.stale_conntrack.flush();
+        if let (Some(ruleset), Some(flowtables)) = (&self.policies, &self.flowtables) {
+            (flowtables.policies).send_replace(Arc::clone(&ruleset.policies));
+        }
     }
 
     /// Records the interfaces whose kernel entries the fallback maintains.
@@ -177,6 +186,7 @@ impl Fallback {
                 dns: Some(&self.dns),
                 lacks_zones: self.lacks_zones,
                 marks_forwarded: self.firewall.forward_rule.needs_mark(),
+                has_flowtable: (self.flowtables.as_ref()).is_some_and(|it| *it.found.borrow()),
                 conntrack_size: super::conntrack_size::current().filter(|_| !self.lacks_connlimit),
             },
         )

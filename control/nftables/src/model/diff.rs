@@ -2,6 +2,7 @@
 
 use imbl::ordset::DiffItem;
 
+use super::rule::Statement;
 use super::set::{Element, Set};
 use super::table::{Chain, Table};
 
@@ -12,6 +13,8 @@ pub(crate) enum Change<'a> {
     DeleteTable,
     /// Creates the table, with this comment.
     AddTable(&'a str),
+    /// Creates the object that [`Statement::ExemptFromFlowtables`] refers to.
+    AddExpectation,
     /// Creates a chain without its rules.
     AddChain(&'a str, &'a Chain),
     AddRules(&'a str, &'a Chain),
@@ -30,6 +33,10 @@ pub(crate) type Transaction<'a> = Vec<Change<'a>>;
 /// Returns the transaction that replaces whatever table the kernel has with `table`.
 pub(crate) fn rewrite(table: &Table) -> Transaction<'_> {
     let mut changes = vec![Change::DeleteTable, Change::AddTable(&table.comment)];
+    let mut rules = table.attached_chains().flat_map(|(_, chain)| chain.rules());
+    if rules.any(|it| it.statements.contains(&Statement::ExemptFromFlowtables)) {
+        changes.push(Change::AddExpectation);
+    }
     changes.extend(additions(&Table::default(), table));
     changes
 }

@@ -13,7 +13,7 @@ mod value;
 pub use self::counted_set::RefCountedSet;
 pub use self::field::{Direction, Expr, Family, Field};
 pub use self::list_set::ListSet;
-pub(crate) use self::rule::{Operator, Statement};
+pub(crate) use self::rule::{EXPECTATION, Operator, Statement};
 pub use self::rule::{Rule, SourcePort, Verdict};
 pub use self::set::{Element, Elements, Key, Set};
 pub(crate) use self::set::{ElementData, SetData, size_of_fields};

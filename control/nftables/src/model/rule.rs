@@ -10,6 +10,9 @@ use super::value::Value;
 /// The longest rule comment that `nft` can read back, in bytes.
 const MAX_COMMENT: usize = 128;
 
+/// The name of the `ct expectation` object of [`Rule::exempt_from_flowtables`].
+pub(crate) const EXPECTATION: &str = "no_flowtable";
+
 /// An nftables verdict: the action that ends a rule's evaluation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Verdict {
@@ -69,6 +72,7 @@ pub(crate) enum Statement {
     SetOriginalZone(u16),
     ClampMss(u16),
     Notrack,
+    ExemptFromFlowtables,
     Dnat(Family, Expr),
     /// SNAT, optionally only to ports from the given one upwards.
     Snat(IpAddr, SourcePort, Option<u16>),
@@ -278,6 +282,16 @@ impl Rule {
     /// Exempts the packet from conntrack.
     pub fn notrack(self) -> Self {
         self.push(Statement::Notrack)
+    }
+
+    /// Keeps a new connection out of all flowtables. Only a base chain can have this action.
+    ///
+    /// `flow add` skips connections that have a helper extension (`nft_flow_offload_eval`), and
+    /// `ct expectation set` adds one without a helper module. The expectation's size is 0, or older
+    /// kernels would drop a packet whose expectation exists already. Newer kernels ignore the size,
+    /// and expect a datagram to the client's discard port for a millisecond.
+    pub fn exempt_from_flowtables(self) -> Self {
+        self.push(Statement::ExemptFromFlowtables)
     }
 
     /// DNATs the connection. `to` is an IP, or a lookup in a map whose values are an IP and a port.

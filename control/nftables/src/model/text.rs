@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::diff::{self, Change};
 use super::field::{Direction, Expr, Family, Field};
-use super::rule::{Operator, Rule, SourcePort, Statement, Verdict};
+use super::rule::{EXPECTATION, Operator, Rule, SourcePort, Statement, Verdict};
 use super::set::{Element, ElementData, Set, SetData, split_key};
 use super::table::{Chain, TABLE, Table};
 use super::value::{DataType, SYMBOLS, Value};
@@ -227,6 +227,7 @@ impl Display for Statement {
             Self::Set(field, expr) => write!(f, "{field} set {expr}"),
             Self::SetOriginalZone(zone) => write!(f, "ct original zone set {zone}"),
             Self::ClampMss(size) => write!(f, "tcp option maxseg size set {size}"),
+            Self::ExemptFromFlowtables => write!(f, "ct expectation set \"{EXPECTATION}\""),
             Self::Notrack => f.write_str("notrack"),
             Self::Dnat(ip, to) => write!(f, "dnat {ip} to {to}"),
             Self::Snat(to, port, None) => {
@@ -355,6 +356,11 @@ fn script(changes: &[Change<'_>]) -> String {
                 writeln!(before, "add table inet {TABLE}\ndelete table inet {TABLE}")
             }
             Change::AddTable(comment) => writeln!(block, "  comment \"{comment}\""),
+            Change::AddExpectation => writeln!(
+                block,
+                "  ct expectation {EXPECTATION} {{ protocol udp; dport 9; timeout 1ms; size 0; \
+                 l3proto ip; }}"
+            ),
             Change::AddChain(..) => Ok(()),
             Change::AddRules(name, chain) => block.write_str(&chain_block(name, chain)),
             Change::DeleteRules(name) => writeln!(before, "flush chain inet {TABLE} {name}"),

@@ -2,12 +2,12 @@
 
 use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 
-use super::expressions::RuleEncoder;
+use super::expressions::{EXPECTATION_TYPE, RuleEncoder};
 use super::message::{Encoder, INET, MessageType, TABLE_NAME, comment_data};
 use super::sets::{self, ELEMENT_LIST, ELEMENTS_SET, ELEMENTS_SET_ID, SET_NAME, WireElement};
 use crate::error::NftError;
 use crate::model::diff::Change;
-use crate::model::{Chain, Element, Rule, Set};
+use crate::model::{Chain, EXPECTATION, Element, Rule, Set, Value};
 
 // `NFNL_MSG_BATCH_BEGIN` and `NFNL_MSG_BATCH_END`.
 const BATCH_BEGIN: u16 = 16;
@@ -127,6 +127,7 @@ impl<'a> Batch<'a> {
                 let message = self.message(MessageType::NewTable, Subject::Table);
                 message.bytes(TABLE_USERDATA, &comment_data(comment));
             }
+            Change::AddExpectation => self.add_expectation(),
             Change::AddChain(name, chain) => self.add_chain(name, chain),
             Change::AddRules(name, chain) => {
                 for rule in chain.rules() {
@@ -156,6 +157,23 @@ impl<'a> Batch<'a> {
             }
         }
         Ok(())
+    }
+
+    fn add_expectation(&mut self) {
+        // `NFTA_OBJ_*` and `NFTA_CT_EXPECT_*`.
+        let (name, kind, data) = (2, 3, 4);
+        let (family, protocol, port, timeout_ms, size) = (1, 2, 3, 4, 5);
+        let message = self.message(MessageType::NewObject, Subject::Table);
+        message
+            .string(name, EXPECTATION)
+            .u32(kind, EXPECTATION_TYPE);
+        message.nested(data, |it| {
+            // The kernel requires one family, but applies the object to both.
+            it.bytes(family, &[0, Value::IPV4.first()[0]]);
+            it.bytes(protocol, Value::UDP.first());
+            it.bytes(port, &9_u16.to_be_bytes());
+            it.bytes(timeout_ms, &1_u32.to_ne_bytes()).bytes(size, &[0]);
+        });
     }
 
     fn add_chain(&mut self, name: &'a str, chain: &Chain) {

@@ -6,8 +6,8 @@
 use super::message::{Encoder, LIST_ITEM};
 use super::sets::anonymous_name;
 use crate::model::{
-    DataType, Direction, Element, Expr, Family, Field, Key, Operator, Rule, Set, SourcePort,
-    Statement, Value, big_endian,
+    DataType, Direction, EXPECTATION, Element, Expr, Family, Field, Key, Operator, Rule, Set,
+    SourcePort, Statement, Value, big_endian,
 };
 
 /// `NFT_REG_VERDICT`.
@@ -23,6 +23,8 @@ const META_IIFTYPE: u32 = 8;
 const META_PKTTYPE: u32 = 19;
 const CT_MARK: u32 = 3;
 const CT_ZONE: u32 = 17;
+/// `NFT_OBJECT_CT_EXPECT`.
+pub(super) const EXPECTATION_TYPE: u32 = 9;
 /// `ARPHRD_ETHER`.
 const ETHERNET: u16 = 1;
 /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`.
@@ -124,6 +126,12 @@ impl RuleEncoder {
             }
             Statement::Counter => self.expression("counter", |it| it),
             Statement::Notrack => self.expression("notrack", |it| it),
+            Statement::ExemptFromFlowtables => {
+                let (kind, name) = (1, 2);
+                self.expression("objref", |it| {
+                    it.u32(kind, EXPECTATION_TYPE).string(name, EXPECTATION)
+                });
+            }
             Statement::Set(field, value) => self.set(*field, value)?,
             Statement::SetOriginalZone(zone) => {
                 self.immediate(first, &zone.to_ne_bytes());

@@ -48,6 +48,7 @@ pub(crate) enum MessageType {
     DeleteElements = 14,
     /// The notification that ends each transaction.
     NewGeneration = 15,
+    NewObject = 18,
     GetFlowtable = 23,
 }
 

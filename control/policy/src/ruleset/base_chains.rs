@@ -5,6 +5,7 @@
 //! The policy chains `return` for an allowed packet and never `accept` it, because the
 //! [`interlock`] makes the final decision. The interlock evaluates a pod's packets before routing.
 //! The `forward` and `input` hooks evaluate them again, because not every pod is interlocked.
+//! Requests that [`ipvs`] load-balances take another path.
 
 use ipnet::IpNet;
 use viaduct_nftables::Field::{Daddr, DaddrType, Icmpv6Type, Saddr};
@@ -16,13 +17,13 @@ use super::connection_state::{
 use super::in_transit::{self, IN_TRANSIT, allow_icmp_errors, allow_pod_to_itself, is_reply};
 use super::names::{SELECTED, for_family};
 use super::variant::{ChainVariant, PeerRole};
-use super::{interlock, offload};
+use super::{interlock, ipvs, offload};
 
 /// The name of the nftables chain that evaluates policies, before routing, for a packet sent by an
 /// isolated pod. The chain returns to its caller if the packet is allowed.
 pub const FROM_POD: &str = "policies_from_pod";
 
-const AUDIT: &str = "policies_audited";
+pub(super) const AUDIT: &str = "policies_audited";
 const TO_HOST: &str = "policies_to_host";
 const FORWARDED: &str = "policies_forwarded";
 const TO_POD: &str = "policies_to_pod";
@@ -33,6 +34,7 @@ pub(super) fn base_chains(cluster: &[IpNet]) -> Table {
     let mut table = Table::default();
     connection_state::fill(&mut table, cluster);
     in_transit::fill(&mut table);
+    ipvs::fill(&mut table);
     for (name, chain) in [
         (AUDIT, audit()),
         (TO_HOST, to_host()),
@@ -117,12 +119,14 @@ fn forward_hook() -> Chain {
 }
 
 fn input_hook() -> Chain {
-    let rules = goto_if_selected(Saddr, DELIVERED);
-    Chain::filter(Hook::Input, priority::FILTER, rules)
+    let rules = goto_if_selected(Saddr, DELIVERED).into_iter();
+    // Another table's SNAT has hidden the pod's address.
+    let unevaluated = ipvs::is_deferred().drop();
+    Chain::filter(Hook::Input, ipvs::AFTER_IPVS, rules.chain([unevaluated]))
 }
 
 /// Returns the rules that go to `chain` if a policy selects the pod at one `end` of the packet.
-fn goto_if_selected(end: fn(Family) -> Field, chain: &str) -> [Rule; 2] {
+pub(super) fn goto_if_selected(end: fn(Family) -> Field, chain: &str) -> [Rule; 2] {
     Family::ALL.map(|family| {
         let selected = for_family(SELECTED, family);
         Rule::new().in_set(end(family), selected).goto(chain)

@@ -13,6 +13,10 @@ use viaduct_fib::ALLOWED_PRIORITY;
 use viaduct_nftables::Field::{IpFamily, Priority};
 use viaduct_nftables::{Expr, Family, Rule, Value};
 
+/// The priority of an isolated pod's packet that policies have not evaluated
+/// (`router/bpf/marks.h`). The eBPF programs let no such packet reach a pod or the tunnel.
+pub(super) const UNEVALUATED_PRIORITY: u32 = ALLOWED_PRIORITY + 1;
+
 /// Returns the rule that lets an allowed packet reach a pod. The rule sets the packet priority that
 /// the eBPF program requires before it delivers the packet. Once the table is deleted, the map
 /// lookup fails and the priority is not set.

@@ -13,6 +13,7 @@ mod connection_state;
 mod in_transit;
 mod interlock;
 mod ip_blocks;
+mod ipvs;
 mod names;
 mod offload;
 mod peer_sets;
@@ -35,6 +36,7 @@ use viaduct_nftables::{Element, Family, Key, Set, Table};
 
 pub use self::base_chains::FROM_POD;
 use self::base_chains::base_chains;
+pub use self::ipvs::FROM_POD_BEFORE_IPVS;
 use self::names::{ISOLATED, PERMITTED, SELECTED, SELF_PAIRS, for_family};
 use self::pod_chains::PodChains;
 use self::rule_chains::RuleSets;

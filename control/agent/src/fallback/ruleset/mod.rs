@@ -60,6 +60,8 @@ pub(super) struct ClusterRules<'a> {
     pub(super) lacks_zones: bool,
     /// Whether forwarded pod traffic is marked for the host's firewall.
     pub(super) marks_forwarded: bool,
+    /// Whether the host has a flowtable that would bypass the policies.
+    pub(super) has_flowtable: bool,
     /// The size of the conntrack table, if pods get a quota in it.
     pub(super) conntrack_size: Option<u32>,
 }
@@ -117,7 +119,10 @@ pub(super) fn build_table(
     if cluster_rules.marks_forwarded {
         host_forward::fill(&mut table, network, &overlay, has_services);
     }
-    interlock::fill(&mut table, has_policies);
+    if cluster_rules.has_flowtable {
+        interlock::exempt_from_flowtables(&mut table);
+    }
+    interlock::fill(&mut table, has_policies, has_services);
     notrack::fill(&mut table, network, has_policies);
     let source_nat = SourceNat {
         network,

@@ -1,13 +1,17 @@
 //! The nftables rules that mark NATed packets, so that the eBPF programs track their connections
 //! (`router/bpf/kernel_nat.h`) and offload the long-lived ones (`router/bpf/nat_offload.h`).
 
+use std::net::IpAddr;
+
 use viaduct_fib::{
     DNAT_MARK, MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK, POD_DNAT_MARK, REVERSE_NAT_MARK,
 };
 use viaduct_nftables::Field::{
-    CtDirection, CtState, CtStatus, Daddr, Iifname, L4Proto, Mark, Oifname, Saddr,
+    CtDaddr, CtDirection, CtState, CtStatus, Daddr, Iifname, L4Proto, Mark, Oifname, Saddr,
 };
-use viaduct_nftables::{Chain, Element, Family, Hook, Rule, Set, Table, Value, priority};
+use viaduct_nftables::{
+    Chain, Direction, Element, Family, Hook, Rule, Set, Table, Value, priority,
+};
 
 use super::{antispoof, of_family};
 use crate::fallback::plan;
@@ -38,24 +42,41 @@ pub(super) fn fill(
     }
     // `ct status` never matches an untracked packet, even when negated. The rule therefore selects
     // DNATed packets instead of excluding the others.
-    let select_dnated = Rule::new()
-        .has_flag(CtStatus, Value::DNAT)
-        .is_any_of(L4Proto, PROTOCOLS)
-        .goto(BOTH_DIRECTIONS);
+    let by_ipvs = plan::own_addresses(network)
+        .filter(|_| !has_services)
+        .flat_map(|own| ipvs_requests(network, own));
+    let select_dnated = [Rule::new().has_flag(CtStatus, Value::DNAT)]
+        .into_iter()
+        .chain(by_ipvs)
+        .map(|it| it.is_any_of(L4Proto, PROTOCOLS).goto(BOTH_DIRECTIONS));
     table.add_chain(
         "translated_by_pods",
-        Chain::filter(Hook::Postrouting, priority::SRCNAT + 10, [select_dnated]),
+        Chain::filter(Hook::Postrouting, priority::SRCNAT + 10, select_dnated),
     );
     table.add_chain(BOTH_DIRECTIONS, mark_requests(network, has_services));
     table.add_chain(REPLIES, mark_replies(has_services.then_some(underlay)));
     table.add_chain("unknown", invalid_replies());
 }
 
-/// Matches the packets whose connections the eBPF programs track: DNATed packets from a local pod
-/// to the cluster that travel in the original direction and leave through a tracking interface.
+/// Returns matches for the requests that IPVS has DNATed to a pod, in the family of the overlay
+/// address `own`. IPVS does not set `ct status dnat`, but the original destination is not a pod.
+pub(super) fn ipvs_requests(network: &NetworkOptions, own: IpAddr) -> [Rule; 2] {
+    let family = Family::of(own);
+    let cluster = || of_family(&network.cluster_prefixes, family);
+    let frontend = CtDaddr(Direction::Original, family);
+    let to_pod = Rule::new()
+        .is(CtDirection, Value::ORIGINAL)
+        .is_any_of(Daddr(family), cluster());
+    [
+        to_pod.clone().is_none_of(frontend, cluster()),
+        to_pod.is(frontend, own).is_not(Daddr(family), own),
+    ]
+}
+
+/// Matches the DNATed packets whose connections the eBPF programs track: those from a local pod to
+/// the cluster that travel in the original direction and leave through a tracking interface.
 pub(super) fn tracked_request(network: &NetworkOptions, family: Family) -> Rule {
     Rule::new()
-        .has_flag(CtStatus, Value::DNAT)
         .is(CtDirection, Value::ORIGINAL)
         .is_any_of(L4Proto, PROTOCOLS)
         .in_set(Oifname, TRACKING_INTERFACES)

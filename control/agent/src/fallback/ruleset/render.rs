@@ -45,6 +45,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
             dns: Some(&fallback_options.dns_fallbacks),
             lacks_zones: false,
             marks_forwarded: fallback_options.accept_forward,
+            has_flowtable: false,
             conntrack_size: Some(262_144),
         },
     ))

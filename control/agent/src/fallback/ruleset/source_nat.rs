@@ -81,7 +81,7 @@ impl SourceNat<'_> {
         let mut rules = Vec::new();
         rules.extend(self.snat(dnated().then(&into_tunnel), own, SourcePort::Random));
         rules.extend(self.snat(into_tunnel, own, SourcePort::Preserved));
-        rules.push(self.keep_pod_source(family));
+        rules.push(dnated().then(&self.keep_pod_source(family)));
         rules.extend(self.snat(between_pods, own, SourcePort::Random));
         if self.fast_node_ports {
             // The host's own sockets need no SNAT, unless they are bound to such a port.
@@ -101,6 +101,11 @@ impl SourceNat<'_> {
                 rules.extend(self.masquerade(to_host, own, SourcePort::Random));
             }
         } else {
+            for request in nat_tracking::ipvs_requests(self.network, own) {
+                rules.push(request.clone().then(&self.keep_pod_source(family)));
+                let from_pod = request.is_any_of(Saddr(family), cluster());
+                rules.extend(self.snat(from_pod, own, SourcePort::Random));
+            }
             let marked = dnated().is_not(Mark.masked(KUBE_PROXY_MASQUERADE_BIT), 0_u32);
             rules.extend(self.snat_to_vtep(&marked, own, SourcePort::Random));
         }

@@ -10,29 +10,23 @@ use viaduct_kubernetes::{
 };
 use viaduct_model::{Cluster, NotEnforced};
 
-use super::ConflictDetector;
 use crate::process::runtime;
 
 /// Returns warnings about the network policies that this node would not enforce. The cluster's
-/// policies are read only if enforcement is disabled or is prevented by a conflict.
+/// policies are read only if enforcement is disabled.
 ///
 /// # Errors
 /// When a thread cannot be started.
 pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>> {
-    let runtime = runtime()?;
-    let off = if config.policies {
-        runtime.block_on(ConflictDetector::new(config).detect())
-    } else {
-        Some(NotEnforced::turned_off())
-    };
-    let (Some(off), Some(source)) = (off, &config.kubernetes) else {
+    let (false, Some(source)) = (config.policies, &config.kubernetes) else {
         return Ok(Vec::new());
     };
+    let off = NotEnforced::turned_off();
     let summary = format!(
         "network policies are not enforced: {}. To fix it: {}",
         off.cause, off.fix
     );
-    let (mut cluster, mut problems) = match source {
+    let (cluster, mut problems) = match source {
         KubernetesConfig::Manifests(directory) => {
             let state = read(config, directory)?;
             (
@@ -47,7 +41,7 @@ pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>
                 urls: urls.clone(),
                 kubeconfig: kubeconfig.clone(),
             };
-            match runtime.block_on(list_policies(&servers)) {
+            match runtime()?.block_on(list_policies(&servers)) {
                 Ok(cluster) => (cluster, Vec::new()),
                 Err(why) => return Ok(vec![format!("{summary}. They cannot be listed: {why}")]),
             }
@@ -55,11 +49,7 @@ pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>
     };
     // Files may also have policies that are refused, or of an unsupported kind.
     problems.retain(|it| it.effect == NotEnforced::EFFECT);
-    cluster.policy_conflict = config.policies.then_some(off);
-    problems.extend(cluster.policy_problems(config.policies));
-    if config.policies && problems.is_empty() {
-        return Ok(vec![summary]);
-    }
+    problems.extend(cluster.policy_problems(false));
     Ok(policy_warnings(&problems))
 }
 

@@ -1,0 +1,64 @@
+//! Keeps the connections of pods out of the host's nftables flowtables, which would forward their
+//! packets past the network policies.
+//!
+//! Only a connection's first packet can exempt it. The rules therefore cover every local pod,
+//! because a policy may select it later. They exist only on a host that has had a flowtable, because
+//! the exemption also prevents NAT offload on some kernels.
+//!
+//! A connection that is older than the rules can still enter a flowtable. If its pod is isolated,
+//! the interlock (`router/bpf/interlock.h`) drops its packets, and a task deletes its conntrack entry.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tracing::warn;
+use viaduct_fib::Policies;
+use viaduct_netlink::delete_flowtable_entries;
+use viaduct_nftables::query;
+
+/// The shortest pause between two checks. It grows to 50 times the duration of a conntrack dump.
+const MIN_PAUSE: Duration = Duration::from_secs(5);
+
+/// The handle of the task that watches the host's flowtables. Dropping it ends the task.
+#[derive(Debug)]
+pub(super) struct Flowtables {
+    /// Whether the host has had a flowtable. It stays `true` while a firewall reloads.
+    pub(super) found: watch::Receiver<bool>,
+    /// The policies that the nftables table enforces.
+    pub(super) policies: watch::Sender<Arc<Policies>>,
+}
+
+impl Flowtables {
+    /// Looks for a flowtable once, and starts the task.
+    pub(super) async fn start() -> Self {
+        let (report, found) = watch::channel(has_flowtable().await);
+        let (policies, enforced) = watch::channel(Arc::default());
+        tokio::spawn(check_periodically(report, enforced));
+        Self { found, policies }
+    }
+}
+
+async fn has_flowtable() -> bool {
+    query::has_flowtable()
+        .await
+        .inspect_err(|error| warn!(%error, "cannot list the nftables flowtables"))
+        .unwrap_or(false)
+}
+
+async fn check_periodically(found: watch::Sender<bool>, enforced: watch::Receiver<Arc<Policies>>) {
+    let mut pause = MIN_PAUSE;
+    while tokio::time::timeout(pause, found.closed()).await.is_err() {
+        let (was_found, policies) = (*found.borrow(), Arc::clone(&enforced.borrow()));
+        if was_found && !policies.isolated.is_empty() {
+            let began = Instant::now();
+            let deleted = delete_flowtable_entries(|ip| policies.isolated.contains_key(&ip));
+            if let Err(error) = deleted.await {
+                warn!(%error, "cannot remove the connections of isolated pods from a flowtable");
+            }
+            pause = MIN_PAUSE.max(began.elapsed() * 50);
+        } else if !was_found && has_flowtable().await {
+            found.send_replace(true);
+        }
+    }
+}
