@@ -47,7 +47,7 @@ pub const POD_DNAT_MARK: u32 = 0x7664_0001;
 /// the kernel for reverse NAT.
 pub const NAT_REPLY_MARK: u32 = 0x7664_0002;
 /// The packet mark of any other packet between pods that conntrack has to track.
-pub const MAYBE_NAT_REPLY_MARK: u32 = 0x7664_0003;
+pub const CONNTRACK_MARK: u32 = 0x7664_0003;
 
 /// The mark of a packet that the kernel has DNATed to a Service backend, in the cases where
 /// [`POD_DNAT_MARK`] does not apply. An eBPF program counts the packets of each flow with this

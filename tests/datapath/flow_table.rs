@@ -4,11 +4,12 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
+use serde_json::Value;
 use socket2::Socket;
 use viaduct_api::flows::Flows;
 
@@ -97,10 +98,9 @@ impl Cluster {
     }
 
     fn is_in_table(&self, port: u16) -> bool {
-        let mut dump = Command::new("bpftool");
-        dump.args(["map", "dump", "pinned"]).arg(self.table_pin(1));
-        let dump: Vec<serde_json::Value> = decode(&run_ok(&mut dump));
-        (dump.iter()).any(|it| [0, 1].iter().any(|end| it["key"]["ports"][end] == port))
+        let dump = bpftool("dump", &self.table_pin(1));
+        let ports = dump.as_array().unwrap().iter();
+        (ports.map(|it| &it["formatted"]["key"]["ports"])).any(|it| it[0] == port || it[1] == port)
     }
 
     fn is_in_conntrack(&self, client_port: u16) -> bool {
@@ -153,6 +153,14 @@ impl Pair {
         self.send_from(0);
         self.send_from(1);
     }
+}
+
+fn bpftool(verb: &str, pin: &Path) -> Value {
+    decode(&run_ok(
+        Command::new("bpftool")
+            .args(["--json", "map", verb, "pinned"])
+            .arg(pin),
+    ))
 }
 
 fn listen(server: &Pod, address: SocketAddr) -> TcpListener {
@@ -303,11 +311,23 @@ fn idle_flows_survive(programs: &[Option<&str>], while_stopped: impl Fn(PathBuf)
 /// Without its table, the agent takes the attached programs for those of an earlier release.
 #[test]
 fn an_agent_without_the_table_imports_the_open_connections() {
-    idle_flows_survive(&[None; 2], |table| fs::remove_file(table).unwrap());
+    idle_flows_survive(&[None; 2], |table| {
+        fs::remove_file(&table).unwrap();
+        let released: Value = decode(include_str!("../compat/3883fc4f/pinned-maps.json"));
+        for (name, layout) in released.as_object().unwrap() {
+            // Only the clients' node has DNATed flows.
+            if table.with_file_name(name).exists() {
+                let map = bpftool("show", &table.with_file_name(name));
+                for (field, value) in layout.as_object().unwrap() {
+                    assert_eq!(map[field], *value, "{field} of {name}");
+                }
+            }
+        }
+    });
 }
 
 #[test]
-#[ignore = "needs the binary of release 3883fc4f: ./dev test mixed"]
+#[ignore = "needs the binary of release 3883fc4f: ./dev test mixed 3883fc4f"]
 fn idle_flows_survive_upgrades_and_a_rollback() {
     let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
     idle_flows_survive(&[Some(&released), None, Some(&released), None], drop);

@@ -43,9 +43,8 @@ use aya::programs::{Program, SchedClassifier, Xdp};
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 use viaduct_fib::{
-    ALLOWED_PRIORITY, BACKEND_HASH_SEED, DNAT_MARK, FAST_PATH_SNAT_PORTS, FLOW_MARK,
-    KNOWN_SENDER_MARK, MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK, POD_DNAT_MARK, REVERSE_NAT_MARK,
-    VALIDATED_MARK,
+    ALLOWED_PRIORITY, BACKEND_HASH_SEED, CONNTRACK_MARK, DNAT_MARK, FAST_PATH_SNAT_PORTS,
+    FLOW_MARK, KNOWN_SENDER_MARK, NAT_REPLY_MARK, POD_DNAT_MARK, REVERSE_NAT_MARK, VALIDATED_MARK,
 };
 
 use self::attach::{AttachPoint, Attachment, egress_filter_devices};
@@ -204,7 +203,7 @@ impl BpfLoadOptions<'_> {
             .override_global("nat_reply_mark", &NAT_REPLY_MARK, true)
             .override_global("flow_mark", &FLOW_MARK, true)
             .override_global("allowed_priority", &ALLOWED_PRIORITY, true)
-            .override_global("conntrack_mark", &MAYBE_NAT_REPLY_MARK, true)
+            .override_global("conntrack_mark", &CONNTRACK_MARK, true)
             .override_global("dnat_mark", &DNAT_MARK, true)
             .override_global("reverse_nat_mark", &REVERSE_NAT_MARK, true)
             .map_max_entries("xsks", self.slots)

@@ -3,9 +3,7 @@
 
 use std::net::IpAddr;
 
-use viaduct_fib::{
-    DNAT_MARK, MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK, POD_DNAT_MARK, REVERSE_NAT_MARK,
-};
+use viaduct_fib::{CONNTRACK_MARK, DNAT_MARK, NAT_REPLY_MARK, POD_DNAT_MARK, REVERSE_NAT_MARK};
 use viaduct_nftables::Field::{
     CtDaddr, CtDirection, CtState, CtStatus, Daddr, Iifname, L4Proto, Mark, Oifname, Saddr,
 };
@@ -126,12 +124,12 @@ fn mark_replies(underlay: Option<Value>) -> Chain {
 /// Returns the base chain for replies from the eBPF programs that conntrack considers invalid.
 ///
 /// An invalid reply belongs to a connection that conntrack has dropped, and its client would reject
-/// it. Fragments and ICMP errors may belong to connections that conntrack never saw.
+/// it. Other packets may belong to connections that conntrack never saw.
 fn invalid_replies() -> Chain {
     let invalid = |mark: u32| Rule::new().is(Mark, mark).has_flag(CtState, Value::INVALID);
     let rules = [
         invalid(NAT_REPLY_MARK).counter().drop(),
-        invalid(MAYBE_NAT_REPLY_MARK).notrack(),
+        invalid(CONNTRACK_MARK).notrack(),
     ];
     Chain::filter(Hook::Prerouting, priority::MANGLE, rules)
 }

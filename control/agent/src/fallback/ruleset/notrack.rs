@@ -7,7 +7,7 @@
 //!   unreplied entry on the host.
 
 use viaduct_fib::{
-    FLOW_MARK, FLOW_MARK_MASK, KNOWN_BIT, MAYBE_NAT_REPLY_MARK, NAT_REPLY_MARK, RELATED_MARK,
+    CONNTRACK_MARK, FLOW_MARK, FLOW_MARK_MASK, KNOWN_BIT, NAT_REPLY_MARK, RELATED_MARK,
 };
 use viaduct_nftables::Field::{Daddr, DaddrType, Mark, Saddr, UdpDport};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
@@ -35,7 +35,7 @@ pub(super) fn fill(table: &mut Table, network: &NetworkOptions, has_policies: bo
 /// for reverse NAT stay tracked.
 fn received(network: &NetworkOptions) -> Chain {
     // Both marks, in one comparison.
-    const { assert!(MAYBE_NAT_REPLY_MARK == NAT_REPLY_MARK | 1 && NAT_REPLY_MARK & 1 == 0) };
+    const { assert!(CONNTRACK_MARK == NAT_REPLY_MARK | 1 && NAT_REPLY_MARK & 1 == 0) };
     let mut rules = vec![
         antispoof::validated_match(network).notrack().accept(),
         Rule::new().is(Mark.masked(!1_u32), NAT_REPLY_MARK).accept(),
