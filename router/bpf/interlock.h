@@ -15,8 +15,8 @@
 // whatever its type, and a VXLAN device resets the type. So the packet also gets another priority,
 // which the table clears. The program on the VXLAN device drops packets that still have it.
 //
-// IPVS picks a backend only after the type has been restored, and a flowtable ignores the type. Their
-// packets have that priority until they are evaluated, so the egress programs drop it too.
+// IPVS picks a backend only after the type has been restored, and a flowtable ignores the type.
+// Their packets have that priority until they are evaluated, so the egress programs drop it too.
 //
 // If encryption is required, this direction applies to every pod. Without the DNAT rules, a packet
 // for a Service would follow the default route in plaintext.

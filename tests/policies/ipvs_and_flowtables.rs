@@ -1,5 +1,5 @@
-//! Tests policies beside kube-proxy's IPVS mode and beside an nftables flowtable, which both forward
-//! packets past the `forward` hook. `./dev test netfilter` runs them in QEMU.
+//! Tests policies beside kube-proxy's IPVS mode and beside an nftables flowtable, which both
+//! forward packets past the `forward` hook. `./dev test netfilter` runs them in QEMU.
 
 use std::fmt::Write;
 use std::net::SocketAddr;

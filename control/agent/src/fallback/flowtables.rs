@@ -2,14 +2,15 @@
 //! packets past the network policies.
 //!
 //! Only a connection's first packet can exempt it. The rules therefore cover every local pod,
-//! because a policy may select it later. They exist only on a host that has had a flowtable, because
-//! the exemption also prevents NAT offload on some kernels.
+//! because a policy may select it later. They exist only on a host that has had a flowtable,
+//! because the exemption also prevents NAT offload on some kernels.
 //!
 //! A connection that is older than the rules can still enter a flowtable. If its pod is isolated,
-//! the interlock (`router/bpf/interlock.h`) drops its packets, and a task deletes its conntrack entry.
+//! the interlock (`router/bpf/interlock.h`) drops its packets, and a task deletes its conntrack
+//! entry.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tracing::warn;
@@ -17,8 +18,8 @@ use viaduct_fib::Policies;
 use viaduct_netlink::delete_flowtable_entries;
 use viaduct_nftables::query;
 
-/// The shortest pause between two checks. It grows to 50 times the duration of a conntrack dump.
-const MIN_PAUSE: Duration = Duration::from_secs(5);
+/// The pause between two checks.
+const PAUSE: Duration = Duration::from_secs(5);
 
 /// The handle of the task that watches the host's flowtables. Dropping it ends the task.
 #[derive(Debug)]
@@ -47,16 +48,13 @@ async fn has_flowtable() -> bool {
 }
 
 async fn check_periodically(found: watch::Sender<bool>, enforced: watch::Receiver<Arc<Policies>>) {
-    let mut pause = MIN_PAUSE;
-    while tokio::time::timeout(pause, found.closed()).await.is_err() {
+    while tokio::time::timeout(PAUSE, found.closed()).await.is_err() {
         let (was_found, policies) = (*found.borrow(), Arc::clone(&enforced.borrow()));
         if was_found && !policies.isolated.is_empty() {
-            let began = Instant::now();
             let deleted = delete_flowtable_entries(|ip| policies.isolated.contains_key(&ip));
             if let Err(error) = deleted.await {
                 warn!(%error, "cannot remove the connections of isolated pods from a flowtable");
             }
-            pause = MIN_PAUSE.max(began.elapsed() * 50);
         } else if !was_found && has_flowtable().await {
             found.send_replace(true);
         }

@@ -5,7 +5,7 @@
 //! The policy chains `return` for an allowed packet and never `accept` it, because the
 //! [`interlock`] makes the final decision. The interlock evaluates a pod's packets before routing.
 //! The `forward` and `input` hooks evaluate them again, because not every pod is interlocked.
-//! Requests that [`ipvs`] load-balances take another path.
+//! Requests that [IPVS](super::ipvs) load-balances take another path.
 
 use ipnet::IpNet;
 use viaduct_nftables::Field::{Daddr, DaddrType, Icmpv6Type, Saddr};
@@ -17,7 +17,7 @@ use super::connection_state::{
 use super::in_transit::{self, IN_TRANSIT, allow_icmp_errors, allow_pod_to_itself, is_reply};
 use super::names::{SELECTED, for_family};
 use super::variant::{ChainVariant, PeerRole};
-use super::{interlock, ipvs, offload};
+use super::{interlock, offload};
 
 /// The name of the nftables chain that evaluates policies, before routing, for a packet sent by an
 /// isolated pod. The chain returns to its caller if the packet is allowed.
@@ -29,12 +29,14 @@ const FORWARDED: &str = "policies_forwarded";
 const TO_POD: &str = "policies_to_pod";
 const DELIVERED: &str = "policies_delivered";
 
+/// The first priority of the `input` hook that runs after IPVS and after source NAT.
+const AFTER_IPVS: i32 = priority::SRCNAT + 1;
+
 /// Returns the chains that do not depend on the policies. `cluster` holds the cluster's pod CIDRs.
 pub(super) fn base_chains(cluster: &[IpNet]) -> Table {
     let mut table = Table::default();
     connection_state::fill(&mut table, cluster);
     in_transit::fill(&mut table);
-    ipvs::fill(&mut table);
     for (name, chain) in [
         (AUDIT, audit()),
         (TO_HOST, to_host()),
@@ -121,8 +123,8 @@ fn forward_hook() -> Chain {
 fn input_hook() -> Chain {
     let rules = goto_if_selected(Saddr, DELIVERED).into_iter();
     // Another table's SNAT has hidden the pod's address.
-    let unevaluated = ipvs::is_deferred().drop();
-    Chain::filter(Hook::Input, ipvs::AFTER_IPVS, rules.chain([unevaluated]))
+    let unevaluated = interlock::is_deferred().drop();
+    Chain::filter(Hook::Input, AFTER_IPVS, rules.chain([unevaluated]))
 }
 
 /// Returns the rules that go to `chain` if a policy selects the pod at one `end` of the packet.

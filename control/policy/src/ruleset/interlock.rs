@@ -10,12 +10,23 @@
 //! by a map lookup, as the last step of the base chain that evaluated it.
 
 use viaduct_fib::ALLOWED_PRIORITY;
-use viaduct_nftables::Field::{IpFamily, Priority};
+use viaduct_nftables::Field::{IpFamily, L4Proto, Priority};
 use viaduct_nftables::{Expr, Family, Rule, Value};
 
 /// The priority of an isolated pod's packet that policies have not evaluated
 /// (`router/bpf/marks.h`). The eBPF programs let no such packet reach a pod or the tunnel.
 pub(super) const UNEVALUATED_PRIORITY: u32 = ALLOWED_PRIORITY + 1;
+
+/// The protocols that IPVS load-balances, whose evaluation may be deferred.
+pub(super) const PROTOCOLS: [Value; 3] = [Value::TCP, Value::UDP, Value::SCTP];
+
+/// Matches a request whose evaluation has been deferred. Multicast neighbour discovery has the same
+/// priority.
+pub(super) fn is_deferred() -> Rule {
+    Rule::new()
+        .is(Priority, UNEVALUATED_PRIORITY)
+        .is_any_of(L4Proto, PROTOCOLS)
+}
 
 /// Returns the rule that lets an allowed packet reach a pod. The rule sets the packet priority that
 /// the eBPF program requires before it delivers the packet. Once the table is deleted, the map

@@ -15,7 +15,7 @@ use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 use super::base_chains::{AUDIT, FROM_POD, goto_if_selected};
 use super::connection_state::is_new;
 use super::in_transit::IN_TRANSIT;
-use super::interlock::{self, UNEVALUATED_PRIORITY};
+use super::interlock::{self, PROTOCOLS, UNEVALUATED_PRIORITY, is_deferred};
 use super::names::{ISOLATED, for_family};
 
 /// The name of the chain that replaces [`FROM_POD`] on a node where IPVS may implement Services.
@@ -23,13 +23,8 @@ pub const FROM_POD_BEFORE_IPVS: &str = "policies_before_ipvs";
 const SENT: &str = "policies_sent";
 const BALANCED: &str = "policies_balanced";
 
-/// The first priority of the `input` hook that runs after IPVS and after source NAT.
-pub(super) const AFTER_IPVS: i32 = priority::SRCNAT + 1;
-/// The protocols that IPVS load-balances.
-const PROTOCOLS: [Value; 3] = [Value::TCP, Value::UDP, Value::SCTP];
-
-/// Adds the chains to `table`.
-pub(super) fn fill(table: &mut Table) {
+/// Returns `table` with the chains added.
+pub(super) fn with_ipvs_chains(mut table: Table) -> Table {
     for (name, chain) in [
         (FROM_POD_BEFORE_IPVS, before_ipvs()),
         (SENT, sent()),
@@ -38,11 +33,7 @@ pub(super) fn fill(table: &mut Table) {
     ] {
         table.add_chain(name, chain);
     }
-}
-
-/// Matches a request whose evaluation has been deferred.
-pub(super) fn is_deferred() -> Rule {
-    Rule::new().is(Priority, UNEVALUATED_PRIORITY)
+    table
 }
 
 /// Returns the chain [`FROM_POD_BEFORE_IPVS`].

@@ -91,7 +91,7 @@ impl PolicyRules {
             generation: u32::try_from(seconds).unwrap_or_default(),
             chains: ChainVariant::ALL.map(PodChains::new),
             sets: RuleSets::default(),
-            base_chains: base_chains(cluster),
+            base_chains: ipvs::with_ipvs_chains(base_chains(cluster)),
             local_pods: Table::default(),
             fast_path: TableCompiler::default(),
         };
@@ -107,7 +107,7 @@ impl PolicyRules {
         let cluster_changed = self.cluster != cluster;
         if cluster_changed {
             self.cluster = cluster.to_vec();
-            self.base_chains = base_chains(cluster);
+            self.base_chains = ipvs::with_ipvs_chains(base_chains(cluster));
         }
         let changed = self.update_policies(policies) || cluster_changed;
         if changed {

@@ -8,13 +8,9 @@
 //! by a map lookup, as the last step of the base chain that evaluated it.
 
 use viaduct_encap::MacAddr;
-use viaduct_nftables::Field::{
-    Daddr, DestinationMac, Iifname, IpFamily, Oifname, PacketType, Priority, Saddr,
-};
+use viaduct_nftables::Field::{DestinationMac, IpFamily, PacketType, Priority};
 use viaduct_nftables::{Chain, Expr, Family, Hook, Rule, Table, Value, priority};
 use viaduct_policy::ruleset::{FROM_POD, FROM_POD_BEFORE_IPVS};
-
-use super::antispoof::pod_set;
 
 /// The chain that evaluates and releases locked packets.
 const LOCKED: &str = "locked";
@@ -53,21 +49,6 @@ pub(super) fn fill(table: &mut Table, has_policies: bool, has_services: bool) {
     };
     let evaluate = has_policies.then(|| Rule::new().jump(from_pod));
     table.add_chain(LOCKED, Chain::new(evaluate.into_iter().chain([release()])));
-}
-
-/// Adds the chain that keeps local pods' connections out of the host's
-/// [flowtables](crate::fallback::flowtables). It runs just before SNAT, so that the host's rules can
-/// assign their conntrack helpers first.
-pub(super) fn exempt_from_flowtables(table: &mut Table) {
-    let rules = Family::ALL.into_iter().flat_map(|family| {
-        [[Iifname, Saddr(family)], [Oifname, Daddr(family)]].map(|end| {
-            Rule::new()
-                .in_set(end, pod_set(family))
-                .exempt_from_flowtables()
-        })
-    });
-    let chain = Chain::filter(Hook::Postrouting, priority::SRCNAT - 10, rules);
-    table.add_chain("flowtable_exempt", chain);
 }
 
 /// Returns the rule that restores a packet's type. Once the table is deleted, its map lookup fails

@@ -4,6 +4,7 @@ pub(super) mod antispoof;
 pub(super) mod conntrack_quota;
 pub(super) mod dns;
 mod encryption;
+mod flowtables;
 pub(super) mod host_forward;
 mod host_ports;
 mod interlock;
@@ -120,7 +121,7 @@ pub(super) fn build_table(
         host_forward::fill(&mut table, network, &overlay, has_services);
     }
     if cluster_rules.has_flowtable {
-        interlock::exempt_from_flowtables(&mut table);
+        flowtables::fill(&mut table);
     }
     interlock::fill(&mut table, has_policies, has_services);
     notrack::fill(&mut table, network, has_policies);
