@@ -158,7 +158,7 @@ pub struct Flows {
     /// agent started.
     #[serde(rename = "forgotten")]
     pub evicted: u64,
-    /// The number of packets that are counted in no flow because the eBPF flow map was full, since
+    /// The number of packets that are counted in no flow because the flow table was full, since
     /// the agent started.
     pub overflow_packets: u64,
     /// The number of clients, such as `viaduct trace`, that are subscribed to packets.

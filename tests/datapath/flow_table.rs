@@ -295,7 +295,8 @@ fn idle_flows_survive(programs: &[Option<&str>], while_stopped: impl Fn(PathBuf)
         for (transport, first) in [(Tcp, 10_000), (Tcp, 61_000), (Udp, 11_000)] {
             pairs.extend(cluster.open_all(transport, first + ports));
         }
-        let _listeners = Vec::from_iter(cluster.targets().map(|(pod, [own, _])| listen(pod, own)));
+        let listeners = cluster.targets().map(|(pod, [own, _])| listen(pod, own));
+        let _listeners: Vec<_> = listeners.collect();
         for node in [1, 2] {
             let table = cluster.table_pin(node);
             let agent = &mut cluster.0.agents[usize::from(node) - 1];

@@ -241,14 +241,14 @@ fn vxlan_packets_bypass_conntrack() {
 }
 
 /// The eBPF programs mark VXLAN packets for the firewall. The mark must be cleared on decapsulated
-/// packets, because other firewall rules might use any mark bit.
+/// packets for the host, because other firewall rules might use any mark bit. That happens at `raw`.
 #[test]
 fn decapsulated_packets_have_no_mark() {
     let pair = common::NodePair::new(&AgentSetup::default());
     let host = &pair.nodes[0].namespace;
     let mut nft = host.command("nft");
     common::run_ok(nft.arg(
-        "add table inet seen; add chain inet seen in { type filter hook prerouting priority -400; }; \
+        "add table inet seen; add chain inet seen in { type filter hook prerouting priority -299; }; \
          add rule inet seen in iifname \"viaduct*\" meta mark 0 counter accept; \
          add rule inet seen in iifname \"viaduct*\" counter accept",
     ));

@@ -22,8 +22,8 @@ pub(crate) fn flows_text(reply: &Flows) -> String {
     match reply.overflow_packets {
         0 => table,
         packets => format!(
-            "{table}{packets} packets were not counted since the agent started: too many flows per \
-             second\n"
+            "{table}{packets} packets were not counted since the agent started: the flow table had \
+             no room\n"
         ),
     }
 }

@@ -166,7 +166,7 @@ pub(super) fn check_big_tcp(
     let why = match forwarding {
         _ if !has_fast_path => "needs the fast path at the underlay's tc hook",
         crate::ForwardingMode::Dsr => "makes packets too large for forwarding = \"dsr\"",
-        _ => return,
+        crate::ForwardingMode::Snat => return,
     };
     let key = raw.and_then(|raw| raw.get_ref().big_tcp.as_ref());
     if let Some(key) = key.filter(|it| *it.get_ref()) {

@@ -177,7 +177,7 @@ struct FlowMonitor {
     ipcache: IpCache,
     evaluator: FlowPolicyEvaluator,
     tracer: PacketTracer,
-    /// A reusable buffer for the entries of the eBPF flow map.
+    /// A reusable buffer for the entries of the flow table.
     entries: Vec<FlowMapEntry>,
     /// The samples of dropped packets that the userspace workers have reported since the flow
     /// counters were last polled. The samples wait here because their flows might not be in the

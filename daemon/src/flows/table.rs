@@ -24,7 +24,7 @@ const MAX_FLOWS: usize = 4096;
 /// to learn which pod owns that interface.
 const RESOLVE_TIMEOUT_NS: u64 = 5_000_000_000;
 
-/// An entry of the eBPF flow map: one direction of a flow, since the previous poll.
+/// An entry of the flow table: one direction of a flow, since the previous poll.
 #[derive(Clone, Copy)]
 pub(super) struct FlowMapEntry {
     tuple: FiveTuple,
@@ -70,7 +70,7 @@ pub(crate) struct RecentFlows {
     pub(crate) poll_number: u64,
     /// The total number of flows evicted because the table was full.
     pub(crate) evicted: u64,
-    /// The total number of packets whose flow did not fit into the eBPF flow map.
+    /// The total number of packets whose flow did not fit into the flow table.
     pub(crate) overflow_packets: u64,
 }
 

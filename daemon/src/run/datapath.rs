@@ -51,7 +51,8 @@ pub(super) fn finish_takeover(router: &SharedRouter, state: &StateSnapshot) {
     let namespaces = containers.filter_map(|(_, it)| it.namespace.as_ref()?.path.as_deref());
     let network = state.desired.config().networks.first();
     let cluster = network.map_or(&[][..], |it| &it.cluster_prefixes);
-    let (foreign, failed) = (router.lock()).finish_startup(&Vec::from_iter(namespaces), cluster);
+    let (foreign, failed) =
+        (router.lock()).finish_startup(&namespaces.collect::<Vec<_>>(), cluster);
     for error in failed {
         tracing::error!(%error, "cannot take over all of the previous agent's eBPF state");
     }

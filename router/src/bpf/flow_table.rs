@@ -259,3 +259,27 @@ impl FlowTable {
         batches.sum()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::mem::offset_of;
+
+    use super::*;
+
+    /// The next release reads these entries, so a change needs a new version and a migration.
+    #[test]
+    fn layout_2_is_unchanged() {
+        let offsets = [
+            offset_of!(FlowTuple, zone),
+            offset_of!(FlowEnd, alias_port),
+            offset_of!(FlowEnd, state),
+            offset_of!(FlowEntry, owner),
+            offset_of!(FlowEntry, ends),
+            offset_of!(FlowEntry, share),
+            offset_of!(FlowEntry, nat_tuple),
+            size_of::<FlowEntry>(),
+        ];
+        assert_eq!(LAYOUT_VERSION, 2);
+        assert_eq!(offsets, [38, 32, 34, 1, 16, 116, 120, 176]);
+    }
+}

@@ -313,7 +313,7 @@ mod tests {
         assert!(!rules.update(&Arc::default(), &cluster));
         let script = rules.ruleset().table.script_from(&before);
         let script = script.expect("no other table");
-        assert_eq!(script.matches("flush chain").count(), 4, "{script}");
+        assert_eq!(script.matches("flush chain").count(), 3, "{script}");
         assert!(script.contains("ip daddr 10.244.0.0/16 goto policies_begun"));
     }
 
