@@ -135,8 +135,8 @@ struct decap_info {
 	bool maybe_nat_reply;
 };
 
-// Returns the network of a VXLAN packet, or NULL if its tunnel does not end here. The result is cached
-// until the clock ticks or the FIB changes.
+// Returns the network of a VXLAN packet, or NULL if its tunnel does not end here. The result is
+// cached until the clock ticks or the FIB changes.
 static __always_inline const struct network_entry *lookup_network(struct scratch *scratch,
 								  const struct outer_info *outer)
 {

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Changes the flow table for the agent. bpf(2) can only replace or delete a whole entry, which would
-// undo the changes that packets make meanwhile. So the agent runs this program, with a batch of
-// commands as its packet.
+// Changes the flow table for the agent. bpf(2) can only replace or delete a whole entry, which
+// would undo the changes that packets make meanwhile. So the agent runs this program, with a batch
+// of commands as its packet.
 #ifndef VIADUCT_FLOW_CONTROL_H
 #define VIADUCT_FLOW_CONTROL_H
 

@@ -5,12 +5,13 @@
 //
 // - flow_track.h looks each packet up, and counts it.
 // - policy.h and nat_offload.h keep the verdict and the NAT.
-// - flow_marks.h tells nftables the direction, and kernel_nat.h records the flows that conntrack owns.
+// - flow_marks.h tells nftables the direction, and kernel_nat.h records the flows that conntrack
+//   owns.
 // - flow_control.h drains and expires entries for the agent.
 //
-// Nothing is evicted. Each client has a share. Once the table is half full, a share grows only while
-// it is smaller than a quarter of the free space, so a new client always finds room. A flow between
-// pods that gets no entry goes to the kernel, and conntrack tracks it.
+// Nothing is evicted. Each client has a share. Once the table is half full, a share grows only
+// while it is smaller than a quarter of the free space, so a new client always finds room. A flow
+// between pods that gets no entry goes to the kernel, and conntrack tracks it.
 #ifndef VIADUCT_FLOW_TABLE_H
 #define VIADUCT_FLOW_TABLE_H
 

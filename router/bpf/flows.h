@@ -3,8 +3,9 @@
 // Flow accounting. A packet is traced where it enters this node's part of the overlay: from a pod,
 // from another node or from the host. It is therefore counted once, whichever datapath forwards it.
 //
-// flow_track.h counts most packets, for the datapath that it expects to forward them. `trace_report`
-// corrects that if necessary, and counts the other packets from the trace record (trace.h).
+// flow_track.h counts most packets, for the datapath that it expects to forward them.
+// `trace_report` corrects that if necessary, and counts the other packets from the trace record
+// (trace.h).
 #ifndef VIADUCT_FLOWS_H
 #define VIADUCT_FLOWS_H
 
@@ -38,7 +39,8 @@ __noinline int trace_load_skb(struct __sk_buff *skb, __u32 point)
 	return 0;
 }
 
-// Returns whether a steered packet has to be loaded into the trace record, to be counted from there.
+// Returns whether a steered packet has to be loaded into the trace record, to be counted from
+// there.
 static __always_inline bool needs_trace(enum verdict verdict)
 {
 	const struct trace_record *trace = get_trace();

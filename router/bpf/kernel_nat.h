@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Records the flows between pods that conntrack owns, as they leave the kernel. Most are local pods'
-// connections that the kernel DNATs, for example by kube-proxy's rules. The backend replies to the
-// pod's own address, and that reply must go through the kernel for reverse NAT.
+// Records the flows between pods that conntrack owns, as they leave the kernel. Most are local
+// pods' connections that the kernel DNATs, for example by kube-proxy's rules. The backend replies
+// to the pod's own address, and that reply must go through the kernel for reverse NAT.
 //
 // A DNATed flow and a direct one can have the same tuple. The newer one gets another source port:
 //

@@ -8,17 +8,17 @@
 // reads the NAT from conntrack (daemon/src/services/nat_offload.rs), and adds it to the flow's two
 // entries. The ingress programs then rewrite and forward the connection's packets.
 //
-// A packet periodically goes through the kernel (revalidation.h). The entry stays valid only if that
-// packet leaves the kernel as the fast path would have sent it. So a new firewall rule, another
-// backend, another route or a lost conntrack entry takes effect within three seconds. If a policy
-// selects a local end of the connection, each change of Viaduct's rules forces such a check at
-// once. SYN, FIN and RST packets always go through the kernel.
+// A packet periodically goes through the kernel (revalidation.h). The entry stays valid only if
+// that packet leaves the kernel as the fast path would have sent it. So a new firewall rule,
+// another backend, another route or a lost conntrack entry takes effect within three seconds. If a
+// policy selects a local end of the connection, each change of Viaduct's rules forces such a check
+// at once. SYN, FIN and RST packets always go through the kernel.
 //
 // A connection is busy after 30 packets within 3 seconds, and a UDP flow must then stay active for
 // 2 more. A connection stays in the kernel if a pod has a bandwidth limit, if it enters on another
-// NIC than the underlay, if it has a conntrack helper, a SYN proxy, an alias port or a foreign mark,
-// or if its client is external and the node has IPsec policies. With XDP on the underlay, so do the
-// replies from remote pods.
+// NIC than the underlay, if it has a conntrack helper, a SYN proxy, an alias port or a foreign
+// mark, or if its client is external and the node has IPsec policies. With XDP on the underlay, so
+// do the replies from remote pods.
 #ifndef VIADUCT_NAT_OFFLOAD_H
 #define VIADUCT_NAT_OFFLOAD_H
 

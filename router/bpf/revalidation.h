@@ -2,9 +2,9 @@
 //
 // The lifetime of a flow's verdict (policy.h) and NAT (nat_offload.h).
 //
-// Unless the policy maps renew it, one packet per entry goes through the kernel every second or two.
-// That revalidates the entry, and refreshes conntrack. The fast path never denies: a packet without
-// a valid entry goes to the kernel.
+// Unless the policy maps renew it, one packet per entry goes through the kernel every second or
+// two. That revalidates the entry, and refreshes conntrack. The fast path never denies: a packet
+// without a valid entry goes to the kernel.
 #ifndef VIADUCT_REVALIDATION_H
 #define VIADUCT_REVALIDATION_H
 

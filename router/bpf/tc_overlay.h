@@ -10,8 +10,8 @@
 #include "nodeport.h"
 #include "tc_pod.h"
 
-// Applies reverse NAT to the decapsulated reply in `scratch->pkt` and forwards it, or else leaves it
-// to the kernel. `to_pod` is true if the client is a local pod, and false if it is external.
+// Applies reverse NAT to the decapsulated reply in `scratch->pkt` and forwards it, or else leaves
+// it to the kernel. `to_pod` is true if the client is a local pod, and false if it is external.
 static __always_inline int forward_nat_reply(struct __sk_buff *skb, struct scratch *scratch,
 					     bool to_pod)
 {

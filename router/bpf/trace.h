@@ -3,8 +3,8 @@
 // The trace record: per-CPU state that describes the current packet, for flow accounting (flows.h)
 // and packet capture (capture.h).
 //
-// The first bytes of a packet are copied into the record and parsed here if a capture is running, if
-// the packet is dropped, or if flow_track.h has not counted it.
+// The first bytes of a packet are copied into the record and parsed here if a capture is running,
+// if the packet is dropped, or if flow_track.h has not counted it.
 #ifndef VIADUCT_TRACE_H
 #define VIADUCT_TRACE_H
 

@@ -241,7 +241,8 @@ fn vxlan_packets_bypass_conntrack() {
 }
 
 /// The eBPF programs mark VXLAN packets for the firewall. The mark must be cleared on decapsulated
-/// packets for the host, because other firewall rules might use any mark bit. That happens at `raw`.
+/// packets for the host, because other firewall rules might use any mark bit. That happens at
+/// `raw`.
 #[test]
 fn decapsulated_packets_have_no_mark() {
     let pair = common::NodePair::new(&AgentSetup::default());

@@ -8,8 +8,9 @@ use viaduct_router::tunnels_big_tcp;
 /// The GSO and GRO limit, in bytes.
 const LIMIT: u32 = 192 * 1024;
 
-/// Raises the limits of the underlay and of the VXLAN devices, and returns the limit for a container.
-/// Returns `None` if the node cannot tunnel such packets, because it would then segment them slowly.
+/// Raises the limits of the underlay and of the VXLAN devices, and returns the limit for a
+/// container. Returns `None` if the node cannot tunnel such packets, because it would then segment
+/// them slowly.
 pub(super) async fn offload_limit(node: &AgentStatus) -> Option<u32> {
     let raised = async {
         ensure!(tunnels_big_tcp(), "it needs Linux 7.3");

@@ -134,8 +134,8 @@ impl NatOffload {
         Ok(self.table.run(&commands)? == 0)
     }
 
-    /// Turns the offload of external clients' connections on or off. It turns itself off when it has
-    /// been unused for a minute.
+    /// Turns the offload of external clients' connections on or off. It turns itself off when it
+    /// has been unused for a minute.
     ///
     /// # Errors
     /// Returns the bpf(2) error.

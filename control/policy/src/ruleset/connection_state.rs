@@ -1,8 +1,9 @@
 //! The nftables chains that find the client of a connection that the flow table does not know.
 //!
 //! Conntrack knows the client if it saw the first packet. Otherwise the sender is the client. The
-//! exception is a packet between pods that has passed no tc program, as on an XDP-only node. Nothing
-//! has recorded the connections from before its pod's first policy, so the ports identify the client.
+//! exception is a packet between pods that has passed no tc program, as on an XDP-only node.
+//! Nothing has recorded the connections from before its pod's first policy, so the ports identify
+//! the client.
 
 use ipnet::IpNet;
 use viaduct_fib::FIRST_CLIENT_PORT;

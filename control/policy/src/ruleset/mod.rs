@@ -2,8 +2,8 @@
 //! so policies stay enforced while the agent is down.
 //!
 //! Every packet that the kernel sees is evaluated, by its own addresses and ports. The flow table
-//! or conntrack only tells which end is the client. A connection that is no longer allowed therefore
-//! ends with its next packet, without a scan of either table.
+//! or conntrack only tells which end is the client. A connection that is no longer allowed
+//! therefore ends with its next packet, without a scan of either table.
 //!
 //! Allowed packets get a mark, which lets the fast path take over ([`offload`]). The mark contains
 //! a generation number, which changes whenever the policies may have become stricter.

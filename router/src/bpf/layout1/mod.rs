@@ -56,8 +56,8 @@ fn open<K: aya::Pod, V: aya::Pod>(pin: &Path) -> io::Result<BpfMap<K, V>> {
     BpfMap::new(map).map_err(io::Error::other)
 }
 
-/// Returns whether the attached programs are those of a release without a flow table. If so, removes
-/// any table from before a rollback, which has missed the traffic since.
+/// Returns whether the attached programs are those of a release without a flow table. If so,
+/// removes any table from before a rollback, which has missed the traffic since.
 pub(super) fn prepare_upgrade(pins: &Path) -> bool {
     let paths = flow_table::pin_paths(pins);
     let attached = attached_program_ids(pins);
