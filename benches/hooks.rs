@@ -14,7 +14,8 @@ use viaduct_fib::{FibUpdate, PortId};
 use viaduct_router::{BpfTestRunner, ClusterPrefix, ObservabilityLevel, TestProgram};
 
 const ROUTES: [u32; 3] = [10, 10_000, 1_000_000];
-const FLOWS: [u32; 3] = [1, 1_000, 65_536];
+/// Nothing sweeps the flow table here, so the flows of both directions must fit into its shares.
+const FLOWS: [u32; 3] = [1, 1_000, 16_384];
 const FRAMES: usize = 100_000;
 const ROUNDS: usize = 15;
 const DIRECTIONS: [(Case, TestProgram); 2] = [
@@ -91,7 +92,7 @@ fn main() {
     println!("ns a packet in the hook, median of {FRAMES}");
     println!(
         "{:12} {:>9} {:>9} {:>9} {:>9}",
-        "", "routes", "1 flow", "1,000", "65,536"
+        "", "routes", "1 flow", "1,000", "16,384"
     );
     for routes in ROUTES {
         report(
