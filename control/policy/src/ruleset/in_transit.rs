@@ -33,7 +33,7 @@ pub(super) fn fill(table: &mut Table) {
 
 /// Returns the chain that evaluates a packet with one variant of the policy chains.
 fn enforce(variant: ChainVariant) -> Chain {
-    let mark = [mark_direction(variant)];
+    let mark = [mark_direction(variant == ChainVariant::Reply)];
     Chain::new(mark.into_iter().chain(variant.dispatch()))
 }
 

@@ -6,7 +6,6 @@ use viaduct_nftables::Field::Mark;
 use viaduct_nftables::{Expr, Key, Rule, Set};
 
 use super::names::PERMITTED;
-use super::variant::ChainVariant;
 
 /// Returns the rule that marks a packet with the policy generation.
 ///
@@ -17,10 +16,11 @@ pub(super) fn mark_generation() -> Rule {
 }
 
 /// Returns the rule that records in which direction such a packet is evaluated.
-pub(super) fn mark_direction(variant: ChainVariant) -> Rule {
-    let mark = match variant {
-        ChainVariant::Reply => Mark.with_bits(REPLY_BIT),
-        ChainVariant::Request | ChainVariant::Audited => Mark.masked(!REPLY_BIT),
+pub(super) fn mark_direction(is_reply: bool) -> Rule {
+    let mark = if is_reply {
+        Mark.with_bits(REPLY_BIT)
+    } else {
+        Mark.masked(!REPLY_BIT)
     };
     has_flow_mark(PERMITTED_BIT).set(Mark, mark)
 }
