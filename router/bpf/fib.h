@@ -176,7 +176,7 @@ static __always_inline struct port_ref lookup_port_by_ifindex(__u32 ifindex)
 	return id ? lookup_port(*id) : none;
 }
 
-// The same for the ingress interface. The ID that this CPU last found saves the hash lookup.
+// Returns the port of the ingress interface. A per-CPU cache of port IDs avoids the hash lookup.
 static __always_inline struct port_ref lookup_ingress_port(struct scratch *scratch, __u32 ifindex)
 {
 	__u16 *hint = &scratch->port_ids[ifindex % PORT_ID_HINTS];
