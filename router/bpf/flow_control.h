@@ -14,6 +14,8 @@
 enum flow_operation {
 	FLOW_SWEEP, // subtracts the counters of `entry`, and deletes the flow if it has expired
 	FLOW_DELETE, // likewise, but deletes the flow if it is idle
+	FLOW_REMOVE, // deletes an entry, whatever its state
+	FLOW_ADD, // adds `entry` as it is, unless `tuple` has one
 	FLOW_IMPORT, // adds an open flow from the source of `tuple`, with the owner of `entry`
 	FLOW_SET_NAT, // copies the NAT of `entry` for the packets with `tuple`
 };
@@ -45,8 +47,7 @@ static __always_inline void sweep_end(struct flow_entry *entry, const struct flo
 
 static __always_inline void sweep_flow(struct flow_entry *entry, const struct flow_command *command)
 {
-	struct flow_usage *usage = lookup_first(&flow_usage);
-	__u32 timeout = CLOSED_TIMEOUT, share = entry->share;
+	__u32 timeout = CLOSED_TIMEOUT;
 	__u64 now = coarse_now_ns();
 
 	sweep_end(entry, command, 0);
@@ -55,12 +56,9 @@ static __always_inline void sweep_flow(struct flow_entry *entry, const struct fl
 		timeout = command->tuple.protocol == IPPROTO_TCP ?
 				  tcp_timeout(entry) :
 				  datagram_timeout(entry, command->tuple.protocol);
-	if (!usage || entry->ends[0].alias_port || entry->ends[1].alias_port ||
-	    !is_older(last_active_ns(entry), now, timeout) ||
-	    (int)bpf_map_delete_elem(&flow_table, &command->tuple))
-		return;
-	__sync_fetch_and_add(&get_share(usage, share)->entries, -1);
-	__sync_fetch_and_add(&usage->entries, -1);
+	if (!entry->ends[0].alias_port && !entry->ends[1].alias_port &&
+	    is_older(last_active_ns(entry), now, timeout))
+		remove_entry(&command->tuple, entry->share);
 }
 
 static __always_inline void import_flow(struct flow_entry *entry, const struct flow_command *command,
@@ -102,8 +100,8 @@ static __always_inline void set_nat(struct flow_entry *entry, const struct flow_
 	entry->has_nat = end + 1;
 }
 
-// Runs a command, if the batch has one at `offset`. Returns 1 if its flow finds no room. A softirq
-// can interrupt this function, so it must not use the scratch space.
+// Runs a command, if the batch has one at `offset`. Returns 1 if it finds no room, or no entry to
+// remove. A softirq can interrupt this function, so it must not use the scratch space.
 __noinline int run_flow_command(struct __sk_buff *skb, __u32 offset)
 {
 	struct flow_command command;
@@ -120,6 +118,10 @@ __noinline int run_flow_command(struct __sk_buff *skb, __u32 offset)
 			reverse_tuple(&ref.key, &command.tuple);
 	}
 	entry = bpf_map_lookup_elem(&flow_table, &ref.key);
+	if (command.operation == FLOW_REMOVE)
+		return !entry || !remove_entry(&ref.key, entry->share);
+	if (command.operation == FLOW_ADD)
+		return !entry && !add_entry(&ref.key, &command.entry);
 	if (command.operation < FLOW_IMPORT) {
 		if (entry)
 			sweep_flow(entry, &command);
@@ -138,7 +140,7 @@ __noinline int run_flow_command(struct __sk_buff *skb, __u32 offset)
 	return 0;
 }
 
-// Returns the number of commands that found no room. It is never attached.
+// Returns the number of commands that failed. It is never attached.
 SEC("classifier")
 int viaduct_flow_control(struct __sk_buff *skb)
 {

@@ -10,6 +10,9 @@
 // The zones from this one on hold the packets whose source address is not verified, by sender.
 // Their entries only count.
 #define UNVERIFIED_ZONE 0x8000
+// The zones of a fast NodePort connection's two entries (nodeport.h). Each key is a packet's tuple.
+#define NODEPORT_REQUEST_ZONE 0x7ffe
+#define NODEPORT_REPLY_ZONE 0x7fff
 
 // A packet's addresses and ports. As a key, it has the lesser end as its source.
 struct flow_tuple {
@@ -17,7 +20,7 @@ struct flow_tuple {
 	__u16 ports[2]; // source and destination, in host byte order
 	__u8 protocol;
 	__u8 drop_reason; // `enum outcome` plus 1 for the packets that a program dropped
-	__u16 zone; // the network ID, or see UNVERIFIED_ZONE
+	__u16 zone; // the network ID, or one of the zones above
 };
 
 // How far one end has got. Other protocols than TCP use only END_SILENT and END_OPEN.
@@ -42,6 +45,21 @@ struct flow_end {
 	__u8 zero[3];
 };
 
+// The TCP state of a fast NodePort connection. Anyone can spoof its client, so it follows the
+// sequence numbers. The two directions run on different CPUs, so no flags share a byte.
+struct nodeport_state {
+	__u32 first_ack; // the sequence number after the backend's SYN
+	__u32 fin_ack[2]; // the sequence number after each end's FIN
+	__u8 fin[2]; // each end's `enum fin_state`
+	__u8 answered; // the backend has sent a SYN
+	__u8 established; // the client has acknowledged it
+	__u8 reset; // the last packet was a plausible RST
+	__u8 urgent; // a packet needs the kernel
+	__u8 backend_closed_first; // so the backend will be in TIME_WAIT
+	__u8 zero;
+	__u32 backend_ack; // the backend's last acknowledgement number
+};
+
 // The table that knows a flow's direction and NAT.
 enum flow_owner {
 	OWNER_NONE, // no packet has been forwarded yet, or the flow is not between pods
@@ -59,7 +77,10 @@ struct flow_entry {
 	// The rules that allowed the flow: see `verdict_tag`. With NAT, it is the ruleset epoch.
 	__u32 generation;
 	__u64 validated_ns; // when the verdict or the NAT was last confirmed; 0 if never
-	struct flow_end ends[2]; // the key's source and destination
+	union {
+		struct flow_end ends[2]; // the key's source and destination
+		struct nodeport_state nodeport; // in NODEPORT_REQUEST_ZONE
+	};
 	__u64 probed_ns; // when a packet was last sent to the kernel for revalidation
 	__u64 opened_ns; // the time of the first packet, or of the client's last SYN
 	__u32 rtt_us; // from that SYN to the client's next packet; 0 if unknown

@@ -4,7 +4,7 @@
 // verdict, NAT and counters. This header has the life cycle of an entry.
 //
 // - flow_track.h looks each packet up, and counts it.
-// - policy.h and nat_offload.h keep the verdict and the NAT.
+// - policy.h, nat_offload.h and nodeport.h keep the verdict and the NAT.
 // - flow_marks.h tells nftables the direction, and kernel_nat.h records the flows that conntrack
 //   owns.
 // - flow_control.h drains and expires entries for the agent.
@@ -90,24 +90,41 @@ static __always_inline struct flow_entry *lookup_packet_flow(struct flow_ref *re
 	return bpf_map_lookup_elem(&flow_table, &ref->key);
 }
 
-// Adds `new`, whose share is set, as a flow that the end `ref` opens. Returns NULL if there is no
-// room.
-static __always_inline struct flow_entry *insert_flow(const struct flow_ref *ref,
-						      struct flow_entry *new)
+// Adds `new`, whose share is set. Returns false if there is no room, or if the key has an entry.
+static __always_inline bool add_entry(const struct flow_tuple *key, const struct flow_entry *new)
 {
 	const struct flow_config *config = lookup_first(&flow_config);
 	struct flow_usage *usage = lookup_first(&flow_usage);
 
 	if (!config || !usage ||
 	    get_share(usage, new->share)->entries * (usage->entries < config->capacity / 2 ? 1 : 4) >=
-		    config->capacity - usage->entries)
-		return 0;
+		    config->capacity - usage->entries ||
+	    (int)bpf_map_update_elem(&flow_table, key, new, BPF_NOEXIST))
+		return false;
+	__sync_fetch_and_add(&get_share(usage, new->share)->entries, 1);
+	__sync_fetch_and_add(&usage->entries, 1);
+	return true;
+}
+
+// Returns false if the key has no entry.
+static __always_inline bool remove_entry(const struct flow_tuple *key, __u32 share)
+{
+	struct flow_usage *usage = lookup_first(&flow_usage);
+
+	if (!usage || (int)bpf_map_delete_elem(&flow_table, key))
+		return false;
+	__sync_fetch_and_add(&get_share(usage, share)->entries, -1);
+	__sync_fetch_and_add(&usage->entries, -1);
+	return true;
+}
+
+// Adds `new` as a flow that the end `ref` opens. Returns NULL if there is no room.
+static __always_inline struct flow_entry *insert_flow(const struct flow_ref *ref,
+						      struct flow_entry *new)
+{
 	new->client = ref->end;
 	new->opened_ns = bpf_ktime_get_ns();
-	if (!(int)bpf_map_update_elem(&flow_table, &ref->key, new, BPF_NOEXIST)) {
-		__sync_fetch_and_add(&get_share(usage, new->share)->entries, 1);
-		__sync_fetch_and_add(&usage->entries, 1);
-	}
+	add_entry(&ref->key, new);
 	return bpf_map_lookup_elem(&flow_table, &ref->key);
 }
 

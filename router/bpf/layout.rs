@@ -34,7 +34,7 @@ macro_rules! bpf_struct {
 /// Asserts the layout of `struct NAME` in each of this crate's objects that has it.
 #[cfg(test)]
 pub(crate) fn assert_layout(name: &str, size: usize, fields: &[(&str, usize)]) {
-    use libbpf_rs::btf::types::{MemberAttr, Struct};
+    use libbpf_rs::btf::types::{MemberAttr, Struct, Union};
     use libbpf_rs::{Btf, HasSize};
 
     let files = std::fs::read_dir(env!("OUT_DIR")).expect("the objects");
@@ -44,7 +44,11 @@ pub(crate) fn assert_layout(name: &str, size: usize, fields: &[(&str, usize)]) {
         let mut structs = btf.type_by_kind::<Struct<'_>>();
         if let Some(found) = structs.find(|it| it.name().is_some_and(|it| it == name)) {
             let members = found.iter().map(|it| match it.attr {
-                MemberAttr::Normal { offset } => Some((it.name?.to_str()?, offset as usize / 8)),
+                MemberAttr::Normal { offset } => {
+                    // An anonymous union is mirrored by its first member.
+                    let first = || btf.type_by_id::<Union<'_>>(it.ty)?.get(0)?.name;
+                    Some((it.name.or_else(first)?.to_str()?, offset as usize / 8))
+                }
                 MemberAttr::BitField { .. } => None,
             });
             assert_eq!(members.collect::<Option<Vec<_>>>().as_deref(), Some(fields));

@@ -5,16 +5,15 @@
 //
 // The agent compiles the map of backends and the nftables rules from one model, and both pick a
 // backend by the same hash of the SYN's sequence number. The SYN then gets a source port from a
-// range that the kernel's SNAT leaves free, and a connection entry. It goes to the kernel instead
-// if its backend is not in the map, or if the table or its client's quota is full.
+// range that the kernel's SNAT leaves free, and two entries in the flow table. The request's entry
+// has the NAT and the state, and the reply's entry has the request's tuple. The SYN goes to the
+// kernel instead if its backend is not in the map, or if a share is full.
 //
-// The entry is the only record of its connection, so the table is pinned and evicts nothing. A
+// These entries are the only record of their connection, so they have no timeout. A
 // connection that closes within a second never reaches conntrack. The agent hands every other one
 // over (daemon/src/services/node_ports.rs). Until then the kernel would mistake the connection's
 // packets for another one's, so those that the fast path cannot forward are dropped. That makes the
 // hand-over urgent, and TCP retransmits them.
-//
-// The table holds 4,096 connections, and 1,024 per client.
 #ifndef VIADUCT_NODEPORT_H
 #define VIADUCT_NODEPORT_H
 
@@ -32,7 +31,7 @@ volatile const __u32 first_snat_port = 1024, snat_port_count = 31744;
 // The next three constants must match router/src/bpf/nodeport.rs.
 #define MAX_NODEPORT_CONNS 4096
 #define PORT_HOLD_BITS 18
-#define USAGE_BITS 8
+#define NODEPORT_SHARE 4095 // of all reply entries
 
 #define MAX_CONNS_PER_CLIENT (MAX_NODEPORT_CONNS / 4)
 #define PORT_ATTEMPTS 4
@@ -55,29 +54,6 @@ enum fin_state {
 	FIN_ACKED,
 };
 
-// The two directions run on different CPUs, so no flags share a byte.
-struct nodeport_conn {
-	struct flow_tuple nat_tuple; // from this node to the backend
-	__u64 opened_ns;
-	__u32 first_ack; // the sequence number after the backend's SYN
-	__u32 fin_ack[2]; // the sequence number after each end's FIN
-	__u8 fin[2]; // each end's `enum fin_state`
-	__u8 answered; // the backend has sent a SYN
-	__u8 established; // the client has acknowledged it
-	__u8 reset; // the last packet was a plausible RST
-	__u8 urgent; // a packet needs the kernel
-	__u8 backend_closed_first; // so the backend will be in TIME_WAIT
-	__u8 zero;
-	__u32 backend_ack; // the backend's last acknowledgement number
-};
-
-// Keyed by the tuple of the client's packets.
-DEFINE_MAP_NO_PREALLOC(nodeport_conns, BPF_MAP_TYPE_HASH, MAX_NODEPORT_CONNS, struct flow_tuple,
-		       struct nodeport_conn);
-// Maps the tuple of the backend's packets to the key of `nodeport_conns`.
-DEFINE_MAP_NO_PREALLOC(nodeport_replies, BPF_MAP_TYPE_HASH, MAX_NODEPORT_CONNS, struct flow_tuple,
-		       struct flow_tuple);
-
 // A source port that has no entry but is still in use, by conntrack or by a backend in TIME_WAIT.
 // Ports of different backends can share a cell, which only makes both unavailable.
 struct port_hold {
@@ -86,13 +62,6 @@ struct port_hold {
 };
 
 DEFINE_ARRAY(nodeport_holds, 1 << PORT_HOLD_BITS, struct port_hold);
-
-// The number of connections per client, by hash. The agent recounts them in each sweep.
-struct client_usage {
-	__s32 conns[1 << USAGE_BITS];
-};
-
-DEFINE_ARRAY(nodeport_usage, 1, struct client_usage);
 
 // The time until which connections may be opened. The agent renews it while it can hand them over.
 DEFINE_ARRAY(nodeport_lease, 1, __u64);
@@ -127,14 +96,40 @@ static __always_inline __u32 hash_pair(const struct flow_tuple *tuple)
 	return (hash ^ tuple->ports[1]) * HASH_MULTIPLIER >> 32;
 }
 
-// Returns the counter for the source of a client's tuple.
-static __always_inline __s32 *lookup_usage(const struct flow_tuple *tuple)
+// Returns the key of `tuple` in one of the two zones. It is valid until the next call.
+static __always_inline struct flow_tuple *nodeport_key(struct scratch *scratch,
+						       const struct flow_tuple *tuple, __u16 zone)
 {
-	__u64 hash = (tuple->saddr[0] ^ swap_halves(tuple->saddr[1])) * HASH_MULTIPLIER;
-	__u32 zero = 0;
-	struct client_usage *usage = bpf_map_lookup_elem(&nodeport_usage, &zero);
+	scratch->nodeport_key = *tuple;
+	scratch->nodeport_key.zone = zone;
+	return &scratch->nodeport_key;
+}
 
-	return usage ? &usage->conns[hash >> (64 - USAGE_BITS)] : 0;
+static __always_inline struct flow_entry *lookup_nodeport(struct scratch *scratch,
+							  const struct flow_tuple *tuple, __u16 zone)
+{
+	return bpf_map_lookup_elem(&flow_table, nodeport_key(scratch, tuple, zone));
+}
+
+// Returns the request's entry for the tuple of a reply, and leaves its tuple in `scratch->tuple`.
+static __always_inline struct flow_entry *lookup_by_reply(struct scratch *scratch,
+							  const struct flow_tuple *tuple)
+{
+	struct flow_entry *reply = lookup_nodeport(scratch, tuple, NODEPORT_REPLY_ZONE);
+
+	if (!reply)
+		return 0;
+	scratch->tuple = reply->nat_tuple;
+	return lookup_nodeport(scratch, &scratch->tuple, NODEPORT_REQUEST_ZONE);
+}
+
+// Returns the key of the replies to the packets with `nat_tuple`.
+static __always_inline struct flow_tuple *reply_key(struct scratch *scratch,
+						    const struct flow_tuple *nat_tuple)
+{
+	reverse_tuple(&scratch->nodeport_key, nat_tuple);
+	scratch->nodeport_key.zone = NODEPORT_REPLY_ZONE;
+	return &scratch->nodeport_key;
 }
 
 // Returns the cell for the source port of a tuple from this node to a backend.
@@ -185,7 +180,7 @@ static __always_inline bool has_routable_addresses(const struct packet_info *pkt
 // source port. Returns false if the kernel has to handle the SYN.
 static __always_inline bool select_backend(struct __sk_buff *skb, struct scratch *scratch)
 {
-	struct flow_tuple *reply = &scratch->reply_tuple, *backend = &scratch->nat_tuple;
+	struct flow_tuple *reply = &scratch->nodeport_key, *backend = &scratch->nat_tuple;
 	const struct backend_slot *slot =
 		lookup_backend(&scratch->pkt, IPPROTO_TCP, hash_sequence_number(scratch->tcp.seq));
 
@@ -208,34 +203,37 @@ static __always_inline bool select_backend(struct __sk_buff *skb, struct scratch
 // `scratch->nat_tuple`. Returns false if the kernel has to handle the SYN.
 __noinline int nodeport_open(struct __sk_buff *skb)
 {
-	__u32 zero = 0, start, owner;
-	__u64 now = coarse_now_ns(), *lease = bpf_map_lookup_elem(&nodeport_lease, &zero);
+	__u64 now = coarse_now_ns(), *lease = lookup_first(&nodeport_lease);
+	struct flow_usage *usage = lookup_first(&flow_usage);
 	struct scratch *scratch = get_scratch();
-	__s32 *usage;
+	struct flow_entry *new;
+	__u32 start, owner;
 
-	if (!scratch || !lease || now >= *lease)
+	if (!scratch || !usage || !lease || now >= *lease ||
+	    usage->shares[NODEPORT_SHARE].entries >= MAX_NODEPORT_CONNS ||
+	    get_share(usage, share_index(scratch->tuple.saddr, IPPROTO_TCP))->entries >=
+		    MAX_CONNS_PER_CLIENT ||
+	    !select_backend(skb, scratch))
 		return false;
-	usage = lookup_usage(&scratch->tuple);
-	if (!usage || *usage >= MAX_CONNS_PER_CLIENT || !select_backend(skb, scratch))
-		return false;
+	new = &scratch->new_flow;
+	new->owner = OWNER_NONE;
+	new->opened_ns = now;
+	new->share = NODEPORT_SHARE;
+	new->nat_tuple = scratch->tuple;
 	// A client that reuses its own port tries the same source ports again.
 	start = hash_pair(&scratch->tuple) / 2 + scratch->tuple.ports[0];
 	owner = hold_owner(&scratch->tuple);
 	for (int i = 0; i < PORT_ATTEMPTS; i++) {
 		scratch->nat_tuple.ports[0] =
 			first_snat_port + (start + i * PORT_STRIDE) % snat_port_count;
-		reverse_tuple(&scratch->reply_tuple, &scratch->nat_tuple);
 		if (!is_available(lookup_port_hold(&scratch->nat_tuple), owner, now / NS_PER_SECOND) ||
-		    bpf_map_update_elem(&nodeport_replies, &scratch->reply_tuple, &scratch->tuple,
-					BPF_NOEXIST))
+		    !add_entry(reply_key(scratch, &scratch->nat_tuple), new))
 			continue;
-		struct nodeport_conn conn = { .nat_tuple = scratch->nat_tuple, .opened_ns = now };
-
-		if (!bpf_map_update_elem(&nodeport_conns, &scratch->tuple, &conn, BPF_NOEXIST)) {
-			__sync_fetch_and_add(usage, 1);
+		new->share = share_index(scratch->tuple.saddr, IPPROTO_TCP);
+		new->nat_tuple = scratch->nat_tuple;
+		if (add_entry(nodeport_key(scratch, &scratch->tuple, NODEPORT_REQUEST_ZONE), new))
 			return true;
-		}
-		bpf_map_delete_elem(&nodeport_replies, &scratch->reply_tuple);
+		remove_entry(reply_key(scratch, &scratch->nat_tuple), NODEPORT_SHARE);
 		return false;
 	}
 	return false;
@@ -246,31 +244,28 @@ __noinline int nodeport_close(void)
 {
 	struct scratch *scratch = get_scratch();
 	__u32 owner, now = coarse_now_ns() / NS_PER_SECOND;
-	struct nodeport_conn *conn;
+	struct flow_tuple nat_tuple;
+	struct flow_entry *conn;
 	struct port_hold *hold;
-	__s32 *usage;
 
-	conn = scratch ? bpf_map_lookup_elem(&nodeport_conns, &scratch->tuple) : 0;
+	conn = scratch ? lookup_nodeport(scratch, &scratch->tuple, NODEPORT_REQUEST_ZONE) : 0;
 	if (!conn)
 		return 0;
 	// The backend would reject another client's sequence numbers and timestamps.
-	hold = conn->backend_closed_first ? lookup_port_hold(&conn->nat_tuple) : 0;
+	hold = conn->nodeport.backend_closed_first ? lookup_port_hold(&conn->nat_tuple) : 0;
 	owner = hold_owner(&scratch->tuple);
 	if (is_available(hold, owner, now))
 		*hold = (struct port_hold){ now + TIME_WAIT_SECONDS, owner };
-	reverse_tuple(&scratch->reply_tuple, &conn->nat_tuple);
-	bpf_map_delete_elem(&nodeport_conns, &scratch->tuple);
-	bpf_map_delete_elem(&nodeport_replies, &scratch->reply_tuple);
-	usage = lookup_usage(&scratch->tuple);
-	if (usage)
-		__sync_fetch_and_add(usage, -1);
+	nat_tuple = conn->nat_tuple;
+	if (remove_entry(&scratch->nodeport_key, conn->share))
+		remove_entry(reply_key(scratch, &nat_tuple), NODEPORT_SHARE);
 	return 0;
 }
 
 // Records the teardown flags of a segment from `sender`. Returns true once both FINs are
 // acknowledged, so that nothing remains to be retransmitted.
-static __always_inline bool track_teardown(struct nodeport_conn *conn, const struct scratch *scratch,
-					   const int sender)
+static __always_inline bool track_teardown(struct nodeport_state *conn,
+					   const struct scratch *scratch, const int sender)
 {
 	__u8 flags = scratch->pkt.tcp_flags;
 
@@ -304,15 +299,17 @@ enum nodeport_match {
 __noinline int nodeport_match_request(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
-	struct nodeport_conn *conn;
+	struct nodeport_state *conn;
+	struct flow_entry *entry;
 
 	if (!scratch || !load_tcp_numbers(skb, scratch))
 		return NODEPORT_NO_MATCH;
-	conn = bpf_map_lookup_elem(&nodeport_conns, build_tuple(scratch, false));
-	if (!conn)
+	entry = lookup_nodeport(scratch, build_tuple(scratch, false), NODEPORT_REQUEST_ZONE);
+	if (!entry)
 		return (scratch->pkt.tcp_flags & (TCP_SYN | TCP_ACK | TCP_FIN | TCP_RST)) == TCP_SYN ?
 			       NODEPORT_NEW :
 			       NODEPORT_NO_MATCH;
+	conn = &entry->nodeport;
 	if (!conn->established && (scratch->pkt.tcp_flags & TCP_ACK)) {
 		// A retransmitted or spoofed SYN can have the tuple of a connection in the kernel.
 		// That connection's packets acknowledge other numbers, and stay with the kernel.
@@ -320,7 +317,7 @@ __noinline int nodeport_match_request(struct __sk_buff *skb)
 			return NODEPORT_NO_MATCH;
 		conn->established = true;
 	}
-	scratch->nat_tuple = conn->nat_tuple;
+	scratch->nat_tuple = entry->nat_tuple;
 	return track_teardown(conn, scratch, CLIENT) ? NODEPORT_LAST : NODEPORT_MATCH;
 }
 
@@ -329,18 +326,15 @@ __noinline int nodeport_match_request(struct __sk_buff *skb)
 __noinline int nodeport_match_reply(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
-	const struct flow_tuple *key;
-	struct nodeport_conn *conn;
+	struct nodeport_state *conn;
+	struct flow_entry *entry;
 
 	if (!scratch || !load_tcp_numbers(skb, scratch))
 		return NODEPORT_NO_MATCH;
-	key = bpf_map_lookup_elem(&nodeport_replies, build_tuple(scratch, false));
-	if (!key)
+	entry = lookup_by_reply(scratch, build_tuple(scratch, false));
+	if (!entry)
 		return NODEPORT_NO_MATCH;
-	scratch->tuple = *key;
-	conn = bpf_map_lookup_elem(&nodeport_conns, &scratch->tuple);
-	if (!conn)
-		return NODEPORT_NO_MATCH;
+	conn = &entry->nodeport;
 	reverse_tuple(&scratch->nat_tuple, &scratch->tuple);
 	if ((scratch->pkt.tcp_flags & TCP_SYN) &&
 	    !(conn->answered && conn->first_ack == scratch->tcp.seq + 1)) {
@@ -352,14 +346,12 @@ __noinline int nodeport_match_reply(struct __sk_buff *skb)
 	return track_teardown(conn, scratch, BACKEND) ? NODEPORT_LAST : NODEPORT_MATCH;
 }
 
-// Drops a packet of the connection `key`, if there is one, and asks for its hand-over.
-static __always_inline int drop_until_handover(const struct flow_tuple *key)
+// Drops a packet of the connection `conn`, if there is one, and asks for its hand-over.
+static __always_inline int drop_until_handover(struct flow_entry *conn)
 {
-	struct nodeport_conn *conn = key ? bpf_map_lookup_elem(&nodeport_conns, key) : 0;
-
 	if (!conn)
 		return TC_ACT_UNSPEC;
-	conn->urgent = true;
+	conn->nodeport.urgent = true;
 	drop(OUTCOME_AWAITS_CONNTRACK);
 	return TC_ACT_SHOT;
 }
@@ -376,8 +368,8 @@ __noinline int nodeport_handle_exception(struct __sk_buff *skb, __u32 from_backe
 	    scratch->pkt.protocol != IPPROTO_TCP)
 		return TC_ACT_UNSPEC;
 	tuple = is_quoted ? build_tuple(scratch, true) : build_tuple(scratch, false);
-	return drop_until_handover(from_backend ? bpf_map_lookup_elem(&nodeport_replies, tuple) :
-						  tuple);
+	return drop_until_handover(from_backend ? lookup_by_reply(scratch, tuple) :
+						  lookup_nodeport(scratch, tuple, NODEPORT_REQUEST_ZONE));
 }
 
 // Finds the next hop for `scratch->nat_tuple`. Returns its ID, or -1.
@@ -452,7 +444,7 @@ __noinline int nodeport_has_reply(void)
 {
 	struct scratch *scratch = get_scratch();
 
-	return scratch && bpf_map_lookup_elem(&nodeport_replies, build_tuple(scratch, false));
+	return scratch && lookup_nodeport(scratch, build_tuple(scratch, false), NODEPORT_REPLY_ZONE);
 }
 
 #endif

@@ -73,7 +73,7 @@ struct scratch {
 		struct ip_addr vtep;
 	} origin;
 	// The remaining fields are for nodeport.h.
-	struct flow_tuple reply_tuple;
+	struct flow_tuple nodeport_key;
 	struct {
 		__u32 seq, ack;
 		__u32 end_seq; // after the payload

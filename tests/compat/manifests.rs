@@ -69,8 +69,8 @@ pub(super) fn pinned_maps(release: &Release) {
     let recorded = release.json("pinned-maps.json");
     let check = |is_dsr: bool| {
         let maps = recorded.as_object().expect("maps").iter();
-        // `datapath::flow_table` tests the migration of these maps.
-        let maps = maps.filter(|(name, _)| !name.contains("translated_"));
+        // `datapath::flow_table` and `services::fast_node_ports` test the migration of these maps.
+        let maps = maps.filter(|(name, _)| !name.starts_with("hooks-"));
         for (name, layout) in maps.filter(|(name, _)| name.starts_with("dsr-") == is_dsr) {
             let pin = pins.join(name);
             wait_for(name, || pin.exists());

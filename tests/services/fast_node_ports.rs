@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use viaduct_fib::FAST_PATH_SNAT_PORTS;
 
 use crate::common::nat_cluster::{NODE, SERVICE, SERVICES};
-use crate::common::{Namespace, PYTHON, Process, TestAttachMode, Topology, script, wait_for};
+use crate::common::{
+    Namespace, PYTHON, Process, TestAttachMode, Topology, run_ok, script, wait_for,
+};
 
 const KEY: &str = "fast_node_ports = true\n";
 const TABLE_CAPACITY: usize = 4096;
@@ -69,18 +71,18 @@ fn cluster() -> Option<Topology<3>> {
     Some(cluster.with_servers(servers))
 }
 
-fn table_pin(cluster: &Topology<3>) -> PathBuf {
+fn pin(cluster: &Topology<3>, map: &str) -> PathBuf {
     let pins = cluster.bed.pins().join(&cluster.agents[0].name);
-    pins.join("hooks-map-nodeport_conns-1")
+    pins.join(format!("hooks-map-{map}"))
 }
 
 /// Returns the number of connections that only the fast path knows.
 fn table_size(cluster: &Topology<3>) -> usize {
     let mut dump = std::process::Command::new("bpftool");
-    dump.args(["-j", "map", "dump", "pinned"]);
-    let output = dump.arg(table_pin(cluster)).output().expect("bpftool");
-    let entries: Vec<serde_json::Value> = serde_json::from_slice(&output.stdout).expect("a dump");
-    entries.len()
+    dump.args(["map", "dump", "pinned"]);
+    let entries = run_ok(dump.arg(pin(cluster, "flow_table-2")));
+    // `NODEPORT_REQUEST_ZONE`.
+    entries.matches(r#""zone": 32766"#).count()
 }
 
 /// Lists the first node's conntrack entries for the NodePort.
@@ -194,9 +196,48 @@ fn connections_outlive_the_agent_and_the_feature() {
     cluster.agents[0].kill();
     cluster.agents[0].edit_config(KEY, "");
     cluster.agents[0].start();
-    wait_for("the table to go", || !table_pin(&cluster).exists());
+    wait_for("the table to go", || {
+        !pin(&cluster, "nodeport_holds-1").exists()
+    });
     client.must("echo 2000000");
     client.must("close client");
+}
+
+/// Stops the agent with a young connection, and starts each of `programs` in turn without a flow
+/// table. `None` is this build.
+fn young_connections_survive(programs: &[Option<&str>]) {
+    let Some(mut cluster) = cluster() else { return };
+    let mut client = Client::new(&cluster.outside, NODE[0]);
+    let mut port = 3000;
+    for program in programs {
+        wait_for("a connection that the agent has not handed over", || {
+            port += 1;
+            client.open("fast", port);
+            cluster.agents[0].stop();
+            let is_left = conntrack(&cluster, &format!("--orig-port-src {port}")).is_empty();
+            if !is_left {
+                cluster.agents[0].start();
+            }
+            is_left
+        });
+        let _ = std::fs::remove_file(pin(&cluster, "flow_table-2"));
+        cluster.agents[0].program = program.map(Into::into);
+        cluster.agents[0].start();
+        client.must("echo 100000");
+    }
+    await_handover(&cluster, port);
+}
+
+#[test]
+fn young_connections_are_exported_and_imported() {
+    young_connections_survive(&[None]);
+}
+
+#[test]
+#[ignore = "needs the binary of release 3883fc4f: ./dev test mixed 3883fc4f"]
+fn young_connections_survive_upgrades_and_a_rollback() {
+    let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
+    young_connections_survive(&[Some(&released), None]);
 }
 
 /// The first large reply causes an ICMP error, which only conntrack can translate.

@@ -10,6 +10,7 @@ use std::future::pending;
 use std::io;
 use std::time::{Duration, Instant};
 
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use viaduct_config::{Config, ForwardingMode};
 use viaduct_fib::{FAST_PATH_SNAT_PORTS, Protocol};
@@ -20,6 +21,8 @@ use super::nat_offload::IpsecCheck;
 use crate::datapath::shared_router::SharedRouter;
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// A sweep reads the whole flow table, so the pause after it grows to this multiple of that time.
+const PAUSE_FACTOR: u32 = 50;
 const LEASE: Duration = Duration::from_secs(1);
 /// The age at which an established connection is handed over.
 const HANDOVER_AGE: Duration = Duration::from_secs(1);
@@ -46,6 +49,7 @@ pub(crate) async fn run(router: SharedRouter, config: &Config) -> Infallible {
     let enabled = config.fast_node_ports && config.forwarding != ForwardingMode::Dsr;
     let mut task = Handover {
         table,
+        listed_in: Duration::ZERO,
         scanned_at: None,
         ipsec: IpsecCheck::default(),
     };
@@ -53,7 +57,7 @@ pub(crate) async fn run(router: SharedRouter, config: &Config) -> Infallible {
         let may_open = enabled && router.lock().may_open_node_ports();
         let delay = match task.sweep(may_open).await {
             Ok(0) if !enabled => break,
-            Ok(_) => SWEEP_INTERVAL,
+            Ok(_) => (task.listed_in * PAUSE_FACTOR).clamp(SWEEP_INTERVAL, LEASE / 2),
             Err(error) => {
                 tracing::warn!(%error, "cannot maintain the fast NodePorts; new connections use the kernel");
                 RETRY_DELAY
@@ -69,6 +73,8 @@ pub(crate) async fn run(router: SharedRouter, config: &Config) -> Infallible {
 
 struct Handover {
     table: NodePortTable,
+    /// The time that the last sweep took to list the connections.
+    listed_in: Duration,
     /// When the last successful scan of conntrack began.
     scanned_at: Option<Instant>,
     ipsec: IpsecCheck,
@@ -78,8 +84,9 @@ impl Handover {
     /// Handles the connections that are due, and renews the lease. Returns the number of
     /// connections that were in the table.
     async fn sweep(&mut self, may_open: bool) -> io::Result<usize> {
-        let connections = self.table.list()?;
-        self.table.recount(&connections)?;
+        let started = Instant::now();
+        let connections = spawn_blocking(self.table.lister()).await??;
+        self.listed_in = started.elapsed();
         let mut result = Ok(connections.len());
         let timeout = if connections.len() > NodePortTable::CAPACITY / 2 {
             BUSY_HANDSHAKE_TIMEOUT

@@ -12,6 +12,7 @@ use nix::net::if_::{Interface, if_nameindex};
 
 use super::flow_table::{FlowEnd, FlowEntry, FlowOperation, FlowTable};
 use super::flows::{FlowCounts, FlowKey, PacketHandler};
+use super::nodeport::{REPLY_ZONE, REQUEST_ZONE};
 use crate::error::RouterError;
 use crate::sys::now;
 
@@ -60,6 +61,9 @@ impl FlowSweeper {
                 && (interfaces.as_ref()).is_ok_and(|it| !it.contains(&end.sender))
         };
         self.table.visit(|tuple, entry| {
+            if [REQUEST_ZONE, REPLY_ZONE].contains(&tuple.zone) {
+                return None;
+            }
             let mut is_due = checks_idle;
             for (index, end) in (0..).zip(&entry.ends) {
                 let idle = Duration::from_nanos(since.saturating_sub(end.last_ns));

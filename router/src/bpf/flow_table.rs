@@ -86,7 +86,7 @@ impl FlowTuple {
 
 /// `struct flow_end`.
 #[repr(C)]
-#[derive(Clone, Copy, Debug, Default, Immutable, IntoBytes)]
+#[derive(Clone, Copy, Debug, Default, FromBytes, Immutable, IntoBytes)]
 pub(super) struct FlowEnd {
     pub(super) packets: u64,
     pub(super) bytes: u64,
@@ -148,6 +148,8 @@ bpf_struct! { FlowConfig = flow_config {
 pub(super) enum FlowOperation {
     Sweep,
     Delete,
+    Remove,
+    Add,
     Import,
     SetNat,
 }
@@ -228,6 +230,10 @@ impl FlowTable {
         self.config.write(&0, &config)
     }
 
+    pub(super) fn get(&self, key: &FlowTuple) -> io::Result<Option<FlowEntry>> {
+        self.entries.get(key)
+    }
+
     /// Calls `each` with every entry, and runs the commands that it returns.
     pub(super) fn visit(
         &self,
@@ -239,7 +245,7 @@ impl FlowTable {
         })
     }
 
-    /// Runs commands, and returns the number whose flow found no room.
+    /// Runs commands, and returns the number that found no room, or no entry to remove.
     pub(super) fn run(&self, commands: &[FlowCommand]) -> io::Result<u32> {
         let batches = commands.chunks(MAX_COMMANDS).map(|batch| {
             let packet = [&[0; ethernet::HEADER_LEN], batch.as_bytes()].concat();

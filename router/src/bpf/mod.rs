@@ -297,7 +297,8 @@ impl BpfDatapath {
         flows: bool,
     ) -> Result<Self, RouterError> {
         // A previous agent's connections have to be forwarded until they are handed over.
-        features.node_ports |= nodeport::is_pinned(pins);
+        features.node_ports |=
+            nodeport::pin_path(pins).exists() || layout1::node_ports::is_pinned(pins);
         // XDP cannot see offloaded VLAN tags without BTF, or if lockdown forbids reading kernel
         // memory.
         let reads_kernel = has_btf();
@@ -355,7 +356,7 @@ impl BpfDatapath {
             .native_routing
             .then(|| NativeRouting::from_ebpf(&mut ebpf));
         let node_ports = load.features.node_ports;
-        let node_ports = node_ports.then(|| NodePortTable::from_ebpf(&mut ebpf, pins));
+        let node_ports = node_ports.then(|| NodePortTable::from_ebpf(&mut ebpf, &flows, pins));
         let mut datapath = Self {
             node_ports: node_ports.transpose()?,
             ruleset_epoch: (BpfArray::from_ebpf(&mut ebpf, "ruleset_epoch")?, 0),

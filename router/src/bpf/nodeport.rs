@@ -1,47 +1,36 @@
-//! The maps of the connections that the fast path opens for external clients
-//! (`router/bpf/nodeport.h`).
+//! The connections that the fast path opens for external clients (`router/bpf/nodeport.h`).
 
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use aya::{Ebpf, EbpfLoader};
 use viaduct_fib::Protocol;
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::flow_table::FlowTuple;
-use super::maps::{BpfArray, BpfMap};
+use super::flow_table::{FlowCommand, FlowEntry, FlowOperation, FlowTable, FlowTuple};
+use super::maps::BpfArray;
 use super::mirror::MapOps;
 use crate::error::RouterError;
 use crate::pins::HOOK_MAP;
 use crate::sys::now;
 
-/// The maps that hold the connections, which must survive agent restarts.
-const PINNED_MAPS: [&str; 2] = ["nodeport_conns", "nodeport_replies"];
-/// All maps of `nodeport.h`.
-pub(super) const MAPS: [&str; 5] = [
-    "nodeport_conns",
-    "nodeport_replies",
-    "nodeport_holds",
-    "nodeport_usage",
-    "nodeport_lease",
-];
-/// The version of the pinned maps' layouts, which is part of each pin's name.
-const LAYOUT_VERSION: u32 = 1;
-/// `1 << PORT_HOLD_BITS` and `USAGE_BITS` in `nodeport.h`.
+/// The maps of `nodeport.h`.
+pub(super) const MAPS: [&str; 2] = ["nodeport_holds", "nodeport_lease"];
+/// `1 << PORT_HOLD_BITS` and `NODEPORT_SHARE` in `nodeport.h`.
 const HOLD_CELLS: u32 = 1 << 18;
-const USAGE_BITS: u32 = 8;
+const SHARE: u16 = 4095;
+/// `NODEPORT_REQUEST_ZONE` and `NODEPORT_REPLY_ZONE` in `flow_entry.h`.
+pub(super) const REQUEST_ZONE: u16 = 0x7ffe;
+pub(super) const REPLY_ZONE: u16 = 0x7fff;
 
-/// `struct client_usage`.
-type ClientUsage = [i32; 1 << USAGE_BITS];
-
-/// `struct nodeport_conn`.
+/// `struct nodeport_state`.
 #[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Entry {
-    nat_tuple: FlowTuple,
-    opened_ns: u64,
+#[derive(Clone, Copy, Debug, Default, FromBytes, Immutable, IntoBytes)]
+pub(super) struct State {
     first_ack: u32,
     fin_ack: [u32; 2],
     fin: [u8; 2],
@@ -53,9 +42,9 @@ struct Entry {
     zero: u8,
     backend_ack: u32,
 }
-bpf_struct! { Entry = nodeport_conn {
-    nat_tuple, opened_ns, first_ack, fin_ack, fin, answered, established, reset, urgent,
-    backend_closed_first, zero, backend_ack
+bpf_struct! { State = nodeport_state {
+    first_ack, fin_ack, fin, answered, established, reset, urgent, backend_closed_first, zero,
+    backend_ack
 } }
 
 /// `struct port_hold`.
@@ -70,127 +59,136 @@ bpf_struct! { PortHold = port_hold { until_seconds, owner } }
 /// A snapshot of a TCP connection that only the fast path knows.
 #[derive(Clone, Copy, Debug)]
 pub struct NodePortConnection {
-    key: FlowTuple,
-    entry: Entry,
+    pub(super) tuple: FlowTuple,
+    pub(super) nat_tuple: FlowTuple,
+    pub(super) opened_ns: u64,
+    pub(super) state: State,
 }
 
 impl NodePortConnection {
+    fn new(key: &FlowTuple, entry: &FlowEntry) -> Self {
+        let state = State::read_from_prefix(entry.ends.as_bytes());
+        Self {
+            tuple: FlowTuple { zone: 0, ..*key },
+            nat_tuple: entry.nat_tuple,
+            opened_ns: entry.opened_ns,
+            state: state.unwrap_or_default().0,
+        }
+    }
+
+    /// Returns the commands that apply `operation` to the request's and the reply's entry.
+    pub(super) fn commands(&self, operation: FlowOperation) -> [FlowCommand; 2] {
+        let entries = [
+            (REQUEST_ZONE, self.tuple, self.nat_tuple),
+            (REPLY_ZONE, self.nat_tuple.reversed(), self.tuple),
+        ];
+        entries.map(|(zone, tuple, nat_tuple)| {
+            let mut entry = FlowEntry {
+                nat_tuple,
+                opened_ns: self.opened_ns,
+                share: SHARE,
+                ..FlowEntry::default()
+            };
+            entry.ends.as_mut_bytes()[..size_of::<State>()].copy_from_slice(self.state.as_bytes());
+            operation.on(FlowTuple { zone, ..tuple }, &entry)
+        })
+    }
+
     /// Returns the client and the frontend.
     pub fn original(&self) -> (SocketAddr, SocketAddr) {
-        self.key.ends()
+        self.tuple.ends()
     }
 
     /// Returns the source after SNAT, and the backend.
     pub fn translated(&self) -> (SocketAddr, SocketAddr) {
-        self.entry.nat_tuple.ends()
+        self.nat_tuple.ends()
     }
 
     /// Returns the time since the first SYN.
     pub fn age(&self) -> Duration {
-        Duration::from_nanos(now().0.saturating_sub(self.entry.opened_ns))
+        Duration::from_nanos(now().0.saturating_sub(self.opened_ns))
     }
 
     /// Returns whether the handshake is complete.
     pub const fn is_established(&self) -> bool {
-        self.entry.established != 0
+        self.state.established != 0
     }
 
     /// Returns whether the backend has sent a SYN.
     #[must_use]
     pub const fn is_answered(&self) -> bool {
-        self.entry.answered != 0
+        self.state.answered != 0
     }
 
     /// Returns whether the last packet was a plausible RST.
     pub const fn is_reset(&self) -> bool {
-        self.entry.reset != 0
+        self.state.reset != 0
     }
 
     /// Returns whether the fast path has dropped a packet that needs the kernel.
     pub const fn is_urgent(&self) -> bool {
-        self.entry.urgent != 0
+        self.state.urgent != 0
     }
 
     /// Returns how many of the two ends have sent a FIN.
     pub fn closed_ends(&self) -> usize {
-        self.entry.fin.iter().filter(|&&state| state != 0).count()
+        self.state.fin.iter().filter(|&&state| state != 0).count()
     }
 }
 
-fn pin_paths(pins: &Path) -> [PathBuf; 2] {
-    PINNED_MAPS.map(|map| pins.join(format!("{HOOK_MAP}{map}-{LAYOUT_VERSION}")))
+/// Lists the connections. This reads the whole table.
+pub(super) fn list(flows: &FlowTable) -> io::Result<Vec<NodePortConnection>> {
+    let mut all = Vec::new();
+    flows.visit(|key, entry| {
+        all.extend((key.zone == REQUEST_ZONE).then(|| NodePortConnection::new(key, entry)));
+        None
+    })?;
+    Ok(all)
 }
 
-/// Returns whether a previous agent has left a connection table in `pins`.
-pub(super) fn is_pinned(pins: &Path) -> bool {
-    pin_paths(pins).iter().any(|path| path.exists())
+/// Returns the pin of the reserved ports, in layout 1. It exists while there may be connections.
+pub(super) fn pin_path(pins: &Path) -> PathBuf {
+    pins.join(format!("{HOOK_MAP}nodeport_holds-1"))
 }
 
-/// Configures the loader to pin the connection table in `pins`, or to reuse the one there. Without
-/// `pins`, the maps are unused and take no memory.
+/// Configures the loader to pin the reserved ports in `pins`, or to reuse those there. Without
+/// `pins`, the map is unused and takes no memory.
 pub(super) fn configure_maps(loader: &mut EbpfLoader<'_>, pins: Option<&Path>) {
-    if let Some(pins) = pins {
-        for (map, path) in PINNED_MAPS.into_iter().zip(pin_paths(pins)) {
-            loader.map_pin_path(map, path);
-        }
-    } else {
-        for map in MAPS {
-            loader.map_max_entries(map, 1);
-        }
-    }
+    match pins {
+        Some(pins) => loader.map_pin_path("nodeport_holds", pin_path(pins)),
+        None => loader.map_max_entries("nodeport_holds", 1),
+    };
 }
 
-/// The table of connections that the fast path has opened and conntrack does not know.
+/// The connections that the fast path has opened and conntrack does not know.
 pub struct NodePortTable {
-    connections: BpfMap<FlowTuple, Entry>,
-    replies: BpfMap<FlowTuple, FlowTuple>,
+    flows: Arc<FlowTable>,
     holds: BpfArray<PortHold>,
-    usage: BpfMap<u32, ClientUsage>,
     lease: BpfArray<u64>,
-    pins: [PathBuf; 2],
+    pin: PathBuf,
 }
 
 impl NodePortTable {
     /// `MAX_NODEPORT_CONNS` in `nodeport.h`.
     pub const CAPACITY: usize = 4096;
 
-    pub(super) fn from_ebpf(ebpf: &mut Ebpf, pins: &Path) -> Result<Self, RouterError> {
+    pub(super) fn from_ebpf(
+        ebpf: &mut Ebpf,
+        flows: &Arc<FlowTable>,
+        pins: &Path,
+    ) -> Result<Self, RouterError> {
         Ok(Self {
-            connections: BpfMap::from_ebpf(ebpf, "nodeport_conns")?,
-            replies: BpfMap::from_ebpf(ebpf, "nodeport_replies")?,
+            flows: Arc::clone(flows),
             holds: BpfArray::from_ebpf(ebpf, "nodeport_holds")?,
-            usage: BpfMap::from_ebpf(ebpf, "nodeport_usage")?,
             lease: BpfArray::from_ebpf(ebpf, "nodeport_lease")?,
-            pins: pin_paths(pins),
+            pin: pin_path(pins),
         })
     }
 
-    /// Lists the connections.
-    ///
-    /// # Errors
-    /// Returns the bpf(2) error, like the other methods.
-    pub fn list(&self) -> io::Result<Vec<NodePortConnection>> {
-        let mut all = Vec::new();
-        (self.connections).read_batches(Self::CAPACITY, |keys, entries| {
-            let batch = keys.iter().zip(entries);
-            all.extend(batch.map(|(&key, &entry)| NodePortConnection { key, entry }));
-            Ok(())
-        })?;
-        Ok(all)
-    }
-
-    /// Sets each client's use of its quota from a fresh list. The fast path's own count misses the
-    /// connections that an agent has removed or inherited.
-    ///
-    /// # Errors
-    /// Returns the bpf(2) error.
-    pub fn recount(&mut self, connections: &[NodePortConnection]) -> io::Result<()> {
-        let mut usage: ClientUsage = [0; _];
-        for connection in connections {
-            let cell = mix(0, fold(connection.key.saddr)) >> (u64::BITS - USAGE_BITS);
-            usage[usize::try_from(cell).unwrap_or_default()] += 1;
-        }
-        self.usage.put(&0, &usage)
+    /// Returns a function that lists the connections. It blocks while it reads the flow table.
+    pub fn lister(&self) -> impl FnOnce() -> io::Result<Vec<NodePortConnection>> + use<> {
+        let flows = Arc::clone(&self.flows);
+        move || list(&flows)
     }
 
     /// Reads a connection again. Returns `None` if it has closed.
@@ -198,9 +196,13 @@ impl NodePortTable {
     /// # Errors
     /// Returns the bpf(2) error.
     pub fn refresh(&self, old: &NodePortConnection) -> io::Result<Option<NodePortConnection>> {
-        let entry = self.connections.get(&old.key)?;
-        let same = entry.filter(|it| it.opened_ns == old.entry.opened_ns);
-        Ok(same.map(|entry| NodePortConnection { entry, ..*old }))
+        let key = FlowTuple {
+            zone: REQUEST_ZONE,
+            ..old.tuple
+        };
+        let entry = self.flows.get(&key)?;
+        let same = entry.filter(|it| it.opened_ns == old.opened_ns);
+        Ok(same.map(|entry| NodePortConnection::new(&key, &entry)))
     }
 
     /// Removes a connection, so that its packets go to the kernel. Returns `false` if it had
@@ -208,17 +210,9 @@ impl NodePortTable {
     ///
     /// # Errors
     /// Returns the bpf(2) error.
-    pub fn remove(&mut self, connection: &NodePortConnection) -> io::Result<bool> {
-        if self.refresh(connection)?.is_none() {
-            return Ok(false);
-        }
-        let (source, backend) = connection.translated();
-        let reply = FlowTuple::new(Protocol::Tcp, backend, source);
-        let removed = self.replies.delete(&reply);
-        match self.connections.delete(&connection.key).and(removed) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            result => result.map(|()| true),
-        }
+    pub fn remove(&self, connection: &NodePortConnection) -> io::Result<bool> {
+        let commands = connection.commands(FlowOperation::Remove);
+        Ok(self.refresh(connection)?.is_some() && self.flows.run(&commands)? == 0)
     }
 
     /// Keeps the fast path from connecting `source` to `backend` for `duration`.
@@ -248,12 +242,19 @@ impl NodePortTable {
         self.lease.put(&0, &(now().0 + nanoseconds))
     }
 
-    /// Unpins the table, so that the next agent does not load it.
+    /// Tells the next agent that no connections are left.
     ///
     /// # Errors
     /// Fails if a pin cannot be removed.
     pub fn unpin(self) -> io::Result<()> {
-        self.pins.iter().try_for_each(fs::remove_file)
+        fs::remove_file(&self.pin)
+    }
+}
+
+impl Drop for NodePortTable {
+    /// Ends the lease, so that no connection opens after the export for a rollback.
+    fn drop(&mut self) {
+        let _ = self.lease.put(&0, &0);
     }
 }
 
@@ -284,13 +285,13 @@ mod tests {
     #[test]
     fn layout_1_is_unchanged() {
         let offsets = [
-            offset_of!(Entry, opened_ns),
-            offset_of!(Entry, fin),
-            offset_of!(Entry, established),
-            offset_of!(Entry, reset),
-            offset_of!(Entry, urgent),
-            size_of::<Entry>(),
+            offset_of!(State, fin),
+            offset_of!(State, established),
+            offset_of!(State, reset),
+            offset_of!(State, urgent),
+            size_of::<State>(),
+            size_of::<PortHold>(),
         ];
-        assert_eq!((LAYOUT_VERSION, offsets), (1, [40, 60, 63, 64, 65, 72]));
+        assert_eq!(offsets, [12, 15, 16, 17, 24, 8]);
     }
 }

@@ -1,12 +1,13 @@
 //! Keeps connections open across an upgrade from, and a rollback to, the releases that have no flow
 //! table. Those pin the maps of layout 1, and tell a connection's client by its port.
 //!
-//! - An upgrade imports the DNATed flows from those maps, and the other TCP connections from the
+//! - An upgrade imports the NATed flows from those maps, and the other TCP connections from the
 //!   pods' sockets and from conntrack. Other UDP flows move over with their next packet.
 //! - A clean exit writes those maps. It also gives conntrack the flows under a policy whose client
 //!   such a release could not tell. The next start with a flow table removes both.
 
 mod conntrack;
+pub(super) mod node_ports;
 mod sockets;
 
 use std::collections::BTreeSet;
@@ -17,7 +18,7 @@ use std::{fs, io};
 use aya::maps::{MapData, MapInfo};
 use aya::programs::ProgramInfo;
 use ipnet::IpNet;
-use libbpf_rs::libbpf_sys::bpf_map_create_opts;
+use libbpf_rs::libbpf_sys::{BPF_F_NO_PREALLOC, bpf_map_create_opts};
 use libbpf_rs::{MapHandle, MapType};
 use viaduct_fib::{FIRST_CLIENT_PORT, Protocol};
 
@@ -129,8 +130,9 @@ impl BpfDatapath {
                 conntrack.delete(flow);
             }
         }
-        for name in MAPS {
-            let _ = fs::remove_file(pin(&self.pins, name));
+        let translated = MAPS.map(|name| pin(&self.pins, name));
+        for path in translated.iter().chain(&node_ports::pin_paths(&self.pins)) {
+            let _ = fs::remove_file(path);
         }
         failed
     }
@@ -162,6 +164,7 @@ impl BpfDatapath {
                 Ok(())
             })?;
         }
+        node_ports::import(&self.pins, &mut commands)?;
         // UDP queries must not take the room of connections.
         commands.sort_by_key(|it| it.tuple.protocol != TCP);
         match self.flows.run(&commands)? {
@@ -183,7 +186,7 @@ impl BpfDatapath {
         })?;
         let udp_timeout = flow_table::conntrack_sysctl("udp_timeout_stream").unwrap_or(120);
         let mut conntrack = Conntrack::open()?;
-        allowed.iter().try_for_each(|flow| {
+        let inserted = allowed.iter().try_for_each(|flow| {
             // An existing entry may have seen only the SYN.
             conntrack.delete(flow);
             conntrack.insert(
@@ -194,7 +197,8 @@ impl BpfDatapath {
                     udp_timeout
                 },
             )
-        })
+        });
+        inserted.and(node_ports::export(&self.pins, &self.flows))
     }
 }
 
@@ -206,9 +210,14 @@ fn create<K: aya::Pod, V: aya::Pod>(
     let [key, value] = [size_of::<K>(), size_of::<V>()].map(|it| u32::try_from(it).unwrap_or(0));
     let options = bpf_map_create_opts {
         sz: size_of::<bpf_map_create_opts>() as _,
+        map_flags: if kind == MapType::Hash {
+            BPF_F_NO_PREALLOC
+        } else {
+            0
+        },
         ..Default::default()
     };
-    MapHandle::create(kind, Some("translated"), key, value, capacity, &options)
+    MapHandle::create(kind, Some("layout1"), key, value, capacity, &options)
         .and_then(|mut map| map.pin(pin))
         .map_err(io::Error::other)?;
     open(pin)
