@@ -31,7 +31,7 @@ static __always_inline void begin_packet(void)
 	scratch->now_ns = coarse_now_ns();
 	// A datagram that returns from udp_flows.bpf.c is already tracked.
 	if (!scratch->udp.is_second_pass)
-		scratch->flow.action = scratch->flow.handler = 0;
+		scratch->flow.action = scratch->flow.handler = scratch->flow.has_nat = 0;
 	scratch->udp.is_second_pass = false;
 }
 
@@ -161,6 +161,17 @@ static __always_inline enum flow_action select_action(struct flow_entry *entry,
 	return FLOW_FORWARD;
 }
 
+// Saves nat_offload.h a second lookup, unless it has to change the entry.
+static __always_inline void note_nat(const struct flow_entry *entry, struct scratch *scratch)
+{
+	scratch->flow.has_nat = true;
+	if (scratch->flow.flags & TRACK_FOR_NAT)
+		scratch->flow.handler = HANDLER_FAST_PATH;
+	if (entry->has_nat == scratch->flow.ref.end + 1 && is_fresh(entry, scratch) &&
+	    !(scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)))
+		load_nat(entry, scratch);
+}
+
 static __always_inline enum flow_action track_and_count(struct scratch *scratch)
 {
 	struct flow_ref *ref = &scratch->flow.ref;
@@ -176,9 +187,8 @@ static __always_inline enum flow_action track_and_count(struct scratch *scratch)
 	entry = open_if_new(entry, scratch);
 	if (!entry)
 		return handle_overflow(scratch);
-	scratch->flow.has_nat = entry->has_nat;
-	if (entry->has_nat && (scratch->flow.flags & TRACK_FOR_NAT))
-		scratch->flow.handler = HANDLER_FAST_PATH;
+	if (entry->has_nat)
+		note_nat(entry, scratch);
 	if (entry->owner == OWNER_DNAT && entry->client == ref->end)
 		track_direct_flow(entry, scratch);
 	else if (!may_be_revoked(entry, scratch))

@@ -80,14 +80,18 @@ __noinline int has_nat_entry(void)
 	return lookup_nat(scratch, build_tuple(scratch, false)) != 0;
 }
 
-// Returns the NAT entry for `scratch->pkt`, and sets `scratch->nat_tuple`. Returns NULL if the
-// packet has to go through the kernel.
-static __always_inline struct flow_entry *lookup_nat_entry(struct scratch *scratch, __u32 ifindex)
+// Loads the NAT for `scratch->pkt`. Returns false if the packet has to go through the kernel.
+static __always_inline bool find_nat(struct scratch *scratch, __u32 ifindex)
 {
-	struct flow_entry *entry = lookup_nat(scratch, build_tuple(scratch, false));
+	struct flow_entry *entry;
 
+	build_tuple(scratch, false);
+	// A tunnelled packet's entry names the VXLAN device, which the packet has not reached.
+	if (scratch->flow.has_nat == NAT_LOADED)
+		return scratch->nat.in_ifindex == ifindex || scratch->flow.vni;
+	entry = lookup_nat(scratch, &scratch->tuple);
 	if (!entry || entry->in_ifindex != ifindex)
-		return 0;
+		return false;
 	own_end(entry, &scratch->ref)->last_ns = scratch->now_ns;
 	if (scratch->pkt.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)) {
 		// The connection is closing, or a new one reuses its tuple.
@@ -96,12 +100,12 @@ static __always_inline struct flow_entry *lookup_nat_entry(struct scratch *scrat
 		entry = lookup_nat(scratch, &scratch->nat_tuple);
 		if (entry)
 			entry->has_nat = 0;
-		return 0;
+		return false;
 	}
 	if (!may_skip_kernel(entry, scratch))
-		return 0;
-	scratch->nat_tuple = entry->nat_tuple;
-	return entry;
+		return false;
+	load_nat(entry, scratch);
+	return true;
 }
 
 // Returns whether the fast path may NAT a pod's packets. A pod with its own XDP program is
@@ -111,19 +115,23 @@ static __always_inline bool port_allows_nat_offload(const struct port *port)
 	return port && !port->by_veth && port->network == DEFAULT_NETWORK;
 }
 
-// Returns whether an entry may be used for a packet from or to `port`. A policy's verdict lapses
+// Returns whether the NAT may be used for a packet from or to `port`. A policy's verdict lapses
 // when the ruleset changes, until the kernel has forwarded another packet.
-static __always_inline bool verdict_holds(struct flow_entry *entry, const struct port *port)
+static __always_inline bool verdict_holds(struct scratch *scratch, const struct port *port)
 {
+	struct flow_entry *entry;
 	__u32 epoch;
 
 	if (!port || !port->policy_enforced)
 		return true;
 	epoch = current_ruleset_epoch();
-	if (entry->generation == epoch)
+	if (scratch->nat.generation == epoch)
 		return true;
-	entry->validated_ns = 0;
-	entry->generation = epoch;
+	entry = lookup_nat(scratch, &scratch->tuple);
+	if (entry) {
+		entry->validated_ns = 0;
+		entry->generation = epoch;
+	}
 	return false;
 }
 
@@ -144,26 +152,24 @@ __noinline int select_nat_action(struct __sk_buff *skb, __u32 src_id, __u32 mode
 	__u32 underlay_id = UNDERLAY_PORT, *id;
 	struct route route;
 	struct port *port;
-	struct flow_entry *entry;
 
 	if (!scratch || mode == MODE_OFF || !is_tcp_or_udp(&scratch->pkt))
 		return NAT_PASS;
 	// The flags of a truncated TCP header are unknown.
 	if (scratch->pkt.protocol == IPPROTO_TCP && scratch->pkt.l4_hlen < TCP_HLEN)
 		return NAT_PASS;
-	entry = lookup_nat_entry(scratch, skb->ifindex);
-	if (!entry || !verdict_holds(entry, lookup_port(src_id).port))
+	if (!find_nat(scratch, skb->ifindex) || !verdict_holds(scratch, lookup_port(src_id).port))
 		return NAT_PASS;
 	scratch->wire_len = measure_segments(&scratch->pkt, skb->gso_size);
-	scratch->target = entry->out_ifindex;
+	scratch->target = scratch->nat.out_ifindex;
 	id = bpf_map_lookup_elem(&links, &scratch->target);
 	if (id) {
 		scratch->target = *id;
 		port = bpf_map_lookup_elem(&ports, id);
-		if (!port_allows_nat_offload(port) || !verdict_holds(entry, port) ||
+		if (!port_allows_nat_offload(port) || !verdict_holds(scratch, port) ||
 		    !can_deliver(skb, port, scratch->wire_len, mode))
 			return NAT_PASS;
-		return src_id == UNDERLAY_PORT || entry->is_reply ? NAT_TO_POD_RETRACE : NAT_TO_POD;
+		return src_id == UNDERLAY_PORT || scratch->nat.is_reply ? NAT_TO_POD_RETRACE : NAT_TO_POD;
 	}
 	port = bpf_map_lookup_elem(&ports, &underlay_id);
 	if (!port)

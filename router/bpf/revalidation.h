@@ -28,14 +28,19 @@ static __always_inline __u32 current_ruleset_epoch(void)
 	return epoch ? *epoch : 0;
 }
 
+static __always_inline bool is_fresh(const struct flow_entry *entry, const struct scratch *scratch)
+{
+	return !is_older(entry->validated_ns, scratch->now_ns,
+			 scratch->pkt.is_pure_ack ? REVALIDATE_PREFERRED : REVALIDATE_ANY);
+}
+
 // Returns whether `scratch->pkt` may take the fast path. If it has to revalidate its flow in the
 // kernel instead, updates `probed_ns`.
 static __always_inline bool may_skip_kernel(struct flow_entry *entry, const struct scratch *scratch)
 {
 	__u64 now = scratch->now_ns;
 
-	if (!is_older(entry->validated_ns, now,
-		      scratch->pkt.is_pure_ack ? REVALIDATE_PREFERRED : REVALIDATE_ANY))
+	if (is_fresh(entry, scratch))
 		return true;
 	if (!is_older(entry->validated_ns, now, OFFLOAD_EXPIRY) &&
 	    now - entry->probed_ns < REVALIDATE_RETRY_NS)
@@ -51,6 +56,16 @@ static __always_inline struct flow_entry *lookup_nat(struct scratch *scratch,
 	struct flow_entry *entry = lookup_flow(&scratch->ref, tuple);
 
 	return entry && entry->has_nat == scratch->ref.end + 1 ? entry : 0;
+}
+
+static __always_inline void load_nat(const struct flow_entry *entry, struct scratch *scratch)
+{
+	scratch->flow.has_nat = NAT_LOADED;
+	scratch->nat_tuple = entry->nat_tuple;
+	scratch->nat.in_ifindex = entry->in_ifindex;
+	scratch->nat.out_ifindex = entry->out_ifindex;
+	scratch->nat.is_reply = entry->is_reply;
+	scratch->nat.generation = entry->generation;
 }
 
 #endif

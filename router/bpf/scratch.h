@@ -24,6 +24,9 @@ struct identity {
 	__u64 pod_sets[4];
 };
 
+// A value of `flow.has_nat`: `nat` and `nat_tuple` hold a NAT that needs no revalidation.
+#define NAT_LOADED 4
+
 #define PORT_ID_HINTS 256
 
 struct scratch {
@@ -55,6 +58,11 @@ struct scratch {
 	struct flow_tuple nat_tuple; // the packet's tuple after NAT
 	__u32 wire_len; // from `measure_segments`
 	__u32 target; // a port ID, an ifindex or a next hop ID; see `enum nat_action`
+	// As in `struct flow_entry`, for nat_offload.h.
+	struct {
+		__u32 in_ifindex, out_ifindex, is_reply, generation;
+		__u32 outer_len; // of a tunnelled reply, or 0 if it needs the VXLAN device
+	} nat;
 	struct bpf_fib_lookup fib_params;
 	struct flow_entry new_flow; // all zero, except for the fields that each insertion sets
 	struct {

@@ -23,14 +23,13 @@
 // The arrival time of each flow bucket's last GRO packet.
 DEFINE_ARRAY(last_gro, FLOW_BUCKETS, __u64);
 
-// Additional results of `fast_path_from_underlay`. In both cases, the kernel's VXLAN device
-// decapsulates the packet.
+// Additional results of `fast_path_from_underlay`.
 //
-// The program on that device delivers the packet.
+// The kernel's VXLAN device decapsulates the packet, and the program on that device delivers it.
 #define VIA_VXLAN_DEVICE (-2)
-// The program on that device also applies NAT, and counts the packet for its flow.
-#define NAT_VIA_VXLAN_DEVICE (-3)
-// Another result: the packet is decapsulated, and is a reply on a connection of nodeport.h.
+// The packet is still encapsulated and uncounted, and is a reply whose NAT is offloaded.
+#define OFFLOADED_REPLY (-3)
+// The packet is decapsulated, and is a reply on a connection of nodeport.h.
 #define NODEPORT_REPLY (-10)
 
 // Like `headers_len`, for a VXLAN packet including its outer headers.
@@ -106,31 +105,37 @@ static __always_inline int decapsulate(struct __sk_buff *skb, struct decap_info 
 	return deliver(skb, pkt, UNDERLAY_PORT, &decap->dst);
 }
 
-// Decapsulates a reply on a connection of nodeport.h, unless that needs the VXLAN device.
-static __always_inline bool decapsulate_nodeport_reply(struct __sk_buff *skb,
-						       const struct decap_info *decap)
+// Returns whether a NATed reply can be decapsulated without the VXLAN device.
+static __always_inline bool can_decapsulate_reply(struct __sk_buff *skb,
+						  const struct decap_info *decap,
+						  const struct packet_info *pkt)
 {
-	struct scratch *scratch = has_nodeport && decap->maybe_nat_reply ? get_scratch() : 0;
+	return !decap->outer.has_udp_csum && decap->outer.is_ipv6 == pkt->is_ipv6 &&
+	       !((decap->outer.tos ^ pkt->tos) & ECN_MASK) && !needs_vxlan_device(skb, pkt);
+}
 
-	if (!scratch || decap->outer.has_udp_csum || decap->outer.is_ipv6 != scratch->pkt.is_ipv6 ||
-	    ((decap->outer.tos ^ scratch->pkt.tos) & ECN_MASK))
-		return false;
-	return nodeport_has_reply() && !needs_vxlan_device(skb, &scratch->pkt) &&
-	       !bpf_skb_adjust_room(skb, -(__s32)decap->outer_len, BPF_ADJ_ROOM_MAC, DECAP_FLAGS);
+static __always_inline bool decapsulate_reply(struct __sk_buff *skb, const struct scratch *scratch)
+{
+	return scratch->nat.outer_len && !bpf_skb_adjust_room(skb, -(__s32)scratch->nat.outer_len,
+							      BPF_ADJ_ROOM_MAC, DECAP_FLAGS);
 }
 
 // Handles a VXLAN packet that may be a reply to a local pod or to an external client. If its NAT is
-// offloaded, the program on the VXLAN device forwards it. Otherwise it goes to the kernel, with a
-// mark that saves nftables from validating the sender again.
-static __always_inline int defer_nat_reply(struct __sk_buff *skb, const struct decap_info *decap)
+// not on the fast path, it goes to the kernel, with a mark that saves nftables from validating the
+// sender again.
+static __always_inline int classify_nat_reply(struct __sk_buff *skb, const struct decap_info *decap,
+					      struct scratch *scratch)
 {
-	if (!decap->maybe_nat_reply || !has_vxlan_device(&decap->outer, DEFAULT_NETWORK))
+	scratch->nat.outer_len = can_decapsulate_reply(skb, decap, &scratch->pkt) ? decap->outer_len : 0;
+	if (has_nodeport && nodeport_has_reply() && decapsulate_reply(skb, scratch))
+		return NODEPORT_REPLY;
+	if (!has_vxlan_device(&decap->outer, DEFAULT_NETWORK))
 		return TC_ACT_UNSPEC;
 	skb->mark = known_sender_mark;
 	if (!has_nat_entry())
 		return TC_ACT_UNSPEC;
 	skb->mark = validated_mark;
-	return NAT_VIA_VXLAN_DEVICE;
+	return OFFLOADED_REPLY;
 }
 
 // Validates a VXLAN packet from another node, and delivers it if the fast path has a route for it.
@@ -143,14 +148,29 @@ __noinline int fast_path_from_underlay(struct __sk_buff *skb, enum fast_path_mod
 	if (!scratch)
 		return TC_ACT_UNSPEC;
 	if (!parse_tunnel_packet(data, end, skb->len, skb->gso_size, &decap, scratch))
-		return decapsulate_nodeport_reply(skb, &decap) ? NODEPORT_REPLY :
-								 defer_nat_reply(skb, &decap);
+		return decap.maybe_nat_reply ? classify_nat_reply(skb, &decap, scratch) : TC_ACT_UNSPEC;
 	if (!can_deliver(skb, decap.dst.port, scratch->wire_len, mode))
 		return TC_ACT_UNSPEC;
 	// Verifying an outer UDP checksum is left to the kernel.
 	if (decap.outer.has_udp_csum || needs_vxlan_device(skb, &scratch->pkt))
 		return defer_to_vxlan_device(skb, &decap.outer, decap.dst.port->network);
 	return decapsulate(skb, &decap, &scratch->pkt);
+}
+
+// Delivers a NATed reply to a local pod, or else leaves it to the program on the VXLAN device.
+static __always_inline int deliver_nat_reply(struct __sk_buff *skb, enum fast_path_mode mode)
+{
+	struct scratch *scratch = get_scratch();
+	int ret;
+
+	if (!scratch || scratch->flow.has_nat != NAT_LOADED || !scratch->nat.outer_len ||
+	    select_nat_action(skb, UNDERLAY_PORT, mode) != NAT_TO_POD_RETRACE ||
+	    !decapsulate_reply(skb, scratch))
+		return TC_ACT_UNSPEC;
+	skb->mark = 0;
+	ret = nat_to_pod(skb, UNDERLAY_PORT, scratch->target, true);
+	trace_report(HANDLER_FAST_PATH);
+	return ret == TC_ACT_UNSPEC ? TC_ACT_SHOT : ret;
 }
 
 // Returns false if the linear data shows that a packet is not UDP. Does not pull any data.
@@ -253,8 +273,8 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 		// The connection has just been handed over, and the kernel expects a tunnel packet.
 		return ret == TC_ACT_UNSPEC ? to_tc_action(drop(OUTCOME_AWAITS_CONNTRACK)) : ret;
 	}
-	if (ret == NAT_VIA_VXLAN_DEVICE)
-		return TC_ACT_UNSPEC;
+	if (ret == OFFLOADED_REPLY)
+		return deliver_nat_reply(skb, mode);
 	if (ret != TC_ACT_UNSPEC) {
 		trace_report(HANDLER_FAST_PATH);
 		return ret == VIA_VXLAN_DEVICE ? TC_ACT_UNSPEC : ret;
