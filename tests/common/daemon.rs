@@ -28,7 +28,7 @@ pub struct TestAgent {
     /// The binary to run as the agent, instead of this build's.
     pub program: Option<String>,
     pub(super) arguments: Vec<String>,
-    pub(super) environment: Vec<(String, String)>,
+    pub environment: Vec<(String, String)>,
     /// A shell script that sets up the agent's private mount namespace.
     pub(super) mounts: Option<String>,
     /// A lowered limit on the agent's open files (`RLIMIT_NOFILE`), if the test sets one.

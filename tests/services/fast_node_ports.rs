@@ -11,7 +11,7 @@ use viaduct_fib::FAST_PATH_SNAT_PORTS;
 
 use crate::common::nat_cluster::{NODE, SERVICE, SERVICES};
 use crate::common::{
-    Namespace, PYTHON, Process, TestAttachMode, Topology, run_ok, script, wait_for,
+    Namespace, PYTHON, Process, TestAttachMode, Topology, decode, run_ok, script, wait_for,
 };
 
 const KEY: &str = "fast_node_ports = true\n";
@@ -76,13 +76,22 @@ fn pin(cluster: &Topology<3>, map: &str) -> PathBuf {
     pins.join(format!("hooks-map-{map}"))
 }
 
+/// Restarts the first agent with a flow table that has room for [`TABLE_CAPACITY`] connections.
+fn enlarge_flow_table(cluster: &mut Topology<3>) {
+    cluster.agents[0].stop();
+    std::fs::remove_file(pin(cluster, "flow_table-2")).expect("the table");
+    let size = ("VIADUCT_TEST_MAP_ENTRIES".into(), "32768".into());
+    cluster.agents[0].environment.push(size);
+    cluster.agents[0].start();
+}
+
 /// Returns the number of connections that only the fast path knows.
 fn table_size(cluster: &Topology<3>) -> usize {
     let mut dump = std::process::Command::new("bpftool");
     dump.args(["map", "dump", "pinned"]);
-    let entries = run_ok(dump.arg(pin(cluster, "flow_table-2")));
-    // `NODEPORT_REQUEST_ZONE`.
-    entries.matches(r#""zone": 32766"#).count()
+    let usage: serde_json::Value = decode(&run_ok(dump.arg(pin(cluster, "flow_usage-2"))));
+    // `NODEPORT_SHARE`.
+    decode(&usage[0]["value"]["shares"][4095]["entries"].to_string())
 }
 
 /// Lists the first node's conntrack entries for the NodePort.
@@ -321,7 +330,8 @@ fn only_external_clients_get_a_connection() {
 
 #[test]
 fn stray_syns_break_no_connection() {
-    let Some(cluster) = cluster() else { return };
+    let Some(mut cluster) = cluster() else { return };
+    enlarge_flow_table(&mut cluster);
     let mut client = Client::new(&cluster.outside, NODE[0]);
     client.open("kernel", 2000);
     wait_for("an entry with that connection's tuple", || {
@@ -350,7 +360,8 @@ fn stray_syns_break_no_connection() {
 /// A scan from several addresses fills the whole table, despite the quota for each client.
 #[test]
 fn a_full_table_evicts_no_connection_and_gives_up_handshakes_early() {
-    let Some(cluster) = cluster() else { return };
+    let Some(mut cluster) = cluster() else { return };
+    enlarge_flow_table(&mut cluster);
     let mut client = Client::new(&cluster.outside, NODE[0]);
     let backend = &cluster.pods[2].namespace;
     backend.run("nft add table ip test");
