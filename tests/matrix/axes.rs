@@ -37,7 +37,7 @@ axes! {
     }
     4 pod: PodKind {
         Plain "plain-pod", Limited "bandwidth", OneWayLimit "one-way-bandwidth",
-        HostPort "host-port", WidePorts "wide-ports"
+        HostPort "host-port", WidePorts "wide-ports", BigTcp "big-tcp"
     }
     5 host: Host {
         Plain "plain-host", StrictRpFilter "rp-filter-1", LooseRpFilter "rp-filter-2",

@@ -34,8 +34,10 @@ impl Combination {
                 Attachment::XskPods => TestAttachMode::XskPods,
                 Attachment::NoFastPath => TestAttachMode::Tc,
             }),
-            underlay: match self.tunnel() {
-                Tunnel::Native => "routing = 'auto'",
+            underlay: match (self.tunnel(), self.pod()) {
+                (Tunnel::Native, PodKind::BigTcp) => "routing = 'auto'\nbig_tcp = true",
+                (Tunnel::Native, _) => "routing = 'auto'",
+                (_, PodKind::BigTcp) => "big_tcp = true",
                 _ => "",
             },
             slow_path: match self.host() {

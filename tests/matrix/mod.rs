@@ -28,11 +28,11 @@ use crate::common::Testbed;
 /// The combinations of `./dev test`. Each value occurs at least once.
 const SUBSET: [&str; 6] = [
     "tc,encrypted,socket-lb,both-policies,host-port,second-nic,restart",
-    "tc,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced",
+    "tc,vxlan4,dsr,ingress-policy,big-tcp,rp-filter-1,backend-replaced",
     "tc,native,fast-node-ports,added-policy,wide-ports,forward-drop,kill",
     "xdp-underlay,vxlan6,dsr,no-policy,one-way-bandwidth,rp-filter-2,kill",
     "xsk-pods,vxlan4,dnat,added-policy,bandwidth,no-masquerade,no-event",
-    "no-fast-path,vxlan6,kube-proxy,no-policy,bandwidth,plain-host,restart",
+    "no-fast-path,vxlan6,kube-proxy,no-policy,plain-pod,plain-host,restart",
 ];
 const CLUSTERS_AT_ONCE: usize = 2;
 const FAILURES_SHOWN: usize = 8;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 
+use super::axes::PodKind;
 use super::cluster::Cluster;
 use super::findings::Fault;
 use super::model::{Client, Family, Path, Target, Traffic};
@@ -14,6 +15,8 @@ use crate::common::{Flow, Reply, SMALL};
 
 /// The length of a message that needs three packets.
 pub(super) const LARGE: usize = 3500;
+/// The length of a message during which TCP reaches packets above 64 kB.
+const BULK: usize = 600_000;
 
 pub(super) type Outcome = Result<(), (Fault, String)>;
 
@@ -127,6 +130,9 @@ impl Probe {
         let mut sizes = [[SMALL; 2], full, [LARGE; 2]];
         if self.path.traffic == Traffic::FragmentedUdp {
             sizes.reverse();
+        } else if self.path.traffic == Traffic::Tcp && cluster.combination.pod() == PodKind::BigTcp
+        {
+            sizes[2] = [BULK; 2];
         }
         (sizes.into_iter()).try_for_each(|lengths| self.check(cluster, lengths, timeout))
     }
