@@ -80,10 +80,13 @@ int viaduct_tc_to_isolated(struct __sk_buff *skb)
 	return handle_egress(skb, false);
 }
 
-// Egress of the underlay interface. A reply to an external client revalidates its NAT entry.
+// Egress of the underlay interface. It is part of the interlock, and a reply to an external client
+// revalidates its NAT entry here.
 SEC("classifier")
 int viaduct_tc_left(struct __sk_buff *skb)
 {
+	if (skb->ingress_ifindex && skb->priority == UNEVALUATED_PRIORITY)
+		return to_tc_action(drop(OUTCOME_NO_POLICY_RULES));
 	if (skb->mark != reverse_nat_mark)
 		return TC_ACT_UNSPEC;
 	skb->mark = 0;

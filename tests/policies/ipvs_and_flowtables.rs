@@ -374,6 +374,23 @@ fn policies_are_enforced_beside_a_flowtable() {
     site.check_interlock();
 }
 
+/// The rule forwards locked packets past the policies, as a flowtable does.
+#[test]
+fn unevaluated_packets_do_not_leave_through_the_underlay() {
+    let mut site = Site::new();
+    site.set_policy("web", "policyTypes: [Egress]");
+    site.shop.agents[0].kill();
+    site.host().run("nft delete table inet viaduct");
+    let bypass = "table inet bypass { chain unlock {
+        type filter hook prerouting priority 0; iifname veth-web meta pkttype set host; }; }";
+    site.feed("nft -f -", bypass);
+    let mut flows = Flows::default();
+    for ip in OUTSIDE {
+        flows.open(&site.shop.pods[0].namespace, socket_address(ip, 8080), 8080);
+    }
+    Site::assert_blocked(flows, &[&site.shop.outside]);
+}
+
 /// The evaluation of a pod's requests to its node is deferred even on a host without IPVS.
 #[test]
 fn policies_are_enforced_beside_dnat_rules() {

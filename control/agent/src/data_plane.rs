@@ -141,7 +141,14 @@ pub trait DataPlane: Send {
 
     /// Sets the Services, whether nftables has them, and the host's addresses. Once this returns,
     /// the datapath must open no UDP flow to a removed backend.
-    fn set_services(&mut self, _rules: &Arc<ServiceRuleset>, _installed: bool, _host: &[IpAddr]) {}
+    fn set_services(
+        &mut self,
+        _rules: &Arc<ServiceRuleset>,
+        _installed: bool,
+        _host: &[IpAddr],
+        _has_flowtable: bool,
+    ) {
+    }
 
     /// Sets the pod interfaces whose traffic is blocked whenever Viaduct's nftables table is
     /// missing. The given set of ifindexes replaces the previous set. It can include interfaces

@@ -40,6 +40,7 @@ pub enum Client {
 
 /// The settings and addresses of a node on which [`mechanism`] depends.
 #[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct ServiceNode {
     /// Whether socket load balancing is on.
     pub socket_lb: bool,
@@ -47,6 +48,8 @@ pub struct ServiceNode {
     pub fast_node_ports: bool,
     /// Whether direct server return is on.
     pub dsr: bool,
+    /// Whether policies are enforced beside a flowtable.
+    pub has_flowtable: bool,
     /// The cluster CIDRs.
     pub cluster_prefixes: Vec<IpNet>,
     /// The node's podCIDRs.
@@ -110,6 +113,7 @@ pub fn mechanism(
             "a socket cannot change its address family"
         }
         UdpFlows if !service.virtual_address => "the frontend is not a ClusterIP",
+        UdpFlows if node.has_flowtable => "only nftables can keep a flow out of the flowtable",
         // A node-local DNS cache takes over a Service that way.
         UdpFlows if node.host_addresses.contains(&at.address) => "the host has the ClusterIP",
         UdpFlows if backends().len() > MAX_UDP_BACKENDS => "the Service has over 64 backends",

@@ -190,13 +190,20 @@ impl DataPlane for RouterDataPlane {
         self.router.lock().set_ruleset_epoch(epoch);
     }
 
-    fn set_services(&mut self, rules: &Arc<ServiceRuleset>, installed: bool, host: &[IpAddr]) {
+    fn set_services(
+        &mut self,
+        rules: &Arc<ServiceRuleset>,
+        installed: bool,
+        host: &[IpAddr],
+        has_flowtable: bool,
+    ) {
         let host = host.iter().copied().collect();
         let has_changed = self.services.send_if_modified(|it| {
             let is_same = Arc::ptr_eq(&it.ruleset, rules)
-                && (it.is_installed, &it.node.host_addresses) == (installed, &host);
+                && (it.is_installed, &it.node.host_addresses) == (installed, &host)
+                && it.node.has_flowtable == has_flowtable;
             (it.ruleset, it.is_installed) = (Arc::clone(rules), installed);
-            it.node.host_addresses = host;
+            (it.node.host_addresses, it.node.has_flowtable) = (host, has_flowtable);
             !is_same
         });
         // The task resumes the UDP Services once it has written the change.

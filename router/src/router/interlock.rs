@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use viaduct_fib::PortId;
+
 use super::Router;
 use crate::error::RouterError;
 
@@ -16,6 +18,11 @@ impl Router {
     /// Returns the first failure. The other interfaces are still interlocked.
     pub fn set_interlocked(&mut self, interfaces: &BTreeSet<u32>) -> Result<(), RouterError> {
         let noted = self.programs.set_interlocked(interfaces);
+        // IPVS and flowtables can send a locked packet there.
+        let underlay = self.attached(PortId::UNDERLAY).map(|it| it.ifindex);
+        if let Some(underlay) = underlay.filter(|_| !interfaces.is_empty()) {
+            self.programs.attach_underlay_egress(underlay);
+        }
         noted.and(self.programs.attach_interlock(interfaces))
     }
 }

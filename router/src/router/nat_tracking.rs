@@ -119,7 +119,7 @@ impl Router {
         if underlay != Some(ifindex) {
             return false;
         }
-        self.programs.track_nat_replies(ifindex);
+        self.programs.attach_underlay_egress(ifindex);
         true
     }
 }

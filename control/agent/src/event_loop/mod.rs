@@ -378,7 +378,9 @@ impl<D: DataPlane> Agent<D> {
 
     fn publish_services(&mut self) {
         if let Some((ruleset, installed)) = self.fallback.as_ref().and_then(Fallback::services) {
-            self.reconciler.set_services(ruleset, installed);
+            let has_flowtable = self.fallback.as_ref().is_some_and(Fallback::has_flowtable);
+            self.reconciler
+                .set_services(ruleset, installed, has_flowtable);
         }
     }
 

@@ -7,12 +7,13 @@
 //!
 //! A connection that is older than the rules can still enter a flowtable. If its pod is isolated,
 //! the interlock (`router/bpf/interlock.h`) drops its packets, and a task deletes its conntrack
-//! entry.
+//! entry: after each change of the policies, and periodically.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::sleep;
 use tracing::warn;
 use viaduct_fib::Policies;
 use viaduct_netlink::delete_flowtable_entries;
@@ -20,6 +21,8 @@ use viaduct_nftables::query;
 
 /// The pause between two checks.
 const PAUSE: Duration = Duration::from_secs(5);
+/// The shortest pause between two listings of conntrack.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// The handle of the task that watches the host's flowtables. Dropping it ends the task.
 #[derive(Debug)]
@@ -47,14 +50,24 @@ async fn has_flowtable() -> bool {
         .unwrap_or(false)
 }
 
-async fn check_periodically(found: watch::Sender<bool>, enforced: watch::Receiver<Arc<Policies>>) {
-    while tokio::time::timeout(PAUSE, found.closed()).await.is_err() {
-        let (was_found, policies) = (*found.borrow(), Arc::clone(&enforced.borrow()));
+async fn check_periodically(
+    found: watch::Sender<bool>,
+    mut enforced: watch::Receiver<Arc<Policies>>,
+) {
+    loop {
+        let was_found = *found.borrow();
+        tokio::select! {
+            () = found.closed() => return,
+            Ok(()) = enforced.changed(), if was_found => {}
+            () = sleep(PAUSE) => {}
+        }
+        let policies = Arc::clone(&enforced.borrow_and_update());
         if was_found && !policies.isolated.is_empty() {
             let deleted = delete_flowtable_entries(|ip| policies.isolated.contains_key(&ip));
             if let Err(error) = deleted.await {
                 warn!(%error, "cannot remove the connections of isolated pods from a flowtable");
             }
+            sleep(MIN_PAUSE).await;
         } else if !was_found && has_flowtable().await {
             found.send_replace(true);
         }

@@ -225,6 +225,11 @@ impl Fallback {
         new
     }
 
+    /// Returns whether pods' connections have to be kept out of a flowtable.
+    pub(crate) fn has_flowtable(&self) -> bool {
+        (self.flowtables.as_ref()).is_some_and(|it| *it.found.borrow())
+    }
+
     /// Updates the Services and starts writing their nftables rules. Returns `true` if a full sync
     /// is needed to apply the change. Every change needs a full sync until the first one has
     /// completed.

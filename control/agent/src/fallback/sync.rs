@@ -142,7 +142,9 @@ impl Fallback {
     fn flush_conntrack(&mut self) {
         self.stale_conntrack.flush();
         if let (Some(ruleset), Some(flowtables)) = (&self.policies, &self.flowtables) {
-            (flowtables.policies).send_replace(Arc::clone(&ruleset.policies));
+            flowtables.policies.send_if_modified(|it| {
+                !Arc::ptr_eq(&std::mem::replace(it, Arc::clone(&ruleset.policies)), it)
+            });
         }
     }
 
@@ -186,7 +188,7 @@ impl Fallback {
                 dns: Some(&self.dns),
                 lacks_zones: self.lacks_zones,
                 marks_forwarded: self.firewall.forward_rule.needs_mark(),
-                has_flowtable: (self.flowtables.as_ref()).is_some_and(|it| *it.found.borrow()),
+                has_flowtable: self.has_flowtable(),
                 conntrack_size: super::conntrack_size::current().filter(|_| !self.lacks_connlimit),
             },
         )

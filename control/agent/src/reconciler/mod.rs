@@ -213,8 +213,14 @@ impl<D: DataPlane> Reconciler<D> {
     }
 
     /// Passes the Services to the datapath, with the host's addresses.
-    pub(crate) fn set_services(&mut self, ruleset: &Arc<ServiceRuleset>, installed: bool) {
-        self.data_plane.set_services(ruleset, installed, &self.host);
+    pub(crate) fn set_services(
+        &mut self,
+        ruleset: &Arc<ServiceRuleset>,
+        installed: bool,
+        has_flowtable: bool,
+    ) {
+        self.data_plane
+            .set_services(ruleset, installed, &self.host, has_flowtable);
     }
 
     /// Tells the datapath which destination addresses the kernel must handle. These are the

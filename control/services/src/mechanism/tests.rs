@@ -68,6 +68,7 @@ fn each_mechanism_takes_only_what_it_can_serve() {
     assert_kept("SUFD", |_| {});
     assert_kept("UFD", |it| it.0.socket_lb = false);
     assert_kept("SUD", |it| it.0.fast_node_ports = false);
+    assert_kept("SFD", |it| it.0.has_flowtable = true);
     assert_kept("", |it| it.1.protocol = Protocol::Sctp);
     assert_kept("UD", |it| it.1.protocol = Protocol::Udp);
     assert_kept("", |it| it.2.backends = Arc::default());

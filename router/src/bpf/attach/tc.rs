@@ -117,11 +117,11 @@ impl BpfDatapath {
     }
 
     /// Attaches a tc egress program to the underlay interface. The program sees reply packets after
-    /// the kernel has applied reverse NAT to them.
+    /// the kernel has applied reverse NAT to them, and drops the packets that bypassed policies.
     ///
     /// The program is attached on demand, under traffic. It uses a tcx link where possible, because
     /// the kernel drops a device's outgoing packets while a clsact qdisc is added or removed.
-    pub(crate) fn track_nat_replies(&mut self, underlay: u32) {
+    pub(crate) fn attach_underlay_egress(&mut self, underlay: u32) {
         let program = "viaduct_tc_left";
         if self.clsact {
             let _ = self.attach_egress(program, underlay);
