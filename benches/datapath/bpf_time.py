@@ -8,7 +8,7 @@ from pathlib import Path
 
 from agents import ViaductCluster
 from topology import System
-from workloads import CONNECTIONS, UDP, Workload
+from workloads import CONNECTIONS, UDP, Workload, packets
 
 STATS = Path("/proc/sys/kernel/bpf_stats_enabled")
 
@@ -32,12 +32,13 @@ def run_time_ns(cluster: ViaductCluster) -> int:
 
 
 def per_bpf_millisecond(workload: Workload, system: System, seconds: float) -> float:
-    """Returns the connections or packets per millisecond that the programs on both nodes ran."""
+    """Returns the packets that both pods sent, per millisecond that the programs on both nodes ran."""
     assert isinstance(system, ViaductCluster)
+    pods = (system.client, system.server)
     with stats_enabled():
-        before = run_time_ns(system)
-        count = workload.measure(system, seconds) * seconds
-        return count * 1e6 / (run_time_ns(system) - before)
+        before, sent = run_time_ns(system), sum(packets(it, "tx") for it in pods)
+        workload.measure(system, seconds)
+        return (sum(packets(it, "tx") for it in pods) - sent) * 1e6 / (run_time_ns(system) - before)
 
 
 BPF_CONNECTIONS, BPF_UDP = (

@@ -71,15 +71,15 @@ def cluster_ip_queries(system: System, seconds: float) -> float:
     return float(run_generator(list(map(str, command)), seconds))
 
 
-def received_packets(namespace: str) -> int:
+def packets(namespace: str, direction: str) -> int:
     link = json.loads(run(namespace, "ip", "-json", "-statistics", "link", "show", "eth0"))[0]
-    return int(link["stats64"]["rx"]["packets"])
+    return int(link["stats64"][direction]["packets"])
 
 
 def one_way_udp(system: System, seconds: float) -> float:
-    before = received_packets(system.client)
+    before = packets(system.client, "rx")
     rate = generate("udp", system, (system.server_ip, POD_PORT), POD_PORT, seconds)
-    if (replies := received_packets(system.client) - before) > MAX_STRAY_PACKETS:
+    if (replies := packets(system.client, "rx") - before) > MAX_STRAY_PACKETS:
         fail(f"the sender of one-way UDP received {replies} packets")
     return rate
 
