@@ -133,6 +133,7 @@ struct decap_info {
 	// The sender is valid, but the packet cannot be delivered as it is. It may be a reply that
 	// needs reverse NAT.
 	bool maybe_nat_reply;
+	bool is_for_node; // its destination is in the cluster, and the kernel serves it
 };
 
 // Returns the network of a VXLAN packet, or NULL if its tunnel does not end here. The result is
@@ -186,6 +187,7 @@ static __always_inline bool validate_inner(struct decap_info *decap, struct scra
 	decap->dst = lookup_port(dst_route.id);
 	// A packet for this node itself may be a reply to an external client that was SNATed.
 	decap->maybe_nat_reply = network->id == DEFAULT_NETWORK && dst_route.type == ROUTE_NONE;
+	decap->is_for_node = dst_route.in_cluster == FOR_KERNEL;
 	if (dst_route.type != ROUTE_LOCAL || !decap->dst.port)
 		return false;
 	// Conntrack needs a node's TCP replies (steering.h).

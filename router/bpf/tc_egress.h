@@ -66,11 +66,48 @@ static __always_inline int handle_egress(struct __sk_buff *skb, bool counts_pack
 	return TC_ACT_UNSPEC;
 }
 
+// Encapsulates a TCP segment in place of the kernel's VXLAN device, so that the outer packet skips
+// routing and netfilter. Returns TC_ACT_UNSPEC if the packet is unchanged.
+__noinline int encapsulate_for_kernel(struct __sk_buff *skb)
+{
+	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
+	struct packet_info pkt = { .length = big_tcp_len(skb->len) };
+	const struct tunnel_path *path;
+	struct tunnel_egress egress;
+	struct ethhdr macs __attribute__((aligned(2)));
+	__u32 *hop_id;
+	__u16 sport;
+	int ret;
+
+	if (current_mode() != MODE_MANAGED || data + ETH_HLEN > end || !parse_packet(data, end, &pkt) ||
+	    pkt.protocol != IPPROTO_TCP || skb->len != ETH_HLEN + pkt.length)
+		return TC_ACT_UNSPEC;
+	hop_id = lookup_remote(DEFAULT_NETWORK, &pkt.daddr);
+	if (!hop_id || !lookup_egress(&pkt, *hop_id, measure_segments(&pkt, skb->gso_size), &egress))
+		return TC_ACT_UNSPEC;
+	path = egress.path;
+	copy_inner_macs(&macs, path);
+	// The destination MAC shows that the kernel has routed the packet to that node.
+	if (path->needs_udp_csum || !mac_equal(data, macs.h_dest))
+		return TC_ACT_UNSPEC;
+	sport = vxlan_source_port(egress.hash);
+	ret = path->header_len == ENCAP_LEN_V4 ?
+		      push_tunnel_headers(skb, &pkt, path, outer_tos(&pkt, path), sport, false) :
+		      push_tunnel_headers(skb, &pkt, path, outer_tos(&pkt, path), sport, true);
+	if (ret != TC_ACT_OK)
+		return ret;
+	count_packet(UNDERLAY_PORT, COUNTER_TX, &pkt);
+	return bpf_redirect(egress.underlay->ifindex, 0);
+}
+
 // Egress of a pod's host-side veth, and of the kernel's VXLAN device.
 SEC("classifier")
 int viaduct_tc_sent(struct __sk_buff *skb)
 {
-	return handle_egress(skb, counts_flows);
+	bool is_external_request = skb->mark == dnat_mark && skb->ingress_ifindex;
+	int ret = handle_egress(skb, counts_flows);
+
+	return ret == TC_ACT_UNSPEC && is_external_request ? encapsulate_for_kernel(skb) : ret;
 }
 
 // Egress of the host-side veth of an isolated pod that uses only the kernel fallback.

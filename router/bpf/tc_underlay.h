@@ -31,6 +31,8 @@ DEFINE_ARRAY(last_gro, FLOW_BUCKETS, __u64);
 #define OFFLOADED_REPLY (-3)
 // The packet is decapsulated, and is a reply on a connection of nodeport.h.
 #define NODEPORT_REPLY (-10)
+// The packet is still encapsulated, and is for this node's own overlay address.
+#define FOR_THIS_NODE (-11)
 
 // Like `headers_len`, for a VXLAN packet including its outer headers.
 static __always_inline __u32 tunnel_headers_len(const void *data, const void *end)
@@ -132,10 +134,15 @@ static __always_inline int classify_nat_reply(struct __sk_buff *skb, const struc
 	if (!has_vxlan_device(&decap->outer, DEFAULT_NETWORK))
 		return TC_ACT_UNSPEC;
 	skb->mark = known_sender_mark;
-	if (!has_nat_entry())
+	if (has_nat_entry()) {
+		skb->mark = validated_mark;
+		return OFFLOADED_REPLY;
+	}
+	if (!decap->is_for_node)
 		return TC_ACT_UNSPEC;
-	skb->mark = validated_mark;
-	return OFFLOADED_REPLY;
+	set_flow_origin(scratch, DEFAULT_NETWORK, node_number(&decap->outer.saddr), decap->outer.vni,
+			HANDLER_KERNEL);
+	return FOR_THIS_NODE;
 }
 
 // Validates a VXLAN packet from another node, and delivers it if the fast path has a route for it.
@@ -171,6 +178,33 @@ static __always_inline int deliver_nat_reply(struct __sk_buff *skb, enum fast_pa
 	ret = nat_to_pod(skb, UNDERLAY_PORT, scratch->target, true);
 	trace_report(HANDLER_FAST_PATH);
 	return ret == TC_ACT_UNSPEC ? TC_ACT_SHOT : ret;
+}
+
+// Decapsulates a validated TCP segment, and passes it to the kernel at its VXLAN device. The outer
+// packet thereby skips routing and netfilter. Returns TC_ACT_UNSPEC if the packet is unchanged.
+__noinline int decapsulate_for_kernel(struct __sk_buff *skb)
+{
+	struct scratch *scratch = get_scratch();
+	__u32 over_ipv6, *ifindex;
+	struct ethhdr *eth;
+
+	// A redirect clears the priority, which shows that a packet was decrypted. On older kernels it
+	// also checks the MTU.
+	if (!has_5_13 || !scratch || skb->priority || scratch->pkt.protocol != IPPROTO_TCP)
+		return TC_ACT_UNSPEC;
+	over_ipv6 = scratch->pkt.is_ipv6;
+	ifindex = bpf_map_lookup_elem(&overlays, &over_ipv6);
+	if (!ifindex || !decapsulate_reply(skb, scratch))
+		return TC_ACT_UNSPEC;
+	eth = (void *)(long)skb->data;
+	if ((void *)(eth + 1) > (void *)(long)skb->data_end)
+		return TC_ACT_SHOT;
+	copy_mac(eth->h_dest,
+		 over_ipv6 ? scratch->tunnel.network.vtep_mac6 : scratch->tunnel.network.vtep_mac);
+	measure_segments(&scratch->pkt, skb->gso_size);
+	trace_set_accountable(true);
+	count_outcome(OUTCOME_PASSED);
+	return bpf_redirect(*ifindex, BPF_F_INGRESS);
 }
 
 // Returns false if the linear data shows that a packet is not UDP. Does not pull any data.
@@ -272,6 +306,14 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 		ret = nodeport_from_backend(skb, mode);
 		// The connection has just been handed over, and the kernel expects a tunnel packet.
 		return ret == TC_ACT_UNSPEC ? to_tc_action(drop(OUTCOME_AWAITS_CONNTRACK)) : ret;
+	}
+	if (ret == FOR_THIS_NODE) {
+		ret = mode == MODE_MANAGED ? decapsulate_for_kernel(skb) : TC_ACT_UNSPEC;
+		if (ret != TC_ACT_UNSPEC) {
+			flow_track(TRACK_BETWEEN_PODS);
+			trace_report(HANDLER_KERNEL);
+			return ret;
+		}
 	}
 	if (ret == OFFLOADED_REPLY)
 		return deliver_nat_reply(skb, mode);
