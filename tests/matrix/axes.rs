@@ -55,6 +55,9 @@ pub(super) const REJECTED: &[&str] = &[
     "xdp-underlay,encrypted",
     "no-fast-path,fast-node-ports",
     "xdp-underlay,fast-node-ports",
+    "no-fast-path,big-tcp",
+    "xdp-underlay,big-tcp",
+    "dsr,big-tcp",
 ];
 
 /// The index of one value of each axis.

@@ -28,11 +28,11 @@ use crate::common::Testbed;
 /// The combinations of `./dev test`. Each value occurs at least once.
 const SUBSET: [&str; 6] = [
     "tc,encrypted,socket-lb,both-policies,host-port,second-nic,restart",
-    "tc,vxlan4,dsr,ingress-policy,big-tcp,rp-filter-1,backend-replaced",
-    "tc,native,fast-node-ports,added-policy,wide-ports,forward-drop,kill",
+    "tc,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced",
+    "tc,native,fast-node-ports,added-policy,big-tcp,forward-drop,kill",
     "xdp-underlay,vxlan6,dsr,no-policy,one-way-bandwidth,rp-filter-2,kill",
-    "xsk-pods,vxlan4,dnat,added-policy,bandwidth,no-masquerade,no-event",
-    "no-fast-path,vxlan6,kube-proxy,no-policy,plain-pod,plain-host,restart",
+    "xsk-pods,vxlan4,dnat,added-policy,wide-ports,no-masquerade,no-event",
+    "no-fast-path,vxlan6,kube-proxy,no-policy,bandwidth,plain-host,restart",
 ];
 const CLUSTERS_AT_ONCE: usize = 2;
 const FAILURES_SHOWN: usize = 8;
@@ -98,7 +98,7 @@ fn remaining_pairs() {
     );
 }
 
-/// Checks the list of rejected pairs, on the three axes that make up the agent's configuration.
+/// Checks the list of rejected pairs, on the axes that make up the agent's configuration.
 #[test]
 fn only_the_listed_pairs_are_rejected() {
     let mut bed = Testbed::new();
@@ -106,7 +106,8 @@ fn only_the_listed_pairs_are_rejected() {
         bed.node(1, 1).namespace,
         bed.directory.path().join("node.toml"),
     );
-    for combination in Combination::product(3) {
+    let with_big_tcp = |it| [it, Combination::parse(&format!("{it},big-tcp"))];
+    for combination in Combination::product(3).into_iter().flat_map(with_big_tcp) {
         let setup = combination.agent_setup();
         let [hook, hooks] = setup.hooks.expect("a mode").config_lines();
         let encryption = if combination.tunnel() == Tunnel::Encrypted {
