@@ -32,8 +32,8 @@ static __always_inline bool parse_vxlan(struct udphdr *udp, void *end, __u32 ip_
 	barrier_var(udp);
 	vxlan = (void *)(udp + 1);
 	// Reserved bits indicate an extension such as GBP or GPE (encap/src/vxlan.rs).
-	if (unlikely((void *)(vxlan + 1) > end || vxlan->flags != VXLAN_VNI_VALID || vxlan->reserved[0] ||
-		     vxlan->reserved[1] || vxlan->reserved[2] || vxlan->reserved2))
+	if (unlikely((void *)(vxlan + 1) > end || vxlan->flags != VXLAN_VNI_VALID ||
+		     vxlan->reserved[0] || vxlan->reserved[1] || vxlan->reserved[2] || vxlan->reserved2))
 		return false;
 	length = ip_payload_len > 0xffff ? ip_payload_len : bpf_ntohs(udp->len);
 	// Trailing bytes after the datagram are left to a worker or the kernel.
@@ -176,7 +176,8 @@ static __always_inline bool validate_inner(struct decap_info *decap, struct scra
 	if (unlikely(!mac_equal(eth->h_dest,
 				decap->outer.is_ipv6 ? network->vtep_mac6 : network->vtep_mac) ||
 		     (eth->h_dest[0] & 1) || !parse_packet(eth, end, &scratch->pkt) ||
-		     decap->outer.inner_frame_len != sizeof(*eth) + scratch->pkt.length || scratch->pkt.ttl <= 1))
+		     decap->outer.inner_frame_len != sizeof(*eth) + scratch->pkt.length ||
+		     scratch->pkt.ttl <= 1))
 		return false;
 	src_route = lookup_route(network->id, decap->outer.vni, &scratch->pkt.saddr);
 	owner = bpf_map_lookup_elem(&next_hops, &src_route.id);

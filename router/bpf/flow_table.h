@@ -36,6 +36,8 @@
 DEFINE_MAP(flow_table, BPF_MAP_TYPE_HASH, 131072, struct flow_tuple, struct flow_entry);
 
 #define SHARE_BITS 12
+// The share of the reply entries of nodeport.h, and of no client.
+#define NODEPORT_SHARE 4095
 
 // Clients with the same hash have one share.
 struct flow_share {
@@ -66,7 +68,7 @@ static __always_inline __u32 share_index(const void *addr, __u8 protocol)
 	const __u64 *words = addr;
 	__u64 hash = (words[0] * HASH_MULTIPLIER ^ swap_halves(words[1])) * HASH_MULTIPLIER;
 
-	return hash >> (64 - SHARE_BITS) ^ (protocol == IPPROTO_TCP);
+	return (hash >> 32) * (NODEPORT_SHARE - 1) >> 32 ^ (protocol == IPPROTO_TCP);
 }
 
 static __always_inline struct flow_share *get_share(struct flow_usage *usage, __u64 index)

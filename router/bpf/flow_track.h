@@ -63,7 +63,7 @@ static __always_inline void classify_new_flow(struct scratch *scratch)
 	new->owner = OWNER_NONE;
 	if (!(scratch->flow.flags & TRACK_BETWEEN_PODS)) {
 		// These sources can be spoofed, so the share is that of the interface.
-		new->share = scratch->flow.vni ? 1 : scratch->flow.sender;
+		new->share = scratch->flow.vni ? 1 : scratch->flow.sender % NODEPORT_SHARE;
 		return;
 	}
 	new->share = share_index(&pkt->saddr, pkt->protocol);

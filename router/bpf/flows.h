@@ -171,8 +171,8 @@ static __always_inline void trace_report(enum packet_handler handler)
 	const struct scratch *scratch = get_scratch();
 	const struct trace_record *trace = get_trace();
 
-	if (unlikely(counts_flows && scratch && trace && (!trace->done || scratch->flow.handler != handler) &&
-		     trace_finish(handler)))
+	if (unlikely(counts_flows && scratch && trace &&
+		     (!trace->done || scratch->flow.handler != handler) && trace_finish(handler)))
 		flow_track(0);
 }
 

@@ -35,10 +35,8 @@ volatile const __u32 locks_all_pods;
 // The set of isolated pods' interfaces, keyed by ifindex.
 DEFINE_MAP(interlocked, BPF_MAP_TYPE_HASH, 4096, __u32, __u32);
 
-static __always_inline bool is_interlocked(const struct __sk_buff *skb)
+static __always_inline bool is_interlocked(__u32 ifindex)
 {
-	__u32 ifindex = skb->ifindex;
-
 	return bpf_map_lookup_elem(&interlocked, &ifindex);
 }
 
@@ -48,13 +46,14 @@ static __always_inline bool bypassed_policy(const struct __sk_buff *skb)
 {
 	if (!skb->ingress_ifindex || skb->priority == allowed_priority)
 		return false;
-	return skb->priority == UNEVALUATED_PRIORITY || is_interlocked(skb);
+	return skb->priority == UNEVALUATED_PRIORITY || is_interlocked(skb->ifindex);
 }
 
 // Keeps the kernel from forwarding a pod's packet unless the table has evaluated it.
 static __always_inline void lock_packet(struct __sk_buff *skb)
 {
-	if (skb->protocol == bpf_htons(ETH_P_ARP) || !(locks_all_pods || is_interlocked(skb)))
+	if (skb->protocol == bpf_htons(ETH_P_ARP) ||
+	    !(locks_all_pods || is_interlocked(skb->ifindex)))
 		return;
 	skb->priority = UNEVALUATED_PRIORITY;
 	if (skb->pkt_type == PACKET_HOST)

@@ -32,8 +32,9 @@
 // The number of flows that are counted at a time. A power of two.
 #define CANDIDATE_BUCKETS 16384
 
-// When a NAT was last set or revalidated, or 0 while external clients' NAT is off.
-DEFINE_ARRAY(external_nat, 1, __u64);
+// Index 0 holds when a NAT was last set or revalidated, or 0 until an external client has one.
+// Index 1 holds 1 if the host has no IPsec policies, which such a client's packets would bypass.
+DEFINE_ARRAY(external_nat, 2, __u64);
 
 // Counts the packets of a possibly busy flow. Among the flows that share a bucket, the busiest one
 // wins (Boyer-Moore majority vote), so that many short flows cannot hide it.
@@ -60,12 +61,27 @@ struct {
 	__uint(max_entries, 1 << 16);
 } offload_events SEC(".maps");
 
+static __always_inline bool lacks_ipsec(void)
+{
+	__u32 index = 1;
+	volatile __u64 *lacks = bpf_map_lookup_elem(&external_nat, &index);
+
+	return lacks && *lacks;
+}
+
+// Returns whether the programs may stand in for the VXLAN device while the kernel does the NAT.
+static __always_inline bool may_tunnel_for_kernel(void)
+{
+	return current_mode() == MODE_MANAGED && lacks_ipsec();
+}
+
 // Returns whether external clients' packets are worth a lookup.
 static __always_inline bool offloads_external_nat(void)
 {
 	volatile __u64 *used_ns = lookup_first(&external_nat);
 
-	return used_ns && *used_ns && !is_older(*used_ns, packet_time_ns(), NAT_TIMEOUT);
+	return used_ns && *used_ns && !is_older(*used_ns, packet_time_ns(), NAT_TIMEOUT) &&
+	       lacks_ipsec();
 }
 
 // Returns whether the reply in `scratch->pkt` has a NAT entry.

@@ -28,10 +28,9 @@ volatile const __u32 has_nodeport = 1;
 volatile const __u32 backend_hash_seed;
 volatile const __u32 first_snat_port = 1024, snat_port_count = 31744;
 
-// The next three constants must match router/src/bpf/nodeport.rs.
+// The next two constants must match router/src/bpf/nodeport.rs.
 #define MAX_NODEPORT_CONNS 4096
 #define PORT_HOLD_BITS 18
-#define NODEPORT_SHARE 4095 // of all reply entries
 
 #define MAX_CONNS_PER_CLIENT (MAX_NODEPORT_CONNS / 4)
 #define PORT_ATTEMPTS 4

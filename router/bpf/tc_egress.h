@@ -79,7 +79,7 @@ __noinline int encapsulate_for_kernel(struct __sk_buff *skb)
 	__u16 sport;
 	int ret;
 
-	if (current_mode() != MODE_MANAGED || data + ETH_HLEN > end || !parse_packet(data, end, &pkt) ||
+	if (!may_tunnel_for_kernel() || data + ETH_HLEN > end || !parse_packet(data, end, &pkt) ||
 	    pkt.protocol != IPPROTO_TCP || skb->len != ETH_HLEN + pkt.length)
 		return TC_ACT_UNSPEC;
 	hop_id = lookup_remote(DEFAULT_NETWORK, &pkt.daddr);
@@ -122,7 +122,7 @@ int viaduct_tc_to_isolated(struct __sk_buff *skb)
 SEC("classifier")
 int viaduct_tc_left(struct __sk_buff *skb)
 {
-	if (skb->ingress_ifindex && skb->priority == UNEVALUATED_PRIORITY)
+	if (skb->priority == UNEVALUATED_PRIORITY && is_interlocked(skb->ingress_ifindex))
 		return to_tc_action(drop(OUTCOME_NO_POLICY_RULES));
 	if (skb->mark != reverse_nat_mark)
 		return TC_ACT_UNSPEC;

@@ -43,7 +43,8 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 		return TC_ACT_UNSPEC;
 	src = lookup_ingress_port(scratch, ifindex);
 	// A redirect would lose an offloaded VLAN tag, or apply it to the outer frame.
-	if (unlikely(!src.port || !src.port->forward_from || skb->vlan_present || (void *)(eth + 1) > end))
+	if (unlikely(!src.port || !src.port->forward_from || skb->vlan_present ||
+		     (void *)(eth + 1) > end))
 		return TC_ACT_UNSPEC;
 	pkt = &scratch->pkt;
 	*pkt = (struct packet_info){ .length = big_tcp_len(skb->len) };
@@ -56,7 +57,8 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 		return TC_ACT_UNSPEC;
 	scratch->wire_len = measure_segments(pkt, skb->gso_size);
 	dst_route = lookup_route(src.port->network, src.port->vni, &pkt->daddr);
-	if (unlikely(dst_route.type != ROUTE_LOCAL && !(dst_route.type == ROUTE_REMOTE && dst_route.in_cluster))) {
+	if (unlikely(dst_route.type != ROUTE_LOCAL &&
+		     !(dst_route.type == ROUTE_REMOTE && dst_route.in_cluster))) {
 		// Steering tracks the packets to pods that have no route here.
 		if (dst_route.type != ROUTE_NONE || !is_tcp_or_udp(pkt) ||
 		    dst_route.in_cluster == FOR_WORKERS)
@@ -66,7 +68,8 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 		return nat_from_pod(skb, scratch, &src, mode);
 	}
 	dst = lookup_port(dst_route.type == ROUTE_LOCAL ? dst_route.id : UNDERLAY_PORT);
-	if (unlikely(!dst.port || (dst.id != UNDERLAY_PORT && !can_deliver(skb, dst.port, scratch->wire_len, mode))))
+	if (unlikely(!dst.port || (dst.id != UNDERLAY_PORT &&
+				   !can_deliver(skb, dst.port, scratch->wire_len, mode))))
 		return TC_ACT_UNSPEC;
 	flags = (src.port->policy_enforced | dst.port->policy_enforced) * TRACK_ENFORCED;
 	set_flow_origin(scratch, src.port->network, ifindex, 0, HANDLER_FAST_PATH);

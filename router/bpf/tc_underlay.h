@@ -128,7 +128,8 @@ static __always_inline bool decapsulate_reply(struct __sk_buff *skb, const struc
 static __always_inline int classify_nat_reply(struct __sk_buff *skb, const struct decap_info *decap,
 					      struct scratch *scratch)
 {
-	scratch->nat.outer_len = can_decapsulate_reply(skb, decap, &scratch->pkt) ? decap->outer_len : 0;
+	scratch->nat.outer_len =
+		can_decapsulate_reply(skb, decap, &scratch->pkt) ? decap->outer_len : 0;
 	if (has_nodeport && nodeport_has_reply() && decapsulate_reply(skb, scratch))
 		return NODEPORT_REPLY;
 	if (!has_vxlan_device(&decap->outer, DEFAULT_NETWORK))
@@ -308,7 +309,7 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 		return ret == TC_ACT_UNSPEC ? to_tc_action(drop(OUTCOME_AWAITS_CONNTRACK)) : ret;
 	}
 	if (ret == FOR_THIS_NODE) {
-		ret = mode == MODE_MANAGED ? decapsulate_for_kernel(skb) : TC_ACT_UNSPEC;
+		ret = may_tunnel_for_kernel() ? decapsulate_for_kernel(skb) : TC_ACT_UNSPEC;
 		if (ret != TC_ACT_UNSPEC) {
 			flow_track(TRACK_BETWEEN_PODS);
 			trace_report(HANDLER_KERNEL);

@@ -384,6 +384,8 @@ fn unevaluated_packets_do_not_leave_through_the_underlay() {
     let bypass = "table inet bypass { chain unlock {
         type filter hook prerouting priority 0; iifname veth-web meta pkttype set host; }; }";
     site.feed("nft -f -", bypass);
+    site.host()
+        .run("sysctl -qw net.ipv4.ip_forward_update_priority=0");
     let mut flows = Flows::default();
     for ip in OUTSIDE {
         flows.open(&site.shop.pods[0].namespace, socket_address(ip, 8080), 8080);

@@ -249,6 +249,39 @@ fn young_connections_survive_upgrades_and_a_rollback() {
     young_connections_survive(&[Some(&released), None]);
 }
 
+/// Without the feature, netfilter sees each segment. It sees the tunnel's packets only under IPsec.
+#[test]
+fn default_node_ports_pass_netfilter_once() {
+    let Some(mut cluster) = cluster() else { return };
+    cluster.agents[0].stop();
+    cluster.agents[0].edit_config(KEY, "");
+    cluster.agents[0].start();
+    let host = &cluster.nodes[0].namespace;
+    host.run("nft add table inet test");
+    for (hook, packets) in [
+        ("forward", "tcp flags syn"),
+        ("input", "udp dport 8472"),
+        ("output", "udp dport 8472"),
+    ] {
+        host.run(&format!(
+            "nft add chain inet test {hook} {{ type filter hook {hook} priority 0; }}"
+        ));
+        host.run(&format!("nft add counter inet test {hook}"));
+        host.run(&format!(
+            "nft add rule inet test {hook} {packets} counter name {hook}"
+        ));
+    }
+    let mut client = Client::new(&cluster.outside, NODE[0]);
+    let mut hooks_passed = || {
+        client.survey(5);
+        let reset = |hook| host.run(&format!("nft reset counter inet test {hook}"));
+        ["forward", "input", "output"].map(|it| !reset(it).contains("packets 0 "))
+    };
+    wait_for("one pass", || hooks_passed() == [true, false, false]);
+    host.run("ip xfrm policy add dst 203.0.113.1 dir out action block");
+    wait_for("two passes", || hooks_passed() == [true; 3]);
+}
+
 /// The first large reply causes an ICMP error, which only conntrack can translate.
 #[test]
 fn path_mtu_discovery_works() {

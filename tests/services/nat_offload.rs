@@ -133,6 +133,22 @@ impl EchoClient {
 }
 
 #[test]
+fn offloaded_replies_to_a_pod_skip_the_vxlan_device() {
+    if TestAttachMode::from_env() != TestAttachMode::FastPath {
+        return;
+    }
+    let cluster = echo_cluster(SERVICES);
+    cluster.use_backends(&[&cluster.pods[2]]);
+    let mut client = EchoClient::new(&cluster.pods[0].namespace, ("udp", 80), SERVICE[0]);
+    let host = &cluster.nodes[0].namespace;
+    let by_device = || host.device_packets("viaduct.1").iter().sum::<u64>();
+    wait_for("direct replies", || {
+        let before = by_device();
+        client.send(500) > 0 && by_device() - before < 50
+    });
+}
+
+#[test]
 fn long_lived_connections_are_offloaded() {
     if !TestAttachMode::from_env().has_fast_path() {
         return;

@@ -65,15 +65,13 @@ impl NatOffloadTask {
     }
 
     async fn check_underlay(&mut self) {
-        let Some(underlay) = self.underlay else {
-            return;
-        };
         // The underlay may have been re-attached.
-        self.router.lock().track_external_replies(underlay);
-        if self.ipsec.may_encrypt().await {
-            // The next check retries.
-            let _ = self.translations.serve_external_clients(false);
+        if let Some(underlay) = self.underlay {
+            self.router.lock().track_external_replies(underlay);
         }
+        let has_ipsec = self.ipsec.may_encrypt().await;
+        // The next check retries.
+        let _ = self.translations.set_has_ipsec(has_ipsec);
     }
 
     async fn offload_batch(&mut self) {
@@ -102,7 +100,7 @@ impl NatOffloadTask {
             if self.ipsec.may_encrypt().await {
                 return Ok("NAT not offloaded: the kernel may encrypt this connection".to_owned());
             }
-            self.translations.serve_external_clients(true)?;
+            self.translations.serve_external_clients()?;
         }
         let original =
             match prepare_nat_offload(candidate.protocol, candidate.client, candidate.backend)

@@ -134,13 +134,20 @@ impl NatOffload {
         Ok(self.table.run(&commands)? == 0)
     }
 
-    /// Turns the offload of external clients' connections on or off. It turns itself off when it
-    /// has been unused for a minute.
+    /// Turns on the offload of external clients' connections, until it is unused for a minute.
     ///
     /// # Errors
     /// Returns the bpf(2) error.
-    pub fn serve_external_clients(&self, enabled: bool) -> io::Result<()> {
-        let used_ns = if enabled { coarse_now().0 } else { 0 };
-        self.external.write(&0, &used_ns)
+    pub fn serve_external_clients(&self) -> io::Result<()> {
+        self.set_has_ipsec(false)?;
+        self.external.write(&0, &coarse_now().0)
+    }
+
+    /// Leaves all packets of external clients to the kernel while the host has IPsec policies.
+    ///
+    /// # Errors
+    /// Returns the bpf(2) error.
+    pub fn set_has_ipsec(&self, has_ipsec: bool) -> io::Result<()> {
+        self.external.write(&1, &u64::from(!has_ipsec))
     }
 }

@@ -20,7 +20,7 @@ use crate::sys::now;
 
 /// The maps of `nodeport.h`.
 pub(super) const MAPS: [&str; 2] = ["nodeport_holds", "nodeport_lease"];
-/// `1 << PORT_HOLD_BITS` and `NODEPORT_SHARE` in `nodeport.h`.
+/// `1 << PORT_HOLD_BITS` and `NODEPORT_SHARE`.
 const HOLD_CELLS: u32 = 1 << 18;
 const SHARE: u16 = 4095;
 /// `NODEPORT_REQUEST_ZONE` and `NODEPORT_REPLY_ZONE` in `flow_entry.h`.

@@ -158,7 +158,7 @@ impl BpfTestRunner {
         original: OriginalTuple,
     ) -> io::Result<()> {
         (self.nat_offload).set_nat(candidate, original, coarse_now().0)?;
-        self.nat_offload.serve_external_clients(true)
+        self.nat_offload.serve_external_clients()
     }
 
     /// Lets the fast path forward a UDP flow for two seconds, as if the kernel had

@@ -18,11 +18,13 @@ impl Router {
     /// Returns the first failure. The other interfaces are still interlocked.
     pub fn set_interlocked(&mut self, interfaces: &BTreeSet<u32>) -> Result<(), RouterError> {
         let noted = self.programs.set_interlocked(interfaces);
-        // IPVS and flowtables can send a locked packet there.
-        let underlay = self.attached(PortId::UNDERLAY).map(|it| it.ifindex);
-        if let Some(underlay) = underlay.filter(|_| !interfaces.is_empty()) {
-            self.programs.attach_underlay_egress(underlay);
+        let result = noted.and(self.programs.attach_interlock(interfaces));
+        // IPVS and flowtables can send a locked packet to the underlay.
+        match self.attached(PortId::UNDERLAY).map(|it| it.ifindex) {
+            Some(it) if !interfaces.is_empty() => {
+                result.and(self.programs.attach_underlay_egress(it))
+            }
+            _ => result,
         }
-        noted.and(self.programs.attach_interlock(interfaces))
     }
 }

@@ -119,7 +119,8 @@ impl Router {
         if underlay != Some(ifindex) {
             return false;
         }
-        self.programs.attach_underlay_egress(ifindex);
+        // Without the program, the replies stay in the kernel.
+        let _ = self.programs.attach_underlay_egress(ifindex);
         true
     }
 }

@@ -121,25 +121,27 @@ impl BpfDatapath {
     ///
     /// The program is attached on demand, under traffic. It uses a tcx link where possible, because
     /// the kernel drops a device's outgoing packets while a clsact qdisc is added or removed.
-    pub(crate) fn attach_underlay_egress(&mut self, underlay: u32) {
+    pub(crate) fn attach_underlay_egress(&mut self, underlay: u32) -> Result<(), RouterError> {
         let program = "viaduct_tc_left";
-        if self.clsact {
-            let _ = self.attach_egress(program, underlay);
+        let attached = if self.clsact {
+            self.attach_egress(program, underlay)
         } else {
-            let _ = self.attach_egress_link(program, underlay);
-        }
+            self.attach_egress_link(program, underlay)
+        };
+        attached
+            .map_err(|e| RouterError::new("cannot attach a tc program to the underlay", e.text()))
     }
 
     /// Attaches a tc egress program as a pinned tcx link, unless this agent already has an egress
-    /// program on the device. A previous agent's link is detached first.
+    /// program on the device. A previous agent's link is detached afterwards.
     fn attach_egress_link(&mut self, program: &str, ifindex: u32) -> Result<(), AttachError> {
         let key = (AttachPoint::TcEgress, ifindex);
         if self.links.contains_key(&key) {
             return Ok(());
         }
         let pin = self.pins.join(format!("link-egress-{ifindex}"));
-        let _ = fs::remove_file(&pin);
         let link = self.attach_tcx(program, &interface_name(ifindex), TcAttachType::Egress)?;
+        let _ = fs::remove_file(&pin);
         let attachment = Attachment {
             handle: self.pin_at(link, pin)?,
             program: program.to_owned(),

@@ -2,6 +2,8 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::Duration;
 
 use libbpf_rs::MapType;
 use zerocopy::{FromBytes, IntoBytes, transmute};
@@ -12,6 +14,7 @@ use crate::bpf::nodeport::{self, NodePortConnection, State};
 use crate::pins::HOOK_MAP;
 
 const CAPACITY: u32 = 4096;
+const HANDSHAKE_TIME: Duration = Duration::from_millis(500);
 
 /// A value of `nodeport_conns`: the tuple after NAT, the time of the SYN, and the state.
 #[repr(C)]
@@ -50,7 +53,13 @@ pub(super) fn import(pins: &Path, commands: &mut Vec<FlowCommand>) -> io::Result
 
 /// Writes the maps, unless they would be empty.
 pub(super) fn export(pins: &Path, flows: &FlowTable) -> io::Result<()> {
-    let connections = nodeport::list(flows)?;
+    let mut connections = nodeport::list(flows)?;
+    // The maps would miss the rest of a handshake.
+    let is_opening = |it: &NodePortConnection| !it.is_established() && it.age() < HANDSHAKE_TIME;
+    while connections.iter().any(is_opening) {
+        sleep(HANDSHAKE_TIME / 10);
+        connections = nodeport::list(flows)?;
+    }
     if connections.is_empty() {
         return Ok(());
     }
