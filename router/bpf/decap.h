@@ -32,12 +32,12 @@ static __always_inline bool parse_vxlan(struct udphdr *udp, void *end, __u32 ip_
 	barrier_var(udp);
 	vxlan = (void *)(udp + 1);
 	// Reserved bits indicate an extension such as GBP or GPE (encap/src/vxlan.rs).
-	if (unlikely((void *)(vxlan + 1) > end || vxlan->flags != VXLAN_VNI_VALID ||
-		     vxlan->reserved[0] || vxlan->reserved[1] || vxlan->reserved[2] || vxlan->reserved2))
+	if ((void *)(vxlan + 1) > end || vxlan->flags != VXLAN_VNI_VALID || vxlan->reserved[0] ||
+	    vxlan->reserved[1] || vxlan->reserved[2] || vxlan->reserved2)
 		return false;
 	length = ip_payload_len > 0xffff ? ip_payload_len : bpf_ntohs(udp->len);
 	// Trailing bytes after the datagram are left to a worker or the kernel.
-	if (unlikely(length != ip_payload_len || length < UDP_VXLAN_HLEN + ETH_HLEN))
+	if (length != ip_payload_len || length < UDP_VXLAN_HLEN + ETH_HLEN)
 		return false;
 	outer->inner_frame_len = length - UDP_VXLAN_HLEN;
 	outer->dst.port = udp->dest;
@@ -49,9 +49,9 @@ static __always_inline bool parse_vxlan(struct udphdr *udp, void *end, __u32 ip_
 static __always_inline bool parse_outer_ipv4(struct iphdr *ip, void *end, __u32 gso_len,
 					     struct outer_info *outer)
 {
-	if (unlikely((void *)(ip + 1) > end || *(__u8 *)ip != IPV4_NO_OPTIONS ||
-		     ip->protocol != IPPROTO_UDP || (ip->frag_off & bpf_htons(IP_MF_OR_OFFSET)) ||
-		     csum_fold16(ipv4_header_sum(ip)) != 0xffff || ipv4_length(ip, gso_len) < sizeof(*ip)))
+	if ((void *)(ip + 1) > end || *(__u8 *)ip != IPV4_NO_OPTIONS ||
+	    ip->protocol != IPPROTO_UDP || (ip->frag_off & bpf_htons(IP_MF_OR_OFFSET)) ||
+	    csum_fold16(ipv4_header_sum(ip)) != 0xffff || ipv4_length(ip, gso_len) < sizeof(*ip))
 		return false;
 	outer->tos = ip->tos;
 	set_v4mapped(&outer->saddr, ip->saddr);
@@ -92,7 +92,7 @@ static __always_inline __u32 set_ecn(const struct packet_info *pkt, void *ip, __
 	struct iphdr *ip4 = ip;
 	__u16 before = *(__u16 *)ip;
 
-	if (likely(tos == pkt->tos))
+	if (tos == pkt->tos)
 		return 0;
 	if (pkt->is_ipv6) {
 		*(__be16 *)ip6 = (*(__be16 *)ip6 & bpf_htons(0xf00f)) | bpf_htons((__u16)tos << 4);
@@ -145,9 +145,9 @@ static __always_inline const struct network_entry *lookup_network(struct scratch
 	__u64 stamp = scratch->now_ns + (gen ? gen->number : 0);
 	const struct network_entry *network;
 
-	if (unlikely(scratch->tunnel.stamp != stamp || scratch->tunnel.vni != outer->vni ||
-		     scratch->tunnel.vtep.port != outer->dst.port ||
-		     !addr_equal(&scratch->tunnel.vtep.address, &outer->dst.address))) {
+	if (scratch->tunnel.stamp != stamp || scratch->tunnel.vni != outer->vni ||
+	    scratch->tunnel.vtep.port != outer->dst.port ||
+	    !addr_equal(&scratch->tunnel.vtep.address, &outer->dst.address)) {
 		network = bpf_map_lookup_elem(&vnis, &outer->vni);
 		if (!network || network->udp_port != outer->dst.port ||
 		    !bpf_map_lookup_elem(&vteps, &outer->dst))
@@ -173,33 +173,32 @@ static __always_inline bool validate_inner(struct decap_info *decap, struct scra
 	scratch->pkt = (struct packet_info){ .length = big_tcp_len(decap->outer.inner_frame_len) };
 	if (!network)
 		return false;
-	if (unlikely(!mac_equal(eth->h_dest,
-				decap->outer.is_ipv6 ? network->vtep_mac6 : network->vtep_mac) ||
-		     (eth->h_dest[0] & 1) || !parse_packet(eth, end, &scratch->pkt) ||
-		     decap->outer.inner_frame_len != sizeof(*eth) + scratch->pkt.length ||
-		     scratch->pkt.ttl <= 1))
+	if (!mac_equal(eth->h_dest,
+		       decap->outer.is_ipv6 ? network->vtep_mac6 : network->vtep_mac) ||
+	    (eth->h_dest[0] & 1) || !parse_packet(eth, end, &scratch->pkt) ||
+	    decap->outer.inner_frame_len != sizeof(*eth) + scratch->pkt.length || scratch->pkt.ttl <= 1)
 		return false;
 	src_route = lookup_route(network->id, decap->outer.vni, &scratch->pkt.saddr);
 	owner = bpf_map_lookup_elem(&next_hops, &src_route.id);
-	if (unlikely(src_route.type != ROUTE_REMOTE || !owner || !owner->present ||
-		     !addr_equal(&owner->vtep, &decap->outer.saddr)))
+	if (src_route.type != ROUTE_REMOTE || !owner || !owner->present ||
+	    !addr_equal(&owner->vtep, &decap->outer.saddr))
 		return false;
 	dst_route = lookup_route(network->id, decap->outer.vni, &scratch->pkt.daddr);
 	decap->dst = lookup_port(dst_route.id);
 	// A packet for this node itself may be a reply to an external client that was SNATed.
 	decap->maybe_nat_reply = network->id == DEFAULT_NETWORK && dst_route.type == ROUTE_NONE;
 	decap->is_for_node = dst_route.in_cluster == FOR_KERNEL;
-	if (unlikely(dst_route.type != ROUTE_LOCAL || !decap->dst.port))
+	if (dst_route.type != ROUTE_LOCAL || !decap->dst.port)
 		return false;
 	// Conntrack needs a node's TCP replies (steering.h).
-	if (unlikely(!src_route.in_cluster && scratch->pkt.protocol == IPPROTO_TCP))
+	if (!src_route.in_cluster && scratch->pkt.protocol == IPPROTO_TCP)
 		return false;
 	scratch->wire_len = measure_segments(&scratch->pkt, gso_size);
 	set_flow_origin(scratch, network->id, node_number(&decap->outer.saddr), decap->outer.vni,
 			HANDLER_FAST_PATH);
-	if (likely(track_on_fast_path(scratch, src_route.in_cluster * TRACK_BETWEEN_PODS |
-						       decap->dst.port->policy_enforced * TRACK_ENFORCED) ==
-		   FLOW_FORWARD))
+	if (track_on_fast_path(scratch, src_route.in_cluster * TRACK_BETWEEN_PODS |
+						decap->dst.port->policy_enforced * TRACK_ENFORCED) ==
+	    FLOW_FORWARD)
 		return true;
 	decap->maybe_nat_reply = scratch->flow.action == FLOW_NAT_REPLY;
 	return false;
@@ -215,7 +214,7 @@ static __always_inline bool parse_tunnel_packet(void *data, void *end, __u32 fra
 
 	if ((void *)(eth + 1) > end)
 		return false;
-	if (likely(eth->h_proto == bpf_htons(ETH_P_IP))) {
+	if (eth->h_proto == bpf_htons(ETH_P_IP)) {
 		decap->outer_len = ENCAP_LEN_V4 - ETH_HLEN;
 		if (!parse_outer_ipv4((void *)(eth + 1), end, big_tcp_len(frame_len), &decap->outer))
 			return false;

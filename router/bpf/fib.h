@@ -182,7 +182,7 @@ static __always_inline struct port_ref lookup_ingress_port(struct scratch *scrat
 	__u16 *hint = &scratch->port_ids[ifindex % PORT_ID_HINTS];
 	struct port_ref ref = lookup_port(*hint);
 
-	if (unlikely(ref.id == UNDERLAY_PORT || !ref.port || ref.port->ifindex != ifindex)) {
+	if (ref.id == UNDERLAY_PORT || !ref.port || ref.port->ifindex != ifindex) {
 		ref = lookup_port_by_ifindex(ifindex);
 		*hint = ref.id;
 	}
@@ -280,8 +280,8 @@ static __always_inline struct route lookup_route(__u32 network, __u32 vni,
 	if (!gen || !entry)
 		return (struct route){};
 	current = *(volatile __u64 *)&gen->number;
-	if (unlikely(entry->generation != current || entry->network != network ||
-		     !addr_equal(&entry->address, addr))) {
+	if (entry->generation != current || entry->network != network ||
+	    !addr_equal(&entry->address, addr)) {
 		// The entry stays invalid until it is complete.
 		*(volatile __u64 *)&entry->generation = 0;
 		entry->network = network;

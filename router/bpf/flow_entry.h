@@ -121,7 +121,7 @@ struct flow_ref {
 // destination address.
 static __always_inline bool is_descending(const __u64 *addrs, const __u16 *ports)
 {
-	if (likely(addrs[1] != addrs[3]))
+	if (addrs[1] != addrs[3])
 		return addrs[1] > addrs[3];
 	return addrs[0] != addrs[2] ? addrs[0] > addrs[2] : ports[0] > ports[1];
 }

@@ -150,7 +150,7 @@ static __always_inline void advance_flow(struct flow_entry *entry, const struct 
 	__u8 flags = scratch->pkt.tcp_flags;
 
 	own->last_ns = scratch->now_ns;
-	if (likely(own->state == END_OPEN && !(flags & (TCP_FIN | TCP_RST))))
+	if (own->state == END_OPEN && !(flags & (TCP_FIN | TCP_RST)))
 		return;
 	other = other_end(entry, ref);
 	if (flags & TCP_RST) {

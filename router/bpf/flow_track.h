@@ -104,8 +104,8 @@ static __always_inline struct flow_entry *open_if_new(struct flow_entry *entry,
 {
 	const struct flow_ref *ref = &scratch->flow.ref;
 
-	if (likely(entry && !is_initial_syn(&scratch->pkt))) {
-		if (likely(!has_lapsed(entry, scratch)))
+	if (entry && !is_initial_syn(&scratch->pkt)) {
+		if (!has_lapsed(entry, scratch))
 			return entry;
 	} else if (entry && !syn_replaces_flow(entry, ref->end)) {
 		if (entry->owner != OWNER_DNAT && !may_be_revoked(entry, scratch))
@@ -150,13 +150,13 @@ static __always_inline enum flow_action select_action(struct flow_entry *entry,
 {
 	bool can_own = (scratch->flow.flags & TRACK_BETWEEN_PODS) && is_tcp_or_udp(&scratch->pkt);
 
-	if (unlikely(entry->owner >= OWNER_CONNTRACK))
+	if (entry->owner >= OWNER_CONNTRACK)
 		return FLOW_NEEDS_CONNTRACK;
 	if (scratch->flow.flags & TRACK_ENFORCED)
 		return can_own ? check_verdict(entry, scratch) : FLOW_NEEDS_VERDICT;
 	// The kernel may deny the packet, so an egress program confirms its flow.
-	if (unlikely(entry->owner == OWNER_NONE && can_own && !entry->has_nat &&
-		     scratch->flow.handler != HANDLER_KERNEL))
+	if (entry->owner == OWNER_NONE && can_own && !entry->has_nat &&
+	    scratch->flow.handler != HANDLER_KERNEL)
 		entry->owner = OWNER_FLOW_TABLE;
 	return FLOW_FORWARD;
 }
@@ -179,25 +179,25 @@ static __always_inline enum flow_action track_and_count(struct scratch *scratch)
 	struct flow_end *own;
 
 	// The source of this sender's earlier packets has been verified.
-	if (unlikely((scratch->flow.flags & TRACK_UNVERIFIED) &&
-		     (!entry || own_end(entry, ref)->sender != scratch->flow.sender ||
-		      own_end(entry, ref)->vni != scratch->flow.vni)))
+	if ((scratch->flow.flags & TRACK_UNVERIFIED) &&
+	    (!entry || own_end(entry, ref)->sender != scratch->flow.sender ||
+	     own_end(entry, ref)->vni != scratch->flow.vni))
 		return FLOW_UNTRACKED;
 	scratch->flow.has_nat = false;
 	entry = open_if_new(entry, scratch);
-	if (unlikely(!entry))
+	if (!entry)
 		return handle_overflow(scratch);
-	if (unlikely(entry->has_nat))
+	if (entry->has_nat)
 		note_nat(entry, scratch);
-	if (unlikely(entry->owner == OWNER_DNAT && entry->client == ref->end))
+	if (entry->owner == OWNER_DNAT && entry->client == ref->end)
 		track_direct_flow(entry, scratch);
-	else if (likely(!may_be_revoked(entry, scratch)))
+	else if (!may_be_revoked(entry, scratch))
 		advance_flow(entry, ref, scratch);
 	own = own_end(entry, ref);
 	own->sender = scratch->flow.sender;
 	own->vni = scratch->flow.vni;
 	// Such a reply is counted after reverse NAT, when it has the Service's address as its source.
-	if (unlikely(entry->owner == OWNER_DNAT && entry->client != ref->end))
+	if (entry->owner == OWNER_DNAT && entry->client != ref->end)
 		return FLOW_NAT_REPLY;
 	if (counts_flows) {
 		own->tcp_flags |= scratch->pkt.tcp_flags;
@@ -215,7 +215,7 @@ __noinline int flow_track(__u32 flags)
 
 	if (!scratch)
 		return FLOW_NEEDS_CONNTRACK;
-	if (likely(scratch->flow.action == FLOW_UNTRACKED)) {
+	if (scratch->flow.action == FLOW_UNTRACKED) {
 		scratch->flow.flags = flags;
 		scratch->flow.action = track_and_count(scratch);
 	}
@@ -225,17 +225,17 @@ __noinline int flow_track(__u32 flags)
 // Tracks a packet that the fast path has parsed into `scratch->pkt` and validated.
 static __always_inline enum flow_action track_on_fast_path(struct scratch *scratch, __u32 flags)
 {
-	if (unlikely(scratch->flow.ref.key.zone || !is_tcp_or_udp(&scratch->pkt)))
+	if (scratch->flow.ref.key.zone || !is_tcp_or_udp(&scratch->pkt))
 		flags &= ~TRACK_BETWEEN_PODS;
 	// These calls are in sequence, because on Linux 6.1 the stack has no room for nested ones.
-	if (unlikely(flow_track(flags) == FLOW_NEEDS_RULES)) {
+	if (flow_track(flags) == FLOW_NEEDS_RULES) {
 		if (begin_evaluation()) {
 			evaluate_rules(true);
 			evaluate_rules(false);
 		}
 		scratch->flow.action = finish_evaluation();
 	}
-	if (unlikely(!scratch->flow.ref.key.zone && may_need_conntrack(&scratch->pkt)))
+	if (!scratch->flow.ref.key.zone && may_need_conntrack(&scratch->pkt))
 		scratch->flow.action = FLOW_NEEDS_CONNTRACK;
 	return scratch->flow.action;
 }

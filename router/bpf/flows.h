@@ -57,7 +57,7 @@ static __always_inline void trace_begin_skb(struct __sk_buff *skb, enum trace_po
 	if (!counts_flows)
 		return;
 	trace_reset(point);
-	if (unlikely(capture_enabled()))
+	if (capture_enabled())
 		trace_load_skb(skb, point);
 }
 
@@ -171,15 +171,15 @@ static __always_inline void trace_report(enum packet_handler handler)
 	const struct scratch *scratch = get_scratch();
 	const struct trace_record *trace = get_trace();
 
-	if (unlikely(counts_flows && scratch && trace &&
-		     (!trace->done || scratch->flow.handler != handler) && trace_finish(handler)))
+	if (counts_flows && scratch && trace && (!trace->done || scratch->flow.handler != handler) &&
+	    trace_finish(handler))
 		flow_track(0);
 }
 
 // Reports a pod's packet that the fast path has forwarded, and may have encapsulated.
 static __always_inline void trace_report_forwarded(struct __sk_buff *skb)
 {
-	if (unlikely(capture_tx_enabled()))
+	if (capture_tx_enabled())
 		capture_encapsulated(skb);
 	trace_report(HANDLER_FAST_PATH);
 }

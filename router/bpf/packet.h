@@ -18,10 +18,6 @@
 #define AF_INET 2
 #define AF_INET6 10
 
-// The programs run with cold caches, so a forwarded packet should take few jumps.
-#define likely(x) __builtin_expect(!!(x), 1)
-#define unlikely(x) __builtin_expect(!!(x), 0)
-
 #define MAX(a, b) ((a) > (b) ? (a) : (b))
 
 #define VLAN_VID_MASK 0x0fff

@@ -19,7 +19,7 @@ static __always_inline void pull_headers(struct __sk_buff *skb, __u32 needed)
 {
 	__u32 linear = (long)skb->data_end - (long)skb->data;
 
-	if (unlikely(linear < needed && linear < skb->len))
+	if (linear < needed && linear < skb->len)
 		bpf_skb_pull_data(skb, skb->len < MAX_HEADERS_LEN ? skb->len : MAX_HEADERS_LEN);
 }
 
@@ -68,7 +68,7 @@ static __always_inline bool parse_l4(void *l4, void *end, struct packet_info *pk
 
 	if ((void *)(ports + 2) > end)
 		return false;
-	if (likely(protocol_has_ports(pkt))) {
+	if (protocol_has_ports(pkt)) {
 		pkt->ports[0] = bpf_ntohs(ports[0]);
 		pkt->ports[1] = bpf_ntohs(ports[1]);
 		pkt->l4_hlen = UDP_HLEN;
@@ -100,9 +100,9 @@ static __always_inline bool parse_l4_strict(void *l4, void *end, struct packet_i
 
 static __always_inline bool parse_ipv4(struct iphdr *ip, void *end, struct packet_info *pkt)
 {
-	if (unlikely((void *)(ip + 1) > end || *(__u8 *)ip != IPV4_NO_OPTIONS ||
-		     (ip->frag_off & bpf_htons(IP_MF_OR_OFFSET)) ||
-		     csum_fold16(ipv4_header_sum(ip)) != 0xffff))
+	if ((void *)(ip + 1) > end || *(__u8 *)ip != IPV4_NO_OPTIONS ||
+	    (ip->frag_off & bpf_htons(IP_MF_OR_OFFSET)) ||
+	    csum_fold16(ipv4_header_sum(ip)) != 0xffff)
 		return false;
 	pkt->length = ipv4_length(ip, pkt->length);
 	pkt->ip_hlen = sizeof(*ip);
@@ -138,7 +138,7 @@ static __always_inline bool parse_ipv6(struct ipv6hdr *ip, void *end, struct pac
 // multicast, fragments, IPv4 options, IPv6 extension headers and neighbour discovery.
 static __always_inline bool parse_packet(struct ethhdr *eth, void *end, struct packet_info *pkt)
 {
-	if (likely(eth->h_proto == bpf_htons(ETH_P_IP)))
+	if (eth->h_proto == bpf_htons(ETH_P_IP))
 		return parse_ipv4((void *)(eth + 1), end, pkt);
 	if (eth->h_proto == bpf_htons(ETH_P_IPV6))
 		return parse_ipv6((void *)(eth + 1), end, pkt);

@@ -23,7 +23,7 @@ DEFINE_MAP(overlays, BPF_MAP_TYPE_HASH, 2, __u32, __u32);
 // veth, so a pod with its own XDP program gets the frame through the veth pair.
 static __always_inline int redirect_to_pod(struct __sk_buff *skb, const struct port *port)
 {
-	if (likely(!port->by_veth))
+	if (!port->by_veth)
 		return bpf_redirect_peer(port->ifindex, 0);
 	// This path crosses the interlock. The fast path forwards only flows that policy allows.
 	skb->priority = allowed_priority;
@@ -53,7 +53,7 @@ static __always_inline int deliver(struct __sk_buff *skb, struct packet_info *pk
 	count_packet(src_id, COUNTER_RX, pkt);
 	count_packet(dst->id, COUNTER_TX, pkt);
 	// The original destination MAC may have made the packet PACKET_OTHERHOST.
-	if (unlikely(skb->pkt_type != PACKET_HOST))
+	if (skb->pkt_type != PACKET_HOST)
 		bpf_skb_change_type(skb, PACKET_HOST);
 	return redirect_to_pod(skb, dst->port);
 }
@@ -122,7 +122,7 @@ static __always_inline int encap_and_redirect(struct __sk_buff *skb, struct pack
 	__u8 tos = outer_tos(pkt, path);
 	int ret;
 
-	if (likely(path->header_len == ENCAP_LEN_V4))
+	if (path->header_len == ENCAP_LEN_V4)
 		ret = encapsulate(skb, pkt, path, tos, vxlan_source_port(egress->hash), false);
 	else if (path->header_len == ENCAP_LEN_V6)
 		ret = encapsulate(skb, pkt, path, tos, vxlan_source_port(egress->hash), true);
@@ -158,14 +158,14 @@ static __always_inline int forward_to_node(struct __sk_buff *skb, struct packet_
 {
 	struct tunnel_egress egress;
 
-	if (unlikely(!lookup_egress(pkt, hop_id, wire_len, &egress)))
+	if (!lookup_egress(pkt, hop_id, wire_len, &egress))
 		return TC_ACT_UNSPEC;
 	// A pod's DSCP must not reach the underlay unless the network copies it.
 	if (may_send_native(pkt, src->port, hop_id, mode) &&
 	    outer_tos(pkt, egress.path) == pkt->tos)
 		return redirect_native(skb, pkt, src->id, &egress);
 	// With several ECMP paths, the kernel's VXLAN device would choose by addresses alone.
-	if (unlikely(egress.path->needs_udp_csum))
+	if (egress.path->needs_udp_csum)
 		return egress.hop->path_count == 1 ?
 			       redirect_to_vxlan_device(skb, pkt, src, egress.path) :
 			       TC_ACT_UNSPEC;

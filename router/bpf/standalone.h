@@ -25,7 +25,7 @@ static __always_inline enum fast_path_mode current_mode(void)
 	if (!has_fast_path)
 		return MODE_OFF;
 	if (!fail_closed)
-		return likely(worker_is_alive(worker)) ? MODE_MANAGED : MODE_STANDALONE;
+		return worker_is_alive(worker) ? MODE_MANAGED : MODE_STANDALONE;
 	veth = bpf_map_lookup_elem(&upcall_veths, &worker);
 	return worker_is_alive(worker) && veth && bpf_map_lookup_elem(&xsks, &veth->xsk_slot) ?
 		       MODE_MANAGED :

@@ -43,22 +43,20 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 		return TC_ACT_UNSPEC;
 	src = lookup_ingress_port(scratch, ifindex);
 	// A redirect would lose an offloaded VLAN tag, or apply it to the outer frame.
-	if (unlikely(!src.port || !src.port->forward_from || skb->vlan_present ||
-		     (void *)(eth + 1) > end))
+	if (!src.port || !src.port->forward_from || skb->vlan_present || (void *)(eth + 1) > end)
 		return TC_ACT_UNSPEC;
 	pkt = &scratch->pkt;
 	*pkt = (struct packet_info){ .length = big_tcp_len(skb->len) };
-	if (unlikely(!mac_equal(eth->h_source, src.port->mac) ||
-		     !mac_equal(eth->h_dest, src.port->gateway_mac) || !parse_packet(eth, end, pkt) ||
-		     skb->len != sizeof(*eth) + pkt->length || pkt->ttl <= 1))
+	if (!mac_equal(eth->h_source, src.port->mac) ||
+	    !mac_equal(eth->h_dest, src.port->gateway_mac) || !parse_packet(eth, end, pkt) ||
+	    skb->len != sizeof(*eth) + pkt->length || pkt->ttl <= 1)
 		return TC_ACT_UNSPEC;
 	src_route = lookup_route(src.port->network, src.port->vni, &pkt->saddr);
-	if (unlikely(src_route.type != ROUTE_LOCAL || src_route.id != src.id))
+	if (src_route.type != ROUTE_LOCAL || src_route.id != src.id)
 		return TC_ACT_UNSPEC;
 	scratch->wire_len = measure_segments(pkt, skb->gso_size);
 	dst_route = lookup_route(src.port->network, src.port->vni, &pkt->daddr);
-	if (unlikely(dst_route.type != ROUTE_LOCAL &&
-		     !(dst_route.type == ROUTE_REMOTE && dst_route.in_cluster))) {
+	if (dst_route.type != ROUTE_LOCAL && !(dst_route.type == ROUTE_REMOTE && dst_route.in_cluster)) {
 		// Steering tracks the packets to pods that have no route here.
 		if (dst_route.type != ROUTE_NONE || !is_tcp_or_udp(pkt) ||
 		    dst_route.in_cluster == FOR_WORKERS)
@@ -68,12 +66,11 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 		return nat_from_pod(skb, scratch, &src, mode);
 	}
 	dst = lookup_port(dst_route.type == ROUTE_LOCAL ? dst_route.id : UNDERLAY_PORT);
-	if (unlikely(!dst.port || (dst.id != UNDERLAY_PORT &&
-				   !can_deliver(skb, dst.port, scratch->wire_len, mode))))
+	if (!dst.port || (dst.id != UNDERLAY_PORT && !can_deliver(skb, dst.port, scratch->wire_len, mode)))
 		return TC_ACT_UNSPEC;
 	flags = (src.port->policy_enforced | dst.port->policy_enforced) * TRACK_ENFORCED;
 	set_flow_origin(scratch, src.port->network, ifindex, 0, HANDLER_FAST_PATH);
-	if (unlikely(track_on_fast_path(scratch, flags | TRACK_BETWEEN_PODS) != FLOW_FORWARD))
+	if (track_on_fast_path(scratch, flags | TRACK_BETWEEN_PODS) != FLOW_FORWARD)
 		return scratch->flow.action == FLOW_NAT_REPLY ? nat_from_pod(skb, scratch, &src, mode) :
 								TC_ACT_UNSPEC;
 	if (dst.id == UNDERLAY_PORT)

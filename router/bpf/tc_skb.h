@@ -49,7 +49,7 @@ __noinline int load_flow(struct __sk_buff *skb)
 static __always_inline bool pop_priority_tags(struct __sk_buff *skb)
 {
 #pragma unroll
-	for (int i = 0; i < MAX_VLAN_TAGS && unlikely(skb->vlan_present); i++) {
+	for (int i = 0; i < MAX_VLAN_TAGS && skb->vlan_present; i++) {
 		if ((skb->vlan_tci & VLAN_VID_MASK) || bpf_skb_vlan_pop(skb))
 			return false;
 	}

@@ -96,7 +96,7 @@ static __always_inline int decapsulate(struct __sk_buff *skb, struct decap_info 
 	// Kernels before 6.4 reject these flags, so the VXLAN device handles a change of family.
 	if (pkt->is_ipv6 != decap->outer.is_ipv6)
 		flags |= pkt->is_ipv6 ? DECAP_L3_IPV6 : DECAP_L3_IPV4;
-	if (unlikely(bpf_skb_adjust_room(skb, -(__s32)decap->outer_len, BPF_ADJ_ROOM_MAC, flags)))
+	if (bpf_skb_adjust_room(skb, -(__s32)decap->outer_len, BPF_ADJ_ROOM_MAC, flags))
 		return defer_to_vxlan_device(skb, &decap->outer, decap->dst.port->network);
 	data = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
@@ -155,12 +155,12 @@ __noinline int fast_path_from_underlay(struct __sk_buff *skb, enum fast_path_mod
 
 	if (!scratch)
 		return TC_ACT_UNSPEC;
-	if (unlikely(!parse_tunnel_packet(data, end, skb->len, skb->gso_size, &decap, scratch)))
+	if (!parse_tunnel_packet(data, end, skb->len, skb->gso_size, &decap, scratch))
 		return decap.maybe_nat_reply ? classify_nat_reply(skb, &decap, scratch) : TC_ACT_UNSPEC;
-	if (unlikely(!can_deliver(skb, decap.dst.port, scratch->wire_len, mode)))
+	if (!can_deliver(skb, decap.dst.port, scratch->wire_len, mode))
 		return TC_ACT_UNSPEC;
 	// Verifying an outer UDP checksum is left to the kernel.
-	if (unlikely(decap.outer.has_udp_csum || needs_vxlan_device(skb, &scratch->pkt)))
+	if (decap.outer.has_udp_csum || needs_vxlan_device(skb, &scratch->pkt))
 		return defer_to_vxlan_device(skb, &decap.outer, decap.dst.port->network);
 	return decapsulate(skb, &decap, &scratch->pkt);
 }
@@ -266,7 +266,7 @@ static __always_inline bool is_for_this_host(struct __sk_buff *skb, const struct
 	__u32 ifindex = skb->ifindex;
 	const struct device_entry *dev;
 
-	if (likely(skb->pkt_type == PACKET_HOST))
+	if (skb->pkt_type == PACKET_HOST)
 		return true;
 	dev = bpf_map_lookup_elem(&devices, &ifindex);
 	return !dev || !is_for_other_host(eth, dev);
@@ -288,7 +288,7 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 			return ret;
 	}
 	// Anything but UDP is host traffic or comes from an external client, and needs no steering.
-	if (unlikely(!may_be_vxlan(skb))) {
+	if (!may_be_vxlan(skb)) {
 		ret = nat_from_external(skb, mode);
 		if (ret != TC_ACT_UNSPEC)
 			return ret;

@@ -140,7 +140,7 @@ static __always_inline bool flow_pending_on_upcall(struct __sk_buff *skb, __u32 
 	__u32 bucket, *last_round;
 
 	// The comparison is signed, because the coarse clock may be behind `changed_ns`.
-	if (likely(!gen || (__s64)(packet_time_ns() - gen->changed_ns) > ORDERING_WINDOW_NS))
+	if (!gen || (__s64)(packet_time_ns() - gen->changed_ns) > ORDERING_WINDOW_NS)
 		return false;
 	dev = bpf_map_lookup_elem(&devices, &ifindex);
 	bucket = bpf_get_hash_recalc(skb) % FLOW_BUCKETS;
