@@ -58,6 +58,7 @@ pub(super) const REJECTED: &[&str] = &[
     "no-fast-path,big-tcp",
     "xdp-underlay,big-tcp",
     "dsr,big-tcp",
+    "encrypted,big-tcp",
 ];
 
 /// The index of one value of each axis.
