@@ -133,7 +133,7 @@ BASELINE_POLICY = Comparison("Under a policy, against another build", "policy", 
 ROWS = [
     Row("pod-connections", "New connections, pod to pod", CONNECTIONS, KERNEL, 1.6),
     Row("clusterip-connections", "New connections to a ClusterIP", CLUSTER_IP_CONNECTIONS, KERNEL, 1.6),
-    Row("nodeport-connections", "New connections to a NodePort", NODE_PORT_CONNECTIONS, EXTERNAL, 1.3),
+    Row("nodeport-connections", "New connections to a NodePort", NODE_PORT_CONNECTIONS, EXTERNAL, 1.0),
     Row("nodeport-fast", "The same, with fast_node_ports", NODE_PORT_CONNECTIONS, FAST_EXTERNAL, 1.3),
     Row("pod-tcp", "TCP, one flow", TCP, KERNEL, 1.25),
     Row("pod-udp", "One-way UDP, 64 bytes", UDP, KERNEL, 1.9),
