@@ -235,7 +235,10 @@ impl Scenario {
         self.phase = "while busy";
         let held = std::mem::take(&mut self.held);
         self.held = self.check(held, |it, cluster| {
-            (0..32).try_for_each(|_| it.check(cluster, [SMALL; 2], TIMEOUT))
+            (0..32).try_for_each(|_| it.check(cluster, [SMALL; 2], TIMEOUT))?;
+            // The agent offloads the flows in batches, and the next packets confirm each offload.
+            thread::sleep(Duration::from_secs(1));
+            (0..4).try_for_each(|_| it.check(cluster, [SMALL; 2], TIMEOUT))
         });
     }
 
