@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,8 @@ use crate::common::{SMALL, TestAgent, wait_for};
 
 /// How long an allowed message may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// With more, UDP retransmissions can fill the queue of an encryption worker, and starve TCP.
+const FLOWS_AT_ONCE: usize = 64;
 /// How long to wait for a reply that need not come.
 const BRIEF: Duration = Duration::from_millis(20);
 const DENIED_TAG: &str = "no";
@@ -153,7 +155,7 @@ impl Scenario {
         });
     }
 
-    /// Runs a check on all flows at once, and returns those that pass.
+    /// Runs a check on all flows, and returns those that pass.
     fn check(
         &mut self,
         probes: Vec<Probe>,
@@ -161,7 +163,13 @@ impl Scenario {
     ) -> Vec<Probe> {
         let (cluster, mut passed) = (&self.cluster, Vec::new());
         self.findings.checks += probes.len();
-        for (outcome, probe) in concurrently(probes, |mut it| (check(&mut it, cluster), it)) {
+        let waiting = Mutex::new(probes.into_iter());
+        let next = || waiting.lock().expect("no panic").next();
+        let results = concurrently(0..FLOWS_AT_ONCE, |_| {
+            let results = std::iter::from_fn(next).map(|mut it| (check(&mut it, cluster), it));
+            results.collect::<Vec<_>>()
+        });
+        for (outcome, probe) in results.into_iter().flatten() {
             match outcome {
                 Ok(()) => passed.push(probe),
                 Err((fault, detail)) => self.fail(fault, Some(probe.path), &detail),
@@ -233,13 +241,14 @@ impl Scenario {
     /// Sends enough packets on each held flow for its NAT to be offloaded.
     fn make_flows_busy(&mut self) {
         self.phase = "while busy";
-        let held = std::mem::take(&mut self.held);
-        self.held = self.check(held, |it, cluster| {
-            (0..32).try_for_each(|_| it.check(cluster, [SMALL; 2], TIMEOUT))?;
-            // The agent offloads the flows in batches, and the next packets confirm each offload.
-            thread::sleep(Duration::from_secs(1));
-            (0..4).try_for_each(|_| it.check(cluster, [SMALL; 2], TIMEOUT))
-        });
+        // The agent offloads the flows during the pause, and the next packets confirm each offload.
+        for (pause, messages) in [(0, 32), (1, 4)] {
+            thread::sleep(Duration::from_secs(pause));
+            let held = std::mem::take(&mut self.held);
+            self.held = self.check(held, |it, cluster| {
+                (0..messages).try_for_each(|_| it.check(cluster, [SMALL; 2], TIMEOUT))
+            });
+        }
     }
 
     /// Proves by counters that the attachment has its effect.
