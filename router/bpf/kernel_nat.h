@@ -14,10 +14,10 @@
 
 #include "flow_table.h"
 
-// Aliases stay below Linux's ephemeral ports, where a further clash is unlikely.
-#define FIRST_ALIAS_PORT 16384
-#define ALIAS_PORTS 16384
-#define ALIAS_ATTEMPTS 8
+// The first attempts pick a port below Linux's ephemeral ports, where a further clash is unlikely.
+// The others pick any unprivileged port. The kernel's own NAT starts with as many attempts.
+#define PREFERRED_ALIAS_ATTEMPTS 8
+#define ALIAS_ATTEMPTS 128
 // The share of all aliases. They need an entry even if their client's share is full.
 #define ALIAS_SHARE 2
 
@@ -100,6 +100,11 @@ __noinline int reserve_alias(__u32 real_port)
 	return entry && entry->real_port == real_port;
 }
 
+static __always_inline __u16 random_port(__u32 first, __u32 end)
+{
+	return first + bpf_get_prandom_u32() % (end - first);
+}
+
 // Gives the packet and `scratch->pkt` the alias port of `own`. Returns false if there is none.
 static __always_inline bool apply_alias(struct __sk_buff *skb, struct scratch *scratch,
 					struct flow_end *own)
@@ -111,7 +116,8 @@ static __always_inline bool apply_alias(struct __sk_buff *skb, struct scratch *s
 	for (int i = 0; !pkt->ports[0] || !reserve_alias(real_port); i++) {
 		if (i == ALIAS_ATTEMPTS)
 			return false;
-		pkt->ports[0] = FIRST_ALIAS_PORT + bpf_get_prandom_u32() % ALIAS_PORTS;
+		pkt->ports[0] = i < PREFERRED_ALIAS_ATTEMPTS ? random_port(16384, 32768) :
+							       random_port(1024, 65536);
 	}
 	own->alias_port = pkt->ports[0];
 	return replace_port(skb, pkt->protocol, ETH_HLEN + pkt->ip_hlen, ETH_HLEN + pkt->ip_hlen,

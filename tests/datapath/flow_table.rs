@@ -31,10 +31,15 @@ struct Cluster(Topology<4>);
 
 impl Cluster {
     fn start(program: Option<&str>) -> Self {
+        Self::start_with(program, &[])
+    }
+
+    fn start_with(program: Option<&str>, environment: &[(&str, &str)]) -> Self {
         let setup = AgentSetup {
             more: "services = true\npolicies = true\nservices_at_connect = false",
             hooks: Some(TestAttachMode::FastPath),
             program,
+            environment,
             ..AgentSetup::default()
         };
         let pods = [(1, "client"), (1, "other"), (1, "near"), (2, "far")];
@@ -203,6 +208,23 @@ fn a_direct_and_a_dnated_flow_can_share_a_source_port() {
             sleep(Duration::from_millis(50));
         }
     }
+}
+
+#[test]
+fn a_clashing_flow_finds_a_port_when_the_preferred_ones_are_taken() {
+    let cluster = Cluster::start_with(None, &[("VIADUCT_TEST_MAP_ENTRIES", "65536")]);
+    let [client, _, _, far] = &cluster.0.pods;
+    let [own, vip] = [&*far.v4(), SERVICES[1][0]].map(|it| socket_address(it, PORT));
+    client.namespace.enter(|| {
+        for port in 16_384..32_768 {
+            let socket = UdpSocket::bind(("0.0.0.0", port)).unwrap();
+            socket.send_to(b"x", own).unwrap();
+        }
+    });
+    let _server = far.namespace.serve("server", &[PORT]);
+    let mut flow = client.namespace.flow(Udp, vip, 32_767).unwrap();
+    let reply = flow.exchange([SMALL; 2], TIMEOUT).expect("a reply");
+    assert_ne!(reply.source.port(), 32_767);
 }
 
 #[test]
