@@ -62,6 +62,36 @@ fn gossiping_nodes_encrypt_all_pod_traffic() {
 }
 
 #[test]
+fn congestion_marks_cross_the_tunnel_and_the_dscp_stays_hidden() {
+    for (over_v6, ip) in [(&[][..], "ip"), (&[1, 2], "ip6")] {
+        let (pair, _wire) = static_pair(&AgentSetup {
+            over_v6,
+            ..fast_path()
+        });
+        let [near, far] = &pair.pods;
+        let filter = |at: &Namespace, rule: &str| {
+            at.run("nft add table inet marks");
+            at.run("nft add chain inet marks arrived { type filter hook prerouting priority 0 ; }");
+            at.run("nft flush chain inet marks arrived");
+            at.run(&format!("nft add rule inet marks arrived {rule}"));
+        };
+        // The TOS that is sent, the outer ECN that gets a congestion mark, and the ECN that arrives.
+        for (tos, marked, arrives) in [
+            ("0xba", "ect0", "ce"),
+            ("0xb9", "ect1", "ce"),
+            ("0xba", "ect1", "ect0"),
+            ("0xb8", "not-ect", "not-ect"),
+        ] {
+            let mark = format!("udp dport 7960 {ip} dscp cs0 {ip} ecn {marked} {ip} ecn set ce");
+            filter(&pair.nodes[1].namespace, &mark);
+            filter(&far.namespace, &format!("ip ecn != {arrives} drop"));
+            near.namespace
+                .run(&format!("ping -c1 -W20 -Q {tos} {}", far.v4()));
+        }
+    }
+}
+
+#[test]
 fn messages_are_sent_from_the_vtep_address() {
     let (mut pair, _) = super::rig::pair(|bed, node, pod| {
         let (host, n) = (&node.namespace, node.n);

@@ -10,6 +10,7 @@ use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 
 use crate::counters::{Counter, Counters};
+use crate::ecn::{self, NOT_ECT};
 use crate::encrypt::BUFFER_LEN;
 use crate::key::PublicKey;
 use crate::offload::Coalescer;
@@ -30,7 +31,7 @@ pub(crate) struct Context<'a> {
 
 impl<'a> Context<'a> {
     pub(crate) fn send(self, message: &[u8], to: SocketAddr) {
-        let lost = self.sockets.send(message, message.len(), to);
+        let lost = self.sockets.send(message, message.len(), to, NOT_ECT);
         self.counters.add(Counter::Io, lost);
     }
 
@@ -99,7 +100,10 @@ impl Decryptor {
                 break;
             };
             for message in self.messages[..batch.length].chunks(batch.datagram_len) {
-                let deliver = |packet: &[u8]| self.coalescer.push(packet, &mut write);
+                let deliver = |packet: &mut [u8]| {
+                    ecn::decapsulate(batch.tos, packet);
+                    self.coalescer.push(packet, &mut write);
+                };
                 if let Err(reason) = handle(message, batch.from, &mut self.out, context, deliver) {
                     context.counters.add(reason, 1);
                 }
@@ -115,7 +119,7 @@ fn handle(
     from: SocketAddr,
     out: &mut [u8],
     context: Context<'_>,
-    deliver: impl FnOnce(&[u8]),
+    deliver: impl FnOnce(&mut [u8]),
 ) -> Result<(), Counter> {
     let (table, mut is_data) = (context.table, false);
     let peer = match Tunn::parse_incoming_packet(message).map_err(|_| Counter::Invalid)? {

@@ -8,6 +8,7 @@ use boringtun::noise::Tunn;
 use viaduct_encap::ethernet;
 
 use crate::counters::{Counter, Counters};
+use crate::ecn::{self, NOT_ECT};
 use crate::offload::{Offload, segment};
 use crate::peers::PeerTable;
 use crate::session::{DATA_OVERHEAD, MAX_HANDSHAKE_LEN};
@@ -25,12 +26,13 @@ struct Batch {
     message_len: usize,
     messages: usize,
     to: SocketAddr,
+    tos: u8,
 }
 
 impl Batch {
     /// Returns whether a message of `length` bytes for `to` can join the batch.
-    fn accepts(&self, length: usize, to: SocketAddr) -> bool {
-        self.to == to
+    fn accepts(&self, length: usize, to: SocketAddr, tos: u8) -> bool {
+        (self.to, self.tos) == (to, tos)
             && length <= self.message_len
             && self.length == self.messages * self.message_len
             && self.length + length <= MAX_BATCH_LEN
@@ -38,9 +40,9 @@ impl Batch {
     }
 
     /// Adds the `length` bytes behind the batch's end to it.
-    fn commit(&mut self, length: usize, to: SocketAddr) {
+    fn commit(&mut self, length: usize, to: SocketAddr, tos: u8) {
         if self.messages == 0 {
-            (self.message_len, self.to) = (length, to);
+            (self.message_len, self.to, self.tos) = (length, to, tos);
         }
         self.length += length;
         self.messages += 1;
@@ -48,7 +50,12 @@ impl Batch {
 
     fn send(&mut self, sockets: &Sockets, counters: &Counters) {
         if self.messages > 0 {
-            let lost = sockets.send(&self.buffer[..self.length], self.message_len, self.to);
+            let lost = sockets.send(
+                &self.buffer[..self.length],
+                self.message_len,
+                self.to,
+                self.tos,
+            );
             counters.add(Counter::Io, lost);
         }
         (self.length, self.messages) = (0, 0);
@@ -73,6 +80,7 @@ impl Encryptor {
                 message_len: 0,
                 messages: 0,
                 to: ([0; 4], 0).into(),
+                tos: NOT_ECT,
             },
         }
     }
@@ -114,17 +122,19 @@ impl Encryptor {
         let peer = Tunn::dst_address(packet).and_then(|it| table.by_address.get(&it));
         let peer = peer.ok_or(Counter::NoSession)?;
         let (mut session, to, batch) = (peer.session(), peer.config.endpoint, &mut self.batch);
+        let tos = ecn::outer_tos(packet);
         let done = segment(packet, offload, |packet| {
             let expected = packet.len() + DATA_OVERHEAD;
-            if !batch.accepts(expected, to) {
+            if !batch.accepts(expected, to, tos) {
                 batch.send(sockets, counters);
             }
             let out = &mut batch.buffer[batch.length..];
             match session.encrypt(packet, out, counters) {
                 0 => {}
-                length if length == expected => batch.commit(length, to),
+                length if length == expected => batch.commit(length, to, tos),
                 handshake => {
-                    counters.add(Counter::Io, sockets.send(&out[..handshake], handshake, to));
+                    let lost = sockets.send(&out[..handshake], handshake, to, NOT_ECT);
+                    counters.add(Counter::Io, lost);
                 }
             }
         });

@@ -8,6 +8,7 @@
 
 mod counters;
 mod decrypt;
+mod ecn;
 mod encrypt;
 mod engine;
 mod key;

@@ -39,6 +39,7 @@ pub(crate) struct Received {
     pub(crate) from: SocketAddr,
     pub(crate) length: usize,
     pub(crate) datagram_len: usize,
+    pub(crate) tos: u8,
 }
 
 fn bind(address: SocketAddr, is_shared: bool) -> io::Result<UdpSocket> {
@@ -47,6 +48,9 @@ fn bind(address: SocketAddr, is_shared: bool) -> io::Result<UdpSocket> {
     socket.set_reuse_port(is_shared)?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
+        setsockopt(&socket, sockopt::Ipv6RecvTClass, &true)?;
+    } else {
+        setsockopt(&socket, sockopt::IpRecvTos, &true)?;
     }
     setsockopt(&socket, sockopt::UdpGroSegment, &true)?;
     // These need CAP_NET_ADMIN in the initial user namespace. Smaller buffers cost only speed.
@@ -74,7 +78,7 @@ impl Sockets {
     }
 
     /// Sends `bytes` as datagrams of `datagram_len` bytes. Returns the number that were not sent.
-    pub(crate) fn send(&self, bytes: &[u8], datagram_len: usize, to: SocketAddr) -> usize {
+    pub(crate) fn send(&self, bytes: &[u8], datagram_len: usize, to: SocketAddr, tos: u8) -> usize {
         let datagrams = bytes.chunks(datagram_len.max(1));
         let socket = if to.is_ipv4() {
             Some(&self.v4)
@@ -98,10 +102,17 @@ impl Sockets {
                 s6_addr: v6.octets(),
             },
         };
-        let from = if to.is_ipv4() {
-            ControlMessage::Ipv4PacketInfo(&from_v4)
+        let class = tos.into();
+        let [from, tos] = if to.is_ipv4() {
+            [
+                ControlMessage::Ipv4PacketInfo(&from_v4),
+                ControlMessage::Ipv4Tos(&tos),
+            ]
         } else {
-            ControlMessage::Ipv6PacketInfo(&from_v6)
+            [
+                ControlMessage::Ipv6PacketInfo(&from_v6),
+                ControlMessage::Ipv6TClass(&class),
+            ]
         };
         let to = SockaddrStorage::from(to);
         let send = |data: &[u8], control: &[ControlMessage<'_>]| {
@@ -110,27 +121,32 @@ impl Sockets {
         };
         if let Ok(size) = u16::try_from(datagram_len)
             && datagrams.len() > 1
-            && send(bytes, &[from, ControlMessage::UdpGsoSegments(&size)])
+            && send(bytes, &[from, tos, ControlMessage::UdpGsoSegments(&size)])
         {
             return 0;
         }
         // UDP GSO fails for datagrams above the path MTU, which the kernel fragments if sent singly.
-        datagrams.filter(|it| !send(it, &[from])).count()
+        datagrams.filter(|it| !send(it, &[from, tos])).count()
     }
 }
 
 /// Receives datagrams into `buffer`. Returns `None` if there are none.
 pub(crate) fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> Option<Received> {
-    // The array is aligned for `struct cmsghdr`, and has room for one with an int.
+    // The array is aligned for `struct cmsghdr`, and has room for two with an int each.
     #[repr(align(8))]
-    struct Control([u8; 32]);
-    let (mut data, mut control) = ([IoSliceMut::new(buffer)], Control([0; 32]));
+    struct Control([u8; 48]);
+    let (mut data, mut control) = ([IoSliceMut::new(buffer)], Control([0; 48]));
     let (fd, flags) = (socket.as_raw_fd(), MsgFlags::empty());
     let message = recvmsg::<SockaddrStorage>(fd, &mut data, Some(&mut control.0), flags).ok()?;
-    let datagram_len = message.cmsgs().ok()?.find_map(|it| match it {
-        ControlMessageOwned::UdpGroSegments(size) => usize::try_from(size).ok(),
-        _ => None,
-    });
+    let (mut datagram_len, mut tos) = (None, 0);
+    for control in message.cmsgs().ok()? {
+        match control {
+            ControlMessageOwned::UdpGroSegments(size) => datagram_len = size.try_into().ok(),
+            ControlMessageOwned::Ipv4Tos(value) => tos = value,
+            ControlMessageOwned::Ipv6TClass(value) => tos = value.to_le_bytes()[0],
+            _ => {}
+        }
+    }
     let address = message.address?;
     let v4 = address
         .as_sockaddr_in()
@@ -144,5 +160,6 @@ pub(crate) fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> Option<Received>
         from: v4.or_else(v6)?.into(),
         length: message.bytes,
         datagram_len: datagram_len.unwrap_or(message.bytes).max(1),
+        tos,
     })
 }
