@@ -63,7 +63,11 @@ fn gossiping_nodes_encrypt_all_pod_traffic() {
 
 #[test]
 fn congestion_marks_cross_the_tunnel_and_the_dscp_stays_hidden() {
-    for (over_v6, ip) in [(&[][..], "ip"), (&[1, 2], "ip6")] {
+    // Linux 7.3 refuses the one-byte write of `ip6 ecn set`.
+    for (over_v6, ip, set_ce) in [
+        (&[][..], "ip", "ip ecn set ce"),
+        (&[1, 2], "ip6", "@nh,0,16 set 0x6030"),
+    ] {
         let (pair, _wire) = static_pair(&AgentSetup {
             over_v6,
             ..fast_path()
@@ -82,7 +86,8 @@ fn congestion_marks_cross_the_tunnel_and_the_dscp_stays_hidden() {
             ("0xba", "ect1", "ect0"),
             ("0xb8", "not-ect", "not-ect"),
         ] {
-            let mark = format!("udp dport 7960 {ip} dscp cs0 {ip} ecn {marked} {ip} ecn set ce");
+            println!("{ip}: {tos}, {marked}, {arrives}");
+            let mark = format!("udp dport 7960 {ip} dscp cs0 {ip} ecn {marked} {set_ce}");
             filter(&pair.nodes[1].namespace, &mark);
             filter(&far.namespace, &format!("ip ecn != {arrives} drop"));
             near.namespace
