@@ -42,7 +42,7 @@ static __always_inline bool parse_vxlan(struct udphdr *udp, void *end, __u32 ip_
 	outer->inner_frame_len = length - UDP_VXLAN_HLEN;
 	outer->dst.port = udp->dest;
 	outer->has_udp_csum = udp->check;
-	outer->vni = (__u32)vxlan->vni[0] << 16 | (__u32)vxlan->vni[1] << 8 | vxlan->vni[2];
+	outer->vni = vxlan_vni(vxlan);
 	return true;
 }
 

@@ -42,7 +42,8 @@ struct flow_end {
 	__u8 state;
 	__u8 tcp_flags; // the union over the packets
 	__u8 handler; // of the last packet
-	__u8 zero[3];
+	__u8 zero;
+	__u16 fib_generation; // that selected the handler (xdp_known_flows.h)
 };
 
 // The TCP state of a fast NodePort connection. Anyone can spoof its client, so it follows the

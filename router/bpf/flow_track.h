@@ -172,6 +172,16 @@ static __always_inline void note_nat(const struct flow_entry *entry, struct scra
 		load_nat(entry, scratch);
 }
 
+static __always_inline void count_in_flow(struct flow_end *own, __u8 tcp_flags, __u32 packets,
+					  __u32 bytes)
+{
+	if (!counts_flows)
+		return;
+	own->tcp_flags |= tcp_flags;
+	__sync_fetch_and_add(&own->bytes, bytes);
+	__sync_fetch_and_add(&own->packets, packets);
+}
+
 static __always_inline enum flow_action track_and_count(struct scratch *scratch)
 {
 	struct flow_ref *ref = &scratch->flow.ref;
@@ -199,12 +209,9 @@ static __always_inline enum flow_action track_and_count(struct scratch *scratch)
 	// Such a reply is counted after reverse NAT, when it has the Service's address as its source.
 	if (entry->owner == OWNER_DNAT && entry->client != ref->end)
 		return FLOW_NAT_REPLY;
-	if (counts_flows) {
-		own->tcp_flags |= scratch->pkt.tcp_flags;
-		own->handler = scratch->flow.handler;
-		__sync_fetch_and_add(&own->bytes, scratch->pkt.wire_bytes);
-		__sync_fetch_and_add(&own->packets, scratch->pkt.wire_packets);
-	}
+	own->handler = scratch->flow.handler;
+	own->fib_generation = scratch->flow.fib_generation;
+	count_in_flow(own, scratch->pkt.tcp_flags, scratch->pkt.wire_packets, scratch->pkt.wire_bytes);
 	return select_action(entry, scratch);
 }
 

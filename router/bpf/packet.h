@@ -57,6 +57,11 @@ struct vxlanhdr {
 	__u8 reserved2;
 };
 
+static __always_inline __u32 vxlan_vni(const struct vxlanhdr *vxlan)
+{
+	return (__u32)vxlan->vni[0] << 16 | (__u32)vxlan->vni[1] << 8 | vxlan->vni[2];
+}
+
 #define VXLAN_HLEN sizeof(struct vxlanhdr)
 #define VXLAN_VNI_VALID 0x08
 

@@ -36,6 +36,7 @@ struct scratch {
 	struct {
 		struct flow_ref ref;
 		__u32 sender, vni;
+		__u16 fib_generation; // the low bits, read before steering
 		__u8 flags, action, handler, has_nat;
 		__u8 to_cluster; // TRACK_BETWEEN_PODS if steering finds the destination in the cluster
 	} flow;
@@ -51,6 +52,11 @@ struct scratch {
 		struct vtep_key vtep;
 		struct network_entry network;
 	} tunnel;
+	// The last VXLAN packet's destination (xdp_known_flows.h).
+	struct {
+		__u64 matched_ns;
+		struct vtep_key key;
+	} own_vtep;
 	__u16 port_ids[PORT_ID_HINTS]; // by ifindex (fib.h)
 	struct flow_ref ref; // for all other lookups, which are in the default network
 	struct flow_tuple tuple;

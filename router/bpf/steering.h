@@ -178,7 +178,7 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	vtep.port = udp->dest;
 	if (!bpf_map_lookup_elem(&vteps, &vtep))
 		return pass();
-	pod.vni = (__u32)vxlan[4] << 16 | (__u32)vxlan[5] << 8 | vxlan[6];
+	pod.vni = vxlan_vni((void *)vxlan);
 	has_kernel_fallback = bpf_map_lookup_elem(&networks, &pod.vni);
 	// An unknown VNI may belong to other software that uses the same UDP port.
 	if (!has_kernel_fallback || !dev)

@@ -258,7 +258,7 @@ static __always_inline bool trace_parse_vxlan(struct trace_record *trace, __u32 
 		offset = VXLAN_OFFSET_V6;
 	}
 	vxlan = (void *)(trace->frame + offset);
-	trace->flow.vni = (__u32)vxlan->vni[0] << 16 | (__u32)vxlan->vni[1] << 8 | vxlan->vni[2];
+	trace->flow.vni = vxlan_vni(vxlan);
 	eth = (void *)(vxlan + 1);
 	return trace_parse_ip(trace, offset + VXLAN_TO_INNER_IP, eth->h_proto, gso_size);
 }

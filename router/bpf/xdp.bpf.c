@@ -14,6 +14,7 @@
 #include "standalone.h"
 #include "steering.h"
 #include "upcall.h"
+#include "xdp_known_flows.h"
 
 // Set by the loader: 1 if the kernel has BTF, and allows programs to read its memory.
 volatile const __u32 reads_kernel = 0;
@@ -38,21 +39,28 @@ struct sk_buff {
 };
 #pragma clang attribute pop
 
-// The `upcall_fn` of the XDP programs. Redirects to the AF_XDP socket of the packet's queue.
+// Makes the AF_XDP socket of the packet's queue the target of XDP_REDIRECT. Returns false if no
+// worker can take the packet.
+static __always_inline bool select_xsk(struct xdp_md *ctx, const struct device_entry *dev)
+{
+	__u32 queue = ctx->rx_queue_index;
+
+	// If the slot has no socket, as after a crash, the helper returns the action in its flags.
+	return queue < dev->queues && worker_is_alive(dev->workers > 1 ? queue % dev->workers : 0) &&
+	       bpf_redirect_map(&xsks, dev->xsk_base + queue, XDP_PASS) == XDP_REDIRECT;
+}
+
+static __always_inline enum verdict redirected(void)
+{
+	count_outcome(OUTCOME_REDIRECTED);
+	return VERDICT_UPCALL;
+}
+
+// The `upcall_fn` of the XDP programs.
 static __always_inline enum verdict upcall_via_xsk(const struct packet_view *view,
 						   const struct device_entry *dev)
 {
-	struct xdp_md *ctx = view->ctx;
-	__u32 queue = ctx->rx_queue_index;
-	__u32 worker = dev->workers ? queue % dev->workers : 0;
-
-	if (queue >= dev->queues || !worker_is_alive(worker))
-		return VERDICT_PASS;
-	// If the slot has no socket, as after a crash, the helper returns the action in its flags.
-	if (bpf_redirect_map(&xsks, dev->xsk_base + queue, XDP_PASS) != XDP_REDIRECT)
-		return VERDICT_PASS;
-	count_outcome(OUTCOME_REDIRECTED);
-	return VERDICT_UPCALL;
+	return select_xsk(view->ctx, dev) ? redirected() : VERDICT_PASS;
 }
 
 static __always_inline int to_xdp_action(enum verdict verdict)
@@ -288,6 +296,9 @@ int viaduct_underlay(struct xdp_md *ctx)
 	if (dev && has_offloaded_vlan_tag(ctx, dev))
 		return to_xdp_action(pass());
 	begin_packet();
+	if (dev && !dev->xdp_decap && !is_for_other_host(view.data, dev) && select_xsk(ctx, dev) &&
+	    count_known_from_underlay(ctx))
+		return to_xdp_action(redirected());
 	mode = dev && dev->xdp_decap ? current_mode() : MODE_OFF;
 	// Without the agent, the tc program forwards, using the kernel's neighbours and devices.
 	if (mode == MODE_STANDALONE)
@@ -304,12 +315,16 @@ int viaduct_pod(struct xdp_md *ctx)
 {
 	struct packet_view view = xdp_view(ctx);
 	struct device_entry *dev = bpf_map_lookup_elem(&devices, &view.ifindex);
+	bool is_tagged;
 
 	if (!dev)
 		return to_xdp_action(pass());
 	begin_packet();
+	is_tagged = has_offloaded_vlan_tag(ctx, dev);
+	if (!is_tagged && !dev->bypasses_workers && select_xsk(ctx, dev) && count_known_from_pod(ctx))
+		return to_xdp_action(redirected());
 	trace_begin_xdp(ctx, TRACE_FROM_POD);
-	if (has_offloaded_vlan_tag(ctx, dev))
+	if (is_tagged)
 		return xdp_finish(ctx, TRACE_FROM_POD, drop(OUTCOME_VLAN_TAGGED));
 	return xdp_finish(ctx, TRACE_FROM_POD, steer_from_pod(&view, dev, upcall_via_xsk));
 }

@@ -4,6 +4,7 @@ mod allocations;
 mod cold;
 mod fairness;
 mod generic_xdp;
+mod known_flows;
 mod queues;
 mod umem_growth;
 mod umem_leaks;

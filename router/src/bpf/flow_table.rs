@@ -97,10 +97,12 @@ pub(super) struct FlowEnd {
     pub(super) state: u8,
     pub(super) tcp_flags: u8,
     pub(super) handler: u8,
-    pub(super) zero: [u8; 3],
+    pub(super) zero: u8,
+    pub(super) fib_generation: u16,
 }
 bpf_struct! { FlowEnd = flow_end {
-    packets, bytes, last_ns, sender, vni, alias_port, state, tcp_flags, handler, zero
+    packets, bytes, last_ns, sender, vni, alias_port, state, tcp_flags, handler, zero,
+    fib_generation
 } }
 
 /// `struct flow_entry`.

@@ -165,7 +165,8 @@ impl BpfDatapath {
 
     pub(crate) fn remove_pod(&mut self, vni: Vni, address: IpAddr) -> Result<(), RouterError> {
         let doing = format_args!("cannot remove the steering filter for pod {address}");
-        self.maps.pods.unset(&pod_key(vni, address), doing)
+        let done = self.maps.pods.unset(&pod_key(vni, address), doing);
+        done.and(self.fast_path.begin_generation())
     }
 
     /// Sets the cluster's prefixes. Each entry determines whether pods' packets to that prefix go

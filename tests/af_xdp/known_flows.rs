@@ -1,0 +1,98 @@
+//! Tests the XDP programs' shortcut for established flows (`router/bpf/xdp_known_flows.h`).
+
+use std::net::UdpSocket;
+use std::thread::sleep;
+use std::time::Duration;
+
+use viaduct_api::flows::Flows;
+
+use crate::common::{AgentSetup, Pod, TestAttachMode, Topology, TopologyBuilder, decode, wait_for};
+
+const PORT: u16 = 9000;
+
+/// Starts the pods `client` and `near` on the first node, and `far` on the second.
+fn cluster(mode: TestAttachMode) -> Topology<3> {
+    let setup = AgentSetup {
+        more: "policies = true",
+        hooks: Some(mode),
+        ..AgentSetup::default()
+    };
+    let cluster = TopologyBuilder::new().start([(1, "client"), (1, "near"), (2, "far")], &setup);
+    for pod in &cluster.pods[1..] {
+        cluster.pods[0].namespace.await_ping(&pod.v4());
+    }
+    cluster
+}
+
+fn bind(pod: &Pod, port: u16) -> UdpSocket {
+    pod.namespace
+        .enter(|| UdpSocket::bind(("::", port)))
+        .unwrap()
+}
+
+#[test]
+fn each_packet_is_counted_once_on_both_nodes() {
+    let cluster = cluster(TestAttachMode::Xdp);
+    let [client, _, far] = &cluster.pods;
+    let (sender, receiver) = (bind(client, 0), bind(far, PORT));
+    receiver
+        .set_read_timeout(Some(Duration::from_secs(20)))
+        .unwrap();
+    for (to, length) in [(far.v4(), 29), (far.v6(), 49)] {
+        for _ in 0..200 {
+            sender.send_to(b"x", (&*to, PORT)).unwrap();
+            receiver.recv(&mut [0]).unwrap();
+        }
+        for agent in &cluster.agents {
+            wait_for("the flow's counters", || {
+                let flows = decode::<Flows>(&agent.command("flows --json").1).flows;
+                let mut ours = flows.iter().filter(|it| it.to.port == Some(PORT));
+                ours.any(|it| (it.packets, it.bytes) == (200, 200 * length))
+            });
+        }
+    }
+}
+
+/// Workers do not tell nftables a packet's direction, so an isolated pod's flows must leave them.
+#[test]
+fn a_first_policy_costs_an_established_flow_no_more_than_new_ones() {
+    let cluster = cluster(TestAttachMode::XskPods);
+    let client = &cluster.pods[0];
+    for (server, app) in cluster.pods[1..].iter().zip(["near", "far"]) {
+        let policy = format!(
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: {app}, namespace: shop}}\n\
+             spec: {{podSelector: {{matchLabels: {{app: {app}}}}}, ingress: [{{ports: [{{protocol: UDP, port: {PORT}}}]}}]}}\n"
+        );
+        // For new flows, the replies in the isolated pod's own flow, and a flow that is denied.
+        let receivers = [0, 1, 2].map(|it| bind(server, PORT + it));
+        let (established, mut arrived) = (bind(client, 0), [0; 3]);
+        let port = established.local_addr().unwrap().port();
+        receivers[1].send_to(b"x", (client.v4(), port)).unwrap();
+        established
+            .set_read_timeout(Some(Duration::from_secs(20)))
+            .unwrap();
+        established.recv(&mut [0]).unwrap();
+        for round in 0..10_000 {
+            let senders = [&bind(client, 10_000 + round), &established, &established];
+            for (sender, port) in senders.iter().zip(PORT..) {
+                sender.send_to(b"x", (server.v4(), port)).unwrap();
+            }
+            sleep(Duration::from_millis(5));
+            for (receiver, count) in receivers.iter().zip(&mut arrived) {
+                receiver.set_nonblocking(true).unwrap();
+                *count += std::iter::from_fn(|| receiver.recv(&mut [0]).ok()).count();
+            }
+            if round == 10 {
+                cluster.bed.manifest(&format!("{app}.yaml"), &policy);
+            }
+            if arrived[0] > arrived[2] + 100 {
+                break;
+            }
+        }
+        let [new, allowed, denied] = arrived;
+        assert!(
+            new > denied + 100 && new < allowed + 20,
+            "{app}: {arrived:?}"
+        );
+    }
+}
