@@ -12,6 +12,9 @@ from pathlib import Path
 from sandbox import Failure, background
 
 LIMIT_PERCENT = 5
+# An allocator's retained pages drift by half a MiB, which exceeds that share of an ingress proxy's
+# memory. Less growth than this is therefore no sign of a leak.
+MIN_LEAK_KB = 1024
 # In a shorter run, the first third is too short a warm-up: heaps still grow when a process meets a
 # kind of fault for the first time, and bounded histories are still filling.
 MIN_MINUTES = 30
@@ -29,6 +32,10 @@ class Growth:
     @property
     def percent(self):
         return 100 * (self.last / self.warm - 1)
+
+    @property
+    def is_leak(self):
+        return self.percent > LIMIT_PERCENT and self.last - self.warm > MIN_LEAK_KB
 
 
 def anonymous_kb(name, process):

@@ -4,7 +4,7 @@ import collections
 import math
 import time
 
-from memory import LIMIT_PERCENT, MIN_MINUTES
+from memory import LIMIT_PERCENT, MIN_LEAK_KB, MIN_MINUTES
 
 FLUSH_LIMIT = "DNATed, broken by a flush"
 
@@ -30,11 +30,12 @@ def report_memory(memory, minutes):
     print("\nMemory after the warm-up, midway and at the end:")
     for it in growths:
         print(f"  {it.name}: {it.warm / 1024:.1f}, {it.midway / 1024:.1f}, {it.last / 1024:.1f} MiB")
-    worst = max(growths, key=lambda it: it.percent)
+    worst = max(growths, key=lambda it: (it.is_leak, it.percent))
     detail = f"{worst.name}, {worst.warm / 1024:.1f} to {worst.last / 1024:.1f} MiB"
     is_evaluated = minutes >= MIN_MINUTES
-    detail += f"; limit {LIMIT_PERCENT} %" if is_evaluated else f"; no limit in a run below {MIN_MINUTES} minutes"
-    return ("Memory growth", f"{worst.percent:+.1f} %", detail), is_evaluated and worst.percent > LIMIT_PERCENT
+    limit = f"; limit {LIMIT_PERCENT} %, at least {MIN_LEAK_KB} kB"
+    detail += limit if is_evaluated else f"; no limit in a run below {MIN_MINUTES} minutes"
+    return ("Memory growth", f"{worst.percent:+.1f} %", detail), is_evaluated and worst.is_leak
 
 
 def report(faults, load, denied, churn, memory, underlay, errors):
