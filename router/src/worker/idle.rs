@@ -23,6 +23,9 @@ const IDLE_POLL_NS: u64 = 5_000;
 /// The minimum number of packets that must be expected during a nap (a short, fixed sleep) for the
 /// nap to be worthwhile. With fewer packets, waking up for each packet costs no more than napping.
 const MIN_PACKETS_PER_NAP: u64 = 2;
+/// The fewest packets in an iteration for which a worker skips its nap. Chasing single packets costs
+/// a system call each, and slows the sending CPU by sharing the rings' cache lines with it.
+const MIN_BATCH: usize = 8;
 /// The percentage of time spent working above which a worker always polls and never sleeps. At that
 /// load, sleeping would save little CPU time, and queues would fill up.
 const LOADED_PERCENT: u64 = 75;
@@ -75,18 +78,19 @@ impl IdlePolicy {
         }
     }
 
-    /// Chooses what the worker does after an iteration that started at `now`. `taken` returns the
-    /// total number of packets received, a count that is allowed to wrap around.
+    /// Chooses what the worker does after an iteration that started at `now` and handled `packets`.
+    /// `taken` returns the total number of packets received, a count that may wrap around.
     #[inline]
     pub(super) fn next_action(
         &mut self,
-        worked: bool,
+        packets: usize,
         now: Tick,
         taken: impl FnOnce() -> u32,
     ) -> IdleAction {
         if !self.adaptive {
             return IdleAction::Poll;
         }
+        let worked = packets >= if self.prefers_naps() { MIN_BATCH } else { 1 };
         let (began, busy) = std::mem::replace(&mut self.last_iteration, (now, worked));
         if busy {
             self.busy = self.busy.saturating_add(now.0.saturating_sub(began.0));
@@ -100,14 +104,13 @@ impl IdlePolicy {
             self.loaded = self.busy.saturating_mul(100) > window.saturating_mul(LOADED_PERCENT);
             (self.window_start, self.window_start_count, self.busy) = (now, taken, 0);
         }
-        if worked {
+        if packets > 0 {
             self.last_work = now;
+        }
+        if worked || self.loaded {
             return IdleAction::Poll;
         }
-        if self.loaded {
-            return IdleAction::Poll;
-        }
-        if self.nap_threshold.is_some_and(|worth| self.rate >= worth) {
+        if self.prefers_naps() {
             return IdleAction::Nap(self.nap);
         }
         if now.0.saturating_sub(self.last_work.0) > IDLE_POLL_NS {
@@ -116,6 +119,10 @@ impl IdlePolicy {
             return IdleAction::Sleep;
         }
         IdleAction::Poll
+    }
+
+    fn prefers_naps(&self) -> bool {
+        self.nap_threshold.is_some_and(|worth| self.rate >= worth)
     }
 
     /// Returns whether the packet rate is so high that the worker rarely sleeps.
@@ -147,10 +154,10 @@ mod tests {
         let (mut naps, mut sleeps) = (0, 0);
         while now < 2_000_000_000 {
             let due = (now - 1_000_000_000) / gap;
-            let worked = due > seen;
+            let packets = usize::try_from(due - seen).expect("few");
             seen = due;
             let taken = u32::try_from(seen).expect("few");
-            now += match pace.next_action(worked, Tick(now), || taken) {
+            now += match pace.next_action(packets, Tick(now), || taken) {
                 IdleAction::Poll => 1_000,
                 IdleAction::Nap(time) => {
                     naps += 1;
@@ -190,8 +197,14 @@ mod tests {
         assert!(pace.is_busy());
         // The worker sleeps once the traffic stops.
         let late = Tick(2_100_000_000);
-        assert_eq!(pace.next_action(false, late, || 400_000), IdleAction::Sleep);
+        assert_eq!(pace.next_action(0, late, || 400_000), IdleAction::Sleep);
         assert!(!pace.is_busy());
+    }
+
+    #[test]
+    fn a_worker_that_always_finds_one_packet_naps() {
+        let (naps, _) = simulate_second(&mut IdlePolicy::new(true, NAP), 1_000);
+        assert!(naps > 30_000, "{naps}");
     }
 
     #[test]
@@ -200,7 +213,9 @@ mod tests {
         // Busy iterations take 8 µs, and every tenth iteration is idle.
         let (mut now, mut rests) = (1_000_000_000, 0);
         for turn in 0..10_000u32 {
-            if pace.next_action(turn % 10 != 0, Tick(now), || turn * 8) != IdleAction::Poll {
+            if pace.next_action(8 * usize::from(turn % 10 != 0), Tick(now), || turn * 8)
+                != IdleAction::Poll
+            {
                 rests += 1;
             }
             now += if turn % 10 == 0 { 1_000 } else { 8_000 };
@@ -210,7 +225,7 @@ mod tests {
         // The worker sleeps again once the traffic stops.
         for _ in 0..2_000 {
             now += 1_000;
-            rests += u32::from(pace.next_action(false, Tick(now), || 80_000) == IdleAction::Sleep);
+            rests += u32::from(pace.next_action(0, Tick(now), || 80_000) == IdleAction::Sleep);
         }
         assert!(rests > 900, "{rests}");
     }

@@ -186,14 +186,14 @@ impl Worker {
         let sleep = i32::try_from(sleep.as_millis()).unwrap_or(i32::MAX);
         sys::minimize_timer_slack();
         while !self.io.shared.stop.load(Ordering::Relaxed) {
-            let worked = self.poll_once();
+            let packets = self.poll_once();
             turns = turns.wrapping_add(1);
             if turns.is_multiple_of(REPORT_TURNS) {
                 self.publish_counters();
             }
             match self
                 .idle_policy
-                .next_action(worked, self.io.now(), || self.io.rx_count())
+                .next_action(packets, self.io.now(), || self.io.rx_count())
             {
                 IdleAction::Poll => {}
                 IdleAction::Nap(time) => sys::short_sleep(time),
@@ -228,8 +228,9 @@ impl Worker {
         }
     }
 
-    /// Runs one iteration over all queues. Returns whether there was any work.
-    fn poll_once(&mut self) -> bool {
+    /// Runs one iteration over all queues. Returns the number of packets received. Messages and
+    /// hand-offs count as a whole batch.
+    fn poll_once(&mut self) -> usize {
         let tick = sys::now();
         self.write_heartbeat(tick);
         self.io.begin(tick);
@@ -237,17 +238,18 @@ impl Worker {
         let mut worked = self.handle_messages(tick);
         self.refresh_rates();
         worked |= self.io.receive_handoffs();
+        let mut packets = if worked { BATCH } else { 0 };
         let links = self.io.link_count();
         // Rotate the starting port, so that scarce frames and exception slots are shared fairly.
         self.first = self.first.wrapping_add(1);
         for n in 0..links {
             let link = self.first.wrapping_add(n).checked_rem(links).unwrap_or(0);
             for queue in 0..self.io.queue_count(link) {
-                worked |= self.serve(link, queue, tick);
+                packets = packets.saturating_add(self.serve(link, queue, tick));
             }
         }
         self.process_exceptions(tick);
-        worked | self.io.flush()
+        packets.max(self.io.flush().into())
     }
 
     /// Processes the packets that were deferred until after the hot loop: exceptions, and packets
@@ -287,8 +289,8 @@ impl Worker {
         }
     }
 
-    /// Receives a batch from one queue, forwards it, and refills the queue.
-    fn serve(&mut self, link: usize, queue: usize, tick: Tick) -> bool {
+    /// Receives a batch from one queue, forwards it, and refills the queue. Returns its size.
+    fn serve(&mut self, link: usize, queue: usize, tick: Tick) -> usize {
         self.io.reap_completions(link, queue);
         if queue == 0 {
             self.advance_round(link);
@@ -301,7 +303,7 @@ impl Worker {
                 limited: false,
             };
             self.io.refill(link, queue, none);
-            return false;
+            return 0;
         }
         self.io.begin_batch();
         self.io.prefetch(link, queue, PREFETCH_BATCH);
@@ -353,7 +355,7 @@ impl Worker {
             limited: limit.is_some(),
         };
         self.io.refill(link, queue, taken);
-        received > 0
+        received
     }
 
     /// Handles the control plane's requests. Returns whether there were any.
@@ -420,7 +422,7 @@ impl Worker {
     fn drain_link(&mut self, link: usize, tick: Tick) {
         for queue in 0..self.io.queue_count(link) {
             for _ in 0..MAX_DRAIN {
-                if !self.serve(link, queue, tick) {
+                if self.serve(link, queue, tick) == 0 {
                     break;
                 }
                 self.io.flush();
