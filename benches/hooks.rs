@@ -13,10 +13,16 @@ use viaduct_encap::{MacAddr, Vni};
 use viaduct_fib::{FibUpdate, PortId};
 use viaduct_router::{BpfTestRunner, ClusterPrefix, ObservabilityLevel, TestProgram};
 
-const ROUTES: [u32; 3] = [10, 10_000, 1_000_000];
+/// A debug build only checks that the benchmark works.
+const MAX_ROUTES: u32 = if cfg!(debug_assertions) {
+    20_000
+} else {
+    1_000_000
+};
+const ROUTES: [u32; 3] = [10, 10_000, MAX_ROUTES];
 /// Nothing sweeps the flow table here, so the flows of both directions must fit into its shares.
 const FLOWS: [u32; 3] = [1, 1_000, 16_384];
-const FRAMES: usize = 100_000;
+const FRAMES: usize = MAX_ROUTES as usize / 10;
 const ROUNDS: usize = 15;
 const DIRECTIONS: [(Case, TestProgram); 2] = [
     (Case::Encapsulate, TestProgram::Pod),

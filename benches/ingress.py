@@ -43,7 +43,7 @@ PORTS = {"nginx": 8001, "haproxy": 8002, "viaduct": 8003, "bare": 8006}
 # The same for HTTPS.
 SECURE = {"nginx": 9001, "haproxy": 9002, "viaduct": 9003, "bare": 9006}
 # The longest answer is of a megabyte.
-BODIES = {"small answers": "/", "1 MB answers": "/long"}
+BODIES = {"http1": "/", "large": "/long"}
 
 # Who answers; and the proxy, each with connections that are used again.
 SERVER = """daemon off; error_log stderr; pid {folder}/server.pid; worker_processes 1;
@@ -209,8 +209,13 @@ def certify(folder):
     return {"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "stringData": data}
 
 
-def ingress(folder, program, ports, hosts, certificates, more=""):
-    """Starts `viaduct ingress` with a rule for each of these hosts, a certificate of its own for so many of them, and further objects."""
+def ingress(folder, program, *site):
+    """Starts `viaduct ingress` with the arguments of `configure`."""
+    return start(program, "ingress", "run", "--config", configure(folder, *site))
+
+
+def configure(folder, ports, hosts, certificates, more=""):
+    """Writes a configuration with a rule for each of these hosts, a certificate of its own for so many of them, and further objects."""
     http, https = ports
     secret, text = certify(folder), [OBJECTS, more]
     for n, host in enumerate(hosts):
@@ -223,7 +228,7 @@ def ingress(folder, program, ports, hosts, certificates, more=""):
     (objects / "all.yaml").write_text("".join(text))
     file = folder / f"ingress-{http}"
     file.write_text(INGRESS.format(folder=folder, http=http, https=https, source=f'manifests = "{objects}"'))
-    return start(program, "ingress", "run", "--config", file)
+    return file
 
 
 def compare(folder, said):
@@ -238,14 +243,17 @@ def compare(folder, said):
     for system in proxies:
         wait(PORTS[system])
     loads = {body: lambda it, path=path: ask(PORTS[it], path, said.connections, said.seconds) for body, path in BODIES.items()}
-    loads["small answers by HTTP/2 over TLS"] = lambda it: [ask_securely(SECURE[it], HOST, said.connections, said.seconds)]
+    loads["http2"] = lambda it: [ask_securely(SECURE[it], HOST, said.connections, said.seconds)]
+    loads = {name: load for name, load in loads.items() if said.load in (None, name)}
     found = defaultdict(list)
-    for _ in range(said.rounds):
+    for number in range(said.rounds):
         for name, load in loads.items():
-            for system, process in proxies.items():
+            for system, process in reversed(proxies.items()) if number % 2 else proxies.items():
                 before = used(process)
                 rate, *latency = load(system)
                 found[name, system].append((rate, (used(process) - before) / (rate * said.seconds) * 1e6, *latency))
+    if said.json:
+        said.json.write_text(json.dumps({name: {system: [it[0] for it in found[name, system]] for system in proxies} for name in loads}))
     print(f"requests a second, CPU time per request in us, and 99th percentile in ms; {said.connections} connections, medians of {said.rounds}:")
     for name in loads:
         medians = {system: [statistics.median(it) for it in zip(*found[name, system], strict=True)] for system in proxies}
@@ -413,6 +421,8 @@ def main():
     arguments.add_argument("--changes", action="store_true", help="only the latency of a route change among 10,000")
     arguments.add_argument("--program", type=Path, default=VIADUCT, help="another build of viaduct")
     arguments.add_argument("--ceiling", action="store_true", help="also measure a bare hyper proxy")
+    arguments.add_argument("--load", choices=("http1", "http2", "large"), help="only small HTTP/1.1, small HTTP/2 or 1 MB responses")
+    arguments.add_argument("--json", type=Path, metavar="FILE", help="also write each round's rates")
     said = arguments.parse_args()
     if said.ceiling and not os.environ.get("VIADUCT_BINARIES"):
         # The packages of the release build, so that its dependencies are reused.

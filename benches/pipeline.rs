@@ -11,7 +11,13 @@ use std::time::Duration;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use lane::{BATCH, Case, Flows, Lane};
 
-const ROUTES: [u32; 3] = [10, 10_000, 1_000_000];
+/// A debug build only checks that the benchmark works.
+const MAX_ROUTES: u32 = if cfg!(debug_assertions) {
+    20_000
+} else {
+    1_000_000
+};
+const ROUTES: [u32; 3] = [10, 10_000, MAX_ROUTES];
 const SIZES: [usize; 2] = [64, 1450];
 
 fn bench(c: &mut Criterion, case: Case, size: usize, routes: u32, flows: Flows) {

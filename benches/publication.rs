@@ -23,9 +23,15 @@ use ipnet::{IpNet, Ipv4Net};
 use nix::time::{ClockId, clock_gettime};
 use viaduct_fib::{FibPublisher, FibReader, FibReaderFactory, FibUpdate, NetworkId, TunnelId};
 
-const SIZES: [u32; 2] = [1_000, 1_000_000];
+/// A debug build only checks that the benchmark works.
+const MAX_ROUTES: u32 = if cfg!(debug_assertions) {
+    20_000
+} else {
+    1_000_000
+};
+const SIZES: [u32; 2] = [1_000, MAX_ROUTES];
 const CHANGES: u32 = 1_000;
-const BURST: u32 = 100_000;
+const BURST: u32 = MAX_ROUTES / 10;
 const BATCH: usize = 64;
 const NETWORK: NetworkId = NetworkId(0);
 
@@ -181,7 +187,7 @@ fn bench_single_changes(size: u32, workers: usize) {
 /// Measures the cost of publishing one large batch of FIB changes, like the batch that follows the
 /// restart of a large cluster.
 fn bench_burst() {
-    let (mut publisher, readers) = build_fib(1_000_000);
+    let (mut publisher, readers) = build_fib(MAX_ROUTES);
     let (start, stop) = (Instant::now(), Arc::new(AtomicBool::new(false)));
     let worker = spawn_reader(&readers, start, &stop);
     thread::sleep(Duration::from_millis(100));

@@ -113,7 +113,24 @@ EXCLUSIVE = (
     "tooling::pktgen::through",
 )
 # Checks that need a build of their own.
-SLOW_CHECKS = ["./dev fuzz 3", "./dev bench counts"]
+SLOW_CHECKS = ["./dev fuzz 3", "./dev bench counts pipeline"]
+# The arguments of ./dev bench that run each benchmark once, at its smallest size. `all` checks only
+# that they work.
+BENCHMARKS = [
+    "--rows ^(?!large|.*cap-) --rounds 1 --seconds 0.2",
+    "--baseline target/debug --rounds 1 --seconds 0.2",
+    "compare --short --systems kernel --cases encap --repeats 1 --rounds 1 --seconds 0.1",
+    "counts ingress --amount 10",
+    "counts encryption --amount 10",
+    "ingress --load http1 --rounds 1 --seconds 1",
+    "sizes --shape selector --rounds 1",
+    "endpoints --services 10 --rounds 2",
+    "cluster --many 10",
+    "services --rounds 1",
+    *("bandwidth", "burst", "cni", "cold", "failover", "gossip", "hooks", "idle", "objects", "pipeline"),
+    *("publication", "update"),
+]
+SLOW_CHECKS += [f"env VIADUCT_BENCH_SMOKE=1 ./dev bench {it}" for it in BENCHMARKS]
 # Keeps one CPU busy until its standard input is closed, so it cannot outlive the runner.
 SPIN = "import select, sys\nwhile not select.select([sys.stdin], [], [], 0)[0]: sum(range(100000))"
 

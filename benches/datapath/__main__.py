@@ -1,4 +1,4 @@
-"""Compares Viaduct's datapath with the kernel's and with a bare veth pair. See docs/performance.md."""
+"""Compares Viaduct with the kernel, Open vSwitch, wireguard-go, nginx and HAProxy. See docs/performance.md."""
 
 import argparse
 import dataclasses
@@ -16,9 +16,10 @@ import chart
 from encrypted import build_wireguard_go
 from harness import BINARIES, ROOT, Json, fail, run_confined, sandbox
 from results import format_rate, summarize, table
+from rigs import RigWorkload
 from rows import BASELINE_ROWS, CASES, DESIGN_ROWS, ROWS, SYSTEMS, Case, Row, baseline_systems
 from topology import System
-from workloads import compile_generator
+from workloads import Workload, compile_generator
 
 # The background load, in cores, above which the figures are unreliable.
 MAX_BACKGROUND_CORES = 0.1
@@ -74,6 +75,7 @@ def describe_machine() -> Json:
 
 
 def measure(case: Case, system: System, seconds: float) -> float:
+    assert isinstance(case.workload, Workload)
     try:
         rate = case.workload.measure(system, seconds)
     except sandbox.Failure as failure:
@@ -98,7 +100,7 @@ def run_rounds(cases: list[Case], rounds: int, seconds: float) -> tuple[dict[Cas
     systems = {name: start(name) for name, start in SYSTEMS.items() if any(it.system == name for it in cases)}
     samples: dict[Case, list[float]] = {it: [] for it in cases}
     background = []
-    for number in range(rounds):
+    for number in range(rounds if cases else 0):
         print(f"Round {number + 1} of {rounds}", file=sys.stderr)
         background.append(busy_cores())
         # Alternating the order cancels a steady drift.
@@ -111,11 +113,24 @@ def run_rounds(cases: list[Case], rounds: int, seconds: float) -> tuple[dict[Cas
     return samples, background
 
 
+def run_rigs(cases: list[Case], rounds: int, seconds: float) -> dict[Case, list[float]]:
+    samples: dict[Case, list[float]] = {}
+    for workload in dict.fromkeys(it.workload for it in cases if isinstance(it.workload, RigWorkload)):
+        print(f"{rounds} rounds of {workload.name}", file=sys.stderr)
+        systems = sorted({it.system for it in cases if it.workload == workload})
+        samples |= {Case(workload, it): rates for it, rates in workload.run(systems, rounds, seconds).items()}
+    return samples
+
+
 def compare(rows: list[Row], rounds: int, seconds: float, output: Path) -> None:
     start = time.monotonic()
     output.mkdir(parents=True, exist_ok=True)
-    cases = [case for case in CASES if any(case in row.cases.values() for row in rows)]
-    samples, background = run_rounds(cases, rounds, seconds)
+    cases = [case for row in rows for case in row.cases.values()]
+    before_rigs = busy_cores()
+    samples = run_rigs(cases, rounds, seconds)
+    between_pods, background = run_rounds([it for it in CASES if it in cases], rounds, seconds)
+    samples |= between_pods
+    background.insert(0, before_rigs)
     results = [summarize(it, samples) for it in rows]
     print(f"\n{table(results)}\n")
     print(f"Medians of {rounds} rounds of {seconds:g} s. Ratio: Viaduct divided by the baseline, in each round.")

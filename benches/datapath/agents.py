@@ -58,6 +58,7 @@ class ViaductCluster(Cluster):
         name: str,
         external: bool = False,
         isolated: bool = False,
+        rules: int = 1,
         settings: str = "",
         pods_per_node: int = 1,
         routes: int = 1,
@@ -65,7 +66,7 @@ class ViaductCluster(Cluster):
     ) -> None:
         super().__init__(name, external)
         self.external, self.isolated, self.binaries = external, isolated, binaries
-        self.pods_per_node, self.routes = pods_per_node, routes
+        self.pods_per_node, self.routes, self.rules = pods_per_node, routes, rules
         self.manifests = soak.RUN / f"{name}-manifests"
         self.manifests.mkdir()
         # The measured pods come first, so that the agents move them from clsact to tcx first.
@@ -92,7 +93,7 @@ class ViaductCluster(Cluster):
 
     def write_manifests(self, pods: list[Json]) -> None:
         items = [*map(self.node_object, self.nodes), *pods, manifests.service()]
-        items += manifests.policies() if self.isolated else []
+        items += manifests.policies(self.rules) if self.isolated else []
         new = self.manifests / "objects.new"
         new.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
         new.rename(new.with_suffix(".json"))

@@ -1,7 +1,7 @@
-// Generates TCP connections, one-way UDP or UDP queries between two network namespaces, and prints
-// the rate.
+// Generates TCP connections, TCP requests, one-way UDP or UDP queries between two network
+// namespaces, and prints the rate.
 //
-// Usage: load connections|udp CLIENT_NETNS SERVER_NETNS ADDRESS PORT SERVER_PORT SECONDS
+// Usage: load connections|requests|udp CLIENT_NETNS SERVER_NETNS ADDRESS PORT SERVER_PORT SECONDS
 //        load queries CLIENT_NETNS SERVER_NETNS ADDRESS PORT SERVER_PORT FIRST_SOURCE_PORT
 //
 // The client sends to ADDRESS:PORT, and the server listens on SERVER_PORT. Any socket error or
@@ -32,7 +32,8 @@
 static struct sockaddr_in target = {.sin_family = AF_INET};
 static int server_socket;
 static atomic_bool stopping;
-// Completed connections, or received datagrams.
+static bool keeps_connection;
+// Completed requests, or received datagrams.
 static atomic_long completed;
 
 static long check(long result, const char *action)
@@ -66,20 +67,22 @@ static int connect_to_target(int type)
 	return fd;
 }
 
-// Exchanges one byte on each connection. The client closes first, with a FIN.
+// Exchanges one byte per request. The client closes first, with a FIN.
 static void *tcp_client(void *unused)
 {
 	while (!stopping) {
 		int fd = connect_to_target(SOCK_STREAM);
 		char byte = 0;
 
-		check(send(fd, &byte, 1, MSG_NOSIGNAL), "send request");
-		if (check(recv(fd, &byte, 1, 0), "receive response") == 0) {
-			fputs("the server closed without a response\n", stderr);
-			exit(1);
-		}
+		do {
+			check(send(fd, &byte, 1, MSG_NOSIGNAL), "send request");
+			if (check(recv(fd, &byte, 1, 0), "receive response") == 0) {
+				fputs("the server closed without a response\n", stderr);
+				exit(1);
+			}
+			completed++;
+		} while (keeps_connection && !stopping);
 		close(fd);
-		completed++;
 	}
 	return unused;
 }
@@ -181,12 +184,13 @@ static void stop_clients(const pthread_t *clients, int count)
 int main(int argc, char **argv)
 {
 	if (argc != 8 || inet_pton(AF_INET, argv[4], &target.sin_addr) != 1) {
-		fputs("usage: load connections|udp CLIENT_NETNS SERVER_NETNS ADDRESS PORT SERVER_PORT SECONDS\n",
+		fputs("usage: load connections|requests|udp CLIENT_NETNS SERVER_NETNS ADDRESS PORT SERVER_PORT SECONDS\n",
 		      stderr);
 		return 2;
 	}
-	bool is_tcp = strcmp(argv[1], "connections") == 0;
-	int threads = is_tcp ? THREADS : 1;
+	keeps_connection = strcmp(argv[1], "requests") == 0;
+	bool is_tcp = keeps_connection || strcmp(argv[1], "connections") == 0;
+	int threads = is_tcp && !keeps_connection ? THREADS : 1;
 	pthread_t clients[THREADS];
 
 	target.sin_port = htons(atoi(argv[5]));

@@ -3,7 +3,7 @@
 import json
 
 from harness import Json
-from topology import CLUSTER_IP, NODE_PORT, POD_PORT, SERVICE_PORT, TARGET_PORT, Node
+from topology import CLUSTER_IP, IPERF_PORT, NODE_PORT, POD_PORT, SERVICE_PORT, TARGET_PORT, Node
 
 NAMESPACE = "default"
 # Each port is denied by one of the two policies, and allowed by the other.
@@ -37,13 +37,19 @@ def service() -> Json:
     return resource("Service", "server", spec)
 
 
-def policies() -> list[Json]:
-    """Isolates the client's egress and the server's ingress, by pod selector and port."""
+def policies(rules: int) -> list[Json]:
+    """Isolates the client's egress and the server's ingress, by pod selector and port. The last rule matches."""
 
     def policy(app: str, direction: str, peer_key: str, peer_app: str, extra_port: int) -> Json:
-        ports = [{"protocol": it, "port": port} for it in ("TCP", "UDP") for port in (POD_PORT, extra_port)]
+        numbers = (POD_PORT, IPERF_PORT, extra_port)
+        ports = [{"protocol": it, "port": port} for it in ("TCP", "UDP") for port in numbers]
         rule = {peer_key: [{"podSelector": {"matchLabels": {"app": peer_app}}}], "ports": ports}
-        spec = {"podSelector": {"matchLabels": {"app": app}}, "policyTypes": [direction], direction.lower(): [rule]}
+        others = [
+            {peer_key: [{"ipBlock": {"cidr": f"172.16.{n // 250}.{n % 250}/32"}}], "ports": [{"port": 1000 + n}]}
+            for n in range(1, rules)
+        ]
+        spec: Json = {"podSelector": {"matchLabels": {"app": app}}, "policyTypes": [direction]}
+        spec[direction.lower()] = [*others, rule]
         return resource("NetworkPolicy", app, spec, "networking.k8s.io/v1")
 
     return [

@@ -9,6 +9,7 @@ from agents import NativeCluster, NetfilterUdpCluster, ViaductCluster
 from bpf_time import BPF_CONNECTIONS, BPF_UDP
 from encrypted import EncryptedCluster, WireguardGoCluster
 from minimal import MinimalCluster
+from rigs import FRAMES, HTTP1, HTTP2, HTTP_LARGE, IDLE_ROUND_TRIP, RigWorkload
 from topology import KernelCluster, System, VethPair
 from workloads import (
     CLUSTER_IP_CONNECTIONS,
@@ -16,8 +17,10 @@ from workloads import (
     NODE_PORT_CONNECTIONS,
     PING,
     QUERIES,
+    REQUESTS,
     TCP,
     TCP_8,
+    TCP_NO_TSO,
     UDP,
     Workload,
 )
@@ -27,6 +30,8 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "large": partial(ViaductCluster, pods_per_node=110, routes=10_000),
     "viaduct": ViaductCluster,
     "policy": partial(ViaductCluster, isolated=True),
+    "rules": partial(ViaductCluster, isolated=True, rules=1000),
+    "xsk": partial(ViaductCluster, settings='underlay.hook = "xdp"\nhooks.pods = "xsk"'),
     "netfilter-udp": NetfilterUdpCluster,
     "no-flows": partial(ViaductCluster, settings="flows.enabled = false"),
     "big-tcp": partial(ViaductCluster, settings="underlay.big_tcp = true"),
@@ -57,7 +62,7 @@ def baseline_systems(binaries: Path) -> dict[str, Callable[[str], System]]:
 class Case:
     """One workload on one system."""
 
-    workload: Workload
+    workload: Workload | RigWorkload
     system: str
 
     def __str__(self) -> str:
@@ -69,14 +74,16 @@ PODS = ("baseline", "viaduct", "policy", "baseline-policy", "large")
 EXTERNAL_CLIENTS = ("fast-external", "kernel-external", "viaduct-external", "baseline-external")
 # The order of one round. Cases that form a ratio are close in time, so that drift cancels out.
 CASES = [
-    *(Case(CONNECTIONS, it) for it in (*BOUNDS, "kernel", "no-flows", *PODS)),
+    *(Case(CONNECTIONS, it) for it in (*BOUNDS, "kernel", "no-flows", *PODS, "rules")),
     *(Case(CLUSTER_IP_CONNECTIONS, it) for it in ("kernel", "viaduct", "baseline")),
     *(Case(NODE_PORT_CONNECTIONS, it) for it in EXTERNAL_CLIENTS),
     *(Case(QUERIES, it) for it in ("veth", "kernel", "viaduct", "policy", "netfilter-udp")),
     *(Case(UDP, it) for it in (*BOUNDS, "kernel", *PODS)),
-    *(Case(TCP, it) for it in (*BOUNDS, "kernel", "baseline", "viaduct", "big-tcp", "large")),
+    *(Case(TCP, it) for it in (*BOUNDS, "xsk", "kernel", "baseline", "viaduct", "big-tcp", "large", "rules")),
+    *(Case(workload, it) for workload in (TCP_NO_TSO, REQUESTS) for it in ("veth", "kernel", "viaduct")),
     *(Case(workload, it) for workload in (BPF_CONNECTIONS, BPF_UDP) for it in ("baseline", "viaduct")),
     *(Case(TCP, it) for it in ("encrypted", "wireguard-go")),
+    Case(TCP_8, "viaduct"),
     *(Case(workload, it) for workload in (TCP_8, PING) for it in ("veth", "kernel", "encrypted", "wireguard-go")),
 ]
 
@@ -94,7 +101,7 @@ class Comparison:
 class Row:
     name: str
     title: str
-    workload: Workload
+    workload: Workload | RigWorkload
     comparison: Comparison
     aim: float | None = None
 
@@ -103,12 +110,12 @@ class Row:
         """Returns the case behind each column."""
         kernel = "kernel-external" if self.workload == NODE_PORT_CONNECTIONS else "kernel"
         # A veth pair has no Services.
-        direct = self.workload if self.workload in (UDP, QUERIES, TCP, TCP_8, PING) else CONNECTIONS
+        direct = CONNECTIONS if self.workload in (CLUSTER_IP_CONNECTIONS, NODE_PORT_CONNECTIONS) else self.workload
         compared = {
             "viaduct": Case(self.workload, self.comparison.system),
             "baseline": Case(self.workload, self.comparison.baseline),
         }
-        if self.workload in (BPF_CONNECTIONS, BPF_UDP):
+        if isinstance(self.workload, RigWorkload) or self.workload in (BPF_CONNECTIONS, BPF_UDP):
             return compared
         return compared | {"kernel": Case(self.workload, kernel), "veth": Case(direct, "veth")}
 
@@ -117,6 +124,13 @@ KERNEL = Comparison("Against the kernel", "viaduct", "kernel")
 EXTERNAL = Comparison(KERNEL.title, "viaduct-external", "kernel-external")
 FAST_EXTERNAL = Comparison(KERNEL.title, "fast-external", "kernel-external")
 POLICY = Comparison("Under a policy, against none", "policy", "viaduct")
+RULES = Comparison("Under a policy of 1,000 rules, against none", "rules", "viaduct")
+XSK = Comparison("AF_XDP mode, against the kernel", "xsk", "kernel")
+OVS = Comparison("AF_XDP mode, against Open vSwitch", "viaduct-xsk", "ovs")
+OVS_BUSY = Comparison(OVS.title, "viaduct-busy", "ovs")
+BARE = Comparison("AF_XDP mode, against a minimal AF_XDP forwarder", "viaduct-xsk", "bare")
+TCX = Comparison("One node, against a minimal tc program", "viaduct", "tcx")
+PROXIES = Comparison("Ingress, against the better of nginx and HAProxy", "viaduct", "best-proxy")
 FLOWS = Comparison("Flow accounting on, against off", "viaduct", "no-flows")
 BIG_TCP = Comparison("BIG TCP on, against off", "big-tcp", "viaduct")
 LARGE = Comparison("110 pods and 10,000 routes, against one of each", "large", "viaduct")
@@ -129,6 +143,13 @@ KFUNCS = Comparison("The minimal program: kfuncs against a map", "minimal-kfuncs
 BASELINE = Comparison("Against another build", "viaduct", "baseline")
 BASELINE_EXTERNAL = Comparison(BASELINE.title, "viaduct-external", "baseline-external")
 BASELINE_POLICY = Comparison("Under a policy, against another build", "policy", "baseline-policy")
+
+
+def frame_rows(name: str, comparison: Comparison, aims: list[float]) -> list[Row]:
+    """Returns a row for each of the first workloads in FRAMES."""
+    workloads = zip(FRAMES.items(), aims, strict=False)
+    return [Row(f"{name}-{it.name}", title, it, comparison, aim) for (title, it), aim in workloads]
+
 
 ROWS = [
     Row("pod-connections", "New connections, pod to pod", CONNECTIONS, KERNEL, 1.6),
@@ -147,9 +168,17 @@ ROWS = [
     Row("native-connections", "New connections", CONNECTIONS, NATIVE, 0.9),
     Row("native-tcp", "TCP, one flow", TCP, NATIVE, 0.8),
     Row("native-udp", "One-way UDP, 64 bytes", UDP, NATIVE, 0.8),
-    Row("encryption-tcp", "TCP, one flow", TCP, ENCRYPTED, 1.7),
+    Row("encryption-tcp", "TCP, one flow", TCP, ENCRYPTED, 1.9),
     Row("encryption-tcp8", "TCP, eight flows", TCP_8, ENCRYPTED, 1.7),
     Row("encryption-ping", "Ping", PING, ENCRYPTED, 2.0),
+    Row("xsk-tcp", "TCP, one flow", TCP, XSK),
+    *frame_rows("ovs", OVS, [1.1] + [1.0] * 7),
+    Row("ovs-rtt", "Idle round trip, busy polling", IDLE_ROUND_TRIP, OVS_BUSY, 1.0),
+    *frame_rows("bare", BARE, [0.95] * 2 + [0.9] * 6),
+    *frame_rows("tcx", TCX, [0.85] * 2),
+    Row("ingress-http1", "Small, HTTP/1.1", HTTP1, PROXIES, 0.95),
+    Row("ingress-http2", "Small, HTTP/2 over TLS", HTTP2, PROXIES, 0.95),
+    Row("ingress-large", "1 MB, HTTP/1.1", HTTP_LARGE, PROXIES),
 ]
 # Rows that explain the design and have no aim. They run only if --rows selects them.
 DESIGN_ROWS = [
@@ -160,6 +189,13 @@ DESIGN_ROWS = [
 DESIGN_ROWS += [
     Row(f"design-queries-{name}", "New UDP flows to a ClusterIP", QUERIES, comparison)
     for name, comparison in (("kernel", KERNEL), ("policy", POLICY), ("netfilter", FIRST_DATAGRAM))
+]
+DESIGN_ROWS += [
+    Row("design-pod-tcp8", "TCP, eight flows", TCP_8, KERNEL),
+    Row("design-pod-no-tso", "TCP, underlay without TSO", TCP_NO_TSO, KERNEL),
+    Row("design-pod-requests", "1-byte requests and responses", REQUESTS, KERNEL),
+    Row("design-rules-connections", "New connections", CONNECTIONS, RULES),
+    Row("design-rules-tcp", "TCP, one flow", TCP, RULES),
 ]
 # The rows of --baseline.
 BASELINE_ROWS = [

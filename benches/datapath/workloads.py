@@ -52,6 +52,10 @@ def pod_connections(system: System, seconds: float) -> float:
     return generate("connections", system, (system.server_ip, POD_PORT), POD_PORT, seconds)
 
 
+def pod_requests(system: System, seconds: float) -> float:
+    return generate("requests", system, (system.server_ip, POD_PORT), POD_PORT, seconds)
+
+
 def cluster_ip_connections(system: System, seconds: float) -> float:
     return generate("connections", system, (CLUSTER_IP, SERVICE_PORT), TARGET_PORT, seconds)
 
@@ -102,6 +106,17 @@ def tcp_throughput(system: System, seconds: float, flows: int = 1) -> float:
     return float(result["end"]["sum_received"]["bits_per_second"]) / 1e9
 
 
+def tcp_without_tso(system: System, seconds: float) -> float:
+    def set_offloads(state: str) -> None:
+        for node in system.nodes if isinstance(system, Cluster) else ():
+            run(node.name, "ethtool", "-K", "eth0", "tso", state, "gso", state)
+
+    set_offloads("off")
+    rate = tcp_throughput(system, seconds)
+    set_offloads("on")
+    return rate
+
+
 def round_trips(system: System, seconds: float) -> float:
     """Returns the inverse of ping's median round-trip time. The nodes are idle between pings."""
     ping = ("ping", "-n", "-i", str(PING_INTERVAL), "-c", str(math.ceil(seconds / PING_INTERVAL)), system.server_ip)
@@ -116,4 +131,6 @@ QUERIES = Workload("queries", "queries/s", cluster_ip_queries)
 UDP = Workload("udp", "packets/s", one_way_udp)
 TCP = Workload("tcp", "Gbit/s", tcp_throughput)
 TCP_8 = Workload("tcp8", "Gbit/s", partial(tcp_throughput, flows=8))
+TCP_NO_TSO = Workload("no-tso", "Gbit/s", tcp_without_tso)
+REQUESTS = Workload("requests", "round trips/s", pod_requests)
 PING = Workload("ping", "round trips/s", round_trips)

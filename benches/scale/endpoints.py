@@ -1,4 +1,8 @@
-"""Compares the latency of one endpoint change with kube-proxy's. See docs/performance.md."""
+"""Compares the latency of one endpoint change with kube-proxy's.
+
+Both watch one kube-apiserver and take turns. The latency runs from the start of the EndpointSlice
+write until a new connection reaches the new backend by DNAT.
+"""
 
 import argparse
 import http.client
@@ -14,7 +18,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Any
 
 from harness import (
     BINARIES,
@@ -48,6 +51,8 @@ QUIET = 1.2
 # No round starts after this many seconds, unless there are fewer than `MIN_ROUNDS`.
 BUDGET, MIN_ROUNDS = 340, 5
 MAX_RATIO = 0.25
+# One certificate identifies both the API server and its administrator.
+CA, CA_KEY, CERTIFICATE, KEY = (str(soak.RUN / it) for it in ("ca.crt", "ca.key", "admin.crt", "admin.key"))
 
 
 def spawn(label: str, *command: str | Path) -> subprocess.Popen[bytes]:
@@ -58,10 +63,10 @@ def spawn(label: str, *command: str | Path) -> subprocess.Popen[bytes]:
 class Api:
     """One connection to the API server, as its administrator."""
 
-    def __init__(self, keys: Any) -> None:
-        tls = ssl.create_default_context(cafile=keys["ca.crt"])
-        tls.load_cert_chain(keys["admin.crt"], keys["admin.key"])
-        self.connection = http.client.HTTPSConnection(control.ADDRESSES[0], 6443, context=tls, timeout=60)
+    def __init__(self) -> None:
+        tls = ssl.create_default_context(cafile=CA)
+        tls.load_cert_chain(CERTIFICATE, KEY)
+        self.connection = http.client.HTTPSConnection(soak.GATEWAY, 6443, context=tls, timeout=60)
 
     def request(self, method: str, path: str, body: Json | None = None) -> bytes:
         encoded = json.dumps(body).encode() if body else None
@@ -87,27 +92,38 @@ def endpoint_slice(name: str, backends: list[str]) -> Json:
     }
 
 
-def start_control_plane(paths: dict[str, Path]) -> Any:
-    """Starts etcd and kube-apiserver on the switch, and returns the cluster's keys."""
-    address = control.ADDRESSES[0]
-    ip(None, f"address add {address}/32 dev br0")
-    keys = control.Keys(soak.RUN / "keys")
-    keys.certificate("server", "/CN=kube-apiserver", [f"IP:{address}"])
-    (soak.RUN / "kubeconfig").symlink_to(keys.client("admin", "/O=system:masters/CN=admin"))
+def write_credentials() -> None:
+    new = "openssl req -x509 -newkey rsa:2048 -nodes"
+    sandbox.run(*f"{new} -subj /CN=ca -keyout {CA_KEY} -out {CA} -addext keyUsage=keyCertSign".split())
+    new += f" -addext subjectAltName=IP:{soak.GATEWAY} -addext basicConstraints=CA:FALSE -CA {CA} -CAkey {CA_KEY}"
+    sandbox.run(*f"{new} -subj /O=system:masters/CN=admin -keyout {KEY} -out {CERTIFICATE}".split())
+    cluster = {"server": f"https://{soak.GATEWAY}:6443", "certificate-authority": CA}
+    user = {"client-certificate": CERTIFICATE, "client-key": KEY}
+    names = {"clusters": [{"name": "soak", "cluster": cluster}], "users": [{"name": "soak", "user": user}]}
+    (soak.RUN / "kubeconfig").write_text(json.dumps(soak.KUBECONFIG | names))
+
+
+def start_control_plane(paths: dict[str, Path]) -> None:
+    """Starts etcd and kube-apiserver on the switch."""
+    write_credentials()
+    flags = (
+        f"--etcd-servers=http://127.0.0.1:2379 --advertise-address={soak.GATEWAY} --client-ca-file={CA}"
+        f" --tls-cert-file={CERTIFICATE} --tls-private-key-file={KEY} --service-cluster-ip-range=10.96.0.0/16"
+        f" --service-account-key-file={KEY} --service-account-signing-key-file={KEY} --service-account-issuer=bench"
+    )
     # Less garbage collection in these two shortens the creation of the Services.
     relaxed_gc = ("env", "GOGC=300")
     spawn("etcd", *relaxed_gc, paths["etcd"], f"--data-dir={soak.RUN}/etcd", "--unsafe-no-fsync")
-    spawn("kube-apiserver", *relaxed_gc, paths["kube-apiserver"], *control.flags(control.Control._server(keys)))
+    spawn("kube-apiserver", *relaxed_gc, paths["kube-apiserver"], *flags.split())
     for path in ("/readyz", "/api/v1/namespaces/default"):
-        sandbox.wait_for("the API server", lambda path=path: Api(keys).request("GET", path))
-    return keys
+        sandbox.wait_for("the API server", lambda path=path: Api().request("GET", path))
 
 
-def add_services(keys: Any, count: int, endpoints: int) -> None:
+def add_services(count: int, endpoints: int) -> None:
     """Adds Services that receive no traffic."""
 
     def add_share(first: int) -> None:
-        api = Api(keys)
+        api = Api()
         for n in range(first, count, WRITERS):
             backends = [str(IPv4Address("100.64.0.1") + n * endpoints + it) for it in range(endpoints)]
             api.add_service(f"s{n}", str(IPv4Address("10.96.1.0") + n), backends)
@@ -209,10 +225,10 @@ def benchmark(arguments: argparse.Namespace, paths: dict[str, Path]) -> None:
         print(f"{time.monotonic() - start:5.0f} s  {step}")
 
     print(f"Baseline: {sandbox.run(paths['kube-proxy'], '--version').strip()}, {sandbox.run('nft', '--version')}")
-    keys = start_control_plane(paths)
+    start_control_plane(paths)
     progress("the API server is ready")
-    add_services(keys, arguments.services - 1, arguments.endpoints)
-    api = Api(keys)
+    add_services(arguments.services - 1, arguments.endpoints)
+    api = Api()
     api.add_service("measured", FRONTEND, [BACKENDS[0]])
     progress(f"{arguments.services:,} Services exist, with {arguments.endpoints} endpoints each")
     viaduct, kube_proxy = System("Viaduct", 1, api), System("kube-proxy", 2, api)
@@ -224,7 +240,7 @@ def benchmark(arguments: argparse.Namespace, paths: dict[str, Path]) -> None:
         system.check_dnat()
         progress(f"{system.name} forwards")
     # The API server closes a connection that was idle for long.
-    api = Api(keys)
+    api = Api()
     api.request("GET", f"{SLICES}/measured")
     writes: list[float] = []
     for number in range(arguments.rounds):

@@ -1,15 +1,15 @@
 """Measures the resident memory of an idle agent with default settings and 110 pods."""
 
 import json
+import os
 import re
 import time
 from pathlib import Path
 
 from harness import BINARIES, run_confined, sandbox, soak, verdict
 
-PODS = 110
+PODS, IDLE_SECONDS = (2, 1) if os.environ.get("VIADUCT_BENCH_SMOKE") else (110, 15)
 AIM_MB = 60
-IDLE_SECONDS = 15
 CONFIGURATION = """
 node.name = "{name}"
 underlay.interface = "eth0"

@@ -1,4 +1,8 @@
-"""Measures what large NetworkPolicies and Services cost an agent. See docs/performance.md."""
+"""Measures what large NetworkPolicies and Services cost an agent.
+
+Each measurement starts an agent with a mock API server, and runs from the write of the objects
+until a client pod can connect. At the size limits, another namespace gets a policy and a pod meanwhile.
+"""
 
 import argparse
 import collections

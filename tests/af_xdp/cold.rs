@@ -137,7 +137,7 @@ fn measure(cold: &ColdPods, what: &str, pods: std::ops::Range<usize>, bytes: usi
 #[ignore = "a measurement of three minutes: ./dev bench cold"]
 fn cold_transfers() {
     println!("Each transfer is the first between its two pods, on two nodes.");
-    for pods in [1, 16, 110] {
+    for pods in common::rounds(vec![2], vec![1, 16, 110]) {
         println!("{pods} pods a node:");
         for bytes in [10_000, 100_000, 1_000_000] {
             // With one pod per node, rebuild the topology several times to get more samples.

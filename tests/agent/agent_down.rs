@@ -156,7 +156,7 @@ fn restarts_lose_no_fast_path_packets() {
     // migrates between CPUs reorders its own packets.
     let retransmits = retransmits() - before;
     assert!(
-        retransmits < 15 + 5 * u64::from(rounds),
+        retransmits < 15 + 5 * rounds,
         "{retransmits} segments were retransmitted"
     );
 }

@@ -4,7 +4,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::common::{
-    AgentSetup, LONG_HEARTBEAT, NodePair, Stream, TestAgent, TestAttachMode, wait_for,
+    AgentSetup, LONG_HEARTBEAT, NodePair, Stream, TestAgent, TestAttachMode, rounds, wait_for,
 };
 
 #[test]
@@ -202,12 +202,12 @@ fn ten_stops_and_ten_kills() {
     ] {
         let [web, far] = &pair.pods;
         let stream = web.udp_stream(far, &far.v4(), 5005, RATE);
-        let mut lost: Vec<u64> = (0..10)
+        let mut lost: Vec<u64> = (0..rounds(1, 10))
             .map(|_| lost_during_restart(&mut pair, &stream, end))
             .collect();
-        println!("{what}/start, {RATE} packets/s, lost in each of ten cycles: {lost:?}");
+        println!("{what}/start, {RATE} packets/s, lost in each cycle: {lost:?}");
         lost.sort_unstable();
-        let median = u64::midpoint(lost[4], lost[5]);
+        let median = lost[lost.len() / 2];
         println!(
             "  median {median} packets, {} ms of traffic",
             median * 1000 / u64::from(RATE)

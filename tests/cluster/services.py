@@ -16,7 +16,7 @@ from cluster import Cluster
 from machines import Failure, wait_for
 
 MANY = Path(__file__).with_name("many.py")
-PROGRAM = viaduct.ROOT / "target/release/viaduct-connections"
+PROGRAM = viaduct.built() / "viaduct-connections"
 SYSTEMS = {
     "flannel and kube-proxy": (flannel, "nftables", []),
     "viaduct": (viaduct, "viaduct", []),
@@ -130,8 +130,7 @@ def busy():
 
 def measure(name, nodes, services, rounds):
     """Starts both clusters, measures, and says the medians."""
-    command = ["cargo", "build", "--locked", "--release", "--package=viaduct-compare", "--bin=viaduct-connections"]
-    subprocess.run(command, cwd=viaduct.ROOT, check=True)
+    viaduct.prepare()
     clusters = {system: Cluster(f"{name}-{number}") for number, system in enumerate(SYSTEMS)}
     try:
         for system, cluster in clusters.items():

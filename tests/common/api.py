@@ -345,7 +345,7 @@ for command in sys.stdin:
             tell("/apis/discovery.k8s.io/v1/endpointslices", "MODIFIED", now)
         case ["policy", port]:
             # The first one about a pod of the first node, which has one pod of each so many.
-            apps = [n // ENDPOINTS for n in range(0, PODS, NODES)]
+            apps = [n // ENDPOINTS for n in range(NODES, PODS, NODES)]
             about = (n for n in range(POLICIES) if any((n - app) % NAMESPACES == (n - app) % 3 == 0 for app in apps))
             changed = policy(next(about))
             changed["spec"]["ingress"][0]["ports"][0]["port"] = int(port)

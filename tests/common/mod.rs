@@ -125,8 +125,8 @@ pub fn wait_for(what: &str, mut ready: impl FnMut() -> bool) {
 
 /// Returns how often a test repeats its steps: `full` times if the environment variable
 /// `VIADUCT_TEST_FULL` is set, and `quick` times otherwise. List the test under that variable in
-/// `tests/runner.py`, so that `./dev test all` runs every round.
-pub fn rounds(quick: u32, full: u32) -> u32 {
+/// `tests/runner.py`, so that `./dev test all` runs every round. `./dev bench` sets it too.
+pub fn rounds<T>(quick: T, full: T) -> T {
     if is_full_run() { full } else { quick }
 }
 

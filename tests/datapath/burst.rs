@@ -2,10 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::{AgentSetup, Testbed, vtep_mac, wait_for};
+use crate::common::{AgentSetup, Testbed, rounds, vtep_mac, wait_for};
 
-/// The number of routes changed at once.
-const CHANGES: u32 = 100_000;
 /// Datagrams per second.
 const RATE: u32 = 10_000;
 
@@ -14,6 +12,7 @@ const RATE: u32 = 10_000;
 #[test]
 #[ignore = "a measurement: ./dev bench burst"]
 fn adding_and_removing_100k_routes_loses_no_packets() {
+    let changes: u32 = rounds(100, 100_000);
     let setup = AgentSetup {
         more: "[[networks]]\nname = \"wide\"\nvni = 2\npod_prefixes = [\"10.95.0.0/24\"]\n\
                cluster_prefixes = [\"10.95.0.0/16\", \"10.96.0.0/11\"]\n",
@@ -28,7 +27,7 @@ fn adding_and_removing_100k_routes_loses_no_packets() {
     let stream = pods[0].udp_stream(&pods[1], &pods[1].v4(), 5005, RATE);
     std::thread::sleep(Duration::from_secs(2));
     let before = stream.lost();
-    let prefixes = (0..CHANGES).map(|n| {
+    let prefixes = (0..changes).map(|n| {
         let [_, high, middle, low] = (n * 4).to_be_bytes();
         format!("\"10.{}.{middle}.{low}/30\"", 96 + high)
     });
@@ -38,7 +37,7 @@ fn adding_and_removing_100k_routes_loses_no_packets() {
         vtep_mac(2)
     );
     let mut last = stream.arrived()[0];
-    for (what, add, count) in [("come", true, CHANGES + 2), ("gone", false, 2)] {
+    for (what, add, count) in [("come", true, changes + 2), ("gone", false, 2)] {
         let begin = Instant::now();
         agents[0].reload(|before| {
             if add {
@@ -51,7 +50,7 @@ fn adding_and_removing_100k_routes_loses_no_packets() {
             u32::try_from(agents[0].status().routes) == Ok(count)
         });
         println!(
-            "{CHANGES} routes have {what} after {} ms; lost so far: {}",
+            "{changes} routes have {what} after {} ms; lost so far: {}",
             begin.elapsed().as_millis(),
             stream.lost() - before
         );

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::common::{
-    AgentSetup, Container, Node, PYTHON, Process, Runtime, TestAgent, Testbed, addresses, script,
-    wait_for,
+    AgentSetup, Container, Node, PYTHON, Process, Runtime, TestAgent, Testbed, addresses, rounds,
+    script, wait_for,
 };
 
 const NODES: usize = 5_000;
@@ -20,6 +20,20 @@ const POLICIES: usize = 2_000;
 const PORT: u16 = 6443;
 /// The number of pods created per minute. The same number is deleted per minute.
 const CHURN: u32 = 1_000;
+
+/// Returns a size or a number of repetitions. A smoke run has a hundredth of it.
+fn scaled(size: usize) -> usize {
+    rounds(size / 100, size)
+}
+
+/// Returns a duration in seconds. A smoke run waits for one.
+fn pause(seconds: u32) -> u32 {
+    rounds(1, seconds)
+}
+
+fn sleep(seconds: u32) {
+    std::thread::sleep(Duration::from_secs(pause(seconds).into()));
+}
 
 /// Converts CPU clock ticks of 10 ms to seconds.
 fn seconds(ticks: u64) -> f64 {
@@ -51,6 +65,7 @@ fn use_api_server(bed: &Testbed, agent: &TestAgent, keys: &str) {
 }
 
 fn measure(keys: &str, nodes: usize, has_services: bool) {
+    let [nodes, pods, services, policies] = [nodes, PODS, SERVICES, POLICIES].map(scaled);
     let mut bed = Testbed::new();
     let (node, _gateway) = (bed.node(1, 1), bed.node(2, 1));
     node.namespace
@@ -63,7 +78,7 @@ fn measure(keys: &str, nodes: usize, has_services: bool) {
     let mut agent = bed.agent_with(&node, &[], &[], &setup);
     agent.stop();
     let words = format!(
-        "{PYTHON} {} --port {PORT} --own {} --nodes {nodes} --pods {PODS} --services {SERVICES} --policies {POLICIES}",
+        "{PYTHON} {} --port {PORT} --own {} --nodes {nodes} --pods {pods} --services {services} --policies {policies}",
         script("api.py"),
         agent.name
     );
@@ -84,7 +99,7 @@ fn measure(keys: &str, nodes: usize, has_services: bool) {
     println!("all nodes after {:.1} s", begin.elapsed().as_secs_f64());
     if has_services {
         wait_for("all services", || {
-            agent.services().frontends.len() >= SERVICES
+            agent.services().frontends.len() >= services
         });
         println!(
             "all services after {:.1} s, and {} s of CPU time",
@@ -107,16 +122,16 @@ fn measure(keys: &str, nodes: usize, has_services: bool) {
         ticks
     };
     // Wait for the work that follows startup: persisting the state and scanning the pods.
-    std::thread::sleep(Duration::from_secs(30));
+    sleep(30);
     let ticks = report("start", 0);
-    std::thread::sleep(Duration::from_secs(20));
+    sleep(20);
     let before = ticks;
     let ticks = report("20 s without changes", ticks);
-    let idle = seconds(ticks - before) / 20.0;
+    let idle = seconds(ticks - before) / f64::from(pause(20));
     for problem in agent.status().problems {
         println!("problem: {}", problem.text);
     }
-    api.write(&format!("churn {CHURN} 60\n"));
+    api.write(&format!("churn {} {}\n", CHURN * pause(60) / 60, pause(60)));
     assert_eq!(api.line(), "done");
     report(&format!("{CHURN} pods come and go in a minute"), ticks);
     if has_services {
@@ -138,8 +153,8 @@ fn measure_throughput_under_churn(
     api: &mut Process,
     idle: f64,
 ) {
-    const SECONDS: u32 = 10;
     const CHANGES: u32 = 1_000;
+    let duration = pause(10);
     let runtime = Runtime::new(agent);
     let [(from, _), (to, at)] = ["from", "to"].map(|name| {
         let inside = bed.namespace(name);
@@ -147,13 +162,13 @@ fn measure_throughput_under_churn(
         (inside, addresses(&result).remove(0))
     });
     let _server = to.spawn("iperf3 -s");
-    std::thread::sleep(Duration::from_secs(1));
+    sleep(1);
     let mut medians = [Vec::new(), Vec::new()];
     for _ in 0..3 {
         for (path, rates) in [" /nobody", ""].into_iter().zip(&mut medians) {
             let ticks = agent.cpu_ticks();
-            api.write(&format!("storm {} {SECONDS}{path}\n", CHANGES * SECONDS));
-            let output = from.run(&format!("iperf3 -J -t {SECONDS} -c {at}"));
+            api.write(&format!("storm {} {duration}{path}\n", CHANGES * duration));
+            let output = from.run(&format!("iperf3 -J -t {duration} -c {at}"));
             assert_eq!(api.line(), "done");
             let report: Value = serde_json::from_str(&output).expect("JSON");
             let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
@@ -166,7 +181,7 @@ fn measure_throughput_under_churn(
                     "not sent to the agent"
                 },
                 rates.last().expect("one"),
-                seconds(agent.cpu_ticks() - ticks) / f64::from(SECONDS) - idle,
+                seconds(agent.cpu_ticks() - ticks) / f64::from(duration) - idle,
             );
         }
     }
@@ -180,24 +195,24 @@ fn measure_throughput_under_churn(
 /// Measures how long a changed policy rule takes to appear in nftables. The policy selects a local
 /// pod.
 fn measure_policy_latency(node: &Node, api: &mut Process) {
-    const CHANGES: u16 = 200;
+    let changes = scaled(200);
     let mut monitor = node.namespace.command("nft");
     monitor.args(["monitor", "new", "rules"]);
     let mut monitor = Process::start_with_input(monitor);
-    std::thread::sleep(Duration::from_secs(20));
+    sleep(20);
     let mut times = Vec::new();
-    for port in 20_000..20_000 + CHANGES {
-        let changed = Instant::now();
+    for port in 20_000..20_000 + changes {
+        let written = Instant::now();
         api.write(&format!("policy {port}\n"));
         assert_eq!(api.line(), "done");
         while !monitor.line().contains(&port.to_string()) {}
-        times.push(changed.elapsed());
+        times.push(written.elapsed());
     }
     times.sort();
     println!(
-        "a policy changes, {CHANGES} times: the kernel enforces it after {} ms (median), {} ms (99 of 100)",
-        times[usize::from(CHANGES) / 2].as_millis(),
-        times[usize::from(CHANGES) * 99 / 100].as_millis(),
+        "a policy changes, {changes} times: the kernel enforces it after {} ms (median), {} ms (99 of 100)",
+        times[changes / 2].as_millis(),
+        times[changes * 99 / 100].as_millis(),
     );
 }
 
@@ -206,21 +221,21 @@ fn measure_policy_latency(node: &Node, api: &mut Process) {
 ///
 /// `idle` is the agent's CPU use without changes, in cores, and is subtracted.
 fn measure_endpoint_latency(node: &Node, api: &mut Process, agent: &TestAgent, idle: f64) {
-    const CHANGES: usize = 500;
+    let changes = scaled(500);
     let mut monitor = node.namespace.command("nft");
     monitor.args(["monitor", "new", "elements"]);
     let mut monitor = Process::start_with_input(monitor);
     // `nft monitor` first reads the whole table.
-    std::thread::sleep(Duration::from_secs(20));
+    sleep(20);
     let (begin, ticks) = (Instant::now(), agent.cpu_ticks());
     let mut times = Vec::new();
-    for change in 0..CHANGES {
-        let changed = Instant::now();
+    for change in 0..changes {
+        let written = Instant::now();
         // A pod of another service, on another node.
-        let service = change * 17 % SERVICES;
+        let service = change * 17 % scaled(SERVICES);
         api.write(&format!(
             "endpoint {service} {}\n",
-            (service * 10 + 5000) % PODS
+            (service * 10 + scaled(5000)) % scaled(PODS)
         ));
         let addresses = api.line();
         let (service, pod) = addresses.split_once(' ').expect("two addresses");
@@ -230,16 +245,16 @@ fn measure_endpoint_latency(node: &Node, api: &mut Process, agent: &TestAgent, i
                 break;
             }
         }
-        times.push(changed.elapsed());
+        times.push(written.elapsed());
     }
     let whole = begin.elapsed().as_secs_f64();
     let own = seconds(agent.cpu_ticks() - ticks) - idle * whole;
     times.sort();
     println!(
-        "one endpoint changes, {CHANGES} times: the kernel has it after {} ms (median), {} ms (99 of 100); {:.2} ms of CPU time each",
-        times[CHANGES / 2].as_millis(),
-        times[CHANGES * 99 / 100].as_millis(),
-        own * 1000.0 / f64::from(u32::try_from(CHANGES).expect("few")),
+        "one endpoint changes, {changes} times: the kernel has it after {} ms (median), {} ms (99 of 100); {:.2} ms of CPU time each",
+        times[changes / 2].as_millis(),
+        times[changes * 99 / 100].as_millis(),
+        own * 1000.0 / f64::from(u32::try_from(changes).expect("few")),
     );
 }
 

@@ -10,7 +10,7 @@ use viaduct_api::ports::Hook;
 
 use crate::common::{
     self, AgentSetup, Namespace, Node, NodePair, Pod, SHORT_TIMERS, TestAgent, Testbed,
-    VtepAnnotation, vtep_mac, wait_for,
+    VtepAnnotation, rounds, vtep_mac, wait_for,
 };
 
 const RATE: f64 = 20_000_000.0;
@@ -308,7 +308,8 @@ fn tcp_goodput_against_the_limit() {
     println!(
         "\nTCP payload as a share of the limit\nMbit/s  attach  to pod  from pod  to host  from host"
     );
-    for (rate, attach) in [(1e7, "tc"), (1e8, "tc"), (1e9, "tc"), (1e8, "xsk")] {
+    let cases = [(1e7, "tc"), (1e8, "tc"), (1e9, "tc"), (1e8, "xsk")];
+    for (rate, attach) in cases.into_iter().take(rounds(1, cases.len())) {
         let pair = limited_pair(rate, attach);
         let [web, far] = &pair.pods;
         print!("{:6}  {attach:6}", rate / 1e6);

@@ -7,12 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::common::{AgentSetup, Container, PLUGINS, Runtime, Testbed, plugin, vtep_mac};
-
-/// The number of pods on the test node. `AT_ONCE` of these pods start concurrently, as they would
-/// after a reboot.
-const PODS: usize = 110;
-const AT_ONCE: usize = 50;
+use crate::common::{AgentSetup, Container, PLUGINS, Runtime, Testbed, plugin, rounds, vtep_mac};
 
 /// Returns a percentile of sorted durations, in milliseconds.
 fn percentile(sorted: &[Duration], percent: usize) -> f64 {
@@ -39,6 +34,8 @@ fn add(runtime: &Runtime, plugin: &Path, container: &Container) -> Duration {
 #[test]
 #[ignore = "a bench"]
 fn add_latency() {
+    // The default pod limit of a node, and a burst of starts as after a reboot.
+    let (pods, at_once) = rounds((2, 2), (110, 50));
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
     let setup = AgentSetup {
@@ -46,7 +43,7 @@ fn add_latency() {
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&node, &[], &[(2, &vtep_mac(2))], &setup);
-    let containers: Vec<_> = (0..PODS)
+    let containers: Vec<_> = (0..pods)
         .map(|n| Container::new(&bed.namespace(&format!("c{n}"))))
         .collect();
     let ours = Runtime::new(&agent);
@@ -68,7 +65,7 @@ fn add_latency() {
         started.elapsed()
     });
     print_row("start of the plugin alone (VERSION)", starts.collect());
-    for round in 1..=3 {
+    for round in 1..=rounds(1, 3) {
         for (name, runtime, path) in [
             ("viaduct-cni", &ours, plugin()),
             ("bridge", &bridge46, &theirs),
@@ -76,13 +73,13 @@ fn add_latency() {
         ] {
             let each = containers.iter().map(|it| add(runtime, path, it)).collect();
             print_row(
-                &format!("{name}: {PODS} one after another, round {round}"),
+                &format!("{name}: {pods} one after another, round {round}"),
                 each,
             );
             let remove = |it: &Container| Runtime::finish(runtime.start(path, "DEL", it)).ok();
             containers.iter().map(remove).for_each(drop);
             let together = thread::scope(|scope| {
-                let calls: Vec<_> = (containers.iter().take(AT_ONCE))
+                let calls: Vec<_> = (containers.iter().take(at_once))
                     .map(|it| scope.spawn(move || add(runtime, path, it)))
                     .collect();
                 calls
@@ -91,10 +88,10 @@ fn add_latency() {
                     .collect()
             });
             print_row(
-                &format!("{name}: {AT_ONCE} at once, round {round}"),
+                &format!("{name}: {at_once} at once, round {round}"),
                 together,
             );
-            containers.iter().take(AT_ONCE).map(remove).for_each(drop);
+            containers.iter().take(at_once).map(remove).for_each(drop);
         }
     }
 }

@@ -1,17 +1,15 @@
 //! Tests Kubernetes network policy enforcement between pods on one node and on two, with and
 //! without a running agent.
 
-use std::process::Stdio;
 use std::thread::sleep;
 use std::time::Duration;
 
-use serde_json::Value;
 use viaduct_api::drops::DropVerdict;
 use viaduct_api::ports::PortState;
 
 use crate::common::{
-    Namespace, PYTHON, Pod, Process, TestAttachMode, Testbed, Topology, TopologyBuilder,
-    address_echo_server, probe_addresses, reaches, script, wait_for,
+    PYTHON, Pod, Process, TestAttachMode, Testbed, Topology, TopologyBuilder, address_echo_server,
+    probe_addresses, reaches, wait_for,
 };
 
 const APPS: [&str; 4] = ["web", "db", "web", "other"];
@@ -412,83 +410,5 @@ fn first_policy_stops_only_the_connections_it_denies() {
     for [server, client] in &mut greetings {
         server.write("now\n");
         assert_eq!(client.line(), "hello");
-    }
-}
-
-/// Measures the cost of a policy whose matching rule comes last of 10 or 1,000 rules. Reports TCP
-/// throughput, request rate and connection rate between two nodes.
-#[test]
-#[ignore = "a measurement: ./dev bench policies"]
-fn measure_policy_overhead() {
-    const ROUNDS: usize = 5;
-    let cluster = Topology::policies();
-    let [_, db, far, _] = &cluster.pods;
-    let to = db.v4();
-    let python = |at: &Namespace, args: &str| {
-        let mut command = at.command(PYTHON);
-        command.arg(script("asking.py")).args(args.split(' '));
-        Process::start(command)
-    };
-    let servers = ["answer", "greet"].into_iter().zip([9100, 9101]);
-    let mut servers: Vec<_> = servers
-        .map(|(how, port)| python(&db.namespace, &format!("{how} {to} {port}")))
-        .collect();
-    assert!(servers.iter_mut().all(|it| it.line() == "ready"));
-    let measure = || {
-        let mut server = db.namespace.command("iperf3");
-        server.args(["-s", "-1", "-B", &to]).stdout(Stdio::null());
-        let mut server = server.spawn().expect("iperf3 runs");
-        sleep(Duration::from_millis(500));
-        let bulk = far.namespace.run(&format!("iperf3 -J -t 2 -c {to}"));
-        let bulk: Value = serde_json::from_str(&bulk).expect("JSON");
-        server.wait().expect("it ends");
-        let bits = bulk["end"]["sum_received"]["bits_per_second"].as_f64();
-        let rate = |words: &str| {
-            let output = python(&far.namespace, words).line();
-            output.parse::<f64>().expect("a number")
-        };
-        [
-            bits.expect("a rate") / 1e9,
-            rate(&format!("ask {to} 9100 2")),
-            rate(&format!("meet {to} 9101 2")),
-        ]
-    };
-    let kinds = [None, Some(10), Some(1000)];
-    let mut found = [const { Vec::new() }; 3];
-    for _ in 0..ROUNDS {
-        for (rules, found) in kinds.iter().zip(&mut found) {
-            match rules {
-                None => cluster.remove_policy(),
-                Some(rules) => {
-                    let others = (1..*rules).map(|n| {
-                        let (block, port) = (format!("172.16.{}.{}/32", n / 250, n % 250), 1000 + n);
-                        format!("{{from: [{{ipBlock: {{cidr: {block}}}}}], ports: [{{port: {port}}}]}}, ")
-                    });
-                    let others: String = others.collect();
-                    let last = "{from: [{podSelector: {matchLabels: {app: web}}}]}";
-                    cluster.apply_policy("db", &format!("ingress: [{others}{last}]"));
-                }
-            }
-            // The previous policy may still be enforced briefly.
-            sleep(Duration::from_secs(3));
-            // Pause the agents. They do not forward this traffic, and their CPU use depends on the
-            // build profile.
-            let signal = |signal| cluster.agents.iter().for_each(|it| it.signal(signal));
-            signal("-STOP");
-            found.push(measure());
-            signal("-CONT");
-        }
-    }
-    for (rules, found) in kinds.iter().zip(&mut found) {
-        let median = [0, 1, 2].map(|kind| {
-            let mut all: Vec<f64> = found.iter().map(|it| it[kind]).collect();
-            all.sort_by(f64::total_cmp);
-            all[ROUNDS / 2]
-        });
-        let [bulk, requests, connections] = median;
-        let rules = rules.map_or("no policy".to_owned(), |it| format!("{it} rules"));
-        println!(
-            "{rules}: {bulk:.2} Gbit/s, {requests} requests and {connections} connections a second"
-        );
     }
 }

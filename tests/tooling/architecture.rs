@@ -45,7 +45,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("gossip", ""),
     ("mounts", ""),
     ("benches", "router fib encap"),
-    ("compare", "pktgen router encap"),
+    ("compare", "pktgen router wireguard encap"),
     ("fuzz", "fuzz-parsers agent gossip router fib encap"),
     (
         "fuzz-parsers",

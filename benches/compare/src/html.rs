@@ -6,7 +6,6 @@ use serde_json::Value;
 
 use crate::plan::TunnelDirection;
 use crate::report::{PacketRateRow, median_rtt, table};
-use crate::sockets;
 use crate::systems::SystemKind;
 
 const COLOURS: [&str; 6] = [
@@ -55,11 +54,7 @@ const CHARTS: [ChartSpec; 5] = [
 ];
 
 /// Renders the whole report as HTML.
-pub(crate) fn render(
-    rows: &[PacketRateRow],
-    socket_rows: &[sockets::SocketRow],
-    machine: &Value,
-) -> String {
+pub(crate) fn render(rows: &[PacketRateRow], machine: &Value) -> String {
     let mut text = format!(
         "<!DOCTYPE html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>Side by side</title>\n\
          <style>body{{font-family:sans-serif;max-width:800px;margin:2em auto}}pre{{overflow-x:auto;font-size:11px}}</style>\n\
@@ -82,34 +77,14 @@ pub(crate) fn render(
             text += &chart(&title, &bars);
         }
     }
-    for measure in sockets::SocketBenchmark::ALL {
-        let rows = socket_rows.iter().filter(|row| row.measure == measure);
-        let bars: Vec<_> = rows
-            .filter_map(|row| {
-                Some(Bar {
-                    group: "between sockets of pods".to_owned(),
-                    kind: row.kind,
-                    value: row.value()?,
-                })
-            })
-            .collect();
-        let title = format!("{} ({})", measure.title(), measure.unit().0);
-        text += &chart(&title, &bars);
-    }
     let _ = write!(
         text,
         "<h2>All figures</h2>\n<pre>{}</pre>\n",
-        escape_html(&(table(rows) + &sockets::table(socket_rows)))
+        escape_html(&table(rows))
     );
     for row in rows.iter().filter(|row| !row.reasons.is_empty()) {
         for (what, reason) in &row.reasons {
             let line = format!("{} {}: {what}: {reason}", row.point, row.kind.name());
-            let _ = writeln!(text, "<p><small>{}</small></p>", escape_html(&line));
-        }
-    }
-    for row in socket_rows {
-        if let Some(reason) = row.reason() {
-            let line = format!("{} {}: {reason}", row.measure.name(), row.kind.name());
             let _ = writeln!(text, "<p><small>{}</small></p>", escape_html(&line));
         }
     }
@@ -192,7 +167,7 @@ mod tests {
         good.rates = vec![5e5];
         let mut bad = PacketRateRow::new(SystemKind::Ovs, &point);
         bad.fail_all_metrics("<gone>");
-        let page = render(&[good, bad], &[], &Value::Null);
+        let page = render(&[good, bad], &Value::Null);
         assert!(page.contains("<rect") && page.contains("0.500 kernel"));
         assert!(page.contains("&lt;gone&gt;") && !page.contains("<gone>"));
         // Only metrics with values get a chart.

@@ -1,12 +1,12 @@
 //! Benchmarks Viaduct against the kernel's VXLAN device, Open vSwitch, and three minimal forwarders
-//! that give upper bounds on performance. The packet-rate benchmark sends generated frames through
-//! one node. The socket benchmarks measure traffic between pods on two nodes.
+//! that give upper bounds on performance. It sends generated frames through one node.
+//! `benches/datapath` measures the traffic between pods' sockets.
 //!
 //! Each system gets its own namespaces, with the same topology and generator. The systems take
 //! turns, and are suspended while they wait.
 //!
-//! Start with [`run`] and its [`CompareOptions`]. `session` drives the packet-rate part, `sockets`
-//! the socket part, and `systems` starts each system under test.
+//! Start with [`run`] and its [`CompareOptions`]. `session` drives the measurements, and
+//! `systems` starts each system under test.
 #![forbid(unsafe_code)]
 
 mod check;
@@ -20,7 +20,6 @@ mod node;
 mod plan;
 mod report;
 mod session;
-mod sockets;
 mod systems;
 mod testbed;
 mod traffic;
@@ -34,23 +33,9 @@ use anyhow::{Context, ensure};
 use family::Family;
 use plan::{Dimension, PacketSource, SweepValues, TestPoint, TunnelDirection};
 use report::PacketRateRow;
-use session::{PointSession, SamplingPlan};
-use sockets::SocketBenchmark;
+use session::{Metric, PointSession, SamplingPlan};
 use systems::{ConfigVariant, SystemKind, SystemSetup};
 use viaduct_pktgen::FrameSizes;
-
-/// The parts of a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum BenchPart {
-    /// Generated frames through one node
-    Frames,
-    /// Sockets of pods on two nodes
-    Sockets,
-}
-
-impl BenchPart {
-    const ALL: [Self; 2] = [Self::Frames, Self::Sockets];
-}
 
 /// Benchmarks datapaths side by side, in local network namespaces. Lists are comma-separated.
 #[derive(clap::Parser, Debug)]
@@ -62,12 +47,6 @@ pub struct CompareOptions {
     /// "tc"'. A table is merged into each entry of an array. May be repeated
     #[arg(long = "variant", value_name = "NAME=TOML")]
     variants: Vec<ConfigVariant>,
-    /// The parts to run: frames through one node, sockets of pods on two nodes
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = BenchPart::ALL)]
-    parts: Vec<BenchPart>,
-    /// The socket benchmarks to run [default: all, or the main ones with --short]
-    #[arg(long, value_enum, value_delimiter = ',')]
-    measures: Vec<SocketBenchmark>,
     /// The traffic directions to measure
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = TunnelDirection::ALL)]
     cases: Vec<TunnelDirection>,
@@ -92,14 +71,15 @@ pub struct CompareOptions {
     /// Skip the NDR search, which takes most of the time
     #[arg(long)]
     no_search: bool,
-    /// Run for about four minutes: base points only, three repeats, no NDR search, and the main
-    /// socket benchmarks
+    /// Run for about two minutes: base points only, three repeats and no NDR search
     #[arg(long)]
     short: bool,
-    /// Repeats of the maximum rate and of each socket benchmark; the median is reported [default:
-    /// 7, or 3 with --short]
+    /// Repeats of the maximum rate; the median is reported [default: 7, or 3 with --short]
     #[arg(long)]
     repeats: Option<u32>,
+    /// Measure only these metrics
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Metric::ALL)]
+    metrics: Vec<Metric>,
     /// Repeats of NDR, CPU time and latency at the base points; other points get one [default: 3]
     #[arg(long)]
     rounds: Option<u32>,
@@ -168,18 +148,6 @@ impl CompareOptions {
         Duration::from_secs_f64(self.seconds)
     }
 
-    /// Returns the selected socket benchmarks in the order of the report. The cold-transfer
-    /// benchmark, which times the first transfer between two pods, comes first.
-    fn measures(&self) -> Vec<SocketBenchmark> {
-        let wanted = match (&self.measures[..], self.short) {
-            ([], true) => &SocketBenchmark::SHORT[..],
-            ([], false) => &SocketBenchmark::ALL[..],
-            (wanted, _) => wanted,
-        };
-        let all = SocketBenchmark::ALL.iter().copied();
-        all.filter(|measure| wanted.contains(measure)).collect()
-    }
-
     fn effort(&self, point: &TestPoint) -> SamplingPlan {
         let rounds = if point.is_base() {
             self.rounds.unwrap_or(3)
@@ -189,6 +157,7 @@ impl CompareOptions {
         SamplingPlan {
             repeats: self.repeats(),
             rounds,
+            metrics: self.metrics.clone(),
             search: !self.short && !self.no_search,
             time: self.time(),
         }
@@ -223,7 +192,6 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<()> {
     let mut report = ComparisonReport {
         machine: machine::describe(&options.viaduct),
         rows: Vec::new(),
-        socket_rows: Vec::new(),
     };
     let complete = match report.measure(options, &kinds) {
         Ok(()) => true,
@@ -233,11 +201,7 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<()> {
         }
         Err(e) => return Err(e),
     };
-    print!(
-        "{}{}",
-        report::table(&report.rows),
-        sockets::table(&report.socket_rows)
-    );
+    print!("{}", report::table(&report.rows));
     println!(
         "\nthe report: {}, {}",
         options.output.join("report.json").display(),
@@ -257,33 +221,10 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<()> {
 struct ComparisonReport {
     machine: serde_json::Value,
     rows: Vec<PacketRateRow>,
-    socket_rows: Vec<sockets::SocketRow>,
 }
 
 impl ComparisonReport {
     fn measure(&mut self, options: &CompareOptions, kinds: &[SystemKind]) -> anyhow::Result<()> {
-        if options.parts.contains(&BenchPart::Frames) {
-            self.measure_frames(options, kinds)?;
-        }
-        if options.parts.contains(&BenchPart::Sockets) {
-            let kinds = kinds.iter().copied();
-            let plan = sockets::SocketPlan {
-                kinds: kinds.filter(|kind| kind.supports_sockets()).collect(),
-                measures: &options.measures(),
-                repeats: options.repeats(),
-                time: options.time(),
-                viaduct: &options.viaduct,
-            };
-            sockets::run(&plan, &mut self.socket_rows).context("cannot measure sockets of pods")?;
-        }
-        self.write(options, true)
-    }
-
-    fn measure_frames(
-        &mut self,
-        options: &CompareOptions,
-        kinds: &[SystemKind],
-    ) -> anyhow::Result<()> {
         let mut points = options.points();
         if !viaduct_pktgen::supports_live_frames() {
             points.retain(|point| point.source != PacketSource::Frames);
@@ -296,25 +237,22 @@ impl ComparisonReport {
             self.rows.extend(measured);
             self.write(options, false)?;
         }
-        Ok(())
+        self.write(options, true)
     }
 
     /// Returns the names of the result rows whose test packets bypassed the system under test.
     fn bypassed_rows(&self) -> Vec<String> {
         let rows = self.rows.iter().filter(|row| row.bypassed);
         let rows = rows.map(|row| format!("{} {}", row.point, row.kind.name()));
-        let pods = self.socket_rows.iter().filter(|row| row.bypassed);
-        let pods = pods.map(|row| format!("{} {}", row.measure.name(), row.kind.name()));
-        rows.chain(pods).collect()
+        rows.collect()
     }
 
     fn write(&self, options: &CompareOptions, complete: bool) -> anyhow::Result<()> {
         let directory = &options.output;
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot make {}", directory.display()))?;
-        let pods = sockets::to_json(&self.socket_rows);
-        let report = report::to_json(&self.rows, &pods, &self.machine, complete);
-        let page = html::render(&self.rows, &self.socket_rows, &self.machine);
+        let report = report::to_json(&self.rows, &self.machine, complete);
+        let page = html::render(&self.rows, &self.machine);
         for (name, text) in [
             ("report.json", format!("{report:#}\n")),
             ("report.html", page),

@@ -105,6 +105,7 @@ impl PacketRateRow {
             FrameSizes::Imix => Value::from("imix"),
         };
         let mut row = point(&self.point);
+        let rtts: Vec<_> = self.idle_rtts.iter().map(|it| it.p50).collect();
         row.extend([
             ("system".to_owned(), self.kind.name().into()),
             ("size".to_owned(), size),
@@ -143,6 +144,10 @@ impl PacketRateRow {
             ("rtt_us".to_owned(), percentiles(&self.idle_rtts)),
             ("rtt_half_us".to_owned(), percentiles(&self.half_load_rtts)),
             ("processors_busy_before".to_owned(), self.busy_before.into()),
+            (
+                "samples".to_owned(),
+                json!({"packets_per_s": self.rates, "rtt_us": rtts}),
+            ),
             ("reasons".to_owned(), json!(self.reasons)),
         ]);
         row.into()
@@ -198,12 +203,7 @@ fn percentiles(rtts: &[LatencyStats]) -> Value {
 }
 
 /// Builds the whole report as JSON.
-pub(crate) fn to_json(
-    rows: &[PacketRateRow],
-    pods: &Value,
-    machine: &Value,
-    complete: bool,
-) -> Value {
+pub(crate) fn to_json(rows: &[PacketRateRow], machine: &Value, complete: bool) -> Value {
     let ratios: Vec<_> = ratios(rows, SystemKind::Viaduct)
         .into_iter()
         .map(|(at, ratios)| {
@@ -217,7 +217,8 @@ pub(crate) fn to_json(
         "complete": complete,
         "rows": rows.iter().map(PacketRateRow::to_json).collect::<Vec<_>>(),
         "ratios": ratios,
-        "pods": pods,
+        // `benches/datapath` reports the traffic between pods.
+        "pods": [],
     })
 }
 
@@ -373,7 +374,7 @@ mod tests {
             row(SystemKind::Kernel, &[3e5, 5e5, 4e5]),
             row(SystemKind::Viaduct, &[6e5]),
         ];
-        let report = to_json(&rows, &json!([]), &Value::Null, true);
+        let report = to_json(&rows, &Value::Null, true);
         assert_eq!(report["rows"][0]["packets_per_s"], 4e5);
         assert_eq!(
             report["rows"][0]["spread"],

@@ -21,9 +21,25 @@ const PASSES: f64 = 2.0;
 /// Otherwise the comparison runs at that NDR.
 const FALLBACK_RATE_FRACTION: f64 = 0.6;
 
+/// A group of measurements.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Metric {
+    /// The maximum rate and the NDR
+    Rate,
+    /// The CPU time per packet, which needs the rate
+    Cpu,
+    /// The round-trip time
+    Latency,
+}
+
+impl Metric {
+    pub(crate) const ALL: [Self; 3] = [Self::Rate, Self::Cpu, Self::Latency];
+}
+
 /// The number and duration of the measurements for one combination of benchmark parameters.
 #[derive(Clone, Debug)]
 pub(crate) struct SamplingPlan {
+    pub(crate) metrics: Vec<Metric>,
     /// Number of measurements of the maximum rate.
     pub(crate) repeats: u32,
     /// Number of times that the no-drop rate (NDR), the CPU time and the latency are each measured.
@@ -93,10 +109,13 @@ impl<'a> PointSession<'a> {
     /// Runs all measurements and returns one row per system.
     pub(crate) fn run(mut self) -> anyhow::Result<Vec<PacketRateRow>> {
         self.record_background_load()?;
-        self.measure_rates()?;
-        self.measure_ndr()?;
-        self.measure_cpu_cost()?;
-        self.measure_latency()?;
+        for metric in &self.sampling.metrics {
+            match metric {
+                Metric::Rate => self.measure_rates().and_then(|()| self.measure_ndr()),
+                Metric::Cpu => self.measure_cpu_cost(),
+                Metric::Latency => self.measure_latency(),
+            }?;
+        }
         Ok(self.entrants.into_iter().map(|(row, _)| row).collect())
     }
 
@@ -108,8 +127,11 @@ impl<'a> PointSession<'a> {
         metric: &'static str,
         mut measure: impl FnMut(&mut PacketRateRow, &mut SystemUnderTest) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
+        let mut order: Vec<_> = self.entrants.iter_mut().collect();
         for _ in 0..count {
-            for (row, subject) in &mut self.entrants {
+            // Alternating the order cancels a steady drift.
+            order.reverse();
+            for (row, subject) in &mut order {
                 let Some(subject) = subject else { continue };
                 let measured = measure(row, subject);
                 if viaduct_pktgen::is_interrupted() {

@@ -100,7 +100,7 @@ fn check_row(row: &Value) {
 #[test]
 fn the_af_xdp_systems_forward_valid_ipv6_packets() {
     let directory = TempDir::new().expect("a directory");
-    let words = "--parts frames --systems bare,ovs,viaduct-xsk --vary ipv6 --pods 1 --no-search \
+    let words = "--systems bare,ovs,viaduct-xsk --vary ipv6 --pods 1 --no-search \
                  --repeats 1 --seconds 0.05";
     let output = compare(directory.path(), words).output().expect("it runs");
     let report = report(directory.path(), &output);
@@ -118,7 +118,8 @@ fn all_systems_forward_valid_packets() {
     let directory = TempDir::new().expect("a folder");
     // Output packets are validated before measuring, so a wrong header would leave a system's rows
     // empty.
-    let words = "--short --parts frames --systems kernel,bare,xdp,tcx,viaduct --repeats 2 --rounds 1 --seconds 0.1";
+    let words =
+        "--short --systems kernel,bare,xdp,tcx,viaduct --repeats 2 --rounds 1 --seconds 0.1";
     let output = compare(directory.path(), words).output().expect("it runs");
     let report = report(directory.path(), &output);
     let rows = report["rows"].as_array().expect("rows");
@@ -166,56 +167,6 @@ fn all_systems_forward_valid_packets() {
     );
 }
 
-/// Each socket benchmark's name, and the JSON key of its main value.
-const MEASURES: [(&str, &str); 8] = [
-    ("cold", "ms"),
-    ("tcp-1", "gbit_per_s"),
-    ("tcp-8", "gbit_per_s"),
-    ("tcp-1-plain", "gbit_per_s"),
-    ("tcp-8-plain", "gbit_per_s"),
-    ("requests", "us_p50"),
-    ("connections", "connections_per_s"),
-    ("datagrams", "delivered_per_s"),
-];
-
-#[test]
-fn socket_benchmarks_run_on_each_supported_system() {
-    let directory = TempDir::new().expect("a folder");
-    let words = "--parts sockets --systems none,kernel,tcx,viaduct,xdp --repeats 2 --seconds 0.1";
-    let output = compare(directory.path(), words)
-        .args(["--variant", "two=workers.count = 2"])
-        .output()
-        .expect("it runs");
-    let report = report(directory.path(), &output);
-    let rows = report["pods"].as_array().expect("rows");
-    // The `xdp` system does not take part in the socket benchmarks.
-    assert_eq!(rows.len(), MEASURES.len() * 5);
-    for (rows, (measure, value)) in rows.chunks(5).zip(MEASURES) {
-        for (row, system) in rows.iter().zip(["none", "kernel", "tcx", "viaduct", "two"]) {
-            assert_eq!(row["measure"], measure, "{row}");
-            assert_eq!(row["system"], system, "{row}");
-            if system == "none" && measure.ends_with("plain") {
-                let reason = row["reasons"][value].as_str();
-                assert!(reason.is_some_and(|r| r.contains("no underlay")), "{row}");
-                assert!(row[value].is_null(), "{row}");
-                continue;
-            }
-            assert!(row[value].as_f64().is_some_and(|v| v > 0.0), "{row}");
-            assert_eq!(row["repeats"], 2, "{row}");
-            assert!(row["relative_to"]["kernel"].is_f64() || system == "kernel");
-            if measure.starts_with("tcp") {
-                assert!(row["segments_sent_again"].is_f64(), "{row}");
-                let cost = &row["cpu_ns_per_byte"];
-                let reason = &row["reasons"]["cpu_ns_per_byte"];
-                assert_ne!(cost.is_null(), reason.is_null(), "{row}");
-            }
-        }
-    }
-    assert!(report["rows"].as_array().is_some_and(Vec::is_empty));
-    let table = String::from_utf8_lossy(&output.stdout);
-    assert!(table.contains("pods: new TCP connections"), "{table}");
-}
-
 /// Checks that the benchmark run fails if packets bypass the agent. A wrapper script simulates the
 /// bypass by zeroing the agent's transmit counters.
 #[test]
@@ -231,20 +182,16 @@ fn bypassed_packets_fail_the_run() {
     fs::write(&program, script).expect("a script");
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("a program");
     // A round that delivers no more than 64 packets is within the tolerance, and proves nothing.
-    for words in [
-        "--parts sockets --systems viaduct --measures requests --repeats 2 --seconds 1",
-        "--short --parts frames --systems viaduct --cases encap --sources skb --repeats 4 --seconds 0.1",
-    ] {
-        let output = compare_with(&program, directory.path(), words)
-            .output()
-            .expect("it runs");
-        let text = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success(), "{words}: {text}");
-        assert!(
-            text.contains("did not take the path that is measured"),
-            "{words}: {text}"
-        );
-    }
+    let words = "--short --systems viaduct --cases encap --sources skb --repeats 4 --seconds 0.1";
+    let output = compare_with(&program, directory.path(), words)
+        .output()
+        .expect("it runs");
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success(), "{words}: {text}");
+    assert!(
+        text.contains("did not take the path that is measured"),
+        "{words}: {text}"
+    );
 }
 
 /// Checks that the benchmark succeeds with several pods, flows and routes. The benchmark itself
@@ -252,7 +199,7 @@ fn bypassed_packets_fail_the_run() {
 #[test]
 fn measures_multiple_pods_flows_and_routes() {
     let directory = TempDir::new().expect("a folder");
-    let words = "--parts frames --vary routes,pods --routes 50 --flows 20 --pods 3 --systems kernel,bare,xdp,tcx,viaduct --sources skb \
+    let words = "--vary routes,pods --routes 50 --flows 20 --pods 3 --systems kernel,bare,xdp,tcx,viaduct --sources skb \
                  --repeats 2 --rounds 1 --seconds 0.1 --no-search";
     let output = compare(directory.path(), words).output().expect("it runs");
     let report = report(directory.path(), &output);
@@ -283,7 +230,7 @@ fn without_open_vswitch(directory: &Path) {
 fn missing_system_is_reported_and_others_are_measured() {
     let [directory, path] = [(); 2].map(|()| TempDir::new().expect("a folder"));
     without_open_vswitch(path.path());
-    let words = "--short --parts frames --systems ovs,xdp --cases encap --sources skb --repeats 4 --rounds 1 --seconds 0.1";
+    let words = "--short --systems ovs,xdp --cases encap --sources skb --repeats 4 --rounds 1 --seconds 0.1";
     let output = compare(directory.path(), words)
         .env("PATH", path.path())
         .output()
@@ -325,15 +272,10 @@ fn wait_for(what: &str, mut ready: impl FnMut() -> bool) {
 
 #[test]
 fn cleans_up_after_sigint_and_sigkill() {
-    for (signal, part) in [
-        (Signal::SIGINT, "frames"),
-        (Signal::SIGKILL, "frames"),
-        (Signal::SIGINT, "sockets"),
-        (Signal::SIGKILL, "sockets"),
-    ] {
+    for signal in [Signal::SIGINT, Signal::SIGKILL] {
         let directory = TempDir::new().expect("a folder");
-        let words = format!("--short --parts {part} --systems kernel,viaduct --seconds 1");
-        let mut child = compare(directory.path(), &words)
+        let words = "--short --systems kernel,viaduct --seconds 1";
+        let mut child = compare(directory.path(), words)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
@@ -343,7 +285,7 @@ fn cleans_up_after_sigint_and_sigkill() {
         kill(pid, signal).expect("sent");
         wait_for("the end", || child.try_wait().expect("a child").is_some());
         assert!(!child.wait().expect("a child").success());
-        wait_for(&format!("all to be gone after {signal}, {part}"), || {
+        wait_for(&format!("all to be gone after {signal}"), || {
             [NAMESPACES, PINS]
                 .iter()
                 .all(|folder| leftovers(folder, &child).is_empty())

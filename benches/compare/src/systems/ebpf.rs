@@ -42,8 +42,4 @@ impl BenchSystem for EbpfForwarder {
     fn forwarded_packets(&mut self, case: TunnelDirection) -> anyhow::Result<Option<u64>> {
         Ok(Some(self.programs.count(case)?.0))
     }
-
-    fn forwarded_bytes(&mut self, case: TunnelDirection) -> anyhow::Result<Option<u64>> {
-        Ok(Some(self.programs.count(case)?.1))
-    }
 }

@@ -94,8 +94,4 @@ impl BenchSystem for KernelVxlan {
     fn forwarded_packets(&mut self, case: TunnelDirection) -> anyhow::Result<Option<u64>> {
         Ok(Some(self.device_stats(case)?.0))
     }
-
-    fn forwarded_bytes(&mut self, case: TunnelDirection) -> anyhow::Result<Option<u64>> {
-        Ok(Some(self.device_stats(case)?.1))
-    }
 }

@@ -8,7 +8,7 @@ mod programs;
 mod variant;
 mod viaduct;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{bail, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -16,7 +16,7 @@ use nix::unistd::Pid;
 use viaduct_encap::{Tunnel, TunnelParams, Vni, ethernet};
 
 use crate::family::Family;
-use crate::node::{BenchNode, VtepSpec};
+use crate::node::VtepSpec;
 use crate::plan::{PacketSource, TunnelDirection};
 use crate::testbed::{self, BenchTestbed};
 
@@ -31,7 +31,8 @@ const PUSHED_LEN_V6: usize = 84;
 /// A system to benchmark. Variants are in report order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
 pub(crate) enum SystemKind {
-    /// Pods connected directly by a veth pair: the overall upper bound, for socket benchmarks only
+    /// Accepted and ignored: `./dev bench` measures a plain veth pair
+    #[value(hide = true)]
     None,
     /// The kernel's VXLAN device, as flannel sets it up
     Kernel,
@@ -57,8 +58,7 @@ pub(crate) enum SystemKind {
 }
 
 impl SystemKind {
-    pub(crate) const ALL: [Self; 10] = [
-        Self::None,
+    pub(crate) const ALL: [Self; 9] = [
         Self::Kernel,
         Self::KernelRps,
         Self::Ovs,
@@ -110,19 +110,6 @@ impl SystemKind {
         )
     }
 
-    /// Returns whether the system takes part in the socket benchmarks.
-    pub(crate) const fn supports_sockets(self) -> bool {
-        matches!(
-            self,
-            Self::None
-                | Self::Kernel
-                | Self::Tcx
-                | Self::Viaduct
-                | Self::ViaductXsk
-                | Self::Variant(_)
-        )
-    }
-
     /// Returns the number of dedicated forwarding threads, or `None` if the system forwards in
     /// softirqs or the number is unknown.
     pub(crate) const fn workers(self) -> Option<u32> {
@@ -158,13 +145,6 @@ pub(crate) trait BenchSystem {
     /// Returns the system's own count of packets forwarded in one direction, or `None` if it has no
     /// counter.
     fn forwarded_packets(&mut self, case: TunnelDirection) -> anyhow::Result<Option<u64>>;
-
-    /// Returns the system's own count of bytes forwarded in one direction, or `None` if it has no
-    /// counter. The count includes at least the bytes of each IP packet, and might include further
-    /// headers.
-    fn forwarded_bytes(&mut self, _case: TunnelDirection) -> anyhow::Result<Option<u64>> {
-        Ok(None)
-    }
 
     /// Returns whether reading the counters takes seconds.
     fn counts_slowly(&self) -> bool {
@@ -215,28 +195,6 @@ pub(crate) fn start(
         SystemKind::ViaductXsk => Box::new(viaduct(&[XSK_TOML])?),
         SystemKind::ViaductBusy => Box::new(viaduct(&[XSK_TOML, BUSY_POLLING_TOML])?),
         SystemKind::Variant(variant) => Box::new(viaduct(&[&variant.toml])?),
-    })
-}
-
-/// Starts a system on one node of the socket benchmarks, without CPU pinning.
-pub(crate) fn start_on_node(
-    kind: SystemKind,
-    node: &BenchNode,
-    viaduct: &Path,
-) -> anyhow::Result<Box<dyn BenchSystem>> {
-    let agent = |extra: &[&str]| viaduct::ViaductProcess::start(node, viaduct, extra);
-    Ok(match kind {
-        SystemKind::Kernel => Box::new(kernel::KernelVxlan::start(node)?),
-        SystemKind::Tcx => {
-            // Create the VXLAN device as on a flannel node. Its UDP socket lets the underlay's GRO
-            // merge tunnelled packets.
-            kernel::create_vxlan_device(node)?;
-            Box::new(ebpf::EbpfForwarder::tcx(node)?)
-        }
-        SystemKind::Viaduct => Box::new(agent(&[])?),
-        SystemKind::ViaductXsk => Box::new(agent(&[XSK_TOML])?),
-        SystemKind::Variant(variant) => Box::new(agent(&[&variant.toml])?),
-        _ => bail!("{} joins no sockets", kind.name()),
     })
 }
 

@@ -129,10 +129,6 @@ impl BenchSystem for ViaductProcess {
         self.sent(case, "tx_packets").map(Some)
     }
 
-    fn forwarded_bytes(&mut self, case: TunnelDirection) -> anyhow::Result<Option<u64>> {
-        self.sent(case, "tx_bytes").map(Some)
-    }
-
     fn take_bypassed_packets(&mut self) -> anyhow::Result<u64> {
         let status = self.query("status")?;
         let count = |name: &str| status["xdp"][name].as_u64().unwrap_or(0);

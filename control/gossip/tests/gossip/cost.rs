@@ -50,7 +50,10 @@ fn count_changed_nodes(engine: &mut Engine, now: Duration) -> usize {
 fn cost_of_a_change() {
     println!("| nodes | one change | its signature's check | copying all records |");
     println!("|---|---|---|---|");
-    for count in [10, 1_000, 10_000] {
+    for count in [10, 1_000, 10_000]
+        .into_iter()
+        .filter(|it| *it == 10 || !cfg!(debug_assertions))
+    {
         let mut engine = noise::engine_with(TrustPolicy::FirstSight);
         let all: Vec<_> = (1..=count).map(|node| record(node, 1)).collect();
         assert_eq!(engine.restore(all.into(), Duration::ZERO), count);
