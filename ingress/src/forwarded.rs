@@ -61,6 +61,10 @@ pub(crate) fn resembles(name: &str, pattern: &str) -> bool {
 /// Returns whether a header must be removed because the client is not trusted to send it.
 pub(crate) fn is_spoofed(name: &HeaderName, is_trusted: bool) -> bool {
     let name = name.as_str();
+    // Every pattern starts with one of these letters.
+    if !name.starts_with(['c', 'f', 'p', 's', 'x']) {
+        return false;
+    }
     let is_among = |patterns: &[&str]| patterns.iter().any(|it| resembles(name, it));
     if is_trusted {
         // Another spelling would compete with the value that this proxy sets.
@@ -160,6 +164,16 @@ mod tests {
 
     fn is_kept(name: &str, is_trusted: bool) -> bool {
         !is_spoofed(&name.parse().expect("a header name"), is_trusted)
+    }
+
+    #[test]
+    fn every_listed_header_counts_as_spoofed() {
+        for pattern in FORWARDING_HEADERS.into_iter().chain(PROXY_ONLY) {
+            assert!(
+                is_spoofed(&HeaderName::from_static(pattern), false),
+                "{pattern}"
+            );
+        }
     }
 
     #[test]

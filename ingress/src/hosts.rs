@@ -1,9 +1,11 @@
 //! Hostname matching: exact names, wildcards (`*.example.com`) and a catch-all.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::iter::successors;
 use std::mem;
 use std::ops::Bound;
+
+use ahash::HashMap;
 
 /// A map keyed by host pattern: an exact name, a wildcard or the catch-all.
 #[derive(Debug)]
@@ -19,8 +21,8 @@ pub(crate) struct HostMap<T> {
 impl<T> Default for HostMap<T> {
     fn default() -> Self {
         Self {
-            exact: HashMap::new(),
-            wildcards: HashMap::new(),
+            exact: HashMap::default(),
+            wildcards: HashMap::default(),
             catch_all: None,
             is_multi_label: false,
         }
@@ -39,7 +41,8 @@ impl<T> HostMap<T> {
     /// Returns the values that match `host`, most specific first. `host` must be lowercase.
     pub(crate) fn matching<'a, 'h>(&'a self, host: &'h str) -> impl Iterator<Item = &'a T> {
         let parent = |host: &&'h str| host.split_once('.').map(|(_, parent)| parent);
-        let parents = successors(parent(&host), parent);
+        let first = (!self.wildcards.is_empty()).then(|| parent(&host));
+        let parents = successors(first.flatten(), parent);
         let parents = parents.take(if self.is_multi_label { usize::MAX } else { 1 });
         (self.exact.get(host).into_iter())
             .chain(parents.filter_map(|parent| self.wildcards.get(parent)))

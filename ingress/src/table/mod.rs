@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
+use ahash::HashMap;
 use http::{HeaderMap, HeaderName, Method};
 use rustls::sign::CertifiedKey;
 use viaduct_api::ingress::RouteReport;

@@ -4,11 +4,12 @@ mod connect;
 mod lease;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ahash::HashMap;
 use tokio::time::{Instant, sleep};
 
 use self::connect::{Connection, Http1, Http2, connect};
