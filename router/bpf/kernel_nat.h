@@ -81,14 +81,24 @@ static __always_inline bool replace_port(struct __sk_buff *skb, __u8 protocol, _
 	       !bpf_skb_store_bytes(skb, offset, &port, sizeof(port), 0);
 }
 
+static __always_inline __u16 random_port(__u32 first, __u32 end)
+{
+	return first + bpf_get_prandom_u32() % (end - first);
+}
+
 // Returns whether the source port of `scratch->pkt` is, or has become, an alias for `real_port`.
-__noinline int reserve_alias(__u32 real_port)
+// Only attempt 0 keeps that port, if it is set.
+__noinline int reserve_alias(__u32 real_port, __u32 attempt)
 {
 	struct scratch *scratch = get_scratch();
 	struct flow_entry *entry;
 
 	if (!scratch)
 		return false;
+	if (attempt >= PREFERRED_ALIAS_ATTEMPTS)
+		scratch->pkt.ports[0] = random_port(1024, 65536);
+	else if (attempt || !scratch->pkt.ports[0])
+		scratch->pkt.ports[0] = random_port(16384, 32768);
 	entry = lookup_packet_flow(&scratch->ref, &scratch->pkt);
 	if (!entry) {
 		scratch->new_flow.owner = OWNER_CONNTRACK;
@@ -100,11 +110,6 @@ __noinline int reserve_alias(__u32 real_port)
 	return entry && entry->real_port == real_port;
 }
 
-static __always_inline __u16 random_port(__u32 first, __u32 end)
-{
-	return first + bpf_get_prandom_u32() % (end - first);
-}
-
 // Gives the packet and `scratch->pkt` the alias port of `own`. Returns false if there is none.
 static __always_inline bool apply_alias(struct __sk_buff *skb, struct scratch *scratch,
 					struct flow_end *own)
@@ -113,12 +118,10 @@ static __always_inline bool apply_alias(struct __sk_buff *skb, struct scratch *s
 	__u16 real_port = pkt->ports[0];
 
 	pkt->ports[0] = own->alias_port;
-	for (int i = 0; !pkt->ports[0] || !reserve_alias(real_port); i++) {
-		if (i == ALIAS_ATTEMPTS)
+	// Older verifiers reject the back edge that clang emits for a loop with more branches.
+	for (int i = 0; !reserve_alias(real_port, i);)
+		if (++i == ALIAS_ATTEMPTS)
 			return false;
-		pkt->ports[0] = i < PREFERRED_ALIAS_ATTEMPTS ? random_port(16384, 32768) :
-							       random_port(1024, 65536);
-	}
 	own->alias_port = pkt->ports[0];
 	return replace_port(skb, pkt->protocol, ETH_HLEN + pkt->ip_hlen, ETH_HLEN + pkt->ip_hlen,
 			    real_port, pkt->ports[0]);
