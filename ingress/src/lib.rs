@@ -87,6 +87,8 @@ const SHUTDOWN_DELAY: Duration = Duration::from_secs(3);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between checks for certificates that have expired or become valid.
 const CERTIFICATE_CHECK: Duration = Duration::from_secs(5);
+/// The interval between checks of the addresses of `ExternalName` backends.
+const NAME_CHECK: Duration = Duration::from_secs(10);
 /// The compile time that a burst of changes may use before rebuilds are throttled to half a CPU.
 const REBUILD_BURST: Duration = Duration::from_millis(500);
 /// How long requests in flight and the access log may take to finish after the listeners close.
@@ -94,6 +96,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The configuration and identity of a proxy process.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct ProxyOptions {
     /// The Service in front of all proxy pods. The pods' `app.kubernetes.io/name` label has this
     /// Service's name as its value. The Services that are generated for Gateways are created in
@@ -126,6 +129,8 @@ pub struct ProxyOptions {
     pub behavior: IngressBehavior,
     /// The configured pod and Service CIDRs.
     pub cluster_prefixes: Vec<IpNet>,
+    /// Whether the agent or kube-proxy forwards traffic for a Service's `externalIPs`.
+    pub serves_external_ips: bool,
     /// The directory for buffered request bodies.
     pub spool_directory: PathBuf,
 }
@@ -148,6 +153,7 @@ impl ProxyOptions {
             log: false,
             behavior: IngressBehavior::default(),
             cluster_prefixes: Vec::new(),
+            serves_external_ips: true,
             spool_directory: PathBuf::new(),
         }
     }
@@ -210,7 +216,7 @@ struct CompileSummary {
     /// The problems with the cluster's objects. The most serious come first, because the status
     /// report and the Kubernetes Events include only a limited number of problems.
     problems: Vec<Problem>,
-    /// The next time at which a certificate expires or becomes valid.
+    /// The time after which the problems are out of date, as when a certificate expires.
     stale_at: Option<Timestamp>,
     /// The Ingresses and routes that are served.
     served: BTreeSet<String>,
@@ -280,8 +286,21 @@ impl IngressProxy {
         known.problems.iter().map(EventProblem::from).collect()
     }
 
-    /// Returns whether a certificate has expired or become valid since the routing table was
-    /// compiled.
+    /// Keeps the problems of `ExternalName` backends up to date. Requests cannot do that, because
+    /// the proxy that publishes Events may receive none.
+    async fn check_external_names(&self) {
+        loop {
+            let faults = external_name::faults(&self.shared).await;
+            if let (Ok(mut compiler), Ok(mut known)) = (self.compiler.lock(), self.summary.lock())
+                && compiler.name_faults != faults
+            {
+                (compiler.name_faults, known.stale_at) = (faults, Some(Timestamp::MIN));
+            }
+            sleep(NAME_CHECK).await;
+        }
+    }
+
+    /// Returns whether the problems of the last compilation are out of date.
     fn is_stale(&self) -> bool {
         let known = self.summary.lock().unwrap_or_else(PoisonError::into_inner);
         known.stale_at.is_some_and(|it| Timestamp::now() > it)
@@ -407,6 +426,7 @@ impl IngressProxy {
         };
         tokio::select! {
             () = reloading => {}
+            () = self.check_external_names() => {}
             () = ended => {}
         }
         listeners.close().await;

@@ -357,6 +357,7 @@ fn to_table_rules(source: &Arc<str>, compiled: &[CompiledRule]) -> Vec<Arc<Routi
                 regex: matched.regex.clone(),
                 conditions: matched.conditions.clone(),
                 action: Arc::clone(&it.action),
+                yields: false,
             })
         })
     });

@@ -33,7 +33,7 @@ pub use viaduct_model::GATEWAY_CONTROLLER;
 
 use crate::ProxyOptions;
 use crate::backend::{self, EndpointRegistry, ServiceBackend};
-use crate::external_name::InternalAddresses;
+use crate::external_name::{InternalAddresses, NameFaults};
 use crate::table::RoutingTable;
 
 /// The `spec.controller` value of an `IngressClass` whose Ingresses this proxy serves.
@@ -70,6 +70,7 @@ pub(crate) struct TableCompiler {
     tls_configs: BackendTlsCache,
     certificates: CertificateCache,
     rate_limits: RateLimitStates,
+    pub(crate) name_faults: NameFaults,
     /// Whether the warnings include the differences from the defaults of ingress-nginx.
     pub(crate) compares_with_nginx: bool,
 }
@@ -81,6 +82,7 @@ struct Compilation<'a> {
     now: Timestamp,
     backends: BackendResolver<'a>,
     certificates: &'a mut CertificateCache,
+    name_faults: &'a NameFaults,
     /// The estimated memory used by route rules, in bytes, per namespace.
     budget_used: HashMap<Arc<str>, usize>,
     /// Whether this node rewrites an object's status when only the message text has changed. Only
@@ -139,6 +141,7 @@ impl TableCompiler {
                 cache: HashMap::new(),
             },
             certificates: &mut self.certificates,
+            name_faults: &self.name_faults,
             budget_used: HashMap::new(),
             rewrites_wording: turn == 0,
             compares_with_nginx: self.compares_with_nginx,
@@ -148,8 +151,7 @@ impl TableCompiler {
             },
         };
         if options.behavior.external_names {
-            compilation.output.table.internal =
-                InternalAddresses::new(cluster, &options.cluster_prefixes);
+            compilation.output.table.internal = InternalAddresses::new(cluster, options);
         }
         compilation.ingresses(&mut self.rate_limits, &mut self.tls_configs);
         let routes = compilation.gateways();

@@ -28,6 +28,8 @@ pub(crate) struct RoutingTable {
     pub(crate) udp_ports: HashMap<u16, Arc<ListenPort>>,
     /// The addresses that `ExternalName` backends must not have.
     pub(crate) internal: InternalAddresses,
+    /// The `host:port` of each `ExternalName` backend.
+    pub(crate) external_names: BTreeSet<String>,
 }
 
 /// The protocol, listeners and certificates of one port that the proxy listens on.
@@ -98,7 +100,7 @@ pub(crate) struct VirtualHost {
     prefixes: HashMap<Box<str>, Vec<Arc<RoutingRule>>>,
     /// The rules with a regular expression, longest first.
     regexes: Vec<Arc<RoutingRule>>,
-    /// The prefix rules that also match within a path segment, longest first.
+    /// The unprotected prefix rules that also match within a path segment, longest first.
     string_prefixes: Vec<Arc<RoutingRule>>,
     /// The rule whose backend gets the TLS connections for this host (`ssl-passthrough`).
     pub(crate) passthrough: Option<Arc<RoutingRule>>,
@@ -112,7 +114,8 @@ pub(crate) struct VirtualHost {
     /// Protected rules that match every path that starts with the prefix stored next to the rule.
     /// They are used for the paths that other ingress controllers would match more widely.
     protected_prefixes: Vec<(Box<str>, Arc<RoutingRule>)>,
-    has_protected_rules: bool,
+    /// Whether any rule is protected or in `string_prefixes`.
+    has_wide_rules: bool,
     /// Whether an annotation protects the whole host. The rules of wider host patterns lack that
     /// protection, so they do not apply.
     pub(crate) is_isolated: bool,
@@ -130,7 +133,22 @@ pub(crate) struct RoutingRule {
     pub(crate) regex: Option<Pattern>,
     pub(crate) conditions: MatchConditions,
     pub(crate) action: Arc<RuleAction>,
+    /// Whether the rule matches beyond its path, but only where no better protected rule does.
+    pub(crate) yields: bool,
 }
+
+/// The strength of a rule's protection, in ascending order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Protection {
+    Open,
+    /// The rule replaces request headers.
+    Headers,
+    /// The rule can refuse requests.
+    Access,
+}
+
+/// A matching rule, after its host pattern (`None` for any host).
+type Match<'a> = (Option<&'a str>, &'a Arc<RoutingRule>);
 
 /// The method, headers and query parameters that a request must match, besides its host and path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -180,6 +198,36 @@ impl ListenerRoutes {
         site.host = host.map(Into::into);
         site
     }
+
+    /// Returns the rule that matches a request.
+    pub(crate) fn find(&self, request_view: &RequestView<'_>) -> Option<Match<'_>> {
+        let mut found = self.lookup(request_view, Protection::Open)?;
+        if found.1.yields {
+            // The better protected rule may belong to a wildcard host, or be a default backend.
+            for least in [Protection::Headers, Protection::Access] {
+                let other = self.lookup(request_view, least);
+                found = other
+                    .filter(|it| it.1.protection() >= least)
+                    .unwrap_or(found);
+            }
+        }
+        Some(found)
+    }
+
+    /// Looks a request up. Rules with less protection than `least` match only their own paths.
+    fn lookup(&self, request_view: &RequestView<'_>, least: Protection) -> Option<Match<'_>> {
+        let mut sites = self.sites.matching(request_view.host).peekable();
+        let owned = sites.peek().copied().filter(|it| !it.namespaces.is_empty());
+        let applies =
+            |rule: &RoutingRule| owned.is_none_or(|it| it.namespaces.contains(rule.namespace()));
+        let is_isolated = owned.is_some_and(|it| it.is_isolated);
+        let found = (sites.take(if is_isolated { 1 } else { usize::MAX }))
+            .find_map(|it| Some((it.host.as_deref(), it.find(request_view, &applies, least)?)));
+        found.or_else(|| match owned {
+            Some(site) => Some((site.host.as_deref(), site.default.as_ref()?)),
+            None => Some((None, self.default.as_ref()?)),
+        })
+    }
 }
 
 impl ListenPort {
@@ -188,23 +236,10 @@ impl ListenPort {
         self.find_with_host(request_view).map(|(_, rule)| rule)
     }
 
-    /// Returns the rule that matches a request, with the rule's host pattern (`None` for any host).
-    pub(crate) fn find_with_host(
-        &self,
-        request_view: &RequestView<'_>,
-    ) -> Option<(Option<&str>, &Arc<RoutingRule>)> {
+    /// Returns the rule that matches a request, with the rule's host pattern.
+    pub(crate) fn find_with_host(&self, request_view: &RequestView<'_>) -> Option<Match<'_>> {
         let listener = self.listeners.matching(request_view.host).next()?;
-        let mut sites = listener.sites.matching(request_view.host).peekable();
-        let owned = sites.peek().copied().filter(|it| !it.namespaces.is_empty());
-        let applies =
-            |rule: &RoutingRule| owned.is_none_or(|it| it.namespaces.contains(rule.namespace()));
-        let is_isolated = owned.is_some_and(|it| it.is_isolated);
-        let found = (sites.take(if is_isolated { 1 } else { usize::MAX }))
-            .find_map(|site| Some((site.host.as_deref(), site.find(request_view, &applies)?)));
-        found.or_else(|| match owned {
-            Some(site) => Some((site.host.as_deref(), site.default.as_ref()?)),
-            None => Some((None, listener.default.as_ref()?)),
-        })
+        listener.find(request_view)
     }
 
     /// Evaluates the restrictions of the rule that a request has matched.
@@ -268,10 +303,19 @@ impl RoutingRule {
         self.action.is_protected()
     }
 
-    /// Returns whether a wider match of this rule may take a request from `other`. A rule that only
-    /// changes headers must not take it from one that checks clients.
-    fn may_replace(&self, other: Option<&Arc<Self>>) -> bool {
-        self.action.can_refuse() || other.is_none_or(|it| !it.action.can_refuse())
+    fn protection(&self) -> Protection {
+        if self.action.can_refuse() {
+            Protection::Access
+        } else if self.is_protected() {
+            Protection::Headers
+        } else {
+            Protection::Open
+        }
+    }
+
+    /// Returns whether this rule is more specific than `other`.
+    fn outranks(&self, other: Option<&Arc<Self>>) -> bool {
+        other.is_none_or(|it| !it.exact && it.path.len() < self.path.len())
     }
 
     /// Returns the number of regular expressions in the rule's match.
@@ -355,7 +399,7 @@ impl VirtualHost {
     /// compared case-insensitively.
     pub(crate) fn protect_prefix(&mut self, prefix: &str, rule: Arc<RoutingRule>) {
         let prefix = request::normalize_path(prefix.as_bytes()).unwrap_or_default();
-        self.has_protected_rules = true;
+        self.has_wide_rules = true;
         self.protected_prefixes.push(((*prefix).into(), rule));
     }
 
@@ -363,11 +407,12 @@ impl VirtualHost {
     pub(crate) fn add_string_prefix(&mut self, rule: Arc<RoutingRule>) {
         let index = (self.string_prefixes).partition_point(|it| it.path.len() >= rule.path.len());
         self.string_prefixes.insert(index, rule);
+        self.has_wide_rules = true;
     }
 
     /// Inserts a rule in order of precedence. Among equal rules, the first one added wins.
     pub(crate) fn add(&mut self, rule: Arc<RoutingRule>) {
-        self.has_protected_rules |= rule.is_protected();
+        self.has_wide_rules |= rule.is_protected();
         if rule.regex.is_some() {
             let rank = |it: &RoutingRule| (Reverse(it.path.len()), it.conditions.rank());
             let index = self.regexes.partition_point(|it| rank(it) <= rank(&rule));
@@ -418,9 +463,10 @@ impl VirtualHost {
         &self,
         request_view: &RequestView<'_>,
         applies: &impl Fn(&RoutingRule) -> bool,
+        least: Protection,
     ) -> Option<&Arc<RoutingRule>> {
         let mut found = self.best_match(request_view, applies);
-        if !self.has_protected_rules {
+        if !self.has_wide_rules {
             return found;
         }
         let decoded = request::decode_reserved(request_view.path);
@@ -433,19 +479,21 @@ impl VirtualHost {
             };
             found = self
                 .best_match(&decoded, applies)
-                .filter(|it| it.is_protected() && it.may_replace(found))
+                .filter(|it| it.is_protected() && it.protection() >= least)
                 .or(found);
         }
         let by_prefix = self.protected_prefixes.iter().filter(|(prefix, rule)| {
             let start = path.get(..prefix.len());
             start.is_some_and(|it| it.eq_ignore_ascii_case(prefix))
                 && applies(rule)
-                && rule.may_replace(found)
-                && found.is_none_or(|it| !it.exact && it.path.len() < rule.path.len())
+                && rule.protection() >= least
+                && rule.outranks(found)
         });
-        by_prefix
-            .map(|(_, rule)| rule)
-            .min_by_key(|it| Reverse((it.action.can_refuse(), it.path.len())))
+        let by_prefix = by_prefix.map(|(_, rule)| rule);
+        found = by_prefix.min_by_key(|it| Reverse(it.path.len())).or(found);
+        (self.string_prefixes.iter())
+            .take_while(|it| least == Protection::Open && it.outranks(found))
+            .find(|it| request_view.path.starts_with(&*it.path) && applies(it))
             .or(found)
     }
 
@@ -455,18 +503,8 @@ impl VirtualHost {
         request_view: &RequestView<'_>,
         applies: &impl Fn(&RoutingRule) -> bool,
     ) -> Option<&Arc<RoutingRule>> {
-        let mut plain = self.longest_match(request_view, applies);
-        let mut strings = self.string_prefixes.iter();
-        if let Some(rule) =
-            strings.find(|it| request_view.path.starts_with(&*it.path) && applies(it))
-            && plain.is_none_or(|it| !it.exact && it.path.len() < rule.path.len())
-        {
-            plain = Some(rule);
-        }
-        let mut longer = self
-            .regexes
-            .iter()
-            .take_while(|rule| plain.is_none_or(|it| !it.exact && it.path.len() < rule.path.len()));
+        let plain = self.longest_match(request_view, applies);
+        let mut longer = self.regexes.iter().take_while(|it| it.outranks(plain));
         let by_regex = longer.find(|rule| {
             applies(rule)
                 && rule.conditions.matches(request_view)

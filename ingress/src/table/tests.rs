@@ -24,8 +24,12 @@ fn get_request<'a>(path: &'a str, headers: &'a HeaderMap) -> RequestView<'a> {
 }
 
 fn find<'a>(site: &'a VirtualHost, path: &str) -> Option<&'a RoutingRule> {
-    site.find(&get_request(path, &HeaderMap::new()), &|_| true)
-        .map(|it| &**it)
+    site.find(
+        &get_request(path, &HeaderMap::new()),
+        &|_| true,
+        Protection::Open,
+    )
+    .map(|it| &**it)
 }
 
 /// Checks that paths match as in the examples of the Kubernetes documentation on Ingress path
@@ -118,7 +122,9 @@ fn precedence_is_by_path_then_by_conditions() {
             method: &method,
             ..get_request(path, &headers)
         };
-        let rule = site.find(&asked, &|_| true).expect("a rule");
+        let rule = site
+            .find(&asked, &|_| true, Protection::Open)
+            .expect("a rule");
         format!("{} {}", rule.path, rule.conditions)
     };
     let both = ["version", "color"];

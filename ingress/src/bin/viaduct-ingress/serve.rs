@@ -116,6 +116,7 @@ fn proxy_options(config: &Config, ingress_config: &IngressConfig) -> ProxyOption
         log: ingress_config.access_log,
         behavior: (*ingress_config.behavior).clone(),
         cluster_prefixes: pods.chain(&config.service_prefixes).copied().collect(),
+        serves_external_ips: config.external_ips || !config.services,
         spool_directory: match &config.kubernetes {
             Some(KubernetesConfig::Servers { state, .. }) => state.clone(),
             _ => "/var/tmp".into(),

@@ -89,7 +89,16 @@ impl Compilation<'_> {
             && let ServiceDnsTarget::Name(host) = &spec.target
         {
             match self.external_backend((&service, spec), host, &target.port) {
-                Ok(external) => return Some(Arc::new(external)),
+                Ok(external) => {
+                    let name = external.external_name.clone().unwrap_or_default();
+                    if let Some([why, effect]) = self.name_faults.get(&name) {
+                        let cause = format!("the ExternalName Service {:?} {why}", service.name);
+                        let fix = "name a host outside the cluster";
+                        (self.output.problems).push(source.problem(field, cause, *effect, fix));
+                    }
+                    self.output.table.external_names.insert(name);
+                    return Some(Arc::new(external));
+                }
                 Err((why, fix)) => {
                     let cause = format!("the ExternalName Service {:?} {why}", service.name);
                     missing = Some((cause, fix));

@@ -1,10 +1,14 @@
 //! Reports where the settings of `[ingress]` make an Ingress differ from ingress-nginx. Only
 //! `viaduct check --migrate` shows these warnings.
 
+use http::{HeaderMap, Method};
+
 use super::IngressSource;
 use super::nginx::{OLD_PREFIX, Outcome};
 use super::paths::{Neighbours, text_of};
 use crate::compile::Compilation;
+use crate::request::normalize_path;
+use crate::table::{ListenerRoutes, RequestView};
 
 /// The annotations that send requests elsewhere, or weaken the redirect to HTTPS.
 const ROUTING: [&str; 5] = [
@@ -30,12 +34,14 @@ impl Compilation<'_> {
         &mut self,
         source: &IngressSource<'a>,
         neighbours: &Neighbours<'a>,
+        listener: &ListenerRoutes,
     ) {
         if !self.compares_with_nginx || source.nginx.passthrough.is_some() {
             return;
         }
         self.report_old_prefix(source);
         self.report_error_pages(source);
+        self.report_yielding_paths(source, listener);
         let behavior = &self.options.behavior;
         let mut report = |field: &str, cause: &str, effect: &str, key: &str| {
             let fix = format!(
@@ -66,6 +72,36 @@ impl Compilation<'_> {
                 let cause = format!("the ImplementationSpecific path {text:?} counts as Prefix");
                 let effect = format!("it can miss paths such as {:?}", format!("{text}-x"));
                 report(&field, &cause, &effect, "nginx_paths");
+            }
+        }
+    }
+
+    /// Reports each path that `nginx_paths` does not widen, because of a protected rule.
+    fn report_yielding_paths(&mut self, source: &IngressSource<'_>, listener: &ListenerRoutes) {
+        for (field, host, path) in source.paths().filter(|_| self.options.behavior.nginx_paths) {
+            let text = normalize_path(text_of(path).as_bytes()).unwrap_or("/".into());
+            if !path.implementation_specific || text.ends_with('/') || source.nginx.is_regex(&text)
+            {
+                continue;
+            }
+            let example = format!("{text}-x");
+            let found = listener.find(&RequestView {
+                host: &host.unwrap_or_default().to_ascii_lowercase(),
+                path: &example,
+                query: b"",
+                method: &Method::GET,
+                headers: &HeaderMap::new(),
+            });
+            if let Some((_, rule)) = found
+                && rule.is_protected()
+                && !rule.path.starts_with(&*text)
+            {
+                self.output.warnings.push(source.problem(
+                    format!("{field}.path"),
+                    format!("Ingress {} protects paths such as {example:?}", rule.source),
+                    format!("unlike in ingress-nginx, {text:?} does not match them"),
+                    "add a path for each one that this Ingress must serve",
+                ));
             }
         }
     }

@@ -198,15 +198,15 @@ impl Compilation<'_> {
             );
         }
         self.add_www_redirects(&sources, &mut tls, &mut listener);
+        let client_certificate_hosts = Arc::new(neighbours.protections.isolate(&mut listener));
         for source in &sources {
-            self.report_differences(source, &neighbours);
+            self.report_differences(source, &neighbours, &listener);
             self.report_foreign_redirects(source, &tls);
             self.report_hidden_wildcards(source, &listener);
         }
         self.report_foreign_protections(&sources, &neighbours.protections);
         self.report_canaries(&canaries, &neighbours.canaries);
         (self.output.served).extend(canaries.iter().map(|it| Arc::clone(&it.name)));
-        let client_certificate_hosts = Arc::new(neighbours.protections.isolate(&mut listener));
         self.add_ingress_ports(listener, tls, &client_certificate_hosts);
     }
 

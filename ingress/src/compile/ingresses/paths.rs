@@ -108,10 +108,12 @@ impl Compilation<'_> {
                 action.annotated.get_or_insert_default().slash_redirect =
                     location.ok().map(|it| (301, it));
             }
+            let is_string = is_like_nginx && path.implementation_specific && !text.ends_with('/');
             let rule = RoutingRule {
                 source: Arc::clone(&source.name),
                 path: text.into(),
                 exact: path.exact && !is_regex,
+                yields: (is_string || action.is_protected()) && !action.can_refuse(),
                 action: Arc::new(action),
                 ..RoutingRule::default()
             };
@@ -133,7 +135,7 @@ impl Compilation<'_> {
             let rule = Arc::new(rule);
             if self.add_rule(source, (&field, host), &rule, to.site(host)) {
                 self.add_passthrough(source, &rule, to.site(host));
-                if is_like_nginx && path.implementation_specific && !text.ends_with('/') {
+                if is_string && !rule.is_protected() {
                     to.site(host).add_string_prefix(rule);
                 }
             }
