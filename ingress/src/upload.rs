@@ -21,7 +21,7 @@ use crate::ProxyOptions;
 use crate::failure::Failure;
 use crate::idle::IdleTracker;
 use crate::runtime::BodyError;
-use crate::spool::Spool;
+use crate::spool::{self, Spool};
 
 /// The maximum size of a body that is retained for another attempt.
 const MAX_REPLAY_BYTES: usize = 64 << 10;
@@ -191,11 +191,12 @@ impl Drop for Upload {
 /// Reads a body into a file to learn its length. If it does not fit, the rest is streamed later.
 pub(crate) async fn buffer(
     upload: &RefCell<Upload>,
+    ingress: &str,
     options: &ProxyOptions,
 ) -> Result<(), Failure> {
     let directory = &options.spool_directory;
-    let warn = |why: io::Error| tracing::warn!(?directory, "cannot buffer a request body: {why}");
-    let Ok(mut spool) = Spool::create(directory).map_err(warn) else {
+    let warn = |why: io::Error| spool::warn(ingress, directory, &why);
+    let Ok(mut spool) = Spool::create(directory, ingress).map_err(warn) else {
         return Ok(());
     };
     let replay_room = mem::take(&mut upload.borrow_mut().replay_room);
@@ -210,7 +211,7 @@ pub(crate) async fn buffer(
             Ok(Some(Err(_))) => {
                 return Err(upload.borrow().failure.unwrap_or(Failure::ClientClosed));
             }
-            Ok(None) => break Some(spool.size() as u64),
+            Ok(None) => break Some(spool.size as u64),
             Err(_) => upload.borrow_mut().fail(Failure::ClientTimeout),
         }
     };

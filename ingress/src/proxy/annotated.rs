@@ -44,8 +44,9 @@ async fn prepare(exchange: &mut Exchange, rule: &AnnotatedRule) -> Result<(), Fa
     if rule.settings.buffers_requests
         && !is_stream
         && let Some(body) = body.filter(|it| it.borrow().length.is_none())
+        && let Some(matched) = &exchange.matched
     {
-        upload::buffer(body, &shared.options).await?;
+        upload::buffer(body, &matched.rule.source, &shared.options).await?;
     }
     if let Some(resolved) = external_name::resolve(shared, backend).await {
         if resolved.endpoints.is_empty() {
