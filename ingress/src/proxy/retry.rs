@@ -7,6 +7,7 @@ use super::exchange::Exchange;
 use super::filters::requested_upgrade;
 use super::response::Content;
 use crate::action::RetryPolicy;
+use crate::backend::MAX_ATTEMPTS;
 use crate::failure::Failure;
 
 /// Forwards a request until it succeeds or `policy` allows no further attempt.
@@ -18,9 +19,9 @@ pub(super) async fn forward(
         .matched
         .as_ref()
         .and_then(|it| it.rule.action.timeouts.request);
-    let (mut retries, mut avoided) = (0, None);
+    let (mut retries, mut avoided) = (0, Vec::new());
     loop {
-        let result = super::forward::forward(exchange, Vec::from_iter(avoided)).await;
+        let result = super::forward::forward(exchange, avoided.clone()).await;
         let is_wanted = match &result {
             Ok(response) => policy.codes.contains(&response.status().as_u16()),
             Err(Failure::Connect(_) | Failure::Handshake) => !policy.is_next_upstream,
@@ -42,9 +43,12 @@ pub(super) async fn forward(
             return result;
         }
         drop(result);
-        let has_others = exchange.backend().is_some_and(|it| it.endpoints.len() > 1);
-        let last = exchange.endpoint.take().map(|it| it.0.address);
-        avoided = last.filter(|_| policy.is_next_upstream && has_others);
+        if let Some(last) = exchange.endpoint.take().filter(|_| policy.is_next_upstream) {
+            // Skips the most recent endpoints, as long as one is left to try.
+            let count = exchange.backend().map_or(1, |it| it.endpoints.len());
+            avoided.insert(0, last.0.address);
+            avoided.truncate(count.clamp(1, MAX_ATTEMPTS) - 1);
+        }
         (exchange.stream, exchange.is_retry) = (None, true);
         retries += 1;
         sleep(policy.backoff).await;
