@@ -196,7 +196,7 @@ impl Compilation<'_> {
         find_conflicts(&mut listeners, &mut ports);
         // A listener without a usable CA still holds its port, so that no `ListenerSet` takes it.
         let mut frontend = FrontendPolicies::new(self.cluster, (name, gateway), grants);
-        require_client_certificates(&mut listeners, &mut frontend);
+        require_client_certificates(&mut listeners, &mut frontend, &mut ports);
         let all_refused = listeners.iter().all(|it| it.refused.is_some());
         let refused = unsupported_feature(gateway).or_else(|| {
             let text = "none of its listeners can be served";
@@ -213,7 +213,7 @@ impl Compilation<'_> {
                     .map(|it| self.validate_listener((ListenerOwner::ListenerSet, of), it, grants));
                 let mut more: Vec<_> = more.collect();
                 find_conflicts(&mut more, &mut ports);
-                require_client_certificates(&mut more, &mut frontend);
+                require_client_certificates(&mut more, &mut frontend, &mut ports);
                 let text = "none of its listeners can be served";
                 let none = more.iter().all(ListenerState::is_unusable);
                 listeners.extend(more);
@@ -347,6 +347,8 @@ impl Compilation<'_> {
 struct PortUsage {
     protocols: HashMap<ListenerProtocol, usize>,
     hosts: HashMap<Option<String>, usize>,
+    /// Whether the port takes no further TLS listeners, which would skip its client certificates.
+    verifies_clients: bool,
 }
 
 /// The usage of each port, keyed by `(port, is_udp)`.
@@ -357,12 +359,18 @@ type PortUsageMap = HashMap<(u16, bool), PortUsage>;
 fn require_client_certificates(
     listeners: &mut [ListenerState<'_>],
     frontend: &mut FrontendPolicies<'_>,
+    ports: &mut PortUsageMap,
 ) {
     let is_https = |it: &&mut ListenerState<'_>| it.protocol == ListenerProtocol::Https;
     for listener in listeners.iter_mut().filter(is_https) {
         let Some((policy, unresolved)) = frontend.for_port(listener.asked.port) else {
             continue;
         };
+        if let Some(usage) = ports.get_mut(&port_key(listener)) {
+            // A `ListenerSet` cannot close a port that already serves TLS listeners.
+            usage.verifies_clients |= listener.owner == ListenerOwner::Gateway
+                || !usage.protocols.contains_key(&ListenerProtocol::Tls);
+        }
         listener.unresolved = unresolved.or(listener.unresolved.take());
         if policy.is_none() {
             let text = "none of its CA certificates (spec.tls.frontend) is usable";
@@ -419,6 +427,10 @@ fn conflict(
     let can_share = |it| has_sni(it) && has_sni(listener.protocol) && alike <= own_count;
     if (usage.protocols.keys()).any(|it| *it != listener.protocol && !can_share(*it)) {
         let text = format!("another listener uses a different protocol on port {port}");
+        return Some(Rejection::new("ProtocolConflict", text));
+    }
+    if usage.verifies_clients && listener.protocol == ListenerProtocol::Tls {
+        let text = format!("the HTTPS listeners on port {port} verify client certificates");
         return Some(Rejection::new("ProtocolConflict", text));
     }
     let text = format!("another listener has the same hostname on port {port}");
