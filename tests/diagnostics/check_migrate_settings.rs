@@ -99,7 +99,9 @@ fn settings_become_chart_values() {
 #[test]
 fn other_settings_of_ingress_nginx_are_reported() {
     for (key, value, verdict, part) in [
-        ("ssl-protocols", "TLSv1.3", Refused, "accept TLS 1.2"),
+        ("ssl-protocols", "TLSv1.3", Differs, "offers TLS 1.2"),
+        ("bind-address", "192.0.2.1", Differs, "all of its"),
+        ("plugins", "a", Differs, "no plugin"),
         ("ssl-protocols", "TLSv1 TLSv1.2", Differs, "offers TLS 1.2"),
         ("global-auth-url", "http://a", Refused, "annotation"),
         ("enable-modsecurity", "true", Refused, "backends"),
@@ -115,7 +117,7 @@ fn other_settings_of_ingress_nginx_are_reported() {
         ("future", "false", Differs, "data.future"),
         ("--future", "", Differs, "--future"),
         ("--configmap", "a/gone", Differs, "a/gone"),
-        ("--annotations-prefix", "a.example", Refused, "rename"),
+        ("--annotations-prefix", "a.example", Differs, "rename"),
     ] {
         let object = if key.starts_with("--") {
             controller(&format!("{key}={value}"))
@@ -125,6 +127,23 @@ fn other_settings_of_ingress_nginx_are_reported() {
         let report = check(&[object], &[]);
         assert_worst(&report, verdict, part);
         assert_eq!(report.values[0], "ingress:", "{key}");
+    }
+}
+
+#[test]
+fn a_controller_with_a_misspelt_kind_is_checked() {
+    let mut misspelt = controller("--future");
+    misspelt["kind"] = "Deploymnet".into();
+    let report = check(&[misspelt], &[]);
+    assert_worst(&report, Differs, "spelling");
+    assert_worst(&report, Differs, "--future");
+}
+
+#[test]
+fn encrypted_upstreams_are_refused() {
+    for scheme in ["tls", "https", "quic"] {
+        let data = json!({ "a.override": format!("forward . {scheme}://192.0.2.1") });
+        assert_worst(&check(&[config_map("coredns", &data)], &[]), Refused, "TLS");
     }
 }
 
@@ -140,6 +159,8 @@ fn other_parts_of_a_corefile_are_reported() {
         ("hosts /etc/coredns/NodeHosts", "later changes", "node-a"),
         ("hosts gone a { ::1 b }", "entries of gone", ""),
         ("hosts", "fallthrough", ""),
+        ("forward . udp://192.0.2.1", "by hand", ""),
+        ("{$MORE}", "placeholder", ""),
         ("cache {", "braces", ""),
     ] {
         let data = json!({ "a.override": plugin, "NodeHosts": "192.0.2.1 node-a\n\n" });

@@ -103,11 +103,8 @@ impl Translation<'_> {
     ) -> Result<(), &'static str> {
         match (&*plugin.words[0], &plugin.words[1..]) {
             (name, _) if lists(BUILT_IN, name) => return Ok(()),
-            ("forward", all)
-                if all
-                    .iter()
-                    .any(|it| it.contains("://") && !it.starts_with("dns:")) =>
-            {
+            (name, _) if name.starts_with('{') => self.fix("check the placeholder's value"),
+            ("forward", all) if all.iter().any(|it| is_encrypted(it)) => {
                 return Err("forward to a local resolver that uses TLS");
             }
             ("forward", [from, servers @ ..]) => {
@@ -279,6 +276,13 @@ impl Translation<'_> {
         all.retain(|(_, it)| !it.is_null() && *it != json!([]));
         all
     }
+}
+
+/// Returns whether CoreDNS encrypts its queries to `server`.
+fn is_encrypted(server: &str) -> bool {
+    server
+        .split_once("://")
+        .is_some_and(|it| lists("tls https https3 quic", it.0))
 }
 
 /// Removes the directives with which NodeLocal DNSCache forwards to CoreDNS, because they would

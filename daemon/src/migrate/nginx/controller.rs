@@ -6,7 +6,7 @@ use serde_json::Value;
 use viaduct_api::migrate::Verdict;
 use viaduct_kubernetes::ListedObject;
 
-use crate::migrate::verdicts::{Verdicts, fields, finding, items, text};
+use crate::migrate::verdicts::{Verdicts, fields, finding, items, lists, text};
 
 /// An installation of ingress-nginx, or a ConfigMap whose name suggests one.
 pub(super) struct Controller {
@@ -16,7 +16,7 @@ pub(super) struct Controller {
     pub(super) settings: BTreeMap<String, (usize, String)>,
 }
 
-/// Returns the container in which a Deployment or DaemonSet runs ingress-nginx.
+/// Returns the container in which a workload of any kind runs ingress-nginx.
 pub(super) fn container(object: &ListedObject) -> Option<&Value> {
     let mut all = items(&object.json["spec"]["template"]["spec"]["containers"]);
     let found = all.find(|it| {
@@ -25,7 +25,8 @@ pub(super) fn container(object: &ListedObject) -> Option<&Value> {
             it.contains("/nginx-ingress-controller") || it.contains("ingress-nginx/controller")
         })
     });
-    found.filter(|_| matches!(&*object.reference.kind, "Deployment" | "DaemonSet"))
+    // A ReplicaSet is a revision of a Deployment.
+    found.filter(|_| object.reference.kind != "ReplicaSet")
 }
 
 /// Returns a workload's namespace, which a file may omit.
@@ -47,7 +48,16 @@ pub(super) fn find(verdicts: &mut Verdicts) -> Vec<Controller> {
                 .map(|(key, value)| (key, (index, value)))
                 .collect();
             let mut controller = Controller { index, settings };
-            verdicts.list(index);
+            let findings = verdicts.list(index);
+            if !lists("Deployment DaemonSet StatefulSet", &object.reference.kind) {
+                let texts = [
+                    "kind",
+                    "ingress-nginx runs in an unknown kind of workload",
+                    "it is checked like a Deployment",
+                    "check the spelling",
+                ];
+                findings.push(finding(Verdict::Differs, texts));
+            }
             used.extend(controller.read_config_maps(verdicts));
             check_host_ports(verdicts, index, object, container);
             all.push(controller);

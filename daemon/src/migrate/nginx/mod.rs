@@ -24,8 +24,9 @@ const NOT_READ: &str = "Viaduct does not read ingress-nginx's configuration";
 /// The defaults of ingress-nginx that no setting selects.
 const REMAINING: &str = "unlike ingress-nginx, Viaduct has no self-signed certificate or /healthz, \
     rejects dot segments and invalid header names, removes spoofable headers, balances by least \
-    requests, streams bodies of known length, and has its own idle timeouts, redirects, Server \
-    header, error pages and log format: docs/ingress-nginx.md#remaining-differences";
+    requests, streams bodies of known length, returns 502 after a connect timeout, and has its own \
+    idle timeouts, redirects, Server header, error pages and log format: \
+    docs/ingress-nginx.md#remaining-differences";
 
 /// Returns whether a kind is listed only to find ingress-nginx and its dependents.
 pub(super) fn is_wanted(group: &str, kind: &str) -> bool {

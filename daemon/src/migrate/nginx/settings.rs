@@ -130,31 +130,34 @@ const HARMLESS: &str = "allow-snippet-annotations client-body-buffer-size \
 
 /// Parts of the names of settings that restrict access, or that embed configuration that can, each
 /// with the fix.
-const PROTECTIONS: [(&str, &str); 5] = [
+const PROTECTIONS: [(&str, &str); 2] = [
     (
         "list-source-range block-cidrs force-ssl-redirect global-auth-url",
         "add the matching annotation to each Ingress: docs/ingress-nginx.md",
     ),
     (
-        "block- -snippet enable-modsecurity enable-owasp plugins",
+        "block- -snippet enable-modsecurity enable-owasp",
         "enforce the restriction in the backends",
-    ),
-    (
-        "ssl-protocols",
-        "accept TLS 1.2 and 1.3, or terminate TLS in front of Viaduct",
-    ),
-    (
-        "bind-address",
-        "restrict the Service viaduct-ingress instead",
-    ),
-    (
-        "--annotations-prefix",
-        "rename the annotations to nginx.ingress.kubernetes.io/",
     ),
 ];
 
 /// Parts of the names of other settings, each with the effect and the fix.
-const ADVICE: [(&str, &str, &str); 5] = [
+const ADVICE: [(&str, &str, &str); 8] = [
+    (
+        "plugins",
+        "no plugin runs, even one that restricts access",
+        "move the plugins' work to the backends",
+    ),
+    (
+        "bind-address",
+        "the proxy listens on all of its addresses",
+        "restrict the Service viaduct-ingress instead",
+    ),
+    (
+        "--annotations-prefix",
+        "annotations with this prefix are ignored, or make their Ingress return 503",
+        "rename the annotations to nginx.ingress.kubernetes.io/",
+    ),
     (
         "use-forwarded-headers enable-real-ip",
         "backends and allowlists see the address of an untrusted proxy, not its client's",
@@ -197,9 +200,8 @@ pub(super) fn field(key: &str) -> String {
 /// Returns the finding about a setting that is not translated. It omits the value, which may be
 /// a secret.
 pub(super) fn untranslated(key: &str, value: &str) -> Option<MigrationFinding> {
-    let has_tls_1_2 = key == "ssl-protocols" && value.contains("TLSv1.2");
     let is_same_tls =
-        has_tls_1_2 && value.contains("TLSv1.3") && value.split_whitespace().count() == 2;
+        key == "ssl-protocols" && matches!(value, "TLSv1.2 TLSv1.3" | "TLSv1.3 TLSv1.2");
     if is_same_tls
         || lists(HARMLESS, key)
         || default(key).is_some_and(|it| it.eq_ignore_ascii_case(value))
@@ -207,7 +209,7 @@ pub(super) fn untranslated(key: &str, value: &str) -> Option<MigrationFinding> {
         return None;
     }
     let names = |parts: &str| parts.split(' ').any(|it| key.contains(it));
-    let is_on = !matches!(value, "" | "false") && !has_tls_1_2;
+    let is_on = !matches!(value, "" | "false");
     let (verdict, effect, fix) =
         if let Some((_, fix)) = PROTECTIONS.iter().find(|it| is_on && names(it.0)) {
             (
