@@ -13,6 +13,7 @@ use super::annotations::{
     MOCK, NEXT, NGINX, annotated, annotated_rule, expect, get_https, has_problem, secret, start,
     start_python, start_with, with_snippet,
 };
+use super::restart::restart;
 use crate::common::edge::{gateway, route};
 use crate::common::{HTTP, IngressSite, PYTHON, Process, Testbed, run_ok, script, wait_for};
 use crate::ingress::{explain_url, ingress, routes, server, service, site};
@@ -163,6 +164,17 @@ fn problem_is_published_as_event_on_ingress() {
                 "annotations": { AUTH: "http://login/" },
             },
             "spec": { "ingressClassName": "ours" },
+        }, {
+            "metadata": { "name": "external", "namespace": "shop" },
+            "spec": {
+                "ingressClassName": "ours",
+                "defaultBackend": { "service": { "name": "local", "port": { "number": 80 } } },
+            },
+        }],
+        // Only the resolver takes this name for 127.0.0.1.
+        "services": [{
+            "metadata": { "name": "local", "namespace": "shop" },
+            "spec": { "type": "ExternalName", "externalName": "127.1" },
         }],
     });
     let mut command = namespace.command(PYTHON);
@@ -178,7 +190,7 @@ fn problem_is_published_as_event_on_ingress() {
     });
     let config = format!(
         "[node]\nname = \"a\"\n[underlay]\ninterface = \"lo\"\n[runtime]\ndirectory = \"{}\"\n\
-         [kubernetes]\nkubeconfig = \"{}\"\n[ingress]\n\
+         [kubernetes]\nkubeconfig = \"{}\"\n[ingress]\nexternal_names = true\n\
          [[networks]]\nname = \"default\"\nvni = 1\ncluster_prefixes = [\"10.244.0.0/16\"]\n",
         directory.display(),
         write("kubeconfig", kubeconfig.to_string()).display(),
@@ -195,6 +207,8 @@ fn problem_is_published_as_event_on_ingress() {
     });
     assert_eq!(event["regarding"], regarding, "{event}");
     assert!(event["note"].to_string().contains(AUTH), "{event}");
+    let event = api.line();
+    assert!(event.contains("resolves to a loopback"), "{event}");
 }
 
 #[test]
@@ -325,6 +339,58 @@ fn nginx_routing_reaches_no_protected_rule() {
 }
 
 #[test]
+fn a_wider_match_takes_no_request_from_a_better_protected_rule() {
+    let loose = |name: &str, host: &str, path: &str, more: &str| {
+        annotated_rule(name, (host, path, "next"), more).replace("Prefix", "ImplementationSpecific")
+    };
+    let default = "  defaultBackend: {service: {name: web, port: {number: 80}}}\n  rules:";
+    let mut objects = vec![
+        annotated("root", CLOSED),
+        annotated_rule("wildcard", ("*.b", "/", "web"), CLOSED),
+        annotated_rule("default", ("default", "/x", "web"), CLOSED).replace("  rules:", default),
+        annotated("edited", "upstream-vhost=inner"),
+        loose("unedited", "edited", "/api", ""),
+        annotated_rule("outer", ("plain", "/a", "web"), CLOSED),
+        loose("inner", "plain", "/a/b", ""),
+    ];
+    let hosts = [
+        ("root", 403),
+        ("a.b", 403),
+        ("default", 403),
+        ("plain", 200),
+    ];
+    for (host, _) in hosts {
+        objects.push(loose(&format!("{host}-api"), host, "/api", ""));
+        objects.push(loose(
+            &format!("{host}-app"),
+            host,
+            "/app",
+            "upstream-vhost=a",
+        ));
+    }
+    let site = start_with(NGINX, &objects);
+    for (host, status) in hosts {
+        for path in ["api", "app"] {
+            expect(&site, &[(&format!("{host}/{path}/x"), &[], 200, NEXT)]);
+            for rest in ["-admin", "%2Fx"] {
+                let text = if status == 200 { NEXT } else { "" };
+                expect(
+                    &site,
+                    &[(&format!("{host}/{path}{rest}"), &[], status, text)],
+                );
+            }
+        }
+    }
+    expect(&site, &[("edited/api-admin", &[], 200, "inner")]);
+    expect(&site, &[("plain/a%2Fb-x", &[], 403, "")]);
+    let manifests = site.bed.manifests();
+    let mut check = Command::new(env!("CARGO_BIN_EXE_viaduct"));
+    check.args(["check", "--compatibility=ingress-nginx", "--migrate"]);
+    let report = run_ok(check.arg(manifests));
+    assert_eq!(report.matches("protects paths").count(), 8, "{report}");
+}
+
+#[test]
 fn the_default_certificate_does_not_skip_client_certificates() {
     let ca = include_str!("../../ingress/src/compile/tests/authority.pem");
     let objects = [
@@ -352,6 +418,7 @@ fn passthrough_works_only_where_it_skips_no_protection() {
         passed("a", ""),
         passed("ranged", CLOSED),
         passed("unknown", "enable-modsecurity=true"),
+        passed("exact", "").replace("Prefix", "Exact"),
         passed("shared", ""),
         annotated_rule("admin", ("shared", "/admin", "tls"), CLOSED),
         ingress("tls", &[], "tls: [{secretName: any}]"),
@@ -362,7 +429,7 @@ fn passthrough_works_only_where_it_skips_no_protection() {
     let (_, seen) = get_https(&site, "a", &[]);
     assert!(seen.contains(NEXT) && !seen.contains("x-real-ip"), "{seen}");
     assert_eq!(get_https(&site, "plain", &["-HHost:a"]).0, 421);
-    for host in ["ranged", "unknown", "shared"] {
+    for host in ["ranged", "unknown", "exact", "shared"] {
         assert_eq!(get_https(&site, host, &[]).0, 503, "{host}");
     }
     assert!(has_problem(&site, "would bypass Ingress shop/admin"));
@@ -396,6 +463,25 @@ fn https_and_tls_listeners_share_a_port_but_no_requests() {
     );
 }
 
+#[test]
+fn a_listener_set_cannot_take_a_host_from_a_port_that_verifies_clients() {
+    let https = "{name: a, port: 8443, protocol: HTTPS, tls: {certificateRefs: [{name: any}]}}";
+    let spec = "allowedListeners: {namespaces: {from: Same}}, tls: {frontend: {default: \
+        {validation: {caCertificateRefs: [{group: '', kind: ConfigMap, name: ca}]}}}}, listeners:";
+    let ca = json!({
+        "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "ca", "namespace": "shop" },
+        "data": { "ca.crt": include_str!("../../ingress/src/compile/tests/authority.pem") },
+    });
+    let set = "{apiVersion: gateway.networking.k8s.io/v1, kind: ListenerSet, \
+        metadata: {name: more, namespace: shop}, spec: {parentRef: {name: edge}, listeners: \
+        [{name: tls, port: 8443, protocol: TLS, hostname: a, tls: {mode: Passthrough}}]}}";
+    let site = start(&[
+        gateway(https).replace("listeners:", spec),
+        format!("{ca}\n---\n{set}\n"),
+    ]);
+    assert!(has_problem(&site, "verify client certificates"));
+}
+
 /// All addresses are local to the test's namespace, where one server listens on all of them.
 #[test]
 fn external_names_reach_only_addresses_outside_the_cluster() {
@@ -406,6 +492,8 @@ fn external_names_reach_only_addresses_outside_the_cluster() {
         ("node", "198.51.100.2"),
         ("service", "198.51.100.3"),
         ("pod", "10.244.9.9"),
+        ("claimed", "198.51.100.4"),
+        ("listed", "198.51.100.5"),
     ];
     let mut hosts = tempfile::NamedTempFile::new().expect("a file");
     let objects = cases.map(|(name, address)| {
@@ -423,19 +511,43 @@ fn external_names_reach_only_addresses_outside_the_cluster() {
             ingress(name, &[(name, "/", name)], "")
         )
     });
-    let cluster = "{apiVersion: v1, kind: Node, metadata: {name: b}, \
+    let cluster = "{apiVersion: v1, kind: Node, metadata: {name: b}, spec: {}, \
         status: {addresses: [{type: InternalIP, address: 198.51.100.2}]}}\n---\n\
         {apiVersion: v1, kind: Service, metadata: {name: b}, \
-        spec: {clusterIP: 198.51.100.3, ports: [{port: 80}]}}\n";
+        spec: {clusterIP: 198.51.100.3, externalIPs: [198.51.100.4], ports: [{port: 80}]}}\n---\n\
+        {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, \
+        metadata: {name: b, labels: {kubernetes.io/service-name: b}}, \
+        endpoints: [{addresses: [198.51.100.5], targetRef: {kind: Pod, name: b}}]}\n";
     let objects = format!("{}---\n{}{cluster}", super::CLASS, objects.concat());
-    let variables = [("HOSTS_FILE", hosts.path())];
-    for (keys, outside) in [(NGINX, 503), ("external_names = true", 200)] {
-        let site = IngressSite::with_environment(&["0.0.0.0"], &objects, keys, &variables);
-        for (name, address) in cases {
-            site.namespace
-                .run(&format!("ip route add local {address} dev lo"));
-            let status = if name == "outside" { outside } else { 503 };
+    let mut site = IngressSite::new(&["0.0.0.0"], &objects, NGINX);
+    for (_, address) in cases {
+        (site.namespace).run(&format!("ip route add local {address} dev lo"));
+    }
+    assert!(has_problem(&site, "\"outside\" is not allowed"));
+    let with_cidr = objects.replace("spec: {}", "spec: {podCIDRs: [10.244.2.0/24]}");
+    for (objects, key, reachable) in [
+        (&objects, ["[ingress]", "external_names = true"], "outside"),
+        (
+            &with_cidr,
+            ["[kubernetes]", "services = true"],
+            "outside claimed listed",
+        ),
+        (
+            &with_cidr,
+            ["[kubernetes]", "external_ips = true"],
+            "outside listed",
+        ),
+    ] {
+        site.bed.manifest("objects.yaml", objects);
+        let file = site.directory().join("ingress.toml");
+        let config = fs::read_to_string(&file).expect("a file");
+        fs::write(file, config.replace(key[0], &key.join("\n"))).expect("a file");
+        let _ = restart(&mut site, Some(hosts.path()));
+        wait_for("the report", || has_problem(&site, "resolves to"));
+        for (name, _) in cases {
+            let status = if reachable.contains(name) { 200 } else { 503 };
             expect(&site, &[(&format!("{name}/"), &[], status, "")]);
+            assert_eq!(problems(&site, name).is_empty(), status == 200, "{name}");
         }
     }
 }

@@ -15,6 +15,7 @@ mod nginx_defaults;
 mod nginx_features;
 mod nginx_tls;
 mod proxy_protocol;
+mod restart;
 mod slow_clients;
 
 use std::fmt::Write as _;

@@ -2,14 +2,16 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::Instant;
 
 use serde_json::Value;
 use viaduct_api::migrate::{IngressCheck, Verdict};
 
 use super::annotations::{
-    MOCK, NEXT, NGINX, WEB, annotated, annotated_rule, expect, get_https, start, start_python,
-    start_with,
+    MOCK, MUTE, NEXT, NGINX, WEB, annotated, annotated_rule, expect, get_https, start,
+    start_python, start_with,
 };
+use super::restart::restart;
 use super::{CLASS, ingress, service};
 use crate::common::{HTTP, IngressSite, PYTHON, decode, run_ok, wait_for};
 
@@ -132,6 +134,84 @@ fn bodies_are_limited_and_buffered_outside_memory() {
 }
 
 #[test]
+fn stalled_uploads_leave_buffer_space_for_others() {
+    let objects = [
+        ["a", "b", "c"].map(|it| annotated(it, "")).concat(),
+        (annotated("other", "") + &service("web", &[WEB])).replace("shop", "bank"),
+    ];
+    let mut site = start_with("request_buffering = true\nclient_timeout_s = 600", &objects);
+    let log = restart(&mut site, None);
+    let client = r"import http.client, json
+def begin(host, megabytes):
+    it = http.client.HTTPConnection('127.0.0.1', 7080, 60)
+    it.request('POST', '/', headers={'Host': host, 'Transfer-Encoding': 'chunked'})
+    it.send([b'100000\r\n' + bytes(1 << 20) + b'\r\n'] * megabytes)
+    return it
+def is_buffered(it):
+    it.send(b'0\r\n\r\n')
+    return 'content-length' in json.load(it.getresponse())['headers']
+stalled = [begin('a', 120), begin('a', 120)]
+assert not any(is_buffered(begin('a', 50)) for _ in range(2)), 'the share of an Ingress'
+stalled.append(begin('b', 180))
+assert not is_buffered(begin('c', 120)), 'the share of a namespace'
+assert is_buffered(begin('other', 120))
+assert not is_buffered(begin('other', 170)), 'the total'
+assert all(map(is_buffered, stalled))
+assert is_buffered(begin('a', 50)), 'the space is released'";
+    run_ok(site.namespace.command(PYTHON).args(["-c", client]));
+    assert_eq!(log().matches("cannot buffer").count(), 3, "{}", log());
+}
+
+#[test]
+fn the_connect_timeout_is_configurable() {
+    let objects = [
+        service("mute", &["127.0.0.1"]),
+        annotated_rule("a", ("a", "/", "mute"), "backend-protocol=HTTPS"),
+    ];
+    let mut site = start_with("connect_timeout_s = 6", &objects);
+    start_python(&mut site, MUTE);
+    let began = Instant::now();
+    expect(&site, &[("a/a", &[], 502, "")]);
+    assert!(began.elapsed().as_secs() >= 6);
+    assert_eq!(logged(&mut site, "/a")["error"], "ConnectTimedout");
+}
+
+#[test]
+fn retries_reach_each_endpoint_despite_affinity() {
+    // Only the endpoint that the path names is healthy.
+    let server = "import http.server
+class Mock(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200 if self.path[1:] == self.connection.getsockname()[0] else 503)
+        self.end_headers()
+server = http.server.HTTPServer(('', 9001), Mock)
+print('ready', flush=True)
+server.serve_forever()";
+    let endpoints = ["127.0.0.1", WEB, NEXT];
+    let options = "affinity=cookie proxy-next-upstream=error,timeout,http_503";
+    let objects = [
+        service("mock", &endpoints).replace("9000", "9001"),
+        annotated_rule("a", ("a", "/", "mock"), options),
+    ];
+    let mut site = start_with(NGINX, &objects);
+    start_python(&mut site, server);
+    let jar = format!("{}/cookies", site.directory().display());
+    for healthy in endpoints.repeat(5) {
+        for text in ["set-cookie", "!set-cookie"] {
+            expect(
+                &site,
+                &[(
+                    &format!("a/{healthy}"),
+                    &["-b", &jar, "-c", &jar],
+                    200,
+                    text,
+                )],
+            );
+        }
+    }
+}
+
+#[test]
 fn idempotent_requests_are_retried() {
     let to_mock = |host, options| annotated_rule(host, (host, "/", "mock"), options);
     let mut site = start_with(
@@ -139,6 +219,10 @@ fn idempotent_requests_are_retried() {
         &[
             service("mock", &["127.0.0.1"]).replace("9000", "9001"),
             to_mock("a", "proxy-next-upstream=error,timeout,http_503"),
+            to_mock(
+                "two",
+                "proxy-next-upstream=error,timeout,http_503 proxy-next-upstream-tries=2",
+            ),
             to_mock("b", ""),
             to_mock("off", "proxy-next-upstream=off"),
         ],
@@ -150,6 +234,8 @@ fn idempotent_requests_are_retried() {
             ("b/reset", &[], 401, ""),
             ("b/stall", &["--max-time", "50"], 401, ""),
             ("off/reset", &[], 502, ""),
+            ("two/flaky", &[], 503, ""),
+            ("off/flaky", &[], 200, ""),
             ("a/flaky", &[], 200, ""),
             ("a/flaky", &["-X", "POST"], 503, ""),
         ],

@@ -10,6 +10,7 @@ use super::annotations::{
     start_http2_backend, start_with,
 };
 use super::backend_tls::signed_certificate;
+use super::restart::restart;
 use super::{ingress, routes, service};
 use crate::common::{IngressSite, run_ok, wait_for};
 
@@ -98,5 +99,51 @@ fn backends_are_verified_and_get_a_client_certificate() {
     wait_for("the backend", || get(&site, "good/", &[]).0 == 200);
     for (host, _, status) in cases {
         expect(&site, &[(&format!("{host}/"), &[], status, "")]);
+    }
+}
+
+#[test]
+fn verification_limits_the_chain_and_explains_x509_v1() {
+    let cases = [
+        (
+            "sni",
+            "deep",
+            "verify-depth=2 server-name=on",
+            200,
+            r#"asked": "web""#,
+        ),
+        ("no-sni", "deep", "verify-depth=2", 200, r#"asked": null"#),
+        ("short", "deep", "verify-depth=1", 502, ""),
+        ("v1", "v1", "verify-depth=2", 502, ""),
+    ];
+    let objects = cases.map(|(host, to, more, ..)| {
+        let options = format!("backend-protocol=HTTPS secret=ca verify=on name=web {more}");
+        annotated_rule(host, (host, "/", to), &options.replace(' ', " proxy-ssl-"))
+    });
+    let services = (service("deep", &[WEB]) + &service("v1", &[NEXT])).replace("9000", "9443");
+    let mut site = start_with(NGINX, &[objects.concat(), services]);
+    let script = r#"openssl genpkey -algorithm ed25519 -out key
+        make() { openssl req -x509 -key key -subj /CN=$1 -out "$@"; }
+        make root; make one -CA root -CAkey key; make two -CA one -CAkey key
+        make web -CA two -CAkey key -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:web
+        cat web two one >deep
+        openssl req -new -key key -subj /CN=web | openssl x509 -req -CA root -CAkey key -out v1"#;
+    let directory = site.directory();
+    run_ok(
+        Command::new("sh")
+            .args(["-ec", script])
+            .current_dir(&directory),
+    );
+    let files = |name| [name, "key"].map(|it| format!("{}/{it}", directory.display()));
+    site.serve_https(WEB, &files("deep"));
+    site.serve_https(NEXT, &files("v1"));
+    let root = fs::read_to_string(directory.join("root")).expect("a file");
+    add_secret(&site, "ca", &files("web"), &root);
+    let log = restart(&mut site, None);
+    for (host, _, _, status, text) in cases {
+        expect(&site, &[(&format!("{host}/"), &[], status, text)]);
+    }
+    for text in ["X.509 v1 cannot be verified", "openssl req"] {
+        assert!(log().contains(text), "{}", log());
     }
 }

@@ -1,0 +1,25 @@
+//! Restarts the proxy of a test, to change its configuration or to read its log.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use crate::common::{HTTP, IngressSite, Process, wait_for};
+
+/// Restarts the proxy, with `hosts` as its `/etc/hosts`. Returns a function that reads its log.
+pub(super) fn restart(site: &mut IngressSite, hosts: Option<&Path>) -> impl Fn() -> String + use<> {
+    site.ingress.signal("-KILL");
+    site.ingress.wait_exit("the proxy's exit");
+    let mut command = site.namespace.command("env");
+    if let Some(hosts) = hosts {
+        let mount = "mount --bind \"$0\" /etc/hosts && exec \"$@\"";
+        command.args(["unshare", "--mount", "sh", "-c", mount]);
+        command.arg(hosts);
+    }
+    let [config, log] = ["ingress.toml", "ingress.log"].map(|it| site.directory().join(it));
+    command.args([env!("CARGO_BIN_EXE_viaduct"), "ingress", "run", "--config"]);
+    command.arg(config);
+    command.stderr(File::create(&log).expect("a file"));
+    site.ingress = Process::start(command);
+    wait_for("the proxy to respond", || site.curl(&[HTTP]).is_some());
+    move || fs::read_to_string(&log).expect("a file")
+}
