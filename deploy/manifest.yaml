@@ -65,7 +65,7 @@ rules:
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies, adminnetworkpolicies, baselineadminnetworkpolicies]
     verbs: [list, watch]
-  # The agent reports the policies of other networks, which it does not enforce.
+  # The agent reports the policies of other networks. It enforces Cilium's with `policies.cilium`.
   - apiGroups: [cilium.io]
     resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies]
     verbs: [list, watch]
@@ -83,6 +83,10 @@ rules:
   # The backends of Services, and the addresses of the API servers.
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
+    verbs: [list, watch]
+  # Policy rules with domain names need the Service of the cluster's DNS.
+  - apiGroups: [""]
+    resources: [services]
     verbs: [list, watch]
 ---
 # Source: viaduct/templates/rbac.yaml

@@ -17,7 +17,7 @@ rules:
     resources: [configmaps]
     resourceNames: [kubeadm-config]
     verbs: [get]
-  # Only with `services = true`, [dns], [load_balancer] or [encryption].
+  # Only with `policies = true`, `services = true`, [dns], [load_balancer] or [encryption].
   - apiGroups: [""]
     resources: [services]
     verbs: [list, watch]
@@ -40,9 +40,9 @@ rules:
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies, adminnetworkpolicies, baselineadminnetworkpolicies]
     verbs: [list, watch]
-  # The agent reports the policies of other networks, which it does not enforce.
+  # The agent reports the policies of other networks. It enforces Cilium's with `cilium_policies`.
   - apiGroups: [cilium.io]
-    resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies]
+    resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies, ciliumcidrgroups]
     verbs: [list, watch]
   - apiGroups: [crd.projectcalico.org]
     resources: [networkpolicies, globalnetworkpolicies]

@@ -31,12 +31,13 @@ pub use mac::{Mac, ParseMacError, derive_vtep_mac};
 pub use model::{
     BalancingAlgorithm, Config, ContainersConfig, DEFAULT_ENCRYPTION_PORT, DEFAULT_GOSSIP_PORT,
     DEFAULT_IPFIX_PORT, DEFAULT_METRICS_PORT, DEFAULT_STATUS_PAGE_PORT, DEFAULT_UDP_PORT,
-    DelegationConfig, DnsConfig, DnsHost, DnsStub, EncryptionConfig, EncryptionEngine,
-    EncryptionMode, Endpoint, FailureDetectionConfig, FlowsConfig, ForwardingMode, GossipConfig,
-    GossipNode, GossipTrust, Hook, HooksConfig, IngressBehavior, IngressCompatibility,
-    IngressConfig, IpfixConfig, KubernetesConfig, LoadBalancerConfig, MetricsConfig, NetworkConfig,
-    NodeConfig, OnExit, PodIdentityConfig, PollingMode, PoolConfig, RateConfig, RouteConfig,
-    RoutingMode, RuntimeConfig, SlowPathConfig, StatusPageConfig, TcAttachMode, UnderlayConfig,
-    UnderlaySelection, UnknownPodPolicy, WIREGUARD_KEY_VNI, WorkersConfig, XdpMode,
+    DelegationConfig, DnsConfig, DnsHost, DnsStub, DomainsConfig, EncryptionConfig,
+    EncryptionEngine, EncryptionMode, Endpoint, FailureDetectionConfig, FlowsConfig,
+    ForwardingMode, GossipConfig, GossipNode, GossipTrust, Hook, HooksConfig, IngressBehavior,
+    IngressCompatibility, IngressConfig, IpfixConfig, KubernetesConfig, LoadBalancerConfig,
+    MetricsConfig, NetworkConfig, NodeConfig, OnExit, PodIdentityConfig, PollingMode, PoolConfig,
+    RateConfig, RouteConfig, RoutingMode, RuntimeConfig, SlowPathConfig, StatusPageConfig,
+    TcAttachMode, UnderlayConfig, UnderlaySelection, UnknownPodPolicy, WIREGUARD_KEY_VNI,
+    WorkersConfig, XdpMode,
 };
 pub use validate::is_node_name;

@@ -33,6 +33,8 @@ pub(crate) struct Root {
     pub(crate) gossip: Option<Spanned<Gossip>>,
     pub(crate) kubernetes: Option<Spanned<Kubernetes>>,
     pub(crate) dns: Option<Spanned<Dns>>,
+    #[serde(default)]
+    pub(crate) domains: Domains,
     pub(crate) load_balancer: Option<Spanned<LoadBalancer>>,
     pub(crate) ingress: Option<Spanned<Ingress>>,
     pub(crate) metrics: Option<Spanned<Metrics>>,
@@ -196,6 +198,16 @@ pub(crate) struct Kubernetes {
     pub(crate) external_ips: bool,
     pub(crate) node_port_addresses: Option<List<String>>,
     pub(crate) policies: Option<Spanned<bool>>,
+    pub(crate) cilium_policies: Option<Spanned<bool>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct Domains {
+    pub(crate) min_ttl_s: Option<Number>,
+    pub(crate) max_per_pod: Option<Number>,
+    pub(crate) max_per_namespace: Option<Number>,
+    pub(crate) proxy_port: Option<Number>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -20,6 +20,11 @@ kubeletKubeconfig: /etc/kubernetes/kubelet.conf
 # Enforces NetworkPolicy and ClusterNetworkPolicy.
 policies:
   enabled: true
+  # Also enforces CiliumNetworkPolicy and CiliumClusterwideNetworkPolicy.
+  cilium: false
+  # Settings for rules with domain names: see [domains] in docs/configuration.md. The defaults are
+  # {minTTLSeconds: 300, maxPerPod: 10000, maxPerNamespace: 50000, proxyPort: 18053}.
+  domains: {}
 # Masquerades pod traffic to destinations outside the cluster.
 masquerade:
   enabled: true

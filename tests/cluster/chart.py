@@ -22,14 +22,16 @@ SERVER = "https://192.0.2.1:6443"
 POOL = "loadBalancer.pools[0].name=public,loadBalancer.pools[0].addresses={198.51.100.16/28}"
 LOAD_BALANCER = f"loadBalancer.enabled=true,{POOL}"
 FEATURES = ("nativeRouting", "services", "dns", "loadBalancer", "ingress", "gatewayAPI", "gossip", "flannelMigration")
-EVERYTHING = ",".join([*(f"{name}.enabled=true" for name in FEATURES), POOL])
+EVERYTHING = ",".join([*(f"{name}.enabled=true" for name in FEATURES), POOL, "policies.cilium=true"])
 # With these values, the agents need no permission to detect anything.
 EXPLICIT = f"apiServers={{{SERVER}}},clusterCIDRs={{10.244.0.0/16}}"
 
 SLICES = {"endpointslices list", "endpointslices watch"}
 SERVICES = SLICES | {"services list", "services watch"}
-# The permissions that each value adds to the agent's.
+# The permissions that each value adds to those of an agent without policies.
 AGENT_NEEDS = {
+    "policies.enabled=true": SERVICES,
+    "policies.enabled=true,policies.cilium=true": SERVICES | {"ciliumcidrgroups list", "ciliumcidrgroups watch"},
     "services.enabled=true": SERVICES,
     "dns.enabled=true": SERVICES,
     "encryption.enabled=true": SERVICES,
@@ -54,6 +56,9 @@ REJECTED = {
     "config.dns.zone=example": "needs dns.enabled",
     "config.kubernetes.services=true": "set services.enabled",
     "encryption.enabled=true,nativeRouting.enabled=true": "excludes",
+    "policies.enabled=false,policies.cilium=true": "needs policies.enabled",
+    "config.kubernetes.cilium_policies=true": "set policies.cilium",
+    "policies.domains.proxyPort=53": "proxyPort",
     "encryption.mode=strict": "mode",
     "config.encryption.port=51820": "needs encryption.enabled",
 }
@@ -94,7 +99,7 @@ def kustomize(*patches, everything=True):
         config = (folder / "viaduct.toml").read_text()
         if everything:
             text = re.sub(r"#(- \S+\.yaml)", r"\1", text)
-            keys = r"\[\w+\]|servers|services|flannel|routing|cluster |key_file|trust|authority_key"
+            keys = r"\[\w+\]|servers|services|cilium_policies|flannel|routing|cluster |key_file|trust|authority_key"
             config = re.sub(rf"^#({keys})", r"\1", config, flags=re.MULTILINE)
             config += '[[load_balancer.pools]]\nname = "public"\naddresses = ["198.51.100.16/28"]\n'
         text += f"patches: {json.dumps([{'path': it} for it in patches])}\n"
@@ -175,7 +180,8 @@ def least_privilege():
     """Checks which permissions each switch adds."""
 
     def granted(account, *settings):
-        return {(namespace, what) for namespace, _, what in permissions(render(EXPLICIT, *settings), account)}
+        objects = render(EXPLICIT, "policies.enabled=false", *settings)
+        return {(namespace, what) for namespace, _, what in permissions(objects, account)}
 
     base = granted("viaduct")
     wrong = []
@@ -278,6 +284,14 @@ def compatibility_is_optional():
     return [] if found == [None, "ingress-nginx"] else [f"compatibility is {found}"]
 
 
+def domain_settings_are_optional():
+    """Checks that `[domains]` has only the keys that are set, because older agents reject the table."""
+    settings = ("", "minTTLSeconds=5", "maxPerPod=100 maxPerNamespace=2000000 proxyPort=5353")
+    rendered = [render(*(f"policies.domains.{key}" for key in it.split())) for it in settings]
+    wanted = [None, {"min_ttl_s": 5}, {"max_per_pod": 100, "max_per_namespace": 2000000, "proxy_port": 5353}]
+    return differences(wanted, [tomllib.loads(configuration(it)).get("domains") for it in rendered])
+
+
 def keys_are_random():
     """Checks that two installations share no gossip key, and that a given Secret replaces them."""
     secret = ("Secret", "viaduct", "viaduct-gossip")
@@ -318,6 +332,7 @@ def check():
         "configuration keys pass through the chart": config_passes_through(),
         "the values of the migration check resolve its findings": migration_values_are_valid(),
         "ingress.compatibility is rendered only if set": compatibility_is_optional(),
+        "policies.domains is rendered only if set": domain_settings_are_optional(),
         "gossip keys are random": keys_are_random(),
         "the chart has the version of the crates": versions_agree(),
     }

@@ -1,6 +1,7 @@
 //! The validated configuration, with defaults filled in and network names resolved to indices.
 
 mod cluster;
+mod domains;
 mod encryption;
 mod endpoint;
 mod gossip;
@@ -15,6 +16,7 @@ use ipnet::IpNet;
 use crate::Mac;
 
 pub use self::cluster::*;
+pub use self::domains::*;
 pub use self::encryption::*;
 pub use self::endpoint::*;
 pub use self::gossip::*;
@@ -88,6 +90,10 @@ pub struct Config {
     pub status_page: Option<StatusPageConfig>,
     /// `kubernetes.policies`: whether network policies are enforced for this node's pods.
     pub policies: bool,
+    /// `kubernetes.cilium_policies`: whether Cilium's network policies are enforced too.
+    pub cilium_policies: bool,
+    /// The `[domains]` table: the settings of policy rules that allow domain names.
+    pub domains: DomainsConfig,
     /// The overlay networks, at least one, with unique names and VNIs. The first is the default
     /// network.
     pub networks: Vec<NetworkConfig>,
@@ -361,6 +367,12 @@ impl RuntimeConfig {
     /// commands have added: `<directory>/<node>.commands`.
     pub fn checkpoint_path(&self, node: &str) -> PathBuf {
         self.directory.join(format!("{node}.commands"))
+    }
+
+    /// Returns the path of the file that persists the addresses learned from DNS responses:
+    /// `<directory>/<node>.domains`.
+    pub fn domains_path(&self, node: &str) -> PathBuf {
+        self.directory.join(format!("{node}.domains"))
     }
 
     /// Returns the directory of the agent's pinned eBPF objects: `<bpffs>/<node>`.

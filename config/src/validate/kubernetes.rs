@@ -234,6 +234,21 @@ pub(super) fn policies(
     configured.map_or(services, |it| *it.get_ref())
 }
 
+/// Validates the `cilium_policies` key, which can be enabled only if `policies` are enforced.
+pub(super) fn cilium_policies(
+    raw: Option<&Spanned<Kubernetes>>,
+    policies: bool,
+    problems: &mut ErrorCollector<'_>,
+) -> bool {
+    let configured = raw.and_then(|raw| raw.get_ref().cilium_policies.as_ref());
+    let enabled = configured.filter(|it| *it.get_ref());
+    if let Some(enabled) = enabled.filter(|_| !policies) {
+        let message = "`cilium_policies` needs network policies; set `policies = true`";
+        problems.report(&enabled.span(), message.to_owned());
+    }
+    enabled.is_some()
+}
+
 /// Returns whether `url` is `https://host` or `https://host:port`, without a path.
 fn is_server_url(url: &str) -> bool {
     let Some(host) = url.strip_prefix("https://") else {

@@ -6,6 +6,7 @@
 
 mod delegations;
 mod dns;
+mod domains;
 mod encryption;
 mod flows;
 mod gossip;
@@ -92,7 +93,7 @@ fn without_encryption(root: &Root, file: &Path, problems: &mut ErrorCollector<'_
     let fast_node_ports = kubernetes::fast_node_ports(table, services && has_fast_path, problems);
     let policies = kubernetes::policies(table, services, slow_path.enabled, problems);
     let service_prefixes =
-        kubernetes::service_prefixes(root.kubernetes.as_ref(), &networks, problems);
+        kubernetes::service_prefixes(table, &networks, problems);
     let dns = dns::dns(root.dns.as_ref(), kubernetes.is_some(), &networks, problems);
     let load_balancer = load_balancer::load_balancer(
         root.load_balancer.as_ref(),
@@ -105,8 +106,6 @@ fn without_encryption(root: &Root, file: &Path, problems: &mut ErrorCollector<'_
         problems,
     );
     let ingress = ingress::ingress(root.ingress.as_ref(), kubernetes.is_some(), problems);
-    let metrics = metrics::metrics(root.metrics.as_ref(), problems);
-    let status_page = status_page::status_page(root.status_page.as_ref(), problems);
     let networks = networks.into_iter().map(|it| it.network).collect();
     Config {
         file: file.to_owned(),
@@ -134,9 +133,11 @@ fn without_encryption(root: &Root, file: &Path, problems: &mut ErrorCollector<'_
         dns,
         load_balancer,
         ingress,
-        metrics,
-        status_page,
+        metrics: metrics::metrics(root.metrics.as_ref(), problems),
+        status_page: status_page::status_page(root.status_page.as_ref(), problems),
         policies,
+        cilium_policies: kubernetes::cilium_policies(table, policies, problems),
+        domains: domains::domains(&root.domains, problems),
         networks,
         pods,
         routes,

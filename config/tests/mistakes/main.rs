@@ -2,6 +2,7 @@
 //! message.
 
 mod dns;
+mod domains;
 mod encryption;
 mod flows;
 mod gossip;

@@ -9,6 +9,18 @@
 }}
 {{- with $values.clusterCIDRs }}{{ $_ := set $network "cluster_prefixes" . }}{{ end }}
 {{- with $values.apiServers }}{{ $_ := set $tables.kubernetes "servers" . }}{{ end }}
+{{- if $values.policies.cilium }}
+  {{- if not $values.policies.enabled }}{{ fail "policies.cilium needs policies.enabled=true" }}{{ end }}
+  {{- $_ := set $tables.kubernetes "cilium_policies" true }}
+{{- end }}
+{{- with $values.policies.domains }}
+  {{- $_ := set $tables "domains" (dict
+    "min_ttl_s" .minTTLSeconds
+    "max_per_pod" .maxPerPod
+    "max_per_namespace" .maxPerNamespace
+    "proxy_port" .proxyPort
+  ) }}
+{{- end }}
 {{- if $values.nativeRouting.enabled }}{{ $_ := set $tables.underlay "routing" "auto" }}{{ end }}
 {{- if $values.encryption.enabled }}
   {{- if $values.nativeRouting.enabled }}{{ fail "encryption.enabled excludes nativeRouting.enabled" }}{{ end }}
@@ -40,6 +52,11 @@
 {{- $reserved := dict
   "kubernetes.services" "services.enabled"
   "kubernetes.policies" "policies.enabled"
+  "kubernetes.cilium_policies" "policies.cilium"
+  "domains.min_ttl_s" "policies.domains.minTTLSeconds"
+  "domains.max_per_pod" "policies.domains.maxPerPod"
+  "domains.max_per_namespace" "policies.domains.maxPerNamespace"
+  "domains.proxy_port" "policies.domains.proxyPort"
   "kubernetes.flannel" "flannelMigration.enabled"
   "kubernetes.servers" "apiServers"
   "underlay.routing" "nativeRouting.enabled"

@@ -1,4 +1,4 @@
-{{- $services := or .Values.services.enabled .Values.dns.enabled .Values.loadBalancer.enabled .Values.encryption.enabled -}}
+{{- $services := or .Values.policies.enabled .Values.services.enabled .Values.dns.enabled .Values.loadBalancer.enabled .Values.encryption.enabled -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -27,10 +27,15 @@ rules:
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies, adminnetworkpolicies, baselineadminnetworkpolicies]
     verbs: [list, watch]
-  # The agent reports the policies of other networks, which it does not enforce.
+  # The agent reports the policies of other networks. It enforces Cilium's with `policies.cilium`.
   - apiGroups: [cilium.io]
     resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies]
     verbs: [list, watch]
+  {{- if .Values.policies.cilium }}
+  - apiGroups: [cilium.io]
+    resources: [ciliumcidrgroups]
+    verbs: [list, watch]
+  {{- end }}
   - apiGroups: [crd.projectcalico.org]
     resources: [networkpolicies, globalnetworkpolicies]
     verbs: [list, watch]
@@ -51,6 +56,7 @@ rules:
     verbs: [list, watch]
   {{- end }}
   {{- if $services }}
+  # Policy rules with domain names need the Service of the cluster's DNS.
   - apiGroups: [""]
     resources: [services]
     verbs: [list, watch]
