@@ -13,8 +13,8 @@
 //! | Entry points | `run`, `cleanup`, `bpffs` |
 //! | Interfaces | `health`, `metrics`, `status_page`, `control_socket` |
 //! | Diagnostics | `doctor`, `explain`, `report`, `migrate`, `preflight`, `flows`, `ipcache` |
-//! | Features | `cni`, `cni_install`, `dns`, `encryption`, `services` |
-//! | Desired state | `orchestrator`, `policy`, `load_balancer`, `state` |
+//! | Features | `cni`, `cni_install`, `encryption`, `services` |
+//! | Desired state | `orchestrator`, `policy`, `domains`, `dns`, `load_balancer`, `state` |
 //! | Foundations | `kubernetes`, `gossip`, `datapath`, `process`, `util` |
 #![forbid(unsafe_code)]
 // `println` panics when its reader has gone.
@@ -28,6 +28,7 @@ mod control_socket;
 mod datapath;
 mod dns;
 pub mod doctor;
+mod domains;
 pub mod encryption;
 pub mod explain;
 mod flows;

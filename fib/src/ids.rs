@@ -57,12 +57,28 @@ pub const DNAT_MARK: u32 = 0x7664_0005;
 /// to the reply. An eBPF program learns from this mark that the kernel performs the reverse NAT.
 pub const REVERSE_NAT_MARK: u32 = 0x7664_0006;
 
-/// The packet mark that signals to the nftables rules that the agent's DNS server is alive. The
-/// agent sends packets with this mark over the loopback interface.
-pub const DNS_ALIVE_MARK: u32 = 0x7664_0008;
-/// The packet mark that signals to the nftables rules that the agent's DNS server is stopping or
-/// not ready. The agent sends a packet with this mark over the loopback interface.
-pub const DNS_STOPPING_MARK: u32 = 0x7664_0009;
+/// The marks of the packets on the loopback interface by which a server in the agent reports its
+/// state to the nftables rules.
+#[derive(Clone, Copy, Debug)]
+pub struct HeartbeatMarks {
+    /// The server is alive.
+    pub alive: u32,
+    /// The server is stopping, or not ready.
+    pub stopping: u32,
+}
+
+/// The heartbeat of the node-local DNS server.
+pub const DNS_HEARTBEAT: HeartbeatMarks = HeartbeatMarks {
+    alive: 0x7664_0008,
+    stopping: 0x7664_0009,
+};
+/// The heartbeat of the DNS proxy.
+pub const DNS_PROXY_HEARTBEAT: HeartbeatMarks = HeartbeatMarks {
+    alive: 0x7668_1000,
+    stopping: 0x7668_1001,
+};
+/// The packet marks of the DNS proxy's queries, one per pod. The range is aligned to its size.
+pub const DNS_CLIENT_MARKS: std::ops::Range<u32> = 0x7668_0000..0x7668_1000;
 
 /// The packet mark of a decrypted packet, until it re-enters at the underlay's ingress.
 pub const DECRYPTED_MARK: u32 = 0x7664_000a;

@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 mod copies;
+mod domains;
 mod entry;
 mod fib;
 mod ids;
@@ -23,15 +24,16 @@ mod services;
 mod shared;
 mod update;
 
+pub use domains::{DnsAccess, DnsClient, DnsProxyPlan, DomainSet, ReachableDnsServer, domain_name};
 pub use entry::{BandwidthLimits, Network, NextHop, NextHopState, Port, RateLimit, select_path};
 pub use fib::{Fib, FibCounts};
 pub use ids::{
     ALLOWED_PRIORITY, BACKEND_HASH_SEED, CONNTRACK_MARK, DECRYPTED_MARK, DECRYPTED_PRIORITY,
-    DNAT_MARK, DNS_ALIVE_MARK, DNS_STOPPING_MARK, DSR_MAC, DSR_MARK, DSR_VNI, FAST_PATH_SNAT_PORTS,
-    FIRST_CLIENT_PORT, FLOW_MARK, FLOW_MARK_MASK, KNOWN_BIT, KNOWN_SENDER_MARK, MAX_NETWORKS,
-    MAX_PORTS, MAX_TUNNELS, NAT_REPLY_MARK, NetworkId, PERMITTED_BIT, POD_DNAT_MARK,
-    POLICY_GENERATIONS, PortId, RELATED_MARK, REPLY_BIT, REVERSE_NAT_MARK, TunnelId,
-    VALIDATED_MARK,
+    DNAT_MARK, DNS_CLIENT_MARKS, DNS_HEARTBEAT, DNS_PROXY_HEARTBEAT, DSR_MAC, DSR_MARK, DSR_VNI,
+    FAST_PATH_SNAT_PORTS, FIRST_CLIENT_PORT, FLOW_MARK, FLOW_MARK_MASK, HeartbeatMarks, KNOWN_BIT,
+    KNOWN_SENDER_MARK, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, NAT_REPLY_MARK, NetworkId,
+    PERMITTED_BIT, POD_DNAT_MARK, POLICY_GENERATIONS, PortId, RELATED_MARK, REPLY_BIT,
+    REVERSE_NAT_MARK, TunnelId, VALIDATED_MARK,
 };
 pub use node_ips::NodeIps;
 pub use policies::{

@@ -3,13 +3,14 @@
 //!
 //! The control plane compiles it from Kubernetes objects, and it maps directly to nftables rules.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 
+use crate::domains::{DnsAccess, DnsProxyPlan, DomainSet};
 use crate::services::Protocol;
 
 /// A pod's ingress and egress rules. If the rules for a direction are `None`, no policy selects the
@@ -45,6 +46,9 @@ pub struct DirectionRules {
     pub regular: Vec<(PolicyAction, RuleMatch)>,
     /// The action for connections that no rule decides.
     pub default_action: PolicyAction,
+    /// The egress rules that allow only DNS queries for some names. Only the DNS proxy applies
+    /// them, where no other rule decides. So they allow nothing while the agent is down.
+    pub dns_filters: Vec<(RuleMatch, Arc<DomainSet>)>,
 }
 
 impl DirectionRules {
@@ -53,20 +57,40 @@ impl DirectionRules {
     /// refer to.
     #[must_use]
     pub fn accepts(&self, sets: &PodSets, peer: IpAddr, protocol: Protocol, port: u16) -> bool {
-        let decide = |rules: &[(PolicyAction, RuleMatch)]| {
-            let mut rules = rules.iter();
-            let found = rules.find(|(_, it)| it.matches(sets, peer, Some((protocol, port))));
-            found.map_or(PolicyAction::Pass, |(action, _)| *action)
-        };
-        let decided = match decide(&self.admin) {
-            PolicyAction::Pass => decide(&self.regular),
-            decided => decided,
-        };
-        let decided = match decided {
-            PolicyAction::Pass => self.default_action,
-            decided => decided,
-        };
-        decided == PolicyAction::Accept
+        let action = self.decide(sets, peer, (protocol, port));
+        action.unwrap_or(self.default_action) == PolicyAction::Accept
+    }
+
+    /// Returns the names that these egress rules let a pod query at `server`.
+    pub fn dns_access(&self, sets: &PodSets, protocol: Protocol, server: SocketAddr) -> DnsAccess {
+        let (peer, port) = (server.ip(), (protocol, server.port()));
+        let action = self.decide(sets, peer, port);
+        if action.unwrap_or(self.default_action) == PolicyAction::Accept {
+            return DnsAccess::All;
+        }
+        let filters = self.dns_filters.iter();
+        let filters = filters.filter(|it| action.is_none() && it.0.matches(sets, peer, Some(port)));
+        match filters.map(|it| Arc::clone(&it.1)).collect::<Vec<_>>() {
+            names if names.is_empty() => DnsAccess::Denied,
+            names => DnsAccess::Names(names),
+        }
+    }
+
+    /// Returns the action of the rule that accepts or denies a connection, if one does.
+    fn decide(&self, sets: &PodSets, peer: IpAddr, port: (Protocol, u16)) -> Option<PolicyAction> {
+        [&self.admin, &self.regular].into_iter().find_map(|tier| {
+            let first = tier.iter().find(|it| it.1.matches(sets, peer, Some(port)));
+            first.map(|it| it.0).filter(|it| *it != PolicyAction::Pass)
+        })
+    }
+
+    /// Iterates over the domain names that the rules have as peers.
+    pub fn domains(&self) -> impl Iterator<Item = &Arc<DomainSet>> {
+        let rules = self.admin.iter().chain(&self.regular);
+        (rules.flat_map(|it| &it.1.peers)).filter_map(|peers| match peers {
+            PolicyPeers::Domains(set) => Some(set),
+            _ => None,
+        })
     }
 }
 
@@ -101,13 +125,25 @@ impl RuleMatch {
     /// `sets` supplies the addresses of the pod sets that the rule refers to.
     #[must_use]
     pub fn matches(&self, sets: &PodSets, peer: IpAddr, port: Option<(Protocol, u16)>) -> bool {
+        self.matches_resolved(sets, peer, &[], port)
+    }
+
+    /// Like [`Self::matches`], for a pod that has resolved each of `names` to `peer`.
+    #[must_use]
+    pub fn matches_resolved(
+        &self,
+        sets: &PodSets,
+        peer: IpAddr,
+        names: &[Arc<str>],
+        port: Option<(Protocol, u16)>,
+    ) -> bool {
         let fits = |it: &PolicyPortRange| {
             port.is_some_and(|(protocol, port)| {
                 it.protocol == protocol && it.numbers().contains(&port)
             })
         };
         let ports = self.ports.as_ref();
-        self.peers.iter().any(|it| it.contains(sets, peer))
+        self.peers.iter().any(|it| it.contains(sets, peer, names))
             && ports.is_none_or(|all| all.iter().any(fits))
     }
 }
@@ -145,12 +181,16 @@ pub enum PolicyPeers {
     },
     /// The pods of one pod set. The string is the set's key in [`PodSets`].
     Pods(Arc<str>),
+    /// The addresses to which the pod has resolved these names. Only egress rules with the action
+    /// `Accept` have such peers.
+    Domains(Arc<DomainSet>),
 }
 
 impl PolicyPeers {
-    fn contains(&self, sets: &PodSets, address: IpAddr) -> bool {
+    fn contains(&self, sets: &PodSets, address: IpAddr, names: &[Arc<str>]) -> bool {
         match self {
             Self::All => true,
+            Self::Domains(set) => names.iter().any(|it| set.contains(it)),
             Self::Block { prefix, except } => {
                 prefix.contains(&address) && !except.iter().any(|it| it.contains(&address))
             }
@@ -174,6 +214,8 @@ pub struct Policies {
     pub audited: OrdMap<IpAddr, Arc<Isolation>>,
     /// The pod sets that the rules refer to.
     pub sets: PodSets,
+    /// The queries that pass through the DNS proxy, or `None` if no pod has needed it.
+    pub dns_proxy: Option<Arc<DnsProxyPlan>>,
 }
 
 impl Policies {
@@ -198,6 +240,7 @@ impl Policies {
             isolated: self.isolated.clone().union(before.isolated.clone()),
             audited: self.audited.clone().union(before.audited.clone()),
             sets: self.sets.clone().union(before.sets.clone()),
+            dns_proxy: self.dns_proxy.clone(),
         }
     }
 }

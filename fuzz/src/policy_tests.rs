@@ -181,6 +181,7 @@ impl Generator {
             admin: self.tier(&[Accept, Deny, Pass]),
             regular: self.tier(&[Accept, Accept, Deny]),
             default_action: if self.rng.random() { Accept } else { Deny },
+            ..DirectionRules::default()
         };
         self.rng.random_bool(0.9).then(|| rules.into())
     }

@@ -15,6 +15,7 @@ mod cluster;
 mod cni;
 mod daemon;
 mod doc_page;
+mod domain_cluster;
 pub mod edge;
 mod gossip;
 mod gossip_ca;
@@ -61,6 +62,7 @@ pub use cni::{
 };
 pub use daemon::TestAgent;
 pub use doc_page::{DocExample, DocPage};
+pub use domain_cluster::{KUBE_DNS, name_of};
 pub use gossip::{CLUSTER, write_key};
 pub use gossip_ca::{CertSubject, TestCa};
 pub use ingress_site::{HTTP, IngressSite};

@@ -1,4 +1,5 @@
 //! Tests of cluster DNS.
 
 mod dns_restarts;
+mod domain_policies;
 mod queries;

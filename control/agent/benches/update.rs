@@ -329,6 +329,7 @@ fn main() {
         fast_node_ports: false,
         dns: false,
         dns_fallbacks: viaduct_fib::DnsFallbacks::new(),
+        learned_addresses: viaduct_nftables::LiveSets::default(),
         policies: None,
     };
     let options = AgentOptions {

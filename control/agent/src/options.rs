@@ -81,6 +81,8 @@ pub struct FallbackOptions {
     pub dns: bool,
     /// The initial servers that replace this node's DNS server while it is down.
     pub dns_fallbacks: DnsFallbacks,
+    /// The addresses of the domain names in network policies.
+    pub learned_addresses: viaduct_nftables::LiveSets,
     /// The initial network policy rules, or `None` if policies are not enforced.
     pub policies: Option<Arc<PolicyRuleset>>,
     /// Whether to remove the kernel's configuration for forwarding pod traffic when the agent shuts

@@ -40,13 +40,13 @@ pub(crate) struct QueryHandler {
 }
 
 /// The next step for a received message.
-pub(crate) enum QueryAction {
+pub(crate) enum QueryAction<P = PendingQuery> {
     /// Send no response.
     Ignore,
     /// Send this encoded response.
     Reply(Vec<u8>),
     /// Forward the query upstream, then respond.
-    Forward(Box<PendingQuery>),
+    Forward(Box<P>),
 }
 
 /// A query that is waiting for an upstream response.
@@ -143,11 +143,7 @@ impl QueryHandler {
         let Some(request) = request.filter(|it| it.message_type == MessageType::Query) else {
             return QueryAction::Ignore;
         };
-        let mut response = Message::response(request.id, request.op_code);
-        response.metadata = Metadata::response_from_request(&request.metadata);
-        response.metadata.response_code = ResponseCode::Refused;
-        response.queries.extend(request.queries.first().cloned());
-        self.reject(&response, received)
+        self.reject(&error_response(&request, ResponseCode::Refused), received)
     }
 
     /// Forwards a pending query upstream and returns the encoded response.
@@ -224,6 +220,15 @@ impl Request {
         };
         encode_response(&self.message, result, max_size)
     }
+}
+
+/// Returns a response that has only `code` and the question of `request`.
+pub(crate) fn error_response(request: &Message, code: ResponseCode) -> Message {
+    let mut response = Message::response(request.id, request.op_code);
+    response.metadata = Metadata::response_from_request(&request.metadata);
+    response.metadata.response_code = code;
+    response.queries.extend(request.queries.first().cloned());
+    response
 }
 
 /// Returns the error code for an unsupported request, or `None` if the request is supported.

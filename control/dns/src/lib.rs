@@ -6,6 +6,8 @@
 //!
 //! A forwarded query passes through `exchange`, `lookup` (CNAME chains), `upstream` (stub zones and
 //! the cache), `resolver` (failover and loops) and `transport` (UDP, TCP and EDNS).
+//!
+//! [`DnsProxy`] relays the queries of pods whose network policies have domain names.
 
 #![forbid(unsafe_code)]
 
@@ -19,11 +21,14 @@ mod exchange;
 mod framing;
 mod hosts;
 mod limits;
+mod listener;
 mod lookup;
 mod names;
+mod proxy;
 mod query;
 mod resolver;
 mod server;
+mod service;
 mod stats;
 mod tcp;
 mod transport;
@@ -35,7 +40,9 @@ pub use counters::Outcome;
 pub use hickory_proto::op::Query;
 pub use hickory_proto::rr::{Name, Record, RecordType};
 pub use hosts::StaticHost;
+pub use listener::DnsHeartbeat;
 pub use names::ClusterRecords;
-pub use server::{DnsHeartbeat, DnsOptions, DnsServer, DnsServerStatus};
+pub use proxy::{AddressSink, DnsProxy, ProxyCounts, Resolution};
+pub use server::{DnsOptions, DnsServer, DnsServerStatus};
 pub use stats::{LatencyHistogram, ResponseStats};
 pub use upstream::{StubZone, Upstreams};

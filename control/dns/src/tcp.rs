@@ -1,6 +1,7 @@
 //! Serves one client's TCP connection. Pipelined queries are resolved concurrently, and each
 //! response is sent as soon as it is ready (RFC 7766, section 6.2.1.1).
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,9 +12,9 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::counters::Outcome;
-use crate::exchange::{MAX_QUERY_SIZE, QueryAction, QueryHandler};
+use crate::exchange::{DnsTransport, MAX_QUERY_SIZE, QueryAction};
 use crate::framing::{read_message, write_message};
+use crate::service::DnsService;
 
 /// The timeout for reading a query from a TCP client or writing a response to it.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,12 +32,11 @@ struct Responder {
 }
 
 /// Serves DNS queries on `stream` until the connection closes or times out, and then completes the
-/// queries in progress. The `receive` callback is called for each incoming message, and returns the
-/// action to take.
+/// queries in progress.
 pub(crate) async fn serve_connection(
     stream: TcpStream,
-    handler: &Arc<QueryHandler>,
-    receive: impl Fn(&[u8]) -> QueryAction,
+    client: IpAddr,
+    handler: &Arc<impl DnsService>,
 ) {
     // Nagle's algorithm would hold a response back until the previous one is acknowledged.
     let _ = stream.set_nodelay(true);
@@ -55,7 +55,7 @@ pub(crate) async fn serve_connection(
                 break;
             }
         };
-        match receive(&packet) {
+        match handler.receive(&packet, client, DnsTransport::Tcp) {
             QueryAction::Ignore => break,
             QueryAction::Reply(response) => responder.send(&response).await,
             QueryAction::Forward(mut pending) => {
@@ -76,7 +76,7 @@ pub(crate) async fn serve_connection(
     }
     while forwarded.join_next().await.is_some() {}
     if responder.timed_out.load(Ordering::Relaxed) {
-        handler.counters.count(Outcome::SilentClient);
+        handler.on_timeout();
     }
 }
 

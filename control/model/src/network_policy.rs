@@ -67,6 +67,9 @@ pub enum RulePeer {
     },
     /// The addresses of the nodes that match a selector.
     Nodes(Selector),
+    /// The addresses to which the pod has resolved a name that matches one of these patterns. The
+    /// syntax is that of [`viaduct_fib::DomainSet`].
+    Domains(Vec<String>),
 }
 
 /// A destination port or port range in a policy rule.

@@ -3,6 +3,7 @@
 //! UDP has no teardown, so an active flow keeps its DNAT after a Service or `hostPort` changes,
 //! until its entry is deleted.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
@@ -131,17 +132,39 @@ pub async fn translated_tuples(
     protocol: Protocol,
     wanted: impl Fn(SocketAddr) -> bool,
 ) -> io::Result<Vec<(SocketAddr, SocketAddr)>> {
+    collect(|original, reply| {
+        let (_, source) = ends(reply).filter(|it| wanted(it.1))?;
+        Some((source, flow(protocol, original, reply)?.answers))
+    })
+    .await
+}
+
+/// Lists the client and the server, after any DNAT, of the connections that `clients` have opened.
+///
+/// # Errors
+///
+/// As for [`translated_tuples`].
+pub async fn connected_addresses(
+    clients: &BTreeSet<IpAddr>,
+) -> io::Result<BTreeSet<(IpAddr, IpAddr)>> {
+    collect(|original, reply| {
+        let client = clients.get(&ends(original)?.0.ip())?;
+        Some((*client, ends(reply)?.0.ip()))
+    })
+    .await
+}
+
+/// Collects what `select` returns for the original and reply tuples of each conntrack entry.
+async fn collect<T, C: Default + Extend<T>>(
+    select: impl Fn(&[Tuple], &[Tuple]) -> Option<T>,
+) -> io::Result<C> {
     let request = ConntrackMessage::Get(Vec::new());
     let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP).await?;
-    let mut found = Vec::new();
+    let mut found = C::default();
     while let Some(part) = dump.next().await? {
         part.error.map_or(Ok(()), Err)?;
-        found.extend(
-            (part.messages.iter().filter_map(tuples)).filter_map(|(original, reply)| {
-                let (_, source) = ends(reply).filter(|it| wanted(it.1))?;
-                Some((source, flow(protocol, original, reply)?.answers))
-            }),
-        );
+        let entries = part.messages.iter().filter_map(tuples);
+        found.extend(entries.filter_map(|(original, reply)| select(original, reply)));
     }
     Ok(found)
 }

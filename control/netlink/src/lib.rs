@@ -34,7 +34,7 @@ mod vxlan;
 pub use addresses::InterfaceAddress;
 pub use bridges::Bridge;
 pub use conntrack::{
-    ConntrackFlow, delete_conntrack_entries, delete_flowtable_entries,
+    ConntrackFlow, connected_addresses, delete_conntrack_entries, delete_flowtable_entries,
     delete_unanswered_connections, translated_tuples,
 };
 pub use conntrack_insert::{TcpPhase, delete_tcp_connection, insert_nat_connection};

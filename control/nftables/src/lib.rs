@@ -16,6 +16,7 @@ pub mod query;
 mod writer;
 
 pub use backlog::UPDATE_TIMEOUT;
+pub use commit::LiveSets;
 pub use error::NftError;
 pub use model::{
     Chain, Direction, Element, Elements, Expr, Family, Field, Hook, Key, ListSet, Name,

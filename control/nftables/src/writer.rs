@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tracing::info;
 
 use crate::backlog::Backlog;
-use crate::commit::{Committer, Written};
+use crate::commit::{Committer, LiveSets, Written};
 use crate::error::NftError;
 use crate::model::Table;
 use crate::netlink::monitor::{RulesetMonitor, TableChange};
@@ -79,7 +79,7 @@ impl std::fmt::Debug for TableWriter {
 impl TableWriter {
     /// Opens the netlink sockets in the thread's network namespace, and starts the thread that
     /// writes. Needs a tokio runtime. If that fails, every write fails with the same error.
-    pub fn open() -> Self {
+    pub fn open(live: LiveSets) -> Self {
         let (done, results) = mpsc::unbounded_channel();
         let socket = NftSocket::open().map_err(NftError::from);
         let port = socket.as_ref().map(NftSocket::port).map_err(Clone::clone);
@@ -87,7 +87,7 @@ impl TableWriter {
         let done = move |result| drop(done.send(result));
         Self {
             monitor: port.and_then(|port| Ok(RulesetMonitor::subscribe(port)?)),
-            committer: socket.and_then(|socket| Ok(Committer::spawn(socket, done)?)),
+            committer: socket.and_then(|socket| Ok(Committer::spawn(socket, live, done)?)),
             desired: Table::default(),
             amended: false,
             installed: None,

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use viaduct_fib::{
-    DirectionRules, Isolation, Policies, PolicyAction, PolicyPeers, PolicyPortRange, Protocol,
-    RuleMatch,
+    DirectionRules, DomainSet, Isolation, Policies, PolicyAction, PolicyPeers, PolicyPortRange,
+    Protocol, RuleMatch,
 };
 use viaduct_model::{
     Cluster, ClusterPolicy, NamedPort, NetworkPolicy, ObjectName, Objects, Pod, PodSubset,
@@ -40,8 +40,8 @@ pub(crate) fn compile_for_all_pods(cluster: &Cluster) -> Policies {
     });
     Policies {
         isolated,
-        audited: OrdMap::new(),
         sets: pods.sets().clone(),
+        ..Policies::default()
     }
 }
 
@@ -83,6 +83,11 @@ impl PolicyCompiler {
         }
         self.compiled.sets.clone_from(self.pods.sets());
         &self.compiled
+    }
+
+    /// Returns the pods of the last update that policies can select.
+    pub fn local_pods(&self) -> &Objects<ObjectName, Pod> {
+        self.local_pods.matching()
     }
 }
 
@@ -212,6 +217,7 @@ impl<'a> SelectingPolicies<'a> {
             admin: first,
             regular: then,
             default_action: rest,
+            dns_filters: Vec::new(),
         }))
     }
 }
@@ -315,7 +321,7 @@ impl RuleCompiler<'_> {
             return Vec::new();
         }
         let mut compiled = Vec::new();
-        let mut selectors = Vec::new();
+        let (mut selectors, mut domains) = (Vec::new(), Vec::new());
         for peer in peers.unwrap_or_default() {
             match peer {
                 RulePeer::Block { prefix, except } => compiled.push(PolicyPeers::Block {
@@ -323,6 +329,7 @@ impl RuleCompiler<'_> {
                     except: except.clone(),
                 }),
                 RulePeer::Pods { .. } => selectors.push(peer),
+                RulePeer::Domains(names) => domains.extend(names),
                 RulePeer::Nodes(selector) => {
                     compiled.push(PolicyPeers::Pods(self.0.node_set_key(selector)));
                 }
@@ -331,6 +338,9 @@ impl RuleCompiler<'_> {
         for group in pod_set_groups(&selectors) {
             let key = self.0.pod_set_key(group, policy_namespace, None);
             compiled.push(PolicyPeers::Pods(key));
+        }
+        if !domains.is_empty() {
+            compiled.push(PolicyPeers::Domains(Arc::new(DomainSet::new(domains))));
         }
         if peers.is_none() {
             compiled.push(PolicyPeers::All);
@@ -353,9 +363,9 @@ impl RuleCompiler<'_> {
     ) -> Vec<RuleMatch> {
         let everybody = [all_pods()];
         let mut allowed = Vec::new();
-        // Nodes have no named ports.
+        // Nodes and domains have no named ports.
         let peers = peers.unwrap_or(&everybody).iter();
-        let peers = peers.filter(|it| !matches!(it, RulePeer::Nodes(_)));
+        let peers = peers.filter(|it| !matches!(it, RulePeer::Nodes(_) | RulePeer::Domains(_)));
         let peers: Vec<_> = peers.collect();
         for group in pod_set_groups(&peers) {
             for port in (self.0).resolve_named_port(group, policy_namespace, name, protocol) {

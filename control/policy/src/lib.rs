@@ -12,6 +12,7 @@
 
 mod address_ranges;
 mod compiler;
+pub mod domains;
 mod dry_run;
 mod matrix;
 mod pod_groups;

@@ -42,7 +42,7 @@ impl ScopedPeers {
     fn new(peers: &[&RulePeer], policy_namespace: &str) -> Self {
         let selectors = peers.iter().filter_map(|peer| match peer {
             RulePeer::Pods { namespaces, pods } => Some((namespaces.clone(), pods.clone())),
-            RulePeer::Block { .. } | RulePeer::Nodes(_) => None,
+            RulePeer::Block { .. } | RulePeer::Nodes(_) | RulePeer::Domains(_) => None,
         });
         Self {
             selectors: selectors.collect(),
@@ -92,7 +92,7 @@ impl ScopedPeers {
 fn block_addresses<'a>(peers: impl Iterator<Item = &'a RulePeer>) -> AddressRanges {
     AddressRanges::new(peers.filter_map(|peer| match peer {
         RulePeer::Block { prefix, except } => Some((*prefix, &except[..])),
-        RulePeer::Pods { .. } | RulePeer::Nodes(_) => None,
+        RulePeer::Pods { .. } | RulePeer::Nodes(_) | RulePeer::Domains(_) => None,
     }))
 }
 
@@ -222,7 +222,7 @@ impl PodIndex {
                 });
                 there && pods.selects(&labels, false)
             }
-            RulePeer::Block { .. } | RulePeer::Nodes(_) => false,
+            RulePeer::Block { .. } | RulePeer::Nodes(_) | RulePeer::Domains(_) => false,
         }
     }
 

@@ -32,6 +32,7 @@ impl TableCompiler {
         let set_numbers = self.number_sets(&policies.sets);
         let rules_changed = self.set_numbers != set_numbers
             || self.cluster != cluster
+            || self.policies.dns_proxy != policies.dns_proxy
             || self.policies.isolated != policies.isolated
             || self.policies.audited != policies.audited;
         self.tables.pod_sets = (set_numbers.iter())
@@ -114,8 +115,18 @@ impl TableCompiler {
             admin.chain(rules.regular.iter().zip(iter::repeat(false)))
         });
         let default_action = rules.map_or(PolicyAction::Accept, |it| it.default_action);
+        // Only nftables redirects queries to the DNS proxy.
+        let has_domains = rules.is_some_and(|it| it.domains().next().is_some());
+        let plan = self.policies.dns_proxy.iter().filter(|_| has_domains);
+        let servers = plan.flat_map(|it| &it.clients).flat_map(|it| &it.servers);
+        let dns_ports: BTreeSet<u16> = servers.map(|it| it.address.port()).collect();
         external
             .map(|peers| for_all_ports(peers, PolicyAction::Deny))
+            .chain(dns_ports.into_iter().map(|port| TableRule {
+                protocol: Some(Protocol::Udp),
+                ports: port..=port,
+                ..for_all_ports(addresses(family), PolicyAction::Deny)
+            }))
             .chain(tiers.flat_map(|((action, rule), is_admin)| {
                 self.flatten(family, protocol, rule, *action, is_admin)
             }))
@@ -141,7 +152,7 @@ impl TableCompiler {
                 PolicyPeers::Block { prefix, except } if family.contains(prefix) => {
                     (block_ranges(*prefix, except), any, action)
                 }
-                PolicyPeers::Block { .. } => (Vec::new(), any, action),
+                PolicyPeers::Block { .. } | PolicyPeers::Domains(_) => (Vec::new(), any, action),
                 PolicyPeers::Pods(key) => match self.set_numbers.get(key) {
                     Some(number) => (whole_family, *number, action),
                     // The set does not fit, so assume the stricter outcome for every peer.

@@ -2,6 +2,7 @@
 //! connection, and the result of each policy.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use viaduct_fib::{PolicyAction, Protocol};
 use viaduct_model::{Cluster, ObjectName, Pod, PolicyRule, Tier};
@@ -18,6 +19,8 @@ pub struct Connection {
     pub to: ConnectionEnd,
     /// The protocol and destination port, or `None` for a protocol without ports, such as ICMP.
     pub port: Option<(Protocol, u16)>,
+    /// The domain names that the client has resolved to the server's address.
+    pub names: Vec<Arc<str>>,
 }
 
 /// The client or the server of a connection.
@@ -235,10 +238,10 @@ impl EndEvaluator<'_> {
                 (connections, &self.connection.from)
             }
         };
-        let port = self.connection.port;
+        let Connection { port, names, .. } = self.connection;
         let sets = self.sets.sets();
         let mut connections = connections.iter();
-        connections.any(|it| it.matches(sets, peer.address, port))
+        connections.any(|it| it.matches_resolved(sets, peer.address, names, *port))
     }
 
     fn verdicts(&mut self) -> Vec<NetworkPolicyVerdict> {

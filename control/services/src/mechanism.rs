@@ -102,6 +102,7 @@ pub fn mechanism(
         _ if !service.fallback.is_empty() => {
             "DNS queries must reach the fallback servers while the agent is down"
         }
+        Socket if at.port == DNS_PORT => "policies with domain names must see DNS queries",
         // With DSR, the backend's node enforces them.
         Socket | UdpFlows | FastNodePort if service.source_ranges.is_some() => {
             "the Service has loadBalancerSourceRanges"

@@ -118,6 +118,11 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
         Checkpoint::new(runtime, node)
             .remove()
             .with_context(|| format!("cannot remove {}", commands.display()))?;
+        let domains = runtime.domains_path(node);
+        if domains.exists() {
+            std::fs::remove_file(&domains)
+                .with_context(|| format!("cannot remove {}", domains.display()))?;
+        }
         let cache = manifest_cache(runtime, node);
         if cache.exists() {
             std::fs::remove_dir_all(&cache)

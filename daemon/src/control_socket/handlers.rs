@@ -80,6 +80,7 @@ impl ControlHandler {
             metrics: self.metrics.get(),
             page: self.page.get(),
             overdue_pod: self.containers.overdue_pod(state),
+            domains: (self.orchestrator.state().domains).and_then(|it| it.status()),
             dns: self.dns.as_ref().map(|dns| dns.status()),
             encryption: self.encryption.status(),
             learning: self.is_awaiting_routes(state),

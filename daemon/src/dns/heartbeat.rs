@@ -1,4 +1,4 @@
-//! Tells nftables that the DNS server is alive, with marked packets on the loopback interface.
+//! Tells nftables that the DNS server or proxy is alive, with marked packets on loopback.
 //! Without them, the rules in `control/agent/src/fallback/ruleset/dns.rs` send queries elsewhere.
 
 use std::io;
@@ -6,12 +6,13 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use socket2::SockRef;
-use viaduct_fib::{DNS_ALIVE_MARK, DNS_STOPPING_MARK};
+use viaduct_fib::HeartbeatMarks;
 
-/// Sends the heartbeat packets that tell the nftables rules that the node-local DNS server is
-/// alive.
-#[derive(Default)]
-pub(super) struct Heartbeat(Mutex<State>);
+/// The sender of one server's heartbeat packets.
+pub(crate) struct Heartbeat {
+    marks: HeartbeatMarks,
+    state: Mutex<State>,
+}
 
 #[derive(Default)]
 struct State {
@@ -24,14 +25,19 @@ struct State {
 }
 
 impl Heartbeat {
+    pub(crate) fn new(marks: HeartbeatMarks) -> Self {
+        let state = Mutex::default();
+        Self { marks, state }
+    }
+
     /// Sends one heartbeat. If `is_ready` is set and `stop` has not been called, DNS queries go to
     /// this node's DNS server for the next second. Otherwise they go to the fallback DNS servers.
-    pub(super) fn beat(&self, is_ready: bool) {
+    pub(crate) fn beat(&self, is_ready: bool) {
         let mut state = self.lock();
         let mark = if is_ready && !state.is_stopped {
-            DNS_ALIVE_MARK
+            self.marks.alive
         } else {
-            DNS_STOPPING_MARK
+            self.marks.stopping
         };
         state.problem = state.send(mark).err().map(|error| {
             format!(
@@ -43,20 +49,20 @@ impl Heartbeat {
 
     /// Stops the heartbeat, so that DNS queries go to the fallback DNS servers until another agent
     /// starts.
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         let mut state = self.lock();
         state.is_stopped = true;
         // After a failure, the last heartbeat expires within a second.
-        let _ = state.send(DNS_STOPPING_MARK);
+        let _ = state.send(self.marks.stopping);
     }
 
     /// Returns why the last heartbeat failed, if it did.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<String> {
         self.lock().problem.clone()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

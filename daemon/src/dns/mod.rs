@@ -1,7 +1,7 @@
 //! Starts the node-local DNS server, and maintains the dedicated interface that holds its
 //! addresses.
 
-mod heartbeat;
+pub(crate) mod heartbeat;
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -14,17 +14,18 @@ use tokio::time::sleep;
 use viaduct_agent::{ensure_server_interface, remove_server_interface};
 use viaduct_config::{Config, DnsConfig, NetworkConfig};
 use viaduct_dns::{DnsOptions, DnsServer, DnsServerStatus, Name, StaticHost, StubZone, Upstreams};
+use viaduct_fib::DNS_HEARTBEAT;
 use viaduct_kubernetes::ClusterState;
 use viaduct_netlink::Kernel;
 
 use self::heartbeat::Heartbeat;
-use crate::kubernetes::dns_service::PORT;
+use crate::kubernetes::dns_service::{PORT, overlay_addresses};
 
 /// The interval between checks that the server has its addresses and responds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the agent, while shutting down, keeps serving the DNS queries that it has already
 /// received.
-const DRAIN: Duration = Duration::from_millis(500);
+pub(crate) const DRAIN: Duration = Duration::from_millis(500);
 /// The file that lists the upstream resolvers if none are configured.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
@@ -32,7 +33,7 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 pub(crate) struct NodeLocalDns {
     node: String,
     addresses: Vec<IpAddr>,
-    server: DnsServer,
+    pub(crate) server: DnsServer,
     heartbeat: Arc<Heartbeat>,
     /// The error from the last attempt to configure the interface, if it failed.
     problem: Mutex<Option<String>>,
@@ -51,9 +52,9 @@ pub(crate) async fn start(
         return Ok(None);
     };
     let options = options(dns, config.networks.first())?;
-    let heartbeat = Arc::new(Heartbeat::default());
+    let heartbeat = Arc::new(Heartbeat::new(DNS_HEARTBEAT));
     let (sender, states) = (Arc::clone(&heartbeat), cluster.clone());
-    let beat = Box::new(move || {
+    let beat = Box::new(move |_| {
         // Until the cluster's objects are loaded, the fallback servers know more names.
         let synced = states.borrow().synced;
         sender.beat(synced);
@@ -96,7 +97,7 @@ fn options(dns: &DnsConfig, network: Option<&NetworkConfig>) -> anyhow::Result<D
             .iter()
             .map(|it| SocketAddr::new(*it, PORT))
             .collect(),
-        failover: network.map(failover_addresses).unwrap_or_default(),
+        failover: overlay_addresses(network, PORT),
         cluster_prefixes: network
             .map(|it| it.cluster_prefixes.clone())
             .unwrap_or_default(),
@@ -107,17 +108,6 @@ fn options(dns: &DnsConfig, network: Option<&NetworkConfig>) -> anyhow::Result<D
         stubs: stubs.collect::<anyhow::Result<_>>()?,
         hosts: hosts.collect::<anyhow::Result<_>>()?,
     })
-}
-
-/// Returns this node's overlay addresses with port 53. When the DNS server of another node is down,
-/// the pods on that node send their queries to these addresses.
-fn failover_addresses(network: &NetworkConfig) -> Vec<SocketAddr> {
-    let first = |v6| {
-        let mut prefixes = network.pod_prefixes.iter();
-        prefixes.find(|it| it.addr().is_ipv6() == v6)
-    };
-    let own = [first(false), first(true)].into_iter().flatten();
-    own.map(|it| SocketAddr::new(it.network(), PORT)).collect()
 }
 
 /// Returns a watch channel that lists the addresses at which the DNS server responds. The list is
@@ -136,6 +126,17 @@ pub(crate) async fn remove(kernel: &Kernel) {
     }
 }
 
+/// Directs new queries to the fallback servers at shutdown, and waits for pending queries.
+///
+/// The nftables rules of the `kube-dns` Service stay as they are. Changing its backends would
+/// delete the conntrack entries of queries in flight.
+pub(crate) async fn fail_over(dns: Option<&NodeLocalDns>) {
+    if let Some(dns) = dns {
+        dns.heartbeat.stop();
+        sleep(DRAIN).await;
+    }
+}
+
 impl NodeLocalDns {
     /// Periodically restores the DNS server's interface, and publishes the addresses at which the
     /// server responds.
@@ -144,15 +145,6 @@ impl NodeLocalDns {
             sleep(CHECK_INTERVAL).await;
             self.reconcile(kernel).await;
         }
-    }
-
-    /// Directs new queries to the fallback servers at shutdown, and waits for pending queries.
-    ///
-    /// The nftables rules of the `kube-dns` Service stay as they are. Changing its backends would
-    /// delete the conntrack entries of queries in flight.
-    pub(crate) async fn fail_over(&self) {
-        self.heartbeat.stop();
-        sleep(DRAIN).await;
     }
 
     async fn reconcile(&self, kernel: &Kernel) {

@@ -101,6 +101,7 @@ impl ConnectionRecord {
             from: end(&self.from),
             to: end(&self.to),
             port: self.port,
+            names: Vec::new(),
         }
     }
 }

@@ -104,6 +104,7 @@ impl FlowPolicyEvaluator {
             from: end(from),
             to: end(to),
             port: key.2,
+            names: Vec::new(),
         };
         let PolicyView { cluster, nodes } = self.view.as_ref()?;
         let node = &*state.desired.config().node.name;

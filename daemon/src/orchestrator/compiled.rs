@@ -9,12 +9,14 @@ use viaduct_fib::{DnsFallbacks, Isolation, Policies, Services};
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::{ObjectName, Objects, Pod, PodSubset};
 use viaduct_policy::PolicyCompiler;
+use viaduct_policy::domains::DnsPlanner;
 use viaduct_policy::ruleset::{PolicyRules, PolicyRuleset};
 use viaduct_services::ServiceCompiler;
 use viaduct_services::ruleset::{ServiceRules, ServiceRuleset};
 
 use super::node_ports::NodePortAddresses;
 use crate::datapath::options::accepts_dsr;
+use crate::domains::DomainPolicies;
 use crate::kubernetes::dns_service::{self, DnsFailover};
 use crate::load_balancer::AddressAssigner;
 use crate::policy::{AddressReuseTracker, LocalPodAddresses};
@@ -40,6 +42,9 @@ pub(crate) struct ClusterCompiler {
     former: AddressReuseTracker,
     local_pods: PodSubset,
     dns: DnsFailover,
+    dns_proxy: DnsPlanner,
+    /// Gets each policy ruleset before the reconciler does. `None` if nothing is installed.
+    pub(crate) domains: Option<Arc<DomainPolicies>>,
 }
 
 impl ClusterCompiler {
@@ -147,6 +152,8 @@ impl ClusterCompiler {
         for address in unknown {
             policies.isolated.insert(address, Arc::clone(&closed));
         }
+        let dns = || dns_service::cluster_dns(config, &cluster);
+        policies.dns_proxy = self.dns_proxy.update(&policies, known.local_pods(), dns);
         Some(Arc::new(policies))
     }
 
@@ -162,6 +169,10 @@ impl ClusterCompiler {
         let create = || PolicyRules::new(policies, cluster);
         let rules = self.policy_rules.get_or_insert_with(create);
         rules.update(policies, cluster);
-        Arc::new(rules.ruleset())
+        let ruleset = rules.ruleset();
+        if let Some(domains) = &self.domains {
+            domains.prepare(&ruleset);
+        }
+        Arc::new(ruleset)
     }
 }

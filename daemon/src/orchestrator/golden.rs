@@ -148,7 +148,7 @@ fn assert_same_listing(table: &Table) {
     let from_netlink = listing_after(|| {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().build().unwrap().block_on(async {
-            let mut writer = TableWriter::open();
+            let mut writer = TableWriter::open(viaduct_nftables::LiveSets::default());
             writer.set_desired(table.clone(), Instant::now());
             let event = writer.next().await;
             writer.handle_event(event);

@@ -12,6 +12,7 @@ use viaduct_config::Endpoint;
 use viaduct_fib::Services;
 use viaduct_model::{ObjectName, Objects, Pod};
 
+use crate::domains::DomainPolicies;
 use crate::load_balancer::AssignedServices;
 use crate::state::checkpoint::ContainerRecord;
 use crate::state::desired::DesiredState;
@@ -31,6 +32,8 @@ pub(crate) struct StateSnapshot {
     pub(crate) services: Option<Arc<Services>>,
     /// The cluster's Services, each with only the IP addresses that it is allowed to use.
     pub(crate) assigned: Arc<AssignedServices>,
+    /// The names that local pods have resolved. They change without a new snapshot.
+    pub(crate) domains: Option<Arc<DomainPolicies>>,
     /// The error that prevents updates from other nodes from being applied, if any.
     pub(crate) problem: Option<Arc<str>>,
     /// The error that prevents the checkpoint from being written, if any.

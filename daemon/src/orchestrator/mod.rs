@@ -11,6 +11,7 @@ mod golden;
 mod handle;
 mod node_ports;
 mod reload;
+mod rulesets;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -135,6 +136,7 @@ impl Orchestrator {
             services: compiled.services(desired.config(), cluster_state.as_ref(), &dns.borrow()),
             assigned: compiled.assigner.assigned(),
             pods: compiled.pods(&desired, cluster_state.as_ref()),
+            domains: compiled.domains.clone(),
             desired: Arc::new(desired),
             merged,
             cluster: cluster_state,
@@ -471,71 +473,12 @@ impl Orchestrator {
         }
     }
 
-    /// Runs `job` with the compiler, off the control thread.
-    async fn compile<T: Send + 'static>(
-        &mut self,
-        job: impl FnOnce(&mut ClusterCompiler) -> T + Send + 'static,
-    ) -> T {
-        self.compile_thread.run(&mut self.compiled, job).await
-    }
-
-    /// Recompiles the Services, and sends them to the reconciler if they have changed.
-    async fn sync_services(&mut self) {
-        let (desired, cluster) = (Arc::clone(&self.state.desired), self.state.cluster.clone());
-        let dns = self.dns.borrow().clone();
-        let compiled = self.compile(move |compiler| {
-            let (config, cluster) = (desired.config(), cluster.as_ref());
-            let services = compiler.services(config, cluster, &dns);
-            let fallbacks = compiler.dns_fallbacks(config, cluster, services.as_deref(), &dns);
-            (services, fallbacks)
-        });
-        let (services, fallbacks) = compiled.await;
-        if self.dns_fallbacks.as_ref() != Some(&fallbacks) {
-            self.dns_fallbacks = Some(fallbacks.clone());
-            let _ = self.agent.set_dns_fallbacks(fallbacks).await;
-        }
-        self.state.assigned = self.compiled.assigner.assigned();
-        if services != self.state.services {
-            self.state.services = services;
-            self.send_service_rules().await;
-        }
-    }
-
-    /// Compiles the nftables rules for the current Services, and sends them to the reconciler.
-    async fn send_service_rules(&mut self) {
-        if let Some(services) = self.state.services.clone() {
-            let desired = Arc::clone(&self.state.desired);
-            let ruleset = self.compile(move |it| it.service_ruleset(desired.config(), &services));
-            let ruleset = ruleset.await;
-            // This fails only if the reconciler has exited, and then the agent exits too.
-            let _ = self.agent.set_services(ruleset).await;
-        }
-    }
-
     /// Merges `desired` with the current gossip records and cluster state, without applying the
     /// result.
     fn merged_with(&self, desired: &DesiredState) -> MergeResult {
         let nodes = self.gossip.as_ref().map(|(_, nodes)| nodes.borrow());
         let own = self.announcer.underlay_addresses();
         MergeResult::new(desired, own, nodes.as_deref(), self.state.cluster.as_ref())
-    }
-
-    /// Compiles the network policies for `desired`, without applying them.
-    async fn policies_with(&mut self, desired: Arc<DesiredState>) -> Option<Arc<Policies>> {
-        let cluster = self.state.cluster.clone();
-        let policies = self.compile(move |it| it.policies(&desired, cluster.as_ref()));
-        policies.await
-    }
-
-    async fn set_policies(&mut self, policies: Option<Arc<Policies>>) {
-        if let Some(policies) = policies.filter(|it| self.policies.as_ref() != Some(it)) {
-            self.policies = Some(Arc::clone(&policies));
-            let desired = Arc::clone(&self.state.desired);
-            let ruleset = self.compile(move |it| it.policy_ruleset(desired.config(), &policies));
-            let ruleset = ruleset.await;
-            // This fails only if the reconciler has exited, and then the agent exits too.
-            let _ = self.agent.set_policies(ruleset).await;
-        }
     }
 
     /// Sends the pods and routes to the reconciler. A pod's network policies are installed before

@@ -231,6 +231,7 @@ status: {podIPs: [{ip: 10.244.2.2}, {ip: 'fd00:2::2'}]}
                 from: ConnectionEnd::resolve(ip(from), &cluster),
                 to: ConnectionEnd::resolve(ip(to), &cluster),
                 port: None,
+                names: Vec::new(),
             };
             let ends = nodes.evaluate(&cluster, &connection);
             assert_eq!(

@@ -11,9 +11,10 @@ use std::thread;
 
 /// The names of the threads that must run for as long as the agent does. A panic in any other
 /// thread reaches the code that waits for the thread's result.
-const ESSENTIAL_THREADS: [&str; 6] = [
+const ESSENTIAL_THREADS: [&str; 7] = [
     "announcer",
     "dns",
+    "dns-proxy",
     "flows",
     "http",
     "kubernetes",

@@ -5,7 +5,7 @@ use viaduct_kubernetes::{EventProblem, EventReason};
 use viaduct_model::Cluster;
 
 use super::ReportView;
-use super::objects::object_problems;
+use super::objects::{local_pod_problems, object_problems};
 use super::problem::NodeProblem;
 use super::problems::{describe_rejected_entry, is_of_node_object, problems};
 
@@ -43,6 +43,8 @@ pub(crate) fn event_problems(view: &ReportView<'_>) -> Vec<EventProblem> {
     let mut all: Vec<_> = own.chain(entries.map(entry)).chain(lacking).collect();
     if cluster.is_some_and(|cluster| first_ready(cluster, None).is_none_or(|first| first == me)) {
         all.extend(object_problems(view).iter().map(EventProblem::from));
+    } else {
+        all.extend(local_pod_problems(view).iter().map(EventProblem::from));
     }
     all
 }

@@ -80,6 +80,8 @@ pub(crate) struct ReportView<'a> {
     pub(crate) page: Vec<String>,
     /// A pod that keeps waiting for an IP, if the runtime has never called the CNI plugin.
     pub(crate) overdue_pod: Option<viaduct_model::ObjectName>,
+    /// The state of domain rules, or `None` if no local pod has had any.
+    pub(crate) domains: Option<crate::domains::DomainStatus>,
     /// The DNS server's status, or `None` if it is off.
     pub(crate) dns: Option<viaduct_dns::DnsServerStatus>,
     /// The state of the encryption, or `None` if it is off.

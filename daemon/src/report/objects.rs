@@ -15,5 +15,17 @@ pub(crate) fn object_problems(view: &ReportView<'_>) -> Vec<Problem> {
     all.extend(state.cluster.refused_services());
     all.extend(view.state.assigned.problems.iter().cloned());
     all.extend(view.balancing.problems.iter().cloned());
+    all.extend(local_pod_problems(view));
     all
+}
+
+/// Returns those of the problems that only this node knows.
+pub(super) fn local_pod_problems(view: &ReportView<'_>) -> Vec<Problem> {
+    let problems = view.domains.iter().flat_map(|it| it.pod_problems.clone());
+    let with_uid = |mut problem: Problem| {
+        let pod = view.state.pods.get(&problem.object.name);
+        problem.object = problem.object.with_uid(pod.and_then(|it| it.uid.clone()));
+        problem
+    };
+    problems.map(with_uid).collect()
 }

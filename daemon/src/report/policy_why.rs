@@ -48,7 +48,12 @@ pub fn explain_policy(view: &PolicyView, query: &str) -> anyhow::Result<PolicyWh
     {
         from.address = overlay;
     }
-    let connection = Connection { from, to, port };
+    let connection = Connection {
+        from,
+        to,
+        port,
+        names: Vec::new(),
+    };
     let evaluations = nodes.evaluate(&cluster.with_enforced_policies(), &connection);
     let allowed = |ends: &[PolicyEvaluation]| ends.iter().all(PolicyEvaluation::allows);
     let audit = (cluster.has_audit_policies()).then(|| nodes.evaluate(cluster, &connection));

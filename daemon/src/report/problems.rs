@@ -45,6 +45,7 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let services = view.services.iter();
     all.extend(services.map(|text| NodeProblem::minor("service", text.clone(), None)));
     let dns = view.dns.iter().flat_map(|dns| &dns.problems);
+    let dns = dns.chain(view.domains.iter().flat_map(|it| &it.problems));
     all.extend(dns.map(|text| NodeProblem::minor("dns", text.clone(), None)));
     let metrics = view.metrics.iter();
     all.extend(metrics.map(|text| NodeProblem::minor("metrics", text.clone(), None)));

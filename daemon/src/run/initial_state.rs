@@ -12,6 +12,7 @@ use viaduct_kubernetes::ClusterState;
 use viaduct_netlink::Kernel;
 
 use crate::cni;
+use crate::domains::DomainPolicies;
 use crate::encryption::{EncryptionManager, PlanInputs};
 use crate::gossip::peers;
 use crate::kubernetes::cluster::{ClusterWatch, with_bootstrap_hint};
@@ -164,8 +165,10 @@ pub(super) fn initial_compile(
     desired: &DesiredState,
     (gossip, state): (Option<&Gossip>, Option<&ClusterState>),
     own_dns: &[IpAddr],
+    domains: &Arc<DomainPolicies>,
 ) -> ClusterCompiler {
     let mut compiled = ClusterCompiler::default();
+    compiled.domains = Some(Arc::clone(domains));
     if let Some(nodes) = gossip.map(|it| it.handle().nodes()) {
         (compiled.assigner).set_peers(desired.config(), &nodes.borrow());
     }
@@ -175,6 +178,7 @@ pub(super) fn initial_compile(
         let services = services.as_deref();
         slow_path.services = services.map(|it| compiled.service_ruleset(config, it));
         slow_path.dns_fallbacks = compiled.dns_fallbacks(config, state, services, own_dns);
+        slow_path.learned_addresses = domains.sets();
         let policies = compiled.policies(desired, state);
         slow_path.policies = policies.map(|it| compiled.policy_ruleset(config, &it));
     }

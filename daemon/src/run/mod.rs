@@ -36,6 +36,7 @@ use crate::cni::CniHandler;
 use crate::control_socket::handlers::ControlHandler;
 use crate::datapath::options::{agent_options, router_options};
 use crate::datapath::shared_router::SharedRouter;
+use crate::domains::DomainPolicies;
 use crate::encryption::EncryptionManager;
 use crate::gossip::announcer::NodeAdvertiser;
 use crate::health::health_checks;
@@ -184,7 +185,9 @@ async fn serve(
     let dns = dns::start(config, &kernel, cluster_states.clone()).await?;
     let dns_addresses = dns::serving_addresses(dns.as_deref());
     let sources = (gossip.as_ref(), cluster_state.as_ref());
-    let compiled = initial_compile(&mut options, &desired, sources, &dns_addresses.borrow());
+    let domains = DomainPolicies::new(config, dns.clone());
+    let own_dns = dns_addresses.borrow().clone();
+    let compiled = initial_compile(&mut options, &desired, sources, &own_dns, &domains);
     // Bind before the pods can use up the file descriptors.
     let socket = unless_full(bind_control_socket(config))?;
     drop(note);
@@ -242,9 +245,7 @@ async fn serve(
     let stop = async {
         failure = await_exit(stop, &router, node_status, encrypting).await;
         supervisor.notify("STOPPING=1");
-        if let Some(dns) = &dns {
-            dns.fail_over().await;
-        }
+        tokio::join!(dns::fail_over(dns.as_deref()), domains.fail_over());
     };
     // Of these tasks, only the reconciler ever returns.
     let plane = tokio::select! {
@@ -253,6 +254,7 @@ async fn serve(
         never = background_tasks(&handler, &supervisor) => match never {},
         never = nat_offload::run(router.clone()) => match never {},
         never = node_ports::run(router.clone(), config) => match never {},
+        never = domains.maintain(&router) => match never {},
         never = balancer => match never {},
         never = serve_control(socket, config, handler.clone()) => match never {},
         never = async { match &dns { Some(dns) => dns.maintain(&kernel).await, None => pending().await } } => match never {},

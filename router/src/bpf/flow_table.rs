@@ -1,7 +1,8 @@
 //! The agent's access to the pinned flow table (`router/bpf/flow_table.h`). It reads entries with
 //! bpf(2), and changes them through a program (`router/bpf/flow_control.h`).
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +16,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::keys::to_mapped_octets;
 use super::maps::BpfMap;
-use super::{classifier, failed, format_error_chain};
+use super::{BpfDatapath, classifier, failed, format_error_chain};
 use crate::error::RouterError;
 use crate::flow_tuple::from_mapped_octets;
 use crate::pins::HOOK_MAP;
@@ -207,6 +208,23 @@ pub(super) struct FlowTable {
     control: OwnedFd,
     /// Whether the table still lacks the connections of a release without one.
     pub(super) is_importing: AtomicBool,
+}
+
+impl BpfDatapath {
+    pub(crate) fn connected_pods(
+        &self,
+        clients: &BTreeSet<IpAddr>,
+    ) -> io::Result<Vec<(IpAddr, IpAddr)>> {
+        let mut found = Vec::new();
+        self.flows.visit(|key, entry| {
+            let (client, server) = key.sent_by(entry.client).ends();
+            if entry.owner == OWNER_FLOW_TABLE && clients.contains(&client.ip()) {
+                found.push((client.ip(), server.ip()));
+            }
+            None
+        })?;
+        Ok(found)
+    }
 }
 
 impl FlowTable {

@@ -1,6 +1,7 @@
 //! Selects the interfaces on which the eBPF programs track connections that the kernel NATs.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use viaduct_fib::{FastPathBackends, Frontend, PortId};
 
@@ -46,6 +47,17 @@ impl Router {
     /// real address.
     pub fn nat_tracked_interfaces(&self) -> BTreeSet<u32> {
         self.programs.nat_tracked_devices()
+    }
+
+    /// Lists the client and the server of each connection of `clients` that bypasses conntrack.
+    ///
+    /// # Errors
+    /// Fails if the flow table cannot be read.
+    pub fn connected_pods(
+        &self,
+        clients: &BTreeSet<IpAddr>,
+    ) -> std::io::Result<Vec<(IpAddr, IpAddr)>> {
+        self.programs.connected_pods(clients)
     }
 
     /// Prepares for a rollback to a release that has no flow table. Call this at a clean exit.

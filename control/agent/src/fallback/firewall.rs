@@ -7,7 +7,9 @@
 
 use std::time::Instant;
 
-use viaduct_nftables::{ReconcileUrgency, Table, TableEvent, TableWriter, WRITE_WAIT_TIMEOUT};
+use viaduct_nftables::{
+    LiveSets, ReconcileUrgency, Table, TableEvent, TableWriter, WRITE_WAIT_TIMEOUT,
+};
 
 use super::host_firewall::{FirewallProbes, ForwardRule, HostScan, ScanResult};
 use super::ruleset::antispoof;
@@ -29,9 +31,9 @@ pub(super) struct Firewall {
 }
 
 impl Firewall {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(live: LiveSets) -> Self {
         Self {
-            table: TableWriter::open(),
+            table: TableWriter::open(live),
             forward_rule: ForwardRule::new(),
             scan: HostScan::new(),
         }

@@ -20,7 +20,7 @@ fn in_namespace(test: impl AsyncFnOnce() + Send + 'static) {
 
 /// Writes an empty table that belongs to `node`.
 async fn install_table(node: &str) -> Firewall {
-    let mut firewall = Firewall::new();
+    let mut firewall = Firewall::new(viaduct_nftables::LiveSets::default());
     let table = Table::new(owner_comment(node));
     firewall.table.set_desired(table, Instant::now());
     firewall.wait_until_settled().await;

@@ -155,7 +155,7 @@ impl Fallback {
             lacks_connlimit: false,
             state: RulesetState::Starting,
             overlaps: OverlapWatch::new(overlaps),
-            firewall: Box::new(Firewall::new()),
+            firewall: Box::new(Firewall::new(options.learned_addresses.clone())),
             flowtables: None,
             gates: BTreeMap::new(),
             macs: PodMacs::new(),
@@ -306,7 +306,7 @@ impl Fallback {
         kernel: &Kernel,
         options: &AgentOptions,
     ) -> Result<(), FallbackError> {
-        if options.fallback.as_ref().is_some_and(|it| it.dns) {
+        if self.policies.is_some() || options.fallback.as_ref().is_some_and(|it| it.dns) {
             // One unsupported rule would make the kernel reject the whole table.
             self.lacks_zones = query::is_unsupported(ruleset::dns::zone_probe()).await;
             if self.lacks_zones {

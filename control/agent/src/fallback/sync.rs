@@ -184,7 +184,7 @@ impl Fallback {
             fallback.masquerade.then_some(&*fallback.masquerade_exempt),
             ClusterRules {
                 services: self.services.as_ref().map(|it| &it.table),
-                policies: self.policies.as_ref().map(|it| &it.table),
+                policies: self.policies.as_deref(),
                 dns: Some(&self.dns),
                 lacks_zones: self.lacks_zones,
                 marks_forwarded: self.firewall.forward_rule.needs_mark(),
@@ -221,6 +221,9 @@ impl Fallback {
         // they are not attached yet.
         let lacks_hooks = !self.state.is_starting() && !self.devices.is_empty();
         let mut probes = FirewallProbes::new(options, network, names);
+        if let Some(plan) = (self.policies.as_ref()).and_then(|it| it.policies.dns_proxy.as_ref()) {
+            probes.add_dns_proxy(options, plan);
+        }
         probes.appends_rule &= self.firewall.forward_rule.error().is_none();
         probes.hides_clients =
             self.policies.is_some() && lacks_hooks && self.devices.is_disjoint(&self.nat_tracked);

@@ -59,7 +59,7 @@ pub fn options(at: SocketAddr, upstreams: Upstreams) -> DnsOptions {
 pub fn serve_with(options: DnsOptions, manifests: &str) -> DnsServer {
     let at = options.listen[0];
     let (_folder, state) = cluster(manifests);
-    let server = DnsServer::start(options, state, Box::new(|| ())).expect("a server");
+    let server = DnsServer::start(options, state, Box::new(|_| ())).expect("a server");
     // The server binds its sockets asynchronously.
     let version = request("dns-version.cluster.local.", RecordType::TXT);
     until("it answers", || try_query_udp(at, &version).is_some());

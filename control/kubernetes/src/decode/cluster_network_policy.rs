@@ -14,7 +14,7 @@ use viaduct_model::{
 };
 
 use super::network_policy::{is_audited, parse_cidr};
-use super::{StoredKind, cluster_scoped_name, metadata};
+use super::{StoredKind, cluster_scoped_name, domain_pattern, metadata};
 
 /// A `ClusterNetworkPolicy` in the API's format.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -53,6 +53,7 @@ struct ClusterPeerSpec {
     pods: Option<PodsSpec>,
     nodes: Option<SelectorSpec>,
     networks: Option<Vec<String>>,
+    domain_names: Option<Vec<String>>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -200,11 +201,20 @@ impl RuleSpec {
         };
         let known = ["Accept", "Pass", "Deny"].contains(&&self.action[..]);
         let ends = if is_egress { self.to } else { self.from };
-        let (all, decoded) = (
-            ends.len(),
-            ends.into_iter().filter_map(ClusterPeerSpec::pruned),
-        );
-        let peers: Vec<Vec<RulePeer>> = decoded.collect();
+        let allows_domains = is_egress && action == PolicyAction::Accept;
+        let mut decoded = Vec::new();
+        for end in ends {
+            match &end.domain_names {
+                Some(names) if allows_domains => decoded.extend(names.iter().map(|name| {
+                    let pattern = domain_pattern::from_domain_name(name)?;
+                    Some(vec![RulePeer::Domains(vec![pattern])])
+                })),
+                Some(_) => decoded.push(None),
+                None => decoded.push(end.pruned()),
+            }
+        }
+        let all = decoded.len();
+        let peers: Vec<Vec<RulePeer>> = decoded.into_iter().flatten().collect();
         let protocols = self.protocols.unwrap_or_default();
         let count = protocols.len() + self.ports.map_or(0, |it| it.len());
         let supported = protocols.into_iter().filter_map(ProtocolSpec::pruned);
@@ -287,7 +297,7 @@ impl ClusterPeerSpec {
                 pods.is_valid() && namespaces.is_none_or(Selector::is_valid)
             }
             RulePeer::Nodes(nodes) => nodes.is_valid(),
-            RulePeer::Block { .. } => true,
+            RulePeer::Block { .. } | RulePeer::Domains(_) => true,
         };
         peers.iter().all(is_understood).then_some(peers)
     }

@@ -4,6 +4,7 @@
 //! newer than this code.
 
 mod cluster_network_policy;
+mod domain_pattern;
 mod endpoint_slice;
 mod gateway;
 mod ingress;

@@ -76,6 +76,7 @@ fn policy_sizes(policy: &NetworkPolicy) -> [usize; 4] {
                     (true, namespaces.as_ref().map_or(0, terms) + terms(pods))
                 }
                 RulePeer::Nodes(nodes) => (true, terms(nodes)),
+                RulePeer::Domains(names) => (false, names.len()),
             };
             rule_selectors += usize::from(is_selector);
             entries += copies * size;

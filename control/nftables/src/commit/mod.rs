@@ -1,5 +1,7 @@
 //! The thread that diffs tables and commits the transactions, so that neither blocks the caller.
 
+mod live;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::mpsc;
@@ -8,6 +10,7 @@ use std::time::Duration;
 use rustix::thread::{MembarrierCommand, membarrier};
 use tracing::{info, warn};
 
+pub use self::live::LiveSets;
 use crate::error::NftError;
 use crate::model::diff::{self, Change, Transaction};
 use crate::model::{Set, SetData, TABLE, Table, size_of_fields};
@@ -48,6 +51,7 @@ impl Committer {
     /// Starts the thread, which calls `done` with the result of each write.
     pub(crate) fn spawn(
         socket: NftSocket,
+        live: LiveSets,
         done: impl Fn(Result<Written, NftError>) + Send + 'static,
     ) -> io::Result<Self> {
         let (jobs, queue) = mpsc::channel::<Option<Job>>();
@@ -56,7 +60,7 @@ impl Committer {
         thread.spawn(move || {
             let _running = running;
             while let Ok(Some((installed, desired))) = queue.recv() {
-                done(write(&socket, installed.as_ref(), &desired));
+                done(write(&socket, &live, installed.as_ref(), &desired));
             }
         })?;
         let ended = ended.into();
@@ -84,6 +88,7 @@ impl Drop for Committer {
 /// Turns the `installed` table into the `desired` one, in place if possible.
 pub(crate) fn write(
     socket: &NftSocket,
+    live: &LiveSets,
     installed: Option<&Table>,
     desired: &Table,
 ) -> Result<Written, NftError> {
@@ -94,6 +99,11 @@ pub(crate) fn write(
             Err(error) => info!(%error, "cannot update the nftables table in place"),
         }
     }
+    live.include_in(socket, desired, |whole| rewrite(socket, whole))?;
+    Ok(Written::Rewritten)
+}
+
+fn rewrite(socket: &NftSocket, desired: &Table) -> Result<(), NftError> {
     let rewrite = diff::rewrite(desired);
     let mut batch = Batch::new(TABLE, &rewrite)?;
     let own_size = batch.as_bytes().len();
@@ -114,7 +124,7 @@ pub(crate) fn write(
         socket.commit(Batch::new(TABLE, &rewrite)?)?;
         warn!(%error, "cannot keep the elements of the dynamic nftables sets");
     }
-    Ok(Written::Rewritten)
+    Ok(())
 }
 
 /// Commits the transactions of one update.

@@ -109,7 +109,10 @@ fn updates_in_place_equal_what_nft_makes_of_the_script() {
         let mut installed = None;
         for desired in &steps {
             let expected = installed.map_or(Written::Rewritten, |_| Written::InPlace);
-            assert_eq!(write(socket, installed, desired), Ok(expected));
+            assert_eq!(
+                write(socket, &LiveSets::default(), installed, desired),
+                Ok(expected)
+            );
             let by_nft = in_namespace(|_| {
                 nft(&desired.script());
                 listing()
@@ -128,16 +131,16 @@ fn a_rewrite_keeps_the_elements_of_dynamic_sets_that_still_fit() {
         table
     };
     in_namespace(|socket| {
-        write(socket, None, &with_map(Daddr(V4))).expect("a table");
+        write(socket, &LiveSets::default(), None, &with_map(Daddr(V4))).expect("a table");
         nft("add element inet viaduct clients { 10.0.0.1 timeout 2h expires 1h : 7 }");
         assert_eq!(
-            write(socket, None, &with_map(Daddr(V4))),
+            write(socket, &LiveSets::default(), None, &with_map(Daddr(V4))),
             Ok(Written::Rewritten)
         );
         let clients = nft("list map inet viaduct clients");
         let is_kept = ["59m", "1h "].map(|left| format!("10.0.0.1 timeout 2h expires {left}"));
         assert!(is_kept.iter().any(|it| clients.contains(it)), "{clients}");
-        write(socket, None, &with_map(Dport)).expect("a table");
+        write(socket, &LiveSets::default(), None, &with_map(Dport)).expect("a table");
         assert!(!nft("list map inet viaduct clients").contains("elements"));
     });
 }
@@ -150,11 +153,20 @@ fn a_rewrite_drops_dynamic_elements_that_the_kernel_rejects() {
         table
     };
     in_namespace(|socket| {
-        write(socket, None, &with_clients(Set::new([Daddr(V4)]))).expect("a table");
+        write(
+            socket,
+            &LiveSets::default(),
+            None,
+            &with_clients(Set::new([Daddr(V4)])),
+        )
+        .expect("a table");
         nft("add element inet viaduct clients { 10.0.0.1 timeout 2h }");
         // The element's key fits the map, but the element has no verdict.
         let desired = with_clients(Set::verdict_map([Daddr(V4)]));
-        assert_eq!(write(socket, None, &desired), Ok(Written::Rewritten));
+        assert_eq!(
+            write(socket, &LiveSets::default(), None, &desired),
+            Ok(Written::Rewritten)
+        );
         assert!(!nft("list map inet viaduct clients").contains("elements"));
     });
 }
@@ -163,7 +175,7 @@ fn a_rewrite_drops_dynamic_elements_that_the_kernel_rejects() {
 fn a_bad_table_names_its_fault_and_changes_nothing() {
     in_namespace(|socket| {
         let good = table(&[1], &[]);
-        write(socket, None, &good).expect("a table");
+        write(socket, &LiveSets::default(), None, &good).expect("a table");
         let before = listing();
         for (rule, expected) in [
             (
@@ -177,7 +189,8 @@ fn a_bad_table_names_its_fault_and_changes_nothing() {
         ] {
             let mut bad = table(&[2], &[]);
             bad.add_chain("bad", Chain::new([rule]));
-            let error = write(socket, Some(&good), &bad).expect_err("a bad table");
+            let error =
+                write(socket, &LiveSets::default(), Some(&good), &bad).expect_err("a bad table");
             assert!(error.to_string().starts_with(expected), "{error}");
             assert_eq!(listing(), before);
         }

@@ -126,6 +126,13 @@ impl Table {
         self.chains.insert(name, chain);
     }
 
+    /// Inserts a rule at the start of a chain. Does nothing if the chain has not been added.
+    pub fn prepend_rule(&mut self, chain: &str, rule: Rule) {
+        if let Some(chain) = self.chains.get_mut(chain).filter(|_| !rule.never_matches) {
+            Arc::make_mut(&mut chain.rules).insert(0, rule);
+        }
+    }
+
     /// Adds a set or map, or replaces the one of that name.
     pub fn add_set(&mut self, name: impl Into<Name>, set: Set) {
         self.sets.insert(name.into(), set);

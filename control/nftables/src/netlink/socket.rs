@@ -2,6 +2,7 @@
 //! seconds if another program's transaction holds the kernel's lock.
 
 use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use nix::errno::Errno;
 use nix::sys::socket::sockopt::{SndBuf, SndBufForce};
@@ -20,8 +21,11 @@ const MAX_DATAGRAM: usize = 64 << 10;
 const DUMP_ATTEMPTS: usize = 10;
 
 /// A socket for nftables requests. It acts on the network namespace in which it was opened.
+#[derive(Clone)]
 pub(crate) struct NftSocket {
-    socket: Socket,
+    socket: Arc<Socket>,
+    /// Held from a request to the end of its replies, because clones share the socket.
+    in_use: Arc<Mutex<()>>,
     port: u32,
 }
 
@@ -31,7 +35,11 @@ impl NftSocket {
         let port = socket.bind_auto()?.port_number();
         // An error would otherwise quote its whole request.
         socket.set_cap_ack(true)?;
-        Ok(Self { socket, port })
+        Ok(Self {
+            socket: Arc::new(socket),
+            in_use: Arc::default(),
+            port,
+        })
     }
 
     /// Returns the socket's netlink port ID, which identifies its transactions in notifications.
@@ -52,6 +60,7 @@ impl NftSocket {
     /// Sends a batch, and returns the kernel's first error. Only a batch that has been ended takes
     /// effect.
     pub(crate) fn send_batch(&self, batch: &Batch<'_>) -> Result<(), NftError> {
+        let _in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
         // A transaction is one datagram. Only the host's root may exceed `net.core.wmem_max`.
         let size = batch.as_bytes().len().max(MAX_DATAGRAM);
         let _ = setsockopt(&self.socket, SndBufForce, &size)
@@ -90,6 +99,7 @@ impl NftSocket {
         filter: impl FnOnce(&mut Encoder) -> &mut Encoder,
         mut parse: impl FnMut(&Message<'_>, &mut Vec<T>),
     ) -> io::Result<Vec<T>> {
+        let _in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
         let mut request = Encoder::default();
         filter(request.message(kind.code(), NLM_F_DUMP, family, 0));
         let mut buffer = vec![0; MAX_DATAGRAM];

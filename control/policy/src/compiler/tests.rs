@@ -111,6 +111,7 @@ fn why_allows(cluster: &Cluster, client: &str, server: &str, port: u16) -> bool 
         from: end(client),
         to: end(server),
         port: Some((Protocol::Tcp, port)),
+        names: Vec::new(),
     };
     let said = why(cluster, &connection, |_| false).into_iter();
     let mut here = said.filter(|it| cluster.pods[&it.pod].node.as_deref() == Some("a"));

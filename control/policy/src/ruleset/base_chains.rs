@@ -24,7 +24,7 @@ use super::{interlock, offload};
 pub const FROM_POD: &str = "policies_from_pod";
 
 pub(super) const AUDIT: &str = "policies_audited";
-const TO_HOST: &str = "policies_to_host";
+pub(super) const TO_HOST: &str = "policies_to_host";
 const FORWARDED: &str = "policies_forwarded";
 const TO_POD: &str = "policies_to_pod";
 const DELIVERED: &str = "policies_delivered";

@@ -10,6 +10,8 @@
 
 mod base_chains;
 mod connection_state;
+mod dns_proxy;
+pub(crate) mod domain_sets;
 mod in_transit;
 mod interlock;
 mod ip_blocks;
@@ -26,16 +28,18 @@ mod size_tests;
 mod testing;
 mod variant;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ipnet::IpNet;
-use viaduct_fib::{POLICY_GENERATIONS, Policies, PolicyTables};
+use viaduct_fib::{DirectionRules, DomainSet, POLICY_GENERATIONS, Policies, PolicyTables};
 use viaduct_nftables::Field::{Daddr, Saddr};
 use viaduct_nftables::{Element, Family, Key, Set, Table};
 
 pub use self::base_chains::FROM_POD;
 use self::base_chains::base_chains;
+use self::domain_sets::DomainElements;
 pub use self::ipvs::FROM_POD_BEFORE_IPVS;
 use self::names::{ISOLATED, PERMITTED, SELECTED, SELF_PAIRS, for_family};
 use self::pod_chains::PodChains;
@@ -56,6 +60,8 @@ pub struct PolicyRuleset {
     pub table: Table,
     /// The contents of the eBPF policy maps, compiled from `policies`.
     pub fast_path: PolicyTables,
+    /// The numbers by which the rules look up the addresses of their domain peers.
+    pub domain_numbers: Arc<BTreeMap<Arc<DomainSet>, u32>>,
 }
 
 /// An incremental compiler from a node's policies to a [`PolicyRuleset`].
@@ -122,7 +128,14 @@ impl PolicyRules {
         table.merge(&self.base_chains);
         self.sets.pods.add_to(&mut table);
         table.add_set(PERMITTED, offload::permitted_marks(self.generation));
+        if let Some(plan) = &self.policies.dns_proxy {
+            dns_proxy::admit_clients(&mut table, plan);
+        }
+        if self.policies.dns_proxy.is_some() || !self.sets.domains.by_set.is_empty() {
+            table.merge(&DomainElements::default().table());
+        }
         PolicyRuleset {
+            domain_numbers: Arc::clone(&self.sets.domains.by_set),
             policies: Arc::clone(&self.policies),
             generation: self.generation,
             table,
@@ -156,8 +169,10 @@ impl PolicyRules {
         for chains in &mut self.chains {
             chains.update(policies, &mut self.sets, &mut table);
         }
-        let rules = self.chains.iter().flat_map(PodChains::rules);
-        self.sets.pods.retain_used_by(rules);
+        let rules = || self.chains.iter().flat_map(PodChains::rules);
+        self.sets.pods.retain_used_by(rules());
+        let domains = rules().flat_map(DirectionRules::domains);
+        self.sets.domains.retain(&domains.collect());
         let rendered = || self.chains.iter().flat_map(PodChains::rendered);
         let block_sets = rendered().flat_map(|it| &it.block_sets);
         self.sets.blocks.retain(&block_sets.copied().collect());
@@ -196,8 +211,7 @@ fn selected_pod_sets(policies: &Policies) -> Table {
 mod tests {
     use std::net::IpAddr;
 
-    use imbl::OrdMap;
-    use viaduct_fib::{DirectionRules, Isolation, PodSets, PolicyAction, PolicyPeers, RuleMatch};
+    use viaduct_fib::{Isolation, PodSets, PolicyAction, PolicyPeers, RuleMatch};
 
     use super::testing::tcp;
     use super::*;
@@ -223,8 +237,8 @@ mod tests {
         let pods = pods.iter().map(address);
         Arc::new(Policies {
             isolated: pods.map(|it| (it, Arc::clone(&isolation))).collect(),
-            audited: OrdMap::new(),
             sets: PodSets::unit(key, by.iter().map(address).collect()),
+            ..Policies::default()
         })
     }
 

@@ -9,6 +9,7 @@ use viaduct_fib::{
 use viaduct_nftables::Field::L4Proto;
 use viaduct_nftables::{Chain, Family, Field, Rule, Value};
 
+use super::domain_sets::{self, DomainNumbers};
 use super::ip_blocks::{BlockSetRef, BlockSets};
 use super::names::NameAllocator;
 use super::peer_sets::PeerSets;
@@ -34,6 +35,7 @@ pub(super) struct RuleSets {
     pub(super) pods: PeerSets,
     pub(super) blocks: BlockSets,
     pub(super) ports: PortLists,
+    pub(super) domains: DomainNumbers,
 }
 
 /// The numbers of the chains and sets that implement a pod's rules for one direction.
@@ -196,10 +198,13 @@ impl<'a> Renderer<'a> {
         }
     }
 
-    /// Returns the matches for `peers`, at most one per address family.
+    /// Returns the matches for `peers`.
     fn peer_matches(&mut self, peers: &PolicyPeers) -> Vec<Rule> {
         match peers {
             PolicyPeers::All => vec![Rule::new()],
+            PolicyPeers::Domains(set) => {
+                domain_sets::matches(self.variant, self.sets.domains.number(set))
+            }
             PolicyPeers::Pods(key) => Vec::from(Family::ALL.map(|family| {
                 let address = self.peer_address(family);
                 self.sets.pods.lookup(key, family, address)
@@ -261,7 +266,7 @@ fn merge_ports(ports: &[PolicyPortRange]) -> BTreeMap<Protocol, Vec<(u16, u16)>>
 fn blocks(rule: &RuleMatch) -> impl Iterator<Item = (IpNet, &[IpNet])> {
     rule.peers.iter().filter_map(|peers| match peers {
         PolicyPeers::Block { prefix, except } => Some((*prefix, &except[..])),
-        PolicyPeers::All | PolicyPeers::Pods(_) => None,
+        _ => None,
     })
 }
 

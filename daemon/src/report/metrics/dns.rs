@@ -1,8 +1,9 @@
-//! Metrics of the node-local DNS server.
+//! Metrics of the node-local DNS server, and of policies with domain names.
 
 use viaduct_dns::DnsServerStatus;
 
 use super::exposition::Metrics;
+use crate::domains::DomainStatus;
 
 /// Adds the metrics of queries, responses and the cache.
 pub(super) fn server(all: &mut Metrics, status: &DnsServerStatus) {
@@ -51,7 +52,37 @@ pub(super) fn server(all: &mut Metrics, status: &DnsServerStatus) {
         .set([], status.cache.entries);
 }
 
+/// Adds the metrics of the DNS proxy and of the addresses that it has learned.
+pub(super) fn domains(all: &mut Metrics, status: &DomainStatus) {
+    let family = all.counter(
+        "viaduct_dns_proxy_queries",
+        "DNS queries of pods whose policies have domain names, by outcome.",
+    );
+    let queries = status.queries;
+    for (outcome, count) in [
+        ("relayed", queries.relayed),
+        ("audited", queries.audited),
+        ("refused", queries.refused),
+        ("failed", queries.failed),
+        ("overloaded", queries.overloaded),
+        ("invalid", queries.invalid),
+    ] {
+        family.set([("outcome", outcome)], count);
+    }
+    all.gauge(
+        "viaduct_domain_addresses",
+        "Addresses that pods with domain rules have resolved.",
+    )
+    .set([], status.addresses);
+    all.counter(
+        "viaduct_domain_address_evictions",
+        "Allowed addresses of domain names that a limit removed early.",
+    )
+    .set([], status.evictions);
+}
+
 #[cfg(test)]
+
 mod tests {
     use std::sync::Arc;
 

@@ -53,6 +53,9 @@ pub(crate) fn metrics(
     if let Some(status) = &view.dns {
         dns::server(&mut all, status);
     }
+    if let Some(status) = &view.domains {
+        dns::domains(&mut all, status);
+    }
     if let Some(status) = &view.encryption {
         encryption::encryption(&mut all, status);
     }

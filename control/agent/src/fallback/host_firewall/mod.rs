@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
+use viaduct_fib::DnsProxyPlan;
 use viaduct_nftables::TABLE;
 use viaduct_nftables::host_forward::COMMENT;
 
@@ -64,7 +65,7 @@ enum TrafficKind {
     Wireguard,
     Standby,
     Pods,
-    /// Connections from pods to destinations outside the cluster.
+    /// Connections from pods to this host, or to destinations outside the cluster.
     Outbound,
 }
 
@@ -310,6 +311,33 @@ impl FirewallProbes {
             ..inbound.clone()
         };
         self.packets.extend([(inbound, kind), (outbound, kind)]);
+    }
+
+    /// Adds the queries that nftables redirects to the DNS proxy.
+    pub(super) fn add_dns_proxy(&mut self, options: &AgentOptions, plan: &DnsProxyPlan) {
+        for proxy in &plan.listen {
+            let (own, port) = (proxy.ip(), proxy.port());
+            let mut clients = plan.clients.iter().flat_map(|it| &it.addresses);
+            let Some(&client) = clients.find(|it| it.is_ipv4() == own.is_ipv4()) else {
+                continue;
+            };
+            let links = options.ports.iter().take(MAX_SAMPLES);
+            let queries = PacketClass {
+                description: "the DNS queries of pods with domain rules".into(),
+                fix: format!("accept UDP and TCP port {port} from pods in that chain"),
+                hooks: vec![NetfilterHook::Input],
+                iif: links.map(|pod| pod.interface.clone()).collect(),
+                oif: Vec::new(),
+                source: vec![client.into()],
+                destination: vec![own.into()],
+                protocol: Some(UDP),
+                port: Some(port),
+                states: vec!["new"],
+                local: true,
+                is_marked: false,
+            };
+            self.packets.push((queries, TrafficKind::Outbound));
+        }
     }
 
     fn add_pod_traffic(

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use viaduct_fib::{DNS_ALIVE_MARK, DNS_STOPPING_MARK, DnsFallbacks};
+use viaduct_fib::{DNS_HEARTBEAT, DnsFallbacks, HeartbeatMarks};
 use viaduct_nftables::Field::{Daddr, Dport, L4Proto, Mark, Random, Saddr, UdpDport};
 use viaduct_nftables::{
     Chain, Element, Expr, Family, Field, Hook, Key, Rule, Set, Table, Value, priority,
@@ -23,7 +23,7 @@ use super::of_family;
 use crate::fallback::plan;
 use crate::options::NetworkOptions;
 
-const DNS_PORT: u16 = 53;
+pub(super) const DNS_PORT: u16 = 53;
 /// The set that has an element while this node's DNS server is alive.
 const ALIVE: &str = "dns_alive";
 /// How long the DNS server counts as alive after a heartbeat.
@@ -84,13 +84,8 @@ pub(super) fn fill_fallback(
     fallbacks: Option<&DnsFallbacks>,
     lacks_zones: bool,
 ) {
-    table.add_set(
-        ALIVE,
-        Set::new([Mark]).dynamic(16).with_timeout(ALIVE_TIMEOUT),
-    );
-    // A table is written by a running agent, so a rewrite must not wait for the next heartbeat.
-    table.insert(ALIVE, Element::new(0_u32));
-    let (mut zone_in, mut zone_out) = (Vec::new(), Vec::from(heartbeat_rules()));
+    let heartbeat = add_heartbeat(table, ALIVE, DNS_HEARTBEAT);
+    let (mut zone_in, mut zone_out) = (Vec::new(), Vec::from(heartbeat));
     let (mut nat_in, mut nat_out) = (Vec::new(), Vec::new());
     for family in plan::own_addresses(network).map(Family::of) {
         add_servers(table, family, fallbacks);
@@ -130,17 +125,21 @@ pub(super) fn fill_fallback(
 
 /// Returns the lookup key for the set [`ALIVE`], which is 0 for every packet. It is not a literal 0
 /// because `nft` cannot list a rule with a constant key.
-fn alive_key() -> Expr {
+pub(super) fn alive_key() -> Expr {
     Mark.masked(0_u32)
 }
 
-/// Returns the rules for the agent's marked packets: a heartbeat refreshes the element of
-/// [`ALIVE`], and a stopping server deletes it.
-fn heartbeat_rules() -> [Rule; 2] {
+/// Adds a `set` such as [`ALIVE`], and returns the rules for the agent's marked packets: a heartbeat
+/// refreshes the set's element, and a stopping server deletes it.
+pub(super) fn add_heartbeat(table: &mut Table, set: &str, marks: HeartbeatMarks) -> [Rule; 2] {
+    let declared = Set::new([Mark]).dynamic(16).with_timeout(ALIVE_TIMEOUT);
+    table.add_set(set, declared);
+    // A table is written by a running agent, so a rewrite must not wait for the next heartbeat.
+    table.insert(set, Element::new(0_u32));
     let marked = |mark: u32| Rule::new().is(Mark, mark);
     [
-        marked(DNS_ALIVE_MARK).update_set(ALIVE, alive_key(), None, ALIVE_TIMEOUT),
-        marked(DNS_STOPPING_MARK).delete_from_set(ALIVE, alive_key(), None),
+        marked(marks.alive).update_set(set, alive_key(), None, ALIVE_TIMEOUT),
+        marked(marks.stopping).delete_from_set(set, alive_key(), None),
     ]
     .map(|rule| rule.notrack().accept())
 }

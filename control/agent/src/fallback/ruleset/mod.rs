@@ -3,6 +3,7 @@
 pub(super) mod antispoof;
 pub(super) mod conntrack_quota;
 pub(super) mod dns;
+mod dns_proxy;
 mod encryption;
 mod flowtables;
 pub(super) mod host_forward;
@@ -22,6 +23,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::IpNet;
 use viaduct_fib::DnsFallbacks;
 use viaduct_nftables::{Family, Table, Value, owner_comment};
+use viaduct_policy::ruleset::PolicyRuleset;
 use viaduct_services::ruleset::base_chains;
 
 use self::antispoof::PodMacs;
@@ -55,7 +57,7 @@ pub(super) struct ClusterRules<'a> {
     /// The Services' sets and load-balancing chains, without their [`base_chains`].
     pub(super) services: Option<&'a Table>,
     /// All chains and sets of network policies.
-    pub(super) policies: Option<&'a Table>,
+    pub(super) policies: Option<&'a PolicyRuleset>,
     pub(super) dns: Option<&'a DnsFallbacks>,
     /// Whether the kernel has no conntrack zones.
     pub(super) lacks_zones: bool,
@@ -111,8 +113,11 @@ pub(super) fn build_table(
         table.merge(services);
         table.merge(&base_chains(cluster, dsr, devices.overlay_mtu));
     }
-    if let Some(policies) = cluster_rules.policies {
-        table.merge(policies);
+    if let Some(ruleset) = cluster_rules.policies {
+        table.merge(&ruleset.table);
+        if let Some(plan) = &ruleset.policies.dns_proxy {
+            dns_proxy::fill(&mut table, network, plan, cluster_rules.lacks_zones);
+        }
     }
     if let Some(size) = cluster_rules.conntrack_size {
         conntrack_quota::fill(&mut table, network, nodes, size);

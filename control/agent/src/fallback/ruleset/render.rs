@@ -41,7 +41,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
             .then_some(&*fallback_options.masquerade_exempt),
         ClusterRules {
             services: fallback_options.services.as_ref().map(|it| &it.table),
-            policies: fallback_options.policies.as_ref().map(|it| &it.table),
+            policies: fallback_options.policies.as_deref(),
             dns: Some(&fallback_options.dns_fallbacks),
             lacks_zones: false,
             marks_forwarded: fallback_options.accept_forward,

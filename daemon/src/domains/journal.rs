@@ -1,0 +1,150 @@
+//! The file `NODE.domains`, by which learned addresses survive a crash of the agent.
+//!
+//! Its first line is `{"version":1}`. Each other line is a JSON array of a namespace, a pod, a
+//! domain name, an address and its expiry in Unix seconds. Lines are appended without a sync,
+//! because a reboot ends the pods too.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use viaduct_model::ObjectName;
+use viaduct_policy::domains::LearnedAddress;
+
+use crate::util::files::{replace, set_aside, with_suffix};
+
+const HEADER: &str = "{\"version\":1}\n";
+/// The number of outdated lines that are always tolerated.
+const SLACK: usize = 1000;
+
+pub(super) type Record = (ObjectName, LearnedAddress);
+
+pub(super) fn unix_seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs())
+}
+
+pub(super) struct Journal {
+    path: PathBuf,
+    /// `None` until the first rewrite. An error lasts until the next one.
+    file: Option<io::Result<File>>,
+    lines: usize,
+}
+
+fn encode(records: &[Record]) -> String {
+    let lines = records.iter().map(|(pod, it)| {
+        let fields = (
+            &*pod.namespace,
+            &*pod.name,
+            &*it.name,
+            it.address,
+            it.expires,
+        );
+        serde_json::to_string(&fields).unwrap_or_default() + "\n"
+    });
+    lines.collect()
+}
+
+fn decode(line: &str) -> Option<Record> {
+    let fields: (String, String, String, IpAddr, u64) = serde_json::from_str(line).ok()?;
+    let (namespace, pod, name, address, expires) = fields;
+    let pod = ObjectName {
+        namespace: namespace.into(),
+        name: pod.into(),
+    };
+    let learned = LearnedAddress {
+        name: name.into(),
+        address,
+        expires,
+    };
+    Some((pod, learned))
+}
+
+impl Journal {
+    pub(super) const fn new(path: PathBuf) -> Self {
+        Self {
+            path,
+            file: None,
+            lines: 0,
+        }
+    }
+
+    /// Returns the previous agent's records, and the time until which it ran.
+    pub(super) fn read(&self) -> (Vec<Record>, u64) {
+        let bytes = match fs::read(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Default::default(),
+            read => read.unwrap_or_default(),
+        };
+        let (text, path) = (String::from_utf8_lossy(&bytes), self.path.display());
+        let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        if lines.next() != Some(HEADER.trim()) {
+            let outcome = set_aside(&self.path);
+            tracing::warn!("{path} is unusable ({outcome}); pods must resolve their names again");
+            return Default::default();
+        }
+        let records: Vec<_> = lines.filter(|it| !it.is_empty()).map(decode).collect();
+        if records.contains(&None) {
+            tracing::warn!("{path} has damaged lines; pods must resolve those names again");
+        }
+        let modified = fs::metadata(&self.path).and_then(|it| it.modified());
+        let records = records.into_iter().flatten().collect();
+        (records, modified.map_or(0, unix_seconds))
+    }
+
+    pub(super) fn append(&mut self, records: &[Record]) {
+        self.lines += records.len();
+        if let Some(Ok(file)) = &mut self.file
+            && let Err(error) = file.write_all(encode(records).as_bytes())
+        {
+            self.file = Some(Err(error));
+        }
+    }
+
+    /// Records that the agent runs. Replaces the file with `all` records, of which there are at most
+    /// `count`, if it is incomplete or most of its lines are outdated.
+    pub(super) fn maintain(&mut self, count: usize, all: impl FnOnce() -> Vec<Record>) {
+        if let Some(Ok(file)) = &self.file
+            && self.lines <= 2 * count + SLACK
+            && self.path.exists()
+        {
+            let _ = file.set_modified(SystemTime::now());
+            return;
+        }
+        let (records, path) = (all(), &self.path);
+        let text = HEADER.to_owned() + &encode(&records);
+        let replaced = replace(path, &with_suffix(path, "new"), text.as_bytes(), 0o600);
+        self.file = Some(replaced.and_then(|()| File::options().append(true).open(path)));
+        self.lines = records.len();
+    }
+
+    pub(super) fn problem(&self) -> Option<String> {
+        let error = self.file.as_ref()?.as_ref().err()?;
+        Some(format!(
+            "cannot write {}: {error}; a restart would forget the addresses of domain names",
+            self.path.display()
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIXTURE: &str = include_str!("../../../tests/compat/version-1.domains");
+
+    #[test]
+    fn version_1_survives_a_cut_line_and_a_rewrite() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut journal = Journal::new(directory.path().join("a.domains"));
+        fs::write(&journal.path, format!("{FIXTURE}[\"shop\",\"we")).expect("a file");
+        let (records, _) = journal.read();
+        journal.maintain(1, || records[..1].to_vec());
+        journal.append(&records[1..]);
+        assert_eq!(fs::read_to_string(&journal.path).expect("a file"), FIXTURE);
+
+        fs::write(&journal.path, FIXTURE.replace(":1}", ":2}")).expect("a file");
+        assert_eq!(journal.read().0, []);
+        assert!(with_suffix(&journal.path, "damaged").exists());
+    }
+}

@@ -1,0 +1,165 @@
+//! Enforces the domain names in network policies: runs the DNS proxy, and maintains the addresses
+//! that it learns. Nothing runs until a rule with a name selects a local pod.
+//!
+//! Only the agent expires addresses, so they stay allowed while it is down.
+
+mod journal;
+mod status;
+mod store;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use viaduct_config::{Config, DomainsConfig};
+use viaduct_dns::DnsProxy;
+use viaduct_fib::{DNS_PROXY_HEARTBEAT, DnsProxyPlan};
+use viaduct_model::ObjectName;
+use viaduct_netlink::connected_addresses;
+use viaduct_nftables::LiveSets;
+use viaduct_policy::ruleset::PolicyRuleset;
+
+pub(crate) use self::status::DomainStatus;
+use self::store::Store;
+use crate::datapath::shared_router::SharedRouter;
+use crate::dns::heartbeat::Heartbeat;
+use crate::dns::{DRAIN, NodeLocalDns};
+
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest interval between searches for the connections to expired addresses.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A name that a local pod has resolved to an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ResolvedName {
+    pub(crate) name: Arc<str>,
+    pub(crate) address: IpAddr,
+    /// Whether the address admits only the connections that are open.
+    pub(crate) has_expired: bool,
+}
+
+pub(crate) struct DomainPolicies {
+    config: DomainsConfig,
+    store: Arc<Store>,
+    local_server: Option<Arc<NodeLocalDns>>,
+    heartbeat: Arc<Heartbeat>,
+    proxy: OnceLock<io::Result<DnsProxy>>,
+    plan: watch::Sender<Option<Arc<DnsProxyPlan>>>,
+}
+
+impl fmt::Debug for DomainPolicies {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DomainPolicies").finish_non_exhaustive()
+    }
+}
+
+impl DomainPolicies {
+    pub(crate) fn new(config: &Config, local_server: Option<Arc<NodeLocalDns>>) -> Arc<Self> {
+        Arc::new(Self {
+            config: config.domains,
+            store: Arc::new(Store::new(config)),
+            local_server,
+            heartbeat: Arc::new(Heartbeat::new(DNS_PROXY_HEARTBEAT)),
+            proxy: OnceLock::new(),
+            plan: watch::Sender::default(),
+        })
+    }
+
+    /// Returns the sets of learned addresses, for the writer of the nftables table.
+    pub(crate) fn sets(&self) -> LiveSets {
+        self.store.sets.clone()
+    }
+
+    /// Prepares for `ruleset` before it is installed, so that its rules find their addresses.
+    /// Blocks.
+    pub(crate) fn prepare(&self, ruleset: &PolicyRuleset) {
+        let Some(plan) = &ruleset.policies.dns_proxy else {
+            return;
+        };
+        if self.plan.borrow().as_ref() == Some(plan) {
+            return;
+        }
+        (self.store).set_clients(&plan.clients, &ruleset.domain_numbers);
+        if let Ok(proxy) = self.proxy.get_or_init(|| self.start(plan)) {
+            proxy.set_clients(&plan.clients);
+        }
+        self.store.flush();
+        self.plan.send_replace(Some(Arc::clone(plan)));
+    }
+
+    fn start(&self, plan: &DnsProxyPlan) -> io::Result<DnsProxy> {
+        self.store.restore();
+        let (heartbeat, sets) = (Arc::clone(&self.heartbeat), self.sets());
+        let beat = Box::new(move |is_listening| {
+            // The previous agent's table has other marks and numbers.
+            if sets.installed_version() > 0 {
+                heartbeat.beat(is_listening);
+            }
+        });
+        let local_server = self.local_server.as_ref().map(|it| &it.server);
+        DnsProxy::start(&plan.listen, local_server, self.store.clone(), beat)
+    }
+
+    /// Expires addresses, and forgets those that have no connections.
+    pub(crate) async fn maintain(&self, router: &SharedRouter) -> Infallible {
+        drop(self.plan.subscribe().wait_for(Option::is_some).await);
+        let mut swept = Instant::now();
+        loop {
+            sleep(EXPIRY_INTERVAL).await;
+            let store = Arc::clone(&self.store);
+            let _ = spawn_blocking(move || store.expire()).await;
+            if swept.elapsed() >= SWEEP_INTERVAL.min(self.config.min_ttl) {
+                if let Err(error) = self.sweep(router).await {
+                    tracing::warn!("cannot list connections, so expired addresses stay: {error}");
+                }
+                swept = Instant::now();
+            }
+        }
+    }
+
+    /// Connections between pods are in the flow table, and all others in conntrack.
+    async fn sweep(&self, router: &SharedRouter) -> io::Result<()> {
+        let pods = self.store.read().learned.pods_to_sweep();
+        if pods.is_empty() {
+            return Ok(());
+        }
+        let mut connections: BTreeSet<_> = connected_addresses(&pods).await?;
+        connections.extend(router.lock().connected_pods(&pods)?);
+        self.store.change(|it| it.learned.sweep(&connections));
+        Ok(())
+    }
+
+    /// Lets new queries bypass the proxy at shutdown, and waits for the pending ones.
+    pub(crate) async fn fail_over(&self) {
+        if self.proxy.get().is_some() {
+            self.heartbeat.stop();
+            sleep(DRAIN).await;
+        }
+    }
+
+    /// Lists the names that a local pod has resolved, or only those of the address `peer`.
+    pub(crate) fn resolved(&self, pod: &ObjectName, peer: Option<IpAddr>) -> Vec<ResolvedName> {
+        let (state, now) = (self.store.read(), store::now());
+        let names = state.learned.of_pod(pod, peer).map(|it| ResolvedName {
+            has_expired: it.expires <= now,
+            name: it.name,
+            address: it.address,
+        });
+        names.collect()
+    }
+
+    /// Returns the counters and problems, or `None` if no local pod has needed the proxy.
+    pub(crate) fn status(&self) -> Option<DomainStatus> {
+        let plan = self.plan.borrow().clone()?;
+        let proxy = self.proxy.get()?;
+        let mut status = DomainStatus::new(&self.config, &plan, proxy, &self.store.read());
+        status.problems.extend(self.heartbeat.problem());
+        Some(status)
+    }
+}
