@@ -33,7 +33,8 @@ axes! {
         Dsr "dsr"
     }
     3 policy: Policy {
-        None "no-policy", Ingress "ingress-policy", Both "both-policies", Added "added-policy"
+        None "no-policy", Ingress "ingress-policy", Both "both-policies", Added "added-policy",
+        Domains "domain-policy", Cilium "cilium-policy"
     }
     4 pod: PodKind {
         Plain "plain-pod", Limited "bandwidth", OneWayLimit "one-way-bandwidth",

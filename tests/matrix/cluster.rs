@@ -238,7 +238,12 @@ impl Cluster {
         write_pods(&hosts.bed, combination);
         write_services(&hosts.bed, false);
         let program = program();
+        let mut more = combination.agent_setup().more.to_owned();
+        if combination.policy() == Policy::Cilium {
+            more += "\ncilium_policies = true";
+        }
         let setup = AgentSetup {
+            more: &more,
             program: Some(&program),
             ..combination.agent_setup()
         };
@@ -261,7 +266,7 @@ impl Cluster {
             topology,
         };
         cluster.program_services();
-        if matches!(combination.policy(), Policy::Ingress | Policy::Both) {
+        if !matches!(combination.policy(), Policy::None | Policy::Added) {
             cluster.add_policy();
         }
         cluster.await_agents();
@@ -310,33 +315,5 @@ impl Cluster {
                 (host.run("nft list map inet viaduct backends")).contains(&newest.to_string())
             });
         }
-    }
-
-    /// Isolates every pod but `denied`, and waits until both nodes enforce that.
-    pub(super) fn add_policy(&mut self) {
-        let open = [OPEN_PORT, HIGH_PORT, HOST_PORT].into_iter();
-        let ports: Value = (open.chain(Service::ALL.map(Service::node_port)))
-            .flat_map(|port| ["TCP", "UDP"].map(|it| json!({ "protocol": it, "port": port })))
-            .collect();
-        let pods = json!({
-            "matchExpressions": [{ "key": "app", "operator": "NotIn", "values": ["denied"] }],
-        });
-        let hosts = ["192.0.2.0/24", "198.51.100.0/24", "fd00:98::/31"].iter();
-        let peers: Value = (hosts.map(|it| json!({ "ipBlock": { "cidr": it } })))
-            .chain([json!({ "podSelector": pods })])
-            .collect();
-        let mut policy = json!({
-            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
-            "metadata": { "name": "ports", "namespace": "shop" },
-            "spec": { "podSelector": pods, "ingress": [{ "from": peers, "ports": ports }] },
-        });
-        if self.combination.policy() != Policy::Ingress {
-            policy["spec"]["egress"] = json!([{ "to": peers, "ports": ports }]);
-        }
-        (self.topology.bed).manifest("policy.yaml", &policy.to_string());
-        for (agent, pods) in self.topology.agents.iter().zip([2, 3]) {
-            wait_for("the policy", || agent.status().isolated == pods);
-        }
-        self.has_policy = true;
     }
 }

@@ -14,6 +14,7 @@ mod findings;
 mod kube_proxy;
 mod model;
 mod packets;
+mod policies;
 mod probe;
 mod scenario;
 
@@ -31,8 +32,8 @@ const SUBSET: [&str; 6] = [
     "tc,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced",
     "tc,native,fast-node-ports,added-policy,big-tcp,forward-drop,kill",
     "xdp-underlay,vxlan6,dsr,no-policy,one-way-bandwidth,rp-filter-2,kill",
-    "xsk-pods,vxlan4,dnat,added-policy,wide-ports,no-masquerade,no-event",
-    "no-fast-path,vxlan6,kube-proxy,no-policy,bandwidth,plain-host,restart",
+    "xsk-pods,vxlan4,dnat,cilium-policy,wide-ports,no-masquerade,no-event",
+    "no-fast-path,vxlan6,kube-proxy,domain-policy,bandwidth,plain-host,restart",
 ];
 const CLUSTERS_AT_ONCE: usize = 2;
 const FAILURES_SHOWN: usize = 8;
