@@ -1,4 +1,4 @@
-"""The sandbox, the sockets and the process statistics that sizes.py and endpoints.py share."""
+"""The sandbox, the sockets and the process statistics that the benchmarks in this directory share."""
 
 import contextlib
 import gc

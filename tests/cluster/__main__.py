@@ -102,6 +102,7 @@ def arguments():
     commands.add_parser("helm", help="run Helm as its administrator, in the directory of its copy of deploy/")
     inside = commands.add_parser("exec", help="run a command in one of its machines: control, node-1, node-2...")
     inside.add_argument("machine")
+    commands.add_parser("domains", help="check policies with domain names; needs `up --install helm`")
     audited = commands.add_parser("audit", help="restart an agent, and list its requests from the API server's audit log")
     audited.add_argument("--minutes", type=float, default=10, help="how long it then idles (%(default)s)")
     specs = commands.add_parser("e2e", help="run a group of Kubernetes' own end-to-end specs")
@@ -235,6 +236,8 @@ def main():
             os.execvp(command[0], command)
         case "audit":
             audit.report(cluster, said.minutes)
+        case "domains":
+            return e2e.summary(check.domains(cluster))
         case "test-chart":
             return e2e.summary(check.specs(chart.check()))
         case "test-cluster":

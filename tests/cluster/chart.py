@@ -21,6 +21,7 @@ CHART = DEPLOY / "chart"
 SERVER = "https://192.0.2.1:6443"
 POOL = "loadBalancer.pools[0].name=public,loadBalancer.pools[0].addresses={198.51.100.16/28}"
 LOAD_BALANCER = f"loadBalancer.enabled=true,{POOL}"
+BGP = "bgp.myASN=4200000001,bgp.peerAddress=192.0.2.254,bgp.peerASN=65000"
 FEATURES = ("nativeRouting", "services", "dns", "loadBalancer", "ingress", "gatewayAPI", "gossip", "flannelMigration")
 EVERYTHING = ",".join([*(f"{name}.enabled=true" for name in FEATURES), POOL, "policies.cilium=true"])
 # With these values, the agents need no permission to detect anything.
@@ -37,6 +38,7 @@ AGENT_NEEDS = {
     "encryption.enabled=true": SERVICES,
     LOAD_BALANCER: SERVICES | {"services get", "services/status patch"},
     "ingress.enabled=true,gatewayAPI.enabled=true": set(),
+    f"{BGP},bgp.passwordSecret=tor,bgp.advertisements[0].podCIDRs=true": set(),
     "gossip.enabled=true": set(),
     "nativeRouting.enabled=true": set(),
     "flannelMigration.enabled=true": set(),
@@ -59,6 +61,11 @@ REJECTED = {
     "policies.enabled=false,policies.cilium=true": "needs policies.enabled",
     "config.kubernetes.cilium_policies=true": "set policies.cilium",
     "policies.domains.proxyPort=53": "proxyPort",
+    BGP: "needs loadBalancer.enabled",
+    "bgp.myASN=65001": "needs peerAddress",
+    f"{LOAD_BALANCER},{BGP},bgp.password=secret": "password",
+    f"{LOAD_BALANCER},{BGP},bgp.peerAddress=router": "peerAddress",
+    "bgp.advertisements[0].podCIDRs=true": "needs a peer",
     "encryption.mode=strict": "mode",
     "config.encryption.port=51820": "needs encryption.enabled",
 }
@@ -266,13 +273,13 @@ def config_passes_through():
     return differences(wanted, {name: config.get(name) for name in wanted})
 
 
-def migration_values_are_valid():
+def migration_values_are_valid(objects="migration_settings.yaml", *settings):
     """Pastes the values that `check --migrate` prints into the chart, and checks with the result."""
-    check = [viaduct.built() / "viaduct", "check", "--migrate", viaduct.ROOT / "tests/migration_settings.yaml"]
+    check = [viaduct.built() / "viaduct", "check", "--migrate", viaduct.ROOT / "tests" / objects]
     with tempfile.TemporaryDirectory() as temporary:
         values, config = Path(temporary, "values.yaml"), Path(temporary, "viaduct.toml")
         values.write_text(next(it for it in output(*check).split("\n\n") if it.startswith("# Chart values")))
-        config.write_text(configuration(render(EXPLICIT, files=[values])))
+        config.write_text(configuration(render(EXPLICIT, *settings, files=[values])))
         report = json.loads(output("env", "NODE_NAME=a", *check, "--json", f"--config={config}"))
     return [str(finding) for it in report["objects"] for finding in it["findings"]]
 
@@ -290,6 +297,19 @@ def domain_settings_are_optional():
     rendered = [render(*(f"policies.domains.{key}" for key in it.split())) for it in settings]
     wanted = [None, {"min_ttl_s": 5}, {"max_per_pod": 100, "max_per_namespace": 2000000, "proxy_port": 5353}]
     return differences(wanted, [tomllib.loads(configuration(it)).get("domains") for it in rendered])
+
+
+def bgp_is_rendered():
+    """Checks the three values, the password's file, and every key that the migration check prints."""
+    objects = render(LOAD_BALANCER, BGP, "bgp.passwordSecret=tor")
+    pod = objects["DaemonSet", "viaduct", "viaduct"]["spec"]["template"]["spec"]
+    mount = next(it for it in pod["containers"][0]["volumeMounts"] if it["name"] == "bgp")
+    (source,) = next(it for it in pod["volumes"] if it["name"] == "bgp")["projected"]["sources"]
+    peer = {"my_asn": 4200000001, "peer_address": "192.0.2.254", "peer_asn": 65000}
+    peer["password_file"] = f"{mount['mountPath']}/{source['secret']['items'][0]['path']}"
+    found = [tomllib.loads(configuration(it)).get("bgp") for it in (objects, render("bgp=null"))]
+    wrong = differences([{"peers": [peer]}, None], found)
+    return wrong + migration_values_are_valid("bgp/migration.yaml", LOAD_BALANCER)
 
 
 def keys_are_random():
@@ -333,6 +353,7 @@ def check():
         "the values of the migration check resolve its findings": migration_values_are_valid(),
         "ingress.compatibility is rendered only if set": compatibility_is_optional(),
         "policies.domains is rendered only if set": domain_settings_are_optional(),
+        "the BGP values reach the agent": bgp_is_rendered(),
         "gossip keys are random": keys_are_random(),
         "the chart has the version of the crates": versions_agree(),
     }

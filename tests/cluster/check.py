@@ -6,7 +6,9 @@ from pathlib import Path
 
 import admission
 import chart
+import domain_rules
 import e2e
+import helm
 import images
 import ingress
 import interrupted
@@ -57,6 +59,11 @@ def specs(results):
     return [e2e.Spec(text, "failed" if bad else "passed", "\n".join(bad)) for text, bad in results.items()]
 
 
+def domains(cluster):
+    """Runs the check of policies with domain names, and returns its spec."""
+    return specs({"domainNames and toFQDNs are enforced, also across a restart": domain_rules.check(cluster)})
+
+
 def disturbed(cluster):
     """Routers that say that somebody has changed their firewall table, though nobody does."""
     kubectl = cluster.control.kubectl
@@ -86,6 +93,7 @@ def check(cluster, network, conformance):
     results = specs(results) + upstream
     if network == "viaduct":
         results += specs({"nobody changes the routers' firewall tables": disturbed(cluster)})
+        results += domains(cluster) if cluster.network is helm else []
         results += specs({"pods and Services work after a reboot without kube-proxy": reboot.check(cluster, deployment)})
         results += specs({"an uninstallation leaves nothing": removal.check(cluster)})
     return e2e.summary(results)

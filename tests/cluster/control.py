@@ -9,6 +9,14 @@ PODS = ("10.244.0.0/16", "fd00:244::/56")
 POOL = ("10.90.0.128/26", "fd00:90::80/122")
 CLIENT = ("10.91.0.1", "fd00:91::1")
 SERVICES = ("10.96.0.0/16", "fd00:96::/112")
+# Further addresses of this machine, by their names in its DNS server.
+SITES = {
+    "first.allowed.test": "10.92.0.1",
+    "tcp.allowed.test": "10.92.0.2",
+    "late.allowed.test": "10.92.0.3",
+    "six.allowed.test": "fd00:92::1",
+    "denied.test": "10.92.0.4",
+}
 # node-1 runs the control plane.
 API_SERVER = "https://10.90.0.1:6443"
 
@@ -37,5 +45,8 @@ class Control(Machine):
         for client, pool in zip(CLIENT, POOL):
             self.run("ip", "address", "add", client, "dev", "lo")
             self.run("ip", "route", "add", pool, "dev", "switch", "src", client)
-        self.write("/etc/Corefile", f".:53 {{\n  bind {ADDRESSES[0]}\n  hosts /dev/null {{\n    {ADDRESSES[0]} control.test\n  }}\n}}\n")
+        for address in SITES.values():
+            self.run("ip", "address", "add", address, "dev", "lo")
+        hosts = "".join(f"    {address} {name}\n" for name, address in (SITES | {"control.test": ADDRESSES[0]}).items())
+        self.write("/etc/Corefile", f".:53 {{\n  bind {ADDRESSES[0]}\n  hosts /dev/null {{\n{hosts}  }}\n}}\n")
         self.daemon("coredns", self.program("coredns"), "-conf", "/etc/Corefile")
