@@ -29,8 +29,7 @@ impl IngressSite {
         Self::with_environment(servers, objects, keys, &[])
     }
 
-    /// Like [`new`](Self::new), with extra environment variables for the proxy. `HOSTS_FILE` names
-    /// a file to bind-mount over its `/etc/hosts`.
+    /// Like [`new`](Self::new), with extra environment variables for the proxy.
     pub fn with_environment(
         servers: &[&str],
         objects: &str,
@@ -53,12 +52,7 @@ impl IngressSite {
         );
         fs::write(&file, config).expect("a configuration");
         ingress();
-        let mut command = namespace.command("env");
-        if variables.iter().any(|it| it.0 == "HOSTS_FILE") {
-            let mount = "mount --bind \"$HOSTS_FILE\" /etc/hosts && exec \"$@\"";
-            command.args(["unshare", "--mount", "sh", "-c", mount, "sh"]);
-        }
-        command.arg(env!("CARGO_BIN_EXE_viaduct"));
+        let mut command = namespace.command(env!("CARGO_BIN_EXE_viaduct"));
         command.args(["ingress", "run", "--config"]).arg(file);
         command.envs(variables.iter().copied());
         let site = Self {
