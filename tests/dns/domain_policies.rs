@@ -229,6 +229,7 @@ fn limits_and_unreachable_dns_are_reported() {
     let (app, agent) = (&cluster.pods[0].namespace, &cluster.agents[0]);
     let reports = |text: &str| wait_for(text, || agent.problems_text().contains(text));
     (app.lookup(Tcp, KUBE_DNS[0], "many.example.com")).expect("a response");
+    app.connections("203.0.113.100", 8080, 1);
     connect(app, "203.0.113.1", ALLOWED);
     assert_eq!(metric(agent, "viaduct_domain_addresses"), 100);
     reports("Pod shop/veth-app: it has reached the limit of 100 addresses");

@@ -148,6 +148,12 @@ async fn accept_tcp(service: &Arc<impl DnsService>, listener: &TcpListener) -> i
         let (stream, client) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
+            // A lack of descriptors must not close the UDP socket.
+            Err(error) if error.kind() != io::ErrorKind::InvalidInput => {
+                tracing::warn!("cannot accept a DNS connection: {error}");
+                sleep(BIND_RETRY_INTERVAL).await;
+                continue;
+            }
             Err(error) => return error,
         };
         let Some(slot) = service.admit(client.ip()) else {

@@ -7,13 +7,14 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use viaduct_model::ObjectName;
 use viaduct_policy::domains::LearnedAddress;
 
-use crate::util::files::{replace, set_aside, with_suffix};
+use crate::util::files::{set_aside, with_suffix};
 
 const HEADER: &str = "{\"version\":1}\n";
 /// The number of outdated lines that are always tolerated.
@@ -30,6 +31,8 @@ pub(super) struct Journal {
     /// `None` until the first rewrite. An error lasts until the next one.
     file: Option<io::Result<File>>,
     lines: usize,
+    /// The lines that have been appended during the current rewrite.
+    appended: Option<String>,
 }
 
 fn encode(records: &[Record]) -> String {
@@ -61,12 +64,24 @@ fn decode(line: &str) -> Option<Record> {
     Some((pod, learned))
 }
 
+/// Does the slow part of a rewrite, during which records can be appended.
+pub(super) fn write_new(path: &Path, records: &[Record]) -> io::Result<File> {
+    let mut options = File::options();
+    let mut file = (options.write(true).create(true).truncate(true).mode(0o600)).open(path)?;
+    file.write_all(HEADER.as_bytes())?;
+    for chunk in records.chunks(SLACK) {
+        file.write_all(encode(chunk).as_bytes())?;
+    }
+    Ok(file)
+}
+
 impl Journal {
     pub(super) const fn new(path: PathBuf) -> Self {
         Self {
             path,
             file: None,
             lines: 0,
+            appended: None,
         }
     }
 
@@ -92,30 +107,45 @@ impl Journal {
         (records, modified.map_or(0, unix_seconds))
     }
 
+    pub(super) fn remove(&self) {
+        let _ = fs::remove_file(&self.path);
+    }
+
     pub(super) fn append(&mut self, records: &[Record]) {
+        let text = encode(records);
         self.lines += records.len();
+        if let Some(appended) = &mut self.appended {
+            appended.push_str(&text);
+        }
         if let Some(Ok(file)) = &mut self.file
-            && let Err(error) = file.write_all(encode(records).as_bytes())
+            && let Err(error) = file.write_all(text.as_bytes())
         {
             self.file = Some(Err(error));
         }
     }
 
-    /// Records that the agent runs. Replaces the file with `all` records, of which there are at most
-    /// `count`, if it is incomplete or most of its lines are outdated.
-    pub(super) fn maintain(&mut self, count: usize, all: impl FnOnce() -> Vec<Record>) {
+    /// Records that the agent runs. If the file is incomplete, or has far more than `count` lines,
+    /// begins a rewrite, and returns the path for [`write_new`].
+    pub(super) fn check(&mut self, count: usize) -> Option<PathBuf> {
         if let Some(Ok(file)) = &self.file
             && self.lines <= 2 * count + SLACK
             && self.path.exists()
         {
             let _ = file.set_modified(SystemTime::now());
-            return;
+            return None;
         }
-        let (records, path) = (all(), &self.path);
-        let text = HEADER.to_owned() + &encode(&records);
-        let replaced = replace(path, &with_suffix(path, "new"), text.as_bytes(), 0o600);
-        self.file = Some(replaced.and_then(|()| File::options().append(true).open(path)));
-        self.lines = records.len();
+        (self.lines, self.appended) = (count, Some(String::new()));
+        Some(with_suffix(&self.path, "new"))
+    }
+
+    /// Completes the result of [`write_new`], and puts it in place.
+    pub(super) fn finish_rewrite(&mut self, new: io::Result<File>) {
+        let (appended, path) = (self.appended.take(), with_suffix(&self.path, "new"));
+        let replaced = new.and_then(|mut file| {
+            file.write_all(appended.unwrap_or_default().as_bytes())?;
+            fs::rename(&path, &self.path).map(|()| file)
+        });
+        self.file = Some(replaced.inspect_err(|_| drop(fs::remove_file(&path))));
     }
 
     pub(super) fn problem(&self) -> Option<String> {
@@ -139,8 +169,9 @@ mod tests {
         let mut journal = Journal::new(directory.path().join("a.domains"));
         fs::write(&journal.path, format!("{FIXTURE}[\"shop\",\"we")).expect("a file");
         let (records, _) = journal.read();
-        journal.maintain(1, || records[..1].to_vec());
+        let new = write_new(&journal.check(1).expect("a rewrite"), &records[..1]);
         journal.append(&records[1..]);
+        journal.finish_rewrite(new);
         assert_eq!(fs::read_to_string(&journal.path).expect("a file"), FIXTURE);
 
         fs::write(&journal.path, FIXTURE.replace(":1}", ":2}")).expect("a file");

@@ -80,6 +80,8 @@ impl DomainPolicies {
     /// Blocks.
     pub(crate) fn prepare(&self, ruleset: &PolicyRuleset) {
         let Some(plan) = &ruleset.policies.dns_proxy else {
+            // A later rule must not revive the addresses of a previous agent.
+            self.store.lock().journal.remove();
             return;
         };
         if self.plan.borrow().as_ref() == Some(plan) {
@@ -125,11 +127,14 @@ impl DomainPolicies {
 
     /// Connections between pods are in the flow table, and all others in conntrack.
     async fn sweep(&self, router: &SharedRouter) -> io::Result<()> {
-        let pods = self.store.read().learned.pods_to_sweep();
+        let pods: BTreeSet<_> = (self.store.lock().learned.pods())
+            .flat_map(|it| it.1)
+            .copied()
+            .collect();
         if pods.is_empty() {
             return Ok(());
         }
-        let mut connections: BTreeSet<_> = connected_addresses(&pods).await?;
+        let mut connections = connected_addresses(&pods).await?;
         connections.extend(router.lock().connected_pods(&pods)?);
         self.store.change(|it| it.learned.sweep(&connections));
         Ok(())
@@ -145,7 +150,7 @@ impl DomainPolicies {
 
     /// Lists the names that a local pod has resolved, or only those of the address `peer`.
     pub(crate) fn resolved(&self, pod: &ObjectName, peer: Option<IpAddr>) -> Vec<ResolvedName> {
-        let (state, now) = (self.store.read(), store::now());
+        let (state, now) = (self.store.lock(), store::now());
         let names = state.learned.of_pod(pod, peer).map(|it| ResolvedName {
             has_expired: it.expires <= now,
             name: it.name,
@@ -158,7 +163,7 @@ impl DomainPolicies {
     pub(crate) fn status(&self) -> Option<DomainStatus> {
         let plan = self.plan.borrow().clone()?;
         let proxy = self.proxy.get()?;
-        let mut status = DomainStatus::new(&self.config, &plan, proxy, &self.store.read());
+        let mut status = DomainStatus::new(&self.config, &plan, proxy, &self.store.lock());
         status.problems.extend(self.heartbeat.problem());
         Some(status)
     }

@@ -4,7 +4,7 @@ use std::io;
 
 use viaduct_config::DomainsConfig;
 use viaduct_dns::{DnsProxy, ProxyCounts};
-use viaduct_fib::DnsProxyPlan;
+use viaduct_fib::{DnsProxyPlan, Protocol};
 use viaduct_model::{ObjectRef, Problem};
 use viaduct_policy::domains::Limit;
 
@@ -53,11 +53,14 @@ fn without_dns(plan: &DnsProxyPlan) -> impl Iterator<Item = Problem> {
         )
     } else {
         (
-            "it may reach no ready server of the cluster's DNS",
+            "it may reach no ready server of the cluster's DNS over UDP",
             "allow its egress to the pods `k8s-app: kube-dns` in kube-system, on port 53",
         )
     };
-    let clients = plan.clients.iter().filter(|it| it.servers.is_empty());
+    let clients = plan
+        .clients
+        .iter()
+        .filter(|it| !it.servers.iter().any(|it| it.protocol == Protocol::Udp));
     clients.map(move |client| {
         let pod = ObjectRef::new("v1", "Pod", pod_name(client));
         Problem::new(pod, "", cause, "its domain rules learn no addresses", fix)
@@ -78,7 +81,7 @@ fn at_limit(config: &DomainsConfig, state: &State) -> impl Iterator<Item = Probl
             ObjectRef::new("v1", "Pod", pod.clone()),
             "",
             format!("{owner} has reached the limit of {limit} addresses of domain names"),
-            "the addresses that expire first are denied early",
+            "the least recently used addresses are denied early",
             format!("raise `{key}` or lower `min_ttl_s` in [domains]"),
         )
     })

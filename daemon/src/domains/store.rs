@@ -9,9 +9,9 @@ use viaduct_dns::{AddressSink, Resolution};
 use viaduct_fib::{DnsClient, DomainSet};
 use viaduct_model::ObjectName;
 use viaduct_nftables::{LiveSets, NftError};
-use viaduct_policy::domains::{DomainLists, LearnedAddress, LearnedAddresses, Limits};
+use viaduct_policy::domains::{DomainLists, LearnedAddresses, Limits};
 
-use super::journal::{Journal, unix_seconds};
+use super::journal::{Journal, unix_seconds, write_new};
 
 pub(super) fn now() -> u64 {
     unix_seconds(SystemTime::now())
@@ -39,17 +39,6 @@ pub(super) struct State {
     pub(super) failure: Option<NftError>,
 }
 
-impl State {
-    fn maintain_journal(&mut self) {
-        let learned = &self.learned;
-        self.journal.maintain(learned.size(), || {
-            let pods = learned.pods();
-            pods.flat_map(|(pod, ..)| learned.of_pod(pod, None).map(|it| (pod.clone(), it)))
-                .collect()
-        });
-    }
-}
-
 impl Store {
     pub(super) fn new(config: &Config) -> Self {
         let learned = LearnedAddresses::new(Limits {
@@ -67,13 +56,13 @@ impl Store {
         }
     }
 
-    pub(super) fn read(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Changes the state. The kernel gets the result with the next [`Self::flush`].
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.read();
+        let mut state = self.lock();
         let result = change(&mut state);
         let (sets, version) = state.learned.sets();
         self.sets.set_desired(sets, version);
@@ -83,7 +72,7 @@ impl Store {
     /// Commits the pending changes. Blocks.
     pub(super) fn flush(&self) {
         let result = self.sets.commit();
-        self.read().failure = result.err();
+        self.lock().failure = result.err();
     }
 
     /// Applies the pods' current rules, whose domain peers have these `numbers` in nftables.
@@ -99,7 +88,7 @@ impl Store {
             changed.insert(pod_name(client), (client.addresses.clone(), lists));
         }
         let mut deselected = Vec::new();
-        for (pod, addresses, lists) in self.read().learned.pods() {
+        for (pod, addresses, lists) in self.lock().learned.pods() {
             match changed.get(pod) {
                 Some(new) if new.0 == addresses && new.1.keys().eq(lists.keys()) => {
                     changed.remove(pod);
@@ -112,7 +101,7 @@ impl Store {
         }
         // A selected pod comes last, because it may have taken over another's address.
         for (pod, (addresses, lists)) in deselected.into_iter().chain(changed) {
-            let names = (self.read().learned.of_pod(&pod, None).map(|it| it.name)).collect();
+            let names = (self.lock().learned.of_pod(&pod, None).map(|it| it.name)).collect();
             let matches = LearnedAddresses::match_names(&lists, names);
             self.change(|it| (it.learned).set_pod(&pod, (&addresses, lists), matches, now()));
         }
@@ -127,46 +116,47 @@ impl Store {
                 if learned.expires > ended {
                     learned.expires = learned.expires.max(now + self.min_ttl);
                 }
-                state.learned.learn(&pod, &learned, now);
+                let address = (learned.address, learned.expires);
+                state.learned.learn((&pod, &learned.name), [address], now);
             }
-            state.maintain_journal();
         });
+        self.maintain_journal();
     }
 
     /// Expires addresses. Blocks.
     pub(super) fn expire(&self) {
-        self.change(|state| {
-            state.learned.expire(now());
-            state.maintain_journal();
-        });
+        self.change(|state| state.learned.expire(now()));
         self.flush();
+        self.maintain_journal();
+    }
+
+    fn maintain_journal(&self) {
+        let mut state = self.lock();
+        let size = state.learned.size();
+        let Some(path) = state.journal.check(size) else {
+            return;
+        };
+        let learned = &state.learned;
+        let records: Vec<_> = (learned.pods())
+            .flat_map(|(pod, ..)| learned.of_pod(pod, None).map(|it| (pod.clone(), it)))
+            .collect();
+        drop(state);
+        let new = write_new(&path, &records);
+        self.lock().journal.finish_rewrite(new);
     }
 }
 
 impl AddressSink for Store {
     fn record(&self, client: &DnsClient, resolution: &Resolution) -> Option<u64> {
-        let (pod, now) = (pod_name(client), now());
+        let (pod, name, now) = (pod_name(client), resolution.name.as_str().into(), now());
+        // `now` is rounded down.
+        let addresses = (resolution.addresses.iter())
+            .map(|&(address, ttl)| (address, now + 1 + self.min_ttl.max(ttl.into())));
         let version = self.change(|state| {
-            let mut records = Vec::new();
-            for (index, name) in resolution.names.iter().enumerate() {
-                if index > 0 && !state.learned.has_rule_for(&pod, name) {
-                    continue;
-                }
-                let name: Arc<str> = name.as_str().into();
-                for &(address, ttl) in &resolution.addresses {
-                    let learned = LearnedAddress {
-                        name: Arc::clone(&name),
-                        address,
-                        // `now` is rounded down.
-                        expires: now + 1 + self.min_ttl.max(ttl.into()),
-                    };
-                    if state.learned.learn(&pod, &learned, now) {
-                        records.push((pod.clone(), learned));
-                    }
-                }
-            }
+            let (changed, version) = state.learned.learn((&pod, &name), addresses, now);
+            let records: Vec<_> = changed.into_iter().map(|it| (pod.clone(), it)).collect();
             state.journal.append(&records);
-            state.learned.version_for(&pod)
+            version
         });
         (version > self.sets.installed_version()).then_some(version)
     }

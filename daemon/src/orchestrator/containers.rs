@@ -87,10 +87,10 @@ impl Orchestrator {
                 Err(error) => drop(reply.send(Err(error))),
             }
         }
-        match self.validate_and_apply(change).await {
+        match Box::pin(self.validate_and_apply(change)).await {
             Ok(()) => {
                 self.save();
-                let connected = self.confirm_attachments(accepted).await;
+                let connected = Box::pin(self.confirm_attachments(accepted)).await;
                 let gone = detaching.into_iter().map(|(_, reply)| (reply, Ok(())));
                 for (reply, done) in connected.into_iter().chain(gone) {
                     // The change stays even if the client has disconnected.

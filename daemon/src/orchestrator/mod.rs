@@ -223,7 +223,7 @@ impl Orchestrator {
             match request {
                 ChangeRequest::Container(request) => containers.push((request, reply)),
                 ChangeRequest::Add(kind, entry) => {
-                    let change = self.addition(kind, entry).await;
+                    let change = Box::pin(self.addition(kind, entry)).await;
                     Box::pin(self.apply_and_reply(change, reply)).await;
                 }
                 ChangeRequest::Remove(kind, key) => {

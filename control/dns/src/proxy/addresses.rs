@@ -14,8 +14,8 @@ const MAX_CNAMES: usize = 16;
 /// The addresses at the end of a response's CNAME chain.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Resolution {
-    /// The queried name, and then the target of each CNAME.
-    pub names: Vec<String>,
+    /// The queried name. A CNAME's target gains nothing: any zone could give it an address.
+    pub name: String,
     /// The addresses, each with its TTL in seconds.
     pub addresses: Vec<(IpAddr, u32)>,
 }
@@ -29,19 +29,17 @@ impl Resolution {
         };
         let (code, answers) = (response.result.code, response.result.answers);
         let mut name = question.name().clone();
-        let mut names = vec![domain_name(&name)];
         for _ in 0..MAX_CNAMES {
             let mut own = answers.iter().filter(|it| it.name == name);
             let Some(target) = own.find_map(cname_target) else {
                 break;
             };
-            names.push(domain_name(&target));
             name = target;
         }
         let own = answers.iter().filter(|it| it.name == name);
         let addresses: Vec<_> = own.filter_map(address).collect();
-        (code == ResponseCode::NoError && !addresses.is_empty())
-            .then_some(Self { names, addresses })
+        let name = domain_name(question.name());
+        (code == ResponseCode::NoError && !addresses.is_empty()).then_some(Self { name, addresses })
     }
 }
 
@@ -81,7 +79,7 @@ mod tests {
         response.additionals = vec![a("cdn.b.", 5, 4)];
         let packet = response.to_vec().expect("a message");
         let expected = Resolution {
-            names: vec!["api.a".into(), "cdn.b".into()],
+            name: "api.a".into(),
             addresses: vec![([10, 0, 0, 1].into(), 5), ([10, 0, 0, 3].into(), 0)],
         };
         assert_eq!(Resolution::parse(&packet, 7, &question), Some(expected));

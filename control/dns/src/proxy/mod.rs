@@ -25,7 +25,7 @@ use crate::server::DnsServer;
 use crate::service::{DnsService, lock};
 
 /// The limits of one pod address. There is no total limit, which one tenant could use up.
-const MAX_CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 32;
 const MAX_PENDING_QUERIES: usize = 256;
 
 /// The receiver of the addresses in responses.
@@ -69,7 +69,9 @@ struct Proxy {
     relays: Relays,
     sink: Arc<dyn AddressSink>,
     connections: Arc<ClientLimiter>,
-    queries: Arc<ClientLimiter>,
+    udp_queries: Arc<ClientLimiter>,
+    /// Each of these needs a connection to the server.
+    tcp_queries: Arc<ClientLimiter>,
     counts: Mutex<ProxyCounts>,
 }
 
@@ -103,7 +105,8 @@ impl DnsProxy {
             relays: Relays::default(),
             sink,
             connections: ClientLimiter::new(usize::MAX, MAX_CONNECTIONS),
-            queries: ClientLimiter::new(usize::MAX, MAX_PENDING_QUERIES),
+            tcp_queries: ClientLimiter::new(usize::MAX, 2 * MAX_CONNECTIONS),
+            udp_queries: ClientLimiter::new(usize::MAX, MAX_PENDING_QUERIES),
             counts: Mutex::default(),
         });
         let listeners = Listeners::start("dns-proxy", &shared, listen, heartbeat, async {})?;
@@ -178,9 +181,9 @@ impl DnsService for Proxy {
             return reject(&request, ResponseCode::NotImp);
         };
         let name = domain_name(question.name());
-        let protocol = match transport {
-            DnsTransport::Udp => Protocol::Udp,
-            DnsTransport::Tcp => Protocol::Tcp,
+        let (protocol, slots) = match transport {
+            DnsTransport::Udp => (Protocol::Udp, &self.udp_queries),
+            DnsTransport::Tcp => (Protocol::Tcp, &self.tcp_queries),
         };
         let servers = client.servers.iter();
         let servers = servers.filter(|it| it.protocol == protocol && it.enforced.allows(&name));
@@ -189,7 +192,7 @@ impl DnsService for Proxy {
             lock(&self.counts).refused += 1;
             return reject(&request, ResponseCode::Refused);
         };
-        let Some(slot) = self.queries.try_acquire(source) else {
+        let Some(slot) = slots.try_acquire(source) else {
             lock(&self.counts).overloaded += 1;
             return reject(&request, ResponseCode::ServFail);
         };

@@ -54,25 +54,26 @@ pub struct LearnedAddress {
     pub expires: u64,
 }
 
-/// The states of an address, in the order of eviction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum State {
-    /// No rule has the name. The address is kept for diagnostics, and for a later rule.
-    Unmatched,
-    Expired,
-    Valid,
-    /// Expired, and the last sweep found a connection.
-    Connected,
-}
-
 type Key = (IpAddr, Arc<str>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Entry {
-    state: State,
     expires: u64,
-    /// The numbers of the current and former lists that have the name.
-    lists: Box<[u32]>,
+    is_valid: bool,
+    /// The numbers of the current and former lists that have the name. Without any, the address is
+    /// kept only for diagnostics, and for a later rule.
+    lists: Arc<[u32]>,
+    /// The number of the last use: a response, or a connection that a sweep found.
+    last_use: u64,
+    /// A version of the nftables sets that has the entry's elements.
+    version: u64,
+}
+
+impl Entry {
+    /// Returns the order of eviction: unmatched entries go first, then the least recently used.
+    fn rank(&self) -> (bool, u64) {
+        (!self.lists.is_empty(), self.last_use)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -83,11 +84,11 @@ struct PodEntries {
     former_lists: Vec<DomainLists>,
     changed: u64,
     entries: BTreeMap<Key, Entry>,
-    eviction_order: BTreeSet<(State, u64, Key)>,
+    by_rank: BTreeMap<(bool, u64), Key>,
+    /// No valid entry expires before this time.
+    next_expiry: u64,
     /// The count to which the limits apply.
     size: usize,
-    /// The version of the elements from which on they have all of `entries`.
-    version: u64,
     last_eviction: Option<(Limit, u64)>,
 }
 
@@ -97,63 +98,74 @@ fn matching<'a>(lists: &'a DomainLists, name: &'a str) -> impl Iterator<Item = u
 }
 
 impl PodEntries {
-    fn weight(&self, entry: &Entry) -> usize {
-        let current = entry.lists.iter().filter(|it| self.lists.contains_key(it));
-        current.count().max(1)
+    fn current<'a>(&'a self, lists: &'a [u32]) -> impl Iterator<Item = u32> + 'a {
+        (lists.iter().copied()).filter(|it| self.lists.contains_key(it))
     }
 
-    /// Adds an entry, or replaces the one of that key. An element of both stays in its set.
-    fn insert(&mut self, key: Key, mut entry: Entry, elements: &mut DomainElements) {
-        if entry.lists.is_empty() {
-            entry.state = State::Unmatched;
+    fn weight(&self, lists: &[u32]) -> usize {
+        self.current(lists).count().max(1)
+    }
+
+    fn has_unmatched(&self) -> bool {
+        self.by_rank.keys().next().is_some_and(|it| !it.0)
+    }
+
+    /// Adds an entry, or replaces the one of that key. Returns the entry's version.
+    fn insert(&mut self, key: Key, mut entry: Entry, elements: &mut DomainElements) -> u64 {
+        // An element of both entries stays in its set.
+        elements.add(&entry.lists, &self.addresses, key.0, entry.is_valid);
+        let version = match self.remove(&key, elements) {
+            _ if entry.lists.is_empty() => 0,
+            Some(old) if old.is_valid && old.lists == entry.lists => old.version,
+            _ => elements.version(),
+        };
+        entry.version = version;
+        if entry.is_valid {
+            self.next_expiry = self.next_expiry.min(entry.expires);
         }
-        let is_valid = entry.state == State::Valid;
-        if elements.add(&entry.lists, &self.addresses, key.0, is_valid) {
-            self.version = elements.version();
-        }
-        self.remove(&key, elements);
-        self.size += self.weight(&entry);
-        (self.eviction_order).insert((entry.state, entry.expires, key.clone()));
+        self.size += self.weight(&entry.lists);
+        self.by_rank.insert(entry.rank(), key.clone());
         self.entries.insert(key, entry);
+        version
     }
 
     fn remove(&mut self, key: &Key, elements: &mut DomainElements) -> Option<Entry> {
         let entry = self.entries.remove(key)?;
-        let is_valid = entry.state == State::Valid;
-        elements.remove(&entry.lists, &self.addresses, key.0, is_valid);
-        self.size -= self.weight(&entry);
-        (self.eviction_order).remove(&(entry.state, entry.expires, key.clone()));
+        elements.remove(&entry.lists, &self.addresses, key.0, entry.is_valid);
+        self.size -= self.weight(&entry.lists);
+        self.by_rank.remove(&entry.rank());
         Some(entry)
     }
 
     /// Removes all entries, and returns them with the last to be evicted first.
     fn drain(&mut self, elements: &mut DomainElements) -> Vec<(Key, Entry)> {
-        let keys = take(&mut self.eviction_order).into_iter().rev();
-        keys.filter_map(|(.., key)| self.remove(&key, elements).map(|entry| (key, entry)))
+        let keys = take(&mut self.by_rank).into_values().rev();
+        keys.filter_map(|key| self.remove(&key, elements).map(|entry| (key, entry)))
             .collect()
     }
 
-    /// Returns the keys of the entries in `state` that expire by `time`.
-    fn due(&self, state: State, time: u64) -> impl Iterator<Item = &Key> {
-        let first = (state, 0, (Ipv4Addr::UNSPECIFIED.into(), Arc::default()));
-        let from = self.eviction_order.range(first..);
-        (from.take_while(move |it| it.0 == state && it.1 <= time)).map(|it| &it.2)
+    fn select(&self, is_wanted: impl Fn(IpAddr, &Entry) -> bool) -> Vec<(Key, Entry)> {
+        let wanted = self.entries.iter().filter(|it| is_wanted(it.0.0, it.1));
+        wanted.map(|it| (it.0.clone(), it.1.clone())).collect()
     }
 
-    /// Gives the entries in `state` that expire by `time` the `next` state, or else removes them.
-    fn advance(
-        &mut self,
-        (state, time): (State, u64),
-        elements: &mut DomainElements,
-        next: impl Fn(IpAddr) -> Option<State>,
-    ) {
-        for key in self.due(state, time).cloned().collect::<Vec<_>>() {
-            let next = next(key.0);
-            if next != Some(state)
-                && let (Some(entry), Some(state)) = (self.remove(&key, elements), next)
-            {
-                self.insert(key, Entry { state, ..entry }, elements);
+    fn expire(&mut self, now: u64, elements: &mut DomainElements) {
+        self.last_eviction
+            .take_if(|it| it.1 + REPORT_SECONDS <= now);
+        if self.changed + GRACE_SECONDS <= now && !take(&mut self.former_lists).is_empty() {
+            let has_former = |_, it: &Entry| self.current(&it.lists).count() < it.lists.len();
+            for (key, mut entry) in self.select(has_former) {
+                entry.lists = self.current(&entry.lists).collect();
+                self.insert(key, entry, elements);
             }
+        }
+        if self.next_expiry <= now {
+            for (key, mut entry) in self.select(|_, it| it.is_valid && it.expires <= now) {
+                entry.is_valid = false;
+                self.insert(key, entry, elements);
+            }
+            let valid = self.entries.values().filter(|it| it.is_valid);
+            self.next_expiry = valid.map(|it| it.expires).min().unwrap_or(u64::MAX);
         }
     }
 }
@@ -164,6 +176,7 @@ pub struct LearnedAddresses {
     limits: Limits,
     pods: BTreeMap<ObjectName, PodEntries>,
     elements: DomainElements,
+    uses: u64,
     evictions: u64,
 }
 
@@ -174,6 +187,7 @@ impl LearnedAddresses {
             limits,
             pods: BTreeMap::new(),
             elements: DomainElements::default(),
+            uses: 0,
             evictions: 0,
         }
     }
@@ -181,11 +195,6 @@ impl LearnedAddresses {
     /// Returns the nftables sets, and their version.
     pub fn sets(&self) -> (Table, u64) {
         (self.elements.table(), self.elements.version())
-    }
-
-    /// Returns the version of the sets that has all addresses of `pod`.
-    pub fn version_for(&self, pod: &ObjectName) -> u64 {
-        self.pods.get(pod).map_or(0, |it| it.version)
     }
 
     /// Lists the pods, with their addresses and lists.
@@ -233,47 +242,61 @@ impl LearnedAddresses {
             };
             let former = entry.lists.iter().filter(is_former);
             entry.lists = former.chain(&*current).copied().collect();
-            if entry.state == State::Unmatched {
-                entry.state = State::Valid;
-            }
             pod.insert(key, entry, &mut self.elements);
         }
         self.make_room(name, 0, true, now);
     }
 
-    /// Returns whether a rule of `pod` has `name`.
-    pub fn has_rule_for(&self, pod: &ObjectName, name: &str) -> bool {
-        (self.pods.get(pod)).is_some_and(|it| matching(&it.lists, name).next().is_some())
-    }
-
-    /// Records an address for a pod. Returns whether it is new, or expires later than it did.
-    pub fn learn(&mut self, name: &ObjectName, learned: &LearnedAddress, now: u64) -> bool {
-        let (key, expires) = ((learned.address, learned.name.clone()), learned.expires);
+    /// Records that a pod has resolved `domain` to `addresses`, each with its expiry. Returns those
+    /// that are new or expire later than they did, and a version of the sets that allows all.
+    pub fn learn(
+        &mut self,
+        (name, domain): (&ObjectName, &Arc<str>),
+        addresses: impl IntoIterator<Item = (IpAddr, u64)>,
+        now: u64,
+    ) -> (Vec<LearnedAddress>, u64) {
+        let (mut changed, mut version) = (Vec::new(), 0);
         let Some(pod) = self.pods.get(name) else {
-            return false;
+            return (changed, version);
         };
-        let known = pod.entries.get(&key);
-        let has_expired = |it: &Entry| matches!(it.state, State::Expired | State::Connected);
-        if known.is_some_and(|it| it.expires >= expires && !(has_expired(it) && expires > now)) {
-            return false;
-        }
         let lists = pod.former_lists.iter().chain([&pod.lists]);
-        let lists: BTreeSet<u32> = lists.flat_map(|it| matching(it, &key.1)).collect();
-        let entry = Entry {
-            state: if expires > now {
-                State::Valid
-            } else {
-                State::Expired
-            },
-            expires,
-            lists: lists.into_iter().collect(),
-        };
-        let weight = pod.weight(&entry);
-        let fits = known.is_some() || self.make_room(name, weight, !entry.lists.is_empty(), now);
-        if fits && let Some(pod) = self.pods.get_mut(name) {
-            pod.insert(key, entry, &mut self.elements);
+        let lists: BTreeSet<u32> = lists.flat_map(|it| matching(it, domain)).collect();
+        let lists: Arc<[u32]> = lists.into_iter().collect();
+        let weight = pod.weight(&lists);
+        // Further addresses would only evict the first ones.
+        let room = self.limits.per_pod.min(self.limits.per_namespace) / weight;
+        for (index, (address, expires)) in addresses.into_iter().enumerate() {
+            let key = (address, Arc::clone(domain));
+            let known = self.pods[name].entries.get(&key).map(|it| it.expires);
+            let fits = known.is_some()
+                || (index < room && self.make_room(name, weight, !lists.is_empty(), now));
+            let Some(pod) = self.pods.get_mut(name) else {
+                break;
+            };
+            if !fits {
+                if !lists.is_empty() {
+                    pod.last_eviction = Some((Limit::Pod, now));
+                    self.evictions += 1;
+                }
+                continue;
+            }
+            self.uses += 1;
+            let expires = expires.max(known.unwrap_or(0));
+            let entry = Entry {
+                expires,
+                is_valid: expires > now,
+                lists: Arc::clone(&lists),
+                last_use: self.uses,
+                version: 0,
+            };
+            version = version.max(pod.insert(key, entry, &mut self.elements));
+            changed.extend((known != Some(expires)).then(|| LearnedAddress {
+                name: Arc::clone(domain),
+                address,
+                expires,
+            }));
         }
-        fits
+        (changed, version)
     }
 
     /// Evicts addresses until `weight` more fit into the pod `name`, and returns whether they do. A
@@ -291,24 +314,24 @@ impl LearnedAddresses {
             let (limit, victim) = if neighbours.iter().any(is_full) {
                 (Limit::Pod, neighbours.into_iter().find(is_full))
             } else if total + weight > self.limits.per_namespace {
-                let largest = neighbours.into_iter().max_by_key(|it| it.1.size);
+                let largest = neighbours
+                    .into_iter()
+                    .max_by_key(|it| (it.1.has_unmatched(), it.1.size));
                 (Limit::Namespace, largest)
             } else {
                 return true;
             };
-            let Some((_, victim)) = victim else {
+            let Some((_, victim)) = victim.filter(|it| is_matched || it.1.has_unmatched()) else {
                 return false;
             };
-            let first = victim.eviction_order.first().cloned();
-            let is_loss = first.as_ref().is_none_or(|it| it.0 != State::Unmatched);
-            if is_loss && is_matched {
+            let Some(((was_matched, _), key)) = victim.by_rank.pop_first() else {
+                return false;
+            };
+            victim.remove(&key, &mut self.elements);
+            if was_matched {
                 victim.last_eviction = Some((limit, now));
                 self.evictions += 1;
             }
-            match first.filter(|_| is_matched || !is_loss) {
-                Some((.., key)) => victim.remove(&key, &mut self.elements),
-                None => return false,
-            };
         }
     }
 
@@ -324,36 +347,25 @@ impl LearnedAddresses {
 
     /// Applies the expiry of addresses, of former lists and of reports.
     pub fn expire(&mut self, now: u64) {
-        let is_settled = |pod: &PodEntries| pod.changed + GRACE_SECONDS <= now;
-        self.forget(|_, pod| pod.lists.is_empty() && is_settled(pod));
-        let elements = &mut self.elements;
+        self.forget(|_, pod| pod.lists.is_empty() && pod.changed + GRACE_SECONDS <= now);
         for pod in self.pods.values_mut() {
-            if is_settled(pod) {
-                pod.former_lists.clear();
-            }
-            pod.last_eviction.take_if(|it| it.1 + REPORT_SECONDS <= now);
-            pod.advance((State::Unmatched, now), elements, |_| None);
-            pod.advance((State::Valid, now), elements, |_| Some(State::Expired));
+            pod.expire(now, &mut self.elements);
         }
-    }
-
-    /// Returns the addresses of the pods that have something to [sweep](Self::sweep).
-    pub fn pods_to_sweep(&self) -> BTreeSet<IpAddr> {
-        let has = |pod: &PodEntries, state| pod.due(state, u64::MAX).next().is_some();
-        let pods = self.pods.values();
-        let pods = pods.filter(|it| has(it, State::Expired) || has(it, State::Connected));
-        pods.flat_map(|it| &it.addresses).copied().collect()
     }
 
     /// Forgets the expired addresses, except those in `connections`: pairs of a pod and its peer.
     pub fn sweep(&mut self, connections: &BTreeSet<(IpAddr, IpAddr)>) {
         for pod in self.pods.values_mut() {
             let own = pod.addresses.clone();
-            for state in [State::Connected, State::Expired] {
-                pod.advance((state, u64::MAX), &mut self.elements, |peer| {
-                    let is_connected = own.iter().any(|it| connections.contains(&(*it, peer)));
-                    is_connected.then_some(State::Connected)
-                });
+            let is_connected = |peer| own.iter().any(|it| connections.contains(&(*it, peer)));
+            for (key, mut entry) in pod.select(|peer, it| !it.is_valid || is_connected(peer)) {
+                if is_connected(key.0) {
+                    self.uses += 1;
+                    entry.last_use = self.uses;
+                    pod.insert(key, entry, &mut self.elements);
+                } else {
+                    pod.remove(&key, &mut self.elements);
+                }
             }
         }
     }

@@ -38,12 +38,8 @@ impl Store {
     /// Learns the address 192.0.2.`peer`, which expires at the time `peer`.
     fn learn(&mut self, n: u8, name: &str, peers: impl IntoIterator<Item = u8>) {
         for peer in peers {
-            let learned = LearnedAddress {
-                name: name.into(),
-                address: [192, 0, 2, peer].into(),
-                expires: peer.into(),
-            };
-            self.0.learn(&pod(n), &learned, 0);
+            let address = ([192, 0, 2, peer].into(), peer.into());
+            self.0.learn((&pod(n), &name.into()), [address], 0);
         }
     }
 
@@ -68,7 +64,7 @@ fn each_address_expires_alone_and_stays_while_connected() {
     let connection = ([10, 0, 0, 1].into(), [192, 0, 2, 5].into());
     store.0.sweep(&[connection].into());
     assert_eq!(store.peers(1, 1), [vec![9], vec![5, 9]]);
-    store.learn(1, "x.a", 10..20);
+    store.learn(1, "x.a", 17..20);
     assert_eq!(store.peers(1, 1)[1], [5, 17, 18, 19], "evicted last");
     store.0.expire(20);
     store.0.sweep(&BTreeSet::new());
@@ -98,9 +94,10 @@ fn a_changed_rule_gets_the_cached_addresses_and_the_old_one_keeps_learning() {
     store.learn(1, "x.b", [91]);
     store.set_rule(1, 1, 2, "x.*");
     store.learn(1, "x.a", [92]);
+    assert_eq!(store.peers(1, 1)[0], [90, 92]);
     store.0.expire(60);
     store.learn(1, "x.a", [93]);
-    assert_eq!(store.peers(1, 1)[0], [90, 92]);
+    assert_eq!(store.peers(1, 1), [[0; 0]; 2]);
     assert_eq!(store.peers(2, 1)[0], [90, 91, 92, 93]);
 }
 
@@ -110,4 +107,14 @@ fn a_reused_pod_ip_inherits_nothing() {
     store.learn(1, "x.a", [90]);
     store.set_rule(2, 1, 1, "*.a");
     assert_eq!(store.peers(1, 1), [[0; 0]; 2]);
+}
+
+#[test]
+fn new_addresses_replace_old_ones_that_have_longer_ttls() {
+    let mut store = Store::new(&[1, 2]);
+    store.learn(2, "unmatched.b", 50..53);
+    store.learn(1, "x.a", 90..94);
+    assert_eq!(store.0.evictions(), 0);
+    store.learn(1, "x.a", [90, 5, 6]);
+    assert_eq!(store.peers(1, 1)[0], [5, 6, 90, 93]);
 }

@@ -64,15 +64,9 @@ pub(crate) struct DomainElements {
 }
 
 impl DomainElements {
-    /// Adds `peer` to a pod's lists. Returns whether a set has grown.
-    pub(crate) fn add(
-        &mut self,
-        lists: &[u32],
-        pod: &[IpAddr],
-        peer: IpAddr,
-        is_valid: bool,
-    ) -> bool {
-        self.change(RefCountedSet::add, (lists, pod, peer), is_valid)
+    /// Adds `peer` to a pod's lists.
+    pub(crate) fn add(&mut self, lists: &[u32], pod: &[IpAddr], peer: IpAddr, is_valid: bool) {
+        self.change(RefCountedSet::add, (lists, pod, peer), is_valid);
     }
 
     /// Undoes [`Self::add`].
@@ -85,8 +79,7 @@ impl DomainElements {
         change: fn(&mut RefCountedSet, &Element),
         (lists, pod, peer): (&[u32], &[IpAddr], IpAddr),
         is_valid: bool,
-    ) -> bool {
-        let before = self.changes;
+    ) {
         let sets = &mut self.sets[usize::from(peer.is_ipv6())][..=usize::from(is_valid)];
         for &source in pod.iter().filter(|it| it.is_ipv6() == peer.is_ipv6()) {
             for &list in lists {
@@ -98,7 +91,6 @@ impl DomainElements {
                 }
             }
         }
-        self.changes != before
     }
 
     /// Returns a number above 0 that grows with each change.

@@ -82,7 +82,6 @@ pub(super) fn domains(all: &mut Metrics, status: &DomainStatus) {
 }
 
 #[cfg(test)]
-
 mod tests {
     use std::sync::Arc;
 
