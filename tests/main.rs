@@ -2,6 +2,7 @@
 
 mod af_xdp;
 mod agent;
+mod bgp;
 mod common;
 mod compat;
 mod datapath;

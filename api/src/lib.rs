@@ -8,6 +8,7 @@
 //! Replies tolerate missing and unknown fields, because the CLI and an agent can differ in version.
 #![forbid(unsafe_code)]
 
+pub mod bgp;
 pub mod change;
 pub mod doctor;
 pub mod drops;

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::bgp::BgpSession;
 use crate::encryption::Encryption;
 use crate::ports::Device;
 use crate::problem::Problem;
@@ -83,6 +84,9 @@ pub struct Status {
     pub dns: Option<DnsServer>,
     /// The addresses of `LoadBalancer` Services, or `None` if `[load_balancer]` is not configured.
     pub load_balancer: Option<LoadBalancer>,
+    /// The sessions with the BGP peers that select this node, or `None` if BGP is off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bgp: Option<Vec<BgpSession>>,
 }
 
 /// The interface that connects this node to other nodes.

@@ -36,6 +36,7 @@ pub(crate) struct Root {
     #[serde(default)]
     pub(crate) domains: Domains,
     pub(crate) load_balancer: Option<Spanned<LoadBalancer>>,
+    pub(crate) bgp: Option<Spanned<Bgp>>,
     pub(crate) ingress: Option<Spanned<Ingress>>,
     pub(crate) metrics: Option<Spanned<Metrics>>,
     pub(crate) status_page: Option<StatusPage>,
@@ -354,4 +355,44 @@ pub(crate) struct Route {
     pub(crate) udp_checksum6: Option<Text>,
     pub(crate) vtep_mac: Option<Text>,
     pub(crate) node: Option<Text>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub(crate) struct Bgp {
+    pub(crate) peers: Vec<Spanned<BgpPeer>>,
+    pub(crate) advertisements: Vec<Spanned<BgpAdvertisement>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub(crate) struct BgpPeer {
+    pub(crate) name: Option<Text>,
+    pub(crate) my_asn: Option<Number>,
+    pub(crate) peer_asn: Option<Number>,
+    pub(crate) peer_address: Option<Text>,
+    pub(crate) peer_port: Option<Number>,
+    pub(crate) source_address: Option<Text>,
+    pub(crate) router_id: Option<Text>,
+    pub(crate) hold_time_s: Option<Number>,
+    pub(crate) keepalive_time_s: Option<Number>,
+    pub(crate) graceful_restart: Option<bool>,
+    pub(crate) restart_time_s: Option<Number>,
+    pub(crate) ebgp_multihop: bool,
+    pub(crate) password_file: Option<Text>,
+    pub(crate) node_selectors: Vec<Text>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub(crate) struct BgpAdvertisement {
+    pub(crate) pod_cidrs: bool,
+    pub(crate) ip_address_pools: Vec<Text>,
+    pub(crate) peers: Vec<Text>,
+    pub(crate) node_selectors: Vec<Text>,
+    pub(crate) service_selectors: Vec<Text>,
+    pub(crate) communities: Vec<Text>,
+    pub(crate) local_pref: Option<Number>,
+    pub(crate) aggregation_length: Option<Number>,
+    pub(crate) aggregation_length_v6: Option<Number>,
 }

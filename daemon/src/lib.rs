@@ -13,13 +13,14 @@
 //! | Entry points | `run`, `cleanup`, `bpffs` |
 //! | Interfaces | `health`, `metrics`, `status_page`, `control_socket` |
 //! | Diagnostics | `doctor`, `explain`, `report`, `migrate`, `preflight`, `flows`, `ipcache` |
-//! | Features | `cni`, `cni_install`, `encryption`, `services` |
+//! | Features | `bgp`, `cni`, `cni_install`, `encryption`, `services` |
 //! | Desired state | `orchestrator`, `policy`, `domains`, `dns`, `load_balancer`, `state` |
 //! | Foundations | `kubernetes`, `gossip`, `datapath`, `process`, `util` |
 #![forbid(unsafe_code)]
 // `println` panics when its reader has gone.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod bgp;
 pub mod bpffs;
 pub mod cleanup;
 mod cni;

@@ -81,7 +81,7 @@ pub use router::{
 pub use socket_lb::{
     SocketLb, SocketLbChanges, SocketLbOptions, find_redirect_rules, netns_cookie_of,
 };
-pub use sys::{DeviceDriverInfo, device_driver_info, netns_cookie};
+pub use sys::{DeviceDriverInfo, device_driver_info, netns_cookie, set_tcp_md5_key};
 pub use tap::Tap;
 pub use tick::Tick;
 pub use tun::check_tun;

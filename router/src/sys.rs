@@ -1,10 +1,11 @@
-//! Thin system call wrappers: clocks, interface and ethtool ioctls, cgroup mounts and epoll.
+//! Thin system call wrappers: clocks, interface and ethtool ioctls, socket options, cgroup mounts
+//! and epoll.
 #![allow(unsafe_code)]
 
 use std::fmt;
 use std::io;
-use std::net::Ipv4Addr;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::ptr;
 use std::time::Duration;
 
@@ -119,6 +120,49 @@ pub fn netns_cookie() -> io::Result<u64> {
         )
     })?;
     Ok(cookie)
+}
+
+/// Makes a TCP socket sign and verify its segments to and from `peer` with `key` (RFC 2385).
+///
+/// # Errors
+///
+/// Fails if the key exceeds 80 bytes, or if the kernel lacks `CONFIG_TCP_MD5SIG`.
+pub fn set_tcp_md5_key(socket: BorrowedFd<'_>, peer: IpAddr, key: &[u8]) -> io::Result<()> {
+    /// `struct tcp_md5sig` of `include/uapi/linux/tcp.h`.
+    #[repr(C)]
+    struct TcpMd5Sig {
+        address: socket2::SockAddrStorage,
+        flags: u8,
+        prefix_length: u8,
+        key_length: u16,
+        ifindex: libc::c_int,
+        key: [u8; 80],
+    }
+    let mut option = TcpMd5Sig {
+        address: socket2::SockAddr::from(std::net::SocketAddr::new(peer, 0)).as_storage(),
+        flags: 0,
+        prefix_length: 0,
+        key_length: u16::try_from(key.len()).map_err(io::Error::other)?,
+        ifindex: 0,
+        key: [0; 80],
+    };
+    let space = option.key.get_mut(..key.len());
+    space
+        .ok_or(io::ErrorKind::InvalidInput)?
+        .copy_from_slice(key);
+    let length = libc::socklen_t::try_from(size_of_val(&option)).map_err(io::Error::other)?;
+    // SAFETY: setsockopt(2) reads `length` bytes from `option`, which has that size. The descriptor
+    // is borrowed, so it is open.
+    check(unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_MD5SIG,
+            (&raw const option).cast(),
+            length,
+        )
+    })?;
+    Ok(())
 }
 
 /// Creates a detached cgroup2 mount with fsopen(2) and fsmount(2). It needs no mount point, and

@@ -95,8 +95,9 @@ pub(super) const CASES: &[Case] = &[
     case("capture", &["{1} --count 1 -w capture.pcapng"]),
     case("top", &["{1} --count 1"]).expecting(&[".nodes[].from"]),
     case("status", &["{1}", "{2}"])
-        .expecting(&[".problems[].field"])
+        .expecting(&[".bgp[].last_error", ".problems[].field"])
         .untyped(&[
+            ".bgp[].announced[]",
             ".policies_not_enforced",
             ".slow_path.notes[]",
             ".slow_path.problems[]",

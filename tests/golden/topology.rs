@@ -45,6 +45,11 @@ access_log = false
 [[load_balancer.pools]]
 name = "public"
 addresses = ["192.0.2.128/28"]
+[[bgp.peers]]
+name = "router"
+my_asn = 65001
+peer_asn = 65000
+peer_address = "192.0.2.3"
 [[pods]]
 interface = "veth-missing"
 addresses = ["10.244.1.99"]

@@ -3,15 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
-use std::process::Command;
 use std::time::Instant;
 
+use crate::bgp::routers::{Daemon, Router};
 use crate::common::{
-    AddressEchoServer, Namespace, Node, Pod, Process, TestAgent, Testbed, Transport,
-    VtepAnnotation, address_echo_server, observed_source, probe_addresses, responders, run_ok,
-    wait_for,
+    AddressEchoServer, Namespace, Node, Pod, TestAgent, Testbed, Transport, VtepAnnotation,
+    address_echo_server, observed_source, probe_addresses, responders, wait_for,
 };
 
 const ADDRESSES: [&str; 2] = ["192.0.2.100", "fd00:99::100"];
@@ -428,48 +425,6 @@ fn dsr_relays_path_mtu_errors_to_backend() {
     });
 }
 
-/// Runs Debian's BIRD with this configuration.
-fn bird(bed: &Testbed, at: &Namespace, text: &str) -> Process {
-    let file = |ending: &str| {
-        let file = bed.directory.path().join(format!("{}.{ending}", at.name));
-        file.display().to_string()
-    };
-    fs::write(file("bird"), text).expect("a configuration");
-    let mut command = at.command("bird");
-    command.args([
-        "-f",
-        "-c",
-        &file("bird"),
-        "-s",
-        &file("control"),
-        "-P",
-        &file("pid"),
-    ]);
-    Process::start(command)
-}
-
-/// Runs Debian's FRR with this configuration: `zebra` reads the kernel's routes, and `bgpd`
-/// advertises them.
-fn frr(bed: &Testbed, at: &Namespace, text: &str) -> [Process; 2] {
-    let directory = bed.directory.path().join(format!("{}-frr", at.name));
-    fs::create_dir(&directory).expect("a directory");
-    fs::write(directory.join("conf"), text).expect("a configuration");
-    // FRR drops root privileges and must still be able to reach its directory.
-    fs::set_permissions(bed.directory.path(), Permissions::from_mode(0o711)).expect("ours");
-    let path = |file: &str| directory.join(file).display().to_string();
-    run_ok(Command::new("chown").args(["-R", "frr:frr", &path("")]));
-    let start = |daemon: &str| {
-        let mut command = at.command(&format!("/usr/lib/frr/{daemon}"));
-        command.args(["--config_file", &path("conf"), "--pid_file", &path(daemon)]);
-        command.args(["--socket", &path("zserv"), "--vty_socket", &path("")]);
-        command.args(["--vty_port", "0"]);
-        Process::start(command)
-    };
-    let zebra = start("zebra");
-    wait_for("zebra", || directory.join("zserv").exists());
-    [zebra, start("bgpd")]
-}
-
 /// Checks that two nodes advertise `addresses` by BGP from the kernel routing table `table`, and
 /// that an upstream router reaches them. `start_speaker` starts a node's BGP daemon.
 fn check_bgp_announcement<S>(
@@ -499,7 +454,7 @@ fn check_bgp_announcement<S>(
         "router id 192.0.2.50;\nprotocol device {{}}\n\
          protocol kernel {{ merge paths; ipv4 {{ export all; }}; }}\nprotocol kernel {{ merge paths; ipv6 {{ export all; }}; }}\n{peers}"
     );
-    let _router = bird(&cluster.bed, &cluster.client, &router);
+    let _router = Router::start(Daemon::Bird, &cluster.bed, &cluster.client, &router);
     let next_hops = |address: &str| {
         let family = if address.contains(':') { "-6" } else { "-4" };
         let route = cluster
@@ -536,7 +491,7 @@ fn bird_announces_addresses_by_bgp() {
              protocol bgp {{ local 192.0.2.{n} as 65001; neighbor 192.0.2.50 as 65000; ipv4 {{ import none; export all; }}; }}\n\
              protocol bgp {{ local fd00:99::{n} as 65001; neighbor fd00:99::50 as 65000; ipv6 {{ import none; export all; }}; }}\n"
         );
-        bird(bed, node, &text)
+        Router::start(Daemon::Bird, bed, node, &text)
     });
 }
 
@@ -549,6 +504,6 @@ fn frr_announces_addresses_by_bgp() {
             "ip import-table 118\nrouter bgp 65001\n bgp router-id 192.0.2.{n}\n no bgp ebgp-requires-policy\n \
              neighbor 192.0.2.50 remote-as 65000\n address-family ipv4 unicast\n  redistribute table 118\n exit-address-family\n"
         );
-        frr(bed, node, &text)
+        Router::start(Daemon::Frr, bed, node, &text)
     });
 }

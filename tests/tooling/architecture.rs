@@ -17,7 +17,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
     (
         "daemon",
-        "agent api balancer cni config dns encap fib gossip kubernetes model mounts netlink \
+        "agent api balancer bgp cni config dns encap fib gossip kubernetes model mounts netlink \
          nftables policy process router services wireguard",
     ),
     ("ingress", "api config kubernetes model process"),
@@ -39,6 +39,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("fib", "encap"),
     ("api", ""),
     ("balancer", ""),
+    ("bgp", ""),
     ("cni", ""),
     ("config", ""),
     ("encap", ""),
@@ -49,7 +50,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("fuzz", "fuzz-parsers agent gossip router fib encap"),
     (
         "fuzz-parsers",
-        "agent api balancer cni config encap fib gossip kubernetes model netlink policy services",
+        "agent api balancer bgp cni config encap fib gossip kubernetes model netlink policy \
+         services",
     ),
 ];
 
@@ -62,7 +64,7 @@ const FORBIDDEN: &[(&str, &str)] = &[
     ),
     ("model services policy", "tokio kube k8s-openapi"),
     (
-        "agent gossip kubernetes dns ingress balancer",
+        "agent gossip kubernetes dns ingress balancer bgp",
         "xsk-rs aya rtnetlink",
     ),
     ("netlink nftables", "xsk-rs aya kube k8s-openapi"),

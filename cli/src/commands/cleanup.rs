@@ -47,7 +47,14 @@ impl CleanupArgs {
 
 /// Cleans up after a node's agent, and prints what was removed.
 fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<()> {
-    let CleanupCounts { hooks, entries } = cleanup::cleanup(runtime, node)?;
+    let CleanupCounts {
+        hooks,
+        entries,
+        warnings,
+    } = cleanup::cleanup(runtime, node)?;
+    for warning in warnings {
+        write_stdout(&format!("warning: {warning}\n"))?;
+    }
     let kernel = if entries > 0 {
         format!("; VXLAN device, routes, neighbours ({entries} entries) and nftables table removed")
     } else {

@@ -47,11 +47,18 @@ pub(crate) fn status_text(reply: &Status) -> String {
             1 => "1 Service has an address".to_owned(),
             count => format!("{count} Services have addresses"),
         };
+        let how = reply.bgp.as_ref().map_or("", |_| " at layer 2");
         let text = format!(
-            "{services}; this node announces {}",
+            "{services}; this node announces {}{how}",
             balancer.announced.len(),
         );
         write_labeled(&mut out, "balancer", &text);
+    }
+    if reply.bgp.as_ref().is_some_and(Vec::is_empty) {
+        write_labeled(&mut out, "bgp", "no peer selects this node");
+    }
+    for session in reply.bgp.iter().flatten() {
+        write_labeled(&mut out, "bgp", &session.to_string());
     }
     out += &not_enforced_text(reply);
     out.push('\n');

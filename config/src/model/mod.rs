@@ -1,5 +1,6 @@
 //! The validated configuration, with defaults filled in and network names resolved to indices.
 
+mod bgp;
 mod cluster;
 mod domains;
 mod encryption;
@@ -15,6 +16,7 @@ use ipnet::IpNet;
 
 use crate::Mac;
 
+pub use self::bgp::*;
 pub use self::cluster::*;
 pub use self::domains::*;
 pub use self::encryption::*;
@@ -82,6 +84,8 @@ pub struct Config {
     pub dns: Option<DnsConfig>,
     /// The `[load_balancer]` table, or `None` if this node allocates no LoadBalancer addresses.
     pub load_balancer: Option<LoadBalancerConfig>,
+    /// The `[bgp]` table, or `None` if the BGP speaker is off.
+    pub bgp: Option<BgpConfig>,
     /// The `[ingress]` table, or `None` if the HTTP proxy is not configured.
     pub ingress: Option<IngressConfig>,
     /// The `[metrics]` table, or `None` if no metrics are served.

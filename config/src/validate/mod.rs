@@ -4,6 +4,7 @@
 //! An invalid value is replaced by a placeholder, because a configuration with errors is discarded.
 //! One pass therefore finds all errors, and no error causes follow-up errors.
 
+mod bgp;
 mod delegations;
 mod dns;
 mod domains;
@@ -36,12 +37,14 @@ use crate::source::ErrorCollector;
 
 /// Validates the whole file. The result is valid only if no error was reported.
 pub(crate) fn config(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> Config {
-    let mut config = without_encryption(root, file, problems);
+    let mut config = base_tables(root, file, problems);
     config.encryption = encryption::encryption(root.encryption.as_ref(), &config, problems);
+    config.bgp = bgp::bgp(root.bgp.as_ref(), &config, problems);
     config
 }
 
-fn without_encryption(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> Config {
+/// Validates all tables except those that are checked against the result.
+fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> Config {
     let node = host::node(root.node.as_ref(), problems);
     let underlay = host::underlay(root.underlay.as_ref(), root.kubernetes.is_some(), problems);
     let workers = host::workers(&root.workers, problems);
@@ -73,12 +76,11 @@ fn without_encryption(root: &Root, file: &Path, problems: &mut ErrorCollector<'_
     };
     let pods = pods::pods(&root.pods, &networks, host, workers.max_ports, problems);
     let routes = routes::routes(&root.routes, &networks, &node.name, &underlay, problems);
-    let has_gossip = root.gossip.is_some();
     let delegations = delegations::delegations(
         &root.delegations,
         &networks,
         &node.name,
-        has_gossip,
+        root.gossip.is_some(),
         problems,
     );
     // The kernel fallback handles only the default network.
@@ -92,8 +94,7 @@ fn without_encryption(root: &Root, file: &Path, problems: &mut ErrorCollector<'_
     host::check_big_tcp(root.underlay.as_ref(), has_fast_path, forwarding, problems);
     let fast_node_ports = kubernetes::fast_node_ports(table, services && has_fast_path, problems);
     let policies = kubernetes::policies(table, services, slow_path.enabled, problems);
-    let service_prefixes =
-        kubernetes::service_prefixes(table, &networks, problems);
+    let service_prefixes = kubernetes::service_prefixes(table, &networks, problems);
     let dns = dns::dns(root.dns.as_ref(), kubernetes.is_some(), &networks, problems);
     let load_balancer = load_balancer::load_balancer(
         root.load_balancer.as_ref(),
@@ -132,6 +133,7 @@ fn without_encryption(root: &Root, file: &Path, problems: &mut ErrorCollector<'_
         service_prefixes,
         dns,
         load_balancer,
+        bgp: None,
         ingress,
         metrics: metrics::metrics(root.metrics.as_ref(), problems),
         status_page: status_page::status_page(root.status_page.as_ref(), problems),

@@ -13,6 +13,7 @@ use crate::vtep::Vtep;
 /// A Node, reduced to the fields that Viaduct uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct Node {
     /// The creation time, in Unix seconds, or 0 if unknown.
     pub created: u64,
@@ -32,6 +33,9 @@ pub struct Node {
     /// Whether the node is being deleted or removed by a cluster scale-down. If so, load balancers
     /// should send no new connections to the node.
     pub leaving: bool,
+    /// Whether the node is cordoned.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unschedulable: bool,
     /// Whether the `Ready` condition is `True`. `None` if the condition is absent.
     pub ready: Option<bool>,
     /// Whether the node has the `exclude-from-external-load-balancers` label.

@@ -6,6 +6,7 @@ use viaduct_config::{Config, RuntimeConfig};
 use viaduct_netlink::Kernel;
 use viaduct_router::{attached_program_ids, remove_attachments, remove_encryption};
 
+use crate::bgp::peer_file;
 use crate::datapath::options::current_netns;
 use crate::kubernetes::cluster::manifest_cache;
 use crate::process::locks::{
@@ -29,6 +30,8 @@ pub struct CleanupCounts {
     /// The number of routes and neighbour entries that the cleanup removed. The agent had installed
     /// them so that the kernel could forward packets.
     pub entries: usize,
+    /// The failures to withdraw BGP routes, which do not stop the cleanup.
+    pub warnings: Vec<String>,
 }
 
 /// Looks for state that a stopped agent has left in this network namespace, and changes nothing.
@@ -110,6 +113,8 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
             None if runtime.directory.exists() => Some(lock(runtime, node)?),
             held => held,
         };
+        // Routers must stop sending before the node stops forwarding.
+        let warnings = peer_file::withdraw(runtime, node).await;
         let hooks = remove_attachments(&pins)
             .with_context(|| format!("cannot remove {}", pins.display()))?;
         let entries = found.remove(&kernel).await?;
@@ -130,6 +135,10 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
         }
         remove_runtime_files(runtime, node);
         drop(held);
-        Ok(CleanupCounts { hooks, entries })
+        Ok(CleanupCounts {
+            hooks,
+            entries,
+            warnings,
+        })
     })
 }

@@ -12,6 +12,7 @@ use viaduct_gossip::{GossipHandle, GossipStatus};
 use viaduct_kubernetes::{ApiCounters, EventProblem};
 use viaduct_model::Vtep;
 
+use crate::bgp::BgpManager;
 use crate::cni::CniHandler;
 use crate::datapath::counter_history::CounterHistory;
 use crate::datapath::shared_router::SharedRouter;
@@ -40,6 +41,7 @@ pub(crate) struct ControlHandler {
     pub(crate) gossip: Option<GossipHandle>,
     pub(crate) services: ServiceMaps,
     pub(crate) encryption: EncryptionManager,
+    pub(crate) bgp: BgpManager,
     /// The current problems of the servers that answer the health checks of external load
     /// balancers.
     pub(crate) health: ProblemList,
@@ -86,6 +88,7 @@ impl ControlHandler {
             learning: self.is_awaiting_routes(state),
             recent: &self.history,
             balancing: self.balancing.borrow().clone(),
+            bgp: self.bgp.status(),
         }
     }
 

@@ -154,6 +154,8 @@ fn notes(status: &Status, router: &SharedRouter) -> Vec<String> {
         let note = "the kernel has no WireGuard, so traffic between nodes stops with the agent";
         notes.push(note.to_owned());
     }
+    let sessions = status.bgp.iter().flatten();
+    notes.extend(sessions.map(|it| format!("the BGP session with {it}")));
     notes.extend(device::describe_attached(router));
     if let Some(device) = &status.underlay.device {
         let name = &device.interface;

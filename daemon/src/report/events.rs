@@ -60,7 +60,7 @@ fn is_local_problem(problem: &NodeProblem) -> bool {
     problem.not_ready
         || !matches!(
             problem.subject,
-            "encryption" | "gossip" | "route" | "kubernetes" | "service" | "object"
+            "bgp" | "encryption" | "gossip" | "route" | "kubernetes" | "service" | "object"
         )
 }
 

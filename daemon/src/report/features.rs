@@ -10,6 +10,7 @@ use crate::datapath::options::tc_role;
 /// Returns whether each optional feature is on.
 pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
     let all = [
+        ("bgp", config.bgp.is_some()),
         ("dns", config.dns.is_some()),
         ("dsr", config.forwarding == ForwardingMode::Dsr),
         ("encryption", config.encryption.is_some()),

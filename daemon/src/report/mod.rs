@@ -59,6 +59,7 @@ pub use self::rates::{
 pub(crate) use self::routes::routes;
 pub use self::services::services;
 pub(crate) use self::status::status;
+use crate::bgp::BgpStatus;
 use crate::datapath::counter_history::CounterHistory;
 use crate::datapath::shared_router::SharedRouter;
 use crate::encryption::EncryptionStatus;
@@ -92,6 +93,7 @@ pub(crate) struct ReportView<'a> {
     pub(crate) recent: &'a CounterHistory,
     /// The state of LoadBalancer address allocation and announcement.
     pub(crate) balancing: Arc<L2AnnouncerStatus>,
+    pub(crate) bgp: BgpStatus,
 }
 
 impl ReportView<'_> {

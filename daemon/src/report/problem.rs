@@ -86,7 +86,8 @@ impl From<NodeProblem> for Problem {
 }
 
 /// All values of a problem's `subject`.
-pub(super) const SUBJECTS: [&str; 15] = [
+pub(super) const SUBJECTS: [&str; 16] = [
+    "bgp",
     "dns",
     "encryption",
     "entry",

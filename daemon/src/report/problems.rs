@@ -40,6 +40,10 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all.extend(route_warnings(view));
     all.extend(encryption::problems(view));
     all.extend(services(view));
+    let bgp = view.bgp.problems.iter();
+    all.extend(
+        bgp.map(|(text, fix)| NodeProblem::minor("bgp", text.clone(), fix.map(str::to_owned))),
+    );
     all.extend(kernel_fallback(view));
     all.extend(conntrack::problem());
     let services = view.services.iter();

@@ -78,6 +78,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
         kernel_fallback: agent.slow_path.as_ref().map(kernel_fallback),
         encryption: view.encryption.as_ref().map(|it| it.summary.clone()),
         dns: view.dns.as_ref().map(dns),
+        bgp: config.bgp.is_some().then(|| view.bgp.sessions.clone()),
         load_balancer: config.load_balancer.is_some().then(|| LoadBalancer {
             services: view.balancing.services,
             announced: view.balancing.announced.iter().copied().collect(),

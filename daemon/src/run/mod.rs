@@ -32,6 +32,7 @@ use self::initial_state::{
     recover, start_encryption, start_gossip,
 };
 use self::shutdown::{abort_startup, apply_exit_policy, await_exit, exit_result, unless_stopped};
+use crate::bgp::BgpManager;
 use crate::cni::CniHandler;
 use crate::control_socket::handlers::ControlHandler;
 use crate::datapath::options::{agent_options, router_options};
@@ -48,6 +49,7 @@ use crate::preflight::{self, Finding};
 use crate::process::liveness::ControlHeartbeat;
 use crate::process::locks::{NamespaceLock, is_running, lock, remove_runtime_files};
 use crate::process::{panics, runtime};
+use crate::report::not_ready;
 use crate::services::l2_announcer::{self, L2AnnouncerStatus};
 use crate::services::maps::ServiceMaps;
 use crate::services::{nat_offload, node_ports};
@@ -224,6 +226,7 @@ async fn serve(
         gossip: handle,
         services: services.clone(),
         encryption: encryption.clone(),
+        bgp: BgpManager::default(),
         health: ProblemList::default(),
         metrics: ProblemList::default(),
         page: ProblemList::default(),
@@ -245,15 +248,14 @@ async fn serve(
     let stop = async {
         failure = await_exit(stop, &router, node_status, encrypting).await;
         supervisor.notify("STOPPING=1");
+        handler.bgp.prepare_exit(config).await;
         tokio::join!(dns::fail_over(dns.as_deref()), domains.fail_over());
     };
     // Of these tasks, only the reconciler ever returns.
     let plane = tokio::select! {
         plane = agent.run(stop) => plane,
         never = orchestrator.run() => match never {},
-        never = background_tasks(&handler, &supervisor) => match never {},
-        never = nat_offload::run(router.clone()) => match never {},
-        never = node_ports::run(router.clone(), config) => match never {},
+        never = background_tasks(config, &handler, &supervisor) => match never {},
         never = domains.maintain(&router) => match never {},
         never = balancer => match never {},
         never = serve_control(socket, config, handler.clone()) => match never {},
@@ -298,11 +300,19 @@ fn start_flow_thread(
     thread.transpose()
 }
 
-/// Runs the control thread's background tasks: the Services' BPF maps, counter sampling,
-/// problem logging, the heartbeat and the systemd watchdog.
-async fn background_tasks(handler: &ControlHandler, supervisor: &SystemdNotifier) -> Infallible {
+/// Runs the control thread's background tasks: the Services' BPF maps, BGP routes, counter
+/// sampling, problem logging, the heartbeat and the systemd watchdog.
+async fn background_tasks(
+    config: &Config,
+    handler: &ControlHandler,
+    supervisor: &SystemdNotifier,
+) -> Infallible {
     let states = handler.orchestrator.states();
+    let is_ready = async || not_ready(&handler.troubles().await).is_none();
     tokio::select! {
+        never = handler.bgp.run(states.clone(), handler.agent.clone(), is_ready) => never,
+        never = nat_offload::run(handler.router.clone()) => never,
+        never = node_ports::run(handler.router.clone(), config) => never,
         never = handler.services.run(&handler.router, states, &handler.agent) => never,
         never = handler.sample_counters() => never,
         never = handler.log_object_problems() => never,

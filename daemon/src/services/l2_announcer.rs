@@ -201,7 +201,8 @@ impl L2Controller {
             .map(|(name, it)| (name.clone(), it.balanced.clone()))
             .collect();
         let share = node_assignment(cluster, &addresses, live, me);
-        let announces = inputs.joined && (balancer.layer2 || balancer.route_table.is_some());
+        let is_routed = balancer.route_table.is_some() || config.bgp.is_some();
+        let announces = inputs.joined && (balancer.layer2 || is_routed);
         let unannounced = share.unannounced.iter().filter(|_| announces);
         let problems = unannounced
             .filter_map(|name| Some(exclusion_problem(name, find_service(name)?)))

@@ -37,6 +37,7 @@ struct NodeSpec {
     #[serde(rename = "podCIDRs")]
     pod_cidrs: Option<Vec<String>>,
     taints: Option<Vec<Taint>>,
+    unschedulable: Option<bool>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -128,6 +129,7 @@ impl StoredKind for NodeObject {
             external_addresses: of_type("ExternalIP"),
             leaving: deletion_timestamp.is_some()
                 || (spec.taints.iter().flatten()).any(|it| it.key == SCALE_DOWN_TAINT),
+            unschedulable: spec.unschedulable == Some(true),
             network: network.map(|it| it.status == "False"),
             ready,
             excluded: labels.contains_key(EXCLUDE_FROM_LB_LABEL),

@@ -1,5 +1,6 @@
 //! Builds the agent's Prometheus metrics.
 
+mod bgp;
 mod cluster;
 mod dns;
 mod encryption;
@@ -58,6 +59,9 @@ pub(crate) fn metrics(
     }
     if let Some(status) = &view.encryption {
         encryption::encryption(&mut all, status);
+    }
+    if view.config().bgp.is_some() {
+        bgp::sessions(&mut all, &view.bgp.sessions);
     }
     process(&mut all, inputs.process);
     all

@@ -39,6 +39,7 @@ fn without_reloadable(config: &Config) -> Config {
     config.pods.clear();
     config.routes.clear();
     config.delegations.clear();
+    config.bgp = None;
     config.containers = viaduct_config::ContainersConfig::default();
     if let Some(balancer) = &mut config.load_balancer {
         balancer.pools.clear();

@@ -1,0 +1,90 @@
+//! Reports the sessions and their problems.
+
+use ipnet::IpNet;
+use viaduct_api::bgp::{BgpSession, LISTED_PREFIXES};
+use viaduct_bgp::{SessionError, SessionStatus};
+
+use super::Sessions;
+use super::plan::PlannedSession;
+
+/// The state of this node's BGP sessions.
+pub(crate) struct BgpStatus {
+    pub(crate) sessions: Vec<BgpSession>,
+    /// The problems, each with its fix. None makes the node not ready: pods work without BGP.
+    pub(crate) problems: Vec<(String, Option<&'static str>)>,
+}
+
+pub(super) fn of(state: &Sessions) -> BgpStatus {
+    let waiting = || SessionStatus::down("this node is not ready");
+    let all = state.wanted.sessions.iter().map(|planned| {
+        let status = state
+            .speaker
+            .as_ref()
+            .and_then(|it| it.status(planned.peer.address));
+        (planned, status.unwrap_or_else(waiting))
+    });
+    let all: Vec<_> = all.collect();
+    let mut problems = Vec::from_iter(state.fault.clone().map(|it| (it, None)));
+    for (planned, status) in &all {
+        if let (None, Some(why)) = (status.established, &status.last_error) {
+            let text = format!("the BGP session with {} is down: {why}", planned.name);
+            let fix = "compare [[bgp.peers]] with the router's settings; the agent keeps retrying";
+            problems.push((text, Some(fix)));
+        }
+    }
+    for name in &state.wanted.duplicates {
+        let text = format!("the BGP peer {name} is skipped: an earlier peer has the same address");
+        problems.push((
+            text,
+            Some("give the two peers `node_selectors` that do not overlap"),
+        ));
+    }
+    if let Some(prefix) = without_family(&all) {
+        let text = format!("{prefix} is not announced: no BGP session has its IP family");
+        let fix = "enable the family on the router, and give this node an address in it";
+        problems.push((text, Some(fix)));
+    }
+    let sessions = all
+        .iter()
+        .map(|(planned, status)| describe(planned, status));
+    BgpStatus {
+        sessions: sessions.collect(),
+        problems,
+    }
+}
+
+/// Returns a prefix in a family that no session has negotiated, once all are established.
+fn without_family<'a>(all: &[(&'a PlannedSession, SessionStatus)]) -> Option<&'a IpNet> {
+    // IPv4 sorts before IPv6.
+    let ends = all
+        .iter()
+        .flat_map(|(it, _)| [it.routes.keys().next(), it.routes.keys().next_back()]);
+    ends.flatten().find(|prefix| {
+        all.iter()
+            .all(|(_, it)| it.established.is_some() && !it.next_hops.covers(prefix))
+    })
+}
+
+fn describe(planned: &PlannedSession, status: &SessionStatus) -> BgpSession {
+    let failures = |reason| status.failures.get(reason).copied().unwrap_or(0);
+    BgpSession {
+        name: planned.name.clone(),
+        address: planned.peer.address.to_string(),
+        my_asn: planned.peer.local_asn,
+        peer_asn: planned.peer.remote_asn,
+        established: status.established.is_some(),
+        uptime_seconds: status.established.map_or(0, |it| it.elapsed().as_secs()),
+        graceful_restart: status.graceful_restart,
+        last_error: status.last_error.clone(),
+        failures: SessionError::REASONS
+            .map(|it| (it.to_owned(), failures(it)))
+            .into(),
+        updates: status.updates,
+        prefixes: status.announced().count(),
+        announced: status
+            .announced()
+            .take(LISTED_PREFIXES)
+            .map(IpNet::to_string)
+            .collect(),
+    }
+}
