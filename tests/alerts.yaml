@@ -98,6 +98,15 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 7m
         exp_samples: [{labels: '{alertname="ViaductNoAddresses"}', value: 1}]
+  - name: ViaductBgpSessionDown
+    interval: 1m
+    input_series:
+      - {series: 'viaduct_bgp_session_up{instance="a", peer="tor"}', values: '0+0x10'}
+      - {series: 'viaduct_bgp_session_up{instance="a", peer="core"}', values: '1+0x10'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{labels: '{alertname="ViaductBgpSessionDown"}', value: 1}]
   - name: ViaductDnsFails
     interval: 1m
     input_series:

@@ -50,6 +50,17 @@ loadBalancer:
   enabled: false
   # At least one, such as {name: public, addresses: [198.51.100.16/28]}.
   pools: []
+# Announces load-balancer IPs or podCIDRs by BGP: see docs/load-balancer.md. For one router:
+#   bgp: {myASN: 65001, peerAddress: 192.0.2.254, peerASN: 65000}
+bgp:
+  # Further routers. Each needs those three keys. These are optional, here and above: name,
+  # peerPort, sourceAddress, routerID, holdTimeSeconds, keepaliveTimeSeconds, enableGracefulRestart,
+  # restartTimeSeconds, ebgpMultiHop, nodeSelectors and passwordSecret.
+  peers: []
+  # If empty, all peers receive all load-balancer IPs. The keys are podCIDRs, ipAddressPools, peers,
+  # nodeSelectors, serviceSelectors, communities, localPref, aggregationLength and
+  # aggregationLengthV6.
+  advertisements: []
 # Runs the HTTP and HTTPS proxy on each node, and creates the IngressClass viaduct.
 ingress:
   enabled: false

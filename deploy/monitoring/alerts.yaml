@@ -94,6 +94,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no free pod IP in {{ $labels.prefix }}."
           description: New pods cannot start on this node. Give the node a larger podCIDR, or fewer pods.
+      - alert: ViaductBgpSessionDown
+        expr: viaduct_bgp_session_up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The BGP session of {{ $labels.instance }} with {{ $labels.peer }} is down.
+          description: The router gets no routes from this node. `viaduct status` shows the last error.
       - alert: ViaductDnsFails
         expr: >-
           sum by (instance) (rate(viaduct_dns_questions_total{outcome=~"no-upstream|not-yet|too-many-questions|upstream-failed"}[5m]))

@@ -46,6 +46,7 @@ fn start_agent(bed: &mut Testbed, node: &Node) -> TestAgent {
         "{}[kubernetes]\nkubeconfig = \"{}\"\nstate = \"{}\"\nservices = true\n\
          [dns]\nupstreams = [\"192.0.2.250\"]\n\
          [load_balancer]\n[[load_balancer.pools]]\nname = \"public\"\naddresses = [\"192.0.2.100\"]\n\
+         [[bgp.peers]]\nmy_asn = 65001\npeer_asn = 65000\npeer_address = \"192.0.2.250\"\n\
          [metrics]\n",
         bed.gossip(2, CLUSTER),
         kubeconfig.display(),

@@ -32,6 +32,7 @@
   {{- $pools := $values.loadBalancer.pools | default nil | required "loadBalancer.enabled needs at least one entry in loadBalancer.pools" }}
   {{- $_ := set $tables "load_balancer" (dict "pools" $pools) }}
 {{- end }}
+{{- with (include "viaduct.bgp" . | fromJson).table }}{{ $_ := set $tables "bgp" . }}{{ end }}
 {{- if $values.ingress.enabled }}
   {{- $_ := set $tables "ingress" dict }}
   {{- if not $values.gatewayAPI.enabled }}{{ $_ := set $tables.ingress "gateway_api" false }}{{ end }}
@@ -63,6 +64,8 @@
   "encryption.mode" "encryption.mode"
   "slow_path.masquerade" "masquerade.enabled"
   "load_balancer.pools" "loadBalancer.pools"
+  "bgp.peers" "bgp.peers"
+  "bgp.advertisements" "bgp.advertisements"
   "ingress.namespaces" "ingress.namespaces"
   "ingress.compatibility" "ingress.compatibility"
   "ingress.gateway_api" "gatewayAPI.enabled"

@@ -1,4 +1,5 @@
 {{- $config := include "viaduct.config" . | trim }}
+{{- $passwords := (include "viaduct.bgp" . | fromJson).secrets }}
 {{- $kubelet := and .Values.services.enabled (not .Values.apiServers) -}}
 apiVersion: v1
 kind: ConfigMap
@@ -124,6 +125,11 @@ spec:
               mountPath: /etc/viaduct-gossip
               readOnly: true
             {{- end }}
+            {{- if $passwords }}
+            - name: bgp
+              mountPath: /etc/viaduct-bgp
+              readOnly: true
+            {{- end }}
             {{- if $kubelet }}
             - name: kubelet
               mountPath: /run/kubelet.conf
@@ -160,6 +166,19 @@ spec:
           secret:
             secretName: {{ .Values.gossip.existingSecret | default "viaduct-gossip" | quote }}
             defaultMode: 0400
+        {{- end }}
+        {{- with $passwords }}
+        - name: bgp
+          projected:
+            defaultMode: 0400
+            sources:
+              {{- range . }}
+              # A missing Secret keeps its session down, but must not stop the agent.
+              - secret:
+                  name: {{ quote . }}
+                  optional: true
+                  items: [{key: password, path: {{ quote . }}}]
+              {{- end }}
         {{- end }}
         {{- if $kubelet }}
         - name: kubelet
