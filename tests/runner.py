@@ -128,7 +128,7 @@ BENCHMARKS = [
     "cluster --many 10",
     "services --rounds 1",
     *("bandwidth", "burst", "cni", "cold", "failover", "gossip", "hooks", "idle", "objects", "pipeline"),
-    *("domains", "publication", "update"),
+    *("bgp", "domains", "publication", "update"),
 ]
 SLOW_CHECKS += [f"env VIADUCT_BENCH_SMOKE=1 ./dev bench {it}" for it in BENCHMARKS]
 # Keeps one CPU busy until its standard input is closed, so it cannot outlive the runner.

@@ -103,6 +103,7 @@ def arguments():
     inside = commands.add_parser("exec", help="run a command in one of its machines: control, node-1, node-2...")
     inside.add_argument("machine")
     commands.add_parser("domains", help="check policies with domain names; needs `up --install helm`")
+    commands.add_parser("bgp", help="check BGP against BIRD; needs `up --install helm`")
     audited = commands.add_parser("audit", help="restart an agent, and list its requests from the API server's audit log")
     audited.add_argument("--minutes", type=float, default=10, help="how long it then idles (%(default)s)")
     specs = commands.add_parser("e2e", help="run a group of Kubernetes' own end-to-end specs")
@@ -238,6 +239,8 @@ def main():
             audit.report(cluster, said.minutes)
         case "domains":
             return e2e.summary(check.domains(cluster))
+        case "bgp":
+            return e2e.summary(check.bgp(cluster))
         case "test-chart":
             return e2e.summary(check.specs(chart.check()))
         case "test-cluster":

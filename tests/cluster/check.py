@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import admission
+import bgp_router
 import chart
 import domain_rules
 import e2e
@@ -64,6 +65,11 @@ def domains(cluster):
     return specs({"domainNames and toFQDNs are enforced, also across a restart": domain_rules.check(cluster)})
 
 
+def bgp(cluster):
+    """Runs the check of BGP, and returns its spec."""
+    return specs({"a router learns an IP by BGP, and keeps it across a restart": bgp_router.check(cluster)})
+
+
 def disturbed(cluster):
     """Routers that say that somebody has changed their firewall table, though nobody does."""
     kubectl = cluster.control.kubectl
@@ -93,7 +99,7 @@ def check(cluster, network, conformance):
     results = specs(results) + upstream
     if network == "viaduct":
         results += specs({"nobody changes the routers' firewall tables": disturbed(cluster)})
-        results += domains(cluster) if cluster.network is helm else []
+        results += domains(cluster) + bgp(cluster) if cluster.network is helm else []
         results += specs({"pods and Services work after a reboot without kube-proxy": reboot.check(cluster, deployment)})
         results += specs({"an uninstallation leaves nothing": removal.check(cluster)})
     return e2e.summary(results)

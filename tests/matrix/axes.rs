@@ -47,6 +47,7 @@ axes! {
     6 event: Event {
         None "no-event", Restart "restart", Kill "kill", BackendReplaced "backend-replaced"
     }
+    7 arrival: Arrival { StaticRoutes "static-routes", Bgp "bgp" }
 }
 
 /// The pairs of values that `viaduct check` rejects.

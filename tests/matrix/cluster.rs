@@ -5,14 +5,14 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::axes::{Attachment, Combination, Host, PodKind, Policy, Services, Tunnel};
-use super::kube_proxy;
 use super::model::{
     CLOSED_PORT, Client, Family, HIGH_PORT, HOST_PORT, Nic, OPEN_PORT, OUTSIDE, PODS, SERVICE_PORT,
     SPECIAL_PODS, Service, node_of, pod_index,
 };
+use super::{arrival, kube_proxy};
+use crate::bgp::routers::Router;
 use crate::common::{
-    AgentSetup, Namespace, Server, TestAttachMode, Testbed, Topology, TopologyBuilder,
-    pod_prefixes, wait_for,
+    AgentSetup, Namespace, Server, TestAttachMode, Testbed, Topology, TopologyBuilder, wait_for,
 };
 
 /// The bandwidth limit in each direction, in bits per second.
@@ -108,16 +108,7 @@ fn host_ports(case: fn(&str) -> String) -> Value {
 
 fn prepare_hosts(hosts: &mut TopologyBuilder, combination: Combination) {
     let outside_mac = OUTSIDE_MAC.map(|it| format!("{it:02x}")).join(":");
-    let [[first4, first6], [second4, second6]] = [1, 2].map(pod_prefixes);
-    hosts.outside.ip(&[
-        &format!("link set eth0 address {outside_mac}"),
-        &format!("route add {first4} via 192.0.2.1"),
-        &format!("route add {first6} via fd00:99::1"),
-        &format!("route add {second4} via 192.0.2.2"),
-        &format!("route add {second6} via fd00:99::2"),
-        "route add default via 192.0.2.1",
-        "route add ::/0 via fd00:99::1",
-    ]);
+    (hosts.outside).run(&format!("ip link set eth0 address {outside_mac}"));
     hosts.encrypted = combination.tunnel() == Tunnel::Encrypted;
     let switch = &hosts.nodes[0].switch;
     if combination.host() == Host::SecondNic {
@@ -228,6 +219,7 @@ pub(super) struct Cluster {
     pub(super) is_replaced: bool,
     pub(super) has_policy: bool,
     _servers: Vec<Server>,
+    _router: Option<Router>,
     pub(super) topology: Topology<6>,
 }
 
@@ -242,12 +234,16 @@ impl Cluster {
         if combination.policy() == Policy::Cilium {
             more += "\ncilium_policies = true";
         }
+        let router = arrival::prepare(&hosts, combination, &mut more);
         let setup = AgentSetup {
             more: &more,
             program: Some(&program),
             ..combination.agent_setup()
         };
         let topology = hosts.start_with_cni(PODS, &setup, |it| combination.runtime_config(it));
+        if let Some(router) = &router {
+            arrival::await_routes(router, combination);
+        }
         let ports = [OPEN_PORT, HIGH_PORT, CLOSED_PORT];
         let mut servers = vec![topology.outside.serve("outside", &ports)];
         for (pod, (_, name)) in topology.pods.iter().zip(PODS) {
@@ -263,6 +259,7 @@ impl Cluster {
             is_replaced: false,
             has_policy: false,
             _servers: servers,
+            _router: router,
             topology,
         };
         cluster.program_services();
@@ -287,7 +284,10 @@ impl Cluster {
         for agent in &self.topology.agents {
             wait_for("a ready agent", || {
                 let status = agent.status();
-                status.ready && (tunnel != Tunnel::Native || status.native_routes > Some(0))
+                let has_sessions = status.bgp.iter().flatten().all(|it| it.established);
+                status.ready
+                    && has_sessions
+                    && (tunnel != Tunnel::Native || status.native_routes > Some(0))
             });
             let over_ipv6 = !agent.namespace.interface(&[], "viaduct6.1").is_empty();
             assert_eq!(over_ipv6, tunnel == Tunnel::Vxlan6);

@@ -8,6 +8,7 @@
 //! | `VIADUCT_MATRIX` | The combinations that `matrix::subset` runs, separated by spaces |
 //! | `VIADUCT_MATRIX_AGENT` | The path of another `viaduct` binary to test |
 
+mod arrival;
 mod axes;
 mod cluster;
 mod findings;
@@ -28,10 +29,10 @@ use crate::common::Testbed;
 
 /// The combinations of `./dev test`. Each value occurs at least once.
 const SUBSET: [&str; 6] = [
-    "tc,encrypted,socket-lb,both-policies,host-port,second-nic,restart",
+    "tc,encrypted,socket-lb,both-policies,host-port,second-nic,restart,bgp",
     "tc,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced",
     "tc,native,fast-node-ports,added-policy,big-tcp,forward-drop,kill",
-    "xdp-underlay,vxlan6,dsr,no-policy,one-way-bandwidth,rp-filter-2,kill",
+    "xdp-underlay,vxlan6,dsr,no-policy,one-way-bandwidth,rp-filter-2,kill,bgp",
     "xsk-pods,vxlan4,dnat,cilium-policy,wide-ports,no-masquerade,no-event",
     "no-fast-path,vxlan6,kube-proxy,domain-policy,bandwidth,plain-host,restart",
 ];
