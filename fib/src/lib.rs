@@ -37,8 +37,8 @@ pub use ids::{
 };
 pub use node_ips::NodeIps;
 pub use policies::{
-    DirectionRules, Isolation, PodSets, Policies, PolicyAction, PolicyPeers, PolicyPortRange,
-    RuleMatch,
+    DirectionRules, ExcludedPeers, Isolation, PodSets, Policies, PolicyAction, PolicyPeers,
+    PolicyPortRange, RuleMatch,
 };
 pub use policy_tables::{PolicyTables, TableRule};
 pub use publisher::{FibPublisher, ReaderStuck};

@@ -108,20 +108,44 @@ pub enum PolicyAction {
 
 /// The match criteria of a policy rule. A connection must match one of the peers and one of the
 /// destination ports.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RuleMatch {
     /// The peers at the other end of the connection. An empty list matches nothing.
     pub peers: Vec<PolicyPeers>,
     /// The destination ports. `None` matches all ports, and also protocols without ports.
     pub ports: Option<Vec<PolicyPortRange>>,
-    /// The rule's name if it is a deny rule of a cluster-wide policy, and otherwise `None`. Each
-    /// named rule has its own counter of denials.
+    /// The ICMP types and the ICMPv6 types that match besides `ports`.
+    pub icmp_types: [Vec<u8>; 2],
+    /// The addresses that do not match, although `peers` has them.
+    pub excluded: Option<Arc<ExcludedPeers>>,
+    /// The rule's name if it is a deny rule, and otherwise `None`. Each named rule has its own
+    /// counter of denials.
     pub denied_by: Option<Arc<str>>,
 }
 
+/// The addresses that a rule leaves out, such as those of all pods and nodes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ExcludedPeers {
+    /// A few CIDRs.
+    pub prefixes: Vec<IpNet>,
+    /// The key of more addresses in [`PodSets`].
+    pub set: Option<Arc<str>>,
+}
+
+impl ExcludedPeers {
+    fn contains(&self, sets: &PodSets, address: IpAddr) -> bool {
+        let set = self.set.as_ref().and_then(|key| sets.get(key));
+        self.prefixes.iter().any(|it| it.contains(&address))
+            || set.is_some_and(|it| it.contains(&address))
+    }
+}
+
 impl RuleMatch {
+    /// The type of an echo request in ICMP and in ICMPv6.
+    pub const ECHO_REQUEST: [u8; 2] = [8, 128];
+
     /// Returns whether this rule matches a connection whose other end is `peer` and whose
-    /// destination port is `port`. `port` is `None` for protocols without ports, such as ICMP.
+    /// destination port is `port`. `port` is `None` for an ICMP echo request.
     /// `sets` supplies the addresses of the pod sets that the rule refers to.
     #[must_use]
     pub fn matches(&self, sets: &PodSets, peer: IpAddr, port: Option<(Protocol, u16)>) -> bool {
@@ -143,8 +167,12 @@ impl RuleMatch {
             })
         };
         let ports = self.ports.as_ref();
+        let family = usize::from(peer.is_ipv6());
+        let is_echo =
+            port.is_none() && self.icmp_types[family].contains(&Self::ECHO_REQUEST[family]);
         self.peers.iter().any(|it| it.contains(sets, peer, names))
-            && ports.is_none_or(|all| all.iter().any(fits))
+            && !self.excluded.iter().any(|it| it.contains(sets, peer))
+            && (is_echo || ports.is_none_or(|all| all.iter().any(fits)))
     }
 }
 

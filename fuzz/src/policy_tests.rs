@@ -11,8 +11,8 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use viaduct_fib::PolicyAction::{Accept, Deny, Pass};
 use viaduct_fib::{
-    DirectionRules, FibUpdate, Isolation, Policies, PolicyAction, PolicyPeers, PolicyPortRange,
-    PolicyTables, Protocol, RuleMatch,
+    DirectionRules, ExcludedPeers, FibUpdate, Isolation, Policies, PolicyAction, PolicyPeers,
+    PolicyPortRange, PolicyTables, Protocol, RuleMatch,
 };
 use viaduct_policy::ruleset::PolicyRules;
 use viaduct_router::{TestProgram, TestRunVerdict};
@@ -155,6 +155,19 @@ impl Generator {
         }
     }
 
+    fn excluded(&mut self) -> Arc<ExcludedPeers> {
+        let cluster = CLUSTER.map(|it| it.parse().expect("a prefix"));
+        Arc::new(ExcludedPeers {
+            // With other CIDRs, the tables leave allowed packets to the kernel.
+            prefixes: if self.pod_sets > 255 && self.rng.random() {
+                vec![self.prefix(&[0, 1])]
+            } else {
+                cluster.into()
+            },
+            set: Some(self.set_key()),
+        })
+    }
+
     fn ports(&mut self) -> PolicyPortRange {
         let first = self.rng.random_range(254..258);
         PolicyPortRange {
@@ -169,7 +182,8 @@ impl Generator {
             let rule = RuleMatch {
                 peers: vec![self.peers(), self.peers()],
                 ports: (self.rng.random_bool(0.8)).then(|| vec![self.ports(), self.ports()]),
-                denied_by: None,
+                excluded: (self.rng.random_bool(0.1)).then(|| self.excluded()),
+                ..RuleMatch::default()
             };
             (*actions.choose(&mut self.rng).expect("a choice"), rule)
         });

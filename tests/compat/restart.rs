@@ -195,6 +195,7 @@ pub(super) fn cluster_cache(release: &Release) {
         web: None,
         counters: Arc::default(),
         all_pods: false,
+        cilium_policies: false,
     };
     let (_own, own) = tokio::sync::watch::channel(DesiredStatus::default());
     let state = watch(options, own).expect("a watcher").borrow().clone();

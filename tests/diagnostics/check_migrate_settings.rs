@@ -228,7 +228,16 @@ fn admits_proxy(policy: &Value, port: u16) -> bool {
     let cluster = decode_manifest(&manifest(&all)).expect("valid objects");
     let [from, to] = ips.map(|it| ConnectionEnd::resolve(it.parse().expect("an IP"), &cluster));
     let port = Some((Protocol::Tcp, port));
-    let ends = why(&cluster, &Connection { from, to, port }, |_| false);
+    let ends = why(
+        &cluster,
+        &Connection {
+            from,
+            to,
+            port,
+            names: Vec::new(),
+        },
+        |_| false,
+    );
     ends.iter().all(PolicyEvaluation::allows)
 }
 

@@ -1,5 +1,6 @@
 //! Tests of network policies.
 
+mod cilium;
 mod enforcement;
 mod ipvs_and_flowtables;
 mod policies_by_gossip;

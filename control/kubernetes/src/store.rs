@@ -135,7 +135,19 @@ impl ObjectStore {
             cluster.policies.clone_from(&published.policies);
             (cluster.cluster_policies).clone_from(&published.cluster_policies);
         }
+        if self.awaits_cilium() {
+            cluster.cilium.clone_from(&published.cilium);
+        }
         cluster
+    }
+
+    /// Returns whether Cilium's policies, or a kind that they refer to, have not been listed.
+    pub(crate) fn awaits_cilium(&self) -> bool {
+        let needed = ["nodes", "pods", "namespaces", "services", "endpointslices"];
+        let awaited = self.pending_lists.borrow();
+        awaited
+            .iter()
+            .any(|it| it.starts_with("cilium") || needed.contains(&&**it))
     }
 
     /// Returns whether network policies might be missing. That is the case if `published` has no

@@ -298,6 +298,7 @@ fn start_watcher(
         source: origin,
         counters: Arc::default(),
         all_pods: false,
+        cilium_policies: false,
     };
     (watch(options, own_receiver).expect("a thread"), own)
 }

@@ -39,6 +39,7 @@ fn expected() -> ClusterExpectations {
         services: false,
         load_balancer: false,
         policies: false,
+        cilium_policies: false,
     }
 }
 

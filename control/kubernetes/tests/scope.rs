@@ -421,6 +421,7 @@ fn an_ingress_ignores_manifests_outside_its_scope() {
             web: Some(web_scope(&["shop"], gateways)),
             counters: Arc::default(),
             all_pods: false,
+            cilium_policies: false,
         };
         let (_, own) = tokio::sync::watch::channel(DesiredStatus::default());
         let state = watch(options, own).expect("a thread").borrow().clone();
@@ -428,4 +429,97 @@ fn an_ingress_ignores_manifests_outside_its_scope() {
         assert_eq!(names.collect::<Vec<_>>(), ["shop/web"]);
         assert_eq!(state.cluster.web.gateways.http.len(), usize::from(gateways));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ciliums_kinds_are_awaited_and_may_come_and_go() {
+    const CILIUM: &str = "/apis/cilium.io/v2/ciliumnetworkpolicies";
+    const GROUPS: &str = "/apis/cilium.io/v2alpha1/ciliumcidrgroups";
+    let test = async {
+        let scope = WatchScope {
+            policies: PolicyUse::Enforce,
+            services: true,
+            cilium_policies: true,
+            ..WatchScope::default()
+        };
+        for has_cache in [false, true] {
+            let cached = ClusterState {
+                synced: has_cache,
+                ..ClusterState::default()
+            };
+            let daemon = WatchingAgent::with_scope(&json!({}), scope.clone(), cached).await;
+            daemon.server.inject_faults(refuse("ciliumcidrgroups", 403));
+            daemon.server.change(|store| {
+                let spec = json!({ "endpointSelector": {}, "egress": [{}] });
+                store.put(CILIUM, "good", json!({ "spec": spec }));
+                store.put(
+                    CILIUM,
+                    "odd",
+                    json!({ "metadata": { "labels": 7 }, "specs": 7 }),
+                );
+                store.put(GROUPS, "lan", json!({ "spec": { "externalCIDRs": [] } }));
+            });
+            sleep(MINUTE).await;
+            let state = daemon.state.borrow().clone();
+            assert_eq!((state.synced, state.cluster.policy_count()), (has_cache, 0));
+            assert_eq!(
+                state.problems.concat().contains("no Cilium policy"),
+                has_cache
+            );
+
+            for (absent, count) in [("v2/ciliumcidr", 3), ("cilium", 0), ("v2/ciliumcidr", 3)] {
+                daemon.server.inject_faults(refuse(absent, 404));
+                wait_for(&daemon, |it| {
+                    it.synced
+                        && it.cluster.policy_count() + it.cluster.cilium.cidr_groups.len() == count
+                })
+                .await;
+            }
+            let state = daemon.state.borrow();
+            assert_eq!(problems(&state, true), ["CiliumNetworkPolicy default/odd"]);
+            assert!(
+                state
+                    .cluster
+                    .cilium
+                    .policies()
+                    .all(|it| it.1.specs[0].egress.isolates)
+            );
+        }
+    };
+    LocalSet::new().run_until(test).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn policies_watch_only_the_dns_service_and_need_no_permission_for_it() {
+    let test = async {
+        let began = Instant::now();
+        let daemon = start(PolicyUse::Enforce, ClusterState::default()).await;
+        let paths = [
+            "/api/v1/services",
+            "/apis/discovery.k8s.io/v1/endpointslices",
+        ];
+        daemon.server.inject_faults(move |it: &RecordedRequest| {
+            paths.contains(&&*it.path).then_some(Fault::Status(403, ""))
+        });
+        let object = json!({ "metadata": { "namespace": "kube-system" } });
+        for path in paths {
+            daemon
+                .server
+                .change(|store| store.put(path, "kube-dns", object.clone()));
+        }
+        wait_for(&daemon, |state| state.synced).await;
+        sleep(MINUTE).await;
+        let state = daemon.state.borrow().clone();
+        assert_eq!((state.problems, state.stale_since), (Vec::new(), None));
+        daemon.server.clear_faults();
+        wait_for(&daemon, |it| {
+            it.cluster.services.len() + it.cluster.slices.len() == 2
+        })
+        .await;
+        sleep(MINUTE).await;
+        for it in daemon.server.requests_since(began) {
+            assert_eq!(it.query.contains("kube-dns"), paths.contains(&&*it.path));
+        }
+    };
+    LocalSet::new().run_until(test).await;
 }

@@ -4,15 +4,18 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
+
+use crate::cilium::CiliumObjects;
 use crate::cluster_network_policy::ClusterPolicy;
 use crate::endpoint_slice::EndpointSlice;
 use crate::ingress::IngressObjects;
 use crate::namespace::Namespace;
 use crate::network_policy::NetworkPolicy;
 use crate::node::Node;
-use crate::object::{ObjectName, Objects};
+use crate::object::{ObjectName, Objects, in_namespace};
 use crate::pod::Pod;
-use crate::service::Service;
+use crate::service::{DNS_SERVICE, Service};
 use crate::unsupported_policies::UnsupportedPolicies;
 
 /// A snapshot of the cluster's objects, keyed by name.
@@ -32,13 +35,17 @@ pub struct Cluster {
     pub policies: Objects<ObjectName, NetworkPolicy>,
     /// The ClusterNetworkPolicies.
     pub cluster_policies: Objects<String, ClusterPolicy>,
-    /// The policies of kinds that Viaduct never enforces and only reports as unsupported.
+    /// Cilium's policies, if they are turned on.
+    pub cilium: CiliumObjects,
+    /// The policies of kinds that are only reported, and not enforced.
     pub unsupported_policies: UnsupportedPolicies,
     /// The Ingress and Gateway API objects.
     pub web: IngressObjects,
     /// The DNS servers that this node's pods query instead of the cluster's DNS pods. These
     /// addresses do not come from any Kubernetes API object.
     pub name_servers: Arc<[IpAddr]>,
+    /// The CIDRs of all pods, from the configuration. If empty, the Nodes' podCIDRs count.
+    pub pod_cidrs: Arc<[IpNet]>,
 }
 
 fn filtered<K: Ord + Clone, V>(
@@ -52,6 +59,34 @@ fn filtered<K: Ord + Clone, V>(
 }
 
 impl Cluster {
+    /// Returns the number of network policies of all enforced kinds.
+    pub fn policy_count(&self) -> usize {
+        self.policies.len() + self.cluster_policies.len() + self.cilium.policies().count()
+    }
+
+    /// Returns whether there is a Service besides that of DNS, which policies alone need.
+    pub fn has_services(&self) -> bool {
+        self.services
+            .keys()
+            .any(|it| [&*it.namespace, &*it.name] != DNS_SERVICE)
+    }
+
+    /// Iterates over the addresses in a Service's EndpointSlices, ready or not.
+    pub fn endpoint_addresses(
+        &self,
+        [namespace, service]: [&str; 2],
+    ) -> impl Iterator<Item = IpAddr> {
+        let slices =
+            in_namespace(&self.slices, namespace).filter(move |it| *it.1.service == *service);
+        slices.flat_map(|it| &it.1.endpoints).map(|it| it.address)
+    }
+
+    /// Returns whether a server of the cluster's DNS has `address`.
+    pub fn is_dns_server(&self, address: IpAddr) -> bool {
+        self.name_servers.contains(&address)
+            || self.endpoint_addresses(DNS_SERVICE).any(|it| it == address)
+    }
+
     /// Returns a copy without the audit-only policies.
     #[must_use]
     pub fn with_enforced_policies(&self) -> Self {
@@ -69,6 +104,7 @@ impl Cluster {
     pub fn has_audit_policies(&self) -> bool {
         self.policies.values().any(|it| it.audit)
             || self.cluster_policies.values().any(|it| it.audit)
+            || self.cilium.policies().any(|it| it.1.audit)
     }
 
     fn with_policies(&self, audit: bool) -> Self {
@@ -76,6 +112,9 @@ impl Cluster {
         if audit || self.has_audit_policies() {
             it.policies = filtered(&self.policies, |it| it.audit == audit);
             it.cluster_policies = filtered(&self.cluster_policies, |it| it.audit == audit);
+            for all in [&mut it.cilium.namespaced, &mut it.cilium.clusterwide] {
+                *all = filtered(all, |it| it.audit == audit);
+            }
         }
         it
     }

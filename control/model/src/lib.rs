@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod admission;
+pub mod cilium;
 mod cluster;
 mod cluster_network_policy;
 mod endpoint_index;
@@ -64,10 +65,13 @@ pub use object::{InvalidField, ObjectName, Objects};
 pub use pod::{HostPort, Pod, SOCKET_LB_ANNOTATION, SocketLbPreference};
 pub use pod_subset::PodSubset;
 pub use problem::{NotEnforced, ObjectRef, Problem};
-pub use selector::{Labels, Operator, Requirement, Selector, SelectorSpec};
+pub use selector::{
+    LabelList, Labels, NAMESPACE_NAME_LABEL, Operator, Requirement, SERVICE_ACCOUNT_KEY, Selector,
+    SelectorSpec,
+};
 pub use service::{
-    GATEWAY_GENERATION_ANNOTATION, GATEWAY_NAME_ANNOTATION, LoadBalancerRequest, POOL_ANNOTATION,
-    ProxyProtocol, Service, ServiceDnsTarget, ServicePort,
+    DNS_SERVICE, GATEWAY_GENERATION_ANNOTATION, GATEWAY_NAME_ANNOTATION, LoadBalancerRequest,
+    POOL_ANNOTATION, ProxyProtocol, Service, ServiceDnsTarget, ServicePort,
 };
 pub use unsupported_policies::{UNSUPPORTED_KINDS, UnsupportedKind, UnsupportedPolicies};
 pub use viaduct_fib::Protocol;

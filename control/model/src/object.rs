@@ -12,6 +12,19 @@ use crate::intern;
 /// entries that changed.
 pub type Objects<K, V> = OrdMap<K, Arc<V>>;
 
+/// Iterates over the objects of one namespace.
+pub(crate) fn in_namespace<'a, V>(
+    all: &'a Objects<ObjectName, V>,
+    namespace: &str,
+) -> impl Iterator<Item = (&'a ObjectName, &'a Arc<V>)> {
+    let first = ObjectName {
+        namespace: namespace.into(),
+        name: Arc::default(),
+    };
+    all.range(first..)
+        .take_while(move |it| *it.0.namespace == *namespace)
+}
+
 /// An invalid or unsupported field of an object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct InvalidField {

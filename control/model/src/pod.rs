@@ -8,7 +8,7 @@ use viaduct_fib::Protocol;
 
 use crate::intern;
 use crate::named_port::NamedPort;
-use crate::selector::Labels;
+use crate::selector::{Labels, SERVICE_ACCOUNT_KEY, Selector};
 
 /// The Pod annotation that turns socket load balancing on (`"true"`) or off (`"false"`).
 pub const SOCKET_LB_ANNOTATION: &str = "viaduct/socket-lb";
@@ -69,6 +69,13 @@ pub struct Pod {
     /// Whether the pod is pending, needs an IP from the CNI plugin, and has no slow volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub awaits_ip: bool,
+    /// The `serviceAccountName`, unless it is `default`.
+    #[serde(
+        default,
+        deserialize_with = "intern::read_some",
+        skip_serializing_if = "is_default"
+    )]
+    pub service_account: Option<Arc<str>>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -76,6 +83,15 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Pod {
+    /// Returns whether the pod's labels and its ServiceAccount match `selector`.
+    pub fn matches(&self, selector: &Selector) -> bool {
+        let label = |key: &str| match key {
+            SERVICE_ACCOUNT_KEY => Some(self.service_account.as_deref().unwrap_or("default")),
+            _ => self.labels.get(key).map(String::as_str),
+        };
+        selector.selects_by(label, false)
+    }
+
     /// Returns whether the pod runs on `node`. A pod without a node name matches every node.
     #[must_use]
     pub fn is_on(&self, node: &str) -> bool {

@@ -13,6 +13,7 @@ impl Cluster {
         if configured {
             all.extend(self.unsupported_fields());
             all.extend(self.refused_policies());
+            all.extend(self.cilium.problems());
             return all;
         }
         let NotEnforced { cause, fix } = NotEnforced::turned_off();

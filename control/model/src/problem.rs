@@ -126,6 +126,16 @@ impl NotEnforced {
     /// The [effect](Problem::effect) to report when Viaduct ignores an entire policy.
     pub const EFFECT: &str = "the policy is not enforced";
 
+    /// Returns the reason to report when Cilium's policies are turned off.
+    #[must_use]
+    pub fn cilium_turned_off() -> Self {
+        Self {
+            cause: "Cilium's policies are off (chart value policies.cilium)".to_owned(),
+            fix: "set the chart value policies.cilium=true, or `cilium_policies = true` in [kubernetes]"
+                .to_owned(),
+        }
+    }
+
     /// Returns the reason to report when network policies are turned off in the node's
     /// configuration.
     #[must_use]

@@ -1,8 +1,17 @@
 //! Label selectors (`LabelSelector`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+
+/// The label that Kubernetes sets on every namespace. Its value is the namespace's name.
+pub const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
+/// The key by which a pod selector tests the ServiceAccount. No label can have it.
+pub const SERVICE_ACCOUNT_KEY: &str = "spec:serviceAccountName";
+
+/// Labels that are seldom read, in less memory than [`Labels`].
+pub type LabelList = Box<[(Arc<str>, Arc<str>)]>;
 
 /// An object's labels.
 pub type Labels = BTreeMap<String, String>;
@@ -35,7 +44,22 @@ pub enum Operator {
     Unknown,
 }
 
+impl Requirement {
+    /// Returns the requirement that the label `key` has `value`.
+    pub fn equals(key: &str, value: &str) -> Self {
+        Self {
+            key: key.to_owned(),
+            operator: Operator::In(vec![value.to_owned()]),
+        }
+    }
+}
+
 impl Selector {
+    /// Returns the selector of the namespace `name`.
+    pub fn of_namespace(name: &str) -> Self {
+        Self(vec![Requirement::equals(NAMESPACE_NAME_LABEL, name)])
+    }
+
     /// Returns whether all operators are known, and every `In` and `NotIn` has values.
     pub fn is_valid(&self) -> bool {
         self.0.iter().all(|it| match &it.operator {
@@ -49,11 +73,19 @@ impl Selector {
     /// evaluates to `unknown_matches`.
     #[must_use]
     pub fn selects(&self, labels: &Labels, unknown_matches: bool) -> bool {
+        self.selects_by(|key| labels.get(key).map(String::as_str), unknown_matches)
+    }
+
+    pub(crate) fn selects_by<'a>(
+        &self,
+        label: impl Fn(&str) -> Option<&'a str>,
+        unknown_matches: bool,
+    ) -> bool {
         self.0.iter().all(|Requirement { key, operator }| {
-            let value = labels.get(key);
+            let value = label(key);
             match operator {
-                Operator::In(values) => value.is_some_and(|it| values.contains(it)),
-                Operator::NotIn(values) => value.is_none_or(|it| !values.contains(it)),
+                Operator::In(values) => values.iter().any(|it| Some(&**it) == value),
+                Operator::NotIn(values) => values.iter().all(|it| Some(&**it) != value),
                 Operator::Exists => value.is_some(),
                 Operator::DoesNotExist => value.is_none(),
                 Operator::Unknown => unknown_matches,

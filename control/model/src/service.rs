@@ -11,6 +11,7 @@ use viaduct_fib::Protocol;
 
 use crate::object::InvalidField;
 use crate::protocol;
+use crate::selector::LabelList;
 
 /// The annotation that records a Gateway's generation on the Service created for that Gateway.
 pub const GATEWAY_GENERATION_ANNOTATION: &str = "viaduct/gateway-generation";
@@ -18,6 +19,9 @@ pub const GATEWAY_GENERATION_ANNOTATION: &str = "viaduct/gateway-generation";
 /// The annotation that records a Gateway's `namespace/name` on the Service created for that
 /// Gateway.
 pub const GATEWAY_NAME_ANNOTATION: &str = "viaduct/gateway";
+
+/// The namespace and the name of the Service of the cluster's DNS.
+pub const DNS_SERVICE: [&str; 2] = ["kube-system", "kube-dns"];
 
 /// The Service annotation that requests a load-balancer pool by name.
 pub const POOL_ANNOTATION: &str = "viaduct/pool";
@@ -67,6 +71,12 @@ pub struct Service {
     /// The PROXY protocol version that the endpoints expect on proxied connections, if any.
     #[serde(default)]
     pub proxy_protocol: Option<ProxyProtocol>,
+    /// The Service's labels.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    pub labels: LabelList,
+    /// The labels of the Service's pods. Empty if it has no selector.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    pub selector: LabelList,
     /// The Service's invalid fields and annotations.
     pub mistakes: Vec<InvalidField>,
     /// The creation time in Unix seconds, or `None` if it is unknown.

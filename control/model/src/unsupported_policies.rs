@@ -1,5 +1,7 @@
-//! The kinds of network policy that Viaduct reports, but does not enforce.
+//! The kinds of network policy that Viaduct reports, but does not enforce. Cilium's are among them
+//! unless they are turned on.
 
+use crate::cilium;
 use crate::object::{ObjectName, Objects};
 use crate::problem::{NotEnforced, ObjectRef, Problem};
 
@@ -18,6 +20,18 @@ pub struct UnsupportedKind {
     replacement: &'static str,
 }
 
+impl UnsupportedKind {
+    fn reason(&self) -> NotEnforced {
+        if self.group == cilium::GROUP {
+            return NotEnforced::cilium_turned_off();
+        }
+        NotEnforced {
+            cause: format!("Viaduct does not support this kind of {}", self.group),
+            fix: format!("rewrite it as a {}", self.replacement),
+        }
+    }
+}
+
 const fn kind(
     [group, version]: [&'static str; 2],
     kind: &'static str,
@@ -34,7 +48,7 @@ const fn kind(
 }
 
 const ADMIN: [&str; 2] = ["policy.networking.k8s.io", "v1alpha1"];
-const CILIUM: [&str; 2] = ["cilium.io", "v2"];
+const CILIUM: [&str; 2] = [cilium::GROUP, "v2"];
 const CALICO: [&str; 2] = ["crd.projectcalico.org", "v1"];
 const ANTREA: [&str; 2] = ["crd.antrea.io", "v1beta1"];
 const NAMESPACED: &str = "NetworkPolicy of networking.k8s.io";
@@ -96,13 +110,14 @@ impl UnsupportedPolicies {
             .flat_map(|(it, objects)| {
                 objects.iter().map(move |(name, uid)| {
                     let version = format!("{}/{}", it.group, it.version);
+                    let NotEnforced { cause, fix } = it.reason();
                     Problem::new(
                         ObjectRef::new(&version, it.kind, name.clone())
                             .with_uid(Option::clone(uid)),
                         "",
-                        format!("Viaduct does not support this kind of {}", it.group),
+                        cause,
                         NotEnforced::EFFECT,
-                        format!("rewrite it as a {}", it.replacement),
+                        fix,
                     )
                 })
             })

@@ -10,15 +10,18 @@ use viaduct_fib::{
     DirectionRules, DomainSet, Isolation, Policies, PolicyAction, PolicyPeers, PolicyPortRange,
     Protocol, RuleMatch,
 };
+use viaduct_model::cilium::CiliumObjects;
 use viaduct_model::{
     Cluster, ClusterPolicy, NamedPort, NetworkPolicy, ObjectName, Objects, Pod, PodSubset,
     PolicyRule, PortMatch, RulePeer, RulePort, Tier,
 };
 
 use crate::Direction;
+use crate::cilium::{SelectingSpec, SubjectCompiler};
+use crate::node_sets::NodeSet;
 use crate::pod_sets::{PodIndex, all_pods, has_own_ips};
 
-const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 
 /// Compiles the policies for the pods on `node`. A `hostNetwork` pod is treated as the node that it
 /// runs on, so no policy selects such a pod as a subject or as a peer.
@@ -29,6 +32,7 @@ pub fn policies(cluster: &Cluster, node: &str) -> Policies {
 }
 
 /// Compiles the enforced policies for the pods on all nodes. Audit-only policies are omitted.
+/// Every node counts as remote.
 pub(crate) fn compile_for_all_pods(cluster: &Cluster) -> Policies {
     let peers = cluster.pods.iter().filter(|(_, pod)| has_own_ips(pod));
     let peers = peers
@@ -36,7 +40,7 @@ pub(crate) fn compile_for_all_pods(cluster: &Cluster) -> Policies {
         .collect();
     let mut pods = PodIndex::new(cluster);
     let isolated = pods.compile_and_prune(|pods| {
-        compile_isolated(&cluster.with_enforced_policies(), &peers, pods)
+        compile_isolated(&cluster.with_enforced_policies(), "", &peers, pods)
     });
     Policies {
         isolated,
@@ -51,6 +55,7 @@ pub(crate) fn compile_for_all_pods(cluster: &Cluster) -> Policies {
 pub struct PolicyCompiler {
     policies: Objects<ObjectName, NetworkPolicy>,
     cluster_policies: Objects<String, ClusterPolicy>,
+    cilium: CiliumObjects,
     /// The local pods that policies can select.
     local_pods: PodSubset,
     pods: PodIndex,
@@ -64,15 +69,17 @@ impl PolicyCompiler {
         let is_here = |pod: &Pod| has_own_ips(pod) && pod.is_on(node);
         let here = self.local_pods.update(&cluster.pods, is_here);
         let others = self.pods.update(cluster);
-        let other_policies =
-            self.policies != cluster.policies || self.cluster_policies != cluster.cluster_policies;
+        let other_policies = self.policies != cluster.policies
+            || self.cluster_policies != cluster.cluster_policies
+            || self.cilium != cluster.cilium;
         if here || others || other_policies {
             self.policies.clone_from(&cluster.policies);
             self.cluster_policies.clone_from(&cluster.cluster_policies);
+            self.cilium.clone_from(&cluster.cilium);
             let here = self.local_pods.matching();
             let (isolated, audited) = (self.pods).compile_and_prune(|pods| {
-                let held = compile_isolated(&cluster.with_enforced_policies(), here, pods);
-                (held, compile_audited(cluster, here, pods))
+                let held = compile_isolated(&cluster.with_enforced_policies(), node, here, pods);
+                (held, compile_audited(cluster, node, here, pods))
             });
             if isolated != self.compiled.isolated {
                 self.compiled.isolated = isolated;
@@ -93,7 +100,12 @@ impl PolicyCompiler {
 
 /// The key under which compiled rules are shared: pods with equal keys use the same rules. The key
 /// consists of the names of the policies that select a pod, and that pod's named ports.
-type SharedRulesKey<'a> = (Vec<&'a ObjectName>, Vec<&'a String>, &'a [NamedPort]);
+type SharedRulesKey<'a> = (
+    Vec<&'a ObjectName>,
+    Vec<&'a String>,
+    Vec<(&'a ObjectName, usize)>,
+    &'a [NamedPort],
+);
 
 /// The policies that select one pod.
 struct SelectingPolicies<'a> {
@@ -101,6 +113,7 @@ struct SelectingPolicies<'a> {
     namespaced: Vec<(&'a ObjectName, &'a NetworkPolicy)>,
     /// The ClusterNetworkPolicies, in evaluation order.
     cluster_wide: Vec<(&'a String, &'a ClusterPolicy)>,
+    cilium: Vec<SelectingSpec<'a>>,
 }
 
 /// Compiles the rules for the pods that an audit-only policy selects. An audit-only policy is
@@ -108,14 +121,15 @@ struct SelectingPolicies<'a> {
 /// enforced, including the audit-only ones.
 fn compile_audited(
     cluster: &Cluster,
+    node: &str,
     local_pods: &Objects<ObjectName, Pod>,
     pods: &mut PodIndex,
 ) -> OrdMap<IpAddr, Arc<Isolation>> {
     if !cluster.has_audit_policies() {
         return OrdMap::new();
     }
-    let about = compile_isolated(&cluster.with_audit_policies(), local_pods, pods);
-    let all = compile_isolated(cluster, local_pods, pods).into_iter();
+    let about = compile_isolated(&cluster.with_audit_policies(), node, local_pods, pods);
+    let all = compile_isolated(cluster, node, local_pods, pods).into_iter();
     all.filter(|(address, _)| about.contains_key(address))
         .collect()
 }
@@ -123,10 +137,11 @@ fn compile_audited(
 /// Compiles the rules for each of `local_pods` that a policy selects, keyed by pod IP.
 fn compile_isolated(
     cluster: &Cluster,
+    node: &str,
     local_pods: &Objects<ObjectName, Pod>,
     pods: &mut PodIndex,
 ) -> OrdMap<IpAddr, Arc<Isolation>> {
-    let mut compiler = RuleCompiler(pods);
+    let compiler = RuleCompiler(pods);
     let mut of_namespaces = HashMap::<&str, Vec<(&ObjectName, &NetworkPolicy)>>::new();
     for (name, policy) in &cluster.policies {
         let all = of_namespaces.entry(&name.namespace).or_default();
@@ -143,19 +158,22 @@ fn compile_isolated(
         let selecting = SelectingPolicies {
             namespaced: own.copied().collect(),
             cluster_wide: cluster_wide.copied().collect(),
+            cilium: SelectingSpec::all(cluster, compiler.0, &name.namespace, pod),
         };
-        if selecting.namespaced.is_empty() && selecting.cluster_wide.is_empty() {
+        if !selecting.can_deny() {
             continue;
         }
         let isolation = shared.entry(selecting.key(&pod.ports)).or_insert_with(|| {
-            Arc::new(Isolation {
-                ingress: selecting.rules(Direction::Ingress, |rule| {
-                    compiler.ingress(rule, &name.namespace, &pod.ports)
-                }),
-                egress: selecting.rules(Direction::Egress, |rule| {
-                    compiler.egress(rule, &name.namespace)
-                }),
-            })
+            let [ingress, egress] = [Direction::Ingress, Direction::Egress].map(|direction| {
+                selecting.rules(&mut SubjectCompiler {
+                    pods: compiler.0,
+                    direction,
+                    node,
+                    namespace: &name.namespace,
+                    ports: &pod.ports,
+                })
+            });
+            Arc::new(Isolation { ingress, egress })
         });
         let addresses = pod.addresses.iter();
         found.extend(addresses.map(|address| (*address, Arc::clone(isolation))));
@@ -167,22 +185,35 @@ impl<'a> SelectingPolicies<'a> {
     fn key(&self, ports: &'a [NamedPort]) -> SharedRulesKey<'a> {
         let own = self.namespaced.iter().map(|(name, _)| *name);
         let cluster_wide = self.cluster_wide.iter().map(|(name, _)| *name);
-        (own.collect(), cluster_wide.collect(), ports)
+        let cilium = self.cilium.iter().map(|it| it.key);
+        (
+            own.collect(),
+            cluster_wide.collect(),
+            cilium.collect(),
+            ports,
+        )
     }
 
-    /// Builds a pod's ingress or egress rules, depending on `side`. Returns `None` if no policy
-    /// covers that direction. The `connections` callback compiles one policy rule into matches on
-    /// peers and ports.
-    fn rules(
-        &self,
-        side: Direction,
-        mut connections: impl FnMut(&PolicyRule) -> Vec<RuleMatch>,
-    ) -> Option<Arc<DirectionRules>> {
+    /// Returns `false` if there is no policy, except Cilium's that only allow.
+    fn can_deny(&self) -> bool {
+        let directions = [Direction::Ingress, Direction::Egress];
+        let mut cilium = self
+            .cilium
+            .iter()
+            .flat_map(|spec| directions.map(|it| spec.rules(it)));
+        !self.namespaced.is_empty()
+            || !self.cluster_wide.is_empty()
+            || cilium.any(|it| it.isolates || !it.deny.is_empty())
+    }
+
+    /// Builds a pod's rules for one direction. Returns `None` if no policy covers that direction.
+    fn rules(&self, compiler: &mut SubjectCompiler<'_>) -> Option<Arc<DirectionRules>> {
+        let side = compiler.direction;
         let (mut first, mut last) = (Vec::new(), Vec::new());
         for (name, policy) in &self.cluster_wide {
             let rules = side.select(&policy.ingress, &policy.egress);
             for (index, rule) in rules.iter().enumerate() {
-                let mut about = connections(&rule.about);
+                let mut about = compiler.standard(&rule.about);
                 if rule.action == PolicyAction::Deny {
                     let by = rule.describe(name, side.name(), index + 1);
                     for it in &mut about {
@@ -203,22 +234,33 @@ impl<'a> SelectingPolicies<'a> {
         let own = self.namespaced.iter();
         let own = own.filter_map(|(_, it)| side.select(&it.ingress, &it.egress).as_ref());
         let own: Vec<_> = own.collect();
-        if own.is_empty() && first.is_empty() && last.is_empty() {
-            return None;
-        }
-        let (then, rest) = if own.is_empty() {
-            (last, PolicyAction::Accept)
-        } else {
-            let allowed = own.into_iter().flatten().flat_map(&mut connections);
-            let allowed = allowed.map(|it| (PolicyAction::Accept, it));
-            (allowed.collect(), PolicyAction::Deny)
-        };
-        Some(Arc::new(DirectionRules {
+        let cilium = || self.cilium.iter().map(|it| it.rules(side));
+        let is_isolated = !own.is_empty() || cilium().any(|it| it.isolates);
+        let denied = compiler.denials(&self.cilium).into_iter();
+        let mut rules = DirectionRules {
             admin: first,
-            regular: then,
-            default_action: rest,
-            dns_filters: Vec::new(),
-        }))
+            regular: denied.map(|it| (PolicyAction::Deny, it)).collect(),
+            ..DirectionRules::default()
+        };
+        if is_isolated || !last.is_empty() {
+            let own = own.into_iter().flatten();
+            let mut allowed: Vec<_> = own.flat_map(|it| compiler.standard(it)).collect();
+            for rule in cilium().flat_map(|it| &it.allow) {
+                allowed.extend(compiler.cilium(rule));
+                rules.dns_filters.extend(compiler.dns_filters(rule));
+            }
+            // Consecutive rules with equal exclusions can share nftables sets.
+            allowed.sort_by(|a, b| a.excluded.cmp(&b.excluded));
+            rules
+                .regular
+                .extend(allowed.into_iter().map(|it| (PolicyAction::Accept, it)));
+        }
+        if !is_isolated {
+            rules.regular.extend(last);
+            rules.default_action = PolicyAction::Accept;
+            rules.dns_filters.clear();
+        }
+        (is_isolated || !rules.admin.is_empty() || !rules.regular.is_empty()).then(|| rules.into())
     }
 }
 
@@ -281,7 +323,7 @@ impl RuleCompiler<'_> {
             allowed.push(RuleMatch {
                 peers: peers.collect(),
                 ports: Some(ports),
-                denied_by: None,
+                ..RuleMatch::default()
             });
         }
         allowed
@@ -311,7 +353,7 @@ impl RuleCompiler<'_> {
     }
 
     /// Compiles `peers` and `ports` into a single match. Returns no match if either list is empty.
-    fn peer_matches(
+    pub(crate) fn peer_matches(
         &mut self,
         peers: Option<&[RulePeer]>,
         policy_namespace: &str,
@@ -331,7 +373,9 @@ impl RuleCompiler<'_> {
                 RulePeer::Pods { .. } => selectors.push(peer),
                 RulePeer::Domains(names) => domains.extend(names),
                 RulePeer::Nodes(selector) => {
-                    compiled.push(PolicyPeers::Pods(self.0.node_set_key(selector)));
+                    compiled.push(PolicyPeers::Pods(
+                        self.0.node_set_key(NodeSet::Listed(selector.clone())),
+                    ));
                 }
             }
         }
@@ -348,7 +392,7 @@ impl RuleCompiler<'_> {
         vec![RuleMatch {
             peers: compiled,
             ports,
-            denied_by: None,
+            ..RuleMatch::default()
         }]
     }
 
@@ -373,7 +417,7 @@ impl RuleCompiler<'_> {
                 allowed.push(RuleMatch {
                     peers: vec![PolicyPeers::Pods(key)],
                     ports: Some(vec![port_range(protocol, port.port, port.port)]),
-                    denied_by: None,
+                    ..RuleMatch::default()
                 });
             }
         }
@@ -388,7 +432,7 @@ fn pod_set_groups<T>(peers: &[T]) -> std::slice::Chunks<'_, T> {
 }
 
 /// Returns the port ranges of a rule, with port names looked up in `named`.
-fn resolve_ports(ports: &[RulePort], named: &[NamedPort]) -> Vec<PolicyPortRange> {
+pub(crate) fn resolve_ports(ports: &[RulePort], named: &[NamedPort]) -> Vec<PolicyPortRange> {
     let mut ranges = Vec::new();
     let mut wanted = HashSet::new();
     for port in ports {
@@ -429,7 +473,7 @@ fn dns_ports(ports: Option<&[RulePort]>) -> Vec<PolicyPortRange> {
         .collect()
 }
 
-const fn port_range(protocol: Protocol, first: u16, last: u16) -> PolicyPortRange {
+pub(crate) const fn port_range(protocol: Protocol, first: u16, last: u16) -> PolicyPortRange {
     PolicyPortRange {
         protocol,
         first,

@@ -1,7 +1,7 @@
 //! Compiles network policies into per-pod rules, and renders those as nftables rules. This crate
 //! does no I/O.
 //!
-//! [`policies`] turns NetworkPolicies and ClusterNetworkPolicies into
+//! [`policies`] turns NetworkPolicies, ClusterNetworkPolicies and Cilium's policies into
 //! [`viaduct_fib::Policies`]: the rules for each isolated pod of one node.
 //! [`PolicyCompiler`] does so incrementally. The `ruleset` module turns that model into nftables
 //! rules, and `tables` into the fast path's rules. Three tools use the same compiler: [`why()`]
@@ -11,10 +11,12 @@
 #![forbid(unsafe_code)]
 
 mod address_ranges;
+mod cilium;
 mod compiler;
 pub mod domains;
 mod dry_run;
 mod matrix;
+mod node_sets;
 mod pod_groups;
 mod pod_sets;
 pub mod ruleset;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use viaduct_fib::{Isolation, Policies, Protocol};
-use viaduct_model::{Cluster, Labels, NamedPort, ObjectName, Pod};
+use viaduct_fib::{DirectionRules, DnsAccess, Isolation, Policies, Protocol};
+use viaduct_model::{Cluster, DNS_SERVICE, Labels, NamedPort, ObjectName, Pod};
 
 use crate::pod_sets::has_own_ips;
 
@@ -49,6 +49,8 @@ pub(crate) struct EvaluatedPodGroup<'a, const N: usize> {
     pub(crate) pods: EquivalentPods,
     /// The addresses of the representative pod.
     addresses: &'a [IpAddr],
+    /// Whether the pods serve the cluster's DNS.
+    is_dns: bool,
     pub(crate) ports: BTreeSet<(Protocol, u16)>,
     /// The group's compiled rules under each of the `N` alternative sets of policies. An entry is
     /// `None` if no policy in that set selects the group's pods.
@@ -79,17 +81,27 @@ pub(crate) fn can_connect<const N: usize>(
     let ingress = server.isolation[index]
         .as_ref()
         .and_then(|it| it.ingress.as_ref());
-    egress.is_none_or(|it| it.accepts(&policies.sets, to, protocol, port))
+    let may_send = |rules: &DirectionRules| match rules.dns_access(
+        &policies.sets,
+        protocol,
+        (to, port).into(),
+    ) {
+        DnsAccess::All => true,
+        DnsAccess::Names(_) => server.is_dns,
+        DnsAccess::Denied => false,
+    };
+    egress.is_none_or(|it| may_send(it))
         && ingress.is_none_or(|it| it.accepts(&policies.sets, from, protocol, port))
 }
 
-/// The key by which pods are grouped: a pod's namespace, its labels, its named ports, and the ports
-/// on which it serves traffic.
+/// The key by which pods are grouped: a pod's namespace, its labels, its named ports, the ports on
+/// which it serves traffic, and its ServiceAccount.
 type PodGroupKey<'a> = (
     &'a str,
     &'a Labels,
     &'a [NamedPort],
     BTreeSet<(Protocol, u16)>,
+    Option<&'a str>,
 );
 
 /// Groups the cluster's pods by namespace, labels and ports.
@@ -104,6 +116,7 @@ pub(crate) fn group_pods<'a, const N: usize>(
             served.entry(endpoint.address).or_default().extend(ports);
         }
     }
+    let dns: BTreeSet<_> = cluster.endpoint_addresses(DNS_SERVICE).collect();
     let mut kinds = BTreeMap::<PodGroupKey<'a>, EvaluatedPodGroup<'a, N>>::new();
     let pods = cluster.pods.iter().filter(|(_, pod)| has_own_ips(pod));
     for (name, pod) in pods {
@@ -116,6 +129,7 @@ pub(crate) fn group_pods<'a, const N: usize>(
             &*pod.labels,
             &pod.ports[..],
             ports.clone(),
+            pod.service_account.as_deref(),
         );
         let group = kinds.entry(kind).or_insert_with(|| EvaluatedPodGroup {
             pods: EquivalentPods {
@@ -124,6 +138,7 @@ pub(crate) fn group_pods<'a, const N: usize>(
                 name: name.to_string().into(),
             },
             addresses: &pod.addresses,
+            is_dns: pod.addresses.iter().any(|it| dns.contains(it)),
             ports,
             isolation: policies.each_ref().map(|policies| {
                 let address = pod.addresses.first()?;

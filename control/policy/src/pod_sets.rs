@@ -6,16 +6,15 @@ use std::mem::take;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use imbl::OrdSet;
+use ipnet::IpNet;
 use viaduct_fib::{PodSets, Protocol, changes};
 use viaduct_model::{
-    Cluster, Labels, NamedPort, Namespace, Node, ObjectName, Objects, Pod, RulePeer, Selector,
+    Cluster, Labels, NAMESPACE_NAME_LABEL, NamedPort, Namespace, Node, ObjectName, Objects, Pod,
+    RulePeer, Selector,
 };
 
 use crate::address_ranges::AddressRanges;
-
-/// The label that Kubernetes sets on every namespace. Its value is the namespace's name.
-const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
+use crate::node_sets::{NodeSet, NodeSource, node_sources};
 
 /// The namespace, label key and label value of the cluster's DNS pods, in every Kubernetes
 /// distribution.
@@ -63,7 +62,7 @@ impl ScopedPeers {
                 None => *namespace == self.policy_namespace,
                 Some(selector) => selects(selector, namespace, labels),
             };
-            in_namespace && pods.selects(&pod.labels, false)
+            in_namespace && pod.matches(pods)
         });
         let addresses = pod.addresses.iter().copied();
         addresses
@@ -155,31 +154,6 @@ impl NamedPortEntry {
     }
 }
 
-/// A node's own address, and the overlay address that pods on other nodes see as the source of that
-/// node's packets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct NodeSource {
-    node_ip: IpAddr,
-    overlay_ip: IpAddr,
-}
-
-/// Pairs each node address with the node's overlay address. The overlay address is the first
-/// address of the node's first podCIDR in the same IP family (`AgentOptions`).
-fn node_sources(nodes: &Objects<String, Node>) -> Vec<NodeSource> {
-    let of = |node: &Node| {
-        let own = node.addresses.iter().filter_map(|own| {
-            let mut prefixes = node.prefixes.iter();
-            let prefix = prefixes.find(|it| it.addr().is_ipv4() == own.is_ipv4())?;
-            Some(NodeSource {
-                node_ip: *own,
-                overlay_ip: prefix.network(),
-            })
-        });
-        own.collect::<Vec<_>>()
-    };
-    nodes.values().flat_map(|node| of(node)).collect()
-}
-
 /// An index of a cluster's pods, with the address sets that policy rules refer to.
 #[derive(Debug, Default)]
 pub(crate) struct PodIndex {
@@ -193,10 +167,12 @@ pub(crate) struct PodIndex {
     nodes: Objects<String, Node>,
     /// The nodes' source addresses. A node sends to remote pods from an address in its own podCIDR.
     node_sources: Vec<NodeSource>,
-    name_servers: Arc<[IpAddr]>,
+    pub(crate) name_servers: Arc<[IpAddr]>,
+    /// The CIDRs of all pods.
+    pub(crate) pod_cidrs: Arc<[IpNet]>,
     /// The node selectors that policy rules refer to. Each selector is stored with a flag that is
     /// `true` if a rule still uses the selector.
-    node_sets: BTreeMap<Arc<str>, (Selector, bool)>,
+    node_sets: BTreeMap<Arc<str>, (NodeSet, bool)>,
 }
 
 impl PodIndex {
@@ -270,6 +246,8 @@ impl PodIndex {
     pub(crate) fn update(&mut self, cluster: &Cluster) -> bool {
         let other_servers = self.name_servers != cluster.name_servers;
         self.name_servers.clone_from(&cluster.name_servers);
+        let other_cidrs =
+            std::mem::replace(&mut self.pod_cidrs, pod_cidrs(cluster)) != self.pod_cidrs;
         let nodes = std::mem::replace(&mut self.nodes, cluster.nodes.clone());
         let mut other_senders = false;
         if nodes != self.nodes {
@@ -278,7 +256,7 @@ impl PodIndex {
             self.node_sources = senders;
             for (key, (selector, _)) in &self.node_sets {
                 self.members
-                    .insert(Arc::clone(key), node_addresses(&self.nodes, selector));
+                    .insert(Arc::clone(key), selector.addresses(&self.nodes));
             }
         }
         if self.update_namespaces(&cluster.namespaces) {
@@ -289,6 +267,7 @@ impl PodIndex {
                 nodes: cluster.nodes.clone(),
                 node_sources: take(&mut self.node_sources),
                 name_servers: cluster.name_servers.clone(),
+                pod_cidrs: take(&mut self.pod_cidrs),
                 namespaces,
                 labels,
                 ..Self::default()
@@ -306,7 +285,7 @@ impl PodIndex {
                 other_ports |= self.apply_pod_change(&name.namespace, pods);
             }
         }
-        other_ports || other_servers || other_senders
+        other_ports || other_servers || other_senders || other_cidrs
     }
 
     /// Updates the stored namespace labels. Returns whether any of the changed namespaces contains
@@ -391,16 +370,15 @@ impl PodIndex {
     }
 
     /// Returns the key of the set of nodes that match `selector`, creating the set if needed.
-    pub(crate) fn node_set_key(&mut self, selector: &Selector) -> Arc<str> {
+    pub(crate) fn node_set_key(&mut self, selector: NodeSet) -> Arc<str> {
         let key: Arc<str> = format!("nodes {selector:?}").into();
         if let Some((_, is_used)) = self.node_sets.get_mut(&key) {
             *is_used = true;
             return key;
         }
-        let found = node_addresses(&self.nodes, selector);
+        let found = selector.addresses(&self.nodes);
         self.members.insert(Arc::clone(&key), found);
-        self.node_sets
-            .insert(Arc::clone(&key), (selector.clone(), true));
+        self.node_sets.insert(Arc::clone(&key), (selector, true));
         key
     }
 
@@ -529,12 +507,13 @@ fn selects(selector: &Selector, namespace: &str, labels: &BTreeMap<String, Label
     }
 }
 
-/// Returns the internal and external addresses of the nodes that match `selector`.
-fn node_addresses(nodes: &Objects<String, Node>, selector: &Selector) -> OrdSet<IpAddr> {
-    let nodes = nodes
-        .values()
-        .filter(|it| selector.selects(&it.labels, false));
-    nodes.flat_map(|it| it.ips().listed()).collect()
+/// Returns the CIDRs of all pods. Only Cilium's policies need them.
+fn pod_cidrs(cluster: &Cluster) -> Arc<[IpNet]> {
+    if !cluster.pod_cidrs.is_empty() || cluster.cilium.policies().next().is_none() {
+        return Arc::clone(&cluster.pod_cidrs);
+    }
+    let prefixes = cluster.nodes.values().flat_map(|it| &it.prefixes);
+    IpNet::aggregate(&prefixes.copied().collect()).into()
 }
 
 /// Adds the `kubernetes.io/metadata.name` label to a namespace's labels.
@@ -549,4 +528,5 @@ fn is_same_for_policy(old: &Pod, new: &Pod) -> bool {
         && old.addresses == new.addresses
         && old.labels == new.labels
         && old.ports == new.ports
+        && old.service_account == new.service_account
 }

@@ -145,7 +145,16 @@ impl TableCompiler {
         is_admin: bool,
     ) -> impl Iterator<Item = TableRule> {
         let any = PolicyTables::ANY_PEER;
-        let peers = rule.peers.iter().flat_map(move |peers| {
+        // The tables have no exclusions, so assume the stricter outcome unless no pod can match.
+        let (is_omitted, action) = rule.excluded.as_ref().map_or((false, action), |excluded| {
+            let covers = |pods| excluded.prefixes.iter().any(|it| it.contains(pods));
+            (
+                action == PolicyAction::Accept || self.cluster.iter().all(covers),
+                PolicyAction::Deny,
+            )
+        });
+        let peers = rule.peers.iter().filter(move |_| !is_omitted);
+        let peers = peers.flat_map(move |peers| {
             let whole_family = vec![addresses(family)];
             let (ranges, pod_set, action) = match peers {
                 PolicyPeers::All => (whole_family, any, action),

@@ -4,9 +4,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use viaduct_fib::{PolicyAction, Protocol};
+use ipnet::IpNet;
+use viaduct_fib::{PolicyAction, Protocol, RuleMatch};
+use viaduct_model::cilium::CiliumRule;
 use viaduct_model::{Cluster, ObjectName, Pod, PolicyRule, Tier};
 
+use crate::cilium::{SelectingSpec, SubjectCompiler};
 use crate::compiler::{RuleCompiler, in_evaluation_order};
 use crate::pod_sets::{PodIndex, has_own_ips};
 
@@ -17,7 +20,7 @@ pub struct Connection {
     pub from: ConnectionEnd,
     /// The server.
     pub to: ConnectionEnd,
-    /// The protocol and destination port, or `None` for a protocol without ports, such as ICMP.
+    /// The protocol and destination port, or `None` for an ICMP echo request.
     pub port: Option<(Protocol, u16)>,
     /// The domain names that the client has resolved to the server's address.
     pub names: Vec<Arc<str>>,
@@ -81,10 +84,11 @@ pub struct PolicyEvaluation {
     /// allowed.
     pub own_node: bool,
     /// The first matching rule of the Admin tier, which is the first tier to be evaluated. The
-    /// rule's action can be `Pass`, which leaves the decision to the later policies.
+    /// rule's action can be `Pass`, which leaves the decision to the later policies. If the tier
+    /// does not decide, a matching deny rule of a Cilium policy takes its place.
     pub admin: Option<TierDecision>,
-    /// The verdict of each NetworkPolicy that selects the pod. It is enough for one of these
-    /// policies to allow the connection.
+    /// The verdict of each NetworkPolicy and Cilium policy that isolates the pod or allows the
+    /// connection. It is enough for one of these policies to allow the connection.
     pub verdicts: Vec<NetworkPolicyVerdict>,
     /// The first matching rule of the Baseline tier. This tier applies only if no NetworkPolicy
     /// selects the pod. If no rule matches, the connection is allowed.
@@ -109,10 +113,10 @@ impl PolicyEvaluation {
     }
 }
 
-/// The ClusterNetworkPolicy rule that matched a connection.
+/// The ClusterNetworkPolicy rule or Cilium deny rule that matched a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TierDecision {
-    /// The policy's name.
+    /// The policy's name. That of a Cilium policy starts with its kind.
     pub policy: String,
     /// The rule's number, starting at 1.
     pub rule: usize,
@@ -123,8 +127,8 @@ pub struct TierDecision {
 /// The verdict of one NetworkPolicy on a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkPolicyVerdict {
-    /// The policy's name.
-    pub policy: ObjectName,
+    /// The policy's name. That of a Cilium policy starts with its kind.
+    pub policy: Arc<str>,
     /// The number of the first rule that allows the connection, starting at 1. `None` if no rule
     /// does.
     pub allowed_by: Option<usize>,
@@ -157,6 +161,7 @@ pub fn why(
         let mut evaluator = EndEvaluator {
             cluster,
             connection,
+            node: node_of(cluster, pod),
             sets: &mut sets,
             end: (direction, name, pod),
         };
@@ -164,7 +169,7 @@ pub fn why(
             direction,
             pod: name.clone(),
             own_node: direction == Direction::Ingress && is_from_own_node(pod),
-            admin: evaluator.decision(Tier::Admin),
+            admin: evaluator.overriding_decision(),
             verdicts: evaluator.verdicts(),
             baseline: evaluator.decision(Tier::Baseline),
         }
@@ -201,7 +206,11 @@ fn policy_names_for(
     });
     let own = network_policies(cluster, direction, name, pod);
     let wide = wide.map(|(name, _)| name.clone());
-    wide.chain(own.map(|(name, _)| name.to_string())).collect()
+    let mut cilium = SelectingSpec::all(cluster, compiler.0, &name.namespace, pod);
+    cilium.retain(|it| it.rules(direction).isolates || !it.rules(direction).deny.is_empty());
+    wide.chain(own.map(|(name, _)| name.to_string()))
+        .chain(cilium.iter().map(SelectingSpec::name))
+        .collect()
 }
 
 /// Returns the name and the rules of each NetworkPolicy that selects a pod in `direction`.
@@ -218,41 +227,101 @@ fn network_policies<'a>(
     })
 }
 
+/// Returns the name of a pod's node. A Pod in a manifest file may lack `nodeName`.
+fn node_of<'a>(cluster: &'a Cluster, pod: &'a Pod) -> &'a str {
+    let has_pod = |prefix: &IpNet| pod.addresses.iter().any(|it| prefix.contains(it));
+    let mut nodes = cluster.nodes.iter();
+    let by_prefix = || Some(&**nodes.find(|it| it.1.prefixes.iter().any(has_pod))?.0);
+    pod.node.as_deref().or_else(by_prefix).unwrap_or_default()
+}
+
 /// Evaluates policies for a connection at one of its ends.
 struct EndEvaluator<'a> {
     cluster: &'a Cluster,
     connection: &'a Connection,
+    node: &'a str,
     sets: &'a mut PodIndex,
     end: (Direction, &'a ObjectName, &'a Pod),
 }
 
 impl EndEvaluator<'_> {
+    fn compiler(&mut self) -> SubjectCompiler<'_> {
+        let (direction, name, pod) = self.end;
+        SubjectCompiler {
+            pods: self.sets,
+            direction,
+            node: self.node,
+            namespace: &name.namespace,
+            ports: &pod.ports,
+        }
+    }
+
+    fn matches(&self, rule: &RuleMatch) -> bool {
+        let it = self.connection;
+        let peer = self.end.0.select(&it.from, &it.to);
+        rule.matches_resolved(self.sets.sets(), peer.address, &it.names, it.port)
+    }
+
     /// Returns whether `rule` matches the connection.
     fn rule_matches(&mut self, rule: &PolicyRule) -> bool {
-        let (direction, name, pod) = self.end;
-        let mut compiler = RuleCompiler(self.sets);
-        let (connections, peer) = match direction {
-            Direction::Egress => (compiler.egress(rule, &name.namespace), &self.connection.to),
-            Direction::Ingress => {
-                let connections = compiler.ingress(rule, &name.namespace, &pod.ports);
-                (connections, &self.connection.from)
+        let compiled = self.compiler().standard(rule);
+        compiled.iter().any(|it| self.matches(it))
+    }
+
+    /// Returns the number of the first of `rules` that matches. With `filters_dns`, it is enough
+    /// that a rule allows some DNS queries.
+    fn first_cilium_rule(&mut self, rules: &[CiliumRule], filters_dns: bool) -> Option<usize> {
+        let index = rules.iter().position(|rule| {
+            let mut compiled = self.compiler().cilium(rule);
+            if filters_dns {
+                compiled.extend(self.compiler().dns_filters(rule).into_iter().map(|it| it.0));
             }
-        };
-        let Connection { port, names, .. } = self.connection;
-        let sets = self.sets.sets();
-        let mut connections = connections.iter();
-        connections.any(|it| it.matches_resolved(sets, peer.address, names, *port))
+            compiled.iter().any(|it| self.matches(it))
+        });
+        Some(index? + 1)
     }
 
     fn verdicts(&mut self) -> Vec<NetworkPolicyVerdict> {
         let (direction, name, pod) = self.end;
-        network_policies(self.cluster, direction, name, pod)
+        let mut all: Vec<_> = network_policies(self.cluster, direction, name, pod)
             .map(|(policy, rules)| NetworkPolicyVerdict {
-                policy: policy.clone(),
+                policy: policy.to_string().into(),
                 allowed_by: (rules.iter().position(|it| self.rule_matches(it)))
                     .map(|place| place + 1),
             })
-            .collect()
+            .collect();
+        let specs = SelectingSpec::all(self.cluster, self.sets, &name.namespace, pod);
+        let is_isolated = !all.is_empty() || specs.iter().any(|it| it.rules(direction).isolates);
+        let filters_dns = !specs.is_empty()
+            && is_isolated
+            && self.cluster.is_dns_server(self.connection.to.address);
+        for spec in specs {
+            let rules = spec.rules(direction);
+            let allowed_by = self.first_cilium_rule(&rules.allow, filters_dns);
+            if rules.isolates || allowed_by.is_some() {
+                let policy = spec.name().into();
+                all.push(NetworkPolicyVerdict { policy, allowed_by });
+            }
+        }
+        all
+    }
+
+    /// Returns the value of [`PolicyEvaluation::admin`].
+    fn overriding_decision(&mut self) -> Option<TierDecision> {
+        let (direction, name, pod) = self.end;
+        let admin = self.decision(Tier::Admin);
+        if admin.iter().any(|it| it.action != PolicyAction::Pass) {
+            return admin;
+        }
+        let specs = SelectingSpec::all(self.cluster, self.sets, &name.namespace, pod);
+        let denial = specs.iter().find_map(|spec| {
+            Some(TierDecision {
+                rule: self.first_cilium_rule(&spec.rules(direction).deny, false)?,
+                policy: spec.name(),
+                action: PolicyAction::Deny,
+            })
+        });
+        denial.or(admin)
     }
 
     /// Returns the first rule in `tier` that matches the connection.

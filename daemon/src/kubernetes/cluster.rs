@@ -80,6 +80,7 @@ fn options(config: &Config) -> Option<WatchOptions> {
         // Their hostPorts need encryption.
         all_pods: config.requires_encryption(),
         policies: config.policies,
+        cilium_policies: config.cilium_policies,
         web: None,
         counters: Arc::default(),
     })

@@ -81,6 +81,7 @@ fn read(config: &Config, directory: &Path) -> anyhow::Result<ClusterState> {
         source: ObjectSource::Manifests(directory.to_owned().into()),
         services: config.watches_services(),
         policies: false,
+        cilium_policies: config.cilium_policies,
         web: None,
         counters: Arc::default(),
         all_pods: false,

@@ -17,13 +17,16 @@ use crate::load_balancer::{
 };
 
 /// The kinds that the agent's problems depend on.
-const KINDS: [&str; 6] = [
+const KINDS: [&str; 9] = [
     "Node",
     "Namespace",
     "Service",
     "EndpointSlice",
     "NetworkPolicy",
     "ClusterNetworkPolicy",
+    "CiliumNetworkPolicy",
+    "CiliumClusterwideNetworkPolicy",
+    "CiliumCIDRGroup",
 ];
 /// The first address of 240.0.0.0/4, which supplies the ClusterIPs that files leave open.
 const PLACEHOLDERS: u32 = 0xf000_0000;
@@ -39,6 +42,7 @@ pub(super) fn check(verdicts: &mut Verdicts, mut config: Config) -> anyhow::Resu
         let prefixes = cluster.nodes.values().flat_map(|it| &it.prefixes);
         network.cluster_prefixes.extend(prefixes);
     }
+    super::cilium::check(verdicts, &cluster, &config);
     let of_policies = cluster.policy_problems(config.policies).into_iter();
     for problem in of_policies.chain(cluster.refused_services().filter(|_| config.services)) {
         verdicts.add_problem(Verdict::Refused, &problem);

@@ -9,11 +9,19 @@ use super::foreign::flannel_backend;
 use super::verdicts::{Verdicts, finding, group, text};
 
 /// Cilium's settings that protect traffic, each with the effect of losing it.
-const CILIUM_PROTECTIONS: [(&str, &str, &str); 4] = [
+const CILIUM_PROTECTIONS: [(&str, &str, &str); 5] = [
     ("enable-wireguard", "true", "traffic needs [encryption]"),
     ("enable-ipsec", "true", "traffic needs [encryption]"),
     ("enable-host-firewall", "true", "no policy protects nodes"),
     ("enable-policy", "always", "pods without a policy are open"),
+    ("allow-localhost", "policy", "a node reaches its pods"),
+];
+
+/// Cilium's settings that change the meaning of policies, each with Viaduct's behaviour.
+const CILIUM_POLICY_MODES: [(&str, &str, &str); 3] = [
+    ("policy-cidr-match-mode", "nodes", "CIDRs match no nodes"),
+    ("policy-audit-mode", "true", "policies deny traffic"),
+    ("enable-policy", "never", "policies deny traffic"),
 ];
 
 /// Adds the findings about the ConfigMaps of the components that `config` replaces.
@@ -80,7 +88,17 @@ fn cilium(data: &Value) -> Vec<MigrationFinding> {
         ];
         finding(Verdict::Refused, texts)
     });
-    lost.chain([not_read("Cilium")]).collect()
+    let changed = CILIUM_POLICY_MODES
+        .iter()
+        .filter(|(key, value, _)| text(&data[key]).contains(value));
+    let changed = changed.map(|&(key, _, effect)| {
+        let (field, cause) = (format!("data.{key}"), "Viaduct does not read this setting");
+        finding(
+            Verdict::Differs,
+            [&field, cause, effect, "review the policies"],
+        )
+    });
+    lost.chain(changed).chain([not_read("Cilium")]).collect()
 }
 
 fn flannel(text: &str) -> Vec<MigrationFinding> {

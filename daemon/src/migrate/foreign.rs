@@ -30,7 +30,7 @@ const REPLACED: [(&str, &str); 6] = [
         "use `layer2` in [load_balancer], which announces every pool",
     ),
     (
-        "NetworkSet GlobalNetworkSet CiliumCIDRGroup Tier",
+        "NetworkSet GlobalNetworkSet Tier",
         "include it in the rewritten policies",
     ),
     (
@@ -85,7 +85,14 @@ pub(super) fn check(verdicts: &mut Verdicts, replaces_metallb: bool) {
             }
         } else if let Some(project) = project(group) {
             let stays = project == "MetalLB" && !replaces_metallb;
-            if is_configuration(group, kind) && !stays && !is_derived && !is_pool(object) {
+            // The reader has reported why it rejects one of Cilium's policies or CIDR groups.
+            let is_rejected = project == "Cilium" && !object.refusals.is_empty();
+            if is_configuration(group, kind)
+                && !is_rejected
+                && !stays
+                && !is_derived
+                && !is_pool(object)
+            {
                 *verdicts.list(index) = custom_resource(project, object);
             }
         } else if object.refusals.is_empty() && extends_gateway_api(object) {

@@ -36,6 +36,9 @@ pub(crate) struct LocalPodAddresses {
     /// The pods whose labels come from the configuration, a command or CNI.
     labelled: BTreeMap<ObjectName, Pod>,
     node: Arc<str>,
+    /// The CIDRs of all pods of the default network.
+    pod_cidrs: Arc<[IpNet]>,
+    enforces_cilium: bool,
 }
 
 impl LocalPodAddresses {
@@ -66,8 +69,12 @@ impl LocalPodAddresses {
         let adopted = desired.containers().map(|(_, it)| it);
         for container in adopted.filter(|it| it.adopted && config.uses_manifests()) {
             let pod = container.pod.as_ref();
-            let mut policies = cluster.policies.keys();
+            let mut policies = cluster
+                .policies
+                .keys()
+                .chain(cluster.cilium.namespaced.keys());
             let may_be_selected = !cluster.cluster_policies.is_empty()
+                || !cluster.cilium.clusterwide.is_empty()
                 || policies.any(|name| pod.is_none_or(|it| *name.namespace == *it.namespace));
             if may_be_selected && !pod.is_some_and(|it| has_pod_object(config, cluster, it)) {
                 unknown.extend(container.attached.addresses.iter().map(|(it, _)| *it));
@@ -79,6 +86,9 @@ impl LocalPodAddresses {
             addresses: taken,
             labelled,
             node: config.node.name.as_str().into(),
+            pod_cidrs: (config.networks.first())
+                .map_or_else(Arc::default, |it| it.cluster_prefixes[..].into()),
+            enforces_cilium: config.cilium_policies,
         }
     }
 
@@ -87,6 +97,8 @@ impl LocalPodAddresses {
     /// the pods named in `former`.
     pub(crate) fn apply_to(&self, source: &Cluster, former: &BTreeSet<ObjectName>) -> Cluster {
         let mut cluster = source.clone();
+        cluster.pod_cidrs = Arc::clone(&self.pod_cidrs);
+        cluster.cilium.is_off = !self.enforces_cilium;
         for name in former.iter().filter(|name| !self.known.contains_key(name)) {
             if let Some(pod) = cluster.pods.get_mut(name) {
                 let addresses = &mut Arc::make_mut(pod).addresses;

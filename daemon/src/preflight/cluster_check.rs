@@ -47,6 +47,7 @@ pub fn check_cluster(config: &Config) -> anyhow::Result<(Vec<Finding>, String)> 
         services: config.watches_services(),
         load_balancer: config.load_balancer.is_some(),
         policies: config.policies,
+        cilium_policies: config.cilium_policies,
     };
     let ClusterCheckReport {
         findings,

@@ -71,7 +71,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
         known_peers,
         bad_peers,
         services: services(view),
-        policies: enforced.map(|it| it.cluster.policies.len() + it.cluster.cluster_policies.len()),
+        policies: enforced.map(|it| it.cluster.policy_count()),
         policies_not_enforced: enforced.is_none().then(|| NotEnforced::turned_off().cause),
         pod_mtu: pod_mtu(agent),
         rejected: view.state.merged.rejected_count(),

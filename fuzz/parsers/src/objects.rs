@@ -61,6 +61,7 @@ fn start(scratch: &Scratch) -> ClusterState {
         node: NODE.to_owned(),
         services: true,
         policies: true,
+        cilium_policies: true,
     };
     let mut manifests = Manifests::open(directory, consumer);
     let state = manifests.state();

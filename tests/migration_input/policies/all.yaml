@@ -35,6 +35,36 @@ kind: CiliumClusterwideNetworkPolicy
 metadata: {name: deny, annotations: {test/expect: refused is not enforced}}
 spec: {endpointSelector: {}}
 ---
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {name: names, annotations: {test/expect: works}}
+spec: {endpointSelector: {}, egress: [{toFQDNs: [{matchName: example.com}]}]}
+---
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {name: public, annotations: {test/expect: differs SNATs}}
+spec: {endpointSelector: {}, ingress: [{fromEntities: [world]}]}
+---
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {name: proxied, annotations: {test/expect: differs proxy}}
+spec: {endpointSelector: {}, ingress: [{fromEntities: [ingress]}]}
+---
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {name: no-rules, annotations: {test/expect: differs without rules}}
+spec: {endpointSelector: {}, enableDefaultDeny: {ingress: true}}
+---
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {name: mutual, annotations: {test/expect: refused mutual authentication}}
+spec: {endpointSelector: {}, ingress: [{authentication: {mode: required}}]}
+---
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {name: typo, annotations: {test/expect: refused unknown field}}
+spec: {endpointSelector: {}, egres: []}
+---
 apiVersion: crd.antrea.io/v1beta1
 kind: ClusterNetworkPolicy
 metadata: {name: deny, annotations: {test/expect: refused is not enforced}}

@@ -37,6 +37,8 @@ pub struct ClusterExpectations {
     pub load_balancer: bool,
     /// Whether the node enforces network policies.
     pub policies: bool,
+    /// Whether the node enforces Cilium's policies too.
+    pub cilium_policies: bool,
 }
 
 /// A problem found by a cluster check.
@@ -117,7 +119,10 @@ pub async fn check_cluster(
     }
     let nodes = check_nodes(client, &expected, &mut report.findings).await;
     report.nodes = nodes.unwrap_or(0);
-    let policies = Box::pin(policies::readable(client)).await;
+    let mut policies = Box::pin(policies::readable(client)).await;
+    if expected.cilium_policies {
+        Box::pin(policies::add_cilium(client, &mut policies)).await;
+    }
     let warnings = policy_warnings(&policies.policy_problems(expected.policies)).into_iter();
     report.findings.extend(warnings.map(ClusterFinding::minor));
     let answers = reachable.into_iter();

@@ -158,6 +158,7 @@ mod tests {
             services: false,
             load_balancer: false,
             policies: false,
+            cilium_policies: false,
         }
     }
 

@@ -35,9 +35,13 @@ enum NeededBy {
     All,
     /// Nodes that watch Services.
     Services,
-    /// Nodes that reach the API servers through the `kubernetes` Service and are not configured to
-    /// watch Services.
-    InCluster,
+    /// Nodes that reach the API servers through the `kubernetes` Service or enforce policies, and
+    /// do not watch all Services.
+    SomeSlices,
+    /// Nodes that enforce policies, and do not watch all Services.
+    DnsService,
+    /// Nodes that enforce Cilium's policies.
+    Cilium,
     /// Nodes that allocate load-balancer IPs.
     LoadBalancer,
     /// Nodes that enforce network policies.
@@ -72,7 +76,7 @@ const fn list_and_watch(
 }
 
 /// Every permission that the agent needs. The manifests in `deploy/` grant exactly these.
-const REQUIREMENTS: [RbacRequirement; 22] = [
+const REQUIREMENTS: [RbacRequirement; 24] = [
     core_api("nodes", &["list", "watch", "patch"]),
     core_api("pods", &["list", "watch"]),
     core_api("namespaces", &["list", "watch"]),
@@ -86,9 +90,14 @@ const REQUIREMENTS: [RbacRequirement; 22] = [
     list_and_watch(NeededBy::Services, "discovery.k8s.io", "endpointslices"),
     RbacRequirement {
         serious: false,
-        ..list_and_watch(NeededBy::InCluster, "discovery.k8s.io", "endpointslices")
+        ..list_and_watch(NeededBy::SomeSlices, "discovery.k8s.io", "endpointslices")
     },
     list_and_watch(NeededBy::Policies, "networking.k8s.io", "networkpolicies"),
+    RbacRequirement {
+        serious: false,
+        ..list_and_watch(NeededBy::DnsService, "", "services")
+    },
+    list_and_watch(NeededBy::Cilium, "cilium.io", "ciliumcidrgroups"),
     policy_api("clusternetworkpolicies"),
     unsupported(0),
     unsupported(1),
@@ -149,10 +158,13 @@ pub(super) async fn missing(
     in_cluster: bool,
 ) -> Vec<ClusterFinding> {
     let api = Api::all(client.clone());
+    let services = expected.services || expected.load_balancer || expected.cilium_policies;
     let needs = REQUIREMENTS.iter().filter(|need| match need.needed_by {
         NeededBy::All => true,
-        NeededBy::Services => expected.services || expected.load_balancer,
-        NeededBy::InCluster => in_cluster && !expected.services && !expected.load_balancer,
+        NeededBy::Services => services,
+        NeededBy::SomeSlices => (in_cluster || expected.policies) && !services,
+        NeededBy::DnsService => expected.policies && !services,
+        NeededBy::Cilium => expected.cilium_policies,
         NeededBy::LoadBalancer => expected.load_balancer,
         NeededBy::Policies => expected.policies,
         NeededBy::Discovery => false,

@@ -6,12 +6,15 @@ use futures::future::{join_all, select_ok};
 use kube::api::ListParams;
 use kube::{Api, Client};
 use tokio::time::timeout;
-use viaduct_model::{Cluster, Objects, Problem};
+use viaduct_model::{Cluster, Objects, Problem, UNSUPPORTED_KINDS, cilium};
 
 use crate::client::health::error_message;
 use crate::client::list::{Freshness, list};
 use crate::client::servers::ApiServerConfig;
-use crate::decode::{AlphaPolicyObject, ClusterPolicyObject, PolicyObject, for_unsupported_kinds};
+use crate::decode::{
+    AlphaCidrGroupObject, AlphaPolicyObject, CidrGroupObject, CiliumPolicyObject,
+    ClusterPolicyObject, ClusterwidePolicyObject, PolicyObject, for_unsupported_kinds,
+};
 use crate::watch::Watchable;
 
 /// How long a host's preflight check waits for the API servers to list the network policies.
@@ -77,6 +80,22 @@ pub(super) async fn readable(client: &Client) -> Cluster {
         *held = listed;
     }
     cluster
+}
+
+/// Lists Cilium's objects as enforced kinds instead of unsupported ones.
+pub(super) async fn add_cilium(client: &Client, cluster: &mut Cluster) {
+    let unsupported = UNSUPPORTED_KINDS
+        .iter()
+        .zip(&mut cluster.unsupported_policies.0);
+    for (_, policies) in unsupported.filter(|it| it.0.group == cilium::GROUP) {
+        policies.clear();
+    }
+    add::<CiliumPolicyObject>(client, cluster).await;
+    add::<ClusterwidePolicyObject>(client, cluster).await;
+    add::<CidrGroupObject>(client, cluster).await;
+    if cluster.cilium.cidr_groups.is_empty() {
+        add::<AlphaCidrGroupObject>(client, cluster).await;
+    }
 }
 
 async fn add<K: Watchable>(client: &Client, cluster: &mut Cluster) {

@@ -69,6 +69,18 @@ where
         field_selector: fields.map(str::to_owned),
         ..ListParams::default()
     };
+    list_selected(api, all, freshness).await
+}
+
+/// Like [`list`], with the field selector and the label selector in `all`.
+pub(crate) async fn list_selected<K>(
+    api: &Api<K>,
+    all: ListParams,
+    freshness: Freshness,
+) -> Result<Listed<K>, Error>
+where
+    K: StoredKind + Resource<DynamicType = ()> + Clone + DeserializeOwned,
+{
     let oldest = match &freshness {
         Freshness::Any => "0",
         Freshness::NotOlderThan(version) => version,

@@ -9,6 +9,21 @@ pub(super) fn from_domain_name(text: &str) -> Option<String> {
     }
 }
 
+/// Converts Cilium's `matchPattern`. Several `*` count as one, except as the whole first label.
+pub(super) fn from_match_pattern(text: &str) -> Option<String> {
+    let mut pattern = normalized(text)?;
+    let is_recursive =
+        pattern.starts_with("**") && pattern.trim_start_matches('*').starts_with('.');
+    while pattern.contains("**") {
+        pattern = pattern.replace("**", "*");
+    }
+    Some(if is_recursive {
+        format!("*{pattern}")
+    } else {
+        pattern
+    })
+}
+
 /// Converts a name without wildcards.
 pub(super) fn from_name(text: &str) -> Option<String> {
     normalized(text).filter(|it| !it.contains('*'))

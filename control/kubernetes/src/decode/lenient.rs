@@ -93,7 +93,9 @@ impl RawObject {
         let (specs, effect) = stand_ins(&kind, &json["spec"]);
         let read = |fields: Value| K::deserialize(&fields).ok();
         let mut specs = specs.iter();
-        let stand_in = specs.find_map(|spec| read(json!({ "metadata": metadata, "spec": spec })));
+        let stand_in = specs.find_map(|spec| {
+            read(json!({ "metadata": metadata, "spec": spec, "specs": json["specs"] }))
+        });
         let reference = ObjectRef::new(&K::api_version(&()), &kind, name.clone());
         let error: String = error.chars().take(MAX_ERROR_CHARS).collect();
         Some(Decoded {
@@ -155,6 +157,11 @@ fn stand_ins(kind: &str, spec: &Value) -> (Vec<Value>, &'static str) {
                 "it denies the traffic of the pods that it may select",
             )
         }
+        // Every `spec` of these kinds can be decoded.
+        "CiliumNetworkPolicy" | "CiliumClusterwideNetworkPolicy" | "CiliumCIDRGroup" => (
+            vec![spec.clone()],
+            "its labels and its creation time are ignored",
+        ),
         "BackendTLSPolicy" => (
             vec![json!({ "targetRefs": spec["targetRefs"] })],
             "it trusts no CA",

@@ -3,6 +3,7 @@
 //! Any field may be missing and unknown fields are ignored, because the API server may be older or
 //! newer than this code.
 
+mod cilium;
 mod cluster_network_policy;
 mod domain_pattern;
 mod endpoint_slice;
@@ -24,6 +25,9 @@ use kube::core::ObjectMeta;
 use viaduct_model::intern::intern;
 use viaduct_model::{Cluster, ObjectName, Objects};
 
+pub(crate) use self::cilium::{
+    AlphaCidrGroupObject, CidrGroupObject, CiliumPolicyObject, ClusterwidePolicyObject,
+};
 pub(crate) use self::cluster_network_policy::{AlphaPolicyObject, ClusterPolicyObject};
 pub(crate) use self::endpoint_slice::SliceObject;
 pub(crate) use self::gateway::{
@@ -49,6 +53,8 @@ pub(crate) trait StoredKind: Sized {
     type Plain: PartialEq;
     /// Whether a cluster might not serve this kind, for example because the CRD is not installed.
     const OPTIONAL: bool = false;
+    /// Whether the agent may start without this kind if RBAC forbids listing it.
+    const MAY_BE_FORBIDDEN: bool = Self::OPTIONAL;
     /// Whether few clusters serve this kind, so that API discovery precedes its first list.
     const IS_RARE: bool = false;
 

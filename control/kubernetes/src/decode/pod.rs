@@ -48,6 +48,8 @@ pub(crate) struct PodObject {
 struct PodSpec {
     node_name: Option<String>,
     host_network: Option<bool>,
+    // A manifest may have any type here.
+    service_account_name: serde_json::Value,
     containers: Option<Vec<Container>>,
     init_containers: Option<Vec<Container>>,
     volumes: Option<Vec<Volume>>,
@@ -138,6 +140,9 @@ impl StoredKind for PodObject {
                 && !spec.may_await_volumes(),
             addresses,
             host_network,
+            service_account: (spec.service_account_name.as_str())
+                .filter(|it| !["", "default"].contains(it))
+                .map(|it| intern(it.into())),
             host_ports: spec
                 .host_ports()
                 .filter(|_| !ended && !host_network)

@@ -6,6 +6,9 @@ use k8s_openapi::{ClusterResourceScope, NamespaceResourceScope};
 use kube::Resource;
 use kube::core::ObjectMeta;
 
+use super::cilium::{
+    AlphaCidrGroupObject, CidrGroupObject, CiliumPolicyObject, ClusterwidePolicyObject,
+};
 use super::cluster_network_policy::{AlphaPolicyObject, ClusterPolicyObject};
 use super::endpoint_slice::SliceObject;
 use super::gateway::{
@@ -107,6 +110,42 @@ resource!(
     "v1alpha2",
     "ClusterNetworkPolicy",
     "clusternetworkpolicies",
+    ClusterResourceScope
+);
+
+resource!(
+    CiliumPolicyObject,
+    "cilium.io",
+    "v2",
+    "CiliumNetworkPolicy",
+    "ciliumnetworkpolicies",
+    NamespaceResourceScope
+);
+
+resource!(
+    ClusterwidePolicyObject,
+    "cilium.io",
+    "v2",
+    "CiliumClusterwideNetworkPolicy",
+    "ciliumclusterwidenetworkpolicies",
+    ClusterResourceScope
+);
+
+resource!(
+    CidrGroupObject,
+    "cilium.io",
+    "v2",
+    "CiliumCIDRGroup",
+    "ciliumcidrgroups",
+    ClusterResourceScope
+);
+
+resource!(
+    AlphaCidrGroupObject,
+    "cilium.io",
+    "v2alpha1",
+    "CiliumCIDRGroup",
+    "ciliumcidrgroups",
     ClusterResourceScope
 );
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use viaduct_model::cilium::{CidrGroup, CiliumPolicy};
 use viaduct_model::{
     ClusterPolicy, EndpointSlice, Namespace, NetworkPolicy, Node, ObjectName, Objects, Pod, Service,
 };
@@ -45,6 +46,12 @@ struct CachedManifest {
     slices: List<ObjectName, EndpointSlice>,
     policies: List<ObjectName, NetworkPolicy>,
     cluster_policies: List<String, ClusterPolicy>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    cilium_policies: List<ObjectName, CiliumPolicy>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    cilium_clusterwide: List<ObjectName, CiliumPolicy>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    cidr_groups: List<String, CidrGroup>,
     selecting: Vec<(ObjectName, ServiceSelector)>,
     unassigned: Vec<(ObjectName, RequestedFamilies)>,
     lines: Vec<(String, ObjectName, usize)>,
@@ -68,6 +75,9 @@ impl CachedManifest {
             slices: list(&cluster.slices),
             policies: list(&cluster.policies),
             cluster_policies: list(&cluster.cluster_policies),
+            cilium_policies: list(&cluster.cilium.namespaced),
+            cilium_clusterwide: list(&cluster.cilium.clusterwide),
+            cidr_groups: list(&cluster.cilium.cidr_groups),
             selecting: store.selectors.clone().into_iter().collect(),
             unassigned: store.unassigned.clone().into_iter().collect(),
             lines: lines
@@ -90,6 +100,9 @@ impl CachedManifest {
         cluster.slices.extend(self.slices);
         cluster.policies.extend(self.policies);
         cluster.cluster_policies.extend(self.cluster_policies);
+        cluster.cilium.namespaced.extend(self.cilium_policies);
+        cluster.cilium.clusterwide.extend(self.cilium_clusterwide);
+        cluster.cilium.cidr_groups.extend(self.cidr_groups);
         file.store.selectors.extend(self.selecting);
         file.store.unassigned.extend(self.unassigned);
         let lines = self.lines.into_iter();

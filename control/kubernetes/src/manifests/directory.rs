@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_model::Problem;
+use viaduct_model::cilium::CiliumObjects;
 
 use super::cache::ManifestCache;
 use super::cluster_ips::{self, Assigned};
@@ -58,6 +59,8 @@ pub struct ManifestConsumer {
     pub services: bool,
     /// Whether the node enforces network policies.
     pub policies: bool,
+    /// Whether the node enforces Cilium's policies too.
+    pub cilium_policies: bool,
 }
 
 /// A fingerprint that changes with a file's content or permissions. `None` if `stat` fails.
@@ -154,11 +157,14 @@ impl Manifests {
             node,
             services,
             policies,
+            cilium_policies,
         } = &self.purpose;
         // Policies and Services may select the pods of any node.
         let node = (!policies && !services).then_some(node.as_str());
-        let reading =
-            read(path).map(|it| reader::read(&text::decode(&it), node, ReadMode::Validate));
+        let mode = ReadMode::Validate {
+            cilium: *cilium_policies,
+        };
+        let reading = read(path).map(|it| reader::read(&text::decode(&it), node, mode));
         let is_valid =
             (reading.as_ref()).is_ok_and(|it| it.rejections.is_empty() && it.damage.is_empty());
         let known = self.files.remove(name);
@@ -240,6 +246,10 @@ impl Manifests {
             if isolation.applies(self.purpose.policies) {
                 isolation.apply(name, &valid, &mut cluster);
             }
+        }
+        // The cache may be that of an agent with another configuration.
+        if !self.purpose.cilium_policies {
+            cluster.cilium = CiliumObjects::default();
         }
         if isolates_all {
             Isolation::Everything.apply("directory", &valid, &mut cluster);

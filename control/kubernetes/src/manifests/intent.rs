@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use viaduct_model::{ObjectName, ObjectRef, Pod, Selector, SelectorSpec, Tier};
 
+use super::cilium;
 use super::decode::decode;
 use super::isolation::{DenyScope, Isolation};
 use super::kinds::{CLUSTER_POLICY, KindMatch, ManifestKind, NETWORK_POLICY, classify};
@@ -47,7 +48,13 @@ impl ObjectIntent {
         let fields = object.entries().iter().chain(nested);
         let namespaces = fields.filter(|(key, it)| is_namespace_field(key) && !it.is_null());
         let mut namespaces: Vec<_> = namespaces.map(|it| it.1.text().unwrap_or(ANY)).collect();
-        if namespaces.is_empty() && object.get("spec").is_none() && kind.is_policy() {
+        if namespaces.is_empty()
+            && object
+                .get("spec")
+                .or(object.get("specs").filter(|_| kind.is_cilium()))
+                .is_none()
+            && kind.is_policy()
+        {
             // The file may have been cut off before the namespace.
             namespaces.push(ANY);
         }
@@ -57,6 +64,10 @@ impl ObjectIntent {
             Some(network_policy(object, intent.namespaces.clone()))
         } else if kind.name == CLUSTER_POLICY.name {
             Some(cluster_policy(object))
+        } else if kind.is_policy()
+            && let Some(policy) = cilium::stand_in(kind, object, is_audited(object))
+        {
+            Some(Isolation::Cilium(intent.namespaces.clone(), policy))
         } else {
             intent.isolation_from_words(&words_of(object))
         };
@@ -83,7 +94,7 @@ impl ObjectIntent {
             api_version = values(before, "apiVersion").last().unwrap_or(api_version);
             kind = values(before, "kind").last().unwrap_or(kind);
             let own = &words[start..starts.get(index + 1).copied().unwrap_or(words.len())];
-            let spec = own.iter().position(|it| *it == "spec");
+            let spec = own.iter().position(|it| matches!(*it, "spec" | "specs"));
             let metadata = &own[..spec.unwrap_or(own.len())];
             let names: Vec<_> = values(metadata, "name").collect();
             if names.is_empty() && spec.is_none() && starts.len() > 1 {
@@ -156,6 +167,17 @@ impl ObjectIntent {
                 pods: Selector::default(),
                 scope,
             }),
+            "CiliumNetworkPolicy" | "CiliumClusterwideNetworkPolicy" => Some(Isolation::Cilium(
+                self.namespaces.clone(),
+                cilium::stand_in_from_words(words, scope),
+            )),
+            "CiliumCIDRGroup" => Some(Isolation::CidrGroup(
+                words
+                    .windows(2)
+                    .map(|it| (it[0].to_owned(), it[1].to_owned()))
+                    .take_while(|it| it.0 != "externalCIDRs")
+                    .collect(),
+            )),
             "BackendTLSPolicy" => {
                 let targets = words
                     .split(|it| *it == "targetRefs")

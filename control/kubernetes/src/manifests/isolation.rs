@@ -9,9 +9,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use viaduct_fib::PolicyAction;
+use viaduct_model::cilium::{CidrGroup, CiliumPolicy};
 use viaduct_model::{
-    BackendTlsPolicy, Cluster, ClusterRule, Labels, ObjectName, Operator, Pod, PolicyRule,
-    PolicyTarget, Requirement, RulePeer, Selector, Tier,
+    BackendTlsPolicy, Cluster, ClusterRule, Labels, ObjectName, Pod, PolicyRule, PolicyTarget,
+    Requirement, RulePeer, Selector, Tier,
 };
 
 use crate::decode::{ClusterPolicyObject, PolicyObject, StoredKind};
@@ -39,6 +40,10 @@ pub(super) enum Isolation {
         pods: Selector,
         scope: DenyScope,
     },
+    /// A replacement for a rejected Cilium policy in each of these namespaces, or cluster-wide.
+    Cilium(Vec<String>, CiliumPolicy),
+    /// Replaces a rejected CiliumCIDRGroup with an invalid one, which has its possible labels.
+    CidrGroup(Labels),
     /// A stand-in for a Pod whose manifest was rejected. The Pod's labels are unknown, so any
     /// network policy might have selected the Pod.
     UnknownPod(ObjectName, Pod),
@@ -117,6 +122,10 @@ impl Isolation {
                 "its rules are not enforced, and {} is denied for the pods that it may select",
                 scope.directions()
             ),
+            Self::Cilium(..) => {
+                "it allows nothing, and still restricts the pods that it may select".to_owned()
+            }
+            Self::CidrGroup(_) => "deny rules that refer to it deny the world".to_owned(),
             Self::UnknownPod(..) => "the pod is isolated if a policy could select it".to_owned(),
             Self::UnknownNamespace(_) => {
                 "its pods are isolated if there is a ClusterNetworkPolicy".to_owned()
@@ -166,6 +175,19 @@ impl Isolation {
                 let subject = (namespaces.clone(), pods.clone());
                 deny(cluster, name, (*tier, *priority), subject, *scope, sources);
             }
+            Self::Cilium(namespaces, policy) => add_cilium(cluster, namespaces, name, policy),
+            Self::CidrGroup(labels) => {
+                let group = CidrGroup {
+                    labels: labels.clone(),
+                    cidrs: None,
+                    uid: None,
+                };
+                cluster
+                    .cilium
+                    .cidr_groups
+                    .entry(name.to_owned())
+                    .or_insert(group.into());
+            }
             Self::UnknownPod(pod_name, pod) if !valid.pods.contains_key(pod_name) => {
                 let value = pod_name.name.to_string();
                 let pods = label_is(REFUSED_POD, &value);
@@ -198,10 +220,7 @@ impl Isolation {
 }
 
 fn label_is(key: &str, value: &str) -> Selector {
-    Selector(vec![Requirement {
-        key: key.to_owned(),
-        operator: Operator::In(vec![value.to_owned()]),
-    }])
+    Selector(vec![Requirement::equals(key, value)])
 }
 
 /// Returns the directions that the NetworkPolicies of a namespace restrict.
@@ -217,8 +236,8 @@ fn scope_in_use(cluster: &Cluster, namespace: &str) -> DenyScope {
 }
 
 /// Denies all traffic of the pods in `namespace` that match `pods`, if the cluster has any enforced
-/// ClusterNetworkPolicy. Any such policy could apply to these pods, because the labels of a
-/// rejected Pod or Namespace are unknown.
+/// ClusterNetworkPolicy or Cilium policy. Any such policy could apply to these pods, because the
+/// labels of a rejected Pod or Namespace are unknown.
 fn deny_unknown(
     valid: &Cluster,
     cluster: &mut Cluster,
@@ -226,7 +245,9 @@ fn deny_unknown(
     namespace: &str,
     pods: Selector,
 ) {
-    if valid.cluster_policies.values().any(|it| !it.audit) {
+    if valid.cluster_policies.values().any(|it| !it.audit)
+        || valid.cilium.policies_for(namespace).any(|it| !it.1.audit)
+    {
         let subject = (label_is("kubernetes.io/metadata.name", namespace), pods);
         deny(
             cluster,
@@ -249,6 +270,21 @@ fn unique_name(name: &str, count: usize, is_taken: impl Fn(&str) -> bool) -> Str
         format!("{name}_{count}")
     } else {
         name
+    }
+}
+
+fn add_cilium(cluster: &mut Cluster, namespaces: &[String], name: &str, policy: &CiliumPolicy) {
+    let (all, namespaces) = match namespaces {
+        [] => (&mut cluster.cilium.clusterwide, &[String::new()][..]),
+        some => (&mut cluster.cilium.namespaced, some),
+    };
+    for namespace in namespaces {
+        let key = |name: &str| ObjectName {
+            namespace: namespace.as_str().into(),
+            name: name.into(),
+        };
+        let name = unique_name(name, all.len(), |it| all.contains_key(&key(it)));
+        all.insert(key(&name), Arc::new(policy.clone()));
     }
 }
 

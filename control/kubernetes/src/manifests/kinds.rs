@@ -1,15 +1,16 @@
 //! The kinds that are read, and how an `apiVersion` and a `kind` map to one of them.
 
 use serde::de::DeserializeOwned;
-use viaduct_model::{Cluster, GATEWAY_API, ObjectName, ObjectRef};
+use viaduct_model::{Cluster, GATEWAY_API, ObjectName, ObjectRef, cilium};
 
 use super::decode::{self, decode};
 use super::tree::{Findings, Node, edit_distance};
 use crate::decode::{
-    BackendTlsPolicyObject, ClassObject, ClusterPolicyObject, ConfigMapObject, GatewayClassObject,
-    GatewayObject, GrantObject, GrpcRouteObject, HttpRouteObject, IngressObject, ListenerSetObject,
-    NamespaceObject, NodeObject, PodObject, PolicyObject, SecretObject, ServiceObject, SliceObject,
-    StoredKind, TcpRouteObject, TlsRouteObject, UdpRouteObject,
+    BackendTlsPolicyObject, CidrGroupObject, CiliumPolicyObject, ClassObject, ClusterPolicyObject,
+    ClusterwidePolicyObject, ConfigMapObject, GatewayClassObject, GatewayObject, GrantObject,
+    GrpcRouteObject, HttpRouteObject, IngressObject, ListenerSetObject, NamespaceObject,
+    NodeObject, PodObject, PolicyObject, SecretObject, ServiceObject, SliceObject, StoredKind,
+    TcpRouteObject, TlsRouteObject, UdpRouteObject,
 };
 
 const NETWORKING: &str = "networking.k8s.io";
@@ -63,6 +64,15 @@ const KINDS: &[&ManifestKind] = &[
     &kind::<UdpRouteObject>("UDPRoute", GATEWAY_API, &["v1", "v1alpha2"]),
     &kind::<BackendTlsPolicyObject>("BackendTLSPolicy", GATEWAY_API, &["v1", "v1alpha3"]),
     &kind::<GrantObject>("ReferenceGrant", GATEWAY_API, &["v1", "v1beta1"]),
+];
+
+const CILIUM_KINDS: &[&ManifestKind] = &[
+    &kind::<CiliumPolicyObject>("CiliumNetworkPolicy", cilium::GROUP, &["v2"]),
+    &ManifestKind {
+        namespaced: false,
+        ..kind::<ClusterwidePolicyObject>("CiliumClusterwideNetworkPolicy", cilium::GROUP, &["v2"])
+    },
+    &kind::<CidrGroupObject>("CiliumCIDRGroup", cilium::GROUP, &["v2", "v2alpha1"]),
 ];
 
 /// The key type of a map that stores objects of one Kubernetes kind in [`Cluster`].
@@ -126,11 +136,19 @@ fn copy<T: StoredKind<Name: MapKey>>(
 
 impl ManifestKind {
     pub(super) fn named(name: &str) -> Option<&'static Self> {
-        KINDS.iter().copied().find(|it| it.name == name)
+        KINDS
+            .iter()
+            .chain(CILIUM_KINDS)
+            .copied()
+            .find(|it| it.name == name)
     }
 
     pub(super) fn is_policy(&self) -> bool {
-        self.name == NETWORK_POLICY.name || self.name == CLUSTER_POLICY.name
+        self.name.ends_with("NetworkPolicy")
+    }
+
+    pub(super) fn is_cilium(&self) -> bool {
+        self.group == cilium::GROUP
     }
 
     pub(super) fn api_version(&self) -> String {
@@ -173,6 +191,12 @@ pub(super) enum KindMatch {
 pub(super) fn classify(api_version: &str, name: &str) -> KindMatch {
     if let Some(kind) = ManifestKind::named(name).filter(|it| it.has_version(api_version)) {
         return KindMatch::Known(kind);
+    }
+    if let Some(kind) = CILIUM_KINDS
+        .iter()
+        .find(|it| it.resemblance(name).is_some())
+    {
+        return KindMatch::Resembles(kind);
     }
     let lower = name.to_ascii_lowercase();
     if !is_third_party(api_version) {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Parse | `text`, `yaml`, `tree` |
 //! | Validate and decode | `reader`, `kinds`, `schema`, `policy_schema`, `fields`, `decode` |
-//! | Fail closed | `file`, `intent`, `isolation`, `cache` |
+//! | Fail closed | `file`, `intent`, `isolation`, `cilium`, `cache` |
 //! | Merge | `directory`, `store`, `cluster_ips`, `ip_families`, `endpoint_slices` |
 //! | List for a migration | `listing` |
 //!
@@ -12,6 +12,7 @@
 //! one, the pods that it may have protected are isolated.
 
 mod cache;
+mod cilium;
 mod cluster_ips;
 mod decode;
 mod directory;

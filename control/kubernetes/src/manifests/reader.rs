@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use viaduct_model::{ObjectName, ObjectRef, Problem};
+use viaduct_model::{NotEnforced, ObjectName, ObjectRef, Problem};
 
 use super::decode::decode;
 use super::endpoint_slices::ServiceSelector;
@@ -15,7 +15,7 @@ use super::kinds::{
 use super::store::ManifestStore;
 use super::tree::{Finding, Findings, Node, printable};
 use super::yaml::{self, SyntaxError};
-use super::{fields, policy_schema, text};
+use super::{cilium, fields, policy_schema, text};
 use crate::decode::ServiceObject;
 
 /// The level of validation for reading a file.
@@ -23,8 +23,8 @@ use crate::decode::ServiceObject;
 pub(super) enum ReadMode {
     /// Decodes objects without validating them, as is done for objects from an API server.
     Decode,
-    /// Decodes and validates.
-    Validate,
+    /// Decodes and validates. Cilium's policies are only reported unless `cilium` is set.
+    Validate { cilium: bool },
     /// Decodes, validates and fills [`ParsedManifest::policies`].
     Check,
     /// Decodes objects that are meant for a cluster, and fills [`ParsedManifest::listed`]. Objects
@@ -132,12 +132,17 @@ impl Reader<'_> {
         )
     }
 
+    fn is_turned_off(&self, kind: &ManifestKind) -> bool {
+        kind.is_cilium() && matches!(self.mode, ReadMode::Validate { cilium: false })
+    }
+
     fn lists(&self) -> bool {
         matches!(self.mode, ReadMode::List { .. })
     }
 
     fn damaged(&mut self, error: SyntaxError, words: &[&str], is_binary: bool) {
-        let intents = ObjectIntent::from_words(words);
+        let mut intents = ObjectIntent::from_words(words);
+        intents.retain(|it| !self.is_turned_off(it.kind));
         let has_kind = words.windows(3).any(|it| it[0] == "kind");
         let mentions = |part: &str| words.iter().any(|it| it.contains(part));
         let content = if is_binary {
@@ -208,6 +213,11 @@ impl Reader<'_> {
 
     fn classified(&mut self, node: &Node<'_>, class: KindMatch, api_version: &str, kind: &str) {
         match class {
+            KindMatch::Known(it) | KindMatch::Resembles(it) if self.is_turned_off(it) => {
+                if it.is_policy() {
+                    self.unsupported(node, api_version, it.name, true);
+                }
+            }
             KindMatch::Known(kind) => self.object(kind, node, api_version),
             _ if !kind.is_empty() && matches!(self.mode, ReadMode::Decode) => {}
             KindMatch::Resembles(meant) => self.misnamed(meant, node, kind),
@@ -284,7 +294,13 @@ impl Reader<'_> {
             ("the object is ignored", "rewrite it as an EndpointSlice")
         };
         let mut findings = Findings::new(node);
-        findings.add(node.get("kind").unwrap_or(node), &cause, fix);
+        let reason = if ManifestKind::named(kind).is_some_and(ManifestKind::is_cilium) {
+            NotEnforced::cilium_turned_off()
+        } else {
+            let fix = fix.to_owned();
+            NotEnforced { cause, fix }
+        };
+        findings.add(node.get("kind").unwrap_or(node), &reason.cause, &reason.fix);
         self.warn(&object, findings, effect, is_policy);
     }
 
@@ -365,7 +381,7 @@ impl Reader<'_> {
             );
             self.warn_about(kind, node, &object, earlier);
         }
-        if matches!(self.mode, ReadMode::Check) && kind.is_policy() {
+        if matches!(self.mode, ReadMode::Check) && (kind.is_policy() || kind.is_cilium()) {
             let json = to_json(node, api_version, kind.name);
             self.reading.policies.extend(json);
         }
@@ -397,7 +413,7 @@ impl Reader<'_> {
         earlier: Option<usize>,
     ) {
         let findings = || Findings::new(node);
-        if kind.is_policy() {
+        if kind.is_policy() || kind.is_cilium() {
             let mut replaced = findings();
             if let Some(line) = earlier.filter(|_| !self.lists()) {
                 replaced.add(
@@ -443,7 +459,9 @@ fn to_json(node: &Node<'_>, api_version: &str, kind: &str) -> Option<serde_json:
 
 /// Reports the mistakes that cause an object to be rejected, other than decoding errors.
 fn validate(kind: &ManifestKind, node: &Node<'_>, errors: &mut Findings<'_>) {
-    if kind.is_policy() {
+    if kind.is_cilium() {
+        cilium::validate(kind, node, errors);
+    } else if kind.is_policy() {
         errors.duplicates(node);
         let schema = if kind.namespaced {
             policy_schema::NETWORK_POLICY

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kube::Api;
+use kube::api::ListParams;
+use kube::{Api, Resource};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use viaduct_model::{Admission, Cluster};
+use viaduct_model::{Admission, Cluster, DNS_SERVICE, ObjectName, cilium};
 
 use super::cache::{self, CacheFile};
 use super::discovery::Discovery;
@@ -22,7 +23,8 @@ use crate::client::counters::ApiCounters;
 use crate::client::health::ApiHealth;
 use crate::client::servers::ApiServerConfig;
 use crate::decode::{
-    AlphaPolicyObject, BackendTlsPolicyObject, ClassObject, ClusterPolicyObject,
+    AlphaCidrGroupObject, AlphaPolicyObject, BackendTlsPolicyObject, CidrGroupObject,
+    CiliumPolicyObject, ClassObject, ClusterPolicyObject, ClusterwidePolicyObject,
     GatewayClassObject, GatewayObject, GrantObject, GrpcRouteObject, HttpRouteObject,
     IngressObject, ListenerSetObject, NamespaceObject, NodeObject, PodObject, PolicyObject,
     SECRET_SELECTOR, SecretObject, ServiceObject, SliceObject, TcpRouteObject, TlsRouteObject,
@@ -50,6 +52,9 @@ const CREDENTIALS_RETRY: Duration = Duration::from_secs(5);
 /// list the policies from the API server.
 const POLICIES_NOT_LISTED: &str = "no NetworkPolicy is enforced: the cache has none, and the policies, Pods \
     or Namespaces could not be listed since the start";
+/// The same problem for Cilium's policies.
+const CILIUM_NOT_LISTED: &str = "no Cilium policy is enforced: the cache has none, and the policies or \
+    the objects that they refer to could not be listed since the start";
 
 /// Lists and watches the cluster's objects until `state` has no receiver. This is the async form of
 /// [`watch`](crate::watch()). The API requests are counted in `counters`, and the objects are
@@ -165,7 +170,11 @@ async fn run_session(
         required: false,
         ..watcher
     };
-    let policies = Box::pin(watch_policies(if enforces { watcher } else { optional }));
+    let policies = Box::pin(watch_policies(
+        if enforces { watcher } else { optional },
+        scope.cilium_policies,
+    ));
+    let dns = Box::pin(watch_dns_service(optional));
     let web = Box::pin(watch_web(watcher, scope.web.as_ref(), desired));
     let services = scope.services;
     tokio::select! {
@@ -176,27 +185,56 @@ async fn run_session(
         () = watcher.all::<SliceObject>(None), if services => {}
         () = lb_status::run::<ServiceObject>(&client, store, desired.clone()), if services => {}
         () = policies, if scope.policies != PolicyUse::Ignore => {}
+        () = dns, if enforces && !services => {}
         () = web => {}
         () = address_lost(desired.clone()) => return true,
         () = events.run(&event_pool, node, desired.clone()) => {}
         () = server_discovery::discover(servers, [&pool, &event_pool], watcher, services) => {}
         () = sync_node_status(&nodes, node, store, desired.clone()) => {}
-        () = publish(store, &health, file, enforces, state) => {}
+        () = publish(store, &health, file, scope, state) => {}
         () = state.closed() => {}
     }
     false
 }
 
 /// Watches all kinds of network policies.
-async fn watch_policies(watcher: ReflectorFactory<'_>) {
+async fn watch_policies(watcher: ReflectorFactory<'_>, enforces_cilium: bool) {
     let unsupported = ReflectorFactory {
         required: false,
         ..watcher
     };
+    let of_cilium = async {
+        if enforces_cilium {
+            tokio::join!(
+                watcher.all::<CiliumPolicyObject>(None),
+                watcher.all::<ClusterwidePolicyObject>(None),
+                watcher.either::<CidrGroupObject, AlphaCidrGroupObject>(),
+            );
+        }
+    };
     tokio::join!(
+        Box::pin(of_cilium),
         watcher.all::<PolicyObject>(None),
         watcher.either::<ClusterPolicyObject, AlphaPolicyObject>(),
-        join_all(for_unsupported_kinds!(Kind => unsupported.all::<Kind>(None))),
+        join_all(for_unsupported_kinds!(Kind => async move {
+            if !enforces_cilium || Kind::group(&()) != cilium::GROUP {
+                unsupported.all::<Kind>(None).await;
+            }
+        })),
+    );
+}
+
+/// Watches only the Service of the cluster's DNS and its EndpointSlices, for the DNS proxy.
+async fn watch_dns_service(watcher: ReflectorFactory<'_>) {
+    let [namespace, name] = DNS_SERVICE;
+    let in_namespace = format!("metadata.namespace={namespace}");
+    let service = ListParams::default().fields(&format!("metadata.name={name},{in_namespace}"));
+    let slices = ListParams::default().fields(&in_namespace);
+    let slices = slices.labels(&format!("kubernetes.io/service-name={name}"));
+    let owns = |it: &ObjectName| *it.namespace == *namespace;
+    tokio::join!(
+        watcher.selected::<ServiceObject>("services of DNS", service, |_| true),
+        watcher.selected::<SliceObject>("endpointslices of DNS", slices, owns),
     );
 }
 
@@ -255,9 +293,10 @@ async fn publish(
     store: &ObjectStore,
     health: &ApiHealth,
     file: Option<&Path>,
-    enforces: bool,
+    scope: &WatchScope,
     state: &watch::Sender<ClusterState>,
 ) {
+    let enforces = scope.policies == PolicyUse::Enforce;
     let mut cache = file.map(CacheFile::new);
     let mut admission = Admission::default();
     let mut publish_at = Instant::now();
@@ -285,6 +324,10 @@ async fn publish(
         // A cache that was written with policies off looks like that of a cluster without any.
         if enforces && last.synced && !new.problems.is_empty() && store.lacks_policies(&cluster) {
             new.problems.push(POLICIES_NOT_LISTED.to_owned());
+        }
+        let lacks_cilium = store.awaits_cilium() && cluster.cilium.policies().next().is_none();
+        if scope.cilium_policies && lacks_cilium && last.synced && !new.problems.is_empty() {
+            new.problems.push(CILIUM_NOT_LISTED.to_owned());
         }
         new.stale_since = (!health.is_healthy()).then(|| last.stale_since.unwrap_or_else(now));
         if store.pending_lists.borrow().is_empty() {

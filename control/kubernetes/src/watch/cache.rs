@@ -14,6 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize, Serializer};
 use tokio::time::Instant;
 use viaduct_fib::changes;
+use viaduct_model::cilium::{CidrGroup, CiliumPolicy};
 use viaduct_model::{
     Cluster, ClusterPolicy, EndpointSlice, Namespace, NetworkPolicy, Node, ObjectName, Objects,
     Pod, Service,
@@ -21,9 +22,9 @@ use viaduct_model::{
 
 use crate::versions::VersionsByWatch;
 
-/// The version of the file format. Version 2 lacks `ResourceVersion` lines, and is read too. A file
-/// of any other version is ignored.
-const VERSION: u32 = 3;
+/// The version of the file format. Version 3 lacks domain names and Cilium's kinds, and version 2
+/// also `ResourceVersion` lines. Both are read too. A file of any other version is ignored.
+const VERSION: u32 = 4;
 /// The minimum size, in bytes, for compacting the cache file. Changes are appended to the file, and
 /// it is compacted only after they exceed this size.
 const MIN_COMPACTION_BYTES: usize = 1 << 16;
@@ -52,6 +53,9 @@ enum CacheLine {
     EndpointSlice(ObjectName, Option<EndpointSlice>),
     NetworkPolicy(ObjectName, Option<NetworkPolicy>),
     ClusterNetworkPolicy(String, Option<ClusterPolicy>),
+    CiliumPolicy(ObjectName, Option<CiliumPolicy>),
+    CiliumClusterwide(ObjectName, Option<CiliumPolicy>),
+    CiliumCidrGroup(String, Option<CidrGroup>),
 }
 
 /// A line of the cache file, in the form used for writing. It holds the name of a [`CacheLine`]
@@ -81,7 +85,7 @@ pub fn read(file: &Path) -> Option<(Cluster, u64)> {
     let first = lines.next()?;
     if !matches!(
         serde_json::from_slice(first),
-        Ok(CacheLine::Version(2 | VERSION))
+        Ok(CacheLine::Version(2..=VERSION))
     ) {
         return None;
     }
@@ -135,6 +139,9 @@ fn apply_line(line: CacheLine, cluster: &mut Cluster) {
         CacheLine::EndpointSlice(name, it) => put(&mut cluster.slices, name, it),
         CacheLine::NetworkPolicy(name, it) => put(&mut cluster.policies, name, it),
         CacheLine::ClusterNetworkPolicy(name, it) => put(&mut cluster.cluster_policies, name, it),
+        CacheLine::CiliumPolicy(name, it) => put(&mut cluster.cilium.namespaced, name, it),
+        CacheLine::CiliumClusterwide(name, it) => put(&mut cluster.cilium.clusterwide, name, it),
+        CacheLine::CiliumCidrGroup(name, it) => put(&mut cluster.cilium.cidr_groups, name, it),
     }
 }
 
@@ -273,6 +280,10 @@ fn write_diff(to: &mut impl Write, before: &Cluster, after: &Cluster, at: u64) -
     write_kind_diff(to, "NetworkPolicy", &before.policies, &after.policies)?;
     let policies = [before, after].map(|it| &it.cluster_policies);
     write_kind_diff(to, "ClusterNetworkPolicy", policies[0], policies[1])?;
+    let (old, new) = (&before.cilium, &after.cilium);
+    write_kind_diff(to, "CiliumPolicy", &old.namespaced, &new.namespaced)?;
+    write_kind_diff(to, "CiliumClusterwide", &old.clusterwide, &new.clusterwide)?;
+    write_kind_diff(to, "CiliumCidrGroup", &old.cidr_groups, &new.cidr_groups)?;
     write_line(to, &TaggedLine("At", at))
 }
 

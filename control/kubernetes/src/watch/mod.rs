@@ -17,6 +17,7 @@ use std::thread;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use viaduct_model::cilium::CiliumObjects;
 use viaduct_model::{Admission, intern};
 
 pub use self::api_server::watch_api_servers;
@@ -34,6 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The options of a watch: where to read the cluster's objects from, and which objects to watch.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "each selects kinds to watch")]
 pub struct WatchOptions {
     /// This node's name.
     pub node: String,
@@ -45,6 +47,8 @@ pub struct WatchOptions {
     pub all_pods: bool,
     /// Whether network policies are enforced, which requires watching the Pods of all nodes.
     pub policies: bool,
+    /// Whether Cilium's policies are enforced too, which requires watching Services.
+    pub cilium_policies: bool,
     /// The objects that the ingress proxy watches, or `None` in any other process.
     pub web: Option<WebScope>,
     /// The counters to update for API requests.
@@ -92,11 +96,13 @@ pub fn watch(
         services,
         all_pods,
         policies,
+        cilium_policies,
         web,
         counters: contact,
     } = options;
     let scope = WatchScope {
-        services,
+        services: services || cilium_policies,
+        cilium_policies,
         all_pods,
         policies: match (policies, web.is_some()) {
             (true, _) => PolicyUse::Enforce,
@@ -112,6 +118,7 @@ pub fn watch(
                 node,
                 services,
                 policies,
+                cilium_policies,
             };
             let mut manifests = Manifests::open(directory, purpose);
             sender.send_replace(manifest_state(&mut manifests, &scope));
@@ -122,6 +129,9 @@ pub fn watch(
             cache_file: saved,
         } => {
             if let Some((mut cluster, at)) = saved.as_deref().and_then(cache::read) {
+                if !cilium_policies {
+                    cluster.cilium = CiliumObjects::default();
+                }
                 // Another version, with other limits, may have written the cache.
                 Admission::default().apply(&mut cluster);
                 sender.send_replace(ClusterState {

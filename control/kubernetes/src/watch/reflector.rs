@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{Stream, StreamExt};
 use k8s_openapi::NamespaceResourceScope;
-use kube::api::{WatchEvent, WatchParams};
+use kube::api::{ListParams, WatchEvent, WatchParams};
 use kube::core::Request;
 use kube::{Api, Client, Error, Resource};
 use rand::RngExt;
@@ -25,7 +25,7 @@ use viaduct_model::ObjectName;
 use super::discovery::Discovery;
 use crate::client::backoff::JitteredBackoff;
 use crate::client::health::{ApiHealth, HealthKey, error_message};
-use crate::client::list::{Freshness, Listed, list};
+use crate::client::list::{Freshness, Listed, list_selected};
 use crate::decode::{Decoded, RawObject, StoredKind};
 use crate::store::ObjectStore;
 
@@ -69,6 +69,22 @@ impl<'a> ReflectorFactory<'a> {
     /// Watches the objects that the field selector matches, in all namespaces.
     pub(crate) async fn all<K: Watchable>(self, fields: Option<&'a str>) {
         self.reflector::<K>(fields).run().await;
+    }
+
+    /// Runs the watch `key` of the objects that `selectors` match. They replace the stored objects
+    /// that the watch `owns`.
+    pub(crate) async fn selected<K: Watchable>(
+        self,
+        key: &str,
+        selectors: ListParams,
+        owns: impl Fn(&K::Name) -> bool + 'a,
+    ) {
+        let reflector = KindReflector::<K> {
+            selectors,
+            owns: Box::new(owns),
+            ..self.start(Api::all(self.client.clone()), key.to_owned(), None)
+        };
+        reflector.run().await;
     }
 
     /// Watches each of `namespaces` separately, so that no cluster-wide permission is needed. An
@@ -169,9 +185,12 @@ impl<'a> ReflectorFactory<'a> {
         KindReflector {
             api,
             key,
-            fields: fields.map(str::to_owned),
+            selectors: ListParams {
+                field_selector: fields.map(str::to_owned),
+                ..ListParams::default()
+            },
             owns: Box::new(|_| true),
-            may_be_forbidden: K::OPTIONAL,
+            may_be_forbidden: K::MAY_BE_FORBIDDEN,
             store: self.store,
             health: self.health,
             discovery: self.discovery,
@@ -202,7 +221,7 @@ struct KindReflector<'a, K: StoredKind> {
     /// The name of the watch, which contains the plural name of the resource kind. If the watch is
     /// limited to one namespace, the name also contains that namespace.
     key: String,
-    fields: Option<String>,
+    selectors: ListParams,
     /// Selects the stored objects that belong to this watch.
     owns: NameFilter<'a, K>,
     /// Whether the store counts as complete even if the API server rejects this watch's list
@@ -256,7 +275,7 @@ impl<K: Watchable> KindReflector<'_, K> {
             if freshness == Freshness::Any && self.store.holds::<K>(&self.owns) {
                 freshness = Freshness::Consistent;
             }
-            match list(&self.api, self.fields.as_deref(), freshness).await {
+            match list_selected(&self.api, self.selectors.clone(), freshness).await {
                 Ok(listed) => {
                     served = true;
                     let version = listed.version.clone();
@@ -371,7 +390,8 @@ impl<K: Watchable> KindReflector<'_, K> {
             undecodable_after: None,
         };
         let from = WatchParams {
-            field_selector: self.fields.clone(),
+            field_selector: self.selectors.field_selector.clone(),
+            label_selector: self.selectors.label_selector.clone(),
             timeout: Some(if self.is_idle {
                 SHORT_WATCH_SECONDS
             } else {

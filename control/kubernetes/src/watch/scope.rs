@@ -13,6 +13,8 @@ pub struct WatchScope {
     pub all_pods: bool,
     /// How the process uses network policies.
     pub policies: PolicyUse,
+    /// Whether Cilium's policies are enforced too, which needs `services`.
+    pub cilium_policies: bool,
     /// The objects that the ingress proxy watches, or `None` in any other process.
     pub web: Option<WebScope>,
 }

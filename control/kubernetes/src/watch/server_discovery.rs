@@ -7,9 +7,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kube::api::ListParams;
 use tokio::time::sleep;
 use viaduct_fib::Protocol;
-use viaduct_model::Cluster;
+use viaduct_model::{Cluster, DNS_SERVICE, ObjectName};
 
 use super::reflector::ReflectorFactory;
 use crate::client::failover::ServerPool;
@@ -62,8 +63,11 @@ pub(crate) async fn discover(
         ..watcher
     };
     let selector = format!("metadata.name={SERVICE},metadata.namespace={NAMESPACE}");
+    let selectors = ListParams::default().fields(&selector);
+    // Policies have their own watch of the EndpointSlices of DNS.
+    let owns = |it: &ObjectName| *it.namespace != *DNS_SERVICE[0];
     tokio::select! {
-        () = watcher.all::<SliceObject>(Some(&selector)), if !services => {}
+        () = watcher.selected::<SliceObject>("endpointslices", selectors, owns), if !services => {}
         () = update_pools(servers, pools, watcher.store) => {}
     }
 }

@@ -1,11 +1,13 @@
-//! The size limits of NetworkPolicies and Services, per object and per namespace
+//! The size limits of network policies and Services, per object and per namespace
 //! (docs/limits.md).
 //!
 //! The decision depends only on the objects, so all nodes refuse the same ones. A refused object
 //! is replaced by one that allows and serves nothing, so the compilers and the tools need no
 //! special case.
 
+mod cilium;
 mod quota;
+mod references;
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -13,6 +15,7 @@ use std::sync::Arc;
 
 use viaduct_fib::changes;
 
+use self::cilium::CiliumAdmission;
 use self::quota::{Limit, Limited, Quota};
 use crate::cluster::Cluster;
 use crate::endpoint_slice::EndpointSlice;
@@ -64,8 +67,13 @@ fn policy_sizes(policy: &NetworkPolicy) -> [usize; 4] {
     // An egress rule resolves each port name on its peers, which needs a pod set per name.
     let egress = policy.egress.iter().flatten();
     let egress = egress.map(|rule| (rule, 1 + named_ports(rule)));
+    rule_sizes(ingress.chain(egress))
+}
+
+/// Measures rules, each of which is compiled the given number of times.
+fn rule_sizes<'a>(all: impl Iterator<Item = (&'a PolicyRule, usize)>) -> [usize; 4] {
     let (mut rules, mut selectors, mut sets, mut entries) = (0, 0, 0, 0);
-    for (rule, copies) in ingress.chain(egress) {
+    for (rule, copies) in all {
         rules += copies;
         entries += rule.ports.as_ref().map_or(0, Vec::len);
         let mut rule_selectors = 0;
@@ -146,6 +154,8 @@ impl Limited<6> for Service {
             balancing: self.balancing.clone(),
             local_outside: self.local_outside,
             gateway: self.gateway,
+            labels: self.labels.clone(),
+            selector: self.selector.clone(),
             created: self.created,
             refusal: Some(cause),
             ..Self::default()
@@ -191,12 +201,15 @@ pub struct Admission {
     endpoints: HashMap<ObjectName, [usize; 2]>,
     policy_quota: Quota<NetworkPolicy, 4>,
     service_quota: Quota<Service, 6>,
+    cilium: CiliumAdmission,
 }
 
 impl Admission {
     /// Applies the size limits to `cluster`. A NetworkPolicy that exceeds a limit loses its rules,
     /// and a Service that exceeds a limit loses its ports. Within a namespace, older objects are
     /// admitted first.
+    ///
+    /// Also resolves the references in Cilium's policies, because their peers count too.
     pub fn apply(&mut self, cluster: &mut Cluster) {
         let policies = std::mem::replace(&mut self.policies, cluster.policies.clone());
         for (name, _, new) in changes(&policies, &cluster.policies) {
@@ -206,6 +219,7 @@ impl Admission {
         let mut changed = self.count_endpoints(&cluster.slices);
         let services = std::mem::replace(&mut self.services, cluster.services.clone());
         changed.extend(changes(&services, &cluster.services).map(|(name, ..)| name.clone()));
+        self.cilium.apply(cluster, &services, &changed);
         for name in &changed {
             let endpoints = self.endpoints.get(name).copied().unwrap_or_default();
             let service = cluster.services.get(name);
@@ -250,10 +264,10 @@ const FIX: &str = "make it smaller, or remove other objects from its namespace; 
     lists the limits";
 
 impl Cluster {
-    /// Returns a problem for each NetworkPolicy that [`Admission`] has rejected for exceeding a
+    /// Returns a problem for each network policy that [`Admission`] has rejected for exceeding a
     /// size limit.
     pub fn refused_policies(&self) -> impl Iterator<Item = Problem> {
-        self.policies.iter().filter_map(|(name, policy)| {
+        let standard = self.policies.iter().filter_map(|(name, policy)| {
             let cause = policy.refusal.as_ref()?;
             let object = ObjectRef::new("networking.k8s.io/v1", "NetworkPolicy", name.clone());
             let effect = if policy.audit {
@@ -263,7 +277,13 @@ impl Cluster {
             };
             let object = object.with_uid(policy.uid.clone());
             Some(Problem::new(object, "", cause, effect, FIX))
-        })
+        });
+        standard.chain(self.cilium.policies().filter_map(|(name, policy)| {
+            let cause = policy.refusal.as_ref()?;
+            let effect =
+                "the policy is refused: it allows nothing, and its deny rules deny everything";
+            Some(Problem::new(policy.reference(name), "", cause, effect, FIX))
+        }))
     }
 
     /// Returns a problem for each Service that [`Admission`] has rejected for exceeding a size

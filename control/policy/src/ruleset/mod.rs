@@ -224,7 +224,7 @@ mod tests {
         let allowed = RuleMatch {
             peers: vec![PolicyPeers::Pods(Arc::clone(&key))],
             ports: Some(vec![tcp(80, 80)]),
-            denied_by: None,
+            ..RuleMatch::default()
         };
         let rules = DirectionRules {
             regular: vec![(PolicyAction::Accept, allowed)],
@@ -288,7 +288,7 @@ mod tests {
                 let denied = RuleMatch {
                     peers: (0..5).map(block).collect(),
                     ports: None,
-                    denied_by: None,
+                    ..RuleMatch::default()
                 };
                 let rules = DirectionRules {
                     admin: vec![(PolicyAction::Deny, denied)],

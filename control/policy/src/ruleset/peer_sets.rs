@@ -26,8 +26,8 @@ pub(super) struct PeerSets {
 struct PeerSet {
     /// The number of the pod set's list, for each of [`Family::ALL`].
     numbers: [u32; 2],
-    /// Whether a policy rule with the action `Deny` or `Pass` uses this set of pod addresses. If
-    /// so, adding a pod to the set can make policies stricter.
+    /// Whether a policy rule with the action `Deny` or `Pass` uses this set, or a rule excludes it.
+    /// If so, adding a pod to the set can make policies stricter.
     may_deny: bool,
     pods: OrdSet<IpAddr>,
 }
@@ -69,13 +69,28 @@ impl PeerSets {
     /// Returns the match that looks `address`, a field of `family`, up in the pod set `key`. A new
     /// set is empty until the next [`Self::update`].
     pub(super) fn lookup(&mut self, key: &Arc<str>, family: Family, address: Field) -> Rule {
+        let key = ListSet::key(self.number(key, family), address);
+        Rule::new().in_set(key, for_family(PEER_PODS, family))
+    }
+
+    /// Like [`Self::lookup`], but matches the addresses that are not in the set.
+    pub(super) fn inverse_lookup(
+        &mut self,
+        key: &Arc<str>,
+        family: Family,
+        address: Field,
+    ) -> Rule {
+        let key = ListSet::key(self.number(key, family), address);
+        Rule::new().not_in_set(key, for_family(PEER_PODS, family))
+    }
+
+    fn number(&mut self, key: &Arc<str>, family: Family) -> u32 {
         let set = self.sets.entry(Arc::clone(key)).or_insert_with(|| PeerSet {
             numbers: self.lists.each_mut().map(ListSet::add_list),
             may_deny: false,
             pods: OrdSet::new(),
         });
-        let key = ListSet::key(set.numbers[usize::from(family == Family::V6)], address);
-        Rule::new().in_set(key, for_family(PEER_PODS, family))
+        set.numbers[usize::from(family == Family::V6)]
     }
 
     /// Drops the sets that none of `all_rules` refers to, and records which sets can deny.
@@ -85,6 +100,9 @@ impl PeerSets {
     ) {
         let mut may_deny = BTreeMap::<&str, bool>::new();
         for (action, rule) in all_rules.flat_map(|it| it.admin.iter().chain(&it.regular)) {
+            if let Some(key) = rule.excluded.as_ref().and_then(|it| it.set.as_deref()) {
+                may_deny.insert(key, true);
+            }
             for peers in &rule.peers {
                 if let PolicyPeers::Pods(key) = peers {
                     *may_deny.entry(&**key).or_default() |= *action != PolicyAction::Accept;

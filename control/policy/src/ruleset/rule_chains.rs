@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use viaduct_fib::{
-    DirectionRules, PolicyAction, PolicyPeers, PolicyPortRange, Protocol, RuleMatch,
+    DirectionRules, ExcludedPeers, PolicyAction, PolicyPeers, PolicyPortRange, Protocol, RuleMatch,
 };
-use viaduct_nftables::Field::L4Proto;
+use viaduct_nftables::Field::{IcmpType, Icmpv6Type, L4Proto};
 use viaduct_nftables::{Chain, Family, Field, Rule, Value};
 
 use super::domain_sets::{self, DomainNumbers};
@@ -28,6 +28,17 @@ const MAX_ANONYMOUS_SET_PEERS: usize = 16;
 /// The most ports that a range can have and still be listed port by port. Ports with a longer range
 /// among them need an interval set of their own.
 const MAX_LISTED_RANGE: u16 = 8;
+/// The most excluded CIDRs that are compared one by one. The kernel limits the length of a rule.
+const MAX_INLINE_EXCLUSIONS: usize = 16;
+
+/// The types of the requests that conntrack tracks and of their replies, in ICMP and in ICMPv6.
+const ICMP_REPLIES: [&[(u8, u8)]; 2] = [
+    &[(8, 0), (13, 14), (15, 16), (17, 18)],
+    &[(128, 129), (139, 140)],
+];
+
+/// A match on the peer's address, and the family to which it is limited.
+type PeerMatch = (Option<Family>, Rule);
 
 /// The nftables sets that rules refer to.
 #[derive(Debug, Default)]
@@ -123,7 +134,9 @@ impl<'a> Renderer<'a> {
     /// that have the same action.
     fn tier(&mut self, rules: &[(PolicyAction, RuleMatch)], pass: Option<&Rule>) -> Vec<Rule> {
         let mut rendered = Vec::new();
-        for group in rules.chunk_by(|a, b| a.0 == b.0 && a.1.denied_by == b.1.denied_by) {
+        for group in rules.chunk_by(|a, b| {
+            a.0 == b.0 && a.1.denied_by == b.1.denied_by && a.1.excluded == b.1.excluded
+        }) {
             let Some((action, first)) = group.first() else {
                 continue;
             };
@@ -131,22 +144,31 @@ impl<'a> Renderer<'a> {
             if let Some(name) = first.denied_by.as_deref().map(counter_name) {
                 verdicts = verdicts.into_iter().map(|it| it.comment(&name)).collect();
             }
-            for matched in self.matches(group) {
+            let mut matches = BTreeSet::new();
+            for (family, matched) in self.matches(group) {
+                match &first.excluded {
+                    Some(excluded) => matches
+                        .extend(families(family).map(|it| self.excluding(&matched, excluded, it))),
+                    None => matches.extend([matched]),
+                }
+            }
+            for matched in matches {
                 rendered.extend(verdicts.iter().map(|it| matched.clone().then(it)));
             }
         }
         rendered
     }
 
-    /// Returns rules without verdicts that together match the same packets as `rules`.
-    fn matches(&mut self, rules: &[(PolicyAction, RuleMatch)]) -> BTreeSet<Rule> {
+    /// Returns rules without verdicts that together match the same packets as `rules`, apart from
+    /// their exclusions.
+    fn matches(&mut self, rules: &[(PolicyAction, RuleMatch)]) -> Vec<PeerMatch> {
         let rules = || rules.iter().map(|(_, rule)| rule);
         let small_blocks = rules().filter(|it| !is_large(it)).flat_map(|rule| {
             blocks(rule).map(move |(prefix, except)| (prefix, except, rule.ports.as_deref()))
         });
         let shared = self.sets.blocks.sets_for(&small_blocks.collect::<Vec<_>>());
         let peer_count: usize = rules().map(|it| it.peers.len()).sum();
-        let mut all = BTreeSet::new();
+        let mut all = Vec::new();
         for rule in rules() {
             let large = is_large(rule);
             let named_sets = large || peer_count > MAX_ANONYMOUS_SET_PEERS;
@@ -171,12 +193,53 @@ impl<'a> Renderer<'a> {
                 Some(ports) => self.port_matches(ports, named_sets),
                 None => vec![Rule::new()],
             };
-            for peers in peer_matches {
-                all.extend(port_matches.iter().map(|ports| peers.clone().then(ports)));
+            for (family, peers) in peer_matches {
+                all.extend(
+                    port_matches
+                        .iter()
+                        .map(|ports| (family, peers.clone().then(ports))),
+                );
+                for family in families(family) {
+                    let types = self.icmp_matches(rule, family);
+                    all.extend(types.map(|it| (Some(family), peers.clone().then(&it))));
+                }
             }
         }
         all.extend(shared.iter().flatten().map(|it| self.block_set_match(it)));
         all
+    }
+
+    /// Limits `rule` to the peers of `family` that are not `excluded`.
+    fn excluding(&mut self, rule: &Rule, excluded: &ExcludedPeers, family: Family) -> Rule {
+        let address = self.peer_address(family);
+        let prefixes = excluded
+            .prefixes
+            .iter()
+            .filter(|it| Family::of(it.addr()) == family);
+        let rule = Rule::new().is(Field::IpFamily, family).then(rule);
+        let rule = if excluded.prefixes.len() > MAX_INLINE_EXCLUSIONS {
+            rule.is_none_of(address, prefixes.copied())
+        } else {
+            prefixes.fold(rule, |rule, it| rule.is_not(address, *it))
+        };
+        match &excluded.set {
+            Some(key) => rule.then(&self.sets.pods.inverse_lookup(key, family, address)),
+            None => rule,
+        }
+    }
+
+    /// Returns a match for each ICMP type of `rule`, or for the type of its reply.
+    fn icmp_matches(&self, rule: &RuleMatch, family: Family) -> impl Iterator<Item = Rule> {
+        let index = usize::from(family == Family::V6);
+        let types = rule.icmp_types[index]
+            .iter()
+            .filter_map(move |&request| match self.variant {
+                ChainVariant::Reply => {
+                    Some(ICMP_REPLIES[index].iter().find(|it| it.0 == request)?.1)
+                }
+                ChainVariant::Request | ChainVariant::Audited => Some(request),
+            });
+        types.map(move |it| Rule::new().is([IcmpType, Icmpv6Type][index], it))
     }
 
     fn peer_address(&self, family: Family) -> Field {
@@ -188,26 +251,32 @@ impl<'a> Renderer<'a> {
     }
 
     /// Returns the match that looks the peer up in a set of `ipBlock` addresses.
-    fn block_set_match(&self, set: &BlockSetRef) -> Rule {
+    fn block_set_match(&self, set: &BlockSetRef) -> PeerMatch {
         let (address, name) = (self.peer_address(set.family), set.name.as_str());
-        match set.protocol {
+        let rule = match set.protocol {
             Some(protocol) => Rule::new()
                 .is(L4Proto, protocol)
                 .in_set([address, self.server_port()], name),
             None => Rule::new().in_set(address, name),
-        }
+        };
+        (Some(set.family), rule)
     }
 
     /// Returns the matches for `peers`.
-    fn peer_matches(&mut self, peers: &PolicyPeers) -> Vec<Rule> {
+    fn peer_matches(&mut self, peers: &PolicyPeers) -> Vec<PeerMatch> {
         match peers {
-            PolicyPeers::All => vec![Rule::new()],
+            PolicyPeers::All => vec![(None, Rule::new())],
             PolicyPeers::Domains(set) => {
-                domain_sets::matches(self.variant, self.sets.domains.number(set))
+                let rules = domain_sets::matches(self.variant, self.sets.domains.number(set));
+                // The first half is for IPv4.
+                let families = Family::ALL
+                    .map(|it| vec![Some(it); rules.len() / 2])
+                    .concat();
+                families.into_iter().zip(rules).collect()
             }
             PolicyPeers::Pods(key) => Vec::from(Family::ALL.map(|family| {
                 let address = self.peer_address(family);
-                self.sets.pods.lookup(key, family, address)
+                (Some(family), self.sets.pods.lookup(key, family, address))
             })),
             PolicyPeers::Block { prefix, except } => {
                 let family = Family::of(prefix.addr());
@@ -218,7 +287,7 @@ impl<'a> Renderer<'a> {
                 if !except.is_empty() {
                     matched = matched.is_none_of(address, except);
                 }
-                vec![matched]
+                vec![(Some(family), matched)]
             }
         }
     }
@@ -243,6 +312,13 @@ impl<'a> Renderer<'a> {
         });
         matches.collect()
     }
+}
+
+/// Returns the family `only`, or both families.
+fn families(only: Option<Family>) -> impl Iterator<Item = Family> {
+    Family::ALL
+        .into_iter()
+        .filter(move |it| only.is_none_or(|only| only == *it))
 }
 
 /// Returns the first and last ports of each protocol's ranges. Overlapping and adjacent ranges are
@@ -275,10 +351,12 @@ fn cidr_count(rule: &RuleMatch) -> usize {
     blocks(rule).map(|(_, except)| 1 + except.len()).sum()
 }
 
-/// Returns whether `rule` needs separate named sets for its addresses and its ports.
+/// Returns whether `rule` needs separate named sets for its addresses and its ports. The shared
+/// sets cannot hold ICMP types.
 fn is_large(rule: &RuleMatch) -> bool {
     let ports = rule.ports.as_ref().map_or(1, Vec::len);
     cidr_count(rule).max(1) * ports > MAX_SMALL_RULE_PAIRS
+        || rule.icmp_types.iter().any(|it| !it.is_empty())
 }
 
 /// Returns the name under which the agent reports the denials of the policy rule `name`. Characters
@@ -304,7 +382,7 @@ mod tests {
         let allowed = RuleMatch {
             peers: vec![PolicyPeers::Pods("web".into())],
             ports: Some(vec![tcp(80, 80)]),
-            denied_by: None,
+            ..RuleMatch::default()
         };
         let rules = [(PolicyAction::Accept, allowed)];
         let mut sets = RuleSets::default();
@@ -350,7 +428,7 @@ mod tests {
                 .into(),
         };
         assert_eq!(
-            text(&renderer.peer_matches(&block)),
+            text(&[renderer.peer_matches(&block).remove(0).1]),
             ["ip daddr 10.0.0.0/8 ip daddr != 10.1.0.0/16"]
         );
     }

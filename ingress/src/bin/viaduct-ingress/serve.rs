@@ -60,6 +60,7 @@ pub(crate) fn run(config: &Config) -> anyhow::Result<()> {
             }),
             counters: Arc::default(),
             all_pods: false,
+            cilium_policies: false,
         },
         own_rx,
     )?;

@@ -11,9 +11,10 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::core::ObjectMeta;
 use serde::Deserialize;
 use viaduct_fib::Protocol;
+use viaduct_model::intern::intern;
 use viaduct_model::{
-    Cluster, GATEWAY_GENERATION_ANNOTATION, InvalidField, ObjectName, Objects, ProxyProtocol,
-    Service, ServiceDnsTarget, ServicePort, protocol,
+    Cluster, GATEWAY_GENERATION_ANNOTATION, InvalidField, LabelList, Labels, ObjectName, Objects,
+    ProxyProtocol, Service, ServiceDnsTarget, ServicePort, protocol,
 };
 
 use super::{StoredKind, metadata, namespaced_name};
@@ -193,8 +194,16 @@ impl StoredKind for ServiceObject {
             mistakes: mistakes.into_iter().take(MAX_MISTAKES).collect(),
             created: metadata::created(&self.metadata),
             refusal: None,
+            labels: label_list(labels),
+            selector: label_list(spec.selector.as_ref()),
         }
     }
+}
+
+fn label_list(labels: Option<&Labels>) -> LabelList {
+    let shared = |text: &str| intern(text.into());
+    let labels = labels.into_iter().flatten();
+    labels.map(|it| (shared(it.0), shared(it.1))).collect()
 }
 
 fn service_ports(

@@ -89,6 +89,7 @@ impl Site {
             node: "a".to_owned(),
             services: true,
             policies: true,
+            cilium_policies: true,
         };
         self.manifests = Some(Manifests::open(directory, purpose));
         self.state()

@@ -167,7 +167,6 @@ fn v1alpha2_is_enforced_and_other_policy_apis_are_reported() {
             "BaselineAdminNetworkPolicy",
         ),
         ("projectcalico.org/v3", "NetworkPolicy"),
-        ("cilium.io/v2", "CiliumNetworkPolicy"),
     ] {
         let state = load(format!(
             "{{apiVersion: {api_version}, kind: {kind}, metadata: {{name: x}}}}"

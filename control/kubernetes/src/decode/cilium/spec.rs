@@ -1,0 +1,224 @@
+//! One spec of a Cilium policy: its subject, its rules, and the effect of each mistake in them.
+
+use serde_json::Value;
+use viaduct_model::cilium::{CiliumPeer, CiliumRule, CiliumRules, CiliumSpec, Mistake};
+use viaduct_model::{NotEnforced, RulePeer, Selector};
+
+use super::field::{Field, Parsed};
+use super::peers::Peers;
+use super::ports::{add_icmp_types, add_ports};
+use super::selectors::EndpointSelector;
+
+/// The most mistakes that are reported for one policy.
+const MAX_MISTAKES: usize = 20;
+const SPEC_FIELDS: [&str; 10] = [
+    "enableDefaultDeny",
+    "endpointSelector",
+    "nodeSelector",
+    "ingress",
+    "ingressDeny",
+    "egress",
+    "egressDeny",
+    "description",
+    "labels",
+    "log",
+];
+
+/// Decodes the specs of one policy, and collects their mistakes.
+pub(super) struct SpecDecoder {
+    pub(super) is_namespaced: bool,
+    pub(super) mistakes: Vec<Mistake>,
+}
+
+impl SpecDecoder {
+    /// Records mistakes with their effect. Returns whether there are any.
+    fn report(&mut self, mistakes: impl IntoIterator<Item = Mistake>, effect: &str) -> bool {
+        let mut mistakes = mistakes.into_iter().peekable();
+        let has_any = mistakes.peek().is_some();
+        for mistake in mistakes.take(MAX_MISTAKES - self.mistakes.len()) {
+            let effect = effect.to_owned();
+            self.mistakes.push(Mistake { effect, ..mistake });
+        }
+        has_any
+    }
+
+    pub(super) fn spec(&mut self, field: &Field<'_>) -> CiliumSpec {
+        let (nodes, endpoints) = (field.get("nodeSelector"), field.get("endpointSelector"));
+        let no_rules = field.unsupported("it has no rules");
+        let subject = EndpointSelector::read(&endpoints, self.is_namespaced);
+        let subject = subject.unwrap_or_else(|mistake| EndpointSelector {
+            untested: Some(mistake),
+            ..EndpointSelector::default()
+        });
+        let unenforced = match subject.entity.as_deref() {
+            _ if !field.is_set() => Some(no_rules.clone()),
+            _ if nodes.is_set() && !endpoints.is_set() => {
+                Some(nodes.unsupported("Viaduct has no host policies"))
+            }
+            // Viaduct has no such endpoints.
+            Some("health" | "init" | "unmanaged") => return CiliumSpec::default(),
+            Some(_) => Some(endpoints.unsupported("a reserved label selects no pod")),
+            None => None,
+        };
+        if self.report(unenforced, NotEnforced::EFFECT) {
+            return CiliumSpec::default();
+        }
+        let both = nodes
+            .is_set()
+            .then(|| nodes.malformed("it excludes `endpointSelector`"));
+        let effect = "the spec isolates the pods that it may select, and allows nothing";
+        let is_malformed = self.report(check_shape(field).err().or(both), effect);
+        let effect = "the spec applies to all pods that it may select, and allows nothing";
+        let allows_nothing = is_malformed || self.report(subject.untested, effect);
+        let [ingress, egress] = [("ingress", "from"), ("egress", "to")].map(|(name, prefix)| {
+            let mut rules = self.direction(field, name, prefix);
+            rules.isolates |= is_malformed;
+            // An unknown field may be a misspelt list of deny rules.
+            let mut unknown = field
+                .keys()
+                .into_iter()
+                .flatten()
+                .filter(|it| !SPEC_FIELDS.contains(it));
+            let may_deny = unknown.any(|it| it.to_ascii_lowercase().contains("den"));
+            rules.deny.extend(may_deny.then(CiliumRule::default));
+            rules.allow.retain(|_| !allows_nothing);
+            rules
+        });
+        if !allows_nothing && ingress == CiliumRules::default() && egress == ingress {
+            self.report([no_rules], NotEnforced::EFFECT);
+        }
+        CiliumSpec {
+            namespaces: subject.namespaces,
+            pods: subject.pods,
+            ingress,
+            egress,
+        }
+    }
+
+    /// Reads the rules of the direction `name`, whose lists of peers start with `prefix`.
+    fn direction(&mut self, spec: &Field<'_>, name: &str, prefix: &str) -> CiliumRules {
+        let mut requirements = Vec::new();
+        let [allow, mut deny] = [("", false), ("Deny", true)].map(|(suffix, denies)| {
+            let list = spec.get(&format!("{name}{suffix}"));
+            let items = list.items().unwrap_or_else(|mistake| {
+                self.report([mistake], "it is read as one rule");
+                vec![list]
+            });
+            requirements.extend(items.iter().map(|it| it.get(&format!("{prefix}Requires"))));
+            items
+                .iter()
+                .map(|it| self.rule(it, prefix, denies))
+                .collect::<Vec<_>>()
+        });
+        // These fields restrict the pods that every other policy allows.
+        let requirements = requirements.iter().filter(|it| it.has_content());
+        let requirements =
+            requirements.map(|it| it.unsupported("Cilium 1.19 has removed this field"));
+        if self.report(requirements, "all pods are denied as peers") {
+            let (namespaces, pods) = (Some(Selector::default()), Selector::default());
+            let all_pods = CiliumPeer::Standard(RulePeer::Pods { namespaces, pods });
+            deny.push(CiliumRule {
+                peers: Some(vec![all_pods]),
+                ..CiliumRule::default()
+            });
+        }
+        let isolates = spec.value["enableDefaultDeny"][name].as_bool();
+        CiliumRules {
+            isolates: isolates.unwrap_or(!allow.is_empty() || !deny.is_empty()),
+            deny,
+            allow,
+        }
+    }
+
+    fn rule(&mut self, field: &Field<'_>, prefix: &str, denies: bool) -> CiliumRule {
+        self.try_rule(field, prefix, denies)
+            .unwrap_or_else(|mistake| {
+                let effect = if denies {
+                    "the rule denies all connections"
+                } else {
+                    "the rule allows nothing"
+                };
+                self.report([mistake], effect);
+                CiliumRule {
+                    peers: (!denies).then(Vec::new),
+                    ..CiliumRule::default()
+                }
+            })
+    }
+
+    /// Reads a rule. Fails on a mistake that concerns the whole rule.
+    fn try_rule(&mut self, field: &Field<'_>, prefix: &str, denies: bool) -> Parsed<CiliumRule> {
+        let effect = |on_denial| {
+            if denies {
+                on_denial
+            } else {
+                "this part of the rule allows nothing"
+            }
+        };
+        let has_domains = prefix == "to" && !denies;
+        let (mut peers, mut lists) = (Peers::default(), 0);
+        for key in field.keys()? {
+            let list = field.get(key);
+            let kind = key.strip_prefix(prefix).unwrap_or_default();
+            match (key, kind) {
+                ("toPorts" | "icmps" | "authentication", _) => continue,
+                (_, "Requires") if !list.has_content() => continue,
+                (_, "Endpoints" | "Entities" | "Nodes" | "CIDR" | "CIDRSet" | "Groups")
+                | ("toServices", "Services") => {}
+                (_, "FQDNs") if has_domains => {}
+                (_, "Requires") => {
+                    // The caller reports the field.
+                    return Ok(CiliumRule {
+                        peers: (!denies).then(Vec::new),
+                        ..CiliumRule::default()
+                    });
+                }
+                _ => return Err(list.malformed("unknown field")),
+            }
+            lists += usize::from(list.is_set());
+            let mistakes = list.each(|item| peers.add(kind, item, self.is_namespaced));
+            peers.is_any |= self.report(mistakes, effect("the rule denies every peer")) && denies;
+        }
+        if lists > 1 && !denies {
+            return Err(field.unsupported("Cilium accepts only one kind of peer in a rule"));
+        }
+        let authentication = field.get("authentication");
+        if authentication.is_set() && authentication.value["mode"] != "disabled" {
+            let mistake = authentication.unsupported("Viaduct has no mutual authentication");
+            if !denies {
+                return Err(mistake);
+            }
+            self.report([mistake], "the rule denies without this condition");
+        }
+        let mut rule = CiliumRule::default();
+        let (ports, icmps) = (field.get("toPorts"), field.get("icmps"));
+        if ports.has_content() || icmps.has_content() {
+            rule.ports = Some(Vec::new());
+            peers.is_any |= lists == 0;
+        }
+        let mut mistakes = ports.each(|item| add_ports(&mut rule, item, has_domains));
+        mistakes.extend(icmps.each(|item| add_icmp_types(&mut rule, item)));
+        if self.report(mistakes, effect("the rule denies every port")) && denies {
+            rule = CiliumRule::default();
+        }
+        if !rule.dns_filters.is_empty() && !peers.are_cluster_dns() {
+            let mistake = ports.unsupported("Viaduct filters only queries to the cluster's DNS");
+            self.report([mistake], "the rule allows no queries to other servers");
+        }
+        peers.store_in(&mut rule);
+        Ok(rule)
+    }
+}
+
+/// Checks the fields of a spec that are neither selectors nor rules.
+fn check_shape(spec: &Field<'_>) -> Parsed<()> {
+    let [default_deny, ..] = spec.fields(SPEC_FIELDS)?;
+    if default_deny.is_set() {
+        for it in default_deny.fields(["ingress", "egress"])? {
+            if !matches!(it.value, Value::Null | Value::Bool(_)) {
+                return Err(it.expected("true or false"));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,328 @@
+//! Tests the meaning of Cilium's policies and of domain names, from manifests to verdicts.
+
+use std::fs;
+use std::sync::Arc;
+
+use viaduct_fib::{DnsAccess, Protocol};
+use viaduct_kubernetes::{
+    ClusterCacheFile, ManifestConsumer, ManifestDirectory, Manifests, decode_manifest,
+    read_cluster_cache,
+};
+use viaduct_model::{Admission, Cluster};
+use viaduct_policy::{Connection, ConnectionEnd, PolicyCompiler, policies, why};
+
+const OBJECTS: &str = "
+apiVersion: v1
+kind: PodList
+items:
+- {metadata: {name: db, namespace: shop}, status: {podIP: 10.0.1.2}}
+- {metadata: {name: web, namespace: shop}, status: {podIP: 10.0.1.3}}
+- {metadata: {name: dns, namespace: kube-system, labels: {k8s-app: kube-dns}}, status: {podIP: 10.0.1.4}}
+- {metadata: {name: proxy, namespace: viaduct, labels: {app: proxy}}, status: {podIP: 10.0.1.5}}
+---
+apiVersion: v1
+kind: NodeList
+items:
+- metadata: {name: a, labels: {role: control}}
+  spec: {podCIDRs: [10.0.1.0/24]}
+  status: {addresses: [{type: InternalIP, address: 192.0.2.1}]}
+- metadata: {name: b, labels: {role: control}}
+  status: {addresses: [{type: InternalIP, address: 192.0.2.2}]}
+---
+apiVersion: v1
+kind: ServiceList
+items:
+- {metadata: {name: kube-dns, namespace: kube-system}, spec: {selector: {k8s-app: kube-dns}}}
+- {metadata: {name: viaduct-ingress, namespace: viaduct}, spec: {selector: {app: proxy}}}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSliceList
+items:
+- metadata: {name: dns, namespace: kube-system, labels: {kubernetes.io/service-name: kube-dns}}
+  addressType: IPv4
+  endpoints: [{addresses: [10.0.1.4]}]
+- metadata: {name: kubernetes, labels: {kubernetes.io/service-name: kubernetes}}
+  addressType: IPv4
+  endpoints: [{addresses: [192.0.2.2]}]
+";
+const DB: [u8; 4] = [10, 0, 1, 2];
+const PEERS: [(&str, [u8; 4]); 7] = [
+    ("web", [10, 0, 1, 3]),
+    ("dns", [10, 0, 1, 4]),
+    ("proxy", [10, 0, 1, 5]),
+    ("unknown-pod", [10, 0, 1, 9]),
+    ("host", [192, 0, 2, 1]),
+    ("remote", [192, 0, 2, 2]),
+    ("world", [192, 0, 2, 50]),
+];
+
+/// Returns a policy with `fields`, which are written as in `cilium_cases.txt`.
+fn policy(fields: &str) -> String {
+    let scope = if fields.contains('!') {
+        "Clusterwide"
+    } else {
+        ""
+    };
+    let fields = fields.replace('!', "").replace('@', "endpointSelector: {}");
+    format!(
+        "---\n{{apiVersion: cilium.io/v2, kind: Cilium{scope}NetworkPolicy, \
+         metadata: {{name: one, namespace: shop}}, {fields}}}\n"
+    )
+}
+
+fn egress(rules: &str) -> String {
+    policy(&format!("spec: {{@, egress: [{rules}]}}"))
+}
+
+fn cluster_policy(tier: &str, action: &str, peer: &str) -> String {
+    format!(
+        "---\napiVersion: policy.networking.k8s.io/v1beta1\nkind: ClusterNetworkPolicy\n\
+         metadata: {{name: one}}\nspec: {{tier: {tier}, priority: 1, subject: {{namespaces: {{}}}}, \
+         egress: [{{action: {action}, to: [{{{peer}}}]}}]}}\n"
+    )
+}
+
+fn group(cidrs: &str) -> String {
+    format!(
+        "---\napiVersion: cilium.io/v2\nkind: CiliumCIDRGroup\nmetadata: {{name: lan}}\n\
+         spec: {{externalCIDRs: [{cidrs}]}}\n"
+    )
+}
+
+fn cluster(more: &str) -> Cluster {
+    let mut cluster = decode_manifest(&format!("{OBJECTS}{more}")).expect(more);
+    Admission::default().apply(&mut cluster);
+    cluster
+}
+
+/// Returns whether `why` lets `db` connect. Asserts that the compiled rules agree.
+fn reaches(cluster: &Cluster, peer: [u8; 4], port: u16) -> bool {
+    let [from, to] = [DB, peer].map(|it| ConnectionEnd::resolve(it.into(), cluster));
+    let compiled = policies(cluster, "a");
+    let rules = compiled
+        .isolated
+        .get(&from.address)
+        .and_then(|it| it.egress.as_ref());
+    let is_allowed =
+        match rules.map(|it| it.dns_access(&compiled.sets, Protocol::Tcp, (peer, port).into())) {
+            Some(DnsAccess::Names(_)) => cluster.is_dns_server(to.address),
+            access => access != Some(DnsAccess::Denied),
+        };
+    let mut connection = Connection {
+        from,
+        to,
+        port: Some((Protocol::Tcp, port)),
+        names: Vec::new(),
+    };
+    assert_eq!(why(cluster, &connection, |_| false)[0].allows(), is_allowed);
+    connection.names.push("a.b.example.com".into());
+    why(cluster, &connection, |_| false)[0].allows()
+}
+
+fn reached(cluster: &Cluster) -> String {
+    let peers = PEERS.iter().filter(|it| reaches(cluster, it.1, 80));
+    match peers.map(|it| it.0).collect::<Vec<_>>() {
+        all if all.len() == PEERS.len() => "all".to_owned(),
+        some => some.join(" "),
+    }
+}
+
+#[track_caller]
+fn check(manifest: &str, peers: &str, report: &str) {
+    let cluster = cluster(manifest);
+    assert_eq!(reached(&cluster), peers, "{manifest:.500}");
+    let problems = cluster.policy_problems(true);
+    let problems: String = problems.iter().map(ToString::to_string).collect();
+    assert!(
+        problems.contains(report) && problems.is_empty() == report.is_empty(),
+        "{manifest:.500}: {problems}"
+    );
+}
+
+#[test]
+fn rules_have_ciliums_meaning_or_fail_closed() {
+    let lines = include_str!("cilium_cases.txt").lines();
+    for line in lines.filter(|it| !it.starts_with('#')) {
+        let cells: Vec<_> = line.split('|').map(str::trim).collect();
+        check(&policy(cells[2]), cells[0], cells[1]);
+    }
+}
+
+#[test]
+fn domain_names_only_accept_and_span_labels() {
+    for (action, names, peers, report) in [
+        ("Accept", "'*.Example.com.'", "all", ""),
+        ("Accept", "'*.a.b.example.com', example.com", "", ""),
+        ("Accept", "'a.*.example.com', '*'", "", "accepts nothing"),
+        ("Accept", "'a b', a.b.example.com", "all", "accepts nothing"),
+        ("Pass", "other.com", "", "denies all"),
+    ] {
+        let admin = cluster_policy("Admin", action, &format!("domainNames: [{names}]"));
+        check(&(admin + &egress("{}")), peers, report);
+    }
+}
+
+#[test]
+fn cilium_policies_share_the_tier_of_network_policies() {
+    let additive = policy(
+        "spec: {@, enableDefaultDeny: {egress: false}, \
+         egress: [{toEndpoints: [{}]}], egressDeny: [{toEntities: [host]}]}",
+    );
+    // cilium#20550: an `ipBlock` matches the API server on a node.
+    let standard = "---\napiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\n\
+        metadata: {name: one, namespace: shop}\n\
+        spec: {egress: [{to: [{ipBlock: {cidr: 192.0.2.0/30}}]}]}\n";
+    let all = "networks: [0.0.0.0/0]";
+    for (other, peers) in [
+        (standard.to_owned(), "web remote"),
+        (
+            cluster_policy("Admin", "Pass", all) + standard,
+            "web remote",
+        ),
+        (cluster_policy("Admin", "Accept", all), "all"),
+        (cluster_policy("Baseline", "Deny", all), "web"),
+    ] {
+        check(&(other + &additive), peers, "");
+    }
+}
+
+#[test]
+fn the_nodes_dns_server_counts_as_the_dns_pods() {
+    let server = [169, 254, 20, 10];
+    for (rules, expected) in [
+        ("egress: [{toEntities: [host]}]", [false, true]),
+        ("egress: [{toEntities: [world]}]", [false, false]),
+        (
+            "egress: [{toEntities: [cluster]}], egressDeny: [{toEntities: [host, world]}]",
+            [true, false],
+        ),
+    ] {
+        let mut cluster = cluster(&policy(&format!("spec: {{@, {rules}}}")));
+        cluster.name_servers = Arc::new([server.into()]);
+        assert_eq!(
+            [53, 80].map(|it| reaches(&cluster, server, it)),
+            expected,
+            "{rules}"
+        );
+    }
+}
+
+#[test]
+fn references_follow_their_objects() {
+    let rules = egress(
+        "{toEntities: [kube-apiserver, ingress]}, {toCIDRSet: [{cidrGroupRef: lan}]}, \
+         {toEndpoints: [{matchLabels: {io.cilium.k8s.policy.serviceaccount: new}}]}",
+    );
+    let mut text = [OBJECTS, &rules, &group("198.51.100.0/24")].concat();
+    let (mut admission, mut compiler) = (Admission::default(), PolicyCompiler::default());
+    for (from, to, peers) in [
+        ("", "", "proxy remote"),
+        ("[192.0.2.2]", "[192.0.2.1]", "proxy host"),
+        ("selector: {app: proxy}", "selector: {app: new}", "host"),
+        ("198.51.100.0", "192.0.2.0", "host world"),
+        ("address: 192.0.2.2", "address: 192.0.2.50", "host remote"),
+        (
+            "1.3}",
+            "1.3}, spec: {serviceAccountName: new}",
+            "web host remote",
+        ),
+    ] {
+        text = text.replacen(from, to, 1);
+        let mut cluster = decode_manifest(&text).expect("valid");
+        admission.apply(&mut cluster);
+        assert_eq!(reached(&cluster), peers, "{to}");
+        assert_eq!(*compiler.update(&cluster, "a"), policies(&cluster, "a"));
+    }
+}
+
+#[test]
+fn oversized_policies_fail_closed() {
+    for (rule, item, limit, unit) in [
+        ("%", "{}", 999, "policy rules"),
+        ("%", "{toFQDNs: [{matchName: a}]}", 100, "rules with domain"),
+        ("{toFQDNs: [%]}", "{matchName: a}", 2_500, "domain names"),
+        ("{toFQDNs: [%]}", "{matchPattern: 'a*'}", 250, "wildcards"),
+        ("{toEntities: [%]}", "kube-apiserver", 250, "references"),
+        ("{toCIDRSet: [%]}", "{cidrGroupRef: lan}", 124, "CIDRs"),
+    ] {
+        for (count, peers, report) in [(limit, "all", ""), (limit + 1, "", unit)] {
+            let rules = rule.replace('%', &vec![item; count].join(", "));
+            let rules = egress(&format!("{{toEntities: [all]}}, {rules}"));
+            check(&(rules + &group(&["'::1'"; 200].join(", "))), peers, report);
+        }
+    }
+    let denials = "{}, ".repeat(1_001);
+    let spec =
+        format!("! spec: {{@, enableDefaultDeny: {{egress: false}}, egressDeny: [{denials}]}}");
+    check(&policy(&spec), "", "deny everything");
+}
+
+#[test]
+fn a_broken_manifest_keeps_its_last_version_or_fails_closed() {
+    let valid = group("198.51.100.0/24")
+        + &policy(
+            "spec: {@, egress: [{toEntities: [world]}], egressDeny: [{toCIDRSet: [{cidrGroupRef: lan}]}]}",
+        );
+    for (from, to) in [
+        ("toEntities", "toEntitys"),
+        ("egressDeny", "egresDeny"),
+        ("[world]", "[world"),
+        ("v2, ", "v1, "),
+        ("spec: {end", "spek: {end"),
+        ("0/24", "0/42"),
+    ] {
+        let root = tempfile::tempdir().expect("a directory");
+        let start = |text: &str, cache: &str, cilium_policies| {
+            fs::write(root.path().join("all.yaml"), [OBJECTS, text].concat()).expect("written");
+            let directory = ManifestDirectory {
+                cache: Some(root.path().join(cache)),
+                ..root.path().to_owned().into()
+            };
+            let consumer = ManifestConsumer {
+                node: "a".to_owned(),
+                services: false,
+                policies: true,
+                cilium_policies,
+            };
+            let mut manifests = Manifests::open(directory, consumer);
+            let state = manifests.state();
+            manifests.save();
+            assert_eq!(
+                state.problems.is_empty() && state.object_problems.is_empty(),
+                text == valid,
+                "{to}"
+            );
+            let mut cluster = Cluster::clone(&state.cluster);
+            Admission::default().apply(&mut cluster);
+            reached(&cluster)
+        };
+        let broken = valid.replace(from, to);
+        assert_eq!(start(&valid, "cache", true), "world");
+        assert_eq!(start(&broken, "cache", true), "world", "{to}");
+        assert_eq!(start(&broken, "empty", true), "", "{to}");
+        assert_eq!(start(&broken, "cache", false), "all", "{to}");
+    }
+}
+
+/// Also covers cilium#23978: the API servers are known right after a restart.
+#[test]
+fn version_4_of_the_cache_holds_ciliums_objects() {
+    let objects = [
+        egress("{toEntities: [kube-apiserver, ingress]}, {toFQDNs: [{matchName: a.com}]}"),
+        policy("! spec: {@, egress: [{toCIDRSet: [{cidrGroupRef: lan}]}]}"),
+        group("192.0.2.0/24"),
+    ];
+    let directory = tempfile::tempdir().expect("a directory");
+    let [new, old] = ["new", "old"].map(|it| directory.path().join(it));
+    ClusterCacheFile::new(&new).update(&cluster(&objects.concat()), 1, true);
+    fs::write(
+        &old,
+        include_str!("../../../tests/compat/version-4.cluster"),
+    )
+    .expect("written");
+    for file in [new, old] {
+        let (mut cluster, _) = read_cluster_cache(&file).expect("a cache");
+        Admission::default().apply(&mut cluster);
+        assert_eq!(reached(&cluster), "proxy remote world");
+    }
+}

@@ -1,0 +1,240 @@
+//! CiliumNetworkPolicy, CiliumClusterwideNetworkPolicy and CiliumCIDRGroup, in terms of the peers
+//! and ports of NetworkPolicy.
+
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::network_policy::{RulePeer, RulePort};
+use crate::object::{ObjectName, Objects, in_namespace};
+use crate::problem::{ObjectRef, Problem};
+use crate::selector::{Labels, Selector};
+
+/// Cilium's API group.
+pub const GROUP: &str = "cilium.io";
+
+/// Cilium's objects in a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CiliumObjects {
+    /// The CiliumNetworkPolicies.
+    pub namespaced: Objects<ObjectName, CiliumPolicy>,
+    /// The CiliumClusterwideNetworkPolicies, whose namespace is empty.
+    pub clusterwide: Objects<ObjectName, CiliumPolicy>,
+    /// The CiliumCIDRGroups.
+    pub cidr_groups: Objects<String, CidrGroup>,
+    /// Whether the agent's configuration turns Cilium's policies off.
+    pub is_off: bool,
+}
+
+/// A policy of either kind.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CiliumPolicy {
+    /// `spec` and the items of `specs`.
+    pub specs: Vec<CiliumSpec>,
+    /// Whether the policy is audit-only.
+    pub audit: bool,
+    /// The object's UID.
+    pub uid: Option<String>,
+    /// The creation time in Unix seconds.
+    pub created: Option<i64>,
+    /// The parts that are not enforced as written.
+    pub mistakes: Vec<Mistake>,
+    /// The size limit that the policy exceeds, if any.
+    pub refusal: Option<String>,
+}
+
+/// An invalid or unsupported part of a policy. The texts are those of a [`Problem`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mistake {
+    /// The field's path.
+    pub field: String,
+    /// What is wrong with the field.
+    pub cause: String,
+    /// How the policy is enforced instead.
+    pub effect: String,
+    /// Whether the field breaks the API's schema.
+    pub is_malformed: bool,
+}
+
+/// The rules for one selection of pods.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CiliumSpec {
+    /// The pods' namespaces. A namespaced policy is also limited to its own.
+    pub namespaces: Selector,
+    /// The pods.
+    pub pods: Selector,
+    /// The rules for connections to the pods.
+    pub ingress: CiliumRules,
+    /// The rules for connections from the pods.
+    pub egress: CiliumRules,
+}
+
+/// The rules of one direction.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CiliumRules {
+    /// Whether connections that no policy allows are denied.
+    pub isolates: bool,
+    /// The deny rules. They override the allow rules of every Cilium policy and NetworkPolicy.
+    pub deny: Vec<CiliumRule>,
+    /// The allow rules.
+    pub allow: Vec<CiliumRule>,
+}
+
+/// An allow or deny rule. The default value matches every connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CiliumRule {
+    /// The peers, or `None` for any peer.
+    pub peers: Option<Vec<CiliumPeer>>,
+    /// The objects that supply more peers.
+    pub references: Vec<Reference>,
+    /// The peers of `references`, which [`Admission`](crate::Admission) fills in.
+    pub resolved: Vec<CiliumPeer>,
+    /// The destination ports, or `None` for any port and protocol.
+    pub ports: Option<Vec<RulePort>>,
+    /// The ICMP types and the ICMPv6 types.
+    pub icmp_types: [Vec<u8>; 2],
+    /// The ports that allow only DNS queries, each with the patterns of the allowed names.
+    pub dns_filters: Vec<(Vec<RulePort>, Vec<String>)>,
+}
+
+/// A peer of a rule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CiliumPeer {
+    /// A peer with the meaning that it has in a NetworkPolicy.
+    Standard(RulePeer),
+    /// A CIDR or domain names, which match neither pods nor nodes.
+    External(RulePeer),
+    /// The pod's node.
+    Host,
+    /// The other nodes that match a selector.
+    RemoteNodes(Selector),
+}
+
+/// Objects that a rule takes peers from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reference {
+    /// The endpoints of the Service `default/kubernetes`.
+    ApiServers,
+    /// The backends of Services in a namespace, or in any.
+    Services(Option<String>, ObjectMatch),
+    /// The CIDRs of CiliumCIDRGroups, with exceptions.
+    CidrGroups(ObjectMatch, Vec<IpNet>),
+}
+
+/// A selection of objects.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ObjectMatch {
+    /// By name.
+    Name(String),
+    /// By labels.
+    Labels(Selector),
+}
+
+/// A `CiliumCIDRGroup`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CidrGroup {
+    /// The group's labels.
+    pub labels: Labels,
+    /// The `externalCIDRs`, or `None` if one is invalid.
+    pub cidrs: Option<Vec<IpNet>>,
+    /// The object's UID.
+    pub uid: Option<String>,
+}
+
+impl CiliumPeer {
+    /// Returns the addresses in `prefix` that are outside the cluster and outside `except`.
+    pub fn cidr(prefix: IpNet, except: &[IpNet]) -> Self {
+        let except = except.to_vec();
+        Self::External(RulePeer::Block { prefix, except })
+    }
+
+    /// Returns the IPv4 and the IPv6 addresses outside the cluster.
+    pub fn world() -> [Self; 2] {
+        let families = [[0_u8; 4].into(), [0_u8; 16].into()];
+        families.map(|it| Self::cidr(IpNet::new_assert(it, 0), &[]))
+    }
+}
+
+impl CiliumRule {
+    /// Iterates over the listed and the resolved peers.
+    pub fn all_peers(&self) -> impl Iterator<Item = &CiliumPeer> {
+        self.peers.iter().flatten().chain(&self.resolved)
+    }
+}
+
+impl CiliumPolicy {
+    /// Iterates over the rules of all specs.
+    pub fn rules(&self) -> impl Iterator<Item = &CiliumRule> {
+        let directions = self.specs.iter().flat_map(|it| [&it.ingress, &it.egress]);
+        directions.flat_map(|it| it.deny.iter().chain(&it.allow))
+    }
+
+    /// Iterates over both directions of all specs.
+    pub fn directions_mut(&mut self) -> impl Iterator<Item = &mut CiliumRules> {
+        (self.specs.iter_mut()).flat_map(|it| [&mut it.ingress, &mut it.egress])
+    }
+
+    /// Refers to this policy, which is stored under `name`.
+    pub fn reference(&self, name: &ObjectName) -> ObjectRef {
+        let kind = match &*name.namespace {
+            "" => "CiliumClusterwideNetworkPolicy",
+            _ => "CiliumNetworkPolicy",
+        };
+        ObjectRef::new("cilium.io/v2", kind, name.clone()).with_uid(self.uid.clone())
+    }
+}
+
+impl CiliumObjects {
+    /// Iterates over the policies of both kinds.
+    pub fn policies(&self) -> impl Iterator<Item = (&ObjectName, &Arc<CiliumPolicy>)> {
+        self.clusterwide.iter().chain(&self.namespaced)
+    }
+
+    /// Iterates over the policies that can select pods of `namespace`.
+    pub fn policies_for<'a>(
+        &'a self,
+        namespace: &str,
+    ) -> impl Iterator<Item = (&'a ObjectName, &'a Arc<CiliumPolicy>)> {
+        (self.clusterwide.iter()).chain(in_namespace(&self.namespaced, namespace))
+    }
+
+    /// Returns the parts of the objects that are not enforced as written.
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut all = Vec::new();
+        for (name, policy) in self.policies() {
+            all.extend(policy.mistakes.iter().map(|it| {
+                let fix = "use only the fields and values that docs/policies.md lists";
+                Problem::new(
+                    policy.reference(name),
+                    &it.field,
+                    &it.cause,
+                    &it.effect,
+                    fix,
+                )
+            }));
+            let mut references = policy.rules().flat_map(|it| &it.references);
+            all.extend(references.find_map(|it| match it {
+                Reference::CidrGroups(ObjectMatch::Name(group), _)
+                    if !self.cidr_groups.contains_key(group) =>
+                {
+                    let cause = format!("there is no CiliumCIDRGroup {group}");
+                    let (effect, fix) = ("the reference matches nothing", "create the group");
+                    Some(Problem::new(policy.reference(name), "", cause, effect, fix))
+                }
+                _ => None,
+            }));
+        }
+        for (name, group) in self.cidr_groups.iter().filter(|it| it.1.cidrs.is_none()) {
+            all.push(Problem::new(
+                ObjectRef::cluster_scoped("cilium.io/v2", "CiliumCIDRGroup", name)
+                    .with_uid(group.uid.clone()),
+                "spec.externalCIDRs",
+                "it is not a list of CIDRs",
+                "the group matches nothing in allow rules, and the world in deny rules",
+                "correct the list",
+            ));
+        }
+        all
+    }
+}

@@ -1,0 +1,217 @@
+//! Compiles the rules of Cilium's policies. They share a tier with NetworkPolicies, in which their
+//! deny rules come first.
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use viaduct_fib::{DomainSet, ExcludedPeers, PolicyPeers, PolicyPortRange, Protocol, RuleMatch};
+use viaduct_model::cilium::{CiliumPeer, CiliumPolicy, CiliumRule, CiliumRules};
+use viaduct_model::{Cluster, NamedPort, ObjectName, Pod, PolicyRule, RulePort};
+
+use crate::Direction;
+use crate::compiler::{DNS_PORT, RuleCompiler, port_range, resolve_ports};
+use crate::node_sets::NodeSet;
+use crate::pod_sets::PodIndex;
+
+/// The only neighbour on a pod's link is its node.
+const LINK_LOCAL: IpNet =
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
+
+/// A spec of a policy that selects a pod.
+pub(crate) struct SelectingSpec<'a> {
+    /// The policy's name and the spec's index.
+    pub(crate) key: (&'a ObjectName, usize),
+    policy: &'a CiliumPolicy,
+}
+
+impl<'a> SelectingSpec<'a> {
+    /// Returns the specs that select a pod.
+    pub(crate) fn all(
+        cluster: &'a Cluster,
+        pods: &PodIndex,
+        namespace: &str,
+        pod: &Pod,
+    ) -> Vec<Self> {
+        let mut all = Vec::new();
+        for (name, policy) in cluster.cilium.policies_for(namespace) {
+            for (index, spec) in policy.specs.iter().enumerate() {
+                if pod.matches(&spec.pods) && pods.selects_namespace(&spec.namespaces, namespace) {
+                    let key = (name, index);
+                    all.push(Self { key, policy });
+                }
+            }
+        }
+        all
+    }
+
+    pub(crate) fn rules(&self, direction: Direction) -> &'a CiliumRules {
+        let spec = &self.policy.specs[self.key.1];
+        direction.select(&spec.ingress, &spec.egress)
+    }
+
+    /// Returns the policy's kind and name, and the spec's number if there are several.
+    pub(crate) fn name(&self) -> String {
+        let policy = self.policy.reference(self.key.0);
+        match self.policy.specs.len() {
+            1 => policy.to_string(),
+            _ => format!("{policy} (spec {})", self.key.1 + 1),
+        }
+    }
+}
+
+/// Compiles rules of any kind of policy for one direction of one pod.
+pub(crate) struct SubjectCompiler<'a> {
+    pub(crate) pods: &'a mut PodIndex,
+    pub(crate) direction: Direction,
+    pub(crate) node: &'a str,
+    pub(crate) namespace: &'a str,
+    pub(crate) ports: &'a [NamedPort],
+}
+
+impl SubjectCompiler<'_> {
+    /// Compiles a rule of a NetworkPolicy or ClusterNetworkPolicy.
+    pub(crate) fn standard(&mut self, rule: &PolicyRule) -> Vec<RuleMatch> {
+        let mut compiler = RuleCompiler(self.pods);
+        match self.direction {
+            Direction::Ingress => compiler.ingress(rule, self.namespace, self.ports),
+            Direction::Egress => compiler.egress(rule, self.namespace),
+        }
+    }
+
+    /// Compiles the deny rules of `specs`.
+    pub(crate) fn denials(&mut self, specs: &[SelectingSpec<'_>]) -> Vec<RuleMatch> {
+        let (direction, mut all) = (self.direction.name(), Vec::new());
+        for spec in specs {
+            for (number, rule) in (1..).zip(&spec.rules(self.direction).deny) {
+                let name: Arc<str> =
+                    format!("{direction} deny rule {number} of {}", spec.name()).into();
+                all.extend(self.cilium(rule).into_iter().map(|it| RuleMatch {
+                    denied_by: Some(Arc::clone(&name)),
+                    ..it
+                }));
+                // Refused policies deny everything, and no limit applies to their number.
+                if *rule == CiliumRule::default() {
+                    return all;
+                }
+            }
+        }
+        all
+    }
+
+    /// Compiles the ports and the ICMP types of a rule.
+    pub(crate) fn cilium(&mut self, rule: &CiliumRule) -> Vec<RuleMatch> {
+        let mut all = self.with_ports(rule, rule.ports.as_deref());
+        if rule.icmp_types.iter().any(|it| !it.is_empty()) {
+            let peers = self.with_ports(rule, None).into_iter();
+            all.extend(peers.filter(|it| it.ports.is_none()).map(|it| RuleMatch {
+                ports: Some(Vec::new()),
+                icmp_types: rule.icmp_types.clone(),
+                ..it
+            }));
+        }
+        all
+    }
+
+    /// Compiles the parts of a rule that allow only some DNS queries.
+    pub(crate) fn dns_filters(&mut self, rule: &CiliumRule) -> Vec<(RuleMatch, Arc<DomainSet>)> {
+        let mut all = Vec::new();
+        for (ports, names) in &rule.dns_filters {
+            let names = Arc::new(DomainSet::new(names));
+            let servers = self.with_ports(rule, Some(ports)).into_iter();
+            all.extend(servers.map(|it| (it, Arc::clone(&names))));
+        }
+        all
+    }
+
+    /// Compiles the peers of `rule` with `ports`.
+    fn with_ports(&mut self, rule: &CiliumRule, ports: Option<&[RulePort]>) -> Vec<RuleMatch> {
+        let (mut standard, mut external, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
+        for peer in rule.all_peers() {
+            match peer {
+                CiliumPeer::Standard(it) => standard.push(it.clone()),
+                CiliumPeer::External(it) => external.push(it.clone()),
+                CiliumPeer::Host => nodes.extend(self.host()),
+                CiliumPeer::RemoteNodes(selector) => {
+                    let set = NodeSet::Except(self.node.to_owned(), selector.clone());
+                    nodes.push(PolicyPeers::Pods(self.pods.node_set_key(set)));
+                }
+            }
+        }
+        let mut all = self.standard(&PolicyRule {
+            peers: rule.peers.is_some().then_some(standard),
+            ports: ports.map(<[_]>::to_vec),
+        });
+        // Only pods have named ports.
+        let ports = ports.map(|it| resolve_ports(it, self.direction.select(self.ports, &[])));
+        for it in
+            RuleCompiler(self.pods).peer_matches(Some(&external), self.namespace, ports.clone())
+        {
+            let excluded = Some(Arc::new(self.cluster_addresses()));
+            all.push(RuleMatch { excluded, ..it });
+        }
+        if !nodes.is_empty() && ports.as_ref().is_none_or(|it| !it.is_empty()) {
+            all.extend(self.without_node_dns(RuleMatch {
+                peers: nodes,
+                ports,
+                ..RuleMatch::default()
+            }));
+        }
+        all
+    }
+
+    fn host(&mut self) -> Vec<PolicyPeers> {
+        let set = self.pods.node_set_key(NodeSet::Only(self.node.to_owned()));
+        let blocks = self.local_prefixes().map(|prefix| PolicyPeers::Block {
+            prefix,
+            except: Vec::new(),
+        });
+        // Policies never see the node's own connections to its pods.
+        let blocks = blocks.filter(|_| self.direction == Direction::Egress);
+        blocks.chain([PolicyPeers::Pods(set)]).collect()
+    }
+
+    /// Returns the addresses that every node has for its own pods.
+    fn local_prefixes(&self) -> impl Iterator<Item = IpNet> {
+        let servers = self.pods.name_servers.iter().copied().map(IpNet::from);
+        let local =
+            servers.filter(|server| !self.pods.pod_cidrs.iter().any(|it| it.contains(server)));
+        local.chain([LINK_LOCAL])
+    }
+
+    /// Returns the addresses of pods and nodes. The CIDRs also cover the pods that are not known yet.
+    fn cluster_addresses(&mut self) -> ExcludedPeers {
+        let pods = self.pods.pod_cidrs.iter().copied();
+        ExcludedPeers {
+            prefixes: pods.chain(self.local_prefixes()).collect(),
+            set: Some(self.pods.node_set_key(NodeSet::All)),
+        }
+    }
+
+    /// Takes the nodes' DNS servers out of a match on nodes, because they count as the DNS pods.
+    fn without_node_dns(&self, mut nodes: RuleMatch) -> Vec<RuleMatch> {
+        let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
+        let all_ports = protocols.map(|it| port_range(it, 0, u16::MAX));
+        let ports = nodes.ports.as_deref().unwrap_or(&all_ports);
+        let servers = self.direction.select(&[][..], &self.pods.name_servers);
+        if servers.is_empty() || !ports.iter().any(|it| it.numbers().contains(&DNS_PORT)) {
+            return vec![nodes];
+        }
+        let around_dns = |it: &PolicyPortRange| {
+            [
+                port_range(it.protocol, it.first, it.last.min(DNS_PORT - 1)),
+                port_range(it.protocol, it.first.max(DNS_PORT + 1), it.last),
+            ]
+        };
+        let ports = ports.iter().flat_map(around_dns);
+        let other_ports = RuleMatch {
+            ports: Some(ports.filter(|it| it.first <= it.last).collect()),
+            ..nodes.clone()
+        };
+        nodes.excluded = Some(Arc::new(ExcludedPeers {
+            prefixes: servers.iter().copied().map(IpNet::from).collect(),
+            set: None,
+        }));
+        vec![nodes, other_ports]
+    }
+}

@@ -1,0 +1,80 @@
+//! Reports where Viaduct enforces a Cilium policy as written, but with another result than Cilium.
+
+use viaduct_api::migrate::Verdict;
+use viaduct_config::Config;
+use viaduct_model::cilium::{
+    CiliumPeer, CiliumPolicy, CiliumRule, CiliumRules, ObjectMatch, Reference,
+};
+use viaduct_model::{Cluster, INGRESS_SERVICE, NotEnforced};
+
+use super::verdicts::{Verdicts, finding};
+
+const NO_RULES: [&str; 4] = [
+    "enableDefaultDeny",
+    "it is true for a direction without rules, which Cilium may ignore",
+    "the pods are isolated in that direction",
+    "check that other policies allow their traffic",
+];
+const INGRESS_ENTITY: [&str; 4] = [
+    "",
+    "the entity `ingress` is Cilium's proxy",
+    "it matches the pods of Viaduct's ingress",
+    "if you move to another proxy, select its pods",
+];
+const SNAT: [&str; 4] = [
+    "",
+    "its ingress rules distinguish nodes from external clients",
+    "a client that a node SNATs counts as `remote-node`, not as `world` or a CIDR",
+    "set `externalTrafficPolicy: Local` on the pods' NodePort and LoadBalancer Services",
+];
+
+/// Adds the findings about Cilium's policies, besides the problems that the agent reports.
+pub(super) fn check(verdicts: &mut Verdicts, cluster: &Cluster, config: &Config) {
+    if cluster.cilium.policies().next().is_some() {
+        verdicts.values["policies"]["cilium"] = true.into();
+        verdicts
+            .note("Cilium's policies need the chart value policies.cilium=true, and their CRDs");
+    }
+    for (name, policy) in cluster.cilium.policies() {
+        let object = policy.reference(name).to_string();
+        if !config.cilium_policies {
+            let NotEnforced { cause, fix } = NotEnforced::cilium_turned_off();
+            let texts = ["", &cause, NotEnforced::EFFECT, &fix];
+            verdicts.add_named(&object, finding(Verdict::Refused, texts));
+        }
+        for texts in differences(policy) {
+            verdicts.add_named(&object, finding(Verdict::Differs, texts));
+        }
+    }
+}
+
+fn differences(policy: &CiliumPolicy) -> impl Iterator<Item = [&'static str; 4]> {
+    let is_intact = policy.mistakes.is_empty() && policy.refusal.is_none();
+    let lacks_rules = |it: &CiliumRules| it.isolates && it.allow.is_empty() && it.deny.is_empty();
+    let mut directions = policy.specs.iter().flat_map(|it| [&it.ingress, &it.egress]);
+    let [namespace, name] = INGRESS_SERVICE.map(str::to_owned);
+    let proxy = Reference::Services(Some(namespace), ObjectMatch::Name(name));
+    let mut ingress = policy
+        .specs
+        .iter()
+        .flat_map(|it| it.ingress.allow.iter().chain(&it.ingress.deny));
+    let all = [
+        (is_intact && directions.any(lacks_rules)).then_some(NO_RULES),
+        policy
+            .rules()
+            .any(|it| it.references.contains(&proxy))
+            .then_some(INGRESS_ENTITY),
+        ingress.any(depends_on_snat).then_some(SNAT),
+    ];
+    all.into_iter().flatten()
+}
+
+fn depends_on_snat(rule: &CiliumRule) -> bool {
+    let has_external = rule
+        .all_peers()
+        .any(|it| matches!(it, CiliumPeer::External(_)));
+    has_external
+        != rule
+            .all_peers()
+            .any(|it| matches!(it, CiliumPeer::RemoteNodes(_)))
+}

@@ -1,0 +1,293 @@
+//! Tests the verdicts of Cilium's policies with real traffic, in both IP families.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::sync::Arc;
+use std::thread;
+
+use serde_json::json;
+use viaduct_api::drops::DropVerdict;
+use viaduct_fib::Protocol;
+use viaduct_kubernetes::{DesiredStatus, ObjectSource, WatchOptions, watch};
+use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, why};
+
+use crate::common::{Topology, TopologyBuilder, TrafficPeer, wait_for};
+
+/// The policies' subject and its peers: the name, the IPv4 address and the IPv6 address.
+const HOSTS: [[&str; 3]; 7] = [
+    ["db", "10.244.1.2", "fd00:10:244:1::2"],
+    ["web", "10.244.1.3", "fd00:10:244:1::3"],
+    ["far", "10.244.2.2", "fd00:10:244:2::2"],
+    ["vault", "10.244.2.3", "fd00:10:244:2::3"],
+    ["host", "192.0.2.1", "fd00:99::1"],
+    ["remote", "192.0.2.2", "fd00:99::2"],
+    ["world", "192.0.2.50", "fd00:99::50"],
+];
+const PORTS: [(&str, Protocol, u16); 3] = [
+    ("80", Protocol::Tcp, 80),
+    ("81", Protocol::Tcp, 81),
+    ("udp", Protocol::Udp, 80),
+];
+
+const OBJECTS: &str = "
+{apiVersion: v1, kind: Namespace, metadata: {name: bank, labels: {team: money}}}
+---
+apiVersion: v1
+kind: ServiceList
+items:
+- {metadata: {name: vault, namespace: bank}, spec: {clusterIP: None, selector: {app: vault}}}
+- {metadata: {name: lan, labels: {is: external}}, spec: {clusterIP: None}}
+---
+apiVersion: cilium.io/v2alpha1
+kind: CiliumCIDRGroup
+metadata: {name: lan, labels: {is: lan}}
+spec: {externalCIDRs: [192.0.2.0/24, 'fd00::/16', 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16]}
+";
+
+fn start() -> Topology<4> {
+    let hosts = TopologyBuilder::new().without_pod_objects();
+    let pods = [(1, "db"), (1, "web"), (2, "far"), (2, "vault")];
+    let mut objects = vec![OBJECTS.to_owned()];
+    for ((node, _), [name, v4, v6]) in pods.into_iter().zip(HOSTS) {
+        let namespace = if name == "vault" { "bank" } else { "shop" };
+        // A label must not pass for the ServiceAccount.
+        let labels = json!({ "app": name, "io.cilium.k8s.policy.serviceaccount": "far" });
+        let pod = json!({
+            "apiVersion": "v1", "kind": "Pod",
+            "metadata": { "name": name, "namespace": namespace, "labels": labels },
+            "spec": {
+                "nodeName": hosts.bed.node_name(node), "serviceAccountName": name,
+                "containers": [{ "ports": [{ "name": "admin", "containerPort": 81 }] }],
+            },
+            "status": { "podIPs": [{ "ip": v4 }, { "ip": v6 }] },
+        });
+        objects.push(pod.to_string());
+    }
+    for (service, [_, v4, v6]) in [("kubernetes", HOSTS[5]), ("lan", HOSTS[6])] {
+        objects.extend([(4, v4), (6, v6)].map(|(version, address)| {
+            format!(
+                "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\naddressType: IPv{version}\n\
+                 metadata: {{name: {service}{version}, \
+                 labels: {{kubernetes.io/service-name: {service}}}}}\n\
+                 endpoints: [{{addresses: ['{address}']}}]"
+            )
+        }));
+    }
+    hosts.bed.manifest("objects.yaml", &objects.join("\n---\n"));
+    hosts.outside.ip(&[
+        "route add 10.244.1.0/24 via 192.0.2.1",
+        "route add fd00:10:244:1::/64 via fd00:99::1",
+    ]);
+    hosts.start_with_keys(pods, "policies = true\ncilium_policies = true")
+}
+
+fn policy(annotations: &str, rules: &str) -> String {
+    format!(
+        "apiVersion: cilium.io/v2\nkind: CiliumNetworkPolicy\n\
+         metadata: {{name: db, namespace: shop, annotations: {{{annotations}}}}}\n\
+         spec: {{endpointSelector: {{matchLabels: {{app: db}}}}, {rules}}}\n"
+    )
+}
+
+/// A connection between `db` and a peer.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Probe {
+    /// The words that stand for it in a table.
+    words: [String; 2],
+    /// The client's index in [`HOSTS`].
+    client: usize,
+    addresses: [&'static str; 2],
+    port: (Protocol, u16),
+}
+
+impl Probe {
+    fn all(direction: Direction) -> Vec<Self> {
+        let mut all = Vec::new();
+        for (peer, [name, ..]) in HOSTS.into_iter().enumerate().skip(1) {
+            let ends = match direction {
+                Direction::Egress => [0, peer],
+                Direction::Ingress => [peer, 0],
+            };
+            // A node would send UDP replies from another address.
+            let count = if ["host", "remote"].contains(&name) {
+                2
+            } else {
+                3
+            };
+            for &(suffix, protocol, port) in &PORTS[..count] {
+                all.extend([1, 2].map(|family| Self {
+                    words: [name.to_owned(), format!("{name}:{suffix}")],
+                    client: ends[0],
+                    addresses: ends.map(|it| HOSTS[it][family]),
+                    port: (protocol, port),
+                }));
+            }
+        }
+        all
+    }
+
+    fn target(&self) -> String {
+        format!("{} {} {}", self.port.0, self.addresses[1], self.port.1)
+    }
+}
+
+/// Returns the probes that get replies.
+fn connect<'a>(peers: &mut [TrafficPeer], probes: &'a [Probe]) -> BTreeSet<&'a Probe> {
+    let of = |client| probes.iter().filter(move |it| it.client == client);
+    for (client, peer) in peers.iter_mut().enumerate() {
+        let targets: Vec<_> = of(client).map(|it| it.target().replace(' ', ",")).collect();
+        peer.send(&format!("open 1 0.4 {}", targets.join(" ")));
+    }
+    let mut answered = BTreeSet::new();
+    for (client, peer) in peers.iter_mut().enumerate() {
+        peer.read_reply();
+        let replies = peer.request("ask 1");
+        answered.extend(of(client).filter(|it| replies[it.target()] == 1));
+        peer.request("close");
+    }
+    answered
+}
+
+/// Returns the probes that `why` allows.
+fn predict<'a>(topology: &Topology<4>, probes: &'a [Probe]) -> BTreeSet<&'a Probe> {
+    let options = WatchOptions {
+        node: topology.bed.node_name(1),
+        source: ObjectSource::Manifests(topology.bed.manifests().into()),
+        services: false,
+        all_pods: false,
+        policies: true,
+        cilium_policies: true,
+        web: None,
+        counters: Arc::default(),
+    };
+    let (_, status) = tokio::sync::watch::channel(DesiredStatus::default());
+    let cluster = Arc::clone(&watch(options, status).expect("a watch").borrow().cluster);
+    let allowed = probes.iter().filter(|probe| {
+        let [from, to] = (probe.addresses)
+            .map(|it| ConnectionEnd::resolve(it.parse().expect("an address"), &cluster));
+        let connection = Connection {
+            from,
+            to,
+            port: Some(probe.port),
+            names: Vec::new(),
+        };
+        let ends = why(&cluster, &connection, |_| HOSTS[probe.client][0] == "host");
+        ends.iter().all(PolicyEvaluation::allows)
+    });
+    allowed.collect()
+}
+
+fn check_table(direction: Direction, table: &str) {
+    let cluster = start();
+    let pods = cluster.pods.iter().map(|it| &it.namespace);
+    let nodes = cluster.nodes.iter().map(|it| &it.namespace);
+    let hosts = pods.chain(nodes).chain([&cluster.outside]);
+    let mut peers: Vec<_> = hosts.map(|it| it.traffic_peer(&[80, 81])).collect();
+    let probes = Probe::all(direction);
+    let mut previous = probes.iter().collect();
+    wait_for("all connections", || {
+        connect(&mut peers, &probes) == previous
+    });
+    for (words, rules) in table.lines().filter_map(|it| it.split_once('|')) {
+        let is_listed = |it: &&Probe| {
+            words
+                .split(' ')
+                .any(|word| it.words.iter().any(|it| it == word))
+        };
+        let expected: BTreeSet<_> = probes.iter().filter(is_listed).collect();
+        assert_ne!(expected, previous, "the change must be visible");
+        cluster.bed.manifest("policy.yaml", &policy("", rules));
+        assert_eq!(predict(&cluster, &probes), expected, "{rules}");
+        wait_for(rules, || {
+            let wrong = &connect(&mut peers, &probes) ^ &expected;
+            println!("{wrong:?}");
+            wrong.is_empty()
+        });
+        previous = expected;
+    }
+}
+
+#[test]
+fn egress_rules_decide_as_in_cilium() {
+    check_table(Direction::Egress, include_str!("cilium_egress.txt"));
+}
+
+#[test]
+fn ingress_rules_decide_as_in_cilium() {
+    check_table(Direction::Ingress, include_str!("cilium_ingress.txt"));
+}
+
+/// Waits until exactly the `expected` peers and IP versions answer the pings of `db`.
+fn await_pings(cluster: &Topology<4>, expected: &str) {
+    let db = &cluster.pods[0].namespace;
+    let targets = [HOSTS[2], HOSTS[6]].map(|[name, v4, v6]| [(name, 4, v4), (name, 6, v6)]);
+    let ping = |(name, version, address)| {
+        (db.ping_with(&["-W", "1"], address, 1, 56) == 1).then(|| format!("{name}{version}"))
+    };
+    wait_for(expected, || {
+        let answered = thread::scope(|scope| {
+            let pings = targets.map(|both| both.map(|it| scope.spawn(move || ping(it))));
+            let pings = pings.into_iter().flatten();
+            pings
+                .filter_map(|it| it.join().expect("a ping"))
+                .collect::<Vec<_>>()
+        });
+        answered.join(" ") == expected
+    });
+}
+
+#[test]
+fn icmp_rules_are_audited_enforced_explained_and_turned_off() {
+    let mut cluster = start();
+    let apply = |text: &str| cluster.bed.manifest("policy.yaml", text);
+    let agent = &cluster.agents[0];
+    let rules = "egress: [{icmps: [{fields: [{type: 8}, {type: 139, family: IPv6}]}]}, \
+        {toEntities: [world], icmps: [{fields: [{type: EchoRequest, family: IPv6}]}]}], \
+        egressDeny: [{toEntities: [world], icmps: [{fields: [{type: Echo}]}]}]";
+    let counts = |verdict| {
+        let rule = "egress deny rule 1 of CiliumNetworkPolicy shop/db";
+        let rows = agent.drops().drops.into_iter();
+        let rows = rows.filter(|it| it.verdict == verdict);
+        rows.filter_map(|it| it.denied_by?.rule)
+            .any(|it| it == rule)
+    };
+    apply(&policy("viaduct/audit: 'true'", rules));
+    wait_for("the audit", || {
+        await_pings(&cluster, "far4 far6 world4 world6");
+        counts(DropVerdict::Audit)
+    });
+
+    let file = cluster.bed.directory.path().join("proposed.yaml");
+    fs::write(&file, policy("", "ingress: [{fromGroups: [{}]}]")).expect("written");
+    let check = format!("policy check {}", file.display());
+    let (_, preview) = agent.command(&check);
+    assert!(
+        preview.contains("bank/vault") && preview.contains("fromGroups"),
+        "{preview}"
+    );
+
+    apply(&policy("", rules));
+    await_pings(&cluster, "far4 world6");
+    wait_for("the rule's counter", || counts(DropVerdict::Policy));
+    let (_, reason) = agent.command("policy why shop/db 192.0.2.50 icmp");
+    let denial = "  CiliumNetworkPolicy shop/db denies it by egress deny rule 1";
+    assert!(reason.contains(denial), "{reason}");
+    let (_, reason) = agent.command("policy why shop/db shop/far icmp");
+    assert!(reason.starts_with("allowed"), "{reason}");
+    let node = &cluster.nodes[0].namespace;
+    let saved = file.with_extension("nft");
+    fs::write(&saved, node.run("nft list table inet viaduct")).expect("written");
+    cluster
+        .outside
+        .run(&format!("nft --check -f {}", saved.display()));
+
+    let agent = &mut cluster.agents[0];
+    agent.stop();
+    agent.edit_config("cilium_policies = true", "");
+    agent.start();
+    await_pings(&cluster, "far4 far6 world4 world6");
+    for command in ["status", &check] {
+        let (_, output) = cluster.agents[0].command(command);
+        assert!(output.contains("policies.cilium"), "{output}");
+    }
+}
