@@ -134,6 +134,9 @@ pub struct PacketEnd {
     pub endpoint: Option<String>,
     /// The node that has the address or hosts the pod, if known.
     pub node: Option<String>,
+    /// The domain names under which policies see this address.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<String>,
 }
 
 /// The outcome of a packet on one node.
@@ -191,6 +194,8 @@ pub struct Step {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StepKind {
+    /// The lookup of a domain name, or the redirection of a query to the DNS proxy.
+    Dns,
     /// Service load balancing.
     Service,
     /// Validation of the frame's headers.

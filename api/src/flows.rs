@@ -75,7 +75,7 @@ pub struct FlowFilter {
     /// Service is given as `NAMESPACE/NAME` or `NAME`.
     pub service: Option<String>,
     /// Matches the other end of a flow, that is, the end that `pod` and `namespace` do not match.
-    /// The value is an address, a prefix, a pod or a node.
+    /// The value is an address, a prefix, a pod, a node or a domain name.
     pub peer: Option<String>,
     /// The verdict that a flow or packet must have. The agent rejects a request whose verdict it
     /// does not know.
@@ -239,6 +239,9 @@ pub struct FlowEnd {
     pub node: Option<String>,
     /// The Service ports that have this address and port as a frontend or backend.
     pub services: Vec<String>,
+    /// The domain names that the client has resolved to this address.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<String>,
     /// Whether the source address is spoofed, which means that the sender does not own `address`.
     /// If so, the fields `pod`, `interface` and `node` identify the real sender.
     #[serde(rename = "forged")]

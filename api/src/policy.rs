@@ -40,6 +40,15 @@ pub struct PolicyPeer {
     pub host_network: bool,
     /// The node that owns the address, if the address is a node's host address.
     pub node: Option<String>,
+    /// The domain name in the query, and those that the client has resolved to this address.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<String>,
+    /// The names whose TTL has passed, so that they admit only open connections.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub expired_domains: Vec<String>,
+    /// Whether `address` only stands in for the unknown address of a domain name.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub placeholder: bool,
 }
 
 /// The network policy verdict at one end of a connection.
@@ -65,6 +74,21 @@ pub struct EndVerdict {
     /// The YAML of a `NetworkPolicy` rule that would allow the connection. `None` if the connection
     /// is allowed, or if a `ClusterNetworkPolicy` denies it.
     pub missing_rule: Option<String>,
+    /// The YAML of a rule that would allow the server's domain name: a Cilium rule if
+    /// [`Self::lacks_cilium_rule`], or else an Admin-tier `ClusterNetworkPolicy` rule. `None` unless
+    /// the connection is denied at egress, and the server has a name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing_domain_rule: Option<String>,
+}
+
+impl EndVerdict {
+    /// Returns whether another rule in one of the pod's Cilium policies could allow the connection.
+    #[must_use]
+    pub fn lacks_cilium_rule(&self) -> bool {
+        !self.allowed
+            && self.admin.iter().all(|it| it.action == TierAction::Pass)
+            && self.policies.iter().any(|it| is_cilium(&it.policy))
+    }
 }
 
 /// The direction of a connection, relative to the pod that a policy selects.
@@ -132,6 +156,9 @@ pub struct PolicyCheck {
     pub policies: usize,
     /// The server ports whose set of allowed clients would change.
     pub differences: Vec<PortDifference>,
+    /// The clients whose allowed domain names would change.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<DomainDifference>,
     /// A warning for each NetworkPolicy that would be refused for exceeding a size limit, and one
     /// if the agent knows no Services whose ports it could check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -153,6 +180,33 @@ pub struct PortDifference {
     pub denied: Vec<PodGroup>,
     /// The clients that would be newly allowed.
     pub allowed: Vec<PodGroup>,
+}
+
+/// The domain names to which a group of pods would lose or gain access.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DomainDifference {
+    /// The clients.
+    pub from: PodGroup,
+    /// The names that would be newly denied, except for those in the other two lists.
+    pub denied: Vec<DomainAccess>,
+    /// The names that would be newly allowed.
+    pub allowed: Vec<DomainAccess>,
+    /// The names that are allowed both with and without the change.
+    pub still_allowed: Vec<DomainAccess>,
+}
+
+/// Some ports of the domain names that match a pattern.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DomainAccess {
+    /// A name, in which `*` matches within a label and `**.` matches one or more labels. `*` alone
+    /// matches every name.
+    pub pattern: String,
+    /// `tcp`, `udp` or `sctp`. `None` for all traffic.
+    pub protocol: Option<String>,
+    /// The first and the last port. `None` for all traffic.
+    pub ports: Option<[u16; 2]>,
 }
 
 /// A group of pods that network policies treat identically.
@@ -183,7 +237,8 @@ pub struct TrafficCheck {
     pub denied: Vec<RecordedConnection>,
     /// The connections that would be newly allowed.
     pub allowed: Vec<RecordedConnection>,
-    /// A warning for each NetworkPolicy that would be refused for exceeding a size limit.
+    /// A warning for each NetworkPolicy that would be refused for exceeding a size limit, and one
+    /// if a domain rule might allow connections whose names are unknown.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -214,6 +269,9 @@ pub struct RecordedPeer {
     pub address: String,
     /// The pod as `NAMESPACE/NAME`, or `None` if the address was not a pod's.
     pub pod: Option<String>,
+    /// The domain names that the client has resolved to this address.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<String>,
     /// The server's port. `None` for the client, and for a protocol without ports.
     pub port: Option<u16>,
 }
@@ -257,4 +315,11 @@ pub enum Reachability {
     Some,
     /// Every connection is denied.
     None,
+}
+
+/// Returns whether a policy's name in a reply is that of a Cilium policy, which starts with its
+/// kind. Other names are in lower case.
+#[must_use]
+pub fn is_cilium(policy: &str) -> bool {
+    policy.starts_with("Cilium")
 }

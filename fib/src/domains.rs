@@ -27,6 +27,11 @@ impl DomainSet {
         Self { names, wildcards }
     }
 
+    /// Iterates over the patterns.
+    pub fn patterns(&self) -> impl Iterator<Item = &str> {
+        self.names.iter().chain(&self.wildcards).map(|it| &**it)
+    }
+
     /// Returns whether the set has `name`, which is spelled as by [`domain_name`].
     pub fn contains(&self, name: &str) -> bool {
         self.names.contains(name) || self.wildcards.iter().any(|it| matches(it, name))

@@ -7,6 +7,7 @@ mod check_migrate;
 mod check_migrate_settings;
 mod commands;
 mod doctor;
+mod domain_names;
 pub(crate) mod explain;
 mod explain_external;
 mod kubectl;

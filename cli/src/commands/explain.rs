@@ -16,7 +16,7 @@ pub(super) struct ExplainArgs {
     /// Source: a pod (NAMESPACE/NAME), a name from `viaduct ports`, or an address
     #[arg(long, value_name = "POD", required_unless_present_any = ["frame", "url"])]
     from: Option<String>,
-    /// Destination: an address, a pod, or a Service (NAMESPACE/NAME or its DNS name)
+    /// Destination: an address, a pod, a Service (NAMESPACE/NAME or DNS name), or a domain name
     #[arg(
         long,
         value_name = "ADDRESS|SERVICE|POD",

@@ -38,7 +38,7 @@ pub(super) struct FilterArgs {
     /// Only traffic to this Service or its backends: NAMESPACE/NAME or NAME
     #[arg(long)]
     service: Option<String>,
-    /// Only traffic whose other end is this address, prefix, pod or node
+    /// Only traffic whose other end is this address, prefix, pod, node or domain name
     #[arg(long)]
     peer: Option<String>,
     /// Only traffic with this verdict

@@ -226,7 +226,7 @@ struct DoctorArgs {
 struct WhyArgs {
     /// Source: a pod (NAMESPACE/NAME) or an address
     from: String,
-    /// Destination: a pod or an address. For a Service, give a backend pod
+    /// Destination: a pod, an address or a domain name. For a Service, give a backend pod
     to: String,
     /// Destination port (such as 80 or 53/udp), or `icmp`
     port: String,
@@ -240,7 +240,7 @@ enum PolicyCommand {
     Why(WhyArgs),
     /// Show which connections the policies in a file would deny or allow, without applying them
     Check {
-        /// YAML file with NetworkPolicy or ClusterNetworkPolicy objects
+        /// YAML file with NetworkPolicy, ClusterNetworkPolicy or Cilium policy objects
         file: PathBuf,
         /// Evaluate the connections this node saw in the last 24 hours instead of all pod pairs
         #[arg(long)]

@@ -7,6 +7,7 @@ use viaduct_api::explain::{
     StepKind, TunnelHeaders,
 };
 
+use super::flows::domain_text;
 use super::policy_why::policy_why_text;
 use super::table::{WIDTH, wrapped, write_labeled};
 
@@ -70,6 +71,7 @@ pub(crate) fn explain_both_text(reply: &PathExplanation, hex: bool) -> String {
 
 const fn step_title(kind: StepKind) -> &'static str {
     match kind {
+        StepKind::Dns => "DNS",
         StepKind::Service => "service",
         StepKind::Frame => "frame",
         StepKind::Source => "source",
@@ -137,7 +139,7 @@ fn end_text(end: &PacketEnd) -> String {
     match (end.pod.as_ref().or(end.endpoint.as_ref()), &end.node) {
         (Some(name), _) => format!("{name} ({address})"),
         (None, Some(node)) => format!("{address} on node {node}"),
-        (None, None) => address.clone(),
+        (None, None) => domain_text(&end.domains, "", address),
     }
 }
 

@@ -136,12 +136,13 @@ fn verdict_reason(reason: Option<&str>, policies: &[String]) -> Option<String> {
 }
 
 /// Formats one end of a flow as its pod name, interface name or address, in that order of
-/// preference. A spoofed source is formatted as `NAME as ADDRESS`.
+/// preference. An address has its domain name. A spoofed source is formatted as `NAME as ADDRESS`.
 pub(crate) fn endpoint_text(end: &FlowEnd) -> String {
     let address = &end.address;
     let name = end.pod.as_deref().or(end.interface.as_deref());
     let port = end.port.map_or(String::new(), |it| format!(":{it}"));
     match (name, end.spoofed) {
+        (None, false) if !end.domains.is_empty() => domain_text(&end.domains, &port, address),
         (None, false) if address.contains(':') && !port.is_empty() => format!("[{address}]{port}"),
         (None, false) => format!("{address}{port}"),
         (Some(name), false) => format!("{name}{port}"),
@@ -149,6 +150,15 @@ pub(crate) fn endpoint_text(end: &FlowEnd) -> String {
             let name = name.or(end.node.as_deref()).unwrap_or("unknown");
             format!("{name} as {address}{port}")
         }
+    }
+}
+
+/// Formats an address under its first domain name, which `port` follows.
+pub(super) fn domain_text(domains: &[String], port: &str, address: &str) -> String {
+    match domains {
+        [] => format!("{address}{port}"),
+        [name] => format!("{name}{port} ({address})"),
+        [name, ..] => format!("{name}{port} ({address}, {} names)", domains.len()),
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::fmt::Write as _;
 
-use viaduct_api::policy::{PodGroup, PolicyCheck, RecordedPeer, TrafficCheck};
+use viaduct_api::policy::{DomainAccess, PodGroup, PolicyCheck, RecordedPeer, TrafficCheck};
 use viaduct_daemon::report::age;
 use viaduct_process::escape;
 
+use super::flows::domain_text;
 use super::table::{cell, lines, optional, table};
 
 /// Maximum number of pod groups named on one line.
@@ -53,6 +54,10 @@ fn warnings_text(warnings: &[String]) -> String {
 fn peer_text(peer: &RecordedPeer) -> String {
     let name = peer.pod.as_ref().unwrap_or(&peer.address);
     match peer.port {
+        port if peer.pod.is_none() && !peer.domains.is_empty() => {
+            let port = port.map_or_else(String::new, |it| format!(":{it}"));
+            domain_text(&peer.domains, &port, name)
+        }
         Some(port) if peer.pod.is_none() && name.contains(':') => format!("[{name}]:{port}"),
         Some(port) => format!("{name}:{port}"),
         None => name.clone(),
@@ -64,7 +69,7 @@ fn group_text(group: &PodGroup) -> String {
     if let Some(name) = &group.name {
         return name.clone();
     }
-    // An older agent sends only a representative pod.
+    // Some groups, and all groups of an older agent, have only a representative pod.
     let pod = &group.pod;
     match group.pods {
         0 | 1 => pod.clone(),
@@ -76,7 +81,7 @@ fn group_text(group: &PodGroup) -> String {
 /// Renders `policy check`: the pairs of pods whose connectivity the policies would change.
 pub(crate) fn policy_check_text(reply: &PolicyCheck) -> String {
     let mut out = warnings_text(&reply.warnings);
-    out += if reply.differences.is_empty() {
+    out += if reply.differences.is_empty() && reply.domains.is_empty() {
         "Nothing would change on the checked ports of existing pods.\n"
     } else {
         "If these policies were applied:\n"
@@ -102,9 +107,33 @@ pub(crate) fn policy_check_text(reply: &PolicyCheck) -> String {
             let _ = writeln!(out, "  {change}: {}", names.join("; "));
         }
     }
+    for it in &reply.domains {
+        let _ = writeln!(out, "\nDomain names, from {}", group_text(&it.from));
+        for (all, change) in [
+            (&it.allowed, "newly allowed"),
+            (&it.still_allowed, "still allowed"),
+            (&it.denied, "newly denied"),
+        ] {
+            for access in all {
+                let _ = writeln!(out, "  {change}: {}", access_text(access));
+            }
+        }
+    }
     out += "\nOnly named ports and known Services' target ports were checked. \
             External clients were not.\n";
     out
+}
+
+fn access_text(access: &DomainAccess) -> String {
+    let name = match access.pattern.as_str() {
+        "*" => "any other name".to_owned(),
+        pattern => escape::line(pattern),
+    };
+    match access.protocol.as_ref().zip(access.ports) {
+        None => name,
+        Some((protocol, [port, last])) if port == last => format!("{name}, {protocol} port {port}"),
+        Some((protocol, [first, last])) => format!("{name}, {protocol} ports {first}-{last}"),
+    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,9 @@
 
 use std::fmt::Write as _;
 
-use viaduct_api::policy::{EndVerdict, PolicyPeer, PolicyWhy, TierAction, TierRule};
+use viaduct_api::policy::{EndVerdict, PolicyPeer, PolicyWhy, TierAction, TierRule, is_cilium};
+
+use super::flows::domain_text;
 
 /// Renders the network policy verdict for a connection. The text includes the policies that decide
 /// the verdict at each end, and a rule that would allow the connection.
@@ -26,6 +28,15 @@ pub(crate) fn policy_why_text(reply: &PolicyWhy) -> String {
     for end in &reply.ends {
         out += &end_verdict_text(end);
     }
+    if reply.to.placeholder {
+        out += "\nThis node knows no address for the name, and assumes one outside the cluster.\n";
+    }
+    if let Some(name) = reply.to.expired_domains.first().filter(|_| !reply.allowed) {
+        let _ = writeln!(
+            out,
+            "\nThe pod's lookup of {name} has expired, and admits no new connections."
+        );
+    }
     if reply.allowed && reply.allowed_by_audit == Some(false) {
         out += "\nIt would be denied if the policies in audit mode were enforced.\n";
     }
@@ -38,7 +49,8 @@ fn peer_text(peer: &PolicyPeer) -> String {
         (Some(pod), _) if peer.host_network => format!("{pod} ({address}, hostNetwork)"),
         (Some(pod), _) => format!("{pod} ({address})"),
         (None, Some(node)) => format!("node {node} ({address})"),
-        (None, None) => address.clone(),
+        (None, None) if peer.placeholder => peer.domains.join(", "),
+        (None, None) => domain_text(&peer.domains, "", address),
     }
 }
 
@@ -55,6 +67,9 @@ fn end_verdict_text(end: &EndVerdict) -> String {
             TierAction::Deny => "denies it",
             TierAction::Pass => "passes it to the next tier",
         };
+        if is_cilium(policy) {
+            return format!("  {policy} {action} by {direction} deny rule {rule}\n");
+        }
         format!("  ClusterNetworkPolicy {policy} {action} by {direction} rule {rule}\n")
     };
     let unselected = end.policies.is_empty() && end.admin.is_none() && end.baseline.is_none();
@@ -75,11 +90,24 @@ fn end_verdict_text(end: &EndVerdict) -> String {
         }
         out.extend(end.baseline.as_ref().map(tier_line));
     }
-    if let Some(rule) = &end.missing_rule {
-        let _ = write!(
-            out,
-            "Adding this rule to any of these policies would allow it:\n\n{rule}"
-        );
+    let places = if end.lacks_cilium_rule() {
+        [
+            "to a NetworkPolicy that selects the pod",
+            "to any of these Cilium policies",
+        ]
+    } else {
+        [
+            "to any of these policies",
+            "to a ClusterNetworkPolicy, first in the Admin tier,",
+        ]
+    };
+    for (rule, place) in [&end.missing_rule, &end.missing_domain_rule]
+        .iter()
+        .zip(places)
+    {
+        if let Some(rule) = rule {
+            let _ = write!(out, "Adding this rule {place} would allow it:\n\n{rule}");
+        }
     }
     out
 }

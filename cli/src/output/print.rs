@@ -59,9 +59,8 @@ pub(crate) fn write_stderr(message: &str) {
     let _ = writeln!(io::stderr(), "{message}");
 }
 
-/// The name of the JSON field in which the agent's reply holds YAML text. The value of this field
-/// is printed on several lines.
-const YAML_FIELD: &str = "missing_rule";
+/// The JSON fields in which the agent's reply holds YAML text, which is printed on several lines.
+const YAML_FIELDS: [&str; 2] = ["missing_rule", "missing_domain_rule"];
 
 /// Returns a copy of a typed reply whose strings are escaped, as by [`escaped_json`].
 ///
@@ -72,14 +71,16 @@ pub(crate) fn escaped<T: Serialize + DeserializeOwned>(reply: &T) -> anyhow::Res
 }
 
 /// Returns a copy of `reply` in which every key and string is escaped so that it prints on a single
-/// line. Only the value of [`YAML_FIELD`] can still span several lines.
+/// line. Only the value of [`YAML_FIELDS`] can still span several lines.
 pub(crate) fn escaped_json(reply: &Value) -> Value {
     match reply {
         Value::String(text) => escape::line(text).into(),
         Value::Array(items) => items.iter().map(escaped_json).collect(),
         Value::Object(fields) => {
             let fields = fields.iter().map(|(key, value)| match value {
-                Value::String(text) if key == YAML_FIELD => (key.clone(), escape_yaml(text).into()),
+                Value::String(text) if YAML_FIELDS.contains(&key.as_str()) => {
+                    (key.clone(), escape_yaml(text).into())
+                }
                 _ => (escape::line(key), escaped_json(value)),
             });
             Value::Object(fields.collect())

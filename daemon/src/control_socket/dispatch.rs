@@ -90,7 +90,8 @@ impl ControlHandler {
             Request::Services(name) => to_json(&services(&state, name.as_deref())?),
             Request::Explain(request) => to_json(&self.explain(state, request).await?),
             Request::PolicyWhy(connection) => {
-                to_json(&report::explain_policy(&policy_view(&state)?, &connection)?)
+                let (view, domains) = (policy_view(&state)?, state.domains.as_deref());
+                to_json(&view.explain(&connection, domains, None)?)
             }
             Request::PolicyCheck(policies) => {
                 let view = policy_view(&state)?;

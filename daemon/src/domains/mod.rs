@@ -159,9 +159,14 @@ impl DomainPolicies {
         names.collect()
     }
 
+    /// Returns the queries that pass through the proxy.
+    pub(crate) fn plan(&self) -> Option<Arc<DnsProxyPlan>> {
+        self.plan.borrow().clone()
+    }
+
     /// Returns the counters and problems, or `None` if no local pod has needed the proxy.
     pub(crate) fn status(&self) -> Option<DomainStatus> {
-        let plan = self.plan.borrow().clone()?;
+        let plan = self.plan()?;
         let proxy = self.proxy.get()?;
         let mut status = DomainStatus::new(&self.config, &plan, proxy, &self.store.lock());
         status.problems.extend(self.heartbeat.problem());

@@ -1,6 +1,7 @@
 //! The state that the steps of an explanation share.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use viaduct_api::explain::ProbeProtocol;
 use viaduct_api::policy::PolicyWhy;
@@ -12,6 +13,7 @@ use super::ExplainInputs;
 use super::directory::{EndpointDirectory, EndpointLocation};
 use super::packet::{SyntheticPacket, transport_protocol};
 use super::service::ServiceMatch;
+use crate::ipcache::ProxiedQuery;
 
 /// The packet to explain, its ingress interface, and the node's state.
 pub(super) struct ExplainCase<'a> {
@@ -21,6 +23,8 @@ pub(super) struct ExplainCase<'a> {
     pub(super) ingress: PortId,
     pub(super) packet: Option<PacketSummary>,
     pub(super) service: Option<(ServiceMatch, Mechanism)>,
+    /// The domain name by which the request gives the destination.
+    pub(super) domain: Option<Arc<str>>,
 }
 
 /// The addresses, protocol, ports and size of a packet.
@@ -44,6 +48,8 @@ pub(super) struct EvaluatedCase<'a> {
     pub(super) datapath: DatapathChoice,
     /// The policy verdict, or `None` if policies were not evaluated.
     pub(super) policy: Option<PolicyWhy>,
+    /// The path through the DNS proxy, if the packet takes it.
+    pub(super) query: Option<ProxiedQuery>,
 }
 
 impl<'a> ExplainCase<'a> {
@@ -60,6 +66,7 @@ impl<'a> ExplainCase<'a> {
             ingress,
             packet: None,
             service: None,
+            domain: None,
         }
     }
 

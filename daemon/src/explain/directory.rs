@@ -88,7 +88,7 @@ impl<'a> EndpointDirectory<'a> {
             let cluster = state.cluster.as_ref();
             let hint = if !state.desired.config().policies {
                 "; it does not know other nodes' pods by name: use the IP address"
-            } else if cluster.is_some_and(|it| it.cluster.services.is_empty()) {
+            } else if cluster.is_some_and(|it| !it.cluster.has_services()) {
                 ". This node knows no Services. To test a Service, name one of its pods"
             } else {
                 ""
@@ -177,6 +177,7 @@ impl<'a> EndpointDirectory<'a> {
             pod: owner.pod.as_ref().map(ToString::to_string),
             endpoint: owner.port.as_deref().map(str::to_owned),
             node: owner.node.as_deref().map(str::to_owned),
+            domains: Vec::new(),
         }
     }
 }

@@ -226,7 +226,15 @@ impl EvaluatedCase<'_> {
         let ends = self.policy.iter().flat_map(|it| &it.ends);
         ends.filter(|it| !it.allowed).filter_map(|it| {
             let is_ingress = it.direction == Direction::Ingress;
-            if is_ingress { self.to } else { self.from }
+            match (is_ingress, &self.query) {
+                (true, Some(it)) => Some(
+                    self.case
+                        .directory
+                        .locate(self.case.network, it.server.address.ip()),
+                ),
+                (true, None) => self.to,
+                (false, _) => self.from,
+            }
         })
     }
 }

@@ -6,6 +6,7 @@
 mod advice;
 mod context;
 mod directory;
+mod dns;
 mod encryption;
 mod external;
 mod failed_step;
@@ -16,6 +17,7 @@ mod reply;
 mod service;
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use viaduct_agent::PortStatus;
@@ -73,15 +75,22 @@ pub(crate) fn explain_request(
             port,
             size,
         } => {
-            let template = PacketTemplate {
+            let mut template = PacketTemplate {
                 inputs,
                 directory: &directory,
                 protocol: *protocol,
                 source_port: *source_port,
                 port: *port,
                 size: *size,
+                domain: None,
             };
-            template.explain(from, to)
+            match template.domain_destination(from, to) {
+                Some((name, address)) => {
+                    template.domain = Some(name);
+                    template.explain(from, &address.to_string())
+                }
+                None => template.explain(from, to),
+            }
         }
         ExplainRequest::Frame { frame, port } => {
             explain_frame(inputs, &directory, &parse_hex(frame)?, port)
@@ -97,6 +106,8 @@ struct PacketTemplate<'a> {
     source_port: u16,
     port: Option<u16>,
     size: Option<u16>,
+    /// The domain name by which the request gives the destination.
+    domain: Option<Arc<str>>,
 }
 
 /// The destination port that is used if the request does not specify one.
@@ -119,6 +130,7 @@ impl PacketTemplate<'_> {
                     );
                 };
                 let EndpointLocation::LocalPod(port) = directory.locate(&network, address) else {
+                    let to = self.domain.as_deref().unwrap_or(to);
                     bail!(
                         "neither {from} nor {to} is on this node: run this on node {node}, where \
                          {from} is"
@@ -193,7 +205,11 @@ impl PacketTemplate<'_> {
     ) -> anyhow::Result<Explanation> {
         let mut to = (target.address(), self.port.unwrap_or(DEFAULT_PORT));
         let mut service = None;
-        if let ExplainTarget::Service(found) = target {
+        if let ExplainTarget::Service(found) = &target {
+            to.1 = found.frontend.port;
+        }
+        let query = self.inputs.proxied_query(source, to, self.protocol);
+        if let (ExplainTarget::Service(found), None) = (target, query) {
             let by = found.mechanism_for_pod(self.inputs, port, source);
             let backend = found.backend().filter(|_| found.admits(source));
             to = backend.map_or((found.frontend.address, found.frontend.port), |it| {
@@ -209,6 +225,8 @@ impl PacketTemplate<'_> {
             pod.map(|pod| frame(pod.gateway_mac, pod.mac, &ip))
         });
         let mut case = ExplainCase::new(self.inputs, self.directory, &port.network, ingress);
+        // Policies see the backend, which the name of a Service does not allow.
+        case.domain = self.domain.clone().filter(|_| service.is_none());
         case.service = service;
         Ok(case.with_packet(packet, ip.len()).finish(&simulation))
     }

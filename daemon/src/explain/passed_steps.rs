@@ -15,6 +15,8 @@ impl EvaluatedCase<'_> {
     /// Describes a step that the packet passes. Returns `None` if the step has nothing to report.
     pub(super) fn describe_step(&self, step: StepKind) -> Option<String> {
         match step {
+            StepKind::Dns => self.dns(),
+            StepKind::Route if self.query.is_some() => None,
             StepKind::Service => self.service(),
             StepKind::Frame | StepKind::HopLimit | StepKind::Other => None,
             StepKind::Source => self.source(),

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use viaduct_agent::PortState;
 use viaduct_api::explain::{
-    ExplainedDatapath, Explanation, PacketVerdict, Step, StepKind, TunnelHeaders,
+    ExplainedDatapath, Explanation, PacketEnd, PacketVerdict, Step, StepKind, TunnelHeaders,
 };
 use viaduct_api::policy::PolicyWhy;
 use viaduct_encap::icmp::IcmpError;
@@ -19,10 +19,11 @@ use super::advice::advice;
 use super::context::{EvaluatedCase, ExplainCase, PacketSummary};
 use super::directory::EndpointLocation;
 use super::packet::{protocol_from_number, transport_protocol};
-use crate::report::explain_policy;
+use crate::ipcache::ProxiedQuery;
 
 /// The steps of packet processing, in order.
-const STEPS: [StepKind; 9] = [
+const STEPS: [StepKind; 10] = [
+    StepKind::Dns,
     StepKind::Service,
     StepKind::Frame,
     StepKind::Source,
@@ -48,29 +49,40 @@ impl ExplainCase<'_> {
                 size: packet.len,
             })
         });
+        let query = facts.and_then(|it| {
+            (self.inputs).proxied_query(it.from, (it.to, it.ports?.1), it.protocol?)
+        });
         let locate = |address| self.directory.locate(self.network, address);
         let evaluated = EvaluatedCase {
             case: &self,
             packet: facts,
             from: facts.map(|it| locate(it.from)),
-            to: facts.map(|it| locate(it.to)),
+            to: facts.map(|it| locate(query.as_ref().map_or(it.to, |it| it.proxy.ip()))),
             explained,
             datapath: simulation.datapath,
-            policy: facts.and_then(|it| self.policy(it)),
+            policy: facts.and_then(|it| self.policy(it, query.as_ref())),
+            query,
         };
         evaluated.to_reply(simulation)
     }
 
     /// Evaluates network policies for the packet. Returns `None` if policies are not enforced, or
     /// if the packet's protocol or ports are unknown.
-    fn policy(&self, facts: PacketSummary) -> Option<PolicyWhy> {
+    fn policy(&self, mut facts: PacketSummary, query: Option<&ProxiedQuery>) -> Option<PolicyWhy> {
         let cluster = self.inputs.policy_view?;
+        if let Some(server) = query.map(|it| it.server.address) {
+            (facts.to, facts.ports) = (server.ip(), Some((0, server.port())));
+        }
         let port = match (transport_protocol(facts.protocol?), facts.ports) {
             (Some(protocol), Some((_, port))) => format!("{port}/{protocol}"),
             (None, _) => "icmp".to_owned(),
             (Some(_), None) => return None,
         };
-        explain_policy(cluster, &format!("{} {} {port}", facts.from, facts.to)).ok()
+        let connection = format!("{} {} {port}", facts.from, facts.to);
+        let domains = self.inputs.view.state.domains.as_deref();
+        cluster
+            .explain(&connection, domains, self.domain.clone())
+            .ok()
     }
 }
 
@@ -112,7 +124,14 @@ impl EvaluatedCase<'_> {
         Explanation {
             node: config.node.name.clone(),
             from: of(|it| it.from),
-            to: of(|it| it.to),
+            to: of(|it| it.to).map(|end| PacketEnd {
+                domains: self
+                    .policy
+                    .iter()
+                    .flat_map(|it| it.to.domains.clone())
+                    .collect(),
+                ..end
+            }),
             protocol: self.packet.and_then(|it| it.protocol),
             source_port: self.packet.and_then(|it| it.ports).map(|it| it.0),
             port: self.packet.and_then(|it| it.ports).map(|it| it.1),
@@ -170,6 +189,10 @@ impl EvaluatedCase<'_> {
     /// Returns the datapath that handles the packet. If that is not the fastest datapath, also
     /// returns the reason why a faster one is not used.
     fn describe_datapath(&self) -> (ExplainedDatapath, Option<String>) {
+        if self.query.is_some() {
+            let why = "nftables redirects the query to the DNS proxy";
+            return (ExplainedDatapath::Kernel, Some(why.to_owned()));
+        }
         let by = self.case.service.as_ref().map(|it| it.1);
         let is_fast = matches!(self.datapath, DatapathChoice::FastPath(_));
         if matches!(

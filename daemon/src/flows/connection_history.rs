@@ -14,6 +14,7 @@ use viaduct_model::{Cluster, ObjectName, Pod};
 use viaduct_policy::{Connection, ConnectionEnd};
 use viaduct_router::WallClock;
 
+use super::domain_names::MAX_NAMES;
 use super::endpoint;
 use super::flow::Flow;
 use super::policy_verdict::policy_port;
@@ -46,6 +47,8 @@ struct HistoryKey {
 struct HistoryPeer {
     address: IpAddr,
     pod: Option<(ObjectName, Arc<Pod>)>,
+    /// The domain names that the client has resolved to this address, the newest first.
+    names: Vec<Arc<str>>,
 }
 
 /// A summary of the connections from one client to one server port.
@@ -66,6 +69,7 @@ impl ConnectionRecord {
         let end = |it: &HistoryPeer, port| RecordedPeer {
             address: it.address.to_string(),
             pod: it.pod.as_ref().map(|(name, _)| name.to_string()),
+            domains: it.names.iter().map(ToString::to_string).collect(),
             port,
         };
         let (protocol, port) = self.port.unzip();
@@ -101,7 +105,7 @@ impl ConnectionRecord {
             from: end(&self.from),
             to: end(&self.to),
             port: self.port,
-            names: Vec::new(),
+            names: self.to.names.clone(),
         }
     }
 }
@@ -118,13 +122,14 @@ impl ConnectionHistory {
         if from.spoofed {
             return;
         }
-        let to = to.policy_target();
+        let (names, to) = (&to.names, to.policy_target());
         let peer_id = |end: &endpoint::FlowEndpoint| match &end.owner.pod {
             Some(pod) => HistoryPeerId::Pod(pod.clone()),
             None => HistoryPeerId::Address(end.address),
         };
         let peer = |end: &endpoint::FlowEndpoint| HistoryPeer {
             address: end.address,
+            names: Vec::new(),
             pod: end.owner.pod.as_ref().and_then(|name| {
                 let pod = cluster?.pods.get(name)?;
                 Some((name.clone(), Arc::clone(pod)))
@@ -147,6 +152,12 @@ impl ConnectionHistory {
             connections: 0,
             last: 0,
         });
+        let known = &mut record.to.names;
+        if !known.starts_with(names) {
+            known.retain(|it| !names.contains(it));
+            known.splice(..0, names.iter().cloned());
+            known.truncate(MAX_NAMES);
+        }
         record.connections += u64::from(is_new);
         record.last = record.last.max(flow.last_seen());
     }

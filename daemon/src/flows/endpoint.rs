@@ -17,6 +17,8 @@ pub(crate) struct FlowEndpoint {
     pub(crate) owner: AddressOwner,
     /// The Services that have this address and port as a frontend or backend.
     pub(crate) services: Vec<Arc<str>>,
+    /// The domain names that the client has resolved to this address, if this is the server.
+    pub(super) names: Vec<Arc<str>>,
     /// Whether the sender used a source address that it does not own.
     pub(crate) spoofed: bool,
     /// One of the Service's backends, if this endpoint is a Service frontend. Policies are
@@ -28,7 +30,8 @@ impl FlowEndpoint {
     /// Replaces this flow endpoint with the newly resolved endpoint `new`. If `new` lacks the name
     /// of the pod or of the pod's interface, the old value of that name is kept.
     pub(super) fn refresh(&mut self, new: Self) {
-        let before = std::mem::replace(self, new).owner;
+        let names = std::mem::take(&mut self.names);
+        let before = std::mem::replace(self, Self { names, ..new }).owner;
         self.owner.pod = self.owner.pod.take().or(before.pod);
         self.owner.port = self.owner.port.take().or(before.port);
     }
@@ -50,6 +53,7 @@ impl FlowEndpoint {
             interface: port.as_deref().map(str::to_owned),
             node: node.as_deref().map(str::to_owned),
             services: self.services.iter().map(ToString::to_string).collect(),
+            domains: self.names.iter().map(ToString::to_string).collect(),
             spoofed: self.spoofed,
         }
     }
@@ -185,11 +189,13 @@ impl ResolvedEndpoints {
                 services: ipcache.services(address, port, tuple.protocol),
                 spoofed: false,
                 backend: None,
+                names: Vec::new(),
             }
         };
         let mut source = end(tuple.source, tuple.ports.0);
         let mut destination = end(tuple.destination, tuple.ports.1);
-        let behind = ipcache.backend(tuple.destination, tuple.ports.1, tuple.protocol);
+        let to = (tuple.destination, tuple.ports.1).into();
+        let behind = ipcache.backend(tuple.source, to, tuple.protocol);
         destination.backend = behind.map(|it| Box::new(end(it.ip(), it.port())));
         source.owner = origin.sender_owner(ipcache).unwrap_or(source.owner);
         source.spoofed = origin.spoofed;

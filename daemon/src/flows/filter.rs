@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use viaduct_api::flows::{FilterField, FlowFilter, FlowVerdict, UnknownFilterName};
 
 use super::endpoint::FlowEndpoint;
-use crate::ipcache::{IpCache, pod_matches, service_matches};
+use crate::ipcache::{IpCache, parse_domain, pod_matches, service_matches};
 
 /// Returns whether a flow or packet matches the filter. The filter's `pod` and `namespace` must
 /// match one of the two `ends`, and its `peer` must match the other end.
@@ -42,7 +42,7 @@ fn matches_peer(filter: &FlowFilter, end: &FlowEndpoint) -> bool {
     let peer = filter.peer.as_deref();
     peer.is_none_or(|it| match parse_prefix(it) {
         Some(prefix) => prefix.contains(&end.address),
-        None => end.owner.node.as_deref() == Some(it) || end.has_name(it),
+        None => end.owner.node.as_deref() == Some(it) || end.has_name(it) || end.has_domain(it),
     })
 }
 
@@ -57,7 +57,11 @@ pub(crate) fn unknown_names(filter: &FlowFilter, ipcache: &IpCache) -> Vec<Unkno
     let is_pod = |it: &str| !ipcache.addresses(it).is_empty();
     let is_namespace = |it: &str| ipcache.has_namespace(it);
     let is_service = |it: &str| ipcache.has_service(it);
-    let is_peer = |it: &str| parse_prefix(it).is_some() || is_pod(it) || ipcache.has_node(it);
+    let is_domain =
+        |it: &str| ipcache.learns_domains() && parse_domain(it.trim_start_matches("*.")).is_some();
+    let is_peer = |it: &str| {
+        parse_prefix(it).is_some() || is_pod(it) || ipcache.has_node(it) || is_domain(it)
+    };
     let unknown = |kind, name: &Option<String>, is_known: &dyn Fn(&str) -> bool| {
         let name = name.clone().filter(|it| !is_known(it))?;
         Some(UnknownFilterName { kind, name })
@@ -72,6 +76,19 @@ pub(crate) fn unknown_names(filter: &FlowFilter, ipcache: &IpCache) -> Vec<Unkno
 }
 
 impl FlowEndpoint {
+    /// Returns whether the client has resolved `pattern` to this address. A leading `*.` matches
+    /// one or more labels.
+    fn has_domain(&self, pattern: &str) -> bool {
+        let pattern = pattern.strip_suffix('.').unwrap_or(pattern);
+        self.names
+            .iter()
+            .any(|name| match pattern.strip_prefix("*.") {
+                Some(parent) => (name.match_indices('.'))
+                    .any(|(dot, _)| name[dot + 1..].eq_ignore_ascii_case(parent)),
+                None => name.eq_ignore_ascii_case(pattern),
+            })
+    }
+
     /// Returns whether `named` is the name of this flow endpoint's pod or of the pod's interface
     /// (port).
     fn has_name(&self, named: &str) -> bool {
@@ -105,6 +122,7 @@ mod tests {
             services: services.iter().map(|it| (*it).into()).collect(),
             spoofed: false,
             backend: None,
+            names: Vec::new(),
         }
     }
 

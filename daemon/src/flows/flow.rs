@@ -118,6 +118,10 @@ impl Flow {
         [&self.ends[initiator], &self.ends[1 - initiator]]
     }
 
+    pub(super) fn responder_mut(&mut self) -> &mut FlowEndpoint {
+        &mut self.ends[1 - self.initiator()]
+    }
+
     fn request_and_reply(&self) -> [&FlowDirection; 2] {
         let initiator = self.initiator();
         [&self.directions[initiator], &self.directions[1 - initiator]]

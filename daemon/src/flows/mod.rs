@@ -5,6 +5,7 @@
 //! datapath nor the control plane waits for it.
 
 mod connection_history;
+mod domain_names;
 mod endpoint;
 mod filter;
 mod flow;
@@ -34,6 +35,7 @@ use viaduct_router::{
 
 use self::connection_history::ConnectionHistory;
 pub(crate) use self::connection_history::ConnectionRecord;
+use self::domain_names::{NameCache, NameList};
 use self::endpoint::{ResolvedEndpoints, VerifiedOrigin};
 pub(crate) use self::filter::{filter_matches, unknown_names};
 pub(crate) use self::flow::Flow;
@@ -139,6 +141,7 @@ impl FlowThread {
             agent,
             ipcache: IpCache::default(),
             evaluator: FlowPolicyEvaluator::default(),
+            domains: NameCache::default(),
             tracer: PacketTracer::new(Arc::clone(&shared.subscribers)),
             entries: Vec::new(),
             dropped: Vec::new(),
@@ -177,6 +180,7 @@ struct FlowMonitor {
     agent: StatusHandle,
     ipcache: IpCache,
     evaluator: FlowPolicyEvaluator,
+    domains: NameCache,
     tracer: PacketTracer,
     /// A reusable buffer for the entries of the flow table.
     entries: Vec<FlowMapEntry>,
@@ -206,6 +210,7 @@ impl FlowMonitor {
             });
             let stops = self.shared.stop.load(Ordering::Relaxed);
             self.read_samples();
+            self.domains.clear();
             if stops || last_poll.is_none_or(|it| it.elapsed() >= POLL_INTERVAL) {
                 last_poll = Some(Instant::now());
                 let state = self.states.borrow().clone();
@@ -262,8 +267,17 @@ impl FlowMonitor {
         // Evaluations per poll are limited, so start with the flows that have waited longest.
         flows.sort_unstable_by_key(|it| it.last_evaluated_poll);
         for flow in flows {
+            let domains = self.domains.get(state, flow.ends());
+            domains.label(flow.responder_mut());
+            let domains = if flow.is_answered() {
+                &domains.all
+            } else {
+                &domains.current
+            };
             if flow.policy_enforced
-                && let Some(judged) = self.evaluator.evaluate(state, flow.ends(), flow.protocol())
+                && let Some(judged) =
+                    self.evaluator
+                        .evaluate(state, flow.ends(), flow.protocol(), domains)
             {
                 flow.policy_verdict = Some(judged);
                 flow.last_evaluated_poll = poll_number;
@@ -298,19 +312,28 @@ impl FlowMonitor {
     fn publish_packets(&mut self) {
         let names = &self.ipcache;
         let clock = WallClock::now();
+        let state = self.states.borrow().clone();
         self.tracer.publish(|packet, tell| {
             let origin = VerifiedOrigin::resolve(&packet.tuple, packet.sender, names);
-            let resolved = ResolvedEndpoints::resolve(
+            let mut resolved = ResolvedEndpoints::resolve(
                 &packet.tuple,
                 origin.unwrap_or(VerifiedOrigin::unknown()),
                 names,
             );
+            let (source, destination) = (&mut resolved.source, &mut resolved.destination);
+            // The packet may be a reply.
+            self.domains
+                .get(&state, [destination, source])
+                .label(source);
+            let domains = self.domains.get(&state, [source, destination]);
+            domains.label(destination);
             let refused = if packet.datapath == PacketHandler::Kernel && resolved.policy_enforced {
                 policy_denial(
                     packet,
                     &resolved,
                     (&lock(&self.shared.table), &mut self.evaluator),
-                    &self.states.borrow(),
+                    &state,
+                    &domains.current,
                 )
             } else {
                 None
@@ -343,6 +366,7 @@ fn policy_denial(
     resolved: &ResolvedEndpoints,
     (table, evaluator): (&RecentFlows, &mut FlowPolicyEvaluator),
     state: &StateSnapshot,
+    domains: &NameList,
 ) -> Option<Arc<FlowPolicyVerdict>> {
     let known = table.find(&packet.tuple, resolved.network);
     // Replies only occur on allowed connections.
@@ -352,6 +376,6 @@ fn policy_denial(
         return None;
     }
     let ends = [&resolved.source, &resolved.destination];
-    let judged = evaluator.evaluate(state, ends, packet.tuple.protocol)?;
+    let judged = evaluator.evaluate(state, ends, packet.tuple.protocol, domains)?;
     judged.denied.then_some(judged)
 }

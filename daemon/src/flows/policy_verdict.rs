@@ -8,6 +8,7 @@ use ahash::HashMap;
 use viaduct_fib::{PolicyAction, Protocol};
 use viaduct_policy::{Connection, Direction, PolicyEvaluation};
 
+use super::domain_names::NameList;
 use super::endpoint::FlowEndpoint;
 use crate::ipcache::is_same_state;
 use crate::orchestrator::StateSnapshot;
@@ -29,8 +30,9 @@ pub(crate) struct FlowPolicyVerdict {
     pub(crate) policies: Vec<String>,
 }
 
-/// The key of the verdict cache: client address, server address, and destination protocol and port.
-type VerdictCacheKey = (IpAddr, IpAddr, Option<(Protocol, u16)>);
+/// The key of the verdict cache: client address, server address, destination protocol and port, and
+/// the hash of the server's names, which change without a new snapshot.
+type VerdictCacheKey = (IpAddr, IpAddr, Option<(Protocol, u16)>, u64);
 
 /// Computes the policy verdicts that this node's nftables rules enforce.
 #[derive(Default)]
@@ -78,12 +80,14 @@ impl FlowPolicyEvaluator {
         state: &StateSnapshot,
         [from, to]: [&FlowEndpoint; 2],
         protocol: u8,
+        names: &NameList,
     ) -> Option<Arc<FlowPolicyVerdict>> {
         if !state.desired.config().policies || from.spoofed {
             return None;
         }
         let to = to.policy_target();
-        let key = (from.address, to.address, policy_port(protocol, to.port));
+        let port = policy_port(protocol, to.port);
+        let key = (from.address, to.address, port, names.hash);
         if let Some(known) = self.cache.get(&key) {
             return Some(Arc::clone(known));
         }
@@ -103,8 +107,8 @@ impl FlowPolicyEvaluator {
         let connection = Connection {
             from: end(from),
             to: end(to),
-            port: key.2,
-            names: Vec::new(),
+            port,
+            names: names.names.clone(),
         };
         let PolicyView { cluster, nodes } = self.view.as_ref()?;
         let node = &*state.desired.config().node.name;
@@ -119,9 +123,10 @@ impl FlowPolicyEvaluator {
         let verdict = Arc::new(FlowPolicyVerdict::combine(
             judgements.iter().filter(|it| here(it)),
         ));
-        if self.cache.len() < MAX_CACHED_VERDICTS {
-            self.cache.insert(key, Arc::clone(&verdict));
+        if self.cache.len() >= MAX_CACHED_VERDICTS {
+            self.cache.clear();
         }
+        self.cache.insert(key, Arc::clone(&verdict));
         Some(verdict)
     }
 }

@@ -1,5 +1,7 @@
 //! The IP cache, which maps addresses to the pods, Services and nodes that this node knows.
 
+mod dns_proxy;
+mod domain_names;
 mod pods;
 mod routes;
 mod services;
@@ -13,6 +15,8 @@ use viaduct_agent::{AgentStatus, PortState};
 use viaduct_fib::changes;
 use viaduct_model::{Cluster, ObjectName};
 
+pub(crate) use self::dns_proxy::ProxiedQuery;
+pub(crate) use self::domain_names::{NamedDestination, PLACEHOLDERS, names_of, parse_domain};
 pub(crate) use self::pods::PodLookup;
 pub(crate) use self::routes::CachedRoute;
 use self::routes::CachedRoutes;
@@ -315,11 +319,13 @@ impl IpCache {
         })
     }
 
-    /// Returns the first backend of the Service whose frontend is the given `address`, `port` and
-    /// `protocol`.
-    pub(crate) fn backend(&self, address: IpAddr, port: u16, protocol: u8) -> Option<SocketAddr> {
-        let services = self.source.as_ref()?.0.services.as_deref()?;
-        let service = services.get(&frontend((address, port).into(), protocol)?)?;
+    /// Returns a server behind a packet's destination, if that is a Service or the DNS proxy.
+    pub(crate) fn backend(&self, from: IpAddr, to: SocketAddr, protocol: u8) -> Option<SocketAddr> {
+        let (state, _) = self.source.as_ref()?;
+        if let Some(query) = ProxiedQuery::find(state, (from, to), protocol) {
+            return Some(query.server.address);
+        }
+        let service = state.services.as_ref()?.get(&frontend(to, protocol)?)?;
         service.backends.first().copied()
     }
 
@@ -340,6 +346,12 @@ impl IpCache {
             .as_ref()
             .and_then(|(it, _)| it.services.as_deref());
         services.is_some_and(|all| all.values().any(|it| service_matches(&it.name, named)))
+    }
+
+    /// Returns whether the DNS proxy sees the queries of any local pod.
+    pub(crate) fn learns_domains(&self) -> bool {
+        let plan = (self.source.as_ref()).and_then(|it| it.0.domains.as_ref()?.plan());
+        plan.is_some_and(|it| !it.clients.is_empty())
     }
 
     /// Returns whether a node with this name is known.

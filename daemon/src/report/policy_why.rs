@@ -13,7 +13,8 @@ use viaduct_model::{Cluster, Labels, ObjectName, Pod};
 use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, TierDecision};
 use viaduct_process::escape;
 
-use crate::ipcache::pod_matches;
+use crate::domains::DomainPolicies;
+use crate::ipcache::{NamedDestination, PLACEHOLDERS, names_of, pod_matches};
 use crate::policy::PolicyView;
 
 /// Labels that controllers set per pod or per revision. The selectors in suggested policy rules
@@ -32,60 +33,101 @@ const EPHEMERAL_LABELS: [&str; 5] = [
 /// # Errors
 /// Fails if the query is malformed, or names an unknown or ambiguous pod.
 pub fn explain_policy(view: &PolicyView, query: &str) -> anyhow::Result<PolicyWhy> {
-    let PolicyView { cluster, nodes } = view;
-    let mut words = query.split_whitespace();
-    let (Some(from), Some(to), Some(port), None) =
-        (words.next(), words.next(), words.next(), words.next())
-    else {
-        bail!("specify a source, a destination and a port");
-    };
-    let port = parse_port(port)?;
-    let on_host = [from, to].map(|it| pods_named(cluster, it).find(|(_, pod)| pod.host_network));
-    let (mut from, to) = ends(cluster, from, to)?;
-    let server = to.pod.as_ref().and_then(|it| cluster.pods.get(it));
-    if let Some(((_, client), server)) = on_host[0].zip(server)
-        && let Some(overlay) = nodes.overlay_source(client, server, to.address.is_ipv6())
-    {
-        from.address = overlay;
-    }
-    let connection = Connection {
-        from,
-        to,
-        port,
-        names: Vec::new(),
-    };
-    let evaluations = nodes.evaluate(&cluster.with_enforced_policies(), &connection);
-    let allowed = |ends: &[PolicyEvaluation]| ends.iter().all(PolicyEvaluation::allows);
-    let audit = (cluster.has_audit_policies()).then(|| nodes.evaluate(cluster, &connection));
-    let ends = evaluations.iter().map(|it| {
-        let policies = it.verdicts.iter().map(|it| PolicyVerdict {
-            policy: it.policy.to_string(),
-            allowed_by_rule: it.allowed_by,
+    view.explain(query, None, None)
+}
+
+impl PolicyView {
+    /// Like [`explain_policy`], with the names that local pods have resolved. The client is assumed
+    /// to resolve a destination that is a domain name, or else `name`, before it connects.
+    pub(crate) fn explain(
+        &self,
+        query: &str,
+        domains: Option<&DomainPolicies>,
+        name: Option<Arc<str>>,
+    ) -> anyhow::Result<PolicyWhy> {
+        let Self { cluster, nodes } = self;
+        let mut words = query.split_whitespace();
+        let (Some(from), Some(to), Some(port), None) =
+            (words.next(), words.next(), words.next(), words.next())
+        else {
+            bail!("specify a source, a destination and a port");
+        };
+        let port = parse_port(port)?;
+        let on_host =
+            [from, to].map(|it| pods_named(cluster, it).find(|(_, pod)| pod.host_network));
+        let (mut from, to, queried) = ends(cluster, domains, from, to)?;
+        let name = queried.or(name);
+        let placeholder = name.is_some() && PLACEHOLDERS.contains(&to.address);
+        let client = domains.zip(from.pod.as_ref());
+        let [mut names, mut expired] = client.map_or_else(Default::default, |(all, pod)| {
+            names_of(all, pod, to.address)
         });
-        let baseline = it.baseline.as_ref().filter(|_| it.verdicts.is_empty());
-        EndVerdict {
-            pod: it.pod.to_string(),
-            direction: match it.direction {
-                Direction::Egress => api::Direction::Egress,
-                Direction::Ingress => api::Direction::Ingress,
-            },
-            allowed: it.allows(),
-            own_node: it.own_node,
-            admin: it.admin.as_ref().map(tier_rule),
-            policies: policies.collect(),
-            baseline: baseline.map(tier_rule),
-            missing_rule: lacks_rule(it).then(|| suggested_rule(cluster, &connection, it)),
+        if let Some(name) = &name {
+            expired.clear();
+            names.retain(|it| it != name);
+            names.insert(0, Arc::clone(name));
         }
+        let server = to.pod.as_ref().and_then(|it| cluster.pods.get(it));
+        if let Some(((_, client), server)) = on_host[0].zip(server)
+            && let Some(overlay) = nodes.overlay_source(client, server, to.address.is_ipv6())
+        {
+            from.address = overlay;
+        }
+        let connection = Connection {
+            from,
+            to,
+            port,
+            names,
+        };
+        let evaluations = nodes.evaluate(&cluster.with_enforced_policies(), &connection);
+        let allowed = |ends: &[PolicyEvaluation]| ends.iter().all(PolicyEvaluation::allows);
+        let audit = (cluster.has_audit_policies()).then(|| nodes.evaluate(cluster, &connection));
+        let ends = evaluations.iter().map(|it| {
+            let mut end = end_verdict(cluster, &connection, it);
+            // An `ipBlock` is no way to allow a name.
+            end.missing_rule
+                .take_if(|_| name.is_some() && connection.to.pod.is_none());
+            end.missing_domain_rule = suggested_domain_rule(&connection, &end);
+            end
+        });
+        let texts = |names: &[Arc<str>]| names.iter().map(ToString::to_string).collect();
+        Ok(PolicyWhy {
+            from: policy_peer(self, &connection.from, on_host[0].map(|(name, _)| name)),
+            to: PolicyPeer {
+                domains: texts(&connection.names),
+                expired_domains: texts(&expired),
+                placeholder,
+                ..policy_peer(self, &connection.to, on_host[1].map(|(name, _)| name))
+            },
+            protocol: port.map_or("icmp".to_owned(), |(protocol, _)| protocol.to_string()),
+            port: port.map(|(_, port)| port),
+            allowed: allowed(&evaluations),
+            allowed_by_audit: audit.map(|it| allowed(&it)),
+            ends: ends.collect(),
+        })
+    }
+}
+
+fn end_verdict(cluster: &Cluster, connection: &Connection, it: &PolicyEvaluation) -> EndVerdict {
+    let policies = it.verdicts.iter().map(|it| PolicyVerdict {
+        policy: it.policy.to_string(),
+        allowed_by_rule: it.allowed_by,
     });
-    Ok(PolicyWhy {
-        from: policy_peer(view, &connection.from, on_host[0].map(|(name, _)| name)),
-        to: policy_peer(view, &connection.to, on_host[1].map(|(name, _)| name)),
-        protocol: port.map_or("icmp".to_owned(), |(protocol, _)| protocol.to_string()),
-        port: port.map(|(_, port)| port),
-        allowed: allowed(&evaluations),
-        allowed_by_audit: audit.map(|it| allowed(&it)),
-        ends: ends.collect(),
-    })
+    let baseline = it.baseline.as_ref().filter(|_| it.verdicts.is_empty());
+    EndVerdict {
+        pod: it.pod.to_string(),
+        direction: match it.direction {
+            Direction::Egress => api::Direction::Egress,
+            Direction::Ingress => api::Direction::Ingress,
+        },
+        allowed: it.allows(),
+        own_node: it.own_node,
+        admin: it.admin.as_ref().map(tier_rule),
+        policies: policies.collect(),
+        baseline: baseline.map(tier_rule),
+        missing_domain_rule: None,
+        missing_rule: lacks_rule(it).then(|| suggested_rule(cluster, connection, it)),
+    }
 }
 
 /// Converts the ClusterNetworkPolicy rule that matched a connection to the type that control socket
@@ -118,6 +160,7 @@ fn policy_peer(view: &PolicyView, end: &ConnectionEnd, on_host: Option<&ObjectNa
         pod: pod.map(ToString::to_string),
         host_network: on_host.is_some(),
         node: view.nodes.owner(end).map(str::to_owned),
+        ..PolicyPeer::default()
     }
 }
 
@@ -139,9 +182,22 @@ fn parse_port(text: &str) -> anyhow::Result<Option<(Protocol, u16)>> {
     Ok(Some((protocol, port)))
 }
 
-/// Resolves both ends of a connection to addresses of the same family.
-fn ends(cluster: &Cluster, from: &str, to: &str) -> anyhow::Result<(ConnectionEnd, ConnectionEnd)> {
-    let (sources, destinations) = (addresses(cluster, from)?, addresses(cluster, to)?);
+/// Resolves both ends of a connection to addresses of the same family. Also returns the
+/// destination's domain name, if `to` is one.
+fn ends(
+    cluster: &Cluster,
+    domains: Option<&DomainPolicies>,
+    from: &str,
+    to: &str,
+) -> anyhow::Result<(ConnectionEnd, ConnectionEnd, Option<Arc<str>>)> {
+    let sources = addresses(cluster, from)?;
+    let client = ConnectionEnd::resolve(sources[0], cluster).pod;
+    let named = NamedDestination::find(to, cluster, domains.zip(client.as_ref()))
+        .filter(|_| pods_named(cluster, to).next().is_none());
+    let destinations = match &named {
+        Some(it) => vec![unless_service(cluster, it.address(&sources))?],
+        None => addresses(cluster, to)?,
+    };
     let pairs = sources
         .iter()
         .flat_map(|one| destinations.iter().map(move |other| (*one, *other)));
@@ -152,6 +208,7 @@ fn ends(cluster: &Cluster, from: &str, to: &str) -> anyhow::Result<(ConnectionEn
     Ok((
         ConnectionEnd::resolve(one, cluster),
         ConnectionEnd::resolve(other, cluster),
+        named.map(|it| it.name),
     ))
 }
 
@@ -159,14 +216,7 @@ fn ends(cluster: &Cluster, from: &str, to: &str) -> anyhow::Result<(ConnectionEn
 /// `named` is the address of a Service.
 fn addresses(cluster: &Cluster, named: &str) -> anyhow::Result<Vec<IpAddr>> {
     if let Ok(address) = named.parse() {
-        let mut services = cluster.services.iter();
-        if let Some((name, _)) = services.find(|(_, it)| it.addresses.contains(&address)) {
-            bail!(
-                "{address} is the Service {name}: policies apply to its backends, so name one of \
-                 those pods (viaduct services {name})"
-            );
-        }
-        return Ok(vec![address]);
+        return Ok(vec![unless_service(cluster, address)?]);
     }
     let mut pods = pods_named(cluster, named);
     let Some((name, pod)) = pods.next() else {
@@ -177,6 +227,18 @@ fn addresses(cluster: &Cluster, named: &str) -> anyhow::Result<Vec<IpAddr>> {
     }
     ensure!(!pod.addresses.is_empty(), "{name} has no IP address");
     Ok(pod.addresses.clone())
+}
+
+/// Returns `address`, or fails if it belongs to a Service.
+fn unless_service(cluster: &Cluster, address: IpAddr) -> anyhow::Result<IpAddr> {
+    let mut services = cluster.services.iter();
+    if let Some((name, _)) = services.find(|(_, it)| it.addresses.contains(&address)) {
+        bail!(
+            "{address} is the Service {name}: policies apply to its backends, so name one of \
+             those pods (viaduct services {name})"
+        );
+    }
+    Ok(address)
 }
 
 /// Returns the pods that match `NAME` or `NAMESPACE/NAME`.
@@ -216,6 +278,29 @@ fn suggested_rule(cluster: &Cluster, connection: &Connection, at: &PolicyEvaluat
     });
     let ports = ports.unwrap_or_default();
     format!("spec:\n  {kind}:\n  - {side}:\n    - {peer}\n{ports}")
+}
+
+/// Returns the YAML of a rule that would allow the domain name of a server outside the cluster.
+fn suggested_domain_rule(connection: &Connection, at: &EndVerdict) -> Option<String> {
+    let is_needed = !at.allowed && connection.to.pod.is_none();
+    let name = quoted(connection.names.first().filter(|_| is_needed)?);
+    let (peer, ports) = if at.lacks_cilium_rule() {
+        let ports = connection.port.map(|(protocol, port)| {
+            let protocol = protocol.to_string().to_uppercase();
+            format!("    toPorts:\n    - ports: [{{protocol: {protocol}, port: \"{port}\"}}]\n")
+        });
+        (format!("toFQDNs:\n    - matchName: {name}"), ports)
+    } else {
+        let ports = connection.port.map(|(protocol, port)| {
+            format!("    protocols:\n    - {protocol}: {{destinationPort: {{number: {port}}}}}\n")
+        });
+        (
+            format!("action: Accept\n    to:\n    - domainNames: [{name}]"),
+            ports,
+        )
+    };
+    let ports = ports.unwrap_or_default();
+    Some(format!("spec:\n  egress:\n  - {peer}\n{ports}"))
 }
 
 /// Returns a YAML label selector for these labels. It omits the labels that controllers set per pod

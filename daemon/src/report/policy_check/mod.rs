@@ -2,19 +2,24 @@
 //! a file. It evaluates either the possible connections between all pods, or the recorded
 //! connections.
 
+mod domains;
+
 use anyhow::ensure;
 use viaduct_api::policy::{
     PodGroup, PolicyCheck, PortDifference, RecordedConnection, TrafficCheck,
 };
-use viaduct_model::{Admission, Cluster};
+use viaduct_model::{Admission, Cluster, ObjectName};
 use viaduct_policy::{EquivalentPods, differences};
 
+use self::domains::{domain_differences, egress_rules};
 use crate::flows::{ConnectionRecord, FlowPolicyVerdict};
 use crate::policy::PolicyView;
 
 /// The warning of an agent that does not watch Services, as is usual beside kube-proxy.
 const NO_SERVICES: &str = "this agent knows no Services, so it checked only container ports that \
     have a name. To check other ports, use --against-traffic";
+const CILIUM_OFF: &str = "Cilium's policies are not enforced, and this result assumes that those in \
+    the file are. Set the chart value `policies.cilium`, or `cilium_policies` in [kubernetes]";
 
 /// Returns the connections between pods whose verdict would change if the policies in `text` were
 /// applied. The text is YAML or JSON, and its policies replace existing ones of the same name.
@@ -22,7 +27,7 @@ const NO_SERVICES: &str = "this agent knows no Services, so it checked only cont
 /// # Errors
 /// Fails if the text cannot be parsed or contains no policy.
 pub fn check_policies(cluster: &Cluster, text: &str) -> anyhow::Result<PolicyCheck> {
-    let (then, count) = with_policies(cluster, text)?;
+    let (then, count, mut warnings) = with_policies(cluster, text)?;
     let changes = differences(cluster, &then)?;
     let changes = changes.iter().map(|it| PortDifference {
         to: pod_group(&it.to),
@@ -31,14 +36,14 @@ pub fn check_policies(cluster: &Cluster, text: &str) -> anyhow::Result<PolicyChe
         denied: it.denied.iter().map(pod_group).collect(),
         allowed: it.allowed.iter().map(pod_group).collect(),
     });
-    let mut warnings = size_warnings(&then);
     // An agent that does not watch Services still has the API servers' EndpointSlice.
-    if cluster.services.is_empty() {
+    if !cluster.has_services() {
         warnings.push(NO_SERVICES.to_owned());
     }
     Ok(PolicyCheck {
         policies: count,
         differences: changes.collect(),
+        domains: domain_differences([cluster, &then], &mut warnings),
         warnings,
     })
 }
@@ -59,20 +64,34 @@ fn pod_group(group: &EquivalentPods) -> PodGroup {
     }
 }
 
-/// Returns the cluster with the policies in `text` applied, and the number of those policies.
-fn with_policies(cluster: &Cluster, text: &str) -> anyhow::Result<(Cluster, usize)> {
-    let new = viaduct_kubernetes::decode_manifest(text)
+/// Returns the cluster with the policies in `text` applied, their number, and warnings.
+fn with_policies(cluster: &Cluster, text: &str) -> anyhow::Result<(Cluster, usize, Vec<String>)> {
+    let mut new = viaduct_kubernetes::decode_manifest(text)
         .map_err(|why| anyhow::anyhow!("the file{why}"))?;
+    let count = new.policy_count();
     ensure!(
-        !new.policies.is_empty() || !new.cluster_policies.is_empty(),
-        "the file has no NetworkPolicy and no ClusterNetworkPolicy"
+        count > 0,
+        "the file has no NetworkPolicy, ClusterNetworkPolicy or Cilium policy"
     );
     let mut then = cluster.clone();
-    let count = new.policies.len() + new.cluster_policies.len();
+    then.cilium.cidr_groups.extend(new.cilium.cidr_groups);
+    new.cilium.cidr_groups = then.cilium.cidr_groups.clone();
+    let mut warnings: Vec<_> = new
+        .cilium
+        .problems()
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    if cluster.cilium.is_off && new.cilium.policies().next().is_some() {
+        warnings.push(CILIUM_OFF.to_owned());
+    }
+    then.cilium.namespaced.extend(new.cilium.namespaced);
+    then.cilium.clusterwide.extend(new.cilium.clusterwide);
     then.policies = new.policies.union(then.policies);
     then.cluster_policies = new.cluster_policies.union(then.cluster_policies);
     Admission::default().apply(&mut then);
-    Ok((then, count))
+    warnings.extend(size_warnings(&then));
+    Ok((then, count, warnings))
 }
 
 /// Returns the recorded connections that the policies in `text` would newly deny or allow.
@@ -85,17 +104,20 @@ pub(crate) fn check_policies_against_history(
     history: &[ConnectionRecord],
 ) -> anyhow::Result<TrafficCheck> {
     let PolicyView { cluster, nodes } = view;
-    let (then, count) = with_policies(cluster, text)?;
-    let warnings = size_warnings(&then);
+    let (then, count, mut warnings) = with_policies(cluster, text)?;
     let (mut now, mut then) = (
         cluster.with_enforced_policies(),
         then.with_enforced_policies(),
     );
     let (mut denied, mut allowed) = (Vec::new(), Vec::new());
+    let mut unnamed = Vec::new();
     for record in history {
         let connection = record.connection([&mut now, &mut then]);
         let [before, after] = [&now, &then]
             .map(|it| FlowPolicyVerdict::combine(nodes.evaluate(it, &connection).iter()));
+        if after.denied && connection.names.is_empty() && connection.to.pod.is_none() {
+            unnamed.extend(connection.from.pod);
+        }
         let to_row = || RecordedConnection {
             policies: after.policies.clone(),
             ..record.to_reply()
@@ -106,6 +128,7 @@ pub(crate) fn check_policies_against_history(
             _ => {}
         }
     }
+    warnings.extend(unnamed_warning(&then, &unnamed));
     Ok(TrafficCheck {
         policies: count,
         evaluated: history.len(),
@@ -113,4 +136,22 @@ pub(crate) fn check_policies_against_history(
         allowed,
         warnings,
     })
+}
+
+/// Returns a warning if a domain rule might allow some of the denied connections without a name.
+/// `clients` has the client of each such connection.
+fn unnamed_warning(cluster: &Cluster, clients: &[ObjectName]) -> Option<String> {
+    let rules = (!clients.is_empty()).then(|| egress_rules(cluster))?;
+    let mut clients = (clients.iter()).filter(|pod| {
+        rules
+            .get(pod)
+            .is_some_and(|it| it.domains().next().is_some())
+    });
+    let example = clients.next()?;
+    Some(format!(
+        "no domain name is known for {} of the connections that count as denied, such as one from \
+         {example}. The agent sees a pod's lookups only while a domain rule selects it: apply the \
+         policy in audit mode, and check again later",
+        1 + clients.count()
+    ))
 }
