@@ -3,5 +3,6 @@
 mod advertisements;
 mod faults;
 mod interop;
+mod migration;
 mod rig;
 pub(crate) mod routers;

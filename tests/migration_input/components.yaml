@@ -25,7 +25,7 @@ metadata: {name: all, namespace: metallb-system, annotations: {test/expect: work
 ---
 apiVersion: metallb.io/v1beta2
 kind: BGPPeer
-metadata: {name: router, namespace: metallb-system, annotations: {test/expect: refused no BGP speaker}}
+metadata: {name: router, namespace: metallb-system, annotations: {test/expect: differs no equal entry}}
 spec: {myASN: 65001, peerASN: 65000, peerAddress: 192.0.2.254}
 ---
 apiVersion: crd.projectcalico.org/v1

@@ -7,6 +7,7 @@ use viaduct_api::migrate::{MigrationFinding, Verdict};
 use viaduct_kubernetes::ListedObject;
 use viaduct_model::{GATEWAY_API, NotEnforced};
 
+use super::bgp;
 use super::pools::is_pool;
 use super::verdicts::{Verdicts, fields, finding, group, items, lists};
 
@@ -85,13 +86,14 @@ pub(super) fn check(verdicts: &mut Verdicts, replaces_metallb: bool) {
             }
         } else if let Some(project) = project(group) {
             let stays = project == "MetalLB" && !replaces_metallb;
+            let is_translated = is_pool(object) || bgp::is_translated(object);
             // The reader has reported why it rejects one of Cilium's policies or CIDR groups.
             let is_rejected = project == "Cilium" && !object.refusals.is_empty();
             if is_configuration(group, kind)
                 && !is_rejected
                 && !stays
                 && !is_derived
-                && !is_pool(object)
+                && !is_translated
             {
                 *verdicts.list(index) = custom_resource(project, object);
             }
@@ -150,9 +152,9 @@ fn custom_resource(project: &str, object: &ListedObject) -> Vec<MigrationFinding
             "no policy protects the node's interface",
             "use a firewall on the host",
         ),
-        _ if kind.contains("BGP") || lists("BFDProfile Community FRRConfiguration", kind) => (
-            "Viaduct has no BGP speaker",
-            "set `route_table` in [load_balancer], and run BIRD or FRR",
+        _ if kind.contains("BGP") || lists("BFDProfile FRRConfiguration", kind) => (
+            IGNORED,
+            "write the peers in [bgp]; for BFD or learned routes, use `route_table` with BIRD or FRR",
         ),
         _ => (IGNORED, "do without it, or keep its controller"),
     };

@@ -5,6 +5,7 @@
 //! reads. Nothing here changes the cluster or the host.
 
 mod agent;
+mod bgp;
 mod cilium;
 mod config_maps;
 mod corefile;
@@ -70,6 +71,7 @@ pub fn check(options: &MigrationOptions) -> anyhow::Result<MigrationReport> {
         pools::check(&mut verdicts, &mut config);
     }
     foreign::check(&mut verdicts, replaces_metallb);
+    bgp::check(&mut verdicts, &config, replaces_metallb);
     config_maps::check(&mut verdicts, &config, replaces_metallb);
     if let Some(planned) = &config.dns {
         dns::check(&mut verdicts, planned);
