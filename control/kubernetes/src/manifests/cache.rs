@@ -103,6 +103,15 @@ impl CachedManifest {
         cluster.cilium.namespaced.extend(self.cilium_policies);
         cluster.cilium.clusterwide.extend(self.cilium_clusterwide);
         cluster.cilium.cidr_groups.extend(self.cidr_groups);
+        // Older agents cache a Service's selector only in `selecting`.
+        for (name, selector) in &self.selecting {
+            if let Some(service) = cluster.services.get_mut(name).map(Arc::make_mut) {
+                let labels = selector.labels.iter();
+                service.selector = labels
+                    .map(|it| (it.0[..].into(), it.1[..].into()))
+                    .collect();
+            }
+        }
         file.store.selectors.extend(self.selecting);
         file.store.unassigned.extend(self.unassigned);
         let lines = self.lines.into_iter();

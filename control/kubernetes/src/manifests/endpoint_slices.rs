@@ -17,7 +17,7 @@ use crate::decode::{ServiceObject, valid_ports};
 /// A Service's pod selector and target ports.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ServiceSelector {
-    labels: BTreeMap<String, String>,
+    pub(super) labels: BTreeMap<String, String>,
     headless: bool,
     ports: Vec<TargetPortMapping>,
 }
