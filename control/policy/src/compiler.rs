@@ -1,6 +1,8 @@
 //! Compiles the cluster's policies into rules for one node's pods, with the semantics that the API
 //! documents.
 
+mod cilium;
+
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,12 +18,12 @@ use viaduct_model::{
     PolicyRule, PortMatch, RulePeer, RulePort, Tier,
 };
 
+pub(crate) use self::cilium::{SelectingSpec, SubjectCompiler};
 use crate::Direction;
-use crate::cilium::{SelectingSpec, SubjectCompiler};
 use crate::node_sets::NodeSet;
 use crate::pod_sets::{PodIndex, all_pods, has_own_ips};
 
-pub(crate) const DNS_PORT: u16 = 53;
+const DNS_PORT: u16 = 53;
 
 /// Compiles the policies for the pods on `node`. A `hostNetwork` pod is treated as the node that it
 /// runs on, so no policy selects such a pod as a subject or as a peer.
@@ -353,7 +355,7 @@ impl RuleCompiler<'_> {
     }
 
     /// Compiles `peers` and `ports` into a single match. Returns no match if either list is empty.
-    pub(crate) fn peer_matches(
+    fn peer_matches(
         &mut self,
         peers: Option<&[RulePeer]>,
         policy_namespace: &str,
@@ -432,7 +434,7 @@ fn pod_set_groups<T>(peers: &[T]) -> std::slice::Chunks<'_, T> {
 }
 
 /// Returns the port ranges of a rule, with port names looked up in `named`.
-pub(crate) fn resolve_ports(ports: &[RulePort], named: &[NamedPort]) -> Vec<PolicyPortRange> {
+fn resolve_ports(ports: &[RulePort], named: &[NamedPort]) -> Vec<PolicyPortRange> {
     let mut ranges = Vec::new();
     let mut wanted = HashSet::new();
     for port in ports {
@@ -473,7 +475,7 @@ fn dns_ports(ports: Option<&[RulePort]>) -> Vec<PolicyPortRange> {
         .collect()
 }
 
-pub(crate) const fn port_range(protocol: Protocol, first: u16, last: u16) -> PolicyPortRange {
+const fn port_range(protocol: Protocol, first: u16, last: u16) -> PolicyPortRange {
     PolicyPortRange {
         protocol,
         first,

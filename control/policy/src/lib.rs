@@ -11,7 +11,6 @@
 #![forbid(unsafe_code)]
 
 mod address_ranges;
-mod cilium;
 mod compiler;
 pub mod domains;
 mod dry_run;

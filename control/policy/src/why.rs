@@ -9,8 +9,7 @@ use viaduct_fib::{PolicyAction, Protocol, RuleMatch};
 use viaduct_model::cilium::CiliumRule;
 use viaduct_model::{Cluster, ObjectName, Pod, PolicyRule, Tier};
 
-use crate::cilium::{SelectingSpec, SubjectCompiler};
-use crate::compiler::{RuleCompiler, in_evaluation_order};
+use crate::compiler::{RuleCompiler, SelectingSpec, SubjectCompiler, in_evaluation_order};
 use crate::pod_sets::{PodIndex, has_own_ips};
 
 /// A hypothetical connection to evaluate.

@@ -9,8 +9,8 @@ use viaduct_fib::{DomainSet, ExcludedPeers, PolicyPeers, PolicyPortRange, Protoc
 use viaduct_model::cilium::{CiliumPeer, CiliumPolicy, CiliumRule, CiliumRules};
 use viaduct_model::{Cluster, NamedPort, ObjectName, Pod, PolicyRule, RulePort};
 
+use super::{DNS_PORT, RuleCompiler, port_range, resolve_ports};
 use crate::Direction;
-use crate::compiler::{DNS_PORT, RuleCompiler, port_range, resolve_ports};
 use crate::node_sets::NodeSet;
 use crate::pod_sets::PodIndex;
 
