@@ -76,12 +76,17 @@ fn selectors_and_attributes_apply_to_ibgp_over_ipv6() {
         &bed.slices("local", "[{port: 80}]", &[cluster.pods[0].backend()]),
     );
     router.await_next_hops(&["203.0.113.20/32"], &[1]);
+    edit_node(bed, 1, |node| node["spec"]["unschedulable"] = true.into());
+    wait_for("a lower preference", || {
+        router.paths(WEB[1]).contains("local_pref: 0")
+    });
+    assert!(router.paths("203.0.113.20/32").contains("local_pref: 100"));
     label(json!({}));
     router.await_next_hops(&expected, &[]);
 }
 
 #[test]
-fn drained_and_uninstalled_nodes_withdraw() {
+fn cordoned_nodes_are_a_last_resort_and_deleted_nodes_withdraw() {
     let hosts = TopologyBuilder::<2>::new();
     let router = Router::bird(&hosts.bed, &hosts.outside, &NODES);
     service(&hosts.bed, "web", 7, "Cluster");
@@ -92,15 +97,16 @@ fn drained_and_uninstalled_nodes_withdraw() {
     };
     let mut cluster = hosts.start([], &setup);
     router.await_next_hops(&WEB, &[1, 2]);
-    // With both nodes cordoned, neither can leave the traffic to the other.
-    for (n, remaining) in [(1, &[2][..]), (2, &[1, 2])] {
-        edit_node(&cluster.bed, n, |node| {
-            node["spec"]["unschedulable"] = true.into();
-        });
-        router.await_next_hops(&WEB, remaining);
-    }
+    edit_node(&cluster.bed, 2, |node| {
+        node["spec"]["unschedulable"] = true.into();
+    });
+    router.await_next_hops(&WEB, &[1]);
+    // The first Node looks healthy without its session.
     cluster.agents[0].stop();
     router.await_next_hops(&WEB, &[2]);
+    cluster.bed.remove_manifest("nodes.yaml");
+    router.await_next_hops(&WEB, &[]);
+    await_problem(&cluster.agents[1], "no Node object");
 }
 
 #[test]
@@ -122,8 +128,21 @@ fn a_node_that_is_not_ready_announces_nothing_new() {
 
     agent.kill();
     agent.start();
-    await_problem(agent, "this node is not ready");
+    await_established(agent);
+    assert!(!agent.status().ready);
+    assert_eq!(sessions(agent)[0].announced, WEB);
     assert_eq!(router.next_hops(WEB[0]), [1]);
+
+    // The fixture has the prefixes of `web`. They count only in the boot that stored them.
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("an ID");
+    for (id, expected) in [("another", &[][..]), (boot_id.trim(), &WEB)] {
+        agent.kill();
+        let text = include_str!("../compat/version-1.bgp").replace("BOOT_ID", id);
+        std::fs::write(agent.directory.join(format!("{}.bgp", agent.name)), text).expect("a file");
+        agent.start();
+        await_established(agent);
+        assert_eq!(sessions(agent)[0].announced, expected);
+    }
     bed.remove_manifest("web.yaml");
     drop(lock);
     router.await_next_hops(&["203.0.113.9"], &[1]);

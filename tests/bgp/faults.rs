@@ -50,6 +50,7 @@ fn a_bad_peer_costs_no_memory_and_resets_only_its_session() {
     let mut stream = accept(&listener);
     await_established(agent);
     router.await_next_hops(&WEB, &[1]);
+    await_problem(agent, "bad lacks graceful restart");
     let (before, memory) = (sessions(agent), agent.memory("RssAnon"));
 
     // A million prefixes, each in its own UPDATE, and many requests for the node's routes.

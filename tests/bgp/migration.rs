@@ -86,3 +86,22 @@ fn settings_without_an_equivalent_are_named() {
         );
     }
 }
+
+#[test]
+fn refused_advertisements_do_not_become_announce_everything() {
+    let (metallb, _) = OBJECTS.split_once("---\napiVersion: cilium").expect("both");
+    let (is_good, report) = check(&metallb.replace("Length: 28", "Length: 8"));
+    assert!(!is_good && !report.contains("\nbgp:"), "{report}");
+    assert!(report.contains("no BGP advertisement"), "{report}");
+}
+
+#[test]
+fn advertisements_translate_without_their_pools() {
+    let (_, objects) = OBJECTS.split_once("---\n").expect("a pool");
+    let selectors = r#"Selectors: [{matchLabels: {routed: "yes"}}]"#;
+    let (_, report) = check(&objects.replace(selectors, "s: [public]"));
+    assert!(
+        report.contains(VALUES) && report.contains("need pools"),
+        "{report}"
+    );
+}

@@ -4,5 +4,6 @@ mod advertisements;
 mod faults;
 mod interop;
 mod migration;
+mod restarts;
 mod rig;
 pub(crate) mod routers;

@@ -1,6 +1,6 @@
 //! Tests of the objects that an agent reads from an API server or from manifest files.
 
-mod api_servers;
+pub(crate) mod api_servers;
 mod cluster_discovery;
 mod installation;
 mod large_cluster;

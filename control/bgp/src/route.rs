@@ -19,6 +19,9 @@ pub struct Attributes {
     pub large_communities: BTreeSet<[u32; 3]>,
     /// The LOCAL_PREF, which only iBGP peers receive.
     pub local_pref: u32,
+    /// Whether routers should prefer any other node's route. eBGP peers receive a prepended
+    /// AS_PATH, and iBGP peers a LOCAL_PREF of 0.
+    pub last_resort: bool,
 }
 
 /// This node's address in each family. A family without a next hop is not announced.

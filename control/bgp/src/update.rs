@@ -20,6 +20,8 @@ use crate::route::{Attributes, Routes};
 
 /// The octets of an UPDATE that prefixes may fill. The rest of its 4,096 is for the attributes.
 const PREFIX_SPACE: usize = 2700;
+/// The AS_PATH length of a last resort. It exceeds that of a path through a spine and another leaf.
+const PREPENDED_LENGTH: usize = 4;
 
 /// Writes the UPDATEs of one address family.
 pub(crate) struct UpdateWriter<'a> {
@@ -72,7 +74,12 @@ impl UpdateWriter<'_> {
     }
 
     fn announce(&mut self, attributes: &Attributes, prefixes: &[IpNet]) {
-        let (path, as4_path) = self.as_path();
+        let (path_length, local_pref) = if attributes.last_resort {
+            (PREPENDED_LENGTH, 0)
+        } else {
+            (1, attributes.local_pref)
+        };
+        let (path, as4_path) = self.as_path(path_length);
         let mut all = vec![Value::Origin(Origin::IGP), Value::AsPath(path)];
         match self.next_hop {
             IpAddr::V4(address) => all.push(Value::NextHop(NextHop::new(address))),
@@ -87,9 +94,7 @@ impl UpdateWriter<'_> {
             }
         }
         if self.external_asn.is_none() {
-            all.push(Value::LocalPreference(LocalPreference::new(
-                attributes.local_pref,
-            )));
+            all.push(Value::LocalPreference(LocalPreference::new(local_pref)));
         }
         let standard = attributes.communities.iter();
         let standard: Vec<_> = standard.map(|it| Community::new(*it)).collect();
@@ -109,16 +114,16 @@ impl UpdateWriter<'_> {
     }
 
     /// Returns the AS_PATH, and the AS4_PATH if the peer cannot read this node's AS number.
-    fn as_path(&self) -> (AsPath, Option<As4Path>) {
+    fn as_path(&self, length: usize) -> (AsPath, Option<As4Path>) {
         let Some(asn) = self.external_asn else {
             return (AsPath::As4PathSegments([].into()), None);
         };
-        let wide = [As4PathSegment::new(AsSequence, [asn])];
+        let wide = [As4PathSegment::new(AsSequence, vec![asn; length])];
         if self.four_octet_as {
             return (AsPath::As4PathSegments(wide.into()), None);
         }
         let narrow = u16::try_from(asn);
-        let segment = As2PathSegment::new(AsSequence, [narrow.unwrap_or(AS_TRANS)]);
+        let segment = As2PathSegment::new(AsSequence, vec![narrow.unwrap_or(AS_TRANS); length]);
         let as4_path = narrow.is_err().then(|| As4Path::new(wide));
         (AsPath::As2PathSegments([segment].into()), as4_path)
     }

@@ -136,6 +136,7 @@ fn end_of_rib_follows_all_routes_at_once() {
     let mut it = Simulation::established(65001, &open(90, CAPABILITIES));
     let largest = Attributes {
         large_communities: (0..100).map(|n| [1, 2, n]).collect(),
+        last_resort: true,
         ..Attributes::default()
     };
     it.routes = routes(10_000, largest);

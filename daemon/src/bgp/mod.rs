@@ -1,11 +1,12 @@
 //! Connects the desired state to the BGP speaker (`viaduct-bgp`).
 //!
-//! `plan` computes each peer's routes, `status` reports on the sessions, and `peer_file` lets
-//! `viaduct cleanup` withdraw the routes of a stopped agent.
+//! `plan` computes each peer's routes, `status` reports on the sessions, and `peer_file` stores
+//! them for the next agent and for `viaduct cleanup`.
 //!
-//! A starting agent opens no session until it has all objects and is ready. Until then, routers
-//! keep the previous agent's routes, which an early End-of-RIB would remove.
+//! A starting agent opens no session until it has all objects. Until then, routers keep the
+//! previous agent's routes, which an early End-of-RIB would remove.
 
+mod backends;
 pub(crate) mod peer_file;
 mod plan;
 mod status;
@@ -17,11 +18,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use viaduct_agent::StatusHandle;
-use viaduct_bgp::{Peer, Speaker};
+use viaduct_bgp::{Peer, Routes, Speaker};
 use viaduct_config::{Config, OnExit};
 use viaduct_router::set_tcp_md5_key;
 
-use self::plan::{Inputs, Plan};
+use self::peer_file::Announced;
+use self::plan::{InputTracker, Inputs, Plan, PlannedSession};
 pub(crate) use self::status::BgpStatus;
 use crate::orchestrator::StateSnapshot;
 
@@ -31,7 +33,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(1);
 const DEBOUNCE: Duration = Duration::from_millis(20);
 
 /// The shared handle to this node's BGP sessions.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct BgpManager(Arc<Mutex<Sessions>>);
 
 #[derive(Default)]
@@ -39,16 +41,32 @@ struct Sessions {
     /// The speaker, which starts with the first peer.
     speaker: Option<Speaker>,
     wanted: Plan,
-    /// The plan that the speaker has. It lags behind `wanted` while the node is not ready.
-    applied: Plan,
-    /// The contents of the peer file, once this process has written it.
-    stored: Option<Vec<Peer>>,
+    /// Whether `wanted` comes from a complete set of objects. If not, it is only reported.
+    synced: bool,
+    /// The speaker's sessions. They lag behind `wanted` while the node is not ready.
+    applied: Vec<(Peer, Arc<Routes>)>,
+    /// The summary of `applied`. It starts as the previous agent's.
+    announced: Vec<Announced>,
+    /// Whether the peer file differs from `announced`.
+    unsaved: bool,
     /// The error that keeps the speaker from starting, or the peer file from being written.
     fault: Option<String>,
     withdrawn: bool,
 }
 
 impl BgpManager {
+    /// Loads the previous agent's announcements.
+    pub(crate) fn load(config: &Config) -> Self {
+        let stored = peer_file::load(&config.runtime, &config.node.name);
+        let announced = stored
+            .inspect_err(|why| tracing::warn!("{why}"))
+            .unwrap_or_default();
+        Self(Arc::new(Mutex::new(Sessions {
+            announced,
+            ..Sessions::default()
+        })))
+    }
+
     fn lock(&self) -> MutexGuard<'_, Sessions> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -60,22 +78,25 @@ impl BgpManager {
         agent: StatusHandle,
         is_ready: impl AsyncFn() -> bool,
     ) -> Infallible {
-        let (mut known, mut pending) = (None, false);
+        let (mut known, mut pending) = (None, true);
+        let mut tracker = InputTracker::default();
         loop {
             let state = states.borrow_and_update().clone();
             let config = state.desired.config();
             let is_on = config.bgp.is_some();
-            if state.cluster.as_ref().is_none_or(|it| it.synced) {
-                let inputs = Inputs::new(&state, &agent.get().underlay_addresses);
-                if inputs != known {
-                    let wanted = inputs.as_ref().map(Inputs::plan).unwrap_or_default();
-                    self.lock().wanted = wanted;
-                    pending = true;
-                }
-                // The newest maps share structure with the next ones, which speeds up comparing.
-                known = inputs;
+            let inputs = tracker.update(&state, &agent.get().underlay_addresses);
+            if inputs != known {
+                let wanted = inputs.as_ref().map(Inputs::plan).unwrap_or_default();
+                self.lock().wanted = wanted;
+                pending = true;
+            }
+            // The newest maps share structure with the next ones, which speeds up comparing.
+            known = inputs;
+            let synced = state.cluster.as_ref().is_none_or(|it| it.synced);
+            self.lock().synced = synced;
+            if synced || !is_on {
                 if pending {
-                    pending = !is_ready().await;
+                    pending = is_on && !is_ready().await;
                     self.lock().advance(!pending);
                 }
                 self.lock().apply(config);
@@ -89,17 +110,23 @@ impl BgpManager {
         }
     }
 
-    /// Withdraws all routes if the node stops forwarding when the agent exits.
+    /// Withdraws all routes if the node stops forwarding when the agent exits. A peer whose
+    /// session is down receives no Cease, so it stays in the file for `viaduct cleanup`.
     pub(crate) async fn prepare_exit(&self, config: &Config) {
         if config.slow_path.on_exit != OnExit::Remove {
             return;
         }
         self.lock().withdrawn = true;
+        let mut unreached = self.lock().announced.clone();
+        unreached.retain(|it| !self.lock().is_established(&it.peer));
+        for peer in &mut unreached {
+            peer.prefixes.clear();
+        }
         let speaker = self.lock().speaker.take();
         if let Some(speaker) = speaker {
             speaker.cease().await;
         }
-        if let Err(why) = peer_file::store(&config.runtime, &config.node.name, &[]) {
+        if let Err(why) = peer_file::store(&config.runtime, &config.node.name, &unreached) {
             tracing::warn!("{why}");
         }
     }
@@ -111,12 +138,43 @@ impl BgpManager {
 }
 
 impl Sessions {
-    /// Adopts the wanted plan. A node that is not ready adopts only its withdrawals.
+    fn is_established(&self, peer: &Peer) -> bool {
+        let status = self.speaker.as_ref().and_then(|it| it.status(peer.address));
+        status.is_some_and(|it| it.established.is_some())
+    }
+
+    /// Adopts the wanted plan. A node that is not ready adds no peer and no address.
     fn advance(&mut self, is_ready: bool) {
-        if is_ready {
-            self.applied.clone_from(&self.wanted);
-        } else {
-            self.applied.restrict_to(&self.wanted);
+        let adopt = |planned: &PlannedSession| {
+            let (mut peer, mut routes) = (planned.peer.clone(), Arc::clone(&planned.routes));
+            if !is_ready {
+                let old = self
+                    .announced
+                    .iter()
+                    .find(|it| it.peer.address == peer.address)?;
+                // The underlay addresses may be unknown, and a family without one loses its routes.
+                peer.next_hops = old.peer.next_hops;
+                Arc::make_mut(&mut routes).retain(|prefix, _| old.covers(prefix));
+            }
+            Some((peer, routes))
+        };
+        self.applied = self.wanted.sessions.iter().filter_map(adopt).collect();
+        let new: Vec<_> = self
+            .applied
+            .iter()
+            .map(|(peer, routes)| Announced::new(peer, routes))
+            .collect();
+        self.unsaved |= new != self.announced;
+        for Announced { peer, .. } in std::mem::replace(&mut self.announced, new) {
+            // The speaker sends a removed peer a Cease only on an established session.
+            let is_removed = self.applied.iter().all(|it| it.0.address != peer.address);
+            if is_removed && !self.is_established(&peer) {
+                tokio::spawn(async {
+                    if let Some(why) = peer_file::flush(peer).await {
+                        tracing::warn!("{why}");
+                    }
+                });
+            }
         }
     }
 
@@ -127,25 +185,16 @@ impl Sessions {
     }
 
     fn try_apply(&mut self, config: &Config) -> Result<(), String> {
-        let planned = &self.applied.sessions;
-        let speaker = match &mut self.speaker {
-            Some(speaker) => speaker,
-            // The previous agent's peer file stays valid.
-            None if planned.is_empty() => return Ok(()),
-            none => {
-                let started = Speaker::start(set_tcp_md5_key);
-                none.insert(started.map_err(|why| format!("cannot start BGP: {why}"))?)
-            }
-        };
-        speaker.set(
-            planned
-                .iter()
-                .map(|it| (it.peer.clone(), Arc::clone(&it.routes))),
-        );
-        let peers: Vec<_> = planned.iter().map(|it| it.peer.clone()).collect();
-        if self.stored.as_ref() != Some(&peers) {
-            peer_file::store(&config.runtime, &config.node.name, &peers)?;
-            self.stored = Some(peers);
+        if self.speaker.is_none() && !self.applied.is_empty() {
+            let started = Speaker::start(set_tcp_md5_key);
+            self.speaker = Some(started.map_err(|why| format!("cannot start BGP: {why}"))?);
+        }
+        if let Some(speaker) = &mut self.speaker {
+            speaker.set(self.applied.iter().cloned());
+        }
+        if self.unsaved {
+            peer_file::store(&config.runtime, &config.node.name, &self.announced)?;
+            self.unsaved = false;
         }
         Ok(())
     }

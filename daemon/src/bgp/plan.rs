@@ -7,84 +7,94 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use viaduct_bgp::{Attributes, NextHops, Peer, Routes};
 use viaduct_config::{BgpAdvertisementConfig, BgpConfig, BgpPeerConfig, LoadBalancerConfig};
-use viaduct_model::{Cluster, Node};
+use viaduct_model::{Node, ObjectName, Objects, Service};
 
-use crate::load_balancer::ready_nodes;
+use super::backends::LocalBackends;
 use crate::orchestrator::StateSnapshot;
 
 /// The sessions that this node should have.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(super) struct Plan {
     pub(super) sessions: Vec<PlannedSession>,
     /// The names of the peers that are skipped, because an earlier one has the same address.
     pub(super) duplicates: Vec<String>,
+    /// Whether there are no sessions because this node's Node object is missing.
+    pub(super) lacks_node: bool,
 }
 
-#[derive(Clone)]
 pub(super) struct PlannedSession {
     pub(super) name: String,
     pub(super) peer: Peer,
     pub(super) routes: Arc<Routes>,
 }
 
-impl Plan {
-    /// Removes the sessions and prefixes that `other` lacks.
-    pub(super) fn restrict_to(&mut self, other: &Self) {
-        self.sessions.retain_mut(|session| {
-            let mut others = other.sessions.iter();
-            let Some(other) = others.find(|it| it.peer.address == session.peer.address) else {
-                return false;
-            };
-            Arc::make_mut(&mut session.routes)
-                .retain(|prefix, _| other.routes.contains_key(prefix));
-            true
-        });
-    }
-}
-
-/// Everything on which the [`Plan`] depends.
+/// Everything on which the [`Plan`] depends. Changes to other nodes and their endpoints leave it
+/// equal.
 #[derive(PartialEq)]
 pub(super) struct Inputs {
     bgp: BgpConfig,
     balancer: Option<LoadBalancerConfig>,
-    node_name: String,
+    /// This node, or `None` if it has been deleted.
+    node: Option<Arc<Node>>,
     pod_cidrs: Vec<IpNet>,
     next_hops: NextHops,
-    /// The Nodes, the EndpointSlices, and the Services with the addresses that they may use.
-    cluster: Cluster,
+    /// The Services, with the addresses that they may use.
+    services: Objects<ObjectName, Service>,
+    /// The `externalTrafficPolicy: Local` Services with a ready backend here.
+    served: BTreeSet<ObjectName>,
 }
 
-impl Inputs {
+/// Extracts the [`Inputs`] from successive states.
+#[derive(Default)]
+pub(super) struct InputTracker {
+    backends: LocalBackends,
+    /// Whether a missing Node counts as deleted. Manifests need not have one.
+    expects_node: bool,
+}
+
+impl InputTracker {
     /// Collects the inputs for a node with these underlay addresses. Returns `None` if BGP is off.
-    pub(super) fn new(state: &StateSnapshot, addresses: &[IpAddr]) -> Option<Self> {
+    pub(super) fn update(&mut self, state: &StateSnapshot, addresses: &[IpAddr]) -> Option<Inputs> {
         let config = state.desired.config();
         let bgp = config.bgp.clone()?;
-        let cluster = state.cluster.as_ref().map(|it| Cluster {
-            nodes: it.cluster.nodes.clone(),
-            slices: it.cluster.slices.clone(),
-            services: state.assigned.services.clone(),
-            ..Cluster::default()
-        });
-        Some(Self {
+        let pod_cidrs = config.networks.first()?.pod_prefixes.clone();
+        let (mut node, mut served) = (None, BTreeSet::new());
+        if let Some(source) = &state.cluster {
+            node = source.cluster.nodes.get(&config.node.name).cloned();
+            self.expects_node |= node.is_some() || (source.synced && config.has_api_servers());
+            // A stale cache lists the pods from before a reboot. `hostNetwork` pods never attach.
+            let exists = |address: &IpAddr| {
+                source.stale_since.is_none()
+                    || !pod_cidrs.iter().any(|it| it.contains(address))
+                    || config.pods.iter().any(|it| it.addresses.contains(address))
+            };
+            served = self
+                .backends
+                .served(&source.cluster, &config.node.name, exists);
+        }
+        Some(Inputs {
             bgp,
             balancer: config.load_balancer.clone(),
-            node_name: config.node.name.clone(),
-            pod_cidrs: config.networks.first()?.pod_prefixes.clone(),
+            node: node.or_else(|| (!self.expects_node).then(Arc::default)),
+            pod_cidrs,
             next_hops: addresses
                 .iter()
                 .copied()
                 .rfold(NextHops::default(), NextHops::with),
-            cluster: cluster.unwrap_or_default(),
+            services: state.assigned.services.clone(),
+            served,
         })
     }
+}
 
+impl Inputs {
     pub(super) fn plan(&self) -> Plan {
-        let node = self
-            .cluster
-            .nodes
-            .get(&self.node_name)
-            .cloned()
-            .unwrap_or_default();
+        let Some(node) = &self.node else {
+            return Plan {
+                lacks_node: true,
+                ..Plan::default()
+            };
+        };
         let unserved = self.unserved_addresses();
         let mut plan = Plan::default();
         for peer in self
@@ -104,7 +114,7 @@ impl Inputs {
             plan.sessions.push(PlannedSession {
                 name: peer.name.clone(),
                 peer: settings(peer, self.next_hops),
-                routes: Arc::new(self.routes(peer, &node, &unserved)),
+                routes: Arc::new(self.routes(peer, node, &unserved)),
             });
         }
         plan
@@ -112,13 +122,8 @@ impl Inputs {
 
     /// Returns the IPs of the `externalTrafficPolicy: Local` Services without a ready backend here.
     fn unserved_addresses(&self) -> BTreeSet<IpAddr> {
-        let ready = ready_nodes(&self.cluster);
-        let unserved = self.cluster.services.iter().filter(|(name, service)| {
-            service.local_outside
-                && service.balancing.is_some()
-                && !ready
-                    .get(name)
-                    .is_some_and(|it| it.contains(&*self.node_name))
+        let unserved = self.services.iter().filter(|(name, service)| {
+            service.local_outside && service.balancing.is_some() && !self.served.contains(*name)
         });
         unserved
             .flat_map(|(_, it)| it.balanced.iter().copied())
@@ -128,24 +133,21 @@ impl Inputs {
     fn routes(&self, peer: &BgpPeerConfig, node: &Node, unserved: &BTreeSet<IpAddr>) -> Routes {
         let mut routes = Routes::new();
         for advertisement in &self.bgp.advertisements {
-            let selects = |node: &Node| {
-                (advertisement.peers.is_empty() || advertisement.peers.contains(&peer.name))
-                    && peer.node_selectors.matches(&node.labels)
-                    && advertisement.node_selectors.matches(&node.labels)
-                    && (advertisement.pod_cidrs || !self.is_excluded(node))
-            };
-            if !selects(node) {
-                continue;
+            let is_selected = (advertisement.peers.is_empty()
+                || advertisement.peers.contains(&peer.name))
+                && advertisement.node_selectors.matches(&node.labels);
+            if is_selected && advertisement.pod_cidrs {
+                add_routes(&mut routes, self.pod_cidrs.clone(), advertisement, false);
+            } else if is_selected && !self.is_excluded(node) {
+                // A draining node does not withdraw: only the router knows whether another node
+                // has a session. `Local` Services follow their backends.
+                for (local, last_resort) in
+                    [(true, false), (false, node.unschedulable || node.leaving)]
+                {
+                    let prefixes = self.service_prefixes(advertisement, unserved, local);
+                    add_routes(&mut routes, prefixes, advertisement, last_resort);
+                }
             }
-            let prefixes = if advertisement.pod_cidrs {
-                self.pod_cidrs.clone()
-            } else {
-                // Cordoning the last node that announces to this peer must not cause an outage.
-                let mut nodes = self.cluster.nodes.values();
-                let drained = is_draining(node) && nodes.any(|it| can_take_over(it) && selects(it));
-                self.service_prefixes(advertisement, unserved, drained)
-            };
-            add_routes(&mut routes, prefixes, advertisement);
         }
         routes
     }
@@ -158,21 +160,20 @@ impl Inputs {
                 .is_some_and(|it| it.ignore_exclude_label)
     }
 
-    /// Returns the prefixes of an advertisement's load-balancer IPs. A `drained` node keeps only
-    /// those of `Local` Services, which follow their backends.
+    /// Returns the prefixes of an advertisement's `Local` Services, or those of its other Services.
     fn service_prefixes(
         &self,
         advertisement: &BgpAdvertisementConfig,
         unserved: &BTreeSet<IpAddr>,
-        drained: bool,
+        local: bool,
     ) -> Vec<IpNet> {
         let pools = self.balancer.iter().flat_map(|it| &it.pools);
         let pools = pools.filter(|it| advertisement.has_pool(&it.name));
         let ranges: Vec<_> = pools.flat_map(|it| &it.addresses).collect();
-        let services = self.cluster.services.values().filter(|service| {
+        let services = self.services.values().filter(|service| {
             let request = service.balancing.as_ref();
-            request.is_some_and(|it| advertisement.service_selectors.matches(&it.labels))
-                && (service.local_outside || !drained)
+            service.local_outside == local
+                && request.is_some_and(|it| advertisement.service_selectors.matches(&it.labels))
         });
         let mut prefixes = Vec::new();
         for service in services {
@@ -191,23 +192,19 @@ impl Inputs {
     }
 }
 
-fn is_draining(node: &Node) -> bool {
-    node.unschedulable || node.leaving
-}
-
-/// Returns whether a node is in service. flannel's VTEP annotations have no port.
-fn can_take_over(node: &Node) -> bool {
-    let runs_viaduct = node.vtep.as_ref().is_some_and(|it| it.port.is_some());
-    runs_viaduct && !is_draining(node) && node.ready != Some(false) && node.network != Some(false)
-}
-
 /// Adds an advertisement's routes. A prefix of several advertisements gets all their communities,
 /// and the highest local preference.
-fn add_routes(routes: &mut Routes, prefixes: Vec<IpNet>, advertisement: &BgpAdvertisementConfig) {
+fn add_routes(
+    routes: &mut Routes,
+    prefixes: Vec<IpNet>,
+    advertisement: &BgpAdvertisementConfig,
+    last_resort: bool,
+) {
     let new = Arc::new(Attributes {
         communities: advertisement.communities.clone(),
         large_communities: advertisement.large_communities.clone(),
         local_pref: advertisement.local_pref,
+        last_resort,
     });
     for prefix in prefixes {
         let known = routes.entry(prefix).or_insert_with(|| Arc::clone(&new));

@@ -15,7 +15,12 @@ pub(crate) struct BgpStatus {
 }
 
 pub(super) fn of(state: &Sessions) -> BgpStatus {
-    let waiting = || SessionStatus::down("this node is not ready");
+    let cause = if state.synced {
+        "this node is not ready"
+    } else {
+        "the agent waits for the cluster's objects"
+    };
+    let waiting = || SessionStatus::down(cause);
     let all = state.wanted.sessions.iter().map(|planned| {
         let status = state
             .speaker
@@ -31,6 +36,19 @@ pub(super) fn of(state: &Sessions) -> BgpStatus {
             let fix = "compare [[bgp.peers]] with the router's settings; the agent keeps retrying";
             problems.push((text, Some(fix)));
         }
+        let wants_restart = planned.peer.restart_time.is_some();
+        if status.established.is_some() && wants_restart && !status.graceful_restart {
+            let text = format!(
+                "the BGP peer {} lacks graceful restart: restarting the agent removes the routes",
+                planned.name
+            );
+            let fix = "enable graceful restart on the router, or set `graceful_restart = false`";
+            problems.push((text, Some(fix)));
+        }
+    }
+    if state.wanted.lacks_node {
+        let text = "nothing is announced by BGP: this node has no Node object";
+        problems.push((text.to_owned(), Some("register the node again")));
     }
     for name in &state.wanted.duplicates {
         let text = format!("the BGP peer {name} is skipped: an earlier peer has the same address");

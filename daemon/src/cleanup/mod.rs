@@ -83,6 +83,7 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
             runtime.lock_path(node),
             pins.clone(),
             commands.clone(),
+            peer_file::path(runtime, node),
         ];
         let known =
             files.iter().any(|file| file.exists()) || !attached_program_ids(&pins).is_empty();

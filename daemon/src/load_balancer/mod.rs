@@ -279,7 +279,7 @@ pub(crate) fn node_assignment(
 
 /// For each Service with `externalTrafficPolicy: Local`, returns the nodes on which the Service has
 /// a ready endpoint.
-pub(crate) fn ready_nodes(cluster: &Cluster) -> BTreeMap<ObjectName, BTreeSet<&str>> {
+fn ready_nodes(cluster: &Cluster) -> BTreeMap<ObjectName, BTreeSet<&str>> {
     let mut ready = BTreeMap::<_, BTreeSet<_>>::new();
     for (name, slice) in &cluster.slices {
         let service = ObjectName {

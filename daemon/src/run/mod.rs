@@ -226,7 +226,7 @@ async fn serve(
         gossip: handle,
         services: services.clone(),
         encryption: encryption.clone(),
-        bgp: BgpManager::default(),
+        bgp: BgpManager::load(config),
         health: ProblemList::default(),
         metrics: ProblemList::default(),
         page: ProblemList::default(),

@@ -57,9 +57,13 @@ pub(super) fn check(verdicts: &mut Verdicts, config: &Config, replaces_metallb: 
         return;
     }
     if advertisements.is_empty() {
-        verdicts.note(
-            "no BGP advertisement is translated, so Viaduct announces every load-balancer IP",
+        return verdicts.note(
+            "no BGP advertisement is translated, so the chart values have no `bgp`: peers alone \
+             would receive every load-balancer IP",
         );
+    }
+    if config.load_balancer.is_none() && advertisements.iter().any(|it| it["podCIDRs"] != true) {
+        verdicts.note("the BGP advertisements need pools in [load_balancer], and none is known");
     }
     verdicts.values["bgp"] = json!({ "peers": peers, "advertisements": advertisements });
 }
@@ -123,7 +127,12 @@ impl Translation<'_> {
             return self.verdicts.add(index, finding(Verdict::Differs, texts));
         }
         let advertisement = without_empty(advertisement);
-        match self.parse(&(tables + &table("advertisements", &advertisement))) {
+        let mut checked = advertisement.clone();
+        // These fields cannot be checked without the pools.
+        if let (None, Some(fields)) = (&self.config.load_balancer, checked.as_object_mut()) {
+            fields.retain(|key, _| key != "ipAddressPools" && !key.starts_with("aggregation"));
+        }
+        match self.parse(&(tables + &table("advertisements", &checked))) {
             Ok(parsed) => {
                 self.compare(index, |it| {
                     it.advertisements.contains(&parsed.advertisements[0])
