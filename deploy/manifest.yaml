@@ -67,7 +67,7 @@ rules:
     verbs: [list, watch]
   # The agent reports the policies of other networks. It enforces Cilium's with `policies.cilium`.
   - apiGroups: [cilium.io]
-    resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies]
+    resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies, ciliumcidrgroups]
     verbs: [list, watch]
   - apiGroups: [crd.projectcalico.org]
     resources: [networkpolicies, globalnetworkpolicies]

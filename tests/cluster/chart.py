@@ -32,7 +32,7 @@ SERVICES = SLICES | {"services list", "services watch"}
 # The permissions that each value adds to those of an agent without policies.
 AGENT_NEEDS = {
     "policies.enabled=true": SERVICES,
-    "policies.enabled=true,policies.cilium=true": SERVICES | {"ciliumcidrgroups list", "ciliumcidrgroups watch"},
+    "policies.enabled=true,policies.cilium=true": SERVICES,
     "services.enabled=true": SERVICES,
     "dns.enabled=true": SERVICES,
     "encryption.enabled=true": SERVICES,

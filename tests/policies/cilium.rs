@@ -291,3 +291,49 @@ fn icmp_rules_are_audited_enforced_explained_and_turned_off() {
         assert!(output.contains("policies.cilium"), "{output}");
     }
 }
+
+#[test]
+fn an_unlisted_address_of_the_node_is_host_and_not_world() {
+    let cluster = start();
+    let vip = "198.51.100.7";
+    cluster.nodes[0]
+        .namespace
+        .ip(&[&format!("address add {vip}/32 dev lo")]);
+    let db = &cluster.pods[0].namespace;
+    db.await_ping(vip);
+    for (entity, others, replies) in [("world", "world4 world6", 0), ("host", "", 1)] {
+        let rules = format!("egress: [{{toEntities: [{entity}]}}]");
+        cluster.bed.manifest("policy.yaml", &policy("", &rules));
+        await_pings(&cluster, others);
+        wait_for(entity, || db.ping_with(&["-W", "1"], vip, 1, 56) == replies);
+        let (_, reason) = cluster.agents[0].command(&format!("policy why shop/db {vip} icmp"));
+        assert_eq!(reason.starts_with("allowed"), replies == 1, "{reason}");
+    }
+}
+
+#[test]
+fn beside_kube_proxy_status_reports_snat_but_no_oversized_service() {
+    let cluster = start();
+    let ports: Vec<_> = (1..=500)
+        .map(|it| json!({ "name": format!("p{it}"), "port": it }))
+        .collect();
+    let ips: Vec<_> = (1..=250).map(|it| format!("198.51.100.{it}")).collect();
+    let big = json!({ "clusterIP": "10.96.0.8", "externalIPs": ips, "ports": ports });
+    let db = json!({
+        "clusterIP": "10.96.0.9", "type": "NodePort", "selector": { "app": "db" },
+        "ports": [{ "port": 80, "nodePort": 30080 }],
+    });
+    let [big, db] = [("big", big), ("db", db)].map(|(name, spec)| {
+        let metadata = json!({ "name": name, "namespace": "shop" });
+        json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec })
+    });
+    let policy = policy("", "ingressDeny: [{fromEntities: [world]}]");
+    cluster
+        .bed
+        .manifest("policy.yaml", &format!("{policy}---\n{big}\n---\n{db}"));
+    wait_for("the report", || {
+        let (_, status) = cluster.agents[0].command("status");
+        assert!(!status.contains("Service is refused"), "{status}");
+        status.contains("clients of Service shop/db")
+    });
+}

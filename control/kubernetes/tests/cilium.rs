@@ -8,7 +8,7 @@ use viaduct_kubernetes::{
     ClusterCacheFile, ManifestConsumer, ManifestDirectory, Manifests, decode_manifest,
     read_cluster_cache,
 };
-use viaduct_model::{Admission, Cluster};
+use viaduct_model::{Admission, Cluster, Endpoint, EndpointSlice, ObjectName};
 use viaduct_policy::{Connection, ConnectionEnd, PolicyCompiler, policies, why};
 
 const OBJECTS: &str = "
@@ -17,7 +17,7 @@ kind: PodList
 items:
 - {metadata: {name: db, namespace: shop}, status: {podIP: 10.0.1.2}}
 - {metadata: {name: web, namespace: shop}, status: {podIP: 10.0.1.3}}
-- {metadata: {name: dns, namespace: kube-system, labels: {k8s-app: kube-dns}}, status: {podIP: 10.0.1.4}}
+- {metadata: {name: dns, namespace: kube-system, labels: {k8s-app: kube-dns, a: b, c: d}}, status: {podIP: 10.0.1.4}}
 - {metadata: {name: proxy, namespace: viaduct, labels: {app: proxy}}, status: {podIP: 10.0.1.5}}
 ---
 apiVersion: v1
@@ -32,7 +32,7 @@ items:
 apiVersion: v1
 kind: ServiceList
 items:
-- {metadata: {name: kube-dns, namespace: kube-system}, spec: {selector: {k8s-app: kube-dns}}}
+- {metadata: {name: kube-dns, namespace: kube-system}, spec: {selector: {k8s-app: kube-dns, a: b}}}
 - {metadata: {name: viaduct-ingress, namespace: viaduct}, spec: {selector: {app: proxy}}}
 ---
 apiVersion: discovery.k8s.io/v1
@@ -193,6 +193,33 @@ fn the_nodes_dns_server_counts_as_the_dns_pods() {
         ("egress: [{toEntities: [host]}]", [false, true]),
         ("egress: [{toEntities: [world]}]", [false, false]),
         (
+            "egress: [{toEndpoints: [{matchLabels: {io.kubernetes.pod.namespace: kube-system, c: d}}]}]",
+            [true, false],
+        ),
+        (
+            "egress: [{toEndpoints: [{matchLabels: {io.kubernetes.pod.namespace: kube-system, \
+             io.cilium.k8s.policy.serviceaccount: coredns}}]}]",
+            [true, false],
+        ),
+        (
+            "egress: [{toServices: [{k8sService: {serviceName: kube-dns}}]}]",
+            [true, false],
+        ),
+        ("egress: [{toCIDR: [169.254.20.10/32]}]", [true, false]),
+        (
+            "egress: [{toEntities: [host], toPorts: [{ports: [{port: '53'}]}]}]",
+            [true, false],
+        ),
+        (
+            "egress: [{toEndpoints: [{matchLabels: {io.kubernetes.pod.namespace: kube-system, c: e}}]}]",
+            [false, false],
+        ),
+        (
+            "egress: [{toEntities: [all]}], \
+             egressDeny: [{toEntities: [host], toPorts: [{ports: [{port: '53'}]}]}]",
+            [true, true],
+        ),
+        (
             "egress: [{toEntities: [cluster]}], egressDeny: [{toEntities: [host, world]}]",
             [true, false],
         ),
@@ -226,6 +253,13 @@ fn references_follow_their_objects() {
             "1.3}, spec: {serviceAccountName: new}",
             "web host remote",
         ),
+        // Both Nodes have one address, and then only the second.
+        (
+            "address: 192.0.2.1",
+            "address: 192.0.2.50",
+            "web host remote",
+        ),
+        ("address: 192.0.2.50", "address: 192.0.2.2", "web host"),
     ] {
         text = text.replacen(from, to, 1);
         let mut cluster = decode_manifest(&text).expect("valid");
@@ -243,7 +277,7 @@ fn oversized_policies_fail_closed() {
         ("{toFQDNs: [%]}", "{matchName: a}", 2_500, "domain names"),
         ("{toFQDNs: [%]}", "{matchPattern: 'a*'}", 250, "wildcards"),
         ("{toEntities: [%]}", "kube-apiserver", 250, "references"),
-        ("{toCIDRSet: [%]}", "{cidrGroupRef: lan}", 124, "CIDRs"),
+        ("{toCIDRSet: [%]}", "{cidrGroupRef: lan}", 125, "CIDRs"),
     ] {
         for (count, peers, report) in [(limit, "all", ""), (limit + 1, "", unit)] {
             let rules = rule.replace('%', &vec![item; count].join(", "));
@@ -324,5 +358,107 @@ fn version_4_of_the_cache_holds_ciliums_objects() {
         let (mut cluster, _) = read_cluster_cache(&file).expect("a cache");
         Admission::default().apply(&mut cluster);
         assert_eq!(reached(&cluster), "proxy remote world");
+    }
+}
+
+/// Returns the objects with `policy`, and a selectorless Service `big` in `namespace`.
+fn with_big_service(policy: &str, namespace: &str, endpoints: u32) -> Cluster {
+    let mut cluster = decode_manifest(&format!("{OBJECTS}{policy}")).expect("valid");
+    let [namespace, name] = [namespace, "big"].map(Arc::from);
+    let name = ObjectName { namespace, name };
+    let mut slice = EndpointSlice::clone(cluster.slices.values().next().expect("a slice"));
+    let endpoints = (0..endpoints).map(|it| Endpoint {
+        address: it.to_be_bytes().into(),
+        ..slice.endpoints[0].clone()
+    });
+    (slice.endpoints, slice.service) = (endpoints.collect(), "big".into());
+    cluster.slices.insert(name.clone(), slice.into());
+    cluster.services.insert(name, Arc::default());
+    cluster
+}
+
+#[test]
+fn only_admitted_policies_copy_endpoints() {
+    let one = egress("{toServices: [{k8sService: {serviceName: big}}]}");
+    let all: Vec<_> = (0..2_000)
+        .map(|it| one.replace("one", &format!("p{it:04}")))
+        .collect();
+    let mut source = with_big_service(&all.concat(), "shop", 24_000);
+    let mut admission = Admission::default();
+    for _ in 0..2 {
+        let mut cluster = source.clone();
+        admission.apply(&mut cluster);
+        let rules = cluster.cilium.policies().flat_map(|it| it.1.rules());
+        assert_eq!(rules.map(|it| it.resolved.len()).sum::<usize>(), 96_000);
+        assert_eq!(
+            cluster.refused_policies().count(),
+            source.policy_count() - 4
+        );
+        source.cilium.namespaced = source.cilium.namespaced.without_min().1;
+    }
+}
+
+#[test]
+fn another_namespace_cannot_get_a_policy_refused() {
+    let all = "[{toServices: [{k8sServiceSelector: {selector: {}}}]}]";
+    for (spec, peers) in [
+        ("spec: {@, egress: %}", "dns"),
+        (
+            "! spec: {@, egress: [{toEntities: [cluster]}], egressDeny: %}",
+            "web host remote",
+        ),
+    ] {
+        let mut cluster = with_big_service(&policy(&spec.replace('%', all)), "viaduct", 99_975);
+        Admission::default().apply(&mut cluster);
+        assert_eq!(reached(&cluster), peers);
+        let problems = cluster.policy_problems(true);
+        assert!(matches!(&problems[..], [it] if it.cause.contains("namespace viaduct")));
+    }
+}
+
+#[test]
+fn the_specs_of_a_refused_policy_are_merged() {
+    for (namespace, peers) in [("shop", ""), ("bank", "all")] {
+        let spec =
+            "{endpointSelector: {matchLabels: {io.kubernetes.pod.namespace: %}}, egress: [{}]}";
+        let specs: Vec<_> = (0..1_001)
+            .map(|it| spec.replace('%', &format!("{namespace}, app: a{it}")))
+            .collect();
+        let cluster = cluster(&policy(&format!("! specs: [{}]", specs.join(", "))));
+        assert!(cluster.cilium.policies().map(|it| it.1.specs.len()).eq([1]));
+        assert_eq!(reached(&cluster), peers);
+    }
+}
+
+#[test]
+fn snat_is_reported_only_where_it_can_admit_a_client() {
+    let text = policy("spec: {@, ingressDeny: [{fromEntities: [world]}]}")
+        + "---
+apiVersion: v1
+kind: Service
+metadata: {name: db, namespace: shop}
+spec: {clusterIP: 10.96.0.9, type: NodePort, ports: [{nodePort: 30080, port: 80}]}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: db, namespace: shop, labels: {kubernetes.io/service-name: db}}
+addressType: IPv4
+ports: [{port: 80}]
+endpoints: [{addresses: [10.0.1.2], targetRef: {kind: Pod, name: db, namespace: shop}}]
+";
+    let deny = "Deny: [{fromEntities: [world";
+    for (from, to, count) in [
+        ("", "", 1),
+        (deny, ": [{fromEntities: [kube-apiserver", 1),
+        (deny, ": [{fromEntities: [cluster, world", 0),
+        ("[world]", "[world, remote-node]", 0),
+        ("[world]", "[world], toPorts: [{ports: [{port: '81'}]}]", 0),
+        ("Selector: {}", "Selector: {matchLabels: {a: b}}", 0),
+        ("one, namespace: shop", "one, namespace: bank", 0),
+        ("NodePort,", "NodePort, externalTrafficPolicy: Local,", 0),
+        ("type: NodePort, ports: [{nodePort: 30080, ", "ports: [{", 0),
+    ] {
+        let problems = cluster(&text.replacen(from, to, 1)).snat_problems();
+        assert_eq!(problems.len(), count, "{to}");
     }
 }

@@ -13,6 +13,8 @@ use crate::selector::{Labels, Selector};
 
 /// Cilium's API group.
 pub const GROUP: &str = "cilium.io";
+/// The most omitted namespaces that are reported for one policy.
+const MAX_OMISSIONS: usize = 20;
 
 /// Cilium's objects in a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,6 +44,9 @@ pub struct CiliumPolicy {
     pub mistakes: Vec<Mistake>,
     /// The size limit that the policy exceeds, if any.
     pub refusal: Option<String>,
+    /// The namespaces whose Services are too large to resolve.
+    #[serde(skip)]
+    pub omitted: Vec<String>,
 }
 
 /// An invalid or unsupported part of a policy. The texts are those of a [`Problem`].
@@ -211,6 +216,15 @@ impl CiliumObjects {
                     &it.cause,
                     &it.effect,
                     fix,
+                )
+            }));
+            all.extend(policy.omitted.iter().take(MAX_OMISSIONS).map(|it| {
+                Problem::new(
+                    policy.reference(name),
+                    "toServices",
+                    format!("the Services of namespace {it} exceed a size limit"),
+                    "they match nothing, except that deny rules deny all pods of that namespace",
+                    "select fewer Services; docs/limits.md lists the limits",
                 )
             }));
             let mut references = policy.rules().flat_map(|it| &it.references);

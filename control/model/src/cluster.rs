@@ -46,6 +46,8 @@ pub struct Cluster {
     pub name_servers: Arc<[IpAddr]>,
     /// The CIDRs of all pods, from the configuration. If empty, the Nodes' podCIDRs count.
     pub pod_cidrs: Arc<[IpNet]>,
+    /// This node's name and its interfaces' addresses, which its Node may not list.
+    pub host: (String, Vec<IpAddr>),
 }
 
 fn filtered<K: Ord + Clone, V>(

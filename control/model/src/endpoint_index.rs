@@ -1,4 +1,4 @@
-//! Looks up the endpoints of a Service port, for the ingress proxy.
+//! Looks up the endpoints of a Service port.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -41,6 +41,12 @@ impl<'a> EndpointIndex<'a> {
             slices.entry(of).or_default().push(&**slice);
         }
         Self { cluster, slices }
+    }
+
+    pub(crate) fn slices(&self, [namespace, service]: [&'a str; 2]) -> &[&'a EndpointSlice] {
+        self.slices
+            .get(&(namespace, service))
+            .map_or(&[], Vec::as_slice)
     }
 
     /// Returns the ready endpoints of a Service port. If none is ready, falls back to those that

@@ -13,6 +13,7 @@
 
 mod admission;
 pub mod cilium;
+mod cilium_snat;
 mod cluster;
 mod cluster_network_policy;
 mod endpoint_index;

@@ -248,7 +248,7 @@ impl<'a> SelectingPolicies<'a> {
             let own = own.into_iter().flatten();
             let mut allowed: Vec<_> = own.flat_map(|it| compiler.standard(it)).collect();
             for rule in cilium().flat_map(|it| &it.allow) {
-                allowed.extend(compiler.cilium(rule));
+                allowed.extend(compiler.cilium(rule, false));
                 rules.dns_filters.extend(compiler.dns_filters(rule));
             }
             // Consecutive rules with equal exclusions can share nftables sets.
@@ -316,18 +316,7 @@ impl RuleCompiler<'_> {
     pub(crate) fn egress(&mut self, rule: &PolicyRule, policy_namespace: &str) -> Vec<RuleMatch> {
         let mut allowed = self.egress_to_pods(rule, policy_namespace);
         let servers = self.0.name_servers(rule.peers.as_deref(), policy_namespace);
-        let ports = dns_ports(rule.ports.as_deref());
-        if !ports.is_empty() && !servers.is_empty() {
-            let peers = servers.iter().map(|server| PolicyPeers::Block {
-                prefix: (*server).into(),
-                except: Vec::new(),
-            });
-            allowed.push(RuleMatch {
-                peers: peers.collect(),
-                ports: Some(ports),
-                ..RuleMatch::default()
-            });
-        }
+        allowed.extend(dns_match(servers, rule.ports.as_deref()));
         allowed
     }
 
@@ -453,6 +442,20 @@ fn resolve_ports(ports: &[RulePort], named: &[NamedPort]) -> Vec<PolicyPortRange
         }
     }
     ranges
+}
+
+/// Returns the match for the DNS queries to `servers` that `ports` includes.
+fn dns_match(servers: &[IpAddr], ports: Option<&[RulePort]>) -> Option<RuleMatch> {
+    let ports = dns_ports(ports);
+    let peers = servers.iter().map(|server| PolicyPeers::Block {
+        prefix: (*server).into(),
+        except: Vec::new(),
+    });
+    (!ports.is_empty() && !servers.is_empty()).then(|| RuleMatch {
+        peers: peers.collect(),
+        ports: Some(ports),
+        ..RuleMatch::default()
+    })
 }
 
 /// Returns the DNS ports (53 over UDP and TCP) that `ports` includes. `ports` can refer to them by

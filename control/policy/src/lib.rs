@@ -12,6 +12,7 @@
 
 mod address_ranges;
 mod compiler;
+mod dns_pods;
 pub mod domains;
 mod dry_run;
 mod matrix;

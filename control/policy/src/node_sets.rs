@@ -1,9 +1,12 @@
 //! The addresses by which policies identify nodes.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use imbl::OrdSet;
 use ipnet::IpNet;
+use viaduct_fib::changes;
 use viaduct_model::{Node, Objects, Selector};
 
 /// A selection of nodes that a rule refers to.
@@ -30,6 +33,36 @@ impl NodeSet {
         match self {
             Self::Listed(_) => nodes.flat_map(|it| it.1.ips().listed()).collect(),
             _ => nodes.flat_map(|it| all_addresses(it.1)).collect(),
+        }
+    }
+}
+
+/// The addresses of the Nodes that have changed, and all Nodes that have one of them.
+pub(crate) struct NodeChange {
+    addresses: BTreeSet<IpAddr>,
+    owners: Objects<String, Node>,
+}
+
+impl NodeChange {
+    pub(crate) fn new(old: &Objects<String, Node>, new: &Objects<String, Node>) -> Self {
+        let changed = changes(old, new).flat_map(|it| it.1.into_iter().chain(it.2));
+        let addresses: BTreeSet<_> = changed.flat_map(|it| all_addresses(it)).collect();
+        let owners = new
+            .iter()
+            .filter(|it| all_addresses(it.1).any(|it| addresses.contains(&it)));
+        let owners = owners.map(|it| (it.0.clone(), Arc::clone(it.1))).collect();
+        Self { addresses, owners }
+    }
+
+    /// Updates the `members` of `set`.
+    pub(crate) fn apply(&self, set: &NodeSet, members: &mut OrdSet<IpAddr>) {
+        let selected = set.addresses(&self.owners);
+        for address in &self.addresses {
+            match (members.contains(address), selected.contains(address)) {
+                (false, true) => members.insert(*address),
+                (true, false) => members.remove(address),
+                _ => None,
+            };
         }
     }
 }

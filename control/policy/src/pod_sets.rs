@@ -9,16 +9,13 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use viaduct_fib::{PodSets, Protocol, changes};
 use viaduct_model::{
-    Cluster, Labels, NAMESPACE_NAME_LABEL, NamedPort, Namespace, Node, ObjectName, Objects, Pod,
-    RulePeer, Selector,
+    Cluster, DNS_SERVICE, Labels, NAMESPACE_NAME_LABEL, NamedPort, Namespace, Node, ObjectName,
+    Objects, Pod, RulePeer, Selector,
 };
 
 use crate::address_ranges::AddressRanges;
-use crate::node_sets::{NodeSet, NodeSource, node_sources};
-
-/// The namespace, label key and label value of the cluster's DNS pods, in every Kubernetes
-/// distribution.
-const DNS_PODS: (&str, &str, &str) = ("kube-system", "k8s-app", "kube-dns");
+use crate::dns_pods::DnsPods;
+use crate::node_sets::{NodeChange, NodeSet, NodeSource, node_sources};
 
 /// Returns whether a pod has its own IPs, by which policies can identify it. A `hostNetwork` pod
 /// has no IPs of its own.
@@ -168,6 +165,9 @@ pub(crate) struct PodIndex {
     /// The nodes' source addresses. A node sends to remote pods from an address in its own podCIDR.
     node_sources: Vec<NodeSource>,
     pub(crate) name_servers: Arc<[IpAddr]>,
+    dns_pods: DnsPods,
+    /// The value of [`Cluster::host`].
+    pub(crate) host: (String, Vec<IpAddr>),
     /// The CIDRs of all pods.
     pub(crate) pod_cidrs: Arc<[IpNet]>,
     /// The node selectors that policy rules refer to. Each selector is stored with a flag that is
@@ -189,14 +189,13 @@ impl PodIndex {
 
     /// Returns whether `peer` selects the cluster's DNS pods, possibly among others.
     fn selects_dns_pods(&self, peer: &RulePeer, policy_namespace: &str) -> bool {
-        let (namespace, key, value) = DNS_PODS;
-        let labels = Labels::from([(key.to_owned(), value.to_owned())]);
+        let [namespace, _] = DNS_SERVICE;
         match peer {
             RulePeer::Pods { namespaces, pods } => {
                 let there = (namespaces.as_ref()).map_or(policy_namespace == namespace, |it| {
                     self.selects_namespace(it, namespace)
                 });
-                there && pods.selects(&labels, false)
+                there && self.dns_pods.any_matches(pods)
             }
             RulePeer::Block { .. } | RulePeer::Nodes(_) | RulePeer::Domains(_) => false,
         }
@@ -244,7 +243,9 @@ impl PodIndex {
     /// Updates the address sets from a new cluster snapshot. Returns whether the policy rules must
     /// also be recompiled.
     pub(crate) fn update(&mut self, cluster: &Cluster) -> bool {
-        let other_servers = self.name_servers != cluster.name_servers;
+        let other_servers =
+            self.dns_pods.update(cluster) || self.name_servers != cluster.name_servers;
+        let other_host = std::mem::replace(&mut self.host, cluster.host.clone()) != self.host;
         self.name_servers.clone_from(&cluster.name_servers);
         let other_cidrs =
             std::mem::replace(&mut self.pod_cidrs, pod_cidrs(cluster)) != self.pod_cidrs;
@@ -254,9 +255,9 @@ impl PodIndex {
             let senders = node_sources(&self.nodes);
             other_senders = senders != self.node_sources;
             self.node_sources = senders;
-            for (key, (selector, _)) in &self.node_sets {
-                self.members
-                    .insert(Arc::clone(key), selector.addresses(&self.nodes));
+            let change = NodeChange::new(&nodes, &self.nodes);
+            for (key, (set, _)) in &self.node_sets {
+                change.apply(set, self.members.entry(Arc::clone(key)).or_default());
             }
         }
         if self.update_namespaces(&cluster.namespaces) {
@@ -267,6 +268,8 @@ impl PodIndex {
                 nodes: cluster.nodes.clone(),
                 node_sources: take(&mut self.node_sources),
                 name_servers: cluster.name_servers.clone(),
+                dns_pods: take(&mut self.dns_pods),
+                host: take(&mut self.host),
                 pod_cidrs: take(&mut self.pod_cidrs),
                 namespaces,
                 labels,
@@ -285,7 +288,7 @@ impl PodIndex {
                 other_ports |= self.apply_pod_change(&name.namespace, pods);
             }
         }
-        other_ports || other_servers || other_senders || other_cidrs
+        other_ports || other_servers || other_senders || other_cidrs || other_host
     }
 
     /// Updates the stored namespace labels. Returns whether any of the changed namespaces contains

@@ -269,9 +269,14 @@ impl EndEvaluator<'_> {
 
     /// Returns the number of the first of `rules` that matches. With `filters_dns`, it is enough
     /// that a rule allows some DNS queries.
-    fn first_cilium_rule(&mut self, rules: &[CiliumRule], filters_dns: bool) -> Option<usize> {
+    fn first_cilium_rule(
+        &mut self,
+        rules: &[CiliumRule],
+        denies: bool,
+        filters_dns: bool,
+    ) -> Option<usize> {
         let index = rules.iter().position(|rule| {
-            let mut compiled = self.compiler().cilium(rule);
+            let mut compiled = self.compiler().cilium(rule, denies);
             if filters_dns {
                 compiled.extend(self.compiler().dns_filters(rule).into_iter().map(|it| it.0));
             }
@@ -296,7 +301,7 @@ impl EndEvaluator<'_> {
             && self.cluster.is_dns_server(self.connection.to.address);
         for spec in specs {
             let rules = spec.rules(direction);
-            let allowed_by = self.first_cilium_rule(&rules.allow, filters_dns);
+            let allowed_by = self.first_cilium_rule(&rules.allow, false, filters_dns);
             if rules.isolates || allowed_by.is_some() {
                 let policy = spec.name().into();
                 all.push(NetworkPolicyVerdict { policy, allowed_by });
@@ -315,7 +320,7 @@ impl EndEvaluator<'_> {
         let specs = SelectingSpec::all(self.cluster, self.sets, &name.namespace, pod);
         let denial = specs.iter().find_map(|spec| {
             Some(TierDecision {
-                rule: self.first_cilium_rule(&spec.rules(direction).deny, false)?,
+                rule: self.first_cilium_rule(&spec.rules(direction).deny, true, false)?,
                 policy: spec.name(),
                 action: PolicyAction::Deny,
             })

@@ -19,7 +19,7 @@ use crate::datapath::options::accepts_dsr;
 use crate::domains::DomainPolicies;
 use crate::kubernetes::dns_service::{self, DnsFailover};
 use crate::load_balancer::AddressAssigner;
-use crate::policy::{AddressReuseTracker, LocalPodAddresses};
+use crate::policy::{AddressReuseTracker, LocalPodAddresses, host_entity};
 use crate::state::desired::DesiredState;
 use crate::state::local_pods::labelled_pods;
 
@@ -36,6 +36,8 @@ pub(crate) struct ClusterCompiler {
     /// `None` until the first Service ruleset is compiled.
     service_rules: Option<ServiceRules>,
     node_ports: NodePortAddresses,
+    /// The addresses of Cilium's entity `host`, or `None` until they have been read.
+    host: Option<Vec<IpAddr>>,
     policies: PolicyCompiler,
     /// `None` until the first policy ruleset is compiled.
     policy_rules: Option<PolicyRules>,
@@ -66,10 +68,13 @@ impl ClusterCompiler {
         pods
     }
 
-    /// Reads the host addresses that the `node_port_addresses` setting selects. Returns `true` if
-    /// the addresses have changed, in which case the Services must be recompiled.
-    pub(super) fn refresh_node_ports(&mut self, config: &Config) -> bool {
-        self.node_ports.refresh(config)
+    /// Reads the host addresses that NodePorts and policies use. Returns `true` if they have
+    /// changed, in which case both must be recompiled.
+    pub(super) fn refresh_host_addresses(&mut self, config: &Config) -> bool {
+        let host = host_entity(config);
+        // A failed request yields no address.
+        let has_changed = !host.is_empty() && self.host.replace(host) != self.host;
+        self.node_ports.refresh(config) || has_changed
     }
 
     /// Compiles the Services, and redirects the `kube-dns` Service to `own_dns`, which holds the
@@ -140,6 +145,8 @@ impl ClusterCompiler {
         let mut cluster = containers.apply_to(&state.cluster, &former);
         cluster.name_servers =
             dns_service::server_addresses(config, self.dns.update(config, &state.cluster));
+        let host = self.host.get_or_insert_with(|| host_entity(config));
+        cluster.host = (config.node.name.clone(), host.clone());
         let known = &mut self.policies;
         let mut policies = known.update(&cluster, &config.node.name).clone();
         let closed = Arc::new(Isolation::deny_all());

@@ -391,7 +391,7 @@ impl Orchestrator {
             self.save();
         }
         let config = self.state.desired.config();
-        if self.compiled.refresh_node_ports(config) {
+        if self.compiled.refresh_host_addresses(config) {
             self.sync_cluster().await;
         }
         let status = self.status.get();

@@ -17,7 +17,7 @@ use viaduct_config::{Config, UnknownPodPolicy};
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::{Cluster, ObjectName, Pod, PodSubset};
 
-pub(crate) use self::node_addresses::{NodeAddresses, host_addresses};
+pub(crate) use self::node_addresses::{NodeAddresses, host_addresses, host_entity};
 use crate::kubernetes::dns_service::{self, DnsFailover};
 use crate::state::desired::DesiredState;
 use crate::state::local_pods::{self, has_pod_object, object_name};
@@ -231,6 +231,7 @@ pub(crate) fn policy_view(
     let mut others = DnsFailover::default();
     cluster.name_servers =
         dns_service::server_addresses(config, others.update(config, &state.cluster));
+    cluster.host = (config.node.name.clone(), host_entity(config));
     let mut view = PolicyView::from(cluster);
     view.nodes.add_routes(&merged.wanted);
     view.nodes.set_local(config, host_addresses());

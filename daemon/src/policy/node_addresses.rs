@@ -27,6 +27,18 @@ pub(crate) fn host_addresses() -> impl Iterator<Item = IpAddr> {
     addresses.filter(|it| !it.is_loopback())
 }
 
+/// Returns the sorted addresses of Cilium's entity `host`, or none if its policies are off.
+pub(crate) fn host_entity(config: &Config) -> Vec<IpAddr> {
+    let all = config
+        .cilium_policies
+        .then(host_addresses)
+        .into_iter()
+        .flatten();
+    // Each pod interface adds a link-local address, and policies match their whole prefix.
+    let all = all.filter(|it| !matches!(it, IpAddr::V6(it) if it.is_unicast_link_local()));
+    Vec::from_iter(all.collect::<BTreeSet<_>>())
+}
+
 /// The addresses and pod prefixes of every known node.
 #[derive(Debug, Default)]
 pub(crate) struct NodeAddresses {

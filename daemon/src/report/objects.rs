@@ -12,7 +12,10 @@ pub(crate) fn object_problems(view: &ReportView<'_>) -> Vec<Problem> {
     };
     let mut all = state.object_problems.to_vec();
     all.extend(state.cluster.policy_problems(view.config().policies));
-    all.extend(state.cluster.refused_services());
+    all.extend(state.cluster.snat_problems());
+    if view.config().watches_services() {
+        all.extend(state.cluster.refused_services());
+    }
     all.extend(view.state.assigned.problems.iter().cloned());
     all.extend(view.balancing.problems.iter().cloned());
     all.extend(local_pod_problems(view));

@@ -29,13 +29,8 @@ rules:
     verbs: [list, watch]
   # The agent reports the policies of other networks. It enforces Cilium's with `policies.cilium`.
   - apiGroups: [cilium.io]
-    resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies]
+    resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies, ciliumcidrgroups]
     verbs: [list, watch]
-  {{- if .Values.policies.cilium }}
-  - apiGroups: [cilium.io]
-    resources: [ciliumcidrgroups]
-    verbs: [list, watch]
-  {{- end }}
   - apiGroups: [crd.projectcalico.org]
     resources: [networkpolicies, globalnetworkpolicies]
     verbs: [list, watch]

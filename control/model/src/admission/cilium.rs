@@ -5,26 +5,25 @@ use std::sync::Arc;
 
 use viaduct_fib::changes;
 
-use super::quota::{Limit, Limited, Quota};
-use super::references::{ChangedObjects, resolve};
-use super::{limit, named_ports, rule_sizes, terms};
-use crate::cilium::{CiliumObjects, CiliumPeer, CiliumPolicy, CiliumRule};
+use super::quota::{Limit, Limited, Quota, put};
+use super::references::{ChangedObjects, Resolver};
+use super::{limit, rule_sizes, terms};
+use crate::cilium::{CiliumPeer, CiliumPolicy, CiliumRule, CiliumSpec};
 use crate::cluster::Cluster;
-use crate::network_policy::{NetworkPolicy, PolicyRule, RulePeer};
-use crate::object::{ObjectName, Objects};
+use crate::network_policy::{NetworkPolicy, PolicyRule, PortMatch, RulePeer};
+use crate::object::{ObjectName, Objects, in_namespace};
 use crate::selector::Selector;
-use crate::service::Service;
 
-const REFERENCES: Limit = limit("references to Services and CIDR groups", 250, 1_000);
-const ENTRIES: Limit = NetworkPolicy::LIMITS[3];
+/// The most specs that a refused policy keeps. Every compilation matches them against each pod.
+const MAX_REFUSED_SPECS: usize = 100;
 
 impl Limited<8> for CiliumPolicy {
     const LIMITS: [Limit; 8] = [
         NetworkPolicy::LIMITS[0],
         NetworkPolicy::LIMITS[1],
         NetworkPolicy::LIMITS[2],
-        ENTRIES,
-        REFERENCES,
+        NetworkPolicy::LIMITS[3],
+        limit("references to Services and CIDR groups", 250, 1_000),
         // Each DNS response is matched against every such rule and every wildcard of its pod.
         limit("rules with domain names", 100, 400),
         limit("domain names", 2_500, 10_000),
@@ -37,6 +36,14 @@ impl Limited<8> for CiliumPolicy {
 
     fn refused(&self, cause: String) -> Self {
         let mut policy = self.clone();
+        if policy.specs.len() > MAX_REFUSED_SPECS {
+            let specs = policy.specs.into_iter().filter(|spec| {
+                [&spec.ingress, &spec.egress]
+                    .iter()
+                    .any(|it| it.isolates || !it.deny.is_empty())
+            });
+            policy.specs = Vec::from_iter(specs.reduce(merge));
+        }
         for rules in policy.directions_mut() {
             rules.allow = Vec::new();
             rules.deny = Vec::from_iter(rules.deny.first().map(|_| CiliumRule::default()));
@@ -44,6 +51,34 @@ impl Limited<8> for CiliumPolicy {
         policy.refusal = Some(cause);
         policy
     }
+}
+
+/// Returns a spec that selects, isolates and denies at least as much as both specs.
+fn merge(mut all: CiliumSpec, spec: CiliumSpec) -> CiliumSpec {
+    for (common, selector) in [
+        (&mut all.namespaces, spec.namespaces),
+        (&mut all.pods, spec.pods),
+    ] {
+        let terms = BTreeSet::from_iter(selector.0);
+        common.0.dedup();
+        common.0.retain(|it| terms.contains(it));
+    }
+    for (all, rules) in [
+        (&mut all.ingress, spec.ingress),
+        (&mut all.egress, spec.egress),
+    ] {
+        all.isolates |= rules.isolates;
+        all.deny.extend(rules.deny);
+    }
+    all
+}
+
+/// Returns how many times a rule's peers are compiled.
+pub(super) fn copies(rule: &CiliumRule, is_egress: bool) -> usize {
+    let filtered = rule.dns_filters.iter().flat_map(|it| &it.0);
+    let ports = filtered.chain(rule.ports.iter().flatten());
+    let named = ports.filter(|it| is_egress && matches!(it.which, PortMatch::Named(_)));
+    1 + named.count() + rule.icmp_types.concat().len() + rule.dns_filters.len()
 }
 
 /// Returns one count for each limit.
@@ -63,7 +98,7 @@ fn sizes(policy: &CiliumPolicy) -> [usize; 8] {
 }
 
 fn sizes_of_rule(rule: &CiliumRule, is_egress: bool) -> [usize; 8] {
-    let peers = rule.all_peers().map(|peer| match peer {
+    let peers = rule.peers.iter().flatten().map(|peer| match peer {
         CiliumPeer::Standard(it) | CiliumPeer::External(it) => it.clone(),
         CiliumPeer::Host => RulePeer::Nodes(Selector::default()),
         CiliumPeer::RemoteNodes(it) => RulePeer::Nodes(it.clone()),
@@ -83,10 +118,7 @@ fn sizes_of_rule(rule: &CiliumRule, is_egress: bool) -> [usize; 8] {
                 .collect(),
         ),
     };
-    let copies = 1
-        + usize::from(is_egress) * named_ports(&standard)
-        + rule.icmp_types.concat().len()
-        + rule.dns_filters.len();
+    let copies = copies(rule, is_egress);
     let [rules, selectors, sets, entries] = rule_sizes([(&standard, copies)].into_iter());
     let mut names = Vec::new();
     for peer in rule.all_peers() {
@@ -113,56 +145,80 @@ fn sizes_of_rule(rule: &CiliumRule, is_egress: bool) -> [usize; 8] {
 /// The part of [`Admission`](super::Admission) for Cilium's policies.
 #[derive(Debug, Default)]
 pub(super) struct CiliumAdmission {
-    /// The objects of the previous snapshot.
-    objects: CiliumObjects,
-    quotas: [Quota<CiliumPolicy, 8>; 2],
+    /// Cilium's objects, the Services and the EndpointSlices of the previous snapshot.
+    previous: Cluster,
+    kinds: [KindAdmission; 2],
 }
 
 impl CiliumAdmission {
-    /// Resolves and limits the policies. `changed` names the Services that differ from
-    /// `old_services`, or whose EndpointSlices have changed.
-    pub(super) fn apply(
-        &mut self,
-        cluster: &mut Cluster,
-        old_services: &Objects<ObjectName, Service>,
-        changed: &BTreeSet<ObjectName>,
-    ) {
-        let old = std::mem::replace(&mut self.objects, cluster.cilium.clone());
-        let new = &self.objects;
-        let changed = ChangedObjects::new(changed, [old_services, &cluster.services], [&old, new]);
+    /// Limits the policies, and resolves the references of the admitted ones.
+    pub(super) fn apply(&mut self, cluster: &mut Cluster) {
+        let new = Cluster {
+            cilium: cluster.cilium.clone(),
+            services: cluster.services.clone(),
+            slices: cluster.slices.clone(),
+            ..Cluster::default()
+        };
+        let changed = ChangedObjects::new(&self.previous, &new);
         let kinds = [
-            (&old.namespaced, &new.namespaced),
-            (&old.clusterwide, &new.clusterwide),
+            (
+                &self.previous.cilium.namespaced,
+                &mut cluster.cilium.namespaced,
+            ),
+            (
+                &self.previous.cilium.clusterwide,
+                &mut cluster.cilium.clusterwide,
+            ),
         ];
-        for ((old, new), quota) in kinds.into_iter().zip(&mut self.quotas) {
-            let mut stale: BTreeSet<_> = changes(old, new).map(|it| it.0).collect();
-            if !changed.is_empty() {
-                let affected = new
-                    .iter()
-                    .filter(|it| needs_resolving(it.1) && changed.affect(it.1));
-                stale.extend(affected.map(|it| it.0));
+        for ((old, policies), kind) in kinds.into_iter().zip(&mut self.kinds) {
+            for (name, _, policy) in changes(old, policies) {
+                kind.quota.set(name, policy.map(|it| (it, sizes(it))));
             }
-            for name in stale {
-                let mut policy = new.get(name).cloned();
-                if let Some(policy) = policy.as_mut().filter(|it| needs_resolving(it)) {
-                    resolve(Arc::make_mut(policy), cluster, ENTRIES.per_object);
-                }
-                quota.set(name, policy.as_ref().map(|it| (it, sizes(it))));
-            }
+            kind.resolve(&new, &changed);
+            policies.clone_from(&kind.resolved);
         }
-        cluster
-            .cilium
-            .namespaced
-            .clone_from(self.quotas[0].decide());
-        cluster
-            .cilium
-            .clusterwide
-            .clone_from(self.quotas[1].decide());
+        self.previous = new;
     }
 }
 
-/// Returns whether a policy has references, and is not refused for their number.
-fn needs_resolving(policy: &CiliumPolicy) -> bool {
-    let count: usize = policy.rules().map(|it| it.references.len()).sum();
-    (1..=REFERENCES.per_object).contains(&count)
+/// The policies of one kind, after each step of their admission.
+#[derive(Debug, Default)]
+struct KindAdmission {
+    quota: Quota<CiliumPolicy, 8>,
+    admitted: Objects<ObjectName, CiliumPolicy>,
+    resolved: Objects<ObjectName, CiliumPolicy>,
+}
+
+impl KindAdmission {
+    /// Updates `resolved`. A namespace's policies share a budget, so they are resolved together.
+    fn resolve(&mut self, cluster: &Cluster, changed: &ChangedObjects<'_>) {
+        let refers = |it: &Arc<CiliumPolicy>| it.rules().any(|it| !it.references.is_empty());
+        let before = std::mem::replace(&mut self.admitted, self.quota.decide().clone());
+        let mut stale = BTreeSet::new();
+        for (name, old, new) in changes(&before, &self.admitted) {
+            if old.into_iter().chain(new).any(refers) {
+                stale.insert(&name.namespace);
+            }
+            match new {
+                Some(it) => self.resolved.insert(name.clone(), Arc::clone(it)),
+                None => self.resolved.remove(name),
+            };
+        }
+        if !changed.is_empty() {
+            let affected = self.admitted.iter().filter(|it| changed.affect(it.1));
+            stale.extend(affected.map(|it| &it.0.namespace));
+        }
+        if stale.is_empty() {
+            return;
+        }
+        let resolver = Resolver::new(cluster);
+        for namespace in stale {
+            let all = in_namespace(&self.admitted, namespace).filter(|it| refers(it.1));
+            let mut all: Vec<_> = all.map(|it| (it.0, CiliumPolicy::clone(it.1))).collect();
+            resolver.resolve(&mut all);
+            for (name, policy) in all {
+                put(&mut self.resolved, name, Arc::new(policy));
+            }
+        }
+    }
 }

@@ -209,7 +209,7 @@ impl Admission {
     /// and a Service that exceeds a limit loses its ports. Within a namespace, older objects are
     /// admitted first.
     ///
-    /// Also resolves the references in Cilium's policies, because their peers count too.
+    /// Also resolves the references in Cilium's policies that are admitted.
     pub fn apply(&mut self, cluster: &mut Cluster) {
         let policies = std::mem::replace(&mut self.policies, cluster.policies.clone());
         for (name, _, new) in changes(&policies, &cluster.policies) {
@@ -219,7 +219,7 @@ impl Admission {
         let mut changed = self.count_endpoints(&cluster.slices);
         let services = std::mem::replace(&mut self.services, cluster.services.clone());
         changed.extend(changes(&services, &cluster.services).map(|(name, ..)| name.clone()));
-        self.cilium.apply(cluster, &services, &changed);
+        self.cilium.apply(cluster);
         for name in &changed {
             let endpoints = self.endpoints.get(name).copied().unwrap_or_default();
             let service = cluster.services.get(name);

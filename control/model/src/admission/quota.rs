@@ -142,7 +142,11 @@ fn first_exceeded<const N: usize>(
 
 /// Inserts `object` into the map `all`, unless an equal object is already stored under `name`.
 /// Skipping the insertion lets the map keep sharing memory with its clones.
-fn put<V: PartialEq>(all: &mut Objects<ObjectName, V>, name: &ObjectName, object: Arc<V>) {
+pub(super) fn put<V: PartialEq>(
+    all: &mut Objects<ObjectName, V>,
+    name: &ObjectName,
+    object: Arc<V>,
+) {
     let is_same = |stored: &Arc<V>| Arc::ptr_eq(stored, &object) || *stored == object;
     if !all.get(name).is_some_and(is_same) {
         all.insert(name.clone(), object);

@@ -1,81 +1,221 @@
 //! Resolves the Services and CiliumCIDRGroups that Cilium's policies refer to.
+//!
+//! Peers are counted before they are copied. The Services of other namespaces have a budget of
+//! their own, so that their owners cannot get a policy refused.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use viaduct_fib::changes;
 
-use crate::cilium::{CidrGroup, CiliumObjects, CiliumPeer, CiliumPolicy, ObjectMatch, Reference};
+use super::cilium::copies;
+use super::limit;
+use super::quota::{Limit, Limited};
+use crate::cilium::{CidrGroup, CiliumPeer, CiliumPolicy, CiliumRule, ObjectMatch, Reference};
 use crate::cluster::Cluster;
+use crate::endpoint_index::EndpointIndex;
+use crate::endpoint_slice::EndpointSlice;
 use crate::network_policy::RulePeer;
-use crate::object::{ObjectName, Objects, in_namespace};
-use crate::selector::{Requirement, Selector};
+use crate::object::{ObjectName, in_namespace};
+use crate::selector::{NAMESPACE_NAME_LABEL, Operator, Requirement, Selector};
 use crate::service::Service;
 
 const API_SERVERS: [&str; 2] = ["default", "kubernetes"];
+const PEERS: Limit = limit("CIDRs and endpoints in referenced objects", 25_000, 100_000);
+/// The least that a Service counts as, because it can need a pod set.
+const MIN_SERVICE_SIZE: usize = 25;
 
-type Peers<'a> = Box<dyn Iterator<Item = CiliumPeer> + 'a>;
+type NamedService<'a> = (&'a ObjectName, &'a Arc<Service>);
 
-/// Fills in the peers of all references. Stops once they have more than `max_entries` CIDRs and
-/// selectors, because the policy is then refused.
-pub(super) fn resolve(policy: &mut CiliumPolicy, cluster: &Cluster, max_entries: usize) {
-    let mut entries = 0;
-    for rules in policy.directions_mut() {
-        let deny = rules.deny.iter_mut().map(|it| (it, true));
-        for (rule, denies) in deny.chain(rules.allow.iter_mut().map(|it| (it, false))) {
-            rule.resolved.clear();
-            for peer in rule
-                .references
-                .iter()
-                .flat_map(|it| it.peers(cluster, denies))
-            {
-                entries += match &peer {
-                    CiliumPeer::External(RulePeer::Block { except, .. }) => 1 + except.len(),
-                    CiliumPeer::Standard(RulePeer::Pods { pods, .. }) => pods.0.len(),
-                    _ => 1,
-                };
-                rule.resolved.push(peer);
-                if entries > max_entries {
-                    return;
+/// Resolves references in one snapshot.
+pub(super) struct Resolver<'a> {
+    cluster: &'a Cluster,
+    index: EndpointIndex<'a>,
+}
+
+impl<'a> Resolver<'a> {
+    pub(super) fn new(cluster: &'a Cluster) -> Self {
+        let index = EndpointIndex::new(cluster);
+        Self { cluster, index }
+    }
+
+    /// Resolves or refuses each of a namespace's policies, oldest first.
+    pub(super) fn resolve(&self, policies: &mut [(&'a ObjectName, CiliumPolicy)]) {
+        policies.sort_by_key(|it| it.1.created);
+        let (mut used, mut shares) = (0, BTreeMap::<&str, usize>::new());
+        let Limit {
+            unit,
+            per_object,
+            per_namespace,
+        } = PEERS;
+        for (name, policy) in &mut *policies {
+            let mut sizes = self.sizes(&name.namespace, policy);
+            let own = sizes.remove(&*name.namespace).unwrap_or(0);
+            if own > per_object {
+                *policy = policy.refused(format!("it has more than {per_object} {unit}"));
+            } else if used + own > per_namespace {
+                let cause = format!("its namespace would have more than {per_namespace} {unit}");
+                *policy = policy.refused(cause);
+            } else {
+                used += own;
+                for (source, size) in sizes {
+                    *shares.entry(source).or_default() += size;
                 }
             }
         }
-    }
-}
-
-impl Reference {
-    fn peers<'a>(&'a self, cluster: &'a Cluster, denies: bool) -> Peers<'a> {
-        match self {
-            Self::ApiServers => Box::new(endpoints(cluster, API_SERVERS).map(CiliumPeer::Standard)),
-            Self::Services(namespace, _) => {
-                let is_selected =
-                    |it: &(&ObjectName, &Arc<Service>)| self.selects_service(it.0, it.1);
-                let services: Vec<_> = match namespace {
-                    Some(it) => in_namespace(&cluster.services, it)
-                        .filter(is_selected)
-                        .collect(),
-                    None => cluster.services.iter().filter(is_selected).collect(),
-                };
-                Box::new(
-                    services
-                        .into_iter()
-                        .flat_map(|it| backends(cluster, it.0, it.1)),
-                )
+        let mut shares = Vec::from_iter(shares);
+        shares.sort_by_key(|it| it.1);
+        let mut total = 0;
+        shares.retain(|it| {
+            total += it.1;
+            total > per_namespace
+        });
+        let oversized = shares.into_iter().map(|it| it.0).collect();
+        for (_, policy) in policies {
+            let mut omitted = BTreeSet::new();
+            for rules in policy.directions_mut() {
+                let deny = rules.deny.iter_mut().map(|it| (it, true));
+                for (rule, denies) in deny.chain(rules.allow.iter_mut().map(|it| (it, false))) {
+                    omitted.extend(self.fill(rule, denies, &oversized));
+                }
             }
-            Self::CidrGroups(_, except) => {
-                let groups = cluster.cilium.cidr_groups.iter();
-                let groups = groups.filter(|it| self.selects_group(it.0, it.1));
-                Box::new(groups.flat_map(move |(_, group)| {
-                    let fails_closed = denies && group.cidrs.is_none();
-                    let cidrs = group.cidrs.iter().flatten();
-                    let cidrs = cidrs.map(|it| CiliumPeer::cidr(*it, except));
-                    cidrs.chain(fails_closed.then(CiliumPeer::world).into_iter().flatten())
-                }))
-            }
+            policy.omitted = omitted.into_iter().map(str::to_owned).collect();
         }
     }
 
+    /// Counts a policy's referenced peers by namespace. CIDR groups and API servers count as `own`.
+    fn sizes(&self, own: &'a str, policy: &CiliumPolicy) -> BTreeMap<&'a str, usize> {
+        let mut all = BTreeMap::new();
+        let endpoints = |name| {
+            self.index
+                .slices(name)
+                .iter()
+                .map(|it| it.endpoints.len())
+                .sum::<usize>()
+        };
+        for rule in policy.rules() {
+            let copies = copies(rule, true);
+            let mut count = |source, size: usize| *all.entry(source).or_default() += copies * size;
+            for reference in &rule.references {
+                match reference {
+                    Reference::ApiServers => count(own, endpoints(API_SERVERS)),
+                    Reference::Services(..) => {
+                        for (name, service) in self.services(reference) {
+                            let size = match service.selector.len() {
+                                0 => endpoints([&name.namespace, &name.name]),
+                                terms => terms,
+                            };
+                            count(&name.namespace, size.max(MIN_SERVICE_SIZE));
+                        }
+                    }
+                    Reference::CidrGroups(_, except) => {
+                        for group in self.groups(reference) {
+                            count(
+                                own,
+                                group.cidrs.as_ref().map_or(2, Vec::len) * (1 + except.len()),
+                            );
+                        }
+                    }
+                }
+            }
+        }
+        all
+    }
+
+    /// Fills in a rule's peers. Returns the `oversized` namespaces whose Services it omits.
+    fn fill(
+        &self,
+        rule: &mut CiliumRule,
+        denies: bool,
+        oversized: &BTreeSet<&str>,
+    ) -> BTreeSet<&'a str> {
+        let (mut peers, mut omitted) = (Vec::new(), BTreeSet::new());
+        for reference in &rule.references {
+            match reference {
+                Reference::ApiServers => {
+                    peers.extend(self.endpoints(API_SERVERS).map(CiliumPeer::Standard));
+                }
+                Reference::Services(..) => {
+                    for (name, service) in self.services(reference) {
+                        if oversized.contains(&*name.namespace) {
+                            omitted.insert(&*name.namespace);
+                        } else {
+                            peers.extend(self.backends(name, service));
+                        }
+                    }
+                }
+                Reference::CidrGroups(_, except) => {
+                    for group in self.groups(reference) {
+                        peers.extend(
+                            group
+                                .cidrs
+                                .iter()
+                                .flatten()
+                                .map(|it| CiliumPeer::cidr(*it, except)),
+                        );
+                        if denies && group.cidrs.is_none() {
+                            peers.extend(CiliumPeer::world());
+                        }
+                    }
+                }
+            }
+        }
+        if denies && !omitted.is_empty() {
+            let key = NAMESPACE_NAME_LABEL.to_owned();
+            let operator = Operator::In(omitted.iter().copied().map(str::to_owned).collect());
+            peers.push(CiliumPeer::Standard(RulePeer::Pods {
+                namespaces: Some(Selector(vec![Requirement { key, operator }])),
+                pods: Selector::default(),
+            }));
+        }
+        rule.resolved = peers;
+        omitted
+    }
+
+    fn services(&self, reference: &Reference) -> Vec<NamedService<'a>> {
+        let all = &self.cluster.services;
+        let is_selected = |it: &NamedService<'_>| reference.selects_service(it.0, it.1);
+        match reference {
+            Reference::Services(Some(it), _) => in_namespace(all, it).filter(is_selected).collect(),
+            _ => all.iter().filter(is_selected).collect(),
+        }
+    }
+
+    fn groups(&self, reference: &Reference) -> impl Iterator<Item = &'a Arc<CidrGroup>> {
+        let all = self.cluster.cilium.cidr_groups.iter();
+        all.filter(|it| reference.selects_group(it.0, it.1))
+            .map(|it| it.1)
+    }
+
+    /// Returns the pods that a Service selects, or its external endpoints if it has no selector.
+    fn backends(&self, name: &'a ObjectName, service: &Service) -> Vec<CiliumPeer> {
+        if service.selector.is_empty() {
+            let endpoints = self.endpoints([&name.namespace, &name.name]);
+            return endpoints.map(CiliumPeer::External).collect();
+        }
+        let labels = service.selector.iter();
+        vec![CiliumPeer::Standard(RulePeer::Pods {
+            namespaces: Some(Selector::of_namespace(&name.namespace)),
+            pods: Selector(labels.map(|it| Requirement::equals(&it.0, &it.1)).collect()),
+        })]
+    }
+
+    fn endpoints(&self, service: [&'a str; 2]) -> impl Iterator<Item = RulePeer> {
+        let slices = self.index.slices(service).iter().copied();
+        let all: BTreeSet<_> = slices.flat_map(addresses).collect();
+        all.into_iter().map(|it| RulePeer::Block {
+            prefix: it.into(),
+            except: Vec::new(),
+        })
+    }
+}
+
+fn addresses(slice: &EndpointSlice) -> impl Iterator<Item = IpAddr> {
+    slice.endpoints.iter().map(|it| it.address)
+}
+
+impl Reference {
     fn selects_service(&self, name: &ObjectName, service: &Service) -> bool {
         let Self::Services(namespace, which) = self else {
             return false;
@@ -97,57 +237,41 @@ impl Reference {
     }
 }
 
-/// Returns the pods that a Service selects, or its external endpoints if it has no selector.
-fn backends(cluster: &Cluster, name: &ObjectName, service: &Service) -> Vec<CiliumPeer> {
-    if service.selector.is_empty() {
-        return endpoints(cluster, [&name.namespace, &name.name])
-            .map(CiliumPeer::External)
-            .collect();
-    }
-    let labels = service.selector.iter();
-    vec![CiliumPeer::Standard(RulePeer::Pods {
-        namespaces: Some(Selector::of_namespace(&name.namespace)),
-        pods: Selector(labels.map(|it| Requirement::equals(&it.0, &it.1)).collect()),
-    })]
-}
-
-fn endpoints(cluster: &Cluster, service: [&str; 2]) -> impl Iterator<Item = RulePeer> + use<> {
-    let addresses: BTreeSet<IpAddr> = cluster.endpoint_addresses(service).collect();
-    addresses.into_iter().map(|it| RulePeer::Block {
-        prefix: it.into(),
-        except: Vec::new(),
-    })
-}
-
 /// The old and the new versions of the objects whose peers may have changed.
 #[derive(Default)]
 pub(super) struct ChangedObjects<'a> {
     api_servers: bool,
-    services: Vec<(&'a ObjectName, &'a Arc<Service>)>,
+    services: Vec<NamedService<'a>>,
     groups: Vec<(&'a String, &'a Arc<CidrGroup>)>,
 }
 
 impl<'a> ChangedObjects<'a> {
-    /// Compares two snapshots, in which the Services `names` or their EndpointSlices differ.
-    pub(super) fn new(
-        names: &'a BTreeSet<ObjectName>,
-        services: [&'a Objects<ObjectName, Service>; 2],
-        [old, new]: [&'a CiliumObjects; 2],
-    ) -> Self {
+    /// Compares two snapshots.
+    pub(super) fn new(old: &'a Cluster, new: &'a Cluster) -> Self {
         let mut all = Self::default();
-        if old.policies().next().is_none() {
+        if old.cilium.policies().next().is_none() {
             return all;
         }
-        for name in names {
-            all.api_servers |= [&*name.namespace, &*name.name] == API_SERVERS;
-            match services.map(|it| it.get(name)) {
-                [Some(old), Some(new)] if old == new && !new.selector.is_empty() => {}
-                both => all
-                    .services
-                    .extend(both.into_iter().flatten().map(|it| (name, it))),
+        for (name, before, after) in changes(&old.slices, &new.slices) {
+            let both = before.zip(after);
+            if both.is_some_and(|(a, b)| a.service == b.service && addresses(a).eq(addresses(b))) {
+                continue;
+            }
+            for slice in before.into_iter().chain(after) {
+                all.api_servers |= [&*name.namespace, &*slice.service] == API_SERVERS;
+                let service = new.services.get_key_value(&ObjectName {
+                    namespace: Arc::clone(&name.namespace),
+                    name: Arc::clone(&slice.service),
+                });
+                all.services
+                    .extend(service.filter(|it| it.1.selector.is_empty()));
             }
         }
-        for (name, old, new) in changes(&old.cidr_groups, &new.cidr_groups) {
+        for (name, old, new) in changes(&old.services, &new.services) {
+            all.services
+                .extend(old.into_iter().chain(new).map(|it| (name, it)));
+        }
+        for (name, old, new) in changes(&old.cilium.cidr_groups, &new.cilium.cidr_groups) {
             all.groups
                 .extend(old.into_iter().chain(new).map(|it| (name, it)));
         }

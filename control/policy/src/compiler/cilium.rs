@@ -7,12 +7,14 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use viaduct_fib::{DomainSet, ExcludedPeers, PolicyPeers, PolicyPortRange, Protocol, RuleMatch};
 use viaduct_model::cilium::{CiliumPeer, CiliumPolicy, CiliumRule, CiliumRules};
-use viaduct_model::{Cluster, NamedPort, ObjectName, Pod, PolicyRule, RulePort};
+use viaduct_model::{
+    Cluster, NamedPort, ObjectName, Pod, PolicyRule, PortMatch, RulePeer, RulePort, Selector,
+};
 
-use super::{DNS_PORT, RuleCompiler, port_range, resolve_ports};
+use super::{DNS_PORT, RuleCompiler, dns_match, port_range, resolve_ports};
 use crate::Direction;
 use crate::node_sets::NodeSet;
-use crate::pod_sets::PodIndex;
+use crate::pod_sets::{PodIndex, all_pods};
 
 /// The only neighbour on a pod's link is its node.
 const LINK_LOCAL: IpNet =
@@ -86,7 +88,7 @@ impl SubjectCompiler<'_> {
             for (number, rule) in (1..).zip(&spec.rules(self.direction).deny) {
                 let name: Arc<str> =
                     format!("{direction} deny rule {number} of {}", spec.name()).into();
-                all.extend(self.cilium(rule).into_iter().map(|it| RuleMatch {
+                all.extend(self.cilium(rule, true).into_iter().map(|it| RuleMatch {
                     denied_by: Some(Arc::clone(&name)),
                     ..it
                 }));
@@ -100,10 +102,10 @@ impl SubjectCompiler<'_> {
     }
 
     /// Compiles the ports and the ICMP types of a rule.
-    pub(crate) fn cilium(&mut self, rule: &CiliumRule) -> Vec<RuleMatch> {
-        let mut all = self.with_ports(rule, rule.ports.as_deref());
+    pub(crate) fn cilium(&mut self, rule: &CiliumRule, denies: bool) -> Vec<RuleMatch> {
+        let mut all = self.with_ports(rule, rule.ports.as_deref(), denies);
         if rule.icmp_types.iter().any(|it| !it.is_empty()) {
-            let peers = self.with_ports(rule, None).into_iter();
+            let peers = self.with_ports(rule, None, denies).into_iter();
             all.extend(peers.filter(|it| it.ports.is_none()).map(|it| RuleMatch {
                 ports: Some(Vec::new()),
                 icmp_types: rule.icmp_types.clone(),
@@ -118,14 +120,19 @@ impl SubjectCompiler<'_> {
         let mut all = Vec::new();
         for (ports, names) in &rule.dns_filters {
             let names = Arc::new(DomainSet::new(names));
-            let servers = self.with_ports(rule, Some(ports)).into_iter();
+            let servers = self.with_ports(rule, Some(ports), false).into_iter();
             all.extend(servers.map(|it| (it, Arc::clone(&names))));
         }
         all
     }
 
     /// Compiles the peers of `rule` with `ports`.
-    fn with_ports(&mut self, rule: &CiliumRule, ports: Option<&[RulePort]>) -> Vec<RuleMatch> {
+    fn with_ports(
+        &mut self,
+        rule: &CiliumRule,
+        ports: Option<&[RulePort]>,
+        denies: bool,
+    ) -> Vec<RuleMatch> {
         let (mut standard, mut external, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
         for peer in rule.all_peers() {
             match peer {
@@ -138,10 +145,30 @@ impl SubjectCompiler<'_> {
                 }
             }
         }
+        let has = |peer| rule.all_peers().any(|it| *it == peer);
+        let cluster = [
+            CiliumPeer::Host,
+            CiliumPeer::RemoteNodes(Selector::default()),
+            CiliumPeer::Standard(all_pods()),
+        ];
+        if denies && cluster.into_iter().all(has) {
+            // The CIDRs also cover the pods that are not known yet.
+            standard.extend(self.pods.pod_cidrs.iter().copied().map(block));
+        }
         let mut all = self.standard(&PolicyRule {
             peers: rule.peers.is_some().then_some(standard),
             ports: ports.map(<[_]>::to_vec),
         });
+        // A rule can name the node's DNS server by its address, or allow it as port 53 of the host.
+        let servers = self.direction.select(&[][..], &self.pods.name_servers);
+        let is_dns = |it: &RulePort| it.which == PortMatch::Numbers(DNS_PORT, DNS_PORT);
+        if servers
+            .iter()
+            .any(|it| external.contains(&block((*it).into())))
+            || !denies && has(CiliumPeer::Host) && ports.is_some_and(|it| it.iter().any(is_dns))
+        {
+            all.extend(dns_match(servers, ports));
+        }
         // Only pods have named ports.
         let ports = ports.map(|it| resolve_ports(it, self.direction.select(self.ports, &[])));
         for it in
@@ -171,11 +198,15 @@ impl SubjectCompiler<'_> {
         blocks.chain([PolicyPeers::Pods(set)]).collect()
     }
 
-    /// Returns the addresses that every node has for its own pods.
+    /// Returns the addresses of the pod's node that its Node may not list.
     fn local_prefixes(&self) -> impl Iterator<Item = IpNet> {
-        let servers = self.pods.name_servers.iter().copied().map(IpNet::from);
-        let local =
-            servers.filter(|server| !self.pods.pod_cidrs.iter().any(|it| it.contains(server)));
+        let (node, addresses) = &self.pods.host;
+        let servers = &self.pods.name_servers;
+        let own = addresses
+            .iter()
+            .filter(move |it| node == self.node && !servers.contains(it));
+        let all = servers.iter().chain(own).copied().map(IpNet::from);
+        let local = all.filter(|own| !self.pods.pod_cidrs.iter().any(|it| it.contains(own)));
         local.chain([LINK_LOCAL])
     }
 
@@ -214,4 +245,9 @@ impl SubjectCompiler<'_> {
         }));
         vec![nodes, other_ports]
     }
+}
+
+fn block(prefix: IpNet) -> RulePeer {
+    let except = Vec::new();
+    RulePeer::Block { prefix, except }
 }

@@ -78,7 +78,7 @@ impl<const NAMESPACED: bool> StoredKind for AnyPolicyObject<NAMESPACED> {
             created: metadata::created(&self.metadata),
             uid: self.metadata.uid,
             mistakes: decoder.mistakes,
-            refusal: None,
+            ..CiliumPolicy::default()
         }
     }
 }

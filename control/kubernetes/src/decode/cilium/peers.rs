@@ -1,7 +1,9 @@
 //! The peers of Cilium's rules.
 
 use viaduct_model::cilium::{CiliumPeer, CiliumRule, ObjectMatch, Reference};
-use viaduct_model::{DNS_SERVICE, INGRESS_SERVICE, Operator, Requirement, RulePeer, Selector};
+use viaduct_model::{
+    DNS_SERVICE, INGRESS_SERVICE, NAMESPACE_NAME_LABEL, Operator, Requirement, RulePeer, Selector,
+};
 
 use super::field::{Field, Parsed};
 use super::selectors::{EndpointSelector, object_selector};
@@ -11,6 +13,7 @@ use crate::decode::domain_pattern;
 #[derive(Default)]
 pub(super) struct Peers {
     pub(super) is_any: bool,
+    pub(super) denies: bool,
     listed: Vec<CiliumPeer>,
     references: Vec<Reference>,
 }
@@ -44,13 +47,25 @@ impl Peers {
         let it = EndpointSelector::read(item, false)?;
         it.untested.map_or(Ok(()), Err)?;
         let has_namespace = !it.namespaces.0.is_empty();
+        // Cilium limits a selector to pods by adding a term on the namespace, except in these cases.
+        let mut terms = it.namespaces.0.iter();
+        let is_unscoped = self.denies
+            && (!it.excluded.is_empty()
+                || terms.any(|it| is_namespaced || it.key == NAMESPACE_NAME_LABEL));
+        if is_unscoped && !it.needs_label {
+            for entity in ["host", "remote-node", "world"] {
+                if !it.excluded.iter().any(|it| it == entity) {
+                    self.add_entity(entity, item)?;
+                }
+            }
+        }
         match it.entity {
             Some(_) if has_namespace || !it.pods.0.is_empty() => {
                 return Err(item.unsupported("it combines a reserved label with others"));
             }
             Some(entity) => self.add_entity(&entity, item)?,
             None => self.add_pods(
-                (has_namespace || !is_namespaced).then_some(it.namespaces),
+                (has_namespace || is_unscoped || !is_namespaced).then_some(it.namespaces),
                 it.pods,
             ),
         }

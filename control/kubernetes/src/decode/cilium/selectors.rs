@@ -18,6 +18,10 @@ pub(super) struct EndpointSelector {
     pub(super) pods: Selector,
     /// The entity of a required `reserved:` label, which no pod has.
     pub(super) entity: Option<String>,
+    /// The entities whose `reserved:` labels must be absent.
+    pub(super) excluded: Vec<String>,
+    /// Whether a requirement needs a label to be present.
+    pub(super) needs_label: bool,
     /// A requirement that cannot be tested, and is left out.
     pub(super) untested: Option<Mistake>,
 }
@@ -36,9 +40,12 @@ impl EndpointSelector {
                 key: key.to_owned(),
                 operator: operator.clone(),
             };
+            it.needs_label |= matches!(operator, Operator::In(_) | Operator::Exists);
             match key.split_once(':').unwrap_or(("any", &key)) {
                 ("reserved", entity) if requires("") => it.entity = Some(entity.to_owned()),
-                ("reserved", _) if operator == Operator::DoesNotExist => {}
+                ("reserved", entity) if operator == Operator::DoesNotExist => {
+                    it.excluded.push(entity.to_owned());
+                }
                 ("k8s", NAMESPACE)
                     if replaces_namespace && field.value["matchLabels"].get(&key).is_some() => {}
                 ("any" | "k8s", NAMESPACE) => it.namespaces.0.push(on(NAMESPACE_NAME_LABEL)),

@@ -123,8 +123,12 @@ impl SpecDecoder {
             });
         }
         let isolates = spec.value["enableDefaultDeny"][name].as_bool();
+        let has_rules = !allow.is_empty() || !deny.is_empty();
+        // A spec without any rule can only be meant as a default deny (cilium#35558).
+        let lists = ["ingress", "ingressDeny", "egress", "egressDeny"];
+        let is_bare = !lists.iter().any(|it| spec.get(it).has_content());
         CiliumRules {
-            isolates: isolates.unwrap_or(!allow.is_empty() || !deny.is_empty()),
+            isolates: isolates.unwrap_or(has_rules) && (has_rules || is_bare),
             deny,
             allow,
         }
@@ -157,6 +161,7 @@ impl SpecDecoder {
         };
         let has_domains = prefix == "to" && !denies;
         let (mut peers, mut lists) = (Peers::default(), 0);
+        peers.denies = denies;
         for key in field.keys()? {
             let list = field.get(key);
             let kind = key.strip_prefix(prefix).unwrap_or_default();
