@@ -6,11 +6,11 @@ use std::sync::Arc;
 use viaduct_fib::changes;
 
 use super::quota::{Limit, Limited, Quota, put};
-use super::references::{ChangedObjects, Resolver};
+use super::references::{ChangedObjects, Resolver, copies};
 use super::{limit, rule_sizes, terms};
 use crate::cilium::{CiliumPeer, CiliumPolicy, CiliumRule, CiliumSpec};
 use crate::cluster::Cluster;
-use crate::network_policy::{NetworkPolicy, PolicyRule, PortMatch, RulePeer};
+use crate::network_policy::{NetworkPolicy, PolicyRule, RulePeer};
 use crate::object::{ObjectName, Objects, in_namespace};
 use crate::selector::Selector;
 
@@ -71,14 +71,6 @@ fn merge(mut all: CiliumSpec, spec: CiliumSpec) -> CiliumSpec {
         all.deny.extend(rules.deny);
     }
     all
-}
-
-/// Returns how many times a rule's peers are compiled.
-pub(super) fn copies(rule: &CiliumRule, is_egress: bool) -> usize {
-    let filtered = rule.dns_filters.iter().flat_map(|it| &it.0);
-    let ports = filtered.chain(rule.ports.iter().flatten());
-    let named = ports.filter(|it| is_egress && matches!(it.which, PortMatch::Named(_)));
-    1 + named.count() + rule.icmp_types.concat().len() + rule.dns_filters.len()
 }
 
 /// Returns one count for each limit.

@@ -9,14 +9,13 @@ use std::sync::Arc;
 
 use viaduct_fib::changes;
 
-use super::cilium::copies;
 use super::limit;
 use super::quota::{Limit, Limited};
 use crate::cilium::{CidrGroup, CiliumPeer, CiliumPolicy, CiliumRule, ObjectMatch, Reference};
 use crate::cluster::Cluster;
 use crate::endpoint_index::EndpointIndex;
 use crate::endpoint_slice::EndpointSlice;
-use crate::network_policy::RulePeer;
+use crate::network_policy::{PortMatch, RulePeer};
 use crate::object::{ObjectName, in_namespace};
 use crate::selector::{NAMESPACE_NAME_LABEL, Operator, Requirement, Selector};
 use crate::service::Service;
@@ -209,6 +208,14 @@ impl<'a> Resolver<'a> {
             except: Vec::new(),
         })
     }
+}
+
+/// Returns how many times a rule's peers are compiled.
+pub(super) fn copies(rule: &CiliumRule, is_egress: bool) -> usize {
+    let filtered = rule.dns_filters.iter().flat_map(|it| &it.0);
+    let ports = filtered.chain(rule.ports.iter().flatten());
+    let named = ports.filter(|it| is_egress && matches!(it.which, PortMatch::Named(_)));
+    1 + named.count() + rule.icmp_types.concat().len() + rule.dns_filters.len()
 }
 
 fn addresses(slice: &EndpointSlice) -> impl Iterator<Item = IpAddr> {
