@@ -308,7 +308,11 @@ async fn background_tasks(
     supervisor: &SystemdNotifier,
 ) -> Infallible {
     let states = handler.orchestrator.states();
-    let is_ready = async || not_ready(&handler.troubles().await).is_none();
+    let is_ready = async || {
+        let services = handler.orchestrator.state().services;
+        handler.services.await_frontends(services.as_deref()).await
+            && not_ready(&handler.troubles().await).is_none()
+    };
     tokio::select! {
         never = handler.bgp.run(states.clone(), handler.agent.clone(), is_ready) => never,
         never = nat_offload::run(handler.router.clone()) => never,

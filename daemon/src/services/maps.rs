@@ -1,6 +1,6 @@
 //! The task that writes the Services to the BPF maps of all eBPF mechanisms.
 //!
-//! nftables serves every frontend that is not in a map, so no other task waits for this one.
+//! nftables serves every frontend that is not in a map, so only BGP waits for this task.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, spawn_blocking};
 use viaduct_agent::{AgentStatus, StatusHandle};
 use viaduct_config::{Config, ForwardingMode};
-use viaduct_fib::Frontend;
+use viaduct_fib::{Frontend, Services, changes};
 use viaduct_router::{DsrBalancer, SocketLb};
 use viaduct_services::{Mechanism, ServiceNode, ServicePlan};
 
@@ -24,6 +24,8 @@ use crate::util::problem_list::ProblemList;
 
 /// The interval between repairs of the BPF maps.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
+/// How long [`ServiceMaps::await_frontends`] waits.
+const PROGRAMMING_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The owner of the Services' BPF maps. Clones share them.
 #[derive(Clone)]
@@ -31,6 +33,8 @@ pub(crate) struct ServiceMaps {
     pins: PathBuf,
     pub(crate) input: watch::Sender<ServiceInput>,
     programs: Arc<Mutex<Programs>>,
+    /// The last Services that both nftables and the maps had.
+    programmed: watch::Sender<Services>,
     pub(crate) problems: ProblemList,
 }
 
@@ -60,6 +64,7 @@ impl ServiceMaps {
             pins: config.runtime.pin_directory(&config.node.name),
             input: watch::Sender::new(input),
             programs: Arc::default(),
+            programmed: watch::Sender::default(),
             problems: ProblemList::default(),
         }
     }
@@ -81,6 +86,16 @@ impl ServiceMaps {
             Mechanism::UdpFlows | Mechanism::FastNodePort => router.lock().serves_frontend(at),
             Mechanism::Nftables(_) => true,
         }
+    }
+
+    /// Waits briefly until nftables and the maps have all frontends of `services`, and returns
+    /// whether they do. A connection that arrives earlier gets no DSR.
+    pub(crate) async fn await_frontends(&self, services: Option<&Services>) -> bool {
+        let mut programmed = self.programmed.subscribe();
+        let has_all = programmed.wait_for(|programmed| {
+            services.is_none_or(|it| changes(programmed, it).all(|(_, old, _)| old.is_some()))
+        });
+        (tokio::time::timeout(PROGRAMMING_TIMEOUT, has_all).await).is_ok()
     }
 
     /// Runs the task, which must share the reconciler's thread.
@@ -108,6 +123,9 @@ impl ServiceMaps {
                 let (problems, next_scan) = step.await.unwrap_or_else(failed);
                 self.problems.set(problems);
                 pause = next_scan.unwrap_or(pause);
+            }
+            if input.is_installed {
+                self.programmed.send_replace(input.ruleset.services.clone());
             }
             tokio::select! {
                 Ok(()) = inputs.changed() => {}
