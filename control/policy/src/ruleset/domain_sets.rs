@@ -38,21 +38,17 @@ impl DomainNumbers {
 }
 
 /// Returns the matches for the servers that the domain peers with this `number` allow.
-pub(super) fn matches(variant: ChainVariant, number: u32) -> Vec<Rule> {
-    let matches = Family::ALL.map(|family| {
-        let [pod, peer] =
-            [PeerRole::Client, PeerRole::Server].map(|it| variant.address(it, family));
-        let key = [Constant(number), pod, peer];
-        let [known, valid] = SETS.map(|set| Rule::new().in_set(key, for_family(set, family)));
-        // Neither conntrack nor the flow table records a connection that was never allowed.
-        let is_tracked = Rule::new().has_flag(CtStatus, Value::CONFIRMED);
-        [
-            valid,
-            is_tracked.then(&known),
-            has_flow_mark(KNOWN_BIT).then(&known),
-        ]
-    });
-    matches.concat()
+pub(super) fn matches(variant: ChainVariant, family: Family, number: u32) -> [Rule; 3] {
+    let [pod, peer] = [PeerRole::Client, PeerRole::Server].map(|it| variant.address(it, family));
+    let key = [Constant(number), pod, peer];
+    let [known, valid] = SETS.map(|set| Rule::new().in_set(key, for_family(set, family)));
+    // Neither conntrack nor the flow table records a connection that was never allowed.
+    let is_tracked = Rule::new().has_flag(CtStatus, Value::CONFIRMED);
+    [
+        valid,
+        is_tracked.then(&known),
+        has_flow_mark(KNOWN_BIT).then(&known),
+    ]
 }
 
 /// The elements of the sets. Several names can have one address.

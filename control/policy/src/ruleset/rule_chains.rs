@@ -267,12 +267,11 @@ impl<'a> Renderer<'a> {
         match peers {
             PolicyPeers::All => vec![(None, Rule::new())],
             PolicyPeers::Domains(set) => {
-                let rules = domain_sets::matches(self.variant, self.sets.domains.number(set));
-                // The first half is for IPv4.
-                let families = Family::ALL
-                    .map(|it| vec![Some(it); rules.len() / 2])
-                    .concat();
-                families.into_iter().zip(rules).collect()
+                let number = self.sets.domains.number(set);
+                let rules = Family::ALL.map(|family| {
+                    domain_sets::matches(self.variant, family, number).map(|it| (Some(family), it))
+                });
+                rules.concat()
             }
             PolicyPeers::Pods(key) => Vec::from(Family::ALL.map(|family| {
                 let address = self.peer_address(family);
