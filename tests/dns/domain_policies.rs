@@ -197,12 +197,12 @@ fn open_connections_outlive_their_address_but_not_their_rule() {
     let cluster = Topology::with_kube_dns("[domains]\nmin_ttl_s = 4\n");
     cluster.allow_domains("", &["*.example.com"]);
     let (app, agent) = (&cluster.pods[0].namespace, &cluster.agents[0]);
-    // Conntrack does not see the connection to a pod.
+    // Only the flow table knows a connection to a pod, once its first conntrack entry is gone.
     let addresses = ["203.0.113.1", "fd00:113::1", &cluster.pods[2].v4()];
     let mut open = addresses.map(|it| connect(app, it, ALLOWED));
     cluster.nodes[0]
         .namespace
-        .run(&format!("conntrack -D -p tcp -d {}", addresses[2]));
+        .run(&format!("conntrack -D --reply-src {}", addresses[2]));
     app.resolve("203-0-113-2.example.com");
     wait_for("the unused address to go", || {
         metric(agent, "viaduct_domain_addresses") == 3
