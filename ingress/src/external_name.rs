@@ -26,7 +26,7 @@ pub(crate) struct InternalAddresses(HashSet<IpNet>);
 
 impl InternalAddresses {
     /// Collects the addresses. A tenant can write any address into `externalIPs` or an
-    /// `EndpointSlice`, so these count only where they could lead to a pod.
+    /// `EndpointSlice`, so these count only where they could route to a pod.
     pub(crate) fn new(cluster: &Cluster, options: &ProxyOptions) -> Self {
         let mut all: Vec<_> = own_addresses().collect();
         all.extend(cluster.nodes.values().flat_map(|it| it.ips().all()));

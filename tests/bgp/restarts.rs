@@ -1,4 +1,4 @@
-//! What an agent does with the previous agent's routes and cache. Every wait is shorter than the
+//! Tests of restarts with the previous agent's routes and cache. Every wait is shorter than the
 //! restart time.
 
 use std::fs;

@@ -54,7 +54,7 @@ pub struct CiliumPolicy {
 pub struct Mistake {
     /// The field's path.
     pub field: String,
-    /// What is wrong with the field.
+    /// The reason why the field is rejected.
     pub cause: String,
     /// How the policy is enforced instead.
     pub effect: String,

@@ -52,7 +52,7 @@ const CREDENTIALS_RETRY: Duration = Duration::from_secs(5);
 /// list the policies from the API server.
 const POLICIES_NOT_LISTED: &str = "no NetworkPolicy is enforced: the cache has none, and the policies, Pods \
     or Namespaces could not be listed since the start";
-/// The same problem for Cilium's policies.
+/// Like [`POLICIES_NOT_LISTED`], for Cilium's policies.
 const CILIUM_NOT_LISTED: &str = "no Cilium policy is enforced: the cache has none, and the policies or \
     the objects that they refer to could not be listed since the start";
 
