@@ -1,5 +1,5 @@
-//! The forwarding table (FIB) and the Service and policy models: the interface between the control
-//! plane and the datapath. Start at [`Fib`].
+//! The forwarding table (FIB), which the control plane writes and the datapath reads. Start at
+//! [`Fib`].
 //!
 //! The control plane owns a [`FibPublisher`], stages [`FibUpdate`]s and publishes them atomically.
 //! Each worker owns a [`FibReader`] and takes a [`FibSnapshot`] once per batch. The FIB has two
@@ -9,22 +9,15 @@
 #![forbid(unsafe_code)]
 
 mod copies;
-mod domains;
 mod entry;
 mod fib;
 mod ids;
 mod lpm;
 mod modify;
-mod node_ips;
-mod policies;
-mod policy_tables;
 mod publisher;
 mod reader;
-mod services;
-mod shared;
 mod update;
 
-pub use domains::{DnsAccess, DnsClient, DnsProxyPlan, DomainSet, ReachableDnsServer, domain_name};
 pub use entry::{BandwidthLimits, Network, NextHop, NextHopState, Port, RateLimit, select_path};
 pub use fib::{Fib, FibCounts};
 pub use ids::{
@@ -35,17 +28,6 @@ pub use ids::{
     PERMITTED_BIT, POD_DNAT_MARK, POLICY_GENERATIONS, PortId, RELATED_MARK, REPLY_BIT,
     REVERSE_NAT_MARK, TunnelId, VALIDATED_MARK,
 };
-pub use node_ips::NodeIps;
-pub use policies::{
-    DirectionRules, ExcludedPeers, Isolation, PodSets, Policies, PolicyAction, PolicyPeers,
-    PolicyPortRange, RuleMatch,
-};
-pub use policy_tables::{PolicyTables, TableRule};
 pub use publisher::{FibPublisher, ReaderStuck};
 pub use reader::{FibReader, FibReaderFactory, FibSnapshot};
-pub use services::{
-    BackendOrder, DnsFallbacks, ExternalBackends, FastPathBackends, Frontend, NoBackendAction,
-    Protocol, Service, Services,
-};
-pub use shared::changes;
 pub use update::{FibUpdate, FibUpdateError};

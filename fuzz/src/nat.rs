@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use viaduct_router::{NatCandidate, OriginalTuple, TestProgram, TestRunVerdict};
 
 use crate::fast_path::{FuzzNode, LOOPBACK, SECOND_POD, SECOND_POD_IFINDEX};

@@ -9,10 +9,11 @@ use ipnet::IpNet;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use viaduct_fib::PolicyAction::{Accept, Deny, Pass};
-use viaduct_fib::{
-    DirectionRules, ExcludedPeers, FibUpdate, Isolation, Policies, PolicyAction, PolicyPeers,
-    PolicyPortRange, PolicyTables, Protocol, RuleMatch,
+use viaduct_fib::FibUpdate;
+use viaduct_ir::PolicyAction::{Accept, Deny, Pass};
+use viaduct_ir::{
+    DirectionRules, ExcludedPeers, Isolation, Policies, PolicyAction, PolicyPeers, PolicyPortRange,
+    PolicyTables, Protocol, RuleMatch,
 };
 use viaduct_policy::ruleset::PolicyRules;
 use viaduct_router::{TestProgram, TestRunVerdict};

@@ -3,7 +3,7 @@
 // Offloads the NAT of busy Service connections. The fast path repeats the rewrite in the kernel's
 // conntrack entry. It also forwards the flows that udp_flows.bpf.c has opened.
 //
-// nftables marks NATed packets (control/agent/src/fallback/ruleset/nat_tracking.rs). An egress
+// nftables marks NATed packets (control/agent/src/ruleset/nat_tracking.rs). An egress
 // program counts each flow's packets to its backend, and reports busy flows to the agent. The agent
 // reads the NAT from conntrack (daemon/src/services/nat_offload.rs), and adds it to the flow's two
 // entries. The ingress programs then rewrite and forward the connection's packets.

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
 // Evaluates network policies for TCP and UDP between pods. The agent compiles these maps and
-// the nftables rules from one model (fib/src/policy_tables.rs). The maps can only allow a
+// the nftables rules from one model (ir/src/policy_tables.rs). The maps can only allow a
 // connection. nftables evaluates all others, and counts the denials.
 #ifndef VIADUCT_POLICY_RULES_H
 #define VIADUCT_POLICY_RULES_H
@@ -11,7 +11,7 @@
 #include "marks.h"
 #include "scratch.h"
 
-// These limits must match fib/src/policy_tables.rs, and the types router/src/bpf/policy.rs.
+// These limits must match ir/src/policy_tables.rs, and the types router/src/bpf/policy.rs.
 #define MAX_POLICY_RULES 64
 #define MAX_IDENTITIES 65536
 

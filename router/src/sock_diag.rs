@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::BorrowedFd;
 
 use socket2::{Domain, Socket, Type};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use crate::netns::run_in_netns;
 use crate::rtnetlink::{ACKED, RawNetlinkRequest};

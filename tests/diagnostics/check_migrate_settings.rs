@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use viaduct_api::migrate::MigrationReport;
 use viaduct_api::migrate::Verdict::{self, Differs, Refused, Works};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use viaduct_kubernetes::{decode_manifest, inventory_of_path};
 use viaduct_policy::{Connection, ConnectionEnd, PolicyEvaluation, why};
 

@@ -7,7 +7,7 @@ use std::thread;
 
 use serde_json::json;
 use viaduct_api::drops::DropVerdict;
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use viaduct_kubernetes::{DesiredStatus, ObjectSource, WatchOptions, watch};
 use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, why};
 

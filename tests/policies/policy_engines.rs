@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use viaduct_api::explain::{Explanation, PacketVerdict};
 use viaduct_api::policy::{PolicyWhy, TrafficCheck};
-use viaduct_fib::{Policies, Protocol};
+use viaduct_ir::{Policies, Protocol};
 use viaduct_policy::policies;
 
 use crate::common::{

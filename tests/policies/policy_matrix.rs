@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use serde_json::{Value, json};
 use viaduct_api::ports::{PortState, TrafficCounters};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use viaduct_policy::policies;
 
 use crate::common::{

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
-use viaduct_fib::NoBackendAction;
+use viaduct_ir::NoBackendAction;
 use viaduct_router::{SocketLb, SocketLbOptions, remove_attachments};
 
 use self::rig::{

@@ -17,23 +17,23 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
     (
         "daemon",
-        "agent api balancer bgp cni config dns encap fib gossip kubernetes model mounts netlink \
-         nftables policy process router services wireguard",
+        "agent api balancer bgp cni config dns encap fib ir gossip kubernetes model mounts \
+         netlink nftables policy process router services wireguard",
     ),
     ("ingress", "api config kubernetes model process"),
     (
         "agent",
-        "config gossip netlink nftables policy services fib encap mounts",
+        "config gossip netlink nftables policy services fib ir encap mounts",
     ),
-    ("dns", "kubernetes model fib"),
-    ("kubernetes", "model fib"),
-    ("policy", "model nftables fib"),
-    ("services", "model nftables fib"),
-    ("model", "fib"),
-    ("netlink", "fib encap mounts"),
-    ("nftables", "fib encap"),
+    ("dns", "kubernetes model ir"),
+    ("kubernetes", "model ir"),
+    ("policy", "model nftables fib ir"),
+    ("services", "model nftables fib ir"),
+    ("model", "ir"),
+    ("netlink", "ir encap mounts"),
+    ("nftables", "ir encap"),
     ("pktgen", "router encap"),
-    ("router", "fib encap mounts"),
+    ("router", "fib ir encap mounts"),
     ("wireguard", "encap"),
     ("process", "config"),
     ("fib", "encap"),
@@ -44,13 +44,14 @@ const ALLOWED: &[(&str, &str)] = &[
     ("config", ""),
     ("encap", ""),
     ("gossip", ""),
+    ("ir", ""),
     ("mounts", ""),
     ("benches", "router fib encap"),
     ("compare", "pktgen router wireguard encap"),
-    ("fuzz", "fuzz-parsers agent gossip router fib encap"),
+    ("fuzz", "fuzz-parsers agent gossip router fib ir encap"),
     (
         "fuzz-parsers",
-        "agent api balancer bgp cni config encap fib gossip kubernetes model netlink policy \
+        "agent api balancer bgp cni config encap ir gossip kubernetes model netlink policy \
          services",
     ),
 ];
@@ -59,7 +60,7 @@ const ALLOWED: &[(&str, &str)] = &[
 /// depend on.
 const FORBIDDEN: &[(&str, &str)] = &[
     (
-        "router wireguard fib encap mounts cni",
+        "router wireguard fib ir encap mounts cni",
         "tokio tracing clap",
     ),
     ("model services policy", "tokio kube k8s-openapi"),

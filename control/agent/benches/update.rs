@@ -328,7 +328,7 @@ fn main() {
         dsr: false,
         fast_node_ports: false,
         dns: false,
-        dns_fallbacks: viaduct_fib::DnsFallbacks::new(),
+        dns_fallbacks: viaduct_ir::DnsFallbacks::new(),
         learned_addresses: viaduct_nftables::LiveSets::default(),
         policies: None,
     };

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::{FibUpdate, PolicyTables, PortId};
+use viaduct_fib::{FibUpdate, PortId};
+use viaduct_ir::PolicyTables;
 use viaduct_netlink::LinkInfo;
 use viaduct_services::ruleset::ServiceRuleset;
 

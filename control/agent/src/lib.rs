@@ -3,7 +3,8 @@
 //! [`Agent`] starts from [`AgentOptions`], takes updates through an [`AgentHandle`] and watches
 //! netlink events. Its pure reconciler resolves next hops and programs the forwarding table
 //! ([`viaduct_fib::FibPublisher`]) and the [`DataPlane`]. The kernel fallback (`fallback/`)
-//! programs routes, VXLAN devices and nftables from the same state. Start reading at
+//! programs routes and VXLAN devices from the same state. It also installs the nftables table
+//! (`ruleset/`), sets `sysctls/` and checks the `host_firewall/`. Start reading at
 //! `event_loop/mod.rs`.
 
 #![forbid(unsafe_code)]
@@ -15,6 +16,7 @@ mod encryption;
 mod error;
 mod event_loop;
 mod fallback;
+mod host_firewall;
 mod interval;
 mod local_addresses;
 mod netns_id;
@@ -25,9 +27,11 @@ mod preview;
 mod reconciler;
 mod route_diff;
 mod rules_first;
+mod ruleset;
 mod server_interface;
 pub mod sources;
 mod status;
+mod sysctls;
 #[cfg(test)]
 mod testing;
 
@@ -38,8 +42,8 @@ pub use encryption::{EncryptingInterface, EncryptionOptions};
 pub use error::AgentError;
 pub use event_loop::{Agent, AgentHandle};
 pub use fallback::{
-    DenyCounter, FallbackError, GATEWAY_V4, GATEWAY_V6, Leftovers, LeftoversError,
-    conntrack_quota_drops, deny_counters, has_fallback, preflight_problems, record_netns, ruleset,
+    FallbackError, GATEWAY_V4, GATEWAY_V6, Leftovers, LeftoversError, has_fallback,
+    preflight_problems,
 };
 pub use netns_id::NetnsId;
 pub use next_hop::overlay_mtu;
@@ -48,6 +52,8 @@ pub use options::{
     RouteOptions, UnderlayAddresses, UnderlayOptions,
 };
 pub use preview::{StartupPreview, preview};
+pub use ruleset::deny_counters::{DenyCounter, conntrack_quota_drops, deny_counters};
+pub use ruleset::render::ruleset;
 pub use server_interface::{
     ServerInterfaceError, ensure_server_interface, remove_server_interface,
 };
@@ -55,4 +61,5 @@ pub use status::{
     AgentStatus, FallbackStatus, FirstHop, MtuSource, NarrowPaths, PortState, PortStatus,
     RouteList, RouteState, RouteStatus, ShapingDrops, StatusHandle,
 };
+pub use sysctls::store::record_netns;
 pub use viaduct_config::Endpoint;

@@ -10,10 +10,8 @@ use ipnet::IpNet;
 use viaduct_config::{Endpoint, RateConfig};
 use viaduct_encap::ecn::Dscp;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
-use viaduct_fib::{
-    BandwidthLimits, DnsFallbacks, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, NodeIps, Protocol,
-    RateLimit,
-};
+use viaduct_fib::{BandwidthLimits, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, RateLimit};
+use viaduct_ir::{DnsFallbacks, NodeIps, Protocol};
 use viaduct_netlink::InterfaceAddress;
 use viaduct_policy::ruleset::PolicyRuleset;
 use viaduct_services::ruleset::ServiceRuleset;
@@ -375,6 +373,19 @@ struct RouteConflictIndex {
 }
 
 impl AgentOptions {
+    /// Returns this node's underlay IPs. Each IP needs its own VXLAN device, because a kernel
+    /// VXLAN device can serve only one address family.
+    pub(crate) fn local_vteps(&self) -> impl Iterator<Item = IpAddr> {
+        let addresses = self.underlay.addresses;
+        let six = addresses.v4.is_none() || self.routes.iter().any(|route| route.vtep.is_ipv6());
+        addresses.filtered(|own| own.is_ipv4() || six).iter()
+    }
+
+    /// Returns the default pod network, the only network whose traffic the kernel forwards.
+    pub(crate) fn default_network(&self) -> Option<&NetworkOptions> {
+        self.networks.first()
+    }
+
     /// Returns the largest supported MTU for an interface. The MTU is limited only if `sockets` is
     /// `true`, meaning that `AF_XDP` sockets are bound to the interface's queues. Otherwise the
     /// interface has a tc program, which sends the packets that are too large for the datapath's
@@ -539,6 +550,12 @@ impl AgentOptions {
 }
 
 impl NetworkOptions {
+    /// Returns the node's overlay addresses in this network.
+    pub(crate) fn own_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let v4 = self.overlay_v4().map(IpAddr::V4);
+        v4.into_iter().chain(self.overlay_v6().map(IpAddr::V6))
+    }
+
     /// Returns the node's IPv4 overlay address: the first address of its first IPv4 podCIDR, as in
     /// flannel.
     pub(crate) fn overlay_v4(&self) -> Option<Ipv4Addr> {

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use hickory_proto::op::Query;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use viaduct_model::{Endpoint, ObjectName, Service, ServiceDnsTarget};
 
 use crate::names::ClusterRecords;

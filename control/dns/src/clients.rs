@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use viaduct_fib::changes;
+use viaduct_ir::changes;
 use viaduct_model::{Node, Objects};
 
 /// The source addresses from which the DNS server accepts queries, which are the addresses of the

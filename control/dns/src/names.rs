@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use hickory_proto::rr::Name;
-use viaduct_fib::changes;
+use viaduct_ir::changes;
 use viaduct_model::{Cluster, Endpoint, EndpointPort, EndpointSlice, ObjectName, Service};
 
 /// The cluster's Services and endpoints, indexed for DNS lookups. The cost of updating the index is

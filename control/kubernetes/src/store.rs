@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::sync::Notify;
-use viaduct_fib::changes;
+use viaduct_ir::changes;
 use viaduct_model::{Cluster, Node, ObjectName, Problem};
 
 use crate::decode::StoredKind;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use viaduct_fib::{DnsAccess, Protocol};
+use viaduct_ir::{DnsAccess, Protocol};
 use viaduct_kubernetes::{
     ClusterCacheFile, ManifestConsumer, ManifestDirectory, Manifests, decode_manifest,
     read_cluster_cache,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use crate::cilium::{CiliumPeer, CiliumRule, CiliumRules, Reference};
 use crate::cluster::Cluster;

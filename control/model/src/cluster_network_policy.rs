@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use viaduct_fib::PolicyAction;
+use viaduct_ir::PolicyAction;
 
 use crate::network_policy::PolicyRule;
 use crate::object::InvalidField;

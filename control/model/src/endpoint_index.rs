@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use crate::cluster::Cluster;
 use crate::endpoint_slice::{Endpoint, EndpointSlice};

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use crate::intern;
 use crate::protocol;

@@ -75,5 +75,5 @@ pub use service::{
     POOL_ANNOTATION, ProxyProtocol, Service, ServiceDnsTarget, ServicePort,
 };
 pub use unsupported_policies::{UNSUPPORTED_KINDS, UnsupportedKind, UnsupportedPolicies};
-pub use viaduct_fib::Protocol;
+pub use viaduct_ir::Protocol;
 pub use vtep::{FLANNEL_ANNOTATION_PREFIX, VTEP_ANNOTATION, Vtep};

@@ -1,7 +1,7 @@
 //! A named container port.
 
 use serde::{Deserialize, Serialize};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use crate::protocol;
 

@@ -2,7 +2,7 @@
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use crate::protocol;
 use crate::selector::Selector;
@@ -68,7 +68,7 @@ pub enum RulePeer {
     /// The addresses of the nodes that match a selector.
     Nodes(Selector),
     /// The addresses to which the pod has resolved a name that matches one of these patterns. The
-    /// syntax is that of [`viaduct_fib::DomainSet`].
+    /// syntax is that of [`viaduct_ir::DomainSet`].
     Domains(Vec<String>),
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use viaduct_fib::NodeIps;
+use viaduct_ir::NodeIps;
 
 use crate::object::InvalidField;
 use crate::selector::Labels;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use viaduct_fib::changes;
+use viaduct_ir::changes;
 
 use crate::object::{ObjectName, Objects};
 use crate::pod::Pod;

@@ -2,7 +2,7 @@
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serializer};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 /// Parses a protocol name from the API. A missing or empty name means TCP. Returns `None` for an
 /// unknown name.

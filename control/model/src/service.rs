@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use crate::object::InvalidField;
 use crate::protocol;

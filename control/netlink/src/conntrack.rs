@@ -19,7 +19,7 @@ use rtnetlink::packet_core::{
 };
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{self, AsyncSocket, AsyncSocketExt, TokioSocket};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use crate::socket::REPLY_TIMEOUT;
 

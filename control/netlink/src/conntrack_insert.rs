@@ -7,7 +7,7 @@ use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, ProtoInfo, ProtoInfoTCP, Status,
 };
 use rtnetlink::packet_core::{DefaultNla, Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use crate::conntrack::{exchange, family_of, is_missing_entry};
 use crate::conntrack_nat::{ESTABLISHED, liberal_flags, tuple};

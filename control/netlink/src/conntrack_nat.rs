@@ -9,7 +9,7 @@ use netlink_packet_netfilter::conntrack::{
     Protocol as Number, Status, TCPFlags, Tuple,
 };
 use rtnetlink::packet_core::{NLM_F_ACK, Nla};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use crate::conntrack::{ends, exchange, family_of, is_missing_entry, tuples};
 

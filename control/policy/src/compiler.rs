@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use viaduct_fib::{
+use viaduct_ir::{
     DirectionRules, DomainSet, Isolation, Policies, PolicyAction, PolicyPeers, PolicyPortRange,
     Protocol, RuleMatch,
 };

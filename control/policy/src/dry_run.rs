@@ -3,7 +3,7 @@
 //! Pods with the same labels and ports are evaluated as a group. Only named ports and ports that
 //! Services target are considered.
 
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use viaduct_model::Cluster;
 
 use crate::compiler::compile_for_all_pods;

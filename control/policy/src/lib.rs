@@ -2,7 +2,7 @@
 //! does no I/O.
 //!
 //! [`policies`] turns NetworkPolicies, ClusterNetworkPolicies and Cilium's policies into
-//! [`viaduct_fib::Policies`]: the rules for each isolated pod of one node.
+//! [`viaduct_ir::Policies`]: the rules for each isolated pod of one node.
 //! [`PolicyCompiler`] does so incrementally. The `ruleset` module turns that model into nftables
 //! rules, and `tables` into the fast path's rules. Three tools use the same compiler: [`why()`]
 //! explains the verdict on one connection, [`differences`] is the dry run of a change, and

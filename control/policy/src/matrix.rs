@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use viaduct_model::Cluster;
 
 use crate::compiler::compile_for_all_pods;

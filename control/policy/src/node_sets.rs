@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 use ipnet::IpNet;
-use viaduct_fib::changes;
+use viaduct_ir::changes;
 use viaduct_model::{Node, Objects, Selector};
 
 /// A selection of nodes that a rule refers to.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use viaduct_fib::{DirectionRules, DnsAccess, Isolation, Policies, Protocol};
+use viaduct_ir::{DirectionRules, DnsAccess, Isolation, Policies, Protocol};
 use viaduct_model::{Cluster, DNS_SERVICE, Labels, NamedPort, ObjectName, Pod};
 
 use crate::pod_sets::has_own_ips;

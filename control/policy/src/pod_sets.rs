@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_fib::{PodSets, Protocol, changes};
+use viaduct_ir::{PodSets, Protocol, changes};
 use viaduct_model::{
     Cluster, DNS_SERVICE, Labels, NAMESPACE_NAME_LABEL, NamedPort, Namespace, Node, ObjectName,
     Objects, Pod, RulePeer, Selector,

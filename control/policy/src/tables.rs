@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_fib::{
+use viaduct_ir::{
     DirectionRules, PodSets, Policies, PolicyAction, PolicyPeers, PolicyTables, Protocol,
     RuleMatch, TableRule,
 };

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_fib::{PolicyAction, Protocol, RuleMatch};
+use viaduct_ir::{PolicyAction, Protocol, RuleMatch};
 use viaduct_model::cilium::CiliumRule;
 use viaduct_model::{Cluster, ObjectName, Pod, PolicyRule, Tier};
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_fib::{ExternalBackends, Frontend, NoBackendAction, Protocol, Services, changes};
+use viaduct_ir::{ExternalBackends, Frontend, NoBackendAction, Protocol, Services, changes};
 use viaduct_model::{
     Cluster, Endpoint, EndpointPort, EndpointSlice, ObjectName, Objects, Service, ServicePort,
 };
@@ -37,7 +37,7 @@ pub struct ServiceCompiler {
     frontends: HashMap<ObjectName, Vec<Frontend>>,
     /// The compiled Services, keyed by frontend and Service name. Several Services can claim the
     /// same frontend, and their entries are then sorted by Service name.
-    claims: BTreeMap<(Frontend, ObjectName), Arc<viaduct_fib::Service>>,
+    claims: BTreeMap<(Frontend, ObjectName), Arc<viaduct_ir::Service>>,
     compiled: Services,
 }
 
@@ -163,7 +163,7 @@ fn frontends(
     port: &ServicePort,
     endpoint_slices: &[&EndpointSlice],
     node: &LocalNodeFacts,
-) -> Vec<(Frontend, viaduct_fib::Service)> {
+) -> Vec<(Frontend, viaduct_ir::Service)> {
     let name: Arc<str> = match &port.name[..] {
         "" => name.to_string().into(),
         port => format!("{name}:{port}").into(),
@@ -173,7 +173,7 @@ fn frontends(
         protocol: port.protocol,
         port: port_number,
     };
-    let with_backends = |backends: Arc<[SocketAddr]>| viaduct_fib::Service {
+    let with_backends = |backends: Arc<[SocketAddr]>| viaduct_ir::Service {
         name: Arc::clone(&name),
         backends,
         fallback: Arc::default(),

@@ -1,7 +1,7 @@
 //! Compiles Kubernetes Services into frontends and backends, and renders those as nftables rules.
 //! This crate does no I/O.
 //!
-//! [`services`] turns Services and EndpointSlices into [`viaduct_fib::Services`]: the backends of
+//! [`services`] turns Services and EndpointSlices into [`viaduct_ir::Services`]: the backends of
 //! each ClusterIP, NodePort and load-balancer IP on one node. [`ServiceCompiler`] does so
 //! incrementally. The `ruleset` module turns that model into nftables DNAT rules.
 //! [`mechanism()`] decides where eBPF takes over, and [`ServicePlan`] applies it to all frontends.

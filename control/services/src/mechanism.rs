@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use viaduct_fib::{ExternalBackends, Frontend, Protocol, Service};
+use viaduct_ir::{ExternalBackends, Frontend, Protocol, Service};
 
 const DNS_PORT: u16 = 53;
 /// The most backends of one frontend on the fast path, so that it leaves room for the others.

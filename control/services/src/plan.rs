@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::mem::replace;
 use std::sync::Arc;
 
-use viaduct_fib::{FastPathBackends, Frontend, Protocol, Services, changes};
+use viaduct_ir::{FastPathBackends, Frontend, Protocol, Services, changes};
 
 use crate::ruleset::ServiceRuleset;
 use crate::{Client, Mechanism, ServiceNode, mechanism};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use viaduct_fib::changes;
+use viaduct_ir::changes;
 use viaduct_model::{Cluster, EndpointSlice, ObjectName, Objects};
 
 #[derive(Default)]

@@ -400,7 +400,7 @@ async fn flush_conntrack(mappings: &[PortMapping]) {
         let stale = |ConntrackFlow { to, .. }: ConntrackFlow| {
             ports.contains(&to.port()) && host.contains(&to.ip())
         };
-        delete_conntrack_entries(viaduct_fib::Protocol::Udp, stale)
+        delete_conntrack_entries(viaduct_ir::Protocol::Udp, stale)
             .await
             .map_err(anyhow::Error::from)
     };

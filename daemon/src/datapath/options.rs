@@ -208,7 +208,7 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
             dsr: accepts_dsr(config),
             fast_node_ports: config.fast_node_ports,
             dns: config.dns.is_some(),
-            dns_fallbacks: viaduct_fib::DnsFallbacks::new(),
+            dns_fallbacks: viaduct_ir::DnsFallbacks::new(),
             learned_addresses: viaduct_nftables::LiveSets::default(),
             policies: None,
             remove_on_shutdown: config.slow_path.on_exit == OnExit::Remove,

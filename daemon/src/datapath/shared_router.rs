@@ -8,7 +8,8 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 use viaduct_agent::{DataPlane, DataPlaneError, PodAttachParams, UnderlayAddresses};
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::{FibUpdate, PolicyTables, PortId};
+use viaduct_fib::{FibUpdate, PortId};
+use viaduct_ir::PolicyTables;
 use viaduct_netlink::LinkInfo;
 use viaduct_router::{
     AttachedInterface, ClusterPrefix, NativeChange, Router, RouterError, XdpMode,

@@ -1,5 +1,5 @@
 //! Tells nftables that the DNS server or proxy is alive, with marked packets on loopback.
-//! Without them, the rules in `control/agent/src/fallback/ruleset/dns.rs` send queries elsewhere.
+//! Without them, the rules in `control/agent/src/ruleset/dns.rs` send queries elsewhere.
 
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};

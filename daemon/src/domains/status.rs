@@ -4,7 +4,7 @@ use std::io;
 
 use viaduct_config::DomainsConfig;
 use viaduct_dns::{DnsProxy, ProxyCounts};
-use viaduct_fib::{DnsProxyPlan, Protocol};
+use viaduct_ir::{DnsProxyPlan, Protocol};
 use viaduct_model::{ObjectRef, Problem};
 use viaduct_policy::domains::Limit;
 

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use viaduct_config::Config;
 use viaduct_dns::{AddressSink, Resolution};
-use viaduct_fib::{DnsClient, DomainSet};
+use viaduct_ir::{DnsClient, DomainSet};
 use viaduct_model::ObjectName;
 use viaduct_nftables::{LiveSets, NftError};
 use viaduct_policy::domains::{DomainLists, LearnedAddresses, Limits};

@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use viaduct_agent::RouteOptions;
 use viaduct_agent::sources::{MAX_ADDED_ADDRESSES, RouteOrigin, Source};
 use viaduct_config::{Config, EncryptionConfig};
-use viaduct_fib::{Frontend, Protocol, Services, changes};
 use viaduct_gossip::GossipNodes;
+use viaduct_ir::{Frontend, Protocol, Services, changes};
 use viaduct_model::{Cluster, Pod};
 use viaduct_wireguard::{PeerConfig, PublicKey};
 

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use viaduct_fib::DnsAccess;
+use viaduct_ir::DnsAccess;
 use viaduct_policy::ConnectionEnd;
 
 use super::context::EvaluatedCase;

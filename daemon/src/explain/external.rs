@@ -2,7 +2,7 @@
 //!
 //! nftables, fast NodePorts or direct server return (DSR) handle such a packet, so no frame is
 //! simulated. This module mirrors the DNAT rules of `control/services/src/ruleset/`, the SNAT rules
-//! of `control/agent/src/fallback/ruleset/source_nat.rs`, and `router/bpf/dsr.bpf.c`.
+//! of `control/agent/src/ruleset/source_nat.rs`, and `router/bpf/dsr.bpf.c`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use anyhow::{Context as _, bail, ensure};
 use ipnet::IpNet;
 use viaduct_api::explain::{ExplainedDatapath, Explanation, PacketVerdict, Step, StepKind};
 use viaduct_config::NetworkConfig;
-use viaduct_fib::{ExternalBackends, PortId};
+use viaduct_fib::PortId;
+use viaduct_ir::ExternalBackends;
 use viaduct_router::{DatapathChoice, FallbackReason};
 use viaduct_services::{Client, Mechanism};
 

@@ -7,7 +7,7 @@ use viaduct_api::explain::ProbeProtocol;
 use viaduct_encap::ethernet::{self, Ethernet};
 use viaduct_encap::layout::{ipv4, ipv6, tcp, udp};
 use viaduct_encap::{MacAddr, checksum, ecn};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 /// Transport header lengths, in bytes.
 const TCP_HEADER_LEN: usize = 20;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use viaduct_agent::PortStatus;
 use viaduct_api::explain::{LbMechanism, ServiceDecision};
-use viaduct_fib::{Frontend, NoBackendAction, Protocol, Service, Services};
+use viaduct_ir::{Frontend, NoBackendAction, Protocol, Service, Services};
 use viaduct_services::{Client, Mechanism, mechanism};
 
 use super::ExplainInputs;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use ahash::HashMap;
 use viaduct_api::policy::{RecordedConnection, RecordedPeer};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use viaduct_model::{Cluster, ObjectName, Pod};
 use viaduct_policy::{Connection, ConnectionEnd};
 use viaduct_router::WallClock;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ahash::HashMap;
-use viaduct_fib::{PolicyAction, Protocol};
+use viaduct_ir::{PolicyAction, Protocol};
 use viaduct_policy::{Connection, Direction, PolicyEvaluation};
 
 use super::domain_names::NameList;

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use viaduct_fib::ReachableDnsServer;
+use viaduct_ir::ReachableDnsServer;
 
 use crate::kubernetes::dns_service::PORT;
 use crate::orchestrator::StateSnapshot;

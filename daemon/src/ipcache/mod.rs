@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use ahash::{HashMap, HashSet};
 use viaduct_agent::{AgentStatus, PortState};
-use viaduct_fib::changes;
+use viaduct_ir::changes;
 use viaduct_model::{Cluster, ObjectName};
 
 pub(crate) use self::dns_proxy::ProxiedQuery;

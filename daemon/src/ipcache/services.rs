@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ahash::HashMap;
-use viaduct_fib::{Frontend, Protocol, Service, Services, changes};
+use viaduct_ir::{Frontend, Protocol, Service, Services, changes};
 use viaduct_model::ObjectName;
 
 /// Extracts the Service's name from the name of a Service port. `port` has the form

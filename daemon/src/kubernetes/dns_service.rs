@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_config::{Config, NetworkConfig};
-use viaduct_fib::{DnsFallbacks, Frontend, Protocol, Services};
+use viaduct_ir::{DnsFallbacks, Frontend, Protocol, Services};
 use viaduct_model::{Cluster, Node, ObjectName, Objects};
 use viaduct_policy::domains::ClusterDns;
 

@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use serde_json::json;
 use viaduct_api::migrate::Verdict;
 use viaduct_config::{Config, LoadBalancerConfig};
-use viaduct_fib::Frontend;
+use viaduct_ir::Frontend;
 use viaduct_model::{Admission, Cluster, ServiceDnsTarget};
 
 use super::verdicts::{Verdicts, finding};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use viaduct_config::Config;
-use viaduct_fib::{DnsFallbacks, Isolation, Policies, Services};
+use viaduct_ir::{DnsFallbacks, Isolation, Policies, Services};
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::{ObjectName, Objects, Pod, PodSubset};
 use viaduct_policy::PolicyCompiler;

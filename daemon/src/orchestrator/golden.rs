@@ -13,7 +13,8 @@ use std::time::Instant;
 use nix::sched::{CloneFlags, unshare};
 use viaduct_agent::{HostPort, ruleset};
 use viaduct_config::Config;
-use viaduct_fib::{POLICY_GENERATIONS, Protocol};
+use viaduct_fib::POLICY_GENERATIONS;
+use viaduct_ir::Protocol;
 use viaduct_nftables::{Table, TableWriter};
 
 use super::compiled::ClusterCompiler;

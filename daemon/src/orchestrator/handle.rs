@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use viaduct_api::change::EntryKind;
 use viaduct_cni::protocol::AttachmentId;
 use viaduct_config::Endpoint;
-use viaduct_fib::Services;
+use viaduct_ir::Services;
 use viaduct_model::{ObjectName, Objects, Pod};
 
 use crate::domains::DomainPolicies;

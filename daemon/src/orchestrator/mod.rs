@@ -27,8 +27,8 @@ use viaduct_agent::sources::{RejectedEntry, Source};
 use viaduct_agent::{AgentHandle, StatusHandle};
 use viaduct_api::change::EntryKind;
 use viaduct_cni::protocol::AttachmentId;
-use viaduct_fib::{DnsFallbacks, Policies};
 use viaduct_gossip::{GossipHandle, GossipNodes, PodsByNode};
+use viaduct_ir::{DnsFallbacks, Policies};
 use viaduct_model::{ObjectName, Objects, Pod};
 
 use self::compile_thread::CompileThread;

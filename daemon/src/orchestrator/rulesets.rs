@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use viaduct_fib::Policies;
+use viaduct_ir::Policies;
 
 use super::Orchestrator;
 use super::compiled::ClusterCompiler;

@@ -8,7 +8,7 @@ use serde_json::Value;
 use viaduct_api::policy::{
     self as api, EndVerdict, PolicyPeer, PolicyVerdict, PolicyWhy, TierAction, TierRule,
 };
-use viaduct_fib::{PolicyAction, Protocol};
+use viaduct_ir::{PolicyAction, Protocol};
 use viaduct_model::{Cluster, Labels, ObjectName, Pod};
 use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, TierDecision};
 use viaduct_process::escape;

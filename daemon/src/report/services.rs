@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use viaduct_api::services::{self as api, BackendPod, Frontend};
-use viaduct_fib::{ExternalBackends, NoBackendAction, Service, Services};
+use viaduct_ir::{ExternalBackends, NoBackendAction, Service, Services};
 use viaduct_model::{Cluster, ObjectName};
 use viaduct_services::{BackendOwner, backends};
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use anyhow::Context;
 use viaduct_agent::{AgentStatus, NarrowPaths, NetworkOptions, RouteOptions, overlay_mtu};
 use viaduct_encap::{MacAddr, Tunnel, TunnelParams};
-use viaduct_fib::{DSR_MAC, DSR_VNI, Services};
+use viaduct_fib::{DSR_MAC, DSR_VNI};
+use viaduct_ir::Services;
 use viaduct_router::{BackendNodes, DsrBalancer, DsrOptions};
 
 use super::load_backoff::LoadBackoff;

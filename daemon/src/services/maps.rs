@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, spawn_blocking};
 use viaduct_agent::{AgentStatus, StatusHandle};
 use viaduct_config::{Config, ForwardingMode};
-use viaduct_fib::{Frontend, Services, changes};
+use viaduct_ir::{Frontend, Services, changes};
 use viaduct_router::{DsrBalancer, SocketLb};
 use viaduct_services::{Mechanism, ServiceNode, ServicePlan};
 

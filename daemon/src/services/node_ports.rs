@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use viaduct_config::{Config, ForwardingMode};
-use viaduct_fib::{FAST_PATH_SNAT_PORTS, Protocol};
+use viaduct_fib::FAST_PATH_SNAT_PORTS;
+use viaduct_ir::Protocol;
 use viaduct_netlink::{TcpPhase, delete_tcp_connection, insert_nat_connection, translated_tuples};
 use viaduct_router::{NodePortConnection, NodePortTable};
 

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use viaduct_config::BalancingAlgorithm;
-use viaduct_fib::Services;
+use viaduct_ir::Services;
 use viaduct_router::{SocketLb, SocketLbOptions, netns_cookie_of};
 
 use super::load_backoff::LoadBackoff;

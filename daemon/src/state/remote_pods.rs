@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_fib::{Protocol, changes};
 use viaduct_gossip::{PodIdentity, PodsByNode};
+use viaduct_ir::{Protocol, changes};
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::{NamedPort, ObjectName, Objects, Pod};
 

@@ -19,7 +19,7 @@ use viaduct_api::request::Request;
 use viaduct_api::services::Frontend;
 use viaduct_api::socket::{ControlRequest, to_json};
 use viaduct_api::status::Underlay;
-use viaduct_fib::{Service, Services};
+use viaduct_ir::{Service, Services};
 
 use crate::control_socket::handlers::ControlHandler;
 use crate::orchestrator::StateSnapshot;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_fib::{Policies, Services};
+use viaduct_ir::{Policies, Services};
 use viaduct_kubernetes::{
     ClusterCacheFile, ClusterState, ManifestCheck, ManifestConsumer, ManifestDirectory, Manifests,
     read_cluster_cache,

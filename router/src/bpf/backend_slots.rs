@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use aya::Ebpf;
-use viaduct_fib::{FastPathBackends, Frontend, Protocol, changes};
+use viaduct_ir::{FastPathBackends, Frontend, Protocol, changes};
 
 use super::maps::MirroredHash;
 use super::{L4Addr, to_mapped_octets};

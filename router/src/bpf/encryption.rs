@@ -7,7 +7,8 @@ use aya::maps::{MapData, PerCpuArray};
 use aya::programs::{ProgramError, SchedClassifier, SkLookup};
 use aya::{Ebpf, EbpfLoader};
 use libbpf_rs::Object;
-use viaduct_fib::{DECRYPTED_MARK, DECRYPTED_PRIORITY, DSR_MAC, Frontend, Protocol};
+use viaduct_fib::{DECRYPTED_MARK, DECRYPTED_PRIORITY, DSR_MAC};
+use viaduct_ir::{Frontend, Protocol};
 
 use super::dsr::SourcePrefixKey;
 use super::libbpf::SharedMaps;

@@ -11,7 +11,7 @@ use std::{fs, io};
 use aya::{Ebpf, EbpfLoader};
 use libbpf_rs::libbpf_sys::{bpf_prog_test_run_opts, bpf_test_run_opts};
 use viaduct_encap::ethernet;
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::keys::to_mapped_octets;

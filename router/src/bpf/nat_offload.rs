@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use aya::Ebpf;
 use aya::maps::{MapData, RingBuf};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use zerocopy::FromBytes;
 
 use super::flow_table::{FlowEntry, FlowOperation, FlowTable, FlowTuple};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aya::{Ebpf, EbpfLoader};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::flow_table::{FlowCommand, FlowEntry, FlowOperation, FlowTable, FlowTuple};

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use aya::Ebpf;
 use imbl::OrdSet;
 use imbl::ordset::DiffItem;
-use viaduct_fib::{POLICY_GENERATIONS, PolicyAction, PolicyTables, Protocol, TableRule, changes};
+use viaduct_fib::POLICY_GENERATIONS;
+use viaduct_ir::{PolicyAction, PolicyTables, Protocol, TableRule, changes};
 
 use super::keys::to_mapped_octets;
 use super::maps::{BpfArray, MirroredHash, RepairMap};

@@ -10,7 +10,7 @@ use std::path::Path;
 use aya::programs::links::FdLink;
 use aya::programs::{CgroupAttachMode, CgroupSockAddr, Program, ProgramError};
 use aya::{Ebpf, EbpfLoader};
-use viaduct_fib::{Frontend, Protocol};
+use viaduct_ir::{Frontend, Protocol};
 
 use super::keys::to_mapped_octets;
 use super::link::replace_program;

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use aya::Ebpf;
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions, Xdp};
-use viaduct_fib::{FibUpdate, PolicyTables, PortId, Protocol};
+use viaduct_fib::{FibUpdate, PortId};
+use viaduct_ir::{PolicyTables, Protocol};
 
 use super::flow_table::{FlowEntry, FlowOperation, FlowTable, FlowTuple, OWNER_FLOW_TABLE};
 use super::keys::{DeviceEntry, PrefixKey, VtepKey};

@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use aya::Ebpf;
 use libbpf_rs::{MapCore, MapFlags};
-use viaduct_fib::{FastPathBackends, Frontend, Protocol};
+use viaduct_ir::{FastPathBackends, Frontend, Protocol};
 
 use super::backend_slots::BackendSlots;
 use super::flow_table::conntrack_sysctl;

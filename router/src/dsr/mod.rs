@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use viaduct_fib::{Frontend, Service, Services, changes};
+use viaduct_ir::{Frontend, Service, Services, changes};
 
 pub use self::nodes::BackendNodes;
 use crate::backend_groups::{BackendGroupRegistry, BpfBackendGroup};

@@ -17,7 +17,7 @@ use aya::programs::tc::TcAttachOptions;
 use ipnet::IpNet;
 use nix::net::if_::{if_indextoname, if_nametoindex};
 use viaduct_encap::MacAddr;
-use viaduct_fib::{Frontend, Protocol};
+use viaduct_ir::{Frontend, Protocol};
 
 use super::confinement::Confinement;
 use super::heartbeat::EncryptionHeartbeat;

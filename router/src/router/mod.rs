@@ -25,7 +25,8 @@ use std::time::{Duration, Instant};
 use aya::programs::links::FdLink;
 use crossbeam::queue::ArrayQueue;
 use ipnet::IpNet;
-use viaduct_fib::{FibReaderFactory, FibUpdate, PolicyTables, PortId};
+use viaduct_fib::{FibReaderFactory, FibUpdate, PortId};
+use viaduct_ir::PolicyTables;
 
 pub use self::attached::{AttachHook, AttachedInterface, PodAttachment};
 pub use self::datapath_choice::{DatapathChoice, FallbackReason};

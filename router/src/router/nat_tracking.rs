@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use viaduct_fib::{FastPathBackends, Frontend, PortId};
+use viaduct_fib::PortId;
+use viaduct_ir::{FastPathBackends, Frontend};
 
 use super::Router;
 use super::attached::AttachedInterface;

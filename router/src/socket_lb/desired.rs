@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use viaduct_fib::{Protocol, Service};
+use viaduct_ir::{Protocol, Service};
 
 use crate::bpf::L4Addr;
 
@@ -71,7 +71,7 @@ fn seconds(time: Duration) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use viaduct_fib::{ExternalBackends, NoBackendAction};
+    use viaduct_ir::{ExternalBackends, NoBackendAction};
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Writes backend groups to the socket load balancing maps.
 
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use super::desired::BackendGroup;
 use crate::backend_groups::BpfBackendGroup;

@@ -18,7 +18,7 @@ use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use viaduct_fib::{Frontend, Protocol, Services};
+use viaduct_ir::{Frontend, Protocol, Services};
 
 use self::desired::BackendGroup;
 pub use self::redirects::find_redirect_rules;
@@ -143,7 +143,7 @@ impl SocketLb {
         self.groups.remove_retired(&mut self.programs);
         let previous = std::mem::replace(&mut self.services, services.clone());
         let mut changes = SocketLbChanges::default();
-        for (frontend, _, now) in viaduct_fib::changes(&previous, services) {
+        for (frontend, _, now) in viaduct_ir::changes(&previous, services) {
             let at = frontend.into();
             let new = now.map(|it| BackendGroup::new(frontend.protocol, it));
             let old = self.groups.installed.get(&at);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 use socket2::SockRef;
-use viaduct_fib::{ExternalBackends, Frontend, NoBackendAction, Protocol, Service, Services};
+use viaduct_ir::{ExternalBackends, Frontend, NoBackendAction, Protocol, Service, Services};
 use viaduct_router::{SocketLb, SocketLbOptions, netns_cookie_of};
 
 use crate::common::{self, Namespace, Testbed, run_ok};

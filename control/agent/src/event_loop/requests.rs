@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot};
-use viaduct_fib::DnsFallbacks;
+use viaduct_ir::DnsFallbacks;
 use viaduct_policy::ruleset::PolicyRuleset;
 use viaduct_services::ruleset::ServiceRuleset;
 

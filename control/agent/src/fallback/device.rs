@@ -130,7 +130,7 @@ impl<'a> DevicePlan<'a> {
         underlay: UnderlayLink,
     ) -> Self {
         let mut plan = Self::default();
-        for own in plan::local_vteps(options) {
+        for own in options.local_vteps() {
             let (mut settings, mut state) = plan::device(network, own, underlay);
             let name = if own.is_ipv4() {
                 &fallback_options.device
@@ -171,7 +171,7 @@ pub(crate) async fn find_conflict(
     kernel: &Kernel,
     options: &AgentOptions,
 ) -> Result<Option<FallbackError>, KernelError> {
-    let (Some(wanted), Some(network)) = (&options.fallback, plan::default_network(options)) else {
+    let (Some(wanted), Some(network)) = (&options.fallback, options.default_network()) else {
         return Ok(None);
     };
     let (links, devices) = kernel.links().await?;

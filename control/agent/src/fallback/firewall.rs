@@ -11,9 +11,9 @@ use viaduct_nftables::{
     LiveSets, ReconcileUrgency, Table, TableEvent, TableWriter, WRITE_WAIT_TIMEOUT,
 };
 
-use super::host_firewall::{FirewallProbes, ForwardRule, HostScan, ScanResult};
-use super::ruleset::antispoof;
+use crate::host_firewall::{FirewallProbes, ForwardRule, HostScan, ScanResult};
 use crate::rules_first::PodRules;
+use crate::ruleset::antispoof;
 
 /// The result of a background write or scan, or an nftables notification from the kernel.
 pub(crate) enum FirewallEvent {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
-use viaduct_fib::Policies;
+use viaduct_ir::Policies;
 use viaduct_netlink::delete_flowtable_entries;
 use viaduct_nftables::query;
 

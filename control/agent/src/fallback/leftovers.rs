@@ -8,10 +8,10 @@ use tracing::info;
 use viaduct_netlink::{Kernel, KernelError};
 use viaduct_nftables::query;
 
-use super::host_firewall::ForwardRule;
-use super::sysctl_store::{self, SysctlFileOrigin, SysctlStore};
+use crate::host_firewall::ForwardRule;
 use crate::netns_id::NetnsId;
 use crate::server_interface::{self, remove_server_interface};
+use crate::sysctls::store::{self, SysctlFileOrigin, SysctlStore};
 
 /// An error that stops the cleanup of a node's kernel state.
 #[derive(Debug, thiserror::Error)]
@@ -81,7 +81,7 @@ impl Leftovers {
         file: &Path,
         netns: NetnsId,
     ) -> Result<Self, LeftoversError> {
-        let origin = sysctl_store::origin(file, &netns);
+        let origin = store::origin(file, &netns);
         Kernel::wait_for_owner_aliases().await;
         let (_, devices) = kernel.links().await?;
         let comment = query::table_comment().await;

@@ -8,15 +8,12 @@
 //! states are cached ([`desired_entries`], [`entry_cache`]), so the cost of a pass is proportional
 //! to the change.
 
-mod conntrack_size;
-mod deny_counters;
 mod desired_entries;
 pub(crate) mod device;
 mod entry_cache;
 mod error;
 mod firewall;
 mod flowtables;
-mod host_firewall;
 mod inputs;
 #[cfg(test)]
 mod kernel_tests;
@@ -24,13 +21,10 @@ mod leftovers;
 mod overlap_watch;
 mod plan;
 mod preflight;
-mod ruleset;
 mod shaping;
 mod stale_conntrack;
 mod sync;
 mod sync_entries;
-mod sysctl_store;
-mod sysctls;
 #[cfg(test)]
 mod tests;
 
@@ -40,7 +34,7 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use tracing::{debug, info, warn};
-use viaduct_fib::DnsFallbacks;
+use viaduct_ir::DnsFallbacks;
 use viaduct_netlink::{
     EntryChange, Kernel, KernelEntry, KernelEntryKey, KernelError, LinkInfo, VxlanDevice,
 };
@@ -48,7 +42,6 @@ use viaduct_nftables::{ReconcileUrgency, Table, UPDATE_TIMEOUT, query};
 use viaduct_policy::ruleset::PolicyRuleset;
 use viaduct_services::ruleset::ServiceRuleset;
 
-pub use self::deny_counters::{DenyCounter, conntrack_quota_drops, deny_counters};
 use self::desired_entries::DesiredEntries;
 use self::entry_cache::EntryCache;
 pub use self::error::FallbackError;
@@ -59,17 +52,16 @@ pub use self::leftovers::{Leftovers, LeftoversError};
 use self::overlap_watch::OverlapWatch;
 pub use self::plan::{GATEWAY_V4, GATEWAY_V6};
 pub use self::preflight::preflight_problems;
-use self::ruleset::antispoof::PodMacs;
-use self::ruleset::node_sets::NodeSets;
-pub use self::ruleset::render::ruleset;
 use self::stale_conntrack::StaleConntrack;
 use self::sync_entries::remove_entries;
-use self::sysctl_store::SysctlStore;
-pub use self::sysctl_store::record_netns;
 use crate::cidr_overlaps::CidrOverlaps;
 use crate::options::{AgentOptions, FallbackOptions};
 use crate::rules_first::{PodGate, RulesetEvent, RulesetState};
+use crate::ruleset;
+use crate::ruleset::antispoof::PodMacs;
+use crate::ruleset::node_sets::NodeSets;
 use crate::status::{FallbackStatus, NarrowPaths};
+use crate::sysctls::store::SysctlStore;
 
 /// Maintains the VXLAN devices, routes, sysctls and nftables table that the kernel needs to forward
 /// the traffic of the default pod network.
@@ -347,7 +339,7 @@ impl Fallback {
         options: &AgentOptions,
     ) -> Result<(), FallbackError> {
         let (Some(fallback_options), Some(network)) =
-            (&options.fallback, plan::default_network(options))
+            (&options.fallback, options.default_network())
         else {
             return Ok(());
         };

@@ -13,7 +13,7 @@ use viaduct_netlink::{
 
 use super::inputs::{EntryInputs, PodLink};
 use crate::next_hop::{IPV6_MIN_MTU, overlay_mtu};
-use crate::options::{AgentOptions, NetworkOptions, RouteOptions};
+use crate::options::{NetworkOptions, RouteOptions};
 
 /// The IPv4 gateway of pods with /32 addresses. It is assigned to every pod interface.
 pub const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
@@ -25,19 +25,6 @@ pub const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 pub(super) struct UnderlayLink {
     pub(super) index: u32,
     pub(super) mtu: u32,
-}
-
-/// Returns the default pod network, which is the only network whose traffic the kernel forwards.
-pub(super) fn default_network(options: &AgentOptions) -> Option<&NetworkOptions> {
-    options.networks.first()
-}
-
-/// Returns this node's underlay IPs. Each IP needs its own VXLAN device, because a kernel VXLAN
-/// device can serve only one address family.
-pub(super) fn local_vteps(options: &AgentOptions) -> impl Iterator<Item = IpAddr> {
-    let addresses = options.underlay.addresses;
-    let six = addresses.v4.is_none() || options.routes.iter().any(|route| route.vtep.is_ipv6());
-    addresses.filtered(|own| own.is_ipv4() || six).iter()
 }
 
 /// Returns the desired settings and link state of the VXLAN device that uses this node's underlay
@@ -139,7 +126,9 @@ pub(super) fn own_entries(
     let (network, pods) = (inputs.network, inputs.pods);
     let mut entries = Vec::new();
     if let Some(interface) = inputs.devices.iter().next() {
-        let own = own_addresses(network).filter(|own| own.is_ipv4() || inputs.device_v6);
+        let own = network
+            .own_addresses()
+            .filter(|own| own.is_ipv4() || inputs.device_v6);
         entries.extend(own.map(|address| KernelEntry::Address {
             interface,
             address: IpNet::from(address),
@@ -148,7 +137,8 @@ pub(super) fn own_entries(
     // With any `rp_filter`, a device without an IPv4 address drops the packets whose source is
     // routed elsewhere (`__fib_validate_source`).
     for interface in inputs.devices.iter().chain(inputs.dsr_devices.iter()) {
-        let own = own_addresses(network)
+        let own = network
+            .own_addresses()
             .filter(IpAddr::is_ipv4)
             .map(IpNet::from);
         entries.extend(own.map(|address| KernelEntry::Address { interface, address }));
@@ -279,12 +269,6 @@ fn subnet_gateways<'a>(
         .into_iter()
         .flatten()
         .filter(move |address| inside(address) && !taken(address))
-}
-
-/// Returns the node's overlay addresses in `network`.
-pub(super) fn own_addresses(network: &NetworkOptions) -> impl Iterator<Item = IpAddr> {
-    let v4 = network.overlay_v4().map(IpAddr::V4);
-    v4.into_iter().chain(network.overlay_v6().map(IpAddr::V6))
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 
 use viaduct_nftables::check_interface_name;
 
-use super::host_firewall::{FirewallProbes, host_problems};
-use super::sysctl_store::SysctlStore;
-use super::sysctls::{self, SysctlInputs};
+use crate::host_firewall::{FirewallProbes, host_problems};
 use crate::options::AgentOptions;
+use crate::sysctls::plan::{SysctlInputs, plan_sysctls};
+use crate::sysctls::store::SysctlStore;
 
 /// Returns a message for each sysctl, interface name or firewall rule on the host that would stop
 /// the kernel from forwarding pod traffic. Each message suggests a fix. This function changes
@@ -27,7 +27,7 @@ pub async fn preflight_problems(options: &AgentOptions) -> Vec<String> {
         &devices,
         options.ports.iter(),
     );
-    let mut found = sysctls::plan_sysctls(&of, |name| settings.original(name)).host_problems;
+    let mut found = plan_sysctls(&of, |name| settings.original(name)).host_problems;
     let pods = options.ports.iter().map(|pod| &*pod.interface);
     let names = pods.chain(devices).chain([&*options.underlay.name]);
     let unsupported = names.filter_map(|name| check_interface_name(name).err());

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 use tracing::warn;
-use viaduct_fib::{Frontend, Protocol, Services, changes};
+use viaduct_ir::{Frontend, Protocol, Services, changes};
 use viaduct_netlink::{ConntrackFlow, delete_conntrack_entries, delete_unanswered_connections};
 
 /// The shortest pause between two searches for unanswered connections, each of which makes the
@@ -119,7 +119,7 @@ async fn delete_unanswered(mut queue: mpsc::UnboundedReceiver<Vec<SocketAddr>>) 
 mod tests {
     use std::sync::Arc;
 
-    use viaduct_fib::{ExternalBackends, NoBackendAction, Service};
+    use viaduct_ir::{ExternalBackends, NoBackendAction, Service};
 
     use super::*;
 

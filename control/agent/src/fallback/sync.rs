@@ -11,16 +11,17 @@ use viaduct_netlink::{Kernel, KernelError, LinkInfo, VxlanDevice};
 use viaduct_nftables::{Table, check_interface_name};
 
 use super::device::{DevicePlan, PlannedDevice};
-use super::host_firewall::FirewallProbes;
 use super::inputs::{EntryInputs, PodLink, VxlanIfindexes};
 use super::plan::UnderlayLink;
-use super::ruleset::{ClusterRules, RulesetInterfaces};
 use super::sync_entries::interface_names;
-use super::sysctls::{self, SysctlInputs};
-use super::{Fallback, FallbackError, conntrack_size, ruleset};
+use super::{Fallback, FallbackError};
+use crate::host_firewall::FirewallProbes;
 use crate::next_hop::IPV6_MIN_MTU;
 use crate::options::{AgentOptions, FallbackOptions, NetworkOptions, PortOptions};
 use crate::rules_first::{PodGate, RulesetEvent};
+use crate::ruleset::{self, ClusterRules, RulesetInterfaces};
+use crate::sysctls::conntrack_size;
+use crate::sysctls::plan::{SysctlInputs, plan_sysctls};
 
 impl Fallback {
     /// Runs one pass that syncs the kernel with the desired state, and returns the non-fatal
@@ -189,7 +190,7 @@ impl Fallback {
                 lacks_zones: self.lacks_zones,
                 marks_forwarded: self.firewall.forward_rule.needs_mark(),
                 has_flowtable: self.has_flowtable(),
-                conntrack_size: super::conntrack_size::current().filter(|_| !self.lacks_connlimit),
+                conntrack_size: conntrack_size::current().filter(|_| !self.lacks_connlimit),
             },
         )
     }
@@ -301,7 +302,7 @@ impl Fallback {
             // host's 127.0.0.1.
             interfaces.host_ports.clear();
         }
-        let needs = sysctls::plan_sysctls(&interfaces, |name| self.sysctls.original(name));
+        let needs = plan_sysctls(&interfaces, |name| self.sysctls.original(name));
         let mut problems = self.sysctls.apply(&needs.set);
         if self.services.is_some() {
             problems.extend(self.sysctls.raise(&conntrack_size::minimums()));

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tracing::{info, warn};
-use viaduct_fib::{Policies, PortId};
+use viaduct_fib::PortId;
+use viaduct_ir::Policies;
 use viaduct_policy::ruleset::PolicyRuleset;
 
 use super::Reconciler;

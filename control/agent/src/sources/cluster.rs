@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_encap::VtepMacs;
-use viaduct_fib::NodeIps;
 use viaduct_gossip::{
     ClaimAges, NetworkPart, NodeRecord, PrefixClaim, RecordContent, RecordVersion,
 };
+use viaduct_ir::NodeIps;
 
 use super::{AnnouncementRules, NodeAnnouncement, NodeGrant, RejectedEntry, Source, Sources};
 

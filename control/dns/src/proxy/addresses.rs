@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Record, RecordType};
-use viaduct_fib::domain_name;
+use viaduct_ir::domain_name;
 
 use crate::decode::{Received, cname_target, opaque_data, parse_response};
 

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use rand::seq::IteratorRandom;
 use tokio::task::spawn_blocking;
-use viaduct_fib::{DnsClient, Protocol, domain_name};
+use viaduct_ir::{DnsClient, Protocol, domain_name};
 
 pub use self::addresses::Resolution;
 use self::relay::Relays;

@@ -15,7 +15,7 @@ use tokio::net::{TcpSocket, UdpSocket};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use viaduct_fib::DnsClient;
+use viaduct_ir::DnsClient;
 
 use crate::exchange::DnsTransport;
 use crate::framing::{read_message, write_message};

@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::core::ObjectMeta;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use viaduct_fib::{PolicyAction, Protocol};
+use viaduct_ir::{PolicyAction, Protocol};
 use viaduct_model::{
     Cluster, ClusterPolicy, ClusterRule, InvalidField, Objects, PolicyRule, PortMatch, RulePeer,
     RulePort, Selector, SelectorSpec, Tier,

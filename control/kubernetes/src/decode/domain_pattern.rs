@@ -1,4 +1,4 @@
-//! Converts the domain names in policies to the patterns of [`viaduct_fib::DomainSet`].
+//! Converts the domain names in policies to the patterns of [`viaduct_ir::DomainSet`].
 
 /// Converts an item of ClusterNetworkPolicy's `domainNames`, in which a leading `*.` stands for one
 /// or more labels.

@@ -175,7 +175,7 @@ fn stand_ins(kind: &str, spec: &Value) -> (Vec<Value>, &'static str) {
 
 #[cfg(test)]
 mod tests {
-    use viaduct_fib::PolicyAction;
+    use viaduct_ir::PolicyAction;
 
     use super::super::{ClusterPolicyObject, PolicyObject, StoredKind};
     use super::*;

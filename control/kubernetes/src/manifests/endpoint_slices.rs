@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::{Deserialize, Serialize};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use viaduct_model::{
     Cluster, Endpoint, EndpointPort, EndpointSlice, ObjectName, Pod, Service, protocol,
 };

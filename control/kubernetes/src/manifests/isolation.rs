@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use viaduct_fib::PolicyAction;
+use viaduct_ir::PolicyAction;
 use viaduct_model::cilium::{CidrGroup, CiliumPolicy};
 use viaduct_model::{
     BackendTlsPolicy, Cluster, ClusterRule, Labels, ObjectName, Pod, PolicyRule, PolicyTarget,

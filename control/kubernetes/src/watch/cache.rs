@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize, Serializer};
 use tokio::time::Instant;
-use viaduct_fib::changes;
+use viaduct_ir::changes;
 use viaduct_model::cilium::{CidrGroup, CiliumPolicy};
 use viaduct_model::{
     Cluster, ClusterPolicy, EndpointSlice, Namespace, NetworkPolicy, Node, ObjectName, Objects,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kube::api::ListParams;
 use tokio::time::sleep;
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use viaduct_model::{Cluster, DNS_SERVICE, ObjectName};
 
 use super::reflector::ReflectorFactory;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use viaduct_fib::changes;
+use viaduct_ir::changes;
 
 use super::quota::{Limit, Limited, Quota, put};
 use super::references::{ChangedObjects, Resolver, copies};

@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use viaduct_fib::changes;
+use viaduct_ir::changes;
 
 use self::cilium::CiliumAdmission;
 use self::quota::{Limit, Limited, Quota};

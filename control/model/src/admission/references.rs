@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use viaduct_fib::changes;
+use viaduct_ir::changes;
 
 use super::limit;
 use super::quota::{Limit, Limited};

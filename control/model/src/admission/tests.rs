@@ -6,7 +6,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use super::*;
 use crate::endpoint_slice::Endpoint;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imbl::OrdSet;
-use viaduct_fib::Frontend;
+use viaduct_ir::Frontend;
 
 use super::field::Field;
 use super::rule::Verdict;

@@ -5,7 +5,7 @@ use std::ops::BitOr;
 
 use ipnet::IpNet;
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 /// The size of the longest value, in bytes: an IPv6 address or an interface name (`IFNAMSIZ`).
 const MAX_SIZE: usize = 16;

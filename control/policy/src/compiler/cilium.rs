@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_fib::{DomainSet, ExcludedPeers, PolicyPeers, PolicyPortRange, Protocol, RuleMatch};
+use viaduct_ir::{DomainSet, ExcludedPeers, PolicyPeers, PolicyPortRange, Protocol, RuleMatch};
 use viaduct_model::cilium::{CiliumPeer, CiliumPolicy, CiliumRule, CiliumRules};
 use viaduct_model::{
     Cluster, NamedPort, ObjectName, Pod, PolicyRule, PortMatch, RulePeer, RulePort, Selector,

@@ -17,7 +17,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
-use viaduct_fib::{DirectionRules, Policies, PolicyPeers, Protocol};
+use viaduct_ir::{DirectionRules, Policies, PolicyPeers, Protocol};
 use viaduct_model::{Cluster, Objects, Pod};
 
 use super::{PolicyCompiler, policies};

@@ -9,7 +9,7 @@ use std::mem::take;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use viaduct_fib::DomainSet;
+use viaduct_ir::DomainSet;
 use viaduct_model::ObjectName;
 use viaduct_nftables::Table;
 

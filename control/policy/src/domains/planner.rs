@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use viaduct_fib::{
-    DNS_CLIENT_MARKS, DnsAccess, DnsClient, DnsProxyPlan, DomainSet, Policies, Protocol,
-    ReachableDnsServer,
+use viaduct_fib::DNS_CLIENT_MARKS;
+use viaduct_ir::{
+    DnsAccess, DnsClient, DnsProxyPlan, DomainSet, Policies, Protocol, ReachableDnsServer,
 };
 use viaduct_model::{ObjectName, Objects, Pod};
 

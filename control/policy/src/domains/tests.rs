@@ -2,7 +2,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use viaduct_fib::DomainSet;
+use viaduct_ir::DomainSet;
 use viaduct_model::ObjectName;
 
 use super::*;

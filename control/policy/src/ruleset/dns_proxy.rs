@@ -1,6 +1,6 @@
 //! The nftables rules that let a pod reach the DNS proxy if it may reach a server behind it.
 
-use viaduct_fib::{DnsAccess, DnsProxyPlan};
+use viaduct_ir::{DnsAccess, DnsProxyPlan};
 use viaduct_nftables::Field::{Daddr, Dport, L4Proto, Saddr};
 use viaduct_nftables::{Family, Key, Rule, Set, Table};
 

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use viaduct_fib::{DomainSet, KNOWN_BIT};
+use viaduct_fib::KNOWN_BIT;
+use viaduct_ir::DomainSet;
 use viaduct_nftables::Field::{Constant, CtStatus, Daddr, Saddr};
 use viaduct_nftables::{Element, Family, Field, Key, RefCountedSet, Rule, Set, Table, Value};
 

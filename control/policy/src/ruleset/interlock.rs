@@ -1,7 +1,7 @@
 //! The rule that releases a packet to an isolated pod. The interlock (`router/bpf/interlock.h`)
 //! makes the eBPF programs and the kernel drop packets to and from isolated pods unless nftables
 //! rules release the packets. The rules for packets from pods are in
-//! `control/agent/src/fallback/ruleset/interlock.rs`, because a node without policies needs them
+//! `control/agent/src/ruleset/interlock.rs`, because a node without policies needs them
 //! too.
 //!
 //! The table may be deleted while a packet traverses it. The packet then enters no further base

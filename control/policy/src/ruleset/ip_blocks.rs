@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use ipnet::IpNet;
-use viaduct_fib::{PolicyPortRange, Protocol};
+use viaduct_ir::{PolicyPortRange, Protocol};
 use viaduct_nftables::Field::{Dport, Saddr};
 use viaduct_nftables::{Element, Elements, Family, Field, Key, Set, Table, Value};
 

@@ -33,7 +33,8 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ipnet::IpNet;
-use viaduct_fib::{DirectionRules, DomainSet, POLICY_GENERATIONS, Policies, PolicyTables};
+use viaduct_fib::POLICY_GENERATIONS;
+use viaduct_ir::{DirectionRules, DomainSet, Policies, PolicyTables};
 use viaduct_nftables::Field::{Daddr, Saddr};
 use viaduct_nftables::{Element, Family, Key, Set, Table};
 
@@ -211,7 +212,7 @@ fn selected_pod_sets(policies: &Policies) -> Table {
 mod tests {
     use std::net::IpAddr;
 
-    use viaduct_fib::{Isolation, PodSets, PolicyAction, PolicyPeers, RuleMatch};
+    use viaduct_ir::{Isolation, PodSets, PolicyAction, PolicyPeers, RuleMatch};
 
     use super::testing::tcp;
     use super::*;

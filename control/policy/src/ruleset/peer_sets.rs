@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 use imbl::ordset::DiffItem;
-use viaduct_fib::{DirectionRules, PodSets, PolicyAction, PolicyPeers};
+use viaduct_ir::{DirectionRules, PodSets, PolicyAction, PolicyPeers};
 use viaduct_nftables::Field::Saddr;
 use viaduct_nftables::{Family, Field, ListSet, Rule, Table};
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use viaduct_fib::{DirectionRules, Isolation, Policies};
+use viaduct_ir::{DirectionRules, Isolation, Policies};
 use viaduct_nftables::Field::Saddr;
 use viaduct_nftables::{Chain, Family, Key, Set, Table, Verdict};
 

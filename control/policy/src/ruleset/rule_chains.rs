@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use viaduct_fib::{
+use viaduct_ir::{
     DirectionRules, ExcludedPeers, PolicyAction, PolicyPeers, PolicyPortRange, Protocol, RuleMatch,
 };
 use viaduct_nftables::Field::{IcmpType, Icmpv6Type, L4Proto};

@@ -1,6 +1,6 @@
 //! Helpers for the unit tests.
 
-use viaduct_fib::{PolicyPortRange, Protocol};
+use viaduct_ir::{PolicyPortRange, Protocol};
 
 pub(super) fn tcp(first: u16, last: u16) -> PolicyPortRange {
     PolicyPortRange {

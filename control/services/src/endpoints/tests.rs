@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use viaduct_fib::{ExternalBackends, Frontend, NoBackendAction, Protocol, Services};
+use viaduct_ir::{ExternalBackends, Frontend, NoBackendAction, Protocol, Services};
 use viaduct_kubernetes::decode_manifest;
 use viaduct_model::{
     Cluster, Endpoint, EndpointPort, EndpointSlice, Node, ObjectName, Service, ServicePort,

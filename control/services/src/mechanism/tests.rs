@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use viaduct_fib::{NoBackendAction, Services};
+use viaduct_ir::{NoBackendAction, Services};
 
 use super::*;
 use crate::ServicePlan;

@@ -9,7 +9,8 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use viaduct_fib::{DSR_MARK, Frontend, Protocol, Service};
+use viaduct_fib::DSR_MARK;
+use viaduct_ir::{Frontend, Protocol, Service};
 use viaduct_nftables::Field::{
     self, CtDirection, CtStatus, Daddr, Dport, Iifname, IpFamily, L4Proto, Mark, Saddr, TcpFlags,
 };

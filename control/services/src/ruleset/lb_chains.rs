@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use viaduct_fib::{BACKEND_HASH_SEED, ExternalBackends, Frontend, Service};
+use viaduct_fib::BACKEND_HASH_SEED;
+use viaduct_ir::{ExternalBackends, Frontend, Service};
 use viaduct_nftables::Field::{L4Proto, Mark, SequenceHash};
 use viaduct_nftables::{Chain, Element, Expr, Family, Key, Name, Rule, Value, Verdict};
 

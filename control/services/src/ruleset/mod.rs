@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use viaduct_fib::{
+use viaduct_ir::{
     BackendOrder, ExternalBackends, Frontend, NoBackendAction, Service, Services, changes,
 };
 use viaduct_nftables::{Element, Family, Key, RefCountedSet, Table, Verdict};

@@ -29,7 +29,7 @@ fn service(backends: &[&str], affinity: Option<u64>) -> Arc<Service> {
 fn at(address: &str) -> Frontend {
     Frontend {
         address: address.parse().expect("an address"),
-        protocol: viaduct_fib::Protocol::Tcp,
+        protocol: viaduct_ir::Protocol::Tcp,
         port: 80,
     }
 }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use viaduct_api::policy::{DomainAccess, DomainDifference, PodGroup};
-use viaduct_fib::{DirectionRules, PodSets, PolicyAction, PolicyPeers, PolicyPortRange};
+use viaduct_ir::{DirectionRules, PodSets, PolicyAction, PolicyPeers, PolicyPortRange};
 use viaduct_model::{Cluster, ObjectName, Pod};
 
 use crate::ipcache::PLACEHOLDERS;

@@ -168,9 +168,9 @@ impl DesiredState {
 fn host_port(mapping: &PortMapping) -> HostPort {
     HostPort {
         protocol: match mapping.protocol {
-            PortMappingProtocol::Tcp => viaduct_fib::Protocol::Tcp,
-            PortMappingProtocol::Udp => viaduct_fib::Protocol::Udp,
-            PortMappingProtocol::Sctp => viaduct_fib::Protocol::Sctp,
+            PortMappingProtocol::Tcp => viaduct_ir::Protocol::Tcp,
+            PortMappingProtocol::Udp => viaduct_ir::Protocol::Udp,
+            PortMappingProtocol::Sctp => viaduct_ir::Protocol::Sctp,
         },
         host: mapping.host_ip.filter(|host| !host.is_unspecified()),
         port: mapping.host_port,

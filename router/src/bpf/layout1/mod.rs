@@ -20,7 +20,8 @@ use aya::programs::ProgramInfo;
 use ipnet::IpNet;
 use libbpf_rs::libbpf_sys::{BPF_F_NO_PREALLOC, bpf_map_create_opts};
 use libbpf_rs::{MapHandle, MapType};
-use viaduct_fib::{FIRST_CLIENT_PORT, Protocol};
+use viaduct_fib::FIRST_CLIENT_PORT;
+use viaduct_ir::Protocol;
 
 use self::conntrack::Conntrack;
 use super::BpfDatapath;

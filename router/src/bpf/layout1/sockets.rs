@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 
 use super::conntrack::Conntrack;
 use super::ports_show_client;

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::core::ObjectMeta;
 use serde::Deserialize;
-use viaduct_fib::Protocol;
+use viaduct_ir::Protocol;
 use viaduct_model::intern::intern;
 use viaduct_model::{
     Cluster, GATEWAY_GENERATION_ANNOTATION, InvalidField, LabelList, Labels, ObjectName, Objects,

@@ -139,7 +139,7 @@ fn isolated(state: &ClusterState) -> String {
                 !rules.accepts(
                     &compiled.sets,
                     [10, 0, 0, 2].into(),
-                    viaduct_fib::Protocol::Tcp,
+                    viaduct_ir::Protocol::Tcp,
                     80,
                 )
             })

@@ -5,7 +5,6 @@ use viaduct_nftables::Table;
 use super::antispoof::PodMacs;
 use super::node_sets::NodeSets;
 use super::{ClusterRules, RulesetInterfaces};
-use crate::fallback::plan;
 use crate::options::AgentOptions;
 
 /// Returns Viaduct's whole nftables table. Returns `None` if
@@ -29,7 +28,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
         options,
         &macs,
         &nodes,
-        plan::default_network(options)?,
+        options.default_network()?,
         RulesetInterfaces {
             overlay: &overlay,
             nat_tracked: &followed,

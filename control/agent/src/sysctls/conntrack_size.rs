@@ -25,7 +25,7 @@ static HOST_CPUS: LazyLock<usize> =
 /// Returns the sysctls that set the size of the conntrack table, each paired with its minimum
 /// value. The list is empty if the agent runs outside the initial network namespace, for example on
 /// a node that is itself a container.
-pub(super) fn minimums() -> Vec<(&'static str, usize)> {
+pub(crate) fn minimums() -> Vec<(&'static str, usize)> {
     // The file mode alone is not enough: early 5.10 kernels let every namespace write the limit.
     let is_writable =
         |name| fs::metadata(sysctl::path(name)).is_ok_and(|it| !it.permissions().readonly());
@@ -37,7 +37,7 @@ pub(super) fn minimums() -> Vec<(&'static str, usize)> {
 }
 
 /// Returns the size of the conntrack table, or `None` if it is unlimited or conntrack is not loaded.
-pub(super) fn current() -> Option<u32> {
+pub(crate) fn current() -> Option<u32> {
     let size = sysctl::read(MAX_SYSCTL).ok()?.trim().parse().ok();
     size.filter(|size| *size > 0)
 }

@@ -13,7 +13,6 @@ use viaduct_nftables::Field::{Daddr, DaddrType, Mark, Saddr, UdpDport};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 
 use super::{antispoof, of_family};
-use crate::fallback::plan;
 use crate::options::NetworkOptions;
 
 const BETWEEN_PODS: &str = "between_pods";
@@ -53,7 +52,7 @@ fn received(network: &NetworkOptions) -> Chain {
 
 /// Returns one match per family for the packets that have both addresses in the cluster's prefixes.
 fn within_cluster(network: &NetworkOptions) -> impl Iterator<Item = Rule> {
-    plan::own_addresses(network).map(Family::of).map(|family| {
+    network.own_addresses().map(Family::of).map(|family| {
         let cluster = || of_family(&network.cluster_prefixes, family);
         (Rule::new().is_any_of(Saddr(family), cluster())).is_any_of(Daddr(family), cluster())
     })

@@ -7,7 +7,6 @@ use viaduct_nftables::{Chain, Direction, Family, Hook, Rule, Table, Value, prior
 
 use super::node_sets::node_set;
 use super::pmtu_antispoof::too_big;
-use crate::fallback::plan::local_vteps;
 use crate::next_hop::IPV6_MIN_MTU;
 use crate::options::AgentOptions;
 
@@ -24,7 +23,7 @@ pub(super) fn fill(table: &mut Table, options: &AgentOptions, overlay: &[Value],
         "node_clients_in",
         Chain::filter(Hook::Input, priority::MANGLE, clamps),
     );
-    if local_vteps(options).any(|it| it.is_ipv6()) {
+    if options.local_vteps().any(|it| it.is_ipv6()) {
         let floor = [mtu_floor(options, overlay_mtu)];
         table.add_chain(
             "node_clients_out",

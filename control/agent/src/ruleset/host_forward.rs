@@ -6,12 +6,11 @@ use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 use viaduct_services::ruleset::frontend_dnat_matches;
 
 use super::{OWN_INTERFACE_PREFIX, antispoof, of_family};
-use crate::fallback::plan;
 use crate::options::NetworkOptions;
 
 /// The mark bit. No other mark of Viaduct has it, and neither do those of kube-proxy, the CNI
 /// plugins, Istio or Tailscale.
-pub(in crate::fallback) const MARK_BIT: u32 = 1 << 24;
+pub(crate) const MARK_BIT: u32 = 1 << 24;
 /// The priority at which the bit is cleared, because the eBPF programs compare whole marks.
 const AFTER_FIREWALLS: i32 = priority::FILTER + 1000;
 
@@ -27,7 +26,7 @@ pub(super) fn fill(
         Rule::new().is_any_of(Iifname, overlay.iter().copied()),
         Rule::new().is(Iifname, Value::interface_prefix(OWN_INTERFACE_PREFIX)),
     ];
-    for family in plan::own_addresses(network).map(Family::of) {
+    for family in network.own_addresses().map(Family::of) {
         let to_pod =
             Rule::new().is_any_of(Daddr(family), of_family(&network.cluster_prefixes, family));
         matches.extend([

@@ -24,7 +24,6 @@ use viaduct_services::ruleset::dnat_matches;
 
 use super::node_sets::node_set;
 use super::{LOOPBACK, antispoof, nat_tracking, of_family};
-use crate::fallback::plan;
 use crate::options::{NetworkOptions, UnderlayAddresses};
 
 /// The mark bit with which kube-proxy requests masquerading (`--iptables-masquerade-bit`).
@@ -49,7 +48,7 @@ impl SourceNat<'_> {
     /// Adds the source NAT chains to `table`. If `masquerade` is `Some`, pod traffic that leaves
     /// the cluster is masqueraded, except to the listed prefixes.
     pub(super) fn fill(&self, table: &mut Table, masquerade: Option<&[IpNet]>) {
-        let own_addresses = || plan::own_addresses(self.network);
+        let own_addresses = || self.network.own_addresses();
         let snat = own_addresses().flat_map(|own| self.snat_rules(own));
         table.add_chain(
             "translated",

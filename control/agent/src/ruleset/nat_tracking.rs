@@ -12,7 +12,6 @@ use viaduct_nftables::{
 };
 
 use super::{antispoof, of_family};
-use crate::fallback::plan;
 use crate::options::NetworkOptions;
 
 /// The set of the interfaces whose eBPF programs track NATed connections.
@@ -40,7 +39,8 @@ pub(super) fn fill(
     }
     // `ct status` never matches an untracked packet, even when negated. The rule therefore selects
     // DNATed packets instead of excluding the others.
-    let by_ipvs = plan::own_addresses(network)
+    let by_ipvs = network
+        .own_addresses()
         .filter(|_| !has_services)
         .flat_map(|own| ipvs_requests(network, own));
     let select_dnated = [Rule::new().has_flag(CtStatus, Value::DNAT)]
@@ -96,7 +96,7 @@ fn mark_requests(network: &NetworkOptions, has_services: bool) -> Chain {
             .not_in_set(Oifname, TRACKING_INTERFACES)
             .accept(),
     ];
-    for family in plan::own_addresses(network).map(Family::of) {
+    for family in network.own_addresses().map(Family::of) {
         rules.push(local_pod_to_cluster(network, family).set(Mark, POD_DNAT_MARK));
     }
     if has_services {

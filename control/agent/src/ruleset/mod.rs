@@ -1,27 +1,28 @@
 //! Builds the contents of Viaduct's nftables table.
 
-pub(super) mod antispoof;
-pub(super) mod conntrack_quota;
-pub(super) mod dns;
+pub(crate) mod antispoof;
+pub(crate) mod conntrack_quota;
+pub(crate) mod deny_counters;
+pub(crate) mod dns;
 mod dns_proxy;
 mod encryption;
 mod flowtables;
-pub(super) mod host_forward;
+pub(crate) mod host_forward;
 mod host_ports;
 mod interlock;
 mod nat_tracking;
 mod node_clients;
-pub(super) mod node_sets;
+pub(crate) mod node_sets;
 mod notrack;
 mod pmtu_antispoof;
-pub(super) mod render;
+pub(crate) mod render;
 mod source_nat;
 mod unshaped;
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
-use viaduct_fib::DnsFallbacks;
+use viaduct_ir::DnsFallbacks;
 use viaduct_nftables::{Family, Table, Value, owner_comment};
 use viaduct_policy::ruleset::PolicyRuleset;
 use viaduct_services::ruleset::base_chains;
@@ -32,41 +33,41 @@ use self::source_nat::SourceNat;
 use crate::options::{AgentOptions, NetworkOptions};
 
 /// The start of the names of Viaduct's own interfaces. A VXLAN device can have any name.
-pub(super) const OWN_INTERFACE_PREFIX: &str = "viaduct";
+pub(crate) const OWN_INTERFACE_PREFIX: &str = "viaduct";
 /// The IPv4 loopback prefix.
 const LOOPBACK: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
 
 /// The interfaces that the nftables rules refer to, and the overlay MTU.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RulesetInterfaces<'a> {
+pub(crate) struct RulesetInterfaces<'a> {
     /// The VXLAN devices.
-    pub(super) overlay: &'a [&'a str],
+    pub(crate) overlay: &'a [&'a str],
     /// The interfaces whose eBPF programs track kernel-NATed connections
     /// (`router/bpf/kernel_nat.h`). A Service backend that is reached through one of these
     /// interfaces sees the client pod's real IP.
-    pub(super) nat_tracked: &'a [&'a str],
+    pub(crate) nat_tracked: &'a [&'a str],
     /// The interfaces of the pods whose bandwidth limits cannot be applied.
-    pub(super) unshaped: &'a [&'a str],
+    pub(crate) unshaped: &'a [&'a str],
     /// The largest packet that fits into the tunnels to other nodes, in bytes.
-    pub(super) overlay_mtu: u32,
+    pub(crate) overlay_mtu: u32,
 }
 
 /// The Service, network policy and DNS fallback rules to include in the table, if enabled.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ClusterRules<'a> {
+pub(crate) struct ClusterRules<'a> {
     /// The Services' sets and load-balancing chains, without their [`base_chains`].
-    pub(super) services: Option<&'a Table>,
+    pub(crate) services: Option<&'a Table>,
     /// All chains and sets of network policies.
-    pub(super) policies: Option<&'a PolicyRuleset>,
-    pub(super) dns: Option<&'a DnsFallbacks>,
+    pub(crate) policies: Option<&'a PolicyRuleset>,
+    pub(crate) dns: Option<&'a DnsFallbacks>,
     /// Whether the kernel has no conntrack zones.
-    pub(super) lacks_zones: bool,
+    pub(crate) lacks_zones: bool,
     /// Whether forwarded pod traffic is marked for the host's firewall.
-    pub(super) marks_forwarded: bool,
+    pub(crate) marks_forwarded: bool,
     /// Whether the host has a flowtable that would bypass the policies.
-    pub(super) has_flowtable: bool,
+    pub(crate) has_flowtable: bool,
     /// The size of the conntrack table, if pods get a quota in it.
-    pub(super) conntrack_size: Option<u32>,
+    pub(crate) conntrack_size: Option<u32>,
 }
 
 /// Builds the whole nftables table. If `masquerade` is `Some`, pod traffic that leaves the cluster
@@ -74,7 +75,7 @@ pub(super) struct ClusterRules<'a> {
 ///
 /// The order of the parts matters: among base chains of equal hook and priority, the one added last
 /// runs first.
-pub(super) fn build_table(
+pub(crate) fn build_table(
     options: &AgentOptions,
     macs: &PodMacs,
     nodes: &NodeSets,

@@ -68,7 +68,7 @@ pub async fn deny_counters() -> Result<Vec<DenyCounter>, NftError> {
 /// # Errors
 /// Fails if the rules cannot be read from the kernel.
 pub async fn conntrack_quota_drops() -> Result<u64, NftError> {
-    query::counted_packets(super::ruleset::conntrack_quota::CHAIN).await
+    query::counted_packets(super::conntrack_quota::CHAIN).await
 }
 
 /// Sums the counters in `rules` by chain and policy rule, and attributes each sum to the pods that

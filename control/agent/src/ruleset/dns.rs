@@ -12,7 +12,8 @@
 
 use std::time::Duration;
 
-use viaduct_fib::{DNS_HEARTBEAT, DnsFallbacks, HeartbeatMarks};
+use viaduct_fib::{DNS_HEARTBEAT, HeartbeatMarks};
+use viaduct_ir::DnsFallbacks;
 use viaduct_nftables::Field::{Daddr, Dport, L4Proto, Mark, Random, Saddr, UdpDport};
 use viaduct_nftables::{
     Chain, Element, Expr, Family, Field, Hook, Key, Rule, Set, Table, Value, priority,
@@ -20,7 +21,6 @@ use viaduct_nftables::{
 
 use super::node_sets::NodeSets;
 use super::of_family;
-use crate::fallback::plan;
 use crate::options::NetworkOptions;
 
 pub(super) const DNS_PORT: u16 = 53;
@@ -40,7 +40,7 @@ const SLOTS: u32 = 12;
 
 /// Returns a table for probing whether the kernel supports conntrack zones
 /// (`CONFIG_NF_CONNTRACK_ZONES`).
-pub(in crate::fallback) fn zone_probe() -> Table {
+pub(crate) fn zone_probe() -> Table {
     let mut table = Table::default();
     table.add_chain("probe", Chain::new([Rule::new().set_original_zone(1)]));
     table
@@ -51,7 +51,7 @@ pub(in crate::fallback) fn zone_probe() -> Table {
 /// the other nodes' failover DNS servers.
 pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets) {
     let (mut redirect, mut relay) = (Vec::new(), Vec::new());
-    for own in plan::own_addresses(network) {
+    for own in network.own_addresses() {
         let family = Family::of(own);
         let failover = format!("dns_failover_ip{}", family.suffix());
         table.add_set(&*failover, nodes.overlay_addresses(family));
@@ -87,7 +87,7 @@ pub(super) fn fill_fallback(
     let heartbeat = add_heartbeat(table, ALIVE, DNS_HEARTBEAT);
     let (mut zone_in, mut zone_out) = (Vec::new(), Vec::from(heartbeat));
     let (mut nat_in, mut nat_out) = (Vec::new(), Vec::new());
-    for family in plan::own_addresses(network).map(Family::of) {
+    for family in network.own_addresses().map(Family::of) {
         add_servers(table, family, fallbacks);
         let from_pod =
             Rule::new().is_any_of(Saddr(family), of_family(&network.cluster_prefixes, family));

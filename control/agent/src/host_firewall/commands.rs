@@ -17,7 +17,7 @@ const MAX_OUTPUT: u64 = 8 << 20;
 
 /// The reason why a command did not list the host's firewall rules.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(in crate::fallback) enum CommandError {
+pub(crate) enum CommandError {
     /// The named program is not in `PATH`.
     #[error("the command {0} is missing")]
     Missing(&'static str),

@@ -18,7 +18,7 @@ use viaduct_mounts::sysctl::{read, write};
 const MAX_LISTED: usize = 4;
 
 /// Desired sysctl values, keyed by path relative to `/proc/sys/net`.
-pub(super) type DesiredSysctls = BTreeMap<String, &'static str>;
+pub(crate) type DesiredSysctls = BTreeMap<String, &'static str>;
 
 /// A sysctl's original value, and the value that Viaduct set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ struct SavedSysctls {
 
 /// Where and when a saved sysctls file was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SysctlFileOrigin {
+pub(crate) enum SysctlFileOrigin {
     /// The file is missing or unreadable.
     Missing,
     /// The file of saved sysctls was written in this network namespace during the current boot.
@@ -64,7 +64,7 @@ pub(super) enum SysctlFileOrigin {
 
 /// Applies sysctls, and persists their original values in a file that outlives the process.
 #[derive(Debug)]
-pub(super) struct SysctlStore {
+pub(crate) struct SysctlStore {
     file: PathBuf,
     netns: NetnsId,
     changed: BTreeMap<String, SysctlChange>,
@@ -117,7 +117,7 @@ fn load(file: &Path, netns: &NetnsId) -> (SysctlFileOrigin, BTreeMap<String, Sys
 /// Returns the origin of `file`, which holds the saved sysctl values. The result distinguishes four
 /// cases: the file is missing, it was written in the network namespace `netns`, it was written in
 /// another namespace, or it was written during an earlier boot.
-pub(super) fn origin(file: &Path, netns: &NetnsId) -> SysctlFileOrigin {
+pub(crate) fn origin(file: &Path, netns: &NetnsId) -> SysctlFileOrigin {
     load(file, netns).0
 }
 
@@ -133,7 +133,7 @@ pub fn record_netns(file: &Path, netns: NetnsId) -> io::Result<()> {
 
 impl SysctlStore {
     /// Loads the changes that a previous agent persisted for this network namespace.
-    pub(super) fn load(file: PathBuf, netns: NetnsId) -> Self {
+    pub(crate) fn load(file: PathBuf, netns: NetnsId) -> Self {
         let (origin, changed) = load(&file, &netns);
         if origin == SysctlFileOrigin::OtherNamespace {
             warn!(
@@ -160,12 +160,12 @@ impl SysctlStore {
     }
 
     /// Clears the cache, so that every sysctl is read again.
-    pub(super) fn clear_cache(&mut self) {
+    pub(crate) fn clear_cache(&mut self) {
         self.cache = SysctlCache::default();
     }
 
     /// Evicts the cached sysctls of interfaces that were added, removed or recreated.
-    pub(super) fn update_links<'a>(&mut self, links: impl Iterator<Item = (&'a str, u32)>) {
+    pub(crate) fn update_links<'a>(&mut self, links: impl Iterator<Item = (&'a str, u32)>) {
         let links: HashMap<_, _> = links
             .map(|(name, index)| (name.to_owned(), index))
             .collect();
@@ -181,7 +181,7 @@ impl SysctlStore {
 
     /// Returns the value that a sysctl had before Viaduct changed it. If Viaduct has not changed
     /// the sysctl, returns the current value.
-    pub(super) fn original(&self, name: &str) -> Option<String> {
+    pub(crate) fn original(&self, name: &str) -> Option<String> {
         let changed = self.changed.get(name).map(|changed| changed.was.clone());
         changed.or_else(|| self.cache.read(name))
     }
@@ -189,7 +189,7 @@ impl SysctlStore {
     /// Sets each sysctl whose value differs from `desired`, after persisting its original value.
     /// Restores the original value of each previously changed sysctl that is not in `desired`.
     /// Returns a message for each failure.
-    pub(super) fn apply(&mut self, desired: &DesiredSysctls) -> Vec<String> {
+    pub(crate) fn apply(&mut self, desired: &DesiredSysctls) -> Vec<String> {
         let mut pending = Vec::new();
         let mut needs_save = !self.saved;
         for (name, value) in desired {
@@ -241,7 +241,7 @@ impl SysctlStore {
     ///
     /// The original values are not saved, so these sysctls are never lowered again. They are
     /// host-wide limits, on which other programs may rely by then.
-    pub(super) fn raise(&mut self, minimums: &[(&str, usize)]) -> Vec<String> {
+    pub(crate) fn raise(&mut self, minimums: &[(&str, usize)]) -> Vec<String> {
         let mut raised = Vec::new();
         for &(name, minimum) in minimums {
             if self.is_below(name, minimum) {
@@ -263,7 +263,7 @@ impl SysctlStore {
 
     /// Restores the original value of every sysctl that Viaduct changed, unless another program has
     /// overwritten Viaduct's value. Then deletes the file of saved values.
-    pub(super) fn restore(&mut self) {
+    pub(crate) fn restore(&mut self) {
         for (name, changed) in std::mem::take(&mut self.changed) {
             changed.restore(&name);
         }

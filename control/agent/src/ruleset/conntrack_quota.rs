@@ -8,11 +8,10 @@ use viaduct_nftables::{Chain, Family, Hook, Rule, Set, Table, Value, priority};
 
 use super::node_sets::NodeSets;
 use super::of_family;
-use crate::fallback::plan;
 use crate::options::NetworkOptions;
 
 /// The chain that drops and counts the connections above the quota.
-pub(in crate::fallback) const CHAIN: &str = "conntrack_quota";
+pub(crate) const CHAIN: &str = "conntrack_quota";
 /// The number of lists per pod address.
 const LISTS: u32 = 256;
 
@@ -33,7 +32,7 @@ fn over_quota(table: &mut Table, family: Family, table_size: u32) -> Rule {
 }
 
 /// Returns a table for probing whether the kernel supports `ct count` (`CONFIG_NFT_CONNLIMIT`).
-pub(in crate::fallback) fn probe() -> Table {
+pub(crate) fn probe() -> Table {
     let mut table = Table::default();
     let rule = over_quota(&mut table, Family::V4, 1);
     table.add_chain(CHAIN, Chain::new([rule]));
@@ -44,7 +43,7 @@ pub(in crate::fallback) fn probe() -> Table {
 /// their own overlay addresses.
 pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets, table_size: u32) {
     let mut rules = Vec::new();
-    for family in plan::own_addresses(network).map(Family::of) {
+    for family in network.own_addresses().map(Family::of) {
         let exempt = format!("node_overlay_ip{}", family.suffix());
         table.add_set(&*exempt, nodes.overlay_addresses(family));
         // Only a connection's first packet has an unconfirmed entry.

@@ -24,7 +24,7 @@ pub(crate) struct ScanResult {
 
 /// Schedules scans of the host's firewall, and holds the latest findings.
 #[derive(Debug)]
-pub(in crate::fallback) struct HostScan {
+pub(crate) struct HostScan {
     requested: bool,
     /// Whether another program has changed the nftables ruleset since the last scan started.
     ruleset_changed: bool,
@@ -35,7 +35,7 @@ pub(in crate::fallback) struct HostScan {
     started_at: Option<Instant>,
     /// The earliest start of the next scan.
     next_scan: Option<Instant>,
-    pub(in crate::fallback) findings: FirewallFindings,
+    pub(crate) findings: FirewallFindings,
     done: (
         mpsc::UnboundedSender<ScanResult>,
         mpsc::UnboundedReceiver<ScanResult>,
@@ -43,7 +43,7 @@ pub(in crate::fallback) struct HostScan {
 }
 
 impl HostScan {
-    pub(in crate::fallback) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             requested: true,
             ruleset_changed: false,
@@ -56,17 +56,17 @@ impl HostScan {
     }
 
     /// Requests another scan of the host's firewall, because its rules might have changed.
-    pub(in crate::fallback) const fn request(&mut self) {
+    pub(crate) const fn request(&mut self) {
         self.requested = true;
     }
 
     /// Requests another scan because another program has changed the nftables ruleset.
-    pub(in crate::fallback) const fn on_ruleset_change(&mut self) {
+    pub(crate) const fn on_ruleset_change(&mut self) {
         self.ruleset_changed = true;
         self.request();
     }
 
-    pub(in crate::fallback) fn start_if_due(&mut self, probes: FirewallProbes, now: Instant) {
+    pub(crate) fn start_if_due(&mut self, probes: FirewallProbes, now: Instant) {
         // A busy host has large tables, so do not list them on every change.
         let too_soon = self.next_scan.is_some_and(|at| now < at);
         if !self.requested || self.started_at.is_some() || too_soon {
@@ -84,12 +84,12 @@ impl HostScan {
     }
 
     /// Waits for a scan to finish. Cancel-safe.
-    pub(in crate::fallback) async fn next(&mut self) -> Option<ScanResult> {
+    pub(crate) async fn next(&mut self) -> Option<ScanResult> {
         self.done.1.recv().await
     }
 
     /// Records the result of a scan.
-    pub(in crate::fallback) fn record_result(&mut self, result: ScanResult) {
+    pub(crate) fn record_result(&mut self, result: ScanResult) {
         let now = Instant::now();
         let took = self
             .started_at
@@ -103,7 +103,7 @@ impl HostScan {
     }
 
     /// Returns the earliest time at which a requested scan is allowed to start.
-    pub(in crate::fallback) fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         self.next_scan
             .filter(|_| self.requested && self.started_at.is_none())
     }
@@ -111,7 +111,7 @@ impl HostScan {
 
 /// Scans the host's firewall once. Returns a message for each rule that breaks traffic, and one if
 /// `nft` is installed but fails.
-pub(in crate::fallback) async fn host_problems(probes: FirewallProbes) -> Vec<String> {
+pub(crate) async fn host_problems(probes: FirewallProbes) -> Vec<String> {
     let result = scan_host(probes, None).await;
     let failure = (result.nft_error).filter(|it| !matches!(it, CommandError::Missing(_)));
     let mut problems = result.findings.problems;

@@ -24,7 +24,7 @@ const INNER_ETHER_TYPE: Field = Payload {
 
 /// The nftables set elements for other nodes, derived from the latest routes.
 #[derive(Debug, Default)]
-pub(in crate::fallback) struct NodeSets {
+pub(crate) struct NodeSets {
     routes: Arc<Vec<RouteOptions>>,
     /// The nodes' underlay addresses.
     underlay: AddressSets,
@@ -52,7 +52,7 @@ impl NodeSets {
     }
 
     /// Updates the sets incrementally to match `routes`.
-    pub(in crate::fallback) fn update(&mut self, routes: &Arc<Vec<RouteOptions>>) {
+    pub(crate) fn update(&mut self, routes: &Arc<Vec<RouteOptions>>) {
         let old = std::mem::replace(&mut self.routes, Arc::clone(routes));
         let RouteDiff { removed, added, .. } = diff_routes(&old, routes);
         for route in added {

@@ -7,7 +7,7 @@ use tokio::task::JoinHandle;
 use viaduct_nftables::{NftError, host_forward};
 
 use super::commands::has_legacy_tables;
-use crate::fallback::ruleset::host_forward::MARK_BIT;
+use crate::ruleset::host_forward::MARK_BIT;
 
 /// The pause after each pass. It also limits a contest with another program for the last position.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -17,13 +17,13 @@ type Outcome = Result<bool, NftError>;
 
 /// The state of the rule, and the task that keeps it.
 #[derive(Debug)]
-pub(in crate::fallback) struct ForwardRule {
+pub(crate) struct ForwardRule {
     outcome: watch::Receiver<Outcome>,
     task: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
 
 impl ForwardRule {
-    pub(in crate::fallback) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             outcome: watch::channel(Ok(false)).1,
             task: None,
@@ -32,7 +32,7 @@ impl ForwardRule {
 
     /// Adds the rule where it is needed, and starts the task. Unless `is_enabled`, only removes the
     /// rule of a previous agent.
-    pub(in crate::fallback) async fn start(&mut self, is_enabled: bool) {
+    pub(crate) async fn start(&mut self, is_enabled: bool) {
         if !is_enabled {
             return self.remove().await;
         }
@@ -49,7 +49,7 @@ impl ForwardRule {
     }
 
     /// Requests another pass, because the host's rules might have changed.
-    pub(in crate::fallback) fn request(&self) {
+    pub(crate) fn request(&self) {
         if let Some((requests, _)) = &self.task {
             // A full channel already holds a request.
             let _ = requests.try_send(());
@@ -58,22 +58,22 @@ impl ForwardRule {
 
     /// Waits until [`needs_mark`](Self::needs_mark) or [`error`](Self::error) may have changed.
     /// Returns `None` at once if no task runs. Cancel-safe.
-    pub(in crate::fallback) async fn changed(&mut self) -> Option<()> {
+    pub(crate) async fn changed(&mut self) -> Option<()> {
         self.outcome.changed().await.ok()
     }
 
     /// Returns whether pod traffic needs the mark. A host without a firewall saves that work.
-    pub(in crate::fallback) fn needs_mark(&self) -> bool {
+    pub(crate) fn needs_mark(&self) -> bool {
         *self.outcome.borrow() != Ok(false)
     }
 
     /// Returns the reason why the last pass failed.
-    pub(in crate::fallback) fn error(&self) -> Option<NftError> {
+    pub(crate) fn error(&self) -> Option<NftError> {
         self.outcome.borrow().clone().err()
     }
 
     /// Stops the task, and removes the rule.
-    pub(in crate::fallback) async fn remove(&mut self) {
+    pub(crate) async fn remove(&mut self) {
         if let Some((requests, task)) = self.task.take() {
             drop(requests);
             // A pass in progress would add the rule again.

@@ -16,15 +16,15 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
-use viaduct_fib::DnsProxyPlan;
+use viaduct_ir::DnsProxyPlan;
 use viaduct_nftables::TABLE;
 use viaduct_nftables::host_forward::COMMENT;
 
-pub(super) use self::forward_rule::ForwardRule;
+pub(crate) use self::forward_rule::ForwardRule;
 use self::model::{ChainVerdict, HostTable, NetfilterHook, PacketClass};
-pub(super) use self::scan::{HostScan, ScanResult, host_problems};
-use super::ruleset::host_forward::MARK_BIT;
+pub(crate) use self::scan::{HostScan, ScanResult, host_problems};
 use crate::options::{AgentOptions, NetworkOptions};
+use crate::ruleset::host_forward::MARK_BIT;
 
 /// The host's firewall rules are evaluated against sample packets. This constant limits how many
 /// nodes, and how many pods, supply addresses for those packets.
@@ -36,26 +36,26 @@ const TCP: u8 = 6;
 
 /// The findings of a scan of the host's own firewall rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct FirewallFindings {
+pub(crate) struct FirewallFindings {
     /// Messages about rules that break traffic.
-    pub(super) problems: Vec<String>,
+    pub(crate) problems: Vec<String>,
     /// Informational messages, for example about rules that might drop packets.
-    pub(super) notes: Vec<String>,
+    pub(crate) notes: Vec<String>,
 }
 
 /// The classes of packets to evaluate against the host's firewall, and the kube-proxy checks to
 /// run.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FirewallProbes {
+pub(crate) struct FirewallProbes {
     packets: Vec<(PacketClass, TrafficKind)>,
     /// Whether the agent implements Kubernetes Services. If it does, kube-proxy's rules must not be
     /// installed on the host.
     services: bool,
     /// Whether kube-proxy's SNAT would hide client IPs from the network policies that this node
     /// enforces.
-    pub(super) hides_clients: bool,
+    pub(crate) hides_clients: bool,
     /// Whether the agent appends its accept rule to iptables-nft's `FORWARD` chains.
-    pub(super) appends_rule: bool,
+    pub(crate) appends_rule: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,9 +73,9 @@ enum TrafficKind {
 /// a tool is `None` if it failed, or if the host has no tables of the kind that it manages.
 #[derive(Debug, Default)]
 struct RuleListings {
-    pub(super) nft: Option<String>,
+    pub(crate) nft: Option<String>,
     /// The iptables-legacy listings: IPv4, then IPv6.
-    pub(super) legacy: [Option<String>; 2],
+    pub(crate) legacy: [Option<String>; 2],
 }
 
 /// Evaluates `probes` against every table except Viaduct's own.
@@ -218,7 +218,7 @@ fn report_verdict(
 impl FirewallProbes {
     /// Builds the classes of VXLAN, gossip and pod-to-pod packets to evaluate against the host's
     /// firewall. They are derived from this node's addresses, peers and pods.
-    pub(super) fn new(options: &AgentOptions, network: &NetworkOptions, devices: &[&str]) -> Self {
+    pub(crate) fn new(options: &AgentOptions, network: &NetworkOptions, devices: &[&str]) -> Self {
         let mut probes = Self {
             services: options
                 .fallback
@@ -314,7 +314,7 @@ impl FirewallProbes {
     }
 
     /// Adds the queries that nftables redirects to the DNS proxy.
-    pub(super) fn add_dns_proxy(&mut self, options: &AgentOptions, plan: &DnsProxyPlan) {
+    pub(crate) fn add_dns_proxy(&mut self, options: &AgentOptions, plan: &DnsProxyPlan) {
         for proxy in &plan.listen {
             let (own, port) = (proxy.ip(), proxy.port());
             let mut clients = plan.clients.iter().flat_map(|it| &it.addresses);

@@ -84,7 +84,7 @@ fn add_mapping(table: &mut Table, mapping: &HostPort, pod: IpAddr) {
 mod tests {
     use super::*;
     use crate::testing;
-    use viaduct_fib::Protocol;
+    use viaduct_ir::Protocol;
 
     #[test]
     fn a_mapping_is_an_element_of_each_family() {

@@ -5,44 +5,44 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::sysctl_store::DesiredSysctls;
+use super::store::DesiredSysctls;
 use crate::options::{NetworkOptions, PortOptions};
 
 /// The sysctls that the agent must set, and messages about the host sysctls that the agent leaves
 /// for the operator to change.
 #[derive(Debug, Default)]
-pub(super) struct SysctlPlan {
-    pub(super) set: DesiredSysctls,
-    pub(super) host_problems: Vec<String>,
+pub(crate) struct SysctlPlan {
+    pub(crate) set: DesiredSysctls,
+    pub(crate) host_problems: Vec<String>,
     /// Whether the host has IPv6.
-    pub(super) v6: bool,
+    pub(crate) v6: bool,
 }
 
 /// The interfaces and features that determine the required sysctls.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 #[derive(Default)]
-pub(super) struct SysctlInputs<'a> {
-    pub(super) underlay: &'a str,
-    pub(super) devices: &'a [&'a str],
+pub(crate) struct SysctlInputs<'a> {
+    pub(crate) underlay: &'a str,
+    pub(crate) devices: &'a [&'a str],
     /// The names of the pod interfaces in the default network. Each name is paired with a flag that
     /// is `true` if the pod has IPv6.
-    pub(super) pods: Vec<(&'a str, bool)>,
+    pub(crate) pods: Vec<(&'a str, bool)>,
     /// The interfaces of default-network pods that have a `hostPort`.
-    pub(super) host_ports: Vec<&'a str>,
+    pub(crate) host_ports: Vec<&'a str>,
     /// The interfaces of pods in other networks.
-    pub(super) other_network_pods: Vec<&'a str>,
+    pub(crate) other_network_pods: Vec<&'a str>,
     /// The host's interfaces that are neither a pod's nor Viaduct's.
-    pub(super) host_interfaces: Vec<&'a str>,
+    pub(crate) host_interfaces: Vec<&'a str>,
     /// Whether the network has IPv6 addresses.
-    pub(super) v6: bool,
+    pub(crate) v6: bool,
     /// Whether the kernel DNATs connections to Services.
-    pub(super) services: bool,
+    pub(crate) services: bool,
     /// Whether the kernel enforces network policies.
-    pub(super) policies: bool,
+    pub(crate) policies: bool,
     /// Whether encryption is required, which locks all pods' packets.
-    pub(super) requires_encryption: bool,
+    pub(crate) requires_encryption: bool,
     /// The source prefixes whose traffic is masqueraded when it leaves the cluster.
-    pub(super) masqueraded: &'a [IpNet],
+    pub(crate) masqueraded: &'a [IpNet],
 }
 
 /// The minimum conntrack timeout for TCP connections in `CLOSE_WAIT`, in seconds. A server might
@@ -55,7 +55,7 @@ const IDLE_TIMEOUT: &str = "7440";
 impl<'a> SysctlInputs<'a> {
     /// Collects the inputs that determine which sysctls are required: the underlay interface, the
     /// VXLAN devices and the pods. `network` is the default network.
-    pub(super) fn new(
+    pub(crate) fn new(
         underlay: &'a str,
         network: &NetworkOptions,
         devices: &'a [&'a str],
@@ -100,7 +100,7 @@ impl<'a> SysctlInputs<'a> {
 
 /// Computes the required sysctls. The function `read` must return the value that a sysctl had
 /// before Viaduct changed it.
-pub(super) fn plan_sysctls(
+pub(crate) fn plan_sysctls(
     inputs: &SysctlInputs<'_>,
     read: impl Fn(&str) -> Option<String>,
 ) -> SysctlPlan {

@@ -107,7 +107,7 @@ pub(super) const fn pod_set(family: Family) -> &'static str {
 }
 
 /// Returns whether `table` has the anti-spoofing rules for a pod interface.
-pub(in crate::fallback) fn covers(table: &Table, interface: &str) -> bool {
+pub(crate) fn covers(table: &Table, interface: &str) -> bool {
     [DEFAULT_NETWORK, OTHER_NETWORKS]
         .into_iter()
         .any(|chain| table.contains(POD_INTERFACES, &interface_element(interface, chain)))

@@ -7,7 +7,8 @@
 //! **To the server.** The proxy marks its queries, and SNAT gives them the pod's address. The
 //! server and its policies therefore see the real client.
 
-use viaduct_fib::{CONNTRACK_MARK, DNS_CLIENT_MARKS, DNS_PROXY_HEARTBEAT, DnsProxyPlan};
+use viaduct_fib::{CONNTRACK_MARK, DNS_CLIENT_MARKS, DNS_PROXY_HEARTBEAT};
+use viaduct_ir::DnsProxyPlan;
 use viaduct_nftables::Field::{Daddr, Dport, IpFamily, L4Proto, Mark, Saddr, UdpDport};
 use viaduct_nftables::{Chain, Expr, Family, Hook, Key, Rule, Set, SourcePort, Table, priority};
 

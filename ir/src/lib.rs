@@ -1,0 +1,27 @@
+//! The intermediate representation (IR) of Services, network policies and domain rules. Start at
+//! [`Service`] and [`Policies`].
+//!
+//! The control plane compiles Kubernetes objects to these types. The nftables rules, the eBPF maps
+//! and the DNS proxy are programmed from them, so the datapath needs no control plane crate.
+
+#![forbid(unsafe_code)]
+
+mod diff;
+mod domains;
+mod node_ips;
+mod policies;
+mod policy_tables;
+mod services;
+
+pub use diff::changes;
+pub use domains::{DnsAccess, DnsClient, DnsProxyPlan, DomainSet, ReachableDnsServer, domain_name};
+pub use node_ips::NodeIps;
+pub use policies::{
+    DirectionRules, ExcludedPeers, Isolation, PodSets, Policies, PolicyAction, PolicyPeers,
+    PolicyPortRange, RuleMatch,
+};
+pub use policy_tables::{PolicyTables, TableRule};
+pub use services::{
+    BackendOrder, DnsFallbacks, ExternalBackends, FastPathBackends, Frontend, NoBackendAction,
+    Protocol, Service, Services,
+};
