@@ -1,4 +1,7 @@
 //! TLS to backends, with certificates verified according to a `BackendTLSPolicy` or annotations.
+//!
+//! CAs come from `ConfigMap`s, or with `System` from the proxy's image. Only an unverified backend
+//! can use X.509 v1, or P-521 with TLS 1.3.
 
 use std::fmt;
 use std::io;

@@ -1,4 +1,7 @@
 //! Request mirroring: sends copies of requests to other backends and discards their responses.
+//!
+//! At most 256 copies are in flight. A copy is abandoned if the mirror reads the body more slowly
+//! than the main backend.
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -1,5 +1,8 @@
 //! Unlinked temporary files for buffered request bodies. Like nginx, workers access them with
 //! blocking calls, which the page cache usually serves.
+//!
+//! The files are in `kubernetes.state`, or in `/var/tmp` without an API server. All bodies share 1
+//! GB. Of the space that others leave, an Ingress gets a quarter and a namespace half.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

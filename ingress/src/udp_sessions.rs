@@ -5,6 +5,9 @@
 //! session evicts the oldest unassured one. DNS clients, which use a source port for a single
 //! query, therefore never fill the table, and a flood from spoofed addresses breaks no assured
 //! session.
+//!
+//! A port may have an eighth of `max_connections` sessions. A client keeps its endpoint until it
+//! has been idle for `client_timeout_s`, or the endpoint fails or is removed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;

@@ -5,6 +5,11 @@
 //
 // This is a netfilter program at POSTROUTING, before SNAT. It sees the result of every route and
 // `ip rule`, on every interface, and `nft flush ruleset` does not remove it.
+//
+// A packet for a Service is encrypted after its DNAT. So that a missing DNAT rule leaks no
+// plaintext, Viaduct drops packets that would leave for a known ClusterIP. It also drops pods'
+// packets for a Service's port on a load-balancer IP or an external IP, except with
+// `ipMode: Proxy`.
 #include <linux/in6.h>
 #include <linux/netfilter.h>
 

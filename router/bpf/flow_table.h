@@ -12,6 +12,9 @@
 // Nothing is evicted. Each client has a share. Once the table is half full, a share grows only
 // while it is smaller than a quarter of the free space, so a new client always finds room. A flow
 // between pods that gets no entry goes to the kernel, and conntrack tracks it.
+//
+// Conntrack then also owns that client's UDP flows of the next two minutes, which could be replies.
+// While the agent is down, closed connections stay in the table.
 #ifndef VIADUCT_FLOW_TABLE_H
 #define VIADUCT_FLOW_TABLE_H
 

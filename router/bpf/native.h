@@ -7,6 +7,9 @@
 // (router/src/bpf/native/). The probe holds a deadline. The node's tc program reflects it if it
 // would accept a pod's packet with the same addresses. The reflected deadline becomes the lease.
 // Packets are sent natively only under a lease, so a path that is not probed falls back to VXLAN.
+//
+// NATed packets, packets that miss the fast path, and those with a nonzero DSCP (unless
+// `dscp = "copy"`) always use VXLAN. A flow can be reordered once when it changes path.
 #ifndef VIADUCT_NATIVE_H
 #define VIADUCT_NATIVE_H
 

@@ -5,6 +5,8 @@
 // A host sends larger packets than a pod can receive. After reverse NAT, the ICMP error about such
 // a packet names this node's VTEP address, and the client's kernel applies that MTU to its tunnel
 // too. Without DF, the packet is fragmented instead. DF means nothing to a local socket.
+//
+// IPv6 has no DF, so there such a packet lowers the path MTU, but never the pod MTU below 1,280.
 #ifndef VIADUCT_NODE_CLIENTS_H
 #define VIADUCT_NODE_CLIENTS_H
 

@@ -15,6 +15,10 @@
 // over (daemon/src/services/node_ports.rs). Until then the kernel would mistake the connection's
 // packets for another one's, so those that the fast path cannot forward are dropped. That makes the
 // hand-over urgent, and TCP retransmits them.
+//
+// An urgent hand-over takes 100 ms, or up to 500 ms with a large flow table. Before it, a client's
+// RST is accepted up to 4 MB beyond the backend's last ACK. After it, conntrack accepts any
+// sequence number until it sees a packet from the backend.
 #ifndef VIADUCT_NODEPORT_H
 #define VIADUCT_NODEPORT_H
 

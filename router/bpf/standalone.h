@@ -2,6 +2,9 @@
 //
 // Forwarding without the agent. The fast path keeps its entries, but nothing updates them when the
 // kernel's neighbours, routes or devices change. The programs therefore query the kernel directly.
+//
+// Linux before 5.13 cannot check devices, so packets for local pods then go to the kernel. A change
+// of a route's MTU is visible only with `mtu lock`.
 #ifndef VIADUCT_STANDALONE_H
 #define VIADUCT_STANDALONE_H
 

@@ -12,6 +12,10 @@
 // down, after XDP, or if `nf_conntrack_udp_timeout` is 3 seconds or less. It also does once this
 // program holds 32,768 conntrack entries or an eighth of the table, and for a Service with session
 // affinity, over 64 backends or a backend outside the pod network.
+//
+// The conntrack entry starts as if it had seen a reply, so no packet of the flow has
+// `ct state new`. Its timeout becomes `nf_conntrack_udp_timeout_stream` once the kernel forwards
+// one of its packets.
 #include "conntrack_kfuncs.h"
 #include "fib.h"
 #include "kernel_nat.h"

@@ -1,4 +1,4 @@
-"""Injects the faults, and defines the loss that each may cause. docs/internals/testing.md has the same table."""
+"""Injects the faults, and defines the loss that each may cause."""
 
 import errno
 import math

@@ -1,5 +1,8 @@
 //! Detects overlaps between the cluster CIDRs and the host's addresses, gateways, routes, resolvers
 //! and TCP connections. The check is read-only.
+//!
+//! A cluster CIDR gets no `unreachable` route if it contains a resolver or a TCP peer of the host,
+//! or is wider than /12 (IPv4) or /32 (IPv6).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,12 @@
 //! Assigns load-balancer IPs to Services. The result depends only on the input, so all nodes
 //! compute the same IPs and any node can write them to the Services' status.
+//!
+//! - If you shrink a pool, a Service keeps its old IP until a replacement is available.
+//! - If two Services have the same IP, the older one keeps it.
+//! - For a Gateway, a pool's `namespaces` list is matched against the Gateway's own namespace.
+//! - A Gateway's Service never shares its IP.
+//! - Automatic allocation skips the network and broadcast addresses of the nodes' subnets.
+//! - If a dual-stack Service requests one IP, the other family's is allocated automatically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

@@ -6,6 +6,10 @@
 //! them. The kernel's proxy entries (`ip neigh add proxy`) do not fit either. They need a route
 //! through another interface, and keep answering after the agent has exited and another node has
 //! taken over.
+//!
+//! While an agent restarts cleanly, a stand-in answers with that node's MAC for up to 5 minutes.
+//! With gossip, the IP moves after a minute, or once the host has left probes unanswered for a
+//! second.
 
 use std::io;
 use std::thread::{self, JoinHandle};

@@ -5,6 +5,10 @@
 //! peers. Where tables disagree, the one with the highest revision wins. The revision is a Lamport
 //! clock that advances when a node allocates or releases an address, but not when it adopts a
 //! peer's lease. A node that is new, or was down, has seen fewer changes and therefore yields.
+//!
+//! A new Service's IP can change once, if nodes allocate at the same time from different files. A
+//! starting node answers no ARP or NDP until it has a peer's leases, but announces its stored IPs
+//! by BGP at once. If every node loses `NODE.leases`, all unpinned IPs are allocated again.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,6 +2,10 @@
 //!
 //! This module does no I/O and reads no clock. Names are compared case-insensitively, and answers
 //! preserve the case of the query.
+//!
+//! A name such as `10-244-1-2.NAMESPACE.pod` resolves to the address in the name. An endpoint
+//! without a hostname is named `10-244-1-2.SERVICE.NAMESPACE.svc`. Each ClusterIP has a PTR record.
+//! A ready endpoint's first address has one for each of its Services, with headless Services first.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,6 +1,8 @@
 //! A cache of upstream responses, bounded in entries and bytes, with LRU eviction.
 //!
 //! This module reads no clock. Negative responses are cached as RFC 2308 describes.
+//!
+//! The cache holds 10,000 responses or 16 MiB, and a negative response for up to 30 seconds.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;

@@ -1,4 +1,7 @@
 //! Queries a list of upstream servers in order, as libc does, and probes each for forwarding loops.
+//!
+//! The probes for loops are random names that start with `loop-`. A looping upstream is skipped,
+//! unless all servers of a stub domain loop.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -4,6 +4,9 @@
 //!
 //! The file is ignored if it is corrupt or too old. Peers may have expired the tombstones that are
 //! newer than an old file, so it could resurrect nodes that left or were forgotten.
+//!
+//! Without a cache, the agent keeps the kernel's routes of the default network until 10 seconds
+//! after a peer responds.
 
 use std::fs::File;
 use std::io::{self, Read};

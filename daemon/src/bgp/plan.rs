@@ -1,4 +1,7 @@
 //! Computes this node's peers, and the routes for each. No I/O.
+//!
+//! A node that is not ready keeps its routes, but adds none. On a node that is cordoned or being
+//! deleted, the IPs of `Cluster` Services get a prepended AS path, or local preference 0.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

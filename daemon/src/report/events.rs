@@ -1,4 +1,8 @@
 //! Selects the problems to publish as Kubernetes Events, where operators look for them.
+//!
+//! A problem becomes an event after 15 seconds, and repeats every 30 minutes. An agent writes at
+//! most 10 events a minute. Problems with peers, routes, Services or the API server become events
+//! only if they make the agent unready.
 
 use viaduct_agent::sources::RejectedEntry;
 use viaduct_kubernetes::{EventProblem, EventReason};

@@ -1,6 +1,13 @@
 //! The task that writes the Services to the BPF maps of all eBPF mechanisms.
 //!
 //! nftables serves every frontend that is not in a map, so only BGP waits for this task.
+//!
+//! Socket load balancing and DSR each hold 65,536 frontends and 262,144 backends, in immutable
+//! groups that frontends share. UDP flows and fast NodePorts use the slots of nftables, with 65,536
+//! backends together.
+//!
+//! After a change, the fast path opens no UDP flow to a Service until both nftables and the map are
+//! current. So it cannot pick a backend whose conntrack entries are being deleted.
 
 use std::convert::Infallible;
 use std::path::PathBuf;

@@ -3,6 +3,9 @@
 //! A service mesh's proxy must see the Service's address as a connection's original destination, so
 //! a meshed pod is left to NAT on packets. Annotations reveal the known meshes before the pod
 //! starts. Redirect rules reveal all others, but usually appear after CNI ADD, so they are polled.
+//!
+//! The poll runs every 2 seconds, through `/var/run/netns`. A pod with an iptables-legacy `nat`
+//! table or over 256 nftables rules counts as meshed.
 
 use std::collections::BTreeMap;
 use std::path::Path;

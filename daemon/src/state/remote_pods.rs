@@ -1,6 +1,9 @@
 //! The pods of other nodes, learned by gossip when there is no API server.
 //!
 //! A node is trusted only for the pod addresses that are routed to it.
+//!
+//! Its labels stay valid while it is unreachable. Namespace labels, and the pods for a Service's
+//! `selector`, come only from this node's own manifests.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;

@@ -1,4 +1,9 @@
 //! Compiles a Gateway's `spec.tls.frontend`: the validation of client certificates.
+//!
+//! A listener without a usable CA is not served. Listeners with `protocol: TLS` do not verify
+//! clients, so a `ListenerSet` cannot add one to a port that does. With `AllowValidOnly`, sessions
+//! are not resumed. If a CA change invalidates a connected client's certificate, its requests get
+//! 421.
 
 use std::collections::HashMap;
 use std::sync::Arc;

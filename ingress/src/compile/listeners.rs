@@ -1,4 +1,7 @@
 //! Validates Gateways and their listeners, and detects conflicts between listeners.
+//!
+//! A listener without a usable certificate refuses TLS for its hosts. A `ListenerSet` without any
+//! usable listener is ignored, so the Gateway's own listeners serve its hosts.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! Replaces error responses with pages from another Service (`custom-http-errors`).
+//!
+//! The pages are empty without `default-backend`. A client that fails an access check gets none.
 
 use http::header::ACCEPT;
 use http::uri::PathAndQuery;

@@ -1,4 +1,9 @@
 //! Repeats a request as the `retry` of an HTTPRoute rule, or `retries` in `[ingress]`, asks.
+//!
+//! A rule's `retry` defaults to one retry after 25 ms, and allows up to 10. Any request is retried
+//! if the proxy cannot connect. An idempotent one is also retried after a reset, a timeout or a
+//! status in `retry.codes`, unless over 64 KB of its body has been sent. A POST is retried after
+//! such a status only if none of its body has been sent.
 
 use http::Response;
 use tokio::time::sleep;

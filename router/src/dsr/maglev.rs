@@ -1,6 +1,10 @@
 //! Maglev consistent hashing (Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load
 //! Balancer", NSDI 2016, section 3.4). All nodes compute the same table from the same backends.
 //! When a backend is added or removed, few flows move between the other backends.
+//!
+//! Adding or removing a backend remaps its share of the flows, and under 4% of the others. At 11
+//! and 82 backends the table grows, which remaps nearly all flows. An open flow keeps its backend
+//! if it keeps entering through the same node.
 
 use std::net::IpAddr;
 
@@ -145,7 +149,7 @@ mod tests {
     /// Checks that adding or removing one backend moves only a few flows between the other
     /// backends. For comparison, section 5.3 of the Maglev paper reports that removing one of 1,000
     /// backends moves less than 2% of the other backends' slots. The results of this test are
-    /// summarised in docs/services.md.
+    /// summarised in this module's header.
     #[test]
     fn backend_change_moves_few_other_flows() {
         for (count, most) in [(10, 400), (80, 300), (100, 100), (1000, 100)] {

@@ -1,6 +1,10 @@
 //! Derives the outer headers for a remote node from the kernel's routes and neighbours.
 //!
 //! The functions here are pure: their results depend only on the observed state.
+//!
+//! The kernel fallback differs in two ways. It balances ECMP routes by `fib_multipath_hash_policy`,
+//! which ignores ports by default, and it uses the network's `udp_checksum6` instead of a route's
+//! own.
 
 mod unresolved;
 

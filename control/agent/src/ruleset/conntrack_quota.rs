@@ -2,6 +2,8 @@
 //!
 //! `ct count` walks its list of connections for each new one. A pod's connections are therefore
 //! spread over many short lists, each with its share of the quota.
+//!
+//! That makes the quota approximate: the first drops occur at about 85 % of it.
 
 use viaduct_nftables::Field::{CtStatus, Random, Saddr};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Set, Table, Value, priority};

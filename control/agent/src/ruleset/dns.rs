@@ -9,6 +9,9 @@
 //! node would mistake it for this node's own. A query to another node's failover address is
 //! therefore DNATed to the local server, which sees its real source. A query that a Service sends
 //! there is dropped.
+//!
+//! The fallback uses up to three other nodes. Open UDP sockets switch servers only if the kernel
+//! has `CONFIG_NF_CONNTRACK_ZONES`.
 
 use std::time::Duration;
 

@@ -4,6 +4,19 @@
 //! The decision depends only on the objects, so all nodes refuse the same ones. A refused object
 //! is replaced by one that allows and serves nothing, so the compilers and the tools need no
 //! special case.
+//!
+//! A *pod set* holds the pod IPs that selectors match. A rule with up to four selector peers uses
+//! one set per peer. A rule with more uses one set in total. An egress rule with N named ports
+//! counts as N + 1 rules, and each of its peers counts as N + 1 peers. ICMP types count like named
+//! ports. Cilium's policies are counted apart from NetworkPolicies, and the cluster-wide ones as
+//! one namespace. A referenced Service counts as its selector terms, or else its endpoints, and as
+//! at least 25.
+//!
+//! A Service's addresses are its ClusterIPs, load-balancer IPs and `externalIPs`. Its NodePorts
+//! count as one more address per IP family. Headless Services do not count.
+//!
+//! An oversized Cilium policy with over 100 specs becomes one spec with their common selector
+//! terms.
 
 mod cilium;
 mod quota;

@@ -1,4 +1,7 @@
 //! Creates, checks and removes a container's veth pair.
+//!
+//! A container gets /32 and /128 addresses, with default routes through `169.254.1.1` and
+//! `fe80::1`. If it already has a default route, it gets routes only to the cluster CIDRs.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

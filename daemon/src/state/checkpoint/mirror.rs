@@ -4,6 +4,9 @@
 //! like the interfaces and routes that it describes. It lives in bpffs, which has no regular files
 //! but does have symbolic links: the text is split over the targets of the links `0`, `1`, ….
 //! Writing is not atomic. The checkpoint's checksum rejects a partial copy.
+//!
+//! The copy exists because labels, `hostPort`s and rate limits cannot be recovered from the
+//! interfaces.
 
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};

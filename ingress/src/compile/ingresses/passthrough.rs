@@ -1,5 +1,8 @@
 //! Compiles `ssl-passthrough`. The proxy sees none of the host's requests, so it can enforce no
 //! access check and serve no other Ingress there.
+//!
+//! If another Ingress has rules for the host, this one gives 503. With `extra_annotations`, a newer
+//! Ingress in another namespace yields instead.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

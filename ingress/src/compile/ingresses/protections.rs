@@ -1,4 +1,9 @@
 //! Converts the annotations of an Ingress into access restrictions and problem reports.
+//!
+//! An unenforceable restriction gives 503 on all paths of the Ingress and on its default backend.
+//! For a regular expression such as `/admin(/|$)`, that covers every path that starts with
+//! `/admin`. Another controller's allowlist with `0.0.0.0/0` but not `::/0` blocks only IPv6
+//! clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,6 +1,8 @@
 //! Attaches the tc programs. Ingress programs use tcx links on Linux 6.6 and later, and clsact
 //! filters otherwise. The ingress program of a new container is also first attached as a filter.
 //! Egress programs use filters, except on the underlay.
+//!
+//! A new container gets its link later because creating one holds the RTNL lock for 10 to 20 ms.
 
 use std::collections::BTreeSet;
 use std::fs;

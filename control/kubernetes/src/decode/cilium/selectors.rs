@@ -1,5 +1,8 @@
 //! Cilium's label selectors. Their keys may have a source such as `k8s:`, and some keys stand for a
 //! pod's namespace, ServiceAccount or cluster.
+//!
+//! In a deny rule, a selector with a `reserved:` key covers all namespaces. One with only negative
+//! terms also matches nodes and `world`, if it has such a key or tests the namespace.
 
 use viaduct_model::cilium::Mistake;
 use viaduct_model::{NAMESPACE_NAME_LABEL, Operator, Requirement, SERVICE_ACCOUNT_KEY, Selector};

@@ -1,4 +1,7 @@
 //! One spec of a Cilium policy: its subject, its rules, and the effect of each mistake in them.
+//!
+//! A policy isolates a direction in which it has an allow or deny rule, unless `enableDefaultDeny`
+//! is false there. A spec without any rule isolates the directions in which it is true.
 
 use serde_json::Value;
 use viaduct_model::cilium::{CiliumPeer, CiliumRule, CiliumRules, CiliumSpec, Mistake};
