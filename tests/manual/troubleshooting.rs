@@ -1,7 +1,7 @@
-//! Tests `docs/monitoring.md`. Each fault is injected, and the page's command must print the
-//! output that the page shows.
+//! Tests `docs/monitoring.md`. Each of its common faults is injected, and the page's command must
+//! print the output in `faults.md`.
 //!
-//! `UPDATE_DOCS=1` writes the actual output into the page, except for parts that the page elides
+//! `UPDATE_DOCS=1` writes the actual output into that file, except for parts that it elides
 //! with "...".
 
 use std::fs;
@@ -14,6 +14,10 @@ use crate::common::{
 };
 
 const PAGE: DocPage = DocPage(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/monitoring.md"));
+const OUTPUTS: DocPage = DocPage(concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/manual/faults.md"
+));
 
 const NETWORK_FAULTS: [&str; 5] = [
     "Large packets are lost",
@@ -36,17 +40,23 @@ const POD_FAULTS: [&str; 4] = [
     "A Service has no endpoints",
 ];
 
-/// Waits until the command under the heading `title` of the troubleshooting page prints the output
-/// that the page shows.
+/// Waits until the command under the heading `title` of `faults.md` prints its expected output.
 fn await_documented_output(title: &str, agent: &TestAgent) {
-    PAGE.assert_example(title, agent);
+    OUTPUTS.assert_example(title, agent);
 }
 
 #[test]
 fn every_documented_fault_is_tested() {
     let page = PAGE.text();
-    let titles = page.lines().filter_map(|line| line.strip_prefix("### "));
-    let titles: Vec<&str> = titles.collect();
+    let (_, table) = page.split_once("| Command | Fault |\n").expect("the table");
+    let mut titles = Vec::new();
+    for row in table.lines().skip(1).take_while(|it| !it.is_empty()) {
+        let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+        let (command, title) = (cells[2].trim_matches('`'), cells[3]);
+        let (tested, _) = OUTPUTS.example(title);
+        assert_eq!(tested.command.split(' ').next(), Some(command), "{title}");
+        titles.push(title);
+    }
     assert_eq!(
         titles,
         [&NETWORK_FAULTS[..], &NODE_FAULTS, &POD_FAULTS].concat()
