@@ -116,48 +116,6 @@ fn collect_fields(json: &Value, found: &mut BTreeSet<String>) {
     }
 }
 
-/// Documented JSON fields that the agents in this test never report. The fields describe load
-/// balancers, DNS, gossip, encryption, certificates and rejected entries.
-const UNCOVERED_FIELDS: [&str; 37] = [
-    "encryption",
-    "engine",
-    "handshake_age_s",
-    "packets",
-    "peers_without_key",
-    "public_key",
-    "required",
-    "survives_agent",
-    "worker_packets",
-    "rx_bytes",
-    "tx_bytes",
-    "addresses",
-    "at",
-    "backend",
-    "backends",
-    "translated_by",
-    "action",
-    "answers_for",
-    "listening",
-    "upstreams",
-    "questions",
-    "peer",
-    "heard_s",
-    "asked_for_s",
-    "error",
-    "what",
-    "why",
-    "own",
-    "not_used",
-    "warning",
-    "problem",
-    "mend",
-    "policies",
-    "rule",
-    "native_routes",
-    "native",
-    "not_native",
-];
-
 #[test]
 fn documented_json_fields_exist() {
     let site = OperationsRig::new();
@@ -178,7 +136,7 @@ fn documented_json_fields_exist() {
     let page = PAGE.text();
     for (command, args) in [
         ("status", "status"),
-        ("ports", "ports"),
+        ("interfaces", "interfaces"),
         ("routes", "routes"),
         ("drops", "drops"),
         ("services", "services shop/db"),
@@ -188,12 +146,10 @@ fn documented_json_fields_exist() {
         ("top", "top --count 1"),
         ("policy why", "policy why shop/web-1 shop/db-0 5432"),
     ] {
-        let heading = format!("`{command}`\n");
-        let section = page
-            .split("\n### ")
-            .find_map(|it| it.strip_prefix(&*heading));
-        let section = section.unwrap_or_else(|| panic!("no section for {command}"));
-        let (_, output) = a.command(&format!("{args} --json"));
+        let first_cell = format!("| `{command}` |");
+        let row = page.lines().find_map(|it| it.strip_prefix(&*first_cell));
+        let row = row.unwrap_or_else(|| panic!("no row for {command}"));
+        let (_, output) = a.command(&format!("{args} -o json"));
         let reply: Value =
             serde_json::from_str(&output).unwrap_or_else(|_| panic!("{args}: {output}"));
         let mut present = BTreeSet::new();
@@ -205,10 +161,8 @@ fn documented_json_fields_exist() {
                     .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
         };
         // Every other part is between backticks.
-        let documented = section.split('`').skip(1).step_by(2).filter(is_field);
-        let missing =
-            documented.filter(|it| !present.contains(*it) && !UNCOVERED_FIELDS.contains(it));
-        let missing: BTreeSet<&str> = missing.collect();
+        let documented = row.split('`').skip(1).step_by(2).filter(is_field);
+        let missing: BTreeSet<&str> = documented.filter(|it| !present.contains(*it)).collect();
         assert!(
             missing.is_empty(),
             "{command} has no {missing:?}: {reply:#}"
