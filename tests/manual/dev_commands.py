@@ -16,18 +16,16 @@ from pathlib import Path
 CLUSTER = "tests/cluster/__main__.py"
 BENCH = "benches/datapath/__main__.py"
 RUNNER = "tests/runner.py"
-DISPATCH = Path("dev").read_text().partition("\ncase ")[2]
-# The branches of the script's outer `case`, by label.
-BRANCHES = {
-    label: body
-    for labels, body in re.findall(r"^([\w| -]+)\)\n(.*?)^    ;;", DISPATCH, re.M | re.S)
-    for label in labels.split(" | ")
-}
+
+
+def case_labels(script, start, indent):
+    """Returns the `case` labels with this indentation that follow `start` in a shell script."""
+    text = Path(script).read_text().partition(start)[2]
+    return " | ".join(re.findall(rf"^{indent}([\w-][\w| -]*)\)", text, re.M)).split(" | ")
 
 
 def subcommands(command):
-    """Returns the labels of the `case` statements inside a command's branch."""
-    return " | ".join(re.findall(r"^    ([\w| -]+)\)", BRANCHES[command], re.M)).split(" | ")
+    return case_labels(f"scripts/{command}.sh", "\nrun_", "    ")
 
 
 def is_placeholder(word):
@@ -69,7 +67,7 @@ def check(words, partial):
             pass
         case [command, *_] if is_placeholder(command):
             pass
-        case [command, *_] if command not in BRANCHES:
+        case [command, *_] if command not in case_labels("dev", "\ncase ", ""):
             raise ValueError(f"unknown command {command}")
         case ["cluster", *rest]:
             parse(CLUSTER, rest, partial)

@@ -1,0 +1,117 @@
+# shellcheck shell=bash
+# Runs the benchmarks. Sourced by ./dev.
+
+# Makes a release build for the benchmarks, unless VIADUCT_BINARIES names other binaries.
+bench_binaries() {
+    [ -n "${VIADUCT_BINARIES:-}" ] || cargo build --locked --workspace --bins --examples --release
+}
+
+# Runs cargo's benchmarks or tests of a package on a release build, or in a smoke run on the tests' build.
+cargo_bench() { # bench|test PACKAGE ARGUMENT...
+    if [ -n "${VIADUCT_BENCH_SMOKE:-}" ]; then
+        cargo test --locked --workspace "${@:3}"
+    else
+        VIADUCT_TEST_FULL=1 cargo "$1" --locked --profile release -p "$2" "${@:3}"
+    fi
+}
+
+script_bench() { # SCRIPT ARGUMENT...
+    bench_binaries
+    python3 -B "$@"
+}
+
+# Runs the ignored tests of an end-to-end module, which are measurements.
+measure() { # MODULE
+    cargo_bench test viaduct --test e2e -- --ignored --nocapture --test-threads=1 "$1::"
+}
+
+# Compares the datapath with that of a release, on this kernel or on an emulated Debian one.
+bench_released() { # [DEBIAN_RELEASE] OPTION...
+    local guest=() commit=${VIADUCT_BASELINE:-6af81c4}
+    if [[ ${1:--} != -* ]]; then
+        install "${emulators[amd64]}" "${vm_packages[@]}"
+        guest=(tests/vm/run.sh amd64 "$1" "" env "VIADUCT_BINARIES=${VIADUCT_BINARIES:-}")
+        shift
+    fi
+    build_released "$commit" --release -p viaduct -p viaduct-cni --bins --config profile.release.debug=false
+    bench_binaries
+    "${guest[@]}" python3 -B benches/datapath --baseline "target/released-$commit/target/release" "$@"
+}
+
+# Runs benches/compare. Its part "sockets" is an alias for the pod rows of ./dev bench.
+compare() {
+    local parts=frames options=() pods=(--rows 'pod-|xsk-')
+    while [ $# -gt 0 ]; do
+        [[ $1 != --*=* ]] || set -- "${1%%=*}" "${1#*=}" "${@:2}"
+        case $1 in
+        --parts) parts=${2:-} ;;
+        --measures) parts+=,sockets ;;
+        --repeats | --seconds | --output) pods+=("${1/repeats/rounds}" "${2:-}") ;;&
+        *) options+=("$1") && shift && continue ;;
+        esac
+        shift 2 || die "$1 needs a value"
+    done
+    [[ ,$parts =~ ^(,frames|,sockets)+$ ]] || die "--parts takes frames and sockets"
+    bench_binaries
+    local binaries=${VIADUCT_BINARIES:-target/release}
+    [[ " ${options[*]} " == *" --viaduct "* ]] || options+=(--viaduct "$binaries/viaduct")
+    [[ $parts != *frames* ]] || "$binaries/viaduct-compare" "${options[@]}"
+    [[ $parts != *sockets* ]] || python3 -B benches/datapath "${pods[@]}"
+}
+
+# Counts the instructions of the workers' pipeline, the ingress and the encryption workers.
+counts() { # [pipeline|ingress|encryption] ARGUMENT...
+    case ${1:-} in
+    "") counts pipeline && script_bench benches/counts/threads.py ;;
+    ingress* | encryption*) script_bench benches/counts/threads.py "$@" ;;
+    pipeline) shift ;&
+    *) cargo bench --locked -p viaduct-benches --bench counts -- "$@" ;;
+    esac
+}
+
+# Runs the named benchmark, or benches/datapath by default.
+run_bench() {
+    setup nginx-light wrk nghttp2-client
+    # `./dev test all` checks that each benchmark works, with the debug build and the smallest sizes.
+    if [ -n "${VIADUCT_BENCH_SMOKE:-}" ]; then
+        cargo build --workspace --locked --bins --examples
+        export VIADUCT_BINARIES=$PWD/target/debug GOSSIP_SIZES="3 20"
+    fi
+    case "${1:-}" in
+    -h | --help) python3 -B benches/datapath --help ;;
+    "" | -*) script_bench benches/datapath "$@" ;;
+    released) bench_released "${@:2}" ;;
+    compare) compare "${@:2}" ;;
+    pipeline) cargo_bench bench viaduct-benches --bench pipeline --bench handoff ;;
+    hooks | publication) cargo_bench bench viaduct-benches --bench "$1" ;;
+    counts) counts "${@:2}" ;;
+    failover) measure failover ;;
+    update) cargo_bench bench viaduct-agent --bench update ;;
+    burst) measure burst ;;
+    cluster)
+        setup "${cluster_packages[@]}"
+        VIADUCT_RELEASE=1 python3 tests/cluster bench-scale "${@:2}"
+        ;;
+    services)
+        setup "${cluster_packages[@]}"
+        VIADUCT_RELEASE=1 python3 tests/cluster bench-services "${@:2}"
+        ;;
+    ingress)
+        [ -n "${VIADUCT_BINARIES:-}" ] || release
+        benches/ingress.py "${@:2}"
+        ;;
+    bgp | domains | endpoints | idle | sizes) script_bench "benches/scale/$1.py" "${@:2}" ;;
+    objects) measure large_cluster ;;
+    policies) script_bench benches/datapath --rows '^policy|rules' "${@:2}" ;;
+    bandwidth) measure bandwidth_limits ;;
+    cni) measure cni_latency ;;
+    cold) measure cold ;;
+    gossip)
+        cargo_bench test viaduct-gossip --test gossip -- --ignored --nocapture --test-threads=1
+        benches/plot.py target/bench/gossip.json "Convergence time and idle traffic, with 1% packet loss" \
+            target/bench/gossip.svg nodes "half, ms" "p99, ms" "all, ms" "idle bytes/s per node"
+        echo "wrote target/bench/gossip.svg"
+        ;;
+    *) die "unknown benchmark '$1'; choose from: released, compare, pipeline, hooks, counts, failover, gossip, publication, update, burst, cluster, objects, services, endpoints, sizes, idle, ingress, policies, domains, bgp, bandwidth, cni, cold" ;;
+    esac
+}

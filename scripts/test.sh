@@ -1,0 +1,87 @@
+# shellcheck shell=bash
+# Runs the test suites. Sourced by ./dev.
+
+mixed() { # [COMMIT]
+    local commit=${1:-6af81c4}
+    local -A tests=([6af81c4]=a_node_of_the_release [3883fc4f]=survive_upgrades_and_a_rollback)
+    [ -n "${tests[$commit]:-}" ] || die "usage: ./dev test mixed [6af81c4|3883fc4f]"
+    # Unoptimised dependencies build faster.
+    build_released "$commit" --bin viaduct --config 'profile.dev.package."*".opt-level=0' --config profile.dev.debug=false
+    VIADUCT_RELEASED=$PWD/target/released-$commit/target/debug/viaduct tests/runner.py --ignored "${tests[$commit]}"
+}
+
+# Installs encap-attack in a virtual environment under target/, and runs the tests that use it.
+attack() {
+    python3 -m venv target/encap-attack ||
+        die "python3 -m venv failed: install your distribution's package for it (Debian: python3-venv)"
+    # scapy is pinned because later versions reject the way encap-attack sniffs for replies.
+    target/encap-attack/bin/pip install --quiet encap-attack==1.0.1 scapy==2.6.1
+    ENCAP_ATTACK=$PWD/target/encap-attack/bin/encap-attack \
+        cargo test --locked --workspace --test e2e -- --ignored --nocapture antispoof::
+}
+
+# Runs the named suite. Any other arguments go to tests/runner.py.
+run_tests() {
+    case "${1:-}" in
+    chart)
+        prepare iproute2 python3
+        tool helm
+        exec python3 tests/cluster test-chart
+        ;;
+    cluster)
+        setup "${cluster_packages[@]}"
+        tool helm
+        code=0
+        python3 tests/cluster test-chart || code=1
+        python3 tests/cluster test-cluster "${@:2}" || code=1
+        # These tests reuse the binaries that were built for the cluster.
+        cargo test --locked --workspace --test api -- --ignored || code=1
+        exit $code
+        ;;
+    churn | conformance | kubectl | migration | nodes | policy-suites | upgrade)
+        setup "${cluster_packages[@]}"
+        exec python3 tests/cluster "test-$1" "${@:2}"
+        ;;
+    kind | k3s)
+        setup "${cluster_packages[@]}"
+        [ "$1" != kind ] || install podman netavark aardvark-dns
+        tool helm
+        exec python3 -B tests/platforms "$@"
+        ;;
+    esac
+    setup
+    case "${1:-}" in
+    old-kernel) old_kernel "${@:2}" ;;
+    verifiers) emulated_tests amd64 "${2:-bookworm}" "" '^viaduct_router$' the_verifier_accepts --lib ;;
+    kernel-wireguard) kernel_wireguard "${@:2}" ;;
+    netfilter) netfilter "${@:2}" ;;
+    zero-copy) zero_copy "${@:2}" ;;
+    mixed) mixed "${@:2}" ;;
+    arm64) arm64_tests "${@:2}" ;;
+    cgroup-v2)
+        install "${emulators[amd64]}" "${vm_packages[@]}" buildah busybox-static yq
+        [ -n "${VIADUCT_BINARIES:-}" ] || debug
+        kubelet=$(program RUNNING kubelet)
+        exec tests/vm/cgroup_v2.sh "${VIADUCT_BINARIES:-target/debug}" "$kubelet"
+        ;;
+    package) exec tests/runner.py --ignored package installed::debian_package_runs_two_nodes ;;
+    cargo-install) exec tests/runner.py --ignored installed::cargo_install_runs_two_nodes ;;
+    release)
+        tool helm
+        exec tests/release.sh "${@:2}"
+        ;;
+    dns)
+        COREDNS=$(program RUNNING coredns)
+        export COREDNS
+        exec cargo test --locked --workspace --test coredns -- --ignored --nocapture
+        ;;
+    runtimes)
+        install podman containerd runc busybox-static
+        CRICTL=$(program RUNTIMES crictl)
+        CNITOOL=$(program RUNTIMES cnitool)
+        export CRICTL CNITOOL
+        exec tests/runner.py --ignored --jobs 1 runtimes
+        ;;
+    *) exec tests/runner.py "$@" ;;
+    esac
+}
