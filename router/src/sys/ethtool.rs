@@ -1,0 +1,156 @@
+//! Ethtool ioctls: a device's queues, driver and offloads.
+
+use std::fmt;
+use std::io;
+use std::os::fd::AsRawFd;
+
+use super::{check, interface_request, ioctl_socket};
+
+/// Runs an ethtool command on an interface.
+///
+/// # Safety
+///
+/// `T` must have the kernel's layout for the command in its first field.
+unsafe fn ethtool<T>(interface: &str, mut command: T) -> io::Result<T> {
+    let fd = ioctl_socket()?;
+    let mut request = interface_request(interface);
+    request.ifr_ifru.ifru_data = (&raw mut command).cast();
+    // SAFETY: the request points to `command`, whose layout the caller guarantees.
+    check(unsafe { libc::ioctl(fd.as_raw_fd(), libc::SIOCETHTOOL, &raw mut request) })?;
+    Ok(command)
+}
+
+/// The numbers of receive and transmit queues of a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Channels {
+    pub(crate) rx: u32,
+    pub(crate) tx: u32,
+}
+
+/// Returns a device's current queue counts, like `ethtool -l`.
+pub(crate) fn channels(interface: &str) -> io::Result<Channels> {
+    const ETHTOOL_GCHANNELS: u32 = 0x3c;
+    /// `struct ethtool_channels` of `include/uapi/linux/ethtool.h`.
+    #[repr(C)]
+    #[derive(Default)]
+    struct EthtoolChannels {
+        cmd: u32,
+        max: [u32; 4],
+        rx: u32,
+        tx: u32,
+        other: u32,
+        combined: u32,
+    }
+    let command = EthtoolChannels {
+        cmd: ETHTOOL_GCHANNELS,
+        ..EthtoolChannels::default()
+    };
+    // SAFETY: this is the layout of `struct ethtool_channels`.
+    match unsafe { ethtool(interface, command) } {
+        Ok(channels) => Ok(Channels {
+            rx: (channels.rx + channels.combined).max(1),
+            tx: (channels.tx + channels.combined).max(1),
+        }),
+        // A device without channels has one queue.
+        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(Channels { rx: 1, tx: 1 }),
+        Err(e) => Err(e),
+    }
+}
+
+/// The driver name and queue count of a network device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeviceDriverInfo {
+    /// The name of the driver.
+    pub driver: String,
+    /// The number of receive queues.
+    pub queues: u32,
+}
+
+/// Returns the driver and queue count of a device in this thread's network namespace. Returns
+/// `None` if the device does not exist or reports no driver.
+pub fn device_driver_info(interface: &str) -> Option<DeviceDriverInfo> {
+    let driver = driver(interface)?;
+    let queues = channels(interface).ok()?.rx;
+    Some(DeviceDriverInfo { driver, queues })
+}
+
+/// Returns whether a device's driver is `veth`.
+pub(crate) fn is_veth(interface: &str) -> bool {
+    driver(interface).is_some_and(|it| it == "veth")
+}
+
+/// Returns the name of a device's driver, like `ethtool -i`.
+fn driver(interface: &str) -> Option<String> {
+    const ETHTOOL_GDRVINFO: u32 = 3;
+    /// `struct ethtool_drvinfo` of `include/uapi/linux/ethtool.h`: 196 bytes.
+    #[repr(C)]
+    struct EthtoolDrvinfo {
+        cmd: u32,
+        driver: [u8; 32],
+        rest: [u32; 40],
+    }
+    let command = EthtoolDrvinfo {
+        cmd: ETHTOOL_GDRVINFO,
+        driver: [0; 32],
+        rest: [0; 40],
+    };
+    // SAFETY: this is the layout of `struct ethtool_drvinfo`.
+    let info = unsafe { ethtool(interface, command) }.ok()?;
+    let name = info.driver.split(|byte| *byte == 0).next()?;
+    Some(String::from_utf8_lossy(name).into_owned())
+}
+
+/// A receive offload that changes frames before XDP or the kernel's stack sees them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Offload {
+    /// Generic receive offload: the kernel coalesces a flow's packets.
+    Gro,
+    /// Large receive offload: the device coalesces a flow's packets.
+    Lro,
+    /// The device strips VLAN tags and reports them as metadata.
+    RxVlan,
+}
+
+impl fmt::Display for Offload {
+    /// Writes the feature's ethtool(8) name.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Gro => "generic-receive-offload",
+            Self::Lro => "large-receive-offload",
+            Self::RxVlan => "rx-vlan-offload",
+        })
+    }
+}
+
+/// Turns an offload on or off, like `ethtool -K`. Returns whether the offload was on before the
+/// call. An unsupported offload counts as off.
+pub(crate) fn set_offload(interface: &str, offload: Offload, on: bool) -> io::Result<bool> {
+    /// The ethtool get command, set command and value bit for GRO (`include/uapi/linux/ethtool.h`).
+    const GRO: (u32, u32, u32) = (0x2b, 0x2c, 1);
+    const FLAGS: (u32, u32) = (0x25, 0x26);
+    const LRO: u32 = 1 << 15;
+    const RX_VLAN: u32 = 1 << 8;
+    /// `struct ethtool_value` of `include/uapi/linux/ethtool.h`.
+    #[repr(C)]
+    struct EthtoolValue {
+        cmd: u32,
+        data: u32,
+    }
+    let (get, set, bit) = match offload {
+        Offload::Gro => GRO,
+        Offload::Lro => (FLAGS.0, FLAGS.1, LRO),
+        Offload::RxVlan => (FLAGS.0, FLAGS.1, RX_VLAN),
+    };
+    // SAFETY: all of these commands take a `struct ethtool_value`.
+    let run = |cmd, data| unsafe { ethtool(interface, EthtoolValue { cmd, data }) };
+    let current = match run(get, 0) {
+        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => return Ok(false),
+        now => now?.data,
+    };
+    let was = current & bit != 0;
+    if was != on {
+        let data = if on { current | bit } else { current & !bit };
+        run(set, data)?;
+    }
+    Ok(was)
+}

@@ -1,0 +1,36 @@
+//! Thin, safe wrappers of system calls.
+#![allow(unsafe_code)]
+
+mod cgroup;
+mod clock;
+mod epoll;
+mod ethtool;
+mod interface;
+mod memory;
+mod socket;
+
+use std::io;
+
+use socket2::{Domain, Socket, Type};
+
+pub(crate) use self::cgroup::mount_cgroups;
+pub(crate) use self::clock::{coarse_now, minimize_timer_slack, now, short_sleep};
+pub(crate) use self::epoll::Sleeper;
+pub(crate) use self::ethtool::{Channels, Offload, channels, is_veth, set_offload};
+pub use self::ethtool::{DeviceDriverInfo, device_driver_info};
+pub(crate) use self::interface::{interface_request, mtu, set_address, set_up};
+pub(crate) use self::memory::zeroed_on_demand;
+pub(crate) use self::socket::send_frame;
+pub use self::socket::{netns_cookie, set_tcp_md5_key};
+
+pub(crate) fn check(result: libc::c_int) -> io::Result<libc::c_int> {
+    if result < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(result)
+    }
+}
+
+fn ioctl_socket() -> io::Result<Socket> {
+    Socket::new(Domain::IPV4, Type::DGRAM, None)
+}
