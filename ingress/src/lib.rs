@@ -8,41 +8,20 @@
 
 #![forbid(unsafe_code)]
 
-mod access;
-mod action;
 mod annotated;
 mod backend;
-mod backend_tls;
-mod check;
 mod compile;
-mod connection;
-mod cors;
-mod explain;
-mod external_name;
 mod failure;
-mod forwarded;
-mod hop_by_hop;
-mod hosts;
-mod idle;
-mod leaf;
-mod lenient;
+mod headers;
 mod listeners;
-mod metrics;
-mod mirror;
-mod passthrough;
-mod pattern;
+mod matching;
 mod proxy;
 mod proxy_header;
-mod request;
-mod resolver;
-mod restrictions;
-mod runtime;
-mod server_tls;
-mod spool;
-mod statuses;
+mod report;
 mod table;
-mod udp;
-mod udp_sessions;
+mod telemetry;
+mod tls;
+mod transport;
 mod upload;
 mod upstream;
 mod workers;
@@ -70,15 +49,17 @@ use viaduct_config::IngressBehavior;
 use viaduct_kubernetes::{ClusterState, EventProblem, GatewayUpdates};
 use viaduct_model::{Cluster, INGRESS_SERVICE, ObjectName, Problem};
 
-use self::access::AccessLog;
-pub use self::check::check;
+use self::backend::external_name;
+use self::backend::resolver::Resolver;
 pub use self::compile::{CONTROLLER, GATEWAY_CONTROLLER};
 use self::compile::{Compiled, TableCompiler};
 use self::listeners::{ListenerContext, OpenPorts, bind, listen};
-use self::metrics::ProxyMetrics;
-use self::resolver::Resolver;
-pub use self::statuses::statuses;
+pub use self::report::check::check;
+use self::report::explain;
+pub use self::report::statuses::statuses;
 use self::table::RoutingTable;
+use self::telemetry::access::AccessLog;
+use self::telemetry::metrics::ProxyMetrics;
 
 /// How long the proxy keeps accepting connections after shutdown begins. The delay is needed
 /// because new clients are still routed to the proxy for a short time.

@@ -21,8 +21,8 @@ use x509_parser::objects::{oid_registry, oid2abbrev};
 use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 use super::template::{Template, escape};
-use crate::backend_tls::provider;
-use crate::pattern::Pattern;
+use crate::matching::pattern::Pattern;
+use crate::tls::backend_tls::provider;
 
 /// The headers that describe the client's certificate to the backend.
 pub(crate) const HEADERS: [&str; 4] = [

@@ -3,7 +3,7 @@
 use http::header::COOKIE;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::pattern::ValuePattern;
+use crate::matching::pattern::ValuePattern;
 
 /// Returns the value of the first cookie called `name`.
 fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {

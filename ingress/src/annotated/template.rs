@@ -5,8 +5,8 @@ use std::fmt::Write;
 use http::HeaderName;
 use http::uri::PathAndQuery;
 
-use crate::pattern::Pattern;
-use crate::request;
+use crate::matching::pattern::Pattern;
+use crate::matching::request;
 
 /// A text with variables.
 #[derive(Clone, Debug, Default)]

@@ -14,8 +14,8 @@ use super::references::{ReferenceGrants, Rejection};
 use super::route_status::RouteOutcome;
 use super::rules::{CompiledRule, RuleCompiler};
 use super::{Compilation, gateway_object};
-use crate::hosts::{HostSet, intersect};
-use crate::pattern;
+use crate::matching::hosts::{HostSet, intersect};
+use crate::matching::pattern;
 use crate::table::RoutingRule;
 
 /// The memory budget for the rules of all routes in one namespace, in bytes. A rule is counted once

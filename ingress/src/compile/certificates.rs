@@ -6,8 +6,8 @@ use std::sync::Arc;
 use viaduct_model::{Certificate, Cluster, ObjectName, ObjectRef, Problem};
 
 use super::Compilation;
-use crate::leaf::parse_secret;
 use crate::table::ServerCertificate;
+use crate::tls::leaf::parse_secret;
 
 /// A cache of parsed certificates, by Secret name.
 #[derive(Debug, Default)]

@@ -5,9 +5,9 @@ use http::uri::{Authority, PathAndQuery};
 use http::{HeaderName, HeaderValue};
 use viaduct_model::{HeaderChange, HeaderModifier, PathModifier, RouteFilter};
 
-use crate::action::{HeaderChanges, PathRewrite, RedirectAction, Rewrites, Scheme};
-use crate::cors::{CorsList, CorsPolicy};
-use crate::request;
+use crate::headers::cors::{CorsList, CorsPolicy};
+use crate::matching::request;
+use crate::table::action::{HeaderChanges, PathRewrite, RedirectAction, Rewrites, Scheme};
 
 /// Framing and hop-by-hop headers. Filters must not change them, because that would allow request
 /// or response smuggling.

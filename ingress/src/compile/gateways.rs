@@ -10,7 +10,7 @@ use super::listeners::{GatewayState, ListenerOwner, ListenerState};
 use super::references::{PENDING, ReferenceGrants};
 use super::route_status::RouteOutcome;
 use super::{Compilation, GATEWAY_CONTROLLER, gateway_object};
-use crate::hosts::HostMap;
+use crate::matching::hosts::HostMap;
 use crate::table::{ListenPort, ListenerProtocol, ListenerRoutes};
 
 impl<'a> Compilation<'a> {

@@ -13,7 +13,7 @@ use super::Compilation;
 use super::frontend_tls::FrontendPolicies;
 use super::references::{PENDING, ReferenceGrants, Rejection};
 use crate::annotated::client_certificates::ClientCertificatePolicy;
-use crate::hosts::{HostMap, HostSet};
+use crate::matching::hosts::{HostMap, HostSet};
 use crate::table::{self, ListenerProtocol, ServerCertificate};
 
 /// The kind of a Gateway API route.

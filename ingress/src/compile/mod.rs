@@ -32,8 +32,8 @@ use self::policies::{BackendTlsCache, BackendTlsPolicies};
 pub use viaduct_model::GATEWAY_CONTROLLER;
 
 use crate::ProxyOptions;
+use crate::backend::external_name::{InternalAddresses, NameFaults};
 use crate::backend::{self, EndpointRegistry, ServiceBackend};
-use crate::external_name::{InternalAddresses, NameFaults};
 use crate::table::RoutingTable;
 
 /// The `spec.controller` value of an `IngressClass` whose Ingresses this proxy serves.

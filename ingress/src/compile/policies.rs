@@ -14,7 +14,7 @@ use viaduct_model::{
 use super::conditions::ConditionsBuilder;
 use super::references::Rejection;
 use super::{Compilation, GATEWAY_CONTROLLER, gateway_object};
-use crate::backend_tls::{BackendTls, CertificateRequirements, SubjectName, TlsOptions};
+use crate::tls::backend_tls::{BackendTls, CertificateRequirements, SubjectName, TlsOptions};
 
 /// The maximum number of ancestors (Gateways) in a policy's status.
 const MAX_ANCESTORS: usize = 16;

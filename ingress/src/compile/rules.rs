@@ -18,12 +18,12 @@ use super::filters::{
 use super::listeners::Kind;
 use super::references::{ReferenceGrants, Rejection};
 use super::{BackendResolver, RequiredProtocol};
-use crate::action::{
+use crate::matching::pattern::{Pattern, ValuePattern};
+use crate::matching::request;
+use crate::table::MatchConditions;
+use crate::table::action::{
     self, MirrorTarget, RetryPolicy, Rewrites, RuleAction, TrafficSplit, WeightedBackend,
 };
-use crate::pattern::{Pattern, ValuePattern};
-use crate::request;
-use crate::table::MatchConditions;
 
 /// The very long duration that is used when a route disables a timeout by setting it to zero.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -11,10 +11,11 @@ use super::{Session, auth_request, filters, headers, is_grpc, local_response};
 use crate::annotated::AnnotatedRule;
 use crate::annotated::client_certificates::{self, ClientCertificatePolicy};
 use crate::annotated::template::Template;
+use crate::backend::external_name;
 use crate::failure::Failure;
-use crate::restrictions::CHALLENGES;
+use crate::table::restrictions::CHALLENGES;
+use crate::upload;
 use crate::upstream::Versions;
-use crate::{external_name, upload};
 
 /// Returns the response of the first check that does not let the request pass. If all do, prepares
 /// the backend and the body.

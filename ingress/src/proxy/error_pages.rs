@@ -12,7 +12,7 @@ use super::headers::{edit_request, of_subrequest, service};
 use super::response::Content;
 use super::{filters, subrequest};
 use crate::backend::READ_TIMEOUT;
-use crate::hop_by_hop;
+use crate::headers::hop_by_hop;
 
 /// Returns whether a response gets an error page. A request that has not passed the access checks
 /// has no backend, and must not reach that Service either.

@@ -16,18 +16,18 @@ use hyper::body::{Body, Incoming};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::Session;
-use crate::access::AccessLogRecord;
-use crate::action::WeightedBackend;
 use crate::annotated::AnnotatedRule;
 use crate::annotated::rate_limit::Admission;
 use crate::annotated::template::Variables;
 use crate::backend::{EndpointLease, READ_TIMEOUT, ServiceBackend};
 use crate::failure::Failure;
-use crate::forwarded::{X_FORWARDED_FOR, X_FORWARDED_PROTO, remove_spellings};
-use crate::hop_by_hop;
-use crate::idle::{BusyGuard, StreamGuard};
-use crate::restrictions::RequestVerdict;
+use crate::headers::forwarded::{X_FORWARDED_FOR, X_FORWARDED_PROTO, remove_spellings};
+use crate::headers::hop_by_hop;
 use crate::table::RoutingRule;
+use crate::table::action::WeightedBackend;
+use crate::table::restrictions::RequestVerdict;
+use crate::telemetry::access::AccessLogRecord;
+use crate::transport::idle::{BusyGuard, StreamGuard};
 use crate::upload::Upload;
 
 /// The rule that a request matched, with the details of the match.

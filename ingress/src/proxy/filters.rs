@@ -8,11 +8,11 @@ use super::exchange::{Exchange, MatchedRule};
 use super::headers::{edit_request, end_to_end_headers, set_annotated, set_real_ip};
 use super::local_response;
 use super::response::Content;
-use crate::action::Scheme;
-use crate::cors::is_preflight;
 use crate::failure::Failure;
-use crate::hop_by_hop;
-use crate::restrictions::RequestVerdict;
+use crate::headers::cors::is_preflight;
+use crate::headers::hop_by_hop;
+use crate::table::action::Scheme;
+use crate::table::restrictions::RequestVerdict;
 use crate::upload::RequestBody;
 
 /// A filter that may respond in place of the backend.

@@ -16,13 +16,14 @@ use tokio::time::Instant;
 use super::exchange::Exchange;
 use super::filters::{backend_request, requested_upgrade};
 use super::is_grpc;
+use super::mirror;
 use super::response::Content;
 use crate::backend::{MAX_ATTEMPTS, READ_TIMEOUT, ServiceBackend};
 use crate::failure::Failure;
-use crate::idle::STREAM_IDLE_TIMEOUT;
+use crate::headers::hop_by_hop;
+use crate::transport::idle::STREAM_IDLE_TIMEOUT;
 use crate::upload::RequestBody;
 use crate::upstream::{ConnectionLease, Versions};
-use crate::{hop_by_hop, mirror};
 
 /// The maximum number of times that a request is resent because its connection was closed.
 const MAX_RESENDS: usize = 16;

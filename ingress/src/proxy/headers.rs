@@ -12,10 +12,10 @@ use crate::annotated::AnnotatedRule;
 use crate::annotated::headers::HeaderEdit;
 use crate::annotated::template::{HeaderVariable, Template};
 use crate::failure::Failure;
-use crate::forwarded::{
+use crate::headers::forwarded::{
     X_FORWARDED_FOR, X_REAL_IP, is_spoofed, remove_if, remove_spellings, value,
 };
-use crate::hop_by_hop::{self, is_hop_by_hop};
+use crate::headers::hop_by_hop::{self, is_hop_by_hop};
 
 static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The maximum length of a header that a variable copies. A longer one counts as missing.

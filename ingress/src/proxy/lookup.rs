@@ -11,11 +11,11 @@ use http::{HeaderMap, HeaderValue, Method, Version};
 use super::Session;
 use super::annotated::verify_client;
 use super::exchange::{AnnotatedState, Exchange, MatchedRule};
-use crate::forwarded::{X_FORWARDED_FOR, X_FORWARDED_PROTO};
-use crate::hop_by_hop;
-use crate::request::{self, InvalidTarget};
-use crate::restrictions::RequestOrigin;
+use crate::headers::forwarded::{X_FORWARDED_FOR, X_FORWARDED_PROTO};
+use crate::headers::hop_by_hop;
+use crate::matching::request::{self, InvalidTarget};
 use crate::table::RequestView;
+use crate::table::restrictions::RequestOrigin;
 
 /// The response to a request that is invalid or matches no rule.
 pub(super) struct Refusal {

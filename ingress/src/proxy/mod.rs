@@ -22,6 +22,7 @@ mod filters;
 mod forward;
 mod headers;
 mod lookup;
+mod mirror;
 mod response;
 mod retry;
 mod server;
@@ -42,9 +43,9 @@ use self::lookup::Refusal;
 use self::response::{Content, ResponseBody};
 pub(crate) use self::server::serve;
 use crate::annotated::client_certificates::{ClientCertificatePolicy, Verification};
-use crate::connection::ClientConnection;
 use crate::failure::Failure;
-use crate::forwarded::ClientInfo;
+use crate::headers::forwarded::ClientInfo;
+use crate::transport::connection::ClientConnection;
 use crate::workers::ProxyWorker;
 
 /// The HTTP state of a client connection, shared by all its requests.
@@ -54,7 +55,7 @@ struct Session {
     info: ClientInfo,
     /// The last policy that the client's certificate was checked against, and the result.
     verified: RefCell<Option<(Arc<ClientCertificatePolicy>, Verification)>>,
-    /// The flag of a [`LenientStream`](crate::lenient::LenientStream), if the connection is one.
+    /// The flag of a [`LenientStream`](crate::transport::lenient::LenientStream), if the connection is one.
     expects_header: Option<Arc<AtomicBool>>,
     /// The relay that takes over the connection after a 101 response.
     tunnel: Cell<Option<Pin<Box<dyn Future<Output = ()>>>>>,

@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::exchange::Exchange;
 use crate::failure::Failure;
-use crate::idle::TrackedStream;
-use crate::runtime::BodyError;
+use crate::transport::idle::TrackedStream;
+use crate::transport::runtime::BodyError;
 use crate::upstream::BackendBody;
 
 /// What follows a response header.

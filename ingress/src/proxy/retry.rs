@@ -11,9 +11,9 @@ use tokio::time::sleep;
 use super::exchange::Exchange;
 use super::filters::requested_upgrade;
 use super::response::Content;
-use crate::action::RetryPolicy;
 use crate::backend::MAX_ATTEMPTS;
 use crate::failure::Failure;
+use crate::table::action::RetryPolicy;
 
 /// Forwards a request until it succeeds or `policy` allows no further attempt.
 pub(super) async fn forward(

@@ -15,11 +15,11 @@ use tokio::task::spawn_local;
 
 use super::exchange::Exchange;
 use super::{Session, handle};
-use crate::connection::ClientConnection;
-use crate::forwarded::ClientInfo;
-use crate::idle::TrackedStream;
-use crate::lenient::LenientStream;
-use crate::runtime::{LocalExecutor, MAX_HEADERS, Stream};
+use crate::headers::forwarded::ClientInfo;
+use crate::transport::connection::ClientConnection;
+use crate::transport::idle::TrackedStream;
+use crate::transport::lenient::LenientStream;
+use crate::transport::runtime::{LocalExecutor, MAX_HEADERS, Stream};
 use crate::workers::ProxyWorker;
 
 /// The time that an idle connection gets to close gracefully.

@@ -1,5 +1,8 @@
 //! The routing table. It is immutable, and is rebuilt whenever the cluster's objects change.
 
+pub(crate) mod action;
+pub(crate) mod restrictions;
+
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -10,14 +13,14 @@ use ahash::HashMap;
 use http::{HeaderMap, HeaderName, Method};
 use viaduct_api::ingress::RouteReport;
 
-use crate::action::RuleAction;
+use self::action::RuleAction;
+use self::restrictions::{HostTls, RequestOrigin, RequestVerdict};
 use crate::annotated::client_certificates::ClientCertificatePolicy;
-use crate::external_name::InternalAddresses;
-use crate::hosts::HostMap;
-pub(crate) use crate::leaf::ServerCertificate;
-use crate::pattern::{Pattern, ValuePattern};
-use crate::request;
-use crate::restrictions::{HostTls, RequestOrigin, RequestVerdict};
+use crate::backend::external_name::InternalAddresses;
+use crate::matching::hosts::HostMap;
+use crate::matching::pattern::{Pattern, ValuePattern};
+use crate::matching::request;
+pub(crate) use crate::tls::leaf::ServerCertificate;
 
 /// The routing rules of all ports that the proxy listens on.
 #[derive(Debug, Default)]

@@ -15,10 +15,10 @@ use tokio::time::{Instant, timeout};
 
 use super::Versions;
 use crate::backend::{CONNECT_TIMEOUT, ServiceBackend};
-use crate::connection::ClientConnection;
 use crate::failure::Failure;
 use crate::proxy_header::ConnectionAddrs;
-use crate::runtime::{LocalExecutor, MAX_HEADERS, Stream};
+use crate::transport::connection::ClientConnection;
+use crate::transport::runtime::{LocalExecutor, MAX_HEADERS, Stream};
 use crate::upload::RequestBody;
 
 /// The maximum size of an HTTP/1 connection's buffers, and of a response header.

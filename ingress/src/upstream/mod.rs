@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep};
 use self::connect::{Connection, Http1, Http2, connect};
 pub(crate) use self::lease::{BackendBody, ConnectionLease};
 use crate::backend::{BackendProtocol, ServiceBackend};
-use crate::connection::ClientConnection;
 use crate::failure::Failure;
+use crate::transport::connection::ClientConnection;
 
 /// How long an idle connection stays in the pool.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::restrictions::DenialScope;
+use crate::table::restrictions::DenialScope;
 
 /// The annotation with which the owner of an Ingress agrees that Viaduct serves the Ingress without
 /// enforcing its access restrictions. The value is either `true`, or a list of the annotations that

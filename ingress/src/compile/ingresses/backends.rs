@@ -6,9 +6,9 @@ use std::sync::Arc;
 use viaduct_model::{ObjectName, PathRule, Protocol, Service, ServiceDnsTarget, ServicePortRef};
 
 use super::IngressSource;
-use crate::action::{RuleAction, TrafficSplit};
 use crate::backend::{BackendProtocol, ServiceBackend};
 use crate::compile::{Compilation, RequiredProtocol};
+use crate::table::action::{RuleAction, TrafficSplit};
 
 impl Compilation<'_> {
     /// Sets the backend of a path's action. Returns `false` if the path is ignored, in which case

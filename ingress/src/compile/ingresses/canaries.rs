@@ -7,9 +7,9 @@ use viaduct_model::PathRule;
 use super::IngressSource;
 use super::annotations::{AnnotationMeaning, accepted, classify, is_accepted};
 use super::nginx::Outcome;
-use crate::action::{RuleAction, TrafficSplit, WeightedBackend};
 use crate::compile::Compilation;
-use crate::restrictions::DenialScope;
+use crate::table::action::{RuleAction, TrafficSplit, WeightedBackend};
+use crate::table::restrictions::DenialScope;
 
 /// A namespace, a host, a path and whether it is exact.
 type PathKey<'a> = (&'a str, Option<&'a str>, &'a str, bool);

@@ -7,7 +7,7 @@ use super::IngressSource;
 use super::nginx::{OLD_PREFIX, Outcome};
 use super::paths::{Neighbours, text_of};
 use crate::compile::Compilation;
-use crate::request::normalize_path;
+use crate::matching::request::normalize_path;
 use crate::table::{ListenerRoutes, RequestView};
 
 /// The annotations that send requests elsewhere, or weaken the redirect to HTTPS.

@@ -11,13 +11,13 @@ use super::annotations::{
     ACCEPT, AnnotationMeaning, accepted, classify, is_accepted, is_host_wide,
 };
 use super::nginx::Outcome;
-use crate::action::RuleAction;
 use crate::annotated::client_certificates::ClientCertificatePolicy;
 use crate::annotated::headers::HeaderEdits;
 use crate::compile::Compilation;
-use crate::hosts::HostMap;
-use crate::restrictions::{CHALLENGES, DenialScope};
+use crate::matching::hosts::HostMap;
 use crate::table::ListenerRoutes;
+use crate::table::action::RuleAction;
+use crate::table::restrictions::{CHALLENGES, DenialScope};
 
 /// The protected hosts, by namespace and lowercase host. The host `None` stands for any host.
 #[derive(Default)]

@@ -26,7 +26,7 @@ use self::nginx::{NginxAnnotations, ParseContext};
 use self::paths::Neighbours;
 use super::policies::BackendTlsCache;
 use super::{CONTROLLER, Compilation};
-use crate::hosts::HostMap;
+use crate::matching::hosts::HostMap;
 use crate::table::{ListenPort, ListenerProtocol, ListenerRoutes, ServerCertificate};
 
 /// Returns whether an Ingress belongs to an IngressClass that this controller implements.

@@ -13,7 +13,7 @@ use super::host_protections::is_solver;
 use super::nginx::Outcome;
 use super::paths::text_of;
 use crate::compile::Compilation;
-use crate::restrictions::DenialScope;
+use crate::table::restrictions::DenialScope;
 use crate::table::{RoutingRule, VirtualHost};
 
 /// Returns the obstacle to passthrough. `users` holds the Ingresses of each host.

@@ -8,12 +8,12 @@ use viaduct_model::PathRule;
 use super::canaries::Canaries;
 use super::host_protections::HostProtections;
 use super::{IngressSource, annotations};
-use crate::action::RuleAction;
 use crate::annotated::template::{Template, escape};
 use crate::compile::Compilation;
-use crate::pattern::Pattern;
-use crate::request;
-use crate::restrictions::{DenialScope, Restrictions};
+use crate::matching::pattern::Pattern;
+use crate::matching::request;
+use crate::table::action::RuleAction;
+use crate::table::restrictions::{DenialScope, Restrictions};
 use crate::table::{ListenerRoutes, RoutingRule, VirtualHost};
 
 /// The effects of Ingresses on the paths of other Ingresses.

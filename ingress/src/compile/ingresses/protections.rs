@@ -15,7 +15,7 @@ use super::differences::is_ignored_by_nginx;
 use super::nginx::{OLD_PREFIX, Outcome};
 use super::{IngressSource, TlsHosts};
 use crate::compile::Compilation;
-use crate::restrictions::{DenialScope, HostTls, Restrictions};
+use crate::table::restrictions::{DenialScope, HostTls, Restrictions};
 
 impl Compilation<'_> {
     /// Returns the access restrictions of an Ingress, and reports each of its annotations that

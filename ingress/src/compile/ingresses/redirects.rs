@@ -7,10 +7,10 @@ use std::sync::Arc;
 use super::host_protections::{HostProtections, is_solver};
 use super::paths::new_action;
 use super::{IngressSource, TlsHosts};
-use crate::action::RuleAction;
 use crate::annotated::template::Template;
 use crate::compile::Compilation;
-use crate::restrictions::Restrictions;
+use crate::table::action::RuleAction;
+use crate::table::restrictions::Restrictions;
 use crate::table::{ListenerRoutes, RoutingRule};
 
 fn new_rule(source: &IngressSource<'_>, action: RuleAction) -> Arc<RoutingRule> {

@@ -9,7 +9,6 @@ use viaduct_model::{Certificate, Cluster, Ingress, ObjectName};
 
 use super::reader::{Outcome, Reader, boolean, number, one_of, ranges};
 use super::snippets;
-use crate::action::HeaderChanges;
 use crate::annotated::SourceRanges;
 use crate::annotated::basic_auth::BasicAuth;
 use crate::annotated::client_certificates::{self, ClientCertificatePolicy, Requirement};
@@ -17,7 +16,8 @@ use crate::annotated::external_auth::ExternalAuth;
 use crate::annotated::template::Template;
 use crate::compile::filters::{header_name, validate_header_changes};
 use crate::compile::ingresses::annotations::items;
-use crate::pattern::Pattern;
+use crate::matching::pattern::Pattern;
+use crate::table::action::HeaderChanges;
 
 /// The annotations that only tune the performance of external authentication.
 const TUNING: [&str; 4] = [

@@ -20,16 +20,16 @@ use self::access::Secrets;
 pub(super) use self::reader::{OLD_PREFIX, Outcome};
 use self::reader::{Reader, boolean, one_of};
 pub(super) use self::traffic::Canary;
-use crate::action::RetryPolicy;
 use crate::annotated::client_certificates::ClientCertificatePolicy;
 use crate::annotated::headers::HeaderEdits;
 use crate::annotated::rate_limit::ClientUsages;
 use crate::annotated::template::Template;
 use crate::annotated::{AnnotatedRule, IngressSettings};
 use crate::backend::{BackendProtocol, CONNECT_TIMEOUT, ServiceBackend};
-use crate::backend_tls::BackendTls;
 use crate::compile::policies::BackendTlsCache;
-use crate::cors::CorsPolicy;
+use crate::headers::cors::CorsPolicy;
+use crate::table::action::RetryPolicy;
+use crate::tls::backend_tls::BackendTls;
 
 const PROTOCOLS: [(&str, BackendProtocol); 4] = [
     ("HTTP", BackendProtocol::Http1),

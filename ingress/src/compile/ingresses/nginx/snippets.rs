@@ -10,7 +10,7 @@ use crate::annotated::client_certificates;
 use crate::annotated::headers::{HeaderEdit, HeaderEdits};
 use crate::annotated::template::Template;
 use crate::compile::filters::{PROTECTED_HEADERS, header_name};
-use crate::forwarded::resembles;
+use crate::headers::forwarded::resembles;
 
 /// The maximum size of a snippet, in bytes.
 const MAX_SIZE: usize = 16 << 10;

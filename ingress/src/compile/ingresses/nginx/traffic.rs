@@ -12,8 +12,8 @@ use crate::annotated::selection::{CanarySelector, CookieAffinity};
 use crate::annotated::template::Template;
 use crate::compile::filters::header_name;
 use crate::compile::ingresses::annotations::items;
-use crate::cors::{CorsList, CorsPolicy};
-use crate::pattern::{Pattern, ValuePattern};
+use crate::headers::cors::{CorsList, CorsPolicy};
+use crate::matching::pattern::{Pattern, ValuePattern};
 
 const CORS_METHODS: &str = "GET, PUT, POST, DELETE, PATCH, OPTIONS";
 const CORS_HEADERS: &str = "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,\

@@ -11,12 +11,12 @@ use viaduct_model::{Certificate, ObjectName, ServicePortRef};
 use super::access::Secrets;
 use super::reader::{Outcome, Reader, number, on_or_off};
 use super::snippets::{self, edit};
-use crate::action::RetryPolicy;
 use crate::annotated::headers::HeaderEdits;
-use crate::backend_tls::{BackendTls, CertificateRequirements, TlsOptions};
 use crate::compile::ingresses::annotations::items;
 use crate::compile::policies::BackendTlsCache;
-use crate::request::normalize_host;
+use crate::matching::request::normalize_host;
+use crate::table::action::RetryPolicy;
+use crate::tls::backend_tls::{BackendTls, CertificateRequirements, TlsOptions};
 
 /// The maximum number of retries of a request.
 const MAX_RETRIES: u32 = 10;

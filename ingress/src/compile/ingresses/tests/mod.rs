@@ -7,8 +7,8 @@ use viaduct_model::Cluster;
 use super::paths::regex_prefix;
 use crate::compile::tests::options;
 use crate::compile::{Compiled, TableCompiler};
-use crate::restrictions::{RequestOrigin, RequestVerdict};
 use crate::table::RequestView;
+use crate::table::restrictions::{RequestOrigin, RequestVerdict};
 use crate::{IngressProxy, ProxyOptions};
 
 const AUTH: &str = "haproxy.org/auth-url";

@@ -1,7 +1,8 @@
 //! Compiles objects without serving them, for `viaduct check --migrate`.
 
 use serde_json::Value;
-use viaduct_api::migrate::{IngressCheck, MigrationFinding, Verdict};
+use viaduct_api::finding::{Finding, Verdict};
+use viaduct_api::migrate::IngressCheck;
 use viaduct_config::IngressBehavior;
 use viaduct_kubernetes::GatewayWriteTarget;
 use viaduct_model::{Cluster, GATEWAY_API, ObjectRef, Problem};
@@ -42,10 +43,10 @@ pub fn check(
     let warnings = output.warnings.into_iter();
     let all = refused.chain(warnings.map(|it| (Verdict::Differs, it)));
     let findings = all.map(|(verdict, problem)| {
-        let finding = MigrationFinding {
+        let finding = Finding {
             verdict,
             field: problem.field,
-            cause: problem.cause,
+            text: problem.cause,
             effect: problem.effect,
             fix: problem.fix,
         };

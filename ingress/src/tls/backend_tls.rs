@@ -26,7 +26,7 @@ use viaduct_model::Certificate;
 use webpki::EndEntityCert;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::leaf::{OPENSSL, parse_secret};
+use super::leaf::{OPENSSL, parse_secret};
 
 /// The requirements that a backend's certificate must meet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

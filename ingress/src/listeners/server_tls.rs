@@ -16,7 +16,7 @@ use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 
 use crate::ProxyShared;
 use crate::annotated::client_certificates::{ProofOfKey, Requirement};
-use crate::backend_tls::provider;
+use crate::tls::backend_tls::provider;
 
 /// The size of each TLS session cache.
 const TLS_SESSION_CACHE_SIZE: usize = 256;

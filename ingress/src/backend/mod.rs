@@ -1,5 +1,8 @@
 //! Backends, their endpoints, and load balancing among the endpoints.
 
+pub(crate) mod external_name;
+pub(crate) mod resolver;
+
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
@@ -12,8 +15,8 @@ use ring::digest::{SHA256, digest};
 use tokio::net::TcpStream;
 use viaduct_model::ProxyProtocol;
 
-use crate::backend_tls::BackendTls;
 use crate::proxy_header::{self, ConnectionAddrs};
+use crate::tls::backend_tls::BackendTls;
 
 /// The timeout for connecting to an endpoint.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,6 +1,8 @@
 //! Request bodies on their way to a backend: streaming, buffering, replay after a failed attempt,
 //! and copies for mirrors.
 
+mod spool;
+
 use std::cell::RefCell;
 use std::error::Error;
 use std::future::poll_fn;
@@ -17,11 +19,11 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, timeout};
 
+use self::spool::Spool;
 use crate::ProxyOptions;
 use crate::failure::Failure;
-use crate::idle::IdleTracker;
-use crate::runtime::BodyError;
-use crate::spool::{self, Spool};
+use crate::transport::idle::IdleTracker;
+use crate::transport::runtime::BodyError;
 
 /// The maximum size of a body that is retained for another attempt.
 const MAX_REPLAY_BYTES: usize = 64 << 10;

@@ -9,11 +9,11 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use rand::RngExt;
 
+use super::restrictions::{DenialScope, Restrictions};
 use crate::annotated::AnnotatedRule;
 use crate::backend::ServiceBackend;
-use crate::cors::CorsPolicy;
 use crate::failure::Failure;
-use crate::restrictions::{DenialScope, Restrictions};
+use crate::headers::cors::CorsPolicy;
 
 /// The handling of requests that match a rule.
 #[derive(Clone, Debug, Default)]

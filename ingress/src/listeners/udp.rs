@@ -23,8 +23,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
+use super::udp_sessions::{UdpSession, UdpSessionKey, UdpSessionTable};
 use crate::ProxyShared;
-use crate::udp_sessions::{UdpSession, UdpSessionKey, UdpSessionTable};
 
 /// The interval at which a UDP session checks whether it has gone idle and whether its endpoint has
 /// been removed.

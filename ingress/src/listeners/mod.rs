@@ -1,5 +1,10 @@
 //! Accepts client connections, terminates TLS, and dispatches each connection by protocol.
 
+mod passthrough;
+mod server_tls;
+mod udp;
+mod udp_sessions;
+
 use std::collections::HashMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,14 +18,13 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use crate::connection::{ClientConnection, configure};
-use crate::passthrough::{self, MAX_PEEK_DELAY, MIN_PEEK_DELAY, StreamTarget};
+use self::passthrough::{MAX_PEEK_DELAY, MIN_PEEK_DELAY, StreamTarget};
+use self::server_tls::{PortAcceptor, ServerTls};
 use crate::proxy;
 use crate::proxy_header::{self, ConnectionAddrs};
-use crate::runtime::Stream;
-use crate::server_tls::{PortAcceptor, ServerTls};
 use crate::table::{ListenerProtocol, RoutingTable};
-use crate::udp;
+use crate::transport::connection::{ClientConnection, configure};
+use crate::transport::runtime::Stream;
 use crate::workers::{ProxyWorker, ProxyWorkers};
 use crate::{IngressError, ProxyShared};
 

@@ -5,12 +5,12 @@ use std::fmt::Write;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use viaduct_api::ingress::{HttpRequest, RequestOutcome};
 
-use crate::action::{Scheme, query};
 use crate::annotated::template::Variables;
-use crate::cors::is_preflight;
+use crate::headers::cors::is_preflight;
+use crate::matching::request::{self, InvalidTarget};
 use crate::proxy::status_without_service;
-use crate::request::{self, InvalidTarget};
-use crate::restrictions::{RequestOrigin, RequestVerdict};
+use crate::table::action::{Scheme, query};
+use crate::table::restrictions::{RequestOrigin, RequestVerdict};
 use crate::table::{ListenPort, ListenerProtocol, RequestView, RoutingRule, RoutingTable};
 
 /// Returns the outcome of a request that reaches no routing rule.

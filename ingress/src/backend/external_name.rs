@@ -11,8 +11,9 @@ use nix::ifaddrs::getifaddrs;
 use tokio::net::lookup_host;
 use viaduct_model::Cluster;
 
-use crate::backend::ServiceBackend;
-use crate::{ProxyOptions, ProxyShared, resolver};
+use super::ServiceBackend;
+use super::resolver;
+use crate::{ProxyOptions, ProxyShared};
 
 /// The IPv6 address of EC2's metadata service, which is not link-local.
 const EC2_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);

@@ -14,8 +14,8 @@ use tokio::task::spawn_local;
 use tokio::time::timeout;
 
 use crate::backend::ServiceBackend;
-use crate::connection::ClientConnection;
 use crate::failure::Failure;
+use crate::transport::connection::ClientConnection;
 use crate::upload::{RequestBody, Upload, discard};
 use crate::upstream::Versions;
 use crate::workers::ProxyWorker;

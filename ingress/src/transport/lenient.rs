@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::uri::PathAndQuery;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::runtime::Stream;
+use super::runtime::Stream;
 
 /// A client connection whose request lines are repaired.
 pub(crate) struct LenientStream {

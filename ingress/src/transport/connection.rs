@@ -10,7 +10,7 @@ use rustls::pki_types::CertificateDer;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
-use crate::idle::IdleTracker;
+use super::idle::IdleTracker;
 use crate::proxy_header::ConnectionAddrs;
 
 /// The idle time before TCP keepalive probes start on a client connection.

@@ -9,8 +9,8 @@ use http::uri::Authority;
 use tokio::net::lookup_host;
 use tokio::sync::OnceCell;
 
-use crate::backend::{EndpointRegistry, ServiceBackend};
-use crate::backend_tls::BackendTls;
+use super::{EndpointRegistry, ServiceBackend};
+use crate::tls::backend_tls::BackendTls;
 
 /// How long the addresses of a service are cached.
 const ADDRESS_TTL: Duration = Duration::from_secs(10);

@@ -1,0 +1,5 @@
+//! The access log and the metrics.
+
+pub(crate) mod access;
+pub(crate) mod metrics;
+

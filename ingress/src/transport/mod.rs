@@ -1,0 +1,7 @@
+//! The byte streams below HTTP: socket options, timeouts and adapters for hyper.
+
+pub(crate) mod connection;
+pub(crate) mod idle;
+pub(crate) mod lenient;
+pub(crate) mod runtime;
+
