@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::finding::{Finding, Verdict};
+
 /// The output of `viaduct check --migrate --json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationReport {
@@ -22,18 +24,6 @@ pub struct MigrationReport {
     pub values: Vec<String>,
 }
 
-/// How Viaduct would treat an object, from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Verdict {
-    /// Viaduct reports no problem.
-    Works,
-    /// The object behaves differently, or must be translated into Viaduct's configuration.
-    Differs,
-    /// The object, or a part of it, is not served or not enforced.
-    Refused,
-}
-
 /// The verdict on one object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectVerdict {
@@ -50,29 +40,14 @@ pub struct ObjectVerdict {
     /// The worst verdict of the findings.
     pub verdict: Verdict,
     /// The reasons for the verdict, the worst first.
-    pub findings: Vec<MigrationFinding>,
-}
-
-/// A part of an object that would differ or be refused.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MigrationFinding {
-    /// The verdict on this part.
-    pub verdict: Verdict,
-    /// The path of the field. Empty for the whole object.
-    pub field: String,
-    /// The reason for the verdict.
-    pub cause: String,
-    /// How Viaduct would behave.
-    pub effect: String,
-    /// The change that resolves the finding.
-    pub fix: String,
+    pub findings: Vec<Finding>,
 }
 
 /// The output of `viaduct-ingress check`. Objects are named as `Kind namespace/name`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngressCheck {
     /// The findings, each with its object.
-    pub findings: Vec<(String, MigrationFinding)>,
+    pub findings: Vec<(String, Finding)>,
     /// The Gateway API routes that refer to a Gateway that the proxy serves.
     pub attached: Vec<String>,
 }

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use viaduct_api::finding::Verdict::{self, Differs, Refused, Works};
 use viaduct_api::migrate::MigrationReport;
-use viaduct_api::migrate::Verdict::{self, Differs, Refused, Works};
 use viaduct_ir::Protocol;
 use viaduct_kubernetes::{decode_manifest, inventory_of_path};
 use viaduct_policy::{Connection, ConnectionEnd, PolicyEvaluation, why};

@@ -5,7 +5,8 @@ use std::process::Command;
 use std::time::Instant;
 
 use serde_json::Value;
-use viaduct_api::migrate::{IngressCheck, Verdict};
+use viaduct_api::finding::Verdict;
+use viaduct_api::migrate::IngressCheck;
 
 use super::annotations::{
     MOCK, MUTE, NEXT, NGINX, WEB, annotated, annotated_rule, expect, get_https, start,

@@ -1,6 +1,7 @@
 //! Renders the report of `viaduct check --migrate`.
 
-use viaduct_api::migrate::{MigrationReport, ObjectVerdict, Verdict};
+use viaduct_api::finding::Verdict;
+use viaduct_api::migrate::{MigrationReport, ObjectVerdict};
 
 /// Lists each object with its findings, then the assumptions and the totals.
 pub(crate) fn migration_text(report: &MigrationReport) -> String {
@@ -10,7 +11,7 @@ pub(crate) fn migration_text(report: &MigrationReport) -> String {
         lines.push(format!("{:<8} {}", word(object.verdict), title(object)));
         for it in &object.findings {
             let colon = if it.field.is_empty() { "" } else { ": " };
-            let (field, cause, effect) = (&it.field, &it.cause, &it.effect);
+            let (field, cause, effect) = (&it.field, &it.text, &it.effect);
             lines.push(format!("           {field}{colon}{cause}; {effect}"));
             lines.push(format!("             fix: {}", it.fix));
         }

@@ -30,8 +30,7 @@ mod versions;
 mod watch;
 
 pub use check::{
-    ClusterCheckReport, ClusterExpectations, ClusterFinding, check_cluster, list_policies,
-    policy_warnings,
+    ClusterCheckReport, ClusterExpectations, check_cluster, list_policies, policy_warnings,
 };
 pub use client::counters::ApiCounters;
 pub use client::servers::ApiServerConfig;

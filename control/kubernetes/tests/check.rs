@@ -8,9 +8,9 @@ use std::path::Path;
 use serde_json::json;
 use server::{FakeApiServer, NODES, SERVICES};
 use tokio::net::TcpSocket;
+use viaduct_api::finding::Finding;
 use viaduct_kubernetes::{
-    ApiServerConfig, ClusterCheckReport, ClusterExpectations, ClusterFinding, check_cluster,
-    list_policies,
+    ApiServerConfig, ClusterCheckReport, ClusterExpectations, check_cluster, list_policies,
 };
 
 /// Starts a fake API server with a correctly configured cluster.
@@ -123,8 +123,8 @@ fn refusing_address() -> (TcpSocket, SocketAddr) {
 }
 
 /// Asserts that one of `findings` has the severity given by `serious` and contains all of `words`.
-fn assert_finding(findings: &[ClusterFinding], serious: bool, words: &[&str]) {
-    let mut same = findings.iter().filter(|it| it.serious == serious);
+fn assert_finding(findings: &[Finding], serious: bool, words: &[&str]) {
+    let mut same = findings.iter().filter(|it| it.is_error() == serious);
     let found = same.any(|it| words.iter().all(|word| it.text.contains(word)));
     assert!(found, "{words:?}: {findings:?}");
 }

@@ -19,6 +19,7 @@ mod tunnel;
 use std::thread;
 
 use viaduct_api::doctor::{Diagnosis, PathReport, PathState};
+use viaduct_api::finding::Finding;
 use viaduct_api::peers::{PeerState, Peers};
 use viaduct_api::ports::Ports;
 use viaduct_api::problem::Problem;
@@ -37,7 +38,6 @@ use self::paths::{OverlayPath, overlay_paths};
 use self::probes::{NodeProbeResult, path_report, probe_node};
 use self::tunnel::LocalVtep;
 use crate::datapath::shared_router::SharedRouter;
-use crate::preflight::Finding;
 use crate::report::NodeProblem;
 
 /// The maximum number of nodes that `viaduct doctor` probes. All nodes are probed concurrently,
@@ -125,7 +125,7 @@ fn host_problem(finding: &Finding) -> Problem {
     Problem {
         subject: "host".to_owned(),
         text: finding.text.clone(),
-        not_ready: finding.fatal,
+        not_ready: finding.is_error(),
         ..Problem::default()
     }
 }

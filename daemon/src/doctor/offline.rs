@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use viaduct_api::doctor::{Diagnosis, PathReport, PathState};
+use viaduct_api::finding::Finding;
 use viaduct_api::problem::Problem;
 use viaduct_config::Config;
 use viaduct_model::NotEnforced;
@@ -16,7 +17,6 @@ use super::paths::SMALL_PACKET_LEN;
 use super::probes::ping_with_retries;
 use super::{MAX_PROBED_NODES, device, host_problem, sample_evenly};
 use crate::kubernetes::warnings::unenforced_policies;
-use crate::preflight::Finding;
 
 /// Diagnoses a host without a running agent. `findings` are the results of the preflight checks,
 /// and `notes` are informational messages. Pings at most `max_nodes` other nodes.

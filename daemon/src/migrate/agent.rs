@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use serde_json::json;
-use viaduct_api::migrate::Verdict;
+use viaduct_api::finding::Verdict;
 use viaduct_config::{Config, LoadBalancerConfig};
 use viaduct_ir::Frontend;
 use viaduct_model::{Admission, Cluster, ServiceDnsTarget};

@@ -1,6 +1,6 @@
 //! Reports where Viaduct enforces a Cilium policy as written, but with another result than Cilium.
 
-use viaduct_api::migrate::Verdict;
+use viaduct_api::finding::Verdict;
 use viaduct_config::Config;
 use viaduct_model::cilium::{
     CiliumPeer, CiliumPolicy, CiliumRule, CiliumRules, ObjectMatch, Reference,

@@ -2,7 +2,7 @@
 //! equivalent.
 
 use serde_json::Value;
-use viaduct_api::migrate::{MigrationFinding, Verdict};
+use viaduct_api::finding::{Finding, Verdict};
 use viaduct_config::Config;
 
 use super::foreign::flannel_backend;
@@ -69,13 +69,13 @@ pub(super) fn check(verdicts: &mut Verdicts, config: &Config, replaces_metallb: 
     }
 }
 
-fn not_read(project: &str) -> MigrationFinding {
+fn not_read(project: &str) -> Finding {
     let cause = format!("Viaduct does not read {project}'s configuration");
     let fix = "compare it with docs/configuration.md";
     finding(Verdict::Differs, ["data", &cause, "it is ignored", fix])
 }
 
-fn cilium(data: &Value) -> Vec<MigrationFinding> {
+fn cilium(data: &Value) -> Vec<Finding> {
     let lost = CILIUM_PROTECTIONS.iter();
     let lost = lost.filter(|(key, value, _)| text(&data[key]) == *value);
     let lost = lost.map(|&(key, _, effect)| {
@@ -101,7 +101,7 @@ fn cilium(data: &Value) -> Vec<MigrationFinding> {
     lost.chain(changed).chain([not_read("Cilium")]).collect()
 }
 
-fn flannel(text: &str) -> Vec<MigrationFinding> {
+fn flannel(text: &str) -> Vec<Finding> {
     const FIELD: &str = "data[net-conf.json]";
     let Ok(conf) = serde_json::from_str::<Value>(text) else {
         return vec![flannel_backend(FIELD, "a configuration that is not JSON")];
@@ -110,7 +110,7 @@ fn flannel(text: &str) -> Vec<MigrationFinding> {
     let networks: Vec<_> = networks.into_iter().flatten().collect();
     let fix =
         format!("set `cluster_prefixes = {networks:?}`, and `flannel = true` while nodes move");
-    let mut all = vec![MigrationFinding {
+    let mut all = vec![Finding {
         fix,
         ..not_read("flannel")
     }];

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value, json};
-use viaduct_api::migrate::{MigrationFinding, Verdict};
+use viaduct_api::finding::{Finding, Verdict};
 use viaduct_config::DnsConfig;
 
 use super::all_features;
@@ -58,7 +58,7 @@ pub(super) fn check(verdicts: &mut Verdicts, planned: &DnsConfig) {
 impl Translation<'_> {
     /// Translates `data[key]` of the ConfigMap `name`, if it is a Corefile, or a file that k3s and
     /// AKS import.
-    fn file(&mut self, name: &str, data: &Value, key: &str) -> Vec<MigrationFinding> {
+    fn file(&mut self, name: &str, data: &Value, key: &str) -> Vec<Finding> {
         let text = data[key].as_str().unwrap_or_default();
         let (mut blocks, is_balanced) = match key.rsplit('.').next() {
             Some("Corefile" | "server") => corefile::parse(text),

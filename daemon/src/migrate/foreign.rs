@@ -3,7 +3,7 @@
 //! A kind of MetalLB, Calico or Cilium that is not listed here is refused, so that a kind from a
 //! later release is never overlooked.
 
-use viaduct_api::migrate::{MigrationFinding, Verdict};
+use viaduct_api::finding::{Finding, Verdict};
 use viaduct_kubernetes::ListedObject;
 use viaduct_model::{GATEWAY_API, NotEnforced};
 
@@ -113,7 +113,7 @@ fn extends_gateway_api(object: &ListedObject) -> bool {
     !spec["targetSelectors"].is_null() || targets.any(|it| it["group"] == GATEWAY_API)
 }
 
-fn custom_resource(project: &str, object: &ListedObject) -> Vec<MigrationFinding> {
+fn custom_resource(project: &str, object: &ListedObject) -> Vec<Finding> {
     let (kind, spec) = (&*object.reference.kind, &object.json["spec"]);
     let cause = format!("Viaduct does not read {project}'s {kind}");
     let one = |verdict, effect: &str, fix: &str| vec![finding(verdict, ["", &cause, effect, fix])];
@@ -161,7 +161,7 @@ fn custom_resource(project: &str, object: &ListedObject) -> Vec<MigrationFinding
     one(Verdict::Refused, effect, fix)
 }
 
-fn annotations(object: &ListedObject) -> Vec<MigrationFinding> {
+fn annotations(object: &ListedObject) -> Vec<Finding> {
     let all = &object.json["metadata"]["annotations"];
     let kind = &*object.reference.kind;
     if kind == "Node" {
@@ -184,7 +184,7 @@ fn annotations(object: &ListedObject) -> Vec<MigrationFinding> {
 }
 
 /// Returns the finding for a flannel backend that Viaduct's nodes cannot exchange packets with.
-pub(super) fn flannel_backend(field: &str, backend: &str) -> MigrationFinding {
+pub(super) fn flannel_backend(field: &str, backend: &str) -> Finding {
     let cause = format!("flannel uses {backend}, not VXLAN with VNI 1 and port 8472");
     let effect = "nodes cannot move one at a time, and Viaduct encrypts only with [encryption]";
     let fix = "switch flannel's backend first, or move all nodes at once";

@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use viaduct_api::migrate::{IngressCheck, Verdict};
+use viaduct_api::finding::Verdict;
+use viaduct_api::migrate::IngressCheck;
 use viaduct_config::IngressConfig;
 use viaduct_kubernetes::ListedObject;
 use viaduct_model::{GATEWAY_API, GATEWAY_CONTROLLER};

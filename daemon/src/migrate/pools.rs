@@ -2,7 +2,7 @@
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
-use viaduct_api::migrate::{MigrationFinding, Verdict};
+use viaduct_api::finding::{Finding, Verdict};
 use viaduct_config::{Config, LoadBalancerConfig};
 use viaduct_kubernetes::ListedObject;
 
@@ -62,7 +62,7 @@ fn parse(lines: &[String]) -> Result<LoadBalancerConfig, String> {
 }
 
 /// Returns the lines of a pool's TOML table. Adds the fields without an equivalent to `findings`.
-fn translate(pool: &ListedObject, findings: &mut Vec<MigrationFinding>) -> Vec<String> {
+fn translate(pool: &ListedObject, findings: &mut Vec<Finding>) -> Vec<String> {
     let spec = &pool.json["spec"];
     let allocation = &spec["serviceAllocation"];
     let addresses: Vec<_> = items(&spec["addresses"]).map(range).collect();

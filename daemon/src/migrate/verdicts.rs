@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use serde_json::Value;
-use viaduct_api::migrate::{MigrationFinding, MigrationReport, ObjectVerdict, Verdict};
+use viaduct_api::finding::{Finding, Verdict};
+use viaduct_api::migrate::{MigrationReport, ObjectVerdict};
 use viaduct_kubernetes::{Inventory, ListedObject};
 use viaduct_model::Problem;
 
@@ -16,7 +17,7 @@ const SUPPORTING: [&str; 5] = ["Node", "Namespace", "EndpointSlice", "Secret", "
 pub(super) struct Verdicts {
     objects: Rc<[ListedObject]>,
     /// The findings about each object, or `None` if the object is left out of the report.
-    findings: Vec<Option<Vec<MigrationFinding>>>,
+    findings: Vec<Option<Vec<Finding>>>,
     /// Maps `Kind namespace/name` to the accepted definition that counts.
     accepted: HashMap<String, usize>,
     pub(super) report: MigrationReport,
@@ -25,12 +26,12 @@ pub(super) struct Verdicts {
 }
 
 /// Builds a finding from its field, cause, effect and fix.
-pub(super) fn finding(verdict: Verdict, texts: [&str; 4]) -> MigrationFinding {
-    let [field, cause, effect, fix] = texts.map(str::to_owned);
-    MigrationFinding {
+pub(super) fn finding(verdict: Verdict, texts: [&str; 4]) -> Finding {
+    let [field, text, effect, fix] = texts.map(str::to_owned);
+    Finding {
         verdict,
         field,
-        cause,
+        text,
         effect,
         fix,
     }
@@ -63,7 +64,7 @@ pub(super) fn group(object: &ListedObject) -> &str {
     parts.map_or("", |it| it.0)
 }
 
-fn of_problem(verdict: Verdict, it: &Problem) -> MigrationFinding {
+fn of_problem(verdict: Verdict, it: &Problem) -> Finding {
     finding(verdict, [&it.field, &it.cause, &it.effect, &it.fix])
 }
 
@@ -140,7 +141,7 @@ impl Verdicts {
     }
 
     /// Includes an object in the report, even if it has no findings.
-    pub(super) fn list(&mut self, index: usize) -> &mut Vec<MigrationFinding> {
+    pub(super) fn list(&mut self, index: usize) -> &mut Vec<Finding> {
         self.findings[index].get_or_insert_default()
     }
 
@@ -149,7 +150,7 @@ impl Verdicts {
         self.findings[index] = None;
     }
 
-    pub(super) fn add(&mut self, index: usize, finding: MigrationFinding) {
+    pub(super) fn add(&mut self, index: usize, finding: Finding) {
         let all = self.list(index);
         if !all.contains(&finding) {
             all.push(finding);
@@ -157,7 +158,7 @@ impl Verdicts {
     }
 
     /// Adds a finding about the accepted object `Kind namespace/name`, if there is one.
-    pub(super) fn add_named(&mut self, object: &str, finding: MigrationFinding) {
+    pub(super) fn add_named(&mut self, object: &str, finding: Finding) {
         if let Some(index) = self.find(object) {
             self.add(index, finding);
         }

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, bail};
+use viaduct_api::finding::Finding;
 use viaduct_config::{Config, KubernetesConfig};
 use viaduct_kubernetes::{ApiServerConfig, ClusterCheckReport, ClusterExpectations};
 
-use super::finding::Finding;
 use crate::cni_install::CniInstaller;
 use crate::process::runtime;
 
@@ -50,15 +50,10 @@ pub fn check_cluster(config: &Config) -> anyhow::Result<(Vec<Finding>, String)> 
         cilium_policies: config.cilium_policies,
     };
     let ClusterCheckReport {
-        findings,
+        mut findings,
         servers,
         nodes,
     } = runtime()?.block_on(viaduct_kubernetes::check_cluster(&servers, &expected));
-    let findings = findings.into_iter().map(|it| Finding {
-        fatal: it.serious,
-        text: it.text,
-    });
-    let mut findings: Vec<_> = findings.collect();
     let others = CniInstaller::default().conflict_warnings();
     findings.extend(others.into_iter().map(Finding::warning));
     let about = format!("{nodes} nodes; API servers: {}", servers.join(", "));

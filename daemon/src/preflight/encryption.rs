@@ -1,9 +1,9 @@
 //! Checks that this host can encrypt as configured.
 
+use viaduct_api::finding::Finding;
 use viaduct_config::{Config, EncryptionEngine, OnExit};
 use viaduct_router::{KernelWireguard, check_encryption};
 
-use super::finding::Finding;
 use super::udp_ports::is_udp_port_taken;
 use crate::encryption::key_file;
 
@@ -22,7 +22,7 @@ pub(super) fn findings(config: &Config, running: bool) -> Vec<Finding> {
     }
     if config.slow_path.on_exit == OnExit::Remove {
         findings.push(Finding::warning(
-            "slow_path.on_exit is \"remove\", so a stopped agent also removes the encryption, and \
+            "kernel_fallback.on_exit is \"remove\", so a stopped agent also removes the encryption, and \
              running pods' packets may follow the default route: use it only to uninstall",
         ));
     }

@@ -2,11 +2,11 @@
 
 use anyhow::bail;
 use viaduct_agent::{CidrOverlaps, StartupPreview, UnderlayAddresses, preflight_problems};
+use viaduct_api::finding::Finding;
 use viaduct_config::{Config, GossipTrust};
 use viaduct_gossip::{KeyFile, load_key};
 use viaduct_netlink::Kernel;
 
-use super::finding::Finding;
 use super::interfaces;
 use crate::datapath::options::agent_options;
 use crate::gossip::trust::{load_ca_key, load_certificate};

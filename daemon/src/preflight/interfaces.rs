@@ -1,11 +1,11 @@
 //! Checks the configured interfaces and routes against the host, without changing it.
 
 use viaduct_agent::{StartupPreview, preview};
+use viaduct_api::finding::Finding;
 use viaduct_config::Config;
 use viaduct_netlink::{Kernel, LinkInfo};
 use viaduct_router::attached_program_ids;
 
-use super::finding::Finding;
 use super::udp_ports::is_udp_port_taken;
 use crate::datapath::options::agent_options;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use super::finding::Finding;
+use viaduct_api::finding::Finding;
 
 /// The required kernel modules. Each entry has a module's name and a description of what fails
 /// without the module.

@@ -3,9 +3,8 @@
 use std::fs;
 
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
+use viaduct_api::finding::Finding;
 use viaduct_router::{RouterOptions, TcRole};
-
-use super::finding::Finding;
 
 /// Capability numbers, from Linux's `include/uapi/linux/capability.h`.
 const NET_ADMIN: u32 = 12;
@@ -221,15 +220,15 @@ mod tests {
         let many = options(48, 1024);
         let finding = too_little_memory(&many, 10, 4 << 30).expect("refused");
         assert!(
-            finding.fatal && finding.text.contains("workers.max_ports"),
-            "{finding}"
+            finding.is_error() && finding.text.contains("workers.max_ports"),
+            "{finding:?}"
         );
         let much = too_little_memory(&many, 10, 20 << 30).expect("a warning");
-        assert!(!much.fatal, "{much}");
+        assert!(!much.is_error(), "{much:?}");
         assert_eq!(too_little_memory(&options(1, 16), 10, 4 << 30), None);
         assert!(check_memlock_limit(&options(1, 16), 8 << 20).is_some());
         assert_eq!(check_memlock_limit(&options(1, 16), RLIM_INFINITY), None);
-        assert!(check_nofile_limit(&options(1, 110), 110, 64).is_some_and(|it| !it.fatal));
+        assert!(check_nofile_limit(&options(1, 110), 110, 64).is_some_and(|it| !it.is_error()));
         assert_eq!(check_nofile_limit(&options(1, 110), 110, 1024), None);
     }
 }

@@ -3,7 +3,6 @@
 
 mod cluster_check;
 mod encryption;
-mod finding;
 mod host_check;
 mod interfaces;
 mod kernel_modules;
@@ -18,12 +17,12 @@ use std::path::{Path, PathBuf};
 use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{AccessFlags, access};
+use viaduct_api::finding::Finding;
 use viaduct_config::{Config, RuntimeConfig};
 use viaduct_process::http::listen;
 
 pub use self::cluster_check::check_cluster;
 pub(crate) use self::cluster_check::default_kubeconfig;
-pub use self::finding::Finding;
 pub use self::host_check::{check_host, policy_warnings};
 use self::udp_ports::is_udp_port_taken;
 use crate::datapath::options::router_options;
@@ -266,7 +265,7 @@ mod tests {
         assert!(
             why_unwritable(&file.join("a")).is_some_and(|why| why.contains("is not a directory"))
         );
-        assert!(check_bpffs(directory.path()).is_some_and(|it| it.fatal));
+        assert!(check_bpffs(directory.path()).is_some_and(|it| it.is_error()));
         assert!(!is_on_path("no-such-program"));
     }
 
@@ -290,14 +289,20 @@ mod tests {
         let found = unusable_files(&runtime, "a");
         assert_eq!(found.len(), all.len());
         for (found, (file, refused)) in found.iter().zip(&all) {
-            assert_eq!(found.fatal, *refused, "{found}");
-            assert!(found.text.contains(&file.display().to_string()), "{found}");
+            assert_eq!(found.is_error(), *refused, "{found:?}");
+            assert!(
+                found.text.contains(&file.display().to_string()),
+                "{found:?}"
+            );
         }
         let runtime = RuntimeConfig {
             directory: temp_dir.path().join("x".repeat(100)),
             ..RuntimeConfig::default()
         };
         let found = unusable_files(&runtime, "a");
-        assert!(found[0].fatal && found[0].text.contains("107"), "{found:?}");
+        assert!(
+            found[0].is_error() && found[0].text.contains("107"),
+            "{found:?}"
+        );
     }
 }

@@ -15,6 +15,7 @@ use anyhow::{Context, ensure};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use viaduct_agent::{Agent, StatusHandle, has_fallback, preview};
+use viaduct_api::finding::Finding;
 use viaduct_api::socket::ControlSocket;
 use viaduct_cni::startup::StartupNote;
 pub use viaduct_cni::startup::describe as describe_startup;
@@ -45,7 +46,7 @@ use crate::health::node_status::report_node_status;
 use crate::health::systemd::SystemdNotifier;
 use crate::kubernetes::cluster::{self, ClusterWatch};
 use crate::orchestrator::{Orchestrator, OrchestratorHandle};
-use crate::preflight::{self, Finding};
+use crate::preflight;
 use crate::process::liveness::ControlHeartbeat;
 use crate::process::locks::{NamespaceLock, is_running, lock, remove_runtime_files};
 use crate::process::{panics, runtime};
@@ -144,12 +145,12 @@ fn bind_control_socket(config: &Config) -> anyhow::Result<ControlSocket> {
 /// Handles the findings of the startup checks. Warnings are logged. If any findings are fatal,
 /// returns a single error that lists all the fatal findings.
 fn fail_on_fatal(findings: &[Finding]) -> anyhow::Result<()> {
-    for problem in findings.iter().filter(|finding| !finding.fatal) {
+    for problem in findings.iter().filter(|finding| !finding.is_error()) {
         tracing::warn!("{}", problem.text);
     }
     let refused: Vec<&str> = findings
         .iter()
-        .filter(|finding| finding.fatal)
+        .filter(|finding| finding.is_error())
         .map(|finding| finding.text.as_str())
         .collect();
     ensure!(refused.is_empty(), refused.join("\n"));

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use kube::{Api, Client};
+use viaduct_api::finding::Finding;
 
 pub use self::policies::{list_policies, policy_warnings};
 use crate::client::health::error_message;
@@ -41,36 +42,11 @@ pub struct ClusterExpectations {
     pub cilium_policies: bool,
 }
 
-/// A problem found by a cluster check.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterFinding {
-    /// Whether the problem would leave pods without a network.
-    pub serious: bool,
-    /// A description of the problem and its fix.
-    pub text: String,
-}
-
-impl ClusterFinding {
-    fn serious(text: String) -> Self {
-        Self {
-            serious: true,
-            text,
-        }
-    }
-
-    fn minor(text: String) -> Self {
-        Self {
-            serious: false,
-            text,
-        }
-    }
-}
-
 /// The result of [`check_cluster`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterCheckReport {
     /// The problems found.
-    pub findings: Vec<ClusterFinding>,
+    pub findings: Vec<Finding>,
     /// The URL and version of each reachable API server.
     pub servers: Vec<String>,
     /// The number of Nodes.
@@ -86,9 +62,7 @@ pub async fn check_cluster(
     let all = match servers.endpoints(&[]).await {
         Ok(all) => all,
         Err(error) => {
-            report
-                .findings
-                .push(ClusterFinding::serious(error.to_string()));
+            report.findings.push(Finding::error(error.to_string()));
             return report;
         }
     };
@@ -112,9 +86,7 @@ pub async fn check_cluster(
     if expected.cluster_prefixes.is_empty() {
         match cluster_cidrs::query(client).await {
             Ok(found) => expected.cluster_prefixes = found.prefixes,
-            Err(error) => report
-                .findings
-                .push(ClusterFinding::serious(error.to_string())),
+            Err(error) => report.findings.push(Finding::error(error.to_string())),
         }
     }
     let nodes = check_nodes(client, &expected, &mut report.findings).await;
@@ -124,7 +96,7 @@ pub async fn check_cluster(
         Box::pin(policies::add_cilium(client, &mut policies)).await;
     }
     let warnings = policy_warnings(&policies.policy_problems(expected.policies)).into_iter();
-    report.findings.extend(warnings.map(ClusterFinding::minor));
+    report.findings.extend(warnings.map(Finding::warning));
     let answers = reachable.into_iter();
     report.servers = answers
         .map(|it| format!("{} ({})", it.url, it.version))
@@ -135,7 +107,7 @@ pub async fn check_cluster(
 async fn check_nodes(
     client: &Client,
     expected: &ClusterExpectations,
-    findings: &mut Vec<ClusterFinding>,
+    findings: &mut Vec<Finding>,
 ) -> Option<usize> {
     match list(
         &Api::<NodeObject>::all(client.clone()),
@@ -150,7 +122,7 @@ async fn check_nodes(
         }
         Err(error) => {
             let text = format!("cannot list the cluster's nodes: {}", error_message(&error));
-            findings.push(ClusterFinding::serious(text));
+            findings.push(Finding::error(text));
             None
         }
     }

@@ -1,9 +1,10 @@
 //! Checks that the cluster's Nodes have usable podCIDRs.
 
 use ipnet::IpNet;
+use viaduct_api::finding::Finding;
 use viaduct_model::{Node, Objects};
 
-use super::{ClusterExpectations, ClusterFinding};
+use super::ClusterExpectations;
 
 /// The maximum number of items that one problem report lists by name. The remaining items are only
 /// counted.
@@ -12,7 +13,7 @@ const MAX_NAMED: usize = 5;
 type Nodes = Objects<String, Node>;
 
 /// Returns the problems with the cluster's Nodes.
-pub(super) fn findings(nodes: &Nodes, expected: &ClusterExpectations) -> Vec<ClusterFinding> {
+pub(super) fn findings(nodes: &Nodes, expected: &ClusterExpectations) -> Vec<Finding> {
     let mut all = Vec::new();
     all.extend(check_local_node(nodes, &expected.node));
     all.extend(check_missing_cidrs(nodes));
@@ -39,13 +40,13 @@ fn summarize_names(names: impl IntoIterator<Item = String>) -> String {
     }
 }
 
-fn check_local_node(nodes: &Nodes, name: &str) -> Option<ClusterFinding> {
+fn check_local_node(nodes: &Nodes, name: &str) -> Option<Finding> {
     let others = || match nodes.len() {
         0 => "the cluster has none yet".to_owned(),
         _ => format!("the cluster has {}", summarize_names(nodes.keys().cloned())),
     };
     (!nodes.contains_key(name)).then(|| {
-        ClusterFinding::serious(format!(
+        Finding::error(format!(
             "there is no Node object {name} to read this node's podCIDRs from: set NODE_NAME, or \
              `name` in [node], to the object's name; {}",
             others()
@@ -53,11 +54,11 @@ fn check_local_node(nodes: &Nodes, name: &str) -> Option<ClusterFinding> {
     })
 }
 
-fn check_missing_cidrs(nodes: &Nodes) -> Option<ClusterFinding> {
+fn check_missing_cidrs(nodes: &Nodes) -> Option<Finding> {
     let without = nodes.iter().filter(|(_, node)| node.prefixes.is_empty());
     let without: Vec<_> = without.map(|(name, _)| name.clone()).collect();
     (!without.is_empty()).then(|| {
-        ClusterFinding::serious(format!(
+        Finding::error(format!(
             "{} of {} nodes have no podCIDR ({}): start kube-controller-manager with --allocate-node-cidrs and --cluster-cidr \
              (podSubnet of kubeadm)",
             without.len(),
@@ -74,14 +75,14 @@ fn prefixes(nodes: &Nodes) -> impl Iterator<Item = (IpNet, &str)> {
     })
 }
 
-fn check_cluster_cidrs(nodes: &Nodes, cluster: &[IpNet]) -> Option<ClusterFinding> {
+fn check_cluster_cidrs(nodes: &Nodes, cluster: &[IpNet]) -> Option<Finding> {
     let inside = |prefix: &IpNet| cluster.iter().any(|one| one.contains(prefix));
     let outside = prefixes(nodes).filter(|(prefix, _)| !inside(prefix));
     let outside: Vec<_> = outside
         .map(|(prefix, name)| format!("{prefix} of {name}"))
         .collect();
     (!outside.is_empty()).then(|| {
-        ClusterFinding::serious(format!(
+        Finding::error(format!(
             "podCIDRs lie outside `cluster_prefixes`: {}; set that to the prefixes of all pods (--cluster-cidr of \
              kube-controller-manager, podSubnet of kubeadm)",
             summarize_names(outside)
@@ -89,7 +90,7 @@ fn check_cluster_cidrs(nodes: &Nodes, cluster: &[IpNet]) -> Option<ClusterFindin
     })
 }
 
-fn check_overlaps(nodes: &Nodes) -> Option<ClusterFinding> {
+fn check_overlaps(nodes: &Nodes) -> Option<Finding> {
     let mut all: Vec<_> = prefixes(nodes).collect();
     // Two CIDRs are either nested or disjoint, so a wider one sorts directly before those that it
     // contains.
@@ -105,7 +106,7 @@ fn check_overlaps(nodes: &Nodes) -> Option<ClusterFinding> {
         }
     }
     (!found.is_empty()).then(|| {
-        ClusterFinding::serious(format!(
+        Finding::error(format!(
             "podCIDRs overlap, and only the older node receives its pods' traffic: {}; delete the \
              newer Node object (kubectl delete node) and restart its kubelet to get a new podCIDR",
             summarize_names(found)
@@ -113,25 +114,25 @@ fn check_overlaps(nodes: &Nodes) -> Option<ClusterFinding> {
     })
 }
 
-fn check_invalid_entries(nodes: &Nodes) -> Option<ClusterFinding> {
+fn check_invalid_entries(nodes: &Nodes) -> Option<Finding> {
     let all = nodes.iter().flat_map(|(name, node)| {
         let mistakes = node.mistakes.iter();
         mistakes.map(move |it| format!("{} of {name} ({})", it.what, it.why))
     });
     let all: Vec<_> = all.collect();
     (!all.is_empty()).then(|| {
-        ClusterFinding::minor(format!(
+        Finding::warning(format!(
             "invalid fields of Node objects are ignored: {}; correct them with kubectl edit node",
             summarize_names(all)
         ))
     })
 }
 
-fn check_flannel_nodes(nodes: &Nodes) -> Option<ClusterFinding> {
+fn check_flannel_nodes(nodes: &Nodes) -> Option<Finding> {
     let flannels = nodes.iter().filter(|(_, node)| node.flannel);
     let flannels: Vec<_> = flannels.map(|(name, _)| name.clone()).collect();
     (!flannels.is_empty()).then(|| {
-        ClusterFinding::minor(format!(
+        Finding::warning(format!(
             "{} nodes run flannel ({}), and would not discover this node: set `flannel = true` in \
              [kubernetes] until all are migrated (docs/migrate.md)",
             flannels.len(),
@@ -205,13 +206,13 @@ mod tests {
                 panic!("{words}: {found:?}");
             };
             assert!(
-                finding.serious && finding.text.contains(words),
+                finding.is_error() && finding.text.contains(words),
                 "{finding:?}"
             );
         }
         let found = findings(&nodes(&VALID_NODES), &expected("workstation"));
         assert!(
-            matches!(&found[..], [it] if it.serious && it.text.contains("the cluster has a, b"))
+            matches!(&found[..], [it] if it.is_error() && it.text.contains("the cluster has a, b"))
         );
     }
 
@@ -229,7 +230,7 @@ mod tests {
         all.insert("b".to_owned(), Arc::new(odd));
         let found = findings(&all, &expected("a"));
         assert!(
-            found.len() == 2 && found.iter().all(|it| !it.serious),
+            found.len() == 2 && found.iter().all(|it| !it.is_error()),
             "{found:?}"
         );
         let many = (0..9).map(|it| it.to_string());

@@ -6,8 +6,9 @@ use k8s_openapi::api::authorization::v1::{
 };
 use kube::api::PostParams;
 use kube::{Api, Client};
+use viaduct_api::finding::Finding;
 
-use super::{ClusterExpectations, ClusterFinding};
+use super::ClusterExpectations;
 use crate::client::health::error_message;
 use crate::status::events::EVENTS_NAMESPACE;
 
@@ -156,7 +157,7 @@ pub(super) async fn missing(
     client: &Client,
     expected: &ClusterExpectations,
     in_cluster: bool,
-) -> Vec<ClusterFinding> {
+) -> Vec<Finding> {
     let api = Api::all(client.clone());
     let services = expected.services || expected.load_balancer || expected.cilium_policies;
     let needs = REQUIREMENTS.iter().filter(|need| match need.needed_by {
@@ -177,7 +178,7 @@ pub(super) async fn missing(
 async fn check_requirement(
     api: &Api<SelfSubjectAccessReview>,
     need: &RbacRequirement,
-) -> Option<ClusterFinding> {
+) -> Option<Finding> {
     let mut denied = Vec::new();
     for verb in need.verbs {
         match api.create(&PostParams::default(), &need.review(verb)).await {
@@ -187,20 +188,20 @@ async fn check_requirement(
                 let (resource, why) = (need.resource, error_message(&error));
                 let text =
                     format!("cannot check whether this account may {verb} {resource}: {why}");
-                return Some(ClusterFinding::minor(text));
+                return Some(Finding::warning(text));
             }
         }
     }
-    (!denied.is_empty()).then(|| ClusterFinding {
-        serious: need.serious,
-        text: format!(
+    (!denied.is_empty()).then(|| {
+        let text = format!(
             "this account may not {} {}{}: grant it with `kubectl apply -k deploy/`, or as {} does",
             denied.join(" and "),
             need.resource,
             need.namespace
                 .map_or_else(String::new, |it| format!(" in the namespace {it}")),
             need.file,
-        ),
+        );
+        Finding::new(need.serious, text)
     })
 }
 

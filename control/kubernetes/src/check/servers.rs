@@ -10,8 +10,9 @@ use kube::Client;
 use kube::client::Body;
 use serde_json::Value;
 use tokio::time::timeout;
+use viaduct_api::finding::Finding;
 
-use super::{ClusterFinding, url_ip};
+use super::url_ip;
 use crate::client::clock;
 use crate::client::failover::ApiEndpoint;
 use crate::client::health::{HealthKey, root_cause, status_problem};
@@ -32,7 +33,7 @@ pub(super) struct ProbedServer {
 }
 
 /// Probes all servers concurrently. Returns the reachable ones and the problems found.
-pub(super) async fn probe_all(servers: &[ApiEndpoint]) -> (Vec<ProbedServer>, Vec<ClusterFinding>) {
+pub(super) async fn probe_all(servers: &[ApiEndpoint]) -> (Vec<ProbedServer>, Vec<Finding>) {
     let probes = servers.iter().map(|server| async move {
         let (url, client) = (&server.url, server.client());
         let answer = timeout(PROBE_TIMEOUT, version(&client)).await;
@@ -54,16 +55,16 @@ pub(super) async fn probe_all(servers: &[ApiEndpoint]) -> (Vec<ProbedServer>, Ve
             Err(silence) => silent.push(silence),
         }
     }
-    let silent = silent.into_iter().map(|(url, why)| ClusterFinding {
-        serious: reachable.is_empty(),
-        text: format!(
+    let silent = silent.into_iter().map(|(url, why)| {
+        let text = format!(
             "the API server {url} cannot be used: {why}; correct `servers` or `kubeconfig` of [kubernetes], or start it"
-        ),
+        );
+        Finding::new(reachable.is_empty(), text)
     });
     let mut findings: Vec<_> = silent.collect();
     let clocks = reachable.iter();
     let clocks = clocks.filter_map(|it| clock::skew_problem(it.ahead?, &it.url));
-    findings.extend(clocks.map(ClusterFinding::minor));
+    findings.extend(clocks.map(Finding::warning));
     findings.extend(check_versions(&reachable));
     (reachable, findings)
 }
@@ -87,12 +88,12 @@ async fn version(client: &Client) -> Result<(Info, Option<i64>), String> {
     Ok((info.ok_or("it is not an API server")?, ahead))
 }
 
-fn check_versions(servers: &[ProbedServer]) -> Vec<ClusterFinding> {
+fn check_versions(servers: &[ProbedServer]) -> Vec<Finding> {
     let old = servers
         .iter()
         .filter(|it| it.minor < MIN_MINOR_VERSION)
         .map(|old| {
-            ClusterFinding::minor(format!(
+            Finding::warning(format!(
                 "{} runs Kubernetes {}, which does not accept Viaduct's Events: upgrade it to \
              1.{MIN_MINOR_VERSION} or later",
                 old.url, old.version
@@ -102,7 +103,7 @@ fn check_versions(servers: &[ProbedServer]) -> Vec<ClusterFinding> {
     let apart = minors().max().unwrap_or(0) - minors().min().unwrap_or(0);
     let apart = (apart > 1).then(|| {
         let all = servers.iter().map(|it| format!("{} {}", it.url, it.version));
-        ClusterFinding::minor(format!(
+        Finding::warning(format!(
             "the API servers are more than one minor version apart, which Kubernetes does not support: {}; update the older ones",
             all.collect::<Vec<_>>().join(", ")
         ))
@@ -130,13 +131,13 @@ pub(super) async fn kubernetes_service_ip(client: &Client) -> Option<IpAddr> {
 pub(super) fn check_service_urls<'a>(
     urls: impl Iterator<Item = &'a str>,
     service: Option<IpAddr>,
-) -> Vec<ClusterFinding> {
+) -> Vec<Finding> {
     let by_service = urls.filter(|url| match url_ip(url) {
         Some(address) => Some(address) == service,
         None => url.contains("kubernetes.default"),
     });
     let finding = |url| {
-        ClusterFinding::serious(format!(
+        Finding::error(format!(
             "{url} is the `kubernetes` Service, which nodes reach only once their network works: \
              list the API servers' own addresses in `servers` (kubectl get endpointslices -n \
              default)"

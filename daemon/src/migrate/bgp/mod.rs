@@ -9,7 +9,7 @@ mod metallb;
 mod spec;
 
 use serde_json::{Value, json};
-use viaduct_api::migrate::Verdict;
+use viaduct_api::finding::Verdict;
 use viaduct_config::{BgpConfig, Config};
 use viaduct_kubernetes::ListedObject;
 

@@ -1,7 +1,7 @@
 //! Finds the Ingresses and cert-manager issuers that use a class of ingress-nginx.
 
 use serde_json::Value;
-use viaduct_api::migrate::Verdict;
+use viaduct_api::finding::Verdict;
 
 use crate::migrate::CLASS;
 use crate::migrate::verdicts::{Verdicts, fields, finding, group, items, lists};

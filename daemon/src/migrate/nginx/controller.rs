@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use viaduct_api::migrate::Verdict;
+use viaduct_api::finding::Verdict;
 use viaduct_kubernetes::ListedObject;
 
 use crate::migrate::verdicts::{Verdicts, fields, finding, items, lists, text};

@@ -9,7 +9,7 @@ mod settings;
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use viaduct_api::migrate::Verdict;
+use viaduct_api::finding::Verdict;
 use viaduct_config::IngressConfig;
 
 pub(super) use self::classes::{class_of, is_other_controller};

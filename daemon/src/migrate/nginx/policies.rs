@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use viaduct_api::migrate::{MigrationFinding, Verdict};
+use viaduct_api::finding::{Finding, Verdict};
 use viaduct_kubernetes::ListedObject;
 use viaduct_model::{INGRESS_SERVICE, Labels, Operator, Selector, SelectorSpec};
 
@@ -107,7 +107,7 @@ impl Proxies {
         peer.names_nginx() || self.old.iter().any(|it| peer.selects(it))
     }
 
-    fn check_subject(&self, policy: &ListedObject) -> Option<MigrationFinding> {
+    fn check_subject(&self, policy: &ListedObject) -> Option<Finding> {
         let spec = &policy.json["spec"];
         let subject = Peer::new(spec.get("subject").unwrap_or(spec), policy)?;
         let texts = [
@@ -121,12 +121,7 @@ impl Proxies {
     }
 
     /// Checks the rules in `spec.DIRECTION`, whose peers are in the field `side`.
-    fn check_rules(
-        &self,
-        policy: &ListedObject,
-        direction: &str,
-        side: &str,
-    ) -> Vec<MigrationFinding> {
+    fn check_rules(&self, policy: &ListedObject, direction: &str, side: &str) -> Vec<Finding> {
         let rules = &policy.json["spec"][direction];
         let has = |rule: &Value, test: &dyn Fn(&Peer) -> bool| {
             rule[side][0].is_null()

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
-use viaduct_api::migrate::{MigrationFinding, Verdict};
+use viaduct_api::finding::{Finding, Verdict};
 
 use super::controller::Controller;
 use crate::migrate::verdicts::{finding, lists};
@@ -199,7 +199,7 @@ pub(super) fn field(key: &str) -> String {
 
 /// Returns the finding about a setting that is not translated. It omits the value, which may be
 /// a secret.
-pub(super) fn untranslated(key: &str, value: &str) -> Option<MigrationFinding> {
+pub(super) fn untranslated(key: &str, value: &str) -> Option<Finding> {
     let is_same_tls =
         key == "ssl-protocols" && matches!(value, "TLSv1.2 TLSv1.3" | "TLSv1.3 TLSv1.2");
     if is_same_tls
