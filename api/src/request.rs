@@ -53,6 +53,9 @@ pub enum Request {
     TrafficCheck(String),
     /// Lists recent flows, as [`Flows`](crate::flows::Flows).
     Flows(FlowQuery),
+    /// Gets the connections of the given number of past seconds, as
+    /// [`History`](crate::history::History).
+    History(u64),
     /// Subscribes to packets. The reply is a stream with one line for each packet.
     Watch(PacketSubscription),
     /// Runs health checks on the host, and probes other nodes. The argument is the maximum number
@@ -91,6 +94,7 @@ impl fmt::Display for Request {
             Self::PolicyCheck(policies) => write!(f, "policies {}", to_json(policies)),
             Self::TrafficCheck(policies) => write!(f, "traffic {}", to_json(policies)),
             Self::Flows(query) => write!(f, "flows {}", to_json(query)),
+            Self::History(seconds) => write!(f, "history {seconds}"),
             Self::Watch(subscription) => write!(f, "watch {}", to_json(subscription)),
             Self::Doctor(max_peers) => write!(f, "doctor {max_peers}"),
             Self::Key(request) => write!(f, "key {request}"),
@@ -132,6 +136,7 @@ impl FromStr for Request {
             ("traffic", Some(json)) => Self::TrafficCheck(policies(json)?),
             ("flows", None) => Self::Flows(FlowQuery::default()),
             ("flows", Some(json)) => Self::Flows(from_str(json).context("invalid flows request")?),
+            ("history", Some(age)) => Self::History(age.parse().context("invalid period")?),
             ("watch", Some(json)) => Self::Watch(from_str(json).context("invalid watch request")?),
             ("doctor", Some(count)) => {
                 Self::Doctor(count.parse().context("invalid number of nodes to probe")?)
@@ -176,6 +181,7 @@ mod tests {
             ("why a b 80", Request::PolicyWhy(text("a b 80"))),
             (r#"policies "a\nb""#, Request::PolicyCheck(text("a\nb"))),
             (r#"traffic "a\nb""#, Request::TrafficCheck(text("a\nb"))),
+            ("history 60", Request::History(60)),
             ("doctor 20", Request::Doctor(20)),
             ("key list", Request::Key(KeyRequest::List)),
             ("key add 1f", Request::Key(KeyRequest::Add(text("1f")))),

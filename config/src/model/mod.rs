@@ -40,7 +40,7 @@ pub struct Config {
     pub underlay: UnderlayConfig,
     /// The `[workers]` table: the AF_XDP forwarding threads.
     pub workers: WorkersConfig,
-    /// The `[hooks]` table: how the eBPF programs are attached.
+    /// The `[ebpf]` table: how the eBPF programs are attached.
     pub hooks: HooksConfig,
     /// The `[flows]` table: flow accounting.
     pub flows: FlowsConfig,
@@ -50,7 +50,7 @@ pub struct Config {
     pub containers: ContainersConfig,
     /// The `[runtime]` table: the directories for runtime state.
     pub runtime: RuntimeConfig,
-    /// The `[slow_path]` table: the kernel fallback.
+    /// The `[kernel_fallback]` table: the kernel fallback.
     pub slow_path: SlowPathConfig,
     /// The `[encryption]` table, or `None` if pod traffic is not encrypted.
     pub encryption: Option<EncryptionConfig>,
@@ -60,7 +60,7 @@ pub struct Config {
     pub kubernetes: Option<KubernetesConfig>,
     /// `kubernetes.services`: whether this node load-balances Services, replacing kube-proxy.
     pub services: bool,
-    /// `kubernetes.services_at_connect`: whether Services use socket load balancing instead of
+    /// `kubernetes.socket_lb`: whether Services use socket load balancing instead of
     /// per-packet DNAT.
     pub services_at_connect: bool,
     /// `kubernetes.socket_lb_host_only`: whether socket load balancing is limited to the host's
@@ -214,7 +214,7 @@ pub enum TcAttachMode {
     Clsact,
 }
 
-/// The `[hooks]` table: how the eBPF programs of the fast path are attached.
+/// The `[ebpf]` table: how the eBPF programs of the fast path are attached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HooksConfig {
     /// The attachment point for pods that do not set `attach`. `None` means [`Hook::Tc`].
@@ -379,6 +379,11 @@ impl RuntimeConfig {
         self.directory.join(format!("{node}.domains"))
     }
 
+    /// Returns the path of the connection history: `<directory>/<node>.history`.
+    pub fn history_path(&self, node: &str) -> PathBuf {
+        self.directory.join(format!("{node}.history"))
+    }
+
     /// Returns the directory of the agent's pinned eBPF objects: `<bpffs>/<node>`.
     ///
     /// Dots become underscores, because bpffs rejects names with dots (`bpf_lookup` in
@@ -388,7 +393,7 @@ impl RuntimeConfig {
     }
 }
 
-/// The `[slow_path]` table: the kernel fallback.
+/// The `[kernel_fallback]` table: the kernel fallback.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlowPathConfig {
     /// Whether Viaduct configures the kernel's network stack to forward the traffic of the default

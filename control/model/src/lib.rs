@@ -35,6 +35,7 @@ mod selector;
 mod service;
 mod unsupported_policies;
 mod vtep;
+pub mod workload;
 
 pub use admission::Admission;
 pub use cluster::Cluster;

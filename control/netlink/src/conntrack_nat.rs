@@ -87,6 +87,23 @@ pub async fn prepare_nat_offload(
     Ok(verdict)
 }
 
+/// Returns a connection's destination after any DNAT, or `None` if conntrack does not report it.
+pub async fn translated_destination(
+    protocol: Protocol,
+    client: SocketAddr,
+    server: SocketAddr,
+) -> Option<SocketAddr> {
+    let query = vec![ConntrackAttribute::CtaTupleOrig(tuple(
+        protocol, client, server,
+    ))];
+    let found = exchange(family_of(client), ConntrackMessage::Get(query), NLM_F_ACK)
+        .await
+        .ok()?;
+    let (original, reply) = tuples(found.messages.first()?)?;
+    // The lookup matches reply tuples too.
+    (ends(original)? == (client, server)).then_some(ends(reply)?.0)
+}
+
 /// Returns the attributes that turn window tracking off in both directions.
 pub(crate) fn liberal_flags() -> io::Result<Vec<ProtoInfoTCP>> {
     let liberal = || TCPFlags::parse(&[BE_LIBERAL; 2]).map_err(io::Error::other);

@@ -38,7 +38,9 @@ pub use conntrack::{
     delete_unanswered_connections, translated_tuples,
 };
 pub use conntrack_insert::{TcpPhase, delete_tcp_connection, insert_nat_connection};
-pub use conntrack_nat::{NatOffloadBlocker, PreNatTuple, prepare_nat_offload};
+pub use conntrack_nat::{
+    NatOffloadBlocker, PreNatTuple, prepare_nat_offload, translated_destination,
+};
 pub use entries::{
     EntryChange, IfindexNames, KernelEntries, KernelEntry, KernelEntryKey, KernelRouteTarget,
     PROTOCOL,

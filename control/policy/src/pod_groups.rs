@@ -5,27 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use viaduct_ir::{DirectionRules, DnsAccess, Isolation, Policies, Protocol};
+use viaduct_model::workload::{APP_LABELS, is_revision_label};
 use viaduct_model::{Cluster, DNS_SERVICE, Labels, NamedPort, ObjectName, Pod};
 
 use crate::pod_sets::has_own_ips;
 
 /// The maximum number of pod labels that appear in the display name of a pod group.
 const MAX_NAME_LABELS: usize = 2;
-/// The labels that identify an application. These labels come first in the name of a pod group.
-const APP_LABELS: [&str; 4] = [
-    "app",
-    "k8s-app",
-    "app.kubernetes.io/name",
-    "app.kubernetes.io/component",
-];
-/// Labels that Kubernetes controllers generate. They are left out of a pod group's name.
-const GENERATED_LABELS: [&str; 5] = [
-    "pod-template-hash",
-    "pod-template-generation",
-    "controller-revision-hash",
-    "controller-uid",
-    "batch.kubernetes.io/controller-uid",
-];
 
 /// A group of pods that policies treat identically.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -178,8 +164,8 @@ fn name_groups<'a>(groups: impl Iterator<Item = (&'a Labels, &'a mut EquivalentP
 /// out.
 fn label_summary(labels: &Labels) -> String {
     let mut keys: Vec<&str> = labels.keys().map(String::as_str).collect();
-    if keys.iter().any(|key| !GENERATED_LABELS.contains(key)) {
-        keys.retain(|key| !GENERATED_LABELS.contains(key));
+    if keys.iter().any(|key| !is_revision_label(key)) {
+        keys.retain(|key| !is_revision_label(key));
     }
     if keys.is_empty() {
         return "no labels".to_owned();

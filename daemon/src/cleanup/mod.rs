@@ -124,10 +124,10 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
         Checkpoint::new(runtime, node)
             .remove()
             .with_context(|| format!("cannot remove {}", commands.display()))?;
-        let domains = runtime.domains_path(node);
-        if domains.exists() {
-            std::fs::remove_file(&domains)
-                .with_context(|| format!("cannot remove {}", domains.display()))?;
+        let learned = [runtime.domains_path(node), runtime.history_path(node)];
+        for file in learned.iter().filter(|it| it.exists()) {
+            std::fs::remove_file(file)
+                .with_context(|| format!("cannot remove {}", file.display()))?;
         }
         let cache = manifest_cache(runtime, node);
         if cache.exists() {

@@ -103,12 +103,18 @@ impl ControlHandler {
                 let view = policy_view(&state)?;
                 let flows = self.flows()?.clone();
                 let check = spawn_blocking(move || {
-                    let history = flows.connection_history();
+                    let history = flows.history(24 * 3600);
                     report::check_policies_against_history(&view, &policies, &history)
                 });
                 to_json(&check.await.context("the policy comparison failed")??)
             }
             Request::Flows(query) => to_json(&self.list_flows(state, query).await?),
+            Request::History(seconds) => {
+                let flows = self.flows()?.clone();
+                let reply =
+                    spawn_blocking(move || to_json(&report::history(&flows, seconds, &state)));
+                reply.await.context("the history cannot be listed")?
+            }
             Request::Watch(subscription) => {
                 report::check_reason(subscription.filter.reason.as_deref())?;
                 return Ok(ControlReply::Stream(self.flows()?.subscribe(subscription)?));

@@ -1,6 +1,6 @@
 //! Identifies flows, and resolves their addresses to pods, nodes and Services.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use viaduct_api::flows::FlowEnd;
@@ -15,6 +15,8 @@ pub(crate) struct FlowEndpoint {
     /// The transport port, or 0 if the protocol has none.
     pub(crate) port: u16,
     pub(crate) owner: AddressOwner,
+    /// Whether the address is a node's own.
+    pub(super) is_host: bool,
     /// The Services that have this address and port as a frontend or backend.
     pub(crate) services: Vec<Arc<str>>,
     /// The domain names that the client has resolved to this address, if this is the server.
@@ -27,13 +29,44 @@ pub(crate) struct FlowEndpoint {
 }
 
 impl FlowEndpoint {
-    /// Replaces this flow endpoint with the newly resolved endpoint `new`. If `new` lacks the name
-    /// of the pod or of the pod's interface, the old value of that name is kept.
+    /// Resolves a socket address. Also returns whether it is a local pod's that a policy selects.
+    pub(super) fn resolve(
+        at: SocketAddr,
+        protocol: u8,
+        network: usize,
+        ipcache: &IpCache,
+    ) -> (Self, bool) {
+        let (address, port) = (at.ip(), at.port());
+        let location = ipcache.locate(network, address);
+        let owner = ipcache.owner(&location, address);
+        let (is_host, policy_enforced) = match &location {
+            AddressLocation::LocalPod(local) => (false, local.policy_enforced),
+            AddressLocation::Remote(it) => {
+                (it.starts_with_host && it.prefix.network() == address, false)
+            }
+            AddressLocation::Host | AddressLocation::Outside => (owner.node.is_some(), false),
+        };
+        let end = Self {
+            address,
+            port,
+            owner,
+            is_host,
+            services: ipcache.services(address, port, protocol),
+            spoofed: false,
+            backend: None,
+            names: Vec::new(),
+        };
+        (end, policy_enforced)
+    }
+
+    /// Replaces this endpoint with a newly resolved one, but keeps the fields that `new` lacks.
     pub(super) fn refresh(&mut self, new: Self) {
         let names = std::mem::take(&mut self.names);
-        let before = std::mem::replace(self, Self { names, ..new }).owner;
-        self.owner.pod = self.owner.pod.take().or(before.pod);
-        self.owner.port = self.owner.port.take().or(before.port);
+        let before = std::mem::replace(self, Self { names, ..new });
+        self.owner.pod = self.owner.pod.take().or(before.owner.pod);
+        self.owner.port = self.owner.port.take().or(before.owner.port);
+        self.owner.node = self.owner.node.take().or(before.owner.node);
+        self.backend = self.backend.take().or(before.backend);
     }
 
     /// Returns the endpoint to evaluate policies against. That is a backend if this endpoint is a
@@ -179,18 +212,10 @@ impl ResolvedEndpoints {
         let network = origin.network;
         let mut policy_enforced = false;
         let mut end = |address: IpAddr, port: u16| {
-            let place = ipcache.locate(network, address);
-            policy_enforced |=
-                matches!(&place, AddressLocation::LocalPod(local) if local.policy_enforced);
-            FlowEndpoint {
-                address,
-                port,
-                owner: ipcache.owner(&place, address),
-                services: ipcache.services(address, port, tuple.protocol),
-                spoofed: false,
-                backend: None,
-                names: Vec::new(),
-            }
+            let (end, enforced) =
+                FlowEndpoint::resolve((address, port).into(), tuple.protocol, network, ipcache);
+            policy_enforced |= enforced;
+            end
         };
         let mut source = end(tuple.source, tuple.ports.0);
         let mut destination = end(tuple.destination, tuple.ports.1);

@@ -112,6 +112,7 @@ mod tests {
             name: pod.into(),
         };
         FlowEndpoint {
+            is_host: false,
             address: address.into(),
             port: 80,
             owner: AddressOwner {

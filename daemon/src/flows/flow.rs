@@ -4,18 +4,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use viaduct_api::flows::{Datapath, FlowRecord, FlowVerdict};
+use viaduct_api::history::protocol_name;
 use viaduct_router::{FlowCounts, PacketHandler, WallClock};
 
 use super::endpoint::{BiflowKey, FlowEndpoint, ResolvedEndpoints};
 use super::policy_verdict::FlowPolicyVerdict;
+use crate::ipcache::{AddressLocation, IpCache};
 
 /// Flags of TCP (RFC 9293, section 3.1).
 const FIN: u8 = 1;
+const SYN: u8 = 2;
 const RST: u8 = 4;
+const PSH: u8 = 8;
+const TCP: u8 = 6;
 
 /// The threshold, in nanoseconds, for treating a flow as unanswered. A flow is unanswered if the
 /// client's last packet came more than this long after the server's last packet.
 const UNANSWERED_AFTER_NS: u64 = 5_000_000_000;
+
+/// For this many polls after its last packet, a flow without a policy verdict is evaluated again.
+const PENDING_POLLS: u64 = 10;
+/// The limit for a flow that seems allowed but has no reply. nftables enforces a new policy shortly
+/// before the flow thread has it.
+const UNANSWERED_POLLS: u64 = 3;
 
 /// The counters and state of one direction of a flow.
 #[derive(Clone, Debug, Default)]
@@ -82,8 +93,6 @@ pub(crate) struct Flow {
     /// The number of the poll in which network policies were last evaluated for this flow. A poll
     /// is one periodic read of the flow counters, and polls are numbered in sequence.
     pub(super) last_evaluated_poll: u64,
-    /// Whether the connection history has counted the flow.
-    pub(super) in_history: bool,
 }
 
 impl Flow {
@@ -122,7 +131,7 @@ impl Flow {
         &mut self.ends[1 - self.initiator()]
     }
 
-    fn request_and_reply(&self) -> [&FlowDirection; 2] {
+    pub(super) fn request_and_reply(&self) -> [&FlowDirection; 2] {
         let initiator = self.initiator();
         [&self.directions[initiator], &self.directions[1 - initiator]]
     }
@@ -152,6 +161,62 @@ impl Flow {
     pub(super) fn is_answered(&self) -> bool {
         let [request, reply] = self.request_and_reply();
         reply.packets > 0 && reply.last.saturating_add(UNANSWERED_AFTER_NS) >= request.last
+    }
+
+    pub(super) const fn awaits_verdict(&self) -> bool {
+        self.policy_enforced && self.policy_verdict.is_none()
+    }
+
+    /// Returns whether a poll has to evaluate and record the flow.
+    pub(super) fn is_due(&self, poll: u64) -> bool {
+        let idle = poll - self.last_active_poll;
+        let is_unexplained = || !self.is_answered() && self.verdict() == FlowVerdict::Forwarded;
+        idle == 0
+            || (idle <= PENDING_POLLS && self.awaits_verdict())
+            || (idle <= UNANSWERED_POLLS && is_unexplained())
+    }
+
+    /// Checks whether a policy has selected a local end since the last packet.
+    pub(super) fn notice_policies(&mut self, ipcache: &IpCache) {
+        self.policy_enforced |= self.ipcache_version != ipcache.version
+            && self.ends.iter().any(|end| {
+                let location = ipcache.locate(self.key.network, end.address);
+                matches!(location, AddressLocation::LocalPod(it) if it.policy_enforced)
+            });
+    }
+
+    /// Returns whether this is a TCP flow whose start was not seen.
+    pub(super) fn lacks_handshake(&self) -> bool {
+        self.protocol() == TCP && self.directions.iter().all(|it| it.flags & SYN == 0)
+    }
+
+    /// Returns whether the initiator may really be the server of an older connection.
+    pub(super) fn may_be_reversed(&self) -> bool {
+        self.lacks_handshake() || self.request_and_reply()[1].packets == 0
+    }
+
+    pub(super) fn round_trip_us(&self) -> Option<u64> {
+        self.request_and_reply()[0]
+            .round_trip?
+            .as_micros()
+            .try_into()
+            .ok()
+    }
+
+    /// Returns whether the server has accepted the connection, and the policy verdict that explains
+    /// it. An accepted connection has a denial only from policies in audit mode.
+    pub(super) fn outcome(&self) -> (bool, Option<&FlowPolicyVerdict>) {
+        let [_, reply] = self.request_and_reply();
+        let is_reset = reply.flags & (RST | SYN | PSH) == RST;
+        let verdict = self.policy_verdict.as_deref();
+        if self.verdict() == FlowVerdict::Denied {
+            return (false, verdict);
+        }
+        let allowed = verdict.filter(|it| !it.denied);
+        if reply.packets == 0 || is_reset {
+            return (false, allowed);
+        }
+        (true, allowed.map(|it| it.audit.as_deref().unwrap_or(it)))
     }
 
     pub(crate) fn verdict(&self) -> FlowVerdict {
@@ -191,7 +256,6 @@ impl Flow {
         let last = if request.packets > 0 { request } else { reply };
         let is_closed = [request, reply].iter().all(|it| it.flags & FIN != 0)
             || (request.flags | reply.flags) & RST != 0;
-        let round_trip_us = request.round_trip.map(|it| it.as_micros());
         FlowRecord {
             node: None,
             from: from.to_reply(),
@@ -202,7 +266,7 @@ impl Flow {
             bytes: request.bytes,
             reply_packets: reply.packets,
             reply_bytes: reply.bytes,
-            round_trip_us: round_trip_us.and_then(|it| it.try_into().ok()),
+            round_trip_us: self.round_trip_us(),
             verdict: self.verdict(),
             reason: self.reason().map(str::to_owned),
             dropped: request.dropped + reply.dropped,
@@ -223,17 +287,5 @@ pub(super) const fn datapath_of(handler: PacketHandler) -> Datapath {
         PacketHandler::FastPath => Datapath::FastPath,
         PacketHandler::Workers => Datapath::Workers,
         PacketHandler::Kernel => Datapath::Kernel,
-    }
-}
-
-/// Returns the name of an IP protocol, or its number if it is not a common one.
-pub(super) fn protocol_name(number: u8) -> String {
-    match number {
-        1 => "icmp".to_owned(),
-        6 => "tcp".to_owned(),
-        17 => "udp".to_owned(),
-        58 => "icmpv6".to_owned(),
-        132 => "sctp".to_owned(),
-        other => other.to_string(),
     }
 }

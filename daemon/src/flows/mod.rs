@@ -4,11 +4,12 @@
 //! A dedicated thread polls the eBPF flow counters and the workers' drop samples. Neither the
 //! datapath nor the control plane waits for it.
 
-mod connection_history;
+mod backends;
 mod domain_names;
 mod endpoint;
 mod filter;
 mod flow;
+mod history;
 mod ipfix;
 mod node_totals;
 mod packet;
@@ -28,21 +29,25 @@ use tokio::sync::mpsc::Receiver;
 use tokio::sync::watch;
 use viaduct_agent::StatusHandle;
 use viaduct_api::flows::PacketSubscription;
+use viaduct_api::history::History;
 use viaduct_api::nodes::NodeTraffic;
 use viaduct_router::{
     DropSample, FlowKey, FlowOrigin, Observer, ObserverWaker, PacketHandler, WallClock,
 };
 
-use self::connection_history::ConnectionHistory;
-pub(crate) use self::connection_history::ConnectionRecord;
+use self::backends::BackendResolver;
 use self::domain_names::{NameCache, NameList};
 use self::endpoint::{ResolvedEndpoints, VerifiedOrigin};
 pub(crate) use self::filter::{filter_matches, unknown_names};
 pub(crate) use self::flow::Flow;
+use self::history::ConnectionHistory;
+use self::history::file::HistoryFile;
+pub(crate) use self::history::history_pod;
+use self::history::recorder::Recorder;
 use self::ipfix::IpfixExporter;
 use self::packet::{PacketEvent, TracedPacket};
 use self::policy_verdict::FlowPolicyEvaluator;
-pub(crate) use self::policy_verdict::FlowPolicyVerdict;
+pub(crate) use self::policy_verdict::{FlowPolicyVerdict, policy_port};
 use self::subscribers::{PacketSubscribers, PacketTracer};
 use self::table::FlowMapEntry;
 pub(crate) use self::table::RecentFlows;
@@ -72,6 +77,10 @@ fn lock<T>(it: &Mutex<T>) -> MutexGuard<'_, T> {
     it.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+fn unix_seconds() -> u64 {
+    WallClock::now().to_unix_nanos(WallClock::monotonic()) / 1_000_000_000
+}
+
 /// A handle for querying flows and subscribing to packets.
 #[derive(Clone)]
 pub(crate) struct FlowsHandle(Arc<FlowState>);
@@ -87,9 +96,9 @@ impl FlowsHandle {
         self.table().nodes.all()
     }
 
-    /// Returns the connection records of the last 24 hours.
-    pub(crate) fn connection_history(&self) -> Vec<ConnectionRecord> {
-        lock(&self.0.history).all()
+    /// Returns the connection history of the last `seconds`.
+    pub(crate) fn history(&self, seconds: u64) -> History {
+        lock(&self.0.history).snapshot(unix_seconds(), seconds)
     }
 
     /// Subscribes to matching packets, each sent as one line of JSON. Dropping the receiver ends
@@ -126,14 +135,16 @@ impl FlowThread {
         states: watch::Receiver<StateSnapshot>,
         agent: StatusHandle,
     ) -> anyhow::Result<Self> {
+        let desired = Arc::clone(&states.borrow().desired);
+        let (config, now) = (desired.config(), unix_seconds());
+        let file = HistoryFile::new(config.runtime.history_path(&config.node.name), now);
         let shared = Arc::new(FlowState {
             table: Mutex::default(),
-            history: Mutex::default(),
+            history: Mutex::new(ConnectionHistory::resume(file.read(), now)),
             subscribers: Arc::default(),
             waker: observer.waker(),
             stop: AtomicBool::new(false),
         });
-        let ipfix = states.borrow().desired.config().ipfix.clone();
         let monitor = FlowMonitor {
             shared: Arc::clone(&shared),
             observer,
@@ -146,7 +157,10 @@ impl FlowThread {
             entries: Vec::new(),
             dropped: Vec::new(),
             lost_drops: 0,
-            exporter: ipfix.map(IpfixExporter::new),
+            backends: BackendResolver::default(),
+            recorder: Recorder::default(),
+            file,
+            exporter: config.ipfix.clone().map(IpfixExporter::new),
         };
         let thread = thread::Builder::new().name("flows".to_owned());
         let thread = thread.spawn(move || monitor.run());
@@ -181,6 +195,9 @@ struct FlowMonitor {
     ipcache: IpCache,
     evaluator: FlowPolicyEvaluator,
     domains: NameCache,
+    backends: BackendResolver,
+    recorder: Recorder,
+    file: HistoryFile,
     tracer: PacketTracer,
     /// A reusable buffer for the entries of the flow table.
     entries: Vec<FlowMapEntry>,
@@ -244,12 +261,15 @@ impl FlowMonitor {
         // Release the memory of an earlier burst.
         entries.shrink_to(4 * entries.len());
         let mut table = lock(&self.shared.table);
+        let overflows = table.overflow_packets;
         match read {
             Ok(packets) => table.overflow_packets = packets,
             Err(error) => tracing::warn!("cannot read flow counters: {error}"),
         }
         table.poll_number += 1;
-        table.add_entries(entries, names);
+        // The datapath counts only the packets of the flows that it cannot track.
+        let has_overflowed = table.overflow_packets > overflows;
+        let lost_flows = table.add_entries(entries, names) + u64::from(has_overflowed);
         // Lost samples probably resemble the received ones, so spread them evenly over those.
         let lost = self.observer.lost_drops();
         let more = lost - std::mem::replace(&mut self.lost_drops, lost);
@@ -259,14 +279,18 @@ impl FlowMonitor {
         }
         self.evaluator.begin_poll(state);
         let mut history = lock(&self.shared.history);
-        let cluster = state.cluster.as_ref().map(|it| &*it.cluster);
-        let poll_number = table.poll_number;
-        let mut flows: Vec<_> = (table.flows_mut())
-            .filter(|it| it.last_active_poll == poll_number)
+        let (poll_number, now) = (table.poll_number, unix_seconds());
+        self.backends.begin_poll(poll_number);
+        let mut flows: Vec<_> = table
+            .flows_mut()
+            .filter(|it| it.1.is_due(poll_number))
             .collect();
-        // Evaluations per poll are limited, so start with the flows that have waited longest.
-        flows.sort_unstable_by_key(|it| it.last_evaluated_poll);
-        for flow in flows {
+        // Evaluations per poll are limited, so start with the flows that have waited longest. A
+        // reversed flow is recognised by the record of another, which therefore comes first.
+        flows.sort_by_cached_key(|(_, it)| (it.last_evaluated_poll, it.may_be_reversed()));
+        for (id, flow) in flows {
+            flow.notice_policies(&self.ipcache);
+            self.backends.resolve(flow, &self.ipcache);
             let domains = self.domains.get(state, flow.ends());
             domains.label(flow.responder_mut());
             let domains = if flow.is_answered() {
@@ -282,12 +306,18 @@ impl FlowMonitor {
                 flow.policy_verdict = Some(judged);
                 flow.last_evaluated_poll = poll_number;
             }
-            let is_new = !std::mem::replace(&mut flow.in_history, true);
-            history.record(flow, is_new, cluster);
+            let seen = now.saturating_sub(poll_number - flow.last_active_poll);
+            self.recorder.record(&mut history, (id, flow), state, seen);
         }
-        history.evict();
         table.finish_poll();
-        drop((table, history));
+        self.recorder.finish_poll(now, |id| table.contains(id));
+        drop(table);
+        history.count_lost(lost_flows, now);
+        history.limit(now);
+        if stopping || self.file.is_due(&history, now) {
+            self.file.write(&mut history, now);
+        }
+        drop(history);
         if let Some(exporter) = &mut self.exporter {
             exporter.export(WallClock::now(), stopping);
         }

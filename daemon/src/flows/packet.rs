@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use viaduct_api::flows::{FlowVerdict, PacketRecord, PacketSubscription};
+use viaduct_api::history::protocol_name;
 use viaduct_encap::ethernet;
 use viaduct_gossip::encode_hex;
 use viaduct_router::{DropSample, FiveTuple, FlowOrigin, PacketHandler, PacketSample, WallClock};
 
 use super::endpoint::ResolvedEndpoints;
 use super::filter::filter_matches;
-use super::flow::{datapath_of, protocol_name};
+use super::flow::datapath_of;
 use super::policy_verdict::FlowPolicyVerdict;
 
 /// TCP's flags (RFC 9293, section 3.1), as tcpdump writes them.

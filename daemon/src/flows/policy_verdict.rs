@@ -1,11 +1,14 @@
 //! Evaluates network policies for flows, and caches the verdicts.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ahash::HashMap;
+use viaduct_api::history::Denial;
 use viaduct_ir::{PolicyAction, Protocol};
+use viaduct_model::Cluster;
 use viaduct_policy::{Connection, Direction, PolicyEvaluation};
 
 use super::domain_names::NameList;
@@ -28,6 +31,10 @@ pub(crate) struct FlowPolicyVerdict {
     pub(crate) denied: bool,
     /// The names of the policies that decided the verdict.
     pub(crate) policies: Vec<String>,
+    /// The causes of a denial, at both ends.
+    pub(super) denials: BTreeSet<Denial>,
+    /// The denial that would result if the policies in audit mode were enforced.
+    pub(super) audit: Option<Box<Self>>,
 }
 
 /// The key of the verdict cache: client address, server address, destination protocol and port, and
@@ -38,6 +45,8 @@ type VerdictCacheKey = (IpAddr, IpAddr, Option<(Protocol, u16)>, u64);
 #[derive(Default)]
 pub(super) struct FlowPolicyEvaluator {
     view: Option<PolicyView>,
+    /// The cluster including its policies in audit mode, if it has any.
+    audited: Option<Cluster>,
     /// The snapshot of the agent's state from which `view` was built, and the time at which `view`
     /// was built.
     built_from: Option<(StateSnapshot, Instant)>,
@@ -49,7 +58,7 @@ pub(super) struct FlowPolicyEvaluator {
 
 /// Returns the protocol and port for policy matching, or `None` unless the protocol is TCP, UDP or
 /// SCTP.
-pub(super) fn policy_port(protocol: u8, port: u16) -> Option<(Protocol, u16)> {
+pub(crate) fn policy_port(protocol: u8, port: u16) -> Option<(Protocol, u16)> {
     let all = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
     let protocol = all.into_iter().find(|it| it.number() == protocol)?;
     Some((protocol, port))
@@ -73,8 +82,8 @@ impl FlowPolicyEvaluator {
     }
 
     /// Evaluates the local pods' network policies for a connection. Returns `None` if policies are
-    /// not enforced, if the source address is spoofed, or if the limit on evaluations per poll has
-    /// been reached.
+    /// not enforced, if the source address is spoofed, or if the evaluation has to wait for a later
+    /// poll.
     pub(super) fn evaluate(
         &mut self,
         state: &StateSnapshot,
@@ -95,6 +104,9 @@ impl FlowPolicyEvaluator {
         if self.built_from.is_none() {
             self.built_from = Some((state.clone(), Instant::now()));
             let view = policy_view(&state.desired, &state.merged, state.cluster.as_ref()).ok();
+            self.audited = (view.as_deref())
+                .filter(|it| it.has_audit_policies())
+                .cloned();
             self.view = view.map(|it| PolicyView {
                 cluster: it.cluster.with_enforced_policies(),
                 nodes: it.nodes,
@@ -119,10 +131,34 @@ impl FlowPolicyEvaluator {
             };
             end.owner.node.as_deref() == Some(node)
         };
-        let judgements = nodes.evaluate(cluster, &connection);
-        let verdict = Arc::new(FlowPolicyVerdict::combine(
-            judgements.iter().filter(|it| here(it)),
-        ));
+        // A pod that has just started or ended matches no selector.
+        let knows_pods = [from, to].iter().all(|end| {
+            let pod = end.owner.pod.as_ref().map(|it| cluster.pods.get(it));
+            pod.is_none_or(|it| it.is_some_and(|it| it.addresses.contains(&end.address)))
+        });
+        if !knows_pods
+            && self
+                .built_from
+                .iter()
+                .any(|it| !is_same_state(&it.0, state))
+        {
+            return None;
+        }
+        let evaluate = |cluster| {
+            let ends = nodes.evaluate(cluster, &connection);
+            let mut verdict = FlowPolicyVerdict::combine(ends.iter().filter(|it| here(it)));
+            if verdict.denied {
+                verdict.denials = ends.iter().filter(|it| !it.allows()).map(denial).collect();
+            }
+            verdict
+        };
+        let mut verdict = evaluate(cluster);
+        let audited = self
+            .audited
+            .as_ref()
+            .filter(|_| knows_pods && !verdict.denied);
+        verdict.audit = audited.map(evaluate).filter(|it| it.denied).map(Box::new);
+        let verdict = Arc::new(verdict);
         if self.cache.len() >= MAX_CACHED_VERDICTS {
             self.cache.clear();
         }
@@ -141,7 +177,17 @@ impl FlowPolicyVerdict {
         Self {
             denied: refuses,
             policies: deciding.flat_map(deciding_policies).collect(),
+            denials: BTreeSet::new(),
+            audit: None,
         }
+    }
+}
+
+fn denial(it: &PolicyEvaluation) -> Denial {
+    match it.direction {
+        _ if it.admin.iter().any(|it| it.action == PolicyAction::Deny) => Denial::DenyRule,
+        Direction::Egress => Denial::Egress,
+        Direction::Ingress => Denial::Ingress,
     }
 }
 

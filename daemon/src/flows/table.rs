@@ -76,11 +76,15 @@ pub(crate) struct RecentFlows {
 
 impl RecentFlows {
     /// Adds the entries of one poll, and those whose sender was unknown in the previous poll.
-    /// Leaves `entries` empty.
+    /// Leaves `entries` empty, and returns the number of flows that did not fit.
     ///
     /// Only the newest [`MAX_FLOWS`] new flows are resolved and inserted, because the table would
     /// evict the others at the end of this poll. The node totals include every entry.
-    pub(super) fn add_entries(&mut self, entries: &mut Vec<FlowMapEntry>, ipcache: &IpCache) {
+    pub(super) fn add_entries(
+        &mut self,
+        entries: &mut Vec<FlowMapEntry>,
+        ipcache: &IpCache,
+    ) -> u64 {
         entries.splice(..0, std::mem::take(&mut self.unresolved));
         if entries.len() > MAX_FLOWS {
             entries.sort_by_cached_key(|it| Reverse(it.counts.last));
@@ -108,6 +112,8 @@ impl RecentFlows {
             let Some(origin) = origin else {
                 if self.unresolved.len() < MAX_FLOWS {
                     self.unresolved.push(entry);
+                } else {
+                    skipped.insert(self.by_key.hasher().hash_one(entry.tuple));
                 }
                 continue;
             };
@@ -141,6 +147,7 @@ impl RecentFlows {
         for ((addresses, _), pair) in pairs.iter().filter(|(_, it)| it.packets > 0) {
             self.add_to_node_totals(addresses, pair, ipcache);
         }
+        skipped.len() as u64
     }
 
     fn add_to_node_totals(&mut self, addresses: &FiveTuple, pair: &PairTraffic, ipcache: &IpCache) {
@@ -197,7 +204,6 @@ impl RecentFlows {
             policy_enforced: policed,
             policy_verdict: None,
             last_evaluated_poll: 0,
-            in_history: false,
         };
         self.flows.insert(number, Box::new(flow));
         self.by_key.insert(identity, number);
@@ -302,8 +308,12 @@ impl RecentFlows {
         self.flows.values().map(|it| &**it)
     }
 
-    pub(super) fn flows_mut(&mut self) -> impl Iterator<Item = &mut Flow> {
-        self.flows.values_mut().map(|it| &mut **it)
+    pub(super) fn flows_mut(&mut self) -> impl Iterator<Item = (u64, &mut Flow)> {
+        self.flows.iter_mut().map(|(id, it)| (*id, &mut **it))
+    }
+
+    pub(super) fn contains(&self, id: u64) -> bool {
+        self.flows.contains_key(&id)
     }
 }
 

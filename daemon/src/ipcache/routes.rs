@@ -17,6 +17,8 @@ pub(crate) struct CachedRoute {
     /// The node's name, or its VTEP address if the name is unknown.
     pub(crate) node: Arc<str>,
     pub(crate) vtep: IpAddr,
+    /// Whether the prefix starts with an address of the node itself.
+    pub(crate) starts_with_host: bool,
 }
 
 /// The routes of one network.
@@ -50,6 +52,8 @@ impl CachedRoutes {
                     prefix,
                     node: Arc::clone(&node),
                     vtep: route.vtep,
+                    starts_with_host: prefix.prefix_len() < prefix.max_prefix_len()
+                        || route.ips().in_cluster().any(|it| it == prefix.addr()),
                 };
                 network.lengths.insert(prefix.prefix_len());
                 network.by_prefix.insert(prefix, Arc::new(route));

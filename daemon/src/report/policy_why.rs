@@ -9,6 +9,7 @@ use viaduct_api::policy::{
     self as api, EndVerdict, PolicyPeer, PolicyVerdict, PolicyWhy, TierAction, TierRule,
 };
 use viaduct_ir::{PolicyAction, Protocol};
+use viaduct_model::workload::is_stable_label;
 use viaduct_model::{Cluster, Labels, ObjectName, Pod};
 use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, TierDecision};
 use viaduct_process::escape;
@@ -16,16 +17,6 @@ use viaduct_process::escape;
 use crate::domains::DomainPolicies;
 use crate::ipcache::{NamedDestination, PLACEHOLDERS, names_of, pod_matches};
 use crate::policy::PolicyView;
-
-/// Labels that controllers set per pod or per revision. The selectors in suggested policy rules
-/// omit these labels, because replacement pods would not match them.
-const EPHEMERAL_LABELS: [&str; 5] = [
-    "pod-template-hash",
-    "controller-revision-hash",
-    "pod-template-generation",
-    "statefulset.kubernetes.io/pod-name",
-    "apps.kubernetes.io/pod-index",
-];
 
 /// Evaluates network policies for the connection in `query`, given as `FROM TO PORT`, and explains
 /// the verdict.
@@ -306,9 +297,7 @@ fn suggested_domain_rule(connection: &Connection, at: &EndVerdict) -> Option<Str
 /// Returns a YAML label selector for these labels. It omits the labels that controllers set per pod
 /// or per revision.
 fn selector(labels: &Labels) -> String {
-    let lasting = labels
-        .iter()
-        .filter(|(key, _)| !EPHEMERAL_LABELS.contains(&key.as_str()));
+    let lasting = labels.iter().filter(|(key, _)| is_stable_label(key));
     let all: Vec<String> = lasting
         .map(|(key, value)| format!("{}: {}", escape::line(key), quoted(value)))
         .collect();

@@ -3,16 +3,16 @@
 //! connections.
 
 mod domains;
+mod recorded;
 
 use anyhow::ensure;
-use viaduct_api::policy::{
-    PodGroup, PolicyCheck, PortDifference, RecordedConnection, TrafficCheck,
-};
+use viaduct_api::history::History;
+use viaduct_api::policy::{PodGroup, PolicyCheck, PortDifference, TrafficCheck};
 use viaduct_model::{Admission, Cluster, ObjectName};
 use viaduct_policy::{EquivalentPods, differences};
 
 use self::domains::{domain_differences, egress_rules};
-use crate::flows::{ConnectionRecord, FlowPolicyVerdict};
+use crate::flows::FlowPolicyVerdict;
 use crate::policy::PolicyView;
 
 /// The warning of an agent that does not watch Services, as is usual beside kube-proxy.
@@ -101,27 +101,27 @@ fn with_policies(cluster: &Cluster, text: &str) -> anyhow::Result<(Cluster, usiz
 pub(crate) fn check_policies_against_history(
     view: &PolicyView,
     text: &str,
-    history: &[ConnectionRecord],
+    history: &History,
 ) -> anyhow::Result<TrafficCheck> {
     let PolicyView { cluster, nodes } = view;
     let (then, count, mut warnings) = with_policies(cluster, text)?;
-    let (mut now, mut then) = (
+    let (now, then) = (
         cluster.with_enforced_policies(),
         then.with_enforced_policies(),
     );
     let (mut denied, mut allowed) = (Vec::new(), Vec::new());
     let mut unnamed = Vec::new();
-    for record in history {
-        let connection = record.connection([&mut now, &mut then]);
-        let [before, after] = [&now, &then]
-            .map(|it| FlowPolicyVerdict::combine(nodes.evaluate(it, &connection).iter()));
+    let records = recorded::distinct(history);
+    for record in &records {
+        let [(before, _), (after, connection)] = [&now, &then].map(|cluster| {
+            let (cluster, connection) = recorded::connection(record, cluster);
+            let ends = nodes.evaluate(&cluster, &connection);
+            (FlowPolicyVerdict::combine(ends.iter()), connection)
+        });
         if after.denied && connection.names.is_empty() && connection.to.pod.is_none() {
             unnamed.extend(connection.from.pod);
         }
-        let to_row = || RecordedConnection {
-            policies: after.policies.clone(),
-            ..record.to_reply()
-        };
+        let to_row = || recorded::to_reply(record, history.now, after.policies.clone());
         match (before.denied, after.denied) {
             (false, true) => denied.push(to_row()),
             (true, false) => allowed.push(to_row()),
@@ -131,7 +131,7 @@ pub(crate) fn check_policies_against_history(
     warnings.extend(unnamed_warning(&then, &unnamed));
     Ok(TrafficCheck {
         policies: count,
-        evaluated: history.len(),
+        evaluated: records.len(),
         denied,
         allowed,
         warnings,
