@@ -104,6 +104,7 @@ def arguments():
     inside.add_argument("machine")
     commands.add_parser("domains", help="check policies with domain names; needs `up --install helm`")
     commands.add_parser("bgp", help="check BGP against BIRD; needs `up --install helm`")
+    commands.add_parser("shop", help="check the map and generated policies; writes target/shop.svg")
     audited = commands.add_parser("audit", help="restart an agent, and list its requests from the API server's audit log")
     audited.add_argument("--minutes", type=float, default=10, help="how long it then idles (%(default)s)")
     specs = commands.add_parser("e2e", help="run a group of Kubernetes' own end-to-end specs")
@@ -241,6 +242,8 @@ def main():
             return e2e.summary(check.domains(cluster))
         case "bgp":
             return e2e.summary(check.bgp(cluster))
+        case "shop":
+            return e2e.summary(check.generated_policies(cluster))
         case "test-chart":
             return e2e.summary(check.specs(chart.check()))
         case "test-cluster":

@@ -17,6 +17,7 @@ import migration_check
 import reboot
 import removal
 import restarts
+import shop
 
 
 def deployment(cluster):
@@ -70,6 +71,11 @@ def bgp(cluster):
     return specs({"a router learns an IP by BGP, and keeps it across a restart": bgp_router.check(cluster)})
 
 
+def generated_policies(cluster):
+    """Runs the check of the map and of `policy generate`, and returns its spec."""
+    return specs({"generated policies allow a shop's connections, and the map shows the denied": shop.check(cluster)})
+
+
 def disturbed(cluster):
     """Routers that say that somebody has changed their firewall table, though nobody does."""
     kubectl = cluster.control.kubectl
@@ -99,7 +105,7 @@ def check(cluster, network, conformance):
     results = specs(results) + upstream
     if network == "viaduct":
         results += specs({"nobody changes the routers' firewall tables": disturbed(cluster)})
-        results += domains(cluster) + bgp(cluster) if cluster.network is helm else []
+        results += domains(cluster) + bgp(cluster) + generated_policies(cluster) if cluster.network is helm else []
         results += specs({"pods and Services work after a reboot without kube-proxy": reboot.check(cluster, deployment)})
         results += specs({"an uninstallation leaves nothing": removal.check(cluster)})
     return e2e.summary(results)

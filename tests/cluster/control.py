@@ -16,6 +16,7 @@ SITES = {
     "late.allowed.test": "10.92.0.3",
     "six.allowed.test": "fd00:92::1",
     "denied.test": "10.92.0.4",
+    "payments.example.com": "10.92.0.5",
 }
 # node-1 runs the control plane.
 API_SERVER = "https://10.90.0.1:6443"

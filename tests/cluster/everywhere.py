@@ -25,15 +25,19 @@ spec: {podSelector: {}, policyTypes: [Ingress]}
 """
 
 
-def call(cluster, *words):
-    """Calls the plugin as a user does; returns its exit code and what it says."""
+def command(cluster, *words):
+    """Returns the command line that calls the plugin as a user does."""
     control = cluster.control
     link = control.program("kubectl-viaduct")
     if not link.exists():
         link.symlink_to(viaduct.built() / "viaduct")
     environment = [f"PATH={link.parent}:{os.environ['PATH']}", f"KUBECONFIG={cluster.folder / 'keys/admin.conf'}"]
-    command = control.command("env", *environment, "kubectl", "viaduct", *words)
-    done = subprocess.run(command, text=True, capture_output=True, check=False)
+    return control.command("env", *environment, "kubectl", "viaduct", *words)
+
+
+def call(cluster, *words):
+    """Calls the plugin as a user does; returns its exit code and what it says."""
+    done = subprocess.run(command(cluster, *words), text=True, capture_output=True, check=False)
     return done.returncode, done.stdout + done.stderr
 
 

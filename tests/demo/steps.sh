@@ -219,6 +219,9 @@ policy_is_enforced() {
         (($(policy_drops) > drops)) && reaches_a_web b-client
 }
 
+draw_map() { "$viaduct" map --directory "$run" --node demo-a "$@"; }
+map_has_denial() { draw_map --output json --verdict denied | jq -e '.links[0]'; }
+
 show_policy() {
     local pod
     step "Apply a NetworkPolicy that lets only b-client connect to a-web"
@@ -230,9 +233,12 @@ show_policy() {
     wait_for "the policy to deny c-client and allow b-client" policy_is_enforced
     say "with it:    b-client connects, c-client is denied" \
         "(policy drops on node a: $(policy_drops))"
+    wait_for "the denial on the map" map_has_denial
+    mkdir -p "$(dirname "$map")"
+    draw_map --output svg >"$map"
     rm "$run/manifests/policy.yaml"
     wait_for "the policy's removal" reaches_a_web c-client --connect-timeout 0.3
-    summary+=("a NetworkPolicy denied one client and allowed another")
+    summary+=("a NetworkPolicy denied one client and allowed another; see the map in $map")
 }
 
 # Prints the packets that node c's kernel fallback has decapsulated.

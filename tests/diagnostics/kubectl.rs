@@ -1,6 +1,8 @@
 //! Tests of `kubectl viaduct` with two agents and a fake kubectl, which runs commands in the
 //! agents' network namespaces.
 
+mod map;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -265,6 +267,7 @@ fn check_flows_namespace_filter(cluster: &KubectlRig) {
             1,
             "kubectl --namespace viaduct exec POD -- viaduct flows --follow",
         ),
+        ("flows -o json", 0, "\"healthy\": true"),
         ("status --namespace shop", 2, "unexpected argument"),
     ] {
         let (ended, output) = cluster.call(words);

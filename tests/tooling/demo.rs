@@ -104,6 +104,9 @@ fn keep_then_stop_leaves_nothing() {
         assert!(output.contains(expected), "no {expected:?} in:\n{output}");
     }
 
+    let map = fs::read_to_string(bed.directory.path().join("demo.svg")).expect("a map");
+    assert!(map.contains("c-client") && map.contains("a-web"), "{map}");
+
     // Three agents, three web servers and the ingress; a switch, three nodes and six pods.
     assert!(processes(&bed).len() >= 7, "{:#?}", processes(&bed));
     assert_eq!(entries("/run/netns", &name).len(), 10);

@@ -10,9 +10,11 @@ use clap::{Parser, Subcommand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::signal::unix::{SignalKind, signal};
+use viaduct_map::Observations;
 
 use super::explain::ExplainArgs;
 use super::filter::FilterArgs;
+use super::map::{GenerateArgs, MapArgs, Progress};
 use super::{DoctorArgs, WhyArgs, exit_code};
 use crate::client::{self, AgentClient};
 use crate::kubectl::connectivity::ConnectivityTest;
@@ -87,13 +89,15 @@ enum ClusterCommand {
         #[command(flatten)]
         ask: AgentClient,
     },
+    /// Draw the connections between all workloads, as a live page or a file
+    Map(MapArgs),
     /// Show drop counters of all nodes, by pod and reason
     Drops(AgentClient),
     /// Check that all nodes reach each other through the tunnel with full-size packets
     Doctor(DoctorArgs),
     /// Explain how a packet would be handled on its source and destination nodes
     Explain(ExplainArgs),
-    /// Query network policies
+    /// Query and generate network policies
     #[command(subcommand)]
     Policy(ClusterPolicy),
     /// Test the paths between pods, nodes and Services with temporary pods
@@ -110,6 +114,8 @@ enum ClusterCommand {
 enum ClusterPolicy {
     /// Show whether a connection is allowed, which policy decides, and which rule would allow it
     Why(WhyArgs),
+    /// Print policies that allow a namespace's recorded connections, and deny the rest
+    Generate(GenerateArgs),
 }
 
 /// Returns whether this process was invoked as `kubectl-viaduct`.
@@ -187,6 +193,12 @@ impl ClusterAccessArgs {
                 client::print(&reply, &args.ask, |it| output::policy_why_text(it))?;
                 Ok(ExitCode::SUCCESS)
             }
+            ClusterCommand::Policy(ClusterPolicy::Generate(args)) => {
+                let client = args.target.clone().into();
+                unless_interrupted(async { args.run(&self.find_agents(&client).await?).await })
+                    .await
+            }
+            ClusterCommand::Map(args) => self.map(&args).await,
             ClusterCommand::Connectivity { nodes, ask } => self.connectivity(&ask, nodes).await,
         }
     }
@@ -206,6 +218,20 @@ impl ClusterAccessArgs {
             directory,
         };
         ClusterAgents::find(kubectl, at).await
+    }
+
+    async fn map(&self, args: &MapArgs) -> anyhow::Result<ExitCode> {
+        let client = args.target.clone().into();
+        let work = args.run(async |seen: &mut Observations, progress: Progress<'_>| {
+            // A rolling upgrade replaces the agents' pods.
+            let agents = self.find_agents(&client).await?;
+            agents.observe(args.since, seen, progress).await;
+            Ok(())
+        });
+        match unless_interrupted(async { Ok(Box::pin(work).await) }).await {
+            Err(_) if args.is_live() => Ok(ExitCode::SUCCESS),
+            result => result?,
+        }
     }
 
     /// Runs a query on all nodes and prints the merged report.

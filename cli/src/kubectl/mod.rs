@@ -4,6 +4,7 @@
 mod agents;
 mod aggregate;
 pub(crate) mod connectivity;
+mod histories;
 mod objects;
 pub(crate) mod report;
 mod source_node;
