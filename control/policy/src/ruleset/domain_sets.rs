@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use viaduct_fib::KNOWN_BIT;
 use viaduct_ir::DomainSet;
-use viaduct_nftables::Field::{Constant, CtStatus, Daddr, Saddr};
+use viaduct_nftables::Field::{Constant, CtStatus, Daddr, IpFamily, Saddr};
 use viaduct_nftables::{Element, Family, Field, Key, RefCountedSet, Rule, Set, Table, Value};
 
 use super::names::for_family;
@@ -39,15 +39,20 @@ impl DomainNumbers {
 }
 
 /// Returns the matches for the servers that the domain peers with this `number` allow.
-pub(super) fn matches(variant: ChainVariant, family: Family, number: u32) -> [Rule; 3] {
+pub(super) fn matches(variant: ChainVariant, family: Family, number: u32) -> Vec<Rule> {
     let [pod, peer] = [PeerRole::Client, PeerRole::Server].map(|it| variant.address(it, family));
     let key = [Constant(number), pod, peer];
     let [known, valid] = SETS.map(|set| Rule::new().in_set(key, for_family(set, family)));
+    // Chains sort their rules. This match puts a rule before the one for flows between pods.
+    let first = Rule::new().is(IpFamily, family);
+    if variant == ChainVariant::Reply {
+        return vec![first.then(&known)];
+    }
     // Neither conntrack nor the flow table records a connection that was never allowed.
-    let is_tracked = Rule::new().has_flag(CtStatus, Value::CONFIRMED);
-    [
-        valid,
+    let is_tracked = first.clone().has_flag(CtStatus, Value::CONFIRMED);
+    vec![
         is_tracked.then(&known),
+        first.then(&valid),
         has_flow_mark(KNOWN_BIT).then(&known),
     ]
 }

@@ -268,10 +268,11 @@ impl<'a> Renderer<'a> {
             PolicyPeers::All => vec![(None, Rule::new())],
             PolicyPeers::Domains(set) => {
                 let number = self.sets.domains.number(set);
-                let rules = Family::ALL.map(|family| {
-                    domain_sets::matches(self.variant, family, number).map(|it| (Some(family), it))
+                let rules = Family::ALL.into_iter().flat_map(|family| {
+                    let rules = domain_sets::matches(self.variant, family, number);
+                    rules.into_iter().map(move |it| (Some(family), it))
                 });
-                rules.concat()
+                rules.collect()
             }
             PolicyPeers::Pods(key) => Vec::from(Family::ALL.map(|family| {
                 let address = self.peer_address(family);
@@ -397,6 +398,27 @@ mod tests {
                 "numgen random mod 1 offset 1 . ip daddr @policy_pods \
                  meta l4proto tcp th sport 80 return"
             ]
+        );
+    }
+
+    #[test]
+    fn an_open_connection_to_a_name_matches_the_first_rule() {
+        let names = viaduct_ir::DomainSet::new(&["a.test".to_owned()]);
+        let allowed = RuleMatch {
+            peers: vec![
+                PolicyPeers::Pods("dns".into()),
+                PolicyPeers::Domains(names.into()),
+            ],
+            ..RuleMatch::default()
+        };
+        let (rules, mut sets) = ([(PolicyAction::Accept, allowed)], RuleSets::default());
+        let [request, reply] = [ChainVariant::Request, ChainVariant::Reply]
+            .map(|it| text(&Renderer::new(it, PeerRole::Server, &mut sets).tier(&rules, None)));
+        assert!(request[0].contains("ct status confirmed"), "{request:?}");
+        assert!(request[1].contains("@domains_valid "), "{request:?}");
+        assert!(
+            reply.len() == 4 && reply[0].contains("@domains_known "),
+            "{reply:?}"
         );
     }
 
