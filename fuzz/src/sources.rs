@@ -211,6 +211,7 @@ fn network(vni: u32, own: &str) -> NetworkOptions {
         },
         udp_checksum6: false,
         dscp: Dscp::default(),
+        snat_to_gateway: false,
         pod_prefixes: vec![net(own)],
         cluster_prefixes: vec![net("10.244.0.0/22"), net("fd00::/112")],
     }

@@ -15,7 +15,7 @@ mod services;
 
 pub use diff::changes;
 pub use domains::{DnsAccess, DnsClient, DnsProxyPlan, DomainSet, ReachableDnsServer, domain_name};
-pub use node_ips::NodeIps;
+pub use node_ips::{NodeIps, gateway_address};
 pub use policies::{
     DirectionRules, ExcludedPeers, Isolation, PodSets, Policies, PolicyAction, PolicyPeers,
     PolicyPortRange, RuleMatch,

@@ -2,6 +2,16 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
+/// Returns the second address of a node's first podCIDR in a family. It is the gateway of pods with
+/// a subnet. With Cilium's policies, it is also the source of the external clients that the node
+/// SNATs, which other nodes can thus tell from the node itself.
+pub fn gateway_address(pod_cidrs: &[IpNet], ipv6: bool) -> Option<IpAddr> {
+    let first = pod_cidrs.iter().find(|it| it.addr().is_ipv6() == ipv6)?;
+    first.hosts().find(|it| *it != first.network())
+}
+
 /// The addresses of one node, from its Node object or from a route to it. An address may occur in
 /// several lists.
 #[derive(Clone, Copy, Debug)]

@@ -317,6 +317,53 @@ fn pods_stay_isolated_until_policies_are_listed() {
     );
 }
 
+#[test]
+fn a_cache_without_ciliums_policies_is_not_trusted() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let (web, inside) = (bed.pod(&node, "web", 2), bed.namespace("container"));
+    let more = local_api_config(bed.directory.path())
+        + "policies = true\n#cilium\n[containers]\npod_timeout_s = 0\n";
+    let serve = || api_server(&node.namespace, &bed.node_name(1), " --policies 0");
+    let server = serve();
+    let setup = AgentSetup {
+        more: &more,
+        ..AgentSetup::default()
+    };
+    let mut agent = bed.agent_with(&node, &[&web], &[], &setup);
+    let saved = bed.directory.path().join(format!("{}.cluster", agent.name));
+    wait_for("the cache", || saved.exists());
+    agent.stop();
+    drop(server);
+    // As after a reboot. With the last agent's state in the kernel, the agent would not even start.
+    let cache = fs::read(&saved).expect("the cache");
+    agent.cleanup();
+    fs::write(&saved, cache).expect("written");
+    agent.edit_config("#cilium", "cilium_policies = true");
+    agent.start();
+    let blocks = |it: &Problem| it.not_ready && it.subject == "kubernetes";
+    let is_ready = |agent: &TestAgent| !agent.status().problems.iter().any(blocks);
+    let address = "10.244.1.77";
+    let runtime = Runtime::new(&agent).with(json!({
+        "capabilities": { "ips": true }, "runtimeConfig": { "ips": [address] },
+    }));
+    let mut container = Container::new(&inside);
+    container.arguments =
+        "IgnoreUnknown=1;K8S_POD_NAMESPACE=team-0;K8S_POD_NAME=app-0-7d4b9c-0".into();
+    runtime.call("ADD", &container).ok();
+    node.namespace.await_ping(address);
+    assert_eq!(web.namespace.ping_with(&["-W", "1"], address, 1, 56), 0);
+    assert!(!is_ready(&agent));
+
+    let server = serve();
+    web.namespace.await_ping(address);
+    drop(server);
+    agent.stop();
+    agent.start();
+    wait_for("readiness from the new cache", || is_ready(&agent));
+    web.namespace.await_ping(address);
+}
+
 /// Checks that the `unknown_pods` setting decides how the agent treats a pod that the API server
 /// has not reported yet. A container runtime can add a pod long before the API server reports that
 /// pod.

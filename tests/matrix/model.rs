@@ -351,7 +351,9 @@ impl Path {
             && !is_cluster_ip
             && nic != Nic::Second;
         if node_of(server) != entry && !is_dsr {
-            overlay
+            let is_foreign = self.client == Client::External || entry != 1;
+            let is_world = is_foreign && combination.policy() == Policy::Cilium;
+            vec![family.in_pod_cidr(entry, is_world.into())]
         } else if kube_proxy_masquerades {
             // The kernel picks one of the node's addresses.
             vec![

@@ -11,7 +11,9 @@ use viaduct_ir::Protocol;
 use viaduct_kubernetes::{DesiredStatus, ObjectSource, WatchOptions, watch};
 use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, why};
 
-use crate::common::{Topology, TopologyBuilder, TrafficPeer, wait_for};
+use crate::common::{
+    Topology, TopologyBuilder, TrafficPeer, address_echo_server, probe_addresses, wait_for,
+};
 
 /// The policies' subject and its peers: the name, the IPv4 address and the IPv6 address.
 const HOSTS: [[&str; 3]; 7] = [
@@ -45,6 +47,10 @@ spec: {externalCIDRs: [192.0.2.0/24, 'fd00::/16', 10.0.0.0/8, 172.16.0.0/12, 192
 ";
 
 fn start() -> Topology<4> {
+    start_with("policies = true")
+}
+
+fn start_with(keys: &str) -> Topology<4> {
     let hosts = TopologyBuilder::new().without_pod_objects();
     let pods = [(1, "db"), (1, "web"), (2, "far"), (2, "vault")];
     let mut objects = vec![OBJECTS.to_owned()];
@@ -78,7 +84,7 @@ fn start() -> Topology<4> {
         "route add 10.244.1.0/24 via 192.0.2.1",
         "route add fd00:10:244:1::/64 via fd00:99::1",
     ]);
-    hosts.start_with_keys(pods, "policies = true\ncilium_policies = true")
+    hosts.start_with_keys(pods, &format!("{keys}\ncilium_policies = true"))
 }
 
 fn policy(annotations: &str, rules: &str) -> String {
@@ -124,6 +130,12 @@ impl Probe {
             }
         }
         all
+    }
+
+    fn is_in(&self, words: &str) -> bool {
+        words
+            .split(' ')
+            .any(|word| self.words.iter().any(|it| it == word))
     }
 
     fn target(&self) -> String {
@@ -189,12 +201,7 @@ fn check_table(direction: Direction, table: &str) {
         connect(&mut peers, &probes) == previous
     });
     for (words, rules) in table.lines().filter_map(|it| it.split_once('|')) {
-        let is_listed = |it: &&Probe| {
-            words
-                .split(' ')
-                .any(|word| it.words.iter().any(|it| it == word))
-        };
-        let expected: BTreeSet<_> = probes.iter().filter(is_listed).collect();
+        let expected: BTreeSet<_> = probes.iter().filter(|it| it.is_in(words)).collect();
         assert_ne!(expected, previous, "the change must be visible");
         cluster.bed.manifest("policy.yaml", &policy("", rules));
         assert_eq!(predict(&cluster, &probes), expected, "{rules}");
@@ -327,7 +334,7 @@ fn beside_kube_proxy_status_reports_snat_but_no_oversized_service() {
         let metadata = json!({ "name": name, "namespace": "shop" });
         json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec })
     });
-    let policy = policy("", "ingressDeny: [{fromEntities: [world]}]");
+    let policy = policy("", "ingressDeny: [{fromCIDR: [198.51.100.0/24]}]");
     cluster
         .bed
         .manifest("policy.yaml", &format!("{policy}---\n{big}\n---\n{db}"));
@@ -335,5 +342,128 @@ fn beside_kube_proxy_status_reports_snat_but_no_oversized_service() {
         let (_, status) = cluster.agents[0].command("status");
         assert!(!status.contains("Service is refused"), "{status}");
         status.contains("clients of Service shop/db")
+    });
+}
+
+#[test]
+fn a_deny_rule_over_the_budget_still_denies_external_endpoints() {
+    let cluster = start();
+    await_pings(&cluster, "far4 far6 world4 world6");
+    // Each reference counts as 25 peers for each ICMP type.
+    let services = ["{k8sService: {serviceName: lan}}"; 200].join(", ");
+    let types = (0..25)
+        .map(|it| format!("{{type: {it}}}"))
+        .collect::<Vec<_>>()
+        .join(", ");
+    let rules = format!(
+        "egress: [{{toEntities: [all]}}], \
+         egressDeny: [{{toServices: [{services}], icmps: [{{fields: [{types}]}}]}}]"
+    );
+    cluster.bed.manifest("policy.yaml", &policy("", &rules));
+    wait_for("the report", || {
+        cluster.agents[0]
+            .problems_text()
+            .contains("namespace default exceed")
+    });
+    await_pings(&cluster, "far4 far6 world6");
+}
+
+/// Connects to `db` from both nodes, and from outside through the other node's NodePort.
+fn check_snated_clients(keys: &str) {
+    let cluster = start_with(keys);
+    let service = "{apiVersion: v1, kind: Service, metadata: {name: db, namespace: shop}, \
+        spec: {clusterIPs: [10.96.0.9, 'fd00:96::9'], type: NodePort, selector: {app: db}, \
+        ports: [{port: 80, nodePort: 30080}]}}";
+    cluster.bed.manifest("service.yaml", service);
+    let _server = cluster.pods[0].namespace.traffic_peer(&[80]);
+    let [host, remote] = cluster.nodes.each_ref().map(|it| &it.namespace);
+    let mut peers = [host, remote, &cluster.outside].map(|it| it.traffic_peer(&[81]));
+    let mut probes = Vec::new();
+    let paths = [("host", 0, 80), ("remote", 0, 80), ("world", 5, 30080)];
+    for (client, (name, server, port)) in paths.into_iter().enumerate() {
+        probes.extend([(1, 4), (2, 6)].map(|(family, version)| Probe {
+            words: [name.to_owned(), format!("{name}{version}")],
+            client,
+            addresses: ["", HOSTS[server][family]],
+            port: (Protocol::Tcp, port),
+        }));
+    }
+    let allow = |peers| policy("", &format!("ingress: [{{{peers}}}]"));
+    let deny = |peers| {
+        policy(
+            "",
+            &format!("ingress: [{{fromEntities: [all]}}], ingressDeny: [{{{peers}}}]"),
+        )
+    };
+    let ip_block = |block| {
+        format!(
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\n\
+         metadata: {{name: a, namespace: shop}}\n\
+         spec: {{podSelector: {{}}, ingress: [{{from: [{{ipBlock: {{{block}}}}}]}}]}}"
+        )
+    };
+    for (words, manifest) in [
+        ("host remote world", allow("fromEntities: [all]")),
+        ("host remote", deny("fromEntities: [world]")),
+        ("host world", allow("fromEntities: [world]")),
+        ("host remote", allow("fromEntities: [cluster]")),
+        ("host remote world6", deny("fromCIDR: [192.0.2.50/32]")),
+        (
+            "host",
+            allow("fromCIDRSet: [{cidr: 0.0.0.0/0, except: [192.0.2.50/32]}]"),
+        ),
+        ("host remote4 world4", ip_block("cidr: 192.0.2.2/32")),
+        (
+            "host",
+            ip_block("cidr: 10.244.0.0/16, except: [10.244.2.0/32]"),
+        ),
+    ] {
+        let expected: BTreeSet<_> = probes.iter().filter(|it| it.is_in(words)).collect();
+        cluster.bed.manifest("policy.yaml", &manifest);
+        wait_for(&manifest, || connect(&mut peers, &probes) == expected);
+    }
+}
+
+#[test]
+fn a_client_that_nftables_snats_is_world() {
+    check_snated_clients("services = true");
+}
+
+#[test]
+fn a_client_that_the_fast_path_snats_is_world() {
+    check_snated_clients("services = true\nfast_node_ports = true");
+}
+
+#[test]
+fn snat_works_on_a_node_without_pods_and_never_uses_a_pods_address() {
+    let keys = "policies = true\ncilium_policies = true";
+    let mut cluster: Topology<1> = TopologyBuilder::new().start_with_keys([(1, "db")], keys);
+    cluster.outside.ip(&[
+        "route add 10.244.1.0/24 via 192.0.2.2",
+        "route add fd00:10:244:1::/64 via fd00:99::2",
+    ]);
+    let _server = address_echo_server(&cluster.pods[0].namespace);
+    for (db, gateway) in [
+        (HOSTS[0][1], "10.244.2.1"),
+        (HOSTS[0][2], "fd00:10:244:2::1"),
+    ] {
+        wait_for(gateway, || {
+            probe_addresses(&cluster.outside, db, 8080).is_some_and(|it| it.1 == gateway)
+        });
+    }
+    let _pod = cluster.bed.pod(&cluster.nodes[1], "odd", 9);
+    let agent = &cluster.agents[1];
+    let (_, output) = agent.command("port add --interface veth-odd --address 10.244.2.1");
+    wait_for(&output, || {
+        agent.problems_text().contains("a pod has 10.244.2.1")
+    });
+    wait_for("the drop", || {
+        cluster.outside.ping_with(&["-W", "1"], HOSTS[0][1], 1, 56);
+        let rules = cluster.nodes[1]
+            .namespace
+            .run("nft list chain inet viaduct translated");
+        rules
+            .lines()
+            .any(|it| it.ends_with("drop") && !it.contains("packets 0"))
     });
 }

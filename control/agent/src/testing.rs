@@ -60,6 +60,7 @@ pub(crate) fn options() -> AgentOptions {
             vtep_macs: VtepMacs::both(mac(0xa1)),
             udp_checksum6: false,
             dscp: viaduct_encap::ecn::Dscp::default(),
+            snat_to_gateway: false,
             pod_prefixes: prefixes(&["10.42.1.0/24", "fd00:42:1::/64"]),
             cluster_prefixes: prefixes(&["10.42.0.0/16", "fd00:42::/32"]),
         }],

@@ -142,7 +142,7 @@ impl ObjectStore {
     }
 
     /// Returns whether Cilium's policies, or a kind that they refer to, have not been listed.
-    pub(crate) fn awaits_cilium(&self) -> bool {
+    fn awaits_cilium(&self) -> bool {
         let needed = ["nodes", "pods", "namespaces", "services", "endpointslices"];
         let awaited = self.pending_lists.borrow();
         awaited

@@ -404,7 +404,7 @@ fn another_namespace_cannot_get_a_policy_refused() {
     for (spec, peers) in [
         ("spec: {@, egress: %}", "dns"),
         (
-            "! spec: {@, egress: [{toEntities: [cluster]}], egressDeny: %}",
+            "! spec: {@, egress: [{toEntities: [cluster, world]}], egressDeny: %}",
             "web host remote",
         ),
     ] {
@@ -431,8 +431,8 @@ fn the_specs_of_a_refused_policy_are_merged() {
 }
 
 #[test]
-fn snat_is_reported_only_where_it_can_admit_a_client() {
-    let text = policy("spec: {@, ingressDeny: [{fromEntities: [world]}]}")
+fn snat_is_reported_only_where_it_widens_a_deny_rule() {
+    let text = policy("spec: {@, ingressDeny: [{fromCIDR: [192.0.2.7/32]}]}")
         + "---
 apiVersion: v1
 kind: Service
@@ -446,13 +446,10 @@ addressType: IPv4
 ports: [{port: 80}]
 endpoints: [{addresses: [10.0.1.2], targetRef: {kind: Pod, name: db, namespace: shop}}]
 ";
-    let deny = "Deny: [{fromEntities: [world";
     for (from, to, count) in [
         ("", "", 1),
-        (deny, ": [{fromEntities: [kube-apiserver", 1),
-        (deny, ": [{fromEntities: [cluster, world", 0),
-        ("[world]", "[world, remote-node]", 0),
-        ("[world]", "[world], toPorts: [{ports: [{port: '81'}]}]", 0),
+        ("ingressDeny", "ingress", 0),
+        ("192.0.2.7/32", "0.0.0.0/0", 0),
         ("Selector: {}", "Selector: {matchLabels: {a: b}}", 0),
         ("one, namespace: shop", "one, namespace: bank", 0),
         ("NodePort,", "NodePort, externalTrafficPolicy: Local,", 0),

@@ -462,10 +462,6 @@ async fn ciliums_kinds_are_awaited_and_may_come_and_go() {
             sleep(MINUTE).await;
             let state = daemon.state.borrow().clone();
             assert_eq!((state.synced, state.cluster.policy_count()), (has_cache, 0));
-            assert_eq!(
-                state.problems.concat().contains("no Cilium policy"),
-                has_cache
-            );
 
             for (absent, count) in [("v2/ciliumcidr", 3), ("cilium", 0), ("v2/ciliumcidr", 3)] {
                 daemon.server.inject_faults(refuse(absent, 404));

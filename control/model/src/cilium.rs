@@ -27,6 +27,8 @@ pub struct CiliumObjects {
     pub cidr_groups: Objects<String, CidrGroup>,
     /// Whether the agent's configuration turns Cilium's policies off.
     pub is_off: bool,
+    /// Whether these objects were requested from the API servers.
+    pub is_watched: bool,
 }
 
 /// A policy of either kind.
@@ -166,6 +168,12 @@ impl CiliumRule {
     pub fn all_peers(&self) -> impl Iterator<Item = &CiliumPeer> {
         self.peers.iter().flatten().chain(&self.resolved)
     }
+
+    /// Returns whether the rule has a CIDR that covers only part of the world.
+    pub fn needs_client_ip(&self) -> bool {
+        let mut peers = self.all_peers();
+        peers.any(|it| matches!(it, CiliumPeer::External(_)) && !CiliumPeer::world().contains(it))
+    }
 }
 
 impl CiliumPolicy {
@@ -223,7 +231,8 @@ impl CiliumObjects {
                     policy.reference(name),
                     "toServices",
                     format!("the Services of namespace {it} exceed a size limit"),
-                    "they match nothing, except that deny rules deny all pods of that namespace",
+                    "they match nothing, except that deny rules deny all pods of that namespace, \
+                     and the world for a Service without a selector",
                     "select fewer Services; docs/limits.md lists the limits",
                 )
             }));

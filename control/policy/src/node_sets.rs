@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 use ipnet::IpNet;
-use viaduct_ir::changes;
+use viaduct_ir::{changes, gateway_address};
 use viaduct_model::{Node, Objects, Selector};
+
+use crate::Direction;
 
 /// A selection of nodes that a rule refers to.
 #[derive(Debug)]
@@ -16,8 +18,11 @@ pub(crate) enum NodeSet {
     Listed(Selector),
     /// Every address of the named node.
     Only(String),
-    /// Every address of the nodes that match a selector, except the named node.
-    Except(String, Selector),
+    /// The addresses of the nodes that match a selector, except the named node. At ingress, a
+    /// gateway address is not its node's.
+    Except(String, Selector, Direction),
+    /// The gateway addresses of one family, which stand for SNATed external clients.
+    Gateways { ipv6: bool },
     /// Every address of every node.
     All,
 }
@@ -27,11 +32,15 @@ impl NodeSet {
         let nodes = nodes.iter().filter(|(name, node)| match self {
             Self::Listed(selector) => selector.selects(&node.labels, false),
             Self::Only(it) => it == *name,
-            Self::Except(it, selector) => it != *name && selector.selects(&node.labels, false),
-            Self::All => true,
+            Self::Except(it, selector, _) => it != *name && selector.selects(&node.labels, false),
+            Self::Gateways { .. } | Self::All => true,
         });
         match self {
             Self::Listed(_) => nodes.flat_map(|it| it.1.ips().listed()).collect(),
+            Self::Except(.., Direction::Ingress) => nodes.flat_map(|it| sources(it.1)).collect(),
+            Self::Gateways { ipv6 } => nodes
+                .filter_map(|it| gateway_address(&it.1.prefixes, *ipv6))
+                .collect(),
             _ => nodes.flat_map(|it| all_addresses(it.1)).collect(),
         }
     }
@@ -67,18 +76,16 @@ impl NodeChange {
     }
 }
 
-/// Returns a node's own addresses, its overlay addresses and its pods' gateways.
+/// Returns a node's own addresses and its overlay addresses.
+fn sources(node: &Node) -> impl Iterator<Item = IpAddr> {
+    let firsts = || node.prefixes.iter().map(IpNet::network);
+    let overlay = |ipv6| firsts().find(|it| it.is_ipv6() == ipv6);
+    node.ips().all().chain(overlay(false)).chain(overlay(true))
+}
+
 fn all_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
-    let first = |ipv6| node.prefixes.iter().find(|it| it.addr().is_ipv6() == ipv6);
-    let inner = [false, true]
-        .map(first)
-        .into_iter()
-        .flatten()
-        .flat_map(|prefix: &IpNet| {
-            let gateway = prefix.hosts().find(|it| *it != prefix.network());
-            gateway.into_iter().chain([prefix.network()])
-        });
-    node.ips().all().chain(inner)
+    let gateway = |ipv6| gateway_address(&node.prefixes, ipv6);
+    sources(node).chain(gateway(false)).chain(gateway(true))
 }
 
 /// A node's own address, and the overlay address that pods on other nodes see as the source of that

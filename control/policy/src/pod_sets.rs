@@ -1,13 +1,14 @@
 //! Maintains the sets of pod and node addresses that policy rules refer to. When a pod changes,
 //! only that pod is checked against each set, so the other pods are not scanned.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_ir::{PodSets, Protocol, changes};
+use viaduct_ir::{PodSets, PolicyPeers, Protocol, RuleMatch, changes};
 use viaduct_model::{
     Cluster, DNS_SERVICE, Labels, NAMESPACE_NAME_LABEL, NamedPort, Namespace, Node, ObjectName,
     Objects, Pod, RulePeer, Selector,
@@ -233,6 +234,23 @@ impl PodIndex {
             .iter()
             .filter(move |it| blocks.contains(it.node_ip) && !blocks.contains(it.overlay_ip))
             .map(|it| it.overlay_ip)
+    }
+
+    /// Widens each overlay address in the CIDRs of `rules` to cover the node's gateway address. An
+    /// `ipBlock` thus treats SNATed clients alike with and without Cilium's policies.
+    pub(crate) fn include_gateways(&self, rules: &mut [RuleMatch]) {
+        let overlay: LazyCell<BTreeSet<_>, _> = LazyCell::new(|| {
+            let prefixes = self.nodes.values().flat_map(|it| &it.prefixes);
+            prefixes.map(|it| IpNet::from(it.network())).collect()
+        });
+        for peers in rules.iter_mut().flat_map(|it| &mut it.peers) {
+            if let PolicyPeers::Block { prefix, except } = peers {
+                let cidrs = except.iter_mut().chain([prefix]);
+                for cidr in cidrs.filter(|it| overlay.contains(&**it)) {
+                    *cidr = cidr.supernet().unwrap_or(*cidr);
+                }
+            }
+        }
     }
 
     /// Returns the member addresses of each set that policy rules refer to.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use viaduct_ir::{ExternalBackends, Frontend, Protocol, Service};
+use viaduct_ir::{ExternalBackends, Frontend, Protocol, Service, gateway_address};
 
 const DNS_PORT: u16 = 53;
 /// The most backends of one frontend on the fast path, so that it leaves room for the others.
@@ -48,6 +48,8 @@ pub struct ServiceNode {
     pub fast_node_ports: bool,
     /// Whether direct server return is on.
     pub dsr: bool,
+    /// Whether external clients are SNATed to the [`gateway_address`].
+    pub snat_to_gateway: bool,
     /// Whether policies are enforced beside a flowtable.
     pub has_flowtable: bool,
     /// The cluster CIDRs.
@@ -63,6 +65,15 @@ impl ServiceNode {
         self.cluster_prefixes.iter().any(|it| it.contains(&address))
     }
 
+    fn snat_source(&self, ipv6: bool) -> Option<IpAddr> {
+        if self.snat_to_gateway {
+            let gateway = gateway_address(&self.pod_prefixes, ipv6);
+            return gateway.filter(|it| self.host_addresses.contains(it));
+        }
+        let mut overlay = self.pod_prefixes.iter().map(IpNet::network);
+        overlay.find(|it| it.is_ipv6() == ipv6)
+    }
+
     /// Returns the address to which nftables SNATs connections to `backend`, if that is another
     /// node's pod. Only nftables can tell a pod's port 53 from a node's DNS server, which it
     /// protects.
@@ -71,9 +82,8 @@ impl ServiceNode {
         let (ip, own) = (backend.ip(), &self.pod_prefixes);
         let is_local =
             own.iter().any(|it| it.contains(&ip)) || service.local_backends.contains(&backend);
-        let mut overlay = own.iter().map(IpNet::network);
-        let overlay = overlay.find(|it| it.is_ipv4() == ip.is_ipv4());
-        overlay.filter(|_| self.is_in_cluster(ip) && !is_local && backend.port() != DNS_PORT)
+        self.snat_source(ip.is_ipv6())
+            .filter(|_| self.is_in_cluster(ip) && !is_local && backend.port() != DNS_PORT)
     }
 }
 
@@ -90,7 +100,7 @@ pub fn mechanism(
         (_, Protocol::Sctp) => return Nftables("only nftables load-balances SCTP"),
         (Client::Pod, Protocol::Udp) => UdpFlows,
         (Client::Pod, _) if node.socket_lb => Socket,
-        (Client::Pod, _) => return Nftables("the configuration has services_at_connect = false"),
+        (Client::Pod, _) => return Nftables("the configuration has socket_lb = false"),
         (Client::External, _) if node.dsr => Dsr,
         (Client::External, Protocol::Tcp) if node.fast_node_ports => FastNodePort,
         (Client::External, _) => return Nftables("the client is outside the cluster"),

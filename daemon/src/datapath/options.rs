@@ -128,6 +128,7 @@ pub(crate) fn network_options(config: &Config) -> Vec<NetworkOptions> {
         },
         udp_checksum6: n.udp_checksum6,
         dscp: n.dscp.map_or(Dscp::Copy, Dscp::Fixed),
+        snat_to_gateway: config.cilium_policies,
         pod_prefixes: n.pod_prefixes.clone(),
         cluster_prefixes: n.cluster_prefixes.clone(),
     });

@@ -207,6 +207,12 @@ impl ExternalCase<'_> {
                 );
                 (client, text)
             }
+            EndpointLocation::Remote(_) if self.inputs.services.node().snat_to_gateway => {
+                let own = viaduct_ir::gateway_address(&self.network.pod_prefixes, client.is_ipv6());
+                let own = own.context("this node has no gateway address in the client's family")?;
+                let text = format!("SNAT from {client} to {own}, this node's gateway address");
+                (own, text)
+            }
             EndpointLocation::Remote(_) => {
                 let mut overlay = self.network.pod_prefixes.iter().map(IpNet::network);
                 let own = overlay.find(same_family);

@@ -2,9 +2,7 @@
 
 use viaduct_api::finding::Verdict;
 use viaduct_config::Config;
-use viaduct_model::cilium::{
-    CiliumPeer, CiliumPolicy, CiliumRule, CiliumRules, ObjectMatch, Reference,
-};
+use viaduct_model::cilium::{CiliumPolicy, CiliumRule, CiliumRules, ObjectMatch, Reference};
 use viaduct_model::{Cluster, INGRESS_SERVICE, NotEnforced};
 
 use super::verdicts::{Verdicts, finding};
@@ -23,8 +21,8 @@ const INGRESS_ENTITY: [&str; 4] = [
 ];
 const SNAT: [&str; 4] = [
     "",
-    "its ingress rules distinguish nodes from external clients",
-    "a client that a node SNATs counts as `remote-node`, not as `world` or a CIDR",
+    "its ingress rules have CIDRs",
+    "a client that a node SNATs matches them in deny rules, and not in allow rules",
     "set `externalTrafficPolicy: Local` on the pods' NodePort and LoadBalancer Services",
 ];
 
@@ -64,17 +62,7 @@ fn differences(policy: &CiliumPolicy) -> impl Iterator<Item = [&'static str; 4]>
             .rules()
             .any(|it| it.references.contains(&proxy))
             .then_some(INGRESS_ENTITY),
-        ingress.any(depends_on_snat).then_some(SNAT),
+        ingress.any(CiliumRule::needs_client_ip).then_some(SNAT),
     ];
     all.into_iter().flatten()
-}
-
-fn depends_on_snat(rule: &CiliumRule) -> bool {
-    let has_external = rule
-        .all_peers()
-        .any(|it| matches!(it, CiliumPeer::External(_)));
-    has_external
-        != rule
-            .all_peers()
-            .any(|it| matches!(it, CiliumPeer::RemoteNodes(_)))
 }

@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use nix::ifaddrs::getifaddrs;
 use viaduct_agent::sources::MergedState;
 use viaduct_config::Config;
+use viaduct_ir::gateway_address;
 use viaduct_model::{Cluster, Pod};
 use viaduct_policy::{Connection, ConnectionEnd, PolicyEvaluation, why};
 
@@ -92,11 +93,10 @@ impl NodeAddresses {
         let host = self.nodes.entry(name.to_owned()).or_default();
         host.addresses.extend(addresses);
         host.prefixes.extend(prefixes);
-        let first = [false, true].map(|ipv6| host.first_prefix(ipv6));
-        for prefix in first.into_iter().flatten() {
-            let gateway = prefix.hosts().find(|it| *it != prefix.network());
-            host.addresses.insert(prefix.network());
-            host.addresses.extend(gateway);
+        for ipv6 in [false, true] {
+            let overlay = host.first_prefix(ipv6).map(|it| it.network());
+            host.addresses.extend(overlay);
+            host.addresses.extend(gateway_address(&host.prefixes, ipv6));
         }
     }
 

@@ -5,7 +5,8 @@ use viaduct_agent::sources::{RejectedEntry, Source};
 use viaduct_agent::{PortState, RouteState};
 use viaduct_config::KubernetesConfig;
 use viaduct_gossip::GossipStatus;
-use viaduct_model::NotEnforced;
+use viaduct_ir::gateway_address;
+use viaduct_kubernetes::is_warning_effect;
 
 use super::objects::object_problems;
 use super::problem::{MAX_NAMED, NodeProblem, summarize};
@@ -26,6 +27,7 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all.extend(node_ip_mismatch(view));
     all.extend(state_problems(view));
     all.extend(cluster(view));
+    all.extend(cilium(view));
     all.extend(objects(view));
     all.extend(view.gossip.as_ref().and_then(duplicate_name));
     let named = has_configured_peers(view.config());
@@ -172,8 +174,30 @@ fn cluster(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all
 }
 
+/// Reports the traffic that is denied because Cilium's policies cannot be evaluated.
+fn cilium(view: &ReportView<'_>) -> Option<NodeProblem> {
+    let config = Some(view.config()).filter(|it| it.cilium_policies)?;
+    if config.has_api_servers() && !view.state.cluster.as_ref()?.synced {
+        let text = "pods are isolated until Cilium's policies have been listed".to_owned();
+        let fix = Some(API_SERVERS.to_owned());
+        return Some(NodeProblem::serious("kubernetes", text, fix));
+    }
+    let prefixes = &config.networks.first()?.pod_prefixes;
+    let pods = view.state.merged.wanted.ports.iter();
+    let mut addresses = pods
+        .filter(|it| it.network == 0)
+        .flat_map(|it| &it.addresses);
+    let taken = addresses.find(|it| gateway_address(prefixes, it.is_ipv6()) == Some(**it))?;
+    let text = format!(
+        "external clients cannot reach other nodes' pods: a pod has {taken}, which Cilium's \
+         policies need for SNAT"
+    );
+    let fix = "give the pod another address".to_owned();
+    Some(NodeProblem::minor("entry", text, Some(fix)))
+}
+
 fn objects(view: &ReportView<'_>) -> Vec<NodeProblem> {
-    let is_warning = |it: &viaduct_model::Problem| it.effect == NotEnforced::EFFECT;
+    let is_warning = |it: &viaduct_model::Problem| is_warning_effect(&it.effect);
     let mut all = object_problems(view);
     // With policies off, every policy is a problem. They must not displace the others.
     all.sort_by_key(is_warning);
@@ -182,7 +206,7 @@ fn objects(view: &ReportView<'_>) -> Vec<NodeProblem> {
         let text = format!("{more} more problems with Kubernetes objects");
         let fix = "the agent's log lists all of them";
         NodeProblem {
-            effect: is_warning(&all[LISTED_OBJECTS]).then(|| NotEnforced::EFFECT.to_owned()),
+            effect: is_warning(&all[LISTED_OBJECTS]).then(|| all[LISTED_OBJECTS].effect.clone()),
             ..NodeProblem::minor("object", text, Some(fix.to_owned()))
         }
     });
@@ -254,7 +278,7 @@ fn full_networks(view: &ReportView<'_>) -> Vec<NodeProblem> {
             "no more containers can be connected to the network {}: {why}",
             network.name
         );
-        let fix = "stop containers, or raise this node's limits (`pod_prefixes`, `workers.max_ports`); the kubelet's `maxPods` must not be higher";
+        let fix = "stop containers, or raise this node's limits (`pod_prefixes`, `workers.max_pods`); the kubelet's `maxPods` must not be higher";
         Some(NodeProblem::minor("pod", text, Some(fix.to_owned())).with_key(format!("full {index}")))
     });
     full.collect()

@@ -62,6 +62,7 @@ impl ServiceMaps {
                 socket_lb: config.services_at_connect,
                 fast_node_ports: config.fast_node_ports,
                 dsr: config.forwarding == ForwardingMode::Dsr,
+                snat_to_gateway: config.cilium_policies,
                 cluster_prefixes: network.cluster_prefixes.clone(),
                 pod_prefixes: network.pod_prefixes.clone(),
                 ..input.node

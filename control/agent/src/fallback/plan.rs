@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use viaduct_encap::ecn::Dscp;
+use viaduct_ir::gateway_address;
 use viaduct_netlink::{
     KernelEntry, KernelEntryKey, KernelRouteTarget, LinkInfo, LinkState, VxlanDevice, VxlanSettings,
 };
@@ -128,6 +129,7 @@ pub(super) fn own_entries(
     if let Some(interface) = inputs.devices.iter().next() {
         let own = network
             .own_addresses()
+            .chain(subnet_gateways(network, pods).filter(|_| network.snat_to_gateway))
             .filter(|own| own.is_ipv4() || inputs.device_v6);
         entries.extend(own.map(|address| KernelEntry::Address {
             interface,
@@ -252,23 +254,15 @@ fn subnet_gateways<'a>(
     network: &'a NetworkOptions,
     pods: &'a [PodLink<'_>],
 ) -> impl Iterator<Item = IpAddr> + 'a {
-    let first = [
-        network
-            .overlay_v4()
-            .map(|a| IpAddr::V4(Ipv4Addr::from_bits(a.to_bits().saturating_add(1)))),
-        network
-            .overlay_v6()
-            .map(|a| IpAddr::V6(Ipv6Addr::from_bits(a.to_bits().saturating_add(1)))),
-    ];
+    let first = [false, true].map(|ipv6| gateway_address(&network.pod_prefixes, ipv6));
     let taken = |address: &IpAddr| {
         pods.iter()
             .any(|pod| pod.pod.network == 0 && pod.pod.addresses.contains(address))
     };
-    let inside = |address: &IpAddr| network.pod_prefixes.iter().any(|p| p.contains(address));
     first
         .into_iter()
         .flatten()
-        .filter(move |address| inside(address) && !taken(address))
+        .filter(move |address| !taken(address))
 }
 
 #[cfg(test)]

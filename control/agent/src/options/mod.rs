@@ -158,6 +158,8 @@ pub struct NetworkOptions {
     pub udp_checksum6: bool,
     /// DSCP of outer packets.
     pub dscp: Dscp,
+    /// Whether external clients are SNATed to the [`viaduct_ir::gateway_address`].
+    pub snat_to_gateway: bool,
     /// This node's podCIDRs. The first podCIDR of each address family also provides the source
     /// address for ICMP errors.
     pub pod_prefixes: Vec<IpNet>,

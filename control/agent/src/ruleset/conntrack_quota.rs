@@ -5,6 +5,8 @@
 //!
 //! That makes the quota approximate: the first drops occur at about 85 % of it.
 
+use std::net::IpAddr;
+
 use viaduct_nftables::Field::{CtStatus, Random, Saddr};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Set, Table, Value, priority};
 
@@ -48,11 +50,17 @@ pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets
     for family in network.own_addresses().map(Family::of) {
         let exempt = format!("node_overlay_ip{}", family.suffix());
         table.add_set(&*exempt, nodes.overlay_addresses(family));
+        // A gateway address differs from its node's overlay address only in the last bit.
+        let source = match (network.snat_to_gateway, family) {
+            (false, _) => Saddr(family).into(),
+            (true, Family::V4) => Saddr(family).masked(IpAddr::from((!1_u32).to_be_bytes())),
+            (true, Family::V6) => Saddr(family).masked(IpAddr::from((!1_u128).to_be_bytes())),
+        };
         // Only a connection's first packet has an unconfirmed entry.
         let first_packet = Rule::new()
             .is_not(CtStatus.masked(Value::CONFIRMED), Value::CONFIRMED)
             .is_any_of(Saddr(family), of_family(&network.cluster_prefixes, family))
-            .not_in_set(Saddr(family), exempt);
+            .not_in_set(source, exempt);
         let rule = first_packet.then(&over_quota(table, family, table_size));
         rules.push(rule.counter().drop());
     }

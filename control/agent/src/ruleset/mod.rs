@@ -133,6 +133,7 @@ pub(crate) fn build_table(
     notrack::fill(&mut table, network, has_policies);
     let source_nat = SourceNat {
         network,
+        pods: &options.ports,
         overlay: &overlay,
         underlay,
         encrypted_vteps: (options.underlay.encryption.as_ref()).map(|_| options.underlay.addresses),

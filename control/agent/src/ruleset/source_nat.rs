@@ -4,6 +4,7 @@
 //!   (Service or `hostPort`), are SNATed to the node's overlay address. The reply then returns to
 //!   this node's kernel, which can reverse the NAT, rather than to a worker. Local pods' packets
 //!   keep their source if eBPF programs track the connection ([`nat_tracking`]).
+//! - With Cilium's policies, sources that are not the host's get the [`gateway_address`] instead.
 //! - That SNAT runs before other source NAT, such as kube-proxy's at `srcnat`. At equal priority
 //!   the kernel runs the newest chain first, and a reply to the node's underlay IP would bypass the
 //!   tunnel.
@@ -18,13 +19,14 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use viaduct_fib::FAST_PATH_SNAT_PORTS;
-use viaduct_nftables::Field::{CtStatus, Daddr, L4Proto, Mark, Oifname, Saddr, Sport};
+use viaduct_ir::gateway_address;
+use viaduct_nftables::Field::{CtStatus, Daddr, L4Proto, Mark, Oifname, Saddr, SaddrType, Sport};
 use viaduct_nftables::{Chain, Family, Hook, Rule, SourcePort, Table, Value, priority};
 use viaduct_services::ruleset::dnat_matches;
 
 use super::node_sets::node_set;
 use super::{LOOPBACK, antispoof, nat_tracking, of_family};
-use crate::options::{NetworkOptions, UnderlayAddresses};
+use crate::options::{NetworkOptions, PortOptions, UnderlayAddresses};
 
 /// The mark bit with which kube-proxy requests masquerading (`--iptables-masquerade-bit`).
 const KUBE_PROXY_MASQUERADE_BIT: u32 = 1 << 14;
@@ -32,6 +34,7 @@ const KUBE_PROXY_MASQUERADE_BIT: u32 = 1 << 14;
 /// The inputs of the source NAT rules.
 pub(super) struct SourceNat<'a> {
     pub(super) network: &'a NetworkOptions,
+    pub(super) pods: &'a [PortOptions],
     /// The names of the VXLAN devices.
     pub(super) overlay: &'a [Value],
     /// The name of the underlay interface.
@@ -78,6 +81,17 @@ impl SourceNat<'_> {
             .is_any_of(Saddr(family), cluster())
             .is_any_of(Daddr(family), cluster());
         let mut rules = Vec::new();
+        if self.network.snat_to_gateway {
+            let external = into_tunnel.clone().is_not(SaddrType, Value::LOCAL);
+            let mut pods = self.pods.iter().filter(|it| it.network == 0);
+            match gateway_address(&self.network.pod_prefixes, own.is_ipv6()) {
+                Some(to) if !pods.any(|it| it.addresses.contains(&to)) => {
+                    rules.extend(self.snat(external, to, SourcePort::Random));
+                }
+                // The client would pass for this node or for a pod.
+                _ => rules.push(external.counter().drop()),
+            }
+        }
         rules.extend(self.snat(dnated().then(&into_tunnel), own, SourcePort::Random));
         rules.extend(self.snat(into_tunnel, own, SourcePort::Preserved));
         rules.push(dnated().then(&self.keep_pod_source(family)));
@@ -120,7 +134,7 @@ impl SourceNat<'_> {
         rules
     }
 
-    /// Returns the rules that SNAT the packets of `matches` to the overlay address `own`.
+    /// Returns the rules that SNAT the packets of `matches` to this node's address `own`.
     fn snat(&self, matches: Rule, own: IpAddr, port: SourcePort) -> impl Iterator<Item = Rule> {
         let tcp = (self.fast_node_ports).then(|| snat_above_fast_path(&matches, own, port));
         // Replies to the VXLAN port would be dropped as tunnel packets. Above a high port, too few

@@ -35,6 +35,7 @@ pub(crate) fn options(pods: &str, cluster: &str) -> AgentOptions {
             vtep_macs: VtepMacs::both(MacAddr([2, 0, 0, 0, 9, 1])),
             udp_checksum6: false,
             dscp: viaduct_encap::ecn::Dscp::default(),
+            snat_to_gateway: false,
             pod_prefixes: vec![pods.parse().unwrap()],
             cluster_prefixes: vec![cluster.parse().unwrap()],
         }],

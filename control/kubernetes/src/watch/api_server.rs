@@ -52,9 +52,6 @@ const CREDENTIALS_RETRY: Duration = Duration::from_secs(5);
 /// list the policies from the API server.
 const POLICIES_NOT_LISTED: &str = "no NetworkPolicy is enforced: the cache has none, and the policies, Pods \
     or Namespaces could not be listed since the start";
-/// Like [`POLICIES_NOT_LISTED`], for Cilium's policies.
-const CILIUM_NOT_LISTED: &str = "no Cilium policy is enforced: the cache has none, and the policies or \
-    the objects that they refer to could not be listed since the start";
 
 /// Lists and watches the cluster's objects until `state` has no receiver. This is the async form of
 /// [`watch`](crate::watch()). The API requests are counted in `counters`, and the objects are
@@ -318,16 +315,13 @@ async fn publish(
         let last = state.borrow().clone();
         let mut new = last.clone();
         let mut cluster = store.snapshot(&last.cluster);
+        cluster.cilium.is_watched = scope.cilium_policies;
         admission.apply(&mut cluster);
         new.problems = health.problems();
         new.object_problems = store.unreadable();
         // A cache that was written with policies off looks like that of a cluster without any.
         if enforces && last.synced && !new.problems.is_empty() && store.lacks_policies(&cluster) {
             new.problems.push(POLICIES_NOT_LISTED.to_owned());
-        }
-        let lacks_cilium = store.awaits_cilium() && cluster.cilium.policies().next().is_none();
-        if scope.cilium_policies && lacks_cilium && last.synced && !new.problems.is_empty() {
-            new.problems.push(CILIUM_NOT_LISTED.to_owned());
         }
         new.stale_since = (!health.is_healthy()).then(|| last.stale_since.unwrap_or_else(now));
         if store.pending_lists.borrow().is_empty() {

@@ -56,6 +56,8 @@ enum CacheLine {
     CiliumPolicy(ObjectName, Option<CiliumPolicy>),
     CiliumClusterwide(ObjectName, Option<CiliumPolicy>),
     CiliumCidrGroup(String, Option<CidrGroup>),
+    /// Whether the cache has all of Cilium's objects, even if there are none.
+    CiliumWatched(bool),
 }
 
 /// A line of the cache file, in the form used for writing. It holds the name of a [`CacheLine`]
@@ -142,6 +144,7 @@ fn apply_line(line: CacheLine, cluster: &mut Cluster) {
         CacheLine::CiliumPolicy(name, it) => put(&mut cluster.cilium.namespaced, name, it),
         CacheLine::CiliumClusterwide(name, it) => put(&mut cluster.cilium.clusterwide, name, it),
         CacheLine::CiliumCidrGroup(name, it) => put(&mut cluster.cilium.cidr_groups, name, it),
+        CacheLine::CiliumWatched(it) => cluster.cilium.is_watched = it,
     }
 }
 
@@ -284,6 +287,9 @@ fn write_diff(to: &mut impl Write, before: &Cluster, after: &Cluster, at: u64) -
     write_kind_diff(to, "CiliumPolicy", &old.namespaced, &new.namespaced)?;
     write_kind_diff(to, "CiliumClusterwide", &old.clusterwide, &new.clusterwide)?;
     write_kind_diff(to, "CiliumCidrGroup", &old.cidr_groups, &new.cidr_groups)?;
+    if old.is_watched != new.is_watched {
+        write_line(to, &TaggedLine("CiliumWatched", new.is_watched))?;
+    }
     write_line(to, &TaggedLine("At", at))
 }
 

@@ -135,8 +135,8 @@ pub fn watch(
                 // Another version, with other limits, may have written the cache.
                 Admission::default().apply(&mut cluster);
                 sender.send_replace(ClusterState {
+                    synced: cluster.cilium.is_watched || !cilium_policies,
                     cluster: Arc::new(cluster),
-                    synced: true,
                     stale_since: Some(at),
                     ..ClusterState::default()
                 });

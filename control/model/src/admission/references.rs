@@ -130,6 +130,7 @@ impl<'a> Resolver<'a> {
         oversized: &BTreeSet<&str>,
     ) -> BTreeSet<&'a str> {
         let (mut peers, mut omitted) = (Vec::new(), BTreeSet::new());
+        let mut lacks_cidrs = false;
         for reference in &rule.references {
             match reference {
                 Reference::ApiServers => {
@@ -139,6 +140,7 @@ impl<'a> Resolver<'a> {
                     for (name, service) in self.services(reference) {
                         if oversized.contains(&*name.namespace) {
                             omitted.insert(&*name.namespace);
+                            lacks_cidrs |= service.selector.is_empty();
                         } else {
                             peers.extend(self.backends(name, service));
                         }
@@ -153,12 +155,13 @@ impl<'a> Resolver<'a> {
                                 .flatten()
                                 .map(|it| CiliumPeer::cidr(*it, except)),
                         );
-                        if denies && group.cidrs.is_none() {
-                            peers.extend(CiliumPeer::world());
-                        }
+                        lacks_cidrs |= group.cidrs.is_none();
                     }
                 }
             }
+        }
+        if denies && lacks_cidrs {
+            peers.extend(CiliumPeer::world());
         }
         if denies && !omitted.is_empty() {
             let key = NAMESPACE_NAME_LABEL.to_owned();

@@ -74,6 +74,15 @@ pub(crate) struct SubjectCompiler<'a> {
 impl SubjectCompiler<'_> {
     /// Compiles a rule of a NetworkPolicy or ClusterNetworkPolicy.
     pub(crate) fn standard(&mut self, rule: &PolicyRule) -> Vec<RuleMatch> {
+        let mut all = self.peers_and_ports(rule);
+        // The host's addresses are known only if Cilium's policies are on.
+        if self.direction == Direction::Ingress && !self.pods.host.1.is_empty() {
+            self.pods.include_gateways(&mut all);
+        }
+        all
+    }
+
+    fn peers_and_ports(&mut self, rule: &PolicyRule) -> Vec<RuleMatch> {
         let mut compiler = RuleCompiler(self.pods);
         match self.direction {
             Direction::Ingress => compiler.ingress(rule, self.namespace, self.ports),
@@ -140,10 +149,14 @@ impl SubjectCompiler<'_> {
                 CiliumPeer::External(it) => external.push(it.clone()),
                 CiliumPeer::Host => nodes.extend(self.host()),
                 CiliumPeer::RemoteNodes(selector) => {
-                    let set = NodeSet::Except(self.node.to_owned(), selector.clone());
+                    let set =
+                        NodeSet::Except(self.node.to_owned(), selector.clone(), self.direction);
                     nodes.push(PolicyPeers::Pods(self.pods.node_set_key(set)));
                 }
             }
+        }
+        if self.direction == Direction::Ingress {
+            nodes.extend(self.snated_clients(&external, denies));
         }
         let has = |peer| rule.all_peers().any(|it| *it == peer);
         let cluster = [
@@ -155,7 +168,7 @@ impl SubjectCompiler<'_> {
             // The CIDRs also cover the pods that are not known yet.
             standard.extend(self.pods.pod_cidrs.iter().copied().map(block));
         }
-        let mut all = self.standard(&PolicyRule {
+        let mut all = self.peers_and_ports(&PolicyRule {
             peers: rule.peers.is_some().then_some(standard),
             ports: ports.map(<[_]>::to_vec),
         });
@@ -185,6 +198,21 @@ impl SubjectCompiler<'_> {
             }));
         }
         all
+    }
+
+    /// Returns the SNATed external clients that `cidrs` match. Such a client can have any address,
+    /// so every CIDR of its family denies it, and only the whole family allows it.
+    fn snated_clients(&mut self, cidrs: &[RulePeer], denies: bool) -> Vec<PolicyPeers> {
+        let families = [false, true].into_iter().filter(|ipv6| {
+            cidrs.iter().any(|it| match it {
+                RulePeer::Block { prefix, except } if prefix.addr().is_ipv6() == *ipv6 => {
+                    denies || prefix.prefix_len() == 0 && except.is_empty()
+                }
+                _ => false,
+            })
+        });
+        let sets = families.map(|ipv6| self.pods.node_set_key(NodeSet::Gateways { ipv6 }));
+        sets.map(PolicyPeers::Pods).collect()
     }
 
     fn host(&mut self) -> Vec<PolicyPeers> {
