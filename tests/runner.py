@@ -8,6 +8,7 @@ import argparse
 import collections
 import contextlib
 import dataclasses
+import itertools
 import json
 import multiprocessing.connection
 import os
@@ -112,6 +113,45 @@ EXCLUSIVE = (
     "tooling::pktgen::packets_are",
     "tooling::pktgen::through",
 )
+# The features that Debian 12's Linux 6.1 lacks, each with its first kernel and the tests that need
+# it. An older kernel skips these tests. An entry is the start of a name.
+KERNEL_FEATURES = {
+    ("tcx", "6.6"): (
+        "benches/compare/tests/compare::all_systems",
+        "benches/compare/tests/compare::measures_multiple_pods",
+        "datapath::clsact::containers_start_with_filters",
+        "datapath::clsact::restart_switches",
+        "tooling::pktgen::through",
+    ),
+    ("encryption", "6.6"): (
+        "compat::a_manifest_node",
+        "compat::pinned_maps",
+        "encryption::",
+        "golden::json_fields",
+        "matrix::only_the_listed_pairs",
+        "matrix::remaining_pairs",
+        "matrix::subset",
+        "router/src::bpf::tests::the_verifier_accepts_the_encryption",
+        "tunnels::narrow_path::node_port_uploads_pass_with_encryption",
+    ),
+    ("direct server return", "6.6"): (
+        "bgp::interop::",
+        "services::dsr_fragments::",
+        "services::load_balancer::dsr_",
+        "services::mechanisms::explain_names_the_mechanism_that_serves_an_external",
+        "tunnels::narrow_path::node_port_uploads_pass_with_direct",
+    ),
+    ("conntrack kfuncs", "6.6"): (
+        "services::mechanisms::explain_names_the_mechanism_that_serves_a_pod",
+        "services::udp_flows::",
+    ),
+    ("multi-buffer AF_XDP", "6.6"): (
+        "datapath::jumbo::a_worker",
+        "datapath::jumbo::bandwidth_limits",
+        "datapath::jumbo::workers",
+        "datapath::jumbo::xdp",
+    ),
+}
 # Checks that need a build of their own.
 SLOW_CHECKS = ["./dev fuzz 3", "./dev bench counts pipeline"]
 # The arguments of ./dev bench that run each benchmark once, at its smallest size. `all` checks only
@@ -128,7 +168,7 @@ BENCHMARKS = [
     "cluster --many 10",
     "services --rounds 1",
     *("bandwidth", "burst", "cni", "cold", "failover", "gossip", "hooks", "idle", "objects", "pipeline"),
-    *("bgp", "domains", "publication", "update"),
+    *("bgp", "domains", "map", "publication", "update"),
 ]
 SLOW_CHECKS += [f"env VIADUCT_BENCH_SMOKE=1 ./dev bench {it}" for it in BENCHMARKS]
 # Keeps one CPU busy until its standard input is closed, so it cannot outlive the runner.
@@ -305,9 +345,21 @@ def select(tests: list[Test], names: list[str]) -> list[Test]:
 
 def check_lists(tests: list[Test]) -> None:
     """Exits on a stale entry. A renamed test would otherwise silently change its suite or run beside others."""
-    for start in SLOW_TESTS + EXCLUSIVE:
+    for start in itertools.chain(SLOW_TESTS, EXCLUSIVE, *KERNEL_FEATURES.values()):
         if not any(test.name.startswith(start) for test in tests):
             sys.exit(f"tests/runner.py lists {start}, but no test's name starts with that")
+
+
+def version(release: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", release)[:2]]
+
+
+def skip_reason(test: Test) -> str | None:
+    """Returns why the running kernel cannot run a test, or None if it can."""
+    for (feature, since), starts in KERNEL_FEATURES.items():
+        if test.name.startswith(starts) and version(os.uname().release) < version(since):
+            return f"needs Linux {since} for {feature}"
+    return None
 
 
 def variants(tests: list[Test]) -> list[Test]:
@@ -342,13 +394,15 @@ def report(result: Result, show_output: bool) -> None:
         print(f"saved as {os.path.relpath(log.name, ROOT)}\n", flush=True)
 
 
-def summarise(results: list[Result], seconds: float) -> int:
+def summarise(results: list[Result], skipped: int, seconds: float) -> int:
     """Prints the failures and the totals, and saves the time of each test. Returns the exit code."""
     slowest = sorted(results, key=lambda result: -result.seconds)
     rows = [f"{it.seconds:.2f}\t{it.cpu_seconds:.2f}\t{it.test.label}\n" for it in slowest]
     (LOGS / "times.tsv").write_text("seconds\tCPU seconds\ttest\n" + "".join(rows))
     cpu = sum(result.cpu_seconds for result in results)
     print(f"\n{seconds:.0f} s, {cpu:.0f} CPU seconds; per test: {os.path.relpath(LOGS, ROOT)}/times.tsv")
+    if skipped:
+        print(f"{skipped} skipped, because Linux {os.uname().release} is too old; each is listed at the top")
     runs = collections.Counter(result.test for result in results)
     failures = collections.Counter(result.test for result in results if not result.passed)
     for test, count in sorted(failures.items(), key=lambda failure: failure[0].label):
@@ -409,6 +463,10 @@ def main() -> int:
         print(*(test.label for test in tests), sep="\n")
         return 0
     LOGS.mkdir(parents=True, exist_ok=True)
+    skipped = {test: reason for test in tests if (reason := skip_reason(test))}
+    for test, reason in skipped.items():
+        print(f"{'skipped':15}  {test.label}: {reason}", flush=True)
+    tests = [test for test in tests if test not in skipped]
     started, results = time.monotonic(), []
     tests, timeout = shuffled(tests) * given.repeat, float("inf") if given.ignored else given.timeout
     phases = [
@@ -423,7 +481,7 @@ def main() -> int:
                 for result in phase:
                     report(result, given.ignored)
                     results.append(result)
-    return summarise(results, time.monotonic() - started)
+    return summarise(results, len(skipped), time.monotonic() - started)
 
 
 if __name__ == "__main__":

@@ -6,13 +6,11 @@ use serde_json::Value;
 
 use crate::common::{AgentSetup, NodePair, bpftool, run_ok, wait_for};
 
-/// Returns the ID of the first agent's BPF map `name`. The map is found through the agent's pinned
-/// BPF links.
+/// Returns the ID of the first agent's BPF map `name`. The map is found through the agent's
+/// attached programs.
 fn map_id(pair: &NodePair, name: &str) -> String {
-    for path in pair.bed.pinned_links(&pair.agents[0].name) {
-        let link = bpftool(&["link", "show", "pinned", path.to_str().expect("a path")]);
-        let program =
-            link.and_then(|it| bpftool(&["prog", "show", "id", &it["prog_id"].to_string()]));
+    for (_, program) in pair.attachments(0) {
+        let program = bpftool(&["prog", "show", "id", &program]);
         for id in program
             .iter()
             .flat_map(|it| it["map_ids"].as_array().expect("maps"))

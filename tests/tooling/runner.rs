@@ -53,6 +53,7 @@ impl Checkout {
         let tables = r#"
 SLOW_TESTS, EXCLUSIVE, SLOW_CHECKS = ("good",), (), ["echo slow"]
 VARIANTS = {"VIADUCT_TEST_HOOKS=tc": ["overlay"]}
+KERNEL_FEATURES = {}
 if __name__"#;
         let runner = include_str!("../runner.py").replace("\nif __name__", tables);
         fs::write(root.join("tests/runner.py"), runner).expect("the runner");
@@ -75,6 +76,12 @@ if __name__"#;
         );
         script(&root.join("cargo"), &cargo);
         Self(directory)
+    }
+
+    fn edit_runner(&self, from: &str, to: &str) {
+        let runner = self.0.path().join("tests/runner.py");
+        let text = fs::read_to_string(&runner).expect("the runner");
+        fs::write(runner, text.replace(from, to)).expect("the runner");
     }
 
     /// Returns the runner's output and exit code.
@@ -160,12 +167,32 @@ fn a_failed_build_is_a_failure() {
 }
 
 #[test]
-fn a_stale_entry_in_the_lists_of_tests_is_an_error() {
+fn tests_that_need_a_newer_kernel_are_skipped_and_reported() {
+    let [major, minor] = crate::common::kernel_version();
     let checkout = Checkout::new(0);
-    let runner = checkout.0.path().join("tests/runner.py");
-    let text = fs::read_to_string(&runner).expect("the runner");
-    fs::write(runner, text.replace(r#"("good",)"#, r#"("gone",)"#)).expect("the runner");
-    let (output, code) = checkout.run("--list");
-    assert_eq!(code, Some(1), "{output}");
-    assert!(output.contains("lists gone, but no test"), "{output}");
+    // Compared as text, 100 would be less than the running kernel's minor version.
+    let features = format!(
+        "FEATURES = {{('old', '{major}.{minor}'): ('good',), ('new', '{major}.100'): ('bad::',)}}"
+    );
+    checkout.edit_runner("FEATURES = {}", &features);
+    let (output, code) = checkout.run("good bad::asserts");
+    assert_eq!(code, Some(0), "{output}");
+    let reason = format!("bad::asserts: needs Linux {major}.100 for new\n");
+    assert!(output.contains(&reason), "{output}");
+    assert!(output.contains("\n1 skipped, because Linux "), "{output}");
+    assert!(output.ends_with("\n1 passed, 0 failed\n"), "{output}");
+}
+
+#[test]
+fn a_stale_entry_in_the_lists_of_tests_is_an_error() {
+    for (from, to) in [
+        (r#"("good",)"#, r#"("gone",)"#),
+        ("FEATURES = {}", "FEATURES = {('tcx', '6.6'): ('gone',)}"),
+    ] {
+        let checkout = Checkout::new(0);
+        checkout.edit_runner(from, to);
+        let (output, code) = checkout.run("--list");
+        assert_eq!(code, Some(1), "{output}");
+        assert!(output.contains("lists gone, but no test"), "{output}");
+    }
 }
