@@ -132,7 +132,8 @@ pub fn text_response(
     response
 }
 
-async fn accept<F>(
+/// Serves HTTP on a bound listener until the future is dropped.
+pub async fn accept<F>(
     listener: TcpListener,
     handler: impl Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
 ) where

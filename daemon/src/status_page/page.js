@@ -1,26 +1,12 @@
-"use strict";
-// What comes from the node is put in as text, never as HTML: other nodes and the cluster's users have chosen parts of it.
-
 const EVERY = 2000;
 const POLICIES_EVERY = 10000;
 // Entries of a list that are shown until somebody wants all.
 const SHOWN = 8;
 
-const get = (id) => document.getElementById(id);
 const opened = new Set();
 const drawn = new Map();
 let last = null;
 let heard = Date.now();
-
-// An element; what is null is left out.
-function el(name, attributes, ...content) {
-  const element = document.createElement(name);
-  for (const [key, value] of Object.entries(attributes)) {
-    element.setAttribute(key, value);
-  }
-  element.append(...content.flat().filter((it) => it !== null));
-  return element;
-}
 
 // Draws a part anew if it has changed: what somebody has selected there stays selected.
 function draw(id, data, content) {
