@@ -336,6 +336,6 @@ mod tests {
         }
         config.add(&pod("veth-y", "10.244.1.5")).expect("sound");
         let error = config.add(&pod("veth-z", "10.244.1.6")).expect_err("full");
-        assert!(error.to_string().contains("max_ports"), "{error}");
+        assert!(error.to_string().contains("max_pods"), "{error}");
     }
 }

@@ -5,12 +5,14 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use ipnet::IpNet;
+use serde::Deserialize;
 use toml::Spanned;
+use toml::de::{DeTable, Deserializer};
 
 use crate::error::{ConfigError, ConfigErrors};
 use crate::model::Config;
 use crate::source::{ErrorCollector, SourceFile};
-use crate::{hint, raw, validate};
+use crate::{aliases, hint, raw, validate};
 
 /// The maximum size of a configuration file in bytes (16 MiB).
 pub const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -117,10 +119,14 @@ fn parse(
     defaults: &HostDefaults,
     cluster: &[IpNet],
 ) -> Result<Config, ConfigErrors> {
-    let mut root: raw::Root = toml::from_str(text).map_err(|error| {
+    let locate = |error: toml::de::Error| {
         let offset = error.span().map_or(0, |span| span.start);
         source.error(offset, hint::explain(error.message()))
-    })?;
+    };
+    let mut document = DeTable::parse(text).map_err(locate)?;
+    let mut problems = ErrorCollector::new(source);
+    aliases::resolve(document.get_mut(), &mut problems);
+    let mut root = raw::Root::deserialize(Deserializer::from(document)).map_err(locate)?;
     defaults.apply_to(&mut root);
     if let Some(network) = root.networks.first_mut().filter(|_| !cluster.is_empty()) {
         let at = network.span();
@@ -130,7 +136,6 @@ fn parse(
         let list = Spanned::new(at.clone(), texts.collect());
         network.as_mut().cluster_prefixes.get_or_insert(list);
     }
-    let mut problems = ErrorCollector::new(source);
     let config = validate::config(&root, source.file(), &mut problems);
     let errors = problems.into_errors();
     if errors.is_empty() {

@@ -19,7 +19,7 @@ pub(crate) struct Root {
     #[serde(default)]
     pub(crate) workers: Workers,
     #[serde(default)]
-    pub(crate) hooks: Hooks,
+    pub(crate) ebpf: Ebpf,
     #[serde(default)]
     pub(crate) flows: Flows,
     pub(crate) ipfix: Option<Spanned<Ipfix>>,
@@ -28,7 +28,7 @@ pub(crate) struct Root {
     #[serde(default)]
     pub(crate) runtime: Runtime,
     #[serde(default)]
-    pub(crate) slow_path: SlowPath,
+    pub(crate) kernel_fallback: KernelFallback,
     pub(crate) encryption: Option<Spanned<Encryption>>,
     pub(crate) gossip: Option<Spanned<Gossip>>,
     pub(crate) kubernetes: Option<Spanned<Kubernetes>>,
@@ -77,18 +77,18 @@ pub(crate) struct Workers {
     pub(crate) count: Option<Number>,
     pub(crate) cpus: Option<List<i64>>,
     pub(crate) polling: Option<Text>,
-    pub(crate) gather_us: Option<Number>,
-    pub(crate) max_ports: Option<Number>,
+    pub(crate) batch_delay_us: Option<Number>,
+    pub(crate) max_pods: Option<Number>,
     pub(crate) flow_cache: Option<Number>,
     pub(crate) heartbeat_timeout_ms: Option<Number>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-pub(crate) struct Hooks {
+pub(crate) struct Ebpf {
     pub(crate) pods: Option<Text>,
     pub(crate) tc: Option<Text>,
-    pub(crate) settled: Option<bool>,
+    pub(crate) fast_path: Option<bool>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -122,7 +122,7 @@ pub(crate) struct Runtime {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-pub(crate) struct SlowPath {
+pub(crate) struct KernelFallback {
     pub(crate) enabled: Option<bool>,
     pub(crate) device: Option<Text>,
     pub(crate) device6: Option<Text>,
@@ -159,8 +159,8 @@ pub(crate) struct Gossip {
     pub(crate) port: Option<Number>,
     pub(crate) state: Option<Text>,
     pub(crate) trust: Option<Text>,
-    pub(crate) authority: Option<Text>,
-    pub(crate) authority_key: Option<Text>,
+    pub(crate) ca_public_key: Option<Text>,
+    pub(crate) ca_key_file: Option<Text>,
     pub(crate) certificate: Option<Text>,
     pub(crate) allowed_prefixes: Option<List<String>>,
     pub(crate) allowed_addresses: Option<List<String>>,
@@ -190,7 +190,7 @@ pub(crate) struct Kubernetes {
     pub(crate) state: Option<Text>,
     pub(crate) flannel: Option<Spanned<bool>>,
     pub(crate) services: Option<Spanned<bool>>,
-    pub(crate) services_at_connect: Option<Spanned<bool>>,
+    pub(crate) socket_lb: Option<Spanned<bool>>,
     pub(crate) socket_lb_host_only: Option<Spanned<bool>>,
     pub(crate) balancing: Option<Text>,
     pub(crate) forwarding: Option<Text>,

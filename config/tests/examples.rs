@@ -89,7 +89,7 @@ fn the_example_values_of_the_reference_are_valid() {
                 "vtep_mac = \"02:00",
                 "manifests",
                 "service_prefixes",
-                "authority_key",
+                "ca_key_file",
                 "namespace = ",
                 "labels = { app = \"web\" }",
             ];

@@ -93,7 +93,7 @@ admissionPolicy:
 # Further keys of the configuration file, by table. An example:
 #   config:
 #     kubernetes: {forwarding: dsr}
-#     slow_path: {masquerade_exempt: [172.16.0.0/12]}
+#     kernel_fallback: {masquerade_exempt: [172.16.0.0/12]}
 # The first entry of `networks` adds to the default network.
 config: {}
 

@@ -66,6 +66,9 @@ REJECTED = {
     f"{LOAD_BALANCER},{BGP},bgp.password=secret": "password",
     f"{LOAD_BALANCER},{BGP},bgp.peerAddress=router": "peerAddress",
     "bgp.advertisements[0].podCIDRs=true": "needs a peer",
+    "config.hooks.settled=true,config.ebpf.fast_path=false": "config.ebpf.fast_path and config.hooks.settled",
+    "config.workers.max_ports=1,config.workers.max_pods=2": "config.workers.max_pods and config.workers.max_ports",
+    "config.kernel_fallback.masquerade=false": "set masquerade.enabled",
     "encryption.mode=strict": "mode",
     "config.encryption.port=51820": "needs encryption.enabled",
 }
@@ -273,6 +276,30 @@ def config_passes_through():
     return differences(wanted, {name: config.get(name) for name in wanted})
 
 
+def old_names_are_rendered():
+    """Checks that the new names, alone or with the old ones, give the file that an older agent reads."""
+    pairs = {
+        "hooks.settled=false": "ebpf.fast_path=false",
+        "slow_path.on_exit=kernel": "kernel_fallback.on_exit=kernel",
+        "workers.max_ports=9": "workers.max_pods=9",
+        "workers.gather_us=0": "workers.batch_delay_us=0",
+        "kubernetes.services_at_connect=false": "kubernetes.socket_lb=false",
+        "containers.unknown_pods=open": "containers.unknown_pods=allow",
+        "gossip.trust=authority": "gossip.trust=ca",
+        "gossip.authority_key=/key": "gossip.ca_key_file=/key",
+    }
+
+    def rendered(*keys):
+        settings = ("gossip.enabled=true,prepareUninstall=true", *(f"config.{it}" for it in keys))
+        return tomllib.loads(configuration(render(*settings)))
+
+    old = rendered(*pairs)
+    wrong = differences([{"settled": False}, "/key"], [old.get("hooks"), old["gossip"]["authority_key"]])
+    for others in ([], pairs, ["hooks.settled=null", "gossip.authority_key=null"]):
+        wrong += differences(old, rendered(*others, *pairs.values()))
+    return wrong
+
+
 def migration_values_are_valid(objects="migration_settings.yaml", *settings):
     """Pastes the values that `check --migrate` prints into the chart, and checks with the result."""
     check = [viaduct.built() / "viaduct", "check", "--migrate", viaduct.ROOT / "tests" / objects]
@@ -350,6 +377,7 @@ def check():
         "the chart rejects bad values": rejects_bad_values(),
         "the agent accepts each platform's configuration": configurations_are_valid(),
         "configuration keys pass through the chart": config_passes_through(),
+        "the chart accepts both names, and renders the old ones": old_names_are_rendered(),
         "the values of the migration check resolve its findings": migration_values_are_valid(),
         "ingress.compatibility is rendered only if set": compatibility_is_optional(),
         "policies.domains is rendered only if set": domain_settings_are_optional(),

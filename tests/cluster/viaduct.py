@@ -120,9 +120,15 @@ def provide(cluster, version=TODAY):
         gossip(cluster, version)
 
 
+def with_old_names(setting):
+    """Rewrites `table.key=value` with the old table and key, which deploy/viaduct.toml uses."""
+    old = dict(re.findall(r"^(\S+): (\S+)$", (ROOT / "deploy/chart/old-names.yaml").read_text(), re.MULTILINE))
+    return re.sub(r"^(\w+)\.(\w+)", lambda it: f"{old.get(it[1], it[1])}.{old.get(it[0], it[2])}", setting)
+
+
 def choose(cluster, setting, version):
     """Puts a setting, `table.key=value`, into the cluster's copy of the configuration."""
-    said = re.fullmatch(r"(\w+)\.(\w+=.+)", setting)
+    said = re.fullmatch(r"(\w+)\.(\w+=.+)", with_old_names(setting))
     if not said:
         raise Failure(f"{setting!r} is not of the form TABLE.KEY=VALUE")
     path = cluster.folder / version.name / "viaduct.toml"

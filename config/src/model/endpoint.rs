@@ -67,7 +67,7 @@ pub struct Endpoint {
     /// The limit on traffic to the pod, or `None` if unlimited.
     pub ingress: Option<RateConfig>,
     /// Where the eBPF program attaches to the pod's interface, at XDP or at tc. If `None`,
-    /// `hooks.pods` applies. A pod with a rate limit always uses [`Hook::Xdp`].
+    /// `ebpf.pods` applies. A pod with a rate limit always uses [`Hook::Xdp`].
     pub attach: Option<Hook>,
     /// The pod's namespace and labels, by which network policies select the pod. If `None`, the
     /// namespace and labels come from the Kubernetes Pod object, if one exists.

@@ -72,7 +72,7 @@ fn conflicts(config: &Config) -> impl Iterator<Item = &'static str> {
         ),
         (
             !config.slow_path.enabled,
-            "needs the kernel fallback's routes, but slow_path.enabled is false",
+            "needs the kernel fallback's routes, but kernel_fallback.enabled is false",
         ),
         (
             networks().any(|it| it.dscp > Some(0)),

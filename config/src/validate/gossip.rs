@@ -81,46 +81,46 @@ fn trust(
     problems: &mut ErrorCollector<'_>,
 ) -> GossipTrust {
     let words = [
-        ("authority", TrustKeyword::Authority),
+        ("ca", TrustKeyword::Authority),
         ("configured", TrustKeyword::Configured),
-        ("first-sight", TrustKeyword::FirstSight),
+        ("tofu", TrustKeyword::FirstSight),
     ];
     if raw.trust.is_none() {
         // There is no default, so that the weakest mode is always an explicit choice.
-        let example = "trust = \"authority\" (or \"configured\"; or \"first-sight\", which trusts the first \
+        let example = "trust = \"ca\" (or \"configured\"; or \"tofu\", which trusts the first \
              node to claim a name)";
         report_missing(at, example, problems);
     }
     let word = choice(raw.trust.as_ref(), "trust", &words, problems);
     if word != TrustKeyword::Authority {
-        let needless = [&raw.authority, &raw.authority_key, &raw.certificate];
+        let needless = [&raw.ca_public_key, &raw.ca_key_file, &raw.certificate];
         for text in needless.into_iter().flatten() {
-            let message = "this is for trust = \"authority\" only; remove it, or change `trust`";
+            let message = "this is for trust = \"ca\" only; remove it, or change `trust`";
             problems.report(&text.span(), message.to_owned());
         }
     }
     match word {
         TrustKeyword::FirstSight => GossipTrust::FirstSight,
         TrustKeyword::Configured => GossipTrust::Configured,
-        TrustKeyword::Authority if raw.authority_key.is_some() => {
-            for text in [&raw.authority, &raw.certificate].into_iter().flatten() {
-                let message = "a node with `authority_key` signs its own certificate; remove this, or \
-                     `authority_key`";
+        TrustKeyword::Authority if raw.ca_key_file.is_some() => {
+            for text in [&raw.ca_public_key, &raw.certificate].into_iter().flatten() {
+                let message = "a node with `ca_key_file` signs its own certificate; remove this, or \
+                     `ca_key_file`";
                 problems.report(&text.span(), message.to_owned());
             }
             GossipTrust::SharedAuthority {
-                key_file: absolute_path(raw.authority_key.as_ref(), PathBuf::from("/"), problems),
+                key_file: absolute_path(raw.ca_key_file.as_ref(), PathBuf::from("/"), problems),
             }
         }
         TrustKeyword::Authority => {
-            if raw.authority.is_none() {
-                let example = "authority = \"<64 hexadecimal digits>\" (or authority_key = \"<file>\", so \
+            if raw.ca_public_key.is_none() {
+                let example = "ca_public_key = \"<64 hexadecimal digits>\" (or ca_key_file = \"<file>\", so \
                      each node signs its own certificate)";
                 report_missing(at, example, problems);
             }
             let usual = state.join(format!("{node}.cert"));
             GossipTrust::Authority {
-                key: parse_public_key(raw.authority.as_ref(), problems).unwrap_or_default(),
+                key: parse_public_key(raw.ca_public_key.as_ref(), problems).unwrap_or_default(),
                 certificate: absolute_path(raw.certificate.as_ref(), usual, problems),
             }
         }
@@ -135,7 +135,7 @@ fn parse_public_key(text: Option<&Text>, problems: &mut ErrorCollector<'_>) -> O
     if key.is_none() {
         let message = format!(
             "{:?} is not a public key: use the 64 hexadecimal digits that `viaduct identity` or \
-             `viaduct authority new` prints",
+             `viaduct ca new` prints",
             text.get_ref()
         );
         problems.report(&text.span(), message);

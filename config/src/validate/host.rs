@@ -1,5 +1,5 @@
-//! Validates the tables about the node itself: `[node]`, `[underlay]`, `[hooks]`, `[containers]`,
-//! `[workers]`, `[runtime]` and `[slow_path]`.
+//! Validates the tables about the node itself: `[node]`, `[underlay]`, `[ebpf]`, `[containers]`,
+//! `[workers]`, `[runtime]` and `[kernel_fallback]`.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use crate::model::{
     UnknownPodPolicy, WorkersConfig, XdpMode,
 };
 use crate::raw::{
-    Containers, Hooks, List, Node, Number, Runtime, SlowPath, Text, Underlay, Workers,
+    Containers, Ebpf, KernelFallback, List, Node, Number, Runtime, Text, Underlay, Workers,
 };
 use crate::source::ErrorCollector;
 
@@ -143,7 +143,7 @@ pub(super) fn check_routing(
         ),
         (
             !hooks.settled,
-            "needs the fast path, but hooks.settled is false",
+            "needs the fast path, but ebpf.fast_path is false",
         ),
         (
             network.is_some_and(|it| it.dscp > Some(0)),
@@ -240,25 +240,25 @@ fn parse_local_address(
     None
 }
 
-/// The keywords that the configuration keys `attach` and `hooks.pods` accept, each with the
+/// The keywords that the configuration keys `attach` and `ebpf.pods` accept, each with the
 /// attachment point that it selects.
 pub(super) const ATTACH: [(&str, Option<Hook>); 2] =
     [("tc", Some(Hook::Tc)), ("xsk", Some(Hook::Xdp))];
 
 const UNKNOWN_PODS: [(&str, UnknownPodPolicy); 3] = [
-    ("closed", UnknownPodPolicy::Closed),
-    ("open", UnknownPodPolicy::Open),
-    ("refused", UnknownPodPolicy::Refused),
+    ("deny", UnknownPodPolicy::Closed),
+    ("allow", UnknownPodPolicy::Open),
+    ("fail", UnknownPodPolicy::Refused),
 ];
 
 const TC: [(&str, TcAttachMode); 2] =
     [("tcx", TcAttachMode::Tcx), ("clsact", TcAttachMode::Clsact)];
 
-pub(super) fn hooks(raw: &Hooks, problems: &mut ErrorCollector<'_>) -> HooksConfig {
+pub(super) fn hooks(raw: &Ebpf, problems: &mut ErrorCollector<'_>) -> HooksConfig {
     HooksConfig {
         pods: choice(raw.pods.as_ref(), "pods", &ATTACH, problems),
         tc: choice(raw.tc.as_ref(), "tc", &TC, problems),
-        settled: raw.settled.unwrap_or(true),
+        settled: raw.fast_path.unwrap_or(true),
     }
 }
 
@@ -296,7 +296,12 @@ pub(super) fn workers(raw: &Workers, problems: &mut ErrorCollector<'_>) -> Worke
         &(100..=60_000),
         problems,
     );
-    let gather = number(raw.gather_us.as_ref(), "gather_us", &(0..=1000), problems);
+    let gather = number(
+        raw.batch_delay_us.as_ref(),
+        "batch_delay_us",
+        &(0..=1000),
+        problems,
+    );
     WorkersConfig {
         count: count.unwrap_or(1),
         cpus: raw.cpus.as_ref().map(|list| cpus(list, count, problems)),
@@ -310,8 +315,7 @@ pub(super) fn workers(raw: &Workers, problems: &mut ErrorCollector<'_>) -> Worke
             problems,
         ),
         gather: Duration::from_micros(gather.unwrap_or(25)),
-        max_ports: number(raw.max_ports.as_ref(), "max_ports", &(1..=1024), problems)
-            .unwrap_or(110),
+        max_ports: number(raw.max_pods.as_ref(), "max_pods", &(1..=1024), problems).unwrap_or(110),
         flow_cache: number(
             raw.flow_cache.as_ref(),
             "flow_cache",
@@ -368,7 +372,7 @@ pub(super) fn runtime(
 }
 
 pub(super) fn slow_path(
-    raw: &SlowPath,
+    raw: &KernelFallback,
     vni: u32,
     problems: &mut ErrorCollector<'_>,
 ) -> SlowPathConfig {
@@ -398,7 +402,7 @@ pub(super) fn slow_path(
     }
 }
 
-fn parse_masquerade_exempt(raw: &SlowPath, problems: &mut ErrorCollector<'_>) -> Vec<IpNet> {
+fn parse_masquerade_exempt(raw: &KernelFallback, problems: &mut ErrorCollector<'_>) -> Vec<IpNet> {
     let Some(list) = &raw.masquerade_exempt else {
         return Vec::new();
     };

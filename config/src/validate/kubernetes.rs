@@ -61,11 +61,11 @@ pub(super) fn services(
     };
     let wanted = raw.services.as_ref().is_some_and(|it| *it.get_ref());
     if let Some(configured) = raw.services.as_ref().filter(|_| wanted && !kernel_fallback) {
-        let message = "Services need the kernel fallback, but `slow_path.enabled` is false; remove one of \
+        let message = "Services need the kernel fallback, but `kernel_fallback.enabled` is false; remove one of \
              the two";
         problems.report(&configured.span(), message.to_owned());
     }
-    let at_connect = raw.services_at_connect.as_ref();
+    let at_connect = raw.socket_lb.as_ref();
     (wanted, wanted && at_connect.is_none_or(|it| *it.get_ref()))
 }
 
@@ -139,7 +139,7 @@ pub(super) fn host_only(
     let enabled = configured.filter(|it| *it.get_ref());
     if let Some(enabled) = enabled.filter(|_| !at_connect) {
         let message = "`socket_lb_host_only` needs socket load balancing; set `services = true`, \
-             and do not set `services_at_connect = false`";
+             and do not set `socket_lb = false`";
         problems.report(&enabled.span(), message.to_owned());
     }
     enabled.is_some()
@@ -155,7 +155,7 @@ pub(super) fn fast_node_ports(
     let enabled = configured.filter(|it| *it.get_ref());
     if let Some(enabled) = enabled.filter(|_| !is_possible) {
         let message = "`fast_node_ports` needs Services and the fast path; set `services = true`, \
-             and set neither `hooks.settled = false` nor `underlay.hook = \"xdp\"`";
+             and set neither `ebpf.fast_path = false` nor `underlay.hook = \"xdp\"`";
         problems.report(&enabled.span(), message.to_owned());
     }
     enabled.is_some()
@@ -179,7 +179,7 @@ pub(super) fn balancing(
         configured.filter(|_| balancing == BalancingAlgorithm::LeastConnections && !at_connect)
     {
         let message = "least-connections needs socket load balancing; set `services = true`, and do not set \
-             `services_at_connect = false`";
+             `socket_lb = false`";
         problems.report(&configured.span(), message.to_owned());
     }
     balancing
@@ -227,7 +227,7 @@ pub(super) fn policies(
 ) -> bool {
     let configured = raw.and_then(|raw| raw.get_ref().policies.as_ref());
     if let Some(configured) = configured.filter(|it| *it.get_ref() && !kernel_fallback) {
-        let message = "network policies need the kernel fallback, but `slow_path.enabled` is false; remove \
+        let message = "network policies need the kernel fallback, but `kernel_fallback.enabled` is false; remove \
              one of the two";
         problems.report(&configured.span(), message.to_owned());
     }

@@ -48,7 +48,7 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
     let node = host::node(root.node.as_ref(), problems);
     let underlay = host::underlay(root.underlay.as_ref(), root.kubernetes.is_some(), problems);
     let workers = host::workers(&root.workers, problems);
-    let hooks = host::hooks(&root.hooks, problems);
+    let hooks = host::hooks(&root.ebpf, problems);
     let (flows, ipfix) = flows::flows(&root.flows, root.ipfix.as_ref(), problems);
     let containers = host::containers(&root.containers, problems);
     let runtime = host::runtime(&root.runtime, &node.name, problems);
@@ -67,7 +67,7 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
         problems,
     );
     let vni = networks.first().map_or(0, |checked| checked.network.vni);
-    let slow_path = host::slow_path(&root.slow_path, vni, problems);
+    let slow_path = host::slow_path(&root.kernel_fallback, vni, problems);
     let host = pods::NodeSettings {
         underlay: &underlay,
         hooks: &hooks,

@@ -137,7 +137,7 @@ fn existing_pods<'a>(
     let max_pods = config.workers.max_ports;
     if config.pods.len() >= max_pods {
         let message = format!(
-            "the workers.max_ports limit of {max_pods} pods is reached; raise max_ports, or \
+            "the workers.max_pods limit of {max_pods} pods is reached; raise max_pods, or \
              remove a pod"
         );
         problems.report(at, message);
@@ -162,7 +162,7 @@ pub(super) fn pods(
 ) -> Vec<Endpoint> {
     if let Some(first_too_many) = raw.get(max_ports) {
         let message = format!(
-            "{} pods where workers.max_ports allows {max_ports}; raise max_ports, or remove pods from here on",
+            "{} pods where workers.max_pods allows {max_ports}; raise max_pods, or remove pods from here on",
             raw.len()
         );
         problems.report(&first_too_many.span(), message);
@@ -276,8 +276,8 @@ fn check_tc(
     }
     let xdp = Some(Hook::Xdp);
     if host.hooks.pods == xdp && host.underlay.hook == xdp {
-        let message = "neither hooks.pods nor underlay.hook is \"tc\", so the workers have no upcall veths \
-             for tc programs; set hooks.pods = \"tc\", and attach = \"xsk\" for the other pods";
+        let message = "neither ebpf.pods nor underlay.hook is \"tc\", so the workers have no upcall veths \
+             for tc programs; set ebpf.pods = \"tc\", and attach = \"xsk\" for the other pods";
         problems.report(at, message.into());
     }
 }

@@ -52,7 +52,7 @@ fn settings_that_cannot_be_encrypted_are_refused() {
         (
             "[runtime]",
             "[slow_path]\nenabled = false\n[runtime]",
-            "slow_path",
+            "kernel_fallback",
         ),
         ("vni = 2", "vni = 2\ndscp = '10'", "dscp"),
         ("vni = 2", "vni = 16777214", "reserves the VNI"),

@@ -52,16 +52,16 @@ fn trust_mode_is_required_and_validated() {
     assert!(gossip_errors("port = 1").contains("`trust` is missing"));
     assert!(gossip_errors("trust = 'all'").contains("all"));
     let missing = gossip_errors("trust = 'authority'");
-    assert!(missing.contains("`authority` is missing"), "{missing}");
+    assert!(missing.contains("`ca_public_key` is missing"), "{missing}");
     let needless = gossip_errors("trust = 'configured'\nauthority = '00'");
     assert!(
-        needless.contains("is for trust = \"authority\" only"),
+        needless.contains("is for trust = \"ca\" only"),
         "{needless}"
     );
     let key = gossip_errors("trust = 'authority'\nauthority = '00'");
     assert!(key.contains("\"00\" is not a public key"), "{key}");
     let both = gossip_errors("trust = 'authority'\nauthority = '00'\nauthority_key = '/key'");
-    assert!(both.contains("remove this, or `authority_key`"), "{both}");
+    assert!(both.contains("remove this, or `ca_key_file`"), "{both}");
     let relative = gossip_errors("trust = 'authority'\nauthority_key = 'key'");
     assert!(relative.contains("\"key\""), "{relative}");
     let nodes = gossip_errors(

@@ -24,7 +24,7 @@ fn syntax_keys_and_types() {
             "Interfaces",
             &["unknown key `Interfaces`", "did you mean `interface`?"],
         ),
-        MistakeCase(9, "max_ports", "max-ports", &["did you mean `max_ports`?"]),
+        MistakeCase(9, "max_ports", "max-ports", &["did you mean `max_pods`?"]),
         MistakeCase(
             9,
             "max_ports",
@@ -184,9 +184,9 @@ fn workers_and_runtime() {
             8,
             "cpus = [0, 1]",
             "gather_us = 1001",
-            &["`gather_us`", "0 to 1000"],
+            &["`batch_delay_us`", "0 to 1000"],
         ),
-        MistakeCase(9, "3", "1025", &["`max_ports`", "1 to 1024"]),
+        MistakeCase(9, "3", "1025", &["`max_pods`", "1 to 1024"]),
         MistakeCase(
             9,
             "max_ports = 3",

@@ -1,6 +1,7 @@
 //! Tests that each configuration mistake causes one error, on the right line and with a helpful
 //! message.
 
+mod aliases;
 mod bgp;
 mod dns;
 mod domains;

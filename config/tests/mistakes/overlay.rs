@@ -264,7 +264,7 @@ fn routes() {
     ]);
 }
 
-/// Checks that a pod can set `attach = "tc"` only if `hooks.pods` or `underlay.hook` also selects
+/// Checks that a pod can set `attach = "tc"` only if `ebpf.pods` or `underlay.hook` also selects
 /// tc. A tc program passes packets to the userspace workers through dedicated veth pairs (upcall
 /// veths), which exist only if one of those keys selects tc.
 #[test]
@@ -274,7 +274,7 @@ fn tc_attach_requires_upcall_veths() {
     let text = text.replacen("mac = \"0a:00:00:00:00:01\"", "attach = \"tc\"", 1);
     let errors = super::errors(&text).to_string();
     assert!(
-        errors.contains("neither hooks.pods nor underlay.hook"),
+        errors.contains("neither ebpf.pods nor underlay.hook"),
         "{errors}"
     );
     assert!(errors.contains("test.toml:32:"), "{errors}");

@@ -33,7 +33,7 @@ fn errors_that_involve_several_lines() {
         (
             replace_in_line(9, "3", "1"),
             30,
-            "2 pods where workers.max_ports allows 1",
+            "2 pods where workers.max_pods allows 1",
         ),
         (replace_in_line(7, "2", "3"), 8, "2 CPUs for 3 workers"),
         (
@@ -123,10 +123,7 @@ fn least_connections_requires_socket_load_balancing() {
     assert_eq!(config.balancing, BalancingAlgorithm::LeastConnections);
     for more in ["", "services = true\nservices_at_connect = false"] {
         let all = errors(&with(more)).to_string();
-        assert!(
-            all.contains("do not set `services_at_connect = false`"),
-            "{all}"
-        );
+        assert!(all.contains("do not set `socket_lb = false`"), "{all}");
     }
 }
 

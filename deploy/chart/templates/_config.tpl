@@ -70,16 +70,31 @@
   "ingress.compatibility" "ingress.compatibility"
   "ingress.gateway_api" "gatewayAPI.enabled"
 }}
-{{- range $name, $table := omit $values.config "networks" }}
+{{- /* `config` accepts both names. The file gets the old ones, which an older agent can read. */}}
+{{- $oldNames := .Files.Get "old-names.yaml" | fromYaml }}
+{{- $newNames := dict }}
+{{- range $new, $old := $oldNames }}{{ $_ := set $newNames $old $new }}{{ end }}
+{{- $spellings := dict }}
+{{- range $givenName, $table := omit $values.config "networks" }}
+  {{- $name := get $oldNames $givenName | default $givenName }}
   {{- if not (hasKey $tables $name) }}
     {{- with get $switches $name }}{{ fail (printf "config.%s needs %s.enabled=true" $name .) }}{{ end }}
     {{- $_ := set $tables $name dict }}
   {{- end }}
-  {{- range $key, $value := $table }}
-    {{- with get $reserved (printf "%s.%s" $name $key) }}
-      {{- fail (printf "set %s instead of config.%s.%s" . $name $key) }}
+  {{- range $givenKey, $value := $table }}
+    {{- $spelling := printf "config.%s.%s" $givenName $givenKey }}
+    {{- $newPath := printf "%s.%s" (get $newNames $name | default $name) $givenKey }}
+    {{- $key := get $oldNames $newPath | default $givenKey }}
+    {{- $path := printf "%s.%s" $name $key }}
+    {{- with get $oldNames (printf "%s.%v" $newPath $value) }}{{ $value = . }}{{ end }}
+    {{- with get $reserved $path }}{{ fail (printf "set %s instead of %s" . $spelling) }}{{ end }}
+    {{- $isSet := not (kindIs "invalid" $value) }}
+    {{- if not (hasKey $spellings $path) }}
+      {{- $_ := set (get $tables $name) $key $value }}
+      {{- if $isSet }}{{ $_ := set $spellings $path $spelling }}{{ end }}
+    {{- else if and $isSet (ne (toJson $value) (toJson (index $tables $name $key))) }}
+      {{- fail (printf "%s and %s are the same setting, with different values; remove one, or set it to null" (get $spellings $path) $spelling) }}
     {{- end }}
-    {{- $_ := set (get $tables $name) $key $value }}
   {{- end }}
 {{- end }}
 {{- if $values.prepareUninstall }}{{ $_ := set $tables.slow_path "on_exit" "remove" }}{{ end }}

@@ -1,7 +1,7 @@
 {{- if and .Values.ingress.enabled (not .Values.prepareUninstall) }}
 {{- /* The proxy is in the pod network. It uses the `kubernetes` Service, because `apiServers` may
 name a port on the node's loopback interface. */}}
-{{- $config := include "viaduct.config" (dict "Values" (omit .Values "apiServers" "bgp")) | trim }}
+{{- $config := include "viaduct.config" (dict "Files" .Files "Values" (omit .Values "apiServers" "bgp")) | trim }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
