@@ -130,3 +130,37 @@ fn repository_manifests_are_valid() {
     }
     assert_eq!(found, [""; 0]);
 }
+
+#[test]
+fn skipped_files_and_quoted_target_ports_are_only_warnings() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    bed.manifest("policy.txt", POLICY);
+    bed.manifest(
+        "service.yaml",
+        &SERVICE.replace("80", "80, targetPort: '8080'"),
+    );
+    let more = format!(
+        "[kubernetes]\nmanifests = \"{}\"\nservices = true\nservice_prefixes = [\"10.96.0.0/16\"]\n",
+        bed.manifests().display()
+    );
+    let setup = AgentSetup {
+        more: &more,
+        ..AgentSetup::default()
+    };
+    let agent = bed.agent_with(&node, &[], &[], &setup);
+    let mut check = node.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
+    let check = check
+        .args(["check", "--config"])
+        .arg(&agent.file)
+        .output()
+        .expect("viaduct runs");
+    let check = (
+        check.status.success(),
+        String::from_utf8_lossy(&check.stdout).into_owned(),
+    );
+    for (succeeded, output) in [agent.command("status"), agent.command("doctor"), check] {
+        let has_both = output.contains("policy.txt") && output.contains("targetPort");
+        assert!(succeeded && has_both, "{output}");
+    }
+}

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use viaduct_api::doctor::{Diagnosis, PathReport, PathState};
-use viaduct_model::NotEnforced;
+use viaduct_kubernetes::is_warning_effect;
 
 use super::table::{Column, cell, optional, table, write_labeled};
 
@@ -27,7 +27,7 @@ pub(crate) fn doctor_text(report: &Diagnosis) -> String {
     write_path_fixes(&mut out, report.paths.iter());
     for problem in &report.problems {
         out.push('\n');
-        let is_warning = problem.effect.as_deref() == Some(NotEnforced::EFFECT);
+        let is_warning = problem.effect.as_deref().is_some_and(is_warning_effect);
         let title = if is_warning { "warning" } else { "problem" };
         write_labeled(&mut out, title, &problem.text);
         if let Some(fix) = &problem.fix {
@@ -82,7 +82,7 @@ fn summary(report: &Diagnosis) -> String {
     }
     if paths.is_empty() && total == 0 && report.ready.is_some() {
         out += "No path was tested: there are no other nodes, or the kernel fallback is disabled \
-             (slow_path.enabled = false).\n";
+             (kernel_fallback.enabled = false).\n";
     }
     if report.unresolved_routes > 0 {
         let count = report.unresolved_routes;

@@ -37,7 +37,7 @@ pub use client::servers::ApiServerConfig;
 pub use inventory::{inventory_of_cluster, inventory_of_path};
 pub use manifests::{
     Inventory, ListedObject, ManifestCheck, ManifestConsumer, ManifestDirectory, Manifests,
-    decode_manifest,
+    decode_manifest, is_warning_effect,
 };
 pub use state::ClusterState;
 pub use status::desired::{

@@ -27,7 +27,7 @@ use viaduct_api::routes::Routes;
 use viaduct_api::status::Status;
 use viaduct_encap::Vni;
 use viaduct_fib::FibReaderFactory;
-use viaduct_model::NotEnforced;
+use viaduct_kubernetes::is_warning_effect;
 
 pub use self::bisect::largest_delivered;
 use self::datapaths::DatapathReachability;
@@ -104,7 +104,7 @@ pub(crate) fn diagnose(
     // Policies may be off on purpose, so an unenforced one is only a warning.
     let only_warnings = problems
         .iter()
-        .all(|it| it.effect.as_deref() == Some(NotEnforced::EFFECT));
+        .all(|it| it.effect.as_deref().is_some_and(is_warning_effect));
     let paths_work = paths.iter().all(|it| it.state == PathState::Ok);
     Diagnosis {
         node: status.node.clone(),

@@ -1,12 +1,12 @@
-//! Warnings about network policies that this node would not enforce, and about oversized objects.
+//! Warnings about network policies that this node would not enforce, and about manifest files.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use viaduct_config::{Config, KubernetesConfig};
 use viaduct_kubernetes::{
-    ApiServerConfig, ClusterState, DesiredStatus, ObjectSource, WatchOptions, list_policies,
-    policy_warnings, watch,
+    ApiServerConfig, ClusterState, DesiredStatus, ObjectSource, WatchOptions, is_warning_effect,
+    list_policies, policy_warnings, watch,
 };
 use viaduct_model::{Cluster, NotEnforced};
 
@@ -54,20 +54,23 @@ pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>
 }
 
 /// Returns a warning for each NetworkPolicy and Service in the manifest files that exceeds a size
-/// limit. Returns no warnings if the node does not use manifest files.
+/// limit, for each skipped file and for each quoted `targetPort`.
 ///
 /// # Errors
 /// When a thread cannot be started.
-pub(crate) fn oversized_manifests(config: &Config) -> anyhow::Result<Vec<String>> {
+pub(crate) fn manifest_warnings(config: &Config) -> anyhow::Result<Vec<String>> {
     let Some(KubernetesConfig::Manifests(directory)) = &config.kubernetes else {
         return Ok(Vec::new());
     };
-    let cluster = read(config, directory)?.cluster;
+    let state = read(config, directory)?;
+    let cluster = &state.cluster;
+    let ignored = (state.object_problems.iter())
+        .filter(|it| is_warning_effect(&it.effect) && it.effect != NotEnforced::EFFECT);
     let policies = cluster.refused_policies().filter(|_| config.policies);
     let services = cluster
         .refused_services()
         .filter(|_| config.watches_services());
-    let problems = policies.chain(services);
+    let problems = policies.chain(services).chain(ignored.cloned());
     Ok(problems
         .map(|it| format!("{it}. To fix it: {}", it.fix))
         .collect())

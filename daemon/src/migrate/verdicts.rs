@@ -96,8 +96,8 @@ impl Verdicts {
                 ..MigrationReport::default()
             },
         };
-        for location in inventory.skipped {
-            all.note(format!("skipped {location}: not a Kubernetes object"));
+        for entry in inventory.skipped {
+            all.note(format!("skipped {entry}"));
         }
         for (index, object) in objects.iter().enumerate() {
             for problem in &object.refusals {

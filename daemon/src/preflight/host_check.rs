@@ -11,7 +11,7 @@ use super::interfaces;
 use crate::datapath::options::agent_options;
 use crate::gossip::trust::{load_ca_key, load_certificate};
 use crate::kubernetes::cluster;
-use crate::kubernetes::warnings::{oversized_manifests, unenforced_policies};
+use crate::kubernetes::warnings::{manifest_warnings, unenforced_policies};
 use crate::preflight;
 use crate::process::{locks, runtime};
 
@@ -51,7 +51,7 @@ pub fn check_host(config: &Config) -> anyhow::Result<(Vec<Finding>, UnderlayAddr
 /// If the runtime for the checks cannot be started.
 pub fn policy_warnings(config: &Config) -> anyhow::Result<Vec<Finding>> {
     let mut warnings = unenforced_policies(config)?;
-    warnings.extend(oversized_manifests(config)?);
+    warnings.extend(manifest_warnings(config)?);
     Ok(warnings.into_iter().map(Finding::warning).collect())
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::manifests::{Inventory, read_file};
+use crate::manifests::{Inventory, holds_objects, read_file};
 
 /// Lists the objects in the file `path`, or in the YAML and JSON files below the directory `path`.
 ///
@@ -41,13 +41,16 @@ fn add_directory(
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
         let shown = path.display().to_string();
-        let result = if name.starts_with('.') {
-            continue;
-        } else if path.is_dir() {
+        let is_visible = !name.starts_with('.');
+        let result = if is_visible && path.is_dir() {
             add_directory(&path, inventory, visited)
-        } else if matches!(extension.to_str(), Some("yaml" | "yml" | "json")) {
+        } else if is_visible && matches!(extension.to_str(), Some("yaml" | "yml" | "json")) {
             read_file(&path).map(|bytes| inventory.add_file(&shown, &bytes))
         } else {
+            if holds_objects(&path) {
+                let cause = "the name starts with a dot, or does not end in .yaml, .yml or .json";
+                inventory.skipped.push(format!("{shown}: {cause}"));
+            }
             continue;
         };
         let error = result.err().map(|error| format!("{shown}: {error}"));

@@ -19,6 +19,7 @@ use super::file::{FileContext, ManifestFile, suggests_policy};
 use super::isolation::Isolation;
 use super::kinds::{ManifestKind, SERVICE};
 use super::reader::{self, ReadMode};
+use super::skipped::SkippedFiles;
 use super::store::{Key, ManifestStore};
 use super::text;
 use super::tree::printable;
@@ -64,9 +65,9 @@ pub struct ManifestConsumer {
 }
 
 /// A fingerprint that changes with a file's content or permissions. `None` if `stat` fails.
-type Stamp = Option<(u64, u64, u64, [i64; 4])>;
+pub(super) type Stamp = Option<(u64, u64, u64, [i64; 4])>;
 
-fn stamp(it: &Metadata) -> (u64, u64, u64, [i64; 4]) {
+pub(super) fn stamp(it: &Metadata) -> (u64, u64, u64, [i64; 4]) {
     let times = [it.mtime(), it.mtime_nsec(), it.ctime(), it.ctime_nsec()];
     (it.dev(), it.ino(), it.size(), times)
 }
@@ -90,6 +91,7 @@ pub struct Manifests {
     /// from before the agent restarted.
     has_history: bool,
     cluster_ips: Assigned,
+    skipped: SkippedFiles,
     /// The error from listing the directory.
     error: Option<String>,
 }
@@ -112,6 +114,7 @@ impl Manifests {
             rename_polls: 0,
             has_history: restored.is_complete,
             cluster_ips: restored.cluster_ips,
+            skipped: SkippedFiles::default(),
             error: None,
         };
         manifests.poll();
@@ -121,13 +124,16 @@ impl Manifests {
     /// Polls the manifest directory. A modified file is read once it has stayed unchanged between
     /// two polls. Returns whether [`Self::state`] might have changed.
     pub(crate) fn poll(&mut self) -> bool {
-        let found = list(&self.directory.path, &self.files);
+        let mut others = Vec::new();
+        let found = list(&self.directory.path, &self.files, &mut others);
         let error = found.as_ref().err().map(ToString::to_string);
         let mut changed = error != self.error;
         self.error = error;
         let Ok(found) = found else {
             return changed;
         };
+        let in_use: Vec<_> = found.values().map(|it| it.1).collect();
+        changed |= self.skipped.poll(&self.directory.path, others, &in_use);
         let seen = self.seen.take().unwrap_or_else(|| found.clone());
         let mut vanished: Vec<String> = self.files.keys().cloned().collect();
         vanished.retain(|it| !found.contains_key(it));
@@ -263,6 +269,7 @@ impl Manifests {
             let directory = self.directory.path.display();
             errors.insert(0, format!("cannot read {directory}: {error}; {effect}"));
         }
+        problems.extend_from_slice(&self.skipped.problems);
         // `status` lists only the first problems.
         problems.sort_by_key(|it| !it.object.kind.ends_with("NetworkPolicy"));
         ClusterState {
@@ -295,10 +302,11 @@ fn duplicate((kind, name): Key, location: String, first: &str) -> Option<Problem
 }
 
 /// Lists the manifest files in `directory`, by name. Skips names that start with a dot, such as the
-/// internal files of a Kubernetes volume.
+/// internal files of a Kubernetes volume. Adds the skipped entries to `others`.
 fn list(
     directory: &Path,
     known: &BTreeMap<String, ManifestFile>,
+    others: &mut Vec<PathBuf>,
 ) -> io::Result<BTreeMap<String, (PathBuf, Stamp)>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(directory)? {
@@ -314,8 +322,10 @@ fn list(
             let is_directory = metadata.as_ref().is_some_and(Metadata::is_dir);
             if !is_directory || known.contains_key(&name) || suggests_policy(&name) {
                 found.insert(name, (path, metadata.as_ref().map(stamp)));
+                continue;
             }
         }
+        others.push(path);
     }
     Ok(found)
 }

@@ -17,7 +17,7 @@ pub struct Inventory {
     pub objects: Vec<ListedObject>,
     /// The files, documents and kinds that could not be read, each with the reason.
     pub unread: Vec<String>,
-    /// The locations of the documents that do not look like Kubernetes objects.
+    /// The files and documents that were skipped, each with the reason.
     pub skipped: Vec<String>,
 }
 
@@ -58,7 +58,8 @@ impl Inventory {
             let error = &damage.error;
             let location = format!("{path}:{}", error.line);
             if damage.content == MalformedContent::Unrecognised && !suggests_policy(name) {
-                self.skipped.push(location);
+                self.skipped
+                    .push(format!("{location}: not a Kubernetes object"));
             } else {
                 self.unread.push(format!("{location}: {}", error.cause));
             }

@@ -6,6 +6,7 @@
 //! | Validate and decode | `reader`, `kinds`, `schema`, `policy_schema`, `fields`, `decode` |
 //! | Fail closed | `file`, `intent`, `isolation`, `cilium`, `cache` |
 //! | Merge | `directory`, `store`, `cluster_ips`, `ip_families`, `endpoint_slices` |
+//! | Report unread files | `skipped` |
 //! | List for a migration | `listing` |
 //!
 //! A mistake affects only its own object. A rejected object keeps its last good version. Without
@@ -27,12 +28,13 @@ mod listing;
 mod policy_schema;
 mod reader;
 mod schema;
+mod skipped;
 mod store;
 mod text;
 mod tree;
 mod yaml;
 
-use viaduct_model::{Cluster, ObjectRef};
+use viaduct_model::{Cluster, NotEnforced, ObjectRef};
 
 pub(crate) use self::directory::read as read_file;
 pub use self::directory::{ManifestConsumer, ManifestDirectory, Manifests};
@@ -41,8 +43,14 @@ pub use self::listing::{Inventory, ListedObject};
 pub(crate) use self::listing::{is_decoded, is_recognised};
 use self::reader::ReadMode;
 pub(crate) use self::schema::{is_dns_label, is_subdomain};
+pub(crate) use self::skipped::holds_objects;
 use self::store::ManifestStore;
 use self::tree::Finding;
+
+/// Returns whether a problem with this effect is only a warning, which leaves the node healthy.
+pub fn is_warning_effect(effect: &str) -> bool {
+    [NotEnforced::EFFECT, skipped::NOT_READ, reader::NO_TARGET].contains(&effect)
+}
 
 /// The result of validating one manifest file.
 #[derive(Debug)]

@@ -18,6 +18,9 @@ use super::yaml::{self, SyntaxError};
 use super::{cilium, fields, policy_schema, text};
 use crate::decode::ServiceObject;
 
+/// The effect that is reported for a `targetPort` that cannot be a port's name.
+pub(super) const NO_TARGET: &str = "the Service port selects no pod";
+
 /// The level of validation for reading a file.
 #[derive(Clone, Copy)]
 pub(super) enum ReadMode {
@@ -447,6 +450,26 @@ impl Reader<'_> {
             }
         }
         self.warn(object, node_ports, "the port has no NodePort", false);
+        if kind.name == SERVICE.name {
+            let mut quoted = findings();
+            quoted_target_ports(node, &mut quoted);
+            self.warn(object, quoted, NO_TARGET, false);
+        }
+    }
+}
+
+/// Reports each `targetPort` that is a number in quotes. A string refers to a port by name, and a
+/// port's name needs a letter. A Service without a selector does not use `targetPort`.
+fn quoted_target_ports(service: &Node<'_>, findings: &mut Findings<'_>) {
+    let spec = service
+        .get("spec")
+        .filter(|it| it.get("selector").is_some());
+    let ports = spec.map(|it| it.items_of("ports")).unwrap_or_default();
+    for target in ports.iter().filter_map(|it| it.get("targetPort")) {
+        if let Some(number) = target.string().and_then(|it| it.parse::<u32>().ok()) {
+            let cause = format!("\"{number}\" in quotes is a port name, which no port can have");
+            findings.add(target, &cause, &format!("write `targetPort: {number}`"));
+        }
     }
 }
 

@@ -170,7 +170,13 @@ fn labels(node: &Node<'_>, findings: &mut Findings<'_>) {
 
 fn annotations(node: &Node<'_>, findings: &mut Findings<'_>) {
     let is_key = |key: &str| is_label_key(&key.to_ascii_lowercase());
-    string_map(node, &STRING, is_key, findings);
+    // The API server reads a missing value as an empty string.
+    let value = Custom(|value, findings| {
+        if !value.is_null() {
+            STRING.check(value, findings);
+        }
+    });
+    string_map(node, &value, is_key, findings);
 }
 
 fn string_map(

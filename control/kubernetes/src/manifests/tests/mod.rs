@@ -4,6 +4,7 @@ mod formats;
 mod recovery;
 mod services;
 mod validation;
+mod warnings;
 
 use std::fs;
 use std::path::PathBuf;
