@@ -15,7 +15,8 @@ use viaduct_api::change::{Change, Changed, ErrorReply};
 use viaduct_api::request::Request;
 use viaduct_daemon::run::describe_startup;
 
-use crate::output::print::{escaped, escaped_json, write_json, write_stdout};
+use crate::output::json::FormatArgs;
+use crate::output::print::{escaped, escaped_json, write_stdout};
 
 /// The timeout for the agent's reply. It allows for a request that changes state, which might have
 /// to wait for earlier changes and for the kernel.
@@ -24,17 +25,30 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default directory of control sockets.
 const DEFAULT_DIRECTORY: &str = "/run/viaduct";
 
-#[derive(clap::Args)]
-pub(crate) struct AgentClient {
+/// The flags that select an agent.
+#[derive(Clone, clap::Args)]
+pub(crate) struct AgentTarget {
     /// Node to query, if there is more than one
     #[arg(long)]
     pub(crate) node: Option<String>,
     /// Directory of the control socket, as in `runtime.directory`
     #[arg(long, default_value = DEFAULT_DIRECTORY)]
     pub(crate) directory: Option<PathBuf>,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct AgentClient {
+    #[command(flatten)]
+    pub(crate) target: AgentTarget,
+    #[command(flatten)]
+    pub(crate) format: FormatArgs,
+}
+
+impl From<AgentTarget> for AgentClient {
+    fn from(target: AgentTarget) -> Self {
+        let format = FormatArgs::default();
+        Self { target, format }
+    }
 }
 
 /// The error returned when no running agent is found.
@@ -51,7 +65,8 @@ impl std::error::Error for NotRunning {}
 
 impl AgentClient {
     pub(crate) fn directory(&self) -> &Path {
-        self.directory
+        self.target
+            .directory
             .as_deref()
             .unwrap_or(Path::new(DEFAULT_DIRECTORY))
     }
@@ -61,19 +76,22 @@ impl AgentClient {
     pub(crate) fn node_and_directory(&self) -> (Option<String>, Option<String>) {
         let directory = self.directory().to_string_lossy();
         let usual = directory == DEFAULT_DIRECTORY;
-        (self.node.clone(), (!usual).then(|| directory.into_owned()))
+        (
+            self.target.node.clone(),
+            (!usual).then(|| directory.into_owned()),
+        )
     }
 
     /// Returns a client that looks for its control socket in the subdirectory `name`. The ingress
     /// proxy's socket is in such a subdirectory.
     pub(crate) fn in_subdirectory(mut self, name: &str) -> Self {
-        self.directory = Some(self.directory().join(name));
+        self.target.directory = Some(self.directory().join(name));
         self
     }
 
-    /// Returns whether `--json` was given.
+    /// Returns whether `-o json` or `--json` was given.
     pub(crate) fn json(&self) -> bool {
-        self.json
+        self.format.is_json()
     }
 
     /// Sends a request to the agent and returns its reply as undecoded JSON.
@@ -138,7 +156,7 @@ impl AgentClient {
     /// Connects to the agent selected by `--node`, or else to the only running agent.
     fn connect(&self) -> anyhow::Result<(String, UnixStream)> {
         self.connect_socket().map_err(|error| {
-            match describe_startup(self.directory(), self.node.as_deref()) {
+            match describe_startup(self.directory(), self.target.node.as_deref()) {
                 Some(text) if error.is::<NotRunning>() => NotRunning(text).into(),
                 _ => error,
             }
@@ -147,7 +165,7 @@ impl AgentClient {
 
     fn connect_socket(&self) -> anyhow::Result<(String, UnixStream)> {
         let known_nodes = self.nodes()?;
-        let Some(node) = &self.node else {
+        let Some(node) = &self.target.node else {
             return self.connect_to_only_agent(&known_nodes);
         };
         ensure!(
@@ -263,7 +281,7 @@ fn decode<T: DeserializeOwned>(reply: Value) -> anyhow::Result<T> {
         .context("cannot decode the agent's reply: does it run another version of Viaduct?")
 }
 
-/// Sends a request and prints the reply, like [`print()`]. With `--json` the reply is not decoded,
+/// Sends a request and prints the reply, like [`print()`]. For JSON the reply is not decoded,
 /// so the output includes fields that this version of the CLI does not know.
 pub(crate) fn show<T: DeserializeOwned>(
     request: &impl Display,
@@ -271,22 +289,22 @@ pub(crate) fn show<T: DeserializeOwned>(
     render: impl Fn(&T) -> String,
 ) -> anyhow::Result<()> {
     let reply = agent.exchange(request)?;
-    if agent.json {
-        write_json(&reply)
+    if agent.json() {
+        agent.format.write_json(&reply)
     } else {
         write_stdout(&render(&decode(escaped_json(&reply))?))
     }
 }
 
-/// Prints the agent's reply. With `--json`, the reply is printed as JSON. Otherwise the strings in
+/// Prints the agent's reply, as JSON if the format flags select it. Otherwise the strings in
 /// the reply are escaped, and `render` converts the result to text.
 pub(crate) fn print<T: Serialize + DeserializeOwned>(
     reply: &T,
     agent: &AgentClient,
     render: impl Fn(&T) -> String,
 ) -> anyhow::Result<()> {
-    if agent.json {
-        write_json(reply)
+    if agent.json() {
+        agent.format.write_json(reply)
     } else {
         write_stdout(&render(&escaped(reply)?))
     }

@@ -16,7 +16,8 @@ use super::topology::{TIMEOUT, Topology};
 
 /// Commands that accept `--json` but have no test case, each paired with the reason for the
 /// exemption.
-pub(super) const EXEMPT: [(&str, &str); 2] = [
+pub(super) const EXEMPT: [(&str, &str); 3] = [
+    ("history", "is hidden; the tests of `kubectl map` read it"),
     (
         "bugreport",
         "writes an archive; `bugreport::` checks the reply",
@@ -78,7 +79,7 @@ const PKTGEN_LINK: &str = "--interface left --receive right --gateway 02:00:00:0
 pub(super) const CASES: &[Case] = &[
     case("check", &["--config {config-1}"]),
     case("check --kubernetes", &["--config {config-3}"]),
-    case("ports", &["{1}"]),
+    case("interfaces", &["{1}"]),
     case("routes", &["{1}", "{1} 10.244.0.0/16"]),
     case("services", &["{1}"]),
     case("peers", &["{1}", "{2}", "{3}"])
@@ -152,10 +153,10 @@ pub(super) const CASES: &[Case] = &[
     case("key use", &["{1} {used-key}"]),
     case("key remove", &["{1} {unused-key}"]),
     case(
-        "port add",
+        "pod add",
         &["{1} --interface veth-late --address 10.244.1.98"],
     ),
-    case("port del", &["{1} veth-late"]).untyped(&[".problem"]),
+    case("pod del", &["{1} veth-late"]).untyped(&[".problem"]),
     case(
         "route add",
         &["{1} 10.244.9.0/24 --vtep 192.0.2.9 --peer late"],
@@ -182,7 +183,7 @@ impl Case {
 
     /// Runs the command once and returns its replies. If the command waits for packets, this also
     /// sends traffic.
-    fn run(&self, topology: &mut Topology, arguments: &str) -> (Vec<Value>, String) {
+    fn run(&self, topology: &mut Topology, arguments: &str, format: &str) -> (Vec<Value>, String) {
         let directory = topology.bed.directory.path().to_owned();
         let create = |name| File::create(directory.join(name)).expect("a file");
         let read = |name| fs::read_to_string(directory.join(name)).expect("a file");
@@ -194,7 +195,7 @@ impl Case {
                 .flat_map(|it| expand(topology, it)),
         );
         command
-            .arg("--json")
+            .arg(format)
             .stdout(create("stdout"))
             .stderr(create("stderr"));
         let mut child = command.spawn().expect("viaduct runs");
@@ -221,7 +222,7 @@ impl Case {
         loop {
             let mut errors = String::new();
             for arguments in self.runs {
-                let (replies, stderr) = self.run(topology, arguments);
+                let (replies, stderr) = self.run(topology, arguments, "--json");
                 if replies.is_empty() {
                     writeln!(errors, "no reply to {arguments}: {stderr}").expect("a String");
                 }
@@ -284,4 +285,24 @@ pub(super) fn describe(topology: &mut Topology) -> String {
         case.shape(topology).write(&mut text);
     }
     text
+}
+
+/// Checks one standard name of `-o json` for each way in which commands print their replies.
+pub(super) fn assert_standard_names(topology: &mut Topology) {
+    for (title, pointer) in [
+        ("check", "/ok"),
+        ("interfaces", "/interfaces/0/fast_path/over_quota"),
+        ("status", "/dns/queries/external-client"),
+        ("trace", "/datapath"),
+        ("top", "/unhealthy_peers"),
+        ("policy check --against-traffic", "/evaluated"),
+        ("kubectl status", "/healthy"),
+        ("pktgen (run)", "/target_per_s"),
+        ("key list", "/keys/0/last_received_s"),
+    ] {
+        let case = CASES.iter().find(|it| it.title == title).expect(title);
+        let (replies, stderr) = case.run(topology, case.runs[0], "--output=json");
+        let is_renamed = replies.iter().any(|it| it.pointer(pointer).is_some());
+        assert!(is_renamed, "{title}: no {pointer} in {replies:?} {stderr}");
+    }
 }

@@ -37,6 +37,7 @@ fn json_fields_metrics_and_pinned_maps() {
         // Its last commands change the topology.
         ("json.txt", commands::describe(&mut topology)),
     ]);
+    commands::assert_standard_names(&mut topology);
 }
 
 #[test]

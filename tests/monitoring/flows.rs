@@ -278,6 +278,10 @@ fn follow_prints_only_updated_flows() {
     let args = "flows --follow --pod shop/veth-web --peer shop/veth-far";
     // A test run in the background ignores SIGINT, and its children would inherit that.
     let script = "exec env --default-signal=INT \"$@\" 2>&1";
+    let standard = agent
+        .spawn_command(script, &format!("{args} -o json"))
+        .line();
+    assert!(standard.contains(r#""verdict":"forwarded""#), "{standard}");
     let mut follower = agent.spawn_command(script, &format!("{args} --json"));
     let mut lines = Vec::new();
     for port in [20_001, 20_002] {

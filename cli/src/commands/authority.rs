@@ -1,4 +1,4 @@
-//! `viaduct identity` and `viaduct authority`: node keys, and the gossip CA that signs node
+//! `viaduct identity` and `viaduct ca`: node keys, and the gossip CA that signs node
 //! certificates.
 
 use std::net::IpAddr;

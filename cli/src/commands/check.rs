@@ -4,16 +4,19 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
+use serde_json::{Value, json};
 use viaduct_agent::UnderlayAddresses;
+use viaduct_api::finding::Finding;
 use viaduct_config::Config;
 use viaduct_daemon::migrate::{self, MigrationOptions};
-use viaduct_daemon::preflight::{Finding, check_cluster, check_host, policy_warnings};
+use viaduct_daemon::preflight::{check_cluster, check_host, policy_warnings};
 use viaduct_process::config::{RuntimeDirArgs, load, load_for_cluster};
 use viaduct_process::escape;
 
 use super::ingress::proxy_path;
+use crate::output::json::FormatArgs;
 use crate::output::migration_text;
-use crate::output::print::{escaped, write_json, write_stdout};
+use crate::output::print::{escaped, write_stdout};
 
 #[derive(clap::Args)]
 pub(super) struct CheckArgs {
@@ -39,9 +42,8 @@ pub(super) struct CheckArgs {
     #[arg(long, value_name = "CONTROLLER", value_parser = ["ingress-nginx"])]
     #[arg(requires = "migrate", conflicts_with_all = ["config", "kubernetes"])]
     compatibility: Option<String>,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 impl CheckArgs {
@@ -61,14 +63,14 @@ impl CheckArgs {
                 assumes_nginx: self.compatibility.is_some(),
                 proxy: proxy_path()?,
             };
-            return check_migration(&options, self.json);
+            return check_migration(&options, self.format);
         }
         let mut config = config.context("--config is required")?;
         config.runtime = self.directories.apply_to(config.runtime)?;
         if self.kubernetes {
-            check_kubernetes(&config, self.json)
+            check_kubernetes(&config, self.format)
         } else {
-            check(&config, self.json)
+            check(&config, self.format)
         }
     }
 }
@@ -77,10 +79,10 @@ impl CheckArgs {
 ///
 /// # Errors
 /// Fails if an object is refused, or if the input cannot be read completely.
-fn check_migration(options: &MigrationOptions, json: bool) -> anyhow::Result<()> {
+fn check_migration(options: &MigrationOptions, format: FormatArgs) -> anyhow::Result<()> {
     let report = migrate::check(options)?;
-    if json {
-        write_json(&report)?;
+    if format.is_json() {
+        format.write_json(&report)?;
     } else {
         write_stdout(&migration_text(&escaped(&report)?))?;
     }
@@ -100,23 +102,17 @@ struct CheckReport<'a> {
     file: String,
     /// Whether the check found no errors. Warnings do not count.
     good: bool,
-    findings: Vec<CheckFinding<'a>>,
+    /// The `severity` and the `text` of each finding.
+    findings: Vec<Value>,
     /// A summary of the host or cluster that was checked.
     about: &'a str,
-}
-
-#[derive(Serialize)]
-struct CheckFinding<'a> {
-    /// Either `error` or `warning`.
-    severity: &'static str,
-    text: &'a str,
 }
 
 /// Checks the configuration, and prints every problem that `viaduct run` would reject or report.
 ///
 /// # Errors
 /// Fails if the agent would refuse to start.
-fn check(config: &Config, json: bool) -> anyhow::Result<()> {
+fn check(config: &Config, format: FormatArgs) -> anyhow::Result<()> {
     let (mut findings, addresses) = check_host(config)?;
     findings.extend(policy_warnings(config)?);
     let about = format!(
@@ -125,7 +121,7 @@ fn check(config: &Config, json: bool) -> anyhow::Result<()> {
         addresses_text(addresses)
     );
     let outcomes = ["the agent would refuse to start", "the agent would start"];
-    print_findings(config, findings, outcomes, &about, json)
+    print_findings(config, findings, outcomes, &about, format)
 }
 
 /// Prints the findings of a configuration check as text or JSON, with errors first. The parameters
@@ -139,17 +135,17 @@ fn print_findings(
     mut findings: Vec<Finding>,
     [refused, works]: [&str; 2],
     about: &str,
-    json: bool,
+    format: FormatArgs,
 ) -> anyhow::Result<()> {
-    findings.sort_by_key(|finding| !finding.fatal);
-    let errors = findings.iter().filter(|finding| finding.fatal).count();
+    findings.sort_by_key(|finding| !finding.is_error());
+    let errors = findings.iter().filter(|finding| finding.is_error()).count();
     let file = config.file.display();
-    if json {
-        let findings = findings.iter().map(|finding| CheckFinding {
-            severity: if finding.fatal { "error" } else { "warning" },
-            text: &finding.text,
-        });
-        write_json(&CheckReport {
+    let severity = |it: &Finding| if it.is_error() { "error" } else { "warning" };
+    if format.is_json() {
+        let findings = findings
+            .iter()
+            .map(|it| json!({ "severity": severity(it), "text": it.text }));
+        format.write_json(&CheckReport {
             file: file.to_string(),
             good: errors == 0,
             findings: findings.collect(),
@@ -157,13 +153,14 @@ fn print_findings(
         })?;
     } else {
         for finding in &findings {
-            write_stdout(&format!("{finding}\n"))?;
+            let text = escape::line(&finding.text);
+            write_stdout(&format!("{}: {text}\n", severity(finding)))?;
         }
     }
     if errors > 0 {
         bail!("{file}: {refused}: errors above: {errors}");
     }
-    if json {
+    if format.is_json() {
         return Ok(());
     }
     let what = match findings.len() {
@@ -184,11 +181,11 @@ fn addresses_text(addresses: UnderlayAddresses) -> String {
 ///
 /// # Errors
 /// Fails if pods would have no network.
-fn check_kubernetes(config: &Config, json: bool) -> anyhow::Result<()> {
+fn check_kubernetes(config: &Config, format: FormatArgs) -> anyhow::Result<()> {
     let (findings, about) = check_cluster(config)?;
     let outcomes = [
         "pods would have no network",
         "Viaduct can be the cluster's network",
     ];
-    print_findings(config, findings, outcomes, &about, json)
+    print_findings(config, findings, outcomes, &about, format)
 }

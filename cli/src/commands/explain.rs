@@ -13,7 +13,7 @@ use crate::output;
 
 #[derive(clap::Args)]
 pub(super) struct ExplainArgs {
-    /// Source: a pod (NAMESPACE/NAME), a name from `viaduct ports`, or an address
+    /// Source: a pod (NAMESPACE/NAME), a name from `viaduct interfaces`, or an address
     #[arg(long, value_name = "POD", required_unless_present_any = ["frame", "url"])]
     from: Option<String>,
     /// Destination: an address, a pod, a Service (NAMESPACE/NAME or DNS name), or a domain name
@@ -45,7 +45,7 @@ pub(super) struct ExplainArgs {
         conflicts_with_all = ["from", "to", "spoken", "source_port", "destination_port", "size"])]
     frame: Option<String>,
     /// Alias of --dport. With --frame, it instead names the receiving interface: a pod, a name from
-    /// `viaduct ports`, or `underlay`
+    /// `viaduct interfaces`, or `underlay`
     #[arg(long)]
     port: Option<String>,
     /// Explain how this node's ingress proxy would route an HTTP request for this URL

@@ -6,13 +6,13 @@ use viaduct_api::flows::{FlowFilter, FlowVerdict};
 /// The verdict on a packet or flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum VerdictArg {
-    /// Forwarded; alias: `forwarded`
-    #[value(name = "carried", alias = "forwarded")]
+    /// Forwarded
+    #[value(alias = "carried")]
     Forwarded,
     /// Dropped by the datapath
     Dropped,
-    /// Denied by policy; alias: `denied`
-    #[value(name = "refused", alias = "denied")]
+    /// Denied by policy
+    #[value(alias = "refused")]
     Denied,
 }
 
@@ -29,7 +29,7 @@ impl From<VerdictArg> for FlowVerdict {
 /// Selects the flows or packets that match all given conditions.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct FilterArgs {
-    /// Only traffic from or to this pod: NAMESPACE/NAME, NAME, or a name from `viaduct ports`
+    /// Only traffic from or to this pod: NAMESPACE/NAME, NAME, or a name from `viaduct interfaces`
     #[arg(long)]
     pod: Option<String>,
     /// Only traffic from or to pods in this namespace
@@ -66,7 +66,8 @@ impl FilterArgs {
     /// Converts the filter back into command-line options for `viaduct flows`.
     pub(super) fn to_args(&self) -> Vec<String> {
         let verdict = self.verdict.and_then(|it| it.to_possible_value());
-        let verdict = verdict.map(|it| it.get_name().to_owned());
+        // Every release accepts the old name, which is the alias.
+        let verdict = verdict.and_then(|it| it.get_name_and_aliases().last().map(str::to_owned));
         let all = [
             ("pod", &self.pod),
             ("namespace", &self.namespace),

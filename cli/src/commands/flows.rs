@@ -74,6 +74,7 @@ impl FlowsArgs {
             let raw = self.ask.exchange(&Request::Flows(query.clone()))?;
             let reply = Flows::deserialize(&raw).context(INVALID_REPLY)?;
             let lines: String = if self.ask.json() {
+                let raw = self.ask.format.to_json(&raw);
                 let RawFlows { flows } = RawFlows::deserialize(&raw).context(INVALID_REPLY)?;
                 flows.iter().map(|it| it.to_string() + "\n").collect()
             } else {
@@ -121,7 +122,10 @@ impl TraceArgs {
         let json = self.ask.json();
         self.wanted.watch(&self.ask, (0, false), |sample, raw| {
             stream_stdout(&match sample {
-                _ if json => format!("{raw}\n"),
+                _ if json => {
+                    let raw: Value = serde_json::from_str(raw).context(INVALID_REPLY)?;
+                    format!("{}\n", self.ask.format.to_json(&raw))
+                }
                 Sample::Lost(lost) => {
                     format!("{lost} packets omitted: the trace could not keep up\n")
                 }

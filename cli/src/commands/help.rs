@@ -8,7 +8,10 @@ use super::Cli;
 
 /// The headings of `viaduct --help`, each with its commands.
 const GROUPS: [(&str, &str); 6] = [
-    ("Inspect", "status top ports routes services peers kubectl"),
+    (
+        "Inspect",
+        "status top map interfaces routes services peers kubectl",
+    ),
     (
         "Troubleshoot",
         "doctor explain policy flows drops trace capture bugreport pktgen",
@@ -18,22 +21,25 @@ const GROUPS: [(&str, &str); 6] = [
         "Install and remove",
         "mount-bpffs install-cni uninstall-cni cleanup",
     ),
-    ("Manage gossip", "key identity authority forget leave"),
-    ("Configure manually", "port route"),
+    ("Manage gossip", "key identity ca forget leave"),
+    ("Configure manually", "pod route"),
 ];
 
 /// Example command lines. Each example appears in the help of the subcommand that it runs, and in
 /// the help of that subcommand's parents.
 const EXAMPLES: &[&str] = &[
     "status",
-    "status --json",
+    "status -o json",
     "top",
-    "ports",
+    "map --output svg",
+    "interfaces",
     "routes 10.244.2.7",
     "services shop/web",
     "peers",
     "kubectl status",
     "kubectl connectivity",
+    "kubectl map",
+    "kubectl policy generate --namespace shop",
     "doctor",
     "doctor --config /etc/viaduct/viaduct.toml",
     "explain --from shop/web --to shop/db --dport 5432",
@@ -60,11 +66,11 @@ const EXAMPLES: &[&str] = &[
     "key new",
     "key list",
     "identity --config /etc/viaduct/viaduct.toml",
-    "authority new ca.key",
+    "ca new ca.key",
     "forget node-b",
     "leave",
-    "port add --interface veth-web --address 10.244.1.7",
-    "port del veth-web",
+    "pod add --interface veth-web --address 10.244.1.7",
+    "pod del veth-web",
     "route add 10.244.2.0/24 --vtep 192.0.2.2 --peer node-b",
     "route del 10.244.2.0/24",
 ];

@@ -13,7 +13,8 @@ use viaduct_pktgen::{
     supports_live_frames,
 };
 
-use crate::output::print::{write_json, write_stdout};
+use crate::output::json::FormatArgs;
+use crate::output::print::write_stdout;
 
 /// The loss ratio allowed at the partial drop rate (PDR).
 const PDR_LOSS: f64 = 0.005;
@@ -96,9 +97,8 @@ pub(crate) struct PktgenArgs {
     /// MAC of the receiving VTEP
     #[arg(long, requires = "tunnel")]
     peer_vtep_mac: Option<MacAddr>,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -203,8 +203,8 @@ impl PktgenArgs {
         match self.what {
             PktgenMode::Run => {
                 let outcome = run_once(&mut pktgen, self.rate, duration)?;
-                if self.json {
-                    write_json(&outcome.to_json())
+                if self.format.is_json() {
+                    self.format.write_json(&outcome.to_json())
                 } else {
                     write_stdout(&outcome.to_text())
                 }
@@ -241,8 +241,8 @@ impl PktgenArgs {
             }
         }
         let [ndr, pdr] = all.map(|found| SearchSummary::new(&found));
-        if self.json {
-            write_json(&SearchReport {
+        if self.format.is_json() {
+            self.format.write_json(&SearchReport {
                 ndr: ndr.report(),
                 pdr: pdr.report(),
             })

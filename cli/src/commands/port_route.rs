@@ -1,4 +1,4 @@
-//! `viaduct port` and `viaduct route`: add or remove pods and routes on a running agent.
+//! `viaduct pod` and `viaduct route`: add or remove pods and routes on a running agent.
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -58,7 +58,7 @@ pub(super) struct PodArgs {
     /// Burst size for traffic to the pod, in bits
     #[arg(long)]
     ingress_burst: Option<u64>,
-    /// How the pod is attached: tc or xsk [default: the value of `hooks.pods`]
+    /// How the pod is attached: tc or xsk [default: the value of `ebpf.pods`]
     #[arg(long)]
     attach: Option<String>,
     /// Namespace for network policies; `default` if only labels are given

@@ -58,7 +58,7 @@ pub(crate) fn connectivity_text(report: &ClusterReport<ConnectivityReport>) -> S
             write_labeled(&mut out, "from", &text);
         }
         if check.failures.len() > MAX_SHOWN_FAILURES {
-            write_labeled(&mut out, "", "... (--json has more)");
+            write_labeled(&mut out, "", "... (-o json has more)");
         }
         if let Some(cause) = &check.likely_cause {
             write_labeled(&mut out, "probably", cause);

@@ -11,6 +11,7 @@ mod encryption;
 mod explain;
 mod flows;
 mod ingress;
+pub(crate) mod json;
 mod keys;
 mod migrate;
 mod peers;

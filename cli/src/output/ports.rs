@@ -1,4 +1,4 @@
-//! Renders `viaduct ports`.
+//! Renders `viaduct interfaces`.
 
 use viaduct_api::ports::Ports;
 

@@ -293,7 +293,7 @@ fn fallback_text(fallback: Option<&KernelFallback>) -> String {
         ..
     }) = fallback
     else {
-        return "fallback disabled: does not forward pod traffic (slow_path.enabled = false)"
+        return "fallback disabled: does not forward pod traffic (kernel_fallback.enabled = false)"
             .to_owned();
     };
     let origin = if *adopted {

@@ -9,7 +9,6 @@ use std::io::{IsTerminal, stdout};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use viaduct_api::socket::to_json;
 use viaduct_daemon::report::{AgentSnapshot, NodeRates};
 
 use crate::client::AgentClient;
@@ -52,7 +51,7 @@ impl TopArgs {
                 Ok(now) => {
                     let rates = NodeRates::between(&previous, &now);
                     let text = if self.ask.json() {
-                        to_json(&rates).to_string()
+                        self.ask.format.to_json(&rates).to_string()
                     } else {
                         rates.text()
                     };

@@ -7,6 +7,7 @@ use clap::{Arg, Command, CommandFactory};
 use crate::client::AgentClient;
 use crate::commands::{Cli, KubectlPlugin};
 use crate::golden_file::assert_golden;
+use crate::output::json::renames::{COMMANDS, Rename, Renames};
 
 const INTRODUCTION: &str = "\
 # Command line
@@ -19,6 +20,24 @@ the cluster, and `viaduct kubectl` is the same command. Every command accepts `-
 ## Common options
 
 Commands that query an agent share these options.
+";
+
+const OLD_NAMES: &str = "
+## Old names
+
+The old names stay valid, as do `carried` and `refused` for `--verdict`.
+
+| Old command | New command |
+|---|---|
+";
+
+const JSON_NAMES: &str = "
+### JSON names
+
+`-o json` and `--json` differ only in these names.
+
+| Command | `--json` | `-o json` |
+|---|---|---|
 ";
 
 /// The heading of the section that documents both the kubectl plugin and `viaduct kubectl`.
@@ -129,6 +148,25 @@ fn describe(page: &mut String, path: &str, command: &Command, common: &[String])
     }
 }
 
+/// Appends a table row for each rename in the object at `path`.
+fn describe_renames(page: &mut String, command: &str, path: &str, renames: Renames) {
+    for entry in renames {
+        match *entry {
+            Rename::Field(old, new) => {
+                writeln!(page, "| `{command}` | `{old}` | `{path}.{new}` |").unwrap();
+            }
+            Rename::Variant(field, old, new) => {
+                let new = format!("{path}.{field}: \"{new}\"");
+                writeln!(page, "| `{command}` | `\"{old}\"` | `{new}` |").unwrap();
+            }
+            Rename::Within(field, inner) => {
+                describe_renames(page, command, &format!("{path}.{field}"), inner);
+            }
+            Rename::Include(shared) => describe_renames(page, command, path, shared),
+        }
+    }
+}
+
 #[test]
 fn cli_page() {
     let common = rows(&<AgentClient as clap::Args>::augment_args(Command::new(
@@ -137,5 +175,15 @@ fn cli_page() {
     let mut page = format!("{INTRODUCTION}{}", table(&common));
     describe(&mut page, "viaduct", &Cli::command(), &common);
     describe(&mut page, PLUGIN, &KubectlPlugin::command(), &common);
+    page += OLD_NAMES;
+    for command in Cli::command().get_subcommands() {
+        for old in command.get_all_aliases() {
+            writeln!(page, "| `{old}` | `{}` |", command.get_name()).unwrap();
+        }
+    }
+    page += JSON_NAMES;
+    for (command, renames) in COMMANDS {
+        describe_renames(&mut page, command, "", renames);
+    }
     assert_golden(&[("../../../docs/cli.md", page)]);
 }
