@@ -16,7 +16,7 @@ pub struct Drops {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DropRow {
-    /// The interface's name, as `viaduct ports` lists it. A row that is not about a single
+    /// The interface's name, as `viaduct interfaces` lists it. A row that is not about a single
     /// interface has `(all)` or `(several)` instead.
     pub port: String,
     /// The Kubernetes names of the affected pods, separated by commas. `None` if none is known.

@@ -32,7 +32,7 @@ pub enum ExplainRequest {
     Frame {
         /// The Ethernet frame, in hexadecimal.
         frame: String,
-        /// The name of the ingress interface, as `viaduct ports` lists it.
+        /// The name of the ingress interface, as `viaduct interfaces` lists it.
         port: String,
     },
 }
@@ -128,7 +128,7 @@ pub struct PacketEnd {
     pub address: String,
     /// The pod as `NAMESPACE/NAME`, if known.
     pub pod: Option<String>,
-    /// The name of the pod's interface, as `viaduct ports` lists it. `None` unless the address
+    /// The name of the pod's interface, as `viaduct interfaces` lists it. `None` unless the address
     /// belongs to a pod on this node.
     #[serde(rename = "port")]
     pub endpoint: Option<String>,

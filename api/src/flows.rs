@@ -67,7 +67,7 @@ impl fmt::Display for Datapath {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FlowFilter {
-    /// The pod at one end: `NAMESPACE/NAME`, `NAME`, or a name from `viaduct ports`.
+    /// The pod at one end: `NAMESPACE/NAME`, `NAME`, or a name from `viaduct interfaces`.
     pub pod: Option<String>,
     /// The namespace of the pod at one end.
     pub namespace: Option<String>,
@@ -232,7 +232,7 @@ pub struct FlowEnd {
     pub pod: Option<String>,
     /// The namespace of `pod`.
     pub namespace: Option<String>,
-    /// The name of the pod interface in `viaduct ports`, or `None` if the end is not a local pod.
+    /// The name of the pod interface in `viaduct interfaces`, or `None` if the end is not a local pod.
     #[serde(rename = "name")]
     pub interface: Option<String>,
     /// The node that the end is on, or `None` if it is on no known node.

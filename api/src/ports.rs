@@ -18,7 +18,7 @@ pub struct Ports {
     pub ports: Vec<Port>,
 }
 
-/// One row of `viaduct ports`. It describes the underlay interface or a pod interface, or holds the
+/// One row of `viaduct interfaces`. It describes the underlay interface or a pod interface, or holds the
 /// summed counters of all interfaces that have been removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -130,7 +130,7 @@ pub enum MtuSource {
 pub enum Source {
     /// The configuration file.
     File,
-    /// A `port add` or `route add` command.
+    /// A `pod add` or `route add` command.
     Command,
     /// A node's gossip record.
     Gossip,

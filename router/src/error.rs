@@ -32,12 +32,12 @@ pub(crate) fn describe_os_error(error: &io::Error, umem_bytes: u64) -> String {
         // `xdp_umem_account_pages` of Linux `net/xdp/xdp_umem.c`.
         Some(libc::ENOBUFS) if umem_bytes > 0 => format!(
             "{error}: its {megabytes} MB of frames are more memory than this user may lock ({}); raise it \
-             (LimitMEMLOCK= of the unit, ulimit -l), grant CAP_IPC_LOCK, or reduce workers.max_ports",
+             (LimitMEMLOCK= of the unit, ulimit -l), grant CAP_IPC_LOCK, or reduce workers.max_pods",
             locked()
         ),
         Some(libc::ENOMEM) if umem_bytes > 0 => format!(
             "{error}: not enough memory for its {megabytes} MB of frames; add memory, or reduce \
-             workers.count or workers.max_ports"
+             workers.count or workers.max_pods"
         ),
         Some(libc::EMFILE) => format!(
             "{error}: RLIMIT_NOFILE is {}; raise it (LimitNOFILE= of the unit, ulimit -n)",

@@ -87,7 +87,7 @@ impl BindingRig {
         wait_for(when, || {
             let problems = self.agent.problems_text();
             problems.contains("the name veth-app has moved to another interface")
-                && problems.contains("viaduct port del veth-app")
+                && problems.contains("viaduct pod del veth-app")
         });
         assert_eq!(self.port().state, PortState::Down, "{when}");
         wait_for("the kernel to have nothing on it", || {

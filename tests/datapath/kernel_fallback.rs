@@ -356,7 +356,7 @@ fn run_rejected(bed: &Testbed, node: &Node, pod: &str) -> String {
 
 /// Returns all network state of a node that a failed start might change.
 fn network_snapshot(node: &Node) -> String {
-    let sysctls = "sysctl net.ipv4.conf.eth0.forwarding net.ipv4.conf.eth0.rp_filter \
+    let sysctls = "sysctl -e net.ipv4.conf.eth0.forwarding net.ipv4.conf.eth0.rp_filter \
                     net.ipv6.conf.eth0.forwarding net.ipv6.conf.eth0.accept_ra \
                     net.ipv6.conf.all.forwarding net.ipv6.conf.eth0.force_forwarding";
     [
@@ -400,7 +400,7 @@ fn incompatible_device_is_reported_and_the_host_is_unchanged() {
     a.namespace.run("ip link add viaduct.1 type bridge");
     let stderr = run_rejected(&bed, &a, "veth-web");
     assert!(
-        stderr.contains("viaduct.1") && stderr.contains("slow_path.device"),
+        stderr.contains("viaduct.1") && stderr.contains("kernel_fallback.device"),
         "{stderr}"
     );
     a.namespace.run("ip link delete viaduct.1");

@@ -209,7 +209,7 @@ fn conflicting_devices_and_addresses_are_reported() {
         &a.namespace,
         "env",
         &text,
-        &["another interface has this name", "slow_path.device"],
+        &["another interface has this name", "kernel_fallback.device"],
     );
     a.namespace.run("ip link delete viaduct.1");
     let flannel = "ip link add flannel.1 type vxlan id 1 dstport 8472 local 192.0.2.1 dev eth0";

@@ -158,11 +158,7 @@ fn older_certificate_removes_no_routes() {
     wait_for("the peer to report the old certificate", || {
         has_problem(&site.first.peers().problems, &[&name, REPLACED])
     });
-    let own = [
-        "this node's record is rejected by",
-        REPLACED,
-        "authority sign",
-    ];
+    let own = ["this node's record is rejected by", REPLACED, "ca sign"];
     wait_for("the node to report the rejection", || {
         has_problem(&site.second.status().problems, &own)
     });

@@ -76,7 +76,7 @@ pub enum CertificateError {
     /// The certificate lists too many prefixes and addresses to fit in a gossip record.
     #[error("a certificate holds at most 16 prefixes and addresses")]
     TooLong,
-    /// The text is not a certificate as printed by `viaduct authority sign`.
+    /// The text is not a certificate as printed by `viaduct ca sign`.
     #[error("it is not a valid certificate")]
     Malformed,
 }

@@ -1,7 +1,7 @@
 //! Handles the ADD, DEL, CHECK, GC and STATUS requests that the CNI plugin forwards.
 //!
 //! ADD converts the request to an [`Endpoint`], which is validated and stored like a pod from
-//! `viaduct port add`.
+//! `viaduct pod add`.
 
 mod adoption;
 mod big_tcp;
@@ -120,7 +120,7 @@ impl CniHandler {
         let config = state.desired.config();
         let network = network_index(config, request.network.as_deref())?;
         if !request.port_mappings.is_empty() && (network != 0 || !config.slow_path.enabled) {
-            let text = "portMappings need the kernel fallback: use the default network, with [slow_path] \
+            let text = "portMappings need the kernel fallback: use the default network, with [kernel_fallback] \
                  enabled";
             return Err(CniError::new(code::INVALID_CONFIGURATION, text));
         }
@@ -185,7 +185,7 @@ impl CniHandler {
             UnknownPodPolicy::Refused => {
                 let text = format!(
                     "the API servers have not reported pod {pod} yet, and [containers] has \
-                     `unknown_pods = \"refused\"`"
+                     `unknown_pods = \"fail\"`"
                 );
                 return Err(CniError::new(code::TRY_AGAIN_LATER, text));
             }

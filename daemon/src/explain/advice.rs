@@ -5,9 +5,9 @@
 pub(super) fn advice(reason: &str) -> Option<&'static str> {
     Some(match reason {
         "spoofed-source" | "spoofed" => {
-            "A pod may send only from its own addresses; `viaduct ports` lists them. A VPN or \
+            "A pod may send only from its own addresses; `viaduct interfaces` lists them. A VPN or \
              virtual machines inside the pod must be masqueraded, or their addresses must be \
-             assigned to the pod (viaduct port add --address)."
+             assigned to the pod (viaduct pod add --address)."
         }
         "spoofed-mac" => {
             "A pod may send only from its interface's MAC. The agent picks up a changed MAC \
@@ -47,7 +47,7 @@ pub(super) fn advice(reason: &str) -> Option<&'static str> {
              the pod shows where."
         }
         "too-big" => {
-            "Set the pod interface's MTU to `pod_mtu` of `viaduct status --json`, and check that \
+            "Set the pod interface's MTU to `pod_mtu` of `viaduct status -o json`, and check that \
              nothing on the path to the sender drops ICMP errors."
         }
         "bad-outer" | "bad-outer-checksum" => {

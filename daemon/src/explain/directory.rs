@@ -141,7 +141,7 @@ impl<'a> EndpointDirectory<'a> {
         let mut ports = self.view.agent.ports.iter();
         let port = ports.find(|port| port.addresses.iter().any(|it| addresses.contains(it)));
         port.ok_or_else(|| {
-            anyhow::anyhow!("{named} is not a port of this node: `viaduct ports` lists them")
+            anyhow::anyhow!("{named} is not a port of this node: `viaduct interfaces` lists them")
         })
     }
 

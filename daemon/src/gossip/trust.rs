@@ -64,8 +64,7 @@ pub(crate) fn load_certificate(
             certificate,
         } => {
             let file = certificate.display();
-            let help =
-                "create one with `viaduct authority sign` from the output of `viaduct identity`";
+            let help = "create one with `viaduct ca sign` from the output of `viaduct identity`";
             let text = fs::read_to_string(certificate);
             let text = text.with_context(|| format!("cannot read {file}; {help}"))?;
             let found = Certificate::from_text(&text).with_context(|| file.to_string())?;
@@ -100,9 +99,7 @@ pub(crate) fn load_ca_key(path: &Path) -> anyhow::Result<Ed25519KeyPair> {
         "{file} is accessible to other users, who could impersonate any node: run chmod 600 {file}"
     );
     let key = load_key(path, false).ok();
-    key.with_context(|| {
-        format!("{file} contains no CA key: create one with `viaduct authority new`")
-    })
+    key.with_context(|| format!("{file} contains no CA key: create one with `viaduct ca new`"))
 }
 
 /// Returns this node's certificate, and issues one with the shared CA key if necessary. The

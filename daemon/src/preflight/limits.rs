@@ -72,7 +72,7 @@ fn check_memlock_limit(options: &RouterOptions, hard: u64) -> Option<Finding> {
         Finding::error(format!(
             "{} of packet buffers exceed the locked memory limit (RLIMIT_MEMLOCK, {}): raise the \
              hard limit (LimitMEMLOCK= of the unit, ulimit -Hl), grant CAP_IPC_LOCK, or reduce \
-             workers.count or workers.max_ports",
+             workers.count or workers.max_pods",
             megabytes(wanted),
             megabytes(hard)
         ))
@@ -106,7 +106,7 @@ fn too_little_memory(options: &RouterOptions, pods: usize, available: u64) -> Op
     let wanted = options.memory(pods);
     let text = format!(
         "{} workers with room for {} pods need {} of memory, and {} are available: reduce workers.count or \
-         workers.max_ports",
+         workers.max_pods",
         options.workers,
         options.max_ports,
         megabytes(wanted),
@@ -220,7 +220,7 @@ mod tests {
         let many = options(48, 1024);
         let finding = too_little_memory(&many, 10, 4 << 30).expect("refused");
         assert!(
-            finding.is_error() && finding.text.contains("workers.max_ports"),
+            finding.is_error() && finding.text.contains("workers.max_pods"),
             "{finding:?}"
         );
         let much = too_little_memory(&many, 10, 20 << 30).expect("a warning");

@@ -385,7 +385,7 @@ pub(super) fn bpf_drops(outcomes: BpfVerdictCounts) -> [(&'static str, u64, &'st
         (
             "closed",
             closed,
-            "No worker was alive, and slow_path.on_exit = \"fail-closed\" disables the kernel \
+            "No worker was alive, and kernel_fallback.on_exit = \"fail-closed\" disables the kernel \
              fallback.",
         ),
         (

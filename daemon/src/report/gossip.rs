@@ -278,8 +278,8 @@ fn own_record_fix(why: StoreError) -> Option<String> {
     };
     Some(match why {
         TrustError::NoCertificate | TrustError::BadCertificate | TrustError::OldCertificate => {
-            "run `viaduct authority sign` on the output of this node's `viaduct identity`, \
-             replace the certificate file, and send the agent SIGHUP; with `authority_key`, \
+            "run `viaduct ca sign` on the output of this node's `viaduct identity`, \
+             replace the certificate file, and send the agent SIGHUP; with `ca_key_file`, \
              remove that file and restart the agent"
                 .to_owned()
         }

@@ -1,4 +1,4 @@
-//! Builds the reply to `viaduct ports`: each port's state and traffic counters.
+//! Builds the reply to `viaduct interfaces`: each port's state and traffic counters.
 
 use std::collections::HashMap;
 
@@ -30,7 +30,7 @@ pub(super) fn device(attached: &AttachedInterface) -> Device {
     }
 }
 
-/// Builds a pod's row for `viaduct ports`, filling in only the fields that the control plane knows.
+/// Builds a pod's row for `viaduct interfaces`, filling in only the fields that the control plane knows.
 fn pod_port(status: &PortStatus) -> Port {
     let (state, reason, fix) = match status.state.clone() {
         AgentPortState::Up => (PortState::Up, None, None),
@@ -53,7 +53,7 @@ fn pod_port(status: &PortStatus) -> Port {
     }
 }
 
-/// Completes `port`, which is the `viaduct ports` row for the interface `id`. Adds the datapath's
+/// Completes `port`, which is the `viaduct interfaces` row for the interface `id`. Adds the datapath's
 /// health, the eBPF attachment and the traffic counters.
 fn with_datapath(router: &Router, health: &[WorkerHealth], id: PortId, mut port: Port) -> Port {
     // A fully configured port is still down if one of its workers is unresponsive.
@@ -79,7 +79,7 @@ fn with_datapath(router: &Router, health: &[WorkerHealth], id: PortId, mut port:
 }
 
 /// Adds the traffic counters of the userspace workers and of the eBPF fast path to `port`, which is
-/// a row of `viaduct ports`.
+/// a row of `viaduct interfaces`.
 fn with_counters(port: Port, totals: PortTotals, fast_path: FastPathCounters) -> Port {
     let PortTotals {
         rx_packets,

@@ -80,7 +80,7 @@ impl fmt::Display for FastPathMiss {
             Self::AfXdp => {
                 "the device has AF_XDP sockets (`attach`), so workers receive its packets"
             }
-            Self::Disabled => "the fast path is disabled in the configuration ([hooks])",
+            Self::Disabled => "the fast path is disabled in the configuration ([ebpf])",
         })
     }
 }

@@ -242,7 +242,7 @@ impl Router {
                 Some(why) => why,
             },
             None => format!(
-                "the limit of {} pod interfaces is reached; raise workers.max_ports",
+                "the limit of {} pod interfaces is reached; raise workers.max_pods",
                 self.options.max_ports
             ),
             Some(Some(other)) => format!("{port} is taken by {}", other.interface),

@@ -25,7 +25,7 @@ pub enum FallbackError {
     /// An interface that Viaduct did not create already has the name intended for the VXLAN device.
     #[error(
         "cannot create VXLAN device {device}: another interface has this name; remove it, or set \
-         slow_path.device"
+         kernel_fallback.device"
     )]
     NameTaken {
         /// The interface name.

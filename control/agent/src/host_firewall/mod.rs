@@ -106,7 +106,7 @@ fn evaluate(listings: &RuleListings, probes: &FirewallProbes) -> FirewallFinding
             found.problems.push(format!(
                 "table {} has kube-proxy rules, and no tc program tracks their NAT: Service \
                  backends and network policies see this node's address instead of the client's; \
-                 set `hooks.pods` and `underlay.hook` to \"tc\", or set `services = true` in \
+                 set `ebpf.pods` and `underlay.hook` to \"tc\", or set `services = true` in \
                  [kubernetes] and remove kube-proxy",
                 table.name
             ));

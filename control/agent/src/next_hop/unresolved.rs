@@ -74,7 +74,7 @@ impl UnresolvedReason {
                 )
             }
             Self::UnderlayWithoutMac(_) => {
-                "enable [slow_path] and remove [encryption], or set `interface` in [underlay] to an \
+                "enable [kernel_fallback] and remove [encryption], or set `interface` in [underlay] to an \
                  Ethernet interface".to_owned()
             }
             Self::NoOwnAddress => format!(

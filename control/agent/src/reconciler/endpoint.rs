@@ -103,7 +103,7 @@ impl DownReason {
                 "start the pod again, or remove its entry if it is gone for good; if {interface} was renamed, give its new name"
             ),
             Self::OtherInterface { pod, .. } => format!(
-                "remove the pod's entry (viaduct port del {pod}), and add it again if the pod still exists"
+                "remove the pod's entry (viaduct pod del {pod}), and add it again if the pod still exists"
             ),
             Self::Name(_) => "give the interface another name".to_owned(),
             Self::LinkDown => {
@@ -117,7 +117,7 @@ impl DownReason {
                 "connect the pod with an Ethernet interface, such as a veth pair".to_owned()
             }
             Self::NoMac => {
-                "set the pod's `mac` (or viaduct port add --mac), or start the pod again".to_owned()
+                "set the pod's `mac` (or viaduct pod add --mac), or start the pod again".to_owned()
             }
             Self::Table(_) | Self::Stuck(_) | Self::DataPlane(_) => {
                 "fix the cause; Viaduct retries automatically".to_owned()

@@ -108,7 +108,7 @@ impl<'a> Merger<'a> {
                         format!("make pod_prefixes the podCIDRs of the Node object {me}")
                     } else {
                         format!(
-                            "viaduct authority sign ... --prefix {prefix} ... {me} KEY, or allowed_prefixes"
+                            "viaduct ca sign ... --prefix {prefix} ... {me} KEY, or allowed_prefixes"
                         )
                     };
                     refused.mend = Some(fix);

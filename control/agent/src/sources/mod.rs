@@ -40,7 +40,7 @@ pub use cluster::{ClusterNode, ClusterVtep};
 pub enum Source {
     /// The configuration file.
     File,
-    /// A `port add` or `route add` command.
+    /// A `pod add` or `route add` command.
     Command,
     /// A node's gossip record.
     Gossip,

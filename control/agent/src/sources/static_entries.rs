@@ -97,7 +97,7 @@ impl Merger<'_> {
                 } else if self.merged.ports.len() >= sources.max_ports {
                     let most = sources.max_ports;
                     Some(format!(
-                        "the limit of {most} pods (workers.max_ports) is reached"
+                        "the limit of {most} pods (workers.max_pods) is reached"
                     ))
                 } else if names.contains(&port.name) {
                     Some("another pod has its name".to_owned())

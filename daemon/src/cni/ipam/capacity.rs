@@ -56,7 +56,7 @@ pub(crate) fn capacity_error(state: &StateSnapshot, network: usize) -> Option<St
     let max_pods = config.workers.max_ports;
     if config.pods.len() >= max_pods {
         return Some(format!(
-            "this node has {max_pods} pods, as many as `workers.max_ports` allows"
+            "this node has {max_pods} pods, as many as `workers.max_pods` allows"
         ));
     }
     let spaces = prefix_usage(state, network);

@@ -228,7 +228,7 @@ impl Checkpoint {
                 )
             }
             (None, Some(_)) => {
-                let outcome = "repeat any `port add` and `route add` commands";
+                let outcome = "repeat any `pod add` and `route add` commands";
                 (CheckpointData::default(), outcome.to_owned())
             }
             (None, None) => return (CheckpointData::default(), None),

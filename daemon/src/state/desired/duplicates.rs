@@ -1,4 +1,4 @@
-//! Recognises a `port add` or `route add` that repeats an earlier one.
+//! Recognises a `pod add` or `route add` that repeats an earlier one.
 
 use viaduct_config::{Config, ConfigEntry};
 

@@ -47,7 +47,7 @@ pub(crate) struct DesiredState {
     netns: NetnsId,
 }
 
-/// Parses the keys of a `port add` or `route add` command.
+/// Parses the keys of a `pod add` or `route add` command.
 pub(crate) fn parse_entry(kind: EntryKind, keys: Value) -> serde_json::Result<ConfigEntry> {
     match kind {
         EntryKind::Port => serde_json::from_value(keys).map(ConfigEntry::Port),

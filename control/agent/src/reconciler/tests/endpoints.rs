@@ -133,7 +133,7 @@ fn a_bound_pod_is_not_given_to_another_interface_of_its_name() {
         let PortState::Down { mend, .. } = &status.ports[0].state else {
             panic!("it is up");
         };
-        assert!(mend.contains("viaduct port del a"), "{mend}");
+        assert!(mend.contains("viaduct pod del a"), "{mend}");
         assert_eq!(node.reconciler.port_tracked_index(PortId(1)), 0);
         assert_eq!(node.local("10.42.1.10"), None);
         assert!(node.reconciler.due_ports(node.now).next().is_none());
