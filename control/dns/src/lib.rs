@@ -31,6 +31,7 @@ mod server;
 mod service;
 mod stats;
 mod tcp;
+mod udp;
 mod transport;
 mod upstream;
 

@@ -12,9 +12,9 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::exchange::{DnsTransport, MAX_QUERY_SIZE, QueryAction};
 use crate::service::{DnsService, lock};
 use crate::tcp::serve_connection;
+use crate::udp;
 
 /// The delay before binding an address again after an error.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,7 +108,7 @@ async fn listen(
             Ok((datagrams, streams)) => {
                 lock(&states).insert(address, Ok(()));
                 tokio::select! {
-                    error = serve_udp(&service, datagrams) => error,
+                    error = udp::serve(&service, datagrams) => error,
                     error = accept_tcp(&service, &streams) => error,
                 }
             }
@@ -117,29 +117,6 @@ async fn listen(
         lock(&states).insert(address, Err(error.to_string()));
         sleep(BIND_RETRY_INTERVAL).await;
         sockets = bind_sockets(address);
-    }
-}
-
-async fn serve_udp(service: &Arc<impl DnsService>, socket: UdpSocket) -> io::Error {
-    let socket = Arc::new(socket);
-    let mut buffer = [0; MAX_QUERY_SIZE];
-    loop {
-        let (length, client) = match socket.recv_from(&mut buffer).await {
-            Ok(received) => received,
-            Err(error) => return error,
-        };
-        match service.receive(&buffer[..length], client.ip(), DnsTransport::Udp) {
-            QueryAction::Ignore => {}
-            QueryAction::Reply(answer) => send(&socket, &answer, client),
-            QueryAction::Forward(mut pending) => {
-                let (service, socket) = (Arc::clone(service), Arc::clone(&socket));
-                tokio::spawn(async move {
-                    if let Some(answer) = service.finish(&mut pending).await {
-                        send(&socket, &answer, client);
-                    }
-                });
-            }
-        }
     }
 }
 
@@ -164,14 +141,6 @@ async fn accept_tcp(service: &Arc<impl DnsService>, listener: &TcpListener) -> i
             serve_connection(stream, client.ip(), &service).await;
             drop(slot);
         });
-    }
-}
-
-/// Sends a UDP response without blocking, so that one unreachable client cannot delay other
-/// clients. The response is dropped if it cannot be sent.
-fn send(socket: &UdpSocket, response: &[u8], client: SocketAddr) {
-    if let Err(error) = socket.try_send_to(response, client) {
-        tracing::debug!(%client, "cannot send a DNS response: {error}");
     }
 }
 
