@@ -123,7 +123,18 @@ impl MapArgs {
         let mut seen = Observations::default();
         if let Some(format) = self.output {
             refresh(&mut seen, &|_| {}).await?;
-            let graph = to_graph(&Traffic::new(&seen));
+            let mut graph = to_graph(&Traffic::new(&seen));
+            for name in &self.namespace {
+                if !graph
+                    .peers
+                    .iter()
+                    .any(|it| it.namespace.as_ref() == Some(name))
+                {
+                    graph
+                        .warnings
+                        .push(format!("No connection has an end in the namespace {name}."));
+                }
+            }
             match format {
                 Format::Svg => write_stdout(&draw::svg(&graph, &filter)),
                 Format::Dot => write_stdout(&draw::dot(&graph, &filter)),

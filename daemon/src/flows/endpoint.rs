@@ -41,9 +41,7 @@ impl FlowEndpoint {
         let owner = ipcache.owner(&location, address);
         let (is_host, policy_enforced) = match &location {
             AddressLocation::LocalPod(local) => (false, local.policy_enforced),
-            AddressLocation::Remote(it) => {
-                (it.starts_with_host && it.prefix.network() == address, false)
-            }
+            AddressLocation::Remote(it) => (owner.pod.is_none() && it.is_host(address), false),
             AddressLocation::Host | AddressLocation::Outside => (owner.node.is_some(), false),
         };
         let end = Self {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ahash::HashMap;
 use ipnet::IpNet;
+use viaduct_ir::gateway_address;
 use viaduct_router::node_number;
 
 use crate::orchestrator::StateSnapshot;
@@ -18,7 +19,15 @@ pub(crate) struct CachedRoute {
     pub(crate) node: Arc<str>,
     pub(crate) vtep: IpAddr,
     /// Whether the prefix starts with an address of the node itself.
-    pub(crate) starts_with_host: bool,
+    starts_with_host: bool,
+}
+
+impl CachedRoute {
+    /// Returns whether `address` is the node's own, its overlay address or its gateway address.
+    pub(crate) fn is_host(&self, address: IpAddr) -> bool {
+        let gateway = gateway_address(&[self.prefix], address.is_ipv6());
+        self.starts_with_host && (address == self.prefix.network() || Some(address) == gateway)
+    }
 }
 
 /// The routes of one network.

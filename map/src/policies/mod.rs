@@ -224,12 +224,17 @@ impl<'a> Generator<'a> {
             .flat_map(|it| &it.policies);
         if !self.options.enforce && enforced.any(|it| it.starts_with(&own)) {
             self.warn(
-                "Applying this file turns enforced policies back to audit mode. Add --enforce.",
+                "Without --enforce, this file turns any enforced copy back to audit mode.",
                 None,
             );
         }
         let name = |it| Endpoint::Workload(it).to_string();
         for (workload, (selector, others)) in std::mem::take(&mut self.writer.selectors) {
+            let pods = &self.traffic.directory.workloads[&workload];
+            if pods.iter().all(|it| it.running.is_empty()) {
+                let text = "These workloads have no pod now. Remove the rules of any deleted one:";
+                self.warn(text, Some(name(workload)));
+            }
             if selector.labels.is_empty() {
                 let text =
                     "These workloads have no stable label, so new pods may match their rules:";

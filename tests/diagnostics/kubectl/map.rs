@@ -253,6 +253,10 @@ fn map_generate_and_enforce(mut shop: Shop) {
         connects(cart, &db.v4(), 8080)
     });
     assert!(shop.generate("").contains("back to audit mode"));
+    shop.0.bed.remove_manifest("pods.yaml");
+    wait_for("a warning", || {
+        shop.generate("").contains("have no pod now")
+    });
 }
 
 #[test]
@@ -291,7 +295,8 @@ fn live_page_shows_new_traffic_and_missing_nodes() {
         &json!([]),
         &json!({ "viaduct-3": { "does": "forbid" } }),
     );
-    let (code, text) = shop.0.call("map -o dot");
+    let (code, text) = shop.0.call("map -o dot -n typo");
+    assert!(text.contains("in the namespace typo"), "{text}");
     assert!(code == Some(1) && text.contains("digraph"), "{text}");
     let mut plugin = Process::start(shop.0.command("map"));
     let line = plugin.line();
