@@ -300,3 +300,22 @@ fn restricted_queries_are_refused_and_fail_closed() {
     cluster.agents[0].stop();
     app.resolve("example.org");
 }
+
+#[test]
+fn the_first_retry_after_a_crash_is_answered() {
+    let mut cluster = Topology::with_kube_dns("");
+    cluster.allow_domains("", &["*.example.com"]);
+    let (app, host) = (&cluster.pods[0], &cluster.nodes[0].namespace);
+    for server in KUBE_DNS {
+        host.await_dns_proxy(&app.v4());
+        cluster.agents[0].kill();
+        // The last heartbeat must not expire first on a slow machine.
+        host.run("nft flush set inet viaduct dns_proxy_alive");
+        host.run("nft add element inet viaduct dns_proxy_alive { 0 timeout 1h }");
+        let lookup = || app.namespace.lookup(Udp, server, "a.test");
+        let error = lookup().expect_err("an ICMP error");
+        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
+        lookup().expect("a response");
+        cluster.agents[0].start();
+    }
+}

@@ -7,10 +7,17 @@
 //! **To the server.** The proxy marks its queries, and SNAT gives them the pod's address. The
 //! server and its policies therefore see the real client.
 
+use std::net::SocketAddr;
+
 use viaduct_fib::{CONNTRACK_MARK, DNS_CLIENT_MARKS, DNS_PROXY_HEARTBEAT};
 use viaduct_ir::DnsProxyPlan;
-use viaduct_nftables::Field::{Daddr, Dport, IpFamily, L4Proto, Mark, Saddr, UdpDport};
-use viaduct_nftables::{Chain, Expr, Family, Hook, Key, Rule, Set, SourcePort, Table, priority};
+use viaduct_nftables::Field::{
+    CtSaddr, CtStatus, Daddr, Dport, IcmpType, Icmpv6Type, IpFamily, L4Proto, Mark, Payload, Saddr,
+    UdpDport,
+};
+use viaduct_nftables::{
+    Chain, Direction, Expr, Family, Hook, Key, Rule, Set, SourcePort, Table, Value, priority,
+};
 
 use super::dns::{DNS_PORT, add_heartbeat, alive_key};
 use super::of_family;
@@ -18,6 +25,9 @@ use crate::options::NetworkOptions;
 
 const ALIVE: &str = "dns_proxy_alive";
 const ZONE: u16 = 0x7665;
+const UDP: u8 = 17;
+const ICMPV6_UNREACHABLE: u8 = 1;
+const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
 
 /// Adds the chains, which run before those of the DNS server, of Services and of source NAT. If the
 /// kernel `lacks_zones`, an active UDP flow keeps its path.
@@ -30,8 +40,37 @@ pub(super) fn fill(
     let heartbeat = add_heartbeat(table, ALIVE, DNS_PROXY_HEARTBEAT);
     let heartbeat = Chain::filter(Hook::Output, priority::RAW, heartbeat);
     table.add_chain("dns_proxy_heartbeat", heartbeat);
+    // This priority is after conntrack and before reverse NAT.
+    let crash = plan.listen.iter().copied().map(detect_crash);
+    let crash = Chain::filter(Hook::Output, priority::MANGLE, crash);
+    table.add_chain("dns_proxy_crash", crash);
     redirect(table, plan, lacks_zones);
     restore_sources(table, network, plan);
+}
+
+/// Returns the rule that ends the redirection once the kernel refuses a query because the proxy's
+/// socket is closed. The client's retry then reaches a server. A TCP reset proves nothing, because
+/// any pod can cause one.
+fn detect_crash(proxy: SocketAddr) -> Rule {
+    let family = Family::of(proxy.ip());
+    // The ICMP error quotes the query's headers. IPv4 options would shift its port.
+    let quoted = |offset: u8, size| Payload {
+        offset: 8 + offset,
+        size,
+    };
+    let refused = match family {
+        Family::V4 => (Rule::new().is(IcmpType, Value::DESTINATION_UNREACHABLE))
+            .is(quoted(0, 1), IPV4_WITHOUT_OPTIONS)
+            .is(quoted(9, 1), UDP)
+            .is(quoted(22, 2), proxy.port()),
+        Family::V6 => (Rule::new().is(Icmpv6Type, ICMPV6_UNREACHABLE))
+            .is(quoted(6, 1), UDP)
+            .is(quoted(42, 2), proxy.port()),
+    };
+    refused
+        .has_flag(CtStatus, Value::DNAT)
+        .is(CtSaddr(Direction::Reply, family), proxy.ip())
+        .delete_from_set(ALIVE, alive_key(), None)
 }
 
 fn redirect(table: &mut Table, plan: &DnsProxyPlan, lacks_zones: bool) {
