@@ -70,7 +70,7 @@ pub(crate) fn check_records(data: &[u8]) -> bool {
     for now in [0, 1, 60].map(Duration::from_secs) {
         engine.handle_timers(now);
         for name in engine.take_changed(now) {
-            let _ = (engine.node(&name, now), engine.pods(&name));
+            let _ = (engine.node(&name, now), engine.store().pods(&name));
         }
         for (_, datagram) in engine.take_datagrams() {
             assert!(datagram.len() <= MAX_DATAGRAM, "{} bytes", datagram.len());

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use rand::seq::IteratorRandom;
 
-use super::{Engine, EngineTimer};
-use crate::record::{NameHash, RecordContent};
-use crate::store::StoredRecord;
-use crate::wire::{AbsenceVote, GossipMessage};
+use super::own_claims::schedule_claim_checks;
+use super::{Channel, Engine, EngineTimer, TimerQueue};
+use crate::record::{NameHash, NodeRecord, RecordContent};
+use crate::store::{RecordStore, StoredRecord};
+use crate::wire::{AbsenceVote, GossipMessage, Member};
 
 /// The maximum number of peers that this node asks when it wants to know whether it was recently
 /// unreachable. The peers are chosen at random.
@@ -92,7 +93,7 @@ impl AbsenceTracker {
     /// Records a peer's vote on whether this node was absent (unreachable for a long time, or
     /// removed from the cluster). If several replies arrive from one peer, the least severe vote
     /// counts, so that a spoofed reply cannot override an honest one.
-    fn record_vote(&mut self, from: SocketAddr, missed: AbsenceVote) {
+    pub(super) fn record_vote(&mut self, from: SocketAddr, missed: AbsenceVote) {
         if let Some(voice) = self.voters.get_mut(&from) {
             voice.vote = Some(voice.vote.map_or(missed, |said| said.min(missed)));
         }
@@ -108,6 +109,76 @@ impl AbsenceTracker {
         let missed = voices().filter(|voice| voice.vote >= Some(kind));
         2 * missed.count() > all.count()
     }
+
+    /// Records a timer run at Unix time `clock`. Returns whether the clock has jumped ahead,
+    /// which suggests that the machine was paused. A paused machine notices no failure itself.
+    pub(super) fn detect_pause(&mut self, clock: u64) -> bool {
+        let before = self.last_wakeup.replace(clock);
+        before.is_some_and(|before| clock.saturating_sub(before) >= PAUSE_THRESHOLD_SECS)
+    }
+
+    /// Sends the query that asks whether this node was absent (unreachable for a long time, or
+    /// removed from the cluster) to each polled peer that has not replied yet. Also schedules a
+    /// retry.
+    pub(super) fn send_queries(
+        &self,
+        me: &Member,
+        channel: &mut Channel,
+        timers: &mut TimerQueue,
+        now: Duration,
+    ) {
+        let voices = self.voters.iter();
+        let pending = voices.filter(|(_, voice)| voice.vote.is_none());
+        let pending: Vec<_> = pending.map(|(at, _)| *at).collect();
+        let query = GossipMessage::WasAway(me.name.clone());
+        for at in &pending {
+            channel.send(*at, &query);
+        }
+        let next = now.saturating_add(POLL_RETRY);
+        let until = self.poll_started.map(|at| at.saturating_add(POLL_DURATION));
+        if !pending.is_empty() && until.is_some_and(|until| next < until) {
+            timers.schedule(next, EngineTimer::PollAbsence);
+        }
+    }
+
+    /// Records that a node was absent from the cluster. This applies only if the node's cached
+    /// record is a tombstone created by the `forget` command. `name` is the lookup key of the
+    /// record that was restored from the cache.
+    pub(super) fn restore(&mut self, store: &RecordStore, name: NameHash, now: Duration) {
+        if let Some(held) = store.get(name)
+            && held.record.content == RecordContent::Forgotten
+        {
+            self.record_absence(&held.record.name, AbsenceVote::Forgotten, now);
+        }
+    }
+
+    /// Returns the majority vote of the peers on whether this node was absent (unreachable for a
+    /// long time, or removed from the cluster), or `No` if there is no recent poll.
+    pub(super) fn poll_result(&self, is_live: impl Fn(&str) -> bool, now: Duration) -> AbsenceVote {
+        let asked = self.poll_started;
+        if asked.is_none_or(|at| now.saturating_sub(at) >= VOTE_TTL) {
+            return AbsenceVote::No;
+        }
+        let most = |how: &AbsenceVote| self.has_majority(*how, &is_live);
+        let kinds = [AbsenceVote::Forgotten, AbsenceVote::Silent];
+        kinds.into_iter().find(most).unwrap_or(AbsenceVote::No)
+    }
+
+    /// Updates the history of a node's absence from the cluster. An absence starts if `new` is a
+    /// `forget` tombstone, which removes the node. The absence ends at `now` if `new` brings the
+    /// node back after such a tombstone. Call this function before storing `new`.
+    pub(super) fn note_record(&mut self, store: &RecordStore, new: &NodeRecord, now: Duration) {
+        let stored = store.head(&new.name).map(|held| &held.record.content);
+        match (stored, &new.content) {
+            (Some(RecordContent::Here { .. }), RecordContent::Forgotten) => {
+                self.record_absence(&new.name, AbsenceVote::Forgotten, now);
+            }
+            (Some(RecordContent::Forgotten), RecordContent::Here { .. }) => {
+                self.extend(&new.name, now);
+            }
+            _ => {}
+        }
+    }
 }
 
 impl Engine {
@@ -119,7 +190,7 @@ impl Engine {
         if asked.is_some_and(|at| now.saturating_sub(at) < POLL_DURATION) {
             return;
         }
-        let me = &self.foca.identity().name;
+        let me = &self.membership.me().name;
         let known = self.store.iter().filter_map(|held| {
             let RecordContent::Here { gossip, .. } = held.record.content else {
                 return None;
@@ -137,39 +208,8 @@ impl Engine {
         self.absence.voters = voices.into_iter().collect();
         self.absence.poll_started = Some(now);
         self.own_claims.reset_comparisons();
-        self.schedule(now, EngineTimer::PollAbsence);
-        self.schedule_claim_checks(now);
-    }
-
-    /// Checks whether the wall clock has jumped ahead since the timers last ran, which suggests
-    /// that the machine was paused. If so, asks the peers whether they found this node unreachable,
-    /// because a paused machine notices no failure itself.
-    pub(super) fn detect_pause(&mut self, now: Duration) {
-        let before = self.absence.last_wakeup.replace(self.clock);
-        if before.is_some_and(|before| self.clock.saturating_sub(before) >= PAUSE_THRESHOLD_SECS) {
-            self.start_absence_poll(now);
-        }
-    }
-
-    /// Sends the query that asks whether this node was absent (unreachable for a long time, or
-    /// removed from the cluster) to each polled peer that has not replied yet. Also schedules a
-    /// retry.
-    pub(super) fn send_absence_queries(&mut self, now: Duration) {
-        let voices = self.absence.voters.iter();
-        let pending = voices.filter(|(_, voice)| voice.vote.is_none());
-        let pending: Vec<_> = pending.map(|(at, _)| *at).collect();
-        let query = GossipMessage::WasAway(self.foca.identity().name.clone());
-        for at in &pending {
-            self.send(*at, &query);
-        }
-        let next = now.saturating_add(POLL_RETRY);
-        let until = self
-            .absence
-            .poll_started
-            .map(|at| at.saturating_add(POLL_DURATION));
-        if !pending.is_empty() && until.is_some_and(|until| next < until) {
-            self.schedule(next, EngineTimer::PollAbsence);
-        }
+        self.timers.schedule(now, EngineTimer::PollAbsence);
+        schedule_claim_checks(&mut self.timers, now);
     }
 
     /// Replies to a query in which node `name` asks whether it was recently absent from the
@@ -177,49 +217,15 @@ impl Engine {
     /// probes. Reports from other members are not used.
     pub(super) fn handle_absence_query(&mut self, from: SocketAddr, name: &str, now: Duration) {
         let forgotten = |held: &StoredRecord| held.record.content == RecordContent::Forgotten;
-        if self.head(name).is_some_and(forgotten) {
+        if self.store.head(name).is_some_and(forgotten) {
             self.absence.extend(name, now);
         } else if self.liveness.is_stale(name) {
             self.absence.record_absence(name, AbsenceVote::Silent, now);
         }
-        self.send(
+        self.channel.send(
             from,
             &GossipMessage::Missed(self.absence.recent_absence(name, now)),
         );
-    }
-
-    /// Records that a node was absent from the cluster. This applies only if the node's cached
-    /// record is a tombstone created by the `forget` command. `name` is the lookup key of the
-    /// record that was restored from the cache.
-    pub(super) fn restore_absence(&mut self, name: NameHash, now: Duration) {
-        if let Some(held) = self.store.get(name)
-            && held.record.content == RecordContent::Forgotten
-        {
-            self.absence
-                .record_absence(&held.record.name, AbsenceVote::Forgotten, now);
-        }
-    }
-
-    /// Records a peer's reply to the query that asks whether this node was absent (unreachable for
-    /// a long time, or removed from the cluster).
-    pub(super) fn handle_absence_vote(&mut self, from: SocketAddr, missed: AbsenceVote) {
-        self.absence.record_vote(from, missed);
-    }
-
-    /// Returns the majority vote of the peers on whether this node was absent (unreachable for a
-    /// long time, or removed from the cluster), or `No` if there is no recent poll.
-    pub(super) fn absence_poll_result(&self, now: Duration) -> AbsenceVote {
-        let asked = self.absence.poll_started;
-        if asked.is_none_or(|at| now.saturating_sub(at) >= VOTE_TTL) {
-            return AbsenceVote::No;
-        }
-        let lives = |name: &str| {
-            self.head(name)
-                .is_some_and(|held| self.is_reachable(&held.record))
-        };
-        let most = |how: &AbsenceVote| self.absence.has_majority(*how, lives);
-        let kinds = [AbsenceVote::Forgotten, AbsenceVote::Silent];
-        kinds.into_iter().find(most).unwrap_or(AbsenceVote::No)
     }
 }
 

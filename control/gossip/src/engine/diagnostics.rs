@@ -57,7 +57,7 @@ pub struct OneWayPeer {
 
 /// The current problems with peers: rejected records, one-way connectivity and missing records.
 #[derive(Debug, Default)]
-pub(super) struct PeerDiagnostics {
+pub(crate) struct PeerDiagnostics {
     rejected: BTreeMap<String, RejectedRecord>,
     /// The peers that reject this node's signed record of its prefixes and pods, with the reason
     /// and time.
@@ -172,7 +172,7 @@ impl PeerDiagnostics {
     }
 
     /// Returns the recent record rejections, one per node name.
-    pub(super) fn rejected_records(&self, now: Duration) -> Vec<RejectedRecord> {
+    pub(crate) fn rejected_records(&self, now: Duration) -> Vec<RejectedRecord> {
         let all = self.rejected.values();
         all.filter(|entry| now.saturating_sub(entry.at) < REJECTION_TTL)
             .cloned()
@@ -181,7 +181,7 @@ impl PeerDiagnostics {
 
     /// Returns the peers that recently rejected this node's signed record of its prefixes and pods,
     /// with their reasons.
-    pub(super) fn rejecting_peers(&self, now: Duration) -> Vec<(SocketAddr, StoreError)> {
+    pub(crate) fn rejecting_peers(&self, now: Duration) -> Vec<(SocketAddr, StoreError)> {
         let all = self.rejected_by.iter();
         let recent = all.filter(|(_, (_, at))| now.saturating_sub(*at) < REJECTION_TTL);
         recent.map(|(who, (why, _))| (*who, *why)).collect()
@@ -200,7 +200,7 @@ impl PeerDiagnostics {
 
     /// Returns the names of the members whose record has not arrived, each with the time at which
     /// SWIM reported the member as up.
-    pub(super) fn members_without_record(&self, now: Duration) -> Vec<(String, Duration)> {
+    pub(crate) fn members_without_record(&self, now: Duration) -> Vec<(String, Duration)> {
         let all = self.missing_records.iter();
         let waiting = all.filter(|(name, since)| {
             now.saturating_sub(**since) >= REPORT_DELAY && !self.rejected.contains_key(*name)

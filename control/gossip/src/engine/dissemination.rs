@@ -49,7 +49,7 @@ impl Engine {
         } = cache;
         self.claim_history.restore(nodes);
         self.liveness.restore(overdue);
-        let me = NameHash::of(&self.foca.identity().name);
+        let me = NameHash::of(&self.membership.me().name);
         let mut accepted = 0;
         for signed in &records {
             // Skip records in this node's own name, since it publishes its own.
@@ -59,7 +59,7 @@ impl Engine {
             }
             if let OfferOutcome::Accepted { name, .. } = self.store.restore(signed, self.clock, now)
             {
-                self.restore_absence(name, now);
+                self.absence.restore(&self.store, name, now);
                 self.note_record_change(name, now);
                 accepted += 1;
             }
@@ -74,23 +74,17 @@ impl Engine {
     /// have several datagram-sized parts, and the first parts of all records are listed before any
     /// other parts.
     pub fn to_cache(&self) -> RecordCache {
-        let records = self.records_to_cache().cloned().collect();
+        let me = &self.membership.me().name;
+        let heads = self.store.iter().filter(|held| held.record.part == 0);
+        let parts = self.store.iter().filter(|held| held.record.part > 0);
+        let pods = self.store.table(TableKind::Pods).iter();
+        let all = heads.chain(parts).chain(pods);
+        let others = all.filter(|held| held.record.name != *me);
         RecordCache {
-            records,
+            records: others.map(|held| held.signed.clone()).collect(),
             nodes: self.claim_history.to_persisted(),
             stale: self.liveness.stale_nodes().cloned().collect(),
         }
-    }
-
-    fn records_to_cache(&self) -> impl Iterator<Item = &SignedRecord> {
-        let me = &self.foca.identity().name;
-        let heads = self.store.iter().filter(|held| held.record.part == 0);
-        let parts = self.store.iter().filter(|held| held.record.part > 0);
-        let all = heads
-            .chain(parts)
-            .chain(self.store.table(TableKind::Pods).iter());
-        all.filter(move |held| held.record.name != *me)
-            .map(|held| &held.signed)
     }
 
     /// Handles a record that was just stored under the key `name`. Marks the record's node as
@@ -103,15 +97,16 @@ impl Engine {
         self.pods_changed.extend(node.clone());
         if has_pods {
             // A pod part does not affect the node's addresses or claims.
-        } else if let Some(head) = node.as_deref().and_then(|node| self.head(node)) {
+        } else if let Some(head) = node.as_deref().and_then(|node| self.store.head(node)) {
             let whole = self.store.merged_record(head);
             self.liveness.mark_changed(&whole.name);
-            if whole.name != self.foca.identity().name
+            if whole.name != self.membership.me().name
                 && let Some(at) = self
                     .claim_history
                     .observe(&whole, self.observation_time(now))
             {
-                self.schedule(at, EngineTimer::EndProbation(whole.name.clone()));
+                self.timers
+                    .schedule(at, EngineTimer::EndProbation(whole.name.clone()));
             }
         }
         self.events.push(GossipEvent::Record(name));
@@ -122,13 +117,13 @@ impl Engine {
     pub(super) fn queue_push(&mut self, name: NameHash, replaced: bool, now: Duration) {
         self.note_record_change(name, now);
         if self.push_queue.is_empty() {
-            self.schedule(now, EngineTimer::Push);
+            self.timers.schedule(now, EngineTimer::Push);
         }
         if replaced {
             self.push_queue.retain(|news| news.name != name);
         }
         // As in memberlist: four transmissions per decimal digit of the cluster size.
-        let digits = (self.foca.num_members() + 1).ilog10() + 1;
+        let digits = (self.membership.count() + 1).ilog10() + 1;
         let left = 4 * usize::try_from(digits).unwrap_or(1);
         self.push_queue.push(QueuedPush {
             name,
@@ -139,17 +134,15 @@ impl Engine {
     /// Sends queued records to [`FANOUT`] random members, starting with the records that have been
     /// sent least often.
     pub(super) fn push(&mut self, now: Duration) {
-        self.refresh_members();
-        if self.members.is_empty() {
+        let members = self.membership.addresses();
+        if members.is_empty() {
             // A member that joins later pulls all records anyway.
             self.push_queue.clear();
             return;
         }
         self.push_queue
             .sort_by_key(|news| usize::MAX - news.remaining);
-        let targets: Vec<_> = (self.members.sample(&mut self.rng, FANOUT))
-            .copied()
-            .collect();
+        let targets: Vec<_> = members.sample(&mut self.rng, FANOUT).copied().collect();
         let store = &self.store;
         let records = self
             .push_queue
@@ -169,16 +162,17 @@ impl Engine {
             self.push_queue.clear();
         }
         let messages: Vec<_> = messages.iter().map(GossipMessage::to_bytes).collect();
-        for target in &targets {
-            if node_records.len() < records.len() && !self.accepts_pod_records(*target) {
-                self.send_records(*target, &node_records, now);
+        for &to in &targets {
+            if node_records.len() < records.len() && !self.accepts_pod_records(to) {
+                self.send_records(to, &node_records, now);
                 continue;
             }
-            if self.send_in_pieces(*target, &records, now) {
+            let channel = &mut self.channel;
+            if self.transfers.send_in_pieces(channel, to, &records, now) {
                 continue;
             }
             for message in &messages {
-                self.send_bytes(*target, message);
+                self.channel.send_bytes(to, message);
             }
         }
         for news in self.push_queue.iter_mut().take(packed) {
@@ -188,9 +182,8 @@ impl Engine {
     }
 
     pub(super) fn pull(&mut self) {
-        self.refresh_members();
-        if let Some(to) = self.members.choose(&mut self.rng) {
-            self.send_digest(*to);
+        if let Some(&to) = self.membership.addresses().choose(&mut self.rng) {
+            self.send_digest(to);
         }
     }
 
@@ -211,7 +204,7 @@ impl Engine {
                 TableKind::Nodes => GossipMessage::Digest { first, hashes },
                 TableKind::Pods => GossipMessage::PodDigest { first, hashes },
             };
-            self.send(to, &message);
+            self.channel.send(to, &message);
         }
     }
 
@@ -232,34 +225,31 @@ impl Engine {
         if first + hashes.len() > BUCKETS {
             return Err(DatagramError::Malformed);
         }
-        self.send_ranges(to, kind, first, hashes);
-        Ok(())
-    }
 
-    fn send_ranges(&mut self, to: SocketAddr, kind: TableKind, first: usize, digest: &[u32]) {
         let to_message = match kind {
             TableKind::Nodes => GossipMessage::Ranges,
             TableKind::Pods => GossipMessage::PodRanges,
         };
-        let mut ranges = self.store.table(kind).differing_ranges(first, digest);
+        let mut ranges = self.store.table(kind).differing_ranges(first, hashes);
         // Shuffle, so that successive replies cover different ranges if not all fit.
         ranges.shuffle(&mut self.rng);
         let (mut message, mut len, mut sent) = (Vec::new(), 0, 0);
         for range in ranges {
             let bytes = postcard::to_stdvec(&range).map_or(0, |bytes| bytes.len());
             if len + bytes > SMALL_PAYLOAD {
-                self.send(to, &to_message(mem::take(&mut message)));
+                self.channel.send(to, &to_message(mem::take(&mut message)));
                 (len, sent) = (0, sent + 1);
                 if sent == MAX_REPLIES {
-                    return;
+                    return Ok(());
                 }
             }
             message.push(range);
             len += bytes;
         }
         if !message.is_empty() {
-            self.send(to, &to_message(message));
+            self.channel.send(to, &to_message(message));
         }
+        Ok(())
     }
 
     pub(super) fn handle_ranges(
@@ -278,21 +268,25 @@ impl Engine {
         let complete = wanted.len() < MAX_REQUESTED && lacked.is_empty();
         wanted.truncate(MAX_REQUESTED);
         if !wanted.is_empty() {
-            self.request_records(from, &wanted, now);
+            let (channel, timers) = (&mut self.channel, &mut self.timers);
+            self.transfers
+                .request(&self.store, channel, timers, from, &wanted, now);
         }
         self.send_records(from, &lacked, now);
         if !complete && !mem::replace(&mut self.follow_up_scheduled, true) {
-            self.schedule(now + FOLLOW_UP_DELAY, EngineTimer::FollowUpPull);
+            self.timers
+                .schedule(now + FOLLOW_UP_DELAY, EngineTimer::FollowUpPull);
         }
     }
 
     pub(super) fn send_records(&mut self, to: SocketAddr, records: &[SignedRecord], now: Duration) {
-        if self.send_in_pieces(to, records, now) {
+        let channel = &mut self.channel;
+        if self.transfers.send_in_pieces(channel, to, records, now) {
             return;
         }
         let (messages, _) = pack(records.iter(), MAX_REPLIES);
         for message in &messages {
-            self.send(to, message);
+            self.channel.send(to, message);
         }
     }
 }

@@ -9,10 +9,10 @@ use std::mem;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{Engine, EngineTimer};
+use super::{Channel, EngineTimer, TimerQueue};
 use crate::cipher::SMALL_MESSAGE;
 use crate::record::{NameHash, RecordVersion, SignedRecord};
-use crate::store::StoredRecord;
+use crate::store::{RecordStore, StoredRecord};
 use crate::wire::{GossipMessage, MAX_NAMES};
 
 /// How long to wait for a requested record.
@@ -49,20 +49,21 @@ struct PartialRecord {
 /// The state for transferring records in fragments. It holds the paths that have a small MTU, the
 /// outstanding requests for records, and the reassembly buffers.
 #[derive(Debug, Default)]
-pub(super) struct FragmentationState {
+pub(super) struct RecordTransfers {
     small_paths: HashMap<SocketAddr, Duration>,
     requests: HashMap<NameHash, RecordRequest>,
     partial: HashMap<(SocketAddr, u64), PartialRecord>,
     retry_scheduled: bool,
 }
 
-impl FragmentationState {
+impl RecordTransfers {
     fn is_small(&self, to: SocketAddr, now: Duration) -> bool {
         let since = self.small_paths.get(&to);
         since.is_some_and(|since| now.saturating_sub(*since) < SMALL_PATH_TTL)
     }
 
-    fn mark_small(&mut self, to: SocketAddr, now: Duration) {
+    /// Marks the path to a peer as having a small MTU.
+    pub(super) fn mark_small(&mut self, to: SocketAddr, now: Duration) {
         if self.small_paths.len() >= MAX_PATHS {
             self.small_paths
                 .retain(|_, since| now.saturating_sub(*since) < SMALL_PATH_TTL);
@@ -102,6 +103,111 @@ impl FragmentationState {
         let whole = self.partial.remove(&key)?;
         Some(whole.pieces.into_iter().flatten().flatten().collect())
     }
+
+    /// Requests the records in `names` from `peer`, and schedules a retry. If the path to the peer
+    /// has a small MTU, the records are requested in fragments.
+    pub(super) fn request(
+        &mut self,
+        store: &RecordStore,
+        channel: &mut Channel,
+        timers: &mut TimerQueue,
+        peer: SocketAddr,
+        names: &[NameHash],
+        now: Duration,
+    ) {
+        let in_pieces = self.is_small(peer, now);
+        for name in names {
+            let had = store.get(*name).map(StoredRecord::rank);
+            if self.requests.len() < MAX_PENDING_REQUESTS {
+                let asked = RecordRequest {
+                    peer,
+                    sent_at: now,
+                    previous_rank: had,
+                    in_pieces,
+                };
+                // Keep the time of an earlier request, or its retry could be postponed forever.
+                self.requests.entry(*name).or_insert(asked);
+            }
+        }
+        send_requests(channel, peer, names, in_pieces);
+        if !mem::replace(&mut self.retry_scheduled, true) {
+            timers.schedule(now + REQUEST_TIMEOUT, EngineTimer::RetryRequests);
+        }
+    }
+
+    /// Retries each request for a record that has timed out. The retry asks for the record in
+    /// fragments, and is made only once per request.
+    pub(super) fn retry(
+        &mut self,
+        store: &RecordStore,
+        channel: &mut Channel,
+        timers: &mut TimerQueue,
+        now: Duration,
+    ) {
+        self.retry_scheduled = false;
+        let mut retries: HashMap<SocketAddr, Vec<NameHash>> = HashMap::new();
+        self.requests.retain(|name, asked| {
+            let has = store.get(*name).map(StoredRecord::rank);
+            if has != asked.previous_rank {
+                return false;
+            }
+            if now.saturating_sub(asked.sent_at) < REQUEST_TIMEOUT {
+                return true;
+            }
+            if !asked.in_pieces {
+                retries.entry(asked.peer).or_default().push(*name);
+                (asked.in_pieces, asked.sent_at) = (true, now);
+                return true;
+            }
+            false
+        });
+        let mut retries: Vec<_> = retries.into_iter().collect();
+        retries.sort_unstable_by_key(|(whom, _)| *whom);
+        for (peer, mut names) in retries {
+            names.sort_unstable();
+            send_requests(channel, peer, &names, true);
+        }
+        if !self.requests.is_empty() {
+            self.retry_scheduled = true;
+            timers.schedule(now + REQUEST_TIMEOUT, EngineTimer::RetryRequests);
+        }
+    }
+
+    /// Sends `records` in fragments and returns `true` if the path to the peer `to` has a small
+    /// MTU. Otherwise sends nothing and returns `false`.
+    pub(super) fn send_in_pieces(
+        &self,
+        channel: &mut Channel,
+        to: SocketAddr,
+        records: &[SignedRecord],
+        now: Duration,
+    ) -> bool {
+        if !self.is_small(to, now) {
+            return false;
+        }
+        for signed in records.iter().take(MAX_NAMES) {
+            for message in split_into_pieces(signed) {
+                channel.send(to, &message);
+            }
+        }
+        true
+    }
+
+    /// Handles one received piece of a fragmented record, and returns the record once all its
+    /// pieces have arrived.
+    pub(super) fn handle_piece(
+        &mut self,
+        from: SocketAddr,
+        record: u64,
+        position: (u8, u8),
+        bytes: Vec<u8>,
+        now: Duration,
+    ) -> Option<SignedRecord> {
+        let whole = self.reassemble((from, record), position, bytes, now)?;
+        let signed = postcard::from_bytes(&whole).ok()?;
+        self.mark_small(from, now);
+        Some(signed)
+    }
 }
 
 /// An upper bound on the number of fragments into which a record of the maximum size is split.
@@ -125,121 +231,15 @@ fn split_into_pieces(signed: &SignedRecord) -> Vec<GossipMessage> {
     (0..).zip(bytes.chunks(PIECE_LEN)).map(piece).collect()
 }
 
-impl Engine {
-    /// Requests the records in `names` from `peer`, and schedules a retry. If the path to the peer
-    /// has a small MTU, the records are requested in fragments.
-    pub(super) fn request_records(&mut self, peer: SocketAddr, names: &[NameHash], now: Duration) {
-        let in_pieces = self.fragmentation.is_small(peer, now);
-        for name in names {
-            let had = self.store.get(*name).map(StoredRecord::rank);
-            if self.fragmentation.requests.len() < MAX_PENDING_REQUESTS {
-                let at = now;
-                let asked = RecordRequest {
-                    peer,
-                    sent_at: at,
-                    previous_rank: had,
-                    in_pieces,
-                };
-                // Keep the time of an earlier request, or its retry could be postponed forever.
-                self.fragmentation.requests.entry(*name).or_insert(asked);
-            }
-        }
-        self.send_requests(peer, names, in_pieces);
-        if !mem::replace(&mut self.fragmentation.retry_scheduled, true) {
-            self.schedule(now + REQUEST_TIMEOUT, EngineTimer::RetryRequests);
-        }
-    }
-
-    fn send_requests(&mut self, peer: SocketAddr, names: &[NameHash], in_pieces: bool) {
-        for names in names.chunks(MAX_NAMES) {
-            let names = names.to_vec();
-            let message = if in_pieces {
-                GossipMessage::RequestPieces(names)
-            } else {
-                GossipMessage::Request(names)
-            };
-            self.send(peer, &message);
-        }
-    }
-
-    /// Retries each request for a record that has timed out. The retry asks for the record in
-    /// fragments, and is made only once per request.
-    pub(super) fn retry_requests(&mut self, now: Duration) {
-        self.fragmentation.retry_scheduled = false;
-        let store = &self.store;
-        let mut retries: HashMap<SocketAddr, Vec<NameHash>> = HashMap::new();
-        self.fragmentation.requests.retain(|name, asked| {
-            let has = store.get(*name).map(StoredRecord::rank);
-            if has != asked.previous_rank {
-                return false;
-            }
-            if now.saturating_sub(asked.sent_at) < REQUEST_TIMEOUT {
-                return true;
-            }
-            if !asked.in_pieces {
-                retries.entry(asked.peer).or_default().push(*name);
-                (asked.in_pieces, asked.sent_at) = (true, now);
-                return true;
-            }
-            false
-        });
-        let mut retries: Vec<_> = retries.into_iter().collect();
-        retries.sort_unstable_by_key(|(whom, _)| *whom);
-        for (peer, mut names) in retries {
-            names.sort_unstable();
-            self.send_requests(peer, &names, true);
-        }
-        if !self.fragmentation.requests.is_empty() {
-            self.fragmentation.retry_scheduled = true;
-            self.schedule(now + REQUEST_TIMEOUT, EngineTimer::RetryRequests);
-        }
-    }
-
-    /// Marks the path to peer `from` as having a small MTU, because the peer has requested records
-    /// in pieces.
-    pub(super) fn mark_small_path(&mut self, from: SocketAddr, now: Duration) {
-        self.fragmentation.mark_small(from, now);
-    }
-
-    /// Sends `records` in fragments and returns `true` if the path to the peer `to` has a small
-    /// MTU. Otherwise sends nothing and returns `false`.
-    pub(super) fn send_in_pieces(
-        &mut self,
-        to: SocketAddr,
-        records: &[SignedRecord],
-        now: Duration,
-    ) -> bool {
-        if !self.fragmentation.is_small(to, now) {
-            return false;
-        }
-        for signed in records.iter().take(MAX_NAMES) {
-            for message in split_into_pieces(signed) {
-                self.send(to, &message);
-            }
-        }
-        true
-    }
-
-    /// Handles one received piece of a fragmented record, and processes the record once all its
-    /// pieces have arrived.
-    pub(super) fn handle_piece(
-        &mut self,
-        from: SocketAddr,
-        record: u64,
-        position: (u8, u8),
-        bytes: Vec<u8>,
-        now: Duration,
-    ) {
-        let Some(whole) = self
-            .fragmentation
-            .reassemble((from, record), position, bytes, now)
-        else {
-            return;
+fn send_requests(channel: &mut Channel, peer: SocketAddr, names: &[NameHash], in_pieces: bool) {
+    for names in names.chunks(MAX_NAMES) {
+        let names = names.to_vec();
+        let message = if in_pieces {
+            GossipMessage::RequestPieces(names)
+        } else {
+            GossipMessage::Request(names)
         };
-        if let Ok(signed) = postcard::from_bytes::<SignedRecord>(&whole) {
-            self.fragmentation.mark_small(from, now);
-            self.handle_record(from, &signed, now);
-        }
+        channel.send(peer, &message);
     }
 }
 
@@ -265,7 +265,7 @@ mod tests {
             assert!(pieces.len() <= MAX_PIECES);
             // Deliver the pieces in reverse order, each twice.
             pieces.reverse();
-            let mut small = FragmentationState::default();
+            let mut small = RecordTransfers::default();
             let mut wholes = Vec::new();
             for piece in pieces.iter().flat_map(|piece| [piece, piece]) {
                 let GossipMessage::Piece {
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn reassembly_is_bounded_and_rejects_bad_indices() {
-        let mut small = FragmentationState::default();
+        let mut small = RecordTransfers::default();
         let from = |n: u16| SocketAddr::from(([192, 0, 2, 1], n));
         for n in 0..1000 {
             let at = Duration::from_secs(u64::from(n));

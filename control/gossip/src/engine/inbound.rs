@@ -7,11 +7,11 @@ use std::time::Duration;
 use super::liveness::FORGET_GRACE;
 use super::own_record::{ConflictingRecord, NameState};
 use super::swim::member_from_record;
-use super::{Engine, EngineTimer, GossipEvent, OneWayPeer, RejectedRecord};
+use super::{Engine, EngineTimer, GossipEvent, OneWayPeer};
 use crate::record::{NodeRecord, RecordContent, SignedRecord};
 use crate::store::{OfferOutcome, StoreError};
 use crate::trust::TrustError;
-use crate::wire::{AbsenceVote, GossipMessage};
+use crate::wire::GossipMessage;
 
 /// The maximum number of deferred `forget` tombstones. Such a tombstone removes a node from the
 /// cluster, and is deferred while that node is probed. Tombstones beyond the limit are dropped, and
@@ -31,7 +31,7 @@ impl Engine {
             }
             Err(why) => return self.reject_record(from, signed, why, now),
         };
-        let (record, me) = (new.record(), self.foca.identity());
+        let (record, me) = (new.record(), self.membership.me());
         let uses_own_name = record.name == me.name && record.instance != me.instance;
         let is_head = record.part == 0;
         let member = is_head.then(|| member_from_record(record)).flatten();
@@ -44,7 +44,7 @@ impl Engine {
         } else {
             let node = record.name.clone();
             self.diagnostics.note_accepted(&node);
-            self.note_absence(record, now);
+            self.absence.note_record(&self.store, record, now);
             let OfferOutcome::Accepted { name, replaced } = self.store.accept(new, now) else {
                 return;
             };
@@ -69,7 +69,7 @@ impl Engine {
             && !self.deferred_forgets.contains_key(name)
         {
             let name = name.to_owned();
-            self.schedule(
+            self.timers.schedule(
                 now.saturating_add(FORGET_GRACE),
                 EngineTimer::RetryForget(name.clone()),
             );
@@ -83,28 +83,11 @@ impl Engine {
         }
     }
 
-    /// Updates the history of a node's absence from the cluster. An absence starts if `new` is a
-    /// `forget` tombstone, which removes the node. The absence ends at `now` if `new` brings the
-    /// node back after such a tombstone. Call this function before storing `new`.
-    fn note_absence(&mut self, new: &NodeRecord, now: Duration) {
-        let stored = self.head(&new.name).map(|held| &held.record.content);
-        match (stored, &new.content) {
-            (Some(RecordContent::Here { .. }), RecordContent::Forgotten) => {
-                self.absence
-                    .record_absence(&new.name, AbsenceVote::Forgotten, now);
-            }
-            (Some(RecordContent::Forgotten), RecordContent::Here { .. }) => {
-                self.absence.extend(&new.name, now);
-            }
-            _ => {}
-        }
-    }
-
     /// Returns whether the node whose current record is `stored` might still be alive. This is
     /// checked before accepting a `forget` tombstone that would remove the node. Returns `false`
     /// for the local node, which refutes such a tombstone instead.
     fn may_be_alive(&self, stored: &NodeRecord, now: Duration) -> bool {
-        stored.name != self.foca.identity().name
+        stored.name != self.membership.me().name
             && matches!(stored.content, RecordContent::Here { .. })
             && (self.liveness.is_alive(&stored.name, stored.instance, now)
                 || !self.liveness.is_past_forget_grace(&stored.name, now))
@@ -112,7 +95,7 @@ impl Engine {
 
     /// Returns whether SWIM or a recent probe reply confirms that the record's node is alive.
     fn is_confirmed_alive(&self, signed: &SignedRecord, now: Duration) -> bool {
-        let stored = signed.peek().and_then(|(name, ..)| self.head(name));
+        let stored = signed.peek().and_then(|(name, ..)| self.store.head(name));
         stored.is_some_and(|held| {
             (self.liveness).is_alive(&held.record.name, held.record.instance, now)
         })
@@ -138,7 +121,7 @@ impl Engine {
             why: reason,
         });
         if let Some(record) = &decoded
-            && node == self.foca.identity().name
+            && node == self.membership.me().name
             && reason == StoreError::Trust(TrustError::NotTheFirst)
             && signed.verify(&self.cluster).is_ok()
         {
@@ -148,36 +131,15 @@ impl Engine {
             RecordContent::Here { gossip, .. } => gossip == from,
             _ => false,
         });
-        if from_owner && should_notify && node != self.foca.identity().name {
-            self.send(from, &GossipMessage::NotTaken { node, why: reason });
+        if from_owner && should_notify && node != self.membership.me().name {
+            self.channel
+                .send(from, &GossipMessage::NotTaken { node, why: reason });
         }
-    }
-
-    /// Returns the recent record rejections, one per node name.
-    pub fn rejected_records(&self, now: Duration) -> Vec<RejectedRecord> {
-        self.diagnostics.rejected_records(now)
-    }
-
-    /// Returns the peers that recently rejected this node's signed record of its prefixes and pods,
-    /// with their reasons.
-    pub fn rejecting_peers(&self, now: Duration) -> Vec<(SocketAddr, StoreError)> {
-        self.diagnostics.rejecting_peers(now)
     }
 
     /// Returns the peers with one-way connectivity: this node receives their datagrams, but they do
     /// not receive this node's datagrams.
     pub fn one_way_peers(&self, now: Duration) -> Vec<OneWayPeer> {
         self.diagnostics.one_way_peers(&self.liveness, now)
-    }
-
-    /// Returns the names of the members whose record has not arrived, each with the time at which
-    /// SWIM reported the member as up.
-    pub fn members_without_record(&self, now: Duration) -> Vec<(String, Duration)> {
-        self.diagnostics.members_without_record(now)
-    }
-
-    /// Returns the time of the last authenticated datagram from a seed address.
-    pub fn seed_last_seen(&self, seed: SocketAddr) -> Option<Duration> {
-        self.seed_last_seen.get(&seed).copied()
     }
 }

@@ -30,7 +30,8 @@ pub struct OutdatedNode {
 
 /// The nodes that have sent datagrams in the obsolete version 1 of the gossip protocol, by source
 /// IP. Each entry includes the time of the node's last such datagram.
-pub(super) type V1Senders = BTreeMap<IpAddr, (OutdatedNode, Duration)>;
+#[derive(Default)]
+pub(super) struct V1Senders(BTreeMap<IpAddr, (OutdatedNode, Duration)>);
 
 /// Returns the sender's node name from a `Hello`, `Welcome` or `Swim` message. These three messages
 /// have the same encoding in protocol versions 1 and 2.
@@ -43,12 +44,12 @@ fn sender_name(plaintext: &[u8]) -> Option<String> {
     Some(member.name).filter(|name| is_valid_node_name(name))
 }
 
-impl Engine {
+impl V1Senders {
     /// Records the sender of a datagram that uses the obsolete version 1 of the gossip protocol.
     /// The datagram is not processed any further.
-    pub(super) fn note_v1(&mut self, from: SocketAddr, datagram: &mut [u8], now: Duration) {
-        let name = self.cipher.decrypt_v1(datagram).and_then(sender_name);
-        let senders = &mut self.v1_senders;
+    pub(super) fn insert(&mut self, from: SocketAddr, plaintext: Option<&[u8]>, now: Duration) {
+        let name = plaintext.and_then(sender_name);
+        let senders = &mut self.0;
         let known = senders.remove(&from.ip()).and_then(|(it, _)| it.node);
         if senders.len() >= MAX_SENDERS {
             senders.retain(|_, (_, last)| now.saturating_sub(*last) < REPORTED_FOR);
@@ -60,10 +61,16 @@ impl Engine {
         }
     }
 
+    pub(super) fn remove(&mut self, from: SocketAddr) {
+        self.0.remove(&from.ip());
+    }
+}
+
+impl Engine {
     /// Lists the nodes whose stored record or recent datagrams use the obsolete version 1 of the
     /// gossip protocol.
     pub fn outdated(&self, now: Duration) -> Vec<OutdatedNode> {
-        let mut found: BTreeMap<_, _> = (self.v1_senders.iter())
+        let mut found: BTreeMap<_, _> = (self.v1_senders.0.iter())
             .filter(|(_, (_, last))| now.saturating_sub(*last) < REPORTED_FOR)
             .map(|(ip, (sender, _))| (*ip, sender.clone()))
             .collect();
@@ -80,7 +87,8 @@ impl Engine {
             }
         }
         // A datagram's source can be spoofed, and a member evidently speaks this version.
-        let members: BTreeSet<_> = self.members().map(|it| it.address.ip()).collect();
+        let members = self.membership.members();
+        let members: BTreeSet<_> = members.map(|it| it.address.ip()).collect();
         found.retain(|ip, _| !members.contains(ip));
         found.into_values().collect()
     }

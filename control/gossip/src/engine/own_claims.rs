@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::absence::ABSENCE_WINDOW;
 use super::parts::Announcement;
-use super::{Engine, EngineTimer, GossipEvent};
+use super::{Engine, EngineTimer, GossipEvent, OwnRecord, TimerQueue};
 use crate::claims::ClaimKey;
 use crate::node::TAKE_OVER;
 use crate::wire::AbsenceVote;
@@ -56,6 +56,12 @@ fn claim_timestamps(announcement: &Announcement) -> impl Iterator<Item = (ClaimK
         let claims = part.prefixes.iter();
         claims.map(|claim| ((part.vni, claim.prefix), claim.since))
     })
+}
+
+pub(super) fn schedule_claim_checks(timers: &mut TimerQueue, now: Duration) {
+    for (delay, last) in CHECK_DELAYS.into_iter().zip([false, true]) {
+        timers.schedule(now + delay, EngineTimer::CompareClaims { last });
+    }
 }
 
 impl OwnClaims {
@@ -125,20 +131,9 @@ impl Engine {
     }
 
     pub(super) fn schedule_pending_claim_checks(&mut self, now: Duration) {
-        if self.foca.num_members() > 0 && !self.own_claims.pending.is_empty() {
-            self.schedule_claim_checks(now);
+        if self.membership.count() > 0 && !self.own_claims.pending.is_empty() {
+            schedule_claim_checks(&mut self.timers, now);
         }
-    }
-
-    pub(super) fn schedule_claim_checks(&mut self, now: Duration) {
-        self.schedule(
-            now + CHECK_DELAYS[0],
-            EngineTimer::CompareClaims { last: false },
-        );
-        self.schedule(
-            now + CHECK_DELAYS[1],
-            EngineTimer::CompareClaims { last: true },
-        );
     }
 
     /// Checks this node's queued prefix claims for conflicts with newly seen claims of reachable
@@ -148,18 +143,18 @@ impl Engine {
     /// Each pair is compared once, using the other claim's original timestamp, so that two nodes do
     /// not yield to each other forever.
     pub(super) fn compare_claims(&mut self, last: bool, now: Duration) {
-        let Some(announcement) = self
-            .own
-            .as_ref()
-            .and_then(|own| own.announcement().cloned())
-        else {
+        let Some(announcement) = self.own.as_ref().and_then(OwnRecord::announcement) else {
             return;
         };
-        match self.absence_poll_result(now) {
+        let is_live = |name: &str| {
+            let head = self.store.head(name);
+            head.is_some_and(|held| self.is_reachable(&held.record))
+        };
+        match self.absence.poll_result(is_live, now) {
             AbsenceVote::No => {}
             how => self.own_claims.mark_absent(how, self.clock),
         }
-        let me = self.foca.identity().name.clone();
+        let me = self.membership.me().name.clone();
         let mut younger = BTreeMap::new();
         for (own, mut since) in claim_timestamps(&announcement) {
             let Some(new) = self.own_claims.pending.get(&own).copied() else {
@@ -199,7 +194,7 @@ impl Engine {
         let mut all = Vec::new();
         for stored in self.store.iter().filter(|held| held.record.part == 0) {
             let record = self.store.merged_record(stored);
-            if record.name == self.foca.identity().name || !self.is_reachable(&record) {
+            if record.name == self.membership.me().name || !self.is_reachable(&record) {
                 continue;
             }
             for part in record.networks().iter().filter(|part| part.vni == vni) {

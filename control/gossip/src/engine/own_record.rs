@@ -8,7 +8,7 @@ use super::pod_parts::PodParts;
 use super::{Engine, EngineTimer, GossipEvent};
 use crate::certificate::Certificate;
 use crate::record::{
-    MAX_JUMP, NameHash, NodeRecord, RecordContent, RecordError, RecordVersion, SignedRecord,
+    MAX_JUMP, NodeRecord, RecordContent, RecordError, RecordVersion, SignedRecord,
 };
 use crate::store::{OfferOutcome, StoreError};
 use crate::trust::TrustError;
@@ -71,8 +71,8 @@ pub(super) struct OwnRecord {
 }
 
 impl OwnRecord {
-    pub(super) fn announcement(&self) -> Option<&Announcement> {
-        self.announcement.as_ref()
+    pub(super) fn announcement(&self) -> Option<Announcement> {
+        self.announcement.clone()
     }
 }
 
@@ -92,7 +92,7 @@ impl Engine {
         if queued {
             self.schedule_pending_claim_checks(now);
         }
-        let me = self.foca.identity();
+        let me = self.membership.me();
         if me.address.ip().is_unspecified() {
             // The node has sent nothing yet, so no peer knows an earlier address.
             self.set_initial_address(address);
@@ -133,7 +133,7 @@ impl Engine {
     }
 
     pub(super) fn next_version(&self) -> RecordVersion {
-        let incarnation = self.foca.identity().incarnation;
+        let incarnation = self.membership.me().incarnation;
         let first = RecordVersion {
             incarnation,
             change: 1,
@@ -154,7 +154,7 @@ impl Engine {
         force_head: bool,
         now: Duration,
     ) -> Result<(), RecordError> {
-        let me = self.foca.identity();
+        let me = self.membership.me();
         let head = NodeRecord {
             name: me.name.clone(),
             part: 0,
@@ -224,11 +224,8 @@ impl Engine {
     /// # Errors
     /// Fails if the node is alive or unknown.
     pub fn forget(&mut self, name: &str, now: Duration) -> Result<(), ForgetError> {
-        let stored = self
-            .store
-            .get(NameHash::of(name))
-            .ok_or(ForgetError::Unknown)?;
-        if name == self.foca.identity().name {
+        let stored = self.store.head(name).ok_or(ForgetError::Unknown)?;
+        if name == self.membership.me().name {
             return Err(ForgetError::Lives);
         }
         // A live node with another key is a different node, and the name's original key is lost.
@@ -282,7 +279,8 @@ impl Engine {
         self.rival = self.rival.max(Some(by));
         if self.name_state == NameState::Held {
             self.name_state = NameState::Contested;
-            self.schedule(now + REFUTE_DELAY, EngineTimer::ResolveNameConflict);
+            self.timers
+                .schedule(now + REFUTE_DELAY, EngineTimer::ResolveNameConflict);
         }
     }
 
@@ -318,7 +316,7 @@ impl Engine {
         let Some(rival) = self.rival.take() else {
             return;
         };
-        let me = self.foca.identity().clone();
+        let me = self.membership.me().clone();
         let mut twins = self.liveness.members_named(&me.name).iter();
         let twin = twins.find(|m| m.instance == rival.instance).cloned();
         if let Some(to) = twin

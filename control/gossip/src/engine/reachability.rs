@@ -17,9 +17,8 @@ impl Engine {
     pub fn take_changed(&mut self, now: Duration) -> BTreeSet<String> {
         let changed = self.liveness.take_changed();
         for name in &changed {
-            let unreachable = self
-                .head(name)
-                .is_some_and(|held| !self.is_reachable(&held.record));
+            let head = self.store.head(name);
+            let unreachable = head.is_some_and(|held| !self.is_reachable(&held.record));
             if !unreachable && self.liveness.is_stale(name) {
                 self.absence.record_absence(name, AbsenceVote::Silent, now);
                 self.handle_stale_return(name, now);
@@ -28,7 +27,8 @@ impl Engine {
                 self.start_absence_poll(now);
             }
             if let Some(at) = self.liveness.set_unreachable(name, unreachable, now) {
-                self.schedule(at, EngineTimer::ProbeUnreachable(name.clone(), now));
+                self.timers
+                    .schedule(at, EngineTimer::ProbeUnreachable(name.clone(), now));
             }
         }
         changed
@@ -54,18 +54,19 @@ impl Engine {
                 .claim_history
                 .restart_probation(name, self.observation_time(now))
         {
-            self.schedule(at, EngineTimer::EndProbation(name.to_owned()));
+            self.timers
+                .schedule(at, EngineTimer::EndProbation(name.to_owned()));
         }
     }
 
     pub(super) fn is_reachable(&self, record: &NodeRecord) -> bool {
-        let me = self.foca.identity();
+        let me = self.membership.me();
         record.name == me.name || self.liveness.is_up(&record.name, record.instance)
     }
 
     /// Returns the record and reachability of node `name`, or `None` if it has no record.
     pub fn node(&self, name: &str, now: Duration) -> Option<NodeSnapshot> {
-        let stored = self.head(name)?;
+        let stored = self.store.head(name)?;
         let record = self.store.merged_record(stored);
         let silent_since = self.liveness.unreachable_since(name);
         let overdue = self.liveness.is_stale(name);
@@ -83,7 +84,7 @@ impl Engine {
 
     /// Records the source address of a datagram that names `member` as its sender.
     pub(super) fn note_source_address(&mut self, member: &Member, from: SocketAddr, now: Duration) {
-        let Some(stored) = self.head(&member.name) else {
+        let Some(stored) = self.store.head(&member.name) else {
             return;
         };
         let matches_record = match stored.record.content {
@@ -98,7 +99,7 @@ impl Engine {
     /// stored record of the probed node. The reply can be trusted because only that node receives
     /// the probe, and faking the reply requires spoofing the node's address.
     pub(super) fn note_probe_reply(&mut self, member: &Member, from: SocketAddr, now: Duration) {
-        if let Some(stored) = self.head(&member.name)
+        if let Some(stored) = self.store.head(&member.name)
             && stored.record.instance == member.instance
             && matches!(stored.record.content, RecordContent::Here { gossip, .. } if gossip == from)
         {
@@ -112,11 +113,13 @@ impl Engine {
         let Some(next_probe) = self.liveness.check_unreachable(&name, since, now) else {
             return;
         };
-        if let Some(stored) = self.head(&name)
+        if let Some(stored) = self.store.head(&name)
             && let RecordContent::Here { gossip, .. } = stored.record.content
         {
-            self.send(gossip, &GossipMessage::Hello(self.foca.identity().clone()));
+            self.channel
+                .send(gossip, &GossipMessage::Hello(self.membership.me().clone()));
         }
-        self.schedule(next_probe, EngineTimer::ProbeUnreachable(name, since));
+        self.timers
+            .schedule(next_probe, EngineTimer::ProbeUnreachable(name, since));
     }
 }

@@ -58,16 +58,33 @@ impl Runtime<Member> for SwimOutput {
     }
 }
 
-impl Engine {
-    /// Sets this node's first gossip address and contacts the seed nodes. This node has sent
-    /// nothing yet, so it recreates its SWIM state (the `foca` instance) instead of announcing an
-    /// address change.
-    pub(super) fn set_initial_address(&mut self, address: SocketAddr) {
-        let me = self.foca.identity().clone();
-        let swim = swim_config(self.detection, 0);
-        let rng = StdRng::from_rng(&mut self.rng);
-        self.foca = Foca::new(Member { address, ..me }, swim, rng, PostcardCodec);
-        self.contact_seeds();
+type Swim = Foca<Member, PostcardCodec, StdRng, NoCustomBroadcast>;
+
+/// The SWIM member list.
+pub struct Membership {
+    foca: Swim,
+    detection: SwimTimings,
+    /// The cluster size, excluding this node, for which the current SWIM timings were computed.
+    sized_for: usize,
+    /// The addresses of the other live members, copied from foca for random sampling.
+    members: Vec<SocketAddr>,
+    /// Whether `members` needs to be refreshed from foca.
+    members_stale: bool,
+}
+
+impl Membership {
+    pub(super) fn new(me: Member, detection: SwimTimings, rng: StdRng) -> Self {
+        Self {
+            foca: Foca::new(me, swim_config(detection, 0), rng, PostcardCodec),
+            detection,
+            sized_for: 0,
+            members: Vec::new(),
+            members_stale: false,
+        }
+    }
+
+    pub(super) fn me(&self) -> &Member {
+        self.foca.identity()
     }
 
     /// Returns the live members, excluding this node.
@@ -76,55 +93,12 @@ impl Engine {
     }
 
     /// Returns the number of live members, excluding this node.
-    pub fn members_count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.foca.num_members()
     }
 
-    /// Runs a foca operation, then applies its packets, timers and membership changes.
-    pub(super) fn run_swim(
-        &mut self,
-        now: Duration,
-        work: impl FnOnce(
-            &mut Foca<Member, PostcardCodec, StdRng, NoCustomBroadcast>,
-            &mut SwimOutput,
-        ) -> Result<(), foca::Error>,
-    ) {
-        let mut output = SwimOutput::default();
-        let alone = self.foca.num_members() == 0;
-        // foca's errors are harmless: they concern late packets or members that have since left.
-        let _ = work(&mut self.foca, &mut output);
-        for (to, data) in output.send {
-            self.send(to, &GossipMessage::Swim(data));
-        }
-        for (after, timer) in output.timers {
-            self.schedule(now + after, EngineTimer::Swim(timer));
-        }
-        self.events.append(&mut output.events);
-        self.members_stale |= !output.members.is_empty();
-        for change in output.members {
-            match change {
-                MembershipChange::Up(member) => {
-                    let recorded = self.head(&member.name).is_some();
-                    self.diagnostics.up(&member, recorded, now);
-                    self.liveness.up(&member);
-                }
-                MembershipChange::Down(member) => {
-                    self.diagnostics.down(&member);
-                    self.liveness.down(&member);
-                }
-                MembershipChange::Renamed(old, new) => self.liveness.renamed(&old, &new),
-            }
-        }
-        let has_members = self.foca.num_members() > 0;
-        if alone == has_members {
-            self.set_has_members(has_members, now);
-        }
-        if alone && has_members {
-            self.pull();
-        }
-    }
-
-    pub(super) fn refresh_members(&mut self) {
+    /// Returns the other live members' addresses, and adapts the timings to their number.
+    pub(super) fn addresses(&mut self) -> &[SocketAddr] {
         if mem::take(&mut self.members_stale) {
             self.members.clear();
             let members = self.foca.iter_members().map(|member| member.id().address);
@@ -136,6 +110,63 @@ impl Engine {
                 let _ = self.foca.set_config(swim_config(self.detection, count));
                 self.sized_for = count;
             }
+        }
+        &self.members
+    }
+}
+
+impl Engine {
+    /// Sets this node's first gossip address and contacts the seed nodes. This node has sent
+    /// nothing yet, so it recreates its SWIM state (the `foca` instance) instead of announcing an
+    /// address change.
+    pub(super) fn set_initial_address(&mut self, address: SocketAddr) {
+        let me = self.membership.me().clone();
+        let swim = swim_config(self.membership.detection, 0);
+        let rng = StdRng::from_rng(&mut self.rng);
+        self.membership.foca = Foca::new(Member { address, ..me }, swim, rng, PostcardCodec);
+        self.channel.set_source(address);
+        self.seeds.contact(&mut self.membership, &mut self.channel);
+    }
+
+    /// Runs a foca operation, then applies its packets, timers and membership changes.
+    pub(super) fn run_swim(
+        &mut self,
+        now: Duration,
+        work: impl FnOnce(&mut Swim, &mut SwimOutput) -> Result<(), foca::Error>,
+    ) {
+        let mut output = SwimOutput::default();
+        let alone = self.membership.count() == 0;
+        // foca's errors are harmless: they concern late packets or members that have since left.
+        let _ = work(&mut self.membership.foca, &mut output);
+        self.channel.set_source(self.membership.me().address);
+        for (to, data) in output.send {
+            self.channel.send(to, &GossipMessage::Swim(data));
+        }
+        for (after, timer) in output.timers {
+            self.timers.schedule(now + after, EngineTimer::Swim(timer));
+        }
+        self.events.append(&mut output.events);
+        self.membership.members_stale |= !output.members.is_empty();
+        for change in output.members {
+            match change {
+                MembershipChange::Up(member) => {
+                    let recorded = self.store.head(&member.name).is_some();
+                    self.diagnostics.up(&member, recorded, now);
+                    self.liveness.up(&member);
+                }
+                MembershipChange::Down(member) => {
+                    self.diagnostics.down(&member);
+                    self.liveness.down(&member);
+                }
+                MembershipChange::Renamed(old, new) => self.liveness.renamed(&old, &new),
+            }
+        }
+        let has_members = self.membership.count() > 0;
+        if alone == has_members {
+            self.set_has_members(has_members, now);
+        }
+        if alone && has_members {
+            self.pull();
         }
     }
 
@@ -159,7 +190,7 @@ impl Engine {
     /// Probes one randomly chosen node that has a stored record but is unreachable. These probes
     /// let the cluster rejoin after a network partition.
     pub(super) fn probe_random_unreachable(&mut self) {
-        let me = self.foca.identity().clone();
+        let me = self.membership.me().clone();
         // Match the instance too, because another member may use the same name.
         let live = |record: &NodeRecord| self.liveness.is_up(&record.name, record.instance);
         let unreachable = self
@@ -171,34 +202,21 @@ impl Engine {
             });
         let unreachable = unreachable.filter(|address| *address != me.address);
         if let Some(to) = unreachable.choose(&mut self.rng) {
-            self.send(to, &GossipMessage::Hello(me));
-        }
-    }
-
-    pub(super) fn contact_seeds(&mut self) {
-        self.refresh_members();
-        let me = self.foca.identity().clone();
-        let known = |seed: &SocketAddr| *seed == me.address || self.members.contains(seed);
-        let unknown: Vec<_> = self.seeds.iter().copied().filter(|s| !known(s)).collect();
-        for seed in unknown {
-            self.send(seed, &GossipMessage::Hello(me.clone()));
+            self.channel.send(to, &GossipMessage::Hello(me));
         }
     }
 
     /// Replaces the seed addresses, at which this node looks for peers.
     pub fn set_seeds(&mut self, seeds: Vec<SocketAddr>) {
-        let same = self.seeds == seeds;
-        self.seeds = seeds;
-        let seeds = &self.seeds;
-        self.seed_last_seen.retain(|at, _| seeds.contains(at));
-        if self.foca.num_members() == 0 || !same {
-            self.contact_seeds();
+        let changed = self.seeds.replace(seeds);
+        if self.membership.count() == 0 || changed {
+            self.seeds.contact(&mut self.membership, &mut self.channel);
         }
     }
 }
 
 /// Returns the SWIM configuration for a cluster that has `others` nodes in addition to this one.
-pub(super) fn swim_config(detection: SwimTimings, others: usize) -> foca::Config {
+fn swim_config(detection: SwimTimings, others: usize) -> foca::Config {
     let size = u32::try_from(others).unwrap_or(u32::MAX).saturating_add(1);
     let mut swim = foca::Config::new_lan(NonZeroU32::new(size).unwrap_or(NonZeroU32::MIN));
     if let Some(interval) = detection.probe_interval {

@@ -27,6 +27,10 @@ use crate::record_v1;
 use crate::signature_cache::{DecodedRecord, SignatureCache, fingerprint};
 use crate::trust::{TrustError, TrustPolicy};
 
+/// The maximum number of pod IPs that [`RecordStore::pods_with_fallback`] retains for a peer. The
+/// limit prevents a peer from exhausting this node's memory by withholding a part.
+const MAX_RETAINED: usize = 16_384;
+
 /// How long the tombstone of a node that has left the cluster is kept. The tombstone prevents peers
 /// from reintroducing an older record of that node.
 pub const TOMBSTONE_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -438,6 +442,25 @@ impl RecordStore {
             }
         }
         all
+    }
+
+    /// Returns the pods of node `name`, falling back to the previously known pods in `before`.
+    /// Those pods are included only while datagram-sized parts of the record that the node
+    /// published after its last start are still missing. The fallback is needed because a restarted
+    /// node redistributes its pods over the record's parts, which arrive one by one.
+    pub fn pods_with_fallback(&self, name: &str, before: &NodePods) -> NodePods {
+        let mut pods = self.pods(name);
+        if before.len() <= MAX_RETAINED && self.missing_pod_parts(name).next().is_some() {
+            for (address, identity) in before {
+                pods.entry(*address).or_insert_with(|| Arc::clone(identity));
+            }
+        }
+        pods
+    }
+
+    /// Returns the first part of the record of node `name`.
+    pub(super) fn head(&self, name: &str) -> Option<&StoredRecord> {
+        self.get(NameHash::of(name))
     }
 
     /// Returns the lookup keys of the missing datagram-sized parts that list the pods of node

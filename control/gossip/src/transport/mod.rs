@@ -222,7 +222,7 @@ impl Gossip {
                 }
                 () = tokio::time::sleep_until(wake.into()) => {}
                 () = self.peers.finish_lookup() => {
-                    if self.peers.has_unresolved() && self.engine.members_count() == 0 {
+                    if self.peers.has_unresolved() && self.engine.membership.count() == 0 {
                         self.resolve_at = self.resolve_at.min(Instant::now() + RESOLVE_ALONE);
                     }
                     self.engine.set_seeds(self.peers.addresses());
@@ -334,15 +334,15 @@ impl Gossip {
     fn change_keys(&mut self, change: &KeyChange) -> Result<Vec<ClusterKeyStatus>, KeyError> {
         let changed = self.key_file.apply(change, &self.cluster)?;
         if changed != self.key_file {
-            self.engine.set_keys(changed.ring(&self.cluster));
+            self.engine.channel.set_keys(changed.ring(&self.cluster));
             self.key_file = changed;
             info!(
-                keys = self.engine.keys().count(),
+                keys = self.engine.channel.keys().count(),
                 "the cluster's keys were changed"
             );
         }
         let now = self.now();
-        let keys = self.engine.keys().enumerate();
+        let keys = self.engine.channel.keys().enumerate();
         let keys = keys.map(|(place, (id, heard))| ClusterKeyStatus {
             id,
             used: place == 0,
@@ -355,10 +355,12 @@ impl Gossip {
         let now = self.now();
         let at = |at: Duration| self.start + at;
         let one_way = self.engine.one_way_peers(now).into_iter();
-        let records = self.engine.rejected_records(now).into_iter();
+        let diagnostics = &self.engine.diagnostics;
+        let records = diagnostics.rejected_records(now).into_iter();
+        let unrecorded = diagnostics.members_without_record(now).into_iter();
         GossipStatus {
             problem: self.listener.problem().map(str::to_owned),
-            configured: (self.peers).status(|seed| self.engine.seed_last_seen(seed).map(at)),
+            configured: (self.peers).status(|seed| self.engine.seeds.last_seen(seed).map(at)),
             refused_records: records
                 .map(|record| RejectedRecordStatus {
                     node: record.node,
@@ -367,7 +369,7 @@ impl Gossip {
                     count: record.count,
                 })
                 .collect(),
-            refused_by: self.engine.rejecting_peers(now),
+            refused_by: diagnostics.rejecting_peers(now),
             one_way: one_way
                 .map(|way| OneWayStatus {
                     node: way.member.name,
@@ -375,12 +377,10 @@ impl Gossip {
                     since: at(way.since),
                 })
                 .collect(),
-            unrecorded: (self.engine.members_without_record(now).into_iter())
-                .map(|(node, since)| (node, at(since)))
-                .collect(),
+            unrecorded: unrecorded.map(|(node, since)| (node, at(since))).collect(),
             outdated: self.engine.outdated(now),
             me: self.engine.member().clone(),
-            members: self.engine.members().cloned().collect(),
+            members: self.engine.membership.members().cloned().collect(),
             nodes: self.nodes.borrow().clone(),
             refused: self.dropped_datagrams.clone(),
             records_refused: self.rejected_records.clone(),
@@ -463,8 +463,8 @@ impl Gossip {
             let mut modified = false;
             for name in changed {
                 let pods = match all.get(&name) {
-                    Some(before) => engine.pods_with_fallback(&name, before),
-                    None => engine.pods(&name),
+                    Some(before) => engine.store().pods_with_fallback(&name, before),
+                    None => engine.store().pods(&name),
                 };
                 if pods.is_empty() {
                     modified |= all.remove(&name).is_some();

@@ -144,7 +144,7 @@ fn pods_stay_known_while_their_node_restarts() {
         let mut known = all.clone();
         for _ in 0..1000 {
             net.run(Duration::from_millis(5));
-            known = net.engine(0).pods_with_fallback(&name, &known);
+            known = net.engine(0).store().pods_with_fallback(&name, &known);
             assert_eq!(known.len(), all.len(), "seed {seed}");
         }
     }

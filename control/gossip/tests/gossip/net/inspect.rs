@@ -13,7 +13,7 @@ impl SimNetwork {
     /// Returns the pods of node `of`, as known to node `by`.
     pub fn pods(&self, by: usize, of: usize) -> NodePods {
         let engine = self.nodes[by].engine.as_ref().expect("it runs");
-        engine.pods(&self.nodes[of].name)
+        engine.store().pods(&self.nodes[of].name)
     }
 
     /// Returns whether pod records have converged. Each node that advertises pods must know the
@@ -99,7 +99,7 @@ impl SimNetwork {
             println!(
                 "{n}: me {:?} members {} {all:?}",
                 engine.member(),
-                engine.members().count()
+                engine.membership.members().count()
             );
         }
     }
@@ -107,7 +107,7 @@ impl SimNetwork {
     /// Returns the number of other live members that each running node sees.
     pub fn members(&self) -> Vec<usize> {
         self.live()
-            .map(|(_, engine)| engine.members_count())
+            .map(|(_, engine)| engine.membership.count())
             .collect()
     }
 
