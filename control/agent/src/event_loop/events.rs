@@ -47,27 +47,27 @@ impl<D: DataPlane> Agent<D> {
             KernelEvent::FdbChanged { .. } => {}
             KernelEvent::AddressChanged { interface } => {
                 self.dirty.host = true;
-                if interface == self.reconciler.underlay_link().index() {
+                if interface == self.reconciler.underlay.link().index() {
                     self.dirty.underlay = true;
                     // The kernel removes an address's routes without an event for each.
                     self.dirty.all_vteps = true;
                 }
                 self.dirty
                     .vteps
-                    .extend(self.reconciler.vteps_via_interface(interface));
+                    .extend(self.reconciler.route_index.vteps_via_interface(interface));
             }
             KernelEvent::RouteChanged { destination, .. } => {
                 self.dirty.routes.insert(destination);
             }
             KernelEvent::RuleChanged => self.dirty.all_vteps = true,
             KernelEvent::NeighbourChanged { interface, address } => {
-                if interface == self.reconciler.underlay_index() {
-                    let behind = self.reconciler.vteps_behind(address);
+                if interface == self.reconciler.underlay.index() {
+                    let behind = self.reconciler.route_index.vteps_via_neighbour(address);
                     self.dirty.vteps.extend(behind);
                 }
                 self.dirty
                     .ports
-                    .extend(self.reconciler.port_by_ifindex(interface));
+                    .extend(self.reconciler.ports.by_ifindex(interface));
             }
             KernelEvent::Resync => self.mark_all_dirty(),
         }
@@ -113,18 +113,20 @@ impl<D: DataPlane> Agent<D> {
     /// The interface is looked up by both name and ifindex, because either might have changed.
     fn mark_link_dirty(&mut self, name: &str, index: u32) {
         let options = self.reconciler.options();
-        if name == options.underlay.name || index == self.reconciler.underlay_link().index() {
+        if name == options.underlay.name || index == self.reconciler.underlay.link().index() {
             self.dirty.underlay = true;
             self.dirty.all_vteps = true;
         }
         // The kernel disables and restores routes along with their interface, without an event.
         self.dirty
             .vteps
-            .extend(self.reconciler.vteps_via_interface(index));
-        self.dirty.ports.extend(self.reconciler.port_named(name));
+            .extend(self.reconciler.route_index.vteps_via_interface(index));
         self.dirty
             .ports
-            .extend(self.reconciler.port_by_ifindex(index));
+            .extend(self.reconciler.ports.by_interface(name));
+        self.dirty
+            .ports
+            .extend(self.reconciler.ports.by_ifindex(index));
     }
 
     pub(super) fn handle_firewall_event(&mut self, event: Option<FirewallEvent>) {
@@ -151,7 +153,11 @@ impl<D: DataPlane> Agent<D> {
     /// VTEPs are checked in batches because thousands of route lookups take about a second.
     pub(super) fn mark_periodic_resync(&mut self) {
         let last = self.vtep_cursor;
-        let next = self.reconciler.vteps_after(last).take(VTEPS_PER_RESYNC);
+        let next = self
+            .reconciler
+            .route_index
+            .vteps_after(last)
+            .take(VTEPS_PER_RESYNC);
         let next: Vec<_> = next.collect();
         self.vtep_cursor = next
             .last()
@@ -164,7 +170,7 @@ impl<D: DataPlane> Agent<D> {
             fallback.request_resync();
         }
         self.schedule_fallback_sync();
-        self.dirty.ports.extend(self.reconciler.port_ids());
+        self.dirty.ports.extend(self.reconciler.ports.ids());
         if self.path_mtus.is_none() {
             self.path_mtu_ifindex = 0;
         }

@@ -129,7 +129,7 @@ impl<D: DataPlane> Agent<D> {
             underlay_at: Instant::now() + UNDERLAY_INTERVAL,
         };
         agent.sync_policies();
-        agent.dirty.ports.extend(agent.reconciler.port_ids());
+        agent.dirty.ports.extend(agent.reconciler.ports.ids());
         let dirty = std::mem::take(&mut agent.dirty);
         agent.resync_or_retry(dirty).await;
         // Install the pods' rules now: the kernel may need them very soon.
@@ -276,7 +276,7 @@ impl<D: DataPlane> Agent<D> {
 
     /// Reopens the ICMP path MTU listener if the underlay interface has changed.
     fn update_path_mtu_listener(&mut self) {
-        let index = self.reconciler.underlay_index();
+        let index = self.reconciler.underlay.index();
         if index == self.path_mtu_ifindex {
             return;
         }
@@ -286,7 +286,7 @@ impl<D: DataPlane> Agent<D> {
             return;
         }
         let wanted = &self.reconciler.options().underlay.name;
-        match PathMtuListener::open(self.reconciler.underlay_link().name(wanted)) {
+        match PathMtuListener::open(self.reconciler.underlay.link().name(wanted)) {
             Ok(path_mtus) => {
                 self.path_mtus = Some(path_mtus);
                 // Each lookup of a route is followed by a probe.
@@ -316,18 +316,18 @@ impl<D: DataPlane> Agent<D> {
         if self.events.is_none() {
             self.subscribe_again(now);
         }
-        if now >= self.underlay_at || self.reconciler.underlay_due(now) {
+        if now >= self.underlay_at || self.reconciler.underlay.is_due(now) {
             self.underlay_at = now + UNDERLAY_INTERVAL;
             self.dirty.underlay = true;
-            self.reconciler.maintain();
+            self.reconciler.data_plane.maintain();
             if let Some(fallback) = &mut self.fallback {
                 fallback.read_shaping_drops(&self.kernel).await;
                 self.reconciler.set_fallback_status(fallback.status());
             }
         }
-        let due = self.reconciler.due_ports(now);
+        let due = self.reconciler.ports.due(now);
         self.dirty.ports.extend(due);
-        let due = self.reconciler.due_vteps(now);
+        let due = self.reconciler.route_index.due_vteps(now);
         self.dirty.vteps.extend(due);
         self.sync_fallback().await;
         self.sync_policies();
@@ -335,7 +335,7 @@ impl<D: DataPlane> Agent<D> {
         self.resync_or_retry(dirty).await;
         self.update_path_mtu_listener();
         self.sync_pod_state();
-        let paths = self.reconciler.narrow_paths();
+        let paths = self.reconciler.route_statuses.narrow_paths();
         if self
             .fallback
             .as_mut()
@@ -355,7 +355,9 @@ impl<D: DataPlane> Agent<D> {
         let Some(fallback) = &mut self.fallback else {
             return;
         };
-        self.reconciler.set_ruleset_epoch(fallback.ruleset_epoch());
+        self.reconciler
+            .data_plane
+            .set_ruleset_epoch(fallback.ruleset_epoch());
         let state = fallback.refresh_ruleset_state();
         if let Some(policies) = fallback.policies() {
             let changed = self.reconciler.update_policies(policies, state);
@@ -370,7 +372,7 @@ impl<D: DataPlane> Agent<D> {
     fn sync_pod_state(&mut self) {
         self.reconciler.sync_interlock();
         let (macs, followed) = (
-            self.reconciler.pod_macs(),
+            self.reconciler.ports.macs(),
             self.reconciler.nat_tracked_interfaces(),
         );
         let fallback = self.fallback.as_mut();
@@ -432,8 +434,8 @@ impl<D: DataPlane> Agent<D> {
     /// Removes the neighbour entries that no VTEP uses, because the kernel never expires them.
     async fn release_unused_next_hops(&mut self) {
         let (underlay, used) = (
-            self.reconciler.underlay_index(),
-            self.reconciler.next_hops(),
+            self.reconciler.underlay.index(),
+            self.reconciler.route_index.next_hops(),
         );
         let keep = |interface, address| interface == underlay && used.contains(&address);
         if let Err(error) = self.kernel.release_next_hops(keep).await {

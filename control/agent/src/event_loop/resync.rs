@@ -52,14 +52,14 @@ impl<D: DataPlane> Agent<D> {
         }
         if dirty.underlay {
             let wanted = &reconciler.options().underlay;
-            let tracked_index = reconciler.underlay_link().index();
+            let tracked_index = reconciler.underlay.link().index();
             let seen = observe::underlay(kernel, wanted, tracked_index).await?;
             reconciler.observe_underlay(&seen, Instant::now());
         }
         let mut result = Ok(());
         for id in dirty.ports {
-            let tracked_index = reconciler.port_tracked_index(id);
-            let Some(options) = reconciler.port_options(id) else {
+            let tracked_index = reconciler.ports.tracked_index(id);
+            let Some(options) = reconciler.ports.options(id) else {
                 continue;
             };
             match observe::port(kernel, options, tracked_index).await {
@@ -68,17 +68,17 @@ impl<D: DataPlane> Agent<D> {
             }
         }
         if dirty.all_vteps {
-            dirty.vteps.extend(reconciler.vteps());
+            dirty.vteps.extend(reconciler.route_index.vteps());
         } else {
             for &prefix in &dirty.routes {
-                dirty.vteps.extend(reconciler.vteps_in(prefix));
+                dirty.vteps.extend(reconciler.route_index.vteps_in(prefix));
             }
         }
         for vtep in dirty.vteps {
             let Some(flow) = reconciler.flow_to(vtep) else {
                 continue;
             };
-            match observe::vtep(kernel, reconciler.underlay_index(), &flow).await {
+            match observe::vtep(kernel, reconciler.underlay.index(), &flow).await {
                 Ok(seen) => reconciler.observe_vtep(vtep, &seen, Instant::now()),
                 Err(error) => result = Err(error),
             }

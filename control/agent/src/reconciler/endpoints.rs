@@ -3,12 +3,12 @@
 //! A pod enters the FIB before its packets can reach a worker, and leaves the FIB only after they
 //! cannot.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use tracing::{debug, error, info, warn};
 use viaduct_encap::MacAddr;
-use viaduct_fib::{BandwidthLimits, FibUpdate, MAX_PORTS, NetworkId, PortId};
+use viaduct_fib::{BandwidthLimits, FibUpdate, NetworkId, PortId};
 use viaduct_netlink::LinkInfo;
 use viaduct_nftables::check_interface_name;
 
@@ -20,7 +20,7 @@ use super::endpoint::{
 use super::tracked_link::TrackedLink;
 use crate::data_plane::{DataPlane, PodAttachParams};
 use crate::observe::ObservedPort;
-use crate::options::{AgentOptions, NetworkOptions, PortOptions};
+use crate::options::{NetworkOptions, PortOptions};
 
 /// Records which steps of attaching a pod have completed, so that they can be undone if a later
 /// step fails.
@@ -32,19 +32,10 @@ struct AttachProgress {
     filters_added: usize,
 }
 
-/// Assigns an ID to each pod in `options`, which must already be validated. All pods start in the
-/// down state.
-pub(super) fn initial_ports(options: &AgentOptions) -> BTreeMap<PortId, Port> {
-    let numbered = (1..).map(PortId).zip(&options.ports);
-    numbered
-        .filter_map(|(id, options)| Some((id, Port::new(options.clone())?)))
-        .collect()
-}
-
 impl<D: DataPlane> Reconciler<D> {
     /// Reconciles a pod with the observed state of its interface.
     pub(crate) fn observe_port(&mut self, id: PortId, observed: &ObservedPort, now: Instant) {
-        let Some(port) = self.ports.get_mut(&id) else {
+        let Some(port) = self.ports.get_mut(id) else {
             return;
         };
         if let Some(link) = &observed.link {
@@ -67,7 +58,7 @@ impl<D: DataPlane> Reconciler<D> {
             return;
         }
         let seen = observed.link.as_ref().map(|link| link.index);
-        let (attached, sockets) = self.ports.get(&id).map_or((None, false), |port| {
+        let (attached, sockets) = self.ports.get(id).map_or((None, false), |port| {
             (port.attached(), port.options.sockets)
         });
         if attached.is_some() && attached == seen {
@@ -93,41 +84,16 @@ impl<D: DataPlane> Reconciler<D> {
     /// created afterwards.
     pub(crate) fn link_removed(&mut self, index: u32, now: Instant) {
         self.underlay_removed(index, now);
-        let Some(id) = self.port_by_ifindex(index) else {
+        let Some(id) = self.ports.by_ifindex(index) else {
             return;
         };
-        if let Some(port) = self.ports.get_mut(&id) {
+        if let Some(port) = self.ports.get_mut(id) {
             port.link.link_removed(index);
             port.options.binding.link_removed(index);
             if port.attached() == Some(index) {
                 self.bring_down(id, DownReason::NoInterface, now);
             }
         }
-    }
-
-    /// Returns the pods whose backoff has expired.
-    pub(crate) fn due_ports(&self, now: Instant) -> impl Iterator<Item = PortId> {
-        let due = move |port: &Port| port.retry_at().is_some_and(|at| at <= now);
-        let ports = self.ports.iter();
-        ports.filter_map(move |(&id, port)| due(port).then_some(id))
-    }
-
-    /// Returns the pod whose interface was last seen with this ifindex.
-    pub(crate) fn port_by_ifindex(&self, interface: u32) -> Option<PortId> {
-        let mut ports = self.ports.iter();
-        ports.find_map(|(&id, port)| (port.link.index() == interface).then_some(id))
-    }
-
-    /// Returns the pod that is configured with this interface name.
-    pub(crate) fn port_named(&self, interface: &str) -> Option<PortId> {
-        let mut ports = self.ports.iter();
-        ports.find_map(|(&id, port)| (port.options.interface == interface).then_some(id))
-    }
-
-    /// Returns the known or configured pod MACs, by interface name.
-    pub(crate) fn pod_macs(&self) -> BTreeMap<String, MacAddr> {
-        let known = |port: &Port| Some((port.interface().to_owned(), port.mac()?));
-        self.ports.values().filter_map(known).collect()
     }
 
     /// Returns the ifindexes of the interfaces on which replies to NATed connections return through
@@ -143,21 +109,6 @@ impl<D: DataPlane> Reconciler<D> {
         followed
     }
 
-    /// Returns the IDs of all local pods.
-    pub(crate) fn port_ids(&self) -> impl Iterator<Item = PortId> {
-        self.ports.keys().copied()
-    }
-
-    /// Returns a pod's options, or `None` if the pod has been removed.
-    pub(crate) fn port_options(&self, id: PortId) -> Option<&PortOptions> {
-        self.ports.get(&id).map(|port| &port.options)
-    }
-
-    /// Returns the last known ifindex of a pod's interface, or 0 if none is known.
-    pub(crate) fn port_tracked_index(&self, id: PortId) -> u32 {
-        self.ports.get(&id).map_or(0, |port| port.link.index())
-    }
-
     /// Replaces the list of desired pods. A pod whose options have changed is removed and added
     /// again. Returns the IDs of the new pods. Each new pod stays down until the state of its
     /// interface has been read from the kernel.
@@ -169,38 +120,15 @@ impl<D: DataPlane> Reconciler<D> {
             .map(|(&id, _)| id)
             .collect();
         for id in removed {
-            if self
-                .ports
-                .get(&id)
-                .is_some_and(|port| port.attached().is_some())
-            {
+            if self.ports.get(id).and_then(Port::attached).is_some() {
                 self.bring_down(id, DownReason::Removed, now);
             } else {
-                info!(pod = self.pod_name(id), "the pod was removed");
+                info!(pod = self.ports.pod_name(id), "the pod was removed");
             }
-            self.ports.remove(&id);
+            self.ports.remove(id);
             self.data_plane.forget_port(id);
         }
-        let mut new = Vec::new();
-        for options in desired {
-            let mut ports = self.ports.values_mut();
-            match ports.find(|port| port.options.is_same_pod(options)) {
-                Some(port) => port.bind(&options.binding),
-                None => new.extend(Port::new(options.clone())),
-            }
-        }
-        let mut ids = Vec::with_capacity(new.len());
-        for port in new {
-            let Some(id) = (1..MAX_PORTS)
-                .map(PortId)
-                .find(|id| !self.ports.contains_key(id))
-            else {
-                break;
-            };
-            self.ports.insert(id, port);
-            ids.push(id);
-        }
-        ids
+        self.ports.upsert(desired)
     }
 
     /// Detaches all pods, so that the kernel forwards their packets.
@@ -220,7 +148,7 @@ impl<D: DataPlane> Reconciler<D> {
 
     fn try_bring_up(&mut self, id: PortId, observed: &ObservedPort, now: Instant) {
         let index = observed.link.as_ref().map_or(0, |link| link.index);
-        let Some(port) = self.ports.get(&id) else {
+        let Some(port) = self.ports.get(id) else {
             return;
         };
         let longest = self.options.mtu_limit(port.options.sockets);
@@ -232,9 +160,9 @@ impl<D: DataPlane> Reconciler<D> {
         let Err(reason) = self.bring_up(id, observed, now) else {
             return;
         };
-        self.log_down(id, &reason);
+        self.ports.log_down(id, &reason);
         self.set_state(id, EndpointState::Down(reason));
-        if let Some(port) = self.ports.get_mut(&id) {
+        if let Some(port) = self.ports.get_mut(id) {
             if cleared_by_event {
                 port.backoff = InterfaceBackoff::default();
             } else {
@@ -246,14 +174,14 @@ impl<D: DataPlane> Reconciler<D> {
     /// Marks a pod as down and cancels its retry timer, so that the pod stays down until its
     /// interface changes.
     fn keep_down(&mut self, id: PortId, reason: DownReason, now: Instant) {
-        let Some(port) = self.ports.get_mut(&id) else {
+        let Some(port) = self.ports.get_mut(id) else {
             return;
         };
         port.backoff = InterfaceBackoff::default();
         if port.attached().is_some() {
             self.bring_down(id, reason, now);
         } else {
-            self.log_down(id, &reason);
+            self.ports.log_down(id, &reason);
             self.set_state(id, EndpointState::Down(reason));
         }
     }
@@ -265,7 +193,7 @@ impl<D: DataPlane> Reconciler<D> {
         observed: &ObservedPort,
         now: Instant,
     ) -> Result<(), DownReason> {
-        let wanted = self.ports.get(&id).ok_or(DownReason::New)?;
+        let wanted = self.ports.get(id).ok_or(DownReason::New)?;
         let longest = self.options.mtu_limit(wanted.options.sockets);
         let (link, gateway_mac, mac) = check_attachable(observed, longest)?;
         let port = viaduct_fib::Port {
@@ -283,15 +211,15 @@ impl<D: DataPlane> Reconciler<D> {
             self.undo_attach(id, &progress, now);
             return Err(reason);
         }
-        let before = self.ports.get(&id).map(|port| &port.state);
+        let before = self.ports.get(id).map(|port| &port.state);
         if matches!(before, Some(EndpointState::Down(DownReason::PolicyChanged))) {
-            debug!(pod = self.pod_name(id), "the pod is up again");
+            debug!(pod = self.ports.pod_name(id), "the pod is up again");
         } else {
-            info!(pod = self.pod_name(id), interface = %link.name, %mac, "the pod is up");
+            info!(pod = self.ports.pod_name(id), interface = %link.name, %mac, "the pod is up");
         }
         let index = link.index;
         self.set_state(id, EndpointState::Up { index, port });
-        if let Some(port) = self.ports.get_mut(&id) {
+        if let Some(port) = self.ports.get_mut(id) {
             // The pod's setup may be unfinished: its end can change its MAC without an event.
             port.backoff = InterfaceBackoff::default();
             port.backoff.schedule_retry(index, now);
@@ -304,7 +232,7 @@ impl<D: DataPlane> Reconciler<D> {
     /// Tells the datapath when a pod starts or stops running its own XDP program. `has` is `true`
     /// if the pod currently runs one.
     fn sync_own_xdp(&mut self, id: PortId, has: bool) {
-        let Some(port) = self.ports.get_mut(&id).filter(|port| port.own_xdp != has) else {
+        let Some(port) = self.ports.get_mut(id).filter(|port| port.own_xdp != has) else {
             return;
         };
         port.own_xdp = has;
@@ -318,9 +246,9 @@ impl<D: DataPlane> Reconciler<D> {
     pub(super) fn bring_down(&mut self, id: PortId, reason: DownReason, now: Instant) {
         // A policy change reattaches the pod at once, and often accompanies its start or removal.
         if matches!(reason, DownReason::PolicyChanged) {
-            debug!(pod = self.pod_name(id), %reason, "taking the pod down");
+            debug!(pod = self.ports.pod_name(id), %reason, "taking the pod down");
         } else {
-            info!(pod = self.pod_name(id), %reason, "taking the pod down");
+            info!(pod = self.ports.pod_name(id), %reason, "taking the pod down");
         }
         let all = AttachProgress {
             attached: true,
@@ -328,7 +256,7 @@ impl<D: DataPlane> Reconciler<D> {
         };
         self.undo_attach(id, &all, now);
         self.set_state(id, EndpointState::Down(reason));
-        if let Some(port) = self.ports.get_mut(&id) {
+        if let Some(port) = self.ports.get_mut(id) {
             port.backoff = InterfaceBackoff::default();
         }
     }
@@ -349,15 +277,15 @@ impl<D: DataPlane> Reconciler<D> {
         let (sockets, container) = (options.sockets, options.container);
         let bypasses_workers =
             port.policy_enforced || options.is_shaped(self.options.fallback.is_some());
-        self.stage(FibUpdate::PutPort { id, port })?;
+        self.fib.stage(FibUpdate::PutPort { id, port })?;
         for &address in &addresses {
-            self.stage(FibUpdate::PutLocal {
+            self.fib.stage(FibUpdate::PutLocal {
                 network: port.network,
                 address,
                 port: id,
             })?;
         }
-        self.publish()?;
+        self.fib.publish(&mut self.data_plane)?;
         let pod = PodAttachParams {
             vni,
             mac: port.mac,
@@ -386,7 +314,7 @@ impl<D: DataPlane> Reconciler<D> {
         }
         self.remove_from_fib(id);
         // It is safe to continue if a stuck worker delays this: the ID never refers to another pod.
-        self.publish_or_retry(now);
+        self.fib.publish_or_retry(&mut self.data_plane, now);
     }
 
     /// Removes the filters that steer packets for a pod's addresses to the datapath. Only the
@@ -399,14 +327,14 @@ impl<D: DataPlane> Reconciler<D> {
         let admitted: Vec<_> = options.addresses.iter().take(count).copied().collect();
         for &address in admitted.iter().rev() {
             if let Err(error) = self.data_plane.remove_steering_filter(vni, address) {
-                warn!(pod = self.pod_name(id), %address, %error, "cannot remove the pod's steering filter");
+                warn!(pod = self.ports.pod_name(id), %address, %error, "cannot remove the pod's steering filter");
             }
         }
     }
 
     fn detach(&mut self, id: PortId) {
         if let Err(error) = self.data_plane.detach_port(id) {
-            warn!(pod = self.pod_name(id), %error, "cannot detach completely from the pod's interface");
+            warn!(pod = self.ports.pod_name(id), %error, "cannot detach completely from the pod's interface");
         }
     }
 
@@ -416,7 +344,7 @@ impl<D: DataPlane> Reconciler<D> {
         let Some((_, options)) = self.pod(id) else {
             return;
         };
-        let fib = self.publisher.fib();
+        let fib = self.fib.table();
         let Some(network) = fib.port(id).map(|port| port.network) else {
             return;
         };
@@ -427,8 +355,8 @@ impl<D: DataPlane> Reconciler<D> {
             .collect();
         updates.push(FibUpdate::RemovePort { id });
         for update in updates {
-            if let Err(error) = self.stage(update) {
-                error!(pod = self.pod_name(id), %error, "the forwarding table is inconsistent with the pod's state");
+            if let Err(error) = self.fib.stage(update) {
+                error!(pod = self.ports.pod_name(id), %error, "the forwarding table is inconsistent with the pod's state");
             }
         }
     }
@@ -441,7 +369,7 @@ impl<D: DataPlane> Reconciler<D> {
             state,
             backoff,
             ..
-        }) = self.ports.get_mut(&id)
+        }) = self.ports.get_mut(id)
         else {
             return;
         };
@@ -464,8 +392,8 @@ impl<D: DataPlane> Reconciler<D> {
         let update = FibUpdate::PutPort { id, port: seen };
         let pod = options.name.as_str();
         info!(pod, interface = %link.name, %mac, mtu = seen.mtu, "the pod's interface changed");
-        match self.stage(update) {
-            Ok(()) => self.publish_soon(now),
+        match self.fib.stage(update) {
+            Ok(()) => self.fib.publish_soon(now),
             Err(error) => error!(%error, "the forwarding table rejected an update"),
         }
         if mac_changed && let Err(error) = self.data_plane.set_port_mac(id, mac) {
@@ -474,37 +402,17 @@ impl<D: DataPlane> Reconciler<D> {
         }
     }
 
-    /// Logs why a pod is down. The first failure is logged as a warning, and failed retries are
-    /// logged at debug level.
-    fn log_down(&self, id: PortId, reason: &DownReason) {
-        let pod = self.pod_name(id);
-        let before = self.ports.get(&id).map(|port| &port.state);
-        let known = match before {
-            Some(EndpointState::Down(before)) => before.to_string() == reason.to_string(),
-            _ => false,
-        };
-        if known {
-            debug!(pod, %reason, "the pod is still down");
-        } else {
-            warn!(pod, %reason, "the pod is down");
-        }
-    }
-
     pub(super) fn set_state(&mut self, id: PortId, state: EndpointState) {
-        if let Some(port) = self.ports.get_mut(&id) {
+        if let Some(port) = self.ports.get_mut(id) {
             port.state = state;
             self.status_stale = true;
         }
     }
 
     fn pod(&self, id: PortId) -> Option<(&NetworkOptions, &PortOptions)> {
-        let options = self.port_options(id)?;
+        let options = self.ports.options(id)?;
         let network = self.options.networks.get(options.network)?;
         Some((network, options))
-    }
-
-    fn pod_name(&self, id: PortId) -> &str {
-        self.port_options(id).map_or("", |port| &port.name)
     }
 }
 

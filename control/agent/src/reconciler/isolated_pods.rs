@@ -60,28 +60,33 @@ impl PolicyEnforcement {
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.policies.addresses()
     }
-}
 
-impl<D: DataPlane> Reconciler<D> {
     /// Passes the policies to the datapath. The eBPF tables wait until the nftables rules are
     /// installed, because the old rules would reset a newly allowed connection.
-    fn sync_datapath_policies(&mut self, compiled: &Arc<PolicyRuleset>, is_installed: bool) {
-        if let Some((known, has_tables)) = &self.policies.in_datapath
+    fn sync_datapath(
+        &mut self,
+        data_plane: &mut impl DataPlane,
+        compiled: &Arc<PolicyRuleset>,
+        is_installed: bool,
+    ) {
+        if let Some((known, has_tables)) = &self.in_datapath
             && Arc::ptr_eq(known, compiled)
             && (*has_tables || !is_installed)
         {
             return;
         }
         let tables = is_installed.then_some(&compiled.fast_path);
-        match self.data_plane.set_policies(compiled.generation, tables) {
-            Ok(()) => self.policies.in_datapath = Some((Arc::clone(compiled), is_installed)),
+        match data_plane.set_policies(compiled.generation, tables) {
+            Ok(()) => self.in_datapath = Some((Arc::clone(compiled), is_installed)),
             // The next round retries.
             Err(error) => {
                 warn!(%error, "cannot update policies in the datapath; newly denied flows may continue");
             }
         }
     }
+}
 
+impl<D: DataPlane> Reconciler<D> {
     /// Records the network policies and the state of their nftables rules. Returns the pods that
     /// must be reconciled because of this update.
     pub(crate) fn update_policies(
@@ -89,7 +94,8 @@ impl<D: DataPlane> Reconciler<D> {
         compiled: &Arc<PolicyRuleset>,
         ruleset: RulesetState,
     ) -> Vec<PortId> {
-        self.sync_datapath_policies(compiled, ruleset.is_installed());
+        self.policies
+            .sync_datapath(&mut self.data_plane, compiled, ruleset.is_installed());
         let policies = &compiled.policies;
         let before = std::mem::replace(&mut self.policies.policies, Arc::clone(policies));
         self.policies.ruleset = ruleset;
@@ -109,11 +115,6 @@ impl<D: DataPlane> Reconciler<D> {
             }
         });
         ports.map(|(&id, _)| id).collect()
-    }
-
-    /// Passes the number of completed nftables transactions to the datapath.
-    pub(crate) fn set_ruleset_epoch(&mut self, epoch: u32) {
-        self.data_plane.set_ruleset_epoch(epoch);
     }
 
     /// Passes the pods that a network policy isolates to the datapath. The datapath blocks the
@@ -147,7 +148,7 @@ impl<D: DataPlane> Reconciler<D> {
         observed: &ObservedPort,
         now: Instant,
     ) -> bool {
-        let Some(port) = self.ports.get(&id) else {
+        let Some(port) = self.ports.get(id) else {
             return false;
         };
         let (policed, was) = (
@@ -172,7 +173,7 @@ impl<D: DataPlane> Reconciler<D> {
     /// Detaches the datapath from a pod, so that the kernel handles the pod's traffic. Marks the
     /// pod as down if its interface is missing or down.
     fn isolate(&mut self, id: PortId, observed: &ObservedPort, now: Instant) {
-        let Some(port) = self.ports.get(&id) else {
+        let Some(port) = self.ports.get(id) else {
             return;
         };
         let known = port.mac();
@@ -190,7 +191,7 @@ impl<D: DataPlane> Reconciler<D> {
             id,
             carries.map_or_else(EndpointState::Down, |()| EndpointState::Isolated { mac }),
         );
-        if let Some(port) = self.ports.get_mut(&id) {
+        if let Some(port) = self.ports.get_mut(id) {
             port.backoff = InterfaceBackoff::default();
         }
     }

@@ -6,7 +6,9 @@
 mod backoff;
 mod endpoint;
 mod endpoints;
+mod fib_writer;
 mod isolated_pods;
+mod port_table;
 mod route_index;
 mod route_status;
 mod routes;
@@ -21,33 +23,28 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::sync::watch;
 use tracing::warn;
-use viaduct_encap::MacAddr;
-use viaduct_fib::{FibPublisher, FibUpdate, FibUpdateError, NetworkId, PortId, ReaderStuck};
+use viaduct_fib::{FibPublisher, NetworkId, PortId};
 use viaduct_services::ruleset::ServiceRuleset;
 
 use crate::data_plane::DataPlane;
 use crate::error::AgentError;
-use crate::next_hop::{Underlay, UnresolvedReason};
 use crate::observe::{ObservedUnderlay, ObservedVtep};
 use crate::options::{AgentOptions, OptionsError, PortOptions, RouteOptions};
 use crate::status::{AgentStatus, FallbackStatus, StatusHandle};
-use backoff::InterfaceBackoff;
 use endpoint::Port;
+use fib_writer::FibWriter;
 use isolated_pods::PolicyEnforcement;
+use port_table::PortTable;
 use route_index::RouteIndex;
 use route_status::RouteStatusTable;
-use tracked_link::TrackedLink;
+use underlay::UnderlayInterface;
 
 pub(crate) use endpoint::check_attachable;
 pub(crate) use underlay::{check_underlay_link, no_address_reason};
-
-/// The delay before trying again to publish the FIB to the datapath's worker threads, after a stuck
-/// worker has blocked the previous attempt.
-const PUBLISH_RETRY: Duration = Duration::from_secs(1);
 
 /// The kernel state that is read at startup, before any pod is observed.
 pub(crate) struct InitialObservation {
@@ -60,34 +57,19 @@ pub(crate) struct InitialObservation {
 /// Applies the desired pods and routes to the FIB and the datapath, and tracks their state.
 pub(crate) struct Reconciler<D> {
     options: AgentOptions,
-    publisher: FibPublisher,
-    /// FIB updates that are not yet published.
-    staged: Vec<FibUpdate>,
-    data_plane: D,
-    /// The ifindex of the underlay interface, or 0 if none is in use.
-    underlay_index: u32,
-    /// The underlay MAC that the datapath uses, or `None` if the datapath is not attached.
-    underlay_mac: Option<MacAddr>,
-    /// The last observed ifindex and name of the underlay interface, whether or not the datapath is
-    /// attached to it.
-    underlay_link: TrackedLink,
-    underlay: Result<Underlay, UnresolvedReason>,
-    /// The backoff for attaching the underlay.
-    underlay_backoff: InterfaceBackoff,
-    ports: BTreeMap<PortId, Port>,
+    fib: FibWriter,
+    pub(crate) data_plane: D,
+    pub(crate) underlay: UnderlayInterface,
+    pub(crate) ports: PortTable,
     /// The network policies, which determine the pods whose traffic the kernel handles.
     policies: PolicyEnforcement,
     /// This host's own addresses.
     host: Vec<IpAddr>,
-    route_index: RouteIndex,
+    pub(crate) route_index: RouteIndex,
     /// The routes as shown in the status.
-    route_statuses: RouteStatusTable,
+    pub(crate) route_statuses: RouteStatusTable,
     /// Whether the datapath's set of node addresses is out of date.
     nodes_stale: bool,
-    /// When to publish the staged updates, or `None` if there are none.
-    publish_at: Option<Instant>,
-    /// The epoch of the most recently published FIB.
-    epoch: u64,
     /// The kernel fallback's status, which is included in the agent's status.
     fallback: Option<FallbackStatus>,
     /// The result of the last attempt to pass the VXLAN devices to the datapath. It holds the
@@ -114,25 +96,16 @@ impl<D: DataPlane> Reconciler<D> {
         now: Instant,
     ) -> Result<Self, AgentError> {
         let mut reconciler = Self {
-            ports: endpoints::initial_ports(&options),
+            ports: PortTable::new(&options),
             options,
-            publisher,
-            staged: Vec::new(),
+            fib: FibWriter::new(publisher),
+            underlay: UnderlayInterface::new(),
             data_plane,
-            underlay_index: 0,
-            underlay_mac: None,
-            underlay_link: TrackedLink::default(),
-            underlay: Err(UnresolvedReason::UnderlayNotAttached(
-                "it has not been checked yet".into(),
-            )),
-            underlay_backoff: InterfaceBackoff::default(),
             policies: PolicyEnforcement::default(),
             host: Vec::new(),
             route_index: RouteIndex::default(),
             route_statuses: RouteStatusTable::default(),
             nodes_stale: true,
-            publish_at: None,
-            epoch: 0,
             fallback: None,
             overlay: Err(String::new()),
             status: watch::Sender::default(),
@@ -140,12 +113,13 @@ impl<D: DataPlane> Reconciler<D> {
         };
         // The underlay's XDP program drops packets from unknown nodes, so add the routes before
         // attaching it. They stay unresolved until then.
-        reconciler.add_networks()?;
+        let networks = &reconciler.options.networks;
+        reconciler.fib.stage_networks(networks)?;
         reconciler.add_routes(now)?;
         // No packet reaches a worker yet, because no pod has a steering filter.
         reconciler.observe_underlay(&observed.underlay, now);
         if let Err(error) = reconciler.populate_fib(observed, now) {
-            reconciler.release_underlay();
+            reconciler.underlay.release(&mut reconciler.data_plane);
             return Err(error);
         }
         reconciler.observe_host(&observed.host);
@@ -159,11 +133,11 @@ impl<D: DataPlane> Reconciler<D> {
         now: Instant,
     ) -> Result<(), AgentError> {
         // Add the networks again, after the underlay has been observed.
-        self.add_networks()?;
+        self.fib.stage_networks(&self.options.networks)?;
         for (&vtep, observed) in &observed.vteps {
             self.observe_vtep(vtep, observed, now);
         }
-        self.publish()?;
+        self.fib.publish(&mut self.data_plane)?;
         Ok(())
     }
 
@@ -176,11 +150,6 @@ impl<D: DataPlane> Reconciler<D> {
         }
         self.report();
         self.data_plane
-    }
-
-    /// Runs the datapath's periodic maintenance.
-    pub(crate) fn maintain(&mut self) {
-        self.data_plane.maintain();
     }
 
     /// Records the kernel fallback's status for the next status report.
@@ -263,7 +232,7 @@ impl<D: DataPlane> Reconciler<D> {
         if shaped != self.shaped_addresses() {
             self.sync_kernel_addresses();
         }
-        self.publish_soon(now);
+        self.fib.publish_soon(now);
         self.status_stale = true;
         Ok((ids, vteps))
     }
@@ -300,7 +269,7 @@ impl<D: DataPlane> Reconciler<D> {
     /// interface is renamed.
     pub(crate) fn current_options(&self) -> Cow<'_, AgentOptions> {
         let mut options = Cow::Borrowed(&self.options);
-        let underlay = self.underlay_link.name(&self.options.underlay.name);
+        let underlay = self.underlay.link().name(&self.options.underlay.name);
         if underlay != self.options.underlay.name {
             underlay.clone_into(&mut options.to_mut().underlay.name);
         }
@@ -318,66 +287,16 @@ impl<D: DataPlane> Reconciler<D> {
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let retries = self.ports.values().filter_map(Port::retry_at);
         let probes = self.route_index.next_due();
-        let underlay = self.underlay_backoff.retry_at();
-        let rest = self.publish_at.into_iter().chain(underlay);
+        let underlay = self.underlay.retry_at();
+        let rest = self.fib.publish_at().into_iter().chain(underlay);
         retries.chain(probes).chain(rest).min()
     }
 
     /// Publishes the staged FIB updates if they are due. All changes from one round of the event
     /// loop are thus published together.
     pub(crate) fn publish_due(&mut self, now: Instant) {
-        if self.publish_at.is_some_and(|at| at <= now) {
-            self.publish_or_retry(now);
-        }
-    }
-
-    fn add_networks(&mut self) -> Result<(), AgentError> {
-        for network in 0..self.options.networks.len() {
-            if let Some(update) = self.network_update(network) {
-                self.stage(update)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the FIB update that adds or replaces the network at this index.
-    fn network_update(&self, network: usize) -> Option<FibUpdate> {
-        let options = self.options.networks.get(network)?;
-        Some(FibUpdate::PutNetwork {
-            id: network_id(network)?,
-            network: options.to_fib_network(),
-        })
-    }
-
-    fn publish(&mut self) -> Result<(), ReaderStuck> {
-        self.status_stale = true;
-        self.data_plane.invalidate_fast_path(&self.staged);
-        self.epoch = self.publisher.publish()?;
-        self.publish_at = None;
-        self.data_plane.update_fast_path(&self.staged);
-        self.staged.clear();
-        Ok(())
-    }
-
-    /// Stages a FIB update for the next publication.
-    fn stage(&mut self, update: FibUpdate) -> Result<(), FibUpdateError> {
-        self.publisher.apply(update.clone())?;
-        self.staged.push(update);
-        Ok(())
-    }
-
-    /// Schedules the staged FIB updates to be published at the end of the current round of the
-    /// event loop, unless publication is already scheduled.
-    fn publish_soon(&mut self, now: Instant) {
-        self.publish_at.get_or_insert(now);
-    }
-
-    /// Publishes the staged FIB updates to the datapath's worker threads. If a stuck worker
-    /// prevents that, keeps the updates staged and schedules a retry.
-    fn publish_or_retry(&mut self, now: Instant) {
-        if let Err(error) = self.publish() {
-            warn!(%error, "cannot publish the forwarding table; will retry");
-            self.publish_at = Some(now + PUBLISH_RETRY);
+        if self.fib.publish_at().is_some_and(|at| at <= now) {
+            self.fib.publish_or_retry(&mut self.data_plane, now);
         }
     }
 }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::Bound;
 use std::time::Instant;
 
 use ipnet::IpNet;
@@ -44,7 +45,7 @@ type NetworkPrefix = (NetworkId, IpNet);
 
 /// The desired routes, indexed by tunnel, prefix, VTEP and neighbour.
 #[derive(Default)]
-pub(super) struct RouteIndex {
+pub(crate) struct RouteIndex {
     tunnels: BTreeMap<TunnelId, NodeTunnel>,
     ids: BTreeMap<TunnelKey, TunnelId>,
     /// The unused tunnel IDs below `next_id`.
@@ -190,7 +191,7 @@ impl RouteIndex {
     }
 
     /// Returns the VTEPs that have `neighbour` as a next hop on the underlay.
-    pub(super) fn vteps_via_neighbour(&self, neighbour: IpAddr) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn vteps_via_neighbour(&self, neighbour: IpAddr) -> impl Iterator<Item = IpAddr> {
         self.by_neighbour
             .get(&neighbour)
             .into_iter()
@@ -200,7 +201,7 @@ impl RouteIndex {
 
     /// Returns the VTEPs whose kernel route might be affected by a change to `interface`.
     /// `interface` must not be the underlay interface.
-    pub(super) fn vteps_via_interface(&self, interface: u32) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn vteps_via_interface(&self, interface: u32) -> impl Iterator<Item = IpAddr> {
         let elsewhere = self.off_underlay.iter().copied();
         elsewhere.filter(move |vtep| {
             let state = self.vteps.get(vtep);
@@ -208,8 +209,39 @@ impl RouteIndex {
         })
     }
 
+    /// Returns the addresses of all remote VTEPs.
+    pub(crate) fn vteps(&self) -> impl Iterator<Item = IpAddr> {
+        self.vteps.keys().copied()
+    }
+
+    /// Returns the VTEPs after `last` in address order, or all of them if `last` is `None`.
+    pub(crate) fn vteps_after(&self, last: Option<IpAddr>) -> impl Iterator<Item = IpAddr> {
+        let begin = last.map_or(Bound::Unbounded, Bound::Excluded);
+        let vteps = self.vteps.range((begin, Bound::Unbounded));
+        vteps.map(|(&vtep, _)| vtep)
+    }
+
+    /// Returns the addresses of all VTEPs' next hops on the underlay.
+    pub(crate) fn next_hops(&self) -> BTreeSet<IpAddr> {
+        let vteps = self.vteps.values();
+        vteps.flat_map(|it| it.neighbours.iter().copied()).collect()
+    }
+
+    /// Returns the VTEPs whose path MTU has expired, and clears their timers. The caller must look
+    /// up the kernel's routes to these VTEPs again.
+    pub(crate) fn due_vteps(&mut self, now: Instant) -> Vec<IpAddr> {
+        let mut due = Vec::new();
+        self.take_due(now, |vtep, state| {
+            if state.lookup_at.is_some_and(|at| at <= now) {
+                state.lookup_at = None;
+                due.push(vtep);
+            }
+        });
+        due
+    }
+
     /// Returns the VTEPs whose address lies in `prefix`.
-    pub(super) fn vteps_in(&self, prefix: IpNet) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn vteps_in(&self, prefix: IpNet) -> impl Iterator<Item = IpAddr> {
         let addresses = prefix.network()..=prefix.broadcast();
         self.vteps.range(addresses).map(|(&vtep, _)| vtep)
     }

@@ -9,7 +9,7 @@ use crate::status::{MtuSource, NarrowPaths, NodeRoute, NodeRoutes, RouteList, Ro
 /// The status entry of each desired route, in the order in which the agent's options list the
 /// routes.
 #[derive(Default)]
-pub(super) struct RouteStatusTable {
+pub(crate) struct RouteStatusTable {
     entries: Arc<Vec<NodeRoutes>>,
     /// Maps each VTEP to the positions of its routes in `entries`.
     indexes: BTreeMap<IpAddr, Vec<usize>>,
@@ -27,7 +27,7 @@ fn narrow_mtu(state: &RouteState) -> Option<u16> {
 }
 
 impl RouteStatusTable {
-    pub(super) const fn narrow_paths(&self) -> &NarrowPaths {
+    pub(crate) const fn narrow_paths(&self) -> &NarrowPaths {
         &self.narrow_paths
     }
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,7 +19,7 @@ use crate::next_hop::{self, TunnelMtu};
 use crate::observe::ObservedVtep;
 use crate::options::{NetworkOptions, RouteOptions};
 use crate::route_diff::diff_routes;
-use crate::status::{FirstHop, NarrowPaths};
+use crate::status::FirstHop;
 
 /// A neighbour that the kernel should resolve or revalidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,9 +70,7 @@ impl<D: DataPlane> Reconciler<D> {
         let mut plan = self
             .route_index
             .plan(networks, &difference.removed, &difference.added)?;
-        let updates = std::mem::take(&mut plan.updates);
-        self.publisher.apply_all(updates.clone())?;
-        self.staged.extend(updates);
+        self.fib.stage_all(std::mem::take(&mut plan.updates))?;
         // Nothing below can fail.
         let (front, back) = (difference.front, difference.back);
         self.options.routes = routes;
@@ -127,15 +124,16 @@ impl<D: DataPlane> Reconciler<D> {
 
     /// Updates the tunnels to `vtep` from `observed`, the kernel's route to that VTEP.
     pub(crate) fn observe_vtep(&mut self, vtep: IpAddr, observed: &ObservedVtep, now: Instant) {
-        let index = self.underlay_index;
-        let direct = self.is_kernel_only().then(|| observed.without_resolution());
+        let index = self.underlay.index();
+        let is_kernel_only = self.underlay.is_kernel_only();
+        let direct = is_kernel_only.then(|| observed.without_resolution());
         let observed = direct.as_ref().unwrap_or(observed);
         let Some(before) = self.route_index.observe(index, vtep, observed, now) else {
             return;
         };
         if self.log_change(vtep, &before) {
             self.refresh_vtep(vtep);
-            self.publish_soon(now);
+            self.fib.publish_soon(now);
         }
     }
 
@@ -158,7 +156,7 @@ impl<D: DataPlane> Reconciler<D> {
             Err(reason) if before.hops.is_ok() => warn!(%vtep, %reason, "node unresolved"),
             Err(reason) => debug!(%vtep, %reason, "node still unresolved"),
         }
-        if let Ok(underlay) = &self.underlay {
+        if let Ok(underlay) = self.underlay.state() {
             let mtu = |limits| next_hop::tunnel_mtu(underlay.mtu, limits);
             let (mtu, before) = (mtu(limits), mtu(before.limits));
             if mtu != before {
@@ -172,7 +170,7 @@ impl<D: DataPlane> Reconciler<D> {
     pub(crate) fn flow_to(&self, vtep: IpAddr) -> Option<UdpFlow> {
         let state = self.route_index.vteps.get(&vtep)?;
         let tunnel = self.route_index.tunnel(*state.tunnels.first()?)?;
-        let own = match &self.underlay {
+        let own = match self.underlay.state() {
             Ok(underlay) => underlay.addresses,
             Err(_) => self.options.underlay.addresses,
         };
@@ -181,53 +179,6 @@ impl<D: DataPlane> Reconciler<D> {
             destination: vtep,
             port: tunnel.overlay.udp_port,
         })
-    }
-
-    /// Returns the addresses of all remote VTEPs.
-    pub(crate) fn vteps(&self) -> impl Iterator<Item = IpAddr> {
-        self.route_index.vteps.keys().copied()
-    }
-
-    /// Returns the VTEPs after `last` in address order, or all of them if `last` is `None`.
-    pub(crate) fn vteps_after(&self, last: Option<IpAddr>) -> impl Iterator<Item = IpAddr> {
-        let begin = last.map_or(Bound::Unbounded, Bound::Excluded);
-        let vteps = self.route_index.vteps.range((begin, Bound::Unbounded));
-        vteps.map(|(&vtep, _)| vtep)
-    }
-
-    /// Returns the VTEPs that might be affected by a change to the kernel's route for `prefix`.
-    pub(crate) fn vteps_in(&self, prefix: IpNet) -> impl Iterator<Item = IpAddr> {
-        self.route_index.vteps_in(prefix)
-    }
-
-    /// Returns the VTEPs whose kernel route might be affected by a change to `interface`.
-    /// `interface` must not be the underlay interface.
-    pub(crate) fn vteps_via_interface(&self, interface: u32) -> impl Iterator<Item = IpAddr> {
-        self.route_index.vteps_via_interface(interface)
-    }
-
-    /// Returns the VTEPs that have `neighbour` as a next hop on the underlay.
-    pub(crate) fn vteps_behind(&self, neighbour: IpAddr) -> impl Iterator<Item = IpAddr> {
-        self.route_index.vteps_via_neighbour(neighbour)
-    }
-
-    /// Returns the addresses of all VTEPs' next hops on the underlay.
-    pub(crate) fn next_hops(&self) -> BTreeSet<IpAddr> {
-        let vteps = self.route_index.vteps.values();
-        vteps.flat_map(|it| it.neighbours.iter().copied()).collect()
-    }
-
-    /// Returns the VTEPs whose path MTU has expired, and clears their timers. The caller must look
-    /// up the kernel's routes to these VTEPs again.
-    pub(crate) fn due_vteps(&mut self, now: Instant) -> Vec<IpAddr> {
-        let mut due = Vec::new();
-        self.route_index.take_due(now, |vtep, state| {
-            if state.lookup_at.is_some_and(|at| at <= now) {
-                state.lookup_at = None;
-                due.push(vtep);
-            }
-        });
-        due
     }
 
     /// Records the path MTU that an ICMP error reports. The report is ignored unless it concerns
@@ -247,7 +198,8 @@ impl<D: DataPlane> Reconciler<D> {
         // Direct server return uses the default network's port.
         let vni = report.vni.filter(|it| *it != viaduct_fib::DSR_VNI);
         let ours = self.route_index.has_tunnel(vtep, report.port, vni);
-        let (Ok(underlay), Some(state)) = (&self.underlay, self.route_index.vteps.get_mut(&vtep))
+        let (Ok(underlay), Some(state)) =
+            (self.underlay.state(), self.route_index.vteps.get_mut(&vtep))
         else {
             return false;
         };
@@ -280,14 +232,10 @@ impl<D: DataPlane> Reconciler<D> {
         Some(mtu.saturating_sub(self.options.underlay.overhead()))
     }
 
-    pub(crate) const fn narrow_paths(&self) -> &NarrowPaths {
-        self.route_statuses.narrow_paths()
-    }
-
     /// Returns the neighbours that are due for an ARP or NDP probe, without duplicates, and
     /// schedules their next probes.
     pub(crate) fn due_probes(&mut self, now: Instant) -> Vec<NeighbourProbe> {
-        let interface = self.underlay_index;
+        let interface = self.underlay.index();
         let mut probes = Vec::new();
         self.route_index.take_due(now, |_, state| {
             if state.probe_at <= now {
@@ -296,7 +244,7 @@ impl<D: DataPlane> Reconciler<D> {
                 probes.extend(neighbours.map(|&address| NeighbourProbe { interface, address }));
             }
         });
-        if self.is_kernel_only() {
+        if self.underlay.is_kernel_only() {
             probes.clear();
         }
         probes.sort_unstable();
@@ -317,7 +265,7 @@ impl<D: DataPlane> Reconciler<D> {
 
     /// Updates the tunnels and status of all VTEPs, after the underlay has changed.
     pub(super) fn refresh_vteps(&mut self) {
-        for vtep in self.vteps().collect::<Vec<_>>() {
+        for vtep in self.route_index.vteps().collect::<Vec<_>>() {
             self.refresh_vtep(vtep);
         }
     }
@@ -327,8 +275,10 @@ impl<D: DataPlane> Reconciler<D> {
         let Some(next_hop) = self.next_hop(tunnel) else {
             return;
         };
-        if self.publisher.fib().next_hop(tunnel) != Some(&next_hop) {
-            self.apply(FibUpdate::PutNextHop { tunnel, next_hop });
+        if self.fib.table().next_hop(tunnel) != Some(&next_hop)
+            && let Err(error) = self.fib.stage(FibUpdate::PutNextHop { tunnel, next_hop })
+        {
+            error!(%error, "the forwarding table rejected an update");
         }
     }
 
@@ -337,7 +287,7 @@ impl<D: DataPlane> Reconciler<D> {
         let state = self.route_index.vteps.get(&tunnel.vtep)?;
         let on_link = !state.is_ecmp()
             && matches!(state.hops.as_deref(), Ok([hop]) if hop.address == tunnel.vtep);
-        let state = match (&self.underlay, &state.hops) {
+        let state = match (self.underlay.state(), &state.hops) {
             (Ok(underlay), Ok(hops)) => {
                 let TunnelMtu { bytes, .. } = next_hop::tunnel_mtu(underlay.mtu, state.limits());
                 let bytes = bytes.saturating_sub(self.options.underlay.overhead());
@@ -351,11 +301,5 @@ impl<D: DataPlane> Reconciler<D> {
             on_link: on_link && state != NextHopState::Unresolved,
             state,
         })
-    }
-
-    pub(super) fn apply(&mut self, update: FibUpdate) {
-        if let Err(error) = self.stage(update) {
-            error!(%error, "the forwarding table rejected an update");
-        }
     }
 }

@@ -18,25 +18,28 @@ use crate::status::{AgentStatus, NodeRoute, PortState, PortStatus, RouteState, U
 impl<D: DataPlane> Reconciler<D> {
     /// Publishes a new status if anything has changed.
     pub(crate) fn report(&mut self) {
+        self.status_stale |= self.fib.take_status_stale();
         if !self.status_stale {
             return;
         }
         self.status_stale = false;
         let name = self.underlay_name();
+        let ports = self.ports.iter();
+        let ports = ports.map(|(&id, port)| port_status(id, port, &self.options));
         let status = AgentStatus {
-            ports: self.port_statuses(),
+            ports: ports.collect(),
             routes: self.route_statuses.list(),
-            narrow_paths: Arc::clone(self.narrow_paths()),
-            epoch: self.epoch,
+            narrow_paths: Arc::clone(self.route_statuses.narrow_paths()),
+            epoch: self.fib.epoch(),
             underlay_interface: name.to_owned(),
             underlay_addresses: self.options.underlay.addresses.iter().collect(),
-            underlay: self.underlay.as_ref().ok().map(|it| UnderlayStatus {
+            underlay: self.underlay.state().ok().map(|it| UnderlayStatus {
                 index: it.index,
                 is_ethernet: it.mac.is_some(),
                 mtu: self.options.underlay.vxlan_mtu(it.mtu),
             }),
-            underlay_problem: self.underlay.as_ref().err().map(ToString::to_string),
-            underlay_mend: self.underlay.as_ref().err().map(|it| it.remedy(name)),
+            underlay_problem: self.underlay.state().err().map(ToString::to_string),
+            underlay_mend: self.underlay.state().err().map(|it| it.remedy(name)),
             slow_path: self.fallback.clone(),
         };
         self.status.send_replace(Arc::new(status));
@@ -44,14 +47,7 @@ impl<D: DataPlane> Reconciler<D> {
 
     /// Returns the current name of the underlay interface.
     fn underlay_name(&self) -> &str {
-        self.underlay_link.name(&self.options.underlay.name)
-    }
-
-    fn port_statuses(&self) -> Vec<PortStatus> {
-        let ports = self.ports.iter();
-        ports
-            .map(|(&id, port)| port_status(id, port, &self.options))
-            .collect()
+        self.underlay.link().name(&self.options.underlay.name)
     }
 
     /// Rebuilds the status entries of the routes. The first `front` routes and the last `back`
@@ -110,7 +106,7 @@ impl<D: DataPlane> Reconciler<D> {
     /// Computes the status to report for the routes to `vtep`. If both the underlay interface and
     /// the route have a problem, the underlay's problem is reported.
     fn route_state(&self, vtep: IpAddr) -> RouteState {
-        let underlay = match &self.underlay {
+        let underlay = match self.underlay.state() {
             Ok(underlay) => underlay,
             Err(reason) => {
                 return RouteState::Unresolved {

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use tracing::{info, warn};
+use viaduct_encap::MacAddr;
 use viaduct_fib::PortId;
 use viaduct_netlink::{InterfaceAddress, LinkInfo};
 
@@ -15,11 +16,126 @@ use crate::next_hop::{Underlay, UnresolvedReason};
 use crate::observe::ObservedUnderlay;
 use crate::options::AgentOptions;
 
+/// The underlay interface, and the datapath's attachment to it.
+pub(crate) struct UnderlayInterface {
+    /// The ifindex of the underlay interface, or 0 if none is in use.
+    index: u32,
+    /// The underlay MAC that the datapath uses, or `None` if the datapath is not attached.
+    mac: Option<MacAddr>,
+    /// The last observed ifindex and name of the underlay interface, whether or not the datapath is
+    /// attached to it.
+    link: TrackedLink,
+    state: Result<Underlay, UnresolvedReason>,
+    /// The backoff for attaching the underlay.
+    backoff: InterfaceBackoff,
+}
+
+impl UnderlayInterface {
+    pub(super) fn new() -> Self {
+        let why = "it has not been checked yet";
+        Self {
+            index: 0,
+            mac: None,
+            link: TrackedLink::default(),
+            state: Err(UnresolvedReason::UnderlayNotAttached(why.into())),
+            backoff: InterfaceBackoff::default(),
+        }
+    }
+
+    /// Returns the interface's properties, or the reason why it is unusable.
+    pub(super) fn state(&self) -> Result<&Underlay, &UnresolvedReason> {
+        self.state.as_ref()
+    }
+
+    pub(super) fn retry_at(&self) -> Option<Instant> {
+        self.backoff.retry_at()
+    }
+
+    /// Returns whether the underlay has no Ethernet framing, like TUN and WireGuard devices. The
+    /// datapath is then not attached to it, and the kernel forwards all traffic between nodes.
+    pub(super) fn is_kernel_only(&self) -> bool {
+        self.index != 0 && self.mac.is_none()
+    }
+
+    /// Returns the ifindex of the underlay interface, or 0 if none is in use.
+    pub(crate) fn index(&self) -> u32 {
+        self.index
+    }
+
+    /// Returns the tracked underlay interface.
+    pub(crate) fn link(&self) -> &TrackedLink {
+        &self.link
+    }
+
+    /// Returns whether it is time to retry attaching the underlay.
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
+        self.backoff.retry_at().is_some_and(|at| at <= now)
+    }
+
+    /// Attaches the datapath to the underlay interface `link`, unless it is already attached. If
+    /// the interface's queues have changed, detaches the datapath and attaches it again. While the
+    /// datapath is detached, the kernel forwards all traffic.
+    fn ensure_attached(
+        &mut self,
+        data_plane: &mut impl DataPlane,
+        link: &LinkInfo,
+        now: Instant,
+    ) -> Result<(), UnresolvedReason> {
+        if self.index == link.index && !self.is_kernel_only() {
+            if data_plane.underlay_queues_match() {
+                self.sync_mac(data_plane, link);
+                return Ok(());
+            }
+            info!(interface = %link.name, "the underlay's queue count or MTU changed");
+        }
+        self.release(data_plane);
+        if !self.backoff.permits(link.index, now) {
+            return match &self.state {
+                Err(reason) => Err(reason.clone()),
+                Ok(_) => Err(UnresolvedReason::UnderlayGone),
+            };
+        }
+        if let Err(error) = data_plane.attach_underlay(link) {
+            self.backoff.schedule_retry(link.index, now);
+            return Err(UnresolvedReason::UnderlayNotAttached(error.to_string()));
+        }
+        self.index = link.index;
+        self.mac = link.mac;
+        self.backoff = InterfaceBackoff::default();
+        Ok(())
+    }
+
+    /// Passes the underlay interface's MAC to the datapath if the MAC has changed. After a failure,
+    /// the update is retried the next time the interface's state is read.
+    fn sync_mac(&mut self, data_plane: &mut impl DataPlane, link: &LinkInfo) {
+        let Some(mac) = link.mac.filter(|_| link.mac != self.mac) else {
+            return;
+        };
+        match data_plane.set_port_mac(PortId::UNDERLAY, mac) {
+            Ok(()) => self.mac = Some(mac),
+            Err(error) => {
+                warn!(interface = %link.name, %mac, %error, "cannot give the XDP program the underlay's new MAC: packets from other nodes \
+                     use the kernel fallback");
+            }
+        }
+    }
+
+    pub(super) fn release(&mut self, data_plane: &mut impl DataPlane) {
+        self.index = 0;
+        if self.mac.take().is_none() {
+            return;
+        }
+        if let Err(error) = data_plane.detach_underlay() {
+            warn!(%error, "cannot detach completely from the underlay");
+        }
+    }
+}
+
 impl<D: DataPlane> Reconciler<D> {
     /// Reconciles the underlay with the observed state of its interface.
     pub(crate) fn observe_underlay(&mut self, observed: &ObservedUnderlay, now: Instant) {
         if let Some(link) = &observed.link {
-            self.underlay_link.track(link, &self.options.underlay.name);
+            self.underlay.link.track(link, &self.options.underlay.name);
         }
         let underlay = self.reconcile_underlay(observed, now);
         self.set_underlay(underlay, now);
@@ -29,39 +145,18 @@ impl<D: DataPlane> Reconciler<D> {
     /// interface was the underlay. The datapath's sockets on the interface are treated as lost,
     /// even if an interface with the same name and ifindex has been created afterwards.
     pub(super) fn underlay_removed(&mut self, index: u32, now: Instant) {
-        if !self.underlay_link.link_removed(index) {
+        if !self.underlay.link.link_removed(index) {
             return;
         }
         if let Some(encryption) = &self.options.underlay.encryption {
             encryption.interface.set(0);
         }
-        self.release_underlay();
+        self.underlay.release(&mut self.data_plane);
         self.set_underlay(Err(UnresolvedReason::UnderlayGone), now);
     }
 
-    /// Returns whether the underlay has no Ethernet framing, like TUN and WireGuard devices. The
-    /// datapath is then not attached to it, and the kernel forwards all traffic between nodes.
-    pub(super) fn is_kernel_only(&self) -> bool {
-        self.underlay_index != 0 && self.underlay_mac.is_none()
-    }
-
-    /// Returns the ifindex of the underlay interface, or 0 if none is in use.
-    pub(crate) fn underlay_index(&self) -> u32 {
-        self.underlay_index
-    }
-
-    /// Returns the tracked underlay interface.
-    pub(crate) fn underlay_link(&self) -> &TrackedLink {
-        &self.underlay_link
-    }
-
-    /// Returns whether it is time to retry attaching the underlay.
-    pub(crate) fn underlay_due(&self, now: Instant) -> bool {
-        self.underlay_backoff.retry_at().is_some_and(|at| at <= now)
-    }
-
     fn set_underlay(&mut self, underlay: Result<Underlay, UnresolvedReason>, now: Instant) {
-        if underlay == self.underlay {
+        if underlay == self.underlay.state {
             return;
         }
         match &underlay {
@@ -72,10 +167,10 @@ impl<D: DataPlane> Reconciler<D> {
             ),
             Err(reason) => warn!(%reason, "the underlay cannot be used"),
         }
-        self.underlay = underlay;
+        self.underlay.state = underlay;
         self.status_stale = true;
         self.refresh_vteps();
-        self.publish_soon(now);
+        self.fib.publish_soon(now);
     }
 
     /// Attaches the datapath to the underlay interface if possible. Returns the interface's
@@ -86,24 +181,25 @@ impl<D: DataPlane> Reconciler<D> {
         now: Instant,
     ) -> Result<Underlay, UnresolvedReason> {
         let Some(link) = &observed.link else {
-            self.release_underlay();
+            self.underlay.release(&mut self.data_plane);
             return Err(UnresolvedReason::UnderlayGone);
         };
         if let Err(reason) = check_underlay_link(link, &self.options) {
             // As with pods, leave an unsupported interface to the kernel.
-            self.release_underlay();
+            self.underlay.release(&mut self.data_plane);
             return Err(reason);
         }
         if self.options.underlay.awaits_encryption(link.index) {
-            self.release_underlay();
+            self.underlay.release(&mut self.data_plane);
             let why = "it does not have the eBPF programs for encryption yet";
             return Err(UnresolvedReason::UnderlayNotAttached(why.to_owned()));
         }
         if link.mac.is_some() {
-            self.ensure_underlay_attached(link, now)?;
+            self.underlay
+                .ensure_attached(&mut self.data_plane, link, now)?;
         } else {
-            self.release_underlay();
-            self.underlay_index = link.index;
+            self.underlay.release(&mut self.data_plane);
+            self.underlay.index = link.index;
         }
         if !link.up {
             return Err(UnresolvedReason::UnderlayDown);
@@ -115,63 +211,6 @@ impl<D: DataPlane> Reconciler<D> {
             addresses,
             mtu: link.mtu,
         })
-    }
-
-    /// Attaches the datapath to the underlay interface `link`, unless it is already attached. If
-    /// the interface's queues have changed, detaches the datapath and attaches it again. While the
-    /// datapath is detached, the kernel forwards all traffic.
-    fn ensure_underlay_attached(
-        &mut self,
-        link: &LinkInfo,
-        now: Instant,
-    ) -> Result<(), UnresolvedReason> {
-        if self.underlay_index == link.index && !self.is_kernel_only() {
-            if self.data_plane.underlay_queues_match() {
-                self.sync_underlay_mac(link);
-                return Ok(());
-            }
-            info!(interface = %link.name, "the underlay's queue count or MTU changed");
-        }
-        self.release_underlay();
-        if !self.underlay_backoff.permits(link.index, now) {
-            return match &self.underlay {
-                Err(reason) => Err(reason.clone()),
-                Ok(_) => Err(UnresolvedReason::UnderlayGone),
-            };
-        }
-        if let Err(error) = self.data_plane.attach_underlay(link) {
-            self.underlay_backoff.schedule_retry(link.index, now);
-            return Err(UnresolvedReason::UnderlayNotAttached(error.to_string()));
-        }
-        self.underlay_index = link.index;
-        self.underlay_mac = link.mac;
-        self.underlay_backoff = InterfaceBackoff::default();
-        Ok(())
-    }
-
-    /// Passes the underlay interface's MAC to the datapath if the MAC has changed. After a failure,
-    /// the update is retried the next time the interface's state is read.
-    fn sync_underlay_mac(&mut self, link: &LinkInfo) {
-        let Some(mac) = link.mac.filter(|_| link.mac != self.underlay_mac) else {
-            return;
-        };
-        match self.data_plane.set_port_mac(PortId::UNDERLAY, mac) {
-            Ok(()) => self.underlay_mac = Some(mac),
-            Err(error) => {
-                warn!(interface = %link.name, %mac, %error, "cannot give the XDP program the underlay's new MAC: packets from other nodes \
-                     use the kernel fallback");
-            }
-        }
-    }
-
-    pub(super) fn release_underlay(&mut self) {
-        self.underlay_index = 0;
-        if self.underlay_mac.take().is_none() {
-            return;
-        }
-        if let Err(error) = self.data_plane.detach_underlay() {
-            warn!(%error, "cannot detach completely from the underlay");
-        }
     }
 
     /// Selects this node's underlay addresses and passes them to the datapath. If the underlay

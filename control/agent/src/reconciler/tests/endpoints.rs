@@ -134,9 +134,9 @@ fn a_bound_pod_is_not_given_to_another_interface_of_its_name() {
             panic!("it is up");
         };
         assert!(mend.contains("viaduct pod del a"), "{mend}");
-        assert_eq!(node.reconciler.port_tracked_index(PortId(1)), 0);
+        assert_eq!(node.reconciler.ports.tracked_index(PortId(1)), 0);
         assert_eq!(node.local("10.42.1.10"), None);
-        assert!(node.reconciler.due_ports(node.now).next().is_none());
+        assert!(node.reconciler.ports.due(node.now).next().is_none());
     };
     // The interface is either already known or seen for the first time.
     for binding in [known(11, 1), known(0, 1), InterfaceBinding::Interface(None)] {
@@ -192,7 +192,7 @@ fn renamed_interface_is_tracked_by_ifindex() {
     let mut node = start();
     let mut renamed = pod(11);
     renamed.link.as_mut().unwrap().name = "ens-a".into();
-    assert_eq!(node.reconciler.port_tracked_index(PortId(1)), 11);
+    assert_eq!(node.reconciler.ports.tracked_index(PortId(1)), 11);
     node.see_port(&renamed);
     let mut underlay = underlay();
     underlay.link.as_mut().unwrap().name = "ens1".into();
@@ -207,13 +207,13 @@ fn renamed_interface_is_tracked_by_ifindex() {
     assert_eq!(now.underlay.name, "ens1");
     assert_eq!(now.ports[0].interface, "ens-a");
     drop(now);
-    assert!(node.reconciler.pod_macs().contains_key("ens-a"));
+    assert!(node.reconciler.ports.macs().contains_key("ens-a"));
 
     // After the interface is removed, the configured name applies again.
     node.reconciler.link_removed(11, node.now);
     node.reconciler.link_removed(UNDERLAY, node.now);
-    assert_eq!(node.reconciler.port_tracked_index(PortId(1)), 0);
-    assert_eq!(node.reconciler.underlay_link().index(), 0);
+    assert_eq!(node.reconciler.ports.tracked_index(PortId(1)), 0);
+    assert_eq!(node.reconciler.underlay.link().index(), 0);
     assert_eq!(node.status().ports[0].interface, "pod-a");
 }
 
@@ -278,7 +278,7 @@ fn failed_attach_is_retried_with_backoff() {
         waits.push((due - node.now).as_millis());
         node.now = due;
         assert_eq!(
-            node.reconciler.due_ports(due).collect::<Vec<_>>(),
+            node.reconciler.ports.due(due).collect::<Vec<_>>(),
             [PortId(1)]
         );
         node.see_port(&pod(21));
@@ -353,7 +353,7 @@ fn a_link_that_was_down_is_used_when_it_is_up() {
         node.now += MS;
         node.see_port(&down);
     }
-    assert_eq!(node.reconciler.due_ports(node.now + 2_000 * MS).count(), 0);
+    assert_eq!(node.reconciler.ports.due(node.now + 2_000 * MS).count(), 0);
     node.see_port(&pod(11));
     let up = ["attach 1 11", "admit 10.42.1.10", "admit fd00:42:1::10"];
     assert_eq!(node.log.take(), up);

@@ -95,7 +95,7 @@ fn start() -> ReconcilerFixture {
 /// no further check of a pod is scheduled.
 fn settle_ports(mut node: ReconcilerFixture) -> ReconcilerFixture {
     loop {
-        let due: Vec<PortId> = node.reconciler.due_ports(node.now).collect();
+        let due: Vec<PortId> = node.reconciler.ports.due(node.now).collect();
         for id in due {
             let seen = [pod(11), pod(12)];
             let seen = &seen[usize::from(id.0) - 1];

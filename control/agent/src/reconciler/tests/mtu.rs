@@ -52,14 +52,30 @@ fn kernel_mtu_applies_until_it_expires() {
     assert_eq!(node.mtu(), (1500, MtuSource::Interface, 1450));
     node.see_vtep(&route_with_mtu(1450, None));
     assert_eq!(node.mtu(), (1450, MtuSource::Route, 1400));
-    assert!(node.reconciler.due_vteps(node.now + LIFETIME).is_empty());
+    assert!(
+        node.reconciler
+            .route_index
+            .due_vteps(node.now + LIFETIME)
+            .is_empty()
+    );
     node.see_vtep(&route_with_mtu(1400, Some(1_000 * MS)));
     assert_eq!(node.mtu(), (1400, MtuSource::Path, 1350));
-    assert!(node.reconciler.due_vteps(node.now + 1_000 * MS).is_empty());
+    assert!(
+        node.reconciler
+            .route_index
+            .due_vteps(node.now + 1_000 * MS)
+            .is_empty()
+    );
     node.now += 1_050 * MS;
     assert!(node.reconciler.next_due().unwrap() <= node.now);
-    assert_eq!(node.reconciler.due_vteps(node.now), [IpAddr::from(VTEP)]);
-    assert!(node.reconciler.due_vteps(node.now).is_empty(), "once");
+    assert_eq!(
+        node.reconciler.route_index.due_vteps(node.now),
+        [IpAddr::from(VTEP)]
+    );
+    assert!(
+        node.reconciler.route_index.due_vteps(node.now).is_empty(),
+        "once"
+    );
     node.see_vtep(&vtep(NeighbourState::Valid, mac(0xb2)));
     assert_eq!(node.mtu(), (1500, MtuSource::Interface, 1450));
 }
@@ -75,7 +91,10 @@ fn icmp_report_applies_unless_the_kernel_cached_it() {
     assert!(!node.report_mtu(icmp_report(1300)), "known");
     assert!(!node.report_mtu(icmp_report(1400)), "more than is known");
     node.now += LIFETIME + 50 * MS;
-    assert_eq!(node.reconciler.due_vteps(node.now), [IpAddr::from(VTEP)]);
+    assert_eq!(
+        node.reconciler.route_index.due_vteps(node.now),
+        [IpAddr::from(VTEP)]
+    );
     node.see_vtep(&vtep(NeighbourState::Valid, mac(0xb2)));
     assert_eq!(node.mtu(), (1500, MtuSource::Interface, 1450));
 

@@ -66,8 +66,20 @@ fn shared_gateway_is_probed_once() {
         address: router,
     };
     assert_eq!(node.reconciler.due_probes(node.now), [probe]);
-    assert_eq!(node.reconciler.vteps_behind(router).count(), 2);
-    assert_eq!(node.reconciler.vteps_behind(VTEP.into()).count(), 0);
+    assert_eq!(
+        node.reconciler
+            .route_index
+            .vteps_via_neighbour(router)
+            .count(),
+        2
+    );
+    assert_eq!(
+        node.reconciler
+            .route_index
+            .vteps_via_neighbour(VTEP.into())
+            .count(),
+        0
+    );
 }
 
 #[test]
@@ -95,7 +107,13 @@ fn flows_are_spread_over_resolved_ecmp_paths() {
         panic!("unresolved");
     };
     assert_eq!(next_hops.len(), 2);
-    assert_eq!(node.reconciler.vteps_behind(routers[1]).count(), 1);
+    assert_eq!(
+        node.reconciler
+            .route_index
+            .vteps_via_neighbour(routers[1])
+            .count(),
+        1
+    );
 
     // When one gateway fails, the other takes all flows and the failed one is probed every second.
     node.see_vtep(&ecmp_route(NeighbourState::Failed));
@@ -177,7 +195,7 @@ fn change_selects_only_the_affected_vteps() {
     let mut node = start_of(options, &observed);
     let inside = |node: &ReconcilerFixture, prefix: &str| {
         let prefix = prefix.parse().unwrap();
-        node.reconciler.vteps_in(prefix).count()
+        node.reconciler.route_index.vteps_in(prefix).count()
     };
     assert_eq!(inside(&node, "0.0.0.0/0"), 3);
     assert_eq!(inside(&node, "198.51.100.0/24"), 2);
@@ -186,6 +204,7 @@ fn change_selects_only_the_affected_vteps() {
     assert_eq!(inside(&node, "::/0"), 0);
     let by = |node: &ReconcilerFixture, interface| {
         node.reconciler
+            .route_index
             .vteps_via_interface(interface)
             .collect::<Vec<_>>()
     };
@@ -214,12 +233,12 @@ fn replaced_underlay_is_reattached() {
     node.reconciler.observe_underlay(&other, node.now);
     node.reconciler.observe_underlay(&other, node.now);
     assert_eq!(node.log.take(), ["underlay 3"], "tried once");
-    let problem = node.reconciler.underlay.clone().unwrap_err().to_string();
+    let problem = node.reconciler.underlay.state().unwrap_err().to_string();
     assert_eq!(problem, "told to fail");
     node.log.fail(None);
-    assert!(!node.reconciler.underlay_due(node.now));
+    assert!(!node.reconciler.underlay.is_due(node.now));
     node.now += 16 * MS;
-    assert!(node.reconciler.underlay_due(node.now));
+    assert!(node.reconciler.underlay.is_due(node.now));
     node.reconciler.observe_underlay(&other, node.now);
     assert_eq!(node.log.take(), ["underlay 3"]);
     let mut seen = vtep(NeighbourState::Valid, mac(0xb2));

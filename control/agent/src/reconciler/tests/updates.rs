@@ -24,16 +24,16 @@ impl ReconcilerFixture {
     fn snapshot(&mut self) -> ReconcilerSnapshot {
         self.settle();
         let reconciler = &self.reconciler;
-        let fib = reconciler.publisher.fib();
+        let fib = reconciler.fib.table();
         let status = reconciler.status().get();
         ReconcilerSnapshot {
             remotes: fib.remotes().map(|(n, p, t)| ((n, p), t)).collect(),
             next_hops: fib.next_hops().map(|(id, n)| (id, n.clone())).collect(),
             networks: fib.networks().map(|(id, &n)| (id, n)).collect(),
-            ports: reconciler.port_ids().collect(),
+            ports: reconciler.ports.ids().collect(),
             routes: reconciler.options.routes.to_vec(),
             pods: reconciler.options.ports.clone(),
-            vteps: reconciler.vteps().collect(),
+            vteps: reconciler.route_index.vteps().collect(),
             listed: format!("{:?}", status.routes.iter().collect::<Vec<_>>()),
         }
     }
@@ -47,7 +47,7 @@ impl ReconcilerFixture {
 
     /// Returns the VTEP of each remote prefix in the FIB.
     fn table(&self) -> BTreeMap<String, IpAddr> {
-        let fib = self.reconciler.publisher.fib();
+        let fib = self.reconciler.fib.table();
         let remotes = fib.remotes();
         remotes
             .map(|(_, prefix, tunnel)| (prefix.to_string(), fib.next_hop(tunnel).unwrap().vtep))
@@ -122,7 +122,7 @@ fn more_nodes_than_the_table_holds_are_refused_whole() {
     assert_eq!(node.snapshot(), before);
     let fitting = all[2..].to_vec();
     node.reconciler.set_routes(fitting, now).unwrap();
-    assert_eq!(node.reconciler.vteps().count(), 65_535);
+    assert_eq!(node.reconciler.route_index.vteps().count(), 65_535);
 }
 
 #[test]
@@ -203,12 +203,12 @@ proptest! {
             }
             let fresh = start_of(wanted, &observed());
             prop_assert_eq!(node.table(), fresh.table());
-            let vteps: Vec<IpAddr> = node.reconciler.vteps().collect();
-            prop_assert_eq!(vteps, fresh.reconciler.vteps().collect::<Vec<_>>());
+            let vteps: Vec<IpAddr> = node.reconciler.route_index.vteps().collect();
+            prop_assert_eq!(vteps, fresh.reconciler.route_index.vteps().collect::<Vec<_>>());
             let nodes: Vec<IpAddr> = node.reconciler.route_index.nodes().collect();
             prop_assert_eq!(nodes, fresh.reconciler.route_index.nodes().collect::<Vec<_>>());
-            let used = node.reconciler.publisher.fib().counts().next_hops;
-            prop_assert_eq!(used, fresh.reconciler.publisher.fib().counts().next_hops);
+            let used = node.reconciler.fib.table().counts().next_hops;
+            prop_assert_eq!(used, fresh.reconciler.fib.table().counts().next_hops);
             node.settle();
             let listed = node.reconciler.status().get().routes.clone();
             let prefixes: Vec<_> = listed.iter().map(|route| (route.prefix, route.vtep)).collect();
