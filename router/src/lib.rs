@@ -53,8 +53,8 @@ pub use bpf::{
     BpfDatapath, BpfTestRunner, BpfVerdictCounts, ClusterPrefix, FastPathCounters, FastPathFib,
     FlowCounts, FlowKey, FlowOrigin, MAX_SAMPLE_LEN, NatCandidate, NatOffload, NativeChange,
     NativePath, NativeState, NodePortConnection, NodePortTable, ObservabilityLevel, OriginalTuple,
-    PacketHandler, PacketSample, SampleFilter, TestProgram, TestRunVerdict, XdpMode, node_number,
-    tunnels_big_tcp,
+    PacketHandler, PacketSample, PolicyMaps, SampleFilter, TestProgram, TestRunVerdict, XdpMode,
+    node_number, tunnels_big_tcp,
 };
 pub use counters::{PortTotals, SocketTotals, WorkerTotals};
 pub use drop_reason::DropReason;
@@ -75,8 +75,9 @@ pub use frame::Frame;
 pub use observer::{Observer, ObserverWaker, WallClock};
 pub use pins::{attached_program_ids, remove_attachments};
 pub use router::{
-    AttachHook, AttachedInterface, DatapathChoice, FallbackReason, PodAttachment, Router,
-    RouterOptions, TcRole, WorkerHealth, WorkerLiveness, may_support_zero_copy,
+    AttachHook, AttachedInterface, DatapathChoice, FallbackReason, PodAttachment, RetiredCounters,
+    Router, RouterOptions, TcRole, UpcallVeths, WorkerHealth, WorkerLiveness, WorkerPool,
+    may_support_zero_copy,
 };
 pub use socket_lb::{
     SocketLb, SocketLbChanges, SocketLbOptions, find_redirect_rules, netns_cookie_of,

@@ -163,7 +163,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
     let mut router = Router::start(options, readers).expect("a router");
     let vni = Vni::new(1).expect("a VNI");
     router
-        .programs()
+        .programs
         .set_cluster(std::iter::once(&ClusterPrefix {
             vni,
             address: [10, 244, 0, 0].into(),
@@ -247,7 +247,7 @@ fn counted_turns() {
     let router = router(&readers, &macs);
     let seen = |router: &Router| {
         let web = router.port_totals(PortId(1));
-        let totals = router.worker_totals();
+        let totals = router.workers.totals();
         let sum = |of: fn(&WorkerTotals) -> u64| totals.iter().map(of).sum::<u64>();
         let punts: u64 = web.punts.iter().map(|(_, n)| n).sum();
         let handed = (sum(|w| w.handed_over), sum(|w| w.taken_over));
@@ -255,7 +255,7 @@ fn counted_turns() {
     };
     sleep(Duration::from_secs(1));
     // With the upcall veth, every worker sends to every port directly.
-    let hands_over = router.worker_totals().len() > 1 && std::env::var_os(TC).is_none();
+    let hands_over = router.workers.totals().len() > 1 && std::env::var_os(TC).is_none();
     // A sender may stall for a whole window. Allocator calls count in every window.
     let mut calls = 0;
     wait_for("a window with traffic of each kind", || {

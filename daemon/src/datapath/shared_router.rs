@@ -132,7 +132,7 @@ impl DataPlane for RouterDataPlane {
 
     fn set_own_addresses(&mut self, addresses: UnderlayAddresses) -> Result<(), DataPlaneError> {
         let endpoints = self.with_vxlan_ports(addresses.iter());
-        self.write(|it| it.programs().set_vteps(endpoints))
+        self.write(|it| it.programs.set_vteps(endpoints))
     }
 
     fn attach_port(
@@ -167,7 +167,7 @@ impl DataPlane for RouterDataPlane {
     }
 
     fn nat_tracked_interfaces(&self) -> BTreeSet<u32> {
-        self.router.lock().nat_tracked_interfaces()
+        self.router.lock().programs.nat_tracked_devices()
     }
 
     fn can_offload_policy_flows(&self) -> bool {
@@ -179,11 +179,11 @@ impl DataPlane for RouterDataPlane {
         generation: u32,
         tables: Option<&PolicyTables>,
     ) -> Result<(), DataPlaneError> {
-        self.write(|it| it.set_policies(generation, tables))
+        self.write(|it| it.programs.policies.set(generation, tables))
     }
 
     fn set_ruleset_epoch(&mut self, epoch: u32) {
-        self.router.lock().set_ruleset_epoch(epoch);
+        self.router.lock().programs.set_ruleset_epoch(epoch);
     }
 
     fn set_services(
@@ -204,7 +204,7 @@ impl DataPlane for RouterDataPlane {
         });
         // The task resumes the UDP Services once it has written the change.
         if has_changed {
-            self.router.lock().pause_udp_services();
+            self.router.lock().programs.allow_udp_services(false);
         }
     }
 
@@ -213,7 +213,7 @@ impl DataPlane for RouterDataPlane {
     }
 
     fn set_own_xdp(&mut self, id: PortId, has: bool) -> Result<(), DataPlaneError> {
-        self.write(|it| it.set_own_xdp(id, has))
+        self.write(|it| it.programs.fast_path.set_by_veth(id, has))
     }
 
     fn set_source_vtep(
@@ -223,12 +223,12 @@ impl DataPlane for RouterDataPlane {
         vtep: Option<IpAddr>,
     ) -> Result<(), DataPlaneError> {
         let prefix = (prefix.network(), prefix.prefix_len());
-        self.write(|it| it.programs().set_origin(vni, prefix, vtep))
+        self.write(|it| it.programs.set_origin(vni, prefix, vtep))
     }
 
     fn set_nodes(&mut self, addresses: &BTreeSet<IpAddr>) -> Result<(), DataPlaneError> {
         let endpoints = self.with_vxlan_ports(addresses.iter().copied());
-        self.write(|it| it.programs().set_nodes(endpoints))
+        self.write(|it| it.programs.set_nodes(endpoints))
     }
 
     fn forget_port(&mut self, id: PortId) {
@@ -240,11 +240,11 @@ impl DataPlane for RouterDataPlane {
     }
 
     fn add_steering_filter(&mut self, vni: Vni, address: IpAddr) -> Result<(), DataPlaneError> {
-        self.write(|it| it.programs().add_pod(vni, address))
+        self.write(|it| it.programs.add_pod(vni, address))
     }
 
     fn remove_steering_filter(&mut self, vni: Vni, address: IpAddr) -> Result<(), DataPlaneError> {
-        self.write(|it| it.programs().remove_pod(vni, address))
+        self.write(|it| it.programs.remove_pod(vni, address))
     }
 
     fn set_host_addresses(&mut self, addresses: &[IpAddr]) -> Result<(), DataPlaneError> {
@@ -261,7 +261,7 @@ impl DataPlane for RouterDataPlane {
             })
         });
         let host: Vec<_> = host.filter(inside).collect();
-        self.write(|it| it.programs().set_cluster(self.cluster.iter().chain(&host)))
+        self.write(|it| it.programs.set_cluster(self.cluster.iter().chain(&host)))
     }
 
     fn set_overlay_devices(&mut self, devices: [Option<u32>; 2]) -> Result<(), DataPlaneError> {
@@ -271,7 +271,7 @@ impl DataPlane for RouterDataPlane {
     fn invalidate_fast_path(&mut self, changes: &[FibUpdate]) {
         let mut router = self.router.lock();
         for change in changes {
-            if let Err(error) = router.withdraw_offloaded(change) {
+            if let Err(error) = router.programs.fast_path.withdraw(change) {
                 tracing::warn!(%error, "cannot remove a fast-path entry; it may be used until it is repaired");
             }
         }
@@ -283,7 +283,7 @@ impl DataPlane for RouterDataPlane {
         }
         let mut router = self.router.lock();
         // Drain the workers first, so that the fast path cannot overtake their packets of a flow.
-        router.quiesce();
+        router.workers.quiesce();
         for change in changes {
             if let Err(error) = router.offload(change) {
                 tracing::warn!(%error, "cannot update the fast path; the workers forward this traffic");
@@ -294,7 +294,7 @@ impl DataPlane for RouterDataPlane {
     fn maintain(&mut self) {
         let mut router = self.router.lock();
         let repaired = router.maintain();
-        let problems = router.problems();
+        let problems = router.programs.problems();
         let native_changes = router.probe_native_paths();
         drop(router);
         for NativeChange { vtep, ipv6, proven } in native_changes {
@@ -320,6 +320,6 @@ impl DataPlane for RouterDataPlane {
     }
 
     fn quiesce(&mut self) {
-        self.router.lock().quiesce();
+        self.router.lock().workers.quiesce();
     }
 }

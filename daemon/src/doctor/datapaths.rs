@@ -189,7 +189,9 @@ impl DatapathProbe {
             }
             ProbedDatapath::Workers => {
                 let mut frame = self.frame.clone();
-                let trunk = router.prepare_upcall(self.path_index, port, &mut frame);
+                let trunk = router
+                    .upcalls
+                    .prepare_frame(self.path_index, port, &mut frame);
                 trunk.map(|it| (it, frame))
             }
         };

@@ -159,7 +159,10 @@ fn notes(status: &Status, router: &SharedRouter) -> Vec<String> {
     notes.extend(device::describe_attached(router));
     if let Some(device) = &status.underlay.device {
         let name = &device.interface;
-        let others = router.lock().foreign_ingress_programs(name, device.ifindex);
+        let others = router
+            .lock()
+            .programs
+            .foreign_programs(name, device.ifindex);
         if !others.is_empty() {
             notes.push(format!(
                 "other programs see packets on {name} before Viaduct, and may drop or redirect \

@@ -136,7 +136,7 @@ impl DomainPolicies {
             return Ok(());
         }
         let mut connections = connected_addresses(&pods).await?;
-        connections.extend(router.lock().connected_pods(&pods)?);
+        connections.extend(router.lock().programs.connected_pods(&pods)?);
         self.store.change(|it| it.learned.sweep(&connections));
         Ok(())
     }

@@ -65,7 +65,7 @@ impl SystemdNotifier {
             let trouble = not_ready(&handler.troubles().await);
             let state = trouble.map_or("ready".to_owned(), |why| format!("not ready: {why}"));
             let mut message = format!("STATUS={}", state.replace('\n', " "));
-            let workers = handler.router.lock().health();
+            let workers = handler.router.lock().workers.health();
             let workers_run = workers.iter().all(|it| it.state == WorkerLiveness::Alive);
             if workers_run && handler.heartbeat.problem().is_none() {
                 message += "\nWATCHDOG=1";

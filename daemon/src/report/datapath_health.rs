@@ -11,8 +11,8 @@ use super::problem::NodeProblem;
 /// node unready, because only the entries that do not fit in the map are affected.
 pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let router = view.router.lock();
-    let workers = router.health();
-    let maps = router.problems();
+    let workers = router.workers.health();
+    let maps = router.programs.problems();
     drop(router);
     let unhealthy = (0..)
         .zip(&workers)

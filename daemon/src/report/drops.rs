@@ -72,7 +72,7 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<DropRow> {
     let mut list = Vec::new();
     let present = ports.iter();
     let present = present.map(|(id, port)| (port, router.port_totals(*id)));
-    let gone = (&DropRowPort::named("(gone)"), router.retired_totals());
+    let gone = (&DropRowPort::named("(gone)"), router.retired.totals());
     for (port, totals) in present.chain([gone]) {
         for (verdict, counts) in [
             (DropVerdict::Dropped, totals.drops),
@@ -96,7 +96,7 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<DropRow> {
         }
     }
     let all = DropRowPort::named(ALL);
-    for (reason, packets, meaning) in bpf_drops(router.outcomes()) {
+    for (reason, packets, meaning) in bpf_drops(router.programs.outcomes()) {
         list.push(row(&all, DropVerdict::Xdp, reason, packets, meaning));
     }
     let (reason, meaning) = CONNTRACK;
@@ -127,9 +127,9 @@ pub(crate) fn counts(view: &ReportView<'_>) -> CounterSample {
     }
     let threads = procfs::worker_stats();
     let router = view.router.lock();
-    let outcomes = router.outcomes();
+    let outcomes = router.programs.outcomes();
     let work = (0..)
-        .zip(router.worker_totals())
+        .zip(router.workers.totals())
         .map(|(number, totals)| WorkerSample {
             cpu: threads.get(&number).map(|it| it.cpu).unwrap_or_default(),
             iterations: totals.turns,

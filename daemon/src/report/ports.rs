@@ -192,7 +192,7 @@ pub(crate) fn ports(view: &ReportView<'_>) -> Ports {
         total: traffic(underlay_total(&router, &devices)),
         ..Port::default()
     };
-    let health = router.health();
+    let health = router.workers.health();
     let mut ports = vec![with_datapath(&router, &health, PortId::UNDERLAY, underlay)];
     let pods = PodLookup::new(view.state);
     for it in &view.agent.ports {
@@ -207,8 +207,8 @@ pub(crate) fn ports(view: &ReportView<'_>) -> Ports {
         ports.push(with_datapath(&router, &health, id, port));
     }
     // One row sums all removed ports, so that the totals still cover every packet.
-    let retired = router.retired_totals();
-    let fast_path = router.retired_fast_path_totals();
+    let retired = router.retired.totals();
+    let fast_path = router.retired.fast_path_totals();
     if retired != PortTotals::default() || fast_path != FastPathCounters::default() {
         let gone = Port {
             name: "(gone)".to_owned(),

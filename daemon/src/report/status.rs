@@ -52,7 +52,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
         },
         networks: networks(view),
         workers: workers(&router, recent.as_ref()),
-        bpf_verdicts: bpf_verdicts(router.outcomes()),
+        bpf_verdicts: bpf_verdicts(router.programs.outcomes()),
         fast_path_packets: router.fast_path_totals(PortId::UNDERLAY).rx_packets
             + router.pod_fast_path_totals().rx_packets,
         recent: recent.map(|(time, counts)| RecentTraffic {
@@ -113,7 +113,11 @@ fn networks(view: &ReportView<'_>) -> Vec<Network> {
 fn workers(router: &Router, recent: Option<&(Duration, CounterSample)>) -> Vec<Worker> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let threads = worker_stats();
-    let workers = router.worker_totals().into_iter().zip(router.health());
+    let workers = router
+        .workers
+        .totals()
+        .into_iter()
+        .zip(router.workers.health());
     let workers = workers.enumerate().map(|(index, (totals, health))| {
         let thread = threads.get(&index);
         let work = recent.and_then(|(time, counts)| Some((*time, counts.work.get(index)?)));

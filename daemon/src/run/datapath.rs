@@ -65,12 +65,10 @@ pub(super) fn finish_takeover(router: &SharedRouter, state: &StateSnapshot) {
 
 pub(super) fn install_steering_filters(router: &mut Router, config: &Config) -> anyhow::Result<()> {
     for (index, network) in config.networks.iter().enumerate() {
-        router
-            .programs()
-            .add_network(vni(network.vni), index == 0)?;
+        router.programs.add_network(vni(network.vni), index == 0)?;
     }
     router
-        .programs()
+        .programs
         .set_cluster(cluster_prefixes(config).iter())?;
     Ok(())
 }

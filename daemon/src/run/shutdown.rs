@@ -33,7 +33,7 @@ async fn failed_thread(router: &SharedRouter) -> String {
         if let Some(why) = panics::lost_thread() {
             return why;
         }
-        let health = router.lock().health();
+        let health = router.lock().workers.health();
         let mut workers = health.iter().enumerate();
         if let Some((worker, it)) = workers.find(|(_, it)| it.state == WorkerLiveness::Exited) {
             let text = it.panic.as_deref().unwrap_or("no panic message");
@@ -67,7 +67,7 @@ pub(super) async fn apply_exit_policy(
     match config.slow_path.on_exit {
         OnExit::Remove => {
             Checkpoint::new(&config.runtime, &config.node.name).remove_mirror();
-            router.lock().detach_all();
+            router.lock().programs.detach_all();
             services.remove();
             dns::remove(kernel).await;
             // A VXLAN device that could not be removed must not send plaintext.
@@ -77,7 +77,7 @@ pub(super) async fn apply_exit_policy(
         }
         OnExit::Kernel | OnExit::FailClosed => {
             router.lock().leave_attached();
-            if let Err(error) = router.lock().export_connections() {
+            if let Err(error) = router.lock().programs.export_connections() {
                 tracing::warn!(%error, "cannot export the open connections; a rollback may break some");
             }
         }

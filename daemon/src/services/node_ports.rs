@@ -42,7 +42,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Runs the task. Without `fast_node_ports`, it only drains a previous agent's table.
 pub(crate) async fn run(router: SharedRouter, config: &Config) -> Infallible {
-    let table = router.lock().take_node_port_table();
+    let table = router.lock().programs.node_ports.take();
     let Some(table) = table else {
         return pending().await;
     };

@@ -211,10 +211,11 @@ pub(super) struct FlowTable {
 }
 
 impl BpfDatapath {
-    pub(crate) fn connected_pods(
-        &self,
-        clients: &BTreeSet<IpAddr>,
-    ) -> io::Result<Vec<(IpAddr, IpAddr)>> {
+    /// Lists the client and the server of each connection of `clients` that bypasses conntrack.
+    ///
+    /// # Errors
+    /// Fails if the flow table cannot be read.
+    pub fn connected_pods(&self, clients: &BTreeSet<IpAddr>) -> io::Result<Vec<(IpAddr, IpAddr)>> {
         let mut found = Vec::new();
         self.flows.visit(|key, entry| {
             let (client, server) = key.sent_by(entry.client).ends();

@@ -66,7 +66,7 @@ pub use self::native::{NativeChange, NativePath, NativeState};
 pub(crate) use self::native::{NativeRouting, ProbeLink};
 pub use self::nodeport::{NodePortConnection, NodePortTable};
 pub use self::outcomes::BpfVerdictCounts;
-use self::policy::PolicyMaps;
+pub use self::policy::PolicyMaps;
 pub(crate) use self::socket_lb::{
     GroupIndexKey, GroupMemberKey, L4Addr, ServiceMapEntry, SocketPeerKey, SocketPrograms,
     counting_pins,
@@ -232,13 +232,15 @@ fn classifier<'a>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut SchedClassif
 pub struct BpfDatapath {
     ebpf: Ebpf,
     maps: SteeringMaps,
-    pub(crate) fast_path: FastPathFib,
+    /// The fast path's copy of the FIB.
+    pub fast_path: FastPathFib,
     /// `None` if native routing is off.
     pub(crate) native: Option<NativeRouting>,
     flows: Arc<FlowTable>,
     /// The conntrack entries that the takeover removes.
     exported_flows: Vec<flow_table::FlowTuple>,
-    pub(crate) policies: PolicyMaps,
+    /// The maps of the network policies.
+    pub policies: PolicyMaps,
     udp_flows: UdpFlows,
     /// The sweeper of the flow table and the ring buffer of captured packets. This is `None` once
     /// both have been handed to the `Observer` that reads them.
@@ -247,7 +249,7 @@ pub struct BpfDatapath {
     /// handed to the task that manages NAT offload.
     pub(crate) translations: Option<NatOffload>,
     /// The connections that the fast path has opened, until their task takes the table.
-    pub(crate) node_ports: Option<NodePortTable>,
+    pub node_ports: Option<NodePortTable>,
     /// The map with the number of completed nftables transactions, and its value.
     ruleset_epoch: (BpfArray<u32>, u32),
     heartbeat: Arc<HeartbeatMap>,
@@ -444,7 +446,7 @@ impl BpfDatapath {
     }
 
     /// Returns a message for each map that is full or out of sync.
-    pub(crate) fn problems(&self) -> Vec<String> {
+    pub fn problems(&self) -> Vec<String> {
         let mut problems = self.maps.problems();
         problems.extend(self.fast_path.problems());
         problems.extend(self.native.iter().flat_map(NativeRouting::problems));

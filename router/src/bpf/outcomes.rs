@@ -50,7 +50,8 @@ pub struct BpfVerdictCounts {
 }
 
 impl BpfDatapath {
-    pub(crate) fn outcomes(&self) -> BpfVerdictCounts {
+    /// Returns the eBPF programs' verdict counters.
+    pub fn outcomes(&self) -> BpfVerdictCounts {
         let read = |index| {
             let map = PerCpuArray::<&MapData, u64>::try_from(self.ebpf.map("outcomes")?).ok()?;
             Some(map.get(&index, 0).ok()?.iter().sum())

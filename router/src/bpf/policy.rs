@@ -77,7 +77,7 @@ fn address_words(address: IpAddr) -> [u64; 2] {
 }
 
 /// The policy maps. The programs use them only while they are complete and current.
-pub(crate) struct PolicyMaps {
+pub struct PolicyMaps {
     state: BpfArray<u32>,
     /// The ingress rules, and the egress rules.
     rules: [MirroredHash<[u8; 16], BpfRuleList>; 2],
@@ -105,7 +105,10 @@ impl PolicyMaps {
 
     /// Sets the policy generation, which invalidates the verdicts of any other. Without `tables`,
     /// nftables evaluates all new connections.
-    pub(crate) fn set(
+    ///
+    /// # Errors
+    /// Fails if the generation cannot be written.
+    pub fn set(
         &mut self,
         generation: u32,
         tables: Option<&PolicyTables>,

@@ -6,7 +6,8 @@ use super::mirror::MapOps;
 impl BpfDatapath {
     /// Sets the number of completed nftables transactions. A failed write is repeated by the next
     /// call, and cached decisions expire within three seconds anyway.
-    pub(crate) fn set_ruleset_epoch(&mut self, epoch: u32) {
+    /// A new number invalidates the policy verdicts of NATed connections.
+    pub fn set_ruleset_epoch(&mut self, epoch: u32) {
         let (map, written) = &mut self.ruleset_epoch;
         if *written != epoch && map.put(&0, &epoch).is_ok() {
             *written = epoch;

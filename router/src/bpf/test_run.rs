@@ -177,7 +177,7 @@ impl BpfTestRunner {
         self.flows.run(&[command]).map(drop)
     }
 
-    /// Sets the network policies, like [`Router::set_policies`](crate::Router::set_policies).
+    /// Sets the network policies, like [`PolicyMaps::set`](crate::PolicyMaps::set).
     ///
     /// # Errors
     /// Fails if the generation cannot be written.

@@ -176,7 +176,8 @@ impl BpfDatapath {
             && (at.protocol != Protocol::Udp || flows.limits.is_some())
     }
 
-    pub(crate) fn allow_udp_services(&mut self, is_allowed: bool) {
+    /// Sets whether the fast path opens UDP flows to Services, or leaves them to the kernel.
+    pub fn allow_udp_services(&mut self, is_allowed: bool) {
         self.udp_flows.services_are_current = is_allowed;
         self.udp_flows.write_config();
     }

@@ -126,6 +126,7 @@ impl Router {
                 DatapathChoice::Kernel(FallbackReason::TooLarge)
             }
             None if self
+                .workers
                 .health()
                 .iter()
                 .any(|it| it.state != WorkerLiveness::Alive) =>

@@ -5,7 +5,7 @@ use viaduct_fib::PortId;
 
 use super::attached::{AttachHook, AttachedInterface, PodAttachment};
 use super::xsk_binding::{SocketMode, first_xsk_slot};
-use super::{Router, TcRole, WorkerHandle};
+use super::{Router, TcRole};
 use crate::bpf::attach::AttachPoint;
 use crate::bpf::{DeviceEntry, XdpMode};
 use crate::error::RouterError;
@@ -40,9 +40,7 @@ impl Router {
         pod: Option<PodAttachment>,
     ) -> Result<AttachedInterface, RouterError> {
         // Process late worker replies first, because one of them may free this port.
-        self.workers
-            .iter_mut()
-            .for_each(WorkerHandle::process_pending);
+        self.workers.process_pending();
         self.check_free(port, interface, ifindex)?;
         let hook = match &pod {
             Some(pod) if pod.af_xdp => AttachHook::Xdp,
@@ -75,15 +73,18 @@ impl Router {
     ) -> Result<(), RouterError> {
         let (interface, ifindex) = (&attached.interface.clone(), attached.ifindex);
         let underlay = attached.pod.is_none();
-        let channels = self.checked_channels(interface, underlay)?;
+        let channels = self.options.checked_channels(interface, underlay)?;
         // One descriptor per queue, plus the XDP link and the tc link.
         let doing = format!("cannot attach {interface}");
         fd_limit::check_fd_headroom(&doing, channels.rx as usize + 2)?;
-        self.grow_umems()?;
+        self.upcalls
+            .grow_umems(&self.options, &mut self.programs, &mut self.workers)?;
+        let (workers, timeout) = (&self.workers, self.busy_timeout);
         let links = if underlay && self.options.zero_copy && mode.is_none() {
-            self.bind_zero_copy_or_copy(attached, channels)?
+            workers.bind_zero_copy_or_copy(attached, channels, timeout)?
         } else {
-            let links = self.bind(port, interface, channels, mode.unwrap_or(SocketMode::Copy));
+            let mode = mode.unwrap_or(SocketMode::Copy);
+            let links = workers.bind(port, interface, channels, mode, timeout);
             links.map_err(|e| e.describe(interface))?
         };
         let mut sockets = links.iter().flat_map(|link| &link.queues);
@@ -360,15 +361,6 @@ impl Router {
         self.set_device(port, &attached, open)
     }
 
-    /// Records whether a pod runs its own native XDP program on its veth. If so, the tc programs
-    /// deliver the pod's packets through the veth pair instead of with `bpf_redirect_peer`.
-    ///
-    /// # Errors
-    /// Fails if the eBPF map cannot be updated.
-    pub fn set_own_xdp(&mut self, port: PortId, has_xdp: bool) -> Result<(), RouterError> {
-        self.programs.fast_path.set_by_veth(port, has_xdp)
-    }
-
     /// Adds an interface's AF_XDP sockets, addresses and device entry to the BPF maps. Then hands
     /// each socket to the worker that will serve it.
     fn register(
@@ -393,10 +385,8 @@ impl Router {
         if let Some(sockets) = self.sockets.get_mut(usize::from(port.0)) {
             sockets.extend(links.iter().flat_map(|l| &l.queues).map(Xsk::fd));
         }
-        for (index, link) in links.into_iter().enumerate() {
-            if let Some(worker) = self.workers.get_mut(index) {
-                worker.add_port(link)?;
-            }
+        for (link, worker) in links.into_iter().zip(self.workers.iter_mut()) {
+            worker.add_port(link)?;
         }
         Ok(())
     }
@@ -443,9 +433,7 @@ impl Router {
         for slot in (first_xsk_slot(port)..).take(attached.queues as usize) {
             self.programs.remove_socket(slot);
         }
-        // Go in reverse order, so that handed-off packets reach a worker that can still send them.
-        for worker in self.workers.iter_mut().rev() {
-            worker.remove_port(port, &attached.interface, attached.ifindex);
-        }
+        self.workers
+            .remove_port(port, &attached.interface, attached.ifindex);
     }
 }

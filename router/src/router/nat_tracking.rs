@@ -1,14 +1,11 @@
 //! Selects the interfaces on which the eBPF programs track connections that the kernel NATs.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-
 use viaduct_fib::PortId;
 use viaduct_ir::{FastPathBackends, Frontend};
 
 use super::Router;
 use super::attached::AttachedInterface;
-use crate::bpf::{NatOffload, NodePortTable};
+use crate::bpf::NatOffload;
 use crate::error::RouterError;
 
 impl Router {
@@ -42,33 +39,6 @@ impl Router {
         Ok(())
     }
 
-    /// Returns the ifindexes of the pod interfaces on which the eBPF programs track connections
-    /// that the kernel NATs. The programs pass these pods' replies back to the kernel even if the
-    /// connection has no SNAT. SNAT is therefore unnecessary, and the pods can see the client's
-    /// real address.
-    pub fn nat_tracked_interfaces(&self) -> BTreeSet<u32> {
-        self.programs.nat_tracked_devices()
-    }
-
-    /// Lists the client and the server of each connection of `clients` that bypasses conntrack.
-    ///
-    /// # Errors
-    /// Fails if the flow table cannot be read.
-    pub fn connected_pods(
-        &self,
-        clients: &BTreeSet<IpAddr>,
-    ) -> std::io::Result<Vec<(IpAddr, IpAddr)>> {
-        self.programs.connected_pods(clients)
-    }
-
-    /// Prepares for a rollback to a release that has no flow table. Call this at a clean exit.
-    ///
-    /// # Errors
-    /// Fails if a map or a conntrack entry cannot be written.
-    pub fn export_connections(&self) -> std::io::Result<()> {
-        self.programs.export_connections()
-    }
-
     /// Takes the handle that offloads NATed connections to the fast path. Returns `None` if the
     /// handle was already taken, or if
     /// [`Router::can_offload_connections`] is false.
@@ -77,23 +47,12 @@ impl Router {
         translations.filter(|_| self.can_offload_connections())
     }
 
-    /// Takes the table of the connections that the fast path opens, if the programs have one.
-    pub const fn take_node_port_table(&mut self) -> Option<NodePortTable> {
-        self.programs.node_ports.take()
-    }
-
     /// Returns whether the fast path may open connections. That needs this agent's nftables rules,
     /// which keep the kernel's SNAT away from the fast path's source ports.
     pub fn may_open_node_ports(&self) -> bool {
         self.can_offload_connections()
             && self.programs.has_ruleset()
             && self.programs.backends_are_in_sync()
-    }
-
-    /// Sets the number of completed nftables transactions. A new number invalidates the policy
-    /// verdicts of NATed connections.
-    pub fn set_ruleset_epoch(&mut self, epoch: u32) {
-        self.programs.set_ruleset_epoch(epoch);
     }
 
     /// Sets the backends of UDP flows and fast NodePorts. UDP flows need nftables to have the same
@@ -111,11 +70,6 @@ impl Router {
             self.programs.allow_udp_services(in_nftables);
         }
         Ok(())
-    }
-
-    /// Leaves new UDP flows to Services to the kernel, until the next [`Self::set_backends`].
-    pub fn pause_udp_services(&mut self) {
-        self.programs.allow_udp_services(false);
     }
 
     /// Returns whether the fast path opens connections to a frontend.

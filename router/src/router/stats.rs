@@ -6,10 +6,50 @@ use std::sync::Arc;
 use viaduct_fib::PortId;
 
 use super::Router;
-use crate::bpf::{BpfVerdictCounts, FastPathCounters};
-use crate::counters::{PortTotals, SocketTotals, WorkerTotals, port_totals, worker_totals};
+use crate::bpf::FastPathCounters;
+use crate::counters::{PortTotals, SocketTotals};
 use crate::observer::Observer;
 use crate::xsk::statistics;
+
+/// A port ID's counters at the time when it was last released for reuse.
+#[derive(Clone, Default)]
+struct Baseline {
+    workers: PortTotals,
+    fast_path: FastPathCounters,
+    generation: u32,
+}
+
+/// The counters of removed interfaces, by port ID.
+pub struct RetiredCounters(Vec<Baseline>);
+
+impl RetiredCounters {
+    pub(super) fn new(ports: usize) -> Self {
+        Self(vec![Baseline::default(); ports])
+    }
+
+    /// Returns how many times this port ID has been released for reuse. If the number changes, the
+    /// port's counters have restarted at zero.
+    pub fn generation(&self, port: PortId) -> u32 {
+        self.0
+            .get(usize::from(port.0))
+            .map_or(0, |it| it.generation)
+    }
+
+    /// Returns the workers' packet counters, summed over all interfaces that have been removed.
+    pub fn totals(&self) -> PortTotals {
+        let mut sum = PortTotals::default();
+        for port in &self.0 {
+            sum.accumulate(&port.workers);
+        }
+        sum
+    }
+
+    /// Returns the fast-path counters, summed over all interfaces that have been removed.
+    pub fn fast_path_totals(&self) -> FastPathCounters {
+        let retired = self.0.iter().map(|it| it.fast_path);
+        retired.fold(FastPathCounters::default(), FastPathCounters::plus)
+    }
+}
 
 impl Router {
     /// Takes the observer, which reads flow counters, captured packets and records of dropped
@@ -26,32 +66,15 @@ impl Router {
             .transpose()
     }
 
-    /// Returns a description of each current problem with the eBPF maps.
-    pub fn problems(&self) -> Vec<String> {
-        self.programs.problems()
-    }
-
     /// Releases the port ID of a removed interface for reuse. The interface's counters are added to
     /// the totals for removed interfaces, and the counters for this ID restart at zero.
     pub fn retire(&mut self, port: PortId) {
-        if let Some(generation) = self.port_generations.get_mut(usize::from(port.0)) {
-            *generation = generation.wrapping_add(1);
-        }
         let fast_path = self.raw_fast_path_totals(port);
-        if let Some(base) = self.retired_fast_path.get_mut(usize::from(port.0)) {
-            *base = fast_path;
+        if let Some(base) = self.retired.0.get_mut(usize::from(port.0)) {
+            base.generation = base.generation.wrapping_add(1);
+            base.fast_path = fast_path;
+            base.workers = self.workers.raw_totals(port);
         }
-        let totals = self.raw_totals(port);
-        if let Some(base) = self.retired.get_mut(usize::from(port.0)) {
-            *base = totals;
-        }
-    }
-
-    /// Returns how many times this port ID has been released for reuse. If the number changes, the
-    /// port's counters have restarted at zero.
-    pub fn port_generation(&self, port: PortId) -> u32 {
-        let generation = self.port_generations.get(usize::from(port.0));
-        generation.copied().unwrap_or_default()
     }
 
     /// Returns the workers' packet counters since the agent started, summed over all pods,
@@ -59,7 +82,7 @@ impl Router {
     pub fn pod_totals(&self) -> PortTotals {
         let mut sum = PortTotals::default();
         for port in self.pod_port_ids() {
-            sum.accumulate(&self.raw_totals(port));
+            sum.accumulate(&self.workers.raw_totals(port));
         }
         sum
     }
@@ -69,30 +92,14 @@ impl Router {
         (0u16..).map(PortId).take(self.ports.len()).skip(1)
     }
 
-    /// Returns the workers' packet counters, summed over all interfaces that have been removed.
-    pub fn retired_totals(&self) -> PortTotals {
-        let mut sum = PortTotals::default();
-        for totals in &self.retired {
-            sum.accumulate(totals);
-        }
-        sum
-    }
-
     /// Returns the workers' packet counters for the interface `port`. The counters start from zero
     /// when the agent starts and whenever the port ID is released for reuse.
     pub fn port_totals(&self, port: PortId) -> PortTotals {
-        let totals = self.raw_totals(port);
-        match self.retired.get(usize::from(port.0)) {
-            Some(base) => totals.since(base),
+        let totals = self.workers.raw_totals(port);
+        match self.retired.0.get(usize::from(port.0)) {
+            Some(base) => totals.since(&base.workers),
             None => totals,
         }
-    }
-
-    fn raw_totals(&self, port: PortId) -> PortTotals {
-        port_totals(
-            self.workers.iter().map(|w| &w.shared.counters),
-            usize::from(port.0),
-        )
     }
 
     /// Returns the kernel's counters for the AF_XDP sockets of the interface `port`. The counters
@@ -113,20 +120,12 @@ impl Router {
         totals
     }
 
-    /// Returns the counters of each worker.
-    pub fn worker_totals(&self) -> Vec<WorkerTotals> {
-        self.workers
-            .iter()
-            .map(|w| worker_totals(&w.shared.counters))
-            .collect()
-    }
-
     /// Returns the fast-path counters for the interface `port`, or zeros if their BPF map cannot be
     /// read. The counters start from zero when the agent starts and whenever the port ID is
     /// released for reuse.
     pub fn fast_path_totals(&self, port: PortId) -> FastPathCounters {
-        let base = self.retired_fast_path.get(usize::from(port.0));
-        let base = base.copied().unwrap_or_default();
+        let base = self.retired.0.get(usize::from(port.0));
+        let base = base.map(|it| it.fast_path).unwrap_or_default();
         self.raw_fast_path_totals(port).since(base)
     }
 
@@ -171,16 +170,5 @@ impl Router {
         hooked
             .then(|| self.programs.fast_path.passed_to_kernel().ok())
             .flatten()
-    }
-
-    /// Returns the fast-path counters, summed over all interfaces that have been removed.
-    pub fn retired_fast_path_totals(&self) -> FastPathCounters {
-        let retired = self.retired_fast_path.iter().copied();
-        retired.fold(FastPathCounters::default(), FastPathCounters::plus)
-    }
-
-    /// Returns the eBPF programs' verdict counters.
-    pub fn outcomes(&self) -> BpfVerdictCounts {
-        self.programs.outcomes()
     }
 }

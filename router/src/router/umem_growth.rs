@@ -8,8 +8,7 @@ use std::io;
 
 use nix::sys::resource::{Resource, getrlimit};
 
-use super::upcall_setup::on_own_thread;
-use super::{AttachHook, Router, RouterOptions, TcRole, WorkerHandle};
+use super::{AttachHook, RouterOptions, TcRole};
 use crate::error::{RouterError, describe_os_error};
 use crate::frame::FRAME_SIZE;
 use crate::tun::Tun;
@@ -19,6 +18,9 @@ use crate::xsk::{FrameArena, FrameId, UPCALL_FRAMES};
 /// The ring size of the AF_XDP socket that owns a worker's UMEM. That socket receives no traffic.
 const ANCHOR_RING: u32 = 64;
 
+/// A UMEM and its free frames.
+pub(super) type Arena = (FrameArena, Vec<FrameId>);
+
 /// Allocates a worker's UMEM. Its first socket owns it, and others can share it only while that
 /// socket is bound. That socket is bound to `tun`, which must outlive every port.
 pub(super) fn anchored_arena(
@@ -26,7 +28,7 @@ pub(super) fn anchored_arena(
     frames: usize,
     tun: &Tun,
     worker: usize,
-) -> io::Result<(FrameArena, Vec<FrameId>)> {
+) -> io::Result<Arena> {
     let frames = u32::try_from(frames).map_err(io::Error::other)?;
     let (area, frames) = FrameArena::new(frames, options.frame_size(), ANCHOR_RING)?;
     let queue = u32::try_from(worker).map_err(io::Error::other)?;
@@ -50,37 +52,17 @@ impl RouterOptions {
     }
 }
 
-impl Router {
-    /// Gives every worker a full-sized UMEM, unless it has one.
-    ///
-    /// # Errors
-    /// Fails if a worker is not responding, or a UMEM or a veth cannot be created. All workers then
-    /// keep their UMEMs.
-    pub(super) fn grow_umems(&mut self) -> Result<(), RouterError> {
-        if self.options.preallocate || self.growth_anchor.is_some() {
-            return Ok(());
-        }
-        self.workers
-            .iter()
-            .try_for_each(WorkerHandle::check_ready)?;
-        let options = &self.options;
-        let (anchor, arenas) = on_own_thread(|| {
-            let failed = |e: io::Error| {
-                let why = describe_os_error(&e, options.frame_bytes());
-                RouterError::new("cannot allocate packet buffers for AF_XDP", why)
-            };
-            // The small UMEMs occupy the queues of the host's TUN device.
-            UpcallNamespace::enter().map_err(failed)?;
-            let anchor = Tun::create("anchor", options.workers)?;
-            let frames = options.frames();
-            let arenas =
-                (0..options.workers).map(|it| anchored_arena(options, frames, &anchor, it));
-            let arenas = arenas.collect::<io::Result<Vec<_>>>().map_err(failed)?;
-            Ok((anchor, arenas))
-        })?;
-        let umems: Vec<_> = arenas.iter().map(|it| it.0.umem()).collect();
-        let veths = self.create_upcall_veths(&umems)?;
-        self.growth_anchor = Some(anchor);
-        self.install_upcall_veths(veths, arenas)
-    }
+/// Allocates a full-sized UMEM for each worker, and their anchor. Leaves the network namespace.
+pub(super) fn full_arenas(options: &RouterOptions) -> Result<(Tun, Vec<Arena>), RouterError> {
+    let failed = |e: io::Error| {
+        let why = describe_os_error(&e, options.frame_bytes());
+        RouterError::new("cannot allocate packet buffers for AF_XDP", why)
+    };
+    // The small UMEMs occupy the queues of the host's TUN device.
+    UpcallNamespace::enter().map_err(failed)?;
+    let anchor = Tun::create("anchor", options.workers)?;
+    let frames = options.frames();
+    let arenas = (0..options.workers).map(|it| anchored_arena(options, frames, &anchor, it));
+    let arenas = arenas.collect::<io::Result<Vec<_>>>().map_err(failed)?;
+    Ok((anchor, arenas))
 }

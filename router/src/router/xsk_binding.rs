@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use viaduct_fib::PortId;
 
-use super::{Router, STARTUP_BUSY_TIMEOUT};
+use super::{Router, RouterOptions, STARTUP_BUSY_TIMEOUT, WorkerPool};
 use crate::error::{RouterError, describe_os_error};
 use crate::frame::SINGLE_BUFFER_MTU;
 use crate::sys::{self, Channels};
@@ -58,7 +58,9 @@ impl Router {
             Err(_) => true,
         })
     }
+}
 
+impl RouterOptions {
     /// Returns the interface's queue counts. Fails if the interface has more RX queues than the
     /// workers are allowed to serve.
     pub(super) fn checked_channels(
@@ -71,7 +73,6 @@ impl Router {
             sys::channels(interface).map_err(|e| RouterError::new(doing(), e.to_string()))?;
         let queues = channels.rx;
         let max_queues = self
-            .options
             .max_queues
             .filter(|_| underlay)
             .unwrap_or(QUEUES_PER_PORT)
@@ -86,7 +87,9 @@ impl Router {
         }
         Ok(channels)
     }
+}
 
+impl WorkerPool {
     /// Binds an AF_XDP socket to each RX queue of an interface, and returns the sockets grouped by
     /// the worker that owns them. Each worker that has no TX queue on the interface is assigned one
     /// other worker to transmit on its behalf. The assignment is fixed, which keeps each flow's
@@ -97,19 +100,20 @@ impl Router {
         interface: &str,
         channels: Channels,
         mode: SocketMode,
+        busy_timeout: Duration,
     ) -> Result<Vec<Box<PortQueues>>, BindError> {
         let underlay = port == PortId::UNDERLAY;
         let timeout = match mode {
             SocketMode::CopyAfterZeroCopy => STARTUP_BUSY_TIMEOUT,
-            _ => self.busy_timeout,
+            _ => busy_timeout,
         };
         let mut links = Vec::new();
         let sending = channels.rx.min(channels.tx).max(1) as usize;
-        for (index, worker) in self.workers.iter().enumerate() {
-            let own = (0..channels.rx).filter(|q| *q as usize % self.workers.len() == index);
+        for (index, worker) in self.iter().enumerate() {
+            let own = (0..channels.rx).filter(|q| *q as usize % self.len() == index);
             // A socket on an RX-only queue cannot transmit.
             let senders = own.clone().filter(|q| *q < channels.tx).count();
-            let mut depth = FillDepth::new(underlay, self.options.pod_share(), own.clone().count());
+            let mut depth = FillDepth::new(underlay, self.pod_share(), own.clone().count());
             let mut sizes = RingSizes {
                 fill_and_completion: MAX_DEPTH,
                 receive: MAX_DEPTH,

@@ -1,10 +1,11 @@
 //! Requests zero-copy mode for the underlay's AF_XDP sockets, and falls back to copy mode.
 
 use std::io;
+use std::time::Duration;
 
 use viaduct_fib::PortId;
 
-use super::Router;
+use super::WorkerPool;
 use super::attached::AttachedInterface;
 use super::xsk_binding::{SocketMode, has_jumbo_mtu};
 use crate::error::RouterError;
@@ -40,18 +41,19 @@ fn xdp_features(interface: &str) -> io::Result<u64> {
     genetlink::query(request, NETDEV_A_DEV_XDP_FEATURES).map(u64::from_ne_bytes)
 }
 
-impl Router {
+impl WorkerPool {
     /// Binds the underlay's sockets in zero-copy mode if the driver grants it for every queue, and
     /// otherwise in copy mode. Records the reason for copy mode in `attached`.
     pub(super) fn bind_zero_copy_or_copy(
         &self,
         attached: &mut AttachedInterface,
         channels: Channels,
+        busy_timeout: Duration,
     ) -> Result<Vec<Box<PortQueues>>, RouterError> {
         let interface = &attached.interface;
-        let bind = |mode| self.bind(PortId::UNDERLAY, interface, channels, mode);
-        let queues = (channels.rx as usize).div_ceil(self.workers.len());
-        let frames = FillDepth::new(true, self.options.pod_share(), queues).guaranteed();
+        let bind = |mode| self.bind(PortId::UNDERLAY, interface, channels, mode, busy_timeout);
+        let queues = (channels.rx as usize).div_ceil(self.len());
+        let frames = FillDepth::new(true, self.pod_share(), queues).guaranteed();
         let jumbo = *attached
             .bound_with_jumbo_mtu
             .insert(has_jumbo_mtu(interface));

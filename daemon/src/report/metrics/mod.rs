@@ -117,7 +117,7 @@ fn node(all: &mut Metrics, view: &ReportView<'_>) {
 
 fn workers(all: &mut Metrics, view: &ReportView<'_>, process: &ProcessUsage) {
     let router = view.router.lock();
-    let (totals, health) = (router.worker_totals(), router.health());
+    let (totals, health) = (router.workers.totals(), router.workers.health());
     drop(router);
     let names: Vec<String> = (0..totals.len()).map(|it| it.to_string()).collect();
     let family = all.gauge(

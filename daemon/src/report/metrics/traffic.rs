@@ -68,9 +68,9 @@ pub(super) fn ports(
         ("pods", "workers", worker_counts(&pods.0)),
     ];
     let router = view.router.lock();
-    let outcomes = router.outcomes();
+    let outcomes = router.programs.outcomes();
     let left = router.left_to_kernel();
-    let health = router.health();
+    let health = router.workers.health();
     let states = view.agent.ports.iter().map(|port| match port.state {
         PortState::Up
             if datapath_health::port_problem(&router, &health, PortId(port.id)).is_none() =>
@@ -164,7 +164,7 @@ pub(super) fn drops(
     totals.accumulate(&sums.pods.0);
     let kept_out = sums.underlay.1.refused + sums.pods.1.refused;
     let router = view.router.lock();
-    let outcomes = router.outcomes();
+    let outcomes = router.programs.outcomes();
     let ports = view.agent.ports.iter();
     let ports = ports.map(|port| (PortId(port.id), &*port.name));
     let sockets = [(PortId::UNDERLAY, "")].into_iter().chain(ports);
@@ -264,7 +264,7 @@ pub(super) fn pods(all: &mut Metrics, view: &ReportView<'_>, counters: &mut Mono
             ("hooks", fast_path_counts(&hooks)),
             ("workers", worker_counts(&totals)),
         ];
-        let source = format!("{} {}", port.id, router.port_generation(id));
+        let source = format!("{} {}", port.id, router.retired.generation(id));
         (name, source, tiers, dropped)
     });
     let ports: Vec<_> = ports.collect();

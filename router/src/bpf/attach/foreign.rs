@@ -17,7 +17,7 @@ const IFLA_XDP_PROG_ID: u16 = 4;
 impl BpfDatapath {
     /// Returns a short description of each ingress program and filter that other software has
     /// attached to a device.
-    pub(crate) fn foreign_programs(&self, name: &str, ifindex: u32) -> Vec<String> {
+    pub fn foreign_programs(&self, name: &str, ifindex: u32) -> Vec<String> {
         let mut found = BTreeSet::new();
         if let Some(id) =
             xdp_program_id(ifindex).filter(|id| !attached_program_ids(&self.pins).contains(id))

@@ -356,7 +356,7 @@ impl BpfDatapath {
     }
 
     /// Detaches from all devices, including attachments inherited from a previous agent.
-    pub(crate) fn detach_all(&mut self) {
+    pub fn detach_all(&mut self) {
         let devices: Vec<u32> = self.links.keys().map(|(_, device)| *device).collect();
         for device in devices {
             self.detach(device);

@@ -193,7 +193,9 @@ impl BpfDatapath {
     /// kernel NATs. After a restart, the previous agent's programs handle reply packets until this
     /// agent replaces those programs. During that period, the result includes only the devices that
     /// the previous agent tracked.
-    pub(crate) fn nat_tracked_devices(&self) -> BTreeSet<u32> {
+    ///
+    /// These pods' replies return to the kernel without SNAT, so the pods see the client's address.
+    pub fn nat_tracked_devices(&self) -> BTreeSet<u32> {
         let takeover_pending = self
             .links
             .values()

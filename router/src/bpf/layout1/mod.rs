@@ -175,7 +175,11 @@ impl BpfDatapath {
     }
 
     /// Leaves the open connections where a release without a flow table finds them.
-    pub(crate) fn export_connections(&self) -> io::Result<()> {
+    /// Call this at a clean exit, to prepare for a rollback.
+    ///
+    /// # Errors
+    /// Fails if a map or a conntrack entry cannot be written.
+    pub fn export_connections(&self) -> io::Result<()> {
         let state = |entry: &FlowEntry| entry.ends[0].state.max(entry.ends[1].state);
         let dnated = list(&self.flows, |_, it| {
             it.owner == OWNER_DNAT && state(it) < END_DONE
