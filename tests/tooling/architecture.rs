@@ -13,20 +13,21 @@ const ALLOWED: &[(&str, &str)] = &[
     ("viaduct", "cli"),
     (
         "cli",
-        "daemon agent api config encap gossip kubernetes model pktgen process router",
+        "daemon agent api config encap gossip kubernetes map model pktgen process router",
     ),
     (
         "daemon",
         "agent api balancer bgp cni config dns encap fib ir gossip kubernetes model mounts \
          netlink nftables policy process router services wireguard",
     ),
+    ("map", "api model process"),
     ("ingress", "api config kubernetes model process"),
     (
         "agent",
         "config gossip netlink nftables policy services fib ir encap mounts",
     ),
     ("dns", "kubernetes model ir"),
-    ("kubernetes", "model ir"),
+    ("kubernetes", "api model ir"),
     ("policy", "model nftables fib ir"),
     ("services", "model nftables fib ir"),
     ("model", "ir"),

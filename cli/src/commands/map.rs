@@ -148,7 +148,7 @@ impl MapArgs {
         let page = Page::bind(self.port.unwrap_or(0), filter).await?;
         let (graphs, mut receiver) = watch::channel(Arc::default());
         let publish = |seen: &Observations| {
-            drop(graphs.send_replace(Arc::new(to_graph(&Traffic::new(seen)))))
+            drop(graphs.send_replace(Arc::new(to_graph(&Traffic::new(seen)))));
         };
         let viewed = Arc::new(Notify::new());
         let poll = async {

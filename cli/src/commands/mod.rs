@@ -15,6 +15,7 @@ mod ingress;
 mod keys;
 mod kubectl;
 mod manual;
+mod map;
 mod pktgen;
 mod policy_file;
 mod port_route;
@@ -32,11 +33,12 @@ use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use serde::{Deserialize, Serialize};
 use viaduct_api::change::Done;
+use viaduct_api::finding::Finding;
 use viaduct_api::request::Request;
 use viaduct_api::status::Status;
 use viaduct_config::Config;
 use viaduct_daemon::cleanup::StaleState;
-use viaduct_daemon::preflight::{Finding, check_host};
+use viaduct_daemon::preflight::check_host;
 use viaduct_daemon::{bpffs, doctor};
 use viaduct_process::config::{ConfigArgs, load};
 use viaduct_process::log::{LogFormat, log_to_stderr};
@@ -85,7 +87,7 @@ enum Command {
     Check(CheckArgs),
     /// Show the agent's state and problems; exit with 1 if it is not ready
     ///
-    /// Exit codes of all commands, with or without --json: 0 success, 1 failure, 2 usage error.
+    /// Exit codes of all commands, with any output format: 0 success, 1 failure, 2 usage error.
     /// Commands that query an agent exit with 3 if no agent is running.
     #[command(verbatim_doc_comment)]
     Status {
@@ -97,7 +99,7 @@ enum Command {
     },
     /// Probe other nodes through the tunnel with full-size packets, and diagnose this host
     ///
-    /// Changes nothing. Exits with 1 if it finds a problem, even with --json.
+    /// Changes nothing. Exits with 1 if it finds a problem, even with -o json.
     #[command(mut_arg("directory", |it| {
         // With --config, the default is the file's `runtime.directory`.
         it.default_value_if("config", ArgPredicate::IsPresent, None)
@@ -110,6 +112,7 @@ enum Command {
         args: DoctorArgs,
     },
     /// Collect agent and host diagnostics in an archive, without secret keys
+    #[command(mut_arg("format", |it| it.long(None)))]
     Bugreport {
         /// Path of the archive [default: viaduct-NODE-TIME.tar.gz]
         #[arg(long)]
@@ -120,6 +123,7 @@ enum Command {
     /// Show live packet and bit rates per pod, worker load and drops
     Top(TopArgs),
     /// List pod and underlay interfaces with their traffic counters
+    #[command(name = "interfaces", alias = "ports")]
     Ports(AgentClient),
     /// List routes to other nodes, with their source and age
     Routes {
@@ -143,6 +147,16 @@ enum Command {
     Explain(ExplainArgs),
     /// List recent flows with their verdict and datapath
     Flows(FlowsArgs),
+    /// Draw the connections between workloads that this node has seen
+    Map(map::MapArgs),
+    /// Print the connection history as JSON, for `kubectl viaduct map`
+    #[command(hide = true)]
+    History {
+        /// Length of the period
+        seconds: u64,
+        #[command(flatten)]
+        ask: AgentClient,
+    },
     /// Print packets live, each with its verdict
     Trace(TraceArgs),
     /// Capture packets to a pcapng file, each annotated with its verdict
@@ -176,10 +190,10 @@ enum Command {
         config: PathBuf,
     },
     /// Create the gossip CA and sign node certificates
-    #[command(subcommand)]
+    #[command(subcommand, name = "ca", alias = "authority")]
     Authority(authority::AuthorityCommand),
     /// Add or remove a pod interface on a running agent
-    #[command(subcommand)]
+    #[command(subcommand, name = "pod", alias = "port")]
     Port(PortCommand),
     /// Add or remove a static route on a running agent
     #[command(subcommand)]
@@ -320,6 +334,10 @@ impl Command {
             Self::Status { alive, ask } => return status(&ask, alive),
             Self::Doctor { config, args } => return doctor(config, &args),
             Self::Kubectl(args) => return args.run(),
+            Self::Map(args) => return args.run_on_node(),
+            Self::History { seconds, ask } => {
+                write_stdout(&format!("{}\n", ask.exchange(&Request::History(seconds))?))
+            }
             Self::Probe(command) => return command.run(),
             Self::Check(args) => args.run(),
             Self::Key(command) => command.run(),
@@ -442,13 +460,18 @@ fn write_bugreport(output: Option<PathBuf>, agent: &AgentClient) -> anyhow::Resu
 /// node than the file does. If `--directory` is given, it overrides the file's runtime directory.
 fn doctor_config(file: &Path, agent: &AgentClient) -> anyhow::Result<Config> {
     let mut config = load(file)?;
-    if let Some(node) = agent.node.as_ref().filter(|it| **it != config.node.name) {
+    if let Some(node) = agent
+        .target
+        .node
+        .as_ref()
+        .filter(|it| **it != config.node.name)
+    {
         let (file, name) = (file.display(), &config.node.name);
         usage::warn(&format!(
             "--node {node} has no effect: {file} is for node {name}"
         ));
     }
-    if let Some(directory) = &agent.directory {
+    if let Some(directory) = &agent.target.directory {
         config.runtime.directory = std::path::absolute(directory).context("--directory")?;
     }
     Ok(config)

@@ -103,22 +103,22 @@ impl Shop {
             let map: Value = serde_json::from_slice(&output.stdout).expect("JSON");
             let mut links = map["links"].as_array().expect("a list").clone();
             links.retain(|it| it["port"].is_u64());
-            let lines = links.iter().map(|it| {
+            let rows = links.iter().map(|it| {
                 let fields = ["from", "to", "port", "verdict", "connections"];
                 fields
                     .map(|name| it[name].to_string())
                     .join(" ")
                     .replace('"', "")
             });
-            let lines = lines.collect::<Vec<_>>();
-            if lines.len() == expected.len()
-                && lines.iter().zip(expected).all(|(a, b)| a.starts_with(b))
+            let rows = rows.collect::<Vec<_>>();
+            if rows.len() == expected.len()
+                && rows.iter().zip(expected).all(|(a, b)| a.starts_with(b))
             {
                 return links;
             }
             assert!(
                 Instant::now() < deadline,
-                "{lines:#?}\n{}",
+                "{rows:#?}\n{}",
                 self.0.agents[0].query("history 600")
             );
         }
@@ -142,6 +142,11 @@ fn connects(from: &Pod, to: &str, port: u16) -> bool {
     probe_addresses(&from.namespace, to, port).is_some()
 }
 
+fn all_connect(shop: &Shop) -> bool {
+    let [web, _, db, report] = shop.pods();
+    SERVICES.iter().all(|it| connects(web, it, 80)) && connects(report, &db.v6(), 8080)
+}
+
 fn map_generate_and_enforce(mut shop: Shop) {
     let [web, cart, db, report] = shop.pods();
     let hosts = [
@@ -151,10 +156,6 @@ fn map_generate_and_enforce(mut shop: Shop) {
         &shop.0.nodes[1].namespace,
     ];
     let _servers = hosts.map(address_echo_server);
-    let all_connect = |shop: &Shop| {
-        let [web, _, db, report] = shop.pods();
-        SERVICES.iter().all(|it| connects(web, it, 80)) && connects(report, &db.v6(), 8080)
-    };
     assert!((0..3).all(|_| all_connect(&shop)));
     assert!(!connects(cart, &db.v4(), 81));
     let socket = report
@@ -196,7 +197,10 @@ fn map_generate_and_enforce(mut shop: Shop) {
     }
     // A crash can lose the latest counts.
     shop.expect("", &expected.map(|it| &it[..it.len() - 1]));
+    audit_and_enforce(&shop);
+}
 
+fn audit_and_enforce(shop: &Shop) {
     let [audit, enforced] = ["", "--enforce"].map(|it| shop.generate(it));
     assert!(
         !enforced.contains("port: 81") && !enforced.contains("10.244."),
@@ -205,7 +209,7 @@ fn map_generate_and_enforce(mut shop: Shop) {
     shop.0.bed.manifest("policies.yaml", &audit);
     let [web, cart, db, report] = shop.pods();
     wait_for("an audited connection", || {
-        assert!(connects(cart, &db.v4(), 8080) && all_connect(&shop));
+        assert!(connects(cart, &db.v4(), 8080) && all_connect(shop));
         shop.0
             .agents
             .iter()
@@ -224,7 +228,7 @@ fn map_generate_and_enforce(mut shop: Shop) {
                 && !shop.0.agents[agent].flows("--verdict denied").is_empty()
         });
     }
-    assert!(all_connect(&shop));
+    assert!(all_connect(shop));
     let denied = [
         "CronJob/shop/report Deployment/shop/web 8080",
         "DaemonSet/shop/cart StatefulSet/data/db 8080",
