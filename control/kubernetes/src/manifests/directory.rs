@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -20,6 +19,7 @@ use super::isolation::Isolation;
 use super::kinds::{ManifestKind, SERVICE};
 use super::reader::{self, ReadMode};
 use super::skipped::SkippedFiles;
+use super::stamp::{Stamp, stamp};
 use super::store::{Key, ManifestStore};
 use super::text;
 use super::tree::printable;
@@ -62,14 +62,6 @@ pub struct ManifestConsumer {
     pub policies: bool,
     /// Whether the node enforces Cilium's policies too.
     pub cilium_policies: bool,
-}
-
-/// A fingerprint that changes with a file's content or permissions. `None` if `stat` fails.
-pub(super) type Stamp = Option<(u64, u64, u64, [i64; 4])>;
-
-pub(super) fn stamp(it: &Metadata) -> (u64, u64, u64, [i64; 4]) {
-    let times = [it.mtime(), it.mtime_nsec(), it.ctime(), it.ctime_nsec()];
-    (it.dev(), it.ino(), it.size(), times)
 }
 
 /// A polled manifest directory and the objects read from it.

@@ -29,6 +29,7 @@ mod policy_schema;
 mod reader;
 mod schema;
 mod skipped;
+mod stamp;
 mod store;
 mod text;
 mod tree;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use viaduct_model::{ObjectRef, Problem};
 
-use super::directory::{Stamp, stamp};
 use super::reader::{self, ReadMode};
+use super::stamp::{Stamp, stamp};
 use super::text;
 
 /// The effect that is reported for a skipped file.
