@@ -14,6 +14,7 @@ mod browser;
 mod cluster;
 mod cni;
 mod daemon;
+pub mod devtools;
 mod doc_page;
 mod domain_cluster;
 pub mod edge;
@@ -336,7 +337,8 @@ impl Testbed {
             .hooks
             .unwrap_or_else(TestAttachMode::from_env)
             .config_lines();
-        let in_tc = if setup.clsact || clsact() {
+        // Without tcx, the agent must choose filters by itself.
+        let in_tc = if setup.clsact || (clsact() && kernel_version() >= [6, 6]) {
             "tc = \"clsact\""
         } else {
             ""
@@ -425,10 +427,11 @@ impl Drop for Testbed {
     }
 }
 
-/// Returns whether the environment variable `VIADUCT_TEST_HOOKS` tells all agents to attach their
-/// tc programs as clsact filters.
+/// Returns whether all agents attach their tc programs as clsact filters, because the kernel has
+/// no tcx or `VIADUCT_TEST_HOOKS` selects them.
 pub fn clsact() -> bool {
-    std::env::var("VIADUCT_TEST_HOOKS").is_ok_and(|hooks| hooks == "clsact")
+    kernel_version() < [6, 6]
+        || std::env::var("VIADUCT_TEST_HOOKS").is_ok_and(|hooks| hooks == "clsact")
 }
 
 /// The attach mode of an agent's eBPF programs.

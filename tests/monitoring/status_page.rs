@@ -1,13 +1,12 @@
 //! Tests the status page in a real browser, and its access restrictions.
 
 use std::fmt::Write as _;
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::common::devtools::Tab;
 use crate::common::{
-    self, Namespace, Node, PYTHON, Pod, TestAgent, Testbed, VtepAnnotation, run_ok, script,
-    wait_for,
+    self, Namespace, Node, Pod, TestAgent, Testbed, VtepAnnotation, run_ok, wait_for,
 };
 
 /// A malicious object name that makes the browser run a script unless the status page escapes the
@@ -45,17 +44,12 @@ impl StatusPageCluster {
     }
 
     /// Returns by how many pixels the page overflows a window of this width.
-    fn horizontal_overflow(&self, window: u32) -> u32 {
-        let home = self.bed.directory.path().join("home");
-        fs::create_dir_all(&home).expect("a directory");
-        let mut command = self.node.namespace.command("unshare");
-        command.args(["--pid", "--fork", "--kill-child", "--mount-proc"]);
-        command.args(["timeout", "-k", "5", "120", PYTHON, &script("width.py")]);
-        command
-            .arg(home.join("narrow"))
-            .args(["http://127.0.0.1:7952/", "shop/veth-app"]);
-        let output = run_ok(command.arg(window.to_string()).env("HOME", &home));
-        output.trim().parse().expect("a number")
+    fn horizontal_overflow(&self, window: u32) -> u64 {
+        let unshare = self.node.namespace.command("unshare");
+        let mut tab = Tab::open(unshare, "http://127.0.0.1:7952/", window);
+        tab.wait_for_text("shop/veth-app");
+        let overflow = "(it => it.scrollWidth - it.clientWidth)(document.documentElement)";
+        tab.evaluate(overflow).as_u64().expect("a number")
     }
 
     /// Loads the page in a browser on the node, and returns the browser's output.
