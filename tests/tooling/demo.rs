@@ -104,7 +104,9 @@ fn keep_then_stop_leaves_nothing() {
         assert!(output.contains(expected), "no {expected:?} in:\n{output}");
     }
 
-    let map = fs::read_to_string(bed.directory.path().join("demo.svg")).expect("a map");
+    let file = bed.directory.path().join("demo.svg");
+    let map = fs::read_to_string(&file).expect("a map");
+    fs::remove_file(file).expect("removed");
     assert!(map.contains("c-client") && map.contains("a-web"), "{map}");
 
     // Three agents, three web servers and the ingress; a switch, three nodes and six pods.

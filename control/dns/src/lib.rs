@@ -31,8 +31,8 @@ mod server;
 mod service;
 mod stats;
 mod tcp;
-mod udp;
 mod transport;
+mod udp;
 mod upstream;
 
 pub use answer::{ClusterAnswer, answer};

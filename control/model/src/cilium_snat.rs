@@ -38,7 +38,7 @@ impl Cluster {
                 policy.reference(name),
                 "",
                 format!("nodes may SNAT the external clients of Service {service}"),
-                "the CIDRs in ingressDeny match all those clients",
+                "the CIDRs in ingressDeny match all those clients, on the ports of their rule",
                 "set `externalTrafficPolicy: Local` on the Service",
             ))
         });

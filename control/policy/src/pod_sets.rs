@@ -236,6 +236,11 @@ impl PodIndex {
             .map(|it| it.overlay_ip)
     }
 
+    /// Returns whether any Node object has a podCIDR.
+    pub(crate) fn has_nodes(&self) -> bool {
+        self.nodes.values().any(|it| !it.prefixes.is_empty())
+    }
+
     /// Widens each overlay address in the CIDRs of `rules` to cover the node's gateway address. An
     /// `ipBlock` thus treats SNATed clients alike with and without Cilium's policies.
     pub(crate) fn include_gateways(&self, rules: &mut [RuleMatch]) {

@@ -253,4 +253,33 @@ status: {podIPs: [{ip: 10.244.2.2}, {ip: 'fd00:2::2'}]}
             );
         }
     }
+
+    #[test]
+    fn denying_the_world_covers_snated_clients_without_node_objects() {
+        let objects = "
+{apiVersion: v1, kind: Pod, metadata: {name: near}, status: {podIP: 10.244.1.2}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: far}, status: {podIP: 10.244.2.2}}
+---
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {name: private}
+spec: {endpointSelector: {}, ingress: [{fromEntities: [all]}], ingressDeny: [{fromEntities: [world]}]}
+";
+        let mut cluster =
+            viaduct_kubernetes::decode_manifest(&format!("---{objects}")).expect("objects");
+        cluster.pod_cidrs = ["10.244.0.0/16".parse().expect("a CIDR")].into();
+        for (host, allowed) in [(1, false), (2, true)] {
+            let [from, to] = [[10, 244, 2, host], [10, 244, 1, 2]]
+                .map(|it| ConnectionEnd::resolve(it.into(), &cluster));
+            let connection = Connection {
+                from,
+                to,
+                port: None,
+                names: Vec::new(),
+            };
+            let ends = why(&cluster, &connection, |_| false);
+            assert_eq!(ends.iter().all(PolicyEvaluation::allows), allowed, "{host}");
+        }
+    }
 }

@@ -3,4 +3,3 @@
 pub(crate) mod hosts;
 pub(crate) mod pattern;
 pub(crate) mod request;
-

@@ -2,4 +2,3 @@
 
 pub(crate) mod access;
 pub(crate) mod metrics;
-

@@ -2,4 +2,3 @@
 
 pub(crate) mod backend_tls;
 pub(crate) mod leaf;
-

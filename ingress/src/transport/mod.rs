@@ -4,4 +4,3 @@ pub(crate) mod connection;
 pub(crate) mod idle;
 pub(crate) mod lenient;
 pub(crate) mod runtime;
-

@@ -319,6 +319,6 @@ fn live_page_shows_new_traffic_and_missing_nodes() {
     let [_, cart, db, _] = shop.pods();
     connects(cart, &db.v4(), 5432);
     wait_for("the new connection", || view().contains("5432/tcp"));
-    plugin.signal("INT");
+    plugin.signal("-INT");
     assert!(plugin.finish().1.success());
 }

@@ -42,7 +42,7 @@ spec: {endpointSelector: {}, egress: [{toFQDNs: [{matchName: example.com}]}]}
 ---
 apiVersion: cilium.io/v2
 kind: CiliumNetworkPolicy
-metadata: {name: public, annotations: {test/expect: differs SNATs}}
+metadata: {name: public, annotations: {test/expect: works}}
 spec: {endpointSelector: {}, ingress: [{fromEntities: [world]}]}
 ---
 apiVersion: cilium.io/v2

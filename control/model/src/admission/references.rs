@@ -140,7 +140,8 @@ impl<'a> Resolver<'a> {
                     for (name, service) in self.services(reference) {
                         if oversized.contains(&*name.namespace) {
                             omitted.insert(&*name.namespace);
-                            lacks_cidrs |= service.selector.is_empty();
+                            let slices = self.index.slices([&name.namespace, &name.name]);
+                            lacks_cidrs |= service.selector.is_empty() && !slices.is_empty();
                         } else {
                             peers.extend(self.backends(name, service));
                         }

@@ -190,6 +190,9 @@ impl SubjectCompiler<'_> {
             let excluded = Some(Arc::new(self.cluster_addresses()));
             all.push(RuleMatch { excluded, ..it });
         }
+        if denies && self.direction == Direction::Ingress && !external.is_empty() {
+            all.extend(self.unknown_gateways(ports.clone()));
+        }
         if !nodes.is_empty() && ports.as_ref().is_none_or(|it| !it.is_empty()) {
             all.extend(self.without_node_dns(RuleMatch {
                 peers: nodes,
@@ -213,6 +216,23 @@ impl SubjectCompiler<'_> {
         });
         let sets = families.map(|ipv6| self.pods.node_set_key(NodeSet::Gateways { ipv6 }));
         sets.map(PolicyPeers::Pods).collect()
+    }
+
+    /// Without Node objects, any pod IP that no known pod has may be a SNATed client's.
+    fn unknown_gateways(&mut self, ports: Option<Vec<PolicyPortRange>>) -> Vec<RuleMatch> {
+        if self.pods.has_nodes() {
+            return Vec::new();
+        }
+        let pods = Arc::new(ExcludedPeers {
+            prefixes: Vec::new(),
+            set: Some(self.pods.pod_set_key(&[&all_pods()], self.namespace, None)),
+        });
+        let cidrs: Vec<_> = self.pods.pod_cidrs.iter().copied().map(block).collect();
+        let mut all = RuleCompiler(self.pods).peer_matches(Some(&cidrs), self.namespace, ports);
+        for it in &mut all {
+            it.excluded = Some(Arc::clone(&pods));
+        }
+        all
     }
 
     fn host(&mut self) -> Vec<PolicyPeers> {

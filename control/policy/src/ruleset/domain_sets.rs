@@ -45,9 +45,6 @@ pub(super) fn matches(variant: ChainVariant, family: Family, number: u32) -> Vec
     let [known, valid] = SETS.map(|set| Rule::new().in_set(key, for_family(set, family)));
     // Chains sort their rules. This match puts a rule before the one for flows between pods.
     let first = Rule::new().is(IpFamily, family);
-    if variant == ChainVariant::Reply {
-        return vec![first.then(&known)];
-    }
     // Neither conntrack nor the flow table records a connection that was never allowed.
     let is_tracked = first.clone().has_flag(CtStatus, Value::CONFIRMED);
     vec![

@@ -416,10 +416,7 @@ mod tests {
             .map(|it| text(&Renderer::new(it, PeerRole::Server, &mut sets).tier(&rules, None)));
         assert!(request[0].contains("ct status confirmed"), "{request:?}");
         assert!(request[1].contains("@domains_valid "), "{request:?}");
-        assert!(
-            reply.len() == 4 && reply[0].contains("@domains_known "),
-            "{reply:?}"
-        );
+        assert!(reply[0].contains("ct status confirmed"), "{reply:?}");
     }
 
     #[test]
