@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::geometry::{Point, Rect, around, crosses};
 use super::scene::{Arrow, CROWDED, Card, Id, Scene};
-use super::{layered, text};
+use super::text;
 use crate::graph::Verdict;
 
 /// The room above a box for an arrow to itself.
@@ -53,12 +53,6 @@ pub(super) fn frame_around(card: Rect) -> Rect {
 }
 
 impl Layout {
-    pub(crate) fn new(scene: &Scene<'_>) -> Self {
-        let mut layout = layered::layout(scene).unwrap_or_default();
-        layout.extend(scene);
-        layout
-    }
-
     /// Positions the boxes and arrows that are new, and returns their number.
     pub(crate) fn extend(&mut self, scene: &Scene<'_>) -> usize {
         if self.cards.len() > scene.cards.len() + MAX_ABSENT

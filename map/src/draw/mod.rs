@@ -15,8 +15,16 @@ pub(crate) mod text;
 pub use self::filter::Filter;
 pub(crate) use self::filter::Flow;
 use self::layout::Layout;
-use self::scene::Folding;
+use self::scene::{Folding, Scene};
 use crate::graph::Graph;
+
+impl Layout {
+    pub(crate) fn new(scene: &Scene<'_>) -> Self {
+        let mut layout = layered::layout(scene).unwrap_or_default();
+        layout.extend(scene);
+        layout
+    }
+}
 
 /// Returns the map as an SVG document, with its legend, period and warnings.
 pub fn svg(graph: &Graph, filter: &Filter) -> String {

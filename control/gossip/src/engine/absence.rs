@@ -12,7 +12,7 @@ use std::time::Duration;
 use rand::seq::IteratorRandom;
 
 use super::own_claims::schedule_claim_checks;
-use super::{Channel, Engine, EngineTimer, TimerQueue};
+use super::{ABSENCE_WINDOW, Channel, Engine, EngineTimer, TimerQueue};
 use crate::record::{NameHash, NodeRecord, RecordContent};
 use crate::store::{RecordStore, StoredRecord};
 use crate::wire::{AbsenceVote, GossipMessage, Member};
@@ -29,10 +29,6 @@ const POLL_DURATION: Duration = Duration::from_secs(3);
 /// How long the peers' replies about whether this node was unreachable stay valid. The time is
 /// counted from the start of the poll that requested the replies.
 const VOTE_TTL: Duration = Duration::from_secs(10);
-/// How long this node remembers that a peer was absent (unreachable for a long time, or removed
-/// from the cluster), after the peer returns. This node must also have known a peer for at least
-/// this long before asking that peer whether this node was itself absent.
-pub(super) const ABSENCE_WINDOW: Duration = Duration::from_secs(60);
 /// The minimum gap between two timer runs, in seconds, that makes this node conclude that its
 /// machine was paused. Timers normally run every second.
 const PAUSE_THRESHOLD_SECS: u64 = 30;

@@ -62,6 +62,11 @@ use crate::record::SignedRecord;
 use crate::store::{RecordStore, TableKind};
 use crate::wire::{GossipMessage, Member};
 
+/// How long this node remembers that a peer was absent (unreachable for a long time, or removed
+/// from the cluster), after the peer returns. This node must also have known a peer for at least
+/// this long before asking that peer whether this node was itself absent.
+const ABSENCE_WINDOW: Duration = Duration::from_secs(60);
+
 /// The average interval at which this node sends a digest of its records to a random member.
 const PULL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which this node contacts its seed addresses while it knows no other members.

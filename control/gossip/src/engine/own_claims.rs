@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::time::Duration;
 
-use super::absence::ABSENCE_WINDOW;
 use super::parts::Announcement;
-use super::{Engine, EngineTimer, GossipEvent, OwnRecord, TimerQueue};
+use super::{ABSENCE_WINDOW, Engine, EngineTimer, GossipEvent, OwnRecord, TimerQueue};
 use crate::claims::ClaimKey;
 use crate::node::TAKE_OVER;
 use crate::wire::AbsenceVote;

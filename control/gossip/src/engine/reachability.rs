@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::absence::ABSENCE_WINDOW;
-use super::{Engine, EngineTimer, NodeSnapshot};
+use super::{ABSENCE_WINDOW, Engine, EngineTimer, NodeSnapshot};
 use crate::claims::PROBATION;
 use crate::record::{NodeRecord, RecordContent};
 use crate::wire::{AbsenceVote, GossipMessage, Member};
