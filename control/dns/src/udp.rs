@@ -43,7 +43,7 @@ pub(crate) async fn serve(service: &Arc<impl DnsService>, socket: UdpSocket) -> 
         if *count == BUSY_QUERIES && busy.len() < MAX_CLIENT_SOCKETS {
             match client_socket(&shared, client.ip()) {
                 Ok(own) => {
-                    drop(busy.spawn(serve_client(Arc::clone(service), own, Arc::clone(&shared))))
+                    busy.spawn(serve_client(Arc::clone(service), own, Arc::clone(&shared)));
                 }
                 Err(error) => tracing::debug!(%client, "cannot open a DNS socket: {error}"),
             }
