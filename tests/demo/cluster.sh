@@ -6,7 +6,6 @@ plugin=${VIADUCT_CNI_BIN:-target/debug/viaduct-cni}
 examples=examples/three-nodes
 name=${VIADUCT_DEMO_PREFIX:-viaduct-}demo
 run=${VIADUCT_DEMO_PARENT:-/run}/$name
-map=${VIADUCT_DEMO_PARENT:-target}/demo.svg
 pins=/sys/fs/bpf/$name
 nodes=(a b c)
 pods=({a,b,c}-{web,client})

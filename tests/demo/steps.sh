@@ -223,7 +223,7 @@ draw_map() { "$viaduct" map --directory "$run" --node demo-a "$@"; }
 map_has_denial() { draw_map --output json --verdict denied | jq -e '.links[0]'; }
 
 show_policy() {
-    local pod
+    local pod map=${VIADUCT_DEMO_PARENT:-target}/demo.svg
     step "Apply a NetworkPolicy that lets only b-client connect to a-web"
     for pod in b-client c-client; do
         reaches_a_web "$pod" || fail "$pod cannot connect to a-web without a policy"
