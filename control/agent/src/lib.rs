@@ -3,9 +3,9 @@
 //! [`Agent`] starts from [`AgentOptions`], takes updates through an [`AgentHandle`] and watches
 //! netlink events. Its pure reconciler resolves next hops and programs the forwarding table
 //! ([`viaduct_fib::FibPublisher`]) and the [`DataPlane`]. The kernel fallback (`fallback/`)
-//! programs routes and VXLAN devices from the same state. It also installs the nftables table
-//! (`ruleset/`), sets `sysctls/` and checks the `host_firewall/`. Start reading at
-//! `event_loop/mod.rs`.
+//! programs routes and VXLAN devices from the same state. Its sync pass also calls `firewall.rs`,
+//! which installs the `ruleset/` and scans the `host_firewall/`, and sets the `sysctls/`. Start
+//! reading at `event_loop/mod.rs`.
 
 #![forbid(unsafe_code)]
 
@@ -16,6 +16,7 @@ mod encryption;
 mod error;
 mod event_loop;
 mod fallback;
+mod firewall;
 mod host_firewall;
 mod interval;
 mod local_addresses;

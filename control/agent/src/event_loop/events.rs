@@ -11,7 +11,7 @@ use viaduct_nftables::ReconcileUrgency;
 
 use super::Agent;
 use crate::data_plane::DataPlane;
-use crate::fallback::FirewallEvent;
+use crate::firewall::FirewallEvent;
 
 /// The number of remote VTEPs whose kernel routes are checked in each periodic resync.
 const VTEPS_PER_RESYNC: usize = 200;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use nix::sched::{CloneFlags, unshare};
 use viaduct_nftables::{Table, owner_comment, query};
 
-use super::firewall::Firewall;
+use crate::firewall::Firewall;
 
 /// Runs `test` on a thread that has a new network namespace.
 fn in_namespace(test: impl AsyncFnOnce() + Send + 'static) {

@@ -6,6 +6,7 @@
 //! depends on them becomes a note rather than a problem.
 
 mod commands;
+mod flowtables;
 mod forward_rule;
 mod iptables;
 mod model;
@@ -20,6 +21,7 @@ use viaduct_ir::DnsProxyPlan;
 use viaduct_nftables::TABLE;
 use viaduct_nftables::host_forward::COMMENT;
 
+pub(crate) use self::flowtables::Flowtables;
 pub(crate) use self::forward_rule::ForwardRule;
 use self::model::{ChainVerdict, HostTable, NetfilterHook, PacketClass};
 pub(crate) use self::scan::{HostScan, ScanResult, host_problems};

@@ -1,5 +1,5 @@
 //! The nftables rules that keep local pods' connections out of the host's
-//! flowtables (`fallback/flowtables.rs`).
+//! flowtables (`host_firewall/flowtables.rs`).
 
 use viaduct_nftables::Field::{Daddr, Iifname, Oifname, Saddr};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Table, priority};

@@ -24,14 +24,14 @@ pub(crate) enum FirewallEvent {
 
 /// Writes Viaduct's nftables table, and scans the host's other firewall rules.
 #[derive(Debug)]
-pub(super) struct Firewall {
-    pub(super) table: TableWriter,
-    pub(super) forward_rule: ForwardRule,
+pub(crate) struct Firewall {
+    pub(crate) table: TableWriter,
+    pub(crate) forward_rule: ForwardRule,
     scan: HostScan,
 }
 
 impl Firewall {
-    pub(super) fn new(live: LiveSets) -> Self {
+    pub(crate) fn new(live: LiveSets) -> Self {
         Self {
             table: TableWriter::open(live),
             forward_rule: ForwardRule::new(),
@@ -41,7 +41,7 @@ impl Firewall {
 
     /// Waits for the next event about Viaduct's nftables table, or for the result of a scan of the
     /// host's firewall. Cancel-safe.
-    pub(super) async fn next(&mut self) -> FirewallEvent {
+    pub(crate) async fn next(&mut self) -> FirewallEvent {
         tokio::select! {
             biased;
             event = self.table.next() => FirewallEvent::Table(event),
@@ -52,7 +52,7 @@ impl Firewall {
 
     /// Handles a firewall event. Returns how soon the agent must sync the kernel's state with the
     /// desired state, or `None` if no sync is needed.
-    pub(super) fn handle_event(&mut self, event: FirewallEvent) -> Option<ReconcileUrgency> {
+    pub(crate) fn handle_event(&mut self, event: FirewallEvent) -> Option<ReconcileUrgency> {
         match event {
             FirewallEvent::Table(event) => {
                 let is_transaction = event.is_transaction();
@@ -76,20 +76,20 @@ impl Firewall {
     }
 
     /// Schedules a new scan of the host's firewall, because iptables-legacy sends no notifications.
-    pub(super) fn request_resync(&mut self) {
+    pub(crate) fn request_resync(&mut self) {
         self.scan.request();
         self.forward_rule.request();
     }
 
     /// Sets the desired nftables table. Starts writing the table if a write is due, and starts
     /// scanning the host's firewall if a scan is due.
-    pub(super) fn set_desired(&mut self, table: Table, probes: FirewallProbes, now: Instant) {
+    pub(crate) fn set_desired(&mut self, table: Table, probes: FirewallProbes, now: Instant) {
         self.table.set_desired(table, now);
         self.scan.start_if_due(probes, now);
     }
 
     /// Returns whether the anti-spoofing rules for a pod interface are installed.
-    pub(super) fn pod_rules(&self, interface: &str) -> PodRules {
+    pub(crate) fn pod_rules(&self, interface: &str) -> PodRules {
         let installed = self.table.installed();
         if installed.is_some_and(|it| antispoof::covers(it, interface)) {
             PodRules::Installed
@@ -102,7 +102,7 @@ impl Firewall {
 
     /// Returns a message that explains why the node is not ready, if writing or updating the
     /// nftables table has taken too long.
-    pub(super) fn overdue(&mut self, now: Instant) -> Option<String> {
+    pub(crate) fn overdue(&mut self, now: Instant) -> Option<String> {
         let has_table = self.table.installed().is_some();
         self.table.check_overdue(now).then(|| {
             let delay = if has_table {
@@ -127,7 +127,7 @@ impl Firewall {
 
     /// Returns messages about failures to maintain Viaduct's nftables table, and about host
     /// firewall rules that block traffic.
-    pub(super) fn problems(&self) -> Vec<String> {
+    pub(crate) fn problems(&self) -> Vec<String> {
         // Without a table there is nothing to repair.
         let unmonitored = self.table.read_error().filter(|_| !self.table.has_failed());
         let unmonitored = unmonitored.map(|error| {
@@ -144,21 +144,21 @@ impl Firewall {
     }
 
     /// Returns the informational messages from the last scan of the host's firewall.
-    pub(super) fn notes(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn notes(&self) -> impl Iterator<Item = String> {
         let error = self.forward_rule.error();
         let error = error.map(|it| format!("cannot update the host's FORWARD chain: {it}"));
         self.scan.findings.notes.iter().cloned().chain(error)
     }
 
     /// Returns the next deadline for timer-driven work.
-    pub(super) fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         let all = [self.table.next_due(), self.scan.next_due()];
         all.into_iter().flatten().min()
     }
 
     /// Waits up to ten seconds until Viaduct's nftables table is installed, or until the attempt to
     /// write the table fails.
-    pub(super) async fn wait_until_settled(&mut self) {
+    pub(crate) async fn wait_until_settled(&mut self) {
         let until = Instant::now() + WRITE_WAIT_TIMEOUT;
         while !self.table.is_settled() && Instant::now() < until {
             self.table.write(Instant::now());

@@ -26,16 +26,16 @@ const MIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// The handle of the task that watches the host's flowtables. Dropping it ends the task.
 #[derive(Debug)]
-pub(super) struct Flowtables {
+pub(crate) struct Flowtables {
     /// Whether the host has had a flowtable. It stays `true` while a firewall reloads.
-    pub(super) found: watch::Receiver<bool>,
+    pub(crate) found: watch::Receiver<bool>,
     /// The policies that the nftables table enforces.
-    pub(super) policies: watch::Sender<Arc<Policies>>,
+    pub(crate) policies: watch::Sender<Arc<Policies>>,
 }
 
 impl Flowtables {
     /// Looks for a flowtable once, and starts the task.
-    pub(super) async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let (report, found) = watch::channel(has_flowtable().await);
         let (policies, enforced) = watch::channel(Arc::default());
         tokio::spawn(check_periodically(report, enforced));
