@@ -83,7 +83,8 @@ run_bench() {
     released) bench_released "${@:2}" ;;
     compare) compare "${@:2}" ;;
     pipeline) cargo_bench bench viaduct-benches --bench pipeline --bench handoff ;;
-    hooks | publication) cargo_bench bench viaduct-benches --bench "$1" ;;
+    ebpf | hooks) cargo_bench bench viaduct-benches --bench hooks ;;
+    publication) cargo_bench bench viaduct-benches --bench "$1" ;;
     counts) counts "${@:2}" ;;
     failover) measure failover ;;
     update) cargo_bench bench viaduct-agent --bench update ;;
@@ -112,6 +113,6 @@ run_bench() {
             target/bench/gossip.svg nodes "half, ms" "p99, ms" "all, ms" "idle bytes/s per node"
         echo "wrote target/bench/gossip.svg"
         ;;
-    *) die "unknown benchmark '$1'; choose from: released, compare, pipeline, hooks, counts, failover, gossip, publication, update, burst, cluster, objects, services, endpoints, sizes, idle, ingress, policies, domains, map, bgp, bandwidth, cni, cold" ;;
+    *) die "unknown benchmark '$1'; choose from: released, compare, pipeline, ebpf, counts, failover, gossip, publication, update, burst, cluster, objects, services, endpoints, sizes, idle, ingress, policies, domains, map, bgp, bandwidth, cni, cold" ;;
     esac
 }

@@ -167,7 +167,7 @@ BENCHMARKS = [
     "endpoints --services 10 --rounds 2",
     "cluster --many 10",
     "services --rounds 1",
-    *("bandwidth", "burst", "cni", "cold", "failover", "gossip", "hooks", "idle", "objects", "pipeline"),
+    *("bandwidth", "burst", "cni", "cold", "failover", "gossip", "ebpf", "idle", "objects", "pipeline"),
     *("bgp", "domains", "map", "publication", "update"),
 ]
 SLOW_CHECKS += [f"env VIADUCT_BENCH_SMOKE=1 ./dev bench {it}" for it in BENCHMARKS]

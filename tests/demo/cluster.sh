@@ -40,7 +40,7 @@ spawn() { # LABEL NAMESPACE COMMAND...
 
 # Runs a subcommand against a node's agent, and filters its JSON reply.
 query() { # NODE SUBCOMMAND JQ_ARGUMENTS...
-    "$viaduct" "$2" --json --directory "$run" --node "demo-$1" | jq -r "${@:3}"
+    "$viaduct" "$2" -o json --directory "$run" --node "demo-$1" | jq -r "${@:3}"
 }
 
 add_namespace() { # NAMESPACE

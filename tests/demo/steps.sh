@@ -24,8 +24,8 @@ show_cluster() {
     pod_manifests | apply pods.yaml
     for node in "${nodes[@]}"; do
         mode=${modes[node_number[$node]]}
-        wait_for "node $node's three interfaces to be up in $mode mode" query "$node" ports -e \
-            --arg mode "$mode" '[.ports[] | select(.state == "up" and .device.hook == $mode)]
+        wait_for "node $node's three interfaces to be up in $mode mode" query "$node" interfaces -e \
+            --arg mode "$mode" '[.interfaces[] | select(.state == "up" and .device.hook == $mode)]
                 | length == 3'
         printf '   node %s  192.0.2.%d  %-14s  pods %s %s, %s %s\n' \
             "$node" "${node_number[$node]}" "${description[$mode]}" \
@@ -50,8 +50,8 @@ show_gossip() {
 
 # Prints the packets that a node's tc programs and its workers have taken from its pods.
 packets_from_pods() { # NODE
-    query "$1" ports '[.ports[] | select(.pod)]
-        | "\(map(.hooks.rx_packets) | add) \(map(.rx_packets) | add)"'
+    query "$1" interfaces '[.interfaces[] | select(.pod)]
+        | "\(map(.fast_path.rx_packets) | add) \(map(.rx_packets) | add)"'
 }
 
 show_pings() {
@@ -94,7 +94,7 @@ mostly() { # COUNTED PACKETS COUNTER_NAME
 start_pktgen() { # PKTGEN_ARGUMENTS...
     local gateway
     gateway=$(jq -r '.interfaces[] | select(.sandbox | not) | .mac' "$run/b-client.json")
-    spawn pktgen b-client "$viaduct" pktgen --json --engine af-xdp --size 64 --flows 16 \
+    spawn pktgen b-client "$viaduct" pktgen -o json --engine af-xdp --size 64 --flows 16 \
         --interface eth0 --gateway "$gateway" --destination "$(pod_ip c-web)" \
         --receive-netns "$name-c-web" --receive eth0 "$@"
 }
@@ -193,7 +193,7 @@ show_services() {
     wait_for "$host to resolve" resolve a-client "$host"
     cluster_ip=$(resolve a-client "$host") || fail "$host does not resolve"
     [ "$cluster_ip" = 10.96.0.10 ] || fail "$host resolves to $cluster_ip"
-    balancer_ip=$(query a services '.services[].at | capture("^(?<ip>192\\.0\\.2\\.1..):80$").ip')
+    balancer_ip=$(query a services '.services[].address | capture("^(?<ip>192\\.0\\.2\\.1..):80$").ip')
     say "DNS           $host -> $cluster_ip"
     show_balancing ClusterIP a-client "http://$cluster_ip"
     show_balancing NodePort switch http://192.0.2.1:30080
@@ -208,7 +208,7 @@ reaches_a_web() { # POD CURL_ARGUMENTS...
 }
 
 policy_drops() {
-    query a drops '[.drops[] | select(.fate == "policy" and .pod == "demo/a-web").packets]
+    query a drops '[.drops[] | select(.verdict == "policy" and .pod == "demo/a-web").packets]
         | add // 0'
 }
 

@@ -48,7 +48,7 @@ pub(super) struct InstallArgs {
     #[arg(long)]
     plugin: Option<PathBuf>,
     #[command(flatten)]
-    ask: AgentClient,
+    agent: AgentClient,
 }
 
 /// The output of `viaduct install-cni --json`.
@@ -66,13 +66,13 @@ impl InstallArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let paths = CniInstaller::from(self.places);
         let configuration = paths.conflist_path()?;
-        let status: Status = self.ask.query(&Request::Status)?;
+        let status: Status = self.agent.query(&Request::Status)?;
         if !status.ready {
             let problem = status.problems.first();
             let why = problem.map_or("see viaduct status", |it| it.text.as_str());
             bail!("cannot install the CNI plugin: the agent is not ready: {why}");
         }
-        let (node, directory) = self.ask.node_and_directory();
+        let (node, directory) = self.agent.node_and_directory();
         let options = CniPluginOptions {
             node,
             directory,
@@ -82,7 +82,7 @@ impl InstallArgs {
             configuration: configuration.to_string_lossy().into_owned(),
             text: paths.install(self.plugin.as_deref(), options)?,
         };
-        client::print(&report, &self.ask, |_| format!("{}\n", report.text))
+        client::print(&report, &self.agent, |_| format!("{}\n", report.text))
     }
 }
 

@@ -61,7 +61,7 @@ pub(super) struct ExplainArgs {
     #[arg(long)]
     pub(super) hex: bool,
     #[command(flatten)]
-    pub(super) ask: AgentClient,
+    pub(super) agent: AgentClient,
 }
 
 impl ExplainArgs {
@@ -100,7 +100,7 @@ impl ExplainArgs {
                 method: self.method,
                 headers: headers.collect::<anyhow::Result<_>>()?,
             });
-            let proxy = self.ask.in_subdirectory(SOCKET_DIRECTORY);
+            let proxy = self.agent.in_subdirectory(SOCKET_DIRECTORY);
             return client::show(&request, &proxy, output::explained_url_text);
         }
         let request = match (&self.frame, &self.port) {
@@ -118,7 +118,7 @@ impl ExplainArgs {
                 size: self.size,
             },
         };
-        client::show(&Request::Explain(request), &self.ask, |it| {
+        client::show(&Request::Explain(request), &self.agent, |it| {
             output::explain_text(it, self.hex)
         })
     }

@@ -58,7 +58,7 @@ pub(super) struct FlowsArgs {
     #[command(flatten)]
     filter: FilterArgs,
     #[command(flatten)]
-    ask: AgentClient,
+    agent: AgentClient,
 }
 
 impl FlowsArgs {
@@ -68,13 +68,13 @@ impl FlowsArgs {
             after: 0,
         };
         if !self.follow {
-            return client::show(&Request::Flows(query), &self.ask, output::flows_text);
+            return client::show(&Request::Flows(query), &self.agent, output::flows_text);
         }
         loop {
-            let raw = self.ask.exchange(&Request::Flows(query.clone()))?;
+            let raw = self.agent.exchange(&Request::Flows(query.clone()))?;
             let reply = Flows::deserialize(&raw).context(INVALID_REPLY)?;
-            let lines: String = if self.ask.json() {
-                let raw = self.ask.format.to_json(&raw);
+            let lines: String = if self.agent.json() {
+                let raw = self.agent.format.to_json(&raw);
                 let RawFlows { flows } = RawFlows::deserialize(&raw).context(INVALID_REPLY)?;
                 flows.iter().map(|it| it.to_string() + "\n").collect()
             } else {
@@ -114,17 +114,17 @@ pub(super) struct TraceArgs {
     #[command(flatten)]
     wanted: PacketSelectionArgs,
     #[command(flatten)]
-    ask: AgentClient,
+    agent: AgentClient,
 }
 
 impl TraceArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let json = self.ask.json();
-        self.wanted.watch(&self.ask, (0, false), |sample, raw| {
+        let json = self.agent.json();
+        self.wanted.watch(&self.agent, (0, false), |sample, raw| {
             stream_stdout(&match sample {
                 _ if json => {
                     let raw: Value = serde_json::from_str(raw).context(INVALID_REPLY)?;
-                    format!("{}\n", self.ask.format.to_json(&raw))
+                    format!("{}\n", self.agent.format.to_json(&raw))
                 }
                 Sample::Lost(lost) => {
                     format!("{lost} packets omitted: the trace could not keep up\n")
@@ -158,7 +158,7 @@ pub(super) struct CaptureArgs {
     #[arg(long, value_name = "N")]
     rotate_files: Option<NonZero<u16>>,
     #[command(flatten)]
-    ask: AgentClient,
+    agent: AgentClient,
 }
 
 impl CaptureArgs {
@@ -172,15 +172,15 @@ impl CaptureArgs {
             files: self.rotate_files.map(|it| it.get().into()),
         };
         // Check for an agent first, so that an existing file is not truncated for nothing.
-        self.ask.ensure_running()?;
+        self.agent.ensure_running()?;
         let mut capture = PcapngWriter::create(self.file, rotation)?;
         let outer = self.outer && !self.inner;
-        let (mut summary, ended) = self.wanted.capture(&self.ask, outer, |packet| {
+        let (mut summary, ended) = self.wanted.capture(&self.agent, outer, |packet| {
             capture.write_packet(packet).map(|()| true)
         });
         let files = capture.files.iter().map(|it| it.display().to_string());
         summary.files = files.collect();
-        client::print(&summary, &self.ask, |it: &CaptureSummary| {
+        client::print(&summary, &self.agent, |it: &CaptureSummary| {
             let files = it.files.join(", ");
             format!("{} packets, {} lost: {files}\n", it.packets, it.lost)
         })?;
@@ -194,17 +194,17 @@ impl CaptureArgs {
             let text = "-w - writes binary data; redirect it, or pipe it to `tshark -r -`";
             return Err(UsageError(text.to_owned()).into());
         }
-        self.ask.ensure_running()?;
+        self.agent.ensure_running()?;
         let mut is_open = stream_stdout_bytes(&file_header())?;
         if !is_open {
             return Ok(());
         }
         let outer = self.outer && !self.inner;
-        let (summary, ended) = self.wanted.capture(&self.ask, outer, |packet| {
+        let (summary, ended) = self.wanted.capture(&self.agent, outer, |packet| {
             is_open = stream_stdout_bytes(&packet.block())?;
             Ok(is_open)
         });
-        if is_open && self.ask.json() {
+        if is_open && self.agent.json() {
             write_stderr(&to_json(&summary).to_string());
         } else if is_open {
             write_stderr(&format!(

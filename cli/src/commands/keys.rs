@@ -23,33 +23,33 @@ pub(super) enum KeyCommand {
         /// File with the key as 64 hexadecimal digits, or - for standard input
         file: PathBuf,
         #[command(flatten)]
-        ask: client::AgentClient,
+        agent: client::AgentClient,
     },
     /// Encrypt with this key
     Use {
         /// Key ID, as printed by `viaduct key list`
         id: String,
         #[command(flatten)]
-        ask: client::AgentClient,
+        agent: client::AgentClient,
     },
     /// Stop accepting a key
     Remove {
         /// Key ID, as printed by `viaduct key list`
         id: String,
         #[command(flatten)]
-        ask: client::AgentClient,
+        agent: client::AgentClient,
     },
 }
 
 impl KeyCommand {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let (request, ask) = match self {
+        let (request, agent) = match self {
             Self::New => {
                 let key = viaduct_gossip::random::<32>()?;
                 return write_stdout(&format!("{}\n", viaduct_gossip::encode_hex(&key)));
             }
-            Self::List(ask) => (KeyRequest::List, ask),
-            Self::Add { file, ask } => {
+            Self::List(agent) => (KeyRequest::List, agent),
+            Self::Add { file, agent } => {
                 let doing = || format!("cannot read the key from {}", file.display());
                 let text = if file.as_os_str() == "-" {
                     std::io::read_to_string(std::io::stdin())
@@ -57,11 +57,11 @@ impl KeyCommand {
                     std::fs::read_to_string(&file)
                 };
                 let text = text.with_context(doing)?;
-                (KeyRequest::Add(text.trim().to_owned()), ask)
+                (KeyRequest::Add(text.trim().to_owned()), agent)
             }
-            Self::Use { id, ask } => (KeyRequest::Use(id), ask),
-            Self::Remove { id, ask } => (KeyRequest::Remove(id), ask),
+            Self::Use { id, agent } => (KeyRequest::Use(id), agent),
+            Self::Remove { id, agent } => (KeyRequest::Remove(id), agent),
         };
-        client::show(&Request::Key(request), &ask, output::keys_text)
+        client::show(&Request::Key(request), &agent, output::keys_text)
     }
 }

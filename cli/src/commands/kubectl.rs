@@ -87,7 +87,7 @@ enum ClusterCommand {
         #[arg(long, hide = true)]
         follow: bool,
         #[command(flatten)]
-        ask: AgentClient,
+        agent: AgentClient,
     },
     /// Draw the connections between all workloads, as a live page or a file
     Map(MapArgs),
@@ -106,7 +106,7 @@ enum ClusterCommand {
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
         nodes: Option<u16>,
         #[command(flatten)]
-        ask: AgentClient,
+        agent: AgentClient,
     },
 }
 
@@ -139,22 +139,22 @@ impl KubectlArgs {
 impl ClusterAccessArgs {
     async fn run(&self, command: ClusterCommand) -> anyhow::Result<ExitCode> {
         match command {
-            ClusterCommand::Status(ask) => {
-                self.run_on_all_nodes(&ask, &STATUS, &[], output::cluster_status_text)
+            ClusterCommand::Status(agent) => {
+                self.run_on_all_nodes(&agent, &STATUS, &[], output::cluster_status_text)
                     .await
             }
-            ClusterCommand::Peers(ask) => {
-                self.run_on_all_nodes(&ask, &PEERS, &[], output::cluster_peers_text)
+            ClusterCommand::Peers(agent) => {
+                self.run_on_all_nodes(&agent, &PEERS, &[], output::cluster_peers_text)
                     .await
             }
-            ClusterCommand::Drops(ask) => {
-                self.run_on_all_nodes(&ask, &DROPS, &[], output::cluster_drops_text)
+            ClusterCommand::Drops(agent) => {
+                self.run_on_all_nodes(&agent, &DROPS, &[], output::cluster_drops_text)
                     .await
             }
             ClusterCommand::Flows {
                 filter,
                 follow,
-                ask,
+                agent,
             } => {
                 ensure!(
                     !follow,
@@ -164,33 +164,33 @@ impl ClusterAccessArgs {
                 );
                 let words = filter.to_args();
                 let words: Vec<_> = words.iter().map(String::as_str).collect();
-                self.run_on_all_nodes(&ask, &FLOWS, &words, output::cluster_flows_text)
+                self.run_on_all_nodes(&agent, &FLOWS, &words, output::cluster_flows_text)
                     .await
             }
-            ClusterCommand::Doctor(DoctorArgs { nodes, ask }) => {
+            ClusterCommand::Doctor(DoctorArgs { nodes, agent }) => {
                 let words = ["--nodes", &nodes.to_string()];
-                self.run_on_all_nodes(&ask, &DOCTOR, &words, output::cluster_doctor_text)
+                self.run_on_all_nodes(&agent, &DOCTOR, &words, output::cluster_doctor_text)
                     .await
             }
             ClusterCommand::Explain(args) => {
                 let (from, words) = args.to_remote_args()?;
                 let work = async {
-                    let agents = self.find_agents(&args.ask).await?;
+                    let agents = self.find_agents(&args.agent).await?;
                     agents.explain(&from, &words).await
                 };
                 let reply = unless_interrupted(work).await?;
-                client::print(&reply, &args.ask, |it| {
+                client::print(&reply, &args.agent, |it| {
                     output::explain_both_text(it, args.hex)
                 })?;
                 Ok(ExitCode::SUCCESS)
             }
             ClusterCommand::Policy(ClusterPolicy::Why(args)) => {
                 let work = async {
-                    let agents = self.find_agents(&args.ask).await?;
+                    let agents = self.find_agents(&args.agent).await?;
                     agents.policy_why(&args.from, &args.to, &args.port).await
                 };
                 let reply = unless_interrupted(work).await?;
-                client::print(&reply, &args.ask, |it| output::policy_why_text(it))?;
+                client::print(&reply, &args.agent, |it| output::policy_why_text(it))?;
                 Ok(ExitCode::SUCCESS)
             }
             ClusterCommand::Policy(ClusterPolicy::Generate(args)) => {
@@ -199,7 +199,7 @@ impl ClusterAccessArgs {
                     .await
             }
             ClusterCommand::Map(args) => self.map(&args).await,
-            ClusterCommand::Connectivity { nodes, ask } => self.connectivity(&ask, nodes).await,
+            ClusterCommand::Connectivity { nodes, agent } => self.connectivity(&agent, nodes).await,
         }
     }
 

@@ -95,7 +95,7 @@ enum Command {
         #[arg(long)]
         alive: bool,
         #[command(flatten)]
-        ask: AgentClient,
+        agent: AgentClient,
     },
     /// Probe other nodes through the tunnel with full-size packets, and diagnose this host
     ///
@@ -118,7 +118,7 @@ enum Command {
         #[arg(long)]
         output: Option<PathBuf>,
         #[command(flatten)]
-        ask: AgentClient,
+        agent: AgentClient,
     },
     /// Show live packet and bit rates per pod, worker load and drops
     Top(TopArgs),
@@ -131,14 +131,14 @@ enum Command {
         /// rejected
         prefix: Option<String>,
         #[command(flatten)]
-        ask: AgentClient,
+        agent: AgentClient,
     },
     /// List Services with their addresses and backends
     Services {
         /// Show only this Service: NAMESPACE/NAME or NAME
         name: Option<String>,
         #[command(flatten)]
-        ask: AgentClient,
+        agent: AgentClient,
     },
     /// Run or inspect the HTTP proxy for Ingress and Gateway API objects
     #[command(subcommand)]
@@ -155,7 +155,7 @@ enum Command {
         /// Length of the period
         seconds: u64,
         #[command(flatten)]
-        ask: AgentClient,
+        agent: AgentClient,
     },
     /// Print packets live, each with its verdict
     Trace(TraceArgs),
@@ -173,7 +173,7 @@ enum Command {
         /// Name of the dead node
         peer: String,
         #[command(flatten)]
-        ask: AgentClient,
+        agent: AgentClient,
     },
     /// Announce that this node is leaving permanently, so that peers drop its routes
     Leave(AgentClient),
@@ -233,7 +233,7 @@ struct DoctorArgs {
     #[arg(long, default_value_t = 100)]
     nodes: u16,
     #[command(flatten)]
-    ask: AgentClient,
+    agent: AgentClient,
 }
 
 #[derive(clap::Args)]
@@ -245,7 +245,7 @@ struct WhyArgs {
     /// Destination port (such as 80 or 53/udp), or `icmp`
     port: String,
     #[command(flatten)]
-    ask: AgentClient,
+    agent: AgentClient,
 }
 
 #[derive(Subcommand)]
@@ -260,7 +260,7 @@ enum PolicyCommand {
         #[arg(long)]
         against_traffic: bool,
         #[command(flatten)]
-        ask: AgentClient,
+        agent: AgentClient,
     },
 }
 
@@ -331,13 +331,14 @@ impl Command {
                 log,
                 install_cni,
             } => return run(config, log, install_cni),
-            Self::Status { alive, ask } => return status(&ask, alive),
+            Self::Status { alive, agent } => return status(&agent, alive),
             Self::Doctor { config, args } => return doctor(config, &args),
             Self::Kubectl(args) => return args.run(),
             Self::Map(args) => return args.run_on_node(),
-            Self::History { seconds, ask } => {
-                write_stdout(&format!("{}\n", ask.exchange(&Request::History(seconds))?))
-            }
+            Self::History { seconds, agent } => write_stdout(&format!(
+                "{}\n",
+                agent.exchange(&Request::History(seconds))?
+            )),
             Self::Probe(command) => return command.run(),
             Self::Check(args) => args.run(),
             Self::Key(command) => command.run(),
@@ -353,14 +354,14 @@ impl Command {
             Self::Cleanup(args) => args.run(),
             Self::Completions { shell } => manual::completions(shell),
             Self::Manual { folder } => manual::pages(&folder),
-            Self::Bugreport { output, ask } => write_bugreport(output, &ask),
+            Self::Bugreport { output, agent } => write_bugreport(output, &agent),
             Self::Top(args) => args.run(),
-            Self::Ports(ask) => client::show(&Request::Ports, &ask, output::ports_text),
-            Self::Routes { prefix, ask } => {
-                client::show(&Request::Routes(prefix), &ask, output::routes_text)
+            Self::Ports(agent) => client::show(&Request::Ports, &agent, output::ports_text),
+            Self::Routes { prefix, agent } => {
+                client::show(&Request::Routes(prefix), &agent, output::routes_text)
             }
-            Self::Services { name, ask } => {
-                client::show(&Request::Services(name), &ask, output::services_text)
+            Self::Services { name, agent } => {
+                client::show(&Request::Services(name), &agent, output::services_text)
             }
             Self::Ingress(command) => command.run(),
             Self::Explain(args) => args.run(),
@@ -368,10 +369,10 @@ impl Command {
             Self::Trace(args) => args.run(),
             Self::Capture(args) => args.run(),
             Self::Policy(command) => command.run(),
-            Self::Drops(ask) => client::show(&Request::Drops, &ask, output::drops_text),
-            Self::Peers(ask) => client::show(&Request::Peers, &ask, output::peers_text),
-            Self::Forget { peer, ask } => client::show(&Request::Forget(peer), &ask, done_text),
-            Self::Leave(ask) => client::show(&Request::Leave, &ask, done_text),
+            Self::Drops(agent) => client::show(&Request::Drops, &agent, output::drops_text),
+            Self::Peers(agent) => client::show(&Request::Peers, &agent, output::peers_text),
+            Self::Forget { peer, agent } => client::show(&Request::Forget(peer), &agent, done_text),
+            Self::Leave(agent) => client::show(&Request::Leave, &agent, done_text),
         }?;
         Ok(ExitCode::SUCCESS)
     }
@@ -383,20 +384,20 @@ impl PolicyCommand {
             Self::Why(args) => {
                 let request =
                     Request::PolicyWhy(format!("{} {} {}", args.from, args.to, args.port));
-                client::show(&request, &args.ask, output::policy_why_text)
+                client::show(&request, &args.agent, output::policy_why_text)
             }
             Self::Check {
                 file,
                 against_traffic,
-                ask,
+                agent,
             } => {
                 let policies = policy_file::read(&file)?;
                 if against_traffic {
                     let request = Request::TrafficCheck(policies);
-                    client::show(&request, &ask, output::traffic_check_text)
+                    client::show(&request, &agent, output::traffic_check_text)
                 } else {
                     let request = Request::PolicyCheck(policies);
-                    client::show(&request, &ask, output::policy_check_text)
+                    client::show(&request, &agent, output::policy_check_text)
                 }
             }
         }
@@ -479,10 +480,10 @@ fn doctor_config(file: &Path, agent: &AgentClient) -> anyhow::Result<Config> {
 
 /// Runs `viaduct doctor`. With or without `--json`, the exit code is 1 if a problem is found.
 fn doctor(config: Option<PathBuf>, args: &DoctorArgs) -> anyhow::Result<ExitCode> {
-    let DoctorArgs { nodes, ask } = args;
+    let DoctorArgs { nodes, agent } = args;
     let report = match config {
         Some(file) => {
-            let config = doctor_config(&file, ask)?;
+            let config = doctor_config(&file, agent)?;
             let (mut findings, _) = check_host(&config)?;
             let mut notes = Vec::new();
             match viaduct_daemon::cleanup::find(&config)? {
@@ -492,9 +493,9 @@ fn doctor(config: Option<PathBuf>, args: &DoctorArgs) -> anyhow::Result<ExitCode
             }
             doctor::diagnose_offline(&config, &findings, notes, (*nodes).into())
         }
-        None => ask.query(&Request::Doctor((*nodes).into()))?,
+        None => agent.query(&Request::Doctor((*nodes).into()))?,
     };
-    client::print(&report, ask, output::doctor_text)?;
+    client::print(&report, agent, output::doctor_text)?;
     Ok(exit_code(report.healthy))
 }
 
@@ -515,7 +516,7 @@ mod tests {
             let Command::Doctor { args, .. } = cli.command else {
                 panic!("{line}");
             };
-            doctor_config(file.path(), &args.ask).map(|it| it.runtime.directory)
+            doctor_config(file.path(), &args.agent).map(|it| it.runtime.directory)
         };
         for (flags, expected) in [
             ("", "/own"),

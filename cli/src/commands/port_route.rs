@@ -15,14 +15,14 @@ pub(super) enum PortCommand {
         #[command(flatten)]
         pod: PodArgs,
         #[command(flatten)]
-        ask: client::AgentClient,
+        agent: client::AgentClient,
     },
     /// Remove a pod that was added at run time
     Del {
         /// Pod name
         name: String,
         #[command(flatten)]
-        ask: client::AgentClient,
+        agent: client::AgentClient,
     },
 }
 
@@ -81,7 +81,7 @@ fn label(text: &str) -> Result<(String, String), String> {
 impl PortCommand {
     pub(super) fn run(self) -> anyhow::Result<()> {
         match self {
-            Self::Add { pod, ask } => {
+            Self::Add { pod, agent } => {
                 let mut entry = json!(pod);
                 if !pod.labels.is_empty() {
                     entry["labels"] = pod.labels.into_iter().collect();
@@ -90,10 +90,10 @@ impl PortCommand {
                 if let Some(keys) = entry.as_object_mut() {
                     keys.retain(|_, value| !value.is_null());
                 }
-                client::apply_change(Change::Add(EntryKind::Port, entry), &ask)
+                client::apply_change(Change::Add(EntryKind::Port, entry), &agent)
             }
-            Self::Del { name, ask } => {
-                client::apply_change(Change::Remove(EntryKind::Port, name), &ask)
+            Self::Del { name, agent } => {
+                client::apply_change(Change::Remove(EntryKind::Port, name), &agent)
             }
         }
     }
@@ -121,14 +121,14 @@ pub(super) enum RouteCommand {
         #[arg(long)]
         network: Option<String>,
         #[command(flatten)]
-        ask: client::AgentClient,
+        agent: client::AgentClient,
     },
     /// Remove a route that was added with `route add`, or recovered from the kernel
     Del {
         /// Prefix of the route
         prefix: String,
         #[command(flatten)]
-        ask: client::AgentClient,
+        agent: client::AgentClient,
     },
 }
 
@@ -142,16 +142,16 @@ impl RouteCommand {
                 peer,
                 addresses,
                 network,
-                ask,
+                agent,
             } => {
                 let entry = json!({
                     "prefixes": [prefix], "vtep": vtep, "vtep_mac": vtep_mac, "node": peer, "addresses": addresses,
                     "network": network,
                 });
-                client::apply_change(Change::Add(EntryKind::Route, entry), &ask)
+                client::apply_change(Change::Add(EntryKind::Route, entry), &agent)
             }
-            Self::Del { prefix, ask } => {
-                client::apply_change(Change::Remove(EntryKind::Route, prefix), &ask)
+            Self::Del { prefix, agent } => {
+                client::apply_change(Change::Remove(EntryKind::Route, prefix), &agent)
             }
         }
     }
