@@ -346,7 +346,7 @@ fn beside_kube_proxy_status_reports_snat_but_no_oversized_service() {
 }
 
 #[test]
-fn a_deny_rule_over_the_budget_still_denies_external_endpoints() {
+fn a_deny_rule_over_the_budget_denies_external_endpoints_but_not_the_world() {
     let cluster = start();
     await_pings(&cluster, "far4 far6 world4 world6");
     // Each reference counts as 25 peers for each ICMP type.
@@ -366,6 +366,11 @@ fn a_deny_rule_over_the_budget_still_denies_external_endpoints() {
             .contains("namespace default exceed")
     });
     await_pings(&cluster, "far4 far6 world6");
+    cluster.outside.ip(&["address add 192.0.2.51/32 dev lo"]);
+    let db = &cluster.pods[0].namespace;
+    wait_for("another external address", || {
+        db.ping_with(&["-W", "1"], "192.0.2.51", 1, 56) == 1
+    });
 }
 
 /// Connects to `db` from both nodes, and from outside through the other node's NodePort.

@@ -1,6 +1,7 @@
 //! Tests the meaning of Cilium's policies and of domain names, from manifests to verdicts.
 
 use std::fs;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use viaduct_ir::{DnsAccess, Protocol};
@@ -15,7 +16,9 @@ const OBJECTS: &str = "
 apiVersion: v1
 kind: PodList
 items:
-- {metadata: {name: db, namespace: shop}, status: {podIP: 10.0.1.2}}
+- metadata: {name: db, namespace: shop}
+  spec: {containers: [{ports: [{name: http, containerPort: 80}]}]}
+  status: {podIP: 10.0.1.2}
 - {metadata: {name: web, namespace: shop}, status: {podIP: 10.0.1.3}}
 - {metadata: {name: dns, namespace: kube-system, labels: {k8s-app: kube-dns, a: b, c: d}}, status: {podIP: 10.0.1.4}}
 - {metadata: {name: proxy, namespace: viaduct, labels: {app: proxy}}, status: {podIP: 10.0.1.5}}
@@ -405,7 +408,7 @@ fn another_namespace_cannot_get_a_policy_refused() {
         ("spec: {@, egress: %}", "dns"),
         (
             "! spec: {@, egress: [{toEntities: [cluster, world]}], egressDeny: %}",
-            "web host remote",
+            "web host remote world",
         ),
     ] {
         let mut cluster = with_big_service(&policy(&spec.replace('%', all)), "viaduct", 99_975);
@@ -449,6 +452,25 @@ endpoints: [{addresses: [10.0.1.2], targetRef: {kind: Pod, name: db, namespace: 
     for (from, to, count) in [
         ("", "", 1),
         ("ingressDeny", "ingress", 0),
+        ("32]", "32], toPorts: [{ports: [{port: '80'}]}]", 1),
+        (
+            "32]",
+            "32], toPorts: [{ports: [{port: '79'}, {port: '81'}]}]",
+            0,
+        ),
+        (
+            "32]",
+            "32], toPorts: [{ports: [{port: '1', endPort: 99}]}]",
+            1,
+        ),
+        (
+            "32]",
+            "32], toPorts: [{ports: [{port: '80', protocol: UDP}]}]",
+            0,
+        ),
+        ("32]", "32], toPorts: [{ports: [{port: http}]}]", 1),
+        ("32]", "32], toPorts: [{ports: [{port: admin}]}]", 0),
+        ("32]", "32], icmps: [{fields: [{type: 8}]}]", 0),
         ("192.0.2.7/32", "0.0.0.0/0", 0),
         ("Selector: {}", "Selector: {matchLabels: {a: b}}", 0),
         ("one, namespace: shop", "one, namespace: bank", 0),
@@ -457,5 +479,79 @@ endpoints: [{addresses: [10.0.1.2], targetRef: {kind: Pod, name: db, namespace: 
     ] {
         let problems = cluster(&text.replacen(from, to, 1)).snat_problems();
         assert_eq!(problems.len(), count, "{to}");
+    }
+}
+
+#[test]
+fn deny_rules_over_the_budget_share_one_set_that_tracks_the_endpoints() {
+    let services = ["{k8sService: {serviceName: big}}"; 100].join(", ");
+    let rule = format!("{{toServices: [{services}]}}");
+    let spec =
+        format!("spec: {{@, egress: [{{toEntities: [all]}}], egressDeny: [{rule}, {rule}]}}");
+    let (mut admission, mut compiler) = (Admission::default(), PolicyCompiler::default());
+    for (count, sets) in [(600, 1), (601, 1), (599, 1), (5, 0)] {
+        let mut cluster = with_big_service(&policy(&spec), "bank", count);
+        admission.apply(&mut cluster);
+        assert!(!reaches(&cluster, (count - 1).to_be_bytes(), 80));
+        assert!(reaches(&cluster, count.to_be_bytes(), 80));
+        let rules = compiler.update(&cluster, "a");
+        assert_eq!(*rules, policies(&cluster, "a"));
+        assert_eq!(
+            rules.sets.values().filter(|it| it.len() > 500).count(),
+            sets
+        );
+    }
+}
+
+#[test]
+fn gateway_addresses_follow_other_nodes_settings_and_pods() {
+    let objects = r#"---
+apiVersion: v1
+kind: Node
+metadata:
+  name: c
+  annotations:
+    viaduct/vtep: '{"addresses":["192.0.2.3"],"vni":1,"mac":"02:00:00:00:00:03","snat_to_gateway":%}'
+spec: {podCIDRs: [10.0.3.0/24]}
+status: {addresses: [{type: InternalIP, address: 192.0.2.3}]}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: odd}, spec: {nodeName: c}, status: {podIP: 10.0.3.@}}
+"#;
+    let ip_block = |block| {
+        format!(
+            "---\napiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\n\
+             metadata: {{name: one, namespace: shop}}\n\
+             spec: {{ingress: [{{from: [{{ipBlock: {{cidr: {block}}}}}]}}]}}\n"
+        )
+    };
+    let deny =
+        "spec: {@, ingress: [{fromEntities: [all]}], ingressDeny: [{fromEntities: [world]}]}";
+    // The setting on node c, and the last byte of its pod's address.
+    let states = [("false", "9"), ("true", "9"), ("true", "1")];
+    for (rules, expected) in [
+        (ip_block("192.0.2.3/32"), [false, true, false]),
+        (
+            ip_block("10.0.0.0/8, except: [10.0.3.0/32]"),
+            [true, false, true],
+        ),
+        (
+            policy("spec: {@, ingress: [{fromEntities: [world]}]}"),
+            [true, true, false],
+        ),
+        (policy(deny), [false; 3]),
+    ] {
+        let mut compiler = PolicyCompiler::default();
+        for state in [0, 1, 2, 1, 0, 2] {
+            let (setting, pod) = states[state];
+            let cluster = cluster(&(objects.replace('%', setting).replace('@', pod) + &rules));
+            let all = compiler.update(&cluster, "a");
+            assert_eq!(*all, policies(&cluster, "a"));
+            let ingress = all.isolated[&IpAddr::from(DB)]
+                .ingress
+                .as_ref()
+                .expect("isolated");
+            let accepts = ingress.accepts(&all.sets, [10, 0, 3, 1].into(), Protocol::Tcp, 80);
+            assert_eq!(accepts, expected[state], "{state} {rules}");
+        }
     }
 }

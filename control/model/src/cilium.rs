@@ -1,6 +1,7 @@
 //! CiliumNetworkPolicy, CiliumClusterwideNetworkPolicy and CiliumCIDRGroup, in terms of the peers
 //! and ports of NetworkPolicy.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -116,6 +117,8 @@ pub enum CiliumPeer {
     Host,
     /// The other nodes that match a selector.
     RemoteNodes(Selector),
+    /// The addresses in the EndpointSlices of these namespaces, except those of pods and nodes.
+    ExternalEndpoints(Arc<BTreeSet<String>>),
 }
 
 /// Objects that a rule takes peers from.
@@ -232,7 +235,7 @@ impl CiliumObjects {
                     "toServices",
                     format!("the Services of namespace {it} exceed a size limit"),
                     "they match nothing, except that deny rules deny all pods of that namespace, \
-                     and the world for a Service without a selector",
+                     and the external endpoints of all such namespaces if a Service has no selector",
                     "select fewer Services; docs/limits.md lists the limits",
                 )
             }));

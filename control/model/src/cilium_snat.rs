@@ -1,16 +1,45 @@
 //! Finds the Cilium policies that deny external clients only because SNAT hides their addresses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use viaduct_ir::Protocol;
 
 use crate::cilium::CiliumRule;
 use crate::cluster::Cluster;
+use crate::network_policy::PortMatch;
 use crate::object::ObjectName;
 use crate::pod::Pod;
 use crate::problem::Problem;
 use crate::selector::{NAMESPACE_NAME_LABEL, Selector};
 
-/// A Service that SNATs external clients, and one of its pods.
-type Backend<'a> = (&'a ObjectName, &'a Pod);
+/// A pod behind Services that SNAT external clients.
+struct Backend<'a> {
+    namespace: &'a str,
+    pod: &'a Pod,
+    /// A Service for each target port.
+    services: BTreeMap<(Protocol, u16), &'a ObjectName>,
+}
+
+impl<'a> Backend<'a> {
+    /// Returns a Service with a target port that `rule` matches.
+    fn service_for(&self, rule: &CiliumRule) -> Option<&'a ObjectName> {
+        let Some(ports) = &rule.ports else {
+            return self.services.values().next().copied();
+        };
+        ports.iter().find_map(|port| {
+            let (first, last) = match &port.which {
+                PortMatch::Numbers(first, last) => (*first, *last),
+                PortMatch::Named(name) => {
+                    let mut all = self.pod.ports.iter();
+                    let named = all.find(|it| it.name == *name && it.protocol == port.protocol)?;
+                    (named.port, named.port)
+                }
+            };
+            let (found, service) = self.services.range((port.protocol, first)..).next()?;
+            (*found <= (port.protocol, last)).then_some(*service)
+        })
+    }
+}
 
 impl Cluster {
     /// Returns a problem for each policy that denies some external clients of a pod that a Service
@@ -18,21 +47,22 @@ impl Cluster {
     pub fn snat_problems(&self) -> Vec<Problem> {
         let mut backends = None;
         let problems = self.cilium.policies().filter_map(|(name, policy)| {
-            let mut specs = policy
-                .specs
-                .iter()
-                .filter(|it| it.ingress.deny.iter().any(CiliumRule::needs_client_ip));
-            let service = specs.find_map(|spec| {
+            let service = policy.specs.iter().find_map(|spec| {
+                let rules = spec.ingress.deny.iter();
+                let rules: Vec<_> = rules.filter(|it| it.needs_client_ip()).collect();
+                if rules.is_empty() {
+                    return None;
+                }
                 let all: &Vec<_> = backends.get_or_insert_with(|| self.snat_backends());
-                let first = all.partition_point(|it| it.0.namespace < name.namespace);
-                let mut near = all[first..]
+                let first = all.partition_point(|it| *it.namespace < *name.namespace);
+                let near = all[first..]
                     .iter()
-                    .take_while(|it| name.namespace.is_empty() || it.0.namespace == name.namespace);
-                let found = near.find(|(service, pod)| {
-                    pod.matches(&spec.pods)
-                        && self.selects_namespace(&spec.namespaces, &service.namespace)
+                    .take_while(|it| name.namespace.is_empty() || *it.namespace == *name.namespace);
+                let mut selected = near.filter(|it| {
+                    it.pod.matches(&spec.pods)
+                        && self.selects_namespace(&spec.namespaces, it.namespace)
                 });
-                found.map(|it| it.0)
+                selected.find_map(|it| rules.iter().find_map(|rule| it.service_for(rule)))
             })?;
             Some(Problem::new(
                 policy.reference(name),
@@ -58,7 +88,7 @@ impl Cluster {
         selector.selects_by(label, false)
     }
 
-    /// Returns the backends that selectors can tell apart, sorted by namespace.
+    /// Returns the backends that rules can tell apart, sorted by namespace.
     fn snat_backends(&self) -> Vec<Backend<'_>> {
         let mut all = BTreeMap::new();
         for (name, slice) in &self.slices {
@@ -79,9 +109,18 @@ impl Cluster {
                 .endpoints
                 .iter()
                 .filter_map(|it| self.pods.get(&named(it.pod.as_ref()?)));
+            let (namespace, mut seen) = (&*name.namespace, BTreeSet::new());
             for pod in pods.filter(|it| !it.host_network) {
-                let key = (&name.namespace, &pod.labels, &pod.service_account);
-                all.entry(key).or_insert((service, &**pod));
+                let key = (namespace, &pod.labels, &pod.service_account, &pod.ports);
+                if seen.insert(key) {
+                    let backend = all.entry(key).or_insert_with(|| Backend {
+                        namespace,
+                        pod,
+                        services: BTreeMap::new(),
+                    });
+                    let ports = slice.ports.iter().map(|it| (it.protocol, it.port));
+                    backend.services.extend(ports.map(|it| (it, service)));
+                }
             }
         }
         all.into_values().collect()

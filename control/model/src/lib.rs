@@ -63,7 +63,7 @@ pub use named_port::NamedPort;
 pub use namespace::Namespace;
 pub use network_policy::{NetworkPolicy, PolicyRule, PortMatch, RulePeer, RulePort};
 pub use node::Node;
-pub use object::{InvalidField, ObjectName, Objects};
+pub use object::{InvalidField, ObjectName, Objects, in_namespace};
 pub use pod::{HostPort, Pod, SOCKET_LB_ANNOTATION, SocketLbPreference};
 pub use pod_subset::PodSubset;
 pub use problem::{NotEnforced, ObjectRef, Problem};

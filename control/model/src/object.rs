@@ -13,7 +13,7 @@ use crate::intern;
 pub type Objects<K, V> = OrdMap<K, Arc<V>>;
 
 /// Iterates over the objects of one namespace.
-pub(crate) fn in_namespace<'a, V>(
+pub fn in_namespace<'a, V>(
     all: &'a Objects<ObjectName, V>,
     namespace: &str,
 ) -> impl Iterator<Item = (&'a ObjectName, &'a Arc<V>)> {

@@ -24,6 +24,9 @@ pub struct Vtep {
     /// The node's WireGuard public key in Base64, if the node encrypts. It is not validated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wireguard_key: Option<String>,
+    /// Whether the node SNATs external clients to its [`viaduct_ir::gateway_address`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub snat_to_gateway: bool,
 }
 
 /// The Node annotation in which Viaduct advertises a VTEP.
@@ -45,6 +48,8 @@ struct VtepAnnotation {
     mac6: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     wireguard_key: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    snat_to_gateway: bool,
 }
 
 /// The value of flannel's `backend-data` and `backend-v6-data`.
@@ -66,6 +71,7 @@ impl Vtep {
             mac: format_mac(self.mac),
             mac6: (self.mac6 != self.mac).then(|| format_mac(self.mac6)),
             wireguard_key: self.wireguard_key.clone(),
+            snat_to_gateway: self.snat_to_gateway,
         };
         serde_json::to_string(&written).expect("it has no maps with other keys than text")
     }
@@ -147,6 +153,7 @@ fn parse_viaduct_annotation(text: &str) -> Result<Vtep, String> {
         vni: written.vni,
         port: written.port,
         wireguard_key: written.wireguard_key,
+        snat_to_gateway: written.snat_to_gateway,
     })
 }
 
@@ -181,6 +188,7 @@ fn parse_flannel_annotations(annotations: &Annotations) -> Result<Option<Vtep>, 
         mac: first,
         mac6: v6.map_or(first, |(_, _, mac)| mac),
         wireguard_key: None,
+        snat_to_gateway: false,
     }))
 }
 
@@ -252,6 +260,7 @@ mod tests {
             mac: [2, 0, 0, 0, 0, 1],
             mac6: [2, 0, 0, 0, 0, 0xfe],
             wireguard_key: None,
+            snat_to_gateway: false,
         }
     }
 

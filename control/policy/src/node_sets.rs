@@ -22,7 +22,10 @@ pub(crate) enum NodeSet {
     /// gateway address is not its node's.
     Except(String, Selector, Direction),
     /// The gateway addresses of one family, which stand for SNATed external clients.
-    Gateways { ipv6: bool },
+    Gateways {
+        ipv6: bool,
+        except: BTreeSet<IpAddr>,
+    },
     /// Every address of every node.
     All,
 }
@@ -38,8 +41,9 @@ impl NodeSet {
         match self {
             Self::Listed(_) => nodes.flat_map(|it| it.1.ips().listed()).collect(),
             Self::Except(.., Direction::Ingress) => nodes.flat_map(|it| sources(it.1)).collect(),
-            Self::Gateways { ipv6 } => nodes
+            Self::Gateways { ipv6, except } => nodes
                 .filter_map(|it| gateway_address(&it.1.prefixes, *ipv6))
+                .filter(|it| !except.contains(it))
                 .collect(),
             _ => nodes.flat_map(|it| all_addresses(it.1)).collect(),
         }

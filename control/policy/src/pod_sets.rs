@@ -1,21 +1,22 @@
 //! Maintains the sets of pod and node addresses that policy rules refer to. When a pod changes,
 //! only that pod is checked against each set, so the other pods are not scanned.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use imbl::OrdSet;
 use ipnet::IpNet;
-use viaduct_ir::{PodSets, PolicyPeers, Protocol, RuleMatch, changes};
+use viaduct_ir::{PodSets, Protocol, changes};
 use viaduct_model::{
-    Cluster, DNS_SERVICE, Labels, NAMESPACE_NAME_LABEL, NamedPort, Namespace, Node, ObjectName,
-    Objects, Pod, RulePeer, Selector,
+    Cluster, DNS_SERVICE, EndpointSlice, Labels, NAMESPACE_NAME_LABEL, NamedPort, Namespace, Node,
+    ObjectName, Objects, Pod, RulePeer, Selector, in_namespace,
 };
 
 use crate::address_ranges::AddressRanges;
 use crate::dns_pods::DnsPods;
+use crate::gateways::Gateways;
 use crate::node_sets::{NodeChange, NodeSet, NodeSource, node_sources};
 
 /// Returns whether a pod has its own IPs, by which policies can identify it. A `hostNetwork` pod
@@ -56,11 +57,11 @@ impl ScopedPeers {
         labels: &BTreeMap<String, Labels>,
     ) -> Vec<IpAddr> {
         let is_selected = self.selectors.iter().any(|(namespaces, pods)| {
-            let in_namespace = match namespaces {
+            let is_there = match namespaces {
                 None => *namespace == self.policy_namespace,
                 Some(selector) => selects(selector, namespace, labels),
             };
-            in_namespace && pod.matches(pods)
+            is_there && pod.matches(pods)
         });
         let addresses = pod.addresses.iter().copied();
         addresses
@@ -174,6 +175,10 @@ pub(crate) struct PodIndex {
     /// The node selectors that policy rules refer to. Each selector is stored with a flag that is
     /// `true` if a rule still uses the selector.
     node_sets: BTreeMap<Arc<str>, (NodeSet, bool)>,
+    pub(crate) gateways: Gateways,
+    slices: Objects<ObjectName, EndpointSlice>,
+    /// The namespaces of each set of endpoints that rules refer to.
+    endpoint_sets: BTreeMap<Arc<str>, Arc<BTreeSet<String>>>,
 }
 
 impl PodIndex {
@@ -241,23 +246,6 @@ impl PodIndex {
         self.nodes.values().any(|it| !it.prefixes.is_empty())
     }
 
-    /// Widens each overlay address in the CIDRs of `rules` to cover the node's gateway address. An
-    /// `ipBlock` thus treats SNATed clients alike with and without Cilium's policies.
-    pub(crate) fn include_gateways(&self, rules: &mut [RuleMatch]) {
-        let overlay: LazyCell<BTreeSet<_>, _> = LazyCell::new(|| {
-            let prefixes = self.nodes.values().flat_map(|it| &it.prefixes);
-            prefixes.map(|it| IpNet::from(it.network())).collect()
-        });
-        for peers in rules.iter_mut().flat_map(|it| &mut it.peers) {
-            if let PolicyPeers::Block { prefix, except } = peers {
-                let cidrs = except.iter_mut().chain([prefix]);
-                for cidr in cidrs.filter(|it| overlay.contains(&**it)) {
-                    *cidr = cidr.supernet().unwrap_or(*cidr);
-                }
-            }
-        }
-    }
-
     /// Returns the member addresses of each set that policy rules refer to.
     pub(crate) const fn sets(&self) -> &PodSets {
         &self.members
@@ -273,10 +261,19 @@ impl PodIndex {
         let other_cidrs =
             std::mem::replace(&mut self.pod_cidrs, pod_cidrs(cluster)) != self.pod_cidrs;
         let nodes = std::mem::replace(&mut self.nodes, cluster.nodes.clone());
-        let mut other_senders = false;
-        if nodes != self.nodes {
+        let other_nodes = nodes != self.nodes;
+        let mut other_senders = (other_nodes || other_host) && self.gateways.update_nodes(cluster);
+        other_senders |= self.gateways.update_pods([&self.all, &cluster.pods]);
+        let slices = std::mem::replace(&mut self.slices, cluster.slices.clone());
+        for (key, namespaces) in &self.endpoint_sets {
+            if changes(&slices, &self.slices).any(|it| namespaces.contains(&*it.0.namespace)) {
+                let found = self.endpoints(namespaces);
+                self.members.insert(Arc::clone(key), found);
+            }
+        }
+        if other_nodes {
             let senders = node_sources(&self.nodes);
-            other_senders = senders != self.node_sources;
+            other_senders |= senders != self.node_sources;
             self.node_sources = senders;
             let change = NodeChange::new(&nodes, &self.nodes);
             for (key, (set, _)) in &self.node_sets {
@@ -293,6 +290,8 @@ impl PodIndex {
                 name_servers: cluster.name_servers.clone(),
                 dns_pods: take(&mut self.dns_pods),
                 host: take(&mut self.host),
+                gateways: take(&mut self.gateways),
+                slices: take(&mut self.slices),
                 pod_cidrs: take(&mut self.pod_cidrs),
                 namespaces,
                 labels,
@@ -408,6 +407,26 @@ impl PodIndex {
         key
     }
 
+    /// Returns the key of the set of all endpoints in `namespaces`, creating the set if needed.
+    pub(crate) fn endpoint_set_key(&mut self, namespaces: &Arc<BTreeSet<String>>) -> Arc<str> {
+        let key: Arc<str> = format!("endpoints {namespaces:?}").into();
+        if !self.members.contains_key(&key) {
+            let found = self.endpoints(namespaces);
+            self.members.insert(Arc::clone(&key), found);
+        }
+        self.endpoint_sets
+            .insert(Arc::clone(&key), Arc::clone(namespaces));
+        key
+    }
+
+    fn endpoints(&self, namespaces: &BTreeSet<String>) -> OrdSet<IpAddr> {
+        let slices = namespaces
+            .iter()
+            .flat_map(|it| in_namespace(&self.slices, it));
+        let endpoints = slices.flat_map(|it| &it.1.endpoints);
+        endpoints.map(|it| it.address).collect()
+    }
+
     /// Returns the key of the set of pods that match any of `peers`, creating the set if needed. If
     /// `port` is given, the set holds only the pods that have that named port.
     pub(crate) fn pod_set_key(
@@ -482,7 +501,11 @@ impl PodIndex {
         for (_, is_used) in self.node_sets.values_mut() {
             *is_used = false;
         }
+        let before = take(&mut self.endpoint_sets).into_keys();
         let compiled = compile(self);
+        for key in before.filter(|it| !self.endpoint_sets.contains_key(it)) {
+            self.members.remove(&key);
+        }
         self.named_ports.retain(|_, asked| asked.is_used);
         let found = &mut self.members;
         self.node_sets.retain(|key, (_, is_used)| {

@@ -285,6 +285,7 @@ pub(crate) fn vtep(
         mac: network.vtep_mac.0,
         mac6: network.vtep_mac6.0,
         wireguard_key,
+        snat_to_gateway: config.cilium_policies,
     })
 }
 
@@ -355,6 +356,19 @@ pub(crate) fn ignored_fields(cluster: &Cluster) -> impl Iterator<Item = Rejected
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_annotation_advertises_snat_only_with_ciliums_policies() {
+        for is_on in [false, true] {
+            let text = format!(
+                "node.name = 'a'\nunderlay.interface = 'eth0'\n[kubernetes]\npolicies = true\n\
+                 cilium_policies = {is_on}\n[[networks]]\nname = 'default'\nvni = 1\n"
+            );
+            let config = Config::parse(&text, "test").expect("valid");
+            let vtep = vtep(&config, &[[192, 0, 2, 1].into()], None).expect("a VTEP");
+            assert_eq!(vtep.to_annotation().contains("snat_to_gateway"), is_on);
+        }
+    }
 
     #[test]
     fn bootstrap_hint_needs_services_and_no_known_server() {

@@ -92,7 +92,7 @@ fn sizes(policy: &CiliumPolicy) -> [usize; 8] {
 fn sizes_of_rule(rule: &CiliumRule, is_egress: bool) -> [usize; 8] {
     let peers = rule.peers.iter().flatten().map(|peer| match peer {
         CiliumPeer::Standard(it) | CiliumPeer::External(it) => it.clone(),
-        CiliumPeer::Host => RulePeer::Nodes(Selector::default()),
+        CiliumPeer::Host | CiliumPeer::ExternalEndpoints(_) => RulePeer::Nodes(Selector::default()),
         CiliumPeer::RemoteNodes(it) => RulePeer::Nodes(it.clone()),
     });
     let peers: Vec<_> = peers.collect();

@@ -1,7 +1,8 @@
 //! Resolves the Services and CiliumCIDRGroups that Cilium's policies refer to.
 //!
 //! Peers are counted before they are copied. The Services of other namespaces have a budget of
-//! their own, so that their owners cannot get a policy refused.
+//! their own, so that their owners cannot get a policy refused. Beyond that budget, nothing is
+//! copied: all deny rules of a namespace share one set with the omitted namespaces' endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -70,7 +71,7 @@ impl<'a> Resolver<'a> {
             total += it.1;
             total > per_namespace
         });
-        let oversized = shares.into_iter().map(|it| it.0).collect();
+        let oversized = Arc::new(shares.into_iter().map(|it| it.0.to_owned()).collect());
         for (_, policy) in policies {
             let mut omitted = BTreeSet::new();
             for rules in policy.directions_mut() {
@@ -127,10 +128,10 @@ impl<'a> Resolver<'a> {
         &self,
         rule: &mut CiliumRule,
         denies: bool,
-        oversized: &BTreeSet<&str>,
+        oversized: &Arc<BTreeSet<String>>,
     ) -> BTreeSet<&'a str> {
         let (mut peers, mut omitted) = (Vec::new(), BTreeSet::new());
-        let mut lacks_cidrs = false;
+        let (mut lacks_cidrs, mut lacks_endpoints) = (false, false);
         for reference in &rule.references {
             match reference {
                 Reference::ApiServers => {
@@ -141,7 +142,7 @@ impl<'a> Resolver<'a> {
                         if oversized.contains(&*name.namespace) {
                             omitted.insert(&*name.namespace);
                             let slices = self.index.slices([&name.namespace, &name.name]);
-                            lacks_cidrs |= service.selector.is_empty() && !slices.is_empty();
+                            lacks_endpoints |= service.selector.is_empty() && !slices.is_empty();
                         } else {
                             peers.extend(self.backends(name, service));
                         }
@@ -163,6 +164,9 @@ impl<'a> Resolver<'a> {
         }
         if denies && lacks_cidrs {
             peers.extend(CiliumPeer::world());
+        }
+        if denies && lacks_endpoints {
+            peers.push(CiliumPeer::ExternalEndpoints(Arc::clone(oversized)));
         }
         if denies && !omitted.is_empty() {
             let key = NAMESPACE_NAME_LABEL.to_owned();

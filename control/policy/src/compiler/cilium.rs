@@ -75,9 +75,8 @@ impl SubjectCompiler<'_> {
     /// Compiles a rule of a NetworkPolicy or ClusterNetworkPolicy.
     pub(crate) fn standard(&mut self, rule: &PolicyRule) -> Vec<RuleMatch> {
         let mut all = self.peers_and_ports(rule);
-        // The host's addresses are known only if Cilium's policies are on.
-        if self.direction == Direction::Ingress && !self.pods.host.1.is_empty() {
-            self.pods.include_gateways(&mut all);
+        if self.direction == Direction::Ingress {
+            self.pods.gateways.include_in(&mut all);
         }
         all
     }
@@ -143,10 +142,14 @@ impl SubjectCompiler<'_> {
         denies: bool,
     ) -> Vec<RuleMatch> {
         let (mut standard, mut external, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut endpoints = None;
         for peer in rule.all_peers() {
             match peer {
                 CiliumPeer::Standard(it) => standard.push(it.clone()),
                 CiliumPeer::External(it) => external.push(it.clone()),
+                CiliumPeer::ExternalEndpoints(it) => {
+                    endpoints = Some(self.pods.endpoint_set_key(it));
+                }
                 CiliumPeer::Host => nodes.extend(self.host()),
                 CiliumPeer::RemoteNodes(selector) => {
                     let set =
@@ -193,7 +196,14 @@ impl SubjectCompiler<'_> {
         if denies && self.direction == Direction::Ingress && !external.is_empty() {
             all.extend(self.unknown_gateways(ports.clone()));
         }
-        if !nodes.is_empty() && ports.as_ref().is_none_or(|it| !it.is_empty()) {
+        let has_ports = ports.as_ref().is_none_or(|it| !it.is_empty());
+        all.extend(endpoints.filter(|_| has_ports).map(|key| RuleMatch {
+            peers: vec![PolicyPeers::Pods(key)],
+            ports: ports.clone(),
+            excluded: Some(Arc::new(self.cluster_addresses())),
+            ..RuleMatch::default()
+        }));
+        if !nodes.is_empty() && has_ports {
             all.extend(self.without_node_dns(RuleMatch {
                 peers: nodes,
                 ports,
@@ -214,7 +224,12 @@ impl SubjectCompiler<'_> {
                 _ => false,
             })
         });
-        let sets = families.map(|ipv6| self.pods.node_set_key(NodeSet::Gateways { ipv6 }));
+        let sets = families.map(|ipv6| {
+            // A Pod object can outlive its interface, and the node then SNATs to its address.
+            let taken = self.pods.gateways.taken.iter().copied();
+            let except = taken.filter(|_| !denies).collect();
+            self.pods.node_set_key(NodeSet::Gateways { ipv6, except })
+        });
         sets.map(PolicyPeers::Pods).collect()
     }
 
