@@ -56,7 +56,7 @@ SLOW_TESTS = (
     "control/gossip/tests/gossip::more_scenarios_of_twenty",
     "control/gossip/tests/gossip::pods::pod_records_converge_after_random_faults",
     "control/gossip/tests/gossip::scenarios_of_a_hundred",
-    "control/kubernetes/tests/faults::error_responses_leave_the_state_unchanged",
+    "control/kubernetes/tests/faults::outages::error_responses_leave_the_state_unchanged",
     "af_xdp::fairness::many_flooding_pods",
     "af_xdp::fairness::one_flooding_pod_starves_no_other_with_xdp",
     "fib/tests/scale::a_million_prefixes",
