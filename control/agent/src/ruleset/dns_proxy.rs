@@ -7,13 +7,13 @@
 //! **To the server.** The proxy marks its queries, and SNAT gives them the pod's address. The
 //! server and its policies therefore see the real client.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use viaduct_fib::{CONNTRACK_MARK, DNS_CLIENT_MARKS, DNS_PROXY_HEARTBEAT};
 use viaduct_ir::DnsProxyPlan;
 use viaduct_nftables::Field::{
     CtSaddr, CtStatus, Daddr, Dport, IcmpType, Icmpv6Type, IpFamily, L4Proto, Mark, Payload, Saddr,
-    UdpDport,
+    Sport, TcpFlags, UdpDport,
 };
 use viaduct_nftables::{
     Chain, Direction, Expr, Family, Hook, Key, Rule, Set, SourcePort, Table, Value, priority,
@@ -41,7 +41,7 @@ pub(super) fn fill(
     let heartbeat = Chain::filter(Hook::Output, priority::RAW, heartbeat);
     table.add_chain("dns_proxy_heartbeat", heartbeat);
     // This priority is after conntrack and before reverse NAT.
-    let crash = plan.listen.iter().copied().map(detect_crash);
+    let crash = (plan.listen.iter()).flat_map(|&it| [detect_crash(it), drop_tcp_refusal(it)]);
     let crash = Chain::filter(Hook::Output, priority::MANGLE, crash);
     table.add_chain("dns_proxy_crash", crash);
     redirect(table, plan, lacks_zones);
@@ -71,6 +71,22 @@ fn detect_crash(proxy: SocketAddr) -> Rule {
         .has_flag(CtStatus, Value::DNAT)
         .is(CtSaddr(Direction::Reply, family), proxy.ip())
         .delete_from_set(ALIVE, alive_key(), None)
+}
+
+/// Returns the rule that drops the reset with which the kernel refuses a redirected SYN. Conntrack
+/// has deleted the entry by then. The client retransmits after a second, when the heartbeat has
+/// expired, and so reaches a server.
+fn drop_tcp_refusal(proxy: SocketAddr) -> Rule {
+    // Unlike the reset of an open connection, a refusal has sequence number 0 (RFC 9293, 3.10.7.1).
+    let (sequence, zero) = (Payload { offset: 4, size: 4 }, IpAddr::from([0; 4]));
+    Rule::new()
+        .is(Saddr(Family::of(proxy.ip())), proxy.ip())
+        .has_flag(TcpFlags, Value::RST)
+        .is(Sport, proxy.port())
+        .is(sequence, zero)
+        .has_flag(CtStatus, Value::DNAT)
+        .counter()
+        .drop()
 }
 
 fn redirect(table: &mut Table, plan: &DnsProxyPlan, lacks_zones: bool) {
