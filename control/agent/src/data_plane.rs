@@ -65,6 +65,15 @@ pub trait DataPlane: Send {
     /// Fails if the XDP programs could not be updated.
     fn set_port_mac(&mut self, id: PortId, mac: MacAddr) -> Result<(), DataPlaneError>;
 
+    /// Changes [`PodAttachParams::bypasses_workers`] for an attached pod.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the eBPF programs could not be updated.
+    fn set_bypasses_workers(&mut self, _id: PortId, _bypasses: bool) -> Result<(), DataPlaneError> {
+        Ok(())
+    }
+
     /// Sets whether a pod runs its own XDP program on its end of the veth pair. If so, the datapath
     /// delivers packets to the pod in such a way that they pass through that program.
     /// [`attach_port`](Self::attach_port) resets the setting to `false`.

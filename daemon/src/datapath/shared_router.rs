@@ -166,6 +166,10 @@ impl DataPlane for RouterDataPlane {
         self.write(|it| it.set_mac(id, mac))
     }
 
+    fn set_bypasses_workers(&mut self, id: PortId, bypasses: bool) -> Result<(), DataPlaneError> {
+        self.write(|it| it.set_bypasses_workers(id, bypasses))
+    }
+
     fn nat_tracked_interfaces(&self) -> BTreeSet<u32> {
         self.router.lock().programs.nat_tracked_devices()
     }

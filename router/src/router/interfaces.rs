@@ -361,6 +361,25 @@ impl Router {
         self.set_device(port, &attached, open)
     }
 
+    /// Changes [`PodAttachment::bypasses_workers`] for an attached pod.
+    ///
+    /// # Errors
+    /// Fails if an eBPF map cannot be updated.
+    pub fn set_bypasses_workers(
+        &mut self,
+        port: PortId,
+        bypasses: bool,
+    ) -> Result<(), RouterError> {
+        let Some(mut attached) = self.attached(port).cloned() else {
+            return Ok(());
+        };
+        if let Some(pod) = &mut attached.pod {
+            pod.bypasses_workers = bypasses;
+        }
+        self.record_attached(port, &attached);
+        self.set_device(port, &attached, self.attached(PortId::UNDERLAY).is_some())
+    }
+
     /// Adds an interface's AF_XDP sockets, addresses and device entry to the BPF maps. Then hands
     /// each socket to the worker that will serve it.
     fn register(

@@ -77,8 +77,6 @@ pub(crate) enum DownReason {
     NoMac,
     #[error("a network policy selects it, so only the fast path and the kernel serve it")]
     Isolated,
-    #[error("network policies have started or stopped selecting it")]
-    PolicyChanged,
     #[error("it was removed or reconfigured")]
     Removed,
     #[error("the agent is stopping")]
@@ -96,7 +94,7 @@ impl DownReason {
     /// `interface` is the host end of the pod's veth pair.
     pub(crate) fn remedy(&self, interface: &str) -> String {
         match self {
-            Self::New | Self::Isolated | Self::PolicyChanged | Self::Removed | Self::Stopping => {
+            Self::New | Self::Isolated | Self::Removed | Self::Stopping => {
                 "wait a few seconds: this is temporary".to_owned()
             }
             Self::NoInterface => format!(

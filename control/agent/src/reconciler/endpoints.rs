@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use tracing::{debug, error, info, warn};
+use tracing::{error, info, warn};
 use viaduct_encap::MacAddr;
 use viaduct_fib::{BandwidthLimits, FibUpdate, NetworkId, PortId};
 use viaduct_netlink::LinkInfo;
@@ -211,12 +211,7 @@ impl<D: DataPlane> Reconciler<D> {
             self.undo_attach(id, &progress, now);
             return Err(reason);
         }
-        let before = self.ports.get(id).map(|port| &port.state);
-        if matches!(before, Some(EndpointState::Down(DownReason::PolicyChanged))) {
-            debug!(pod = self.ports.pod_name(id), "the pod is up again");
-        } else {
-            info!(pod = self.ports.pod_name(id), interface = %link.name, %mac, "the pod is up");
-        }
+        info!(pod = self.ports.pod_name(id), interface = %link.name, %mac, "the pod is up");
         let index = link.index;
         self.set_state(id, EndpointState::Up { index, port });
         if let Some(port) = self.ports.get_mut(id) {
@@ -244,12 +239,7 @@ impl<D: DataPlane> Reconciler<D> {
     }
 
     pub(super) fn bring_down(&mut self, id: PortId, reason: DownReason, now: Instant) {
-        // A policy change reattaches the pod at once, and often accompanies its start or removal.
-        if matches!(reason, DownReason::PolicyChanged) {
-            debug!(pod = self.ports.pod_name(id), %reason, "taking the pod down");
-        } else {
-            info!(pod = self.ports.pod_name(id), %reason, "taking the pod down");
-        }
+        info!(pod = self.ports.pod_name(id), %reason, "taking the pod down");
         let all = AttachProgress {
             attached: true,
             filters_added: usize::MAX,
@@ -303,6 +293,40 @@ impl<D: DataPlane> Reconciler<D> {
             self.data_plane.add_steering_filter(vni, address)?;
             progress.filters_added += 1;
         }
+        Ok(())
+    }
+
+    /// Starts or stops enforcing policies on an attached pod. Its programs stay attached, because
+    /// the kernel drops the packets to a pod while its clsact qdisc is removed or added.
+    pub(super) fn set_policy_enforced(
+        &mut self,
+        id: PortId,
+        enforced: bool,
+    ) -> Result<(), DownReason> {
+        let state = self.ports.get(id).map(|it| &it.state);
+        let Some((&EndpointState::Up { index, mut port }, (network, options))) =
+            state.zip(self.pod(id))
+        else {
+            return Ok(());
+        };
+        let (vni, addresses) = (network.vni, options.addresses.clone());
+        let is_shaped = options.is_shaped(self.options.fallback.is_some());
+        // The workers get no packets while the FIB marks the pod as policy-enforced.
+        if enforced {
+            self.remove_steering_filters(id, usize::MAX);
+            self.data_plane.set_bypasses_workers(id, true)?;
+            self.data_plane.quiesce();
+        }
+        port.policy_enforced = enforced;
+        self.fib.stage(FibUpdate::PutPort { id, port })?;
+        self.fib.publish(&mut self.data_plane)?;
+        if !enforced && !is_shaped {
+            self.data_plane.set_bypasses_workers(id, false)?;
+            for address in addresses {
+                self.data_plane.add_steering_filter(vni, address)?;
+            }
+        }
+        self.set_state(id, EndpointState::Up { index, port });
         Ok(())
     }
 

@@ -138,10 +138,8 @@ impl<D: DataPlane> Reconciler<D> {
         }
     }
 
-    /// Detaches the datapath from a pod when network policies start or stop selecting the pod, so
-    /// that the datapath can be attached again in the right mode. Returns `true` if the kernel
-    /// handles all of the pod's traffic, in which case the caller has nothing more to do for the
-    /// pod.
+    /// Changes a pod's datapath when network policies start or stop selecting the pod. Returns
+    /// `true` if the kernel handles all of its traffic, so that the caller has nothing more to do.
     pub(super) fn apply_policy_change(
         &mut self,
         id: PortId,
@@ -164,8 +162,8 @@ impl<D: DataPlane> Reconciler<D> {
             self.isolate(id, observed, now);
             return true;
         }
-        if attached {
-            self.bring_down(id, DownReason::PolicyChanged, now);
+        if let Err(reason) = self.set_policy_enforced(id, policed) {
+            self.bring_down(id, reason, now);
         }
         false
     }
