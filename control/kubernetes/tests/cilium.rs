@@ -530,10 +530,7 @@ status: {addresses: [{type: InternalIP, address: 192.0.2.3}]}
     let states = [("false", "9"), ("true", "9"), ("true", "1")];
     for (rules, expected) in [
         (ip_block("192.0.2.3/32"), [false, true, false]),
-        (
-            ip_block("10.0.0.0/8, except: [10.0.3.0/32]"),
-            [true, false, true],
-        ),
+        (ip_block("10.0.0.0/8, except: [10.0.3.0/32]"), [false; 3]),
         (
             policy("spec: {@, ingress: [{fromEntities: [world]}]}"),
             [true, true, false],

@@ -15,6 +15,7 @@ mod compiler;
 mod dns_pods;
 pub mod domains;
 mod dry_run;
+mod endpoint_sets;
 mod gateways;
 mod matrix;
 mod node_sets;

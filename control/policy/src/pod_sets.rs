@@ -6,16 +6,16 @@ use std::mem::take;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use imbl::OrdSet;
 use ipnet::IpNet;
 use viaduct_ir::{PodSets, Protocol, changes};
 use viaduct_model::{
     Cluster, DNS_SERVICE, EndpointSlice, Labels, NAMESPACE_NAME_LABEL, NamedPort, Namespace, Node,
-    ObjectName, Objects, Pod, RulePeer, Selector, in_namespace,
+    ObjectName, Objects, Pod, RulePeer, Selector,
 };
 
 use crate::address_ranges::AddressRanges;
 use crate::dns_pods::DnsPods;
+use crate::endpoint_sets;
 use crate::gateways::Gateways;
 use crate::node_sets::{NodeChange, NodeSet, NodeSource, node_sources};
 
@@ -57,11 +57,11 @@ impl ScopedPeers {
         labels: &BTreeMap<String, Labels>,
     ) -> Vec<IpAddr> {
         let is_selected = self.selectors.iter().any(|(namespaces, pods)| {
-            let is_there = match namespaces {
+            let in_namespace = match namespaces {
                 None => *namespace == self.policy_namespace,
                 Some(selector) => selects(selector, namespace, labels),
             };
-            is_there && pod.matches(pods)
+            in_namespace && pod.matches(pods)
         });
         let addresses = pod.addresses.iter().copied();
         addresses
@@ -266,9 +266,11 @@ impl PodIndex {
         other_senders |= self.gateways.update_pods([&self.all, &cluster.pods]);
         let slices = std::mem::replace(&mut self.slices, cluster.slices.clone());
         for (key, namespaces) in &self.endpoint_sets {
-            if changes(&slices, &self.slices).any(|it| namespaces.contains(&*it.0.namespace)) {
-                let found = self.endpoints(namespaces);
-                self.members.insert(Arc::clone(key), found);
+            if other_cidrs
+                || endpoint_sets::has_changed([&slices, &self.slices], namespaces, &self.pod_cidrs)
+            {
+                let found = endpoint_sets::members(&self.slices, namespaces, &self.pod_cidrs);
+                self.members.insert(Arc::clone(key), found.collect());
             }
         }
         if other_nodes {
@@ -407,24 +409,16 @@ impl PodIndex {
         key
     }
 
-    /// Returns the key of the set of all endpoints in `namespaces`, creating the set if needed.
+    /// Returns the key of the set of external endpoints in `namespaces`, creating it if needed.
     pub(crate) fn endpoint_set_key(&mut self, namespaces: &Arc<BTreeSet<String>>) -> Arc<str> {
-        let key: Arc<str> = format!("endpoints {namespaces:?}").into();
+        let key: Arc<str> = format!("{}{namespaces:?}", endpoint_sets::KEY_PREFIX).into();
         if !self.members.contains_key(&key) {
-            let found = self.endpoints(namespaces);
-            self.members.insert(Arc::clone(&key), found);
+            let found = endpoint_sets::members(&self.slices, namespaces, &self.pod_cidrs);
+            self.members.insert(Arc::clone(&key), found.collect());
         }
         self.endpoint_sets
             .insert(Arc::clone(&key), Arc::clone(namespaces));
         key
-    }
-
-    fn endpoints(&self, namespaces: &BTreeSet<String>) -> OrdSet<IpAddr> {
-        let slices = namespaces
-            .iter()
-            .flat_map(|it| in_namespace(&self.slices, it));
-        let endpoints = slices.flat_map(|it| &it.1.endpoints);
-        endpoints.map(|it| it.address).collect()
     }
 
     /// Returns the key of the set of pods that match any of `peers`, creating the set if needed. If

@@ -58,7 +58,9 @@ impl TableCompiler {
         numbers.retain(|key, _| reserve(key));
         let used: BTreeSet<u8> = numbers.values().copied().collect();
         let free = (PolicyTables::ANY_PEER + 1..=u8::MAX).filter(|it| !used.contains(it));
-        let new = (sets.keys()).filter(|key| !self.set_numbers.contains_key(*key) && reserve(key));
+        // The tables decide only between pods.
+        let of_pods = (sets.keys()).filter(|it| !it.starts_with(crate::endpoint_sets::KEY_PREFIX));
+        let new = of_pods.filter(|key| !self.set_numbers.contains_key(*key) && reserve(key));
         numbers.extend(new.cloned().zip(free));
         numbers
     }
