@@ -8,6 +8,7 @@ use anyhow::{Context as _, ensure};
 use clap::ValueEnum;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
 use viaduct_api::history::History;
 use viaduct_api::request::Request;
 use viaduct_map::draw::{self, Filter};
@@ -23,6 +24,8 @@ use crate::output::print::{write_json, write_stderr, write_stdout};
 const REFRESH_PAUSE: Duration = Duration::from_secs(2);
 /// The pause per node in a large cluster, which limits the load on the API server.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(200);
+/// Refreshes stop while no browser shows the page. After this time, the page warns of old data.
+const MAX_AGE: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Format {
@@ -147,20 +150,27 @@ impl MapArgs {
         }
         let page = Page::bind(self.port.unwrap_or(0), filter).await?;
         let (graphs, mut receiver) = watch::channel(Arc::default());
-        let publish = |seen: &Observations| {
-            drop(graphs.send_replace(Arc::new(to_graph(&Traffic::new(seen)))));
+        let publish = |seen: &Observations, outdated: Option<&str>| {
+            let mut graph = to_graph(&Traffic::new(seen));
+            let warning = outdated.map(|reason| format!("The map is out of date: {reason}"));
+            graph.warnings.extend(warning);
+            graphs.send_replace(Arc::new(graph));
         };
         let viewed = Arc::new(Notify::new());
         let poll = async {
-            refresh(&mut seen, &publish).await?;
+            refresh(&mut seen, &|seen| publish(seen, None)).await?;
+            publish(&seen, None);
             loop {
-                publish(&seen);
                 let nodes = u32::try_from(seen.histories.len()).unwrap_or(u32::MAX);
-                tokio::time::sleep(REFRESH_PAUSE.max(PAUSE_PER_NODE * nodes)).await;
-                viewed.notified().await;
-                if let Err(error) = refresh(&mut seen, &publish).await {
-                    seen.warnings = vec![format!("The map is out of date: {error:#}")];
+                sleep(REFRESH_PAUSE.max(PAUSE_PER_NODE * nodes)).await;
+                let mut outdated = None;
+                if timeout(MAX_AGE, viewed.notified()).await.is_err() {
+                    outdated = Some("it was not open, and is being refreshed.");
+                    publish(&seen, outdated);
+                    viewed.notified().await;
                 }
+                let result = refresh(&mut seen, &|seen| publish(seen, outdated)).await;
+                publish(&seen, result.err().map(|it| format!("{it:#}")).as_deref());
             }
         };
         let serve = async {

@@ -191,8 +191,10 @@ impl Quotas {
 
     /// Returns whether to show an item. Later pictures have extra room, and most for denials.
     fn admit(&mut self, item: Id, (noun, limit): (&'static str, usize), verdict: Verdict) -> bool {
+        let previous = self.previous.get(&item).copied();
         let limit = match verdict {
-            _ if self.previous.is_empty() => limit,
+            // An omitted item returns only after others have left.
+            _ if self.previous.is_empty() || previous.is_some() => limit,
             Verdict::Allowed | Verdict::Unanswered => limit * 3 / 2,
             Verdict::Audited | Verdict::Denied => limit * 2,
         };
@@ -202,7 +204,7 @@ impl Quotas {
             *used += usize::from(shown);
             (noun, shown)
         };
-        let recall = || self.previous.get(&item).copied().unwrap_or_else(decide);
+        let recall = || previous.filter(|it| it.1).unwrap_or_else(decide);
         self.current.entry(item).or_insert_with(recall).1
     }
 }

@@ -266,6 +266,9 @@ impl<'a> Generator<'a> {
                 "They are in audit mode, and deny nothing. To enforce them, add --enforce.",
             );
         }
+        if self.policies.values().any(|it| !it.domains.0.is_empty()) {
+            text += &comment("Install the experimental v1beta1 ClusterNetworkPolicy CRD first.");
+        }
         for (warning, subjects) in &self.warnings {
             text += &comment(&format!("WARNING: {warning}"));
             text.extend(

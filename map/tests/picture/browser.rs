@@ -107,7 +107,7 @@ fn mouse_and_keyboard_select_pan_and_zoom() {
 }
 
 #[test]
-fn filters_lead_from_namespaces_to_one_connection() {
+fn filters_narrow_namespaces_to_one_connection() {
     let (_server, mut tab) = open(cluster(6, 10), filter(&[], &[Denied], ""));
     tab.wait_for_count(".arrow", 1);
     tab.click(&find("button", "Clear"), 1);
@@ -173,6 +173,17 @@ fn a_full_picture_keeps_its_boxes_and_has_room_for_a_denial() {
         before.iter().all(|(id, at)| after[id] == *at),
         "{before:?} {after:?}"
     );
+}
+
+#[test]
+fn folded_peers_get_their_own_boxes_when_others_leave() {
+    let (server, mut tab) = open(cluster(1, 100), filter(&["team-0"], &[], ""));
+    tab.wait_for_text("Peers that do not fit");
+    server.update(|graph| {
+        graph.links.sort_by_key(|it| it.connections);
+        graph.links.truncate(10);
+    });
+    tab.wait_until(&format!("!{}", find("body", "Peers that do not fit")));
 }
 
 #[test]
