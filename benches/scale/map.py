@@ -104,7 +104,8 @@ class ApiServer(BaseHTTPRequestHandler):
     def stream(self, output: bytes) -> None:
         """Sends a command's output on channel 1 of a WebSocket, and its status on channel 3."""
         digest = hashlib.sha1((self.headers["Sec-WebSocket-Key"] + WEBSOCKET_GUID).encode()).digest()
-        upgrade = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Protocol": "v5.channel.k8s.io"}
+        protocol = self.headers["Sec-WebSocket-Protocol"]
+        upgrade = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Protocol": protocol}
         self.respond(101, upgrade | {"Sec-WebSocket-Accept": base64.b64encode(digest).decode()})
         time.sleep(EXEC_SECONDS)
         for message in (b"\x01" + output, b'\x03{"status": "Success"}'):

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::aggregate::ClusterQuery;
 use super::objects::{Pod, is_object_name};
+use super::proxy::ExecProxy;
 use super::report::{ClusterReport, UnresponsiveNode};
 use super::subprocess::{Kubectl, KubectlError, KubectlErrorKind};
 
@@ -95,10 +96,28 @@ impl ClusterAgents {
         agent: &AgentPod,
         args: &[&str],
     ) -> Result<T, KubectlError> {
+        self.query_through(None, agent, args).await
+    }
+
+    /// Like [`Self::query`], but tries `proxy` first. The subcommand may therefore run twice.
+    pub(super) async fn query_through<T: DeserializeOwned>(
+        &self,
+        proxy: Option<&ExecProxy>,
+        agent: &AgentPod,
+        args: &[&str],
+    ) -> Result<T, KubectlError> {
         let mut command = args.to_vec();
         command.push("--json");
         if let Some(directory) = &self.selector.directory {
             command.extend(["--directory", directory]);
+        }
+        if let Some(proxy) = proxy.filter(|_| agent.not_running.is_none()) {
+            let at = (&*self.selector.namespace, &*agent.pod, CONTAINER);
+            let exec = Box::pin(proxy.exec_viaduct(at, &command));
+            let stdout = self.kubectl.with_timeout(exec).await?;
+            if let Some(reply) = stdout.and_then(|it| serde_json::from_slice(&it).ok()) {
+                return Ok(reply);
+            }
         }
         let reply = self.run(agent, &command, "").await?;
         serde_json::from_value(reply).map_err(|error| KubectlError::undecodable(&error))

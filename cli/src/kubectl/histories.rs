@@ -9,6 +9,7 @@ use viaduct_api::history::History;
 use viaduct_map::Observations;
 
 use super::agents::{ClusterAgents, MAX_CONCURRENCY};
+use super::proxy::ExecProxy;
 
 /// How often partial results are passed on, so that a slow node does not delay the picture.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(1500);
@@ -24,7 +25,9 @@ impl ClusterAgents {
     ) {
         let mut due = Instant::now() + PROGRESS_INTERVAL;
         seen.warnings.clear();
-        let services = self.kubectl.list(&["services", "--all-namespaces"]).await;
+        let services = self.kubectl.list(&["services", "--all-namespaces"]);
+        let (services, proxy) = tokio::join!(Box::pin(services), ExecProxy::start(&self.kubectl));
+        let proxy = proxy.as_ref();
         seen.services = Some(services.unwrap_or_else(|error| {
             seen.warnings.push(format!(
                 "Connections through Services may be missing: {error}"
@@ -51,7 +54,7 @@ impl ClusterAgents {
         let queries = stream::iter(&self.agents).map(|agent| async move {
             (
                 agent.node.clone(),
-                self.query::<History>(agent, &args).await,
+                self.query_through::<History>(proxy, agent, &args).await,
             )
         });
         let mut replies = pin!(queries.buffer_unordered(MAX_CONCURRENCY));

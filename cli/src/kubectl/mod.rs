@@ -6,6 +6,7 @@ mod aggregate;
 pub(crate) mod connectivity;
 mod histories;
 mod objects;
+mod proxy;
 pub(crate) mod report;
 mod source_node;
 mod subprocess;

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use viaduct_process::escape;
 
 /// Maximum size of one node's reply, in bytes.
-const MAX_REPLY_BYTES: u64 = 16 << 20;
+pub(super) const MAX_REPLY_BYTES: u64 = 16 << 20;
 /// The maximum size of `kubectl get` output, in bytes. For comparison, a list of 5,000 DaemonSet
 /// pods takes 50 MB.
 const MAX_LIST_BYTES: u64 = 256 << 20;
@@ -123,7 +123,7 @@ impl KubectlOutput {
 
 /// A child process that leads a process group. If this value is dropped before the child is reaped,
 /// the whole group is killed.
-struct ProcessGroup(Child);
+pub(super) struct ProcessGroup(pub(super) Child);
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
@@ -184,10 +184,18 @@ impl Kubectl {
             .process_group(0)
             .kill_on_drop(true);
         let mut group = ProcessGroup(command.spawn().map_err(|error| spawn_error(&error))?);
-        let done = timeout(self.timeout, communicate(&mut group.0, input, max_bytes)).await;
-        done.unwrap_or_else(|_| {
+        self.with_timeout(communicate(&mut group.0, input, max_bytes))
+            .await?
+    }
+
+    /// Limits `work` to the time of one call.
+    pub(super) async fn with_timeout<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, KubectlError> {
+        timeout(self.timeout, work).await.map_err(|_| {
             let text = format!("no response within {} s", self.timeout.as_secs());
-            Err(KubectlError::new(KubectlErrorKind::Timeout, text))
+            KubectlError::new(KubectlErrorKind::Timeout, text)
         })
     }
 }

@@ -26,18 +26,18 @@ pub(crate) struct TopArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     count: Option<u32>,
     #[command(flatten)]
-    ask: AgentClient,
+    agent: AgentClient,
 }
 
 impl TopArgs {
     /// Runs `viaduct top` until the user quits or `--count` samples are printed.
     pub(crate) fn run(self) -> anyhow::Result<()> {
         // Fail at once if the agent is not running.
-        let first = take_sample(&self.ask)?;
-        if self.count.is_some() || self.ask.json() || !stdout().is_terminal() {
+        let first = take_sample(&self.agent)?;
+        if self.count.is_some() || self.agent.json() || !stdout().is_terminal() {
             self.print_samples(first)
         } else {
-            event_loop::run(self.ask, first)
+            event_loop::run(self.agent, first)
         }
     }
 
@@ -47,11 +47,11 @@ impl TopArgs {
         while left != Some(0) {
             sleep(delay);
             let since = Instant::now();
-            match take_sample(&self.ask) {
+            match take_sample(&self.agent) {
                 Ok(now) => {
                     let rates = NodeRates::between(&previous, &now);
-                    let text = if self.ask.json() {
-                        self.ask.format.to_json(&rates).to_string()
+                    let text = if self.agent.json() {
+                        self.agent.format.to_json(&rates).to_string()
                     } else {
                         rates.text()
                     };
