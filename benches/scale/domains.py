@@ -25,9 +25,11 @@ from harness import BINARIES, Json, client_socket, fail, ip, objects, run_confin
 
 api_server: Any = importlib.import_module("api_server")
 
-DIVISOR, ROUNDS, SECONDS = (100, 1, 0.1) if os.environ.get("VIADUCT_BENCH_SMOKE") else (1, 3, 0.5)
+DIVISOR, ROUNDS, SECONDS = (100, 1, 0.1) if os.environ.get("VIADUCT_BENCH_SMOKE") else (1, 3, 0.2)
 NAMES, SAMPLES, CONNECTIONS, ADDRESSES = (it // DIVISOR for it in (1_000, 2_000, 10_000, 10_000))
 ADDRESSES_PER_NAME = 4
+# The ratio of two adjacent connection rates varies by 20 %, so its median needs many pairs.
+RATE_PAIRS = 200 // DIVISOR
 MAX_ADDED_MS, MIN_RATE, MAX_RATIO = 2, 0.95, 12
 SERVERS, PORT = ipaddress.ip_network("198.18.0.0/15"), 8080
 # Shorter than the retransmission of a dropped SYN.
@@ -180,7 +182,7 @@ def print_rate(bed: Testbed) -> None:
         return float(sandbox.run(*command).split()[0])
 
     pods = [bed.by_name, bed.by_cidr]
-    rounds = [{it: rate(it) for it in (pods[::-1] if n % 2 else pods)} for n in range(6 * ROUNDS)]
+    rounds = [{it: rate(it) for it in (pods[::-1] if n % 2 else pods)} for n in range(RATE_PAIRS)]
     by_name, by_cidr = (statistics.median(it[pod] for it in rounds) for pod in pods)
     ratio = statistics.median(it[bed.by_name] / it[bed.by_cidr] for it in rounds)
     print(f"\nConnections per second, medians of {len(rounds)}")
@@ -230,7 +232,7 @@ def benchmark() -> None:
         print_latency(bed)
         print_first_connections(bed)
         print_rate(bed)
-    print_scaling(start + 160)
+    print_scaling(start + 260)
     print(f"\nFinished in {time.monotonic() - start:.0f} s")
 
 
