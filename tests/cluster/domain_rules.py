@@ -14,24 +14,12 @@ from control import SITES
 
 NAMESPACE = "domain-rules"
 PORT = 8088
-CILIUM_CRD = {
-    "apiVersion": "apiextensions.k8s.io/v1",
-    "kind": "CustomResourceDefinition",
-    "metadata": {"name": "ciliumnetworkpolicies.cilium.io"},
-    "spec": {
-        "group": "cilium.io",
-        "scope": "Namespaced",
-        "names": {"kind": "CiliumNetworkPolicy", "plural": "ciliumnetworkpolicies"},
-        "versions": [
-            {
-                "name": "v2",
-                "served": True,
-                "storage": True,
-                "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}},
-            }
-        ],
-    },
-}
+# The kind, plural and scope of each of Cilium's CRDs.
+CILIUM_KINDS = [
+    ("CiliumNetworkPolicy", "ciliumnetworkpolicies", "Namespaced"),
+    ("CiliumClusterwideNetworkPolicy", "ciliumclusterwidenetworkpolicies", "Cluster"),
+    ("CiliumCIDRGroup", "ciliumcidrgroups", "Cluster"),
+]
 # Each policy, by the name of the pod that it selects.
 POLICIES = {
     "domain-names": """apiVersion: policy.networking.k8s.io/v1beta1
@@ -57,6 +45,30 @@ spec:
     - toFQDNs: [{matchPattern: "*.allowed.test"}]
 """,
 }
+CLUSTERWIDE_DENY = f"""apiVersion: cilium.io/v2
+kind: CiliumCIDRGroup
+metadata: {{name: first}}
+spec: {{externalCIDRs: [{SITES["first.allowed.test"]}/32]}}
+---
+apiVersion: cilium.io/v2
+kind: CiliumClusterwideNetworkPolicy
+metadata: {{name: deny-first}}
+spec:
+  endpointSelector: {{matchLabels: {{run: to-fqdns}}}}
+  egressDeny: [{{toCIDRSet: [{{cidrGroupRef: first}}]}}]
+"""
+
+
+def cilium_crd(kind, plural, scope):
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    version = {"name": "v2", "served": True, "storage": True, "schema": schema}
+    names = {"kind": kind, "plural": plural}
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{plural}.cilium.io"},
+        "spec": {"group": "cilium.io", "scope": scope, "names": names, "versions": [version]},
+    }
 
 
 class Client:
@@ -103,6 +115,14 @@ class Client:
         allowed = ["first.allowed.test", SITES["tcp.allowed.test"], SITES["six.allowed.test"]]
         self.expect("after a lookup", allowed, ["denied.test"])
 
+    def check_clusterwide_deny(self):
+        self.control.kubectl("apply", "-f", "-", input=CLUSTERWIDE_DENY)
+        try:
+            wait_for("the cluster-wide deny rule", lambda: not self.reaches("first.allowed.test"))
+            self.expect("outside the CIDR group", ["late.allowed.test"])
+        finally:
+            self.control.kubectl("delete", "-f", "-", input=CLUSTERWIDE_DENY)
+
 
 @contextlib.contextmanager
 def without_agents(cluster):
@@ -138,13 +158,14 @@ def run(cluster):
     for client in clients:
         client.await_proxy()
         client.expect("after a restart", [*learned, late], ["denied.test"])
+    clients[-1].check_clusterwide_deny()
     return [f"{client.name}: {fault}" for client in clients for fault in client.faults]
 
 
 def check(cluster):
     """Returns the faults. Needs an installation by Helm, and leaves the CRDs and `policies.cilium` on."""
     control, crd = cluster.control, cluster.folder / "cilium-crd.json"
-    crd.write_text(json.dumps(CILIUM_CRD))
+    crd.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": [cilium_crd(*it) for it in CILIUM_KINDS]}))
     suites.install(cluster, [crd, *programs.module("policies").source().glob("config/crd/experimental/policy*.yaml")])
     helm.apply(cluster, "--set=policies.cilium=true")
     control.kubectl("create", "namespace", NAMESPACE)

@@ -15,6 +15,7 @@ from control import SITES
 PAYMENTS, PAYMENTS_PORT, NODE_PORT = "payments.example.com", 443, 30480
 # Every server also listens on this port, which no client uses.
 UNUSED_PORT = 9999
+EXTERNAL_PORTS = (PAYMENTS_PORT, UNUSED_PORT)
 # The namespace, kind, port and servers of each workload.
 WORKLOADS = {
     "gateway": ("web", "DaemonSet", 8443, ["frontend"]),
@@ -84,6 +85,9 @@ class Shop:
     def links(self, verdict):
         """Returns the client, server and port of the shop's links with a verdict."""
         text = self.plugin("map", "--output=json", f"--verdict={verdict}", f"--namespace={','.join(NAMESPACES)}")
+        if verdict == "denied":
+            # Only a client that has resolved the name is shown with it.
+            text = text.replace(SITES[PAYMENTS], PAYMENTS)
         return {(it["from"].split("/")[-1], it["to"].split("/")[-1], it["port"]) for it in json.loads(text)["links"]}
 
     def await_links(self, verdict, expected):
@@ -132,6 +136,7 @@ class Shop:
         self.kubectl("-n", "shop", "create", *job)
         other = SITES["denied.test"]
         targets = {f"{other}:{PAYMENTS_PORT}": (other, PAYMENTS_PORT)}
+        targets |= {f"{SITES[PAYMENTS]}:{it}": (PAYMENTS, it) for it in EXTERNAL_PORTS}
         for name, (_, _, port, _) in WORKLOADS.items():
             if port:
                 targets |= {f"{self.pod(name)['status']['podIP']}:{it}": (name, it) for it in (port, UNUSED_PORT)}
@@ -145,6 +150,27 @@ class Shop:
             self.faults += [f"{others[it]} is allowed" for it in self.reachable(client, others)]
             denied |= set(others.values())
         self.await_links("denied", denied)
+
+    def check_domain_rules(self, manifest):
+        """Applies the NetworkPolicies first, to show that only the domain rule allows the external server."""
+        payments = address(PAYMENTS)
+        self.apply("---\n".join(it for it in manifest.split("---\n") if "kind: NetworkPolicy" in it))
+        wait_for("the removal of the ipBlock", lambda: not self.reachable("checkout", [payments]))
+        self.apply(manifest)
+        wait_for("the domain rule", lambda: self.reachable("checkout", [payments]))
+        self.check_connections("with domain rules")
+        others = [f"denied.test:{PAYMENTS_PORT}", f"{PAYMENTS}:{UNUSED_PORT}"]
+        self.faults += [f"with domain rules: {it} is allowed" for it in self.reachable("checkout", others)]
+
+    def check_proxy(self):
+        """Draws the map with a kubectl that has no `exec`, so that only `kubectl proxy` can reach the agents."""
+        control, wrapper = self.cluster.control, self.cluster.folder / "without-exec" / "kubectl"
+        wrapper.parent.mkdir(exist_ok=True)
+        wrapper.write_text(f'#!/bin/sh\n[ "$1" != exec ] && exec {control.program("kubectl")} "$@"\n')
+        wrapper.chmod(0o755)
+        environment = [f"PATH={wrapper.parent}:/bin", f"KUBECONFIG={self.cluster.folder / 'keys/admin.conf'}"]
+        if not control.succeeds("env", *environment, viaduct.built() / "viaduct", "kubectl", "map", "--output=json"):
+            self.faults.append("the map does not work through kubectl proxy")
 
     def draw(self):
         """Provokes a denied and an audited connection, and writes the picture of the README."""
@@ -163,6 +189,7 @@ class Shop:
         self.roll_out("status --timeout=120s")
         self.run_cron_job()
         self.check_connections("without policies")
+        self.check_proxy()
         # The job's only connection is older than the agents.
         viaduct.upgrade(self.cluster)
         enforced = self.generate("--enforce")
@@ -180,23 +207,22 @@ class Shop:
         self.run_cron_job()
         self.check_other_pairs()
         self.check_connections("with new pods")
-        if SITES[PAYMENTS] in by_name:
-            self.faults.append(f"--domains allows an address:\n{by_name}")
-        self.apply(by_name)
-        self.check_connections("with domain rules")
+        self.check_domain_rules(by_name)
 
 
 def check(cluster):
     """Returns the faults."""
     control, shop = cluster.control, Shop(cluster)
     suites.install(cluster, list(programs.module("policies").source().glob("config/crd/experimental/policy*.yaml")))
-    control.daemon("payments", "socat", "-U", f"TCP6-LISTEN:{PAYMENTS_PORT},fork,reuseaddr", "EXEC:echo hello")
+    for port in EXTERNAL_PORTS:
+        control.daemon(f"payments-{port}", "socat", "-U", f"TCP6-LISTEN:{port},fork,reuseaddr", "EXEC:echo hello")
     try:
         shop.run()
     except Failure as failure:
         shop.faults.append(str(failure))
     finally:
-        control.stop("payments")
+        for port in EXTERNAL_PORTS:
+            control.stop(f"payments-{port}")
         control.kubectl("delete", "clusternetworkpolicies", "--selector=viaduct/generated-for")
         control.kubectl("delete", "namespace", *NAMESPACES, "--ignore-not-found")
     return shop.faults

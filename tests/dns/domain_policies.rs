@@ -225,6 +225,18 @@ fn open_connections_outlive_their_address_but_not_their_rule() {
 }
 
 #[test]
+fn the_namespace_limit_is_enforced_and_reported() {
+    let cluster = Topology::with_kube_dns("[domains]\nmax_per_namespace = 100\n");
+    cluster.allow_domains("", &["*.example.com"]);
+    let (app, agent) = (&cluster.pods[0].namespace, &cluster.agents[0]);
+    (app.lookup(Tcp, KUBE_DNS[0], "many.example.com")).expect("a response");
+    connect(app, "203.0.113.1", ALLOWED);
+    assert_eq!(metric(agent, "viaduct_domain_addresses"), 100);
+    let report = "its namespace has reached the limit of 100 addresses";
+    wait_for(report, || agent.problems_text().contains(report));
+}
+
+#[test]
 fn limits_and_unreachable_dns_are_reported() {
     let cluster = Topology::with_kube_dns("[domains]\nmax_per_pod = 100\n");
     cluster.allow_domains("", &["*.example.com"]);

@@ -88,6 +88,12 @@ fn start_with(keys: &str) -> Topology<4> {
 }
 
 fn policy(annotations: &str, rules: &str) -> String {
+    if let Some(specs) = rules.strip_prefix(" specs: ") {
+        return format!(
+            "apiVersion: cilium.io/v2\nkind: CiliumClusterwideNetworkPolicy\n\
+             metadata: {{name: db}}\nspecs: {specs}\n"
+        );
+    }
     format!(
         "apiVersion: cilium.io/v2\nkind: CiliumNetworkPolicy\n\
          metadata: {{name: db, namespace: shop, annotations: {{{annotations}}}}}\n\
