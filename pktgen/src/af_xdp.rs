@@ -72,7 +72,7 @@ impl XskSender {
     ) -> anyhow::Result<Self> {
         let count = u32::try_from(origins.len())?;
         let frames = (count * RING).max(1024).next_power_of_two();
-        let (area, free) = FrameArena::new(frames, FRAME_SIZE, RING).context("no packet memory")?;
+        let (area, free) = FrameArena::new(frames, FRAME_SIZE).context("no packet memory")?;
         let mut queues = Vec::with_capacity(origins.len());
         for origin in origins {
             let socket = bind(&area, &origin.name);

@@ -15,9 +15,6 @@ use crate::tun::Tun;
 use crate::upcall::UpcallNamespace;
 use crate::xsk::{FrameArena, FrameId, UPCALL_FRAMES};
 
-/// The ring size of the AF_XDP socket that owns a worker's UMEM. That socket receives no traffic.
-const ANCHOR_RING: u32 = 64;
-
 /// A UMEM and its free frames.
 pub(super) type Arena = (FrameArena, Vec<FrameId>);
 
@@ -30,7 +27,7 @@ pub(super) fn anchored_arena(
     worker: usize,
 ) -> io::Result<Arena> {
     let frames = u32::try_from(frames).map_err(io::Error::other)?;
-    let (area, frames) = FrameArena::new(frames, options.frame_size(), ANCHOR_RING)?;
+    let (area, frames) = FrameArena::new(frames, options.frame_size())?;
     let queue = u32::try_from(worker).map_err(io::Error::other)?;
     area.umem().anchor(tun.name(), queue)?;
     Ok((area, frames))

@@ -76,13 +76,12 @@ unsafe impl Send for FrameArena {}
 
 impl FrameArena {
     /// Maps and registers a UMEM of `frames` frames. Each frame has `frame_size` bytes, and
-    /// `frame_size` must be a power of two. The fill and completion rings of the UMEM's first
-    /// socket get `ring` entries.
+    /// `frame_size` must be a power of two.
     ///
     /// # Errors
     /// Returns the kernel's error, for example if the memory cannot be locked.
-    pub fn new(frames: u32, frame_size: u32, ring: u32) -> io::Result<(Self, Vec<FrameId>)> {
-        let umem = Umem::new(frames, frame_size, HEADROOM, ring)?;
+    pub fn new(frames: u32, frame_size: u32) -> io::Result<(Self, Vec<FrameId>)> {
+        let umem = Umem::new(frames, frame_size, HEADROOM)?;
         let base = umem.start();
         let area = Self {
             umem,

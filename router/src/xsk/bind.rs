@@ -20,9 +20,7 @@ pub(super) struct BoundXsk {
     pub(super) rx: XskRing<libc::xdp_desc>,
     pub(super) tx: XskRing<libc::xdp_desc>,
     pub(super) fd: RawFd,
-    /// The socket's file descriptor. It is `None` for the first socket of a UMEM, because the UMEM
-    /// owns that socket's descriptor.
-    pub(super) socket: Option<OwnedFd>,
+    pub(super) socket: OwnedFd,
 }
 
 /// The source of a new socket's UMEM.
@@ -60,13 +58,13 @@ impl BoundXsk {
         ] {
             set_option(fd, ring, &entries)?;
         }
-        let bound = Self::map(fd, Some(socket.into()), sizes)?;
+        let bound = Self::map(fd, socket.into(), sizes)?;
         bind_to_queue(fd, flags, ifindex, queue, owner)?;
         Ok(bound)
     }
 
     /// Maps a socket's rings.
-    pub(super) fn map(fd: RawFd, socket: Option<OwnedFd>, sizes: RingSizes) -> io::Result<Self> {
+    fn map(fd: RawFd, socket: OwnedFd, sizes: RingSizes) -> io::Result<Self> {
         let at: libc::xdp_mmap_offsets = get_option(fd, libc::XDP_MMAP_OFFSETS)?;
         let offset = |o: u64| libc::off_t::try_from(o).map_err(io::Error::other);
         let fill = offset(libc::XDP_UMEM_PGOFF_FILL_RING)?;

@@ -96,7 +96,7 @@ pub struct Xsk {
     /// `XDP_MAX_TX_SKB_BUDGET` do. Older kernels update the index only when they have consumed all
     /// published descriptors.
     reports_progress: bool,
-    _socket: Option<OwnedFd>,
+    _socket: OwnedFd,
     umem: Umem,
 }
 

@@ -43,9 +43,6 @@ struct UmemInner {
     start: NonNull<u8>,
     /// The mapping and its frame layout, for registering it again.
     layout: libc::xdp_umem_reg,
-    /// The number of entries in the fill and completion rings of the first socket that is bound to
-    /// this UMEM.
-    ring: u32,
     /// The socket that owns the UMEM. Other sockets can share the UMEM only while this socket is
     /// open.
     first: Mutex<Option<OwnerSocket>>,
@@ -66,14 +63,13 @@ unsafe impl Send for UmemInner {}
 unsafe impl Sync for UmemInner {}
 
 impl Umem {
-    /// Maps a UMEM of `frames` frames. The first socket's fill and completion rings get `ring`
-    /// entries.
-    pub(super) fn new(frames: u32, frame_size: u32, headroom: u32, ring: u32) -> io::Result<Self> {
+    /// Maps a UMEM of `frames` frames.
+    pub(super) fn new(frames: u32, frame_size: u32, headroom: u32) -> io::Result<Self> {
         let config = UmemConfig::builder()
             .frame_size(FrameSize::new(frame_size).map_err(io::Error::other)?)
             .frame_headroom(headroom)
-            .fill_queue_size(queue_size(ring)?)
-            .comp_queue_size(queue_size(ring)?)
+            .fill_queue_size(queue_size(ANCHOR.fill_and_completion)?)
+            .comp_queue_size(queue_size(ANCHOR.fill_and_completion)?)
             .build()
             .map_err(io::Error::other)?;
         let count = NonZeroU32::new(frames).ok_or(io::ErrorKind::InvalidInput)?;
@@ -99,7 +95,6 @@ impl Umem {
                 flags: 0,
                 tx_metadata_len: 0,
             },
-            ring,
             first: Mutex::new(None),
         })))
     }
@@ -121,32 +116,20 @@ impl Umem {
         Ok(())
     }
 
-    /// Binds a copy-mode socket to a queue of an interface. If `anchor` was not called, the first
-    /// socket that this function binds becomes the owner of the UMEM. Binding without an anchor
-    /// socket requires Linux 6.4.
+    /// Binds a copy-mode socket to a queue of an interface. If `anchor` was not called, the socket
+    /// registers the memory as a UMEM of its own.
     pub(super) fn bind(
         &self,
         interface: &str,
         queue: u32,
         sizes: RingSizes,
     ) -> io::Result<BoundXsk> {
-        let mut first = self.0.first.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(first) = &*first {
-            let owner = UmemSource::Shared(first.tx.fd().as_raw_fd());
-            return BoundXsk::bind(owner, interface, queue, sizes);
-        }
-        let own = self.bind_owner(interface, queue, sizes, false)?;
-        let area = self.0.ring;
-        let bound = BoundXsk::map(
-            own.tx.fd().as_raw_fd(),
-            None,
-            RingSizes {
-                fill_and_completion: area,
-                ..sizes
-            },
-        )?;
-        *first = Some(own);
-        Ok(bound)
+        let first = self.0.first.lock().unwrap_or_else(PoisonError::into_inner);
+        let source = match &*first {
+            Some(first) => UmemSource::Shared(first.tx.fd().as_raw_fd()),
+            None => UmemSource::Register(self.0.layout, libc::XDP_COPY | bind_flags(false)),
+        };
+        BoundXsk::bind(source, interface, queue, sizes)
     }
 
     /// Returns whether the sockets from [`bind`](Self::bind) are multi-buffer.

@@ -55,7 +55,7 @@ impl BareXsk {
         // node's.
         let (area, free) = bed
             .node()
-            .with(|| Ok(FrameArena::new(frames, FRAME_SIZE, MAX_DEPTH)?))
+            .with(|| Ok(FrameArena::new(frames, FRAME_SIZE)?))
             .context("no packet memory")?;
         let mut programs = BenchPrograms::load(XDP, &["to_socket"])?;
         let mut links = Vec::new();
