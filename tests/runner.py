@@ -116,7 +116,16 @@ EXCLUSIVE = (
 # The features that Debian 12's Linux 6.1 lacks, each with its first kernel and the tests that need
 # it. An older kernel skips these tests. An entry is the start of a name.
 KERNEL_FEATURES = {
+    ("renaming an interface that is up", "6.2"): ("agent::start::renamed_interfaces_are_followed",),
+    ("decapsulation to another IP family", "6.4"): (
+        "fuzz/src::policy_tests::fast_path_opens",
+        "fuzz/src::policy_tests::policies_beyond",
+        "fuzz/tests/hooks::agentless_fast_path_matches",
+        "fuzz/tests/hooks::fast_path_matches",
+    ),
+    ("VLAN tags in XDP", "6.8"): ("datapath::offloads::ingress_offloads_match",),
     ("tcx", "6.6"): (
+        "agent::start::foreign_xdp_program",
         "benches/compare/tests/compare::all_systems",
         "benches/compare/tests/compare::measures_multiple_pods",
         "datapath::clsact::containers_start_with_filters",
@@ -148,6 +157,7 @@ KERNEL_FEATURES = {
     ("multi-buffer AF_XDP", "6.6"): (
         "datapath::jumbo::a_worker",
         "datapath::jumbo::bandwidth_limits",
+        "datapath::jumbo::no_size",
         "datapath::jumbo::workers",
         "datapath::jumbo::xdp",
     ),

@@ -1,7 +1,9 @@
 //! Checks that spoofed packets are dropped, both while the agent runs and after it has stopped or
 //! crashed.
 
-use crate::common::{AgentSetup, Namespace, NodePair, PayloadListener, Vxlan, vtep_mac, wait_for};
+use crate::common::{
+    AgentSetup, Namespace, NodePair, PayloadListener, Vxlan, clsact, vtep_mac, wait_for,
+};
 
 /// Two nodes, an external sender of spoofed packets, and listeners at the targets.
 struct SpoofingRig {
@@ -255,6 +257,10 @@ fn spoofed_packets_are_dropped_in_every_agent_state() {
     let pins = site.pair.bed.pins().join(&site.pair.agents[0].name);
     for pin in std::fs::read_dir(pins).expect("pins") {
         std::fs::remove_file(pin.expect("a pin").path()).expect("it can be removed");
+    }
+    for interface in ["veth-web", "eth0"].iter().filter(|_| clsact()) {
+        let host = &site.pair.nodes[0].namespace;
+        host.run(&format!("tc qdisc del dev {interface} clsact"));
     }
     site.assert_spoofing_blocked("stopped, without eBPF programs");
     let table = site.pair.nodes[0]

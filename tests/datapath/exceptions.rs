@@ -90,7 +90,7 @@ fn traceroute_is_same_for_workers_and_kernel_fallback() {
     let mut rb = start_agent(&bed, &b, &far, 1);
     // traceroute sends sixteen probes at once, which exceeds the kernel's ICMP rate limit.
     far.namespace
-        .run("sysctl -qw net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0");
+        .run("sysctl -qw net.ipv4.icmp_ratemask=0 net.ipv6.icmp.ratelimit=0");
     let paths = [
         ["10.244.1.0".to_owned(), "10.244.2.0".to_owned(), far.v4()],
         [
@@ -216,7 +216,7 @@ fn unassigned_cluster_address_is_unreachable() {
     let web = bed.pod(&a, "web", 2);
     // The kernel rate-limits its ICMP errors too.
     a.namespace
-        .run("sysctl -qw net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0");
+        .run("sysctl -qw net.ipv4.icmp_ratemask=0 net.ipv6.icmp.ratelimit=0");
     let mut agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], LONG_HEARTBEAT);
     for state in ["running", "killed"] {
         for address in ["10.244.7.7", "fd00:10:244:7::7"] {

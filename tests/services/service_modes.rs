@@ -123,7 +123,7 @@ fn programs_observe_the_same_with_and_without_socket_load_balancing() {
     for node in &nodes {
         node.add_default_routes();
         // Every refused datagram gets its ICMP error, and idle flows outlast a slow restart.
-        let sysctls = "net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0 \
+        let sysctls = "net.ipv4.icmp_ratemask=0 net.ipv6.icmp.ratelimit=0 \
             net.netfilter.nf_conntrack_udp_timeout=600";
         node.namespace.run(&format!("sysctl -w {sysctls}"));
     }

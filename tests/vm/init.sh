@@ -39,6 +39,7 @@ if [ "$init" = /command ]; then
     ln -s /proc/self/fd /guest/dev/fd
     ln -s fd/0 /guest/dev/stdin
     ip link set lo up
+    hostname guest
 fi
 # The checkout may be below /tmp.
 mount_at /guest/tmp -t tmpfs none
