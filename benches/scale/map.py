@@ -4,6 +4,7 @@ The plugin and kubectl are real. A mock API server answers each `exec` with a si
 """
 
 import base64
+import contextlib
 import hashlib
 import json
 import os
@@ -110,8 +111,9 @@ class ApiServer(BaseHTTPRequestHandler):
         time.sleep(EXEC_SECONDS)
         for message in (b"\x01" + output, b'\x03{"status": "Success"}'):
             self.wfile.write(b"\x82\x7f" + len(message).to_bytes(8) + message)
-        self.wfile.write(b"\x88\x02\x03\xe8")
-        self.rfile.read()
+        with contextlib.suppress(ConnectionError):
+            self.wfile.write(b"\x88\x02\x03\xe8")
+            self.rfile.read()
         self.close_connection = True
 
 
