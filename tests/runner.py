@@ -117,6 +117,7 @@ EXCLUSIVE = (
 # it. An older kernel skips these tests. An entry is the start of a name.
 KERNEL_FEATURES = {
     ("renaming an interface that is up", "6.2"): ("agent::start::renamed_interfaces_are_followed",),
+    ("UDP segmentation in virtio headers", "6.2"): ("datapath::offloads::egress_offloads_match",),
     ("decapsulation to another IP family", "6.4"): (
         "fuzz/src::policy_tests::fast_path_opens",
         "fuzz/src::policy_tests::policies_beyond",
