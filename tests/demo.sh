@@ -69,7 +69,7 @@ show_summary
 
 if ((keep)); then
     cat <<END
-The cluster is still running, until ./dev demo --stop. Try (also: interfaces, routes, services, top):
+The cluster keeps running until ./dev demo --stop. Try (also: interfaces, routes, services, top):
   $viaduct status --directory $run --node demo-a
   ip netns exec $name-a-client ping $(pod_ip b-web)
 END
