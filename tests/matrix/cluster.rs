@@ -1,6 +1,7 @@
 //! Builds the cluster of a combination, and changes its objects.
 
 use std::fs;
+use std::ops::Range;
 
 use serde_json::{Value, json};
 
@@ -19,6 +20,22 @@ use crate::common::{
 pub(super) const RATE: u32 = 20_000_000;
 /// The MAC of the external host's interfaces.
 pub(super) const OUTSIDE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0x50];
+
+/// The source ports of the probes: a range within Linux's default one, and a range below it.
+pub(super) const SOURCE_PORTS: [Range<u16>; 2] = [33_000..50_000, 10_000..27_000];
+
+/// Stops the kernel from choosing [`SOURCE_PORTS`] for other sockets. A DNS lookup in `TIME_WAIT`
+/// would make a probe's bind(2) fail.
+fn reserve_source_ports(client: &Namespace) {
+    let ranges = SOURCE_PORTS.map(|it| format!("{}-{}", it.start, it.end - 1));
+    let reserve = || {
+        fs::write(
+            "/proc/sys/net/ipv4/ip_local_reserved_ports",
+            ranges.join(","),
+        )
+    };
+    client.enter(reserve).expect("a sysctl");
+}
 
 /// Returns the binary under test.
 pub(super) fn program() -> String {
@@ -109,6 +126,8 @@ fn host_ports(case: fn(&str) -> String) -> Value {
 fn prepare_hosts(hosts: &mut TopologyBuilder, combination: Combination) {
     let outside_mac = OUTSIDE_MAC.map(|it| format!("{it:02x}")).join(":");
     (hosts.outside).run(&format!("ip link set eth0 address {outside_mac}"));
+    reserve_source_ports(&hosts.outside);
+    reserve_source_ports(&hosts.nodes[0].namespace);
     hosts.encrypted = combination.tunnel() == Tunnel::Encrypted;
     let switch = &hosts.nodes[0].switch;
     if combination.host() == Host::SecondNic {
@@ -247,6 +266,7 @@ impl Cluster {
         let ports = [OPEN_PORT, HIGH_PORT, CLOSED_PORT];
         let mut servers = vec![topology.outside.serve("outside", &ports)];
         for (pod, (_, name)) in topology.pods.iter().zip(PODS) {
+            reserve_source_ports(&pod.namespace);
             servers.push(pod.namespace.serve(name, &ports));
             if combination.pod() == PodKind::WidePorts {
                 let widen = || fs::write("/proc/sys/net/ipv4/ip_local_port_range", "1024 65535");

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::axes::{Attachment, Combination, Event, PodKind, Policy, Tunnel};
-use super::cluster::{Cluster, OUTSIDE_MAC, RATE};
+use super::cluster::{Cluster, OUTSIDE_MAC, RATE, SOURCE_PORTS};
 use super::findings::{Failure, Fault, Findings};
 use super::model::{
     CLOSED_PORT, Client, Family, HIGH_PORT, Nic, OPEN_PORT, OUTSIDE, PODS, Path, SPECIAL_PODS,
@@ -131,7 +131,7 @@ impl Scenario {
         let count = self.opened.replace(self.opened.get() + 1);
         let is_low = self.cluster.combination.pod() == PodKind::WidePorts
             && matches!(path.client, Client::Pod(_));
-        count + if is_low { 10_000 } else { 33_000 }
+        SOURCE_PORTS[usize::from(is_low)].start + count
     }
 
     /// Opens a flow on each selected path. Its tag is the index of the path.

@@ -74,7 +74,7 @@ fn verdicts_allow_nothing_else(cluster: &Cluster, round: u16) {
             ..path
         };
         // This SYN has the addresses and ports of a reply.
-        let from_server_port = path.reversed().with_ports(path.port, 45000);
+        let from_server_port = path.reversed().with_ports(path.port, 61000);
         for denied in [other_port, other_client, from_server_port] {
             cluster.run(&format!("requests {path} 1"));
             cluster.assert_denied(denied);
@@ -176,7 +176,7 @@ fn insert_reversed_entry(cluster: &Cluster, path: Path<'_>, options: &str) {
 /// Such an entry is left over if the server spoke first, and the fast path forwarded one FIN.
 fn stale_entry_does_not_block_a_syn(cluster: &Cluster) {
     for path in cluster.paths(9010) {
-        let path = path.with_ports(45002, path.port);
+        let path = path.with_ports(61002, path.port);
         let options = "--state CLOSE_WAIT --status SEEN_REPLY --mark 0x80000000";
         insert_reversed_entry(cluster, path, options);
         cluster.run(&format!("requests {path} 1"));
@@ -200,7 +200,7 @@ fn direct_connection_spares_a_dnated_one(cluster: &Cluster) {
          add chain ip proxy services {{ type nat hook prerouting priority dstnat ; }} ; \
          add rule ip proxy services ip daddr 10.96.0.1 dnat to {backend}"
     ));
-    let dnated = direct.with_ports(45001, direct.port);
+    let dnated = direct.with_ports(61001, direct.port);
     let service = dnated.to_string().replace(&backend, "10.96.0.1");
     let ends = cluster.query(&format!("tcp {service}"));
     let ends: Vec<_> = ends.split(' ').collect();

@@ -390,7 +390,7 @@ fn source_port_alternates_between_a_service_and_its_backend(
             } else {
                 web.v4()
             };
-            let mut flow = connect(&web.namespace, to, port, 40000);
+            let mut flow = connect(&web.namespace, to, port, 61000);
             assert_eq!(source(&mut flow, 5), client, "{to}");
             // Closing with a reset frees the port at once.
             (flow.socket.set_linger(Some(Duration::ZERO))).expect("SO_LINGER");
