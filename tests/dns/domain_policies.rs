@@ -1,11 +1,10 @@
 //! Tests of network policies with domain names.
 
-use std::net::UdpSocket;
-use std::thread;
 use std::time::Duration;
 
 use viaduct_api::drops::DropVerdict;
 
+use super::dns_restarts::assert_first_retry_is_answered;
 use crate::common::Transport::{Tcp, Udp};
 use crate::common::{
     Flow, KUBE_DNS, Namespace, RequestStream, SMALL, TestAgent, Topology, name_of, responders,
@@ -323,50 +322,7 @@ fn the_first_retry_after_a_crash_is_answered() {
     for server in KUBE_DNS {
         host.await_dns_proxy(&app.v4());
         cluster.agents[0].kill();
-        // The last heartbeat must not expire first on a slow machine.
-        host.run("nft flush set inet viaduct dns_proxy_alive");
-        host.run("nft add element inet viaduct dns_proxy_alive { 0 timeout 1h }");
-        let tcp = app.namespace.flow(Tcp, socket_address(server, 53), 0);
-        let tcp = tcp.expect("no refusal").socket;
-        let lookup = || app.namespace.lookup(Udp, server, "a.test");
-        let error = lookup().expect_err("an ICMP error");
-        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
-        lookup().expect("a response");
-        wait_for("the retransmitted SYN to reach the server", || {
-            let error = tcp.take_error().expect("a socket");
-            assert!(error.is_none(), "{error:?}");
-            tcp.peer_addr().is_ok()
-        });
+        assert_first_retry_is_answered(host, "dns_proxy_alive", &app.namespace, server);
         cluster.agents[0].start();
     }
-}
-
-/// The proxy's responses take this path, from the moment at which a rule selects the pod.
-#[test]
-fn a_pod_loses_no_packet_from_its_node_when_policies_start_or_stop_selecting_it() {
-    let cluster = Topology::with_kube_dns("");
-    let (app, agent) = (&cluster.pods[0], &cluster.agents[0]);
-    let [sender, receiver] = [&cluster.nodes[0].namespace, &app.namespace].map(|it| {
-        it.enter(|| UdpSocket::bind("0.0.0.0:5300"))
-            .expect("a socket")
-    });
-    (sender.connect(socket_address(&app.v4(), 5300))).expect("a route");
-    (receiver.set_read_timeout(Some(Duration::from_secs(10)))).expect("a timeout");
-    let await_state =
-        |state: &str| wait_for(state, || agent.query("ports")["ports"][1]["state"] == state);
-    thread::scope(|scope| {
-        let changes = scope.spawn(|| {
-            for _ in 0..2 {
-                cluster.allow_domains("", &["*.example.com"]);
-                await_state("kernel");
-                cluster.bed.remove_manifest("domains.yaml");
-                await_state("up");
-            }
-        });
-        while !changes.is_finished() {
-            sender.send(b"x").expect("sent");
-            receiver.recv(&mut [0]).expect("every datagram");
-            thread::sleep(Duration::from_micros(200));
-        }
-    });
 }

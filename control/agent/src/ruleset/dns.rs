@@ -1,7 +1,6 @@
 //! The nftables rules for the node-local DNS server.
 //!
-//! **Fallback.** The agent sends itself marked packets, which refresh the one element of the set
-//! `dns_alive`. The element expires if the agent crashes or hangs. Queries are then DNATed to other
+//! **Fallback.** While the server is not [alive](super::dns_liveness), queries are DNATed to other
 //! servers. They are also tracked in another conntrack zone, so a long-lived UDP socket gets a new
 //! NAT decision when the server stops, and its old one when the server returns.
 //!
@@ -13,15 +12,14 @@
 //! The fallback uses up to three other nodes. Open UDP sockets switch servers only if the kernel
 //! has `CONFIG_NF_CONNTRACK_ZONES`.
 
-use std::time::Duration;
-
-use viaduct_fib::{DNS_HEARTBEAT, HeartbeatMarks};
-use viaduct_ir::DnsFallbacks;
-use viaduct_nftables::Field::{Daddr, Dport, L4Proto, Mark, Random, Saddr, UdpDport};
+use viaduct_fib::DNS_HEARTBEAT;
+use viaduct_ir::{DnsFallbacks, Frontend, Protocol};
+use viaduct_nftables::Field::{CtSaddr, Daddr, Dport, L4Proto, Random, Saddr, UdpDport};
 use viaduct_nftables::{
-    Chain, Element, Expr, Family, Field, Hook, Key, Rule, Set, Table, Value, priority,
+    Chain, Direction, Element, Expr, Family, Field, Hook, Key, Rule, Set, Table, Value, priority,
 };
 
+use super::dns_liveness::{add_heartbeat, alive_key, crash_chain, crash_rules};
 use super::node_sets::NodeSets;
 use super::of_family;
 use crate::options::NetworkOptions;
@@ -29,8 +27,6 @@ use crate::options::NetworkOptions;
 pub(super) const DNS_PORT: u16 = 53;
 /// The set that has an element while this node's DNS server is alive.
 const ALIVE: &str = "dns_alive";
-/// How long the DNS server counts as alive after a heartbeat.
-const ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The conntrack zone that is assigned to UDP DNS queries while this node's DNS server is down.
 /// Replies use the default zone.
 const FALLBACK_ZONE: u16 = 0x7664;
@@ -90,8 +86,11 @@ pub(super) fn fill_fallback(
     let heartbeat = add_heartbeat(table, ALIVE, DNS_HEARTBEAT);
     let (mut zone_in, mut zone_out) = (Vec::new(), Vec::from(heartbeat));
     let (mut nat_in, mut nat_out) = (Vec::new(), Vec::new());
+    let mut crash = Vec::new();
     for family in network.own_addresses().map(Family::of) {
         add_servers(table, family, fallbacks);
+        let to_server = Rule::new().in_set(CtSaddr(Direction::Reply, family), address_set(family));
+        crash.extend(crash_rules(ALIVE, family, DNS_PORT, &to_server));
         let from_pod =
             Rule::new().is_any_of(Saddr(family), of_family(&network.cluster_prefixes, family));
         let query_while_down = Rule::new()
@@ -108,6 +107,7 @@ pub(super) fn fill_fallback(
         nat_in.push(from_pod.then(&dnat));
         nat_out.push(dnat);
     }
+    table.add_chain("dns_crash", crash_chain(crash));
     table.add_chain(
         "dns_zone_in",
         Chain::filter(Hook::Prerouting, priority::RAW, zone_in),
@@ -126,30 +126,14 @@ pub(super) fn fill_fallback(
     );
 }
 
-/// Returns the lookup key for the set [`ALIVE`], which is 0 for every packet. It is not a literal 0
-/// because `nft` cannot list a rule with a constant key.
-pub(super) fn alive_key() -> Expr {
-    Mark.masked(0_u32)
-}
-
-/// Adds a `set` such as [`ALIVE`], and returns the rules for the agent's marked packets: a heartbeat
-/// refreshes the set's element, and a stopping server deletes it.
-pub(super) fn add_heartbeat(table: &mut Table, set: &str, marks: HeartbeatMarks) -> [Rule; 2] {
-    let declared = Set::new([Mark]).dynamic(16).with_timeout(ALIVE_TIMEOUT);
-    table.add_set(set, declared);
-    // A table is written by a running agent, so a rewrite must not wait for the next heartbeat.
-    table.insert(set, Element::new(0_u32));
-    let marked = |mark: u32| Rule::new().is(Mark, mark);
-    [
-        marked(marks.alive).update_set(set, alive_key(), None, ALIVE_TIMEOUT),
-        marked(marks.stopping).delete_from_set(set, alive_key(), None),
-    ]
-    .map(|rule| rule.notrack().accept())
-}
-
 /// Returns the name of the set of DNS frontends that have a fallback.
 fn frontend_set(family: Family) -> String {
     format!("dns_frontends_ip{}", family.suffix())
+}
+
+/// Returns the name of the set of addresses that have a fallback for both UDP and TCP.
+fn address_set(family: Family) -> String {
+    format!("dns_addresses_ip{}", family.suffix())
 }
 
 /// Returns the name of the map from a DNS frontend and a slot to a fallback server.
@@ -161,12 +145,25 @@ fn backend_map(family: Family) -> String {
 fn add_servers(table: &mut Table, family: Family, fallbacks: Option<&DnsFallbacks>) {
     let (frontends, backends) = (frontend_set(family), backend_map(family));
     table.add_set(&*frontends, Set::new([Daddr(family), L4Proto, Dport]));
+    table.add_set(address_set(family), Set::new([Daddr(family)]));
     let slot_key = [Daddr(family), L4Proto, Dport, Field::INDEX];
     table.add_set(&*backends, Set::map(slot_key, [Daddr(family), Dport]));
     let all = fallbacks.into_iter().flatten();
     for (frontend, servers) in all.filter(|(it, _)| Family::of(it.address) == family) {
         let key = Key::from(*frontend);
         table.insert(&frontends, key.element());
+        // A ClusterIP refuses a protocol that its Service lacks, which proves no crash.
+        let has_fallback = |protocol| {
+            fallbacks.is_some_and(|it| {
+                it.contains_key(&Frontend {
+                    protocol,
+                    ..*frontend
+                })
+            })
+        };
+        if frontend.protocol == Protocol::Udp && has_fallback(Protocol::Tcp) {
+            table.insert(&address_set(family), Element::new(frontend.address));
+        }
         for (slot, server) in (0..SLOTS).zip(servers.iter().cycle()) {
             table.insert(&backends, key.and(slot).maps_to(*server));
         }

@@ -7,27 +7,22 @@
 //! **To the server.** The proxy marks its queries, and SNAT gives them the pod's address. The
 //! server and its policies therefore see the real client.
 
-use std::net::{IpAddr, SocketAddr};
-
 use viaduct_fib::{CONNTRACK_MARK, DNS_CLIENT_MARKS, DNS_PROXY_HEARTBEAT};
 use viaduct_ir::DnsProxyPlan;
 use viaduct_nftables::Field::{
-    CtSaddr, CtStatus, Daddr, Dport, IcmpType, Icmpv6Type, IpFamily, L4Proto, Mark, Payload, Saddr,
-    Sport, TcpFlags, UdpDport,
+    CtSaddr, CtStatus, Daddr, Dport, IpFamily, L4Proto, Mark, Saddr, UdpDport,
 };
 use viaduct_nftables::{
     Chain, Direction, Expr, Family, Hook, Key, Rule, Set, SourcePort, Table, Value, priority,
 };
 
-use super::dns::{DNS_PORT, add_heartbeat, alive_key};
+use super::dns::DNS_PORT;
+use super::dns_liveness::{add_heartbeat, alive_key, crash_chain, crash_rules};
 use super::of_family;
 use crate::options::NetworkOptions;
 
 const ALIVE: &str = "dns_proxy_alive";
 const ZONE: u16 = 0x7665;
-const UDP: u8 = 17;
-const ICMPV6_UNREACHABLE: u8 = 1;
-const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
 
 /// Adds the chains, which run before those of the DNS server, of Services and of source NAT. If the
 /// kernel `lacks_zones`, an active UDP flow keeps its path.
@@ -40,53 +35,15 @@ pub(super) fn fill(
     let heartbeat = add_heartbeat(table, ALIVE, DNS_PROXY_HEARTBEAT);
     let heartbeat = Chain::filter(Hook::Output, priority::RAW, heartbeat);
     table.add_chain("dns_proxy_heartbeat", heartbeat);
-    // This priority is after conntrack and before reverse NAT.
-    let crash = (plan.listen.iter()).flat_map(|&it| [detect_crash(it), drop_tcp_refusal(it)]);
-    let crash = Chain::filter(Hook::Output, priority::MANGLE, crash);
-    table.add_chain("dns_proxy_crash", crash);
+    let crash = plan.listen.iter().flat_map(|proxy| {
+        let family = Family::of(proxy.ip());
+        let redirected = (Rule::new().has_flag(CtStatus, Value::DNAT))
+            .is(CtSaddr(Direction::Reply, family), proxy.ip());
+        crash_rules(ALIVE, family, proxy.port(), &redirected)
+    });
+    table.add_chain("dns_proxy_crash", crash_chain(crash));
     redirect(table, plan, lacks_zones);
     restore_sources(table, network, plan);
-}
-
-/// Returns the rule that ends the redirection once the kernel refuses a query because the proxy's
-/// socket is closed. The client's retry then reaches a server. A TCP reset proves nothing, because
-/// any pod can cause one.
-fn detect_crash(proxy: SocketAddr) -> Rule {
-    let family = Family::of(proxy.ip());
-    // The ICMP error quotes the query's headers. IPv4 options would shift its port.
-    let quoted = |offset: u8, size| Payload {
-        offset: 8 + offset,
-        size,
-    };
-    let refused = match family {
-        Family::V4 => (Rule::new().is(IcmpType, Value::DESTINATION_UNREACHABLE))
-            .is(quoted(0, 1), IPV4_WITHOUT_OPTIONS)
-            .is(quoted(9, 1), UDP)
-            .is(quoted(22, 2), proxy.port()),
-        Family::V6 => (Rule::new().is(Icmpv6Type, ICMPV6_UNREACHABLE))
-            .is(quoted(6, 1), UDP)
-            .is(quoted(42, 2), proxy.port()),
-    };
-    refused
-        .has_flag(CtStatus, Value::DNAT)
-        .is(CtSaddr(Direction::Reply, family), proxy.ip())
-        .delete_from_set(ALIVE, alive_key(), None)
-}
-
-/// Returns the rule that drops the reset with which the kernel refuses a redirected SYN. Conntrack
-/// has deleted the entry by then. The client retransmits after a second, when the heartbeat has
-/// expired, and so reaches a server.
-fn drop_tcp_refusal(proxy: SocketAddr) -> Rule {
-    // Unlike the reset of an open connection, a refusal has sequence number 0 (RFC 9293, 3.10.7.1).
-    let (sequence, zero) = (Payload { offset: 4, size: 4 }, IpAddr::from([0; 4]));
-    Rule::new()
-        .is(Saddr(Family::of(proxy.ip())), proxy.ip())
-        .has_flag(TcpFlags, Value::RST)
-        .is(Sport, proxy.port())
-        .is(sequence, zero)
-        .has_flag(CtStatus, Value::DNAT)
-        .counter()
-        .drop()
 }
 
 fn redirect(table: &mut Table, plan: &DnsProxyPlan, lacks_zones: bool) {

@@ -4,6 +4,7 @@ pub(crate) mod antispoof;
 pub(crate) mod conntrack_quota;
 pub(crate) mod deny_counters;
 pub(crate) mod dns;
+mod dns_liveness;
 mod dns_proxy;
 mod encryption;
 mod flowtables;
