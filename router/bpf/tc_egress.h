@@ -110,10 +110,13 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 	return ret == TC_ACT_UNSPEC && is_external_request ? encapsulate_for_kernel(skb) : ret;
 }
 
-// Egress of the host-side veth of an isolated pod that uses only the kernel fallback.
+// Egress of the host-side veth of an isolated or audited pod that uses only the kernel fallback.
 SEC("classifier")
 int viaduct_tc_to_isolated(struct __sk_buff *skb)
 {
+	// An audited pod has no ingress program that could reverse a port alias.
+	if (!is_interlocked(skb->ifindex) && !bypassed_policy(skb))
+		return TC_ACT_UNSPEC;
 	return handle_egress(skb, false);
 }
 

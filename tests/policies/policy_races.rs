@@ -2,14 +2,15 @@
 //! change datapath.
 
 use std::fmt::Write as _;
-use std::thread::sleep;
+use std::net::UdpSocket;
+use std::thread::{self, sleep};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::common::{
     AgentSetup, Container, LONG_HEARTBEAT, Pod, Runtime, TestAgent, TestAttachMode, Topology,
-    TopologyBuilder, crowd, plugin, wait_for,
+    TopologyBuilder, crowd, plugin, socket_address, wait_for,
 };
 
 /// The kubelet's default limit of pods per node.
@@ -248,4 +249,56 @@ fn icmp_errors_for_allowed_packets_arrive() {
             web.namespace.is_refused(&to, 9000)
         });
     }
+}
+
+/// Sends datagrams from the node to a pod, as the DNS proxy does, while policies start and stop
+/// selecting the pod.
+fn assert_policy_changes_lose_nothing(mode: TestAttachMode, annotations: [&str; 2]) {
+    let shop = Topology::shop(mode, "");
+    let (db, agent) = (&shop.pods[1], &shop.agents[0]);
+    let [sender, receiver] = [&shop.nodes[0].namespace, &db.namespace].map(|it| {
+        it.enter(|| UdpSocket::bind("0.0.0.0:5300"))
+            .expect("a socket")
+    });
+    (sender.connect(socket_address(&db.v4(), 5300))).expect("a route");
+    (receiver.set_read_timeout(Some(Duration::from_secs(10)))).expect("a timeout");
+    let egress_programs = || {
+        let filters = shop.nodes[0]
+            .namespace
+            .run("tc filter show dev veth-db egress");
+        ["viaduct_tc_sent", "viaduct_tc_to_"].map(|it| filters.matches(it).count())
+    };
+    thread::scope(|scope| {
+        let changes = scope.spawn(|| {
+            for annotation in annotations {
+                shop.isolate_db(annotation, "ingress: []");
+                assert_eq!(egress_programs().iter().sum::<usize>(), 1);
+                shop.bed.remove_manifest("policy.yaml");
+                wait_for("the pod", || {
+                    agent.query("ports")["ports"][2]["state"] == "up"
+                });
+                assert_eq!(egress_programs(), [1, 0]);
+            }
+        });
+        while !changes.is_finished() {
+            sender.send(b"x").expect("sent");
+            receiver.recv(&mut [0]).expect("every datagram");
+            sleep(Duration::from_micros(200));
+        }
+    });
+}
+
+#[test]
+fn policy_changes_lose_no_packet_with_the_fast_path() {
+    assert_policy_changes_lose_nothing(TestAttachMode::FastPath, ["", "viaduct/audit: 'true'"]);
+}
+
+#[test]
+fn policy_changes_lose_no_packet_without_the_fast_path() {
+    assert_policy_changes_lose_nothing(TestAttachMode::Tc, ["", "viaduct/audit: 'true'"]);
+}
+
+#[test]
+fn policy_changes_lose_no_packet_in_xdp_mode() {
+    assert_policy_changes_lose_nothing(TestAttachMode::Xdp, [""; 2]);
 }

@@ -162,12 +162,17 @@ pub trait DataPlane: Send {
 
     /// Sets the pod interfaces whose traffic is blocked whenever Viaduct's nftables table is
     /// missing. The given set of ifindexes replaces the previous set. It can include interfaces
-    /// that the datapath is not attached to.
+    /// that the datapath is not attached to. `selected` also has the audited pods, and those that
+    /// are about to change their datapath because of a policy.
     ///
     /// # Errors
     ///
     /// Fails if any of the interfaces could not be updated.
-    fn set_interlocked(&mut self, _interfaces: &BTreeSet<u32>) -> Result<(), DataPlaneError> {
+    fn set_interlocked(
+        &mut self,
+        _interfaces: &BTreeSet<u32>,
+        _selected: &BTreeSet<u32>,
+    ) -> Result<(), DataPlaneError> {
         Ok(())
     }
 

@@ -212,8 +212,12 @@ impl DataPlane for RouterDataPlane {
         }
     }
 
-    fn set_interlocked(&mut self, interfaces: &BTreeSet<u32>) -> Result<(), DataPlaneError> {
-        self.write(|it| it.set_interlocked(interfaces))
+    fn set_interlocked(
+        &mut self,
+        interfaces: &BTreeSet<u32>,
+        selected: &BTreeSet<u32>,
+    ) -> Result<(), DataPlaneError> {
+        self.write(|it| it.set_interlocked(interfaces, selected))
     }
 
     fn set_own_xdp(&mut self, id: PortId, has: bool) -> Result<(), DataPlaneError> {

@@ -261,6 +261,8 @@ pub struct BpfDatapath {
     pub(crate) filter_cursor: (AttachPoint, u32),
     /// The last ifindex that `convert_filter_to_link` visited.
     pub(crate) convert_cursor: u32,
+    /// The ifindexes of the pods that keep an egress filter because a policy selects them.
+    selected_pods: BTreeSet<u32>,
     /// Whether the programs stay attached when this value is dropped.
     pub(crate) keep_attached: bool,
     /// The devices on which the previous agent's programs track connections that the kernel NATs.
@@ -381,6 +383,7 @@ impl BpfDatapath {
             clsact: false,
             filter_cursor: (AttachPoint::Xdp, 0),
             convert_cursor: 0,
+            selected_pods: BTreeSet::new(),
             keep_attached: false,
             inherited_nat_devices: egress_filter_devices(owner(pins)),
         };

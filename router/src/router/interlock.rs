@@ -12,13 +12,18 @@ impl Router {
     /// Sets the ifindexes of the interfaces that the policy interlock protects. The interlock lets
     /// the kernel forward a packet to or from such an interface only if the nftables network policy
     /// rules have evaluated the packet. An interface that is not already attached to the datapath
-    /// gets tc programs that enforce only the interlock.
+    /// gets tc programs that enforce only the interlock. The `selected` interfaces, a superset,
+    /// keep an egress filter when they are detached.
     ///
     /// # Errors
     /// Returns the first failure. The other interfaces are still interlocked.
-    pub fn set_interlocked(&mut self, interfaces: &BTreeSet<u32>) -> Result<(), RouterError> {
+    pub fn set_interlocked(
+        &mut self,
+        interfaces: &BTreeSet<u32>,
+        selected: &BTreeSet<u32>,
+    ) -> Result<(), RouterError> {
         let noted = self.programs.set_interlocked(interfaces);
-        let result = noted.and(self.programs.attach_interlock(interfaces));
+        let result = noted.and(self.programs.attach_interlock(interfaces, selected));
         // IPVS and flowtables can send a locked packet to the underlay.
         match self.attached(PortId::UNDERLAY).map(|it| it.ifindex) {
             Some(it) if !interfaces.is_empty() => {

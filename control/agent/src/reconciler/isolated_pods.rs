@@ -130,7 +130,16 @@ impl<D: DataPlane> Reconciler<D> {
         });
         let interfaces: BTreeSet<u32> =
             isolated.filter_map(Port::policy_enforced_ifindex).collect();
-        let done = self.data_plane.set_interlocked(&interfaces);
+        let selected = self.ports.values().filter_map(|port| {
+            let pending = || {
+                port.attached()
+                    .filter(|_| self.policies.selects(&port.options))
+            };
+            port.policy_enforced_ifindex().or_else(pending)
+        });
+        let done = self
+            .data_plane
+            .set_interlocked(&interfaces, &selected.collect());
         // The next round retries.
         let failed = std::mem::replace(&mut self.policies.interlock_fails, done.is_err());
         if let (Err(error), false) = (done, failed) {

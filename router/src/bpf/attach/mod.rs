@@ -321,16 +321,16 @@ impl BpfDatapath {
         })
     }
 
-    /// Detaches all programs from a device. Ignores errors, since the device may be gone.
+    /// Detaches the datapath from a device. Ignores errors, since the device may be gone.
     pub(crate) fn detach(&mut self, ifindex: u32) {
-        for at in [
-            AttachPoint::Xdp,
-            AttachPoint::TcEgress,
-            AttachPoint::TcIngress,
-        ] {
-            if let Some(attachment) = self.links.remove(&(at, ifindex)) {
-                attachment.remove();
-            }
+        self.detach_at((AttachPoint::Xdp, ifindex));
+        self.detach_egress(ifindex);
+        self.detach_at((AttachPoint::TcIngress, ifindex));
+    }
+
+    fn detach_at(&mut self, key: (AttachPoint, u32)) {
+        if let Some(attachment) = self.links.remove(&key) {
+            attachment.remove();
         }
     }
 
@@ -357,6 +357,7 @@ impl BpfDatapath {
 
     /// Detaches from all devices, including attachments inherited from a previous agent.
     pub fn detach_all(&mut self) {
+        self.selected_pods.clear();
         let devices: Vec<u32> = self.links.keys().map(|(_, device)| *device).collect();
         for device in devices {
             self.detach(device);

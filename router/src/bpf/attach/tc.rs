@@ -109,7 +109,33 @@ impl BpfDatapath {
     /// kernel NATs and forwards to that device. If the clsact qdisc is unavailable, no program is
     /// attached.
     pub(crate) fn track_kernel_nat(&mut self, ifindex: u32) {
+        self.replace_egress(EGRESS_PROGRAM, ifindex);
         let _ = self.attach_egress(EGRESS_PROGRAM, ifindex);
+    }
+
+    /// Detaches a device's egress program. A pod that a policy selects keeps its filter, because the
+    /// kernel drops a device's outgoing packets while a clsact qdisc is removed or added.
+    pub(super) fn detach_egress(&mut self, ifindex: u32) {
+        if self.selected_pods.contains(&ifindex) {
+            self.replace_egress(TO_ISOLATED, ifindex);
+        } else {
+            self.detach_at((AttachPoint::TcEgress, ifindex));
+        }
+    }
+
+    /// Replaces a device's egress program atomically, if it has one. Detaches it on failure.
+    fn replace_egress(&mut self, program: &str, ifindex: u32) {
+        let key = (AttachPoint::TcEgress, ifindex);
+        let Some(mut attachment) = self.links.remove(&key) else {
+            return;
+        };
+        program.clone_into(&mut attachment.program);
+        // An inherited attachment gets its program at the takeover.
+        if attachment.origin == AttachOrigin::Inherited || self.replace(&attachment).is_ok() {
+            self.links.insert(key, attachment);
+        } else {
+            attachment.remove();
+        }
     }
 
     /// Attaches a tc egress program to the underlay interface. The program sees reply packets after
@@ -157,17 +183,28 @@ impl BpfDatapath {
     /// Ensures that each device in `interfaces` has ingress and egress programs that enforce the
     /// policy interlock. The interlock is a safeguard that keeps pods isolated while the nftables
     /// table with the network policy rules is missing (`router/bpf/interlock.h`). Devices outside
-    /// `interfaces` lose any programs whose only job is to enforce the interlock. Returns the first
-    /// error that occurs.
+    /// `interfaces` lose any programs whose only job is to enforce the interlock, but those in
+    /// `selected` keep the egress filter. Returns the first error that occurs.
     pub(crate) fn attach_interlock(
         &mut self,
         interfaces: &BTreeSet<u32>,
+        selected: &BTreeSet<u32>,
     ) -> Result<(), RouterError> {
-        let hooks = self.links.iter();
-        let hooked = hooks.filter(|(_, hook)| hook.program == FROM_ISOLATED);
-        let hooked: BTreeSet<u32> = hooked.map(|(&(_, ifindex), _)| ifindex).collect();
-        for &ifindex in hooked.difference(interfaces) {
-            self.detach(ifindex);
+        self.selected_pods.clone_from(selected);
+        let unused = self
+            .links
+            .iter()
+            .filter(|((_, ifindex), it)| match &*it.program {
+                FROM_ISOLATED => !interfaces.contains(ifindex),
+                TO_ISOLATED => !selected.contains(ifindex),
+                _ => false,
+            });
+        for key in unused.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.detach_at(key);
+        }
+        // An audited pod's filter only preserves the qdisc, also across a restart.
+        for &ifindex in selected.difference(interfaces) {
+            let _ = self.attach_egress(TO_ISOLATED, ifindex);
         }
         let mut result = Ok(());
         for &ifindex in interfaces {
