@@ -69,6 +69,8 @@ SLOW_TESTS = (
     "services::service_limits::one_pod_cannot_fill_the_conntrack_table",
     "services::service_rules::a_flood_of_clients_does_no_harm_to_other_services",
     "af_xdp::umem_leaks::no_umem_frame_leaks_under_traffic_and_port_churn",
+    # It waits for a timeout.
+    "diagnostics::kubectl::map::reopened_page",
     # They need the whole machine.
     "pods::bandwidth_limits::pods_send_and_receive_at_their_rates",
     "benches/compare/tests/compare::",

@@ -12,7 +12,8 @@ use viaduct_kubernetes::{DesiredStatus, ObjectSource, WatchOptions, watch};
 use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, why};
 
 use crate::common::{
-    Topology, TopologyBuilder, TrafficPeer, address_echo_server, probe_addresses, wait_for,
+    Topology, TopologyBuilder, TrafficPeer, address_echo_server, probe_addresses, vtep_mac,
+    wait_for,
 };
 
 /// The policies' subject and its peers: the name, the IPv4 address and the IPv6 address.
@@ -381,7 +382,7 @@ fn a_deny_rule_over_the_budget_denies_external_endpoints_but_not_the_world() {
 
 /// Connects to `db` from both nodes, and from outside through the other node's NodePort.
 fn check_snated_clients(keys: &str) {
-    let cluster = start_with(keys);
+    let mut cluster = start_with(keys);
     let service = "{apiVersion: v1, kind: Service, metadata: {name: db, namespace: shop}, \
         spec: {clusterIPs: [10.96.0.9, 'fd00:96::9'], type: NodePort, selector: {app: db}, \
         ports: [{port: 80, nodePort: 30080}]}}";
@@ -413,7 +414,7 @@ fn check_snated_clients(keys: &str) {
          spec: {{podSelector: {{}}, ingress: [{{from: [{{ipBlock: {{{block}}}}}]}}]}}"
         )
     };
-    for (words, manifest) in [
+    let cases = [
         ("host remote world", allow("fromEntities: [all]")),
         ("host remote", deny("fromEntities: [world]")),
         ("host world", allow("fromEntities: [world]")),
@@ -428,11 +429,28 @@ fn check_snated_clients(keys: &str) {
             "host",
             ip_block("cidr: 10.244.0.0/16, except: [10.244.2.0/32]"),
         ),
-    ] {
+    ];
+    let mut check = |(words, manifest): &(&str, String)| {
         let expected: BTreeSet<_> = probes.iter().filter(|it| it.is_in(words)).collect();
-        cluster.bed.manifest("policy.yaml", &manifest);
-        wait_for(&manifest, || connect(&mut peers, &probes) == expected);
-    }
+        cluster.bed.manifest("policy.yaml", manifest);
+        wait_for(manifest, || connect(&mut peers, &probes) == expected);
+    };
+    cases.iter().for_each(&mut check);
+
+    // During a rollout, only the node that SNATs has the setting. Its annotation says so.
+    let agent = &mut cluster.agents[0];
+    agent.stop();
+    agent.edit_config("cilium_policies = true", "");
+    agent.start();
+    check(&("host remote4", ip_block("cidr: 192.0.2.2/32")));
+    let nodes = fs::read_to_string(cluster.bed.manifests().join("nodes.yaml")).expect("a file");
+    let mac = format!(r#"{}\""#, vtep_mac(2));
+    let nodes = nodes.replace(&mac, &format!(r#"{mac},\"snat_to_gateway\":true"#));
+    cluster.bed.manifest("nodes.yaml", &nodes);
+    cases
+        .iter()
+        .filter(|it| it.1.contains("ipBlock"))
+        .for_each(check);
 }
 
 #[test]

@@ -124,6 +124,17 @@ impl Shop {
         }
     }
 
+    /// Starts `map`. Also returns a function that fetches the page's data.
+    fn serve_page(&self) -> (Process, impl Fn() -> String) {
+        let mut plugin = Process::start(self.0.command("map"));
+        let line = plugin.line();
+        let url = line
+            .split(' ')
+            .find(|it| it.starts_with("http://127.0.0.1:"));
+        let curl = format!("curl --silent --fail --noproxy * {}view", url.expect(&line));
+        (plugin, move || self.0.admin.run(&curl))
+    }
+
     fn generate(&self, flags: &str) -> String {
         let texts = ["shop", "data"].map(|namespace| {
             let output = self
@@ -302,17 +313,7 @@ fn live_page_shows_new_traffic_and_missing_nodes() {
     let (code, text) = shop.0.call("map -o dot -n typo");
     assert!(text.contains("in the namespace typo"), "{text}");
     assert!(code == Some(1) && text.contains("digraph"), "{text}");
-    let mut plugin = Process::start(shop.0.command("map"));
-    let line = plugin.line();
-    let url = line
-        .split(' ')
-        .find(|it| it.starts_with("http://127.0.0.1:"))
-        .expect(&line);
-    let view = || {
-        shop.0
-            .admin
-            .run(&format!("curl --silent --fail --noproxy * {url}view"))
-    };
+    let (mut plugin, view) = shop.serve_page();
     wait_for("the warning", || {
         view().contains("No data from locked: Error")
     });
@@ -321,4 +322,18 @@ fn live_page_shows_new_traffic_and_missing_nodes() {
     wait_for("the new connection", || view().contains("5432/tcp"));
     plugin.signal("-INT");
     assert!(plugin.finish().1.success());
+}
+
+#[test]
+fn reopened_page_warns_of_old_data() {
+    let shop = Shop::new("policies = true\n");
+    let (_plugin, view) = shop.serve_page();
+    let is_outdated = || view().contains("The map is out of date");
+    assert!(!is_outdated());
+    // Each request restarts the 30 seconds, and a refresh on a slow machine delays their start.
+    assert!([38, 90].into_iter().any(|seconds| {
+        std::thread::sleep(Duration::from_secs(seconds));
+        is_outdated()
+    }));
+    wait_for("a refresh", || !is_outdated());
 }
