@@ -139,7 +139,7 @@ spec:
       terminationGracePeriodSeconds: 20
       initContainers:
         - name: mount-bpffs
-          image: "localhost/viaduct:0.2.0"
+          image: "localhost/viaduct:0.3.0"
           imagePullPolicy: IfNotPresent
           args: [mount-bpffs]
           securityContext:
@@ -152,7 +152,7 @@ spec:
               mountPropagation: Bidirectional
       containers:
         - name: viaduct
-          image: "localhost/viaduct:0.2.0"
+          image: "localhost/viaduct:0.3.0"
           imagePullPolicy: IfNotPresent
           args: [run, --config=/etc/viaduct/viaduct.toml, --install-cni]
           terminationMessagePolicy: FallbackToLogsOnError
