@@ -17,6 +17,15 @@ apiServers: []
 # reads the API server's URL from it.
 kubeletKubeconfig: /etc/kubernetes/kubelet.conf
 
+# Forwards pod traffic with pinned userspace workers: see docs/af-xdp.md. Raises `resources`.
+afXdp:
+  enabled: false
+  # The number of workers on each node. The agent requests one CPU for each.
+  workers: 1
+  # The number of workers over which a new pod's flows are spread.
+  podQueues: 1
+  # Pods in these namespaces may set the annotation viaduct/datapath. "*" means all namespaces.
+  annotationNamespaces: []
 # Enforces NetworkPolicy and ClusterNetworkPolicy.
 policies:
   enabled: true
@@ -107,6 +116,7 @@ mountBpffs: true
 privileged: false
 # Selects nodes, in addition to kubernetes.io/os=linux.
 nodeSelector: {}
+# The agent's resources. `afXdp.enabled` raises each request that has this default and no limit.
 resources:
   requests:
     cpu: 100m

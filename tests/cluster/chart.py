@@ -40,6 +40,7 @@ AGENT_NEEDS = {
     "ingress.enabled=true,gatewayAPI.enabled=true": set(),
     f"{BGP},bgp.passwordSecret=tor,bgp.advertisements[0].podCIDRs=true": set(),
     "gossip.enabled=true": set(),
+    "afXdp.enabled=true,afXdp.annotationNamespaces={shop}": set(),
     "nativeRouting.enabled=true": set(),
     "flannelMigration.enabled=true": set(),
     "apiServers=null": SLICES,
@@ -71,6 +72,37 @@ REJECTED = {
     "config.kernel_fallback.masquerade=false": "set masquerade.enabled",
     "encryption.mode=strict": "mode",
     "config.encryption.port=51820": "needs encryption.enabled",
+    "afXdp.workers=0": "workers",
+    "afXdp.podQueues=17": "podQueues",
+    "afXdp.annotationNamespaces={shop-*}": "annotationNamespaces",
+    "config.af_xdp.enabled=true": "set afXdp.enabled",
+    "afXdp.enabled=true,config.ebpf.fast_path=false": "excludes config.ebpf.fast_path",
+    "afXdp.workers=2,config.workers.count=3": "afXdp.workers and config.workers.count",
+    "afXdp.enabled=true,config.workers.cpus={2,3}": "one CPU per worker",
+    "config.underlay.hook=tc,config.underlay.queues=4": "set afXdp.enabled",
+}
+# The values that need the underlay's tc programs.
+NEED_TC = (
+    "encryption.enabled=true",
+    "nativeRouting.enabled=true",
+    "config.underlay.big_tcp=true",
+    "services.enabled=true,config.kubernetes.fast_node_ports=true",
+)
+REJECTED |= {
+    f"config.underlay.{key},{other}": "set afXdp.enabled"
+    for key, other in itertools.product(("hook=xdp", "xdp=native", "queues=4"), NEED_TC)
+}
+# The agent's CPU and memory requests with afXdp.enabled and each of these values.
+AF_XDP_REQUESTS = {
+    "afXdp.workers=1": [1, "426Mi"],
+    "afXdp.workers=4,afXdp.podQueues=2": [4, "792Mi"],
+    "config.workers.count=2,config.workers.max_pods=250": [2, "765Mi"],
+    "config.workers.max_ports=10": [1, "300Mi"],
+    "resources.requests.cpu=500m": ["500m", "426Mi"],
+    "resources.limits.memory=400Mi": [1, "300Mi"],
+    "resources=null": [None, None],
+    # --reuse-values omits the defaults that an older chart lacks.
+    "afXdp.workers=null,afXdp.podQueues=null,afXdp.annotationNamespaces=null": [1, "426Mi"],
 }
 
 
@@ -109,7 +141,8 @@ def kustomize(*patches, everything=True):
         config = (folder / "viaduct.toml").read_text()
         if everything:
             text = re.sub(r"#(- \S+\.yaml)", r"\1", text)
-            keys = r"\[\w+\]|servers|services|cilium_policies|flannel|routing|cluster |key_file|trust|authority_key"
+            keys = r"\[(?!af_xdp)\w+\]|servers|services|cilium_policies|flannel|routing"
+            keys += "|cluster |key_file|trust|authority_key"
             config = re.sub(rf"^#({keys})", r"\1", config, flags=re.MULTILINE)
             config += '[[load_balancer.pools]]\nname = "public"\naddresses = ["198.51.100.16/28"]\n'
         text += f"patches: {json.dumps([{'path': it} for it in patches])}\n"
@@ -339,6 +372,41 @@ def bgp_is_rendered():
     return wrong + migration_values_are_valid("bgp/migration.yaml", LOAD_BALANCER)
 
 
+def af_xdp_is_rendered():
+    """Checks that the file has only the keys that are set, and that the XDP keys work without the switch."""
+    wanted = {
+        "afXdp.enabled=false": {},
+        "afXdp=null": {},
+        "afXdp.enabled=true": {"af_xdp": {"enabled": True}},
+        "afXdp.annotationNamespaces={*}": {"af_xdp": {"annotation_namespaces": ["*"]}},
+        "afXdp.enabled=true,afXdp.workers=2,afXdp.podQueues=2,config.workers.cpus={0,1}": {
+            "af_xdp": {"enabled": True, "pod_queues": 2},
+            "workers": {"count": 2, "cpus": [0, 1]},
+        },
+        "config.underlay.hook=xdp,config.workers.count=2": {"workers": {"count": 2}},
+    }
+    configs = {it: tomllib.loads(configuration(render(it))) for it in wanted}
+    found = {key: {name: it[name] for name in ("af_xdp", "workers") if name in it} for key, it in configs.items()}
+    return differences(wanted, found)
+
+
+def af_xdp_is_accepted():
+    """Has the agent parse the switch with each value for which the chart recommends it."""
+    switch = "afXdp.enabled=true,afXdp.workers=2,afXdp.podQueues=2,afXdp.annotationNamespaces={shop}"
+    return [f"{it}: {error}" for it in NEED_TC for error in config_errors(configuration(render(switch, it)))]
+
+
+def af_xdp_raises_requests():
+    """Checks that the requests follow the workers and pods, and yield to the user's resources."""
+
+    def requests(setting):
+        pod = render("afXdp.enabled=true", setting)["DaemonSet", "viaduct", "viaduct"]["spec"]["template"]["spec"]
+        found = (pod["containers"][0].get("resources") or {}).get("requests", {})
+        return [found.get("cpu"), found.get("memory")]
+
+    return differences(AF_XDP_REQUESTS, {it: requests(it) for it in AF_XDP_REQUESTS})
+
+
 def keys_are_random():
     """Checks that two installations share no gossip key, and that a given Secret replaces them."""
     secret = ("Secret", "viaduct", "viaduct-gossip")
@@ -382,6 +450,9 @@ def check():
         "ingress.compatibility is rendered only if set": compatibility_is_optional(),
         "policies.domains is rendered only if set": domain_settings_are_optional(),
         "the BGP values reach the agent": bgp_is_rendered(),
+        "afXdp is rendered only if set": af_xdp_is_rendered(),
+        "the agent accepts afXdp with the features that need tc": af_xdp_is_accepted(),
+        "afXdp requests CPUs and memory": af_xdp_raises_requests(),
         "gossip keys are random": keys_are_random(),
         "the chart has the version of the crates": versions_agree(),
     }

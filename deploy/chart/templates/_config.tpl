@@ -51,6 +51,9 @@
 {{- /* A feature's switch also selects its RBAC rules and workloads, so `config` cannot replace it. */}}
 {{- $switches := dict "encryption" "encryption" "metrics" "metrics" "dns" "dns" "load_balancer" "loadBalancer" "ingress" "ingress" "gossip" "gossip" }}
 {{- $reserved := dict
+  "af_xdp.enabled" "afXdp.enabled"
+  "af_xdp.pod_queues" "afXdp.podQueues"
+  "af_xdp.annotation_namespaces" "afXdp.annotationNamespaces"
   "kubernetes.services" "services.enabled"
   "kubernetes.policies" "policies.enabled"
   "kubernetes.cilium_policies" "policies.cilium"
@@ -97,6 +100,8 @@
     {{- end }}
   {{- end }}
 {{- end }}
+{{- include "viaduct.afXdp" (dict "Values" $values "tables" $tables) }}
+{{- include "viaduct.checkUnderlayXdp" $tables }}
 {{- if $values.prepareUninstall }}{{ $_ := set $tables.slow_path "on_exit" "remove" }}{{ end }}
 {{- $networks := $values.config.networks | default (list dict) }}
 {{- range $key, $value := first $networks }}{{ $_ := set $network $key $value }}{{ end }}

@@ -116,7 +116,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 30
           resources:
-            {{- toYaml .Values.resources | nindent 12 }}
+            {{- include "viaduct.resources" . | nindent 12 }}
           volumeMounts:
             - name: config
               mountPath: /etc/viaduct
