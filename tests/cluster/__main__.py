@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 
+import af_xdp
 import audit
 import bridge
 import chart
@@ -64,7 +65,9 @@ def arguments():
     )
     many = commands.add_parser("test-churn", help="what ./dev test churn does")
     many.add_argument("--times", type=int, default=10, help="how often a node is filled with pods (%(default)s)")
-    parser.set_defaults(install="kustomize", all_features=False)
+    parser.set_defaults(install="kustomize", all_features=False, af_xdp=False)
+    for command in (start, whole):
+        command.add_argument("--af-xdp", action="store_true", help="install Viaduct by Helm, with afXdp.enabled")
     for command, install in ((start, "kustomize"), (short, "helm")):
         command.add_argument(
             "--install", choices=["helm", "kustomize"], default=install, help="how Viaduct is installed (%(default)s)"
@@ -104,6 +107,7 @@ def arguments():
     inside.add_argument("machine")
     commands.add_parser("domains", help="check policies with domain names; needs `up --install helm`")
     commands.add_parser("bgp", help="check BGP against BIRD; needs `up --install helm`")
+    commands.add_parser("workers", help="check that workers forward under a policy; needs `up --af-xdp`")
     commands.add_parser("shop", help="check the map and generated policies; writes target/shop.svg")
     audited = commands.add_parser("audit", help="restart an agent, and list its requests from the API server's audit log")
     audited.add_argument("--minutes", type=float, default=10, help="how long it then idles (%(default)s)")
@@ -125,7 +129,11 @@ def up(cluster, said):
         if said.network != "viaduct":
             raise Failure("--all-features needs --network viaduct")
         said.install, said.proxy, said.dns, said.gossip = "helm", "viaduct", "viaduct", True
-    cluster.all_features = said.all_features
+    if said.af_xdp:
+        if said.network != "viaduct":
+            raise Failure("--af-xdp needs --network viaduct")
+        said.install = "helm"
+    cluster.all_features, cluster.af_xdp = said.all_features, said.af_xdp
     network = helm if (said.network, said.install) == ("viaduct", "helm") else NETWORKS[said.network]
     try:
         cluster.up(said.nodes, network, said.proxy, said.dns, said.gossip, said.set)
@@ -244,6 +252,8 @@ def main():
             return e2e.summary(check.bgp(cluster))
         case "shop":
             return e2e.summary(check.generated_policies(cluster))
+        case "workers":
+            return e2e.summary(af_xdp.check_workers(cluster))
         case "test-chart":
             return e2e.summary(check.specs(chart.check()))
         case "test-cluster":
@@ -262,6 +272,8 @@ def main():
             return bench_scale(cluster, said)
         case "bench-services":
             services.measure(said.name, said.nodes, said.many, said.rounds)
+        case "test-conformance" if said.af_xdp:
+            return test_viaduct(cluster, said, af_xdp.check_suites)
         case "test-conformance":
             return test_conformance(cluster, said)
         case "test-policy-suites":

@@ -30,6 +30,7 @@ class Cluster:
         self.settings = []
         self.gossip = False
         self.all_features = False
+        self.af_xdp = False
         self.images = None
 
     def up(self, nodes, network, proxy, dns="coredns", gossip=False, settings=()):

@@ -37,6 +37,7 @@ def values(cluster):
     """Returns values for the features only: the agents detect everything else."""
     chosen = {}
     switches = {
+        "afXdp": cluster.af_xdp,
         "services": cluster.proxy == "viaduct",
         "ingress": cluster.proxy == "viaduct",
         "dns": cluster.dns == "viaduct",
