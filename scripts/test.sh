@@ -2,12 +2,15 @@
 # Runs the test suites. Sourced by ./dev.
 
 mixed() { # [COMMIT]
-    local commit=${1:-6af81c4}
-    local -A tests=([6af81c4]=a_node_of_the_release [3883fc4f]=survive_upgrades_and_a_rollback)
-    [ -n "${tests[$commit]:-}" ] || die "usage: ./dev test mixed [6af81c4|3883fc4f]"
+    local commit=${1:-6af81c4} names
+    local -A tests=([6af81c4]=a_node_of_the_release [3883fc4f]=survive_upgrades_and_a_rollback
+        [382db6d2]="compat::release_upgrade datapath::flow_table services::fast_node_ports")
+    [ -n "${tests[$commit]:-}" ] || die "usage: ./dev test mixed [6af81c4|3883fc4f|382db6d2]"
+    read -ra names <<<"${tests[$commit]}"
     # Unoptimised dependencies build faster.
-    build_released "$commit" --bin viaduct --config 'profile.dev.package."*".opt-level=0' --config profile.dev.debug=false
-    VIADUCT_RELEASED=$PWD/target/released-$commit/target/debug/viaduct tests/runner.py --ignored "${tests[$commit]}"
+    [ -n "${VIADUCT_RELEASED:-}" ] ||
+        build_released "$commit" --bin viaduct --config 'profile.dev.package."*".opt-level=0' --config profile.dev.debug=false
+    VIADUCT_RELEASED=${VIADUCT_RELEASED:-$PWD/target/released-$commit/target/debug/viaduct} tests/runner.py --ignored "${names[@]}"
 }
 
 # Installs encap-attack in a virtual environment under target/, and runs the tests that use it.

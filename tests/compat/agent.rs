@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::fixtures::{RECORDED_ROOT, Release};
+use super::history;
 use super::json::{losses, parse};
 use crate::common::{Namespace, Process, Testbed, run_ok, wait_for};
 
@@ -32,14 +33,16 @@ const STORED: &[(&str, &str)] = &[
 
 pub(super) struct CompatAgent {
     process: Option<Process>,
+    /// The installed `.history`, which the first start must resume.
+    history: Option<Value>,
     pub(super) name: &'static str,
     pub(super) host: Namespace,
     pub(super) bed: Testbed,
 }
 
 impl CompatAgent {
-    /// Creates a node with the configuration, keys and cluster cache that were recorded from
-    /// `release`.
+    /// Creates a node with the configuration, keys, history and cluster cache that were recorded
+    /// from `release`.
     pub(super) fn prepare(release: &Release, name: &'static str) -> Self {
         let mut bed = Testbed::new();
         let host = bed
@@ -47,7 +50,11 @@ impl CompatAgent {
             .namespace;
         let root = bed.directory.path().display().to_string();
         fs::create_dir(bed.directory.path().join(name)).expect("a directory");
+        let file = format!("{name}/{name}.history");
         let agent = Self {
+            history: release
+                .has(&file)
+                .then(|| history::written_now(release.json(&file))),
             process: None,
             name,
             host,
@@ -57,6 +64,9 @@ impl CompatAgent {
         let config = release.text(&fixture("viaduct.toml"));
         agent.write("viaduct.toml", config.replace(RECORDED_ROOT, &root));
         agent.write("boot_id", BOOT_ID);
+        if let Some(history) = &agent.history {
+            agent.install("history", history.to_string());
+        }
         let (certificate, cache) = (format!("{name}.cert"), format!("{name}.cluster"));
         for file in ["cluster.key", "kubeconfig", &certificate, &cache] {
             if release.has(&fixture(file)) {
@@ -117,6 +127,9 @@ impl CompatAgent {
             UnixStream::connect(self.file("sock")).is_ok()
         });
         self.process = Some(process);
+        if let Some(stored) = self.history.take() {
+            history::assert_resumed(&self.file("sock"), &stored);
+        }
     }
 
     /// Stops the agent and runs `viaduct cleanup`.

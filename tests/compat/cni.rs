@@ -54,7 +54,7 @@ pub(super) fn old_plugin(release: &Release) {
     assert!(losses.is_empty(), "{losses:#?}");
 }
 
-fn exchange(socket: &Path, request: &str, namespace: Option<&File>) -> Value {
+pub(super) fn exchange(socket: &Path, request: &str, namespace: Option<&File>) -> Value {
     let stream = UnixStream::connect(socket).expect("the control socket");
     let descriptors: Vec<_> = namespace.iter().map(AsFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

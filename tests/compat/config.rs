@@ -84,6 +84,7 @@ fn every_key(example: &str) {
         example,
         &[
             "authority_key",
+            "ca_key_file",
             "manifests",
             "service_prefixes",
             "namespace =",
@@ -107,9 +108,11 @@ fn every_key(example: &str) {
     );
 
     // Encryption excludes XDP on the underlay.
-    let encryption = example
-        .find("\n#[encryption]")
-        .zip(example.find("\n[slow_path]"));
+    let encryption = example.find("\n#[encryption]").zip(
+        example
+            .find("\n[slow_path]")
+            .or(example.find("\n[kernel_fallback]")),
+    );
     let example = example.replace(
         encryption.map_or("", |(start, end)| &example[start..end]),
         "",
@@ -118,6 +121,7 @@ fn every_key(example: &str) {
         &example,
         &[
             "authority =",
+            "ca_public_key",
             "certificate",
             "servers = [\"https",
             "kubeconfig",

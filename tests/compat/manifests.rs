@@ -70,7 +70,8 @@ pub(super) fn pinned_maps(release: &Release) {
     let check = |is_dsr: bool| {
         let maps = recorded.as_object().expect("maps").iter();
         // `datapath::flow_table` and `services::fast_node_ports` test the migration of these maps.
-        let maps = maps.filter(|(name, _)| !name.starts_with("hooks-"));
+        let migrated = ["-translated_", "-nodeport_conns-", "-nodeport_replies-"];
+        let maps = maps.filter(|(name, _)| !migrated.iter().any(|it| name.contains(it)));
         for (name, layout) in maps.filter(|(name, _)| name.starts_with("dsr-") == is_dsr) {
             let pin = pins.join(name);
             wait_for(name, || pin.exists());

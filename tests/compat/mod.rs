@@ -4,9 +4,11 @@
 mod agent;
 mod cni;
 mod config;
+mod domains;
 mod first_release;
 mod fixtures;
 mod gossip;
+mod history;
 mod json;
 mod keys;
 mod manifests;
@@ -37,8 +39,9 @@ checks! {
     a_gossip_node_restarts_on_old_state: "node-b/" => |it| restart::node(it, "node-b"),
     a_native_routing_node_restarts_and_probes_an_old_peer: "node-e/" => native::node,
     a_manifest_node_restarts_on_old_state: "node-g/" => manifests::node,
+    a_node_with_domains_and_bgp_restarts_on_old_state: "node-i/" => domains::node,
     pinned_maps_keep_their_layout: "pinned-maps.json" => manifests::pinned_maps,
-    cached_objects_keep_every_field: "node-a/node-a.cluster" => restart::cluster_cache,
+    cached_objects_keep_every_field: "node-a/node-a.cluster" => |it| restart::cluster_cache(it, "node-a"),
     keys_and_certificates_keep_their_identity: "identities.json" => keys::identities,
     the_agent_serves_an_old_plugin: "cni/call-" => cni::old_plugin,
     the_plugin_works_with_an_old_agent: "cni/" => cni::old_agent,

@@ -1,4 +1,4 @@
-//! Upgrades running nodes from release 6af81c4. `./dev test mixed` builds that release.
+//! Upgrades running nodes from release 6af81c4 or 382db6d2, which `./dev test mixed` builds.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;

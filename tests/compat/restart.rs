@@ -174,18 +174,18 @@ fn assert_claims_kept(agent: &CompatAgent, recorded: &str) {
 
 /// Loads the `.cluster` cache file as the agent does. Compares each loaded object with the last
 /// line that the file has for that object.
-pub(super) fn cluster_cache(release: &Release) {
-    const FILE: &str = "node-a/node-a.cluster";
+pub(super) fn cluster_cache(release: &Release, name: &str) {
+    let file = format!("{name}/{name}.cluster");
     let directory = tempfile::tempdir().expect("a directory");
-    let saved = directory.path().join("node-a.cluster");
-    fs::copy(release.path(FILE), &saved).expect("a copy");
+    let saved = directory.path().join("node.cluster");
+    fs::copy(release.path(&file), &saved).expect("a copy");
     // Without its kubeconfig the watcher connects nowhere.
     let servers = ApiServerConfig {
         urls: Vec::new(),
         kubeconfig: Some(directory.path().join("missing")),
     };
     let options = WatchOptions {
-        node: "node-a".to_owned(),
+        node: name.to_owned(),
         source: ObjectSource::Servers {
             servers,
             cache_file: Some(saved),
@@ -195,7 +195,7 @@ pub(super) fn cluster_cache(release: &Release) {
         web: None,
         counters: Arc::default(),
         all_pods: false,
-        cilium_policies: false,
+        cilium_policies: true,
     };
     let (_own, own) = tokio::sync::watch::channel(DesiredStatus::default());
     let state = watch(options, own).expect("a watcher").borrow().clone();
@@ -209,13 +209,19 @@ pub(super) fn cluster_cache(release: &Release) {
         "EndpointSlice": by_name(&cluster.slices),
         "NetworkPolicy": by_name(&cluster.policies),
         "ClusterNetworkPolicy": by_name(&cluster.cluster_policies),
+        "CiliumPolicy": by_name(&cluster.cilium.namespaced),
+        "CiliumClusterwide": by_name(&cluster.cilium.clusterwide),
+        "CiliumCidrGroup": by_name(&cluster.cilium.cidr_groups),
+        "CiliumWatched": cluster.cilium.is_watched,
     });
 
     // A deleted object is null in the file, and must be absent from `loaded`.
     let mut recorded = json!({});
-    for line in release.text(FILE).lines().skip(1).map(parse) {
+    for line in release.text(&file).lines().skip(1).map(parse) {
         for (kind, entry) in line.as_object().expect("a line") {
             match entry.as_array() {
+                // The watcher does not expose these. The unit tests of the cache read them.
+                Some(_) if kind == "ResourceVersion" => {}
                 Some(pair) => recorded[kind][pair[0].to_string()] = pair[1].clone(),
                 None => recorded[kind] = entry.clone(),
             }

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import api_server
+import yaml
 
 HERE = Path(__file__).resolve().parent
 ROOT = Path("/run/compat")
@@ -41,6 +42,10 @@ QUERIES = {
     "node-b": ["ports", "routes", "peers", "key list", "policy why 10.244.3.2 10.244.64.2 80"],
     "node-e": ["routes"],
     "node-g": ["routes", "peers", "services", "policy why 10.244.8.2 10.244.7.2 80"],
+    "node-i": [
+        "policy why shop/app 203.0.113.77 443/udp", "policy why shop/app 203.0.113.78 443/udp",
+        "policy why 198.51.100.7 shop/app 8080", "policy why 198.51.100.7 shop/app 22",
+    ],
 }
 
 
@@ -78,7 +83,7 @@ class Node:
     """A network namespace on the bridge, and its agent."""
 
     def __init__(self, n: int, config: str, cluster_key: str) -> None:
-        self.name = f"node-{'abcdefgh'[n - 1]}"
+        self.name = f"node-{'abcdefghi'[n - 1]}"
         self.directory = ROOT / self.name
         self.config = self.directory / "viaduct.toml"
         self.inside = f"nsenter --net=/run/netns/{self.name}"
@@ -109,10 +114,13 @@ class Node:
             # `policy why` exits with 1 for a denied connection.
             return json.loads(error.output)
 
-    def add_port(self, name: str, options: str) -> None:
+    def add_veth(self, name: str) -> None:
         run(f"ip netns add {name}")
         run(f"{self.inside} ip link add veth-{name} mtu 1450 up type veth peer name eth0 mtu 1450 netns {name}")
         run(f"ip -n {name} link set eth0 up")
+
+    def add_port(self, name: str, options: str) -> None:
+        self.add_veth(name)
         self.command(f"port add --interface veth-{name} {options}")
 
     def peers(self) -> dict[str, str]:
@@ -349,6 +357,38 @@ def record_manifests() -> None:
     h.stop()
 
 
+def record_domains() -> None:
+    """Records `.domains`, `.bgp`, a `.history` with records, and Cilium's kinds in `.cluster`, on node-i."""
+    api_server.OBJECTS.update(yaml.safe_load((HERE / "domains.yaml").read_text()))
+    name_server = subprocess.Popen([sys.executable, HERE.parents[1] / "common/name_server.py"])
+    node = Node(9, (HERE / "domains.toml").read_text(), "")
+    (node.directory / "cluster.key").unlink()
+    write(node.directory / "kubeconfig", KUBECONFIG)
+    run(f"{node.inside} ip route add default via 192.0.2.100")
+    node.add_veth("app")
+    run("ip -n app address add 10.244.9.2/32 dev eth0")
+    run("ip -n app route add default via 169.254.1.1 dev eth0 onlink")
+    node.start()
+
+    def has_stored(extension: str, text: str) -> bool:
+        file = node.directory / f"node-i.{extension}"
+        return file.exists() and text in file.read_text()
+
+    def learns() -> bool:
+        lookup = "nsenter --net=/run/netns/app dig +short +tries=1 @169.254.20.10 203-0-113-77.example.com"
+        subprocess.run(lookup.split(), check=False)
+        return has_stored("domains", "203.0.113.77")
+
+    wait_for("a learned address", learns)
+    for host in [77, 78]:
+        run("nsenter --net=/run/netns/app bash", input=f"echo >/dev/udp/203.0.113.{host}/443")
+    wait_for("the history", lambda: has_stored("history", "203.0.113.78"))
+    wait_for("the BGP prefixes", lambda: has_stored("bgp", "10.244.9.0/24"))
+    node.save()
+    node.stop()
+    name_server.terminate()
+
+
 def record_examples(revision: str) -> None:
     git = ["git", "-C", str(HERE.parents[2])]
     listing = [*git, "ls-tree", "-r", "--name-only", revision, "examples", "deploy"]
@@ -382,6 +422,7 @@ def main() -> None:
     record_state()
     record_native_routing()
     record_manifests()
+    record_domains()
     os.umask(0o022)
     for file in OUT.rglob("*"):
         if file.is_file():
