@@ -253,6 +253,28 @@ impl FastPathChecker {
     }
 }
 
+/// Returns whether a forwarded frame has a TCP or UDP checksum that is neither right nor unfinished.
+/// XDP must not hand such a packet to GRO.
+fn has_damaged_payload(verdict: &TestRunVerdict) -> bool {
+    use viaduct_encap::checksum::{fold, pseudo_header, sum};
+    let TestRunVerdict::Forwarded(_, frame) = verdict else {
+        return false;
+    };
+    let (ip, kind) = (
+        &frame[ETHERNET..],
+        u16::from_be_bytes([frame[12], frame[13]]),
+    );
+    let packet = viaduct_encap::IpPacket::parse(ip, kind).expect("a forwarded packet");
+    let l4 = &ip[packet.l4_offset..packet.len];
+    let field = match packet.protocol {
+        6 => &l4[16..18],
+        17 if l4[6..8] != [0, 0] => &l4[6..8],
+        _ => return false,
+    };
+    let pseudo = pseudo_header(packet.src, packet.dst, packet.protocol, l4.len());
+    field != fold(pseudo).to_be_bytes() && fold(pseudo + sum(l4)) != 0xffff
+}
+
 pub(crate) fn check(node: &mut FuzzNode, ingress: PortId, wire: &[u8]) -> TestRunVerdict {
     let program = match ingress {
         PORT => TestProgram::Pod,
@@ -268,7 +290,7 @@ pub(crate) fn check(node: &mut FuzzNode, ingress: PortId, wire: &[u8]) -> TestRu
         let in_xdp = node.trial.run_frame(TestProgram::UnderlayXdp, wire);
         let in_xdp = in_xdp.expect("the kernel runs it");
         // Without an agent, XDP passes everything on to the tc program.
-        let same = if node.agentless {
+        let same = if node.agentless || has_damaged_payload(&tried) {
             &TestRunVerdict::Passed
         } else {
             &tried

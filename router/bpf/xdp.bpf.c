@@ -6,7 +6,6 @@
 //
 // On the underlay, XDP also decapsulates fast-path packets. It passes them through GRO to a tc
 // program, which delivers them.
-#include <bpf/bpf_core_read.h>
 #include <linux/pkt_cls.h>
 
 #include "decap.h"
@@ -14,30 +13,8 @@
 #include "standalone.h"
 #include "steering.h"
 #include "upcall.h"
+#include "xdp_checksum.h"
 #include "xdp_known_flows.h"
-
-// Set by the loader: 1 if the kernel has BTF, and allows programs to read its memory.
-volatile const __u32 reads_kernel = 0;
-// Set by the loader: 1 if packets may have several buffers. Their headers are in the first one.
-// Otherwise the loader treats the sections named "xdp.frags" as plain "xdp".
-volatile const __u32 has_multi_buffer = 0;
-
-// The kernel types that are read through CO-RE. Native XDP on a veth runs on an existing skb. The
-// driver stores a pointer to it right after the xdp_buff, for the metadata kfuncs
-// (struct veth_xdp_buff in drivers/net/veth.c).
-#pragma clang attribute push(__attribute__((preserve_access_index)), apply_to = record)
-struct xdp_buff {
-	void *data;
-};
-
-struct xdp_metadata_ops {
-	void *xmo_rx_vlan_tag;
-};
-
-struct sk_buff {
-	__u32 vlan_all; // the VLAN EtherType and the TCI; 0 if there is no tag
-};
-#pragma clang attribute pop
 
 // Makes the AF_XDP socket of the packet's queue the target of XDP_REDIRECT. Returns false if no
 // worker can take the packet.
@@ -80,47 +57,6 @@ static __always_inline struct packet_view xdp_view(struct xdp_md *ctx)
 	};
 }
 
-static __always_inline __u32 xdp_frame_len(struct xdp_md *ctx)
-{
-	if (has_multi_buffer)
-		return bpf_xdp_get_buff_len(ctx);
-	return (long)ctx->data_end - (long)ctx->data;
-}
-
-// Returns whether the skb has an offloaded VLAN tag with a nonzero VID. A VLAN device or a bridge
-// at the veth's other end leaves its tag there, and a redirect would lose the tag.
-static __always_inline bool has_offloaded_vlan_tag(struct xdp_md *ctx,
-						   const struct device_entry *dev)
-{
-	struct {
-		__be16 proto;
-		__u16 tci;
-	} vlan = {};
-	struct sk_buff *skb = 0;
-	void *skb_field;
-
-	if (!reads_kernel || !dev->native_veth ||
-	    !bpf_core_field_exists(struct sk_buff, vlan_all) ||
-	    !bpf_core_field_exists(struct xdp_metadata_ops, xmo_rx_vlan_tag))
-		return false;
-	skb_field = (void *)ctx + bpf_core_type_size(struct xdp_buff);
-	if (bpf_probe_read_kernel(&skb, sizeof(skb), skb_field) || !skb)
-		return false;
-	if (bpf_probe_read_kernel(&vlan, sizeof(vlan),
-				  __builtin_preserve_access_index(&skb->vlan_all)))
-		return false;
-	return vlan.tci & VLAN_VID_MASK;
-}
-
-// Copies a frame's first bytes into the trace record. Returns false if that fails.
-static __always_inline bool copy_frame(struct xdp_md *ctx, struct trace_record *trace, __u32 length)
-{
-	// This helper is faster, but older kernels lack it.
-	if (has_multi_buffer)
-		return !bpf_xdp_load_bytes(ctx, 0, trace->frame, length);
-	return !bpf_probe_read_kernel(trace->frame, length, (void *)(long)ctx->data);
-}
-
 // The XDP version of `trace_load_skb`. Without `reads_kernel` it cannot copy packets, so none are
 // captured, and only those that flow_track.h sees are counted.
 __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
@@ -135,7 +71,7 @@ __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
 	// Hides the bound from the compiler, which would remove the check that the verifier needs.
 	asm volatile("" : "+r"(copied));
 	if (!reads_kernel || copied < ETH_HLEN || copied > MAX_HEADERS_LEN ||
-	    !copy_frame(ctx, trace, copied))
+	    !xdp_copy(ctx, 0, trace->frame, copied))
 		return 0;
 	trace_init_frame(trace, xdp_frame_len(ctx), copied);
 	if (!trace_parse_frame(trace, point, 0))
@@ -146,7 +82,7 @@ __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
 	if (copied > linear)
 		copied = linear;
 	asm volatile("" : "+r"(copied));
-	if (copied && copied <= MAX_SAMPLE_LEN && copy_frame(ctx, trace, copied))
+	if (copied && copied <= MAX_SAMPLE_LEN && xdp_copy(ctx, 0, trace->frame, copied))
 		trace->copied_len = copied;
 	return 0;
 }
@@ -239,7 +175,8 @@ static __always_inline bool xdp_decapsulate(struct xdp_md *ctx, const struct dec
 
 	// Verifying an outer UDP checksum is left to the workers.
 	if (decap->outer.has_udp_csum || !port || !port->forward_to ||
-	    pkt->length > port->mtu || bpf_xdp_adjust_head(ctx, decap->outer_len))
+	    pkt->length > port->mtu || !checksum_is_sound(ctx, decap->outer_len + ETH_HLEN) ||
+	    bpf_xdp_adjust_head(ctx, decap->outer_len))
 		return false;
 	eth = (void *)(long)ctx->data;
 	end = (void *)(long)ctx->data_end;
