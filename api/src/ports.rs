@@ -196,6 +196,9 @@ pub struct Device {
     pub zero_copy: bool,
     /// The number of RX queues with an AF_XDP socket. Zero if the program is attached at tc.
     pub queues: u32,
+    /// The reason for this attachment, if the agent has chosen it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 /// The attachment point of an eBPF program.

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::bgp::BgpSession;
+use crate::datapaths::DatapathPackets;
 use crate::encryption::Encryption;
 use crate::ports::Device;
 use crate::problem::Problem;
@@ -31,6 +32,9 @@ pub struct Status {
     pub features: BTreeMap<String, bool>,
     /// The underlay interface.
     pub underlay: Underlay,
+    /// AF_XDP mode, or `None` if neither the node nor a pod is in it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub af_xdp: Option<AfXdp>,
     /// The overlay networks, starting with the default network.
     pub networks: Vec<Network>,
     /// The userspace workers.
@@ -41,6 +45,8 @@ pub struct Status {
     /// Packets that the eBPF fast path has forwarded.
     #[serde(rename = "carried")]
     pub fast_path_packets: u64,
+    /// The packets of each datapath since the agent started.
+    pub datapaths: DatapathPackets,
     /// The traffic of about the last minute. `None` if the agent has no earlier sample of its
     /// counters to compare with.
     pub recent: Option<RecentTraffic>,
@@ -87,6 +93,18 @@ pub struct Status {
     /// The sessions with the BGP peers that select this node, or `None` if BGP is off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bgp: Option<Vec<BgpSession>>,
+}
+
+/// The state of AF_XDP mode.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AfXdp {
+    /// The number of pods in this mode.
+    pub pods: usize,
+    /// The reason for their XDP mode, or `None` without such pods.
+    pub reason: Option<String>,
+    /// The CPU of each worker. Empty if the workers are not pinned.
+    pub cpus: Vec<usize>,
 }
 
 /// The interface that connects this node to other nodes.
@@ -293,9 +311,9 @@ pub struct RecentTraffic {
     /// Packets that the eBPF fast path forwarded.
     #[serde(rename = "hooks")]
     pub fast_path: u64,
-    /// Packets that were redirected to workers.
+    /// Packets that workers received.
     pub workers: u64,
-    /// Packets that were passed to the kernel because no worker was running.
+    /// Packets from pods and from the tunnel that were passed to the kernel.
     pub kernel: u64,
     /// Dropped packets by reason, excluding those that network policies denied.
     pub drops: BTreeMap<String, u64>,

@@ -32,10 +32,10 @@ pub use from_cluster::PodCidrError;
 pub use load::{HostDefaults, MAX_FILE_BYTES};
 pub use mac::{Mac, ParseMacError, derive_vtep_mac};
 pub use model::{
-    BalancingAlgorithm, BgpAdvertisementConfig, BgpConfig, BgpPeerConfig, Config, ContainersConfig,
-    DEFAULT_ENCRYPTION_PORT, DEFAULT_GOSSIP_PORT, DEFAULT_IPFIX_PORT, DEFAULT_METRICS_PORT,
-    DEFAULT_STATUS_PAGE_PORT, DEFAULT_UDP_PORT, DelegationConfig, DnsConfig, DnsHost, DnsStub,
-    DomainsConfig, EncryptionConfig, EncryptionEngine, EncryptionMode, Endpoint,
+    AfXdpConfig, BalancingAlgorithm, BgpAdvertisementConfig, BgpConfig, BgpPeerConfig, Config,
+    ContainersConfig, DEFAULT_ENCRYPTION_PORT, DEFAULT_GOSSIP_PORT, DEFAULT_IPFIX_PORT,
+    DEFAULT_METRICS_PORT, DEFAULT_STATUS_PAGE_PORT, DEFAULT_UDP_PORT, DelegationConfig, DnsConfig,
+    DnsHost, DnsStub, DomainsConfig, EncryptionConfig, EncryptionEngine, EncryptionMode, Endpoint,
     FailureDetectionConfig, FlowsConfig, ForwardingMode, GossipConfig, GossipNode, GossipTrust,
     Hook, HooksConfig, IngressBehavior, IngressCompatibility, IngressConfig, IpfixConfig,
     KubernetesConfig, LoadBalancerConfig, MetricsConfig, NetworkConfig, NodeConfig, OnExit,

@@ -21,6 +21,8 @@ pub(crate) struct Root {
     #[serde(default)]
     pub(crate) ebpf: Ebpf,
     #[serde(default)]
+    pub(crate) af_xdp: AfXdp,
+    #[serde(default)]
     pub(crate) flows: Flows,
     pub(crate) ipfix: Option<Spanned<Ipfix>>,
     #[serde(default)]
@@ -89,6 +91,14 @@ pub(crate) struct Ebpf {
     pub(crate) pods: Option<Text>,
     pub(crate) tc: Option<Text>,
     pub(crate) fast_path: Option<bool>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct AfXdp {
+    pub(crate) enabled: Option<Spanned<bool>>,
+    pub(crate) annotation_namespaces: Option<List<String>>,
+    pub(crate) pod_queues: Option<Number>,
 }
 
 #[derive(Debug, Default, Deserialize)]

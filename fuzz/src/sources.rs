@@ -179,6 +179,7 @@ impl ValueGenerator<'_> {
                 ..Endpoint::default()
             },
             sockets: true,
+            af_xdp: false,
             container: false,
             host_ports: Vec::new(),
             binding: viaduct_agent::InterfaceBinding::Name,

@@ -11,9 +11,12 @@ enum port_counter {
 	COUNTER_RX, // forwarded from the interface by the fast path
 	COUNTER_TX, // forwarded to the interface by the fast path
 	COUNTER_UPCALL_FULL, // received from the interface, and dropped by the upcall quota
-	COUNTER_VXLAN_PASSED, // passed to the kernel at its VXLAN device; UNDERLAY_PORT only
+	COUNTER_PASSED, // to the kernel: at its VXLAN device for UNDERLAY_PORT, and for ALL_PODS
 	COUNTERS_PER_PORT
 };
+
+// The entry with the COUNTER_PASSED of all pods. A pod that only the kernel serves has no port ID.
+#define ALL_PODS 1
 
 struct traffic_counter {
 	__u64 packets;

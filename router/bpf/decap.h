@@ -204,6 +204,9 @@ static __always_inline bool validate_inner(struct decap_info *decap, struct scra
 	if (track_on_fast_path(scratch, flags | decap->track_flags) == FLOW_FORWARD)
 		return true;
 	decap->maybe_nat_reply = scratch->flow.action == FLOW_NAT_REPLY;
+	if (scratch->flow.action == FLOW_FOLLOWS &&
+	    (!decap->dst.port->forward_to || scratch->wire_len > decap->dst.port->mtu))
+		scratch->flow.action = FLOW_FORWARD;
 	return false;
 }
 

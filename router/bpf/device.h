@@ -8,8 +8,7 @@
 #include "maps.h"
 #include "packet.h"
 
-// An attached interface. Queue q belongs to worker q mod `workers`, and its socket is in slot
-// `xsk_base` + q of `xsks`.
+// An attached interface. The socket of queue q is in slot `xsk_base` + q of `xsks`.
 struct device_entry {
 	__u32 xsk_base;
 	__u32 queues;
@@ -21,7 +20,15 @@ struct device_entry {
 	__u16 port_id;
 	__u8 xdp_decap; // underlay only; 1: XDP decapsulates, and a tc program delivers
 	__u8 bypasses_workers; // 1: the kernel enforces the pod's policies or bandwidth limit
+	__u8 generic_xdp; // 1: XDP runs in generic mode
+	__u8 has_fast_path; // 1: AF_XDP mode, so a tc program handles all that XDP passes
+	__u16 first_worker; // the owner of queue 0
 };
+
+static __always_inline __u32 queue_owner(const struct device_entry *dev, __u32 queue)
+{
+	return dev->workers > 1 ? (dev->first_worker + queue) % dev->workers : 0;
+}
 
 // Keyed by ifindex.
 DEFINE_MAP(devices, BPF_MAP_TYPE_HASH, 4096, __u32, struct device_entry);

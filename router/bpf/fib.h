@@ -38,6 +38,7 @@ struct port {
 	__u8 forward_to; // 1: the fast path may forward packets to this interface
 	__u8 by_veth; // 1: the pod runs its own XDP program, so frames must cross the veth pair
 	__u8 policy_enforced; // 1: a network policy selects the pod (policy.h)
+	__u32 uses_workers; // 1: XDP sends the pod's known flows to the workers (xdp_known_flows.h)
 };
 
 struct local_address_key {

@@ -42,8 +42,9 @@ struct flow_end {
 	__u8 state;
 	__u8 tcp_flags; // the union over the packets
 	__u8 handler; // of the last packet
-	__u8 zero;
-	__u16 fib_generation; // that selected the handler (xdp_known_flows.h)
+	// Hints for flow_handover.h. A release that leaves `stage` alone can share the table.
+	__u8 stage;
+	__u16 followers_left;
 };
 
 // The TCP state of a fast NodePort connection. Anyone can spoof its client, so it follows the
@@ -94,7 +95,8 @@ struct flow_entry {
 	// 1: the agent reports them under `nat_tuple`, as the host's. That is how they are counted when
 	// they leave the kernel.
 	__u16 counts_nat;
-	__u8 nat_tcp_flags, zero;
+	__u8 nat_tcp_flags;
+	__u8 is_bulk; // a hint for flow_handover.h
 	__u64 nat_packets, nat_bytes;
 };
 

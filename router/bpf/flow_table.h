@@ -142,6 +142,7 @@ static __always_inline void reopen_flow(struct flow_entry *entry, const struct f
 	entry->has_nat = 0;
 	entry->generation = 0;
 	entry->ends[0].state = entry->ends[1].state = END_SILENT;
+	entry->ends[0].stage = entry->ends[1].stage = entry->is_bulk = 0;
 	entry->opened_ns = bpf_ktime_get_ns();
 }
 

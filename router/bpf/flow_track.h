@@ -6,6 +6,7 @@
 #ifndef VIADUCT_FLOW_TRACK_H
 #define VIADUCT_FLOW_TRACK_H
 
+#include "flow_handover.h"
 #include "policy.h"
 #include "trace.h"
 
@@ -161,6 +162,15 @@ static __always_inline enum flow_action select_action(struct flow_entry *entry,
 	return FLOW_FORWARD;
 }
 
+static __always_inline void count_nat_packet(struct flow_entry *entry, const struct packet_info *pkt)
+{
+	if (!counts_flows)
+		return;
+	entry->nat_tcp_flags |= pkt->tcp_flags;
+	__sync_fetch_and_add(&entry->nat_bytes, pkt->wire_bytes);
+	__sync_fetch_and_add(&entry->nat_packets, pkt->wire_packets);
+}
+
 // Counts `scratch->pkt` ahead of its NAT, which saves a lookup of the tuple after NAT.
 static __always_inline void count_nat(struct flow_entry *entry, const struct flow_tuple *key,
 				      struct scratch *scratch)
@@ -169,9 +179,7 @@ static __always_inline void count_nat(struct flow_entry *entry, const struct flo
 		return;
 	scratch->flow.ref.key = *key;
 	scratch->flow.is_nat_counted = true;
-	entry->nat_tcp_flags |= scratch->pkt.tcp_flags;
-	__sync_fetch_and_add(&entry->nat_bytes, scratch->pkt.wire_bytes);
-	__sync_fetch_and_add(&entry->nat_packets, scratch->pkt.wire_packets);
+	count_nat_packet(entry, &scratch->pkt);
 }
 
 // Undoes `count_nat`, if it was called, for a packet that this program does not forward.
@@ -223,7 +231,7 @@ static __always_inline enum flow_action track_and_count(struct scratch *scratch)
 	    (!entry || own_end(entry, ref)->sender != scratch->flow.sender ||
 	     own_end(entry, ref)->vni != scratch->flow.vni))
 		return FLOW_UNTRACKED;
-	scratch->flow.has_nat = false;
+	scratch->flow.has_nat = scratch->flow.leader = 0;
 	entry = open_if_new(entry, scratch);
 	if (!entry)
 		return handle_overflow(scratch);
@@ -236,11 +244,12 @@ static __always_inline enum flow_action track_and_count(struct scratch *scratch)
 	own = own_end(entry, ref);
 	own->sender = scratch->flow.sender;
 	own->vni = scratch->flow.vni;
+	advance_stage(entry, own, &scratch->pkt);
+	own->handler = scratch->flow.handler;
 	// Such a reply is counted after reverse NAT, when it has the Service's address as its source.
 	if (entry->owner == OWNER_DNAT && entry->client != ref->end)
 		return FLOW_NAT_REPLY;
-	own->handler = scratch->flow.handler;
-	own->fib_generation = scratch->flow.fib_generation;
+	scratch->flow.leader = leading_end(entry, scratch)->stage;
 	count_in_flow(own, scratch->pkt.tcp_flags, scratch->pkt.wire_packets, scratch->pkt.wire_bytes);
 	return select_action(entry, scratch);
 }
@@ -266,14 +275,14 @@ static __always_inline enum flow_action track_on_fast_path(struct scratch *scrat
 		flags &= ~TRACK_BETWEEN_PODS;
 	// These calls are in sequence, because on Linux 6.1 the stack has no room for nested ones.
 	if (flow_track(flags) == FLOW_NEEDS_RULES) {
-		if (begin_evaluation()) {
-			evaluate_rules(true);
-			evaluate_rules(false);
-		}
+		evaluate_both_ends();
 		scratch->flow.action = finish_evaluation();
 	}
 	if (!scratch->flow.ref.key.zone && may_need_conntrack(&scratch->pkt))
 		scratch->flow.action = FLOW_NEEDS_CONNTRACK;
+	if (scratch->flow.leader >= STAGE_ON_WORKER && scratch->flow.action == FLOW_FORWARD &&
+	    follows_worker())
+		scratch->flow.action = FLOW_FOLLOWS;
 	return scratch->flow.action;
 }
 

@@ -15,14 +15,19 @@ volatile const __u64 heartbeat_timeout_ns = 500000000;
 
 #define MAX_WORKERS 64
 
-// Written only by its worker. The rounds change in every iteration of the worker's loop, so they
+// A worker's shared state. The rounds change in every iteration of the worker's loop, so they
 // have their own cache line. Most packets need only the timestamp, which changes once a millisecond.
 struct worker_heartbeat {
 	__u64 timestamp_ns; // CLOCK_MONOTONIC
-	__u64 timestamp_pad[7];
+	__u64 running_ns; // like the timestamp, but never withheld; only other workers read it
+	__u64 timestamp_pad[6];
 	__u32 upcall_round; // the current round on the worker's upcall veth (upcall.h)
 	__u32 underlay_round; // the current round on its AF_XDP sockets at the underlay's queues
-	__u64 round_pad[7];
+	// The segments that have followed their flow to this worker (flow_handover.h).
+	__u32 followers_sent;
+	__u32 followers_queued; // this field and the next are the only ones that the programs write
+	__u64 follower_queued_ns;
+	__u64 round_pad[5];
 };
 
 struct {
@@ -33,7 +38,7 @@ struct {
 	__type(value, struct worker_heartbeat);
 } heartbeat SEC(".maps");
 
-static __always_inline const struct worker_heartbeat *lookup_heartbeat(__u32 worker)
+static __always_inline struct worker_heartbeat *lookup_heartbeat(__u32 worker)
 {
 	return bpf_map_lookup_elem(&heartbeat, &worker);
 }

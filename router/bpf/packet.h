@@ -45,6 +45,7 @@
 #define TCP_FIN 0x01
 #define TCP_SYN 0x02
 #define TCP_RST 0x04
+#define TCP_PSH 0x08
 #define TCP_ACK 0x10
 #define UDP_HLEN 8
 #define ICMP_HLEN 8

@@ -7,8 +7,7 @@
 // or on the VXLAN device then records the verdict (flow_marks.h).
 //
 // ICMP, fragments and SCTP always go through the kernel, and so does the first packet of an audited
-// pod's flow. So does all traffic of a selected pod that has AF_XDP sockets, or whose node
-// lacks cls_bpf.
+// pod's flow. So does all traffic of a selected pod whose node lacks cls_bpf.
 #ifndef VIADUCT_POLICY_H
 #define VIADUCT_POLICY_H
 
@@ -77,23 +76,34 @@ __noinline int begin_evaluation(void)
 	return rules_are_current(scratch->policy.state);
 }
 
-// Applies the result of `evaluate_rules`. Returns an `enum flow_action`.
-__noinline int finish_evaluation(void)
+static __always_inline void evaluate_both_ends(void)
+{
+	if (begin_evaluation()) {
+		evaluate_rules(true);
+		evaluate_rules(false);
+	}
+}
+
+// Applies the result of `evaluate_rules`. Returns whether the current policies have allowed the flow.
+static __always_inline bool apply_evaluation(struct flow_entry *entry, struct scratch *scratch)
 {
 	__u32 state = current_policy_state();
-	struct scratch *scratch = get_scratch();
-	struct flow_entry *entry;
 
-	entry = scratch ? lookup_entry(scratch, &scratch->flow.ref.key) : 0;
-	if (!entry)
-		return FLOW_NEEDS_VERDICT;
 	// If the state has changed, the rules may have been half written.
 	if (scratch->policy.results == RULES_ALLOW && scratch->policy.state == state) {
 		store_verdict(entry, state, scratch->policy.client, scratch->now_ns);
 		advance_flow(entry, &scratch->flow.ref, scratch);
 	}
-	return entry->generation == verdict_tag(state, scratch->policy.client) &&
-			       may_skip_kernel(entry, scratch) ?
+	return entry->generation == verdict_tag(state, scratch->policy.client);
+}
+
+// Returns the `enum flow_action` of the tracked packet after `evaluate_rules`.
+__noinline int finish_evaluation(void)
+{
+	struct scratch *scratch = get_scratch();
+	struct flow_entry *entry = scratch ? lookup_entry(scratch, &scratch->flow.ref.key) : 0;
+
+	return entry && apply_evaluation(entry, scratch) && may_skip_kernel(entry, scratch) ?
 		       FLOW_FORWARD :
 		       FLOW_NEEDS_VERDICT;
 }

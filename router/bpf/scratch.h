@@ -17,6 +17,7 @@ enum flow_action {
 	FLOW_NEEDS_VERDICT, // nftables has to evaluate the policies
 	FLOW_NEEDS_CONNTRACK,
 	FLOW_NAT_REPLY, // it needs reverse NAT, and is counted under its tuple after that
+	FLOW_FOLLOWS, // it is allowed, but must not overtake the packets that a worker holds
 };
 
 // The pod sets that contain a pod, with one bit per set (policy_rules.h).
@@ -39,7 +40,7 @@ struct scratch {
 	struct {
 		struct flow_ref ref;
 		__u32 sender, vni;
-		__u16 fib_generation; // the low bits, read before steering
+		__u8 leader; // the `stage` of the end that the packet may follow (flow_handover.h)
 		__u8 flags, action, handler, has_nat;
 		__u8 is_nat_counted; // the packet is in the `nat_packets` of the entry at `ref`
 		__u8 to_cluster; // TRACK_BETWEEN_PODS if steering finds the destination in the cluster
@@ -56,11 +57,12 @@ struct scratch {
 		struct vtep_key vtep;
 		struct network_entry network;
 	} tunnel;
-	// The last VXLAN packet's destination (xdp_known_flows.h).
+	// For xdp_known_flows.h.
 	struct {
-		__u64 matched_ns;
-		struct vtep_key key;
-	} own_vtep;
+		__u32 src_id, vni; // the ingress port, and its packet's network
+		__u8 stage; // for a flow that goes to the worker; 0 unless in AF_XDP mode
+		bool may_be_gso;
+	} xsk;
 	__u16 port_ids[PORT_ID_HINTS]; // by ifindex (fib.h)
 	struct flow_ref ref; // for all other lookups, which are in the default network
 	struct flow_tuple tuple;

@@ -147,6 +147,12 @@ static __always_inline bool track_steered(const struct packet_view *view, struct
 	       (!fail_closed || worker_is_alive(0));
 }
 
+// Returns whether a tc program has a follower, which goes to a worker even under a policy.
+static __always_inline bool is_follower(const struct packet_view *view, const struct scratch *scratch)
+{
+	return view->len && scratch->flow.action == FLOW_FOLLOWS;
+}
+
 // Steers a packet from the underlay. VXLAN to a local VTEP, for a local pod, goes to a worker.
 // `dev` is NULL if the interface is not attached.
 static __always_inline enum verdict steer_from_underlay(const struct packet_view *view,
@@ -212,7 +218,7 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	__builtin_memcpy(inner_src.network, &vni, 4);
 	// Without masquerading, a node's replies to a pod use the tunnel. The requests go through the
 	// kernel, whose conntrack would take a TCP connection without replies for invalid.
-	is_local = bpf_map_lookup_elem(&pods, &pod) &&
+	is_local = (bpf_map_lookup_elem(&pods, &pod) || is_follower(view, scratch)) &&
 		   !(is_tcp && *has_kernel_fallback && !bpf_map_lookup_elem(&cluster, &inner_src));
 	scratch->flow.to_cluster = TRACK_BETWEEN_PODS;
 	if (*has_kernel_fallback &&
@@ -274,7 +280,8 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 		vni = bpf_htonl(dev->vni);
 		__builtin_memcpy(dst.network, &vni, 4);
 		in_cluster = bpf_map_lookup_elem(&cluster, &dst);
-		to_worker = in_cluster && *in_cluster && !dev->bypasses_workers;
+		to_worker = (in_cluster && *in_cluster && !dev->bypasses_workers) ||
+			    is_follower(view, scratch);
 		if (!in_cluster)
 			scratch->flow.to_cluster = 0;
 		if (!dev->no_kernel_fallback &&

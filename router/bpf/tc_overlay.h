@@ -76,8 +76,7 @@ int viaduct_tc_overlay(struct __sk_buff *skb)
 		ret = fast_path_from_vxlan_device(skb);
 	if (ret != TC_ACT_UNSPEC)
 		return ret;
-	counter_add(UNDERLAY_PORT, COUNTER_VXLAN_PASSED, skb->gso_segs ? skb->gso_segs : 1,
-		    skb->len - ETH_HLEN);
+	counter_add(UNDERLAY_PORT, COUNTER_PASSED, segment_count(skb), skb->len - ETH_HLEN);
 	mark_for_kernel(skb);
 	return TC_ACT_UNSPEC;
 }

@@ -27,6 +27,17 @@ static __always_inline int nat_from_pod(struct __sk_buff *skb, struct scratch *s
 	return ret;
 }
 
+// A follower that is too big for its path needs fragmentation or an ICMP error, like any packet.
+__noinline int check_follower_path(__u32 hop_id)
+{
+	struct scratch *scratch = get_scratch();
+	struct tunnel_egress egress;
+
+	if (scratch && !lookup_egress(&scratch->pkt, hop_id, scratch->wire_len, &egress))
+		scratch->flow.action = FLOW_FORWARD;
+	return 0;
+}
+
 // Validates a pod's packet, and forwards it if the fast path has a route for it.
 static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifindex,
 					      enum fast_path_mode mode)
@@ -70,12 +81,28 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 		return TC_ACT_UNSPEC;
 	flags = (src.port->policy_enforced | dst.port->policy_enforced) * TRACK_ENFORCED;
 	set_flow_origin(scratch, src.port->network, ifindex, 0, HANDLER_FAST_PATH);
-	if (track_on_fast_path(scratch, flags | TRACK_BETWEEN_PODS | TRACK_FOR_NAT) != FLOW_FORWARD)
+	if (track_on_fast_path(scratch, flags | TRACK_BETWEEN_PODS | TRACK_FOR_NAT) != FLOW_FORWARD) {
+		if (scratch->flow.action == FLOW_FOLLOWS && dst.id == UNDERLAY_PORT)
+			check_follower_path(dst_route.id);
 		return scratch->flow.action == FLOW_NAT_REPLY ? nat_from_pod(skb, scratch, &src, mode) :
 								TC_ACT_UNSPEC;
+	}
 	if (dst.id == UNDERLAY_PORT)
 		return forward_to_node(skb, pkt, &src, dst_route.id, scratch->wire_len, mode);
 	return deliver(skb, pkt, src.id, &dst);
+}
+
+// Counts a pod's packet for the kernel, unless it is ARP or neighbour discovery.
+__noinline int count_passed(struct __sk_buff *skb)
+{
+	struct ipv6hdr *ip6 = (void *)(long)skb->data + ETH_HLEN;
+
+	if (skb->protocol == bpf_htons(ETH_P_IPV6) ?
+		    (void *)(ip6 + 1) > (void *)(long)skb->data_end ||
+			    ip6->nexthdr != IPPROTO_ICMPV6 || ip6->hop_limit != 255 :
+		    skb->protocol == bpf_htons(ETH_P_IP))
+		counter_add(ALL_PODS, COUNTER_PASSED, segment_count(skb), skb->len - ETH_HLEN);
+	return 0;
 }
 
 // Steers a pod's packet that the fast path did not forward. Returns an `enum verdict`.
@@ -92,8 +119,8 @@ __noinline int tc_steer_from_pod(struct __sk_buff *skb, __u32 ifindex)
 	pull_headers(skb, MAX_HEADERS_LEN);
 	view = skb_view(skb, ifindex);
 	verdict = steer_from_pod(&view, dev, upcall_via_veth);
-	if (dev->bypasses_workers ||
-	    (locks_all_pods && !dev->no_kernel_fallback && verdict != VERDICT_UPCALL))
+	if (verdict != VERDICT_UPCALL &&
+	    (dev->bypasses_workers || (locks_all_pods && !dev->no_kernel_fallback)))
 		lock_packet(skb);
 	return verdict;
 }
@@ -126,28 +153,32 @@ int viaduct_tc_pod(struct __sk_buff *skb)
 	scratch = get_scratch();
 	if (verdict == VERDICT_PASS && scratch && scratch->flow.to_cluster)
 		mark_for_kernel(skb);
+	if (verdict == VERDICT_PASS)
+		count_passed(skb);
 	return to_tc_action(verdict);
 }
 
-// Ingress of a pod's host-side veth, behind the XDP program. XDP cannot mark the packets it passes.
-SEC("classifier")
-int viaduct_tc_passed(struct __sk_buff *skb)
+static __always_inline int pass_to_kernel(struct __sk_buff *skb)
 {
 	begin_packet();
 	mark_for_kernel(skb);
-	if (locks_all_pods)
-		lock_packet(skb);
+	lock_packet(skb);
+	count_passed(skb);
 	return TC_ACT_UNSPEC;
+}
+
+// Ingress of a pod's host-side veth, behind an XDP program that steers. XDP cannot mark packets.
+SEC("classifier")
+int viaduct_tc_passed(struct __sk_buff *skb)
+{
+	return pass_to_kernel(skb);
 }
 
 // Ingress of the host-side veth of an isolated pod that uses only the kernel fallback.
 SEC("classifier")
 int viaduct_tc_from_isolated(struct __sk_buff *skb)
 {
-	begin_packet();
-	mark_for_kernel(skb);
-	lock_packet(skb);
-	return TC_ACT_UNSPEC;
+	return pass_to_kernel(skb);
 }
 
 #endif

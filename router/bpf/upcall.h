@@ -29,11 +29,14 @@ volatile const __u32 upcall_max_frame_len = 0;
 // The source MAC of frames on the upcall veth. Must match router/src/upcall/mac.rs.
 struct upcall_mac {
 	__u8 prefix[3];
-	__u8 source_mac_valid; // 1: the original source MAC was the pod's own
+	__u8 flags;
 	__be16 port_id;
 };
 
 #define UPCALL_MAC_PREFIX { 0x02, 0x76, 0x64 }
+#define UPCALL_OWN_MAC 1 // the original source MAC was the pod's own
+#define UPCALL_FOLLOWER 2 // see flow_handover.h
+#define UPCALL_AWAITED 4 // the follower is counted in `followers_queued`
 
 static __always_inline bool is_upcall_mac(const struct upcall_mac *mac)
 {
@@ -166,13 +169,15 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 	struct ethhdr *eth = view->data;
 	__u32 worker, bucket, *last_round, packets = segment_count(skb);
 	__u32 len = max_segment_len(skb), slots = packets * ((len - 1) / UPCALL_SLOT_LEN + 1);
-	const struct worker_heartbeat *beat;
+	const struct scratch *scratch = get_scratch();
+	struct worker_heartbeat *beat;
 	struct upcall_entry *veth;
 
-	if (!dev->queues || !dev->workers || (void *)(eth + 1) > view->end ||
+	if (!scratch || !dev->queues || !dev->workers || (void *)(eth + 1) > view->end ||
 	    len > upcall_max_frame_len)
 		return VERDICT_PASS;
-	worker = select_worker(skb, dev);
+	worker = scratch->flow.action == FLOW_FOLLOWS ? scratch->flow.leader % MAX_WORKERS :
+							select_worker(skb, dev);
 	veth = bpf_map_lookup_elem(&upcall_veths, &worker);
 	beat = lookup_heartbeat(worker);
 	// A missing socket reveals a crash before the heartbeat times out.
@@ -185,9 +190,16 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 	}
 	bucket = bpf_get_hash_recalc(skb) % FLOW_BUCKETS;
 	last_round = bpf_map_lookup_elem(&queued_rounds, &bucket);
-	if (last_round)
+	mac.flags = mac_equal(eth->h_source, dev->mac) * UPCALL_OWN_MAC;
+	if (scratch->flow.action == FLOW_FOLLOWS) {
+		mac.flags |= UPCALL_FOLLOWER;
+		if (!only_acknowledges(&scratch->pkt)) {
+			mac.flags |= UPCALL_AWAITED;
+			count_followers(beat, scratch);
+		}
+	} else if (last_round) {
 		*last_round = beat->upcall_round;
-	mac.source_mac_valid = mac_equal(eth->h_source, dev->mac);
+	}
 	__builtin_memcpy(eth->h_source, &mac, ETH_ALEN);
 	count_outcome(OUTCOME_REDIRECTED);
 	return bpf_redirect(veth->ifindex, 0) == TC_ACT_REDIRECT ? VERDICT_UPCALL : VERDICT_DROP;

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// The XDP programs. They apply the steering filter (steering.h): packets for the workers go to
-// their AF_XDP sockets, spoofed packets are dropped, and the rest pass to the kernel. So do a
-// worker's packets when its heartbeat stops, unless the node fails closed.
+// The XDP programs. They send the packets of known flows to the workers' AF_XDP sockets
+// (xdp_known_flows.h). In AF_XDP mode, they pass all other packets to the tc programs.
 //
-// On the underlay, XDP also decapsulates fast-path packets. It passes them through GRO to a tc
-// program, which delivers them.
+// On an interface without those, they apply the steering filter (steering.h) themselves. On such an
+// underlay, XDP also decapsulates fast-path packets. It passes them through GRO to a tc program,
+// which delivers them.
 #include <linux/pkt_cls.h>
 
 #include "decap.h"
@@ -23,7 +23,7 @@ static __always_inline bool select_xsk(struct xdp_md *ctx, const struct device_e
 	__u32 queue = ctx->rx_queue_index;
 
 	// If the slot has no socket, as after a crash, the helper returns the action in its flags.
-	return queue < dev->queues && worker_is_alive(dev->workers > 1 ? queue % dev->workers : 0) &&
+	return queue < dev->queues && worker_is_alive(queue_owner(dev, queue)) &&
 	       bpf_redirect_map(&xsks, dev->xsk_base + queue, XDP_PASS) == XDP_REDIRECT;
 }
 
@@ -33,11 +33,16 @@ static __always_inline enum verdict redirected(void)
 	return VERDICT_UPCALL;
 }
 
+static __always_inline bool is_gso(struct xdp_md *ctx, const struct device_entry *dev)
+{
+	return dev->generic_xdp && xdp_is_gso(ctx);
+}
+
 // The `upcall_fn` of the XDP programs.
 static __always_inline enum verdict upcall_via_xsk(const struct packet_view *view,
 						   const struct device_entry *dev)
 {
-	return select_xsk(view->ctx, dev) ? redirected() : VERDICT_PASS;
+	return !is_gso(view->ctx, dev) && select_xsk(view->ctx, dev) ? redirected() : VERDICT_PASS;
 }
 
 static __always_inline int to_xdp_action(enum verdict verdict)
@@ -107,6 +112,35 @@ static __always_inline int xdp_finish(struct xdp_md *ctx, enum trace_point point
 	return to_xdp_action(verdict);
 }
 
+// Sends a loaded packet to the worker of its queue, if its flow is known. Otherwise returns XDP_PASS.
+static __always_inline int redirect_known_flow(struct xdp_md *ctx, const struct device_entry *dev,
+					       enum trace_point point)
+{
+	struct scratch *scratch = get_scratch();
+	enum admission admission;
+
+	if (!scratch || !select_xsk(ctx, dev))
+		return XDP_PASS;
+	scratch->xsk.stage =
+		dev->has_fast_path * (STAGE_ON_WORKER + queue_owner(dev, ctx->rx_queue_index));
+	scratch->xsk.may_be_gso = dev->generic_xdp;
+	admission = admit_packet(ctx, false);
+	if (admission == ADMIT_NEEDS_RULES) {
+		evaluate_both_ends();
+		admission = admit_packet(ctx, true);
+	}
+	if (admission < ADMIT_PLAIN)
+		return XDP_PASS;
+	if (capture_enabled()) {
+		trace_begin_xdp(ctx, point);
+		trace_set_accountable(true);
+		trace_finish(HANDLER_WORKERS);
+	}
+	if (admission != ADMIT_PLAIN && !push_admission_header(ctx, admission))
+		return to_xdp_action(drop(OUTCOME_MALFORMED));
+	return to_xdp_action(redirected());
+}
+
 // The last time that a flow bucket had a packet redirected to a socket on the underlay's queues.
 struct xsk_redirect {
 	__u32 round; // the worker's `underlay_round`
@@ -127,7 +161,7 @@ static __always_inline __u32 now_us(void)
 static __always_inline const struct worker_heartbeat *
 lookup_queue_heartbeat(struct xdp_md *ctx, const struct device_entry *dev)
 {
-	return lookup_heartbeat(dev->workers ? ctx->rx_queue_index % dev->workers : 0);
+	return lookup_heartbeat(queue_owner(dev, ctx->rx_queue_index));
 }
 
 // Like `flow_pending_on_upcall`, for the workers' sockets on the underlay's queues.
@@ -223,6 +257,7 @@ int viaduct_underlay(struct xdp_md *ctx)
 	struct packet_view view = xdp_view(ctx);
 	struct device_entry *dev = bpf_map_lookup_elem(&devices, &view.ifindex);
 	enum fast_path_mode mode;
+	int action = XDP_PASS;
 
 	if (view.data + ETH_HLEN > view.end)
 		return to_xdp_action(pass());
@@ -233,9 +268,10 @@ int viaduct_underlay(struct xdp_md *ctx)
 	if (dev && has_offloaded_vlan_tag(ctx, dev))
 		return to_xdp_action(pass());
 	begin_packet();
-	if (dev && !dev->xdp_decap && !is_for_other_host(view.data, dev) && select_xsk(ctx, dev) &&
-	    count_known_from_underlay(ctx))
-		return to_xdp_action(redirected());
+	if (dev && !dev->xdp_decap && !is_for_other_host(view.data, dev) && load_from_underlay(ctx))
+		action = redirect_known_flow(ctx, dev, TRACE_UNDERLAY);
+	if (action != XDP_PASS || (dev && dev->has_fast_path))
+		return action;
 	mode = dev && dev->xdp_decap ? current_mode() : MODE_OFF;
 	// Without the agent, the tc program forwards, using the kernel's neighbours and devices.
 	if (mode == MODE_STANDALONE)
@@ -252,14 +288,17 @@ int viaduct_pod(struct xdp_md *ctx)
 {
 	struct packet_view view = xdp_view(ctx);
 	struct device_entry *dev = bpf_map_lookup_elem(&devices, &view.ifindex);
+	int action = XDP_PASS;
 	bool is_tagged;
 
 	if (!dev)
 		return to_xdp_action(pass());
 	begin_packet();
 	is_tagged = has_offloaded_vlan_tag(ctx, dev);
-	if (!is_tagged && !dev->bypasses_workers && select_xsk(ctx, dev) && count_known_from_pod(ctx))
-		return to_xdp_action(redirected());
+	if (!is_tagged && load_from_pod(ctx, dev->port_id))
+		action = redirect_known_flow(ctx, dev, TRACE_FROM_POD);
+	if (action != XDP_PASS || dev->has_fast_path)
+		return action;
 	trace_begin_xdp(ctx, TRACE_FROM_POD);
 	if (is_tagged)
 		return xdp_finish(ctx, TRACE_FROM_POD, drop(OUTCOME_VLAN_TAGGED));

@@ -20,7 +20,12 @@ volatile const __u32 has_multi_buffer = 0;
 // (struct veth_xdp_buff in drivers/net/veth.c).
 #pragma clang attribute push(__attribute__((preserve_access_index)), apply_to = record)
 struct xdp_buff {
-	void *data;
+	void *data_hard_start;
+	__u32 frame_sz;
+};
+
+struct skb_shared_info {
+	unsigned short gso_size;
 };
 
 struct xdp_metadata_ops {
@@ -62,6 +67,22 @@ static __always_inline bool has_offloaded_vlan_tag(struct xdp_md *ctx,
 				  __builtin_preserve_access_index(&skb->vlan_all)))
 		return false;
 	return vlan.tci & VLAN_VID_MASK;
+}
+
+// Returns whether generic XDP has got a GSO packet. Its length does not show that: a worker would
+// forward two short UDP segments as one datagram. The buffer is the skb's head, which ends with the
+// shared info (`xdp_get_shared_info_from_buff` in include/net/xdp.h).
+__noinline int xdp_is_gso(struct xdp_md *ctx)
+{
+	const __u32 cache_line = 64;
+	struct xdp_buff *xdp = (void *)ctx;
+	struct skb_shared_info *info;
+
+	if (!reads_kernel)
+		return false;
+	info = BPF_CORE_READ(xdp, data_hard_start) + BPF_CORE_READ(xdp, frame_sz) -
+	       ((bpf_core_type_size(struct skb_shared_info) + cache_line - 1) & -cache_line);
+	return BPF_CORE_READ(info, gso_size);
 }
 
 // Copies bytes from the frame. Returns false if that fails.

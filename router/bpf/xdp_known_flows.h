@@ -1,93 +1,244 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// The XDP programs' shortcut for the established flows of the workers. XDP runs on the sender's or
-// the NIC's CPU, so its time limits the packet rate.
+// Admits the packets of known flows to the workers. XDP runs on the sender's or the NIC's CPU, so
+// its time limits the packet rate.
 //
-// If the steering filter has sent a flow's last packet to a worker, and no map has changed since,
-// the next packet needs only the lookup in the flow table. The worker validates it as usual.
+// A packet is admitted if the flow table has verified its sender, and has a current verdict and NAT
+// for it. The worker validates it as usual. Any other packet is left uncounted, for the tc programs
+// or the steering filter.
+//
+// A worker applies DNAT before it routes a pod's packet, and reverse NAT after it has routed a
+// packet to a pod. A flow that needs both stays on the fast path.
 #ifndef VIADUCT_XDP_KNOWN_FLOWS_H
 #define VIADUCT_XDP_KNOWN_FLOWS_H
 
-#include "capture.h"
-#include "fib.h"
+#include "decap.h"
+#include "redirect.h"
+#include "xdp_buff.h"
 
-// Each flow passes the steering filter once in 2^30 ns. That covers the expiry of its entry, and a
-// map update that succeeds only when it is retried.
-#define RESTEER_PERIOD_BITS 30
+// Precedes a frame that is NATed, or that goes to a pod under a policy. No sender can spoof it,
+// because only IP is steered to the workers. Must match router/src/forward/admitted.rs.
+struct admission_header {
+	__be16 ports[2]; // after NAT, like the addresses
+	__u8 nat; // an `enum admission` minus ADMIT_ALLOWED
+	__u8 unused[7];
+	__be16 ethertype;
+	__u16 unused2;
+	__u64 saddr[2], daddr[2];
+};
 
-// Counts a packet if it belongs to such a flow, and returns whether it does. `sender` and `vni` are
-// as in `struct flow_key`.
-static __always_inline bool count_if_known(struct scratch *scratch, struct ethhdr *eth, void *end,
-					   __u32 sender, __u32 vni)
+enum admission {
+	ADMIT_NONE,
+	ADMIT_NEEDS_RULES,
+	ADMIT_PLAIN,
+	// These need the header.
+	ADMIT_ALLOWED,
+	ADMIT_DNAT,
+	ADMIT_REVERSE_NAT,
+};
+
+static __always_inline bool parse_for_worker(struct xdp_md *ctx, struct ethhdr *eth, void *end,
+					     struct packet_info *pkt)
 {
-	const struct fast_path_generation *gen = current_generation();
-	struct packet_info *pkt = &scratch->pkt;
-	struct flow_entry *entry;
-	struct flow_end *own;
-
-	if (!gen || (void *)(eth + 1) > end || capture_enabled())
-		return false;
-	scratch->flow.fib_generation = gen->number;
 	*pkt = (struct packet_info){};
-	if (!parse_flow(eth + 1, end, eth->h_proto, pkt) || pkt->is_fragment || pkt->length > 0xffff ||
-	    opens_or_closes(pkt))
+	if ((void *)(eth + 1) > end || !parse_packet(eth, end, pkt))
 		return false;
-	entry = lookup_packet_flow(scratch, &scratch->ref);
-	if (!entry || entry->owner != OWNER_FLOW_TABLE)
-		return false;
-	own = own_end(entry, &scratch->ref);
-	if (own->handler != HANDLER_WORKERS || own->state != END_OPEN || own->sender != sender ||
-	    own->vni != vni || own->fib_generation != scratch->flow.fib_generation ||
-	    own->last_ns <= gen->changed_ns || (own->last_ns ^ scratch->now_ns) >> RESTEER_PERIOD_BITS)
-		return false;
-	own->last_ns = scratch->now_ns;
-	count_in_flow(own, pkt->tcp_flags, 1, pkt->length);
-	return true;
+	measure_segments(pkt, 0);
+	return pkt->ttl > 1 && !(pkt->tcp_flags & TCP_SYN) && !is_fragment_or_icmp_error(pkt) &&
+	       xdp_frame_len(ctx) + sizeof(struct admission_header) <= upcall_max_frame_len;
 }
 
-__noinline int count_known_from_pod(struct xdp_md *ctx)
+// Prepares `admit_packet` for a pod's frame. Returns false if it cannot be admitted.
+__noinline int load_from_pod(struct xdp_md *ctx, __u32 port_id)
 {
+	const struct port *port = lookup_port(port_id).port;
 	struct scratch *scratch = get_scratch();
 
-	return scratch && count_if_known(scratch, (void *)(long)ctx->data, (void *)(long)ctx->data_end,
-					 ctx->ingress_ifindex, 0);
-}
-
-// Returns whether a tunnel ends at this node. A match is cached until the clock ticks.
-static __always_inline bool ends_here(struct scratch *scratch, const struct vtep_key *vtep)
-{
-	if (scratch->own_vtep.matched_ns == scratch->now_ns && scratch->own_vtep.key.port == vtep->port &&
-	    addr_equal(&scratch->own_vtep.key.address, &vtep->address))
-		return true;
-	if (!bpf_map_lookup_elem(&vteps, vtep))
+	if (!scratch || !port || !port->uses_workers)
 		return false;
-	scratch->own_vtep.key = *vtep;
-	scratch->own_vtep.matched_ns = scratch->now_ns;
-	return true;
+	set_flow_origin(scratch, port->network, ctx->ingress_ifindex, 0, HANDLER_NONE);
+	scratch->flow.flags = port->policy_enforced * TRACK_ENFORCED;
+	scratch->xsk.src_id = port_id;
+	scratch->xsk.vni = port->vni;
+	return parse_for_worker(ctx, (void *)(long)ctx->data, (void *)(long)ctx->data_end,
+				&scratch->pkt);
 }
 
-__noinline int count_known_from_underlay(struct xdp_md *ctx)
+// The same for a frame from the underlay.
+__noinline int load_from_underlay(struct xdp_md *ctx)
 {
 	void *end = (void *)(long)ctx->data_end;
 	struct ethhdr *eth = (void *)(long)ctx->data;
 	struct scratch *scratch = get_scratch();
-	struct vtep_key vtep = {};
+	const struct network_entry *network;
+	struct outer_info outer = {};
 	struct vxlanhdr *vxlan;
-	struct ip_addr saddr;
 	struct udphdr *udp;
+	struct route source;
 
 	if (!scratch || (void *)(eth + 1) > end)
 		return false;
-	udp = find_outer_udp(eth, end, &vtep, &saddr);
+	udp = find_outer_udp(eth, end, &outer.dst, &outer.saddr);
 	if (!udp)
 		return false;
 	barrier_var(udp);
 	vxlan = (void *)(udp + 1);
 	if ((void *)(vxlan + 1) > end)
 		return false;
-	vtep.port = udp->dest;
-	return ends_here(scratch, &vtep) &&
-	       count_if_known(scratch, (void *)(vxlan + 1), end, node_number(&saddr), vxlan_vni(vxlan));
+	outer.dst.port = udp->dest;
+	outer.vni = vxlan_vni(vxlan);
+	network = lookup_network(scratch, &outer);
+	if (!network || !parse_for_worker(ctx, (void *)(vxlan + 1), end, &scratch->pkt))
+		return false;
+	set_flow_origin(scratch, network->id, node_number(&outer.saddr), outer.vni, HANDLER_NONE);
+	scratch->flow.flags = 0;
+	scratch->xsk.src_id = UNDERLAY_PORT;
+	scratch->xsk.vni = outer.vni;
+	source = lookup_route(network->id, outer.vni, &scratch->pkt.saddr);
+	return source.type == ROUTE_REMOTE && source.in_cluster;
+}
+
+// Returns the `enum admission` that a flow's NAT needs.
+static __always_inline enum admission admit_nat(const struct flow_entry *entry,
+						struct scratch *scratch)
+{
+	const struct packet_info *pkt = &scratch->pkt;
+	bool from_pod = scratch->xsk.src_id != UNDERLAY_PORT;
+
+	if (entry->has_nat != scratch->flow.ref.end + 1 || !is_fresh(entry, scratch) ||
+	    opens_or_closes(pkt) || (from_pod && entry->in_ifindex != scratch->flow.sender))
+		return ADMIT_NONE;
+	scratch->nat_tuple = entry->nat_tuple;
+	scratch->nat.out_ifindex = entry->out_ifindex;
+	if (entry->is_reply)
+		return entry->counts_nat && addr_equal((void *)scratch->nat_tuple.daddr, &pkt->daddr) ?
+			       ADMIT_REVERSE_NAT :
+			       ADMIT_NONE;
+	return from_pod && addr_equal((void *)scratch->nat_tuple.saddr, &pkt->saddr) ? ADMIT_DNAT :
+										       ADMIT_NONE;
+}
+
+// Checks that a worker may forward the packet to `scratch->nat_tuple.daddr`, and returns its
+// `enum admission`. A worker sends no ICMP errors for a policy's or a NATed flow.
+__noinline int admit_destination(__u32 admission)
+{
+	struct scratch *scratch = get_scratch();
+	struct tunnel_egress egress;
+	const struct port *port;
+	struct route route;
+
+	if (!scratch)
+		return ADMIT_NONE;
+	route = lookup_route(scratch->flow.ref.key.zone, scratch->xsk.vni,
+			     (void *)scratch->nat_tuple.daddr);
+	if (route.type == ROUTE_LOCAL) {
+		port = lookup_port(route.id).port;
+		if (!port || scratch->pkt.length > port->mtu ||
+		    !(port->uses_workers || (port->forward_to && scratch->xsk.src_id != UNDERLAY_PORT)))
+			return ADMIT_NONE;
+		scratch->flow.flags |= port->policy_enforced * TRACK_ENFORCED;
+		if (admission == ADMIT_PLAIN)
+			return port->policy_enforced ? ADMIT_ALLOWED : ADMIT_PLAIN;
+		return port->ifindex == scratch->nat.out_ifindex ? admission : ADMIT_NONE;
+	}
+	if (route.type != ROUTE_REMOTE || !route.in_cluster || scratch->xsk.src_id == UNDERLAY_PORT ||
+	    admission == ADMIT_REVERSE_NAT)
+		return ADMIT_NONE;
+	if (admission == ADMIT_PLAIN && !scratch->flow.flags)
+		return ADMIT_PLAIN;
+	if (!lookup_egress(&scratch->pkt, route.id, scratch->pkt.length, &egress) ||
+	    (admission == ADMIT_DNAT && egress.underlay->ifindex == scratch->nat.out_ifindex))
+		return ADMIT_NONE;
+	return admission;
+}
+
+// Like `check_verdict`, but never starts a revalidation: the next program does that.
+static __always_inline enum flow_action check_policies(struct flow_entry *entry,
+						       struct scratch *scratch, bool is_evaluated)
+{
+	bool is_allowed;
+
+	if (!(scratch->flow.flags & TRACK_ENFORCED))
+		return FLOW_FORWARD;
+	if (entry->has_nat)
+		is_allowed = entry->generation == current_ruleset_epoch();
+	else if (entry->owner != OWNER_FLOW_TABLE)
+		is_allowed = false;
+	else if (is_evaluated)
+		is_allowed = apply_evaluation(entry, scratch) && is_fresh(entry, scratch);
+	else
+		return check_verdict(entry, scratch);
+	return is_allowed ? FLOW_FORWARD : FLOW_NEEDS_VERDICT;
+}
+
+// Returns whether the kernel has no part in a flow. The table owns only TCP and UDP in the default
+// network.
+static __always_inline bool bypasses_kernel(const struct flow_entry *entry,
+					    const struct scratch *scratch)
+{
+	return entry->owner == OWNER_FLOW_TABLE ||
+	       (!entry->owner && (scratch->flow.ref.key.zone || !is_tcp_or_udp(&scratch->pkt)));
+}
+
+// Returns the `enum admission` of `scratch->pkt`, and tracks the packet if it is admitted.
+__noinline int admit_packet(struct xdp_md *ctx, __u32 is_evaluated)
+{
+	struct scratch *scratch = get_scratch();
+	struct flow_entry *entry = scratch ? lookup_packet_flow(scratch, &scratch->flow.ref) : 0;
+	enum admission admission = ADMIT_NONE;
+	enum flow_action action;
+	struct flow_end *own;
+
+	if (!entry)
+		return ADMIT_NONE;
+	own = own_end(entry, &scratch->flow.ref);
+	if (own->state < END_OPEN || own->sender != scratch->flow.sender ||
+	    own->vni != scratch->flow.vni || has_lapsed(entry, scratch) ||
+	    (scratch->xsk.stage && !may_use_worker(entry, own, &scratch->pkt)) ||
+	    (scratch->xsk.may_be_gso && xdp_is_gso(ctx)))
+		return ADMIT_NONE;
+	if (entry->has_nat) {
+		admission = admit_nat(entry, scratch);
+	} else if (bypasses_kernel(entry, scratch)) {
+		__builtin_memcpy(scratch->nat_tuple.daddr, (__u64 *)&scratch->pkt.daddr, 16);
+		admission = ADMIT_PLAIN;
+	}
+	if (admission)
+		admission = admit_destination(admission);
+	action = admission ? check_policies(entry, scratch, is_evaluated) : FLOW_NEEDS_VERDICT;
+	if (action != FLOW_FORWARD)
+		return action == FLOW_NEEDS_RULES ? ADMIT_NEEDS_RULES : ADMIT_NONE;
+
+	advance_flow(entry, &scratch->flow.ref, scratch);
+	own->handler = scratch->flow.handler = HANDLER_WORKERS;
+	scratch->flow.action = FLOW_FORWARD;
+	if (entry->owner != OWNER_DNAT)
+		count_in_flow(own, scratch->pkt.tcp_flags, 1, scratch->pkt.length);
+	if (admission == ADMIT_REVERSE_NAT)
+		count_nat_packet(entry, &scratch->pkt);
+	else if (admission != ADMIT_DNAT)
+		own->stage = scratch->xsk.stage;
+	return admission;
+}
+
+// Returns false if the frame has no room for the header.
+__noinline int push_admission_header(struct xdp_md *ctx, __u32 admission)
+{
+	const struct scratch *scratch = get_scratch();
+	struct admission_header *header;
+
+	if (!scratch || bpf_xdp_adjust_head(ctx, -(int)sizeof(*header)))
+		return false;
+	header = (void *)(long)ctx->data;
+	if ((void *)(header + 1) > (void *)(long)ctx->data_end)
+		return false;
+	header->ports[0] = bpf_htons(scratch->nat_tuple.ports[0]);
+	header->ports[1] = bpf_htons(scratch->nat_tuple.ports[1]);
+	header->nat = admission - ADMIT_ALLOWED;
+	header->ethertype = bpf_htons(ETH_P_802_EX1);
+	__builtin_memcpy(header->saddr, scratch->nat_tuple.saddr, 16);
+	__builtin_memcpy(header->daddr, scratch->nat_tuple.daddr, 16);
+	return true;
 }
 
 #endif

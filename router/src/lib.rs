@@ -77,7 +77,7 @@ pub use pins::{attached_program_ids, remove_attachments};
 pub use router::{
     AttachHook, AttachedInterface, DatapathChoice, FallbackReason, PodAttachment, RetiredCounters,
     Router, RouterOptions, TcRole, UpcallVeths, WorkerHealth, WorkerLiveness, WorkerPool,
-    may_support_zero_copy,
+    may_support_zero_copy, xdp_obstacle,
 };
 pub use socket_lb::{
     SocketLb, SocketLbChanges, SocketLbOptions, find_redirect_rules, netns_cookie_of,

@@ -139,6 +139,9 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         (AttachHook::Xdp, TcRole::Disabled)
     };
     let options = RouterOptions {
+        not_xdp: None,
+        af_xdp: false,
+        lacks_fallback: false,
         preallocate: false,
         clsact: false,
         flows: true,
@@ -184,7 +187,8 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         .expect("the underlay");
     for (n, name) in (1u16..).zip(PODS) {
         let pod = PodAttachment {
-            af_xdp: !in_tc,
+            sockets: !in_tc,
+            af_xdp: false,
             container: false,
             vni,
             mac: macs[usize::from(n) - 1],

@@ -18,6 +18,7 @@ fn connections_survive_agent_kill_and_restart() {
     let each = match TestAttachMode::from_env() {
         TestAttachMode::Tc | TestAttachMode::FastPath => 3,
         TestAttachMode::Xdp | TestAttachMode::XskPods | TestAttachMode::XdpUnderlay => 4,
+        TestAttachMode::AfXdp => 5,
     };
     assert_eq!(
         before.len(),

@@ -344,7 +344,7 @@ impl Testbed {
             ""
         };
         let mut config = format!(
-            "[node]\nname = \"{name}\"\n[underlay]\ninterface = \"eth0\"\n{hook}\n{}\n[hooks]\n{hooks}\n{in_tc}\n[workers]\n{}\n{max_ports}\n\
+            "[node]\nname = \"{name}\"\n[underlay]\ninterface = \"eth0\"\n{hook}\n{}\n[hooks]\n{in_tc}\n{hooks}\n[workers]\n{}\n{max_ports}\n\
              [slow_path]\n{}\n[runtime]\ndirectory = \"{}\"\nbpffs = \"{BPFFS}/{}\"\n\
              [[networks]]\nname = \"default\"\nvni = 1\nvtep_mac = \"{}\"\n\
              pod_prefixes = [\"10.244.{n}.0/24\", \"fd00:10:244:{n}::/64\"]\n\
@@ -449,15 +449,18 @@ pub enum TestAttachMode {
     XdpUnderlay,
     /// The programs attach at tc on the underlay interface, and pods have AF_XDP sockets.
     XskPods,
+    /// AF_XDP mode.
+    AfXdp,
 }
 
 impl TestAttachMode {
     /// Returns the attach mode for tests that do not choose one. `VIADUCT_TEST_HOOKS` selects
-    /// `xdp`, `tc` or `xdp-underlay`. Any other value selects the product's default mode. The value
+    /// `af-xdp`, `xdp`, `tc` or `xdp-underlay`. Any other value selects the default mode. The value
     /// `clsact` also selects the default mode, but with clsact filters instead of tcx links.
     pub fn from_env() -> Self {
         match std::env::var("VIADUCT_TEST_HOOKS").as_deref() {
             Ok("xdp") => Self::Xdp,
+            Ok("af-xdp") => Self::AfXdp,
             Ok("tc") => Self::Tc,
             Ok("xdp-underlay") => Self::XdpUnderlay,
             _ => Self::FastPath,
@@ -466,12 +469,12 @@ impl TestAttachMode {
 
     /// Returns whether this mode has the fast path.
     pub fn has_fast_path(self) -> bool {
-        matches!(self, Self::FastPath | Self::XdpUnderlay)
+        matches!(self, Self::FastPath | Self::XdpUnderlay | Self::AfXdp)
     }
 
     /// Returns whether the workers have AF_XDP sockets on the underlay.
     pub fn has_underlay_xsk(self) -> bool {
-        matches!(self, Self::Xdp | Self::XdpUnderlay)
+        matches!(self, Self::Xdp | Self::XdpUnderlay | Self::AfXdp)
     }
 
     /// Returns the configuration lines for `[underlay]` and for `[hooks]`.
@@ -480,6 +483,7 @@ impl TestAttachMode {
             Self::Xdp => ["hook = \"xdp\"", "pods = \"xsk\""],
             Self::Tc => ["hook = \"tc\"", "pods = \"tc\"\nsettled = false"],
             Self::FastPath => ["", ""],
+            Self::AfXdp => ["", "[af_xdp]\nenabled = true"],
             Self::XskPods => ["", "pods = \"xsk\""],
             Self::XdpUnderlay => ["hook = \"xdp\"", ""],
         }

@@ -141,6 +141,9 @@ fn workers_and_kernel_deliver_the_same_packets() {
     });
     // The fast path leaves outer checksum validation to the kernel's VXLAN device.
     let bad_checksums = match TestAttachMode::from_env() {
+        TestAttachMode::AfXdp => {
+            pair.nodes[0].udp_count("InCsumErrors") + agent.dropped("bad-outer-checksum")
+        }
         TestAttachMode::FastPath => pair.nodes[0].udp_count("InCsumErrors"),
         TestAttachMode::Tc
         | TestAttachMode::Xdp

@@ -1,5 +1,6 @@
 //! The validated configuration, with defaults filled in and network names resolved to indices.
 
+mod af_xdp;
 mod bgp;
 mod cluster;
 mod domains;
@@ -16,6 +17,7 @@ use ipnet::IpNet;
 
 use crate::Mac;
 
+pub use self::af_xdp::*;
 pub use self::bgp::*;
 pub use self::cluster::*;
 pub use self::domains::*;
@@ -42,6 +44,8 @@ pub struct Config {
     pub workers: WorkersConfig,
     /// The `[ebpf]` table: how the eBPF programs are attached.
     pub hooks: HooksConfig,
+    /// The `[af_xdp]` table: AF_XDP mode.
+    pub af_xdp: AfXdpConfig,
     /// The `[flows]` table: flow accounting.
     pub flows: FlowsConfig,
     /// The `[ipfix]` table, or `None` if flows are not exported.

@@ -4,6 +4,7 @@
 //! An invalid value is replaced by a placeholder, because a configuration with errors is discarded.
 //! One pass therefore finds all errors, and no error causes follow-up errors.
 
+mod af_xdp;
 mod bgp;
 mod delegations;
 mod dns;
@@ -113,6 +114,7 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
         node,
         underlay,
         workers,
+        af_xdp: af_xdp::af_xdp(&root.af_xdp, &hooks, problems),
         hooks,
         flows,
         ipfix,

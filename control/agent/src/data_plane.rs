@@ -126,8 +126,9 @@ pub trait DataPlane: Send {
     ) -> Result<(), DataPlaneError>;
 
     /// Returns whether the eBPF fast path supports pods that a network policy selects. Without
-    /// this support, the datapath must not be attached to such pods.
-    fn can_offload_policy_flows(&self) -> bool {
+    /// this support, the datapath must not be attached to such pods. `sockets` is as in
+    /// [`PodAttachParams`].
+    fn can_offload_policy_flows(&self, _sockets: bool) -> bool {
         false
     }
 
@@ -239,12 +240,14 @@ pub struct PodAttachParams<'a> {
     /// Whether the kernel is also configured to forward the traffic of the pod's network, as a
     /// fallback for the datapath.
     pub has_fallback: bool,
-    /// Whether the workers never receive the pod's packets, because the kernel enforces its network
+    /// Whether the pod's packets are not steered to the workers, because the kernel enforces its
     /// policies or its bandwidth limit.
     pub bypasses_workers: bool,
     /// Whether the workers bind `AF_XDP` sockets directly to the queues of the pod's interface. If
     /// not, the interface's eBPF program is attached at tc.
     pub sockets: bool,
+    /// Whether the pod has such sockets in addition to the tc programs.
+    pub af_xdp: bool,
     /// Whether the pod is a container whose startup waits for the eBPF program to be attached.
     pub container: bool,
 }

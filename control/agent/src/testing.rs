@@ -30,6 +30,7 @@ pub(crate) const fn mac(last: u8) -> MacAddr {
 pub(crate) fn options() -> AgentOptions {
     let prefixes = |all: &[&str]| all.iter().map(|p| p.parse().unwrap()).collect();
     let port = |name: &str, addresses: &[&str]| PortOptions {
+        af_xdp: false,
         container: false,
         host_ports: Vec::new(),
         endpoint: viaduct_config::Endpoint {

@@ -62,6 +62,7 @@ impl AgentTopology {
 fn options() -> AgentOptions {
     AgentOptions {
         ports: vec![PortOptions {
+            af_xdp: false,
             container: false,
             host_ports: Vec::new(),
             endpoint: Endpoint {

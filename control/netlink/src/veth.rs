@@ -37,6 +37,8 @@ pub struct VethPair<'a> {
     pub other_namespace: RawFd,
     /// The MTU of both ends, in bytes.
     pub mtu: u32,
+    /// The number of RX and TX queues of both ends, unless it is the default.
+    pub queues: Option<u32>,
 }
 
 impl Kernel {
@@ -47,11 +49,14 @@ impl Kernel {
     /// If the netlink request fails. [`KernelError::exists`] is true if either name is taken.
     pub async fn add_veth_pair(&self, pair: &VethPair<'_>) -> Result<(), KernelError> {
         let end = |name: &str, mac: MacAddr| {
-            vec![
+            let mut attributes = vec![
                 LinkAttribute::IfName(name.into()),
                 LinkAttribute::Address(mac.0.to_vec()),
                 LinkAttribute::Mtu(pair.mtu),
-            ]
+            ];
+            attributes.extend(pair.queues.map(LinkAttribute::NumRxQueues));
+            attributes.extend(pair.queues.map(LinkAttribute::NumTxQueues));
+            attributes
         };
         let mut other = LinkMessage::default();
         other.attributes = end(pair.other, pair.other_mac);

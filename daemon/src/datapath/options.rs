@@ -8,7 +8,8 @@ use viaduct_agent::{
     NetnsId, NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses, UnderlayOptions,
 };
 use viaduct_config::{
-    Config, EncryptionMode, Endpoint, Mac, OnExit, PollingMode, RouteConfig, RoutingMode, XdpMode,
+    Config, EncryptionMode, Endpoint, Hook, Mac, OnExit, PollingMode, RouteConfig, RoutingMode,
+    XdpMode,
 };
 use viaduct_encap::ecn::Dscp;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
@@ -31,6 +32,7 @@ fn mac(mac: Mac) -> MacAddr {
 }
 
 pub(crate) fn router_options(config: &Config) -> RouterOptions {
+    let (underlay, not_xdp) = underlay_hook(config);
     RouterOptions {
         workers: config.workers.count,
         cpus: config.workers.cpus.clone(),
@@ -51,12 +53,12 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
             .map(|q| u32::try_from(q).unwrap_or(u32::MAX)),
         fail_closed: config.slow_path.on_exit == OnExit::FailClosed,
         pins: config.runtime.pin_directory(&config.node.name),
-        underlay: hook(config.underlay.hook),
+        underlay,
+        not_xdp,
+        af_xdp: config.af_xdp.enabled,
+        lacks_fallback: !config.slow_path.enabled || config.networks.len() > 1,
         preallocate: hook(config.hooks.pods) == AttachHook::Xdp
-            || ports(config).iter().any(|it| it.sockets)
-            // Pods without the kernel fallback would lose packets while the buffers are replaced.
-            || !config.slow_path.enabled
-            || config.networks.len() > 1,
+            || ports(config).iter().any(|it| it.sockets),
         tc: tc_role(config),
         clsact: config.hooks.tc == viaduct_config::TcAttachMode::Clsact,
         flows: config.flows.enabled,
@@ -67,28 +69,44 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
 }
 
 /// Converts a configured eBPF attachment point. The default is tc.
-fn hook(configured: Option<viaduct_config::Hook>) -> AttachHook {
+fn hook(configured: Option<Hook>) -> AttachHook {
     match configured {
-        Some(viaduct_config::Hook::Xdp) => AttachHook::Xdp,
-        Some(viaduct_config::Hook::Tc) | None => AttachHook::Tc,
+        Some(Hook::Xdp) => AttachHook::Xdp,
+        Some(Hook::Tc) | None => AttachHook::Tc,
     }
+}
+
+/// Returns the underlay's hook. If that is tc although XDP was wanted, also returns the reason.
+fn underlay_hook(config: &Config) -> (AttachHook, Option<&'static str>) {
+    let underlay = &config.underlay;
+    let obstacle = match underlay.hook {
+        Some(Hook::Xdp) if underlay.xdp == XdpMode::Generic => None,
+        None | Some(Hook::Tc) if !config.af_xdp.enabled => return (AttachHook::Tc, None),
+        Some(Hook::Tc) => Some("underlay.hook selects tc"),
+        _ if config.encryption.is_some() => Some("AF_XDP sockets would bypass encryption"),
+        _ => viaduct_router::xdp_obstacle(&underlay.interface),
+    };
+    (
+        obstacle.map_or(AttachHook::Xdp, |_| AttachHook::Tc),
+        obstacle,
+    )
 }
 
 /// Returns the role of the tc programs under this configuration.
 pub(crate) fn tc_role(config: &Config) -> TcRole {
-    let hooks = [config.underlay.hook, config.hooks.pods].map(hook);
+    let hooks = [underlay_hook(config).0, hook(config.hooks.pods)];
     match config.hooks.settled {
-        _ if !hooks.contains(&AttachHook::Tc) => TcRole::Disabled,
+        _ if !config.af_xdp.enabled && !hooks.contains(&AttachHook::Tc) => TcRole::Disabled,
         true => TcRole::FastPath,
         false => TcRole::UpcallOnly,
     }
 }
 
-/// Returns whether a pod gets AF_XDP sockets on its own interface. The workers need them to enforce
-/// a bandwidth limit.
+/// Returns whether a pod gets AF_XDP sockets in place of the fast path. The workers need that to
+/// enforce a bandwidth limit.
 pub(crate) fn needs_xdp_sockets(config: &Config, pod: &Endpoint) -> bool {
     (pod.has_limit() && !pod.is_shaped(config.slow_path.enabled))
-        || hook(pod.attach.or(config.hooks.pods)) == AttachHook::Xdp
+        || (!config.af_xdp.enabled && pod.attach.or(config.hooks.pods) == Some(Hook::Xdp))
 }
 
 /// Adds the attachment options to a pod's endpoint.
@@ -96,6 +114,7 @@ pub(crate) fn port_options(pod: &Endpoint, config: &Config) -> PortOptions {
     PortOptions {
         endpoint: pod.clone(),
         sockets: needs_xdp_sockets(config, pod),
+        af_xdp: config.af_xdp.enabled && pod.attach.or(config.hooks.pods) != Some(Hook::Tc),
         container: false,
         host_ports: Vec::new(),
         binding: InterfaceBinding::Name,
@@ -151,7 +170,7 @@ fn peers(config: &Config) -> Vec<IpAddr> {
 fn requests_zero_copy(config: &Config) -> bool {
     let underlay = &config.underlay;
     underlay.zero_copy
-        && hook(underlay.hook) == AttachHook::Xdp
+        && underlay_hook(config).0 == AttachHook::Xdp
         && underlay.xdp != XdpMode::Generic
         && viaduct_router::may_support_zero_copy(&underlay.interface)
 }
@@ -181,7 +200,7 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
             fixed,
             preferred: config.underlay.node_ips.iter().copied().collect(),
             addresses: fixed,
-            sockets: hook(config.underlay.hook) == AttachHook::Xdp,
+            sockets: !config.af_xdp.enabled && underlay_hook(config).0 == AttachHook::Xdp,
             encryption: config.encryption.as_ref().map(|it| EncryptionOptions {
                 port: it.port,
                 standby_port: Some(it.kernel_port())

@@ -66,10 +66,16 @@ impl RouterDataPlane {
         change(&mut self.router.lock()).map_err(DataPlaneError::new)
     }
 
-    /// Logs the reason if XDP runs in generic mode on an interface although native mode was
-    /// expected.
-    fn warn_if_generic_xdp(&self, attached: &AttachedInterface) {
-        if attached.mode == Some(XdpMode::Generic) && self.expects_native {
+    /// Logs the reason if an interface has a slower attachment than was expected.
+    fn warn_if_degraded(&self, attached: &AttachedInterface) {
+        if let (None, Some(why)) = (attached.mode, &attached.reason) {
+            tracing::warn!(
+                interface = attached.interface,
+                why,
+                "attached at tc instead of XDP"
+            );
+        }
+        if attached.mode == Some(XdpMode::Generic) && self.expects_native && !attached.af_xdp {
             let interface = &attached.interface;
             let why = attached.not_native.as_deref();
             let why = why.unwrap_or("the previous agent's program is in generic mode");
@@ -118,7 +124,7 @@ impl DataPlane for RouterDataPlane {
             not_zero_copy = attached.not_zero_copy,
             "underlay attached"
         );
-        self.warn_if_generic_xdp(&attached);
+        self.warn_if_degraded(&attached);
         Ok(())
     }
 
@@ -147,7 +153,8 @@ impl DataPlane for RouterDataPlane {
             addresses: pod.addresses.to_vec(),
             kernel_fallback: pod.has_fallback,
             bypasses_workers: pod.bypasses_workers,
-            af_xdp: pod.sockets,
+            sockets: pod.sockets,
+            af_xdp: pod.af_xdp,
             container: pod.container,
         };
         let attached = self.write(|it| it.attach(id, &link.name, link.index, Some(pod)))?;
@@ -158,7 +165,7 @@ impl DataPlane for RouterDataPlane {
             zero_copy = attached.zero_copy,
             "pod interface attached"
         );
-        self.warn_if_generic_xdp(&attached);
+        self.warn_if_degraded(&attached);
         Ok(())
     }
 
@@ -174,8 +181,8 @@ impl DataPlane for RouterDataPlane {
         self.router.lock().programs.nat_tracked_devices()
     }
 
-    fn can_offload_policy_flows(&self) -> bool {
-        self.router.lock().can_offload_connections()
+    fn can_offload_policy_flows(&self, sockets: bool) -> bool {
+        self.router.lock().can_offload_policy_flows(sockets)
     }
 
     fn set_policies(
@@ -282,6 +289,12 @@ impl DataPlane for RouterDataPlane {
             if let Err(error) = router.programs.fast_path.withdraw(change) {
                 tracing::warn!(%error, "cannot remove a fast-path entry; it may be used until it is repaired");
             }
+        }
+        // The workers may hold packets that XDP has admitted without the new policy.
+        let enforces =
+            |it: &FibUpdate| matches!(it, FibUpdate::PutPort { port, .. } if port.policy_enforced);
+        if changes.iter().any(enforces) {
+            router.workers.quiesce();
         }
     }
 

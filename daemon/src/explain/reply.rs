@@ -213,6 +213,10 @@ impl EvaluatedCase<'_> {
                      checksum";
                 (ExplainedDatapath::FastPath, Some(why.to_owned()))
             }
+            DatapathChoice::FastPath(FastPathMode::UntilKnown) => {
+                let why = "in AF_XDP mode, the fast path takes only first packets and bulk flows";
+                (ExplainedDatapath::Worker, Some(why.to_owned()))
+            }
             DatapathChoice::Worker(why) => (ExplainedDatapath::Worker, Some(why.to_string())),
             DatapathChoice::Kernel(FallbackReason::NotAttached) => {
                 (ExplainedDatapath::Kernel, self.not_attached())

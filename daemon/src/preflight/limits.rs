@@ -83,7 +83,8 @@ fn check_memlock_limit(options: &RouterOptions, hard: u64) -> Option<Finding> {
 /// file descriptors, and each pod needs at least one socket. Further descriptors are needed for
 /// netlink, clients and the scan of the host's firewall.
 fn check_nofile_limit(options: &RouterOptions, pods: usize, hard: u64) -> Option<Finding> {
-    let wanted = 64 + 8 * options.workers as u64 + 2 * pods as u64;
+    let per_pod = if options.af_xdp { 4 } else { 2 };
+    let wanted = 64 + 8 * options.workers as u64 + per_pod * pods as u64;
     (hard < wanted).then(|| {
         Finding::warning(format!(
             "this process may open {hard} files (RLIMIT_NOFILE); {pods} pods and {} workers need \
@@ -180,6 +181,9 @@ mod tests {
         RouterOptions {
             underlay: viaduct_router::AttachHook::Xdp,
             tc: viaduct_router::TcRole::Disabled,
+            not_xdp: None,
+            af_xdp: false,
+            lacks_fallback: false,
             preallocate: true,
             clsact: false,
             flows: true,

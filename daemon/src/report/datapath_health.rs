@@ -13,6 +13,16 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let router = view.router.lock();
     let workers = router.workers.health();
     let maps = router.programs.problems();
+    let without_sockets = view.agent.ports.iter().filter_map(|pod| {
+        let attached = router
+            .attached(PortId(pod.id))
+            .filter(|it| it.mode.is_none())?;
+        let (name, why) = (&pod.name, attached.reason.as_ref()?);
+        Some(format!(
+            "pod {name} uses the fast path instead of AF_XDP: {why}"
+        ))
+    });
+    let without_sockets: Vec<_> = without_sockets.collect();
     drop(router);
     let unhealthy = (0..)
         .zip(&workers)
@@ -30,7 +40,7 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
         let fix = "wait 10 seconds; `viaduct peers` shows which nodes respond";
         all.push(NodeProblem::serious("gossip", text, Some(fix.to_owned())));
     }
-    let maps = maps.into_iter();
+    let maps = maps.into_iter().chain(without_sockets);
     all.extend(maps.map(|text| NodeProblem::minor("worker", text, None)));
     all
 }
@@ -43,13 +53,10 @@ pub(super) fn port_problem(
     port: PortId,
 ) -> Option<String> {
     let attached = router.attached(port)?;
-    // With XDP, queue q belongs to worker q modulo the worker count. With tc, any worker may get a
-    // flow.
-    let queues = match attached.mode {
-        Some(_) => usize::try_from(attached.queues).unwrap_or(0),
-        None => workers.len(),
-    };
-    let mut owners = (0..).zip(workers).take(queues);
+    // With tc, any worker may get a flow.
+    let serves =
+        |it| attached.has_tc_datapath() || attached.queues_of(it, workers.len()).count() > 0;
+    let mut owners = (0..).zip(workers).filter(|it| serves(it.0));
     owners.find_map(|(index, worker)| worker_problem(index, worker))
 }
 

@@ -10,6 +10,7 @@ use crate::datapath::options::tc_role;
 /// Returns whether each optional feature is on.
 pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
     let all = [
+        ("af_xdp", config.af_xdp.enabled),
         ("bgp", config.bgp.is_some()),
         ("dns", config.dns.is_some()),
         ("dsr", config.forwarding == ForwardingMode::Dsr),

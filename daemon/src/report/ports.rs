@@ -27,6 +27,7 @@ pub(super) fn device(attached: &AttachedInterface) -> Device {
         }),
         zero_copy: attached.zero_copy,
         queues: attached.queues,
+        reason: attached.reason.clone(),
     }
 }
 

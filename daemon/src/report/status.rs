@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use viaduct_agent::{AgentStatus, FallbackStatus, PortState, RouteState};
 use viaduct_api::problem::Problem;
 use viaduct_api::status::{
-    BpfVerdicts, KernelFallback, LoadBalancer, Network, PodPrefix, RecentTraffic, ServiceCounts,
-    Status, Underlay, Worker, WorkerState,
+    AfXdp, BpfVerdicts, KernelFallback, LoadBalancer, Network, PodPrefix, RecentTraffic,
+    ServiceCounts, Status, Underlay, Worker, WorkerState,
 };
 use viaduct_fib::PortId;
 use viaduct_model::NotEnforced;
@@ -27,7 +27,9 @@ use crate::process::procfs::worker_stats;
 
 pub(crate) fn status(view: &ReportView<'_>) -> Status {
     let problems = problems(view);
-    let recent = view.recent.delta(Instant::now(), counts(view));
+    let sample = counts(view);
+    let datapaths = sample.datapaths;
+    let recent = view.recent.delta(Instant::now(), sample);
     let (known_peers, bad_peers) = nodes::counts(view);
     let native_routes = count_native(view);
     let router = view.router.lock();
@@ -50,16 +52,17 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
             addresses: agent.underlay_addresses.clone(),
             device: router.attached(PortId::UNDERLAY).map(device),
         },
+        af_xdp: af_xdp(view, &router),
         networks: networks(view),
         workers: workers(&router, recent.as_ref()),
         bpf_verdicts: bpf_verdicts(router.programs.outcomes()),
-        fast_path_packets: router.fast_path_totals(PortId::UNDERLAY).rx_packets
-            + router.pod_fast_path_totals().rx_packets,
+        fast_path_packets: datapaths.fast_path,
+        datapaths,
         recent: recent.map(|(time, counts)| RecentTraffic {
             seconds: time.as_secs(),
-            fast_path: counts.fast_path,
-            workers: counts.workers,
-            kernel: counts.kernel,
+            fast_path: counts.datapaths.fast_path,
+            workers: counts.datapaths.workers,
+            kernel: counts.datapaths.kernel,
             drops: counts.drops,
         }),
         epoch: agent.epoch,
@@ -84,6 +87,17 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
             announced: view.balancing.announced.iter().copied().collect(),
         }),
     }
+}
+
+fn af_xdp(view: &ReportView<'_>, router: &Router) -> Option<AfXdp> {
+    let pods = view.agent.ports.iter();
+    let pods = pods.filter_map(|it| router.attached(PortId(it.id)));
+    let pods: Vec<_> = pods.filter(|it| it.af_xdp).collect();
+    (view.config().af_xdp.enabled || !pods.is_empty()).then(|| AfXdp {
+        pods: pods.len(),
+        reason: pods.first().and_then(|it| it.reason.clone()),
+        cpus: router.worker_cpus().to_vec(),
+    })
 }
 
 fn networks(view: &ReportView<'_>) -> Vec<Network> {

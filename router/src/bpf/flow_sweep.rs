@@ -75,7 +75,10 @@ impl FlowSweeper {
                 }
             }
             if entry.nat_packets.cast_signed() > 0 && entry.nat_bytes.cast_signed() > 0 {
+                let sender = &entry.ends[usize::from(entry.has_nat == 2)];
+                let by_workers = |it: &u8| PacketHandler::from_raw(*it) == PacketHandler::Workers;
                 let host = FlowEnd {
+                    handler: Some(sender.handler).filter(by_workers).unwrap_or(0),
                     packets: entry.nat_packets,
                     bytes: entry.nat_bytes,
                     tcp_flags: entry.nat_tcp_flags,

@@ -98,12 +98,12 @@ pub(super) struct FlowEnd {
     pub(super) state: u8,
     pub(super) tcp_flags: u8,
     pub(super) handler: u8,
-    pub(super) zero: u8,
-    pub(super) fib_generation: u16,
+    pub(super) stage: u8,
+    pub(super) followers_left: u16,
 }
 bpf_struct! { FlowEnd = flow_end {
-    packets, bytes, last_ns, sender, vni, alias_port, state, tcp_flags, handler, zero,
-    fib_generation
+    packets, bytes, last_ns, sender, vni, alias_port, state, tcp_flags, handler, stage,
+    followers_left
 } }
 
 /// `struct flow_entry`.
@@ -129,14 +129,14 @@ pub(super) struct FlowEntry {
     pub(super) is_unmanaged: u16,
     pub(super) counts_nat: u16,
     pub(super) nat_tcp_flags: u8,
-    pub(super) zero: u8,
+    pub(super) is_bulk: u8,
     pub(super) nat_packets: u64,
     pub(super) nat_bytes: u64,
 }
 bpf_struct! { FlowEntry = flow_entry {
     client, owner, has_nat, direct_state, generation, validated_ns, ends, probed_ns, opened_ns,
     rtt_us, share, real_port, nat_tuple, in_ifindex, out_ifindex, is_reply, is_unmanaged,
-    counts_nat, nat_tcp_flags, zero, nat_packets, nat_bytes
+    counts_nat, nat_tcp_flags, is_bulk, nat_packets, nat_bytes
 } }
 
 /// `struct flow_config`.

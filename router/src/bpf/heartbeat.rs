@@ -20,6 +20,7 @@ const SLOT_BYTES: usize = 128;
 /// and the second is for the queues of the underlay interface.
 const UPCALL_ROUND_OFFSET: usize = 64;
 const UNDERLAY_ROUND_OFFSET: usize = 68;
+const FOLLOWERS_SENT_OFFSET: usize = 72;
 /// The shortest interval between two writes of a heartbeat, in nanoseconds. After each write, the
 /// next packet on every other CPU misses the cache.
 const WRITE_INTERVAL_NS: u64 = 1_000_000;
@@ -58,23 +59,26 @@ impl WorkerHeartbeat {
         }
     }
 
-    fn timestamp(&self) -> &AtomicU64 {
-        // SAFETY: the offset is that of an aligned u64 inside the mapping.
+    /// Returns the heartbeat for the eBPF programs, and the one for other workers.
+    fn timestamps(&self) -> &[AtomicU64; 2] {
+        // SAFETY: the offset is that of two aligned u64 inside the mapping.
         unsafe {
             self.map
                 .map
                 .byte_add(self.offset)
-                .cast::<AtomicU64>()
+                .cast::<[AtomicU64; 2]>()
                 .as_ref()
         }
     }
 
-    /// Records a heartbeat, which tells the eBPF programs that the worker is alive. `Tick(0)`
-    /// withdraws the heartbeat at once.
+    /// Records that the worker runs. The eBPF programs get the heartbeat only if it `can_send`.
     #[inline]
-    pub(crate) fn record(&self, tick: Tick) {
-        if tick.0.abs_diff(self.last().0) >= WRITE_INTERVAL_NS {
-            self.timestamp().store(tick.0, Ordering::Relaxed);
+    pub(crate) fn record(&self, tick: Tick, can_send: bool) {
+        let values = [if can_send { tick.0 } else { 0 }, tick.0];
+        for (timestamp, value) in self.timestamps().iter().zip(values) {
+            if value.abs_diff(timestamp.load(Ordering::Relaxed)) >= WRITE_INTERVAL_NS {
+                timestamp.store(value, Ordering::Relaxed);
+            }
         }
     }
 
@@ -83,32 +87,43 @@ impl WorkerHeartbeat {
     /// resets those quotas.
     #[inline]
     pub(crate) fn begin_upcall_round(&self) {
-        self.begin_round(UPCALL_ROUND_OFFSET);
+        self.add(UPCALL_ROUND_OFFSET, 1);
     }
 
     /// Resets the quotas on packets queued for the worker's AF_XDP sockets on the underlay
     /// interface. The quotas apply per accounting round, and this call starts a new round.
     #[inline]
     pub(crate) fn begin_underlay_round(&self) {
-        self.begin_round(UNDERLAY_ROUND_OFFSET);
+        self.add(UNDERLAY_ROUND_OFFSET, 1);
     }
 
-    fn begin_round(&self, round_offset: usize) {
+    /// Reports followers as sent (`router/bpf/flow_handover.h`).
+    pub(crate) fn count_followers(&self, sent: u32) {
+        self.add(FOLLOWERS_SENT_OFFSET, sent);
+    }
+
+    fn add(&self, offset: usize, amount: u32) {
         // SAFETY: the counter follows the slot's timestamp. It is inside the mapping, aligned, and
         // only accessed atomically.
-        let round = unsafe {
-            let at = self.map.map.byte_add(self.offset + round_offset);
+        let counter = unsafe {
+            let at = self.map.map.byte_add(self.offset + offset);
             at.cast::<AtomicU32>().as_ref()
         };
         // Only this worker writes the counter, so a load and a store suffice.
-        let next = round.load(Ordering::Relaxed).wrapping_add(1);
-        round.store(next, Ordering::Relaxed);
+        let next = counter.load(Ordering::Relaxed).wrapping_add(amount);
+        counter.store(next, Ordering::Relaxed);
     }
 
     /// Returns the time of the worker's last heartbeat.
     #[inline]
     pub(crate) fn last(&self) -> Tick {
-        Tick(self.timestamp().load(Ordering::Relaxed))
+        Tick(self.timestamps()[0].load(Ordering::Relaxed))
+    }
+
+    /// Returns when the worker last ran, even if it has withheld its heartbeat.
+    #[inline]
+    pub(crate) fn last_run(&self) -> Tick {
+        Tick(self.timestamps()[1].load(Ordering::Relaxed))
     }
 }
 
@@ -137,10 +152,14 @@ pub(super) fn map_heartbeat(data: &MapData) -> Result<HeartbeatMap, RouterError>
 fn a_slot_matches_the_btf() {
     let fields = [
         ("timestamp_ns", 0),
-        ("timestamp_pad", 8),
+        ("running_ns", 8),
+        ("timestamp_pad", 16),
         ("upcall_round", UPCALL_ROUND_OFFSET),
         ("underlay_round", UNDERLAY_ROUND_OFFSET),
-        ("round_pad", 72),
+        ("followers_sent", FOLLOWERS_SENT_OFFSET),
+        ("followers_queued", 76),
+        ("follower_queued_ns", 80),
+        ("round_pad", 88),
     ];
     crate::layout::assert_layout("worker_heartbeat", SLOT_BYTES, &fields);
 }

@@ -8,7 +8,7 @@ use viaduct_encap::Vni;
 
 /// The settings of an attached device (`struct device_entry`).
 #[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DeviceEntry {
     /// The device's first slot in the XSK map.
     pub(crate) base: u32,
@@ -30,12 +30,17 @@ pub(crate) struct DeviceEntry {
     pub(crate) port: u16,
     /// 1 if XDP decapsulates fast-path packets and a tc program then delivers them.
     pub(crate) pulls: u8,
-    /// 1 if the pod's packets are never sent to the workers.
+    /// 1 if the pod's packets are not steered to the workers.
     pub(crate) bypasses_workers: u8,
+    pub(crate) generic_xdp: u8,
+    /// 1 if a tc program handles all packets that XDP passes.
+    pub(crate) has_fast_path: u8,
+    /// The owner of queue 0.
+    pub(crate) first_worker: u16,
 }
 bpf_struct! { DeviceEntry = device_entry {
     base: xsk_base, queues, workers, vni, mac, no_slow_path: no_kernel_fallback, native_veth,
-    port: port_id, pulls: xdp_decap, bypasses_workers
+    port: port_id, pulls: xdp_decap, bypasses_workers, generic_xdp, has_fast_path, first_worker
 } }
 
 /// A map entry that describes a worker's upcall veth, which passes packets between the tc programs

@@ -257,6 +257,8 @@ pub struct BpfDatapath {
     pub(crate) links: BTreeMap<(AttachPoint, u32), Attachment>,
     /// Whether tc ingress programs attach as clsact filters instead of tcx links.
     pub(crate) clsact: bool,
+    /// Whether the XDP programs can read the skb behind a packet.
+    pub(crate) reads_kernel: bool,
     /// The last filter that `repair_filters` checked.
     pub(crate) filter_cursor: (AttachPoint, u32),
     /// The last ifindex that `convert_filter_to_link` visited.
@@ -381,6 +383,7 @@ impl BpfDatapath {
             pins: pins.to_owned(),
             links: BTreeMap::new(),
             clsact: false,
+            reads_kernel: load.reads_kernel,
             filter_cursor: (AttachPoint::Xdp, 0),
             convert_cursor: 0,
             selected_pods: BTreeSet::new(),

@@ -127,7 +127,7 @@ impl BpfTestRunner {
                 ..BpfFeatures::default()
             },
             observability,
-            reads_kernel: false,
+            reads_kernel: super::has_btf(),
         }
         .load()?;
         for name in ["viaduct_tc_pod", "viaduct_tc_underlay", "viaduct_tc_behind"] {
@@ -286,16 +286,9 @@ impl BpfTestRunner {
     fn run_xdp(&mut self, frame: &[u8]) -> Result<TestRunVerdict, RouterError> {
         let doing = "cannot test-run the XDP program on a frame";
         let device = DeviceEntry {
-            base: 0,
-            queues: 0,
             workers: 1,
-            vni: 0,
-            mac: [0; 6],
-            no_slow_path: 0,
-            native_veth: 0,
-            port: 0,
             pulls: 1,
-            bypasses_workers: 0,
+            ..DeviceEntry::default()
         };
         self.devices.set(LOOPBACK, device, doing)?;
         let mut out = vec![0; MAX_FRAME_LEN];

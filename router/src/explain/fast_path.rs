@@ -27,6 +27,8 @@ pub enum FastPathMode {
     /// The packet passes through the kernel's VXLAN device, which computes or verifies the outer
     /// UDP checksum.
     ViaVxlanDevice,
+    /// In AF_XDP mode, a worker takes the flow over after its first packets, unless it is bulk.
+    UntilKnown,
 }
 
 /// The reason why the fast path does not forward a packet.

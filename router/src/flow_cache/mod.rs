@@ -172,9 +172,12 @@ pub(crate) struct FlowCache<E> {
     seeds: [u64; 2],
     /// The epoch (version number) of the FIB from which the cached decisions were computed.
     epoch: u64,
-    /// The cache generation, which is incremented on every FIB change. Entries from other
+    /// The cache generation, which grows by two on every FIB change. Entries from other
     /// generations count as free.
     generation: u32,
+    /// The generation that entries get and must have. It is odd for admitted packets, so that their
+    /// decisions serve no others.
+    stamp: u32,
     /// A round-robin counter that selects which entry to evict from a full cache set.
     next_victim: u32,
     /// The number of sets minus one.
@@ -221,7 +224,7 @@ impl FlowCache<FlowCacheEntry> {
     ) -> Option<PortId> {
         let key = FlowCacheKey::read::<S>(frame.packet(), ingress)?;
         let entry = self.entries.get(lookup.index as usize)?;
-        if !entry.matches(&key, self.generation) {
+        if !entry.matches(&key, self.stamp) {
             return None;
         }
         entry.apply::<S>(frame, checksums_finished)
@@ -267,6 +270,7 @@ impl<E: CacheEntry> FlowCache<E> {
             seeds: [0, 1].map(|n: u64| random.hash_one(n)),
             epoch: u64::MAX,
             generation: 0,
+            stamp: 0,
             next_victim: 0,
             mask: u32::try_from(sets.wrapping_sub(1)).unwrap_or(0),
         }
@@ -284,13 +288,19 @@ impl<E: CacheEntry> FlowCache<E> {
     #[cold]
     fn invalidate(&mut self, epoch: u64) {
         self.epoch = epoch;
-        self.generation = self.generation.wrapping_add(1);
+        self.generation = self.generation.wrapping_add(2);
         if self.generation == 0 {
             // The generation wrapped around. Clear everything so that old entries cannot match.
             self.entries.fill(E::new_zeroed());
             self.sets.fill(CacheSet::default());
-            self.generation = 1;
+            self.generation = 2;
         }
+        self.set_admitted(false);
+    }
+
+    /// Selects the entries of admitted packets, or those of all others.
+    pub(crate) fn set_admitted(&mut self, is_admitted: bool) {
+        self.stamp = self.generation | u32::from(is_admitted);
     }
 
     /// Searches all entries that have the flow's tag (one byte of its hash) for `key`, and applies
@@ -320,7 +330,7 @@ impl<E: CacheEntry> FlowCache<E> {
         if !decision.cacheable || self.sets.is_empty() {
             return;
         }
-        let Some(entry) = E::new::<S>(key, self.generation, decision, packet) else {
+        let Some(entry) = E::new::<S>(key, self.stamp, decision, packet) else {
             return;
         };
         let (at, tag) = self.set_and_tag(lookup);
@@ -369,7 +379,7 @@ impl<E: CacheEntry> FlowCache<E> {
         while same != 0 {
             let way = (same.trailing_zeros() / 8) as usize;
             let entry = self.entries.get(at.wrapping_mul(WAYS).wrapping_add(way))?;
-            if entry.matches(key, self.generation) {
+            if entry.matches(key, self.stamp) {
                 return Some(entry);
             }
             same &= same.wrapping_sub(1);

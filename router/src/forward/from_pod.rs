@@ -62,7 +62,7 @@ fn route_from_pod<V: IpVersionMarker>(
     if !limiter.admit(ingress, PodDirection::FromPod, rate, frame_len, tick) {
         return Err(DropReason::RateFromPod.into());
     }
-    let egress = route(fib, &inner)?;
+    let egress = route(fib, &inner, state.is_admitted)?;
     let decision = transmit(state, frame, &inner, &egress)?;
     Ok(ForwardingDecision {
         // Every packet of a rate-limited pod must be charged, so its flows are not cached.

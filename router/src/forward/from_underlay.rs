@@ -60,7 +60,7 @@ fn deliver<V: IpVersionMarker>(
         return Err(miss(network_id, DropReason::NotLocal));
     };
     let port = fib.port(egress).ok_or(DropReason::UnknownPort)?;
-    if port.policy_enforced {
+    if port.policy_enforced && !state.is_admitted {
         return Err(miss(network_id, DropReason::NotLocal));
     }
     ecn::decapsulate(outer.tos, inner.ip.tos, frame.packet())

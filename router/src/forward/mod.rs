@@ -12,6 +12,7 @@
     clippy::panic
 )]
 
+mod admitted;
 mod from_pod;
 mod from_underlay;
 mod originate;
@@ -24,6 +25,7 @@ use std::marker::PhantomData;
 use viaduct_encap::icmp::IcmpError;
 use viaduct_fib::{Fib, NetworkId, PortId};
 
+pub(crate) use self::admitted::Admission;
 pub(crate) use self::originate::prepare_punt;
 pub use self::originate::{originate, prepare_fragments, reply_with_icmp_error};
 use crate::drop_reason::DropReason;
@@ -53,6 +55,8 @@ pub struct WorkerState {
     /// Whether a packet has ever entered an IPv6 tunnel. Until then, pods' IPv4 packets need
     /// no lookup in `ipv6_flows`.
     has_ipv6_tunnel: bool,
+    /// Whether the current packet may go to a pod under a policy.
+    is_admitted: bool,
     /// The pods' bandwidth limits, shared with the other workers.
     limiter: BandwidthLimiter,
 }

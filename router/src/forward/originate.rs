@@ -17,7 +17,7 @@ use crate::frame::Frame;
 /// header.
 pub fn originate(fib: &Fib, frame: &mut Frame<'_>, network: NetworkId) -> Verdict {
     let result = parse_frame(frame, network).and_then(|inner| {
-        let egress = route(fib, &inner)?;
+        let egress = route(fib, &inner, false)?;
         write_link_headers(frame, &inner, &egress)
     });
     match result {

@@ -20,10 +20,14 @@ pub(super) enum EgressPath<'a> {
 /// Looks up the route for a packet's destination. The local pods' addresses are checked first, and
 /// the other routes are then searched by longest prefix match.
 #[inline(always)]
-pub(super) fn route<'a>(fib: &'a Fib, inner: &InnerPacket) -> StageResult<EgressPath<'a>> {
+pub(super) fn route<'a>(
+    fib: &'a Fib,
+    inner: &InnerPacket,
+    is_admitted: bool,
+) -> StageResult<EgressPath<'a>> {
     if let Some(id) = fib.local(inner.network, inner.ip.dst) {
         let port = fib.port(id).ok_or(DropReason::UnknownPort)?;
-        if port.policy_enforced {
+        if port.policy_enforced && !is_admitted {
             return Err(miss(inner.network, DropReason::NoRoute));
         }
         return Ok(EgressPath::Local(id, port));

@@ -10,6 +10,7 @@ use crate::sys::{self, Offload};
 
 /// The state of an interface that is attached to the datapath.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub struct AttachedInterface {
     /// The interface name.
     pub interface: String,
@@ -18,6 +19,12 @@ pub struct AttachedInterface {
     /// The XDP mode of the interface, or `None` if the interface uses the tc hook instead. With tc,
     /// packets reach each worker thread through a dedicated veth pair, the upcall veth.
     pub mode: Option<XdpMode>,
+    /// Whether the interface is in AF_XDP mode: XDP takes known flows, and tc all other packets.
+    pub af_xdp: bool,
+    /// The reason for the hook or the XDP mode, if the agent has chosen it.
+    pub reason: Option<String>,
+    /// The worker that owns queue 0. The next workers own the next queues.
+    pub(crate) first_worker: usize,
     /// The reason why native XDP failed, if it was tried.
     pub not_native: Option<String>,
     /// Whether the kernel reports all of the interface's AF_XDP sockets as zero-copy.
@@ -55,6 +62,33 @@ impl AttachedInterface {
             pod,
             ..Self::default()
         }
+    }
+
+    /// Returns the RX queues that belong to one of `workers` workers.
+    pub fn queues_of(
+        &self,
+        worker: usize,
+        workers: usize,
+    ) -> impl Iterator<Item = u32> + Clone + use<> {
+        (0..self.queues)
+            .skip(self.rank(worker, workers))
+            .step_by(workers)
+    }
+
+    /// Returns a worker's position in the order in which workers get this interface's queues.
+    pub(super) const fn rank(&self, worker: usize, workers: usize) -> usize {
+        (worker + workers - self.first_worker) % workers
+    }
+
+    /// Returns whether the interface has the tc programs of the default mode.
+    pub const fn has_tc_datapath(&self) -> bool {
+        self.mode.is_none() || self.af_xdp
+    }
+
+    /// Returns whether a worker transmits to the interface through its upcall veth.
+    pub(super) fn sends_by_upcall(&self, worker: usize, workers: usize) -> bool {
+        let mut own = self.queues_of(worker, workers);
+        self.has_tc_datapath() && own.all(|it| it >= self.tx_queues)
     }
 
     /// Disables a NIC offload until the interface is detached. `why` is the reason for disabling
@@ -99,8 +133,10 @@ pub struct PodAttachment {
     /// Whether the kernel gets the pod's packets that the fast path does not forward, because it
     /// enforces the pod's network policies or bandwidth limit.
     pub bypasses_workers: bool,
-    /// Whether workers bind AF_XDP sockets to the pod's veth ([`AttachHook::Xdp`]). This must be
-    /// true if they enforce the pod's bandwidth limit.
+    /// Whether the pod has AF_XDP sockets in place of the fast path ([`AttachHook::Xdp`]). This must
+    /// be true if the workers enforce the pod's bandwidth limit.
+    pub sockets: bool,
+    /// Whether the pod has such sockets in addition to the fast path. `sockets` overrides it.
     pub af_xdp: bool,
     /// Whether the interface belongs to a container whose startup is blocked until the interface
     /// has been attached to the datapath.

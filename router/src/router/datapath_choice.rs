@@ -73,7 +73,8 @@ impl fmt::Display for FallbackReason {
             Self::NotAttached => "the interface has no eBPF program attached",
             Self::Policy => {
                 "a network policy selects one of the pods. Allowed TCP and UDP between pods usually \
-                 take the fast path instead; `viaduct flows` shows a connection's actual datapath"
+                 take the fast path instead, or AF_XDP; `viaduct flows` shows a connection's \
+                 actual datapath"
             }
             Self::BandwidthLimit => "a pod has a bandwidth limit, which a qdisc enforces",
             Self::Host => "the kernel serves that address on this host",
@@ -122,7 +123,9 @@ impl Router {
             None if self.attached(PortId::UNDERLAY).is_none() => {
                 DatapathChoice::Kernel(FallbackReason::NoUnderlay)
             }
-            None if attached.mode.is_none() && frame.len() > upcall::max_frame_len() as usize => {
+            None if attached.has_tc_datapath()
+                && frame.len() > upcall::max_frame_len() as usize =>
+            {
                 DatapathChoice::Kernel(FallbackReason::TooLarge)
             }
             None if self
@@ -145,7 +148,7 @@ impl Router {
         from: &AttachedInterface,
         explained: &ForwardingPrediction,
     ) -> Result<FastPathMode, FastPathMiss> {
-        let in_tc = |it: &AttachedInterface| it.mode.is_none() || it.xdp_decap;
+        let in_tc = |it: &AttachedInterface| it.has_tc_datapath() || it.xdp_decap;
         let mode = explained.fast_path?;
         if self.options.tc != TcRole::FastPath {
             return Err(FastPathMiss::Disabled);
@@ -154,7 +157,7 @@ impl Router {
             return Err(FastPathMiss::NotForwarded);
         };
         let to_pod = self.attached(egress).filter(|it| it.pod.is_some());
-        if !in_tc(from) || to_pod.is_some_and(|it| it.mode.is_some()) {
+        if !in_tc(from) || to_pod.is_some_and(|it| !it.has_tc_datapath()) {
             return Err(FastPathMiss::AfXdp);
         }
         if let (Some(pod), Some(packet)) = (&from.pod, &explained.packet)
@@ -165,6 +168,9 @@ impl Router {
         }
         if mode == FastPathMode::ViaVxlanDevice && self.vxlan_devices == [None; 2] {
             return Err(FastPathMiss::Checksum);
+        }
+        if from.af_xdp && (from.pod.is_some() || to_pod.is_some_and(|it| it.af_xdp)) {
+            return Ok(FastPathMode::UntilKnown);
         }
         Ok(mode)
     }

@@ -4,21 +4,19 @@ use viaduct_encap::MacAddr;
 use viaduct_fib::PortId;
 
 use super::attached::{AttachHook, AttachedInterface, PodAttachment};
-use super::xsk_binding::{SocketMode, first_xsk_slot};
-use super::{Router, TcRole};
+use super::xsk_binding::first_xsk_slot;
+use super::{Router, RouterOptions, TcRole};
 use crate::bpf::attach::AttachPoint;
 use crate::bpf::{DeviceEntry, XdpMode};
 use crate::error::RouterError;
-use crate::fd_limit;
-use crate::sys::{self, Offload};
 use crate::worker::PortQueues;
 use crate::xsk::Xsk;
 
-/// Returns the names of the eBPF programs that are not needed when the underlay interface is
-/// attached at the given hook.
-pub(super) const fn unused_programs(underlay: AttachHook) -> &'static [&'static str] {
-    match underlay {
+/// Returns the names of the eBPF programs that the underlay's attachment does not need.
+pub(super) const fn unused_programs(options: &RouterOptions) -> &'static [&'static str] {
+    match options.underlay {
         AttachHook::Tc => &["viaduct_underlay", "viaduct_tc_behind"],
+        AttachHook::Xdp if options.af_xdp => &["viaduct_tc_behind"],
         AttachHook::Xdp => &["viaduct_tc_underlay"],
     }
 }
@@ -28,7 +26,8 @@ impl Router {
     /// interface is the underlay interface.
     ///
     /// In XDP mode, this also binds an AF_XDP socket to each queue and gives it to a worker. Until
-    /// the underlay is attached, pods' packets go to the kernel.
+    /// the underlay is attached, pods' packets go to the kernel. In AF_XDP mode, an interface on
+    /// which XDP fails is attached at tc alone.
     ///
     /// # Errors
     /// Names the step that failed. The interface is left unchanged.
@@ -42,143 +41,30 @@ impl Router {
         // Process late worker replies first, because one of them may free this port.
         self.workers.process_pending();
         self.check_free(port, interface, ifindex)?;
-        let hook = match &pod {
-            Some(pod) if pod.af_xdp => AttachHook::Xdp,
-            Some(_) => AttachHook::Tc,
-            None => self.options.underlay,
+        let options = &self.options;
+        let (sockets, af_xdp) = match &pod {
+            Some(pod) => (pod.sockets, pod.af_xdp && options.tc == TcRole::FastPath),
+            None if options.underlay == AttachHook::Xdp => (!options.af_xdp, options.af_xdp),
+            None => (false, false),
         };
-        let new = AttachedInterface::at_tc(interface, ifindex, pod);
-        if hook == AttachHook::Tc {
-            return self.attach_tc(port, new);
+        let mut new = AttachedInterface::at_tc(interface, ifindex, pod);
+        if sockets {
+            return self.attach_with_sockets(port, new);
         }
-        let mut attached = new.clone();
-        let mut result = self.attach_xsk(port, &mut attached, None);
-        // Zero-copy needs native XDP, and some drivers refuse it only when the program attaches.
-        if attached.zero_copy && (result.is_err() || attached.mode == Some(XdpMode::Generic)) {
-            self.detach(port)?;
-            attached = new;
-            attached.not_zero_copy = Some("native XDP failed in zero-copy mode".to_owned());
-            result = self.attach_xsk(port, &mut attached, Some(SocketMode::CopyAfterZeroCopy));
-        }
-        result.map(|()| attached)
-    }
-
-    /// Binds sockets to an interface, and attaches the XDP program. Without a `mode`, the sockets
-    /// get the best mode available.
-    fn attach_xsk(
-        &mut self,
-        port: PortId,
-        attached: &mut AttachedInterface,
-        mode: Option<SocketMode>,
-    ) -> Result<(), RouterError> {
-        let (interface, ifindex) = (&attached.interface.clone(), attached.ifindex);
-        let underlay = attached.pod.is_none();
-        let channels = self.options.checked_channels(interface, underlay)?;
-        // One descriptor per queue, plus the XDP link and the tc link.
-        let doing = format!("cannot attach {interface}");
-        fd_limit::check_fd_headroom(&doing, channels.rx as usize + 2)?;
-        self.upcalls
-            .grow_umems(&self.options, &mut self.programs, &mut self.workers)?;
-        let (workers, timeout) = (&self.workers, self.busy_timeout);
-        let links = if underlay && self.options.zero_copy && mode.is_none() {
-            workers.bind_zero_copy_or_copy(attached, channels, timeout)?
-        } else {
-            let mode = mode.unwrap_or(SocketMode::Copy);
-            let links = workers.bind(port, interface, channels, mode, timeout);
-            links.map_err(|e| e.describe(interface))?
-        };
-        let mut sockets = links.iter().flat_map(|link| &link.queues);
-        attached.zero_copy = sockets.all(|xsk| xsk.options().zero_copy);
-        attached.mode = Some(XdpMode::Native);
-        (attached.queues, attached.tx_queues) = (channels.rx, channels.tx);
-        let registered = self.register(port, attached, links);
-        if let Err(e) = registered.and_then(|()| self.attach_xdp(attached)) {
-            self.unregister(port, attached);
-            self.programs.detach(ifindex);
-            attached.restore_offloads();
-            return Err(e);
-        }
-        self.programs.remove_stale_on_device(ifindex);
-        self.record_attached(port, attached);
-        if attached.native_veth || attached.xdp_decap {
-            let open = port == PortId::UNDERLAY || self.attached(PortId::UNDERLAY).is_some();
-            if let Err(e) = self.set_device(port, attached, open) {
-                let _ = self.detach(port);
-                return Err(e);
+        if af_xdp {
+            let wanted = AttachedInterface {
+                af_xdp,
+                ..new.clone()
+            };
+            match self.attach_with_sockets(port, wanted) {
+                Ok(attached) => return Ok(attached),
+                Err(error) => new.reason = Some(error.to_string()),
             }
+            self.check_free(port, interface, ifindex)?;
+        } else if new.pod.is_none() {
+            new.reason = self.options.not_xdp.map(str::to_owned);
         }
-        self.steer_pods_if_underlay(port)
-    }
-
-    /// Attaches the XDP program and disables offloads that conflict with it.
-    ///
-    /// The underlay also gets a tc program. It delivers the packets that XDP has decapsulated, and
-    /// forwards those that XDP passes while the agent is down.
-    fn attach_xdp(&mut self, attached: &mut AttachedInterface) -> Result<(), RouterError> {
-        let underlay = attached.pod.is_none();
-        if underlay {
-            attached.disable_offload(Offload::Lro, "LRO frames do not fit a worker's buffers")?;
-            // A veth always keeps the tag in packet metadata, where its XDP program can read it.
-            if !sys::is_veth(&attached.interface) {
-                attached.disable_offload(Offload::RxVlan, "XDP would not see frames' VLAN tags")?;
-            }
-        }
-        let program = match attached.pod {
-            Some(_) => "viaduct_pod",
-            None => "viaduct_underlay",
-        };
-        let (name, ifindex) = (&attached.interface, attached.ifindex);
-        let (wanted, timeout) = (self.options.xdp_mode, self.busy_timeout);
-        let (mode, not_native) = self
-            .programs
-            .attach(program, name, ifindex, wanted, timeout)?;
-        attached.mode = Some(mode);
-        attached.not_native = not_native;
-        attached.native_veth = mode == XdpMode::Native && sys::is_veth(&attached.interface);
-        // If GRO cannot be changed, assume that the interface does not support it.
-        if mode == XdpMode::Generic
-            && sys::set_offload(&attached.interface, Offload::Gro, false).unwrap_or(false)
-        {
-            // Generic XDP runs after GRO, and GRO packets do not fit in a frame.
-            attached.disabled_offloads.push(Offload::Gro);
-        }
-        if underlay && self.options.tc == TcRole::FastPath {
-            self.programs.attach_tc(
-                "viaduct_tc_behind",
-                &attached.interface,
-                attached.ifindex,
-                false,
-            )?;
-            attached.xdp_decap = self.can_decap_in_xdp(attached);
-        }
-        self.track_nat_connections(attached)
-    }
-
-    /// Returns whether the XDP program is allowed to decapsulate VXLAN packets on this interface.
-    /// This requires that the interface's tc ingress program belongs to this agent, because another
-    /// agent's program might not understand the decapsulated packets. It also requires native XDP,
-    /// because with generic XDP the skb already exists and would keep its tunnel GSO state.
-    fn can_decap_in_xdp(&self, attached: &AttachedInterface) -> bool {
-        attached.mode == Some(XdpMode::Native)
-            && self
-                .programs
-                .runs_own_program(AttachPoint::TcIngress, attached.ifindex)
-    }
-
-    /// Enables VXLAN decapsulation in the underlay interface's XDP program. Decapsulation is
-    /// enabled only if that interface's tc ingress program was loaded by this agent, not by another
-    /// one.
-    pub(super) fn enable_xdp_decap(&mut self) -> Result<(), RouterError> {
-        let Some(mut underlay) = self.attached(PortId::UNDERLAY).cloned() else {
-            return Ok(());
-        };
-        if underlay.xdp_decap || !self.can_decap_in_xdp(&underlay) {
-            return Ok(());
-        }
-        underlay.xdp_decap = true;
-        self.set_device(PortId::UNDERLAY, &underlay, true)?;
-        self.record_attached(PortId::UNDERLAY, &underlay);
-        Ok(())
+        self.attach_tc(port, new)
     }
 
     /// Attaches the datapath to an interface at the tc hook. The interface gets no AF_XDP sockets
@@ -188,22 +74,13 @@ impl Router {
         port: PortId,
         attached: AttachedInterface,
     ) -> Result<AttachedInterface, RouterError> {
-        let (interface, ifindex) = (&attached.interface, attached.ifindex);
+        let ifindex = attached.ifindex;
         let workers = 0..self.workers.len();
         let links = workers
             .map(|_| Box::new(PortQueues::via_upcall(port)))
             .collect();
-        let result = self.register(port, &attached, links).and_then(|()| {
-            if attached.pod.is_some() {
-                self.programs.fast_path.set_link(port, ifindex)?;
-            }
-            let (program, container) = match &attached.pod {
-                Some(pod) => ("viaduct_tc_pod", pod.container),
-                None => ("viaduct_tc_underlay", false),
-            };
-            self.programs
-                .attach_tc(program, interface, ifindex, container)
-        });
+        let registered = self.register(port, &attached, links);
+        let result = registered.and_then(|()| self.attach_tc_program(port, &attached));
         if let Err(e) = result {
             self.unregister(port, &attached);
             return Err(e);
@@ -215,14 +92,30 @@ impl Router {
         Ok(attached)
     }
 
-    fn record_attached(&mut self, port: PortId, attached: &AttachedInterface) {
+    pub(super) fn attach_tc_program(
+        &mut self,
+        port: PortId,
+        attached: &AttachedInterface,
+    ) -> Result<(), RouterError> {
+        let (name, ifindex) = (&attached.interface, attached.ifindex);
+        let Some(pod) = &attached.pod else {
+            return self
+                .programs
+                .attach_tc("viaduct_tc_underlay", name, ifindex, false);
+        };
+        self.programs.fast_path.set_link(port, ifindex)?;
+        self.programs
+            .attach_tc("viaduct_tc_pod", name, ifindex, pod.container)
+    }
+
+    pub(super) fn record_attached(&mut self, port: PortId, attached: &AttachedInterface) {
         if let Some(slot) = self.ports.get_mut(usize::from(port.0)) {
             *slot = Some(attached.clone());
         }
     }
 
     /// If `port` is the underlay, starts steering pods' packets to the workers.
-    fn steer_pods_if_underlay(&mut self, port: PortId) -> Result<(), RouterError> {
+    pub(super) fn steer_pods_if_underlay(&mut self, port: PortId) -> Result<(), RouterError> {
         if port == PortId::UNDERLAY
             && let Err(e) = self.steer_pods(true)
         {
@@ -291,6 +184,9 @@ impl Router {
             port: port.0,
             pulls: u8::from(attached.xdp_decap),
             bypasses_workers: pod.map_or(0, |pod| u8::from(pod.bypasses_workers)),
+            generic_xdp: u8::from(attached.mode == Some(XdpMode::Generic)),
+            has_fast_path: u8::from(attached.af_xdp),
+            first_worker: u16::try_from(attached.first_worker).unwrap_or(0),
         };
         self.programs
             .set_device((&attached.interface, attached.ifindex), device)
@@ -382,17 +278,16 @@ impl Router {
 
     /// Adds an interface's AF_XDP sockets, addresses and device entry to the BPF maps. Then hands
     /// each socket to the worker that will serve it.
-    fn register(
+    pub(super) fn register(
         &mut self,
         port: PortId,
         attached: &AttachedInterface,
         links: Vec<Box<PortQueues>>,
     ) -> Result<(), RouterError> {
-        let workers = u32::try_from(self.workers.len()).unwrap_or(1);
-        for (index, link) in (0u32..).zip(&links) {
-            for (nth, xsk) in (0u32..).zip(&link.queues) {
+        for (worker, link) in links.iter().enumerate() {
+            for (queue, xsk) in attached.queues_of(worker, links.len()).zip(&link.queues) {
                 self.programs
-                    .set_socket(first_xsk_slot(port) + index + nth * workers, xsk.fd())?;
+                    .set_socket(first_xsk_slot(port) + queue, xsk.fd())?;
             }
         }
         let underlay = self.attached(PortId::UNDERLAY).is_some();
@@ -436,7 +331,7 @@ impl Router {
         closed
     }
 
-    fn unregister(&mut self, port: PortId, attached: &AttachedInterface) {
+    pub(super) fn unregister(&mut self, port: PortId, attached: &AttachedInterface) {
         if let Some(sockets) = self.sockets.get_mut(usize::from(port.0)) {
             sockets.clear();
         }
@@ -452,7 +347,6 @@ impl Router {
         for slot in (first_xsk_slot(port)..).take(attached.queues as usize) {
             self.programs.remove_socket(slot);
         }
-        self.workers
-            .remove_port(port, &attached.interface, attached.ifindex);
+        self.workers.remove_port(port, attached);
     }
 }

@@ -24,7 +24,7 @@ impl Router {
             return Ok(());
         };
         let (name, ifindex) = (&attached.interface, attached.ifindex);
-        if pod.af_xdp
+        if pod.sockets
             && let Err(error) =
                 self.programs
                     .attach_tc("viaduct_tc_passed", name, ifindex, pod.container)

@@ -15,6 +15,7 @@ use crate::xsk::statistics;
 #[derive(Clone, Default)]
 struct Baseline {
     workers: PortTotals,
+    sent_by_each: Vec<[u64; 2]>,
     fast_path: FastPathCounters,
     generation: u32,
 }
@@ -74,6 +75,7 @@ impl Router {
             base.generation = base.generation.wrapping_add(1);
             base.fast_path = fast_path;
             base.workers = self.workers.raw_totals(port);
+            base.sent_by_each = self.workers.sent_by_each(port);
         }
     }
 
@@ -136,15 +138,17 @@ impl Router {
             return [0, 0];
         }
         let fast_path = self.fast_path_totals(port);
-        // Workers transmit on the veth itself if they have AF_XDP sockets on it.
-        if self.attached(port).is_some_and(|it| it.mode.is_some()) {
-            return [fast_path.tx_packets, fast_path.tx_bytes];
+        let mut sum = [fast_path.tx_packets, fast_path.tx_bytes];
+        let (attached, base) = (self.attached(port), self.retired.0.get(usize::from(port.0)));
+        for (worker, sent) in self.workers.sent_by_each(port).into_iter().enumerate() {
+            // A worker with a socket on the veth transmits on the veth itself.
+            if attached.is_none_or(|it| it.sends_by_upcall(worker, self.workers.len())) {
+                let base = base.and_then(|it| it.sent_by_each.get(worker));
+                let base = base.copied().unwrap_or_default();
+                sum = [0, 1].map(|n| sum[n] + sent[n].saturating_sub(base[n]));
+            }
         }
-        let workers = self.port_totals(port);
-        [
-            fast_path.tx_packets + workers.tx_packets,
-            fast_path.tx_bytes + workers.tx_bytes,
-        ]
+        sum
     }
 
     fn raw_fast_path_totals(&self, port: PortId) -> FastPathCounters {
@@ -160,6 +164,14 @@ impl Router {
             .pod_port_ids()
             .map(|port| self.raw_fast_path_totals(port));
         per_pod.fold(FastPathCounters::default(), FastPathCounters::plus)
+    }
+
+    /// Returns the IP packets and bytes from all pods that were left for the kernel.
+    pub fn left_to_kernel_by_pods(&self) -> (u64, u64) {
+        self.programs
+            .fast_path
+            .passed_from_pods()
+            .unwrap_or_default()
     }
 
     /// Returns the number of packets and bytes that arrived through the kernel's VXLAN devices and

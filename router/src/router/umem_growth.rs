@@ -45,6 +45,8 @@ impl RouterOptions {
         self.underlay == AttachHook::Tc
             && self.tc == TcRole::FastPath
             && !self.fail_closed
+            && !self.lacks_fallback
+            && !self.af_xdp
             && !is_tight
     }
 }

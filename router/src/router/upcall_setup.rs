@@ -112,6 +112,7 @@ impl UpcallVeths {
                 port,
                 depths: vec![depth],
                 queues: vec![xsk],
+                private: vec![None],
                 senders: 1,
                 tx_delegate: index as usize,
                 uses_upcall: false,

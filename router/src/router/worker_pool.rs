@@ -10,7 +10,7 @@ use crossbeam::queue::ArrayQueue;
 use viaduct_fib::{FibReaderFactory, PortId};
 
 use super::workers::{INBOX_CAPACITY, REPLY_TIMEOUT, WorkerHandle, WorkerHealth};
-use super::{RouterOptions, umem_growth};
+use super::{AttachedInterface, RouterOptions, umem_growth};
 use crate::bpf::BpfDatapath;
 use crate::counters::{PortTotals, WorkerCounters, WorkerTotals, port_totals, worker_totals};
 use crate::error::{RouterError, describe_os_error};
@@ -154,10 +154,11 @@ impl WorkerPool {
         self.iter_mut().for_each(WorkerHandle::process_pending);
     }
 
-    pub(super) fn remove_port(&mut self, port: PortId, interface: &str, ifindex: u32) {
+    pub(super) fn remove_port(&mut self, port: PortId, attached: &AttachedInterface) {
         // Go in reverse order, so that handed-off packets reach a worker that can still send them.
-        for worker in self.workers.iter_mut().rev() {
-            worker.remove_port(port, interface, ifindex);
+        let (last, first) = self.workers.split_at_mut(attached.first_worker);
+        for worker in first.iter_mut().chain(last).rev() {
+            worker.remove_port(port, &attached.interface, attached.ifindex);
         }
     }
 
@@ -204,6 +205,16 @@ impl WorkerPool {
             self.workers.iter().map(|w| &w.shared.counters),
             usize::from(port.0),
         )
+    }
+
+    /// Returns the packets and bytes that each worker has sent to a port.
+    pub(super) fn sent_by_each(&self, port: PortId) -> Vec<[u64; 2]> {
+        let ports = self
+            .iter()
+            .filter_map(|it| it.shared.counters.ports.get(usize::from(port.0)));
+        ports
+            .map(|it| [it.tx_packets.get(), it.tx_bytes.get()])
+            .collect()
     }
 
     /// Injects a worker panic for tests, in debug builds only. The worker's index is read from a

@@ -6,15 +6,20 @@ use std::time::Duration;
 
 use viaduct_fib::PortId;
 
-use super::{Router, RouterOptions, STARTUP_BUSY_TIMEOUT, WorkerPool};
+use super::{AttachedInterface, Router, RouterOptions, STARTUP_BUSY_TIMEOUT, WorkerPool};
 use crate::error::{RouterError, describe_os_error};
 use crate::frame::SINGLE_BUFFER_MTU;
 use crate::sys::{self, Channels};
-use crate::worker::PortQueues;
+use crate::worker::{PortQueues, PrivateUmem};
 use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk};
 
-/// The number of XSKMAP slots that are reserved for each interface.
-pub(super) const QUEUES_PER_PORT: u32 = 64;
+/// The number of XSKMAP slots that are reserved for each pod, and for the underlay. The kernel
+/// creates no device with more queues than the latter.
+const POD_QUEUES: u32 = 64;
+const UNDERLAY_QUEUES: u32 = 4096;
+/// The most copy-mode queues of the underlay on one worker's UMEM. With more, each would have too
+/// few frames for a burst. Further queues get a private UMEM, and only receive.
+const SHARED_QUEUES: usize = 4;
 /// TX ring sizes for the underlay and for a pod.
 pub(super) const UNDERLAY_RING: u32 = 2048;
 const POD_RING: u32 = 512;
@@ -53,7 +58,12 @@ impl Router {
             {
                 false
             }
-            Ok(now) => (now.rx, now.tx) == (it.queues, it.tx_queues),
+            Ok(now) => {
+                (
+                    now.rx.min(self.options.queue_limit(it.pod.is_none())),
+                    now.tx,
+                ) == (it.queues, it.tx_queues)
+            }
             // The interface is gone or does not report its queues. Neither is a queue change.
             Err(_) => true,
         })
@@ -61,59 +71,74 @@ impl Router {
 }
 
 impl RouterOptions {
-    /// Returns the interface's queue counts. Fails if the interface has more RX queues than the
-    /// workers are allowed to serve.
+    fn queue_limit(&self, underlay: bool) -> u32 {
+        match self.max_queues {
+            _ if !underlay => POD_QUEUES,
+            limit => limit.unwrap_or(u32::MAX).min(UNDERLAY_QUEUES),
+        }
+    }
+
+    /// Returns the interface's TX queues, and the RX queues that the workers serve. Fails if the
+    /// packets of further queues would be dropped.
     pub(super) fn checked_channels(
         &self,
         interface: &str,
         underlay: bool,
     ) -> Result<Channels, RouterError> {
         let doing = || format!("cannot bind to the queues of {interface}");
-        let channels =
+        let Channels { rx, tx } =
             sys::channels(interface).map_err(|e| RouterError::new(doing(), e.to_string()))?;
-        let queues = channels.rx;
-        let max_queues = self
-            .max_queues
-            .filter(|_| underlay)
-            .unwrap_or(QUEUES_PER_PORT)
-            .min(QUEUES_PER_PORT);
-        if queues > max_queues {
+        let limit = self.queue_limit(underlay);
+        if rx > limit && !self.af_xdp && (self.fail_closed || self.lacks_fallback) {
+            let key = if underlay {
+                ", or remove underlay.queues"
+            } else {
+                ""
+            };
             let why = format!(
-                "it has {queues} receive queues but workers would serve at most {max_queues}; the \
-                 rest would silently use the kernel fallback. Reduce them (ethtool -L \
-                 {interface}) or raise underlay.queues"
+                "it has {rx} receive queues but workers would serve at most {limit}, and no \
+                 kernel fallback would serve the rest. Reduce them (ethtool -L {interface}){key}"
             );
             return Err(RouterError::new(doing(), why));
         }
-        Ok(channels)
+        Ok(Channels {
+            rx: rx.min(limit),
+            tx,
+        })
     }
 }
 
 impl WorkerPool {
     /// Binds an AF_XDP socket to each RX queue of an interface, and returns the sockets grouped by
-    /// the worker that owns them. Each worker that has no TX queue on the interface is assigned one
-    /// other worker to transmit on its behalf. The assignment is fixed, which keeps each flow's
-    /// packets in order.
+    /// the worker that owns them.
+    ///
+    /// A worker without a TX queue transmits through its upcall veth in AF_XDP mode. Otherwise one
+    /// other worker transmits on its behalf, which keeps each flow's packets in order.
     pub(super) fn bind(
         &self,
         port: PortId,
-        interface: &str,
-        channels: Channels,
+        attached: &AttachedInterface,
         mode: SocketMode,
         busy_timeout: Duration,
     ) -> Result<Vec<Box<PortQueues>>, BindError> {
-        let underlay = port == PortId::UNDERLAY;
+        let (underlay, interface) = (port == PortId::UNDERLAY, &attached.interface);
         let timeout = match mode {
             SocketMode::CopyAfterZeroCopy => STARTUP_BUSY_TIMEOUT,
             _ => busy_timeout,
         };
+        let (most_shared, most_senders) = if underlay && mode != SocketMode::ZeroCopy {
+            (SHARED_QUEUES, SHARED_QUEUES)
+        } else if !underlay && attached.af_xdp {
+            (0, usize::MAX)
+        } else {
+            (usize::MAX, usize::MAX)
+        };
         let mut links = Vec::new();
-        let sending = channels.rx.min(channels.tx).max(1) as usize;
+        let sending = attached.queues.min(attached.tx_queues).max(1) as usize;
         for (index, worker) in self.iter().enumerate() {
-            let own = (0..channels.rx).filter(|q| *q as usize % self.len() == index);
-            // A socket on an RX-only queue cannot transmit.
-            let senders = own.clone().filter(|q| *q < channels.tx).count();
-            let mut depth = FillDepth::new(underlay, self.pod_share(), own.clone().count());
+            let own = attached.queues_of(index, self.len());
+            let shared = own.clone().count().min(most_shared);
+            let mut depth = FillDepth::new(underlay, self.pod_share(), shared);
             let mut sizes = RingSizes {
                 fill_and_completion: MAX_DEPTH,
                 receive: MAX_DEPTH,
@@ -125,20 +150,40 @@ impl WorkerPool {
                 depth = depth.fixed();
                 sizes.receive = 1 << (depth.guaranteed() / 2).max(1).ilog2();
             }
-            let mut queues = Vec::new();
+            // A socket on an RX-only queue cannot transmit.
+            let senders = own.clone().filter(|it| *it < attached.tx_queues);
+            let delegate = attached.first_worker + attached.rank(index, self.len()) % sending;
+            let mut link = PortQueues {
+                senders: senders.count().min(most_senders),
+                tx_delegate: delegate % self.len(),
+                uses_upcall: attached.sends_by_upcall(index, self.len()),
+                ..PortQueues::via_upcall(port)
+            };
             for queue in own {
-                let bind = || bind_one(&worker.umem, queues.first(), interface, queue, sizes, mode);
-                let xsk = retry_while_busy(bind, timeout).map_err(|e| BindError(queue, e))?;
-                queues.push(xsk);
+                let bind = || {
+                    let mut depth = depth;
+                    if link.queues.len() >= shared {
+                        match PrivateUmem::bind(interface, queue) {
+                            // Without locked memory to spare, a queue gets few of the worker's frames.
+                            Err(e) if underlay && e.raw_os_error() == Some(libc::ENOBUFS) => {
+                                depth = FillDepth::new(false, 0, 1)
+                            }
+                            bound => {
+                                return bound.map(|(xsk, depth, umem)| (xsk, depth, Some(umem)));
+                            }
+                        }
+                    }
+                    let first = link.queues.first();
+                    let xsk = bind_one(&worker.umem, first, interface, queue, sizes, mode)?;
+                    Ok((xsk, depth, None))
+                };
+                let bound = retry_while_busy(bind, timeout);
+                let (xsk, depth, private) = bound.map_err(|e| BindError(queue, e))?;
+                link.queues.push(xsk);
+                link.depths.push(depth);
+                link.private.push(private);
             }
-            links.push(Box::new(PortQueues {
-                port,
-                depths: vec![depth; queues.len()],
-                queues,
-                senders,
-                tx_delegate: index % sending,
-                uses_upcall: false,
-            }));
+            links.push(Box::new(link));
         }
         Ok(links)
     }
@@ -167,7 +212,7 @@ fn bind_one(
 
 /// Binds a socket, retrying with exponential backoff. A closed socket keeps its queue (`EBUSY`) and
 /// its locked memory (`ENOBUFS`) for a few milliseconds.
-fn retry_while_busy(bind: impl Fn() -> io::Result<Xsk>, timeout: Duration) -> io::Result<Xsk> {
+fn retry_while_busy<T>(bind: impl Fn() -> io::Result<T>, timeout: Duration) -> io::Result<T> {
     let mut wait = Duration::from_millis(16);
     loop {
         match bind() {
@@ -185,5 +230,6 @@ fn retry_while_busy(bind: impl Fn() -> io::Result<Xsk>, timeout: Duration) -> io
 
 /// Returns the first XSKMAP slot that is reserved for the interface `port`.
 pub(super) fn first_xsk_slot(port: PortId) -> u32 {
-    u32::from(port.0).saturating_mul(QUEUES_PER_PORT)
+    let pods_before = u32::from(port.0).checked_sub(1);
+    pods_before.map_or(0, |it| UNDERLAY_QUEUES + it * POD_QUEUES)
 }

@@ -12,7 +12,7 @@ use crate::error::RouterError;
 use crate::frame::SINGLE_BUFFER_MTU;
 use crate::genetlink;
 use crate::rtnetlink::{GET, RawNetlinkRequest};
-use crate::sys::{self, Channels};
+use crate::sys::{self};
 use crate::worker::PortQueues;
 use crate::xsk::FillDepth;
 
@@ -47,16 +47,15 @@ impl WorkerPool {
     pub(super) fn bind_zero_copy_or_copy(
         &self,
         attached: &mut AttachedInterface,
-        channels: Channels,
         busy_timeout: Duration,
     ) -> Result<Vec<Box<PortQueues>>, RouterError> {
-        let interface = &attached.interface;
-        let bind = |mode| self.bind(PortId::UNDERLAY, interface, channels, mode, busy_timeout);
-        let queues = (channels.rx as usize).div_ceil(self.len());
+        let jumbo = has_jumbo_mtu(&attached.interface);
+        attached.bound_with_jumbo_mtu = Some(jumbo);
+        let wanted = attached.clone();
+        let interface = &wanted.interface;
+        let bind = |mode| self.bind(PortId::UNDERLAY, &wanted, mode, busy_timeout);
+        let queues = (wanted.queues as usize).div_ceil(self.len());
         let frames = FillDepth::new(true, self.pod_share(), queues).guaranteed();
-        let jumbo = *attached
-            .bound_with_jumbo_mtu
-            .insert(has_jumbo_mtu(interface));
         attached.not_zero_copy = Some(if jumbo {
             // If the RX ring fills up within a multi-buffer packet, `xsk_rcv_zc` (net/xdp/xsk.c)
             // leaves the packet unterminated, and reuses a frame that it has already delivered.

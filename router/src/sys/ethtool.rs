@@ -122,6 +122,17 @@ impl fmt::Display for Offload {
     }
 }
 
+/// Returns whether a device strips VLAN tags, and cannot stop (`rx-vlan-offload: on [fixed]`).
+pub(crate) fn always_strips_vlan_tags(interface: &str) -> bool {
+    const ETHTOOL_GFEATURES: u32 = 0x3a;
+    const NETIF_F_HW_VLAN_CTAG_RX: u32 = 1 << 8;
+    // SAFETY: this is the layout of `struct ethtool_gfeatures` with one block, as its size says.
+    let features = unsafe { ethtool(interface, [ETHTOOL_GFEATURES, 1, 0, 0, 0, 0]) };
+    features.is_ok_and(|[_, _, changeable, _, active, _]| {
+        active & !changeable & NETIF_F_HW_VLAN_CTAG_RX != 0
+    })
+}
+
 /// Turns an offload on or off, like `ethtool -K`. Returns whether the offload was on before the
 /// call. An unsupported offload counts as off.
 pub(crate) fn set_offload(interface: &str, offload: Offload, on: bool) -> io::Result<bool> {

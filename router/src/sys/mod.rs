@@ -16,7 +16,9 @@ use socket2::{Domain, Socket, Type};
 pub(crate) use self::cgroup::mount_cgroups;
 pub(crate) use self::clock::{coarse_now, minimize_timer_slack, now, short_sleep};
 pub(crate) use self::epoll::Sleeper;
-pub(crate) use self::ethtool::{Channels, Offload, channels, is_veth, set_offload};
+pub(crate) use self::ethtool::{
+    Channels, Offload, always_strips_vlan_tags, channels, is_veth, set_offload,
+};
 pub use self::ethtool::{DeviceDriverInfo, device_driver_info};
 pub(crate) use self::interface::{interface_request, mtu, set_address, set_up};
 pub(crate) use self::memory::zeroed_on_demand;

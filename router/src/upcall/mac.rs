@@ -9,28 +9,32 @@ const MAC_PREFIX: [u8; 3] = [0x02, 0x76, 0x64];
 /// A flag in the fourth byte of the synthetic source MAC that frames carry on an upcall veth. The
 /// flag indicates that the frame's original source MAC was the sending pod's own MAC.
 const OWN_MAC_FLAG: u8 = 1;
+/// The flag of a frame that must follow its flow's queued packets (`router/bpf/flow_handover.h`).
+pub(crate) const FOLLOWER_FLAG: u8 = 2;
+/// The flag of a follower that the worker has to report as sent.
+pub(crate) const AWAITED_FLAG: u8 = 4;
 
 fn source(frame: &mut [u8]) -> Option<&mut [u8; 6]> {
     frame.get_mut(6..ethernet::HEADER_LEN)?.first_chunk_mut()
 }
 
-/// Returns the port ID of the interface on which a frame arrived. An eBPF program has overwritten
+/// Returns a frame's ingress port ID, and its flags. An eBPF program has overwritten
 /// the frame's source MAC with a synthetic MAC that encodes this ID. If the original source MAC was
 /// the sending pod's own MAC, this function restores the original. Otherwise the frame keeps the
 /// synthetic MAC, which differs from the pod's MAC.
-pub(crate) fn decode_source_port(frame: &mut [u8], table: &Fib) -> Option<PortId> {
+pub(crate) fn decode_source_port(frame: &mut [u8], table: &Fib) -> Option<(PortId, u8)> {
     let source = source(frame)?;
-    let [a, b, c, own, high, low] = *source;
+    let [a, b, c, flags, high, low] = *source;
     if [a, b, c] != MAC_PREFIX {
         return None;
     }
     let id = PortId(u16::from_be_bytes([high, low]));
-    if own == OWN_MAC_FLAG
+    if flags & OWN_MAC_FLAG != 0
         && let Some(port) = table.port(id)
     {
         *source = port.mac.0;
     }
-    Some(id)
+    Some((id, flags))
 }
 
 /// Encodes the port ID of the egress interface in a frame's source MAC. The tc program that
@@ -56,7 +60,7 @@ mod tests {
         assert_eq!(frame.get(6..12), Some(&[2, 0x76, 0x64, 1, 2, 3][..]));
         assert_eq!(
             decode_source_port(&mut frame, publisher.fib()),
-            Some(PortId(515))
+            Some((PortId(515), OWN_MAC_FLAG))
         );
         assert_eq!(decode_source_port(&mut frame[..11], publisher.fib()), None);
     }

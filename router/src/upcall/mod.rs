@@ -19,4 +19,4 @@ pub(crate) use self::link::{
     UpcallHostEnd, UpcallNamespace, UpcallPair, bring_up, create_pair, link_attributes,
     max_frame_len, message,
 };
-pub(crate) use self::mac::{decode_source_port, encode_target_port};
+pub(crate) use self::mac::{AWAITED_FLAG, FOLLOWER_FLAG, decode_source_port, encode_target_port};

@@ -194,6 +194,7 @@ impl ExceptionQueue {
             mut packet,
             ingress,
             queue,
+            ..
         } = received;
         for index in 0..fragments.count() {
             // The first fragment counts as the original packet, and the others as originated.
@@ -221,6 +222,7 @@ impl ExceptionQueue {
                 packet: piece,
                 ingress,
                 queue,
+                admission: None,
             };
             let verdict = verdict.unwrap_or(Verdict::Drop(DropReason::TooBig));
             self.apply_verdict(io, state, made, verdict);

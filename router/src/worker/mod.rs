@@ -7,8 +7,10 @@
     clippy::panic
 )]
 
+mod batch;
 pub(crate) mod drop_samples;
 mod exceptions;
+mod followers;
 mod handoff;
 mod handoff_bench;
 mod idle;
@@ -19,21 +21,20 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam::queue::ArrayQueue;
-use viaduct_fib::{Fib, FibReader, PortId};
+use viaduct_fib::{FibReader, PortId};
 
+use self::batch::BatchContext;
 use self::drop_samples::DropSampleQueue;
-use self::exceptions::{DeferredWork, ExceptionQueue};
+use self::exceptions::ExceptionQueue;
 use self::handoff::Handoff;
 pub(crate) use self::handoff::{Mailbox, mailboxes};
 pub use self::handoff_bench::HandoffPair;
 use self::idle::{IdleAction, IdlePolicy};
-pub(crate) use self::io::PortQueues;
 use self::io::{BatchSummary, ReceivedPacket, WorkerIo};
+pub(crate) use self::io::{PortQueues, PrivateUmem};
 use crate::bpf::WorkerHeartbeat;
 use crate::counters::WorkerCounters;
-use crate::drop_reason::DropReason;
-use crate::flow_cache::IngressSide;
-use crate::forward::{Pipeline, Prefetched, Verdict, WorkerState, pod_pipeline, underlay_pipeline};
+use crate::forward::{Prefetched, WorkerState};
 use crate::rate_limit::BandwidthLimiter;
 use crate::sys::{self, Sleeper};
 use crate::tick::Tick;
@@ -69,7 +70,7 @@ pub(crate) enum WorkerRequest {
     Add(Box<PortQueues>),
     Remove(PortId),
     /// Move to another UMEM, and to an upcall socket that is bound to it. The worker must have no
-    /// socket but its upcall socket, which it returns.
+    /// socket on the old one but its upcall socket, which it returns.
     ReplaceUmem(Box<PortQueues>, FrameArena, Vec<FrameId>),
     /// Reclaim the frames of a removed port, whose sockets are now closed.
     Reclaim(PortId),
@@ -213,18 +214,18 @@ impl Worker {
     /// Writes this worker's heartbeat.
     ///
     /// If a worker that transmits for this one is dead, handed-off packets would be lost. This
-    /// worker then reports itself dead too, so that the kernel forwards them. Hand-offs go only to
-    /// lower-numbered workers, so there is no cycle.
+    /// worker then reports itself dead too, so that the kernel forwards them.
     fn write_heartbeat(&self, tick: Tick) {
         let late = |last: Tick| {
             u128::from(tick.0.saturating_sub(last.0)) > self.heartbeat_timeout.as_nanos()
         };
-        let delegates_alive = self
-            .io
-            .tx_delegates()
-            .all(|helper| self.heartbeats.get(helper).is_some_and(|b| !late(b.last())));
+        let delegates_alive = self.io.tx_delegates().all(|helper| {
+            self.heartbeats
+                .get(helper)
+                .is_some_and(|b| !late(b.last_run()))
+        });
         if let Some(beat) = self.heartbeats.get(self.index) {
-            beat.record(if delegates_alive { tick } else { Tick(0) });
+            beat.record(tick, delegates_alive);
         }
     }
 
@@ -349,6 +350,9 @@ impl Worker {
             }
         }
         drop(table);
+        if !self.io.followers.is_empty() && self.io.is_upcall(link) {
+            received = received.saturating_add(self.forward_followers(tick));
+        }
         let taken = BatchSummary {
             any: received > 0,
             drained,
@@ -409,7 +413,8 @@ impl Worker {
     fn drain(&mut self, port: PortId, tick: Tick) {
         self.io.suspend_limits(true);
         for link in 0..self.io.link_count() {
-            if port == PortId::UNDERLAY || self.io.io_link_index(port) == Some(link) {
+            let own = [self.io.link_index(port), self.io.io_link_index(port)];
+            if port == PortId::UNDERLAY || own.contains(&Some(link)) {
                 self.drain_link(link, tick);
             }
         }
@@ -444,98 +449,4 @@ impl Worker {
 #[expect(clippy::panic, reason = "a test wants to see it")]
 fn injected_panic() -> ! {
     panic!("provoked by a test")
-}
-
-/// The parts of a worker that are borrowed to forward one queue's packets.
-struct BatchContext<'a> {
-    io: &'a mut WorkerIo,
-    exceptions: &'a mut ExceptionQueue,
-    state: &'a mut WorkerState,
-    ahead: &'a mut Vec<(ReceivedPacket, Prefetched)>,
-    table: &'a Fib,
-    tick: Tick,
-}
-
-impl BatchContext<'_> {
-    /// Receives and forwards up to `limit` packets. Returns the number of packets received, and how
-    /// many of them were deferred for handling after the hot loop.
-    #[inline]
-    fn forward(&mut self, link: usize, queue: usize, limit: usize) -> (usize, usize) {
-        let Some(ingress) = self.io.port(link) else {
-            return (0, 0);
-        };
-        let (io, ahead) = (&mut *self.io, &mut *self.ahead);
-        for _ in 0..limit {
-            let Some(next) = io.receive(link, queue, self.table) else {
-                break;
-            };
-            ahead.push((next, Prefetched::default()));
-        }
-        // Prefetch the next packets while these are processed.
-        io.prefetch(link, queue, PREFETCH_BATCH);
-        if !io.is_upcall(link) {
-            let all = ahead.len();
-            return self.forward_from(ingress, all);
-        }
-        // The upcall veth mixes ports, so forward each run of packets from one port separately.
-        let mut done = (0usize, 0usize);
-        while let Some(ingress) = self.ahead.first().map(|(first, _)| first.ingress) {
-            let same = |it: &&(ReceivedPacket, Prefetched)| it.0.ingress == ingress;
-            let run = self.ahead.iter().take_while(same).count();
-            let (received, exceptions) = self.forward_from(ingress, run);
-            done.0 = done.0.saturating_add(received);
-            done.1 = done.1.saturating_add(exceptions);
-        }
-        done
-    }
-
-    /// Forwards the first `count` received packets, which must all come from `ingress`.
-    #[inline]
-    fn forward_from(&mut self, ingress: PortId, count: usize) -> (usize, usize) {
-        let (io, ahead, exceptions) = (&mut *self.io, &mut *self.ahead, &mut *self.exceptions);
-        if ingress == PortId::UNDERLAY {
-            let pipeline = underlay_pipeline(self.table, self.state, self.tick);
-            forward_all(pipeline, io, ahead, count, exceptions)
-        } else {
-            let pipeline = pod_pipeline(self.table, self.state, ingress, self.tick);
-            forward_all(pipeline, io, ahead, count, exceptions)
-        }
-    }
-}
-
-/// Forwards the first `count` packets in `ahead`. Returns the number of packets processed, and how
-/// many of them were deferred for handling after the hot loop.
-#[inline(never)]
-fn forward_all<S: IngressSide>(
-    mut pipeline: Pipeline<'_, S>,
-    io: &mut WorkerIo,
-    ahead: &mut Vec<(ReceivedPacket, Prefetched)>,
-    count: usize,
-    deferred: &mut ExceptionQueue,
-) -> (usize, usize) {
-    for (next, prefetched) in ahead.iter_mut().take(count) {
-        let looked = io.edit(&mut next.packet, |frame| pipeline.prefetch(frame));
-        *prefetched = looked.unwrap_or_default();
-    }
-    let (received, mut exceptions) = (count.min(ahead.len()), 0usize);
-    for (mut next, prefetched) in ahead.drain(..received) {
-        let verdict = io.edit(&mut next.packet, |frame| {
-            pipeline.forward(frame, prefetched)
-        });
-        let work = match verdict.unwrap_or(Verdict::Drop(DropReason::Malformed)) {
-            Verdict::Send(to) => {
-                io.send(to, next);
-                continue;
-            }
-            Verdict::Drop(reason) => {
-                io.drop_packet(next.ingress, reason, next.packet);
-                continue;
-            }
-            Verdict::Punt(reason) => DeferredWork::Punt(reason),
-            Verdict::Exception(exception) => DeferredWork::Exception(exception),
-        };
-        exceptions = exceptions.saturating_add(1);
-        deferred.push(io, next, work);
-    }
-    (received, exceptions)
 }

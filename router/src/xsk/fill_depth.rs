@@ -104,6 +104,9 @@ pub struct LoanBudget {
 }
 
 impl LoanBudget {
+    /// The budget of a queue that cannot borrow.
+    pub(crate) const EMPTY: Self = Self { available: 0 };
+
     /// Creates a budget in which no queue has borrowed any UMEM frames yet.
     #[must_use]
     #[expect(clippy::new_without_default, reason = "it is not nothing")]

@@ -110,6 +110,17 @@ impl Xsk {
         Self::new(umem, bound, umem.is_multi_buffer())
     }
 
+    /// Binds the only socket of a UMEM, in copy mode.
+    pub(crate) fn bind_private(
+        umem: &Umem,
+        interface: &str,
+        queue: u32,
+        sizes: RingSizes,
+    ) -> io::Result<Self> {
+        let bound = BoundXsk::bind(umem.private_source(), interface, queue, sizes)?;
+        Self::new(umem, bound, has_multi_buffer())
+    }
+
     /// Binds a zero-copy socket, without multi-buffer. Fails if the driver does not grant that mode.
     pub(crate) fn bind_zero_copy(
         umem: &Umem,
@@ -216,6 +227,11 @@ impl Xsk {
     #[inline]
     pub(crate) fn has_received(&mut self) -> bool {
         self.rx.has_more()
+    }
+
+    /// Returns the number of descriptors that wait in the RX ring.
+    pub(crate) fn backlog(&self) -> u32 {
+        self.rx.produced().wrapping_sub(self.rx.local_index)
     }
 
     /// Returns the total number of descriptors received, modulo 2^32.

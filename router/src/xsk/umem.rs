@@ -143,6 +143,14 @@ impl Umem {
         UmemSource::Register(self.0.layout, libc::XDP_ZEROCOPY | bind_flags(false))
     }
 
+    /// Describes a registration of this memory for one copy-mode socket.
+    pub(super) fn private_source(&self) -> UmemSource {
+        UmemSource::Register(
+            self.0.layout,
+            libc::XDP_COPY | bind_flags(has_multi_buffer()),
+        )
+    }
+
     fn bind_owner(
         &self,
         interface: &str,

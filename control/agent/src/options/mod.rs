@@ -177,6 +177,8 @@ pub struct PortOptions {
     /// Whether the datapath's worker threads bind `AF_XDP` sockets directly to the queues of the
     /// pod's interface. If not, the interface's eBPF program is attached at tc.
     pub sockets: bool,
+    /// Whether the pod is in AF_XDP mode. It has no effect with `sockets` or a bandwidth limit.
+    pub af_xdp: bool,
     /// Whether the agent created the interface for a container. A container sends all packets to
     /// its gateway, so it never resolves another pod as an on-link neighbour.
     pub container: bool,
@@ -230,6 +232,7 @@ impl PortOptions {
         let Self {
             endpoint,
             sockets,
+            af_xdp,
             container,
             host_ports,
             binding: _,
@@ -241,6 +244,7 @@ impl PortOptions {
             && endpoint.mac == other.mac
             && self.limits() == other.limits()
             && *sockets == other.sockets
+            && *af_xdp == other.af_xdp
             && *container == other.container
             && *host_ports == other.host_ports
     }

@@ -265,6 +265,7 @@ impl<D: DataPlane> Reconciler<D> {
         let carried = options.network == 0;
         let addresses = options.addresses.clone();
         let (sockets, container) = (options.sockets, options.container);
+        let af_xdp = options.af_xdp && !options.has_limit();
         let bypasses_workers =
             port.policy_enforced || options.is_shaped(self.options.fallback.is_some());
         self.fib.stage(FibUpdate::PutPort { id, port })?;
@@ -283,6 +284,7 @@ impl<D: DataPlane> Reconciler<D> {
             has_fallback: carried,
             bypasses_workers,
             sockets,
+            af_xdp,
             container,
         };
         self.data_plane.attach_port(id, pod, link)?;
@@ -311,7 +313,7 @@ impl<D: DataPlane> Reconciler<D> {
         };
         let (vni, addresses) = (network.vni, options.addresses.clone());
         let is_shaped = options.is_shaped(self.options.fallback.is_some());
-        // The workers get no packets while the FIB marks the pod as policy-enforced.
+        // The workers get only admitted packets while the FIB marks the pod as policy-enforced.
         if enforced {
             self.remove_steering_filters(id, usize::MAX);
             self.data_plane.set_bypasses_workers(id, true)?;

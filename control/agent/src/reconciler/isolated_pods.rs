@@ -1,8 +1,8 @@
-//! Handles pods that a network policy selects. The tc programs (`router/bpf/policy.h`) and the
-//! kernel evaluate their connections, and workers never receive their packets.
+//! Handles pods that a network policy selects. The eBPF programs (`router/bpf/policy.h`) and the
+//! kernel evaluate their connections, and workers receive only the flows that those allow.
 //!
-//! A pod leaves the workers only after its rules are installed. It returns as soon as no policy
-//! selects it, whether or not its rules have been removed.
+//! Enforcement starts only after a pod's rules are installed. It ends as soon as no policy
+//! selects the pod, whether or not its rules have been removed.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -39,15 +39,7 @@ impl PolicyEnforcement {
     /// Returns whether a policy selects `pod`. Policies apply only in the default network.
     pub(super) fn selects(&self, pod: &PortOptions) -> bool {
         let mut addresses = pod.addresses.iter();
-        // An audit-only policy does not take a pod with AF_XDP sockets away from the workers.
-        let is_selected = |address| {
-            if pod.sockets {
-                self.policies.isolated.contains_key(address)
-            } else {
-                self.policies.selects(address)
-            }
-        };
-        pod.network == 0 && addresses.any(is_selected)
+        pod.network == 0 && addresses.any(|it| self.policies.selects(it))
     }
 
     /// Returns whether every address of `pod` is isolated by a network policy. Audit-only policies
@@ -166,8 +158,11 @@ impl<D: DataPlane> Reconciler<D> {
         if policed == was || (policed && attached && !self.policies.ruleset.is_installed()) {
             return false;
         }
-        // Only tc programs can offload accepted flows.
-        if policed && (port.options.sockets || !self.data_plane.can_offload_policy_flows()) {
+        if policed
+            && !self
+                .data_plane
+                .can_offload_policy_flows(port.options.sockets)
+        {
             self.isolate(id, observed, now);
             return true;
         }

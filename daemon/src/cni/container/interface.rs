@@ -33,6 +33,7 @@ pub(super) async fn create(
         other_mac: veth.host_mac,
         other_namespace: namespaces.host_netns.as_raw_fd(),
         mtu: veth.mtu,
+        queues: veth.queues,
     };
     if let Err(error) = kernel.add_veth_pair(&pair).await {
         // The kernel does not report which of the two names is taken.

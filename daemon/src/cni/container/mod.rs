@@ -30,6 +30,8 @@ pub(super) struct VethOptions {
     pub(super) name: String,
     /// The MTU, in bytes.
     pub(super) mtu: u32,
+    /// The number of queues, unless it is the default.
+    pub(super) queues: Option<u32>,
     /// The GSO and GRO limit of both ends, unless it is the default.
     pub(super) offload_limit: Option<u32>,
     /// The prefixes to route through this interface if the container's default route uses another

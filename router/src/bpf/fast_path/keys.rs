@@ -33,10 +33,12 @@ pub(super) struct Port {
     /// 1 if a network policy selects the pod. The fast path then forwards only the flows that the
     /// policy has allowed (`router/bpf/policy.h`).
     pub(super) policed: u8,
+    /// 1 if XDP sends the pod's known flows to the workers.
+    pub(super) uses_workers: u32,
 }
 bpf_struct! { Port = port {
     ifindex, vni, network, mtu, mac, gateway_mac, from: forward_from, to: forward_to, by_veth,
-    policed: policy_enforced
+    policed: policy_enforced, uses_workers
 } }
 
 #[repr(C)]

@@ -83,6 +83,8 @@ pub struct FastPathFib {
     links: BTreeMap<PortId, u32>,
     /// The interfaces whose frames must cross the veth pair instead of using `bpf_redirect_peer`.
     by_veth: BTreeSet<PortId>,
+    /// The pods that have AF_XDP sockets.
+    with_sockets: BTreeSet<PortId>,
     ports: BTreeMap<PortId, Port>,
     hops: BTreeMap<TunnelId, BpfNextHop>,
 }
@@ -160,6 +162,7 @@ impl FastPathFib {
             vnis: BTreeMap::new(),
             links: BTreeMap::new(),
             by_veth: BTreeSet::new(),
+            with_sockets: BTreeSet::new(),
             ports: BTreeMap::new(),
             hops: BTreeMap::new(),
         };
@@ -196,6 +199,13 @@ impl FastPathFib {
         let put = port.map_or(Ok(()), |port| self.put_port(id, &port));
         let doing = "cannot add a pod interface to the fast path";
         put.and(self.maps.links.set(ifindex, id.0.into(), doing))
+    }
+
+    /// Lets XDP send a pod's known flows to the workers, until [`unset_link`](Self::unset_link).
+    pub(crate) fn set_has_sockets(&mut self, id: PortId) -> Result<(), RouterError> {
+        self.with_sockets.insert(id);
+        let port = self.ports.get(&id).copied();
+        port.map_or(Ok(()), |port| self.put_port(id, &port))
     }
 
     /// Returns whether frames for the pod interface `id` are sent through its veth pair instead of
@@ -244,6 +254,7 @@ impl FastPathFib {
             return self.maps.ports.unset(&0, doing);
         }
         self.by_veth.remove(&id);
+        self.with_sockets.remove(&id);
         let ifindex = self.links.remove(&id);
         let unlinked = ifindex.map_or(Ok(()), |ifindex| self.maps.links.unset(&ifindex, doing));
         let port = self.ports.get(&id).copied();
@@ -364,6 +375,7 @@ impl FastPathFib {
 
     fn write_port(&mut self, id: PortId, port: &Port, enabled: bool) -> Result<(), RouterError> {
         let linked = self.links.contains_key(&id);
+        let is_limited = port.limits.from_pod.is_some() || port.limits.to_pod.is_some();
         let value = keys::Port {
             // A port without an interface can neither send nor receive.
             ifindex: self.links.get(&id).copied().unwrap_or(0),
@@ -377,6 +389,7 @@ impl FastPathFib {
             to: u8::from(enabled && linked && port.limits.to_pod.is_none()),
             by_veth: u8::from(self.by_veth.contains(&id)),
             policed: u8::from(port.policy_enforced),
+            uses_workers: u32::from(enabled && !is_limited && self.with_sockets.contains(&id)),
         };
         let doing = "cannot update a pod interface in the fast path";
         self.maps.ports.set(id.0.into(), value, doing)
@@ -456,6 +469,13 @@ impl FastPathFib {
     /// Fails if the BPF map cannot be read.
     pub(crate) fn passed_to_kernel(&self) -> Result<(u64, u64), RouterError> {
         let [.., passed] = self.read_counters(PortId::UNDERLAY)?;
+        Ok((passed.packets, passed.bytes))
+    }
+
+    /// Returns the IP packets and bytes that the programs on all pods have passed to the kernel.
+    pub(crate) fn passed_from_pods(&self) -> Result<(u64, u64), RouterError> {
+        const ALL_PODS: PortId = PortId(1);
+        let [.., passed] = self.read_counters(ALL_PODS)?;
         Ok((passed.packets, passed.bytes))
     }
 

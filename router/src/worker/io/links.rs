@@ -38,9 +38,14 @@ impl WorkerIo {
         Some(link)
     }
 
-    /// Moves to another UMEM. The worker must hold no socket and no packet.
+    /// Moves to another UMEM. The worker must hold no packet, and no socket on the old one.
     pub(in crate::worker) fn replace_umem(&mut self, mut area: FrameArena, free: Vec<FrameId>) {
-        debug_assert!(self.links.iter().all(|link| link.queues.is_empty()));
+        debug_assert!(
+            self.links
+                .iter()
+                .flat_map(|it| &it.private)
+                .all(Option::is_some)
+        );
         self.shared.counters.frames.set(area.frames().into());
         (self.pool, self.area) = (FramePool::new(&mut area, free), area);
     }
@@ -120,7 +125,7 @@ impl WorkerIo {
     /// Updates the gauges that report how many UMEM frames are free and how many are in AF_XDP
     /// rings.
     pub(in crate::worker) fn update_frame_gauges(&mut self) {
-        let queues = self.links.iter_mut().flat_map(|l| &mut l.queues);
+        let queues = self.links.iter_mut().flat_map(|it| it.shared_sockets());
         let held: u64 = queues.map(|xsk| u64::from(xsk.frames_in_kernel())).sum();
         let counters = &self.shared.counters;
         for link in &self.links {

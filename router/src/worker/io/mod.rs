@@ -3,17 +3,21 @@
 mod links;
 mod multi_buffer;
 mod pool;
+mod private_umem;
 mod receive;
 mod send;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use viaduct_fib::{Fib, PortId, RateLimit};
 
 use self::pool::FramePool;
-use super::WorkerShared;
+pub(crate) use self::private_umem::PrivateUmem;
 use super::handoff::Handoff;
+use super::{BATCH, WorkerShared};
 use crate::counters::PortCounters;
+use crate::forward::Admission;
 use crate::rate_limit::{BandwidthLimiter, PodDirection};
 use crate::tick::Tick;
 use crate::xsk::{FillDepth, FrameArena, FrameId, LoanBudget, UmemPacket, Xsk};
@@ -27,13 +31,14 @@ pub(crate) struct PortQueues {
     /// For each queue, the controller that decides how many frames to keep in the queue's fill
     /// ring.
     pub(crate) depths: Vec<FillDepth>,
+    /// For each queue, its UMEM if that is not the worker's.
+    pub(crate) private: Vec<Option<PrivateUmem>>,
     /// Number of queues that can transmit. They come first in `queues`.
     pub(crate) senders: usize,
     /// The index of the worker that transmits on this interface on behalf of this worker. It is
     /// used only if none of this worker's own queues on the interface can transmit.
     pub(crate) tx_delegate: usize,
-    /// Whether the interface has no AF_XDP queues of its own. Its packets then travel over the
-    /// upcall veth, which connects the tc programs to this worker.
+    /// Whether this worker transmits to the interface through its upcall veth.
     pub(crate) uses_upcall: bool,
 }
 
@@ -45,10 +50,17 @@ impl PortQueues {
             port,
             queues: Vec::new(),
             depths: Vec::new(),
+            private: Vec::new(),
             senders: 0,
             tx_delegate: 0,
             uses_upcall: true,
         }
+    }
+
+    /// Returns the sockets on the worker's own UMEM.
+    fn shared_sockets(&mut self) -> impl Iterator<Item = &mut Xsk> {
+        let queues = self.queues.iter_mut().zip(&self.private);
+        queues.filter_map(|(xsk, private)| private.is_none().then_some(xsk))
     }
 }
 
@@ -69,6 +81,7 @@ pub(super) struct ReceivedPacket {
     pub(super) ingress: PortId,
     /// The queue's index among this worker's queues on the receiving interface.
     pub(super) queue: usize,
+    pub(super) admission: Option<Admission>,
 }
 
 /// One worker's frames, sockets and counters.
@@ -101,6 +114,8 @@ pub(super) struct WorkerIo {
     /// The number of TX queues that were empty until the current batch of packets added to them.
     /// Flushing each of these queues costs a system call.
     destinations: usize,
+    /// The followers from the upcall veth, and whether each has to be reported as sent.
+    pub(super) followers: VecDeque<(ReceivedPacket, bool)>,
 }
 
 impl WorkerIo {
@@ -130,6 +145,7 @@ impl WorkerIo {
             now: Tick(0),
             watching: false,
             destinations: 0,
+            followers: VecDeque::with_capacity(BATCH),
         }
     }
 

@@ -24,63 +24,67 @@ pub(super) fn gather(
     let mut whole = first;
     if let Some(buffer) = pool.jumbo.pop() {
         let first = std::mem::replace(&mut whole, area.empty(buffer));
-        append(area, pool, &mut whole, first);
+        append(area, &mut whole, (area, pool), first);
     }
     while xsk.is_mid_packet()
         && let Some(part) = xsk.receive(area)
     {
-        append(area, pool, &mut whole, part);
+        append(area, &mut whole, (area, pool), part);
     }
     whole
 }
 
 /// Appends as much of `part` to `whole` as fits, and frees the frame of `part`.
-fn append(area: &FrameArena, pool: &mut FramePool, whole: &mut UmemPacket, mut part: UmemPacket) {
-    if let Some(mut source) = area.frame(&mut part) {
+#[inline]
+pub(super) fn append(
+    area: &FrameArena,
+    whole: &mut UmemPacket,
+    (part_area, pool): (&FrameArena, &mut FramePool),
+    mut part: UmemPacket,
+) {
+    if let Some(mut source) = part_area.frame(&mut part) {
         area.edit(whole, |frame| frame.append(source.packet()));
     }
     pool.release(part.frame);
 }
 
-/// Returns the number of TX descriptors that a packet needs.
+/// Returns the number of frames that a packet of `len` bytes needs for transmission.
 #[inline]
-pub(super) const fn descriptors(area: &FrameArena, packet: &UmemPacket) -> u32 {
-    if area.is_jumbo(packet) {
-        packet.len.div_ceil(area.frame_size())
-    } else {
+pub(super) const fn descriptors(area: &FrameArena, len: u32) -> u32 {
+    if len <= area.frame_size() {
         1
+    } else {
+        len.div_ceil(area.frame_size())
     }
 }
 
-/// Copies a packet from its jumbo buffer into frames, queues them for transmission, and frees the
-/// buffer. The TX ring, which belongs to the port `owner`, must have room.
+/// Copies a packet into frames of a socket's UMEM, and queues them for transmission. The TX ring,
+/// which belongs to the port `owner`, must have room.
 ///
 /// # Errors
-/// Returns the packet with the reason for dropping it.
-#[cold]
+/// Returns the reason for dropping the packet.
 pub(super) fn scatter(
     xsk: &mut Xsk,
     area: &FrameArena,
     pool: &mut FramePool,
     owner: PortId,
-    mut packet: UmemPacket,
-) -> Result<(), (DropReason, UmemPacket)> {
-    let needed = descriptors(area, &packet) as usize;
-    if needed > 1 && !xsk.options().multi_buffer {
-        return Err((DropReason::TooBig, packet));
+    packet: &[u8],
+) -> Result<(), DropReason> {
+    let parts = packet.chunks(area.frame_size() as usize);
+    if parts.len() > 1 && !xsk.options().multi_buffer {
+        return Err(DropReason::TooBig);
     }
-    let Some(remaining) = pool.free.len().checked_sub(needed) else {
-        return Err((DropReason::NoFrame, packet));
-    };
-    if let Some(mut source) = area.frame(&mut packet) {
-        for bytes in source.packet().chunks(area.frame_size() as usize) {
-            let Some(frame) = pool.free.pop() else { break };
-            pool.tag(&frame, owner.0);
-            let mut part = area.empty(frame);
-            area.edit(&mut part, |frame| frame.replace(bytes));
-            xsk.transmit_part(part, pool.free.len() > remaining);
-        }
+    if pool.free.len() < parts.len() {
+        pool.reap_completions(xsk, area);
     }
-    pool.release(packet.frame);
+    let remaining = pool.free.len().checked_sub(parts.len());
+    let remaining = remaining.ok_or(DropReason::NoFrame)?;
+    for bytes in parts {
+        let Some(frame) = pool.free.pop() else { break };
+        pool.tag(&frame, owner.0);
+        let mut part = area.empty(frame);
+        area.edit(&mut part, |frame| frame.replace(bytes));
+        xsk.transmit_part(part, pool.free.len() > remaining);
+    }
     Ok(())
 }

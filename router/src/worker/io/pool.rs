@@ -3,15 +3,16 @@
 use crate::worker::{BATCH, PREFETCH_BATCH};
 use crate::xsk::{FrameArena, FrameId, Xsk};
 
-/// The number of jumbo buffers: for one group of received packets, a full queue of deferred
-/// packets, and one fragment.
+/// The number of jumbo buffers: for one group of received packets, full queues of deferred
+/// packets and of followers, and one fragment.
 #[expect(clippy::cast_possible_truncation, reason = "a small constant")]
-const JUMBO_BUFFERS: u32 = (PREFETCH_BATCH + BATCH + 1) as u32;
+const JUMBO_BUFFERS: u32 = (PREFETCH_BATCH + 2 * BATCH + 1) as u32;
 
 /// The value that is recorded as a frame's owner while the frame is not in any ring.
 pub(super) const FREE: u16 = u16::MAX;
 
 /// A worker's free UMEM frames, and a record of which port owns each frame.
+#[derive(Debug)]
 pub(super) struct FramePool {
     pub(super) free: Vec<FrameId>,
     /// The free jumbo buffers. They never enter a ring, so they have no owner.
@@ -25,8 +26,15 @@ impl FramePool {
     /// Creates a pool from all frames of a UMEM.
     pub(super) fn new(area: &mut FrameArena, free: Vec<FrameId>) -> Self {
         Self {
-            owners: vec![FREE; free.len()],
             jumbo: area.add_jumbo_buffers(JUMBO_BUFFERS),
+            ..Self::without_jumbo_buffers(free)
+        }
+    }
+
+    pub(super) fn without_jumbo_buffers(free: Vec<FrameId>) -> Self {
+        Self {
+            owners: vec![FREE; free.len()],
+            jumbo: Vec::new(),
             free,
         }
     }

@@ -2,9 +2,12 @@
 
 use viaduct_fib::{Fib, PortId};
 
+use super::private_umem::memory_of;
 use super::{BatchSummary, ReceivedPacket, WorkerIo, multi_buffer};
+use crate::forward::Admission;
 use crate::upcall;
-use crate::xsk::{QueueSnapshot, TX_RESERVE, Xsk};
+use crate::worker::BATCH;
+use crate::xsk::{LoanBudget, QueueSnapshot, TX_RESERVE, UmemPacket, Xsk};
 
 /// Target number of packets per TX system call.
 const PACKETS_PER_SYSCALL: usize = 8;
@@ -12,9 +15,11 @@ const PACKETS_PER_SYSCALL: usize = 8;
 impl WorkerIo {
     /// Frees the frames in a queue's completion ring.
     pub(in crate::worker) fn reap_completions(&mut self, link: usize, queue: usize) {
-        let link = self.links.get_mut(link);
-        if let Some(xsk) = link.and_then(|l| l.queues.get_mut(queue)) {
-            self.pool.reap_completions(xsk, &self.area);
+        if let Some(link) = self.links.get_mut(link)
+            && let Some(xsk) = link.queues.get_mut(queue)
+        {
+            let (area, pool) = memory_of(link.private.get_mut(queue), &self.area, &mut self.pool);
+            pool.reap_completions(xsk, area);
         }
     }
 
@@ -62,13 +67,19 @@ impl WorkerIo {
             && let Some(xsk) = link.queues.get(queue)
         {
             let count = u32::try_from(count).unwrap_or(0);
-            xsk.prefetch(&self.area, count, link.port == PortId::UNDERLAY);
+            let private = link.private.get(queue).and_then(Option::as_ref);
+            let area = private.map_or(&self.area, |it| &it.area);
+            xsk.prefetch(area, count, link.port == PortId::UNDERLAY);
         }
     }
 
-    /// Receives and counts a queue's next packet. If the packet came through the upcall veth, which
-    /// passes packets from the tc programs to the worker, this also determines the port on which
-    /// the packet originally arrived.
+    /// Returns the number of descriptors that wait in a queue.
+    pub(in crate::worker) fn backlog(&self, link: usize, queue: usize) -> usize {
+        let xsk = self.links.get(link).and_then(|it| it.queues.get(queue));
+        xsk.map_or(0, |it| it.backlog() as usize)
+    }
+
+    /// Receives and counts a queue's next packet.
     #[inline]
     pub(in crate::worker) fn receive(
         &mut self,
@@ -76,28 +87,73 @@ impl WorkerIo {
         queue: usize,
         table: &Fib,
     ) -> Option<ReceivedPacket> {
-        let at = self.links.get_mut(link)?;
-        let xsk = at.queues.get_mut(queue)?;
-        let mut packet = xsk.receive(&self.area)?;
-        if xsk.is_mid_packet() {
-            packet = multi_buffer::gather(xsk, &self.area, &mut self.pool, packet);
-        }
-        let mut ingress = at.port;
+        let ingress = self.port(link)?;
         if ingress == self.upcall_port {
-            let from = self.edit(&mut packet, |frame| {
-                upcall::decode_source_port(frame.packet(), table)
-            });
-            ingress = from.flatten().unwrap_or(ingress);
+            return self.receive_upcall(link, table);
         }
-        if let Some(c) = self.counters(ingress) {
-            c.rx_packets.add(1);
-            c.rx_bytes.add(u64::from(packet.len));
-        }
+        let mut packet = self.take(link, queue)?;
+        let admission = self.edit(&mut packet, Admission::pull).flatten();
+        self.count_received(ingress, &packet);
         Some(ReceivedPacket {
             packet,
             ingress,
             queue,
+            admission,
         })
+    }
+
+    /// Receives the upcall veth's next packet that is no follower, and sets the followers aside.
+    fn receive_upcall(&mut self, link: usize, table: &Fib) -> Option<ReceivedPacket> {
+        while self.followers.len() < BATCH {
+            let mut packet = self.take(link, 0)?;
+            let source = self.edit(&mut packet, |frame| {
+                upcall::decode_source_port(frame.packet(), table)
+            });
+            let (ingress, flags) = source.flatten().unwrap_or((self.upcall_port, 0));
+            self.count_received(ingress, &packet);
+            let is_follower = flags & upcall::FOLLOWER_FLAG != 0;
+            let admission = is_follower.then_some(Admission::Allowed);
+            let received = ReceivedPacket {
+                packet,
+                ingress,
+                queue: 0,
+                admission,
+            };
+            if !is_follower {
+                return Some(received);
+            }
+            let is_awaited = flags & upcall::AWAITED_FLAG != 0;
+            self.followers.push_back((received, is_awaited));
+        }
+        None
+    }
+
+    /// Takes a queue's next packet, in one buffer of the worker's memory.
+    #[inline]
+    fn take(&mut self, link: usize, queue: usize) -> Option<UmemPacket> {
+        let link = self.links.get_mut(link)?;
+        let xsk = link.queues.get_mut(queue)?;
+        if let Some(Some(private)) = link.private.get_mut(queue) {
+            return private.receive(xsk, &self.area, &mut self.pool);
+        }
+        let packet = xsk.receive(&self.area)?;
+        if xsk.is_mid_packet() {
+            return Some(multi_buffer::gather(
+                xsk,
+                &self.area,
+                &mut self.pool,
+                packet,
+            ));
+        }
+        Some(packet)
+    }
+
+    #[inline]
+    fn count_received(&self, ingress: PortId, packet: &UmemPacket) {
+        if let Some(counters) = self.counters(ingress) {
+            counters.rx_packets.add(1);
+            counters.rx_bytes.add(u64::from(packet.len));
+        }
     }
 
     /// Ends a batch: tops up the fill ring, then releases the consumed RX descriptors. In this
@@ -125,24 +181,29 @@ impl WorkerIo {
             filled: xsk.filled(),
             receiving: xsk.receiving(),
         };
-        let missing = depth.frames_to_add(&visit, &mut self.loans);
+        let mut no_loans = LoanBudget::EMPTY;
+        let (area, pool, loans) = match link.private.get_mut(queue) {
+            Some(Some(it)) => (&it.area, &mut it.pool, &mut no_loans),
+            _ => (&self.area, &mut self.pool, &mut self.loans),
+        };
+        let missing = depth.frames_to_add(&visit, loans);
         if missing == 0 {
             return;
         }
         for _ in 0..missing {
             // Borrowing must leave the reserve for packets in flight and for other queues' own
             // shares.
-            if xsk.receiving() >= depth.guaranteed() && self.pool.free.len() <= TX_RESERVE {
+            if xsk.receiving() >= depth.guaranteed() && pool.free.len() <= TX_RESERVE {
                 break;
             }
-            let Some(frame) = self.pool.free.pop() else {
+            let Some(frame) = pool.free.pop() else {
                 self.shared.counters.short_fills.add(1);
                 break;
             };
-            self.pool.tag(&frame, link.port.0);
-            xsk.fill(&self.area, frame);
+            pool.tag(&frame, link.port.0);
+            xsk.fill(area, frame);
         }
-        depth.record_refill(xsk.filled(), xsk.receiving(), &mut self.loans);
+        depth.record_refill(xsk.filled(), xsk.receiving(), loans);
         xsk.fill_done();
     }
 }

@@ -2,6 +2,7 @@
 
 use viaduct_fib::{PortId, RateLimit};
 
+use super::private_umem::memory_of;
 use super::{ReceivedPacket, WorkerIo, multi_buffer};
 use crate::drop_reason::DropReason;
 use crate::frame::Frame;
@@ -78,9 +79,9 @@ impl WorkerIo {
         let owner = link.as_ref().map_or(to, |link| link.port);
         let xsk = link.and_then(|l| {
             let queue = queue.checked_rem(l.senders)?;
-            l.queues.get_mut(queue)
+            Some((l.queues.get_mut(queue)?, l.private.get_mut(queue)))
         });
-        let Some(xsk) = xsk else {
+        let Some((xsk, private)) = xsk else {
             return Err(received);
         };
         let ReceivedPacket {
@@ -98,10 +99,12 @@ impl WorkerIo {
         }
         let first = !xsk.has_unpublished();
         let mut reason = DropReason::TxRingFull;
-        let descriptors = multi_buffer::descriptors(&self.area, &packet);
+        let needs_copy = matches!(private, Some(Some(_))) || self.area.is_jumbo(&packet);
+        let (area, pool) = memory_of(private, &self.area, &mut self.pool);
+        let descriptors = multi_buffer::descriptors(area, len);
         if !xsk.has_room(descriptors) {
             // Try to make room by flushing now instead of at the end of the iteration.
-            self.pool.reap_completions(xsk, &self.area);
+            pool.reap_completions(xsk, area);
             let rate = self.rates.get(usize::from(to.0)).copied().flatten();
             if !xsk.is_stuck() {
                 flush_queue(xsk, to, rate.as_ref(), &self.limiter, self.now);
@@ -110,10 +113,18 @@ impl WorkerIo {
                 reason = DropReason::RateToPod;
             }
         }
-        let queued = if !self.area.is_jumbo(&packet) {
+        let queued = if !needs_copy {
             xsk.transmit(packet).map_err(|packet| (reason, packet))
         } else if xsk.has_room(descriptors) {
-            multi_buffer::scatter(xsk, &self.area, &mut self.pool, owner, packet)
+            let copied = self.area.edit(&mut packet, |frame| {
+                multi_buffer::scatter(xsk, area, pool, owner, frame.packet())
+            });
+            if let Some(Err(reason)) = copied {
+                Err((reason, packet))
+            } else {
+                self.release(packet);
+                Ok(())
+            }
         } else {
             Err((reason, packet))
         };
@@ -184,6 +195,7 @@ impl WorkerIo {
             packet,
             ingress,
             queue: 0,
+            admission: None,
         };
         let sent = match copied.flatten() {
             Some(()) => self.transmit(handed.egress, received),
@@ -202,13 +214,14 @@ impl WorkerIo {
         for link in &mut self.links {
             let rate = self.rates.get(usize::from(link.port.0));
             let rate = rate.and_then(Option::as_ref);
-            for xsk in link
-                .queues
-                .iter_mut()
-                .filter_map(|x| x.has_unsent().then_some(x))
-            {
+            for (queue, xsk) in link.queues.iter_mut().enumerate() {
+                if !xsk.has_unsent() {
+                    continue;
+                }
                 if xsk.completion_may_overflow() {
-                    self.pool.reap_completions(xsk, &self.area);
+                    let private = link.private.get_mut(queue);
+                    let (area, pool) = memory_of(private, &self.area, &mut self.pool);
+                    pool.reap_completions(xsk, area);
                 }
                 sent |= flush_queue(xsk, link.port, rate, &self.limiter, self.now);
             }

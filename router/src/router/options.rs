@@ -1,0 +1,176 @@
+//! The options of a [`Router`](super::Router), and the memory that they need.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::AttachHook;
+use crate::bpf::{MAX_WORKERS, XdpMode};
+use crate::error::RouterError;
+use crate::flow_cache::cache_bytes;
+use crate::frame::FRAME_SIZE;
+use crate::worker::PrivateUmem;
+use crate::xsk::{MAX_DEPTH, frames_for_shares, pod_share};
+
+/// The bytes of kernel memory that each bound queue needs for every UMEM frame
+/// (`struct xdp_buff_xsk`, Linux `include/net/xsk_buff_pool.h`).
+const QUEUE_BYTES_PER_FRAME: u64 = 128;
+
+/// The configuration of a [`Router`](super::Router).
+#[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
+pub struct RouterOptions {
+    /// Number of worker threads, 1 to 64.
+    pub workers: usize,
+    /// The CPU to pin each worker to. `None` leaves the workers unpinned, except in AF_XDP mode.
+    pub cpus: Option<Vec<usize>>,
+    /// Whether idle workers sleep. Otherwise they busy-poll.
+    pub adaptive: bool,
+    /// How long a worker sleeps between batches at high packet rates, so that packets accumulate.
+    /// Applies only if `adaptive` is set, and must be under a second. Zero disables these sleeps.
+    pub gather: Duration,
+    /// Maximum number of pod interfaces attached at once.
+    pub max_ports: usize,
+    /// Capacity of each worker's flow cache, in IPv4 flows. Zero disables the cache.
+    pub flow_cache: usize,
+    /// How long a worker can go without a heartbeat before the eBPF programs treat it as dead.
+    pub heartbeat_timeout: Duration,
+    /// The XDP mode. `None` tries native mode and falls back to generic.
+    pub xdp_mode: Option<XdpMode>,
+    /// Whether to request zero-copy mode for the underlay's AF_XDP sockets.
+    pub zero_copy: bool,
+    /// The maximum number of the underlay's RX queues that get an AF_XDP socket.
+    pub max_queues: Option<u32>,
+    /// Whether to drop a dead worker's packets instead of passing them to the kernel.
+    pub fail_closed: bool,
+    /// The bpffs directory in which links are pinned.
+    pub pins: PathBuf,
+    /// The hook at which the underlay is attached.
+    pub underlay: AttachHook,
+    /// The reason why that hook is tc, if XDP was wanted.
+    pub not_xdp: Option<&'static str>,
+    /// Whether the node is in AF_XDP mode. It requires [`TcRole::FastPath`].
+    pub af_xdp: bool,
+    /// Whether a network has no kernel fallback.
+    pub lacks_fallback: bool,
+    /// Whether to allocate the AF_XDP buffers at startup, even if they could wait for a pod.
+    pub preallocate: bool,
+    /// Selects whether tc programs are used, and whether they forward packets themselves or only
+    /// redirect packets to the workers.
+    pub tc: TcRole,
+    /// Whether to attach tc programs as clsact filters even if the kernel supports tcx.
+    pub clsact: bool,
+    /// Whether the eBPF programs keep per-flow counters.
+    pub flows: bool,
+    /// Whether the fast path may exchange unencapsulated packets with on-link nodes. It requires
+    /// [`TcRole::FastPath`], and the underlay's tc datapath.
+    pub native_routing: bool,
+    /// Whether the fast path may open external clients' connections to Services.
+    pub fast_node_ports: bool,
+    /// Whether the kernel may forward pods' packets only while Viaduct's nftables table exists.
+    pub locks_all_pods: bool,
+}
+
+/// The role of the tc programs in the datapath.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TcRole {
+    /// The tc programs see only the packets of the kernel fallback. The workers therefore have no
+    /// upcall veths.
+    Disabled,
+    /// The tc programs redirect all overlay packets to the workers.
+    UpcallOnly,
+    /// The tc programs forward every packet that has a resolved route directly in the kernel,
+    /// without involving a worker.
+    FastPath,
+}
+
+impl RouterOptions {
+    /// Validates the options for this machine.
+    ///
+    /// # Errors
+    /// Fails if the worker count is out of range, or if a CPU is not available to this process.
+    pub fn check(&self) -> Result<(), RouterError> {
+        if self.workers == 0 || self.workers > MAX_WORKERS {
+            return Err(RouterError::new(
+                "cannot start workers",
+                format!("workers.count must be 1 to {MAX_WORKERS}"),
+            ));
+        }
+        check_cpus(self.cpus.as_deref().unwrap_or_default())
+    }
+
+    /// Fills in the choices that are left to the datapath.
+    pub(super) fn resolve(&mut self) {
+        self.preallocate |= !self.can_defer_buffers();
+        if self.af_xdp && self.cpus.is_none() {
+            // The first CPUs tend to get the host's own work.
+            let allowed = core_affinity::get_core_ids().unwrap_or_default();
+            let last = allowed.iter().rev().cycle().take(self.workers);
+            self.cpus = Some(last.map(|it| it.id).collect());
+        }
+    }
+
+    /// Returns the number of port IDs: the pods', the underlay's and the upcall veth's.
+    pub(super) const fn port_ids(&self) -> usize {
+        self.max_ports + 2
+    }
+
+    /// Returns the size of a UMEM frame in bytes. Some Intel drivers round a zero-copy buffer down
+    /// to whole kilobytes, so a 2 KiB frame less its headroom would not hold a 1,500-byte packet.
+    pub(super) const fn frame_size(&self) -> u32 {
+        if self.zero_copy {
+            2 * FRAME_SIZE
+        } else {
+            FRAME_SIZE
+        }
+    }
+
+    /// Returns the number of frames guaranteed to each pod. They take the same memory at either
+    /// frame size.
+    pub(super) fn pod_share(&self) -> u32 {
+        pod_share(self.max_ports) * FRAME_SIZE / self.frame_size()
+    }
+
+    /// Returns the number of frames in a full-sized UMEM.
+    pub(super) fn frames(&self) -> usize {
+        // In AF_XDP mode, only a pod whose bandwidth limit needs the workers has a share.
+        if self.af_xdp && !self.lacks_fallback {
+            return frames_for_shares(0, self.pod_share()) + MAX_DEPTH as usize;
+        }
+        frames_for_shares(self.max_ports, self.pod_share())
+    }
+
+    /// Returns the full size of one worker's UMEM in bytes. It counts as locked memory.
+    pub fn frame_bytes(&self) -> u64 {
+        (self.frames() as u64).saturating_mul(self.frame_size().into())
+    }
+
+    /// Estimates the memory in bytes that is needed when `pods` pods with one queue each are
+    /// attached. The estimate includes every worker's UMEM and flow cache, and the kernel's
+    /// per-queue state.
+    pub fn memory(&self, pods: usize) -> u64 {
+        let workers = self.workers as u64;
+        let flows = cache_bytes(self.flow_cache) as u64;
+        let own = workers.saturating_mul(self.frame_bytes().saturating_add(flows));
+        // One anchor socket per worker, one queue per pod, and one underlay queue.
+        let (private, shared) = if self.af_xdp { (pods, 0) } else { (0, pods) };
+        let queues = workers.saturating_add(shared as u64).saturating_add(1);
+        let each = u64::from(PrivateUmem::FRAMES) * (u64::from(FRAME_SIZE) + QUEUE_BYTES_PER_FRAME);
+        let own = own.saturating_add(each.saturating_mul(private as u64));
+        let frames = self.frames() as u64;
+        own.saturating_add(queues.saturating_mul(frames.saturating_mul(QUEUE_BYTES_PER_FRAME)))
+    }
+}
+
+fn check_cpus(wanted: &[usize]) -> Result<(), RouterError> {
+    let online = core_affinity::get_core_ids().unwrap_or_default();
+    match wanted
+        .iter()
+        .find(|cpu| !online.iter().any(|c| c.id == **cpu))
+    {
+        Some(cpu) => Err(RouterError::new(
+            format!("cannot pin a worker to CPU {cpu}"),
+            "this process may not run there; see workers.cpus",
+        )),
+        None => Ok(()),
+    }
+}

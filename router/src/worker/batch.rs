@@ -1,0 +1,106 @@
+//! Runs a batch of received packets through the forwarding pipeline.
+
+use viaduct_fib::{Fib, PortId};
+
+use super::PREFETCH_BATCH;
+use super::exceptions::{DeferredWork, ExceptionQueue};
+use super::io::{ReceivedPacket, WorkerIo};
+use crate::drop_reason::DropReason;
+use crate::flow_cache::IngressSide;
+use crate::forward::{Pipeline, Prefetched, Verdict, WorkerState, pod_pipeline, underlay_pipeline};
+use crate::tick::Tick;
+
+/// The parts of a worker that are borrowed to forward one queue's packets.
+pub(super) struct BatchContext<'a> {
+    pub(super) io: &'a mut WorkerIo,
+    pub(super) exceptions: &'a mut ExceptionQueue,
+    pub(super) state: &'a mut WorkerState,
+    pub(super) ahead: &'a mut Vec<(ReceivedPacket, Prefetched)>,
+    pub(super) table: &'a Fib,
+    pub(super) tick: Tick,
+}
+
+impl BatchContext<'_> {
+    /// Receives and forwards up to `limit` packets. Returns the number of packets received, and how
+    /// many of them were deferred for handling after the hot loop.
+    #[inline]
+    pub(super) fn forward(&mut self, link: usize, queue: usize, limit: usize) -> (usize, usize) {
+        let Some(ingress) = self.io.port(link) else {
+            return (0, 0);
+        };
+        let (io, ahead) = (&mut *self.io, &mut *self.ahead);
+        for _ in 0..limit {
+            let Some(next) = io.receive(link, queue, self.table) else {
+                break;
+            };
+            ahead.push((next, Prefetched::default()));
+        }
+        // Prefetch the next packets while these are processed.
+        io.prefetch(link, queue, PREFETCH_BATCH);
+        if !io.is_upcall(link) {
+            let all = ahead.len();
+            return self.forward_from(ingress, all);
+        }
+        // The upcall veth mixes ports, so forward each run of packets from one port separately.
+        let mut done = (0usize, 0usize);
+        while let Some(ingress) = self.ahead.first().map(|(first, _)| first.ingress) {
+            let same = |it: &&(ReceivedPacket, Prefetched)| it.0.ingress == ingress;
+            let run = self.ahead.iter().take_while(same).count();
+            let (received, exceptions) = self.forward_from(ingress, run);
+            done.0 = done.0.saturating_add(received);
+            done.1 = done.1.saturating_add(exceptions);
+        }
+        done
+    }
+
+    /// Forwards the first `count` received packets, which must all come from `ingress`.
+    #[inline]
+    pub(super) fn forward_from(&mut self, ingress: PortId, count: usize) -> (usize, usize) {
+        let (io, ahead, exceptions) = (&mut *self.io, &mut *self.ahead, &mut *self.exceptions);
+        if ingress == PortId::UNDERLAY {
+            let pipeline = underlay_pipeline(self.table, self.state, self.tick);
+            forward_all(pipeline, io, ahead, count, exceptions)
+        } else {
+            let pipeline = pod_pipeline(self.table, self.state, ingress, self.tick);
+            forward_all(pipeline, io, ahead, count, exceptions)
+        }
+    }
+}
+
+/// Forwards the first `count` packets in `ahead`. Returns the number of packets processed, and how
+/// many of them were deferred for handling after the hot loop.
+#[inline(never)]
+fn forward_all<S: IngressSide>(
+    mut pipeline: Pipeline<'_, S>,
+    io: &mut WorkerIo,
+    ahead: &mut Vec<(ReceivedPacket, Prefetched)>,
+    count: usize,
+    deferred: &mut ExceptionQueue,
+) -> (usize, usize) {
+    for (next, prefetched) in ahead.iter_mut().take(count) {
+        let looked = io.edit(&mut next.packet, |frame| pipeline.prefetch(frame));
+        *prefetched = looked.unwrap_or_default();
+    }
+    let (received, mut exceptions) = (count.min(ahead.len()), 0usize);
+    for (mut next, prefetched) in ahead.drain(..received) {
+        let verdict = io.edit(&mut next.packet, |frame| match next.admission {
+            None => pipeline.forward(frame, prefetched),
+            Some(admission) => pipeline.forward_admitted(frame, prefetched, admission),
+        });
+        let work = match verdict.unwrap_or(Verdict::Drop(DropReason::Malformed)) {
+            Verdict::Send(to) => {
+                io.send(to, next);
+                continue;
+            }
+            Verdict::Drop(reason) => {
+                io.drop_packet(next.ingress, reason, next.packet);
+                continue;
+            }
+            Verdict::Punt(reason) => DeferredWork::Punt(reason),
+            Verdict::Exception(exception) => DeferredWork::Exception(exception),
+        };
+        exceptions = exceptions.saturating_add(1);
+        deferred.push(io, next, work);
+    }
+    (received, exceptions)
+}
