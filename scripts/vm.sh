@@ -35,7 +35,7 @@ netfilter() { # RELEASE TEST_NAME...
 }
 
 zero_copy() { # TEST_NAME...
-    VIADUCT_VM_NICS=1 emulated_tests amd64 trixie-backports "" '^e2e$' "--include-ignored ${*:-zero_copy::}" --test e2e
+    VIADUCT_VM_NICS=1 emulated_tests amd64 trixie-backports "" '^e2e$' "--include-ignored ${*:-zero_copy:: a_bond_stays}" --test e2e
 }
 
 arm64_tests() { # [unit|e2e [TEST_NAME...]]

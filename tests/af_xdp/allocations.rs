@@ -41,18 +41,24 @@ static ALLOCATOR: AllocCallCounter = AllocCallCounter;
 const PINS: &str = "VIADUCT_TEST_PINS";
 const MACS: &str = "VIADUCT_TEST_MACS";
 const WORKERS: &str = "VIADUCT_TEST_WORKERS";
-/// The environment variable that selects tc instead of XDP.
+/// The environment variables that select tc or AF_XDP mode instead of XDP.
 const TC: &str = "VIADUCT_TEST_TC";
+const AF_XDP: &str = "VIADUCT_TEST_AF_XDP";
 const PODS: [&str; 2] = ["veth-web", "veth-dns"];
 
 #[test]
 fn xdp_worker_loop_does_not_allocate() {
-    assert_no_allocations(1, AttachHook::Xdp);
+    assert_no_allocations(1, None);
+}
+
+#[test]
+fn af_xdp_mode_does_not_allocate() {
+    assert_no_allocations(2, Some(AF_XDP));
 }
 
 #[test]
 fn upcall_veth_worker_loop_does_not_allocate() {
-    assert_no_allocations(2, AttachHook::Tc);
+    assert_no_allocations(2, Some(TC));
 }
 
 /// Checks that workers do not allocate memory when they hand packets to each other. To force such
@@ -60,7 +66,7 @@ fn upcall_veth_worker_loop_does_not_allocate() {
 /// only one queue each.
 #[test]
 fn handover_between_workers_does_not_allocate() {
-    assert_no_allocations(2, AttachHook::Xdp);
+    assert_no_allocations(2, None);
 }
 
 /// The pods' gateway MAC, set on the host end of each veth.
@@ -69,7 +75,7 @@ const GATEWAY: MacAddr = MacAddr([2, 0, 0, 0, 3, 1]);
 /// Asserts that the workers do not allocate memory while they handle pod traffic. The workers run
 /// in a child process in the node's namespace. The traffic consists of plain pings, packets whose
 /// TTL expires, unroutable packets that are punted to the kernel, and many flows.
-fn assert_no_allocations(workers: u8, hook: AttachHook) {
+fn assert_no_allocations(workers: u8, mode: Option<&str>) {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let web = bed.pod_with_queues(&a, "web", 2, workers);
@@ -99,9 +105,7 @@ fn assert_no_allocations(workers: u8, hook: AttachHook) {
             ),
         )
         .stdin(Stdio::null());
-    if hook == AttachHook::Tc {
-        command.env(TC, "1");
-    }
+    command.envs(mode.map(|it| (it, "1")));
     let inner = command
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -133,14 +137,17 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
     let workers = std::env::var(WORKERS).expect("run by another test");
     let workers: usize = workers.parse().expect("a number");
     let in_tc = std::env::var_os(TC).is_some();
-    let (underlay, tc) = if in_tc {
+    let af_xdp = std::env::var_os(AF_XDP).is_some();
+    let (underlay, tc) = if af_xdp {
+        (AttachHook::Xdp, TcRole::FastPath)
+    } else if in_tc {
         (AttachHook::Tc, TcRole::UpcallOnly)
     } else {
         (AttachHook::Xdp, TcRole::Disabled)
     };
     let options = RouterOptions {
         not_xdp: None,
-        af_xdp: false,
+        af_xdp,
         lacks_fallback: false,
         preallocate: false,
         clsact: false,
@@ -187,8 +194,8 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         .expect("the underlay");
     for (n, name) in (1u16..).zip(PODS) {
         let pod = PodAttachment {
-            sockets: !in_tc,
-            af_xdp: false,
+            sockets: !in_tc && !af_xdp,
+            af_xdp,
             container: false,
             vni,
             mac: macs[usize::from(n) - 1],
@@ -211,18 +218,16 @@ fn counted_turns() {
     let macs: Vec<MacAddr> = macs.split(' ').map(|m| m.parse().expect("a MAC")).collect();
     let (mut publisher, readers) = FibPublisher::new();
     let network = NetworkId(0);
-    publisher
-        .apply(FibUpdate::PutNetwork {
-            id: network,
-            network: Network {
-                vni: Vni::new(1).expect("a VNI"),
-                udp_port: 8472,
-                vtep_macs: VtepMacs::both(MacAddr([2, 0, 0, 0, 1, 1])),
-                overlay_v4: Some([10, 244, 1, 0].into()),
-                overlay_v6: None,
-            },
-        })
-        .expect("a network");
+    let mut updates = vec![FibUpdate::PutNetwork {
+        id: network,
+        network: Network {
+            vni: Vni::new(1).expect("a VNI"),
+            udp_port: 8472,
+            vtep_macs: VtepMacs::both(MacAddr([2, 0, 0, 0, 1, 1])),
+            overlay_v4: Some([10, 244, 1, 0].into()),
+            overlay_v6: None,
+        },
+    }];
     for (n, mac) in (1u16..).zip(&macs) {
         let id = PortId(n);
         let port = Port {
@@ -235,20 +240,24 @@ fn counted_turns() {
             limits: viaduct_fib::BandwidthLimits::default(),
         };
         let address = IpAddr::from([10, 244, 1, 1 + u8::try_from(n).expect("small")]);
-        for update in [
+        updates.extend([
             FibUpdate::PutPort { id, port },
             FibUpdate::PutLocal {
                 network,
                 address,
                 port: id,
             },
-        ] {
-            publisher.apply(update).expect("a port");
-        }
+        ]);
+    }
+    for update in &updates {
+        publisher.apply(update.clone()).expect("an update");
     }
     publisher.publish().expect("published");
 
-    let router = router(&readers, &macs);
+    let mut router = router(&readers, &macs);
+    for update in &updates {
+        router.offload(update).expect("an update");
+    }
     let seen = |router: &Router| {
         let web = router.port_totals(PortId(1));
         let totals = router.workers.totals();
@@ -259,7 +268,8 @@ fn counted_turns() {
     };
     sleep(Duration::from_secs(1));
     // With the upcall veth, every worker sends to every port directly.
-    let hands_over = router.workers.totals().len() > 1 && std::env::var_os(TC).is_none();
+    let hands_over =
+        router.workers.totals().len() > 1 && [TC, AF_XDP].map(std::env::var_os) == [None, None];
     // A sender may stall for a whole window. Allocator calls count in every window.
     let mut calls = 0;
     wait_for("a window with traffic of each kind", || {

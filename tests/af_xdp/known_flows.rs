@@ -1,12 +1,12 @@
 //! Tests the XDP programs' shortcut for established flows (`router/bpf/xdp_known_flows.h`).
 
-use std::net::UdpSocket;
 use std::thread::sleep;
 use std::time::Duration;
 
 use viaduct_api::flows::Flows;
 
-use crate::common::{AgentSetup, Pod, TestAttachMode, Topology, TopologyBuilder, decode, wait_for};
+use super::rig::bind;
+use crate::common::{AgentSetup, TestAttachMode, Topology, TopologyBuilder, decode, wait_for};
 
 const PORT: u16 = 9000;
 
@@ -24,20 +24,16 @@ fn cluster(mode: TestAttachMode) -> Topology<3> {
     cluster
 }
 
-fn bind(pod: &Pod, port: u16) -> UdpSocket {
-    pod.namespace
-        .enter(|| UdpSocket::bind(("::", port)))
-        .unwrap()
-}
-
 #[test]
 fn each_packet_is_counted_once_on_both_nodes() {
-    let cluster = cluster(TestAttachMode::Xdp);
+    assert_counted_once(TestAttachMode::Xdp);
+    assert_counted_once(TestAttachMode::AfXdp);
+}
+
+fn assert_counted_once(mode: TestAttachMode) {
+    let cluster = cluster(mode);
     let [client, _, far] = &cluster.pods;
     let (sender, receiver) = (bind(client, 0), bind(far, PORT));
-    receiver
-        .set_read_timeout(Some(Duration::from_secs(20)))
-        .unwrap();
     for (to, length) in [(far.v4(), 29), (far.v6(), 49)] {
         for _ in 0..200 {
             sender.send_to(b"x", (&*to, PORT)).unwrap();
@@ -53,10 +49,14 @@ fn each_packet_is_counted_once_on_both_nodes() {
     }
 }
 
-/// Workers do not tell nftables a packet's direction, so an isolated pod's flows must leave them.
 #[test]
 fn a_first_policy_costs_an_established_flow_no_more_than_new_ones() {
-    let cluster = cluster(TestAttachMode::Xdp);
+    assert_first_policy_spares_flows(TestAttachMode::Xdp);
+    assert_first_policy_spares_flows(TestAttachMode::AfXdp);
+}
+
+fn assert_first_policy_spares_flows(mode: TestAttachMode) {
+    let cluster = cluster(mode);
     let client = &cluster.pods[0];
     for (server, app) in cluster.pods[1..].iter().zip(["near", "far"]) {
         let policy = format!(
@@ -68,9 +68,6 @@ fn a_first_policy_costs_an_established_flow_no_more_than_new_ones() {
         let (established, mut arrived) = (bind(client, 0), [0; 3]);
         let port = established.local_addr().unwrap().port();
         receivers[1].send_to(b"x", (client.v4(), port)).unwrap();
-        established
-            .set_read_timeout(Some(Duration::from_secs(20)))
-            .unwrap();
         established.recv(&mut [0]).unwrap();
         for round in 0..10_000 {
             let senders = [&bind(client, 10_000 + round), &established, &established];

@@ -1,11 +1,17 @@
 //! Tests of the workers and their AF_XDP sockets.
 
 mod allocations;
+mod annotation;
+mod checksums;
 mod cold;
+mod distribution;
 mod fairness;
 mod generic_xdp;
+mod handover;
 mod known_flows;
+mod mode;
 mod queues;
+mod rig;
 mod umem_growth;
 mod umem_leaks;
 mod zero_copy;

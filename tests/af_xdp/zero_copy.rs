@@ -5,7 +5,10 @@ use std::process::Command;
 use serde_json::Value;
 use viaduct_api::status::WorkerState;
 
-use crate::common::{AgentSetup, Node, NodePair, TestAgent, TestAttachMode, run_ok, wait_for};
+use super::rig::{PORT, await_workers, bind, by_workers, connect_udp, setup, udp_round_trip};
+use crate::common::{
+    AgentSetup, Node, NodePair, TestAgent, TestAttachMode, TopologyBuilder, run_ok, wait_for,
+};
 
 /// A pair of connected NICs. Must match `tests/vm/run.sh`.
 #[derive(Clone, Copy)]
@@ -161,4 +164,32 @@ fn a_refusal_falls_back_to_copy_mode_with_its_reason() {
     let (_, doctor) = pair.agents[0].command("doctor");
     assert!(doctor.contains("its driver refused zero-copy"), "{doctor}");
     assert_workers_forward(&pair, 1450);
+}
+
+#[test]
+#[ignore = "needs emulated NICs: ./dev test zero-copy"]
+fn the_switch_selects_zero_copy_and_keeps_policies() {
+    let hosts = TopologyBuilder::<2>::new().without_pod_objects();
+    for node in &hosts.nodes {
+        install(Nic::Igb, node);
+    }
+    let setup = AgentSetup {
+        more: "policies = true",
+        ..setup()
+    };
+    let cluster = hosts.start([(1, "web"), (1, "near"), (2, "far")], &setup);
+    let [web, _, far] = &cluster.pods;
+    for agent in &cluster.agents {
+        await_mode(agent, true);
+    }
+    web.namespace.await_ping(&far.v4());
+    let before = by_workers(&cluster.agents[1]);
+    web.tcp(far, &far.v4(), 300_000);
+    assert!(by_workers(&cluster.agents[1]) < before + 50, "bulk TCP");
+    cluster.allow_only_port(PORT);
+    let server = bind(far, PORT);
+    for address in [far.v4(), far.v6()] {
+        let client = connect_udp(web, (&address, PORT));
+        await_workers("UDP", &cluster.agents, || udp_round_trip(&client, &server));
+    }
 }

@@ -200,7 +200,13 @@ fn receive_queues_without_a_worker_are_reported() {
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()
     };
-    let agent = bed.agent_with(&a, &[&web], &[], &setup);
+    let mut agent = bed.agent_with(&a, &[&web], &[], &setup);
+    let reason = agent.status().underlay.device.and_then(|it| it.reason);
+    assert!(reason.is_some_and(|it| it.contains("1 of its 2 queues")));
+    agent.stop();
+    // The other queue's packets would be dropped.
+    agent.edit_config("[slow_path]", "[slow_path]\non_exit = 'fail-closed'");
+    agent.start();
     assert!(
         underlay_problem(&agent).contains("2 receive queues"),
         "{}",

@@ -4,7 +4,7 @@ use viaduct_api::ports::PortState;
 
 use super::service_topology::{PODS, backend, write_service, write_slices};
 pub use super::service_topology::{SERVICE, set_endpoints};
-use super::{Namespace, Node, Pod, Process, Topology, TopologyBuilder, wait_for};
+use super::{AgentSetup, Namespace, Node, Pod, Process, Topology, TopologyBuilder, wait_for};
 
 /// The first node's addresses.
 pub const NODE: [&str; 2] = ["192.0.2.1", "fd00:99::1"];
@@ -15,10 +15,18 @@ impl Topology<3> {
     /// Starts two nodes with [`PODS`] and the NodePort Service `shop/web`. The second pod is the
     /// backend, and runs no server. `keys` are the agents' lines in `[kubernetes]`.
     pub fn nat(keys: &str) -> Self {
+        Self::nat_with(&AgentSetup {
+            more: keys,
+            ..AgentSetup::default()
+        })
+    }
+
+    /// Like [`nat`](Self::nat), with the keys in `setup.more`.
+    pub fn nat_with(setup: &AgentSetup<'_>) -> Self {
         let hosts = TopologyBuilder::new().without_pod_objects();
         write_service(&hosts.bed, "", "nodePort: 30081, ");
         write_slices(&hosts.bed, &[backend(1, 3)]);
-        hosts.start_with_keys(PODS, keys)
+        hosts.start(PODS, setup)
     }
 
     /// Starts a script in the last two pods, and waits until both are ready. `serve` gets a pod's

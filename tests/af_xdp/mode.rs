@@ -1,0 +1,152 @@
+//! Tests the attachments of AF_XDP mode, and its policies and Services.
+
+use std::time::Duration;
+
+use viaduct_api::ports::{Hook, XdpMode};
+
+use super::rig::{
+    PORT, await_workers, bind, connect_tcp, connect_udp, setup, tcp_round_trip, udp_round_trip,
+};
+use crate::common::nat_cluster::{SERVICE, SERVICES};
+use crate::common::{AgentSetup, Node, NodePair, TestAgent, TestAttachMode, Topology, wait_for};
+
+fn cluster(mode: TestAttachMode) -> Topology<3> {
+    let more = &format!("{SERVICES}policies = true");
+    Topology::nat_with(&AgentSetup {
+        more,
+        hooks: Some(mode),
+        ..setup()
+    })
+}
+
+/// Checks that workers forward the flows to a local and a remote pod until a policy revokes them.
+fn assert_policy_decides(mode: TestAttachMode, by_service: bool) {
+    let cluster = cluster(mode);
+    let client = &cluster.pods[0];
+    cluster.allow_only_port(PORT);
+    for (pod, nodes) in cluster.pods[1..].iter().zip([1, 2]) {
+        cluster.use_backends(&[pod]);
+        let (server, agents) = (bind(pod, PORT), &cluster.agents[..nodes]);
+        let direct = [pod.v4(), pod.v6()];
+        let targets = [0, 1].map(|it| {
+            if by_service {
+                (SERVICE[it], 80)
+            } else {
+                (&*direct[it], PORT)
+            }
+        });
+        let flows = targets.map(|to| {
+            let connection = connect_tcp(client, pod, to);
+            await_workers(&format!("TCP to {to:?}"), agents, || {
+                tcp_round_trip(&connection)
+            });
+            connect_udp(client, to)
+        });
+        for flow in &flows {
+            await_workers(&format!("{flow:?}"), agents, || {
+                udp_round_trip(flow, &server)
+            });
+        }
+        cluster.allow_only_port(9191);
+        for flow in &flows {
+            flow.send(b"request").unwrap();
+            server
+                .send_to(b"reply", flow.local_addr().unwrap())
+                .unwrap();
+        }
+        for socket in flows.iter().chain([&server]) {
+            let timeout = Some(Duration::from_millis(200));
+            socket.set_read_timeout(timeout).unwrap();
+            assert!(socket.recv(&mut [0]).is_err(), "{socket:?} is denied");
+        }
+        cluster.allow_only_port(PORT);
+    }
+    cluster
+        .agents
+        .iter()
+        .for_each(TestAgent::assert_no_worker_drops);
+}
+
+#[test]
+fn workers_forward_only_what_policies_allow() {
+    assert_policy_decides(TestAttachMode::AfXdp, false);
+}
+
+#[test]
+fn workers_forward_only_what_policies_allow_without_the_fast_path() {
+    assert_policy_decides(TestAttachMode::Xdp, false);
+}
+
+#[test]
+fn workers_apply_the_nat_of_allowed_service_flows() {
+    assert_policy_decides(TestAttachMode::AfXdp, true);
+}
+
+#[test]
+fn flows_outlive_the_agent_and_return_to_the_workers() {
+    let mut pair = NodePair::new(&setup());
+    let [web, far] = &pair.pods;
+    let status = pair.agents[0].status();
+    assert_eq!(
+        status.underlay.device.unwrap().xdp_mode,
+        Some(XdpMode::Generic)
+    );
+    let mode = status.af_xdp.unwrap();
+    assert_eq!((mode.pods, mode.cpus.len()), (1, 1));
+    let (client, server) = (connect_udp(web, (&far.v6(), PORT)), bind(far, PORT));
+    let round_trip = || udp_round_trip(&client, &server);
+    await_workers("the flow", &pair.agents, round_trip);
+    for stop in [TestAgent::kill, TestAgent::stop] {
+        stop(&mut pair.agents[0]);
+        (0..20).for_each(|_| round_trip());
+        pair.agents[0].start();
+        await_workers("the flow again", &pair.agents, round_trip);
+    }
+    pair.agents
+        .iter()
+        .for_each(TestAgent::assert_no_frame_leaks);
+}
+
+/// Makes the underlay a device of this kind, and checks that it is attached at tc for `reason`.
+fn assert_underlay_stays_at_tc(mode: TestAttachMode, kind: &str, reason: &str) {
+    let enslave = |node: &Node| {
+        node.namespace.ip(&[
+            "link set eth0 down",
+            "address flush dev eth0",
+            "link set eth0 name phys0",
+            &format!("link add eth0 up type {kind}"),
+            "link set phys0 master eth0",
+            "link set phys0 up",
+            &format!("address add 192.0.2.{}/24 dev eth0", node.n),
+        ]);
+    };
+    let hooks = Some(mode);
+    let pair = NodePair::with_queues(&AgentSetup { hooks, ..setup() }, 1, 1, enslave);
+    let ([web, far], agent) = (&pair.pods, &pair.agents[0]);
+    let device = agent.status().underlay.device.unwrap();
+    assert_eq!(device.hook, Hook::Tc);
+    assert!(
+        device.reason.as_ref().unwrap().contains(reason),
+        "{device:?}"
+    );
+    web.namespace.await_ping(&far.v4());
+    wait_for("the workers to send, and the kernel to be bypassed", || {
+        let before = (agent.port("underlay"), agent.traffic("underlay"));
+        assert_eq!(web.namespace.ping(&far.v4(), 5, 56), 5);
+        agent.port("underlay").workers.tx_packets >= before.0.workers.tx_packets + 5
+            && agent.traffic("underlay").rx_packets >= before.1.rx_packets + 5
+    });
+}
+
+#[test]
+fn an_underlay_without_native_xdp_stays_at_tc() {
+    assert_underlay_stays_at_tc(TestAttachMode::AfXdp, "bridge", "its driver has no XDP");
+}
+
+#[test]
+#[ignore = "needs the bonding driver: ./dev test zero-copy"]
+fn a_bond_stays_at_tc() {
+    for mode in [TestAttachMode::AfXdp, TestAttachMode::Xdp] {
+        assert_underlay_stays_at_tc(mode, "bond mode active-backup", "a bond");
+    }
+}
