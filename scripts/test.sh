@@ -4,7 +4,7 @@
 mixed() { # [COMMIT]
     local commit=${1:-6af81c4} names
     local -A tests=([6af81c4]=a_node_of_the_release [3883fc4f]=survive_upgrades_and_a_rollback
-        [382db6d2]="compat::release_upgrade datapath::flow_table services::fast_node_ports")
+        [382db6d2]="compat::release_upgrade datapath::flow_table services::fast_node_ports af_xdp::annotation")
     [ -n "${tests[$commit]:-}" ] || die "usage: ./dev test mixed [6af81c4|3883fc4f|382db6d2]"
     read -ra names <<<"${tests[$commit]}"
     # Unoptimised dependencies build faster.
@@ -43,6 +43,7 @@ run_tests() {
         ;;
     churn | conformance | kubectl | migration | nodes | policy-suites | upgrade)
         setup "${cluster_packages[@]}"
+        [[ " $* " != *" --af-xdp "* ]] || tool helm
         exec python3 tests/cluster "test-$1" "${@:2}"
         ;;
     kind | k3s)

@@ -64,7 +64,10 @@ pub use namespace::Namespace;
 pub use network_policy::{NetworkPolicy, PolicyRule, PortMatch, RulePeer, RulePort};
 pub use node::Node;
 pub use object::{InvalidField, ObjectName, Objects, in_namespace};
-pub use pod::{HostPort, Pod, SOCKET_LB_ANNOTATION, SocketLbPreference};
+pub use pod::{
+    DATAPATH_ANNOTATION, DatapathPreference, HostPort, Pod, SOCKET_LB_ANNOTATION,
+    SocketLbPreference,
+};
 pub use pod_subset::PodSubset;
 pub use problem::{NotEnforced, ObjectRef, Problem};
 pub use selector::{

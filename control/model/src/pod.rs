@@ -29,6 +29,21 @@ pub enum SocketLbPreference {
     Meshed,
 }
 
+/// The Pod annotation that selects the pod's datapath: `af-xdp` or `fast-path`.
+pub const DATAPATH_ANNOTATION: &str = "viaduct/datapath";
+
+/// A value of the [`DATAPATH_ANNOTATION`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DatapathPreference {
+    /// The value `af-xdp`.
+    AfXdp,
+    /// The value `fast-path`.
+    FastPath,
+    /// Any other value, including one that a later release has cached.
+    #[serde(other)]
+    Invalid,
+}
+
 /// A port of the node that is forwarded to a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostPort {
@@ -66,6 +81,9 @@ pub struct Pod {
     /// Whether the pod's annotations allow socket load balancing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub socket_lb: SocketLbPreference,
+    /// The pod's [`DATAPATH_ANNOTATION`], if it has one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub datapath: Option<DatapathPreference>,
     /// Whether the pod is pending, needs an IP from the CNI plugin, and has no slow volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub awaits_ip: bool,

@@ -11,6 +11,7 @@ use viaduct_kubernetes::{
 use viaduct_model::{Cluster, NotEnforced};
 
 use crate::process::runtime;
+use crate::state::pod_datapath;
 
 /// Returns warnings about the network policies that this node would not enforce. The cluster's
 /// policies are read only if enforcement is disabled.
@@ -54,7 +55,7 @@ pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>
 }
 
 /// Returns a warning for each NetworkPolicy and Service in the manifest files that exceeds a size
-/// limit, for each skipped file and for each quoted `targetPort`.
+/// limit, and for each skipped file, quoted `targetPort` and ignored datapath annotation.
 ///
 /// # Errors
 /// When a thread cannot be started.
@@ -70,7 +71,10 @@ pub(crate) fn manifest_warnings(config: &Config) -> anyhow::Result<Vec<String>> 
     let services = cluster
         .refused_services()
         .filter(|_| config.watches_services());
-    let problems = policies.chain(services).chain(ignored.cloned());
+    let pods = (cluster.pods.iter())
+        .filter(|(_, pod)| pod_datapath::is_annotated(config, pod))
+        .filter_map(|(name, pod)| pod_datapath::problem(config, name, pod, None));
+    let problems = policies.chain(services).chain(pods).chain(ignored.cloned());
     Ok(problems
         .map(|it| format!("{it}. To fix it: {}", it.fix))
         .collect())

@@ -29,7 +29,7 @@ use viaduct_api::change::EntryKind;
 use viaduct_cni::protocol::AttachmentId;
 use viaduct_gossip::{GossipHandle, GossipNodes, PodsByNode};
 use viaduct_ir::{DnsFallbacks, Policies};
-use viaduct_model::{ObjectName, Objects, Pod};
+use viaduct_model::{ObjectName, Objects, Pod, PodSubset};
 
 use self::compile_thread::CompileThread;
 use self::compiled::ClusterCompiler;
@@ -42,6 +42,7 @@ use crate::gossip::peers;
 use crate::state::desired::{DesiredState, RepeatedAdd, parse_entry};
 use crate::state::local_pods;
 use crate::state::merge::{MergeResult, MissingVteps};
+use crate::state::pod_datapath::is_annotated;
 use crate::state::remote_pods::RemotePods;
 use crate::util::watch::wait_for_change;
 
@@ -74,6 +75,8 @@ pub(crate) struct Orchestrator {
     /// learned from the API servers.
     pods: Option<watch::Receiver<PodsByNode>>,
     remote_pods: RemotePods,
+    /// This node's pods that have a datapath annotation.
+    annotated_pods: PodSubset,
     /// The addresses at which the node-local DNS server responds.
     dns: watch::Receiver<Vec<IpAddr>>,
     /// The fallback DNS servers that were last sent to the reconciler, or `None` before the first
@@ -145,7 +148,7 @@ impl Orchestrator {
         };
         let (published, reader) = watch::channel(state.clone());
         let (sender, requests) = mpsc::channel(QUEUE_CAPACITY);
-        let orchestrator = Self {
+        let mut orchestrator = Self {
             state,
             published,
             requests,
@@ -161,6 +164,7 @@ impl Orchestrator {
             compile_thread,
             pods,
             remote_pods: elsewhere,
+            annotated_pods: PodSubset::default(),
             dns,
             dns_fallbacks: None,
             learned: None,
@@ -173,6 +177,7 @@ impl Orchestrator {
             joined: None,
             missing_vteps: MissingVteps::default(),
         };
+        orchestrator.update_annotated_pods();
         let handle = OrchestratorHandle {
             requests: sender,
             state: reader,
@@ -460,17 +465,25 @@ impl Orchestrator {
         let policies = self.policies_with(desired).await;
         self.set_policies(policies).await;
         self.published.send_replace(self.state.clone());
+        // The merge depends only on Nodes and annotated pods, which change less often than the rest.
+        let pods_changed = self.update_annotated_pods();
         let now = self.state.cluster.as_ref().map(|it| &it.cluster);
-        // The merge depends only on Nodes, which change less often than pods and endpoints.
         let same = match (&self.learned, now) {
             (Some(before), Some(now)) => before.nodes == now.nodes,
             (before, now) => before.is_none() && now.is_none(),
         };
-        if same {
+        if same && !pods_changed {
             self.learned = now.map(Arc::clone);
         } else {
             self.sync_routes().await;
         }
+    }
+
+    /// Updates the annotated pods from the cluster state, and returns whether they have changed.
+    fn update_annotated_pods(&mut self) -> bool {
+        let (config, annotated) = (self.state.desired.config(), &mut self.annotated_pods);
+        let pods = self.state.cluster.as_ref().map(|it| &it.cluster.pods);
+        pods.is_some_and(|all| annotated.update(all, |pod| is_annotated(config, pod)))
     }
 
     /// Merges `desired` with the current gossip records and cluster state, without applying the
@@ -478,7 +491,10 @@ impl Orchestrator {
     fn merged_with(&self, desired: &DesiredState) -> MergeResult {
         let nodes = self.gossip.as_ref().map(|(_, nodes)| nodes.borrow());
         let own = self.announcer.underlay_addresses();
-        MergeResult::new(desired, own, nodes.as_deref(), self.state.cluster.as_ref())
+        let cluster = self.state.cluster.as_ref();
+        let mut merged = MergeResult::new(desired, own, nodes.as_deref(), cluster);
+        merged.apply_annotations(desired, self.annotated_pods.matching());
+        merged
     }
 
     /// Sends the pods and routes to the reconciler. A pod's network policies are installed before

@@ -30,5 +30,6 @@ pub(super) fn local_pod_problems(view: &ReportView<'_>) -> Vec<Problem> {
         problem.object = problem.object.with_uid(pod.and_then(|it| it.uid.clone()));
         problem
     };
-    problems.map(with_uid).collect()
+    let of_annotations = view.state.merged.pod_problems.iter().cloned();
+    problems.map(with_uid).chain(of_annotations).collect()
 }

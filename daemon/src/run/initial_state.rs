@@ -86,7 +86,10 @@ pub(super) fn initial_merge(
     // Gossip has loaded its cached records, so routes are known before any peer responds.
     let nodes = gossip.map(|gossip| gossip.handle().nodes());
     let nodes = nodes.as_ref().map(|nodes| nodes.borrow().clone());
-    let merged = MergeResult::new(desired, addresses, nodes.as_ref(), state);
+    let mut merged = MergeResult::new(desired, addresses, nodes.as_ref(), state);
+    if let Some(state) = state {
+        merged.apply_annotations(desired, &state.cluster.pods);
+    }
     merged.log_new_rejections(&MergeResult::default());
     options.ports.clone_from(&merged.wanted.ports);
     options.routes = Arc::new(merged.wanted.routes.clone());

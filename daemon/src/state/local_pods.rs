@@ -20,14 +20,16 @@ pub(crate) fn object_name(name: &PodName) -> ObjectName {
     }
 }
 
+/// Checks whether `pod` has the UID in `name`. A missing UID matches any other.
+pub(super) fn has_uid_of(pod: &Pod, name: &PodName) -> bool {
+    let uids = name.uid.as_ref().zip(pod.uid.as_ref());
+    uids.is_none_or(|(one, other)| one == other)
+}
+
 /// Checks whether the cluster has the Pod object for the pod `name`. The Pod object of an earlier
 /// pod with the same name does not count.
 pub(crate) fn has_pod_object(config: &Config, cluster: &Cluster, name: &PodName) -> bool {
-    let is_it = |pod: &Arc<Pod>| {
-        let here = pod.node.as_deref().is_none_or(|it| it == config.node.name);
-        let same = name.uid.as_ref().zip(pod.uid.as_ref());
-        here && same.is_none_or(|(one, other)| one == other)
-    };
+    let is_it = |pod: &Arc<Pod>| pod.is_on(&config.node.name) && has_uid_of(pod, name);
     // Policies select namespaces by labels, too.
     let in_known = config.uses_manifests() || cluster.namespaces.contains_key(&name.namespace);
     in_known && cluster.pods.get(&object_name(name)).is_some_and(is_it)
@@ -35,7 +37,7 @@ pub(crate) fn has_pod_object(config: &Config, cluster: &Cluster, name: &PodName)
 
 /// Returns the Kubernetes pod name of each pod that was added through CNI, keyed by the name of the
 /// pod's entry in the desired state.
-fn containers(desired: &DesiredState) -> HashMap<&str, &PodName> {
+pub(super) fn containers(desired: &DesiredState) -> HashMap<&str, &PodName> {
     let all = desired.containers();
     all.filter_map(|(port, it)| Some((port.name.as_deref()?, it.pod.as_ref()?)))
         .collect()

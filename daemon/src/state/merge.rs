@@ -11,9 +11,10 @@ use viaduct_agent::sources::{
 use viaduct_config::{Config, Endpoint, GossipConfig, GossipTrust, RouteConfig};
 use viaduct_gossip::GossipNodes;
 use viaduct_kubernetes::ClusterState;
-use viaduct_model::Cluster;
+use viaduct_model::{Cluster, ObjectName, Objects, Pod, Problem};
 
 use super::desired::DesiredState;
+use super::pod_datapath;
 use crate::datapath::options::{network_options, port_options, route_options};
 use crate::kubernetes::cluster;
 
@@ -26,6 +27,8 @@ const VTEP_GRACE: Duration = Duration::from_secs(30);
 pub(crate) struct MergeResult {
     pub(crate) wanted: MergedState,
     pub(crate) refused: Vec<RejectedEntry>,
+    /// The problems of the local pods whose datapath annotation is ignored.
+    pub(crate) pod_problems: Vec<Problem>,
 }
 
 impl MergeResult {
@@ -45,7 +48,20 @@ impl MergeResult {
         }
         refused.extend_from_slice(desired.refused());
         refused.extend(cluster.into_iter().flat_map(cluster::ignored_fields));
-        Self { wanted, refused }
+        Self {
+            wanted,
+            refused,
+            pod_problems: Vec::new(),
+        }
+    }
+
+    /// Applies the datapath annotations of this node's pods among `pods`.
+    pub(crate) fn apply_annotations(
+        &mut self,
+        desired: &DesiredState,
+        pods: &Objects<ObjectName, Pod>,
+    ) {
+        self.pod_problems = pod_datapath::apply(desired, pods, &mut self.wanted.ports);
     }
 
     /// Returns a pod or route that was added by a command, and that this merge rejects although the

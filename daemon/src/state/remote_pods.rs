@@ -251,7 +251,7 @@ mod tests {
         }
         Arc::new(MergeResult {
             wanted,
-            refused: Vec::new(),
+            ..MergeResult::default()
         })
     }
 

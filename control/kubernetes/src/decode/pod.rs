@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use viaduct_model::intern::intern;
 use viaduct_model::{
-    Cluster, HostPort, NamedPort, ObjectName, Objects, Pod, SOCKET_LB_ANNOTATION,
-    SocketLbPreference, protocol,
+    Cluster, DATAPATH_ANNOTATION, DatapathPreference, HostPort, NamedPort, ObjectName, Objects,
+    Pod, SOCKET_LB_ANNOTATION, SocketLbPreference, protocol,
 };
 
 use super::{StoredKind, metadata, namespaced_name};
@@ -131,7 +131,13 @@ impl StoredKind for PodObject {
         let host_network = spec.host_network.unwrap_or(false);
         let annotations = self.metadata.annotations.as_ref();
         let mirrored = annotations.and_then(|it| it.get(MIRROR_ANNOTATION).cloned());
+        let datapath = annotations.and_then(|it| it.get(DATAPATH_ANNOTATION));
         Pod {
+            datapath: datapath.map(|it| match it.trim() {
+                "af-xdp" => DatapathPreference::AfXdp,
+                "fast-path" => DatapathPreference::FastPath,
+                _ => DatapathPreference::Invalid,
+            }),
             socket_lb: socket_lb_preference(&self.metadata),
             uid: mirrored.or(self.metadata.uid),
             awaits_ip: is_pending

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use viaduct_model::{NotEnforced, ObjectName, ObjectRef, Problem};
+use viaduct_model::{DATAPATH_ANNOTATION, NotEnforced, ObjectName, ObjectRef, Problem};
 
 use super::decode::decode;
 use super::endpoint_slices::ServiceSelector;
@@ -119,6 +119,16 @@ pub(super) fn read(text: &str, node: Option<&str>, mode: ReadMode) -> ParsedMani
         }
     }
     reader.reading
+}
+
+/// Returns whether the node `own` needs a Pod even without policies and Services.
+fn is_pod_needed(pod: &Node<'_>, own: &str) -> bool {
+    match pod.text_at(&["spec", "nodeName"]) {
+        None => pod
+            .at(&["metadata", "annotations", DATAPATH_ANNOTATION])
+            .is_some(),
+        Some(name) => name == own,
+    }
 }
 
 struct Reader<'a> {
@@ -331,10 +341,7 @@ impl Reader<'_> {
     }
 
     fn object(&mut self, kind: &'static ManifestKind, node: &Node<'_>, api_version: &str) {
-        if kind.name == "Pod"
-            && self.node.is_some()
-            && node.text_at(&["spec", "nodeName"]) != self.node
-        {
+        if kind.name == "Pod" && self.node.is_some_and(|own| !is_pod_needed(node, own)) {
             return;
         }
         let mut errors = Findings::new(node);

@@ -24,6 +24,9 @@ use crate::versions::VersionsByWatch;
 
 /// The version of the file format. Version 3 lacks domain names and Cilium's kinds, and version 2
 /// also `ResourceVersion` lines. Both are read too. A file of any other version is ignored.
+///
+/// A field that an older release can safely skip needs no new version, which would cost that
+/// release its cache after a rollback.
 const VERSION: u32 = 4;
 /// The minimum size, in bytes, for compacting the cache file. Changes are appended to the file, and
 /// it is compacted only after they exceed this size.
@@ -349,6 +352,22 @@ mod tests {
         );
         fs::write(&file, format!("{text}{{\"Pod")).expect("written");
         assert_eq!(read_versions(&file), Some(VersionsByWatch::new()));
+    }
+
+    #[test]
+    fn version_4_holds_the_datapath_of_annotated_pods_only() {
+        use viaduct_model::DatapathPreference::{AfXdp, FastPath, Invalid};
+
+        let text = include_str!("../../../../tests/compat/version-4-datapath.cluster");
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("node.cluster");
+        fs::write(&file, text).expect("written");
+        let (cluster, at) = read(&file).expect("it can be read");
+        let datapaths = cluster.pods.values().map(|it| it.datapath);
+        assert!(datapaths.eq([Some(AfXdp), Some(FastPath), Some(Invalid), None]));
+        let mut saved = CacheFile::new(&file);
+        saved.write(&cluster, at, false).expect("written");
+        assert_eq!(fs::read_to_string(&file).expect("text"), text);
     }
 
     #[test]
