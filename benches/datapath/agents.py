@@ -211,6 +211,16 @@ class ViaductCluster(Cluster):
                 fail(f"{self.name} does not serve the ClusterIP by socket load balancing")
 
 
+class AfXdpCluster(ViaductCluster):
+    """Two agents in AF_XDP mode."""
+
+    def __init__(self, name: str, settings: str = "af_xdp.enabled = true") -> None:
+        super().__init__(name, settings=settings)
+
+    def worker_packets(self) -> dict[str, int]:
+        return {node.name: sum(it["tx_packets"] for it in self.status(node)["workers"]) for node in self.nodes}
+
+
 class NativeCluster(ViaductCluster):
     """Two agents with native routing."""
 

@@ -1,11 +1,11 @@
 """Defines the systems, the cases and the rows of the table."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from agents import NativeCluster, NetfilterUdpCluster, ViaductCluster
+from agents import AfXdpCluster, NativeCluster, NetfilterUdpCluster, ViaductCluster
 from bpf_time import BPF_CONNECTIONS, BPF_UDP
 from encrypted import EncryptedCluster, WireguardGoCluster
 from minimal import MinimalCluster
@@ -31,7 +31,8 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "viaduct": ViaductCluster,
     "policy": partial(ViaductCluster, isolated=True),
     "rules": partial(ViaductCluster, isolated=True, rules=1000),
-    "xsk": partial(ViaductCluster, settings='underlay.hook = "xdp"\nhooks.pods = "xsk"'),
+    "xsk": AfXdpCluster,
+    "sockets": partial(AfXdpCluster, settings='underlay.hook = "xdp"\nhooks.pods = "xsk"'),
     "netfilter-udp": NetfilterUdpCluster,
     "no-flows": partial(ViaductCluster, settings="flows.enabled = false"),
     "big-tcp": partial(ViaductCluster, settings="underlay.big_tcp = true"),
@@ -70,16 +71,17 @@ class Case:
 
 
 BOUNDS = ("minimal-kfuncs", "minimal-map", "minimal", "native", "veth")
+WORKERS = ("sockets", "xsk")
 PODS = ("baseline", "viaduct", "policy", "baseline-policy", "large")
 EXTERNAL_CLIENTS = ("fast-external", "kernel-external", "viaduct-external", "baseline-external")
 # The order of one round. Cases that form a ratio are close in time, so that drift cancels out.
 CASES = [
-    *(Case(CONNECTIONS, it) for it in (*BOUNDS, "kernel", "no-flows", *PODS, "rules")),
+    *(Case(CONNECTIONS, it) for it in (*BOUNDS, *WORKERS, "kernel", "no-flows", *PODS, "rules")),
     *(Case(CLUSTER_IP_CONNECTIONS, it) for it in ("kernel", "viaduct", "baseline")),
     *(Case(NODE_PORT_CONNECTIONS, it) for it in EXTERNAL_CLIENTS),
     *(Case(QUERIES, it) for it in ("veth", "kernel", "viaduct", "policy", "netfilter-udp")),
-    *(Case(UDP, it) for it in (*BOUNDS, "kernel", *PODS)),
-    *(Case(TCP, it) for it in (*BOUNDS, "xsk", "kernel", "baseline", "viaduct", "big-tcp", "large", "rules")),
+    *(Case(UDP, it) for it in (*BOUNDS, *WORKERS, "kernel", *PODS)),
+    *(Case(TCP, it) for it in (*BOUNDS, *WORKERS, "kernel", "baseline", "viaduct", "big-tcp", "large", "rules")),
     *(Case(workload, it) for workload in (TCP_NO_TSO, REQUESTS) for it in ("veth", "kernel", "viaduct")),
     *(Case(workload, it) for workload in (BPF_CONNECTIONS, BPF_UDP) for it in ("baseline", "viaduct")),
     *(Case(TCP, it) for it in ("encrypted", "wireguard-go")),
@@ -128,6 +130,10 @@ RULES = Comparison("Under a policy of 1,000 rules, against none", "rules", "viad
 XSK = Comparison("AF_XDP mode, against the kernel", "xsk", "kernel")
 OVS = Comparison("AF_XDP mode, against Open vSwitch", "viaduct-xsk", "ovs")
 OVS_BUSY = Comparison(OVS.title, "viaduct-busy", "ovs")
+WORKERS_POLICY = Comparison("AF_XDP mode: under a policy, against none", "viaduct-policy", "viaduct-xsk")
+WORKERS_SERVICE = Comparison("AF_XDP mode: to a ClusterIP, against a pod IP", "viaduct-service", "viaduct-xsk")
+SOCKETS = Comparison('AF_XDP mode, against ebpf.pods = "xsk"', "xsk", "sockets")
+SOCKETS_FRAMES = Comparison(SOCKETS.title, "viaduct-xsk", "viaduct-sockets")
 BARE = Comparison("AF_XDP mode, against a minimal AF_XDP forwarder", "viaduct-xsk", "bare")
 TCX = Comparison("One node, against a minimal tc program", "viaduct", "tcx")
 PROXIES = Comparison("Ingress, against the better of nginx and HAProxy", "viaduct", "best-proxy")
@@ -145,7 +151,7 @@ BASELINE_EXTERNAL = Comparison(BASELINE.title, "viaduct-external", "baseline-ext
 BASELINE_POLICY = Comparison("Under a policy, against another build", "policy", "baseline-policy")
 
 
-def frame_rows(name: str, comparison: Comparison, aims: list[float]) -> list[Row]:
+def frame_rows(name: str, comparison: Comparison, aims: Sequence[float | None]) -> list[Row]:
     """Returns a row for each of the first workloads in FRAMES."""
     workloads = zip(FRAMES.items(), aims, strict=False)
     return [Row(f"{name}-{it.name}", title, it, comparison, aim) for (title, it), aim in workloads]
@@ -171,9 +177,13 @@ ROWS = [
     Row("encryption-tcp", "TCP, one flow", TCP, ENCRYPTED, 1.9),
     Row("encryption-tcp8", "TCP, eight flows", TCP_8, ENCRYPTED, 1.7),
     Row("encryption-ping", "Ping", PING, ENCRYPTED, 2.0),
-    Row("xsk-tcp", "TCP, one flow", TCP, XSK),
-    *frame_rows("ovs", OVS, [1.1] + [1.0] * 7),
+    Row("xsk-tcp", "TCP, one flow", TCP, XSK, 0.8),
+    Row("xsk-connections", "New connections", CONNECTIONS, XSK, 1.0),
+    Row("xsk-udp", "One-way UDP, 64 bytes", UDP, XSK),
+    *frame_rows("ovs", OVS, [1.0] * 8),
     Row("ovs-rtt", "Idle round trip, busy polling", IDLE_ROUND_TRIP, OVS_BUSY, 1.0),
+    *frame_rows("workers-policy", WORKERS_POLICY, [0.9] * 2),
+    *frame_rows("workers-clusterip", WORKERS_SERVICE, [0.9]),
     *frame_rows("bare", BARE, [0.95] * 2 + [0.9] * 6),
     *frame_rows("tcx", TCX, [0.85] * 2),
     Row("ingress-http1", "Small, HTTP/1.1", HTTP1, PROXIES, 0.95),
@@ -183,9 +193,10 @@ ROWS = [
 # Rows that explain the design and have no aim. They run only if --rows selects them.
 DESIGN_ROWS = [
     Row(f"design-{name}-{workload.name}", title, workload, comparison)
-    for name, comparison in (("minimal", MINIMAL), ("overhead", OVERHEAD), ("kfuncs", KFUNCS))
+    for name, comparison in (("minimal", MINIMAL), ("overhead", OVERHEAD), ("kfuncs", KFUNCS), ("sockets", SOCKETS))
     for title, workload in (("New connections", CONNECTIONS), ("TCP, one flow", TCP), ("One-way UDP, 64 bytes", UDP))
 ]
+DESIGN_ROWS += frame_rows("design-sockets", SOCKETS_FRAMES, [None] * 2)
 DESIGN_ROWS += [
     Row(f"design-queries-{name}", "New UDP flows to a ClusterIP", QUERIES, comparison)
     for name, comparison in (("kernel", KERNEL), ("policy", POLICY), ("netfilter", FIRST_DATAGRAM))

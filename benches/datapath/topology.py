@@ -71,6 +71,10 @@ class System:
     def verify(self) -> None:
         """Fails unless the system does the work that the table credits it with."""
 
+    def worker_packets(self) -> dict[str, int]:
+        """Returns the packets that the workers have sent, for each node that must use them."""
+        return {}
+
 
 class VethPair(System):
     """The upper bound: one veth pair between the client and the server."""

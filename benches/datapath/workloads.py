@@ -18,6 +18,8 @@ GENERATOR = soak.RUN / "load"
 GRACE = 30
 # The packets that a one-way sender may receive, for ARP and IPv6 neighbour discovery.
 MAX_STRAY_PACKETS = 20
+# The share of the delivered datagrams that each node's workers must forward in AF_XDP mode.
+MIN_WORKER_SHARE = 0.99
 PING_INTERVAL = 0.01
 
 
@@ -81,10 +83,16 @@ def packets(namespace: str, direction: str) -> int:
 
 
 def one_way_udp(system: System, seconds: float) -> float:
-    before = packets(system.client, "rx")
+    before, server_before = packets(system.client, "rx"), packets(system.server, "rx")
+    by_workers = system.worker_packets()
     rate = generate("udp", system, (system.server_ip, POD_PORT), POD_PORT, seconds)
     if (replies := packets(system.client, "rx") - before) > MAX_STRAY_PACKETS:
         fail(f"the sender of one-way UDP received {replies} packets")
+    # The interface also counts the warm-up, but older kernels leave out the fast path's packets.
+    delivered = max(packets(system.server, "rx") - server_before, rate * seconds)
+    for node, total in system.worker_packets().items():
+        if (forwarded := total - by_workers[node]) < MIN_WORKER_SHARE * delivered:
+            fail(f"the workers of {node} forwarded only {forwarded} of {delivered:.0f} packets")
     return rate
 
 

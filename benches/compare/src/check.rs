@@ -17,7 +17,7 @@ use viaduct_pktgen::{FrameSizes, PktgenNetns};
 use crate::family::Family;
 use crate::plan::{TestPoint, TunnelDirection};
 use crate::testbed::{self, BenchTestbed, TestbedPod};
-use crate::traffic::{TrafficSink, generator};
+use crate::traffic::{PORT, TrafficSink, generator};
 
 /// Rate of the sample traffic, in packets per second.
 const RATE: u64 = 500;
@@ -32,8 +32,6 @@ const ETHERNET: usize = 14;
 const IPV4: usize = 20;
 const UDP: usize = 8;
 const VXLAN: usize = 8;
-/// The UDP destination port of the generator's flows.
-const PORT: u16 = 6024;
 /// Length of the packet generator's smallest packet: the headers plus the 20 bytes of metadata that
 /// the generator writes into each payload.
 const MIN_PACKET_LEN: usize = ETHERNET + IPV4 + UDP + 20;
@@ -44,13 +42,39 @@ pub(crate) fn validate_forwarding(
     point: &TestPoint,
     cpu: usize,
 ) -> anyhow::Result<()> {
+    let packets = sample(bed, point, cpu)?;
+    ensure!(!packets.is_empty(), "nothing comes through it");
+    packets.iter().try_for_each(|packet| {
+        validate_packet(packet, point).with_context(|| format!("it sends on {packet:02x?}"))
+    })
+}
+
+/// Checks that the system under test drops the packets that its policy denies.
+pub(crate) fn validate_policy(
+    bed: &BenchTestbed,
+    point: &TestPoint,
+    cpu: usize,
+) -> anyhow::Result<()> {
+    let denied = TestPoint {
+        peer: testbed::DENIED_POD,
+        ..*point
+    };
+    ensure!(
+        sample(bed, &denied, cpu)?.is_empty(),
+        "its policy is not enforced"
+    );
+    Ok(())
+}
+
+/// Sends sample packets through the system under test, and returns the packets that come out.
+fn sample(bed: &BenchTestbed, point: &TestPoint, cpu: usize) -> anyhow::Result<Vec<Vec<u8>>> {
     let end = match point.case {
         TunnelDirection::Encap => bed.far(),
         TunnelDirection::Decap => bed.pods(),
     };
     let tap = tap(&end).context("cannot look at packets")?;
     let mut pktgen = generator(bed, point, TrafficSink::Uncounted, cpu, false)?;
-    let mut valid = 0;
+    let mut packets = Vec::new();
     // The first packets may be lost while a next hop is still unresolved.
     for _ in 0..3 {
         let outcome = pktgen.run(Some(RATE), DURATION, |_| {})?;
@@ -63,16 +87,14 @@ pub(crate) fn validate_forwarding(
                 break;
             };
             if let Some(packet) = match_test_packet(&packet[..length], point) {
-                validate_packet(packet, point)
-                    .with_context(|| format!("it sends on {packet:02x?}"))?;
-                valid += 1;
+                packets.push(packet.to_vec());
             }
         }
-        if valid > 0 {
-            return Ok(());
+        if !packets.is_empty() {
+            break;
         }
     }
-    bail!("nothing comes through it")
+    Ok(packets)
 }
 
 /// Opens a packet socket that captures all traffic in `namespace`.
@@ -124,8 +146,8 @@ fn validate_packet(packet: &[u8], point: &TestPoint) -> anyhow::Result<()> {
     let family = point.shape.family;
     let (source, destination) = validate_ip(inner, family)?;
     let wanted = match point.case {
-        TunnelDirection::Encap => (TestbedPod(0).address(), testbed::remote_pod_address(0)),
-        TunnelDirection::Decap => (testbed::remote_pod_address(0), TestbedPod(0).address()),
+        TunnelDirection::Encap => (TestbedPod(0).address(), testbed::REMOTE_POD),
+        TunnelDirection::Decap => (testbed::REMOTE_POD, TestbedPod(0).address()),
     };
     ensure!(
         several || (source, destination) == (family.address(wanted.0), family.address(wanted.1)),
@@ -214,7 +236,7 @@ mod tests {
         let mut packet = [macs.0.0, macs.1.0].concat();
         packet.extend([8, 0, 0x45, 0, 0, 50, 0, 0, 0x40, 0, 64, 17, 0, 0]);
         packet.extend(TestbedPod(0).address().octets());
-        packet.extend(testbed::remote_pod_address(0).octets());
+        packet.extend(testbed::REMOTE_POD.octets());
         let sum = !fold(sum(&packet[14..34]));
         packet[24..26].copy_from_slice(&sum.to_be_bytes());
         packet.extend([4, 0, 0x17, 0x88, 0, 30, 0, 0]);

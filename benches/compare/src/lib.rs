@@ -30,7 +30,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use family::Family;
 use plan::{Dimension, PacketSource, SweepValues, TestPoint, TunnelDirection};
 use report::PacketRateRow;
 use session::{Metric, PointSession, SamplingPlan};
@@ -278,8 +277,7 @@ fn measure_point(
     let kinds: Vec<_> = kinds
         .iter()
         .copied()
-        .filter(|kind| kind.supports_frames() && (point.is_base() || !kind.is_base_only()))
-        .filter(|kind| point.shape.family == Family::V4 || kind.supports_ipv6())
+        .filter(|kind| kind.supports(point))
         .collect();
     let effort = options.effort(point);
     PointSession::start(&kinds, point, &effort, &setup)?.run()

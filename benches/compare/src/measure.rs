@@ -8,16 +8,18 @@ use viaduct_pktgen::{
     LatencyStats, Pktgen, PktgenReport, SearchLimits, ThroughputResult, TrialResult, search,
 };
 
-use crate::check::validate_forwarding;
+use crate::check::{validate_forwarding, validate_policy};
 use crate::cpu;
 use crate::plan::TestPoint;
 use crate::systems::{self, BenchSystem, SystemKind, SystemSetup, XdpReflector};
-use crate::testbed::BenchTestbed;
+use crate::testbed::{BenchTestbed, CLUSTER_IP};
 use crate::traffic::{TrafficSink, generator};
 
 /// How long traffic is sent before a measurement starts. This traffic warms the caches, and wakes
 /// the system under test after it has been suspended.
 const WARM_UP: Duration = Duration::from_millis(150);
+/// The number of warm-ups within which Viaduct's workers must take over.
+const MAX_WARM_UPS: u32 = 20;
 /// The tolerance of the check that traffic did not bypass the system under test, in packets per
 /// 1,000 delivered. The system's own counters are allowed to be this much too low, because some
 /// packets are still in flight.
@@ -103,9 +105,16 @@ impl SystemUnderTest {
     ) -> anyhow::Result<Self> {
         let bed = BenchTestbed::new(point.shape)?;
         let system = systems::start(kind, &bed, setup)?;
-        validate_forwarding(&bed, point, setup.generator_cpu)?;
+        let mut point = *point;
+        match kind {
+            SystemKind::ViaductPolicy => validate_policy(&bed, &point, setup.generator_cpu)?,
+            // The packets must still leave for the remote pod, which proves the DNAT.
+            SystemKind::ViaductService => point.peer = CLUSTER_IP,
+            _ => {}
+        }
+        validate_forwarding(&bed, &point, setup.generator_cpu)?;
         system.pause(true)?;
-        Ok(Self::new(TrafficPath::System(system), bed, point, setup))
+        Ok(Self::new(TrafficPath::System(system), bed, &point, setup))
     }
 
     /// Creates a testbed without a system under test, to measure the packet generator alone.
@@ -129,6 +138,7 @@ impl SystemUnderTest {
     /// Measures the packet rate with the generator at full speed.
     pub(crate) fn rate(&mut self, duration: Duration) -> anyhow::Result<PacketRate> {
         self.while_resumed(|subject| {
+            subject.await_workers()?;
             let before = subject.forwarded_count()?;
             let warm = subject.send(None, WARM_UP)?;
             let outcome = subject.send(None, duration)?;
@@ -164,6 +174,7 @@ impl SystemUnderTest {
             trial,
         };
         self.while_resumed(|subject| {
+            subject.await_workers()?;
             subject.send(Some(limits.min_rate), WARM_UP)?;
             search(&limits, |rate, time| {
                 let outcome = subject.send(Some(rate), time)?;
@@ -180,6 +191,7 @@ impl SystemUnderTest {
     /// includes the CPU usage of the packet generator.
     pub(crate) fn cost(&mut self, rate: u64, duration: Duration) -> anyhow::Result<CpuCost> {
         self.while_resumed(|subject| {
+            subject.await_workers()?;
             // Make the generator sleep between packets instead of spinning.
             subject.prepare(TrafficSink::Counted, true)?;
             let whole = duration + cpu::MARGIN * 2;
@@ -213,7 +225,13 @@ impl SystemUnderTest {
         self.while_resumed(|subject| {
             subject.prepare(TrafficSink::Reflected, false)?;
             subject.run(Some(rate), WARM_UP)?;
+            let before = if subject.requires_workers() {
+                subject.forwarded_count()?
+            } else {
+                None
+            };
             let outcome = subject.run(Some(rate), duration)?;
+            subject.check_not_bypassed(before, outcome.counts.received)?;
             ensure!(
                 outcome.loss() <= MAX_LOSS,
                 "at {rate} packets/s {:.1} % did not come back",
@@ -221,6 +239,29 @@ impl SystemUnderTest {
             );
             outcome.latency.context("nothing came back")
         })
+    }
+
+    fn requires_workers(&self) -> bool {
+        matches!(&self.path, TrafficPath::System(system) if system.requires_workers())
+    }
+
+    /// Sends traffic until Viaduct's workers forward it, if they must. They get only the flows in
+    /// the flow table, whose entries expire while the system is suspended.
+    fn await_workers(&mut self) -> anyhow::Result<()> {
+        let mut result = Ok(());
+        if self.requires_workers() {
+            for _ in 0..MAX_WARM_UPS {
+                let before = self.forwarded_count()?;
+                let received = self.send(None, WARM_UP)?.counts.received;
+                result = self.check_not_bypassed(before, received);
+                if result.is_ok() {
+                    break;
+                }
+                // If the kernel opens a one-way flow, its NAT is never offloaded.
+                self.bed.host.run("conntrack -F")?;
+            }
+        }
+        result
     }
 
     fn while_resumed<R>(
@@ -307,7 +348,7 @@ impl SystemUnderTest {
         let tolerated = received * TOLERANCE_PER_MILLE / 1000 + 64;
         if forwarded + tolerated < received || bypassed > tolerated {
             bail!(BypassError(format!(
-                "the kernel carried {} of {received} packets: the system has counted {forwarded}",
+                "{} of {received} packets bypassed the measured datapath, which counted {forwarded}",
                 received.saturating_sub(forwarded).max(bypassed)
             )));
         }

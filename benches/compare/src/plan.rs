@@ -2,11 +2,12 @@
 //! further points that each vary one parameter of the base point.
 
 use std::fmt;
+use std::net::Ipv4Addr;
 
 use viaduct_pktgen::{FrameSizes, SendEngine};
 
 use crate::family::Family;
-use crate::testbed::TestbedSize;
+use crate::testbed::{REMOTE_POD, TestbedSize};
 
 /// The direction of traffic through the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
@@ -93,6 +94,8 @@ pub(crate) struct TestPoint {
     pub(crate) source: PacketSource,
     pub(crate) size: FrameSizes,
     pub(crate) flows: u32,
+    /// The address that the pods send to, or receive from.
+    pub(crate) peer: Ipv4Addr,
     pub(crate) shape: TestbedSize,
 }
 
@@ -104,6 +107,7 @@ impl TestPoint {
             source,
             size: FrameSizes::Fixed(64),
             flows: 1,
+            peer: REMOTE_POD,
             shape: TestbedSize {
                 pods: 1,
                 routes: 1,

@@ -231,7 +231,7 @@ pub(crate) fn table(rows: &[PacketRateRow]) -> String {
         let Some(first) = group.first() else { continue };
         let _ = writeln!(
             text,
-            "\n{}\n  {:<13} {:>9} {:>17} {:>9} {:>8} {:>24} {:>24}",
+            "\n{}\n  {:<15} {:>9} {:>17} {:>9} {:>8} {:>24} {:>24}",
             first.point,
             "M packets/s",
             "median",
@@ -274,7 +274,7 @@ fn generator_line(rows: &[PacketRateRow]) -> Option<String> {
     let cost = rows.iter().find_map(|row| row.generator_cost)?;
     let rate = mega(rows.iter().find_map(|row| row.generator_rate));
     Some(format!(
-        "{:<13} {rate:>9} {:>17} {:>9} {cost:>8.0}  (alone; every row's CPU time includes it)",
+        "{:<15} {rate:>9} {:>17} {:>9} {cost:>8.0}  (alone; every row's CPU time includes it)",
         "generator", "-", "-"
     ))
 }
@@ -293,7 +293,7 @@ fn line(row: &PacketRateRow) -> String {
         )
     };
     let mut line = format!(
-        "{:<13} {:>9} {:>17} {:>9} {:>8} {:>24} {:>24}",
+        "{:<15} {:>9} {:>17} {:>9} {:>8} {:>24} {:>24}",
         row.kind.name(),
         mega(row.rate()),
         spread,

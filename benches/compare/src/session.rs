@@ -138,7 +138,10 @@ impl<'a> PointSession<'a> {
                     bail!("interrupted");
                 }
                 if let Err(e) = measured {
-                    row.bypassed |= e.is::<BypassError>();
+                    if e.is::<BypassError>() {
+                        eprintln!("  {}: {e}", row.kind.name());
+                        row.bypassed = true;
+                    }
                     row.record_failure(metric, &format!("{e:#}"));
                 }
             }

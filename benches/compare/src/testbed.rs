@@ -74,10 +74,12 @@ pub(crate) fn prefix(n: u32) -> Ipv4Addr {
     Ipv4Addr::from(0x0a00_0000 + n * 256)
 }
 
-/// Returns the first pod address in the `n`th remote prefix.
-pub(crate) fn remote_pod_address(n: u32) -> Ipv4Addr {
-    Ipv4Addr::from(u32::from(prefix(n)) + 2)
-}
+/// The first pod in the first remote prefix.
+pub(crate) const REMOTE_POD: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
+/// A remote pod that the policy of `viaduct-policy` denies.
+pub(crate) const DENIED_POD: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 3);
+/// The ClusterIP of `viaduct-service`.
+pub(crate) const CLUSTER_IP: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 20);
 
 /// A pod on the node under test, identified by its index.
 #[derive(Clone, Copy)]

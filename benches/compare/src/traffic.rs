@@ -6,6 +6,9 @@ use viaduct_pktgen::{Pktgen, PktgenConfig, PktgenTunnel, ReceiveHook, TrafficSpe
 use crate::plan::{TestPoint, TunnelDirection};
 use crate::testbed::{self, BenchTestbed, TestbedPod, UNDERLAY};
 
+/// The UDP destination port of the generator's flows.
+pub(crate) const PORT: u16 = 6024;
+
 /// The place at which generated packets are received and counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TrafficSink {
@@ -78,7 +81,7 @@ fn from_pods(point: &TestPoint) -> TrafficSpec {
     TrafficSpec {
         size: point.size,
         flows: point.flows,
-        destination: family.address(testbed::remote_pod_address(0)),
+        destination: family.address(point.peer),
         destinations,
         step: 256 * (point.shape.routes / destinations),
         source: None,
@@ -95,7 +98,7 @@ fn to_pods(point: &TestPoint) -> TrafficSpec {
         destination: family.address(TestbedPod(0).address()),
         destinations: point.shape.pods,
         step: 1,
-        source: Some(family.address(testbed::remote_pod_address(0))),
+        source: Some(family.address(point.peer)),
         gateway: testbed::NODE_MAC,
         outer: Some(PktgenTunnel {
             destination: family.address(testbed::NODE),

@@ -194,6 +194,28 @@ fn bypassed_packets_fail_the_run() {
     );
 }
 
+/// A wrapper script turns AF_XDP mode off, so that the fast path forwards every packet.
+#[test]
+fn idle_workers_fail_the_run() {
+    let directory = TempDir::new().expect("a directory");
+    let program = directory.path().join("viaduct");
+    let script = format!(
+        "#!/bin/sh\n[ \"$1\" != run ] || sed -i 's/enabled = true/enabled = false/' \"$3\"\n\
+         exec {} \"$@\"\n",
+        viaduct().display()
+    );
+    fs::write(&program, script).expect("a script");
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("a program");
+    let words =
+        "--short --systems viaduct-xsk --cases encap --sources skb --metrics rate --repeats 1";
+    let output = compare_with(&program, directory.path(), words)
+        .output()
+        .expect("it runs");
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success(), "{text}");
+    assert!(text.contains("bypassed the measured datapath"), "{text}");
+}
+
 /// Checks that the benchmark succeeds with several pods, flows and routes. The benchmark itself
 /// validates the forwarded packets.
 #[test]

@@ -3,6 +3,7 @@
 mod bare;
 mod ebpf;
 mod kernel;
+mod manifests;
 mod ovs;
 mod programs;
 mod variant;
@@ -17,7 +18,7 @@ use viaduct_encap::{Tunnel, TunnelParams, Vni, ethernet};
 
 use crate::family::Family;
 use crate::node::VtepSpec;
-use crate::plan::{PacketSource, TunnelDirection};
+use crate::plan::{PacketSource, TestPoint, TunnelDirection};
 use crate::testbed::{self, BenchTestbed};
 
 pub(crate) use programs::XdpReflector;
@@ -52,12 +53,19 @@ pub(crate) enum SystemKind {
     ViaductXsk,
     /// Viaduct in AF_XDP mode with busy polling, at the base points only
     ViaductBusy,
+    /// Viaduct in AF_XDP mode under a network policy, at the base points only
+    ViaductPolicy,
+    /// Viaduct in AF_XDP mode with DNAT for a ClusterIP, at the base points of encap only
+    ViaductService,
+    /// Viaduct with `underlay.hook = "xdp"` and `ebpf.pods = "xsk"`
+    ViaductSockets,
     /// Viaduct with a configuration from `--variant`
     #[value(skip)]
     Variant(&'static ConfigVariant),
 }
 
 impl SystemKind {
+    /// The systems that run by default.
     pub(crate) const ALL: [Self; 9] = [
         Self::Kernel,
         Self::KernelRps,
@@ -82,31 +90,29 @@ impl SystemKind {
             Self::Viaduct => "viaduct",
             Self::ViaductXsk => "viaduct-xsk",
             Self::ViaductBusy => "viaduct-busy",
+            Self::ViaductPolicy => "viaduct-policy",
+            Self::ViaductService => "viaduct-service",
+            Self::ViaductSockets => "viaduct-sockets",
             Self::Variant(variant) => &variant.name,
         }
     }
 
-    /// Returns whether the system is measured only with the base parameters, and is left out when a
-    /// parameter is varied.
-    pub(crate) const fn is_base_only(self) -> bool {
-        matches!(self, Self::KernelRps | Self::ViaductBusy)
+    /// Returns whether the system is measured at `point`.
+    pub(crate) fn supports(self, point: &TestPoint) -> bool {
+        match self {
+            Self::None => false,
+            Self::KernelRps | Self::ViaductBusy | Self::ViaductPolicy => point.is_base(),
+            Self::ViaductService => point.is_base() && point.case == TunnelDirection::Encap,
+            Self::Kernel | Self::Xdp | Self::Tcx => point.shape.family == Family::V4,
+            _ => true,
+        }
     }
 
-    /// Returns whether the system takes part in the packet-rate benchmark.
-    pub(crate) const fn supports_frames(self) -> bool {
-        !matches!(self, Self::None)
-    }
-
-    /// Returns whether the packet-rate benchmark can set the system up for IPv6.
-    pub(crate) const fn supports_ipv6(self) -> bool {
-        !matches!(self, Self::Kernel | Self::KernelRps | Self::Xdp | Self::Tcx)
-    }
-
-    /// Returns whether the system forwards `sk_buff`s in the kernel, after the XDP hook.
-    const fn forwards_skbs(self) -> bool {
+    /// Returns whether the system always has native XDP programs on the node's veths.
+    const fn has_native_xdp(self) -> bool {
         matches!(
             self,
-            Self::Kernel | Self::KernelRps | Self::Tcx | Self::Viaduct
+            Self::Ovs | Self::Bare | Self::Xdp | Self::ViaductSockets
         )
     }
 
@@ -122,7 +128,13 @@ impl SystemKind {
             | Self::Tcx
             | Self::Viaduct
             | Self::Variant(_) => None,
-            Self::Ovs | Self::Bare | Self::ViaductXsk | Self::ViaductBusy => Some(1),
+            Self::Ovs
+            | Self::Bare
+            | Self::ViaductXsk
+            | Self::ViaductBusy
+            | Self::ViaductPolicy
+            | Self::ViaductService
+            | Self::ViaductSockets => Some(1),
         }
     }
 }
@@ -151,8 +163,13 @@ pub(crate) trait BenchSystem {
         false
     }
 
-    /// Returns the number of packets that the system has passed to the kernel's network stack,
-    /// instead of forwarding them itself, since the previous call.
+    /// Returns whether Viaduct's workers must forward the packets, rather than its fast path.
+    fn requires_workers(&self) -> bool {
+        false
+    }
+
+    /// Returns the number of packets that have bypassed the measured datapath since the previous
+    /// call.
     fn take_bypassed_packets(&mut self) -> anyhow::Result<u64> {
         Ok(0)
     }
@@ -164,7 +181,9 @@ pub(crate) trait BenchSystem {
 }
 
 /// The agent configuration for AF_XDP mode.
-const XSK_TOML: &str = "underlay.hook = \"xdp\"\nhooks.pods = \"xsk\"";
+const XSK_TOML: &str = "af_xdp.enabled = true";
+/// The agent configuration that attaches every interface by AF_XDP sockets alone.
+const SOCKETS_TOML: &str = "underlay.hook = \"xdp\"\nhooks.pods = \"xsk\"";
 /// The agent configuration for busy polling, applied on top of [`XSK_TOML`].
 const BUSY_POLLING_TOML: &str = "workers.polling = \"busy\"";
 
@@ -174,15 +193,16 @@ pub(crate) fn start(
     setup: &SystemSetup,
 ) -> anyhow::Result<Box<dyn BenchSystem>> {
     let node = bed.as_node();
-    if setup.source == PacketSource::Frames && kind.forwards_skbs() {
+    if setup.source == PacketSource::Frames && !kind.has_native_xdp() {
         node.enable_gro()?;
     }
     let kernel = || kernel::KernelVxlan::start(&node);
     let viaduct = |extra: &[&str]| {
         let cpus = format!("workers.cpus = [{}]", setup.cpu);
         let extra = [&[&*cpus], extra].concat();
-        viaduct::ViaductProcess::start(&node, &setup.viaduct, &extra)
+        viaduct::ViaductProcess::start(&node, &setup.viaduct, &extra, kind.workers().is_some())
     };
+    let with_object = |object| viaduct(&[XSK_TOML, &manifests::write(&node, &object)?]);
     Ok(match kind {
         SystemKind::None => bail!("nothing carries frames there"),
         SystemKind::Kernel => Box::new(kernel()?),
@@ -194,6 +214,9 @@ pub(crate) fn start(
         SystemKind::Viaduct => Box::new(viaduct(&[])?),
         SystemKind::ViaductXsk => Box::new(viaduct(&[XSK_TOML])?),
         SystemKind::ViaductBusy => Box::new(viaduct(&[XSK_TOML, BUSY_POLLING_TOML])?),
+        SystemKind::ViaductPolicy => Box::new(with_object(manifests::policy())?),
+        SystemKind::ViaductService => Box::new(with_object(manifests::service())?),
+        SystemKind::ViaductSockets => Box::new(viaduct(&[SOCKETS_TOML])?),
         SystemKind::Variant(variant) => Box::new(viaduct(&[&variant.toml])?),
     })
 }

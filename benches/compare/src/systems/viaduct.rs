@@ -26,15 +26,20 @@ pub(crate) struct ViaductProcess {
     directory: PathBuf,
     node: String,
     child: Child,
-    /// The total number of packets that the XDP programs had passed to the kernel when the agent
-    /// was last queried.
+    requires_workers: bool,
+    /// The total number of packets that had bypassed the measured datapath at the last query.
     passed: u64,
 }
 
 impl ViaductProcess {
     /// Starts the agent and waits until it is ready. The TOML fragments in `extra` are merged into
     /// its configuration in order.
-    pub(crate) fn start(node: &BenchNode, program: &Path, extra: &[&str]) -> anyhow::Result<Self> {
+    pub(crate) fn start(
+        node: &BenchNode,
+        program: &Path,
+        extra: &[&str],
+        requires_workers: bool,
+    ) -> anyhow::Result<Self> {
         ensure!(
             program.exists(),
             "{} is missing: cargo build --release --bin viaduct",
@@ -59,6 +64,7 @@ impl ViaductProcess {
             directory,
             node: node.name.clone(),
             child,
+            requires_workers,
             passed: 0,
         };
         viaduct.wait_until_ready(node, &log_file)?;
@@ -84,7 +90,10 @@ impl ViaductProcess {
                 .ok()
                 .map(|ports| count_up(&ports["ports"]));
             let wanted = (node.routes(), node.pods.len() + 1);
-            if known == Some(wanted.0) && ports == Some(wanted.1) {
+            if known == Some(wanted.0)
+                && ports == Some(wanted.1)
+                && self.query("status")?["ready"] == true
+            {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -98,19 +107,24 @@ impl ViaductProcess {
             .arg(&self.directory);
         Ok(serde_json::from_str(&run(command)?)?)
     }
-}
 
-impl ViaductProcess {
-    /// Returns the sum of the agent's transmit counters named `counter`. For encapsulation it reads
-    /// the underlay interface, and for decapsulation it reads all pod interfaces.
-    fn sent(&self, case: TunnelDirection, counter: &str) -> anyhow::Result<u64> {
+    /// Returns the packets that the workers and the fast path have sent to the underlay for
+    /// encapsulation, or to the pods for decapsulation.
+    fn sent(&self, cases: &[TunnelDirection]) -> anyhow::Result<(u64, u64)> {
         let ports = self.query("ports")?;
-        let ports = ports["ports"].as_array().context("no ports")?;
-        let of = |port: &&Value| (port["name"] == "underlay") == (case == TunnelDirection::Encap);
-        let sent = ports.iter().filter(of);
-        // Add the workers' and the fast path's counters.
-        let datapaths = sent.flat_map(|port| [&port[counter], &port["hooks"][counter]]);
-        Ok(datapaths.filter_map(Value::as_u64).sum())
+        let (mut workers, mut fast_path) = (0, 0);
+        for port in ports["ports"].as_array().context("no ports")? {
+            let case = if port["name"] == "underlay" {
+                TunnelDirection::Encap
+            } else {
+                TunnelDirection::Decap
+            };
+            if cases.contains(&case) {
+                workers += port["tx_packets"].as_u64().unwrap_or(0);
+                fast_path += port["hooks"]["tx_packets"].as_u64().unwrap_or(0);
+            }
+        }
+        Ok((workers, fast_path))
     }
 }
 
@@ -121,18 +135,34 @@ fn count_resolved(routes: &Value) -> usize {
 
 fn count_up(ports: &Value) -> usize {
     let ports = ports.as_array().into_iter().flatten();
-    ports.filter(|p| p["state"] == "up").count()
+    // A pod that a policy selects has the state "kernel".
+    ports
+        .filter(|p| p["state"] == "up" || p["state"] == "kernel")
+        .count()
 }
 
 impl BenchSystem for ViaductProcess {
     fn forwarded_packets(&mut self, case: TunnelDirection) -> anyhow::Result<Option<u64>> {
-        self.sent(case, "tx_packets").map(Some)
+        let (workers, fast_path) = self.sent(&[case])?;
+        Ok(Some(if self.requires_workers {
+            workers
+        } else {
+            workers + fast_path
+        }))
+    }
+
+    fn requires_workers(&self) -> bool {
+        self.requires_workers
     }
 
     fn take_bypassed_packets(&mut self) -> anyhow::Result<u64> {
         let status = self.query("status")?;
         let count = |name: &str| status["xdp"][name].as_u64().unwrap_or(0);
-        let passed = count("passed") + count("stale");
+        let mut passed = count("passed") + count("stale");
+        if self.requires_workers {
+            let (_, fast_path) = self.sent(&TunnelDirection::ALL)?;
+            passed += fast_path;
+        }
         let before = std::mem::replace(&mut self.passed, passed);
         Ok(passed - before)
     }
