@@ -10,6 +10,7 @@
 
 pub mod bgp;
 pub mod change;
+pub mod datapaths;
 pub mod doctor;
 pub mod drops;
 pub mod encryption;

@@ -12,7 +12,7 @@ use crate::common::{
 };
 
 const METRICS_ADDRESS: &str = "127.0.0.1:7951";
-const METRICS_CONFIG: &str = "[metrics]\nlisten = [\"127.0.0.1:7951\"]\n";
+pub(super) const METRICS_CONFIG: &str = "[metrics]\nlisten = [\"127.0.0.1:7951\"]\n";
 
 fn http_get(from: &Namespace, path: &str) -> (u16, String) {
     let response = from.http(&format!("http://{METRICS_ADDRESS}{path}"), &[]);
@@ -21,7 +21,7 @@ fn http_get(from: &Namespace, path: &str) -> (u16, String) {
 
 /// Waits until `/readyz` succeeds. The endpoint succeeds only if a worker heartbeat is recent and
 /// the HTTP listener is open. The agent opens that listener only after startup.
-fn await_ready(node: &Namespace) {
+pub(super) fn await_ready(node: &Namespace) {
     wait_for("the agent to be ready", || {
         node.http(&format!("http://{METRICS_ADDRESS}/readyz"), &[])
             == Some((200, "ok\n".to_owned()))
@@ -31,7 +31,7 @@ fn await_ready(node: &Namespace) {
 /// The value of each series, keyed by its name and labels.
 type ScrapedSeries = BTreeMap<String, String>;
 
-fn scrape(from: &Namespace) -> ScrapedSeries {
+pub(super) fn scrape(from: &Namespace) -> ScrapedSeries {
     let (status, text) = http_get(from, "/metrics");
     assert_eq!(status, 200, "{text}");
     let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -43,7 +43,7 @@ fn scrape(from: &Namespace) -> ScrapedSeries {
 }
 
 /// Sums the series whose name and labels contain all of `words`.
-fn sum(scraped: &ScrapedSeries, words: &[&str]) -> u64 {
+pub(super) fn sum(scraped: &ScrapedSeries, words: &[&str]) -> u64 {
     let found = scraped.iter();
     let found = found.filter(|(series, _)| words.iter().all(|word| series.contains(word)));
     found

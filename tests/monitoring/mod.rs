@@ -4,5 +4,6 @@ mod captures;
 mod flows;
 mod metrics;
 mod prometheus;
+mod shares;
 mod status_page;
 mod top;

@@ -119,7 +119,8 @@ fn page_shows_the_node_peers_pods_and_services() {
         "from it 0 bit/s, 0 packets/s to it ",
         "3 pods",
         "shop/veth-app sends ",
-        "shop/veth-db forwarded by the kernel",
+        "shop/veth-db selected by a policy",
+        " % by ",
         // A drop reason.
         "spoofed",
         "shop/web 1 backend 10.96.0.10:80/tcp shop/veth-web",

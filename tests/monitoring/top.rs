@@ -123,6 +123,7 @@ fn screen_shows_traffic_and_survives_an_agent_restart() {
     // The problem lists both routes, and wraps onto a second line.
     screen.await_line(&["10.244.2.0/24 via"]);
     screen.await_line(&["fd00:10:244:2::/64 via"]);
+    screen.await_line(&["datapath", " % by "]);
     screen.await_line(&["workers", "0: ", " % "]);
     screen.await_line(&["peers", "1, with a problem: 192.0.2.2"]);
     screen.await_line(&["q quit", "p packets", "b bits", "d drops", "n name"]);

@@ -3,9 +3,12 @@
 use std::cmp::Reverse;
 use std::fmt::Write;
 
+use viaduct_api::datapaths::DatapathPackets;
 use viaduct_api::ports::Hook;
 use viaduct_api::problem::Problem;
-use viaduct_api::status::{KernelFallback, Network, RecentTraffic, Status, Underlay, Worker};
+use viaduct_api::status::{
+    AfXdp, KernelFallback, Network, RecentTraffic, Status, Underlay, Worker,
+};
 use viaduct_process::escape;
 
 use super::dns::dns_text;
@@ -17,6 +20,9 @@ pub(crate) fn status_text(reply: &Status) -> String {
     let version = viaduct_process::version::describe(&reply.version, reply.commit.as_deref());
     let node = format!("{}, viaduct {version}", reply.node);
     write_labeled(&mut out, "node", &node);
+    if let Some(mode) = &reply.af_xdp {
+        write_labeled(&mut out, "mode", &mode_text(mode, reply.pods));
+    }
     write_labeled(&mut out, "underlay", &underlay_text(&reply.underlay));
     if !reply.features.is_empty() {
         write_labeled(&mut out, "features", &features_text(reply, true));
@@ -187,8 +193,9 @@ fn underlay_text(underlay: &Underlay) -> String {
         [] => "-".to_owned(),
         all => all.join(" "),
     };
+    let why = in_brackets(device.reason.as_deref());
     if device.hook == Hook::Tc {
-        return format!("{interface} {addresses}, eBPF at tc");
+        return format!("{interface} {addresses}, eBPF at tc{why}");
     }
     let copy = if device.zero_copy {
         "zero-copy"
@@ -196,7 +203,24 @@ fn underlay_text(underlay: &Underlay) -> String {
         "copy mode"
     };
     let (mode, queues) = (device.xdp_mode.unwrap_or_default(), device.queues);
-    format!("{interface} {addresses}, XDP {mode}, {queues} queue(s), {copy}")
+    format!("{interface} {addresses}, XDP {mode}, {queues} queue(s), {copy}{why}")
+}
+
+fn mode_text(mode: &AfXdp, pods: usize) -> String {
+    let cpus: Vec<_> = mode.cpus.iter().map(ToString::to_string).collect();
+    let workers = match &cpus[..] {
+        [] => "not pinned".to_owned(),
+        all => format!("pinned to CPU {}", all.join(", ")),
+    };
+    let why = in_brackets(mode.reason.as_deref());
+    format!(
+        "AF_XDP for {} of {pods} pods{why}; workers {workers}",
+        mode.pods
+    )
+}
+
+fn in_brackets(reason: Option<&str>) -> String {
+    reason.map_or_else(String::new, |it| format!(" ({it})"))
 }
 
 /// Renders the number of free pod addresses in each prefix. Omits prefixes that are so large that
@@ -216,26 +240,18 @@ fn addresses_text(networks: &[Network]) -> Option<String> {
 /// handled. The second line shows the drop rate for each drop reason.
 fn recent_text(recent: &RecentTraffic) -> (String, String) {
     let seconds = recent.seconds.max(1);
-    let datapaths = [
-        ("fast path", recent.fast_path),
-        ("workers", recent.workers),
-        ("kernel", recent.kernel),
-    ];
-    let all: u64 = datapaths.iter().map(|(_, packets)| packets).sum();
-    let share = |packets: u64| {
-        let tenths = (packets * 1000).div_ceil(all.max(1));
-        format!("{}.{} %", tenths / 10, tenths % 10)
+    let datapaths = DatapathPackets {
+        fast_path: recent.fast_path,
+        workers: recent.workers,
+        kernel: recent.kernel,
     };
-    let datapaths = datapaths.iter().filter(|(_, packets)| *packets > 0);
-    let datapaths: Vec<_> = datapaths
-        .map(|(name, packets)| format!("{} by {name}", share(*packets)))
-        .collect();
+    let all = datapaths.total();
     let traffic = match all {
         0 => format!("none in the last {seconds} s"),
         _ => format!(
             "{} packets/s in the last {seconds} s: {}",
             all.div_ceil(seconds),
-            datapaths.join(", ")
+            datapaths.shares()
         ),
     };
     let drops = recent

@@ -105,13 +105,17 @@ impl Screen {
         let area = frame.area();
         let headline = self.headline();
         let long = headline.width() > usize::from(area.width);
-        let head = [1, if long { 2 } else { 1 }, 1, 1, 1, 1].map(Constraint::Length);
+        let head = [1, if long { 2 } else { 1 }, 1, 1, 1, 1, 1].map(Constraint::Length);
         let parts = head.into_iter().chain([Constraint::Min(0)]);
-        let [title, problem, traffic, workers, peers, _, rest] =
+        let [title, problem, traffic, shares, workers, peers, _, rest] =
             Layout::vertical(parts).areas(area);
         frame.render_widget(self.title(), title);
         frame.render_widget(Paragraph::new(headline).wrap(Wrap { trim: true }), problem);
         frame.render_widget(labeled_line("traffic", &self.traffic()), traffic);
+        frame.render_widget(
+            labeled_line("datapath", &self.moment.datapaths.shares()),
+            shares,
+        );
         frame.render_widget(labeled_line("workers", &self.workers()), workers);
         frame.render_widget(labeled_line("peers", &self.peers()), peers);
         let [tables, keys] =

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use viaduct_api::datapaths::DatapathPackets;
+
 /// The interval between samples.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of samples retained, which covers one minute.
@@ -12,12 +14,8 @@ const MAX_SAMPLES: usize = 7;
 /// A sample of the datapath's cumulative packet counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CounterSample {
-    /// Packets forwarded by the fast path.
-    pub(crate) fast_path: u64,
-    /// Packets that the eBPF programs redirected to workers.
-    pub(crate) workers: u64,
-    /// Packets that the eBPF programs passed to the kernel because no worker was running.
-    pub(crate) kernel: u64,
+    /// The packets of each datapath.
+    pub(crate) datapaths: DatapathPackets,
     /// Dropped packets, by reason.
     pub(crate) drops: BTreeMap<String, u64>,
     /// The counters of each worker.
@@ -49,9 +47,7 @@ impl CounterSample {
     /// Returns the increase since an earlier sample. Saturates at zero, because counters may have
     /// been reset.
     fn since(mut self, before: &Self) -> Self {
-        self.fast_path = self.fast_path.saturating_sub(before.fast_path);
-        self.workers = self.workers.saturating_sub(before.workers);
-        self.kernel = self.kernel.saturating_sub(before.kernel);
+        self.datapaths = self.datapaths.since(before.datapaths);
         for (reason, packets) in &mut self.drops {
             *packets = packets.saturating_sub(before.drops.get(reason).copied().unwrap_or(0));
         }
@@ -100,7 +96,10 @@ mod tests {
     fn counts_are_compared_with_those_of_a_minute_ago() {
         let (recent, begin) = (CounterHistory::default(), Instant::now());
         let counts = |n: u64| CounterSample {
-            fast_path: n * 100,
+            datapaths: DatapathPackets {
+                fast_path: n * 100,
+                ..DatapathPackets::default()
+            },
             drops: [("spoofed".to_owned(), n), ("closed".to_owned(), 3)].into(),
             ..CounterSample::default()
         };
@@ -111,7 +110,7 @@ mod tests {
         let (time, since) = recent
             .delta(begin + SAMPLE_INTERVAL * 9 + SAMPLE_INTERVAL / 2, counts(9))
             .expect("some are kept");
-        assert_eq!((time.as_secs(), since.fast_path), (65, 600));
+        assert_eq!((time.as_secs(), since.datapaths.fast_path), (65, 600));
         assert_eq!(since.drops, [("spoofed".to_owned(), 6)].into());
     }
 }

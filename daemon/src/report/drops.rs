@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 use viaduct_agent::{DenyCounter, PortStatus};
+use viaduct_api::datapaths::DatapathPackets;
 use viaduct_api::drops::{DeniedBy, DropRow, DropVerdict, Drops};
 use viaduct_fib::PortId;
 use viaduct_model::ObjectName;
 use viaduct_policy::{Direction, selecting_policies};
-use viaduct_router::{BpfVerdictCounts, DropReason, SocketTotals};
+use viaduct_router::{BpfVerdictCounts, DropReason, Router, SocketTotals};
 
 use super::ReportView;
 use super::conntrack::{self, CONNTRACK, QUOTA};
@@ -127,7 +128,6 @@ pub(crate) fn counts(view: &ReportView<'_>) -> CounterSample {
     }
     let threads = procfs::worker_stats();
     let router = view.router.lock();
-    let outcomes = router.programs.outcomes();
     let work = (0..)
         .zip(router.workers.totals())
         .map(|(number, totals)| WorkerSample {
@@ -137,11 +137,27 @@ pub(crate) fn counts(view: &ReportView<'_>) -> CounterSample {
         });
     CounterSample {
         work: work.collect(),
+        datapaths: datapath_packets(view, &router),
+        drops,
+    }
+}
+
+/// Counts each packet where it enters the node: at a pod's interface or at the tunnel. The counters
+/// of eBPF verdicts do not serve, because they count a GSO packet as one, and include host traffic.
+fn datapath_packets(view: &ReportView<'_>, router: &Router) -> DatapathPackets {
+    let at_vxlan_devices = || -> u64 {
+        let fallback = view.agent.slow_path.iter();
+        let devices = fallback.flat_map(|it| procfs::interface_counters(&it.devices));
+        devices.map(|(_, it)| it.received[0]).sum()
+    };
+    let from_tunnel = router
+        .left_to_kernel()
+        .map_or_else(at_vxlan_devices, |it| it.0);
+    DatapathPackets {
         fast_path: router.fast_path_totals(PortId::UNDERLAY).rx_packets
             + router.pod_fast_path_totals().rx_packets,
-        workers: outcomes.redirected,
-        kernel: outcomes.stale,
-        drops,
+        workers: router.workers.totals().iter().map(|it| it.rx_packets).sum(),
+        kernel: from_tunnel + router.left_to_kernel_by_pods().0,
     }
 }
 

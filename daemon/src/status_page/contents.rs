@@ -47,6 +47,8 @@ const MAX_BACKENDS: usize = 12;
 struct PageState<'a> {
     #[serde(rename = "now")]
     rates: NodeRates,
+    /// Each datapath's share of the packets, as text.
+    shares: String,
     /// The total number of local pods, including any that `rates` leaves out.
     pods: usize,
     problems: &'a [Problem],
@@ -142,6 +144,7 @@ impl PageContents {
         rates.pods.sort_by_key(|pod| Reverse(priority(pod)));
         rates.pods.truncate(MAX_ROWS);
         to_json(&PageState {
+            shares: rates.datapaths.shares(),
             rates,
             pods,
             problems: &now.status.problems,

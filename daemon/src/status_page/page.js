@@ -63,7 +63,7 @@ function connect(element, traffic) {
 
 function pod(it) {
   const idle = it.from.packets + it.to.packets + it.drops === 0;
-  const text = { up: "", kernel: "forwarded by the kernel" }[it.state] ?? it.state;
+  const text = { up: "", kernel: "selected by a policy" }[it.state] ?? it.state;
   const bad = it.state === "down";
   const head = el("div", { class: "row" }, el("b", {}, it.name), el("span", { class: bad ? "bad" : "quiet" }, text));
   const card = el("li", { class: bad ? "card fault" : "card" }, head, idle ? [] : rates(it, "sends", "receives"));
@@ -100,6 +100,7 @@ function here(state) {
     el("b", {}, now.node),
     el("div", { class: "quiet small" }, `${underlay.interface} ${underlay.addresses.join(", ")}`),
     rates(now.underlay, "from other nodes", "to other nodes"),
+    el("div", { class: "quiet small" }, state.shares),
     workers,
   ].flat();
 }

@@ -70,6 +70,7 @@ pub(super) fn ports(
     let router = view.router.lock();
     let outcomes = router.programs.outcomes();
     let left = router.left_to_kernel();
+    let left_by_pods: [u64; 2] = router.left_to_kernel_by_pods().into();
     let health = router.workers.health();
     let states = view.agent.ports.iter().map(|port| match port.state {
         PortState::Up
@@ -110,6 +111,12 @@ pub(super) fn ports(
                 family.set(labels, [*packets, *bytes][nth]);
             }
         }
+        let labels = [
+            ("direction", "receive"),
+            ("port", "pods"),
+            ("tier", "kernel"),
+        ];
+        family.set(labels, left_by_pods[nth]);
         // GRO packets that the fast path delivers also pass through the VXLAN devices. In that
         // case, use the eBPF count of what was left to the kernel.
         let received = devices.iter().filter(|_| left.is_none());

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde_json::{Value, from_value};
+use viaduct_api::datapaths::DatapathPackets;
 use viaduct_api::drops::{DropVerdict, Drops};
 use viaduct_api::nodes::{Nodes, RemoteNode};
 use viaduct_api::ports::{Port, PortState, Ports, TrafficCounters};
@@ -158,6 +159,8 @@ pub struct NodeRates {
     pub problems: Vec<String>,
     /// The rates on the underlay interface.
     pub underlay: TrafficRates,
+    /// The packets per second of each datapath.
+    pub datapaths: DatapathPackets,
     /// The load of each worker.
     pub workers: Vec<WorkerRates>,
     /// The rates of each local pod.
@@ -187,16 +190,38 @@ impl RateInterval {
         more.saturating_mul(1000).div_ceil(self.ms)
     }
 
-    /// Returns an interface's rates on the fast path and in the workers together.
-    fn traffic(self, before: &Port, now: &Port) -> TrafficRates {
-        let rate = |counter: fn(&TrafficCounters) -> u64| {
-            let sum = |port: &Port| counter(&port.workers) + counter(&port.fast_path.forwarded);
-            self.rate(sum(before), sum(now))
+    fn datapaths(self, before: DatapathPackets, now: DatapathPackets) -> DatapathPackets {
+        DatapathPackets {
+            fast_path: self.rate(before.fast_path, now.fast_path),
+            workers: self.rate(before.workers, now.workers),
+            kernel: self.rate(before.kernel, now.kernel),
+        }
+    }
+
+    /// Returns an interface's rates on all datapaths together. `via_device` says that the fast path
+    /// sends through the kernel's VXLAN device, so that the interface's total has those packets twice.
+    fn traffic(self, before: &Port, now: &Port, via_device: bool) -> TrafficRates {
+        let rate = |counter: fn(&TrafficCounters) -> u64, has_duplicates: bool| {
+            let fast_path = |port: &Port| counter(&port.fast_path.forwarded);
+            let without_kernel = |port: &Port| counter(&port.workers) + fast_path(port);
+            let total = |port: &Port| {
+                let duplicates = if has_duplicates { fast_path(port) } else { 0 };
+                counter(&port.total).saturating_sub(duplicates)
+            };
+            // The total can be the lower one, because a device counts a GSO packet as one.
+            let at_least = self.rate(without_kernel(before), without_kernel(now));
+            self.rate(total(before), total(now)).max(at_least)
         };
         let drops = |port: &Port| port.drops + port.kernel_drops.unwrap_or(0);
         TrafficRates {
-            from: DirectionRate::new(rate(|it| it.rx_packets), rate(|it| it.rx_bytes)),
-            to: DirectionRate::new(rate(|it| it.tx_packets), rate(|it| it.tx_bytes)),
+            from: DirectionRate::new(
+                rate(|it| it.rx_packets, false),
+                rate(|it| it.rx_bytes, false),
+            ),
+            to: DirectionRate::new(
+                rate(|it| it.tx_packets, via_device),
+                rate(|it| it.tx_bytes, via_device),
+            ),
             drops: self.rate(drops(before), drops(now)),
         }
     }
@@ -211,13 +236,16 @@ impl NodeRates {
         };
         let status = &now.status;
         let problems = status.problems.iter();
-        let (underlay, pods) = ports(span, &before.ports, &now.ports);
+        let mut vteps = now.nodes.nodes.iter().filter_map(|it| it.address);
+        let over_ipv6 = vteps.any(|it| it.is_ipv6());
+        let (underlay, pods) = ports(span, &before.ports, &now.ports, over_ipv6);
         Self {
             node: escape::line(&status.node),
             version: escape::line(&status.version),
             ready: status.ready,
             problems: problems.map(|it| escape::line(&it.text)).collect(),
             underlay,
+            datapaths: span.datapaths(before.status.datapaths, status.datapaths),
             workers: workers(span, &before.status.workers, &status.workers),
             pods,
             drops: drops(span, &before.drops, &now.drops),
@@ -229,7 +257,12 @@ impl NodeRates {
 }
 
 /// Computes the rates of the underlay and of each pod. A new interface has zero rates.
-fn ports(span: RateInterval, before: &Ports, now: &Ports) -> (TrafficRates, Vec<PodRates>) {
+fn ports(
+    span: RateInterval,
+    before: &Ports,
+    now: &Ports,
+    over_ipv6: bool,
+) -> (TrafficRates, Vec<PodRates>) {
     // Match by name too, because another pod may have reused the ID.
     let earlier = before.ports.iter().map(|it| ((it.id, &it.name), it));
     let earlier: HashMap<_, _> = earlier.collect();
@@ -237,7 +270,9 @@ fn ports(span: RateInterval, before: &Ports, now: &Ports) -> (TrafficRates, Vec<
     let mut pods = Vec::new();
     for port in &now.ports {
         let before = earlier.get(&(port.id, &port.name)).copied();
-        let traffic = span.traffic(before.unwrap_or(port), port);
+        // The VXLAN device computes the outer UDP checksum, which only IPv6 tunnels have.
+        let via_device = over_ipv6 && port.is_underlay();
+        let traffic = span.traffic(before.unwrap_or(port), port, via_device);
         if port.is_underlay() {
             underlay = traffic;
         } else if port.is_pod() {

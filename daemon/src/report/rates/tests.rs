@@ -14,6 +14,11 @@ fn status_reply(n: u64) -> Status {
     Status {
         node: "a\u{1b}[2J".into(),
         problems: vec![problem("the first"), problem("another")],
+        datapaths: DatapathPackets {
+            fast_path: 0,
+            workers: 20 * n,
+            kernel: 60 * n,
+        },
         workers: vec![Worker {
             state: WorkerState::Alive,
             cpu_ms: Some(500 * n),
@@ -134,12 +139,28 @@ fn counts_become_rates() {
     for line in [
         "router a\\u{1b}[2J: NOT READY",
         "problem: the first",
+        "datapaths: 25.0 % by workers, 75.0 % by kernel",
         "peers: 2 known, 1 with a problem",
         "peer 192.0.2.3: it is silent",
         "peer b: healthy; from it 2 packets/s, 1600 bit/s; to it 4 packets/s, 0 bit/s; 0 \
          drops/s",
     ] {
         assert!(text.lines().any(|it| it == line), "{text}");
+    }
+}
+
+#[test]
+fn packets_through_the_vxlan_device_count_once() {
+    let begin = Instant::now();
+    // The fast path sends 10 packets, and the kernel 5.
+    for (vtep, by_device) in [("192.0.2.3", 5), ("fd00::3", 15)] {
+        let mut now = snapshot(begin + Duration::from_secs(1), 0);
+        now.nodes.nodes[0].address = vtep.parse().ok();
+        let underlay = &mut now.ports.ports[0];
+        underlay.fast_path.forwarded.tx_packets = 10;
+        underlay.total.tx_packets = 10 + by_device;
+        let rates = NodeRates::between(&snapshot(begin, 0), &now);
+        assert_eq!(rates.underlay.to.packets, 15, "{vtep}");
     }
 }
 

@@ -14,6 +14,7 @@ impl NodeRates {
             let _ = writeln!(out, "problem: {problem}");
         }
         let _ = writeln!(out, "underlay: {}", self.underlay.text());
+        let _ = writeln!(out, "datapaths: {}", self.datapaths.shares());
         for (number, it) in self.workers.iter().enumerate() {
             let _ = writeln!(
                 out,
