@@ -206,12 +206,6 @@ impl PktgenReport {
         } else {
             text.push_str("received packets were not counted: name an interface with --receive\n");
         }
-        if self.has_receiver && c.sent > 0 && c.received == 0 {
-            text.push_str(
-                "Nothing arrived. Live frames enter a veth only if its other end has an XDP program or GRO \
-                 (ethtool -K DEV gro on), and every router on the way must know --gateway, source and destination.\n",
-            );
-        }
         if let Some(l) = self.latency {
             let _ = writeln!(
                 text,

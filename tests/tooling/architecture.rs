@@ -13,7 +13,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("viaduct", "cli"),
     (
         "cli",
-        "daemon agent api config encap gossip kubernetes map model pktgen process router",
+        "daemon agent api config encap gossip kubernetes map model netlink pktgen process router",
     ),
     (
         "daemon",

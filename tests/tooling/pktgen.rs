@@ -106,6 +106,83 @@ fn all_that_is_sent_is_received_and_counted() {
     assert_eq!(number("lost"), number("sent") - number("received"));
 }
 
+/// `b` routes to `c` only the frames that have its MAC, so their arrival proves the next hop.
+#[test]
+fn the_gateway_is_resolved() {
+    let mut bed = Testbed::new();
+    let [a, b] = veth_namespaces(&mut bed);
+    let c = bed.namespace("c");
+    b.run(&format!(
+        "ip link add v1 up type veth peer name v1 netns {}",
+        c.name
+    ));
+    c.run("ip link set v1 up");
+    b.run("sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1");
+    for (to, via) in [("198.51.100.1", "192.0.2.2"), ("fd01::1", "fd00:99::2")] {
+        a.run(&format!("ip route add {to} via {via}"));
+        b.run(&format!("ip route add {to} dev v1"));
+        b.run(&format!(
+            "ip neighbour add {to} dev v1 lladdr {}",
+            mac(&c, "v1")
+        ));
+    }
+    // An on-link destination is its own next hop.
+    a.run(&format!(
+        "ip neighbour add 192.0.2.7 dev v0 lladdr {}",
+        mac(&b, "v0")
+    ));
+    b.run("ip route add 192.0.2.7 via 198.51.100.1 dev v1 onlink");
+    let base_args = format!(
+        "--netns {} --interface v0 --receive-netns {} --receive v1 --engine af-xdp \
+         --rate 100 --duration 0.05 --size 100 --destination",
+        a.name, c.name
+    );
+    for to in [
+        "198.51.100.1",
+        "fd01::1",
+        "192.0.2.7",
+        "10.244.2.2 --tunnel 198.51.100.1 --vtep-mac 02:00:00:00:01:01 \
+         --peer-vtep-mac 02:00:00:00:01:02",
+    ] {
+        let got = report(&format!("{base_args} {to}"));
+        assert!(got["received"].as_u64() > Some(0), "{to}: {got}");
+    }
+    for (to, expected) in [
+        ("10.244.2.2", "no route to 10.244.2.2 through v0"),
+        ("192.0.2.9", "the next hop 192.0.2.9 does not reply on v0"),
+        (
+            "192.0.2.2 --interface lo",
+            "several interfaces need --gateway",
+        ),
+    ] {
+        let (ok, text) = pktgen(&format!("{base_args} {to}"));
+        assert!(!ok && text.contains(expected), "{to}: {text}");
+    }
+}
+
+#[test]
+fn total_loss_is_a_warning() {
+    let mut bed = Testbed::new();
+    let [a, _b] = veth_namespaces(&mut bed);
+    let base_args = "pktgen --interface v0 --gateway 02:00:00:00:00:09 --destination 192.0.2.2 \
+                     --engine af-xdp --duration 0.05 -o json";
+    let warning = "warning: nothing arrived: check that the next hop is 02:00:00:00:00:09";
+    // The packets never return to the sending interface.
+    for (words, warns) in [
+        ("--rate 100 --receive v0", true),
+        ("search --rate 1 --receive v0", true),
+        ("--rate 100", false),
+    ] {
+        let mut command = a.command(env!("CARGO_BIN_EXE_viaduct"));
+        command.args(format!("{base_args} {words}").split_whitespace());
+        let output = command.output().expect("it runs");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{words}: {stderr}");
+        assert_eq!(stderr.contains(warning), warns, "{words}: {stderr}");
+        serde_json::from_slice::<Value>(&output.stdout).expect("JSON");
+    }
+}
+
 /// A duration of zero stands for any that ends before a busy machine has scheduled the sender.
 #[test]
 fn the_shortest_run_sends_packets() {

@@ -50,7 +50,7 @@ const EXAMPLES: &[&str] = &[
     "trace --pod shop/web-1 --drops-only",
     "capture -w web.pcapng --pod shop/web-1",
     "bugreport --output report.tar.gz",
-    "pktgen --interface eth0 --gateway 02:00:00:00:00:01 --destination 192.0.2.2",
+    "pktgen --interface eth0 --destination 192.0.2.2",
     "run --config /etc/viaduct/viaduct.toml",
     "check --config /etc/viaduct/viaduct.toml",
     "check --migrate",

@@ -2,11 +2,12 @@
 
 use std::io::{IsTerminal, Write};
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use viaduct_encap::{MacAddr, Vni};
+use viaduct_netlink::Kernel;
 use viaduct_pktgen::{
     FrameSizes, MAX_FLOWS, Pktgen, PktgenConfig, PktgenNetns, PktgenReport, PktgenTunnel,
     ReceiveHook, SearchLimits, SendEngine, ThroughputResult, TrafficSpec, TrialResult, search,
@@ -14,10 +15,12 @@ use viaduct_pktgen::{
 };
 
 use crate::output::json::FormatArgs;
-use crate::output::print::write_stdout;
+use crate::output::print::{write_stderr, write_stdout};
 
 /// The loss ratio allowed at the partial drop rate (PDR).
 const PDR_LOSS: f64 = 0.005;
+/// How long to wait for the next hop's ARP or NDP reply. Linux sends three requests, one a second.
+const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends UDP over IPv4 or IPv6, only on the named interfaces.
 #[derive(clap::Args)]
@@ -44,9 +47,9 @@ pub(crate) struct PktgenArgs {
     /// Transmit method [default: frames if the kernel supports it, else af-xdp]
     #[arg(long, value_enum)]
     engine: Option<EngineName>,
-    /// MAC address of the next hop
+    /// MAC address of the next hop [default: from the route to --tunnel or --destination]
     #[arg(long)]
-    gateway: MacAddr,
+    gateway: Option<MacAddr>,
     /// Source address [default: the interface's address]
     #[arg(long)]
     source: Option<IpAddr>,
@@ -142,6 +145,23 @@ impl PktgenArgs {
         self.destinations.max(interfaces).min(MAX_FLOWS)
     }
 
+    /// Returns the destination MAC of the frames.
+    fn gateway(&self) -> anyhow::Result<MacAddr> {
+        if let Some(gateway) = self.gateway {
+            return Ok(gateway);
+        }
+        let [interface] = &self.interfaces[..] else {
+            bail!("several interfaces need --gateway, because all their frames go to one MAC");
+        };
+        let destination = self.tunnel.unwrap_or(self.destination);
+        PktgenNetns::new(self.netns.as_deref()).with(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
+            runtime.block_on(resolve_next_hop(interface, destination))
+        })
+    }
+
     fn plan(&self) -> anyhow::Result<PktgenConfig> {
         let outer = match (self.tunnel, self.vtep_mac, self.peer_vtep_mac) {
             (Some(destination), Some(inner_source_mac), Some(inner_destination_mac)) => {
@@ -179,7 +199,7 @@ impl PktgenArgs {
                 destinations: self.destinations,
                 step: self.step,
                 source: self.source,
-                gateway: self.gateway,
+                gateway: self.gateway()?,
                 outer,
             },
             cpu: self.cpu,
@@ -198,11 +218,16 @@ impl PktgenArgs {
             (1..=1000).contains(&self.repeats),
             "--repeats must be 1 to 1000"
         );
-        let mut pktgen = Pktgen::new(self.plan()?)?;
+        let plan = self.plan()?;
+        let advice = total_loss_advice(&plan);
+        let mut pktgen = Pktgen::new(plan)?;
         let duration = Duration::from_secs_f64(self.duration);
         match self.what {
             PktgenMode::Run => {
                 let outcome = run_once(&mut pktgen, self.rate, duration)?;
+                if outcome.has_receiver && outcome.counts.received == 0 {
+                    warn_of_total_loss(&advice);
+                }
                 if self.format.is_json() {
                     self.format.write_json(&outcome.to_json())
                 } else {
@@ -214,18 +239,19 @@ impl PktgenArgs {
                     self.receive.is_some(),
                     "a search needs --receive to measure loss"
                 );
-                self.search(&mut pktgen, duration)
+                self.search(&mut pktgen, duration, &advice)
             }
         }
     }
 
-    /// Searches for the NDR and the PDR, and prints both.
-    fn search(&self, pktgen: &mut Pktgen, trial: Duration) -> anyhow::Result<()> {
+    /// Searches for the NDR and the PDR, and prints both. Prints `advice` if nothing arrives.
+    fn search(&self, pktgen: &mut Pktgen, trial: Duration, advice: &str) -> anyhow::Result<()> {
         let max_rate = match self.rate {
             Some(rate) => rate,
-            None => search_upper_bound(pktgen, trial)?,
+            None => search_upper_bound(pktgen, trial, advice)?,
         };
         let mut all = [Vec::new(), Vec::new()];
+        let mut any_arrived = false;
         for _ in 0..self.repeats {
             for (found, loss) in all.iter_mut().zip([0.0, PDR_LOSS]) {
                 let limits = SearchLimits {
@@ -236,9 +262,12 @@ impl PktgenArgs {
                     trial,
                 };
                 found.push(search(&limits, |rate, duration| {
-                    run_trial(pktgen, rate, duration)
+                    run_trial(pktgen, rate, duration).inspect(|it| any_arrived |= it.loss < 1.0)
                 })?);
             }
+        }
+        if !any_arrived {
+            warn_of_total_loss(advice);
         }
         let [ndr, pdr] = all.map(|found| SearchSummary::new(&found));
         if self.format.is_json() {
@@ -252,14 +281,58 @@ impl PktgenArgs {
     }
 }
 
+/// Returns the MAC of the next hop from `interface` to `destination`, in the thread's network
+/// namespace. The kernel resolves it by ARP or NDP, unless the neighbour table has it.
+async fn resolve_next_hop(interface: &str, destination: IpAddr) -> anyhow::Result<MacAddr> {
+    let kernel = Kernel::open()?;
+    let index = kernel.link_by_name(interface).await?.index;
+    let hops = kernel.next_hops_to(destination).await?;
+    let Some(hop) = hops.iter().find(|it| it.interface == index) else {
+        bail!("no route to {destination} through {interface}: add one, or pass --gateway");
+    };
+    let address = hop.gateway.unwrap_or(destination);
+    kernel.probe(index, address).await?;
+    let deadline = Instant::now() + NEIGHBOUR_TIMEOUT;
+    loop {
+        let neighbour = kernel.neighbour(index, address).await?;
+        if let Some(mac) = neighbour.and_then(|it| it.usable_mac()) {
+            return Ok(mac);
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "the next hop {address} does not reply on {interface}: pass its MAC with --gateway"
+        );
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Lists what to check if none of the packets of `plan` arrive.
+fn total_loss_advice(plan: &PktgenConfig) -> String {
+    let mut advice = format!(
+        "check that the next hop is {}, and that it forwards to {}",
+        plan.traffic.gateway, plan.traffic.destination
+    );
+    if plan.engine == SendEngine::Frames {
+        advice.push_str("; if a veth's peer has neither native XDP nor GRO, use --engine af-xdp");
+    }
+    if plan.hook == ReceiveHook::Xdp {
+        advice.push_str("; to receive in a pod, use --receive-hook tc");
+    }
+    advice
+}
+
+fn warn_of_total_loss(advice: &str) {
+    write_stderr(&format!("viaduct: warning: nothing arrived: {advice}"));
+}
+
 /// Returns the highest packet rate that a throughput search tries. This bound is 20% above the rate
 /// at which packets are received while the generator sends at full speed.
-fn search_upper_bound(pktgen: &mut Pktgen, trial: Duration) -> anyhow::Result<u64> {
+fn search_upper_bound(pktgen: &mut Pktgen, trial: Duration, advice: &str) -> anyhow::Result<u64> {
     let outcome = run_once(pktgen, None, trial / 4)?;
     let arrives = outcome.counts.received_rate();
     ensure!(
         arrives > 0.0,
-        "no packets were received:\n{}",
+        "no packets were received: {advice}\n{}",
         outcome.to_text().trim_end()
     );
     #[expect(
