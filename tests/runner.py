@@ -74,6 +74,7 @@ SLOW_TESTS = (
     # They need the whole machine.
     "pods::bandwidth_limits::pods_send_and_receive_at_their_rates",
     "benches/compare/tests/compare::",
+    "manual::af_xdp::pinned_workers",
     "tooling::demo::",
     "tooling::pktgen::all_that",
     "tooling::pktgen::ipv6_packets",
@@ -101,6 +102,7 @@ SLOW_TESTS = (
 # the CPU: packet order, rates, shares, and the loss during a restart.
 EXCLUSIVE = (
     "benches/compare/tests/compare::",
+    "manual::af_xdp::pinned_workers",
     "tooling::demo::",
     "agent::failover::a_steady_stream_loses_little",
     "agent::failover::clean_restarts",

@@ -3,6 +3,7 @@
 //! `cli/src/commands/manual/` checks the `viaduct` commands, because only that crate has their
 //! definition.
 
+mod af_xdp;
 mod golden;
 mod links;
 mod markdown;

@@ -3,7 +3,7 @@
 
 /// Splits a shell line into simple commands, and each command into words. Drops comments and
 /// redirections.
-fn commands(line: &str) -> Vec<Vec<String>> {
+pub(super) fn commands(line: &str) -> Vec<Vec<String>> {
     let mut commands = Vec::new();
     let (mut words, mut word) = (Vec::new(), String::new());
     let mut chars = line.chars().chain([';']);
