@@ -55,18 +55,21 @@ packets_from_pods() { # NODE
 }
 
 show_pings() {
-    local node from to address tc workers old_tc old_workers pings=0 all_tc=0 all_workers=0
+    local node from to address tc workers old_tc old_workers replies
+    local pings=0 all_tc=0 all_workers=0
     local -A before addresses
-    step "Ping every pod from every other pod, over IPv4 and IPv6"
+    step "Ping every pod from every other pod, twice, over IPv4 and IPv6"
     for node in "${nodes[@]}"; do before[$node]=$(packets_from_pods "$node"); done
     for to in "${pods[@]}"; do addresses[$to]=$(pod_ips "$to"); done
     for from in "${pods[@]}"; do
         for to in "${pods[@]}"; do
             [ "$from" != "$to" ] || continue
             for address in ${addresses[$to]}; do
-                inside "$from" ping -nq -c 1 -W 10 "$address" >/dev/null ||
+                # A flow's first packets take the fast path, and the second ping a worker.
+                replies=$(inside "$from" ping -nA -c 2 -w 10 "$address") || replies=
+                [[ $replies == *"seq=1 ttl"* && $replies == *"seq=2 ttl"* ]] ||
                     fail "no reply from $to ($address) to $from"
-                ((++pings))
+                ((pings += 2))
             done
         done
     done
@@ -76,27 +79,25 @@ show_pings() {
         all_tc=$((all_tc + tc - old_tc))
         all_workers=$((all_workers + workers - old_workers))
     done
-    ((pings == 60)) || fail "sent $pings pings instead of 60: a pod lacks an address"
+    ((pings == 120)) || fail "sent $pings pings instead of 120: a pod lacks an address"
     mostly $((all_tc + all_workers)) $((2 * pings)) "tc programs and workers"
     ((all_tc > 0 && all_workers > 0)) || fail "tc counted $all_tc packets, workers $all_workers"
-    say "$pings of 60 pings answered; packets from pods: $all_tc forwarded at tc," \
+    say "$pings of 120 pings answered; packets from pods: $all_tc forwarded at tc," \
         "$all_workers by workers"
     summary+=("$pings pings answered")
 }
 
-# Fails unless a counter covers 90% of the packets. The kernel fallback forwards the rest when a
-# busy machine stalls a worker.
+# Fails unless a counter covers 90% of the packets. The rest bypass a worker that a busy machine
+# has stalled.
 mostly() { # COUNTED PACKETS COUNTER_NAME
     (($1 * 10 >= $2 * 9)) || fail "$3 counted only $1 of $2 packets"
 }
 
 # Starts pktgen from b-client to c-web. It counts and drops the packets at c-web's interface.
 start_pktgen() { # PKTGEN_ARGUMENTS...
-    local gateway
-    gateway=$(jq -r '.interfaces[] | select(.sandbox | not) | .mac' "$run/b-client.json")
     spawn pktgen b-client "$viaduct" pktgen -o json --engine af-xdp --size 64 --flows 16 \
-        --interface eth0 --gateway "$gateway" --destination "$(pod_ip c-web)" \
-        --receive-netns "$name-c-web" --receive eth0 "$@"
+        --interface eth0 --destination "$(pod_ip c-web)" \
+        --receive-netns "$name-c-web" --receive eth0 --receive-hook tc "$@"
 }
 
 wait_for_pktgen() { wait "${pid_of[pktgen]}" || fail "pktgen failed"; }
@@ -241,38 +242,33 @@ show_policy() {
     summary+=("a NetworkPolicy denied one client and allowed another; see the map in $map")
 }
 
-# Prints the packets that node c's kernel fallback has decapsulated.
-fallback_packets() {
-    inside c ip -json -statistics link show viaduct.1 | jq '.[0].stats64.rx.packets'
-}
-
-worker_tx() { worker_packets c | cut -d' ' -f2; }
-reached() { (($("$1") >= $2)); } # COUNTER_COMMAND MINIMUM
+worker_tx() { worker_packets "$1" | cut -d' ' -f2; } # NODE
+workers_sent() { (($(worker_tx "$1") >= $2)); }      # NODE MINIMUM
 
 show_crash() {
-    local before fallback sent lost
+    local before sent lost
     step "kill -9 node c's agent and restart it, while b-client sends 1000 packets/s to c-web"
-    before=$(worker_tx)
+    before=$(worker_tx c)
     start_pktgen --rate 1000 --duration 300
-    wait_for "traffic through the workers" reached worker_tx $((before + 500))
+    wait_for "traffic through the workers" workers_sent c $((before + 500))
 
     kill -KILL "${pid_of[agent-c]}"
     wait "${pid_of[agent-c]}" 2>/dev/null || (($? == 128 + 9))
-    before=$(fallback_packets)
-    wait_for "traffic through the kernel fallback" reached fallback_packets $((before + 1000))
-    fallback=$(($(fallback_packets) - before))
-    say "agent dead:      the kernel fallback forwarded $fallback packets"
+    # Node c cannot be queried. The loss limit below proves that it delivered 1000 of these packets.
+    before=$(worker_tx b)
+    wait_for "traffic to the dead agent's node" workers_sent b $((before + 1500))
+    say "agent dead:      node b sent $(($(worker_tx b) - before)) packets to node c's fast path"
 
     start_agent c
     wait_for_agent c
-    wait_for "traffic through the new workers" reached worker_tx 500
-    say "agent restarted: its new workers forwarded $(worker_tx) packets"
+    wait_for "traffic through the new workers" workers_sent c 500
+    say "agent restarted: its new workers forwarded $(worker_tx c) packets"
 
     kill -TERM "${pid_of[pktgen]}"
     wait_for_pktgen
     sent=$(pktgen_result sent)
     lost=$(pktgen_result lost)
-    # The fallback takes over when the sockets close, or after the 500 ms heartbeat timeout.
+    # The fast path takes over when the sockets close, or after the 500 ms heartbeat timeout.
     ((lost <= 500)) || fail "lost $lost of $sent packets, more than 500 ms of traffic"
     say "end to end:      $lost of $sent packets lost"
     summary+=("traffic survived kill -9 with $lost of $sent packets lost")
@@ -293,8 +289,6 @@ show_encryption() {
     for node in "${nodes[@]}"; do
         kill -TERM "${pid_of[agent-$node]}"
         wait "${pid_of[agent-$node]}"
-        # Encryption needs the underlay's tc programs.
-        sed -i '/^hook = "xdp"/d' "$run/node-$node.toml"
         printf '[encryption]\nstate = "%s"\n' "$run/state" >>"$run/node-$node.toml"
         start_agent "$node"
     done

@@ -14,7 +14,7 @@ const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
 /// Strings that the demo's output must contain, at least one for each step of the demo.
 const KEY_LINES: [&str; 14] = [
     "via 192.0.2.2 (demo-b), source: gossip",
-    "60 of 60 pings answered",
+    "120 of 120 pings answered",
     "packets/s delivered",
     "node b workers: received",
     "node c workers: received",
@@ -23,7 +23,7 @@ const KEY_LINES: [&str; 14] = [
     "LoadBalancer  http://192.0.2.",
     "https://shop.example",
     "b-client connects, c-client is denied",
-    "the kernel fallback forwarded",
+    "packets to node c's fast path",
     "traffic survived kill -9",
     "WireGuard packets and no VXLAN",
     "Summary: all checks passed",
