@@ -22,17 +22,11 @@ enum fast_path_mode {
 // When failing closed, this also checks worker 0's socket, to detect the agent's exit immediately.
 static __always_inline enum fast_path_mode current_mode(void)
 {
-	__u32 worker = 0;
-	struct upcall_entry *veth;
-
 	if (!has_fast_path)
 		return MODE_OFF;
 	if (!fail_closed)
-		return worker_is_alive(worker) ? MODE_MANAGED : MODE_STANDALONE;
-	veth = bpf_map_lookup_elem(&upcall_veths, &worker);
-	return worker_is_alive(worker) && veth && bpf_map_lookup_elem(&xsks, &veth->xsk_slot) ?
-		       MODE_MANAGED :
-		       MODE_OFF;
+		return worker_is_alive(0) ? MODE_MANAGED : MODE_STANDALONE;
+	return lookup_upcall(0) ? MODE_MANAGED : MODE_OFF;
 }
 
 // Returns whether an interface still exists, since a redirect to a deleted one loses the packet.

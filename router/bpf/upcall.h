@@ -160,47 +160,70 @@ static __always_inline __u32 max_segment_len(const struct __sk_buff *skb)
 	return skb->gso_size ? skb->gso_size + MAX_SEGMENT_HEADERS_LEN : skb->len;
 }
 
+// Returns the upcall veth of a live worker, or NULL.
+static __always_inline const struct upcall_entry *lookup_upcall(__u32 worker)
+{
+	const struct upcall_entry *veth = bpf_map_lookup_elem(&upcall_veths, &worker);
+
+	// A missing socket reveals a crash before the heartbeat times out.
+	return veth && worker_is_alive(worker) && bpf_map_lookup_elem(&xsks, &veth->xsk_slot) ? veth : 0;
+}
+
+static __always_inline __u32 slots_for(__u32 frame_len)
+{
+	return (frame_len - 1) / UPCALL_SLOT_LEN + 1;
+}
+
+static __always_inline void set_upcall_mac(struct ethhdr *eth, const struct device_entry *dev,
+					   __u8 flags)
+{
+	struct upcall_mac mac = {
+		.prefix = UPCALL_MAC_PREFIX,
+		.flags = flags | mac_equal(eth->h_source, dev->mac) * UPCALL_OWN_MAC,
+		.port_id = bpf_htons(dev->port_id),
+	};
+
+	__builtin_memcpy(eth->h_source, &mac, ETH_ALEN);
+}
+
 // The `upcall_fn` of the tc programs. All packets of a flow go to the same worker.
 static __always_inline enum verdict upcall_via_veth(const struct packet_view *view,
 						    const struct device_entry *dev)
 {
-	struct upcall_mac mac = { .prefix = UPCALL_MAC_PREFIX, .port_id = bpf_htons(dev->port_id) };
 	struct __sk_buff *skb = view->ctx;
 	struct ethhdr *eth = view->data;
-	__u32 worker, bucket, *last_round, packets = segment_count(skb);
-	__u32 len = max_segment_len(skb), slots = packets * ((len - 1) / UPCALL_SLOT_LEN + 1);
+	__u32 worker, bucket, *last_round, packets = segment_count(skb), len = max_segment_len(skb);
 	const struct scratch *scratch = get_scratch();
+	const struct upcall_entry *veth;
 	struct worker_heartbeat *beat;
-	struct upcall_entry *veth;
+	__u8 flags = 0;
 
 	if (!scratch || !dev->queues || !dev->workers || (void *)(eth + 1) > view->end ||
 	    len > upcall_max_frame_len)
 		return VERDICT_PASS;
 	worker = scratch->flow.action == FLOW_FOLLOWS ? scratch->flow.leader % MAX_WORKERS :
 							select_worker(skb, dev);
-	veth = bpf_map_lookup_elem(&upcall_veths, &worker);
+	veth = lookup_upcall(worker);
 	beat = lookup_heartbeat(worker);
-	// A missing socket reveals a crash before the heartbeat times out.
-	if (!veth || !heartbeat_is_fresh(beat) || !bpf_map_lookup_elem(&xsks, &veth->xsk_slot))
+	if (!veth || !beat)
 		return VERDICT_PASS;
-	if (!reserve_slots(veth, worker, beat->upcall_round, dev->port_id, slots)) {
+	if (!reserve_slots(veth, worker, beat->upcall_round, dev->port_id, packets * slots_for(len))) {
 		counter_add(dev->port_id, COUNTER_UPCALL_FULL, packets, skb->len);
 		trace_set_outcome(OUTCOME_UPCALL_FULL);
 		return VERDICT_DROP;
 	}
 	bucket = bpf_get_hash_recalc(skb) % FLOW_BUCKETS;
 	last_round = bpf_map_lookup_elem(&queued_rounds, &bucket);
-	mac.flags = mac_equal(eth->h_source, dev->mac) * UPCALL_OWN_MAC;
 	if (scratch->flow.action == FLOW_FOLLOWS) {
-		mac.flags |= UPCALL_FOLLOWER;
+		flags = UPCALL_FOLLOWER;
 		if (!only_acknowledges(&scratch->pkt)) {
-			mac.flags |= UPCALL_AWAITED;
+			flags |= UPCALL_AWAITED;
 			count_followers(beat, scratch);
 		}
 	} else if (last_round) {
 		*last_round = beat->upcall_round;
 	}
-	__builtin_memcpy(eth->h_source, &mac, ETH_ALEN);
+	set_upcall_mac(eth, dev, flags);
 	count_outcome(OUTCOME_REDIRECTED);
 	return bpf_redirect(veth->ifindex, 0) == TC_ACT_REDIRECT ? VERDICT_UPCALL : VERDICT_DROP;
 }

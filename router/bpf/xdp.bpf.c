@@ -112,17 +112,50 @@ static __always_inline int xdp_finish(struct xdp_md *ctx, enum trace_point point
 	return to_xdp_action(verdict);
 }
 
-// Sends a loaded packet to the worker of its queue, if its flow is known. Otherwise returns XDP_PASS.
+// Picks a worker by the packet's flow. A veth gives generic XDP all packets on its first queue.
+__noinline int worker_of_flow(__u32 ifindex)
+{
+	const struct device_entry *dev = bpf_map_lookup_elem(&devices, &ifindex);
+	const struct scratch *scratch = get_scratch();
+
+	return dev && scratch ? queue_owner(dev, flow_hash(&scratch->pkt) % dev->queues) : 0;
+}
+
+// Makes a worker's upcall veth the target of XDP_REDIRECT. Returns false after counting a drop.
+__noinline int select_upcall_veth(struct xdp_md *ctx, __u32 worker)
+{
+	__u32 ifindex = ctx->ingress_ifindex, len = xdp_frame_len(ctx);
+	const struct device_entry *dev = bpf_map_lookup_elem(&devices, &ifindex);
+	const struct upcall_entry *veth = bpf_map_lookup_elem(&upcall_veths, &worker);
+	const struct worker_heartbeat *beat = lookup_heartbeat(worker);
+	struct ethhdr *eth = (void *)(long)ctx->data;
+
+	if (!dev || !veth || !beat || (void *)(eth + 1) > (void *)(long)ctx->data_end) {
+		count_outcome(OUTCOME_PORT_GONE);
+		return false;
+	}
+	if (!reserve_slots(veth, worker, beat->upcall_round, dev->port_id,
+			   slots_for(len + sizeof(struct admission_header)))) {
+		counter_add(dev->port_id, COUNTER_UPCALL_FULL, 1, len);
+		return false;
+	}
+	set_upcall_mac(eth, dev, 0);
+	return bpf_redirect(veth->ifindex, 0) == XDP_REDIRECT;
+}
+
+// Sends a loaded packet to a worker, if its flow is known. Otherwise returns XDP_PASS.
 static __always_inline int redirect_known_flow(struct xdp_md *ctx, const struct device_entry *dev,
 					       enum trace_point point)
 {
+	__u32 owner = queue_owner(dev, ctx->rx_queue_index), worker = owner;
 	struct scratch *scratch = get_scratch();
 	enum admission admission;
 
-	if (!scratch || !select_xsk(ctx, dev))
+	if (dev->queues > 1 && dev->generic_xdp && dev->has_fast_path)
+		worker = worker_of_flow(ctx->ingress_ifindex);
+	if (!scratch || (worker == owner ? !select_xsk(ctx, dev) : !lookup_upcall(worker)))
 		return XDP_PASS;
-	scratch->xsk.stage =
-		dev->has_fast_path * (STAGE_ON_WORKER + queue_owner(dev, ctx->rx_queue_index));
+	scratch->xsk.stage = dev->has_fast_path * (STAGE_ON_WORKER + worker);
 	scratch->xsk.may_be_gso = dev->generic_xdp;
 	admission = admit_packet(ctx, false);
 	if (admission == ADMIT_NEEDS_RULES) {
@@ -136,6 +169,8 @@ static __always_inline int redirect_known_flow(struct xdp_md *ctx, const struct 
 		trace_set_accountable(true);
 		trace_finish(HANDLER_WORKERS);
 	}
+	if (worker != owner && !select_upcall_veth(ctx, worker))
+		return XDP_DROP;
 	if (admission != ADMIT_PLAIN && !push_admission_header(ctx, admission))
 		return to_xdp_action(drop(OUTCOME_MALFORMED));
 	return to_xdp_action(redirected());

@@ -9,6 +9,9 @@ use crate::common::{
     AgentSetup, LONG_HEARTBEAT, NodePair, TestAttachMode, TopologyBuilder, wait_for,
 };
 
+const ALLOW_ALL: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
+    metadata: {name: all, namespace: shop}, spec: {podSelector: {}, ingress: [{}]}}";
+
 /// Checks that each worker gets the same share of the packets of eight equally busy containers.
 fn assert_pods_are_spread(mode: TestAttachMode, count: usize) {
     let workers = &format!("count = {count}\nmax_ports = 8\n{LONG_HEARTBEAT}");
@@ -58,12 +61,15 @@ fn the_flows_of_a_container_with_several_queues_reach_every_worker() {
     for count in [2, 8] {
         let setup = AgentSetup {
             workers: &format!("count = {count}\n{LONG_HEARTBEAT}"),
-            more: &format!("[af_xdp]\nenabled = true\npod_queues = {count}"),
+            more: &format!("policies = true\n[af_xdp]\nenabled = true\npod_queues = {count}"),
             hooks: Some(TestAttachMode::FastPath),
             ..setup()
         };
         let pods = [(1, "busy"), (1, "sink")];
-        let cluster = TopologyBuilder::<1>::new().start_with_cni(pods, &setup, |_| json!({}));
+        let hosts = TopologyBuilder::<1>::new();
+        hosts.bed.manifest("policy.yaml", ALLOW_ALL);
+        let cluster = hosts.start_with_cni(pods, &setup, |_| json!({}));
+        assert_eq!(cluster.agents[0].status().isolated, 2);
         let [busy, sink] = &cluster.pods;
         let server = bind(sink, PORT);
         for _ in 0..256 {
@@ -82,8 +88,12 @@ fn the_flows_of_a_container_with_several_queues_reach_every_worker() {
 #[test]
 fn each_of_many_nic_queues_takes_a_burst() {
     for mode in [TestAttachMode::AfXdp, TestAttachMode::Xdp] {
-        let hooks = Some(mode);
-        let pair = NodePair::with_queues(&AgentSetup { hooks, ..setup() }, 96, 1, |_| {});
+        let setup = AgentSetup {
+            hooks: Some(mode),
+            underlay: "xdp = 'native'",
+            ..setup()
+        };
+        let pair = NodePair::with_queues(&setup, 96, 1, |_| {});
         let ([web, far], agent) = (&pair.pods, &pair.agents[1]);
         assert_eq!(agent.status().underlay.device.unwrap().queues, 96);
         let server = bind(far, PORT);
@@ -102,6 +112,7 @@ fn each_of_many_nic_queues_takes_a_burst() {
             for n in 0..200 {
                 assert!(server.recv(&mut [0]).is_ok(), "{n} of 200 on queue {queue}");
             }
+            assert!(pair.nodes[1].redirected("eth0", queue) >= 200);
         }
         agent.assert_no_frame_leaks();
     }

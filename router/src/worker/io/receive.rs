@@ -106,13 +106,14 @@ impl WorkerIo {
     fn receive_upcall(&mut self, link: usize, table: &Fib) -> Option<ReceivedPacket> {
         while self.followers.len() < BATCH {
             let mut packet = self.take(link, 0)?;
+            let admission = self.edit(&mut packet, Admission::pull).flatten();
             let source = self.edit(&mut packet, |frame| {
                 upcall::decode_source_port(frame.packet(), table)
             });
             let (ingress, flags) = source.flatten().unwrap_or((self.upcall_port, 0));
             self.count_received(ingress, &packet);
             let is_follower = flags & upcall::FOLLOWER_FLAG != 0;
-            let admission = is_follower.then_some(Admission::Allowed);
+            let admission = admission.or(is_follower.then_some(Admission::Allowed));
             let received = ReceivedPacket {
                 packet,
                 ingress,
