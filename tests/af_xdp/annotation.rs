@@ -93,8 +93,11 @@ fn a_manifest_moves_a_running_pod_either_way() {
             annotate(namespace, ignored);
             await_problem(agent, &format!("{namespace}/app"), cause);
             await_datapath(agent, from_app, to, default);
+            let sent = agent.traffic(&app.interface).rx_packets;
             annotate("shop", value);
             await_datapath(agent, from_app, to, chosen);
+            assert!(agent.traffic(&app.interface).rx_packets >= sent + PACKETS);
+            assert!(!agent.log().contains("taking the pod down"));
             assert!(!agent.problems_text().contains("viaduct/datapath"));
             assert_eq!(connection.responder().as_deref(), Some("far"));
         }

@@ -105,6 +105,16 @@ fn flows_outlive_the_agent_and_return_to_the_workers() {
     pair.agents
         .iter()
         .for_each(TestAgent::assert_no_frame_leaks);
+    // An `xsk` pod has no fast path for GSO packets, so it must not inherit generic mode.
+    let agent = &mut pair.agents[0];
+    agent.kill();
+    agent.edit_config("[af_xdp]\nenabled = true", "pods = 'xsk'");
+    agent.start();
+    assert_eq!(
+        agent.port("veth-web").device.unwrap().xdp_mode,
+        Some(XdpMode::Native)
+    );
+    round_trip();
 }
 
 /// Makes the underlay a device of this kind, and checks that it is attached at tc for `reason`.

@@ -16,9 +16,8 @@ fn connections_survive_agent_kill_and_restart() {
     let before = programs(&pair);
     // The kernel's VXLAN device also has a program, and a tc program follows one at XDP.
     let each = match TestAttachMode::from_env() {
-        TestAttachMode::Tc | TestAttachMode::FastPath => 3,
+        TestAttachMode::Tc | TestAttachMode::FastPath | TestAttachMode::AfXdp => 3,
         TestAttachMode::Xdp | TestAttachMode::XskPods | TestAttachMode::XdpUnderlay => 4,
-        TestAttachMode::AfXdp => 5,
     };
     assert_eq!(
         before.len(),

@@ -1,6 +1,7 @@
 //! Tests that each configuration mistake causes one error, on the right line and with a helpful
 //! message.
 
+mod af_xdp;
 mod aliases;
 mod bgp;
 mod dns;

@@ -74,6 +74,15 @@ pub trait DataPlane: Send {
         Ok(())
     }
 
+    /// Changes [`PodAttachParams::af_xdp`] for an attached pod.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the workers or the eBPF programs could not be updated.
+    fn set_af_xdp(&mut self, _id: PortId, _af_xdp: bool) -> Result<(), DataPlaneError> {
+        Ok(())
+    }
+
     /// Sets whether a pod runs its own XDP program on its end of the veth pair. If so, the datapath
     /// delivers packets to the pod in such a way that they pass through that program.
     /// [`attach_port`](Self::attach_port) resets the setting to `false`.

@@ -11,9 +11,13 @@ const LIMIT: u32 = 192 * 1024;
 /// Raises the limits of the underlay and of the VXLAN devices, and returns the limit for a
 /// container. Returns `None` if the node cannot tunnel such packets, because it would then segment
 /// them slowly.
-pub(super) async fn offload_limit(node: &AgentStatus) -> Option<u32> {
+pub(super) async fn offload_limit(node: &AgentStatus, af_xdp: bool) -> Option<u32> {
     let raised = async {
         ensure!(tunnels_big_tcp(), "it needs Linux 7.3");
+        ensure!(
+            !af_xdp,
+            "generic XDP would linearise each large packet in AF_XDP mode"
+        );
         let kernel = Kernel::open()?;
         let tunnels = node.slow_path.iter().flat_map(|it| &it.devices);
         for name in [&node.underlay_interface].into_iter().chain(tunnels) {

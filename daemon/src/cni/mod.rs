@@ -135,11 +135,10 @@ impl CniHandler {
             host_mac: derive_mac(&id, "host"),
             name: id.interface.clone(),
             mtu: self.mtu(config, request, &endpoint).await?,
-            // Generic XDP receives the packets of TX queues 0 and 1 on the same queue.
-            queues: Some(config.af_xdp.pod_queues + 1).filter(|it| *it > 2),
+            queues: Some(config.af_xdp.pod_queues).filter(|it| *it > 1),
             // AF_XDP sockets receive only segments.
             offload_limit: if config.underlay.big_tcp && !needs_xdp_sockets(config, &endpoint) {
-                big_tcp::offload_limit(&self.status.get()).await
+                big_tcp::offload_limit(&self.status.get(), config.af_xdp.enabled).await
             } else {
                 None
             },

@@ -16,6 +16,8 @@ use viaduct_encap::{MacAddr, Vni, VtepMacs};
 use viaduct_fib::DSR_VNI;
 use viaduct_router::{AttachHook, KernelWireguard, RouterOptions, TcRole};
 
+use crate::process::capabilities::{self, SYS_ADMIN};
+
 /// Identifies this thread's network namespace and the current boot. Before Linux 5.14 there are no
 /// netns cookies, so all namespaces compare equal.
 pub(crate) fn current_netns() -> NetnsId {
@@ -79,8 +81,9 @@ fn hook(configured: Option<Hook>) -> AttachHook {
 /// Returns the underlay's hook. If that is tc although XDP was wanted, also returns the reason.
 fn underlay_hook(config: &Config) -> (AttachHook, Option<&'static str>) {
     let underlay = &config.underlay;
+    let may_use_tc = || capabilities::effective() & (1 << SYS_ADMIN) != 0;
     let obstacle = match underlay.hook {
-        Some(Hook::Xdp) if underlay.xdp == XdpMode::Generic => None,
+        Some(Hook::Xdp) if underlay.xdp == XdpMode::Generic || !may_use_tc() => None,
         None | Some(Hook::Tc) if !config.af_xdp.enabled => return (AttachHook::Tc, None),
         Some(Hook::Tc) => Some("underlay.hook selects tc"),
         _ if config.encryption.is_some() => Some("AF_XDP sockets would bypass encryption"),

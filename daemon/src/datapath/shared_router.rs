@@ -177,6 +177,10 @@ impl DataPlane for RouterDataPlane {
         self.write(|it| it.set_bypasses_workers(id, bypasses))
     }
 
+    fn set_af_xdp(&mut self, id: PortId, af_xdp: bool) -> Result<(), DataPlaneError> {
+        self.write(|it| it.set_af_xdp(id, af_xdp))
+    }
+
     fn nat_tracked_interfaces(&self) -> BTreeSet<u32> {
         self.router.lock().programs.nat_tracked_devices()
     }

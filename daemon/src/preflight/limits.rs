@@ -6,12 +6,7 @@ use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
 use viaduct_api::finding::Finding;
 use viaduct_router::{RouterOptions, TcRole};
 
-/// Capability numbers, from Linux's `include/uapi/linux/capability.h`.
-const NET_ADMIN: u32 = 12;
-const NET_RAW: u32 = 13;
-const IPC_LOCK: u32 = 14;
-const SYS_ADMIN: u32 = 21;
-const BPF: u32 = 39;
+use crate::process::capabilities::{self, BPF, IPC_LOCK, NET_ADMIN, NET_RAW, SYS_ADMIN};
 
 /// A Linux capability that the agent requires. The first field lists alternative capabilities, any
 /// one of which is sufficient. The second is the name to show to the user, and the third is the
@@ -44,9 +39,7 @@ const NEEDED_FOR_TC: RequiredCapability = (
 /// Reports missing capabilities, and hard resource limits that are too low.
 pub(crate) fn findings(options: &RouterOptions, pods: usize) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    // If the capabilities cannot be read, assume all. A system call will report a missing one.
-    let has = parse_effective_capabilities(&status).unwrap_or(u64::MAX);
+    let has = capabilities::effective();
     let for_tc = (options.tc != TcRole::Disabled).then_some(NEEDED_FOR_TC);
     for (any, name, why) in NEEDED.into_iter().chain(for_tc) {
         if !any.iter().any(|bit| has & (1 << bit) != 0) {
@@ -150,14 +143,6 @@ fn cgroup_headroom() -> Option<u64> {
     left.min()
 }
 
-/// Parses the bit mask of effective capabilities from the text of `/proc/self/status`.
-fn parse_effective_capabilities(status: &str) -> Option<u64> {
-    let mask = status
-        .lines()
-        .find_map(|line| line.strip_prefix("CapEff:"))?;
-    u64::from_str_radix(mask.trim(), 16).ok()
-}
-
 /// Parses `MemAvailable` from the text of `/proc/meminfo`, in bytes.
 fn parse_mem_available(info: &str) -> Option<u64> {
     let line = info
@@ -206,12 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_capabilities_and_available_memory() {
-        assert_eq!(
-            parse_effective_capabilities("Name:\tx\nCapEff:\t0000000000003000\n"),
-            Some(0x3000)
-        );
-        assert_eq!(parse_effective_capabilities("Name:\tx\n"), None);
+    fn parses_available_memory() {
         assert_eq!(
             parse_mem_available("MemFree: 1 kB\nMemAvailable:    2048 kB\n"),
             Some(2 << 20)

@@ -332,9 +332,6 @@ impl Router {
     }
 
     pub(super) fn unregister(&mut self, port: PortId, attached: &AttachedInterface) {
-        if let Some(sockets) = self.sockets.get_mut(usize::from(port.0)) {
-            sockets.clear();
-        }
         // The tc program drops anything that workers still send to this port over the upcall veth.
         let unlinked = self.programs.fast_path.unset_link(port);
         drop(unlinked);
@@ -343,10 +340,17 @@ impl Router {
             self.programs
                 .remove_sources(attached.ifindex, &pod.addresses);
         }
-        // Clear the map slots before the sockets close, because their descriptors may be reused.
+        self.remove_sockets(port, attached);
+        self.workers.remove_port(port, attached);
+    }
+
+    /// Clears the map slots. That precedes closing the sockets, whose descriptors may be reused.
+    pub(super) fn remove_sockets(&mut self, port: PortId, attached: &AttachedInterface) {
+        if let Some(sockets) = self.sockets.get_mut(usize::from(port.0)) {
+            sockets.clear();
+        }
         for slot in (first_xsk_slot(port)..).take(attached.queues as usize) {
             self.programs.remove_socket(slot);
         }
-        self.workers.remove_port(port, attached);
     }
 }

@@ -4,6 +4,7 @@ mod attached;
 mod datapath_choice;
 mod interfaces;
 mod interlock;
+mod mode_change;
 mod nat_tracking;
 mod native;
 mod options;
@@ -155,6 +156,8 @@ impl Router {
         self.busy_timeout = BUSY_TIMEOUT;
         let mut failed = self.programs.take_over_connections(namespaces, cluster);
         failed.extend(self.enable_xdp_decap().err());
+        let ports = (0..).map(PortId).take(self.ports.len());
+        failed.extend(ports.filter_map(|it| self.start_admitting(it).err()));
         (self.programs.remove_stale_attachments(), failed)
     }
 

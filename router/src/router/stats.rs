@@ -15,7 +15,9 @@ use crate::xsk::statistics;
 #[derive(Clone, Default)]
 struct Baseline {
     workers: PortTotals,
+    /// Each worker's transmissions when the attachment last changed, and those by upcall until then.
     sent_by_each: Vec<[u64; 2]>,
+    sent_by_upcall: [u64; 2],
     fast_path: FastPathCounters,
     generation: u32,
 }
@@ -76,6 +78,7 @@ impl Router {
             base.fast_path = fast_path;
             base.workers = self.workers.raw_totals(port);
             base.sent_by_each = self.workers.sent_by_each(port);
+            base.sent_by_upcall = [0, 0];
         }
     }
 
@@ -138,8 +141,21 @@ impl Router {
             return [0, 0];
         }
         let fast_path = self.fast_path_totals(port);
-        let mut sum = [fast_path.tx_packets, fast_path.tx_bytes];
+        let [packets, bytes] = self.sent_by_upcall(port);
+        [fast_path.tx_packets + packets, fast_path.tx_bytes + bytes]
+    }
+
+    /// Keeps [`bypassed_veth`](Self::bypassed_veth) continuous across a change of attachment.
+    pub(super) fn rebase_bypassed_veth(&mut self, port: PortId) {
+        let sent = self.sent_by_upcall(port);
+        if let Some(base) = self.retired.0.get_mut(usize::from(port.0)) {
+            (base.sent_by_upcall, base.sent_by_each) = (sent, self.workers.sent_by_each(port));
+        }
+    }
+
+    fn sent_by_upcall(&self, port: PortId) -> [u64; 2] {
         let (attached, base) = (self.attached(port), self.retired.0.get(usize::from(port.0)));
+        let mut sum = base.map_or([0, 0], |it| it.sent_by_upcall);
         for (worker, sent) in self.workers.sent_by_each(port).into_iter().enumerate() {
             // A worker with a socket on the veth transmits on the veth itself.
             if attached.is_none_or(|it| it.sends_by_upcall(worker, self.workers.len())) {

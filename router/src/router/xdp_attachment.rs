@@ -3,13 +3,15 @@
 use viaduct_fib::PortId;
 
 use super::attached::AttachedInterface;
-use super::xsk_binding::SocketMode;
+use super::xsk_binding::{SocketMode, lacks_private_umems};
 use super::{Router, STARTUP_BUSY_TIMEOUT, TcRole};
 use crate::bpf::XdpMode;
 use crate::bpf::attach::AttachPoint;
 use crate::error::RouterError;
 use crate::fd_limit;
 use crate::sys::{self, Offload};
+use crate::worker::PortQueues;
+use crate::xsk::has_multi_buffer;
 
 /// Returns the reason why XDP cannot serve an underlay interface, if that is known in advance.
 pub fn xdp_obstacle(interface: &str) -> Option<&'static str> {
@@ -42,7 +44,7 @@ impl Router {
         result.map(|()| attached)
     }
 
-    fn worker_with_fewest_pods(&self) -> usize {
+    pub(super) fn worker_with_fewest_pods(&self) -> usize {
         let pods = || self.ports.iter().skip(1).flatten();
         let count = |worker: &usize| {
             pods()
@@ -67,15 +69,14 @@ impl Router {
         }
     }
 
-    /// Binds sockets to an interface, and attaches the XDP program. Without a `mode`, the sockets
-    /// get the best mode available.
-    fn attach_xsk(
+    /// Binds sockets to an interface. Without a `mode`, they get the best mode available.
+    pub(super) fn bind_sockets(
         &mut self,
         port: PortId,
         attached: &mut AttachedInterface,
         mode: Option<SocketMode>,
-    ) -> Result<(), RouterError> {
-        let (interface, ifindex) = (&attached.interface.clone(), attached.ifindex);
+    ) -> Result<Vec<Box<PortQueues>>, RouterError> {
+        let interface = &attached.interface.clone();
         let underlay = attached.pod.is_none();
         let channels = self.options.checked_channels(interface, underlay)?;
         // Up to two descriptors per queue, plus the XDP link and the tc link.
@@ -84,15 +85,18 @@ impl Router {
         fd_limit::check_fd_headroom(&doing, per_queue * channels.rx as usize + 2)?;
         (attached.queues, attached.tx_queues) = (channels.rx, channels.tx);
         attached.mode = Some(XdpMode::Native);
-        let (mut wanted, mut timeout) = (self.options.xdp_mode, self.busy_timeout);
+        let mut timeout = self.busy_timeout;
         if attached.af_xdp {
             let (mode, reason) = self.choose_xdp_mode(attached);
             // A failure is not retried, because the interface then works at tc.
-            (wanted, timeout) = (Some(mode), STARTUP_BUSY_TIMEOUT);
-            (attached.mode, attached.reason) = (wanted, Some(reason.to_owned()));
+            timeout = STARTUP_BUSY_TIMEOUT;
+            (attached.mode, attached.reason) = (Some(mode), Some(reason.to_owned()));
         } else {
             self.upcalls
                 .grow_umems(&self.options, &mut self.programs, &mut self.workers)?;
+            attached.reason = xdp_obstacle(interface)
+                .filter(|_| self.options.xdp_mode != Some(XdpMode::Generic))
+                .map(str::to_owned);
         }
         if let Ok(all) = sys::channels(interface)
             && all.rx > channels.rx
@@ -111,36 +115,57 @@ impl Router {
         };
         let mut sockets = links.iter().flat_map(|link| &link.queues);
         attached.zero_copy = sockets.all(|xsk| xsk.options().zero_copy);
-        let registered = self.register(port, attached, links);
-        if let Err(e) = registered.and_then(|()| self.attach_xdp(port, attached, wanted)) {
+        if underlay && !attached.zero_copy && links.iter().any(|it| lacks_private_umems(it)) {
+            attached.reason =
+                Some("its queues lose bursts for lack of locked memory (ulimit -l)".to_owned());
+        }
+        Ok(links)
+    }
+
+    fn attach_xsk(
+        &mut self,
+        port: PortId,
+        attached: &mut AttachedInterface,
+        mode: Option<SocketMode>,
+    ) -> Result<(), RouterError> {
+        let links = self.bind_sockets(port, attached, mode)?;
+        let result = (self.register(port, attached, links))
+            .and_then(|()| self.attach_xdp_program(attached))
+            .and_then(|()| self.attach_behind_xdp(port, attached));
+        if let Err(e) = result {
             self.unregister(port, attached);
-            self.programs.detach(ifindex);
+            self.programs.detach(attached.ifindex);
             attached.restore_offloads();
             return Err(e);
         }
-        self.programs.remove_stale_on_device(ifindex);
+        self.programs.remove_stale_on_device(attached.ifindex);
         self.record_attached(port, attached);
-        let open = underlay || self.attached(PortId::UNDERLAY).is_some();
-        let mut done = self.set_device(port, attached, open);
-        if !underlay {
-            done = done.and_then(|()| self.programs.fast_path.set_has_sockets(port));
-        }
-        if let Err(e) = done {
+        if let Err(e) = self.start_admitting(port) {
             let _ = self.detach(port);
             return Err(e);
         }
         self.steer_pods_if_underlay(port)
     }
 
+    /// Lets XDP admit an interface's known flows to the workers. In AF_XDP mode, that waits until
+    /// this agent has replaced its predecessor's tc program, whose policies apply until then.
+    pub(super) fn start_admitting(&mut self, port: PortId) -> Result<(), RouterError> {
+        let Some(attached) = self.attached(port).filter(|it| it.mode.is_some()).cloned() else {
+            return Ok(());
+        };
+        self.set_device(port, &attached, self.attached(PortId::UNDERLAY).is_some())?;
+        let is_own = self
+            .programs
+            .runs_own_program(AttachPoint::TcIngress, attached.ifindex);
+        self.programs
+            .fast_path
+            .set_has_sockets(port, is_own || !attached.af_xdp)
+    }
+
     /// Attaches the XDP program and disables offloads that conflict with it.
-    ///
-    /// Outside AF_XDP mode, the underlay's tc program delivers the packets that XDP has
-    /// decapsulated, and forwards those that XDP passes while the agent is down.
-    fn attach_xdp(
+    pub(super) fn attach_xdp_program(
         &mut self,
-        port: PortId,
         attached: &mut AttachedInterface,
-        wanted: Option<XdpMode>,
     ) -> Result<(), RouterError> {
         let underlay = attached.pod.is_none();
         if underlay {
@@ -155,25 +180,50 @@ impl Router {
             None => "viaduct_underlay",
         };
         let (name, ifindex) = (&attached.interface, attached.ifindex);
-        let timeout = self.busy_timeout;
-        let (mode, not_native) = self
-            .programs
-            .attach(program, name, ifindex, wanted, timeout)?;
+        let wanted = if attached.af_xdp {
+            attached.mode
+        } else {
+            self.options.xdp_mode
+        };
+        // Such a link is of no use without the agent, and `xsk` pods must not inherit its mode.
+        let is_transient = attached.af_xdp && wanted == Some(XdpMode::Generic);
+        if is_transient {
+            self.programs.remove_pin(ifindex, wanted);
+        }
+        let (mode, not_native) =
+            self.programs
+                .attach(program, name, ifindex, wanted, self.busy_timeout)?;
+        if is_transient {
+            self.programs.remove_pin(ifindex, wanted);
+        }
         attached.mode = Some(mode);
         attached.not_native = not_native;
         attached.native_veth = mode == XdpMode::Native && sys::is_veth(&attached.interface);
-        if attached.af_xdp {
-            self.attach_tc_program(port, attached)?;
-            return self.track_nat_connections(attached);
-        }
         // If GRO cannot be changed, assume that the interface does not support it.
         if mode == XdpMode::Generic
+            && !attached.af_xdp
             && sys::set_offload(&attached.interface, Offload::Gro, false).unwrap_or(false)
         {
             // Generic XDP runs after GRO, and GRO packets do not fit in a frame.
             attached.disabled_offloads.push(Offload::Gro);
         }
-        if underlay && self.options.tc == TcRole::FastPath {
+        Ok(())
+    }
+
+    /// Attaches the tc programs. Outside AF_XDP mode, the underlay's delivers the packets that XDP
+    /// has decapsulated, and forwards those that XDP passes while the agent is down.
+    fn attach_behind_xdp(
+        &mut self,
+        port: PortId,
+        attached: &mut AttachedInterface,
+    ) -> Result<(), RouterError> {
+        if attached.af_xdp {
+            self.attach_tc_program(port, attached)?;
+        } else if attached.pod.is_none() && self.options.tc == TcRole::FastPath {
+            if !self.programs.reads_kernel && !has_multi_buffer() {
+                attached.reason =
+                    Some("workers decapsulate, because XDP needs BTF for checksums".to_owned());
+            }
             self.programs.attach_tc(
                 "viaduct_tc_behind",
                 &attached.interface,

@@ -160,24 +160,23 @@ impl WorkerPool {
                 ..PortQueues::via_upcall(port)
             };
             for queue in own {
-                let bind = || {
-                    let mut depth = depth;
-                    if link.queues.len() >= shared {
-                        match PrivateUmem::bind(interface, queue) {
-                            // Without locked memory to spare, a queue gets few of the worker's frames.
-                            Err(e) if underlay && e.raw_os_error() == Some(libc::ENOBUFS) => {
-                                depth = FillDepth::new(false, 0, 1)
-                            }
-                            bound => {
-                                return bound.map(|(xsk, depth, umem)| (xsk, depth, Some(umem)));
-                            }
-                        }
+                let mut private = None;
+                if link.queues.len() >= shared {
+                    // Without locked memory to spare, a queue gets a few of the worker's frames.
+                    depth = FillDepth::new(false, 0, 1);
+                    if !lacks_private_umems(&link) {
+                        let bound =
+                            retry_while_busy(|| PrivateUmem::bind(interface, queue), timeout);
+                        let error = bound.as_ref().err().and_then(io::Error::raw_os_error);
+                        private = (!underlay || error != Some(libc::ENOBUFS)).then_some(bound);
                     }
-                    let first = link.queues.first();
-                    let xsk = bind_one(&worker.umem, first, interface, queue, sizes, mode)?;
-                    Ok((xsk, depth, None))
+                }
+                let first = link.queues.first();
+                let bind = || bind_one(&worker.umem, first, interface, queue, sizes, mode);
+                let bound = match private {
+                    Some(bound) => bound.map(|(xsk, depth, umem)| (xsk, depth, Some(umem))),
+                    None => retry_while_busy(bind, timeout).map(|xsk| (xsk, depth, None)),
                 };
-                let bound = retry_while_busy(bind, timeout);
                 let (xsk, depth, private) = bound.map_err(|e| BindError(queue, e))?;
                 link.queues.push(xsk);
                 link.depths.push(depth);
@@ -187,6 +186,11 @@ impl WorkerPool {
         }
         Ok(links)
     }
+}
+
+/// Returns whether a further copy-mode queue of the underlay has not got its private UMEM.
+pub(super) fn lacks_private_umems(link: &PortQueues) -> bool {
+    link.private.iter().skip(SHARED_QUEUES).any(Option::is_none)
 }
 
 /// Returns whether an interface's packets may span several frames.

@@ -67,6 +67,7 @@ const MAX_SLEEP: Duration = Duration::from_millis(250);
 /// [`Mailbox`], because they are frequent and need no reply.
 #[derive(Debug)]
 pub(crate) enum WorkerRequest {
+    /// Add a port. If the worker has it already, it returns the old queues.
     Add(Box<PortQueues>),
     Remove(PortId),
     /// Move to another UMEM, and to an upcall socket that is bound to it. The worker must have no
@@ -369,9 +370,13 @@ impl Worker {
             worked = true;
             let reply = match message {
                 WorkerRequest::Add(link) => {
+                    let previous = self.io.link_index(link.port).map(|_| {
+                        self.drain(link.port, tick);
+                        self.io.remove(link.port)
+                    });
                     self.io.add(link);
                     self.epoch = u64::MAX;
-                    WorkerReply::Added
+                    previous.map_or(WorkerReply::Added, WorkerReply::Removed)
                 }
                 WorkerRequest::Remove(port) => {
                     // Workers that hand off to this one have already removed the port, so send

@@ -226,13 +226,13 @@ impl PortOptions {
     }
 
     /// Returns whether `self` and `other` describe the same pod with the same attachment options.
-    /// The comparison ignores `binding` and the endpoint fields that the agent does not use. For
+    /// The comparison ignores `binding`, `af_xdp` and the endpoint fields that are unused. For
     /// example, adding a label does not cause a pod to be attached again.
     pub(crate) fn is_same_pod(&self, other: &Self) -> bool {
         let Self {
             endpoint,
             sockets,
-            af_xdp,
+            af_xdp: _,
             container,
             host_ports,
             binding: _,
@@ -244,7 +244,6 @@ impl PortOptions {
             && endpoint.mac == other.mac
             && self.limits() == other.limits()
             && *sockets == other.sockets
-            && *af_xdp == other.af_xdp
             && *container == other.container
             && *host_ports == other.host_ports
     }

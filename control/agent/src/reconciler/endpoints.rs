@@ -113,13 +113,15 @@ impl<D: DataPlane> Reconciler<D> {
     /// again. Returns the IDs of the new pods. Each new pod stays down until the state of its
     /// interface has been read from the kernel.
     pub(super) fn set_ports(&mut self, desired: &[PortOptions], now: Instant) -> Vec<PortId> {
-        let removed: Vec<PortId> = self
+        let matches = self
             .ports
             .iter()
-            .filter(|(_, port)| !desired.iter().any(|it| it.is_same_pod(&port.options)))
-            .map(|(&id, _)| id)
-            .collect();
-        for id in removed {
+            .map(|(&id, port)| (id, desired.iter().find(|it| it.is_same_pod(&port.options))));
+        for (id, wanted) in matches.collect::<Vec<_>>() {
+            if let Some(wanted) = wanted {
+                self.set_af_xdp(id, wanted.af_xdp, now);
+                continue;
+            }
             if self.ports.get(id).and_then(Port::attached).is_some() {
                 self.bring_down(id, DownReason::Removed, now);
             } else {
@@ -129,6 +131,26 @@ impl<D: DataPlane> Reconciler<D> {
             self.data_plane.forget_port(id);
         }
         self.ports.upsert(desired)
+    }
+
+    fn set_af_xdp(&mut self, id: PortId, af_xdp: bool, now: Instant) {
+        let Some(port) = self
+            .ports
+            .get_mut(id)
+            .filter(|it| it.options.af_xdp != af_xdp)
+        else {
+            return;
+        };
+        port.options.af_xdp = af_xdp;
+        self.status_stale = true;
+        if let Some(index) = port.attached().filter(|_| !port.options.has_limit())
+            && let Err(error) = self.data_plane.set_af_xdp(id, af_xdp)
+        {
+            self.bring_down(id, error.into(), now);
+            if let Some(port) = self.ports.get_mut(id) {
+                port.backoff.schedule_retry(index, now);
+            }
+        }
     }
 
     /// Detaches all pods, so that the kernel forwards their packets.

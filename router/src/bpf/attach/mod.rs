@@ -258,7 +258,7 @@ impl BpfDatapath {
         attachment.is_some_and(|it| it.origin != AttachOrigin::Inherited)
     }
 
-    fn remove_pin(&self, ifindex: u32, kind: Option<XdpMode>) {
+    pub(crate) fn remove_pin(&self, ifindex: u32, kind: Option<XdpMode>) {
         let _ = fs::remove_file(self.pins.join(pin_name(ifindex, kind)));
     }
 
@@ -328,7 +328,7 @@ impl BpfDatapath {
         self.detach_at((AttachPoint::TcIngress, ifindex));
     }
 
-    fn detach_at(&mut self, key: (AttachPoint, u32)) {
+    pub(crate) fn detach_at(&mut self, key: (AttachPoint, u32)) {
         if let Some(attachment) = self.links.remove(&key) {
             attachment.remove();
         }

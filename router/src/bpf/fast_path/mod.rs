@@ -201,9 +201,17 @@ impl FastPathFib {
         put.and(self.maps.links.set(ifindex, id.0.into(), doing))
     }
 
-    /// Lets XDP send a pod's known flows to the workers, until [`unset_link`](Self::unset_link).
-    pub(crate) fn set_has_sockets(&mut self, id: PortId) -> Result<(), RouterError> {
-        self.with_sockets.insert(id);
+    /// Sets whether XDP sends a pod's known flows to the workers.
+    pub(crate) fn set_has_sockets(
+        &mut self,
+        id: PortId,
+        has_sockets: bool,
+    ) -> Result<(), RouterError> {
+        if has_sockets {
+            self.with_sockets.insert(id);
+        } else {
+            self.with_sockets.remove(&id);
+        }
         let port = self.ports.get(&id).copied();
         port.map_or(Ok(()), |port| self.put_port(id, &port))
     }

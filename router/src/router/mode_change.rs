@@ -1,0 +1,65 @@
+//! Moves a running pod into or out of AF_XDP mode. Its tc programs stay attached, because they
+//! enforce its policies.
+
+use viaduct_fib::PortId;
+
+use super::attached::AttachedInterface;
+use super::{Router, TcRole};
+use crate::bpf::attach::AttachPoint;
+use crate::error::RouterError;
+use crate::worker::PortQueues;
+
+impl Router {
+    /// Changes [`PodAttachment::af_xdp`](super::PodAttachment::af_xdp) for an attached pod. If XDP
+    /// fails, the pod stays at tc, with the error as its reason.
+    ///
+    /// # Errors
+    /// Fails if a worker or an eBPF map cannot be updated.
+    pub fn set_af_xdp(&mut self, port: PortId, af_xdp: bool) -> Result<(), RouterError> {
+        let current = self.attached(port).filter(|it| it.has_tc_datapath());
+        let Some(mut current) = current
+            .filter(|_| self.options.tc == TcRole::FastPath)
+            .cloned()
+        else {
+            return Ok(());
+        };
+        if let Some(pod) = &mut current.pod {
+            pod.af_xdp = af_xdp;
+        }
+        self.rebase_bypassed_veth(port);
+        let mut at_tc =
+            AttachedInterface::at_tc(&current.interface, current.ifindex, current.pod.clone());
+        if af_xdp && !current.af_xdp {
+            current.af_xdp = true;
+            current.first_worker = self.worker_with_fewest_pods();
+            match self.add_sockets(port, &mut current) {
+                Ok(()) => return Ok(()),
+                Err(error) => at_tc.reason = Some(error.to_string()),
+            }
+        } else if af_xdp {
+            return Ok(());
+        }
+        let unmarked = self.programs.fast_path.set_has_sockets(port, false);
+        self.programs.detach_at((AttachPoint::Xdp, current.ifindex));
+        self.remove_sockets(port, &current);
+        self.record_attached(port, &at_tc);
+        let links = self
+            .workers
+            .iter()
+            .map(|_| Box::new(PortQueues::via_upcall(port)));
+        let links = links.collect();
+        unmarked.and(self.register(port, &at_tc, links))
+    }
+
+    fn add_sockets(
+        &mut self,
+        port: PortId,
+        attached: &mut AttachedInterface,
+    ) -> Result<(), RouterError> {
+        let links = self.bind_sockets(port, attached, None)?;
+        self.register(port, attached, links)?;
+        self.attach_xdp_program(attached)?;
+        self.record_attached(port, attached);
+        self.start_admitting(port)
+    }
+}
