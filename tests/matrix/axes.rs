@@ -25,7 +25,8 @@ macro_rules! axes {
 // The first value of each axis is its baseline.
 axes! {
     0 attachment: Attachment {
-        Tc "tc", XdpUnderlay "xdp-underlay", XskPods "xsk-pods", NoFastPath "no-fast-path"
+        Tc "tc", XdpUnderlay "xdp-underlay", XskPods "xsk-pods", NoFastPath "no-fast-path",
+        AfXdp "af-xdp"
     }
     1 tunnel: Tunnel { Vxlan4 "vxlan4", Vxlan6 "vxlan6", Native "native", Encrypted "encrypted" }
     2 services: Services {

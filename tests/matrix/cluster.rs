@@ -50,6 +50,7 @@ impl Combination {
                 Attachment::XdpUnderlay => TestAttachMode::XdpUnderlay,
                 Attachment::XskPods => TestAttachMode::XskPods,
                 Attachment::NoFastPath => TestAttachMode::Tc,
+                Attachment::AfXdp => TestAttachMode::AfXdp,
             }),
             underlay: match (self.tunnel(), self.pod()) {
                 (Tunnel::Native, PodKind::BigTcp) => "routing = 'auto'\nbig_tcp = true",

@@ -11,6 +11,8 @@ pub(super) enum Fault {
     Lost,
     WrongBackend,
     WrongSource,
+    /// The workers miss a flow that they should forward, or forward one that they should not.
+    WrongDatapath,
     /// A denied packet arrives.
     Admitted,
     Plaintext,

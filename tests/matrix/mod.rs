@@ -18,6 +18,7 @@ mod packets;
 mod policies;
 mod probe;
 mod scenario;
+mod workers;
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -30,7 +31,7 @@ use crate::common::Testbed;
 /// The combinations of `./dev test`. Each value occurs at least once.
 const SUBSET: [&str; 6] = [
     "tc,encrypted,socket-lb,both-policies,host-port,second-nic,restart,bgp",
-    "tc,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced",
+    "af-xdp,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced",
     "tc,native,fast-node-ports,added-policy,big-tcp,forward-drop,kill",
     "xdp-underlay,vxlan6,dsr,no-policy,one-way-bandwidth,rp-filter-2,kill,bgp",
     "xsk-pods,vxlan4,dnat,cilium-policy,wide-ports,no-masquerade,no-event",

@@ -1,7 +1,7 @@
 //! Sends traffic through one cluster before, during and after its event.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::{Mutex, mpsc};
 use std::thread;
@@ -55,11 +55,12 @@ pub(super) fn run(combination: Combination) -> Findings {
     scenario.await_convergence();
     scenario.round("at the start");
     scenario.make_flows_busy();
-    scenario.assert_datapath();
+    scenario.check_datapaths();
     if combination.policy() == Policy::Added {
         scenario.send_denied();
         scenario.cluster.add_policy();
         scenario.round("after the first policy");
+        scenario.check_datapaths();
     }
     scenario.event();
     scenario.check_port_clash();
@@ -96,6 +97,7 @@ impl Scenario {
         }
         self.await_convergence();
         self.round("after the event");
+        self.check_datapaths();
     }
 
     /// Changes each agent in turn, while the held flows keep exchanging messages.
@@ -252,16 +254,27 @@ impl Scenario {
     }
 
     /// Proves by counters that the attachment has its effect.
-    fn assert_datapath(&self) {
-        let combination = self.cluster.combination;
-        let status = self.cluster.topology.agents[0].status();
-        let by_workers: u64 = status.workers.iter().map(|it| it.rx_packets).sum();
-        match combination.attachment() {
-            _ if !combination.limits().is_empty() => {}
-            Attachment::Tc | Attachment::XdpUnderlay => assert!(status.fast_path_packets > 0),
-            Attachment::XskPods | Attachment::NoFastPath => {
-                assert!(self.cluster.has_policy || by_workers > 0);
+    fn check_datapaths(&mut self) {
+        // The held TCP connections have sent GSO packets, so they have left the workers.
+        let mut waiting = VecDeque::from(self.open(|it| self.cluster.predicts_datapath(*it)));
+        self.findings.checks += waiting.len();
+        // The flows take turns, because a NAT is offloaded only after seconds of traffic.
+        let deadline = Instant::now() + TIMEOUT;
+        while let Some(mut probe) = waiting.pop_front() {
+            let may_retry = probe.first.is_none() || Instant::now() < deadline;
+            match probe.check_datapath(&self.cluster, TIMEOUT) {
+                Ok(()) => {}
+                Err((Fault::WrongDatapath, _)) if may_retry => waiting.push_back(probe),
+                Err((fault, detail)) => self.fail(fault, Some(probe.path), &detail),
             }
+        }
+        let combination = self.cluster.combination;
+        let lacks_fast_path = matches!(
+            combination.attachment(),
+            Attachment::XskPods | Attachment::NoFastPath
+        );
+        if !lacks_fast_path && combination.limits().is_empty() {
+            assert!(self.cluster.topology.agents[0].status().fast_path_packets > 0);
         }
     }
 
