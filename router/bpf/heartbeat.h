@@ -6,6 +6,7 @@
 #define VIADUCT_HEARTBEAT_H
 
 #include <stdbool.h>
+#include <linux/futex.h>
 
 #include "compat.h"
 #include "scratch.h"
@@ -20,7 +21,8 @@ volatile const __u64 heartbeat_timeout_ns = 500000000;
 struct worker_heartbeat {
 	__u64 timestamp_ns; // CLOCK_MONOTONIC
 	__u64 running_ns; // like the timestamp, but never withheld; only other workers read it
-	__u64 timestamp_pad[6];
+	__u32 futex; // a robust futex that the worker's thread holds
+	__u32 timestamp_pad[11];
 	__u32 upcall_round; // the current round on the worker's upcall veth (upcall.h)
 	__u32 underlay_round; // the current round on its AF_XDP sockets at the underlay's queues
 	// The segments that have followed their flow to this worker (flow_handover.h).
@@ -46,7 +48,8 @@ static __always_inline struct worker_heartbeat *lookup_heartbeat(__u32 worker)
 static __always_inline bool heartbeat_is_fresh(const struct worker_heartbeat *beat)
 {
 	// The comparison is signed, because most heartbeats are newer than the coarse clock.
-	return beat && (__s64)(packet_time_ns() - beat->timestamp_ns) <= (__s64)heartbeat_timeout_ns;
+	return beat && !(beat->futex & FUTEX_OWNER_DIED) &&
+	       (__s64)(packet_time_ns() - beat->timestamp_ns) <= (__s64)heartbeat_timeout_ns;
 }
 
 static __always_inline bool worker_is_alive(__u32 worker)

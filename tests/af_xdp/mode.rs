@@ -97,8 +97,14 @@ fn flows_outlive_the_agent_and_return_to_the_workers() {
     let round_trip = || udp_round_trip(&client, &server);
     await_workers("the flow", &pair.agents, round_trip);
     for stop in [TestAgent::kill, TestAgent::stop] {
+        let kernel = pair.kernel_packets();
         stop(&mut pair.agents[0]);
         (0..20).for_each(|_| round_trip());
+        assert_eq!(
+            pair.kernel_packets(),
+            kernel,
+            "the fast path takes over at once"
+        );
         pair.agents[0].start();
         await_workers("the flow again", &pair.agents, round_trip);
     }

@@ -493,7 +493,7 @@ impl TestAttachMode {
 /// A `[workers]` line for tests that need a worker to stay alive while it waits for a CPU. A dead
 /// worker makes the node unready, and its packets take the kernel fallback.
 ///
-/// It is not the rig's default, because the fast path would notice a killed agent this late too.
+/// It is not the rig's default, because the fast path would notice a hung agent this late too.
 pub const LONG_HEARTBEAT: &str = "heartbeat_timeout_ms = 8000";
 
 /// Environment variables that make an agent's periodic checks of the host ten times as frequent.

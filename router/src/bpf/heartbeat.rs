@@ -21,6 +21,7 @@ const SLOT_BYTES: usize = 128;
 const UPCALL_ROUND_OFFSET: usize = 64;
 const UNDERLAY_ROUND_OFFSET: usize = 68;
 const FOLLOWERS_SENT_OFFSET: usize = 72;
+const FUTEX_OFFSET: usize = 16;
 /// The shortest interval between two writes of a heartbeat, in nanoseconds. After each write, the
 /// next packet on every other CPU misses the cache.
 const WRITE_INTERVAL_NS: u64 = 1_000_000;
@@ -97,6 +98,26 @@ impl WorkerHeartbeat {
         self.add(UNDERLAY_ROUND_OFFSET, 1);
     }
 
+    /// Makes the kernel void the heartbeat as soon as this thread dies. A killed process closes its
+    /// sockets much later, and the packets that reach them meanwhile are lost. If the kernel
+    /// declines, the heartbeat still times out.
+    ///
+    /// Call this once, on a thread that locks no robust mutex: it replaces the thread's robust
+    /// futex list (Documentation/locking/robust-futex-ABI.rst).
+    pub(crate) fn bind_to_thread(&self) {
+        // The kernel reads the list and the futex after the thread's destructors have run.
+        let head = Box::leak(Box::new([0usize; 3]));
+        std::mem::forget(self.clone());
+        let futex = self.map.map.as_ptr().expose_provenance() + self.offset + FUTEX_OFFSET;
+        // `struct robust_list_head`: an empty list, no offset, and the futex as the pending entry.
+        *head = [head.as_ptr().expose_provenance(), 0, futex];
+        // SAFETY: gettid(2) has no arguments. The list and the mapping are never freed.
+        unsafe {
+            self.add(FUTEX_OFFSET, libc::gettid().unsigned_abs());
+            libc::syscall(libc::SYS_set_robust_list, head.as_ptr(), size_of_val(head));
+        }
+    }
+
     /// Reports followers as sent (`router/bpf/flow_handover.h`).
     pub(crate) fn count_followers(&self, sent: u32) {
         self.add(FOLLOWERS_SENT_OFFSET, sent);
@@ -153,7 +174,8 @@ fn a_slot_matches_the_btf() {
     let fields = [
         ("timestamp_ns", 0),
         ("running_ns", 8),
-        ("timestamp_pad", 16),
+        ("futex", FUTEX_OFFSET),
+        ("timestamp_pad", 20),
         ("upcall_round", UPCALL_ROUND_OFFSET),
         ("underlay_round", UNDERLAY_ROUND_OFFSET),
         ("followers_sent", FOLLOWERS_SENT_OFFSET),

@@ -187,6 +187,9 @@ impl Worker {
         let sleep = sleep.min(MAX_SLEEP);
         let sleep = i32::try_from(sleep.as_millis()).unwrap_or(i32::MAX);
         sys::minimize_timer_slack();
+        if let Some(beat) = self.heartbeats.get(self.index) {
+            beat.bind_to_thread();
+        }
         while !self.io.shared.stop.load(Ordering::Relaxed) {
             let packets = self.poll_once();
             turns = turns.wrapping_add(1);
