@@ -15,7 +15,7 @@ enum port_counter {
 	COUNTERS_PER_PORT
 };
 
-// The entry with the COUNTER_PASSED of all pods. A pod that only the kernel serves has no port ID.
+// The entry whose COUNTER_PASSED has the kernel's other packets: from all pods, and from hosts to pods.
 #define ALL_PODS 1
 
 struct traffic_counter {

@@ -100,6 +100,20 @@ __noinline int encapsulate_for_kernel(struct __sk_buff *skb)
 	return bpf_redirect(egress.underlay->ifindex, 0);
 }
 
+// Returns whether the kernel has taken a packet for a pod from its own host or from the underlay.
+__noinline int enters_by_kernel(struct __sk_buff *skb)
+{
+	const struct port *port = lookup_port(UNDERLAY_PORT).port;
+
+	if (!skb->ingress_ifindex)
+		return true;
+	if (!port || port->ifindex != skb->ingress_ifindex)
+		return false;
+	// The fast path's packets for a pod with its own XDP program pass here too.
+	port = lookup_port_by_ifindex(skb->ifindex).port;
+	return !port || !port->by_veth || skb->priority != allowed_priority;
+}
+
 // Egress of a pod's host-side veth, and of the kernel's VXLAN device.
 SEC("classifier")
 int viaduct_tc_sent(struct __sk_buff *skb)
@@ -107,6 +121,8 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 	bool is_external_request = skb->mark == dnat_mark && skb->ingress_ifindex;
 	int ret = handle_egress(skb, counts_flows);
 
+	if (ret == TC_ACT_UNSPEC && enters_by_kernel(skb))
+		count_passed(skb);
 	return ret == TC_ACT_UNSPEC && is_external_request ? encapsulate_for_kernel(skb) : ret;
 }
 

@@ -92,19 +92,6 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 	return deliver(skb, pkt, src.id, &dst);
 }
 
-// Counts a pod's packet for the kernel, unless it is ARP or neighbour discovery.
-__noinline int count_passed(struct __sk_buff *skb)
-{
-	struct ipv6hdr *ip6 = (void *)(long)skb->data + ETH_HLEN;
-
-	if (skb->protocol == bpf_htons(ETH_P_IPV6) ?
-		    (void *)(ip6 + 1) > (void *)(long)skb->data_end ||
-			    ip6->nexthdr != IPPROTO_ICMPV6 || ip6->hop_limit != 255 :
-		    skb->protocol == bpf_htons(ETH_P_IP))
-		counter_add(ALL_PODS, COUNTER_PASSED, segment_count(skb), skb->len - ETH_HLEN);
-	return 0;
-}
-
 // Steers a pod's packet that the fast path did not forward. Returns an `enum verdict`.
 __noinline int tc_steer_from_pod(struct __sk_buff *skb, __u32 ifindex)
 {

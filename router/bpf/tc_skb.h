@@ -45,6 +45,23 @@ __noinline int load_flow(struct __sk_buff *skb)
 	return scratch->pkt.l4_hlen;
 }
 
+// Counts a packet for the kernel's share, unless it only serves the link: ARP, NDP or MLD.
+__noinline int count_passed(struct __sk_buff *skb)
+{
+	struct ipv6hdr *ip6 = (void *)(long)skb->data + ETH_HLEN;
+
+	if (skb->protocol == bpf_htons(ETH_P_IPV6)) {
+		if ((void *)(ip6 + 1) <= (void *)(long)skb->data_end &&
+		    (ip6->daddr.s6_addr[0] == 0xff ||
+		     (ip6->nexthdr == IPPROTO_ICMPV6 && ip6->hop_limit == 255)))
+			return 0;
+	} else if (skb->protocol != bpf_htons(ETH_P_IP)) {
+		return 0;
+	}
+	counter_add(ALL_PODS, COUNTER_PASSED, segment_count(skb), skb->len - ETH_HLEN);
+	return 0;
+}
+
 // Removes offloaded priority tags (VID 0). Returns false if the packet is in a VLAN.
 static __always_inline bool pop_priority_tags(struct __sk_buff *skb)
 {

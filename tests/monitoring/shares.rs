@@ -78,23 +78,22 @@ fn each_packet_counts_once(cluster: &Cluster, plain: Datapath, under_policy: Dat
         words.nth(1).expect("a source").to_owned()
     });
     let outside = ["192.0.2.50", "fd00:99::50"].map(str::to_owned);
-    // A host's replies come neither from a pod nor through the tunnel.
-    for (client, addresses, datapath, directions) in [
-        (app, near.backend().0, plain, 2),
-        (app, far.backend().0, plain, 2),
-        (app, isolated.backend().0, under_policy, 2),
-        (far, isolated.backend().0, under_policy, 2),
-        (app, limited.backend().0, KERNEL, 2),
-        (far, limited.backend().0, KERNEL, 2),
-        (app, host, KERNEL, 1),
-        (app, outside, KERNEL, 1),
+    for (client, addresses, datapath) in [
+        (app, near.backend().0, plain),
+        (app, far.backend().0, plain),
+        (app, isolated.backend().0, under_policy),
+        (far, isolated.backend().0, under_policy),
+        (app, limited.backend().0, KERNEL),
+        (far, limited.backend().0, KERNEL),
+        (app, host, KERNEL),
+        (app, outside, KERNEL),
     ] {
         for to in addresses.map(|it| socket_address(&it, PORT)) {
             let mut flow = client
                 .namespace
                 .flow(Transport::Udp, to, 0)
                 .expect("a route");
-            let packets = directions * MESSAGES;
+            let packets = 2 * MESSAGES;
             // A retransmission spoils a measurement.
             wait_for(
                 &format!("{packets} packets of {} with {to}", client.v4()),

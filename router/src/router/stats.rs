@@ -182,7 +182,7 @@ impl Router {
         per_pod.fold(FastPathCounters::default(), FastPathCounters::plus)
     }
 
-    /// Returns the IP packets and bytes from all pods that were left for the kernel.
+    /// Returns the IP packets and bytes that the kernel has taken from pods, or from hosts to pods.
     pub fn left_to_kernel_by_pods(&self) -> (u64, u64) {
         self.programs
             .fast_path

@@ -480,7 +480,7 @@ impl FastPathFib {
         Ok((passed.packets, passed.bytes))
     }
 
-    /// Returns the IP packets and bytes that the programs on all pods have passed to the kernel.
+    /// Returns the IP packets and bytes that the kernel has taken from pods, or from hosts to pods.
     pub(crate) fn passed_from_pods(&self) -> Result<(u64, u64), RouterError> {
         const ALL_PODS: PortId = PortId(1);
         let [.., passed] = self.read_counters(ALL_PODS)?;
