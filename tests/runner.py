@@ -43,6 +43,7 @@ VARIANTS = {
     ],
     # Other attach modes: see `TestAttachMode` in tests/common.
     "VIADUCT_TEST_HOOKS=xdp": [*CORE, "kernel_fallback", "networks", "interop", "outer_ipv6"],
+    "VIADUCT_TEST_HOOKS=af-xdp": [*CORE, "networks"],
     "VIADUCT_TEST_HOOKS=tc": CORE,
     "VIADUCT_TEST_HOOKS=xdp-underlay": ["antispoof", "exceptions", "failover"],
     "VIADUCT_TEST_HOOKS=clsact": ["tc_programs", "failover", "kernel_fallback"],
