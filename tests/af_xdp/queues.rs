@@ -239,7 +239,12 @@ fn pod_interface_is_recreated_during_handoffs() {
     };
     let agent = bed.agent_with(&a, &[&web, &dns], &[], &setup);
     let flood = web.udp_flood(&dns.v4(), 32);
-    let handed = || worker_counters(&agent)[1].handed_over;
+    let handed = || -> u64 {
+        worker_counters(&agent)
+            .iter()
+            .map(|it| it.handed_over)
+            .sum()
+    };
     let state = |state: PortState| {
         wait_for("the port to change", || {
             let ports = agent.ports().ports;
@@ -257,7 +262,7 @@ fn pod_interface_is_recreated_during_handoffs() {
     drop(flood);
     agent.assert_balanced();
     agent.assert_no_frame_leaks();
-    // The flood uses up the hand-off buffers whenever the first worker stalls. Paced flows do so
+    // The flood uses up the hand-off buffers whenever the other worker stalls. Paced flows do so
     // only if the buffers have leaked.
     let (before, full) = (handed(), agent.dropped("handoff-full"));
     wait_for("hand-offs after the flood", || {

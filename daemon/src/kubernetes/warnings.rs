@@ -10,8 +10,8 @@ use viaduct_kubernetes::{
 };
 use viaduct_model::{Cluster, NotEnforced};
 
+use super::datapath_annotation;
 use crate::process::runtime;
-use crate::state::pod_datapath;
 
 /// Returns warnings about the network policies that this node would not enforce. The cluster's
 /// policies are read only if enforcement is disabled.
@@ -72,8 +72,8 @@ pub(crate) fn manifest_warnings(config: &Config) -> anyhow::Result<Vec<String>> 
         .refused_services()
         .filter(|_| config.watches_services());
     let pods = (cluster.pods.iter())
-        .filter(|(_, pod)| pod_datapath::is_annotated(config, pod))
-        .filter_map(|(name, pod)| pod_datapath::problem(config, name, pod, None));
+        .filter(|(_, pod)| datapath_annotation::is_annotated(config, pod))
+        .filter_map(|(name, pod)| datapath_annotation::problem(config, name, pod, None));
     let problems = policies.chain(services).chain(pods).chain(ignored.cloned());
     Ok(problems
         .map(|it| format!("{it}. To fix it: {}", it.fix))

@@ -39,10 +39,10 @@ use self::handle::{ChangeReplySender, QueuedChange};
 pub(crate) use self::handle::{ChangeRequest, ContainerRequest, OrchestratorHandle, StateSnapshot};
 use crate::gossip::announcer::{GOSSIP_STOPPED, NodeAdvertiser};
 use crate::gossip::peers;
+use crate::kubernetes::datapath_annotation::is_annotated;
 use crate::state::desired::{DesiredState, RepeatedAdd, parse_entry};
 use crate::state::local_pods;
 use crate::state::merge::{MergeResult, MissingVteps};
-use crate::state::pod_datapath::is_annotated;
 use crate::state::remote_pods::RemotePods;
 use crate::util::watch::wait_for_change;
 

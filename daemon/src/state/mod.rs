@@ -6,5 +6,5 @@ pub(crate) mod checkpoint;
 pub(crate) mod desired;
 pub(crate) mod local_pods;
 pub(crate) mod merge;
-pub(crate) mod pod_datapath;
+mod pod_datapath;
 pub(crate) mod remote_pods;
