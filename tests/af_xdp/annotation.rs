@@ -124,10 +124,11 @@ fn an_annotation_without_effect_is_reported() {
     for ((name, keys, _), host) in cases.into_iter().zip(2..) {
         let pod = bed.pod(&node, name, host);
         let (interface, address) = (&pod.interface, pod.v4());
-        more += &format!(
+        let entry = format!(
             "[[pods]]\nname = '{name}'\nnamespace = 'shop'\ninterface = '{interface}'\n\
              addresses = ['{address}']\n{keys}\n"
         );
+        more += &entry;
         let object = pod_object("shop", name, "af-xdp");
         bed.manifest(&format!("{name}.yaml"), &object.to_string());
     }

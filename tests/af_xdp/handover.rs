@@ -89,6 +89,6 @@ fn a_connection_that_starts_bulk_never_reaches_a_worker() {
     let pair = NodePair::new(&setup());
     let [web, far] = &pair.pods;
     await_fast_path(&pair, || {
-        transfer(&connect_tcp(web, far, (&far.v4(), PORT)), 1 << 20)
+        transfer(&connect_tcp(web, far, (&far.v4(), PORT)), 1 << 20);
     });
 }

@@ -10,11 +10,11 @@ use super::rig::{
 use crate::common::nat_cluster::{SERVICE, SERVICES};
 use crate::common::{AgentSetup, Node, NodePair, TestAgent, TestAttachMode, Topology, wait_for};
 
-fn cluster(mode: TestAttachMode) -> Topology<3> {
+fn cluster(attach: TestAttachMode) -> Topology<3> {
     let more = &format!("{SERVICES}policies = true");
     Topology::nat_with(&AgentSetup {
         more,
-        hooks: Some(mode),
+        hooks: Some(attach),
         ..setup()
     })
 }
@@ -38,13 +38,13 @@ fn assert_policy_decides(mode: TestAttachMode, by_service: bool) {
         let flows = targets.map(|to| {
             let connection = connect_tcp(client, pod, to);
             await_workers(&format!("TCP to {to:?}"), agents, || {
-                tcp_round_trip(&connection)
+                tcp_round_trip(&connection);
             });
             connect_udp(client, to)
         });
         for flow in &flows {
             await_workers(&format!("{flow:?}"), agents, || {
-                udp_round_trip(flow, &server)
+                udp_round_trip(flow, &server);
             });
         }
         cluster.allow_only_port(9191);

@@ -76,8 +76,8 @@ pub(super) fn memory_of<'a>(
     area: &'a FrameArena,
     pool: &'a mut FramePool,
 ) -> (&'a FrameArena, &'a mut FramePool) {
-    match private {
-        Some(Some(it)) => (&it.area, &mut it.pool),
-        _ => (area, pool),
+    match private.and_then(Option::as_mut) {
+        Some(it) => (&it.area, &mut it.pool),
+        None => (area, pool),
     }
 }
