@@ -114,7 +114,8 @@ fn fail_closed_blocks_pod_traffic_while_agent_is_down() {
         "the kernel fallback is unused"
     );
     pair.agents[0].signal("-STOP");
-    wait_for("its heartbeat to be stale", || passes(&pair, 0) == [0, 0]);
+    // Outlasts `LONG_HEARTBEAT`. Loss does not show its end: a hung worker holds packets too.
+    sleep(Duration::from_secs(9));
     assert_eq!(passes(&pair, 0), [0, 0], "while it hangs");
     pair.agents[0].signal("-CONT");
     wait_for("the worker's return", || passes(&pair, 0) == [3, 3]);
