@@ -285,13 +285,33 @@ static __always_inline int xdp_handle_underlay(struct xdp_md *ctx, const struct 
 	return xdp_finish(ctx, TRACE_UNDERLAY, verdict);
 }
 
+// Handles the other packets on an underlay without the tc programs. Inlined, its stack frame would
+// add to those of `admit_packet`, and exceed the limit of Linux 6.1.
+__noinline int xdp_steer_from_underlay(struct xdp_md *ctx)
+{
+	struct packet_view view = xdp_view(ctx);
+	struct device_entry *dev = bpf_map_lookup_elem(&devices, &view.ifindex);
+	enum fast_path_mode mode;
+
+	// This check is only for the verifier: the caller has made it.
+	if (view.data + ETH_HLEN > view.end)
+		return XDP_PASS;
+	mode = dev && dev->xdp_decap ? current_mode() : MODE_OFF;
+	// Without the agent, the tc program forwards, using the kernel's neighbours and devices.
+	if (mode == MODE_STANDALONE)
+		return XDP_PASS;
+	trace_begin_xdp(ctx, TRACE_UNDERLAY);
+	if (mode == MODE_MANAGED)
+		return xdp_handle_underlay(ctx, &view, dev);
+	return xdp_finish(ctx, TRACE_UNDERLAY, steer_from_underlay(&view, dev, upcall_via_xsk));
+}
+
 // Runs on the underlay interface.
 SEC("xdp.frags")
 int viaduct_underlay(struct xdp_md *ctx)
 {
 	struct packet_view view = xdp_view(ctx);
 	struct device_entry *dev = bpf_map_lookup_elem(&devices, &view.ifindex);
-	enum fast_path_mode mode;
 	int action = XDP_PASS;
 
 	if (view.data + ETH_HLEN > view.end)
@@ -307,14 +327,7 @@ int viaduct_underlay(struct xdp_md *ctx)
 		action = redirect_known_flow(ctx, dev, TRACE_UNDERLAY);
 	if (action != XDP_PASS || (dev && dev->has_fast_path))
 		return action;
-	mode = dev && dev->xdp_decap ? current_mode() : MODE_OFF;
-	// Without the agent, the tc program forwards, using the kernel's neighbours and devices.
-	if (mode == MODE_STANDALONE)
-		return XDP_PASS;
-	trace_begin_xdp(ctx, TRACE_UNDERLAY);
-	if (mode == MODE_MANAGED)
-		return xdp_handle_underlay(ctx, &view, dev);
-	return xdp_finish(ctx, TRACE_UNDERLAY, steer_from_underlay(&view, dev, upcall_via_xsk));
+	return xdp_steer_from_underlay(ctx);
 }
 
 // Runs on a pod's host-side veth.
