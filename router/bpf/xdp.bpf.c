@@ -62,6 +62,16 @@ static __always_inline struct packet_view xdp_view(struct xdp_md *ctx)
 	};
 }
 
+// Copies the start of the frame to the trace record. Returns false if that fails.
+static __always_inline bool copy_sample(struct xdp_md *ctx, struct trace_record *trace, __u32 length)
+{
+	__u64 last = (__u64)length - 1;
+
+	// Shows the verifier that the length is not zero.
+	barrier_var(last);
+	return last < MAX_SAMPLE_LEN && xdp_copy(ctx, 0, trace->frame, last + 1);
+}
+
 // The XDP version of `trace_load_skb`. Without `reads_kernel` it cannot copy packets, so none are
 // captured, and only those that flow_track.h sees are counted.
 __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
@@ -76,7 +86,7 @@ __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
 	// Hides the bound from the compiler, which would remove the check that the verifier needs.
 	asm volatile("" : "+r"(copied));
 	if (!reads_kernel || copied < ETH_HLEN || copied > MAX_HEADERS_LEN ||
-	    !xdp_copy(ctx, 0, trace->frame, copied))
+	    !copy_sample(ctx, trace, copied))
 		return 0;
 	trace_init_frame(trace, xdp_frame_len(ctx), copied);
 	if (!trace_parse_frame(trace, point, 0))
@@ -86,8 +96,7 @@ __noinline int trace_load_xdp(struct xdp_md *ctx, __u32 point)
 	copied = apply_capture_filter(trace);
 	if (copied > linear)
 		copied = linear;
-	asm volatile("" : "+r"(copied));
-	if (copied && copied <= MAX_SAMPLE_LEN && xdp_copy(ctx, 0, trace->frame, copied))
+	if (copy_sample(ctx, trace, copied))
 		trace->copied_len = copied;
 	return 0;
 }

@@ -172,6 +172,8 @@ fn the_switch_selects_zero_copy_and_keeps_policies() {
     let hosts = TopologyBuilder::<2>::new().without_pod_objects();
     for node in &hosts.nodes {
         install(Nic::Igb, node);
+        // QEMU's igb cannot finish a checksum inside a tunnel.
+        node.namespace.run("ethtool -K eth0 tx off");
     }
     let setup = AgentSetup {
         more: "policies = true",
@@ -181,6 +183,7 @@ fn the_switch_selects_zero_copy_and_keeps_policies() {
     let [web, _, far] = &cluster.pods;
     for agent in &cluster.agents {
         await_mode(agent, true);
+        assert_eq!(agent.query("ports")["ports"][1]["device"]["xdp"], "generic");
     }
     web.namespace.await_ping(&far.v4());
     let before = by_workers(&cluster.agents[1]);

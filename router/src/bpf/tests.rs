@@ -49,6 +49,8 @@ fn the_verifier_accepts_the_forwarding_programs() {
         let (pins, timeout) = (pins(), Duration::from_secs(1));
         let loaded = BpfDatapath::load(pins.path(), &[], (1, 1), timeout, features, flows);
         let hooks = loaded.unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
+        // The loader hides a rejection by trying again without this setting.
+        assert_eq!(hooks.reads_kernel, super::has_btf());
         for (name, program) in hooks.ebpf.programs() {
             let info = program.info().expect("a loaded program");
             // Linux reports the count since 5.16.
