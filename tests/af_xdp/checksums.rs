@@ -1,7 +1,7 @@
 //! Tests that a NIC's verdict on the outer checksum is never applied to a damaged inner packet.
 
 use super::rig::{kernel_counter, run_in_switch, setup};
-use crate::common::{AgentSetup, NodePair, TestAttachMode, run_ok};
+use crate::common::{AgentSetup, NodePair, TestAttachMode, run_ok, wait_for};
 
 /// Damages some large packets, and marks all as a NIC does that accepts their outer checksum.
 const FAULTY_LINK: &str = "
@@ -28,11 +28,15 @@ fn damaged_segments_never_reach_the_application() {
         let mut shell = std::process::Command::new("ip");
         run_ok(shell.args(["netns", "exec", &receiver.namespace.name, "sh", "-c", delay]));
         run_in_switch(&pair, FAULTY_LINK);
+        let delivered = || pair.agents[1].port("underlay").fast_path.forwarded;
         for address in [far.v4(), far.v6()] {
-            web.tcp(far, &address, 700_000);
+            // For a second after a FIB change, a flow follows its damaged segments to the worker.
+            wait_for("the fast path to deliver a transfer", || {
+                let before = delivered().rx_packets;
+                web.tcp(far, &address, 700_000);
+                delivered().rx_packets > before + 250
+            });
         }
         assert!(kernel_counter(far, "TcpInCsumErrors") > 0);
-        let delivered = pair.agents[1].port("underlay").fast_path.forwarded;
-        assert!(delivered.rx_packets > 500, "{delivered:?}");
     }
 }
