@@ -64,7 +64,7 @@ __noinline int load_from_pod(struct xdp_md *ctx, __u32 port_id)
 				&scratch->pkt);
 }
 
-// The same for a frame from the underlay.
+// Prepares `admit_packet` for a VXLAN packet. Returns false if it cannot be admitted.
 __noinline int load_from_underlay(struct xdp_md *ctx)
 {
 	void *end = (void *)(long)ctx->data_end;
