@@ -33,16 +33,19 @@ static __always_inline enum verdict redirected(void)
 	return VERDICT_UPCALL;
 }
 
-static __always_inline bool is_gso(struct xdp_md *ctx, const struct device_entry *dev)
+// Keeps the reads out of the steering filter's stack frame.
+__noinline int is_gso(struct xdp_md *ctx, __u32 is_generic_xdp)
 {
-	return dev->generic_xdp && xdp_is_gso(ctx);
+	return is_generic_xdp && xdp_is_gso(ctx);
 }
 
 // The `upcall_fn` of the XDP programs.
 static __always_inline enum verdict upcall_via_xsk(const struct packet_view *view,
 						   const struct device_entry *dev)
 {
-	return !is_gso(view->ctx, dev) && select_xsk(view->ctx, dev) ? redirected() : VERDICT_PASS;
+	if (is_gso(view->ctx, dev->generic_xdp) || !select_xsk(view->ctx, dev))
+		return VERDICT_PASS;
+	return redirected();
 }
 
 static __always_inline int to_xdp_action(enum verdict verdict)

@@ -72,15 +72,24 @@ static __always_inline bool has_offloaded_vlan_tag(struct xdp_md *ctx,
 // Returns whether generic XDP has got a GSO packet. Its length does not show that: a worker would
 // forward two short UDP segments as one datagram. The buffer is the skb's head, which ends with the
 // shared info (`xdp_get_shared_info_from_buff` in include/net/xdp.h).
-__noinline int xdp_is_gso(struct xdp_md *ctx)
+static __always_inline bool xdp_is_gso(struct xdp_md *ctx)
 {
 	const __u32 cache_line = 64;
 	struct xdp_buff *xdp = (void *)ctx;
 	struct skb_shared_info *info;
+	// The usual layout from `data_hard_start` on, which takes one read instead of two.
+	struct {
+		void *start, *queues[2];
+		__u32 size;
+	} frame;
 
 	if (!reads_kernel)
 		return false;
-	info = BPF_CORE_READ(xdp, data_hard_start) + BPF_CORE_READ(xdp, frame_sz) -
+	bpf_core_read(&frame, sizeof(frame), &xdp->data_hard_start);
+	if (bpf_core_field_offset(xdp->frame_sz) - bpf_core_field_offset(xdp->data_hard_start) !=
+	    __builtin_offsetof(typeof(frame), size))
+		bpf_core_read(&frame.size, sizeof(frame.size), &xdp->frame_sz);
+	info = frame.start + frame.size -
 	       ((bpf_core_type_size(struct skb_shared_info) + cache_line - 1) & -cache_line);
 	return BPF_CORE_READ(info, gso_size);
 }

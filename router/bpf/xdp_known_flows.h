@@ -49,7 +49,7 @@ static __always_inline bool parse_for_worker(struct xdp_md *ctx, struct ethhdr *
 }
 
 // Prepares `admit_packet` for a pod's frame. Returns false if it cannot be admitted.
-__noinline int load_from_pod(struct xdp_md *ctx, __u32 port_id)
+static __always_inline bool load_from_pod(struct xdp_md *ctx, __u32 port_id)
 {
 	const struct port *port = lookup_port(port_id).port;
 	struct scratch *scratch = get_scratch();
@@ -118,17 +118,23 @@ static __always_inline enum admission admit_nat(const struct flow_entry *entry,
 										       ADMIT_NONE;
 }
 
+static __always_inline bool fits_path(const struct packet_info *pkt, __u32 hop_id)
+{
+	const struct next_hop *hop = bpf_map_lookup_elem(&next_hops, &hop_id);
+	const struct tunnel_path *path =
+		hop ? select_path(hop, hop_id, hop->path_count > 1 ? flow_hash(pkt) : 0) : 0;
+
+	return path && pkt->length <= path->inner_mtu;
+}
+
 // Checks that a worker may forward the packet to `scratch->nat_tuple.daddr`, and returns its
 // `enum admission`. A worker sends no ICMP errors for a policy's or a NATed flow.
-__noinline int admit_destination(__u32 admission)
+static __always_inline enum admission admit_destination(struct scratch *scratch,
+							enum admission admission)
 {
-	struct scratch *scratch = get_scratch();
-	struct tunnel_egress egress;
 	const struct port *port;
 	struct route route;
 
-	if (!scratch)
-		return ADMIT_NONE;
 	route = lookup_route(scratch->flow.ref.key.zone, scratch->xsk.vni,
 			     (void *)scratch->nat_tuple.daddr);
 	if (route.type == ROUTE_LOCAL) {
@@ -146,8 +152,9 @@ __noinline int admit_destination(__u32 admission)
 		return ADMIT_NONE;
 	if (admission == ADMIT_PLAIN && !scratch->flow.flags)
 		return ADMIT_PLAIN;
-	if (!lookup_egress(&scratch->pkt, route.id, scratch->pkt.length, &egress) ||
-	    (admission == ADMIT_DNAT && egress.underlay->ifindex == scratch->nat.out_ifindex))
+	port = lookup_port(UNDERLAY_PORT).port;
+	if (!port || !fits_path(&scratch->pkt, route.id) ||
+	    (admission == ADMIT_DNAT && port->ifindex == scratch->nat.out_ifindex))
 		return ADMIT_NONE;
 	return admission;
 }
@@ -204,7 +211,7 @@ __noinline int admit_packet(struct xdp_md *ctx, __u32 is_evaluated)
 		admission = ADMIT_PLAIN;
 	}
 	if (admission)
-		admission = admit_destination(admission);
+		admission = admit_destination(scratch, admission);
 	action = admission ? check_policies(entry, scratch, is_evaluated) : FLOW_NEEDS_VERDICT;
 	if (action != FLOW_FORWARD)
 		return action == FLOW_NEEDS_RULES ? ADMIT_NEEDS_RULES : ADMIT_NONE;
